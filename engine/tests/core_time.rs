@@ -21,7 +21,7 @@ fn cluster(ahead: [i64; 3], level: u16) -> Cluster {
     cluster
 }
 
-fn set(key: &[u8], expiry: Expiry) -> Vec<u8> {
+pub(crate) fn set(key: &[u8], expiry: Expiry) -> Vec<u8> {
     let mut payload = Vec::new();
     AnyCommand::SetFor { key, value: b"v", condition: Condition::Always, get: false, expiry }
         .encode(&mut payload);

@@ -6,6 +6,7 @@ mod blocked_core;
 mod common;
 mod compatibility;
 mod core_basics;
+mod core_clock_steps;
 mod core_costly;
 mod core_damage;
 mod core_discards;

@@ -15,6 +15,7 @@ tests:
       - { series: 'logdrive_peer_refused{peer="2"}', values: '1x40' }
       - { series: 'logdrive_peer_retransmission_ratio{peer="2"}', values: '0.1x40' }
       - { series: 'logdrive_peer_clock_offset_seconds{peer="2"}', values: '-3+0x40' }
+      - { series: 'logdrive_clock_offset_seconds', values: '-3+0x40' }
       - { series: 'logdrive_elections_total{cause="leader_lost"}', values: '0+5x40' }
       - { series: 'logdrive_peer_lag_entries{peer="2"}', values: '500000x40' }
       - { series: 'logdrive_requests_refused_total{reason="busy"}', values: '0+9x40' }
@@ -45,6 +46,7 @@ tests:
           - { labels: '{alertname="LogdrivePeerRefused"}', value: 1 }
           - { labels: '{alertname="LogdriveLossyLink"}', value: 1 }
           - { labels: '{alertname="LogdriveClockOffset"}', value: 1 }
+          - { labels: '{alertname="LogdriveClusterTime"}', value: 1 }
           - { labels: '{alertname="LogdriveFrequentElections"}', value: 1 }
           - { labels: '{alertname="LogdriveLag"}', value: 1 }
           - { labels: '{alertname="LogdriveRequestsRefused"}', value: 1 }
@@ -73,6 +75,7 @@ tests:
       - { series: 'logdrive_peer_refused{peer="2"}', values: '0x40' }
       - { series: 'logdrive_peer_retransmission_ratio{peer="2"}', values: '0.001x40' }
       - { series: 'logdrive_peer_clock_offset_seconds{peer="2"}', values: '0.002x40' }
+      - { series: 'logdrive_clock_offset_seconds', values: '0.001x40' }
       - { series: 'logdrive_elections_total{cause="leader_lost"}', values: '0x25 300x15' }
       - { series: 'logdrive_peer_lag_entries{peer="2"}', values: '900x40' }
       - { series: 'logdrive_requests_refused_total{reason="busy"}', values: '9x40' }

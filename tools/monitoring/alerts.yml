@@ -81,6 +81,14 @@ groups:
           summary: "{{ $labels.instance }} and node {{ $labels.peer }} disagree about the time"
           description: "Check `timedatectl` on both machines."
 
+      - alert: LogdriveClusterTime
+        expr: abs(logdrive_clock_offset_seconds) > 0.5 or logdrive_groups_ahead_in_time > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The system clock or some groups of {{ $labels.instance }} differ from the cluster's time"
+          description: "Check `timedatectl`. If the clocks are right, run `logdrive cluster correct-time`."
+
       - alert: LogdriveFrequentElections
         expr: sum without (cause) (rate(logdrive_elections_total{cause=~"leader_lost|quorum_lost|retry"}[5m])) > 0
         for: 15m

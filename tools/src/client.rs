@@ -5,6 +5,7 @@ pub(crate) mod login;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use logdrive::api::ClockStatus;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -83,6 +84,7 @@ pub(crate) struct CoreReport {
     pub(crate) making_way: bool,
     pub(crate) disk_failing: bool,
     pub(crate) snapshots_failing: Option<String>,
+    pub(crate) clock: ClockStatus,
 }
 
 impl NodeReport {
@@ -91,6 +93,11 @@ impl NodeReport {
         (1..=self.groups.saturating_sub(self.dynamic_groups.len() as u64))
             .chain(self.dynamic_groups.iter().copied())
             .collect()
+    }
+
+    /// The clocks of all cores.
+    pub(crate) fn clock(&self) -> ClockStatus {
+        self.cores.iter().map(|core| core.clock).fold(ClockStatus::default(), ClockStatus::merge)
     }
 
     /// A counter's total over all cores.

@@ -22,6 +22,7 @@ mod serve;
 mod simulate;
 mod snapshot;
 mod status;
+mod time;
 mod upgrade;
 mod wal;
 
@@ -62,7 +63,7 @@ enum Command {
     ///
     /// Prints the plan with its cost, and applies it. The cluster finishes the moves even if this command is interrupted.
     Rebalance(placement::rebalance::Args),
-    /// Upgrade the cluster once all nodes run this version, or rebuild its catalog.
+    /// Upgrade the cluster once all nodes run this version, rebuild its catalog, or correct its time.
     #[command(subcommand)]
     Cluster(upgrade::Command),
     /// Copy the keys of a running Redis into the cluster.

@@ -10,7 +10,7 @@ use crate::client::{Connection, KnownNode, NodeReport, RequestError};
 use crate::config::Bytes;
 use crate::failure::{Exit, Failure};
 use crate::group::Deadline;
-use crate::output;
+use crate::{output, time};
 
 /// Arguments of `status`.
 #[derive(Debug, clap::Args)]
@@ -252,6 +252,7 @@ impl ClusterStatus {
             ),
             false => writeln!(text, "the cluster is at level {}", self.level),
         };
+        text += &self.clocks();
         if let Some(overview) = &self.placement {
             text += &crate::placement::nodes::summary(overview);
         } else if self.nodes.iter().flat_map(|node| &node.report).any(|report| report.has_catalog) {
@@ -259,6 +260,21 @@ impl ClusterStatus {
                 "the catalog has no leader: data is served without it, but groups cannot be moved or split\n";
         }
         text + &self.backpressure() + &self.problems()
+    }
+
+    /// The cluster's time, and what disagrees with it. Requests are still served, so that does not affect the exit code.
+    fn clocks(&self) -> String {
+        let reports = || self.nodes.iter().flat_map(|node| &node.report);
+        let mut problems = String::new();
+        for report in reports() {
+            time::problems(&report.clock())
+                .for_each(|it| _ = writeln!(problems, "node {}: {it}", report.node));
+        }
+        if !problems.is_empty() {
+            problems +=
+                "set the system clocks right; if a difference remains, run `logdrive cluster correct-time`\n";
+        }
+        time::summary(reports().map(NodeReport::clock)).unwrap_or_default() + &problems
     }
 
     /// One line for each node that has met backpressure. These are totals since startup, so they do not affect the exit code.

@@ -30,6 +30,11 @@ pub(crate) enum Command {
         #[command(flatten)]
         common: CommonArgs,
     },
+    /// Set the cluster's time to the system clocks, and correct the groups that have run ahead.
+    ///
+    /// Set the system clocks right first. Expired keys stay expired, and the others keep the time that they have left. Repeating the
+    /// command is harmless. Exits with 5 if a node does not answer or the clocks disagree, and with 7 if some groups stay ahead.
+    CorrectTime(crate::time::Args),
     /// Replace a catalog whose majority is lost with one that is built from the groups.
     ///
     /// No data is touched. Weights, drains, queued moves and the settings of `rebalance` are forgotten.
@@ -76,6 +81,7 @@ struct Upgraded {
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
         Command::Upgrade { without, common } => upgrade(without, common),
+        Command::CorrectTime(args) => crate::time::correct(args),
         Command::RebuildCatalog { force, common } => placement::rebuild(*force, common),
     }
 }

@@ -182,6 +182,14 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
         self.inner.time_entry()
     }
 
+    fn correction_entry(&self) -> &[u8] {
+        self.inner.correction_entry()
+    }
+
+    fn applied_time(&self, slot: u32) -> u64 {
+        if self.catalog(slot).is_some() { 0 } else { self.inner.applied_time(slot) }
+    }
+
     fn reads_time(&self) -> bool {
         self.inner.reads_time()
     }

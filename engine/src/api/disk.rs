@@ -121,6 +121,14 @@ pub trait DiskMachine: Send + Sync + 'static {
     fn time_entry(&self) -> &[u8] {
         &[]
     }
+    /// See [`StateMachine::correction_entry`](super::StateMachine::correction_entry). Runs on a core.
+    fn correction_entry(&self) -> &[u8] {
+        &[]
+    }
+    /// The time of day that the group has reached; 0 if it has none. Asked after every commit.
+    fn applied_time(&self, _group: &Self::Group) -> u64 {
+        0
+    }
     /// See [`StateMachine::query_at`](super::StateMachine::query_at).
     fn query_at(
         &self,

@@ -140,6 +140,10 @@ pub const VIEWS_PER_GROUP_MAX: usize = 4;
 /// timestamp it has seen, because the next leader's time may be behind. Machines that do not use time keep
 /// the default methods and pay nothing.
 ///
+/// Timestamps do not follow a step of the system clocks, but a cluster that starts with wrong clocks has nothing else to go by.
+/// To recover from that, keep a [`GroupClock`](super::GroupClock) for each group, and implement
+/// [`StateMachine::correction_entry`] and [`StateMachine::applied_time`].
+///
 /// # What the machine must guarantee
 ///
 /// - A view writes the state as of its `freeze`, regardless of what is applied later.
@@ -208,6 +212,15 @@ pub trait StateMachine: 'static {
     /// A payload whose only effect is to advance the time.
     fn time_entry(&self) -> &[u8] {
         &[]
+    }
+    /// A payload whose only effect is [`GroupClock::corrected`](super::GroupClock::corrected). A leader appends it to a group that is
+    /// ahead when the operator asks, from cluster level 6 on.
+    fn correction_entry(&self) -> &[u8] {
+        &[]
+    }
+    /// The time of day that a group has reached; 0 if it has none.
+    fn applied_time(&self, _slot: u32) -> u64 {
+        0
     }
     /// Like `query`, but at `time`, which may be ahead of the latest applied timestamp and is 0 if unknown.
     /// Returns true if the answer depends on something that expired between the two. A leader then commits

@@ -12,6 +12,7 @@ mod session;
 mod settings;
 mod shortage;
 mod snapshot;
+mod time;
 
 pub use changes::{Change, ChangesError};
 pub use checkpoint::{CheckpointLoader, stream_checkpoint};
@@ -28,3 +29,4 @@ pub(crate) use settings::EVERY_ENTRIES_DEFAULT;
 pub use settings::{CoreSettings, LimitError, PAYLOAD_BYTES_MAX, ReadPolicy, SnapshotSettings, TimingPreset};
 pub use shortage::Shortage;
 pub use snapshot::{BadSnapshot, BytesLoading, BytesView, exactly};
+pub use time::{CLOCK_TOLERANCE_MS, ClockStatus, CorrectTimeError, GroupClock};

@@ -17,6 +17,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub fn turn(&mut self, now: Moment) -> Result<(), Fatal> {
         self.advance_clock(now);
         self.answer_pulses();
+        self.review_clock();
         self.poll_log()?;
         self.poll_log_pressure();
         self.expire_deadlines();
@@ -82,7 +83,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     #[inline]
-    fn deadlines(&self) -> [(&'static str, Moment); 20] {
+    fn deadlines(&self) -> [(&'static str, Moment); 21] {
         let at = |nanos: Option<u64>| nanos.map_or(Moment::NEVER, Moment);
         [
             ("a group's timer", self.parts.groups.next_timer()),
@@ -108,6 +109,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             ("the machine on disk", self.next_disk_work()),
             ("snapshots", self.next_snapshot_work()),
             ("an expiry in the state machine", self.next_expiry_scan()),
+            ("groups that are ahead in time", self.clocks.next_group_check.unwrap_or(Moment::NEVER)),
         ]
     }
 
@@ -137,6 +139,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.invite_when_due();
         self.repair_when_due();
         self.scan_expiries_when_due();
+        self.check_group_times_when_due();
     }
 
     fn send_commit_notices(&mut self) {

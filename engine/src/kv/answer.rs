@@ -37,7 +37,10 @@ pub(super) fn answer_query(context: &ReadContext<'_>, query: AnyQueryView<'_>, r
         AnyQueryView::Basic(QueryView::Exists { keys }) => {
             Reply::Integer(keys.filter(|key| context.find(key).is_some()).count() as i64)
         }
-        AnyQueryView::End { key } => Reply::Integer(end(key)),
+        AnyQueryView::End { key } => match end(key) {
+            end @ ..0 => Reply::Integer(end),
+            end => Reply::Integer(context.group.group_clock().time_of_day_at(end as u64) as i64),
+        },
         AnyQueryView::TimeLeft { key } => match end(key) {
             end @ ..0 => Reply::Integer(end),
             end => Reply::Integer(end.saturating_sub_unsigned(context.time)),

@@ -59,6 +59,8 @@ const TRANSACTION: u8 = 0;
 const FLAG_IF_ABSENT: u8 = 1;
 const FLAG_IF_PRESENT: u8 = 2;
 const FLAG_GET: u8 = 4;
+/// Makes [`TIME`] a correction, from cluster level 6 on (since COMMIT).
+const FLAG_CORRECTION: u8 = 1;
 
 /// A write to one group, with the semantics of the named Redis command. All keys must belong to that group.
 ///
@@ -278,7 +280,7 @@ pub enum AnyCommandView<'a> {
         watched: Pairs<'a>,
         steps: Strings<'a>,
     },
-    /// Only advances the group's clock.
+    /// Only advances or corrects the group's clock.
     Time,
 }
 
@@ -316,7 +318,8 @@ impl<'a> AnyCommandView<'a> {
     }
 
     fn read(operation: u8, flags: u8, mut strings: Strings<'a>) -> Result<AnyCommandView<'a>, Malformed> {
-        if flags != 0 && !matches!(operation, SET | SET_FOR | EXPIRE) {
+        if flags != 0 && !matches!((operation, flags), (SET | SET_FOR | EXPIRE, _) | (TIME, FLAG_CORRECTION))
+        {
             return Err(Malformed);
         }
         Ok(match operation {
@@ -373,6 +376,12 @@ impl<'a> AnyCommandView<'a> {
 
 /// An entry that only advances the clock.
 pub(super) const TIME_ENTRY: &[u8] = &[TIMED, TIME, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+/// An entry that only corrects the clock.
+pub(super) const CORRECTION_ENTRY: &[u8] = &[TIMED, TIME, FLAG_CORRECTION, 0, 0, 0, 0, 0, 0, 0, 0];
+
+pub(super) fn is_correction(payload: &[u8]) -> bool {
+    matches!(payload, [TIMED, TIME, FLAG_CORRECTION, ..])
+}
 
 /// Whether a command answers with, copies or builds a value that may be far longer than the command.
 pub(super) fn is_costly(payload: &[u8]) -> bool {

@@ -33,7 +33,7 @@ impl<'a> Draft<'a> {
     pub(super) fn new(group: &'a Table, time: u64, seed: u64) -> Draft<'a> {
         let mut copy = Table::default();
         copy.begin(group.index() + 1, false);
-        copy.advance_clock(time.max(group.clock()));
+        copy.set_clock(group.group_clock().advanced(time));
         Draft {
             group,
             fetch: None,
@@ -79,7 +79,7 @@ impl<'a> Draft<'a> {
 
     /// The time at which the commands take effect, in milliseconds since 1970.
     pub fn time(&self) -> u64 {
-        self.copy.clock()
+        self.copy.group_clock().time_of_day()
     }
 
     /// The keys accessed, with their original versions.

@@ -71,7 +71,7 @@ impl Table {
         expiry: Expiry,
         reply: &mut Vec<u8>,
     ) {
-        let clock = self.clock();
+        let (clock, expiry) = (self.clock(), expiry.on(self.group_clock()));
         let set = self.change(key, |before| {
             if get && !reply_previous(before, reply) {
                 return (Change::Nothing, true);
@@ -92,7 +92,7 @@ impl Table {
     }
 
     fn get_expire(&mut self, key: &[u8], expiry: Expiry, reply: &mut Vec<u8>) {
-        let clock = self.clock();
+        let (clock, expiry) = (self.clock(), expiry.on(self.group_clock()));
         self.change(key, |before| {
             if !reply_previous(before, reply) {
                 return (Change::Nothing, ());
@@ -103,7 +103,7 @@ impl Table {
     }
 
     fn expire(&mut self, key: &[u8], expiry: Expiry, condition: ExpireIf) -> Reply<'static> {
-        let clock = self.clock();
+        let (clock, expiry) = (self.clock(), expiry.on(self.group_clock()));
         self.change(key, |before| {
             let Some(LiveValue { end: before, .. }) = before else {
                 return (Change::Nothing, Reply::Integer(0));

@@ -1,6 +1,7 @@
 //! Key expiry. Times are in milliseconds, and absolute times count from 1970.
 
 use super::encoding::{Malformed, number, put_string};
+use crate::api::GroupClock;
 
 /// The expiry time of a persistent key.
 pub(super) const NEVER: u64 = u64::MAX;
@@ -23,6 +24,14 @@ pub enum Expiry {
 }
 
 impl Expiry {
+    /// Converts a time of day to a reading of the group's clock.
+    pub(super) fn on(self, clock: GroupClock) -> Expiry {
+        match self {
+            Expiry::At(millis) => Expiry::At(millis.saturating_add_unsigned(clock.offset())),
+            relative => relative,
+        }
+    }
+
     /// The new expiry time, given the group's `clock` and the old expiry `before`. A result at or before
     /// `clock` means that the key has expired.
     pub(super) fn end(self, clock: u64, before: u64) -> u64 {

@@ -1,6 +1,6 @@
 //! Loading a group from a snapshot.
 
-use crate::api::BadSnapshot;
+use crate::api::{BadSnapshot, GroupClock};
 
 use super::expiry::NEVER;
 use super::object::{Kind, Object, Value};
@@ -11,7 +11,7 @@ use super::slots::Ownership;
 use super::table::Table;
 use super::view::{
     CLOCK_BYTES, END_OF_RECORDS, HAS_EXPIRY, HEADER_BYTES, IS_OBJECT, MAGIC, RECORD_HEADER_BYTES,
-    TRAILER_BYTES, VERSION, VERSION_SPLIT, VERSION_UNTIMED, clock_digest,
+    TRAILER_BYTES, VERSION, VERSION_CORRECTED, VERSION_SPLIT, VERSION_UNTIMED, clock_digest,
 };
 
 /// The maximum size of a key plus value, equal to the log's payload limit.
@@ -48,6 +48,8 @@ pub struct KvLoading {
     /// An incomplete item.
     pending: Vec<u8>,
     digest: u64,
+    /// From the header of version 5; otherwise 0.
+    clock_offset: u64,
     /// Order and key of the last record.
     last: Option<(u32, Vec<u8>)>,
     /// The collection whose items are being read.
@@ -71,6 +73,7 @@ impl KvLoading {
             at: 0,
             pending: Vec::new(),
             digest: 0,
+            clock_offset: 0,
             last: None,
             object: None,
         }
@@ -140,8 +143,8 @@ impl KvLoading {
                 None => Ok(None),
             },
             Expect::Clock => Ok(bytes.split_first_chunk::<CLOCK_BYTES>().map(|(clock, rest)| {
-                let clock = u64::from_le_bytes(*clock);
-                self.table.advance_clock(clock);
+                let clock = GroupClock::new(u64::from_le_bytes(*clock), self.clock_offset);
+                self.table.set_clock(clock);
                 self.digest = clock_digest(clock);
                 self.expect = Expect::TimedRecords;
                 rest
@@ -166,14 +169,20 @@ impl KvLoading {
         if magic != u32::from_le_bytes(MAGIC) {
             return Err(BadSnapshot::Malformed { at: 0, what: "the wrong magic", found: u64::from(magic) });
         }
-        if !(VERSION_UNTIMED..=VERSION_SPLIT).contains(&version) {
-            return Err(BadSnapshot::Version { found: version, known: VERSION_SPLIT });
+        if !(VERSION_UNTIMED..=VERSION_CORRECTED).contains(&version) {
+            return Err(BadSnapshot::Version { found: version, known: VERSION_CORRECTED });
         }
         let keys = u64::from(u32_at(header, 12)) << 32 | u64::from(u32_at(header, 8));
+        if version == VERSION_CORRECTED {
+            self.clock_offset = keys;
+            let invalid =
+                BadSnapshot::Malformed { at: self.at, what: "an invalid clock offset", found: keys };
+            return if self.at == 0 && keys > 0 { Ok(()) } else { Err(invalid) };
+        }
         if version == VERSION_SPLIT {
+            let is_first = self.table.ownership.is_none();
             let invalid = BadSnapshot::Malformed { at: self.at, what: "invalid slots", found: keys };
-            self.table.ownership =
-                Some(Ownership::decode(&header[8..]).filter(|_| self.at == 0).ok_or(invalid)?);
+            self.table.ownership = Some(Ownership::decode(&header[8..]).filter(|_| is_first).ok_or(invalid)?);
             return Ok(());
         }
         let ownership = self.table.ownership;

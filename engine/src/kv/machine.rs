@@ -6,7 +6,7 @@ use std::rc::Rc;
 use logdrive_shard::{GroupId, LogIndex};
 
 use super::answer::answer;
-use super::codec::{AnyCommandView, TIME_ENTRY, allowance, is_costly, time_at};
+use super::codec::{AnyCommandView, CORRECTION_ENTRY, TIME_ENTRY, allowance, is_costly, time_at};
 use super::draft::Draft;
 use super::entry;
 use super::expiry_schedule::ExpirySchedule;
@@ -83,10 +83,10 @@ impl KvMachine {
         };
         let allowance = allowance(payload);
         self.groups[slot as usize].begin(index.0, allowance.is_some());
-        self.groups[slot as usize].advance_clock(time);
+        self.groups[slot as usize].apply_timestamp(time, payload);
         if command == AnyCommandView::Clear {
             let mut empty = Table::default();
-            empty.advance_clock(self.groups[slot as usize].clock());
+            empty.set_clock(self.groups[slot as usize].group_clock());
             empty.ownership = self.ownership(slot);
             self.replace(slot, empty);
         }
@@ -246,6 +246,14 @@ impl StateMachine for KvMachine {
 
     fn time_entry(&self) -> &[u8] {
         TIME_ENTRY
+    }
+
+    fn correction_entry(&self) -> &[u8] {
+        CORRECTION_ENTRY
+    }
+
+    fn applied_time(&self, slot: u32) -> u64 {
+        self.groups.get(slot as usize).map_or(0, |group| group.group_clock().time_of_day())
     }
 
     fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {

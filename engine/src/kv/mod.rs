@@ -11,7 +11,7 @@
 //!
 //! # Time
 //!
-//! Each group's state includes a clock: the highest timestamp that a leader wrote into an entry. Once that
+//! Each group's state includes a [clock](crate::api::GroupClock), which the timestamps in its entries advance. Once that
 //! clock reaches a key's expiry, the key is invisible to commands, digests and snapshots on every replica.
 //! Each replica frees the memory at its own pace. This module reads no other clock;
 //! [`StateMachine::time_at`](crate::api::StateMachine::time_at) explains where timestamps come from.

@@ -10,6 +10,7 @@ use super::table::{LiveValue, Table};
 /// A group at the time of a read, which may be ahead of the group's clock.
 pub(super) struct ReadContext<'a> {
     pub(super) group: &'a Table,
+    /// What the group's clock would show.
     pub(super) time: u64,
     /// The read saw a key that expired between the group's clock and `time`.
     saw_expired: Cell<bool>,
@@ -20,7 +21,7 @@ pub(super) struct ReadContext<'a> {
 impl<'a> ReadContext<'a> {
     /// `seed` is for commands that answer with a random choice.
     pub(super) fn new(group: &'a Table, time: u64, seed: u64) -> ReadContext<'a> {
-        let time = time.max(group.clock());
+        let time = group.group_clock().advanced(time).now();
         ReadContext { group, time, saw_expired: Cell::new(false), random: Cell::new(mix(seed ^ time)) }
     }
 

@@ -293,9 +293,9 @@ fn records_in_another_order_or_twice_are_an_error() {
         assert!(matches!(error, BadSnapshot::Malformed { at, .. } if at == (HEADER_BYTES + record) as u64));
     }
     let mut newer = bytes.clone();
-    newer[4] = 5;
+    newer[4] = 6;
     let error = load(&mut machine(), 0, &newer, 5).unwrap_err();
-    assert_eq!(error, BadSnapshot::Version { found: 5, known: 4 });
+    assert_eq!(error, BadSnapshot::Version { found: 6, known: 5 });
     let error = load(&mut machine(), 0, &bytes[..bytes.len() - 1], 100).unwrap_err();
     assert_eq!(error, BadSnapshot::Truncated { bytes: bytes.len() as u64 - 1 });
     let longer = [&bytes[..], &[0]].concat();

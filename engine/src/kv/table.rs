@@ -8,11 +8,13 @@ use hashbrown::HashTable;
 
 use crate::api::VIEWS_PER_GROUP_MAX;
 
+use super::codec::is_correction;
 use super::expiry::NEVER;
 use super::order::{address, bucket_hash, hash_of, order};
 use super::record::{Content, Record};
 use super::slots::Ownership;
 use super::view::{Overlay, RECORD_HEADER_BYTES, clock_digest};
+use crate::api::GroupClock;
 
 /// The average number of keys per chunk that triggers a split. A split moves one chunk's keys, so smaller
 /// chunks give shorter but more frequent pauses. At 128, a million keys need 8,000 chunks with 256 KiB of
@@ -100,8 +102,9 @@ pub(super) struct Table {
     /// The total size of the keys and values.
     bytes: u64,
     views: Vec<Rc<RefCell<Overlay>>>,
-    /// The group's clock: the highest timestamp applied.
+    /// The two parts of the group's [`GroupClock`]. All expiry times are readings of that clock.
     clock: u64,
+    clock_offset: u64,
     /// The entry that is being applied.
     index: u64,
     /// Whether that entry is [limited](super::limit_entry).
@@ -145,14 +148,24 @@ impl Table {
         std::mem::take(&mut self.copied)
     }
 
-    /// The group's clock: the highest timestamp applied.
+    /// What the group's clock shows.
     pub(super) fn clock(&self) -> u64 {
         self.clock
     }
 
-    /// Advances the clock to an entry's timestamp. It never goes back.
-    pub(super) fn advance_clock(&mut self, time: u64) {
-        self.clock = self.clock.max(time);
+    pub(super) fn group_clock(&self) -> GroupClock {
+        GroupClock::new(self.clock, self.clock_offset)
+    }
+
+    pub(super) fn set_clock(&mut self, clock: GroupClock) {
+        (self.clock, self.clock_offset) = (clock.now(), clock.offset());
+    }
+
+    /// Advances the clock to the timestamp of an entry, or corrects it if that is the entry's purpose.
+    #[inline]
+    pub(super) fn apply_timestamp(&mut self, time: u64, payload: &[u8]) {
+        let clock = self.group_clock();
+        self.set_clock(if is_correction(payload) { clock.corrected(time) } else { clock.advanced(time) });
     }
 
     /// Starts applying the entry at `index`.
@@ -195,13 +208,17 @@ impl Table {
         self.clock > 0 || !self.ends.is_empty()
     }
 
-    /// The next expiry time, or [`NEVER`].
+    /// The time of day of the next expiry, or [`NEVER`].
     pub(super) fn next_end(&self) -> u64 {
         match self.ends.first() {
             None => NEVER,
-            Some(first) if first.0 > self.clock => first.0,
+            Some(first) if first.0 > self.clock => first.0 - self.clock_offset,
             // Skip keys that have expired but are not freed yet.
-            Some(_) => self.ends.range((self.clock + 1, 0)..).next().map_or(NEVER, |first| first.0),
+            Some(_) => self
+                .ends
+                .range((self.clock + 1, 0)..)
+                .next()
+                .map_or(NEVER, |first| first.0 - self.clock_offset),
         }
     }
 
@@ -512,7 +529,7 @@ impl Table {
         self.iter()
             .map(Record::digest)
             .chain(self.ownership.map(Ownership::digest))
-            .fold(clock_digest(self.clock), u64::wrapping_add)
+            .fold(clock_digest(self.group_clock()), u64::wrapping_add)
     }
 
     /// Takes the table apart for incremental freeing.

@@ -414,3 +414,32 @@ proptest! {
         prop_assert_eq!(found, expected);
     }
 }
+
+#[test]
+fn a_correction_survives_snapshots_splits_and_flushes() {
+    let mut m = machine();
+    check(&mut m, 9_000, set(b"old", b"v", Expiry::After(300)), OK);
+    let mut correction = m.correction_entry().to_vec();
+    correction[3..].copy_from_slice(&1_000_u64.to_le_bytes());
+    let digest = m.digest(0);
+    let entry = ApplyEntry { slot: 0, group: GroupId(1), index: LogIndex(1), payload: &correction };
+    m.apply(&[entry], &mut Replies::default());
+    assert_ne!(m.digest(0), digest);
+    assert_eq!((m.applied_time(0), m.next_end(None)), (1_000, Some((1_300, 0))));
+    assert_eq!(ask(&m, 1_100, AnyQuery::TimeLeft { key: b"old" }), (200, false));
+    assert_eq!(ask(&m, 1_300, AnyQuery::TimeLeft { key: b"old" }), (-2, true));
+
+    let whole = snapshot(&mut m);
+    assert_eq!(whole[..16], [&b"LDKV\x05\0\0\0"[..], &8_000_u64.to_le_bytes()].concat());
+    let half = m.split(0, GroupId(3), &slots::Split::new(0..16_384, 1).unwrap().encode()).unwrap();
+    for bytes in [whole, half] {
+        let mut loading = m.begin_load(0);
+        m.load_part(&mut loading, &bytes).unwrap();
+        m.finish_load(0, loading).unwrap();
+        assert_eq!(ask(&m, 1_100, AnyQuery::End { key: b"old" }), (1_300, false));
+        check(&mut m, 1_100, AnyCommand::Clear, OK);
+        check(&mut m, 1_100, set(b"new", b"v", Expiry::At(1_500)), OK);
+        assert_eq!(ask(&m, 1_200, AnyQuery::TimeLeft { key: b"new" }), (300, false));
+        assert_eq!(m.draft(0, 1_200).time(), 1_200);
+    }
+}

@@ -37,6 +37,14 @@
 //! state     in version 1, 2 or 3, with its own header
 //! ```
 //!
+//! Version 5 (since COMMIT, cluster level 6) is written for a group whose clock was corrected. The clock and the expiry times in its
+//! state are ahead of the time of day by the offset, which the digest covers:
+//!
+//! ```text
+//! header    magic "LDKV", version (u32), offset (u64), which is not 0
+//! state     in version 2, 3 or 4, with its own header
+//! ```
+//!
 //! Other integers are little-endian, and times are milliseconds since 1970. A key's order is bits 25 to 56 of
 //! its XXH3 hash, reversed. It is the same on every machine, so equal states give equal bytes.
 
@@ -52,12 +60,14 @@ use super::saved::SavedRecords;
 use super::slots::Ownership;
 use super::table::{Chunk, Table};
 use super::undo::Undo;
+use crate::api::GroupClock;
 
 pub(super) const MAGIC: [u8; 4] = *b"LDKV";
 pub(super) const VERSION_UNTIMED: u32 = 1;
 pub(super) const VERSION_TIMED: u32 = 2;
 pub(super) const VERSION: u32 = 3;
 pub(super) const VERSION_SPLIT: u32 = 4;
+pub(super) const VERSION_CORRECTED: u32 = 5;
 pub(super) const HEADER_BYTES: usize = 16;
 pub(super) const CLOCK_BYTES: usize = 8;
 /// The key length bit that marks an expiring key.
@@ -98,7 +108,7 @@ pub(super) struct Overlay {
     /// The number of keys at the freeze.
     keys: u64,
     /// The clock at the freeze. Keys expired by then are invisible. Version 1 does not store it.
-    clock: u64,
+    clock: GroupClock,
     version: u32,
     ownership: Option<Ownership>,
     /// All keys of a lower order are written.
@@ -117,7 +127,7 @@ impl Overlay {
         Overlay {
             epoch: table.epoch(),
             keys,
-            clock: table.clock(),
+            clock: table.group_clock(),
             version: match (table.is_typed(), table.is_timed()) {
                 (true, _) => VERSION,
                 (false, true) => VERSION_TIMED,
@@ -137,7 +147,7 @@ impl Overlay {
 
     /// Whether it sees the record, written or not.
     fn sees(&self, record: &Record) -> bool {
-        record.epoch() < self.epoch && record.is_live(self.clock)
+        record.epoch() < self.epoch && record.is_live(self.clock.now())
     }
 
     /// Whether it sees the record and has not written it yet.
@@ -228,6 +238,7 @@ impl KvView {
         let start = out.len();
         if !self.begun {
             self.begun = true;
+            put_clock_offset(overlay.clock, out);
             if let Some(ownership) = overlay.ownership {
                 out.extend_from_slice(&MAGIC);
                 out.extend_from_slice(&VERSION_SPLIT.to_le_bytes());
@@ -237,7 +248,7 @@ impl KvView {
             out.extend_from_slice(&overlay.version.to_le_bytes());
             out.extend_from_slice(&overlay.keys.to_le_bytes());
             if overlay.is_timed() {
-                out.extend_from_slice(&overlay.clock.to_le_bytes());
+                out.extend_from_slice(&overlay.clock.now().to_le_bytes());
                 self.digest = clock_digest(overlay.clock);
             }
         }
@@ -367,7 +378,15 @@ pub(super) fn put_head(record: &Record, out: &mut Vec<u8>) {
     }
 }
 
+/// Appends the header of version 5, if the clock needs it.
+pub(super) fn put_clock_offset(clock: GroupClock, out: &mut Vec<u8>) {
+    if clock.offset() > 0 {
+        out.extend([&MAGIC[..], &VERSION_CORRECTED.to_le_bytes(), &clock.offset().to_le_bytes()].concat());
+    }
+}
+
 /// The clock's contribution to the digest.
-pub(super) fn clock_digest(clock: u64) -> u64 {
-    if clock == 0 { 0 } else { mix(clock) }
+pub(super) fn clock_digest(clock: GroupClock) -> u64 {
+    let digest = |number| if number == 0 { 0 } else { mix(number) };
+    digest(clock.now()).wrapping_add(digest(clock.offset()).rotate_left(1))
 }

@@ -11,6 +11,7 @@
 //!   Key-value entries may be [limited](crate::kv::limit_entry), and the store on disk keeps collections as trees.
 //!   Large replies in one session no longer end others.
 //!   Splits and moves ask nodes for room, splits queue in the catalog, and stalled operations show why and end.
+//!   A group's clock can be corrected.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through
 //! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.

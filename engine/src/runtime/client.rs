@@ -158,6 +158,11 @@ impl CoreClient {
         self.core.hears(node)
     }
 
+    /// How many milliseconds the system clock is ahead of the cluster's time; 0 if they agree.
+    pub fn system_clock_ahead_ms(&self) -> i64 {
+        self.core.system_clock_ahead_ms()
+    }
+
     /// Increases when this node sees a leader change. Cached leader information is valid while it stays the
     /// same.
     pub fn leadership_epoch(&self) -> u64 {
@@ -312,7 +317,10 @@ impl CoreClient {
         self.ask_cores(|reply| InboxItem::Drain(draining, reply)).await;
     }
 
-    async fn ask_cores<T>(&self, item: impl Fn(super::reply::ReplySender<T>) -> InboxItem) -> Vec<T> {
+    pub(super) async fn ask_cores<T>(
+        &self,
+        item: impl Fn(super::reply::ReplySender<T>) -> InboxItem,
+    ) -> Vec<T> {
         let asked: Vec<_> = self
             .base()
             .node

@@ -12,11 +12,22 @@ pub(crate) fn now() -> Moment {
     Moment(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
 }
 
-/// Wall-clock time in milliseconds since 1970 (`CLOCK_REALTIME`). It may be wrong or jump back, so only
+/// Wall-clock time in milliseconds since 1970 (`CLOCK_REALTIME`). It may be wrong or jump, so only
 /// [`Core::set_clock`](crate::core::Core::set_clock) uses it.
 pub(crate) fn time() -> u64 {
     let time = clock_gettime(ClockId::Realtime);
     u64::try_from(time.tv_sec).unwrap_or(0) * 1_000 + time.tv_nsec as u64 / 1_000_000
+}
+
+/// Both clocks at one instant: the quickest of three readings. A thread that is descheduled between the two would take the pause for
+/// a step.
+pub(crate) fn now_and_time() -> (Moment, u64) {
+    let read = || {
+        let (before, time, after) = (now(), time(), now());
+        (after.since(before), after, time)
+    };
+    let (_, now, time) = read().min(read()).min(read());
+    (now, time)
 }
 
 /// Converts a caller's deadline.

@@ -60,6 +60,8 @@ pub(crate) trait LocalCore {
     fn take_answers(&self, port: PortId, answers: &mut Completions);
     /// Whether another node has been heard from recently.
     fn hears(&self, node: NodeId) -> bool;
+    /// How far the system clock is ahead of the cluster's time; 0 if they agree.
+    fn system_clock_ahead_ms(&self) -> i64;
 }
 
 pub(crate) struct CoreTask {
@@ -126,7 +128,8 @@ impl CoreTask {
         core.time_slices(clock::now);
         // The first call starts the recording.
         core.take_group_events();
-        core.set_clock(clock::now(), clock::time());
+        let (now, time) = clock::now_and_time();
+        core.set_clock(now, time);
         let embedded_port = core.add_port();
         let limits = Limits {
             requests_max: node.settings.runtime.mesh_requests_max,
@@ -541,5 +544,14 @@ impl LocalCore for CoreTask {
 
     fn hears(&self, node: NodeId) -> bool {
         self.with_core(|core| core.hears(node)).unwrap_or(false)
+    }
+
+    fn system_clock_ahead_ms(&self) -> i64 {
+        let (now, time) = clock::now_and_time();
+        let status = self.with_core(|core| {
+            core.set_clock(now, time);
+            core.clock_status()
+        });
+        status.filter(|status| !status.agrees_with_system()).map_or(0, |status| status.system_ahead_ms)
     }
 }

@@ -376,7 +376,10 @@ impl Engine {
         clock::now() < until
     }
 
-    fn ask_all<T>(&self, item: impl Fn(ReplySender<T>) -> InboxItem) -> Vec<Option<ReplyReceiver<T>>> {
+    pub(super) fn ask_all<T>(
+        &self,
+        item: impl Fn(ReplySender<T>) -> InboxItem,
+    ) -> Vec<Option<ReplyReceiver<T>>> {
         let ask = |inbox: &super::inbox::Inbox| {
             let (sender, waiting) = reply();
             inbox.put(item(sender)).is_ok().then_some(waiting)

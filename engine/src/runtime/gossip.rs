@@ -58,6 +58,7 @@ pub(crate) fn send_to_all(task: &CoreTask, connector: &Connector) {
     let level = connector.identity.level();
     task.level.set(level);
     task.with_core(|core| core.set_level(level));
+    task.with_core(|core| core.set_node_count(task.base.node.known_nodes.nodes().len()));
     task.base.turn.notify();
 }
 

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId};
 
-use crate::api::{Answer, ApplyFailure, Busy, Error, GroupCounters, GroupOperation, ReadPolicy};
+use crate::api::{
+    Answer, ApplyFailure, Busy, CorrectTimeError, Error, GroupCounters, GroupOperation, ReadPolicy,
+};
 use crate::core::{
     ChangeBatch, CoreHealth, CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary,
 };
@@ -85,6 +87,8 @@ pub(crate) enum InboxItem {
     ResumeDialling,
     /// Move leaders off and keep them off, or let them come back.
     Drain(bool, ReplySender<()>),
+    /// Correct the time; forward too, if true.
+    CorrectTime(bool, ReplySender<Result<(), CorrectTimeError>>),
     /// All groups of the core.
     GroupList(ReplySender<Vec<GroupSummary>>),
     /// Jobs of a machine on disk that are done.

@@ -35,6 +35,7 @@ mod connect;
 mod connection;
 mod connector;
 mod core_task;
+mod correction;
 mod demand;
 mod dial;
 mod embedded;

@@ -32,7 +32,7 @@ use super::shared::Node;
 use super::start_error::StartError;
 use super::status::LedGroups;
 use super::workers::Pool;
-use super::{accept, changes, clock, gossip, meter, node_admin, upgrade, watchdog};
+use super::{accept, changes, clock, correction, gossip, meter, node_admin, upgrade, watchdog};
 
 /// Creates a core's state machine, on that core's thread.
 pub(crate) type MachineFactory = Arc<dyn Fn(CoreId) -> ErasedMachine + Send + Sync>;
@@ -402,6 +402,7 @@ fn take_item(
             let _ = task.input(Event::Drain(draining));
             reply.send(());
         }
+        InboxItem::CorrectTime(may_advance, reply) => reply.send(correction::on_core(task, may_advance)),
         InboxItem::GroupList(reply) => {
             let mut list = Vec::new();
             if task.with_core(|core| core.group_list(&mut list)).is_some() {

@@ -31,11 +31,13 @@ use super::records::{
     WireReadIndex, WireSnapshotAnswer, WireSnapshotOffer, WireSnapshotPart, WireTerm, WireTermReport,
     WireTimeoutNow, WireVoteReply, WireVoteRequest,
 };
-use super::replicas::ReplicaNews;
+use super::replicas::{ClockState, ReplicaNews};
 use super::snapshots::{
     OFFER_BYTES_MAX, PART_BYTES_MAX, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay,
 };
-use super::version::{VERSION_MAX, VERSION_MIN, VERSION_WITH_NEWS, VERSION_WITH_SHORTAGE};
+use super::version::{
+    VERSION_MAX, VERSION_MIN, VERSION_WITH_CLOCK_STATE, VERSION_WITH_NEWS, VERSION_WITH_SHORTAGE,
+};
 use crate::api::Shortage;
 
 /// The header length in bytes.
@@ -129,6 +131,8 @@ pub struct FrameBuilder {
     parts: Vec<u8>,
     /// Replica updates, which end the payload area.
     news: Vec<u8>,
+    /// It joins `news` only when the frame is finished, so that it does not count as a message.
+    clock_state: ClockState,
     body: Body,
     /// The total size of the records in `body`. Every message asks for the frame's size, and adding up all arrays is slow.
     record_bytes: usize,
@@ -410,6 +414,11 @@ impl FrameBuilder {
         }
     }
 
+    /// Adds the state of the sender's clock to the pulse. Sent only in frame version 7 or later.
+    pub(crate) fn pulse_clock_state(&mut self, state: ClockState) {
+        self.clock_state = state;
+    }
+
     /// Adds how long ago the echoed pulse arrived, if the value fits. Use only for peers that request it.
     pub(crate) fn pulse_echo_delay(&mut self, delay: std::time::Duration) {
         let steps = delay.as_micros() as u64 / ECHO_DELAY_STEP_US + 1;
@@ -456,6 +465,9 @@ impl FrameBuilder {
             // Version 2 pulses have three flags and no time or echo delay.
             self.body.pulses.iter_mut().for_each(|pulse| pulse.flags &= 7);
         }
+        if self.clock_state != ClockState::default() && version >= VERSION_WITH_CLOCK_STATE {
+            ReplicaNews::Clock(self.clock_state).encode(&mut self.news);
+        }
         self.frame.extend_from_slice(&self.news);
         let archive_offset = self.frame.len();
         let frame = std::mem::take(&mut self.frame);
@@ -478,6 +490,7 @@ impl FrameBuilder {
         self.offers.clear();
         self.parts.clear();
         self.news.clear();
+        self.clock_state = ClockState::default();
         self.body.clear();
         self.record_bytes = 0;
     }

@@ -34,10 +34,13 @@ pub use handshake::{
     HANDSHAKE_HEADER_LEN, HELLO_BYTES_MAX, HELLO_GROUPS_MAX, Handshake, HandshakeError, Hello, HelloGroup,
     PeerHello, Reject, Remembered, Versions, handshake_len,
 };
-pub use replicas::ReplicaNews;
+pub use replicas::{ClockState, ReplicaNews};
 pub use snapshots::{
     PART_BYTES_MAX, RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay, SnapshotVerdict,
 };
 pub use version::{VERSION_MAX, VERSION_MIN};
-pub(crate) use version::{VERSION_WITH_GROUPS, VERSION_WITH_LEADERS, VERSION_WITH_NEWS, VERSION_WITH_QUIET};
+pub(crate) use version::{
+    VERSION_WITH_CLOCK_STATE, VERSION_WITH_GROUPS, VERSION_WITH_LEADERS, VERSION_WITH_NEWS,
+    VERSION_WITH_QUIET,
+};
 pub use view::{FrameView, frame_len};

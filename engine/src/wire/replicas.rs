@@ -16,6 +16,8 @@
 //!
 //! From version 5, a record of kind 0 with data holds a message about a dynamic group (`groups.rs`). Its slot is 2^32 - 1.
 //! From version 6, such a record without data is `Idle`: the number is 1 if the sender does not need the link, and otherwise 0.
+//! From version 7 (commit COMMIT), a record of kind 1 with that slot is `Clock`. The number is the generation, and the data is the
+//! system clock's distance (i64) and a byte that is 1 while the sender is starting. A pulse without it has the default state.
 //!
 //! # Addressing
 //!
@@ -36,6 +38,18 @@ const MEMBERS: u32 = 1;
 const NO_SLOT: u32 = u32::MAX;
 /// A flag in the replica number of `Lives`. Real numbers never get this high.
 const LEADS: u32 = 1 << 31;
+
+/// What a pulse says about the sender's clock, besides its time. Only a state other than the default takes space.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ClockState {
+    /// Counts the corrections that the running nodes know of.
+    pub generation: u32,
+    /// The sender has only its system clock to go by so far.
+    pub is_starting: bool,
+    /// How far its system clock is ahead of the time in the pulse; 0 if they agree.
+    pub system_ahead_ms: i64,
+}
 
 /// An update about a group's replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +85,8 @@ pub enum ReplicaNews<'a> {
     Group(&'a [u8]),
     /// Whether the sender can do without the link from now on. Sent only in frame version 6 or later.
     Idle(bool),
+    /// Belongs to the frame's pulse. Sent only in frame version 7 or later.
+    Clock(ClockState),
 }
 
 impl ReplicaNews<'_> {
@@ -93,6 +109,13 @@ impl ReplicaNews<'_> {
                 out.put_u32(NO_SLOT);
                 out.put_u32(LIVES);
                 out.put_u32(is_idle.into());
+            }
+            ReplicaNews::Clock(ClockState { generation, is_starting, system_ahead_ms }) => {
+                out.put_u32(NO_SLOT);
+                out.put_u32(9 << 1 | MEMBERS);
+                out.put_u32(generation);
+                out.put_u64(system_ahead_ms as u64);
+                out.push(is_starting.into());
             }
             ReplicaNews::Group(message) => {
                 out.put_u32(NO_SLOT);
@@ -117,6 +140,15 @@ fn take<'a>(area: &mut &'a [u8]) -> Option<ReplicaNews<'a>> {
         LIVES => {
             let (number, leads) = (ReplicaNumber(number.0 & !LEADS), number.0 & LEADS != 0);
             body.is_empty().then_some(ReplicaNews::Lives { slot, number, leads })
+        }
+        _ if slot == NO_SLOT => {
+            let (distance, &[is_starting @ (0 | 1)]) = body.split_first_chunk()? else { return None };
+            let (generation, system_ahead_ms) = (number.0, i64::from_le_bytes(*distance));
+            Some(ReplicaNews::Clock(ClockState {
+                generation,
+                is_starting: is_starting == 1,
+                system_ahead_ms,
+            }))
         }
         _ => {
             let mut numbers = Reader::new(body);
@@ -167,12 +199,13 @@ mod tests {
                 membership: &[2, 0, 1],
             },
             ReplicaNews::Lives { slot: 0, number: ReplicaNumber::NONE, leads: false },
+            ReplicaNews::Clock(ClockState { generation: 3, is_starting: true, system_ahead_ms: -7 }),
         ];
         let mut area = Vec::new();
         news.iter().for_each(|news| news.encode(&mut area));
         assert!(is_sound(&area));
         assert_eq!(records(&area).collect::<Vec<_>>(), news);
-        let whole = [0, 12, 12 + 12 + 16 + 3, area.len()];
+        let whole = [0, 12, 12 + 12 + 16 + 3, area.len() - 21, area.len()];
         for len in 0..=area.len() {
             assert_eq!(is_sound(&area[..len]), whole.contains(&len), "{len} bytes");
         }

@@ -31,3 +31,5 @@ pub(crate) const VERSION_WITH_GROUPS: u16 = 5;
 pub(crate) const VERSION_WITH_QUIET: u16 = 6;
 /// The first version in which pulses report a shortage.
 pub(crate) const VERSION_WITH_SHORTAGE: u16 = 7;
+/// The first version in which a pulse comes with the state of the sender's clock.
+pub(crate) const VERSION_WITH_CLOCK_STATE: u16 = 7;

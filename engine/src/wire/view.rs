@@ -13,7 +13,7 @@ use super::error::FrameError;
 use super::frame::{Address, FRAME_BYTES_MAX, HEADER_LEN, MAGIC, OUTCOME_FETCH, OUTCOME_MATCHED, Pulse};
 use super::records::{ArchivedBody, ECHO_DELAY_STEP_US, PULSE_SHORT_OF_DISK, PULSE_SHORTAGES};
 use super::replicas;
-use super::replicas::ReplicaNews;
+use super::replicas::{ClockState, ReplicaNews};
 use super::snapshots::{
     RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay, SnapshotVerdict,
 };
@@ -142,6 +142,12 @@ impl<'a> FrameView<'a> {
             PULSE_SHORT_OF_DISK => Some(Shortage::Disk),
             _ => Some(Shortage::Memory),
         }
+    }
+
+    /// The state of the clock that [`FrameView::pulse_time`] comes from.
+    pub(crate) fn pulse_clock_state(&self) -> ClockState {
+        let state = |news| if let ReplicaNews::Clock(state) = news { Some(state) } else { None };
+        self.replica_news().find_map(state).unwrap_or_default()
     }
 
     /// How long the sender held the pulse that it echoes, if it says so.

@@ -178,6 +178,14 @@ impl DiskMachine for KvStore {
         StoredGroup::TIME_ENTRY
     }
 
+    fn correction_entry(&self) -> &[u8] {
+        StoredGroup::CORRECTION_ENTRY
+    }
+
+    fn applied_time(&self, group: &KvGroup) -> u64 {
+        group.lock().group.applied_time()
+    }
+
     fn next_expiry(&self, group: &KvGroup) -> Option<u64> {
         group.lock().group.next_expiry()
     }

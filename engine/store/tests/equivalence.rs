@@ -47,7 +47,11 @@ fn step(pair: &mut Pair, random: &mut Random) {
             let found = pair.run(|stored, rows| stored.draft(rows, time, &keys[..1], script));
             assert_eq!(found, script(pair.memory.draft(0, time)));
         }
-        18..45 => pair.query(time, &random.query()),
+        18..20 => {
+            pair.time = pair.time.saturating_sub(random.pick(&[0, 20, 200]));
+            pair.apply(vec![StoredGroup::CORRECTION_ENTRY.to_vec()]);
+        }
+        20..45 => pair.query(time, &random.query()),
         _ => drop(pair.apply((0..random.pick(&[1, 1, 3, 10])).map(|_| random.entry()).collect())),
     }
 }

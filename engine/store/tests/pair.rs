@@ -145,6 +145,11 @@ impl Pair {
         for (n, entry) in entries.iter().enumerate() {
             assert_eq!(found.get(n), expected.get(n), "{}", entry.payload.escape_ascii());
         }
+        assert_eq!(
+            [self.memory.applied_time(0), self.stored.applied_time()].map(|time| time <= self.time),
+            [true; 2]
+        );
+        assert_eq!(self.stored.applied_time(), self.memory.applied_time(0));
         if let Some((due, _)) = self.memory.next_end(None) {
             assert!(self.stored.next_expiry().unwrap() <= due);
         }

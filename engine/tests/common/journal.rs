@@ -185,6 +185,14 @@ impl StateMachine for Journal {
         self.kv.time_entry()
     }
 
+    fn correction_entry(&self) -> &[u8] {
+        self.front.as_ref().map_or(self.kv.correction_entry(), DiskFront::correction_entry)
+    }
+
+    fn applied_time(&self, slot: u32) -> u64 {
+        self.front.as_ref().map_or(self.kv.applied_time(slot), |front| front.applied_time(slot))
+    }
+
     fn next_end(&self, behind: Option<(u64, u32)>) -> Option<(u64, u32)> {
         if let Some(front) = &self.front {
             return front.next_end(behind);

@@ -98,7 +98,7 @@ pub struct Cluster {
 }
 
 /// The initial wall-clock time, in milliseconds since 1970.
-const BEGINNING: u64 = 1_767_225_600_000;
+pub const BEGINNING: u64 = 1_767_225_600_000;
 
 /// Gets the time, the direction and the frame.
 pub type Tamper = Box<dyn FnMut(u64, (u32, u32), Vec<u8>) -> Vec<Vec<u8>>>;

@@ -109,7 +109,7 @@ impl World {
             | FaultKind::Link { from, to, .. }
             | FaultKind::Clog { from, to } => (from % nodes != to % nodes).then_some(0),
             FaultKind::Reset { .. } => (!self.connections.is_empty()).then_some(0),
-            FaultKind::Blackout | FaultKind::Partition { .. } | FaultKind::FatalEntry { .. } => Some(0),
+            FaultKind::Blackout | FaultKind::Partition { .. } | FaultKind::FatalEntry { .. } | FaultKind::WallStep { .. } => Some(0),
         }
     }
 
@@ -181,6 +181,7 @@ impl World {
                 self.nodes[node].clock.drift(self.now, ppm.into());
                 self.clock_changed(node);
             }
+            FaultKind::WallStep { nodes, reboots, .. } => self.begin_wall_step(nodes, reboots)?,
             FaultKind::Transfer { group, to } => self.transfer(self.group(group), node, to),
             FaultKind::Change { group, choice } => {
                 if let Some(after) = self.order_change(self.group(group), node, choice) {
@@ -271,6 +272,7 @@ impl World {
             FaultKind::CrashSlowLeader { .. } | FaultKind::DiskSlow { .. } | FaultKind::Straggle { .. } => {
                 self.slow_disks();
             }
+            FaultKind::WallStep { .. } => self.end_wall_step()?,
             FaultKind::DiskFull { .. } => self.empty_disks(node),
             FaultKind::Trap { .. } => self.end_trap(active)?,
             _ => {}
@@ -291,7 +293,7 @@ impl World {
     }
 
     /// Wakes the node's cores so that they recompute their deadlines.
-    fn clock_changed(&mut self, node: usize) {
+    pub(super) fn clock_changed(&mut self, node: usize) {
         for at in self.cores_of(node) {
             if self.cores[at.0].live.is_some() {
                 self.wake(at);
@@ -301,7 +303,7 @@ impl World {
 
     // -- combined effect of active faults -------------------------------------------------------------------
 
-    fn active_kinds(&self) -> impl Iterator<Item = (&FaultKind, usize)> {
+    pub(super) fn active_kinds(&self) -> impl Iterator<Item = (&FaultKind, usize)> {
         self.active.iter().filter(|active| !active.is_over).map(|active| (&active.fault.what, active.node))
     }
 

@@ -109,6 +109,7 @@ fn check(fault: &Fault) -> Result<(), String> {
         FaultKind::SlowCore { turn, .. } => *turn,
         FaultKind::Link { trouble, .. } => trouble.delay,
         FaultKind::ClockStep { ahead, .. } => *ahead,
+        FaultKind::WallStep { by_ms, .. } => by_ms.unsigned_abs().saturating_mul(1_000_000),
         FaultKind::DiskSlow { up_to, .. } => *up_to,
         FaultKind::ClockDrift { ppm, .. } if ppm.unsigned_abs() > DRIFT_PPM_MAX.unsigned_abs() => {
             return Err(format!("clock drift of {ppm} ppm exceeds the limit of {DRIFT_PPM_MAX}"));

@@ -12,6 +12,7 @@ use super::plan::{Plan, Profile, START};
 use super::random::{RandomPurpose, chance, stream, within};
 use super::shape::Shape;
 use super::traps::Trap;
+use super::wall_clocks;
 
 /// Maximum length of a fault list.
 pub(super) const FAULTS_MAX: usize = 100_000;
@@ -166,6 +167,9 @@ fn draw(plan: &Plan, shape: &Shape) -> Vec<Fault> {
         let Some((class, _)) = class else { break };
         let (span, what) = make(*class, shape, &mut random);
         faults.push(Fault { id, at, span, what });
+    }
+    if let Some(step) = wall_clocks::draw_step(plan, FaultId(faults.len() as u32)) {
+        faults.insert(faults.partition_point(|fault| fault.at <= step.at), step);
     }
     faults
 }

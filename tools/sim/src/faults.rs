@@ -290,6 +290,15 @@ pub enum FaultKind {
         /// Parts per million.
         ppm: i32,
     },
+    /// System clocks step, and return when the fault ends.
+    WallStep {
+        /// Bit `n` stands for node index `n`.
+        nodes: u32,
+        /// The size of the step.
+        by_ms: i64,
+        /// The nodes restart at once.
+        reboots: bool,
+    },
     /// An operator requests a leadership transfer.
     Transfer {
         /// Group, from 0.
@@ -407,6 +416,7 @@ impl FaultKind {
             FaultKind::Reset { .. } => "connection reset",
             FaultKind::ClockStep { .. } => "clock jump",
             FaultKind::ClockDrift { .. } => "clock drift",
+            FaultKind::WallStep { .. } => "system clock step",
             FaultKind::Transfer { .. } => "leader transfer",
             FaultKind::Change { .. } => "membership change",
             FaultKind::DiskSlow { .. } => "slow disk",
@@ -432,7 +442,7 @@ impl FaultKind {
     }
 
     /// All names.
-    pub const NAMES: [&str; 64] = [
+    pub const NAMES: [&str; 65] = [
         "clean stop",
         "kill",
         "power loss",
@@ -473,6 +483,7 @@ impl FaultKind {
         "connection reset",
         "clock jump",
         "clock drift",
+        "system clock step",
         "leader transfer",
         "membership change",
         "slow disk",

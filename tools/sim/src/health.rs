@@ -18,6 +18,7 @@ impl FaultKind {
                 | FaultKind::Clog { .. }
                 | FaultKind::Reset { .. }
                 | FaultKind::ClockDrift { .. }
+                | FaultKind::WallStep { reboots: false, .. }
                 | FaultKind::Transfer { .. }
                 | FaultKind::Change { .. }
                 | FaultKind::Snapshots { .. }

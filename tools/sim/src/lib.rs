@@ -22,7 +22,7 @@
 //! | `world`, `queue` | global state and the event loop |
 //! | `node`, `node_lifecycle`, `turn` | starting, stopping and running nodes |
 //! | `placement`, `dynamic` | where groups live; creating, moving, splitting and removing them |
-//! | `network`, `mesh`, `disk`, `clock` | the simulated environment |
+//! | `network`, `mesh`, `disk`, `clock`, `wall_clocks` | the simulated environment |
 //! | `clients`, `machine`, `ops` | workload, state machine and client history |
 //! | `store`, `user` | machines on disk; a user's machine and its checks |
 //! | `observer`, `oracle`, `heal` | hooks, checks and the liveness phase |
@@ -78,6 +78,7 @@ pub mod trace;
 pub mod traps;
 mod turn;
 mod user;
+mod wall_clocks;
 pub mod world;
 
 pub use logdrive_shard::Random;

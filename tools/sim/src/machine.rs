@@ -146,6 +146,13 @@ impl CommandCounter {
     }
 }
 
+/// Takes the place of the attempt number in a correction of the time, which no client proposes.
+const FROM_ENGINE: [u8; 8] = [0xff; 8];
+
+pub(crate) fn is_from_engine(payload: &[u8]) -> bool {
+    payload.starts_with(&FROM_ENGINE)
+}
+
 /// What follows the attempt number.
 pub(crate) fn inner_part(bytes: &[u8]) -> Option<&[u8]> {
     bytes.get(8..)
@@ -164,6 +171,8 @@ pub struct Machine {
     applied: AppliedLog,
     groups: Vec<CommandCounter>,
     inner: Option<AnyMachine>,
+    /// Empty unless the inner machine is the key-value one.
+    correction_entry: Vec<u8>,
     /// Set if groups are dynamic.
     cuts: Option<CutLog>,
     /// Set if the inner machine is a user's.
@@ -181,11 +190,14 @@ impl Machine {
     /// A machine that records into `applied`.
     pub fn new(kind: MachineKind, filler_bytes: u32, applied: AppliedLog) -> Machine {
         let inner = (kind == MachineKind::Kv).then(|| erase(KvMachine::new()));
+        let correction_entry =
+            inner.as_ref().map_or_else(Vec::new, |inner| [&FROM_ENGINE, inner.correction_entry()].concat());
         let (groups, replies, program) = (Vec::new(), Replies::default(), Rc::default());
         Machine {
             applied,
             groups,
             inner,
+            correction_entry,
             cuts: None,
             steps: None,
             filler_bytes,
@@ -300,6 +312,15 @@ impl StateMachine for Machine {
     }
 
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
+        if let Some(at) = entries.iter().position(|entry| is_from_engine(entry.payload)) {
+            // It is no command, so only the inner machine sees it.
+            self.apply(&entries[..at], replies);
+            if let Some(inner) = &mut self.inner {
+                inner.apply(&inner_entries(&entries[at..=at]), &mut Replies::default());
+            }
+            replies.push(&[]);
+            return self.apply(&entries[at + 1..], replies);
+        }
         let mut counts = Vec::with_capacity(entries.len());
         for entry in entries {
             if self.program.borrow().strikes(entry.payload) {
@@ -349,6 +370,15 @@ impl StateMachine for Machine {
     fn time_at(&self, payload: &[u8]) -> Option<usize> {
         // Skip the attempt number.
         self.inner.as_ref()?.time_at(payload.get(8..)?).map(|at| at + 8)
+    }
+
+    fn correction_entry(&self) -> &[u8] {
+        &self.correction_entry
+    }
+
+    fn applied_time(&self, slot: u32) -> u64 {
+        let inner = self.inner.as_ref().filter(|_| self.cuts.is_none() && self.steps.is_none());
+        inner.map_or(0, |inner| inner.applied_time(slot))
     }
 
     fn tidy(&mut self) -> bool {

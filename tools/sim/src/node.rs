@@ -11,7 +11,7 @@ use logdrive::wire::BootNames;
 use logdrive_shard::{Moment, NodeId};
 use logdrive_wal::SimPlatter;
 
-use super::clock::{MILLISECOND, Nanos, NodeClock};
+use super::clock::{Nanos, NodeClock};
 use super::core_stall::CoreStall;
 use super::disk::{DiskEvents, WatchedDisk};
 use super::faults::{Stop, TurnPoint};
@@ -19,9 +19,6 @@ use super::machine::{AppliedLog, Machine, Program};
 use super::mesh::SimMeshQueue;
 use super::store::jobs::Jobs;
 use super::store::{Call, Journal};
-
-/// Initial wall-clock time, in Unix milliseconds.
-const BEGINNING_MS: u64 = 1_767_225_600_000;
 
 /// A production core with simulated disks and the simulator's state machine.
 pub type SimCore = Core<WatchedDisk, Machine>;
@@ -99,6 +96,8 @@ pub(super) struct SimNode {
     pub(super) id: NodeId,
     pub(super) cores: std::ops::Range<usize>,
     pub(super) clock: NodeClock,
+    /// How far faults have stepped its system clock.
+    pub(super) wall_step_ms: i64,
     /// Indexed by `sender * cores + receiver`; empty while the node is down.
     pub(super) lanes: Vec<SimMeshQueue>,
     pub(super) boot: u64,
@@ -140,17 +139,6 @@ pub(super) struct SimNode {
 }
 
 impl SimNode {
-    /// The node's wall clock in Unix milliseconds. Of every three nodes, one is an hour ahead and one stands
-    /// still between jumps every four seconds.
-    pub(super) fn time(&self, now: Nanos) -> u64 {
-        let time = BEGINNING_MS + now / MILLISECOND;
-        match self.id.0 % 3 {
-            0 => time + 3_600_000,
-            1 => time - now / MILLISECOND % 4_000,
-            _ => time,
-        }
-    }
-
     /// Whether it is running and not paused.
     pub(super) fn responds(&self, now: Nanos) -> bool {
         self.is_up && self.paused_until <= now

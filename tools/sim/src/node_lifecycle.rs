@@ -87,6 +87,7 @@ impl World {
                 registry: self.empty_registry(),
                 store: None,
                 journal: Arc::default(),
+                wall_step_ms: 0,
                 level: 1,
                 is_up: false,
                 paused_until: 0,
@@ -137,10 +138,17 @@ impl World {
     /// Persists a node's higher feature level and passes it to its cores.
     pub(super) fn raise_level(&mut self, node: usize) {
         self.reach("levels risen while a cluster runs");
-        self.nodes[node].level = LEVEL_WITH_REPLICAS;
+        self.set_level(node, LEVEL_WITH_REPLICAS);
+    }
+
+    pub(super) fn set_level(&mut self, node: usize, level: u16) {
+        if level <= self.nodes[node].level {
+            return;
+        }
+        self.nodes[node].level = level;
         for at in self.nodes[node].cores.clone() {
             if let Some(live) = &mut self.cores[at].live {
-                live.core.set_level(LEVEL_WITH_REPLICAS);
+                live.core.set_level(level);
                 self.note_upgraded_changes(CoreAt(at));
                 self.wake(CoreAt(at));
             }
@@ -345,7 +353,9 @@ impl World {
         };
         core.set_registry(Arc::clone(&node.registry));
         core.set_level(node.level);
+        core.set_node_count(self.plan.nodes as usize);
         state.read_clock = now;
+        core.set_clock(now, self.starting_time(self.cores[at.0].node));
         self.run_core(at, core, applied, disk_events).map(Ok)
     }
 

@@ -120,6 +120,7 @@ fn phases(world: &mut World) -> CheckResult {
     world.load_then_settle()?;
     world.heal_the_rest()?;
     world.load_then_settle()?;
+    world.time_returns()?;
     world.orphan_a_group()?;
     world.await_cleanup()?;
     world.notify(|observer, world| observer.finished(world))

@@ -9,7 +9,7 @@ use super::run::Outcome;
 use super::world::Counts;
 
 /// Paths that a range of seeds should reach. Other paths are listed only if reached. The names are JSON keys.
-pub const PATHS: [&str; 60] = [
+pub const PATHS: [&str; 62] = [
     "appends held back",
     "appends refused",
     "backups of the boot that was met",
@@ -34,6 +34,7 @@ pub const PATHS: [&str; 60] = [
     "frames",
     "frames damaged",
     "frames ignored",
+    "groups ahead in time",
     "handshakes refused",
     "healed with a node down",
     "healed with a node frozen",
@@ -65,6 +66,7 @@ pub const PATHS: [&str; 60] = [
     "starts",
     "starts from a snapshot",
     "starts refused by a disk",
+    "starts with a stepped clock",
     "state machines made anew",
     "stops",
     "transfers begun",

@@ -91,7 +91,7 @@ impl World {
         self.advance_jobs(at)?;
         let clock = &self.nodes[node].clock;
         let now = Moment(clock.shows(self.now));
-        let time = self.nodes[node].time(self.now);
+        let time = self.system_time(node);
         let state = &mut self.cores[at.0];
         state.read_clock = now;
         let Some(live) = &mut state.live else { return Ok(()) };

@@ -33,6 +33,7 @@ use super::store::{StoreFactory, store_factory};
 use super::trace::{Trace, TraceEvent};
 use super::traps::frame_filter::FrameFilter;
 use super::user::UserRun;
+use super::wall_clocks::WallClocks;
 
 /// The cluster id.
 pub(super) const CLUSTER: u64 = 0x5EED;
@@ -100,6 +101,7 @@ pub struct World {
     pub(super) watch_disks: bool,
     pub(super) damage: DamageTracker,
     pub(super) fatal: FatalEntries,
+    pub(super) wall_clocks: WallClocks,
     /// The trace of the run.
     pub trace: Trace,
     /// Faults that took effect, by name.
@@ -180,6 +182,7 @@ impl World {
             watch_disks: false,
             damage: DamageTracker::default(),
             fatal: FatalEntries::default(),
+            wall_clocks: WallClocks::default(),
             trace,
             injected: Counts::new(),
             reached: Counts::new(),

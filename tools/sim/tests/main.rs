@@ -13,6 +13,7 @@ mod sim_runs;
 mod sim_seeds;
 mod sim_snapshots;
 mod sim_stories;
+mod sim_time;
 mod sim_traps;
 mod sim_user;
 

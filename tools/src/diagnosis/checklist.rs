@@ -202,7 +202,13 @@ fn clocks(cluster: &Cluster) -> Point {
             format!("the largest difference is {offset} ms, between nodes {a} and {b}"),
         )
     });
-    Point::new("clocks", "Clocks", or_alone(cluster, Vec::from_iter(line)), network::CLOCK_REMEDY)
+    let mut lines = or_alone(cluster, Vec::from_iter(line));
+    let findings = network::clock_step(cluster).into_iter().chain(network::groups_ahead(cluster));
+    lines.extend(findings.flat_map(|finding| finding.evidence).map(|evidence| (Fail, evidence)));
+    let correction = cluster.command("cluster correct-time");
+    let remedy =
+        format!("{} If the cluster's time still differs, run {correction}.", crate::time::CLOCK_REMEDY);
+    Point::new("clocks", "Clocks", lines, &remedy)
 }
 
 fn snapshots(cluster: &Cluster) -> Point {

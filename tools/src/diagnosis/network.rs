@@ -1,20 +1,21 @@
 //! Rules about nodes that are missing, links and clocks.
 
+use logdrive::api::CLOCK_TOLERANCE_MS;
+
 use super::Severity::{Critical, Note, Warning};
 use super::timing::{Fit, judge};
 use super::{Answer, Cluster, Finding, Node, Rule, count, named, time};
 use crate::monitor::report::{Peer, Report};
+use crate::time::{CLOCK_REMEDY, group_problem, system_clock_problem};
 
 pub(super) const RULES: &[Rule] =
-    &[down, refused, disconnected, no_contact, unreachable, lossy, clocks, unasked];
+    &[down, refused, disconnected, no_contact, unreachable, lossy, clocks, clock_step, groups_ahead, unasked];
 
 /// The share of retransmissions at which a link counts as lossy, given enough samples.
 const LOSSY_PERCENT: f64 = 2.0;
 const RETRANSMISSIONS_MIN: u64 = 10;
 /// A restart of the peer costs one or two.
 const CONTACT_LOSSES_MIN: u64 = 4;
-/// NTP keeps clocks far closer than this.
-const CLOCK_OFFSET_MAX_MS: u64 = 500;
 
 /// Whether neither we nor any node has a sign of life from `node`. A refused handshake counts as one until a later dial gets no
 /// answer.
@@ -155,12 +156,9 @@ fn lossy(cluster: &Cluster) -> Option<Finding> {
     Warning.finding("lossy_link", "Links lose packets or keep breaking", evidence, next)
 }
 
-pub(super) const CLOCK_REMEDY: &str =
-    "Check `timedatectl` on the machines, and turn synchronisation on with `timedatectl set-ntp true`.";
-
 pub(super) fn clocks(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.links().filter_map(|(report, peer)| {
-        let offset = peer.clock_offset_ms.filter(|offset| offset.unsigned_abs() > CLOCK_OFFSET_MAX_MS)?;
+        let offset = peer.clock_offset_ms.filter(|offset| offset.unsigned_abs() > CLOCK_TOLERANCE_MS)?;
         // Delayed heartbeats make a clock look behind, never ahead: where both ends report, the one that sees "ahead" counts.
         let side = if offset > 0 {
             "ahead of"
@@ -176,8 +174,29 @@ pub(super) fn clocks(cluster: &Cluster) -> Option<Finding> {
     });
     Warning.finding(
         "clock",
-        "Clocks disagree: keys expire at the wrong time once a majority is off",
+        "Clocks disagree: the cluster takes a wrong time if all nodes start while a majority is off",
         evidence.collect(),
         CLOCK_REMEDY,
+    )
+}
+
+pub(super) fn clock_step(cluster: &Cluster) -> Option<Finding> {
+    Warning.finding(
+        "clock_step",
+        "A system clock differs from the cluster's time: if the clock is right, absolute expiry times are off",
+        cluster.by_node(|report| system_clock_problem(&report.clock)),
+        format!(
+            "{CLOCK_REMEDY} Do not stop all nodes while their clocks are wrong. If the clocks are right, run {}.",
+            cluster.command("cluster correct-time")
+        ),
+    )
+}
+
+pub(super) fn groups_ahead(cluster: &Cluster) -> Option<Finding> {
+    Critical.finding(
+        "groups_ahead",
+        "Groups have run ahead in time: their keys do not expire, and absolute expiry times come too early",
+        cluster.by_node(|report| group_problem(&report.clock)),
+        format!("{CLOCK_REMEDY} When the clocks are right, run {}.", cluster.command("cluster correct-time")),
     )
 }

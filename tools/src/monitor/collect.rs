@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use logdrive::api::ClockStatus;
 use logdrive::core::{CoreHealth, CoreStatus};
 use logdrive::runtime::{PeerStatus, Reading};
 use logdrive_wal::Histogram;
@@ -94,6 +95,7 @@ impl Measured<'_> {
         report.draining = self.cores().any(|core| core.draining);
         report.groups = self.groups(report.groups.total);
         report.peers = self.reading.peers.iter().map(|peer| self.peer(peer, report.timing)).collect();
+        report.clock = self.health().map(|core| core.clock).fold(ClockStatus::default(), ClockStatus::merge);
         report.elections = self.elections();
         report.storage = self.storage(&report.storage);
         let per_second = |requests: &Histogram| requests.count() as f64 / self.period.as_secs_f64().max(1.0);

@@ -25,6 +25,7 @@ pub(super) fn scrape(monitor: &Monitor, wanted: &[Groups]) -> String {
     if report.cores_silent == 0 {
         groups(&mut out, &report, &reading);
         backpressure(&mut out, &reading);
+        clock(&mut out, &report);
         elections(&mut out, &reading);
         peers(&mut out, &report, &reading);
         storage(&mut out, &report, &reading);
@@ -124,6 +125,16 @@ fn groups(out: &mut Exposition, report: &Report, reading: &Reading) {
     let pause = reading.cores.iter().map(|core| core.longest_slice).max().unwrap_or_default();
     out.gauge("scrape_core_pause_seconds", "The longest that this scrape kept a core from other work.")
         .value(pause.as_secs_f64());
+}
+
+fn clock(out: &mut Exposition, report: &Report) {
+    out.gauge("clock_offset_seconds", "How far the system clock is ahead of the cluster's time.")
+        .value(seconds(report.clock.system_ahead_ms as f64));
+    out.gauge(
+        "groups_ahead_in_time",
+        "Groups whose time is ahead of the cluster's, so that nothing expires.",
+    )
+    .value(report.clock.groups_ahead);
 }
 
 fn backpressure(out: &mut Exposition, reading: &Reading) {

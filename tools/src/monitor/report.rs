@@ -34,6 +34,7 @@ pub(crate) struct Report {
     /// `None` unless it hears the catalog's leader.
     pub(crate) placement: Option<logdrive_catalog::Overview>,
     pub(crate) peers: Vec<Peer>,
+    pub(crate) clock: logdrive::api::ClockStatus,
     pub(crate) elections: Elections,
     pub(crate) storage: Storage,
     pub(crate) host: Host,

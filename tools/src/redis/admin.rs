@@ -6,6 +6,7 @@
 mod catalog;
 mod nodes;
 mod replicas;
+mod time;
 mod upgrade;
 
 use logdrive::api::{ApplyFailure, Error};
@@ -52,6 +53,8 @@ pub(crate) enum AdminRequest {
     Node(NodeRequest),
     /// `CLUSTER UPGRADE [WITHOUT node...]`
     Upgrade(Vec<NodeId>),
+    /// `CLUSTER CORRECT-TIME [FORWARD]`
+    CorrectTime(bool),
 }
 
 /// JSON, or the text of an error.
@@ -87,6 +90,7 @@ pub(crate) fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, Str
             group().and_then(|group| Ok(AdminRequest::Change(group, change(sub, arguments, node)?)))
         }
         (b"catalog", sub, _) => catalog::parse(sub, arguments).map(AdminRequest::Catalog),
+        (b"cluster", b"correct-time", _) => time::parse(arguments).map(AdminRequest::CorrectTime),
         (b"cluster", b"upgrade", _) => upgrade::parse(arguments).map(AdminRequest::Upgrade),
         (b"group" | b"node", sub, _) => {
             if let Some(request) = nodes::parse(sub, arguments, node).filter(|_| area == b"node") {
@@ -197,6 +201,7 @@ pub(crate) async fn perform(client: &CoreClient, shared: &NodeContext, request: 
         }
         AdminRequest::Catalog(request) => catalog::perform(client, shared.catalog.as_ref(), request).await,
         AdminRequest::Node(request) => nodes::perform(client, request).await,
+        AdminRequest::CorrectTime(may_advance) => time::perform(client, may_advance).await,
         AdminRequest::Upgrade(without) => upgrade::perform(client, &without).await,
     }
 }

@@ -21,6 +21,10 @@ pub(crate) trait Backend {
     fn directory(&self) -> Option<Arc<Directory>> {
         None
     }
+    /// How many milliseconds the system clock is ahead of the cluster's time; 0 if they agree.
+    fn system_clock_ahead_ms(&self) -> i64 {
+        0
+    }
     /// The level of the cluster.
     fn level(&self) -> u16;
     /// Changes whenever a leader changes.

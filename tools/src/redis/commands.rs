@@ -118,6 +118,9 @@ impl Connection {
                 #[allow(clippy::disallowed_methods, reason = "the client asks for it")]
                 let now =
                     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
+                // Clients compute expiry times from this, so it is the cluster's time.
+                let now =
+                    now.saturating_add_signed(context.backend.system_clock_ahead_ms().saturating_mul(-1_000));
                 self.reply(context, |writer| info::write_time(writer, now));
             }
             Id::SlowLog => self.slowlog_command(context, arguments),

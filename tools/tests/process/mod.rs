@@ -37,6 +37,7 @@ mod sleepers;
 mod snapshot;
 mod snapshots;
 mod stop;
+mod time;
 mod tls;
 mod transfers;
 mod upgrade;

@@ -81,6 +81,12 @@ impl StateMachine for DiskFront {
     fn time_entry(&self) -> &[u8] {
         self.store.machine().time_entry()
     }
+    fn correction_entry(&self) -> &[u8] {
+        self.store.machine().correction_entry()
+    }
+    fn applied_time(&self, slot: u32) -> u64 {
+        self.known.borrow().summaries.get(slot as usize).map_or(0, |summary| summary.applied_time)
+    }
     fn reads_time(&self) -> bool {
         !self.time_entry().is_empty()
     }

@@ -70,6 +70,12 @@ macro_rules! forward_plain_methods {
         fn time_entry(&self) -> &[u8] {
             self.0.time_entry()
         }
+        fn correction_entry(&self) -> &[u8] {
+            self.0.correction_entry()
+        }
+        fn applied_time(&self, slot: u32) -> u64 {
+            self.0.applied_time(slot)
+        }
         fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
             self.0.query_at(time, slot, request, reply)
         }

@@ -1,9 +1,18 @@
 //! The clocks of this node and its peers, and the time that a majority of them has passed.
+//!
+//! A core's [own clock](OwnClock) is set from the system clock when it starts. After that, it jumps only
+//!
+//! - once, to the time of peers that were running before: [`Clocks::settle`];
+//! - to the system clock, if other monotonic clocks or the groups' logs confirm that: [`Clocks::follow_system`];
+//! - to the system clock, in a correction. Each starts a new *generation*, and readings of earlier ones no longer count.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use logdrive_shard::{Group, LogIndex, Membership, Moment, NodeId, Term};
+
+use super::own_clock::{Offset, OwnClock, agree, offset_of, time_at};
+use crate::wire::ClockState;
 
 /// The cluster level from which entries can carry the time.
 pub const LEVEL_WITH_TIME: u16 = 2;
@@ -12,6 +21,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// When a peer's clock seems to have fallen back, the estimate moves by the difference divided by this: more likely the pulse was
 /// delayed.
 const SLOWDOWN_DIVISOR: i64 = 16;
+/// How long a starting core waits for the remaining peers, once it has heard the first.
+const SETTLE_WAIT: Duration = Duration::from_secs(1);
 
 /// An entry that this core appended only to advance the time.
 #[derive(Clone, Copy, Debug)]
@@ -21,12 +32,41 @@ struct TimeEntry {
     index: LogIndex,
 }
 
-/// The clocks of this node and its peers. Each is the offset, in milliseconds, from [`Moment`] to the time since 1970.
+/// What is known of a peer's clock.
+#[derive(Clone, Copy, Debug)]
+struct PeerClock {
+    node: NodeId,
+    /// A lower bound, because a pulse takes time to arrive.
+    kept: Offset,
+    /// `None` from an older build, which reports its system clock.
+    state: Option<ClockState>,
+}
+
+impl PeerClock {
+    fn is_settled(&self) -> bool {
+        self.state.is_some_and(|state| !state.is_starting)
+    }
+}
+
+/// The clocks of this node and its peers.
 #[derive(Debug, Default)]
 pub(crate) struct Clocks {
-    own: Option<i64>,
-    /// A lower bound for each peer, because a pulse takes time to arrive.
-    peers: Vec<(NodeId, i64)>,
+    own: Option<OwnClock>,
+    peers: Vec<PeerClock>,
+    generation: u32,
+    /// The own clock has agreed with a majority, or was taken from a peer whose clock has.
+    is_settled: bool,
+    first_heard_at: Option<Moment>,
+    /// The size of the cluster, if the program has told it.
+    pub(crate) node_count: Option<usize>,
+    /// The system clock's distance when the operator was last told of it; 0 while they agree.
+    noted_distance: i64,
+    /// A reading has arrived that may call for a jump.
+    needs_review: bool,
+    /// When to look for groups that are ahead.
+    pub(crate) next_group_check: Option<Moment>,
+    /// Until then, such groups are corrected.
+    pub(crate) corrects_until: Moment,
     scanned_at: Option<Moment>,
     /// Where the current scan continues.
     scan_cursor: Option<(u64, u32)>,
@@ -35,41 +75,150 @@ pub(crate) struct Clocks {
 }
 
 impl Clocks {
-    /// Takes the time that a peer reported; 0 means none.
-    pub(crate) fn on_peer_time(&mut self, now: Moment, node: NodeId, time: u64) {
-        if time == 0 {
+    /// Takes a reading of the system clock, in milliseconds since 1970.
+    #[inline]
+    pub(crate) fn set(&mut self, now: Moment, time: u64) {
+        if let Some(own) = &mut self.own {
+            own.read(now, time);
+            self.needs_review |= !agree(own.system_ahead(), self.noted_distance);
+        } else {
+            (self.own, self.needs_review) = (Some(OwnClock::new(now, time)), true);
+        }
+    }
+
+    /// Takes the time that a peer reported.
+    pub(crate) fn on_peer_time(&mut self, now: Moment, node: NodeId, time: u64, state: Option<ClockState>) {
+        let reported = PeerClock { node, kept: offset_of(now, time), state };
+        // A peer that starts with another time is about to take ours.
+        let will_adopt = self.is_settled
+            && state.is_some_and(|state| state.is_starting)
+            && self.kept().is_some_and(|own| !agree(own, reported.kept));
+        if will_adopt || state.unwrap_or_default().generation != self.generation {
             return;
         }
-        let reported = time as i64 - millis(now);
-        match self.peers.iter_mut().find(|peer| peer.0 == node) {
-            Some((_, known)) if reported >= *known => *known = reported,
-            Some((_, known)) => *known -= (*known - reported + SLOWDOWN_DIVISOR - 1) / SLOWDOWN_DIVISOR,
-            None => self.peers.push((node, reported)),
+        self.first_heard_at.get_or_insert(now);
+        self.needs_review |= !self.is_settled || self.noted_distance != 0;
+        let Some(known) = self.peers.iter_mut().find(|peer| peer.node == node) else {
+            return self.peers.push(reported);
+        };
+        let may_have_jumped = known.is_settled() != reported.is_settled();
+        let delay = if may_have_jumped { 0 } else { (known.kept - reported.kept).max(0) };
+        let kept = reported.kept + delay - (delay + SLOWDOWN_DIVISOR - 1) / SLOWDOWN_DIVISOR;
+        *known = PeerClock { kept, ..reported };
+    }
+
+    /// The time to report to peers, 0 without a clock, and the state that goes with it.
+    pub(crate) fn reported(&self, now: Moment) -> (u64, ClockState) {
+        let state = ClockState {
+            generation: self.generation,
+            is_starting: !self.is_settled && self.own.is_some(),
+            system_ahead_ms: self.system_distance(),
+        };
+        (self.kept().map_or(0, |own| time_at(own, now)), state)
+    }
+
+    /// How far a peer's system clock is ahead of this node's, less the time that its pulses travel.
+    pub(crate) fn offset_ms(&self, node: NodeId) -> Option<i64> {
+        let peer = self.peers.iter().find(|peer| peer.node == node)?;
+        let distance = peer.state.unwrap_or_default().system_ahead_ms;
+        Some((peer.kept - self.kept()? - self.system_distance()).saturating_add(distance))
+    }
+
+    /// How far the system clock is ahead of the own one; 0 if they agree.
+    pub(crate) fn system_distance(&self) -> i64 {
+        self.own.filter(|own| !agree(own.kept, own.system)).map_or(0, |own| own.system_ahead())
+    }
+
+    /// The cluster's time and the system clock's; 0 without a clock.
+    pub(crate) fn times(&self, now: Moment) -> (u64, u64) {
+        let cluster = if self.is_settled { self.kept() } else { self.median() };
+        let time = |clock: Option<Offset>| clock.map_or(0, |clock| time_at(clock, now));
+        (time(cluster), time(self.own.map(|own| own.system)))
+    }
+
+    /// The time at which the own clock last jumped.
+    pub(crate) fn set_at(&self) -> u64 {
+        self.own.map_or(0, |own| own.set_at)
+    }
+
+    pub(crate) fn generation(&self) -> u32 {
+        self.generation
+    }
+
+    /// Starts afresh from the system clock.
+    pub(crate) fn begin_generation(&mut self, now: Moment, generation: u32) {
+        self.follow_system(now);
+        self.peers.clear();
+        (self.generation, self.is_settled, self.first_heard_at) = (generation, false, None);
+        self.needs_review = true;
+    }
+
+    /// Whether a reading calls for a review. Asking resets that.
+    #[inline]
+    pub(crate) fn take_review(&mut self) -> bool {
+        std::mem::take(&mut self.needs_review)
+    }
+
+    /// Lets a starting core choose its time. Returns whether it has just done so.
+    ///
+    /// It takes the time of peers that have settled, because their monotonic clocks have run through any step that its own system
+    /// clock has made. If there are none, it settles once a majority agrees with it.
+    pub(crate) fn settle(&mut self, now: Moment, node_count: usize) -> bool {
+        let has_waited = self.first_heard_at.is_some_and(|at| now >= at.after(SETTLE_WAIT));
+        let may_settle = !self.is_settled && (has_waited || self.peers.len() + 1 >= node_count);
+        let Some(own) = self.own.as_mut().filter(|_| may_settle) else { return false };
+        let settled = || self.peers.iter().filter(|peer| peer.is_settled()).map(|peer| peer.kept);
+        let agreeing = self.peers.iter().filter(|peer| agree(peer.kept, own.kept)).count();
+        let running = median(settled().collect());
+        if let Some(running) = running.filter(|_| !settled().any(|peer| agree(peer, own.kept))) {
+            own.set(now, running);
+        }
+        self.is_settled = running.is_some() || agreeing + 1 > node_count / 2;
+        self.is_settled
+    }
+
+    /// Whether a majority keeps the time of this node's system clock, and not its own. Its monotonic clock must have stopped or jumped.
+    pub(crate) fn peers_confirm_system(&self, node_count: usize) -> bool {
+        let Some(own) = self.own.filter(|own| !agree(own.kept, own.system)) else { return false };
+        let confirms = |peer: &&PeerClock| agree(peer.kept, own.system) && !agree(peer.kept, own.kept);
+        self.peers.iter().filter(confirms).count() >= (node_count / 2).max(1)
+    }
+
+    pub(crate) fn follow_system(&mut self, now: Moment) {
+        if let Some(own) = &mut self.own {
+            own.set(now, own.system);
         }
     }
 
-    /// The time to report to peers; 0 without a clock.
-    pub(crate) fn reported(&self, now: Moment) -> u64 {
-        self.own.map_or(0, |own| time_at(own, now))
+    /// The system clock's distance, 0 if it agrees, whenever that has changed.
+    pub(crate) fn take_new_distance(&mut self) -> Option<i64> {
+        let distance = self.system_distance();
+        let is_new = (distance == 0) != (self.noted_distance == 0) || !agree(distance, self.noted_distance);
+        if is_new {
+            self.noted_distance = distance;
+        }
+        is_new.then_some(distance)
     }
 
-    /// How far a peer's clock is ahead, less the time that its pulses travel.
-    pub(crate) fn offset_ms(&self, peer: NodeId) -> Option<i64> {
-        Some(self.of(NodeId::NONE, peer)? - self.own?)
+    /// The number of nodes that have reported a time, this one included.
+    pub(crate) fn known_count(&self) -> usize {
+        self.peers.len() + 1
+    }
+
+    fn kept(&self) -> Option<Offset> {
+        self.own.as_ref().map(|own| own.kept)
     }
 
     /// The median of all clocks. This node's own may be hours behind.
-    fn median(&self) -> Option<i64> {
-        let mut clocks: Vec<i64> = self.own.into_iter().chain(self.peers.iter().map(|peer| peer.1)).collect();
-        clocks.sort_unstable();
-        clocks.get(clocks.len() / 2).copied()
+    fn median(&self) -> Option<Offset> {
+        median(self.kept().into_iter().chain(self.peers.iter().map(|peer| peer.kept)).collect())
     }
 
-    fn of(&self, me: NodeId, node: NodeId) -> Option<i64> {
+    fn of(&self, me: NodeId, node: NodeId) -> Option<Offset> {
         if node == me {
-            return self.own;
+            return self.kept();
         }
-        self.peers.iter().find(|peer| peer.0 == node).map(|peer| peer.1)
+        self.peers.iter().find(|peer| peer.node == node).map(|peer| peer.kept)
     }
 
     /// The latest time that a majority of the voters' clocks have passed, if enough of them are known.
@@ -81,20 +230,14 @@ impl Clocks {
         voters.iter().filter_map(|voter| self.of(me, *voter)).filter(has_majority).max()
     }
 
-    /// Sets this node's clock to `time`, in milliseconds since 1970.
-    #[inline]
-    pub(crate) fn set(&mut self, now: Moment, time: u64) {
-        self.own = Some(time as i64 - millis(now));
-    }
-
     /// The time for a group; 0 if too few of its members' clocks are known.
     pub(crate) fn group_time(&self, now: Moment, me: NodeId, group: &Group) -> u64 {
         let of_members = || self.of_members(me, group.membership());
         // Every request asks, and the configuration is three cache misses away.
         let clock = match group.other_voters() {
-            Some([]) => self.own,
+            Some([]) => self.kept(),
             Some(&[a, b]) => {
-                let (own, a, b) = (self.own, self.of(me, a), self.of(me, b));
+                let (own, a, b) = (self.kept(), self.of(me, a), self.of(me, b));
                 own.max(a).min(b).max(own.min(a))
             }
             _ => of_members(),
@@ -146,12 +289,9 @@ impl Clocks {
     }
 }
 
-fn millis(now: Moment) -> i64 {
-    (now.0 / 1_000_000) as i64
-}
-
-fn time_at(clock: i64, now: Moment) -> u64 {
-    u64::try_from(millis(now).saturating_add(clock)).unwrap_or(0)
+fn median(mut clocks: Vec<Offset>) -> Option<Offset> {
+    clocks.sort_unstable();
+    clocks.get(clocks.len() / 2).copied()
 }
 
 #[cfg(test)]
@@ -161,8 +301,10 @@ mod tests {
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
     fn clocks(own: i64, peers: &[i64]) -> Clocks {
-        let peers = NODES[1..].iter().copied().zip(peers.iter().copied()).collect();
-        Clocks { own: Some(own), peers, ..Clocks::default() }
+        let peers = NODES[1..].iter().zip(peers).map(|(&node, &kept)| PeerClock { node, kept, state: None });
+        let mut clock = OwnClock::new(Moment(0), 0);
+        clock.set(Moment(0), own);
+        Clocks { own: Some(clock), peers: peers.collect(), ..Clocks::default() }
     }
 
     #[test]
@@ -183,16 +325,14 @@ mod tests {
     #[test]
     fn a_late_pulse_hardly_changes_what_a_peer_has_passed_and_a_clock_set_back_does() {
         let (mut clocks, at) = (clocks(0, &[]), |ms: u64| Moment(ms * 1_000_000));
-        clocks.on_peer_time(at(1_000), NODES[1], 5_000);
-        clocks.on_peer_time(at(1_300), NODES[1], 5_140);
-        assert_eq!(clocks.peers, [(NODES[1], 3_990)]);
-        clocks.on_peer_time(at(1_300), NODES[1], 5_300);
-        assert_eq!(clocks.peers, [(NODES[1], 4_000)]);
+        clocks.on_peer_time(at(1_000), NODES[1], 5_000, None);
+        clocks.on_peer_time(at(1_300), NODES[1], 5_140, None);
+        assert_eq!(clocks.of(NODES[0], NODES[1]), Some(3_990));
+        clocks.on_peer_time(at(1_300), NODES[1], 5_300, None);
+        assert_eq!(clocks.of(NODES[0], NODES[1]), Some(4_000));
         for n in 0..300 {
-            clocks.on_peer_time(at(2_000 + n), NODES[1], 1_000 + n);
+            clocks.on_peer_time(at(2_000 + n), NODES[1], 1_000 + n, None);
         }
-        assert_eq!(clocks.peers, [(NODES[1], -1_000)]);
-        clocks.on_peer_time(at(9_000), NODES[1], 0);
-        assert_eq!(clocks.peers, [(NODES[1], -1_000)], "a program that tells no time");
+        assert_eq!(clocks.of(NODES[0], NODES[1]), Some(-1_000));
     }
 }

@@ -2,6 +2,7 @@
 
 pub(super) mod clocks;
 pub(super) mod crash_marker;
+mod own_clock;
 pub(super) mod panic_guard;
 pub(super) mod sessions;
 mod skipped;

@@ -118,7 +118,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.peers[link].pulse(self.parts.now, news);
         self.parts.peers[link].frame().pulse_is_behind(is_behind);
         self.parts.peers[link].frame().pulse_shortage(self.parts.shortage);
-        self.parts.peers[link].frame().pulse_time(self.clocks.reported(self.parts.now));
+        let (time, clock_state) = self.clocks.reported(self.parts.now);
+        self.parts.peers[link].frame().pulse_time(time);
+        self.parts.peers[link].frame().pulse_clock_state(clock_state);
     }
 
     /// Sends a pulse on every link now, to announce a change.
@@ -135,7 +137,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(in crate::core) fn answer_pulses(&mut self) {
         for at in 0..self.parts.peers.len() {
             let (reported, wants_answer) = self.parts.peers[at].begin_turn(self.parts.now);
-            self.clocks.on_peer_time(self.parts.now, self.parts.peers[at].node(), reported);
+            if reported > 0 {
+                self.on_peer_clock(at, reported);
+            }
             if wants_answer {
                 self.send_pulse(at);
             }

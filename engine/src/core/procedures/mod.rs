@@ -6,6 +6,7 @@
 pub(super) mod apply;
 mod catch_up;
 mod changes;
+mod clock_steps;
 mod crashes;
 mod durable;
 mod leader_placement;

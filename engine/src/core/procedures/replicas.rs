@@ -190,6 +190,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(super) fn on_replica_news(&mut self, at: usize, news: &ReplicaNews<'_>) {
         match *news {
             ReplicaNews::Idle(is_idle) => self.on_peer_idle(at, is_idle),
+            // It is read with its pulse.
+            ReplicaNews::Clock(_) => {}
             ReplicaNews::Group(message) => self.on_group_message(at, message),
             ReplicaNews::Lives { slot, .. } | ReplicaNews::Members { slot, .. }
                 if !self.parts.peers[at].shares(slot) || self.parts.groups.table().is_dynamic(slot) =>

@@ -11,7 +11,7 @@
 //! - **An idle group must not keep expired data.** Once a second, a leader scans for such groups and appends a time entry. Groups in which
 //!   nothing expires cost nothing, and neither does a state machine that ignores time.
 //!
-//! The clock is an input: [`Core::set_clock`].
+//! The clock is an input: [`Core::set_clock`]. `clock_steps.rs` handles one that jumps.
 
 use logdrive_shard::{LogIndex, Moment};
 use logdrive_wal::Disk;
@@ -27,14 +27,17 @@ use crate::wire::EntryKind;
 const GROUPS_PER_TURN: usize = 256;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Sets the wall-clock time at `now`, in milliseconds since 1970. Call it before turns. Without it, state machines get no time,
-    /// and entries that need one are refused with [`Busy::Clocks`].
+    /// Passes the system clock's reading at `now`, in milliseconds since 1970. Call it before turns. Without it, state machines get no
+    /// time, and entries that need one are refused with [`Busy::Clocks`].
+    ///
+    /// The first reading sets the core's time, which then advances with `now`. A later step is reported in [`Core::health`], and
+    /// followed only if the peers confirm it or [`Core::correct_time`] is called.
     pub fn set_clock(&mut self, now: Moment, time: u64) {
         self.clocks.set(now, time);
     }
 
     /// What time it is for a group; 0 if too few clocks are known.
-    fn time_of(&self, slot: u32) -> u64 {
+    pub(super) fn time_of(&self, slot: u32) -> u64 {
         self.clocks.group_time(self.parts.now, self.parts.me, &self.raft[slot as usize])
     }
 
@@ -77,12 +80,21 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// Appends a time entry, unless one is in flight. Returns the entry's index and time; that of an entry in flight may be slightly
     /// earlier.
-    fn append_time_entry(&mut self, slot: u32, time: u64) -> Result<(LogIndex, u64), Error> {
+    pub(super) fn append_time_entry(&mut self, slot: u32, time: u64) -> Result<(LogIndex, u64), Error> {
         let group = &self.raft[slot as usize];
         if let Some(usable) = self.clocks.usable_time_entry(slot, group, time) {
             return Ok(usable);
         }
-        let mut entry = self.machine.time_entry().to_vec();
+        self.append_stamped(slot, self.machine.time_entry().to_vec(), time)
+    }
+
+    /// Appends an entry that only concerns the time, and returns its index and time.
+    pub(super) fn append_stamped(
+        &mut self,
+        slot: u32,
+        mut entry: Vec<u8>,
+        time: u64,
+    ) -> Result<(LogIndex, u64), Error> {
         let place = self.machine.time_at(&entry).expect("a time entry has a field for the time");
         entry[place..place + 8].copy_from_slice(&time.to_le_bytes());
         let (index, term) =
@@ -106,9 +118,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         time: u64,
         has_waited: bool,
     ) {
-        // If it has waited before, its entry was replaced, and the client must ask the new leader.
-        let time_entries =
-            if has_waited { Err(self.not_leader(slot)) } else { self.append_time_entry(slot, time) };
+        // The read may have got its time before a correction. Appending that would set the group ahead by the offset.
+        let time_entries = match time.min(self.time_of(slot)) {
+            // Its entry was replaced, and the client must ask the new leader.
+            _ if has_waited => Err(self.not_leader(slot)),
+            0 => Err(busy(Busy::Clocks)),
+            time => self.append_time_entry(slot, time),
+        };
         match time_entries {
             Ok(entry) => {
                 self.parts.requests.await_time(

@@ -64,7 +64,7 @@ pub struct LinkMetrics {
     pub contact_losses: u64,
     /// `None` until a few pulses were echoed.
     pub round_trip: Option<RoundTrip>,
-    /// How far the other node's clock is ahead; negative if it is behind.
+    /// How far the other node's system clock is ahead; negative if it is behind.
     pub clock_offset_ms: Option<i64>,
     /// TCP data segments sent on the present connection. The runtime fills this in.
     pub segments_sent: u64,
@@ -113,7 +113,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 in_contact: link.in_contact() || link.is_parked(),
                 contact_losses: link.contact_losses(),
                 round_trip,
-                clock_offset_ms: offset.map(|(offset, trip)| offset + trip.min.as_millis() as i64 / 2),
+                clock_offset_ms: offset
+                    .map(|(offset, trip)| offset.saturating_add(trip.min.as_millis() as i64 / 2)),
                 segments_sent: 0,
                 segments_retransmitted: 0,
             }
@@ -136,7 +137,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Begins a pass over the groups; [`Core::continue_survey`] makes it.
     pub fn begin_survey(&self) -> Survey {
         let groups = Vec::with_capacity(self.raft.len());
-        Survey { status: self.status_without_roles(), health: self.health(), groups, ..Survey::default() }
+        Survey {
+            status: self.status_without_roles(),
+            health: self.health_without_groups(),
+            groups,
+            ..Survey::default()
+        }
     }
 
     /// Visits the next few groups. Returns whether any are left.
@@ -145,6 +151,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let slots = survey.next_slot..(survey.next_slot + SURVEY_SLICE).min(self.raft.len());
         survey.next_slot = slots.end;
         self.count_roles(slots.clone(), &mut survey.status);
+        self.count_groups_ahead(slots.clone(), &mut survey.health.clock);
         let heard = self.heard_nodes();
         for at in slots.filter(|&at| self.raft[at].is_member() && !self.is_system(at)) {
             survey.groups.push(self.group_summary(at, &heard));

@@ -74,6 +74,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// What holds the core back. Visits all groups.
     #[inline(never)]
     pub fn health(&self) -> CoreHealth {
+        let mut health = self.health_without_groups();
+        self.count_groups_ahead(0..self.raft.len(), &mut health.clock);
+        health
+    }
+
+    pub(super) fn health_without_groups(&self) -> CoreHealth {
         let counters = &self.parts.counters;
         CoreHealth {
             held_back: counters.held_back,
@@ -84,6 +90,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             stopped: self.guard.count(),
             stopped_at: self.guard.failures().take(STOPPED_LISTED_MAX).map(ToString::to_string).collect(),
             snapshots_failing: self.snapshots_failing(),
+            clock: self.clock_status(),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 
+use crate::api::ClockStatus;
 use crate::core::snapshots::status::{SnapshotStatus, TransferStatus};
 
 /// Counts of a core, for status, metrics and benchmarks. See also [`CoreHealth`].
@@ -76,6 +77,8 @@ pub struct CoreHealth {
     pub stopped_at: Vec<String>,
     /// The groups whose last snapshot failed, and why.
     pub snapshots_failing: Option<String>,
+    /// The cluster's time, and what disagrees with it.
+    pub clock: ClockStatus,
 }
 
 /// The figures of a group that are cheap enough to list for many groups.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use logdrive_shard::GroupId;
 
 use super::Rows;
-use crate::api::DiskResult;
+use crate::api::{DiskResult, GroupClock};
 use crate::kv::cost::Size;
 use crate::kv::expiry::NEVER;
 use crate::kv::object::{Kind, Object, Value};
@@ -31,6 +31,9 @@ const PREFIX_BYTES: usize = 18;
 const NAME_HEADER_BYTES: usize = 5;
 /// A key of at least this length is named by its hash.
 const LONG_KEY_BYTES: u8 = u8::MAX;
+
+/// The flag of a summary that has a clock offset.
+const IS_CORRECTED: u8 = 4;
 
 const KIND_MASK: u8 = 0x0f;
 const HAS_EXPIRY: u8 = 0x10;
@@ -65,7 +68,9 @@ pub(super) struct Summary {
     pub(super) group: GroupId,
     /// Only rows of this generation count.
     pub(super) generation: u64,
+    /// The two parts of its [`GroupClock`].
     pub(super) clock: u64,
+    pub(super) clock_offset: u64,
     /// The number of keys and their size, including expired keys that are still stored.
     pub(super) keys: u64,
     pub(super) bytes: u64,
@@ -85,6 +90,7 @@ impl Summary {
             group,
             generation: 0,
             clock: 0,
+            clock_offset: 0,
             keys: 0,
             bytes: 0,
             next_expiry: NEVER,
@@ -123,6 +129,7 @@ impl Summary {
             bytes: take_number(&mut rest)?,
             next_expiry: take_number(&mut rest)?,
             expired_from: take_number(&mut rest)?,
+            clock_offset: if flags & IS_CORRECTED != 0 { take_number(&mut rest)? } else { 0 },
             ownership: match rest {
                 [] => None,
                 slots => Some(Ownership::decode(slots).ok_or(Damaged("a summary has invalid slots"))?),
@@ -138,14 +145,22 @@ impl Summary {
         {
             row.extend_from_slice(&number.to_be_bytes());
         }
+        if self.clock_offset > 0 {
+            row[0] |= IS_CORRECTED;
+            row.extend_from_slice(&self.clock_offset.to_be_bytes());
+        }
         row.extend(self.ownership.iter().flat_map(|slots| slots.encode()));
         row
+    }
+
+    pub(super) fn group_clock(&self) -> GroupClock {
+        GroupClock::new(self.clock, self.clock_offset)
     }
 
     /// The group as a table without its keys.
     pub(super) fn empty_table(&self) -> Table {
         let mut table = Table::default();
-        table.advance_clock(self.clock);
+        table.set_clock(self.group_clock());
         table.ownership = self.ownership;
         if self.is_typed {
             table.set_typed();
@@ -156,6 +171,7 @@ impl Summary {
     /// The reverse of [`Summary::empty_table`].
     pub(super) fn update_from(&mut self, table: &Table) {
         (self.clock, self.is_typed, self.ownership) = (table.clock(), table.is_typed(), table.ownership);
+        self.clock_offset = table.group_clock().offset();
     }
 
     pub(super) fn head_key(&self, name: &[u8]) -> Vec<u8> {

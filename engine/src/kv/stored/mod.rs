@@ -81,6 +81,8 @@ unsafe impl Send for StoredGroup {}
 impl StoredGroup {
     /// See [`StateMachine::time_entry`](crate::api::StateMachine::time_entry).
     pub const TIME_ENTRY: &[u8] = codec::TIME_ENTRY;
+    /// See [`StateMachine::correction_entry`](crate::api::StateMachine::correction_entry).
+    pub const CORRECTION_ENTRY: &[u8] = codec::CORRECTION_ENTRY;
 
     /// See [`StateMachine::time_at`](crate::api::StateMachine::time_at).
     pub fn time_at(payload: &[u8]) -> Option<usize> {
@@ -135,7 +137,7 @@ impl StoredGroup {
                 replies.push_with(|reply| Reply::Failed(Failure::Malformed).encode(reply));
                 continue;
             };
-            set.table.advance_clock(time);
+            set.table.apply_timestamp(time, entry.payload);
             if command == AnyCommandView::Clear {
                 set.clear();
             }
@@ -165,7 +167,13 @@ impl StoredGroup {
 
     /// No key expires before this time. The key that was due then may have been changed or deleted since.
     pub fn next_expiry(&self) -> Option<u64> {
-        Some(self.summary.next_expiry).filter(|time| *time != NEVER)
+        let time = Some(self.summary.next_expiry).filter(|time| *time != NEVER)?;
+        Some(self.summary.group_clock().time_of_day_at(time))
+    }
+
+    /// See [`StateMachine::applied_time`](crate::api::StateMachine::applied_time).
+    pub fn applied_time(&self) -> u64 {
+        self.summary.group_clock().time_of_day()
     }
 
     /// The group's hash slots, if it was part of a split.
@@ -190,10 +198,11 @@ impl StoredGroup {
 
     /// Drops all keys in constant time, and leaves their rows to [`StoredGroup::tidy`].
     fn begin_generation(&mut self) {
-        let Summary { group, generation, clock, ownership, .. } = self.summary;
+        let Summary { group, generation, clock, clock_offset, ownership, .. } = self.summary;
         self.summary = Summary {
             generation: generation + 1,
             clock,
+            clock_offset,
             ownership,
             has_garbage: true,
             ..Summary::new(group)

@@ -18,7 +18,7 @@ use crate::kv::pack::{page_key, reading_from};
 use crate::kv::record::Record;
 use crate::kv::slots::Split;
 use crate::kv::view::{
-    END_OF_RECORDS, MAGIC, VERSION, VERSION_SPLIT, VERSION_TIMED, VERSION_UNTIMED, put_head,
+    END_OF_RECORDS, MAGIC, VERSION, VERSION_SPLIT, VERSION_TIMED, VERSION_UNTIMED, put_clock_offset, put_head,
 };
 
 /// Snapshots and copies proceed in pieces of about this size.
@@ -44,6 +44,7 @@ impl StoredGroup {
             (false, false) => VERSION_UNTIMED,
         };
         let (mut header, is_timed) = (Vec::new(), version != VERSION_UNTIMED);
+        put_clock_offset(summary.group_clock(), &mut header);
         if let Some(ownership) = summary.ownership {
             header.extend([&MAGIC[..], &VERSION_SPLIT.to_le_bytes(), &ownership.encode()].concat());
         }
@@ -96,6 +97,7 @@ impl StoredGroup {
         wanted: impl Fn(&[u8]) -> bool,
     ) -> DiskResult<()> {
         (self.summary.clock, self.summary.is_typed) = (source.clock, source.is_typed);
+        self.summary.clock_offset = source.clock_offset;
         let (mut records, mut written) = (Records::new(rows, source)?, 0);
         while let Some(same_order) = records.next_order()? {
             for record in same_order.iter().filter(|record| wanted(record.key())) {

@@ -13,6 +13,7 @@ impl Table {
         self.ownership = Some(lower);
         let mut half = Table {
             clock: self.clock,
+            clock_offset: self.clock_offset,
             is_typed: self.is_typed,
             ownership: Some(upper),
             ..Table::with_keys(self.len as u64 / 2)

@@ -72,6 +72,14 @@ impl<M: StateMachine> StateMachine for Erased<M> {
         self.0.time_at(payload)
     }
 
+    fn correction_entry(&self) -> &[u8] {
+        self.0.correction_entry()
+    }
+
+    fn applied_time(&self, slot: u32) -> u64 {
+        self.0.applied_time(slot)
+    }
+
     fn tidy(&mut self) -> bool {
         self.0.tidy()
     }

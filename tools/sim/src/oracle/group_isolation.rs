@@ -4,6 +4,7 @@
 use logdrive::wire::{EntryKind, FrameView};
 use logdrive_shard::{GroupId, SessionEntry, SessionOp};
 
+use crate::machine::is_from_engine;
 use crate::node::CoreAt;
 use crate::observer::{CheckResult, Observer, ensure};
 use crate::world::World;
@@ -15,6 +16,7 @@ pub struct GroupIsolation;
 /// The attempt named in a payload; `None` for entries without a command.
 fn attempt_of(kind: EntryKind, payload: &[u8]) -> Option<u64> {
     let command = match kind {
+        EntryKind::Payload if is_from_engine(payload) => return None,
         EntryKind::Payload => payload,
         EntryKind::Session => match SessionEntry::decode(payload).ok()?.op {
             SessionOp::Command { command, .. } => command,

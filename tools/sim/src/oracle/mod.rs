@@ -13,6 +13,7 @@ mod durable_groups;
 mod durable_member;
 mod group_isolation;
 mod group_lifecycle;
+mod group_time;
 mod leader_transfers;
 mod linearizability;
 mod log_agreement;
@@ -48,7 +49,7 @@ use logdrive_shard::{AppendOutcome, GroupId, LogIndex, Term};
 
 use super::node::CoreAt;
 use super::observer::Observer;
-use super::plan::Plan;
+use super::plan::{MachineKind, Plan};
 use super::world::World;
 
 /// All checks that apply to a plan.
@@ -72,6 +73,8 @@ pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
     ];
     if plan.has_dynamic_groups() {
         all.push(Box::new(group_lifecycle::GroupLifecycle));
+    } else if plan.machine == MachineKind::Kv {
+        all.push(Box::<group_time::GroupTime>::default());
     }
     all
 }

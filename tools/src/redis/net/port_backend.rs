@@ -81,6 +81,10 @@ impl Backend for PortBackend {
             || last_led.is_some_and(|at| Moment(self.client.now_nanos()) <= at.after(LED_RECENTLY))
     }
 
+    fn system_clock_ahead_ms(&self) -> i64 {
+        self.client.system_clock_ahead_ms()
+    }
+
     fn level(&self) -> u16 {
         self.client.level()
     }

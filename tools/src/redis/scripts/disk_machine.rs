@@ -194,6 +194,14 @@ impl DiskMachine for StoreMachine {
         self.store.time_entry()
     }
 
+    fn correction_entry(&self) -> &[u8] {
+        self.store.correction_entry()
+    }
+
+    fn applied_time(&self, group: &StoreGroup) -> u64 {
+        self.store.applied_time(&group.keys)
+    }
+
     fn next_expiry(&self, group: &StoreGroup) -> Option<u64> {
         self.store.next_expiry(&group.keys)
     }

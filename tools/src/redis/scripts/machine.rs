@@ -133,6 +133,14 @@ impl StateMachine for Machine {
         self.kv.time_entry()
     }
 
+    fn correction_entry(&self) -> &[u8] {
+        self.kv.correction_entry()
+    }
+
+    fn applied_time(&self, slot: u32) -> u64 {
+        self.kv.applied_time(slot)
+    }
+
     fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
         match ScriptRequest::decode(request) {
             Some(mut script) => {

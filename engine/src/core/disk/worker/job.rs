@@ -151,6 +151,7 @@ pub(crate) enum ReadKind {
 pub(crate) struct Summary {
     pub(crate) state_bytes: u64,
     pub(crate) next_expiry: Option<u64>,
+    pub(crate) applied_time: u64,
     pub(crate) needs_tidying: bool,
     /// The time of the session table, and its length.
     pub(crate) sessions: Option<(u64, usize)>,

@@ -207,6 +207,7 @@ impl Replica {
         Summary {
             state_bytes: store.machine().state_bytes(&self.handle),
             next_expiry: store.machine().next_expiry(&self.handle),
+            applied_time: store.machine().applied_time(&self.handle),
             needs_tidying: store.machine().needs_tidying(&self.handle),
             sessions: self.sessions.live.extent(0),
         }

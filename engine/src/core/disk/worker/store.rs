@@ -153,6 +153,12 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     fn time_entry(&self) -> &[u8] {
         self.0.time_entry()
     }
+    fn correction_entry(&self) -> &[u8] {
+        self.0.correction_entry()
+    }
+    fn applied_time(&self, group: &Handle) -> u64 {
+        self.0.applied_time(shared(group))
+    }
     fn query_at(&self, time: u64, group: &Handle, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<bool> {
         self.0.query_at(time, shared(group), request, reply)
     }

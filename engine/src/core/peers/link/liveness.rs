@@ -6,7 +6,7 @@ use logdrive_shard::{Moment, Support};
 
 use super::{Link, PULSES, SentPulse};
 use crate::core::peers::round_trips::RoundTrip;
-use crate::wire::{FrameView, Pulse};
+use crate::wire::{ClockState, FrameView, Pulse, VERSION_WITH_CLOCK_STATE};
 
 /// How many pulses are remembered per timeout, unless traffic calls for more.
 const PULSES_PER_TIMEOUT: u32 = 16;
@@ -39,6 +39,7 @@ impl Link {
         self.peer_behind = frame.pulse_is_behind();
         self.peer_shortage = frame.pulse_shortage();
         self.reported_time = frame.pulse_time();
+        self.clock_state = frame.pulse_clock_state();
         // A quiet peer may hold an echo for longer than it can report.
         if frame.pulse_echo_delay().is_some() || self.grace(now).is_zero() {
             self.time_echo(now, pulse.echo, frame.pulse_echo_delay(), heartbeat);
@@ -51,6 +52,11 @@ impl Link {
     pub(crate) fn begin_turn(&mut self, now: Moment) -> (u64, bool) {
         self.promise(now);
         (std::mem::take(&mut self.reported_time), std::mem::take(&mut self.wants_answer))
+    }
+
+    /// What the peer's last pulse said about its clock; `None` from an older build.
+    pub(crate) fn clock_state(&self) -> Option<ClockState> {
+        (self.version >= VERSION_WITH_CLOCK_STATE).then_some(self.clock_state)
     }
 
     /// Decides whether the peer is in contact; it never is unless this core is `healthy`. Returns the new state if it changed.

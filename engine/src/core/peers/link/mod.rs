@@ -17,7 +17,8 @@ use super::round_trips::RoundTrips;
 use super::slot_set::SlotSet;
 use crate::ids::CoreId;
 use crate::wire::{
-    APPEND_BYTES_MAX, FRAME_BYTES_MAX, FRAME_MESSAGES_BYTES, FRAME_RESERVE_BYTES, FrameBuilder, VERSION_MAX,
+    APPEND_BYTES_MAX, ClockState, FRAME_BYTES_MAX, FRAME_MESSAGES_BYTES, FRAME_RESERVE_BYTES, FrameBuilder,
+    VERSION_MAX,
 };
 
 /// The number of sent pulses that are remembered. Of several in quick succession, only the first is.
@@ -88,6 +89,7 @@ pub(crate) struct Link {
     is_parked: bool,
     /// The time in the peer's last pulse, kept until the turn has read the clock; 0 if none.
     reported_time: u64,
+    clock_state: ClockState,
     /// Both ends hear each other, and the peer is healthy.
     pub(super) contact: bool,
     /// The highest durable end of its log that the peer has reported.
@@ -166,6 +168,7 @@ impl Link {
             quiet: Quiet::default(),
             is_parked: false,
             reported_time: 0,
+            clock_state: ClockState::default(),
             contact: false,
             peer_durable_end: 0,
             waiting: Vec::new(),
