@@ -19,10 +19,12 @@ struct Counting;
 /// The first threads to allocate, which include the cores, each get a counter of their own. All later ones share one more.
 const OWN_COUNTS: usize = 1_024;
 
+/// Bytes in use, and allocations.
 #[repr(align(128))]
-struct Count(AtomicI64);
+struct Count(AtomicI64, AtomicI64);
 
-static ALLOCATED: [Count; OWN_COUNTS + 1] = [const { Count(AtomicI64::new(0)) }; OWN_COUNTS + 1];
+static ALLOCATED: [Count; OWN_COUNTS + 1] =
+    [const { Count(AtomicI64::new(0), AtomicI64::new(0)) }; OWN_COUNTS + 1];
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
@@ -39,12 +41,14 @@ fn count(bytes: i64) {
     });
     // An exiting thread can free memory after its thread-locals are destroyed.
     let index = mine.unwrap_or(OWN_COUNTS);
-    let Count(count) = &ALLOCATED[index];
+    let (Count(count, allocations), more) = (&ALLOCATED[index], i64::from(bytes > 0));
     if index < OWN_COUNTS {
         // An atomic addition would wait for all earlier stores, which often miss the cache.
         count.store(count.load(Ordering::Relaxed) + bytes, Ordering::Relaxed);
+        allocations.store(allocations.load(Ordering::Relaxed) + more, Ordering::Relaxed);
     } else {
         count.fetch_add(bytes, Ordering::Relaxed);
+        allocations.fetch_add(more, Ordering::Relaxed);
     }
 }
 
@@ -53,6 +57,11 @@ pub(crate) fn used_bytes() -> u64 {
     let counts = ALLOCATED[..OWN_COUNTS].iter().take(THREADS.load(Ordering::Relaxed));
     let given: i64 = counts.chain(ALLOCATED.last()).map(|count| count.0.load(Ordering::Relaxed)).sum();
     given.max(0) as u64
+}
+
+/// How often memory was allocated or grown.
+pub(crate) fn allocations() -> u64 {
+    ALLOCATED.iter().map(|count| count.1.load(Ordering::Relaxed) as u64).sum()
 }
 
 // SAFETY: every call goes to mimalloc, with the same arguments and result.

@@ -85,6 +85,7 @@ enum Command {
 fn main() -> ExitCode {
     allocator::tune();
     logdrive_tools::memory::measure_with(allocator::used_bytes);
+    logdrive_tools::memory::count_allocations_with(allocator::allocations);
     failure::install_printer();
     let matches = client::login::add_options(Cli::command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());

@@ -17,6 +17,19 @@ pub fn used_bytes() -> u64 {
     GAUGE.get().map_or_else(resident_bytes, |gauge| gauge())
 }
 
+/// The function that counts allocations.
+static ALLOCATIONS: OnceLock<fn() -> u64> = OnceLock::new();
+
+/// Registers an allocator's count of its allocations, for INFO. Only the first call has an effect.
+pub fn count_allocations_with(counter: fn() -> u64) {
+    let _ = ALLOCATIONS.set(counter);
+}
+
+/// The number of allocations so far, or 0 if nothing counts them.
+pub(crate) fn allocations() -> u64 {
+    ALLOCATIONS.get().map_or(0, |counter| counter())
+}
+
 /// The resident size of this process, or 0 if it is unavailable.
 pub fn resident_bytes() -> u64 {
     // Reading from procfs never waits for a disk.

@@ -106,6 +106,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     options.security = security;
     options.observer = Some(monitor.clone());
     options.catalog = Some(catalog.clone());
+    options.limits_replies = true;
     let frontend = redis::service_with_options(config.frontend, options);
     let services = [frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
     let services = services.map(without_glommio).into();

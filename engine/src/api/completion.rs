@@ -76,9 +76,21 @@ impl Completions {
         self.items.is_empty()
     }
 
-    /// Clears the contents but keeps the allocations.
+    /// Clears the contents but keeps the allocations, unless they are very large.
     pub fn clear(&mut self) {
         self.items.clear();
-        self.bytes.clear();
+        clear_replies(&mut self.bytes);
     }
+}
+
+/// The largest buffer for replies that is kept for reuse.
+const REPLY_BYTES_KEPT: usize = 8 << 20;
+
+/// Empties a buffer for replies, and frees it if a burst has made it large.
+#[inline]
+pub(crate) fn clear_replies(bytes: &mut Vec<u8>) {
+    if bytes.capacity() > REPLY_BYTES_KEPT {
+        *bytes = Vec::new();
+    }
+    bytes.clear();
 }

@@ -78,9 +78,9 @@ impl Replies {
         prefetch_allocation(&self.ends);
     }
 
-    /// Clears the contents but keeps the allocations.
+    /// Clears the contents but keeps the allocations, unless they are very large.
     pub fn clear(&mut self) {
-        self.bytes.clear();
+        super::completion::clear_replies(&mut self.bytes);
         self.ends.clear();
         self.work_bytes = 0;
     }

@@ -16,6 +16,7 @@ mod time;
 
 pub use changes::{Change, ChangesError};
 pub use checkpoint::{CheckpointLoader, stream_checkpoint};
+pub(crate) use completion::clear_replies;
 pub use completion::{Answer, Completion, Completions};
 pub use disk::{DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
 pub use error::{ApplyFailure, Busy, Error, Retry};

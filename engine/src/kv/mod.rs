@@ -44,6 +44,7 @@ mod query;
 mod read_context;
 mod record;
 mod reply;
+mod reply_limit;
 mod saved;
 pub mod slots;
 pub mod stored;
@@ -66,6 +67,7 @@ pub use machine::KvMachine;
 pub use operations::{OBJECT_BYTES_MAX, Operation};
 pub use query::{AnyQuery, AnyQueryView};
 pub use reply::{Failure, Reply, Scanned, Values};
+pub use reply_limit::{Oversized, with_reply_limit};
 pub use view::KvView;
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! each snapshot. Another release may therefore decode them, so existing tags and failure codes must not change.
 
 use super::encoding::Malformed;
+use super::reply_limit::{limit, note_oversized};
 
 const OK: u8 = 0;
 const NIL: u8 = 1;
@@ -221,6 +222,10 @@ impl<'a> Reply<'a> {
                 out.push(INTEGER);
                 out.extend_from_slice(&number.to_le_bytes());
             }
+            Reply::Value(value) if value.len() >= limit() => {
+                note_oversized(1 + value.len(), std::iter::empty(), usize::MAX);
+                Reply::Failed(Failure::ReplyTooLarge).encode(out);
+            }
             Reply::Value(value) => {
                 out.push(VALUE);
                 out.extend_from_slice(value);
@@ -266,18 +271,20 @@ pub(super) fn put_scanned(out: &mut Vec<u8>, next: Option<u32>, keys: &[&[u8]]) 
 }
 
 /// Encodes a [`Reply::Values`] directly from `values`, or a failure if they are too large.
-pub(super) fn put_values<'v>(out: &mut Vec<u8>, values: impl Iterator<Item = Option<&'v [u8]>>) {
-    let start = out.len();
+pub(super) fn put_values<'v>(out: &mut Vec<u8>, mut values: impl Iterator<Item = Option<&'v [u8]>>) {
+    let (start, bytes_max) = (out.len(), limit().min(VALUES_BYTES_MAX));
     out.push(VALUES);
     // The count, then each value's length and bytes.
     let count_at = out.len();
     out.extend_from_slice(&[0; 4]);
     let mut count = 0_u32;
-    for value in values {
+    while let Some(value) = values.next() {
         count += 1;
         out.extend_from_slice(&value.map_or(ABSENT, |value| value.len() as u32).to_le_bytes());
         let value = value.unwrap_or_default();
-        if out.len() - start + value.len() > VALUES_BYTES_MAX {
+        let bytes = out.len() - start + value.len();
+        if bytes > bytes_max {
+            note_oversized(bytes, values.map(|value| 4 + value.map_or(0, <[u8]>::len)), VALUES_BYTES_MAX);
             out.truncate(start);
             return Reply::Failed(Failure::ReplyTooLarge).encode(out);
         }

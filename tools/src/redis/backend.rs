@@ -1,6 +1,7 @@
 //! The frontend's interface to the engine. It is a trait so that ordering, parking and timeouts can be tested without an engine.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use logdrive::api::ReadPolicy;
 use logdrive::runtime::PeerAddress;
@@ -15,8 +16,8 @@ pub(crate) trait Backend {
     fn leader_of(&self, group: GroupId) -> NodeId;
     /// Whether this node has recently heard from another node.
     fn hears(&self, node: NodeId) -> bool;
-    /// Whether this node led a group within the last hour.
-    fn led_recently(&self, group: GroupId) -> bool;
+    /// Whether this node leads a group, or led it within the last `time`.
+    fn led_within(&self, group: GroupId, time: Duration) -> bool;
     /// Where the groups are, if the node has a catalog.
     fn directory(&self) -> Option<Arc<Directory>> {
         None

@@ -93,13 +93,13 @@ impl Limits {
 #[non_exhaustive]
 pub struct ResourceLimits {
     /// The process's memory usage, in bytes, above which commands that may allocate get `-OOM`. 0 means no limit, but
-    /// `logdrive serve` replaces it with three quarters of the available memory.
+    /// `logdrive serve` replaces it with three quarters of the available memory. Requests and replies may take a tenth more.
     pub memory_bytes_max: u64,
     /// File descriptors of the process that are reserved for the log and for peer connections.
     pub files_reserved: u32,
-    /// Unsent reply bytes at which a client that is not reading is disconnected.
+    /// Unsent reply bytes at which a client that reads nothing for ten seconds is disconnected.
     pub unread_bytes_max: u64,
-    /// The same limit for all clients together. The client with the largest backlog is disconnected.
+    /// The same limit for all clients together. Of those that read nothing, the one with the largest backlog is disconnected.
     pub unread_bytes_sum_max: u64,
 }
 

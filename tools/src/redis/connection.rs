@@ -1,7 +1,9 @@
 //! One connection: its state, its requests in order, its replies.
 
 pub(super) mod access;
+pub(super) mod all_keys;
 pub(super) mod barrier;
+pub(super) mod deferred;
 pub(super) mod errors;
 pub(super) mod output;
 pub(super) mod pipeline;
@@ -12,16 +14,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logdrive_shard::{GroupId, Moment};
+use logdrive_shard::Moment;
 
 use self::access::Access;
+use self::all_keys::Coverage;
 use self::barrier::Barrier;
+use self::deferred::NO_MEMORY;
 use self::output::Output;
 use self::pipeline::{Pending, Pipeline, RequestKind, RequestState, Seq};
 use self::request_order::{OrderedQueue, QUEUES};
 use super::scripts::Script;
 use crate::redis::admin::AdminRequest;
 use crate::redis::backend::Backend;
+use crate::redis::budget::SMALL_BYTES;
 use crate::redis::commands::clients::Client;
 use crate::redis::commands::scan::Scan;
 use crate::redis::commands::transaction::{Transaction, Watched};
@@ -90,10 +95,22 @@ pub(crate) struct Connection {
     pub(crate) admin_request: Option<AdminRequest>,
     /// The state of a SCAN or KEYS barrier.
     pub(crate) scanning: Option<Box<Scan>>,
-    /// The groups that a FLUSHALL barrier empties.
-    flushed: Vec<GroupId>,
+    /// The progress of those, and of DBSIZE and FLUSHALL.
+    pub(crate) coverage: Option<Box<Coverage>>,
     /// The number of outstanding engine requests.
     pub(crate) outstanding: u32,
+    /// The number of requests that are deferred or superseded.
+    pub(crate) deferred: u32,
+    /// The part of the budget that its outstanding requests have, even if the client is gone.
+    pub(crate) reserved: u64,
+    /// It is in line for the budget.
+    is_in_line: bool,
+    /// What it was given at the end of that wait, and has not used yet.
+    pub(crate) granted: u64,
+    /// The bytes of replies that wait for earlier ones.
+    answered_bytes: usize,
+    /// When the client last sent or read something.
+    pub(crate) active_at: Moment,
     /// How many values the pending requests will return, and their estimated size based on recent replies.
     values_awaited: u64,
     value_bytes: u64,
@@ -129,8 +146,14 @@ impl Connection {
             barrier: None,
             admin_request: None,
             scanning: None,
-            flushed: Vec::new(),
+            coverage: None,
             outstanding: 0,
+            deferred: 0,
+            reserved: 0,
+            is_in_line: false,
+            granted: 0,
+            answered_bytes: 0,
+            active_at: Moment(0),
             values_awaited: 0,
             value_bytes: VALUE_BYTES_GUESS,
             pending_growth: BTreeMap::new(),
@@ -152,6 +175,26 @@ impl Connection {
             && self.pipeline.len() < limits.pipeline_requests_max as usize
             && self.pipeline.bytes() < u64::from(limits.pipeline_bytes_max)
             && !self.output.is_full(self.reply_bytes_expected())
+            && self.deferred == 0
+            && (!context.is_short() || self.is_idle())
+    }
+
+    /// The memory that it holds.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        // CLIENT LIST has another copy of the name.
+        let own = self.output.memory_bytes()
+            + self.pipeline.memory_bytes()
+            + self.answered_bytes
+            + 2 * self.name.len();
+        own + self.script.as_ref().map_or(0, |script| script.memory_bytes())
+            + self.scanning.as_ref().map_or(0, |scan| scan.memory_bytes())
+            + self.transaction.as_ref().map_or(0, |transaction| transaction.memory_bytes())
+            + self.watched.memory_bytes()
+    }
+
+    /// Whether its recent replies were large.
+    pub(crate) fn has_large_replies(&self) -> bool {
+        self.value_bytes > VALUE_BYTES_GUESS
     }
 
     /// Whether the client may have disconnected unnoticed. If so, check its socket before submitting a delayed request.
@@ -162,7 +205,7 @@ impl Connection {
     /// Estimates the reply bytes still to come. A short pipeline of reads can return a lot of data, and only an estimate can
     /// limit that. One request is always accepted.
     fn reply_bytes_expected(&self) -> u64 {
-        self.values_awaited.saturating_mul(self.value_bytes)
+        self.values_awaited.saturating_mul(self.value_bytes).saturating_add(self.answered_bytes as u64)
     }
 
     /// Records that a request will return `values` values.
@@ -202,12 +245,24 @@ impl Connection {
         context: &mut CoreContext<B>,
         write: impl FnOnce(&mut Writer<'_>),
     ) {
+        // Only commands without an effect have large replies.
+        let room = context.budget.size().saturating_sub(context.budget.taken()).max(SMALL_BYTES as u64);
+        let write_within_room = |out: &mut Vec<u8>| {
+            let start = out.len();
+            write(&mut Writer::new(out, self.protocol));
+            if (out.len() - start) as u64 > room {
+                out.truncate(start);
+                out.shrink_to_fit();
+                Writer::new(out, self.protocol).error(NO_MEMORY);
+            }
+        };
         if self.pipeline.is_empty() {
-            write(&mut Writer::new(self.output.buffer(), self.protocol));
+            write_within_room(self.output.buffer());
         } else {
             let mut pending = Pending::plain(RequestKind::Plain, self.protocol);
             pending.answer = context.take_buffer();
-            write(&mut Writer::new(&mut pending.answer, self.protocol));
+            write_within_room(&mut pending.answer);
+            self.answered_bytes += pending.answer.len();
             self.pipeline.push(pending);
         }
     }
@@ -251,6 +306,8 @@ impl Connection {
         }
         if is_first {
             self.pipeline.pop();
+        } else {
+            self.answered_bytes += out.len();
         }
     }
 
@@ -259,8 +316,9 @@ impl Connection {
         while let Some(pending) = self.pipeline.get(self.pipeline.first()) {
             match (pending.kind, pending.state) {
                 (_, RequestState::Done(_)) => {
-                    if let Some(done) = self.pipeline.pop() {
-                        self.output.buffer().extend_from_slice(&done.answer);
+                    if let Some(mut done) = self.pipeline.pop() {
+                        self.answered_bytes -= done.answer.len();
+                        self.output.append(&mut done.answer);
                         context.recycle(done.answer);
                     }
                 }
@@ -277,8 +335,12 @@ impl Connection {
         self.drop_held(context);
         self.pipeline = Pipeline::default();
         self.barrier = None;
-        self.scanning = None;
-        self.values_awaited = 0;
+        (self.scanning, self.coverage) = (None, None);
+        (self.values_awaited, self.answered_bytes, self.deferred) = (0, 0, 0);
+        (self.transaction, self.watched, self.name) = (None, Watched::default(), Vec::new());
+        if std::mem::take(&mut self.is_in_line) {
+            context.budget.stop_waiting(self.key);
+        }
         self.output.clear();
     }
 }

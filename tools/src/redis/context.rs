@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use logdrive::core::LEVEL_WITH_TIME;
 use logdrive_catalog::CatalogService;
-use logdrive_shard::GroupId;
+use logdrive_shard::{GroupId, Moment};
 
 use crate::redis::admin::AdminRequest;
 use crate::redis::backend::{Backend, Topology};
+use crate::redis::budget::{Budget, NodeBudget};
 use crate::redis::commands::clients::Clients;
 use crate::redis::commands::cluster::ReplyCache;
 use crate::redis::commands::slowlog::SlowLog;
@@ -18,6 +20,7 @@ use crate::redis::config::{Limits, ResourceLimits};
 use crate::redis::connection::access::Admission;
 use crate::redis::connection::pipeline::Seq;
 use crate::redis::full_log::FullLog;
+use crate::redis::handovers::Handovers;
 use crate::redis::memory_charge::ChargeTotal;
 use crate::redis::observer::{Latencies, Observer};
 use crate::redis::resp::request::RequestLimits;
@@ -76,6 +79,8 @@ pub(crate) struct Counters {
     pub(crate) indeterminate: Counter,
     /// How often a limit paused reading from a connection.
     pub(crate) paused: Counter,
+    /// How often a request waited for memory for its reply.
+    pub(crate) memory_waits: Counter,
     /// Clients disconnected for not reading their replies.
     pub(crate) unread: Counter,
     /// The latencies of completed requests.
@@ -88,6 +93,9 @@ pub(crate) struct Counters {
 pub(crate) struct NodeContext {
     next_client: AtomicU64,
     pub(crate) resources: ResourceLimits,
+    budget: Arc<NodeBudget>,
+    /// See [`ServiceOptions::limits_replies`](super::ServiceOptions::limits_replies).
+    pub(crate) limits_replies: bool,
     pub(crate) security: Arc<Security>,
     pub(crate) clients: Clients,
     pub(crate) slow: SlowLog,
@@ -101,6 +109,8 @@ impl NodeContext {
         NodeContext {
             next_client: AtomicU64::new(1),
             resources: ResourceLimits::default(),
+            budget: Arc::new(NodeBudget::new(cores)),
+            limits_replies: false,
             security: Arc::default(),
             clients: Clients::default(),
             slow: SlowLog::default(),
@@ -155,10 +165,16 @@ pub(crate) struct CoreContext<B> {
     pub(crate) held_bytes: u64,
     pub(crate) full_log: FullLog,
     pub(crate) blocked: Vec<BlockedQueue>,
+    /// The key and client id of each connection whose command on all keys waits for a leader.
+    pub(crate) leaderless: Vec<(u32, u64)>,
+    pub(crate) handovers: Handovers,
+    /// The time of the last tick.
+    pub(crate) now: Moment,
     /// The process's memory usage. Updated only if there is a limit.
     pub(crate) memory_bytes: u64,
     /// The most memory that pending commands will allocate beyond their own size. No measurement includes it yet.
     pub(crate) pending_growth: ChargeTotal,
+    pub(crate) budget: Budget,
     /// Unsent reply bytes.
     pub(crate) output_bytes: u64,
     /// Memory held for KEYS and SCAN replies and for open transactions.
@@ -167,11 +183,21 @@ pub(crate) struct CoreContext<B> {
     pub(crate) status_wanted: Vec<(u32, Seq)>,
     /// Connections whose barrier is an operator's request.
     pub(crate) admin_wanted: Vec<(u32, Seq, AdminRequest)>,
+    /// Queries for a leader on any node, with their tokens.
+    pub(crate) forwards_wanted: Vec<(u64, GroupId, Vec<u8>)>,
     /// Slots with a script's writes in flight. Another script in such a slot would be likely to conflict.
     scripting: BTreeMap<u16, Weak<()>>,
     /// Scratch space for one pass over a connection's requests.
     pub(crate) scratch: Vec<GroupId>,
     buffers: Vec<Vec<u8>>,
+}
+
+impl<B> CoreContext<B> {
+    /// Whether clients have used up the node's memory for them, or this core's limit on unsent replies.
+    #[inline]
+    pub(crate) fn is_short(&self) -> bool {
+        self.budget.is_short() || self.output_bytes > self.resources.unread_bytes_sum_max
+    }
 }
 
 impl<B: Backend> CoreContext<B> {
@@ -190,6 +216,7 @@ impl<B: Backend> CoreContext<B> {
         };
         CoreContext {
             backend,
+            budget: Budget::new(shared.budget.clone(), core),
             admission: Admission::new(&shared.security),
             reply_cache: ReplyCache::new(&topology),
             topology,
@@ -201,12 +228,16 @@ impl<B: Backend> CoreContext<B> {
             held_bytes: 0,
             full_log: FullLog::default(),
             blocked: Vec::new(),
+            leaderless: Vec::new(),
+            handovers: Handovers::default(),
+            now: Moment(0),
             memory_bytes: 0,
             pending_growth: ChargeTotal::default(),
             output_bytes: 0,
             collected: ChargeTotal::default(),
             status_wanted: Vec::new(),
             admin_wanted: Vec::new(),
+            forwards_wanted: Vec::new(),
             scripting: BTreeMap::new(),
             scratch: Vec::new(),
             buffers: Vec::new(),
@@ -244,9 +275,23 @@ impl<B: Backend> CoreContext<B> {
         group.0 > self.topology.slots().configured().into()
     }
 
-    /// Whether a group may have been split off one that this node leads, and waits for its first leader.
-    pub(crate) fn is_being_split_off(&self, group: GroupId) -> bool {
-        self.is_dynamic(group) && self.owner_of(group) == Owner::Unknown && self.backend.led_recently(group)
+    /// Call this at each tick.
+    pub(crate) fn follow_time(&mut self, now: Moment) {
+        self.now = now;
+        if self.handovers.is_due(now) {
+            self.follow_leaders();
+        }
+    }
+
+    /// Brings [`CoreContext::handovers`] up to date.
+    pub(crate) fn follow_leaders(&mut self) {
+        self.handovers.follow(self.now, &self.topology, &self.backend);
+    }
+
+    /// Whether this node has led the group that begins at `slot`, or the group that had its slots, within the last `time`. The backend
+    /// learns that late for a dynamic group, and the handovers miss a very short leadership.
+    pub(crate) fn has_led(&self, slot: u32, group: GroupId, time: Duration) -> bool {
+        self.backend.led_within(group, time) || self.handovers.has_changed(self.now, slot, time)
     }
 
     /// Whether the cluster level supports expiry and the other commands of that level.

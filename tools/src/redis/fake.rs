@@ -45,8 +45,9 @@ struct FakeState {
     epoch: u64,
     asked: Vec<FakeRequest>,
     silent: BTreeSet<NodeId>,
-    /// Groups that this node does not lead any more.
-    led: BTreeSet<GroupId>,
+    /// When this node stopped leading each group.
+    led: BTreeMap<GroupId, Moment>,
+    now: Moment,
     /// The first release is level 1.
     is_old: bool,
     directory: Option<Arc<Directory>>,
@@ -65,8 +66,9 @@ impl Backend for FakeBackend {
         !self.0.borrow().silent.contains(&node)
     }
 
-    fn led_recently(&self, group: GroupId) -> bool {
-        self.0.borrow().led.contains(&group)
+    fn led_within(&self, group: GroupId, time: Duration) -> bool {
+        let state = self.0.borrow();
+        self.leader_of(group) == ME || state.led.get(&group).is_some_and(|at| state.now <= at.after(time))
     }
 
     fn directory(&self) -> Option<Arc<Directory>> {
@@ -100,6 +102,8 @@ pub(crate) struct Fixture {
     pub(crate) now: Moment,
     /// The state of clients that have hung up or disconnected.
     pub(crate) presence: BTreeMap<u32, Presence>,
+    /// The size of all replies that the engine has built.
+    pub(crate) built_bytes: usize,
 }
 
 pub(crate) const BUSY: Error = Error::Busy { why: Busy::CoreRequests, retry_after: Duration::from_millis(5) };
@@ -119,8 +123,9 @@ impl Fixture {
         let fake = FakeBackend::default();
         let mut machine = Machine::new();
         machine.open(&(1..=GROUPS).map(GroupId).collect::<Vec<_>>());
-        let context =
-            CoreContext::new(fake.clone(), topology, limits, 4_096, Arc::new(NodeContext::new(1)), 0);
+        let mut shared = NodeContext::new(1);
+        shared.limits_replies = true;
+        let context = CoreContext::new(fake.clone(), topology, limits, 4_096, Arc::new(shared), 0);
         let mut fixture = Fixture {
             frontend: Frontend::new(context),
             fake,
@@ -128,6 +133,7 @@ impl Fixture {
             applied: 0,
             now: Moment(0),
             presence: BTreeMap::new(),
+            built_bytes: 0,
         };
         (1..=GROUPS).for_each(|group| fixture.lead(GroupId(group), ME));
         fixture
@@ -136,7 +142,7 @@ impl Fixture {
     pub(crate) fn lead(&mut self, group: GroupId, leader: NodeId) {
         let mut state = self.fake.0.borrow_mut();
         if state.leaders.insert(group, leader) == Some(ME) {
-            state.led.insert(group);
+            state.led.insert(group, self.now);
         }
         state.epoch += 1;
     }
@@ -193,15 +199,21 @@ impl Fixture {
         self.frontend.on_input(self.now, key, bytes.as_ref());
     }
 
-    /// Everything sent to a client since the last call.
-    pub(crate) fn received(&mut self, key: u32) -> String {
-        let mut text = String::new();
+    /// What the server does before it sends replies.
+    pub(crate) fn resume(&mut self) {
+        let presence = |key| self.presence.get(&key).copied().unwrap_or(Presence::Connected);
+        self.frontend.serve_line(self.now, presence);
         let mut touched = Vec::new();
         self.frontend.take_touched(&mut touched);
         for key in touched {
-            let presence = self.presence.get(&key).copied().unwrap_or(Presence::Connected);
-            self.frontend.resume(self.now, key, || presence);
+            self.frontend.resume(self.now, key, || presence(key));
         }
+    }
+
+    /// Everything sent to a client since the last call.
+    pub(crate) fn received(&mut self, key: u32) -> String {
+        let mut text = String::new();
+        self.resume();
         while !self.frontend.output(key).is_empty() {
             let output = self.frontend.output(key);
             text.push_str(&String::from_utf8_lossy(output));
@@ -244,6 +256,7 @@ impl Fixture {
             self.machine.apply(&[entry], &mut replies);
             reply.extend_from_slice(replies.get(0));
         }
+        self.built_bytes += reply.len();
         self.frontend.on_answer(self.now, asked.token, Ok(LogIndex(self.applied)), &reply);
     }
 
@@ -251,6 +264,15 @@ impl Fixture {
         while !self.asked().is_empty() {
             self.answer(0);
         }
+    }
+
+    /// Turns the queries for other nodes into requests to the engine. Returns their number.
+    pub(crate) fn forward(&mut self) -> usize {
+        let wanted = std::mem::take(&mut self.frontend.context.forwards_wanted);
+        wanted.iter().for_each(|(token, group, query)| {
+            self.fake.read(*token, *group, ReadPolicy::Linearizable, query)
+        });
+        wanted.len()
     }
 
     /// The engine refuses its `n`th request.
@@ -262,8 +284,10 @@ impl Fixture {
     /// Advances the clock and ticks the frontend.
     pub(crate) fn pass(&mut self, millis: u64) {
         self.now = self.now.after(Duration::from_millis(millis));
-        self.frontend
-            .on_tick(self.now, |key| self.presence.get(&key).copied().unwrap_or(Presence::Connected));
+        self.fake.0.borrow_mut().now = self.now;
+        self.frontend.context.follow_time(self.now);
+        let presence = |key| self.presence.get(&key).copied().unwrap_or(Presence::Connected);
+        self.frontend.on_tick(self.now, presence, |_| false);
     }
 
     /// Completes all requests that wait for the node's status.

@@ -2,18 +2,21 @@
 //! produces engine requests and reply bytes.
 
 mod admission;
+mod memory;
 
 use logdrive::api::{Completions, Error};
 use logdrive_shard::{LogIndex, Moment};
 
 use crate::redis::admin::{AdminRequest, AdminResult};
 use crate::redis::backend::Backend;
+use crate::redis::budget::SMALL_BYTES;
 use crate::redis::commands::cluster::ReplyCache;
 use crate::redis::connection::barrier::NodeStatus;
+use crate::redis::connection::deferred::NO_MEMORY;
 use crate::redis::connection::pipeline::Seq;
 use crate::redis::connection::{Closing, Connection};
 use crate::redis::context::{BlockedQueue, CoreContext};
-use crate::redis::resp::request::{Parsed, Parser};
+use crate::redis::resp::request::{Parsed, Parser, TooLarge};
 
 /// How much consumed input may accumulate before the input buffer is compacted.
 const CONSUMED_SLACK: usize = 32 * 1024;
@@ -39,6 +42,8 @@ struct ConnectionEntry {
     consumed: usize,
     /// Whether it is in [`Frontend::touched`].
     touched: bool,
+    /// What it holds of the budget.
+    counted: u64,
 }
 
 /// All client connections of one core.
@@ -54,6 +59,7 @@ pub(crate) struct Frontend<B> {
     probed: Vec<u32>,
     /// The last value of [`Clients::kills`](crate::redis::commands::clients::Clients::kills) that was handled.
     kills: u64,
+    swept_at: Moment,
 }
 
 impl<B: Backend> Frontend<B> {
@@ -67,6 +73,7 @@ impl<B: Backend> Frontend<B> {
             slow_readers: Vec::new(),
             probed: Vec::new(),
             kills: 0,
+            swept_at: Moment(0),
         }
     }
 
@@ -90,6 +97,7 @@ impl<B: Backend> Frontend<B> {
             buffered: Vec::new(),
             consumed: 0,
             touched: false,
+            counted: 0,
         }));
         self.open += 1;
         self.context.counters().connections.add(1);
@@ -136,7 +144,7 @@ impl<B: Backend> Frontend<B> {
     /// Handles bytes from a client.
     pub(crate) fn on_input(&mut self, now: Moment, key: u32, input: &[u8]) {
         let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
-        entry.connection.seen_at = now;
+        (entry.connection.seen_at, entry.connection.active_at) = (now, now);
         entry.connection.info.on_input(now);
         if entry.buffered.is_empty() {
             let consumed = entry.process(&mut self.context, now, input);
@@ -179,7 +187,12 @@ impl<B: Backend> Frontend<B> {
         let entry = self.connections[key as usize].as_deref_mut();
         let entry = entry.expect("a connection outlives its engine requests");
         entry.connection.on_answer(&mut self.context, now, seq, result, reply);
-        self.after_answer(key);
+        if reply.len() > SMALL_BYTES || entry.connection.closing == Closing::Gone {
+            self.after_answer(key);
+        } else {
+            // Its memory is counted once for the whole batch, when it is resumed.
+            self.flush_later(key);
+        }
     }
 
     /// Connections whose requests need the node's status, which goes to [`Frontend::on_status`].
@@ -210,7 +223,12 @@ impl<B: Backend> Frontend<B> {
 
     /// Retries parked requests and checks slow readers. No parked request is submitted for a client that has hung up, even if
     /// some of its input is still unread.
-    pub(crate) fn on_tick(&mut self, now: Moment, presence: impl Fn(u32) -> Presence) {
+    pub(crate) fn on_tick(
+        &mut self,
+        now: Moment,
+        presence: impl Fn(u32) -> Presence,
+        has_input: impl Fn(u32) -> bool,
+    ) {
         self.kill_clients();
         self.follow_policy(now);
         self.expire_pending(now);
@@ -229,9 +247,19 @@ impl<B: Backend> Frontend<B> {
             }
             self.touch(key);
         }
-        for key in std::mem::take(&mut self.slow_readers) {
-            self.check_stalled_output(now, key);
+        for (key, client) in std::mem::take(&mut self.context.leaderless) {
+            let entry = self.connections[key as usize].as_deref_mut();
+            if let Some(entry) =
+                entry.filter(|entry| entry.connection.client == client && entry.connection.coverage.is_some())
+            {
+                entry.connection.retry_coverage(&mut self.context, || presence(key) == Presence::Connected);
+                self.touch(key);
+            }
         }
+        for key in std::mem::take(&mut self.slow_readers) {
+            self.check_stalled_output(now, key, || has_input(key));
+        }
+        self.sweep(now);
         for key in std::mem::take(&mut self.probed) {
             self.resolve_hang_up(now, key, presence(key));
         }
@@ -253,26 +281,6 @@ impl<B: Backend> Frontend<B> {
         self.touch(key);
     }
 
-    /// Checks whether a slow reader has caught up or stalled.
-    fn check_stalled_output(&mut self, now: Moment, key: u32) {
-        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
-        let output = &mut entry.connection.output;
-        output.is_watched = output.is_full(0);
-        if !output.is_watched {
-            return;
-        }
-        self.slow_readers.push(key);
-        if !output.raise_limit_if_stalled(now) {
-            return;
-        }
-        if output.bytes().len() as u64 > self.context.resources.unread_bytes_max {
-            self.disconnect_slow_reader(key, "clients.unread_bytes_max");
-        } else {
-            entry.process_buffered(&mut self.context, now);
-            self.touch(key);
-        }
-    }
-
     /// Refuses all parked requests because the node is stopping.
     pub(crate) fn hang_up_all(&mut self) {
         for key in 0..self.connections.len() as u32 {
@@ -286,6 +294,8 @@ impl<B: Backend> Frontend<B> {
     /// Whether any request is parked, in which case ticks should be more frequent.
     pub(crate) fn is_waiting(&self) -> bool {
         !self.context.blocked.is_empty()
+            || !self.context.leaderless.is_empty()
+            || self.context.budget.has_waiters()
     }
 
     /// Whether anything waits for the next tick.
@@ -295,6 +305,7 @@ impl<B: Backend> Frontend<B> {
             || !self.slow_readers.is_empty()
             || !self.probed.is_empty()
             || has_kills
+            || self.is_memory_tight()
             || self.admission_needs_ticks()
     }
 
@@ -332,21 +343,25 @@ impl<B: Backend> Frontend<B> {
     /// Records that `bytes` of output were sent, and processes input that was paused.
     pub(crate) fn on_sent(&mut self, now: Moment, key: u32, bytes: usize) {
         let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
+        entry.connection.active_at = now;
         entry.connection.output.on_sent(now, bytes, self.context.limits.output_bytes_max);
+        entry.connection.output.count(&mut self.context.output_bytes);
         entry.process_buffered(&mut self.context, now);
-        self.count_output(key);
+        self.count_memory(key);
     }
 
     /// Processes paused input if the client is still connected.
     pub(crate) fn resume(&mut self, now: Moment, key: u32, presence: impl FnOnce() -> Presence) {
         let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
         let connection = &mut entry.connection;
-        let has_waited = entry.consumed < entry.buffered.len() && connection.needs_presence_check(now);
+        let has_waited = (entry.consumed < entry.buffered.len() || connection.deferred > 0)
+            && connection.needs_presence_check(now);
         if has_waited && !connection.is_present(&mut self.context, now, presence) {
             self.probed.push(key);
-            return;
+        } else {
+            entry.process_buffered(&mut self.context, now);
         }
-        entry.process_buffered(&mut self.context, now);
+        self.count_memory(key);
     }
 
     /// Whether a client may send more.
@@ -376,8 +391,8 @@ impl<B: Backend> Frontend<B> {
         }
         self.context.shared.clients.disconnect(entry.connection.client);
         entry.connection.abandon(&mut self.context);
-        entry.connection.output.count(&mut self.context.output_bytes);
-        entry.buffered = Vec::new();
+        (entry.buffered, entry.consumed) = (Vec::new(), 0);
+        self.count_memory(key);
         self.release(key);
     }
 
@@ -395,15 +410,16 @@ impl<B: Backend> Frontend<B> {
     /// Frees a closed connection's entry once it has no outstanding engine requests.
     fn release(&mut self, key: u32) {
         let place = &mut self.connections[key as usize];
-        if place.as_deref().is_some_and(|entry| entry.connection.outstanding == 0) {
-            *place = None;
+        if let Some(mut entry) = place.take_if(|entry| entry.connection.outstanding == 0) {
+            self.context.budget.hold(&mut entry.counted, 0);
+            self.context.budget.release(entry.connection.reserved);
             self.free.push(key);
         }
     }
 
-    /// Accounts for a connection's output and schedules a flush.
+    /// Accounts for a connection's memory and schedules a flush.
     fn touch(&mut self, key: u32) {
-        self.count_output(key);
+        self.count_memory(key);
         self.flush_later(key);
     }
 
@@ -414,34 +430,6 @@ impl<B: Backend> Frontend<B> {
             entry.touched = true;
             self.touched.push(key);
         }
-    }
-
-    /// Accounts for a connection's output. If the core's total is over the limit, disconnects the client with the largest
-    /// backlog.
-    fn count_output(&mut self, key: u32) {
-        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
-        let output = &mut entry.connection.output;
-        output.count(&mut self.context.output_bytes);
-        if output.is_full(0) && !std::mem::replace(&mut output.is_watched, true) {
-            self.slow_readers.push(key);
-        }
-        if self.context.output_bytes > self.context.resources.unread_bytes_sum_max {
-            let most = (0..self.connections.len() as u32).max_by_key(|key| self.output(*key).len());
-            self.disconnect_slow_reader(most.unwrap_or(key), "clients.unread_bytes_sum_max");
-        }
-    }
-
-    /// Disconnects a client that is not reading its replies.
-    fn disconnect_slow_reader(&mut self, key: u32, setting: &'static str) {
-        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
-        let connection = &mut entry.connection;
-        let (client, bytes) = (connection.client, connection.output.bytes().len());
-        tracing::warn!(client, bytes, setting, "disconnecting a client that is not reading its replies");
-        self.context.counters().unread.add(1);
-        connection.closing = Closing::Now;
-        connection.output.clear();
-        connection.output.count(&mut self.context.output_bytes);
-        self.flush_later(key);
     }
 }
 
@@ -468,7 +456,12 @@ impl ConnectionEntry {
                 }
             }
             match parsed {
-                Ok(Parsed::Incomplete) => break,
+                Ok(Parsed::Incomplete) => {
+                    // Waiting for memory could deadlock, since other incomplete requests may hold all of it.
+                    if !(rest.len() > SMALL_BYTES && context.budget.is_short() && self.parser.refuse()) {
+                        break;
+                    }
+                }
                 Ok(Parsed::Request(bytes)) => {
                     let arguments = self.parser.arguments(rest);
                     if arguments.len() > 0 {
@@ -477,6 +470,11 @@ impl ConnectionEntry {
                     taken += bytes;
                 }
                 Ok(Parsed::Skipped(bytes)) => taken += bytes,
+                Ok(Parsed::Refused(bytes, TooLarge::NoMemory)) => {
+                    context.counters().busy.add(1);
+                    self.connection.error(context, NO_MEMORY);
+                    taken += bytes;
+                }
                 Ok(Parsed::Refused(bytes, why)) => {
                     self.connection.error(context, format!("ERR {why}; the request was not executed"));
                     taken += bytes;
@@ -489,10 +487,14 @@ impl ConnectionEntry {
                 }
             }
         }
+        self.parser.forget_request();
         taken
     }
 
     fn process_buffered<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment) {
+        if self.connection.deferred > 0 {
+            self.connection.resume_deferred(context, now);
+        }
         if self.consumed == self.buffered.len() || !self.connection.accepts(context) {
             return;
         }
@@ -504,6 +506,7 @@ impl ConnectionEntry {
             self.consumed = 0;
         } else if self.consumed > CONSUMED_SLACK && self.consumed > self.buffered.len() / 2 {
             self.buffered.drain(..self.consumed);
+            self.buffered.shrink_to(2 * self.buffered.len());
             self.consumed = 0;
         }
     }

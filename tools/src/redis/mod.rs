@@ -6,6 +6,7 @@
 //! - `frontend`: one core's connections as a state machine. It consumes bytes and engine completions, and produces engine requests and bytes.
 //!   It has no clock or socket and reaches the engine through a `Backend`, so tests exercise the real ordering, parking and timeout code.
 //! - `context`: the state that connections share, per core and per node.
+//! - `budget`, `allowance`: the node's memory for clients, and how a reply is kept within it.
 //! - `resp`: the request parser and the reply encoder.
 //! - `connection`: one client's rights, pipeline, request order and output buffer.
 //! - `commands`: the command table and the commands. `scripts` runs Lua, and `slots` maps keys to groups.
@@ -20,12 +21,15 @@
 //! - A request that finds no leader has not been appended. It is parked (bounded in count, bytes and time; see [`Limits`]) and then fails
 //!   with `-CLUSTERDOWN`. `-BUSY` and `-OUTOFSPACE` also mean that nothing was written. `-INDETERMINATE` means that the outcome is unknown.
 //! - DBSIZE and INFO keyspace count the keys of the groups that this node leads, just as a Redis Cluster node counts its own keys.
+//!   DBSIZE, FLUSHALL, KEYS and SCAN fail rather than let a client that asks all nodes miss a key; see `connection::all_keys`.
 //! - WAIT never blocks. It returns the number of other nodes that are certain to have every acknowledged write: a majority minus the leader.
 //!
 //! Deliberately absent: any command that would behave differently from Redis. Those get `-ERR unknown command`.
 
 mod admin;
+mod allowance;
 mod backend;
+mod budget;
 mod commands;
 mod config;
 mod connection;
@@ -34,6 +38,7 @@ mod context;
 mod fake;
 mod frontend;
 mod full_log;
+mod handovers;
 mod memory_charge;
 mod net;
 mod observer;
@@ -74,6 +79,9 @@ pub struct ServiceOptions {
     pub observer: Option<Arc<dyn Observer>>,
     /// With a catalog, whose service must run too, the frontend follows groups that move and split.
     pub catalog: Option<CatalogService>,
+    /// Whether a large reply to a read is built only once there is memory for it. Set this if the state machine is [`Machine`] or
+    /// [`StoreMachine`]. No other understands such reads.
+    pub limits_replies: bool,
 }
 
 /// Binds the client address and returns the service that [`Engine::start`](logdrive::runtime::Engine::start) runs on each core.
@@ -100,7 +108,8 @@ pub fn service_with_options(
     config: FrontDoorConfig,
     options: ServiceOptions,
 ) -> Result<Box<Service>, FrontDoorError> {
-    let ServiceOptions { listener, replicas, resources, security, observer, catalog } = options;
+    let ServiceOptions { listener, replicas, resources, security, observer, catalog, limits_replies } =
+        options;
     config.check(&resources)?;
     let open = |address| listen::share(listen::listen_with_retry(address)?, config.cores);
     let first = match listener {
@@ -119,6 +128,7 @@ pub fn service_with_options(
     shared.security = security;
     shared.observer = observer;
     shared.catalog = catalog;
+    shared.limits_replies = limits_replies;
     let shared = Arc::new(shared);
     if let Some(observer) = &shared.observer {
         observer.attach(ClientMeter(Arc::downgrade(&shared)));

@@ -16,9 +16,9 @@ use std::net::TcpListener;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use logdrive::api::Completions;
+use logdrive::api::{Completions, ReadPolicy};
 use logdrive::runtime::{AsyncSocket, CoreClient, Port, TLS_FIRST_BYTE};
 use logdrive_shard::{Moment, NodeId};
 
@@ -27,9 +27,10 @@ pub(super) use self::ticks::TICK;
 use self::tls::Encryption;
 use crate::memory;
 use crate::redis::admin;
+use crate::redis::budget::SMALL_BYTES;
 use crate::redis::connection::access::Transport;
 use crate::redis::connection::barrier::NodeStatus;
-use crate::redis::frontend::Frontend;
+use crate::redis::frontend::{Frontend, Presence};
 use crate::security::{Security, Verdict};
 
 /// Bytes read at once.
@@ -215,6 +216,7 @@ impl Server {
             let now = self.tick_if_due();
             let mut state = self.state.borrow_mut();
             state.frontend.on_answers(now, &answers);
+            answers.clear();
             state.flush(now);
             self.spawn_requested_tasks(&mut state);
         }
@@ -339,9 +341,29 @@ impl Server {
         }
     }
 
-    /// Spawns tasks for the queued logins, admin requests and status requests.
+    /// Sends queries to the leaders of their groups, wherever those are.
+    fn forward_queries(self: &Rc<Self>, state: &mut ServerState) {
+        for (token, group, query) in std::mem::take(&mut state.frontend.context.forwards_wanted) {
+            #[allow(clippy::disallowed_methods, reason = "the engine's client takes a real deadline")]
+            let deadline = Instant::now() + state.frontend.context.limits.park();
+            let (server, read) =
+                (self.clone(), self.client.client(group).read_by(ReadPolicy::Linearizable, query, deadline));
+            self.client.spawn(async move {
+                let answer = read.await;
+                let reply = answer.as_ref().map_or(&[][..], |answer| &answer.reply);
+                let result = answer.as_ref().map(|answer| answer.index).map_err(|error| *error);
+                let (now, mut state) = (server.tick_if_due(), server.state.borrow_mut());
+                state.frontend.on_answer(now, token, result, reply);
+                state.flush(now);
+                server.spawn_requested_tasks(&mut state);
+            });
+        }
+    }
+
+    /// Spawns tasks for the queued logins, forwarded queries, admin requests and status requests.
     fn spawn_requested_tasks(self: &Rc<Self>, state: &mut ServerState) {
         self.check_logins(state);
+        self.forward_queries(state);
         for (key, seq, request) in state.frontend.take_admin_wanted() {
             let (server, shared) = (self.clone(), state.frontend.context.shared.clone());
             self.client.spawn(async move {
@@ -415,6 +437,8 @@ impl ServerState {
             if socket.is_reading {
                 let room = if socket.tls.is_some() && self.frontend.is_pending(key) {
                     PENDING_READ_BYTES
+                } else if self.frontend.context.is_short() {
+                    SMALL_BYTES
                 } else {
                     READ_BYTES
                 };
@@ -465,6 +489,8 @@ impl ServerState {
 
     /// Flushes all touched connections.
     fn flush(&mut self, now: Moment) {
+        let sockets = &self.sockets;
+        self.frontend.serve_line(now, |key| presence(sockets, key));
         let mut touched = std::mem::take(&mut self.touched);
         self.frontend.take_touched(&mut touched);
         for &key in &touched {
@@ -480,6 +506,7 @@ impl ServerState {
         let Some(socket) = self.sockets.get_mut(key as usize).and_then(Option::as_mut) else { return };
         self.frontend.resume(now, key, || socket::presence(&socket.stream));
         let mut is_broken = false;
+        socket.is_full = false;
         while !socket.is_full && !self.frontend.output(key).is_empty() {
             match socket.poll_send(self.frontend.output(key), socket::send_now) {
                 Poll::Ready(Ok(sent)) => self.frontend.on_sent(now, key, sent),
@@ -518,6 +545,10 @@ impl ServerState {
         let accepting = self.accept_wakers.iter_mut().filter_map(Option::take);
         sockets.chain(accepting).chain(self.answers_waker.take()).for_each(Waker::wake);
     }
+}
+
+fn presence(sockets: &[Option<Socket>], key: u32) -> Presence {
+    sockets[key as usize].as_ref().map_or(Presence::Gone, |socket| socket::presence(&socket.stream))
 }
 
 fn set_waker(place: &mut Option<Waker>, context: &Context<'_>) {

@@ -65,7 +65,7 @@ impl SlotMap {
     }
 
     /// The slots of each group, ascending.
-    pub(crate) fn runs(&self) -> impl Iterator<Item = (Range<u32>, GroupId)> {
+    pub(crate) fn runs(&self) -> impl ExactSizeIterator<Item = (Range<u32>, GroupId)> {
         (0..self.starts.len()).map(|at| self.run(at))
     }
 

@@ -174,6 +174,11 @@ impl Node {
         std::fs::read_to_string(&self.stderr).unwrap_or_default()
     }
 
+    /// A path under the process's directory in /proc.
+    pub(crate) fn proc_path(&self, name: &str) -> PathBuf {
+        format!("/proc/{}/{name}", self.process.as_ref().unwrap().child.id()).into()
+    }
+
     pub(crate) fn signal(&self, signal: Signal) {
         let child = &self.process.as_ref().unwrap().child;
         let pid = Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap();

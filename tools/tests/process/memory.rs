@@ -1,6 +1,9 @@
 //! A node at its memory limit refuses commands that need more, and keeps running.
 
-use super::cluster::{Cluster, Shape};
+use std::io::Write;
+use std::net::TcpStream;
+
+use super::cluster::{Cluster, Shape, patience};
 use super::retry::final_reply;
 
 #[test]
@@ -25,4 +28,42 @@ fn a_node_without_memory_takes_reads_and_deletes_and_writes_again_after_them() {
     }
     super::cluster::wait_for("writes go on", || set(&mut client, 0).ok());
     cluster.nodes[0].stop();
+}
+
+#[test]
+fn large_replies_to_many_clients_stay_within_the_memory_limit() {
+    const LIMIT_KIB: u64 = 256 << 10;
+    const REQUESTS: usize = 12;
+    for more in [
+        "[clients]\nmemory_bytes_max = \"256 MiB\"\n",
+        "[clients]\nmemory_bytes_max = \"256 MiB\"\n[store]\nengine = \"disk\"\nmemory_bytes = \"32 MiB\"\n",
+    ] {
+        let cluster = Cluster::start(Shape { nodes: 1, groups: 4, cores: 2, more, ..Shape::default() });
+        let node = &cluster.nodes[0];
+        let mut client = node.connect().unwrap();
+        for field in 0..4 {
+            final_reply(|| {
+                redis::cmd("HSET").arg("h").arg(field).arg(vec![b'x'; 1_000_000]).exec(&mut client)
+            })
+            .unwrap();
+        }
+        let reply_bytes = "*8\r\n".len() + 4 * ("$1\r\n0\r\n$1000000\r\n\r\n".len() + 1_000_000);
+        std::thread::scope(|threads| {
+            for n in 0..24 {
+                let request = if n % 4 == 0 { "MULTI\r\nHGETALL h\r\nEXEC\r\n" } else { "HGETALL h\r\n" };
+                let framing = if n % 4 == 0 { "+OK\r\n+QUEUED\r\n*1\r\n".len() } else { 0 };
+                let mut stream = TcpStream::connect(&node.clients).unwrap();
+                threads.spawn(move || {
+                    stream.set_read_timeout(Some(patience())).unwrap();
+                    stream.write_all((request.repeat(REQUESTS) + "QUIT\r\n").as_bytes()).unwrap();
+                    let received = std::io::copy(&mut stream, &mut std::io::sink()).unwrap();
+                    assert_eq!(received as usize, REQUESTS * (framing + reply_bytes) + "+OK\r\n".len());
+                });
+            }
+        });
+        let status = std::fs::read_to_string(node.proc_path("status")).unwrap();
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        let peak_kib: u64 = peak.trim_end_matches("kB").trim().parse().unwrap();
+        assert!(peak_kib < LIMIT_KIB * 115 / 100, "{peak_kib} KiB with {more}");
+    }
 }

@@ -4,6 +4,7 @@
 
 mod accounts;
 mod admin;
+mod all_keys;
 mod catchup;
 pub(crate) mod cluster;
 mod config;
@@ -36,6 +37,7 @@ mod secured;
 mod sleepers;
 mod snapshot;
 mod snapshots;
+mod soak;
 mod stop;
 mod time;
 mod tls;

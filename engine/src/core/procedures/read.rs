@@ -5,7 +5,7 @@ use std::time::Duration;
 use logdrive_shard::{Env, LogIndex, Moment};
 use logdrive_wal::Disk;
 
-use crate::api::{Busy, Error, ReadPolicy, StateMachine};
+use crate::api::{Busy, Error, ReadPolicy, StateMachine, clear_replies};
 use crate::core::base::errors::{busy, refusal_error};
 use crate::core::base::slot::SlotFlags;
 use crate::core::sink::StepSink;
@@ -163,6 +163,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.guard.query(&self.machine, at, read.request, &mut self.scratch.reply)?;
         self.parts.counters.reads += 1;
         self.parts.requests.answer_now(read.port, read.token, have, &self.scratch.reply);
+        clear_replies(&mut self.scratch.reply);
         Ok(())
     }
 
@@ -202,6 +203,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             let from = (read.port, read.token);
             self.parts.requests.finish(from, read.request.len(), answered.map(|_| applied), reply);
         }
+        clear_replies(&mut self.scratch.reply);
         self.parts.requests.update_has_reads(&mut self.parts.groups, slot);
     }
 }

@@ -191,6 +191,8 @@ fn fields<B: Backend>(
         "memory" => vec![
             ("used_memory", status.memory_bytes.to_string()),
             ("used_memory_rss", status.resident_bytes.to_string()),
+            ("mem_clients_normal", context.budget.taken().to_string()),
+            ("allocator_allocations", crate::memory::allocations().to_string()),
             ("maxmemory", context.resources.memory_bytes_max.to_string()),
             ("maxmemory_policy", "noeviction".to_owned()),
         ],
@@ -275,6 +277,7 @@ fn logdrive_fields<B: Backend>(
         ("parked_requests_total", shared.sum(|c| &c.parked).to_string()),
         ("parked_rejected", shared.sum(|c| &c.parked_rejected).to_string()),
         ("protocol_errors", shared.sum(|c| &c.protocol_errors).to_string()),
+        ("memory_waits", shared.sum(|c| &c.memory_waits).to_string()),
         ("reading_paused", shared.sum(|c| &c.paused).to_string()),
     ]
 }

@@ -3,23 +3,28 @@
 //! A cursor combines a group's first hash slot with a position in a fixed key order ([`AnyQuery::Scan`]). It has 46 bits, so it
 //! fits every client's number type. A key that exists throughout a scan is returned exactly once, regardless of concurrent
 //! writes. A node also scans groups that it led within the last hour, because a client may have scanned the new leader before it
-//! took over. Keys can then appear twice, which SCAN permits. The same goes for a group that was split off one of those.
+//! took over. Keys can then appear twice, which SCAN permits. The same goes for a group that was split off one of those. If
+//! the replica here cannot answer for such a group, its leader is asked.
 //!
-//! The slot map may not show the latest split. So once a group is scanned or emptied, it is asked which slots it has.
+//! The slot map may not show the latest split. So once a group is scanned, it is asked which slots it has.
 
 use std::time::Duration;
 
 use logdrive::api::{Error, ReadPolicy};
 use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
-use logdrive::kv::{AnyCommand, AnyQuery, PATTERN_BYTES_MAX, Scanned};
+use logdrive::kv::{AnyQuery, PATTERN_BYTES_MAX, Scanned};
+use logdrive::node::LEVEL_WITH_FORWARDING;
 use logdrive_shard::{GroupId, LogIndex};
 
+use crate::redis::allowance::ReplySize;
 use crate::redis::backend::Backend;
+use crate::redis::budget::{REPLY_COPIES, SMALL_BYTES};
 use crate::redis::commands::{NOT_AN_INTEGER, SYNTAX, is};
 use crate::redis::connection::Connection;
-use crate::redis::connection::barrier::BarrierKind;
+use crate::redis::connection::barrier::{BarrierKind, LOCAL};
+use crate::redis::connection::deferred::NO_MEMORY;
 use crate::redis::connection::pipeline::Seq;
-use crate::redis::context::CoreContext;
+use crate::redis::context::{CoreContext, Owner};
 use crate::redis::memory_charge::Charge;
 use crate::redis::resp::request::{Arguments, decimal};
 use crate::redis::slots::{SLOTS, SlotMap};
@@ -32,6 +37,10 @@ const EXAMINED_MAX: u32 = 1_000;
 const GROUPS_MAX: u32 = 64;
 /// The size limit of a KEYS reply.
 const KEYS_BYTES_MAX: usize = 64 << 20;
+/// The usual size limit of one query's reply.
+const BATCH_BYTES: u64 = 1 << 20;
+/// How long a node scans a group after it last led it: longer than a client needs to scan all nodes.
+const LED_RECENTLY: Duration = Duration::from_secs(3_600);
 
 const UNREADABLE: &str = "BUSY a group could not be read, try again later";
 const TOO_MANY_KEYS: &str = "ERR the keys are over the limit of 64 MiB for one reply; use SCAN";
@@ -50,8 +59,10 @@ pub(crate) struct Scan {
     /// The group has no more keys, and was asked for its slots.
     is_confirming: bool,
     from: u32,
-    /// Read the local state, because no leader is available to confirm it.
-    is_local: bool,
+    /// The group's leader is asked, because the replica here has failed to answer.
+    is_forwarded: bool,
+    /// The size of a batch that was larger than its allowance.
+    batch_size: ReplySize,
     asked: u32,
     /// Keys found, each as a bulk string.
     found: u32,
@@ -69,7 +80,8 @@ impl Scan {
             slot: (cursor >> 32) as u32,
             is_confirming: false,
             from: cursor as u32,
-            is_local: false,
+            is_forwarded: false,
+            batch_size: ReplySize::default(),
             asked: 0,
             found: 0,
             keys: Vec::new(),
@@ -77,8 +89,12 @@ impl Scan {
         }
     }
 
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.keys.capacity()
+    }
+
     fn next_group(&mut self, slots: &SlotMap) {
-        (self.slot, self.from, self.is_local, self.is_confirming) =
+        (self.slot, self.from, self.is_forwarded, self.is_confirming) =
             (slots.run_of(self.slot).0.end, 0, false, false);
     }
 
@@ -136,52 +152,74 @@ impl Connection {
 
     /// Queries the next group, or replies.
     pub(crate) fn continue_scan<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
-        let Some(mut scan) = self.scanning.take() else { return };
+        let Some(scan) = &mut self.scanning else { return };
+        context.follow_leaders();
         let slots = context.topology.slots();
-        let is_listing = scan.count.is_none();
-        let is_ours = |group| {
-            context.leads(group)
-                || if is_listing {
-                    context.is_being_split_off(group)
-                } else {
-                    context.backend.led_recently(group)
+        let mut is_leaderless = false;
+        while scan.slot < SLOTS {
+            let (run, group) = slots.run_of(scan.slot);
+            match context.owner_of(group) {
+                Owner::Here => break,
+                Owner::There(_)
+                    if scan.count.is_some() && context.has_led(run.start, group, LED_RECENTLY) =>
+                {
+                    break;
                 }
-        };
-        while scan.slot < SLOTS && !is_ours(slots.run_of(scan.slot).1) {
-            scan.next_group(slots);
+                Owner::There(_) => scan.next_group(slots),
+                Owner::Unknown => {
+                    is_leaderless = true;
+                    break;
+                }
+            }
         }
-        if scan.slot >= SLOTS || scan.is_enough() {
-            let cursor =
-                if scan.slot >= SLOTS { 0 } else { u64::from(scan.slot) << 32 | u64::from(scan.from) };
-            return self.end_scan(context, seq, &scan, cursor);
+        if scan.slot >= SLOTS {
+            if scan.count.is_some() { self.end_scan(context, seq, 0) } else { self.check_moves(context) }
+        } else if scan.is_enough() {
+            let cursor = u64::from(scan.slot) << 32 | u64::from(scan.from);
+            self.end_scan(context, seq, cursor);
+        } else if is_leaderless {
+            self.await_leader(context);
+        } else {
+            scan.asked += 1;
+            let (_, group) = slots.run_of(scan.slot);
+            self.ask_for_keys(context, seq, group);
         }
-        let (_, group) = slots.run_of(scan.slot);
-        if context.is_being_split_off(group) {
-            return self.fail_scan(context, seq, UNREADABLE);
-        }
-        // A former leader may be behind after a restart, so it gets a read index from the current leader. Without a leader it
-        // reads its local state.
-        let policy = match (scan.is_local, context.leads(group)) {
-            (false, true) => ReadPolicy::Linearizable,
-            (false, false) => ReadPolicy::Follower,
-            (true, _) => ReadPolicy::Local {
-                min_index: LogIndex(context.is_dynamic(group).into()),
-                max_wait: Duration::ZERO,
-            },
-        };
-        scan.asked += 1;
-        let looks = scan.count.map_or(EXAMINED_MAX, |count| count - scan.found);
-        let mut request = context.take_buffer();
-        AnyQuery::Scan { from: scan.from, looks, pattern: &scan.pattern, type_name: &scan.type_name }
-            .encode(&mut request);
-        self.outstanding += 1;
-        context.backend.read(self.token(seq), group, policy, &request);
-        context.recycle(request);
-        self.scanning = Some(scan);
     }
 
-    fn end_scan<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq, scan: &Scan, cursor: u64) {
-        self.barrier = None;
+    /// Asks a group for its next keys or, after the last ones, for its slots.
+    fn ask_for_keys<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq, group: GroupId) {
+        let token = self.token(seq);
+        let Some(scan) = &self.scanning else { return };
+        let mut query = Vec::new();
+        let looks = scan.count.map_or(EXAMINED_MAX, |count| count.saturating_sub(scan.found));
+        match scan.is_confirming {
+            true => query.extend_from_slice(OWNERSHIP_QUERY),
+            false => {
+                AnyQuery::Scan { from: scan.from, looks, pattern: &scan.pattern, type_name: &scan.type_name }
+                    .encode(&mut query)
+            }
+        }
+        let mut reserved = scan.batch_size.need().bytes_wanted.max(REPLY_COPIES * BATCH_BYTES);
+        if !context.budget.try_reserve(reserved) {
+            if scan.is_forwarded || scan.batch_size.bytes_min > 0 {
+                return self.fail_coverage(context, NO_MEMORY);
+            }
+            reserved = REPLY_COPIES * SMALL_BYTES as u64;
+            context.budget.overdraw(reserved);
+        }
+        // A former leader may be behind after a restart, so it gets a read index from the current leader.
+        let policy = if context.leads(group) { ReadPolicy::Linearizable } else { ReadPolicy::Follower };
+        match (scan.is_forwarded, scan.is_confirming) {
+            (true, _) => context.forwards_wanted.push((token, group, query)),
+            (false, true) => context.backend.read(token, group, LOCAL, &query),
+            (false, false) => context.read_within(reserved, (token, group, policy), &query),
+        }
+        self.note_sent(seq, reserved);
+    }
+
+    pub(crate) fn end_scan<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq, cursor: u64) {
+        let Some(scan) = self.scanning.take() else { return };
+        (self.barrier, self.coverage) = (None, None);
         self.answer(context, seq, true, |writer| {
             if scan.count.is_some() {
                 writer.array(2);
@@ -202,11 +240,14 @@ impl Connection {
         let seq = self.pipeline.first();
         let Some(scan) = &mut self.scanning else { return };
         let slots = context.topology.slots();
+        let (_, group) = slots.run_of(scan.slot);
+        scan.batch_size = ReplySize::decode(reply).filter(|_| !scan.is_confirming).unwrap_or_default();
         match (result, Scanned::decode(reply)) {
+            (Ok(_), _) if scan.batch_size.bytes_min > 0 => return self.ask_for_keys(context, seq, group),
             (Ok(_), _) if scan.is_confirming => match Ownership::decode(reply) {
                 Some(own) if u32::from(own.slots().end) < slots.run_of(scan.slot).0.end => {
                     if scan.count.is_none() {
-                        return self.fail_scan(context, seq, UNREADABLE);
+                        return self.fail_coverage(context, UNREADABLE);
                     }
                     // The client comes back to the end of this group until the map shows the next one.
                     (scan.from, scan.asked) = (u32::MAX, GROUPS_MAX);
@@ -219,6 +260,9 @@ impl Connection {
                     crate::redis::resp::reply::push_bulk(&mut scan.keys, key);
                 }
                 let has_more = next.is_some();
+                if !has_more && let Some(coverage) = &mut self.coverage {
+                    coverage.groups.push(group);
+                }
                 match next {
                     Some(next) => scan.from = next,
                     None if context.backend.directory().is_some() => scan.is_confirming = true,
@@ -228,34 +272,30 @@ impl Connection {
                 if scan.keys.len() > KEYS_BYTES_MAX
                     || context.collected.bytes() > context.resources.unread_bytes_sum_max
                 {
-                    return self.fail_scan(context, seq, TOO_MANY_KEYS);
+                    return self.fail_coverage(context, TOO_MANY_KEYS);
+                }
+                // The reply will be another copy.
+                if scan.keys.len() > SMALL_BYTES
+                    && context.budget.taken() + scan.keys.len() as u64 > context.budget.size()
+                {
+                    return self.fail_coverage(context, NO_MEMORY);
                 }
                 if scan.is_confirming {
-                    let (_, group) = slots.run_of(scan.slot);
-                    self.outstanding += 1;
-                    let policy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
-                    return context.backend.read(self.token(seq), group, policy, OWNERSHIP_QUERY);
+                    return self.ask_for_keys(context, seq, group);
                 }
                 if has_more && scan.count.is_some() {
                     // COUNT keys were examined, however few matched.
                     scan.asked = GROUPS_MAX;
                 }
             }
-            // This node has just lost leadership, or is no longer a member and has no keys of the group.
-            (Err(Error::NotLeader { .. } | Error::NoSuchGroup), _) if scan.count.is_some() => {
-                match scan.is_local || scan.is_confirming {
-                    false => scan.is_local = true,
-                    true => scan.next_group(slots),
-                }
+            // This node has just lost leadership, or is no longer a member.
+            (Err(_), _) if !scan.is_forwarded && context.backend.level() >= LEVEL_WITH_FORWARDING => {
+                scan.is_forwarded = true;
+                return self.ask_for_keys(context, seq, group);
             }
-            _ => return self.fail_scan(context, seq, UNREADABLE),
+            _ => return self.fail_coverage(context, UNREADABLE),
         }
         self.continue_scan(context, seq);
-    }
-
-    fn fail_scan<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq, text: &str) {
-        (self.barrier, self.scanning) = (None, None);
-        self.answer(context, seq, true, |writer| writer.error(text));
     }
 
     /// FLUSHALL and FLUSHDB: one entry in each group that is led here.
@@ -266,19 +306,6 @@ impl Connection {
             2 if is_known(arguments.get(1)) => self.submit_barrier(context, BarrierKind::Flush),
             _ => self.error(context, SYNTAX),
         }
-    }
-
-    /// Proposes the entries of a FLUSHALL, and returns their groups.
-    pub(crate) fn flush_groups<B: Backend>(
-        &mut self,
-        context: &mut CoreContext<B>,
-        seq: Seq,
-    ) -> Vec<GroupId> {
-        let mut payload = Vec::new();
-        AnyCommand::Clear.encode(&mut payload);
-        let led: Vec<GroupId> = context.topology.groups().filter(|group| context.leads(*group)).collect();
-        led.iter().for_each(|group| context.backend.propose(self.token(seq), *group, &payload));
-        led
     }
 }
 

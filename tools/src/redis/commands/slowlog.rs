@@ -35,7 +35,7 @@ struct SlowEntry {
     took: Duration,
     words: Vec<Vec<u8>>,
     client: String,
-    client_name: String,
+    client_name: Vec<u8>,
 }
 
 /// A node's slow log.
@@ -65,7 +65,7 @@ impl SlowLog {
             took,
             words,
             client: client.address(),
-            client_name: client.name(),
+            client_name: shorten(client.name().as_bytes()),
         });
         kept.truncate(KEPT);
     }

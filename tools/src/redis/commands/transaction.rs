@@ -7,9 +7,11 @@ use logdrive::kv::{AnyCommand, AnyQuery, Reply};
 use logdrive_shard::Moment;
 
 use crate::redis::backend::Backend;
+use crate::redis::budget::SMALL_BYTES;
 use crate::redis::commands::table::{Command, Id};
 use crate::redis::commands::{OUT_OF_MEMORY, common_slot};
 use crate::redis::connection::Connection;
+use crate::redis::connection::deferred::NO_MEMORY;
 use crate::redis::connection::errors::moved;
 use crate::redis::connection::request_order::EngineRequest;
 use crate::redis::context::{CoreContext, Owner};
@@ -40,6 +42,10 @@ pub(crate) struct Transaction {
 }
 
 impl Transaction {
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.charge.as_ref().map_or(0, Charge::bytes) as usize
+    }
+
     /// Marks the transaction as failed and discards its commands.
     pub(crate) fn fail(&mut self) {
         *self = Transaction { has_failed: true, ..Transaction::default() };
@@ -57,6 +63,10 @@ pub(crate) struct Watched {
 }
 
 impl Watched {
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.charge.as_ref().map_or(0, Charge::bytes) as usize
+    }
+
     /// Whether a version lookup is outstanding. Later requests wait for it.
     pub(crate) fn awaits_versions(&self) -> bool {
         !self.asked.is_empty()
@@ -227,6 +237,9 @@ fn keep<B: Backend>(
     }
     if context.collected.bytes() + more as u64 > sum_max {
         return Err("BUSY too many open transactions (clients.unread_bytes_sum_max), try again later".into());
+    }
+    if bytes > SMALL_BYTES as u64 && context.budget.is_short() {
+        return Err(NO_MEMORY.into());
     }
     charge.set(bytes);
     Ok(())

@@ -3,7 +3,6 @@
 
 use logdrive::api::{Error, ReadPolicy};
 use logdrive::core::{CoreHealth, CoreStatus};
-use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
 use logdrive::kv::{AnyQuery, Query, Reply};
 use logdrive::runtime::{PeerStatus, RuntimeCounters};
 use logdrive_shard::{GroupId, LogIndex};
@@ -14,6 +13,10 @@ use crate::redis::commands::info::{self, Sections};
 use crate::redis::connection::Connection;
 use crate::redis::connection::pipeline::{Pending, RequestKind, RequestState, Seq};
 use crate::redis::context::CoreContext;
+
+/// A read of whatever this node has applied.
+pub(crate) const LOCAL: ReadPolicy =
+    ReadPolicy::Local { min_index: LogIndex(0), max_wait: std::time::Duration::ZERO };
 
 /// What a barrier is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,8 +37,6 @@ pub(crate) enum BarrierKind {
     Scan,
     /// FLUSHALL.
     Flush,
-    /// The end of FLUSHALL, which checks that no split has saved keys from it.
-    ConfirmFlush,
     /// AUTH, and HELLO with a password.
     Login,
 }
@@ -50,8 +51,6 @@ pub(crate) struct Barrier {
     keys: i64,
     /// A group could not be counted.
     failed: bool,
-    /// The number of groups in the slot map when FLUSHALL began.
-    mapped: usize,
 }
 
 /// What the node says about itself, for INFO and LOGDRIVE STATUS.
@@ -72,7 +71,7 @@ pub(crate) struct NodeStatus {
 impl Connection {
     /// Queues a barrier.
     pub(crate) fn submit_barrier<B: Backend>(&mut self, context: &mut CoreContext<B>, kind: BarrierKind) {
-        self.barrier = Some(Barrier { kind, counting: 0, keys: 0, failed: false, mapped: 0 });
+        self.barrier = Some(Barrier { kind, counting: 0, keys: 0, failed: false });
         self.pipeline.push(Pending::plain(RequestKind::Barrier, self.protocol));
         self.advance(context);
     }
@@ -102,16 +101,7 @@ impl Connection {
                 self.outstanding += 1;
                 context.admin_wanted.push((self.key, seq, request));
             }
-            BarrierKind::DbSize => self.count_keys(context, seq),
-            BarrierKind::Scan => self.continue_scan(context, seq),
-            BarrierKind::Flush | BarrierKind::ConfirmFlush => {
-                self.flushed = self.flush_groups(context, seq);
-                if let Some(barrier) = &mut self.barrier {
-                    barrier.mapped = context.topology.groups().count();
-                    barrier.failed = context.topology.groups().any(|group| context.is_being_split_off(group));
-                }
-                self.await_groups(context, self.flushed.len() as u32);
-            }
+            BarrierKind::DbSize | BarrierKind::Scan | BarrierKind::Flush => self.cover_keys(context),
             BarrierKind::Digest(group) => {
                 self.start_counting(context, seq, AnyQuery::Basic(Query::Digest), [group].into_iter())
             }
@@ -127,20 +117,16 @@ impl Connection {
         result: Result<LogIndex, Error>,
         reply: &[u8],
     ) {
+        if self.is_covering() {
+            return self.on_covered(context, result, reply);
+        }
         if self.barrier_kind() == BarrierKind::Scan {
             return self.on_scanned(context, result, reply);
         }
         let barrier = self.barrier.as_mut().expect("a barrier outlives its engine requests");
         barrier.counting -= 1;
         match (result, Reply::decode(reply)) {
-            (Ok(_), _) if barrier.kind == BarrierKind::ConfirmFlush => {
-                let mapped_end =
-                    |own: Ownership| context.topology.slots().run_of(own.slots().start.into()).0.end;
-                barrier.failed |=
-                    Ownership::decode(reply).is_some_and(|own| mapped_end(own) != u32::from(own.slots().end));
-            }
             (Ok(_), Ok(Reply::Integer(keys))) => barrier.keys += keys,
-            (Ok(_), Ok(Reply::Ok)) => {}
             _ => barrier.failed = true,
         }
         if barrier.counting == 0 {
@@ -191,7 +177,7 @@ impl Connection {
         self.advance(context);
     }
 
-    fn barrier_kind(&self) -> BarrierKind {
+    pub(super) fn barrier_kind(&self) -> BarrierKind {
         self.barrier.expect("a barrier exists until it completes").kind
     }
 
@@ -216,32 +202,16 @@ impl Connection {
     ) {
         let mut request = Vec::new();
         query.encode(&mut request);
-        self.query_groups(context, seq, &request, groups);
-    }
-
-    fn query_groups<B: Backend>(
-        &mut self,
-        context: &mut CoreContext<B>,
-        seq: Seq,
-        request: &[u8],
-        groups: impl Iterator<Item = GroupId>,
-    ) {
-        let policy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: std::time::Duration::ZERO };
         let mut counting = 0;
         for group in groups {
-            context.backend.read(self.token(seq), group, policy, request);
+            context.backend.read(self.token(seq), group, LOCAL, &request);
             counting += 1;
         }
-        self.await_groups(context, counting);
-    }
-
-    /// Records how many results the barrier waits for.
-    fn await_groups<B: Backend>(&mut self, context: &mut CoreContext<B>, groups: u32) {
-        self.outstanding += groups;
+        self.outstanding += counting;
         if let Some(barrier) = &mut self.barrier {
-            barrier.counting = groups;
+            barrier.counting = counting;
         }
-        if groups == 0 {
+        if counting == 0 {
             self.end_counting(context);
         }
     }
@@ -249,26 +219,6 @@ impl Connection {
     fn end_counting<B: Backend>(&mut self, context: &mut CoreContext<B>) {
         let seq = self.pipeline.first();
         match self.barrier {
-            Some(barrier) if barrier.kind == BarrierKind::DbSize => {
-                self.barrier = None;
-                self.answer(context, seq, true, |writer| match barrier.failed {
-                    true => writer.error("BUSY a group could not be counted, try again later"),
-                    false => writer.integer(barrier.keys),
-                });
-            }
-            Some(barrier) if barrier.kind == BarrierKind::Flush && context.backend.directory().is_some() => {
-                self.barrier = Some(Barrier { kind: BarrierKind::ConfirmFlush, ..barrier });
-                let flushed = std::mem::take(&mut self.flushed);
-                self.query_groups(context, seq, OWNERSHIP_QUERY, flushed.into_iter());
-            }
-            Some(barrier) if matches!(barrier.kind, BarrierKind::Flush | BarrierKind::ConfirmFlush) => {
-                self.barrier = None;
-                let has_split = barrier.mapped != context.topology.groups().count();
-                self.answer(context, seq, true, |writer| match barrier.failed || has_split {
-                    true => writer.error("BUSY not all groups of this node were emptied, try again"),
-                    false => writer.simple("OK"),
-                });
-            }
             Some(barrier) if matches!(barrier.kind, BarrierKind::Digest(_)) => {
                 self.barrier = None;
                 let digest = format!("{:016x}", barrier.keys);

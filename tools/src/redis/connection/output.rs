@@ -2,7 +2,7 @@
 //!
 //! Reading from a client pauses while its output buffer is full, so a slow reader costs little memory. But a client may write a
 //! whole pipeline before it reads anything, and a pause would then deadlock. So reading resumes if the client reads nothing for a
-//! while, and its replies accumulate up to a hard limit at which it is disconnected.
+//! while, and its replies accumulate up to a hard limit. If it still reads nothing, it is disconnected.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ pub(crate) struct Output {
     sent: usize,
     /// Reading pauses while the buffer holds more than this.
     pause_bytes: u64,
-    /// When the client last read something, or its limit was last raised.
+    /// When the client last read something, or last counted as stalled.
     moved_at: Moment,
     /// This buffer's current contribution to the core's total.
     counted: u64,
@@ -70,14 +70,32 @@ impl Output {
         }
     }
 
-    /// Doubles the pause threshold of a stalled client. Returns false if it has not stalled yet.
-    pub(crate) fn raise_limit_if_stalled(&mut self, now: Moment) -> bool {
+    /// Whether the client has read nothing since the last time that this returned true, and for a while.
+    pub(crate) fn take_stall(&mut self, now: Moment) -> bool {
         let has_stalled = now >= self.moved_at.after(STALL);
         if has_stalled {
             self.moved_at = now;
-            self.pause_bytes = self.pause_bytes.saturating_mul(2);
         }
         has_stalled
+    }
+
+    /// Doubles the pause threshold, until the buffer can pass `bytes_max`.
+    pub(crate) fn raise_limit(&mut self, bytes_max: u64) {
+        self.pause_bytes = self.pause_bytes.saturating_mul(2).min(bytes_max.saturating_add(1));
+    }
+
+    /// Appends a reply, and leaves an unspecified buffer in its place.
+    pub(crate) fn append(&mut self, reply: &mut Vec<u8>) {
+        if self.buffer.is_empty() && reply.len() > KEPT_BYTES {
+            std::mem::swap(&mut self.buffer, reply);
+        } else {
+            self.buffer.extend_from_slice(reply);
+        }
+    }
+
+    /// The size of its allocation.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.buffer.capacity()
     }
 
     /// Updates this buffer's contribution to `sum`.

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use logdrive_shard::{GroupId, Moment};
 
+use crate::redis::allowance::ReplySize;
 use crate::redis::resp::reply::Protocol;
 use crate::redis::resp::shape::ReplyShape;
 
@@ -50,6 +51,10 @@ pub(crate) enum RequestState {
     Held,
     /// Submitted to the engine.
     InFlight,
+    /// In turn, but waiting for memory for its reply.
+    Deferred,
+    /// Submitted, but its answer will be dropped because an earlier read must be repeated.
+    Superseded,
     /// Returned without being appended; waiting for the queue's other in-flight requests.
     Returned,
     /// Completed; `true` if the engine may have executed it.
@@ -74,6 +79,10 @@ pub(crate) struct Pending {
     pub(crate) deadline: Moment,
     /// The number of values in the reply, whose sizes are not known yet.
     pub(crate) values: u32,
+    /// The size of the reply to an earlier attempt.
+    pub(crate) size: ReplySize,
+    /// Its part of the budget while it is in flight.
+    pub(crate) reserved: u32,
     /// The shape of the reply.
     pub(crate) shape: ReplyShape,
     /// The same for each command of a transaction.
@@ -100,6 +109,8 @@ impl Pending {
             command: "",
             deadline: Moment::NEVER,
             values: 0,
+            size: ReplySize::default(),
+            reserved: 0,
             shape: ReplyShape::Plain,
             shapes: Vec::new(),
             next: 0,
@@ -152,6 +163,17 @@ impl Pipeline {
         self.base + self.bodies.len() as u64 - self.freed
     }
 
+    /// The size of its allocations, without the answers.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.items.capacity() * size_of::<Pending>() + self.bodies.capacity()
+    }
+
+    /// Frees the capacity that is not in use.
+    pub(crate) fn trim(&mut self) {
+        self.items.shrink_to_fit();
+        self.bodies.shrink_to_fit();
+    }
+
     /// The oldest request.
     pub(crate) fn first(&self) -> Seq {
         self.first
@@ -201,7 +223,7 @@ impl Pipeline {
     }
 
     /// The requests from the newest to the oldest.
-    pub(crate) fn newest_first(&self) -> impl Iterator<Item = (Seq, &Pending)> {
+    pub(crate) fn newest_first(&self) -> impl DoubleEndedIterator<Item = (Seq, &Pending)> {
         self.items.iter().enumerate().rev().map(|(n, item)| (self.first.wrapping_add(n as u32), item))
     }
 

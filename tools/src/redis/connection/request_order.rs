@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use logdrive::api::{Busy, Error, ReadPolicy};
+use logdrive::api::{Busy, Error};
 use logdrive::kv::{AnyCommand, AnyQuery, Command, KEY_BYTES_MAX, Query};
 use logdrive_shard::{GroupId, LogIndex, Moment};
 
@@ -80,17 +80,17 @@ impl EngineRequest<'_> {
 /// Orders the requests to the groups that map to this queue.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OrderedQueue {
-    /// The number of requests submitted to the engine, all of the same `kind`.
-    in_flight: u32,
+    /// The number of requests submitted to the engine or deferred, all of the same `kind`.
+    pub(super) in_flight: u32,
     pub(super) kind: RequestKind,
     /// The number of requests returned unappended. Nothing is submitted while there are any.
-    returned: u32,
+    pub(super) returned: u32,
     /// The number of waiting requests, which are linked through [`Pending::next`].
     held: u32,
     head: Seq,
     tail: Seq,
     /// The head waits for a leader or a busy engine until the first tick at or after `retry_at`.
-    blocked: bool,
+    pub(super) blocked: bool,
     retry_at: Moment,
 }
 
@@ -206,7 +206,7 @@ impl Connection {
             self.pending_growth.insert(seq, context.pending_growth.charge(growth));
         }
         if takes && (kind == RequestKind::StaleRead || owner == Owner::Here) {
-            return self.send(context, seq);
+            return self.send(context, now, seq);
         }
         self.hold(context, queue, seq);
         if parks {
@@ -229,6 +229,11 @@ impl Connection {
         assert!(self.outstanding > 0, "a completion arrived without an outstanding request");
         self.outstanding -= 1;
         if self.closing == Closing::Gone {
+            return;
+        }
+        self.release_reply(context, seq);
+        let is_read = matches!(self.pipeline.expect(seq).kind, RequestKind::Read | RequestKind::StaleRead);
+        if is_read && self.maybe_defer(seq, result, reply) {
             return;
         }
         let pending = self.pipeline.expect(seq);
@@ -274,10 +279,7 @@ impl Connection {
                     }
                     _ => self.finish(context, now, seq, result, reply),
                 }
-                if self.queues[queue].in_flight == 0 {
-                    self.requeue_returned(context, now, queue);
-                    self.release(context, now, queue);
-                }
+                self.maybe_continue(context, now, queue);
             }
         }
         self.advance(context);
@@ -366,28 +368,17 @@ impl Connection {
             && self.pipeline.get(queue.head).is_some_and(|head| head.reason == RetryReason::LogFull)
     }
 
-    fn send<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
-        let token = self.token(seq);
-        self.outstanding += 1;
-        let pending = self.pipeline.expect(seq);
-        pending.state = RequestState::InFlight;
-        let (kind, group, queue) = (pending.kind, pending.group, usize::from(pending.queue));
-        let Some(pending) = self.pipeline.get(seq) else { return };
-        let body = self.pipeline.body(pending);
-        match kind {
-            RequestKind::Write => context.backend.propose(token, group, body),
-            RequestKind::StaleRead => {
-                // A stale read needs no ordering: the connection's writes are redirected, and the client accepts stale data.
-                // The replica of a new half is empty until it has applied something.
-                let min_index = LogIndex(context.is_dynamic(group).into());
-                let policy = ReadPolicy::Local { min_index, max_wait: Duration::ZERO };
-                return context.backend.read(token, group, policy, body);
-            }
-            _ => context.backend.read(token, group, ReadPolicy::Linearizable, body),
+    /// Goes on with a queue once it has nothing in flight.
+    pub(super) fn maybe_continue<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        queue: usize,
+    ) {
+        if self.queues[queue].in_flight == 0 {
+            self.requeue_returned(context, now, queue);
+            self.release(context, now, queue);
         }
-        let queue = &mut self.queues[queue];
-        queue.in_flight += 1;
-        queue.kind = kind;
     }
 
     /// Submits as many queued requests as the ordering allows.
@@ -413,7 +404,7 @@ impl Connection {
             match context.owner_of(head.group) {
                 Owner::Here => {
                     let seq = self.pop_held(context, index);
-                    self.send(context, seq);
+                    self.send(context, now, seq);
                 }
                 Owner::There(leader) => {
                     let text = moved(context, head.slot, leader);

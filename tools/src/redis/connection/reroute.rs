@@ -21,7 +21,7 @@ impl Connection {
     }
 
     /// Whether a later request may write to the same slot.
-    fn has_later_request(&self, seq: Seq) -> bool {
+    pub(super) fn has_later_request(&self, seq: Seq) -> bool {
         let slot = self.pipeline.get(seq).map(|pending| pending.slot);
         let mut later = self.pipeline.newest_first().take_while(|(other, _)| *other != seq);
         later.any(|(_, later)| {

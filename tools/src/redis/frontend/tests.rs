@@ -1,6 +1,7 @@
 //! Tests of the frontend's ordering, parking, limits and errors, against a fake engine.
 
 mod limits;
+mod memory;
 mod ordering;
 mod properties;
 mod splits;

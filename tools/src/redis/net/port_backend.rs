@@ -58,9 +58,6 @@ impl PortBackend {
     }
 }
 
-/// Longer than a client needs to scan all nodes.
-const LED_RECENTLY: Duration = Duration::from_secs(3_600);
-
 impl Backend for PortBackend {
     fn leader_of(&self, group: GroupId) -> NodeId {
         let leader = self.client.leader_of(group);
@@ -75,10 +72,10 @@ impl Backend for PortBackend {
         self.client.hears(node)
     }
 
-    fn led_recently(&self, group: GroupId) -> bool {
+    fn led_within(&self, group: GroupId, time: Duration) -> bool {
         let last_led = self.directory.as_ref().and_then(|directory| directory.last_led.get(&group.0));
-        self.client.led_within(group, LED_RECENTLY)
-            || last_led.is_some_and(|at| Moment(self.client.now_nanos()) <= at.after(LED_RECENTLY))
+        self.client.led_within(group, time)
+            || last_led.is_some_and(|at| Moment(self.client.now_nanos()) <= at.after(time))
     }
 
     fn system_clock_ahead_ms(&self) -> i64 {

@@ -11,10 +11,9 @@ use std::time::Duration;
 use futures_lite::FutureExt;
 use logdrive_shard::Moment;
 
-use super::{Server, set_waker, socket};
+use super::{Server, presence, set_waker, socket};
 use crate::memory;
 use crate::redis::backend::Topology;
-use crate::redis::frontend::Presence;
 
 /// No request is handled with an older view of the node list, the catalog, the security settings and the memory in use.
 pub(crate) const TICK: Duration = Duration::from_millis(10);
@@ -75,12 +74,15 @@ impl Server {
         if state.frontend.context.resources.memory_bytes_max > 0 {
             state.frontend.context.memory_bytes = memory::used_bytes();
         }
+        let context = &mut state.frontend.context;
+        context.budget.resize(context.memory_bytes, context.resources.memory_bytes_max);
+        context.follow_time(now);
         self.security.counters.plain_peer_links.store(self.client.plain_links(), Ordering::Relaxed);
         if state.frontend.needs_ticks() {
             let super::ServerState { frontend, sockets, .. } = &mut *state;
-            frontend.on_tick(now, |key| {
-                sockets[key as usize].as_ref().map_or(Presence::Gone, |s| socket::presence(&s.stream))
-            });
+            let has_input =
+                |key: u32| sockets[key as usize].as_ref().is_some_and(|it| socket::has_input(&it.stream));
+            frontend.on_tick(now, |key| presence(sockets, key), has_input);
             state.flush(now);
         }
         self.spawn_requested_tasks(&mut state);

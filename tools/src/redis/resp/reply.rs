@@ -88,9 +88,9 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Bytes in the buffer.
-    pub(crate) fn len(&self) -> usize {
-        self.out.len()
+    /// Makes room for `bytes` more.
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        self.out.reserve(bytes);
     }
 
     pub(crate) fn protocol(&self) -> Protocol {

@@ -42,6 +42,8 @@ pub(crate) enum TooLarge {
     Request { limit: u32 },
     #[error("{count} arguments are over the limit of {limit} (clients.arguments_max)")]
     Arguments { count: u32, limit: u32 },
+    #[error("the node has no memory for the request")]
+    NoMemory,
 }
 
 /// Bounds of one request.
@@ -167,6 +169,27 @@ impl Parser {
     /// The arguments of the request just returned. Pass the same `input`.
     pub(crate) fn arguments<'a>(&'a self, input: &'a [u8]) -> Arguments<'a> {
         Arguments { data: if self.inline { &self.unescaped } else { input }, spans: &self.spans }
+    }
+
+    /// Skips the incomplete request. Returns false if it is skipped already, or is a line, which is short.
+    pub(crate) fn refuse(&mut self) -> bool {
+        let refuses = self.too_large.is_none() && !matches!(self.state, ParseState::Start);
+        if refuses {
+            (self.too_large, self.spans) = (Some(TooLarge::NoMemory), Vec::new());
+        }
+        refuses
+    }
+
+    /// Frees the arguments of the request just returned.
+    pub(crate) fn forget_request(&mut self) {
+        if self.done {
+            self.reset();
+        }
+    }
+
+    /// The size of its allocations.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.spans.capacity() * size_of::<(u32, u32)>() + self.unescaped.capacity()
     }
 
     fn reset(&mut self) {

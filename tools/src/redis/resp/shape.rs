@@ -2,6 +2,7 @@
 
 use logdrive::kv::{Reply, Values};
 
+use crate::redis::budget::SMALL_BYTES;
 use crate::redis::resp::reply::{Protocol, Writer, double_text};
 use crate::redis::resp::request::decimal;
 
@@ -62,6 +63,10 @@ pub(crate) enum ReplyShape {
 impl ReplyShape {
     /// Writes a reply. Errors pass through unchanged, whatever the shape.
     pub(crate) fn write(self, writer: &mut Writer<'_>, reply: &[u8]) {
+        if reply.len() > SMALL_BYTES && !matches!(self, ReplyShape::Length | ReplyShape::Range(..)) {
+            // Growing by doubling would copy it several times.
+            writer.reserve(reply.len() + reply.len() / 16);
+        }
         let reply = match Reply::decode(reply) {
             Ok(reply) => reply,
             Err(error) => return writer.error(format!("ERR the state machine's reply is {error}")),

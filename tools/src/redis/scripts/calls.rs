@@ -1,14 +1,17 @@
 //! `redis.call`: runs the frontend's own commands against a draft of the group.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use logdrive::api::ReadPolicy;
-use logdrive::kv::{AnyCommand, Draft, Operation, Reply};
+use logdrive::kv::{AnyCommand, AnyQuery, Draft, Operation, Query, Reply, with_reply_limit};
 use logdrive::node::LEVEL_WITH_TYPES;
 use logdrive::runtime::PeerAddress;
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
+use mlua::{Lua, Result};
 
-use super::clock::Clock;
+use super::clock::{Clock, time_is_over};
+use super::memory::{Held, free_bytes, out_of_memory};
 use crate::redis::backend::{Backend, Topology};
 use crate::redis::commands::info::write_time;
 use crate::redis::commands::table::{self, Id};
@@ -19,6 +22,11 @@ use crate::redis::context::{CoreContext, NodeContext};
 use crate::redis::resp::reply::{Protocol, Writer};
 use crate::redis::resp::request::Arguments;
 use crate::redis::slots::slot_of;
+
+/// How often a command's arguments are copied: into its request, the captured request and the draft.
+const ARGUMENT_COPIES: usize = 3;
+/// How often its reply is: from the draft, into RESP and into Lua.
+const REPLY_COPIES: usize = 3;
 
 const ME: NodeId = NodeId(1);
 
@@ -43,7 +51,7 @@ impl Backend for CapturingBackend {
         true
     }
 
-    fn led_recently(&self, _group: GroupId) -> bool {
+    fn led_within(&self, _group: GroupId, _time: Duration) -> bool {
         true
     }
 
@@ -81,6 +89,10 @@ pub(super) struct Calls<'a, 'm> {
     pub(super) is_read_only: bool,
     /// The commands that changed data, encoded for the log.
     pub(super) steps: Vec<Vec<u8>>,
+    /// The memory of those, and of the draft.
+    pub(super) held: Held<'a>,
+    /// A command ran out of memory half way.
+    pub(super) has_diverged: bool,
 }
 
 impl Caller {
@@ -106,9 +118,9 @@ impl Caller {
 }
 
 impl Calls<'_, '_> {
-    /// Executes a command and returns its reply in RESP2.
-    pub(super) fn call(&mut self, arguments: Arguments<'_>) -> Vec<u8> {
-        let refuse = |text: &str| format!("-ERR {text}\r\n").into_bytes();
+    /// Executes a command and returns its reply in RESP2. Fails if the script has no memory for it.
+    pub(super) fn call(&mut self, lua: &Lua, arguments: Arguments<'_>) -> Result<Vec<u8>> {
+        let refuse = |text: &str| Ok(format!("-ERR {text}\r\n").into_bytes());
         if self.clock.is_over() {
             return refuse("the script ran out of time");
         }
@@ -121,7 +133,7 @@ impl Calls<'_, '_> {
         if command.id == Id::Time {
             let mut reply = Vec::new();
             write_time(&mut Writer::new(&mut reply, Protocol::Resp2), self.draft.time() * 1_000);
-            return reply;
+            return Ok(reply);
         }
         if !command.is_for_scripts() {
             return refuse("This Redis command is not allowed from script");
@@ -137,19 +149,46 @@ impl Calls<'_, '_> {
                 return refuse("Script attempted to access a non local key in a cluster node");
             }
         }
+        if keys.len() > 1 {
+            keys.iter().try_for_each(|key| self.copy_key(key))?;
+        }
+        let mut copies = Held::new(lua);
+        copies.add(ARGUMENT_COPIES * arguments.from(0).map(<[u8]>::len).sum::<usize>())?;
         let Caller { context, connection } = &mut *self.caller;
         connection.execute(context, Moment(0), arguments);
-        if let Some(CapturedRequest { token, is_write, body }) = context.backend.captured.take() {
-            let mut reply = Vec::new();
-            if is_write {
-                self.draft.command(&keys, &body, &mut reply);
-                self.steps.extend(log_form(command.id, &keys, body, &reply));
-            } else {
-                self.draft.query(&keys, &body, &mut reply);
-            }
-            connection.on_answer(context, Moment(0), token as Seq, Ok(LogIndex(0)), &reply);
+        let Some(CapturedRequest { token, is_write, body }) = context.backend.captured.take() else {
+            return Ok(std::mem::take(connection.output.buffer()));
+        };
+        let mut reply = Vec::new();
+        let ((), oversized) = with_reply_limit(free_bytes(lua) / REPLY_COPIES, || match is_write {
+            true => self.draft.command(&keys, &body, &mut reply),
+            false => self.draft.query(&keys, &body, &mut reply),
+        });
+        connection.on_answer(context, Moment(0), token as Seq, Ok(LogIndex(0)), &reply);
+        let converted = std::mem::take(connection.output.buffer());
+        drop(copies);
+        let step = if is_write { log_form(command.id, &keys, body, &reply) } else { None };
+        // Each step ends up in the draft and in the entry, too.
+        let step_bytes = step.as_ref().map_or(0, |step| ARGUMENT_COPIES * step.len());
+        if oversized.is_some() || self.held.add(step_bytes).is_err() {
+            // The draft may have a change that the steps lack, so catching this error does not save the script.
+            self.has_diverged = true;
+            return Err(out_of_memory());
         }
-        std::mem::take(connection.output.buffer())
+        self.steps.extend(step);
+        Ok(converted)
+    }
+
+    /// Brings one of a command's keys into the draft, which copies strings. A command can name thousands.
+    fn copy_key(&mut self, key: &[u8]) -> Result<()> {
+        if self.draft.watched().any(|(known, _)| known == key) {
+            return Ok(());
+        }
+        let (mut request, mut reply) = (Vec::new(), Vec::new());
+        AnyQuery::Basic(Query::Get { key }).encode(&mut request);
+        let ((), string) = with_reply_limit(0, || self.draft.query(&[key], &request, &mut reply));
+        self.held.add(key.len() + string.map_or(0, |string| string.bytes_min))?;
+        if self.clock.is_over() { Err(time_is_over()) } else { Ok(()) }
     }
 }
 

@@ -30,12 +30,21 @@ impl Clock {
         now() > self.end.get()
     }
 
+    /// Like [`Clock::step`], with an error if there is no time left.
+    pub(super) fn check_step(&self) -> mlua::Result<()> {
+        if self.step() { Ok(()) } else { Err(time_is_over()) }
+    }
+
     /// Counts one step of a long operation. Returns whether there is time left.
     pub(super) fn step(&self) -> bool {
         let steps = self.steps.get() + 1;
         self.steps.set(steps % STEPS);
         steps < STEPS || !self.is_over()
     }
+}
+
+pub(super) fn time_is_over() -> mlua::Error {
+    mlua::Error::runtime(format!("the script took more than {} ms", SCRIPT_TIME.as_millis()))
 }
 
 fn now() -> Duration {

@@ -12,6 +12,7 @@ use logdrive_store::{KvGroup, KvStore};
 
 use super::request::ScriptRequest;
 use super::runner::Runner;
+use crate::redis::allowance::{Allowance, Workspace};
 
 /// The only key of a system group. Its value is the encoded catalog.
 const CATALOG_KEY: &[u8] = b"catalog";
@@ -106,18 +107,25 @@ impl DiskMachine for StoreMachine {
             reply.extend(catalog.encode());
             return Ok(false);
         }
-        let Some(mut script) = ScriptRequest::decode(request) else {
-            return self.store.query_at(time, &group.keys, request, reply);
-        };
-        script.restrict_to(group.keys.ownership());
-        // Reading the declared keys first keeps that work out of the script's time limit.
-        self.store.draft(&group.keys, time, &script.keys, |draft| {
-            RUNNER.with(|runner| runner.run(&script, draft, reply))
+        let (allowance, request) = Allowance::split(request);
+        let script = ScriptRequest::decode(request);
+        let bytes = Workspace::bytes_of(request, self.store.state_bytes(&group.keys))
+            + script.as_ref().map_or(0, |script| u64::from(script.memory_bytes_max));
+        let _workspace = allowance.and_then(|allowance| Workspace::take(allowance, bytes));
+        Allowance::enforce(allowance, reply, |reply| {
+            let Some(mut script) = script else {
+                return self.store.query_at(time, &group.keys, request, reply);
+            };
+            script.restrict_to(group.keys.ownership());
+            // Reading the declared keys first keeps that work out of the script's time limit.
+            self.store.draft(&group.keys, time, &script.keys, |draft| {
+                RUNNER.with(|runner| runner.run(&script, draft, reply))
+            })
         })
     }
 
     fn query_moved(&self, group: &StoreGroup, request: &[u8]) -> Option<GroupId> {
-        ScriptRequest::query_moved(group.keys.ownership()?, request)
+        ScriptRequest::query_moved(group.keys.ownership()?, Allowance::split(request).1)
     }
 
     fn snapshot(&self, group: &StoreGroup) -> DiskResult<SnapshotStream> {

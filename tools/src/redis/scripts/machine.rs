@@ -6,6 +6,7 @@ use logdrive_shard::GroupId;
 
 use super::request::ScriptRequest;
 use super::runner::Runner;
+use crate::redis::allowance::Allowance;
 
 /// A script's cost against the core's per-turn budget. It can take as long as processing this many bytes.
 const SCRIPT_COST_BYTES: u64 = 2 << 20;
@@ -66,7 +67,7 @@ impl StateMachine for Machine {
     }
 
     fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
-        ScriptRequest::query_moved(self.kv.ownership(slot)?, request)
+        ScriptRequest::query_moved(self.kv.ownership(slot)?, Allowance::split(request).1)
     }
 
     fn forget(&mut self, slot: u32) {
@@ -90,6 +91,7 @@ impl StateMachine for Machine {
     }
 
     fn query_cost(&self, request: &[u8]) -> u64 {
+        let (_, request) = Allowance::split(request);
         if ScriptRequest::is_script(request) { SCRIPT_COST_BYTES } else { self.kv.query_cost(request) }
     }
 
@@ -142,13 +144,14 @@ impl StateMachine for Machine {
     }
 
     fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
-        match ScriptRequest::decode(request) {
+        let (allowance, request) = Allowance::split(request);
+        Allowance::enforce(allowance, reply, |reply| match ScriptRequest::decode(request) {
             Some(mut script) => {
                 script.restrict_to(self.kv.ownership(slot));
                 self.runner.run(&script, self.kv.draft(slot, time), reply)
             }
             None => self.kv.query_at(time, slot, request, reply),
-        }
+        })
     }
 
     fn reads_time(&self) -> bool {

@@ -4,7 +4,7 @@
 //! log entry, which takes effect only if none of those keys has changed; otherwise the script runs again. Only the leader runs
 //! scripts, so differences in clocks or Lua versions cannot make replicas diverge.
 //!
-//! - `vm`, `values`, `json`, `strings`, `pattern`, `clock`: a core's Lua interpreter and its limits.
+//! - `vm`, `values`, `json`, `strings`, `pattern`, `clock`, `memory`: a core's Lua interpreter and its limits.
 //! - `calls`: `redis.call`. `machine`: the state machine that runs scripts.
 //! - `store`: the script cache. `request`: the messages between the frontend and the state machine.
 
@@ -13,6 +13,7 @@ mod clock;
 mod disk_machine;
 mod json;
 mod machine;
+mod memory;
 mod pattern;
 mod request;
 mod runner;
@@ -29,6 +30,7 @@ pub use disk_machine::{StoreGroup, StoreMachine};
 pub use machine::Machine;
 pub(super) use request::TEXTS_AT;
 
+use self::memory::{SCRIPT_BYTES_MAX, SCRIPT_BYTES_MIN};
 use self::request::ScriptRequest;
 use self::vm::Outcome;
 use super::backend::Backend;
@@ -50,6 +52,12 @@ pub(crate) struct Script {
     reply: Vec<u8>,
     /// Held while its writes are in flight.
     writes: Option<Rc<()>>,
+}
+
+impl Script {
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.request.capacity() + self.reply.capacity()
+    }
 }
 
 impl Connection {
@@ -96,6 +104,10 @@ impl Connection {
             digest,
             is_read_only: is_read_only || !self.access.has(Right::Write),
             is_out_of_memory,
+            memory_bytes_max: context
+                .budget
+                .per_core()
+                .clamp(SCRIPT_BYTES_MIN as u64, SCRIPT_BYTES_MAX as u64) as u32,
             protocol,
             slots,
             keys: texts,

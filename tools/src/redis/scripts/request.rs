@@ -12,7 +12,7 @@ use crate::redis::resp::reply::Protocol;
 const TAG: u8 = 0xe5;
 
 /// Where keys and arguments begin.
-pub(crate) const TEXTS_AT: usize = 2 + 20 + 2 + 2 + 4;
+pub(crate) const TEXTS_AT: usize = 2 + 20 + 4 + 2 + 2 + 4;
 
 const READ_ONLY: u8 = 1;
 const RESP3: u8 = 2;
@@ -24,6 +24,7 @@ pub(super) struct ScriptRequest<'a> {
     pub(super) digest: Digest,
     pub(super) is_read_only: bool,
     pub(super) is_out_of_memory: bool,
+    pub(super) memory_bytes_max: u32,
     /// The protocol of the reply.
     pub(super) protocol: Protocol,
     /// The group's inclusive slot range. A script without declared keys may use any one of these slots.
@@ -40,6 +41,7 @@ impl<'a> ScriptRequest<'a> {
             | flag(self.is_out_of_memory, OUT_OF_MEMORY);
         out.extend_from_slice(&[TAG, flags]);
         out.extend_from_slice(&self.digest);
+        out.extend_from_slice(&self.memory_bytes_max.to_le_bytes());
         out.extend_from_slice(&self.slots.0.to_le_bytes());
         out.extend_from_slice(&self.slots.1.to_le_bytes());
         out.extend_from_slice(&(self.keys.len() as u32).to_le_bytes());
@@ -53,6 +55,7 @@ impl<'a> ScriptRequest<'a> {
     pub(super) fn decode(bytes: &'a [u8]) -> Option<ScriptRequest<'a>> {
         let ([TAG, flags], rest) = bytes.split_first_chunk()? else { return None };
         let (digest, rest) = rest.split_first_chunk()?;
+        let (memory_bytes_max, rest) = rest.split_first_chunk()?;
         let (first, rest) = rest.split_first_chunk()?;
         let (last, rest) = rest.split_first_chunk()?;
         let (keys, mut rest) = rest.split_first_chunk()?;
@@ -67,6 +70,7 @@ impl<'a> ScriptRequest<'a> {
             digest: *digest,
             is_read_only: flags & READ_ONLY != 0,
             is_out_of_memory: flags & OUT_OF_MEMORY != 0,
+            memory_bytes_max: u32::from_le_bytes(*memory_bytes_max),
             protocol: if flags & RESP3 != 0 { Protocol::Resp3 } else { Protocol::Resp2 },
             slots: (u16::from_le_bytes(*first), u16::from_le_bytes(*last)),
             keys: texts,

@@ -25,8 +25,10 @@ impl Runner {
                 }
             }
         }
-        let Some(vm) = &mut *vm else { return false };
-        let (outcome, saw_expired) = vm.run(request, draft);
+        // After a panic, the next script gets a new interpreter.
+        let Some(mut running) = vm.take() else { return false };
+        let (outcome, saw_expired) = running.run(request, draft);
+        *vm = running.tidy().then_some(running);
         outcome.encode(reply);
         saw_expired
     }

@@ -2,16 +2,22 @@
 
 use std::rc::Rc;
 
-use mlua::{Error, Function, Lua, LuaString, MultiValue, Result, Table, Value, Variadic};
+use mlua::{Error, Function, Lua, LuaString, MultiValue, Result, Table, Value};
 
-use super::clock::Clock;
+use super::clock::{Clock, time_is_over};
+use super::memory::Buffer;
 use super::pattern::{Capture, Matcher, PatternError};
-
-/// The maximum size of a replacement's result.
-const TEXT_BYTES_MAX: usize = 16 << 20;
 
 /// The characters with a special meaning in patterns.
 const SPECIAL: &[u8] = b"^$*+?.([%-";
+
+/// `string.gmatch`. Lua keeps the iterator's strings, because there are only a few thousand handles for Rust.
+const GMATCH: &str = "local next_match = ...
+    return function(text, pattern)
+        local from = 0
+        local function advance(to, ...) from = to return ... end
+        return function() return advance(next_match(text, pattern, from)) end
+    end";
 
 /// Replaces the built-in functions that cannot be interrupted.
 pub(super) fn replace(lua: &Lua, string: &Table, clock: &Rc<Clock>) -> Result<()> {
@@ -20,9 +26,13 @@ pub(super) fn replace(lua: &Lua, string: &Table, clock: &Rc<Clock>) -> Result<()
     let here = clock.clone();
     string.set("match", lua.create_function(move |lua, arguments| search(lua, &here, false, arguments))?)?;
     let here = clock.clone();
-    string.set("gmatch", lua.create_function(move |lua, arguments| matches(lua, &here, arguments))?)?;
+    let next = lua.create_function(move |lua, arguments| next_match(lua, &here, arguments))?;
+    string.set("gmatch", lua.load(GMATCH).set_name("=gmatch").call::<Function>(next)?)?;
     let here = clock.clone();
     string.set("gsub", lua.create_function(move |lua, arguments| replaced(lua, &here, arguments))?)?;
+    // Repeating nothing takes no memory, but as long as any other text.
+    let repeat = "local rep = ... return function(text, n) return rep(text, text == '' and 0 or n) end";
+    string.set("rep", lua.load(repeat).set_name("=rep").call::<Function>(string.get::<Function>("rep")?)?)?;
     // It produces bytecode, which scripts cannot load.
     string.raw_remove("dump")
 }
@@ -79,28 +89,23 @@ fn search(lua: &Lua, clock: &Rc<Clock>, finds: bool, arguments: Search) -> Resul
     Ok([Value::Nil].into_iter().collect())
 }
 
-/// `string.gmatch`.
-fn matches(lua: &Lua, clock: &Rc<Clock>, (text, pattern): (LuaString, LuaString)) -> Result<Function> {
-    let (clock, mut next) = (clock.clone(), 0);
-    lua.create_function_mut(move |lua, _: Variadic<Value>| {
-        let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
-        let mut matcher = Matcher::new(&text, &pattern, || clock.step());
-        while next <= text.len() {
-            let start = next;
-            let Some(end) = matcher.match_at(start).map_err(failed)? else {
-                next += 1;
-                continue;
-            };
-            // An empty match is not found again.
-            next = if end == start { end + 1 } else { end };
-            let captures = matcher.captures(start, end).map_err(failed)?;
-            return captures
-                .into_iter()
-                .map(|capture| told(lua, &text, capture))
-                .collect::<Result<MultiValue>>();
-        }
-        Ok([Value::Nil].into_iter().collect())
-    })
+/// One step of `string.gmatch`. Returns where the next one starts, and the captures.
+fn next_match(
+    lua: &Lua,
+    clock: &Clock,
+    arguments: (LuaString, LuaString, usize),
+) -> Result<(usize, MultiValue)> {
+    let (text, pattern, from) = arguments;
+    let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
+    let mut matcher = Matcher::new(&text, &pattern, || clock.step());
+    for start in from..=text.len() {
+        let Some(end) = matcher.match_at(start).map_err(failed)? else { continue };
+        let captures = matcher.captures(start, end).map_err(failed)?;
+        let captures = captures.into_iter().map(|capture| told(lua, &text, capture));
+        // An empty match is not found again.
+        return Ok((end.max(start + 1), captures.collect::<Result<_>>()?));
+    }
+    Ok((text.len() + 1, [Value::Nil].into_iter().collect()))
 }
 
 type Replace = (LuaString, LuaString, Value, Option<i64>);
@@ -113,22 +118,21 @@ fn replaced(lua: &Lua, clock: &Rc<Clock>, arguments: Replace) -> Result<(LuaStri
         pattern.strip_prefix(b"^").map_or((false, &pattern[..]), |rest| (true, rest));
     let count_max = count_max.map_or(usize::MAX, |count| count.max(0) as usize);
     let mut matcher = Matcher::new(&text, pattern, || clock.step());
-    let (mut out, mut at, mut count) = (Vec::new(), 0, 0);
+    let (mut out, mut at, mut count) = (Buffer::new(lua), 0, 0);
     while count < count_max {
         let found = matcher.match_at(at).map_err(failed)?;
         if let Some(end) = found {
             count += 1;
             let captures = matcher.captures(at, end).map_err(failed)?;
-            put_replacement(lua, &mut out, (&text, at, end), &captures, &by)?;
-            // Lua's memory limit does not cover this buffer.
-            if out.len() > TEXT_BYTES_MAX || clock.is_over() {
-                return Err(Error::runtime("the result is too long, or the script ran out of time"));
+            put_replacement((lua, clock), &mut out, (&text, at, end), &captures, &by)?;
+            if clock.is_over() {
+                return Err(time_is_over());
             }
         }
         match found {
             Some(end) if end > at => at = end,
             _ if at < text.len() => {
-                out.push(text[at]);
+                out.put(&text[at..=at])?;
                 at += 1;
             }
             _ => break,
@@ -137,13 +141,13 @@ fn replaced(lua: &Lua, clock: &Rc<Clock>, arguments: Replace) -> Result<(LuaStri
             break;
         }
     }
-    out.extend_from_slice(&text[at.min(text.len())..]);
-    Ok((lua.create_string(&out)?, count as f64))
+    out.put(&text[at.min(text.len())..])?;
+    Ok((lua.create_string(&*out)?, count as f64))
 }
 
 fn put_replacement(
-    lua: &Lua,
-    out: &mut Vec<u8>,
+    (lua, clock): (&Lua, &Clock),
+    out: &mut Buffer<'_>,
     (text, start, end): (&[u8], usize, usize),
     captures: &[Capture],
     by: &Value,
@@ -160,36 +164,34 @@ fn put_replacement(
             let template = template.as_bytes();
             let mut bytes = template.iter();
             while let Some(byte) = bytes.next() {
+                clock.check_step()?;
                 match (byte, if *byte == b'%' { bytes.next() } else { None }) {
-                    (b'%', Some(b'0')) => out.extend_from_slice(&text[start..end]),
+                    (b'%', Some(b'0')) => out.put(&text[start..end])?,
                     (b'%', Some(digit @ b'1'..=b'9')) => {
                         let capture = captures.get(usize::from(digit - b'1'));
                         let capture = capture.ok_or_else(|| failed(PatternError::NoSuchCapture))?;
                         put_value(out, &told(lua, text, *capture)?)?;
                     }
-                    (b'%', Some(other)) => out.push(*other),
-                    _ => out.push(*byte),
+                    (b'%', Some(other)) => out.put(&[*other])?,
+                    _ => out.put(&[*byte])?,
                 }
             }
             return Ok(());
         }
     };
     match value {
-        Value::Nil | Value::Boolean(false) => out.extend_from_slice(&text[start..end]),
+        Value::Nil | Value::Boolean(false) => out.put(&text[start..end])?,
         value => put_value(out, &value)?,
     }
     Ok(())
 }
 
-fn put_value(out: &mut Vec<u8>, value: &Value) -> Result<()> {
+fn put_value(out: &mut Buffer<'_>, value: &Value) -> Result<()> {
     match value {
-        Value::String(text) => out.extend_from_slice(&text.as_bytes()),
-        Value::Integer(_) | Value::Number(_) => out.extend_from_slice(value.to_string()?.as_bytes()),
-        other => {
-            return Err(Error::runtime(format!("invalid replacement value (a {})", other.type_name())));
-        }
+        Value::String(text) => out.put(&text.as_bytes()),
+        Value::Integer(_) | Value::Number(_) => out.put(value.to_string()?.as_bytes()),
+        other => Err(Error::runtime(format!("invalid replacement value (a {})", other.type_name()))),
     }
-    Ok(())
 }
 
 /// Coerces a value to a string, as Lua's string functions do.

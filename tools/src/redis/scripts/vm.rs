@@ -13,21 +13,28 @@ use mlua::{
 };
 
 use super::calls::{Caller, Calls};
-use super::clock::{Clock, SCRIPT_TIME};
+use super::clock::{Clock, time_is_over};
+use super::memory::{Buffer, Held, SCRIPT_BYTES_MAX, message, out_of_memory};
 use super::request::ScriptRequest;
 use super::store::{self, Digest, hex};
 use super::{json, strings, values};
 use crate::redis::resp::reply::Writer;
 use crate::redis::resp::request::Arguments;
 
-/// Memory of all scripts of a core.
-const MEMORY_BYTES_MAX: usize = 64 << 20;
+/// The most that an interpreter keeps between scripts, mostly compiled ones. Beyond it, a new interpreter takes its place.
+const RESTING_BYTES_MAX: usize = 4 << 20;
+
+/// The garbage that an interpreter may always keep between scripts.
+const GARBAGE_BYTES: usize = 1 << 20;
 
 /// The number of compiled scripts to cache.
 const FUNCTIONS_MAX: usize = 500;
 
 /// The number of instructions between clock checks: a few microseconds' worth.
 const INSTRUCTIONS: u32 = 1_000;
+
+/// Lua's own words for it.
+const OUT_OF_MEMORY: &str = "not enough memory";
 
 /// The global functions that a script may use, in addition to [`LIBRARIES`].
 const FUNCTIONS: &[&str] = &[
@@ -65,6 +72,8 @@ pub(super) struct Vm {
     clock: Rc<Clock>,
     caller: Caller,
     functions: BTreeMap<Digest, Function>,
+    /// Lua's memory after the last full collection.
+    live_bytes: usize,
 }
 
 impl Vm {
@@ -80,23 +89,20 @@ impl Vm {
         }
         globals.set("cjson", json::library(&lua, &clock)?)?;
         globals.set("bit", bits(&lua)?)?;
-        lua.set_memory_limit(MEMORY_BYTES_MAX)?;
+        lua.set_memory_limit(SCRIPT_BYTES_MAX)?;
         guard(&lua, &clock)?;
         let here = clock.clone();
         lua.set_hook(HookTriggers::new().every_nth_instruction(INSTRUCTIONS), move |_, _| {
-            match here.is_over() {
-                true => {
-                    Err(Error::runtime(format!("the script took more than {} ms", SCRIPT_TIME.as_millis())))
-                }
-                false => Ok(VmState::Continue),
-            }
+            if here.is_over() { Err(time_is_over()) } else { Ok(VmState::Continue) }
         })?;
-        Ok(Vm { lua, clock, caller: Caller::new(), functions: BTreeMap::new() })
+        Ok(Vm { lua, clock, caller: Caller::new(), functions: BTreeMap::new(), live_bytes: 0 })
     }
 
     /// Runs a script on a draft of its group.
     pub(super) fn run(&mut self, request: &ScriptRequest<'_>, draft: Draft<'_>) -> (Outcome, bool) {
         self.clock.start();
+        // This fails only for a state that mlua did not create.
+        let _ = self.lua.set_memory_limit(request.memory_bytes_max as usize);
         self.caller.set_out_of_memory(request.is_out_of_memory);
         let slot = request.keys.first().map(|key| crate::redis::slots::slot_of(key));
         let calls = Calls {
@@ -107,15 +113,17 @@ impl Vm {
             clock: &self.clock,
             is_read_only: request.is_read_only,
             steps: Vec::new(),
+            held: Held::new(&self.lua),
+            has_diverged: false,
         };
         let calls = RefCell::new(calls);
         let function = function(&self.lua, &mut self.functions, request.digest);
         let returned = function.and_then(|function| run(&self.lua, &self.clock, &function, request, &calls));
         let calls = calls.into_inner();
-        let is_short_of_memory = self.lua.used_memory() > MEMORY_BYTES_MAX / 4;
+        let returned = if calls.has_diverged { Err(out_of_memory()) } else { returned };
         let mut reply = Vec::new();
         let mut writer = Writer::new(&mut reply, request.protocol);
-        let converted = returned.and_then(|value| values::write(&mut writer, &self.clock, &value));
+        let converted = returned.and_then(|value| values::write(&self.lua, &mut writer, &self.clock, &value));
         let saw_expired = calls.draft.saw_expired();
         let mut payload = Vec::new();
         match converted {
@@ -127,15 +135,22 @@ impl Vm {
             Ok(()) => {}
             // None of its writes take effect.
             Err(error) => {
-                reply.clear();
-                Writer::new(&mut reply, request.protocol).error(error_text(&error, request.digest));
+                reply = Vec::new();
+                Writer::new(&mut reply, request.protocol).error(error_text(&error, request));
             }
         }
-        if is_short_of_memory {
-            // Lua would wait for memory usage to double, which the limit prevents.
-            let _ = self.lua.gc_collect();
-        }
         (Outcome { payload, reply }, saw_expired)
+    }
+
+    /// Frees what a large script has left behind, which Lua would do only during later ones. Returns false if too much remains.
+    pub(super) fn tidy(&mut self) -> bool {
+        if self.lua.used_memory() > self.live_bytes + self.live_bytes.max(GARBAGE_BYTES) {
+            if self.lua.gc_collect().is_err() {
+                return false;
+            }
+            self.live_bytes = self.lua.used_memory();
+        }
+        self.live_bytes <= RESTING_BYTES_MAX
     }
 }
 
@@ -189,10 +204,6 @@ fn guard(lua: &Lua, clock: &Rc<Clock>) -> Result<()> {
     Ok(())
 }
 
-fn time_is_over() -> Error {
-    Error::runtime(format!("the script took more than {} ms", SCRIPT_TIME.as_millis()))
-}
-
 /// The compiled script.
 fn function(lua: &Lua, functions: &mut BTreeMap<Digest, Function>, digest: Digest) -> Result<Function> {
     if let Some(function) = functions.get(&digest) {
@@ -221,16 +232,18 @@ fn run(
 ) -> Result<Value> {
     lua.scope(|scope| {
         let call = |lua: &Lua, arguments: Variadic<Value>| {
-            let (mut data, mut spans) = (Vec::new(), Vec::new());
+            let (mut data, mut spans) = (Buffer::new(lua), Vec::new());
             for argument in arguments.iter() {
                 let start = data.len() as u32;
-                data.extend(values::argument(argument)?);
+                values::put_argument(&mut data, argument)?;
                 spans.push((start, data.len() as u32));
             }
             if spans.is_empty() {
                 return Err(Error::runtime("Please specify at least one argument for this redis lib call"));
             }
-            let reply = calls.borrow_mut().call(Arguments::new(&data, &spans));
+            let reply = calls.borrow_mut().call(lua, Arguments::new(&data, &spans))?;
+            let mut held = Held::new(lua);
+            held.add(reply.len())?;
             Ok(values::read(lua, clock, &reply)?.0)
         };
         let redis = lua.create_table()?;
@@ -238,7 +251,7 @@ fn run(
         let raising =
             scope.create_function(move |lua, arguments: Variadic<Value>| match call(lua, arguments)? {
                 Value::Table(table) => match values::field(&table, "err")? {
-                    Some(text) => Err(Error::runtime(String::from_utf8_lossy(&text))),
+                    Some(text) => Err(Error::runtime(message(&text.as_bytes()))),
                     None => Ok(Value::Table(table)),
                 },
                 value => Ok(value),
@@ -250,24 +263,27 @@ fn run(
         let own = environment.clone();
         environment.raw_set("loadstring", scope.create_function(move |lua, text| load(lua, &own, &text))?)?;
         for (name, list) in [("KEYS", &request.keys), ("ARGV", &request.arguments)] {
-            let texts = list.iter().map(|text| lua.create_string(text)).collect::<Result<Vec<_>>>()?;
-            environment.raw_set(name, lua.create_sequence_from(texts)?)?;
+            let texts = lua.create_table_with_capacity(list.len(), 0)?;
+            for (n, text) in list.iter().enumerate() {
+                texts.raw_set(n + 1, lua.create_string(text)?)?;
+            }
+            environment.raw_set(name, texts)?;
         }
         function.set_environment(environment)?;
         let protect: Function = lua.globals().raw_get("pcall")?;
         let returned = protect.call::<(bool, Value)>(function).and_then(|(is_well, value)| match value {
             value if is_well => Ok(value),
-            Value::String(text) => Err(Error::runtime(text.to_string_lossy())),
+            Value::String(text) => Err(Error::runtime(message(&text.as_bytes()))),
             Value::Table(table) => {
                 let text = values::field(&table, "err")?;
-                Err(Error::runtime(text.map_or("an error without a message".into(), |text| {
-                    String::from_utf8_lossy(&text).into_owned()
-                })))
+                Err(Error::runtime(
+                    text.map_or("an error without a message".into(), |text| message(&text.as_bytes())),
+                ))
             }
             other => Err(Error::runtime(format!("an error of type {}", other.type_name()))),
         });
-        // The function stays cached, so release its arguments.
-        function.set_environment(lua.create_table()?)?;
+        // The function stays cached, so release its arguments. A new table might not fit.
+        function.set_environment(lua.globals())?;
         returned
     })
 }
@@ -290,7 +306,7 @@ fn complete(lua: &Lua, redis: &Table) -> Result<()> {
     redis.set(
         "log",
         lua.create_function(|_, (_, text): (Value, LuaString)| {
-            tracing::info!(text = %text.to_string_lossy(), "message from a script");
+            tracing::info!(text = %message(&text.as_bytes()), "message from a script");
             Ok(())
         })?,
     )?;
@@ -319,8 +335,9 @@ fn environment(lua: &Lua, redis: Table) -> Result<Table> {
     environment.raw_set("redis", redis)?;
     let metatable = lua.create_table()?;
     let refuse = |what: &'static str| {
-        lua.create_function(move |_, (_, name): (Value, Value)| -> Result<()> {
-            Err(Error::runtime(format!("Script attempted to {what} global variable '{}'", name.to_string()?)))
+        lua.create_function(move |lua, (_, name): (Value, Value)| -> Result<()> {
+            let name = lua.coerce_string(name)?.map_or_else(|| "?".into(), |name| message(&name.as_bytes()));
+            Err(Error::runtime(format!("Script attempted to {what} global variable '{name}'")))
         })
     };
     metatable.raw_set("__newindex", refuse("create")?)?;
@@ -332,8 +349,8 @@ fn environment(lua: &Lua, redis: Table) -> Result<Table> {
 
 /// `loadstring`, restricted to source text because bytecode is not safe to load.
 fn load(lua: &Lua, environment: &Table, text: &LuaString) -> Result<(Value, Value)> {
-    let text = text.as_bytes().to_vec();
-    match lua.load(text).set_mode(ChunkMode::Text).set_environment(environment.clone()).into_function() {
+    let text = text.as_bytes();
+    match lua.load(&*text).set_mode(ChunkMode::Text).set_environment(environment.clone()).into_function() {
         Ok(function) => Ok((Value::Function(function), Value::Nil)),
         Err(error) => Ok((Value::Nil, Value::String(lua.create_string(first_line(&error))?))),
     }
@@ -383,19 +400,19 @@ fn first_line(error: &Error) -> String {
         error = cause;
     }
     let text = match error {
-        Error::RuntimeError(text) => text.clone(),
-        Error::SyntaxError { message, .. } => message.clone(),
-        Error::MemoryError(_) => {
-            format!("scripts exceeded their memory limit of {MEMORY_BYTES_MAX} bytes per core")
-        }
+        Error::RuntimeError(text) | Error::SyntaxError { message: text, .. } => message(text.as_bytes()),
+        Error::MemoryError(_) => OUT_OF_MEMORY.to_owned(),
         other => other.to_string(),
     };
     text.lines().next().unwrap_or_default().to_owned()
 }
 
 /// Formats an error for the client. A command's error keeps its code.
-fn error_text(error: &Error, digest: Digest) -> String {
-    let text = first_line(error);
+fn error_text(error: &Error, request: &ScriptRequest<'_>) -> String {
+    let (mut text, digest) = (first_line(error), request.digest);
+    if text == OUT_OF_MEMORY {
+        text = format!("{text}: the limit is {} bytes; nothing was written", request.memory_bytes_max);
+    }
     // Lua prefixes a thrown string with its source location.
     let bare = text
         .strip_prefix("user_script:")
@@ -410,56 +427,4 @@ fn error_text(error: &Error, digest: Digest) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use logdrive::api::StateMachine;
-    use logdrive::kv::KvMachine;
-    use logdrive_shard::GroupId;
-
-    use super::*;
-    use crate::redis::resp::reply::Protocol;
-
-    fn run_script(vm: &mut Vm, script: &str) -> String {
-        let mut machine = KvMachine::new();
-        machine.open(&[GroupId(1)]);
-        let request = ScriptRequest {
-            digest: store::add(script.as_bytes()),
-            is_read_only: false,
-            is_out_of_memory: false,
-            protocol: Protocol::Resp2,
-            slots: (0, u16::MAX),
-            keys: vec![b"k"],
-            arguments: vec![&[b'x'; 1_000]],
-        };
-        String::from_utf8_lossy(&vm.run(&request, machine.draft(0, 0)).0.reply).into_owned()
-    }
-
-    /// Finalizers release more objects, so one collection is not enough.
-    fn live_bytes(vm: &Vm) -> usize {
-        (0..3).for_each(|_| vm.lua.gc_collect().unwrap());
-        vm.lua.used_memory()
-    }
-
-    #[test]
-    fn scripts_leak_no_lua_memory() {
-        let mut vm = Vm::new().unwrap();
-        for (script, expected) in [
-            ("return 1", ":1"),
-            ("return loadstring('return #ARGV[1]')()", ":1000"),
-            ("redis.call('SET', KEYS[1], ARGV[1]) return redis.call('STRLEN', KEYS[1])", ":1000"),
-            ("ARGV[2] = string.gmatch(ARGV[1], 'x') return ARGV[2]()", "$1"),
-            ("return cjson.decode(cjson.encode({7}))[1]", ":7"),
-            ("return select(2, pcall(redis.call, 'NOTHING'))", "-ERR"),
-            ("error(KEYS)", "-ERR"),
-        ] {
-            let mut live_after = |runs| {
-                for _ in 0..runs {
-                    let reply = run_script(&mut vm, script);
-                    assert!(reply.starts_with(expected), "{script}: {reply}");
-                }
-                live_bytes(&vm)
-            };
-            let (before, after) = (live_after(20), live_after(100));
-            assert!(after < before + 10_000, "{script}: {before} bytes, then {after}");
-        }
-    }
-}
+mod tests;

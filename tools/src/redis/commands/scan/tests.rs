@@ -1,8 +1,9 @@
 //! SCAN, KEYS and FLUSHALL.
 
-use logdrive::api::ReadPolicy;
+use logdrive::api::{Error, ReadPolicy};
 use logdrive_shard::{GroupId, NodeId};
 
+use crate::redis::connection::all_keys::ROUND;
 use crate::redis::fake::{Fixture, GROUPS, NOBODY, check, fixture};
 
 /// The cursor and the keys of a reply to SCAN.
@@ -48,7 +49,9 @@ fn scans_find_all_keys_of_the_groups_that_are_led_here_or_were_lately() {
     // Half of the leaders move during the scan.
     (1..=GROUPS / 2).for_each(|group| fixture.lead(GroupId(group), NodeId(2)));
     assert_eq!(scan(&mut fixture, key, "COUNT 100"), all);
-    assert_ne!(fixture.ask(key, "KEYS *").split("\r\n").next(), Some("*500"), "KEYS is about now");
+    fixture.pass(ROUND.as_millis() as u64 + 1);
+    let keys = fixture.ask(key, "KEYS *");
+    assert!(keys.starts_with('*') && !keys.starts_with("*500"), "KEYS is about now");
     assert_eq!(fixture.ask(key, "FLUSHALL"), "+OK\r\n");
     assert_eq!(fixture.ask(key, "FLUSHDB ASYNC"), "+OK\r\n");
     assert_eq!(fixture.ask(key, "DBSIZE"), ":0\r\n");
@@ -81,15 +84,100 @@ fn scans_refuse_what_redis_refuses() {
 }
 
 #[test]
-fn a_scan_during_which_leadership_is_lost_goes_on_here_and_a_flush_says_so() {
+fn a_scan_during_which_leadership_is_lost_asks_the_leader_and_a_flush_says_so() {
     let (mut fixture, key) = fixture();
     assert_eq!(fixture.ask(key, "SET foo v"), "+OK\r\n");
     fixture.send(key, "SCAN 0 COUNT 1000\r\n");
     fixture.fail(0, NOBODY);
+    assert_eq!(fixture.forward(), 1);
     fixture.answer_all();
     assert!(fixture.received(key).starts_with("*2\r\n"));
     fixture.send(key, "FLUSHALL\r\n");
     fixture.fail(3, NOBODY);
     fixture.answer_all();
     assert_eq!(fixture.received(key), "-BUSY not all groups of this node were emptied, try again\r\n");
+}
+
+/// The group of `foo`.
+const FOO: GroupId = GroupId(96);
+
+#[test]
+fn scan_follows_a_group_that_has_left_this_node_or_fails() {
+    for is_reachable in [true, false] {
+        let (mut fixture, key) = fixture();
+        fixture.ask(key, "SET foo v");
+        fixture.lead(FOO, NodeId(2));
+        fixture.send(key, format!("SCAN {}\r\n", 12_160_u64 << 32));
+        fixture.fail(0, Error::NoSuchGroup);
+        assert_eq!((fixture.forward(), fixture.asked()[0].group), (1, FOO));
+        if !is_reachable {
+            fixture.fail(0, Error::Timeout);
+        }
+        fixture.answer_all();
+        let reply = fixture.received(key);
+        assert!(
+            if is_reachable { reply.ends_with("foo\r\n") } else { reply.starts_with("-BUSY") },
+            "{reply}"
+        );
+    }
+}
+
+#[test]
+fn commands_on_all_keys_wait_for_a_missing_leader_and_then_fail() {
+    for (line, expected) in [
+        ("DBSIZE", ":1\r\n"),
+        ("KEYS *", "foo\r\n"),
+        ("SCAN 52226802319360", "foo\r\n"),
+        ("FLUSHALL", "+OK\r\n"),
+    ] {
+        let (mut fixture, key) = fixture();
+        fixture.ask(key, "SET foo v");
+        fixture.lead(FOO, NodeId::NONE);
+        assert_eq!(fixture.ask(key, line), "");
+        fixture.pass(5_000);
+        assert!(fixture.received(key).starts_with("-CLUSTERDOWN"), "{line}");
+        assert_eq!(fixture.ask(key, line), "");
+        fixture.lead(FOO, NodeId(1));
+        fixture.pass(20);
+        fixture.answer_all();
+        assert!(fixture.received(key).ends_with(expected), "{line}");
+    }
+}
+
+#[test]
+fn flush_of_a_client_that_has_left_does_not_run() {
+    let (mut fixture, key) = fixture();
+    fixture.lead(FOO, NodeId::NONE);
+    fixture.send(key, "FLUSHALL\r\n");
+    fixture.presence.insert(key, crate::redis::frontend::Presence::Gone);
+    fixture.lead(FOO, NodeId(1));
+    fixture.pass(20);
+    assert!(fixture.asked().is_empty() && fixture.received(key).starts_with("-CLUSTERDOWN"));
+}
+
+#[test]
+fn deposed_leader_does_not_count_its_keys() {
+    let (mut fixture, key) = fixture();
+    fixture.send(key, "DBSIZE\r\n");
+    assert!(fixture.asked().iter().all(|asked| asked.policy == Some(ReadPolicy::Linearizable)));
+    fixture.fail(0, NOBODY);
+    fixture.answer_all();
+    assert!(fixture.received(key).starts_with("-BUSY"));
+}
+
+#[test]
+fn commands_on_all_keys_fail_just_after_a_group_with_keys_has_moved() {
+    let (mut fixture, key) = fixture();
+    fixture.ask(key, "SET foo v");
+    let ask = |fixture: &mut Fixture| {
+        ["DBSIZE", "KEYS *", "FLUSHALL"].map(|line| fixture.ask(key, line)[..3].to_owned())
+    };
+    fixture.lead(GroupId(1), NodeId(2));
+    assert_eq!(fixture.ask(key, "DBSIZE"), ":1\r\n", "an empty group does not matter");
+    fixture.lead(FOO, NodeId(2));
+    assert_eq!(ask(&mut fixture), ["-BU"; 3]);
+    fixture.pass(ROUND.as_millis() as u64 + 1);
+    assert_eq!(ask(&mut fixture), [":0\r", "*0\r", "+OK"]);
+    fixture.lead(FOO, NodeId(1));
+    assert_eq!(ask(&mut fixture), ["-BU", "*1\r", "+OK"], "only a count suffers from a duplicate");
 }

@@ -65,8 +65,16 @@ fn clients_that_let_too_many_answers_pile_up_are_disconnected() {
             fixture.pass(100);
         }
     }
+    assert_eq!(keys.map(|key| fixture.frontend.is_finished(key)), [false; 3], "they may only have paused");
+    assert!(fixture.frontend.context.output_bytes < 14_000);
+    fixture.pass(8_000);
+    assert_eq!(keys.map(|key| fixture.frontend.is_finished(key)), [true, false, false], "over its own bound");
+    for _ in 0..40 {
+        fixture.pass(100);
+        fixture.resume();
+    }
     let finished = keys.map(|key| fixture.frontend.is_finished(key));
-    assert_eq!(finished, [true, true, false], "over its own bound, the largest of the rest, the last");
+    assert_eq!(finished, [true, true, false], "then the largest of the rest");
     assert_eq!(fixture.received(keys[2]), "+PONG\r\n".repeat(700));
     for key in keys {
         fixture.frontend.close(key);

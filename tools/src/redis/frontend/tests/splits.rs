@@ -106,7 +106,7 @@ fn commands_on_all_keys_do_not_skip_a_half_that_the_map_lacks() {
     fixture.split(AT);
     let cursor = fixture.ask(key, "SCAN 0").lines().nth(2).unwrap().to_owned();
     assert_eq!(fixture.ask(key, &format!("SCAN {cursor}")).lines().nth(2), Some(&*cursor));
-    for command in ["KEYS *", "FLUSHALL"] {
+    for command in ["KEYS *", "DBSIZE", "FLUSHALL"] {
         assert!(fixture.ask(key, command).starts_with("-BUSY"), "{command}");
     }
     fixture.reveal_split(AT);

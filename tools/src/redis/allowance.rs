@@ -1,0 +1,193 @@
+//! How large a read's reply may be. The frontend puts an allowance in front of each query. If the reply would be larger, the state
+//! machine returns only its size, and the frontend asks again when it has the memory. Neither message leaves the process.
+
+use std::sync::{Condvar, Mutex, PoisonError};
+
+use logdrive::kv::{AnyCommandView, AnyQueryView, CommandView, KEY_BYTES_MAX, OBJECT_BYTES_MAX};
+use logdrive::kv::{Operation, QueryView, Strings, with_reply_limit};
+
+use super::resp::request::decimal;
+
+/// Key-value queries and replies start with a far lower byte. A script's outcome that starts with it is longer than a [`ReplySize`].
+const TAG: u8 = 0xe6;
+
+/// The most that a transaction returns.
+const TRANSACTION_REPLY_BYTES_MAX: u64 = 32 << 20;
+
+/// The memory that a read may take.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Allowance {
+    pub(crate) reply_bytes: u32,
+    /// What all reads of a store on disk may load at the same time.
+    pub(crate) workspace_mib: u32,
+}
+
+/// What is known of the size of a reply; zeros if nothing is.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ReplySize {
+    pub(crate) bytes_min: u32,
+    pub(crate) bytes_likely: u32,
+}
+
+impl Allowance {
+    /// Appends a query with this allowance.
+    #[inline]
+    pub(crate) fn encode(self, query: &[u8], out: &mut Vec<u8>) {
+        put_pair(out, self.reply_bytes, self.workspace_mib);
+        out.extend_from_slice(query);
+    }
+
+    /// Separates a request into its allowance, if it has one, and its query.
+    #[inline]
+    pub(crate) fn split(request: &[u8]) -> (Option<Allowance>, &[u8]) {
+        match read_pair(request) {
+            Some((reply_bytes, workspace_mib, query)) => {
+                (Some(Allowance { reply_bytes, workspace_mib }), query)
+            }
+            None => (None, request),
+        }
+    }
+
+    /// Runs a query, and replaces its reply with a [`ReplySize`] if that is too large.
+    #[inline]
+    pub(crate) fn enforce<R>(
+        allowance: Option<Allowance>,
+        reply: &mut Vec<u8>,
+        query: impl FnOnce(&mut Vec<u8>) -> R,
+    ) -> R {
+        let Some(allowance) = allowance else { return query(reply) };
+        let (start, bytes_max) = (reply.len(), allowance.reply_bytes as usize);
+        let (result, oversized) = with_reply_limit(bytes_max, || query(reply));
+        let built = reply.len() - start;
+        let (bytes_min, bytes_likely) =
+            oversized.map_or((built, built), |it| (it.bytes_min, it.bytes_likely));
+        if bytes_min > bytes_max {
+            reply.truncate(start);
+            reply.shrink_to_fit();
+            put_pair(reply, bytes_min as u32, bytes_likely as u32);
+        }
+        result
+    }
+}
+
+impl ReplySize {
+    /// Returns `None` for an ordinary reply.
+    #[inline]
+    pub(crate) fn decode(reply: &[u8]) -> Option<ReplySize> {
+        match read_pair(reply)? {
+            (bytes_min, bytes_likely, []) => Some(ReplySize { bytes_min, bytes_likely }),
+            _ => None,
+        }
+    }
+
+    /// The allowance for another attempt, with room for the reply to grow meanwhile.
+    pub(crate) fn bytes_wanted(self) -> u64 {
+        u64::from(self.bytes_likely) + u64::from(self.bytes_likely / 8)
+    }
+}
+
+#[inline]
+fn put_pair(out: &mut Vec<u8>, first: u32, second: u32) {
+    let ([a, b, c, d], [e, f, g, h]) = (first.to_le_bytes(), second.to_le_bytes());
+    out.extend_from_slice(&[TAG, a, b, c, d, e, f, g, h]);
+}
+
+#[inline]
+fn read_pair(bytes: &[u8]) -> Option<(u32, u32, &[u8])> {
+    let (&[TAG, a, b, c, d, e, f, g, h], rest) = bytes.split_first_chunk()? else { return None };
+    Some((u32::from_le_bytes([a, b, c, d]), u32::from_le_bytes([e, f, g, h]), rest))
+}
+
+/// The most stored data that a write can return. A write cannot be repeated, so its reply needs this much memory beforehand.
+pub(crate) fn write_reply_bytes_max(payload: &[u8], element_bytes_max: u64) -> u64 {
+    match AnyCommandView::decode(payload) {
+        Ok(
+            AnyCommandView::GetExpire { .. }
+            | AnyCommandView::GetDelete { .. }
+            | AnyCommandView::SetFor { get: true, .. }
+            | AnyCommandView::Basic(CommandView::Set { get: true, .. }),
+        ) => KEY_BYTES_MAX as u64,
+        Ok(AnyCommandView::Call { operation, arguments }) => {
+            call_bytes_max(operation, arguments, element_bytes_max)
+        }
+        Ok(AnyCommandView::Transaction { steps, .. }) => {
+            let of_step = |step| match AnyQueryView::decode(step) {
+                Ok(AnyQueryView::Basic(QueryView::Get { .. })) => KEY_BYTES_MAX as u64,
+                Ok(AnyQueryView::Basic(QueryView::GetMany { keys })) => (keys.count() * KEY_BYTES_MAX) as u64,
+                Ok(AnyQueryView::Call { operation, arguments }) => {
+                    call_bytes_max(operation, arguments, element_bytes_max)
+                }
+                Ok(_) => 0,
+                Err(_) => write_reply_bytes_max(step, element_bytes_max),
+            };
+            steps.map(of_step).sum::<u64>().min(TRANSACTION_REPLY_BYTES_MAX)
+        }
+        _ => 0,
+    }
+}
+
+fn call_bytes_max(operation: Operation, arguments: Strings<'_>, element_bytes_max: u64) -> u64 {
+    use Operation::*;
+    let elements = match operation {
+        LPop | RPop | SPop | ZPopMin | ZPopMax | LMPop | ZMPop => {
+            arguments.skip(1).last().and_then(decimal).map_or(1, i64::unsigned_abs)
+        }
+        LMove | RPopLPush | HGet | LIndex => 1,
+        HMGet => arguments.skip(1).count() as u64,
+        HLen | HExists | HStrLen | SIsMember | SMIsMember | SCard | SInterCard | LLen | ZScore | ZMScore
+        | ZCard | ZRank | ZRevRank | ZCount | ZLexCount | ZInterCard => 0,
+        _ if operation.is_write() => 0,
+        _ => u64::MAX,
+    };
+    elements.saturating_mul(element_bytes_max).min(OBJECT_BYTES_MAX as u64)
+}
+
+/// The memory that reads of a store on disk are working in. Each core has many workers, which could all load large keys at once.
+static WORKSPACE: Mutex<u64> = Mutex::new(0);
+static WORKSPACE_FREED: Condvar = Condvar::new();
+
+/// A read that needs no more than this share of the workspace is not counted.
+const UNCOUNTED_SHARE: u64 = 64;
+
+/// The assumed size of a large value or element.
+const ELEMENT_BYTES: u64 = 1 << 20;
+
+/// A part of the workspace, returned on drop.
+pub(crate) struct Workspace(u64);
+
+impl Workspace {
+    /// Blocks until `bytes` fit, or nothing else is in the workspace.
+    pub(crate) fn take(allowance: Allowance, bytes: u64) -> Option<Workspace> {
+        let size = u64::from(allowance.workspace_mib) << 20;
+        if bytes <= size / UNCOUNTED_SHARE {
+            return None;
+        }
+        // No code panics while holding this lock.
+        let used = WORKSPACE.lock().unwrap_or_else(PoisonError::into_inner);
+        let used = WORKSPACE_FREED.wait_while(used, |used| *used > 0 && *used + bytes > size);
+        *used.unwrap_or_else(PoisonError::into_inner) += bytes;
+        Some(Workspace(bytes))
+    }
+
+    /// Roughly the most that a query or script loads from a group of `group_bytes`: rows, and their decoded form. Reads of one value
+    /// are not counted, because those must overlap while they wait for the disk.
+    pub(crate) fn bytes_of(query: &[u8], group_bytes: u64) -> u64 {
+        let loaded = match AnyQueryView::decode(query) {
+            Ok(AnyQueryView::Call { operation: Operation::SInterCard | Operation::ZInterCard, .. })
+            | Err(_) => u64::MAX,
+            Ok(AnyQueryView::Call { operation, arguments }) => {
+                call_bytes_max(operation, arguments, ELEMENT_BYTES)
+            }
+            Ok(AnyQueryView::Basic(QueryView::GetMany { keys })) => keys.count() as u64 * ELEMENT_BYTES,
+            Ok(_) => 0,
+        };
+        if loaded <= ELEMENT_BYTES { 0 } else { 2 * loaded.min(group_bytes).min(OBJECT_BYTES_MAX as u64) }
+    }
+}
+
+impl Drop for Workspace {
+    fn drop(&mut self) {
+        *WORKSPACE.lock().unwrap_or_else(PoisonError::into_inner) -= self.0;
+        WORKSPACE_FREED.notify_all();
+    }
+}
