@@ -1,5 +1,6 @@
-//! Point commands on large collections, and expiry after many refreshed keys. The store runs without Raft, in its least memory.
+//! Point commands on large collections, and expiry after many refreshed keys. The store runs without Raft, in 16 MiB.
 
+use std::ops::Range;
 use std::path::Path;
 use std::time::Instant;
 
@@ -32,31 +33,37 @@ struct Group {
 }
 
 impl Group {
-    /// The entry's index is also its time.
-    fn apply(&mut self, command: AnyCommand<'_>) -> DiskResult<()> {
-        let mut payload = Vec::new();
-        command.encode_timed(&mut payload);
-        self.index += 1;
-        let at = self.store.time_at(&payload).ok_or("the command has no time")?;
-        payload[at..at + 8].copy_from_slice(&self.index.to_le_bytes());
-        let entry = ApplyEntry { slot: 0, group: GroupId(1), index: LogIndex(self.index), payload: &payload };
-        self.store.apply(&mut self.handle, &[entry], &mut Replies::default())?;
+    /// Commits the commands together. An entry's index is also its time.
+    fn apply(&mut self, commands: &[AnyCommand<'_>]) -> DiskResult<()> {
+        for command in commands {
+            let mut payload = Vec::new();
+            command.encode_timed(&mut payload);
+            self.index += 1;
+            let at = self.store.time_at(&payload).ok_or("the command has no time")?;
+            payload[at..at + 8].copy_from_slice(&self.index.to_le_bytes());
+            let entry =
+                ApplyEntry { slot: 0, group: GroupId(1), index: LogIndex(self.index), payload: &payload };
+            self.store.apply(&mut self.handle, &[entry], &mut Replies::default())?;
+        }
         self.store.commit(&mut [&mut self.handle], &[])
     }
 
     fn call(&mut self, operation: Operation, line: &str) -> DiskResult<()> {
         let arguments = &line.split_whitespace().map(str::as_bytes).collect::<Vec<_>>();
         if operation.is_write() {
-            return self.apply(AnyCommand::Call { operation, arguments });
+            return self.apply(&[AnyCommand::Call { operation, arguments }]);
         }
         let mut request = Vec::new();
         AnyQuery::Call { operation, arguments }.encode(&mut request);
         self.store.query(&self.handle, &request, &mut Vec::new())
     }
 
-    fn set(&mut self, key: u64, millis: i64) -> DiskResult<()> {
-        let (key, condition, expiry) = (&key.to_be_bytes(), Condition::Always, Expiry::After(millis));
-        self.apply(AnyCommand::SetFor { key, value: b"v", condition, get: false, expiry })
+    fn set(&mut self, keys: Range<u64>, millis: i64) -> DiskResult<()> {
+        let keys: Vec<_> = keys.map(u64::to_be_bytes).collect();
+        let (condition, expiry) = (Condition::Always, Expiry::After(millis));
+        let sets =
+            keys.iter().map(|key| AnyCommand::SetFor { key, value: b"v", condition, get: false, expiry });
+        self.apply(&sets.collect::<Vec<_>>())
     }
 
     /// Prints the median time of `command`.
@@ -98,10 +105,14 @@ pub(crate) fn run(dir: &Path, elements: u64, level: u16) -> DiskResult<()> {
         })?;
     }
     for millis in [1 << 30, 1 << 31] {
-        (0..elements).try_for_each(|key| group.set(key, millis))?;
+        (0..elements)
+            .step_by(BATCH as usize)
+            .try_for_each(|start| group.set(start..elements.min(start + BATCH), millis))?;
     }
     // The first key expires with the second entry, which sets a key that stays.
-    group.measure("expiry", |group, _| group.set(u64::MAX, 1).and_then(|()| group.set(0, 1 << 31)))?;
+    group.measure("expiry", |group, _| {
+        group.set(elements..elements + 1, 1).and_then(|()| group.set(0..1, 1 << 31))
+    })?;
     println!();
     Ok(())
 }
