@@ -26,6 +26,11 @@ pub(crate) trait Backend {
     fn system_clock_ahead_ms(&self) -> i64 {
         0
     }
+
+    /// The memory that the process uses, if it is known.
+    fn used_bytes(&self) -> Option<u64> {
+        None
+    }
     /// The level of the cluster.
     fn level(&self) -> u16;
     /// Changes whenever a leader changes.

@@ -5,12 +5,12 @@ pub(super) mod all_keys;
 pub(super) mod barrier;
 pub(super) mod deferred;
 pub(super) mod errors;
+mod growth;
 pub(super) mod output;
 pub(super) mod pipeline;
 pub(super) mod request_order;
 mod reroute;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +32,6 @@ use crate::redis::commands::scan::Scan;
 use crate::redis::commands::transaction::{Transaction, Watched};
 use crate::redis::config::Limits;
 use crate::redis::context::CoreContext;
-use crate::redis::memory_charge::Charge;
 use crate::redis::resp::reply::{Protocol, Writer};
 use crate::redis::resp::shape::ReplyShape;
 
@@ -99,7 +98,7 @@ pub(crate) struct Connection {
     pub(crate) coverage: Option<Box<Coverage>>,
     /// The number of outstanding engine requests.
     pub(crate) outstanding: u32,
-    /// The number of requests that are deferred or superseded.
+    /// The number of requests that are deferred, superseded or tentative.
     pub(crate) deferred: u32,
     /// The part of the budget that its outstanding requests have, even if the client is gone.
     pub(crate) reserved: u64,
@@ -114,9 +113,6 @@ pub(crate) struct Connection {
     /// How many values the pending requests will return, and their estimated size based on recent replies.
     values_awaited: u64,
     value_bytes: u64,
-    /// Memory charges for small requests that create large values. They last until the request completes, even if the client is
-    /// gone.
-    pub(super) pending_growth: BTreeMap<Seq, Charge>,
     pub(crate) output: Output,
     /// The transaction opened by MULTI.
     pub(super) transaction: Option<Box<Transaction>>,
@@ -156,7 +152,6 @@ impl Connection {
             active_at: Moment(0),
             values_awaited: 0,
             value_bytes: VALUE_BYTES_GUESS,
-            pending_growth: BTreeMap::new(),
             output: Output::new(limits.output_bytes_max),
             transaction: None,
             watched: Watched::default(),
@@ -290,9 +285,6 @@ impl Connection {
             ReplyShape::Watch => self.watched.end_version_lookup(),
             ReplyShape::Script | ReplyShape::ScriptWrites => self.script = None,
             _ => {}
-        }
-        if !self.pending_growth.is_empty() {
-            self.pending_growth.remove(&seq);
         }
         let out = if is_first {
             self.output.buffer()

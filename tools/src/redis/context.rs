@@ -172,8 +172,6 @@ pub(crate) struct CoreContext<B> {
     pub(crate) now: Moment,
     /// The process's memory usage. Updated only if there is a limit.
     pub(crate) memory_bytes: u64,
-    /// The most memory that pending commands will allocate beyond their own size. No measurement includes it yet.
-    pub(crate) pending_growth: ChargeTotal,
     pub(crate) budget: Budget,
     /// Unsent reply bytes.
     pub(crate) output_bytes: u64,
@@ -232,7 +230,6 @@ impl<B: Backend> CoreContext<B> {
             handovers: Handovers::default(),
             now: Moment(0),
             memory_bytes: 0,
-            pending_growth: ChargeTotal::default(),
             output_bytes: 0,
             collected: ChargeTotal::default(),
             status_wanted: Vec::new(),
@@ -299,10 +296,20 @@ impl<B: Backend> CoreContext<B> {
         self.backend.level() >= LEVEL_WITH_TIME
     }
 
+    /// Measures the memory in use if there is a limit, and sizes the budget by it.
+    pub(crate) fn measure_memory(&mut self) {
+        let bytes_max = self.resources.memory_bytes_max;
+        if bytes_max > 0
+            && let Some(bytes) = self.backend.used_bytes()
+        {
+            self.memory_bytes = bytes;
+            self.budget.resize(bytes, bytes_max);
+        }
+    }
+
     /// Whether the process has reached its memory limit, or its store the reserve on disk.
     pub(crate) fn is_out_of_memory(&self) -> bool {
-        let bytes = self.memory_bytes.saturating_add(self.pending_growth.bytes());
-        (self.resources.memory_bytes_max > 0 && bytes > self.resources.memory_bytes_max)
+        (self.resources.memory_bytes_max > 0 && self.memory_bytes > self.resources.memory_bytes_max)
             || crate::disk_space::is_low()
     }
 

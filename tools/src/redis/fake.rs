@@ -50,6 +50,11 @@ struct FakeState {
     now: Moment,
     /// The first release is level 1.
     is_old: bool,
+    /// The size of the keys, once that stands for the memory in use.
+    used_bytes: Option<u64>,
+    /// The limit on that, and the proposals that came while it was exceeded.
+    bytes_max: u64,
+    came_when_full: BTreeSet<u64>,
     directory: Option<Arc<Directory>>,
 }
 
@@ -75,6 +80,10 @@ impl Backend for FakeBackend {
         self.0.borrow().directory.clone()
     }
 
+    fn used_bytes(&self) -> Option<u64> {
+        self.0.borrow().used_bytes
+    }
+
     fn level(&self) -> u16 {
         if self.0.borrow().is_old { 1 } else { LEVEL_MAX }
     }
@@ -84,7 +93,11 @@ impl Backend for FakeBackend {
     }
 
     fn propose(&mut self, token: u64, group: GroupId, payload: &[u8]) {
-        self.0.borrow_mut().asked.push(FakeRequest { token, group, policy: None, bytes: payload.to_vec() });
+        let mut state = self.0.borrow_mut();
+        if state.used_bytes > Some(state.bytes_max) {
+            state.came_when_full.insert(token);
+        }
+        state.asked.push(FakeRequest { token, group, policy: None, bytes: payload.to_vec() });
     }
 
     fn read(&mut self, token: u64, group: GroupId, policy: ReadPolicy, request: &[u8]) {
@@ -174,6 +187,14 @@ impl Fixture {
         self.fake.0.borrow_mut().is_old = true;
     }
 
+    /// Sets a memory limit, which keys count against from here on.
+    pub(crate) fn limit_memory(&mut self, bytes_max: u64) {
+        self.fake.0.borrow_mut().used_bytes = Some(0);
+        self.fake.0.borrow_mut().bytes_max = bytes_max;
+        self.frontend.context.resources.memory_bytes_max = bytes_max;
+        self.frontend.context.measure_memory();
+    }
+
     /// The engine's wall clock: the start of 2026 plus the test's elapsed time.
     fn time(&self) -> u64 {
         1_767_225_600_000 + self.now.0 / 1_000_000
@@ -240,6 +261,11 @@ impl Fixture {
         if let Some(at) = self.machine.time_at(&asked.bytes) {
             asked.bytes[at..at + 8].copy_from_slice(&self.time().to_le_bytes());
         }
+        if self.fake.0.borrow_mut().came_when_full.remove(&asked.token) && self.machine.may_grow(&asked.bytes)
+        {
+            let error = Error::NoRoom { node: ME, shortage: logdrive::api::Shortage::Memory };
+            return self.frontend.on_answer(self.now, asked.token, Err(error), &[]);
+        }
         let slot = asked.group.0 as u32 - 1;
         let moved = if asked.policy.is_some() { Machine::query_moved } else { Machine::entry_moved };
         if let Some(group) = moved(&self.machine, slot, &asked.bytes) {
@@ -253,7 +279,11 @@ impl Fixture {
             let index = LogIndex(self.applied);
             let mut replies = Replies::default();
             let entry = ApplyEntry { slot, group: asked.group, index, payload: &asked.bytes };
+            let before = self.machine.state_bytes(slot);
             self.machine.apply(&[entry], &mut replies);
+            if let Some(used) = &mut self.fake.0.borrow_mut().used_bytes {
+                *used = *used + self.machine.state_bytes(slot) - before;
+            }
             reply.extend_from_slice(replies.get(0));
         }
         self.built_bytes += reply.len();

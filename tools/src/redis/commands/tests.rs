@@ -163,25 +163,6 @@ fn every_reply_to_a_tracking_client_is_invalidated_at_once() {
 }
 
 #[test]
-fn a_pipeline_that_builds_long_values_is_refused_before_the_memory_is_looked_at_again() {
-    let mut fixture = Fixture::new(Limits::default());
-    fixture.frontend.context.resources.memory_bytes_max = 10_000_000;
-    let key = fixture.connect();
-    fixture.send(key, "SETRANGE a 6000000 x\r\nSETRANGE b 6000000 x\r\nSETRANGE c 6000000 x\r\n");
-    assert_eq!(fixture.frontend.context.pending_growth.bytes(), 12_000_000);
-    fixture.answer_all();
-    let answers = fixture.received(key);
-    assert!(answers.starts_with(":6000001\r\n:6000001\r\n-OOM"), "{answers}");
-    assert_eq!(fixture.frontend.context.pending_growth.bytes(), 0);
-    // The value is built even if its client disconnects.
-    fixture.send(key, "SETRANGE d 6000000 x\r\n");
-    fixture.frontend.close(key);
-    assert_eq!(fixture.frontend.context.pending_growth.bytes(), 6_000_000);
-    fixture.answer_all();
-    assert_eq!(fixture.frontend.context.pending_growth.bytes(), 0);
-}
-
-#[test]
 fn without_memory_writes_are_refused_and_reads_and_deletes_go_on() {
     let mut fixture = Fixture::new(Limits::default());
     fixture.frontend.context.resources.memory_bytes_max = 1_000;
@@ -194,6 +175,7 @@ fn without_memory_writes_are_refused_and_reads_and_deletes_go_on() {
     }
     assert_eq!(fixture.ask(key, "GET foo"), "$1\r\n1\r\n");
     assert_eq!(fixture.ask(key, "DEL foo"), ":1\r\n");
+    assert_eq!(fixture.ask(key, "MULTI\r\nDEL foo\r\nEXEC"), "+OK\r\n+QUEUED\r\n*1\r\n:0\r\n");
     fixture.frontend.context.memory_bytes = 1_000;
     assert_eq!(fixture.ask(key, "INCR foo"), ":1\r\n");
 }

@@ -3,13 +3,14 @@
 //! Commands are queued in encoded form and take effect as one log entry. WATCH records each key's version, and that entry
 //! compares the versions. A change is therefore detected whichever client made it and whichever node leads by then.
 
-use logdrive::kv::{AnyCommand, AnyQuery, Reply};
+use logdrive::kv::{AnyCommand, AnyQuery, Failure, Growth, Reply};
+use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive_shard::Moment;
 
 use crate::redis::backend::Backend;
 use crate::redis::budget::SMALL_BYTES;
+use crate::redis::commands::common_slot;
 use crate::redis::commands::table::{Command, Id};
-use crate::redis::commands::{OUT_OF_MEMORY, common_slot};
 use crate::redis::connection::Connection;
 use crate::redis::connection::deferred::NO_MEMORY;
 use crate::redis::connection::errors::moved;
@@ -19,8 +20,8 @@ use crate::redis::memory_charge::Charge;
 use crate::redis::resp::request::Arguments;
 use crate::redis::resp::shape::ReplyShape;
 
-/// How far a transaction may grow values beyond its own size. Every member applies it without interruption.
-const GROWTH_MAX: u64 = 256 << 20;
+/// How far a transaction may pad strings below the cluster level at which its entry has limits.
+const PADDING_BYTES_MAX: u64 = 256 << 20;
 
 /// The approximate overhead of a queued command or a watched key.
 const KEPT_BYTES: usize = 64;
@@ -33,8 +34,6 @@ pub(crate) struct Transaction {
     /// The shape of each command's reply.
     shapes: Vec<ReplyShape>,
     charge: Option<Charge>,
-    /// How far its commands may grow values beyond their own size.
-    growth: u64,
     slot: Option<u16>,
     crosses_slots: bool,
     /// A command could not be queued, so none will be executed.
@@ -133,7 +132,6 @@ impl Connection {
             return self.reply(context, |writer| writer.simple("QUEUED"));
         }
         let mut step = Vec::new();
-        transaction.growth += operation.growth();
         match operation {
             EngineRequest::Write(command) => command.encode_timed(&mut step),
             EngineRequest::Read(query) => query.encode(&mut step),
@@ -165,9 +163,9 @@ impl Connection {
         if transaction.crosses_slots || watches_others {
             return self.cross_slot(context);
         }
-        let limit = context.resources.memory_bytes_max;
-        if transaction.growth > GROWTH_MAX || limit > 0 && context.memory_bytes + transaction.growth > limit {
-            return self.error(context, OUT_OF_MEMORY);
+        let padding = transaction.steps.iter().map(|step| Growth::of(step).padding_bytes);
+        if context.backend.level() < LEVEL_WITH_LIMITS && padding.sum::<u64>() > PADDING_BYTES_MAX {
+            return self.error(context, Failure::EntryTooLarge.to_string());
         }
         let steps: Vec<&[u8]> = transaction.steps.iter().map(Vec::as_slice).collect();
         let watched: Vec<(&[u8], u64)> =

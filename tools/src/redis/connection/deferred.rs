@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use logdrive::api::{Error, ReadPolicy};
+use logdrive::kv::Growth;
 use logdrive_shard::{GroupId, LogIndex, Moment};
 
 use super::pipeline::{RequestKind, RequestState, RetryReason, Seq};
@@ -29,7 +30,7 @@ const FREE_ALLOWANCE_MAX: u64 = 1 << 20;
 const ALLOWANCE_MAX: u64 = 256 << 20;
 
 pub(crate) const NO_MEMORY: &str = "BUSY clients are using all the memory that the node can spare (clients.memory_bytes_max); the request was not executed, try again later";
-const TOO_LARGE: &str = "OOM the reply does not fit into the memory that the node has left (clients.memory_bytes_max); ask for less at a time";
+const TOO_LARGE: &str = "OOM the reply or the new value does not fit into the memory that the node has left (clients.memory_bytes_max); ask for less at a time";
 
 impl Connection {
     /// Gives a request to the engine, or defers it.
@@ -57,7 +58,10 @@ impl Connection {
         let Some(pending) = self.pipeline.get(seq) else { return true };
         let (group, body) = (pending.group, self.pipeline.body(pending));
         match pending.kind {
-            RequestKind::Write => context.backend.propose(token, group, body),
+            RequestKind::Write => {
+                context.backend.propose(token, group, body);
+                self.hold_back_if_tentative(seq);
+            }
             RequestKind::StaleRead => {
                 // The replica of a new half is empty until it has applied something.
                 let min_index = LogIndex(context.is_dynamic(group).into());
@@ -88,15 +92,14 @@ impl Connection {
     ) -> Option<u64> {
         let pending = self.pipeline.get(seq)?;
         if pending.kind == RequestKind::Write {
-            if pending.values == 0 && pending.shape != ReplyShape::ScriptWrites {
-                return Some(0);
-            }
-            let element_bytes_max = context.request_limits.argument_bytes_max.into();
-            return match write_reply_bytes_max(self.pipeline.body(pending), element_bytes_max) {
-                0 => Some(0),
-                bytes => {
-                    self.reserve(context, now, seq, Need { bytes_min: 0, bytes_wanted: REPLY_COPIES * bytes })
-                }
+            let (body, element_bytes_max) =
+                (self.pipeline.body(pending), context.request_limits.argument_bytes_max.into());
+            let has_values = pending.values > 0 || pending.shape == ReplyShape::ScriptWrites;
+            let bytes =
+                if has_values { REPLY_COPIES * write_reply_bytes_max(body, element_bytes_max) } else { 0 };
+            return match (Growth::of(body), bytes) {
+                (growth, 0) if growth == Growth::default() => Some(0),
+                needs => self.reserve_growth(context, now, seq, needs),
             };
         }
         let by_position = PIPELINE_ALLOWANCE >> self.pipeline.len().ilog2();
@@ -116,7 +119,7 @@ impl Connection {
         Some(REPLY_COPIES * small)
     }
 
-    fn reserve<B: Backend>(
+    pub(super) fn reserve<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
         now: Moment,
@@ -241,7 +244,7 @@ impl Connection {
         let mut ahead = 0;
         for (seq, pending) in self.pipeline.newest_first().rev() {
             match pending.state {
-                RequestState::Superseded => return None,
+                RequestState::Superseded | RequestState::Tentative => return None,
                 RequestState::Deferred => {
                     let is_stuck = || {
                         self.outstanding == 0

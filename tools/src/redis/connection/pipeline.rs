@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use logdrive_shard::{GroupId, Moment};
 
+use super::growth::Attempt;
 use crate::redis::allowance::ReplySize;
 use crate::redis::resp::reply::Protocol;
 use crate::redis::resp::shape::ReplyShape;
@@ -55,6 +56,8 @@ pub(crate) enum RequestState {
     Deferred,
     /// Submitted, but its answer will be dropped because an earlier read must be repeated.
     Superseded,
+    /// A write in flight that may have to be sent again with more memory.
+    Tentative,
     /// Returned without being appended; waiting for the queue's other in-flight requests.
     Returned,
     /// Completed; `true` if the engine may have executed it.
@@ -83,6 +86,7 @@ pub(crate) struct Pending {
     pub(crate) size: ReplySize,
     /// Its part of the budget while it is in flight.
     pub(crate) reserved: u32,
+    pub(super) attempt: Attempt,
     /// The shape of the reply.
     pub(crate) shape: ReplyShape,
     /// The same for each command of a transaction.
@@ -111,6 +115,7 @@ impl Pending {
             values: 0,
             size: ReplySize::default(),
             reserved: 0,
+            attempt: Attempt::Small,
             shape: ReplyShape::Plain,
             shapes: Vec::new(),
             next: 0,
@@ -220,6 +225,11 @@ impl Pipeline {
     pub(crate) fn body(&self, pending: &Pending) -> &[u8] {
         let start = (pending.body.0 - self.base) as usize;
         &self.bodies[start..start + pending.body.1 as usize]
+    }
+
+    pub(crate) fn body_mut(&mut self, seq: Seq) -> &mut [u8] {
+        let (position, len) = self.expect(seq).body;
+        &mut self.bodies[(position - self.base) as usize..][..len as usize]
     }
 
     /// The requests from the newest to the oldest.

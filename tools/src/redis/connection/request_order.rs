@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use logdrive::api::{Busy, Error};
-use logdrive::kv::{AnyCommand, AnyQuery, Command, KEY_BYTES_MAX, Query};
+use logdrive::kv::{AnyCommand, AnyQuery, Command, Query};
 use logdrive_shard::{GroupId, LogIndex, Moment};
 
 use crate::redis::backend::Backend;
@@ -64,14 +64,6 @@ impl EngineRequest<'_> {
             ) => 1,
             EngineRequest::Read(AnyQuery::Call { .. }) | EngineRequest::Write(AnyCommand::Call { .. }) => 1,
             EngineRequest::Write(AnyCommand::Transaction { steps, .. }) => steps.len() as u32,
-            _ => 0,
-        }
-    }
-
-    /// How far the command may grow a value beyond the command's own size.
-    pub(crate) fn growth(&self) -> u64 {
-        match *self {
-            EngineRequest::Write(AnyCommand::SetRange { offset, .. }) => offset.min(KEY_BYTES_MAX as u64),
             _ => 0,
         }
     }
@@ -195,16 +187,13 @@ impl Connection {
         pending.shapes = shapes;
         (pending.since, pending.command) = (now, self.command);
         self.await_values(pending.values);
-        let (has_time, growth) = (context.has_time(), operation.growth());
+        let has_time = context.has_time();
         let seq = self.pipeline.push_encoded(pending, |out| match operation {
             EngineRequest::Write(command) if has_time => command.encode_timed(out),
             EngineRequest::Write(command) => command.encode(out),
             EngineRequest::Read(query) => query.encode(out),
             EngineRequest::Script { request, .. } => out.extend_from_slice(request),
         });
-        if growth > 0 {
-            self.pending_growth.insert(seq, context.pending_growth.charge(growth));
-        }
         if takes && (kind == RequestKind::StaleRead || owner == Owner::Here) {
             return self.send(context, now, seq);
         }
@@ -229,11 +218,17 @@ impl Connection {
         assert!(self.outstanding > 0, "a completion arrived without an outstanding request");
         self.outstanding -= 1;
         if self.closing == Closing::Gone {
-            return;
+            // A write has taken its memory all the same.
+            return context.measure_memory();
         }
         self.release_reply(context, seq);
         let is_read = matches!(self.pipeline.expect(seq).kind, RequestKind::Read | RequestKind::StaleRead);
-        if is_read && self.maybe_defer(seq, result, reply) {
+        let is_deferred = if is_read {
+            self.maybe_defer(seq, result, reply)
+        } else {
+            self.maybe_try_again(context, seq, result, reply)
+        };
+        if is_deferred {
             return;
         }
         let pending = self.pipeline.expect(seq);

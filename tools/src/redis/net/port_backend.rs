@@ -82,6 +82,10 @@ impl Backend for PortBackend {
         self.client.system_clock_ahead_ms()
     }
 
+    fn used_bytes(&self) -> Option<u64> {
+        Some(crate::memory::used_bytes())
+    }
+
     fn level(&self) -> u16 {
         self.client.level()
     }

@@ -12,7 +12,6 @@ use futures_lite::FutureExt;
 use logdrive_shard::Moment;
 
 use super::{Server, presence, set_waker, socket};
-use crate::memory;
 use crate::redis::backend::Topology;
 
 /// No request is handled with an older view of the node list, the catalog, the security settings and the memory in use.
@@ -71,11 +70,8 @@ impl Server {
             }
         }
         state.follow_catalog();
-        if state.frontend.context.resources.memory_bytes_max > 0 {
-            state.frontend.context.memory_bytes = memory::used_bytes();
-        }
         let context = &mut state.frontend.context;
-        context.budget.resize(context.memory_bytes, context.resources.memory_bytes_max);
+        context.measure_memory();
         context.follow_time(now);
         self.security.counters.plain_peer_links.store(self.client.plain_links(), Ordering::Relaxed);
         if state.frontend.needs_ticks() {

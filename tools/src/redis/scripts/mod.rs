@@ -165,6 +165,8 @@ impl Connection {
             }
         } else if matches!(logdrive::kv::Reply::decode(reply), Ok(logdrive::kv::Reply::Values(_))) {
             return self.answer(context, seq, true, |writer| writer.encoded(&script.reply));
+        } else if let Ok(logdrive::kv::Reply::Failed(failure)) = logdrive::kv::Reply::decode(reply) {
+            return self.answer(context, seq, false, |writer| writer.error(failure.to_string()));
         } else {
             if pending.deadline <= now {
                 let text = "BUSY other clients kept changing the keys of the script; nothing was written";

@@ -1,0 +1,112 @@
+//! Writes that add far more than their own size.
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+const LIMIT: u64 = 200 * MIB;
+
+/// A node with a set of 4 MB at `{a}set`.
+fn node() -> (Fixture, u32) {
+    let (mut fixture, key) = fixture();
+    fixture.limit_memory(LIMIT);
+    for n in 0..1_000 {
+        assert_eq!(fixture.ask(key, &format!("SADD {{a}}set {n:x<4000}")), ":1\r\n");
+    }
+    (fixture, key)
+}
+
+/// Answers all requests, in waves of all that is in flight. No tick measures the memory meanwhile.
+fn replies(fixture: &mut Fixture, keys: &[u32]) -> String {
+    let mut text = String::new();
+    while !keys.iter().all(|key| fixture.frontend.is_idle(*key)) {
+        fixture.answer_all();
+        fixture.resume();
+        text.extend(keys.iter().map(|key| fixture.received(*key)));
+    }
+    text
+}
+
+#[test]
+fn writes_that_each_fit_do_not_exceed_the_limit_together() {
+    let lines = [
+        "SUNIONSTORE {a}N {a}set",
+        "SETRANGE {a}N 4000000 x",
+        "MULTI\r\nSETRANGE {a}N 4000000 x\r\nEXEC",
+        "MULTI\r\nSUNIONSTORE {a}N {a}set\r\nEXEC",
+    ];
+    for (line, clients) in lines.into_iter().flat_map(|line| [(line, 1), (line, 100)]) {
+        let (mut fixture, _) = node();
+        let keys: Vec<u32> = (0..clients).map(|_| fixture.connect()).collect();
+        for n in 0..100 {
+            fixture.send(keys[n % clients], line.replace('N', &n.to_string()) + "\r\n");
+        }
+        let replies = replies(&mut fixture, &keys);
+        let used = fixture.frontend.context.memory_bytes;
+        assert!((LIMIT * 3 / 4..LIMIT * 115 / 100).contains(&used), "{used} bytes after {line}");
+        assert!(replies.contains("-OOM") && !replies.contains("-BUSY"), "{replies}");
+
+        let names: String = (0..100).map(|n| format!(" {{a}}{n}")).collect();
+        fixture.send(keys[0], format!("MULTI\r\nDEL{names}\r\nEXEC\r\n"));
+        assert!(!self::replies(&mut fixture, &keys).contains('-'));
+        fixture.frontend.context.measure_memory();
+        fixture.send(keys[0], format!("{line}\r\n"));
+        assert!(!self::replies(&mut fixture, &keys).contains('-'), "{line}");
+        keys.iter().for_each(|key| fixture.frontend.close(*key));
+        assert!(fixture.frontend.context.budget.taken() < MIB);
+    }
+}
+
+#[test]
+fn second_attempt_keeps_its_place_among_writes() {
+    let (mut fixture, key) = node();
+    fixture.send(key, "SUNIONSTORE {a}copy {a}set\r\nSADD {a}copy more\r\nSCARD {a}copy\r\n");
+    fixture.answer(0);
+    fixture.resume();
+    assert_eq!(
+        fixture.asked().len(),
+        2,
+        "the first attempt had too little, and the second holds nothing back"
+    );
+    assert_eq!(replies(&mut fixture, &[key]), ":1000\r\n:1\r\n:1001\r\n");
+}
+
+#[test]
+fn small_results_take_one_entry_each_and_do_not_wait_for_each_other() {
+    let (mut fixture, key) = node();
+    fixture.ask(key, "SADD {a}small member");
+    let keys: Vec<u32> = (0..100).map(|_| fixture.connect()).collect();
+    keys.iter().for_each(|key| fixture.send(*key, "SUNIONSTORE {a}copy {a}small\r\n"));
+    assert_eq!(fixture.asked().len(), 100);
+    fixture.answer_all();
+    assert!(keys.iter().all(|key| fixture.received(*key) == ":1\r\n"));
+}
+
+#[test]
+fn transaction_or_script_that_does_not_fit_writes_nothing() {
+    let copies = |count| (0..count).map(|n| format!("SUNIONSTORE {{a}}{n} {{a}}set\r\n")).collect::<String>();
+    // Each mention of the set counts.
+    let script = "EVAL \"local set = KEYS[1] redis.call('SET', '{a}0', 1) \
+        return redis.call('SDIFFSTORE', '{a}1', '{a}none', set, set, set, set)\" 1 {a}set";
+    let (mut fixture, key) = node();
+    for (count, error) in [(30, "-OOM the command"), (100, "-ERR the command")] {
+        fixture.send(key, format!("MULTI\r\n{}EXEC\r\n", copies(count)));
+        let replies = replies(&mut fixture, &[key]);
+        assert!(replies.lines().last().unwrap().starts_with(error), "{replies}");
+    }
+    fixture.limit_memory(MIB);
+    fixture.send(key, format!("{script}\r\n"));
+    let replies = replies(&mut fixture, &[key]);
+    assert!(replies.starts_with("-OOM the command"), "{replies}");
+    assert_eq!(fixture.ask(key, "EXISTS {a}0 {a}1"), ":0\r\n");
+}
+
+#[test]
+fn growth_stays_reserved_after_its_client_has_gone() {
+    let (mut fixture, key) = node();
+    fixture.send(key, "SETRANGE d 6000000 x\r\n");
+    fixture.frontend.close(key);
+    assert!(fixture.frontend.context.budget.taken() >= 6_000_000);
+    fixture.answer_all();
+    assert_eq!(fixture.frontend.context.budget.taken(), 0);
+    assert!(fixture.frontend.context.memory_bytes > 10_000_000);
+}
