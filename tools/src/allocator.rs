@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::ffi::c_long;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 
-use libmimalloc_sys::{mi_option_get, mi_option_set, mi_option_t};
+use libmimalloc_sys::{mi_collect, mi_option_get, mi_option_set, mi_option_t};
 use mimalloc::MiMalloc;
 
 /// The C library's allocator walks thousands of freed blocks before a large allocation. That stalls a core for milliseconds when
@@ -111,6 +111,30 @@ pub(crate) fn tune() {
         if mi_option_get(COLLECT_EVERY) == COLLECT_EVERY_DEFAULT {
             mi_option_set(COLLECT_EVERY, COLLECT_SELDOM);
         }
+    }
+}
+
+/// Returns the pages that all threads have freed to the kernel, without the usual delay.
+pub(crate) fn release_free_pages() {
+    // SAFETY: any thread may call it at any time.
+    unsafe { mi_collect(true) }
+}
+
+/// Allows or forbids new transparent huge pages. They stay forbidden if the process was started that way.
+pub(crate) fn allow_huge_pages(allow: bool) {
+    static WERE_FORBIDDEN: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
+    let none: libc::c_ulong = 0;
+    // SAFETY: both requests take only integers. A kernel without them returns an error, and has no huge pages either.
+    unsafe {
+        let were_forbidden =
+            WERE_FORBIDDEN.get_or_init(|| libc::prctl(libc::PR_GET_THP_DISABLE, none, none, none, none) != 0);
+        libc::prctl(
+            libc::PR_SET_THP_DISABLE,
+            libc::c_ulong::from(!allow || *were_forbidden),
+            none,
+            none,
+            none,
+        );
     }
 }
 

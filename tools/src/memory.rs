@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The function that reports the bytes in use.
 static GAUGE: OnceLock<fn() -> u64> = OnceLock::new();
@@ -12,9 +13,17 @@ pub fn measure_with(gauge: fn() -> u64) {
     let _ = GAUGE.set(gauge);
 }
 
+/// Resident memory that is not allocated, but that counts against the limit.
+static OVERHEAD: AtomicU64 = AtomicU64::new(0);
+
+/// Adds memory that the allocator can neither reuse nor give back to the bytes in use.
+pub fn set_overhead(bytes: u64) {
+    OVERHEAD.store(bytes, Ordering::Relaxed);
+}
+
 /// The bytes in use. Falls back to the resident size if [`measure_with`] was not called.
 pub fn used_bytes() -> u64 {
-    GAUGE.get().map_or_else(resident_bytes, |gauge| gauge())
+    GAUGE.get().map_or_else(resident_bytes, |gauge| gauge() + OVERHEAD.load(Ordering::Relaxed))
 }
 
 /// The function that counts allocations.
@@ -32,9 +41,20 @@ pub(crate) fn allocations() -> u64 {
 
 /// The resident size of this process, or 0 if it is unavailable.
 pub fn resident_bytes() -> u64 {
+    pages_bytes(|resident, _| resident)
+}
+
+/// The resident size without mapped files, which the kernel can drop instead of killing the process.
+pub fn private_bytes() -> u64 {
+    pages_bytes(u64::saturating_sub)
+}
+
+/// `count` gets the resident pages, and those of them that belong to files.
+fn pages_bytes(count: fn(u64, u64) -> u64) -> u64 {
     // Reading from procfs never waits for a disk.
     let Ok(text) = std::fs::read_to_string("/proc/self/statm") else { return 0 };
-    let pages: u64 = text.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
+    let field = |n| text.split(' ').nth(n).and_then(|pages| pages.parse().ok()).unwrap_or(0);
+    let pages = count(field(1), field(2));
     // rustix would read the kernel's auxiliary vector, and crash under Valgrind.
     // SAFETY: `sysconf` accepts any name.
     pages * u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(0)

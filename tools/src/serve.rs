@@ -1,6 +1,7 @@
 //! `logdrive serve`: runs one node until it receives a stop signal.
 
 mod prefault;
+mod resident;
 mod room;
 mod security;
 mod store;
@@ -87,6 +88,8 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     config.engine.hooks = hooks();
     let stop = os::stop_signals().map_err(|error| Failure::io("signal handlers", &error))?;
     os::block_stop_signals().map_err(|error| Failure::io("blocking signals", &error))?;
+    let memory_bytes_max = config.resources.memory_bytes_max;
+    resident::watch(memory_bytes_max).map_err(|error| Failure::io("the memory thread", &error))?;
     let reloader = Reloader::new(&config)?;
     reloader.check_exposure(&config)?;
     let (tls, security) = (reloader.tls.clone(), reloader.security.clone());
@@ -110,7 +113,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let frontend = redis::service_with_options(config.frontend, options);
     let services = [frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
     let services = services.map(without_glommio).into();
-    let prefaulter = prefault::Prefaulter::start(cores);
+    let prefaulter = prefault::Prefaulter::start(cores, memory_bytes_max);
     let engine = match on_disk {
         Some(machine) => Engine::start_on_disk(config.engine, Some(tls), machine, services),
         None => Engine::start_with_tls(

@@ -25,12 +25,12 @@ pub(super) struct Prefaulter {
 
 impl Prefaulter {
     /// `None` if the cores need all CPUs, or no thread can be started.
-    pub(super) fn start(cores: u16) -> Option<Prefaulter> {
+    pub(super) fn start(cores: u16, memory_bytes_max: u64) -> Option<Prefaulter> {
         if std::thread::available_parallelism().ok()?.get() <= usize::from(cores) {
             return None;
         }
-        // The extra pages must never be what exceeds a container's limit.
-        let until = available_bytes()? / 2;
+        // The extra pages must never be what exceeds the node's limit, or a container's.
+        let until = available_bytes()?.min(memory_bytes_max) / 2;
         let (stop, stopped) = channel();
         let follow = move || {
             let mut due_at = FROM_BYTES;

@@ -185,19 +185,16 @@ impl Node {
         kill_process(pid, signal).unwrap();
     }
 
-    /// The most memory that the process has had, as the kernel counts it.
-    pub(crate) fn peak_kib(&self) -> u64 {
-        let path = format!("/proc/{}/status", self.process.as_ref().unwrap().child.id());
-        let status = std::fs::read_to_string(path).unwrap();
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-        peak.trim_end_matches("kB").trim().parse().unwrap()
-    }
+    /// The most memory that the process has had, as the kernel counts it, without the pages of the binary.
     pub(crate) fn peak_resident_bytes(&self) -> u64 {
         let path = format!("/proc/{}/status", self.process.as_ref().unwrap().child.id());
         let status = std::fs::read_to_string(path).unwrap();
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-        let peak = peak.unwrap_or_else(|| panic!("node {} has died: {}", self.id, self.stderr()));
-        peak.trim_end_matches("kB").trim().parse::<u64>().unwrap() << 10
+        let kib = |name| {
+            let value = status.lines().find_map(|line| line.strip_prefix(name));
+            let value = value.unwrap_or_else(|| panic!("node {} has died: {}", self.id, self.stderr()));
+            value.trim_end_matches("kB").trim().parse::<u64>().unwrap()
+        };
+        (kib("VmHWM:") - kib("RssFile:")) << 10
     }
 
     pub(crate) fn wait_end(&mut self) -> ExitStatus {
