@@ -1,8 +1,9 @@
-//! Whether this process's store is short of disk space. Like the memory in use, it is a fact about the whole process.
+//! Whether this process's store is short of disk space, and what damage it has found. Like the memory in use, these are facts about the whole process.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 static IS_LOW: AtomicBool = AtomicBool::new(false);
+static DAMAGED_FILES: AtomicU64 = AtomicU64::new(0);
 
 /// While this is true, the frontend refuses commands that may add data.
 pub fn is_low() -> bool {
@@ -12,4 +13,13 @@ pub fn is_low() -> bool {
 /// Records a measurement, and returns whether it differs from the last.
 pub fn set_low(is_low: bool) -> bool {
     IS_LOW.swap(is_low, Ordering::Relaxed) != is_low
+}
+
+/// How many damaged files the store has found since the start, whether or not they are repaired.
+pub fn damaged_files() -> u64 {
+    DAMAGED_FILES.load(Ordering::Relaxed)
+}
+
+pub(crate) fn set_damaged_files(count: u64) {
+    DAMAGED_FILES.store(count, Ordering::Relaxed);
 }

@@ -98,8 +98,9 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     placement.zone = config.monitoring.zones.get(&placement.node).cloned();
     let catalog = CatalogService::new(placement);
     let monitor = Monitor::start(&config, open_files_wanted, catalog.clone())?;
-    let on_disk = store::machine(&config)?;
-    let room = room::gauge(&config);
+    let store = store::open(&config)?;
+    let room = room::gauge(&config, store.as_ref());
+    let on_disk = store.map(logdrive_tools::redis::StoreMachine::new);
 
     let (node, groups, cores) = (config.engine.node, config.engine.groups, config.engine.cores);
     let clients = config.frontend.listen;

@@ -321,7 +321,7 @@ impl ClusterStatus {
         for (node, damaged) in self.damages() {
             let _ = writeln!(
                 text,
-                "node {node} has lost log data of {damaged} groups, which the other members have not repaired yet: check its disk"
+                "node {node} has lost data of {damaged} groups, which the other members have not repaired yet: check its disk"
             );
         }
         for (node, stopped, at) in self.stops() {

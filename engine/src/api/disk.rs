@@ -15,6 +15,22 @@ pub type SnapshotStream = Box<dyn Iterator<Item = DiskResult<Vec<u8>>> + Send>;
 /// A key of the engine's records, and its new value. `None` deletes the key.
 pub type RecordWrite = (Vec<u8>, Option<Vec<u8>>);
 
+/// A failure that the engine can overcome. Return it from any call, as the error or as one of its [sources](std::error::Error::source).
+/// An [`io::Error`](std::io::Error) of a full disk counts as [`DiskFault::Full`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum DiskFault {
+    /// There is no room. The group waits until [`DiskMachine::recover`] succeeds.
+    #[error("the disk is full")]
+    Full,
+    /// The store takes no writes for another reason. The group waits in the same way. Any failed `sync` counts as this.
+    #[error("a write has failed")]
+    WriteFailed,
+    /// The group's data cannot be read. The group hands over its leadership, and is refilled with a snapshot from its leader.
+    #[error("the data is damaged")]
+    Damaged,
+}
+
 /// A deterministic state machine whose state lives in a store on disk: **one for all groups of a node**.
 ///
 /// Pass it to [`Engine::start_on_disk`](crate::runtime::Engine::start_on_disk). `docs/state-machines.md` is the manual, and `examples/range_store.rs` is a complete program.
@@ -42,6 +58,8 @@ pub type RecordWrite = (Vec<u8>, Option<Vec<u8>>);
 /// If one fails again, its group stops on this node until a restart or a snapshot from its leader. So answer an invalid command with a
 /// reply, not an error. A failed `query` or snapshot stream fails only that read or snapshot.
 ///
+/// A [`DiskFault`] needs no restart: the engine resumes the group when the store has recovered, or refills it from a peer.
+///
 /// # What the store must guarantee
 ///
 /// - A crash may lose the latest commits, but never part of one, one before another that survives, or one before a `sync`.
@@ -63,8 +81,8 @@ pub trait DiskMachine: Send + Sync + 'static {
     ) -> DiskResult<()>;
     /// Takes the staged changes out of `groups` and writes them with `records`, atomically. Either list may be empty.
     fn commit(&self, groups: &mut [&mut Self::Group], records: &[RecordWrite]) -> DiskResult<()>;
-    /// Makes everything that was written before this call durable. After an error it is not called again, and groups stop as they
-    /// need it.
+    /// Makes everything that was written before this call durable. After an error it is not called again until `recover` has
+    /// succeeded, and groups stop as they need it.
     fn sync(&self) -> DiskResult<()>;
     /// Answers a read by appending to `reply`.
     fn query(&self, group: &Self::Group, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<()>;
@@ -82,6 +100,31 @@ pub trait DiskMachine: Send + Sync + 'static {
     }
     /// Deletes a group's data, but no records. The group has no handle. This need not be atomic: it is repeated after a crash.
     fn destroy(&self, group: GroupId) -> DiskResult<()>;
+
+    /// Makes the store take writes again after [`DiskFault::Full`], [`DiskFault::WriteFailed`] or a failed `sync`. It is called twice a
+    /// second until it succeeds, and no other blocking call runs meanwhile, except those of snapshot streams.
+    ///
+    /// Never repeat the failed sync: the kernel may have dropped its pages. Write the data anew, or reopen the store as after a power
+    /// failure. The engine then opens new handles, and applies again what the store has lost. If it fails after losing commits, all other
+    /// calls must fail too.
+    fn recover(&self) -> DiskResult<()> {
+        Err("this state machine recovers only with a restart".into())
+    }
+    /// Verifies a little more of the store, and returns all groups that it knows to be damaged. Each core calls it every
+    /// [`DiskSettings::scrub_interval`].
+    fn scrub(&self) -> DiskResult<Vec<GroupId>> {
+        Ok(Vec::new())
+    }
+    /// Gets a group's damaged data out of the way, so that its records can be read and `destroy` can succeed. It may delete all of the
+    /// group, with its records. It precedes every `destroy` and load, so any replacement is verified and durable by then.
+    fn discard_damage(&self, _group: GroupId) -> DiskResult<()> {
+        Ok(())
+    }
+    /// How many more bytes the store can take before it is [full](DiskFault::Full). A leader keeps the requests that it has accepted
+    /// and not yet applied well below that. Runs on a core, often.
+    fn headroom_bytes(&self) -> u64 {
+        u64::MAX
+    }
 
     /// See [`StateMachine::digest`](super::StateMachine::digest). The default is a checksum of the snapshot, which is right if equal states
     /// give equal bytes.
@@ -200,6 +243,8 @@ pub struct DiskSettings {
     pub trailing_log_bytes: u64,
     /// How long a shutdown waits for the calls in progress, the last sync and the machine's `drop`. Default: 60 s.
     pub close_max: Duration,
+    /// The pause between two calls of [`DiskMachine::scrub`]. Default: 0, for no calls.
+    pub scrub_interval: Duration,
 }
 
 impl Default for DiskSettings {
@@ -212,6 +257,7 @@ impl Default for DiskSettings {
             queue_bytes_max: 8 << 20,
             trailing_log_bytes: 1 << 30,
             close_max: Duration::from_secs(60),
+            scrub_interval: Duration::ZERO,
         }
     }
 }

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use logdrive_shard::{BadChange, GroupId, LogIndex, NodeId};
 
+use super::DiskFault;
+
 /// Whether and how to retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -73,6 +75,21 @@ pub struct ApplyFailure {
     pub index: LogIndex,
     /// The reason, such as a panic message, possibly truncated.
     pub message: String,
+}
+
+impl ApplyFailure {
+    /// The fault of the store that stopped the group, if it resumes without a restart.
+    pub fn disk_fault(&self) -> Option<DiskFault> {
+        let why = self.message.strip_prefix(FROM_STORE)?;
+        [DiskFault::Full, DiskFault::WriteFailed, DiskFault::Damaged]
+            .into_iter()
+            .find(|fault| why.starts_with(&fault.to_string()))
+    }
+
+    /// Whether a machine on disk has failed. The message may then name the node's files.
+    pub fn is_in_store(&self) -> bool {
+        self.message.starts_with(FROM_STORE)
+    }
 }
 
 /// Why a proposal or read failed. It is small and `Copy` because a turn may return thousands in one array.
@@ -216,7 +233,11 @@ pub enum Error {
     GroupCorrupt,
     /// The group stopped on this node because the state machine failed at an entry, and no other node leads
     /// it; nothing was appended. The group resumes under a build that can apply the entry.
-    #[error("{0}. The group is stopped on this node until it can apply the entry; nothing was appended")]
+    #[error("{}. The group is stopped on this node until {}; nothing was appended", .0, match .0.disk_fault() {
+        None => "it can apply the entry",
+        Some(DiskFault::Damaged) => "a peer has refilled it",
+        Some(_) => "the store takes writes again",
+    })]
     ApplyFailed(&'static ApplyFailure),
     /// The state machine failed or panicked during the read. Nothing changed.
     #[error("the state machine failed or panicked during this read; see the node's log")]

@@ -18,7 +18,7 @@ pub use changes::{Change, ChangesError};
 pub use checkpoint::{CheckpointLoader, stream_checkpoint};
 pub(crate) use completion::clear_replies;
 pub use completion::{Answer, Completion, Completions};
-pub use disk::{DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
+pub use disk::{DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
 pub use error::{ApplyFailure, Busy, Error, Retry};
 pub(crate) use error::{FROM_CRASHES, FROM_STORE};
 pub use groups::{GroupCounters, GroupEvent, GroupOperation, SYSTEM_GROUPS, StateRoom, is_system_group};

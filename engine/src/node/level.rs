@@ -12,6 +12,7 @@
 //!   Large replies in one session no longer end others.
 //!   Splits and moves ask nodes for room, splits queue in the catalog, and stalled operations show why and end.
 //!   A group's clock can be corrected.
+//!   A member whose store is damaged or full can also ask its leader for a snapshot.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through
 //! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.

@@ -96,7 +96,7 @@ impl Workers {
         let Some(store) = self.pools.first().map(|pool| pool.store.clone()) else { return };
         drop(self);
         if let Err(why) = store.sync() {
-            tracing::warn!(why, "the next start will apply the latest entries again");
+            tracing::warn!(%why, "the next start will apply the latest entries again");
         }
     }
 }

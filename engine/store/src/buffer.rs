@@ -17,11 +17,16 @@ use logdrive::kv::stored::{RowIter, Rows};
 use ring::digest::{SHA256, digest};
 
 use crate::batch::Batch;
-use crate::tree::failed;
+use crate::error::failed;
+use crate::lost::Groups;
 use crate::{Options, StoreError, Tree};
+
+/// Below the floor of free space, a commit with more bytes of values is refused. Deletes write only a few small rows.
+const SMALL_COMMIT_BYTES: usize = 64 << 10;
 
 /// A tree with a write buffer in front.
 pub(crate) struct BufferedTree {
+    pub(crate) groups: Groups,
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
@@ -40,17 +45,20 @@ struct State {
     open: Batch,
     /// The batch that is being written, or that failed. Reads still find its rows here, and the next batch waits for it.
     sealed: Option<Arc<Batch>>,
+    is_writing: bool,
     batches_written: u64,
-    /// No write may follow one that failed.
+    /// No write may follow one that failed, until the tree has recovered.
     failure: Option<StoreError>,
     is_closed: bool,
 }
 
 impl BufferedTree {
     pub(crate) fn open(options: &Options) -> Result<BufferedTree, StoreError> {
+        let tree = Tree::open(options)?;
+        let groups = Groups::read(&tree);
         let shared = Arc::new(Shared {
-            tree: Tree::open(options)?,
-            batch_bytes: options.buffer_bytes(),
+            batch_bytes: options.buffer_bytes().min(tree.space().unit_bytes as usize / 2),
+            tree,
             state: Mutex::default(),
             changed: Condvar::new(),
         });
@@ -58,8 +66,8 @@ impl BufferedTree {
         let thread = std::thread::Builder::new()
             .name("store-writer".to_owned())
             .spawn(move || for_thread.write_full_batches())
-            .map_err(|error| failed("open", &options.dir)(error.into()))?;
-        Ok(BufferedTree { shared, thread: Some(thread) })
+            .map_err(failed("open", &options.dir))?;
+        Ok(BufferedTree { groups, shared, thread: Some(thread) })
     }
 
     pub(crate) fn tree(&self) -> &Tree {
@@ -67,8 +75,52 @@ impl BufferedTree {
     }
 
     pub(crate) fn sync(&self) -> Result<(), StoreError> {
-        self.shared.flush()?;
+        self.flush()?;
         self.tree().sync().inspect_err(|error| self.shared.fail(error))
+    }
+
+    /// Returns once all earlier commits are in the tree.
+    pub(crate) fn flush(&self) -> Result<(), StoreError> {
+        self.shared.flush()
+    }
+
+    /// Adds a commit to the open batch, whatever the free space.
+    pub(crate) fn commit(&self, rows: Vec<RecordWrite>) -> Result<(), StoreError> {
+        // Wait for room first, so that a commit that fails has had no effect.
+        let batch_bytes = self.shared.batch_bytes;
+        let mut state = self.shared.wait_while(|state| state.open.memory_bytes() >= 2 * batch_bytes)?;
+        let was_full = state.open.memory_bytes() >= batch_bytes;
+        rows.iter().for_each(|(key, value)| state.open.put(key, value.as_deref()));
+        if !was_full && state.open.memory_bytes() >= batch_bytes {
+            self.shared.changed.notify_all();
+        }
+        Ok(())
+    }
+
+    /// Succeeds once commits are accepted again. None that was accepted is lost. Calls must not overlap.
+    pub(crate) fn recover(&self) -> Result<(), StoreError> {
+        let (tree, state) = (self.tree(), lock(&self.shared.state));
+        let (has_failed, is_writing, sealed) =
+            (state.failure.is_some(), state.is_writing, state.sealed.clone());
+        drop(state);
+        if !has_failed {
+            tree.space().measure();
+            return if tree.space().headroom() > tree.space().unit_bytes {
+                Ok(())
+            } else {
+                Err(tree.out_of_space())
+            };
+        }
+        if is_writing {
+            return Err(tree.poisoned());
+        }
+        tree.recover()?;
+        sealed.iter().try_for_each(|batch| self.shared.write(batch))?;
+        let mut state = lock(&self.shared.state);
+        state.batches_written += u64::from(state.sealed.take().is_some());
+        state.failure = None;
+        self.shared.changed.notify_all();
+        Ok(())
     }
 }
 
@@ -85,13 +137,20 @@ impl Drop for BufferedTree {
 }
 
 impl Shared {
-    /// Runs until the tree is closed or has failed. The next commit or sync reports a failure.
+    /// Runs until the tree is closed.
     fn write_full_batches(&self) {
-        let is_due = |state: &State| state.open.memory_bytes() >= self.batch_bytes && state.sealed.is_none();
-        while let Ok(state) = self.wait_while(|state| !is_due(state) && !state.is_closed) {
-            if state.is_closed || self.write_open_batch(state).is_err() {
+        let is_due = |state: &State| {
+            state.open.memory_bytes() >= self.batch_bytes && state.sealed.is_none() && state.failure.is_none()
+        };
+        loop {
+            let state =
+                self.changed.wait_while(lock(&self.state), |state| !is_due(state) && !state.is_closed);
+            let state = state.unwrap_or_else(PoisonError::into_inner);
+            if state.is_closed {
                 return;
             }
+            // The next commit or sync reports a failure.
+            let _ = self.write_open_batch(state);
         }
     }
 
@@ -109,21 +168,28 @@ impl Shared {
     fn write_open_batch(&self, mut state: MutexGuard<'_, State>) -> Result<(), StoreError> {
         let next = state.open.successor(self.batch_bytes);
         let batch = Arc::new(std::mem::replace(&mut state.open, next));
-        state.sealed = Some(Arc::clone(&batch));
+        (state.sealed, state.is_writing) = (Some(Arc::clone(&batch)), true);
         drop(state);
         self.changed.notify_all();
+        let written = self.write(&batch);
+        let mut state = lock(&self.state);
+        match &written {
+            Ok(()) => (state.sealed, state.batches_written) = (None, state.batches_written + 1),
+            Err(error) => _ = state.failure.get_or_insert_with(|| error.clone()),
+        }
+        state.is_writing = false;
+        drop(state);
+        self.changed.notify_all();
+        written
+    }
+
+    fn write(&self, batch: &Batch) -> Result<(), StoreError> {
         catch_unwind(AssertUnwindSafe(|| self.tree.write(&batch.sorted())))
             .unwrap_or_else(|_| Err(self.tree.poisoned()))
-            .inspect_err(|error| self.fail(error))?;
-        let mut state = lock(&self.state);
-        (state.sealed, state.batches_written) = (None, state.batches_written + 1);
-        drop(state);
-        self.changed.notify_all();
-        Ok(())
     }
 
     fn fail(&self, error: &StoreError) {
-        lock(&self.state).failure = Some(error.clone());
+        lock(&self.state).failure.get_or_insert_with(|| error.clone());
         self.changed.notify_all();
     }
 
@@ -140,28 +206,25 @@ impl Shared {
 impl Rows for BufferedTree {
     fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>> {
         let state = lock(&self.shared.state);
-        if let Some(value) = state.open.get(key).or_else(|| state.sealed.as_ref()?.get(key)) {
-            return Ok(value.map(<[u8]>::to_vec));
-        }
+        let buffered = state.open.get(key).or_else(|| state.sealed.as_ref()?.get(key));
+        let buffered = buffered.map(|value| value.map(<[u8]>::to_vec));
         drop(state);
-        Ok(self.tree().get(key)?)
+        let value = buffered.map_or_else(|| self.tree().get(key), Ok)?;
+        if self.groups.is_lost(key) { Err(self.tree().lost().into()) } else { Ok(value) }
     }
 
     fn range(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter> {
-        self.shared.flush()?;
-        Ok(self.tree().range(keys))
+        self.flush()?;
+        let (start, rows) = (keys.start.clone(), self.tree().range(keys));
+        if self.groups.is_lost(&start) { Err(self.tree().lost().into()) } else { Ok(rows) }
     }
 
     fn write(&self, rows: Vec<RecordWrite>) -> DiskResult<()> {
-        // Wait for room first, so that a commit that fails has had no effect.
-        let batch_bytes = self.shared.batch_bytes;
-        let mut state = self.shared.wait_while(|state| state.open.memory_bytes() >= 2 * batch_bytes)?;
-        let was_full = state.open.memory_bytes() >= batch_bytes;
-        rows.iter().for_each(|(key, value)| state.open.put(key, value.as_deref()));
-        if !was_full && state.open.memory_bytes() >= batch_bytes {
-            self.shared.changed.notify_all();
+        let value_bytes = || rows.iter().flat_map(|(_, value)| value).map(Vec::len).sum::<usize>();
+        if self.tree().space().headroom() == 0 && value_bytes() > SMALL_COMMIT_BYTES {
+            return Err(self.tree().out_of_space().into());
         }
-        Ok(())
+        Ok(self.commit(rows)?)
     }
 
     fn hash(&self, key: &[u8]) -> [u8; 32] {
@@ -213,7 +276,7 @@ mod tests {
     fn a_write_that_panics_in_the_background_fails_the_later_ones_and_stays_readable() {
         let dir = tempfile::tempdir().unwrap();
         let rows = open(&dir);
-        // fjall panics over an empty key.
+        // The tree panics over an empty key.
         rows.write(vec![(Vec::new(), None)]).unwrap();
         fill(&rows, 1).unwrap();
         let error = (2..=9).find_map(|key| fill(&rows, key).err()).unwrap();

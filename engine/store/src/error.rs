@@ -1,15 +1,18 @@
 //! Failures of the store.
 
 use std::error::Error;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, io};
 
-/// A failure of the store.
-#[derive(Clone, Debug, thiserror::Error)]
+use logdrive::api::DiskFault;
+use rustix::io::Errno;
+
+/// A failure of the store. Its [source](Error::source) is the [`DiskFault`] that it amounts to, if any.
+#[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum StoreError {
     /// The store's files could not be opened, read or written.
-    #[error("cannot {doing} the store in {}: {}", dir.display(), explain(cause))]
     Access {
         /// The operation.
         doing: &'static str,
@@ -19,7 +22,6 @@ pub enum StoreError {
         cause: Arc<dyn Error + Send + Sync>,
     },
     /// The store is in a format that this build does not know.
-    #[error("the store in {} has format {found}, but this build reads format {known}; run the build that wrote it", dir.display())]
     Format {
         /// The store's directory.
         dir: PathBuf,
@@ -30,14 +32,73 @@ pub enum StoreError {
     },
 }
 
-fn explain(cause: &Arc<dyn Error + Send + Sync>) -> String {
-    const REPAIR: &str = "check the disk and its free space, then restart the node";
-    match cause.downcast_ref() {
-        Some(fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error))) => {
-            format!("{error}; {REPAIR}")
+/// The operation whose I/O errors count as damage.
+pub(crate) const READ: &str = "read";
+
+pub(crate) fn failed<E: Into<fjall::Error>>(doing: &'static str, dir: &Path) -> impl FnOnce(E) -> StoreError {
+    move |cause| StoreError::Access { doing, dir: dir.to_owned(), cause: Arc::new(cause.into()) }
+}
+
+impl StoreError {
+    pub(crate) fn fault(&self) -> Option<&'static DiskFault> {
+        let StoreError::Access { doing, cause, .. } = self else { return None };
+        let Some(error) = io_error(cause) else {
+            return match cause.downcast_ref() {
+                Some(fjall::Error::Poisoned) => Some(&DiskFault::WriteFailed),
+                Some(fjall::Error::Locked) => None,
+                _ => Some(&DiskFault::Damaged),
+            };
+        };
+        match (error.kind(), Errno::from_io_error(error)) {
+            (io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded, _) => Some(&DiskFault::Full),
+            _ if *doing != READ => Some(&DiskFault::WriteFailed),
+            (_, Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM)) => None,
+            _ => Some(&DiskFault::Damaged),
         }
-        Some(fjall::Error::Poisoned) => format!("an earlier write failed; {REPAIR}"),
-        Some(fjall::Error::Locked) => "another process is using it".to_owned(),
-        _ => format!("it is damaged ({cause}); replace this node"),
+    }
+
+    pub(crate) fn is_damage(&self) -> bool {
+        self.fault() == Some(&DiskFault::Damaged)
+    }
+}
+
+impl Error for StoreError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.fault().map(|fault| fault as _)
+    }
+}
+
+impl fmt::Display for StoreError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            StoreError::Access { doing, dir, cause } => {
+                write!(f, "cannot {doing} the store in {}: {}", dir.display(), explain(doing, cause))
+            }
+            StoreError::Format { dir, found, known } => write!(
+                f,
+                "the store in {} has format {found}, but this build reads format {known}; run the build that wrote it",
+                dir.display()
+            ),
+        }
+    }
+}
+
+fn io_error(cause: &Arc<dyn Error + Send + Sync>) -> Option<&io::Error> {
+    match cause.downcast_ref()? {
+        fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => Some(error),
+        _ => None,
+    }
+}
+
+fn explain(doing: &str, cause: &Arc<dyn Error + Send + Sync>) -> String {
+    const REPAIR: &str = "check the disk and its free space";
+    match (io_error(cause), cause.downcast_ref()) {
+        (Some(error), _) => format!("{error}; {REPAIR}"),
+        (_, Some(fjall::Error::Poisoned)) => format!("an earlier write failed; {REPAIR}"),
+        (_, Some(fjall::Error::Locked)) => "another process is using it".to_owned(),
+        _ if doing == "open" => format!(
+            "it is damaged ({cause}); if its groups are healthy on other nodes, move it away, and they will refill it"
+        ),
+        _ => format!("it is damaged ({cause})"),
     }
 }

@@ -8,7 +8,9 @@
 //! | `machine` | the engine's contract, in terms of [`logdrive::kv::stored`] |
 //! | `cache` | one memory limit for the decoded collections of all groups |
 //! | `buffer`, `batch` | merge many small commits into one batch, which a thread writes |
-//! | `tree` | everything that knows fjall |
+//! | `tree` | everything that knows fjall: the journal, compaction, reclaiming space and finding damage |
+//! | `space` | the reserve, and what may use it |
+//! | `lost` | groups that damage has cost rows |
 //! | `memtable_filter` | lets most reads skip the memtables |
 //!
 //! `FORMAT.md` describes the rows. Deliberately absent: a sync per write, because the Raft log is the durable copy.
@@ -17,9 +19,11 @@ mod batch;
 mod buffer;
 mod cache;
 mod error;
+mod lost;
 mod machine;
 mod memtable_filter;
 mod options;
+mod space;
 mod tree;
 
 pub use cache::KvGroup;

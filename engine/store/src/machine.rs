@@ -3,7 +3,7 @@
 use std::sync::{Mutex, OnceLock};
 
 use logdrive::api::{
-    ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream,
+    ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, Shortage, SnapshotStream,
 };
 use logdrive::kv::Draft;
 use logdrive::kv::slots::Split;
@@ -12,10 +12,8 @@ use logdrive_shard::GroupId;
 
 use crate::buffer::{BufferedTree, lock};
 use crate::cache::{CollectionCache, KvGroup};
+use crate::lost::RECORDS;
 use crate::{Options, StoreError};
-
-/// The first byte of the keys of the engine's records.
-const RECORDS: u8 = 3;
 
 /// The keys of all groups of a node, on disk.
 pub struct KvStore {
@@ -57,12 +55,13 @@ impl KvStore {
         self.cache.with(group, |group| group.draft(self.rows()?, time, keys, run))
     }
 
-    /// Returns the space of deleted keys to the file system, which otherwise happens only as a side effect of further writes. Call it
-    /// every few seconds, on a thread that may block for long. Returns whether it compacted the store.
+    /// Returns the space of deleted keys to the file system, which otherwise happens as a side effect of further writes, or when space
+    /// is short. Call it every few seconds, on a thread that may block for long. Returns whether it freed space.
     ///
-    /// It acts only if little was written since the last call, at least half of the store is dead, and the rest fits twice in `free_bytes`.
+    /// It acts only if little was written since the last call and at least half of the store is dead. It works a few files at a time,
+    /// and uses at most `free_bytes` meanwhile.
     pub fn reclaim(&self, free_bytes: u64) -> DiskResult<bool> {
-        let Some(Ok(rows)) = self.tree.get() else { return Ok(false) };
+        let Some(rows) = self.opened() else { return Ok(false) };
         let (mut state, little) = (lock(&self.reclaiming), self.options.buffer_bytes() as u64);
         let bytes = rows.tree().bytes();
         if std::mem::replace(&mut state.tree_bytes, bytes).abs_diff(bytes) > little
@@ -71,12 +70,28 @@ impl KvStore {
             return Ok(false);
         }
         let Some(live) = StoredGroup::total_bytes(rows)? else { return Ok(false) };
-        if 2 * (live + state.excess_bytes) > bytes.min(free_bytes) {
+        if 2 * (live + state.excess_bytes) > bytes || free_bytes == 0 {
             return Ok(false);
         }
-        rows.tree().compact()?;
+        rows.flush()?;
+        let Some(has_freed) = rows.tree().reclaim(free_bytes)? else { return Ok(false) };
         state.excess_bytes = rows.tree().bytes().saturating_sub(live);
-        Ok(true)
+        Ok(has_freed)
+    }
+
+    /// How much more data fits before the store reaches its reserve.
+    pub fn room_bytes(&self) -> u64 {
+        self.opened().map_or(u64::MAX, |rows| rows.tree().space().room())
+    }
+
+    /// How many damaged files the store has found since it was opened.
+    pub fn damage_count(&self) -> u64 {
+        self.opened().map_or(0, |rows| rows.tree().damage_count())
+    }
+
+    /// The tree, without waiting for it to open.
+    fn opened(&self) -> Option<&BufferedTree> {
+        self.tree.get()?.as_ref().ok()
     }
 
     fn rows(&self) -> Result<&BufferedTree, StoreError> {
@@ -92,13 +107,25 @@ impl DiskMachine for KvStore {
         let mut end = start.clone();
         while end.pop_if(|last| *last == u8::MAX).is_some() {}
         *end.last_mut().expect("the first byte is lower") += 1;
-        self.rows()?
-            .range(start..end)?
-            .map(|row| row.map(|(key, value)| (key[1..].to_vec(), value)))
-            .collect()
+        let rows = self.rows()?;
+        let read = || -> DiskResult<Vec<_>> {
+            rows.flush()?;
+            // Those of a lost group may be outdated or incomplete.
+            let all = rows.tree().range(start.clone()..end.clone());
+            let valid = all.filter(|row| !row.as_ref().is_ok_and(|(key, _)| rows.groups.is_lost(key)));
+            valid.map(|row| row.map(|(key, value)| (key[1..].to_vec(), value))).collect()
+        };
+        match read() {
+            // Only a start asks for a whole core.
+            Err(_) if prefix.len() <= size_of::<u16>() => {
+                rows.drop_damaged_records().map_err(Into::into).and_then(|()| read())
+            }
+            records => records,
+        }
     }
 
     fn open(&self, group: GroupId) -> DiskResult<KvGroup> {
+        self.rows()?.groups.note_opened(group);
         StoredGroup::open(self.rows()?, group).map(|group| self.cache.handle(group))
     }
 
@@ -108,7 +135,14 @@ impl DiskMachine for KvStore {
         entries: &[ApplyEntry<'_>],
         replies: &mut Replies,
     ) -> DiskResult<()> {
-        self.cache.with(group, |group| group.apply(self.rows()?, entries, replies))
+        let rows = self.rows()?;
+        self.cache.with(group, |group| {
+            let before = group.bytes();
+            group.apply(rows, entries, replies)?;
+            // The entries are applied later, with the same result.
+            let lacks_room = rows.tree().space().headroom() == 0 && group.bytes() > before;
+            if lacks_room { Err(rows.tree().out_of_space().into()) } else { Ok(()) }
+        })
     }
 
     fn commit(&self, groups: &mut [&mut KvGroup], records: &[RecordWrite]) -> DiskResult<()> {
@@ -143,7 +177,28 @@ impl DiskMachine for KvStore {
     }
 
     fn destroy(&self, group: GroupId) -> DiskResult<()> {
-        StoredGroup::destroy(self.rows()?, group)
+        let rows = self.rows()?;
+        StoredGroup::destroy(rows, group).inspect(|()| rows.groups.note_destroyed(group))
+    }
+
+    fn recover(&self) -> DiskResult<()> {
+        Ok(self.rows()?.recover()?)
+    }
+
+    fn scrub(&self) -> DiskResult<Vec<GroupId>> {
+        Ok(self.rows()?.scrub(self.options.scrub_bytes_per_s))
+    }
+
+    fn discard_damage(&self, group: GroupId) -> DiskResult<()> {
+        self.rows()?.discard_damage(group)
+    }
+
+    fn shortage(&self) -> Option<Shortage> {
+        self.opened()?.tree().space().is_short().then_some(Shortage::Disk)
+    }
+
+    fn headroom_bytes(&self) -> u64 {
+        self.opened().map_or(u64::MAX, |rows| rows.tree().space().headroom())
     }
 
     fn digest(&self, group: &KvGroup) -> DiskResult<u64> {

@@ -1,6 +1,7 @@
 //! The store's settings, and how it divides its memory.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use logdrive::api::DiskSettings;
 
@@ -12,6 +13,13 @@ pub struct Options {
     pub dir: PathBuf,
     /// The memory for caches and write buffers. Default: 512 MiB. Less than [`Options::MEMORY_BYTES_MIN`] counts as that.
     pub memory_bytes: u64,
+    /// The free space below which the store reports a [shortage](logdrive::api::Shortage), so that only deletes are accepted. 0 disables
+    /// that. Default: a tenth of the file system, at most 2 GiB, plus `shared_bytes`.
+    pub reserve_bytes: Option<u64>,
+    /// The free space that the store leaves to other files on its file system, such as the log. Default: 0.
+    pub shared_bytes: u64,
+    /// How fast the store's files are verified in the background. 0 disables that. Default: 4 MiB.
+    pub scrub_bytes_per_s: u64,
     /// How the engine drives the store.
     pub engine: DiskSettings,
 }
@@ -24,7 +32,16 @@ impl Options {
 
     /// The defaults for a store in `dir`.
     pub fn new(dir: impl Into<PathBuf>) -> Options {
-        Options { dir: dir.into(), memory_bytes: 512 << 20, engine: DiskSettings::default() }
+        let mut engine = DiskSettings::default();
+        engine.scrub_interval = Duration::from_secs(1);
+        Options {
+            dir: dir.into(),
+            memory_bytes: 512 << 20,
+            reserve_bytes: None,
+            shared_bytes: 0,
+            scrub_bytes_per_s: 4 << 20,
+            engine,
+        }
     }
 
     pub(crate) fn block_cache_bytes(&self) -> u64 {

@@ -3,21 +3,21 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use logdrive::api::{ApplyEntry, DiskMachine, Replies};
+use logdrive::api::{ApplyEntry, DiskMachine, Replies, Shortage};
 use logdrive::kv::{AnyCommand, Command, Expiry, Query, Reply};
 use logdrive_shard::{GroupId, LogIndex};
 use logdrive_store::{KvGroup, KvStore, Options, Tree};
 
 use crate::requests::{Random, encode, request, set};
 
-fn options(dir: &Path) -> Options {
+pub(crate) fn options(dir: &Path) -> Options {
     let mut options = Options::new(dir.join("store"));
     options.memory_bytes = Options::MEMORY_BYTES_MIN;
     options
 }
 
 /// Applies and commits an entry, with its index as the record named `id`.
-fn apply(store: &KvStore, group: &mut KvGroup, (id, index): (u8, u64), payload: &[u8]) -> Vec<u8> {
+pub(crate) fn apply(store: &KvStore, group: &mut KvGroup, (id, index): (u8, u64), payload: &[u8]) -> Vec<u8> {
     let mut replies = Replies::default();
     let entry = ApplyEntry { slot: 0, group: GroupId(id.into()), index: LogIndex(index), payload };
     store.apply(group, &[entry], &mut replies).unwrap();
@@ -25,14 +25,14 @@ fn apply(store: &KvStore, group: &mut KvGroup, (id, index): (u8, u64), payload: 
     replies.get(0).to_vec()
 }
 
-fn get(store: &KvStore, group: &KvGroup, key: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn get(store: &KvStore, group: &KvGroup, key: &[u8]) -> Option<Vec<u8>> {
     let mut reply = Vec::new();
     store.query(group, &request(Query::Get { key }), &mut reply).unwrap();
     if let Reply::Value(value) = Reply::decode(&reply).unwrap() { Some(value.to_vec()) } else { None }
 }
 
 /// Writes 2 MiB that do not compress, which is several memtables.
-fn fill(store: &KvStore, group: &mut KvGroup, seed: u64) {
+pub(crate) fn fill(store: &KvStore, group: &mut KvGroup, seed: u64) {
     let mut random = Random(seed);
     let value: Vec<u8> = (0..8192).map(|_| random.below(256) as u8).collect();
     (0..=255).for_each(|key| drop(apply(store, group, (1, 1), &set(&[key], &value, Expiry::Never))));
@@ -142,6 +142,67 @@ fn an_idle_store_returns_the_space_of_deleted_keys() {
     });
     assert!(has_shrunk, "{} bytes", size_of(&tables));
     assert_eq!(get(&store, &group, b"kept").unwrap(), b"v");
+}
+
+#[test]
+fn a_store_short_of_space_frees_a_few_deleted_keys_by_itself() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut options, tables) = (options(dir.path()), dir.path().join("store/tree/keyspaces"));
+    options.reserve_bytes = Some(1 << 60);
+    let store = KvStore::new(options.clone());
+    let mut group = store.open(GroupId(1)).unwrap();
+    assert_eq!(store.shortage(), Some(Shortage::Disk));
+    fill(&store, &mut group, 1);
+    let value = get(&store, &group, &[1]).unwrap();
+    for key in (0..=255).step_by(3) {
+        apply(&store, &mut group, (1, 2), &encode(Command::Delete { keys: &[&[key]] }));
+    }
+    store.sync().unwrap();
+    let has_shrunk = (0..6000).any(|_| {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+        size_of(&tables) + size_of_journals(&options.dir) < 1600 << 10
+    });
+    assert!(has_shrunk, "{} bytes", size_of(&tables));
+    drop((group, store));
+    let store = KvStore::new(options);
+    let group = store.open(GroupId(1)).unwrap();
+    assert!((0..=255).all(|key| get(&store, &group, &[key]).as_ref() == (key % 3 > 0).then_some(&value)));
+}
+
+fn size_of_journals(store: &Path) -> u64 {
+    let files = store.join("tree").read_dir().unwrap().flatten().map(|file| file.path());
+    files.filter(|path| path.is_file()).map(|path| size_of(&path)).sum()
+}
+
+#[test]
+fn rewriting_tables_beside_writes_changes_no_read() {
+    let (dir, mut random, mut model) = (tempfile::tempdir().unwrap(), Random(2), BTreeMap::new());
+    for start in 0..2 {
+        let mut options = options(dir.path());
+        options.reserve_bytes = Some(1 << 60);
+        let store = KvStore::new(options);
+        let mut group = store.open(GroupId(1)).unwrap();
+        for round in 0..12 {
+            for _ in 0..150 {
+                let key = [random.below(200) as u8];
+                if random.below(3) == 0 || round % 6 == 5 {
+                    apply(&store, &mut group, (1, 1), &encode(Command::Delete { keys: &[&key] }));
+                    model.remove(&key);
+                } else {
+                    let value: Vec<_> = (0..2000).map(|_| random.below(256) as u8).collect();
+                    apply(&store, &mut group, (1, 1), &set(&key, &value, Expiry::Never));
+                    model.insert(key, value);
+                }
+            }
+            store.sync().unwrap();
+            (0..2).for_each(|_| _ = store.reclaim(u64::MAX).unwrap());
+            let is_equal = |key| get(&store, &group, &[key]).as_ref() == model.get(&[key]);
+            assert!((0..200).all(is_equal), "round {round} of start {start}");
+            // A snapshot reads ranges, which find their rows in another way.
+            let bytes: usize = store.snapshot(&group).unwrap().map(|piece| piece.unwrap().len()).sum();
+            assert_eq!(bytes / 2000, model.len(), "round {round} of start {start}");
+        }
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail the test")]
 
+mod damage;
 mod entries;
 mod equivalence;
 mod files;

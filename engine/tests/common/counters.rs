@@ -29,6 +29,20 @@ pub trait Backend: Send + Sync + 'static {
     fn check(&self, _what: &[u8]) -> DiskResult<()> {
         Ok(())
     }
+    /// Called with the prefix of a group's data before it is read or deleted.
+    fn read(&self, _prefix: &[u8]) -> DiskResult<()> {
+        Ok(())
+    }
+    fn recover(&self) -> DiskResult<()> {
+        Err("no recovery".into())
+    }
+    fn scrub(&self) -> Vec<GroupId> {
+        Vec::new()
+    }
+    fn discard_damage(&self, _group: GroupId) {}
+    fn headroom_bytes(&self) -> u64 {
+        u64::MAX
+    }
 }
 
 pub struct Counters<B>(pub B, pub DiskSettings);
@@ -130,12 +144,14 @@ impl<B: Backend> DiskMachine for Counters<B> {
     }
 
     fn query(&self, group: &Rows, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<()> {
+        self.0.read(&group.prefix)?;
         reply.extend(group.get([request[0], request[1]]).to_le_bytes());
         self.0.check(request)
     }
 
     fn snapshot(&self, group: &Rows) -> DiskResult<SnapshotStream> {
         self.0.check(b"snapshot")?;
+        self.0.read(&group.prefix)?;
         let rows = group.rows.iter().filter(|(row, _)| group.moved(*row).is_none());
         let mut pieces: Vec<_> = rows
             .map(|(row, value)| Ok([&row[..], &value.to_le_bytes(), &[0; ROW_BYTES - 10]].concat()))
@@ -155,9 +171,27 @@ impl<B: Backend> DiskMachine for Counters<B> {
     }
 
     fn destroy(&self, group: GroupId) -> DiskResult<()> {
+        self.0.read(&data_prefix(group.0))?;
         let rows = self.0.scan(&data_prefix(group.0));
         rows.chunks(3)
             .try_for_each(|rows| self.0.write(rows.iter().map(|(key, _)| (key.clone(), None)).collect()))
+    }
+
+    fn recover(&self) -> DiskResult<()> {
+        self.0.recover()
+    }
+
+    fn scrub(&self) -> DiskResult<Vec<GroupId>> {
+        Ok(self.0.scrub())
+    }
+
+    fn discard_damage(&self, group: GroupId) -> DiskResult<()> {
+        self.0.discard_damage(group);
+        Ok(())
+    }
+
+    fn headroom_bytes(&self) -> u64 {
+        self.0.headroom_bytes()
     }
 
     fn state_bytes(&self, group: &Rows) -> u64 {

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use logdrive::api::{DiskResult, DiskSettings, RecordWrite};
+use logdrive::GroupId;
+use logdrive::api::{DiskFault, DiskResult, DiskSettings, RecordWrite};
 use logdrive::core::{DiskJob, DiskStore};
 use logdrive_shard::{Moment, Random};
 
-use super::counters::{Backend, Counters};
+use super::counters::{Backend, Counters, data_prefix};
 use super::{Cluster, TestCore};
 
 type Contents = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -33,6 +34,14 @@ pub struct StoreState {
     /// How often each payload, query or call is still to fail.
     pub failures: BTreeMap<Vec<u8>, u32>,
     pub panics: bool,
+    /// Writes, syncs and recoveries fail as on a full disk.
+    pub is_full: bool,
+    /// `recover` reopens the store, which loses unsynced batches as a power loss does.
+    pub can_recover: bool,
+    pub recoveries: u64,
+    /// The groups that cannot be read.
+    pub damaged: BTreeSet<u64>,
+    pub headroom_bytes: Option<u64>,
     pub writes: u64,
     pub written_bytes: usize,
     pub syncs: u64,
@@ -48,6 +57,10 @@ fn write_to(contents: &mut Contents, batch: Vec<RecordWrite>) {
 }
 
 impl StoreState {
+    fn check_room(&self) -> DiskResult<()> {
+        if self.is_full { Err(std::io::Error::from(std::io::ErrorKind::StorageFull).into()) } else { Ok(()) }
+    }
+
     fn step(&mut self) -> DiskResult<()> {
         if let Some(fuse) = &mut self.fuse {
             *fuse = fuse.checked_sub(1).ok_or("the node has crashed")?;
@@ -81,6 +94,7 @@ impl Backend for SimStore {
     fn write(&self, batch: Vec<RecordWrite>) -> DiskResult<()> {
         let mut state = self.state();
         state.step()?;
+        state.check_room()?;
         let fails =
             state.refuses.as_ref().is_some_and(|prefix| batch.iter().any(|(key, _)| key.starts_with(prefix)));
         if !fails || state.writes_despite_errors {
@@ -96,9 +110,38 @@ impl Backend for SimStore {
         self.check(b"sync")?;
         let mut state = self.state();
         state.step()?;
+        state.check_room()?;
         state.syncs += 1;
         state.persist(usize::MAX);
         Ok(())
+    }
+
+    fn read(&self, prefix: &[u8]) -> DiskResult<()> {
+        let is_damaged = self.state().damaged.iter().any(|group| data_prefix(*group) == prefix);
+        if is_damaged { Err(DiskFault::Damaged.into()) } else { Ok(()) }
+    }
+
+    fn recover(&self) -> DiskResult<()> {
+        let mut state = self.state();
+        state.check_room()?;
+        if !state.can_recover {
+            return Err("no recovery".into());
+        }
+        state.power_loss();
+        state.recoveries += 1;
+        Ok(())
+    }
+
+    fn scrub(&self) -> Vec<GroupId> {
+        self.state().damaged.iter().copied().map(GroupId).collect()
+    }
+
+    fn discard_damage(&self, group: GroupId) {
+        self.state().damaged.remove(&group.0);
+    }
+
+    fn headroom_bytes(&self) -> u64 {
+        self.state().headroom_bytes.unwrap_or(u64::MAX)
     }
 
     fn check(&self, what: &[u8]) -> DiskResult<()> {

@@ -109,7 +109,10 @@ impl World {
             | FaultKind::Link { from, to, .. }
             | FaultKind::Clog { from, to } => (from % nodes != to % nodes).then_some(0),
             FaultKind::Reset { .. } => (!self.connections.is_empty()).then_some(0),
-            FaultKind::Blackout | FaultKind::Partition { .. } | FaultKind::FatalEntry { .. } | FaultKind::WallStep { .. } => Some(0),
+            FaultKind::Blackout
+            | FaultKind::Partition { .. }
+            | FaultKind::FatalEntry { .. }
+            | FaultKind::WallStep { .. } => Some(0),
         }
     }
 

@@ -29,6 +29,7 @@ pub(crate) struct StoreTable {
     engine: StoreEngine,
     memory_bytes: Option<Spanned<Bytes>>,
     reserve_bytes: Option<Spanned<Bytes>>,
+    scrub_bytes_per_s: Option<Spanned<Bytes>>,
 }
 
 /// The store as configured.
@@ -36,14 +37,12 @@ pub(crate) struct StoreTable {
 pub(crate) struct StoreSettings {
     pub(crate) engine: StoreEngine,
     pub(crate) options: Options,
-    /// `None` selects the default, which depends on the file system.
-    pub(crate) reserve_bytes: Option<u64>,
 }
 
 impl Check<'_> {
     /// `dir` is the node's data directory.
     pub(super) fn store(&mut self, table: &StoreTable, dir: &Path) -> StoreSettings {
-        let (mut options, mut reserve_bytes) = (Options::new(dir.join("store")), None);
+        let mut options = Options::new(dir.join("store"));
         self.size(
             "store.memory_bytes",
             &table.memory_bytes,
@@ -51,12 +50,21 @@ impl Check<'_> {
             BYTES_MAX,
             &mut options.memory_bytes,
         );
-        self.size("store.reserve_bytes", &table.reserve_bytes, 0, BYTES_MAX, &mut reserve_bytes);
+        self.size("store.reserve_bytes", &table.reserve_bytes, 0, BYTES_MAX, &mut options.reserve_bytes);
+        self.size(
+            "store.scrub_bytes_per_s",
+            &table.scrub_bytes_per_s,
+            0,
+            BYTES_MAX,
+            &mut options.scrub_bytes_per_s,
+        );
         if table.engine == StoreEngine::Memory {
-            for value in [&table.memory_bytes, &table.reserve_bytes].into_iter().flatten() {
+            for value in
+                [&table.memory_bytes, &table.reserve_bytes, &table.scrub_bytes_per_s].into_iter().flatten()
+            {
                 self.warn(value.span(), "this key has no effect unless `store.engine` is \"disk\"");
             }
         }
-        StoreSettings { engine: table.engine, options, reserve_bytes }
+        StoreSettings { engine: table.engine, options }
     }
 }

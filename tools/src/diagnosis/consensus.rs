@@ -96,7 +96,8 @@ fn stopped(cluster: &Cluster) -> Option<Finding> {
             .then(|| format!("{}: {}", count(groups.stopped, "group"), groups.stopped_at.join("; ")))
     });
     let next = format!(
-        "After an error of the store, fix its cause and restart the node. After a panic, install a version that can apply \
+        "A full or damaged store resumes by itself when it has room, or a peer has refilled it. After another error of the \
+         store, fix its cause and restart the node. After a panic, install a version that can apply \
          the entry, one node at a time. If the process died at the entry, do that or add memory, and restart. {} has the details.",
         cluster.command("group show GROUP")
     );

@@ -6,7 +6,7 @@ use crate::config::Bytes;
 use crate::monitor::report::Report;
 
 pub(super) const RULES: &[Rule] =
-    &[silent_cores, full, stalled, damaged, filling, slow, snapshots, memory, open_files];
+    &[silent_cores, full, stalled, damaged, store_damaged, filling, slow, snapshots, memory, open_files];
 
 /// A disk is slow if its 99th percentile exceeds this, given enough samples.
 pub(super) const SLOW_WRITE_MS: f64 = 100.0;
@@ -100,7 +100,7 @@ fn slow(cluster: &Cluster) -> Option<Finding> {
 }
 
 fn damaged(cluster: &Cluster) -> Option<Finding> {
-    let damage = |report: &Report| match report.groups.damaged {
+    let damage = |report: &Report| match report.groups.damaged.saturating_sub(report.storage.store_damaged) {
         _ if report.storage.disk_failing => Some("its log was damaged again after a repair".to_owned()),
         0 => None,
         groups => Some(format!("lost entries of {} are not repaired yet", count(groups, "group"))),
@@ -112,6 +112,28 @@ fn damaged(cluster: &Cluster) -> Option<Finding> {
         cluster.command(format_args!("group replace all {first} NEW --wait 3600"))
     );
     Critical.finding("disk_damaged", "A disk has lost data", cluster.by_node(damage), next)
+}
+
+fn store_damaged(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|Report { storage, .. }| {
+        match (storage.store_damaged, storage.store_damaged_files) {
+            (0, 0) => None,
+            (0, files) => Some(format!(
+                "{} found since the start; no group waits for a refill",
+                count(files, "damaged file")
+            )),
+            (groups, _) => Some(format!(
+                "{} not refilled yet, such as {:?}",
+                count(groups, "damaged group"),
+                storage.store_damaged_groups
+            )),
+        }
+    });
+    let severity =
+        if cluster.reports().any(|report| report.storage.store_damaged > 0) { Critical } else { Warning };
+    let next = "A damaged group is refilled from its leader: check again in a minute. That needs a healthy replica, and room for \
+                a snapshot. The node's log names the file. Check the disk, and replace the node if damage returns.";
+    severity.finding("store_damaged", "A store on disk has found damage", evidence, next)
 }
 
 fn snapshots(cluster: &Cluster) -> Option<Finding> {

@@ -89,6 +89,7 @@ const FINDINGS: &[(&str, Fault, &str)] = &[
     ("disk_filling", |it| it.host.disk_free_bytes = 1 << 30, "1 GiB of 100 GiB"),
     ("disk_slow", |it| it.storage.recent_write_p99_ms = Some(250.0), "node drain 1 --addr db:7001"),
     ("disk_stalled", |it| it.storage.oldest_write_ms = 12_000.0, "12 s"),
+    ("store_damaged", |it| it.storage.store_damaged = 2, "2 damaged groups"),
     ("disk_damaged", |it| it.groups.damaged = 2, "2 groups"),
     ("snapshots_failing", |it| it.storage.snapshots_failing = Some("of group 3".to_owned()), "group 3"),
     ("memory", |it| it.host.memory_bytes = 2 << 30, "2 GiB of 1 GiB"),

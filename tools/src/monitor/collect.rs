@@ -237,6 +237,9 @@ impl Measured<'_> {
                     .cores
                     .iter()
                     .any(|core| core.metrics.shortage == Some(logdrive::api::Shortage::Disk)),
+            store_damaged: self.health().map(|core| u64::from(core.store_damaged)).sum(),
+            store_damaged_groups: self.health().flat_map(|core| core.store_damaged_groups.clone()).collect(),
+            store_damaged_files: logdrive_tools::disk_space::damaged_files(),
             snapshots_automatic: configured.snapshots_automatic,
             snapshots: self.sum(|core| core.snapshots),
             snapshot_bytes: self.sum(|core| core.snapshot_bytes),

@@ -116,6 +116,10 @@ fn groups(out: &mut Exposition, report: &Report, reading: &Reading) {
     out.gauge("groups_without_leader", "Groups for which this node knows no leader.")
         .value(groups.leaderless);
     out.gauge("groups_damaged", "Groups with lost entries that are not repaired yet.").value(groups.damaged);
+    out.gauge("store_groups_damaged", "Groups that are damaged in the store on disk, and not refilled yet.")
+        .value(report.storage.store_damaged);
+    out.counter("store_damaged_files_total", "Damaged files that the store on disk has found.")
+        .value(report.storage.store_damaged_files);
     out.gauge("groups_stopped", "Groups whose state machine failed at an entry.").value(groups.stopped);
     out.gauge("draining", "Whether the node is drained of leaders.").value(u8::from(report.draining));
     out.gauge("commit_lag_entries", "Entries of groups led here that are not committed.")

@@ -137,6 +137,11 @@ pub(crate) struct Storage {
     pub(crate) keys_on_disk: bool,
     /// The disk has no room for more data: what is free is needed for compactions or snapshots.
     pub(crate) below_reserve: bool,
+    /// The groups that wait for a peer to refill them in the store, and the first few of each core.
+    pub(crate) store_damaged: u64,
+    pub(crate) store_damaged_groups: Vec<u64>,
+    /// Found since the start.
+    pub(crate) store_damaged_files: u64,
     pub(crate) snapshots_automatic: bool,
     pub(crate) snapshots: u64,
     pub(crate) snapshot_bytes: u64,

@@ -1,20 +1,25 @@
 //! Tells the engine how much more data this node can hold.
 
-use logdrive::api::StateRoom;
-use logdrive_tools::{disk_space, memory};
+use std::sync::Arc;
 
-use crate::config::{NodeConfig, StoreEngine};
+use logdrive::api::StateRoom;
+use logdrive_store::KvStore;
+use logdrive_tools::memory;
+
+use crate::config::NodeConfig;
 
 /// Splits and snapshots may exceed the memory limit by this fraction of it, so that a full node can still split and catch up.
 const MARGIN_PART: u64 = 16;
 
-pub(super) fn gauge(config: &NodeConfig) -> impl Fn() -> StateRoom + Send + use<> {
-    let store = (config.store.engine == StoreEngine::Disk)
-        .then(|| (config.store.options.dir.clone(), config.store.reserve_bytes));
+pub(super) fn gauge(
+    config: &NodeConfig,
+    store: Option<&Arc<KvStore>>,
+) -> impl Fn() -> StateRoom + Send + use<> {
+    let store = store.map(Arc::downgrade);
     let limit = Some(config.resources.memory_bytes_max).filter(|limit| *limit > 0).unwrap_or(u64::MAX);
     move || match &store {
-        Some((dir, reserve)) => {
-            let free = if disk_space::is_low() { 0 } else { super::store::room(dir, *reserve) };
+        Some(store) => {
+            let free = store.upgrade().map_or(0, |store| store.room_bytes());
             StateRoom::new(free, free)
         }
         None => {

@@ -1,21 +1,20 @@
 //! Chooses between memory and disk, and looks after the space of a store on disk.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use logdrive_store::KvStore;
-use logdrive_tools::disk_space;
-use logdrive_tools::redis::StoreMachine;
 
 use crate::config::{Bytes, NodeConfig, StoreEngine};
 use crate::failure::{Exit, Failure};
 
-/// The default reserve is a fraction of the file system, with a cap.
-const RESERVE_PART: u64 = 10;
-const RESERVE_BYTES_MAX: u64 = 2 << 30;
+/// On the log's file system, the store leaves the log's budget free, up to this. The log of a node on disk is cut as it is written.
+const LOG_BYTES_MAX: u64 = 1 << 30;
+/// With the room for snapshots, it leaves no more than the file system divided by this.
+const SHARED_DIVISOR: u64 = 4;
 
-const MEASURE_INTERVAL: Duration = Duration::from_millis(200);
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Refuses settings that cannot work with this directory or memory limit.
@@ -43,60 +42,41 @@ pub(super) fn check(config: &NodeConfig) -> Result<(), Failure> {
     }
 }
 
-/// The machine of a node on disk, or `None` for one in memory.
-pub(super) fn machine(config: &NodeConfig) -> Result<Option<StoreMachine>, Failure> {
+/// The store of a node on disk, or `None` for one in memory.
+pub(super) fn open(config: &NodeConfig) -> Result<Option<Arc<KvStore>>, Failure> {
     if config.store.engine == StoreEngine::Memory {
         return Ok(None);
     }
-    let store = Arc::new(KvStore::new(config.store.options.clone()));
-    let (dir, reserve) = (config.store.options.dir.clone(), config.store.reserve_bytes);
-    repeat("store-space", MEASURE_INTERVAL, Arc::downgrade(&store), move |_| {
-        watch_reserve(&dir, reserve);
-        true
-    })?;
-    let dir = config.store.options.dir.clone();
-    repeat("store-reclaim", RECLAIM_INTERVAL, Arc::downgrade(&store), move |store| {
-        let outcome = store.reclaim(space(&dir).map_or(0, |(free, _)| free));
-        outcome.inspect_err(|error| tracing::error!("no longer reclaiming space: {error}")).is_ok()
-    })?;
-    Ok(Some(StoreMachine::new(store)))
-}
-
-/// Runs `step` on a thread of its own until it returns false or the store is dropped.
-fn repeat(
-    name: &str,
-    interval: Duration,
-    store: Weak<KvStore>,
-    step: impl Fn(&KvStore) -> bool + Send + 'static,
-) -> Result<(), Failure> {
-    let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-        while store.upgrade().is_some_and(|store| step(&store)) {
-            std::thread::sleep(interval);
+    let mut options = config.store.options.clone();
+    options.shared_bytes = shared_bytes(config);
+    let (dir, store) = (options.dir.clone(), Arc::new(KvStore::new(options)));
+    let weak = Arc::downgrade(&store);
+    let reclaim = move || {
+        while let Some(store) = weak.upgrade() {
+            if let Err(error) = store.reclaim(space(&dir).map_or(0, |(free, _)| free)) {
+                tracing::debug!(%error, "cannot reclaim space now");
+            }
+            drop(store);
+            std::thread::sleep(RECLAIM_INTERVAL);
         }
-    });
-    thread.map(drop).map_err(|error| Failure::io(format!("the thread {name}"), &error))
+    };
+    let thread = std::thread::Builder::new().name("store-reclaim".to_owned()).spawn(reclaim);
+    thread.map_err(|error| Failure::io("the thread store-reclaim", &error))?;
+    Ok(Some(store))
 }
 
-/// All replicas hold the same data, so their disks would fill up together. Refusing writes early keeps them able to read and delete.
-fn watch_reserve(dir: &Path, reserve: Option<u64>) {
-    let Some((free, total)) = space(dir) else { return };
-    let reserve = reserve.unwrap_or((total / RESERVE_PART).min(RESERVE_BYTES_MAX));
-    match (free < reserve, disk_space::set_low(free < reserve)) {
-        (true, true) => tracing::warn!(
-            "{} has less than `store.reserve_bytes` ({}) free; refusing writes that add data",
-            dir.display(),
-            Bytes(reserve)
-        ),
-        (false, true) => tracing::info!("{} has free space again", dir.display()),
-        (_, false) => {}
+/// What the log and the snapshot files need to stay writable, if they are on the store's file system.
+fn shared_bytes(config: &NodeConfig) -> u64 {
+    let (dir, core) = (&config.store.options.dir, &config.engine.core);
+    // Neither directory need exist yet.
+    let device = |path: &Path| path.ancestors().find_map(|path| path.metadata().ok()).map(|file| file.dev());
+    if device(dir) != dir.parent().and_then(device) {
+        return 0;
     }
-}
-
-/// The free space above the reserve.
-pub(super) fn room(dir: &Path, reserve: Option<u64>) -> u64 {
-    space(dir).map_or(u64::MAX, |(free, total)| {
-        free.saturating_sub(reserve.unwrap_or((total / RESERVE_PART).min(RESERVE_BYTES_MAX)))
-    })
+    let total = dir.ancestors().find_map(space).map_or(0, |(_, total)| total);
+    let log = core.wal.budget_bytes.saturating_mul(config.engine.cores.into());
+    let for_snapshots = core.snapshots.files.space_reserve_bytes.min(core.wal.budget_bytes);
+    (log.min(LOG_BYTES_MAX) + for_snapshots).min(total / SHARED_DIVISOR)
 }
 
 /// The free and the total bytes of a directory's file system.

@@ -128,7 +128,7 @@ fn wal_verify_accepts_a_stopped_node_and_names_damage() {
     let address = cluster.nodes[0].clients.to_string();
     let status = logdrive(&["status", "--timeout-ms", "60000", "--addr", &address]);
     assert_eq!(status.status.code(), Some(UNWELL), "{}", text(&status.stdout));
-    assert!(text(&status.stdout).contains("has lost log data of"), "{}", text(&status.stdout));
+    assert!(text(&status.stdout).contains("has lost data of"), "{}", text(&status.stdout));
     let shown = logdrive(&["group", "show", &group.to_string(), "--node", "1", "--addr", &address]);
     assert!(text(&shown.stdout).contains("lost from its disk: entries"), "{}", text(&shown.stdout));
     // The damaged data is left in place.

@@ -61,9 +61,7 @@ fn large_replies_to_many_clients_stay_within_the_memory_limit() {
                 });
             }
         });
-        let status = std::fs::read_to_string(node.proc_path("status")).unwrap();
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-        let peak_kib: u64 = peak.trim_end_matches("kB").trim().parse().unwrap();
+        let peak_kib = node.peak_resident_bytes() >> 10;
         assert!(peak_kib < LIMIT_KIB * 115 / 100, "{peak_kib} KiB with {more}");
     }
 }

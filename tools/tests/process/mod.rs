@@ -39,6 +39,7 @@ mod snapshot;
 mod snapshots;
 mod soak;
 mod stop;
+mod store_repairs;
 mod time;
 mod tls;
 mod transfers;

@@ -10,7 +10,6 @@ use super::catchup::{logs, wait_for_cuts};
 use super::cluster::{Addresses, Cluster, Node, Shape, edit, logdrive, text, wait_for};
 use super::load::{Acknowledged, StopGuard, check_cluster, check_node, under_load, wait_for_writes};
 use super::members::{join_another, wait_for_voters};
-use super::mounted::Mounted;
 use super::retry::retry;
 
 /// The smallest store, and short logs.
@@ -20,11 +19,11 @@ const ON_DISK: &str = "[store]\nengine = \"disk\"\nmemory_bytes = \"4 MiB\"\nres
     [snapshots]\nevery_entries = 60\nkeep_trailing_entries = 5\n";
 const BAD_DIRECTORY: i32 = 3;
 
-fn shape(nodes: u32) -> Shape {
+pub(crate) fn shape(nodes: u32) -> Shape {
     Shape { nodes, groups: 3, more: ON_DISK, ..Shape::default() }
 }
 
-fn start(nodes: &mut [Node], bootstrap: bool) {
+pub(crate) fn start(nodes: &mut [Node], bootstrap: bool) {
     nodes.iter_mut().for_each(|node| node.spawn(bootstrap));
     nodes.iter_mut().for_each(Node::wait_ready);
 }
@@ -47,7 +46,7 @@ fn key_count(node: &Node) -> Option<u64> {
 }
 
 /// 64 KiB that do not compress.
-fn value(n: u64) -> Vec<u8> {
+pub(crate) fn value(n: u64) -> Vec<u8> {
     let words: Vec<_> =
         (1..=8192).map(|at| (n << 16 | at).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes()).collect();
     words.into_flattened()
@@ -204,28 +203,4 @@ fn below_the_reserve_writes_are_refused_while_reads_and_deletes_continue() {
     assert_eq!(client.get("key"), Ok(7));
     client.del::<_, ()>("key").unwrap();
     assert_eq!(client.exists("key"), Ok(false));
-}
-
-#[test]
-fn a_store_on_a_full_disk_stops_its_replicas_and_recovers_after_a_restart() {
-    let mut cluster = Cluster::prepare(shape(3));
-    let Some(disk) = Mounted::new(&cluster.nodes[2].dir, 96 << 20) else { return };
-    start(&mut cluster.nodes, true);
-    let (mut client, mut keys) = (cluster.client(), 0..);
-    let mut write =
-        || keys.by_ref().take(4).for_each(|n| retry("a write", || client.set(n, &value(n)[..4096])));
-    write();
-    cluster.wait_for_equal_digests();
-    wait_for("the store to fail", || {
-        disk.fill();
-        write();
-        cluster.nodes[2].stderr().contains("check the disk and its free space").then_some(())
-    });
-    (0..5).for_each(|_| write());
-    cluster.nodes[2].wait_for_peers(2);
-    cluster.nodes[2].kill();
-    disk.make_room();
-    start(&mut cluster.nodes[2..], false);
-    cluster.wait_for_equal_digests();
-    assert!((0..keys.start).all(|n| client.get::<_, Vec<u8>>(n).unwrap() == value(n)[..4096]));
 }

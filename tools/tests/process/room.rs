@@ -37,8 +37,8 @@ fn split_copies_nothing() {
         let _: u64 = client.setrange(format!("{{{upper}}}{n}"), (256 << 10) - 1, "v").unwrap();
     }
     done(&cluster, "group snapshot 1");
-    let before = cluster.nodes[0].peak_kib();
+    let before = cluster.nodes[0].peak_resident_bytes();
     expect(&cluster, "group split 1 --at 8192", DONE, "done");
-    let grown = cluster.nodes[0].peak_kib() - before;
+    let grown = cluster.nodes[0].peak_resident_bytes().saturating_sub(before) >> 10;
     assert!(grown < DATA_KIB / 2, "the peak grew by {grown} KiB");
 }

@@ -1,10 +1,12 @@
 //! Taking the results of jobs.
 
-use logdrive_shard::{LogIndex, Moment};
+use logdrive_shard::{LogIndex, Moment, SnapshotMeta};
 use logdrive_wal::Disk;
 
+use super::worker::failure::Failure;
 use super::worker::job::{Batch, DiskJob, GroupJob, Loan, Summary, Task, Work};
-use crate::api::{Error, FROM_STORE, StateMachine};
+use crate::api::{Busy, Error, FROM_STORE, StateMachine};
+use crate::core::base::errors::busy;
 use crate::core::base::slot::SlotFlags;
 use crate::core::state::{ApplyRange, Core};
 use crate::prefetch::{prefetch, prefetch_allocation};
@@ -17,7 +19,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.advance_clock(now);
         match job.0 {
             Work::Group(job) => self.complete_group_job(*job),
-            Work::Sync(result) => self.on_store_synced(result),
+            Work::Sync(run, result) => self.on_store_synced(run, result),
+            Work::Recover(_, run) => self.on_recovery(run),
+            Work::Scrub(damaged) => self.on_scrubbed(&damaged),
             Work::Pull(pull) => self.on_pulled(*pull),
             Work::Discard(_) => {}
         }
@@ -42,16 +46,25 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     fn complete_group_job(&mut self, job: GroupJob) {
-        let GroupJob { loan, applied, reads, task, is_isolated, staged, outcome } = job;
+        let GroupJob { loan, applied, reads, task, is_isolated, staged, outcome, read_failure } = job;
         assert!(staged.is_none(), "a job is committed before it is completed");
         let (slot, group) = (loan.slot, loan.id.group);
         let is_current = self.take_back(loan);
         self.on_disk().heavy_jobs -= u32::from(task.is_heavy());
-        reads.into_iter().for_each(|read| self.answer_disk_read(slot, applied, read));
+        let failure = outcome.as_ref().err().or(read_failure.as_ref()).filter(|_| is_current);
+        let is_rewound = failure.is_some_and(|failure| self.on_job_failed(slot, &task, failure));
+        let is_current = is_current && !is_rewound;
+        for mut read in reads {
+            if read.result == Err(Error::QueryFailed) && (is_rewound || self.is_handing_over_for_fault(slot))
+            {
+                read.result = Err(busy(Busy::ApplyQueue));
+            }
+            self.answer_disk_read(slot, applied, read);
+        }
         match &outcome {
             Ok(Some(summary)) if is_current => self.note_summary(slot, *summary),
             Ok(_) => {}
-            Err(why) => tracing::warn!(%group, why, "a call of the state machine failed"),
+            Err(why) => tracing::warn!(%group, %why, "a call of the state machine failed"),
         }
         if let Task::Apply(batch) = &task {
             self.on_disk().lent_bytes -= batch.bytes;
@@ -61,17 +74,16 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 unanswered.into_iter().for_each(|reply| reply(Err(Error::QueryFailed)))
             }
             (Task::Fork { child, base, .. }, outcome) => {
-                let of_child = child.slot;
-                if self.take_back(child) && outcome.is_ok() {
-                    self.disk_group(of_child).forked = Some(base);
-                }
+                self.on_forked(child, outcome.is_ok().then_some(base));
                 if is_current && let Err(why) = outcome {
                     self.stop_on_disk(slot, why);
                 }
             }
             (Task::Freeze(Some((stream, sessions))), _) => self.on_frozen(slot, stream, sessions),
             _ if !is_current => {}
-            (Task::Freeze(None), outcome) => self.on_freeze_failed(slot, &outcome.err().unwrap_or_default()),
+            (Task::Freeze(None), outcome) => {
+                self.on_freeze_failed(slot, &outcome.err().unwrap_or_default().to_string())
+            }
             (Task::Apply(batch), Ok(_)) => {
                 self.on_batch_applied(slot, applied, &batch);
                 self.on_disk().recycle(batch);
@@ -87,7 +99,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 }
             }
             (Task::BeginLoad | Task::Load(_) | Task::FinishLoad { .. }, Err(why)) => {
-                self.fail_restore(slot, &why)
+                self.fail_restore(slot, why)
             }
             (Task::FinishLoad { .. }, Ok(_)) => {
                 self.end_restore(slot);
@@ -99,11 +111,22 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
+    fn on_forked(&mut self, child: Loan, base: Option<Box<SnapshotMeta>>) {
+        let (slot, durable) = (child.slot, self.parts.log.wal().durable());
+        if self.take_back(child) {
+            let group = self.disk_group(slot);
+            // Half a copy would keep the room that other groups need.
+            (group.wipe_after, group.forked) = (base.is_none().then_some(durable), base);
+        }
+    }
+
     /// Returns whether the state is still the group's.
     fn take_back(&mut self, loan: Loan) -> bool {
         let group = self.disk_group(loan.slot);
+        group.run = if loan.replica.is_some() { loan.run } else { group.run };
         (group.is_lent, group.replica) = (false, loan.replica);
         let is_current = group.epoch == loan.epoch || crate::mutant::STALE_JOB_COUNTS.on();
+        self.on_disk().faults.note_run(loan.run);
         self.on_disk().wake(loan.slot);
         is_current
     }
@@ -146,9 +169,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Stops a group before its next entry.
-    pub(in crate::core) fn stop_on_disk(&mut self, slot: u32, why: String) {
+    pub(in crate::core) fn stop_on_disk(&mut self, slot: u32, why: impl Into<Failure>) {
+        let why = why.into();
         if !self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
             self.stop(slot, self.parts.groups[slot].applied.next(), format!("{FROM_STORE}{why}"));
+            self.on_stopped(slot, &why);
         }
     }
 }

@@ -34,6 +34,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Makes this turn's jobs.
     pub(in crate::core) fn dispatch_disk_jobs(&mut self) {
         self.poll_store_work();
+        self.poll_faults();
         let (now, budget) = (self.parts.now, self.parts.settings.apply_bytes_per_turn.max(1));
         let disk = self.on_disk();
         if disk.retry_at <= now {
@@ -174,7 +175,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             Identity { owner, group: self.parts.groups.id(slot), life: self.parts.log.generation(slot).life };
         let group = self.disk_group(slot);
         group.is_lent = true;
-        Loan { slot, epoch: group.epoch, id, replica: group.replica.take() }
+        Loan { slot, epoch: group.epoch, id, replica: group.replica.take(), run: group.run }
     }
 
     fn dispatch(&mut self, slot: u32, task: Task) {
@@ -190,7 +191,16 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         (group.has_applied, group.needs_summary) = (matches!(task, Task::Apply(_)), false);
         let reads = if has_state { std::mem::take(&mut group.reads) } else { Vec::new() };
         let is_isolated = applied < group.isolated_until;
-        let job = GroupJob { loan, applied, reads, task, is_isolated, staged: None, outcome: Ok(None) };
+        let job = GroupJob {
+            loan,
+            applied,
+            reads,
+            task,
+            is_isolated,
+            staged: None,
+            outcome: Ok(None),
+            read_failure: None,
+        };
         disk.submit(Work::Group(Box::new(job)));
     }
 }

@@ -8,6 +8,7 @@
 //! | `open` | matching the store's records with the log at a start |
 //! | `dispatch`, `complete` | choosing a group's next job, and taking its results |
 //! | `requests` | reads, digests and backpressure |
+//! | `faults` | resuming after a full disk, scrubbing, and refilling damaged groups |
 //! | `split` | forking a child before its parent applies the split |
 //! | `front` | what the core knows of the machine without a job |
 //! | `worker` | running the jobs |
@@ -16,6 +17,7 @@
 
 mod complete;
 mod dispatch;
+mod faults;
 pub(super) mod front;
 mod open;
 mod requests;
@@ -28,6 +30,7 @@ use std::time::Duration;
 use logdrive_shard::{LogIndex, Moment, SnapshotMeta};
 use logdrive_wal::{Disk, Ticket};
 
+use self::faults::Faults;
 use self::front::DiskFront;
 use self::worker::job::{Batch, DigestReply, DiskJob, Read, Summary, Work};
 use self::worker::record::Owner;
@@ -62,6 +65,7 @@ pub(super) struct OnDisk {
     spare_batches: Vec<Batch>,
     lent_bytes: u64,
     heavy_jobs: u32,
+    faults: Faults,
 }
 
 #[derive(Default)]
@@ -69,6 +73,8 @@ struct DiskGroup {
     /// Counts the times that the state was discarded or replaced. A job from an earlier epoch changes nothing in the core.
     epoch: u64,
     replica: Option<Box<Replica>>,
+    /// The run of the store in which the group was last found at its applied index.
+    run: u64,
     is_lent: bool,
     is_ready: bool,
     /// The data of an ended life is deleted once this write, which records the end, is durable.
@@ -126,6 +132,7 @@ impl OnDisk {
     /// Starts the slot of a dynamic group.
     pub(super) fn add_slot(&mut self, slot: u32) {
         put(&mut self.groups, slot, DiskGroup::default());
+        self.faults.forget(slot);
     }
 
     pub(super) fn uses_slot(&self, slot: u32) -> bool {
@@ -146,6 +153,7 @@ impl OnDisk {
         (group.needs_summary, group.needs_tidying, group.forked) = (false, false, None);
         group.isolated_until = LogIndex(0);
         group.verdicts.clear();
+        self.faults.forget(slot);
         self.front.update(slot, Summary::default());
         self.wake(slot);
     }
@@ -172,7 +180,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         match &self.disk {
             None => Moment::NEVER,
             Some(disk) if !disk.ready.is_empty() && disk.lent_bytes < LENT_BYTES_MAX => self.parts.now,
-            Some(disk) => disk.retry_at.min(self.next_store_work()),
+            Some(disk) => disk.retry_at.min(self.next_store_work()).min(disk.faults.next_work()),
         }
     }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use logdrive_shard::{GroupId, Moment};
 use logdrive_wal::Disk;
 
+use super::faults::Faults;
 use super::front::DiskFront;
 use super::worker::record::{Identity, Owner, Record};
 use super::worker::replica::wipe;
@@ -41,10 +42,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let synced = if mutant::STORE_TRUSTED_AT_START.on() { Ok(()) } else { store.sync() };
         let records = synced
             .and_then(|()| attempt(|| owner.read(&store, None)))
-            .map_err(|why| OpenError::Store { why })?;
+            .map_err(|why| OpenError::Store { why: why.why })?;
         let front = DiskFront::new(store.clone());
         let (machine, guard) = (wrap(front.clone()), PanicGuard::new(None, store.marker().clone()));
         let disk = OnDisk {
+            faults: Faults::new(now, store.settings()),
             store,
             owner,
             front,
@@ -86,7 +88,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             if tombstone.is_some_and(|tombstone| life < tombstone.generation.life) {
                 let OnDisk { store, owner, .. } = self.on_disk();
                 if let Err(why) = attempt(|| wipe(store, Identity { owner: *owner, group, life })) {
-                    tracing::warn!(%group, why, "cannot delete the data of a group that left this node; will retry at the next start");
+                    tracing::warn!(%group, %why, "cannot delete the data of a group that left this node; will retry at the next start");
                 }
             }
         }

@@ -212,7 +212,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
             is_owed
         });
-        self.dynamic.claims.total.owed = debts.values().fold(0, |sum, bytes| sum + bytes);
+        self.dynamic.claims.total.owed = debts.values().sum();
         self.dynamic.claims.debts = debts;
         self.publish_claims();
     }

@@ -188,9 +188,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Whether a group takes no proposals here because its snapshots fail, or its store is loading one.
+    /// Whether a group takes no proposals here because its snapshots fail or its store is loading one, or is damaged in the store.
     pub(super) fn is_stuck(&self, slot: u32) -> bool {
-        self.parts.groups[slot].flags.has(SlotFlags::LOG_FULL)
-            && (self.snapshots.has_failed(slot) || self.is_restoring(slot))
+        let is_full = self.parts.groups[slot].flags.has(SlotFlags::LOG_FULL);
+        (is_full && (self.snapshots.has_failed(slot) || self.is_restoring(slot)))
+            || self.is_store_damaged(slot)
     }
 }

@@ -56,14 +56,18 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Stops a group before the entry at `index`.
     pub(in crate::core) fn stop(&mut self, slot: u32, index: LogIndex, message: String) {
         let group = self.parts.groups.id(slot);
+        let failure = ApplyFailure { group, index, message };
+        let remedy = match failure.disk_fault() {
+            None => "a program that can apply the entry will resume the group",
+            Some(_) => "the group resumes by itself once the store has recovered or was refilled",
+        };
         tracing::error!(
             %group,
             %index,
-            message,
-            "the state machine failed at this entry; this group stops here and the others continue. Its log is intact, and a \
-             program that can apply the entry will resume the group"
+            message = failure.message,
+            "the state machine failed at this entry; this group stops here and the others continue. Its log is intact, and {remedy}"
         );
-        self.guard.stop(&mut self.parts.groups, slot, ApplyFailure { group, index, message });
+        self.guard.stop(&mut self.parts.groups, slot, failure);
         self.parts.requests.on_leadership_lost(
             &self.parts.groups,
             self.parts.now,

@@ -125,6 +125,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Checks that there is room for a proposal of `bytes`, here and on a quorum.
     pub(super) fn admit_entry(&mut self, slot: Slot, bytes: u64) -> Result<(), Error> {
         self.parts.log.admit_proposal(bytes)?;
+        self.admit_to_store()?;
         let flags = self.parts.groups[slot.0].flags;
         if flags.has(SlotFlags::REFUSES) {
             if let Some(error) = self.stopped_error(slot.0) {

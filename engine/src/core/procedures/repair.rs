@@ -79,7 +79,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// Handles a fetch from a member whose disk lost entries.
     pub(super) fn on_fetch(&mut self, link: usize, slot: u32, first: LogIndex, last: LogIndex) {
-        if !self.parts.repairs.can_serve() || first.0 == 0 || last < first {
+        if first.0 == 0 {
+            return self.on_snapshot_asked(link, slot, last.0);
+        }
+        if !self.parts.repairs.can_serve() || last < first {
             self.parts.counters.dropped += 1;
             return;
         }

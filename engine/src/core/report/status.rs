@@ -81,7 +81,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     pub(super) fn health_without_groups(&self) -> CoreHealth {
         let counters = &self.parts.counters;
+        let (store_damaged, groups) = self.damaged_in_store();
         CoreHealth {
+            store_damaged,
+            store_damaged_groups: groups.iter().map(|group| group.0).collect(),
             held_back: counters.held_back,
             appends_refused: counters.appends_refused,
             reads_given_up: counters.reads_given_up,
@@ -119,7 +122,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             status.leaderless += u32::from(!heard.contains(&group.leader()));
             status.damaged += u32::from(
                 (group.lost().is_any() && !group.membership().is_empty())
-                    || self.parts.repairs.is_damaged(slot),
+                    || self.parts.repairs.is_damaged(slot)
+                    || self.is_store_damaged(slot),
             );
             status.apply_lag += group.commit().0 - hot.applied.0;
         }

@@ -79,6 +79,10 @@ pub struct CoreHealth {
     pub snapshots_failing: Option<String>,
     /// The cluster's time, and what disagrees with it.
     pub clock: ClockStatus,
+    /// Groups that are damaged in the store on disk, and wait for a peer's snapshot.
+    pub store_damaged: u32,
+    /// The first eight of them.
+    pub store_damaged_groups: Vec<u64>,
 }
 
 /// The figures of a group that are cheap enough to list for many groups.

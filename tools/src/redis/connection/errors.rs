@@ -1,6 +1,6 @@
 //! Error replies for requests that are redirected, refused or failed by the engine.
 
-use logdrive::api::{Error, Shortage};
+use logdrive::api::{DiskFault, Error, Shortage};
 
 use super::pipeline::RetryReason;
 use crate::redis::backend::Backend;
@@ -42,6 +42,16 @@ pub(super) fn error_text<B: Backend>(context: &CoreContext<B>, error: &Error) ->
             context.counters().out_of_space.add(1);
             format!("OUTOFSPACE {error}")
         }
+        // The details name the node's files, and are in its log and status.
+        Error::ApplyFailed(failure) if failure.disk_fault() == Some(DiskFault::Full) => {
+            context.counters().out_of_space.add(1);
+            "OUTOFSPACE the store's disk is full; nothing was written. Service resumes when there is space"
+                .to_owned()
+        }
+        Error::ApplyFailed(failure) if failure.is_in_store() => format!(
+            "ERR the store has failed for group {} on this node; nothing was written. See `logdrive doctor`",
+            failure.group
+        ),
         Error::Stopped => format!("CLUSTERDOWN {error}"),
         Error::NotLeader { .. } | Error::GroupCorrupt => refusal(context, RetryReason::NoLeader),
         Error::Busy { .. } => refusal(context, RetryReason::Busy),

@@ -179,7 +179,24 @@ impl DiskMachine for StoreMachine {
     }
 
     fn shortage(&self) -> Option<logdrive::api::Shortage> {
+        crate::disk_space::set_low(self.store.shortage().is_some());
         crate::shortage::current()
+    }
+
+    fn headroom_bytes(&self) -> u64 {
+        self.store.headroom_bytes()
+    }
+
+    fn recover(&self) -> DiskResult<()> {
+        self.store.recover()
+    }
+
+    fn scrub(&self) -> DiskResult<Vec<GroupId>> {
+        self.store.scrub().inspect(|_| crate::disk_space::set_damaged_files(self.store.damage_count()))
+    }
+
+    fn discard_damage(&self, group: GroupId) -> DiskResult<()> {
+        self.store.discard_damage(group)
     }
 
     fn is_costly(&self, payload: &[u8]) -> bool {

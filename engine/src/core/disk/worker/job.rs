@@ -4,6 +4,7 @@ use std::fmt;
 
 use logdrive_shard::{GroupId, LogIndex, SnapshotMeta, Term};
 
+use super::failure::Failure;
 use super::record::Identity;
 use super::replica::{Replica, wipe};
 use super::store::{DiskStore, attempt};
@@ -24,7 +25,12 @@ pub struct DiskJob(pub(crate) Work);
 
 pub(crate) enum Work {
     Group(Box<GroupJob>),
-    Sync(Result<(), String>),
+    /// With the run of the store that it took place in.
+    Sync(u64, Result<(), Failure>),
+    /// Recovers from a failure in a run of the store. Yields the new run.
+    Recover(u64, Option<u64>),
+    /// Yields the damaged groups.
+    Scrub(Vec<GroupId>),
     Pull(Box<Pull>),
     /// Drops a stream, which may delete files.
     Discard(Option<SnapshotStream>),
@@ -37,7 +43,7 @@ pub(crate) struct Pull {
     /// Comes back unless it has ended.
     pub(crate) stream: Option<SnapshotStream>,
     pub(crate) bytes_max: usize,
-    pub(crate) bytes: Result<Vec<u8>, String>,
+    pub(crate) bytes: Result<Vec<u8>, Failure>,
 }
 
 /// A group's state, on loan from the core.
@@ -46,6 +52,8 @@ pub(crate) struct Loan {
     pub(crate) epoch: u64,
     pub(crate) id: Identity,
     pub(crate) replica: Option<Box<Replica>>,
+    /// The run of the store that `replica` was opened in.
+    pub(crate) run: u64,
 }
 
 /// Some reads of a group, and then one task.
@@ -58,7 +66,9 @@ pub(crate) struct GroupJob {
     pub(crate) is_isolated: bool,
     /// The records to commit, if the task has staged anything.
     pub(crate) staged: Option<Vec<RecordWrite>>,
-    pub(crate) outcome: Result<Option<Summary>, String>,
+    pub(crate) outcome: Result<Option<Summary>, Failure>,
+    /// A read has met this.
+    pub(crate) read_failure: Option<Failure>,
 }
 
 /// Receives the index and the digest of a group's state.
@@ -193,8 +203,9 @@ impl DiskJob {
         match &mut self.0 {
             Work::Group(job) => {
                 let care = if let Task::Apply(batch) = &job.task { batch.care } else { Care::Shared };
+                let run = store.enter();
                 let call = job.entries().map(|entries| store.marker().begin(Some(entries), care));
-                if let Err(why) = attempt(|| job.run(store)) {
+                if let Err(why) = attempt(|| job.run(store, *run)) {
                     job.fail(why);
                 }
                 if job.is_isolated || care != Care::Shared {
@@ -202,8 +213,19 @@ impl DiskJob {
                 }
                 call.into_iter().for_each(|call| store.marker().end(call));
             }
-            Work::Sync(_) if mutant::LOG_CUT_UNSYNCED.on() => {}
-            Work::Sync(result) => *result = store.sync(),
+            Work::Sync(..) if mutant::LOG_CUT_UNSYNCED.on() => {}
+            Work::Sync(run, result) => {
+                let entered = store.enter();
+                (*run, *result) = (*entered, store.sync());
+            }
+            Work::Recover(failed_in, run) => *run = store.recover(*failed_in),
+            Work::Scrub(damaged) => {
+                let _run = store.enter();
+                *damaged = attempt(|| store.machine().scrub()).unwrap_or_else(|why| {
+                    tracing::warn!(%why, "the scrub of the store failed");
+                    Vec::new()
+                });
+            }
             Work::Pull(pull) => pull.bytes = attempt(|| pull.run(store)),
             Work::Discard(stream) => discard(stream.take()),
         }
@@ -211,6 +233,15 @@ impl DiskJob {
 
     /// Commits all that `jobs` have staged, in one batch.
     pub fn commit(store: &DiskStore, jobs: &mut [DiskJob]) {
+        let run = store.enter();
+        for job in &mut *jobs {
+            if let Work::Group(job) = &mut job.0
+                && job.loan.run != *run
+                && job.staged.take().is_some()
+            {
+                job.fail(Failure::interrupted());
+            }
+        }
         let of_groups = jobs.iter_mut().filter_map(|job| match &mut job.0 {
             Work::Group(job) if job.staged.is_some() => Some(&mut **job),
             _ => None,
@@ -237,7 +268,9 @@ fn commit_staged(store: &DiskStore, jobs: &mut [&mut GroupJob]) {
         store.machine().commit(&mut handles, &records)
     });
     for job in jobs {
-        if let Err(why) = committed.clone().and_then(|()| contained(|| job.summarise(store))) {
+        if let Err(why) =
+            committed.clone().and_then(|()| contained(|| job.summarise(store)).map_err(Failure::from))
+        {
             job.fail(why);
         }
     }
@@ -255,6 +288,7 @@ impl Pull {
         while bytes.len() < self.bytes_max {
             let Some(piece) = stream.next() else {
                 // A start would load a file that is ahead of the store, and the file is deleted once it is sent.
+                let _run = store.enter();
                 store.sync()?;
                 return Ok(bytes);
             };
@@ -283,7 +317,13 @@ impl GroupJob {
         Some(Entries { group: self.loan.id.group, first: self.applied.0 + 1, last: self.applied.0 + count })
     }
 
-    fn run(&mut self, store: &DiskStore) -> DiskResult<()> {
+    fn run(&mut self, store: &DiskStore, run: u64) -> DiskResult<()> {
+        if self.loan.run != run && matches!(self.task, Task::Load(_) | Task::FinishLoad { .. }) {
+            return Err(Failure::interrupted().into());
+        }
+        if std::mem::replace(&mut self.loan.run, run) != run {
+            discard(self.loan.replica.take());
+        }
         let (machine, Loan { slot, id, replica, .. }) = (store.machine(), &mut self.loan);
         let open = replica.take().filter(|_| !matches!(self.task, Task::Wipe | Task::BeginLoad));
         let replica = replica.insert(match (open, &self.task) {
@@ -292,7 +332,10 @@ impl GroupJob {
             (Some(open), _) => open,
             (None, _) => Replica::open(store, *id, self.applied)?,
         });
-        self.reads.iter_mut().for_each(|read| read.run(store, id.group, replica));
+        for read in &mut self.reads {
+            let failure = read.run(store, id.group, replica).filter(|failure| failure.fault.is_some());
+            self.read_failure = failure.or(self.read_failure.take());
+        }
         match &mut self.task {
             Task::Open => {}
             Task::Apply(batch) => self.staged = Some(replica.apply(store, *slot, self.applied, batch)?),
@@ -305,7 +348,7 @@ impl GroupJob {
                 *is_accepted = machine.accepts_split(&replica.handle, argument)
             }
             Task::Fork { child, argument, base } => {
-                child.replica = None;
+                (child.replica, child.run) = (None, run);
                 let mut forked = Replica::create(store, child.id)?;
                 machine.fork(&replica.handle, &mut forked.handle, argument)?;
                 forked.seal(store, base, replica.sessions.live.encoded(0))?;
@@ -331,7 +374,7 @@ impl GroupJob {
         self.outcome = Ok(self.loan.replica.as_ref().map(|replica| replica.summary(store)));
     }
 
-    fn fail(&mut self, why: String) {
+    fn fail(&mut self, why: Failure) {
         if !mutant::FAILED_HANDLE_KEPT.on() {
             discard(self.loan.replica.take());
         }
@@ -340,17 +383,17 @@ impl GroupJob {
 }
 
 impl Read {
-    fn run(&mut self, store: &DiskStore, group: GroupId, replica: &Replica) {
+    fn run(&mut self, store: &DiskStore, group: GroupId, replica: &Replica) -> Option<Failure> {
         let answered = attempt(|| match store.machine().query_moved(&replica.handle, &self.request) {
             Some(group) => Ok(Err(Error::Moved { group })),
             None => {
                 store.machine().query_at(self.time, &replica.handle, &self.request, &mut self.reply).map(Ok)
             }
         });
-        self.result = answered.unwrap_or_else(|why| {
-            tracing::error!(%group, why, "the state machine failed during a read");
-            self.reply.clear();
-            Err(Error::QueryFailed)
-        });
+        let failure = answered.map(|result| self.result = result).err()?;
+        tracing::error!(%group, why = %failure, "the state machine failed during a read");
+        self.reply.clear();
+        self.result = Err(Error::QueryFailed);
+        Some(failure)
     }
 }

@@ -2,11 +2,12 @@
 
 use logdrive_shard::{Intent, LogIndex, Membership, Moment, SessionEntry, SessionOp, SnapshotMeta};
 
+use super::failure::{Failure, Remainder};
 use super::job::{Batch, Summary};
 use super::record::{Identity, Record, SESSIONS};
 use super::session_journal::SessionJournal;
 use super::store::{DiskStore, Handle};
-use crate::api::{ApplyEntry, DiskResult, Error, RecordWrite, Replies};
+use crate::api::{ApplyEntry, DiskFault, DiskResult, Error, RecordWrite, Replies};
 use crate::mutant;
 use crate::wire::EntryKind;
 
@@ -28,6 +29,7 @@ fn read_record(store: &DiskStore, id: Identity) -> DiskResult<Option<Record>> {
 
 /// Deletes whatever the store has of a group. The record says so first, and goes last.
 pub(crate) fn wipe(store: &DiskStore, id: Identity) -> DiskResult<()> {
+    store.machine().discard_damage(id.group)?;
     let Some(record) = read_record(store, id)? else { return Ok(()) };
     store.machine().commit(&mut [], &Identity { life: record.life, ..id }.marker())?;
     store.sync()?;
@@ -51,11 +53,14 @@ impl Replica {
             }
             None if applied.0 == 0 => SessionJournal::new(id, &[])?,
             record => {
-                let found = record.map_or(LogIndex(0), |record| record.index);
-                return Err(format!(
+                let found = record.as_ref().map_or(LogIndex(0), |record| record.index);
+                let why = format!(
                     "after an error, the store is at index {found} instead of {applied}: restart this node"
-                )
-                .into());
+                );
+                let base = record.filter(|record| record.life == id.life).and_then(|record| record.base);
+                let remainder = base.map_or(Remainder::Empty, |base| Remainder::At(Box::new(base)));
+                let remainder = (found < applied).then_some(remainder);
+                return Err(Failure { remainder, ..Failure::new(DiskFault::Damaged, why) }.into());
             }
         };
         Ok(Box::new(Replica { id, handle: store.machine().open(id.group)?, sessions, unused: Vec::new() }))

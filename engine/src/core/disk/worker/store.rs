@@ -2,11 +2,14 @@
 
 use std::any::Any;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use logdrive_shard::GroupId;
 
-use crate::api::{ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream};
+use super::failure::Failure;
+use crate::api::{
+    ApplyEntry, DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream,
+};
 use crate::core::machine::crash_marker::CrashMarker;
 use crate::mutant;
 use crate::panics::contained;
@@ -16,6 +19,9 @@ pub(crate) type Handle = Box<dyn Any + Send>;
 
 const SAME_MACHINE: &str = "handles return to the machine that made them";
 
+/// How often a recovery looks for a moment without jobs, before it leaves that to the next one.
+const RECOVERY_ATTEMPTS_MAX: u32 = 1_000;
+
 /// A node's [`DiskMachine`], shared by its cores and their workers.
 #[derive(Clone)]
 pub struct DiskStore(Arc<Shared>, CrashMarker);
@@ -24,7 +30,9 @@ struct Shared {
     machine: Box<dyn DiskMachine<Group = Handle>>,
     settings: DiskSettings,
     /// Held during a sync, so that none can succeed over data that a failed one has dropped.
-    sync_failure: Mutex<Option<String>>,
+    sync_failure: Mutex<Option<Failure>>,
+    /// Counts the recoveries, each of which may have lost commits. Jobs hold it, so that none spans a recovery.
+    run: RwLock<u64>,
 }
 
 impl fmt::Debug for DiskStore {
@@ -38,7 +46,12 @@ impl DiskStore {
     pub fn new(machine: impl DiskMachine) -> DiskStore {
         let settings = machine.settings();
         DiskStore(
-            Arc::new(Shared { machine: Box::new(Boxing(machine)), settings, sync_failure: Mutex::new(None) }),
+            Arc::new(Shared {
+                machine: Box::new(Boxing(machine)),
+                settings,
+                sync_failure: Mutex::new(None),
+                run: RwLock::new(0),
+            }),
             CrashMarker::default(),
         )
     }
@@ -62,20 +75,45 @@ impl DiskStore {
         &self.0.settings
     }
 
-    /// Syncs the store, unless that has ever failed.
-    pub(crate) fn sync(&self) -> Result<(), String> {
+    /// Syncs the store, unless that has failed since it last recovered.
+    pub(crate) fn sync(&self) -> Result<(), Failure> {
         let mut failure = self.0.sync_failure.lock().unwrap_or_else(PoisonError::into_inner);
         if failure.is_none() || mutant::STORE_SYNC_RETRIED.on() {
-            *failure =
-                attempt(|| self.machine().sync()).err().map(|why| format!("the store cannot sync: {why}"));
+            *failure = attempt(|| self.machine().sync()).err().map(|failure| {
+                let fault = failure.fault.filter(|fault| *fault == DiskFault::Full);
+                Failure::new(
+                    fault.unwrap_or(DiskFault::WriteFailed),
+                    format!("the store cannot sync: {}", failure.why),
+                )
+            });
         }
         failure.clone().map_or(Ok(()), Err)
     }
+
+    /// The number of the present run. There is no recovery while it is held.
+    pub(super) fn enter(&self) -> RwLockReadGuard<'_, u64> {
+        self.0.run.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Recovers from a failure in the run `failed_in`, unless another core has. Returns the number of the new run.
+    pub(super) fn recover(&self, failed_in: u64) -> Option<u64> {
+        // Waiting for a slow call would hold up the jobs of all groups.
+        let mut run = (0..RECOVERY_ATTEMPTS_MAX).find_map(|_| {
+            std::thread::yield_now();
+            self.0.run.try_write().ok()
+        })?;
+        if *run == failed_in {
+            attempt(|| self.machine().recover()).ok()?;
+            *self.0.sync_failure.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *run += 1;
+        }
+        Some(*run)
+    }
 }
 
-/// Calls the machine, and turns an error or a panic into its message.
-pub(crate) fn attempt<T>(call: impl FnOnce() -> DiskResult<T>) -> Result<T, String> {
-    contained(|| call().map_err(|error| error.to_string())).and_then(|result| result)
+/// Calls the machine, and turns an error or a panic into a failure.
+pub(crate) fn attempt<T>(call: impl FnOnce() -> DiskResult<T>) -> Result<T, Failure> {
+    contained(|| call().map_err(Failure::of)).unwrap_or_else(|message| Err(message.into()))
 }
 
 struct Boxing<M>(M);
@@ -122,6 +160,18 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     }
     fn destroy(&self, group: GroupId) -> DiskResult<()> {
         self.0.destroy(group)
+    }
+    fn recover(&self) -> DiskResult<()> {
+        self.0.recover()
+    }
+    fn scrub(&self) -> DiskResult<Vec<GroupId>> {
+        self.0.scrub()
+    }
+    fn discard_damage(&self, group: GroupId) -> DiskResult<()> {
+        self.0.discard_damage(group)
+    }
+    fn headroom_bytes(&self) -> u64 {
+        self.0.headroom_bytes()
     }
     fn digest(&self, group: &Handle) -> DiskResult<u64> {
         self.0.digest(shared(group))

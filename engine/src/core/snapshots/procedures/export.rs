@@ -128,7 +128,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
             Err(why) => {
                 self.abandon_writing(slot);
-                self.on_snapshot_failed(slot, &why);
+                self.note_damage(slot, &why);
+                self.on_snapshot_failed(slot, &why.to_string());
             }
         }
     }

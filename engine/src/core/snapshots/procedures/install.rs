@@ -61,7 +61,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     ) -> Result<Offered, BeginError> {
         let at = slot.0 as usize;
         let named = SnapshotHeader::decode(header).map_err(BeginError::Header)?;
-        if named.group != self.parts.groups.id(slot.0) || !self.is_useful(slot.0, leader_term, named.index) {
+        if named.group != self.parts.groups.id(slot.0) || !self.is_useful(slot.0, leader_term, &named) {
             return Ok(Offered::Unneeded);
         }
         let now = self.parts.now;
@@ -90,10 +90,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok(Offered::Receive(write))
     }
 
-    /// Whether a snapshot up to `index` would be installed.
-    fn is_useful(&self, slot: u32, leader_term: Term, index: LogIndex) -> bool {
-        let at = slot as usize;
-        index > self.parts.groups[slot].applied && self.raft[at].needs_snapshot(leader_term, index)
+    /// Whether a snapshot would be installed.
+    fn is_useful(&self, slot: u32, leader_term: Term, snapshot: &SnapshotHeader) -> bool {
+        let (group, index) = (&self.raft[slot as usize], snapshot.index);
+        (index > self.parts.groups[slot].applied && group.needs_snapshot(leader_term, index))
+            || self.is_refill(slot, snapshot)
     }
 
     /// Whether a snapshot of the group is being received or installed.
@@ -123,7 +124,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return;
         }
         let Some(header) = self.snapshots.store.header(snapshot).cloned() else { return };
-        let is_needed = self.is_useful(origin.slot, origin.leader_term, header.index);
+        let is_needed = self.is_useful(origin.slot, origin.leader_term, &header);
         if self.parts.log.generation(origin.slot).life != origin.generation.life || !is_needed {
             self.snapshots.store.remove(snapshot);
             return;
@@ -231,6 +232,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             generation.life,
             "slot {slot}: a new life cancels installations"
         );
+        if self.is_refill(slot, &header) {
+            return self.refill(slot, header, meta, sessions);
+        }
         if meta.index <= self.parts.groups[slot].applied {
             // The entries that this member could not read have been repaired and applied.
             self.snapshots.store.remove(header.id);
@@ -312,6 +316,22 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let state = self.raft[at].hard_state();
         self.parts.log.install_snapshot(&mut self.parts.groups, slot, index, last, state, keeps);
         self.snapshots.counters.fast_forwards += u64::from(keeps);
+    }
+
+    /// Replaces the state in a store by a snapshot of entries that the log has too.
+    fn refill(
+        &mut self,
+        slot: u32,
+        header: SnapshotHeader,
+        meta: logdrive_shard::SnapshotMeta,
+        sessions: Option<SessionTable>,
+    ) {
+        tracing::info!(group = %self.parts.groups.id(slot), index = %meta.index, "refilling the group from a peer's snapshot");
+        self.snapshots.counters.installed +=
+            u64::from(!crate::api::is_system_group(self.parts.groups.id(slot)));
+        self.snapshots.store.accept(header.id);
+        self.swap_state(slot, header.file_bytes(), meta, sessions);
+        self.begin_restore(slot, header);
     }
 
     fn swap_state(

@@ -3,7 +3,8 @@
 use logdrive_shard::{LogIndex, Membership, Moment, SnapshotMeta, Start};
 use logdrive_wal::Disk;
 
-use crate::api::StateMachine;
+use crate::api::{DiskFault, StateMachine};
+use crate::core::disk::worker::failure::Failure;
 use crate::core::snapshots::GroupSnapshots;
 use crate::core::snapshots::status::{SnapshotCounters, SnapshotStatus};
 use crate::core::state::Core;
@@ -253,7 +254,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             StoreEvent::ReadFailed { read, ref failure, .. } => match self.snapshots.install(read) {
                 Some(at) => self.fail_install(at, &failure.to_string()),
                 None => match self.restored_from(read) {
-                    Some(slot) => self.fail_restore(slot, &failure.to_string()),
+                    Some(slot) => {
+                        self.fail_restore(slot, Failure::new(DiskFault::Damaged, failure.to_string()))
+                    }
                     None => self.snapshots.transfer_events.push(event),
                 },
             },

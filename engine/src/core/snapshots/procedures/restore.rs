@@ -8,6 +8,7 @@ use logdrive_wal::Disk;
 
 use crate::api::{Busy, StateMachine};
 use crate::core::base::errors::busy;
+use crate::core::disk::worker::failure::Failure;
 use crate::core::disk::worker::job::Task;
 use crate::core::snapshots::stored::Restore;
 use crate::core::state::Core;
@@ -19,7 +20,7 @@ const READING_MAX: usize = 2;
 const WAITING_MAX: usize = 16;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    pub(super) fn begin_restore(&mut self, slot: u32, header: SnapshotHeader) {
+    pub(in crate::core) fn begin_restore(&mut self, slot: u32, header: SnapshotHeader) {
         self.cancel_store_work(slot);
         self.on_disk().begin_epoch(slot);
         self.snapshots.stored.files.insert(slot, header.index);
@@ -81,7 +82,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
             Err(BeginError::TooMany { .. }) => self.postpone(slot),
             Err(error) => {
-                self.fail_restore(slot, &error.to_string());
+                self.fail_restore(slot, error.to_string().into());
                 None
             }
         }
@@ -95,12 +96,21 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    pub(in crate::core) fn fail_restore(&mut self, slot: u32, why: &str) {
+    pub(in crate::core) fn fail_restore(&mut self, slot: u32, failure: Failure) {
+        let file = self.snapshots.stored.restores.get(&slot).map(|restore| restore.header.clone());
+        if let Some(file) = file.clone().filter(|_| failure.is_interrupted) {
+            return self.begin_restore(slot, file);
+        }
         self.end_restore(slot);
         self.snapshots.counters.installs_failed += 1;
         // The open state is outdated or half loaded, and must answer no read.
         let durable = self.parts.log.wal().durable();
         self.on_disk().discard_after(slot, durable);
-        self.stop_on_disk(slot, format!("cannot load the snapshot before it: {why}"));
+        let (why, is_of_store) =
+            (format!("cannot load the snapshot before it: {}", failure.why), failure.is_of_store());
+        self.stop_on_disk(slot, Failure { why, ..failure });
+        if is_of_store {
+            self.await_recovery(slot, file);
+        }
     }
 }

@@ -6,6 +6,7 @@ use logdrive_wal::Disk;
 use super::send::ASK_AFTER;
 use crate::api::{Error, StateMachine};
 use crate::core::base::slot::SlotFlags;
+use crate::core::disk::worker::failure::Failure;
 use crate::core::disk::worker::job::Work;
 use crate::core::state::Core;
 use crate::mutant;
@@ -41,6 +42,20 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if membership.is_empty() { Vec::new() } else { membership.encode() }
     }
 
+    pub(in crate::core) fn applied_membership_index(&self, slot: u32) -> LogIndex {
+        self.snapshots.groups[slot as usize].membership_index
+    }
+
+    /// A group has gone back to `index`, so no earlier sync or export vouches for more.
+    pub(in crate::core) fn forget_syncs_after(&mut self, slot: u32, index: LogIndex) {
+        self.end_export(slot);
+        if let Some(syncing) = &mut self.snapshots.stored.syncing {
+            syncing.remove(&slot);
+        }
+        let state = &mut self.snapshots.groups[slot as usize];
+        (state.index, state.log_bytes) = (state.index.min(index), 0);
+    }
+
     /// Includes a group in a sync that begins by `due`, or after the one in flight.
     pub(in crate::core) fn sync_store_by(&mut self, slot: u32, due: Moment) {
         let stored = &mut self.snapshots.stored;
@@ -72,14 +87,18 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             (!state.membership.is_empty()).then_some((slot, (hot.applied, state.log_bytes)))
         });
         stored.syncing = Some(covered.collect());
-        self.on_disk().submit(Work::Sync(Ok(())));
+        self.on_disk().submit(Work::Sync(0, Ok(())));
     }
 
-    pub(in crate::core) fn on_store_synced(&mut self, result: Result<(), String>) {
+    pub(in crate::core) fn on_store_synced(&mut self, run: u64, result: Result<(), Failure>) {
+        self.note_store_run(run);
         for (slot, (index, log_bytes)) in self.snapshots.stored.syncing.take().unwrap_or_default() {
             if let Err(why) = &result {
                 self.stop_on_disk(slot, why.clone());
                 self.answer_waiters(slot, Err(Error::SnapshotFailed));
+                continue;
+            }
+            if !self.is_covered_by_sync(slot, run) {
                 continue;
             }
             let index = if mutant::SYNC_COVERS_LATER.on() { self.parts.groups[slot].applied } else { index };
@@ -125,6 +144,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// `is_asked`: the log has asked for old entries.
     pub(super) fn retained_on_disk(&self, slot: u32, is_asked: bool) -> Option<LogIndex> {
         self.disk.as_ref()?;
+        if self.is_store_damaged(slot) && (!is_asked || self.is_getting_snapshot(slot)) {
+            // The snapshot that replaces the state may be older than it.
+            return Some(LogIndex(0));
+        }
         let is_awaited = self
             .snapshots
             .transfers

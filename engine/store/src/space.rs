@@ -1,0 +1,223 @@
+//! The reserve of free space, and what may use it.
+//!
+//! Tables and memtables are sized in **units** that follow the file system, so that the reserve always holds a compaction.
+//!
+//! | free space | what happens |
+//! |---|---|
+//! | near the reserve | compactions run one at a time, and only if they fit; dead rows are reclaimed |
+//! | below the reserve | the store reports a shortage, and leaders refuse entries that may add data |
+//! | below the floor | the store applies no such entry either, and other writes slow down so that reclaiming keeps up with deletes |
+//! | well below the floor | no further memtable is begun, so that there is always room to reclaim |
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+use crate::Options;
+use crate::buffer::lock;
+
+/// The default reserve is a fraction of the file system, with a cap.
+const RESERVE_DIVISOR: u64 = 10;
+const RESERVE_BYTES_MAX: u64 = 2 << 30;
+const UNIT_BYTES_MIN: u64 = 256 << 10;
+
+// The following sizes are in units.
+const RESERVE: u64 = 32;
+/// The part of the reserve that a compaction may use. One table and those that it overlaps in the next level take about 12.
+const COMPACTION: u64 = 20;
+const FLOOR: u64 = 6;
+/// What a compaction leaves free for the journal and for flushes.
+const FLUSHES: u64 = 3;
+/// A shortage ends this far above the reserve, and reclaiming goes on until twice as far.
+const MARGIN: u64 = 2;
+/// The largest compaction that the leveled strategy chooses.
+const COMPACTION_MAX: u64 = 128;
+
+/// The free space of the store's file system.
+pub(crate) struct Space {
+    dir: PathBuf,
+    pub(crate) unit_bytes: u64,
+    reserve_bytes: u64,
+    floor_bytes: u64,
+    free_bytes: AtomicU64,
+    is_short: AtomicBool,
+    loan: Mutex<Option<Loan>>,
+}
+
+/// Space that background work uses and will give back.
+#[derive(Clone, Copy)]
+struct Loan {
+    bytes: u64,
+    /// The free space when it began, less what was written since.
+    free_without: u64,
+}
+
+/// Ends a loan when dropped.
+pub(crate) struct Lent<'a>(&'a Space);
+
+impl Space {
+    /// The store's directory must exist.
+    pub(crate) fn new(options: &Options) -> io::Result<Space> {
+        let system = rustix::fs::statvfs(&options.dir)?;
+        let space = Space::of_size(options, system.f_blocks.saturating_mul(system.f_frsize));
+        space.measure();
+        Ok(space)
+    }
+
+    fn of_size(options: &Options, total_bytes: u64) -> Space {
+        // Some file systems report no size.
+        let own = if total_bytes == 0 { RESERVE_BYTES_MAX } else { total_bytes / RESERVE_DIVISOR };
+        let unit_bytes = (own.min(RESERVE_BYTES_MAX) / RESERVE).max(UNIT_BYTES_MIN);
+        let with_shared = |units: u64| (units * unit_bytes).saturating_add(options.shared_bytes);
+        Space {
+            dir: options.dir.clone(),
+            unit_bytes,
+            reserve_bytes: options.reserve_bytes.unwrap_or(with_shared(RESERVE)),
+            floor_bytes: with_shared(FLOOR).min(options.reserve_bytes.map_or(u64::MAX, |bytes| bytes / 2)),
+            free_bytes: AtomicU64::new(u64::MAX),
+            is_short: AtomicBool::new(false),
+            loan: Mutex::default(),
+        }
+    }
+
+    /// Asks the file system, and returns the free space.
+    pub(crate) fn measure(&self) -> u64 {
+        if let Ok(system) = rustix::fs::statvfs(&self.dir)
+            && system.f_blocks > 0
+        {
+            self.set_free(system.f_bavail.saturating_mul(system.f_frsize));
+        }
+        self.free_bytes.load(Relaxed)
+    }
+
+    fn set_free(&self, free: u64) {
+        let loan = lock(&self.loan);
+        self.free_bytes.store(free, Relaxed);
+        let lasting =
+            loan.map_or(free, |loan| free.saturating_add(loan.bytes).min(loan.free_without.max(free)));
+        // The work may still write all of its loan.
+        let worst = lasting.saturating_sub(loan.map_or(0, |loan| loan.bytes));
+        let was_short = self.is_short();
+        let is_short = lasting < self.above_reserve(if was_short { MARGIN } else { 0 })
+            || worst < self.floor_bytes + (self.reserve_bytes - self.floor_bytes) / 8;
+        self.is_short.store(is_short, Relaxed);
+        let (dir, reserve_bytes) = (self.dir.display(), self.reserve_bytes);
+        match (was_short, is_short) {
+            (false, true) => tracing::warn!(
+                %dir,
+                reserve_bytes,
+                "the store has less than `store.reserve_bytes` free; refusing writes that add data"
+            ),
+            (true, false) => tracing::info!(%dir, "the store has free space again"),
+            _ => {}
+        }
+    }
+
+    /// Call it after `bytes` were added to the journal.
+    pub(crate) fn on_written(&self, bytes: u64) {
+        if let Some(loan) = &mut *lock(&self.loan) {
+            loan.free_without = loan.free_without.saturating_sub(bytes);
+        }
+        self.measure();
+    }
+
+    /// Keeps up to `bytes` of temporary files from counting as a shortage. There is one loan at a time.
+    pub(crate) fn lend(&self, bytes: u64) -> Lent<'_> {
+        *lock(&self.loan) = Some(Loan { bytes, free_without: self.free_bytes.load(Relaxed) });
+        Lent(self)
+    }
+
+    pub(crate) fn is_short(&self) -> bool {
+        self.is_short.load(Relaxed)
+    }
+
+    /// The free space above the reserve.
+    pub(crate) fn room(&self) -> u64 {
+        if self.is_short() { 0 } else { self.free_bytes.load(Relaxed).saturating_sub(self.reserve_bytes) }
+    }
+
+    /// The free space above the floor.
+    pub(crate) fn headroom(&self) -> u64 {
+        self.free_bytes.load(Relaxed).saturating_sub(self.floor_bytes)
+    }
+
+    /// Whether more writes of any kind would take the room that reclaiming needs.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.measure() < self.floor_bytes.min(FLOOR * self.unit_bytes) / 3 * 2
+    }
+
+    /// Whether dead rows are worth reclaiming even at a high cost.
+    pub(crate) fn is_pressed(&self) -> bool {
+        self.free_bytes.load(Relaxed) < self.above_reserve(2 * MARGIN).max(COMPACTION * self.unit_bytes)
+    }
+
+    /// Whether `count` compactions of a tree of `tree_bytes` fit above the reserve, whichever tables they choose.
+    pub(crate) fn is_roomy(&self, tree_bytes: u64, count: u64) -> bool {
+        let needed = tree_bytes.min(count * COMPACTION_MAX * self.unit_bytes);
+        self.free_bytes.load(Relaxed) >= self.above_reserve(RESERVE).saturating_add(2 * needed)
+    }
+
+    /// The most that one step of background work may write. Half of the space above the reserve is left to the data that arrives meanwhile.
+    pub(crate) fn step_bytes_max(&self) -> u64 {
+        let free = self.measure();
+        let of_reserve = (COMPACTION * self.unit_bytes).min((self.reserve_bytes - self.floor_bytes) / 5 * 4);
+        let for_flushes = (FLUSHES * self.unit_bytes).min(free / 2);
+        (of_reserve + free.saturating_sub(self.reserve_bytes) / 2).min(free - for_flushes)
+    }
+
+    fn above_reserve(&self, units: u64) -> u64 {
+        if self.reserve_bytes == 0 { 0 } else { self.reserve_bytes.saturating_add(units * self.unit_bytes) }
+    }
+}
+
+impl Drop for Lent<'_> {
+    fn drop(&mut self) {
+        *lock(&self.0.loan) = None;
+        self.0.measure();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// A unit is 1 MiB. The directory does not exist, so only the test sets the free space.
+    fn space(reserve_bytes: Option<u64>) -> Space {
+        Space::of_size(&Options { reserve_bytes, ..Options::new("/nonexistent/store") }, 320 * MIB)
+    }
+
+    #[test]
+    fn a_step_and_the_growth_beside_it_stay_above_the_floor() {
+        for (reserve, free) in [None, Some(8 * MIB)].into_iter().flat_map(|r| (32..320).map(move |f| (r, f)))
+        {
+            let space = space(reserve);
+            space.set_free(free * MIB);
+            let (step, mut left) = (space.step_bytes_max(), free * MIB);
+            let _lent = space.lend(step);
+            while !space.is_short() {
+                left -= MIB / 4;
+                space.on_written(MIB / 4);
+                // The step has written all that it may.
+                space.set_free(left.checked_sub(step).expect("the disk is overrun"));
+            }
+            assert!(space.headroom() > 0, "{free} MiB free with a reserve of {reserve:?}");
+        }
+    }
+
+    #[test]
+    fn a_compaction_within_the_reserve_is_no_shortage() {
+        let space = space(None);
+        space.set_free(33 * MIB);
+        let lent = space.lend(20 * MIB);
+        space.set_free(13 * MIB);
+        assert!(!space.is_short());
+        drop(lent);
+        for (free, is_short) in [(31, true), (33, true), (34, false)] {
+            space.set_free(free * MIB);
+            assert_eq!(space.is_short(), is_short, "{free} MiB");
+        }
+    }
+}

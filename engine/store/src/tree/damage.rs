@@ -1,0 +1,286 @@
+//! Finding damaged tables, and replacing them by what can still be read.
+//!
+//! A table is a **suspect** after a read that may have touched it has failed, or when its file does not match its checksum. An
+//! examination then reads all of it. Damage that costs no row is repaired at once. Otherwise the table stays as it is, with a known
+//! [`Hole`], until the engine has a replacement for a group in that hole.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, Read};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
+use lsm_tree::{AbstractTree, Cache, InternalValue, KeyRange, SeqNo, Table, TableId};
+use xxhash_rust::xxh3::Xxh3Default;
+
+use super::{DAMAGED, Shared, Tree};
+use crate::StoreError;
+use crate::buffer::lock;
+use crate::error::{READ, failed};
+
+/// A small store is scrubbed no more often than this.
+const PASS_MIN: Duration = Duration::from_secs(30);
+/// A scrub that was not called for long makes up for no more than this.
+const CATCH_UP_MAX: Duration = Duration::from_secs(2);
+const PIECE_BYTES: usize = 256 << 10;
+/// The most suspects that one scrub examines.
+const EXAMINED_MAX: usize = 4;
+const EXAMINATION_CACHE_BYTES: u64 = 1 << 20;
+
+/// The keys from `first` to `last` of a table, between which its rows cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Hole {
+    pub(crate) first: Vec<u8>,
+    pub(crate) last: Vec<u8>,
+}
+
+#[derive(Default)]
+pub(super) struct Findings {
+    suspects: BTreeSet<TableId>,
+    /// A table without a hole still has all its rows, if only in the cache.
+    damaged: BTreeMap<TableId, Option<Hole>>,
+    count: u64,
+}
+
+impl Findings {
+    pub(super) fn new(has_damaged_journal: bool) -> Findings {
+        Findings { count: has_damaged_journal.into(), ..Findings::default() }
+    }
+}
+
+/// The progress of a pass over all files.
+#[derive(Default)]
+pub(super) struct Scrub {
+    called_at: Option<Instant>,
+    began_at: Option<Instant>,
+    /// The tables that are left, with the next one last.
+    tables: Vec<TableId>,
+    reading: Option<(TableId, File, Box<Xxh3Default>)>,
+}
+
+impl Tree {
+    /// Verifies as much as is due at this rate, and examines suspects.
+    #[allow(clippy::disallowed_methods, reason = "background work paces itself by the clock")]
+    pub(crate) fn scrub(&self, bytes_per_s: u64) -> Result<(), StoreError> {
+        let shared = &*self.shared;
+        // Every core calls, and one at a time is enough.
+        if let Ok(mut scrub) = shared.scrub.try_lock() {
+            let now = Instant::now();
+            let since = scrub.called_at.replace(now).map_or(CATCH_UP_MAX / 2, |then| now - then);
+            if scrub.tables.is_empty() && scrub.began_at.is_none_or(|then| now - then >= PASS_MIN) {
+                scrub.tables = shared.lsm().current_version().iter_tables().map(Table::id).collect();
+                scrub.began_at = Some(now);
+            }
+            shared.verify(&mut scrub, (since.min(CATCH_UP_MAX).as_secs_f64() * bytes_per_s as f64) as u64);
+            shared.examine_suspects(EXAMINED_MAX)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn holes(&self) -> Vec<Hole> {
+        lock(&self.shared.findings).damaged.values().flatten().cloned().collect()
+    }
+
+    /// How many damaged files were found since the tree was opened.
+    pub(crate) fn damage_count(&self) -> u64 {
+        lock(&self.shared.findings).count
+    }
+
+    pub(crate) fn examine_suspects(&self) -> Result<(), StoreError> {
+        self.shared.examine_suspects(usize::MAX)
+    }
+
+    /// Replaces the damaged tables that have no hole, or a hole that `may_go`, by their readable rows. Before one with a hole goes,
+    /// `give_up` must record the loss durably. It returns whether the old file is to be kept.
+    pub(crate) fn drop_holes(
+        &self,
+        may_go: impl Fn(&Hole) -> bool,
+        give_up: impl Fn(&Hole) -> Result<bool, StoreError>,
+    ) -> Result<(), StoreError> {
+        let shared = &*self.shared;
+        let due = || {
+            let damaged = lock(&shared.findings).damaged.clone();
+            damaged.into_iter().find(|(_, hole)| hole.as_ref().is_none_or(&may_go))
+        };
+        while due().is_some() {
+            let _rewriting = lock(&shared.rewriting);
+            let Some((id, hole)) = due() else { break };
+            if let Some(table) = shared.table(id) {
+                shared.drop_hole(&table, hole.as_ref(), &give_up)?;
+            }
+            lock(&shared.findings).damaged.remove(&id);
+        }
+        Ok(())
+    }
+
+    /// Deletes the damaged tables that were kept.
+    pub(crate) fn delete_kept_tables(&self) -> Result<(), StoreError> {
+        let Ok(files) = self.shared.dir.join(DAMAGED).read_dir() else { return Ok(()) };
+        let mut tables = files.flatten().map(|file| file.path());
+        tables
+            .try_for_each(|path| match path.extension() == Some("table".as_ref()) {
+                true => std::fs::remove_file(path),
+                false => Ok(()),
+            })
+            .map_err(failed("write to", &self.shared.dir))
+    }
+}
+
+impl Shared {
+    /// The error for a read between two keys. Any table there may be the cause.
+    #[cold]
+    pub(super) fn read_failed(&self, error: lsm_tree::Error, first: &[u8], last: &[u8]) -> StoreError {
+        let error = failed(READ, &self.dir)(error);
+        let keys = KeyRange::new((first.into(), last.into()));
+        let version = self.lsm().current_version();
+        let runs = version.iter_levels().flat_map(|level| level.iter());
+        // An iterator reads the tables of a run one after the other.
+        let tables: Vec<_> = runs.flat_map(|run| run.get_overlapping(&keys).iter().take(2)).collect();
+        let explains = |hole: &Hole| hole.first[..] <= *last && *first <= hole.last[..];
+        if error.is_damage() && !lock(&self.findings).damaged.values().flatten().any(explains) {
+            self.suspect(tables.into_iter());
+        }
+        error
+    }
+
+    pub(super) fn suspect<'a>(&self, tables: impl Iterator<Item = &'a Table>) {
+        lock(&self.findings).suspects.extend(tables.map(Table::id));
+    }
+
+    /// Whether a table is known to be damaged.
+    pub(super) fn is_unreadable(&self, table: &Table) -> bool {
+        lock(&self.findings).damaged.contains_key(&table.id())
+    }
+
+    /// Compares the next `bytes` of the files with their checksums.
+    fn verify(&self, scrub: &mut Scrub, mut bytes: u64) {
+        let mut piece = Vec::new();
+        while bytes > 0 {
+            let Some((id, file, checksum)) = &mut scrub.reading else {
+                let Some(id) = scrub.tables.pop() else { return };
+                let Some(table) = self.table(id).filter(|table| !self.is_unreadable(table)) else { continue };
+                match File::open(&*table.path) {
+                    Ok(file) => scrub.reading = Some((id, file, Box::new(Xxh3Default::new()))),
+                    Err(_) => self.suspect([&table].into_iter()),
+                }
+                continue;
+            };
+            piece.resize(PIECE_BYTES, 0);
+            let read = file.read(&mut piece);
+            if let Ok(len @ 1..) = read {
+                checksum.update(&piece[..len]);
+                bytes = bytes.saturating_sub(len as u64);
+                continue;
+            }
+            // The checksum of a rewritten table is that of its first file, so a mismatch proves nothing yet.
+            let differs =
+                |table: &Table| read.is_err() || table.checksum().into_u128() != checksum.digest128();
+            self.suspect(self.table(*id).iter().filter(|table| differs(table)));
+            scrub.reading = None;
+        }
+    }
+
+    fn examine_suspects(&self, count_max: usize) -> Result<(), StoreError> {
+        for _ in 0..count_max {
+            if lock(&self.findings).suspects.is_empty() {
+                break;
+            }
+            let _rewriting = lock(&self.rewriting);
+            let Some(id) = lock(&self.findings).suspects.pop_first() else { break };
+            let Some(table) = self.table(id) else { continue };
+            let is_known = lock(&self.findings).damaged.get(&id).is_some_and(Option::is_some);
+            if is_known {
+                continue;
+            }
+            let Err(error) = read_all(&table).map_err(failed(READ, &self.dir)) else { continue };
+            if !error.is_damage() {
+                return Err(error);
+            }
+            let hole = find_hole(&table);
+            tracing::error!(file = %table.path.display(), %error, has_lost_rows = hole.is_some(), "a table of the store is damaged; check the disk");
+            let findings = &mut *lock(&self.findings);
+            findings.count += u64::from(findings.damaged.insert(id, hole).is_none());
+        }
+        Ok(())
+    }
+
+    fn drop_hole(
+        &self,
+        table: &Table,
+        hole: Option<&Hole>,
+        give_up: impl Fn(&Hole) -> Result<bool, StoreError>,
+    ) -> Result<(), StoreError> {
+        let rewritten = self.rewrite(table, readable_rows(table, hole)).inspect_err(|_| {
+            // The cache may have hidden a part of the damage.
+            lock(&self.findings).damaged.insert(table.id(), find_hole(table));
+        })?;
+        if let Some(hole) = hole
+            && give_up(hole)?
+        {
+            self.keep(table).map_err(failed("write to", &self.dir))?;
+        }
+        match self.replace(&[rewritten])? {
+            true => Ok(()),
+            false => Err(failed("repair", &self.dir)(io::Error::other("a snapshot is being read from it"))),
+        }
+    }
+
+    fn keep(&self, table: &Table) -> io::Result<()> {
+        let dir = self.dir.join(DAMAGED);
+        std::fs::create_dir_all(&dir)?;
+        match std::fs::hard_link(&*table.path, dir.join(format!("{}.table", table.id()))) {
+            Err(error) if !matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) => {
+                Err(error)
+            }
+            _ => dir.ancestors().take(2).try_for_each(|dir| File::open(dir)?.sync_all()),
+        }
+    }
+}
+
+/// Reads every block of a table from its file.
+fn read_all(table: &Table) -> lsm_tree::Result<()> {
+    let cache = Arc::new(Cache::with_capacity_bytes(EXAMINATION_CACHE_BYTES));
+    let copy = Table::recover(table.path.to_path_buf(), table.checksum(), 0, 0, cache, None, true, true)?;
+    copy.iter().try_for_each(|row| {
+        let key = row?.key.user_key;
+        copy.get(&key, SeqNo::MAX, Bloom::get_hash(&key)).map(drop)
+    })
+}
+
+/// Reads a table from both ends, up to the first error. The hole includes the last keys that were read, since a key may have rows in
+/// two blocks.
+fn find_hole(table: &Table) -> Option<Hole> {
+    fn last_before_error(
+        rows: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
+        start: &[u8],
+    ) -> Option<Vec<u8>> {
+        let mut last = lsm_tree::Slice::from(start);
+        for row in rows {
+            let Ok(row) = row else { return Some(last.to_vec()) };
+            last = row.key.user_key;
+        }
+        None
+    }
+    let keys = &table.metadata.key_range;
+    let first = last_before_error(table.iter(), keys.min())?;
+    let last = last_before_error(table.iter().rev(), keys.max()).unwrap_or_else(|| keys.max().to_vec());
+    Some(Hole { last: last.max(first.clone()), first })
+}
+
+fn readable_rows<'a>(
+    table: &'a Table,
+    hole: Option<&'a Hole>,
+) -> Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>> + 'a> {
+    let Some(Hole { first, last }) = hole else { return Box::new(table.iter()) };
+    let keys = &table.metadata.key_range;
+    // Both stop at the hole's edge, and never read the block beyond it.
+    let before = (**keys.min() < first[..]).then(|| {
+        table.iter().take_while(|row| !row.as_ref().is_ok_and(|row| *row.key.user_key >= first[..]))
+    });
+    let behind = [&last[..], &[0]].concat();
+    let after = (**keys.max() > last[..])
+        .then(|| table.range((Bound::Included(behind.into()), Bound::<lsm_tree::Slice>::Unbounded)));
+    Box::new(before.into_iter().flatten().chain(after.into_iter().flatten()))
+}

@@ -1,0 +1,140 @@
+//! Returning the space of dead rows, a few tables at a time.
+//!
+//! A value is dead once a later row has its key, and a deletion once no earlier row has. So the values go first, from the oldest level
+//! up, and their deletions in the next round or cycle.
+
+use std::sync::atomic::Ordering;
+
+use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
+use lsm_tree::{AbstractTree, InternalValue, SeqNo, Table, TableId};
+
+use super::{Shared, Tree};
+use crate::StoreError;
+use crate::buffer::lock;
+use crate::error::{READ, failed};
+
+/// A table is rewritten if its dead rows are at least its size divided by this: when space is short, and when the store is quiet.
+const PRESSED_DIVISOR: u64 = 16;
+const QUIET_DIVISOR: u64 = 4;
+/// One cycle for the values, and one for their deletions.
+const QUIET_CYCLES: u32 = 2;
+/// A round examines at most this many tables, and ends by replacing those that it has rewritten.
+const ROUND_TABLES_MAX: usize = 16;
+/// How many rows of a table are looked up to estimate its dead part, unless it is compressed.
+const SAMPLES: u64 = 128;
+/// A smaller table frees no block.
+const TABLE_BYTES_MIN: u64 = 8 << 10;
+
+/// One pass over all tables.
+#[derive(Default)]
+pub(super) struct Cycle {
+    /// The tables that are left, with the next one last.
+    tables: Vec<TableId>,
+    /// The store's position when the pass began, if that makes another pass useless.
+    began_at: Option<SeqNo>,
+}
+
+impl Tree {
+    /// Rewrites the tables that are largely dead, with at most `bytes_max` of temporary files. Returns whether it has freed space, or
+    /// `None` if it could not finish.
+    pub(crate) fn reclaim(&self, bytes_max: u64) -> Result<Option<bool>, StoreError> {
+        let (shared, mut has_freed) = (&*self.shared, false);
+        shared.flush_all(&mut lock(&shared.journal))?;
+        for _ in 0..QUIET_CYCLES {
+            *lock(&shared.rewriting) = Cycle::default();
+            loop {
+                let Some(freed) = shared.reclaim_round(QUIET_DIVISOR, bytes_max)? else { return Ok(None) };
+                has_freed |= freed;
+                if lock(&shared.rewriting).tables.is_empty() {
+                    break;
+                }
+            }
+        }
+        Ok(Some(has_freed))
+    }
+}
+
+impl Shared {
+    /// Returns whether it has freed space.
+    pub(super) fn reclaim_under_pressure(&self) -> bool {
+        self.reclaim_round(PRESSED_DIVISOR, u64::MAX)
+            .inspect_err(|error| tracing::debug!(%error, "cannot reclaim space now"))
+            .is_ok_and(|freed| freed == Some(true))
+    }
+
+    /// Returns whether it has freed space, or `None` if there is nothing to do now.
+    fn reclaim_round(&self, divisor: u64, bytes_max: u64) -> Result<Option<bool>, StoreError> {
+        let (mut cycle, position) = (lock(&self.rewriting), self.visible.load(Ordering::Acquire));
+        if self.background.is_closed() || (cycle.tables.is_empty() && cycle.began_at == Some(position)) {
+            return Ok(None);
+        }
+        if cycle.tables.is_empty() {
+            let tables = self.lsm().current_version().iter_tables().map(Table::id).collect();
+            *cycle = Cycle { tables, began_at: Some(position) };
+        }
+        // Compactions wait, or they would take the same room and the same tables.
+        let alone = self.compacting.write();
+        let (mut room, mut rewritten) = (self.space.step_bytes_max().min(bytes_max), Vec::new());
+        let lent = self.space.lend(room);
+        for _ in 0..ROUND_TABLES_MAX {
+            let Some(id) = cycle.tables.pop() else { break };
+            let Some(table) = self.table(id).filter(|table| !self.is_unreadable(table)) else { continue };
+            let Some(live_bytes) = self.worthwhile_size(&table, divisor)? else { continue };
+            if live_bytes > room {
+                // Room that is added, or freed by this round, makes it worth another look.
+                cycle.began_at = None;
+                continue;
+            }
+            let rows = table.scan().map_err(failed(READ, &self.dir))?;
+            let live = rows.filter(|row| !row.as_ref().is_ok_and(|row| self.is_dead(row)));
+            let new = self.rewrite(&table, live).inspect_err(|_| cycle.began_at = None)?;
+            room = room.saturating_sub(new.bytes);
+            rewritten.push(new);
+        }
+        drop((lent, alone));
+        if rewritten.is_empty() {
+            return Ok(Some(false));
+        }
+        cycle.began_at = None;
+        Ok(self.replace(&rewritten)?.then_some(true))
+    }
+
+    pub(super) fn table(&self, id: TableId) -> Option<Table> {
+        self.lsm().current_version().iter_tables().find(|table| table.id() == id).cloned()
+    }
+
+    /// Estimates the size of a table without its dead rows, if that is enough of a gain.
+    fn worthwhile_size(&self, table: &Table, divisor: u64) -> Result<Option<u64>, StoreError> {
+        let file_bytes = table.metadata.file_size;
+        if file_bytes < TABLE_BYTES_MIN {
+            return Ok(None);
+        }
+        let estimate = || -> lsm_tree::Result<Option<u64>> {
+            let (mut all, mut dead, mut unsampled) = (1_u64, 0, 0);
+            for row in table.scan()? {
+                let row = row?;
+                unsampled += (row.key.user_key.len() + row.value.len()) as u64;
+                if unsampled >= file_bytes / SAMPLES {
+                    dead += if self.is_dead(&row) { unsampled } else { 0 };
+                    all += std::mem::take(&mut unsampled);
+                }
+            }
+            let live = u128::from(file_bytes) * u128::from(all - dead) / u128::from(all);
+            Ok((dead * divisor >= all).then_some(live as u64 + TABLE_BYTES_MIN))
+        };
+        estimate().map_err(failed(READ, &self.dir)).inspect_err(|_| self.suspect([table].into_iter()))
+    }
+
+    /// Whether no read can depend on a row. In doubt, it is alive.
+    fn is_dead(&self, row: &InternalValue) -> bool {
+        let (lsm, key) = (self.lsm(), &row.key.user_key);
+        if !row.is_tombstone() {
+            let latest = lsm.get_internal_entry(key, SeqNo::MAX);
+            return latest.is_ok_and(|latest| latest.is_none_or(|latest| latest.key.seqno > row.key.seqno));
+        }
+        let (version, hash) = (lsm.current_version(), Bloom::get_hash(key));
+        let runs = version.iter_levels().flat_map(|level| level.iter());
+        runs.filter_map(|run| run.get_for_key(key))
+            .all(|table| matches!(table.get(key, row.key.seqno, hash), Ok(None)))
+    }
+}

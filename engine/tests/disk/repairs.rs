@@ -1,0 +1,175 @@
+//! Stores that get past a full disk or damage without a restart.
+
+use logdrive::api::{Busy, DiskFault};
+use logdrive::node::LEVEL_WITH_LIMITS;
+
+use super::*;
+
+fn has_fault(cluster: &mut Cluster, node: u32, group: u64) -> Option<DiskFault> {
+    let slot = cluster.core(node).resolve(by_id(group))?;
+    cluster.core(node).apply_failure(slot)?.disk_fault()
+}
+
+fn scrubbed(mut setup: Setup) -> Setup {
+    setup.level = LEVEL_WITH_LIMITS;
+    setup.on_disk.as_mut().unwrap().scrub_interval = ms(500);
+    setup
+}
+
+#[test]
+fn a_full_store_resumes_and_applies_again_what_its_recovery_lost() {
+    for survivors in 0..4 {
+        let mut setup = Setup { groups: 2, ..on_disk(1) };
+        setup.on_disk.as_mut().unwrap().sync_interval = ms(5_000);
+        let mut cluster = started(setup);
+        let mut clients = [1, 2].map(|group| Client::new(&mut cluster, group));
+        cluster.run_for(ms(if survivors == 0 { 0 } else { 6_000 }));
+        (0..3).for_each(|key| clients.iter_mut().for_each(|client| client.write(&mut cluster, [key])));
+        let mut store = cluster.store(1);
+        (store.is_full, store.can_recover, store.survivors) = (true, true, survivors);
+        drop(store);
+        // Group 2 meets no failure, but loses commits too.
+        cluster.begin_put(1, 1, 99);
+        cluster.run_for(ms(2_000));
+        assert_eq!([1, 2].map(|group| has_fault(&mut cluster, 1, group)), [Some(DiskFault::Full), None]);
+        cluster.store(1).is_full = false;
+        cluster.run_for(ms(12_000));
+        assert_eq!(cluster.store(1).recoveries, 1);
+        for _ in 0..2 {
+            assert_eq!(cluster.count(1, 99), Ok(1));
+            for client in &mut clients {
+                client.verify(&mut cluster);
+                client.repeat(&mut cluster, 2);
+                client.write(&mut cluster, 0..3);
+            }
+            cluster.store(1).survivors = 0;
+            cluster.power_cycle();
+        }
+    }
+}
+
+#[test]
+fn a_failed_sync_is_followed_by_a_recovery_and_never_by_another_sync() {
+    let mut cluster = started(on_disk(1));
+    let mut client = Client::new(&mut cluster, 1);
+    cluster.run_for(ms(50));
+    cluster.store(1).failures.insert(b"sync".to_vec(), 1);
+    let syncs = cluster.store(1).syncs;
+    client.write(&mut cluster, [1]);
+    cluster.run_for(ms(2_000));
+    assert_eq!(has_fault(&mut cluster, 1, 1), Some(DiskFault::WriteFailed));
+    assert_eq!(cluster.store(1).syncs, syncs);
+    cluster.store(1).can_recover = true;
+    client.write(&mut cluster, [1]);
+    cluster.run_for(ms(50));
+    assert!(cluster.store(1).syncs > syncs);
+    cluster.power_cycle();
+    client.verify(&mut cluster);
+}
+
+#[test]
+fn a_load_that_met_a_full_disk_is_repeated_from_its_file() {
+    let (mut cluster, _) = with_member_behind(with_short_logs(3));
+    cluster.start_alone(3);
+    cluster.store(3).is_full = true;
+    cluster.store(3).can_recover = true;
+    [1, 2].into_iter().for_each(|other| cluster.connect(3, other));
+    cluster.run_for(ms(5_000));
+    assert!(cluster.failure(3, 1).unwrap().contains("cannot load the snapshot"));
+    cluster.store(3).is_full = false;
+    cluster.run_for(ms(1_000));
+    cluster.converge(1);
+    assert_eq!(cluster.core(3).snapshot_counters().installed, 1);
+}
+
+#[test]
+fn a_damaged_leader_hands_over_and_is_refilled_whether_or_not_the_group_writes() {
+    for (trailing, is_writing) in [(0, false), (0, true), (1_000, false), (1_000, true)] {
+        // Below that level, it takes a leader that has cut its log.
+        let mut setup =
+            if trailing == 0 { on_disk(3) } else { Setup { level: LEVEL_WITH_LIMITS, ..on_disk(3) } };
+        setup.settings.snapshots.keep_trailing_entries = trailing;
+        let mut cluster = started(setup);
+        let mut client = Client::new(&mut cluster, 1);
+        client.write(&mut cluster, 0..5);
+        cluster.store(2).damaged.insert(1);
+        client.verify(&mut cluster);
+        assert_ne!(cluster.leading(1), Some(2));
+        for step in 0..2_000_u32 {
+            if cluster.store(2).damaged.is_empty() {
+                break;
+            }
+            assert!(cluster.has_stored(2, 1), "the damaged data goes only for its replacement");
+            if is_writing {
+                client.write(&mut cluster, [(step % 5) as u8])
+            } else {
+                cluster.run_for(ms(10))
+            }
+            cluster.run_for(ms(1));
+        }
+        cluster.converge(1);
+        assert_eq!((cluster.core(2).snapshot_counters().installed, cluster.core(2).status().damaged), (1, 0));
+        cluster.power_cycle();
+        client.verify(&mut cluster);
+    }
+}
+
+#[test]
+fn the_scrub_finds_two_damaged_replicas_and_the_third_refills_them() {
+    let mut cluster = started(scrubbed(on_disk(3)));
+    let mut client = Client::new(&mut cluster, 1);
+    client.write(&mut cluster, 0..5);
+    cluster.run_for(ms(50));
+    cluster.kill(1);
+    [2, 3].into_iter().for_each(|node| _ = cluster.store(node).damaged.insert(1));
+    // Neither has a good copy, however long they wait.
+    cluster.run_for(ms(60_000));
+    for node in [2, 3] {
+        assert_eq!(cluster.core(node).health().store_damaged_groups, [1]);
+        assert!(cluster.has_stored(node, 1) && cluster.core(node).status().damaged == 1);
+    }
+    client.write(&mut cluster, 0..2);
+    cluster.start(1);
+    cluster.run_until(ms(60_000), |cluster| {
+        [2, 3].into_iter().all(|node| cluster.store(node).damaged.is_empty())
+    });
+    cluster.converge(1);
+    client.verify(&mut cluster);
+}
+
+#[test]
+fn a_crash_at_any_step_of_a_refill_loses_nothing() {
+    for fuse in (0..60).step_by(2) {
+        let mut cluster = started(scrubbed(on_disk(3)));
+        let mut client = Client::new(&mut cluster, 1);
+        client.write(&mut cluster, 0..3);
+        cluster.run_for(ms(50));
+        cluster.store(3).damaged.insert(1);
+        cluster.run_until(ms(2_000), |cluster| cluster.core(3).status().damaged == 1);
+        cluster.store(3).fuse = Some(fuse);
+        client.write(&mut cluster, 0..3);
+        cluster.run_until(ms(20_000), |cluster| cluster.store(3).damaged.is_empty());
+        cluster.run_for(ms(100));
+        cluster.store(3).fuse = None;
+        cluster.converge(1);
+    }
+}
+
+#[test]
+fn a_leader_accepts_no_more_at_once_than_its_store_has_room_for() {
+    let mut cluster = started(on_disk(1));
+    cluster.store(1).headroom_bytes = Some(1 << 20);
+    cluster.put(1, 1);
+    cluster.workers(1).stalled.insert(1);
+    let payload = &[&b"#\x01"[..], &[0; 10_000]].concat();
+    let tokens = [(); 20].map(|()| {
+        cluster.run_for(ms(5));
+        cluster.ask(1, |port, token| Event::Propose { port, token, slot: by_id(1), payload })
+    });
+    cluster.workers(1).stalled.clear();
+    let results = tokens.map(|token| cluster.wait(1, token).result);
+    assert!(results[..14].iter().all(Result::is_ok), "{results:?}");
+    assert!(
+        results[14..].iter().all(|result| matches!(result, Err(Error::Busy { why: Busy::ApplyQueue, .. })))
+    );
+}

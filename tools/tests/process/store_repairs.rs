@@ -1,0 +1,138 @@
+//! Stores on disk that fill up or are damaged, and get past it without an operator.
+
+use std::os::unix::fs::FileExt;
+
+use redis::Commands;
+
+use super::admin::{UNWELL, wait_for_output};
+use super::cluster::{Cluster, Node, Shape, edit, wait_for};
+use super::mounted::Mounted;
+use super::on_disk::{shape, start, value};
+use super::retry::retry;
+
+/// Nodes with the default reserve, each with its log and its store on one file system. `None` without root.
+fn on_small_disks(mib: &[u64]) -> Option<(Vec<Mounted>, Cluster)> {
+    let mut cluster = Cluster::prepare(shape(mib.len() as u32));
+    let mut disks = Vec::new();
+    for (node, mib) in cluster.nodes.iter().zip(mib) {
+        edit(&node.config, "reserve_bytes = 0\n", "");
+        edit(&node.config, "budget_bytes = \"16 MiB\"", "budget_bytes = \"6 MiB\"");
+        disks.push(Mounted::new(&node.dir, mib << 20)?);
+    }
+    start(&mut cluster.nodes, true);
+    Some((disks, cluster))
+}
+
+/// Writes keys from `first` on until that is refused, and returns the first that was not written.
+fn fill(cluster: &Cluster, first: u64) -> u64 {
+    let mut client = cluster.client();
+    let is_refused = |n: &u64| {
+        retry("a write or its refusal", || match client.set::<_, _, ()>(n, value(*n)) {
+            Err(error) if error.code() == Some("OUTOFSPACE") => Ok(true),
+            written => written.map(|()| false),
+        })
+    };
+    (first..first + 2_000).find(is_refused).expect("the disks are smaller")
+}
+
+fn has_failed(node: &Node) -> bool {
+    node.stderr().contains("the disk is full")
+}
+
+#[test]
+fn a_store_that_its_data_has_filled_takes_writes_again_after_deletes_or_a_flush() {
+    let Some((_disks, cluster)) = on_small_disks(&[64]) else { return };
+    let (mut client, full) = (cluster.client(), fill(&cluster, 0));
+    assert!(full > 300, "only {full} keys fit");
+    for n in 0..full {
+        assert!(client.get::<_, Vec<u8>>(n).unwrap() == value(n));
+        if n % 3 == 0 {
+            client.del::<_, ()>(n).unwrap();
+        }
+    }
+    let mut next = full;
+    wait_for("room for most of what was deleted", || {
+        next = fill(&cluster, next);
+        (next > full + full / 5).then_some(())
+    });
+    redis::cmd("FLUSHALL").exec(&mut cluster.nodes[0].connect().unwrap()).unwrap();
+    (0..full / 2).for_each(|n| retry("a write", || client.set(n, value(n))));
+    assert!(!has_failed(&cluster.nodes[0]), "{}", cluster.nodes[0].stderr());
+}
+
+#[test]
+fn a_follower_with_less_room_catches_up_after_deletes() {
+    let Some((_disks, cluster)) = on_small_disks(&[128, 128, 40]) else { return };
+    let (mut client, mut keys) = (cluster.client(), 0..);
+    while !has_failed(&cluster.nodes[2]) {
+        keys.by_ref().take(20).for_each(|n| retry("a write", || client.set(n, value(n))));
+    }
+    (0..keys.start).filter(|n| n % 20 > 0).for_each(|n| retry("a delete", || client.del(n)));
+    cluster.wait_for_equal_digests();
+}
+
+#[test]
+fn a_store_that_met_a_full_disk_resumes_when_space_returns() {
+    let mut cluster = Cluster::prepare(shape(1));
+    start(&mut cluster.nodes, true);
+    cluster.nodes[0].stop();
+    // Only the store is on the small disk.
+    let store = cluster.nodes[0].dir.join("store");
+    let old = store.with_extension("old");
+    std::fs::rename(&store, &old).unwrap();
+    let Some(disk) = Mounted::new(&store, 32 << 20) else { return };
+    assert!(
+        std::process::Command::new("cp")
+            .arg("-a")
+            .args([old.join("tree"), store])
+            .status()
+            .unwrap()
+            .success()
+    );
+    start(&mut cluster.nodes, false);
+    let (mut client, mut written) = (cluster.client(), 0);
+    let mut plain = cluster.nodes[0].connect().unwrap();
+    retry("a write", || client.set::<_, _, ()>("before", 1));
+    let refusal = wait_for("a refusal", || {
+        disk.fill();
+        let error = plain.set::<_, _, ()>(written, value(written)).inspect(|()| written += 1).err()?;
+        assert!(!error.to_string().contains(old.parent().unwrap().to_str().unwrap()), "{error}");
+        (error.code() == Some("OUTOFSPACE")).then_some(error)
+    });
+    assert!(refusal.to_string().contains("disk is full"), "{refusal}");
+    disk.make_room();
+    (written..written + 20).for_each(|n| retry("a write", || client.set(n, value(n))));
+    for _ in 0..2 {
+        let mut client = cluster.client();
+        assert!((0..written + 20).all(|n| retry("a read", || client.get::<_, Vec<u8>>(n)) == value(n)));
+        cluster.nodes[0].kill();
+        start(&mut cluster.nodes, false);
+    }
+    cluster.nodes[0].kill();
+}
+
+#[test]
+fn a_flipped_bit_is_reported_and_its_group_is_refilled() {
+    let mut cluster = Cluster::start(Shape { groups: 1, ..shape(3) });
+    let mut client = cluster.client();
+    (0..30).for_each(|n| retry("a write", || client.set(n, value(n))));
+    cluster.wait_for_equal_digests();
+    // Two nodes, so that one of them may lead, and each has another block damaged.
+    for (at, node) in cluster.nodes[..2].iter_mut().enumerate() {
+        node.stop();
+        let tables = node.dir.join("store/tree/keyspaces/1/tables").read_dir().unwrap();
+        let largest = tables.flatten().max_by_key(|file| file.metadata().unwrap().len()).unwrap();
+        let file = std::fs::File::options().read(true).write(true).open(largest.path()).unwrap();
+        let (mut byte, offset) = ([0], 100_000 * (1 + at as u64));
+        file.read_exact_at(&mut byte, offset).unwrap();
+        file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
+    }
+    start(&mut cluster.nodes[..2], false);
+    let mut client = cluster.client();
+    assert!((0..30).all(|n| retry("a read", || client.get::<_, Vec<u8>>(n)) == value(n)));
+    for node in &cluster.nodes[..2] {
+        wait_for("a refill", || node.stderr().contains("refilling the group").then_some(()));
+    }
+    cluster.wait_for_equal_digests();
+    wait_for_output(&cluster.nodes[0], &["doctor"], UNWELL, &["1 damaged file"]);
+}
