@@ -40,6 +40,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.requests.expire_doubts(&mut self.parts.groups, &self.raft, self.parts.now);
         self.expire_stalled_reads();
         self.watch_shortage();
+        self.watch_shrinkage();
         self.poll_snapshots();
         if self.disk.is_some() {
             self.dispatch_disk_jobs();

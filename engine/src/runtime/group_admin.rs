@@ -93,8 +93,8 @@ impl Engine {
 
     /// Tells the engine how much more state this node can hold, in the units of
     /// [`StateMachine::state_bytes`](crate::api::StateMachine::state_bytes). Snapshots that do not fit are then refused, and from cluster
-    /// level 6 on so are splits and moves. By default there is no limit. The cores call `gauge` while such work is under way, so it
-    /// must be quick.
+    /// level 6 on so are splits and moves. Groups that have shrunk take snapshots early enough for a restart to fit. By default
+    /// there is no limit. The cores call `gauge` often, so it must be quick.
     pub fn set_state_room(&self, gauge: impl Fn() -> StateRoom + Send + 'static) {
         self.node.registry.set_state_room(gauge);
     }

@@ -9,6 +9,7 @@ use rustix::process::Signal;
 use super::admin::say;
 use super::cluster::{Cluster, Node, Shape, now, patience, wait_for};
 use super::mounted::Mounted;
+use super::placement::{done, key_in};
 use super::retry::{RetryingClient, retry};
 
 const MIB: u64 = 1 << 20;
@@ -194,4 +195,30 @@ fn keys_in_memory_fill_the_memory_limit() {
         let peak = node.peak_resident_bytes();
         assert!(peak <= MEMORY_BYTES_MAX * 115 / 100, "node {} took {} MiB", node.id, peak / MIB);
     });
+}
+
+#[test]
+fn restart_fits_after_groups_took_turns_at_filling_the_memory() {
+    let more = "[clients]\nmemory_bytes_max = \"256 MiB\"\n";
+    let mut cluster = Cluster::start(Shape { nodes: 1, groups: 4, more, ..Shape::default() });
+    let mut client = cluster.client();
+    let mut fill = |group: u64| {
+        retry("a flush", || cmd("FLUSHALL").exec(&mut client));
+        for n in 0..40 {
+            let key = format!("{{{}}}{n}", key_in(group, 4));
+            retry("room", || client.setrange::<_, _, ()>(&key, 4 * MIB as isize - 1, "x"));
+        }
+    };
+    // Two groups have their peak in a snapshot. The third has it in the log, three times.
+    for group in 0..2 {
+        fill(group);
+        done(&cluster, &format!("group snapshot {}", group + 1));
+    }
+    [2, 2, 2].into_iter().for_each(fill);
+    cluster.nodes[0].signal(Signal::KILL);
+    cluster.nodes[0].wait_end();
+    start(&mut cluster, false);
+    assert_eq!(retry("a count", || cmd("DBSIZE").query::<u64>(&mut cluster.client())), 40);
+    let peak = cluster.nodes[0].peak_resident_bytes();
+    assert!(peak <= MEMORY_BYTES_MAX * 115 / 100, "the restart took {} MiB", peak / MIB);
 }

@@ -15,7 +15,7 @@ use crate::ids::{CoreId, GROUP_ID_MAX};
 /// cores from using one id for different groups.
 #[derive(Debug)]
 pub struct GroupRegistry {
-    cores: u16,
+    pub(crate) cores: u16,
     configured: u64,
     stripes: Vec<Stripe>,
     pub(in crate::core) room: NodeRoom,

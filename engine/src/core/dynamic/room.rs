@@ -188,6 +188,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         ledger.measure().brief_bytes.saturating_sub(ledger.claimed().owed)
     }
 
+    /// This core's share of the node's room, if that has a limit.
+    pub(in crate::core) fn room_per_core(&self) -> Option<u64> {
+        let (registry, ledger) = (&self.dynamic.registry, self.dynamic.registry.room.lock());
+        ledger.gauge.as_ref().map(|gauge| gauge().brief_bytes / u64::from(registry.cores))
+    }
+
     /// Ends the leases that have run out, and asks for the snapshots that are owed.
     pub(super) fn poll_claims(&mut self) {
         if self.dynamic.claims.is_empty() {

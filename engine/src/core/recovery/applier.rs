@@ -18,6 +18,8 @@ use crate::wire::EntryKind;
 const CALL_BYTES: usize = 64 << 10;
 /// An entry's size for that limit, in addition to its payload.
 const ENTRY_BYTES: usize = 64;
+/// The most calls of [`StateMachine::tidy`] after one call that applies entries.
+const TIDY_CALLS_MAX: usize = 1 << 10;
 
 /// The state machine during recovery, and the entries that wait to be applied.
 pub(super) struct Applier<M> {
@@ -40,6 +42,8 @@ pub(super) struct Applier<M> {
     pub(super) seeds: BTreeMap<u32, Seed>,
     pub(super) leftovers: Leftovers,
     pub(super) suspects: Suspects,
+    /// By slot: the largest state that entries were applied to.
+    pub(super) peaks: Vec<u64>,
     /// For the entry that is being pushed.
     care: Care,
 }
@@ -61,6 +65,7 @@ impl<M: StateMachine> Applier<M> {
             seeds: BTreeMap::new(),
             leftovers: Leftovers::default(),
             suspects: Suspects::default(),
+            peaks: Vec::new(),
             care: Care::Shared,
         }
     }
@@ -157,6 +162,7 @@ impl<M: StateMachine> Applier<M> {
         self.seeds.remove(&slot);
         self.leftovers.forget(slot);
         self.flush(ids);
+        self.peaks.get_mut(slot as usize).into_iter().for_each(|peak| *peak = 0);
         if self.panicked.is_some() {
             return;
         }
@@ -182,6 +188,7 @@ impl<M: StateMachine> Applier<M> {
     /// One call of the state machine.
     fn apply(&mut self, entries: &[ApplyEntry<'_>]) {
         if let (Some(first), Some(last), None) = (entries.first(), entries.last(), &self.panicked) {
+            self.note_peaks(entries);
             let is_one_group = entries.iter().all(|entry| entry.slot == first.slot);
             let marked = Entries { group: first.group, first: first.index.0, last: last.index.0 };
             let call = self.suspects.marker.begin(is_one_group.then_some(marked), self.care);
@@ -210,5 +217,15 @@ impl<M: StateMachine> Applier<M> {
         }
         self.applied += entries.len() as u64;
         self.replies.clear();
+        // Otherwise, everything that the log deletes would stay in memory until its end.
+        (0..TIDY_CALLS_MAX).take_while(|_| self.machine.tidy()).for_each(drop);
+    }
+
+    fn note_peaks(&mut self, entries: &[ApplyEntry<'_>]) {
+        for slot in entries.chunk_by(|one, next| one.slot == next.slot).map(|run| run[0].slot) {
+            let at = slot as usize;
+            self.peaks.resize(self.peaks.len().max(at + 1), 0);
+            self.peaks[at] = self.peaks[at].max(self.machine.state_bytes(slot));
+        }
     }
 }

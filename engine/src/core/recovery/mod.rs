@@ -54,6 +54,8 @@ pub(super) struct Recovered<D: Disk, M> {
     pub(super) has_panicked: bool,
     /// The seeds of the latest splits, by the slot of the parent.
     pub(super) seeds: BTreeMap<u32, Seed>,
+    /// By slot: the largest state that entries were applied to.
+    pub(super) peaks: Vec<u64>,
     /// Splits that were called off, and whose children may still have replicas.
     pub(super) cancelled: Vec<Reservation>,
     /// The log may have lost every record of some group.
@@ -127,7 +129,7 @@ pub(super) fn recover<D: Disk, M: StateMachine>(
     let states = states.collect();
     let groups = Groups::new(now, table, states);
     let mut log = Log::new(wal, &groups, replayed.iter().map(|group| group.generation).collect(), settings);
-    let Applier { machine, sessions, applied, seeds, leftovers, .. } = applier;
+    let Applier { machine, sessions, applied, seeds, peaks, leftovers, .. } = applier;
     log.discard_superseded(&groups, leftovers.superseded);
     Ok(Recovered {
         groups,
@@ -140,6 +142,7 @@ pub(super) fn recover<D: Disk, M: StateMachine>(
         applied,
         has_panicked,
         seeds,
+        peaks,
         cancelled: leftovers.cancelled,
         has_unknown_losses,
     })

@@ -51,6 +51,8 @@ struct GroupSnapshots {
     measured: Option<(LogIndex, u64)>,
     /// The same size for the snapshot being written.
     frozen_bytes: u64,
+    /// The largest size that was seen since the newest snapshot.
+    peak_bytes: u64,
     /// When it became durable; `None` if that was before the core opened.
     at: Option<Moment>,
     /// Approximate bytes of the entries applied after it.
@@ -109,6 +111,8 @@ pub(super) struct Snapshots<D: Disk, M: StateMachine> {
     ended_lives: Vec<(GroupId, u32, Ticket)>,
     /// When to check next whether the log is half full.
     next_reclaim: Moment,
+    /// When to look next for groups that have shrunk, and the count of applied entries at the last look.
+    shrinkage_check: (Moment, u64),
     /// Spreads the groups' thresholds.
     seed: u64,
     /// The base-2 logarithm of the number of entries between two checks of a group's growth.
@@ -178,6 +182,7 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
             transfers: Transfers::new(settings.snapshots.transfer_bytes_per_s),
             stored: StoreWork::default(),
             next_reclaim: Moment(0),
+            shrinkage_check: (Moment(0), 0),
             seed,
             check_shift: check_shift(settings.snapshots.every_entries),
             counters: SnapshotCounters::default(),

@@ -353,6 +353,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         (state.index, state.file_bytes, state.at) = (meta.index, file_bytes, Some(self.parts.now));
         (state.membership_index, state.membership) = (meta.membership_index, meta.membership);
         (state.log_bytes, state.failure, state.refusal) = (0, None, None);
+        state.peak_bytes = self.machine.state_bytes(slot);
         self.answer_waiters(slot, Ok(meta.index));
         self.guard.resume(&mut self.parts.groups, slot);
         if self.raft[at].applicable() > meta.index {

@@ -5,6 +5,7 @@
 //! | `lifecycle` | the entry points: opening, each turn, events of the store, resetting a group |
 //! | `triggers` | which group needs a snapshot, and when |
 //! | `disk_space` | keeping room for the snapshots that free the disk |
+//! | `shrinkage` | snapshots of groups that have shrunk, so that a restart fits in memory |
 //! | `slices` | dividing the work on a file into slices |
 //! | `writing` | from the frozen state to the durable file; log compaction |
 //! | `install` | replacing a group's log and state with a received file |
@@ -31,6 +32,7 @@ mod retention;
 mod seed;
 mod send;
 mod send_queue;
+mod shrinkage;
 mod slices;
 mod store_sync;
 mod transfer;

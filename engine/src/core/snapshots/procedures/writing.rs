@@ -134,6 +134,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             (state.index, state.file_bytes, state.at) = (index, file_bytes, Some(self.parts.now));
             state.log_bytes = state.log_bytes.saturating_sub(writing.log_bytes);
             state.measured = Some((index, state.frozen_bytes));
+            state.peak_bytes = state.frozen_bytes;
         }
         self.compact_log(slot);
         self.maybe_log_full(slot);

@@ -1,0 +1,64 @@
+//! Keeping a restart within the node's memory.
+//!
+//! A restart loads each group's snapshot and replays its log, so the group passes through the largest state that it has had since the
+//! snapshot. Other groups may have taken the memory that it freed, and they load theirs at the same time. So groups that have shrunk take
+//! a snapshot before the difference exceeds the node's room.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use logdrive_wal::Disk;
+
+use crate::api::StateMachine;
+use crate::core::state::Core;
+
+/// The least time between two checks. Each group adds to it, so that measuring takes a small share of the core.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+const CHECK_INTERVAL_PER_GROUP: Duration = Duration::from_micros(50);
+/// A group must have shrunk by its present size divided by this. That bounds the bytes written for each byte deleted.
+const SHRINKAGE_DIVISOR: u64 = 16;
+/// The most groups that one check queues.
+const SNAPSHOTS_MAX: usize = 256;
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Records the largest state of each group during recovery, by slot.
+    pub(in crate::core) fn note_peaks(&mut self, peaks: &[u64]) {
+        self.snapshots.groups.iter_mut().zip(peaks).for_each(|(group, peak)| group.peak_bytes = *peak);
+    }
+
+    #[inline]
+    pub(in crate::core) fn watch_shrinkage(&mut self) {
+        let (next, applied) = self.snapshots.shrinkage_check;
+        if self.parts.now >= next && self.parts.counters.applied != applied {
+            self.check_shrinkage();
+        }
+    }
+
+    #[cold]
+    fn check_shrinkage(&mut self) {
+        let interval = CHECK_INTERVAL + CHECK_INTERVAL_PER_GROUP * self.raft.len() as u32;
+        self.snapshots.shrinkage_check = (self.parts.now.after(interval), self.parts.counters.applied);
+        if self.disk.is_some() || self.parts.settings.snapshots.are_on_order_only() {
+            return;
+        }
+        let Some(room) = self.room_per_core() else { return };
+        let (mut total, mut shrunk) = (0_u64, Vec::new());
+        for slot in 0..self.raft.len() as u32 {
+            let state = &mut self.snapshots.groups[slot as usize];
+            if self.parts.groups[slot].applied <= state.index || self.guard.is_behind(slot) {
+                continue;
+            }
+            let bytes = self.machine.state_bytes(slot);
+            state.peak_bytes = state.peak_bytes.max(bytes);
+            let by = state.peak_bytes - bytes;
+            total = total.saturating_add(by);
+            if by > bytes / SHRINKAGE_DIVISOR && !state.is_busy && !state.is_due {
+                shrunk.push((Reverse(by), slot));
+            }
+        }
+        if total > room / 2 {
+            shrunk.sort_unstable();
+            shrunk.into_iter().take(SNAPSHOTS_MAX).for_each(|(_, slot)| self.want_snapshot(slot, false));
+        }
+    }
+}
