@@ -185,8 +185,8 @@ pub(crate) fn group_problem(clock: &ClockStatus) -> Option<String> {
 fn span(millis: u64) -> String {
     match millis {
         ..10_000 => format!("{millis} ms"),
-        ..600_000 => format!("{} s", millis / 1_000),
-        ..7_200_000 => format!("{} min", millis / 60_000),
+        10_000..600_000 => format!("{} s", millis / 1_000),
+        600_000..7_200_000 => format!("{} min", millis / 60_000),
         _ => format!("{:.1} h", millis as f64 / 3.6e6),
     }
 }

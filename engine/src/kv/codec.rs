@@ -16,7 +16,7 @@
 //!   [`StateMachine::time_at`](crate::api::StateMachine::time_at).
 //! - Version 3 (since 1832d61) needs level 3. It has transactions and the collection operations numbered in
 //!   [`Operation`].
-//! - Version 4 (since COMMIT) needs level 6. It is version 3 with [limits](super::limit_entry). In place of the flags, it has the
+//! - Version 4 (since 3f80705) needs level 6. It is version 3 with [limits](super::limit_entry). In place of the flags, it has the
 //!   memory that the entry may take: `(8 + n % 8) << (n / 8)` bytes. The steps of a transaction never have this version.
 //!
 //! A transaction is operation 0 of version 3. Its first string holds pairs of strings: each watched key and
@@ -59,7 +59,7 @@ const TRANSACTION: u8 = 0;
 const FLAG_IF_ABSENT: u8 = 1;
 const FLAG_IF_PRESENT: u8 = 2;
 const FLAG_GET: u8 = 4;
-/// Makes [`TIME`] a correction, from cluster level 6 on (since COMMIT).
+/// Makes [`TIME`] a correction, from cluster level 6 on (since 5ad0fa5).
 const FLAG_CORRECTION: u8 = 1;
 
 /// A write to one group, with the semantics of the named Redis command. All keys must belong to that group.

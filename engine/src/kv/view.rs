@@ -37,7 +37,7 @@
 //! state     in version 1, 2 or 3, with its own header
 //! ```
 //!
-//! Version 5 (since COMMIT, cluster level 6) is written for a group whose clock was corrected. The clock and the expiry times in its
+//! Version 5 (since 5ad0fa5, cluster level 6) is written for a group whose clock was corrected. The clock and the expiry times in its
 //! state are ahead of the time of day by the offset, which the digest covers:
 //!
 //! ```text

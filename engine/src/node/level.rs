@@ -7,12 +7,9 @@
 //! - Level 4 adds groups that are created, moved, split and removed at run time.
 //! - Level 5 ([`LEVEL_WITH_FORWARDING`]) ensures that every node takes requests that others forward to it. It also adds
 //!   bulletins, the catalog, and lists of more than 64 added nodes.
-//! - Level 6 ([`LEVEL_WITH_LIMITS`]) bounds what one entry can cost the replicas that apply it.
-//!   Key-value entries may be [limited](crate::kv::limit_entry), and the store on disk keeps collections as trees.
-//!   Large replies in one session no longer end others.
-//!   Splits and moves ask nodes for room, splits queue in the catalog, and stalled operations show why and end.
-//!   A group's clock can be corrected.
-//!   A member whose store is damaged or full can also ask its leader for a snapshot.
+//! - Level 6 ([`LEVEL_WITH_LIMITS`]) bounds what replicas spend. It adds [limited](crate::kv::limit_entry) key-value entries,
+//!   collections as trees on disk, a pool for the replies of sessions, room for splits and moves, an end for stalled operations,
+//!   corrections of a group's clock, and snapshots on request for a store that is damaged or full.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through
 //! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.

@@ -21,7 +21,7 @@
 //! | `identity` | 3 | 1a3a87b, at level 2 | the cluster level |
 //! | `nodes` | 2 | 1a3a87b, at level 2 | address versions and hints |
 //! | `nodes` | 3 | 766872d, at level 3 | removed nodes; from level 5, more than 64 added ones |
-//! | `applying` | 1 | COMMIT, at any level; older builds ignore it, and it may be deleted while the node is down | |
+//! | `applying` | 1 | e4f0a67, at any level; older builds ignore it, and it may be deleted while the node is down | |
 //!
 //! The cluster level (`level.rs`) selects the versions to write, so a node can roll back to its previous
 //! build until the cluster is upgraded.

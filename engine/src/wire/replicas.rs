@@ -16,7 +16,7 @@
 //!
 //! From version 5, a record of kind 0 with data holds a message about a dynamic group (`groups.rs`). Its slot is 2^32 - 1.
 //! From version 6, such a record without data is `Idle`: the number is 1 if the sender does not need the link, and otherwise 0.
-//! From version 7 (commit COMMIT), a record of kind 1 with that slot is `Clock`. The number is the generation, and the data is the
+//! From version 7 (commit 5ad0fa5), a record of kind 1 with that slot is `Clock`. The number is the generation, and the data is the
 //! system clock's distance (i64) and a byte that is 1 while the sender is starting. A pulse without it has the default state.
 //!
 //! # Addressing

@@ -17,7 +17,8 @@ pub const VERSION_MIN: u16 = 2;
 ///   without a replica.
 /// - Version 5 (commit 8cc5c81) identifies builds that support cluster level 4, and adds messages about dynamic groups.
 /// - Version 6 identifies builds that support cluster level 5 and take forwarded requests. Unused links go quiet.
-/// - Version 7 identifies builds that support cluster level 6. Pulses report a shortage of memory or disk.
+/// - Version 7 (commit bd2c471) identifies builds that support cluster level 6. Pulses report a shortage of memory or disk, and come
+///   with the state of the sender's clock.
 pub const VERSION_MAX: u16 = 7;
 
 /// The first version with replica updates.
