@@ -202,7 +202,7 @@ fn restart_fits_after_groups_took_turns_at_filling_the_memory() {
     let more = "[clients]\nmemory_bytes_max = \"256 MiB\"\n";
     let mut cluster = Cluster::start(Shape { nodes: 1, groups: 4, more, ..Shape::default() });
     let mut client = cluster.client();
-    let mut fill = |group: u64| {
+    let mut fill = |group: usize| {
         retry("a flush", || cmd("FLUSHALL").exec(&mut client));
         for n in 0..40 {
             let key = format!("{{{}}}{n}", key_in(group, 4));
