@@ -14,7 +14,7 @@ use super::encoding::Strings;
 use super::entry::{Keyspace, Step};
 use super::execute::KEY_BYTES_MAX;
 use super::keys;
-use super::operations::{KEYS_BYTES_MAX, OBJECT_BYTES_MAX, Operation};
+use super::operations::{KEYS_BYTES_MAX, OBJECT_BYTES_MAX, Operation, range_size};
 use super::query::AnyQueryView;
 use super::record::{Content, Record};
 use super::reply::Failure;
@@ -23,14 +23,16 @@ use super::reply::Failure;
 /// It suffices for the largest ZUNIONSTORE.
 pub const ENTRY_MEMORY_BYTES_MAX: u64 = (KEYS_BYTES_MAX + 2 * OBJECT_BYTES_MAX) as u64;
 
-/// The most work of a limited entry, in bytes of strings that are read or copied.
+/// The most work of a limited entry, in bytes of collections that are searched from end to end.
 const WORK_MAX: u64 = 1 << 30;
 /// One command has limits of its own, and leaves the others this much.
 const COMMAND_WORK_MAX: u64 = WORK_MAX / 4 * 3;
 /// A scan stops after about this much.
 const SCAN_WORK_MAX: u64 = 16 << 20;
-/// The work per byte of a collection that is examined item by item.
+/// The work per byte of a collection whose items are looked up in another.
 const ITEM_WORK: u64 = 4;
+/// Copying this many bytes of a string is one unit of work.
+const STRING_BYTES_PER_WORK: u64 = 4;
 
 /// What a change to one item rewrites, and what an item takes beyond its own bytes.
 const PART_BYTES: u64 = 2 << 10;
@@ -63,12 +65,14 @@ pub(super) fn check<K: Keyspace>(
     command: AnyCommandView<'_>,
     allowance: u64,
 ) -> Result<Result<(), Failure>, K::Error> {
-    let mut cost = Cost { keys, bounds: BTreeMap::new(), work: 0, built: 0, examined: 0 };
+    let mut cost = Cost { keys, bounds: BTreeMap::new(), work: 0, built: 0, examined: 0, searched: 0 };
     cost.command(command)?;
-    let memory = cost.built + cost.examined;
+    let memory = cost.built + cost.examined.max(cost.searched);
+    // Work on one collection needs no allowance, as for an entry without limits. A full node must be able to trim it.
+    let edited = cost.bounds.values().map(|bound| bound.edited).max().unwrap_or(0);
     Ok(match () {
         _ if cost.work > WORK_MAX || memory > ENTRY_MEMORY_BYTES_MAX => Err(Failure::EntryTooLarge),
-        _ if memory > allowance => Err(Failure::NoRoom),
+        _ if cost.built - edited + cost.examined > allowance => Err(Failure::NoRoom),
         _ => Ok(()),
     })
 }
@@ -79,8 +83,9 @@ struct Cost<'k, 'a, K> {
     work: u64,
     /// The bytes that are held until the entry ends.
     built: u64,
-    /// The most bytes that one command holds besides.
+    /// The most bytes that one command holds besides: to combine collections, and to search one.
     examined: u64,
+    searched: u64,
 }
 
 /// A key after the steps so far, whichever of them succeed.
@@ -89,6 +94,10 @@ struct Bound {
     size: Size,
     /// How much of the value is counted as built. Rewriting it again takes no more memory.
     rewritten: u64,
+    /// What edits of the collection have added to `built`.
+    edited: u64,
+    /// An earlier step may have changed the collection.
+    is_changed: bool,
 }
 
 impl<'a, K: Keyspace> Cost<'_, 'a, K> {
@@ -141,15 +150,15 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
     fn read(&mut self, key: &'a [u8]) -> Result<&mut Bound, K::Error> {
         let is_wanted = self.work <= WORK_MAX && !self.bounds.contains_key(key);
         let size = if is_wanted { self.keys.size(key)? } else { Size::default() };
-        let bound = self.bounds.entry(key).or_insert(Bound { size, rewritten: 0 });
-        self.work += bound.size.string;
+        let bound = self.bounds.entry(key).or_insert(Bound { size, ..Bound::default() });
+        self.work += bound.size.string / STRING_BYTES_PER_WORK;
         Ok(bound)
     }
 
     /// Dropping a value is free: it was paid for when it was written, and a full node must be able to delete.
     fn replace(&mut self, key: &'a [u8], value: &[u8]) {
         let size = Size { string: value.len() as u64, collection: 0 };
-        self.bounds.insert(key, Bound { size, rewritten: 0 });
+        self.bounds.insert(key, Bound { size, is_changed: true, ..Bound::default() });
     }
 
     fn may_set(&mut self, key: &'a [u8], value: &[u8]) -> Result<(), K::Error> {
@@ -175,6 +184,15 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
         })?;
         // A sorted set holds each member twice.
         let copies = if operation.name().starts_with('z') { 2 } else { 1 };
+        if let (ZRangeStore, [_, (source, bytes)]) = (operation, &mut named[..])
+            && !self.bounds[source].is_changed
+            && self.work <= WORK_MAX
+        {
+            let arguments: Vec<_> = arguments.clone().collect();
+            let range = self.keys.with_collection(source, |table| range_size(table, &arguments))?;
+            *bytes =
+                range.map_or(*bytes, |(members, names)| (names + members * ITEM_OVERHEAD_BYTES).min(*bytes));
+        }
         match (operation, &named[..]) {
             (_, [(destination, _), sources @ ..]) if operation.is_store() => {
                 let (mut sizes, sum) = (sources.iter().map(|(_, bytes)| *bytes), self.examine(sources));
@@ -186,13 +204,17 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
                 let result = result.unwrap_or(0).min(OBJECT_BYTES_MAX as u64);
                 self.built += copies * result;
                 let bound = self.bounds.entry(destination).or_default();
-                bound.size.collection = bound.size.collection.max(result);
+                (bound.size.collection, bound.is_changed) = (bound.size.collection.max(result), true);
             }
             (HScan | SScan | ZScan, [(_, bytes)]) => {
                 let pattern = arguments.clone().skip(1).map(|text| text.len() as u64).sum::<u64>();
                 self.work += (bytes * pattern).min(SCAN_WORK_MAX);
             }
-            _ if operation.is_long_read() || matches!(operation, LRem | LInsert) => _ = self.examine(&named),
+            (LPos | LRem | LInsert, [(_, bytes)]) => {
+                self.work += bytes;
+                self.searched = self.searched.max(*bytes);
+            }
+            _ if operation.is_long_read() => _ = self.examine(&named),
             _ => {}
         }
         if operation.is_write() && !operation.is_store() {
@@ -221,13 +243,13 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
         use Operation::*;
         let items = arguments.clone().count() as u64;
         let mut added = arguments.clone().map(|text| text.len() as u64 + ITEM_OVERHEAD_BYTES).sum::<u64>();
+        let count = arguments.clone().skip(1).last().and_then(integer).unwrap_or(1);
         for (key, bytes) in named {
             let touched = match operation {
                 LRem | ZRemRangeByRank | ZRemRangeByScore | ZRemRangeByLex => *bytes,
                 LTrim => bytes / DELETION_RATIO,
                 LMove | RPopLPush => KEY_BYTES_MAX as u64,
                 SPop | LPop | RPop | LMPop | ZPopMin | ZPopMax | ZMPop => {
-                    let count = arguments.clone().skip(1).last().and_then(integer).unwrap_or(1);
                     let touched = count.unsigned_abs().saturating_mul(PART_BYTES).min(*bytes);
                     // A pop whose reply is too large removes nothing, so it can be repeated.
                     self.work += touched;
@@ -238,6 +260,7 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
             let bound = self.bounds.entry(key).or_default();
             let rewritten = bound.rewrite(touched, *bytes);
             bound.size.collection = (bytes + added).min(OBJECT_BYTES_MAX as u64);
+            (bound.edited, bound.is_changed) = (bound.edited + copies * rewritten, true);
             self.built += copies * rewritten;
             if matches!(operation, LMove | RPopLPush) {
                 added += rewritten;

@@ -32,7 +32,8 @@ pub struct Draft<'a> {
 impl<'a> Draft<'a> {
     pub(super) fn new(group: &'a Table, time: u64, seed: u64) -> Draft<'a> {
         let mut copy = Table::default();
-        copy.begin(group.index() + 1, false);
+        // The entry that it leads to is limited.
+        copy.begin(group.index() + 1, true);
         copy.set_clock(group.group_clock().advanced(time));
         Draft {
             group,

@@ -28,6 +28,8 @@ pub(super) trait Keyspace {
     /// The group's state, with or without its keys.
     fn table(&self) -> &Table;
     fn size(&mut self, key: &[u8]) -> Result<Size, Self::Error>;
+    /// Passes `look` a table that has the key if it is a collection.
+    fn with_collection<R>(&mut self, key: &[u8], look: impl FnOnce(&Table) -> R) -> Result<R, Self::Error>;
     /// 0 if the key does not exist.
     fn version(&mut self, key: &[u8]) -> Result<u64, Self::Error>;
     /// Executes a command that is not a transaction.
@@ -44,6 +46,10 @@ impl Keyspace for Table {
 
     fn size(&mut self, key: &[u8]) -> Result<Size, Infallible> {
         Ok(Size::of(self.record(key)))
+    }
+
+    fn with_collection<R>(&mut self, _: &[u8], look: impl FnOnce(&Table) -> R) -> Result<R, Infallible> {
+        Ok(look(self))
     }
 
     fn version(&mut self, key: &[u8]) -> Result<u64, Infallible> {

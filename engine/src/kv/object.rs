@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::order::order_of;
-use super::pack::{Item, Items, Pack, Place};
+use super::pack::{Item, Items, PART_BYTES_MAX, Pack, Place};
 
 /// The collection types, numbered as in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,7 +91,7 @@ impl NamedItems {
 
     /// The names at these positions, with their values.
     pub(super) fn pick(&self, positions: &BTreeSet<usize>) -> Vec<(&[u8], &[u8])> {
-        if positions.len() < self.len() / SPARSE {
+        if is_sparse(positions.len(), &self.0) {
             return positions.iter().filter_map(|position| self.at(*position)).collect();
         }
         let mut next = positions.iter().copied().peekable();
@@ -101,7 +101,7 @@ impl NamedItems {
 
     /// Removes the names at these positions.
     pub(super) fn remove_at(&mut self, positions: &BTreeSet<usize>) {
-        if positions.len() < self.len() / SPARSE {
+        if is_sparse(positions.len(), &self.0) {
             // Remove from the end, so that the remaining positions stay valid.
             positions.iter().rev().for_each(|position| self.0.remove(self.0.place(*position)));
             return;
@@ -129,6 +129,11 @@ impl NamedItems {
             (number_of(item.name), name, value)
         })
     }
+}
+
+/// Whether to look up `count` items one by one, because going through all would touch far more items or parts.
+fn is_sparse(count: usize, pack: &Pack) -> bool {
+    count < pack.len() / SPARSE || count < pack.bytes() / PART_BYTES_MAX
 }
 
 fn number_of(packed: &[u8]) -> u32 {
@@ -216,7 +221,7 @@ impl Sorted {
         let (Some(first), Some(last)) = (self.scores.get(positions.start), self.scores.get(last)) else {
             return;
         };
-        if positions.len() < self.scores.len() / SPARSE {
+        if is_sparse(positions.len(), &self.scores) {
             self.scores.iter_from(positions.start).take(positions.len()).for_each(|item| {
                 members.remove(&item.name[SCORE_BYTES..]);
             });

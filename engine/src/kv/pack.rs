@@ -26,7 +26,7 @@ use self::parts::{Part, Parts};
 pub(super) use self::source::{Damaged, reading_from, unless_read_fails};
 
 /// A part that grows beyond this is split, unless it is a single item.
-const PART_BYTES_MAX: usize = 2 << 10;
+pub(super) const PART_BYTES_MAX: usize = 2 << 10;
 
 /// A part that shrinks below this merges with a neighbour that has room.
 const PART_BYTES_MIN: usize = PART_BYTES_MAX / 4;

@@ -134,7 +134,7 @@ pub enum Failure {
     EntryTooLarge,
     /// The entry may take more memory than it was [allowed](super::limit_entry).
     #[error(
-        "OOM the command, transaction or script may need more memory than the nodes can spare (clients.memory_bytes_max); nothing was written: delete keys, or use fewer or smaller ones"
+        "OOM the command, transaction or script may need more memory (clients.memory_bytes_max) or disk space than the nodes can spare; nothing was written: delete keys, or use fewer or smaller ones"
     )]
     NoRoom,
 }

@@ -81,6 +81,48 @@ fn entry_takes_no_more_than_it_is_allowed() {
 }
 
 #[test]
+fn ordinary_transactions_are_within_the_limits() {
+    let mut pair = Pair::new();
+    let members: Vec<_> = (0..2000).map(|n| format!("{n:0>450}")).collect();
+    let list: Vec<&[u8]> = [&b"list"[..]].into_iter().chain(members.iter().map(String::as_bytes)).collect();
+    pair.apply(vec![call(Operation::RPush, &list)]);
+    pair.apply(
+        members.iter().map(|member| call(Operation::ZAdd, &[b"z", b"0", member.as_bytes()])).collect(),
+    );
+    let append = encode(AnyCommand::Append { key: b"text", value: &[0; 100] });
+    let remove = |member: &String| call(Operation::LRem, &[b"list", b"1", member.as_bytes()]);
+    for (steps, allowance) in [
+        (vec![append; 5000], MIB),
+        (members[..300].iter().map(remove).collect(), 0),
+        (vec![call(Operation::ZRangeStore, &[b"top", b"z", b"0", b"9"])], MIB / 16),
+        (vec![call(Operation::ZRangeStore, &[b"top", b"z", b"5", b"4"])], 0),
+        (vec![call(Operation::ZRemRangeByRank, &[b"z", b"0", b"0"])], 0),
+    ] {
+        let reply = pair.apply(vec![limited(transaction(&[], steps), allowance)]);
+        assert!(matches!(Reply::decode(&reply), Ok(Reply::Values(_))), "{:?}", Reply::decode(&reply));
+    }
+    let all = call(Operation::ZRangeStore, &[b"top", b"z", b"0", b"-1"]);
+    check_refused(&mut pair, limited(all, MIB), Failure::NoRoom);
+}
+
+#[test]
+fn small_steps_on_large_items_stay_small() {
+    let mut pair = Pair::new();
+    (0..40).for_each(|key| drop(pair.apply(vec![call(Operation::HSet, &[&[key], b"f", &vec![key; MIB]])])));
+    pair.apply((0..40).map(|n| call(Operation::SAdd, &[b"set", &vec![n; MIB]])).collect());
+    let expire = |key| {
+        encode(AnyCommand::Expire { key: &[key], expiry: Expiry::After(9), condition: ExpireIf::default() })
+    };
+    let exists = request(AnyQuery::Call { operation: Operation::HExists, arguments: &[&[0], b"f"] });
+    for steps in [(0..40).map(expire).collect(), vec![exists; 1000], vec![call(Operation::SPop, &[b"set"])]] {
+        let payload = limited(transaction(&[], steps), MIB);
+        pair.rows.read_bytes.take();
+        assert!(peak_of(|| pair.rehearse(&payload)) < 8 * MIB);
+        assert!(pair.rows.read_bytes.get() < 8 * MIB);
+    }
+}
+
+#[test]
 fn unlimited_transaction_keeps_its_result() {
     let mut pair = with_set();
     let count =

@@ -21,6 +21,7 @@ mod sorted_ranges;
 pub(super) use limits::KEYS_BYTES_MAX;
 pub use limits::OBJECT_BYTES_MAX;
 use outcome::Outcome;
+pub(super) use sorted_ranges::range_size;
 
 /// How an operation is carried out.
 #[derive(Clone, Copy)]

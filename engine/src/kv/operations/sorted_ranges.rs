@@ -259,6 +259,19 @@ pub(super) fn store(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>)
     reply_integer(reply, len)
 }
 
+/// The number of members that a ZRANGESTORE would take, and the size of their names. `None` if finding that out would take long.
+/// The [cost](crate::kv::cost) of an entry depends on this, so it never changes.
+pub(in crate::kv) fn range_size(group: &Table, arguments: &[&[u8]]) -> Option<(u64, u64)> {
+    const MEASURED_MAX: usize = 4_096;
+    let wanted = RangeOptions::read(arguments.get(2..)?, None).ok()?;
+    let source = sorted(&ReadContext::new(group, 0, 0), arguments[1]).ok()??;
+    let is_by_name = matches!(wanted.ends, Bounds::Names(..));
+    let range =
+        (!is_by_name).then(|| wanted.positions(Some(source))).filter(|range| range.len() <= MEASURED_MAX)?;
+    let names = source.iter_from(range.start).take(range.len()).map(|(name, _)| name.len() as u64);
+    Some((range.len() as u64, names.sum()))
+}
+
 pub(super) fn count(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let ends = Bounds::read(RangeKind::Score, arguments[1], arguments[2])?;
     reply_integer(reply, ends.positions(sorted(context, arguments[0])?).len())

@@ -47,7 +47,7 @@ impl StoredGroup {
         Ok(false)
     }
 
-    /// Passes `run` a draft of the group at `time`. `keys` are read beforehand, and any others as the draft needs them.
+    /// Passes `run` a draft of the group at `time`. Up to 4 MiB of `keys` are read beforehand, and any others as the draft needs them.
     pub fn draft<R>(
         &mut self,
         rows: &dyn Rows,
@@ -58,7 +58,8 @@ impl StoredGroup {
         let (mut empty, seed) = (self.summary.empty_table(), self.next_seed());
         empty.begin(self.index, false);
         let mut set = WorkingSet::new(self, rows);
-        keys.iter().try_for_each(|key| set.fetch_for_draft(key).map(drop))?;
+        keys.iter()
+            .try_for_each(|key| if set.is_full() { Ok(()) } else { set.fetch_for_draft(key).map(drop) })?;
         let state = RefCell::new((set, DiskResult::Ok(())));
         let fetch = |key: &[u8]| {
             let (set, outcome) = &mut *state.borrow_mut();

@@ -4,13 +4,16 @@ use super::layout::{Head, name_of};
 use super::{Rows, StoredGroup};
 use crate::api::DiskResult;
 use crate::kv::expiry::NEVER;
-use crate::kv::pack::Pack;
+use crate::kv::operations::OBJECT_BYTES_MAX;
+use crate::kv::pack::{PART_BYTES_MAX, Pack};
 use crate::kv::record::Record;
 
 /// A chain with fewer parts is decoded again for each call.
 const CACHED_PARTS_MIN: usize = 4;
 /// The number of chains in a group's cache, which is searched linearly, and of those that wait to become trees.
 const CACHED_MAX: usize = 256;
+/// The most that the cache holds during one call, unless two chains take more.
+const CACHED_BYTES_MAX: usize = OBJECT_BYTES_MAX;
 
 /// A collection whose parts form a chain, as stored. Parts are copied on write, so a clone shares exactly those that it has not changed.
 pub(super) struct Chain {
@@ -50,7 +53,7 @@ impl StoredGroup {
             && (original.is_converted || old.as_ref().is_none_or(|old| old.first_part == 0));
         let in_trees = record.and_then(Record::object).map(|object| &object.value).filter(|value| {
             value.packs().into_iter().flatten().any(Pack::is_paged)
-                || may_be_tree && value.pack().piece_count() > 1
+                || may_be_tree && (value.pack().piece_count() > 1 || value.pack().bytes() > PART_BYTES_MAX)
         });
         let parts = self.stage_parts(name, before.as_ref(), record.filter(|_| in_trees.is_none()));
         let trees = self.stage_trees(rows, name, old.as_ref().map_or(&[], |old| &old.trees), in_trees)?;
@@ -135,5 +138,8 @@ impl StoredGroup {
         }
         self.cache.push_back(chain);
         self.shrink_cache(CACHED_MAX);
+        while self.cache.len() > 2 && self.cached_bytes() > CACHED_BYTES_MAX {
+            self.cache.pop_front();
+        }
     }
 }

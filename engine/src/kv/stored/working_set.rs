@@ -16,7 +16,8 @@ use crate::kv::operations::KEYS_BYTES_MAX;
 use crate::kv::pack::reading_from;
 use crate::kv::read_context::ReadContext;
 use crate::kv::record::Record;
-use crate::kv::reply::VALUES_BYTES_MAX;
+use crate::kv::reply::{Failure, VALUES_BYTES_MAX};
+use crate::kv::reply_limit::{limit, note_oversized};
 use crate::kv::table::{Change, Table};
 use crate::kv::{AnyCommandView, AnyQueryView, Operation, QueryView, Reply};
 
@@ -40,7 +41,7 @@ pub(super) struct WorkingSet<'a> {
     read_bytes: Cell<u64>,
     /// The size of the collections that the current command has borrowed.
     source_bytes: u64,
-    /// The time of a query, which may be ahead of the group's clock.
+    /// The group's clock at the time of a query, which may be ahead of the last entry.
     time: u64,
 }
 
@@ -58,7 +59,7 @@ impl<'a> WorkingSet<'a> {
         }
     }
 
-    fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.read_bytes.get() > READ_BYTES_MAX
     }
 
@@ -83,7 +84,9 @@ impl<'a> WorkingSet<'a> {
                 (Need::Collection, Some(_)) => self.source_bytes <= KEYS_BYTES_MAX as u64,
                 _ => false,
             };
-            let is_borrowed = is_live && !matches!(need, Need::Value | Need::Replace);
+            // A tree stays, so that the next step finds the pages that this one reads.
+            let stays = matches!(need, Need::Value | Need::Replace) || is_wanted && !head.trees.is_empty();
+            let is_borrowed = is_live && !stays;
             match head.kind {
                 _ if !is_live => {}
                 _ if is_wanted => {
@@ -151,7 +154,7 @@ impl<'a> WorkingSet<'a> {
         (time, seed): (u64, u64),
         reply: &mut Vec<u8>,
     ) -> DiskResult<bool> {
-        self.time = time;
+        self.time = self.table.group_clock().advanced(time).now();
         if let AnyQueryView::Versions { keys } = query {
             let (mut versions, mut saw_expired) = (Vec::new(), false);
             for key in keys {
@@ -167,16 +170,25 @@ impl<'a> WorkingSet<'a> {
         }
         let (is_get_many, mut reply_bytes) =
             (matches!(query, AnyQueryView::Basic(QueryView::GetMany { .. })), 0);
+        let bytes_max = limit().min(VALUES_BYTES_MAX);
         keys::of_query(query.clone(), &mut |key, need| {
-            // An MGET whose reply is too large fails whatever its other keys hold.
-            if reply_bytes <= VALUES_BYTES_MAX {
+            // An MGET whose reply is too large fails whatever its other keys hold, so those are only measured.
+            if reply_bytes <= bytes_max {
                 self.fetch(key, need)?;
-            }
-            if is_get_many && let Some(found) = self.table.find(key).filter(|found| found.end > time) {
-                reply_bytes += found.value.string().map_or(0, <[u8]>::len);
+                if is_get_many && let Some(found) = self.table.find(key).filter(|found| found.end > self.time)
+                {
+                    reply_bytes += found.value.string().map_or(0, <[u8]>::len);
+                }
+            } else if reply_bytes <= VALUES_BYTES_MAX {
+                reply_bytes += self.size(key)?.string as usize;
             }
             DiskResult::Ok(())
         })?;
+        if reply_bytes > bytes_max && bytes_max < VALUES_BYTES_MAX {
+            note_oversized(reply_bytes, std::iter::empty(), VALUES_BYTES_MAX);
+            Reply::Failed(Failure::ReplyTooLarge).encode(reply);
+            return self.run(|_| false);
+        }
         self.run(|table| {
             let context = ReadContext::new(table, time, seed);
             answer_query(&context, query, reply);
@@ -248,6 +260,12 @@ impl Keyspace for WorkingSet<'_> {
             self.insert(key, original, Need::Value)?;
         }
         Ok(size.unwrap_or_default())
+    }
+
+    fn with_collection<R>(&mut self, key: &[u8], look: impl FnOnce(&Table) -> R) -> DiskResult<R> {
+        self.make_room()?;
+        self.fetch(key, Need::Collection)?;
+        self.run(|table| look(table))
     }
 
     fn version(&mut self, key: &[u8]) -> DiskResult<u64> {
