@@ -153,6 +153,20 @@ fn restarted_nodes_take_the_time_of_those_that_kept_running() {
 }
 
 #[test]
+fn lasting_step_is_followed_only_where_no_correction_is_possible() {
+    for level in [LEVEL_WITH_LIMITS - 1, LEVEL_WITH_LIMITS] {
+        let mut cluster = Cluster::new(Setup { level, ..Setup::default() });
+        set_clocks(&mut cluster, &ALL, DAY);
+        recover(&mut cluster);
+        set_clocks(&mut cluster, &ALL, 0);
+        cluster.run_for(ms(50_000));
+        assert_eq!(reporting(&mut cluster), ALL);
+        cluster.run_for(ms(15_000));
+        assert_eq!(reporting(&mut cluster).is_empty(), level < LEVEL_WITH_LIMITS);
+    }
+}
+
+#[test]
 fn the_first_node_to_start_does_not_spread_its_wrong_clock() {
     let mut cluster = cluster();
     let end = write_witness(&mut cluster, 1);

@@ -177,6 +177,25 @@ fn replica_whose_peers_are_gone_stays_until_another_node_knows_better() {
 }
 
 #[test]
+fn removing_a_replica_that_was_left_behind_spares_the_group_elsewhere() {
+    let mut cluster = Cluster::with_group(Setup { level: logdrive::node::LEVEL_WITH_LIMITS, ..dynamic(4) });
+    cluster.kill(3);
+    cluster.must_operate(10, move_to(&[4]));
+    [1, 2, 4].into_iter().for_each(|node| cluster.kill(node));
+    cluster.start(3);
+    cluster.core(3).set_removed_nodes(vec![NodeId(1), NodeId(2)]);
+    cluster.run_for(ms(3_000));
+    assert_eq!(cluster.operate(3, 10, Remove), Ok(()));
+    cluster.start(4);
+    cluster.run_for(ms(3_000));
+    // This makes the two nodes talk about the group.
+    cluster.begin(4, 10, move_to(&[3, 4]));
+    cluster.run_for(ms(10_000));
+    assert_eq!(cluster.hosts(10), [4]);
+    cluster.put(10, 1);
+}
+
+#[test]
 fn two_callers_with_the_same_voters_create_one_group() {
     let mut cluster = Cluster::with_group(dynamic(3));
     for (node, token) in [1, 2].map(|node| (node, cluster.begin(node, 11, create(&[1, 2, 3])))) {

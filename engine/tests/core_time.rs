@@ -121,7 +121,8 @@ fn entries_with_a_time_need_the_level_and_the_clocks_of_a_majority() {
     let answer = cluster.write(GROUP, &set(b"k", Expiry::After(1)));
     assert!(matches!(answer.result, Err(Error::Busy { why: Busy::Clocks, .. })), "{answer:?}");
     cluster.clocks.insert(leader % 3 + 1, 0);
-    cluster.run_for(ms(200));
+    // It waits a second for the third clock.
+    cluster.run_for(ms(1_300));
     assert!(cluster.write(GROUP, &set(b"k", Expiry::After(1))).result.is_ok());
 }
 

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 static IS_LOW: AtomicBool = AtomicBool::new(false);
 static DAMAGED_FILES: AtomicU64 = AtomicU64::new(0);
+static HEADROOM_BYTES: AtomicU64 = AtomicU64::new(u64::MAX);
 
 /// While this is true, the frontend refuses commands that may add data.
 pub fn is_low() -> bool {
@@ -13,6 +14,18 @@ pub fn is_low() -> bool {
 /// Records a measurement, and returns whether it differs from the last.
 pub fn set_low(is_low: bool) -> bool {
     IS_LOW.swap(is_low, Ordering::Relaxed) != is_low
+}
+
+/// `None` without a store.
+pub(crate) fn headroom_bytes() -> Option<u64> {
+    Some(HEADROOM_BYTES.load(Ordering::Relaxed)).filter(|bytes| *bytes != u64::MAX)
+}
+
+/// Every core calls this in every turn, so it writes only a change.
+pub(crate) fn set_headroom_bytes(bytes: u64) {
+    if HEADROOM_BYTES.load(Ordering::Relaxed) != bytes {
+        HEADROOM_BYTES.store(bytes, Ordering::Relaxed);
+    }
 }
 
 /// How many damaged files the store has found since the start, whether or not they are repaired.

@@ -116,8 +116,9 @@ pub trait DiskMachine: Send + Sync + 'static {
         Ok(Vec::new())
     }
     /// Gets a group's damaged data out of the way, so that its records can be read and `destroy` can succeed. It may delete all of the
-    /// group, with its records. It precedes every `destroy` and load, so any replacement is verified and durable by then.
-    fn discard_damage(&self, _group: GroupId) -> DiskResult<()> {
+    /// group, with its records. It precedes every `destroy` and load. If the group `is_replaced`, the replacement is verified and
+    /// durable. Otherwise it is only being removed, and damaged data that other groups share must stay.
+    fn discard_damage(&self, _group: GroupId, _is_replaced: bool) -> DiskResult<()> {
         Ok(())
     }
     /// How many more bytes the store can take before it is [full](DiskFault::Full). A leader keeps the requests that it has accepted

@@ -100,6 +100,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             applied,
             has_panicked,
             seeds,
+            loaded,
             peaks,
             cancelled,
             has_unknown_losses,
@@ -142,7 +143,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 core.start_group(slot, group, &earlier)?;
             }
         }
-        core.note_peaks(&peaks);
+        core.note_sizes(&loaded, &peaks);
         seeds.into_iter().for_each(|(parent, seed)| core.add_seed(parent, seed));
         cancelled.into_iter().for_each(|reservation| core.discard_reserved(reservation));
         core.promises.persist(&mut core.parts.log, now);

@@ -69,7 +69,7 @@ pub(super) enum SnapshotOrder {
     /// The peer no longer needs one.
     Unneeded { slot: u32, to: NodeId },
     /// The member on this link cannot read entries that this node has already compacted.
-    Missed { slot: u32, link: usize },
+    Missed { slot: u32, link: usize, at_least: logdrive_shard::LogIndex },
 }
 
 impl<D: Disk> Parts<D> {

@@ -34,6 +34,7 @@ pub use handshake::{
     HANDSHAKE_HEADER_LEN, HELLO_BYTES_MAX, HELLO_GROUPS_MAX, Handshake, HandshakeError, Hello, HelloGroup,
     PeerHello, Reject, Remembered, Versions, handshake_len,
 };
+pub(crate) use records::NUMBER_LIMIT;
 pub use replicas::{ClockState, ReplicaNews};
 pub use snapshots::{
     PART_BYTES_MAX, RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay, SnapshotVerdict,

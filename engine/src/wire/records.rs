@@ -298,4 +298,4 @@ impl Body {
 pub(super) const ECHO_DELAY_STEP_US: u64 = 32;
 
 /// Terms, indexes and rounds from the wire are below this, so that sums of them cannot overflow.
-pub(super) const NUMBER_LIMIT: u64 = 1 << 62;
+pub(crate) const NUMBER_LIMIT: u64 = 1 << 62;

@@ -27,6 +27,7 @@ const SMALL_COMMIT_BYTES: usize = 64 << 10;
 /// A tree with a write buffer in front.
 pub(crate) struct BufferedTree {
     pub(crate) groups: Groups,
+    recovering: Mutex<()>,
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
@@ -67,7 +68,7 @@ impl BufferedTree {
             .name("store-writer".to_owned())
             .spawn(move || for_thread.write_full_batches())
             .map_err(failed("open", &options.dir))?;
-        Ok(BufferedTree { groups, shared, thread: Some(thread) })
+        Ok(BufferedTree { groups, recovering: Mutex::default(), shared, thread: Some(thread) })
     }
 
     pub(crate) fn tree(&self) -> &Tree {
@@ -84,21 +85,34 @@ impl BufferedTree {
         self.shared.flush()
     }
 
-    /// Adds a commit to the open batch, whatever the free space.
+    /// Adds a commit to the open batch, whatever the free space and the damage.
     pub(crate) fn commit(&self, rows: Vec<RecordWrite>) -> Result<(), StoreError> {
+        self.commit_without(rows, |_| false)
+    }
+
+    fn commit_without(
+        &self,
+        rows: Vec<RecordWrite>,
+        is_lost: impl Fn(&[u8]) -> bool,
+    ) -> Result<(), StoreError> {
         // Wait for room first, so that a commit that fails has had no effect.
         let batch_bytes = self.shared.batch_bytes;
         let mut state = self.shared.wait_while(|state| state.open.memory_bytes() >= 2 * batch_bytes)?;
         let was_full = state.open.memory_bytes() >= batch_bytes;
-        rows.iter().for_each(|(key, value)| state.open.put(key, value.as_deref()));
+        // A group counts as lost before its mark is committed, so under this lock none of its rows can follow the mark. Failing the
+        // commit would fail the other groups in it.
+        rows.iter()
+            .filter(|(key, _)| !is_lost(key))
+            .for_each(|(key, value)| state.open.put(key, value.as_deref()));
         if !was_full && state.open.memory_bytes() >= batch_bytes {
             self.shared.changed.notify_all();
         }
         Ok(())
     }
 
-    /// Succeeds once commits are accepted again. None that was accepted is lost. Calls must not overlap.
+    /// Succeeds once commits are accepted again. None that was accepted is lost.
     pub(crate) fn recover(&self) -> Result<(), StoreError> {
+        let _alone = lock(&self.recovering);
         let (tree, state) = (self.tree(), lock(&self.shared.state));
         let (has_failed, is_writing, sealed) =
             (state.failure.is_some(), state.is_writing, state.sealed.clone());
@@ -224,7 +238,7 @@ impl Rows for BufferedTree {
         if self.tree().space().headroom() == 0 && value_bytes() > SMALL_COMMIT_BYTES {
             return Err(self.tree().out_of_space().into());
         }
-        Ok(self.commit(rows)?)
+        Ok(self.commit_without(rows, |key| self.groups.is_lost(key))?)
     }
 
     fn hash(&self, key: &[u8]) -> [u8; 32] {

@@ -2,7 +2,8 @@
 //!
 //! While a damaged table is in the tree, only the reads that need its [`Hole`] fail. It goes when the engine has a replacement for one
 //! of its groups. Older rows would then show through the hole, so every other group there is marked as **lost** first, and fails all
-//! reads until its own replacement arrives. Their other rows and the damaged file are kept until then.
+//! reads and ignores all writes until its own replacement arrives.
+//! Their other rows and the damaged file are kept until then.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -31,6 +32,8 @@ pub(crate) struct Groups {
     known: Mutex<BTreeSet<GroupId>>,
     lost: Mutex<BTreeSet<GroupId>>,
     any_lost: AtomicBool,
+    /// Those that were to be deleted, but share a hole. They go with it. Held while damage is discarded.
+    unwanted: Mutex<BTreeSet<GroupId>>,
 }
 
 impl Groups {
@@ -42,6 +45,7 @@ impl Groups {
 
     pub(crate) fn note_opened(&self, group: GroupId) {
         lock(&self.known).insert(group);
+        lock(&self.unwanted).remove(&group);
     }
 
     pub(crate) fn note_destroyed(&self, group: GroupId) {
@@ -84,13 +88,29 @@ impl BufferedTree {
         groups.into_iter().collect()
     }
 
-    /// Deletes a group whose rows are damaged, with its records. It leaves any other group alone.
-    pub(crate) fn discard_damage(&self, group: GroupId) -> DiskResult<()> {
+    /// Deletes a group whose rows are damaged, with its records. Only a replacement is worth the loss of other groups.
+    pub(crate) fn discard_damage(&self, group: GroupId, is_replaced: bool) -> DiskResult<()> {
+        let mut unwanted = lock(&self.groups.unwanted);
+        unwanted.remove(&group);
         self.tree().examine_suspects()?;
-        self.drop_holes(|hole| hole.touches(group), Some(group))?;
-        if !lock(&self.groups.lost).contains(&group) {
-            return Ok(());
+        let is_own = |hole: &Hole| self.groups_in(hole).iter().all(|other| *other == group);
+        let may_go = |hole: &Hole| hole.touches(group) && (is_replaced || is_own(hole));
+        self.tree().repairing(|| {
+            if self.tree().holes().iter().any(may_go) && self.flush().is_err() {
+                // The damage may be what has stopped the writes.
+                self.recover()?;
+            }
+            self.drop_holes(may_go, Some(group))
+        })?;
+        if self.tree().holes().iter().any(|hole| hole.touches(group)) {
+            unwanted.insert(group);
         }
+        let lost = lock(&self.groups.lost).clone();
+        let mut due = lost.into_iter().filter(|lost| *lost == group || unwanted.contains(lost));
+        due.try_for_each(|group| self.delete_lost(group))
+    }
+
+    fn delete_lost(&self, group: GroupId) -> DiskResult<()> {
         self.flush()?;
         let data = key_of(DATA, group)..[&key_of(DATA, group)[..], &[u8::MAX; 9]].concat();
         let mut keys = self.tree().range(data).chain(self.tree().range(vec![RECORDS]..vec![LOST])).peekable();
@@ -122,10 +142,8 @@ impl BufferedTree {
             self.flush()?;
             let mut groups = self.groups_in(hole);
             groups.extend(replaced);
-            let rows = groups.iter().filter(|group| !self.groups.is_lost(&key_of(LOST, **group)));
-            let rows: Vec<RecordWrite> = rows.flat_map(|group| self.mark_rows(*group)).collect();
-            self.commit(rows)?;
             self.groups.mark_lost(&groups);
+            self.commit(groups.iter().flat_map(|group| self.mark_rows(*group)).collect())?;
             self.sync()?;
             Ok(groups.iter().any(|group| Some(*group) != replaced))
         })
@@ -133,7 +151,8 @@ impl BufferedTree {
 
     /// Moves the summary into the mark. Every build refuses a group whose summary is empty.
     fn mark_rows(&self, group: GroupId) -> [RecordWrite; 2] {
-        let summary = self.tree().get(&key_of(SUMMARIES, group)).ok().flatten().unwrap_or_default();
+        let row = |tag| self.tree().get(&key_of(tag, group)).ok().flatten();
+        let summary = row(LOST).or_else(|| row(SUMMARIES)).unwrap_or_default();
         [(key_of(LOST, group), Some(summary)), (key_of(SUMMARIES, group), Some(Vec::new()))]
     }
 

@@ -44,7 +44,7 @@ impl KvStore {
         }
     }
 
-    /// Passes `run` a draft of a group at `time`. `keys` are read beforehand, and any others as the draft needs them.
+    /// Passes `run` a draft of a group at `time`. Up to 4 MiB of `keys` are read beforehand, and any others as the draft needs them.
     pub fn draft<R>(
         &self,
         group: &KvGroup,
@@ -189,8 +189,8 @@ impl DiskMachine for KvStore {
         Ok(self.rows()?.scrub(self.options.scrub_bytes_per_s))
     }
 
-    fn discard_damage(&self, group: GroupId) -> DiskResult<()> {
-        self.rows()?.discard_damage(group)
+    fn discard_damage(&self, group: GroupId, is_replaced: bool) -> DiskResult<()> {
+        self.rows()?.discard_damage(group, is_replaced)
     }
 
     fn shortage(&self) -> Option<Shortage> {

@@ -4,13 +4,13 @@ use std::error::Error;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use logdrive::api::{DiskFault, DiskMachine};
-use logdrive::kv::{Expiry, Query};
-use logdrive_shard::GroupId;
+use logdrive::api::{ApplyEntry, DiskFault, DiskMachine, Replies};
+use logdrive::kv::{AnyCommand, Expiry, Query};
+use logdrive_shard::{GroupId, LogIndex};
 use logdrive_store::{KvStore, Options, Tree};
 
 use crate::files::{apply, get, options};
-use crate::requests::{Random, request, set};
+use crate::requests::{Random, encode, request, set};
 
 fn noise(seed: u64, len: usize) -> Vec<u8> {
     let mut random = Random(seed + 1);
@@ -145,7 +145,7 @@ fn a_flipped_bit_is_found_without_a_read_and_costs_only_its_group() {
     assert!(is_damage(&*read(50).unwrap_err()));
     assert!((0..100).filter(|key| read(*key).is_ok()).count() > 90, "the rest is still served");
     drop(group);
-    store.discard_damage(GroupId(2)).unwrap();
+    store.discard_damage(GroupId(2), true).unwrap();
     drop(store);
     let (store, damaged) = scrub(&options);
     assert_eq!((damaged, store.damage_count()), (Vec::new(), 0));
@@ -155,11 +155,82 @@ fn a_flipped_bit_is_found_without_a_read_and_costs_only_its_group() {
     }
 }
 
+/// Damages the block in which group 2 begins.
+fn damage_shared_block(options: &Options) {
+    let tables = with_tables(options, 40);
+    let values = (0..100).map(|key| noise(2 << 8 | key, 40));
+    let first = values.filter_map(|value| Some((find(&tables, &value[2..18]).pop()?.1, value))).min();
+    damage_value(&tables, &first.unwrap().1);
+}
+
+#[test]
+fn removing_a_group_keeps_a_damaged_block_that_another_shares() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = options(dir.path());
+    damage_shared_block(&options);
+    let (store, damaged) = scrub(&options);
+    assert_eq!(damaged, [1, 2].map(GroupId));
+    store.discard_damage(GroupId(1), false).unwrap();
+    let group = store.open(GroupId(2)).unwrap();
+    let read = |key| store.query(&group, &request(Query::Get { key: &[key] }), &mut Vec::new());
+    assert!((0..100).any(|key| read(key).is_ok()));
+    store.discard_damage(GroupId(2), true).unwrap();
+    assert_eq!((store.scrub().unwrap(), files(&options.dir.join("damaged"))), (vec![], vec![]));
+}
+
+#[test]
+fn open_handle_of_a_lost_group_cannot_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = options(dir.path());
+    damage_shared_block(&options);
+    let (store, _) = scrub(&options);
+    let mut group = store.open(GroupId(2)).unwrap();
+    store.discard_damage(GroupId(1), true).unwrap();
+    let payload = encode(AnyCommand::Clear);
+    let entry = ApplyEntry { slot: 0, group: GroupId(2), index: LogIndex(2), payload: &payload };
+    store.apply(&mut group, &[entry], &mut Replies::default()).unwrap();
+    store.commit(&mut [&mut group], &[]).and_then(|()| store.sync()).unwrap();
+    drop((group, store));
+    let summary = Tree::open(&options).unwrap().get(&[&[1][..], &2_u64.to_be_bytes()].concat());
+    assert_eq!(summary.unwrap(), Some(Vec::new()), "no build opens the group");
+}
+
+#[test]
+fn store_opens_whole_after_hundreds_of_flushes_beside_a_damaged_table() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut options = options(dir.path());
+    // No compaction starts without knowing its tables.
+    options.reserve_bytes = Some(1 << 60);
+    damage_value(&with_tables(&options, 2000), &noise(2 << 8 | 50, 2000));
+    let (store, _) = scrub(&options);
+    let mut group = store.open(GroupId(9)).unwrap();
+    let value = |n: u16| [&n.to_be_bytes()[..], &[0; 600_000]].concat();
+    let write = |n: &u16| {
+        let payload = set(&n.to_be_bytes(), &value(*n), Expiry::Never);
+        let entry = ApplyEntry { slot: 0, group: GroupId(9), index: LogIndex(2), payload: &payload };
+        store.apply(&mut group, &[entry], &mut Replies::default()).unwrap();
+        store.commit(&mut [&mut group], &[]).and_then(|()| store.sync()).is_ok()
+    };
+    let written = (0..300).take_while(write).count() as u16;
+    assert!(written > 150, "{written}");
+    drop((group, store));
+    let (store, _) = scrub(&options);
+    let group = store.open(GroupId(9)).unwrap();
+    assert!((0..written).all(|n| get(&store, &group, &n.to_be_bytes()) == Some(value(n))));
+    assert_eq!(store.scrub().unwrap(), [GroupId(2)]);
+    let has_resumed = (0..600).any(|_| {
+        std::thread::sleep(std::time::Duration::from_millis(100));
+        let _ = store.recover();
+        store.discard_damage(GroupId(2), true).is_ok() && store.sync().is_ok()
+    });
+    assert!(has_resumed && store.scrub().unwrap().is_empty());
+}
+
 #[test]
 fn groups_that_share_a_damaged_block_fail_and_keep_the_file_until_each_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let options = options(dir.path());
-    damage_value(&with_tables(&options, 40), &noise(2 << 8 | 50, 40));
+    damage_shared_block(&options);
     let (store, _) = scrub(&options);
     (1..=4).for_each(|id| drop(store.open(GroupId(id))));
     let damaged = store.scrub().unwrap();
@@ -172,7 +243,7 @@ fn groups_that_share_a_damaged_block_fail_and_keep_the_file_until_each_is_replac
             assert!(is_damage(&*store.open(*group).err().unwrap()));
         }
         (1..=4).for_each(|id| drop(store.open(GroupId(id))));
-        store.discard_damage(*group).unwrap();
+        store.discard_damage(*group, true).unwrap();
         assert_eq!(store.state_bytes(&store.open(*group).unwrap()), 0);
         assert_eq!(store.scrub().unwrap(), damaged[done + 1..]);
     }

@@ -185,7 +185,7 @@ impl<B: Backend> DiskMachine for Counters<B> {
         Ok(self.0.scrub())
     }
 
-    fn discard_damage(&self, group: GroupId) -> DiskResult<()> {
+    fn discard_damage(&self, group: GroupId, _is_replaced: bool) -> DiskResult<()> {
         self.0.discard_damage(group);
         Ok(())
     }

@@ -34,6 +34,7 @@ pub struct StoreState {
     /// How often each payload, query or call is still to fail.
     pub failures: BTreeMap<Vec<u8>, u32>,
     pub panics: bool,
+    pub failures_are_full_disks: bool,
     /// Writes, syncs and recoveries fail as on a full disk.
     pub is_full: bool,
     /// `recover` reopens the store, which loses unsynced batches as a power loss does.
@@ -151,7 +152,10 @@ impl Backend for SimStore {
         }
         let panics = self.state().panics;
         assert!(!panics, "an injected fault");
-        Err("an injected fault".into())
+        match self.state().failures_are_full_disks {
+            true => Err(std::io::Error::from(std::io::ErrorKind::StorageFull).into()),
+            false => Err("an injected fault".into()),
+        }
     }
 }
 

@@ -68,6 +68,17 @@ fn a_failed_sync_is_followed_by_a_recovery_and_never_by_another_sync() {
 }
 
 #[test]
+fn snapshot_that_meets_a_full_disk_does_not_stop_its_group() {
+    let (mut cluster, _) = with_member_behind(with_short_logs(3));
+    cluster.store(2).failures.insert(b"snapshot".to_vec(), 1);
+    cluster.store(2).failures_are_full_disks = true;
+    cluster.start(3);
+    cluster.run_until(ms(20_000), |cluster| cluster.core(3).snapshot_counters().installed == 1);
+    assert_eq!((cluster.core(2).snapshot_counters().failed, cluster.failure(2, 1)), (1, None));
+    cluster.converge(1);
+}
+
+#[test]
 fn a_load_that_met_a_full_disk_is_repeated_from_its_file() {
     let (mut cluster, _) = with_member_behind(with_short_logs(3));
     cluster.start_alone(3);

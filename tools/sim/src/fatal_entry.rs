@@ -72,6 +72,10 @@ impl FatalEntries {
         self.markers.get(&node).map(|(_, marker)| marker.clone()).unwrap_or_default()
     }
 
+    pub(super) fn has_struck(&self) -> bool {
+        !self.deaths.is_empty()
+    }
+
     /// Whether the node that ran last has met the entry. Only the first call says so.
     pub(super) fn take_death(&self) -> bool {
         self.is_dying.swap(false, Relaxed)

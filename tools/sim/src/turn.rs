@@ -233,7 +233,8 @@ impl World {
         let Some(live) = &mut self.cores[at.0].live else { return Vec::new() };
         let counters = live.core.counters();
         let steps = [counters.steps, counters.applied, counters.retired];
-        if live.steps == steps && !has_new_slots && self.store_factory.is_none() {
+        // A group that resumes may apply entries that no counter shows, without a step.
+        if live.steps == steps && !has_new_slots && self.store_factory.is_none() && !self.fatal.has_struck() {
             return Vec::new();
         }
         live.steps = steps;

@@ -472,8 +472,11 @@ fn service_returns_when_the_disk_of_the_leader_is_full() {
         let mut world = world(plan, |shape| shape.filler_bytes = 0);
         world.run_for(2 * PATIENCE).expect("no violation");
         let full = world.leader_of(GROUP).expect("a leader");
-        apply_fault(&mut world, FaultKind::DiskFull { node: full as u32, left: 0 });
-        world.run_for(2 * SERVICE).expect("the other two serve");
+        // Whatever the node frees is taken, too.
+        for _ in 0..80 {
+            apply_fault(&mut world, FaultKind::DiskFull { node: full as u32, left: 0 });
+            world.run_for(SERVICE / 40).expect("the other two serve");
+        }
         assert_ne!(world.leader_of(GROUP), Some(full));
     });
 }

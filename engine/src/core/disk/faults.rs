@@ -3,6 +3,7 @@
 //! **A store that takes no writes.** Groups stop as they meet the failure, and *wait*. The core asks the machine to recover until it has.
 //! That begins a new *run* of the store, which may lack the commits since the last good sync. So a sync counts for a group only once
 //! the group was opened in the same run, and a group that is found at an earlier index goes back there. Its log still has the entries.
+//! If only a read or background work has met the failure, the group goes on, and is opened anew after one attempt to recover.
 //!
 //! **Damage.** The replica keeps serving what it can read, because it may be the best copy left. But it does not lead if another member
 //! can, and asks its leader for a snapshot. It may have applied more by the time that arrives, so it keeps its log, and goes back too.
@@ -10,7 +11,7 @@
 //! A follower that waits for space asks as well, for a snapshot that is smaller than its own state: the deletes that would make room may
 //! be behind the entry that does not fit.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use logdrive_shard::{GroupId, LogIndex, Moment};
@@ -25,6 +26,7 @@ use crate::core::parts::SnapshotOrder;
 use crate::core::state::Core;
 use crate::node::LEVEL_WITH_LIMITS;
 use crate::snapshot::SnapshotHeader;
+use crate::wire::NUMBER_LIMIT;
 
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(500);
 /// How often groups ask for a snapshot, and how many do at once.
@@ -44,6 +46,8 @@ const LISTED_MAX: usize = 8;
 pub(super) struct Faults {
     /// Those that wait for a recovery, each with the snapshot that it was loading.
     waiting: BTreeMap<u32, Option<SnapshotHeader>>,
+    /// Those that go on, although a call has failed.
+    hindered: BTreeSet<u32>,
     /// Those that need a snapshot, each with the time at which that was found.
     damaged: BTreeMap<u32, Moment>,
     /// The latest run of the store that a job has reported, and the one that groups last began to wait in.
@@ -63,6 +67,7 @@ impl Faults {
         let interval = settings.scrub_interval;
         Faults {
             waiting: BTreeMap::new(),
+            hindered: BTreeSet::new(),
             damaged: BTreeMap::new(),
             run: 0,
             failed_in: 0,
@@ -77,6 +82,7 @@ impl Faults {
     /// The group's state is discarded or replaced.
     pub(super) fn forget(&mut self, slot: u32) {
         self.waiting.remove(&slot);
+        self.hindered.remove(&slot);
         self.damaged.remove(&slot);
     }
 
@@ -85,8 +91,13 @@ impl Faults {
     }
 
     #[inline]
+    fn wants_recovery(&self) -> bool {
+        !self.waiting.is_empty() || !self.hindered.is_empty()
+    }
+
+    #[inline]
     pub(super) fn next_work(&self) -> Moment {
-        match (self.waiting.is_empty(), self.damaged.is_empty()) {
+        match (!self.wants_recovery(), self.damaged.is_empty()) {
             (true, true) => self.next_scrub,
             (true, false) => self.next_scrub.min(self.next_ask),
             (false, _) => self.next_scrub.min(self.next_ask).min(self.next_recovery),
@@ -111,7 +122,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             disk.faults.next_scrub = Moment::NEVER;
             disk.submit(Work::Scrub(Vec::new()));
         }
-        if disk.faults.next_recovery <= now && !disk.faults.waiting.is_empty() {
+        if disk.faults.next_recovery <= now && disk.faults.wants_recovery() {
             disk.faults.next_recovery = Moment::NEVER;
             disk.submit(Work::Recover(disk.faults.failed_in, None));
         }
@@ -143,7 +154,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         // An entry gets another attempt, alone: it may be a delete that shared its batch with one that does not fit.
         if failure.is_of_store() && !matches!(task, Task::Apply(_)) {
-            self.stop_on_disk(slot, failure.clone());
+            let faults = &mut self.on_disk().faults;
+            faults.hindered.insert(slot);
+            faults.failed_in = faults.run;
         } else if !self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
             self.note_damage(slot, failure);
         }
@@ -168,7 +181,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(super) fn on_recovery(&mut self, run: Option<u64>) {
         let (now, faults) = (self.parts.now, &mut self.on_disk().faults);
         faults.next_recovery = now.after(RECOVERY_INTERVAL);
-        let Some(run) = run else { return };
+        for slot in std::mem::take(&mut faults.hindered) {
+            if !self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
+                self.reopen(slot);
+            }
+        }
+        let (Some(run), faults) = (run, &mut self.on_disk().faults) else { return };
         faults.note_run(run);
         let waiting = std::mem::take(&mut faults.waiting);
         tracing::info!(
@@ -177,7 +195,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             "the store takes writes again; its groups resume"
         );
         for (slot, file) in waiting {
-            self.guard.resume(&mut self.parts.groups, slot);
+            self.lift_stop(slot);
             match file {
                 Some(file) => self.begin_restore(slot, file),
                 None => self.reopen(slot),
@@ -307,9 +325,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let lacks_room =
             self.guard.failure(slot).and_then(|failure| failure.disk_fault()) == Some(DiskFault::Full);
         let (first, last) = match (self.is_store_damaged(slot), self.level >= LEVEL_WITH_LIMITS) {
-            (true, true) => (0, u64::MAX),
+            (true, true) => (0, NUMBER_LIMIT - 1),
             (true, false) => (1, 1),
-            (false, true) if lacks_room && own_bytes > 0 => {
+            (false, true) if lacks_room && own_bytes > 1 => {
                 (0, own_bytes - own_bytes.div_ceil(SHRINKAGE_DIVISOR))
             }
             (false, _) => return,
@@ -327,7 +345,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Handles a member's request for a snapshot of at most `bytes_max`.
     pub(in crate::core) fn on_snapshot_asked(&mut self, link: usize, slot: u32, bytes_max: u64) {
         if self.machine.state_bytes(slot) <= bytes_max && !self.is_store_damaged(slot) {
-            self.parts.snapshot_orders.push(SnapshotOrder::Missed { slot, link });
+            // The member's log may no longer reach back to an older file.
+            let at_least = self.parts.groups[slot].applied;
+            self.parts.snapshot_orders.push(SnapshotOrder::Missed { slot, link, at_least });
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use logdrive_shard::{GroupId, Intent, LogIndex, Moment, NodeId, Term};
+use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment, NodeId, Term};
 use logdrive_wal::Disk;
 
 use crate::api::{Error, StateMachine};
@@ -14,6 +14,7 @@ use crate::core::log::record::{decode_origin, decode_state};
 use crate::core::machine::split::SEED_TERM;
 use crate::core::state::Core;
 use crate::mutant;
+use crate::node::LEVEL_WITH_LIMITS;
 use crate::wire::groups::{GroupMessage, GroupOrigin, IdStatus, RoomAnswer, RoomRequest, Stage};
 
 /// The index of the removal of a group that never had a leader. A real one follows at least a leader's no-op.
@@ -238,6 +239,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
+    /// Names the nodes that have left the cluster for good. It holds for all cores that share this one's registry.
+    pub fn set_removed_nodes(&self, nodes: Vec<NodeId>) {
+        self.dynamic.registry.set_removed_nodes(nodes);
+    }
+
     /// Removes a group whose other members have all left the cluster, so that this replica can never commit the removal.
     pub(super) fn remove_if_left_behind(&mut self, slot: u32) -> bool {
         let (raft, me) = (&self.raft[slot as usize], self.parts.me);
@@ -245,14 +251,22 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return false;
         };
         let known = if raft.membership().is_empty() { &founding } else { raft.membership() };
-        let is_left_behind = known.voters() != [me]
+        let is_left_behind = self.level >= LEVEL_WITH_LIMITS
+            && known.voters() != [me]
             && !self.hears(raft.leader())
             && known.members().all(|node| node == me || self.dynamic.registry.is_removed(node));
         if is_left_behind {
-            let index = raft.last_index().max(UNBORN).next();
+            // If the group lives on elsewhere, it has a later configuration, and its replicas ignore this removal.
+            let index = raft.committed_membership().0.max(UNBORN).next();
             self.on_removal_reported(slot, (index, founding.with_intent(Some(Intent::Remove))));
         }
         is_left_behind
+    }
+
+    /// Whether this is the removal of a replica that the group has left behind, and not of the group.
+    pub(in crate::core) fn is_outdated_removal(&self, slot: u32, heard: &(LogIndex, Membership)) -> bool {
+        let (index, own) = self.raft[slot as usize].committed_membership();
+        heard.1.is_removal() && !own.is_removal() && UNBORN < heard.0 && heard.0 <= index
     }
 
     /// Removes a group that can never have a leader, and so cannot commit its own removal.

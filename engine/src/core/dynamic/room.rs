@@ -157,13 +157,16 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// Notes that a parent of `bytes` was cut at `index`, and needs a snapshot.
     pub(super) fn owe_snapshot(&mut self, parent: u32, index: LogIndex, bytes: u64) {
-        self.end_lease(self.parts.groups.id(parent));
         let (claims, bytes) = (&mut self.dynamic.claims, bytes.min(CLAIM_BYTES_MAX));
+        // The child's file is yet to be written.
+        if let Some((need, _)) = claims.leases.get_mut(&self.parts.groups.id(parent)) {
+            claims.total.leased.state -= std::mem::take(&mut need.state);
+        }
         if !self.parts.settings.snapshots.are_on_order_only() {
             claims.total.owed -= claims.debts.insert((parent, index), bytes).unwrap_or(0);
             claims.total.owed += bytes;
-            self.publish_claims();
         }
+        self.publish_claims();
     }
 
     /// The child has turned out to have `bytes`, which is all that a restart would load twice.

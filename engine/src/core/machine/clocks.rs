@@ -4,6 +4,7 @@
 //!
 //! - once, to the time of peers that were running before: [`Clocks::settle`];
 //! - to the system clock, if other monotonic clocks or the groups' logs confirm that: [`Clocks::follow_system`];
+//! - to the system clock, if its step has lasted and no correction is possible;
 //! - to the system clock, in a correction. Each starts a new *generation*, and readings of earlier ones no longer count.
 
 use std::collections::BTreeMap;
@@ -23,6 +24,10 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const SLOWDOWN_DIVISOR: i64 = 16;
 /// How long a starting core waits for the remaining peers, once it has heard the first.
 const SETTLE_WAIT: Duration = Duration::from_secs(1);
+/// How long it stamps no entries if it can neither settle nor hear all nodes.
+const UNSETTLED_MAX: Duration = Duration::from_secs(10);
+/// Where the time cannot be corrected, a step of the system clock is followed once it has lasted this long.
+const STEP_PATIENCE: Duration = Duration::from_secs(60);
 
 /// An entry that this core appended only to advance the time.
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +62,10 @@ pub(crate) struct Clocks {
     /// The own clock has agreed with a majority, or was taken from a peer whose clock has.
     is_settled: bool,
     first_heard_at: Option<Moment>,
+    /// Until then, the own clock may be one that peers are about to overrule.
+    doubtful_until: Moment,
+    /// When the system clock's present step counts as lasting.
+    step_lasts_at: Option<Moment>,
     /// The size of the cluster, if the program has told it.
     pub(crate) node_count: Option<usize>,
     /// The system clock's distance when the operator was last told of it; 0 while they agree.
@@ -80,9 +89,11 @@ impl Clocks {
     pub(crate) fn set(&mut self, now: Moment, time: u64) {
         if let Some(own) = &mut self.own {
             own.read(now, time);
-            self.needs_review |= !agree(own.system_ahead(), self.noted_distance);
+            self.needs_review |= !agree(own.system_ahead(), self.noted_distance)
+                || self.step_lasts_at.is_some_and(|at| now >= at);
         } else {
             (self.own, self.needs_review) = (Some(OwnClock::new(now, time)), true);
+            self.doubtful_until = now.after(UNSETTLED_MAX);
         }
     }
 
@@ -174,13 +185,21 @@ impl Clocks {
             own.set(now, running);
         }
         self.is_settled = running.is_some() || agreeing + 1 > node_count / 2;
+        if self.is_settled || self.peers.len() + 1 >= node_count {
+            self.doubtful_until = Moment(0);
+        }
         self.is_settled
     }
 
     /// Whether a majority keeps the time of this node's system clock, and not its own. Its monotonic clock must have stopped or jumped.
     pub(crate) fn peers_confirm_system(&self, node_count: usize) -> bool {
         let Some(own) = self.own.filter(|own| !agree(own.kept, own.system)) else { return false };
-        let confirms = |peer: &&PeerClock| agree(peer.kept, own.system) && !agree(peer.kept, own.kept);
+        // A peer that is starting only repeats its system clock, which says nothing against a clock that has settled.
+        let is_weaker =
+            |peer: &PeerClock| self.is_settled && peer.state.is_some_and(|state| state.is_starting);
+        let confirms = |peer: &&PeerClock| {
+            !is_weaker(peer) && agree(peer.kept, own.system) && !agree(peer.kept, own.kept)
+        };
         self.peers.iter().filter(confirms).count() >= (node_count / 2).max(1)
     }
 
@@ -191,13 +210,19 @@ impl Clocks {
     }
 
     /// The system clock's distance, 0 if it agrees, whenever that has changed.
-    pub(crate) fn take_new_distance(&mut self) -> Option<i64> {
+    pub(crate) fn take_new_distance(&mut self, now: Moment) -> Option<i64> {
         let distance = self.system_distance();
         let is_new = (distance == 0) != (self.noted_distance == 0) || !agree(distance, self.noted_distance);
         if is_new {
-            self.noted_distance = distance;
+            (self.noted_distance, self.step_lasts_at) =
+                (distance, (distance != 0).then(|| now.after(STEP_PATIENCE)));
         }
         is_new.then_some(distance)
+    }
+
+    /// Whether the system clock's step has lasted. Only the first call says so.
+    pub(crate) fn take_lasting_step(&mut self, now: Moment) -> bool {
+        self.step_lasts_at.take_if(|at| now >= *at).is_some()
     }
 
     /// The number of nodes that have reported a time, this one included.
@@ -230,7 +255,7 @@ impl Clocks {
         voters.iter().filter_map(|voter| self.of(me, *voter)).filter(has_majority).max()
     }
 
-    /// The time for a group; 0 if too few of its members' clocks are known.
+    /// The time for a group; 0 if too few of its members' clocks are known, or the own one is still in doubt.
     pub(crate) fn group_time(&self, now: Moment, me: NodeId, group: &Group) -> u64 {
         let of_members = || self.of_members(me, group.membership());
         // Every request asks, and the configuration is three cache misses away.
@@ -243,7 +268,7 @@ impl Clocks {
             _ => of_members(),
         };
         debug_assert_eq!(clock, of_members());
-        clock.map_or(0, |clock| time_at(clock, now))
+        clock.filter(|_| now >= self.doubtful_until).map_or(0, |clock| time_at(clock, now))
     }
 
     fn of_members(&self, me: NodeId, membership: &Membership) -> Option<i64> {

@@ -16,7 +16,7 @@ use crate::panics::contained;
 #[derive(Debug)]
 struct Stopped {
     failure: &'static ApplyFailure,
-    /// Voters that were offered leadership since they last connected.
+    /// Voters that were offered leadership since they last connected or resumed.
     tried: Vec<NodeId>,
     /// Bytes appended to its log since it stopped.
     log_bytes: u64,
@@ -35,6 +35,8 @@ pub(crate) struct PanicGuard<M> {
     /// Creates a new state machine. Without it, panics are not caught.
     make: Option<Box<dyn FnMut() -> M>>,
     stopped: BTreeMap<u32, Stopped>,
+    /// By slot: the reason for the latest stop.
+    reasons: BTreeMap<u32, &'static ApplyFailure>,
     /// Groups whose state is being rebuilt, with the index that each had reached.
     behind: BTreeMap<u32, LogIndex>,
     /// Entries are applied one at a time until the rebuild is complete.
@@ -51,6 +53,7 @@ impl<M: StateMachine> PanicGuard<M> {
             suspects,
             make,
             stopped: BTreeMap::new(),
+            reasons: BTreeMap::new(),
             behind: BTreeMap::new(),
             one_by_one: false,
             panics: 0,
@@ -176,6 +179,12 @@ impl<M: StateMachine> PanicGuard<M> {
         }
     }
 
+    pub(crate) fn ask_again(&mut self, slot: u32, voter: NodeId) {
+        if let Some(stopped) = self.stopped.get_mut(&slot) {
+            stopped.tried.retain(|tried| *tried != voter);
+        }
+    }
+
     /// Whether a stopped member, which stores entries for the others, has room for more.
     pub(crate) fn takes_entries(&self, slot: u32, bytes_max: u64) -> bool {
         self.stopped.get(&slot).is_none_or(|stopped| stopped.log_bytes < bytes_max)
@@ -206,8 +215,10 @@ impl<M: StateMachine> PanicGuard<M> {
 
     /// Stops a group before the entry that failed.
     pub(crate) fn stop(&mut self, groups: &mut Groups, slot: u32, failure: ApplyFailure) {
-        // Errors are copied by the thousand, and a group stops only once at an entry, so the reason is leaked.
-        let failure = Box::leak(Box::new(failure));
+        // Errors are copied by the thousand, so the reason is leaked, once for each entry that a group stops at.
+        let known = self.reasons.get(&slot).copied().filter(|known| **known == failure);
+        let failure = known.unwrap_or_else(|| Box::leak(Box::new(failure)));
+        self.reasons.insert(slot, failure);
         self.stopped.insert(slot, Stopped { failure, tried: Vec::new(), log_bytes: 0 });
         groups[slot].flags.set(SlotFlags::STOPPED);
     }

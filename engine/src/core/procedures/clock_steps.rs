@@ -103,18 +103,20 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.clocks.next_group_check.get_or_insert(now.after(WARNING_DELAY));
             self.pulse_all();
         }
-        let mut distance = self.clocks.take_new_distance();
-        if self.clocks.peers_confirm_system(node_count)
+        let mut distance = self.clocks.take_new_distance(now);
+        let is_correctable = self.level >= LEVEL_WITH_LIMITS && self.supports_corrections();
+        if (self.clocks.take_lasting_step(now) && !is_correctable)
+            || self.clocks.peers_confirm_system(node_count)
             || (distance > Some(0) && self.groups_confirm_system())
         {
             let step_ms = self.clocks.system_distance();
             tracing::warn!(
                 core,
                 step_ms,
-                "following a step of the system clock, which the peers or the logs confirm"
+                "following a step of the system clock, which the peers or the logs confirm, or which has lasted"
             );
             self.clocks.follow_system(now);
-            distance = self.clocks.take_new_distance();
+            distance = self.clocks.take_new_distance(now);
         }
         match distance {
             None => return,

@@ -75,7 +75,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return;
         };
         tracing::warn!(group = %failure.group, index = %failure.index, "trying again the entry at which the process died");
-        self.guard.lift_stop(&mut self.parts.groups, slot);
+        self.lift_stop(slot);
         self.parts.groups.queue_apply(slot);
         self.maybe_misplaced(slot);
     }

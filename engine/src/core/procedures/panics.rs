@@ -28,6 +28,7 @@ use crate::core::machine::panic_guard::Panicked;
 use crate::core::state::Core;
 use crate::ids::Slot;
 use crate::mutant;
+use crate::node::LEVEL_WITH_LIMITS;
 use crate::panics::contained;
 use crate::snapshot::SnapshotHeader;
 
@@ -135,6 +136,23 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 let membership = self.raft[slot as usize].membership();
                 node != self.parts.me && membership.is_voter(node) && self.guard.may_ask(slot, node)
             })
+    }
+
+    /// Lets a stopped group try its entry again, and tells the other members: a leader that is still stopped may have given up on this one.
+    pub(in crate::core) fn lift_stop(&mut self, slot: u32) {
+        self.guard.lift_stop(&mut self.parts.groups, slot);
+        for at in (0..self.parts.peers.len()).filter(|_| self.level >= LEVEL_WITH_LIMITS) {
+            let link = &self.parts.peers[at];
+            if let Some(remote) = link.remote(slot).filter(|_| link.is_up() && link.has_room()) {
+                let to = self.parts.address(slot, at, remote);
+                self.parts.peers[at].frame().fetch(to, LogIndex(0), LogIndex(0));
+            }
+        }
+    }
+
+    pub(super) fn on_member_resumed(&mut self, link: usize, slot: u32) {
+        self.guard.ask_again(slot, self.parts.peers[link].node());
+        self.maybe_misplaced(slot);
     }
 
     /// A node has connected, and may run a different program now.

@@ -77,10 +77,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.peers[at].frame().fetch(to, LogIndex(first), LogIndex(last));
     }
 
-    /// Handles a fetch from a member whose disk lost entries.
+    /// Handles a fetch from a member whose disk lost entries. One from index 0 has another meaning.
     pub(super) fn on_fetch(&mut self, link: usize, slot: u32, first: LogIndex, last: LogIndex) {
-        if first.0 == 0 {
-            return self.on_snapshot_asked(link, slot, last.0);
+        match (first.0, last.0) {
+            (0, 0) => return self.on_member_resumed(link, slot),
+            (0, bytes_max) => return self.on_snapshot_asked(link, slot, bytes_max),
+            _ => {}
         }
         if !self.parts.repairs.can_serve() || last < first {
             self.parts.counters.dropped += 1;
@@ -88,7 +90,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         if first < self.raft[slot as usize].first_index() {
             // The entries are compacted. If this member leads, it sends a snapshot instead.
-            self.parts.snapshot_orders.push(SnapshotOrder::Missed { slot, link });
+            let at_least = LogIndex(self.raft[slot as usize].first_index().0 - 1);
+            self.parts.snapshot_orders.push(SnapshotOrder::Missed { slot, link, at_least });
             return;
         }
         let fetch = PeerFetch { slot, link, connection: self.parts.peers[link].connection() };

@@ -290,6 +290,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         (wanted, term): (ReplicaNumber, Term),
         committed: (LogIndex, Membership),
     ) {
+        if self.is_outdated_removal(slot, &committed) {
+            return;
+        }
         let me = self.parts.me;
         let retired_by = &self.parts.groups.replica(slot).retired_by;
         if retired_by.as_ref().is_some_and(|newer| committed.0 < newer.0) {

@@ -19,7 +19,9 @@ const CALL_BYTES: usize = 64 << 10;
 /// An entry's size for that limit, in addition to its payload.
 const ENTRY_BYTES: usize = 64;
 /// The most calls of [`StateMachine::tidy`] after one call that applies entries.
-const TIDY_CALLS_MAX: usize = 1 << 10;
+const TIDY_CALLS_MAX: u64 = 1 << 10;
+/// The machine gets one call for this much that it has deleted, so that other background work does not slow down a start.
+const FREED_BYTES_PER_TIDY: u64 = 4 << 10;
 
 /// The state machine during recovery, and the entries that wait to be applied.
 pub(super) struct Applier<M> {
@@ -187,8 +189,9 @@ impl<M: StateMachine> Applier<M> {
 
     /// One call of the state machine.
     fn apply(&mut self, entries: &[ApplyEntry<'_>]) {
+        let mut bytes_before = 0;
         if let (Some(first), Some(last), None) = (entries.first(), entries.last(), &self.panicked) {
-            self.note_peaks(entries);
+            bytes_before = self.note_peaks(entries);
             let is_one_group = entries.iter().all(|entry| entry.slot == first.slot);
             let marked = Entries { group: first.group, first: first.index.0, last: last.index.0 };
             let call = self.suspects.marker.begin(is_one_group.then_some(marked), self.care);
@@ -218,14 +221,20 @@ impl<M: StateMachine> Applier<M> {
         self.applied += entries.len() as u64;
         self.replies.clear();
         // Otherwise, everything that the log deletes would stay in memory until its end.
-        (0..TIDY_CALLS_MAX).take_while(|_| self.machine.tidy()).for_each(drop);
+        let freed = bytes_before.saturating_sub(self.note_peaks(entries));
+        let calls = freed.div_ceil(FREED_BYTES_PER_TIDY) + u64::from(!entries.is_empty());
+        (0..calls.min(TIDY_CALLS_MAX)).take_while(|_| self.machine.tidy()).for_each(drop);
     }
 
-    fn note_peaks(&mut self, entries: &[ApplyEntry<'_>]) {
+    /// Returns the size of the groups that these entries are for.
+    fn note_peaks(&mut self, entries: &[ApplyEntry<'_>]) -> u64 {
+        let mut total = 0_u64;
         for slot in entries.chunk_by(|one, next| one.slot == next.slot).map(|run| run[0].slot) {
             let at = slot as usize;
             self.peaks.resize(self.peaks.len().max(at + 1), 0);
-            self.peaks[at] = self.peaks[at].max(self.machine.state_bytes(slot));
+            let bytes = self.machine.state_bytes(slot);
+            (self.peaks[at], total) = (self.peaks[at].max(bytes), total.saturating_add(bytes));
         }
+        total
     }
 }

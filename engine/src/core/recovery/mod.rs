@@ -54,6 +54,8 @@ pub(super) struct Recovered<D: Disk, M> {
     pub(super) has_panicked: bool,
     /// The seeds of the latest splits, by the slot of the parent.
     pub(super) seeds: BTreeMap<u32, Seed>,
+    /// By slot: the index and size of the state that was loaded from a snapshot.
+    pub(super) loaded: Vec<Option<(LogIndex, u64)>>,
     /// By slot: the largest state that entries were applied to.
     pub(super) peaks: Vec<u64>,
     /// Splits that were called off, and whose children may still have replicas.
@@ -94,6 +96,11 @@ pub(super) fn recover<D: Disk, M: StateMachine>(
     replay.applier.is_deferred = records.is_some();
     replay.applier.suspects = std::mem::take(&mut guard.suspects);
     start_from_snapshots(&mut replay, &mut store, settings, records.unwrap_or(&BTreeMap::new()));
+    let measure = |(slot, group): (u32, &RecoveredGroup)| {
+        (group.applied > 0 && records.is_none())
+            .then(|| (LogIndex(group.applied), replay.applier.machine.state_bytes(slot)))
+    };
+    let loaded = (0..).zip(&replay.groups).map(measure).collect();
     let window_bytes = if replay.applier.is_deferred { 0 } else { WINDOW_BYTES };
     let mut by_group = ByGroup::new(&mut replay, window_bytes);
     let mut wal = Wal::open(disks.log, settings.wal.clone(), now.0, &mut by_group)?;
@@ -142,6 +149,7 @@ pub(super) fn recover<D: Disk, M: StateMachine>(
         applied,
         has_panicked,
         seeds,
+        loaded,
         peaks,
         cancelled: leftovers.cancelled,
         has_unknown_losses,

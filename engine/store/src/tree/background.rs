@@ -7,18 +7,16 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled};
+use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, PullDown};
 use lsm_tree::{AbstractTree, SeqNo, Table, TableId};
 
+use super::first_level::RUNS_WANTED_MAX;
 use super::{DATABASE, Shared, Tree, journal};
 use crate::StoreError;
 use crate::buffer::lock;
 use crate::error::failed;
 
 const COMPACTION_THREADS: usize = 3;
-/// Writes wait for a running compaction once the first level has this many runs. Half as many are allowed if space is tight, because
-/// they are all compacted at once.
-const FIRST_LEVEL_RUNS_MAX: usize = 16;
 /// How soon work is tried again after it has failed or found no room.
 const RETRY: Duration = Duration::from_millis(500);
 const MEASURE_INTERVAL: Duration = Duration::from_millis(200);
@@ -126,6 +124,7 @@ impl Shared {
         let (lsm, active) = (self.lsm().clone(), self.active_journal.load(Ordering::Acquire));
         let first = lsm.next_table_id();
         let flushed = contain(|| {
+            self.check_room_for_run()?;
             if lsm.flush(&lsm.get_flush_lock(), SeqNo::MAX)?.is_some() {
                 self.background.notify();
             }
@@ -144,10 +143,12 @@ impl Shared {
         flushed
     }
 
+    /// Whether writes should wait for a running compaction. They do so earlier if space is tight, because all runs of the first level
+    /// are compacted at once.
     pub(super) fn is_compaction_behind(&self) -> bool {
         let lsm = self.lsm();
         let is_roomy = self.space.is_roomy(lsm.disk_space(), COMPACTION_THREADS as u64);
-        lsm.l0_run_count() >= FIRST_LEVEL_RUNS_MAX / if is_roomy { 1 } else { 2 }
+        lsm.l0_run_count() >= RUNS_WANTED_MAX / if is_roomy { 1 } else { 2 }
             && lock(&self.background.state).compactions > 0
     }
 
@@ -201,12 +202,16 @@ impl Shared {
             // Nothing else is being compacted, so the strategy's choice is known beforehand.
             let _alone = self.compacting.write();
             let inputs = self.next_inputs(&strategy);
-            let bytes = inputs.iter().map(|table| table.metadata.file_size).sum();
-            if bytes > self.space.step_bytes_max() || inputs.iter().any(|table| self.is_unreadable(table)) {
-                return Next::After(RETRY);
+            if self.can_compact(&inputs) {
+                self.compact_known(&inputs, strategy)
+            } else {
+                // The result takes the place of the newest run, so no flush may add one meanwhile.
+                let _flushing = lock(&self.flushing);
+                let Some(tables) = self.long_first_level().filter(|tables| self.can_compact(tables)) else {
+                    return Next::After(RETRY);
+                };
+                self.compact_known(&tables, PullDown(0, 0))
             }
-            let _lent = self.space.lend(bytes);
-            self.compact(strategy).inspect_err(|_| self.suspect(inputs.iter()))
         };
         let state = &self.background.state;
         let had_failed = std::mem::replace(&mut lock(state).compaction_has_failed, compacted.is_err());
@@ -216,6 +221,21 @@ impl Shared {
         }
         self.delete_leftovers();
         Next::After(RETRY)
+    }
+
+    /// Whether these tables can be read, and a copy of them fits.
+    fn can_compact(&self, tables: &[Table]) -> bool {
+        bytes_of(tables) <= self.space.step_bytes_max()
+            && !tables.iter().any(|table| self.is_unreadable(table))
+    }
+
+    fn compact_known(
+        &self,
+        inputs: &[Table],
+        strategy: impl CompactionStrategy + 'static,
+    ) -> Result<(), StoreError> {
+        let _lent = self.space.lend(bytes_of(inputs));
+        self.compact(strategy).inspect_err(|_| self.suspect(inputs.iter()))
     }
 
     /// The tables that the next compaction would rewrite.
@@ -230,7 +250,7 @@ impl Shared {
     }
 
     /// Runs one compaction, if one is due. `compacting` must be locked.
-    fn compact(&self, strategy: Leveled) -> Result<(), StoreError> {
+    fn compact(&self, strategy: impl CompactionStrategy + 'static) -> Result<(), StoreError> {
         let lsm = self.lsm().clone();
         let (first, version) = (lsm.next_table_id(), lsm.current_version().id());
         lock(&self.background.state).compactions += 1;
@@ -241,6 +261,10 @@ impl Shared {
         }
         compacted.map_err(failed("compact", &self.dir)).inspect_err(|_| self.background.note_leftovers(first))
     }
+}
+
+fn bytes_of(tables: &[Table]) -> u64 {
+    tables.iter().map(|table| table.metadata.file_size).sum()
 }
 
 fn contain(work: impl FnOnce() -> fjall::Result<()>) -> fjall::Result<()> {

@@ -15,6 +15,7 @@ use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
 use lsm_tree::{AbstractTree, Cache, InternalValue, KeyRange, SeqNo, Table, TableId};
 use xxhash_rust::xxh3::Xxh3Default;
 
+use super::rewrite::Successors;
 use super::{DAMAGED, Shared, Tree};
 use crate::StoreError;
 use crate::buffer::lock;
@@ -221,7 +222,7 @@ impl Shared {
         {
             self.keep(table).map_err(failed("write to", &self.dir))?;
         }
-        match self.replace(&[rewritten])? {
+        match self.replace(&[rewritten], Successors::Anywhere)? {
             true => Ok(()),
             false => Err(failed("repair", &self.dir)(io::Error::other("a snapshot is being read from it"))),
         }

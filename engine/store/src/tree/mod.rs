@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `open`, `journal` | starting, and surviving a crash |
 //! | `background` | flushes and compactions |
+//! | `first_level` | bounding the flushed tables while no compaction can take them |
 //! | `rewrite` | replacing one table at a time by a part of its rows |
 //! | `reclaim`, `damage` | which tables to rewrite: those with dead rows, and those that cannot be read |
 //!
@@ -14,6 +15,7 @@
 
 mod background;
 mod damage;
+mod first_level;
 mod journal;
 mod open;
 mod reclaim;
@@ -21,7 +23,7 @@ mod rewrite;
 
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -72,6 +74,7 @@ struct Shared {
     visible: AtomicU64,
     /// The journals before this one belong to sealed memtables.
     active_journal: AtomicU64,
+    is_repairing: AtomicBool,
     /// Each iterator holds a clone.
     iterators: Arc<()>,
     scrub: Mutex<Scrub>,
@@ -111,6 +114,7 @@ impl Tree {
             visible: AtomicU64::new(seqno.get()),
             seqno,
             active_journal: AtomicU64::new(journal.number()),
+            is_repairing: AtomicBool::new(false),
             iterators: Arc::default(),
             scrub: Mutex::default(),
             rewriting: Mutex::default(),
@@ -191,6 +195,7 @@ impl Tree {
         if shared.space.measure() < shared.memtable_bytes || shared.space.is_exhausted() {
             return Err(self.out_of_space());
         }
+        shared.check_room_for_memtable()?;
         let flushed = shared.flush_all(&mut lock(&shared.journal));
         flushed.inspect_err(|_| shared.delete_leftovers())
     }
@@ -274,7 +279,7 @@ impl Shared {
         while self.is_compaction_behind() {
             std::thread::sleep(STALL_POLL);
         }
-        Ok(())
+        self.check_room_for_memtable()
     }
 
     /// Hands the active memtable and its journal to the background.

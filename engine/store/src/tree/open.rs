@@ -45,7 +45,7 @@ pub(super) fn open(options: &Options) -> fjall::Result<Opened> {
     Ok(Opened { lsm, seqno, journal: Journal::open(&dir, keyspace)?, lock, was_damaged: damage.is_some() })
 }
 
-/// Opens the tables of `lsm` anew. Its memtables must be empty.
+/// Opens the tables of `lsm` anew. It must have no sealed memtable. The active one is copied.
 pub(super) fn reopen(lsm: &lsm_tree::Tree, seqno: &SequenceNumberCounter) -> fjall::Result<lsm_tree::Tree> {
     let old = lsm.tree_config();
     let mut config = Config::new(&old.path, seqno.clone(), SequenceNumberCounter::default())
@@ -61,7 +61,10 @@ pub(super) fn reopen(lsm: &lsm_tree::Tree, seqno: &SequenceNumberCounter) -> fja
     config.index_block_partitioning_policy = old.index_block_partitioning_policy.clone();
     config.filter_block_partitioning_policy = old.filter_block_partitioning_policy.clone();
     config.filter_policy = old.filter_policy.clone();
-    standard(config.open()?)
+    let reopened = standard(config.open()?)?;
+    let memtable = reopened.active_memtable();
+    lsm.active_memtable().iter().for_each(|row| _ = memtable.insert(row));
+    Ok(reopened)
 }
 
 /// Builds a new store under a temporary name, because fjall cannot recover from a crash during its creation.

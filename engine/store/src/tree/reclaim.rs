@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
 use lsm_tree::{AbstractTree, InternalValue, SeqNo, Table, TableId};
 
+use super::rewrite::Successors;
 use super::{Shared, Tree};
 use crate::StoreError;
 use crate::buffer::lock;
@@ -39,7 +40,9 @@ impl Tree {
     /// `None` if it could not finish.
     pub(crate) fn reclaim(&self, bytes_max: u64) -> Result<Option<bool>, StoreError> {
         let (shared, mut has_freed) = (&*self.shared, false);
-        shared.flush_all(&mut lock(&shared.journal))?;
+        if shared.may_flush_to_reclaim() {
+            shared.flush_all(&mut lock(&shared.journal))?;
+        }
         for _ in 0..QUIET_CYCLES {
             *lock(&shared.rewriting) = Cycle::default();
             loop {
@@ -75,18 +78,20 @@ impl Shared {
         // Compactions wait, or they would take the same room and the same tables.
         let alone = self.compacting.write();
         let (mut room, mut rewritten) = (self.space.step_bytes_max().min(bytes_max), Vec::new());
+        let successors =
+            if self.may_flush_to_reclaim() { Successors::Anywhere } else { Successors::InTables };
         let lent = self.space.lend(room);
         for _ in 0..ROUND_TABLES_MAX {
             let Some(id) = cycle.tables.pop() else { break };
             let Some(table) = self.table(id).filter(|table| !self.is_unreadable(table)) else { continue };
-            let Some(live_bytes) = self.worthwhile_size(&table, divisor)? else { continue };
+            let Some(live_bytes) = self.worthwhile_size(&table, divisor, successors)? else { continue };
             if live_bytes > room {
                 // Room that is added, or freed by this round, makes it worth another look.
                 cycle.began_at = None;
                 continue;
             }
             let rows = table.scan().map_err(failed(READ, &self.dir))?;
-            let live = rows.filter(|row| !row.as_ref().is_ok_and(|row| self.is_dead(row)));
+            let live = rows.filter(|row| !row.as_ref().is_ok_and(|row| self.is_dead(row, successors)));
             let new = self.rewrite(&table, live).inspect_err(|_| cycle.began_at = None)?;
             room = room.saturating_sub(new.bytes);
             rewritten.push(new);
@@ -96,7 +101,7 @@ impl Shared {
             return Ok(Some(false));
         }
         cycle.began_at = None;
-        Ok(self.replace(&rewritten)?.then_some(true))
+        Ok(self.replace(&rewritten, successors)?.then_some(true))
     }
 
     pub(super) fn table(&self, id: TableId) -> Option<Table> {
@@ -104,7 +109,12 @@ impl Shared {
     }
 
     /// Estimates the size of a table without its dead rows, if that is enough of a gain.
-    fn worthwhile_size(&self, table: &Table, divisor: u64) -> Result<Option<u64>, StoreError> {
+    fn worthwhile_size(
+        &self,
+        table: &Table,
+        divisor: u64,
+        successors: Successors,
+    ) -> Result<Option<u64>, StoreError> {
         let file_bytes = table.metadata.file_size;
         if file_bytes < TABLE_BYTES_MIN {
             return Ok(None);
@@ -115,7 +125,7 @@ impl Shared {
                 let row = row?;
                 unsampled += (row.key.user_key.len() + row.value.len()) as u64;
                 if unsampled >= file_bytes / SAMPLES {
-                    dead += if self.is_dead(&row) { unsampled } else { 0 };
+                    dead += if self.is_dead(&row, successors) { unsampled } else { 0 };
                     all += std::mem::take(&mut unsampled);
                 }
             }
@@ -126,15 +136,18 @@ impl Shared {
     }
 
     /// Whether no read can depend on a row. In doubt, it is alive.
-    fn is_dead(&self, row: &InternalValue) -> bool {
+    fn is_dead(&self, row: &InternalValue, successors: Successors) -> bool {
         let (lsm, key) = (self.lsm(), &row.key.user_key);
-        if !row.is_tombstone() {
+        if !row.is_tombstone() && successors == Successors::Anywhere {
             let latest = lsm.get_internal_entry(key, SeqNo::MAX);
             return latest.is_ok_and(|latest| latest.is_none_or(|latest| latest.key.seqno > row.key.seqno));
         }
         let (version, hash) = (lsm.current_version(), Bloom::get_hash(key));
         let runs = version.iter_levels().flat_map(|level| level.iter());
-        runs.filter_map(|run| run.get_for_key(key))
-            .all(|table| matches!(table.get(key, row.key.seqno, hash), Ok(None)))
+        let mut tables = runs.filter_map(|run| run.get_for_key(key));
+        if row.is_tombstone() {
+            return tables.all(|table| matches!(table.get(key, row.key.seqno, hash), Ok(None)));
+        }
+        tables.any(|table| matches!(table.get(key, SeqNo::MAX, hash), Ok(Some(other)) if other.key.seqno > row.key.seqno))
     }
 }

@@ -20,6 +20,13 @@ use crate::error::failed;
 const IDLE_ATTEMPTS_MAX: u32 = 200;
 const IDLE_POLL: Duration = Duration::from_millis(1);
 
+/// Where the rows are that have made the dropped ones unnecessary.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Successors {
+    Anywhere,
+    InTables,
+}
+
 /// A durable file that is to replace a table. It is deleted unless it does.
 pub(super) struct Rewritten {
     id: TableId,
@@ -65,18 +72,21 @@ impl Shared {
 
     /// Puts the files in place, except those whose table a compaction has taken meanwhile. Returns false if an iterator was in the
     /// way, because it would find another file under the name that it knows. `rewriting` must be locked.
-    pub(super) fn replace(&self, tables: &[Rewritten]) -> Result<bool, StoreError> {
-        let replaced = self.try_replace(tables).inspect_err(|_| self.delete_leftovers());
+    pub(super) fn replace(&self, tables: &[Rewritten], successors: Successors) -> Result<bool, StoreError> {
+        let replaced = self.try_replace(tables, successors).inspect_err(|_| self.delete_leftovers());
         self.space.measure();
         self.background.notify();
         replaced
     }
 
-    fn try_replace(&self, tables: &[Rewritten]) -> Result<bool, StoreError> {
+    fn try_replace(&self, tables: &[Rewritten], successors: Successors) -> Result<bool, StoreError> {
         let _alone = self.compacting.write();
         let mut journal = lock(&self.journal);
-        // The rows that replace the dropped ones must be durable, and a tree opens with empty memtables.
-        self.flush_all(&mut journal)?;
+        match successors {
+            // A damaged journal is cut, and the rows that it replaced must then be there again.
+            Successors::Anywhere => self.flush_all(&mut journal)?,
+            Successors::InTables => self.flush()?,
+        }
         let _flushing = lock(&self.flushing);
         for _ in 0..IDLE_ATTEMPTS_MAX {
             let mut lsm = self.lsm.write().unwrap_or_else(PoisonError::into_inner);

@@ -184,7 +184,9 @@ impl DiskMachine for StoreMachine {
     }
 
     fn headroom_bytes(&self) -> u64 {
-        self.store.headroom_bytes()
+        let bytes = self.store.headroom_bytes();
+        crate::disk_space::set_headroom_bytes(bytes);
+        bytes
     }
 
     fn recover(&self) -> DiskResult<()> {
@@ -195,8 +197,8 @@ impl DiskMachine for StoreMachine {
         self.store.scrub().inspect(|_| crate::disk_space::set_damaged_files(self.store.damage_count()))
     }
 
-    fn discard_damage(&self, group: GroupId) -> DiskResult<()> {
-        self.store.discard_damage(group)
+    fn discard_damage(&self, group: GroupId, is_replaced: bool) -> DiskResult<()> {
+        self.store.discard_damage(group, is_replaced)
     }
 
     fn is_costly(&self, payload: &[u8]) -> bool {

@@ -328,7 +328,10 @@ impl GroupJob {
         let open = replica.take().filter(|_| !matches!(self.task, Task::Wipe | Task::BeginLoad));
         let replica = replica.insert(match (open, &self.task) {
             (_, Task::Wipe) => return wipe(store, *id),
-            (_, Task::BeginLoad) => Replica::create(store, *id)?,
+            (_, Task::BeginLoad) => {
+                store.machine().discard_damage(id.group, true)?;
+                Replica::create(store, *id)?
+            }
             (Some(open), _) => open,
             (None, _) => Replica::open(store, *id, self.applied)?,
         });

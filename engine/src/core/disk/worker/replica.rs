@@ -29,7 +29,7 @@ fn read_record(store: &DiskStore, id: Identity) -> DiskResult<Option<Record>> {
 
 /// Deletes whatever the store has of a group. The record says so first, and goes last.
 pub(crate) fn wipe(store: &DiskStore, id: Identity) -> DiskResult<()> {
-    store.machine().discard_damage(id.group)?;
+    store.machine().discard_damage(id.group, false)?;
     let Some(record) = read_record(store, id)? else { return Ok(()) };
     store.machine().commit(&mut [], &Identity { life: record.life, ..id }.marker())?;
     store.sync()?;

@@ -167,8 +167,8 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     fn scrub(&self) -> DiskResult<Vec<GroupId>> {
         self.0.scrub()
     }
-    fn discard_damage(&self, group: GroupId) -> DiskResult<()> {
-        self.0.discard_damage(group)
+    fn discard_damage(&self, group: GroupId, is_replaced: bool) -> DiskResult<()> {
+        self.0.discard_damage(group, is_replaced)
     }
     fn headroom_bytes(&self) -> u64 {
         self.0.headroom_bytes()

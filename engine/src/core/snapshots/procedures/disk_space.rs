@@ -48,7 +48,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let mut available = self.snapshots.store.available_bytes();
         let log_bytes = self.parts.log.wal().space().used_bytes;
         let slack = available.saturating_sub(self.wanted_bytes());
-        if !self.snapshots.plan.is_outdated(available, slack.saturating_sub(log_bytes)) {
+        // Another core's claim may have shrunk, which only a full check notices.
+        let is_pressed = self.snapshots.plan.is_short || self.snapshots.store.is_tight();
+        if !is_pressed && !self.snapshots.plan.is_outdated(available, slack.saturating_sub(log_bytes)) {
             return;
         }
         let claim = self.measure_claim();

@@ -354,6 +354,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         (state.membership_index, state.membership) = (meta.membership_index, meta.membership);
         (state.log_bytes, state.failure, state.refusal) = (0, None, None);
         state.peak_bytes = self.machine.state_bytes(slot);
+        state.measured = Some((meta.index, state.peak_bytes));
         self.answer_waiters(slot, Ok(meta.index));
         self.guard.resume(&mut self.parts.groups, slot);
         if self.raft[at].applicable() > meta.index {

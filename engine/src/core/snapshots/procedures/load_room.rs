@@ -17,6 +17,7 @@ use crate::snapshot::{ReadId, SnapshotHeader, StoreEvent};
 const TIDY_CALLS_MAX: usize = 1 << 20;
 /// The most bytes in one call of [`StateMachine::load_part`].
 const PART_BYTES: usize = 1 << 20;
+const REMEDY: &str = "delete data, move groups away, or give the node more";
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Whether an offered snapshot must be refused, because its state would not fit even in place of the present one.
@@ -39,8 +40,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     fn describe_lack(&self, needed: u64, free: u64) -> String {
         let kind = if self.disk.is_some() { "disk space" } else { "memory" };
         format!(
-            "the leader's snapshot needs at least {needed} bytes of {kind}, and this node has {free}: delete data, move groups \
-             away, or give the node more"
+            "the leader's snapshot needs at least {needed} bytes of {kind}, and this node has {free}: {REMEDY}"
         )
     }
 
@@ -113,6 +113,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         while let Some(at) = self.snapshots.install(read) {
             if self.snapshots.installs[at].is_built {
                 return self.finish_install(at);
+            }
+            // A state can be far larger than its file.
+            if self.room_to_load() == 0 {
+                let loaded = self.snapshots.installs[at].loaded_bytes;
+                let why =
+                    format!("no memory is left after {loaded} bytes of the leader's snapshot: {REMEDY}");
+                return self.reject_install(at, &why);
             }
             if std::mem::take(&mut self.snapshots.installs[at].is_stuck) {
                 self.snapshots.store.wait(self.parts.now, &mut self.snapshots.events);

@@ -13,11 +13,13 @@ use crate::wire::SnapshotVerdict;
 const REFUSED_MAX: usize = 1024;
 /// Heartbeat intervals to wait before offering another snapshot to a member that requested one and then refused it.
 const REFUSED_FOR: u32 = 30;
+/// A member that lacks room is offered a new snapshot once that is smaller by the old size divided by this.
+const SHRINKAGE_DIVISOR: u64 = 8;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Queues a snapshot for a member that fetched compacted entries. It repeats the fetch while it lacks them. It acknowledged them
     /// long ago, so Raft sees nothing wrong, and the two cores handle this alone.
-    pub(super) fn want_for_repair(&mut self, slot: u32, at: usize) {
+    pub(super) fn want_for_repair(&mut self, slot: u32, at: usize, at_least: LogIndex) {
         let Some(link) = self.parts.peers.get(at).filter(|link| link.is_up()) else { return };
         let (to, connection) = (link.node(), link.connection());
         let Some(remote) = link.remote(slot) else { return };
@@ -25,7 +27,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if !group.is_leader() || !group.membership().contains(to) {
             return;
         }
-        let wanted = SnapshotWanted { term: group.term(), at_least: LogIndex(group.first_index().0 - 1) };
+        let wanted = SnapshotWanted { term: group.term(), at_least };
         let pause = self.heartbeats(REFUSED_FOR);
         let transfers = &mut self.snapshots.transfers;
         let is_of = |outgoing: &Outgoing| {
@@ -68,7 +70,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         let of = slot as usize;
         let has_news = self.parts.groups[slot].applied > self.snapshots.groups[of].index;
-        if verdict == SnapshotVerdict::Refused && has_news && self.raft[of].is_leader() {
+        let has_shrunk =
+            self.disk.is_none() && self.next_file_bytes(slot) < bytes - bytes / SHRINKAGE_DIVISOR;
+        if (verdict == SnapshotVerdict::Refused || has_shrunk) && has_news && self.raft[of].is_leader() {
             // The same snapshot would be refused again.
             self.want_snapshot(slot, true);
         }

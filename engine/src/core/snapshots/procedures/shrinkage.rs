@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use logdrive_shard::LogIndex;
 use logdrive_wal::Disk;
 
 use crate::api::StateMachine;
@@ -17,13 +18,21 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const CHECK_INTERVAL_PER_GROUP: Duration = Duration::from_micros(50);
 /// A group must have shrunk by its present size divided by this. That bounds the bytes written for each byte deleted.
 const SHRINKAGE_DIVISOR: u64 = 16;
+/// Less is not worth the syncs of a snapshot.
+const SHRINKAGE_BYTES_MIN: u64 = 16 << 10;
 /// The most groups that one check queues.
 const SNAPSHOTS_MAX: usize = 256;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Records the largest state of each group during recovery, by slot.
-    pub(in crate::core) fn note_peaks(&mut self, peaks: &[u64]) {
-        self.snapshots.groups.iter_mut().zip(peaks).for_each(|(group, peak)| group.peak_bytes = *peak);
+    /// Records the sizes of the groups during recovery, by slot: as loaded from their snapshots, and at their largest.
+    pub(in crate::core) fn note_sizes(&mut self, loaded: &[Option<(LogIndex, u64)>], peaks: &[u64]) {
+        for (slot, group) in self.snapshots.groups.iter_mut().enumerate() {
+            group.measured = loaded.get(slot).copied().flatten();
+            if self.parts.groups[slot as u32].applied > LogIndex(0) && self.disk.is_none() {
+                group.peak_bytes =
+                    self.machine.state_bytes(slot as u32).max(peaks.get(slot).copied().unwrap_or(0));
+            }
+        }
     }
 
     #[inline]
@@ -43,6 +52,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         let Some(room) = self.room_per_core() else { return };
         let (mut total, mut shrunk) = (0_u64, Vec::new());
+        // All groups that have shrunk by less make up a quarter of the room at most.
+        let by_min = (room / (4 * self.raft.len().max(1) as u64)).max(SHRINKAGE_BYTES_MIN);
         for slot in 0..self.raft.len() as u32 {
             let state = &mut self.snapshots.groups[slot as usize];
             if self.parts.groups[slot].applied <= state.index || self.guard.is_behind(slot) {
@@ -52,7 +63,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             state.peak_bytes = state.peak_bytes.max(bytes);
             let by = state.peak_bytes - bytes;
             total = total.saturating_add(by);
-            if by > bytes / SHRINKAGE_DIVISOR && !state.is_busy && !state.is_due {
+            if by > by_min.max(bytes / SHRINKAGE_DIVISOR) && !state.is_busy && !state.is_due {
                 shrunk.push((Reverse(by), slot));
             }
         }

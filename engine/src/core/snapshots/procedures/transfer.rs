@@ -35,7 +35,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                     self.want_transfer(slot, to, route, wanted)
                 }
                 SnapshotOrder::Unneeded { slot, to } => self.end_unneeded(slot, to),
-                SnapshotOrder::Missed { slot, link } => self.want_for_repair(slot, link),
+                SnapshotOrder::Missed { slot, link, at_least } => self.want_for_repair(slot, link, at_least),
             }
         }
         for event in std::mem::take(&mut self.snapshots.transfer_events) {
