@@ -27,10 +27,13 @@ fn a_cluster_client_reads_what_it_wrote_wherever_it_lives() {
     assert_eq!(removed, 1);
     // Each node counts the keys of the groups it leads.
     let count = |id| match Client::connect(cluster.address(id)).ask(&["DBSIZE"]) {
-        Reply::Integer(keys) => keys,
-        other => panic!("{other:?}"),
+        Reply::Integer(keys) => Some(keys),
+        other => {
+            assert!(other.error().starts_with("BUSY groups have just moved"), "{other:?}");
+            None
+        }
     };
-    let counts: Vec<i64> = cluster.ids().map(count).collect();
+    let counts: Vec<i64> = eventually("leaders have settled", || cluster.ids().map(count).collect());
     assert_eq!(counts.iter().sum::<i64>(), 299, "{counts:?}");
     assert!(counts.iter().all(|count| *count > 0), "leaders are spread: {counts:?}");
 }
@@ -244,20 +247,23 @@ fn a_pipeline_may_be_written_to_its_end_before_anything_is_read() {
 }
 
 #[test]
-fn a_client_that_never_reads_is_disconnected() {
+fn a_client_that_keeps_writing_and_never_reads_is_disconnected() {
     let mut resources = ResourceLimits::default();
     resources.unread_bytes_max = 16 << 20;
     let cluster = Cluster::start_with_resources(1, 1, 4, resources);
     let mut client = Client::connect(cluster.address(1));
     assert_eq!(client.ask(&["SET", "a", &"x".repeat(100_000)]), Reply::ok());
-    client.send_bytes(&Client::encode(&["GET", "a"]).repeat(1_000));
-    let mut other = Client::connect(cluster.address(1));
+    let (mut patient, mut other) = (Client::connect(cluster.address(1)), Client::connect(cluster.address(1)));
+    let requests = Client::encode(&["GET", "a"]).repeat(1_000);
+    patient.send_bytes(&requests);
+    client.socket().set_write_timeout(Some(std::time::Duration::from_secs(60))).unwrap();
+    while std::io::Write::write_all(&mut client.socket(), &requests).is_ok() {}
     eventually("the node says so", || {
         let stats = other.ask(&["INFO", "stats"]);
         stats.text().contains("client_output_buffer_limit_disconnections:1\r\n").then_some(())
     });
-    let received = (0..1_000).map_while(|_| client.try_receive()).count();
-    assert!(received < 1_000);
+    // It has sent all its requests, so its replies could wait unbuilt.
+    assert_eq!((0..1_000).map_while(|_| patient.try_receive()).count(), 1_000);
 }
 
 #[test]

@@ -53,12 +53,18 @@ pub(super) fn lacks_room_for_log(Report { storage, host, .. }: &Report) -> bool 
 fn full(cluster: &Cluster) -> Option<Finding> {
     let evidence =
         cluster.by_node(|report| match (report.storage.below_reserve, report.storage.keys_on_disk) {
+            (true, _) if report.host.disk_free_bytes == 0 => {
+                Some(format!("its file system is full: {}", space(report)))
+            }
             (true, true) => Some(format!("free space is below `store.reserve_bytes`: {}", space(report))),
             (true, false) => Some(format!("the free space is needed for snapshots: {}", space(report))),
             (false, _) => report.storage.out_of_space.then(|| space(report)),
         });
-    let is_log_full = cluster.reports().any(|report| report.storage.out_of_space);
-    let next = if is_log_full { SPACE_REMEDY } else { DATA_REMEDY };
+    // The node's own data always leaves a reserve, so something else has taken that.
+    let is_full = |Report { storage, host, .. }: &Report| {
+        storage.out_of_space || storage.below_reserve && host.disk_free_bytes == 0
+    };
+    let next = if cluster.reports().any(is_full) { SPACE_REMEDY } else { DATA_REMEDY };
     Critical.finding("disk_full", "A node is out of space and refuses writes", evidence, next)
 }
 

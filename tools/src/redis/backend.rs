@@ -31,6 +31,10 @@ pub(crate) trait Backend {
     fn used_bytes(&self) -> Option<u64> {
         None
     }
+    /// How much more the store on disk can take before its groups stop; `None` if the keys are in memory.
+    fn disk_headroom_bytes(&self) -> Option<u64> {
+        crate::disk_space::headroom_bytes()
+    }
     /// The level of the cluster.
     fn level(&self) -> u16;
     /// Changes whenever a leader changes.

@@ -4,6 +4,8 @@
 //! allocated, and *reserved* for a reply that the engine may be building. Large reservations wait in line. While the budget is used
 //! up, a connection gets one small request at a time.
 //!
+//! A write that builds data also reserves disk space, if the node keeps its keys on disk. It waits in the same line.
+//!
 //! Each core leases its part in steps, so that few requests touch memory that cores share.
 
 use std::collections::VecDeque;
@@ -30,6 +32,9 @@ const STEP_MAX: u64 = 16 << 20;
 /// How long a request waits in line before it gets `-BUSY`. Clients that have stopped reading are disconnected well before.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(20);
 
+/// After this long, a request takes what is spare if that is an eighth of the budget and enough for it, so that the line moves on.
+const PATIENCE: Duration = Duration::from_secs(1);
+
 /// A core lets another go first once that core's first request has waited this much longer than its own.
 const HEAD_START: Duration = Duration::from_millis(100);
 
@@ -38,6 +43,8 @@ const HEAD_START: Duration = Duration::from_millis(100);
 pub(crate) struct NodeBudget {
     /// The sum of their leases.
     leased: AtomicU64,
+    /// The disk space that writes in flight may take.
+    disk_reserved: AtomicU64,
     cores: Vec<CoreShare>,
 }
 
@@ -53,17 +60,23 @@ struct CoreShare {
 impl NodeBudget {
     pub(crate) fn new(cores: u16) -> NodeBudget {
         let share = |_| CoreShare { held: AtomicU64::new(0), waiting_since: AtomicU64::new(Moment::NEVER.0) };
-        NodeBudget { leased: AtomicU64::new(0), cores: (0..cores).map(share).collect() }
+        NodeBudget {
+            leased: AtomicU64::new(0),
+            disk_reserved: AtomicU64::new(0),
+            cores: (0..cores).map(share).collect(),
+        }
     }
 }
 
 /// The memory that a reply needs.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Need {
     /// It is refused if the budget can never spare this much.
     pub(crate) bytes_min: u64,
     /// It gets this much, or else the largest reservation.
     pub(crate) bytes_wanted: u64,
+    /// It waits until the other writes have reserved no more disk space than this.
+    pub(crate) disk_reserved_max: Option<u64>,
 }
 
 /// A connection in the line.
@@ -201,6 +214,21 @@ impl Budget {
         !self.has_waiters() && self.first_elsewhere() == Moment::NEVER && self.reserve_if_spare(bytes)
     }
 
+    pub(crate) fn has_disk_for(&self, need: Need) -> bool {
+        need.disk_reserved_max.is_none_or(|most| self.node.disk_reserved.load(Ordering::Relaxed) <= most)
+    }
+
+    pub(crate) fn reserve_disk(&self, bytes: u64) {
+        self.node.disk_reserved.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn release_disk(&self, bytes: u64) {
+        if bytes > 0 {
+            self.node.disk_reserved.fetch_sub(bytes, Ordering::Relaxed);
+        }
+    }
+
     /// Puts a connection in line until [`Budget::next_turn`] returns it.
     pub(crate) fn wait(&mut self, now: Moment, key: u32, need: Need) {
         self.line.push_back(Waiter { key, need, since: now });
@@ -215,9 +243,13 @@ impl Budget {
     /// Takes the first connection from the line, if its wait is over.
     pub(crate) fn next_turn(&mut self, now: Moment) -> Option<(u32, Turn)> {
         let Waiter { key, need, since } = *self.line.front()?;
-        let (bytes, first) = (self.amount(need), self.first_elsewhere());
+        let (mut bytes, first) = (self.amount(need), self.first_elsewhere());
+        if now >= since.after(PATIENCE) {
+            self.see_others();
+            bytes = bytes.min(self.spare().max(self.size / 8)).max(need.bytes_min);
+        }
         let is_next = first == Moment::NEVER || since <= first.after(HEAD_START);
-        let turn = if is_next && self.reserve_if_spare(bytes) {
+        let turn = if is_next && self.has_disk_for(need) && self.reserve_if_spare(bytes) {
             Turn::Granted(bytes)
         } else if need.bytes_min > largest_reservation(self.size + (self.others + self.reserved) / 2) {
             // Replies that are being built shrink the budget for a moment, hence the sum.
@@ -232,8 +264,8 @@ impl Budget {
         Some((key, turn))
     }
 
-    /// Leases first and checks afterwards, so that two cores cannot take the same memory.
-    fn reserve_if_spare(&mut self, bytes: u64) -> bool {
+    /// Reserves memory ahead of the line. It leases first and checks afterwards, so that two cores cannot take the same memory.
+    pub(crate) fn reserve_if_spare(&mut self, bytes: u64) -> bool {
         self.see_others();
         if bytes > self.spare() {
             return false;
@@ -290,7 +322,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn exactly(bytes: u64) -> Need {
-        Need { bytes_min: bytes, bytes_wanted: bytes }
+        Need { bytes_min: bytes, bytes_wanted: bytes, ..Need::default() }
     }
 
     /// Two cores of a full node, with a budget of 100 MiB.
@@ -315,6 +347,16 @@ mod tests {
         one.release(40 * MIB);
         assert_eq!(other.next_turn(later), Some((7, Turn::Granted(60 * MIB))));
         assert_eq!(one.next_turn(later), Some((8, Turn::Granted(MIB))));
+    }
+
+    #[test]
+    fn worst_case_does_not_block_the_line() {
+        let [mut budget, _] = cores();
+        budget.hold(&mut 0, 40 * MIB);
+        budget.wait(Moment(0), 1, Need { bytes_wanted: 64 * MIB, ..Need::default() });
+        assert_eq!(budget.next_turn(Moment(0)), None);
+        let turn = budget.next_turn(Moment(0).after(PATIENCE));
+        assert!(matches!(turn, Some((1, Turn::Granted(bytes))) if bytes > 30 * MIB), "{turn:?}");
     }
 
     #[test]

@@ -413,6 +413,7 @@ impl<B: Backend> Frontend<B> {
         if let Some(mut entry) = place.take_if(|entry| entry.connection.outstanding == 0) {
             self.context.budget.hold(&mut entry.counted, 0);
             self.context.budget.release(entry.connection.reserved);
+            self.context.budget.release_disk(entry.connection.disk_reserved);
             self.free.push(key);
         }
     }

@@ -1,6 +1,6 @@
 //! A node at its memory limit refuses commands that need more, and keeps running.
 
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
 use super::cluster::{Cluster, Shape, patience};
@@ -56,8 +56,10 @@ fn large_replies_to_many_clients_stay_within_the_memory_limit() {
                 threads.spawn(move || {
                     stream.set_read_timeout(Some(patience())).unwrap();
                     stream.write_all((request.repeat(REQUESTS) + "QUIT\r\n").as_bytes()).unwrap();
-                    let received = std::io::copy(&mut stream, &mut std::io::sink()).unwrap();
-                    assert_eq!(received as usize, REQUESTS * (framing + reply_bytes) + "+OK\r\n".len());
+                    let lines = BufReader::new(stream).lines().map(Result::unwrap);
+                    let checked = lines.inspect(|line| assert!(!line.starts_with('-'), "{line} with {more}"));
+                    let received: usize = checked.map(|line| line.len() + 2).sum();
+                    assert_eq!(received, REQUESTS * (framing + reply_bytes) + "+OK\r\n".len());
                 });
             }
         });

@@ -49,8 +49,6 @@ EVAL "return cjson.encode(cjson.decode(ARGV[1]))" 1 {#}s [#]
 EVAL_RO "for word in ARGV[1]:gmatch('%d') do end return (ARGV[1]:gsub('%d', 'x'))" 1 {#}s #
 EVAL "return loadstring('return pcall(redis.call, \"NOTHING\")')()" 1 {#}s
 SCRIPT EXISTS #
-SCAN 0 COUNT 100
-KEYS {#}*
 DBSIZE
 MEMORY USAGE {#}h
 CLUSTER SLOTS
@@ -61,6 +59,9 @@ WAIT 0 0
 DEL {#}s {#}b {#}h {#}e {#}u {#}l {#}z
 QUIT
 "#;
+
+/// On disk, these step over deleted rows until the next compaction. Their work rises and falls with that, so it is not compared.
+const SCANS: &str = "SCAN 0 COUNT 100\nKEYS {0}*\nQUIT\n";
 
 /// The clients of one round that run [`COMMANDS`]. As many leave in the middle of something.
 const CLIENTS: u64 = 16;
@@ -104,14 +105,16 @@ fn measure(node: &Node, observer: &mut redis::Connection, rounds: std::ops::Rang
         ["used_memory", "allocator_allocations", "total_commands_processed"]
             .map(|name| info.get::<u64>(name).unwrap())
     };
-    let [_, allocations, commands] = info();
-    let live = rounds.map(|round| {
+    let (mut live_bytes, mut allocations, mut commands) = (u64::MAX, 0, 0);
+    for round in rounds {
+        let before = info();
         run_round(node, round);
-        info()[0]
-    });
-    let live_bytes = live.min().unwrap();
-    let after = info();
-    Usage { live_bytes, allocations_per_command: (after[1] - allocations) / (after[2] - commands) }
+        let after = info();
+        live_bytes = live_bytes.min(after[0]);
+        (allocations, commands) = (allocations + after[1] - before[1], commands + after[2] - before[2]);
+        std::io::copy(&mut connect(node, SCANS), &mut std::io::sink()).unwrap();
+    }
+    Usage { live_bytes, allocations_per_command: allocations / commands }
 }
 
 fn soak(more: &'static str) {

@@ -61,11 +61,31 @@ fn a_store_that_its_data_has_filled_takes_writes_again_after_deletes_or_a_flush(
 }
 
 #[test]
+fn pipeline_of_copies_leaves_room_to_delete() {
+    let Some((_disks, cluster)) = on_small_disks(&[64]) else { return };
+    let (mut client, mut copies) = (cluster.client(), redis::pipe());
+    (0..10).for_each(|n| retry("a write", || client.sadd("{a}set", value(n))));
+    (0..300).for_each(|n| _ = copies.sunionstore(format!("{{a}}{n}"), "{a}set"));
+    assert!(copies.exec(&mut cluster.nodes[0].connect().unwrap()).is_err());
+    assert_eq!(client.scard::<_, u64>("{a}0").unwrap(), 10);
+    (0..300).for_each(|n| client.del(format!("{{a}}{n}")).unwrap());
+    retry("a write", || client.set::<_, _, ()>("small", 1));
+    assert!(!has_failed(&cluster.nodes[0]), "{}", cluster.nodes[0].stderr());
+}
+
+#[test]
 fn a_follower_with_less_room_catches_up_after_deletes() {
     let Some((_disks, cluster)) = on_small_disks(&[128, 128, 40]) else { return };
     let (mut client, mut keys) = (cluster.client(), 0..);
     while !has_failed(&cluster.nodes[2]) {
-        keys.by_ref().take(20).for_each(|n| retry("a write", || client.set(n, value(n))));
+        // The groups that it leads are refused.
+        for n in keys.by_ref().take(20) {
+            retry("a write or its refusal", || match client.set(n, value(n)) {
+                Err(error) if error.code() == Some("OUTOFSPACE") => Ok(()),
+                written => written,
+            });
+        }
+        assert!(keys.start < 2_000, "the disk is smaller");
     }
     (0..keys.start).filter(|n| n % 20 > 0).for_each(|n| retry("a delete", || client.del(n)));
     cluster.wait_for_equal_digests();

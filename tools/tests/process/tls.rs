@@ -169,7 +169,8 @@ fn replies_larger_than_the_socket_arrive_whole_before_a_clean_end() {
     stream.flush().unwrap();
     let mut root = secured.root(0);
     wait_for("replies that pile up", || {
-        (ask(&mut root, "STATUS")["cores"][0]["reads"].as_u64() >= Some(100)).then_some(())
+        let info: redis::InfoDict = redis::cmd("INFO").query(&mut root).ok()?;
+        (info.get::<usize>("mem_clients_normal")? > 2 * value.len()).then_some(())
     });
     let mut replies = String::new();
     stream.read_to_string(&mut replies).unwrap();

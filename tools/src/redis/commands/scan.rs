@@ -200,10 +200,12 @@ impl Connection {
             }
         }
         let mut reserved = scan.batch_size.need().bytes_wanted.max(REPLY_COPIES * BATCH_BYTES);
-        if !context.budget.try_reserve(reserved) {
-            if scan.is_forwarded || scan.batch_size.bytes_min > 0 {
+        if scan.is_forwarded || scan.batch_size.bytes_min > 0 {
+            // A scan cannot wait in line, and a batch is small beside what the others wait for.
+            if !context.budget.reserve_if_spare(reserved) {
                 return self.fail_coverage(context, NO_MEMORY);
             }
+        } else if !context.budget.try_reserve(reserved) {
             reserved = REPLY_COPIES * SMALL_BYTES as u64;
             context.budget.overdraw(reserved);
         }

@@ -129,11 +129,15 @@ impl Connection {
         let bytes = context.budget.amount(need);
         let is_small = need.bytes_min <= REPLY_COPIES * SMALL_BYTES as u64
             && bytes <= 2 * REPLY_COPIES * SMALL_BYTES as u64;
-        if self.granted >= bytes {
-            self.granted -= bytes;
-        } else if is_small && (seq == self.pipeline.first() || !context.budget.is_short()) {
+        if self.granted >= need.bytes_min.max(1) {
+            let granted = self.granted.min(bytes);
+            self.granted -= granted;
+            return Some(granted);
+        }
+        let has_disk = context.budget.has_disk_for(need);
+        if has_disk && is_small && (seq == self.pipeline.first() || !context.budget.is_short()) {
             context.budget.overdraw(bytes);
-        } else if !context.budget.try_reserve(bytes) {
+        } else if !(has_disk && context.budget.try_reserve(bytes)) {
             if !std::mem::replace(&mut self.is_in_line, true) {
                 context.counters().memory_waits.add(1);
                 context.budget.wait(now, self.key, need);
@@ -146,9 +150,12 @@ impl Connection {
     /// Ends a request's reservation, now that its reply has arrived.
     #[inline]
     pub(super) fn release_reply<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
-        let bytes = u64::from(std::mem::take(&mut self.pipeline.expect(seq).reserved));
-        self.reserved -= bytes;
+        let pending = self.pipeline.expect(seq);
+        let [bytes, disk] =
+            [&mut pending.reserved, &mut pending.disk_reserved].map(std::mem::take).map(u64::from);
+        (self.reserved, self.disk_reserved) = (self.reserved - bytes, self.disk_reserved - disk);
         context.budget.release(bytes);
+        context.budget.release_disk(disk);
     }
 
     /// Defers a read that the engine has answered, if that answer cannot be used. Returns whether it did.
@@ -194,8 +201,13 @@ impl Connection {
             if kind == RequestKind::StaleRead && self.has_later_request(seq) {
                 // A second attempt could see the connection's later writes.
                 self.refuse_deferred(context, now, seq, NO_MEMORY);
+            } else if kind == RequestKind::Write && self.has_hung_up && self.granted > 0 {
+                // Its client may have retried it meanwhile.
+                self.refuse_deferred(context, now, seq, NO_MEMORY);
             } else if self.transmit(context, now, seq) {
                 self.deferred -= 1;
+                // What is left of a grant is too little to judge the next request by.
+                context.budget.release(std::mem::take(&mut self.granted));
             } else if kind == RequestKind::Write && self.has_hung_up {
                 self.refuse_deferred(context, now, seq, NO_MEMORY);
             } else {
@@ -287,6 +299,7 @@ impl ReplySize {
         Need {
             bytes_min: REPLY_COPIES * u64::from(self.bytes_min),
             bytes_wanted: REPLY_COPIES * self.bytes_wanted(),
+            disk_reserved_max: None,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Finds memory for what a write adds beyond its own size. It counts against the budget from before the append until it is applied.
+//! Finds memory and disk space for what a write adds beyond its own size. It counts against the budget from before the append until it is applied.
 //!
 //! Only the state machine knows the size of a stored result. So the entry says how much it may take, and fails without effect if that
 //! is too little. A first attempt gets little, so that many clients can have one. It is *tentative*: the connection sends nothing
@@ -22,6 +22,8 @@ const AMPLE_SHARE: u64 = 8;
 
 /// Other leaders fill the same replicas meanwhile, so growth counts once for every two nodes, up to this many times.
 const WEIGHT_MAX: u64 = 4;
+/// A store writes new data twice: to its journal, and to a table.
+const DISK_COPIES: u64 = 2;
 
 /// What a write has asked of the budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,7 +46,12 @@ impl Connection {
     ) -> Option<u64> {
         let is_limited = growth.wants_limit && context.backend.level() >= LEVEL_WITH_LIMITS;
         let weight = (context.topology.nodes().len() as u64).div_ceil(2).min(WEIGHT_MAX);
-        let (spare, pending) = (context.budget.spare() / weight, self.pipeline.expect(seq));
+        let builds = growth.stores > 0 || growth.padding_bytes > 0;
+        let disk = context.backend.disk_headroom_bytes().filter(|_| builds);
+        let disk = disk.map(|bytes| bytes / (weight * DISK_COPIES));
+        let most = ENTRY_MEMORY_BYTES_MAX.min(disk.unwrap_or(u64::MAX));
+        let spare = (context.budget.spare() / weight).min(disk.unwrap_or(u64::MAX));
+        let pending = self.pipeline.expect(seq);
         let (attempt, bytes) = match growth.stores {
             0 if growth.padding_bytes <= SMALL_BYTES as u64 => (Attempt::Small, growth.padding_bytes),
             0 => (Attempt::Full, growth.padding_bytes),
@@ -55,16 +62,24 @@ impl Connection {
             _ => (Attempt::Tentative, (spare / FIRST_SHARE).max(SMALL_BYTES as u64)),
         };
         pending.attempt = attempt;
+        let bytes = bytes.min(most);
+        let disk = disk.filter(|_| attempt != Attempt::Small);
         let need = Need {
             bytes_min: if is_limited { 0 } else { weight * growth.padding_bytes.min(ENTRY_MEMORY_BYTES_MAX) },
-            bytes_wanted: weight * bytes.min(ENTRY_MEMORY_BYTES_MAX) + reply_bytes,
+            bytes_wanted: weight * bytes + reply_bytes,
+            disk_reserved_max: disk.map(|disk| disk - bytes),
         };
         let reserved = if need.bytes_wanted == 0 { 0 } else { self.reserve(context, now, seq, need)? };
         if is_limited {
             // Other transactions only rewrite what is there, which is freed soon after.
-            let most = Need { bytes_min: 0, bytes_wanted: weight * ENTRY_MEMORY_BYTES_MAX };
-            let allowed = if growth.stores > 0 { reserved } else { context.budget.amount(most) };
-            limit_entry(self.pipeline.body_mut(seq), allowed / weight);
+            let all = Need { bytes_wanted: weight * most, ..Need::default() };
+            let allowed = if growth.stores > 0 { reserved } else { context.budget.amount(all) };
+            limit_entry(self.pipeline.body_mut(seq), most.min(allowed / weight));
+        }
+        if disk.is_some() {
+            self.pipeline.expect(seq).disk_reserved = bytes as u32;
+            self.disk_reserved += bytes;
+            context.budget.reserve_disk(bytes);
         }
         Some(reserved)
     }

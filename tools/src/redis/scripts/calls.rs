@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logdrive::api::ReadPolicy;
-use logdrive::kv::{AnyCommand, AnyQuery, Draft, Operation, Query, Reply, with_reply_limit};
+use logdrive::kv::{AnyCommand, AnyQuery, Draft, Growth, Operation, Query, Reply, with_reply_limit};
 use logdrive::node::LEVEL_WITH_TYPES;
 use logdrive::runtime::PeerAddress;
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
@@ -149,9 +149,7 @@ impl Calls<'_, '_> {
                 return refuse("Script attempted to access a non local key in a cluster node");
             }
         }
-        if keys.len() > 1 {
-            keys.iter().try_for_each(|key| self.copy_key(key))?;
-        }
+        keys.iter().try_for_each(|key| self.copy_key(key))?;
         let mut copies = Held::new(lua);
         copies.add(ARGUMENT_COPIES * arguments.from(0).map(<[u8]>::len).sum::<usize>())?;
         let Caller { context, connection } = &mut *self.caller;
@@ -159,6 +157,8 @@ impl Calls<'_, '_> {
         let Some(CapturedRequest { token, is_write, body }) = context.backend.captured.take() else {
             return Ok(std::mem::take(connection.output.buffer()));
         };
+        let growth = if is_write { Growth::of(&body) } else { Growth::default() };
+        let bytes_before = if growth.padding_bytes > 0 { bytes_in(&mut self.draft, keys[0]) } else { 0 };
         let mut reply = Vec::new();
         let ((), oversized) = with_reply_limit(free_bytes(lua) / REPLY_COPIES, || match is_write {
             true => self.draft.command(&keys, &body, &mut reply),
@@ -170,7 +170,9 @@ impl Calls<'_, '_> {
         let step = if is_write { log_form(command.id, &keys, body, &reply) } else { None };
         // Each step ends up in the draft and in the entry, too.
         let step_bytes = step.as_ref().map_or(0, |step| ARGUMENT_COPIES * step.len());
-        if oversized.is_some() || self.held.add(step_bytes).is_err() {
+        let builds = growth.padding_bytes > 0 || growth.stores > 0;
+        let built = if builds { bytes_in(&mut self.draft, keys[0]).saturating_sub(bytes_before) } else { 0 };
+        if oversized.is_some() || self.held.add(step_bytes + built).is_err() {
             // The draft may have a change that the steps lack, so catching this error does not save the script.
             self.has_diverged = true;
             return Err(out_of_memory());
@@ -190,6 +192,14 @@ impl Calls<'_, '_> {
         self.held.add(key.len() + string.map_or(0, |string| string.bytes_min))?;
         if self.clock.is_over() { Err(time_is_over()) } else { Ok(()) }
     }
+}
+
+/// The memory that a key takes.
+fn bytes_in(draft: &mut Draft<'_>, key: &[u8]) -> usize {
+    let (mut request, mut reply) = (Vec::new(), Vec::new());
+    AnyQuery::Memory { key }.encode(&mut request);
+    draft.query(&[key], &request, &mut reply);
+    if let Ok(Reply::Integer(bytes)) = Reply::decode(&reply) { bytes as usize } else { 0 }
 }
 
 /// The log form of an executed command, rewritten so that it has the same effect whenever it is applied.

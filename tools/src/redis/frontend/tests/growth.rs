@@ -29,16 +29,16 @@ fn replies(fixture: &mut Fixture, keys: &[u32]) -> String {
 #[test]
 fn writes_that_each_fit_do_not_exceed_the_limit_together() {
     let lines = [
-        "SUNIONSTORE {a}N {a}set",
-        "SETRANGE {a}N 4000000 x",
-        "MULTI\r\nSETRANGE {a}N 4000000 x\r\nEXEC",
-        "MULTI\r\nSUNIONSTORE {a}N {a}set\r\nEXEC",
+        "SUNIONSTORE {a}# {a}set",
+        "SETRANGE {a}# 4000000 x",
+        "MULTI\r\nSETRANGE {a}# 4000000 x\r\nEXEC",
+        "MULTI\r\nSUNIONSTORE {a}# {a}set\r\nEXEC",
     ];
     for (line, clients) in lines.into_iter().flat_map(|line| [(line, 1), (line, 100)]) {
         let (mut fixture, _) = node();
         let keys: Vec<u32> = (0..clients).map(|_| fixture.connect()).collect();
         for n in 0..100 {
-            fixture.send(keys[n % clients], line.replace('N', &n.to_string()) + "\r\n");
+            fixture.send(keys[n % clients], line.replace('#', &n.to_string()) + "\r\n");
         }
         let replies = replies(&mut fixture, &keys);
         let used = fixture.frontend.context.memory_bytes;

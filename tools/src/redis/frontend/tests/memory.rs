@@ -146,6 +146,28 @@ fn only_clients_that_stopped_reading_make_room() {
 }
 
 #[test]
+fn write_that_waited_for_memory_is_dropped_if_its_client_has_hung_up() {
+    let (mut fixture, key) = full_node();
+    fixture.frontend.context.budget.overdraw(BUDGET);
+    fixture.send(key, "GETDEL big\r\n");
+    let entry = fixture.frontend.connections[key as usize].as_deref_mut().unwrap();
+    entry.connection.hang_up(&mut fixture.frontend.context);
+    fixture.frontend.context.budget.release(BUDGET);
+    settle(&mut fixture);
+    assert!(fixture.received(key).starts_with("-BUSY"));
+    let other = fixture.connect();
+    assert_eq!(fixture.ask(other, "EXISTS big"), ":1\r\n");
+}
+
+#[test]
+fn what_a_script_builds_counts_against_its_limit() {
+    let (mut fixture, key) = fixture();
+    let script = "for n = 1, 30 do redis.call('SETRANGE', '{a}' .. n, 4000000, 'x') end";
+    assert!(fixture.ask(key, &format!("EVAL \"{script}\" 1 {{a}}")).starts_with('-'));
+    assert_eq!(fixture.ask(key, "EXISTS {a}1"), ":0\r\n");
+}
+
+#[test]
 fn reply_that_can_never_fit_is_refused_unbuilt() {
     let (mut fixture, key) = full_node();
     fixture.ask(key, &format!("SADD set {}", "x".repeat(4_000)));
@@ -154,7 +176,7 @@ fn reply_that_can_never_fit_is_refused_unbuilt() {
         (0..3).for_each(|_| settle(&mut fixture));
         let reply = fixture.received(key);
         assert!(
-            reply.starts_with("-OOM the reply does not fit") && reply.ends_with("+PONG\r\n"),
+            reply.starts_with("-OOM the reply or the new value does not fit") && reply.ends_with("+PONG\r\n"),
             "{reply:.99}"
         );
     }
