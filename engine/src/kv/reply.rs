@@ -271,7 +271,7 @@ pub(super) fn put_scanned(out: &mut Vec<u8>, next: Option<u32>, keys: &[&[u8]]) 
 }
 
 /// Encodes a [`Reply::Values`] directly from `values`, or a failure if they are too large.
-pub(super) fn put_values<'v>(out: &mut Vec<u8>, mut values: impl Iterator<Item = Option<&'v [u8]>>) {
+pub(super) fn put_values<V: AsRef<[u8]>>(out: &mut Vec<u8>, mut values: impl Iterator<Item = Option<V>>) {
     let (start, bytes_max) = (out.len(), limit().min(VALUES_BYTES_MAX));
     out.push(VALUES);
     // The count, then each value's length and bytes.
@@ -280,11 +280,16 @@ pub(super) fn put_values<'v>(out: &mut Vec<u8>, mut values: impl Iterator<Item =
     let mut count = 0_u32;
     while let Some(value) = values.next() {
         count += 1;
+        let value = value.as_ref().map(V::as_ref);
         out.extend_from_slice(&value.map_or(ABSENT, |value| value.len() as u32).to_le_bytes());
         let value = value.unwrap_or_default();
         let bytes = out.len() - start + value.len();
         if bytes > bytes_max {
-            note_oversized(bytes, values.map(|value| 4 + value.map_or(0, <[u8]>::len)), VALUES_BYTES_MAX);
+            note_oversized(
+                bytes,
+                values.map(|value| 4 + value.map_or(0, |value| value.as_ref().len())),
+                VALUES_BYTES_MAX,
+            );
             out.truncate(start);
             return Reply::Failed(Failure::ReplyTooLarge).encode(out);
         }

@@ -2,6 +2,8 @@
 
 use std::cell::Cell;
 
+use super::reply::Failure;
+
 /// How many values beyond the limit are measured. Measuring a whole collection would take almost as long as copying it.
 const MEASURED_MAX: usize = 4_096;
 
@@ -59,10 +61,21 @@ pub(super) fn note_oversized(bytes: usize, mut rest: impl Iterator<Item = usize>
     OVERSIZED.set((bytes_min <= bytes_max).then_some(Oversized { bytes_min, bytes_likely }));
 }
 
+/// Checks the memory that a read needs on the way to its reply, which counts like the reply. It may need `bytes_max` in the end.
+#[inline]
+pub(super) fn check_workspace(bytes: usize, bytes_max: usize) -> Result<(), Failure> {
+    if bytes <= limit() {
+        return Ok(());
+    }
+    let bytes_likely = bytes.saturating_mul(UNMEASURED_FACTOR).min(bytes_max).max(bytes);
+    OVERSIZED.set(Some(Oversized { bytes_min: bytes, bytes_likely }));
+    Err(Failure::ReplyTooLarge)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::reply::{Failure, Reply, put_values};
+    use crate::kv::reply::{Reply, put_values};
 
     #[test]
     fn oversized_reply_is_measured_and_not_built() {

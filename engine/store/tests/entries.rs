@@ -3,6 +3,7 @@
 use logdrive::api::StateMachine;
 use logdrive::kv::{
     AnyCommand, AnyQuery, Command, ExpireIf, Expiry, Failure, Operation, Query, Reply, limit_entry,
+    with_reply_limit,
 };
 
 use crate::heap::peak_of;
@@ -119,6 +120,37 @@ fn small_steps_on_large_items_stay_small() {
         pair.rows.read_bytes.take();
         assert!(peak_of(|| pair.rehearse(&payload)) < 8 * MIB);
         assert!(pair.rows.read_bytes.get() < 8 * MIB);
+    }
+}
+
+#[test]
+fn reads_of_many_members_take_no_more_than_their_reply_limit() {
+    let mut pair = Pair::new();
+    let members: Vec<_> = (0..50_000).map(|n| n.to_string()).collect();
+    for members in members.chunks(10_000) {
+        let with = |key: &'static [u8], each: &[&'static [u8]]| {
+            let items = members.iter().flat_map(|member| each.iter().copied().chain([member.as_bytes()]));
+            [key].into_iter().chain(items).collect::<Vec<_>>()
+        };
+        pair.apply(vec![
+            call(Operation::ZAdd, &with(b"z", &[b"0"])),
+            call(Operation::SAdd, &with(b"s", &[])),
+            call(Operation::RPush, &with(b"l", &[b"x"])),
+        ]);
+    }
+    for (operation, line) in [
+        (Operation::ZRange, "z 0 -1"),
+        (Operation::ZRevRange, "z 0 -1 WITHSCORES"),
+        (Operation::ZUnion, "1 z"),
+        (Operation::ZRandMember, "z 50000"),
+        (Operation::SUnion, "s"),
+        (Operation::LPos, "l x RANK -1 COUNT 0"),
+    ] {
+        let arguments: Vec<_> = line.split(' ').map(str::as_bytes).collect();
+        let (query, mut size) = (request(AnyQuery::Call { operation, arguments: &arguments }), None);
+        let ask = || size = with_reply_limit(10_000, || pair.memory.query(0, &query, &mut Vec::new())).1;
+        assert!(peak_of(ask) < MIB / 4, "{line}");
+        assert!(size.is_some_and(|size| size.bytes_min > 10_000), "{line}");
     }
 }
 

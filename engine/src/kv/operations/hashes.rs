@@ -143,7 +143,7 @@ pub(super) fn random(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut
         [count, option] if is(option, "withvalues") => (count, true),
         _ => return Err(Failure::Syntax),
     };
-    let wanted = SampleOptions::read(count)?;
+    let wanted = SampleOptions::read(count, hash.map_or(0, NamedItems::len))?;
     let Some(hash) = hash else { return reply_values(reply, std::iter::empty()) };
     let picked = match wanted {
         SampleOptions::Different(count) => hash.pick(&choose(&context.random, count, hash.len())),

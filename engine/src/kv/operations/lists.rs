@@ -3,7 +3,8 @@
 use crate::kv::object::{Kind, Value, elements};
 use crate::kv::pack::Pack;
 use crate::kv::read_context::ReadContext;
-use crate::kv::reply::{Failure, Reply};
+use crate::kv::reply::{Failure, Reply, put_values};
+use crate::kv::reply_limit::check_workspace;
 use crate::kv::table::Table;
 
 use super::options::{check_room, is, number, positions as range_of};
@@ -219,21 +220,29 @@ pub(super) fn positions(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &
         let equal = looked.enumerate().filter(|(_, element)| *element == arguments[1]);
         equal.map(move |(position, _)| from + position)
     };
-    let found: Vec<usize> = if rank > 0 {
-        matching(0, looks).skip(skipped).take(wanted).collect()
+    let found = if rank > 0 {
+        matching(0, looks).skip(skipped).take(wanted)
     } else {
-        let mut all: Vec<usize> = matching(len.saturating_sub(looks), usize::MAX).collect();
-        all.reverse();
-        all.into_iter().skip(skipped).take(wanted).collect()
+        let from = len.saturating_sub(looks);
+        let end = matching(from, usize::MAX).count().saturating_sub(skipped);
+        matching(from, usize::MAX).skip(end.saturating_sub(wanted)).take(wanted.min(end))
     };
+    let mut positions = Vec::new();
+    for position in found {
+        positions.push(position);
+        check_workspace(size_of_val(&positions[..]), usize::MAX)?;
+    }
+    if rank < 0 {
+        positions.reverse();
+    }
     match count {
         None => {
-            found.first().map_or(Reply::Nil, |position| Reply::Integer(*position as i64)).encode(reply);
+            positions.first().map_or(Reply::Nil, |position| Reply::Integer(*position as i64)).encode(reply);
             Ok(())
         }
         Some(_) => {
-            let found: Vec<String> = found.iter().map(usize::to_string).collect();
-            reply_values(reply, found.iter().map(String::as_bytes))
+            put_values(reply, positions.iter().map(|position| Some(position.to_string())));
+            Ok(())
         }
     }
 }

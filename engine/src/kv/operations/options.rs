@@ -9,6 +9,7 @@ use crate::kv::glob::{PATTERN_BYTES_MAX, matches};
 use crate::kv::object::Value;
 use crate::kv::read_context::draw;
 use crate::kv::reply::Failure;
+use crate::kv::reply_limit::check_workspace;
 
 use super::limits::OBJECT_BYTES_MAX;
 
@@ -152,9 +153,15 @@ pub(super) enum SampleOptions {
 }
 
 impl SampleOptions {
-    pub(super) fn read(text: &[u8]) -> Result<SampleOptions, Failure> {
+    /// Reads the count for a collection of `len` items.
+    pub(super) fn read(text: &[u8], len: usize) -> Result<SampleOptions, Failure> {
+        /// What picking an item takes: its position in a tree, and references to it.
+        const PICKED_BYTES: usize = 32;
         Ok(match number(text)? {
-            count @ 0.. => SampleOptions::Different(count as usize),
+            count @ 0.. => {
+                let bytes = len.min(count as usize) * PICKED_BYTES;
+                check_workspace(bytes, bytes).map(|()| SampleOptions::Different(count as usize))?
+            }
             count => match count.unsigned_abs() as usize {
                 ..=REPEATED_MAX => SampleOptions::Any(count.unsigned_abs() as usize),
                 _ => return Err(Failure::ReplyTooLarge),

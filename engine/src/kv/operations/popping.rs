@@ -35,7 +35,7 @@ const REPLY_ITEM_BYTES: usize = 8;
 const REVERSED_AT_ONCE: usize = 4096;
 
 /// The items at these positions, the outermost first.
-fn outermost_first<I: Iterator>(
+pub(super) fn outermost_first<I: Iterator>(
     range: Range<usize>,
     side: Side,
     items_from: impl Fn(usize) -> I,

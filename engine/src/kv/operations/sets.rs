@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use crate::kv::object::{Kind, NamedItems, Value};
 use crate::kv::read_context::{ReadContext, draw};
 use crate::kv::reply::Failure;
+use crate::kv::reply_limit::check_workspace;
 use crate::kv::table::Table;
 
 use super::limits::{KEYS_BYTES_MAX, LOOKUPS_MAX, OBJECT_BYTES_MAX};
@@ -98,7 +99,7 @@ pub(super) fn random(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut
             let member = set.and_then(|set| set.at(draw(&context.random, set.len())));
             return reply_value(reply, member.map(|(member, _)| member));
         }
-        [wanted] => SampleOptions::read(wanted)?,
+        [wanted] => SampleOptions::read(wanted, set.map_or(0, NamedItems::len))?,
         _ => return Err(Failure::Syntax),
     };
     let Some(set) = set else { return reply_values(reply, std::iter::empty()) };
@@ -186,7 +187,7 @@ fn tell(context: &ReadContext<'_>, algebra: Algebra, keys: &[&[u8]], reply: &mut
     let mut members = Vec::new();
     combine(context, algebra, keys, |member| {
         members.push(member);
-        Ok(true)
+        check_workspace(size_of_val(&members[..]), usize::MAX).map(|()| true)
     })?;
     reply_values(reply, members.into_iter())
 }

@@ -29,13 +29,24 @@ pub(super) fn reply_members<'v>(
     members: impl Iterator<Item = (&'v [u8], f64)>,
     with_scores: bool,
 ) -> Outcome {
-    let members: Vec<(&[u8], [u8; SCORE_BYTES])> =
-        members.map(|(member, score)| (member, score.to_le_bytes())).collect();
-    let parts = if with_scores { 2 } else { 1 };
-    reply_values(
-        reply,
-        members.iter().flat_map(|(member, score)| [*member, &score[..]].into_iter().take(parts)),
-    )
+    let both = |(member, score): (_, f64)| [Part::Member(member), Part::Score(score.to_le_bytes())];
+    let parts = members.flat_map(|member| both(member).into_iter().take(1 + usize::from(with_scores)));
+    put_values(reply, parts.map(Some));
+    Ok(())
+}
+
+enum Part<'v> {
+    Member(&'v [u8]),
+    Score([u8; SCORE_BYTES]),
+}
+
+impl AsRef<[u8]> for Part<'_> {
+    fn as_ref(&self) -> &[u8] {
+        match self {
+            Part::Member(member) => member,
+            Part::Score(score) => score,
+        }
+    }
 }
 
 /// The options of ZADD.
@@ -195,7 +206,7 @@ pub(super) fn random(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut
         [count, option] if is(option, "withscores") => (count, true),
         _ => return Err(Failure::Syntax),
     };
-    let picked: Vec<(&[u8], f64)> = match (SampleOptions::read(count)?, sorted) {
+    let picked: Vec<(&[u8], f64)> = match (SampleOptions::read(count, len)?, sorted) {
         (_, None) => Vec::new(),
         (SampleOptions::Different(count), Some(sorted)) => sorted.pick(&choose(&context.random, count, len)),
         (SampleOptions::Any(count), Some(_)) => (0..count).filter_map(|_| one()).collect(),

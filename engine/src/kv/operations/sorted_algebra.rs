@@ -3,6 +3,7 @@
 use crate::kv::object::{NamedItems, Sorted, Value};
 use crate::kv::read_context::ReadContext;
 use crate::kv::reply::Failure;
+use crate::kv::reply_limit::check_workspace;
 use crate::kv::table::Table;
 
 use super::limits::{KEYS_BYTES_MAX, LOOKUPS_MAX, OBJECT_BYTES_MAX};
@@ -139,14 +140,24 @@ impl<'a> AlgebraOptions<'a> {
     }
 
     fn result(&self, algebra: Algebra) -> Result<Sorted, Failure> {
+        let (mut result, all) =
+            (Sorted::default(), self.sources.iter().map(|(source, _)| source.bytes()).sum::<usize>());
+        self.combine(algebra, |member, score| {
+            result.set(member, score);
+            if result.bytes() > OBJECT_BYTES_MAX {
+                return Err(Failure::KeyFull);
+            }
+            // It holds each member twice. The members of a set gain a score, which can double them.
+            check_workspace(2 * result.bytes(), 4 * all)
+        })?;
+        Ok(result)
+    }
+
+    /// Passes `add` each member of the result.
+    fn combine(&self, algebra: Algebra, mut add: impl FnMut(&[u8], f64) -> Outcome) -> Outcome {
         // Infinity times zero is NaN, which counts as zero.
         let weighted =
             |score: f64, weight: f64| Some(score * weight).filter(|score| !score.is_nan()).unwrap_or(0.0);
-        let mut result = Sorted::default();
-        let mut add = |member: &[u8], score: f64| {
-            result.set(member, score);
-            if result.bytes() > OBJECT_BYTES_MAX { Err(Failure::KeyFull) } else { Ok(()) }
-        };
         let (first, others) = self.sources.split_first().ok_or(Failure::NoKeys)?;
         match algebra {
             Algebra::Difference => {
@@ -186,7 +197,7 @@ impl<'a> AlgebraOptions<'a> {
                 }
             }
         }
-        Ok(result)
+        Ok(())
     }
 }
 

@@ -7,8 +7,10 @@ use crate::kv::read_context::ReadContext;
 use crate::kv::reply::Failure;
 use crate::kv::table::Table;
 
+use super::lists::Side;
 use super::options::{number, positions, score as read_score};
 use super::outcome::{Outcome, reply_integer};
+use super::popping::outermost_first;
 use super::sorted::{reply_members, sorted, sorted_mut};
 
 /// The type of a range's bounds.
@@ -189,14 +191,11 @@ impl<'a> RangeOptions<'a> {
     }
 
     /// The selected members, in reply order.
-    fn members<'s>(&self, sorted: Option<&'s Sorted>) -> Vec<(&'s [u8], f64)> {
-        let range = self.positions(sorted);
-        let members = sorted.into_iter().flat_map(|sorted| sorted.iter_from(range.start)).take(range.len());
-        let mut members: Vec<_> = members.collect();
-        if self.from_end {
-            members.reverse();
-        }
-        members
+    fn members<'s>(&self, sorted: Option<&'s Sorted>) -> impl Iterator<Item = (&'s [u8], f64)> + use<'s> {
+        let (range, side) = (self.positions(sorted), if self.from_end { Side::Last } else { Side::First });
+        sorted
+            .into_iter()
+            .flat_map(move |sorted| outermost_first(range.clone(), side, |start| sorted.iter_from(start)))
     }
 }
 
@@ -208,7 +207,7 @@ fn tell(
 ) -> Outcome {
     let wanted = RangeOptions::read(&arguments[1..], kind)?;
     let members = wanted.members(sorted(context, arguments[0])?);
-    reply_members(reply, members.into_iter(), wanted.with_scores)
+    reply_members(reply, members, wanted.with_scores)
 }
 
 pub(super) fn range(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
