@@ -327,7 +327,7 @@ impl ClusterStatus {
         for (node, stopped, at) in self.stops() {
             let _ = writeln!(
                 text,
-                "node {node} has stopped {stopped} groups; after an error of its store or deaths of its process, fix the cause and restart it; \
+                "node {node} has stopped {stopped} groups; after an error of its store or deaths of its process, fix the cause; they then resume, at the latest with a restart; \
                  after a panic, install a version that can apply these entries: {}",
                 at.join("; ")
             );

@@ -90,6 +90,14 @@ impl BufferedTree {
         self.commit_without(rows, |_| false)
     }
 
+    /// Commits a part of a snapshot.
+    pub(crate) fn write_loaded(&self, rows: Vec<RecordWrite>) -> Result<(), StoreError> {
+        match self.tree().space().has_room_to_load() {
+            true => self.commit_without(rows, |key| self.groups.is_lost(key)),
+            false => Err(self.tree().out_of_space()),
+        }
+    }
+
     fn commit_without(
         &self,
         rows: Vec<RecordWrite>,

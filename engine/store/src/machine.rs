@@ -149,7 +149,10 @@ impl DiskMachine for KvStore {
         let mut rows = Vec::with_capacity(2 * groups.len() + records.len());
         groups.iter().for_each(|handle| handle.lock().group.take_staged(&mut rows));
         rows.extend(records.iter().map(|(key, value)| ([&[RECORDS], &key[..]].concat(), value.clone())));
-        self.rows()?.write(rows)
+        match groups {
+            [handle] if handle.lock().group.is_loading() => Ok(self.rows()?.write_loaded(rows)?),
+            _ => self.rows()?.write(rows),
+        }
     }
 
     fn sync(&self) -> DiskResult<()> {

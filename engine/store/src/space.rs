@@ -40,6 +40,8 @@ pub(crate) struct Space {
     pub(crate) unit_bytes: u64,
     reserve_bytes: u64,
     floor_bytes: u64,
+    /// The floor for loading a snapshot, which may use the room for snapshots: its file goes afterwards.
+    load_floor_bytes: u64,
     free_bytes: AtomicU64,
     is_short: AtomicBool,
     loan: Mutex<Option<Loan>>,
@@ -70,11 +72,13 @@ impl Space {
         let own = if total_bytes == 0 { RESERVE_BYTES_MAX } else { total_bytes / RESERVE_DIVISOR };
         let unit_bytes = (own.min(RESERVE_BYTES_MAX) / RESERVE).max(UNIT_BYTES_MIN);
         let with_shared = |units: u64| (units * unit_bytes).saturating_add(options.shared_bytes);
+        let floor_bytes = with_shared(FLOOR).min(options.reserve_bytes.map_or(u64::MAX, |bytes| bytes / 2));
         Space {
             dir: options.dir.clone(),
             unit_bytes,
             reserve_bytes: options.reserve_bytes.unwrap_or(with_shared(RESERVE)),
-            floor_bytes: with_shared(FLOOR).min(options.reserve_bytes.map_or(u64::MAX, |bytes| bytes / 2)),
+            floor_bytes,
+            load_floor_bytes: floor_bytes.min(FLOOR * unit_bytes + options.shared_bytes / 2),
             free_bytes: AtomicU64::new(u64::MAX),
             is_short: AtomicBool::new(false),
             loan: Mutex::default(),
@@ -140,6 +144,10 @@ impl Space {
     /// The free space above the floor.
     pub(crate) fn headroom(&self) -> u64 {
         self.free_bytes.load(Relaxed).saturating_sub(self.floor_bytes)
+    }
+
+    pub(crate) fn has_room_to_load(&self) -> bool {
+        self.free_bytes.load(Relaxed) > self.load_floor_bytes
     }
 
     /// Whether more writes of any kind would take the room that reclaiming needs.

@@ -171,7 +171,7 @@ fn memory(cluster: &Cluster) -> Option<Finding> {
         "memory",
         summary,
         evidence,
-        "Delete keys, or raise `memory_bytes_max` under [clients] and restart the node.",
+        "Delete keys, or raise `memory_bytes_max` under [clients] and restart the node. If deletes have not helped, restart one node at a time: that frees the gaps between the remaining keys.",
     )
 }
 

@@ -69,7 +69,7 @@ impl Connection {
             && command.needs_memory()
             && !command.first_key(arguments).is_some_and(is_elsewhere)
         {
-            if crate::disk_space::is_low() {
+            if context.refuses_for_disk() {
                 context.counters().out_of_space.add(1);
                 return self.error(context, OUT_OF_DISK);
             }

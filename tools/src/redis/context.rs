@@ -310,7 +310,13 @@ impl<B: Backend> CoreContext<B> {
     /// Whether the process has reached its memory limit, or its store the reserve on disk.
     pub(crate) fn is_out_of_memory(&self) -> bool {
         (self.resources.memory_bytes_max > 0 && self.memory_bytes > self.resources.memory_bytes_max)
-            || crate::disk_space::is_low()
+            || self.refuses_for_disk()
+    }
+
+    /// From level 6, the engine knows whether a majority has room. Refusing here would only make the groups of this node unwritable.
+    pub(crate) fn refuses_for_disk(&self) -> bool {
+        crate::disk_space::is_low()
+            && (self.topology.nodes().len() == 1 || self.backend.level() < logdrive::node::LEVEL_WITH_LIMITS)
     }
 
     /// Whether no more requests may wait for a leader.

@@ -78,13 +78,7 @@ fn a_follower_with_less_room_catches_up_after_deletes() {
     let Some((_disks, cluster)) = on_small_disks(&[128, 128, 40]) else { return };
     let (mut client, mut keys) = (cluster.client(), 0..);
     while !has_failed(&cluster.nodes[2]) {
-        // The groups that it leads are refused.
-        for n in keys.by_ref().take(20) {
-            retry("a write or its refusal", || match client.set(n, value(n)) {
-                Err(error) if error.code() == Some("OUTOFSPACE") => Ok(()),
-                written => written,
-            });
-        }
+        keys.by_ref().take(20).for_each(|n| retry("a write", || client.set(n, value(n))));
         assert!(keys.start < 2_000, "the disk is smaller");
     }
     (0..keys.start).filter(|n| n % 20 > 0).for_each(|n| retry("a delete", || client.del(n)));

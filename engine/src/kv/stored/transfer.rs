@@ -68,6 +68,11 @@ impl StoredGroup {
         loaded.iter().try_for_each(|record| self.stage_new(rows, record))
     }
 
+    /// Whether a load has begun, and is not finished.
+    pub fn is_loading(&self) -> bool {
+        self.loading.is_some()
+    }
+
     /// Checks that the snapshot was complete.
     pub fn finish_load(&mut self) -> DiskResult<()> {
         self.loading.take().ok_or(BadSnapshot::Truncated { bytes: 0 })?.finish()?;

@@ -17,6 +17,8 @@ use crate::snapshot::{ReadId, SnapshotHeader, StoreEvent};
 const TIDY_CALLS_MAX: usize = 1 << 20;
 /// The most bytes in one call of [`StateMachine::load_part`].
 const PART_BYTES: usize = 1 << 20;
+/// A store's reserve has room for a snapshot of this size, as it has for a log entry.
+const SMALL_BYTES: u64 = 1 << 20;
 const REMEDY: &str = "delete data, move groups away, or give the node more";
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
@@ -24,6 +26,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(super) fn refuses_for_room(&mut self, slot: u32, header: &SnapshotHeader) -> bool {
         let free = self.room_to_load().saturating_add(self.machine.state_bytes(slot));
         if header.content_bytes <= free
+            || (self.disk.is_some() && header.content_bytes <= SMALL_BYTES)
             || is_system_group(header.group)
             || header.index <= self.parts.groups[slot].applied
             || self.is_getting_snapshot(slot)

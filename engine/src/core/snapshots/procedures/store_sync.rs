@@ -102,7 +102,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 continue;
             }
             let index = if mutant::SYNC_COVERS_LATER.on() { self.parts.groups[slot].applied } else { index };
+            let needs_snapshot = self.snapshots.uses_slot(slot);
             let state = &mut self.snapshots.groups[slot as usize];
+            state.failure.take_if(|_| !needs_snapshot);
             state.log_bytes = state.log_bytes.saturating_sub(log_bytes);
             if index > state.index {
                 state.entry_bytes = log_bytes / (index.0 - state.index.0);
