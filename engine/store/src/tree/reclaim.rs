@@ -31,8 +31,8 @@ const TABLE_BYTES_MIN: u64 = 8 << 10;
 pub(super) struct Cycle {
     /// The tables that are left, with the next one last.
     tables: Vec<TableId>,
-    /// The store's position when the pass began, if that makes another pass useless.
-    began_at: Option<SeqNo>,
+    /// The store's last write and its list of tables when the pass began, if another pass is useless until one of them changes.
+    began_at: Option<(SeqNo, u64)>,
 }
 
 impl Tree {
@@ -67,7 +67,8 @@ impl Shared {
 
     /// Returns whether it has freed space, or `None` if there is nothing to do now.
     fn reclaim_round(&self, divisor: u64, bytes_max: u64) -> Result<Option<bool>, StoreError> {
-        let (mut cycle, position) = (lock(&self.rewriting), self.visible.load(Ordering::Acquire));
+        let mut cycle = lock(&self.rewriting);
+        let position = (self.visible.load(Ordering::Acquire), self.lsm().current_version().id());
         if self.background.is_closed() || (cycle.tables.is_empty() && cycle.began_at == Some(position)) {
             return Ok(None);
         }
