@@ -248,18 +248,30 @@ fn a_log_at_its_budget_refuses_writes_and_goes_on_reading() {
         everything_can_be_read(&mut world);
         // Space is reserved for votes and a term's first entry. Reads need a quorum of up-to-date voters,
         // which is not guaranteed while one node is down, since another may have filled up earlier.
+        // Nor is it if the leader has entries that no follower had room for: the next term's first entry comes behind those.
+        let is_committed = |group: &GroupId| {
+            let (core, slot) = world.replica(world.leader_of(*group).expect("a leader"), *group).unwrap();
+            let raft = core.group_status(slot).raft;
+            raft.commit == raft.last
+        };
+        let committed: Vec<GroupId> = groups.into_iter().filter(is_committed).collect();
+        assert!(!committed.is_empty());
         for node in 0..3 {
             world.stop_node(node, Stop::Kill).expect("no violation");
             world.run_for(20 * MILLISECOND).expect("no violation");
             world.start_node(node).expect("no violation");
-            everything_can_be_read(&mut world);
+            can_be_read(&mut world, &committed);
         }
     });
 }
 
 /// Every group answers a linearizable read before long.
 fn everything_can_be_read(world: &mut World) {
-    for group in world.groups() {
+    can_be_read(world, &world.groups().collect::<Vec<_>>());
+}
+
+fn can_be_read(world: &mut World, groups: &[GroupId]) {
+    for &group in groups {
         let end = world.now() + PATIENCE * 4;
         loop {
             let leader = world.leader_seen_by(NodeId(1), group);
