@@ -71,14 +71,17 @@ impl Space {
         // Some file systems report no size.
         let own = if total_bytes == 0 { RESERVE_BYTES_MAX } else { total_bytes / RESERVE_DIVISOR };
         let unit_bytes = (own.min(RESERVE_BYTES_MAX) / RESERVE).max(UNIT_BYTES_MIN);
-        let with_shared = |units: u64| (units * unit_bytes).saturating_add(options.shared_bytes);
-        let floor_bytes = with_shared(FLOOR).min(options.reserve_bytes.map_or(u64::MAX, |bytes| bytes / 2));
+        let with_shared =
+            |units: u64, part: u64| (units * unit_bytes).saturating_add(options.shared_bytes / part);
+        // The log grows into the shared room, which must not take a store from its reserve to its floor.
+        let floor_bytes =
+            with_shared(FLOOR, 2).min(options.reserve_bytes.map_or(u64::MAX, |bytes| bytes / 2));
         Space {
             dir: options.dir.clone(),
             unit_bytes,
-            reserve_bytes: options.reserve_bytes.unwrap_or(with_shared(RESERVE)),
+            reserve_bytes: options.reserve_bytes.unwrap_or(with_shared(RESERVE, 1)),
             floor_bytes,
-            load_floor_bytes: floor_bytes.min(FLOOR * unit_bytes + options.shared_bytes / 2),
+            load_floor_bytes: floor_bytes.min(with_shared(FLOOR, 4)),
             free_bytes: AtomicU64::new(u64::MAX),
             is_short: AtomicBool::new(false),
             loan: Mutex::default(),
