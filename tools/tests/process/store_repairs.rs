@@ -1,7 +1,5 @@
 //! Stores on disk that fill up or are damaged, and get past it without an operator.
 
-use std::os::unix::fs::FileExt;
-
 use redis::Commands;
 
 use super::admin::{UNWELL, wait_for_output};
@@ -135,17 +133,25 @@ fn a_flipped_bit_is_reported_and_its_group_is_refilled() {
     for (at, node) in cluster.nodes[..2].iter_mut().enumerate() {
         node.stop();
         let tables = node.dir.join("store/tree/keyspaces/1/tables").read_dir().unwrap();
-        let largest = tables.flatten().max_by_key(|file| file.metadata().unwrap().len()).unwrap();
-        let file = std::fs::File::options().read(true).write(true).open(largest.path()).unwrap();
-        let (mut byte, offset) = ([0], 100_000 * (1 + at as u64));
-        file.read_exact_at(&mut byte, offset).unwrap();
-        file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
+        // A compaction may have left a second copy, which the next start deletes.
+        let (wanted, mut copies) = (&value(at as u64)[1_000..1_016], 0);
+        for path in tables.map(|file| file.unwrap().path()) {
+            let mut bytes = std::fs::read(&path).unwrap();
+            if let Some(offset) = bytes.windows(wanted.len()).position(|window| window == wanted) {
+                bytes[offset] ^= 1;
+                std::fs::write(path, bytes).unwrap();
+                copies += 1;
+            }
+        }
+        assert!(copies > 0);
     }
     start(&mut cluster.nodes[..2], false);
     let mut client = cluster.client();
     assert!((0..30).all(|n| retry("a read", || client.get::<_, Vec<u8>>(n)) == value(n)));
     for node in &cluster.nodes[..2] {
-        wait_for("a refill", || node.stderr().contains("refilling the group").then_some(()));
+        // A snapshot that is ahead of the log is installed as any other.
+        let signs = ["refilling the group", "installed a snapshot"];
+        wait_for("a refill", || signs.iter().any(|sign| node.stderr().contains(sign)).then_some(()));
     }
     cluster.wait_for_equal_digests();
     wait_for_output(&cluster.nodes[0], &["doctor"], UNWELL, &["1 damaged file"]);
