@@ -71,17 +71,19 @@ impl Space {
         // Some file systems report no size.
         let own = if total_bytes == 0 { RESERVE_BYTES_MAX } else { total_bytes / RESERVE_DIVISOR };
         let unit_bytes = (own.min(RESERVE_BYTES_MAX) / RESERVE).max(UNIT_BYTES_MIN);
-        let with_shared =
-            |units: u64, part: u64| (units * unit_bytes).saturating_add(options.shared_bytes / part);
-        // The log grows into the shared room, which must not take a store from its reserve to its floor.
+        let with_shared = |units: u64, quarters: u64| {
+            (units * unit_bytes).saturating_add(options.shared_bytes / 4 * quarters)
+        };
+        // The log's growth into the shared room must not take a store from its reserve to its floor. But a follower at the floor
+        // needs room for the snapshot that shrinks it.
         let floor_bytes =
-            with_shared(FLOOR, 2).min(options.reserve_bytes.map_or(u64::MAX, |bytes| bytes / 2));
+            with_shared(FLOOR, 3).min(options.reserve_bytes.map_or(u64::MAX, |bytes| bytes / 2));
         Space {
             dir: options.dir.clone(),
             unit_bytes,
-            reserve_bytes: options.reserve_bytes.unwrap_or(with_shared(RESERVE, 1)),
+            reserve_bytes: options.reserve_bytes.unwrap_or(with_shared(RESERVE, 4)),
             floor_bytes,
-            load_floor_bytes: floor_bytes.min(with_shared(FLOOR, 4)),
+            load_floor_bytes: floor_bytes.min(with_shared(FLOOR, 2)),
             free_bytes: AtomicU64::new(u64::MAX),
             is_short: AtomicBool::new(false),
             loan: Mutex::default(),
