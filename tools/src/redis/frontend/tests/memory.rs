@@ -160,14 +160,6 @@ fn write_that_waited_for_memory_is_dropped_if_its_client_has_hung_up() {
 }
 
 #[test]
-fn what_a_script_builds_counts_against_its_limit() {
-    let (mut fixture, key) = fixture();
-    let script = "for n = 1, 30 do redis.call('SETRANGE', '{a}' .. n, 4000000, 'x') end";
-    assert!(fixture.ask(key, &format!("EVAL \"{script}\" 1 {{a}}")).starts_with('-'));
-    assert_eq!(fixture.ask(key, "EXISTS {a}1"), ":0\r\n");
-}
-
-#[test]
 fn reply_that_can_never_fit_is_refused_unbuilt() {
     let (mut fixture, key) = full_node();
     fixture.ask(key, &format!("SADD set {}", "x".repeat(4_000)));

@@ -72,6 +72,8 @@ fn memory_outside_lua_counts_against_the_limit() {
         "for i = 1, 60 do t[i] = {err = s} end return t",
         "return redis.call('RPUSH', KEYS[1], unpack(t))",
         "for i = 1, 60 do redis.call('SET', KEYS[1], s) end",
+        "for i = 1, 6 do redis.call('SETRANGE', '{k}' .. i, 3e5, 'x') end",
+        "redis.call('SADD', 'k', s) for i = 1, 60 do redis.call('SUNIONSTORE', '{k}' .. i, 'k') end",
         "redis.call('SETRANGE', 'k', 2e6, 'x') pcall(redis.call, 'GETDEL', 'k')",
         "redis.call('SET', 'k', s) for i = 1, 60 do t[i] = 'k' end redis.call('MGET', unpack(t))",
         "redis.call('SADD', 'k', s) redis.call('SRANDMEMBER', 'k', -60)",
