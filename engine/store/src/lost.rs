@@ -2,8 +2,7 @@
 //!
 //! While a damaged table is in the tree, only the reads that need its [`Hole`] fail. It goes when the engine has a replacement for one
 //! of its groups. Older rows would then show through the hole, so every other group there is marked as **lost** first, and fails all
-//! reads and ignores all writes until its own replacement arrives.
-//! Their other rows and the damaged file are kept until then.
+//! reads and ignores all writes until its own replacement arrives. Their other rows and the damaged file are kept until then.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
