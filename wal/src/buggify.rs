@@ -11,7 +11,7 @@ pub const CUT_BATCH: Point = Point("log batches cut short");
 /// Decides whether injection points fire. It is part of [`Disk`](crate::Disk), because all code with such
 /// points has a disk. The default is a compile-time `false`.
 pub trait Buggify {
-    /// Whether the point fires this time. For real disks it costs at most a branch, so hot paths may call it.
+    /// Whether the point fires this time. The log asks only if it is built with the feature `fault-points`.
     #[inline(always)]
     fn strikes(&mut self, point: Point) -> bool {
         let _ = point;

@@ -1,7 +1,7 @@
-//! Known bugs that the tests must catch; `.ci/mutants` checks that they do. In a test build,
-//! `LOGDRIVE_MUTANT` enables one by name. In a release build, each is the constant `false`.
-
-use std::sync::OnceLock;
+//! Deliberate bugs. `.ci/mutants` checks that the tests catch each.
+//!
+//! They exist only in a debug build with the feature `mutants`, where `LOGDRIVE_MUTANT` enables one by name. In any
+//! other build, each is the constant `false`.
 
 pub(crate) struct Mutant(&'static str);
 
@@ -9,12 +9,12 @@ impl Mutant {
     /// Whether this bug is enabled.
     #[inline(always)]
     pub(crate) fn on(&self) -> bool {
-        cfg!(debug_assertions) && chosen() == self.0
+        cfg!(all(feature = "mutants", debug_assertions)) && chosen() == self.0
     }
 }
 
 fn chosen() -> &'static str {
-    static CHOSEN: OnceLock<String> = OnceLock::new();
+    static CHOSEN: std::sync::OnceLock<String> = std::sync::OnceLock::new();
     CHOSEN.get_or_init(|| std::env::var("LOGDRIVE_MUTANT").unwrap_or_default())
 }
 

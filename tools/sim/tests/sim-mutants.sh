@@ -4,7 +4,7 @@
 #   tests/sim-mutants.sh               all mutants, one after the other: which seed found it, and which assertion
 #   tests/sim-mutants.sh NAME...       these mutants
 #
-# A test build has all of them, and LOGDRIVE_MUTANT turns one on.
+# A debug build with the feature `mutants` has all of them, and LOGDRIVE_MUTANT turns one on.
 #
 #   LOGDRIVE_SEEDS      seeds at most, over all profiles (2000)
 #   LOGDRIVE_PROFILES   profiles, in turn (default membership network disk swarm)
@@ -31,7 +31,7 @@ option_for() {
     fi
 }
 
-cargo build --locked --quiet --bin logdrive || exit 2
+cargo build --locked --quiet --bin logdrive --features logdrive/mutants || exit 2
 
 # Runs seeds until one breaks. Prints how many it took and what broke.
 hunt() {

@@ -66,7 +66,8 @@ impl<D: Disk> Wal<D> {
     /// block.
     #[inline(always)]
     pub(super) fn is_cut_here(&mut self) -> bool {
-        if !self.disk.strikes(CUT_BATCH) || self.closed.len() >= CUT_BATCHES_MAX {
+        let strikes = cfg!(feature = "fault-points") && self.disk.strikes(CUT_BATCH);
+        if !strikes || self.closed.len() >= CUT_BATCHES_MAX {
             return false;
         }
         let has_room = self.entry_room >= CUT_ROOM_BYTES;

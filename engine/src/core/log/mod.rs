@@ -187,7 +187,7 @@ impl<D: Disk> Log<D> {
     /// Whether the simulator forces the worst case at `point` this time.
     #[inline(always)]
     pub(super) fn strikes(&mut self, point: Point) -> bool {
-        self.wal.disk().strikes(point)
+        cfg!(feature = "fault-points") && self.wal.disk().strikes(point)
     }
 }
 
