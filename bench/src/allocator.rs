@@ -1,1 +1,0 @@
-../../tools/src/allocator.rs

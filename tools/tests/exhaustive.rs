@@ -1,1 +1,0 @@
-../../shard/tests/exhaustive.rs
