@@ -5,9 +5,6 @@
 //!
 //! This library is the body of the `logdrive-bench` binary. Cargo compiles a library beside the engine, but a binary only after it.
 
-/// The allocator of the `logdrive` binary, so that the figures apply to real nodes.
-#[allow(dead_code, reason = "only a node asks how much memory is in use")]
-mod allocator;
 mod child;
 mod cli;
 mod clock;
@@ -49,7 +46,8 @@ const WORSE: u8 = 3;
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    allocator::tune();
+    // The allocator of the `logdrive` binary, so that the figures apply to real nodes.
+    logdrive_support::allocator::tune();
     logdrive::runtime::abort_on_panics();
     tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn")))

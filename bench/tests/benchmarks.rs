@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::common::{
-    BINARY, LATENCIES, LOG, Running, Workspace, assert_environment, assert_positive, bench, report,
-};
+use logdrive_testkit_base::child::Running;
+
+use crate::common::{BINARY, LATENCIES, LOG, Workspace, assert_environment, assert_positive, bench, report};
 
 #[test]
 fn wal_reports_the_log_alone() {

@@ -7,10 +7,11 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use hdrhistogram::Histogram;
 use hdrhistogram::serialization::Deserializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
+use logdrive_testkit_base::child::Running;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::common::{Running, SMALL, Workspace, lengthen_until, number};
+use crate::common::{SMALL, Workspace, lengthen_until, number};
 
 fn histogram(encoded: &str) -> Histogram<u64> {
     Deserializer::new().deserialize(&mut &BASE64_STANDARD.decode(encoded).unwrap()[..]).unwrap()

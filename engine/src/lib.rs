@@ -56,10 +56,10 @@ mod panics;
 mod prefetch;
 pub mod runtime;
 pub mod snapshot;
-#[cfg(test)]
-#[path = "../tests/sweep.rs"]
-mod sweep;
 pub mod wire;
+
+#[cfg(test)]
+use logdrive_testkit_base::sweep;
 
 pub use logdrive_shard::{
     GroupId, Intent, LogIndex, MemberStep, Membership, MembershipChange, NodeId, Role, Term,

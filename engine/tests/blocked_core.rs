@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use logdrive::core::{CoreId, Fatal};
 use logdrive::runtime::Service;
-
-use crate::engine_common::{Cluster, eventually};
+use logdrive_testkit::threads::Cluster;
+use logdrive_testkit_base::wait::eventually;
 
 /// A node whose first core is blocked until the sender is dropped.
 fn blocked() -> (mpsc::Sender<()>, Cluster) {

@@ -1,8 +1,8 @@
 //! Three cores elect, commit, apply, answer, read, restart, catch up.
 
-use crate::common::{Cluster, Setup, Simulated, ms, payload};
 use logdrive::api::{Error, ReadPolicy};
 use logdrive_shard::{LogIndex, NodeId};
+use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
 
 #[test]
 fn three_cores_elect_commit_apply_and_answer() {

@@ -5,8 +5,8 @@ use logdrive::core::Event;
 use logdrive::kv::{AnyQuery, Expiry, Reply};
 use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive_shard::Moment;
+use logdrive_testkit::simulated::{BEGINNING, Cluster, MS, Setup, ms};
 
-use crate::common::{BEGINNING, Cluster, MS, Setup, ms};
 use crate::core_time::set;
 
 const DAY: i64 = 86_400_000;

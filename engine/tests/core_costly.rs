@@ -5,8 +5,7 @@ use std::time::Duration;
 use logdrive::api::ReadPolicy;
 use logdrive::core::Event;
 use logdrive::kv::{AnyCommand, AnyQuery, Expiry, Query, Reply};
-
-use crate::common::{Cluster, Setup, Simulated, ms};
+use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
 const GROUP: u64 = 1;
 const VALUE_BYTES: usize = 1 << 20;

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::common::{Cluster, Setup, Simulated, ms, payload};
-use crate::sweep::sweep;
 use logdrive::core::Event;
 use logdrive_shard::{HistoryEvent, Random, StepDown};
+use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
+use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{Fault, FaultKind, OpKind};
 
 const GROUPS: u64 = 16;

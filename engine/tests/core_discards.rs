@@ -1,9 +1,8 @@
 //! A log that a later generation has superseded is discarded. That must not make its entries look committed.
 
+use logdrive_testkit::simulated::groups::dynamic;
+use logdrive_testkit::simulated::{Cluster, Simulated, ms};
 use logdrive_wal::{EntryHeader, Recovery, SimDisk, SimOptions, StreamId, Wal};
-
-use crate::common::groups::dynamic;
-use crate::common::{Cluster, Simulated, ms};
 
 /// The stream of group 10 in its first life and in its second.
 const FIRST: StreamId = StreamId(0x8000 << 32 | 10);

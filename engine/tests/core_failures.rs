@@ -1,9 +1,9 @@
 //! What clients see when nodes, links and disks fail.
 
-use crate::common::{Cluster, MS, Setup, Simulated, ms, payload};
 use logdrive::api::{Busy, Error, ReadPolicy, TimingPreset};
 use logdrive::core::{Event, Fatal};
 use logdrive_shard::{LogIndex, Moment, NodeId};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms, payload};
 use logdrive_wal::{Fault, FaultKind, OpKind};
 
 fn one_group() -> Setup {

@@ -1,8 +1,8 @@
 //! Core-level bugs that other systems have shipped: acknowledging or applying before data is durable.
 //! `.ci/mutants` enables them one at a time.
 
-use crate::common::{Cluster, MS, Setup, ms};
 use logdrive_shard::Role;
+use logdrive_testkit::simulated::{Cluster, MS, Setup, ms};
 
 /// The write latency: 200 times the network delay.
 const SLOW: u64 = 40 * MS;

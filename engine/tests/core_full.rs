@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, Setup, ms};
 use logdrive::api::{Busy, Error};
 use logdrive::core::Event;
 use logdrive_shard::{MemberStep, MembershipChange, NodeId};
+use logdrive_testkit::simulated::{Cluster, Setup, ms};
 
 const VALUE: usize = 20_000;
 /// Writers of healthy groups wait no longer than this.

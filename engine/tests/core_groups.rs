@@ -6,9 +6,8 @@ use logdrive::api::GroupOperation::Remove;
 use logdrive::api::{Busy, Error, GroupEvent, ReadPolicy};
 use logdrive::core::{Event, GROUP_ID_MAX, GroupRegistry, LEVEL_WITH_GROUPS};
 use logdrive_shard::{BadChange, GroupId, LogIndex, NodeId};
-
-use crate::common::groups::{by_id, create, dynamic, move_to, split};
-use crate::common::{Cluster, MS, Setup, Simulated, ms};
+use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms};
 
 const NOBODY: [u32; 0] = [];
 

@@ -8,10 +8,9 @@ use std::time::Duration;
 use logdrive::api::{Error, GroupOperation, ReadPolicy, StateMachine};
 use logdrive::core::{Event, LinkDemand};
 use logdrive_shard::{GroupId, Moment, Random, Role, Term};
-
-use crate::common::groups::{by_id, create, dynamic, move_to, split};
-use crate::common::{Answer, Cluster, MS, Setup, Simulated, ms};
-use crate::sweep::sweep;
+use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
+use logdrive_testkit::simulated::{Answer, Cluster, MS, Setup, Simulated, ms};
+use logdrive_testkit_base::sweep::sweep;
 
 const KEYS: u64 = 16;
 const STEPS: u32 = 300;

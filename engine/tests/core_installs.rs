@@ -3,12 +3,12 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use crate::common::{Answer, Cluster, Setup, Simulated, ms, payload};
 use logdrive::api::{Error, ReadPolicy};
 use logdrive::core::{Event, Offered, Slot};
 use logdrive::snapshot::{BeginError, Received, SnapshotId, StoreEvent, WriteId};
 use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_shard::{LogIndex, NodeId, Term};
+use logdrive_testkit::simulated::{Answer, Cluster, Setup, Simulated, ms, payload};
 use logdrive_wal::FaultKind;
 
 /// A snapshot's id, header and chunks.

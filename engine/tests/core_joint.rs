@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::common::{Cluster, MS, Setup, Simulated, ms, payload};
-use crate::sweep::is_full;
 use logdrive_shard::{MemberStep, MembershipChange, NodeId, Term};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms, payload};
+use logdrive_testkit_base::sweep::is_full;
 
 const GROUP: u64 = 1;
 

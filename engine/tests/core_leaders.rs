@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, MS, Setup, Simulated, ms};
 use logdrive::api::{Busy, Error, ReadPolicy, TimingPreset};
 use logdrive::core::Event;
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, Moment, NodeId};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms};
 use logdrive_wal::{Fault, FaultKind, OpKind};
 
 /// Each group's leader, or 0 if it has none.

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, MS, Setup, ms};
 use logdrive::api::{Error, ReadPolicy};
 use logdrive_shard::{LogIndex, NodeId};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, ms};
 
 fn one_group() -> Setup {
     Setup { groups: 1, preferred: false, ..Setup::default() }

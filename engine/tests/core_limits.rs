@@ -1,10 +1,10 @@
 //! Valid limits work, and invalid ones are refused at startup.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use crate::common::{Cluster, Setup};
 use logdrive::api::{CoreSettings, Error, LimitError, PAYLOAD_BYTES_MAX};
 use logdrive::core::{Core, CoreId, CoreOptions, Disks, ErasedDisk, ErasedMachine, OpenError};
 use logdrive_shard::{Moment, NodeId};
+use logdrive_testkit::simulated::{Cluster, Journal, Setup};
 use logdrive_wal::{SimDisk, SimOptions};
 
 fn large(payload_bytes: u32) -> Setup {
@@ -63,7 +63,7 @@ fn refusal(change: impl FnOnce(&mut CoreSettings)) -> OpenError {
     let options = CoreOptions { node, core, cluster: 7, boot: 1, seed: 1, groups, settings };
     let disk = |seed| ErasedDisk::new(SimDisk::new(SimOptions { seed, capacity_bytes: 256 << 20 }));
     let disks = Disks { log: disk(1), snapshots: disk(2) };
-    let machine = ErasedMachine::new(crate::common::Journal::default());
+    let machine = ErasedMachine::new(Journal::default());
     match Core::open(Moment(0), options, disks, machine, &mut |_, _| {}) {
         Ok(_) => panic!("it was not refused"),
         Err(error) => error,

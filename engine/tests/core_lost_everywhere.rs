@@ -1,8 +1,8 @@
 //! A running node loses entries that no other log still has. A snapshot replaces them.
 
-use crate::common::{Cluster, Setup, ms, payload};
 use logdrive::core::{Event, Slot};
 use logdrive_shard::LogIndex;
+use logdrive_testkit::simulated::{Cluster, Setup, ms, payload};
 use logdrive_wal::FaultKind;
 
 const SLOT: Slot = Slot(0);

@@ -1,8 +1,8 @@
 //! Membership changes, on cores with a simulated network and disks.
 
-use crate::common::{Answer, Cluster, Setup, Simulated, ms, payload};
 use logdrive::api::{Error, ReadPolicy};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId, Role, Term, Transition};
+use logdrive_testkit::simulated::{Answer, Cluster, Setup, Simulated, ms, payload};
 
 const LEARN: &[MemberStep] = &[MemberStep::AddLearner(NodeId(4))];
 const PROMOTE: &[MemberStep] = &[MemberStep::Promote(NodeId(4))];

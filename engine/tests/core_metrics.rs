@@ -1,8 +1,8 @@
 //! What a core reports to monitoring, on a simulated clock and network.
 
-use crate::common::{Cluster, MS, Setup, ms};
 use logdrive::core::{CoreMetrics, ElectionCause, Event};
 use logdrive_shard::{Moment, NodeId};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, ms};
 
 fn metrics(cluster: &mut Cluster, node: u32) -> CoreMetrics {
     let now = Moment(cluster.now);

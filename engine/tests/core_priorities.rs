@@ -1,7 +1,7 @@
 //! Leader priorities.
 
-use crate::common::{Cluster, Setup, ms};
 use logdrive_shard::NodeId;
+use logdrive_testkit::simulated::{Cluster, Setup, ms};
 
 const GROUPS: u64 = 30;
 

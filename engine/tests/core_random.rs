@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, MS, Setup, Simulated, ms};
-use crate::sweep::sweep;
 use logdrive_shard::Random;
+use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms};
+use logdrive_testkit_base::sweep::sweep;
 
 struct Sent {
     group: u64,

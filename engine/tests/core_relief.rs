@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, Setup, Simulated, ms};
 use logdrive::api::Error;
 use logdrive_shard::{HistoryEvent, MemberStep, MembershipChange, NodeId, TransferEnd};
+use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
 const SPACE: u64 = 256 << 20;
 

@@ -1,10 +1,10 @@
 //! No acknowledged write is lost when members are removed, go down or return. Uses a simulated network and
 //! disks.
 
-use crate::common::{Cluster, Setup, Simulated, ms, payload};
 use logdrive::api::Error;
 use logdrive::core::LEVEL_WITH_REPLICAS;
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId, Role};
+use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
 use logdrive_wal::{EntryHeader, Recovery, StreamId, Wal};
 
 /// Levels without and with replica numbers.

@@ -7,9 +7,8 @@ use logdrive::api::{Busy, Error, GroupOperation, ReadPolicy, Shortage, StateRoom
 use logdrive::core::{Event, TransferStep};
 use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive_shard::{GroupId, Intent, LogIndex, NodeId};
-
-use crate::common::groups::{by_id, create, dynamic, move_to, split};
-use crate::common::{Cluster, Setup, Simulated, ms};
+use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
+use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
 /// The size of a group's state.
 const BYTES: u64 = 10_000;

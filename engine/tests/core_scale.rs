@@ -3,10 +3,9 @@
 use logdrive::api::{StateMachine, TimingPreset};
 use logdrive::core::{Event, LinkDemand};
 use logdrive_shard::{GroupId, NodeId};
-
-use crate::allocator::LIVE_BYTES;
-use crate::common::groups::{by_id, create, dynamic, move_to};
-use crate::common::{Cluster, Journal, MS, Setup, ms};
+use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to};
+use logdrive_testkit::simulated::{Cluster, Journal, MS, Setup, ms};
+use logdrive_testkit_base::heap;
 
 /// The memory of a node with this many idle groups, less its state machine. A power of two leaves no unused capacity in the tables.
 fn bytes_of_node(groups: u64) -> i64 {
@@ -25,9 +24,9 @@ fn bytes_of_node(groups: u64) -> i64 {
 }
 
 fn bytes_freed_by<T>(value: T) -> i64 {
-    let before = LIVE_BYTES.get();
+    let before = heap::live_bytes();
     drop(value);
-    before - LIVE_BYTES.get()
+    before - heap::live_bytes()
 }
 
 #[test]

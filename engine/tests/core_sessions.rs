@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, Setup, Simulated, ms};
 use logdrive::api::Error;
 use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive_shard::{LogIndex, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SessionOp};
+use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
 fn command(session: u64, sequence: u64, command: &[u8]) -> SessionOp<'_> {
     SessionOp::Command { session, sequence, answered_below: 1, command }

@@ -2,8 +2,7 @@
 
 use logdrive::api::{Error, Shortage};
 use logdrive_shard::NodeId;
-
-use crate::common::{Cluster, Setup, Simulated, ms};
+use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
 const GROUPS: u64 = 4;
 /// The journal keeps this many entries of each group, so a small entry then deletes a large one.

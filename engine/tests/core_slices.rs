@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, Setup, Simulated, Slice, ms, payload};
 use logdrive::core::{Event, Slot};
+use logdrive_testkit::simulated::{Cluster, Setup, Simulated, Slice, ms, payload};
 
 const SLOT: Slot = Slot(0);
 /// The configured values.

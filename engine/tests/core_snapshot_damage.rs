@@ -1,11 +1,11 @@
 //! A start that finds snapshots missing, damaged or refused by the state machine.
 
-use crate::common::groups::move_to;
-use crate::common::{Cluster, Setup, ms, payload};
 use crate::core_snapshots::{SLOT, numbers, rest, setup, snapshot, write_all};
 use logdrive::api::Error;
 use logdrive::core::LEVEL_WITH_GROUPS;
 use logdrive_shard::LogIndex;
+use logdrive_testkit::simulated::groups::move_to;
+use logdrive_testkit::simulated::{Cluster, Setup, ms, payload};
 
 /// Writes enough for the compacted segments to be recycled.
 fn write_much(cluster: &mut Cluster) {

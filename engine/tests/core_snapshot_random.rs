@@ -1,9 +1,9 @@
 //! Constant snapshots under random faults. All nodes converge in the end.
 
-use crate::common::{Cluster, Setup, Simulated, ms, payload};
-use crate::sweep::sweep;
 use logdrive::core::Event;
 use logdrive_shard::Random;
+use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
+use logdrive_testkit_base::sweep::sweep;
 
 const GROUPS: u64 = 3;
 

@@ -1,8 +1,8 @@
 //! A follower sends snapshots for a leader that is at its transfer limit.
 
-use crate::common::{Cluster, Setup, ms, payload};
 use logdrive::core::{Event, Slot, TransferStep};
 use logdrive_shard::LogIndex;
+use logdrive_testkit::simulated::{Cluster, Setup, ms, payload};
 
 const GROUPS: u64 = 4;
 /// The leader of all groups, the up-to-date follower, and the lagging node.

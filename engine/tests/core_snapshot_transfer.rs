@@ -5,10 +5,10 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::common::{Cluster, Setup, Simulated, ms, payload};
 use logdrive::core::{Event, Slot, TransferStep};
 use logdrive::wire::{FrameView, HEADER_LEN, VERSION_MAX};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, Moment, NodeId};
+use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
 
 const SLOT: Slot = Slot(0);
 

@@ -1,9 +1,9 @@
 //! Local snapshots keep logs short, and a restart recovers the state after any crash.
 
-use crate::common::{Cluster, Setup, Simulated, ms, payload};
 use logdrive::api::Error;
 use logdrive::core::{Event, Slot};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId, SessionOp};
+use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
 
 pub(crate) const SLOT: Slot = Slot(0);
 

@@ -1,9 +1,9 @@
 //! What a core does when its disk has no room even for votes.
 
-use crate::common::{Cluster, Setup, Simulated, TestCore, ms};
 use logdrive::core::Event;
 use logdrive::wire::{Address, FrameBuilder, VERSION_MAX};
 use logdrive_shard::{LogIndex, Moment, Term, VoteRequest};
+use logdrive_testkit::simulated::{Cluster, Setup, Simulated, TestCore, ms};
 use logdrive_wal::{EntryHeader, StreamId};
 
 const SPACE: u64 = 256 << 20;

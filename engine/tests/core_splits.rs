@@ -4,9 +4,9 @@ use logdrive::api::GroupOperation::Remove;
 use logdrive::api::{Busy, Error, ReadPolicy};
 use logdrive::core::Event;
 use logdrive_shard::{GroupId, Intent, LogIndex, MemberStep, MembershipChange, Moment, NodeId, SessionOp};
-
-use crate::common::groups::{by_id, create, dynamic, move_to, split};
-use crate::common::{Answer, Cluster, MS, Setup, Simulated, ms};
+use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
+use logdrive_testkit::simulated::{Answer, Cluster, MS, Setup, Simulated, ms};
+use logdrive_testkit_base::sweep::is_full;
 
 const MOVED: Error = Error::Moved { group: GroupId(11) };
 
@@ -128,7 +128,7 @@ fn a_session_command_executes_once_across_a_split() {
 
 #[test]
 fn a_split_survives_a_power_loss_at_any_moment() {
-    for events in (0..160).step_by(if crate::sweep::is_full() { 1 } else { 7 }) {
+    for events in (0..160).step_by(if is_full() { 1 } else { 7 }) {
         let mut cluster = Cluster::with_group(Setup { seed: events, ..dynamic(3) });
         cluster.begin(1, 10, split(11, 5));
         for _ in 0..events {

@@ -1,8 +1,8 @@
 //! Disk stalls. A leader keeps its groups through a short stall and sheds them in a long one, even when idle.
 //! No acknowledged write is lost.
 
-use crate::common::{Cluster, MS, Setup, Simulated, ms, payload};
 use logdrive::api::TimingPreset;
+use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms, payload};
 use logdrive_wal::{Fault, FaultKind, OpKind};
 
 const GROUPS: u64 = 8;

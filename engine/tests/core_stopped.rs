@@ -1,10 +1,10 @@
 //! When the state machine panics on an entry, one group stops and everything else keeps running.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use crate::common::{Cluster, Setup, Simulated, ms, payload};
 use logdrive::api::{Error, ReadPolicy, Retry};
 use logdrive::core::{Event, LEVEL_WITH_REPLICAS, Slot};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId, SessionOp};
+use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
 
 const BAD: &[u8] = b"the command that nobody has tried";
 

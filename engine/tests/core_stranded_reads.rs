@@ -3,10 +3,10 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use crate::common::{Cluster, MS, Setup, Simulated, ms, payload};
 use logdrive::api::{Error, ReadPolicy, Retry};
 use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_shard::{MemberStep, MembershipChange, NodeId};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms, payload};
 
 /// If nothing is applied, a read waits at most six maximum election timeouts of 300 ms.
 const LONGEST_MS: u64 = 6 * 300;

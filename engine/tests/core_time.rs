@@ -5,8 +5,7 @@ use std::time::Duration;
 use logdrive::api::{Busy, Error, ReadPolicy};
 use logdrive::core::Event;
 use logdrive::kv::{AnyCommand, AnyQuery, Condition, Expiry, Query, Reply};
-
-use crate::common::{Cluster, Setup, Simulated, ms};
+use logdrive_testkit::simulated::{Answer, Cluster, Setup, Simulated, ms};
 
 const GROUP: u64 = 1;
 const HOUR: i64 = 3_600_000;
@@ -140,9 +139,7 @@ fn reads_of_keys_that_have_ended_are_answered_although_the_log_takes_no_writes()
     for node in 1..=3 {
         cluster.node(node).snapshots.set_capacity(0);
     }
-    let is_full = |answer: &crate::common::Answer| {
-        matches!(answer.result, Err(Error::Busy { why: Busy::GroupLog, .. }))
-    };
+    let is_full = |answer: &Answer| matches!(answer.result, Err(Error::Busy { why: Busy::GroupLog, .. }));
     while !is_full(&cluster.write(GROUP, &[7; 20_000])) {
         assert!(cluster.now < begun + ms(50_000).as_nanos() as u64, "the log does not fill up");
     }

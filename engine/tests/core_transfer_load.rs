@@ -1,8 +1,8 @@
 //! A member catches up by snapshot under write load, however little room the log has.
 
-use crate::common::{Cluster, Setup, ms};
 use logdrive::api::Error;
 use logdrive::core::Slot;
+use logdrive_testkit::simulated::{Cluster, Setup, ms};
 
 const SLOT: Slot = Slot(0);
 const VALUE: usize = 20_000;

@@ -5,11 +5,12 @@ use futures_lite::future::{block_on, poll_once};
 use logdrive::api::{Change, ChangesError, DiskSettings, GroupOperation, PerGroup, ReadPolicy};
 use logdrive::runtime::{Changes, Engine, GroupClient};
 use logdrive::{GroupId, LogIndex, NodeId};
+use logdrive_testkit::simulated::counters::Counters;
+use logdrive_testkit::simulated::store::SimStore;
+use logdrive_testkit::threads::{Cluster, get, set};
+use logdrive_testkit_base::wait::eventually;
 
-use crate::common::counters::Counters;
-use crate::common::store::SimStore;
 use crate::engine_client::{create, later, operate};
-use crate::engine_common::{Cluster, eventually, get, set};
 use crate::engine_groups::{range::Range, restart_all};
 
 /// A write's index and payload, and whether it is confirmed.

@@ -15,8 +15,9 @@ use logdrive::node::LEVEL_WITH_FORWARDING;
 use logdrive::runtime::{GroupClient, Service};
 use logdrive::wire::HELLO_BYTES_MAX;
 use logdrive::{GroupId, NodeId};
+use logdrive_testkit::threads::{Cluster, get, increment, set};
+use logdrive_testkit_base::wait::eventually;
 
-use crate::engine_common::{Cluster, eventually, get, increment, set};
 use crate::engine_groups::{range::Range, restart_all};
 
 const GROUP: GroupId = GroupId(10);

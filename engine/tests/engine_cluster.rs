@@ -4,12 +4,13 @@
 
 use std::time::Duration;
 
-use crate::engine_common::{Cluster, eventually, get, increment, log_to_stderr, set};
 use futures_lite::future::{block_on, poll_once};
 use logdrive::api::{Busy, Error, ReadPolicy};
 use logdrive::kv::Reply;
 use logdrive::runtime::{Group, SettingsError, StartError};
 use logdrive_shard::{GroupId, LogIndex, NodeId, Role};
+use logdrive_testkit::threads::{Cluster, get, increment, log_to_stderr, set};
+use logdrive_testkit_base::wait::eventually;
 
 const LOCAL: ReadPolicy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
 

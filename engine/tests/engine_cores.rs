@@ -8,12 +8,13 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::engine_common::{Cluster, eventually, get, increment, log_to_stderr, set};
 use logdrive::api::{Busy, Completions, Error, ReadPolicy, Retry, Session};
 use logdrive::core::CoreId;
 use logdrive::kv::Reply;
 use logdrive::runtime::{CoreClient, Service};
 use logdrive_shard::{GroupId, NodeId};
+use logdrive_testkit::threads::{Cluster, get, increment, log_to_stderr, set};
+use logdrive_testkit_base::wait::eventually;
 
 /// A service whose body is an async function of the core's client.
 fn service<F: Future<Output = ()> + 'static>(

@@ -3,19 +3,22 @@
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use futures_lite::future::block_on;
+use logdrive::GroupId;
 use logdrive::api::{
     ApplyEntry, BadSnapshot, DiskResult, DiskSettings, Error, GroupState, PerGroup, ReadPolicy, RecordWrite,
     exactly,
 };
-use logdrive::runtime::{Engine, Group, NodeSettings, PeerAddress};
-use logdrive::{GroupId, NodeId};
+use logdrive::runtime::{Engine, Group};
+use logdrive_testkit::simulated::counters::{Backend, Counters, data_prefix, number};
+use logdrive_testkit::temp_dir;
+use logdrive_testkit::threads::single_node;
+use logdrive_testkit_base::child::test_command;
+use logdrive_testkit_base::wait::eventually;
 
-use crate::common::counters::{Backend, Counters, number};
 use crate::disk::threads::Fjall;
-use crate::engine_common::{CLUSTER, eventually, small};
 
 /// Set in the process that dies: its directory, and how it ends at [`BAD`].
 const DIR: &str = "LOGDRIVE_TEST_DYING_DIR";
@@ -78,7 +81,7 @@ impl Backend for Dying {
         self.0.scan(prefix)
     }
     fn write(&self, batch: Vec<RecordWrite>) -> DiskResult<()> {
-        let row = [&crate::common::counters::data_prefix(2)[..], GOOD].concat();
+        let row = [&data_prefix(2)[..], GOOD].concat();
         let has_bad = |(key, count): &RecordWrite| *key == row && count.as_deref().map(number) >= Some(4);
         if end() == "commit" && batch.iter().any(has_bad) {
             die();
@@ -110,12 +113,9 @@ fn write(group: &Group, payload: &[u8]) -> String {
 fn run_node(dir: &Path, is_on_disk: bool) {
     // SAFETY: the call takes no pointer. It keeps the deaths from leaving core dumps.
     unsafe { libc::prctl(libc::PR_SET_DUMPABLE, 0_u64) };
-    let nodes = vec![PeerAddress { node: NodeId(1), peer: "127.0.0.1:0".to_owned(), client: String::new() }];
-    let mut settings =
-        NodeSettings::new(CLUSTER, NodeId(1), dir.join("node"), "127.0.0.1:0".parse().unwrap(), nodes, 4);
-    small(&mut settings);
-    let is_first = !dir.join("node").exists();
-    (settings.cores, settings.bootstrap) = (2, is_first);
+    let mut settings = single_node(dir, 4);
+    settings.cores = 2;
+    let is_first = settings.bootstrap;
     let engine = if is_on_disk {
         let machine = Counters(Dying(Fjall::open(&dir.join("store"))), DiskSettings::default());
         Engine::start_on_disk(settings, None, machine, Vec::new()).unwrap()
@@ -133,8 +133,7 @@ fn run_node(dir: &Path, is_on_disk: bool) {
 
 /// Runs a node once. Returns its report, or the signal that ended it.
 fn run(test: &str, dir: &Path, end: &str) -> Result<String, i32> {
-    let mut node = Command::new(std::env::current_exe().unwrap())
-        .args([&format!("engine_crashes::{test}"), "--exact", "--nocapture"])
+    let mut node = test_command(&format!("engine_crashes::{test}"))
         .env(DIR, dir)
         .env(END, end)
         .stdout(Stdio::piped())
@@ -156,7 +155,7 @@ fn outlives(test: &str, is_on_disk: bool, ends: &[(&str, i32)]) {
         return run_node(Path::new(&dir), is_on_disk);
     }
     for &(end, signal) in ends {
-        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let dir = temp_dir();
         let run = |end| run(test, dir.path(), end);
         let stopped = |deaths: u32, others: &str| {
             let report =
@@ -191,7 +190,7 @@ fn kills_are_forgotten_once_the_entry_is_applied() {
     if let Some(dir) = std::env::var_os(DIR) {
         return run_node(Path::new(&dir), false);
     }
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temp_dir();
     for round in 0..3 {
         // Without a snapshot, each start applies the entry again.
         (0..2).for_each(|_| assert_eq!(run(TEST, dir.path(), "hang"), Err(libc::SIGKILL)));

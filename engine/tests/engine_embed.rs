@@ -5,7 +5,7 @@ mod embed;
 #[path = "../examples/range_store.rs"]
 mod range_store;
 
-use crate::own_process::in_own_process;
+use logdrive_testkit_base::child::in_own_process;
 
 #[test]
 fn the_ledger_of_the_example_runs() {

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use crate::engine_common::{Cluster, eventually, set};
-use crate::own_process::in_own_process;
 use futures_lite::future::block_on;
 use logdrive::api::Error;
 use logdrive::core::Fatal;
+use logdrive_testkit::threads::{Cluster, set};
+use logdrive_testkit_base::child::in_own_process;
+use logdrive_testkit_base::wait::eventually;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 #[test]

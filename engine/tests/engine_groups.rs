@@ -10,8 +10,8 @@ use logdrive::core::LEVEL_WITH_GROUPS;
 use logdrive::kv::KvMachine;
 use logdrive::runtime::Engine;
 use logdrive_shard::{GroupId, LogIndex, NodeId};
-
-use crate::engine_common::{Cluster, eventually, set};
+use logdrive_testkit::threads::{Cluster, set};
+use logdrive_testkit_base::wait::eventually;
 
 #[path = "../examples/groups/range.rs"]
 pub(crate) mod range;

@@ -7,10 +7,11 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::engine_common::{Cluster, eventually};
 use futures_lite::future::block_on;
 use logdrive::node::NodeError;
 use logdrive::runtime::StartError;
+use logdrive_testkit::threads::Cluster;
+use logdrive_testkit_base::wait::eventually;
 
 #[track_caller]
 fn refusal(cluster: &mut Cluster, id: u32) -> NodeError {

@@ -3,7 +3,6 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use crate::engine_common::{CLUSTER, Cluster, eventually};
 use logdrive::core::CoreId;
 use logdrive::node::LEVEL_MAX;
 use logdrive::runtime::{BlockingNode, UpgradeError};
@@ -12,6 +11,8 @@ use logdrive::wire::{
     handshake_len,
 };
 use logdrive_shard::NodeId;
+use logdrive_testkit::threads::{CLUSTER, Cluster};
+use logdrive_testkit_base::wait::eventually;
 
 /// Node 2's greeting under the first release, which speaks only frame version 2.
 pub(crate) fn released(boot: u64) -> Handshake {

@@ -1,11 +1,12 @@
 //! Discovery and admission of nodes that are added while others are down.
 
-use crate::engine_common::{Cluster, eventually};
 use futures_lite::future::block_on;
 use logdrive::api::Error;
 use logdrive::node::LEVEL_MAX;
 use logdrive::runtime::{AddNodeError, PeerAddress, RemoveNodeError};
 use logdrive_shard::{BadChange, MemberStep, MembershipChange, NodeId};
+use logdrive_testkit::threads::Cluster;
+use logdrive_testkit_base::wait::eventually;
 
 /// Three founders that know only each other; the others join, and are not started.
 fn founders_and(joining: u32) -> Cluster {

@@ -2,15 +2,18 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic fails the test")]
 
 use std::io::{BufRead, BufReader, Lines, Write};
-use std::net::{SocketAddr, TcpListener};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::net::SocketAddr;
+use std::process::{ChildStdin, ChildStdout, Stdio};
 
-use crate::engine_common::{CLUSTER, Cluster, eventually, get, small};
 use futures_lite::future::block_on;
 use logdrive::api::ReadPolicy;
 use logdrive::kv::{KvMachine, Reply};
 use logdrive::runtime::{Engine, NodeSettings, PeerAddress};
 use logdrive_shard::{GroupId, NodeId};
+use logdrive_testkit::threads::{CLUSTER, Cluster, get, small};
+use logdrive_testkit_base::child::{Running, test_command};
+use logdrive_testkit_base::ports::free_port;
+use logdrive_testkit_base::wait::eventually;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Passes the directory and all node addresses to the node's process.
@@ -21,26 +24,25 @@ const READS: usize = 20;
 
 /// Node 1, in a process of its own. Ended when dropped.
 struct Paused {
-    child: Child,
+    child: Running,
     asks: ChildStdin,
     says: Lines<BufReader<ChildStdout>>,
 }
 
 impl Paused {
     fn start(places: String) -> Paused {
-        let mut child = Command::new(std::env::current_exe().unwrap())
-            .args([NODE, "--exact", "--nocapture"])
+        let mut child = test_command(NODE)
             .env(PLACES, places)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
         let (asks, says) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
-        Paused { child, asks, says: BufReader::new(says).lines() }
+        Paused { child: Running(child), asks, says: BufReader::new(says).lines() }
     }
 
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap(), signal).unwrap();
+        kill_process(Pid::from_child(&self.child.0), signal).unwrap();
     }
 
     fn ask(&mut self) {
@@ -58,25 +60,10 @@ impl Paused {
     }
 }
 
-impl Drop for Paused {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// An unused address below the ephemeral range, where an outgoing connection could take it, and below the
-/// ports of `logdrive dev` and of other tests.
-fn free_address() -> SocketAddr {
-    let mut ports = (9_000..10_000).cycle().skip(std::process::id() as usize % 1_000).take(1_000);
-    let listener = ports.find_map(|port| TcpListener::bind(("127.0.0.1", port)).ok());
-    listener.expect("a free port").local_addr().unwrap()
-}
-
 #[test]
 fn a_leader_that_was_stopped_longer_than_its_lease_does_not_trust_it() {
     let mut cluster = Cluster::new(3, 1, 1);
-    cluster.settings(1).listen = free_address();
+    cluster.settings(1).listen = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let addresses: Vec<String> = cluster.settings.iter().map(|node| node.listen.to_string()).collect();
     let dir = cluster.path().join("node-1");
     for id in [2, 3] {

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
 use logdrive::runtime::Service;
+use logdrive_testkit::threads::Cluster;
+use logdrive_testkit_base::wait::eventually;
 use rustix::event::{Timespec, poll};
 use rustix::io::Errno;
-
-use crate::engine_common::{Cluster, eventually};
 
 #[test]
 fn a_node_that_nobody_sends_anything_turns_though_its_executor_parks_with_work_to_do() {

@@ -2,8 +2,8 @@
 
 use futures_lite::future::block_on;
 use logdrive_shard::{GroupId, NodeId};
-
-use crate::engine_common::{Cluster, eventually};
+use logdrive_testkit::threads::Cluster;
+use logdrive_testkit_base::wait::eventually;
 
 /// Node 1 has founded a cluster and added all other nodes, which are not started.
 fn founded(nodes: u32) -> Cluster {

@@ -11,8 +11,7 @@ use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use logdrive::api::Completions;
 use logdrive::runtime::{ByteStream, CoreClient, Service};
 use logdrive_shard::GroupId;
-
-use crate::engine_common::Cluster;
+use logdrive_testkit::threads::Cluster;
 
 /// Makes a service that reports the address it listens on.
 type MakeService = fn(Sender<SocketAddr>) -> Box<Service>;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::engine_common::{Cluster, eventually};
+use logdrive_testkit::threads::Cluster;
+use logdrive_testkit_base::wait::eventually;
 
 /// A TCP proxy in front of a node.
 struct Relay {

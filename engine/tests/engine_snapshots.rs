@@ -2,9 +2,10 @@
 
 #![allow(clippy::unwrap_used)]
 
-use crate::engine_common::{Cluster, eventually, log_to_stderr};
 use futures_lite::future::block_on;
 use logdrive_shard::LogIndex;
+use logdrive_testkit::threads::{Cluster, log_to_stderr};
+use logdrive_testkit_base::wait::eventually;
 
 /// The number of snapshot files under the cluster's directory.
 fn files(cluster: &Cluster) -> usize {
@@ -63,8 +64,8 @@ mod oversized {
     use futures_lite::future::block_on;
     use logdrive::api::{ApplyEntry, BadSnapshot, BytesLoading, GroupState, PerGroup};
     use logdrive::runtime::Engine;
-
-    use crate::engine_common::{Cluster, eventually};
+    use logdrive_testkit::threads::Cluster;
+    use logdrive_testkit_base::wait::eventually;
 
     /// Appends payloads, and replies with its length. It loads at most `LOADS` bytes.
     #[derive(Default)]

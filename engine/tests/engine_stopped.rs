@@ -4,11 +4,12 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::engine_common::{Cluster, eventually, small};
 use futures_lite::future::block_on;
 use logdrive::api::{ApplyEntry, BadSnapshot, Error, GroupState, PerGroup, ReadPolicy, exactly};
 use logdrive::runtime::Engine;
 use logdrive_shard::{GroupId, NodeId};
+use logdrive_testkit::threads::{Cluster, small};
+use logdrive_testkit_base::wait::eventually;
 
 /// Simulates a fixed build that can apply the command.
 static IS_REPAIRED: AtomicBool = AtomicBool::new(false);

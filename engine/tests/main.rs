@@ -1,9 +1,7 @@
 //! All integration tests of the crate, in one binary so that it is linked only once.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-mod allocator;
 mod blocked_core;
-mod common;
 mod compatibility;
 mod core_basics;
 mod core_clock_steps;
@@ -48,7 +46,6 @@ mod disk;
 mod engine_changes;
 mod engine_client;
 mod engine_cluster;
-mod engine_common;
 mod engine_cores;
 mod engine_crashes;
 mod engine_embed;
@@ -64,9 +61,10 @@ mod engine_services;
 mod engine_silence;
 mod engine_snapshots;
 mod engine_stopped;
-mod exhaustive;
 mod mesh;
-mod own_process;
 mod snapshot_files;
 
-mod sweep;
+use logdrive_testkit_base::heap;
+
+#[global_allocator]
+static ALLOCATOR: heap::Counting = heap::Counting;

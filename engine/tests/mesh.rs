@@ -10,8 +10,7 @@ use logdrive::api::{Busy, Completions, Error, ReadPolicy};
 use logdrive::core::{CoreId, Event, PortId, Slot};
 use logdrive::mesh::{Batch, Kind, Lane, Limits, Mesh, Owner, PortKey};
 use logdrive_shard::{LogIndex, Random};
-
-use crate::allocator::ALLOCATIONS;
+use logdrive_testkit_base::heap;
 
 const WIDE: Limits = Limits { requests_max: 1_000, bytes_max: 1 << 20 };
 
@@ -216,11 +215,11 @@ fn requests_over_the_mesh_allocate_nothing_in_the_steady_state() {
     for _ in 0..20 {
         round(&mut here, &mut there, &lanes, key, &mut scratch);
     }
-    let before = ALLOCATIONS.get();
+    let before = heap::allocations();
     for _ in 0..100 {
         round(&mut here, &mut there, &lanes, key, &mut scratch);
     }
-    assert_eq!(ALLOCATIONS.get() - before, 0);
+    assert_eq!(heap::allocations() - before, 0);
 }
 
 #[test]

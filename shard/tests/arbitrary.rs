@@ -1,11 +1,11 @@
 //! Messages from peers are untrusted: no message may trip an assertion, in any state.
 
-use crate::sweep::sweep;
 use logdrive_shard::{
     Append, AppendOutcome, AppendReply, Config, Env, Fit, Group, HardState, Heartbeat, HeartbeatReply,
     LogIndex, LogState, MemberStep, Members, Membership, MembershipChange, Moment, NodeId, Random, Role,
     Route, Setup, Sink, SnapshotStatus, Term, TimeoutNow, Transition, VoteReply, VoteRequest,
 };
+use logdrive_testkit_base::sweep::sweep;
 use proptest::prelude::*;
 
 /// Takes everything, remembers what is needed to complete writes.

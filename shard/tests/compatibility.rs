@@ -1,7 +1,7 @@
 //! Released types that programs can build as literals or match in full. Never change an entry: put additions into a
 //! `#[non_exhaustive]` type.
 
-use crate::exhaustive::exhaustive;
+use logdrive_testkit_base::exhaustive;
 
 exhaustive! {
     in logdrive_shard;

@@ -5,8 +5,8 @@
 
 use crate::explorer::model::{Action, Budget, Model};
 use crate::explorer::search::{explore, report};
-use crate::sweep::{is_full, sweep};
 use logdrive_shard::{MemberStep, MembershipChange, NodeId};
+use logdrive_testkit_base::sweep::{is_full, sweep};
 
 /// Explores a model. It must reach `at_least` states, because a model in which nothing happens proves
 /// nothing.

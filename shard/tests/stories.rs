@@ -10,9 +10,9 @@ use crate::clients::history::Op;
 use crate::clients::machine::{Command, Machine, Work};
 use crate::common::node::Start;
 use crate::common::{Cluster, config, ms};
-use crate::sweep::sweep;
 use crate::timed::Timed;
 use logdrive_shard::{Config, LogIndex, Role, Term};
+use logdrive_testkit_base::sweep::sweep;
 
 #[test]
 fn replicated_but_not_committed_the_next_leader_commits_what_a_majority_has() {

@@ -1,7 +1,6 @@
 //! `logdrive`: runs nodes and local clusters, and provides the admin tools.
 
 mod account;
-mod allocator;
 mod cert;
 mod client;
 mod config;
@@ -29,6 +28,7 @@ mod wal;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use logdrive_support::allocator;
 
 use failure::{EXIT_CODES, Exit, Failure};
 use logging::start_tracing;

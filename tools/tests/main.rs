@@ -3,7 +3,6 @@
 
 mod compatibility;
 mod doc_links;
-mod exhaustive;
 mod process;
 mod redis_answers;
 mod redis_cluster;
@@ -12,4 +11,3 @@ mod redis_expiry;
 mod redis_held;
 mod redis_server;
 mod redis_tools;
-mod sweep;

@@ -10,7 +10,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::process::cluster::{self, Shape, now};
+use logdrive_testkit_base::wait::now;
+use logdrive_testkit_processes::Shape;
+
 use crate::redis_common::{Client, Cluster, Reply, is_aged_ttl};
 use crate::redis_server::Redis;
 
@@ -120,7 +122,8 @@ fn commands_are_answered_as_redis_answers_them() {
 #[test]
 fn a_node_on_disk_gives_the_same_answers() {
     let more = "[store]\nengine = \"disk\"\nreserve_bytes = 0\n[clients]\npark_ms = 30000\nbusy_ms = 30000\n";
-    let cluster = cluster::Cluster::start(Shape { nodes: 1, groups: 3, more, ..Shape::default() });
+    let cluster =
+        logdrive_testkit_processes::Cluster::start(Shape { nodes: 1, groups: 3, more, ..Shape::default() });
     check_answers(cluster.nodes[0].clients.parse().unwrap());
 }
 

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::process::cluster::now;
-use crate::redis_common::{Client, Cluster, Reply, eventually};
+use crate::redis_common::{Client, Cluster, Reply};
+use logdrive_testkit_base::wait::{eventually, now};
 use logdrive_tools::redis::{Limits, ResourceLimits};
 use redis::cluster::ClusterClient;
 
@@ -343,7 +343,7 @@ fn a_node_that_stops_ends_its_connections_and_a_restarted_one_has_its_keys() {
         assert_eq!(client.try_receive(), None);
     }
     cluster.start_node(1);
-    cluster.await_leaders();
+    cluster.await_known_leaders();
     let mut client = Client::connect(cluster.address(1));
     for n in 0..16 {
         assert_eq!(client.ask(&["GET", &format!("key{n}")]), Reply::bulk("1"));

@@ -3,9 +3,10 @@
 
 use std::net::SocketAddr;
 
-use crate::process::cluster::{Addresses, now};
-use crate::process::retry::{RetryingClient, is_transient, rerun_if_disturbed};
-use crate::redis_common::{Client, Cluster, Reply, eventually, is_aged_ttl};
+use logdrive_testkit_base::wait::{eventually, now, rerun_if_disturbed};
+use logdrive_testkit_processes::{Addresses, RetryingClient, is_transient};
+
+use crate::redis_common::{Client, Cluster, Reply, is_aged_ttl};
 use crate::redis_server::Redis;
 
 /// Requests and their answers, as text. All keys have one hash slot.
@@ -169,7 +170,7 @@ fn expire_across_a_failover(lock_ms: i64) -> Result<(), String> {
     // The read below shows that this took the lock.
     cluster.ask_leader(&["SET", "lock", "you", "NX", "PX", "600000"]);
     cluster.start_node(first);
-    cluster.await_leaders();
+    cluster.await_known_leaders();
     assert_eq!(cluster.ask_leader(&["GET", "lock"]), Reply::bulk("you"));
     Ok(())
 }
@@ -205,7 +206,7 @@ fn scanning_all_nodes_finds_every_key_while_leaders_move() {
             // Its groups go to nodes that are still to be scanned, and come back to it later.
             cluster.shutdown(1);
             cluster.start_node(1);
-            cluster.await_leaders();
+            cluster.await_known_leaders();
         }
     }
     found.sort();

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::process::cluster::now;
-use crate::redis_common::{Client, Cluster, Reply, eventually};
+use crate::redis_common::{Client, Cluster, Reply};
+use logdrive_testkit_base::wait::{eventually, now};
 use logdrive_tools::redis::Limits;
 
 /// A stopping node closes connections that have been idle for this long.
@@ -62,7 +62,7 @@ fn requests_that_wait_for_a_leader_end_with_their_client() {
     drop(busy);
     cluster.start_node(2);
     cluster.start_node(3);
-    cluster.await_leaders();
+    cluster.await_known_leaders();
     eventually("nothing waits any more", || {
         let idle = info(&mut watcher, "logdrive", "held_requests") == 0
             && info(&mut watcher, "clients", "connected_clients") == 1;
@@ -264,7 +264,7 @@ fn impatient_clients_count_nothing_that_was_refused_when_nodes_crash() {
         cluster.crash(id);
         go_on("clients go on elsewhere");
         cluster.start_node(id);
-        cluster.await_leaders();
+        cluster.await_known_leaders();
     }
     stop.store(true, Ordering::Relaxed);
     for (key, client) in clients {

@@ -1,14 +1,18 @@
 //! A real Redis to compare answers with.
 
 use std::net::SocketAddr;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
-use crate::process::cluster::free_port;
-use crate::redis_common::{Client, Reply, eventually};
+use logdrive_testkit::temp_dir;
+use logdrive_testkit_base::child::Running;
+use logdrive_testkit_base::ports::free_port;
+use logdrive_testkit_base::wait::eventually;
+
+use crate::redis_common::{Client, Reply};
 
 /// A local single-node Redis Cluster that stops with the test.
 pub(crate) struct Redis {
-    process: Child,
+    _process: Running,
     pub(crate) address: SocketAddr,
     _dir: tempfile::TempDir,
 }
@@ -21,23 +25,15 @@ impl Redis {
             return None;
         }
         let (address, bus_port) = (SocketAddr::from(([127, 0, 0, 1], free_port())), free_port());
-        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let dir = temp_dir();
         let mut command = Command::new("redis-server");
         command.args(["--bind", "127.0.0.1", "--save", "", "--cluster-enabled", "yes"]);
         command.args(["--port", &address.port().to_string(), "--cluster-port", &bus_port.to_string()]);
         command.arg("--dir").arg(dir.path()).stdout(Stdio::null()).stderr(Stdio::null());
-        let redis = Redis { process: command.spawn().ok()?, address, _dir: dir };
+        let redis = Redis { _process: Running(command.spawn().ok()?), address, _dir: dir };
         let mut client = eventually("Redis listens", || Client::try_connect(address));
         assert_eq!(client.ask(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]), Reply::ok());
         eventually("Redis serves its slots", || (client.ask(&["GET", "a"]) == Reply::Nil).then_some(()));
         Some(redis)
-    }
-}
-
-impl Drop for Redis {
-    fn drop(&mut self) {
-        // It may already have exited.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }

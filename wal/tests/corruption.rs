@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::common::{Entry, Streams, header, payload, settle, small};
-use crate::sweep::{stride, sweep};
+use logdrive_testkit_base::sweep::{stride, sweep};
 use logdrive_wal::{
     EntryHeader, FaultKind, OpenError, Options, ReadError, Recovery, SimDisk, SimOptions, SimPlatter,
     StreamId, Wal,

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Op, Streams, header, payload, random};
-use crate::sweep::sweep;
+use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{Health, Options, SimDisk, SimOptions, SimPlatter, StreamId, Ticket, Wal};
 
 const STREAMS: u64 = 5;

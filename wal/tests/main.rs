@@ -7,7 +7,6 @@ mod compatibility;
 mod corruption;
 mod crash;
 mod disk;
-mod exhaustive;
 mod faults;
 mod field;
 mod field_writes;
@@ -37,5 +36,3 @@ mod space;
 mod stalls;
 mod steady;
 mod unreadable;
-
-mod sweep;

@@ -10,7 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::common::{Streams, payload};
-use crate::sweep::sweep;
+use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{
     EntryHeader, Fault, FaultKind, Health, OpKind, Options, ReadError, SimDisk, SimOptions, SimPlatter,
     StreamId, Ticket, Wal, list_faults, minimise,

@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Streams, Told, batches, header, payload, settle, small};
-use crate::sweep::stride;
+use logdrive_testkit_base::sweep::stride;
 use logdrive_wal::{
     OpenError, Options, RingDisk, RingError, RingOptions, SimDisk, SimOptions, SimPlatter, StreamId, Wal,
 };

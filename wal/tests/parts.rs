@@ -4,7 +4,7 @@
 
 use crate::common::ordered::{HOT, Ordered, same, summary};
 use crate::common::{Streams, Told, append, batches, header, payload, settle};
-use crate::sweep::sweep;
+use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{AppendError, Options, SimDisk, SimOptions, SimPlatter, StreamId, Wal};
 
 type Log = Wal<SimDisk>;

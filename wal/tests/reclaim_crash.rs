@@ -5,7 +5,7 @@
 
 use crate::common::ordered::{HOT, Ordered, same, summary};
 use crate::common::{Op, Streams, header, payload, random};
-use crate::sweep::stride;
+use logdrive_testkit_base::sweep::stride;
 use logdrive_wal::{Health, Options, SimDisk, SimOptions, SimPlatter, StreamId, Ticket, Wal};
 
 type Log = Wal<SimDisk>;

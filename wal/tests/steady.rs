@@ -1,43 +1,12 @@
 //! In the steady state nothing is allocated per record.
 #![allow(clippy::unwrap_used)]
 
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
-
 use crate::common::{Streams, header};
+use logdrive_testkit_base::heap;
 use logdrive_wal::{Disk, Options, RingDisk, RingOptions, StreamId, Wal};
 
-struct Counting;
-
-thread_local! {
-    static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
-}
-
-// SAFETY: every call is passed on to the system's allocator; counting touches a plain thread-local number.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATIONS.with(|n| n.set(n.get() + 1));
-        // SAFETY: as the caller promised.
-        unsafe { System.alloc(layout) }
-    }
-    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        ALLOCATIONS.with(|n| n.set(n.get() + 1));
-        // SAFETY: as the caller promised.
-        unsafe { System.alloc_zeroed(layout) }
-    }
-    unsafe fn realloc(&self, memory: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        ALLOCATIONS.with(|n| n.set(n.get() + 1));
-        // SAFETY: as the caller promised.
-        unsafe { System.realloc(memory, layout, size) }
-    }
-    unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        // SAFETY: as the caller promised.
-        unsafe { System.dealloc(memory, layout) }
-    }
-}
-
 #[global_allocator]
-static COUNTING: Counting = Counting;
+static ALLOCATOR: heap::Counting = heap::Counting;
 
 /// Appends rounds of entries to all streams, each round durable before the next; compacts far behind.
 fn rounds(wal: &mut Wal<RingDisk>, streams: u64, from: u64, to: u64) {
@@ -82,9 +51,9 @@ fn appending_allocates_nothing_per_record_once_it_runs() {
     // Long enough for chunks, segments and queues to have come round.
     rounds(&mut wal, streams, 1, 700);
     let recycled = wal.stats().segments_recycled;
-    let before = ALLOCATIONS.with(Cell::get);
+    let before = heap::allocations();
     rounds(&mut wal, streams, 701, 1000);
-    let allocations = ALLOCATIONS.with(Cell::get) - before;
+    let allocations = heap::allocations() - before;
     let records = 300 * streams;
     let segments = wal.stats().segments_recycled - recycled;
     assert!(segments > 0);

@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use logdrive_testkit_base::child::Running;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -140,14 +141,4 @@ fn unwrapped(text: &str) -> String {
 
 pub(crate) fn number(json: &Value, pointer: &str) -> f64 {
     json.pointer(pointer).and_then(Value::as_f64).unwrap_or_else(|| panic!("no {pointer} in {json}"))
-}
-
-/// Ends a benchmark that a failed test leaves running.
-pub(crate) struct Running(pub(crate) std::process::Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }

@@ -1,27 +1,26 @@
-//! Five nodes in one thread. In each step, every node takes its input, has one turn and polls its agent.
+//! Five simulated nodes, each with an agent. In each step, every node takes its input, has one turn and polls its agent.
 
 use std::collections::BTreeMap;
 
-use logdrive::api::{Completions, CoreSettings, Error, GroupOperation, StateMachine, TimingPreset};
-use logdrive::core::{
-    Core, CoreId, CoreOptions, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, GroupSetup, PortId, Slot,
-};
+use logdrive::api::{CoreSettings, Error, GroupOperation, StateMachine, TimingPreset};
+use logdrive::core::{Core, CoreOptions, ErasedMachine, Event, Slot};
 use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership, SLOTS, initial_slots, slot_of};
 use logdrive::kv::{self, KvMachine};
 use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive_catalog::*;
-use logdrive_shard::{GroupId, Moment, NodeId};
-use logdrive_wal::{SimDisk, SimOptions, SimPlatter};
+use logdrive_shard::{GroupId, Moment};
+use logdrive_testkit::simulated::groups::{by_id, replica_slot};
+use logdrive_testkit::simulated::{self, Setup, TestCore, ms};
+use logdrive_wal::{SimDisk, SimOptions};
 
 pub(crate) const NODES: [u32; 5] = [1, 2, 3, 4, 5];
 const GROUPS: u64 = 2;
-const STEP_NANOS: u64 = 10_000_000;
+const STEP_MS: u64 = 10;
 /// A simulated minute.
 const STEPS_MAX: u32 = 6_000;
 
+/// What runs beside a node's core.
 struct Node {
-    core: ErasedCore,
-    port: PortId,
     options: Options,
     agent: Agent,
     tasks: BTreeMap<u64, Task>,
@@ -32,58 +31,51 @@ struct Node {
     catalog: Option<(u64, Catalog)>,
 }
 
-#[derive(Default)]
 pub(crate) struct Cluster {
-    now: u64,
+    cores: simulated::Cluster,
+    /// The running nodes.
     nodes: BTreeMap<u32, Node>,
-    disks: BTreeMap<u32, [SimPlatter; 2]>,
-    token: u64,
     answers: BTreeMap<u64, Result<Vec<u8>, Error>>,
     /// The key of each write, by token.
     writes: BTreeMap<u64, Vec<u8>>,
 }
 
+fn query(core: &TestCore, slot: Slot, request: &[u8]) -> Vec<u8> {
+    let mut reply = Vec::new();
+    core.machine().query(slot.0, request, &mut reply);
+    reply
+}
+
+fn groups(core: &TestCore) -> Vec<u64> {
+    let mut list = Vec::new();
+    core.group_list(&mut list);
+    list.iter().map(|group| group.id.0).chain(CATALOG_GROUPS.take(2)).collect()
+}
+
 impl Node {
-    fn slot(&self, group: u64) -> Option<Slot> {
-        self.core.resolve(Slot::by_id(GroupId(group))).filter(|slot| self.core.replica(*slot).0.is_some())
-    }
-
-    fn query(&self, slot: Slot, request: &[u8]) -> Vec<u8> {
-        let mut reply = Vec::new();
-        self.core.machine().query(slot.0, request, &mut reply);
-        reply
-    }
-
-    fn groups(&self) -> Vec<u64> {
-        let mut list = Vec::new();
-        self.core.group_list(&mut list);
-        list.iter().map(|group| group.id.0).chain(CATALOG_GROUPS.take(2)).collect()
-    }
-
     /// Tells the agent about the groups on this node.
-    fn observe(&mut self, now: Moment) {
+    fn observe(&mut self, core: &TestCore, now: Moment) {
         let earlier = std::mem::take(&mut self.inspected);
-        for group in self.groups().into_iter().chain(self.agent.directory().dynamic_groups.clone()) {
-            let slot = self.slot(group).inspect(|_| self.agent.on_group(GroupId(group)));
-            let report = slot.filter(|slot| self.core.is_leader(*slot)).and_then(|slot| {
+        for group in groups(core).into_iter().chain(self.agent.directory().dynamic_groups.clone()) {
+            let slot = replica_slot(core, group).inspect(|_| self.agent.on_group(GroupId(group)));
+            let report = slot.filter(|slot| core.is_leader(*slot)).and_then(|slot| {
                 let reply = if CATALOG_GROUPS.contains(&group) {
                     Vec::new()
                 } else {
-                    self.query(slot, OWNERSHIP_QUERY)
+                    query(core, slot, OWNERSHIP_QUERY)
                 };
-                GroupReport::new(&self.core.group_status(slot), Ownership::decode(&reply), &self.options)
+                GroupReport::new(&core.group_status(slot), Ownership::decode(&reply), &self.options)
             });
             self.agent.set_report(now, GroupId(group), report.as_ref().and(earlier.get(&group)).cloned());
             self.inspected.extend(report.map(|report| (group, report)));
         }
-        let Some(slot) = self.agent.led_catalog().and_then(|group| self.slot(group.0)) else {
+        let Some(slot) = self.agent.led_catalog().and_then(|group| replica_slot(core, group.0)) else {
             self.catalog = None;
             return;
         };
-        let last = self.core.group_status(slot).raft.last;
-        if self.core.applied(slot) == last && self.catalog.as_ref().is_none_or(|(index, _)| *index != last.0)
-        {
-            let catalog = Catalog::decode(&self.query(slot, &[])).unwrap();
+        let last = core.group_status(slot).raft.last;
+        if core.applied(slot) == last && self.catalog.as_ref().is_none_or(|(index, _)| *index != last.0) {
+            let catalog = Catalog::decode(&query(core, slot, &[])).unwrap();
             self.agent.set_catalog(catalog.clone());
             self.catalog = Some((last.0, catalog));
         }
@@ -93,7 +85,17 @@ impl Node {
 impl Cluster {
     /// Group 1 and the catalog are on nodes 1 to 3, and group 2 is on nodes 3 to 5.
     pub(crate) fn new() -> Cluster {
-        let mut cluster = Cluster::default();
+        let mut settings = CoreSettings::default();
+        TimingPreset::Lan.apply_to(&mut settings.shard);
+        (settings.snapshots.every_entries, settings.snapshots.keep_trailing_entries) = (40, 5);
+        (settings.wal.segment_bytes, settings.wal.budget_bytes) = (256 << 10, 8 << 20);
+        (settings.wal.payload_bytes_max, settings.wal.batch_bytes_max) = (32 << 10, 32 << 10);
+        let setup =
+            Setup { nodes: 5, founders: 3, groups: GROUPS, preferred: false, settings, ..Setup::default() };
+        let mut cores = simulated::Cluster::stopped(setup);
+        (cores.now, cores.last_token) = (0, 0);
+        let mut cluster =
+            Cluster { cores, nodes: BTreeMap::new(), answers: BTreeMap::new(), writes: BTreeMap::new() };
         cluster.start_all();
         cluster
             .until("a catalog", |cluster| cluster.catalog().is_some_and(|catalog| catalog.groups.len() == 3));
@@ -109,73 +111,38 @@ impl Cluster {
         if self.nodes.contains_key(&id) {
             return;
         }
-        let (now, mut node) = (Moment(self.now), self.open(id));
-        node.agent.set_level(LEVEL_WITH_LIMITS);
-        node.agent.set_nodes(self.peers());
-        for (other_id, other) in &mut self.nodes {
-            other.core.handle(now, Event::LinkUp { hello: &node.core.hello() }).unwrap();
-            node.core.handle(now, Event::LinkUp { hello: &other.core.hello() }).unwrap();
-            other.bulletin.iter().for_each(|bulletin| node.agent.on_bulletin(*other_id, bulletin));
-        }
-        self.nodes.insert(id, node);
-    }
-
-    fn open(&mut self, id: u32) -> Node {
-        let mut settings = CoreSettings::default();
-        TimingPreset::Lan.apply_to(&mut settings.shard);
-        (settings.snapshots.every_entries, settings.snapshots.keep_trailing_entries) = (40, 5);
-        (settings.wal.segment_bytes, settings.wal.budget_bytes) = (256 << 10, 8 << 20);
-        (settings.wal.payload_bytes_max, settings.wal.batch_bytes_max) = (32 << 10, 32 << 10);
-        let founders: Vec<NodeId> = (1..=3).filter(|_| id <= 3).map(NodeId).collect();
-        let groups = (1..=GROUPS).map(|group| GroupSetup {
-            id: GroupId(group),
-            founders: founders.clone(),
-            preferred_leader: NodeId::NONE,
-        });
-        let boot = self.next_token();
-        let options = CoreOptions {
-            node: NodeId(id),
-            core: CoreId(0),
-            cluster: 7,
-            boot,
-            seed: boot,
-            groups: groups.collect(),
-            settings,
-        };
-        let blank = |seed| SimDisk::new(SimOptions { seed, capacity_bytes: 64 << 20 }).platter();
-        let [log, snapshots] = self
-            .disks
-            .entry(id)
-            .or_insert_with(|| [boot, !boot].map(blank))
-            .each_ref()
-            .map(|disk| ErasedDisk::new(disk.open().unwrap()));
-        let machine = Box::new(|| ErasedMachine::new(WithCatalog::new(KvMachine::new())));
-        let mut core =
-            Core::open_with(Moment(self.now), options, Disks { log, snapshots }, machine, &mut |_, _| {})
-                .unwrap();
-        core.set_level(LEVEL_WITH_LIMITS);
+        self.start_core(id);
         let mut options = Options::default();
         (options.node, options.groups, options.has_slots) = (id, GROUPS, true);
-        Node {
-            port: core.add_port(),
-            core,
-            agent: Agent::new(options.clone()),
-            options,
-            tasks: BTreeMap::new(),
-            bulletin: None,
-            inspected: BTreeMap::new(),
-            catalog: None,
+        let mut agent = Agent::new(options.clone());
+        agent.set_level(LEVEL_WITH_LIMITS);
+        agent.set_nodes(self.peers());
+        for (other_id, other) in &self.nodes {
+            other.bulletin.iter().for_each(|bulletin| agent.on_bulletin(*other_id, bulletin));
         }
+        let (tasks, inspected) = Default::default();
+        self.nodes.insert(id, Node { options, agent, tasks, bulletin: None, inspected, catalog: None });
+    }
+
+    /// Its disks have no latency, so that an operation takes few steps.
+    fn start_core(&mut self, id: u32) {
+        let (now, boot) = (Moment(self.cores.now), self.cores.token());
+        let options = CoreOptions { boot, seed: boot, ..self.cores.core_options(id) };
+        let node = self.cores.node(id);
+        if node.boot == 0 {
+            let blank = |seed| SimDisk::new(SimOptions { seed, capacity_bytes: 64 << 20 }).platter();
+            (node.platter, node.snapshots) = (blank(boot), blank(!boot));
+        }
+        let machine = Box::new(|| ErasedMachine::new(WithCatalog::new(KvMachine::new())));
+        let mut core = Core::open_with(now, options, node.open_disks(), machine, &mut |_, _| {}).unwrap();
+        core.set_level(LEVEL_WITH_LIMITS);
+        node.run(core);
+        self.cores.connect_to_all(id);
     }
 
     pub(crate) fn cut_power(&mut self, id: u32) {
-        if self.nodes.remove(&id).is_none() {
-            return;
-        }
-        self.disks[&id].iter().for_each(SimPlatter::power_loss);
-        for other in self.nodes.values_mut() {
-            let link = other.core.link_of(NodeId(id), CoreId(0)).unwrap();
-            other.core.handle(Moment(self.now), Event::LinkDown { link }).unwrap();
+        if self.nodes.remove(&id).is_some() {
+            self.cores.power_loss(id);
         }
     }
 
@@ -184,45 +151,20 @@ impl Cluster {
     }
 
     pub(crate) fn step(&mut self) {
-        self.now += STEP_NANOS;
-        let (now, peers) = (Moment(self.now), self.peers());
-        let (mut frames, mut actions) = (Vec::new(), Vec::new());
-        for (&id, node) in &mut self.nodes {
-            node.core.wal().disk().downcast_mut::<SimDisk>().unwrap().advance(now.0);
-            node.core.snapshot_disk().downcast_mut::<SimDisk>().unwrap().advance(now.0);
-            node.core.turn(now).unwrap();
-            let (mut answers, mut links) = (Completions::default(), Vec::new());
-            node.core.ports_with_answers(&mut Vec::new());
-            node.core.take_answers(node.port, &mut answers);
+        let (now, peers) = (Moment(self.cores.now).after(ms(STEP_MS)), self.peers());
+        let mut actions = Vec::new();
+        self.cores.step(ms(STEP_MS), |id, core, answers| {
+            let node = self.nodes.get_mut(&id).unwrap();
             for (answer, reply) in answers.iter() {
                 match node.tasks.remove(&answer.token) {
                     Some(task) => node.agent.on_done(now, task, answer.result.map(drop)),
                     None => _ = self.answers.insert(answer.token, answer.result.map(|_| reply.to_vec())),
                 }
             }
-            node.core.links_with_frames(&mut links);
-            for to in NODES {
-                let Some(link) = node.core.link_of(NodeId(to), CoreId(0)).filter(|link| links.contains(link))
-                else {
-                    continue;
-                };
-                let mut bytes = Vec::new();
-                while node.core.take_frames(link, &mut bytes) {
-                    frames.push((id, to, std::mem::take(&mut bytes)));
-                }
-            }
             node.agent.set_nodes(peers.clone());
-            node.observe(now);
+            node.observe(core, now);
             actions.extend(node.agent.poll(now).into_iter().map(|action| (id, action)));
-        }
-        for (from, to, bytes) in frames {
-            let Some(Node { core, .. }) = self.nodes.get_mut(&to) else { continue };
-            core.handle(
-                now,
-                Event::Frame { link: core.link_of(NodeId(from), CoreId(0)).unwrap(), bytes: &bytes },
-            )
-            .unwrap();
-        }
+        });
         actions.into_iter().for_each(|(id, action)| self.act(id, action));
     }
 
@@ -241,29 +183,18 @@ impl Cluster {
         self.nodes.get_mut(&id).unwrap().tasks.insert(token, task);
     }
 
-    fn next_token(&mut self) -> u64 {
-        self.token += 1;
-        self.token
-    }
-
     fn propose(&mut self, id: u32, group: u64, payload: &[u8]) -> u64 {
-        let (token, slot) = (self.next_token(), Slot::by_id(GroupId(group)));
-        let node = self.nodes.get_mut(&id).unwrap();
-        node.core.handle(Moment(self.now), Event::Propose { port: node.port, token, slot, payload }).unwrap();
-        token
+        self.cores.ask(id, |port, token| Event::Propose { port, token, slot: by_id(group), payload })
     }
 
     /// Goes to the engine directly, without the catalog.
     pub(crate) fn operate(&mut self, id: u32, group: u64, operation: GroupOperation) -> u64 {
-        let token = self.next_token();
-        let node = self.nodes.get_mut(&id).unwrap();
-        node.core.operate(Moment(self.now), node.port, token, GroupId(group), operation);
-        token
+        self.cores.begin(id, group, operation)
     }
 
     /// Starts to write a new key in the upper half of the slots, routed by some node's directory.
     pub(crate) fn write(&mut self) {
-        let mut keys = (0..).map(|n| format!("{}/{n}", self.token).into_bytes());
+        let mut keys = (0..).map(|n| format!("{}/{n}", self.cores.last_token).into_bytes());
         let key = keys.find(|key| slot_of(key) >= SLOTS / 2).unwrap();
         let group = self.nodes.values().next().unwrap().agent.directory().group_of(slot_of(&key)).unwrap();
         let Some(leader) = self.leader(group) else { return };
@@ -284,15 +215,20 @@ impl Cluster {
         panic!("waited in vain for {what}: {:?}", self.catalog());
     }
 
+    /// The first node that leads a group, with its core and the group's slot there.
+    fn leading_replica(&self, group: u64) -> Option<(u32, &TestCore, Slot)> {
+        NODES.into_iter().find_map(|id| {
+            let core = self.cores.running_core(id)?;
+            Some((id, core, replica_slot(core, group).filter(|slot| core.is_leader(*slot))?))
+        })
+    }
+
     pub(crate) fn leader(&self, group: u64) -> Option<u32> {
-        self.nodes
-            .iter()
-            .find(|(_, node)| node.slot(group).is_some_and(|slot| node.core.is_leader(slot)))
-            .map(|(id, _)| *id)
+        self.leading_replica(group).map(|(id, ..)| id)
     }
 
     pub(crate) fn hosts(&self, group: u64) -> Vec<u32> {
-        self.nodes.iter().filter(|(_, node)| node.slot(group).is_some()).map(|(id, _)| *id).collect()
+        self.cores.hosts(group)
     }
 
     pub(crate) fn directory(&self, id: u32) -> &Directory {
@@ -305,7 +241,7 @@ impl Cluster {
 
     pub(crate) fn request(&mut self, changes: &[Change]) -> Command {
         self.until("the catalog", |cluster| cluster.catalog().is_some());
-        let mut request = self.catalog().unwrap().request(self.token);
+        let mut request = self.catalog().unwrap().request(self.cores.last_token);
         request.changes = changes.to_vec();
         Command::Request(request)
     }
@@ -358,23 +294,19 @@ impl Cluster {
                 .data_groups()
                 .find(|(_, group)| group.slots.contains(&slot_of(key)))
                 .unwrap();
-            let (node, mut get) = (&self.nodes[&self.leader(group).unwrap()], Vec::new());
+            let ((_, core, slot), mut get) = (self.leading_replica(group).unwrap(), Vec::new());
             kv::Query::Get { key }.encode(&mut get);
-            assert_eq!(
-                kv::Reply::decode(&node.query(node.slot(group).unwrap(), &get)),
-                Ok(kv::Reply::Value(b"1"))
-            );
+            assert_eq!(kv::Reply::decode(&query(core, slot, &get)), Ok(kv::Reply::Value(b"1")));
         }
         acknowledged.count()
     }
 
     fn agrees_with(&self, catalog: &Catalog) -> bool {
         let is_true = |(&id, record): (&u64, &GroupRecord)| {
-            let Some(node) = self.leader(id).map(|leader| &self.nodes[&leader]) else { return false };
-            let slot = node.slot(id).unwrap();
-            let status = node.core.group_status(slot);
+            let Some((_, core, slot)) = self.leading_replica(id) else { return false };
+            let status = core.group_status(slot);
             let slots = || {
-                Ownership::decode(&node.query(slot, OWNERSHIP_QUERY))
+                Ownership::decode(&query(core, slot, OWNERSHIP_QUERY))
                     .map_or(initial_slots(GroupId(id), GROUPS), Ownership::slots)
             };
             let is_routed =
@@ -387,10 +319,10 @@ impl Cluster {
                     || is_routed(record.slots.start) && is_routed(record.slots.end - 1))
         };
         catalog.groups.values().map(|group| group.slots.len()).sum::<usize>() == usize::from(SLOTS)
-            && self.nodes.values().all(|node| {
-                node.groups()
+            && NODES.into_iter().filter_map(|id| self.cores.running_core(id)).all(|core| {
+                groups(core)
                     .iter()
-                    .all(|group| node.slot(*group).is_none() || catalog.groups.contains_key(group))
+                    .all(|group| replica_slot(core, *group).is_none() || catalog.groups.contains_key(group))
             })
             && catalog.groups.iter().all(is_true)
     }

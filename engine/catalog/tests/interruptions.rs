@@ -1,9 +1,9 @@
 //! Each operation loses its nodes after 0, 1, 2 and more steps, until it is over before the interruption. Writes go on meanwhile.
 
 use logdrive_catalog::{CATALOG_GROUPS, Change, Command, Phase};
+use logdrive_testkit_base::sweep::is_full;
 
 use crate::cluster::{Cluster, NODES};
-use crate::sweep::is_full;
 
 #[derive(Clone, Copy, Debug)]
 enum Victim {

@@ -6,5 +6,4 @@ mod cluster;
 mod interruptions;
 mod plans;
 mod state;
-mod sweep;
 mod trouble;

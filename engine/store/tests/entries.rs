@@ -5,8 +5,8 @@ use logdrive::kv::{
     AnyCommand, AnyQuery, Command, ExpireIf, Expiry, Failure, Operation, Query, Reply, limit_entry,
     with_reply_limit,
 };
+use logdrive_testkit_base::heap::peak_of;
 
-use crate::heap::peak_of;
 use crate::pair::Pair;
 use crate::requests::{call, encode, request, set};
 

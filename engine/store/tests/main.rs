@@ -6,7 +6,11 @@ mod damage;
 mod entries;
 mod equivalence;
 mod files;
-mod heap;
 mod large;
 mod pair;
 mod requests;
+
+use logdrive_testkit_base::heap;
+
+#[global_allocator]
+static ALLOCATOR: heap::Counting = heap::Counting;

@@ -2,10 +2,10 @@
 
 use logdrive::api::{Busy, StateMachine};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId};
+use logdrive_testkit::simulated::Simulated;
+use logdrive_testkit::simulated::groups::split;
 
 use super::*;
-use crate::common::Simulated;
-use crate::common::groups::split;
 
 fn lazy(mut setup: Setup) -> Setup {
     setup.on_disk.as_mut().unwrap().sync_interval = ms(3_600_000);

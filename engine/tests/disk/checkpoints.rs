@@ -11,10 +11,12 @@ use logdrive::api::{
     stream_checkpoint,
 };
 use logdrive::runtime::Engine;
-
-use crate::common::counters::Backend;
-use crate::common::store::SimStore;
-use crate::engine_common::{Cluster, eventually};
+use logdrive_testkit::simulated::counters::Backend;
+use logdrive_testkit::simulated::ms;
+use logdrive_testkit::simulated::store::SimStore;
+use logdrive_testkit::temp_dir;
+use logdrive_testkit::threads::Cluster;
+use logdrive_testkit_base::wait::eventually;
 
 fn unpack(dir: PathBuf, bytes: &[u8], step: usize) -> DiskResult<()> {
     let (mut loader, mut unused) = (CheckpointLoader::new(dir), Vec::new());
@@ -31,7 +33,7 @@ fn unpack(dir: PathBuf, bytes: &[u8], step: usize) -> DiskResult<()> {
 
 #[test]
 fn a_checkpoint_is_unpacked_from_parts_of_any_size_and_a_bad_one_is_refused() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temp_dir();
     let at = |name: &str| dir.path().join(name);
     let files = [("aaaa", &b"first"[..]), ("tables/1", &[7; 300]), ("tables/empty", b"")];
     fs::create_dir_all(at("source/tables")).unwrap();
@@ -147,7 +149,7 @@ fn a_new_member_gets_the_files_of_a_store_that_is_written_to() {
         while !mover.is_finished() {
             // The leader may change near the end.
             let _ = block_on(group.propose(b"meanwhile".to_vec()));
-            std::thread::sleep(crate::common::ms(2));
+            std::thread::sleep(ms(2));
         }
     });
     eventually("equal digests", || {

@@ -1,11 +1,11 @@
 //! Crashes at every step between the data, its index and the log, and random faults from seeds.
 
 use logdrive_shard::Random;
+use logdrive_testkit::simulated::Simulated;
+use logdrive_testkit::simulated::groups::{move_to, split};
+use logdrive_testkit_base::sweep::{is_full, sweep};
 
 use super::*;
-use crate::common::Simulated;
-use crate::common::groups::{move_to, split};
-use crate::sweep::{is_full, sweep};
 
 /// Runs `act` again and again, with a crash of `victim` one step later each time. The store keeps none of its unsynced writes, one, or all.
 /// A short sweep tries these in turn, one at each step.

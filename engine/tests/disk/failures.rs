@@ -1,9 +1,9 @@
 //! Stores that fail, run full, or do not match the log.
 
+use logdrive_testkit::simulated::groups::split;
 use logdrive_wal::{SimDisk, SimOptions};
 
 use super::*;
-use crate::common::groups::split;
 
 fn restart(cluster: &mut Cluster, node: u32) {
     cluster.kill(node);

@@ -10,13 +10,12 @@ pub(crate) mod threads;
 
 use std::collections::BTreeMap;
 
-use logdrive::api::{DiskSettings, Error, GroupOperation, ReadPolicy, Retry};
-use logdrive::core::{Event, GroupDigest};
+use logdrive::api::{DiskSettings, Error, GroupOperation, ReadPolicy};
+use logdrive::core::Event;
 use logdrive_shard::SessionOp;
-
-use crate::common::counters::{Backend, data_prefix, number};
-use crate::common::groups::{by_id, dynamic};
-use crate::common::{Answer, Cluster, MS, Setup, ms};
+use logdrive_testkit::simulated::counters::{Backend, data_prefix, number};
+use logdrive_testkit::simulated::groups::{by_id, dynamic};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, ms};
 
 /// Nodes that sync often and keep no entries that they do not need. Node 2 leads group 1.
 fn on_disk(nodes: u32) -> Setup {
@@ -42,92 +41,6 @@ fn started(setup: Setup) -> Cluster {
     let mut cluster = Cluster::new(setup);
     (1..=cluster.setup.groups).for_each(|group| assert_eq!(cluster.count(group, 0), Ok(0)));
     cluster
-}
-
-impl Cluster {
-    /// Repeats a request through crashes until it has a definite answer.
-    fn insist(&mut self, group: u64, ask: impl Fn(&mut Cluster, u32) -> u64) -> Answer {
-        for _ in 0..600 {
-            if let Some(node) = self.leading(group) {
-                let (boot, token, end) = (self.node(node).boot, ask(self, node), self.now + 1_000 * MS);
-                while self.answer(node, token).is_none() && self.node(node).boot == boot && self.advance(end)
-                {
-                }
-                let is_definite =
-                    |answer: &Answer| answer.result.err().is_none_or(|error| error.retry() == Retry::Never);
-                if let Some(answer) = self.answer(node, token).filter(is_definite) {
-                    return answer;
-                }
-            }
-            self.run_for(ms(50));
-        }
-        panic!("group {group} does not serve:\n{}", self.describe(group));
-    }
-
-    fn insist_on(&mut self, group: u64, operation: GroupOperation) {
-        self.insist(group, |cluster, node| cluster.begin(node, group, operation.clone())).result.unwrap();
-    }
-
-    fn in_session(&mut self, group: u64, op: SessionOp<'_>) -> Result<u64, Error> {
-        let slot = by_id(group);
-        let answer = self.insist(group, |cluster, node| {
-            cluster.ask(node, |port, token| Event::Session { port, token, slot, op })
-        });
-        answer.result.map(|_| number(&answer.reply))
-    }
-
-    fn local_count(&mut self, node: u32, group: u64, key: u8) -> Result<u64, Error> {
-        let token = self.begin_count(
-            node,
-            group,
-            key,
-            ReadPolicy::Local { min_index: Default::default(), max_wait: ms(0) },
-        );
-        let answer = self.wait(node, token);
-        answer.result.map(|_| number(&answer.reply))
-    }
-
-    fn stored_digest(&mut self, node: u32, group: u64) -> Option<GroupDigest> {
-        let (sender, digest) = std::sync::mpsc::channel();
-        self.core(node).request_digest(by_id(group), move |digest| sender.send(digest).unwrap_or(()));
-        self.run_for(ms(20));
-        digest.try_recv().ok()?.ok()
-    }
-
-    fn failure(&mut self, node: u32, group: u64) -> Option<String> {
-        let slot = self.core(node).resolve(by_id(group))?;
-        self.core(node).apply_failure(slot).map(ToString::to_string)
-    }
-
-    fn has_stored(&mut self, node: u32, group: u64) -> bool {
-        let records = [b"r\0\0", &group.to_be_bytes()[..]].concat();
-        [data_prefix(group), records].iter().any(|prefix| !self.node(node).store.scan(prefix).is_empty())
-    }
-
-    fn has_converged(&mut self, group: u64) -> Option<bool> {
-        let leader = self.leading(group)?;
-        let (raft, expected) = (self.replica_status(leader, group)?.raft, self.stored_digest(leader, group)?);
-        let agree = self.running().into_iter().all(|node| {
-            assert_eq!(self.failure(node, group), None, "node {node}");
-            match raft.membership.contains(logdrive::NodeId(node)) {
-                true => self.stored_digest(node, group) == Some(expected),
-                false => !self.has_stored(node, group),
-            }
-        });
-        Some(agree && expected.applied == raft.last && raft.membership.intent().is_none())
-    }
-
-    /// Runs until the members have the same data and sessions, and other nodes have nothing of the group.
-    #[track_caller]
-    fn converge(&mut self, group: u64) {
-        for _ in 0..300 {
-            if self.has_converged(group) == Some(true) {
-                return;
-            }
-            self.run_for(ms(200));
-        }
-        panic!("group {group} does not converge:\n{}", self.describe(group));
-    }
 }
 
 /// A client that knows what every reply must be.

@@ -3,10 +3,10 @@
 use logdrive::api::Error;
 use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive_shard::{SESSION_REPLY_BYTES_MAX, SessionOp};
+use logdrive_testkit::simulated::counters::LOUD;
+use logdrive_testkit::simulated::{Setup, ms};
 
 use super::{on_disk, started};
-use crate::common::counters::LOUD;
-use crate::common::{Setup, ms};
 
 #[test]
 fn an_oversized_reply_costs_only_its_own_retry() {

@@ -2,21 +2,23 @@
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, RwLock};
 use std::thread::ThreadId;
 
 use futures_lite::future::{block_on, poll_once};
+use logdrive::GroupId;
 use logdrive::api::{DiskResult, DiskSettings, Error, ReadPolicy, RecordWrite};
 use logdrive::core::Fatal;
-use logdrive::runtime::{Engine, Group, NodeSettings, PeerAddress};
-use logdrive::{GroupId, NodeId};
-
-use crate::common::counters::{Backend, Counters, number};
-use crate::common::ms;
-use crate::common::store::SimStore;
-use crate::engine_common::{CLUSTER, Cluster, eventually, small};
+use logdrive::runtime::{Engine, Group};
+use logdrive_testkit::simulated::counters::{Backend, Counters, number};
+use logdrive_testkit::simulated::ms;
+use logdrive_testkit::simulated::store::SimStore;
+use logdrive_testkit::temp_dir;
+use logdrive_testkit::threads::{Cluster, single_node};
+use logdrive_testkit_base::child::test_command;
+use logdrive_testkit_base::wait::eventually;
 
 fn count(group: &Group) -> u64 {
     number(&eventually("a read", || block_on(group.read(ReadPolicy::Linearizable, b"#k".to_vec())).ok()))
@@ -38,22 +40,25 @@ struct Gated {
     first_caller: OnceLock<ThreadId>,
 }
 
-impl Backend for Arc<Gated> {
+/// The machine's handle on a store that the test holds too.
+struct Shared(Arc<Gated>);
+
+impl Backend for Shared {
     fn scan(&self, prefix: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
-        self.first_caller.get_or_init(|| std::thread::current().id());
-        self.store.scan(prefix)
+        self.0.first_caller.get_or_init(|| std::thread::current().id());
+        self.0.store.scan(prefix)
     }
     fn write(&self, batch: Vec<RecordWrite>) -> DiskResult<()> {
-        self.store.write(batch)
+        self.0.store.write(batch)
     }
     fn sync(&self) -> DiskResult<()> {
-        self.first_caller.get_or_init(|| std::thread::current().id());
-        self.store.sync()
+        self.0.first_caller.get_or_init(|| std::thread::current().id());
+        self.0.store.sync()
     }
     fn check(&self, what: &[u8]) -> DiskResult<()> {
         if what == b"#sleep" {
-            self.sleepers.fetch_add(1, Ordering::Relaxed);
-            drop(self.gate.read());
+            self.0.sleepers.fetch_add(1, Ordering::Relaxed);
+            drop(self.0.gate.read());
         }
         Ok(())
     }
@@ -64,7 +69,7 @@ fn shutdown_gives_up_on_a_call_that_never_returns() {
     let (mut cluster, gated) = (Cluster::new(1, 1, 1), Arc::new(Gated::default()));
     let mut settings = cluster.settings(1).clone();
     (settings.runtime.drain_max, settings.runtime.hand_over_max) = (ms(10), ms(10));
-    let mut machine = Counters(gated.clone(), DiskSettings::default());
+    let mut machine = Counters(Shared(gated.clone()), DiskSettings::default());
     machine.1.close_max = ms(10);
     let engine = Engine::start_on_disk(settings, None, machine, Vec::new()).unwrap();
     let group = engine.group(GroupId(1)).unwrap();
@@ -84,7 +89,7 @@ fn groups_that_sleep_in_apply_hold_up_no_other() {
     let engine = Engine::start_on_disk(
         cluster.settings(1).clone(),
         None,
-        Counters(gated.clone(), settings),
+        Counters(Shared(gated.clone()), settings),
         Vec::new(),
     )
     .unwrap();
@@ -116,7 +121,7 @@ fn groups_that_sleep_in_apply_hold_up_no_other() {
 #[test]
 fn a_store_that_opens_at_its_first_call_does_not_open_on_a_core() {
     let (mut cluster, gated) = (Cluster::new(1, 2, 2), Arc::new(Gated::default()));
-    let machine = Counters(gated.clone(), DiskSettings::default());
+    let machine = Counters(Shared(gated.clone()), DiskSettings::default());
     let engine = Engine::start_on_disk(cluster.settings(1).clone(), None, machine, Vec::new()).unwrap();
     assert_eq!(gated.first_caller.get(), Some(&std::thread::current().id()));
     engine.shutdown().unwrap();
@@ -164,17 +169,7 @@ const VICTIM_DIR: &str = "LOGDRIVE_TEST_VICTIM_DIR";
 
 /// Prints each group's count at the start, and after every write. It ends when nobody reads that.
 fn write_until_killed(dir: &Path) -> ! {
-    let nodes = vec![PeerAddress { node: NodeId(1), peer: "127.0.0.1:0".to_owned(), client: String::new() }];
-    let mut settings = NodeSettings::new(
-        CLUSTER,
-        NodeId(1),
-        dir.join("node"),
-        "127.0.0.1:0".parse().unwrap(),
-        nodes,
-        GROUPS as u64,
-    );
-    small(&mut settings);
-    settings.bootstrap = !dir.join("node").exists();
+    let mut settings = single_node(dir, GROUPS as u64);
     settings.core.snapshots.keep_trailing_entries = 0;
     let store = Fjall::open(&dir.join("store"));
     let mut disk = DiskSettings::default();
@@ -196,15 +191,10 @@ fn after_kill_9_no_entry_is_applied_twice_or_left_out() {
     if let Some(dir) = std::env::var_os(VICTIM_DIR) {
         write_until_killed(Path::new(&dir));
     }
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temp_dir();
     let mut known = [0; GROUPS];
     for writes in [60, 1, 23, 90, 7, 41, 2, 1] {
-        let mut victim = Command::new(std::env::current_exe().unwrap())
-            .args([
-                "disk::threads::after_kill_9_no_entry_is_applied_twice_or_left_out",
-                "--exact",
-                "--nocapture",
-            ])
+        let mut victim = test_command("disk::threads::after_kill_9_no_entry_is_applied_twice_or_left_out")
             .env(VICTIM_DIR, dir.path())
             .stdout(Stdio::piped())
             .spawn()

@@ -1,11 +1,11 @@
 //! Kills the process or cuts the power after each operation. The last durable snapshot or a newer one
 //! survives, and no damaged or half-written file remains.
 
-use crate::sweep::sweep;
 use std::collections::BTreeMap;
 
 use logdrive::snapshot::{Compression, SnapshotFileSettings, SnapshotStore, StoreEvent};
 use logdrive_shard::GroupId;
+use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{SimDisk, SimPlatter};
 
 use super::common::{Bench, meta, settings, sim, state};

@@ -4,6 +4,7 @@ use std::os::fd::BorrowedFd;
 
 use logdrive::snapshot::{Compression, SnapshotFileSettings, SnapshotStore};
 use logdrive_shard::GroupId;
+use logdrive_testkit::temp_dir;
 use logdrive_wal::{RingDisk, RingOptions};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
@@ -24,8 +25,8 @@ fn pause(disk: &RingDisk) {
 
 #[test]
 fn on_io_uring_snapshots_are_written_kept_copied_and_found_again() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let other = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temp_dir();
+    let other = temp_dir();
     let ring = |dir: &tempfile::TempDir| RingDisk::open(dir.path(), RingOptions::default()).unwrap();
     for compression in [Compression::Off, Compression::Lz4] {
         let settings = SnapshotFileSettings { chunk_bytes: 64 << 10, compression, ..settings() };

@@ -5,6 +5,7 @@ use std::path::Path;
 use logdrive::snapshot::offline::{Depth, examine, find};
 use logdrive::snapshot::{Compression, DamageKind, SnapshotFileSettings};
 use logdrive_shard::NodeId;
+use logdrive_testkit::temp_dir;
 
 use super::common::{Bench, meta, settings, sim, state};
 
@@ -29,7 +30,7 @@ fn write(dir: &Path, compression: Compression) -> Vec<std::path::PathBuf> {
 #[test]
 fn sound_files_are_found_wherever_they_are_and_say_what_is_in_them() {
     for compression in [Compression::Off, Compression::Lz4] {
-        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let dir = temp_dir();
         let files = write(dir.path(), compression);
         std::fs::write(dir.path().join("core-0/snapshots/x.snapshot-tmp"), b"").unwrap();
         let found = find(dir.path()).unwrap();
@@ -45,7 +46,7 @@ fn sound_files_are_found_wherever_they_are_and_say_what_is_in_them() {
 
 #[test]
 fn every_damage_is_named_with_its_place() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temp_dir();
     let file = write(dir.path(), Compression::Lz4).remove(0);
     let good = std::fs::read(&file).unwrap();
     let damage = |change: &dyn Fn(&mut Vec<u8>)| {

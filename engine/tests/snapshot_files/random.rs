@@ -1,9 +1,9 @@
 //! Random work on a disk that corrupts, loses and misdirects writes, and crashes. A read that completes
 //! always returns what was written.
 
-use crate::sweep::sweep;
 use logdrive::snapshot::{Compression, SnapshotFileSettings, SnapshotStore};
 use logdrive_shard::GroupId;
+use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{Fault, FaultKind, OpKind, SimDisk};
 
 use super::common::{Bench, bytes, meta, settings, sim, state};

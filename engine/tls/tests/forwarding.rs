@@ -12,36 +12,22 @@ use std::time::{Duration, Instant};
 use futures_lite::future::block_on;
 use logdrive::api::{Error, GroupOperation, ReadPolicy};
 use logdrive::kv::{KvMachine, Query};
-use logdrive::runtime::{Engine, NodeSettings, PeerAddress, TlsMode};
+use logdrive::runtime::{Engine, TlsMode};
 use logdrive::{GroupId, NodeId};
+use logdrive_testkit::threads::{CLUSTER, Cluster};
 use logdrive_tls::{Authority, Credentials, NodeTls, node_name};
 
-const CLUSTER: u64 = 7;
 const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
 #[test]
 fn a_leader_that_requires_tls_takes_requests_only_with_it() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let listeners = NODES.map(|_| Arc::new(TcpListener::bind("127.0.0.1:0").unwrap()));
-    let address = |at: usize| listeners[at].local_addr().unwrap();
-    let peers = [0, 1].map(|at| PeerAddress {
-        node: NODES[at],
-        peer: address(at).to_string(),
-        client: String::new(),
-    });
+    let mut cluster = Cluster::on(NODES.map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).into(), 1, 1);
     let tls = NODES.map(|_| Arc::new(NodeTls::new().unwrap()));
     let engines = [0, 1].map(|at| {
-        let mut settings = NodeSettings::new(
-            CLUSTER,
-            NODES[at],
-            dir.path().join(at.to_string()),
-            address(at),
-            peers.to_vec(),
-            1,
-        );
-        (settings.listener, settings.bootstrap) = (Some(listeners[at].clone()), true);
+        let settings = &mut cluster.settings[at];
         (settings.core.wal.segment_bytes, settings.core.wal.budget_bytes) = (4 << 20, 64 << 20);
-        Engine::start_with_tls(settings, Some(tls[at].clone()), |_| KvMachine::new(), Vec::new()).unwrap()
+        Engine::start_with_tls(settings.clone(), Some(tls[at].clone()), |_| KvMachine::new(), Vec::new())
+            .unwrap()
     });
     let ca = Authority::generate(CLUSTER).unwrap();
     let require_tls = |at: usize| {

@@ -1,9 +1,9 @@
 //! Everything that can happen to a cluster, in any order, from a seed: for random runs of all kinds.
 
-use crate::sweep::sweep;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use logdrive_shard::{Config, LogIndex, Moment, NodeId, Random};
+use logdrive_testkit_base::sweep::sweep;
 
 use super::changes::may_be_damaged;
 use super::node::{Clock, Start};

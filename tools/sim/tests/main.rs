@@ -16,5 +16,3 @@ mod sim_stories;
 mod sim_time;
 mod sim_traps;
 mod sim_user;
-
-mod sweep;

@@ -5,8 +5,7 @@ use std::ops::Range;
 use logdrive_sim::plan::Plan;
 use logdrive_sim::report;
 use logdrive_sim::run::run;
-
-use crate::sweep::is_full;
+use logdrive_testkit_base::sweep::is_full;
 
 /// Runs seeds from the start of `seeds` until each wanted fault has struck and each wanted path was reached; a full sweep runs at least
 /// all of `seeds`. Every run must be clean.

@@ -11,8 +11,7 @@ use logdrive_sim::shape::Shape;
 use logdrive_sim::trace::Trace;
 use logdrive_sim::world::World;
 use logdrive_sim::{oracle, report};
-
-use crate::sweep::sweep;
+use logdrive_testkit_base::sweep::sweep;
 
 /// Runs `story` with all checks on three nodes and both kinds of machine, once an entry has stopped its group everywhere.
 fn play(seeds: u64, span: Nanos, restarts: bool, story: impl Fn(&mut World, GroupId) -> CheckResult) {

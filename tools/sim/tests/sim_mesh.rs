@@ -11,6 +11,7 @@ use logdrive_sim::run::guard;
 use logdrive_sim::shape::Shape;
 use logdrive_sim::trace::Trace;
 use logdrive_sim::world::World;
+use logdrive_testkit_base::sweep::is_full;
 
 /// Paths that the seeds below must reach.
 const PATHS: [&str; 6] = [
@@ -83,7 +84,7 @@ fn the_lanes_to_a_slow_core_fill_and_empty_again_and_a_crash_takes_what_is_in_th
         });
         assert_eq!(verdict, Ok(()), "seed {seed}");
         assert!(met(&world, "mesh: requests") > 1_000, "seed {seed}: {:?}", world.reached);
-        if full > 100 && lost > 0 && !crate::sweep::is_full() {
+        if full > 100 && lost > 0 && !is_full() {
             break;
         }
     }

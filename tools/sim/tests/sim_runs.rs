@@ -2,10 +2,10 @@
 //!
 //! `LOGDRIVE_SIM_SEEDS` changes how many seeds each test runs.
 
-use crate::sweep::sweep;
 use logdrive_sim::plan::{Plan, Profile};
 use logdrive_sim::report;
 use logdrive_sim::run::run;
+use logdrive_testkit_base::sweep::sweep;
 
 fn seeds(default: u64) -> u64 {
     std::env::var("LOGDRIVE_SIM_SEEDS")

@@ -1,7 +1,6 @@
 //! Single-fault scenarios with known outcomes, over a few seeds each. A failure prints its seed;
 //! `LOGDRIVE_SIM_SEED` replays it.
 
-use crate::sweep::sweep;
 use logdrive::api::Error;
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 use logdrive_sim::clock::{MILLISECOND, Nanos, SECOND};
@@ -12,6 +11,7 @@ use logdrive_sim::plan::{MachineKind, Plan, Profile};
 use logdrive_sim::shape::Shape;
 use logdrive_sim::trace::Trace;
 use logdrive_sim::world::World;
+use logdrive_testkit_base::sweep::{is_full, sweep};
 
 const GROUP: GroupId = GroupId(1);
 /// Three times the longest first election timeout of these worlds.
@@ -446,7 +446,7 @@ fn a_node_whose_log_has_no_room_for_a_snapshot_that_arrived_waits_without_turnin
         heal(&mut world);
         let (at, _) = world.home(full.0 as usize - 1, GROUP);
         installed += world.core(at).map_or(0, |core| core.snapshot_counters().installed);
-        if installed > 0 && !crate::sweep::is_full() {
+        if installed > 0 && !is_full() {
             break;
         }
     }

@@ -7,9 +7,8 @@
 
 use std::time::Duration;
 
+use logdrive_support::allocator;
 use logdrive_tools::memory;
-
-use crate::allocator;
 
 /// The resident size, in percent of the limit, from which unallocated memory counts in part, and from which it counts in full.
 const COUNTS_FROM_PERCENT: u64 = 90;

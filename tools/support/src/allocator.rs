@@ -53,14 +53,14 @@ fn count(bytes: i64) {
 }
 
 /// Bytes allocated and not yet freed.
-pub(crate) fn used_bytes() -> u64 {
+pub fn used_bytes() -> u64 {
     let counts = ALLOCATED[..OWN_COUNTS].iter().take(THREADS.load(Ordering::Relaxed));
     let given: i64 = counts.chain(ALLOCATED.last()).map(|count| count.0.load(Ordering::Relaxed)).sum();
     given.max(0) as u64
 }
 
 /// How often memory was allocated or grown.
-pub(crate) fn allocations() -> u64 {
+pub fn allocations() -> u64 {
     ALLOCATED.iter().map(|count| count.1.load(Ordering::Relaxed) as u64).sum()
 }
 
@@ -105,7 +105,7 @@ const COLLECT_SELDOM: c_long = 1_000_000;
 ///
 /// With ten million keys a thread has 25,000 pages. While a snapshot was being written, scanning them took 2 to 5 ms five times a
 /// second and determined the p99 write latency. `MIMALLOC_GENERIC_COLLECT` overrides this tuning.
-pub(crate) fn tune() {
+pub fn tune() {
     // SAFETY: both functions accept any number and reject one that is not an option.
     unsafe {
         if mi_option_get(COLLECT_EVERY) == COLLECT_EVERY_DEFAULT {
@@ -115,13 +115,13 @@ pub(crate) fn tune() {
 }
 
 /// Returns the pages that all threads have freed to the kernel, without the usual delay.
-pub(crate) fn release_free_pages() {
+pub fn release_free_pages() {
     // SAFETY: any thread may call it at any time.
     unsafe { mi_collect(true) }
 }
 
 /// Allows or forbids new transparent huge pages. They stay forbidden if the process was started that way.
-pub(crate) fn allow_huge_pages(allow: bool) {
+pub fn allow_huge_pages(allow: bool) {
     static WERE_FORBIDDEN: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
     let none: libc::c_ulong = 0;
     // SAFETY: both requests take only integers. A kernel without them returns an error, and has no huge pages either.

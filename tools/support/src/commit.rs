@@ -1,5 +1,4 @@
-//! Embeds the source commit in the `tools` and `bench` binaries, so that a failed simulator run can be replayed and a measurement
-//! traced to its source. The other crates link to this file, and `cargo package` copies it into each.
+//! Embeds the source commit in a program, so that a failed simulator run can be replayed and a measurement traced to its source.
 
 use std::process::Command;
 
@@ -31,7 +30,8 @@ fn commit() -> String {
     if dirty { format!("{revision}-dirty") } else { revision }
 }
 
-fn main() {
+/// Sets `LOGDRIVE_BUILT_COMMIT` for the package whose build script calls this.
+pub fn embed() {
     println!("cargo::rerun-if-env-changed=LOGDRIVE_COMMIT");
     println!("cargo::rerun-if-changed=src");
     let root = git(&["rev-parse", "--show-cdup"]).unwrap_or_default();

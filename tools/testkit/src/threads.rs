@@ -1,39 +1,24 @@
 //! Clusters of real engines in this process: loopback TCP, real directories.
 
-// Each test file uses only some of these helpers.
-#![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
-
 use std::net::TcpListener;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_lite::future::block_on;
 use logdrive::api::{Error, ReadPolicy, Retry, TimingPreset};
 use logdrive::kv::{Command, Condition, KvMachine, Query, Reply};
 use logdrive::runtime::{Engine, Group, NodeSettings, PeerAddress, Service, StartError};
 use logdrive_shard::{GroupId, NodeId};
+use logdrive_testkit_base::wait::{eventually, patience};
 use tempfile::TempDir;
 
-pub const CLUSTER: u64 = 0x10_67;
-/// The limit of every wait, long enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// The election timeout of [`Cluster::steady`]. The first election takes up to an eighth of it.
-const STEADY_ELECTION: Duration = Duration::from_secs(10);
+use crate::temp_dir;
 
-/// Polls until `done` returns a value, for at most a minute.
-#[track_caller]
-#[allow(clippy::disallowed_methods, reason = "a test waits for the real world")]
-pub fn eventually<T>(what: &str, mut done: impl FnMut() -> Option<T>) -> T {
-    let begin = Instant::now();
-    loop {
-        if let Some(value) = done() {
-            return value;
-        }
-        assert!(begin.elapsed() < PATIENCE, "timed out waiting for: {what}");
-        std::thread::sleep(Duration::from_millis(2));
-    }
-}
+pub const CLUSTER: u64 = 0x10_67;
+/// The election timeout of [`Cluster::steady`]. The first election takes up to an eighth of it.
+pub const STEADY_ELECTION: Duration = Duration::from_secs(10);
 
 pub struct Cluster {
     pub settings: Vec<NodeSettings>,
@@ -43,11 +28,17 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Settings for `nodes` nodes that know each other; none is started.
+    /// [`small`] settings for `nodes` nodes that know each other; none is started.
     pub fn new(nodes: u32, cores: u16, groups: u64) -> Cluster {
-        let dir = tempfile::Builder::new().prefix("engine-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let listeners: Vec<TcpListener> =
-            (0..nodes).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
+        let listeners = (0..nodes).map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
+        let mut cluster = Cluster::on(listeners.collect(), cores, groups);
+        cluster.settings.iter_mut().for_each(small);
+        cluster
+    }
+
+    /// Default settings for one node on each listener; none is started.
+    pub fn on(listeners: Vec<TcpListener>, cores: u16, groups: u64) -> Cluster {
+        let (dir, nodes) = (temp_dir(), listeners.len() as u32);
         let addresses: Vec<_> = listeners.iter().map(|l| l.local_addr().unwrap()).collect();
         let peers: Vec<PeerAddress> = (1..=nodes)
             .map(|id| PeerAddress {
@@ -63,7 +54,6 @@ impl Cluster {
             settings.listener = Some(Arc::new(listener));
             settings.cores = cores;
             settings.bootstrap = true;
-            small(&mut settings);
             settings
         });
         let settings: Vec<NodeSettings> = settings.collect();
@@ -88,7 +78,7 @@ impl Cluster {
 
     /// Starts all nodes and waits until the leaders have settled.
     pub fn run(mut self) -> Cluster {
-        for id in 1..=self.settings.len() as u32 {
+        for id in self.ids() {
             self.start_node(id);
         }
         self.await_preferred_leaders();
@@ -108,6 +98,10 @@ impl Cluster {
                 (is_followed && (!preferred.is_some() || preferred == NodeId(leader))).then_some(())
             });
         }
+    }
+
+    pub fn ids(&self) -> RangeInclusive<u32> {
+        1..=self.settings.len() as u32
     }
 
     pub fn path(&self) -> &Path {
@@ -184,6 +178,19 @@ impl Cluster {
         }
     }
 
+    /// Waits until all running nodes agree on a running leader for each group.
+    #[track_caller]
+    pub fn await_known_leaders(&self) {
+        for group in (1..=self.settings[0].groups).map(GroupId) {
+            eventually("every node knows the group's leader", || {
+                let seen: Vec<NodeId> = self.running().map(|(_, engine)| engine.leader_of(group)).collect();
+                let leader = *seen.first()?;
+                let runs = self.running().any(|(id, _)| NodeId(id) == leader);
+                (runs && seen.iter().all(|seen| *seen == leader)).then_some(())
+            });
+        }
+    }
+
     /// Sends a request to the current leader until its outcome is known, so it may execute twice.
     #[track_caller]
     pub fn retry_at_leader<T>(
@@ -251,11 +258,21 @@ impl Cluster {
     }
 }
 
+/// [`small`] settings for a cluster of one node. It keeps its files in `dir/node`, and bootstraps unless they exist.
+pub fn single_node(dir: &Path, groups: u64) -> NodeSettings {
+    let (dir, address) = (dir.join("node"), "127.0.0.1:0");
+    let nodes = vec![PeerAddress { node: NodeId(1), peer: address.to_owned(), client: String::new() }];
+    let mut settings = NodeSettings::new(CLUSTER, NodeId(1), &dir, address.parse().unwrap(), nodes, groups);
+    small(&mut settings);
+    settings.bootstrap = !dir.exists();
+    settings
+}
+
 /// Small files and quick elections.
 pub fn small(settings: &mut NodeSettings) {
     TimingPreset::Lan.apply_to(&mut settings.core.shard);
     // Other tests share the disk.
-    settings.core.disk_stall = PATIENCE;
+    settings.core.disk_stall = patience();
     settings.core.wal.segment_bytes = 2 << 20;
     settings.core.wal.budget_bytes = 64 << 20;
     settings.runtime.dial_backoff_max = Duration::from_millis(100);

@@ -3,9 +3,10 @@
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
+use logdrive_testkit_base::wait::{now, wait_for};
+use logdrive_testkit_processes::{edit, text};
 use redis::Commands;
 
-use super::cluster::{edit, now, wait_for};
 use super::secured::{AS_ROOT, PASSWORD, Secured, report};
 
 #[test]
@@ -38,7 +39,7 @@ fn passwords_are_checked_and_changed_in_turn_without_a_quorum() {
     // Neither a truncated accounts file nor a truncated configuration changes anything.
     secured.write("accounts.toml", "");
     secured.wait_for_log(0, "at least one account is needed");
-    let config = super::cluster::text(&secured.read("node-1.toml"));
+    let config = text(&secured.read("node-1.toml"));
     secured.write("node-1.toml", config.split("[security]").next().unwrap());
     secured.wait_for_log(0, "turning accounts off requires a restart");
     assert_eq!(refusal("root", PASSWORD).as_deref(), Some("WRONGPASS"));

@@ -1,10 +1,9 @@
 //! `logdrive group` and `logdrive node`: what operators see and do, with exit codes and JSON.
 
+use logdrive_testkit_base::wait::{rerun_if_disturbed, retry, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, Shape, logdrive, text};
 use rustix::process::Signal;
 use serde_json::Value;
-
-use super::cluster::{Cluster, Node, Shape, logdrive, text, wait_for};
-use super::retry::{rerun_if_disturbed, retry};
 
 pub(crate) const DONE: i32 = 0;
 const FAILED: i32 = 1;

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use logdrive_testkit_base::wait::{retry, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, Shape, logdrive, text};
 use redis::{Commands, RedisResult};
-
-use super::cluster::{Cluster, Node, Shape, logdrive, text, wait_for};
-use super::retry::retry;
 
 fn scan(node: &Node) -> RedisResult<BTreeSet<u32>> {
     let (mut connection, mut cursor, mut keys) = (node.connect().unwrap(), 0_u64, BTreeSet::new());

@@ -1,7 +1,9 @@
 //! Snapshots catch up a node that was down for too long, and a new empty node, while clients write.
 
+use logdrive_testkit_base::wait::wait_for;
+use logdrive_testkit_processes::{Cluster, Shape};
+
 use super::admin::{DONE, say, wait_for_groups};
-use super::cluster::{Cluster, Shape, wait_for};
 use super::load::{check_cluster, check_node, under_load, wait_for_writes};
 use super::members::{all_done, join_another, wait_for_voters};
 

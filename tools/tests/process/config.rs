@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::process::{Command, Output};
 
+use logdrive_testkit::temp_dir;
+
 const GOOD: &str = r#"cluster = 7
 node = 1
 directory = "data"
@@ -153,7 +155,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
 
 #[test]
 fn bad_files_are_refused_with_place_and_reason() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temp_dir();
     for (from, to, expected) in REFUSED {
         assert!(GOOD.contains(from), "{from} is not in the good file");
         let output = check(dir.path(), &GOOD.replacen(from, to, 1));
@@ -165,7 +167,7 @@ fn bad_files_are_refused_with_place_and_reason() {
 
 #[test]
 fn all_problems_are_said_at_once() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temp_dir();
     let output = check(dir.path(), &GOOD.replace("groups = 64", "groups = 0").replace("id = 3", "id = 2"));
     let stderr = String::from_utf8(output.stderr).unwrap();
     for expected in ["2 problems", "node.toml:4:10", "node.toml:17:6"] {
@@ -175,7 +177,7 @@ fn all_problems_are_said_at_once() {
 
 #[test]
 fn a_good_file_is_accepted() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temp_dir();
     let log = "segments_ahead = 2\nreclaim_bytes_per_s = \"8 MiB\"\n\
                scrub_bytes_per_s = 0\nscrub_interval_s = 60\nbatch_bytes = \"64 KiB\"\nsegment_bytes = \"8 MiB\"\n";
     for good in [
@@ -191,7 +193,7 @@ fn a_good_file_is_accepted() {
 
 #[test]
 fn a_heartbeat_over_a_fifth_of_the_election_time_is_warned_about() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temp_dir();
     let output = check(dir.path(), &format!("{GOOD}\n[timing]\npreset = \"lan\"\nheartbeat_ms = 31\n"));
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{stderr}");
@@ -203,7 +205,7 @@ fn a_heartbeat_over_a_fifth_of_the_election_time_is_warned_about() {
 
 #[test]
 fn a_missing_file_is_named() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temp_dir();
     let output = Command::new(env!("CARGO_BIN_EXE_logdrive"))
         .current_dir(dir.path())
         .args(["serve", "--config", "nowhere.toml"])

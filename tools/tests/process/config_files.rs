@@ -3,7 +3,9 @@
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use super::cluster::{Cluster, Shape, edit, logdrive, temp_dir, text};
+use logdrive_testkit::temp_dir;
+use logdrive_testkit_processes::{Cluster, Shape, edit, logdrive, text};
+
 use super::doctor::{bootstrap, small};
 
 const GOOD: &str = "cluster = 7\nnode = 1\ndirectory = \"data\" # Zürich\n[timing]\nheartbeat_ms = 30\n\

@@ -1,11 +1,11 @@
 //! Nodes are killed with `kill -9` under load: nothing that was acknowledged is lost.
 
+use logdrive_testkit_base::wait::wait_for;
+use logdrive_testkit_processes::{Cluster, Node, Shape, final_reply};
 use redis::Commands;
 use rustix::process::Signal;
 
-use super::cluster::{Cluster, Node, Shape, wait_for};
 use super::load::{Acknowledged, check_cluster, check_node, under_load, wait_for_writes};
-use super::retry::final_reply;
 
 /// Kills, each of a random node.
 const ROUNDS: u64 = 5;

@@ -4,10 +4,10 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
+use logdrive_testkit::temp_dir;
+use logdrive_testkit_base::wait::{retry, wait_for};
+use logdrive_testkit_processes::{Addresses, RetryingClient, logdrive, text};
 use rustix::process::{Pid, Signal, kill_process};
-
-use super::cluster::{Addresses, logdrive, temp_dir, text, wait_for};
-use super::retry::{RetryingClient, retry};
 
 /// The line printed once the leaders are balanced.
 const EVEN: &str = "all 48 groups have a leader: node 1 leads 16, node 2 leads 16, node 3 leads 16";

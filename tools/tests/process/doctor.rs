@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use logdrive_testkit_base::wait::{retry, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, Shape, edit, logdrive, text};
 use serde_json::Value;
 
-use super::cluster::{Cluster, Node, Shape, edit, logdrive, text, wait_for};
 use super::mounted::Mounted;
 use super::relay::Relay;
-use super::retry::retry;
 use super::secured::{AS_ROOT, Secured};
 
 /// A few groups with a small log, which start quickly.

@@ -3,8 +3,8 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
-use super::cluster::{Cluster, Node, Shape, patience};
-use super::retry::final_reply;
+use logdrive_testkit_base::wait::patience;
+use logdrive_testkit_processes::{Cluster, Node, Shape, final_reply};
 
 /// A log that opens another segment every few writes.
 const SMALL_SEGMENTS: &str = "[log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"64 MiB\"\n\

@@ -1,11 +1,12 @@
 //! Nodes on small file systems, which fill up.
 
+use logdrive_testkit_base::sweep::sweep;
+use logdrive_testkit_base::wait::{now, patience, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, Shape, logdrive, text};
 use redis::Commands;
 
 use super::admin::{DONE, ask};
-use super::cluster::{Cluster, Node, Shape, logdrive, now, patience, text, wait_for};
 use super::mounted::Mounted;
-use crate::sweep::sweep;
 
 /// A log that needs no more than a small file system has.
 const SMALL: &str = "[log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"10 MiB\"\n\

@@ -5,12 +5,14 @@
 //! down. `LOGDRIVE_GROWN_GROUPS` (32) sets the number of groups. Each step prints its duration and may take up to
 //! `LOGDRIVE_PATIENCE_S`.
 
+use logdrive_testkit_base::sweep::sweep;
+use logdrive_testkit_base::wait::{now, wait_for};
+use logdrive_testkit_processes::{Addresses, Cluster, Shape};
+
 use super::admin::{DONE, ask};
 use super::catchup::{logs, wait_for_cuts};
-use super::cluster::{Addresses, Cluster, Shape, now, wait_for};
 use super::load::{check_cluster, check_node, under_load, wait_for_writes};
 use super::members::{join_another, wait_for_voters};
-use crate::sweep::sweep;
 
 const VALUE_BYTES: usize = 1024;
 /// Keys in one pipeline.

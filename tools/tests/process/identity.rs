@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::Path;
 
+use logdrive_testkit_base::wait::wait_for;
+use logdrive_testkit_processes::{Addresses, Cluster, RetryingClient, Shape, edit};
+
 use super::admin::wait_for_output;
-use super::cluster::{Addresses, Cluster, Shape, edit, wait_for};
-use super::retry::RetryingClient;
 
 /// The exit code for a refused data directory.
 const DIRECTORY: i32 = 3;

@@ -1,10 +1,11 @@
 //! `logdrive import` between two clusters: all types, large keys, expiring keys, and resuming.
 
+use logdrive_testkit::temp_dir;
+use logdrive_testkit_processes::{Cluster, Shape, logdrive, text};
 use redis::Commands;
 use redis::cluster::ClusterClient;
 
 use super::admin::{DONE, UNWELL, ask};
-use super::cluster::{Cluster, Shape, logdrive, temp_dir, text};
 use crate::redis_common;
 
 fn import(from: &redis_common::Cluster, to: &Cluster, more: &[&str]) -> (i32, String) {

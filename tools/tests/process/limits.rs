@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use logdrive_shard::Random;
+use logdrive_testkit_base::wait::{now, patience, retry, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, RetryingClient, Shape};
 use redis::{Cmd, Commands, cmd};
 use rustix::process::Signal;
 
 use super::admin::say;
-use super::cluster::{Cluster, Node, Shape, now, patience, wait_for};
 use super::mounted::Mounted;
 use super::placement::{done, key_in};
-use super::retry::{RetryingClient, retry};
 
 const MIB: u64 = 1 << 20;
 const DISK_BYTES: u64 = 160 * MIB;

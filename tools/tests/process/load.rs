@@ -3,11 +3,10 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use logdrive_testkit_base::sweep::is_full;
+use logdrive_testkit_base::wait::{retry, wait_for};
+use logdrive_testkit_processes::{Addresses, Cluster, Node, RetryingClient};
 use redis::Commands;
-
-use super::cluster::{Addresses, Cluster, Node, wait_for};
-use super::retry::{RetryingClient, retry};
-use crate::sweep::is_full;
 
 const WRITERS: u64 = 8;
 /// Writes acknowledged between two events.

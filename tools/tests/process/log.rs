@@ -5,8 +5,8 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use super::cluster::{Cluster, Shape, logdrive, text, wait_for};
-use super::retry::RetryingClient;
+use logdrive_testkit_base::wait::wait_for;
+use logdrive_testkit_processes::{Cluster, RetryingClient, Shape, logdrive, text};
 
 const DIRECTORY: i32 = 3;
 const UNWELL: i32 = 5;

@@ -1,11 +1,11 @@
 //! Nodes that come and go while clients write: a fourth node joins, learns, votes; an old one leaves; nothing acknowledged is lost.
 
+use logdrive_testkit_base::wait::wait_for;
+use logdrive_testkit_processes::{Addresses, Cluster, Node, RetryingClient, Shape};
 use rustix::process::Signal;
 
 use super::admin::{DONE, UNWELL, ask, say, wait_for_groups, wait_for_output};
-use super::cluster::{Addresses, Cluster, Node, Shape, wait_for};
 use super::load::{check_cluster, check_node, under_load, wait_for_writes};
-use super::retry::RetryingClient;
 
 pub(crate) const GROUPS: u64 = 12;
 const MISMATCH: i32 = 6;

@@ -3,8 +3,8 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
-use super::cluster::{Cluster, Shape, patience};
-use super::retry::final_reply;
+use logdrive_testkit_base::wait::{patience, wait_for};
+use logdrive_testkit_processes::{Cluster, Shape, final_reply};
 
 #[test]
 fn a_node_without_memory_takes_reads_and_deletes_and_writes_again_after_them() {
@@ -26,7 +26,7 @@ fn a_node_without_memory_takes_reads_and_deletes_and_writes_again_after_them() {
         let deleted: u32 = redis::cmd("DEL").arg(n).query(&mut client).unwrap();
         assert_eq!(deleted, 1);
     }
-    super::cluster::wait_for("writes go on", || set(&mut client, 0).ok());
+    wait_for("writes go on", || set(&mut client, 0).ok());
     cluster.nodes[0].stop();
 }
 

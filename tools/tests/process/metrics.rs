@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use super::cluster::{Cluster, Shape, edit, free_port, logdrive, patience, text, wait_for};
+use logdrive_testkit_base::ports::free_port;
+use logdrive_testkit_base::wait::{patience, wait_for};
+use logdrive_testkit_processes::{Cluster, Shape, edit, logdrive, text};
+
 use super::doctor::{bootstrap, small};
 
 /// A cluster that is not started yet, and its HTTP addresses.

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::cluster::temp_dir;
+use logdrive_testkit::temp_dir;
 
 /// A mounted file system, unmounted with this value. Its loop device goes with it.
 pub(crate) struct Mounted {

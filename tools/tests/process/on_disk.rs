@@ -2,15 +2,15 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use logdrive_testkit_base::wait::{retry, wait_for};
+use logdrive_testkit_processes::{Addresses, Cluster, Node, Shape, edit, logdrive, text};
 use redis::Commands;
 use rustix::process::Signal;
 
 use super::admin::{REFUSED, UNWELL, wait_for_json, wait_for_output};
 use super::catchup::{logs, wait_for_cuts};
-use super::cluster::{Addresses, Cluster, Node, Shape, edit, logdrive, text, wait_for};
 use super::load::{Acknowledged, StopGuard, check_cluster, check_node, under_load, wait_for_writes};
 use super::members::{join_another, wait_for_voters};
-use super::retry::retry;
 
 /// The smallest store, and short logs.
 const ON_DISK: &str = "[store]\nengine = \"disk\"\nmemory_bytes = \"4 MiB\"\nreserve_bytes = 0\n\

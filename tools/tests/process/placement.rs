@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use logdrive::kv::slots::{SLOTS, slot_of};
+use logdrive_testkit_base::wait::{now, rerun_if_disturbed, retry, wait_for};
+use logdrive_testkit_processes::{Addresses, Cluster, Node, Shape, edit, logdrive, text};
 use redis::{Commands, Connection};
 use serde_json::{Value, json};
 
 use super::admin::{DONE, REFUSED, UNWELL, say, wait_for_json};
-use super::cluster::{Addresses, Cluster, Node, Shape, edit, logdrive, now, text, wait_for};
 use super::load::StopGuard;
-use super::retry::{rerun_if_disturbed, retry};
 
 const GROUPS: u64 = 6;
 /// One in each half of each group.

@@ -1,10 +1,12 @@
 //! Placing groups when the catalog is down, operators compete, or a request makes no sense.
 
+use logdrive_testkit_base::ports::free_port;
+use logdrive_testkit_base::wait::wait_for;
+use logdrive_testkit_processes::{Cluster, Node, Shape, edit, logdrive, text};
 use redis::Commands;
 use serde_json::json;
 
 use super::admin::{DONE, REFUSED, TIMED_OUT, UNWELL, wait_for_json, wait_for_output};
-use super::cluster::{Cluster, Node, Shape, edit, free_port, logdrive, text, wait_for};
 use super::placement::{done, expect, grow, key_in, restart, start_in_zones, wait_until_whole, words};
 
 const ANOTHER_OPERATOR: i32 = 6;

@@ -5,12 +5,12 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use logdrive_testkit_base::wait::{rerun_if_disturbed, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, Shape, logdrive, text};
 use serde_json::Value;
 
 use super::admin::{DONE, ask};
-use super::cluster::{Cluster, Node, Shape, logdrive, text, wait_for};
 use super::members::join_another;
-use super::retry::rerun_if_disturbed;
 use super::transfers::{before_install, show, snapshot, write};
 
 /// Snapshots only on request, after which the log is compacted.

@@ -8,7 +8,7 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
-use super::cluster::now;
+use logdrive_testkit_base::wait::now;
 
 /// Dropping it closes its port, and its connections with their next bytes.
 pub(crate) struct Relay {

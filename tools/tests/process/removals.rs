@@ -1,12 +1,12 @@
 //! Adding nodes by mistake, replacing them and removing them: the messages and the resulting state.
 
+use logdrive_testkit_base::wait::{retry, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, Shape};
 use redis::Value;
 use rustix::process::Signal;
 
 use super::admin::{DONE, REFUSED, TIMED_OUT, UNWELL, ask, say, wait_for_json, wait_for_output};
-use super::cluster::{Cluster, Node, Shape, wait_for};
 use super::members::{GROUPS, all_done, join_another};
-use super::retry::retry;
 
 fn shape() -> Shape {
     Shape { groups: GROUPS, ..Shape::default() }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use logdrive_testkit_base::ports::free_port;
+use logdrive_testkit_base::wait::{patience, retry, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, Shape, edit, final_reply};
 use redis::Value;
-
-use super::cluster::{Cluster, Node, Shape, edit, free_port, patience, wait_for};
-use super::retry::{final_reply, retry};
 
 /// Starts a cluster with replica addresses, and returns those too.
 fn start() -> (Cluster, Vec<String>) {

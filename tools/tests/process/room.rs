@@ -1,9 +1,9 @@
 //! Nodes near their memory limit split and take groups only as far as they have room.
 
+use logdrive_testkit_processes::{Cluster, Shape, edit};
 use redis::Commands;
 
 use super::admin::DONE;
-use super::cluster::{Cluster, Shape, edit};
 use super::placement::{done, expect, key_in, restart};
 
 const FAILED: i32 = 1;

@@ -6,14 +6,14 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 
+use logdrive_testkit_base::wait::{patience, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, Shape, edit, text};
 use logdrive_tools::security::Report;
 use redis::{RedisResult, TlsCertificates};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::Value;
-
-use super::cluster::{Cluster, Node, Shape, edit, patience, text, wait_for};
 
 pub(crate) const PASSWORD: &str = "pass wörd:@/";
 pub(crate) const AS_ROOT: &str = "--ca certs/ca.pem --user root --password-file password";

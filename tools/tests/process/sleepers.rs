@@ -1,7 +1,9 @@
 //! A node stays down while the rest of the cluster is replaced.
 
+use logdrive_testkit_base::wait::wait_for;
+use logdrive_testkit_processes::{Cluster, Shape};
+
 use super::admin::{DONE, UNWELL, ask_node};
-use super::cluster::{Cluster, Shape, wait_for};
 use super::load::{check_cluster, check_node, under_load, wait_for_writes};
 use super::members::GROUPS;
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::cluster::{logdrive, text};
+use logdrive_testkit_processes::{logdrive, text};
 
 const REFUSED: i32 = 3;
 const UNWELL: i32 = 5;

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use logdrive_testkit_base::wait::wait_for;
+use logdrive_testkit_processes::{Addresses, Cluster, Node, Shape, final_reply, logdrive, text};
 use redis::Commands;
 
 use super::admin::{DONE, ask};
-use super::cluster::{Addresses, Cluster, Node, Shape, logdrive, text, wait_for};
 use super::load::StopGuard;
-use super::retry::final_reply;
 
 /// Far below the defaults, so that all of it happens in seconds: the log holds 10 MiB at most.
 const OFTEN: &str = "[log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"10 MiB\"\n\

@@ -4,8 +4,8 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use super::cluster::{Cluster, Node, Shape, patience, wait_for};
-use super::retry::is_transient;
+use logdrive_testkit_base::wait::{patience, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, Shape, is_transient};
 
 /// `#` is a number that never repeats. The last commands delete what the others have left.
 const COMMANDS: &str = r#"HELLO 3

@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::cluster::{Cluster, Shape, now, patience, wait_for};
-use super::retry::rerun_if_disturbed;
+use logdrive_testkit_base::wait::{now, patience, rerun_if_disturbed, wait_for};
+use logdrive_testkit_processes::{Cluster, Shape};
 
 /// With this preset no election starts within two seconds.
 const ELECTION_BASE: Duration = Duration::from_secs(2);

@@ -1,12 +1,12 @@
 //! Stores on disk that fill up or are damaged, and get past it without an operator.
 
+use logdrive_testkit_base::wait::{retry, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, Shape, edit};
 use redis::Commands;
 
 use super::admin::{UNWELL, wait_for_output};
-use super::cluster::{Cluster, Node, Shape, edit, wait_for};
 use super::mounted::Mounted;
 use super::on_disk::{shape, start, value};
-use super::retry::retry;
 
 /// Nodes with the default reserve, each with its log and its store on one file system. `None` without root.
 fn on_small_disks(mib: &[u64]) -> Option<(Vec<Mounted>, Cluster)> {

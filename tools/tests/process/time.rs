@@ -7,10 +7,9 @@ use logdrive::api::StateMachine;
 use logdrive::kv::{AnyCommand, Condition, DigestMachine, Expiry, KvMachine};
 use logdrive::runtime::{Engine, NodeSettings, PeerAddress};
 use logdrive_shard::NodeId;
+use logdrive_testkit_base::wait::{now, patience, retry, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, Shape, logdrive, text};
 use redis::FromRedisValue;
-
-use super::cluster::{Cluster, Node, Shape, logdrive, now, patience, text, wait_for};
-use super::retry::retry;
 
 const DAY_MS: u64 = 86_400_000;
 /// In the first of two groups, and in the second.

@@ -6,14 +6,15 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use logdrive::runtime::RuntimeSettings;
+use logdrive_testkit_base::sweep::is_full;
+use logdrive_testkit_base::wait::{now, rerun_if_disturbed, wait_for};
+use logdrive_testkit_processes::{edit, text};
 use logdrive_tls::Authority;
 use redis::Commands;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::cluster::{edit, now, text, wait_for};
-use super::retry::rerun_if_disturbed;
 use super::secured::{PASSWORD, Secured, ask, report, send_login, start_tls, tcp, wait_closed};
 
 /// Writes numbered keys while `change` runs, and checks that every acknowledged one is there.
@@ -25,7 +26,7 @@ fn under_load(secured: &Secured, scheme: &'static str, change: impl FnOnce()) {
             let n = count.load(SeqCst);
             wait_for("a write", || client.set::<_, _, ()>(format!("{scheme}{n}"), n).ok());
             count.store(n + 1, SeqCst);
-            if !crate::sweep::is_full() {
+            if !is_full() {
                 std::thread::sleep(std::time::Duration::from_millis(5));
             }
         }
@@ -233,7 +234,7 @@ fn records_count_against_the_bound_before_the_login() {
 /// 5,000 clients with `LOGDRIVE_SWEEPS=full`, and a tenth otherwise.
 #[test]
 fn clients_that_connect_at_once_cause_no_election() {
-    let clients = if std::env::var("LOGDRIVE_SWEEPS").is_ok_and(|it| it == "full") { 5_000 } else { 500 };
+    let clients = if is_full() { 5_000 } else { 500 };
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     // Node 3 is down, as after a failover: every group needs both others.

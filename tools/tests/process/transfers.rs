@@ -1,13 +1,13 @@
 //! Snapshot transfers between processes: one resumes after either end is killed, and one is relayed by a follower. The byte
 //! counts come from the status.
 
+use logdrive_testkit_base::wait::{rerun_if_disturbed, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, Shape, edit};
 use redis::Commands;
 use serde_json::Value;
 
 use super::admin::{DONE, ask, wait_for_groups};
-use super::cluster::{Cluster, Node, Shape, edit, wait_for};
 use super::members::join_another;
-use super::retry::rerun_if_disturbed;
 
 const MIB: u64 = 1 << 20;
 const VALUE_BYTES: usize = 64 << 10;

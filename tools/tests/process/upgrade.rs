@@ -4,9 +4,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use logdrive::node::LEVEL_MAX;
+use logdrive_testkit_base::wait::{now, wait_for};
+use logdrive_testkit_processes::{Cluster, Shape, edit};
 
 use super::admin::{DONE, REFUSED, UNWELL, ask, say};
-use super::cluster::{Cluster, Shape, edit, now, wait_for};
 use super::placement::{done, expect, wait_until_whole};
 
 /// The highest level that this version supports.

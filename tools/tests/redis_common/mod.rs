@@ -1,43 +1,22 @@
-//! In-process clusters with Redis frontends, and a client that returns raw replies.
-
-// Each test module uses only some of these helpers.
-#![allow(dead_code, unreachable_pub)]
+//! Redis frontends for the test kit's cluster of threads, and a client that returns raw replies.
+#![allow(unreachable_pub)]
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::ops::{Deref, DerefMut};
+use std::time::Duration;
 
-use logdrive::api::TimingPreset;
 use logdrive::node::LEVEL_MAX;
-use logdrive::runtime::{Engine, NodeSettings, PeerAddress};
+use logdrive::runtime::Engine;
 use logdrive_shard::{GroupId, NodeId};
+use logdrive_testkit::threads::{self, CLUSTER, STEADY_ELECTION, small};
+use logdrive_testkit_base::ports::free_listener;
+use logdrive_testkit_base::wait::{eventually, patience, retry};
+use logdrive_testkit_processes::is_transient;
 use logdrive_tools::redis::{
     FrontDoorConfig, Limits, Machine, ResourceLimits, ServiceOptions, service, service_on,
     service_with_options,
 };
-use tempfile::TempDir;
-
-use crate::process::cluster::{free_listener, patience};
-use crate::process::retry::{is_transient, retry};
-
-const CLUSTER: u64 = 0x10_67;
-/// The election timeout of [`Cluster::start_steady`]. The first election takes up to an eighth of it.
-const STEADY_ELECTION: Duration = Duration::from_secs(10);
-
-/// Polls until `done` returns a value, for at most a minute.
-#[track_caller]
-#[allow(clippy::disallowed_methods, reason = "a test waits for the real world")]
-pub fn eventually<T>(what: &str, mut done: impl FnMut() -> Option<T>) -> T {
-    let begin = Instant::now();
-    loop {
-        if let Some(value) = done() {
-            return value;
-        }
-        assert!(begin.elapsed() < Duration::from_secs(60), "still not: {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
 
 /// Whether `found` can be the reply to TTL at most `elapsed` after a key was given `set` seconds to live.
 pub fn is_aged_ttl(found: &str, set: &str, elapsed: Duration) -> bool {
@@ -47,18 +26,30 @@ pub fn is_aged_ttl(found: &str, set: &str, elapsed: Duration) -> bool {
     (set.saturating_sub(lost_max)..=set).contains(&found)
 }
 
-/// A node's engine and frontend settings, and its engine while it runs.
-struct Node {
-    settings: NodeSettings,
-    front_door: FrontDoorConfig,
-    resources: Option<ResourceLimits>,
-    client_listener: Option<TcpListener>,
-    engine: Option<Engine>,
+struct Frontend {
+    config: FrontDoorConfig,
+    /// For the first start.
+    listener: Option<TcpListener>,
 }
 
 pub struct Cluster {
-    nodes: Vec<Node>,
-    _dir: TempDir,
+    nodes: threads::Cluster,
+    frontends: Vec<Frontend>,
+    resources: Option<ResourceLimits>,
+}
+
+impl Deref for Cluster {
+    type Target = threads::Cluster;
+
+    fn deref(&self) -> &threads::Cluster {
+        &self.nodes
+    }
+}
+
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut threads::Cluster {
+        &mut self.nodes
+    }
 }
 
 /// Limits under which a request outlasts a slow election or a busy engine.
@@ -77,16 +68,15 @@ impl Cluster {
     }
 
     pub fn start_with_resources(nodes: u32, cores: u16, groups: u64, resources: ResourceLimits) -> Cluster {
-        let mut cluster = Cluster::prepare(nodes, cores, groups, Limits::default());
-        cluster.nodes.iter_mut().for_each(|node| node.resources = Some(resources));
-        cluster.run()
+        Cluster { resources: Some(resources), ..Cluster::prepare(nodes, cores, groups, Limits::default()) }
+            .run()
     }
 
     /// A running cluster whose leaders stay in place even if a node stalls for seconds. For tests that need no failover.
     pub fn start_steady(nodes: u32, cores: u16, groups: u64) -> Cluster {
         let mut cluster = Cluster::prepare(nodes, cores, groups, patient_limits());
-        for node in &mut cluster.nodes {
-            let shard = &mut node.settings.core.shard;
+        for settings in &mut cluster.settings {
+            let shard = &mut settings.core.shard;
             (shard.election_base, shard.election_spread) = (STEADY_ELECTION, STEADY_ELECTION);
         }
         let cluster = cluster.run();
@@ -94,8 +84,8 @@ impl Cluster {
         for (group, preferred) in (1..=groups).zip(cluster.ids().cycle()) {
             eventually("the preferred node leads", || {
                 cluster
-                    .engines()
-                    .all(|engine| engine.leader_of(GroupId(group)) == NodeId(preferred))
+                    .running()
+                    .all(|(_, engine)| engine.leader_of(GroupId(group)) == NodeId(preferred))
                     .then_some(())
             });
         }
@@ -103,113 +93,69 @@ impl Cluster {
     }
 
     fn prepare(nodes: u32, cores: u16, groups: u64, limits: Limits) -> Cluster {
-        let dir = tempfile::Builder::new().prefix("redis-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let peers: Vec<TcpListener> = (0..nodes).map(|_| free_listener()).collect();
-        let clients: Vec<TcpListener> = (0..nodes).map(|_| free_listener()).collect();
-        let addresses: Vec<PeerAddress> = (1..=nodes)
-            .zip(peers.iter().zip(&clients))
-            .map(|(id, (peer, client))| PeerAddress {
-                node: NodeId(id),
-                peer: peer.local_addr().unwrap().to_string(),
-                client: client.local_addr().unwrap().to_string(),
-            })
-            .collect();
-        let nodes = (1..=nodes).zip(peers).zip(clients).map(|((id, peer), client)| {
-            let path = dir.path().join(format!("node-{id}"));
-            let listen = peer.local_addr().unwrap();
-            let mut settings =
-                NodeSettings::new(CLUSTER, NodeId(id), path, listen, addresses.clone(), groups);
-            settings.listener = Some(Arc::new(peer));
-            settings.cores = cores;
-            settings.bootstrap = true;
-            settings.runtime.dial_backoff_max = Duration::from_millis(100);
-            settings.core.wal.segment_bytes = 4 << 20;
-            settings.core.wal.budget_bytes = 256 << 20;
-            // Other tests share the disk.
-            settings.core.disk_stall = patience();
-            TimingPreset::Lan.apply_to(&mut settings.core.shard);
-            let front_door = FrontDoorConfig {
-                cluster: CLUSTER,
-                listen: client.local_addr().unwrap(),
-                cores,
-                groups,
-                payload_bytes_max: settings.core.payload_bytes_max,
-                limits: limits.clone(),
-            };
-            Node { settings, front_door, resources: None, client_listener: Some(client), engine: None }
+        let listeners = || (0..nodes).map(|_| free_listener()).collect::<Vec<_>>();
+        let (mut nodes, clients) = (threads::Cluster::on(listeners(), cores, groups), listeners());
+        for settings in &mut nodes.settings {
+            small(settings);
+            (settings.core.wal.segment_bytes, settings.core.wal.budget_bytes) = (4 << 20, 256 << 20);
+            for (node, listener) in settings.nodes.iter_mut().zip(&clients) {
+                node.client = listener.local_addr().unwrap().to_string();
+            }
+        }
+        let payload_bytes_max = nodes.settings[0].core.payload_bytes_max;
+        let frontends = clients.into_iter().map(|listener| {
+            let (listen, limits) = (listener.local_addr().unwrap(), limits.clone());
+            let config =
+                FrontDoorConfig { cluster: CLUSTER, listen, cores, groups, payload_bytes_max, limits };
+            Frontend { config, listener: Some(listener) }
         });
-        Cluster { nodes: nodes.collect(), _dir: dir }
+        Cluster { nodes, frontends: frontends.collect(), resources: None }
     }
 
     fn run(mut self) -> Cluster {
         self.ids().for_each(|id| self.start_node(id));
-        for engine in self.engines() {
+        for (_, engine) in self.running() {
             eventually("the node is fully connected and at the highest level", || {
                 let connected = engine.peers().iter().filter(|peer| peer.links > 0).count();
-                (connected == self.nodes.len() - 1 && engine.level() == LEVEL_MAX).then_some(())
+                (connected == self.frontends.len() - 1 && engine.level() == LEVEL_MAX).then_some(())
             });
         }
-        self.await_leaders();
+        self.await_known_leaders();
         self
     }
 
+    /// Starts a node with its frontend. Its ports are closed while it is down.
     #[track_caller]
     pub fn start_node(&mut self, id: u32) {
-        let node = &mut self.nodes[id as usize - 1];
+        let at = id as usize - 1;
+        let (Frontend { config, listener }, settings) =
+            (&mut self.frontends[at], &mut self.nodes.settings[at]);
         // A child that another test has just forked holds the old sockets and the directory lock until it calls exec.
         let engine = retry("the node to start", || {
-            let frontend = match (node.client_listener.take(), node.resources) {
+            let frontend = match (listener.take(), self.resources) {
                 (listener, Some(resources)) => {
                     let mut options = ServiceOptions::default();
                     (options.listener, options.resources) = (listener, resources);
-                    service_with_options(node.front_door.clone(), options)
+                    service_with_options(config.clone(), options)
                 }
-                (Some(listener), None) => service_on(listener, node.front_door.clone()),
-                (None, None) => service(node.front_door.clone()),
+                (Some(listener), None) => service_on(listener, config.clone()),
+                (None, None) => service(config.clone()),
             };
             let services = vec![frontend.map_err(|error| error.to_string())?];
-            Engine::start(node.settings.clone(), |_| Machine::new(), services)
-                .map_err(|error| error.to_string())
+            Engine::start(settings.clone(), |_| Machine::new(), services).map_err(|error| error.to_string())
         });
-        node.engine = Some(engine);
-        node.settings.listener = None;
-        node.settings.bootstrap = false;
-    }
-
-    /// Stops a node as a crash would.
-    pub fn crash(&mut self, id: u32) {
-        self.nodes[id as usize - 1].engine = None;
-    }
-
-    #[track_caller]
-    pub fn shutdown(&mut self, id: u32) {
-        self.nodes[id as usize - 1].engine.take().unwrap().shutdown().unwrap();
+        (settings.listener, settings.bootstrap) = (None, false);
+        self.nodes.engines[at] = Some(engine);
     }
 
     /// Where a node's clients connect.
     pub fn address(&self, id: u32) -> SocketAddr {
-        self.nodes[id as usize - 1].front_door.listen
+        self.frontends[id as usize - 1].config.listen
     }
 
     /// URLs of all nodes.
     pub fn urls(&self) -> Vec<String> {
-        self.nodes.iter().map(|node| format!("redis://{}", node.front_door.listen)).collect()
-    }
-
-    pub fn ids(&self) -> std::ops::RangeInclusive<u32> {
-        1..=self.nodes.len() as u32
-    }
-
-    fn groups(&self) -> u64 {
-        self.nodes[0].settings.groups
-    }
-
-    fn engine(&self, id: u32) -> Option<&Engine> {
-        self.nodes[id as usize - 1].engine.as_ref()
-    }
-
-    fn engines(&self) -> impl Iterator<Item = &Engine> {
-        self.nodes.iter().filter_map(|node| node.engine.as_ref())
+        self.ids().map(|id| format!("redis://{}", self.address(id))).collect()
     }
 
     /// Sends a command to the leader of its first key and retries through elections, so it may execute twice.
@@ -223,52 +169,22 @@ impl Cluster {
         })
     }
 
-    /// Waits until all running nodes agree on a running leader for each group.
-    #[track_caller]
-    pub fn await_leaders(&self) {
-        for group in (1..=self.groups()).map(GroupId) {
-            eventually("every node knows the group's leader", || {
-                let seen: Vec<NodeId> = self
-                    .ids()
-                    .filter_map(|id| self.engine(id))
-                    .map(|engine| engine.leader_of(group))
-                    .collect();
-                let leader = *seen.first()?;
-                let runs = leader.is_some() && self.engine(leader.0).is_some();
-                (runs && seen.iter().all(|seen| *seen == leader)).then_some(())
-            });
-        }
-    }
-
-    /// The group a key belongs to.
-    pub fn group_of(&self, key: &str) -> GroupId {
-        let slot = self.ids().find_map(|id| {
-            self.engine(id)?;
-            match Client::connect(self.address(id)).ask(&["CLUSTER", "KEYSLOT", key]) {
-                Reply::Integer(slot) => Some(slot as u64),
-                other => panic!("{other:?}"),
-            }
-        });
-        let (slot, groups) = (slot.unwrap(), self.groups());
-        GroupId(
-            (1..=groups).find(|g| (g - 1) * 16_384 / groups <= slot && slot < g * 16_384 / groups).unwrap(),
-        )
-    }
-
     /// The node that leads a key's group.
     #[track_caller]
     pub fn leader_of(&self, key: &str) -> u32 {
-        let group = self.group_of(key);
-        eventually("a leader", || {
-            self.ids()
-                .find(|id| self.engine(*id).is_some_and(|engine| engine.leader_of(group) == NodeId(*id)))
-        })
+        let (id, _) = self.running().next().unwrap();
+        let slot = match Client::connect(self.address(id)).ask(&["CLUSTER", "KEYSLOT", key]) {
+            Reply::Integer(slot) => slot as u64,
+            other => panic!("{other:?}"),
+        };
+        let groups = self.settings[0].groups;
+        self.leader((1..=groups).find(|group| slot < group * 16_384 / groups).unwrap())
     }
 
     /// A node that does not lead a key's group.
     pub fn follower_of(&self, key: &str) -> u32 {
         let leader = self.leader_of(key);
-        self.ids().find(|id| *id != leader && self.engine(*id).is_some()).unwrap()
+        self.running().map(|(id, _)| id).find(|id| *id != leader).unwrap()
     }
 
     /// Keys whose groups a node leads.

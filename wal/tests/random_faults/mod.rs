@@ -14,6 +14,7 @@
 mod faults;
 mod model;
 
+use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{
     AppendError, Fault, FaultKind, Health, OpKind, OpenError, Options, SimDisk, SimOptions, SimPlatter,
     StreamId, Ticket, Wal,
@@ -22,7 +23,6 @@ use logdrive_wal::{
 use self::faults::{BadBlock, Dice, Targets, bad_reads, full_disk};
 use self::model::{BULK, Model, STATE_PREFIX, Write, entry, last_index};
 use crate::common::{Told, small};
-use crate::sweep::sweep;
 
 type Log = Wal<SimDisk>;
 

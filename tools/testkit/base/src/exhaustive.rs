@@ -1,6 +1,7 @@
-//! A macro that pins the shape of released types. The other crates' tests link to this file.
+//! A macro that pins the shape of released types.
 
 /// Compiles only if each type of a module has exactly these fields or variants, and is not `#[non_exhaustive]`.
+#[macro_export]
 macro_rules! exhaustive {
     (
         in $($module:ident)::+;
@@ -11,7 +12,7 @@ macro_rules! exhaustive {
             use $($module)::+::*;
             $(const _: () = {
                 fn check$(<$parameter $(: $bound)?>)?() -> fn(&$name$(<$parameter>)?) {
-                    exhaustive!($kind $name $({ $($named)* })? $(($($items)*))?)
+                    $crate::exhaustive!($kind $name $({ $($named)* })? $(($($items)*))?)
                 }
             };)*
         };
@@ -28,5 +29,3 @@ macro_rules! exhaustive {
         }
     };
 }
-
-pub(crate) use exhaustive;

@@ -1,51 +1,37 @@
-//! Retries for tests on a busy machine, where a process can stall and a leader can change at any moment.
+//! Redis clients for a busy machine, where a process can stall and a leader can change at any moment.
 
-use std::fmt::Display;
 use std::time::Duration;
 
+use logdrive_testkit_base::wait::{retry, wait_for};
 use redis::cluster::ClusterConnection;
 use redis::{Cmd, ConnectionLike, RedisError, RedisResult, Value};
 
-use super::cluster::{Addresses, now, patience};
+/// The client addresses of a cluster.
+#[derive(Clone, Debug)]
+pub struct Addresses(pub Vec<String>);
 
-/// How often [`rerun_if_disturbed`] runs a scenario at most.
-const RUNS_MAX: u32 = 5;
-
-/// Repeats `attempt` until it succeeds. Fails the test with the last error if it never does.
-#[track_caller]
-pub(crate) fn retry<T, E: Display>(what: &str, mut attempt: impl FnMut() -> Result<T, E>) -> T {
-    let deadline = now() + patience();
-    loop {
-        match attempt() {
-            Ok(value) => return value,
-            Err(error) => assert!(now() < deadline, "waited {} s for {what}: {error}", patience().as_secs()),
-        }
-        std::thread::sleep(Duration::from_millis(20));
+impl Addresses {
+    /// A client that knows the whole cluster, as applications use it.
+    pub fn client(&self) -> redis::cluster::ClusterConnection {
+        let client = redis::cluster::ClusterClientBuilder::new(self.0.clone())
+            .connection_timeout(Duration::from_secs(2))
+            .response_timeout(Duration::from_secs(8))
+            // By default the backoff doubles up to eleven minutes.
+            .max_retry_wait(2_000)
+            .build()
+            .unwrap();
+        wait_for("a connection to the cluster", || client.get_connection().ok())
     }
-}
-
-/// Runs a scenario that proves nothing if a stall hits it at the wrong moment. It returns an error in that case and runs again.
-/// A failed assertion fails the test at once, and one run must complete.
-#[track_caller]
-pub(crate) fn rerun_if_disturbed(mut scenario: impl FnMut() -> Result<(), String>) {
-    let mut reasons = Vec::new();
-    for _ in 0..RUNS_MAX {
-        match scenario() {
-            Ok(()) => return,
-            Err(reason) => reasons.push(reason),
-        }
-    }
-    panic!("no run completed: {reasons:#?}");
 }
 
 /// Whether an error reply can result from an election or from overload.
-pub(crate) fn is_transient(reply: &str) -> bool {
+pub fn is_transient(reply: &str) -> bool {
     ["MOVED", "CLUSTERDOWN", "INDETERMINATE", "BUSY"].iter().any(|code| reply.starts_with(code))
 }
 
 /// Repeats an idempotent request until the outcome is final: a value, or an error reply that is not transient.
 #[track_caller]
-pub(crate) fn final_reply<T>(mut request: impl FnMut() -> RedisResult<T>) -> RedisResult<T> {
+pub fn final_reply<T>(mut request: impl FnMut() -> RedisResult<T>) -> RedisResult<T> {
     retry("a final reply", || match request() {
         Err(error) if may_pass(&error) => Err(error),
         outcome => Ok(outcome),
@@ -58,13 +44,13 @@ fn may_pass(error: &RedisError) -> bool {
 }
 
 /// A cluster client that applies [`final_reply`] to each single command, so a command may execute twice.
-pub(crate) struct RetryingClient {
+pub struct RetryingClient {
     addresses: Addresses,
     connection: ClusterConnection,
 }
 
 impl RetryingClient {
-    pub(crate) fn new(addresses: &Addresses) -> RetryingClient {
+    pub fn new(addresses: &Addresses) -> RetryingClient {
         RetryingClient { addresses: addresses.clone(), connection: addresses.client() }
     }
 }

@@ -1,25 +1,25 @@
-//! Test clusters of real processes. However a test ends, its processes are killed by pid.
+//! The test kit's cluster of `logdrive` processes. However a test ends, its processes are killed by pid.
+//!
+//! It is a crate of its own so that the Redis client is neither optimised nor compiled for the engine's tests.
+#![allow(missing_docs, clippy::unwrap_used, reason = "test helpers, in which a panic fails the test")]
+
+mod client;
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Condvar, Mutex};
-use std::time::{Duration, Instant};
 
 use logdrive::node::LEVEL_MAX;
+use logdrive_testkit::temp_dir;
+use logdrive_testkit_base::child::Running;
+use logdrive_testkit_base::ports::free_port;
+use logdrive_testkit_base::wait::{patience, retry, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::retry::{RetryingClient, retry};
-
-/// The timeout of every wait, long enough for a busy machine. `LOGDRIVE_PATIENCE_S` overrides it for scaled-up tests.
-pub(crate) fn patience() -> Duration {
-    let seconds = std::env::var("LOGDRIVE_PATIENCE_S").ok().and_then(|text| text.parse().ok());
-    Duration::from_secs(seconds.unwrap_or(60))
-}
+pub use client::{Addresses, RetryingClient, final_reply, is_transient};
 
 /// A cluster mostly waits, so several share a machine well. One per core of a large machine would crowd its disk.
 const CLUSTERS_MAX: u32 = 6;
@@ -43,50 +43,15 @@ impl Drop for Permit {
     }
 }
 
-#[allow(clippy::disallowed_methods, reason = "tests of processes wait in real time")]
-pub(crate) fn now() -> Instant {
-    Instant::now()
-}
-
-/// Polls until `ask` returns a value. Fails the test on timeout.
-#[track_caller]
-pub(crate) fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
-    retry(what, || ask().ok_or("timed out"))
-}
-
-/// A directory on the disk of the build, removed when dropped.
-pub(crate) fn temp_dir() -> tempfile::TempDir {
-    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
-}
-
-/// An unused port below the ephemeral range, so that it is still free when a node restarts. `logdrive dev` and the
-/// engine's tests use lower ports, and the scripts in `.ci` higher ones.
-pub(crate) fn free_port() -> u16 {
-    free_listener().local_addr().unwrap().port()
-}
-
-/// A listener on a [`free_port`].
-pub(crate) fn free_listener() -> TcpListener {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let start = 12_000 + (std::process::id() % 1000) as u16 * 20;
-    for _ in 0..20_000 {
-        let port = 12_000 + (start - 12_000 + NEXT.fetch_add(1, Ordering::Relaxed)) % 20_000;
-        if let Ok(listener) = TcpListener::bind(("127.0.0.1", port)) {
-            return listener;
-        }
-    }
-    panic!("no port is free");
-}
-
 /// The configuration of a test cluster.
 #[derive(Clone, Debug)]
-pub(crate) struct Shape {
-    pub(crate) nodes: u32,
-    pub(crate) groups: u64,
-    pub(crate) cores: u16,
-    pub(crate) timing: &'static str,
+pub struct Shape {
+    pub nodes: u32,
+    pub groups: u64,
+    pub cores: u16,
+    pub timing: &'static str,
     /// Appended to every `node.toml`.
-    pub(crate) more: &'static str,
+    pub more: &'static str,
 }
 
 impl Default for Shape {
@@ -97,54 +62,61 @@ impl Default for Shape {
 
 impl Shape {
     /// For tests that need no failover: a node must stall for seconds to lose its leaders.
-    pub(crate) fn steady(groups: u64) -> Shape {
+    pub fn steady(groups: u64) -> Shape {
         Shape { groups, timing: "wan", ..Shape::default() }
     }
 }
 
 /// A node's addresses and files, and its process while it runs.
-pub(crate) struct Node {
-    pub(crate) id: u32,
-    pub(crate) clients: String,
-    pub(crate) peers: String,
-    pub(crate) config: PathBuf,
-    pub(crate) dir: PathBuf,
+pub struct Node {
+    pub id: u32,
+    pub clients: String,
+    pub peers: String,
+    pub config: PathBuf,
+    pub dir: PathBuf,
     stderr: PathBuf,
     process: Option<Process>,
 }
 
 struct Process {
-    child: Child,
+    child: Running,
     lines: Receiver<String>,
 }
 
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
 impl Node {
+    /// A node that is not running, on two free ports.
+    fn new(id: u32, parent: &Path) -> Node {
+        let address = || format!("127.0.0.1:{}", free_port());
+        Node {
+            id,
+            clients: address(),
+            peers: address(),
+            config: parent.join(format!("node-{id}.toml")),
+            dir: parent.join(format!("node-{id}")),
+            stderr: parent.join(format!("node-{id}.stderr")),
+            process: None,
+        }
+    }
+
     /// Starts the process; `Node::wait_ready` waits for it.
-    pub(crate) fn spawn(&mut self, bootstrap: bool) {
+    pub fn spawn(&mut self, bootstrap: bool) {
         self.spawn_with(if bootstrap { &["--bootstrap"] } else { &[] });
     }
 
     /// The first start of a node that joins a cluster.
-    pub(crate) fn spawn_to_join(&mut self) {
+    pub fn spawn_to_join(&mut self) {
         self.spawn_with(&["--join"]);
     }
 
     /// The first start, with limits as the shell's `ulimit` sets them.
-    pub(crate) fn spawn_limited(&mut self, limits: &str) {
+    pub fn spawn_limited(&mut self, limits: &str) {
         let mut shell = Command::new("sh");
-        shell.arg("-c").arg(format!("{limits} && exec \"$0\" \"$@\"")).arg(env!("CARGO_BIN_EXE_logdrive"));
+        shell.arg("-c").arg(format!("{limits} && exec \"$0\" \"$@\"")).arg(program());
         self.spawn_as(shell, &["--bootstrap"]);
     }
 
     fn spawn_with(&mut self, arguments: &[&str]) {
-        self.spawn_as(Command::new(env!("CARGO_BIN_EXE_logdrive")), arguments);
+        self.spawn_as(Command::new(program()), arguments);
     }
 
     fn spawn_as(&mut self, mut command: Command, arguments: &[&str]) {
@@ -158,10 +130,10 @@ impl Node {
         std::thread::spawn(move || {
             stdout.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
         });
-        self.process = Some(Process { child, lines });
+        self.process = Some(Process { child: Running(child), lines });
     }
 
-    pub(crate) fn wait_ready(&mut self) {
+    pub fn wait_ready(&mut self) {
         let process = self.process.as_ref().unwrap();
         let line = process.lines.recv_timeout(patience());
         let line =
@@ -170,25 +142,22 @@ impl Node {
     }
 
     /// What it wrote to standard error since the first start.
-    pub(crate) fn stderr(&self) -> String {
+    pub fn stderr(&self) -> String {
         std::fs::read_to_string(&self.stderr).unwrap_or_default()
     }
 
     /// A path under the process's directory in /proc.
-    pub(crate) fn proc_path(&self, name: &str) -> PathBuf {
-        format!("/proc/{}/{name}", self.process.as_ref().unwrap().child.id()).into()
+    pub fn proc_path(&self, name: &str) -> PathBuf {
+        format!("/proc/{}/{name}", self.process.as_ref().unwrap().child.0.id()).into()
     }
 
-    pub(crate) fn signal(&self, signal: Signal) {
-        let child = &self.process.as_ref().unwrap().child;
-        let pid = Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap();
-        kill_process(pid, signal).unwrap();
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.process.as_ref().unwrap().child.0), signal).unwrap();
     }
 
     /// The most memory that the process has had, as the kernel counts it, without the pages of the binary.
-    pub(crate) fn peak_resident_bytes(&self) -> u64 {
-        let path = format!("/proc/{}/status", self.process.as_ref().unwrap().child.id());
-        let status = std::fs::read_to_string(path).unwrap();
+    pub fn peak_resident_bytes(&self) -> u64 {
+        let status = std::fs::read_to_string(self.proc_path("status")).unwrap();
         let kib = |name| {
             let value = status.lines().find_map(|line| line.strip_prefix(name));
             let value = value.unwrap_or_else(|| panic!("node {} has died: {}", self.id, self.stderr()));
@@ -197,27 +166,27 @@ impl Node {
         (kib("VmHWM:") - kib("RssFile:")) << 10
     }
 
-    pub(crate) fn wait_end(&mut self) -> ExitStatus {
+    pub fn wait_end(&mut self) -> ExitStatus {
         let what = format!("the end of node {}", self.id);
         let mut process = self.process.take().unwrap();
-        wait_for(&what, || process.child.try_wait().unwrap())
+        wait_for(&what, || process.child.0.try_wait().unwrap())
     }
 
     /// `kill -9`.
-    pub(crate) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         self.signal(Signal::KILL);
         self.wait_end();
     }
 
     /// Sends SIGTERM and expects a clean exit.
-    pub(crate) fn stop(&mut self) {
+    pub fn stop(&mut self) {
         self.signal(Signal::TERM);
         let status = self.wait_end();
         assert!(status.success(), "node {}: {status}: {}", self.id, self.stderr());
     }
 
     /// A connection to this node alone, which follows no redirects.
-    pub(crate) fn connect(&self) -> Option<redis::Connection> {
+    pub fn connect(&self) -> Option<redis::Connection> {
         let client = redis::Client::open(format!("redis://{}", self.clients)).unwrap();
         let connection = client.get_connection_with_timeout(patience()).ok()?;
         connection.set_read_timeout(Some(patience())).unwrap();
@@ -231,7 +200,7 @@ impl Node {
     }
 
     /// Waits until the node is connected to exactly `count` peers.
-    pub(crate) fn wait_for_peers(&self, count: usize) {
+    pub fn wait_for_peers(&self, count: usize) {
         wait_for(&format!("node {} to have {count} connected peers", self.id), || {
             let status = self.status()?;
             let connected = status["peers"].as_array()?.iter().filter(|peer| peer["links"] != 0);
@@ -240,7 +209,7 @@ impl Node {
     }
 
     /// A counter's total over the node's cores, if the node is reachable.
-    pub(crate) fn count(&self, name: &str) -> Option<u64> {
+    pub fn count(&self, name: &str) -> Option<u64> {
         let json = self.status()?;
         let cores = json["cores"].as_array().unwrap_or_else(|| panic!("no cores in {json}"));
         Some(
@@ -252,83 +221,63 @@ impl Node {
     }
 }
 
-/// A cluster. Creating one waits until fewer than [`CLUSTERS_MAX`] exist.
-pub(crate) struct Cluster {
-    pub(crate) nodes: Vec<Node>,
-    pub(crate) shape: Shape,
+/// A cluster. Creating one waits until fewer than `CLUSTERS_MAX` exist.
+pub struct Cluster {
+    pub nodes: Vec<Node>,
+    pub shape: Shape,
     dir: tempfile::TempDir,
     _permit: Permit,
 }
 
 impl Cluster {
     /// A second process for a node's directory and identity, with listening addresses of its own.
-    pub(crate) fn twin(node: &Node) -> Node {
-        let config = node.config.with_extension("twin.toml");
-        let (clients, peers) = (free_port(), free_port());
-        let listen = format!(
-            "[listen]\nclients = \"127.0.0.1:{clients}\"\npeers = \"127.0.0.1:{peers}\"\n[[nodes]]\n"
-        );
-        let text = std::fs::read_to_string(&node.config).unwrap();
-        std::fs::write(&config, text.replacen("[[nodes]]\n", &listen, 1)).unwrap();
-        let stderr = node.stderr.with_extension("twin.stderr");
-        Node {
-            id: node.id,
-            clients: format!("127.0.0.1:{clients}"),
-            peers: format!("127.0.0.1:{peers}"),
-            config,
+    pub fn twin(node: &Node) -> Node {
+        let twin = Node {
+            config: node.config.with_extension("twin.toml"),
             dir: node.dir.clone(),
-            stderr,
-            process: None,
-        }
+            stderr: node.stderr.with_extension("twin.stderr"),
+            ..Node::new(node.id, &node.dir)
+        };
+        let listen = format!("[listen]\n{}[[nodes]]\n", address_keys(&twin));
+        let text = std::fs::read_to_string(&node.config).unwrap();
+        std::fs::write(&twin.config, text.replacen("[[nodes]]\n", &listen, 1)).unwrap();
+        twin
     }
 
     /// The directories and files of a cluster, nothing started.
-    pub(crate) fn prepare(shape: Shape) -> Cluster {
+    pub fn prepare(shape: Shape) -> Cluster {
         let permit = Permit::acquire();
         let dir = temp_dir();
-        let ports: Vec<(u16, u16)> = (0..shape.nodes).map(|_| (free_port(), free_port())).collect();
-        let list: String = (1..).zip(&ports).map(|(id, ports)| node_entry(id, *ports)).collect();
-        let node = |(id, (clients, peers)): (u32, &(u16, u16))| {
-            let config = dir.path().join(format!("node-{id}.toml"));
-            std::fs::write(&config, node_file(7, id, &shape, &list)).unwrap();
-            Node {
-                id,
-                clients: format!("127.0.0.1:{clients}"),
-                peers: format!("127.0.0.1:{peers}"),
-                config,
-                dir: dir.path().join(format!("node-{id}")),
-                stderr: dir.path().join(format!("node-{id}.stderr")),
-                process: None,
-            }
-        };
-        let nodes = (1..).zip(&ports).map(node).collect();
-        Cluster { nodes, shape, dir, _permit: permit }
+        let nodes = (1..=shape.nodes).map(|id| Node::new(id, dir.path())).collect();
+        let cluster = Cluster { nodes, shape, dir, _permit: permit };
+        cluster.nodes.iter().for_each(|node| cluster.write_config(node));
+        cluster
     }
 
     /// Prepares a node that will join, without starting it. Returns its index.
-    pub(crate) fn add_node(&mut self) -> usize {
-        let (id, ports) = (self.nodes.len() as u32 + 1, (free_port(), free_port()));
-        let dir = self.dir.path();
-        let config = dir.join(format!("node-{id}.toml"));
-        let port = |address: &str| address.rsplit_once(':').unwrap().1.parse().unwrap();
-        let known =
-            self.nodes.iter().map(|node| node_entry(node.id, (port(&node.clients), port(&node.peers))));
-        let list: String = known.chain([node_entry(id, ports)]).collect();
-        std::fs::write(&config, node_file(7, id, &self.shape, &list)).unwrap();
-        self.nodes.push(Node {
-            id,
-            clients: format!("127.0.0.1:{}", ports.0),
-            peers: format!("127.0.0.1:{}", ports.1),
-            config,
-            dir: dir.join(format!("node-{id}")),
-            stderr: dir.join(format!("node-{id}.stderr")),
-            process: None,
-        });
-        self.nodes.len() - 1
+    pub fn add_node(&mut self) -> usize {
+        let at = self.nodes.len();
+        self.nodes.push(Node::new(at as u32 + 1, self.dir.path()));
+        self.write_config(&self.nodes[at]);
+        at
+    }
+
+    /// Other tests share the disk, so a slow write must not cost a node its leaders. Small segments spare it the zeros that
+    /// fill each new one.
+    fn write_config(&self, node: &Node) {
+        let (id, Shape { groups, cores, timing, more, .. }) = (node.id, &self.shape);
+        let entry = |node: &Node| format!("[[nodes]]\nid = {}\n{}", node.id, address_keys(node));
+        let list: String = self.nodes.iter().map(entry).collect();
+        let log = if more.contains("[log]") { "" } else { "[log]\nsegment_bytes = \"4 MiB\"\n" };
+        let text = format!(
+            "cluster = 7\nnode = {id}\ndirectory = \"node-{id}\"\ngroups = {groups}\ncores = {cores}\n{list}\
+             [timing]\npreset = \"{timing}\"\ndisk_stall_ms = 60000\n{more}\n{log}"
+        );
+        std::fs::write(&node.config, text).unwrap();
     }
 
     /// A running cluster: fully connected, at the highest level, with its catalog, and with a leader for every group.
-    pub(crate) fn start(shape: Shape) -> Cluster {
+    pub fn start(shape: Shape) -> Cluster {
         let mut cluster = Cluster::prepare(shape);
         cluster.nodes.iter_mut().for_each(|node| node.spawn(true));
         cluster.nodes.iter_mut().for_each(Node::wait_ready);
@@ -347,26 +296,26 @@ impl Cluster {
     }
 
     /// The number of groups led by reachable nodes.
-    pub(crate) fn leaders(&self) -> u64 {
+    pub fn leaders(&self) -> u64 {
         self.nodes.iter().filter(|node| node.process.is_some()).filter_map(|node| node.count("leaders")).sum()
     }
 
-    pub(crate) fn wait_for_leaders(&self) {
+    pub fn wait_for_leaders(&self) {
         wait_for("a leader of every group", || (self.leaders() == self.shape.groups).then_some(()));
     }
 
     /// Where clients find the nodes.
-    pub(crate) fn addresses(&self) -> Addresses {
+    pub fn addresses(&self) -> Addresses {
         Addresses(self.nodes.iter().map(|node| format!("redis://{}", node.clients)).collect())
     }
 
     /// A cluster client for idempotent commands, which retries through elections.
-    pub(crate) fn client(&self) -> RetryingClient {
+    pub fn client(&self) -> RetryingClient {
         RetryingClient::new(&self.addresses())
     }
 
     /// This node's digest of each group.
-    pub(crate) fn digests(&self, node: usize) -> Vec<String> {
+    pub fn digests(&self, node: usize) -> Vec<String> {
         let mut connection = self.nodes[node].connect().unwrap();
         let mut digest = |group: u64| {
             retry("a digest", || {
@@ -377,12 +326,12 @@ impl Cluster {
     }
 
     /// Waits until all nodes have the same state.
-    pub(crate) fn wait_for_equal_digests(&self) {
+    pub fn wait_for_equal_digests(&self) {
         self.wait_for_equal_digests_of(&(0..self.nodes.len()).collect::<Vec<_>>());
     }
 
     /// Waits until the given nodes have the same state.
-    pub(crate) fn wait_for_equal_digests_of(&self, nodes: &[usize]) {
+    pub fn wait_for_equal_digests_of(&self, nodes: &[usize]) {
         wait_for("equal digests on all nodes", || {
             let first = self.digests(nodes[0]);
             nodes[1..].iter().all(|node| self.digests(*node) == first).then_some(())
@@ -390,51 +339,28 @@ impl Cluster {
     }
 }
 
-/// The client addresses of a cluster.
-#[derive(Clone, Debug)]
-pub(crate) struct Addresses(pub(crate) Vec<String>);
-
-impl Addresses {
-    /// A client that knows the whole cluster, as applications use it.
-    pub(crate) fn client(&self) -> redis::cluster::ClusterConnection {
-        let client = redis::cluster::ClusterClientBuilder::new(self.0.clone())
-            .connection_timeout(Duration::from_secs(2))
-            .response_timeout(Duration::from_secs(8))
-            // By default the backoff doubles up to eleven minutes.
-            .max_retry_wait(2_000)
-            .build()
-            .unwrap();
-        wait_for("a connection to the cluster", || client.get_connection().ok())
-    }
+fn address_keys(Node { clients, peers, .. }: &Node) -> String {
+    format!("clients = \"{clients}\"\npeers = \"{peers}\"\n")
 }
 
-fn node_entry(id: u32, (clients, peers): (u16, u16)) -> String {
-    format!("[[nodes]]\nid = {id}\nclients = \"127.0.0.1:{clients}\"\npeers = \"127.0.0.1:{peers}\"\n")
-}
-
-/// Other tests share the disk, so a slow write must not cost a node its leaders. Small segments spare it the zeros that
-/// fill each new one.
-fn node_file(cluster: u64, id: u32, shape: &Shape, list: &str) -> String {
-    let Shape { groups, cores, timing, more, .. } = shape;
-    let log = if more.contains("[log]") { "" } else { "[log]\nsegment_bytes = \"4 MiB\"\n" };
-    format!(
-        "cluster = {cluster}\nnode = {id}\ndirectory = \"node-{id}\"\ngroups = {groups}\ncores = {cores}\n{list}\
-         [timing]\npreset = \"{timing}\"\ndisk_stall_ms = 60000\n{more}\n{log}"
-    )
+/// The `logdrive` binary. Cargo names it; a test program that is run directly finds it in the folder above its own.
+fn program() -> PathBuf {
+    let beside = || std::env::current_exe().unwrap().with_file_name("../logdrive");
+    std::env::var_os("CARGO_BIN_EXE_logdrive").map_or_else(beside, PathBuf::from)
 }
 
 /// Runs the binary to completion.
-pub(crate) fn logdrive(arguments: &[&str]) -> std::process::Output {
-    Command::new(env!("CARGO_BIN_EXE_logdrive")).args(arguments).env("NO_COLOR", "1").output().unwrap()
+pub fn logdrive(arguments: &[&str]) -> std::process::Output {
+    Command::new(program()).args(arguments).env("NO_COLOR", "1").output().unwrap()
 }
 
 /// As text.
-pub(crate) fn text(bytes: &[u8]) -> String {
+pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// Replaces a text in a file.
-pub(crate) fn edit(path: &Path, from: &str, to: &str) {
+pub fn edit(path: &Path, from: &str, to: &str) {
     let old = std::fs::read_to_string(path).unwrap();
     assert!(old.contains(from), "{from} is not in {}", path.display());
     std::fs::write(path, old.replace(from, to)).unwrap();

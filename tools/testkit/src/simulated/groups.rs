@@ -4,7 +4,7 @@ use logdrive::api::{Error, GroupOperation, ReadPolicy, Retry};
 use logdrive::core::{Event, GroupStatus, LEVEL_WITH_GROUPS, Slot};
 use logdrive_shard::{GroupId, Intent, Moment, NodeId};
 
-use super::{Answer, Cluster, Setup, ms};
+use super::{Answer, Cluster, Setup, TestCore, ms};
 
 /// One configured group on the first three nodes, and support for more.
 pub fn dynamic(nodes: u32) -> Setup {
@@ -25,6 +25,11 @@ pub fn split(child: u64, key: u8) -> GroupOperation {
 
 pub fn by_id(group: u64) -> Slot {
     Slot::by_id(GroupId(group))
+}
+
+/// The slot of a group, if the core has a replica of it.
+pub fn replica_slot(core: &TestCore, group: u64) -> Option<Slot> {
+    core.resolve(by_id(group)).filter(|slot| core.replica(*slot).0.is_some())
 }
 
 impl Cluster {
@@ -97,17 +102,20 @@ impl Cluster {
         answer.result.map(|_| u64::from_le_bytes(answer.reply.try_into().unwrap()))
     }
 
+    /// The core of a running node.
+    pub fn running_core(&self, node: u32) -> Option<&TestCore> {
+        self.nodes[node as usize - 1].core.as_ref()
+    }
+
     /// The status of a node's replica, if it runs and has one.
     pub fn replica_status(&self, node: u32, group: u64) -> Option<GroupStatus> {
-        let core = self.nodes[node as usize - 1].core.as_ref()?;
-        core.resolve(by_id(group))
-            .filter(|slot| core.replica(*slot).0.is_some())
-            .map(|slot| core.group_status(slot))
+        let core = self.running_core(node)?;
+        Some(core.group_status(replica_slot(core, group)?))
     }
 
     /// Whether a node's replica has stopped because its state machine panicked.
     pub fn has_stopped(&self, node: u32, group: u64) -> bool {
-        let core = self.nodes[node as usize - 1].core.as_ref().unwrap();
+        let core = self.running_core(node).unwrap();
         core.apply_failure(core.resolve(by_id(group)).unwrap()).is_some()
     }
 

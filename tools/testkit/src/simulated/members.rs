@@ -1,11 +1,10 @@
 //! Changing the members of groups of a [`Cluster`].
-#![allow(dead_code, unreachable_pub)]
 
 use logdrive::api::Retry;
 use logdrive::core::Event;
 use logdrive_shard::{LogIndex, MembershipChange};
 
-use crate::common::{Cluster, ms};
+use super::{Cluster, ms};
 
 impl Cluster {
     /// Requests a membership change at a node and returns the request's token.

@@ -1,22 +1,23 @@
 //! A small cluster of [`Core`]s in one thread: simulated disks, a network of delayed frames, a clock that jumps to the next
 //! event. The same calls give the same run.
-#![allow(dead_code, unreachable_pub)]
 
 pub mod counters;
 pub mod groups;
 mod journal;
-pub mod members;
+mod members;
 mod network;
+mod on_disk;
 mod setup;
 pub mod store;
 mod test_core;
+mod turns;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use logdrive::api::{Completions, Error, ReadPolicy};
+use logdrive::api::{Error, ReadPolicy};
 use logdrive::core::{
     Core, CoreId, CoreOptions, Disks, ErasedDisk, ErasedMachine, Event, Fatal, GroupSetup, PortId, Slot,
 };
@@ -56,6 +57,23 @@ pub struct Node {
     pub timed: Option<Timed>,
 }
 
+impl Node {
+    /// Begins a start. With [`Node::run`], it lets a test open a core with a state machine of its own.
+    pub fn open_disks(&mut self) -> Disks<ErasedDisk> {
+        assert!(self.core.is_none(), "the node runs already");
+        self.boot += 1;
+        let open = |platter: &SimPlatter| ErasedDisk::new(platter.open().expect("the disk opens"));
+        Disks { log: open(&self.platter), snapshots: open(&self.snapshots) }
+    }
+
+    /// Completes a start.
+    pub fn run(&mut self, mut core: TestCore) {
+        self.port = core.add_port();
+        self.core = Some(core);
+        self.dirty = true;
+    }
+}
+
 /// The recorded snapshot slices, and the clock that times them.
 pub struct Timed {
     clock: Rc<Cell<u64>>,
@@ -88,7 +106,8 @@ pub struct Cluster {
     held: BTreeSet<(u32, u32)>,
     connections: BTreeMap<(u32, u32), u64>,
     next_connection: u64,
-    next_token: u64,
+    /// The token of the latest request.
+    pub last_token: u64,
     /// Directions whose frames stay with the sender: its socket is full.
     pub stuffed: BTreeSet<(u32, u32)>,
     /// Drops, replaces or duplicates frames as they are sent.
@@ -150,7 +169,7 @@ impl Cluster {
             held: BTreeSet::new(),
             connections: BTreeMap::new(),
             next_connection: 1,
-            next_token: 1,
+            last_token: 1,
             stuffed: BTreeSet::new(),
             tamper: None,
             clocks: BTreeMap::new(),
@@ -177,6 +196,10 @@ impl Cluster {
     /// Starts a node from its disks and connects it to all running nodes.
     pub fn start(&mut self, node: u32) {
         self.start_alone(node);
+        self.connect_to_all(node);
+    }
+
+    pub fn connect_to_all(&mut self, node: u32) {
         for other in self.running() {
             if other != node {
                 self.connect(node, other);
@@ -184,9 +207,8 @@ impl Cluster {
         }
     }
 
-    /// Starts a node without connecting it.
-    pub fn start_alone(&mut self, node: u32) {
-        let refuses = self.setup.refuses;
+    /// The options for a node's next start.
+    pub fn core_options(&self, node: u32) -> CoreOptions {
         let founders = if self.setup.founders == 0 { self.setup.nodes } else { self.setup.founders };
         let voters: Vec<NodeId> = (1..=founders).filter(|_| node <= founders).map(NodeId).collect();
         let preferred = |group: u64| match self.setup.preferred && node <= founders {
@@ -198,7 +220,7 @@ impl Cluster {
             founders: voters.clone(),
             preferred_leader: preferred(group),
         });
-        let options = CoreOptions {
+        CoreOptions {
             node: NodeId(node),
             core: CoreId(0),
             cluster: 7,
@@ -206,15 +228,17 @@ impl Cluster {
             seed: self.setup.seed * 77 + u64::from(node) + self.now,
             groups: groups.collect(),
             settings: self.setup.settings.clone(),
-        };
+        }
+    }
+
+    /// Starts a node without connecting it.
+    pub fn start_alone(&mut self, node: u32) {
+        let (options, refuses) = (self.core_options(node), self.setup.refuses);
         let (is_dynamic, on_disk) = (self.setup.is_dynamic, self.setup.on_disk.clone());
         let (latency, level) = (self.setup.disk_latency.clone(), self.setup.level);
         let (now, panics_at, keeps) = (self.now, self.setup.panics_at, self.setup.keeps);
         let this = self.node(node);
-        assert!(this.core.is_none(), "node {node} runs already");
-        this.boot += 1;
-        let open = |platter: &SimPlatter| ErasedDisk::new(platter.open().expect("the disk opens"));
-        let disks = Disks { log: open(&this.platter), snapshots: open(&this.snapshots) };
+        let disks = this.open_disks();
         this.told.clear();
         let mut tell = |done, total| this.told.push((done, total));
         let panics_at = panics_at.map(<[u8]>::to_vec);
@@ -238,9 +262,7 @@ impl Cluster {
         core.log_disk().set_latency(latency.clone());
         core.snapshots_disk().advance(now);
         core.snapshots_disk().set_latency(latency);
-        this.port = core.add_port();
-        this.core = Some(core);
-        this.dirty = true;
+        this.run(core);
     }
 
     /// `kill -9`: the process is gone, its connections break.
@@ -265,8 +287,8 @@ impl Cluster {
     // -- clients ------------------------------------------------------------------------------------------------------
 
     pub fn token(&mut self) -> u64 {
-        self.next_token += 1;
-        self.next_token
+        self.last_token += 1;
+        self.last_token
     }
 
     pub fn slot(group: u64) -> Slot {
@@ -398,181 +420,6 @@ impl Cluster {
                 assert_eq!(self.core(node).journal().entries[slot], first, "group {group} on node {node}");
             }
         }
-    }
-
-    /// Runs all events of the next instant. If that is after `end`, stops the clock at `end` and returns
-    /// false.
-    pub fn advance(&mut self, end: u64) -> bool {
-        let at = self.next_event().max(self.now);
-        if at > end {
-            self.now = end;
-            return false;
-        }
-        self.now = at;
-        self.deliver();
-        for node in self.running() {
-            self.turn(node);
-        }
-        true
-    }
-
-    fn next_event(&self) -> u64 {
-        let mut next = u64::MAX;
-        for node in &self.nodes {
-            let Some(core) = &node.core else { continue };
-            if node.dirty {
-                return self.now;
-            }
-            next = next.min(core.next_deadline().0).min(node.disk_due.unwrap_or(u64::MAX));
-            next = next.min(node.snapshot_due.unwrap_or(u64::MAX));
-            next = next.min(node.workers.as_ref().map_or(u64::MAX, SimWorkers::next_due));
-        }
-        for (direction, wire) in &self.wires {
-            if let Some((at, _)) = wire.front()
-                && !self.held.contains(direction)
-            {
-                next = next.min(*at);
-            }
-        }
-        next
-    }
-
-    fn deliver(&mut self) {
-        let directions: Vec<(u32, u32)> = self.wires.keys().copied().collect();
-        for (from, to) in directions {
-            if self.held.contains(&(from, to)) {
-                continue;
-            }
-            while let Some(wire) = self.wires.get_mut(&(from, to))
-                && wire.front().is_some_and(|packet| packet.0 <= self.now)
-            {
-                let Some((_, packet)) = wire.pop_front() else { break };
-                assert_eq!(packet.from, from);
-                if self.connections.get(&Cluster::pair(from, to)) == Some(&packet.connection) {
-                    self.receive(to, from, &packet.bytes, self.now);
-                }
-            }
-        }
-    }
-
-    /// Gives a node an immediate turn.
-    pub fn wake(&mut self, node: u32) {
-        self.node(node).dirty = true;
-    }
-
-    /// Hands a frame to a node as if it read its clock at `now`.
-    pub fn receive(&mut self, node: u32, from: u32, bytes: &[u8], now: u64) {
-        let link = self.link(node, from);
-        self.core(node).handle(Moment(now), Event::Frame { link, bytes }).expect("the frame is valid");
-        self.node(node).dirty = true;
-    }
-
-    /// One turn of a node, if it has anything to do.
-    pub fn turn(&mut self, node: u32) {
-        self.run_workers(node);
-        let now = self.now;
-        let time = self.clocks.get(&node).map(|ahead| (BEGINNING + now / MS).saturating_add_signed(*ahead));
-        let this = self.node(node);
-        let Some(core) = this.core.as_mut() else { return };
-        if let Some(time) = time {
-            core.set_clock(Moment(now), time);
-        }
-        let disk_is_due = [this.disk_due, this.snapshot_due].into_iter().flatten().any(|due| due <= now);
-        if !this.dirty && !disk_is_due && core.next_deadline().0 > now {
-            return;
-        }
-        this.dirty = false;
-        core.log_disk().advance(now);
-        if this.snapshot_due.is_some_and(|due| due <= now) {
-            core.snapshots_disk().advance(now);
-        }
-        let looks = this.timed.as_ref().map(|timed| timed.clock.get());
-        if let Err(fatal) = core.turn(Moment(now)) {
-            this.fatal = Some(fatal);
-            self.kill(node);
-            return;
-        }
-        assert_eq!(looks, this.timed.as_ref().map(|timed| timed.clock.get()), "a slice within a turn");
-        this.disk_due = core.log_disk().next_due();
-        this.snapshot_due = core.snapshots_disk().next_due();
-        this.workers.iter_mut().for_each(|workers| workers.collect(now, core));
-        let frames = self.collect(node);
-        self.slice(node, frames);
-    }
-
-    /// Starts timing a node's snapshot slices with a clock that advances by `step` on every read.
-    pub fn time_slices(&mut self, node: u32, step: Duration) {
-        let clock = Rc::new(Cell::new(self.now));
-        let (reads, step) = (Rc::clone(&clock), step.as_nanos() as u64);
-        self.core(node).time_slices(move || {
-            reads.set(reads.get() + step);
-            Moment(reads.get())
-        });
-        self.node(node).timed = Some(Timed { clock, slices: Vec::new(), is_busy: false });
-    }
-
-    /// Like [`Cluster::time_slices`], but the core always appears busy.
-    pub fn time_slices_when_busy(&mut self, node: u32, step: Duration) {
-        self.time_slices(node, step);
-        self.node(node).timed.as_mut().expect("it was just made").is_busy = true;
-    }
-
-    /// A slice between turns, if one is due.
-    fn slice(&mut self, node: u32, frames: usize) {
-        let now = self.now;
-        let this = self.node(node);
-        let (Some(core), Some(timed)) = (this.core.as_mut(), this.timed.as_mut()) else { return };
-        if timed.is_busy {
-            core.handle(Moment(now), Event::Disk).expect("only frames are refused");
-        }
-        if core.wants_slice(Moment(now)) {
-            timed.clock.set(now);
-            core.work_on_snapshots(Moment(now));
-            timed.slices.push(Slice { at: now, took: timed.clock.get() - now, frames });
-            this.disk_due = core.log_disk().next_due();
-            this.snapshot_due = core.snapshots_disk().next_due();
-        }
-    }
-
-    /// Collects a node's frames and answers. Returns the number of frames.
-    fn collect(&mut self, node: u32) -> usize {
-        let mut taken = 0;
-        let this = self.node(node);
-        let Some(core) = this.core.as_mut() else { return taken };
-        let (mut ports, mut links, mut answers) = (Vec::new(), Vec::new(), Completions::default());
-        core.ports_with_answers(&mut ports);
-        for port in ports {
-            core.take_answers(port, &mut answers);
-            for (completion, reply) in answers.iter() {
-                let answer = Answer { result: completion.result, reply: reply.to_vec() };
-                let twice = this.answers.insert(completion.token, answer);
-                assert!(twice.is_none(), "token {} was answered twice", completion.token);
-            }
-            answers.clear();
-        }
-        core.links_with_frames(&mut links);
-        for other in 1..=self.setup.nodes {
-            let Some(&connection) = self.connections.get(&Cluster::pair(node, other)) else { continue };
-            if other == node || self.stuffed.contains(&(node, other)) {
-                continue;
-            }
-            let link = self.link(node, other);
-            let mut bytes = Vec::new();
-            while links.contains(&link) && self.core(node).take_frames(link, &mut bytes) {
-                let bytes = std::mem::take(&mut bytes);
-                taken += 1;
-                let delay = self.delay.get(&(node, other)).copied().unwrap_or(Duration::from_micros(200));
-                let wire = self.wires.entry((node, other)).or_default();
-                let at = self.now + delay.as_nanos() as u64;
-                let at = wire.back().map_or(at, |last| last.0.max(at));
-                let frames = match &mut self.tamper {
-                    Some(tamper) => tamper(self.now, (node, other), bytes),
-                    None => vec![bytes],
-                };
-                wire.extend(frames.into_iter().map(|bytes| (at, Packet { from: node, connection, bytes })));
-            }
-        }
-        taken
     }
 }
 
