@@ -1,1 +1,5 @@
-../build.rs
+//! Embeds the source commit.
+
+fn main() {
+    logdrive_support::commit::embed();
+}
