@@ -312,7 +312,7 @@ impl<D: Disk> Wal<D> {
     fn admit_to_reserve(&mut self, stream: StreamSlot, payload_bytes: usize) -> Result<(), AppendError> {
         let too_large = payload_bytes > self.options.payload_bytes_max as usize;
         let bytes = (payload_bytes + RECORD_OVERHEAD_MAX) as u64;
-        if too_large || (bytes > self.reserve_room && !self.admit_repair(stream, bytes)) {
+        if too_large || (bytes > self.reserve_room && !self.admit_discard(stream, bytes)) {
             return Err(self.refuse(payload_bytes as u64, false));
         }
         Ok(())

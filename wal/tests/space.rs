@@ -507,29 +507,35 @@ fn verdicts_of_a_full_log_are_written_before_there_is_room_for_votes() {
     }
 }
 
+/// Stream 1 has three entries, of which the last is damaged. Stream 2 has a state.
+fn log_with_lost_third_entry(options: &Options) -> (Wal<SimDisk>, SimPlatter) {
+    let (mut wal, platter) = new_log(options.clone());
+    let slot = wal.stream(StreamId(1));
+    for index in 1..=3 {
+        wal.append(slot, header(index), &payload(1, index, 500)).unwrap();
+        settle(&mut wal, &mut 0);
+    }
+    let hot = wal.stream(StreamId(2));
+    for _ in 0..3 {
+        wal.put_state(hot, b"vote").unwrap();
+        settle(&mut wal, &mut 0);
+    }
+    drop(wal.into_disk().power_loss());
+    let (name, offset, _) = &batches(&platter)[2];
+    platter.overwrite(name, *offset, &[0x55; 4096]);
+    let mut told = Told::default();
+    let wal = Wal::open(platter.open().unwrap(), options.clone(), 0, &mut told).unwrap();
+    assert_eq!(told.damaged, [(1, 3, 3)]);
+    (wal, platter)
+}
+
 /// A lost entry cannot be moved. If it pins the oldest segment and votes have used up their room, the owner
 /// must still be able to store a new term and the leader's copy. Nothing else would free space.
 #[test]
 fn a_lost_entry_in_the_oldest_segment_of_a_full_log_can_be_replaced() {
     for (lives, keeps_format) in (1..=8).flat_map(|lives| [(lives, false), (lives, true)]) {
         let options = Options { budget_bytes: 6 * (64 << 10), ..small() };
-        let (mut wal, platter) = new_log(options.clone());
-        let slot = wal.stream(StreamId(1));
-        for index in 1..=3 {
-            wal.append(slot, header(index), &payload(1, index, 500)).unwrap();
-            settle(&mut wal, &mut 0);
-        }
-        let hot = wal.stream(StreamId(2));
-        for _ in 0..3 {
-            wal.put_state(hot, b"vote").unwrap();
-            settle(&mut wal, &mut 0);
-        }
-        drop(wal.into_disk().power_loss());
-        let (name, offset, _) = &batches(&platter)[2];
-        platter.overwrite(name, *offset, &[0x55; 4096]);
-        let mut told = Told::default();
-        let mut wal = Wal::open(platter.open().unwrap(), options.clone(), 0, &mut told).unwrap();
-        assert_eq!(told.damaged, [(1, 3, 3)]);
+        let (mut wal, platter) = log_with_lost_third_entry(&options);
         // The clock is stopped, so reclaim does not run.
         for life in 0..lives {
             if life > 0 {
@@ -555,4 +561,25 @@ fn a_lost_entry_in_the_oldest_segment_of_a_full_log_can_be_replaced() {
         (0..200).for_each(|_| turn(&mut wal, &mut now));
         assert!(wal.admit(4000).is_ok(), "{what}: {:?}, {:?}", wal.space(), wal.stats());
     }
+}
+
+/// In the first release's format, a stream with a repaired entry cannot be moved either.
+#[test]
+fn repaired_entry_that_pins_a_full_log_can_be_compacted() {
+    let options = Options { budget_bytes: 6 * (64 << 10), ..small() };
+    let (mut wal, _) = log_with_lost_third_entry(&options);
+    wal.keep_format_of_first_release(true);
+    let (slot, hot, mut now) = (wal.stream(StreamId(1)), wal.stream(StreamId(2)), 0);
+    wal.repair(slot, header(3), &payload(1, 3, 500)).unwrap();
+    while wal.put_state(hot, b"vote").is_ok() {
+        settle(&mut wal, &mut now);
+    }
+    (0..200).for_each(|_| turn(&mut wal, &mut now));
+    assert!(wal.admit(4000).is_err() && wal.put_state(hot, b"vote").is_err(), "the entry holds the log");
+    assert!(!wal.admit_repair(slot, 564), "appends would take the room of the compaction");
+
+    wal.put_state(slot, b"after a snapshot").unwrap();
+    wal.compact(slot, 3).unwrap();
+    (0..200).for_each(|_| turn(&mut wal, &mut now));
+    assert!(wal.admit(4000).is_ok(), "{:?}, {:?}", wal.space(), wal.stats());
 }

@@ -117,10 +117,10 @@ impl<D: Disk> Log<D> {
         self.make_room_to_move(self.streams[slot as usize], 0)
     }
 
-    /// Whether there is room for the records that end a stream, and for `more` bytes. A damaged one may use the room for repairs.
+    /// Whether there is room for the records that end a stream, and for `more` bytes. One that the log cannot move may use reclaim's room.
     pub(super) fn make_room_to_move(&mut self, stream: StreamSlot, more: u64) -> bool {
         let bytes = MOVE_RECORDS * self.state_record_bytes + more;
-        self.wal.has_reserve_room(bytes) || self.wal.admit_repair(stream, bytes)
+        self.wal.has_reserve_room(bytes) || self.wal.admit_discard(stream, bytes)
     }
 
     fn log_error(&self, error: &AppendError) -> Error {

@@ -284,7 +284,19 @@ impl<D: Disk> Wal<D> {
     /// the owner repairs, replaces or compacts it.
     #[cold]
     pub fn admit_repair(&mut self, stream: StreamSlot, bytes: u64) -> bool {
-        if !self.losses.is_open(stream) || matches!(self.health, Health::Poisoned(_)) {
+        self.losses.is_open(stream) && self.lend_reclaim_room(stream, bytes)
+    }
+
+    /// Like [`Wal::admit_repair`], for the states and compactions that let the owner discard a stream's entries.
+    /// They are also admitted for an intact stream that the log cannot move.
+    #[cold]
+    #[doc(hidden)]
+    pub fn admit_discard(&mut self, stream: StreamSlot, bytes: u64) -> bool {
+        (self.losses.is_open(stream) || self.is_unmovable(stream)) && self.lend_reclaim_room(stream, bytes)
+    }
+
+    fn lend_reclaim_room(&mut self, stream: StreamSlot, bytes: u64) -> bool {
+        if matches!(self.health, Health::Poisoned(_)) {
             return false;
         }
         let is_needed = self.segments.front().is_some_and(|oldest| self.pins(stream, oldest.end));

@@ -35,6 +35,11 @@ impl<D: Disk> Wal<D> {
         self.reclaim.moves_whole_only = keeps;
     }
 
+    /// Whether a stream can be moved only in parts, and the format forbids that.
+    pub(in crate::wal) fn is_unmovable(&self, stream: StreamSlot) -> bool {
+        self.reclaim.moves_whole_only && !self.may_rewrite(stream, self.index.stream(stream).bytes)
+    }
+
     /// Starts moving a stream's entries before `limit`. Fails if a trim record cannot list another stream, or
     /// if the first release's format must be kept.
     pub(super) fn begin_relocation(&mut self, stream: StreamSlot, limit: Lsn) -> bool {
