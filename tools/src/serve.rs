@@ -40,6 +40,9 @@ const SEGMENT_STEP: u64 = 1 << 20;
 const OPEN_FILES_BASE: u64 = 64;
 const OPEN_FILES_OF_CORE: u64 = 64;
 
+/// A node should have this much memory for each core, and once more for itself.
+const MEMORY_STEP_BYTES: u64 = 128 << 20;
+
 /// A smaller log is recovered too quickly for progress reports to be useful.
 const PROGRESS_BYTES_MIN: u64 = 256 << 20;
 
@@ -81,6 +84,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         return Ok(Exit::Done);
     }
     crate::start_tracing();
+    warn_of_little_memory(&config);
     config.engine.bootstrap = args.bootstrap;
     config.engine.join = args.join;
     set_budget(&mut config);
@@ -257,6 +261,20 @@ fn set_memory(config: &mut NodeConfig) {
         *limit = memory::available_bytes().map_or(0, |bytes| bytes / 4 * 3);
     }
     logdrive_tools::shortage::limit_memory(*limit);
+}
+
+/// The smallest budgets for clients and scripts do not shrink with the limit, and a write on disk may load a whole collection.
+fn warn_of_little_memory(config: &NodeConfig) {
+    let memory_bytes_max = config.resources.memory_bytes_max;
+    let store = if config.store.engine == StoreEngine::Disk { config.store.options.memory_bytes } else { 0 };
+    let wanted_bytes = store + (u64::from(config.engine.cores) + 1) * MEMORY_STEP_BYTES;
+    if (1..wanted_bytes).contains(&memory_bytes_max) {
+        tracing::warn!(
+            memory_bytes_max,
+            wanted_bytes,
+            "clients.memory_bytes_max is so low that large requests can exceed it by more than 15 %: raise it, or use fewer cores"
+        );
+    }
 }
 
 /// Each log segment and each client takes a file descriptor. A log that cannot open its next segment stops all writes, so clients

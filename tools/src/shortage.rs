@@ -11,8 +11,13 @@ pub fn limit_memory(bytes: u64) {
     MEMORY_BYTES_MAX.store(if bytes == 0 { u64::MAX } else { bytes }, Ordering::Relaxed);
 }
 
+/// `u64::MAX` if there is no limit.
+pub(crate) fn memory_bytes_max() -> u64 {
+    MEMORY_BYTES_MAX.load(Ordering::Relaxed)
+}
+
 pub(crate) fn current() -> Option<Shortage> {
-    let limit = MEMORY_BYTES_MAX.load(Ordering::Relaxed);
+    let limit = memory_bytes_max();
     if limit < u64::MAX && crate::memory::used_bytes() > limit {
         return Some(Shortage::Memory);
     }

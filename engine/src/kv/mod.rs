@@ -65,6 +65,7 @@ pub use growth::Growth;
 pub use load::KvLoading;
 pub use machine::KvMachine;
 pub use operations::{OBJECT_BYTES_MAX, Operation};
+pub use pack::with_load_limit;
 pub use query::{AnyQuery, AnyQueryView};
 pub use reply::{Failure, Reply, Scanned, Values};
 pub use reply_limit::{Oversized, with_reply_limit};

@@ -23,6 +23,7 @@ use std::rc::Rc;
 
 pub(super) use self::pages::{Root, page_key};
 use self::parts::{Part, Parts};
+pub use self::source::with_load_limit;
 pub(super) use self::source::{Damaged, reading_from, unless_read_fails};
 
 /// A part that grows beyond this is split, unless it is a single item.

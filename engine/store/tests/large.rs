@@ -1,9 +1,14 @@
 //! Large collections and many expiry times: a command costs what it touches.
 
+use logdrive::api::{ApplyEntry, Replies, StateMachine};
 use logdrive::kv::stored::StoredGroup;
-use logdrive::kv::{AnyCommand, AnyQuery, Command, Draft, ExpireIf, Expiry, Operation, Query};
+use logdrive::kv::{
+    AnyCommand, AnyQuery, Command, Draft, ExpireIf, Expiry, Operation, Query, with_load_limit,
+};
 use logdrive::node::LEVEL_WITH_LIMITS;
+use logdrive::{GroupId, LogIndex};
 
+use crate::heap::peak_of;
 use crate::pair::Pair;
 use crate::requests::{Random, call, encode, request, set};
 
@@ -67,6 +72,41 @@ fn point_commands_touch_few_bytes_at_any_size() {
     }
     pair.tidy();
     assert_eq!((pair.rows.rows.borrow().len(), pair.stored.bytes()), (1, 0));
+}
+
+#[test]
+fn load_limit_stops_long_reads_and_spares_point_reads() {
+    let mut pair = Pair::new();
+    fill(&mut pair, 0..50_000, |n| format!("member-{n}"));
+    let mut is_refused = |may_exceed: fn() -> bool, operation, arguments: &[&[u8]]| {
+        let request = request(AnyQuery::Call { operation, arguments });
+        pair.reopen();
+        let read = || pair.stored.query_at(&pair.rows, 0, &request, &mut Vec::new());
+        let (result, is_refused) = with_load_limit(100_000, may_exceed, read);
+        assert_eq!(result.is_err(), is_refused);
+        is_refused
+    };
+    assert!(is_refused(|| false, Operation::SInterCard, &[b"2", b"s", b"s"]));
+    assert!(is_refused(|| false, Operation::LPos, &[b"l", b"absent"]));
+    assert!(!is_refused(|| true, Operation::LPos, &[b"l", b"absent"]));
+    assert!(!is_refused(|| false, Operation::HGet, &[b"h", b"member-40000"]));
+}
+
+#[test]
+fn lrem_of_many_elements_needs_no_second_list() {
+    let mut pair = Pair::new();
+    let elements = [&b"a"[..], b"b"].into_iter().cycle().take(50_000);
+    let push = call(Operation::RPush, &[&b"l"[..]].into_iter().chain(elements).collect::<Vec<_>>());
+    pair.apply(vec![push; 8]);
+    for line in
+        ["lrem l -70 a", "lrem l 70 b", "lrem l -64 b", "lrem l 3 a", "lrange l 0 200", "lrange l -200 -1"]
+    {
+        run(&mut pair, line);
+    }
+    let payload = call(Operation::LRem, &[b"l", b"-100", b"a"]);
+    let entry = ApplyEntry { slot: 0, group: GroupId(1), index: LogIndex(99), payload: &payload };
+    let peak = peak_of(|| pair.memory.apply(&[entry], &mut Replies::default()));
+    assert!(peak < 400_000, "{peak} bytes for a list of 1,200,000");
 }
 
 /// Two members fill a part, so the trees have three levels. Some names differ only after the part that links hold.

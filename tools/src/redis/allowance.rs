@@ -1,10 +1,12 @@
 //! How large a read's reply may be. The frontend puts an allowance in front of each query. If the reply would be larger, the state
 //! machine returns only its size, and the frontend asks again when it has the memory. Neither message leaves the process.
 
+use std::cell::RefCell;
 use std::sync::{Condvar, Mutex, PoisonError};
 
+use logdrive::api::DiskResult;
 use logdrive::kv::{AnyCommandView, AnyQueryView, CommandView, KEY_BYTES_MAX, OBJECT_BYTES_MAX};
-use logdrive::kv::{Operation, QueryView, Strings, with_reply_limit};
+use logdrive::kv::{Operation, QueryView, Strings, with_load_limit, with_reply_limit};
 
 use super::resp::request::decimal;
 
@@ -67,6 +69,29 @@ impl Allowance {
             put_pair(reply, bytes_min as u32, bytes_likely as u32);
         }
         result
+    }
+
+    /// Like [`Allowance::enforce`], for a store on disk. A query that would load more than the whole workspace counts as too large
+    /// for the node.
+    pub(crate) fn enforce_on_disk(
+        allowance: Option<Allowance>,
+        reply: &mut Vec<u8>,
+        query: impl FnOnce(&mut Vec<u8>) -> DiskResult<bool>,
+    ) -> DiskResult<bool> {
+        let (start, bytes_max) = (reply.len(), allowance.map_or(u64::MAX, Allowance::workspace_bytes));
+        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
+        let (result, is_refused) =
+            with_load_limit(bytes_max, || false, || Allowance::enforce(allowance, reply, query));
+        if !is_refused {
+            return result;
+        }
+        reply.truncate(start);
+        put_pair(reply, u32::MAX, u32::MAX);
+        Ok(false)
+    }
+
+    fn workspace_bytes(self) -> u64 {
+        u64::from(self.workspace_mib) << 20
     }
 }
 
@@ -142,9 +167,35 @@ fn call_bytes_max(operation: Operation, arguments: Strings<'_>, element_bytes_ma
     elements.saturating_mul(element_bytes_max).min(OBJECT_BYTES_MAX as u64)
 }
 
-/// The memory that reads of a store on disk are working in. Each core has many workers, which could all load large keys at once.
-static WORKSPACE: Mutex<u64> = Mutex::new(0);
-static WORKSPACE_FREED: Condvar = Condvar::new();
+/// The memory that commands on a store on disk are working in. Each core has many workers, which could all load large keys at once.
+struct Pool {
+    used: Mutex<u64>,
+    freed: Condvar,
+}
+
+static READS: Pool = Pool::new();
+/// Separate, so that reads cannot keep an entry waiting.
+static WRITES: Pool = Pool::new();
+
+impl Pool {
+    const fn new() -> Pool {
+        Pool { used: Mutex::new(0), freed: Condvar::new() }
+    }
+
+    /// Blocks until `bytes` fit into `size`, or nothing else is in the pool.
+    fn take(&'static self, size: u64, bytes: u64) -> Workspace {
+        // No code panics while holding this lock.
+        let used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let used = self.freed.wait_while(used, |used| *used > 0 && *used + bytes > size);
+        *used.unwrap_or_else(PoisonError::into_inner) += bytes;
+        Workspace { pool: self, bytes }
+    }
+}
+
+/// A write that loads more than this is assumed to rewrite a collection of the largest size.
+const UNCOUNTED_WRITE_BYTES: usize = 4 << 20;
+/// Such writes may work in `memory_bytes_max` divided by this.
+const WRITES_DIVISOR: u64 = 10;
 
 /// A read that needs no more than this share of the workspace is not counted.
 const UNCOUNTED_SHARE: u64 = 64;
@@ -153,20 +204,36 @@ const UNCOUNTED_SHARE: u64 = 64;
 const ELEMENT_BYTES: u64 = 1 << 20;
 
 /// A part of the workspace, returned on drop.
-pub(crate) struct Workspace(u64);
+pub(crate) struct Workspace {
+    pool: &'static Pool,
+    bytes: u64,
+}
 
 impl Workspace {
     /// Blocks until `bytes` fit, or nothing else is in the workspace.
     pub(crate) fn take(allowance: Allowance, bytes: u64) -> Option<Workspace> {
-        let size = u64::from(allowance.workspace_mib) << 20;
-        if bytes <= size / UNCOUNTED_SHARE {
-            return None;
+        let size = allowance.workspace_bytes();
+        (bytes > size / UNCOUNTED_SHARE).then(|| READS.take(size, bytes))
+    }
+
+    /// Runs `apply`. Its entries must take effect whatever they load, so workers that load much take turns instead.
+    pub(crate) fn for_writes<R>(apply: impl FnOnce() -> R) -> R {
+        thread_local! {
+            static TAKEN: RefCell<Option<Workspace>> = const { RefCell::new(None) };
         }
-        // No code panics while holding this lock.
-        let used = WORKSPACE.lock().unwrap_or_else(PoisonError::into_inner);
-        let used = WORKSPACE_FREED.wait_while(used, |used| *used > 0 && *used + bytes > size);
-        *used.unwrap_or_else(PoisonError::into_inner) += bytes;
-        Some(Workspace(bytes))
+        struct Release;
+        impl Drop for Release {
+            fn drop(&mut self) {
+                TAKEN.take();
+            }
+        }
+        let wait = || {
+            let size = crate::shortage::memory_bytes_max() / WRITES_DIVISOR;
+            TAKEN.set(TAKEN.take().or_else(|| Some(WRITES.take(size, 2 * OBJECT_BYTES_MAX as u64))));
+            true
+        };
+        let _release = Release;
+        with_load_limit(UNCOUNTED_WRITE_BYTES, wait, apply).0
     }
 
     /// Roughly the most that a query or script loads from a group of `group_bytes`: rows, and their decoded form. Reads of one value
@@ -187,7 +254,7 @@ impl Workspace {
 
 impl Drop for Workspace {
     fn drop(&mut self) {
-        *WORKSPACE.lock().unwrap_or_else(PoisonError::into_inner) -= self.0;
-        WORKSPACE_FREED.notify_all();
+        *self.pool.used.lock().unwrap_or_else(PoisonError::into_inner) -= self.bytes;
+        self.pool.freed.notify_all();
     }
 }

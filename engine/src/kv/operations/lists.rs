@@ -1,5 +1,8 @@
 //! List operations, except for pops.
 
+use std::collections::VecDeque;
+use std::ops::Range;
+
 use crate::kv::object::{Kind, Value, elements};
 use crate::kv::pack::Pack;
 use crate::kv::read_context::ReadContext;
@@ -137,30 +140,24 @@ pub(super) fn remove(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>
     let first = usize::try_from(wanted).ok().filter(|count| *count > 0).unwrap_or(usize::MAX);
     let removed = group.edit(key, Kind::List, |value| {
         let list = list_mut(value)?;
+        let (mut matches, mut last) = (0, VecDeque::new());
         let equal = elements(list, 0).enumerate().filter(|(_, other)| *other == element);
-        let mut found: Vec<usize> = equal.map(|(position, _)| position).take(first).collect();
-        let count = match usize::try_from(wanted.unsigned_abs()) {
-            Ok(0) | Err(_) => found.len(),
-            Ok(count) => count.min(found.len()),
-        };
-        if wanted < 0 {
-            found.drain(..found.len() - count);
+        for (position, _) in equal.take(first) {
+            matches += 1;
+            last.truncate(REBUILT_FROM - 1);
+            last.push_front(position);
         }
-        found.truncate(count);
+        let count = match usize::try_from(wanted.unsigned_abs()) {
+            Ok(0) | Err(_) => matches,
+            Ok(count) => count.min(matches),
+        };
         if count > 0 && count == list.len() {
             *list = Pack::default();
         } else if count > REBUILT_FROM {
-            let mut gone = found.iter().copied().peekable();
-            let mut rest = Pack::default();
-            for (position, element) in elements(list, 0).enumerate() {
-                if gone.next_if_eq(&position).is_none() {
-                    rest.push_back([&[], &[]], element);
-                }
-            }
-            *list = rest;
+            *list = without(std::mem::take(list), element, matches - count..matches);
         } else {
             // Remove from the end, so that the remaining positions stay valid.
-            found.iter().rev().for_each(|position| list.remove(list.place(*position)));
+            last.iter().take(count).for_each(|position| list.remove(list.place(*position)));
         }
         Ok((count, count > 0))
     })?;
@@ -169,6 +166,29 @@ pub(super) fn remove(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>
 
 /// A list is rebuilt when one operation removes more elements than this.
 const REBUILT_FROM: usize = 64;
+/// A rebuild frees the old list in steps of about this many bytes, so that the two never exist side by side.
+const REBUILD_STEP_BYTES: usize = 64 << 10;
+
+/// The list without these occurrences of an element, counted from 0.
+fn without(mut list: Pack, unwanted: &[u8], occurrences: Range<usize>) -> Pack {
+    let (mut rest, mut seen) = (Pack::default(), 0);
+    while !list.is_empty() {
+        let (mut taken, mut bytes) = (0, 0);
+        for element in elements(&list, 0) {
+            let is_equal = element == unwanted;
+            if !(is_equal && occurrences.contains(&seen)) {
+                rest.push_back([&[], &[]], element);
+            }
+            seen += usize::from(is_equal);
+            (taken, bytes) = (taken + 1, bytes + element.len() + 1);
+            if bytes >= REBUILD_STEP_BYTES {
+                break;
+            }
+        }
+        list.remove_range(0..taken);
+    }
+    rest
+}
 
 pub(super) fn trim(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let [key, start, stop] = *arguments else { return Err(Failure::Syntax) };

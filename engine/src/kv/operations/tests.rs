@@ -313,6 +313,24 @@ fn memory_of_long_items_is_given_back() {
 }
 
 #[test]
+fn lrem_removes_the_occurrences_that_its_count_names() {
+    for wanted in [0, 1, -1, 64, -64, 65, -65, 150, -150, 500, -500_i64] {
+        let mut model: Vec<_> =
+            (0..400).map(|n| if n % 2 == 0 { "x".to_owned() } else { n.to_string() }).collect();
+        let (mut one, mut expected) = (One::new(), One::new());
+        one.call(&format!("rpush k {}", model.join(" ")));
+        one.call(&format!("lrem k {wanted} x"));
+        for _ in 0..if wanted == 0 { 200 } else { wanted.abs().min(200) } {
+            let mut all = model.iter();
+            let at = if wanted < 0 { all.rposition(|it| it == "x") } else { all.position(|it| it == "x") };
+            model.remove(at.unwrap());
+        }
+        expected.call(&format!("rpush k {}", model.join(" ")));
+        assert_eq!(one.tell("lrange k 0 -1"), expected.tell("lrange k 0 -1"), "{wanted}");
+    }
+}
+
+#[test]
 fn many_members_are_removed_in_one_go() {
     let mut one = One::new();
     for n in 0..5_000 {

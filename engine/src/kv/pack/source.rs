@@ -20,6 +20,7 @@ pub(in crate::kv) struct Damaged(pub(in crate::kv) &'static str);
 struct Source<'a> {
     read: ReadRow<'a>,
     outcome: Cell<DiskResult<()>>,
+    loaded_bytes: Cell<usize>,
 }
 
 /// The payload of the unwinding, which runs no panic hook.
@@ -27,6 +28,41 @@ struct ReadFailed;
 
 thread_local! {
     static SOURCE: Cell<Option<NonNull<Source<'static>>>> = const { Cell::new(None) };
+    static LOAD_LIMIT: Cell<Option<LoadLimit>> = const { Cell::new(None) };
+}
+
+#[derive(Clone, Copy)]
+struct LoadLimit {
+    bytes_max: usize,
+    may_exceed: fn() -> bool,
+    has_refused: bool,
+}
+
+/// Runs calls of a store on disk. Once one command or draft has loaded more than `bytes_max` of collections, `may_exceed` decides whether
+/// it goes on. If not, the call fails like a failed read, and the flag is true. An entry must always go on, if need be after a wait.
+#[doc(hidden)]
+pub fn with_load_limit<R>(bytes_max: usize, may_exceed: fn() -> bool, run: impl FnOnce() -> R) -> (R, bool) {
+    struct Restore(Option<LoadLimit>);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            LOAD_LIMIT.set(self.0);
+        }
+    }
+    let _restore = Restore(LOAD_LIMIT.replace(Some(LoadLimit { bytes_max, may_exceed, has_refused: false })));
+    (run(), LOAD_LIMIT.get().is_some_and(|limit| limit.has_refused))
+}
+
+impl Source<'_> {
+    fn count_load(&self, bytes: usize) -> DiskResult<()> {
+        let before = self.loaded_bytes.replace(self.loaded_bytes.get() + bytes);
+        match LOAD_LIMIT.get() {
+            Some(limit) if (before..before + bytes).contains(&limit.bytes_max) && !(limit.may_exceed)() => {
+                LOAD_LIMIT.set(Some(LoadLimit { has_refused: true, ..limit }));
+                Err(format!("the read would load more than {} bytes", limit.bytes_max).into())
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 /// Makes `read` the source of pages during `call`. Fails if any read did.
@@ -37,7 +73,7 @@ pub(in crate::kv) fn reading_from<R>(read: ReadRow<'_>, call: impl FnOnce() -> R
             SOURCE.set(self.0);
         }
     }
-    let source = Source { read, outcome: Cell::new(Ok(())) };
+    let source = Source { read, outcome: Cell::new(Ok(())), loaded_bytes: Cell::new(0) };
     let result = {
         let _restore = Restore(SOURCE.replace(Some(NonNull::from(&source).cast())));
         unless_read_fails(call)
@@ -62,6 +98,7 @@ pub(super) fn read_page<T>(key: &[u8], decode: impl FnOnce(Vec<u8>) -> Option<T>
     let source = unsafe { source.as_ref() };
     let page = (source.read)(key).and_then(|row| {
         let row = row.ok_or(Damaged("a page of a collection is missing"))?;
+        source.count_load(row.len())?;
         Ok(decode(row).ok_or(Damaged("a page of a collection is invalid"))?)
     });
     page.unwrap_or_else(|error| {

@@ -81,7 +81,7 @@ impl DiskMachine for StoreMachine {
         replies: &mut Replies,
     ) -> DiskResult<()> {
         let Some(catalog) = &mut group.catalog else {
-            return self.store.apply(&mut group.keys, entries, replies);
+            return Workspace::for_writes(|| self.store.apply(&mut group.keys, entries, replies));
         };
         entries.iter().for_each(|entry| replies.push(&catalog.apply(entry.payload)));
         let encoded = catalog.encode();
@@ -112,7 +112,7 @@ impl DiskMachine for StoreMachine {
         let bytes = Workspace::bytes_of(request, self.store.state_bytes(&group.keys))
             + script.as_ref().map_or(0, |script| u64::from(script.memory_bytes_max));
         let _workspace = allowance.and_then(|allowance| Workspace::take(allowance, bytes));
-        Allowance::enforce(allowance, reply, |reply| {
+        Allowance::enforce_on_disk(allowance, reply, |reply| {
             let Some(mut script) = script else {
                 return self.store.query_at(time, &group.keys, request, reply);
             };
