@@ -221,7 +221,7 @@ impl<D: Disk> Wal<D> {
     /// Copies the stream's state into the open batch. It may use the reserve. The log keeps each state in
     /// memory, so states should be small.
     pub fn put_state(&mut self, stream: StreamSlot, state: &[u8]) -> Result<Ticket, AppendError> {
-        self.admit_to_reserve(stream, state.len())?;
+        self.admit_to_reserve(stream, state.len(), Wal::admit_state)?;
         let id = self.index.stream(stream).id;
         let record = RecordHeader { kind: Kind::State, stream: id.0, index: 0, tag: 0, note: 0 };
         let (lsn, ticket) = self.put(&record, state);
@@ -236,7 +236,7 @@ impl<D: Disk> Wal<D> {
     /// Discards the stream's entries up to `index`. A segment is reclaimed once no stream needs it.
     pub fn compact(&mut self, stream: StreamSlot, index: u64) -> Result<Ticket, AppendError> {
         if self.reclaim.room < self.segments.segment_bytes / 2 {
-            self.admit_to_reserve(stream, 0)?;
+            self.admit_to_reserve(stream, 0, Wal::admit_discard)?;
         }
         if index > self.index.stream(stream).compacted {
             self.note_dead(stream, 0, index.saturating_add(1));
@@ -309,10 +309,15 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    fn admit_to_reserve(&mut self, stream: StreamSlot, payload_bytes: usize) -> Result<(), AppendError> {
+    fn admit_to_reserve(
+        &mut self,
+        stream: StreamSlot,
+        payload_bytes: usize,
+        admit_beyond: fn(&mut Self, StreamSlot, u64) -> bool,
+    ) -> Result<(), AppendError> {
         let too_large = payload_bytes > self.options.payload_bytes_max as usize;
         let bytes = (payload_bytes + RECORD_OVERHEAD_MAX) as u64;
-        if too_large || (bytes > self.reserve_room && !self.admit_discard(stream, bytes)) {
+        if too_large || (bytes > self.reserve_room && !admit_beyond(self, stream, bytes)) {
             return Err(self.refuse(payload_bytes as u64, false));
         }
         Ok(())

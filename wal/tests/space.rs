@@ -578,6 +578,11 @@ fn repaired_entry_that_pins_a_full_log_can_be_compacted() {
     assert!(wal.admit(4000).is_err() && wal.put_state(hot, b"vote").is_err(), "the entry holds the log");
     assert!(!wal.admit_repair(slot, 564), "appends would take the room of the compaction");
 
+    wal.put_state(slot, b"the leader's term").unwrap();
+    while wal.put_state(slot, b"vote").is_ok() | wal.put_state(hot, b"vote").is_ok() {
+        settle(&mut wal, &mut now);
+    }
+    assert!(wal.admit_discard(slot, 200), "elections leave room for the discard");
     wal.put_state(slot, b"after a snapshot").unwrap();
     wal.compact(slot, 3).unwrap();
     (0..200).for_each(|_| turn(&mut wal, &mut now));

@@ -169,25 +169,36 @@ fn call_bytes_max(operation: Operation, arguments: Strings<'_>, element_bytes_ma
 
 /// The memory that commands on a store on disk are working in. Each core has many workers, which could all load large keys at once.
 struct Pool {
-    used: Mutex<u64>,
-    freed: Condvar,
+    state: Mutex<PoolState>,
+    changed: Condvar,
+}
+
+struct PoolState {
+    used: u64,
+    /// Workers are served in the order of their tickets, so that small requests cannot starve a large one.
+    next_ticket: u64,
+    serving: u64,
 }
 
 static READS: Pool = Pool::new();
-/// Separate, so that reads cannot keep an entry waiting.
 static WRITES: Pool = Pool::new();
 
 impl Pool {
     const fn new() -> Pool {
-        Pool { used: Mutex::new(0), freed: Condvar::new() }
+        Pool { state: Mutex::new(PoolState { used: 0, next_ticket: 0, serving: 0 }), changed: Condvar::new() }
     }
 
     /// Blocks until `bytes` fit into `size`, or nothing else is in the pool.
     fn take(&'static self, size: u64, bytes: u64) -> Workspace {
         // No code panics while holding this lock.
-        let used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
-        let used = self.freed.wait_while(used, |used| *used > 0 && *used + bytes > size);
-        *used.unwrap_or_else(PoisonError::into_inner) += bytes;
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let ticket = state.next_ticket;
+        state.next_ticket += 1;
+        let waits =
+            |state: &mut PoolState| state.serving != ticket || (state.used > 0 && state.used + bytes > size);
+        let mut state = self.changed.wait_while(state, waits).unwrap_or_else(PoisonError::into_inner);
+        (state.used, state.serving) = (state.used + bytes, ticket + 1);
+        self.changed.notify_all();
         Workspace { pool: self, bytes }
     }
 }
@@ -217,7 +228,11 @@ impl Workspace {
     }
 
     /// Runs `apply`. Its entries must take effect whatever they load, so workers that load much take turns instead.
-    pub(crate) fn for_writes<R>(apply: impl FnOnce() -> R) -> R {
+    /// `held` then has the part, for as long as the changes are not committed.
+    pub(crate) fn for_writes(
+        held: &mut Option<Workspace>,
+        apply: impl FnOnce() -> DiskResult<()>,
+    ) -> DiskResult<()> {
         thread_local! {
             static TAKEN: RefCell<Option<Workspace>> = const { RefCell::new(None) };
         }
@@ -233,7 +248,10 @@ impl Workspace {
             true
         };
         let _release = Release;
-        with_load_limit(UNCOUNTED_WRITE_BYTES, wait, apply).0
+        TAKEN.set(held.take());
+        with_load_limit(UNCOUNTED_WRITE_BYTES, wait, apply).0?;
+        *held = TAKEN.take();
+        Ok(())
     }
 
     /// Roughly the most that a query or script loads from a group of `group_bytes`: rows, and their decoded form. Reads of one value
@@ -254,7 +272,33 @@ impl Workspace {
 
 impl Drop for Workspace {
     fn drop(&mut self) {
-        *self.pool.used.lock().unwrap_or_else(PoisonError::into_inner) -= self.bytes;
-        self.pool.freed.notify_all();
+        self.pool.state.lock().unwrap_or_else(PoisonError::into_inner).used -= self.bytes;
+        self.pool.changed.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_request_does_not_overtake_a_waiting_large_one() {
+        static POOL: Pool = Pool::new();
+        let tickets = || POOL.state.lock().unwrap().next_ticket;
+        let (first, order) = (POOL.take(100, 10), Mutex::new(Vec::new()));
+        std::thread::scope(|scope| {
+            for (ticket, bytes) in [(1, 100), (2, 10)] {
+                let order = &order;
+                scope.spawn(move || {
+                    let _part = POOL.take(100, bytes);
+                    order.lock().unwrap().push(bytes);
+                });
+                while tickets() == ticket {
+                    std::thread::yield_now();
+                }
+            }
+            drop(first);
+        });
+        assert_eq!(*order.lock().unwrap(), [100, 10]);
     }
 }

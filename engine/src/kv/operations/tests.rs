@@ -316,7 +316,7 @@ fn memory_of_long_items_is_given_back() {
 fn lrem_removes_the_occurrences_that_its_count_names() {
     for wanted in [0, 1, -1, 64, -64, 65, -65, 150, -150, 500, -500_i64] {
         let mut model: Vec<_> =
-            (0..400).map(|n| if n % 2 == 0 { "x".to_owned() } else { n.to_string() }).collect();
+            (0..400).map(|n| if n % 2 == 0 { "x".to_owned() } else { format!("{n:01000}") }).collect();
         let (mut one, mut expected) = (One::new(), One::new());
         one.call(&format!("rpush k {}", model.join(" ")));
         one.call(&format!("lrem k {wanted} x"));

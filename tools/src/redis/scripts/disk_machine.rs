@@ -36,6 +36,8 @@ pub struct StoreGroup {
     catalog: Option<Box<Catalog>>,
     /// The catalog's snapshot, while it is being loaded.
     loading: Vec<u8>,
+    /// The memory of large changes that are not committed yet.
+    workspace: Option<Workspace>,
 }
 
 impl StoreMachine {
@@ -71,7 +73,7 @@ impl DiskMachine for StoreMachine {
     fn open(&self, id: GroupId) -> DiskResult<StoreGroup> {
         let keys = self.store.open(id)?;
         let catalog = is_system_group(id).then(|| self.read_catalog(&keys)).transpose()?;
-        Ok(StoreGroup { id, keys, catalog, loading: Vec::new() })
+        Ok(StoreGroup { id, keys, catalog, loading: Vec::new(), workspace: None })
     }
 
     fn apply(
@@ -81,7 +83,9 @@ impl DiskMachine for StoreMachine {
         replies: &mut Replies,
     ) -> DiskResult<()> {
         let Some(catalog) = &mut group.catalog else {
-            return Workspace::for_writes(|| self.store.apply(&mut group.keys, entries, replies));
+            return Workspace::for_writes(&mut group.workspace, || {
+                self.store.apply(&mut group.keys, entries, replies)
+            });
         };
         entries.iter().for_each(|entry| replies.push(&catalog.apply(entry.payload)));
         let encoded = catalog.encode();
@@ -89,7 +93,15 @@ impl DiskMachine for StoreMachine {
     }
 
     fn commit(&self, groups: &mut [&mut StoreGroup], records: &[RecordWrite]) -> DiskResult<()> {
-        self.store.commit(&mut groups.iter_mut().map(|group| &mut group.keys).collect::<Vec<_>>(), records)
+        let result = self
+            .store
+            .commit(&mut groups.iter_mut().map(|group| &mut group.keys).collect::<Vec<_>>(), records);
+        groups.iter_mut().for_each(|group| group.workspace = None);
+        result
+    }
+
+    fn is_commit_due(&self, group: &StoreGroup) -> bool {
+        group.workspace.is_some()
     }
 
     fn query(&self, group: &StoreGroup, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<()> {

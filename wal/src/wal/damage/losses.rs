@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::disk::Disk;
 use crate::format::{Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
-use crate::wal::space::seal_bytes;
+use crate::wal::space::{Segments, seal_bytes};
 use crate::wal::{AppendError, EntryHeader, Health, StreamId, StreamSlot, Ticket, Wal};
 
 /// Bit of a verdict's note: entries from its index on may be lost.
@@ -287,12 +287,22 @@ impl<D: Disk> Wal<D> {
         self.losses.is_open(stream) && self.lend_reclaim_room(stream, bytes)
     }
 
-    /// Like [`Wal::admit_repair`], for the states and compactions that let the owner discard a stream's entries.
+    /// Like [`Wal::admit_repair`], for the records that let the owner discard a stream's entries.
     /// They are also admitted for an intact stream that the log cannot move.
     #[cold]
     #[doc(hidden)]
     pub fn admit_discard(&mut self, stream: StreamSlot, bytes: u64) -> bool {
         (self.losses.is_open(stream) || self.is_unmovable(stream)) && self.lend_reclaim_room(stream, bytes)
+    }
+
+    /// A stream that cannot be moved may need a new term before it can discard. Elections must not take the room of the discard.
+    #[cold]
+    pub(in crate::wal) fn admit_state(&mut self, stream: StreamSlot, bytes: u64) -> bool {
+        let Segments { budget_bytes, segment_bytes, .. } = self.segments;
+        match self.segments.used_bytes() + 2 * segment_bytes <= budget_bytes + self.segments.reserve_bytes() {
+            true => self.admit_discard(stream, bytes),
+            false => self.admit_repair(stream, bytes),
+        }
     }
 
     fn lend_reclaim_room(&mut self, stream: StreamSlot, bytes: u64) -> bool {
@@ -321,7 +331,7 @@ impl<D: Disk> Wal<D> {
         if self.losses.verdict(stream).is_none() {
             return Ok(self.last_ticket());
         }
-        self.admit_to_reserve(stream, 0)?;
+        self.admit_to_reserve(stream, 0, Wal::admit_repair)?;
         let id = self.index.stream(stream).id;
         let record = RecordHeader { kind: Kind::Healed, stream: id.0, index: 0, tag: 0, note: 0 };
         let (_, ticket) = self.put(&record, &[]);
