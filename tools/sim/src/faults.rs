@@ -441,8 +441,13 @@ impl FaultKind {
         )
     }
 
-    /// All names.
-    pub const NAMES: [&str; 65] = [
+    /// Every name.
+    pub(crate) fn names() -> impl Iterator<Item = &'static str> {
+        FaultKind::NAMES.into_iter().chain(["fatal entry", "system clock step"])
+    }
+
+    /// Most names. The length is part of the type, so the array never grows; `Summary::faults` lists all.
+    pub const NAMES: [&str; 63] = [
         "clean stop",
         "kill",
         "power loss",
@@ -471,7 +476,6 @@ impl FaultKind {
         "backup restored",
         "disk wiped",
         "state machine panics",
-        "fatal entry",
         "other times",
         "partition",
         "one-way partition",
@@ -483,7 +487,6 @@ impl FaultKind {
         "connection reset",
         "clock jump",
         "clock drift",
-        "system clock step",
         "leader transfer",
         "membership change",
         "slow disk",

@@ -9,7 +9,9 @@ use super::run::Outcome;
 use super::world::Counts;
 
 /// Paths that a range of seeds should reach. Other paths are listed only if reached. The names are JSON keys.
-pub const PATHS: [&str; 62] = [
+///
+/// The length is part of the type, so the array never grows; [`Summary::paths`] lists all.
+pub const PATHS: [&str; 59] = [
     "appends held back",
     "appends refused",
     "backups of the boot that was met",
@@ -29,12 +31,10 @@ pub const PATHS: [&str; 62] = [
     "crashes while starting",
     "damage settled",
     "damaged frames refused",
-    "deaths at a fatal entry",
     "entries applied",
     "frames",
     "frames damaged",
     "frames ignored",
-    "groups ahead in time",
     "handshakes refused",
     "healed with a node down",
     "healed with a node frozen",
@@ -66,13 +66,16 @@ pub const PATHS: [&str; 62] = [
     "starts",
     "starts from a snapshot",
     "starts refused by a disk",
-    "starts with a stepped clock",
     "state machines made anew",
     "stops",
     "transfers begun",
     "transfers broken off",
     "transfers resumed",
 ];
+
+/// The other paths that a range of seeds should reach. Add new ones here.
+const MORE_PATHS: &[&str] =
+    &["deaths at a fatal entry", "groups ahead in time", "starts with a stepped clock"];
 
 /// Totals over runs.
 #[derive(Clone, Debug, Default)]
@@ -110,7 +113,7 @@ impl Summary {
 
     /// For each fault kind: its name, the number scheduled and the number that took effect.
     pub fn faults(&self) -> Vec<(&'static str, u64, u64)> {
-        let mut names: Vec<&'static str> = FaultKind::NAMES.to_vec();
+        let mut names: Vec<&'static str> = FaultKind::names().collect();
         names.extend(self.planned.keys().chain(self.struck.keys()));
         names.sort_unstable();
         names.dedup();
@@ -120,7 +123,7 @@ impl Summary {
 
     /// Paths, with how often each was reached.
     pub fn paths(&self) -> Vec<(&'static str, u64)> {
-        let mut names: Vec<&'static str> = PATHS.to_vec();
+        let mut names: Vec<&'static str> = [&PATHS, MORE_PATHS].concat();
         names.extend(self.reached.keys());
         names.sort_unstable();
         names.dedup();
