@@ -31,54 +31,93 @@
 //!
 //! `README.md` in this directory describes the fault model and how to add a fault or a check.
 
+#[path = "faults/apply.rs"]
 mod apply_fault;
+#[path = "faults/backups.rs"]
 mod backups;
+#[path = "cluster/buggify.rs"]
 pub mod buggify;
+#[path = "run/cli.rs"]
 pub mod cli;
+#[path = "workload/clients.rs"]
 mod clients;
 pub mod clock;
 mod core_stall;
+#[path = "cluster/damage_tracker.rs"]
 mod damage_tracker;
 mod deprecated;
+#[path = "cluster/disk.rs"]
 pub mod disk;
+#[path = "plan/disk_fault.rs"]
 pub mod disk_faults;
 mod dynamic;
+#[path = "cluster/fatal_entry.rs"]
 mod fatal_entry;
+#[path = "plan/fault_file.rs"]
 pub mod fault_file;
+#[path = "plan/fault_schedule.rs"]
 pub mod fault_schedule;
+#[path = "plan/fault.rs"]
 pub mod faults;
+#[path = "run/heal.rs"]
 mod heal;
 mod health;
 mod heavy_load;
+#[path = "faults/traps/log.rs"]
 mod log_traps;
+#[path = "machine/simulated.rs"]
 pub mod machine;
+#[path = "workload/mesh.rs"]
 mod mesh;
+#[path = "run/minimise.rs"]
 pub mod minimise;
+#[path = "run/multi_run.rs"]
 pub mod multi_run;
+#[path = "cluster/network.rs"]
 mod network;
+#[path = "cluster/node.rs"]
 pub mod node;
+#[path = "world/start.rs"]
 mod node_lifecycle;
+#[path = "check.rs"]
 pub mod observer;
+#[path = "workload/operators.rs"]
 mod operators;
+#[path = "workload/ops.rs"]
 pub mod ops;
 pub mod oracle;
+#[path = "cluster/state.rs"]
 mod placement;
+#[path = "plan/inputs.rs"]
 pub mod plan;
+#[path = "faults/program.rs"]
 mod program_faults;
+#[path = "cluster/timeline.rs"]
 mod queue;
 pub mod random;
+#[path = "report/text.rs"]
 pub mod report;
+#[path = "run/single.rs"]
 pub mod run;
+#[path = "report/sequence_diagram.rs"]
 pub mod sequence_diagram;
+#[path = "plan/shape.rs"]
 pub mod shape;
+#[path = "plan/snapshot_settings.rs"]
 mod snapshots;
 mod store;
+#[path = "report/summary.rs"]
 pub mod summary;
 pub mod trace;
+#[path = "plan/trap.rs"]
 pub mod traps;
+#[path = "world/turn.rs"]
 mod turn;
+#[path = "user/simulation.rs"]
 mod user;
+#[path = "cluster/wall_clocks.rs"]
 mod wall_clocks;
+#[path = "world/state.rs"]
 pub mod world;
 
 pub use logdrive_shard::Random;

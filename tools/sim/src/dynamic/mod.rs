@@ -3,9 +3,13 @@
 //! `operator` requests the operations, `directory` records what became of each group, and `range` is the state that splits.
 //! `settle` says when the groups have come to rest. The checks are `oracle/group_lifecycle.rs` and `oracle/durable_groups.rs`.
 
+#[path = "../cluster/directory.rs"]
 pub(crate) mod directory;
+#[path = "../workload/group_operator.rs"]
 pub(crate) mod operator;
+#[path = "../machine/range.rs"]
 pub(crate) mod range;
+#[path = "../oracle/remains.rs"]
 mod settle;
 
 use logdrive::api::TimingPreset;

@@ -4,8 +4,11 @@
 //! `journal` does that, and keeps each group's counter as `machine.rs` does in memory. `jobs` stands in for the worker threads, and
 //! `ranges` is the machine of `--on-disk`.
 
+#[path = "../cluster/stores.rs"]
 pub(crate) mod jobs;
+#[path = "../machine/journal.rs"]
 mod journal;
+#[path = "../machine/range_store.rs"]
 pub(crate) mod ranges;
 
 use std::rc::Rc;

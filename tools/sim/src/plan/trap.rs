@@ -17,12 +17,19 @@ use super::queue::WorldEvent;
 use super::random::within;
 use super::world::World;
 
+#[path = "../faults/traps/broken_transfer.rs"]
 mod broken_transfer;
+#[path = "../faults/traps/delayed_repair.rs"]
 mod delayed_repair;
+#[path = "../cluster/frame_filter.rs"]
 pub(super) mod frame_filter;
+#[path = "../faults/traps/leases.rs"]
 mod leases;
+#[path = "../faults/traps/lost_vote.rs"]
 mod lost_vote;
+#[path = "../faults/traps/missed_removal.rs"]
 mod missed_removal;
+#[path = "../faults/traps/unheard_leader.rs"]
 mod unheard_leader;
 
 /// Steps per trap. They are equally long, except while polling for a condition.
