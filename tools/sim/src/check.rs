@@ -1,15 +1,8 @@
-//! The hooks through which checks observe a run. A check implements [`Observer`] and returns any violation
-//! that it finds.
+//! What checks are given, and what they return.
 
-use logdrive::wire::FrameView;
-use logdrive_shard::{GroupId, NodeId};
+use logdrive_shard::{GroupId, NodeId, Role};
 
-use super::clock::Nanos;
-use super::disk::DiskEvent;
-use super::faults::Fault;
-use super::machine::Applied;
-use super::node::CoreAt;
-use super::world::World;
+use crate::clock::Nanos;
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -54,80 +47,6 @@ pub fn ensure(holds: bool, assertion: &'static str, what: impl FnOnce() -> Strin
     if holds { Ok(()) } else { Err(Violation::new(assertion, what())) }
 }
 
-/// A check. Each hook sees the whole world (cores, disks, network and client history) at the time of its
-/// event. Hooks must not draw random numbers or modify the world.
-#[allow(unused_variables)]
-pub trait Observer {
-    /// The check's name in reports.
-    fn name(&self) -> &'static str;
-
-    /// Whether to call [`Observer::disk`], which slows the run.
-    fn wants_disk(&self) -> bool {
-        false
-    }
-
-    /// A fault is injected.
-    fn struck(&mut self, world: &World, fault: &Fault) -> CheckResult {
-        Ok(())
-    }
-
-    /// A core has finished recovery.
-    fn opened(&mut self, world: &World, core: CoreAt) -> CheckResult {
-        Ok(())
-    }
-
-    /// A node stopped. Its cores no longer exist.
-    fn stopped(&mut self, world: &World, node: usize) -> CheckResult {
-        Ok(())
-    }
-
-    /// A core completed a turn. `changed` lists the slots whose summary changed; [`World::core`] has the full
-    /// state.
-    fn turned(&mut self, world: &World, core: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
-        Ok(())
-    }
-
-    /// A core applied an entry, in the turn that just ended.
-    fn applied(&mut self, world: &World, core: CoreAt, applied: &Applied) -> CheckResult {
-        Ok(())
-    }
-
-    /// A core sends a frame.
-    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
-        Ok(())
-    }
-
-    /// A core is about to receive a frame.
-    fn frame_comes(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &[u8]) -> CheckResult {
-        Ok(())
-    }
-
-    /// A core has handled a frame.
-    fn frame_taken(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &[u8]) -> CheckResult {
-        Ok(())
-    }
-
-    /// An attempt at an operation was handed to a core.
-    fn asked(&mut self, world: &World, attempt: u64) -> CheckResult {
-        Ok(())
-    }
-
-    /// An attempt was answered; the answer is in the history.
-    fn answered(&mut self, world: &World, attempt: u64, reply: &[u8]) -> CheckResult {
-        Ok(())
-    }
-
-    /// Something happened on a core's disk, in the turn that just ended.
-    fn disk(&mut self, world: &World, core: CoreAt, event: &DiskEvent) -> CheckResult {
-        Ok(())
-    }
-
-    /// The cluster has healed and converged; the run is over.
-    fn finished(&mut self, world: &World) -> CheckResult {
-        Ok(())
-    }
-}
-
 /// A slot whose state changed in a turn.
 #[derive(Clone, Copy, Debug)]
 pub struct ChangedSlot {
@@ -146,3 +65,9 @@ pub type Broken = Violation;
 #[doc(hidden)]
 #[deprecated(note = "renamed to `CheckResult`")]
 pub type Verdict = CheckResult;
+
+/// Whether a slot became leader in a turn.
+pub(crate) fn took_over(changed: &ChangedSlot) -> bool {
+    let ChangedSlot { before, now, .. } = changed;
+    now.role == Role::Leader && (before.role != Role::Leader || before.term != now.term)
+}

@@ -2,40 +2,16 @@
 
 use logdrive_shard::{GroupId, NodeId};
 
-use super::buggify::CoreBuggify;
-use super::clock::Nanos;
-use super::disk::WatchedDisk;
-use super::faults::Fault;
-use super::observer::CheckResult;
-use super::ops::ClientHistory;
-use super::trace::{Trace, TraceEvent};
-use super::world::World;
-
-impl World {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `apply_fault`")]
-    pub fn strike(&mut self, fault: Fault) -> CheckResult {
-        self.apply_fault(fault)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `client_history`")]
-    pub fn history(&self) -> &ClientHistory {
-        self.client_history()
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `has_lost_data`")]
-    pub fn is_spoiled(&self, node: usize) -> bool {
-        self.has_lost_data(node)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `why_unsettled`")]
-    pub fn unrest(&self) -> Option<(Option<GroupId>, String)> {
-        self.why_unsettled()
-    }
-}
+use crate::check::CheckResult;
+use crate::clock::Nanos;
+use crate::cluster::buggify::CoreBuggify;
+use crate::cluster::disk::WatchedDisk;
+use crate::faults::apply::apply_fault;
+use crate::oracle::convergence::why_unsettled;
+use crate::plan::fault::Fault;
+use crate::trace::{Trace, TraceEvent};
+use crate::workload::ops::ClientHistory;
+use crate::world::state::World;
 
 impl Trace {
     #[doc(hidden)]
@@ -50,5 +26,31 @@ impl WatchedDisk {
     #[deprecated(note = "renamed to `with_buggify`")]
     pub fn with_whims(self, buggify: CoreBuggify) -> WatchedDisk {
         self.with_buggify(buggify)
+    }
+}
+
+impl World {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `apply_fault`")]
+    pub fn strike(&mut self, fault: Fault) -> CheckResult {
+        apply_fault(self, fault)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `client_history`")]
+    pub fn history(&self) -> &ClientHistory {
+        self.client_history()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `has_lost_data`")]
+    pub fn is_spoiled(&self, node: usize) -> bool {
+        self.cluster.has_lost_data(node)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `why_unsettled`")]
+    pub fn unrest(&self) -> Option<(Option<GroupId>, String)> {
+        why_unsettled(&self.setup, self.timeline.now(), &self.cluster, &self.mesh, &self.history)
     }
 }

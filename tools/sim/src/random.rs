@@ -38,7 +38,7 @@ pub fn stream(seed: u64, purpose: RandomPurpose, thing: u64) -> Random {
 }
 
 /// The stream that decides when the cluster begins to number its replicas.
-pub(super) fn level_stream(seed: u64) -> Random {
+pub(crate) fn level_stream(seed: u64) -> Random {
     numbered_stream(seed, RandomPurpose::Mesh as u64 + 1, 0)
 }
 

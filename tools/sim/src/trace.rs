@@ -7,8 +7,8 @@ use std::io::Write;
 use logdrive::api::Error;
 use logdrive_shard::{GroupId, LogIndex, NodeId, Role, Term};
 
-use super::clock::{MILLISECOND, Nanos};
-use super::faults::FaultId;
+use crate::clock::{MILLISECOND, Nanos};
+use crate::plan::fault::FaultId;
 
 /// Number of events kept per group.
 pub const RING: usize = 64;
@@ -155,6 +155,11 @@ pub struct Trace {
 }
 
 impl Trace {
+    /// Records a remark about a node, or about the run if the node is [`NodeId::NONE`].
+    pub(crate) fn note(&mut self, at: Nanos, node: NodeId, text: String) {
+        self.record(at, node, None, TraceEvent::Note(text));
+    }
+
     /// A trace for `groups` groups that also writes every line to `file`.
     pub fn new(groups: usize, file: Option<Box<dyn Write>>) -> Trace {
         let groups = (1..=groups as u64).map(|group| (GroupId(group), VecDeque::new())).collect();

@@ -8,9 +8,9 @@ use std::rc::Rc;
 use logdrive_shard::Random;
 use logdrive_wal::Point;
 
-use super::plan::Plan;
-use super::random::{RandomPurpose, chance, stream};
-use super::world::Counts;
+use crate::counts::Counts;
+use crate::plan::inputs::Plan;
+use crate::random::{RandomPurpose, chance, stream};
 
 /// The point that traps force to fire.
 const CACHE_EMPTIED: &str = "cached entries given up";
@@ -61,24 +61,24 @@ impl RunBuggify {
     }
 
     /// The state for one boot of a core.
-    pub(super) fn of_core(buggify: &Rc<RunBuggify>, core: usize, boot: u64) -> CoreBuggify {
+    pub(crate) fn of_core(buggify: &Rc<RunBuggify>, core: usize, boot: u64) -> CoreBuggify {
         let random = stream(buggify.seed, RandomPurpose::Buggify, 1 + ((core as u64) << 32 | boot));
         CoreBuggify { buggify: Rc::clone(buggify), core, random }
     }
 
     /// Disables all points.
-    pub(super) fn end(&self) {
+    pub(crate) fn end(&self) {
         self.is_on.set(false);
         self.cacheless_cores.set(0);
     }
 
     /// Keeps the caches of exactly these cores empty from now on.
-    pub(super) fn empty_caches(&self, cores: impl Iterator<Item = usize>) {
+    pub(crate) fn empty_caches(&self, cores: impl Iterator<Item = usize>) {
         self.cacheless_cores.set(cores.fold(0, |bits, core| bits | 1 << core));
     }
 
     /// Adds the points that fired to the coverage counts.
-    pub(super) fn count(&self, reached: &mut Counts) {
+    pub(crate) fn count(&self, reached: &mut Counts) {
         for ((_, name, _), &count) in PLACES.iter().zip(self.struck.borrow().iter()) {
             if count > 0 {
                 *reached.entry(name).or_default() += count;
@@ -96,7 +96,7 @@ pub struct CoreBuggify {
 }
 
 impl CoreBuggify {
-    pub(super) fn strikes(&mut self, point: Point) -> bool {
+    pub(crate) fn strikes(&mut self, point: Point) -> bool {
         let Some(place) = PLACES.iter().position(|(name, ..)| *name == point.0) else { return false };
         let one_in = self.buggify.one_in[place];
         if PLACES[place].0 == CACHE_EMPTIED && self.buggify.cacheless_cores.get() >> self.core & 1 == 1 {
@@ -123,7 +123,7 @@ pub type CoreWhims = CoreBuggify;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::Profile;
+    use crate::plan::inputs::Profile;
 
     #[test]
     fn a_place_that_is_insisted_on_strikes_every_time_where_it_is() {

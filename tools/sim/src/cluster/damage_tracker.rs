@@ -15,67 +15,75 @@ use std::collections::BTreeMap;
 use logdrive::core::Slot;
 
 use super::node::CoreAt;
-use super::world::World;
+use super::state::Cluster;
+use crate::counts::{Counts, Tally};
+use crate::plan::setup::Setup;
 
 /// A damaged block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct DamagedBlock {
+pub(crate) struct DamagedBlock {
     /// The kind of damage.
-    pub(super) what: &'static str,
+    pub(crate) what: &'static str,
     /// The node's boot in which it happened.
     boot: u64,
 }
 
 /// All damaged blocks.
 #[derive(Debug, Default)]
-pub(super) struct DamageTracker {
+pub(crate) struct DamageTracker {
     /// Keyed by global core index, file and block.
     blocks: BTreeMap<(usize, String, u64), DamagedBlock>,
     /// Nodes that had damage at any time.
     lied: Vec<bool>,
 }
 
-impl World {
+impl DamageTracker {
     /// Whether blocks of a node may be damaged now.
-    pub(super) fn may_damage(&self, node: usize) -> bool {
-        let others_are_whole = (0..self.nodes.len())
+    pub(crate) fn may_damage(&self, setup: &Setup, cluster: &Cluster, node: usize) -> bool {
+        let others_are_whole = (0..cluster.nodes.len())
             .filter(|&other| other != node)
-            .all(|other| !self.nodes[other].has_lost_data && !self.holds_damage(other));
-        self.nodes.len() >= 3 && self.nodes[node].is_up && others_are_whole && !self.shape.has_small_groups
+            .all(|other| !cluster.nodes[other].has_lost_data && !self.holds_damage(cluster, other));
+        cluster.nodes.len() >= 3
+            && cluster.nodes[node].is_up
+            && others_are_whole
+            && !setup.shape.has_small_groups
     }
 
     /// Records a damaged block.
-    pub(super) fn note_damage(&mut self, at: CoreAt, file: &str, block: u64, what: &'static str) {
-        let node = self.cores[at.0].node;
-        let boot = self.nodes[node].boot;
-        self.nodes[node].disk_is_suspect = true;
-        self.damage.lied.resize(self.nodes.len(), false);
-        self.damage.lied[node] = true;
-        self.damage.blocks.insert((at.0, file.to_owned(), block), DamagedBlock { what, boot });
-        self.note(Some(node), || format!("block {block} of {file} on core {}: {what}", at.0));
+    pub(crate) fn record(
+        &mut self,
+        cluster: &mut Cluster,
+        at: CoreAt,
+        file: &str,
+        block: u64,
+        what: &'static str,
+    ) {
+        let node = cluster.cores[at.0].node;
+        let boot = cluster.nodes[node].boot;
+        cluster.nodes[node].disk_is_suspect = true;
+        self.lied.resize(cluster.nodes.len(), false);
+        self.lied[node] = true;
+        self.blocks.insert((at.0, file.to_owned(), block), DamagedBlock { what, boot });
     }
 
     /// Forgets the damage of nodes that have repaired it.
-    pub(super) fn clear_repaired_damage(&mut self) {
-        for node in 0..self.nodes.len() {
-            if self.holds_damage(node) && self.has_repaired_damage(node) {
-                let cores = self.nodes[node].cores.clone();
-                self.damage.blocks.retain(|(core, ..), _| !cores.contains(core));
-                self.reach("damage settled");
+    pub(crate) fn clear_repaired(&mut self, setup: &Setup, cluster: &Cluster, reached: &mut Counts) {
+        for node in 0..cluster.nodes.len() {
+            if self.holds_damage(cluster, node) && self.has_repaired_damage(setup, cluster, node) {
+                let cores = cluster.nodes[node].cores.clone();
+                self.blocks.retain(|(core, ..), _| !cores.contains(core));
+                reached.tally("damage settled");
             }
         }
     }
 
-    fn has_repaired_damage(&self, node: usize) -> bool {
-        let state = &self.nodes[node];
+    fn has_repaired_damage(&self, setup: &Setup, cluster: &Cluster, node: usize) -> bool {
+        let state = &cluster.nodes[node];
         let cores = state.cores.clone();
-        let read_since = self
-            .damage
-            .blocks
-            .iter()
-            .all(|((core, ..), damage)| !cores.contains(core) || damage.boot < state.boot);
+        let read_since =
+            self.blocks.iter().all(|((core, ..), damage)| !cores.contains(core) || damage.boot < state.boot);
         let is_whole = |at: usize| {
-            self.core(CoreAt(at)).is_some_and(|core| {
+            cluster.core(CoreAt(at)).is_some_and(|core| {
                 let status = core.status();
                 // If no snapshot covers the compacted part of the log, this restart succeeded only by luck.
                 let stands = |slot| {
@@ -83,48 +91,48 @@ impl World {
                     snapshot.log_first <= snapshot.index.next()
                 };
                 // Such a core is in doubt about every new group, until its node is replaced.
-                let damages_new_groups = self.shape.is_dynamic && core.has_unknown_losses();
+                let damages_new_groups = setup.shape.is_dynamic && core.has_unknown_losses();
                 status.damaged == 0
                     && !damages_new_groups
                     && !status.disk_failing
-                    && (0..self.cores[at].groups.len() as u32).all(stands)
+                    && (0..cluster.cores[at].groups.len() as u32).all(stands)
             })
         };
         // A log may have lost a dynamic group without a trace, or a configuration with its snapshot. Only the other members can tell.
         let is_missed = |group| {
-            let is_gone = match self.replica(node, group) {
+            let is_gone = match cluster.replica(node, group) {
                 Some((core, slot)) if core.replica(slot).0.is_some() => {
                     core.group_status(slot).raft.lost.is_any()
                 }
-                _ => self.is_dynamic(group),
+                _ => cluster.is_dynamic(group),
             };
             is_gone
-                && (0..self.nodes.len()).any(|other| {
-                    !self.is_up(other)
-                        || self
+                && (0..cluster.nodes.len()).any(|other| {
+                    !cluster.is_up(other)
+                        || cluster
                             .replica(other, group)
                             .is_some_and(|(core, slot)| core.membership(slot).0.contains(state.id))
                 })
         };
         read_since
             && cores.into_iter().all(is_whole)
-            && !self.directory.ids().filter(|group| !self.directory[*group].is_contested).any(is_missed)
+            && !cluster.directory.ids().filter(|group| !cluster.directory[*group].is_contested).any(is_missed)
     }
 
     /// Forgets the damage of a node whose directories were replaced.
-    pub(super) fn forget_damage(&mut self, node: usize) {
-        let cores = self.nodes[node].cores.clone();
-        self.damage.blocks.retain(|(core, ..), _| !cores.contains(core));
+    pub(crate) fn forget(&mut self, cluster: &Cluster, node: usize) {
+        let cores = cluster.nodes[node].cores.clone();
+        self.blocks.retain(|(core, ..), _| !cores.contains(core));
     }
 
     /// Whether a node's disks hold damage that is not known to be repaired.
-    pub fn holds_damage(&self, node: usize) -> bool {
-        let cores = &self.nodes[node].cores;
-        self.damage.blocks.keys().any(|(core, ..)| cores.contains(core))
+    pub(crate) fn holds_damage(&self, cluster: &Cluster, node: usize) -> bool {
+        let cores = &cluster.nodes[node].cores;
+        self.blocks.keys().any(|(core, ..)| cores.contains(core))
     }
 
     /// Whether a node's disks were ever damaged, so that their contents may differ from what was written.
-    pub fn disk_lied(&self, node: usize) -> bool {
-        self.damage.lied.get(node).copied().unwrap_or(false)
+    pub(crate) fn disk_lied(&self, node: usize) -> bool {
+        self.lied.get(node).copied().unwrap_or(false)
     }
 }

@@ -1,29 +1,11 @@
 //! What became of each group, as seen on all nodes together. No node knows this much.
 
-use std::cell::RefCell;
 use std::ops::{Index, IndexMut, Range};
-use std::rc::Rc;
 
-use logdrive::api::GroupEvent;
-use logdrive_shard::{GroupId, Intent, LogIndex, Membership, NodeId, Term};
+use logdrive_shard::{GroupId, Intent, LogIndex, Membership, NodeId};
 
-use super::range::KEYS;
-use crate::node::CoreAt;
-use crate::observer::{ChangedSlot, CheckResult, ensure};
-use crate::world::World;
-
-/// A split that a state machine has applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Cut {
-    pub(crate) child: GroupId,
-    /// The child's first key.
-    pub(crate) key: u32,
-    /// The number of the parent's commands before the split. The child continues that count.
-    pub(crate) place: u64,
-}
-
-/// Cuts that are not in the directory yet.
-pub(crate) type CutLog = Rc<RefCell<Vec<Cut>>>;
+use crate::machine::effects::{Cut, CutLog};
+use crate::machine::range::KEYS;
 
 /// How far a group has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -126,7 +108,7 @@ impl Directory {
     }
 
     /// Enters a committed configuration. Returns whether it is news of the group's removal.
-    fn on_committed(&mut self, group: GroupId, index: LogIndex, membership: &Membership) -> bool {
+    pub(super) fn on_committed(&mut self, group: GroupId, index: LogIndex, membership: &Membership) -> bool {
         if !self[group].voter_sets.iter().any(|voters| voters == membership.voters()) {
             self[group].voter_sets.push(membership.voters().to_vec());
         }
@@ -139,7 +121,7 @@ impl Directory {
     }
 
     /// Returns whether the stage is new.
-    fn advance(&mut self, group: GroupId, stage: Stage) -> bool {
+    pub(super) fn advance(&mut self, group: GroupId, stage: Stage) -> bool {
         if self[group].stage >= stage {
             return false;
         }
@@ -164,53 +146,5 @@ impl Index<GroupId> for Directory {
 impl IndexMut<GroupId> for Directory {
     fn index_mut(&mut self, group: GroupId) -> &mut GroupRecord {
         &mut self.records[group.0 as usize - 1]
-    }
-}
-
-impl World {
-    /// Enters the splits that state machines have applied.
-    pub(crate) fn note_cuts(&mut self) -> CheckResult {
-        for cut in self.directory.cuts.take() {
-            let GroupRecord { cut: known, parent, .. } = self.directory[cut.child];
-            let parent = parent.expect("only the ids of splits are given to `split`");
-            ensure(known.is_none_or(|known| known == cut), "a child is cut off at one position", || {
-                format!("{known:?}, and now {cut:?}")
-            })
-            .map_err(|broken| broken.in_group(parent))?;
-            if known.is_none() {
-                self.directory[cut.child].keys = cut.key..self.directory[parent].owned().end;
-                self.directory[cut.child].cut = Some(cut);
-                self.directory[parent].children.push(cut);
-                self.directory.advance(cut.child, Stage::CutOff);
-                self.reach("groups split");
-            }
-        }
-        Ok(())
-    }
-
-    /// Enters what a core's groups have committed.
-    pub(crate) fn note_stages(&mut self, at: CoreAt, changed: &[ChangedSlot]) {
-        let Some(live) = self.cores[at.0].live.as_mut().filter(|_| self.shape.is_dynamic) else { return };
-        let (core, directory) = (&mut live.core, &mut self.directory);
-        let (mut established, mut removed) = (0, 0);
-        for &ChangedSlot { slot, now, .. } in changed {
-            // The first snapshot of a child has term 1.
-            let initial_term = Term(directory[now.id].parent.is_some().into());
-            if core.term_at(slot, now.commit) > Some(initial_term) {
-                established += u64::from(directory.advance(now.id, Stage::Established));
-            }
-            let (membership, index) = core.committed_membership(slot);
-            if index <= now.commit {
-                removed += u64::from(directory.on_committed(now.id, index, membership));
-            }
-        }
-        // The next configuration may be appended in the turn that commits one.
-        for event in core.take_group_events() {
-            if let GroupEvent::Members { group, index, membership } = event {
-                removed += u64::from(directory.on_committed(group, index, &membership));
-            }
-        }
-        self.reach_often("groups established", established);
-        self.reach_often("groups removed", removed);
     }
 }

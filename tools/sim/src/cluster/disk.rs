@@ -81,6 +81,7 @@ pub type DiskEvents = Rc<RefCell<Vec<DiskEvent>>>;
 
 /// Number of recent writes to remember.
 const WRITES_KEPT: usize = 512;
+
 /// The newest writes, which no later write may attest yet. Exceeds what a log can have in flight, including
 /// marks.
 const WRITES_FRESH: usize = 48;

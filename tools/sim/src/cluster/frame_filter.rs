@@ -3,8 +3,8 @@
 use logdrive::wire::FrameView;
 use logdrive_shard::GroupId;
 
-use crate::node::CoreAt;
-use crate::world::World;
+use super::node::CoreAt;
+use super::state::Cluster;
 
 /// Which frames to drop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,28 +15,13 @@ pub(crate) enum FrameFilter {
     Repairs { to: usize },
 }
 
-impl World {
-    /// Whether an active filter drops this frame.
-    pub(crate) fn is_muted(&self, from: usize, to: CoreAt, frame: &[u8]) -> bool {
-        self.muted.iter().any(|muted| {
-            let is_meant = match *muted {
-                FrameFilter::Leader { from: speaker, to: hearer, .. } => {
-                    (speaker, hearer) == (from, self.node_of(to))
-                }
-                FrameFilter::Repairs { to: hearer } => hearer == self.node_of(to),
-            };
-            is_meant && World::read_own(frame).is_ok_and(|frame| self.says(muted, to, &frame))
-        })
-    }
-
-    fn says(&self, muted: &FrameFilter, to: CoreAt, frame: &FrameView<'_>) -> bool {
-        match *muted {
-            FrameFilter::Leader { group, .. } => {
-                let (at, slot) = self.home(self.node_of(to), group);
-                at == to && speaks_for(frame, slot.0)
-            }
-            FrameFilter::Repairs { .. } => frame.fetched().next().is_some(),
+pub(super) fn says(cluster: &Cluster, muted: &FrameFilter, to: CoreAt, frame: &FrameView<'_>) -> bool {
+    match *muted {
+        FrameFilter::Leader { group, .. } => {
+            let (at, slot) = cluster.home(cluster.node_of(to), group);
+            at == to && speaks_for(frame, slot.0)
         }
+        FrameFilter::Repairs { .. } => frame.fetched().next().is_some(),
     }
 }
 

@@ -4,21 +4,19 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use logdrive::api::Error;
-use logdrive::core::{Core, CoreId, DiskStore, GroupRegistry, GroupSetup, GroupSummary, PortId};
+use logdrive::core::{Core, CoreId, DiskJob, DiskStore, GroupRegistry, GroupSetup, GroupSummary, PortId};
 use logdrive::mesh::Mesh;
 use logdrive::node::PeersMemory;
 use logdrive::wire::BootNames;
 use logdrive_shard::{Moment, NodeId};
 use logdrive_wal::SimPlatter;
 
-use super::clock::{Nanos, NodeClock};
-use super::core_stall::CoreStall;
 use super::disk::{DiskEvents, WatchedDisk};
-use super::faults::{Stop, TurnPoint};
-use super::machine::{AppliedLog, Machine, Program};
-use super::mesh::SimMeshQueue;
-use super::store::jobs::Jobs;
-use super::store::{Call, Journal};
+use crate::clock::{Nanos, NodeClock};
+use crate::machine::bug::Program;
+use crate::machine::journal::{Call, Journal};
+use crate::machine::simulated::{AppliedLog, Machine};
+use crate::plan::fault::{Stop, TurnPoint};
 
 /// A production core with simulated disks and the simulator's state machine.
 pub type SimCore = Core<WatchedDisk, Machine>;
@@ -28,119 +26,139 @@ pub type SimCore = Core<WatchedDisk, Machine>;
 pub struct CoreAt(pub usize);
 
 /// The volatile state of a running core.
-pub(super) struct RunningCore {
-    pub(super) core: SimCore,
+pub(crate) struct RunningCore {
+    pub(crate) core: SimCore,
     /// The embedding program's port, used for operator commands and direct requests.
-    pub(super) port: PortId,
+    pub(crate) port: PortId,
     /// Its mesh endpoint, which identifies clients by connection number.
-    pub(super) mesh: Mesh<u32>,
+    pub(crate) mesh: Mesh<u32>,
     /// Attempts forwarded by other cores, keyed by origin and token.
-    pub(super) remote_attempts: BTreeMap<(CoreId, u64), u64>,
+    pub(crate) remote_attempts: BTreeMap<(CoreId, u64), u64>,
     /// Requests that the mesh rejected since the last turn: connection, attempt, error.
-    pub(super) refusals: Vec<(u32, u64, Error)>,
+    pub(crate) refusals: Vec<(u32, u64, Error)>,
     /// The connection behind each link.
-    pub(super) connections: Vec<usize>,
-    pub(super) applied: AppliedLog,
-    pub(super) jobs: Jobs,
-    pub(super) disk_events: Option<DiskEvents>,
+    pub(crate) connections: Vec<usize>,
+    pub(crate) applied: AppliedLog,
+    pub(crate) jobs: Jobs,
+    pub(crate) disk_events: Option<DiskEvents>,
     /// The state of all groups after the last turn, by slot.
-    pub(super) summaries: Vec<GroupSummary>,
+    pub(crate) summaries: Vec<GroupSummary>,
     /// The core's activity counters after the last turn. Group state cannot change unless they do.
-    pub(super) steps: [u64; 3],
+    pub(crate) steps: [u64; 3],
     /// The log's durable end after the last turn. Rewriting old segments advances it without any Raft step.
-    pub(super) durable_end: u64,
+    pub(crate) durable_end: u64,
 }
 
 /// The state of a core across restarts.
-pub(super) struct CoreState {
+pub(crate) struct CoreState {
     /// Its node, from 0.
-    pub(super) node: usize,
-    pub(super) id: CoreId,
-    pub(super) platter: SimPlatter,
+    pub(crate) node: usize,
+    pub(crate) id: CoreId,
+    pub(crate) platter: SimPlatter,
     /// Its snapshot disk.
-    pub(super) snapshots: SimPlatter,
+    pub(crate) snapshots: SimPlatter,
     /// The last log blocks written before the previous stop.
-    pub(super) last_blocks: Vec<(String, u64)>,
+    pub(crate) last_blocks: Vec<(String, u64)>,
     /// By slot, as of its last turn.
-    pub(super) groups: Vec<GroupSetup>,
+    pub(crate) groups: Vec<GroupSetup>,
     /// How many of them are configured.
-    pub(super) configured: usize,
+    pub(crate) configured: usize,
     /// The names of its node's boots, each with the log end at which it began.
-    pub(super) names: BootNames,
-    pub(super) live: Option<RunningCore>,
+    pub(crate) names: BootNames,
+    pub(crate) live: Option<RunningCore>,
     /// The core's last reading of the node's clock.
-    pub(super) read_clock: Moment,
+    pub(crate) read_clock: Moment,
     /// Time of its next turn; `NEVER` while it is down.
-    pub(super) turn_at: Nanos,
+    pub(crate) turn_at: Nanos,
     /// Turns since the last external input.
-    pub(super) turns_without_input: u32,
+    pub(crate) turns_without_input: u32,
     /// Duration of a turn.
-    pub(super) turn_takes: Nanos,
+    pub(crate) turn_takes: Nanos,
     /// A stall of this core alone.
-    pub(super) stall: CoreStall,
+    pub(crate) stall: CoreStall,
     /// When the last operation in flight on its log disk completes.
-    pub(super) disk_busy_until: Nanos,
+    pub(crate) disk_busy_until: Nanos,
 }
 
 /// What a backup holds.
-pub(super) struct Backup {
-    pub(super) boot: u64,
-    pub(super) memory: PeersMemory,
-    pub(super) store: Vec<Call>,
+pub(crate) struct Backup {
+    pub(crate) boot: u64,
+    pub(crate) memory: PeersMemory,
+    pub(crate) store: Vec<Call>,
     /// For each core: log disk, snapshot disk and boot names.
-    pub(super) cores: Vec<(SimPlatter, SimPlatter, BootNames)>,
+    pub(crate) cores: Vec<(SimPlatter, SimPlatter, BootNames)>,
 }
 
 /// The state of a node across restarts.
-pub(super) struct SimNode {
-    pub(super) id: NodeId,
-    pub(super) cores: std::ops::Range<usize>,
-    pub(super) clock: NodeClock,
+pub(crate) struct SimNode {
+    pub(crate) id: NodeId,
+    pub(crate) cores: std::ops::Range<usize>,
+    pub(crate) clock: NodeClock,
     /// How far faults have stepped its system clock.
-    pub(super) wall_step_ms: i64,
-    /// Indexed by `sender * cores + receiver`; empty while the node is down.
-    pub(super) lanes: Vec<SimMeshQueue>,
-    pub(super) boot: u64,
+    pub(crate) wall_step_ms: i64,
+
+    pub(crate) boot: u64,
     /// The id of its data directory.
-    pub(super) incarnation: u64,
+    pub(crate) incarnation: u64,
     /// Its machine on disk, which each start rebuilds from the journal.
-    pub(super) store: Option<DiskStore>,
-    pub(super) journal: Arc<Mutex<Journal>>,
+    pub(crate) store: Option<DiskStore>,
+    pub(crate) journal: Arc<Mutex<Journal>>,
     /// Rebuilt at each start.
-    pub(super) registry: Arc<GroupRegistry>,
-    pub(super) memory: PeersMemory,
+    pub(crate) registry: Arc<GroupRegistry>,
+    pub(crate) memory: PeersMemory,
     /// The cluster's feature level as this node knows it. Persisted before the cores learn of it.
-    pub(super) level: u16,
-    pub(super) is_up: bool,
+    pub(crate) level: u16,
+    pub(crate) is_up: bool,
     /// The process gets no CPU until then.
-    pub(super) paused_until: Nanos,
+    pub(crate) paused_until: Nanos,
     /// It was wiped, rolled back or abandoned, and no peer may accept it.
-    pub(super) has_lost_data: bool,
+    pub(crate) has_lost_data: bool,
     /// Number of stops since it lost its data.
-    pub(super) refused_starts: u32,
+    pub(crate) refused_starts: u32,
     /// A disk fault hit it in this or an earlier boot, so its log may be poisoned, full or impossible to
     /// open.
-    pub(super) disk_is_suspect: bool,
+    pub(crate) disk_is_suspect: bool,
     /// A planned crash: the point in a turn, how it stops, and the downtime.
-    pub(super) pending_crash: Option<(TurnPoint, Stop, Nanos)>,
+    pub(crate) pending_crash: Option<(TurnPoint, Stop, Nanos)>,
     /// Planned startup crashes: disk operations before the crash, how it stops, and repetitions.
-    pub(super) startup_crash: Option<(u16, Stop, u8)>,
-    pub(super) backup: Option<Backup>,
+    pub(crate) startup_crash: Option<(u16, Stop, u8)>,
+    pub(crate) backup: Option<Backup>,
     /// The bug in its state machine, if any.
-    pub(super) program: Program,
+    pub(crate) program: Program,
     /// Scale of its timeouts, in thousandths.
-    pub(super) timeouts_permille: u16,
+    pub(crate) timeouts_permille: u16,
     /// Time of its scheduled start, or `NEVER`.
-    pub(super) starts_at: Nanos,
+    pub(crate) starts_at: Nanos,
     /// Consecutive starts that failed because of its disks.
-    pub(super) refusals: u32,
+    pub(crate) refusals: u32,
     /// Scheduled starts are ignored, so that it stays down while the others heal.
-    pub(super) stays_down: bool,
+    pub(crate) stays_down: bool,
 }
 
 impl SimNode {
     /// Whether it is running and not paused.
-    pub(super) fn responds(&self, now: Nanos) -> bool {
+    pub(crate) fn responds(&self, now: Nanos) -> bool {
         self.is_up && self.paused_until <= now
     }
+}
+
+/// The cluster id.
+pub(crate) const CLUSTER: u64 = 0x5EED;
+
+/// A core's current or pending stall.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct CoreStall {
+    /// The core gets no CPU until this time.
+    pub(crate) until: Nanos,
+    /// Length of a stall that begins after the next turn, before its output is sent.
+    pub(crate) after_turn: Nanos,
+    /// The last turn's output has not been sent.
+    pub(crate) has_unsent_output: bool,
+}
+
+/// A core's jobs, each with the time of its next step.
+#[derive(Default)]
+pub(crate) struct Jobs {
+    pub(crate) waiting: Vec<(Nanos, DiskJob)>,
+    pub(crate) done: Vec<(Nanos, DiskJob)>,
 }

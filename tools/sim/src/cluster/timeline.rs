@@ -1,15 +1,15 @@
-//! The event queue. The seed orders events that are due at the same time.
+//! The world's clock and its queue of events. The seed orders events that are due at the same time.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use logdrive_shard::Random;
 
-use super::clock::Nanos;
+use crate::clock::Nanos;
 
 /// A scheduled event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum WorldEvent {
+pub(crate) enum WorldEvent {
     /// Packets may be due at one side of a connection.
     Arrive { connection: u32, generation: u32, to: u8 },
     /// A side learns that its connection ended.
@@ -34,35 +34,48 @@ pub(super) enum WorldEvent {
     Operate,
 }
 
-/// Events ordered by time, with random tie-breaking.
+/// The time, and the events ordered by time, with random tie-breaking.
 #[derive(Debug)]
-pub(super) struct EventQueue {
+pub(crate) struct Timeline {
+    now: Nanos,
     heap: BinaryHeap<Reverse<(Nanos, u32, u64, WorldEvent)>>,
     number: u64,
     random: Random,
 }
 
-impl EventQueue {
-    pub(super) fn new(random: Random) -> EventQueue {
-        EventQueue { heap: BinaryHeap::new(), number: 0, random }
+impl Timeline {
+    pub(crate) fn new(now: Nanos, random: Random) -> Timeline {
+        Timeline { now, heap: BinaryHeap::new(), number: 0, random }
     }
 
-    pub(super) fn put(&mut self, at: Nanos, event: WorldEvent) {
+    pub(crate) fn now(&self) -> Nanos {
+        self.now
+    }
+
+    pub(crate) fn set_now(&mut self, now: Nanos) {
+        self.now = now;
+    }
+
+    pub(crate) fn put(&mut self, at: Nanos, event: WorldEvent) {
         self.number += 1;
         let chance = self.random.next_u64() as u32;
         self.heap.push(Reverse((at, chance, self.number, event)));
     }
 
+    pub(crate) fn put_after(&mut self, delay: Nanos, event: WorldEvent) {
+        self.put(self.now + delay, event);
+    }
+
     /// When the next one is due.
-    pub(super) fn next(&self) -> Nanos {
+    pub(crate) fn next(&self) -> Nanos {
         self.heap.peek().map_or(Nanos::MAX, |Reverse(first)| first.0)
     }
 
-    pub(super) fn pop(&mut self) -> Option<WorldEvent> {
+    pub(crate) fn pop(&mut self) -> Option<WorldEvent> {
         self.heap.pop().map(|Reverse(first)| first.3)
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.heap.len()
     }
 }

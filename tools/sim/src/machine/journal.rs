@@ -1,18 +1,20 @@
-//! A wrapper around a machine on disk that records its calls, and counts each group's commands.
+//! Machines on disk. A node's store is the journal of the calls that changed it. A crash cuts the journal, and the next start repeats
+//! the rest to a new machine. So any [`DiskMachine`] can lose its unsynced commits. The journal also counts each group's commands.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use logdrive::api::{
     ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream,
 };
+use logdrive::core::DiskStore;
 use logdrive_shard::{GroupId, LogIndex};
 
-use super::lock;
-use crate::dynamic::directory::Cut;
-use crate::machine::{Applied, Bug, CommandCounter, inner_entries, inner_part};
-use crate::user::replay::{Step, Steps};
+use super::bug::Bug;
+use super::effects::{Cut, Step, Steps};
+use super::simulated::{Applied, CommandCounter, inner_entries, inner_part};
 
 /// A call that may change a store. A group has one handle at a time, so the group names it.
 #[derive(Clone)]
@@ -36,21 +38,21 @@ pub(crate) struct Journal {
     /// Each group's committed counter, and the machine's digest unless the group is being loaded.
     pub(crate) groups: BTreeMap<GroupId, (CommandCounter, Option<u64>)>,
     /// Makes `apply` fail.
-    pub(super) bug: Bug,
-    pub(super) sync_interval: Duration,
-    pub(super) trailing_log_bytes: u64,
+    pub(crate) bug: Bug,
+    pub(crate) sync_interval: Duration,
+    pub(crate) trailing_log_bytes: u64,
     /// These three wait for the checks.
-    pub(super) applied: Vec<Applied>,
-    pub(super) cuts: Vec<Cut>,
-    pub(super) steps: Steps,
+    pub(crate) applied: Vec<Applied>,
+    pub(crate) cuts: Vec<Cut>,
+    pub(crate) steps: Steps,
 }
 
-pub(super) struct Journaled<D> {
+struct Journaled<D> {
     machine: D,
     journal: Arc<Mutex<Journal>>,
 }
 
-pub(super) struct Handle<G> {
+struct Handle<G> {
     id: GroupId,
     counter: CommandCounter,
     is_loading: bool,
@@ -59,7 +61,7 @@ pub(super) struct Handle<G> {
 
 impl<D: DiskMachine> Journaled<D> {
     /// Repeats the journal's calls to an empty machine.
-    pub(super) fn recover(machine: D, journal: &Arc<Mutex<Journal>>) -> DiskResult<Journaled<D>> {
+    fn recover(machine: D, journal: &Arc<Mutex<Journal>>) -> DiskResult<Journaled<D>> {
         let (store, mut handles) = (Journaled { machine, journal: Arc::default() }, BTreeMap::new());
         let mut known = lock(journal);
         known.calls.iter().try_for_each(|call| store.repeat(call, &mut handles))?;
@@ -232,7 +234,7 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         self.machine.tidy(&mut group.inner)
     }
 
-    /// This call comes through the core's [`Machine`](crate::machine::Machine), which has skipped the attempt number.
+    /// This call comes through the core's [`Machine`](super::simulated::Machine), which has skipped the attempt number.
     fn time_at(&self, payload: &[u8]) -> Option<usize> {
         self.machine.time_at(payload)
     }
@@ -273,4 +275,18 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
             (journal.sync_interval, journal.trailing_log_bytes);
         settings
     }
+}
+
+/// Makes a store that holds what a journal says.
+pub(crate) type StoreFactory = Rc<dyn Fn(&Arc<Mutex<Journal>>) -> Result<DiskStore, String>>;
+
+pub(crate) fn store_factory<D: DiskMachine>(machine: impl Fn() -> D + 'static) -> StoreFactory {
+    Rc::new(move |journal| {
+        Journaled::recover(machine(), journal).map(DiskStore::new).map_err(|error| error.to_string())
+    })
+}
+
+/// The simulator has one thread. The locks exist because a machine on disk must be `Sync`.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

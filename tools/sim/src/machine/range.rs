@@ -4,17 +4,19 @@ use logdrive::api::{ApplyEntry, BadSnapshot, GroupState, exactly};
 use logdrive::kv::Reply;
 use logdrive_shard::GroupId;
 
-use crate::ops::KeyAction;
-
 /// The keys of a group that has no parent.
 pub(crate) const KEYS: usize = 16;
 
 const SET: u8 = 0;
+
 const INCREMENT: u8 = 1;
+
 const DELETE: u8 = 2;
+
 /// A key in a snapshot is a tag and a number.
 const KEY_BYTES: usize = 9;
-pub(crate) const STATE_BYTES: usize = KEYS * KEY_BYTES;
+
+pub(super) const STATE_BYTES: usize = KEYS * KEY_BYTES;
 
 /// Appends a command or query: the key, then for a command its kind and operand.
 pub(crate) fn encode(key: u32, action: KeyAction, out: &mut Vec<u8>) {
@@ -120,4 +122,17 @@ impl GroupState for KeyRange {
     fn query_moved(&self, request: &[u8]) -> Option<GroupId> {
         self.entry_moved(request)
     }
+}
+
+/// An operation on a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyAction {
+    /// SET to this value. On a lock, a key that is never read, the value is empty and the number selects a short TTL.
+    Set(u64),
+    /// INCRBY.
+    Increment(i64),
+    /// DEL.
+    Delete,
+    /// GET.
+    Get,
 }

@@ -6,8 +6,8 @@ use std::sync::Mutex;
 use logdrive::api::{ApplyEntry, DiskMachine, DiskResult, GroupState, RecordWrite, Replies, SnapshotStream};
 use logdrive_shard::GroupId;
 
-use super::lock;
-use crate::dynamic::range::{KeyRange, STATE_BYTES};
+use super::journal::lock;
+use super::range::{KeyRange, STATE_BYTES};
 
 /// The committed state of a node.
 #[derive(Default)]

@@ -4,9 +4,7 @@
 //! A payload is the attempt number (8 bytes, little-endian), then padding or a command of the inner machine. A reply is the group's
 //! counter after the command (8 bytes), then the inner machine's reply.
 
-pub(crate) mod erased;
-
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::LazyLock;
@@ -16,12 +14,11 @@ use logdrive::core::DiskFront;
 use logdrive::kv::KvMachine;
 use logdrive_shard::{GroupId, LogIndex};
 
-use self::erased::{AnyMachine, Opaque, erase};
-use super::dynamic::directory::{Cut, CutLog};
-use super::dynamic::range::KeyRange;
-use super::fatal_entry::Fatality;
-use super::plan::MachineKind;
-use super::user::replay::{Step, StepLog};
+use super::bug::Program;
+use super::effects::{Cut, CutLog, Step, StepLog};
+use super::erased::{AnyMachine, Opaque, erase};
+use super::range::KeyRange;
+use crate::plan::inputs::MachineKind;
 
 /// An entry that a node applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,78 +44,6 @@ pub fn next_digest(digest: u64, crc: u32) -> u64 {
 
 /// Applied entries not yet passed to the checks.
 pub type AppliedLog = Rc<RefCell<Vec<Applied>>>;
-
-/// An injected bug that makes the state machine panic on one command.
-#[derive(Debug, Default)]
-pub struct Bug {
-    /// Commands left before the panic.
-    pub after: Cell<Option<u16>>,
-    /// Whether the same command panics every time, or only once.
-    pub lasts: bool,
-    /// The attempt whose command panics.
-    attempt: Cell<Option<u64>>,
-    has_struck: Cell<bool>,
-    /// Set if the panic stands for the death of the process.
-    pub(crate) fatality: Option<Fatality>,
-}
-
-impl Bug {
-    /// A bug that triggers after `after` commands.
-    pub fn new(after: u16, lasts: bool) -> Bug {
-        Bug { after: Cell::new(Some(after)), lasts, ..Bug::default() }
-    }
-
-    pub(crate) fn ending_in(self, fatality: Fatality) -> Bug {
-        Bug { fatality: Some(fatality), ..self }
-    }
-
-    /// Whether the bug is armed or has triggered.
-    pub fn is_there(&self) -> bool {
-        self.after.get().is_some() || self.has_struck()
-    }
-
-    /// Whether the bug has triggered.
-    pub fn has_struck(&self) -> bool {
-        self.has_struck.get()
-    }
-
-    /// Becomes a copy of a bug, for a store that cannot share it.
-    pub(crate) fn copy_from(&mut self, other: &Bug) {
-        (self.lasts, self.fatality) = (other.lasts, other.fatality.clone());
-        self.continue_from(other);
-    }
-
-    pub(crate) fn continue_from(&self, copy: &Bug) {
-        self.after.set(copy.after.get());
-        self.attempt.set(copy.attempt.get());
-        self.has_struck.set(copy.has_struck.get());
-    }
-
-    pub(crate) fn strikes(&self, payload: &[u8]) -> bool {
-        let is_met = self.is_met_by(payload);
-        self.fatality.iter().filter(|_| is_met).for_each(Fatality::strike);
-        is_met
-    }
-
-    fn is_met_by(&self, payload: &[u8]) -> bool {
-        let attempt = payload.first_chunk().copied().map(u64::from_le_bytes);
-        if self.fatality.as_ref().is_some_and(|fatality| fatality.spares(attempt)) {
-            return false;
-        }
-        if let Some(after) = self.after.get() {
-            self.after.set(after.checked_sub(1));
-            self.has_struck.set(after == 0);
-            if after == 0 && self.lasts {
-                self.attempt.set(attempt);
-            }
-            return after == 0;
-        }
-        attempt.is_some() && attempt == self.attempt.get()
-    }
-}
-
-/// The program that a node runs, represented by its replaceable bug.
-pub type Program = Rc<RefCell<Rc<Bug>>>;
 
 /// The number of a group's commands, and a digest of them.
 #[derive(Clone, Copy, Default)]
@@ -154,12 +79,12 @@ pub(crate) fn is_from_engine(payload: &[u8]) -> bool {
 }
 
 /// What follows the attempt number.
-pub(crate) fn inner_part(bytes: &[u8]) -> Option<&[u8]> {
+pub(super) fn inner_part(bytes: &[u8]) -> Option<&[u8]> {
     bytes.get(8..)
 }
 
 /// The entries as the inner machine gets them.
-pub(crate) fn inner_entries<'a>(entries: &[ApplyEntry<'a>]) -> Vec<ApplyEntry<'a>> {
+pub(super) fn inner_entries<'a>(entries: &[ApplyEntry<'a>]) -> Vec<ApplyEntry<'a>> {
     entries
         .iter()
         .map(|entry| ApplyEntry { payload: inner_part(entry.payload).unwrap_or_default(), ..*entry })

@@ -12,13 +12,15 @@ use logdrive::wire::FrameView;
 use logdrive_shard::{GroupId, LogIndex, NodeId, Role, Term};
 
 use super::promises::is_quorum;
+use crate::check::{ChangedSlot, CheckResult, Violation};
 use crate::clock::Nanos;
-use crate::node::CoreAt;
-use crate::observer::{ChangedSlot, CheckResult, Observer, Violation};
-use crate::world::World;
+use crate::cluster::node::{CoreAt, SimCore};
+use crate::cluster::quorums::is_blocked_by_learner;
+use crate::world::state::{Observer, World};
 
 /// A group must recover within this many maximum election timeouts.
 const ELECTIONS: Nanos = 10;
+
 /// Polls per election timeout.
 const POLLS_PER_TIMEOUT: Nanos = 8;
 
@@ -173,8 +175,10 @@ impl Availability {
             let chosen: Vec<usize> =
                 (0..healthy.len()).filter(|at| choice >> at & 1 == 1).map(|at| healthy[at]).collect();
             let in_contact = chosen.iter().all(|&from| chosen.iter().all(|&to| hears(from, to)));
-            (in_contact && are_quorum(world, group, &chosen) && !world.is_blocked_by_learner(group, &chosen))
-                .then_some(chosen)
+            (in_contact
+                && are_quorum(world, group, &chosen)
+                && !is_blocked_by_learner(&world.cluster, group, &chosen))
+            .then_some(chosen)
         })
     }
 }
@@ -183,7 +187,7 @@ impl Availability {
 fn is_whole(world: &World, node: usize, group: GroupId) -> bool {
     let needs_snapshot = world.leader_of(group).is_some_and(|leader| {
         let ((at, slot), node) = (world.home(leader, group), NodeId(node as u32 + 1));
-        let is_brought_up = |core: &crate::node::SimCore| {
+        let is_brought_up = |core: &SimCore| {
             let peers = core.group_status(slot).raft.peers;
             peers.iter().any(|peer| peer.node == node && peer.state == "snapshot")
         };

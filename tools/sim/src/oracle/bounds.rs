@@ -3,9 +3,9 @@
 
 use logdrive::core::ResourceUsage;
 
-use crate::node::CoreAt;
-use crate::observer::{ChangedSlot, CheckResult, Observer, ensure};
-use crate::world::World;
+use crate::check::{ChangedSlot, CheckResult, ensure};
+use crate::cluster::node::CoreAt;
+use crate::world::state::{Observer, World};
 
 /// Sampling interval in turns. An exceeded bound stays exceeded long enough to be seen.
 const ONE_IN: u64 = 16;

@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use logdrive::api::Error;
 use logdrive_shard::{GroupId, LogIndex};
 
-use crate::machine::{Applied, next_digest};
-use crate::node::CoreAt;
-use crate::observer::{CheckResult, Observer, Violation, ensure};
-use crate::ops::{ClientOpKind, counter_of};
-use crate::world::World;
+use crate::check::{CheckResult, Violation, ensure};
+use crate::cluster::node::CoreAt;
+use crate::cluster::stores::replica_counter;
+use crate::machine::simulated::{Applied, next_digest};
+use crate::workload::ops::{ClientOpKind, counter_of};
+use crate::world::state::{Observer, World};
 
 /// One group.
 #[derive(Default)]
@@ -44,7 +45,7 @@ fn sequence_of<'a>(
     world: &World,
     group: GroupId,
 ) -> &'a mut Sequence {
-    let record = &world.directory[group];
+    let record = &world.cluster.directory[group];
     if let Some((parent, cut)) = record.parent.zip(record.cut).filter(|_| !groups.contains_key(&group)) {
         let applied =
             sequence_of(groups, world, parent).applied.iter().take(cut.place as usize).copied().collect();
@@ -180,7 +181,7 @@ impl Observer for Commands {
             self.ops.resize(number + 1, TrackedOp::default());
             let group = world.client_history().ops[number].group;
             self.ops[number].floor = self.groups.get(&group).map_or(0, |sequence| sequence.floor);
-        } else if let Some(cut) = world.directory[world.group_of_attempt(attempt)].cut
+        } else if let Some(cut) = world.cluster.directory[world.group_of_attempt(attempt)].cut
             && world.client_history().ops[number].group != cut.child
         {
             // The operation has followed its key to a child, which lacks the parent's later commands.
@@ -227,7 +228,7 @@ impl Observer for Commands {
             };
             for node in members.filter(is_whole) {
                 let (at, slot) = world.home(node, *group);
-                let counter = world.counter_of(at, slot);
+                let counter = replica_counter(&world.cluster, at, slot);
                 let counted = (counter.count, counter.digest);
                 ensure(counted == expected, "all members end with every applied command", || {
                     format!("expected count and digest {expected:x?}, found {counted:x?}")

@@ -6,8 +6,8 @@ use logdrive::wire::EntryKind;
 use logdrive_shard::{LogIndex, Membership, Role, Term};
 
 use super::durable_member::DurableMember;
-use crate::node::SimCore;
-use crate::observer::{ChangedSlot, CheckResult, ensure};
+use crate::check::{ChangedSlot, CheckResult, ensure};
+use crate::cluster::node::SimCore;
 
 /// Access to the terms of a group's entries.
 pub(super) trait TermLookup {

@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use logdrive_shard::GroupId;
 use logdrive_wal::{EntryHeader, Recovery, StreamId, Wal};
 
-use super::durability::Durability;
+use super::durable_core::DurableCore;
 use super::durable_member::{DurableMember, life_of, stream_of};
-use crate::node::CoreAt;
-use crate::observer::{CheckResult, Violation, ensure};
-use crate::world::World;
+use crate::check::{CheckResult, Violation, ensure};
+use crate::cluster::disk::WatchedDisk;
+use crate::cluster::node::CoreAt;
+use crate::world::state::World;
 
 /// The records that recovery reports.
 #[derive(Default)]
@@ -49,17 +50,8 @@ impl Recovery for RecoveredRecords {
     }
 }
 
-/// Checks every core whose disk can be trusted.
-pub(super) fn check_all(ledger: &mut Durability, world: &World) -> CheckResult {
-    for at in world.cores() {
-        if ledger.catch_up(world, at)? {
-            check(ledger, world, at).map_err(|broken| broken.on_node(world.node_id(at)))?;
-        }
-    }
-    Ok(())
-}
-
-fn check(ledger: &Durability, world: &World, at: CoreAt) -> CheckResult {
+/// Checks a core whose disk can be trusted.
+pub(super) fn check(core: &DurableCore, world: &World, at: CoreAt) -> CheckResult {
     let platter = world.platter(at).copy(1);
     platter.calm();
     platter.power_loss();
@@ -67,9 +59,10 @@ fn check(ledger: &Durability, world: &World, at: CoreAt) -> CheckResult {
     let disk = platter.open().map_err(|error| unreadable(error.to_string()))?;
     let mut recovered = RecoveredRecords::default();
     let options = logdrive_wal::Options { log_id: 0, ..world.settings().wal.clone() };
-    let log = Wal::open(disk, options, world.now(), &mut recovered);
+    // This disk type is the cores', so the log is compiled only once.
+    let log = Wal::open(WatchedDisk::new(disk, None), options, world.now(), &mut recovered);
     drop(log.map_err(|error| unreadable(error.to_string()))?);
-    for (group, member) in &ledger.cores[at.0].members {
+    for (group, member) in &core.members {
         let replica = world.replica(world.node_of(at), *group);
         if replica.is_none() {
             let left = recovered.entries.keys().find(|(stream, _)| life_of(*stream).0 == *group);

@@ -12,32 +12,24 @@ use logdrive_wal::offline::{Record, RecordKind};
 use logdrive_wal::{DurableLog, Untrue};
 
 use super::config_changes;
+use super::crash;
+use super::durable_core::{DurableCore, sees};
 use super::durable_groups;
 use super::durable_member::{DurableMember, kind_of, life_of};
 use super::group_isolation;
 use super::log_agreement::AgreedLog;
-use super::promises::{self, is_quorum};
-use crate::machine::Applied;
-use crate::node::CoreAt;
-use crate::observer::{ChangedSlot, CheckResult, Observer, Violation, ensure};
-use crate::placement::NO_GROUP;
-use crate::world::World;
-
-/// A core's log and the durable part of its members.
-#[derive(Default)]
-pub(super) struct DurableCore {
-    log: DurableLog,
-    pub(super) members: BTreeMap<GroupId, DurableMember>,
-    /// Applied entries not yet checked.
-    applied: Vec<Applied>,
-    /// Each group's last observed configuration and its index.
-    memberships: BTreeMap<GroupId, (Membership, LogIndex)>,
-}
+use super::promises;
+use super::promises::is_quorum;
+use crate::check::{ChangedSlot, CheckResult, Violation, ensure};
+use crate::cluster::node::CoreAt;
+use crate::cluster::state::NO_GROUP;
+use crate::machine::simulated::Applied;
+use crate::world::state::{Observer, World};
 
 /// Checks what nodes claim against what their disks hold.
 #[derive(Default)]
 pub struct Durability {
-    pub(super) cores: Vec<DurableCore>,
+    cores: Vec<DurableCore>,
     groups: BTreeMap<GroupId, AgreedLog>,
     /// Granted votes by group, term and candidate.
     votes: BTreeMap<(GroupId, Term, NodeId), Vec<NodeId>>,
@@ -45,7 +37,7 @@ pub struct Durability {
 
 impl Durability {
     /// Reads a core's newly durable records. Returns true if the core can be checked.
-    pub(super) fn catch_up(&mut self, world: &World, at: CoreAt) -> Result<bool, Box<Violation>> {
+    fn catch_up(&mut self, world: &World, at: CoreAt) -> Result<bool, Box<Violation>> {
         if self.cores.len() <= at.0 {
             self.cores.resize_with(at.0 + 1, DurableCore::default);
         }
@@ -123,7 +115,7 @@ impl Durability {
             let votes = core.group_status(changed.slot).raft.votes;
             self.campaigns(at, group, node, now.term, &votes)?;
         }
-        durable_groups::check_reservation(self, world, at, changed)?;
+        durable_groups::check_reservation(&self.cores, world, at, changed)?;
         let seen = self.cores[at.0].memberships.get(&group);
         let (membership, index) = core.membership(changed.slot);
         if now.role == Role::Leader && now.term > Term(0) {
@@ -298,12 +290,6 @@ impl Durability {
     }
 }
 
-/// Whether a core's medium holds exactly what was written.
-pub(super) fn sees(world: &World, at: CoreAt) -> bool {
-    let node = world.node_of(at);
-    !world.has_lost_data(node) && !world.disk_lied(node)
-}
-
 /// The streams that a trim record lists as scattered. A start before that record keeps them so, even past a complete rewrite.
 fn scattered_streams(record: &Record<'_>) -> impl Iterator<Item = u64> {
     let list = if record.kind == RecordKind::Trim { record.payload } else { &[] };
@@ -362,7 +348,7 @@ impl Observer for Durability {
             applied.group == now.id && applied.index <= now.applied
         };
         self.cores[at.0].applied.retain(stands);
-        durable_groups::check_slots(self, world, at)?;
+        durable_groups::check_slots(&self.cores, world, at)?;
         for (slot, now) in (0..).map(Slot).zip(world.summaries(at)).filter(|(_, now)| now.id != NO_GROUP) {
             let member = self.cores[at.0].members.entry(now.id).or_default();
             // An installed snapshot may be ahead of the log or conflict with it. The log then restarts after
@@ -413,7 +399,7 @@ impl Observer for Durability {
             return Ok(());
         }
         let node = world.node_id(at);
-        durable_groups::check_slots(self, world, at)?;
+        durable_groups::check_slots(&self.cores, world, at)?;
         for changed in changed {
             self.check(world, at, changed).map_err(|broken| broken.in_group(changed.now.id).on_node(node))?;
         }
@@ -450,8 +436,8 @@ impl Observer for Durability {
         }
         let last = self.member(at, group).last();
         // A repeated command may have taken effect in an ancestor.
-        let mut lineage = std::iter::successors(Some(group), |group| world.directory[*group].parent);
-        let owner = lineage.find(|group| world.directory[*group].cut_at < Some(index));
+        let mut lineage = std::iter::successors(Some(group), |group| world.cluster.directory[*group].parent);
+        let owner = lineage.find(|group| world.cluster.directory[*group].cut_at < Some(index));
         let committed = owner.and_then(|owner| self.groups.get(&owner)?.committed(index));
         ensure(last >= index && committed.is_some(), "a write is durable before it is answered", || {
             format!(
@@ -462,7 +448,13 @@ impl Observer for Durability {
     }
 
     fn finished(&mut self, world: &World) -> CheckResult {
-        super::crash::check_all(self, world)
+        for at in world.cores() {
+            if self.catch_up(world, at)? {
+                crash::check(&self.cores[at.0], world, at)
+                    .map_err(|broken| broken.on_node(world.node_id(at)))?;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -2,31 +2,29 @@
 
 use logdrive_shard::{Intent, NodeId, Role};
 
-use super::durability::{Durability, sees};
+use super::durable_core::{DurableCore, sees};
 use super::promises::is_quorum;
-use crate::node::CoreAt;
-use crate::observer::{ChangedSlot, CheckResult, ensure};
-use crate::world::World;
+use crate::check::{ChangedSlot, CheckResult, ensure};
+use crate::cluster::node::CoreAt;
+use crate::world::state::World;
 
 /// Checks that each replica on a core's disk has a slot. So a restart finds all groups, and a slot is free only once the tombstone is
 /// durable, after which no earlier write can complete for the slot's next group.
-pub(super) fn check_slots(ledger: &Durability, world: &World, at: CoreAt) -> CheckResult {
-    let Some(core) = world.core(at).filter(|_| world.shape.is_dynamic) else { return Ok(()) };
-    ledger.cores[at.0].members.iter().filter(|(_, member)| member.has_replica).try_for_each(
-        |(group, member)| {
-            ensure(
-                core.slot_of(*group).is_some(),
-                "a replica keeps its slot until its tombstone is durable",
-                || format!("{member:?}"),
-            )
-            .map_err(|broken| broken.in_group(*group).on_node(world.node_id(at)))
-        },
-    )
+pub(super) fn check_slots(cores: &[DurableCore], world: &World, at: CoreAt) -> CheckResult {
+    let Some(core) = world.core(at).filter(|_| world.setup.shape.is_dynamic) else { return Ok(()) };
+    cores[at.0].members.iter().filter(|(_, member)| member.has_replica).try_for_each(|(group, member)| {
+        ensure(
+            core.slot_of(*group).is_some(),
+            "a replica keeps its slot until its tombstone is durable",
+            || format!("{member:?}"),
+        )
+        .map_err(|broken| broken.in_group(*group).on_node(world.node_id(at)))
+    })
 }
 
 /// Checks that a leader appends a cut only when a majority has stored the child's id.
 pub(super) fn check_reservation(
-    ledger: &Durability,
+    cores: &[DurableCore],
     world: &World,
     at: CoreAt,
     changed: &ChangedSlot,
@@ -37,7 +35,7 @@ pub(super) fn check_reservation(
     let has_stored = |voter: NodeId| {
         let (at, _) = world.home(voter.0 as usize - 1, child);
         !sees(world, at)
-            || ledger.cores[at.0].members.get(&child).is_some_and(|member| member.needs_from().is_some())
+            || cores[at.0].members.get(&child).is_some_and(|member| member.needs_from().is_some())
     };
     ensure(is_quorum(membership, has_stored), "a child's id is reserved before the cut", || {
         format!("group {child}")

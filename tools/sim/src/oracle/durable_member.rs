@@ -6,19 +6,8 @@ use logdrive::wire::EntryKind;
 use logdrive_shard::{GroupId, LogIndex, NodeId, Term};
 use logdrive_wal::offline::{Record, RecordKind};
 
-use super::log_agreement::AgreedLog;
-use crate::observer::{CheckResult, ensure};
-
-/// An entry, without its bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct EntryDigest {
-    /// Its term.
-    pub(super) term: Term,
-    /// Its kind.
-    pub(super) kind: EntryKind,
-    /// Checksum of its payload.
-    pub(super) crc: u32,
-}
+use super::log_agreement::{AgreedLog, EntryDigest};
+use crate::check::{CheckResult, ensure};
 
 /// Splits a stream number into its group and an increasing log generation. From the low bits up, the number
 /// holds the group, the count of replica resets, and the count of log resets since.

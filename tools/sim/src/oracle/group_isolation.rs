@@ -4,10 +4,10 @@
 use logdrive::wire::{EntryKind, FrameView};
 use logdrive_shard::{GroupId, SessionEntry, SessionOp};
 
-use crate::machine::is_from_engine;
-use crate::node::CoreAt;
-use crate::observer::{CheckResult, Observer, ensure};
-use crate::world::World;
+use crate::check::{CheckResult, ensure};
+use crate::cluster::node::CoreAt;
+use crate::machine::simulated::is_from_engine;
+use crate::world::state::{Observer, World};
 
 /// Checks the payloads in frames.
 #[derive(Default)]

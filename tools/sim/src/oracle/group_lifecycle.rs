@@ -5,13 +5,13 @@ use logdrive::api::Error;
 use logdrive::wire::FrameView;
 use logdrive_shard::{GroupId, LogIndex};
 
-use crate::dynamic::directory::Stage;
-use crate::machine::Applied;
-use crate::node::CoreAt;
-use crate::observer::{ChangedSlot, CheckResult, Observer, ensure};
-use crate::ops::{ClientOpKind, counter_of};
-use crate::placement::carries;
-use crate::world::World;
+use crate::check::{ChangedSlot, CheckResult, ensure};
+use crate::cluster::directory::Stage;
+use crate::cluster::node::CoreAt;
+use crate::cluster::state::carries;
+use crate::machine::simulated::Applied;
+use crate::workload::ops::{ClientOpKind, counter_of};
+use crate::world::state::{Observer, World};
 
 /// Checks the creation, splitting and removal of groups.
 #[derive(Default)]
@@ -20,7 +20,7 @@ pub(super) struct GroupLifecycle;
 fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
     let Some(core) = world.core(at) else { return Ok(()) };
     let ChangedSlot { slot, now, .. } = *changed;
-    let record = &world.directory[now.id];
+    let record = &world.cluster.directory[now.id];
     let (membership, index) = core.membership(slot);
     let (home, _) = world.home(world.node_of(at), now.id);
     ensure(home == at, "a group's origin determines its core", || format!("it is on core {}", core.id().0))?;
@@ -38,7 +38,7 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
             || format!("it ends at {}, and the split is at {:?}", now.last, record.cut_at),
         )?;
     }
-    if let Some(child) = record.children.last().map(|cut| &world.directory[cut.child])
+    if let Some(child) = record.children.last().map(|cut| &world.cluster.directory[cut.child])
         && let Some(cut) = child.cut_at.filter(|_| child.stage == Stage::CutOff)
     {
         // Until the cut is committed here, a later configuration may be left over from a deposed leader.
@@ -49,9 +49,12 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
         let snapshot = core.snapshot_status(slot).index;
         // A machine on disk makes its own copy of the child durable first. A learner has no share in the child, and its store is
         // sent to nobody.
-        let is_stored_learner = world.store_factory.is_some() && !membership.is_voter(world.node_id(at));
-        let copy =
-            child.cut.and_then(|cut| core.slot_of(cut.child)).filter(|_| world.store_factory.is_some());
+        let is_stored_learner =
+            world.cluster.store_factory().is_some() && !membership.is_voter(world.node_id(at));
+        let copy = child
+            .cut
+            .and_then(|cut| core.slot_of(cut.child))
+            .filter(|_| world.cluster.store_factory().is_some());
         ensure(
             snapshot < cut
                 || is_stored_learner
@@ -64,7 +67,7 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
 }
 
 fn check_answer(world: &World, group: GroupId, attempt: u64, reply: &[u8]) -> CheckResult {
-    let (record, history) = (&world.directory[group], world.client_history());
+    let (record, history) = (&world.cluster.directory[group], world.client_history());
     let (op, what) = (history.op_of(attempt), history.attempts[attempt as usize]);
     let Some((key, _)) = op.key else { return Ok(()) };
     let describe = || format!("attempt {attempt} on key {key}: {:?}; {record:?}", what.answer);
@@ -74,9 +77,11 @@ fn check_answer(world: &World, group: GroupId, attempt: u64, reply: &[u8]) -> Ch
             "`Moved` names the group that took the key",
             describe,
         ),
-        Some(Err(Error::UnknownSession { .. })) => {
-            ensure(!world.is_in_known_session(attempt), "sessions continue in both halves", describe)
-        }
+        Some(Err(Error::UnknownSession { .. })) => ensure(
+            !world.clients.is_in_known_session(&world.history, attempt),
+            "sessions continue in both halves",
+            describe,
+        ),
         Some(Ok(_)) => {
             let is_late = record.removed_after_ops.is_some_and(|ops| what.op >= ops);
             ensure(
@@ -105,7 +110,7 @@ impl Observer for GroupLifecycle {
     }
 
     fn applied(&mut self, world: &World, at: CoreAt, applied: &Applied) -> CheckResult {
-        let record = &world.directory[applied.group];
+        let record = &world.cluster.directory[applied.group];
         let key = applied.attempt.and_then(|attempt| world.client_history().op_of(attempt).key);
         let is_owner = key.is_some_and(|(key, _)| {
             record.keys.contains(&key) && record.moved_to(key, applied.place).is_none()
@@ -120,14 +125,14 @@ impl Observer for GroupLifecycle {
     fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
         for (address, _) in frame.vote_requests() {
             let Some(group) =
-                world.addressee(to, address).filter(|group| world.directory[*group].is_contested)
+                world.addressee(to, address).filter(|group| world.cluster.directory[*group].is_contested)
             else {
                 continue;
             };
             // A node that has restarted may have lost a binding that was not durable, and made another.
             let receiver = world
                 .replica(world.node_of(to), group)
-                .filter(|_| world.nodes[world.node_of(to)].boot == frame.receiver_boot());
+                .filter(|_| world.cluster.nodes[world.node_of(to)].boot == frame.receiver_boot());
             let is_same = receiver.is_none_or(|(core, slot)| carries(address, core.creation_id(slot)));
             ensure(is_same, "groups with one id and different origins never talk", || {
                 format!("to node {}", world.node_id(to))

@@ -6,11 +6,11 @@ use logdrive::api::StateMachine;
 use logdrive::core::Slot;
 use logdrive_shard::{GroupId, LogIndex};
 
-use crate::machine::Applied;
-use crate::node::CoreAt;
-use crate::observer::{CheckResult, Observer, ensure};
-use crate::wall_clocks::USUAL_ERROR_MS;
-use crate::world::World;
+use crate::check::{CheckResult, ensure};
+use crate::cluster::node::CoreAt;
+use crate::cluster::wall_clocks::{USUAL_ERROR_MS, true_time};
+use crate::machine::simulated::Applied;
+use crate::world::state::{Observer, World};
 
 /// The newest state of a group that any replica has shown.
 #[derive(Default)]
@@ -43,17 +43,17 @@ impl Observer for GroupTime {
         }
         let (before, clocks) = (std::mem::replace(&mut newest.time, time), &world.wall_clocks);
         newest.index = index;
-        let limit = world.true_time() + USUAL_ERROR_MS;
-        if before > limit && time <= limit && !clocks.may_be_wrong {
-            newest.wrong_starts = clocks.wrong_starts;
+        let limit = true_time(world.timeline.now()) + USUAL_ERROR_MS;
+        if before > limit && time <= limit && !clocks.may_be_wrong() {
+            newest.wrong_starts = clocks.wrong_starts();
         }
-        ensure(time >= before || clocks.corrections > 0, "a group's time never goes back", || {
+        ensure(time >= before || clocks.corrections() > 0, "a group's time never goes back", || {
             format!("{time} at index {index}, after {before}")
         })
         .and(ensure(
-            time <= limit || clocks.wrong_starts > newest.wrong_starts,
+            time <= limit || clocks.wrong_starts() > newest.wrong_starts,
             "a group's time follows no step",
-            || format!("{time} at index {index}, while the true time is {}", world.true_time()),
+            || format!("{time} at index {index}, while the true time is {}", true_time(world.timeline.now())),
         ))
         .map_err(|broken| broken.in_group(applied.group).on_node(world.node_id(at)))
     }

@@ -9,16 +9,18 @@ use logdrive::core::{GroupSummary, TransferStep};
 use logdrive::wire::FrameView;
 use logdrive_shard::{GroupId, HistoryEvent, LogIndex, NodeId};
 
+use crate::check::{CheckResult, ensure};
 use crate::clock::Nanos;
-use crate::faults::{Fault, FaultKind};
-use crate::node::CoreAt;
-use crate::observer::{CheckResult, Observer, ensure};
-use crate::world::World;
+use crate::cluster::node::CoreAt;
+use crate::plan::fault::{Fault, FaultKind};
+use crate::world::state::{Observer, World};
 
 /// Polls per election timeout.
 const POLLS_PER_TIMEOUT: Nanos = 8;
+
 /// An operator's transfer is exempt for this many election timeouts.
 const ORDER_LASTS: Nanos = 4;
+
 /// After this many election timeouts, appends and pulses must have revealed a node's lag.
 const IS_KNOWN_AFTER: Nanos = 4;
 
@@ -48,7 +50,7 @@ impl Observer for LeaderTransfers {
 
     fn struck(&mut self, world: &World, fault: &Fault) -> CheckResult {
         if let FaultKind::Transfer { group, .. } = fault.what {
-            self.ordered.insert(world.group(group), world.now());
+            self.ordered.insert(world.cluster.group(group), world.now());
         }
         Ok(())
     }

@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use logdrive::wire::EntryKind;
 use logdrive_shard::{LogIndex, Term};
 
-use super::durable_member::EntryDigest;
-use crate::observer::{CheckResult, ensure};
+use crate::check::{CheckResult, ensure};
 
 /// One group's entries across all members and restarts.
 #[derive(Debug, Default)]
@@ -76,6 +75,17 @@ impl AgreedLog {
     pub(super) fn is_committed(&self, index: LogIndex, entry: EntryDigest) -> bool {
         self.committed(index) == Some(entry)
     }
+}
+
+/// An entry, without its bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct EntryDigest {
+    /// Its term.
+    pub(super) term: Term,
+    /// Its kind.
+    pub(super) kind: EntryKind,
+    /// Checksum of its payload.
+    pub(super) crc: u32,
 }
 
 #[cfg(test)]

@@ -7,10 +7,11 @@ use logdrive::core::Slot;
 use logdrive::wire::{FrameView, ReplicaNews};
 use logdrive_shard::{GroupId, Membership, NodeId, Term};
 
-use super::acknowledged;
-use crate::node::CoreAt;
-use crate::observer::{ChangedSlot, CheckResult, Observer, ensure};
-use crate::world::World;
+use super::promises::acknowledged;
+use crate::check::{ChangedSlot, CheckResult, ensure};
+use crate::cluster::connection::parse_own_frame;
+use crate::cluster::node::CoreAt;
+use crate::world::state::{Observer, World};
 
 /// The term reports that such a member has received.
 #[derive(Clone, Debug, Default)]
@@ -87,7 +88,7 @@ impl Observer for LostVotes {
         if self.members.is_empty() {
             return Ok(());
         }
-        let Ok(frame) = World::read_own(bytes) else { return Ok(()) };
+        let Ok(frame) = parse_own_frame(bytes) else { return Ok(()) };
         // Reports that arrive after the doubt has ended are ignored, and may name more voters.
         for (address, report) in frame.term_reports() {
             if self.is_in_doubt(world, to, Slot(address.slot))

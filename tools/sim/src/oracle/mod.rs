@@ -7,8 +7,10 @@ mod availability;
 mod bounds;
 mod commands;
 mod config_changes;
+pub(crate) mod convergence;
 mod crash;
 mod durability;
+mod durable_core;
 mod durable_groups;
 mod durable_member;
 mod group_isolation;
@@ -21,6 +23,7 @@ mod lost_votes;
 mod pre_votes;
 mod promises;
 mod raft;
+pub(crate) mod remains;
 mod replicas;
 mod snapshot_answers;
 mod space_refusals;
@@ -43,14 +46,8 @@ pub use space_refusals::SpaceRefusals;
 pub use terms::Terms;
 pub use unreadable::Unreadable;
 
-use logdrive::core::Slot;
-use logdrive::wire::FrameView;
-use logdrive_shard::{AppendOutcome, GroupId, LogIndex, Term};
-
-use super::node::CoreAt;
-use super::observer::Observer;
-use super::plan::{MachineKind, Plan};
-use super::world::World;
+use crate::plan::inputs::{MachineKind, Plan};
+use crate::world::state::Observer;
 
 /// All checks that apply to a plan.
 pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
@@ -77,20 +74,6 @@ pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
         all.push(Box::<group_time::GroupTime>::default());
     }
     all
-}
-
-/// The acknowledgements in a frame: group, sender's slot, term and matched index.
-fn acknowledged(
-    world: &World,
-    (from, to): (CoreAt, CoreAt),
-    frame: &FrameView<'_>,
-) -> impl Iterator<Item = (GroupId, Slot, Term, LogIndex)> {
-    frame.append_replies().filter_map(move |(address, reply)| {
-        let AppendOutcome::Matched(index) = reply.outcome else { return None };
-        let group = world.addressee(to, address)?;
-        let (_, slot) = world.replica(world.node_of(from), group)?;
-        Some((group, slot, reply.term, index))
-    })
 }
 
 #[doc(hidden)]

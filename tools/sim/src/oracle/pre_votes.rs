@@ -5,9 +5,10 @@ use logdrive::core::Slot;
 use logdrive::wire::FrameView;
 use logdrive_shard::{NodeId, Role, Term};
 
-use crate::node::CoreAt;
-use crate::observer::{CheckResult, Observer, ensure};
-use crate::world::World;
+use crate::check::{CheckResult, ensure};
+use crate::cluster::connection::parse_own_frame;
+use crate::cluster::node::CoreAt;
+use crate::world::state::{Observer, World};
 
 /// A rejection about to reach a pre-candidate with an older term.
 #[derive(Clone, Copy, Debug)]
@@ -51,10 +52,10 @@ impl Observer for PreVotes {
 
     fn frame_comes(&mut self, world: &World, _from: CoreAt, to: CoreAt, bytes: &[u8]) -> CheckResult {
         self.refusals.clear();
-        if !world.frame_has_verdicts {
+        if !world.network.frame_has_verdicts() {
             return Ok(());
         }
-        let (Some(core), Ok(frame)) = (world.core(to), World::read_own(bytes)) else { return Ok(()) };
+        let (Some(core), Ok(frame)) = (world.core(to), parse_own_frame(bytes)) else { return Ok(()) };
         for (address, vote) in frame.vote_replies().filter(|(_, vote)| !vote.granted) {
             let slot = Slot(address.slot);
             if (address.slot as usize) < world.groups_of(to).len() && is_all_for(&frame, address.slot) {

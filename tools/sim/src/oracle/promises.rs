@@ -1,9 +1,13 @@
 //! Votes, acknowledgements, answers and leadership must be backed by the member's durable state.
 
-use logdrive_shard::{LogIndex, Membership, NodeId, Term};
+use logdrive::core::Slot;
+use logdrive::wire::FrameView;
+use logdrive_shard::{AppendOutcome, GroupId, LogIndex, Membership, NodeId, Term};
 
 use super::durable_member::DurableMember;
-use crate::observer::{CheckResult, ensure};
+use crate::check::{CheckResult, ensure};
+use crate::cluster::node::CoreAt;
+use crate::world::state::World;
 
 /// Checks an outgoing vote, or the self-vote implied by a vote request.
 pub(super) fn vote(member: &DurableMember, term: Term, candidate: NodeId) -> CheckResult {
@@ -58,6 +62,20 @@ pub(super) fn is_quorum(membership: &Membership, has: impl Fn(NodeId) -> bool) -
         voters.is_empty() || voters.iter().filter(|voter| has(**voter)).count() > voters.len() / 2
     };
     majority(membership.voters()) && majority(membership.outgoing())
+}
+
+/// The acknowledgements in a frame: group, sender's slot, term and matched index.
+pub(super) fn acknowledged(
+    world: &World,
+    (from, to): (CoreAt, CoreAt),
+    frame: &FrameView<'_>,
+) -> impl Iterator<Item = (GroupId, Slot, Term, LogIndex)> {
+    frame.append_replies().filter_map(move |(address, reply)| {
+        let AppendOutcome::Matched(index) = reply.outcome else { return None };
+        let group = world.addressee(to, address)?;
+        let (_, slot) = world.replica(world.node_of(from), group)?;
+        Some((group, slot, reply.term, index))
+    })
 }
 
 #[cfg(test)]

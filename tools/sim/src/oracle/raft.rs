@@ -6,9 +6,9 @@ use logdrive::core::GroupStatus;
 use logdrive::wire::FrameView;
 use logdrive_shard::{AppendOutcome, GroupId, LogIndex, Membership, NodeId, Role, Term};
 
-use crate::node::CoreAt;
-use crate::observer::{ChangedSlot, CheckResult, Observer, ensure};
-use crate::world::World;
+use crate::check::{ChangedSlot, CheckResult, ensure};
+use crate::cluster::node::CoreAt;
+use crate::world::state::{Observer, World};
 
 /// A member's last observed state.
 #[derive(Clone, Debug, Default)]
@@ -242,8 +242,8 @@ impl Observer for Raft {
             let status = live.group_status(changed.slot);
             let group = self.groups.entry(status.id).or_default();
             // The parent has committed a child's first snapshot.
-            group.commit = group.commit.max(world.directory[status.id].cut_at.unwrap_or_default());
-            if changed.before.term == Term(0) && world.is_dynamic(status.id) {
+            group.commit = group.commit.max(world.cluster.directory[status.id].cut_at.unwrap_or_default());
+            if changed.before.term == Term(0) && world.cluster.is_dynamic(status.id) {
                 group.takes_slot(node, &status).map_err(|broken| broken.in_group(status.id).on_node(node))?;
             }
             let of = live.term_at(changed.slot, status.raft.last);

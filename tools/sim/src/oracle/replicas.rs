@@ -7,9 +7,9 @@ use logdrive::core::Slot;
 use logdrive_shard::{GroupId, LogIndex, Membership, NodeId, ReplicaNumber, Role};
 use logdrive_wal::Ticket;
 
-use crate::node::CoreAt;
-use crate::observer::{ChangedSlot, CheckResult, Observer, ensure};
-use crate::world::World;
+use crate::check::{ChangedSlot, CheckResult, ensure};
+use crate::cluster::node::CoreAt;
+use crate::world::state::{Observer, World};
 
 /// A group's latest replica on one node.
 #[derive(Clone, Copy, Debug)]
@@ -78,7 +78,8 @@ impl ReplicaLifecycle {
     ) -> CheckResult {
         let Some(core) = world.core(at) else { return Ok(()) };
         // The creation that loses a contest is discarded without a removal.
-        let Some(group) = world.group_at(at, slot.0).filter(|group| !world.directory[*group].is_contested)
+        let Some(group) =
+            world.group_at(at, slot.0).filter(|group| !world.cluster.directory[*group].is_contested)
         else {
             return Ok(());
         };

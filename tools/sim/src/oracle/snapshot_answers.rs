@@ -6,9 +6,10 @@ use logdrive::core::Slot;
 use logdrive::wire::FrameView;
 use logdrive_shard::{LogIndex, NodeId, PeerReport, Term};
 
-use crate::node::{CoreAt, SimCore};
-use crate::observer::{CheckResult, Observer, ensure};
-use crate::world::World;
+use crate::check::{CheckResult, ensure};
+use crate::cluster::connection::parse_own_frame;
+use crate::cluster::node::{CoreAt, SimCore};
+use crate::world::state::{Observer, World};
 
 /// A leader's replication progress for one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,10 +65,10 @@ impl Observer for SnapshotAnswers {
 
     fn frame_comes(&mut self, world: &World, from: CoreAt, to: CoreAt, bytes: &[u8]) -> CheckResult {
         self.pending.clear();
-        if !world.frame_has_verdicts {
+        if !world.network.frame_has_verdicts() {
             return Ok(());
         }
-        let (Some(core), Ok(frame)) = (world.core(to), World::read_own(bytes)) else { return Ok(()) };
+        let (Some(core), Ok(frame)) = (world.core(to), parse_own_frame(bytes)) else { return Ok(()) };
         for (address, _) in frame.snapshot_answers() {
             let slot = Slot(address.slot);
             let is_new = self.pending.iter().all(|(known, _)| *known != slot);

@@ -10,17 +10,18 @@ use logdrive::api::{Busy, Error};
 use logdrive::wire::FrameView;
 use logdrive_shard::GroupId;
 
+use crate::check::{ChangedSlot, CheckResult, ensure};
 use crate::clock::{MILLISECOND, Nanos, SECOND};
-use crate::faults::{Fault, FaultKind};
-use crate::node::CoreAt;
-use crate::observer::{ChangedSlot, CheckResult, Observer, ensure};
-use crate::world::World;
+use crate::cluster::node::CoreAt;
+use crate::plan::fault::{Fault, FaultKind};
+use crate::world::state::{Observer, World};
 
 /// Time allowed for reclaiming space: writing snapshots and transferring leadership.
 const PATIENCE: Nanos = 10 * SECOND;
 
 /// A period ends after this long with free space and no refusals.
 const CALM: Nanos = PATIENCE / 2;
+
 /// How often logs are polled during a period of refusals.
 const POLL_INTERVAL: Nanos = 100 * MILLISECOND;
 

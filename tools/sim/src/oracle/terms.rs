@@ -6,9 +6,9 @@ use logdrive::core::GroupSummary;
 use logdrive::wire::FrameView;
 use logdrive_shard::{GroupId, LogIndex, NodeId, Term};
 
-use crate::node::CoreAt;
-use crate::observer::{ChangedSlot, CheckResult, Observer, ensure};
-use crate::world::World;
+use crate::check::{ChangedSlot, CheckResult, ensure};
+use crate::cluster::node::CoreAt;
+use crate::world::state::{Observer, World};
 
 /// Checks that terms and indexes advance in order.
 #[derive(Default)]

@@ -7,17 +7,18 @@ use logdrive::core::{GroupSummary, Slot};
 use logdrive::wire::FrameView;
 use logdrive_shard::{LogIndex, NodeId, Role, Term};
 
-use super::acknowledged;
-use super::promises::is_quorum;
+use super::promises::{acknowledged, is_quorum};
+use crate::check::{ChangedSlot, CheckResult, ensure};
 use crate::clock::{MILLISECOND, Nanos};
-use crate::node::{CoreAt, SimCore};
-use crate::observer::{ChangedSlot, CheckResult, Observer, ensure};
-use crate::world::World;
+use crate::cluster::node::{CoreAt, SimCore};
+use crate::world::state::{Observer, World};
 
 /// Interval between polls of a core.
 const POLL_INTERVAL: Nanos = 5 * MILLISECOND;
+
 /// Maximum delay before a core starts handing over a group that it cannot lead.
 const HANDS_OVER_WITHIN: Nanos = 100 * MILLISECOND;
+
 /// A leader steps down after one failed transfer. The check allows time for this many.
 const TRANSFERS: Nanos = 3;
 

@@ -1,13 +1,11 @@
-//! Disk faults: naming, drawing and injecting them.
+//! Disk faults as data: their names, and how they are drawn.
 
 use logdrive_shard::Random;
 use logdrive_wal::{ALIGNMENT, Fault, FaultKind, OpKind};
 use serde::{Deserialize, Serialize};
 
-use super::clock::{MILLISECOND, SECOND};
-use super::node::CoreAt;
-use super::random::within;
-use super::world::World;
+use crate::clock::{MILLISECOND, SECOND};
+use crate::random::within;
 
 /// Damage to an old block: media decay, or the result of a lost, torn or misdirected write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,7 +56,7 @@ impl Rot {
         }
     }
 
-    pub(super) fn kind(self) -> FaultKind {
+    pub(crate) fn kind(self) -> FaultKind {
         match self {
             Rot::Flip { at, mask } => FaultKind::Flip { at: at.into(), mask },
             Rot::Garbage { sector, seed } => FaultKind::Garbage { sector: sector.into(), seed },
@@ -72,12 +70,12 @@ impl Rot {
 }
 
 /// The name of a disk operation fault in reports.
-pub(super) fn name(fault: &Fault) -> &'static str {
+pub(crate) fn name(fault: &Fault) -> &'static str {
     name_of(fault.on, fault.what)
 }
 
 /// Like `name`, given the fault's parts.
-pub(super) fn name_of(on: OpKind, what: FaultKind) -> &'static str {
+pub(crate) fn name_of(on: OpKind, what: FaultKind) -> &'static str {
     match (on, what) {
         (_, FaultKind::Delay(_) | FaultKind::Stall(_)) => "disk stall",
         (OpKind::Write, FaultKind::Errno(libc::ENOSPC)) => "write finds no room",
@@ -93,7 +91,7 @@ pub(super) fn name_of(on: OpKind, what: FaultKind) -> &'static str {
 }
 
 /// Whether a fault corrupts or hides data, and so needs the damage tracker's permission.
-pub(super) fn is_corruption(fault: &Fault) -> bool {
+pub(crate) fn is_corruption(fault: &Fault) -> bool {
     let is_transient = fault.on == OpKind::Read && fault.times <= 2;
     match fault.what {
         FaultKind::Delay(_) | FaultKind::Stall(_) | FaultKind::Short(_) => false,
@@ -154,103 +152,22 @@ pub(super) fn draw_rot(random: &mut Random) -> Rot {
     }
 }
 
-impl World {
-    /// Injects a fault into a core's log disk, if the damage tracker allows it.
-    pub(super) fn inject_disk_fault(&mut self, node: usize, core: u32, fault: &Fault) {
-        let lies = is_corruption(fault);
-        if lies && !self.may_damage(node) {
-            return self.reach("damage not allowed by the atlas");
-        }
-        self.nodes[node].disk_is_suspect = true;
-        let at = self.core_at(node, core);
-        if lies {
-            self.note_damage(at, "whatever it is", 0, name(fault));
-        }
-        self.cores[at.0].platter.inject(fault.clone());
-    }
-
-    /// Fails every operation on a node's disks until the process has stopped and one restart has failed.
-    pub fn lose_disk(&mut self, node: usize) {
-        self.nodes[node].disk_is_suspect = true;
-        let every = [OpKind::List, OpKind::Open, OpKind::Read, OpKind::Write, OpKind::Sync, OpKind::SyncDir];
-        for at in self.nodes[node].cores.clone() {
-            for on in every {
-                let fault = Fault { times: u32::MAX, ..Fault::next(on, FaultKind::Errno(libc::EIO)) };
-                self.cores[at].platter.inject(fault.clone());
-                self.cores[at].snapshots.inject(fault);
-            }
-        }
-    }
-
-    /// Damages a block at rest, if the damage tracker allows it.
-    ///
-    /// The newest blocks are spared. Until a later write attests them, damage there looks like a torn tail: a
-    /// documented limit of the log format.
-    pub(super) fn rot(&mut self, node: usize, core: u32, place: u32, rot: Rot) {
-        if !self.may_damage(node) {
-            return self.reach("damage not allowed by the atlas");
-        }
-        let at = self.core_at(node, core);
-        let Some(live) = &mut self.cores[at.0].live else { return };
-        let Some((file, block)) = live.core.wal().disk().settled_block(place) else {
-            return self.reach("nothing to damage yet");
-        };
-        if self.cores[at.0].platter.damage(&file, block * ALIGNMENT as u64, rot.kind()) {
-            self.note_damage(at, &file, block, rot.name());
-            *self.injected.entry(rot.name()).or_default() += 1;
-        }
-    }
-
-    pub(super) fn core_at(&self, node: usize, core: u32) -> CoreAt {
-        let cores = &self.nodes[node].cores;
-        CoreAt(cores.start + core as usize % cores.len())
-    }
-
-    /// Counts the faults that actually hit an operation. A lost disk counts once, not per operation.
-    pub(super) fn count_disk_faults(&mut self, at: CoreAt) {
-        let of_one = [OpKind::Read, OpKind::Write, OpKind::Sync];
-        for (on, what) in self.cores[at.0].platter.take_struck() {
-            if of_one.contains(&on) {
-                *self.injected.entry(name_of(on, what)).or_default() += 1;
-            }
-        }
-    }
-
-    /// Drops pending read corruption when a process stops, because recovery would mistake an unreadable tail
-    /// for a torn one.
-    pub(super) fn clear_read_corruption(&mut self, node: usize) {
-        for at in self.nodes[node].cores.clone() {
-            self.cores[at].snapshots.clear_faults();
-            let platter = &self.cores[at].platter;
-            let faults = platter.faults();
-            if faults.iter().any(is_corruption) {
-                platter.clear_faults();
-                let rest: Vec<Fault> = faults
-                    .into_iter()
-                    .filter(|fault| !is_corruption(fault) || fault.on == OpKind::Sync)
-                    .collect();
-                platter.inject_all(&rest);
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::super::faults;
     use super::*;
+    use crate::plan::fault::FaultKind as Kind;
 
     #[test]
     fn everything_that_is_drawn_has_a_name_in_the_summary_and_every_name_is_drawn() {
         let mut random = Random::new(5);
         let mut drawn: BTreeSet<&str> =
             (0..2_000).flat_map(|_| [name(&draw_fault(&mut random)), draw_rot(&mut random).name()]).collect();
-        assert!(drawn.iter().all(|name| faults::FaultKind::NAMES.contains(name)), "{drawn:?}");
+        assert!(drawn.iter().all(|name| Kind::NAMES.contains(name)), "{drawn:?}");
         drawn.insert("disk gone");
-        let first = faults::FaultKind::NAMES.iter().position(|name| name.starts_with("block")).unwrap();
-        assert_eq!(faults::FaultKind::NAMES[first..].iter().copied().collect::<BTreeSet<_>>(), drawn);
+        let first = Kind::NAMES.iter().position(|name| name.starts_with("block")).unwrap();
+        assert_eq!(Kind::NAMES[first..].iter().copied().collect::<BTreeSet<_>>(), drawn);
     }
 
     #[test]

@@ -5,16 +5,15 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
-use super::clock::{Nanos, SECOND};
-use super::fault_schedule::FAULTS_MAX;
-use super::faults::{Fault, FaultKind};
+use super::fault::{Fault, FaultKind};
+use crate::clock::{Nanos, SECOND};
 
 /// Maximum size of a fault file.
 const FILE_BYTES_MAX: u64 = 64 << 20;
+
 /// The latest time, and the longest span, that a fault may have.
 const TIME_MAX: Nanos = 1_000_000 * SECOND;
+
 /// The largest drift that a file may specify.
 const DRIFT_PPM_MAX: i32 = 500_000;
 
@@ -126,70 +125,16 @@ fn check(fault: &Fault) -> Result<(), String> {
     }
 }
 
-/// The serialised form of a simulated disk fault.
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "logdrive_wal::Fault", deny_unknown_fields)]
-pub(super) struct DiskFaultText {
-    #[serde(with = "OpKindText")]
-    on: logdrive_wal::OpKind,
-    #[serde(default)]
-    name_contains: String,
-    #[serde(default)]
-    durable: Option<bool>,
-    #[serde(default)]
-    skip: u32,
-    times: u32,
-    #[serde(with = "DiskFaultKindText")]
-    what: logdrive_wal::FaultKind,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "logdrive_wal::OpKind")]
-enum OpKindText {
-    Open,
-    Close,
-    Write,
-    Read,
-    Sync,
-    Rename,
-    Unlink,
-    SyncDir,
-    List,
-    Turn,
-    Latency,
-    Orphan,
-    CachedBlock,
-    CachedLength,
-    CachedNames,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "logdrive_wal::FaultKind")]
-pub(super) enum DiskFaultKindText {
-    Errno(i32),
-    Forgets(i32),
-    Short(u32),
-    Delay(u64),
-    Stall(u32),
-    Lost,
-    Torn { sectors: u64, errno: i32 },
-    Flip { at: u32, mask: u8 },
-    Garbage { sector: u32, seed: u32 },
-    Misdirected { block: u32 },
-    Stale,
-    Overtakes(u32),
-    Lands(u32),
-    Keeps { sectors: u8 },
-    KeepsLength,
-    KeepsNames(u32),
-}
+/// Maximum length of a fault list.
+pub(super) const FAULTS_MAX: usize = 100_000;
 
 #[cfg(test)]
 mod tests {
-    use super::super::fault_schedule;
-    use super::super::plan::{Plan, Profile};
-    use super::super::shape::Shape;
     use super::*;
+    use crate::plan::fault_schedule;
+    use crate::plan::inputs::Plan;
+    use crate::plan::inputs::Profile;
+    use crate::plan::shape::Shape;
 
     #[test]
     fn lists_of_all_profiles_are_read_as_they_were_written() {

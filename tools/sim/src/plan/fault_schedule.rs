@@ -3,131 +3,17 @@
 use logdrive_shard::Random;
 use logdrive_wal::OpKind;
 
-use super::clock::{MICROSECOND, MILLISECOND, Nanos, SECOND};
-use super::disk_faults::{draw_fault, draw_rot};
-use super::faults::{
+use super::disk_fault::{draw_fault, draw_rot};
+use super::fault::{
     BugKind, CutDirection, Fault, FaultId, FaultKind, FaultTarget, LinkTrouble, Stop, TurnPoint,
 };
-use super::plan::{Plan, Profile, START};
-use super::random::{RandomPurpose, chance, stream, within};
+use super::fault_classes::{CLASSES, FaultClass, weights};
+use super::fault_file::FAULTS_MAX;
+use super::inputs::{Plan, START};
 use super::shape::Shape;
-use super::traps::Trap;
-use super::wall_clocks;
-
-/// Maximum length of a fault list.
-pub(super) const FAULTS_MAX: usize = 100_000;
-
-/// Fault classes, each with a weight per profile.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FaultClass {
-    Crash,
-    CrashInTurn,
-    CrashSlowLeader,
-    Blackout,
-    Pause,
-    SlowCore,
-    DataLoss,
-    Partition,
-    Bridge,
-    Cut,
-    Link,
-    Clog,
-    Reset,
-    ClockStep,
-    ClockDrift,
-    Transfer,
-    Change,
-    DiskSlow,
-    DiskFull,
-    Disk,
-    DiskGone,
-    Rot,
-    Snapshots,
-    SnapshotRot,
-    SnapshotDisk,
-    CrashInStart,
-    Trap,
-    Bug,
-    Retimed,
-    Apart,
-    Aside,
-    Straggle,
-}
-
-const CLASSES: [FaultClass; 32] = [
-    FaultClass::Crash,
-    FaultClass::CrashInTurn,
-    FaultClass::CrashSlowLeader,
-    FaultClass::Blackout,
-    FaultClass::Pause,
-    FaultClass::SlowCore,
-    FaultClass::DataLoss,
-    FaultClass::Partition,
-    FaultClass::Bridge,
-    FaultClass::Cut,
-    FaultClass::Link,
-    FaultClass::Clog,
-    FaultClass::Reset,
-    FaultClass::ClockStep,
-    FaultClass::ClockDrift,
-    FaultClass::Transfer,
-    FaultClass::Change,
-    FaultClass::DiskSlow,
-    FaultClass::DiskFull,
-    FaultClass::Disk,
-    FaultClass::DiskGone,
-    FaultClass::Rot,
-    FaultClass::Snapshots,
-    FaultClass::SnapshotRot,
-    FaultClass::SnapshotDisk,
-    FaultClass::CrashInStart,
-    FaultClass::Trap,
-    FaultClass::Bug,
-    FaultClass::Retimed,
-    FaultClass::Apart,
-    FaultClass::Aside,
-    FaultClass::Straggle,
-];
-
-/// The profile's weight for each class, in the order of [`CLASSES`].
-fn weights(plan: &Plan) -> [u64; CLASSES.len()] {
-    match plan.profile {
-        //                     Cr CT SL Bl Pa SC Sp Pt Br Cu Li Cl Re CS CD Tr Ch DS DF Di DG Ro Sn SR SD CI Tp Bu Re Ap As St
-        Profile::Default => {
-            [3, 2, 2, 1, 2, 1, 1, 2, 1, 1, 1, 1, 1, 0, 1, 2, 1, 1, 1, 1, 1, 1, 3, 1, 1, 1, 3, 1, 1, 1, 1, 1]
-        }
-        // Groups of two voters survive no loss: nothing is wiped or damaged.
-        Profile::Disk if plan.is_heavy() => {
-            [3, 2, 0, 1, 2, 0, 0, 1, 0, 0, 0, 0, 1, 0, 0, 1, 0, 0, 2, 0, 0, 0, 2, 0, 2, 1, 0, 0, 0, 1, 0, 1]
-        }
-        Profile::Disk => {
-            [3, 3, 2, 2, 1, 0, 1, 1, 0, 0, 0, 0, 1, 0, 0, 1, 1, 4, 3, 8, 1, 8, 6, 2, 4, 3, 4, 1, 0, 0, 1, 2]
-        }
-        Profile::Network => {
-            [1, 1, 0, 0, 1, 0, 0, 5, 2, 4, 6, 3, 4, 1, 1, 1, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 1, 0, 1, 3, 1, 0]
-        }
-        Profile::Membership => {
-            [2, 2, 1, 1, 1, 0, 1, 2, 1, 1, 1, 0, 1, 0, 0, 6, 14, 1, 0, 0, 0, 1, 4, 1, 0, 1, 3, 1, 1, 2, 1, 1]
-        }
-        Profile::Scale => {
-            [2, 1, 1, 0, 1, 1, 0, 1, 0, 1, 0, 0, 1, 0, 0, 2, 2, 0, 0, 0, 0, 0, 2, 0, 0, 1, 0, 1, 0, 1, 1, 0]
-        }
-        Profile::Swarm => {
-            let mut random = stream(plan.seed, RandomPurpose::Faults, 1);
-            let mut weights = [0; CLASSES.len()];
-            weights.iter_mut().for_each(|weight| {
-                let drawn = 1 + random.below(5);
-                *weight = if chance(&mut random, 2) { drawn } else { 0 };
-            });
-            weights
-        }
-    }
-}
-
-/// Whether clock error may exceed what leases tolerate.
-pub(super) fn clocks_jump(plan: &Plan) -> bool {
-    weights(plan)[CLASSES.iter().position(|class| *class == FaultClass::ClockStep).unwrap_or(0)] > 0
-}
+use super::trap::Trap;
+use crate::clock::{MICROSECOND, MILLISECOND, Nanos, SECOND};
+use crate::random::{RandomPurpose, chance, stream, within};
 
 /// The faults of a plan.
 pub fn faults(plan: &Plan, shape: &Shape) -> Vec<Fault> {
@@ -168,7 +54,7 @@ fn draw(plan: &Plan, shape: &Shape) -> Vec<Fault> {
         let (span, what) = make(*class, shape, &mut random);
         faults.push(Fault { id, at, span, what });
     }
-    if let Some(step) = wall_clocks::draw_step(plan, FaultId(faults.len() as u32)) {
+    if let Some(step) = draw_step(plan, FaultId(faults.len() as u32)) {
         faults.insert(faults.partition_point(|fault| fault.at <= step.at), step);
     }
     faults
@@ -325,4 +211,21 @@ fn link_trouble(random: &mut Random, election_base: Nanos) -> LinkTrouble {
     trouble.damaged_permille = rate() / 5;
     trouble.delay = random.below(election_base / 2);
     trouble
+}
+
+const DAY_MS: i64 = 86_400_000;
+
+/// A third of the runs have one step, on one node, on some or on all. It has its own stream, and leaves the other faults as they are.
+fn draw_step(plan: &Plan, id: FaultId) -> Option<Fault> {
+    let random = &mut stream(plan.seed, RandomPurpose::Faults, u32::MAX.into());
+    if plan.faults_end() <= START || !chance(random, 3) {
+        return None;
+    }
+    let at = within(random, START..plan.faults_end());
+    let one = 1 << random.below(plan.nodes.clamp(1, u32::BITS).into());
+    let nodes = [one, !one, u32::MAX, u32::MAX][random.below(4) as usize];
+    let size = if chance(random, 4) { 600 + random.below(20_000) as i64 } else { DAY_MS };
+    let by_ms = if chance(random, 3) { -size } else { size };
+    let what = FaultKind::WallStep { nodes, by_ms, reboots: chance(random, 3) };
+    Some(Fault { id, at, span: within(random, SECOND / 10..5 * SECOND), what })
 }

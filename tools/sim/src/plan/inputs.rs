@@ -4,16 +4,21 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
-use super::clock::{MILLISECOND, Nanos};
+use super::fault::Fault;
 use super::fault_file::FaultList;
-use super::faults::{Fault, FaultSet};
+use super::fault_set::FaultSet;
+use crate::clock::{MILLISECOND, Nanos};
+use crate::random::{RandomPurpose, stream};
 
 /// Maximum number of nodes.
 pub const NODES_MAX: u32 = 18;
+
 /// Maximum number of cores per node.
 pub const CORES_MAX: u32 = 4;
+
 /// Maximum number of groups.
 pub const GROUPS_MAX: u32 = 1_000;
+
 /// Maximum number of clients.
 pub const CLIENTS_MAX: u32 = 10_000;
 
@@ -146,13 +151,14 @@ fn is_extreme(seed: u64) -> bool {
 
 /// The override of runs with dynamic groups.
 const DYNAMIC_GROUPS: &str = "--dynamic-groups";
+
 /// The override of runs whose machine is on disk.
 const ON_DISK: &str = "--on-disk";
 
 impl Plan {
     /// The run of a profile and a seed.
     pub fn new(profile: Profile, seed: u64) -> Plan {
-        let mut random = super::random::stream(seed, super::random::RandomPurpose::Shape, 0);
+        let mut random = stream(seed, RandomPurpose::Shape, 0);
         let mut pick = |choices: &[u32]| choices[random.below(choices.len() as u64) as usize];
         let (nodes, cores, groups) = match profile {
             Profile::Disk if is_extreme(seed) => (3, 1, 8),
@@ -180,7 +186,7 @@ impl Plan {
     /// The run of a profile and a seed in which groups are also created, moved, split and removed. The profile determines only the mix of
     /// faults. [`Plan::groups`] counts the configured groups, and [`Plan::machine`] is ignored.
     pub fn with_dynamic_groups(profile: Profile, seed: u64) -> Plan {
-        let mut random = super::random::stream(seed, super::random::RandomPurpose::Shape, 8);
+        let mut random = stream(seed, RandomPurpose::Shape, 8);
         // The cost of a run grows with the number of links.
         let (nodes, cores) = match random.below(16) {
             0 => (4, 2),
@@ -212,12 +218,12 @@ impl Plan {
     }
 
     /// About how many groups exist at once.
-    pub(super) fn groups_expected(&self) -> u32 {
+    pub(crate) fn groups_expected(&self) -> u32 {
         self.groups + if self.has_dynamic_groups() { 12 } else { 0 }
     }
 
-    /// Whether small logs are constantly overwritten; see `heavy_load.rs`.
-    pub(super) fn is_heavy(&self) -> bool {
+    /// Whether small logs are constantly overwritten; see `make_heavy` in `shape.rs`.
+    pub(crate) fn is_heavy(&self) -> bool {
         self.profile == Profile::Disk && is_extreme(self.seed) && !self.has_dynamic_groups()
     }
 

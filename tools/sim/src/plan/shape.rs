@@ -5,22 +5,27 @@ use std::time::Duration;
 
 use logdrive::api::{CoreSettings, SnapshotSettings, TimingPreset};
 use logdrive::mesh::Limits;
+use logdrive::snapshot::SnapshotFileSettings;
 use logdrive_shard::Random;
 
-use super::clock::{MICROSECOND, MILLISECOND, Nanos};
-use super::plan::{Plan, Profile};
-use super::random::{RandomPurpose, chance, stream};
-use super::snapshots;
-use super::{dynamic, fault_schedule, heavy_load};
+use super::fault_classes;
+use super::inputs::{Plan, Profile};
+use super::snapshot_settings;
+use crate::clock::{MICROSECOND, MILLISECOND, Nanos};
+use crate::random::{RandomPurpose, chance, stream};
+
+/// Size of the snapshot disk, which is below the default reserve.
+const SNAPSHOT_DISK_BYTES: u64 = 48 << 20;
 
 /// Size of a core's disk.
-pub(super) const DISK_BYTES: u64 = 4 << 30;
+pub(crate) const DISK_BYTES: u64 = 4 << 30;
 
 /// Mesh limits that are rarely reached.
 const MESH: Limits = Limits { requests_max: 16_384, bytes_max: 16 << 20 };
 
 /// The budget of a log that is hardly ever full.
 const LOG_BYTES: u64 = 2 << 30;
+
 /// Per-group allowance in a small budget, on top of the segments that every log needs.
 const LOG_BYTES_OF_GROUP: u64 = 8 << 10;
 
@@ -78,16 +83,16 @@ pub struct Shape {
     pub filler_bytes: u32,
     /// Snapshot and transfer settings.
     pub snapshots: SnapshotSettings,
-    /// See `heavy_load.rs`.
-    pub(super) is_heavy: bool,
+    /// See `make_heavy`.
+    pub(crate) is_heavy: bool,
     /// Groups are created, moved, split and removed.
-    pub(super) is_dynamic: bool,
+    pub(crate) is_dynamic: bool,
     /// Groups may have one or two voters, so no node may lose data or stay down.
-    pub(super) has_small_groups: bool,
+    pub(crate) has_small_groups: bool,
     /// Streams with more bytes than this are moved in parts.
-    pub(super) rewrite_bytes: u64,
+    pub(crate) rewrite_bytes: u64,
     /// Size of a core's snapshot disk.
-    pub(super) snapshot_disk_bytes: u64,
+    pub(crate) snapshot_disk_bytes: u64,
 }
 
 impl Shape {
@@ -113,9 +118,10 @@ impl Shape {
         };
         let mut tight = [false; 12];
         tight.iter_mut().for_each(|tight| *tight = chance(&mut random, 4));
-        let filler_bytes = snapshots::filler_bytes(plan, &mut stream(plan.seed, RandomPurpose::Shape, 3));
-        let mut snapshots = snapshots::settings(&mut stream(plan.seed, RandomPurpose::Shape, 2));
-        snapshots::ensure_minimum_rates(&mut snapshots, plan, filler_bytes);
+        let filler_bytes =
+            snapshot_settings::filler_bytes(plan, &mut stream(plan.seed, RandomPurpose::Shape, 3));
+        let mut snapshots = snapshot_settings::settings(&mut stream(plan.seed, RandomPurpose::Shape, 2));
+        snapshot_settings::ensure_minimum_rates(&mut snapshots, plan, filler_bytes);
         let mut more = stream(plan.seed, RandomPurpose::Shape, 4);
         let socket_bytes = [4 << 10, 64 << 10, 256 << 10, 256 << 10][more.below(4) as usize];
         let scrubs = chance(&mut more, 2);
@@ -139,7 +145,7 @@ impl Shape {
             log_bytes,
             calm,
             everybody_votes: false,
-            leases_hold: !fault_schedule::clocks_jump(plan),
+            leases_hold: !fault_classes::clocks_jump(plan),
             tight,
             socket_bytes,
             mesh,
@@ -155,10 +161,10 @@ impl Shape {
             snapshot_disk_bytes: DISK_BYTES,
         };
         if shape.is_dynamic {
-            dynamic::reshape(&mut shape, &mut stream(plan.seed, RandomPurpose::Shape, 9));
+            make_dynamic(&mut shape, &mut stream(plan.seed, RandomPurpose::Shape, 9));
         }
         if shape.is_heavy {
-            heavy_load::reshape(&mut shape, plan, &mut stream(plan.seed, RandomPurpose::Shape, 7));
+            make_heavy(&mut shape, plan, &mut stream(plan.seed, RandomPurpose::Shape, 7));
         }
         shape
     }
@@ -208,7 +214,7 @@ impl Shape {
         settings
     }
 
-    pub(super) fn frame_takes(&self, random: &mut Random) -> Nanos {
+    pub(crate) fn frame_takes(&self, random: &mut Random) -> Nanos {
         if random.below(self.frame_rarely_one_in) == 0 {
             return random.below(self.frame_rarely);
         }
@@ -218,7 +224,7 @@ impl Shape {
 
 impl Shape {
     /// The base election timeout, which is the unit for fault durations.
-    pub(super) fn election_base(&self) -> Nanos {
+    pub(crate) fn election_base(&self) -> Nanos {
         match self.preset {
             TimingPreset::Lan => 150 * MILLISECOND,
             TimingPreset::CrossZone => 500 * MILLISECOND,
@@ -226,4 +232,39 @@ impl Shape {
             _ => 1_000 * MILLISECOND,
         }
     }
+}
+
+/// Adapts a run to groups that are created, moved, split and removed. Short timeouts fit their whole lives into a few seconds.
+fn make_dynamic(shape: &mut Shape, random: &mut Random) {
+    let mut pick = |choices: &[u64]| choices[random.below(choices.len() as u64) as usize];
+    shape.preset = TimingPreset::Lan;
+    shape.patience = 10 * shape.election_base();
+    shape.calm = pick(&[60, 150, 150, 400]) * MILLISECOND;
+    shape.think = pick(&[100, 300, 600]) * MILLISECOND;
+    shape.filler_bytes = shape.filler_bytes.min(9_000);
+    shape.has_small_groups = pick(&[0, 0, 0, 1]) == 1;
+}
+
+/// Turns the shape of an ordinary run into that of a heavy one, in which clients overwrite small logs several times a second. So a
+/// log that stops reclaiming space fills at once.
+///
+/// Budgets start at the minimum, and the snapshot disk is small. Most values are small; a few have the
+/// maximum size. Some groups have two voters, so losing a node leaves them with entries they cannot commit.
+/// The other groups must keep working, and the node must later catch up under load.
+fn make_heavy(shape: &mut Shape, plan: &Plan, random: &mut Random) {
+    let mut pick = |choices: &[u64]| choices[random.below(choices.len() as u64) as usize];
+    shape.think = 40 * MILLISECOND;
+    shape.padding = pick(&[300, 3_000]);
+    shape.segment_bytes = pick(&[64 << 10, 128 << 10]);
+    shape.log_bytes =
+        pick(&[5, 5, 6, 8, 16]) * shape.segment_bytes + pick(&[0, 4 << 10]) * u64::from(plan.groups);
+    shape.rewrite_bytes = pick(&[4 << 10, shape.rewrite_bytes]);
+    shape.snapshot_disk_bytes = SNAPSHOT_DISK_BYTES;
+    shape.filler_bytes = pick(&[0, 3_000, 20_000]) as u32;
+    let snapshots = &mut shape.snapshots;
+    (snapshots.every_entries, snapshots.every_bytes) = (10_000, pick(&[32 << 10, 64 << 20]));
+    snapshots.group_log_bytes_max = 256 << 20;
+    snapshots.slice_bytes = 64 << 10;
+    snapshots.transfer_bytes_per_s = pick(&[32 << 10, 64 << 20]);
+    snapshots.files.space_reserve_bytes = SnapshotFileSettings::default().space_reserve_bytes;
 }

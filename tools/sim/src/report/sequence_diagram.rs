@@ -2,8 +2,8 @@
 
 use logdrive_shard::NodeId;
 
-use super::clock::MILLISECOND;
-use super::trace::{TraceEvent, TraceLine};
+use crate::clock::MILLISECOND;
+use crate::trace::{TraceEvent, TraceLine};
 
 /// Width of a node's column, in characters.
 const COLUMN_WIDTH: usize = 5;
@@ -49,9 +49,9 @@ fn columns(line: &TraceLine, nodes: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::faults::FaultId;
-    use super::super::trace::TracedMessage;
     use super::*;
+    use crate::plan::fault::FaultId;
+    use crate::trace::TracedMessage;
     use logdrive_shard::{GroupId, LogIndex, Term};
 
     #[test]

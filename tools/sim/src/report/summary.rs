@@ -3,10 +3,11 @@
 
 use std::fmt::Write;
 
-use super::clock::SECOND;
-use super::faults::FaultKind;
-use super::run::Outcome;
-use super::world::Counts;
+use super::outcome::Outcome;
+use super::text::COMMIT;
+use crate::clock::SECOND;
+use crate::counts::Counts;
+use crate::plan::fault::FaultKind;
 
 /// Paths that a range of seeds should reach. Other paths are listed only if reached. The names are JSON keys.
 ///
@@ -178,7 +179,7 @@ impl Summary {
             self.paths().into_iter().map(|(name, count)| (name.to_owned(), count.into())).collect();
         serde_json::json!({
             "kind": "summary",
-            "commit": super::report::COMMIT,
+            "commit": COMMIT,
             "runs": self.runs,
             "broken": self.broken,
             "simulated_seconds": self.simulated,
@@ -189,5 +190,17 @@ impl Summary {
             "faults": faults,
             "paths": paths,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn summary_lists_names_missing_from_public_arrays() {
+        let summary = Summary::default();
+        assert!(summary.faults().contains(&("fatal entry", 0, 0)));
+        assert!(summary.paths().contains(&("groups ahead in time", 0)));
     }
 }

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use logdrive_shard::GroupId;
 
-use super::clock::{MILLISECOND, SECOND};
-use super::minimise::Minimised;
-use super::run::Outcome;
+use super::outcome::{Minimised, Outcome};
 use super::sequence_diagram;
-use super::world::World;
+use crate::clock::{MILLISECOND, SECOND};
+use crate::cluster::stores::replica_counter;
+use crate::world::state::World;
 
 /// The commit that this binary was built from.
 pub const COMMIT: &str = env!("LOGDRIVE_BUILT_COMMIT");
@@ -35,7 +35,7 @@ pub fn state_on(world: &World, node: usize, group: GroupId) -> String {
         status.applied,
         raft.durable,
         raft.last,
-        world.counter_of(at, slot).count,
+        replica_counter(&world.cluster, at, slot).count,
         status.sessions,
         raft.membership.voters(),
         snapshot.log_first,
@@ -44,7 +44,11 @@ pub fn state_on(world: &World, node: usize, group: GroupId) -> String {
         if snapshot.is_busy { " (busy)" } else { "" },
         snapshot.failure.as_ref().map_or(String::new(), |why| format!(" (the last one failed: {why})")),
         raft.membership.intent().map_or(String::new(), |intent| format!(", {intent:?}")),
-        if world.is_dynamic(group) { format!(", replica {}", core.replica(slot).0.0) } else { String::new() },
+        if world.cluster.is_dynamic(group) {
+            format!(", replica {}", core.replica(slot).0.0)
+        } else {
+            String::new()
+        },
         if raft.membership.is_joint() { " (joint)" } else { "" },
         if raft.lost.is_any() { format!(", lost on disk: {}", raft.lost) } else { String::new() },
         if world.has_lost_data(node) { ", restarted with data missing" } else { "" },
@@ -65,7 +69,7 @@ pub fn failure(outcome: &Outcome) -> String {
 }
 
 /// The violation of a run, with the states and last events of its group.
-pub(super) fn evidence(outcome: &Outcome) -> String {
+pub(crate) fn evidence(outcome: &Outcome) -> String {
     let mut text = String::new();
     let Some(broken) = &outcome.broken else { return text };
     let plan = &outcome.plan;

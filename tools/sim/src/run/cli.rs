@@ -5,16 +5,19 @@ use std::path::PathBuf;
 
 use clap::Args as ClapArgs;
 
-use super::fault_file::{BadFaultList, FaultList};
-use super::faults::FaultSet;
 use super::minimise::minimise;
 use super::multi_run::{MultiRunOptions, run_many, stopwatch};
-use super::plan::{
+use super::single::{run, run_traced};
+use crate::plan::fault_file::{BadFaultList, FaultList};
+use crate::plan::fault_schedule::faults;
+use crate::plan::fault_set::FaultSet;
+use crate::plan::inputs::{
     CLIENTS_MAX, CORES_MAX, GROUPS_MAX, MachineKind, NODES_MAX, Plan, Profile, Seeds, Size, TICKS_DEFAULT,
 };
-use super::report;
-use super::run::{Outcome, run, run_traced};
-use super::summary::Summary;
+use crate::plan::shape::Shape;
+use crate::report::outcome::Outcome;
+use crate::report::summary::Summary;
+use crate::report::text;
 
 /// Run production code in a deterministic simulation with clock, network and disk faults.
 #[derive(Clone, Debug, ClapArgs)]
@@ -193,12 +196,12 @@ fn one(args: &Args, mut plan: Plan, out: &mut dyn Write) -> Result<bool, SimErro
     let seconds = took().as_secs_f64();
     // Ignore write errors: the reader may have closed the pipe.
     let _ = match (&outcome.broken, args.json) {
-        (_, true) => writeln!(out, "{}", report::json(&outcome)),
-        (Some(_), false) => write!(out, "{}", report::failure(&outcome)),
+        (_, true) => writeln!(out, "{}", text::json(&outcome)),
+        (Some(_), false) => write!(out, "{}", text::failure(&outcome)),
         (None, false) => {
             let mut summary = Summary::default();
             summary.add(&outcome);
-            writeln!(out, "{}\n{}", report::success(&outcome, seconds), summary.table())
+            writeln!(out, "{}\n{}", text::success(&outcome, seconds), summary.table())
         }
     };
     if args.minimise {
@@ -208,8 +211,8 @@ fn one(args: &Args, mut plan: Plan, out: &mut dyn Write) -> Result<bool, SimErro
 }
 
 fn list_faults(args: &Args, plan: &Plan, out: &mut dyn Write) -> Result<(), SimError> {
-    let shape = super::shape::Shape::of(plan);
-    let faults = super::fault_schedule::faults(plan, &shape);
+    let shape = Shape::of(plan);
+    let faults = faults(plan, &shape);
     if args.list_faults {
         for fault in &faults {
             let _ = writeln!(out, "{fault}");
@@ -255,8 +258,8 @@ fn minimise_and_report(args: &Args, broken: &Outcome, out: &mut dyn Write) -> Re
     );
     FaultList::write(&path, &about, &small.outcome.faults)?;
     let _ = match args.json {
-        true => writeln!(out, "{}", report::json(&small.outcome)),
-        false => write!(out, "{}", report::minimised(&small, &path)),
+        true => writeln!(out, "{}", text::json(&small.outcome)),
+        false => write!(out, "{}", text::minimised(&small, &path)),
     };
     Ok(())
 }

@@ -3,27 +3,15 @@
 //! Any subset of the numbered faults is a valid run. Removing one shifts later events, so two failures count
 //! as the same if they violate the same assertion, or panic at the same source location.
 
-use super::clock::MILLISECOND;
-use super::faults::{Fault, FaultId, FaultSet};
-use super::observer::Violation;
-use super::plan::{Plan, START, Size};
-use super::run::Outcome;
+use crate::check::Violation;
+use crate::clock::MILLISECOND;
+use crate::plan::fault::{Fault, FaultId};
+use crate::plan::fault_set::FaultSet;
+use crate::plan::inputs::{Plan, START, Size};
+use crate::report::outcome::{Minimised, Outcome};
 
 /// Maximum number of runs.
 pub const RUNS_MAX: u32 = 600;
-
-/// The result of minimisation.
-#[derive(Clone, Debug)]
-pub struct Minimised {
-    /// The smallest run with the same failure.
-    pub outcome: Outcome,
-    /// Number of faults in the original run.
-    pub faults_before: usize,
-    /// Number of runs tried.
-    pub runs: u32,
-    /// Whether the search finished within [`RUNS_MAX`].
-    pub is_complete: bool,
-}
 
 /// Identifies a failure across runs.
 pub fn signature(broken: &Violation) -> String {

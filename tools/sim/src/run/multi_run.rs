@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::plan::Plan;
-use super::report;
-use super::run::{Outcome, run};
-use super::summary::Summary;
+use super::single::run;
+use crate::plan::inputs::Plan;
+use crate::report::outcome::Outcome;
+use crate::report::summary::Summary;
+use crate::report::text;
 
 /// Maximum number of failures reported in full. The rest are only counted.
 const REPORTS_MAX: u64 = 20;
@@ -20,6 +21,7 @@ const REPORTS_MAX: u64 = 20;
 /// A run normally takes seconds. After this long it is either very large or stuck inside one call to
 /// production code, where no check can see it.
 const HANG_AFTER: Duration = Duration::from_secs(300);
+
 /// How often the watchdog checks for hung runs.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -144,8 +146,8 @@ impl Reporter<'_> {
         if self.summary.broken <= REPORTS_MAX {
             // Ignore write errors: the reader may have closed the pipe.
             let _ = match json {
-                true => writeln!(self.out, "{}", report::json(&outcome)),
-                false => write!(self.out, "{}", report::failure(&outcome)),
+                true => writeln!(self.out, "{}", text::json(&outcome)),
+                false => write!(self.out, "{}", text::failure(&outcome)),
             };
         }
         if self.first.as_ref().is_none_or(|first| outcome.plan.seed < first.plan.seed) {

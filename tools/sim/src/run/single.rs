@@ -5,41 +5,20 @@ use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Once;
 
-use super::clock::Nanos;
-use super::faults::Fault;
-use super::observer::{CheckResult, Observer, Violation};
-use super::oracle;
-use super::plan::{Plan, START};
-use super::trace::{Trace, TraceLine};
-use super::world::{Counts, World};
+use super::event_loop::{run_until, start_world};
+use super::heal::{heal_a_quorum, heal_the_rest};
+use super::liveness::{await_cleanup, load_then_settle, orphan_a_group, time_returns};
+use crate::check::{CheckResult, Violation};
+use crate::cluster::coverage::{collect_counters, count_disk_faults};
+use crate::oracle;
+use crate::plan::inputs::{Plan, START};
+use crate::report::outcome::Outcome;
+use crate::report::text::state_on;
+use crate::trace::Trace;
+use crate::world::state::{Observer, World};
 
 /// Number of events shown in a failure report.
 const STORY_LINES: usize = 50;
-
-/// The result of a run.
-#[derive(Clone, Debug)]
-pub struct Outcome {
-    /// The plan.
-    pub plan: Plan,
-    /// The first violation, if any.
-    pub broken: Option<Box<Violation>>,
-    /// The trace hash, which is equal for equal plans.
-    pub hash: u64,
-    /// Time simulated.
-    pub simulated: Nanos,
-    /// Turns of all cores.
-    pub turns: u64,
-    /// Faults that took effect, by name.
-    pub injected: Counts,
-    /// Coverage counts, by path name.
-    pub reached: Counts,
-    /// The list of faults.
-    pub faults: Vec<Fault>,
-    /// On failure, the group's last events.
-    pub story: Vec<TraceLine>,
-    /// On failure, the group's state on each node.
-    pub states: Vec<String>,
-}
 
 thread_local! {
     /// The last panic message of this thread's run.
@@ -100,11 +79,11 @@ pub fn run_traced(plan: &Plan, file: Option<Box<dyn Write>>) -> Outcome {
 /// Like [`run_traced`], with additional checks.
 pub fn run_observed(plan: &Plan, file: Option<Box<dyn Write>>, more: Vec<Box<dyn Observer>>) -> Outcome {
     let trace = Trace::new(plan.groups as usize, file);
-    run_world(World::new(plan.clone(), trace), oracle::all(plan).into_iter().chain(more))
+    run_world(World::new(plan.clone(), trace), oracle::all(plan).into_iter().chain(more).collect())
 }
 
 /// Runs a world that has not started through all phases.
-pub(super) fn run_world(mut world: World, observers: impl IntoIterator<Item = Box<dyn Observer>>) -> Outcome {
+pub(crate) fn run_world(mut world: World, observers: Vec<Box<dyn Observer>>) -> Outcome {
     for observer in observers {
         world.observe(observer);
     }
@@ -114,32 +93,31 @@ pub(super) fn run_world(mut world: World, observers: impl IntoIterator<Item = Bo
 
 /// Injects faults, heals a quorum, then heals all nodes.
 fn phases(world: &mut World) -> CheckResult {
-    world.start()?;
-    world.run_until(world.plan().faults_end())?;
-    world.heal_a_quorum()?;
-    world.load_then_settle()?;
-    world.heal_the_rest()?;
-    world.load_then_settle()?;
-    world.time_returns()?;
-    world.orphan_a_group()?;
-    world.await_cleanup()?;
+    start_world(world)?;
+    run_until(world, world.plan().faults_end())?;
+    heal_a_quorum(world)?;
+    load_then_settle(world)?;
+    heal_the_rest(world)?;
+    load_then_settle(world)?;
+    time_returns(world)?;
+    orphan_a_group(world)?;
+    await_cleanup(world)?;
     world.notify(|observer, world| observer.finished(world))
 }
 
 /// Collects the outcome of a finished world.
 pub fn outcome(mut world: World, verdict: CheckResult) -> Outcome {
     for at in world.cores() {
-        world.collect_counters(at);
-        world.count_disk_faults(at);
+        collect_counters(&world.cluster, &mut world.reached, at);
+        count_disk_faults(&mut world.cluster, &mut world.injected, at);
     }
-    let buggify = std::rc::Rc::clone(&world.buggify);
-    buggify.count(&mut world.reached);
+    world.buggify.count(&mut world.reached);
     let broken = verdict.err();
     let (mut story, mut states) = (Vec::new(), Vec::new());
     if let Some(broken) = &broken {
         story = world.trace.last(broken.group, STORY_LINES);
         if let Some(group) = broken.group {
-            states = (0..world.nodes()).map(|node| super::report::state_on(&world, node, group)).collect();
+            states = (0..world.nodes()).map(|node| state_on(&world, node, group)).collect();
         }
     }
     // A core whose code panicked may do so again when it is dropped.

@@ -1,42 +1,32 @@
 //! Checks a user's machine against a sequential replay of the committed log. `oracle/commands.rs` has shown that each answer names the
 //! right position in that log, so matching the replay there makes the history linearizable.
 
-use std::cell::RefCell;
 use std::rc::Rc;
 
 use logdrive::api::{ApplyEntry, Error, Replies, StateMachine};
 use logdrive_shard::{GroupId, LogIndex, Random};
 
-use super::{Invariant, Simulation};
-use crate::machine::Applied;
-use crate::node::CoreAt;
-use crate::observer::{CheckResult, Observer, Violation, ensure};
-use crate::ops::counter_of;
-use crate::plan::Plan;
+use crate::check::{CheckResult, Violation, ensure};
+use crate::cluster::node::CoreAt;
+use crate::machine::effects::{Step, StepLog};
+use crate::machine::simulated::Applied;
+use crate::plan::inputs::Plan;
 use crate::random::{RandomPurpose, chance, stream};
-use crate::world::World;
+use crate::workload::ops::counter_of;
+use crate::world::state::{Observer, World};
 
 const SNAPSHOTS: &str = "a snapshot restores the state";
+
 const REPLICAS: &str = "replicas match a sequential replay";
+
 /// One command in this many is applied while a snapshot is written.
 const SNAPSHOT_ONE_IN: u64 = 4;
+
 /// A view that needs more calls makes no progress.
 const PARTS_MAX: usize = 1 << 20;
+
 /// How much of a command or reply a report shows.
 const SHOWN_BYTES_MAX: usize = 200;
-
-/// What a replica did about one command.
-pub(crate) enum Step {
-    /// It is about to apply the command.
-    Command(LogIndex, Vec<u8>),
-    Reply(Vec<u8>),
-    /// The digest after the command.
-    Digest(u64),
-}
-
-/// Steps that are not checked yet, each with its group and the position of its command.
-pub(crate) type Steps = Vec<(GroupId, u64, Step)>;
-pub(crate) type StepLog = Rc<RefCell<Steps>>;
 
 /// What a command does.
 #[derive(PartialEq)]
@@ -113,11 +103,16 @@ fn apply(
 }
 
 impl<M: StateMachine> Replay<M> {
-    pub(super) fn new(simulation: &Simulation<M>, plan: &Plan, steps: StepLog) -> Replay<M> {
-        let [reference, twin, restored] = [(); 3].map(|()| open((simulation.machine)(), plan));
+    pub(super) fn new(
+        new_machine: Rc<dyn Fn() -> M>,
+        invariants: Vec<Invariant<M>>,
+        plan: &Plan,
+        steps: StepLog,
+    ) -> Replay<M> {
+        let [reference, twin, restored] = [(); 3].map(|()| open(new_machine(), plan));
         Replay {
-            new_machine: Rc::clone(&simulation.machine),
-            invariants: simulation.invariants.clone(),
+            new_machine,
+            invariants,
             steps,
             random: stream(plan.seed, RandomPurpose::Clients, 3),
             logs: (0..plan.groups).map(|_| Vec::new()).collect(),
@@ -188,7 +183,11 @@ impl<M: StateMachine> Replay<M> {
 
     /// Replays a group's log once more, and repeats each read at the position that its answer names.
     fn check_reads(&self, world: &World, machine: &mut M, group: GroupId) -> CheckResult {
-        let ops = world.client_history().ops.iter().zip(world.user.iter().flat_map(|user| &user.requests));
+        let ops = world
+            .client_history()
+            .ops
+            .iter()
+            .zip(world.clients.user().into_iter().flat_map(|user| &user.requests));
         let mut reads: Vec<_> = ops
             .filter(|(op, _)| op.group == group && !op.kind.is_write() && matches!(op.answer, Some(Ok(_))))
             .filter_map(|(op, request)| {
@@ -234,7 +233,8 @@ impl<M: StateMachine> Observer for Replay<M> {
             (world.client_history().op_of(attempt), world.client_history().attempts[attempt as usize]);
         let checked = match what.answer {
             Some(Err(error @ (Error::QueryFailed | Error::PayloadTooLarge { .. }))) => {
-                let request = world.user.as_ref().and_then(|user| user.requests[what.op as usize].as_deref());
+                let request =
+                    world.clients.user().and_then(|user| user.requests[what.op as usize].as_deref());
                 Err(Violation::new(
                     "each request can be served",
                     format!("{}: {error}", show(request.unwrap_or_default())),
@@ -259,3 +259,5 @@ impl<M: StateMachine> Observer for Replay<M> {
         })
     }
 }
+
+pub(super) type Invariant<M> = Rc<dyn Fn(&M, u32) -> Result<(), String>>;

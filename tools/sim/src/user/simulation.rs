@@ -1,7 +1,4 @@
-//! Testing your own state machine under the simulator's faults. Start with [`Simulation`].
-
-mod blocking;
-pub(crate) mod replay;
+//! A simulation of a user's state machine, and its failures.
 
 use std::fmt;
 use std::rc::Rc;
@@ -9,25 +6,24 @@ use std::rc::Rc;
 use logdrive::api::{DiskMachine, StateMachine, TimingPreset};
 use logdrive_shard::Random;
 
-pub use self::blocking::Blocking;
-use self::replay::{Replay, StepLog};
+use super::blocking::Blocking;
+use super::replay::{Invariant, Replay};
+use crate::check::Violation;
 use crate::clock::MILLISECOND;
-use crate::machine::erased::{AnyMachine, erase};
-use crate::minimise::minimise;
-use crate::observer::Violation;
-use crate::ops::ClientOpKind;
-use crate::plan::{GROUPS_MAX, MachineKind, Plan, Profile};
-use crate::random::{RandomPurpose, stream};
-use crate::run::{Outcome, run_world};
-use crate::shape::Shape;
-use crate::store::{StoreFactory, store_factory};
-use crate::summary::Summary;
+use crate::machine::effects::StepLog;
+use crate::machine::erased::erase;
+use crate::machine::journal::{StoreFactory, store_factory};
+use crate::oracle;
+use crate::plan::inputs::{GROUPS_MAX, MachineKind, Plan, Profile};
+use crate::plan::shape::Shape;
+use crate::report::outcome::Outcome;
+use crate::report::summary::Summary;
+use crate::report::text::evidence;
+use crate::run::minimise::minimise;
+use crate::run::single::run_world;
 use crate::trace::Trace;
-use crate::world::World;
-use crate::{oracle, report};
-
-type Generator = Rc<dyn Fn(&mut Random) -> Vec<u8>>;
-type Invariant<M> = Rc<dyn Fn(&M, u32) -> Result<(), String>>;
+use crate::workload::user::{Generator, UserRun};
+use crate::world::state::World;
 
 /// Runs your state machine in a simulated cluster, under crashes, power losses, partitions, failing disks and membership changes.
 ///
@@ -147,18 +143,17 @@ impl<M: StateMachine> Simulation<M> {
     }
 
     fn run_plan(&self, plan: &Plan) -> Outcome {
-        let mut world = World::shaped(plan.clone(), shape(plan), Trace::new(plan.groups as usize, None));
         let (machine, steps) = (Rc::clone(&self.machine), StepLog::default());
-        world.store_factory = self.store.clone();
-        world.user = Some(UserRun {
-            machine: Rc::new(move || erase(machine())),
-            steps: Rc::clone(&steps),
-            commands: Rc::clone(&self.commands),
-            queries: self.queries.clone(),
-            random: stream(plan.seed, RandomPurpose::Clients, 2),
-            requests: Vec::new(),
-        });
-        world.observe(Box::new(Replay::new(self, plan, steps)));
+        let user = UserRun::new(
+            plan.seed,
+            Rc::new(move || erase(machine())),
+            Rc::clone(&steps),
+            Rc::clone(&self.commands),
+            self.queries.clone(),
+        );
+        let trace = Trace::new(plan.groups as usize, None);
+        let mut world = World::with_machine(plan.clone(), shape(plan), trace, self.store.clone(), Some(user));
+        world.observe(Box::new(Replay::new(Rc::clone(&self.machine), self.invariants.clone(), plan, steps)));
         run_world(world, oracle::all(plan))
     }
 }
@@ -173,29 +168,6 @@ fn shape(plan: &Plan) -> Shape {
     shape.snapshots.slice_bytes = shape.snapshots.slice_bytes.max(4 << 10);
     shape.snapshots.transfer_bytes_per_s = 0;
     shape
-}
-
-/// The user's part of a world.
-pub(crate) struct UserRun {
-    pub(crate) machine: Rc<dyn Fn() -> AnyMachine>,
-    pub(crate) steps: StepLog,
-    commands: Generator,
-    queries: Option<Generator>,
-    random: Random,
-    /// By operation number.
-    pub(crate) requests: Vec<Option<Vec<u8>>>,
-}
-
-impl UserRun {
-    /// Draws the command or query of the next operation.
-    pub(crate) fn draw(&mut self, kind: ClientOpKind) {
-        let generator = match kind {
-            ClientOpKind::OpenSession => None,
-            _ if kind.is_write() => Some(&self.commands),
-            _ => self.queries.as_ref(),
-        };
-        self.requests.push(generator.map(|draw| draw(&mut self.random)));
-    }
 }
 
 /// A run that broke an assertion. `Display` and `Debug` both print the report, so `unwrap` shows it.
@@ -222,7 +194,7 @@ impl Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}  repeat with:   simulation.run({})", report::evidence(&self.outcome), self.seed)
+        write!(f, "{}  repeat with:   simulation.run({})", evidence(&self.outcome), self.seed)
     }
 }
 

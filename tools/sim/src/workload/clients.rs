@@ -1,34 +1,41 @@
 //! The client workload: plain commands, session commands that are retried until answered, and all kinds of
 //! read.
 
-use logdrive::api::{Error, ReadPolicy, Session, SessionCall};
-use logdrive::core::LEVEL_WITH_TIME;
+use logdrive::api::{Error, Session, SessionCall};
 use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, Expiry, Query};
-use logdrive::mesh::{Kind, SessionKind};
-use logdrive_shard::{GroupId, LogIndex, NodeId};
-use std::time::Duration;
+use logdrive_shard::{GroupId, LogIndex, Random};
 
-use super::clock::{MILLISECOND, Nanos};
-use super::dynamic::directory::Stage;
-use super::dynamic::range;
-use super::mesh::ANONYMOUS_CLIENT;
-use super::observer::{CheckResult, Violation};
-use super::ops::{Attempt, ClientOp, ClientOpKind, KeyAction, counter_of};
-use super::plan::MachineKind;
-use super::queue::WorldEvent;
-use super::random::chance;
-use super::trace::TraceEvent;
-use super::world::World;
+use super::history::RequestHistory;
+use super::ops::{ClientOp, ClientOpKind, counter_of};
+use super::user::UserRun;
+use crate::clock::{MILLISECOND, Nanos};
+use crate::cluster::directory::Stage;
+use crate::cluster::state::Cluster;
+use crate::cluster::timeline::{Timeline, WorldEvent};
+use crate::machine::range;
+use crate::machine::range::KeyAction;
+use crate::plan::inputs::MachineKind;
+use crate::plan::setup::Setup;
+use crate::random::{RandomPurpose, chance, stream};
+use crate::trace::Trace;
 
 /// Keys per group. As many locks follow them: keys that are only set, with a short TTL. Members must agree on when those expire.
 const KEYS: u64 = 5;
+
 /// Longer than any run.
 const LONG_MS: i64 = 1 << 40;
+
 /// A client abandons its session after this many consecutive errors.
 const SESSION_FAILURES_MAX: u32 = 50;
 
+/// One value in this many is large.
+const LARGE_ONE_IN: u64 = 12;
+
+/// Maximum padding of a large value. Leaves room for a session header in the payload.
+const LARGE_BYTES: u64 = 8_000;
+
 /// A client's session in one group.
-pub(super) struct ClientSession {
+struct ClientSession {
     group: GroupId,
     session: Session,
     /// The index that opened it; `None` once the client has moved to a child that was cut off earlier.
@@ -40,183 +47,150 @@ pub(super) struct ClientSession {
 
 /// A client: one operation at a time.
 #[derive(Default)]
-pub(super) struct SimClient {
+struct SimClient {
     /// The attempt it waits for.
-    pub(super) waits_for: Option<u64>,
+    waits_for: Option<u64>,
     /// When that attempt times out.
     until: Nanos,
     /// When it acts next. Events queued for other times are stale.
     acts_at: Nanos,
-    pub(super) session: Option<ClientSession>,
+    session: Option<ClientSession>,
     /// Commands go through sessions.
     has_sessions: bool,
 }
 
-impl World {
-    pub(super) fn start_clients(&mut self) {
-        for client in 0..self.plan.clients {
+/// The background clients.
+pub(crate) struct Clients {
+    all: Vec<SimClient>,
+    are_running: bool,
+    random: Random,
+    user: Option<UserRun>,
+}
+
+impl Clients {
+    pub(crate) fn new(seed: u64, user: Option<UserRun>) -> Clients {
+        Clients { all: Vec::new(), are_running: true, random: stream(seed, RandomPurpose::Clients, 0), user }
+    }
+
+    /// Set if the machine and the workload are a user's.
+    pub(crate) fn user(&self) -> Option<&UserRun> {
+        self.user.as_ref()
+    }
+
+    pub(crate) fn start(&mut self, setup: &Setup, timeline: &mut Timeline) {
+        for client in 0..setup.plan.clients {
             let has_sessions = client % 3 == 2;
-            self.clients.push(SimClient { has_sessions, ..SimClient::default() });
-            let pause = self.random.clients.below(100 * MILLISECOND);
-            self.client_acts_later(client as usize, pause);
+            self.all.push(SimClient { has_sessions, ..SimClient::default() });
+            let pause = self.random.below(100 * MILLISECOND);
+            self.act_later(timeline, client as usize, pause);
         }
     }
 
-    pub(super) fn client_acts_later(&mut self, client: usize, pause: Nanos) {
-        let at = self.now + pause;
-        self.clients[client].acts_at = at;
-        self.queue.put(at, WorldEvent::Client { client: client as u32 });
+    /// Stops new client requests. Those in flight still complete.
+    pub(crate) fn stop(&mut self) {
+        self.are_running = false;
     }
 
-    /// Submits an operation directly to the group's core, as the embedding program does. Returns the attempt
-    /// number.
-    pub fn ask(&mut self, kind: ClientOpKind, group: GroupId, node: NodeId) -> Result<u64, Box<Violation>> {
-        self.ask_through(kind, group, node, None)
-    }
-
-    /// Like [`World::ask`], but from an anonymous client connected to a random core.
-    pub fn ask_somewhere(
-        &mut self,
-        kind: ClientOpKind,
-        group: GroupId,
-        node: NodeId,
-    ) -> Result<u64, Box<Violation>> {
-        let door = self.connect_client(ANONYMOUS_CLIENT, node.0 as usize - 1);
-        self.ask_through(kind, group, node, door)
-    }
-
-    fn ask_through(
-        &mut self,
-        kind: ClientOpKind,
-        group: GroupId,
-        node: NodeId,
-        door: Option<u32>,
-    ) -> Result<u64, Box<Violation>> {
-        let op = self.begin_op(kind, group, ANONYMOUS_CLIENT);
-        self.attempt(op, group, node, None, door)
-    }
-
-    /// The answer to an attempt; `None` until it reaches the caller.
-    pub fn answer(&self, attempt: u64) -> Option<Result<LogIndex, Error>> {
-        let Attempt { answer, told, .. } = self.client_history.attempts[attempt as usize];
-        answer.filter(|_| told)
-    }
-
-    fn begin_op(&mut self, kind: ClientOpKind, group: GroupId, client: u32) -> u64 {
-        let number = self.client_history.ops.len() as u64;
-        if let Some(user) = &mut self.user {
-            user.draw(kind);
+    /// Lets all clients send requests again.
+    pub(crate) fn resume(&mut self, timeline: &mut Timeline) {
+        self.are_running = true;
+        for client in 0..self.all.len() {
+            let pause = self.random.below(100 * MILLISECOND);
+            self.act_later(timeline, client, pause);
         }
-        let random = &mut self.random.clients;
-        let has_keys = (self.plan.machine == MachineKind::Kv || self.shape.is_dynamic)
-            && kind != ClientOpKind::OpenSession;
-        let key = has_keys.then(|| {
-            let keys = match self.shape.is_dynamic {
-                // The client's map of keys may be out of date.
-                true if chance(random, 3) => self.directory[group].keys.clone(),
-                true => self.directory[group].owned(),
-                false => 0..KEYS as u32,
-            };
-            let key = keys.start + random.below(keys.len() as u64) as u32;
-            let action = match random.below(6) {
-                _ if !kind.is_write() => KeyAction::Get,
-                _ if number.is_multiple_of(5) && !self.shape.is_dynamic => {
-                    return (KEYS as u32 + key, KeyAction::Set(number));
-                }
-                0 => KeyAction::Delete,
-                1 | 2 => KeyAction::Increment(random.below(9) as i64 + 1),
-                _ => KeyAction::Set(number),
-            };
-            (key, action)
-        });
-        let begun = (self.now, self.trace.number());
-        self.client_history.ops.push(ClientOp {
-            group,
-            kind,
-            client,
-            key,
-            begun,
-            attempt: 0,
-            ended: None,
-            answer: None,
-            reply: Vec::new(),
-        });
-        number
     }
 
-    /// Hands an operation to a node, through a connection if it has one.
-    fn attempt(
+    fn act_later(&mut self, timeline: &mut Timeline, client: usize, pause: Nanos) {
+        let at = timeline.now() + pause;
+        self.all[client].acts_at = at;
+        timeline.put(at, WorldEvent::Client { client: client as u32 });
+    }
+
+    /// Whether a client's pause or timeout ends now.
+    pub(crate) fn is_due(&self, now: Nanos, at: usize) -> bool {
+        let client = &self.all[at];
+        self.are_running && client.acts_at == now && (client.waits_for.is_none() || now >= client.until)
+    }
+
+    /// Makes a client stop waiting. Returns the attempt that it waited for.
+    pub(crate) fn give_up(&mut self, at: usize) -> Option<u64> {
+        self.all[at].waits_for.take()
+    }
+
+    /// Picks the group and the node of a client's next request. If that node takes none, the client tries again later.
+    pub(crate) fn choose_target(
         &mut self,
-        op: u64,
-        group: GroupId,
-        node: NodeId,
-        call: Option<SessionCall>,
-        door: Option<u32>,
-    ) -> Result<u64, Box<Violation>> {
-        let token = self.client_history.attempts.len() as u64;
-        self.client_history.attempts.push(Attempt { op, node, answer: None, door: None, told: false });
-        let what = &mut self.client_history.ops[op as usize];
-        what.attempt = token;
-        let (kind, key) = (what.kind, what.key);
-        self.attempt_groups.push(group);
-        let (at, slot) = self.request_target(node.0 as usize - 1, group);
-        self.trace.record(
-            self.now,
-            node,
-            Some(group),
-            TraceEvent::Asks { attempt: token, kind: kind_name(kind) },
-        );
-        self.notify(|observer, world| observer.asked(world, token))?;
-        let has_time = self.nodes[node.0 as usize - 1].level >= LEVEL_WITH_TIME;
-        let payload = self.payload(token, kind, key, has_time);
-        let kind = match (kind, call) {
-            (ClientOpKind::InSession, Some(call)) => Kind::Session(SessionKind::Command(call)),
-            (ClientOpKind::OpenSession, _) => Kind::Session(SessionKind::Open),
-            (ClientOpKind::Propose | ClientOpKind::InSession, _) => Kind::Propose,
-            (ClientOpKind::ReadLinearizable, _) => Kind::Read(ReadPolicy::Linearizable),
-            (ClientOpKind::ReadLease, _) => Kind::Read(ReadPolicy::LeaderLease),
-            (ClientOpKind::ReadFollower, _) => Kind::Read(ReadPolicy::Follower),
-            (ClientOpKind::ReadLocal, _) => {
-                Kind::Read(ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO })
+        setup: &Setup,
+        timeline: &mut Timeline,
+        cluster: &Cluster,
+        at: usize,
+    ) -> Option<(GroupId, usize)> {
+        self.all[at].session.take_if(|session| cluster.directory[session.group].stage == Stage::Removed);
+        let group = match &self.all[at].session {
+            Some(session) => session.group,
+            None => {
+                let live = cluster.directory.live();
+                live[self.random.below(live.len() as u64) as usize]
             }
         };
-        if let Some(door) = door {
-            self.ask_at(door, token, (at, slot), kind, &payload);
-        } else if let Some(port) = self.cores[at.0].live.as_ref().map(|live| live.port) {
-            self.input(at, kind.event(port, token, slot, &payload));
+        let node = self.choose_node(cluster, group);
+        // A paused process's sockets still accept data, which it reads on resuming.
+        let (responds, is_up) = (cluster.nodes[node].responds(timeline.now()), cluster.nodes[node].is_up);
+        let takes = responds || (is_up && chance(&mut self.random, 3));
+        if !takes {
+            let pause = MILLISECOND + self.random.below(20 * MILLISECOND).max(setup.shape.think / 10);
+            self.act_later(timeline, at, pause);
+            return None;
         }
-        Ok(token)
+        Some((group, node))
+    }
+
+    /// Picks the leader as a random node sees it, or occasionally any node.
+    fn choose_node(&mut self, cluster: &Cluster, group: GroupId) -> usize {
+        let asked = self.random.below(cluster.nodes.len() as u64) as usize;
+        let leader = cluster.leader_seen_by(cluster.nodes[asked].id, group);
+        let known = leader.is_some() && self.random.below(10) > 0;
+        if known { leader.0 as usize - 1 } else { asked }
+    }
+
+    /// Makes a client wait for an attempt's answer, for at most `patience`.
+    pub(crate) fn await_answer(&mut self, timeline: &mut Timeline, at: usize, attempt: u64, patience: Nanos) {
+        self.all[at].waits_for = Some(attempt);
+        self.all[at].until = timeline.now() + patience;
+        self.act_later(timeline, at, patience);
     }
 
     /// A command's payload, or a read's request.
-    fn payload(
+    pub(crate) fn payload(
         &mut self,
+        setup: &Setup,
+        history: &RequestHistory,
         token: u64,
         kind: ClientOpKind,
         key: Option<(u32, KeyAction)>,
         has_time: bool,
     ) -> Vec<u8> {
         if let Some(user) = &self.user {
-            let request = &user.requests[self.client_history.attempts[token as usize].op as usize];
+            let request = &user.requests[history.client_history().attempts[token as usize].op as usize];
             return request
                 .as_ref()
                 .map_or_else(Vec::new, |request| [&token.to_le_bytes(), &request[..]].concat());
         }
         let mut out = Vec::new();
-        if kind.is_write() || (self.shape.is_dynamic && key.is_some()) {
+        if kind.is_write() || (setup.shape.is_dynamic && key.is_some()) {
             out.extend_from_slice(&token.to_le_bytes());
         }
         let Some((key, action)) = key else {
             if kind.is_write() {
-                let padding_max = self.padding_max();
-                let padding = self.random.clients.below(padding_max) as usize;
+                let padding_max = self.padding_max(setup);
+                let padding = self.random.below(padding_max) as usize;
                 out.resize(8 + padding, token as u8);
             }
             return out;
         };
-        if self.shape.is_dynamic {
+        if setup.shape.is_dynamic {
             range::encode(key, action, &mut out);
-            out.resize(out.len() + self.random.clients.below(self.shape.padding) as usize, token as u8);
+            out.resize(out.len() + self.random.below(setup.shape.padding) as usize, token as u8);
             return out;
         }
         let is_lock = u64::from(key) >= KEYS;
@@ -250,141 +224,52 @@ impl World {
         out
     }
 
-    // -- background clients ---------------------------------------------------------------------------------
-
-    pub(super) fn client_acts(&mut self, at: usize) -> CheckResult {
-        let client = &self.clients[at];
-        if !self.clients_run || client.acts_at != self.now {
-            return Ok(());
-        }
-        if client.waits_for.is_some() && self.now < client.until {
-            return Ok(());
-        }
-        if let Some(attempt) = self.clients[at].waits_for.take() {
-            self.on_client_timeout(attempt);
-        }
-        self.clients[at].session.take_if(|session| self.directory[session.group].stage == Stage::Removed);
-        let group = match &self.clients[at].session {
-            Some(session) => session.group,
-            None => {
-                let live = self.directory.live();
-                live[self.random.clients.below(live.len() as u64) as usize]
-            }
-        };
-        let node = self.choose_node(group);
-        // A paused process's sockets still accept data, which it reads on resuming.
-        let (responds, is_up) = (self.nodes[node].responds(self.now), self.nodes[node].is_up);
-        let takes = responds || (is_up && chance(&mut self.random.clients, 3));
-        if !takes {
-            let pause = MILLISECOND + self.random.clients.below(20 * MILLISECOND).max(self.shape.think / 10);
-            self.client_acts_later(at, pause);
-            return Ok(());
-        }
-        let door = self.connect_client(at as u32, node);
-        let node = self.nodes[node].id;
-        let (op, call) = self.next_op(at, group);
-        let attempt = self.attempt(op, group, node, call, door)?;
-        self.clients[at].waits_for = Some(attempt);
-        let patience = self.patience();
-        self.clients[at].until = self.now + patience;
-        self.client_acts_later(at, patience);
-        Ok(())
-    }
-
-    /// Picks the leader as a random node sees it, or occasionally any node.
-    fn choose_node(&mut self, group: GroupId) -> usize {
-        let asked = self.random.clients.below(self.nodes.len() as u64) as usize;
-        let leader = self.leader_seen_by(self.nodes[asked].id, group);
-        let known = leader.is_some() && self.random.clients.below(10) > 0;
-        if known { leader.0 as usize - 1 } else { asked }
-    }
-
-    fn next_op(&mut self, at: usize, group: GroupId) -> (u64, Option<SessionCall>) {
-        let draw = self.random.clients.below(20);
-        let client = at as u32;
-        if let Some(session) = &mut self.clients[at].session {
-            if let Some((call, op)) = session.open {
-                return (op, Some(call));
-            }
-            if draw < 13
-                && let Some(call) = session.session.next_call()
-            {
-                let op = self.begin_op(ClientOpKind::InSession, group, client);
-                if let Some(session) = &mut self.clients[at].session {
-                    session.open = Some((call, op));
-                }
-                return (op, Some(call));
-            }
-        } else if self.clients[at].has_sessions && draw < 6 {
-            return (self.begin_op(ClientOpKind::OpenSession, group, client), None);
-        }
-        let kind = match draw {
-            0..12 => ClientOpKind::Propose,
-            12..16 => ClientOpKind::ReadLinearizable,
-            16..18 => ClientOpKind::ReadLocal,
-            18 => ClientOpKind::ReadFollower,
-            _ if self.shape.leases_hold => ClientOpKind::ReadLease,
-            _ => ClientOpKind::ReadLinearizable,
-        };
-        (self.begin_op(kind, group, client), None)
-    }
-
-    /// Records and checks the answer of the group's core. It may still have to cross the mesh.
-    pub(super) fn core_answers(
-        &mut self,
-        token: u64,
-        result: Result<LogIndex, Error>,
-        reply: &[u8],
-    ) -> CheckResult {
-        let number = self.client_history.attempts[token as usize].op;
-        let node = self.client_history.attempts[token as usize].node;
-        let (now, place) = (self.now, self.trace.number());
-        let op = &mut self.client_history.ops[number as usize];
-        let first = self.client_history.attempts[token as usize].answer.replace(result).is_none();
-        let decided = op.answer.is_some_and(|answer| answer.is_ok());
-        if !decided {
-            op.answer = Some(result);
-            op.ended = Some((now, place));
-            op.reply.clear();
-            op.reply.extend_from_slice(reply);
-        }
-        let (kind, group) = (op.kind, self.attempt_groups[token as usize]);
-        super::observer::ensure(first, "an attempt is answered once", || {
-            format!("attempt {token} was answered twice")
-        })?;
-        self.trace.record(self.now, node, Some(group), TraceEvent::Told { attempt: token, result });
-        self.reach(match result {
-            Ok(_) if kind.is_write() => "commands acknowledged",
-            Ok(_) => "reads and sessions answered",
-            Err(Error::Indeterminate) => "answers indeterminate",
-            Err(Error::Moved { .. }) => "requests for keys that moved",
-            Err(_) => "requests refused",
-        });
-        self.notify(|observer, world| observer.answered(world, token, reply))
+    /// Maximum padding of the next value.
+    fn padding_max(&mut self, setup: &Setup) -> u64 {
+        let is_large = setup.shape.is_heavy && chance(&mut self.random, LARGE_ONE_IN);
+        if is_large { LARGE_BYTES } else { setup.shape.padding }
     }
 
     /// Delivers an answer if its client is still waiting.
-    pub(super) fn deliver_to_client(&mut self, token: u64, result: Result<LogIndex, Error>) {
-        if self.client_waiting_for(token).is_some() {
-            self.on_client_answer(token, result);
+    pub(super) fn deliver_to_client(
+        &mut self,
+        setup: &Setup,
+        timeline: &mut Timeline,
+        cluster: &Cluster,
+        history: &RequestHistory,
+        token: u64,
+        result: Result<LogIndex, Error>,
+    ) {
+        if self.client_waiting_for(history, token).is_some() {
+            self.on_client_answer(setup, timeline, cluster, history, token, result);
         }
     }
 
-    fn client_waiting_for(&self, attempt: u64) -> Option<&SimClient> {
-        self.clients
-            .get(self.client_history.op_of(attempt).client as usize)
+    fn client_waiting_for(&self, history: &RequestHistory, attempt: u64) -> Option<&SimClient> {
+        self.all
+            .get(history.client_history().op_of(attempt).client as usize)
             .filter(|client| client.waits_for == Some(attempt))
     }
 
     /// Whether an attempt belongs to a session that its group must know. No run is long enough for a session to expire.
-    pub(super) fn is_in_known_session(&self, attempt: u64) -> bool {
-        self.client_waiting_for(attempt).and_then(|client| client.session.as_ref()?.opened_at).is_some()
+    pub(crate) fn is_in_known_session(&self, history: &RequestHistory, attempt: u64) -> bool {
+        self.client_waiting_for(history, attempt)
+            .and_then(|client| client.session.as_ref()?.opened_at)
+            .is_some()
     }
 
-    fn on_client_answer(&mut self, token: u64, result: Result<LogIndex, Error>) {
-        let op = self.client_history.op_of(token);
+    fn on_client_answer(
+        &mut self,
+        setup: &Setup,
+        timeline: &mut Timeline,
+        cluster: &Cluster,
+        history: &RequestHistory,
+        token: u64,
+        result: Result<LogIndex, Error>,
+    ) {
+        let op = history.client_history().op_of(token);
         let (group, kind, at) = (op.group, op.kind, op.client as usize);
-        let client = &mut self.clients[at];
+        let client = &mut self.all[at];
         client.waits_for = None;
         match (kind, result, &mut client.session) {
             (ClientOpKind::OpenSession, Ok(index), session) => {
@@ -405,7 +290,7 @@ impl World {
             }
             (ClientOpKind::InSession, Err(Error::Moved { group }), Some(session)) => {
                 session.group = group;
-                session.opened_at.take_if(|opened| Some(*opened) > self.directory[group].cut_at);
+                session.opened_at.take_if(|opened| Some(*opened) > cluster.directory[group].cut_at);
             }
             (ClientOpKind::InSession, Err(error), Some(session)) => {
                 session.failures += 1;
@@ -417,36 +302,112 @@ impl World {
             _ => {}
         }
         let pause = match result {
-            Ok(_) => self.random.clients.below(self.shape.think),
-            Err(_) => {
-                2 * MILLISECOND + self.random.clients.below(20 * MILLISECOND).max(self.shape.think / 10)
-            }
+            Ok(_) => self.random.below(setup.shape.think),
+            Err(_) => 2 * MILLISECOND + self.random.below(20 * MILLISECOND).max(setup.shape.think / 10),
         };
-        self.client_acts_later(at, pause);
+        self.act_later(timeline, at, pause);
     }
 
     /// Abandons the requests to a stopped node. Their outcome stays unknown.
-    pub(super) fn abandon_requests_to(&mut self, node: usize) {
-        let id = self.nodes[node].id;
-        for client in 0..self.clients.len() {
-            let waits = self.clients[client].waits_for;
-            if waits.is_some_and(|attempt| self.client_history.attempts[attempt as usize].node == id) {
-                self.clients[client].waits_for = None;
-                let pause = self.random.clients.below(20 * MILLISECOND);
-                self.client_acts_later(client, pause);
+    pub(crate) fn abandon_requests_to(
+        &mut self,
+        timeline: &mut Timeline,
+        cluster: &Cluster,
+        history: &RequestHistory,
+        node: usize,
+    ) {
+        let id = cluster.nodes[node].id;
+        for client in 0..self.all.len() {
+            let waits = self.all[client].waits_for;
+            if waits.is_some_and(|attempt| history.client_history().attempts[attempt as usize].node == id) {
+                self.all[client].waits_for = None;
+                let pause = self.random.below(20 * MILLISECOND);
+                self.act_later(timeline, client, pause);
             }
         }
     }
 }
 
-fn kind_name(kind: ClientOpKind) -> &'static str {
-    match kind {
-        ClientOpKind::Propose => "proposes",
-        ClientOpKind::InSession => "proposes in a session",
-        ClientOpKind::OpenSession => "opens a session",
-        ClientOpKind::ReadLinearizable => "reads",
-        ClientOpKind::ReadLease => "reads under a lease",
-        ClientOpKind::ReadFollower => "reads at a follower",
-        ClientOpKind::ReadLocal => "reads locally",
+/// Draws the operations of clients, and enters them in the history.
+pub(crate) struct Requests<'a> {
+    pub(crate) setup: &'a Setup,
+    pub(crate) now: Nanos,
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) clients: &'a mut Clients,
+    pub(crate) history: &'a mut RequestHistory,
+    pub(crate) trace: &'a Trace,
+}
+
+impl Requests<'_> {
+    pub(crate) fn begin_op(&mut self, kind: ClientOpKind, group: GroupId, client: u32) -> u64 {
+        let number = self.history.client_history().ops.len() as u64;
+        if let Some(user) = &mut self.clients.user {
+            user.draw(kind);
+        }
+        let random = &mut self.clients.random;
+        let has_keys = (self.setup.plan.machine == MachineKind::Kv || self.setup.shape.is_dynamic)
+            && kind != ClientOpKind::OpenSession;
+        let key = has_keys.then(|| {
+            let keys = match self.setup.shape.is_dynamic {
+                // The client's map of keys may be out of date.
+                true if chance(random, 3) => self.cluster.directory[group].keys.clone(),
+                true => self.cluster.directory[group].owned(),
+                false => 0..KEYS as u32,
+            };
+            let key = keys.start + random.below(keys.len() as u64) as u32;
+            let action = match random.below(6) {
+                _ if !kind.is_write() => KeyAction::Get,
+                _ if number.is_multiple_of(5) && !self.setup.shape.is_dynamic => {
+                    return (KEYS as u32 + key, KeyAction::Set(number));
+                }
+                0 => KeyAction::Delete,
+                1 | 2 => KeyAction::Increment(random.below(9) as i64 + 1),
+                _ => KeyAction::Set(number),
+            };
+            (key, action)
+        });
+        let begun = (self.now, self.trace.number());
+        self.history.add_op(ClientOp {
+            group,
+            kind,
+            client,
+            key,
+            begun,
+            attempt: 0,
+            ended: None,
+            answer: None,
+            reply: Vec::new(),
+        });
+        number
+    }
+
+    pub(crate) fn next_op(&mut self, at: usize, group: GroupId) -> (u64, Option<SessionCall>) {
+        let draw = self.clients.random.below(20);
+        let client = at as u32;
+        if let Some(session) = &mut self.clients.all[at].session {
+            if let Some((call, op)) = session.open {
+                return (op, Some(call));
+            }
+            if draw < 13
+                && let Some(call) = session.session.next_call()
+            {
+                let op = self.begin_op(ClientOpKind::InSession, group, client);
+                if let Some(session) = &mut self.clients.all[at].session {
+                    session.open = Some((call, op));
+                }
+                return (op, Some(call));
+            }
+        } else if self.clients.all[at].has_sessions && draw < 6 {
+            return (self.begin_op(ClientOpKind::OpenSession, group, client), None);
+        }
+        let kind = match draw {
+            0..12 => ClientOpKind::Propose,
+            12..16 => ClientOpKind::ReadLinearizable,
+            16..18 => ClientOpKind::ReadLocal,
+            18 => ClientOpKind::ReadFollower,
+            _ if self.setup.shape.leases_hold => ClientOpKind::ReadLease,
+            _ => ClientOpKind::ReadLinearizable,
+        };
+        (self.begin_op(kind, group, client), None)
     }
 }

@@ -2,40 +2,45 @@
 //! ([`logdrive::mesh`]). This module schedules the lanes and shadows their contents to detect lost,
 //! duplicated, reordered or misdelivered answers.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use logdrive::api::{Busy, Completions, Error};
-use logdrive::core::{CoreId, Event as CoreEvent, ResourceUsage, Slot};
-use logdrive::mesh::{Batch, Kind, Lane, Owner, PortKey};
-use logdrive_shard::{GroupId, LogIndex, NodeId};
+use logdrive::api::Error;
+use logdrive::core::{CoreId, Event as CoreEvent, Slot};
+use logdrive::mesh::{Batch, Kind, Lane, PortKey};
+use logdrive_shard::{GroupId, LogIndex, NodeId, Random};
 
-use super::clock::{MICROSECOND, MILLISECOND, Nanos};
-use super::dynamic::operator::is_operation;
-use super::node::CoreAt;
-use super::observer::{CheckResult, Violation, ensure};
-use super::operators::is_change;
-use super::queue::WorldEvent;
-use super::random::{chance, within};
-use super::trace::TraceEvent;
-use super::turn::UNTRACKED_TOKEN;
-use super::world::World;
+use super::clients::Clients;
+use super::history::RequestHistory;
+use crate::check::{CheckResult, Violation, ensure};
+use crate::clock::{MICROSECOND, MILLISECOND, Nanos};
+use crate::cluster::node::CoreAt;
+use crate::cluster::state::Cluster;
+use crate::cluster::timeline::{Timeline, WorldEvent};
+use crate::counts::{Counts, Tally};
+use crate::plan::inputs::Plan;
+use crate::plan::setup::Setup;
+use crate::random::{RandomPurpose, chance, stream, within};
+use crate::trace::{Trace, TraceEvent};
 
 /// Typical lane latencies. Each lane draws one per boot.
 const PACES: [Nanos; 4] = [2 * MICROSECOND, 20 * MICROSECOND, 200 * MICROSECOND, 2 * MILLISECOND];
+
 /// Maximum extra delay when a lane is occasionally served late.
 const RARELY: Nanos = 20 * MILLISECOND;
+
 /// A client reconnects once in this many requests.
 const LEAVES_ONE_IN: u64 = 16;
+
 /// One request in this many has a very short timeout.
 const HURRIES_ONE_IN: u64 = 32;
 
 /// The client number of requests made by the simulator itself.
-pub(super) const ANONYMOUS_CLIENT: u32 = u32::MAX;
+pub(crate) const ANONYMOUS_CLIENT: u32 = u32::MAX;
 
 type AttemptResult = Result<LogIndex, Error>;
 
 /// A client's connection to a port of a core.
-pub(super) struct ClientConnection {
+struct ClientConnection {
     client: u32,
     at: CoreAt,
     key: PortKey,
@@ -58,7 +63,7 @@ struct AnswerInFlight {
 }
 
 /// A lane between two cores, with its latency and expected contents. Lasts for one boot.
-pub(super) struct SimMeshQueue {
+struct SimMeshQueue {
     lane: Lane,
     pace: Nanos,
     /// A poll of the lane is scheduled.
@@ -67,93 +72,96 @@ pub(super) struct SimMeshQueue {
     answers: VecDeque<AnswerInFlight>,
 }
 
-fn ends_of(lane: usize, cores: usize) -> (usize, usize) {
-    (lane / cores, lane % cores)
+/// The lanes of all nodes, and the connections of all clients.
+pub(crate) struct SimMesh {
+    /// By node, then by `sender * cores + receiver`; empty while the node is down.
+    lanes: Vec<Vec<SimMeshQueue>>,
+    /// Client connections by number. The next field finds the number by client and core.
+    connections: BTreeMap<u32, ClientConnection>,
+    connection_ids: BTreeMap<(u32, CoreAt), u32>,
+    next_connection: u32,
+    random: Random,
+    spare_batch: Batch,
 }
 
-/// A request's token, slot and payload checksum.
-fn crc_of(event: &CoreEvent<'_>) -> (u64, Option<Slot>, u32) {
-    use logdrive_shard::SessionOp;
-    match *event {
-        CoreEvent::Propose { token, slot, payload, .. } => (token, Some(slot), crc32c::crc32c(payload)),
-        CoreEvent::Read { token, slot, request, .. } => (token, Some(slot), crc32c::crc32c(request)),
-        CoreEvent::Session { token, slot, op: SessionOp::Command { command, .. }, .. } => {
-            (token, Some(slot), crc32c::crc32c(command))
+impl SimMesh {
+    pub(crate) fn new(plan: &Plan) -> SimMesh {
+        SimMesh {
+            lanes: (0..plan.nodes).map(|_| Vec::new()).collect(),
+            connections: BTreeMap::new(),
+            connection_ids: BTreeMap::new(),
+            next_connection: 0,
+            random: stream(plan.seed, RandomPurpose::Mesh, 0),
+            spare_batch: Batch::default(),
         }
-        CoreEvent::Session { token, slot, .. } => (token, Some(slot), crc32c::crc32c(&[])),
-        _ => (0, None, 0),
     }
-}
-
-impl World {
-    // -- client connections ---------------------------------------------------------------------------------
 
     /// Returns the client's connection to a random core of the node; `None` if the node is down.
-    pub(super) fn connect_client(&mut self, client: u32, node: usize) -> Option<u32> {
-        let cores = self.nodes[node].cores.clone();
-        let at = CoreAt(cores.start + self.random.mesh.below(cores.len() as u64) as usize);
-        if let Some(&door) = self.client_connection_ids.get(&(client, at)) {
+    pub(crate) fn connect_client(&mut self, cluster: &mut Cluster, client: u32, node: usize) -> Option<u32> {
+        let cores = cluster.nodes[node].cores.clone();
+        let at = CoreAt(cores.start + self.random.below(cores.len() as u64) as usize);
+        if let Some(&door) = self.connection_ids.get(&(client, at)) {
             // The anonymous client never disconnects, because it needs all its answers.
-            if client == ANONYMOUS_CLIENT || !chance(&mut self.random.mesh, LEAVES_ONE_IN) {
+            if client == ANONYMOUS_CLIENT || !chance(&mut self.random, LEAVES_ONE_IN) {
                 return Some(door);
             }
-            self.disconnect_client(door);
+            self.disconnect_client(cluster, door);
         }
-        let live = self.cores[at.0].live.as_mut()?;
+        let live = cluster.cores[at.0].live.as_mut()?;
         let key = live.mesh.key(Some(live.core.add_port()));
-        let door = self.next_client_connection;
+        let door = self.next_connection;
         live.mesh.open(key, door);
-        self.next_client_connection += 1;
-        self.client_connections.insert(door, ClientConnection { client, at, key, waits: BTreeSet::new() });
-        self.client_connection_ids.insert((client, at), door);
+        self.next_connection += 1;
+        self.connections.insert(door, ClientConnection { client, at, key, waits: BTreeSet::new() });
+        self.connection_ids.insert((client, at), door);
         Some(door)
     }
 
     /// Closes a connection. Its unanswered requests keep an unknown outcome.
-    pub(super) fn disconnect_client(&mut self, door: u32) {
-        let Some(ClientConnection { client, at, key, .. }) = self.client_connections.remove(&door) else {
+    fn disconnect_client(&mut self, cluster: &mut Cluster, door: u32) {
+        let Some(ClientConnection { client, at, key, .. }) = self.connections.remove(&door) else {
             return;
         };
-        self.client_connection_ids.remove(&(client, at));
-        if let Some(live) = &mut self.cores[at.0].live
+        self.connection_ids.remove(&(client, at));
+        if let Some(live) = &mut cluster.cores[at.0].live
             && live.mesh.close(key)
         {
             live.core.remove_port(key.port());
         }
     }
 
+    /// Whether a client connection is still open.
+    pub(crate) fn is_connected(&self, door: u32) -> bool {
+        self.connections.contains_key(&door)
+    }
+
     /// Draws a client timeout, occasionally too short for any answer.
-    pub(super) fn patience(&mut self) -> Nanos {
-        match chance(&mut self.random.mesh, HURRIES_ONE_IN) {
-            true => within(&mut self.random.mesh, 1..20 * MILLISECOND),
-            false => self.shape.patience,
+    pub(crate) fn patience(&mut self, setup: &Setup) -> Nanos {
+        match chance(&mut self.random, HURRIES_ONE_IN) {
+            true => within(&mut self.random, 1..20 * MILLISECOND),
+            false => setup.shape.patience,
         }
     }
 
     /// After a timeout, the client either disconnects or reuses its connection.
-    pub(super) fn on_client_timeout(&mut self, attempt: u64) {
-        if let Some(door) = self.client_history.attempts[attempt as usize].door
-            && chance(&mut self.random.mesh, 2)
+    pub(crate) fn on_client_timeout(
+        &mut self,
+        cluster: &mut Cluster,
+        history: &RequestHistory,
+        attempt: u64,
+    ) {
+        if let Some(door) = history.client_history().attempts[attempt as usize].door
+            && chance(&mut self.random, 2)
         {
-            self.disconnect_client(door);
+            self.disconnect_client(cluster, door);
         }
     }
 
-    /// Drops a stopped node's lanes and client connections.
-    pub(super) fn end_mesh(&mut self, node: usize) {
-        let cores = self.nodes[node].cores.clone();
-        self.client_connection_ids.retain(|(_, at), _| !cores.contains(&at.0));
-        self.client_connections.retain(|_, door| !cores.contains(&door.at.0));
-        let lanes = std::mem::take(&mut self.nodes[node].lanes);
-        let lost = lanes.iter().filter(|lane| lane.lane.waiting() != (0, 0)).count() as u64;
-        self.reach_often("mesh: lanes lost with a node", lost);
-    }
-
     /// Creates the lanes for a new boot.
-    pub(super) fn begin_mesh(&mut self, node: usize) {
-        let cores = self.nodes[node].cores.len();
-        let random = &mut self.random.mesh;
-        self.nodes[node].lanes = (0..cores * cores)
+    pub(crate) fn begin_boot(&mut self, cluster: &Cluster, node: usize) {
+        let cores = cluster.nodes[node].cores.len();
+        let random = &mut self.random;
+        self.lanes[node] = (0..cores * cores)
             .map(|_| SimMeshQueue {
                 lane: Lane::default(),
                 pace: PACES[random.below(PACES.len() as u64) as usize],
@@ -164,139 +172,48 @@ impl World {
             .collect();
     }
 
-    // -- requests --------------------------------------------------------------------------------------------------------
+    /// Drops a stopped node's lanes and client connections.
+    pub(crate) fn end_boot(&mut self, cluster: &Cluster, reached: &mut Counts, node: usize) {
+        let cores = cluster.nodes[node].cores.clone();
+        self.connection_ids.retain(|(_, at), _| !cores.contains(&at.0));
+        self.connections.retain(|_, door| !cores.contains(&door.at.0));
+        let lanes = std::mem::take(&mut self.lanes[node]);
+        let lost = lanes.iter().filter(|lane| lane.lane.waiting() != (0, 0)).count() as u64;
+        reached.tally_by("mesh: lanes lost with a node", lost);
+    }
 
-    /// Submits a request at the client's core, which forwards it if another core owns the group.
-    pub(super) fn ask_at(
+    fn lane(&mut self, cluster: &Cluster, at: CoreAt, from: CoreId, to: CoreId) -> &mut SimMeshQueue {
+        let node = cluster.cores[at.0].node;
+        &mut self.lanes[node][usize::from(from.0) * cluster.nodes[node].cores.len() + usize::from(to.0)]
+    }
+
+    /// Records an answer that a core is about to put into its lane to another core.
+    pub(crate) fn expect_answer(
         &mut self,
-        door: u32,
+        cluster: &Cluster,
+        at: CoreAt,
+        to: CoreId,
         attempt: u64,
-        home: (CoreAt, Slot),
-        kind: Kind,
-        payload: &[u8],
+        result: AttemptResult,
+        reply: &[u8],
     ) {
-        let Some(ClientConnection { at, key, waits, .. }) = self.client_connections.get_mut(&door) else {
-            return;
-        };
-        let ((owner, slot), at, key) = (home, *at, *key);
-        waits.insert(attempt);
-        self.client_history.attempts[attempt as usize].door = Some(door);
-        if at == owner {
-            self.input(at, kind.event(key.port(), attempt, slot, payload));
-            return;
-        }
-        let (from, to) = (self.cores[at.0].id, self.cores[owner.0].id);
-        let Some(live) = &mut self.cores[at.0].live else { return };
-        match live.mesh.ask(to, slot, key, attempt, kind, payload) {
-            Ok(()) => {
-                let crc = crc32c::crc32c(payload);
-                self.lane(at, from, to).requests.push_back(RequestInFlight { attempt, slot, crc });
-            }
-            Err(error) => live.refusals.push((door, attempt, error)),
-        }
-        self.wake(at);
+        let (from, crc) = (cluster.cores[at.0].id, crc32c::crc32c(reply));
+        self.lane(cluster, at, from, to).answers.push_back(AnswerInFlight { attempt, result, crc });
     }
 
-    fn lane(&mut self, at: CoreAt, from: CoreId, to: CoreId) -> &mut SimMeshQueue {
-        let node = &mut self.nodes[self.cores[at.0].node];
-        &mut node.lanes[usize::from(from.0) * node.cores.len() + usize::from(to.0)]
-    }
-
-    // -- output of a turn -----------------------------------------------------------------------------------
-
-    /// Delivers a turn's answers to local ports, and puts traffic for other cores into the lanes.
-    pub(super) fn take_answers(&mut self, at: CoreAt) -> CheckResult {
-        let Some(live) = &mut self.cores[at.0].live else { return Ok(()) };
-        let mut ports = Vec::new();
-        live.core.ports_with_answers(&mut ports);
-        let mut answers = std::mem::take(&mut self.scratch.answers);
-        for port in ports {
-            let Some(live) = &mut self.cores[at.0].live else { break };
-            answers.clear();
-            live.core.take_answers(port, &mut answers);
-            match *live.mesh.owner(port) {
-                Owner::Embedder => self.deliver_to_embedder(at, &answers)?,
-                Owner::Client(door) => {
-                    for (completion, reply) in answers.iter() {
-                        self.core_answers(completion.token, completion.result, reply)?;
-                        self.client_reached(Some(door), completion.token, completion.result)?;
-                    }
-                }
-                Owner::Core(other) => self.answers_leave(at, other, &answers)?,
-                Owner::Nobody => self.reach("answers to nobody"),
-            }
-        }
-        answers.clear();
-        self.scratch.answers = answers;
-        self.deliver_refusals(at)?;
-        self.fill_lanes(at)
-    }
-
-    fn deliver_to_embedder(&mut self, at: CoreAt, answers: &Completions) -> CheckResult {
-        for (completion, reply) in
-            answers.iter().filter(|(completion, _)| completion.token != UNTRACKED_TOKEN)
-        {
-            if is_operation(completion.token) {
-                self.operation_answered(at, completion.token, completion.result.map(drop))?;
-                continue;
-            }
-            if is_change(completion.token) {
-                self.change_answered(at, completion.token, completion.result)?;
-                continue;
-            }
-            self.core_answers(completion.token, completion.result, reply)?;
-            self.client_history.attempts[completion.token as usize].told = true;
-        }
-        Ok(())
-    }
-
-    fn answers_leave(&mut self, at: CoreAt, other: CoreId, answers: &Completions) -> CheckResult {
-        let id = self.cores[at.0].id;
-        for (completion, reply) in answers.iter() {
-            let Some(live) = &mut self.cores[at.0].live else { return Ok(()) };
-            let Some(attempt) = live.remote_attempts.remove(&(other, completion.token)) else {
-                let what = format!("token {} of core {}", completion.token, other.0);
-                return Err(Violation::new("a core answers only requests it received", what)
-                    .on_node(self.node_id(at)));
-            };
-            self.core_answers(attempt, completion.result, reply)?;
-            let (result, crc) = (completion.result, crc32c::crc32c(reply));
-            self.lane(at, id, other).answers.push_back(AnswerInFlight { attempt, result, crc });
-        }
-        if let Some(live) = &mut self.cores[at.0].live {
-            live.mesh.answered(other, answers);
-        }
-        Ok(())
-    }
-
-    /// Answers the requests that the full mesh rejected.
-    fn deliver_refusals(&mut self, at: CoreAt) -> CheckResult {
-        let refusals = match &mut self.cores[at.0].live {
-            Some(live) if !live.refusals.is_empty() => std::mem::take(&mut live.refusals),
-            _ => return Ok(()),
-        };
-        for (door, attempt, error) in refusals {
-            ensure(
-                matches!(error, Error::Busy { why: Busy::Mesh, .. }),
-                "the mesh refuses requests only when full",
-                || error.to_string(),
-            )?;
-            self.reach("mesh: lanes full");
-            // Skip clients that have since disconnected.
-            if self.client_connections.contains_key(&door) {
-                self.core_answers(attempt, Err(error), &[])?;
-                self.client_reached(Some(door), attempt, Err(error))?;
-            }
-        }
-        Ok(())
-    }
-
-    fn fill_lanes(&mut self, at: CoreAt) -> CheckResult {
-        let state = &mut self.cores[at.0];
+    pub(crate) fn fill_lanes(
+        &mut self,
+        setup: &Setup,
+        timeline: &mut Timeline,
+        cluster: &mut Cluster,
+        reached: &mut Counts,
+        at: CoreAt,
+    ) -> CheckResult {
+        let state = &mut cluster.cores[at.0];
         let (node, from) = (state.node, usize::from(state.id.0));
         let Some(live) = &mut state.live else { return Ok(()) };
-        let cores = self.nodes[node].cores.len();
-        let lanes = &mut self.nodes[node].lanes;
+        let cores = cluster.nodes[node].cores.len();
+        let lanes = &mut self.lanes[node];
         let (mut called, mut met, mut most) = (Vec::new(), 0, 0);
         live.mesh.leave(|to, batch| {
             let number = from * cores + usize::from(to.0);
@@ -309,69 +226,143 @@ impl World {
                 called.push(number);
             }
         });
-        let at_most = self.shape.mesh.requests_max as usize;
+        let at_most = setup.shape.mesh.requests_max as usize;
         ensure(most <= at_most, "queues and budgets are within their bounds", || {
             format!("requests or answers in a lane: {most} of {at_most}")
         })
-        .map_err(|broken| broken.on_node(self.node_id(at)))?;
-        self.reach_often("mesh: batches that met in a lane", met);
-        called.into_iter().for_each(|lane| self.schedule_lane(node, lane));
+        .map_err(|broken| broken.on_node(cluster.node_id(at)))?;
+        reached.tally_by("mesh: batches that met in a lane", met);
+        called.into_iter().for_each(|lane| self.schedule_lane(timeline, cluster, node, lane));
         Ok(())
     }
 
     /// Schedules the receiving core's next poll of a lane.
-    fn schedule_lane(&mut self, node: usize, lane: usize) {
-        let (_, to) = ends_of(lane, self.nodes[node].cores.len());
-        let slow = self.cores[self.nodes[node].cores.start + to].turn_takes;
-        let pace = self.nodes[node].lanes[lane].pace;
-        let random = &mut self.random.mesh;
+    fn schedule_lane(&mut self, timeline: &mut Timeline, cluster: &Cluster, node: usize, lane: usize) {
+        let (_, to) = ends_of(lane, cluster.nodes[node].cores.len());
+        let slow = cluster.cores[cluster.nodes[node].cores.start + to].turn_takes;
+        let pace = self.lanes[node][lane].pace;
+        let random = &mut self.random;
         let delay = within(random, 0..2 * pace) + if chance(random, 64) { random.below(RARELY) } else { 0 };
-        self.queue
-            .put(self.now + delay + slow, WorldEvent::PollMesh { node: node as u32, lane: lane as u32 });
+        timeline.put_after(delay + slow, WorldEvent::PollMesh { node: node as u32, lane: lane as u32 });
     }
 
     /// Schedules the non-empty lanes of a resumed process.
-    pub(super) fn reschedule_lanes(&mut self, node: usize) {
-        for lane in 0..self.nodes[node].lanes.len() {
-            if self.nodes[node].lanes[lane].lane.waiting() != (0, 0) {
-                self.nodes[node].lanes[lane].is_scheduled = true;
-                self.schedule_lane(node, lane);
+    pub(crate) fn reschedule_lanes(&mut self, timeline: &mut Timeline, cluster: &Cluster, node: usize) {
+        for lane in 0..self.lanes[node].len() {
+            if self.lanes[node][lane].lane.waiting() != (0, 0) {
+                self.lanes[node][lane].is_scheduled = true;
+                self.schedule_lane(timeline, cluster, node, lane);
             }
         }
     }
 
-    // -- receiving ------------------------------------------------------------------------------------------
+    /// Describes a request that is in transit or unanswered at a node.
+    pub(crate) fn why_unsettled(
+        &self,
+        cluster: &Cluster,
+        history: &RequestHistory,
+        node: usize,
+    ) -> Option<(Option<GroupId>, String)> {
+        let id: NodeId = cluster.nodes[node].id;
+        for at in cluster.cores_of(node) {
+            let live = cluster.cores[at.0].live.as_ref()?;
+            let (asks, asked) = (live.mesh.unanswered(), live.mesh.asked());
+            if asks > 0 || asked > 0 {
+                let core = cluster.cores[at.0].id.0;
+                let what = format!(
+                    "core {core} of node {id} awaits {asks} answers from other cores and owes {asked}"
+                );
+                return Some((None, what));
+            }
+        }
+        let cores = &cluster.nodes[node].cores;
+        let door =
+            self.connections.values().find(|door| cores.contains(&door.at.0) && !door.waits.is_empty())?;
+        let attempt = *door.waits.first()?;
+        let group = history.group_of_attempt(attempt);
+        Some((Some(group), format!("attempt {attempt} at node {id} is not answered")))
+    }
+}
+
+/// Carries requests and answers between the cores of a node, and hands answers to clients.
+pub(crate) struct Lanes<'a> {
+    pub(crate) setup: &'a Setup,
+    pub(crate) timeline: &'a mut Timeline,
+    pub(crate) cluster: &'a mut Cluster,
+    pub(crate) mesh: &'a mut SimMesh,
+    pub(crate) clients: &'a mut Clients,
+    pub(crate) history: &'a mut RequestHistory,
+    pub(crate) trace: &'a mut Trace,
+    pub(crate) reached: &'a mut Counts,
+}
+
+impl Lanes<'_> {
+    /// Submits a request at the client's core, which forwards it if another core owns the group.
+    pub(crate) fn ask_at(
+        &mut self,
+        door: u32,
+        attempt: u64,
+        home: (CoreAt, Slot),
+        kind: Kind,
+        payload: &[u8],
+    ) {
+        let Some(ClientConnection { at, key, waits, .. }) = self.mesh.connections.get_mut(&door) else {
+            return;
+        };
+        let ((owner, slot), at, key) = (home, *at, *key);
+        waits.insert(attempt);
+        self.history.set_door(attempt, door);
+        if at == owner {
+            self.cluster.input(self.timeline.now(), at, kind.event(key.port(), attempt, slot, payload));
+            return;
+        }
+        let (from, to) = (self.cluster.cores[at.0].id, self.cluster.cores[owner.0].id);
+        let Some(live) = &mut self.cluster.cores[at.0].live else { return };
+        match live.mesh.ask(to, slot, key, attempt, kind, payload) {
+            Ok(()) => {
+                let crc = crc32c::crc32c(payload);
+                self.mesh.lane(self.cluster, at, from, to).requests.push_back(RequestInFlight {
+                    attempt,
+                    slot,
+                    crc,
+                });
+            }
+            Err(error) => live.refusals.push((door, attempt, error)),
+        }
+        self.cluster.wake(self.timeline.now(), at);
+    }
 
     /// Lets a core poll a lane.
-    pub(super) fn serve_lane(&mut self, node: usize, number: usize) -> CheckResult {
-        let cores = self.nodes[node].cores.clone();
+    pub(crate) fn serve_lane(&mut self, node: usize, number: usize) -> CheckResult {
+        let cores = self.cluster.nodes[node].cores.clone();
         let (_, to) = ends_of(number, cores.len());
-        let paused_until = self.stalled_until(CoreAt(cores.start + to));
+        let paused_until = self.cluster.stalled_until(CoreAt(cores.start + to));
         // The poll may have been scheduled before the node stopped.
-        let Some(lane) = self.nodes[node].lanes.get_mut(number) else { return Ok(()) };
-        if paused_until > self.now {
+        let Some(lane) = self.mesh.lanes[node].get_mut(number) else { return Ok(()) };
+        if paused_until > self.timeline.now() {
             if paused_until < Nanos::MAX {
-                self.queue.put(paused_until, WorldEvent::PollMesh { node: node as u32, lane: number as u32 });
+                self.timeline
+                    .put(paused_until, WorldEvent::PollMesh { node: node as u32, lane: number as u32 });
             }
             return Ok(());
         }
         lane.is_scheduled = false;
-        let mut batch = std::mem::take(&mut self.scratch.batch);
+        let mut batch = std::mem::take(&mut self.mesh.spare_batch);
         if lane.lane.take(&mut batch) {
             let (from, to) = ends_of(number, cores.len());
-            self.trace.mix(self.now ^ 3 << 62 ^ number as u64);
+            self.trace.mix(self.timeline.now() ^ 3 << 62 ^ number as u64);
             self.take_batch(CoreId(from as u16), CoreAt(cores.start + to), number, &batch)?;
         }
         batch.clear();
-        self.scratch.batch = batch;
+        self.mesh.spare_batch = batch;
         Ok(())
     }
 
     fn take_batch(&mut self, from: CoreId, to: CoreAt, number: usize, batch: &Batch) -> CheckResult {
-        let state = &mut self.cores[to.0];
-        let (node, now, id) = (state.node, state.read_clock, self.nodes[state.node].id);
+        let state = &mut self.cluster.cores[to.0];
+        let (node, now, id) = (state.node, state.read_clock, self.cluster.nodes[state.node].id);
         let Some(live) = &mut state.live else { return Ok(()) };
-        let SimMeshQueue { requests, answers, .. } = &mut self.nodes[node].lanes[number];
+        let SimMeshQueue { requests, answers, .. } = &mut self.mesh.lanes[node][number];
         let (core, remote_attempts) = (&mut live.core, &mut live.remote_attempts);
         let (mut wrong, mut wrong_answer) = (None, None);
         let (mut crossed, mut told) = (Vec::new(), Vec::new());
@@ -405,32 +396,42 @@ impl World {
         let wrong = wrong.or(wrong_answer);
         ensure(wrong.is_none(), "lanes preserve content and order", || wrong.unwrap_or_default())
             .map_err(|broken| broken.on_node(id))?;
-        self.reach_often("mesh: requests", crossed.len() as u64);
-        self.reach_often("mesh: answers", told.len() as u64);
+        self.reached.tally_by("mesh: requests", crossed.len() as u64);
+        self.reached.tally_by("mesh: answers", told.len() as u64);
         for attempt in crossed {
-            let group = self.group_of_attempt(attempt);
-            self.trace.record(self.now, id, Some(group), TraceEvent::Crosses { attempt, from: from.0 });
+            let group = self.history.group_of_attempt(attempt);
+            self.trace.record(
+                self.timeline.now(),
+                id,
+                Some(group),
+                TraceEvent::Crosses { attempt, from: from.0 },
+            );
         }
         told.into_iter()
             .try_for_each(|(door, attempt, result)| self.client_reached(door, attempt, result))?;
-        self.wake(to);
+        self.cluster.wake(self.timeline.now(), to);
         Ok(())
     }
 
     /// Checks and delivers an answer. `door` is the connection that the mesh chose; `None` if it found none.
-    fn client_reached(&mut self, door: Option<u32>, attempt: u64, result: AttemptResult) -> CheckResult {
-        let what = self.client_history.attempts[attempt as usize];
-        let (group, node) = (self.group_of_attempt(attempt), what.node);
+    pub(crate) fn client_reached(
+        &mut self,
+        door: Option<u32>,
+        attempt: u64,
+        result: AttemptResult,
+    ) -> CheckResult {
+        let what = self.history.client_history().attempts[attempt as usize];
+        let (group, node) = (self.history.group_of_attempt(attempt), what.node);
         let broken =
             |assertion, what: String| Err(Violation::new(assertion, what).in_group(group).on_node(node));
-        let asked_by = what.door.filter(|door| self.client_connections.contains_key(door));
+        let asked_by = what.door.filter(|door| self.mesh.connections.contains_key(door));
         if door.is_none() && asked_by.is_none() {
-            self.reach("mesh: answers to clients that left");
+            self.reached.tally("mesh: answers to clients that left");
             return Ok(());
         }
         let waited = asked_by == door
             && asked_by
-                .and_then(|door| self.client_connections.get_mut(&door))
+                .and_then(|door| self.mesh.connections.get_mut(&door))
                 .is_some_and(|door| door.waits.remove(&attempt));
         if !waited || what.told {
             let text = format!("attempt {attempt} was sent on {asked_by:?} but answered on {door:?}");
@@ -440,39 +441,33 @@ impl World {
             let text = format!("attempt {attempt}: sent {:?}, received {result:?}", what.answer);
             return broken("answers reach clients unchanged", text);
         }
-        self.client_history.attempts[attempt as usize].told = true;
-        self.deliver_to_client(attempt, result);
+        self.history.mark_told(attempt);
+        self.clients.deliver_to_client(
+            self.setup,
+            self.timeline,
+            self.cluster,
+            self.history,
+            attempt,
+            result,
+        );
         Ok(())
     }
+}
 
-    // -- inspection -----------------------------------------------------------------------------------------
+fn ends_of(lane: usize, cores: usize) -> (usize, usize) {
+    (lane / cores, lane % cores)
+}
 
-    /// Usage of each bounded mesh resource at a core.
-    pub fn mesh_held(&self, at: CoreAt) -> Vec<ResourceUsage> {
-        self.cores[at.0].live.as_ref().map_or_else(Vec::new, |live| live.mesh.resource_usage().to_vec())
-    }
-
-    /// Describes a request that is in transit or unanswered at a node.
-    pub(super) fn why_mesh_unsettled(&self, node: usize) -> Option<(Option<GroupId>, String)> {
-        let id: NodeId = self.nodes[node].id;
-        for at in self.cores_of(node) {
-            let live = self.cores[at.0].live.as_ref()?;
-            let (asks, asked) = (live.mesh.unanswered(), live.mesh.asked());
-            if asks > 0 || asked > 0 {
-                let core = self.cores[at.0].id.0;
-                let what = format!(
-                    "core {core} of node {id} awaits {asks} answers from other cores and owes {asked}"
-                );
-                return Some((None, what));
-            }
+/// A request's token, slot and payload checksum.
+fn crc_of(event: &CoreEvent<'_>) -> (u64, Option<Slot>, u32) {
+    use logdrive_shard::SessionOp;
+    match *event {
+        CoreEvent::Propose { token, slot, payload, .. } => (token, Some(slot), crc32c::crc32c(payload)),
+        CoreEvent::Read { token, slot, request, .. } => (token, Some(slot), crc32c::crc32c(request)),
+        CoreEvent::Session { token, slot, op: SessionOp::Command { command, .. }, .. } => {
+            (token, Some(slot), crc32c::crc32c(command))
         }
-        let cores = &self.nodes[node].cores;
-        let door = self
-            .client_connections
-            .values()
-            .find(|door| cores.contains(&door.at.0) && !door.waits.is_empty())?;
-        let attempt = *door.waits.first()?;
-        let group = self.group_of_attempt(attempt);
-        Some((Some(group), format!("attempt {attempt} at node {id} is not answered")))
+        CoreEvent::Session { token, slot, .. } => (token, Some(slot), crc32c::crc32c(&[])),
+        _ => (0, None, 0),
     }
 }

@@ -3,7 +3,8 @@
 use logdrive::api::Error;
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 
-use super::clock::Nanos;
+use crate::clock::Nanos;
+use crate::machine::range::KeyAction;
 
 /// The kind of a client operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,19 +35,6 @@ impl ClientOpKind {
     pub fn is_fresh_read(self) -> bool {
         matches!(self, ClientOpKind::ReadLinearizable | ClientOpKind::ReadLease | ClientOpKind::ReadFollower)
     }
-}
-
-/// An operation on a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyAction {
-    /// SET to this value. On a lock, a key that is never read, the value is empty and the number selects a short TTL.
-    Set(u64),
-    /// INCRBY.
-    Increment(i64),
-    /// DEL.
-    Delete,
-    /// GET.
-    Get,
 }
 
 /// An operation of a client.

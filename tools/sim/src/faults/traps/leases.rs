@@ -2,102 +2,124 @@
 
 use logdrive_shard::GroupId;
 
-use super::{STEPS, Trap};
+use super::blocks::{STEPS, ask_if_up, cut_off, slow_down};
+use crate::check::CheckResult;
 use crate::clock::{MILLISECOND, Nanos};
-use crate::faults::{FaultKind, Stop};
-use crate::observer::CheckResult;
-use crate::ops::ClientOpKind;
-use crate::world::World;
+use crate::plan::fault::{FaultKind, Stop};
+use crate::plan::trap::Trap;
+use crate::workload::commands::order_campaign;
+use crate::workload::ops::ClientOpKind;
+use crate::world::state::World;
+use crate::world::stop::stop_node;
 
-impl World {
-    pub(super) fn supporter(
-        &mut self,
-        active: usize,
-        step: u64,
-        at: u64,
-        (group, leader): (GroupId, usize),
-    ) -> CheckResult {
-        if step == 0 {
-            let others = self.other_voters(group, leader);
-            self.cut_off(active, leader, &others[..others.len().min(1)]);
-            self.active[active].trap.others = others;
-        }
-        let [candidate, supporter, ..] = self.active[active].trap.others[..] else { return Ok(()) };
-        if step < at {
-            // A read's heartbeat round starts a lease.
-            return self.ask_if_up(ClientOpKind::ReadLinearizable, group, leader);
-        }
-        let restarts =
-            matches!(self.active[active].fault.what, FaultKind::Trap { what: Trap::SupporterRestarts, .. });
-        if step > at {
-            self.order_campaign(group, candidate);
-        } else if restarts {
-            self.slow_to_notice = Some(leader);
-            let stopped = self.stop_node(supporter, Stop::PowerLoss);
-            self.slow_to_notice = None;
-            stopped?;
-            if at.is_multiple_of(2) {
-                // What it promised under its former settings still binds it.
-                self.nodes[supporter].timeouts_permille = 100;
-                self.active[active].trap.retimed = Some(supporter);
-            }
-            self.start_later(supporter, MILLISECOND);
-        } else {
-            self.cut_off(active, leader, &[supporter]);
-            for connection in 0..self.connections.len() {
-                let nodes = self.nodes_of(connection);
-                let notice = nodes.map(|end| if end == leader { 3 * self.election_base() } else { 0 });
-                if nodes.contains(&leader) && nodes.contains(&supporter) {
-                    self.reset(connection, notice);
-                }
-            }
-        }
-        Ok(())
+pub(super) fn lose_supporter(
+    world: &mut World,
+    active: usize,
+    step: u64,
+    at: u64,
+    (group, leader): (GroupId, usize),
+) -> CheckResult {
+    if step == 0 {
+        let others = world.cluster.other_voters(world.timeline.now(), group, leader);
+        cut_off(
+            &world.cluster,
+            &mut world.network,
+            &mut world.faults,
+            active,
+            leader,
+            &others[..others.len().min(1)],
+        );
+        world.faults[active].trap.others = others;
     }
-
-    pub(super) fn leader_stalls(
-        &mut self,
-        active: usize,
-        step: u64,
-        group: GroupId,
-        node: usize,
-        choice: u32,
-    ) -> CheckResult {
-        match step {
-            2 => {
-                self.slow_down(active, node, self.election_base() * Nanos::from(20 + choice % 30));
-                self.active[active].trap.others = self.other_voters(group, node);
-            }
-            // All followers campaign. Each can be elected once its lease promise expires.
-            10 => {
-                for other in self.active[active].trap.others.clone() {
-                    self.order_campaign(group, other);
-                }
-            }
-            11.. => {
-                if let Some(&first) = self.active[active].trap.others.first() {
-                    self.order_campaign(group, first);
-                }
-            }
-            _ => {}
-        }
-        self.ask_if_up(ClientOpKind::ReadLinearizable, group, node)?;
-        self.ask_if_up(ClientOpKind::Propose, group, node)
+    let [candidate, supporter, ..] = world.faults[active].trap.others[..] else { return Ok(()) };
+    if step < at {
+        // A read's heartbeat round starts a lease.
+        return ask_if_up(world, ClientOpKind::ReadLinearizable, group, leader);
     }
-
-    pub(super) fn sleeper(&mut self, step: u64, group: GroupId, node: usize, span: Nanos) -> CheckResult {
-        match step {
-            0 | 1 => self.ask_if_up(ClientOpKind::ReadLinearizable, group, node),
-            2 if self.nodes[node].responds(self.now) => {
-                self.pause(node, self.now + span - 2 * (span / STEPS));
-                Ok(())
-            }
-            16..23 => match self.leader_of(group).filter(|&leader| leader != node) {
-                Some(leader) => self.ask_if_up(ClientOpKind::Propose, group, leader),
-                None => Ok(()),
-            },
-            23 if self.shape.leases_hold => self.ask_if_up(ClientOpKind::ReadLease, group, node),
-            _ => Ok(()),
+    let restarts =
+        matches!(world.faults[active].fault.what, FaultKind::Trap { what: Trap::SupporterRestarts, .. });
+    if step > at {
+        order_campaign(world.timeline.now(), &mut world.cluster, group, candidate);
+    } else if restarts {
+        world.network.set_slow_to_notice(Some(leader));
+        let stopped = stop_node(world, supporter, Stop::PowerLoss);
+        world.network.set_slow_to_notice(None);
+        stopped?;
+        if at.is_multiple_of(2) {
+            // What it promised under its former settings still binds it.
+            world.cluster.nodes[supporter].timeouts_permille = 100;
+            world.faults[active].trap.retimed = Some(supporter);
         }
+        world.cluster.start_later(&mut world.timeline, supporter, MILLISECOND);
+    } else {
+        cut_off(&world.cluster, &mut world.network, &mut world.faults, active, leader, &[supporter]);
+        for connection in 0..world.network.connections().len() {
+            let nodes = world.network.nodes_of(&world.cluster, connection);
+            let notice = nodes.map(|end| if end == leader { 3 * world.setup.election_base() } else { 0 });
+            if nodes.contains(&leader) && nodes.contains(&supporter) {
+                world.network.reset(&mut world.timeline, connection, notice);
+            }
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn leader_stalls(
+    world: &mut World,
+    active: usize,
+    step: u64,
+    group: GroupId,
+    node: usize,
+    choice: u32,
+) -> CheckResult {
+    match step {
+        2 => {
+            slow_down(
+                &world.setup,
+                world.timeline.now(),
+                &mut world.cluster,
+                &mut world.faults,
+                active,
+                node,
+                world.setup.election_base() * Nanos::from(20 + choice % 30),
+            );
+            world.faults[active].trap.others = world.cluster.other_voters(world.timeline.now(), group, node);
+        }
+        // All followers campaign. Each can be elected once its lease promise expires.
+        10 => {
+            for other in world.faults[active].trap.others.clone() {
+                order_campaign(world.timeline.now(), &mut world.cluster, group, other);
+            }
+        }
+        11.. => {
+            if let Some(&first) = world.faults[active].trap.others.first() {
+                order_campaign(world.timeline.now(), &mut world.cluster, group, first);
+            }
+        }
+        _ => {}
+    }
+    ask_if_up(world, ClientOpKind::ReadLinearizable, group, node)?;
+    ask_if_up(world, ClientOpKind::Propose, group, node)
+}
+
+pub(super) fn sleeping_leader(
+    world: &mut World,
+    step: u64,
+    group: GroupId,
+    node: usize,
+    span: Nanos,
+) -> CheckResult {
+    match step {
+        0 | 1 => ask_if_up(world, ClientOpKind::ReadLinearizable, group, node),
+        2 if world.cluster.nodes[node].responds(world.timeline.now()) => {
+            world.cluster.pause(node, world.timeline.now() + span - 2 * (span / STEPS));
+            Ok(())
+        }
+        16..23 => match world.cluster.leader_of(group).filter(|&leader| leader != node) {
+            Some(leader) => ask_if_up(world, ClientOpKind::Propose, group, leader),
+            None => Ok(()),
+        },
+        23 if world.setup.shape.leases_hold => ask_if_up(world, ClientOpKind::ReadLease, group, node),
+        _ => Ok(()),
     }
 }

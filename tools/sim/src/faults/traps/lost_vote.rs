@@ -2,109 +2,126 @@
 
 use logdrive_shard::{GroupId, MemberKind, MemberStep};
 
-use super::POLL_INTERVAL;
+use super::blocks::{POLL_INTERVAL, cut_off, find_outsider};
+use crate::check::CheckResult;
 use crate::clock::{MILLISECOND, Nanos};
-use crate::faults::Stop;
-use crate::observer::CheckResult;
-use crate::world::World;
+use crate::cluster::state::Cluster;
+use crate::faults::disk::DiskFaults;
+use crate::plan::fault::Stop;
+use crate::workload::commands::{order_campaign, order_transfer};
+use crate::workload::operators::Operators;
+use crate::world::start::start_node;
+use crate::world::state::World;
+use crate::world::stop::stop_node;
 
 /// Long enough after a transfer request for the follower to vote, and short enough for few later writes.
 pub(super) const VOTES_WITHIN: Nanos = 10 * MILLISECOND;
+
 /// The step at which the follower restarts, unaware of the new voter.
 const COMES_BACK_AT: u64 = 10;
 
-impl World {
-    /// Transfers leadership to make a follower vote, then destroys that vote.
-    pub(super) fn lost_vote(
-        &mut self,
-        active: usize,
-        step: u64,
-        group: GroupId,
-        leader: usize,
-        choice: u32,
-    ) -> CheckResult {
-        if step == 0 {
-            let others = self.other_voters(group, leader);
-            let outsider = self.outsider(group, leader).filter(|_| !choice.is_multiple_of(3));
-            if let [member, heir, ..] = others[..] {
-                self.transfer(group, leader, heir as u32);
-                self.active[active].trap.others = [member, heir].into_iter().chain(outsider).collect();
+/// Transfers leadership to make a follower vote, then destroys that vote.
+pub(super) fn lost_vote(
+    world: &mut World,
+    active: usize,
+    step: u64,
+    group: GroupId,
+    leader: usize,
+    choice: u32,
+) -> CheckResult {
+    if step == 0 {
+        let others = world.cluster.other_voters(world.timeline.now(), group, leader);
+        let outsider = find_outsider(world.timeline.now(), &world.cluster, group, leader)
+            .filter(|_| !choice.is_multiple_of(3));
+        if let [member, heir, ..] = others[..] {
+            order_transfer(world.timeline.now(), &mut world.cluster, group, leader, heir as u32);
+            world.faults[active].trap.others = [member, heir].into_iter().chain(outsider).collect();
+        }
+        return Ok(());
+    }
+    let caught = world.faults[active].trap.others.clone();
+    let Some(&member) = caught.first() else { return Ok(()) };
+    if step == 1 {
+        return loses_its_vote(world, active, member, group);
+    }
+    match caught[..] {
+        [member, heir] => match step {
+            2 => {
+                // It cannot reach the node it voted for, and another node requests its vote.
+                cut_off(
+                    &world.cluster,
+                    &mut world.network,
+                    &mut world.faults,
+                    active,
+                    heir,
+                    &[member, leader],
+                );
+                world.cluster.start_later(&mut world.timeline, member, POLL_INTERVAL);
             }
-            return Ok(());
-        }
-        let caught = self.active[active].trap.others.clone();
-        let Some(&member) = caught.first() else { return Ok(()) };
-        if step == 1 {
-            return self.loses_its_vote(active, member, group);
-        }
-        match caught[..] {
-            [member, heir] => match step {
-                2 => {
-                    // It cannot reach the node it voted for, and another node requests its vote.
-                    self.cut_off(active, heir, &[member, leader]);
-                    self.start_later(member, POLL_INTERVAL);
-                }
-                3.. => self.order_campaign(group, leader),
-                _ => {}
-            },
-            [_, _, outsider] => match step {
-                ..COMES_BACK_AT => {
-                    if let Some(leader) = self.leader_of(group) {
-                        self.bring_in(group, leader, outsider);
-                    }
-                }
-                COMES_BACK_AT => {
-                    // Leave the group leaderless. Without these two nodes, no leader can be elected to
-                    // announce the new voter.
-                    let rest = |&node: &usize| node != outsider;
-                    let others: Vec<usize> = (0..self.nodes.len()).filter(rest).collect();
-                    self.cut_off(active, outsider, &others);
-                    for node in others {
-                        self.stop_node(node, Stop::Kill)?;
-                        self.start_later(node, POLL_INTERVAL);
-                    }
-                }
-                _ => {}
-            },
+            3.. => order_campaign(world.timeline.now(), &mut world.cluster, group, leader),
             _ => {}
-        }
-        Ok(())
+        },
+        [_, _, outsider] => match step {
+            ..COMES_BACK_AT => {
+                if let Some(leader) = world.cluster.leader_of(group) {
+                    bring_in(
+                        world.timeline.now(),
+                        &mut world.cluster,
+                        &mut world.operators,
+                        group,
+                        leader,
+                        outsider,
+                    );
+                }
+            }
+            COMES_BACK_AT => {
+                // Leave the group leaderless. Without these two nodes, no leader can be elected to
+                // announce the new voter.
+                let rest = |&node: &usize| node != outsider;
+                let others: Vec<usize> = (0..world.cluster.nodes.len()).filter(rest).collect();
+                cut_off(&world.cluster, &mut world.network, &mut world.faults, active, outsider, &others);
+                for node in others {
+                    stop_node(world, node, Stop::Kill)?;
+                    world.cluster.start_later(&mut world.timeline, node, POLL_INTERVAL);
+                }
+            }
+            _ => {}
+        },
+        _ => {}
     }
+    Ok(())
+}
 
-    /// Kills a node and makes its last writes unreadable, if the damage tracker allows it. A restart first
-    /// creates a segment that attests them. That process is killed at once, before it can rewrite the latest
-    /// votes.
-    fn loses_its_vote(&mut self, active: usize, node: usize, group: GroupId) -> CheckResult {
-        self.stop_node(node, Stop::Kill)?;
-        if !self.nodes[node].stays_down {
-            self.start_node(node)?;
-        }
-        if !self.may_damage(node) {
-            self.active[active].trap.others.clear();
-            return Ok(());
-        }
-        self.damage_previous_boot(node, group);
-        self.stop_node(node, Stop::Kill)
+/// Kills a node and makes its last writes unreadable, if the damage tracker allows it. A restart first
+/// creates a segment that attests them. That process is killed at once, before it can rewrite the latest
+/// votes.
+fn loses_its_vote(world: &mut World, active: usize, node: usize, group: GroupId) -> CheckResult {
+    stop_node(world, node, Stop::Kill)?;
+    if !world.cluster.nodes[node].stays_down {
+        start_node(world, node)?;
     }
+    if !world.damage.may_damage(&world.setup, &world.cluster, node) {
+        world.faults[active].trap.others.clear();
+        return Ok(());
+    }
+    DiskFaults::of(world).damage_previous_boot(node, group);
+    stop_node(world, node, Stop::Kill)
+}
 
-    /// A running node outside the leader's configuration.
-    pub(super) fn outsider(&self, group: GroupId, leader: usize) -> Option<usize> {
-        let (core, slot) = self.replica(leader, group)?;
-        let membership = core.membership(slot).0;
-        (0..self.nodes.len()).find(|&node| {
-            let state = &self.nodes[node];
-            state.responds(self.now) && !state.has_lost_data && !membership.contains(state.id)
-        })
-    }
-
-    /// Takes the next step towards making a node a voter: add it as a learner, then promote it.
-    fn bring_in(&mut self, group: GroupId, leader: usize, node: usize) {
-        let id = self.nodes[node].id;
-        let step = match self.replica(leader, group).map(|(core, slot)| core.membership(slot).0.kind(id)) {
-            Some(MemberKind::Stranger) => MemberStep::AddLearner(id),
-            Some(MemberKind::Learner) => MemberStep::Promote(id),
-            _ => return,
-        };
-        self.order_steps(group, leader, &[step]);
-    }
+/// Takes the next step towards making a node a voter: add it as a learner, then promote it.
+fn bring_in(
+    now: Nanos,
+    cluster: &mut Cluster,
+    operators: &mut Operators,
+    group: GroupId,
+    leader: usize,
+    node: usize,
+) {
+    let id = cluster.nodes[node].id;
+    let step = match cluster.replica(leader, group).map(|(core, slot)| core.membership(slot).0.kind(id)) {
+        Some(MemberKind::Stranger) => MemberStep::AddLearner(id),
+        Some(MemberKind::Learner) => MemberStep::Promote(id),
+        _ => return,
+    };
+    operators.order_steps(now, cluster, group, leader, &[step]);
 }

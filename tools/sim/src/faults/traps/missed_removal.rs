@@ -5,74 +5,92 @@
 
 use logdrive_shard::{GroupId, MemberKind, MemberStep};
 
-use super::{POLL_INTERVAL, STEPS};
-use crate::faults::Stop;
-use crate::observer::CheckResult;
-use crate::ops::ClientOpKind;
-use crate::world::World;
+use super::blocks::{POLL_INTERVAL, STEPS, ask_if_up, cut_off, find_outsider};
+use crate::check::CheckResult;
+use crate::clock::Nanos;
+use crate::cluster::state::Cluster;
+use crate::plan::fault::Stop;
+use crate::workload::commands::order_campaign;
+use crate::workload::operators::Operators;
+use crate::workload::ops::ClientOpKind;
+use crate::world::state::World;
+use crate::world::stop::stop_node;
 
 /// The step at which the member restarts. By then the removed member has discarded its log.
 const WAKES_AT: u64 = STEPS - 6;
 
-impl World {
-    pub(super) fn missed_removal(
-        &mut self,
-        active: usize,
-        step: u64,
-        group: GroupId,
-        leader: usize,
-        choice: u32,
-    ) -> CheckResult {
-        if step == 0 {
-            let mut others = self.other_voters(group, leader);
-            let first = choice as usize % others.len().max(1);
-            others.rotate_left(first);
-            let successor = self.outsider(group, leader);
-            let [sleeper, gone, ..] = others[..] else { return Ok(()) };
-            if others.len() > 2 || successor.is_some() {
-                self.active[active].trap.others = [sleeper, gone].into_iter().chain(successor).collect();
-                return self.stop_node(sleeper, Stop::Kill);
-            }
+pub(super) fn missed_removal(
+    world: &mut World,
+    active: usize,
+    step: u64,
+    group: GroupId,
+    leader: usize,
+    choice: u32,
+) -> CheckResult {
+    if step == 0 {
+        let mut others = world.cluster.other_voters(world.timeline.now(), group, leader);
+        let first = choice as usize % others.len().max(1);
+        others.rotate_left(first);
+        let successor = find_outsider(world.timeline.now(), &world.cluster, group, leader);
+        let [sleeper, gone, ..] = others[..] else { return Ok(()) };
+        if others.len() > 2 || successor.is_some() {
+            world.faults[active].trap.others = [sleeper, gone].into_iter().chain(successor).collect();
+            return stop_node(world, sleeper, Stop::Kill);
         }
-        let [sleeper, gone, ref rest @ ..] = self.active[active].trap.others[..] else { return Ok(()) };
-        let successor = rest.first().copied();
-        if step < WAKES_AT {
-            let Some(leader) = self.leader_of(group) else { return Ok(()) };
-            self.replace_in_steps(group, leader, gone, successor);
-            return self.ask_if_up(ClientOpKind::Propose, group, leader);
-        }
-        if step == WAKES_AT {
-            let rest: Vec<usize> =
-                (0..self.nodes.len()).filter(|&node| ![sleeper, gone].contains(&node)).collect();
-            self.cut_off(active, sleeper, &rest);
-            self.start_later(sleeper, POLL_INTERVAL);
-        }
-        self.order_campaign(group, sleeper);
-        Ok(())
     }
+    let [sleeper, gone, ref rest @ ..] = world.faults[active].trap.others[..] else { return Ok(()) };
+    let successor = rest.first().copied();
+    if step < WAKES_AT {
+        let Some(leader) = world.cluster.leader_of(group) else { return Ok(()) };
+        replace_in_steps(
+            world.timeline.now(),
+            &mut world.cluster,
+            &mut world.operators,
+            group,
+            leader,
+            gone,
+            successor,
+        );
+        return ask_if_up(world, ClientOpKind::Propose, group, leader);
+    }
+    if step == WAKES_AT {
+        let rest: Vec<usize> =
+            (0..world.cluster.nodes.len()).filter(|&node| ![sleeper, gone].contains(&node)).collect();
+        cut_off(&world.cluster, &mut world.network, &mut world.faults, active, sleeper, &rest);
+        world.cluster.start_later(&mut world.timeline, sleeper, POLL_INTERVAL);
+    }
+    order_campaign(world.timeline.now(), &mut world.cluster, group, sleeper);
+    Ok(())
+}
 
-    /// Requests the next change needed to remove `gone` and add `successor`, if any.
-    fn replace_in_steps(&mut self, group: GroupId, leader: usize, gone: usize, successor: Option<usize>) {
-        let Some(membership) =
-            self.replica(leader, group).map(|(core, slot)| core.membership(slot).0.clone())
-        else {
-            return;
-        };
-        let gone = self.nodes[gone].id;
-        if !membership.contains(gone) {
-            return;
+/// Requests the next change needed to remove `gone` and add `successor`, if any.
+fn replace_in_steps(
+    now: Nanos,
+    cluster: &mut Cluster,
+    operators: &mut Operators,
+    group: GroupId,
+    leader: usize,
+    gone: usize,
+    successor: Option<usize>,
+) {
+    let Some(membership) = cluster.replica(leader, group).map(|(core, slot)| core.membership(slot).0.clone())
+    else {
+        return;
+    };
+    let gone = cluster.nodes[gone].id;
+    if !membership.contains(gone) {
+        return;
+    }
+    let remove = MemberStep::Remove(gone);
+    match successor.map(|node| (cluster.nodes[node].id, membership.kind(cluster.nodes[node].id))) {
+        Some((id, MemberKind::Stranger)) => {
+            operators.order_steps(now, cluster, group, leader, &[MemberStep::AddLearner(id)]);
         }
-        let remove = MemberStep::Remove(gone);
-        match successor.map(|node| (self.nodes[node].id, membership.kind(self.nodes[node].id))) {
-            Some((id, MemberKind::Stranger)) => {
-                self.order_steps(group, leader, &[MemberStep::AddLearner(id)]);
-            }
-            Some((id, MemberKind::Learner)) => {
-                self.order_steps(group, leader, &[remove, MemberStep::Promote(id)]);
-            }
-            // A move may have shrunk the group meanwhile, and two voters would tolerate no damage.
-            _ if membership.voters().len() <= 3 => {}
-            _ => self.order_steps(group, leader, &[remove]),
+        Some((id, MemberKind::Learner)) => {
+            operators.order_steps(now, cluster, group, leader, &[remove, MemberStep::Promote(id)]);
         }
+        // A move may have shrunk the group meanwhile, and two voters would tolerate no damage.
+        _ if membership.voters().len() <= 3 => {}
+        _ => operators.order_steps(now, cluster, group, leader, &[remove]),
     }
 }

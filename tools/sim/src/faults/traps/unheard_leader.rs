@@ -5,42 +5,42 @@
 
 use logdrive_shard::GroupId;
 
-use super::frame_filter::FrameFilter;
-use crate::observer::CheckResult;
-use crate::ops::ClientOpKind;
-use crate::world::World;
+use super::blocks::{ask_if_up, cut_off};
+use crate::check::CheckResult;
+use crate::cluster::frame_filter::FrameFilter;
+use crate::workload::commands::order_campaign;
+use crate::workload::ops::ClientOpKind;
+use crate::world::state::World;
 
 /// The step in which the follower leaves.
 const LEAVES_AT: u64 = 8;
 
-impl World {
-    pub(super) fn unheard_leader(
-        &mut self,
-        active: usize,
-        step: u64,
-        group: GroupId,
-        leader: usize,
-    ) -> CheckResult {
-        if step == 0 {
-            let mut others = self.other_voters(group, leader);
-            if others.len() < 2 {
-                return Ok(());
-            }
-            // The isolated voters plus the deserter form a quorum. Until it deserts, the leader has one.
-            let deaf: Vec<usize> = others.drain(..others.len() / 2).collect();
-            self.cut_off(active, leader, &deaf);
-            self.active[active].trap.others = others;
+pub(super) fn unheard_leader(
+    world: &mut World,
+    active: usize,
+    step: u64,
+    group: GroupId,
+    leader: usize,
+) -> CheckResult {
+    if step == 0 {
+        let mut others = world.cluster.other_voters(world.timeline.now(), group, leader);
+        if others.len() < 2 {
+            return Ok(());
         }
-        let Some(&deserter) = self.active[active].trap.others.first() else { return Ok(()) };
-        if step < LEAVES_AT {
-            // A read's heartbeat round starts a lease.
-            return self.ask_if_up(ClientOpKind::ReadLinearizable, group, leader);
-        }
-        if step == LEAVES_AT {
-            self.active[active].trap.muted = Some(FrameFilter::Leader { from: leader, to: deserter, group });
-            self.recompute_routes();
-        }
-        self.order_campaign(group, deserter);
-        Ok(())
+        // The isolated voters plus the deserter form a quorum. Until it deserts, the leader has one.
+        let deaf: Vec<usize> = others.drain(..others.len() / 2).collect();
+        cut_off(&world.cluster, &mut world.network, &mut world.faults, active, leader, &deaf);
+        world.faults[active].trap.others = others;
     }
+    let Some(&deserter) = world.faults[active].trap.others.first() else { return Ok(()) };
+    if step < LEAVES_AT {
+        // A read's heartbeat round starts a lease.
+        return ask_if_up(world, ClientOpKind::ReadLinearizable, group, leader);
+    }
+    if step == LEAVES_AT {
+        world.faults[active].trap.muted = Some(FrameFilter::Leader { from: leader, to: deserter, group });
+        world.faults.recompute_routes(&world.cluster, &mut world.network);
+    }
+    order_campaign(world.timeline.now(), &mut world.cluster, group, deserter);
+    Ok(())
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use logdrive::kv::Reply;
 
-use crate::ops::KeyAction;
+use crate::machine::range::KeyAction;
 
 /// What a key holds. All values are small integers.
 pub(super) type Value = Option<i64>;

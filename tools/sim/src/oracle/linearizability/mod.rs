@@ -5,6 +5,8 @@
 
 mod history;
 mod search;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -14,9 +16,10 @@ use logdrive_shard::GroupId;
 
 use self::history::{Answer, KeyOp, is_valid_order};
 use self::search::{Verdict, decide};
-use crate::observer::{CheckResult, Observer, Violation};
-use crate::ops::{ClientOp, ClientOpKind, KeyAction, counter_of};
-use crate::world::World;
+use crate::check::{CheckResult, Violation};
+use crate::machine::range::KeyAction;
+use crate::workload::ops::{ClientOp, ClientOpKind, counter_of};
+use crate::world::state::{Observer, World};
 
 /// The steps that the search may take for one key: about a second.
 const WORK_MAX: usize = 20_000_000;
@@ -39,9 +42,9 @@ impl Observer for Linearizability {
             let (Some((key, _)), Some(key_op)) = (op.key, key_op(op)) else { continue };
             let position = match key_op.answer {
                 Some(_) => counter_of(&op.reply),
-                None => world.applied_positions.get(&number).copied(),
+                None => world.history.applied_position(number),
             };
-            keys.entry((world.directory[op.group].root, key)).or_default().push((key_op, position));
+            keys.entry((world.cluster.directory[op.group].root, key)).or_default().push((key_op, position));
         }
         keys.into_iter().try_for_each(|((group, key), ops)| {
             check(key, &ops, WORK_MAX).map_err(|broken| broken.in_group(group))
@@ -91,6 +94,3 @@ fn check(key: u32, ops: &[Positioned], work_max: usize) -> CheckResult {
     }
     Err(Violation::new(assertion, what))
 }
-
-#[cfg(test)]
-mod tests;

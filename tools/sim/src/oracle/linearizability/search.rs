@@ -12,7 +12,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::history::{Answer, KeyOp, Value};
-use crate::ops::KeyAction;
+use crate::machine::range::KeyAction;
 
 /// Stands for every value that no answer depends on. No real value comes near it.
 const UNSEEN: u64 = 1 << 62;

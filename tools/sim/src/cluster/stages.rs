@@ -1,0 +1,63 @@
+//! Enters what cores have committed and applied in the directory of groups.
+
+use logdrive::api::GroupEvent;
+use logdrive_shard::Term;
+
+use super::directory::{GroupRecord, Stage};
+use super::node::CoreAt;
+use super::state::Cluster;
+use crate::check::{ChangedSlot, CheckResult, ensure};
+use crate::counts::{Counts, Tally};
+use crate::plan::setup::Setup;
+
+/// Enters the splits that state machines have applied.
+pub(crate) fn note_cuts(cluster: &mut Cluster, reached: &mut Counts) -> CheckResult {
+    for cut in cluster.directory.cuts.take() {
+        let GroupRecord { cut: known, parent, .. } = cluster.directory[cut.child];
+        let parent = parent.expect("only the ids of splits are given to `split`");
+        ensure(known.is_none_or(|known| known == cut), "a child is cut off at one position", || {
+            format!("{known:?}, and now {cut:?}")
+        })
+        .map_err(|broken| broken.in_group(parent))?;
+        if known.is_none() {
+            cluster.directory[cut.child].keys = cut.key..cluster.directory[parent].owned().end;
+            cluster.directory[cut.child].cut = Some(cut);
+            cluster.directory[parent].children.push(cut);
+            cluster.directory.advance(cut.child, Stage::CutOff);
+            reached.tally("groups split");
+        }
+    }
+    Ok(())
+}
+
+/// Enters what a core's groups have committed.
+pub(crate) fn note_stages(
+    setup: &Setup,
+    cluster: &mut Cluster,
+    reached: &mut Counts,
+    at: CoreAt,
+    changed: &[ChangedSlot],
+) {
+    let Some(live) = cluster.cores[at.0].live.as_mut().filter(|_| setup.shape.is_dynamic) else { return };
+    let (core, directory) = (&mut live.core, &mut cluster.directory);
+    let (mut established, mut removed) = (0, 0);
+    for &ChangedSlot { slot, now, .. } in changed {
+        // The first snapshot of a child has term 1.
+        let initial_term = Term(directory[now.id].parent.is_some().into());
+        if core.term_at(slot, now.commit) > Some(initial_term) {
+            established += u64::from(directory.advance(now.id, Stage::Established));
+        }
+        let (membership, index) = core.committed_membership(slot);
+        if index <= now.commit {
+            removed += u64::from(directory.on_committed(now.id, index, membership));
+        }
+    }
+    // The next configuration may be appended in the turn that commits one.
+    for event in core.take_group_events() {
+        if let GroupEvent::Members { group, index, membership } = event {
+            removed += u64::from(directory.on_committed(group, index, &membership));
+        }
+    }
+    reached.tally_by("groups established", established);
+    reached.tally_by("groups removed", removed);
+}

@@ -1,0 +1,12 @@
+//! The simulated state machines, in memory and on disk, and their injected bugs.
+
+pub(crate) mod bug;
+pub(crate) mod effects;
+pub(crate) mod erased;
+pub(crate) mod journal;
+pub(crate) mod range;
+pub(crate) mod range_store;
+pub(crate) mod simulated;
+
+pub use self::bug::{Bug, Program};
+pub use self::simulated::{Applied, AppliedLog, Loading, Machine, View, next_digest};

@@ -1,0 +1,13 @@
+//! Drives worlds: the event loop, the phases of a run, ranges of seeds, shrinking and the command.
+
+pub mod cli;
+mod control;
+mod event_loop;
+mod heal;
+mod liveness;
+pub(crate) mod minimise;
+pub mod multi_run;
+pub(crate) mod single;
+
+pub use self::single::{guard, outcome, run, run_observed, run_traced};
+pub use crate::report::outcome::Outcome;

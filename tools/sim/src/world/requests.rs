@@ -1,0 +1,159 @@
+//! Hands requests to cores, and shows them to the checks.
+
+use std::time::Duration;
+
+use logdrive::api::{ReadPolicy, SessionCall};
+use logdrive::core::{Event as CoreEvent, LEVEL_WITH_TIME};
+use logdrive::mesh::{Kind, SessionKind};
+use logdrive_shard::{GroupId, Intent, LogIndex, NodeId, Role};
+
+use super::state::World;
+use crate::check::{ChangedSlot, CheckResult, Violation};
+use crate::cluster::node::CoreAt;
+use crate::random::chance;
+use crate::trace::TraceEvent;
+use crate::workload::commands::UNTRACKED_TOKEN;
+use crate::workload::mesh::ANONYMOUS_CLIENT;
+use crate::workload::ops::{ClientOp, ClientOpKind};
+
+/// Submits an operation directly to the group's core, as the embedding program does. Returns the attempt
+/// number.
+pub(crate) fn ask(
+    world: &mut World,
+    kind: ClientOpKind,
+    group: GroupId,
+    node: NodeId,
+) -> Result<u64, Box<Violation>> {
+    ask_through(world, kind, group, node, None)
+}
+
+/// Like [`World::ask`], but from an anonymous client connected to a random core.
+pub(crate) fn ask_somewhere(
+    world: &mut World,
+    kind: ClientOpKind,
+    group: GroupId,
+    node: NodeId,
+) -> Result<u64, Box<Violation>> {
+    let door = world.mesh.connect_client(&mut world.cluster, ANONYMOUS_CLIENT, node.0 as usize - 1);
+    ask_through(world, kind, group, node, door)
+}
+
+fn ask_through(
+    world: &mut World,
+    kind: ClientOpKind,
+    group: GroupId,
+    node: NodeId,
+    door: Option<u32>,
+) -> Result<u64, Box<Violation>> {
+    let op = world.requests().begin_op(kind, group, ANONYMOUS_CLIENT);
+    send_attempt(world, op, group, node, None, door)
+}
+
+/// Hands an operation to a node, through a connection if it has one.
+fn send_attempt(
+    world: &mut World,
+    op: u64,
+    group: GroupId,
+    node: NodeId,
+    call: Option<SessionCall>,
+    door: Option<u32>,
+) -> Result<u64, Box<Violation>> {
+    let token = world.history.add_attempt(op, group, node);
+    let ClientOp { kind, key, .. } = world.history.client_history().ops[op as usize];
+    let (at, slot) = world.cluster.request_target(node.0 as usize - 1, group);
+    world.trace.record(
+        world.timeline.now(),
+        node,
+        Some(group),
+        TraceEvent::Asks { attempt: token, kind: kind_name(kind) },
+    );
+    world.notify(|observer, world| observer.asked(world, token))?;
+    let has_time = world.cluster.nodes[node.0 as usize - 1].level >= LEVEL_WITH_TIME;
+    let payload = world.clients.payload(&world.setup, &world.history, token, kind, key, has_time);
+    let kind = match (kind, call) {
+        (ClientOpKind::InSession, Some(call)) => Kind::Session(SessionKind::Command(call)),
+        (ClientOpKind::OpenSession, _) => Kind::Session(SessionKind::Open),
+        (ClientOpKind::Propose | ClientOpKind::InSession, _) => Kind::Propose,
+        (ClientOpKind::ReadLinearizable, _) => Kind::Read(ReadPolicy::Linearizable),
+        (ClientOpKind::ReadLease, _) => Kind::Read(ReadPolicy::LeaderLease),
+        (ClientOpKind::ReadFollower, _) => Kind::Read(ReadPolicy::Follower),
+        (ClientOpKind::ReadLocal, _) => {
+            Kind::Read(ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO })
+        }
+    };
+    if let Some(door) = door {
+        world.lanes().ask_at(door, token, (at, slot), kind, &payload);
+    } else if let Some(port) = world.cluster.cores[at.0].live.as_ref().map(|live| live.port) {
+        world.cluster.input(world.timeline.now(), at, kind.event(port, token, slot, &payload));
+    }
+    Ok(token)
+}
+
+/// Lets a client send its next request, unless it is still waiting for an answer.
+pub(crate) fn client_acts(world: &mut World, at: usize) -> CheckResult {
+    if !world.clients.is_due(world.timeline.now(), at) {
+        return Ok(());
+    }
+    if let Some(attempt) = world.clients.give_up(at) {
+        world.mesh.on_client_timeout(&mut world.cluster, &world.history, attempt);
+    }
+    let Some((group, node)) =
+        world.clients.choose_target(&world.setup, &mut world.timeline, &world.cluster, at)
+    else {
+        return Ok(());
+    };
+    let door = world.mesh.connect_client(&mut world.cluster, at as u32, node);
+    let node = world.cluster.nodes[node].id;
+    let (op, call) = world.requests().next_op(at, group);
+    let attempt = send_attempt(world, op, group, node, call, door)?;
+    let patience = world.mesh.patience(&world.setup);
+    world.clients.await_answer(&mut world.timeline, at, attempt, patience);
+    Ok(())
+}
+
+/// Sends requests to leaders that have just appended or committed a cut or a removal.
+pub(super) fn race_with_intents(world: &mut World, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
+    if !world.setup.shape.is_dynamic {
+        return Ok(());
+    }
+    for &ChangedSlot { slot, before, now } in changed.iter().filter(|it| it.now.role == Role::Leader) {
+        let Some(live) = &world.cluster.cores[at.0].live else { break };
+        let (port, (membership, index)) = (live.port, live.core.membership(slot));
+        if !matches!(membership.intent(), Some(Intent::Split { .. } | Intent::Remove)) {
+            continue;
+        }
+        if before.commit < index && index <= now.commit && chance(world.group_operator.random(), 8) {
+            let choice = world.group_operator.random().next_u64() as u32;
+            let node = world.cluster.node_of(at);
+            world.operators.change(world.timeline.now(), &mut world.cluster, now.id, node, choice);
+        }
+        if index <= before.last {
+            continue;
+        }
+        for kind in [ClientOpKind::Propose, ClientOpKind::Propose, ClientOpKind::ReadLinearizable] {
+            if chance(world.group_operator.random(), 2) {
+                ask(world, kind, now.id, world.cluster.node_id(at))?;
+            }
+        }
+        if chance(world.group_operator.random(), 4) {
+            world.cluster.input(
+                world.timeline.now(),
+                at,
+                CoreEvent::Snapshot { port, token: UNTRACKED_TOKEN, slot },
+            );
+        }
+    }
+    Ok(())
+}
+
+fn kind_name(kind: ClientOpKind) -> &'static str {
+    match kind {
+        ClientOpKind::Propose => "proposes",
+        ClientOpKind::InSession => "proposes in a session",
+        ClientOpKind::OpenSession => "opens a session",
+        ClientOpKind::ReadLinearizable => "reads",
+        ClientOpKind::ReadLease => "reads under a lease",
+        ClientOpKind::ReadFollower => "reads at a follower",
+        ClientOpKind::ReadLocal => "reads locally",
+    }
+}
