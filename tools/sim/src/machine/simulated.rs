@@ -1,0 +1,441 @@
+//! The simulated state machine: a counter and digest per group, optionally around an inner machine. It records every entry that it
+//! applies.
+//!
+//! A payload is the attempt number (8 bytes, little-endian), then padding or a command of the inner machine. A reply is the group's
+//! counter after the command (8 bytes), then the inner machine's reply.
+
+use std::cell::RefCell;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::LazyLock;
+
+use logdrive::api::{ApplyEntry, BadSnapshot, PerGroup, Replies, StateMachine};
+use logdrive::core::DiskFront;
+use logdrive::kv::KvMachine;
+use logdrive_shard::{GroupId, LogIndex};
+
+use super::bug::Program;
+use super::effects::{Cut, CutLog, Step, StepLog};
+use super::erased::{AnyMachine, Opaque, erase};
+use super::range::KeyRange;
+use crate::plan::inputs::MachineKind;
+
+/// An entry that a node applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Applied {
+    /// The group.
+    pub group: GroupId,
+    /// Its slot on the core.
+    pub slot: u32,
+    /// Number of commands that this replica had applied before.
+    pub place: u64,
+    /// The entry's index.
+    pub index: LogIndex,
+    /// The attempt that proposed it; `None` if the payload is too short to name one.
+    pub attempt: Option<u64>,
+    /// Checksum of the payload.
+    pub crc: u32,
+}
+
+/// Extends a group's digest with a command's checksum.
+pub fn next_digest(digest: u64, crc: u32) -> u64 {
+    digest.rotate_left(7) ^ u64::from(crc)
+}
+
+/// Applied entries not yet passed to the checks.
+pub type AppliedLog = Rc<RefCell<Vec<Applied>>>;
+
+/// The number of a group's commands, and a digest of them.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct CommandCounter {
+    pub(crate) count: u64,
+    pub(crate) digest: u64,
+}
+
+impl CommandCounter {
+    pub(crate) fn count_up(&mut self, entry: &ApplyEntry<'_>) -> Applied {
+        let ApplyEntry { group, slot, index, payload } = *entry;
+        let attempt = payload.first_chunk().copied().map(u64::from_le_bytes);
+        let (place, crc) = (self.count, crc32c::crc32c(payload));
+        (self.count, self.digest) = (place + 1, next_digest(self.digest, crc));
+        Applied { group, slot, place, index, attempt, crc }
+    }
+
+    pub(crate) fn to_bytes(self) -> [u8; HEADER] {
+        (u128::from(self.count) | u128::from(self.digest) << 64).to_le_bytes()
+    }
+
+    pub(crate) fn from_bytes(bytes: [u8; HEADER]) -> CommandCounter {
+        let state = u128::from_le_bytes(bytes);
+        CommandCounter { count: state as u64, digest: (state >> 64) as u64 }
+    }
+}
+
+/// Takes the place of the attempt number in a correction of the time, which no client proposes.
+const FROM_ENGINE: [u8; 8] = [0xff; 8];
+
+pub(crate) fn is_from_engine(payload: &[u8]) -> bool {
+    payload.starts_with(&FROM_ENGINE)
+}
+
+/// What follows the attempt number.
+pub(super) fn inner_part(bytes: &[u8]) -> Option<&[u8]> {
+    bytes.get(8..)
+}
+
+/// The entries as the inner machine gets them.
+pub(super) fn inner_entries<'a>(entries: &[ApplyEntry<'a>]) -> Vec<ApplyEntry<'a>> {
+    entries
+        .iter()
+        .map(|entry| ApplyEntry { payload: inner_part(entry.payload).unwrap_or_default(), ..*entry })
+        .collect()
+}
+
+/// The state of all groups of a core.
+pub struct Machine {
+    applied: AppliedLog,
+    groups: Vec<CommandCounter>,
+    inner: Option<AnyMachine>,
+    /// Empty unless the inner machine is the key-value one.
+    correction_entry: Vec<u8>,
+    /// Set if groups are dynamic.
+    cuts: Option<CutLog>,
+    /// Set if the inner machine is a user's.
+    steps: Option<StepLog>,
+    /// Bytes that follow the counter in snapshots.
+    filler_bytes: u32,
+    /// Scratch buffer for the inner machine's replies.
+    replies: Replies,
+    program: Program,
+    /// The machine has panicked and must not be used again.
+    is_broken: bool,
+}
+
+impl Machine {
+    /// A machine that records into `applied`.
+    pub fn new(kind: MachineKind, filler_bytes: u32, applied: AppliedLog) -> Machine {
+        let inner = (kind == MachineKind::Kv).then(|| erase(KvMachine::new()));
+        let correction_entry =
+            inner.as_ref().map_or_else(Vec::new, |inner| [&FROM_ENGINE, inner.correction_entry()].concat());
+        let (groups, replies, program) = (Vec::new(), Replies::default(), Rc::default());
+        Machine {
+            applied,
+            groups,
+            inner,
+            correction_entry,
+            cuts: None,
+            steps: None,
+            filler_bytes,
+            replies,
+            program,
+            is_broken: false,
+        }
+    }
+
+    /// Subjects the machine to `program`'s bug.
+    #[must_use]
+    pub fn of(mut self, program: &Program) -> Machine {
+        self.program = Rc::clone(program);
+        self
+    }
+
+    /// Holds ranges of keys, and records their splits into `cuts`.
+    pub(crate) fn with_ranges(self, cuts: &CutLog) -> Machine {
+        Machine { inner: Some(erase(PerGroup::<KeyRange>::default())), cuts: Some(Rc::clone(cuts)), ..self }
+    }
+
+    /// Holds a user's machine, and records what it does into `steps`.
+    pub(crate) fn with_user(self, inner: AnyMachine, steps: &StepLog) -> Machine {
+        Machine { inner: Some(inner), steps: Some(Rc::clone(steps)), ..self }
+    }
+
+    /// The machine of a core whose state is in a store.
+    pub(crate) fn in_front_of_store(front: DiskFront) -> Machine {
+        Machine {
+            inner: Some(erase(front)),
+            cuts: Some(Rc::default()),
+            ..Machine::new(MachineKind::Register, 0, Rc::default())
+        }
+    }
+
+    /// A group's command count and digest.
+    pub fn counted(&self, slot: u32) -> (u64, u64) {
+        let CommandCounter { count, digest } = self.groups[slot as usize];
+        (count, digest)
+    }
+
+    /// A group's command count.
+    pub fn count(&self, slot: u32) -> u64 {
+        self.groups[slot as usize].count
+    }
+
+    /// The inner machine's part of a read. Except for the key-value machine's, it follows an attempt number, so that it can be empty.
+    fn inner_query<'a>(&self, request: &'a [u8]) -> Option<&'a [u8]> {
+        if self.cuts.is_some() || self.steps.is_some() {
+            inner_part(request)
+        } else {
+            Some(request).filter(|request| !request.is_empty())
+        }
+    }
+}
+
+/// Size of the counter and digest at the start of a snapshot.
+const HEADER: usize = 16;
+
+/// Size of the random pool that filler is taken from, at an offset derived from the state.
+const NOISE_BYTES: usize = 1 << 20;
+
+/// Appends part of a state's filler. It depends on the digest, so a file spliced from two states fails to
+/// load.
+fn fill(digest: u64, places: Range<u32>, out: &mut Vec<u8>) {
+    static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        let mut random = logdrive_shard::Random::new(1);
+        (0..NOISE_BYTES / 8).flat_map(|_| random.next_u64().to_le_bytes()).collect()
+    });
+    let mut from = (digest.wrapping_add(places.start.into()) % NOISE_BYTES as u64) as usize;
+    let mut left = places.len();
+    while left > 0 {
+        let piece = &NOISE[from..NOISE_BYTES.min(from + left)];
+        out.extend_from_slice(piece);
+        (from, left) = (0, left - piece.len());
+    }
+}
+
+/// A frozen state: the counter, and the view of the inner machine.
+pub struct View {
+    counter: [u8; HEADER],
+    digest: u64,
+    /// Bytes of counter and filler that were written.
+    written: u32,
+    inner: Option<Opaque>,
+}
+
+/// A state that is being loaded.
+pub struct Loading {
+    counter: Vec<u8>,
+    /// Bytes of filler received.
+    filler: u32,
+    inner: Option<Opaque>,
+}
+
+impl StateMachine for Machine {
+    type View = View;
+    type Loading = Loading;
+
+    fn open(&mut self, groups: &[GroupId]) {
+        self.groups = vec![CommandCounter::default(); groups.len()];
+        if let Some(inner) = &mut self.inner {
+            inner.open(groups);
+        }
+    }
+
+    fn forget(&mut self, slot: u32) {
+        self.groups[slot as usize] = CommandCounter::default();
+        if let Some(inner) = &mut self.inner {
+            inner.forget(slot);
+        }
+    }
+
+    fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
+        if let Some(at) = entries.iter().position(|entry| is_from_engine(entry.payload)) {
+            // It is no command, so only the inner machine sees it.
+            self.apply(&entries[..at], replies);
+            if let Some(inner) = &mut self.inner {
+                inner.apply(&inner_entries(&entries[at..=at]), &mut Replies::default());
+            }
+            replies.push(&[]);
+            return self.apply(&entries[at + 1..], replies);
+        }
+        let mut counts = Vec::with_capacity(entries.len());
+        for entry in entries {
+            if self.program.borrow().strikes(entry.payload) {
+                self.is_broken = true;
+                self.groups.reverse();
+                panic!("a bug of the state machine");
+            }
+            self.applied.borrow_mut().push(self.groups[entry.slot as usize].count_up(entry));
+            counts.push(self.count(entry.slot));
+        }
+        let Some(inner) = &mut self.inner else {
+            return counts.iter().for_each(|count| replies.push(&count.to_le_bytes()));
+        };
+        let commands = inner_entries(entries);
+        let record = |n: usize, step: &dyn Fn() -> Step| {
+            if let Some(steps) = &self.steps {
+                steps.borrow_mut().push((entries[n].group, counts[n] - 1, step()));
+            }
+        };
+        for (n, command) in commands.iter().enumerate() {
+            record(n, &|| Step::Command(command.index, command.payload.to_vec()));
+        }
+        self.replies.clear();
+        inner.apply(&commands, &mut self.replies);
+        for (n, (entry, count)) in entries.iter().zip(&counts).enumerate() {
+            replies.push_with(|bytes| {
+                bytes.extend_from_slice(&count.to_le_bytes());
+                bytes.extend_from_slice(self.replies.get(n));
+            });
+            record(n, &|| Step::Reply(self.replies.get(n).to_vec()));
+            if *count == self.groups[entry.slot as usize].count {
+                record(n, &|| Step::Digest(inner.digest(entry.slot)));
+            }
+        }
+    }
+
+    fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
+        assert!(!self.is_broken, "a state machine that panicked is not used again");
+        reply.extend_from_slice(&self.groups[slot as usize].count.to_le_bytes());
+        if let Some(inner) = &self.inner
+            && let Some(request) = self.inner_query(request)
+        {
+            inner.query(slot, request, reply);
+        }
+    }
+
+    fn time_at(&self, payload: &[u8]) -> Option<usize> {
+        // Skip the attempt number.
+        self.inner.as_ref()?.time_at(payload.get(8..)?).map(|at| at + 8)
+    }
+
+    fn correction_entry(&self) -> &[u8] {
+        &self.correction_entry
+    }
+
+    fn applied_time(&self, slot: u32) -> u64 {
+        let inner = self.inner.as_ref().filter(|_| self.cuts.is_none() && self.steps.is_none());
+        inner.map_or(0, |inner| inner.applied_time(slot))
+    }
+
+    fn tidy(&mut self) -> bool {
+        self.inner.as_mut().is_some_and(|inner| inner.tidy())
+    }
+
+    fn digest(&self, slot: u32) -> u64 {
+        assert!(!self.is_broken, "a state machine that panicked is not used again");
+        self.groups[slot as usize].digest ^ self.inner.as_ref().map_or(0, |inner| inner.digest(slot))
+    }
+
+    fn freeze(&mut self, slot: u32) -> View {
+        assert!(!self.is_broken, "a state machine that panicked is not used again");
+        let counter = self.groups[slot as usize];
+        View {
+            counter: counter.to_bytes(),
+            digest: counter.digest,
+            written: 0,
+            inner: self.inner.as_mut().map(|inner| inner.freeze(slot)),
+        }
+    }
+
+    fn write_view(&self, view: &mut View, bytes_max: usize, out: &mut Vec<u8>) -> bool {
+        let own = HEADER as u32 + self.filler_bytes;
+        if view.written < own {
+            let end = own.min(view.written.saturating_add(bytes_max.max(HEADER) as u32));
+            out.extend_from_slice(view.counter.get(view.written as usize..).unwrap_or_default());
+            fill(view.digest, view.written.saturating_sub(HEADER as u32)..end - HEADER as u32, out);
+            view.written = end;
+            return end == own && view.inner.is_none();
+        }
+        match (&self.inner, &mut view.inner) {
+            (Some(inner), Some(view)) => inner.write_view(view, bytes_max, out),
+            _ => true,
+        }
+    }
+
+    fn release(&mut self, view: View) {
+        if let (Some(inner), Some(view)) = (&mut self.inner, view.inner) {
+            inner.release(view);
+        }
+    }
+
+    fn begin_load(&mut self, slot: u32) -> Loading {
+        Loading {
+            counter: Vec::new(),
+            filler: 0,
+            inner: self.inner.as_mut().map(|inner| inner.begin_load(slot)),
+        }
+    }
+
+    fn load_part(&mut self, loading: &mut Loading, bytes: &[u8]) -> Result<(), BadSnapshot> {
+        let take = bytes.len().min(HEADER - loading.counter.len());
+        let (counter, rest) = bytes.split_at(take);
+        loading.counter.extend_from_slice(counter);
+        let (own, rest) = rest.split_at(rest.len().min((self.filler_bytes - loading.filler) as usize));
+        let digest = loading.counter.last_chunk().copied().map_or(0, u64::from_le_bytes);
+        let mut expected = Vec::new();
+        fill(digest, loading.filler..loading.filler + own.len() as u32, &mut expected);
+        if own != expected {
+            let same = own.iter().zip(&expected).take_while(|(found, wanted)| found == wanted).count();
+            let at = (HEADER + same) as u64 + u64::from(loading.filler);
+            return Err(BadSnapshot::Malformed {
+                at,
+                what: "a filler of another state",
+                found: own[same].into(),
+            });
+        }
+        loading.filler += own.len() as u32;
+        match (&mut self.inner, &mut loading.inner) {
+            (Some(inner), Some(loading)) if !rest.is_empty() => inner.load_part(loading, rest),
+            (None, None) if !rest.is_empty() => Err(BadSnapshot::Trailing { at: HEADER as u64 }),
+            _ => Ok(()),
+        }
+    }
+
+    fn finish_load(&mut self, slot: u32, loading: Loading) -> Result<(), BadSnapshot> {
+        let bytes = loading.counter.len() as u64 + u64::from(loading.filler);
+        if loading.filler < self.filler_bytes {
+            return Err(BadSnapshot::Truncated { bytes });
+        }
+        let Ok(counter) = <[u8; HEADER]>::try_from(loading.counter) else {
+            return Err(BadSnapshot::Truncated { bytes });
+        };
+        if let (Some(inner), Some(loading)) = (&mut self.inner, loading.inner) {
+            inner.finish_load(slot, loading)?;
+        }
+        self.groups[slot as usize] = CommandCounter::from_bytes(counter);
+        Ok(())
+    }
+
+    fn state_bytes(&self, slot: u32) -> u64 {
+        HEADER as u64
+            + u64::from(self.filler_bytes)
+            + self.inner.as_ref().map_or(0, |inner| inner.state_bytes(slot))
+    }
+
+    fn supports_dynamic_groups(&self) -> bool {
+        self.cuts.is_some()
+    }
+
+    fn add_group(&mut self, slot: u32, group: GroupId) {
+        // A reused slot keeps its counter, so the checks notice if the engine has not called `forget`.
+        self.groups.resize(self.groups.len().max(slot as usize + 1), CommandCounter::default());
+        if let Some(inner) = &mut self.inner {
+            inner.add_group(slot, group);
+        }
+    }
+
+    fn supports_splits(&self) -> bool {
+        self.cuts.is_some()
+    }
+
+    fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
+        self.inner.as_ref().is_some_and(|inner| inner.accepts_split(slot, argument))
+    }
+
+    /// The child continues the counter and digest of its parent.
+    fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
+        let CommandCounter { count, digest } = self.groups[slot as usize];
+        self.cuts.as_ref()?.borrow_mut().push(Cut { child, key: argument[0].into(), place: count });
+        let mut state = [count.to_le_bytes(), digest.to_le_bytes()].concat();
+        fill(digest, 0..self.filler_bytes, &mut state);
+        state.extend(self.inner.as_mut()?.split(slot, child, argument)?);
+        Some(state)
+    }
+
+    fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
+        self.inner.as_ref()?.entry_moved(slot, payload.get(8..)?)
+    }
+
+    fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
+        self.inner.as_ref()?.query_moved(slot, self.inner_query(request)?)
+    }
+}

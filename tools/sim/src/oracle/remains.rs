@@ -1,0 +1,55 @@
+//! Checks that only a group's members keep anything of it.
+
+use logdrive::core::Slot;
+use logdrive_shard::GroupId;
+
+use crate::check::Violation;
+use crate::clock::Nanos;
+use crate::cluster::damage_tracker::DamageTracker;
+use crate::cluster::directory::Stage;
+use crate::cluster::state::Cluster;
+use crate::machine::journal::lock;
+
+pub(crate) fn find_remains(now: Nanos, cluster: &Cluster, damage: &DamageTracker) -> Option<Box<Violation>> {
+    let mut groups = cluster
+        .directory
+        .ids()
+        .filter(|&group| cluster.is_dynamic(group) && !cluster.directory[group].is_contested);
+    groups.find_map(|group| {
+        (0..cluster.nodes.len()).filter(|&node| must_forget(now, cluster, damage, node, group)).find_map(
+            |node| {
+                let what = remains_on(cluster, node, group)?;
+                let broken = Violation::new("nothing remains of a group that left a node", what);
+                Some(broken.in_group(group).on_node(cluster.nodes[node].id))
+            },
+        )
+    })
+}
+
+/// Whether a group was removed, was never cut off, or lives on other nodes. A damaged log may have lost the group's origin,
+/// which a node needs to ask about it.
+fn must_forget(now: Nanos, cluster: &Cluster, damage: &DamageTracker, node: usize, group: GroupId) -> bool {
+    let record = &cluster.directory[group];
+    let leader = || cluster.replica(cluster.leader_of(group)?, group);
+    let is_gone = match record.stage {
+        Stage::Requested => record.parent.is_some(),
+        Stage::Removed => true,
+        _ => leader().is_some_and(|(core, slot)| !core.membership(slot).0.contains(cluster.nodes[node].id)),
+    };
+    let is_intact = cluster.replica(node, group).is_some_and(|(core, slot)| {
+        core.replica(slot).0.is_some() && !core.group_status(slot).raft.lost.is_any()
+    });
+    is_gone && cluster.is_participating(now, node) && (is_intact || !damage.disk_lied(node))
+}
+
+fn remains_on(cluster: &Cluster, node: usize, group: GroupId) -> Option<String> {
+    if let Some((_, Slot(slot))) = cluster.replica(node, group) {
+        return Some(format!("slot {slot} of a group that is {:?}", cluster.directory[group].stage));
+    }
+    if lock(&cluster.nodes[node].journal).groups.contains_key(&group) {
+        return Some("its data in the store".to_owned());
+    }
+    let prefix = format!("{:016x}-", group.0);
+    let files = cluster.cores[cluster.home(node, group).0.0].snapshots.list();
+    files.into_iter().map(|(name, _)| name).find(|name| name.starts_with(&prefix))
+}

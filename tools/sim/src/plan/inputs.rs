@@ -1,0 +1,308 @@
+//! The plan of a run: sizes, profile and seed, which together determine everything.
+
+use std::fmt;
+use std::path::Path;
+use std::str::FromStr;
+
+use super::fault::Fault;
+use super::fault_file::FaultList;
+use super::fault_set::FaultSet;
+use crate::clock::{MILLISECOND, Nanos};
+use crate::random::{RandomPurpose, stream};
+
+/// Maximum number of nodes.
+pub const NODES_MAX: u32 = 18;
+
+/// Maximum number of cores per node.
+pub const CORES_MAX: u32 = 4;
+
+/// Maximum number of groups.
+pub const GROUPS_MAX: u32 = 1_000;
+
+/// Maximum number of clients.
+pub const CLIENTS_MAX: u32 = 10_000;
+
+/// The mix of faults.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum Profile {
+    /// A little of everything.
+    #[default]
+    Default,
+    /// Mostly disk faults and power loss.
+    Disk,
+    /// Mostly network faults.
+    Network,
+    /// Mostly membership changes and leadership transfers.
+    Membership,
+    /// Many groups, nodes and cores, with few faults.
+    Scale,
+    /// Sizes and fault kinds drawn from the seed.
+    Swarm,
+}
+
+impl Profile {
+    /// All profiles.
+    pub const ALL: [Profile; 6] = [
+        Profile::Default,
+        Profile::Disk,
+        Profile::Network,
+        Profile::Membership,
+        Profile::Scale,
+        Profile::Swarm,
+    ];
+
+    /// The name on the command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            Profile::Default => "default",
+            Profile::Disk => "disk",
+            Profile::Network => "network",
+            Profile::Membership => "membership",
+            Profile::Scale => "scale",
+            Profile::Swarm => "swarm",
+        }
+    }
+}
+
+impl fmt::Display for Profile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+/// Which state machine the groups have.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum MachineKind {
+    /// A counter and a digest.
+    #[default]
+    Register,
+    /// The real key-value machine, plus the counter.
+    Kv,
+}
+
+impl MachineKind {
+    /// The name on the command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            MachineKind::Register => "register",
+            MachineKind::Kv => "kv",
+        }
+    }
+}
+
+/// A dimension of a run's size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum Size {
+    Nodes,
+    Cores,
+    Groups,
+    Clients,
+}
+
+impl Size {
+    /// All dimensions, in the order the minimiser tries them.
+    pub const ALL: [Size; 4] = [Size::Nodes, Size::Cores, Size::Groups, Size::Clients];
+
+    /// The smallest valid value.
+    pub fn least(self) -> u32 {
+        match self {
+            Size::Nodes | Size::Cores | Size::Groups => 1,
+            Size::Clients => 0,
+        }
+    }
+}
+
+/// All inputs of a run. Equal plans produce identical runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// The seed.
+    pub seed: u64,
+    /// The mix of faults.
+    pub profile: Profile,
+    /// Nodes, `1..=NODES_MAX`.
+    pub nodes: u32,
+    /// Cores of each node, `1..=CORES_MAX`.
+    pub cores: u32,
+    /// Groups, `1..=GROUPS_MAX`.
+    pub groups: u32,
+    /// Clients.
+    pub clients: u32,
+    /// Length of the fault phase in simulated milliseconds.
+    pub ticks: u64,
+    /// State machine.
+    pub machine: MachineKind,
+    /// Faults that replace those drawn from the seed.
+    pub list: Option<FaultList>,
+    /// The subset of faults to inject; `None` for all.
+    pub only: Option<FaultSet>,
+    /// Command-line overrides needed to replay the run.
+    pub overrides: Vec<String>,
+}
+
+/// Default length of the fault phase in simulated milliseconds.
+pub const TICKS_DEFAULT: u64 = 20_000;
+
+/// Every seventh seed takes its profile to the extreme: `disk` overwrites small logs all the time, and `membership` has more nodes than a
+/// group has positions for.
+fn is_extreme(seed: u64) -> bool {
+    seed % 7 == 6
+}
+
+/// The override of runs with dynamic groups.
+const DYNAMIC_GROUPS: &str = "--dynamic-groups";
+
+/// The override of runs whose machine is on disk.
+const ON_DISK: &str = "--on-disk";
+
+impl Plan {
+    /// The run of a profile and a seed.
+    pub fn new(profile: Profile, seed: u64) -> Plan {
+        let mut random = stream(seed, RandomPurpose::Shape, 0);
+        let mut pick = |choices: &[u32]| choices[random.below(choices.len() as u64) as usize];
+        let (nodes, cores, groups) = match profile {
+            Profile::Disk if is_extreme(seed) => (3, 1, 8),
+            Profile::Membership if is_extreme(seed) => (NODES_MAX, 1, 3),
+            Profile::Default | Profile::Disk | Profile::Network => (3, 2, 32),
+            Profile::Membership => (pick(&[4, 5, 5, 6]), 2, 12),
+            Profile::Scale => (pick(&[3, 5, 7, 9]), pick(&[2, 3, 4]), pick(&[200, 500, 1_000])),
+            Profile::Swarm => (pick(&[1, 3, 3, 4, 5, 5, 7]), pick(&[1, 1, 2, 3]), pick(&[1, 3, 8, 24])),
+        };
+        let machine = match pick(&[0, 1]) {
+            0 => MachineKind::Register,
+            // Only the register's commands vary in size.
+            _ if profile == Profile::Disk && is_extreme(seed) => MachineKind::Register,
+            _ => MachineKind::Kv,
+        };
+        let clients = match profile {
+            Profile::Scale => 64,
+            Profile::Swarm => pick(&[1, 4, 16, 40]),
+            _ => 12,
+        };
+        let (list, only, overrides, ticks) = (None, None, Vec::new(), TICKS_DEFAULT);
+        Plan { seed, profile, nodes, cores, groups, clients, ticks, machine, list, only, overrides }
+    }
+
+    /// The run of a profile and a seed in which groups are also created, moved, split and removed. The profile determines only the mix of
+    /// faults. [`Plan::groups`] counts the configured groups, and [`Plan::machine`] is ignored.
+    pub fn with_dynamic_groups(profile: Profile, seed: u64) -> Plan {
+        let mut random = stream(seed, RandomPurpose::Shape, 8);
+        // The cost of a run grows with the number of links.
+        let (nodes, cores) = match random.below(16) {
+            0 => (4, 2),
+            1 => (6, 1),
+            2..4 => (3, 2),
+            4..7 => (5, 1),
+            7..9 => (3, 1),
+            _ => (4, 1),
+        };
+        let overrides = vec![DYNAMIC_GROUPS.to_owned()];
+        Plan { nodes, cores, groups: cores, clients: 6, overrides, ..Plan::new(profile, seed) }
+    }
+
+    /// Like [`Plan::with_dynamic_groups`], with a state machine on disk.
+    pub fn on_disk(profile: Profile, seed: u64) -> Plan {
+        let mut plan = Plan::with_dynamic_groups(profile, seed);
+        plan.overrides.push(ON_DISK.to_owned());
+        plan
+    }
+
+    /// Whether the state machine is on disk.
+    pub fn is_on_disk(&self) -> bool {
+        self.overrides.iter().any(|option| option == ON_DISK)
+    }
+
+    /// Whether groups are created, moved, split and removed.
+    pub fn has_dynamic_groups(&self) -> bool {
+        self.overrides.iter().any(|option| option == DYNAMIC_GROUPS)
+    }
+
+    /// About how many groups exist at once.
+    pub(crate) fn groups_expected(&self) -> u32 {
+        self.groups + if self.has_dynamic_groups() { 12 } else { 0 }
+    }
+
+    /// Whether small logs are constantly overwritten; see `make_heavy` in `shape.rs`.
+    pub(crate) fn is_heavy(&self) -> bool {
+        self.profile == Profile::Disk && is_extreme(self.seed) && !self.has_dynamic_groups()
+    }
+
+    /// The world time at which the fault phase ends.
+    pub fn faults_end(&self) -> Nanos {
+        START + self.ticks * MILLISECOND
+    }
+
+    /// Overrides a size and records the matching command-line option.
+    pub fn override_size(&mut self, size: Size, value: u32) {
+        let (name, field) = match size {
+            Size::Nodes => ("--nodes", &mut self.nodes),
+            Size::Cores => ("--cores", &mut self.cores),
+            Size::Groups => ("--groups", &mut self.groups),
+            Size::Clients => ("--clients", &mut self.clients),
+        };
+        *field = value;
+        self.overrides.retain(|option| !option.starts_with(name));
+        self.overrides.push(format!("{name} {value}"));
+    }
+
+    /// One of the sizes.
+    pub fn size(&self, size: Size) -> u32 {
+        match size {
+            Size::Nodes => self.nodes,
+            Size::Cores => self.cores,
+            Size::Groups => self.groups,
+            Size::Clients => self.clients,
+        }
+    }
+
+    /// The same run with its faults in a file.
+    pub fn with_list(&self, path: &Path, faults: &[Fault]) -> Plan {
+        let list = FaultList { path: path.to_owned(), faults: faults.into() };
+        Plan { list: Some(list), only: None, ..self.clone() }
+    }
+
+    /// The command that replays the run.
+    pub fn command(&self) -> String {
+        let Plan { seed, profile, ticks, .. } = self;
+        let mut command = format!("logdrive sim --seed {seed} --profile {profile}");
+        if *ticks != TICKS_DEFAULT {
+            command.push_str(&format!(" --ticks {ticks}"));
+        }
+        for option in &self.overrides {
+            command.push(' ');
+            command.push_str(option);
+        }
+        if let Some(list) = &self.list {
+            command.push_str(&format!(" --faults {}", list.path.display()));
+        }
+        if let Some(only) = &self.only {
+            command.push_str(&format!(" --only-faults {only}"));
+        }
+        command
+    }
+}
+
+/// The initial world time. It is not 0, which code might use to mean "never".
+pub const START: Nanos = 1_000 * MILLISECOND;
+
+/// A range of seeds as on the command line: `A..B`, its end excluded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Seeds(pub std::ops::Range<u64>);
+
+/// Not a range of seeds.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected a non-empty range such as `1..1000`, found `{text}`")]
+pub struct BadSeeds {
+    text: String,
+}
+
+impl FromStr for Seeds {
+    type Err = BadSeeds;
+
+    fn from_str(text: &str) -> Result<Seeds, BadSeeds> {
+        let bad = || BadSeeds { text: text.to_owned() };
+        let (from, to) = text.split_once("..").ok_or_else(bad)?;
+        let (from, to) = (from.parse().map_err(|_| bad())?, to.parse().map_err(|_| bad())?);
+        if from < to { Ok(Seeds(from..to)) } else { Err(bad()) }
+    }
+}

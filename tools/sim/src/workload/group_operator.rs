@@ -1,0 +1,195 @@
+//! The operator who creates, moves, splits and removes groups, at random and just before faults. Requests may go to the wrong node,
+//! and are repeated or abandoned whatever their answers were.
+
+use logdrive::api::{Error, GroupOperation};
+use logdrive_shard::{GroupId, NodeId, Random};
+
+use super::history::RequestHistory;
+use crate::check::{CheckResult, ensure};
+use crate::clock::{MILLISECOND, Nanos};
+use crate::cluster::active_faults::ActiveFaults;
+use crate::cluster::directory::Stage;
+use crate::cluster::node::CoreAt;
+use crate::cluster::state::Cluster;
+use crate::cluster::timeline::{Timeline, WorldEvent};
+use crate::counts::{Counts, Tally};
+use crate::plan::setup::Setup;
+use crate::random::{RandomPurpose, chance, stream};
+use crate::trace::{Trace, TraceEvent};
+
+/// Marks the token of an operation. The other bits hold the number of its request.
+const OPERATION: u64 = 1 << 62;
+
+/// The longest pause between two requests.
+const PAUSE_MAX: Nanos = 200 * MILLISECOND;
+
+/// About as long as an undisturbed operation takes.
+const OPERATION_TAKES: Nanos = 40 * MILLISECOND;
+
+/// With this many live dynamic groups, the operator only moves and removes.
+const GROUPS_MAX: usize = 6;
+
+/// The operator's state.
+pub(crate) struct GroupOperator {
+    random: Random,
+    requests: Vec<(GroupId, GroupOperation)>,
+}
+
+impl GroupOperator {
+    pub(crate) fn new(seed: u64) -> GroupOperator {
+        GroupOperator { random: stream(seed, RandomPurpose::Clients, 1), requests: Vec::new() }
+    }
+
+    pub(crate) fn random(&mut self) -> &mut Random {
+        &mut self.random
+    }
+
+    fn below(&mut self, count: usize) -> usize {
+        self.random.below(count as u64) as usize
+    }
+
+    /// Schedules all requests of the fault phase.
+    pub(crate) fn start(&mut self, setup: &Setup, timeline: &mut Timeline, faults: &ActiveFaults) {
+        let random = &mut self.random;
+        let mut at = timeline.now() + random.below(PAUSE_MAX);
+        while at < setup.plan.faults_end() {
+            timeline.put(at, WorldEvent::Operate);
+            at += random.below(PAUSE_MAX);
+        }
+        for fault in faults.listed() {
+            if chance(random, 2) {
+                timeline.put(fault.at.saturating_sub(random.below(OPERATION_TAKES)), WorldEvent::Operate);
+            }
+        }
+    }
+}
+
+/// Requests operations on groups, and checks their answers.
+pub(crate) struct GroupOperations<'a> {
+    pub(crate) setup: &'a Setup,
+    pub(crate) now: Nanos,
+    pub(crate) cluster: &'a mut Cluster,
+    pub(crate) history: &'a RequestHistory,
+    pub(crate) group_operator: &'a mut GroupOperator,
+    pub(crate) trace: &'a mut Trace,
+    pub(crate) reached: &'a mut Counts,
+}
+
+impl GroupOperations<'_> {
+    /// Makes a new request, or repeats an earlier one.
+    pub(crate) fn operate(&mut self) {
+        let (live, requests) = (self.cluster.directory.live(), self.group_operator.requests.len());
+        let group = live[self.group_operator.below(live.len())];
+        let is_crowded = live.len() >= self.setup.plan.groups as usize + GROUPS_MAX;
+        match self.group_operator.below(16) {
+            0..3 if requests > 0 => {
+                let request = self.group_operator.below(requests);
+                self.send_request(request);
+            }
+            0..5 if !is_crowded => self.request_creation(),
+            5..10 if !is_crowded => self.request_split(group),
+            0..12 if self.cluster.is_dynamic(group) => {
+                self.cluster.directory[group].is_removal_requested = true;
+                self.request(group, GroupOperation::Remove);
+            }
+            _ => {
+                let voters = self.choose_voters();
+                self.request(group, GroupOperation::Move { voters });
+            }
+        }
+    }
+
+    fn request_creation(&mut self) {
+        let (group, voters) = (self.cluster.directory.add(None), self.choose_voters());
+        self.cluster.add_founders(voters.clone());
+        let outsider = self.cluster.nodes.iter().map(|node| node.id).find(|node| !voters.contains(node));
+        if let Some(outsider) = outsider.filter(|_| chance(&mut self.group_operator.random, 6)) {
+            // With one more voter, each majority of the rival overlaps each of the original.
+            self.cluster.directory[group].is_contested = true;
+            self.reached.tally("group ids contested");
+            self.request(group, GroupOperation::Create { voters: [&voters[..], &[outsider]].concat() });
+        }
+        self.request(group, GroupOperation::Create { voters });
+    }
+
+    fn request_split(&mut self, group: GroupId) {
+        let owned = self.cluster.directory[group].owned();
+        let key = (owned.start as usize + self.group_operator.below(owned.len())) as u8;
+        let child = self.cluster.directory.add(Some(group));
+        self.cluster.add_founders(Vec::new());
+        self.request(group, GroupOperation::Split { child, argument: vec![key] });
+    }
+
+    fn choose_voters(&mut self) -> Vec<NodeId> {
+        let counts = if self.setup.shape.has_small_groups { [1, 1, 2, 3] } else { [3, 3, 3, 4] };
+        let count = counts[self.group_operator.below(counts.len())];
+        let mut voters: Vec<NodeId> = self.cluster.nodes.iter().map(|node| node.id).collect();
+        while voters.len() > count {
+            voters.remove(self.group_operator.below(voters.len()));
+        }
+        voters
+    }
+
+    fn request(&mut self, group: GroupId, operation: GroupOperation) {
+        self.group_operator.requests.push((group, operation));
+        self.send_request(self.group_operator.requests.len() - 1);
+    }
+
+    fn send_request(&mut self, request: usize) {
+        let (group, operation) = self.group_operator.requests[request].clone();
+        let leader = self.cluster.leader_of(group).filter(|_| !chance(&mut self.group_operator.random, 10));
+        let node = leader.unwrap_or(self.group_operator.below(self.cluster.nodes.len()));
+        let (at, _) = self.cluster.home(node, group);
+        let state = &mut self.cluster.cores[at.0];
+        let Some(live) = &mut state.live else { return };
+        self.trace.record(
+            self.now,
+            self.cluster.nodes[node].id,
+            Some(group),
+            TraceEvent::Note(format!("{operation:?}")),
+        );
+        live.core.operate(state.read_clock, live.port, OPERATION | request as u64, group, operation);
+        self.cluster.wake(self.now, at);
+    }
+
+    /// Checks that the answer to an operation is true.
+    pub(crate) fn operation_answered(
+        &mut self,
+        at: CoreAt,
+        token: u64,
+        result: Result<(), Error>,
+    ) -> CheckResult {
+        let (group, operation) = self.group_operator.requests[(token & !OPERATION) as usize].clone();
+        let (node, text) = (self.cluster.node_id(at), format!("{operation:?}: {result:?}"));
+        self.trace.record(self.now, node, Some(group), TraceEvent::Note(text.clone()));
+        let is_born = |group| self.cluster.directory[group].stage >= Stage::Established;
+        let (path, is_true) = match (&operation, result) {
+            (GroupOperation::Create { .. }, Ok(())) => ("operations: created", is_born(group)),
+            (GroupOperation::Split { child, .. }, Ok(())) => ("operations: split", is_born(*child)),
+            (GroupOperation::Remove, Ok(())) => {
+                let record = &mut self.cluster.directory[group];
+                record.removed_after_ops.get_or_insert(self.history.client_history().ops.len() as u64);
+                ("operations: removed", record.stage == Stage::Removed)
+            }
+            (GroupOperation::Move { voters }, Ok(())) => {
+                ("operations: moved", self.cluster.directory[group].voter_sets.contains(voters))
+            }
+            (GroupOperation::Split { child, .. }, Err(Error::SplitCancelled { .. })) => {
+                ("operations: splits cancelled", self.cluster.directory[*child].cut.is_none())
+            }
+            (_, Err(Error::GroupExists { group, .. } | Error::GroupContested { group })) => {
+                ("operations: refused", self.cluster.directory[group].is_contested)
+            }
+            (_, Err(Error::Indeterminate)) => ("operations: indeterminate", true),
+            _ => ("operations: refused", true),
+        };
+        self.reached.tally(path);
+        ensure(is_true, "the answer to an operation is true", || text)
+            .map_err(|broken| broken.in_group(group).on_node(node))
+    }
+}
+
+/// Whether a token belongs to an operation on a group.
+pub(crate) fn is_operation(token: u64) -> bool {
+    token >> 62 == 1
+}

@@ -1,0 +1,298 @@
+//! Starts a node's process.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use logdrive::api::CoreSettings;
+use logdrive::core::{Core, CoreOptions, Disks, OpenError};
+use logdrive::mesh::Mesh;
+use logdrive::wire::BootName;
+use logdrive_shard::Moment;
+
+use super::jobs::stop_store;
+use super::show::{show_applied, show_disk};
+use super::state::World;
+use crate::check::{CheckResult, Violation};
+use crate::clock::{MILLISECOND, NEVER, NodeClock, SECOND};
+use crate::cluster::buggify::RunBuggify;
+use crate::cluster::coverage::{
+    count_disk_faults, count_losses, count_snapshot_faults, count_snapshot_start,
+};
+use crate::cluster::crashes::{clear_read_corruption, take_startup_crash};
+use crate::cluster::disk::{DiskEvents, WatchedDisk};
+use crate::cluster::node::{CLUSTER, CoreAt, Jobs, RunningCore, SimCore};
+use crate::cluster::stages::{note_cuts, note_stages};
+use crate::cluster::startup::empty_registry;
+use crate::cluster::state::Cluster;
+use crate::cluster::stores::open_store;
+use crate::counts::Tally;
+use crate::machine::simulated::{AppliedLog, Machine};
+use crate::plan::fault::Stop;
+use crate::plan::setup::Setup;
+use crate::random::{chance, within};
+use crate::workload::clients::Clients;
+
+/// A node with damaged disks is abandoned after this many consecutive failed starts.
+const REFUSALS_MAX: u32 = 5;
+
+/// Performs a scheduled start unless it was superseded.
+pub(crate) fn start_if_due(world: &mut World, node: usize) -> CheckResult {
+    let state = &mut world.cluster.nodes[node];
+    if state.starts_at != world.timeline.now() {
+        return Ok(());
+    }
+    state.starts_at = NEVER;
+    match state.is_up || state.stays_down {
+        true => Ok(()),
+        false => start_node(world, node),
+    }
+}
+
+/// Starts a node's process on its directories.
+pub(crate) fn start_node(world: &mut World, node: usize) -> CheckResult {
+    world.trace.note(world.timeline.now(), world.cluster.nodes[node].id, "starts".to_owned());
+    world.reached.tally("starts");
+    // The boot counter and the boot's name are durable before anything else.
+    let name = BootName(world.cluster.random.boots.next_u64().max(1));
+    let state = &mut world.cluster.nodes[node];
+    state.boot += 1;
+    state.is_up = true;
+    state.starts_at = NEVER;
+    state.paused_until = 0;
+    state.pending_crash = None;
+    let shown = state.clock.shows(world.timeline.now());
+    if chance(&mut world.cluster.random.lifecycle, 4) {
+        // The machine rebooted too, which resets its clock.
+        state.clock = NodeClock::new(
+            world.timeline.now(),
+            within(&mut world.cluster.random.lifecycle, SECOND..shown.max(2 * SECOND)),
+        );
+    }
+    let startup_crash = take_startup_crash(&mut world.cluster, node);
+    world.mesh.begin_boot(&world.cluster, node);
+    world.fatal.open_marker(&world.cluster, node);
+    open_store(&mut world.cluster, &world.fatal, node)?;
+    world.cluster.nodes[node].registry = empty_registry(&world.setup);
+    for at in world.cluster.nodes[node].cores.clone() {
+        world.cluster.cores[at].names = world.cluster.cores[at].names.begin(name);
+    }
+    for at in world.cluster.nodes[node].cores.clone() {
+        world.cluster.cores[at].platter.revive();
+        world.cluster.cores[at].snapshots.revive();
+        if let Some((_, operations, _)) = startup_crash.filter(|(core, ..)| *core == at) {
+            world.cluster.cores[at].platter.halt_after(operations);
+        }
+        let opened = open_core(world, CoreAt(at))?;
+        if world.fatal.has_died(world.timeline.now(), &world.cluster, &mut world.reached, node)? {
+            return crash_during_startup(world, node, Stop::Kill);
+        }
+        match (opened, startup_crash) {
+            (Ok(()), _) => {}
+            (Err(_), Some((.., how))) if world.cluster.cores[at].platter.halted() => {
+                return crash_during_startup(world, node, how);
+            }
+            (Err(error), _) => return on_start_failed(world, node, &error),
+        }
+    }
+    // The log ends are persisted before any peer is contacted.
+    for at in world.cluster.nodes[node].cores.clone() {
+        let state = &mut world.cluster.cores[at];
+        let end = state.live.as_ref().map_or(0, |live| live.durable_end);
+        state.names = state.names.with_end(end);
+    }
+    world.cluster.nodes[node].refusals = 0;
+    Ok(())
+}
+
+/// Crashes a process during startup.
+fn crash_during_startup(world: &mut World, node: usize, how: Stop) -> CheckResult {
+    world.reached.tally("crashes while starting");
+    stop_store(world, node, how)?;
+    world.trace.note(
+        world.timeline.now(),
+        world.cluster.nodes[node].id,
+        format!("ends while it starts: {how:?}"),
+    );
+    world.cluster.nodes[node].is_up = false;
+    for at in world.cluster.nodes[node].cores.clone() {
+        count_disk_faults(&mut world.cluster, &mut world.injected, CoreAt(at));
+        count_snapshot_faults(&mut world.cluster, &mut world.injected, CoreAt(at));
+        let state = &mut world.cluster.cores[at];
+        (state.live, state.turn_at) = (None, NEVER);
+        state.platter.revive();
+        if how == Stop::PowerLoss {
+            state.platter.power_loss();
+            state.snapshots.power_loss();
+        }
+    }
+    clear_read_corruption(&mut world.cluster, node);
+    world.cluster.start_later(&mut world.timeline, node, MILLISECOND);
+    world.notify(|observer, world| observer.stopped(world, node))
+}
+
+fn on_start_failed(world: &mut World, node: usize, error: &OpenError) -> CheckResult {
+    let id = world.cluster.nodes[node].id;
+    if !world.cluster.nodes[node].disk_is_suspect {
+        return Err(Violation::new("a node with healthy disks starts", error.to_string()).on_node(id));
+    }
+    world.reached.tally("starts refused by a disk");
+    world.trace.note(world.timeline.now(), world.cluster.nodes[node].id, format!("does not start: {error}"));
+    world.cluster.nodes[node].is_up = false;
+    for at in world.cluster.nodes[node].cores.clone() {
+        count_disk_faults(&mut world.cluster, &mut world.injected, CoreAt(at));
+        count_snapshot_faults(&mut world.cluster, &mut world.injected, CoreAt(at));
+        world.cluster.cores[at].live = None;
+        world.cluster.cores[at].turn_at = NEVER;
+        world.cluster.cores[at].platter.clear_faults();
+        world.cluster.cores[at].snapshots.clear_faults();
+    }
+    world.cluster.nodes[node].refusals += 1;
+    if world.cluster.nodes[node].refusals >= REFUSALS_MAX && world.damage.holds_damage(&world.cluster, node) {
+        // The operator will replace it. To its peers it is simply down.
+        world.reached.tally("nodes given up for their disks");
+        let state = &mut world.cluster.nodes[node];
+        (state.has_lost_data, state.stays_down) = (true, true);
+        return Ok(());
+    }
+    world.cluster.start_later(&mut world.timeline, node, 200 * MILLISECOND);
+    Ok(())
+}
+
+fn machine_factory(
+    setup: &Setup,
+    cluster: &Cluster,
+    clients: &Clients,
+    at: CoreAt,
+    applied: &AppliedLog,
+) -> Box<dyn FnMut() -> Machine> {
+    let (kind, filler_bytes) = (setup.plan.machine, setup.shape.filler_bytes);
+    let (program, applied) = (Rc::clone(&cluster.nodes[cluster.node_of(at)].program), Rc::clone(applied));
+    let cuts = setup.shape.is_dynamic.then(|| Rc::clone(&cluster.directory.cuts));
+    let user = clients.user().map(|user| (Rc::clone(&user.machine), Rc::clone(&user.steps)));
+    Box::new(move || {
+        let machine = Machine::new(kind, filler_bytes, Rc::clone(&applied)).of(&program);
+        match (&user, &cuts) {
+            (Some((make, steps)), _) => machine.with_user(make(), steps),
+            (_, Some(cuts)) => machine.with_ranges(cuts),
+            _ => machine,
+        }
+    })
+}
+
+fn open_core(world: &mut World, at: CoreAt) -> Result<Result<(), OpenError>, Box<Violation>> {
+    let seed = world.cluster.random.lifecycle.next_u64();
+    let applied = Rc::default();
+    let make = machine_factory(&world.setup, &world.cluster, &world.clients, at, &applied);
+    let disk_events = world.watches_disks().then(Rc::default);
+    let state = &mut world.cluster.cores[at.0];
+    let node = &world.cluster.nodes[state.node];
+    let opened = state.platter.open().and_then(|log| Ok((log, state.snapshots.open()?)));
+    let (disk, snapshots) = match opened {
+        Ok(disks) => disks,
+        Err(error) => return Err(Violation::new("the directories are not locked", error.to_string())),
+    };
+    let options = CoreOptions {
+        node: node.id,
+        core: state.id,
+        cluster: CLUSTER,
+        boot: node.boot,
+        seed,
+        groups: state.groups[..state.configured].to_vec(),
+        settings: with_scaled_timeouts(&world.setup.settings, node.timeouts_permille),
+    };
+
+    let buggify = RunBuggify::of_core(&world.buggify, at.0, node.boot);
+    let log = WatchedDisk::new(disk, disk_events.clone()).with_buggify(buggify);
+    let disks = Disks { log, snapshots: WatchedDisk::new(snapshots, None) };
+    let now = Moment(node.clock.shows(world.timeline.now()));
+    let opened = match node.store.clone() {
+        Some(store) => {
+            Core::open_on_disk(now, options, disks, store, Machine::in_front_of_store, &mut |_, _| {})
+        }
+        None => {
+            Core::open_with_marker(now, options, disks, make, world.fatal.marker(state.node), &mut |_, _| {})
+        }
+    };
+    let mut core = match opened {
+        Ok(core) => core,
+        Err(error) => return Ok(Err(error)),
+    };
+    core.set_registry(Arc::clone(&node.registry));
+    core.set_level(node.level);
+    core.set_node_count(world.setup.plan.nodes as usize);
+    state.read_clock = now;
+    core.set_clock(
+        now,
+        world.wall_clocks.starting_time(
+            world.timeline.now(),
+            &world.cluster,
+            &mut world.reached,
+            world.cluster.cores[at.0].node,
+        ),
+    );
+    run_core(world, at, core, applied, disk_events).map(Ok)
+}
+
+/// Connects a core that has opened to the world, and shows its recovery to the checks.
+fn run_core(
+    world: &mut World,
+    at: CoreAt,
+    mut core: SimCore,
+    applied: AppliedLog,
+    disk_events: Option<DiskEvents>,
+) -> CheckResult {
+    core.wal().disk().inner.set_latency(world.setup.shape.disk_takes.clone());
+    core.wal().disk().inner.advance(world.timeline.now());
+    core.snapshot_disk().inner.set_latency(world.setup.shape.disk_takes.clone());
+    core.snapshot_disk().inner.advance(world.timeline.now());
+    let port = core.add_port();
+    let mesh = Mesh::new(world.setup.plan.cores as u16, world.setup.shape.mesh, port, || core.add_port());
+    let mut summaries = Vec::new();
+    core.slot_list(&mut summaries);
+    let (connections, steps) = (Vec::new(), [0; 3]);
+    let durable_end = core.log().durable_end();
+    let (remote_attempts, refusals) = (BTreeMap::new(), Vec::new());
+    let live = RunningCore {
+        core,
+        port,
+        mesh,
+        remote_attempts,
+        refusals,
+        connections,
+        applied,
+        jobs: Jobs::default(),
+        disk_events,
+        summaries,
+        steps,
+        durable_end,
+    };
+    let replayed = std::mem::take(&mut *live.applied.borrow_mut());
+    let state = &mut world.cluster.cores[at.0];
+    state.live = Some(live);
+    state.turn_at = world.timeline.now();
+    state.turns_without_input = 0;
+    world.cluster.update_slots(&world.setup, at);
+    note_stages(&world.setup, &mut world.cluster, &mut world.reached, at, &[]);
+    note_cuts(&mut world.cluster, &mut world.reached)?;
+    show_disk(world, at)?;
+    for applied in &replayed {
+        show_applied(world, at, applied)?;
+    }
+    count_snapshot_start(&world.cluster, &mut world.reached, at);
+    count_losses(&world.cluster, &mut world.reached, at);
+    world.notify(|observer, world| observer.opened(world, at))?;
+    let node = world.cluster.node_of(at);
+    world.faults.update_disk_latency(&world.setup, world.timeline.now(), &mut world.cluster, node);
+    Ok(())
+}
+
+/// Scales the election and heartbeat timeouts by `permille` thousandths.
+fn with_scaled_timeouts(settings: &CoreSettings, permille: u16) -> CoreSettings {
+    let mut settings = settings.clone();
+    let shard = &mut settings.shard;
+    for time in [&mut shard.election_base, &mut shard.election_spread, &mut shard.heartbeat_interval] {
+        *time = *time * u32::from(permille) / 1_000;
+    }
+    settings
+}
