@@ -33,7 +33,7 @@
 //! - [`node`]: the data directory (identity, group placement, known peers) and the rules for admitting peers.
 //! - [`mesh`]: requests between the cores of one node; also deterministic.
 //! - [`runtime`]: executors, sockets, timers, startup and shutdown; the embedding API.
-//! - [`kv`]: the key-value state machine.
+//! - [`kv`]: the key-value state machine, which the engine itself does not use. It needs the default feature `kv`.
 //!
 //! `logdrive-shard` implements consensus for one group and `logdrive-wal` implements the log. Neither depends
 //! on the other. They are re-exported as [`shard`] and [`wal`].
@@ -48,12 +48,10 @@ mod bounded;
 pub mod core;
 mod event;
 mod ids;
-pub mod kv;
 pub mod mesh;
 mod mutant;
 pub mod node;
 mod panics;
-mod prefetch;
 pub mod runtime;
 pub mod snapshot;
 #[cfg(test)]
@@ -61,6 +59,10 @@ pub mod snapshot;
 mod sweep;
 pub mod wire;
 
+use logdrive_api::prefetch;
+#[cfg(feature = "kv")]
+#[doc(inline)]
+pub use logdrive_kv as kv;
 pub use logdrive_shard::{
     GroupId, Intent, LogIndex, MemberStep, Membership, MembershipChange, NodeId, Role, Term,
 };

@@ -1,5 +1,6 @@
 //! Answers, singly and in batches.
 
+use logdrive_api::clear_replies;
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use super::Error;
@@ -83,14 +84,3 @@ impl Completions {
     }
 }
 
-/// The largest buffer for replies that is kept for reuse.
-const REPLY_BYTES_KEPT: usize = 8 << 20;
-
-/// Empties a buffer for replies, and frees it if a burst has made it large.
-#[inline]
-pub(crate) fn clear_replies(bytes: &mut Vec<u8>) {
-    if bytes.capacity() > REPLY_BYTES_KEPT {
-        *bytes = Vec::new();
-    }
-    bytes.clear();
-}

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use logdrive_shard::{Config as ShardConfig, LogIndex, NodeId};
 
+use super::snapshot_files::SnapshotFileSettings;
 use crate::mutant;
-use crate::snapshot::SnapshotFileSettings;
 
 /// How a read may be answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,7 +108,7 @@ pub struct CoreSettings {
 
 /// The upper bound for [`CoreSettings::payload_bytes_max`] and `shard.append_bytes_max`: the most that fits
 /// in a frame.
-pub const PAYLOAD_BYTES_MAX: u32 = crate::wire::APPEND_BYTES_MAX;
+pub const PAYLOAD_BYTES_MAX: u32 = 14 << 20;
 
 /// Below this, liveness messages alone would fill the window to a peer.
 const INFLIGHT_BYTES_MIN: u64 = 1 << 10;

@@ -7,7 +7,7 @@
 //! - Level 4 adds groups that are created, moved, split and removed at run time.
 //! - Level 5 ([`LEVEL_WITH_FORWARDING`]) ensures that every node takes requests that others forward to it. It also adds
 //!   bulletins, the catalog, and lists of more than 64 added nodes.
-//! - Level 6 ([`LEVEL_WITH_LIMITS`]) bounds what replicas spend. It adds [limited](crate::kv::limit_entry) key-value entries,
+//! - Level 6 ([`LEVEL_WITH_LIMITS`]) bounds what replicas spend. It adds limited key-value entries,
 //!   collections as trees on disk, a pool for the replies of sessions, room for splits and moves, an end for stalled operations,
 //!   corrections of a group's clock, and snapshots on request for a store that is damaged or full.
 //!
@@ -29,7 +29,7 @@ pub const LEVEL_WITH_TYPES: u16 = 3;
 /// The first level at which every node takes forwarded requests.
 pub const LEVEL_WITH_FORWARDING: u16 = 5;
 /// The first level whose entries carry limits on the work and memory that applying them takes.
-pub const LEVEL_WITH_LIMITS: u16 = 6;
+pub const LEVEL_WITH_LIMITS: u16 = logdrive_api::LEVEL_WITH_LIMITS;
 
 /// The frame versions allowed at a level. Each level requires its own minimum version.
 pub fn versions_at(level: u16) -> Versions {

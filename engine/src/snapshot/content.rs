@@ -8,7 +8,7 @@ use super::crc_combine::CrcCombiner;
 use super::error::DamageKind;
 use super::format::{CHUNK_HEAD, ChunkPlace, HEADER_BYTES, SnapshotHeader, open, seal_head};
 use super::names::SnapshotId;
-use super::types::Compression;
+use crate::api::snapshot_files::Compression;
 
 /// The maximum uncompressed size of a block, equal to LZ4's window.
 pub(super) const BLOCK_BYTES: usize = 64 << 10;

@@ -5,7 +5,7 @@ use logdrive_wal::ALIGNMENT;
 
 use super::error::DamageKind;
 use super::names::{FileKey, SnapshotId};
-use super::types::Compression;
+use crate::api::snapshot_files::Compression;
 
 /// The version that is written, and the only one that is read.
 pub(super) const VERSION: u32 = 1;

@@ -16,7 +16,8 @@ use super::output::{Output, Source, Stage, pump};
 use super::pace::Pace;
 use super::read::ActiveRead;
 use super::space::Space;
-use super::types::{Opened, SnapshotFileSettings, StoreEvent, StoreStats, WriteId};
+use super::types::{Opened, StoreEvent, StoreStats, WriteId};
+use crate::api::snapshot_files::SnapshotFileSettings;
 
 /// The maximum number of submit-and-collect rounds per poll.
 const ROUNDS_MAX: u32 = 4;

@@ -52,6 +52,7 @@ pub(crate) const FRAME_MESSAGES_BYTES: usize = 512 << 10;
 /// The most payload in one append. It leaves room in the frame for the entries' headers and for other messages.
 pub(crate) const APPEND_BYTES_MAX: u32 =
     (FRAME_BYTES_MAX - FRAME_RESERVE_BYTES - 2 * FRAME_MESSAGES_BYTES) as u32;
+const _: () = assert!(APPEND_BYTES_MAX == crate::api::PAYLOAD_BYTES_MAX);
 
 pub(super) const MAGIC: u32 = u32::from_le_bytes(*b"LDF\x1a");
 pub(super) const OUTCOME_MATCHED: u64 = 0;
@@ -408,8 +409,8 @@ impl FrameBuilder {
     pub(crate) fn pulse_shortage(&mut self, shortage: Option<Shortage>) {
         if let Some(pulse) = self.body.pulses.first_mut() {
             pulse.flags |= match shortage {
-                Some(Shortage::Memory) => PULSE_SHORT_OF_MEMORY,
                 Some(Shortage::Disk) => PULSE_SHORT_OF_DISK,
+                Some(_) => PULSE_SHORT_OF_MEMORY,
                 None => 0,
             };
         }

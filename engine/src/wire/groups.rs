@@ -185,8 +185,8 @@ impl GroupMessage {
             GroupMessage::AskRoom(request) => (12 + u16::from(request.is_split), None),
             GroupMessage::Room(RoomAnswer::Granted) => (14, None),
             GroupMessage::Room(RoomAnswer::Wait) => (15, None),
-            GroupMessage::Room(RoomAnswer::Lacks { shortage: Shortage::Memory, .. }) => (16, None),
             GroupMessage::Room(RoomAnswer::Lacks { shortage: Shortage::Disk, .. }) => (17, None),
+            GroupMessage::Room(RoomAnswer::Lacks { .. }) => (16, None),
         };
         let mut out = Vec::new();
         out.put_u16(kind);

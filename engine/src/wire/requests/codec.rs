@@ -150,7 +150,7 @@ variants!(Busy {
 variants!(Shortage {
     1 Memory,
     2 Disk,
-});
+} else |_| Shortage::Memory);
 
 variants!(BadChange {
     1 WrongKind { node, kind },

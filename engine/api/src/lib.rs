@@ -1,0 +1,33 @@
+//! The contract between logdrive and a state machine. Programs use these items as `logdrive::api`.
+//!
+//! - [`StateMachine`] keeps its state in memory, and [`PerGroup`] builds one from the state of a single small group.
+//! - [`DiskMachine`] keeps its state on disk, and [`stream_checkpoint`] turns a store's files into a snapshot.
+//! - [`GroupClock`] is the time of a group whose state depends on it.
+//!
+//! Each trait documents the order of its calls. A state machine that depends only on this crate compiles without the engine.
+//!
+//! Deliberately absent: requests, their errors and the settings of a node. A state machine sees none of them.
+
+mod checkpoint;
+mod clock;
+mod disk;
+mod machine;
+mod per_group;
+#[doc(hidden)]
+pub mod prefetch;
+mod shortage;
+mod snapshot;
+
+pub use checkpoint::{CheckpointLoader, stream_checkpoint};
+pub use clock::GroupClock;
+pub use disk::{DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
+pub use machine::{ApplyEntry, Replies, StateMachine, VIEWS_PER_GROUP_MAX};
+#[doc(hidden)]
+pub use machine::{COSTLY_PER_CALL_MAX, clear_replies};
+pub use per_group::{GroupState, PerGroup};
+pub use shortage::Shortage;
+pub use snapshot::{BadSnapshot, BytesLoading, BytesView, exactly};
+
+/// The first cluster level whose entries carry limits on the work and memory that applying them takes.
+#[doc(hidden)]
+pub const LEVEL_WITH_LIMITS: u16 = 6;

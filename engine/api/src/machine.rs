@@ -1,0 +1,338 @@
+//! The replicated state machine that an embedding program implements.
+
+use logdrive_shard::{GroupId, LogIndex};
+
+use super::{BadSnapshot, Shortage};
+use crate::prefetch::prefetch_allocation;
+
+/// One committed entry.
+#[derive(Clone, Copy, Debug)]
+pub struct ApplyEntry<'a> {
+    /// The group's dense slot on this core, from [`StateMachine::open`] or [`StateMachine::add_group`].
+    pub slot: u32,
+    /// The group.
+    pub group: GroupId,
+    /// The entry's index.
+    pub index: LogIndex,
+    /// As proposed.
+    pub payload: &'a [u8],
+}
+
+/// Replies to the entries of one [`StateMachine::apply`], one per entry and in their order.
+#[derive(Debug, Default)]
+pub struct Replies {
+    bytes: Vec<u8>,
+    ends: Vec<usize>,
+    /// Work charged in addition to the replies.
+    work_bytes: u64,
+}
+
+impl Replies {
+    /// Replies to the next entry.
+    #[inline]
+    pub fn push(&mut self, reply: &[u8]) {
+        self.push_with(|bytes| bytes.extend_from_slice(reply));
+    }
+
+    /// Replies to the next entry with what `write` appends. It must only append.
+    pub fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+        write(&mut self.bytes);
+        self.ends.push(self.bytes.len());
+    }
+
+    /// Accounts for bytes copied or built in addition to the payload and the reply, so that the turn ends
+    /// sooner. See [`StateMachine::costly`].
+    #[inline]
+    pub fn charge(&mut self, bytes: u64) {
+        self.work_bytes = self.work_bytes.saturating_add(bytes);
+    }
+
+    /// The cost of the entries in bytes, excluding their payloads.
+    #[doc(hidden)]
+    #[inline]
+    pub fn cost(&self) -> u64 {
+        self.work_bytes.saturating_add(self.bytes.len() as u64)
+    }
+
+    /// The number of replies.
+    #[inline]
+    pub fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// Whether there are no replies.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.ends.is_empty()
+    }
+
+    /// The reply to entry `n`.
+    #[inline]
+    pub fn get(&self, n: usize) -> &[u8] {
+        let start = if n == 0 { 0 } else { self.ends[n - 1] };
+        &self.bytes[start..self.ends[n]]
+    }
+
+    /// The size of the allocations.
+    #[doc(hidden)]
+    #[inline]
+    pub fn capacity_bytes(&self) -> usize {
+        self.bytes.capacity() + self.ends.capacity() * size_of::<usize>()
+    }
+
+    /// Prefetches the start of the allocations, for reading or for filling them.
+    #[doc(hidden)]
+    #[inline]
+    pub fn prefetch(&self) {
+        prefetch_allocation(&self.bytes);
+        prefetch_allocation(&self.ends);
+    }
+
+    /// Clears the contents but keeps the allocations, unless they are very large.
+    #[inline]
+    pub fn clear(&mut self) {
+        clear_replies(&mut self.bytes);
+        self.ends.clear();
+        self.work_bytes = 0;
+    }
+}
+
+/// The largest buffer for replies that is kept for reuse.
+const REPLY_BYTES_KEPT: usize = 8 << 20;
+
+/// Empties a buffer for replies, and frees it if a burst has made it large.
+#[inline]
+pub fn clear_replies(bytes: &mut Vec<u8>) {
+    if bytes.capacity() > REPLY_BYTES_KEPT {
+        *bytes = Vec::new();
+    }
+    bytes.clear();
+}
+
+/// The maximum number of [costly](StateMachine::costly) entries per [`StateMachine::apply`]. A higher value
+/// means fewer but longer calls.
+pub const COSTLY_PER_CALL_MAX: u32 = 4;
+
+/// The maximum number of live views per group. A new view may be requested while another is being written.
+pub const VIEWS_PER_GROUP_MAX: usize = 4;
+
+/// A deterministic state machine that holds the state of **all groups of one core**.
+///
+/// [`PerGroup`](super::PerGroup) builds one from the state of a single small group.
+/// `logdrive::kv::KvMachine` is a full-size example.
+///
+/// # What the engine guarantees
+///
+/// All calls come from one thread and are never nested. `open` is called first, and only once. `apply`
+/// receives a turn's committed entries for many groups in one call, or in a few (see
+/// [`StateMachine::costly`]). Each group's entries arrive in index order. Only entries without a payload,
+/// such as a new leader's no-op, are skipped.
+///
+/// After a restart, the engine loads the newest valid snapshot and reapplies the entries after it, or all
+/// entries if there is no snapshot. The result must therefore depend only on the entries. External side
+/// effects do not belong here: let the proposer act on the reply.
+///
+/// # Panics
+///
+/// A panic in `apply` stops only the group of that entry. The engine discards the whole machine, creates a
+/// new one, and rebuilds the other groups from their snapshots and logs. Creating a machine must therefore
+/// work more than once. A panic in `query` fails that read, and a panic in `write_view` fails that snapshot.
+/// A panic in any other method ends the process.
+///
+/// An entry that kills the process, for example by exhausting its memory or stack, also stops only its group. That takes three
+/// deaths, so run the program under a supervisor that restarts it.
+///
+/// # Snapshots
+///
+/// To write a snapshot, the engine calls `freeze`, then `write_view` in separate turns until it returns true,
+/// then `release`. Calls to `apply`, `query` and the other methods continue in between, even for the same
+/// group. An abandoned view is also released. A group has at most [`VIEWS_PER_GROUP_MAX`] live views.
+/// `forget` and `finish_load` may be called while views are live and must not change them.
+///
+/// To load a snapshot, the engine calls `begin_load`, then `load_part` with all its bytes in order, then
+/// `finish_load`. Until then, the group keeps using its current state. An abandoned or failed load is
+/// dropped. Parts may be split anywhere; they do not match the parts that `write_view` produced. On a
+/// node that is short of room, the engine may call `forget` for the group in between.
+///
+/// # Time
+///
+/// A machine whose state depends on time, for example through expiring keys, must not read a clock, or its
+/// replicas would diverge. Entries carry the time instead. [`StateMachine::time_at`] says where a payload has
+/// room for a timestamp, and the leader fills it in when it appends the entry. The timestamp is in
+/// milliseconds since 1970, and a majority of the clocks have passed it. The machine should keep the highest
+/// timestamp it has seen, because the next leader's time may be behind. Machines that do not use time keep
+/// the default methods and pay nothing.
+///
+/// Timestamps do not follow a step of the system clocks, but a cluster that starts with wrong clocks has nothing else to go by.
+/// To recover from that, keep a [`GroupClock`](super::GroupClock) for each group, and implement
+/// [`StateMachine::correction_entry`] and [`StateMachine::applied_time`].
+///
+/// # What the machine must guarantee
+///
+/// - A view writes the state as of its `freeze`, regardless of what is applied later.
+/// - Loading those bytes gives a state with the same `digest` and the same future replies and digests, on any
+///   node and hardware.
+/// - Truncated, altered, reordered or fabricated bytes produce [`BadSnapshot`], never a panic, and memory use
+///   stays proportional to the bytes received. Files and transfers have their own checksums; this is the last
+///   line of defence.
+pub trait StateMachine: 'static {
+    /// A point-in-time state of one group, unaffected by entries applied later.
+    type View: 'static;
+    /// A state being built from a snapshot, alongside the live one.
+    type Loading: 'static;
+
+    /// The configured groups of this core, by slot; called once before anything else.
+    fn open(&mut self, groups: &[GroupId]);
+    /// Discards the state of a group that no longer has a replica on this node. If the node becomes a member
+    /// again, the group restarts from its first entry or from a snapshot.
+    fn forget(&mut self, slot: u32);
+    /// Applies `entries` and pushes exactly one reply (maybe empty) for each.
+    fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies);
+    /// Returns a predicate for payloads whose cost may far exceed their length because they return, copy or
+    /// build a large value.
+    ///
+    /// One call of `apply` receives only a few such entries, and a turn ends once its replies and
+    /// [charges](Replies::charge) use up its budget. A few short entries therefore cannot stall a core or
+    /// exhaust its memory. With `None`, the engine does not inspect payloads.
+    fn costly(&self) -> Option<fn(&[u8]) -> bool> {
+        None
+    }
+    /// Roughly how many bytes a read examines in addition to its reply. They count towards the turn's budget.
+    fn query_cost(&self, _request: &[u8]) -> u64 {
+        0
+    }
+    /// Answers a read from a group's current state by appending to `reply`.
+    fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>);
+    /// A digest of a group's whole state. It must be equal on all nodes at the same applied index, whether
+    /// they replayed entries or loaded a snapshot. It must not depend on how the state was reached, on hash
+    /// table order or on the hardware. It may cost a pass over the group.
+    fn digest(&self, slot: u32) -> u64;
+
+    /// Freezes the state of a group. Must be cheap whatever the size of the state: below a millisecond for a million keys.
+    fn freeze(&mut self, slot: u32) -> Self::View;
+    /// Appends the next part of the view to `out`, and returns true if it was the last.
+    ///
+    /// A part should be about `bytes_max` long, and longer only for an item that cannot be split. It may be
+    /// shorter or even empty if finding the next bytes would take too long, as in the key-value machine when
+    /// many keys were added after the freeze. Every call must make progress. Parts should be the same across
+    /// nodes and runs, but this is not required.
+    fn write_view(&self, view: &mut Self::View, bytes_max: usize, out: &mut Vec<u8>) -> bool;
+    /// Releases a view that was fully written or abandoned.
+    fn release(&mut self, view: Self::View);
+
+    /// Starts loading a group's state, alongside the live one.
+    fn begin_load(&mut self, slot: u32) -> Self::Loading;
+    /// Consumes the next bytes. After an error, the load is dropped.
+    fn load_part(&mut self, loading: &mut Self::Loading, bytes: &[u8]) -> Result<(), BadSnapshot>;
+    /// Replaces the group's state with the fully loaded one. On error, the group keeps its current state.
+    fn finish_load(&mut self, slot: u32, loading: Self::Loading) -> Result<(), BadSnapshot>;
+
+    /// The offset in a payload where the leader writes the timestamp (8 bytes, little-endian). Such payloads
+    /// are refused below cluster level 2.
+    fn time_at(&self, _payload: &[u8]) -> Option<usize> {
+        None
+    }
+    /// A payload whose only effect is to advance the time.
+    fn time_entry(&self) -> &[u8] {
+        &[]
+    }
+    /// A payload whose only effect is [`GroupClock::corrected`](super::GroupClock::corrected). A leader appends it to a group that is
+    /// ahead when the operator asks, from cluster level 6 on.
+    fn correction_entry(&self) -> &[u8] {
+        &[]
+    }
+    /// The time of day that a group has reached; 0 if it has none.
+    fn applied_time(&self, _slot: u32) -> u64 {
+        0
+    }
+    /// Like `query`, but at `time`, which may be ahead of the latest applied timestamp and is 0 if unknown.
+    /// Returns true if the answer depends on something that expired between the two. A leader then commits
+    /// this time and repeats the query.
+    fn query_at(&self, _time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
+        self.query(slot, request, reply);
+        false
+    }
+    /// Whether reads need the time even when nothing is due to expire.
+    fn reads_time(&self) -> bool {
+        false
+    }
+    /// The next expiry as `(time, slot)`. If a pair is given, returns the first one that sorts after it.
+    fn next_end(&self, _behind: Option<(u64, u32)>) -> Option<(u64, u32)> {
+        None
+    }
+    /// Does a few tens of microseconds of background work, such as freeing memory. Returns true if more
+    /// remains. Called at the end of each turn.
+    fn tidy(&mut self) -> bool {
+        false
+    }
+
+    /// Estimates the memory used by a group's state without scanning it, or returns 0 if unknown. Used for
+    /// triggers, budgets and status reports.
+    fn state_bytes(&self, _slot: u32) -> u64 {
+        0
+    }
+
+    /// Whether a payload may add data. A leader refuses these during a [`Shortage`], and keeps accepting the others. With the default,
+    /// nothing is refused until the log is full, and then deletes are refused too.
+    fn may_grow(&self, _payload: &[u8]) -> bool {
+        false
+    }
+    /// What this node is short of, if anything. The engine asks often, and itself notices when snapshots of
+    /// [`StateMachine::state_bytes`] would no longer fit on the disk. The answer may differ between nodes, so `apply` must ignore it.
+    fn shortage(&self) -> Option<Shortage> {
+        None
+    }
+
+    /// Whether the machine implements [`StateMachine::add_group`], so that groups can be created at run time.
+    fn supports_dynamic_groups(&self) -> bool {
+        false
+    }
+
+    /// Gives a slot to a dynamic group, with an empty state. The slot comes after those from `open`. It is either new, possibly
+    /// with a gap before it, or was passed to `forget`. Slots differ between nodes and between runs.
+    fn add_group(&mut self, _slot: u32, _group: GroupId) {}
+
+    /// Whether the machine implements [`StateMachine::split`], [`StateMachine::entry_moved`] and [`StateMachine::query_moved`].
+    /// Splits need dynamic groups too.
+    fn supports_splits(&self) -> bool {
+        false
+    }
+
+    /// Whether any group here may have been part of a split. While this is false, the engine may skip [`StateMachine::entry_moved`].
+    fn has_split(&self) -> bool {
+        self.supports_splits()
+    }
+
+    /// Whether `argument` describes a valid split of the group. Only the leader asks. Entries may be applied after that, and
+    /// `split` must succeed whatever they did, with a state that the child can load.
+    /// Refuse a split that was already made: its caller may repeat it after the group has moved away from the child.
+    fn accepts_split(&self, _slot: u32, _argument: &[u8]) -> bool {
+        true
+    }
+
+    /// Removes the part that `argument` describes from a group's state, and returns it as the bytes of a snapshot of `child`.
+    ///
+    /// This is applied like an entry: on every replica, again after a restart, and with the same effect each time. Live views must not
+    /// change. Both states must remember what they own, in their snapshots too. `None` or a panic stops the group on this node.
+    fn split(&mut self, _slot: u32, _child: GroupId, _argument: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Like [`StateMachine::split`], but returns the child's state itself, which [`StateMachine::finish_load`] must accept for any slot.
+    /// A large state is then neither copied nor parsed. With `None`, nothing may have changed, and the engine calls `split`.
+    fn split_in_memory(&mut self, _slot: u32, _child: GroupId, _argument: &[u8]) -> Option<Self::Loading> {
+        None
+    }
+
+    /// The group that a payload belongs to, if a split has taken its data from this one. The entry is then skipped, and fails with
+    /// `Error::Moved`. The answer may depend on earlier splits but not on earlier entries, which may not have
+    /// been applied yet. A panic counts as one in `apply`.
+    fn entry_moved(&self, _slot: u32, _payload: &[u8]) -> Option<GroupId> {
+        None
+    }
+
+    /// Like [`StateMachine::entry_moved`], for a read. A panic counts as one in `query`.
+    fn query_moved(&self, _slot: u32, _request: &[u8]) -> Option<GroupId> {
+        None
+    }
+}

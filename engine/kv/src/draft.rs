@@ -1,0 +1,164 @@
+//! Speculative execution of commands.
+
+use super::answer::answer;
+use super::codec::AnyCommandView;
+use super::digest::mix;
+use super::pack::unless_read_fails;
+use super::read_context::ReadContext;
+use super::record::Record;
+use super::reply::{Failure, Reply};
+use super::table::Table;
+
+/// Reads a key that is not in memory.
+type Fetch<'a> = &'a dyn Fn(&[u8]) -> Option<Record>;
+
+/// Runs commands on copies of their keys, leaving the group unchanged.
+///
+/// A program uses a draft to decide what to write. It tries commands, inspects the replies, and proposes the
+/// ones it wants as a [transaction](super::AnyCommand::Transaction) that watches [`Draft::watched`]. Copying
+/// a key is cheap unless it holds a long string.
+pub struct Draft<'a> {
+    group: &'a Table,
+    fetch: Option<Fetch<'a>>,
+    copy: Table,
+    /// The keys accessed, with their original versions.
+    watched: Vec<(Vec<u8>, u64)>,
+    saw_expired: bool,
+    has_failed: bool,
+    /// The seed for random choices. It changes with each query.
+    seed: u64,
+}
+
+impl<'a> Draft<'a> {
+    pub(super) fn new(group: &'a Table, time: u64, seed: u64) -> Draft<'a> {
+        let mut copy = Table::default();
+        // The entry that it leads to is limited.
+        copy.begin(group.index() + 1, true);
+        copy.set_clock(group.group_clock().advanced(time));
+        Draft {
+            group,
+            fetch: None,
+            copy,
+            watched: Vec::new(),
+            saw_expired: false,
+            has_failed: false,
+            seed: mix(seed),
+        }
+    }
+
+    /// Takes the group's keys from `fetch`.
+    pub(super) fn reading_from(self, fetch: Fetch<'a>) -> Draft<'a> {
+        Draft { fetch: Some(fetch), ..self }
+    }
+
+    /// Runs an encoded command on these keys and appends the reply.
+    pub fn command(&mut self, keys: &[&[u8]], payload: &[u8], reply: &mut Vec<u8>) {
+        self.take(keys);
+        match AnyCommandView::decode(payload) {
+            Err(_) | Ok(AnyCommandView::Clear) => Reply::Failed(Failure::Malformed).encode(reply),
+            Ok(command) => self.run(reply, |copy, reply| copy.execute(command, reply)),
+        }
+    }
+
+    /// Answers an encoded query about these keys.
+    pub fn query(&mut self, keys: &[&[u8]], request: &[u8], reply: &mut Vec<u8>) {
+        self.take(keys);
+        self.seed = self.seed.wrapping_add(1);
+        let seed = self.seed;
+        self.run(reply, |copy, reply| answer(&ReadContext::new(copy, 0, seed), request, reply));
+    }
+
+    /// If the store fails, its error replaces whatever the draft is used for. Until then, every call fails.
+    fn run(&mut self, reply: &mut Vec<u8>, call: impl FnOnce(&mut Table, &mut Vec<u8>)) {
+        let start = reply.len();
+        self.has_failed = self.has_failed || unless_read_fails(|| call(&mut self.copy, reply)).is_none();
+        if self.has_failed {
+            reply.truncate(start);
+            Reply::Failed(Failure::Malformed).encode(reply);
+        }
+    }
+
+    /// The time at which the commands take effect, in milliseconds since 1970.
+    pub fn time(&self) -> u64 {
+        self.copy.group_clock().time_of_day()
+    }
+
+    /// The keys accessed, with their original versions.
+    pub fn watched(&self) -> impl Iterator<Item = (&[u8], u64)> {
+        self.watched.iter().map(|(key, version)| (&key[..], *version))
+    }
+
+    /// Whether an accessed key expired between the group's clock and the draft's time.
+    pub fn saw_expired(&self) -> bool {
+        self.saw_expired
+    }
+
+    fn take(&mut self, keys: &[&[u8]]) {
+        for key in keys {
+            if self.watched.iter().any(|(known, _)| known == key) {
+                continue;
+            }
+            let fetched = self.fetch.and_then(|fetch| fetch(key));
+            let record = fetched.as_ref().or_else(|| self.group.record(key));
+            self.watched.push((key.to_vec(), record.map_or(0, Record::version)));
+            if let Some(record) = record {
+                self.saw_expired |= !record.is_live(self.copy.clock());
+                self.copy.insert_copy(record);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logdrive_shard::{GroupId, LogIndex};
+    use logdrive_api::{ApplyEntry, Replies, StateMachine};
+
+    use crate::{AnyCommand, AnyQuery, Command, Condition, KvMachine, Operation, Query, Reply};
+
+    fn encoded(command: AnyCommand<'_>) -> Vec<u8> {
+        let mut payload = Vec::new();
+        command.encode_timed(&mut payload);
+        payload
+    }
+
+    fn apply(machine: &mut KvMachine, index: u64, payload: &[u8]) -> Vec<u8> {
+        let mut replies = Replies::default();
+        let entry = ApplyEntry { slot: 0, group: GroupId(1), index: LogIndex(index), payload };
+        machine.apply(&[entry], &mut replies);
+        replies.get(0).to_vec()
+    }
+
+    #[test]
+    fn a_draft_leaves_the_group_alone_and_takes_effect_if_nothing_has_changed() {
+        let mut machine = KvMachine::new();
+        machine.open(&[GroupId(1)]);
+        let push = |element: &[u8]| {
+            encoded(AnyCommand::Call { operation: Operation::RPush, arguments: &[b"list", element] })
+        };
+        apply(&mut machine, 1, &push(b"a"));
+        let digest = machine.digest(0);
+        let set = Command::Set { key: b"text", value: b"v", condition: Condition::Always, get: false };
+        let steps = [push(b"b"), encoded(set.into())];
+        let mut draft = machine.draft(0, 0);
+        let (mut reply, mut request) = (Vec::new(), Vec::new());
+        draft.command(&[b"list"], &steps[0], &mut reply);
+        assert_eq!(Reply::decode(&reply), Ok(Reply::Integer(2)));
+        draft.command(&[b"text"], &steps[1], &mut Vec::new());
+        AnyQuery::Basic(Query::Get { key: b"text" }).encode(&mut request);
+        reply.clear();
+        draft.query(&[b"text"], &request, &mut reply);
+        assert_eq!(Reply::decode(&reply), Ok(Reply::Value(b"v")));
+        let watched: Vec<(Vec<u8>, u64)> =
+            draft.watched().map(|(key, version)| (key.to_vec(), version)).collect();
+        assert_eq!((machine.digest(0), watched.len(), watched[1].1), (digest, 2, 0));
+
+        let watched: Vec<(&[u8], u64)> = watched.iter().map(|(key, version)| (&key[..], *version)).collect();
+        let steps: Vec<&[u8]> = steps.iter().map(Vec::as_slice).collect();
+        let transaction = encoded(AnyCommand::Transaction { watched: &watched, steps: &steps });
+        assert!(matches!(Reply::decode(&apply(&mut machine, 2, &transaction)), Ok(Reply::Values(_))));
+        assert_eq!(machine.get(0, b"text"), Some(&b"v"[..]));
+        // The first run changed the watched keys.
+        assert_eq!(Reply::decode(&apply(&mut machine, 3, &transaction)), Ok(Reply::Nil));
+    }
+}

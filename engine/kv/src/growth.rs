@@ -1,0 +1,123 @@
+//! Which commands a full node still accepts, and which need room to be set aside.
+
+use super::basic::CommandView;
+use super::codec::{AnyCommandView, may_build};
+use super::entry::Step;
+use super::execute::KEY_BYTES_MAX;
+use super::operations::Operation;
+
+/// How much data an encoded command may add beyond its own size.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Growth {
+    /// The zeros that SETRANGE may pad strings with.
+    pub padding_bytes: u64,
+    /// The commands that store a collection which they build from others. Only [`limit_entry`](super::limit_entry) bounds what they
+    /// take below [`ENTRY_MEMORY_BYTES_MAX`](super::ENTRY_MEMORY_BYTES_MAX) each.
+    pub stores: u64,
+    /// Whether it should be limited.
+    pub wants_limit: bool,
+}
+
+impl Growth {
+    /// Examines a command. This is quick for those that have no growth.
+    #[inline]
+    pub fn of(payload: &[u8]) -> Growth {
+        let mut growth = Growth::default();
+        if may_build(payload)
+            && let Ok(command) = AnyCommandView::decode(payload)
+        {
+            growth.add(command);
+        }
+        growth
+    }
+
+    fn add(&mut self, command: AnyCommandView<'_>) {
+        match command {
+            AnyCommandView::SetRange { offset, .. } => self.padding_bytes += offset.min(KEY_BYTES_MAX as u64),
+            AnyCommandView::Call { operation, .. } => {
+                self.stores += u64::from(operation.is_store());
+                self.wants_limit |= operation.is_store() || operation == Operation::ZRemRangeByLex;
+            }
+            AnyCommandView::Transaction { steps, .. } => {
+                self.wants_limit = true;
+                for step in steps.filter(|step| may_build(step)) {
+                    if let Some(Step::Command(command)) = Step::decode(step) {
+                        self.add(command);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Whether an encoded command can add data. As in Redis, overwriting a value counts as adding one, and setting an expiry does not.
+pub(super) fn may_grow(payload: &[u8]) -> bool {
+    match AnyCommandView::decode(payload) {
+        Ok(AnyCommandView::Transaction { mut steps, .. }) => {
+            steps.any(|step| AnyCommandView::decode(step).is_ok_and(|command| adds(&command)))
+        }
+        Ok(command) => adds(&command),
+        Err(_) => false,
+    }
+}
+
+fn adds(command: &AnyCommandView<'_>) -> bool {
+    match command {
+        AnyCommandView::Call { operation, .. } => operation.is_write() && !removes(*operation),
+        AnyCommandView::Basic(CommandView::Delete { .. })
+        | AnyCommandView::Expire { .. }
+        | AnyCommandView::GetExpire { .. }
+        | AnyCommandView::GetDelete { .. }
+        | AnyCommandView::Clear
+        | AnyCommandView::Time => false,
+        _ => true,
+    }
+}
+
+fn removes(operation: Operation) -> bool {
+    use Operation::*;
+    matches!(
+        operation,
+        HDel | SRem
+            | SPop
+            | SMove
+            | LPop
+            | RPop
+            | LRem
+            | LTrim
+            | LMPop
+            | ZRem
+            | ZPopMin
+            | ZPopMax
+            | ZMPop
+            | ZRemRangeByRank
+            | ZRemRangeByScore
+            | ZRemRangeByLex
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{AnyCommand, Command, Query};
+
+    fn encoded(command: AnyCommand<'_>) -> Vec<u8> {
+        let mut payload = Vec::new();
+        command.encode_timed(&mut payload);
+        payload
+    }
+
+    #[test]
+    fn transaction_grows_if_any_step_does() {
+        let delete = encoded(Command::Delete { keys: &[b"k"] }.into());
+        let pop = encoded(AnyCommand::Call { operation: Operation::LPop, arguments: &[b"k"] });
+        let append = encoded(AnyCommand::Append { key: b"k", value: b"v" });
+        let mut get = Vec::new();
+        Query::Get { key: b"k" }.encode(&mut get);
+        let grows = |steps: &[&[u8]]| may_grow(&encoded(AnyCommand::Transaction { watched: &[], steps }));
+        assert_eq!([&delete, &pop, &append].map(|payload| may_grow(payload)), [false, false, true]);
+        assert!(!grows(&[&get, &delete, &pop]) && grows(&[&delete, &append]));
+    }
+}

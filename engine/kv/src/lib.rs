@@ -1,0 +1,79 @@
+//! The key-value state machine. Programs use this crate as `logdrive::kv`.
+//!
+//! - [`Command`], [`Query`] and [`Reply`] are the writes, reads and results, with their encodings. A client
+//!   such as the Redis frontend encodes a command, proposes it to the key's group and decodes the reply.
+//!   [`Operation`] covers hashes, sets, lists and sorted sets.
+//! - [`KvMachine`] is the [`StateMachine`](logdrive_api::StateMachine) that holds the keys of all groups on one
+//!   core. [`KvView`] is a frozen group, and [`KvLoading`] is one being loaded from a snapshot.
+//! - [`slots`] has the hash slots by which groups split.
+//! - [`stored`] runs the same commands on keys in a store on disk.
+//! - [`DigestMachine`] keeps only a count and a digest, for benchmarks and simulations.
+//!
+//! # Time
+//!
+//! Each group's state includes a [clock](logdrive_api::GroupClock), which the timestamps in its entries advance. Once that
+//! clock reaches a key's expiry, the key is invisible to commands, digests and snapshots on every replica.
+//! Each replica frees the memory at its own pace. This module reads no other clock;
+//! [`StateMachine::time_at`](logdrive_api::StateMachine::time_at) explains where timestamps come from.
+//!
+//! Deliberately absent: routing keys to groups, and the client protocol. Both belong to the frontend.
+
+mod answer;
+mod basic;
+mod codec;
+mod cost;
+mod decimal;
+mod digest;
+mod draft;
+mod encoding;
+mod entry;
+mod execute;
+mod expiry;
+mod expiry_schedule;
+mod garbage;
+mod glob;
+mod growth;
+mod keys;
+mod load;
+mod machine;
+mod object;
+mod operations;
+mod order;
+mod pack;
+mod query;
+mod read_context;
+mod record;
+mod reply;
+mod reply_limit;
+mod saved;
+pub mod slots;
+pub mod stored;
+mod table;
+mod undo;
+mod view;
+
+pub use basic::{Command, CommandView, Condition, Query, QueryView};
+pub use codec::{AnyCommand, AnyCommandView, limit_entry};
+pub use cost::ENTRY_MEMORY_BYTES_MAX;
+pub use digest::DigestMachine;
+pub use draft::Draft;
+pub use encoding::{Malformed, Pairs, Strings};
+pub use execute::KEY_BYTES_MAX;
+pub use expiry::{ExpireIf, Expiry};
+pub use glob::PATTERN_BYTES_MAX;
+pub use growth::Growth;
+pub use load::KvLoading;
+pub use machine::KvMachine;
+pub use operations::{OBJECT_BYTES_MAX, Operation};
+pub use query::{AnyQuery, AnyQueryView};
+pub use reply::{Failure, Reply, Scanned, Values};
+pub use reply_limit::{Oversized, with_reply_limit};
+pub use view::KvView;
+
+#[cfg(test)]
+mod snapshot_tests;
+#[cfg(test)]
+#[path = "../../tests/sweep.rs"]
+mod sweep;
+#[cfg(test)]
+mod time_tests;

@@ -1,0 +1,282 @@
+//! The keys of all groups of one core.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use logdrive_shard::{GroupId, LogIndex};
+use logdrive_api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
+
+use super::answer::answer;
+use super::codec::{AnyCommandView, CORRECTION_ENTRY, TIME_ENTRY, allowance, is_costly, time_at};
+use super::draft::Draft;
+use super::entry;
+use super::expiry_schedule::ExpirySchedule;
+use super::garbage::Garbage;
+use super::load::KvLoading;
+use super::read_context::ReadContext;
+use super::reply::{Failure, Reply};
+use super::slots::{Ownership, Split};
+use super::table::{PREFETCH_BATCH, Prefetcher, Table};
+use super::view::KvView;
+
+/// A key-value [`StateMachine`]. See [`Command`](super::Command) and [`Query`](super::Query) for its
+/// requests. An unknown payload changes nothing and gets [`Failure::Malformed`].
+///
+/// Freezing a group takes constant time. While a view is live, the first change to a key that it has not yet
+/// written saves the old value, and the view drops saved values as it writes them. Abandoned views, replaced
+/// states and forgotten groups are freed incrementally during later calls.
+#[derive(Default)]
+pub struct KvMachine {
+    /// By slot.
+    groups: Vec<Table>,
+    schedule: ExpirySchedule,
+    garbage: Garbage,
+    /// A read counter that seeds random choices.
+    reads: Cell<u64>,
+    /// Some group here has been part of a split.
+    has_split: bool,
+}
+
+impl KvMachine {
+    /// Creates a machine with no groups.
+    pub fn new() -> KvMachine {
+        KvMachine::default()
+    }
+
+    /// A key's value, for tests and embedding programs that look inside.
+    pub fn get(&self, slot: u32, key: &[u8]) -> Option<&[u8]> {
+        self.groups.get(slot as usize)?.get(key)
+    }
+
+    /// Starts a draft of a group at `time`, which may be ahead of the group's clock. Pass 0 if the time is
+    /// unknown.
+    pub fn draft(&self, slot: u32, time: u64) -> Draft<'_> {
+        self.reads.set(self.reads.get().wrapping_add(1));
+        Draft::new(&self.groups[slot as usize], time, self.reads.get())
+    }
+
+    /// The number of keys, including expired keys that have not been freed yet.
+    pub fn len(&self, slot: u32) -> usize {
+        self.groups.get(slot as usize).map_or(0, Table::len)
+    }
+
+    /// Whether a group has no keys.
+    pub fn is_empty(&self, slot: u32) -> bool {
+        self.len(slot) == 0
+    }
+
+    /// A group's hash slots, if it was part of a [split](super::slots::Split).
+    #[inline]
+    pub fn ownership(&self, slot: u32) -> Option<Ownership> {
+        if self.has_split { self.groups.get(slot as usize)?.ownership } else { None }
+    }
+
+    /// Whether anything waits to be freed.
+    #[cfg(test)]
+    pub(super) fn has_garbage(&self) -> bool {
+        !self.garbage.is_empty()
+    }
+
+    fn execute(&mut self, slot: u32, index: LogIndex, payload: &[u8], reply: &mut Vec<u8>) {
+        let Ok((time, command)) = AnyCommandView::decode_timed(payload) else {
+            return Reply::Failed(Failure::Malformed).encode(reply);
+        };
+        let allowance = allowance(payload);
+        self.groups[slot as usize].begin(index.0, allowance.is_some());
+        self.groups[slot as usize].apply_timestamp(time, payload);
+        if command == AnyCommandView::Clear {
+            let mut empty = Table::default();
+            empty.set_clock(self.groups[slot as usize].group_clock());
+            empty.ownership = self.ownership(slot);
+            self.replace(slot, empty);
+        }
+        let group = &mut self.groups[slot as usize];
+        match allowance {
+            None => group.execute(command, reply),
+            Some(_) => {
+                let Ok(()) = entry::execute(group, command, allowance, reply);
+            }
+        }
+        self.schedule.note(slot, group);
+    }
+
+    /// Replaces a group's state. Existing views keep the old one.
+    fn replace(&mut self, slot: u32, table: Table) {
+        self.has_split |= table.ownership.is_some();
+        let before = std::mem::replace(&mut self.groups[slot as usize], table);
+        self.schedule.note(slot, &self.groups[slot as usize]);
+        if let Some(table) = before.retire() {
+            self.garbage.add_table(table);
+        }
+    }
+}
+
+impl StateMachine for KvMachine {
+    type View = KvView;
+    type Loading = KvLoading;
+
+    fn open(&mut self, groups: &[GroupId]) {
+        self.groups.clear();
+        self.groups.resize_with(groups.len(), Table::default);
+        self.schedule = ExpirySchedule::new(groups.len());
+    }
+
+    fn supports_dynamic_groups(&self) -> bool {
+        true
+    }
+
+    fn add_group(&mut self, slot: u32, _group: GroupId) {
+        let slots = self.groups.len().max(slot as usize + 1);
+        self.groups.resize_with(slots, Table::default);
+        self.schedule.grow(slots);
+    }
+
+    fn supports_splits(&self) -> bool {
+        true
+    }
+
+    fn has_split(&self) -> bool {
+        self.has_split
+    }
+
+    fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
+        Split::decode(argument).is_some_and(|split| split.fits(self.ownership(slot)))
+    }
+
+    fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
+        let mut half = self.split_in_memory(slot, child, argument)?.finish().ok()?;
+        let (mut view, mut state) = (KvView::new(slot, half.freeze()), Vec::new());
+        while !view.write(&half, 1 << 20, &mut state) {}
+        self.garbage.add_table(half);
+        Some(state)
+    }
+
+    fn split_in_memory(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<KvLoading> {
+        let parent = &mut self.groups[slot as usize];
+        let half = parent.split_off(Split::decode(argument)?, child);
+        self.schedule.note(slot, parent);
+        self.has_split = true;
+        Some(KvLoading::complete(half))
+    }
+
+    fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
+        self.ownership(slot)?.entry_moved(payload)
+    }
+
+    fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
+        self.ownership(slot)?.query_moved(request)
+    }
+
+    fn forget(&mut self, slot: u32) {
+        self.replace(slot, Table::default());
+    }
+
+    fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
+        if !self.garbage.is_empty() {
+            self.garbage.sweep();
+        }
+        let mut prefetcher = Prefetcher::default();
+        for (n, batch) in entries.chunks(PREFETCH_BATCH).enumerate() {
+            prefetcher.before_batch(n, &self.groups, entries);
+            for entry in batch {
+                replies.push_with(|reply| self.execute(entry.slot, entry.index, entry.payload, reply));
+                replies.charge(self.groups[entry.slot as usize].take_copied());
+            }
+        }
+    }
+
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        super::growth::may_grow(payload)
+    }
+
+    fn costly(&self) -> Option<fn(&[u8]) -> bool> {
+        Some(is_costly)
+    }
+
+    fn query_cost(&self, request: &[u8]) -> u64 {
+        super::query::cost(request)
+    }
+
+    fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
+        self.query_at(0, slot, request, reply);
+    }
+
+    /// A sum over all keys and values, so that the order of the table does not matter. Costs a pass over the group.
+    fn digest(&self, slot: u32) -> u64 {
+        self.groups.get(slot as usize).map_or(0, Table::digest)
+    }
+
+    fn freeze(&mut self, slot: u32) -> KvView {
+        self.garbage.sweep();
+        KvView::new(slot, self.groups[slot as usize].freeze())
+    }
+
+    fn write_view(&self, view: &mut KvView, bytes_max: usize, out: &mut Vec<u8>) -> bool {
+        view.write(&self.groups[view.slot as usize], bytes_max, out)
+    }
+
+    fn release(&mut self, view: KvView) {
+        self.groups[view.slot as usize].release(&view.overlay);
+        if let Some(overlay) = Rc::into_inner(view.overlay) {
+            self.garbage.add_view(overlay.into_inner());
+        }
+    }
+
+    fn begin_load(&mut self, _slot: u32) -> KvLoading {
+        KvLoading::new()
+    }
+
+    fn load_part(&mut self, loading: &mut KvLoading, bytes: &[u8]) -> Result<(), BadSnapshot> {
+        self.garbage.sweep();
+        loading.push(bytes)
+    }
+
+    fn finish_load(&mut self, slot: u32, loading: KvLoading) -> Result<(), BadSnapshot> {
+        self.replace(slot, loading.finish()?);
+        Ok(())
+    }
+
+    fn state_bytes(&self, slot: u32) -> u64 {
+        self.groups.get(slot as usize).map_or(0, Table::state_bytes)
+    }
+
+    fn time_at(&self, payload: &[u8]) -> Option<usize> {
+        time_at(payload)
+    }
+
+    fn time_entry(&self) -> &[u8] {
+        TIME_ENTRY
+    }
+
+    fn correction_entry(&self) -> &[u8] {
+        CORRECTION_ENTRY
+    }
+
+    fn applied_time(&self, slot: u32) -> u64 {
+        self.groups.get(slot as usize).map_or(0, |group| group.group_clock().time_of_day())
+    }
+
+    fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
+        let none = Table::default();
+        let group = self.groups.get(slot as usize).unwrap_or(&none);
+        self.reads.set(self.reads.get().wrapping_add(1));
+        let context = ReadContext::new(group, time, self.reads.get());
+        answer(&context, request, reply);
+        context.saw_expired()
+    }
+
+    fn next_end(&self, behind: Option<(u64, u32)>) -> Option<(u64, u32)> {
+        self.schedule.next_end(behind)
+    }
+
+    fn tidy(&mut self) -> bool {
+        if !self.garbage.is_empty() {
+            self.garbage.sweep();
+        }
+        self.schedule.sweep(&mut self.groups) || !self.garbage.is_empty()
+    }
+}
+
+#[cfg(test)]
+#[path = "machine_tests.rs"]
+mod tests;

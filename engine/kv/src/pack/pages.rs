@@ -1,0 +1,373 @@
+//! The parts of a stored pack, as a B-tree of rows. `engine/store/FORMAT.md` has the encoding.
+//!
+//! A link counts the parts and items below it, and knows how their first name begins. Finding an item by name or by position therefore
+//! reads one page per level, and a change rewrites only those. Branches split when they are full, and go when they are empty.
+
+use std::cell::OnceCell;
+use std::ops::Range;
+use std::rc::Rc;
+
+use logdrive_api::RecordWrite;
+
+use super::Pack;
+use super::parts::{Part, Parts};
+use super::source::read_page;
+
+/// A branch with more links is split.
+const LINKS_MAX: usize = 64;
+/// The links per branch of a new tree.
+const LINKS_BUILT: usize = LINKS_MAX * 3 / 4;
+/// How much of a name a link holds.
+const NAME_BYTES_MAX: usize = 48;
+
+/// The top of a stored tree, which is part of its key's row.
+#[derive(Clone)]
+pub(crate) struct Root {
+    /// The packed size of the items.
+    pub(crate) bytes: u64,
+    /// All ids that the tree has used.
+    pub(crate) ids: Range<u64>,
+    /// The levels of branches below it.
+    pub(crate) height: u8,
+    pub(crate) links: Vec<u8>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Pages {
+    location: Location,
+    root: Vec<Link>,
+    ids: Range<u64>,
+    /// The ids of the pages that were removed.
+    removed: Vec<u64>,
+}
+
+/// What it takes to read a tree's pages.
+#[derive(Clone, Debug)]
+struct Location {
+    /// A page's key is this and its id.
+    prefix: Vec<u8>,
+    name_bytes_min: usize,
+}
+
+#[derive(Clone, Debug)]
+struct Link {
+    /// 0 until the page is stored.
+    id: u64,
+    /// 0 if the page is a part.
+    height: u8,
+    is_changed: bool,
+    parts: usize,
+    items: usize,
+    name: Box<[u8]>,
+    page: OnceCell<Rc<Page>>,
+}
+
+#[derive(Clone, Debug)]
+enum Page {
+    Part(Part),
+    Branch(Vec<Link>),
+}
+
+impl Root {
+    /// The ids of all pages, if there are no branches that would have to be read for that.
+    pub(crate) fn all_pages(&self) -> Option<Vec<u64>> {
+        let links = decode_links(&self.links, 0).filter(|_| self.height == 0)?;
+        Some(links.iter().map(|link| link.id).collect())
+    }
+
+    /// The pack, with none of its pages read yet. `None` if the root is invalid.
+    pub(crate) fn open(&self, prefix: Vec<u8>, name_bytes_min: usize) -> Option<Pack> {
+        let root = decode_links(&self.links, self.height)?;
+        let (len, location) = (items_of(&root), Location { prefix, name_bytes_min });
+        let pages = Pages { location, root, ids: self.ids.clone(), removed: Vec::new() };
+        Some(Pack { parts: Parts::Paged(Box::new(pages)), len, bytes: self.bytes as usize })
+    }
+}
+
+impl Pack {
+    /// Whether it was opened from a [`Root`].
+    pub(crate) fn is_paged(&self) -> bool {
+        matches!(self.parts, Parts::Paged(_))
+    }
+
+    /// A copy that needs no store.
+    pub(crate) fn loaded(&self) -> Pack {
+        Pack { parts: Parts::Flat(self.parts.iter().cloned().collect()), ..*self }
+    }
+
+    /// Passes `stage` the rows that have changed since the pack was opened. Any other pack becomes a new tree whose ids begin at
+    /// `first_id`.
+    pub(crate) fn store(
+        &self,
+        prefix: &[u8],
+        first_id: u64,
+        stage: &mut dyn FnMut(RecordWrite),
+    ) -> Root {
+        let mut built;
+        let (root, mut ids) = match &self.parts {
+            Parts::Paged(pages) => {
+                let stored = pages.removed.iter().filter(|id| **id != 0);
+                stored.for_each(|id| stage((page_key(prefix, *id), None)));
+                (&pages.root, pages.ids.clone())
+            }
+            Parts::Flat(parts) => {
+                built = parts.iter().map(|part| Link::new(Page::Part(part.clone()))).collect::<Vec<_>>();
+                while built.len() > LINKS_MAX {
+                    let branch = |links: &[Link]| Link::new(Page::Branch(links.to_vec()));
+                    built = built.chunks(LINKS_BUILT).map(branch).collect();
+                }
+                (&built, first_id..first_id)
+            }
+        };
+        let links = store_links(root, prefix, &mut ids.end, stage);
+        Root { bytes: self.bytes as u64, ids, height: root.first().map_or(0, |link| link.height), links }
+    }
+}
+
+impl Pages {
+    pub(super) fn len(&self) -> usize {
+        parts_of(&self.root)
+    }
+
+    pub(super) fn get(&self, mut index: usize) -> Option<&Part> {
+        let mut links = &self.root;
+        loop {
+            let at = find(links, &mut index, |link| link.parts);
+            match links.get(at).filter(|link| index < link.parts)?.page(&self.location) {
+                Page::Part(part) => return Some(part),
+                Page::Branch(below) => links = below,
+            }
+        }
+    }
+
+    pub(super) fn partition_point(&self, is_before: &dyn Fn(&[u8]) -> bool) -> usize {
+        let (mut links, mut before) = (&self.root, 0);
+        loop {
+            let count = links.partition_point(|link| link.starts_before(is_before, &self.location));
+            match count.checked_sub(1).and_then(|last| links[last].branch(&self.location)) {
+                Some(below) => (links, before) = (below, before + parts_of(&links[..count - 1])),
+                None => return before + parts_of(&links[..count]),
+            }
+        }
+    }
+
+    pub(super) fn items_before(&self, index: usize) -> usize {
+        self.convert(index, |link| link.parts, items_of).0
+    }
+
+    pub(super) fn locate(&self, position: usize) -> (usize, usize) {
+        self.convert(position, |link| link.items, parts_of)
+    }
+
+    /// Finds the part at an offset by one measure. Returns what precedes it by another, and the rest of the offset.
+    fn convert(&self, mut offset: usize, by: fn(&Link) -> usize, to: fn(&[Link]) -> usize) -> (usize, usize) {
+        let (mut links, mut before) = (&self.root, 0);
+        loop {
+            let at = find(links, &mut offset, by);
+            before += to(&links[..at]);
+            match links.get(at).and_then(|link| link.branch(&self.location)) {
+                Some(below) => links = below,
+                None => return (before, offset),
+            }
+        }
+    }
+
+    pub(super) fn update<R>(&mut self, index: usize, change: impl FnOnce(&mut Part) -> R) -> R {
+        let (mut change, mut result) = (Some(change), None);
+        self.edit(index, &mut |links, at, location, _| {
+            if let Page::Part(part) = links[at].page_mut(location) {
+                result = change.take().map(|change| change(part));
+            }
+            links[at].recount();
+        });
+        result.expect("the lowest links lead to parts")
+    }
+
+    pub(super) fn insert(&mut self, index: usize, part: Part) {
+        let mut link = Some(Link::new(Page::Part(part)));
+        self.edit(index, &mut |links, at, _, _| drop(links.splice(at..at, link.take())));
+    }
+
+    pub(super) fn remove(&mut self, index: usize) {
+        self.edit(index, &mut |links, at, _, removed| removed.push(links.remove(at).id));
+    }
+
+    /// Passes `change` the lowest branch above a part and the part's place in it, and then repairs the tree.
+    fn edit(&mut self, index: usize, change: &mut Edit<'_>) {
+        edit_below(&mut self.root, index, &self.location, &mut self.removed, change);
+        if self.root.len() > LINKS_MAX {
+            let behind = self.root.split_off(LINKS_MAX / 2);
+            let halves = [std::mem::take(&mut self.root), behind];
+            self.root.extend(halves.map(|half| Link::new(Page::Branch(half))));
+        }
+        while let [only] = &self.root[..]
+            && let Some(below) = only.branch(&self.location)
+        {
+            self.removed.push(only.id);
+            self.root = below.clone();
+        }
+    }
+}
+
+type Edit<'a> = dyn FnMut(&mut Vec<Link>, usize, &Location, &mut Vec<u64>) + 'a;
+
+fn edit_below(
+    links: &mut Vec<Link>,
+    mut index: usize,
+    location: &Location,
+    removed: &mut Vec<u64>,
+    change: &mut Edit<'_>,
+) {
+    if links.first().is_none_or(|link| link.height == 0) {
+        return change(links, index, location, removed);
+    }
+    let at = find(links, &mut index, |link| link.parts);
+    let Page::Branch(below) = links[at].page_mut(location) else { unreachable!("it has a height") };
+    edit_below(below, index, location, removed, change);
+    if below.is_empty() {
+        return removed.push(links.remove(at).id);
+    }
+    if below.len() > LINKS_MAX {
+        let behind = below.split_off(LINKS_MAX / 2);
+        links.insert(at + 1, Link::new(Page::Branch(behind)));
+    }
+    links[at].recount();
+}
+
+/// The link that covers `offset`, or else the last. Makes the offset relative to it.
+fn find(links: &[Link], offset: &mut usize, size: fn(&Link) -> usize) -> usize {
+    let mut at = 0;
+    while at + 1 < links.len() && *offset >= size(&links[at]) {
+        *offset -= size(&links[at]);
+        at += 1;
+    }
+    at
+}
+
+fn parts_of(links: &[Link]) -> usize {
+    links.iter().map(|link| link.parts).sum()
+}
+
+fn items_of(links: &[Link]) -> usize {
+    links.iter().map(|link| link.items).sum()
+}
+
+impl Link {
+    fn new(page: Page) -> Link {
+        let (name, page) = (Box::default(), OnceCell::from(Rc::new(page)));
+        let mut link = Link { id: 0, height: 0, is_changed: true, parts: 0, items: 0, name, page };
+        link.recount();
+        link
+    }
+
+    /// Describes the page again after it has changed.
+    fn recount(&mut self) {
+        let name = match self.page.get().map(Rc::as_ref) {
+            Some(Page::Part(part)) => {
+                (self.parts, self.items) = (1, part.count as usize);
+                part.first_name()
+            }
+            Some(Page::Branch(links)) => {
+                (self.parts, self.items) = (parts_of(links), items_of(links));
+                self.height = links[0].height + 1;
+                &links[0].name
+            }
+            None => return,
+        };
+        self.name = name[..name.len().min(NAME_BYTES_MAX)].into();
+    }
+
+    fn page(&self, location: &Location) -> &Page {
+        let decode = |row: Vec<u8>| {
+            let (page, counts) = match self.height.checked_sub(1) {
+                None => {
+                    let part = Part::checked(row, location.name_bytes_min)?;
+                    let counts = (1, part.count as usize);
+                    (Page::Part(part), counts)
+                }
+                Some(height) => {
+                    let links = decode_links(&row, height)?;
+                    let counts = (parts_of(&links), items_of(&links));
+                    (Page::Branch(links), counts)
+                }
+            };
+            (counts == (self.parts, self.items)).then(|| Rc::new(page))
+        };
+        self.page.get_or_init(|| read_page(&page_key(&location.prefix, self.id), decode))
+    }
+
+    fn page_mut(&mut self, location: &Location) -> &mut Page {
+        self.page(location);
+        self.is_changed = true;
+        Rc::make_mut(self.page.get_mut().expect("it has just been read"))
+    }
+
+    /// The links below it. Reads nothing if it leads to a part.
+    fn branch(&self, location: &Location) -> Option<&Vec<Link>> {
+        match (self.height > 0).then(|| self.page(location))? {
+            Page::Branch(links) => Some(links),
+            Page::Part(_) => None,
+        }
+    }
+
+    /// Whether its first name satisfies `is_before`. Reads pages only if the start of the name does not decide.
+    fn starts_before(&self, is_before: &dyn Fn(&[u8]) -> bool, location: &Location) -> bool {
+        let may_be = is_before(&self.name);
+        let Some(mut above) = self.name.first_chunk::<NAME_BYTES_MAX>().copied().filter(|_| may_be) else {
+            return may_be;
+        };
+        if std::mem::replace(&mut above[NAME_BYTES_MAX - 1], u8::MAX) < u8::MAX && is_before(&above) {
+            return true;
+        }
+        match self.page(location) {
+            Page::Part(part) => is_before(part.first_name()),
+            Page::Branch(links) => links[0].starts_before(is_before, location),
+        }
+    }
+}
+
+pub(crate) fn page_key(prefix: &[u8], id: u64) -> Vec<u8> {
+    [prefix, &id.to_be_bytes()].concat()
+}
+
+/// Stages the changed pages below these links, and returns the links encoded.
+fn store_links(
+    links: &[Link],
+    prefix: &[u8],
+    next_id: &mut u64,
+    stage: &mut dyn FnMut(RecordWrite),
+) -> Vec<u8> {
+    let mut row = Vec::new();
+    for link in links {
+        let id = if link.id == 0 { std::mem::replace(next_id, *next_id + 1) } else { link.id };
+        if let Some(page) = link.page.get().filter(|_| link.is_changed) {
+            let bytes = match page.as_ref() {
+                Page::Part(part) => part.items.to_vec(),
+                Page::Branch(below) => store_links(below, prefix, next_id, stage),
+            };
+            stage((page_key(prefix, id), Some(bytes)));
+        }
+        row.extend(id.to_be_bytes());
+        // A pack has at most 64 MiB.
+        row.extend([link.parts, link.items].into_iter().flat_map(|count| (count as u32).to_be_bytes()));
+        row.push(link.name.len() as u8);
+        row.extend_from_slice(&link.name);
+    }
+    row
+}
+
+fn decode_links(mut row: &[u8], height: u8) -> Option<Vec<Link>> {
+    let mut links = Vec::with_capacity(LINKS_MAX + 1);
+    while links.is_empty() || !row.is_empty() {
+        let (id, rest) = row.split_first_chunk()?;
+        let (parts, rest) = rest.split_first_chunk()?;
+        let (items, rest) = rest.split_first_chunk()?;
+        let (len, rest) = rest.split_first()?;
+        let (name, rest) = rest.split_at_checked(usize::from(*len))?;
+        let [parts, items] = [parts, items].map(|count| u32::from_be_bytes(*count) as usize);
+        let (id, name, page) = (u64::from_be_bytes(*id), name.into(), OnceCell::new());
+        links.push(Link { id, height, is_changed: false, parts, items, name, page });
+        row = rest;
+    }
+    Some(links)
+}

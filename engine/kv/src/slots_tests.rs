@@ -1,0 +1,134 @@
+use logdrive_shard::LogIndex;
+use logdrive_api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
+
+use super::*;
+use crate::{AnyCommand, AnyQuery, Command, Condition, Expiry, KvMachine, KvView, Query, Reply};
+
+/// Keys of the slots 3,300, 7,365 and 15,495.
+const KEYS: [&[u8]; 3] = [b"b", b"c", b"a"];
+
+fn encoded(command: AnyCommand<'_>) -> Vec<u8> {
+    let mut payload = Vec::new();
+    command.encode(&mut payload);
+    payload
+}
+
+fn increment(key: &[u8]) -> Vec<u8> {
+    encoded(Command::Increment { key, by: 1 }.into())
+}
+
+fn apply(machine: &mut KvMachine, payload: &[u8]) -> Vec<u8> {
+    let mut replies = Replies::default();
+    machine.apply(&[ApplyEntry { slot: 0, group: GroupId(1), index: LogIndex(1), payload }], &mut replies);
+    replies.get(0).to_vec()
+}
+
+fn filled() -> KvMachine {
+    let mut machine = KvMachine::new();
+    machine.open(&[GroupId(1)]);
+    KEYS.iter().for_each(|key| _ = apply(&mut machine, &increment(key)));
+    machine
+}
+
+fn loaded(bytes: &[u8]) -> Result<KvMachine, BadSnapshot> {
+    let mut machine = filled();
+    let mut loading = machine.begin_load(0);
+    bytes.chunks(5).try_for_each(|part| machine.load_part(&mut loading, part))?;
+    machine.finish_load(0, loading).map(|()| machine)
+}
+
+fn written(machine: &KvMachine, mut view: KvView) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    while !machine.write_view(&mut view, 64, &mut bytes) {}
+    bytes
+}
+
+fn split(machine: &mut KvMachine, child: u64, slots: Range<u16>, at: u16) -> KvMachine {
+    let argument = Split::new(slots, at).unwrap().encode();
+    assert!(machine.accepts_split(0, &argument));
+    let state = machine.split(0, GroupId(child), &argument).unwrap();
+    assert!(!machine.accepts_split(0, &argument), "a repeated split is refused");
+    loaded(&state).unwrap()
+}
+
+#[test]
+fn neighbours_lead_to_the_owner_of_a_key() {
+    let mut lower = filled();
+    assert!(!lower.has_split());
+    let upper = split(&mut lower, 2, 0..SLOTS, 10_000);
+    let middle = split(&mut lower, 3, 0..10_000, 5_000);
+    assert!(lower.has_split() && middle.has_split());
+    for (machine, key) in [&lower, &middle, &upper].into_iter().zip(KEYS) {
+        assert_eq!((machine.len(0), machine.get(0, key)), (1, Some(&b"1"[..])));
+        assert_eq!(machine.entry_moved(0, &increment(key)), None);
+    }
+    let mut get = Vec::new();
+    Query::Get { key: b"a" }.encode(&mut get);
+    let pop = encoded(AnyCommand::Call { operation: Operation::LMPop, arguments: &[b"1", b"a", b"left"] });
+    for payload in [increment(b"a"), pop, encoded(AnyCommand::Transaction { watched: &[], steps: &[&get] })] {
+        assert_eq!(lower.entry_moved(0, &payload), Some(GroupId(3)));
+        assert_eq!(middle.entry_moved(0, &payload), Some(GroupId(2)));
+    }
+    assert_eq!(middle.query_moved(0, &get), Some(GroupId(2)));
+}
+
+#[test]
+fn a_split_keeps_expiries_collections_versions_and_earlier_views() {
+    let mut parent = filled();
+    apply(
+        &mut parent,
+        &encoded(AnyCommand::Call { operation: Operation::SAdd, arguments: &[b"{a}s", b"x"] }),
+    );
+    let (condition, expiry) = (Condition::Always, Expiry::At(99));
+    apply(
+        &mut parent,
+        &encoded(AnyCommand::SetFor { key: b"a", value: b"v", condition, get: false, expiry }),
+    );
+    let versions = |machine: &KvMachine| {
+        let (mut request, mut reply) = (Vec::new(), Vec::new());
+        AnyQuery::Versions { keys: &[b"a", b"{a}s"] }.encode(&mut request);
+        machine.query(0, &request, &mut reply);
+        reply
+    };
+    let (before, digest, view) = (versions(&parent), parent.digest(0), parent.freeze(0));
+    let child = split(&mut parent, 2, 0..SLOTS, 10_000);
+    assert_eq!(versions(&child), before);
+    assert_eq!((parent.next_end(None), child.next_end(None)), (None, Some((99, 0))));
+    assert_eq!(loaded(&written(&parent, view)).unwrap().digest(0), digest);
+}
+
+#[test]
+fn ownership_survives_a_flush_and_a_snapshot_and_is_checked_on_load() {
+    let mut parent = filled();
+    split(&mut parent, 2, 0..SLOTS, 10_000);
+    apply(&mut parent, &encoded(AnyCommand::Clear));
+    let view = parent.freeze(0);
+    let mut bytes = written(&parent, view);
+    let (restored, mut reply) = (loaded(&bytes).unwrap(), Vec::new());
+    restored.query(0, OWNERSHIP_QUERY, &mut reply);
+    assert_eq!(Ownership::decode(&reply), Some(Ownership { first: 0, end: 10_000, next: 2 }));
+    assert_eq!(restored.digest(0), parent.digest(0));
+    bytes[10] ^= 1;
+    assert!(matches!(loaded(&bytes), Err(BadSnapshot::Digest { .. })));
+}
+
+#[test]
+fn a_transaction_aborts_if_a_watched_key_went_to_the_other_half() {
+    let mut parent = filled();
+    split(&mut parent, 2, 0..SLOTS, 10_000);
+    let payload = encoded(AnyCommand::Transaction { watched: &[(b"{a}new", 0)], steps: &[&increment(b"b")] });
+    assert_eq!(parent.entry_moved(0, &payload), None);
+    assert_eq!(Reply::decode(&apply(&mut parent, &payload)), Ok(Reply::Nil));
+}
+
+#[test]
+fn slots_are_those_of_the_cluster_specification() {
+    assert_eq!(crc16(b"123456789"), 0x31C3);
+    assert_eq!(slot_of(b"foo"), 12182);
+    assert_eq!(slot_of(b""), 0);
+    assert_eq!(slot_of(b"{user1000}.following"), slot_of(b"user1000"));
+    assert_eq!(slot_of(b"foo{}{bar}"), crc16(b"foo{}{bar}") & 0x3FFF);
+    assert_eq!(slot_of(b"foo{{bar}}zap"), slot_of(b"{bar"));
+    assert_eq!(slot_of(b"foo{bar}{zap}"), slot_of(b"bar"));
+    assert_eq!(slot_of(b"foo{bar"), crc16(b"foo{bar") & 0x3FFF);
+}

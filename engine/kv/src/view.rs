@@ -1,0 +1,393 @@
+//! A frozen group, serialised incrementally.
+//!
+//! Version 1 (since 251487c) is written for a group that has never applied a timestamp:
+//!
+//! ```text
+//! header    magic "LDKV", version (u32), number of keys (u64)
+//! records   key length (u32), value length (u32), key, value; ascending by (order, key), no key twice
+//! trailer   digest (u64)
+//! ```
+//!
+//! Version 2 (since ef663d2, cluster level 2) adds the clock and key expiry:
+//!
+//! ```text
+//! header    magic "LDKV", version (u32), number of keys (u64), which may count expired ones
+//! clock     (u64)
+//! records   as above; if bit 31 of the key length is set, the expiry time (u64) precedes the key
+//! end       eight bytes of 0xff
+//! trailer   digest (u64)
+//! ```
+//!
+//! Version 3 (since 1832d61, cluster level 3) is written for a group that has ever held a collection. It
+//! extends version 2 with a second record type, marked by bit 30 of the key length:
+//!
+//! ```text
+//! object    key length (u32), kind (u32: 1 hash, 2 set, 3 list, 4 sorted set), optional expiry time, key,
+//!           index of the last entry that changed it (u64), number of items (u64), items as in `pack.rs`
+//! ```
+//!
+//! In a hash or set, an item's name is its order (u32, big-endian) followed by the field or member. In a
+//! sorted set, it is the score, as eight bytes that sort numerically, followed by the member. These items are
+//! sorted by name. List items have empty names and keep their list order.
+//!
+//! Version 4 (cluster level 5) is written for a group that was part of a split. The digest covers its slots:
+//!
+//! ```text
+//! header    magic "LDKV", version (u32), first slot (u16), end of the slots (u16), next group (u32) or 0
+//! state     in version 1, 2 or 3, with its own header
+//! ```
+//!
+//! Version 5 (since 5ad0fa5, cluster level 6) is written for a group whose clock was corrected. The clock and the expiry times in its
+//! state are ahead of the time of day by the offset, which the digest covers:
+//!
+//! ```text
+//! header    magic "LDKV", version (u32), offset (u64), which is not 0
+//! state     in version 2, 3 or 4, with its own header
+//! ```
+//!
+//! Other integers are little-endian, and times are milliseconds since 1970. A key's order is bits 25 to 56 of
+//! its XXH3 hash, reversed. It is the same on every machine, so equal states give equal bytes.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::rc::Rc;
+
+use logdrive_api::GroupClock;
+
+use super::digest::mix;
+use super::expiry::NEVER;
+use super::record::{Content, ObjectDigest, Record};
+use super::saved::SavedRecords;
+use super::slots::Ownership;
+use super::table::{Chunk, Table};
+use super::undo::Undo;
+
+pub(super) const MAGIC: [u8; 4] = *b"LDKV";
+pub(super) const VERSION_UNTIMED: u32 = 1;
+pub(super) const VERSION_TIMED: u32 = 2;
+pub(super) const VERSION: u32 = 3;
+pub(super) const VERSION_SPLIT: u32 = 4;
+pub(super) const VERSION_CORRECTED: u32 = 5;
+pub(super) const HEADER_BYTES: usize = 16;
+pub(super) const CLOCK_BYTES: usize = 8;
+/// The key length bit that marks an expiring key.
+pub(super) const HAS_EXPIRY: u32 = 1 << 31;
+/// The key length bit that marks a collection.
+pub(super) const IS_OBJECT: u32 = 1 << 30;
+/// The marker after the last record, in version 2 and later.
+pub(super) const END_OF_RECORDS: [u8; RECORD_HEADER_BYTES] = [0xff; RECORD_HEADER_BYTES];
+pub(super) const RECORD_HEADER_BYTES: usize = 8;
+pub(super) const TRAILER_BYTES: usize = 8;
+
+/// A larger collection is written in pieces, so that other work can run in between.
+const WHOLE_BYTES_MAX: usize = 64 << 10;
+
+/// One past the highest order.
+const END: u64 = 1 << 32;
+
+/// The maximum number of passes over one chunk.
+const PARTS_PER_CHUNK_MAX: u64 = 16;
+
+/// How many records ahead to prefetch while writing.
+const AHEAD: usize = 6;
+
+/// How many records to prefetch before sorting.
+const PREFETCHED_MAX: usize = 16;
+
+/// The charge to a part's budget for examining a record without writing it.
+const VISIT_COST_BYTES: usize = 16;
+
+/// State shared by a table and one view: the view's progress, and the old records that it still needs.
+///
+/// A view sees the table's records from before its epoch, plus the records saved here, which have since been
+/// changed or removed. Saved records are dropped as they are written. A view therefore retains at most the
+/// table's size at the freeze, and only if every key changes before any is written.
+pub(super) struct Overlay {
+    /// Records from this epoch or later are invisible to the view.
+    epoch: u32,
+    /// The number of keys at the freeze.
+    keys: u64,
+    /// The clock at the freeze. Keys expired by then are invisible. Version 1 does not store it.
+    clock: GroupClock,
+    version: u32,
+    ownership: Option<Ownership>,
+    /// All keys of a lower order are written.
+    next: u64,
+    saved: SavedRecords,
+    /// Small changes to long strings, which were made in place.
+    pub(super) undo: Undo,
+    /// The frozen table, if the group has since replaced it.
+    detached: Option<Rc<Table>>,
+}
+
+impl Overlay {
+    /// Creates the overlay for a table that has just started a new epoch.
+    pub(super) fn new(table: &Table) -> Overlay {
+        let keys = table.len() as u64;
+        Overlay {
+            epoch: table.epoch(),
+            keys,
+            clock: table.group_clock(),
+            version: match (table.is_typed(), table.is_timed()) {
+                (true, _) => VERSION,
+                (false, true) => VERSION_TIMED,
+                (false, false) => VERSION_UNTIMED,
+            },
+            ownership: table.ownership,
+            next: 0,
+            saved: SavedRecords::new(keys),
+            undo: Undo::default(),
+            detached: None,
+        }
+    }
+
+    fn is_timed(&self) -> bool {
+        self.version > VERSION_UNTIMED
+    }
+
+    /// Whether it sees the record, written or not.
+    fn sees(&self, record: &Record) -> bool {
+        record.epoch() < self.epoch && record.is_live(self.clock.now())
+    }
+
+    /// Whether it sees the record and has not written it yet.
+    pub(super) fn awaits(&self, record: &Record) -> bool {
+        u64::from(record.order()) >= self.next && self.sees(record)
+    }
+
+    pub(super) fn save(&mut self, record: Record) {
+        self.saved.push(record);
+    }
+
+    pub(super) fn saved_bytes(&self) -> u64 {
+        self.saved.bytes() + self.undo.bytes()
+    }
+
+    pub(super) fn detach(&mut self, table: Rc<Table>) {
+        self.detached = Some(table);
+    }
+
+    /// A chunk's visible, unwritten records below `end`, sorted.
+    fn unwritten<'a>(&'a self, chunk: &'a Chunk, end: u64) -> Vec<&'a Record> {
+        let is_next =
+            |record: &&Record| (self.next..end).contains(&u64::from(record.order())) && self.sees(record);
+        let mut records: Vec<&Record> = Vec::with_capacity(2 * PREFETCHED_MAX);
+        records.extend(chunk.iter().filter(is_next));
+        records.extend(self.saved.range(self.next, end));
+        // The records are scattered in memory, so prefetch the first ones during the sort.
+        records.iter().take(PREFETCHED_MAX).for_each(|record| record.prefetch());
+        records.sort_unstable_by(|a, b| a.order().cmp(&b.order()).then_with(|| a.key().cmp(b.key())));
+        records.iter().take(AHEAD + 1).for_each(|record| record.prefetch());
+        records
+    }
+
+    /// The order at which to stop to get about `bytes` from a chunk of `chunk_bytes` that spans `range`. This
+    /// avoids sorting records that will not be written yet.
+    fn end_for(&self, bytes: usize, chunk_bytes: u64, range: u64) -> u64 {
+        // Take at least a few records, however large they are.
+        let bytes = u128::from((bytes as u64).max(chunk_bytes / PARTS_PER_CHUNK_MAX).max(1));
+        let part = u128::from(range) * bytes / u128::from(chunk_bytes.max(1));
+        self.next + part.clamp(1, u128::from(range)) as u64
+    }
+
+    /// Records that all keys below `next` are written.
+    fn advance(&mut self, next: u64) {
+        self.next = next;
+        self.saved.drop_below(next);
+        self.undo.drop_below(next);
+    }
+
+    /// Takes the overlay apart for incremental freeing.
+    pub(super) fn into_parts(self) -> (SavedRecords, Option<Rc<Table>>) {
+        (self.saved, self.detached)
+    }
+}
+
+/// A point-in-time view of one group of a [`KvMachine`](super::KvMachine).
+///
+/// Equal states serialise to equal bytes on every machine. A part exceeds the requested size only if a single
+/// key and value do. It may be empty if many keys were added after the freeze.
+pub struct KvView {
+    pub(super) slot: u32,
+    pub(super) overlay: Rc<RefCell<Overlay>>,
+    begun: bool,
+    keys: u64,
+    digest: u64,
+    /// Keys with the same order, one of them large. They are finished before any others.
+    unfinished: VecDeque<Unfinished>,
+}
+
+/// A copy of a record that is being written in pieces.
+struct Unfinished {
+    record: Record,
+    /// The next piece, and the digest of those before; `None` before the first.
+    pieces: Option<(usize, ObjectDigest)>,
+}
+
+impl KvView {
+    pub(super) fn new(slot: u32, overlay: Rc<RefCell<Overlay>>) -> KvView {
+        KvView { slot, overlay, begun: false, keys: 0, digest: 0, unfinished: VecDeque::new() }
+    }
+
+    /// Appends the next part and returns true if it was the last. `table` is the group's current table.
+    pub(super) fn write(&mut self, table: &Table, bytes_max: usize, out: &mut Vec<u8>) -> bool {
+        let overlay = Rc::clone(&self.overlay);
+        let mut overlay = overlay.borrow_mut();
+        let detached = overlay.detached.clone();
+        let table = detached.as_deref().unwrap_or(table);
+        let start = out.len();
+        if !self.begun {
+            self.begun = true;
+            put_clock_offset(overlay.clock, out);
+            if let Some(ownership) = overlay.ownership {
+                out.extend_from_slice(&MAGIC);
+                out.extend_from_slice(&VERSION_SPLIT.to_le_bytes());
+                out.extend_from_slice(&ownership.encode());
+            }
+            out.extend_from_slice(&MAGIC);
+            out.extend_from_slice(&overlay.version.to_le_bytes());
+            out.extend_from_slice(&overlay.keys.to_le_bytes());
+            if overlay.is_timed() {
+                out.extend_from_slice(&overlay.clock.now().to_le_bytes());
+                self.digest = clock_digest(overlay.clock);
+            }
+        }
+        let mut looked = 0;
+        if !self.put_unfinished(start + bytes_max, out) {
+            return false;
+        }
+        while overlay.next < END {
+            let (chunk, end, range) = table.range_from(overlay.next as u32);
+            let left = bytes_max.saturating_sub(out.len() - start);
+            let end = end.min(overlay.end_for(left, table.chunk_bytes(chunk), range));
+            let records = overlay.unwritten(chunk, end);
+            looked += chunk.len().saturating_sub(records.len());
+            let next = self.put(&records, &overlay.undo, start..start + bytes_max, out).unwrap_or(end);
+            overlay.advance(next);
+            if !self.put_unfinished(start + bytes_max, out) {
+                return false;
+            }
+            if next < end || out.len() - start + looked * VISIT_COST_BYTES >= bytes_max {
+                break;
+            }
+        }
+        if overlay.next < END {
+            return false;
+        }
+        if overlay.is_timed() {
+            out.extend_from_slice(&END_OF_RECORDS);
+        }
+        let is_complete = self.keys == overlay.keys || (overlay.is_timed() && self.keys < overlay.keys);
+        assert!(is_complete, "a view writes what was there when it was frozen");
+        let digest = self.digest.wrapping_add(overlay.ownership.map_or(0, Ownership::digest));
+        out.extend_from_slice(&digest.to_le_bytes());
+        true
+    }
+
+    /// Appends records until `out` reaches the end of `part`, and at least one if it is still at its start. Returns the
+    /// order of the first record left over.
+    fn put(
+        &mut self,
+        records: &[&Record],
+        undo: &Undo,
+        part: Range<usize>,
+        out: &mut Vec<u8>,
+    ) -> Option<u64> {
+        let (Range { start, end: len_max }, mut at) = (part, 0);
+        // Progress is stored as an order, so the rare keys that share one must be written together.
+        for same in records.chunk_by(|a, b| a.order() == b.order()) {
+            let bytes: usize = same.iter().map(|record| RECORD_HEADER_BYTES + record.len()).sum();
+            if out.len() + bytes > len_max && out.len() > start {
+                return Some(u64::from(same[0].order()));
+            }
+            if same.iter().any(|record| record.object().is_some() && record.len() > WHOLE_BYTES_MAX) {
+                let unfinished =
+                    |record: &&Record| Unfinished { record: undo.restore(record).into_owned(), pieces: None };
+                self.unfinished.extend(same.iter().map(unfinished));
+                return Some(u64::from(same[0].order()) + 1);
+            }
+            for record in same {
+                at += 1;
+                if let Some(next) = records.get(at + AHEAD) {
+                    next.prefetch();
+                }
+                let record = undo.restore(record);
+                put_head(&record, out);
+                if let Some(object) = record.object() {
+                    object.value.pack().pieces().for_each(|piece| out.extend_from_slice(piece));
+                }
+                self.keys += 1;
+                self.digest = self.digest.wrapping_add(record.digest());
+            }
+        }
+        None
+    }
+
+    /// Continues the unfinished keys until `out` reaches `len_max`. Returns true if all are written.
+    fn put_unfinished(&mut self, len_max: usize, out: &mut Vec<u8>) -> bool {
+        while let Some(Unfinished { record, pieces }) = self.unfinished.front_mut() {
+            let digest = match record.object() {
+                None => {
+                    put_head(record, out);
+                    record.digest()
+                }
+                Some(object) => {
+                    let (next, digest) = pieces.get_or_insert_with(|| {
+                        put_head(record, out);
+                        (0, ObjectDigest::new(object))
+                    });
+                    while let Some(piece) = object.value.pack().piece(*next) {
+                        if out.len() >= len_max {
+                            return false;
+                        }
+                        out.extend_from_slice(piece);
+                        digest.add(piece);
+                        *next += 1;
+                    }
+                    digest.end()
+                }
+            };
+            self.keys += 1;
+            self.digest = self.digest.wrapping_add(digest);
+            self.unfinished.pop_front();
+        }
+        true
+    }
+}
+
+/// Writes a record, excluding a collection's items.
+pub(super) fn put_head(record: &Record, out: &mut Vec<u8>) {
+    let (key, end) = (record.key(), record.end());
+    let ends = if end == NEVER { 0 } else { HAS_EXPIRY };
+    let (flag, second) = match record.content() {
+        Content::String(value) => (0, value.len() as u32),
+        Content::Object(object) => (IS_OBJECT, object.value.kind() as u32),
+    };
+    out.extend_from_slice(&(key.len() as u32 | ends | flag).to_le_bytes());
+    out.extend_from_slice(&second.to_le_bytes());
+    if end != NEVER {
+        out.extend_from_slice(&end.to_le_bytes());
+    }
+    out.extend_from_slice(key);
+    match record.content() {
+        Content::String(value) => out.extend_from_slice(value),
+        Content::Object(object) => {
+            out.extend_from_slice(&object.changed.to_le_bytes());
+            out.extend_from_slice(&(object.value.pack().len() as u64).to_le_bytes());
+        }
+    }
+}
+
+/// Appends the header of version 5, if the clock needs it.
+pub(super) fn put_clock_offset(clock: GroupClock, out: &mut Vec<u8>) {
+    if clock.offset() > 0 {
+        out.extend([&MAGIC[..], &VERSION_CORRECTED.to_le_bytes(), &clock.offset().to_le_bytes()].concat());
+    }
+}
+
+/// The clock's contribution to the digest.
+pub(super) fn clock_digest(clock: GroupClock) -> u64 {
+    let digest = |number| if number == 0 { 0 } else { mix(number) };
+    digest(clock.now()).wrapping_add(digest(clock.offset()).rotate_left(1))
+}
