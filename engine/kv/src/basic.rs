@@ -135,9 +135,7 @@ pub enum Condition {
 
 #[cfg(test)]
 mod tests {
-    use crate::{
-        AnyCommand, AnyQuery, Command, CommandView, Condition, Malformed, Query, QueryView, Reply,
-    };
+    use crate::{AnyCommand, AnyQuery, Command, CommandView, Condition, Malformed, Query, QueryView, Reply};
 
     /// If this compiles, so do exhaustive matches written for the first release.
     #[test]

@@ -11,12 +11,11 @@ use super::basic::{CommandView, Condition};
 use super::codec::AnyCommandView;
 use super::decimal::integer;
 use super::encoding::Strings;
-use super::entry::{Keyspace, Step};
-use super::execute::KEY_BYTES_MAX;
 use super::keys;
+use super::keyspace::{Keyspace, Size, Step};
 use super::operations::{KEYS_BYTES_MAX, OBJECT_BYTES_MAX, Operation, range_size};
 use super::query::AnyQueryView;
-use super::record::{Content, Record};
+use super::record::KEY_BYTES_MAX;
 use super::reply::Failure;
 
 /// The most memory that a limited entry may take: what it builds or rewrites, and the collections that one of its commands examines.
@@ -39,25 +38,6 @@ const PART_BYTES: u64 = 2 << 10;
 const ITEM_OVERHEAD_BYTES: u64 = 16;
 /// Trimming a list leaves a deletion for each part, which is this many times smaller.
 const DELETION_RATIO: u64 = 16;
-
-/// The length of a key's string, or the packed size of its collection. The other is 0.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Size {
-    pub(super) string: u64,
-    pub(super) collection: u64,
-}
-
-impl Size {
-    pub(super) fn of(record: Option<&Record>) -> Size {
-        match record.map(Record::content) {
-            None => Size::default(),
-            Some(Content::String(value)) => Size { string: value.len() as u64, collection: 0 },
-            Some(Content::Object(object)) => {
-                Size { string: 0, collection: object.value.pack().bytes() as u64 }
-            }
-        }
-    }
-}
 
 /// Whether a command stays within the limits.
 pub(super) fn check<K: Keyspace>(

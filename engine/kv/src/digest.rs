@@ -1,9 +1,9 @@
 //! A minimal state machine.
 
+use logdrive_api::prefetch::{AHEAD, ahead_of, prefetch};
+use logdrive_api::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, GroupClock, Replies, StateMachine};
 use logdrive_shard::GroupId;
 use logdrive_wal::crc32c_append;
-use logdrive_api::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, Replies, StateMachine};
-use logdrive_api::prefetch::{AHEAD, ahead_of, prefetch};
 
 #[derive(Clone, Copy, Debug, Default)]
 struct GroupDigest {
@@ -100,6 +100,12 @@ pub(super) fn mix(value: u64) -> u64 {
     z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
     z ^ (z >> 31)
+}
+
+/// The clock's contribution to the digest.
+pub(super) fn clock_digest(clock: GroupClock) -> u64 {
+    let digest = |number| if number == 0 { 0 } else { mix(number) };
+    digest(clock.now()).wrapping_add(digest(clock.offset()).rotate_left(1))
 }
 
 #[cfg(test)]

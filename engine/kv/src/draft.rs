@@ -111,8 +111,8 @@ impl<'a> Draft<'a> {
 
 #[cfg(test)]
 mod tests {
-    use logdrive_shard::{GroupId, LogIndex};
     use logdrive_api::{ApplyEntry, Replies, StateMachine};
+    use logdrive_shard::{GroupId, LogIndex};
 
     use crate::{AnyCommand, AnyQuery, Command, Condition, KvMachine, Operation, Query, Reply};
 

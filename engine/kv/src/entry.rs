@@ -3,11 +3,11 @@
 use std::convert::Infallible;
 
 use super::answer::answer_query;
-use super::basic::QueryView;
-use super::codec::{AnyCommandView, allowance};
-use super::cost::{Size, check};
+use super::codec::AnyCommandView;
+use super::cost::check;
 use super::digest::mix;
 use super::encoding::{Pairs, Strings};
+use super::keyspace::{Keyspace, Size, Step};
 use super::query::AnyQueryView;
 use super::read_context::ReadContext;
 use super::record::Record;
@@ -20,22 +20,6 @@ const REPLY_OVERHEAD_BYTES: usize = 8;
 
 /// The maximum total size of a transaction's replies.
 const REPLIES_BYTES_MAX: usize = VALUES_BYTES_MAX / 2;
-
-/// The keys of a group. Each call names what it needs, so a store holds the values of one step at a time.
-pub(super) trait Keyspace {
-    type Error;
-
-    /// The group's state, with or without its keys.
-    fn table(&self) -> &Table;
-    fn size(&mut self, key: &[u8]) -> Result<Size, Self::Error>;
-    /// Passes `look` a table that has the key if it is a collection.
-    fn with_collection<R>(&mut self, key: &[u8], look: impl FnOnce(&Table) -> R) -> Result<R, Self::Error>;
-    /// 0 if the key does not exist.
-    fn version(&mut self, key: &[u8]) -> Result<u64, Self::Error>;
-    /// Executes a command that is not a transaction.
-    fn command(&mut self, command: AnyCommandView<'_>, reply: &mut Vec<u8>) -> Result<(), Self::Error>;
-    fn query(&mut self, query: AnyQueryView<'_>, seed: u64, reply: &mut Vec<u8>) -> Result<(), Self::Error>;
-}
 
 impl Keyspace for Table {
     type Error = Infallible;
@@ -64,36 +48,6 @@ impl Keyspace for Table {
     fn query(&mut self, query: AnyQueryView<'_>, seed: u64, reply: &mut Vec<u8>) -> Result<(), Infallible> {
         answer_query(&ReadContext::new(self, 0, seed), query, reply);
         Ok(())
-    }
-}
-
-/// A step of a transaction.
-pub(super) enum Step<'a> {
-    Command(AnyCommandView<'a>),
-    Query(AnyQueryView<'a>),
-}
-
-impl<'a> Step<'a> {
-    /// `None` if a transaction cannot contain it. That includes the queries that replicas answer differently.
-    pub(super) fn decode(step: &'a [u8]) -> Option<Step<'a>> {
-        match AnyCommandView::decode(step) {
-            Ok(AnyCommandView::Clear | AnyCommandView::Transaction { .. }) => None,
-            Ok(command) => allowance(step).is_none().then_some(Step::Command(command)),
-            Err(_) => match AnyQueryView::decode(step).ok()? {
-                AnyQueryView::Memory { .. }
-                | AnyQueryView::Scan { .. }
-                | AnyQueryView::Basic(QueryView::Count | QueryView::Digest) => None,
-                query => Some(Step::Query(query)),
-            },
-        }
-    }
-
-    fn is_read(&self) -> bool {
-        match self {
-            Step::Command(AnyCommandView::Call { operation, .. }) => !operation.is_write(),
-            Step::Command(_) => false,
-            Step::Query(_) => true,
-        }
     }
 }
 

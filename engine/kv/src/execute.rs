@@ -1,21 +1,24 @@
 //! Command execution.
 
 use super::basic::{CommandView, Condition};
-use super::codec::AnyCommandView;
+use super::codec::{AnyCommandView, is_correction};
 use super::decimal::{DECIMAL_BYTES_MAX, Decimal, Digits, decimal, integer};
 use super::encoding::Pairs;
 use super::entry::transact;
 use super::expiry::{ExpireIf, Expiry, NEVER};
 use super::operations;
+use super::record::KEY_BYTES_MAX;
 use super::reply::{Failure, Reply};
 use super::table::{Change, LiveValue, Table};
 
-/// The maximum size of a key plus value that a command may build from a shorter one. It is close to what a
-/// client can send, so a short command costs no more than a long one. It is a constant because a setting
-/// could make replicas diverge.
-pub const KEY_BYTES_MAX: usize = 8 << 20;
-
 impl Table {
+    /// Advances the clock to the timestamp of an entry, or corrects it if that is the entry's purpose.
+    #[inline]
+    pub(super) fn apply_timestamp(&mut self, time: u64, payload: &[u8]) {
+        let clock = self.group_clock();
+        self.set_clock(if is_correction(payload) { clock.corrected(time) } else { clock.advanced(time) });
+    }
+
     /// Executes any command except FLUSHALL and appends the reply.
     pub(super) fn execute(&mut self, command: AnyCommandView<'_>, reply: &mut Vec<u8>) {
         let answer = match command {

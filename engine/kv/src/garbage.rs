@@ -3,8 +3,7 @@
 use std::rc::Rc;
 
 use super::saved::SavedRecords;
-use super::table::{Chunk, Expiries, Table};
-use super::view::Overlay;
+use super::table::{Chunk, Expiries, Overlay, Table};
 
 /// Roughly how many records one call frees.
 const RECORDS_PER_SWEEP: usize = 256;

@@ -2,9 +2,9 @@
 
 use super::basic::CommandView;
 use super::codec::{AnyCommandView, may_build};
-use super::entry::Step;
-use super::execute::KEY_BYTES_MAX;
+use super::keyspace::Step;
 use super::operations::Operation;
+use super::record::KEY_BYTES_MAX;
 
 /// How much data an encoded command may add beyond its own size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

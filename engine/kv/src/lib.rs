@@ -6,7 +6,7 @@
 //! - [`KvMachine`] is the [`StateMachine`](logdrive_api::StateMachine) that holds the keys of all groups on one
 //!   core. [`KvView`] is a frozen group, and [`KvLoading`] is one being loaded from a snapshot.
 //! - [`slots`] has the hash slots by which groups split.
-//! - [`stored`] runs the same commands on keys in a store on disk.
+//! - `logdrive-store` runs the same commands on disk, through the internal module `stored`.
 //! - [`DigestMachine`] keeps only a count and a digest, for benchmarks and simulations.
 //!
 //! # Time
@@ -34,12 +34,15 @@ mod garbage;
 mod glob;
 mod growth;
 mod keys;
+mod keyspace;
 mod load;
 mod machine;
+mod moved;
 mod object;
 mod operations;
 mod order;
 mod pack;
+mod prefetch;
 mod query;
 mod read_context;
 mod record;
@@ -47,26 +50,38 @@ mod reply;
 mod reply_limit;
 mod saved;
 pub mod slots;
+#[doc(hidden)]
 pub mod stored;
 mod table;
 mod undo;
 mod view;
 
-pub use basic::{Command, CommandView, Condition, Query, QueryView};
-pub use codec::{AnyCommand, AnyCommandView, limit_entry};
+pub use basic::{Command, Condition, Query};
+#[doc(hidden)]
+pub use basic::{CommandView, QueryView};
+#[doc(hidden)]
+pub use codec::AnyCommandView;
+pub use codec::{AnyCommand, limit_entry};
 pub use cost::ENTRY_MEMORY_BYTES_MAX;
 pub use digest::DigestMachine;
+#[doc(hidden)]
 pub use draft::Draft;
-pub use encoding::{Malformed, Pairs, Strings};
-pub use execute::KEY_BYTES_MAX;
+pub use encoding::Malformed;
+#[doc(hidden)]
+pub use encoding::{Pairs, Strings};
 pub use expiry::{ExpireIf, Expiry};
 pub use glob::PATTERN_BYTES_MAX;
+#[doc(hidden)]
 pub use growth::Growth;
 pub use load::KvLoading;
 pub use machine::KvMachine;
 pub use operations::{OBJECT_BYTES_MAX, Operation};
-pub use query::{AnyQuery, AnyQueryView};
+pub use query::AnyQuery;
+#[doc(hidden)]
+pub use query::AnyQueryView;
+pub use record::KEY_BYTES_MAX;
 pub use reply::{Failure, Reply, Scanned, Values};
+#[doc(hidden)]
 pub use reply_limit::{Oversized, with_reply_limit};
 pub use view::KvView;
 

@@ -2,16 +2,17 @@
 
 use logdrive_api::{BadSnapshot, GroupClock};
 
+use super::digest::clock_digest;
 use super::expiry::NEVER;
 use super::object::{Kind, Object, Value};
 use super::order::{hash_of, order};
 use super::pack::{Unpacked, unpack};
-use super::record::ObjectDigest;
+use super::record::{ObjectDigest, RECORD_HEADER_BYTES};
 use super::slots::Ownership;
 use super::table::Table;
 use super::view::{
-    CLOCK_BYTES, END_OF_RECORDS, HAS_EXPIRY, HEADER_BYTES, IS_OBJECT, MAGIC, RECORD_HEADER_BYTES,
-    TRAILER_BYTES, VERSION, VERSION_CORRECTED, VERSION_SPLIT, VERSION_UNTIMED, clock_digest,
+    CLOCK_BYTES, END_OF_RECORDS, HAS_EXPIRY, HEADER_BYTES, IS_OBJECT, MAGIC, TRAILER_BYTES, VERSION,
+    VERSION_CORRECTED, VERSION_SPLIT, VERSION_UNTIMED,
 };
 
 /// The maximum size of a key plus value, equal to the log's payload limit.

@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use logdrive_shard::{GroupId, LogIndex};
 use logdrive_api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
+use logdrive_shard::{GroupId, LogIndex};
 
 use super::answer::answer;
 use super::codec::{AnyCommandView, CORRECTION_ENTRY, TIME_ENTRY, allowance, is_costly, time_at};
@@ -13,10 +13,11 @@ use super::entry;
 use super::expiry_schedule::ExpirySchedule;
 use super::garbage::Garbage;
 use super::load::KvLoading;
+use super::prefetch::{PREFETCH_BATCH, Prefetcher};
 use super::read_context::ReadContext;
 use super::reply::{Failure, Reply};
 use super::slots::{Ownership, Split};
-use super::table::{PREFETCH_BATCH, Prefetcher, Table};
+use super::table::Table;
 use super::view::KvView;
 
 /// A key-value [`StateMachine`]. See [`Command`](super::Command) and [`Query`](super::Query) for its

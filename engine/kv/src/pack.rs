@@ -14,6 +14,7 @@
 //! The parts of a collection on disk are [`pages`], which are read as commands reach them.
 
 mod pages;
+mod part;
 mod parts;
 mod source;
 
@@ -22,7 +23,8 @@ use std::ops::Range;
 use std::rc::Rc;
 
 pub(super) use self::pages::{Root, page_key};
-use self::parts::{Part, Parts};
+use self::part::Part;
+use self::parts::Parts;
 pub(super) use self::source::{Damaged, reading_from, unless_read_fails};
 
 /// A part that grows beyond this is split, unless it is a single item.

@@ -2,14 +2,22 @@
 
 use std::rc::Rc;
 
+use logdrive_api::prefetch::prefetch_bytes;
 use logdrive_wal::crc32c_append;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
-use logdrive_api::prefetch::prefetch_bytes;
 
 use super::digest::mix;
 use super::expiry::NEVER;
 use super::object::Object;
 use super::reply::Failure;
+
+/// The two lengths that precede a record in a snapshot.
+pub(super) const RECORD_HEADER_BYTES: usize = 8;
+
+/// The maximum size of a key plus value that a command may build from a shorter one. It is close to what a
+/// client can send, so a short command costs no more than a long one. It is a constant because a setting
+/// could make replicas diverge.
+pub const KEY_BYTES_MAX: usize = 8 << 20;
 
 /// How much of a record to prefetch. The hardware prefetcher handles the rest.
 const PREFETCH_BYTES: usize = 256;

@@ -4,7 +4,7 @@
 //! each snapshot. Another release may therefore decode them, so existing tags and failure codes must not change.
 
 use super::encoding::Malformed;
-use super::reply_limit::{limit, note_oversized};
+use super::reply_limit::{limit, note_oversized, note_workspace};
 
 const OK: u8 = 0;
 const NIL: u8 = 1;
@@ -341,6 +341,16 @@ impl<'a> Iterator for Values<'a> {
         self.left -= 1;
         Some((len != ABSENT).then_some(value))
     }
+}
+
+/// Checks the memory that a read needs on the way to its reply, which counts like the reply. It may need `bytes_max` in the end.
+#[inline]
+pub(super) fn check_workspace(bytes: usize, bytes_max: usize) -> Result<(), Failure> {
+    if bytes <= limit() {
+        return Ok(());
+    }
+    note_workspace(bytes, bytes_max);
+    Err(Failure::ReplyTooLarge)
 }
 
 #[cfg(test)]

@@ -2,8 +2,6 @@
 
 use std::cell::Cell;
 
-use super::reply::Failure;
-
 /// How many values beyond the limit are measured. Measuring a whole collection would take almost as long as copying it.
 const MEASURED_MAX: usize = 4_096;
 
@@ -36,7 +34,7 @@ impl Drop for Outer {
 }
 
 /// Runs queries, or commands on a [`Draft`](super::Draft), without copying more than `bytes_max` into one reply. A larger reply
-/// becomes [`Failure::ReplyTooLarge`](super::Failure::ReplyTooLarge), and its size is returned. Never apply entries in `run`.
+/// becomes [`ReplyTooLarge`](super::Failure::ReplyTooLarge), and its size is returned. Never apply entries in `run`.
 #[inline]
 pub fn with_reply_limit<R>(bytes_max: usize, run: impl FnOnce() -> R) -> (R, Option<Oversized>) {
     let _outer = Outer(LIMIT.replace(bytes_max), OVERSIZED.take());
@@ -61,21 +59,17 @@ pub(super) fn note_oversized(bytes: usize, mut rest: impl Iterator<Item = usize>
     OVERSIZED.set((bytes_min <= bytes_max).then_some(Oversized { bytes_min, bytes_likely }));
 }
 
-/// Checks the memory that a read needs on the way to its reply, which counts like the reply. It may need `bytes_max` in the end.
-#[inline]
-pub(super) fn check_workspace(bytes: usize, bytes_max: usize) -> Result<(), Failure> {
-    if bytes <= limit() {
-        return Ok(());
-    }
+/// Records that a read needed `bytes` on the way to its reply. It may need `bytes_max` in the end.
+#[cold]
+pub(super) fn note_workspace(bytes: usize, bytes_max: usize) {
     let bytes_likely = bytes.saturating_mul(UNMEASURED_FACTOR).min(bytes_max).max(bytes);
     OVERSIZED.set(Some(Oversized { bytes_min: bytes, bytes_likely }));
-    Err(Failure::ReplyTooLarge)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::reply::{Reply, put_values};
+    use crate::reply::{Failure, Reply, put_values};
 
     #[test]
     fn oversized_reply_is_measured_and_not_built() {

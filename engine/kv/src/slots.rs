@@ -9,12 +9,7 @@ use std::ops::Range;
 
 use logdrive_shard::GroupId;
 
-use super::basic::{CommandView, QueryView};
-use super::codec::AnyCommandView;
 use super::digest::mix;
-use super::encoding::Strings;
-use super::operations::Operation;
-use super::query::AnyQueryView;
 
 /// The number of hash slots.
 pub const SLOTS: u16 = 16_384;
@@ -113,23 +108,6 @@ impl Ownership {
         self.next().filter(|_| slot_of(key) >= self.end)
     }
 
-    /// [`Ownership::key_moved`] for an encoded command. Its first key decides, so all its keys must share a slot.
-    pub fn entry_moved(self, payload: &[u8]) -> Option<GroupId> {
-        self.next()?;
-        self.key_moved(match AnyCommandView::decode(payload).ok()? {
-            AnyCommandView::Transaction { mut watched, mut steps } => steps
-                .find_map(|step| AnyCommandView::decode(step).map_or_else(|_| query_key(step), command_key))
-                .or_else(|| Some(watched.next()?.0))?,
-            command => command_key(command)?,
-        })
-    }
-
-    /// The same for an encoded query.
-    pub fn query_moved(self, request: &[u8]) -> Option<GroupId> {
-        self.next()?;
-        self.key_moved(query_key(request)?)
-    }
-
     /// The first slot (u16), the end (u16) and the next group (u32), little-endian.
     pub fn encode(self) -> [u8; 8] {
         (u64::from(self.first) | u64::from(self.end) << 16 | u64::from(self.next) << 32).to_le_bytes()
@@ -146,50 +124,6 @@ impl Ownership {
     pub fn digest(self) -> u64 {
         mix(u64::from_le_bytes(self.encode()))
     }
-}
-
-fn command_key(command: AnyCommandView<'_>) -> Option<&[u8]> {
-    match command {
-        AnyCommandView::Basic(CommandView::Set { key, .. } | CommandView::Increment { key, .. })
-        | AnyCommandView::SetFor { key, .. }
-        | AnyCommandView::Expire { key, .. }
-        | AnyCommandView::GetExpire { key, .. }
-        | AnyCommandView::GetDelete { key }
-        | AnyCommandView::Append { key, .. }
-        | AnyCommandView::SetRange { key, .. }
-        | AnyCommandView::IncrementDecimal { key, .. } => Some(key),
-        AnyCommandView::Basic(CommandView::Delete { mut keys }) => keys.next(),
-        AnyCommandView::Basic(CommandView::SetMany { mut pairs })
-        | AnyCommandView::SetManyIfAbsent { mut pairs } => Some(pairs.next()?.0),
-        AnyCommandView::Call { operation, arguments } => call_key(operation, arguments),
-        AnyCommandView::Clear | AnyCommandView::Time | AnyCommandView::Transaction { .. } => None,
-    }
-}
-
-fn query_key(request: &[u8]) -> Option<&[u8]> {
-    match AnyQueryView::decode(request).ok()? {
-        AnyQueryView::Basic(QueryView::Get { key })
-        | AnyQueryView::End { key }
-        | AnyQueryView::TimeLeft { key }
-        | AnyQueryView::Type { key }
-        | AnyQueryView::Memory { key } => Some(key),
-        AnyQueryView::Basic(QueryView::GetMany { mut keys } | QueryView::Exists { mut keys })
-        | AnyQueryView::Versions { mut keys } => keys.next(),
-        AnyQueryView::Call { operation, arguments } => call_key(operation, arguments),
-        AnyQueryView::Basic(QueryView::Count | QueryView::Digest) | AnyQueryView::Scan { .. } => None,
-    }
-}
-
-fn call_key(operation: Operation, mut arguments: Strings<'_>) -> Option<&[u8]> {
-    use Operation::{LMPop, SInterCard, ZDiff, ZInter, ZInterCard, ZMPop, ZUnion};
-    if matches!(operation, SInterCard | LMPop | ZMPop | ZUnion | ZInter | ZDiff | ZInterCard) {
-        // Any group can reject a wrong key count.
-        let count = super::decimal::integer(arguments.next()?)?;
-        if !(1..=arguments.clone().count() as i64).contains(&count) {
-            return None;
-        }
-    }
-    arguments.next()
 }
 
 /// CRC16/XMODEM: polynomial 0x1021, initial value 0, not reflected.

@@ -1,5 +1,5 @@
-use logdrive_shard::LogIndex;
 use logdrive_api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
+use logdrive_shard::LogIndex;
 
 use super::*;
 use crate::{AnyCommand, AnyQuery, Command, Condition, Expiry, KvMachine, KvView, Query, Reply};

@@ -1,11 +1,12 @@
 use std::collections::BTreeMap;
 
+use logdrive_api::{ApplyEntry, BadSnapshot, Replies, StateMachine, VIEWS_PER_GROUP_MAX};
 use logdrive_shard::{GroupId, LogIndex};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use logdrive_api::{ApplyEntry, BadSnapshot, Replies, StateMachine, VIEWS_PER_GROUP_MAX};
 
-use super::view::{HEADER_BYTES, RECORD_HEADER_BYTES, TRAILER_BYTES};
+use super::record::RECORD_HEADER_BYTES;
+use super::view::{HEADER_BYTES, TRAILER_BYTES};
 use super::*;
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;

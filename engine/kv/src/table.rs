@@ -7,12 +7,11 @@ use std::rc::Rc;
 use hashbrown::HashTable;
 use logdrive_api::{GroupClock, VIEWS_PER_GROUP_MAX};
 
-use super::codec::is_correction;
+use super::digest::clock_digest;
 use super::expiry::NEVER;
 use super::order::{address, bucket_hash, hash_of, order};
-use super::record::{Content, Record};
+use super::record::{Content, RECORD_HEADER_BYTES, Record};
 use super::slots::Ownership;
-use super::view::{Overlay, RECORD_HEADER_BYTES, clock_digest};
 
 /// The average number of keys per chunk that triggers a split. A split moves one chunk's keys, so smaller
 /// chunks give shorter but more frequent pauses. At 128, a million keys need 8,000 chunks with 256 KiB of
@@ -39,11 +38,11 @@ pub(super) const MATCH_STEPS_PER_ITEM: usize = 1 << 10;
 const EPOCHS_MAX: u32 = u32::MAX / 2;
 
 mod edit;
-mod prefetch;
+mod overlay;
 mod saving;
 mod split_off;
 
-pub(super) use prefetch::{PREFETCH_BATCH, Prefetcher};
+pub(super) use overlay::{AHEAD, Overlay};
 use saving::{is_alive, note_undo, save, seen};
 
 /// One of the small hash tables that make up a [`Table`].
@@ -157,13 +156,6 @@ impl Table {
 
     pub(super) fn set_clock(&mut self, clock: GroupClock) {
         (self.clock, self.clock_offset) = (clock.now(), clock.offset());
-    }
-
-    /// Advances the clock to the timestamp of an entry, or corrects it if that is the entry's purpose.
-    #[inline]
-    pub(super) fn apply_timestamp(&mut self, time: u64, payload: &[u8]) {
-        let clock = self.group_clock();
-        self.set_clock(if is_correction(payload) { clock.corrected(time) } else { clock.advanced(time) });
     }
 
     /// Starts applying the entry at `index`.
@@ -539,6 +531,12 @@ impl Table {
     /// How many times the group has been frozen.
     pub(super) fn epoch(&self) -> u32 {
         self.epoch
+    }
+
+    /// The chunk that holds the keys with this hash.
+    #[inline]
+    pub(super) fn chunk_with(&self, hash: u64) -> &Chunk {
+        self.chunk(place(address(hash), self.mask, self.chunks()))
     }
 
     fn chunks(&self) -> usize {

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use logdrive_api::{ApplyEntry, Replies, StateMachine};
 use logdrive_shard::{GroupId, LogIndex};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use logdrive_api::{ApplyEntry, Replies, StateMachine};
 
 use super::expiry::NEVER;
 use super::*;

@@ -55,12 +55,11 @@ use std::rc::Rc;
 
 use logdrive_api::GroupClock;
 
-use super::digest::mix;
+use super::digest::clock_digest;
 use super::expiry::NEVER;
-use super::record::{Content, ObjectDigest, Record};
-use super::saved::SavedRecords;
+use super::record::{Content, ObjectDigest, RECORD_HEADER_BYTES, Record};
 use super::slots::Ownership;
-use super::table::{Chunk, Table};
+use super::table::{AHEAD, Overlay, Table};
 use super::undo::Undo;
 
 pub(super) const MAGIC: [u8; 4] = *b"LDKV";
@@ -77,7 +76,6 @@ pub(super) const HAS_EXPIRY: u32 = 1 << 31;
 pub(super) const IS_OBJECT: u32 = 1 << 30;
 /// The marker after the last record, in version 2 and later.
 pub(super) const END_OF_RECORDS: [u8; RECORD_HEADER_BYTES] = [0xff; RECORD_HEADER_BYTES];
-pub(super) const RECORD_HEADER_BYTES: usize = 8;
 pub(super) const TRAILER_BYTES: usize = 8;
 
 /// A larger collection is written in pieces, so that other work can run in between.
@@ -86,123 +84,8 @@ const WHOLE_BYTES_MAX: usize = 64 << 10;
 /// One past the highest order.
 const END: u64 = 1 << 32;
 
-/// The maximum number of passes over one chunk.
-const PARTS_PER_CHUNK_MAX: u64 = 16;
-
-/// How many records ahead to prefetch while writing.
-const AHEAD: usize = 6;
-
-/// How many records to prefetch before sorting.
-const PREFETCHED_MAX: usize = 16;
-
 /// The charge to a part's budget for examining a record without writing it.
 const VISIT_COST_BYTES: usize = 16;
-
-/// State shared by a table and one view: the view's progress, and the old records that it still needs.
-///
-/// A view sees the table's records from before its epoch, plus the records saved here, which have since been
-/// changed or removed. Saved records are dropped as they are written. A view therefore retains at most the
-/// table's size at the freeze, and only if every key changes before any is written.
-pub(super) struct Overlay {
-    /// Records from this epoch or later are invisible to the view.
-    epoch: u32,
-    /// The number of keys at the freeze.
-    keys: u64,
-    /// The clock at the freeze. Keys expired by then are invisible. Version 1 does not store it.
-    clock: GroupClock,
-    version: u32,
-    ownership: Option<Ownership>,
-    /// All keys of a lower order are written.
-    next: u64,
-    saved: SavedRecords,
-    /// Small changes to long strings, which were made in place.
-    pub(super) undo: Undo,
-    /// The frozen table, if the group has since replaced it.
-    detached: Option<Rc<Table>>,
-}
-
-impl Overlay {
-    /// Creates the overlay for a table that has just started a new epoch.
-    pub(super) fn new(table: &Table) -> Overlay {
-        let keys = table.len() as u64;
-        Overlay {
-            epoch: table.epoch(),
-            keys,
-            clock: table.group_clock(),
-            version: match (table.is_typed(), table.is_timed()) {
-                (true, _) => VERSION,
-                (false, true) => VERSION_TIMED,
-                (false, false) => VERSION_UNTIMED,
-            },
-            ownership: table.ownership,
-            next: 0,
-            saved: SavedRecords::new(keys),
-            undo: Undo::default(),
-            detached: None,
-        }
-    }
-
-    fn is_timed(&self) -> bool {
-        self.version > VERSION_UNTIMED
-    }
-
-    /// Whether it sees the record, written or not.
-    fn sees(&self, record: &Record) -> bool {
-        record.epoch() < self.epoch && record.is_live(self.clock.now())
-    }
-
-    /// Whether it sees the record and has not written it yet.
-    pub(super) fn awaits(&self, record: &Record) -> bool {
-        u64::from(record.order()) >= self.next && self.sees(record)
-    }
-
-    pub(super) fn save(&mut self, record: Record) {
-        self.saved.push(record);
-    }
-
-    pub(super) fn saved_bytes(&self) -> u64 {
-        self.saved.bytes() + self.undo.bytes()
-    }
-
-    pub(super) fn detach(&mut self, table: Rc<Table>) {
-        self.detached = Some(table);
-    }
-
-    /// A chunk's visible, unwritten records below `end`, sorted.
-    fn unwritten<'a>(&'a self, chunk: &'a Chunk, end: u64) -> Vec<&'a Record> {
-        let is_next =
-            |record: &&Record| (self.next..end).contains(&u64::from(record.order())) && self.sees(record);
-        let mut records: Vec<&Record> = Vec::with_capacity(2 * PREFETCHED_MAX);
-        records.extend(chunk.iter().filter(is_next));
-        records.extend(self.saved.range(self.next, end));
-        // The records are scattered in memory, so prefetch the first ones during the sort.
-        records.iter().take(PREFETCHED_MAX).for_each(|record| record.prefetch());
-        records.sort_unstable_by(|a, b| a.order().cmp(&b.order()).then_with(|| a.key().cmp(b.key())));
-        records.iter().take(AHEAD + 1).for_each(|record| record.prefetch());
-        records
-    }
-
-    /// The order at which to stop to get about `bytes` from a chunk of `chunk_bytes` that spans `range`. This
-    /// avoids sorting records that will not be written yet.
-    fn end_for(&self, bytes: usize, chunk_bytes: u64, range: u64) -> u64 {
-        // Take at least a few records, however large they are.
-        let bytes = u128::from((bytes as u64).max(chunk_bytes / PARTS_PER_CHUNK_MAX).max(1));
-        let part = u128::from(range) * bytes / u128::from(chunk_bytes.max(1));
-        self.next + part.clamp(1, u128::from(range)) as u64
-    }
-
-    /// Records that all keys below `next` are written.
-    fn advance(&mut self, next: u64) {
-        self.next = next;
-        self.saved.drop_below(next);
-        self.undo.drop_below(next);
-    }
-
-    /// Takes the overlay apart for incremental freeing.
-    pub(super) fn into_parts(self) -> (SavedRecords, Option<Rc<Table>>) {
-        (self.saved, self.detached)
-    }
-}
 
 /// A point-in-time view of one group of a [`KvMachine`](super::KvMachine).
 ///
@@ -245,10 +128,15 @@ impl KvView {
                 out.extend_from_slice(&VERSION_SPLIT.to_le_bytes());
                 out.extend_from_slice(&ownership.encode());
             }
+            let version = match (overlay.is_typed, overlay.is_timed) {
+                (true, _) => VERSION,
+                (false, true) => VERSION_TIMED,
+                (false, false) => VERSION_UNTIMED,
+            };
             out.extend_from_slice(&MAGIC);
-            out.extend_from_slice(&overlay.version.to_le_bytes());
+            out.extend_from_slice(&version.to_le_bytes());
             out.extend_from_slice(&overlay.keys.to_le_bytes());
-            if overlay.is_timed() {
+            if overlay.is_timed {
                 out.extend_from_slice(&overlay.clock.now().to_le_bytes());
                 self.digest = clock_digest(overlay.clock);
             }
@@ -275,10 +163,10 @@ impl KvView {
         if overlay.next < END {
             return false;
         }
-        if overlay.is_timed() {
+        if overlay.is_timed {
             out.extend_from_slice(&END_OF_RECORDS);
         }
-        let is_complete = self.keys == overlay.keys || (overlay.is_timed() && self.keys < overlay.keys);
+        let is_complete = self.keys == overlay.keys || (overlay.is_timed && self.keys < overlay.keys);
         assert!(is_complete, "a view writes what was there when it was frozen");
         let digest = self.digest.wrapping_add(overlay.ownership.map_or(0, Ownership::digest));
         out.extend_from_slice(&digest.to_le_bytes());
@@ -384,10 +272,4 @@ pub(super) fn put_clock_offset(clock: GroupClock, out: &mut Vec<u8>) {
     if clock.offset() > 0 {
         out.extend([&MAGIC[..], &VERSION_CORRECTED.to_le_bytes(), &clock.offset().to_le_bytes()].concat());
     }
-}
-
-/// The clock's contribution to the digest.
-pub(super) fn clock_digest(clock: GroupClock) -> u64 {
-    let digest = |number| if number == 0 { 0 } else { mix(number) };
-    digest(clock.now()).wrapping_add(digest(clock.offset()).rotate_left(1))
 }

@@ -83,4 +83,3 @@ impl Completions {
         clear_replies(&mut self.bytes);
     }
 }
-

@@ -16,8 +16,9 @@ pub(crate) use error::{FROM_CRASHES, FROM_STORE};
 pub use groups::{GroupCounters, GroupEvent, GroupOperation, SYSTEM_GROUPS, StateRoom, is_system_group};
 #[doc(inline)]
 pub use logdrive_api::{
-    ApplyEntry, BadSnapshot, BytesLoading, BytesView, CheckpointLoader, DiskFault, DiskMachine, DiskResult, DiskSettings, GroupClock, GroupState,
-    PerGroup, RecordWrite, Replies, Shortage, SnapshotStream, StateMachine, VIEWS_PER_GROUP_MAX, exactly, stream_checkpoint,
+    ApplyEntry, BadSnapshot, BytesLoading, BytesView, CheckpointLoader, DiskFault, DiskMachine, DiskResult,
+    DiskSettings, GroupClock, GroupState, PerGroup, RecordWrite, Replies, Shortage, SnapshotStream,
+    StateMachine, VIEWS_PER_GROUP_MAX, exactly, stream_checkpoint,
 };
 pub(crate) use logdrive_api::{COSTLY_PER_CALL_MAX, clear_replies};
 pub use session::{Session, SessionCall};

@@ -60,4 +60,3 @@ pub enum CorrectTimeError {
     #[error("a core of the node does not answer: repeat the correction when it runs")]
     Stopped,
 }
-

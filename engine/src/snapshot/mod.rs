@@ -84,7 +84,7 @@ pub use self::format::{HEADER_BYTES, SnapshotHeader};
 pub use self::names::SnapshotId;
 pub use self::store::SnapshotStore;
 pub use self::time_share::Share;
-pub use self::types::{ Opened, Progress, ReadId, ReadPart, Received, SnapshotMeta,
-    StoreEvent, StoreStats, WriteId,
+pub use self::types::{
+    Opened, Progress, ReadId, ReadPart, Received, SnapshotMeta, StoreEvent, StoreStats, WriteId,
 };
 pub use crate::api::snapshot_files::{Compression, SnapshotFileSettings};

@@ -5,7 +5,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `machine` | the engine's contract, in terms of [`logdrive::kv::stored`] |
+//! | `machine` | the engine's contract, in terms of `logdrive::kv::stored` |
 //! | `cache` | one memory limit for the decoded collections of all groups |
 //! | `buffer`, `batch` | merge many small commits into one batch, which a thread writes |
 //! | `tree` | everything that knows fjall: the journal, compaction, reclaiming space and finding damage |

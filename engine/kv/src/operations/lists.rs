@@ -3,8 +3,7 @@
 use crate::object::{Kind, Value, elements};
 use crate::pack::Pack;
 use crate::read_context::ReadContext;
-use crate::reply::{Failure, Reply, put_values};
-use crate::reply_limit::check_workspace;
+use crate::reply::{Failure, Reply, check_workspace, put_values};
 use crate::table::Table;
 
 use super::options::{check_room, is, number, positions as range_of};

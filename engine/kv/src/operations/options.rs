@@ -8,8 +8,7 @@ use crate::decimal::integer;
 use crate::glob::{PATTERN_BYTES_MAX, matches};
 use crate::object::Value;
 use crate::read_context::draw;
-use crate::reply::Failure;
-use crate::reply_limit::check_workspace;
+use crate::reply::{Failure, check_workspace};
 
 use super::limits::OBJECT_BYTES_MAX;
 

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::object::{Kind, NamedItems, Value};
 use crate::read_context::{ReadContext, draw};
-use crate::reply::Failure;
-use crate::reply_limit::check_workspace;
+use crate::reply::{Failure, check_workspace};
 use crate::table::Table;
 
 use super::limits::{KEYS_BYTES_MAX, LOOKUPS_MAX, OBJECT_BYTES_MAX};

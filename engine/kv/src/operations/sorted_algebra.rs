@@ -2,8 +2,7 @@
 
 use crate::object::{NamedItems, Sorted, Value};
 use crate::read_context::ReadContext;
-use crate::reply::Failure;
-use crate::reply_limit::check_workspace;
+use crate::reply::{Failure, check_workspace};
 use crate::table::Table;
 
 use super::limits::{KEYS_BYTES_MAX, LOOKUPS_MAX, OBJECT_BYTES_MAX};

@@ -1,9 +1,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
+use logdrive_api::{ApplyEntry, Replies, StateMachine};
 use logdrive_shard::{GroupId, LogIndex};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use logdrive_api::{ApplyEntry, Replies, StateMachine};
 
 use super::*;
 use crate::{AnyCommand, AnyQuery, KvMachine, KvView};

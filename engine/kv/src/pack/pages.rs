@@ -9,8 +9,7 @@ use std::rc::Rc;
 
 use logdrive_api::RecordWrite;
 
-use super::Pack;
-use super::parts::{Part, Parts};
+use super::part::Part;
 use super::source::read_page;
 
 /// A branch with more links is split.
@@ -74,57 +73,37 @@ impl Root {
         let links = decode_links(&self.links, 0).filter(|_| self.height == 0)?;
         Some(links.iter().map(|link| link.id).collect())
     }
-
-    /// The pack, with none of its pages read yet. `None` if the root is invalid.
-    pub(crate) fn open(&self, prefix: Vec<u8>, name_bytes_min: usize) -> Option<Pack> {
-        let root = decode_links(&self.links, self.height)?;
-        let (len, location) = (items_of(&root), Location { prefix, name_bytes_min });
-        let pages = Pages { location, root, ids: self.ids.clone(), removed: Vec::new() };
-        Some(Pack { parts: Parts::Paged(Box::new(pages)), len, bytes: self.bytes as usize })
-    }
-}
-
-impl Pack {
-    /// Whether it was opened from a [`Root`].
-    pub(crate) fn is_paged(&self) -> bool {
-        matches!(self.parts, Parts::Paged(_))
-    }
-
-    /// A copy that needs no store.
-    pub(crate) fn loaded(&self) -> Pack {
-        Pack { parts: Parts::Flat(self.parts.iter().cloned().collect()), ..*self }
-    }
-
-    /// Passes `stage` the rows that have changed since the pack was opened. Any other pack becomes a new tree whose ids begin at
-    /// `first_id`.
-    pub(crate) fn store(
-        &self,
-        prefix: &[u8],
-        first_id: u64,
-        stage: &mut dyn FnMut(RecordWrite),
-    ) -> Root {
-        let mut built;
-        let (root, mut ids) = match &self.parts {
-            Parts::Paged(pages) => {
-                let stored = pages.removed.iter().filter(|id| **id != 0);
-                stored.for_each(|id| stage((page_key(prefix, *id), None)));
-                (&pages.root, pages.ids.clone())
-            }
-            Parts::Flat(parts) => {
-                built = parts.iter().map(|part| Link::new(Page::Part(part.clone()))).collect::<Vec<_>>();
-                while built.len() > LINKS_MAX {
-                    let branch = |links: &[Link]| Link::new(Page::Branch(links.to_vec()));
-                    built = built.chunks(LINKS_BUILT).map(branch).collect();
-                }
-                (&built, first_id..first_id)
-            }
-        };
-        let links = store_links(root, prefix, &mut ids.end, stage);
-        Root { bytes: self.bytes as u64, ids, height: root.first().map_or(0, |link| link.height), links }
-    }
 }
 
 impl Pages {
+    /// The tree and the number of its items, with no page read yet. `None` if the root is invalid.
+    pub(super) fn open(root: &Root, prefix: Vec<u8>, name_bytes_min: usize) -> Option<(Pages, usize)> {
+        let links = decode_links(&root.links, root.height)?;
+        let (items, location) = (items_of(&links), Location { prefix, name_bytes_min });
+        Some((Pages { location, root: links, ids: root.ids.clone(), removed: Vec::new() }, items))
+    }
+
+    /// A new tree whose ids begin at `first_id`.
+    pub(super) fn build<'a>(parts: impl Iterator<Item = &'a Part>, first_id: u64) -> Pages {
+        let mut root: Vec<_> = parts.map(|part| Link::new(Page::Part(part.clone()))).collect();
+        while root.len() > LINKS_MAX {
+            let branch = |links: &[Link]| Link::new(Page::Branch(links.to_vec()));
+            root = root.chunks(LINKS_BUILT).map(branch).collect();
+        }
+        // All its pages are in memory, so none is ever read.
+        let location = Location { prefix: Vec::new(), name_bytes_min: 0 };
+        Pages { location, root, ids: first_id..first_id, removed: Vec::new() }
+    }
+
+    /// Passes `stage` the rows that have changed. `bytes` is the packed size of the items.
+    pub(super) fn store(&self, prefix: &[u8], bytes: u64, stage: &mut dyn FnMut(RecordWrite)) -> Root {
+        let stored = self.removed.iter().filter(|id| **id != 0);
+        stored.for_each(|id| stage((page_key(prefix, *id), None)));
+        let mut ids = self.ids.clone();
+        let links = store_links(&self.root, prefix, &mut ids.end, stage);
+        Root { bytes, ids, height: self.root.first().map_or(0, |link| link.height), links }
+    }
+
     pub(super) fn len(&self) -> usize {
         parts_of(&self.root)
     }

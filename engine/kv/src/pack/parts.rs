@@ -1,36 +1,12 @@
 //! The parts of a pack, in memory or in a store.
 
 use std::collections::VecDeque;
-use std::rc::Rc;
 
-use super::pages::Pages;
-use super::{Unpacked, read, unpack};
+use logdrive_api::RecordWrite;
 
-/// Some items, back to back.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Part {
-    pub(super) items: Rc<Vec<u8>>,
-    pub(super) count: u32,
-}
-
-impl Part {
-    /// `None` unless the bytes are items whose names are long enough.
-    pub(super) fn checked(items: Vec<u8>, name_bytes_min: usize) -> Option<Part> {
-        let (mut rest, mut count) = (&items[..], 0);
-        while count == 0 || !rest.is_empty() {
-            match unpack(rest) {
-                Unpacked::Item(item, len) if item.name.len() >= name_bytes_min => rest = &rest[len..],
-                _ => return None,
-            }
-            count += 1;
-        }
-        Some(Part { items: Rc::new(items), count })
-    }
-
-    pub(super) fn first_name(&self) -> &[u8] {
-        read(&self.items).0.name
-    }
-}
+use super::Pack;
+use super::pages::{Pages, Root};
+use super::part::Part;
 
 /// A sequence of parts.
 #[derive(Clone, Debug)]
@@ -139,5 +115,36 @@ impl std::ops::Index<usize> for Parts {
     #[inline]
     fn index(&self, index: usize) -> &Part {
         self.get(index).expect("the pack has this part")
+    }
+}
+
+impl Root {
+    /// The pack, with none of its pages read yet. `None` if the root is invalid.
+    pub(crate) fn open(&self, prefix: Vec<u8>, name_bytes_min: usize) -> Option<Pack> {
+        let (pages, len) = Pages::open(self, prefix, name_bytes_min)?;
+        Some(Pack { parts: Parts::Paged(Box::new(pages)), len, bytes: self.bytes as usize })
+    }
+}
+
+impl Pack {
+    /// Whether it was opened from a [`Root`].
+    pub(crate) fn is_paged(&self) -> bool {
+        matches!(self.parts, Parts::Paged(_))
+    }
+
+    /// A copy that needs no store.
+    pub(crate) fn loaded(&self) -> Pack {
+        Pack { parts: Parts::Flat(self.parts.iter().cloned().collect()), ..*self }
+    }
+
+    /// Passes `stage` the rows that have changed since the pack was opened. Any other pack becomes a new tree whose ids begin at
+    /// `first_id`.
+    pub(crate) fn store(&self, prefix: &[u8], first_id: u64, stage: &mut dyn FnMut(RecordWrite)) -> Root {
+        match &self.parts {
+            Parts::Paged(pages) => pages.store(prefix, self.bytes as u64, stage),
+            Parts::Flat(parts) => {
+                Pages::build(parts.iter(), first_id).store(prefix, self.bytes as u64, stage)
+            }
+        }
     }
 }

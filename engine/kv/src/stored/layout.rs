@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 
-use logdrive_shard::GroupId;
 use logdrive_api::{DiskResult, GroupClock};
+use logdrive_shard::GroupId;
 
 use super::Rows;
-use crate::cost::Size;
 use crate::expiry::NEVER;
+use crate::keyspace::Size;
 use crate::object::{Kind, Object, Value};
 use crate::order::order_of;
 use crate::pack::{Damaged, Pack, Root};

@@ -20,9 +20,8 @@ mod working_set;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
+use logdrive_api::{ApplyEntry, DiskResult, LEVEL_WITH_LIMITS, RecordWrite, Replies};
 use logdrive_shard::GroupId;
-use logdrive_api::{ApplyEntry, DiskResult, RecordWrite, Replies};
-use logdrive_api::LEVEL_WITH_LIMITS;
 
 use self::layout::Summary;
 use self::staging::Chain;

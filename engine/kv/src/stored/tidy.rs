@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use logdrive_shard::GroupId;
 use logdrive_api::DiskResult;
+use logdrive_shard::GroupId;
 
 use super::layout::{Summary, suffix, take_number};
 use super::staging::Original;

@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::iter::Peekable;
 
-use logdrive_shard::GroupId;
 use logdrive_api::{BadSnapshot, DiskResult, SnapshotStream};
+use logdrive_shard::GroupId;
 
 use super::layout::{HEADS, Head, PAGES, PARTS, Summary, name_of, suffix};
 use super::staging::Original;

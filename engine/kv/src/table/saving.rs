@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::Change;
+use super::overlay::Overlay;
 use crate::record::Record;
-use crate::view::Overlay;
 
 /// Whether anything other than the table still holds the view.
 pub(super) fn is_alive(view: &Rc<RefCell<Overlay>>) -> bool {

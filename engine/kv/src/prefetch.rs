@@ -8,9 +8,9 @@ use logdrive_api::prefetch::prefetch;
 
 use crate::basic::CommandView;
 use crate::codec::AnyCommandView;
-use crate::order::{address, bucket_hash, hash_of, order};
+use crate::order::{bucket_hash, hash_of, order};
 use crate::record::Record;
-use super::{Chunk, Table, place};
+use crate::table::{Chunk, Table};
 
 /// The batch size: roughly the number of misses that a processor keeps in flight.
 pub(crate) const PREFETCH_BATCH: usize = 12;
@@ -71,8 +71,7 @@ impl Prefetcher {
 }
 
 fn chunk_of<'a>(groups: &'a [Table], entry: &ApplyEntry<'_>, hash: u64) -> &'a Chunk {
-    let table = &groups[entry.slot as usize];
-    table.chunk(place(address(hash), table.mask, table.chunks()))
+    groups[entry.slot as usize].chunk_with(hash)
 }
 
 /// The command's key, if the command is cheap enough for the lookup to dominate.
