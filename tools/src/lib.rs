@@ -1,9 +1,6 @@
-//! The components of the `logdrive` binary, as a library so that tests can run them in process.
+//! The components of the `logdrive` binary that other programs can run in process.
 
-pub mod disk_space;
-pub mod memory;
-pub mod redis;
-pub mod security;
-
+#[doc(inline)]
+pub use logdrive_redis as redis;
+pub use logdrive_redis::{disk_space, memory, security, shortage};
 pub use logdrive_sim as sim;
-pub mod shortage;

@@ -9,11 +9,11 @@ use std::thread::available_parallelism;
 use logdrive::api::CoreSettings;
 use logdrive::runtime::{NodeSettings, PeerAddress};
 use logdrive_shard::{NodeId, VOTERS_MAX};
-use logdrive_tools::redis::{FrontDoorConfig, ReplicaConfig};
+use logdrive_redis::{FrontDoorConfig, ReplicaConfig};
 use toml::Spanned;
 
 use super::file::File;
-use super::units::{Bytes, is_loopback, split_address, unreachable_host, url_reason};
+use crate::base::units::{Bytes, is_loopback, split_address, unreachable_host, url_reason};
 use super::{Invalid, NodeConfig, NodeEntries, Problem, Source};
 
 /// The Redis protocol has this many hash slots, and a group owns at least one.

@@ -1,9 +1,9 @@
 //! `[clients]`: the limits of the Redis frontend.
 
-use logdrive_tools::redis::{self, ResourceLimits};
+use logdrive_redis::{ResourceLimits};
 use serde::Deserialize;
 
-/// The fields of [`redis::Limits`] and [`ResourceLimits`] in one table. With `#[serde(flatten)]`, errors would lose their position.
+/// The fields of [`logdrive_redis::Limits`] and [`ResourceLimits`] in one table. With `#[serde(flatten)]`, errors would lose their position.
 #[derive(Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Limits {
@@ -25,7 +25,7 @@ pub(crate) struct Limits {
 
 impl Default for Limits {
     fn default() -> Limits {
-        let (limits, resources) = (redis::Limits::default(), ResourceLimits::default());
+        let (limits, resources) = (logdrive_redis::Limits::default(), ResourceLimits::default());
         Limits {
             connections_max: limits.connections_max,
             memory_bytes_max: resources.memory_bytes_max,
@@ -46,8 +46,8 @@ impl Default for Limits {
 }
 
 impl Limits {
-    pub(super) fn frontend(&self) -> redis::Limits {
-        redis::Limits {
+    pub(super) fn frontend(&self) -> logdrive_redis::Limits {
+        logdrive_redis::Limits {
             connections_max: self.connections_max,
             pipeline_requests_max: self.pipeline_requests_max,
             pipeline_bytes_max: self.pipeline_bytes_max,

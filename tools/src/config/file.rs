@@ -6,7 +6,7 @@ use logdrive::api::TimingPreset;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::units::Bytes;
+use crate::base::units::Bytes;
 
 /// The whole file.
 #[derive(Debug, Deserialize)]

@@ -27,7 +27,7 @@ use std::path::Path;
 
 use logdrive::runtime::NodeSettings;
 use logdrive_shard::NodeId;
-use logdrive_tools::redis::{FrontDoorConfig, ReplicaConfig, ResourceLimits};
+use logdrive_redis::{FrontDoorConfig, ReplicaConfig, ResourceLimits};
 
 pub(crate) use check::GROUPS_MAX;
 pub(crate) use monitoring::Monitoring;

@@ -8,7 +8,7 @@ use std::ops::Range;
 use serde::de::DeserializeOwned;
 use toml::de::{DeTable, DeValue, Deserializer};
 
-use super::units::{Bytes, duration_in};
+use crate::base::units::{Bytes, duration_in};
 use super::{Problem, Source, text};
 
 /// Reads a file into its tables.

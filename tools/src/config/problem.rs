@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use miette::{Diagnostic, LabeledSpan, NamedSource, Severity, SourceCode};
 
-use crate::output::printable;
+use crate::base::output::printable;
 
 /// The text of a configuration file, shared by all problems found in it.
 #[derive(Clone, Debug)]

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use logdrive::runtime::TlsMode;
-use logdrive_tools::security::Policy;
+use logdrive_redis::security::Policy;
 use serde::Deserialize;
 use toml::Spanned;
 

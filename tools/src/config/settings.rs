@@ -7,7 +7,7 @@ use logdrive::api::CoreSettings;
 
 use super::check::Check;
 use super::file::{Limits, Log, Timing};
-use super::units::Bytes;
+use crate::base::units::Bytes;
 
 /// A frame holds at most 16 MiB, and the payload must leave room for the rest of the frame.
 const PAYLOAD_BYTES_MAX: u64 = 8 << 20;

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use super::check::Check;
-use super::units::Bytes;
+use crate::base::units::Bytes;
 
 const MIB: u64 = 1 << 20;
 /// A larger value is assumed to be a typo.

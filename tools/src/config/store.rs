@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
 use super::check::Check;
-use super::units::Bytes;
+use crate::base::units::Bytes;
 
 /// A larger value is assumed to be a typo.
 const BYTES_MAX: u64 = 1 << 44;

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::timing::{self, Fit};
-use super::{Cluster, Severity, count, diagnose, named, network, resources, settings, shortened, time};
-use crate::config::Bytes;
-use crate::monitor::report::Report;
+use super::{Cluster, Severity, diagnose, named, network, resources, settings, shortened, time};
+use crate::base::output::count;
+use crate::base::units::Bytes;
+use crate::diagnosis::report::Report;
 use Outcome::{Fail, Pass, Warn};
 
 /// Worst first.
@@ -207,7 +208,7 @@ fn clocks(cluster: &Cluster) -> Point {
     lines.extend(findings.flat_map(|finding| finding.evidence).map(|evidence| (Fail, evidence)));
     let correction = cluster.command("cluster correct-time");
     let remedy =
-        format!("{} If the cluster's time still differs, run {correction}.", crate::time::CLOCK_REMEDY);
+        format!("{} If the cluster's time still differs, run {correction}.", crate::diagnosis::clocks::CLOCK_REMEDY);
     Point::new("clocks", "Clocks", lines, &remedy)
 }
 

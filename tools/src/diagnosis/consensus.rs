@@ -1,8 +1,9 @@
 //! Rules about leaders, elections and the progress of groups.
 
 use super::Severity::{Critical, Note, Warning};
-use super::{Cluster, Finding, Rule, count, named, timing};
-use crate::monitor::report::{RefusedVotes, Report};
+use super::{Cluster, Finding, Rule, named, timing};
+use crate::base::output::count;
+use crate::diagnosis::report::{RefusedVotes, Report};
 
 pub(super) const RULES: &[Rule] = &[no_leader, stopped, elections, lag, drained];
 

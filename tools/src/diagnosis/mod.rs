@@ -17,7 +17,7 @@ use std::fmt::Display;
 
 use serde::Serialize;
 
-use crate::monitor::report::{Peer, Report};
+use crate::diagnosis::report::{Peer, Report};
 pub(crate) use timing::{Timing, timing_warnings};
 
 /// Lines of evidence in one finding; the rest are counted.
@@ -113,7 +113,7 @@ impl Cluster {
     pub(crate) fn command(&self, words: impl Display) -> String {
         let address =
             self.nodes.iter().find(|node| node.report().is_some()).map_or("HOST:PORT", |node| &node.address);
-        format!("`logdrive {words} --addr {address}{}`", crate::client::login::given_options())
+        format!("`logdrive {words} --addr {address}{}`", crate::admin::client::login::given_options())
     }
 
     fn report_of(&self, node: u32) -> Option<&Report> {

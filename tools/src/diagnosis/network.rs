@@ -4,9 +4,12 @@ use logdrive::api::CLOCK_TOLERANCE_MS;
 
 use super::Severity::{Critical, Note, Warning};
 use super::timing::{Fit, judge};
-use super::{Answer, Cluster, Finding, Node, Rule, count, named, time};
-use crate::monitor::report::{Peer, Report};
-use crate::time::{CLOCK_REMEDY, group_problem, system_clock_problem};
+use super::{Answer, Cluster, Finding, Node, Rule, named, time};
+use crate::base::output::count;
+use crate::diagnosis::report::{Peer, Report};
+use crate::diagnosis::clocks::CLOCK_REMEDY;
+use crate::diagnosis::clocks::group_problem;
+use crate::diagnosis::clocks::system_clock_problem;
 
 pub(super) const RULES: &[Rule] =
     &[down, refused, disconnected, no_contact, unreachable, lossy, clocks, clock_step, groups_ahead, unasked];

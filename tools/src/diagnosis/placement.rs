@@ -2,7 +2,7 @@
 
 use super::Severity::Warning;
 use super::{Cluster, Finding, Rule};
-use crate::placement::nodes::{stall, under_replicated};
+use crate::admin::placement::nodes::{stall, under_replicated};
 
 pub(super) const RULES: &[Rule] = &[no_catalog, too_few_replicas, stalled_operations];
 

@@ -1,9 +1,10 @@
 //! Rules about disks, memory, open files and cores.
 
 use super::Severity::{Critical, Warning};
-use super::{Cluster, Finding, Rule, count, time};
-use crate::config::Bytes;
-use crate::monitor::report::Report;
+use super::{Cluster, Finding, Rule, time};
+use crate::base::output::count;
+use crate::base::units::Bytes;
+use crate::diagnosis::report::Report;
 
 pub(super) const RULES: &[Rule] =
     &[silent_cores, full, stalled, damaged, store_damaged, filling, slow, snapshots, memory, open_files];

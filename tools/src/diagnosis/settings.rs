@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Severity::{Critical, Note, Warning};
-use super::{Cluster, Finding, Rule, count, named, network};
-use crate::monitor::report::Report;
+use super::{Cluster, Finding, Rule, named, network};
+use crate::base::output::count;
+use crate::diagnosis::report::Report;
 
 pub(super) const RULES: &[Rule] =
     &[configuration, accounts, certificates, reload, exposed, addresses, ports, upgrade];

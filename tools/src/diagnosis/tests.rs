@@ -4,7 +4,7 @@ use logdrive::api::TimingPreset;
 
 use super::checklist::{Outcome, points};
 use super::*;
-use crate::monitor::report::{Elections, Groups, Host, RefusedVotes, Storage, VoterSet};
+use crate::diagnosis::report::{Elections, Groups, Host, RefusedVotes, Storage, VoterSet};
 
 type Fault = fn(&mut Report);
 

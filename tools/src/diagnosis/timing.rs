@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Severity::{Critical, Warning};
 use super::{Cluster, Finding, Rule, time};
-use crate::monitor::report::{Peer, Report};
+use crate::diagnosis::report::{Peer, Report};
 
 pub(super) const RULES: &[Rule] = &[impossible, tight, heartbeat];
 

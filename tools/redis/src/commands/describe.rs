@@ -1,0 +1,100 @@
+//! The replies to COMMAND and its subcommands.
+
+use crate::table::{ALL, Command, find};
+use crate::resp::reply::Writer;
+
+/// `COMMAND` and `COMMAND INFO`: one element per command; null for an unknown one.
+pub(crate) fn write_infos<'n>(
+    writer: &mut Writer<'_>,
+    names: Option<impl ExactSizeIterator<Item = &'n [u8]>>,
+) {
+    let Some(names) = names else {
+        writer.array(ALL.len());
+        ALL.iter().for_each(|command| write_info(writer, command));
+        return;
+    };
+    writer.array(names.len());
+    for name in names {
+        match find(name) {
+            Some(command) => write_info(writer, command),
+            None => writer.null(),
+        }
+    }
+}
+
+/// `COMMAND DOCS`: a map of the commands asked for, all if none is named; unknown ones are left out.
+pub(crate) fn write_docs<'n>(writer: &mut Writer<'_>, names: impl ExactSizeIterator<Item = &'n [u8]>) {
+    let commands: Vec<&Command> =
+        if names.len() == 0 { ALL.iter().collect() } else { names.filter_map(find).collect() };
+    writer.map(commands.len());
+    for command in commands {
+        writer.bulk(command.name);
+        writer.map(3);
+        for (field, value) in
+            [("summary", command.summary), ("since", command.since), ("group", command.group)]
+        {
+            writer.bulk(field);
+            writer.bulk(value);
+        }
+    }
+}
+
+fn write_info(writer: &mut Writer<'_>, command: &Command) {
+    writer.array(10);
+    writer.bulk(command.name);
+    writer.integer(command.arity);
+    let has_counted = command.keys.is_some_and(|keys| keys.counted_at.is_some());
+    write_names(writer, &[command.flags, if has_counted { &["movablekeys"] } else { &[] }].concat());
+    let (first, last, step) = command.keys.map_or((0, 0, 0), |keys| (keys.first, keys.last, keys.step));
+    for position in [first, last, step] {
+        writer.integer(position);
+    }
+    write_names(writer, command.categories);
+    writer.set(command.tips.len());
+    command.tips.iter().for_each(|tip| writer.bulk(tip));
+    let specs = command.keys.map_or(0, |keys| usize::from(keys.first > 0) + usize::from(has_counted));
+    writer.set(specs);
+    if let Some(keys) = command.keys {
+        if keys.first > 0 {
+            // In a key spec, the last key is relative to the first.
+            let range = [("lastkey", keys.last.min(0)), ("keystep", keys.step), ("limit", 0)];
+            write_key_spec(writer, keys.access, keys.first, "range", range);
+        }
+        if let Some(at) = keys.counted_at {
+            let count = [("keynumidx", 0), ("firstkey", 1), ("keystep", 1)];
+            write_key_spec(writer, keys.access, at as i64, "keynum", count);
+        }
+    }
+    // Subcommands.
+    writer.set(0);
+}
+
+fn write_names(writer: &mut Writer<'_>, names: &[&str]) {
+    writer.set(names.len());
+    names.iter().for_each(|name| writer.simple(name));
+}
+
+/// Writes a key spec: the argument at which the keys start, and whether a range or a count delimits them.
+fn write_key_spec(writer: &mut Writer<'_>, access: &[&str], from: i64, way: &str, numbers: [(&str, i64); 3]) {
+    writer.map(3);
+    writer.bulk("flags");
+    write_names(writer, access);
+    writer.bulk("begin_search");
+    writer.map(2);
+    writer.bulk("type");
+    writer.bulk("index");
+    writer.bulk("spec");
+    writer.map(1);
+    writer.bulk("index");
+    writer.integer(from);
+    writer.bulk("find_keys");
+    writer.map(2);
+    writer.bulk("type");
+    writer.bulk(way);
+    writer.bulk("spec");
+    writer.map(3);
+    for (field, value) in numbers {
+        writer.bulk(field);
+        writer.integer(value);
+    }
+}

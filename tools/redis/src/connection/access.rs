@@ -1,0 +1,209 @@
+//! What a connection may do: whether it is admitted, and the rights that each command needs.
+//!
+//! A connection is *pending* until it completes the required TLS handshake and login. Pending connections are bounded in number,
+//! bytes and time.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use logdrive::runtime::TlsMode;
+use logdrive_shard::Moment;
+
+use crate::backend::Backend;
+use crate::commands::auth::Login;
+use crate::commands::is;
+use crate::table::{Command, Id};
+use crate::pipeline::Seq;
+use crate::connection::{Closing, Connection};
+use crate::context::CoreContext;
+use crate::resp::request::Arguments;
+use crate::security::{Attempt, DEFAULT_USER, Policy, Right, Rights, Security, User};
+
+/// Request bytes that a pending connection may send in all.
+const PENDING_BYTES_MAX: usize = 16 << 10;
+/// A request counts as at least this many bytes, which bounds the replies too.
+const REQUEST_BYTES_MIN: usize = 128;
+
+const NO_AUTH: &str = "NOAUTH Authentication required.";
+const NO_TLS: &str = "NOTLS this node requires TLS: connect with rediss:// or redis-cli --tls";
+
+/// Plain or TLS, as detected from a connection's first byte.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Transport {
+    Unknown,
+    Plain,
+    Handshaking,
+    Tls,
+}
+
+/// A connection's authentication state.
+pub(crate) struct Access {
+    pub(crate) transport: Transport,
+    /// The account whose password it gave.
+    pub(crate) user: Option<User>,
+    /// `None` while it is pending.
+    pub(crate) rights: Option<Rights>,
+    pub(crate) login: Option<Box<Login>>,
+    pending_bytes: usize,
+    is_refused: bool,
+}
+
+impl Access {
+    /// Unrestricted, until [`Connection::review_access`] applies a policy.
+    pub(crate) fn unrestricted() -> Access {
+        Access {
+            transport: Transport::Unknown,
+            user: None,
+            rights: Some(Rights::ALL),
+            login: None,
+            pending_bytes: 0,
+            is_refused: false,
+        }
+    }
+
+    pub(crate) fn has(&self, right: Right) -> bool {
+        self.rights.is_some_and(|rights| rights.has(right))
+    }
+
+    pub(crate) fn user(&self) -> &str {
+        self.user.as_ref().map_or(DEFAULT_USER, |user| &user.name)
+    }
+
+    pub(crate) fn lacks_tls(&self, policy: &Policy) -> bool {
+        match self.transport {
+            Transport::Tls => false,
+            Transport::Handshaking => true,
+            Transport::Unknown | Transport::Plain => policy.tls == TlsMode::Require,
+        }
+    }
+}
+
+/// One core's copy of the policy, and its pending connections.
+pub(crate) struct Admission {
+    pub(crate) epoch: u64,
+    pub(crate) policy: Arc<Policy>,
+    /// Each one's key and the time that it became pending, by client id and therefore oldest first.
+    pub(crate) pending: BTreeMap<u64, (u32, Moment)>,
+    /// Passwords to be checked.
+    pub(crate) logins_wanted: Vec<(u32, Seq, Attempt)>,
+}
+
+impl Admission {
+    pub(crate) fn new(security: &Security) -> Admission {
+        Admission {
+            epoch: security.epoch(),
+            policy: security.policy(),
+            pending: BTreeMap::new(),
+            logins_wanted: Vec::new(),
+        }
+    }
+}
+
+impl Connection {
+    /// Derives the connection's rights again, after its transport, its user or the policy changed.
+    pub(crate) fn review_access<B>(&mut self, context: &mut CoreContext<B>, now: Moment) {
+        let Admission { policy, pending, .. } = &mut context.admission;
+        let rights = policy.rights_of(self.access.user.as_ref()).filter(|_| !self.access.lacks_tls(policy));
+        if std::mem::replace(&mut self.access.rights, rights) != rights
+            && let Some(transaction) = &mut self.transaction
+        {
+            // Its commands were checked against the former rights.
+            transaction.fail();
+        }
+        if rights.is_some() {
+            pending.remove(&self.client);
+        } else {
+            pending.entry(self.client).or_insert((self.key, now));
+        }
+    }
+
+    /// Whether the command may run. If not, this has sent the error reply.
+    pub(crate) fn authorize<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        command: &Command,
+        arguments: Arguments<'_>,
+    ) -> bool {
+        let Some(rights) = self.access.rights else {
+            let is_login = matches!(command.id, Id::Auth | Id::Hello)
+                && !self.access.lacks_tls(&context.admission.policy);
+            let may_run = is_login || command.id == Id::Quit;
+            if !may_run {
+                self.refuse_pending(context);
+            }
+            return may_run;
+        };
+        let Some(missing) = needed_rights(command, arguments).iter().find(|right| !rights.has(**right))
+        else {
+            return true;
+        };
+        context.shared.security.counters.commands_denied.fetch_add(1, Ordering::Relaxed);
+        let (user, mut name, right) = (self.access.user(), command.name.to_owned(), missing.name());
+        if matches!(command.id, Id::Logdrive | Id::Client | Id::Acl | Id::Script | Id::Config) {
+            name.push('|');
+            name.extend(
+                arguments.get(1).escape_ascii().take(32).map(|byte| char::from(byte.to_ascii_lowercase())),
+            );
+        }
+        self.error(context, format!("NOPERM User {user} has no permissions to run the '{name}' command: it needs the {right} right"));
+        false
+    }
+
+    /// Tells a pending client that it needs TLS or a login.
+    pub(crate) fn refuse_pending<B: Backend>(&mut self, context: &mut CoreContext<B>) {
+        self.error(context, if self.access.lacks_tls(&context.admission.policy) { NO_TLS } else { NO_AUTH });
+    }
+
+    /// Counts a request of a pending connection, or the start of one. Returns false, and closes, if that is too much.
+    pub(crate) fn charge_pending<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        bytes: usize,
+        is_complete: bool,
+    ) -> bool {
+        let total = self.access.pending_bytes + bytes.max(REQUEST_BYTES_MIN);
+        if is_complete {
+            self.access.pending_bytes = total;
+        }
+        if total > PENDING_BYTES_MAX {
+            self.note_refusal(context, now, "it sent too much before logging in");
+            self.refuse_pending(context);
+            self.closing = Closing::AfterReplies;
+        }
+        total <= PENDING_BYTES_MAX
+    }
+
+    /// Counts and logs that this connection is refused, once.
+    pub(crate) fn note_refusal<B>(&mut self, context: &CoreContext<B>, now: Moment, reason: &str) {
+        if !std::mem::replace(&mut self.access.is_refused, true) {
+            context.shared.security.on_refused(now, &self.info.address(), reason);
+        }
+    }
+}
+
+/// The rights that a command needs beyond being admitted. One without keys needs the admin right unless it is listed here.
+fn needed_rights(command: &Command, arguments: Arguments<'_>) -> &'static [Right] {
+    let sub_is =
+        |names: &[&str]| arguments.from(1).next().is_some_and(|sub| names.iter().any(|name| is(sub, name)));
+    match command.id {
+        Id::Flush => &[Right::Write, Right::Admin],
+        _ if command.is_write() => &[Right::Write],
+        // This includes EVAL: without the write right a script runs read-only.
+        _ if command.has_keys() => &[Right::Read],
+        Id::Scan | Id::Keys | Id::DbSize => &[Right::Read],
+        Id::Script if sub_is(&["load", "exists"]) => &[Right::Read],
+        Id::Auth | Id::Hello | Id::Quit | Id::Ping | Id::Echo | Id::Select | Id::Time | Id::Wait => &[],
+        Id::Multi | Id::Exec | Id::Discard | Id::Unwatch | Id::ReadOnly | Id::ReadWrite => &[],
+        Id::Command | Id::Info | Id::Cluster => &[],
+        Id::Client if !sub_is(&["list", "kill"]) => &[],
+        Id::Config if sub_is(&["get"]) => &[],
+        Id::Acl if sub_is(&["whoami", "cat", "help"]) => &[],
+        Id::Logdrive if sub_is(&["status", "report"]) => &[],
+        _ => &[Right::Admin],
+    }
+}
+
+#[cfg(test)]
+mod tests;

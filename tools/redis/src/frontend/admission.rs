@@ -1,0 +1,131 @@
+//! Applies the security policy to the connections of one core.
+
+use std::sync::atomic::Ordering;
+
+use logdrive::runtime::TlsMode;
+use logdrive_shard::Moment;
+
+use super::Frontend;
+use crate::backend::Backend;
+use crate::connection::Closing;
+use crate::connection::access::Transport;
+use crate::pipeline::Seq;
+use crate::security::{Attempt, Verdict};
+
+/// Pending connections closed at once. Thousands that time out together must not hold up the core.
+const EXPIRIES_PER_TICK: usize = 128;
+
+impl<B: Backend> Frontend<B> {
+    /// A connection has sent its first byte, or completed its handshake. Returns false if it wants TLS and that is off.
+    pub(crate) fn on_transport(&mut self, now: Moment, key: u32, transport: Transport) -> bool {
+        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return false };
+        let (connection, context) = (&mut entry.connection, &mut self.context);
+        let mode = context.admission.policy.tls;
+        if transport == Transport::Handshaking && mode == TlsMode::Off {
+            connection.note_refusal(context, now, "it uses TLS, which is off on this node");
+            connection.error(context, "ERR TLS is off on this node");
+            connection.closing = Closing::AfterReplies;
+            self.touch(key);
+            return false;
+        }
+        if transport == Transport::Plain {
+            context.shared.security.counters.plain_clients.fetch_add(1, Ordering::Relaxed);
+            if mode == TlsMode::Require {
+                // It stays pending: libraries ignore errors in their first commands, and would only report a lost connection.
+                connection.note_refusal(context, now, "it does not use TLS, which this node requires");
+            }
+        }
+        connection.access.transport = transport;
+        connection.review_access(context, now);
+        self.expire_pending(now);
+        true
+    }
+
+    /// Passwords to be checked. The verdicts go to [`Frontend::on_login`].
+    pub(crate) fn take_logins_wanted(&mut self) -> Vec<(u32, Seq, Attempt)> {
+        std::mem::take(&mut self.context.admission.logins_wanted)
+    }
+
+    pub(crate) fn on_login(&mut self, now: Moment, key: u32, seq: Seq, verdict: Verdict) {
+        self.follow_policy(now);
+        let entry = self.connections[key as usize].as_deref_mut();
+        let entry = entry.expect("a connection stays until it has its verdict");
+        entry.connection.on_login(&mut self.context, now, seq, verdict);
+        self.after_answer(key);
+    }
+
+    /// Closes a pending connection.
+    pub(crate) fn reject(&mut self, now: Moment, key: u32, reason: &str) {
+        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
+        entry.connection.note_refusal(&self.context, now, reason);
+        entry.connection.closing = Closing::Now;
+        self.flush_later(key);
+    }
+
+    /// Closes the oldest pending connection, if there is one, so that a new one can take its place.
+    pub(crate) fn make_room(&mut self, now: Moment) -> bool {
+        let Some((_, (key, _))) = self.context.admission.pending.pop_first() else { return false };
+        self.reject(now, key, "it had not logged in when the node ran out of connections");
+        true
+    }
+
+    pub(crate) fn is_pending(&self, key: u32) -> bool {
+        self.connections[key as usize].as_deref().is_some_and(|it| it.connection.access.rights.is_none())
+    }
+
+    pub(super) fn admission_needs_ticks(&self) -> bool {
+        !self.context.admission.pending.is_empty()
+            || self.context.admission.epoch != self.context.shared.security.epoch()
+    }
+
+    /// Closes the oldest pending connections while they are too many or too old. Refusing the newest instead would let
+    /// idle sockets lock everybody out.
+    pub(super) fn expire_pending(&mut self, now: Moment) {
+        for _ in 0..EXPIRIES_PER_TICK {
+            let (policy, pending) = (&self.context.admission.policy, &mut self.context.admission.pending);
+            let Some((_, &(key, since))) = pending.first_key_value() else { return };
+            let reason = if pending.len() > policy.pending_connections_max as usize {
+                "too many connections have not logged in (security.pending_connections_max)"
+            } else if now >= since.after(policy.login_timeout) {
+                "no handshake or login in time (security.login_timeout_ms)"
+            } else {
+                return;
+            };
+            pending.pop_first();
+            self.reject(now, key, reason);
+        }
+    }
+
+    /// Adopts a new policy. Clients that it no longer admits get their outstanding replies and are closed.
+    pub(super) fn follow_policy(&mut self, now: Moment) {
+        let epoch = self.context.shared.security.epoch();
+        if std::mem::replace(&mut self.context.admission.epoch, epoch) == epoch {
+            return;
+        }
+        self.context.admission.policy = self.context.shared.security.policy();
+        for key in 0..self.connections.len() as u32 {
+            let Some(entry) = self.connections[key as usize].as_deref_mut() else { continue };
+            let connection = &mut entry.connection;
+            if connection.closing != Closing::Open {
+                continue;
+            }
+            let was_served =
+                connection.access.rights.is_some() && connection.access.transport != Transport::Unknown;
+            connection.review_access(&mut self.context, now);
+            if was_served && connection.access.rights.is_none() {
+                connection.note_refusal(&self.context, now, "the new security settings no longer admit it");
+                connection.closing = Closing::AfterReplies;
+                self.flush_later(key);
+            }
+        }
+    }
+
+    /// A connection is gone.
+    pub(super) fn forget_access(&mut self, key: u32) {
+        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
+        self.context.admission.pending.remove(&entry.connection.client);
+        if std::mem::replace(&mut entry.connection.access.transport, Transport::Unknown) == Transport::Plain {
+            self.context.shared.security.counters.plain_clients.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Requests that meet a split. The key `b` goes to the child.
+
+use super::*;
+use crate::fake::CHILD;
+
+/// The slot of `b`.
+const AT: u16 = 3_300;
+
+/// A key that stays with the parent.
+fn staying() -> String {
+    (0..).map(|n| key_of(group_of("b"), n)).find(|key| slot_of(key.as_bytes()) < AT).unwrap()
+}
+
+/// Lets parked requests run, and returns the replies.
+fn finish(fixture: &mut Fixture, key: u32) -> String {
+    for _ in 0..4 {
+        fixture.answer_all();
+        fixture.pass(25);
+    }
+    fixture.received(key)
+}
+
+#[test]
+fn a_pipeline_keeps_its_order_wherever_the_split_and_its_news_fall() {
+    let other = format!("INCR {}", staying());
+    let lines = ["APPEND b 1", &other, "APPEND b 2", "GET b", "APPEND b 3", &other, "GET b"];
+    for (cut, news, answered) in
+        (0..343).map(|n| (n / 49, n / 7 % 7, n % 7)).filter(|(cut, news, _)| cut <= news)
+    {
+        let (mut fixture, key) = fixture();
+        for (at, line) in lines.iter().enumerate() {
+            if at == answered {
+                fixture.answer_all();
+            }
+            if at == cut {
+                fixture.split(AT);
+            }
+            if at == news {
+                fixture.reveal_split(AT);
+            }
+            fixture.send(key, format!("{line}\r\n"));
+        }
+        let expected = ":1~:1~:2~$2~12~:3~:2~$3~123~".replace('~', "\r\n");
+        assert_eq!(finish(&mut fixture, key), expected, "cut {cut}, news {news}, answered {answered}");
+    }
+}
+
+#[test]
+fn a_request_behind_a_split_gets_one_redirect_to_the_leader_of_the_child() {
+    let (mut fixture, key) = fixture();
+    fixture.split(AT);
+    fixture.lead(CHILD, NodeId(2));
+    assert_eq!(fixture.ask(key, "SET b 1"), "");
+    fixture.reveal_split(AT);
+    assert_eq!(finish(&mut fixture, key), "-MOVED 3300 127.0.0.1:7002\r\n");
+    assert!(fixture.ask(key, "CLUSTER NODES").contains("2 connected 3300-3327\n"));
+    for command in ["CLUSTER SLOTS", "CLUSTER SHARDS"] {
+        assert!(fixture.ask(key, command).contains(":3300\r\n:3327\r\n"), "{command}");
+    }
+}
+
+#[test]
+fn a_watch_holds_across_a_split() {
+    for (meanwhile, expected) in [("LLEN b", "*1\r\n:2\r\n"), ("RPUSH b y", "*-1\r\n")] {
+        let (mut fixture, key) = fixture();
+        for line in ["RPUSH b x", "WATCH b", meanwhile, "MULTI", "RPUSH b z"] {
+            fixture.ask(key, line);
+        }
+        fixture.split(AT);
+        assert_eq!(fixture.ask(key, "EXEC"), "");
+        fixture.reveal_split(AT);
+        assert_eq!(finish(&mut fixture, key), expected);
+    }
+}
+
+#[test]
+fn a_script_takes_effect_once_if_a_split_comes_before_it_or_before_its_writes() {
+    for has_run in [false, true] {
+        let (mut fixture, key) = fixture();
+        fixture.ask(key, "SET b 5");
+        fixture.send(key, "EVAL \"return redis.call('incr', KEYS[1])\" 1 b\r\n");
+        if has_run {
+            fixture.answer(0);
+        }
+        fixture.split(AT);
+        fixture.answer_all();
+        fixture.reveal_split(AT);
+        assert_eq!(finish(&mut fixture, key), ":6\r\n");
+        assert_eq!(fixture.ask(key, "GET b"), "$1\r\n6\r\n");
+    }
+}
+
+#[test]
+fn a_replica_that_has_given_a_key_away_does_not_report_it_missing() {
+    let (mut fixture, key) = fixture();
+    fixture.ask(key, "SET b 5\r\nREADONLY");
+    fixture.split(AT);
+    fixture.lead(group_of("b"), NodeId(2));
+    assert_eq!(fixture.ask(key, "GET b"), "-MOVED 3300 127.0.0.1:7002\r\n");
+}
+
+#[test]
+fn commands_on_all_keys_do_not_skip_a_half_that_the_map_lacks() {
+    let (mut fixture, key) = fixture();
+    fixture.ask(key, "SET b 5");
+    fixture.split(AT);
+    let cursor = fixture.ask(key, "SCAN 0").lines().nth(2).unwrap().to_owned();
+    assert_eq!(fixture.ask(key, &format!("SCAN {cursor}")).lines().nth(2), Some(&*cursor));
+    for command in ["KEYS *", "DBSIZE", "FLUSHALL"] {
+        assert!(fixture.ask(key, command).starts_with("-BUSY"), "{command}");
+    }
+    fixture.reveal_split(AT);
+    for command in [&format!("SCAN {cursor}"), "KEYS *"] {
+        assert!(fixture.ask(key, command).ends_with("*1\r\n$1\r\nb\r\n"), "{command}");
+    }
+    assert_eq!(
+        ["DBSIZE", "FLUSHALL", "DBSIZE"].map(|line| fixture.ask(key, line)).concat(),
+        ":1\r\n+OK\r\n:0\r\n"
+    );
+}
+
+#[test]
+fn a_read_of_an_empty_half_is_not_repeated_behind_a_later_write() {
+    let (mut fixture, key) = fixture();
+    fixture.ask(key, "SET b old\r\nREADONLY");
+    fixture.split(AT);
+    fixture.lead(CHILD, NodeId::NONE);
+    fixture.reveal_split(AT);
+    fixture.send(key, "GET b\r\nSET b new\r\n");
+    fixture.fail(0, Error::Timeout);
+    fixture.lead(CHILD, NodeId(1));
+    assert_eq!(finish(&mut fixture, key), "-TRYAGAIN the slot is moving to another group\r\n+OK\r\n");
+}

@@ -1,0 +1,114 @@
+//! The script request and reply that the frontend and the state machine exchange. They never leave the process, so the format can
+//! change freely.
+
+use logdrive::kv::slots::Ownership;
+use logdrive_shard::GroupId;
+
+use super::store::Digest;
+use super::vm::Outcome;
+use crate::resp::reply::Protocol;
+
+/// Key-value queries start with their version, which is far lower.
+const TAG: u8 = 0xe5;
+
+/// Where keys and arguments begin.
+pub(crate) const TEXTS_AT: usize = 2 + 20 + 4 + 2 + 2 + 4;
+
+const READ_ONLY: u8 = 1;
+const RESP3: u8 = 2;
+const OUT_OF_MEMORY: u8 = 4;
+
+/// A script and its arguments.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ScriptRequest<'a> {
+    pub(super) digest: Digest,
+    pub(super) is_read_only: bool,
+    pub(super) is_out_of_memory: bool,
+    pub(super) memory_bytes_max: u32,
+    /// The protocol of the reply.
+    pub(super) protocol: Protocol,
+    /// The group's inclusive slot range. A script without declared keys may use any one of these slots.
+    pub(super) slots: (u16, u16),
+    pub(super) keys: Vec<&'a [u8]>,
+    pub(super) arguments: Vec<&'a [u8]>,
+}
+
+impl<'a> ScriptRequest<'a> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        let flags = flag(self.is_read_only, READ_ONLY)
+            | flag(self.protocol == Protocol::Resp3, RESP3)
+            | flag(self.is_out_of_memory, OUT_OF_MEMORY);
+        out.extend_from_slice(&[TAG, flags]);
+        out.extend_from_slice(&self.digest);
+        out.extend_from_slice(&self.memory_bytes_max.to_le_bytes());
+        out.extend_from_slice(&self.slots.0.to_le_bytes());
+        out.extend_from_slice(&self.slots.1.to_le_bytes());
+        out.extend_from_slice(&(self.keys.len() as u32).to_le_bytes());
+        for text in self.keys.iter().chain(&self.arguments) {
+            out.extend_from_slice(&(text.len() as u32).to_le_bytes());
+            out.extend_from_slice(text);
+        }
+    }
+
+    /// Returns `None` if the bytes are not a script request.
+    pub(super) fn decode(bytes: &'a [u8]) -> Option<ScriptRequest<'a>> {
+        let ([TAG, flags], rest) = bytes.split_first_chunk()? else { return None };
+        let (digest, rest) = rest.split_first_chunk()?;
+        let (memory_bytes_max, rest) = rest.split_first_chunk()?;
+        let (first, rest) = rest.split_first_chunk()?;
+        let (last, rest) = rest.split_first_chunk()?;
+        let (keys, mut rest) = rest.split_first_chunk()?;
+        let mut texts = Vec::new();
+        while let Some((len, behind)) = rest.split_first_chunk() {
+            let (text, behind) = behind.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+            texts.push(text);
+            rest = behind;
+        }
+        let arguments = texts.split_off((u32::from_le_bytes(*keys) as usize).min(texts.len()));
+        Some(ScriptRequest {
+            digest: *digest,
+            is_read_only: flags & READ_ONLY != 0,
+            is_out_of_memory: flags & OUT_OF_MEMORY != 0,
+            memory_bytes_max: u32::from_le_bytes(*memory_bytes_max),
+            protocol: if flags & RESP3 != 0 { Protocol::Resp3 } else { Protocol::Resp2 },
+            slots: (u16::from_le_bytes(*first), u16::from_le_bytes(*last)),
+            keys: texts,
+            arguments,
+        })
+    }
+
+    /// Adopts the group's own slots, because the frontend may not know of the latest split.
+    pub(super) fn restrict_to(&mut self, ownership: Option<Ownership>) {
+        if let Some(ownership) = ownership {
+            self.slots = (ownership.slots().start, ownership.slots().end - 1);
+        }
+    }
+
+    /// [`Ownership::query_moved`] for a query that may be a script.
+    pub(super) fn query_moved(ownership: Ownership, request: &[u8]) -> Option<GroupId> {
+        match ScriptRequest::decode(request) {
+            Some(script) => ownership.key_moved(script.keys.first()?),
+            None => ownership.query_moved(request),
+        }
+    }
+
+    /// Whether a query is a script request, without decoding it.
+    pub(super) fn is_script(bytes: &[u8]) -> bool {
+        bytes.first() == Some(&TAG)
+    }
+}
+
+impl Outcome {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&(self.payload.len() as u32).to_le_bytes());
+        out.extend_from_slice(&self.payload);
+        out.extend_from_slice(&self.reply);
+    }
+
+    /// Payload and reply.
+    pub(super) fn decode(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+        let (len, rest) = bytes.split_first_chunk()?;
+        rest.split_at_checked(u32::from_le_bytes(*len) as usize)
+    }
+}

@@ -1,0 +1,259 @@
+//! The state machine of a node on disk: keys, scripts and the catalog.
+
+use std::sync::Arc;
+
+use logdrive::api::{
+    ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream, is_system_group,
+};
+use logdrive::kv::{Command, Condition, Query, Reply};
+use logdrive_catalog::Catalog;
+use logdrive_shard::{GroupId, LogIndex};
+use logdrive_store::{KvGroup, KvStore};
+
+use crate::script_request::ScriptRequest;
+use super::runner::Runner;
+use crate::allowance::{Allowance, Workspace};
+
+/// The only key of a system group. Its value is the encoded catalog.
+const CATALOG_KEY: &[u8] = b"catalog";
+
+thread_local! {
+    /// A Lua state cannot move between threads, so each worker has its own.
+    static RUNNER: Runner = Runner::default();
+}
+
+/// The counterpart of [`Machine`](super::Machine) for [`Engine::start_on_disk`](logdrive::runtime::Engine::start_on_disk). It also hosts
+/// the catalog.
+pub struct StoreMachine {
+    store: Arc<KvStore>,
+}
+
+/// The handle of one group of a [`StoreMachine`].
+pub struct StoreGroup {
+    id: GroupId,
+    keys: KvGroup,
+    /// Only in a system group.
+    catalog: Option<Box<Catalog>>,
+    /// The catalog's snapshot, while it is being loaded.
+    loading: Vec<u8>,
+}
+
+impl StoreMachine {
+    /// A machine on this store.
+    pub fn new(store: Arc<KvStore>) -> StoreMachine {
+        StoreMachine { store }
+    }
+
+    fn read_catalog(&self, keys: &KvGroup) -> DiskResult<Box<Catalog>> {
+        let (mut request, mut reply) = (Vec::new(), Vec::new());
+        Query::Get { key: CATALOG_KEY }.encode(&mut request);
+        self.store.query(keys, &request, &mut reply)?;
+        match Reply::decode(&reply)? {
+            Reply::Value(bytes) => Ok(Box::new(Catalog::decode(bytes)?)),
+            _ => Ok(Box::default()),
+        }
+    }
+
+    fn stage_catalog(&self, group: &mut StoreGroup, value: &[u8]) -> DiskResult<()> {
+        let mut payload = Vec::new();
+        Command::Set { key: CATALOG_KEY, value, condition: Condition::Always, get: false }
+            .encode(&mut payload);
+        let entry = ApplyEntry { slot: 0, group: group.id, index: LogIndex(0), payload: &payload };
+        self.store.apply(&mut group.keys, &[entry], &mut Replies::default())
+    }
+}
+
+// A method left out would silently use the default instead of the store's own.
+#[deny(clippy::missing_trait_methods)]
+impl DiskMachine for StoreMachine {
+    type Group = StoreGroup;
+
+    fn open(&self, id: GroupId) -> DiskResult<StoreGroup> {
+        let keys = self.store.open(id)?;
+        let catalog = is_system_group(id).then(|| self.read_catalog(&keys)).transpose()?;
+        Ok(StoreGroup { id, keys, catalog, loading: Vec::new() })
+    }
+
+    fn apply(
+        &self,
+        group: &mut StoreGroup,
+        entries: &[ApplyEntry<'_>],
+        replies: &mut Replies,
+    ) -> DiskResult<()> {
+        let Some(catalog) = &mut group.catalog else {
+            return self.store.apply(&mut group.keys, entries, replies);
+        };
+        entries.iter().for_each(|entry| replies.push(&catalog.apply(entry.payload)));
+        let encoded = catalog.encode();
+        self.stage_catalog(group, &encoded)
+    }
+
+    fn commit(&self, groups: &mut [&mut StoreGroup], records: &[RecordWrite]) -> DiskResult<()> {
+        self.store.commit(&mut groups.iter_mut().map(|group| &mut group.keys).collect::<Vec<_>>(), records)
+    }
+
+    fn query(&self, group: &StoreGroup, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<()> {
+        self.query_at(0, group, request, reply).map(drop)
+    }
+
+    fn query_at(
+        &self,
+        time: u64,
+        group: &StoreGroup,
+        request: &[u8],
+        reply: &mut Vec<u8>,
+    ) -> DiskResult<bool> {
+        if let Some(catalog) = &group.catalog {
+            reply.extend(catalog.encode());
+            return Ok(false);
+        }
+        let (allowance, request) = Allowance::split(request);
+        let script = ScriptRequest::decode(request);
+        let bytes = Workspace::bytes_of(request, self.store.state_bytes(&group.keys))
+            + script.as_ref().map_or(0, |script| u64::from(script.memory_bytes_max));
+        let _workspace = allowance.and_then(|allowance| Workspace::take(allowance, bytes));
+        Allowance::enforce(allowance, reply, |reply| {
+            let Some(mut script) = script else {
+                return self.store.query_at(time, &group.keys, request, reply);
+            };
+            script.restrict_to(group.keys.ownership());
+            // Reading the declared keys first keeps that work out of the script's time limit.
+            self.store.draft(&group.keys, time, &script.keys, |draft| {
+                RUNNER.with(|runner| runner.run(&script, draft, reply))
+            })
+        })
+    }
+
+    fn query_moved(&self, group: &StoreGroup, request: &[u8]) -> Option<GroupId> {
+        ScriptRequest::query_moved(group.keys.ownership()?, Allowance::split(request).1)
+    }
+
+    fn snapshot(&self, group: &StoreGroup) -> DiskResult<SnapshotStream> {
+        match &group.catalog {
+            Some(catalog) => Ok(Box::new(std::iter::once(Ok(catalog.encode())))),
+            None => self.store.snapshot(&group.keys),
+        }
+    }
+
+    fn load(&self, group: &mut StoreGroup, bytes: &[u8]) -> DiskResult<usize> {
+        if group.catalog.is_none() {
+            return self.store.load(&mut group.keys, bytes);
+        }
+        group.loading.extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn finish_load(&self, group: &mut StoreGroup) -> DiskResult<()> {
+        let Some(catalog) = &mut group.catalog else { return self.store.finish_load(&mut group.keys) };
+        let encoded = std::mem::take(&mut group.loading);
+        **catalog = Catalog::decode(&encoded)?;
+        self.stage_catalog(group, &encoded)
+    }
+
+    fn digest(&self, group: &StoreGroup) -> DiskResult<u64> {
+        group.catalog.as_ref().map_or_else(|| self.store.digest(&group.keys), |catalog| Ok(catalog.digest()))
+    }
+
+    fn accepts_split(&self, group: &StoreGroup, argument: &[u8]) -> bool {
+        group.catalog.is_none() && self.store.accepts_split(&group.keys, argument)
+    }
+
+    fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>> {
+        self.store.records(prefix)
+    }
+
+    fn sync(&self) -> DiskResult<()> {
+        self.store.sync()
+    }
+
+    fn destroy(&self, group: GroupId) -> DiskResult<()> {
+        self.store.destroy(group)
+    }
+
+    fn state_bytes(&self, group: &StoreGroup) -> u64 {
+        self.store.state_bytes(&group.keys)
+    }
+
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        self.store.may_grow(payload)
+    }
+
+    fn shortage(&self) -> Option<logdrive::api::Shortage> {
+        crate::disk_space::set_low(self.store.shortage().is_some());
+        crate::shortage::current()
+    }
+
+    fn headroom_bytes(&self) -> u64 {
+        let bytes = self.store.headroom_bytes();
+        crate::disk_space::set_headroom_bytes(bytes);
+        bytes
+    }
+
+    fn recover(&self) -> DiskResult<()> {
+        self.store.recover()
+    }
+
+    fn scrub(&self) -> DiskResult<Vec<GroupId>> {
+        self.store.scrub().inspect(|_| crate::disk_space::set_damaged_files(self.store.damage_count()))
+    }
+
+    fn discard_damage(&self, group: GroupId, is_replaced: bool) -> DiskResult<()> {
+        self.store.discard_damage(group, is_replaced)
+    }
+
+    fn is_costly(&self, payload: &[u8]) -> bool {
+        self.store.is_costly(payload)
+    }
+
+    fn needs_tidying(&self, group: &StoreGroup) -> bool {
+        self.store.needs_tidying(&group.keys)
+    }
+
+    fn tidy(&self, group: &mut StoreGroup) -> DiskResult<()> {
+        self.store.tidy(&mut group.keys)
+    }
+
+    fn time_at(&self, payload: &[u8]) -> Option<usize> {
+        self.store.time_at(payload)
+    }
+
+    fn time_entry(&self) -> &[u8] {
+        self.store.time_entry()
+    }
+
+    fn correction_entry(&self) -> &[u8] {
+        self.store.correction_entry()
+    }
+
+    fn applied_time(&self, group: &StoreGroup) -> u64 {
+        self.store.applied_time(&group.keys)
+    }
+
+    fn next_expiry(&self, group: &StoreGroup) -> Option<u64> {
+        self.store.next_expiry(&group.keys)
+    }
+
+    fn supports_splits(&self) -> bool {
+        self.store.supports_splits()
+    }
+
+    fn fork(&self, parent: &StoreGroup, child: &mut StoreGroup, argument: &[u8]) -> DiskResult<()> {
+        self.store.fork(&parent.keys, &mut child.keys, argument)
+    }
+
+    fn split(&self, parent: &mut StoreGroup, child: GroupId, argument: &[u8]) -> DiskResult<()> {
+        self.store.split(&mut parent.keys, child, argument)
+    }
+
+    fn entry_moved(&self, group: &StoreGroup, payload: &[u8]) -> Option<GroupId> {
+        self.store.entry_moved(&group.keys, payload)
+    }
+
+    fn set_level(&self, level: u16) {
+        self.store.set_level(level);
+    }
+
+    fn settings(&self) -> DiskSettings {
+        self.store.settings()
+    }
+}

@@ -1,0 +1,173 @@
+//! The key-value machine with scripts.
+
+use logdrive::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
+use logdrive::kv::{KvLoading, KvMachine, KvView};
+use logdrive_shard::GroupId;
+
+use crate::script_request::ScriptRequest;
+use super::runner::Runner;
+use crate::allowance::Allowance;
+
+/// A script's cost against the core's per-turn budget. It can take as long as processing this many bytes.
+const SCRIPT_COST_BYTES: u64 = 2 << 20;
+
+/// The state machine of a Redis node: [`KvMachine`] plus script execution. The log never contains scripts, only the commands that
+/// they issue.
+#[derive(Default)]
+pub struct Machine {
+    kv: KvMachine,
+    runner: Runner,
+}
+
+impl Machine {
+    /// Creates a machine without groups.
+    pub fn new() -> Machine {
+        Machine::default()
+    }
+}
+
+impl StateMachine for Machine {
+    type View = KvView;
+    type Loading = KvLoading;
+
+    fn open(&mut self, groups: &[GroupId]) {
+        self.kv.open(groups);
+    }
+
+    fn supports_dynamic_groups(&self) -> bool {
+        true
+    }
+
+    fn add_group(&mut self, slot: u32, group: GroupId) {
+        self.kv.add_group(slot, group);
+    }
+
+    fn supports_splits(&self) -> bool {
+        true
+    }
+
+    fn has_split(&self) -> bool {
+        self.kv.has_split()
+    }
+
+    fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
+        self.kv.accepts_split(slot, argument)
+    }
+
+    fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
+        self.kv.split(slot, child, argument)
+    }
+
+    fn split_in_memory(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<KvLoading> {
+        self.kv.split_in_memory(slot, child, argument)
+    }
+
+    fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
+        self.kv.entry_moved(slot, payload)
+    }
+
+    fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
+        ScriptRequest::query_moved(self.kv.ownership(slot)?, Allowance::split(request).1)
+    }
+
+    fn forget(&mut self, slot: u32) {
+        self.kv.forget(slot);
+    }
+
+    fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
+        self.kv.apply(entries, replies);
+    }
+
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        self.kv.may_grow(payload)
+    }
+
+    fn shortage(&self) -> Option<logdrive::api::Shortage> {
+        crate::shortage::current()
+    }
+
+    fn costly(&self) -> Option<fn(&[u8]) -> bool> {
+        self.kv.costly()
+    }
+
+    fn query_cost(&self, request: &[u8]) -> u64 {
+        let (_, request) = Allowance::split(request);
+        if ScriptRequest::is_script(request) { SCRIPT_COST_BYTES } else { self.kv.query_cost(request) }
+    }
+
+    fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
+        self.query_at(0, slot, request, reply);
+    }
+
+    fn digest(&self, slot: u32) -> u64 {
+        self.kv.digest(slot)
+    }
+
+    fn freeze(&mut self, slot: u32) -> KvView {
+        self.kv.freeze(slot)
+    }
+
+    fn write_view(&self, view: &mut KvView, bytes_max: usize, out: &mut Vec<u8>) -> bool {
+        self.kv.write_view(view, bytes_max, out)
+    }
+
+    fn release(&mut self, view: KvView) {
+        self.kv.release(view);
+    }
+
+    fn begin_load(&mut self, slot: u32) -> KvLoading {
+        self.kv.begin_load(slot)
+    }
+
+    fn load_part(&mut self, loading: &mut KvLoading, bytes: &[u8]) -> Result<(), BadSnapshot> {
+        self.kv.load_part(loading, bytes)
+    }
+
+    fn finish_load(&mut self, slot: u32, loading: KvLoading) -> Result<(), BadSnapshot> {
+        self.kv.finish_load(slot, loading)
+    }
+
+    fn time_at(&self, payload: &[u8]) -> Option<usize> {
+        self.kv.time_at(payload)
+    }
+
+    fn time_entry(&self) -> &[u8] {
+        self.kv.time_entry()
+    }
+
+    fn correction_entry(&self) -> &[u8] {
+        self.kv.correction_entry()
+    }
+
+    fn applied_time(&self, slot: u32) -> u64 {
+        self.kv.applied_time(slot)
+    }
+
+    fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
+        let (allowance, request) = Allowance::split(request);
+        Allowance::enforce(allowance, reply, |reply| match ScriptRequest::decode(request) {
+            Some(mut script) => {
+                script.restrict_to(self.kv.ownership(slot));
+                self.runner.run(&script, self.kv.draft(slot, time), reply)
+            }
+            None => self.kv.query_at(time, slot, request, reply),
+        })
+    }
+
+    fn reads_time(&self) -> bool {
+        // Scripts read the time and compute expiries from it.
+        true
+    }
+
+    fn next_end(&self, behind: Option<(u64, u32)>) -> Option<(u64, u32)> {
+        self.kv.next_end(behind)
+    }
+
+    fn tidy(&mut self) -> bool {
+        self.kv.tidy()
+    }
+
+    fn state_bytes(&self, slot: u32) -> u64 {
+        self.kv.state_bytes(slot)
+    }
+}

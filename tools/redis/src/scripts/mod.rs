@@ -1,0 +1,212 @@
+//! EVAL, EVALSHA and SCRIPT.
+//!
+//! A script runs as a read on the leader of its slot's group, against a draft of the keys that it accesses. Its writes become one
+//! log entry, which takes effect only if none of those keys has changed; otherwise the script runs again. Only the leader runs
+//! scripts, so differences in clocks or Lua versions cannot make replicas diverge.
+//!
+//! - `vm`, `values`, `json`, `strings`, `pattern`, `clock`, `memory`: a core's Lua interpreter and its limits.
+//! - `calls`: `redis.call`. `machine`: the state machine that runs scripts.
+//! - `store`: the script cache. `request`: the messages between the frontend and the state machine.
+
+mod calls;
+mod clock;
+mod disk_machine;
+mod json;
+mod machine;
+mod memory;
+mod pattern;
+mod runner;
+mod store;
+mod strings;
+mod values;
+mod vm;
+
+use std::rc::Rc;
+
+use logdrive_shard::Moment;
+
+pub use disk_machine::{StoreGroup, StoreMachine};
+pub use machine::Machine;
+
+use self::memory::{SCRIPT_BYTES_MAX, SCRIPT_BYTES_MIN};
+use crate::script_request::ScriptRequest;
+use self::vm::Outcome;
+use super::backend::Backend;
+use super::commands::{NOT_AN_INTEGER, common_slot, is};
+use super::connection::Connection;
+use crate::pipeline::{RequestKind, Seq};
+use super::connection::request_order::EngineRequest;
+use super::context::CoreContext;
+use super::resp::request::{Arguments, decimal};
+use super::resp::shape::ReplyShape;
+use crate::security::Right;
+
+/// A script in progress. It blocks its connection's next request.
+#[derive(Debug, Default)]
+pub(crate) struct Script {
+    /// The encoded request, kept for retries.
+    request: Vec<u8>,
+    /// The result, once the script has run.
+    reply: Vec<u8>,
+    /// Held while its writes are in flight.
+    writes: Option<Rc<()>>,
+}
+
+impl Script {
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.request.capacity() + self.reply.capacity()
+    }
+}
+
+impl Connection {
+    /// EVAL, EVALSHA and their read-only forms.
+    pub(super) fn eval<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        (is_digest, is_read_only): (bool, bool),
+        arguments: Arguments<'_>,
+    ) {
+        if self.transaction.is_some() {
+            return self
+                .error(context, "ERR scripts are not allowed in a transaction: a script is already atomic");
+        }
+        let rest = arguments.len() - 3;
+        let keys = match decimal(arguments.get(2)) {
+            None => return self.error(context, NOT_AN_INTEGER),
+            Some(..0) => return self.error(context, "ERR Number of keys can't be negative"),
+            Some(keys) if keys as usize > rest => {
+                return self.error(context, "ERR Number of keys can't be greater than number of args");
+            }
+            Some(keys) => keys as usize,
+        };
+        let digest = match is_digest {
+            false => Some(store::add(arguments.get(1))),
+            true => store::read_hex(arguments.get(1)).filter(|digest| store::text_of(*digest).is_some()),
+        };
+        let Some(digest) = digest else {
+            return self.error(context, "NOSCRIPT No matching script. Please use EVAL.");
+        };
+        let mut texts: Vec<&[u8]> = arguments.from(3).collect();
+        let arguments = texts.split_off(keys);
+        let slot = match common_slot(texts.iter().copied()) {
+            Some(slot) => slot,
+            None if texts.is_empty() => self.slot_led_here(context),
+            None => return self.cross_slot(context),
+        };
+        let is_out_of_memory = context.is_out_of_memory();
+        let protocol = self.protocol;
+        let (range, _) = context.topology.slots().run_of(slot.into());
+        let slots = (range.start as u16, (range.end - 1) as u16);
+        let request = ScriptRequest {
+            digest,
+            is_read_only: is_read_only || !self.access.has(Right::Write),
+            is_out_of_memory,
+            memory_bytes_max: context
+                .budget
+                .per_core()
+                .clamp(SCRIPT_BYTES_MIN as u64, SCRIPT_BYTES_MAX as u64) as u32,
+            protocol,
+            slots,
+            keys: texts,
+            arguments,
+        };
+        let mut encoded = Vec::new();
+        request.encode(&mut encoded);
+        self.script = Some(Box::new(Script { request: encoded.clone(), ..Script::default() }));
+        self.submit_as(
+            context,
+            now,
+            slot,
+            EngineRequest::Script { request: &encoded, is_read_only },
+            ReplyShape::Script,
+        );
+        let is_refused =
+            self.pipeline.newest_first().next().is_none_or(|(_, last)| last.shape != ReplyShape::Script);
+        if is_refused {
+            self.script = None;
+        }
+    }
+
+    /// A script without keys may run anywhere.
+    fn slot_led_here<B: Backend>(&self, context: &CoreContext<B>) -> u16 {
+        let led = context.topology.slots().runs().find(|(_, group)| context.leads(*group));
+        led.map_or(0, |(slots, _)| slots.start as u16)
+    }
+
+    /// Handles the result of running a script or of committing its writes. Returns true if the request is complete, and false if
+    /// it was queued again.
+    pub(super) fn on_script<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        seq: Seq,
+        reply: &[u8],
+    ) {
+        let Some(mut script) = self.script.take() else { return };
+        let pending = self.pipeline.expect(seq);
+        if pending.shape == ReplyShape::Script {
+            let Some((payload, told)) = Outcome::decode(reply) else {
+                // The state machine does not support scripts.
+                return self.answer(context, seq, true, |writer| {
+                    writer.error("ERR this node does not support scripts")
+                });
+            };
+            if payload.is_empty() {
+                return self.answer(context, seq, true, |writer| writer.encoded(told));
+            }
+            script.writes = context.begin_script(pending.slot);
+            if script.writes.is_some() {
+                (pending.kind, pending.shape) = (RequestKind::Write, ReplyShape::ScriptWrites);
+                script.reply = told.to_vec();
+                self.pipeline.replace_body(seq, payload);
+            }
+        } else if matches!(logdrive::kv::Reply::decode(reply), Ok(logdrive::kv::Reply::Values(_))) {
+            return self.answer(context, seq, true, |writer| writer.encoded(&script.reply));
+        } else if let Ok(logdrive::kv::Reply::Failed(failure)) = logdrive::kv::Reply::decode(reply) {
+            return self.answer(context, seq, false, |writer| writer.error(failure.to_string()));
+        } else {
+            if pending.deadline <= now {
+                let text = "BUSY other clients kept changing the keys of the script; nothing was written";
+                return self.answer(context, seq, false, |writer| writer.error(text));
+            }
+            (pending.kind, pending.shape) = (RequestKind::Read, ReplyShape::Script);
+            script.writes = None;
+            self.pipeline.replace_body(seq, &script.request);
+        }
+        self.script = Some(script);
+        self.hold_again(context, seq);
+    }
+
+    /// SCRIPT LOAD, EXISTS and FLUSH.
+    pub(super) fn script_command<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        arguments: Arguments<'_>,
+    ) {
+        let sub = arguments.get(1);
+        match arguments.len() {
+            3 if is(sub, "load") => {
+                let digest = store::hex(store::add(arguments.get(2)));
+                self.reply(context, |writer| writer.bulk(digest));
+            }
+            3.. if is(sub, "exists") => self.reply(context, |writer| {
+                writer.array(arguments.len() - 2);
+                for digest in arguments.from(2) {
+                    let is_present =
+                        store::read_hex(digest).is_some_and(|digest| store::text_of(digest).is_some());
+                    writer.integer(i64::from(is_present));
+                }
+            }),
+            2 | 3 if is(sub, "flush") => {
+                store::forget_all();
+                self.ok(context);
+            }
+            2 if is(sub, "kill") => self.error(context, "NOTBUSY No scripts in execution right now."),
+            _ => self.unknown_subcommand(context, arguments),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

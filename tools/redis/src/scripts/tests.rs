@@ -1,0 +1,205 @@
+use super::clock::SCRIPT_TIME;
+use crate::fake::{Fixture, fixture};
+
+/// A script with its keys and arguments.
+fn eval(fixture: &mut Fixture, key: u32, script: &str, rest: &str) -> String {
+    fixture.send(key, format!("EVAL \"{script}\" {rest}\r\n"));
+    fixture.answer_all();
+    fixture.received(key)
+}
+
+#[test]
+fn a_script_is_one_entry_of_what_it_has_written() {
+    let (mut fixture, key) = fixture();
+    let script = "redis.call('SET', KEYS[1], ARGV[1]) return redis.call('INCRBY', KEYS[1], 2)";
+    fixture.send(key, format!("EVAL \"{script}\" 1 {{a}}k 5\r\nGET {{a}}k\r\n"));
+    assert!(fixture.asked()[0].policy.is_some(), "it runs as a read");
+    fixture.answer(0);
+    assert_eq!(fixture.asked().len(), 1, "the next request waits");
+    assert!(fixture.asked()[0].policy.is_none(), "and is written");
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), ":7\r\n");
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), "$1\r\n7\r\n");
+    // A script that changes nothing is only a read.
+    fixture.send(key, "EVAL \"return redis.call('GET', KEYS[1])\" 1 {a}k\r\n");
+    fixture.answer(0);
+    assert!(fixture.asked().is_empty());
+    assert_eq!(fixture.received(key), "$1\r\n7\r\n");
+}
+
+#[test]
+fn a_script_whose_keys_were_changed_meanwhile_runs_again() {
+    let (mut fixture, key) = fixture();
+    let other = fixture.connect();
+    let script = "local n = tonumber(redis.call('GET', KEYS[1]) or '0') redis.call('SET', KEYS[1], n * 2 + 1) return n";
+    fixture.send(key, format!("EVAL \"{script}\" 1 k\r\n"));
+    fixture.answer(0);
+    fixture.send(other, "SET k 10\r\n");
+    // The other one comes first.
+    fixture.answer(1);
+    fixture.answer(0);
+    assert_eq!(fixture.received(key), "");
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), ":10\r\n");
+    assert_eq!(fixture.ask(other, "GET k"), "+OK\r\n$2\r\n21\r\n");
+}
+
+#[test]
+fn a_random_choice_is_made_once() {
+    let (mut fixture, key) = fixture();
+    fixture.ask(key, "SADD {a}s a b c d e f g h");
+    let script = "local m = redis.call('SPOP', KEYS[1]) redis.call('SADD', KEYS[2], m) return m";
+    for left in (0..8).rev() {
+        eval(&mut fixture, key, script, "2 {a}s {a}t");
+        assert_eq!(fixture.ask(key, "SCARD {a}s"), format!(":{left}\r\n"));
+        assert_eq!(fixture.ask(key, "SCARD {a}t"), format!(":{}\r\n", 8 - left));
+    }
+    assert_eq!(fixture.ask(key, "SINTERCARD 2 {a}s {a}t"), ":0\r\n");
+}
+
+#[test]
+fn scripts_take_no_more_than_their_time_and_memory_and_write_nothing_then() {
+    let (mut fixture, key) = fixture();
+    for script in [
+        "redis.call('SET', KEYS[1], 'x') while true do end",
+        "redis.call('SET', KEYS[1], 'x') while true do pcall(function() while true do end end) end",
+        "redis.call('SET', KEYS[1], 'x') return string.find(string.rep('a', 100000), '.-.-.-.-b')",
+        "redis.call('SET', KEYS[1], 'x') return string.gsub(string.rep('a', 100000), '.-.-.-.-b', '')",
+        "redis.call('SET', KEYS[1], 'x') return #string.rep('a', 1e9)",
+        "redis.call('SET', KEYS[1], 'x') local t = {} while true do t[#t + 1] = string.rep('a', 1e6) .. #t end",
+        "redis.call('SET', KEYS[1], 'x') error('no')",
+        "redis.call('SET', KEYS[1], 'x') xpcall(function() while true do end end, function() while true do end end)",
+        "redis.call('SET', KEYS[1], 'x') return string.gsub(string.rep('x', 4000), 'x', string.rep('y', 1e6))",
+        "redis.call('SET', KEYS[1], 'x') local t = {1} for i = 1, 30 do t = {t, t} end return t",
+        "redis.call('SET', KEYS[1], 'x') local t = {1} for i = 1, 30 do t = {t, t} end return cjson.encode(t)",
+    ] {
+        let reply = eval(&mut fixture, key, script, "1 k");
+        assert!(reply.starts_with("-ERR "), "{script}: {reply}");
+        assert_eq!(fixture.ask(key, "EXISTS k"), ":0\r\n", "{script}");
+    }
+    assert_eq!(eval(&mut fixture, key, "return 'well'", "0"), "$4\r\nwell\r\n");
+}
+
+#[test]
+fn an_endless_script_fails_with_the_time_limit() {
+    let (mut fixture, key) = fixture();
+    let reply = eval(&mut fixture, key, "while true do end", "0");
+    assert!(reply.contains(&format!("took more than {} ms", SCRIPT_TIME.as_millis())), "{reply}");
+}
+
+#[test]
+fn scripts_leave_nothing_behind_for_others() {
+    let (mut fixture, key) = fixture();
+    for script in [
+        "x = 1",
+        "rawset(_G or {}, 'x', 1)",
+        "string.format = nil",
+        "getmetatable('').__index = nil",
+        "table.insert = 5 return 1",
+        "KEYS = nil redis = nil",
+        "setmetatable(string, {__index = function() return 1 end}) return 1",
+        "return loadstring(string.char(27) .. 'Lua')",
+        "return os.time()",
+        "return require('os')",
+        "loadstring('string = nil redis = nil')()",
+        "loadstring('return string')().format = nil",
+        "return loadstring('return loadfile')()",
+        "return loadstring('return coroutine')()",
+    ] {
+        eval(&mut fixture, key, script, "0");
+        let check = "local t = {} table.insert(t, ('%d'):format(7)) return {t[1], type(redis.call), #KEYS, cjson.encode({1, 2})}";
+        let expected = "*4\r\n$1\r\n7\r\n$8\r\nfunction\r\n:0\r\n$5\r\n[1,2]\r\n";
+        assert_eq!(eval(&mut fixture, key, check, "0"), expected, "after {script}");
+    }
+}
+
+#[test]
+fn scripts_stay_in_their_slot_and_read_only_ones_write_nothing() {
+    let (mut fixture, key) = fixture();
+    let reply = eval(&mut fixture, key, "return redis.call('GET', 'elsewhere')", "1 k");
+    assert!(reply.contains("non local key"), "{reply}");
+    assert_eq!(
+        eval(&mut fixture, key, "return 1", "2 a b"),
+        "-CROSSSLOT Keys in request don't hash to the same slot\r\n"
+    );
+    fixture.send(key, "EVAL_RO \"return redis.call('SET', KEYS[1], 1)\" 1 k\r\n");
+    fixture.answer_all();
+    assert!(fixture.received(key).contains("read-only"));
+    for (command, expected) in [
+        ("EVALSHA ffffffffffffffffffffffffffffffffffffffff 0", "-NOSCRIPT"),
+        ("EVALSHA x 0", "-NOSCRIPT"),
+        ("EVAL \"return 1\" 2 a", "-ERR Number of keys can't be greater"),
+        ("EVAL \"return redis.call('MULTI')\" 0", "-ERR"),
+        ("EVAL \"return redis.call('KEYS', '*')\" 0", "-ERR"),
+    ] {
+        let reply = fixture.ask(key, command);
+        assert!(reply.starts_with(expected), "{command}: {reply}");
+    }
+}
+
+#[test]
+fn scripts_without_keys_stay_in_a_group_that_is_led_here() {
+    let (mut fixture, key) = fixture();
+    let (mut done, mut refused) = (0, 0);
+    for n in 0..300 {
+        let reply = eval(&mut fixture, key, &format!("return redis.call('SET', 'key:{n}', 'v')"), "0");
+        if reply == "+OK\r\n" {
+            done += 1;
+            assert_eq!(fixture.ask(key, &format!("GET key:{n}")), "$1\r\nv\r\n", "it went to its own group");
+        } else {
+            assert!(reply.contains("non local key"), "{reply}");
+            refused += 1;
+        }
+    }
+    assert!(done > 0 && refused > 0);
+}
+
+#[test]
+fn scripts_in_one_slot_follow_each_other() {
+    let (mut fixture, _) = fixture();
+    let clients: Vec<u32> = (0..5).map(|_| fixture.connect()).collect();
+    for key in &clients {
+        fixture.send(*key, "EVAL \"return redis.call('INCR', KEYS[1])\" 1 k\r\n");
+    }
+    // The first scripts all run before any of them writes. Later ones wait until they can succeed.
+    let mut entries = 0;
+    for _ in 0..40 {
+        while let Some(asked) = fixture.asked().first() {
+            entries += usize::from(asked.policy.is_none());
+            fixture.answer(0);
+        }
+        fixture.pass(5);
+    }
+    let mut replies: Vec<String> = clients.iter().map(|key| fixture.received(*key)).collect();
+    replies.sort();
+    assert_eq!(replies, [":1\r\n", ":2\r\n", ":3\r\n", ":4\r\n", ":5\r\n"]);
+    assert_eq!(entries, 5, "one for each");
+}
+
+#[test]
+fn the_end_of_a_key_counts_as_a_change_of_it() {
+    let (mut fixture, key) = fixture();
+    let other = fixture.connect();
+    for command in ["EXPIRE {a}h 100", "PERSIST {a}h", "HSET {a}h f w"] {
+        fixture.ask(key, "HSET {a}h f v");
+        fixture.ask(key, "WATCH {a}h");
+        fixture.ask(other, command);
+        fixture.ask(key, "MULTI");
+        fixture.ask(key, "DEL {a}h");
+        assert_eq!(fixture.ask(key, "EXEC"), "*-1\r\n", "{command}");
+    }
+    let script = "local t = redis.call('TIME') redis.call('SET', KEYS[1], 'x', 'EX', 10) return redis.call('EXPIRETIME', KEYS[1]) - t[1]";
+    assert_eq!(eval(&mut fixture, key, script, "1 {a}k"), ":10\r\n");
+    assert_eq!(
+        eval(
+            &mut fixture,
+            key,
+            "local ok, e = pcall(redis.call, 'INCR', KEYS[1]) return {ok, e.err}",
+            "1 {a}h"
+        )
+        .lines()
+        .count(),
+        4
+    );
+}

@@ -1,0 +1,255 @@
+//! The admin commands' client for a whole cluster. It reaches nodes by client address, and leaders by following redirects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use serde::de::DeserializeOwned;
+
+use crate::admin::client::{Connection, KnownNode, NodeReport, Refusal, RequestError};
+use crate::base::failure::{Exit, Failure};
+
+/// The pause between retries.
+const PAUSE: Duration = Duration::from_millis(50);
+/// The maximum number of consecutive redirects.
+const REDIRECTS_MAX: u32 = 16;
+
+/// The time at which to stop retrying.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Deadline(Instant);
+
+impl Deadline {
+    #[allow(clippy::disallowed_methods, reason = "a command that waits for a cluster lives in real time")]
+    pub(crate) fn after(time: Duration) -> Deadline {
+        Deadline(Instant::now() + time)
+    }
+
+    #[allow(clippy::disallowed_methods, reason = "as above")]
+    pub(crate) fn is_over(self) -> bool {
+        Instant::now() >= self.0
+    }
+
+    /// The remaining time.
+    #[allow(clippy::disallowed_methods, reason = "as above")]
+    pub(crate) fn left(self) -> Duration {
+        self.0.saturating_duration_since(Instant::now())
+    }
+
+    /// Pauses before a retry. Returns false if the deadline has passed.
+    pub(crate) fn pause(self) -> bool {
+        if self.is_over() {
+            return false;
+        }
+        std::thread::sleep(PAUSE);
+        true
+    }
+}
+
+/// How a request to a group or node failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AdminError {
+    /// The responsible node refused the request.
+    #[error("{0}")]
+    Refused(Box<Refusal>),
+    /// The responsible node could not be reached.
+    #[error("cannot reach a node that can handle the request: {0}")]
+    Unreachable(String),
+}
+
+impl AdminError {
+    pub(crate) fn refusal(&self) -> Refusal {
+        match self {
+            AdminError::Refused(refusal) => (**refusal).clone(),
+            AdminError::Unreachable(_) => {
+                Refusal { code: "UNREACHABLE".to_owned(), message: self.to_string(), ..Refusal::default() }
+            }
+        }
+    }
+
+    /// The exit code for this failure.
+    pub(crate) fn exit(&self) -> Exit {
+        match self.refusal().code.as_str() {
+            "MISMATCH" => Exit::Mismatch,
+            "TIMEOUT" | "ELSEWHERE" | "BEHIND" => Exit::TimedOut,
+            "UNREACHABLE" | "NOTLEADER" => Exit::Unhealthy,
+            "NONODE" => Exit::Refused,
+            _ => Exit::Failed,
+        }
+    }
+}
+
+/// The nodes of a cluster.
+pub(crate) struct ClusterClient {
+    timeout: Duration,
+    nodes: Vec<KnownNode>,
+    connections: BTreeMap<String, Connection>,
+    /// The address of the last leader found, which is tried first for the next group.
+    hint: String,
+    /// Addresses whose last request got no answer.
+    silent: BTreeSet<String>,
+}
+
+impl ClusterClient {
+    /// Finds all nodes through any of them.
+    pub(crate) fn find(address: &str, timeout: Duration) -> Result<ClusterClient, Failure> {
+        let found = Connection::open(address, timeout).and_then(|mut node| node.nodes());
+        let nodes = found.map_err(|error| {
+            let help = error.help();
+            Failure::with_help(Exit::Unhealthy, format!("{address}: {error}"), help)
+        })?;
+        Ok(ClusterClient {
+            timeout,
+            nodes,
+            connections: BTreeMap::new(),
+            hint: address.to_owned(),
+            silent: BTreeSet::new(),
+        })
+    }
+
+    /// All nodes, according to the node that was contacted first.
+    pub(crate) fn nodes(&self) -> &[KnownNode] {
+        &self.nodes
+    }
+
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        self.nodes.iter().map(|node| node.address.clone()).collect()
+    }
+
+    /// The addresses for a leader search, as a stack: the most promising one is last.
+    ///
+    /// A frozen or powered-off node costs a whole timeout, which must not be paid again for every group or election. While there is
+    /// time to retry, such a node is asked only if another names it as the leader, or if no other answers.
+    pub(crate) fn search_stack(&self, deadline: Deadline) -> Vec<String> {
+        let mut addresses = self.addresses();
+        let answers = |address: &String| !self.silent.contains(address);
+        if !deadline.is_over() && addresses.iter().any(answers) {
+            addresses.retain(answers);
+        }
+        addresses.sort_by_key(|address| (answers(address), *address == self.hint));
+        addresses
+    }
+
+    fn connection(&mut self, address: &str) -> Result<&mut Connection, RequestError> {
+        if !self.connections.contains_key(address) {
+            let connection = Connection::open(address, self.timeout)?;
+            self.connections.insert(address.to_owned(), connection);
+        }
+        Ok(self.connections.get_mut(address).expect("it was just inserted"))
+    }
+
+    /// Asks one node.
+    pub(crate) fn ask<T: DeserializeOwned>(
+        &mut self,
+        address: &str,
+        words: &[String],
+    ) -> Result<T, RequestError> {
+        let answer = self.connection(address).and_then(|node| node.ask(words));
+        if matches!(answer, Err(RequestError::Redis(_) | RequestError::TimedOut)) {
+            // The connection may be in the middle of a reply, so reconnect.
+            self.connections.remove(address);
+            self.silent.insert(address.to_owned());
+        } else {
+            self.silent.remove(address);
+        }
+        answer
+    }
+
+    /// Fetches a node's status.
+    pub(crate) fn status(&mut self, address: &str) -> Result<NodeReport, RequestError> {
+        self.connection(address)?.status()
+    }
+
+    /// The client address of a node.
+    pub(crate) fn address_of(&mut self, node: u32) -> Result<String, Failure> {
+        let mut silent = Vec::new();
+        for address in self.addresses() {
+            match self.status(&address) {
+                Ok(report) if report.node == node => return Ok(address),
+                Ok(_) => {}
+                Err(error) => silent.push(format!("{address}: {error}")),
+            }
+        }
+        let what = format!("node {node} is not among the reachable nodes");
+        let help = match silent.is_empty() {
+            true => "`logdrive status` lists the nodes".to_owned(),
+            false => format!("unreachable: {}", silent.join("; ")),
+        };
+        Err(Failure::with_help(Exit::Unhealthy, what, help))
+    }
+
+    /// Sends a request to a group's leader, following redirects. Waits for a leader until `deadline`.
+    pub(crate) fn ask_leader<T: DeserializeOwned>(
+        &mut self,
+        words: &[String],
+        deadline: Deadline,
+    ) -> Result<T, AdminError> {
+        let mut failed;
+        loop {
+            failed = match self.follow(words, deadline) {
+                Err(failed) => failed,
+                Ok(answer) => return Ok(answer),
+            };
+            let is_transient = match &failed {
+                AdminError::Refused(refusal) => ["NOTLEADER", "BUSY"].contains(&refusal.code.as_str()),
+                AdminError::Unreachable(_) => true,
+            };
+            if !is_transient || !deadline.pause() {
+                return Err(failed);
+            }
+        }
+    }
+
+    /// Tries each node and follows its redirects, until one completes the request or refuses it outright.
+    fn follow<T: DeserializeOwned>(&mut self, words: &[String], deadline: Deadline) -> Result<T, AdminError> {
+        let mut next = vec![self.hint.clone()];
+        next.retain(|hint| !self.silent.contains(hint));
+        let mut others = self.search_stack(deadline);
+        let mut failed = AdminError::Unreachable("no reachable node has the group".to_owned());
+        for _ in 0..REDIRECTS_MAX + others.len() as u32 {
+            let Some(address) = next.pop().or_else(|| others.pop()) else { break };
+            match self.ask(&address, words) {
+                Ok(answer) => {
+                    self.hint = address;
+                    return Ok(answer);
+                }
+                Err(RequestError::Refused(refusal)) if refusal.code == "NOTLEADER" => {
+                    next.extend(refusal.address.clone());
+                    failed = AdminError::Refused(refusal);
+                }
+                // Only its members know a group that was created or split off.
+                Err(RequestError::Refused(refusal)) if refusal.code == "NOGROUP" => {}
+                Err(RequestError::Refused(refusal)) => return Err(AdminError::Refused(refusal)),
+                Err(error) => {
+                    failed = AdminError::Unreachable(format!("{address}: {error}"));
+                }
+            }
+        }
+        Err(failed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn a_node_that_timed_out_is_asked_last() {
+        // Like frozen processes, these accept connections and never answer.
+        let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let addresses = listeners.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
+        let nodes = (1..).zip(addresses.clone()).map(|(node, address)| KnownNode { node, address }).collect();
+        let mut cluster = ClusterClient {
+            timeout: Duration::from_millis(20),
+            nodes,
+            connections: BTreeMap::new(),
+            hint: addresses[1].clone(),
+            silent: BTreeSet::new(),
+        };
+        let [over, later] = [0, 3_600].map(|seconds| Deadline::after(Duration::from_secs(seconds)));
+        assert_eq!(cluster.search_stack(later)[2], addresses[1]);
+        assert!(cluster.ask::<u64>(&addresses[1], &["STATUS".to_owned()]).is_err());
+        assert_eq!(cluster.search_stack(over)[0], addresses[1]);
+        assert_eq!(cluster.search_stack(later), [addresses[0].clone(), addresses[2].clone()]);
+    }
+}

@@ -1,0 +1,214 @@
+//! The cluster that keys are copied to.
+
+use std::time::Duration;
+
+use redis::cluster::ClusterConnection;
+use redis::{Cmd, RedisError, RedisResult};
+
+use super::CopyError;
+use super::source::{KeyInfo, Source, moved_to};
+
+/// The limits on one part of a key, in arguments and bytes. A script may run for only a few milliseconds.
+const PART_ARGUMENTS: usize = 1_000;
+const PART_BYTES: usize = 256 << 10;
+
+/// Adds a part to a key; the first part replaces the key. The arguments are the command, the time to live, the number of list
+/// elements before this part, and the part. The script is idempotent.
+const ADD_PART: &str = "
+local add, left, before = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+if before == 0 then
+    redis.call('DEL', KEYS[1])
+elseif add == 'RPUSH' then
+    local len = redis.call('LLEN', KEYS[1])
+    if len == before + #ARGV - 3 then return len end
+    if len ~= before then return redis.error_reply('ERR another client is writing to this key') end
+end
+redis.call(add, KEYS[1], unpack(ARGV, 4))
+if left >= 0 then redis.call('PEXPIRE', KEYS[1], left) end
+return 0";
+
+/// A connection to all nodes.
+pub(super) struct Target {
+    inner: ClusterConnection,
+}
+
+/// Errors that concern the whole cluster and abort the import.
+const FATAL_ERRORS: &[&str] = &["OOM", "OUTOFSPACE", "CLUSTERDOWN", "LOADING", "NOAUTH", "NOPERM"];
+
+/// Errors that are retried. All commands sent here are idempotent.
+const TRANSIENT_ERRORS: &[&str] = &["BUSY", "INDETERMINATE", "TRYAGAIN"];
+
+/// The number of attempts, and the pause between them.
+const TRIES: u32 = 20;
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Classifies an error. A lost connection aborts the import; most other errors affect one key.
+fn classify(error: RedisError) -> CopyError {
+    match error.code() {
+        Some(code) if !FATAL_ERRORS.contains(&code) => CopyError::Key(error.to_string()),
+        _ => CopyError::Fatal(error),
+    }
+}
+
+/// Like [`classify`], but keeps a redirection for the caller to follow.
+fn classify_read(error: RedisError) -> CopyError {
+    if moved_to(&error).is_some() { CopyError::Fatal(error) } else { classify(error) }
+}
+
+impl Target {
+    pub(super) fn open(address: &str) -> RedisResult<Target> {
+        Ok(Target { inner: crate::admin::client::login::connect_cluster(address)? })
+    }
+
+    /// Sends an idempotent command, with retries.
+    fn send(&mut self, command: &Cmd) -> Result<(), CopyError> {
+        let mut tries = 0;
+        loop {
+            tries += 1;
+            match command.exec(&mut self.inner) {
+                Err(error)
+                    if tries < TRIES && error.code().is_some_and(|code| TRANSIENT_ERRORS.contains(&code)) =>
+                {
+                    std::thread::sleep(PAUSE);
+                }
+                result => return result.map_err(classify),
+            }
+        }
+    }
+
+    /// Copies a key. Returns its size in bytes, or `None` if it no longer exists.
+    pub(super) fn copy(&mut self, source: &mut Source, key: &[u8]) -> Result<Option<u64>, CopyError> {
+        let Some(found) = source.find(key).map_err(CopyError::Fatal)? else { return Ok(None) };
+        match found.type_name.as_str() {
+            "string" => self.copy_string(source, key, &found),
+            "list" => self.copy_list(source, key, &found),
+            "hash" => self.copy_parts(source, key, &found, "HSCAN", "HSET"),
+            "set" => self.copy_parts(source, key, &found, "SSCAN", "SADD"),
+            "zset" => self.copy_parts(source, key, &found, "ZSCAN", "ZADD"),
+            other => Err(CopyError::Key(format!("keys of type {other} are not supported"))),
+        }
+    }
+
+    fn copy_string(
+        &mut self,
+        source: &mut Source,
+        key: &[u8],
+        found: &KeyInfo,
+    ) -> Result<Option<u64>, CopyError> {
+        let Some(value) = source.string(key).map_err(classify_read)? else { return Ok(None) };
+        let mut set = redis::cmd("SET");
+        set.arg(key).arg(&value);
+        if found.left >= 0 {
+            set.arg("PX").arg(found.left.max(1));
+        }
+        self.send(&set)?;
+        Ok(Some((key.len() + value.len()) as u64))
+    }
+
+    fn copy_list(
+        &mut self,
+        source: &mut Source,
+        key: &[u8],
+        found: &KeyInfo,
+    ) -> Result<Option<u64>, CopyError> {
+        let (mut copied, mut bytes) = (0, key.len() as u64);
+        loop {
+            let elements = source.list(key, copied).map_err(classify_read)?;
+            if elements.is_empty() {
+                return Ok((copied > 0).then_some(bytes));
+            }
+            for part in parts(&elements, 1) {
+                bytes += self.add(key, found, "RPUSH", copied, part)?;
+                copied += part.len();
+            }
+        }
+    }
+
+    fn copy_parts(
+        &mut self,
+        source: &mut Source,
+        key: &[u8],
+        found: &KeyInfo,
+        scan: &str,
+        add: &str,
+    ) -> Result<Option<u64>, CopyError> {
+        let (mut cursor, mut copied, mut bytes) = (0, 0, key.len() as u64);
+        loop {
+            let (next, mut items) = source.next(scan, key, cursor).map_err(classify_read)?;
+            if add == "ZADD" {
+                // ZSCAN returns the score after the member, but ZADD expects it first.
+                items.chunks_exact_mut(2).for_each(|pair| pair.swap(0, 1));
+            }
+            for part in parts(&items, if add == "SADD" { 1 } else { 2 }) {
+                bytes += self.add(key, found, add, copied, part)?;
+                copied += part.len();
+            }
+            if next == 0 {
+                return Ok((copied > 0).then_some(bytes));
+            }
+            cursor = next;
+        }
+    }
+
+    /// Adds a part to a key, and splits the part if the script runs out of time.
+    fn add(
+        &mut self,
+        key: &[u8],
+        found: &KeyInfo,
+        command: &str,
+        before: usize,
+        part: &[Vec<u8>],
+    ) -> Result<u64, CopyError> {
+        let mut eval = redis::cmd("EVAL");
+        eval.arg(ADD_PART).arg(1).arg(key).arg(command).arg(found.left).arg(before).arg(part);
+        match self.send(&eval) {
+            Err(CopyError::Key(reason)) if reason.contains("took more than") && part.len() > 2 => {
+                let (first, second) = part.split_at(part.len().div_ceil(4) * 2);
+                self.add(key, found, command, before, first)?;
+                self.add(key, found, command, before + first.len(), second)?;
+            }
+            result => result?,
+        }
+        Ok(part.iter().map(|item| item.len() as u64).sum())
+    }
+}
+
+/// Splits items into parts of bounded size, keeping each run of `together` items in one part.
+fn parts(items: &[Vec<u8>], together: usize) -> impl Iterator<Item = &[Vec<u8>]> {
+    let mut rest = items;
+    std::iter::from_fn(move || {
+        let (mut len, mut bytes) = (0, 0);
+        while len < rest.len().min(PART_ARGUMENTS) {
+            let next = &rest[len..(len + together).min(rest.len())];
+            bytes += next.iter().map(Vec::len).sum::<usize>();
+            if bytes > PART_BYTES && len > 0 {
+                break;
+            }
+            len += next.len();
+        }
+        let (part, behind) = rest.split_at(len);
+        rest = behind;
+        (len > 0).then_some(part)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_are_bounded_and_pairs_stay_together() {
+        let items: Vec<Vec<u8>> =
+            (0..5_000).map(|n| vec![0; n % 400]).chain([vec![0; PART_BYTES * 2], vec![]]).collect();
+        for together in [1, 2] {
+            let cut: Vec<&[Vec<u8>]> = parts(&items, together).collect();
+            assert_eq!(cut.concat(), items);
+            for part in cut {
+                assert!(part.len() <= PART_ARGUMENTS && part.len() % together == 0);
+                let bytes: usize = part.iter().map(Vec::len).sum();
+                assert!(bytes <= PART_BYTES || part.len() == together);
+            }
+        }
+        assert_eq!(parts(&[], 1).count(), 0);
+    }
+}

@@ -1,0 +1,192 @@
+//! `logdrive node remove`: removes a node, provided that it is not a member of any group.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use logdrive::node::LEVEL_WITH_REMOVALS;
+use logdrive_catalog::CATALOG_GROUPS;
+use serde::{Deserialize, Serialize};
+
+use super::name_nodes;
+use crate::admin::client::{KnownNode, RequestError};
+use crate::base::failure::{Exit, Failure};
+use crate::admin::cluster::ClusterClient;
+use crate::admin::args::CommonArgs;
+use crate::admin::cluster::Deadline;
+use crate::base::output::to_json;
+use crate::base::output;
+use crate::admin::placement;
+
+/// How long to wait for elections before a group's membership counts as unknown.
+const ELECTION_WAIT: Duration = Duration::from_secs(10);
+/// The maximum number of groups listed in a message.
+const NAMED_MAX: usize = 5;
+
+#[derive(Debug, Serialize)]
+struct Removed {
+    node: u32,
+    /// Nodes that have forgotten it.
+    forgotten_by: BTreeSet<u32>,
+    /// Nodes that have not, and why.
+    errors: Vec<String>,
+}
+
+#[derive(Debug, Deserialize)]
+struct RemovedFrom {
+    node: u32,
+}
+
+/// The answer to `NODE GROUPS`.
+#[derive(Debug, Deserialize)]
+struct GroupsReply {
+    led: Vec<u64>,
+    with_member: Vec<u64>,
+}
+
+pub(super) fn remove(node: u32, common: &CommonArgs) -> Result<Exit, Failure> {
+    let mut cluster = common.cluster()?;
+    let (groups, level, has_catalog) = match cluster.status(&common.addr) {
+        Ok(status) => (status.group_ids(), status.level.max(1), status.has_catalog),
+        Err(error) => {
+            return Err(Failure::with_help(Exit::Unhealthy, format!("{}: {error}", common.addr), ""));
+        }
+    };
+    if level < LEVEL_WITH_REMOVALS {
+        let what =
+            format!("the cluster is at level {level}: removing nodes requires level {LEVEL_WITH_REMOVALS}");
+        return Err(Failure::with_help(Exit::Refused, what, "`logdrive cluster upgrade` raises the level"));
+    }
+    // The node may be down, and its consent is not needed.
+    let (itself, others): (Vec<_>, Vec<_>) =
+        cluster.nodes().iter().cloned().partition(|known| known.node == node);
+    let addresses = |nodes: Vec<KnownNode>| nodes.into_iter().map(|known| known.address).collect::<Vec<_>>();
+    let (itself, others) = (addresses(itself), addresses(others));
+    check_groups(&mut cluster, node, &groups, (&itself, &others))?;
+    if has_catalog && !placement::has_leader(&mut cluster) {
+        let what = format!("the catalog has no leader, and may need node {node}");
+        return Err(Failure::with_help(Exit::Unhealthy, what, placement::NO_LEADER_HELP));
+    }
+
+    let request = ["NODE", "REMOVE", &node.to_string()].map(str::to_owned);
+    let mut removed = Removed { node, forgotten_by: BTreeSet::new(), errors: Vec::new() };
+    let mut refused = None;
+    for address in others {
+        match cluster.ask::<RemovedFrom>(&address, &request) {
+            Ok(from) => _ = removed.forgotten_by.insert(from.node),
+            // This node never knew the removed one. It learns about the removal from the others.
+            Err(RequestError::Refused(refusal)) if refusal.code == "NONODE" => refused = Some(refusal),
+            // The node has just been added to a group.
+            Err(RequestError::Refused(refusal))
+                if refusal.code == "MEMBER" && removed.forgotten_by.is_empty() =>
+            {
+                return Err(still_needed(refusal.message, node));
+            }
+            Err(error) => removed.errors.push(format!("{address}: {error}")),
+        }
+    }
+    if let Some(refusal) = refused.filter(|_| removed.forgotten_by.is_empty()) {
+        return Err(Failure::with_help(Exit::Refused, refusal.message, "`logdrive status` lists the nodes"));
+    }
+    output::print(&if common.json { to_json(&removed)? } else { removed.text() })?;
+    Ok(if removed.errors.is_empty() { Exit::Done } else { Exit::Unhealthy })
+}
+
+/// A node's memberships, as reported by the group leaders.
+struct Memberships {
+    with_member: BTreeSet<u64>,
+    /// Groups whose leader was not found.
+    unknown: BTreeSet<u64>,
+    silent: Vec<String>,
+}
+
+/// Checks that the node is not a member of any group. Waits for elections in progress.
+fn check_groups(
+    cluster: &mut ClusterClient,
+    node: u32,
+    groups: &BTreeSet<u64>,
+    (itself, others): (&[String], &[String]),
+) -> Result<(), Failure> {
+    let deadline = Deadline::after(ELECTION_WAIT);
+    loop {
+        let mut memberships =
+            Memberships { with_member: BTreeSet::new(), unknown: groups.clone(), silent: Vec::new() };
+        memberships.ask(cluster, node, others);
+        if !memberships.unknown.is_empty() {
+            // The node may be down, so contact it only if it might lead the remaining groups.
+            memberships.ask(cluster, node, itself);
+        }
+        // The catalog may be on its way after group 1.
+        let has_only_catalog =
+            memberships.with_member.first().is_some_and(|group| CATALOG_GROUPS.contains(group));
+        if !has_only_catalog {
+            memberships.with_member.retain(|group| !CATALOG_GROUPS.contains(group));
+        }
+        if (memberships.unknown.is_empty() && !has_only_catalog) || !deadline.pause() {
+            return memberships.verdict(node);
+        }
+    }
+}
+
+impl Memberships {
+    fn ask(&mut self, cluster: &mut ClusterClient, node: u32, addresses: &[String]) {
+        let request = ["NODE", "GROUPS", &node.to_string()].map(str::to_owned);
+        for address in addresses {
+            match cluster.ask::<GroupsReply>(address, &request) {
+                Ok(GroupsReply { led, with_member }) => {
+                    led.iter().for_each(|group| _ = self.unknown.remove(group));
+                    self.with_member.extend(with_member);
+                }
+                Err(error) => self.silent.push(format!("{address}: {error}")),
+            }
+        }
+    }
+
+    fn verdict(&self, node: u32) -> Result<(), Failure> {
+        if !self.with_member.is_empty() {
+            let what = format!("node {node} is still a member of {}", name_groups(&self.with_member));
+            return Err(still_needed(what, node));
+        }
+        if self.unknown.is_empty() {
+            return Ok(());
+        }
+        let unknown = name_groups(&self.unknown);
+        let what = format!("no reachable node leads {unknown}, so node {node} may still be a member");
+        let help = match self.silent.is_empty() {
+            true => "try again when all groups have leaders".to_owned(),
+            false => format!("unreachable: {}", self.silent.join("; ")),
+        };
+        Err(Failure::with_help(Exit::Unhealthy, what, help))
+    }
+}
+
+fn still_needed(what: String, node: u32) -> Failure {
+    let help = format!(
+        "move its replicas with `logdrive node drain {node} --replicas --wait`, \
+         replace it with `logdrive group replace all {node} NEW --wait`, or shrink the groups with `logdrive group \
+         remove all {node} --wait`"
+    );
+    Failure::with_help(Exit::Refused, what, help)
+}
+
+fn name_groups(groups: &BTreeSet<u64>) -> String {
+    if groups.iter().all(|group| CATALOG_GROUPS.contains(group)) {
+        return "the catalog's group".to_owned();
+    }
+    let named: Vec<String> = groups.iter().take(NAMED_MAX).map(u64::to_string).collect();
+    let more = match groups.len().saturating_sub(NAMED_MAX) {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    format!("group {}{more}", named.join(", "))
+}
+
+impl Removed {
+    fn text(&self) -> String {
+        let mut text =
+            format!("node {} was removed; confirmed by {}\n", self.node, name_nodes(&self.forgotten_by));
+        for error in &self.errors {
+            text += &format!("not notified (it will learn from the other nodes): {error}\n");
+        }
+        text
+    }
+}

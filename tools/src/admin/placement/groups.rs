@@ -1,0 +1,269 @@
+//! `logdrive group create | split | move | remove`.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use logdrive::kv::slots::SLOTS;
+use logdrive_catalog::{CATALOG_GROUPS, Change, Operation, Phase, Refusal, place};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::{CatalogClient, OperationArgs, exit_of, no_plan, print_operations, refused};
+use crate::base::output::listed;
+use crate::base::failure::{Exit, Failure};
+use crate::admin::args::CommonArgs;
+use crate::base::groups::Groups;
+use crate::admin::args::node_number;
+use crate::base::output::to_json;
+use crate::admin::cluster::words;
+use crate::base::output;
+
+/// How long writes are counted to find the busiest groups.
+const SAMPLE_TIME: Duration = Duration::from_secs(1);
+
+/// The subcommands of `logdrive group` that need the catalog.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// Create a group. It takes over the given hash slots with their keys, or starts without any.
+    Create {
+        /// Hash slots that now belong to one group: `866` or `800-899`.
+        #[arg(long, value_name = "SLOTS", value_parser = slot_range)]
+        slots: Option<Range<u16>>,
+        /// Its voters. Defaults to the least loaded nodes in different zones.
+        #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = node_number())]
+        on: Vec<u32>,
+        #[command(flatten)]
+        args: OperationArgs,
+    },
+    /// Split groups in two. Each new group gets the upper hash slots and the same voters. This cannot be undone.
+    ///
+    /// A few groups split at a time. A split fails if a voter has no room for a second copy of the group.
+    Split {
+        /// Groups: `7`, `1-16,20` or `all`.
+        #[arg(value_name = "GROUPS", required_unless_present = "busiest")]
+        groups: Option<Groups>,
+        /// Split the N groups that commit the most entries in one second, among those that can be split.
+        #[arg(long, value_name = "N", conflicts_with_all = ["groups", "at"], value_parser = clap::value_parser!(u16).range(1..))]
+        busiest: Option<u16>,
+        /// The first slot of the new group. Defaults to the middle.
+        #[arg(long, value_name = "SLOT")]
+        at: Option<u16>,
+        #[command(flatten)]
+        args: OperationArgs,
+    },
+    /// Move groups to other nodes while they keep serving.
+    Move {
+        /// Groups: `7`, `1-16,20` or `all`.
+        #[arg(value_name = "GROUPS", required_unless_present = "catalog")]
+        groups: Option<Groups>,
+        /// Move the catalog's own group, which then no longer follows group 1.
+        #[arg(long)]
+        catalog: bool,
+        /// The new voters.
+        #[arg(long, required = true, value_name = "NODE,...", value_delimiter = ',', value_parser = node_number())]
+        to: Vec<u32>,
+        #[command(flatten)]
+        args: OperationArgs,
+    },
+}
+
+pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
+    let (Command::Create { args, .. } | Command::Split { args, .. } | Command::Move { args, .. }) = command;
+    let mut client = CatalogClient::open(&args.common)?;
+    let operations = match command {
+        Command::Create { slots, on, .. } => {
+            client.check_nodes(on)?;
+            let voters = if on.is_empty() {
+                place(&client.catalog, &client.goal()).map_err(|error| no_plan(&error))?
+            } else {
+                on.clone()
+            };
+            match slots {
+                Some(slots) => client.isolate(slots, voters, args.wait)?,
+                None => client.perform(vec![Change::Create { voters }], args.wait)?,
+            }
+        }
+        Command::Split { groups, busiest, at, .. } => {
+            let groups = match busiest {
+                Some(count) => client.busiest((*count).into()),
+                None => client.select(groups.as_ref())?,
+            };
+            let middle = |slots: &Range<u16>| slots.start.midpoint(slots.end);
+            let split = |group| Change::Split {
+                group,
+                at: at.unwrap_or(middle(&client.catalog.groups[&group].slots)),
+            };
+            client.perform(groups.into_iter().map(split).collect(), args.wait)?
+        }
+        Command::Move { groups, catalog, to, .. } => {
+            client.check_nodes(to)?;
+            let own =
+                client.catalog.groups.range(CATALOG_GROUPS).map(|(group, _)| *group).filter(|_| *catalog);
+            let groups = client.select(groups.as_ref())?.into_iter().chain(own);
+            client.perform(
+                groups.map(|group| Change::Move { group, voters: to.clone() }).collect(),
+                args.wait,
+            )?
+        }
+    };
+    print_operations(&operations, &args.common)?;
+    Ok(exit_of(&operations, args.wait))
+}
+
+/// `logdrive group remove` without a node.
+pub(crate) fn remove(groups: &Groups, wait_s: u32, common: &CommonArgs) -> Result<Exit, Failure> {
+    let mut client = CatalogClient::open(common)?;
+    if let Err(group) = groups.among(&client.catalog.data_groups().map(|(group, _)| group).collect()) {
+        let nodes = client.discard(group);
+        if !nodes.is_empty() {
+            let text = format!(
+                "group {group} was left behind on nodes {}, and is removed; no other group was changed\n",
+                listed(&nodes)
+            );
+            let report = json!({ "operations": [], "group": group, "discarded_on": nodes });
+            output::print(&if common.json { to_json(&report)? } else { text })?;
+            return Ok(Exit::Done);
+        }
+    }
+    let changes = client.select(Some(groups))?.into_iter().map(|group| Change::Remove { group }).collect();
+    let operations = client.perform(changes, wait_s)?;
+    print_operations(&operations, common)?;
+    Ok(exit_of(&operations, wait_s))
+}
+
+impl CatalogClient {
+    fn select(&self, groups: Option<&Groups>) -> Result<Vec<u64>, Failure> {
+        let known = self.catalog.data_groups().map(|(group, _)| group).collect();
+        groups
+            .map_or(Ok(Vec::new()), |groups| groups.among(&known))
+            .map_err(|group| refused(&Refusal::NoSuchGroup { group }))
+    }
+
+    /// Removes the replicas of a group that the catalog does not have. Returns their nodes.
+    fn discard(&mut self, group: u64) -> Vec<u32> {
+        let (down, request) = (self.goal().down, words(&["CATALOG", "DISCARD", &group.to_string()], &[]));
+        let mut nodes = self.cluster.nodes().to_vec();
+        nodes.retain(|known| {
+            !down.contains(&known.node)
+                && self.cluster.ask::<serde::de::IgnoredAny>(&known.address, &request).is_ok()
+        });
+        nodes.iter().map(|known| known.node).collect()
+    }
+
+    fn check_nodes(&self, nodes: &[u32]) -> Result<(), Failure> {
+        match self.goal().down.iter().find(|node| nodes.contains(node)) {
+            Some(node) => Err(Failure::with_help(
+                Exit::Unhealthy,
+                format!("node {node} is down"),
+                "start it, or choose another",
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Gives some slots a group of their own, by up to two splits and a move. Repeating the command continues it.
+    fn isolate(
+        &mut self,
+        slots: &Range<u16>,
+        voters: Vec<u32>,
+        wait_s: u32,
+    ) -> Result<Vec<Operation>, Failure> {
+        if wait_s == 0 {
+            return Err(Failure::with_help(
+                Exit::Refused,
+                "--slots takes several steps, and must wait for each",
+                "leave out `--wait 0`",
+            ));
+        }
+        // Splits cannot be undone, so have the voters checked first.
+        let mut trial = self.request()?;
+        trial.changes.push(Change::Create { voters: voters.clone() });
+        self.catalog
+            .clone()
+            .execute(logdrive_catalog::Command::Request(trial))
+            .map_err(|refusal| refused(&refusal))?;
+        let mut operations = Vec::new();
+        loop {
+            let owner = self
+                .catalog
+                .data_groups()
+                .find(|(_, group)| group.slots.start <= slots.start && slots.end <= group.slots.end);
+            let (group, owner) = owner.ok_or_else(|| {
+                Failure::with_help(
+                    Exit::Refused,
+                    "the slots belong to more than one group",
+                    "`logdrive group list` shows their slots",
+                )
+            })?;
+            let cut = [slots.start, slots.end]
+                .into_iter()
+                .find(|at| owner.slots.start < *at && *at < owner.slots.end);
+            let change =
+                cut.map_or(Change::Move { group, voters: voters.clone() }, |at| Change::Split { group, at });
+            operations.extend(self.perform(vec![change], wait_s)?);
+            if cut.is_none() || operations.iter().any(|operation| operation.phase != Phase::Done) {
+                return Ok(operations);
+            }
+        }
+    }
+
+    fn busiest(&mut self, count: usize) -> Vec<u64> {
+        let before = self.commit_indexes();
+        std::thread::sleep(SAMPLE_TIME);
+        let after = self.commit_indexes();
+        let mut groups: Vec<u64> =
+            self.catalog.data_groups().filter(|(_, group)| group.slots.len() > 1).map(|(id, _)| id).collect();
+        groups.sort_by_key(|group| {
+            Reverse(
+                after.get(group).zip(before.get(group)).map(|(after, before)| after.saturating_sub(*before)),
+            )
+        });
+        groups.truncate(count);
+        groups
+    }
+
+    fn commit_indexes(&mut self) -> BTreeMap<u64, u64> {
+        #[derive(Deserialize)]
+        struct List {
+            groups: Vec<Row>,
+        }
+        #[derive(Deserialize)]
+        struct Row {
+            group: u64,
+            commit: u64,
+        }
+        self.highest_by_group("LIST", |list: List| {
+            list.groups.into_iter().map(|row| (row.group, row.commit)).collect()
+        })
+    }
+
+    /// Sends `GROUP verb` to the nodes that are up, and keeps the highest figure for each group.
+    pub(super) fn highest_by_group<T: serde::de::DeserializeOwned>(
+        &mut self,
+        verb: &str,
+        figures: impl Fn(T) -> Vec<(u64, u64)>,
+    ) -> BTreeMap<u64, u64> {
+        let (down, mut highest) = (self.goal().down, BTreeMap::new());
+        for known in self.cluster.nodes().to_vec().iter().filter(|known| !down.contains(&known.node)) {
+            for (group, figure) in self
+                .cluster
+                .ask(&known.address, &words(&["GROUP", verb], &[]))
+                .map(&figures)
+                .unwrap_or_default()
+            {
+                highest.entry(group).and_modify(|known| *known = figure.max(*known)).or_insert(figure);
+            }
+        }
+        highest
+    }
+}
+
+fn slot_range(text: &str) -> Result<Range<u16>, String> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    match (first.parse::<u16>(), last.parse::<u16>()) {
+        (Ok(first), Ok(last)) if first <= last && last < SLOTS => Ok(first..last + 1),
+        _ => Err(format!("use a slot or a range of slots from 0 to {}, such as 800-899", SLOTS - 1)),
+    }
+}

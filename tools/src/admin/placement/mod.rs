@@ -1,0 +1,296 @@
+//! The commands that work through the catalog: `rebalance`, and those of `group`, `node` and `cluster` that place groups.
+
+pub(crate) mod groups;
+pub(crate) mod nodes;
+pub(crate) mod rebalance;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use logdrive::kv::slots::SLOTS;
+use logdrive_catalog::{
+    Catalog, Change, Goal, Operation, Overview, Phase, PlanError, Refusal, Reply, Request,
+};
+use serde_json::{Value, json};
+
+use crate::base::failure::{Exit, Failure};
+use crate::admin::cluster::AdminError;
+use crate::admin::cluster::ClusterClient;
+use crate::admin::args::CommonArgs;
+use crate::admin::cluster::Deadline;
+use crate::base::output::to_json;
+use crate::admin::cluster::words;
+use crate::base::output;
+
+/// How often a command checks on its operations.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The longest wait for the index to catch up with the groups. It never does for a group without a leader.
+const INDEX_WAIT: Duration = Duration::from_secs(10);
+const ELECTION_WAIT: Duration = Duration::from_secs(8);
+
+pub(crate) const NO_LEADER_HELP: &str = "data is served without it. Start the nodes that are down; if they are lost, run `logdrive cluster rebuild-catalog`";
+
+/// Arguments of the commands that start operations.
+#[derive(Debug, clap::Args)]
+pub(crate) struct OperationArgs {
+    /// How long to wait for the end; 0 returns at once. Operations go on without this command.
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_value_t = 3600, default_missing_value = "3600")]
+    wait: u32,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// A connection to the catalog, with its state as last read.
+pub(crate) struct CatalogClient {
+    cluster: ClusterClient,
+    /// How long the catalog may be without a leader.
+    patience: Duration,
+    pub(crate) catalog: Catalog,
+    overview: Overview,
+}
+
+impl CatalogClient {
+    /// Reads the catalog, once it has caught up with the nodes and groups.
+    pub(crate) fn open(common: &CommonArgs) -> Result<CatalogClient, Failure> {
+        let patience = Duration::from_millis(common.timeout_ms) * 2;
+        let mut client = CatalogClient {
+            cluster: common.cluster()?,
+            patience,
+            catalog: Catalog::default(),
+            overview: Overview::default(),
+        };
+        client.refresh()?;
+        client.settle()?;
+        Ok(client)
+    }
+
+    fn refresh(&mut self) -> Result<(), Failure> {
+        self.try_refresh().map_err(|failed| admin_failure(&failed))
+    }
+
+    fn try_refresh(&mut self) -> Result<(), AdminError> {
+        (self.catalog, self.overview) = self.ask(&["CATALOG", "SHOW"])?;
+        Ok(())
+    }
+
+    fn settle(&mut self) -> Result<(), Failure> {
+        let deadline = Deadline::after(INDEX_WAIT);
+        while !self.is_current() && deadline.pause() {
+            self.refresh()?;
+        }
+        Ok(())
+    }
+
+    fn is_current(&self) -> bool {
+        let has_nodes = self.cluster.nodes().iter().all(|known| self.catalog.nodes.contains_key(&known.node));
+        has_nodes && self.unindexed_slots() == 0 && self.overview.is_current
+    }
+
+    fn unindexed_slots(&self) -> usize {
+        usize::from(SLOTS)
+            .saturating_sub(self.catalog.data_groups().map(|(_, group)| group.slots.len()).sum())
+    }
+
+    /// Every request to the catalog can be repeated safely.
+    fn ask<T: serde::de::DeserializeOwned>(&mut self, request: &[&str]) -> Result<T, AdminError> {
+        let deadline = Deadline::after(self.patience);
+        loop {
+            let failed = match self.cluster.ask_leader(&words(request, &[]), deadline) {
+                Ok(answer) => return Ok(answer),
+                Err(failed) => failed,
+            };
+            if !["INDETERMINATE", "TIMEOUT"].contains(&failed.refusal().code.as_str()) || !deadline.pause() {
+                return Err(failed);
+            }
+        }
+    }
+
+    /// An empty request, which holds only while no other operator changes the catalog.
+    fn request(&self) -> Result<Request, Failure> {
+        let mut token = [0; 8];
+        rustix::rand::getrandom(&mut token, rustix::rand::GetRandomFlags::empty())
+            .map_err(|error| Failure::io("random bytes for a request", &error.into()))?;
+        Ok(self.catalog.request(u64::from_le_bytes(token)))
+    }
+
+    fn submit(&mut self, request: &Request) -> Result<Vec<Operation>, Failure> {
+        self.ask::<Reply>(&["CATALOG", "SUBMIT", &json!(request).to_string()])
+            .map_err(|failed| interrupted(&failed, "the request may have been accepted"))?
+            .map_err(|refusal| refused(&refusal))
+    }
+
+    /// Starts operations, and waits for them.
+    fn perform(&mut self, changes: Vec<Change>, wait_s: u32) -> Result<Vec<Operation>, Failure> {
+        let mut request = self.request()?;
+        request.changes = changes;
+        let started = self.submit(&request)?;
+        self.follow(started, wait_s, |_| {})
+    }
+
+    /// Waits for operations, and calls `on_end` as each ends. Returns their latest state.
+    fn follow(
+        &mut self,
+        mut operations: Vec<Operation>,
+        wait_s: u32,
+        on_end: impl Fn(&Operation),
+    ) -> Result<Vec<Operation>, Failure> {
+        let deadline = Deadline::after(Duration::from_secs(wait_s.into()));
+        let mut noted = BTreeMap::new();
+        while !operations.iter().all(Operation::has_ended) {
+            if deadline.is_over() {
+                return Ok(operations);
+            }
+            // Each read copies the whole catalog on a core that serves data.
+            std::thread::sleep(POLL_INTERVAL * (1 + self.catalog.groups.len() as u32 / 512));
+            self.try_refresh()
+                .map_err(|failed| interrupted(&failed, "the operations go on without this command"))?;
+            for operation in operations.iter_mut().filter(|operation| !operation.has_ended()) {
+                operation.phase = self.catalog.phase_of(operation);
+                if operation.has_ended() {
+                    on_end(operation);
+                } else if let Some(group) = operation.change.group().or(operation.new_group)
+                    && let Some(reason) = self.overview.stalls.get(&group)
+                    && noted.insert(group, reason.clone()).as_ref() != Some(reason)
+                {
+                    output::note(nodes::stall(group, reason));
+                }
+            }
+        }
+        // The operations have ended, even if the catalog is lost now.
+        let _ = self.settle();
+        Ok(operations)
+    }
+
+    fn goal(&self) -> Goal {
+        let mut goal = Goal::default();
+        goal.down.extend(
+            self.catalog
+                .nodes
+                .keys()
+                .filter(|node| self.overview.nodes.get(node).is_none_or(|node| !node.is_up)),
+        );
+        goal
+    }
+}
+
+/// `logdrive cluster rebuild-catalog`.
+pub(crate) fn rebuild(force: bool, common: &CommonArgs) -> Result<Exit, Failure> {
+    let mut cluster = common.cluster()?;
+    if has_leader(&mut cluster) {
+        return Err(Failure::with_help(
+            Exit::Refused,
+            "the catalog has a leader",
+            "it keeps itself in step with the groups",
+        ));
+    }
+    let request = words(if force { &["CATALOG", "REBUILD", "FORCE"] } else { &["CATALOG", "REBUILD"] }, &[]);
+    let asked = cluster.ask_leader::<Value>(&request, Deadline::after(Duration::ZERO));
+    asked.map_err(|failed| admin_failure(&failed))?;
+    let client = CatalogClient::open(common)?;
+    let (groups, missing) = (client.catalog.data_groups().count(), client.unindexed_slots());
+    let text = format!(
+        "the new catalog has {groups} groups; {missing} hash slots belong to groups without a leader\n"
+    );
+    output::print(&if common.json {
+        to_json(&json!({ "groups": groups, "unindexed_slots": missing }))?
+    } else {
+        text
+    })?;
+    Ok(if missing == 0 { Exit::Done } else { Exit::Unhealthy })
+}
+
+/// Whether any node leads the catalog. Waits out an election.
+pub(crate) fn has_leader(cluster: &mut ClusterClient) -> bool {
+    cluster
+        .ask_leader::<serde::de::IgnoredAny>(
+            &words(&["CATALOG", "SHOW"], &[]),
+            Deadline::after(ELECTION_WAIT),
+        )
+        .is_ok()
+}
+
+/// Gives the catalog time to follow group 1 to these voters, so that the operator may switch the old ones off.
+pub(crate) fn let_catalog_follow(cluster: &mut ClusterClient, voters: &[u32]) {
+    let deadline = Deadline::after(INDEX_WAIT);
+    if !cluster
+        .search_stack(deadline)
+        .last()
+        .is_some_and(|address| cluster.status(address).is_ok_and(|status| status.has_catalog))
+    {
+        return;
+    }
+    let is_behind = |(catalog, overview): (Catalog, Overview)| {
+        !(catalog.is_pinned || overview.is_current && overview.voters == voters)
+    };
+    while cluster.ask_leader(&words(&["CATALOG", "SHOW"], &[]), deadline).is_ok_and(is_behind)
+        && deadline.pause()
+    {}
+}
+
+fn exit_of(operations: &[Operation], wait_s: u32) -> Exit {
+    if operations.iter().any(|operation| matches!(operation.phase, Phase::Failed(_))) {
+        Exit::Failed
+    } else if wait_s == 0 || operations.iter().all(Operation::has_ended) {
+        Exit::Done
+    } else {
+        Exit::TimedOut
+    }
+}
+
+fn print_operations(operations: &[Operation], common: &CommonArgs) -> Result<(), Failure> {
+    let text = operations.iter().map(|operation| format!("{operation}\n")).collect();
+    output::print(&if common.json { to_json(&json!({ "operations": operations }))? } else { text })
+}
+
+fn admin_failure(failed: &AdminError) -> Failure {
+    match failed.refusal().code.as_str() {
+        "NOCATALOG" | "HASCATALOG" | "MINORITY" => Failure::with_help(Exit::Refused, failed.to_string(), ""),
+        "NOTLEADER" | "UNREACHABLE" => {
+            Failure::with_help(Exit::Unhealthy, "the catalog has no reachable leader", NO_LEADER_HELP)
+        }
+        _ => Failure::with_help(
+            failed.exit(),
+            format!("the catalog: {failed}"),
+            "`logdrive status` shows the operations under way",
+        ),
+    }
+}
+
+/// A failure after a request was sent. To repeat the command could do its work twice, and a split is permanent.
+fn interrupted(failed: &AdminError, state: &str) -> Failure {
+    if !["NOTLEADER", "UNREACHABLE", "INDETERMINATE", "TIMEOUT", "BUSY"]
+        .contains(&failed.refusal().code.as_str())
+    {
+        return admin_failure(failed);
+    }
+    Failure::with_help(
+        Exit::TimedOut,
+        format!("the catalog stopped answering ({failed}); {state}"),
+        "once it has a leader, check `logdrive status` and `logdrive group list` before you repeat the command",
+    )
+}
+
+fn refused(refusal: &Refusal) -> Failure {
+    let (exit, help) = match refusal {
+        Refusal::Outdated { .. } | Refusal::InProgress { .. } => {
+            (Exit::Mismatch, "`logdrive status` shows the operations under way")
+        }
+        _ => (Exit::Refused, "`logdrive group list` and `logdrive node list` show the catalog"),
+    };
+    Failure::with_help(exit, refusal.to_string(), format!("nothing was changed; {help}"))
+}
+
+fn no_plan(error: &PlanError) -> Failure {
+    let help = match error {
+        PlanError::TooFewZones { .. } => {
+            "add a node in another zone, or accept the risk with `logdrive rebalance --allow-zone-majority`"
+        }
+        _ => "start or add nodes, or ask for fewer with `logdrive rebalance --replicas N`",
+    };
+    Failure::with_help(Exit::Refused, error.to_string(), help)
+}
+
+/// Ids as they are written on the command line.
+pub(crate) fn listed(ids: &[impl ToString]) -> String {
+    ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}

@@ -1,0 +1,104 @@
+//! `logdrive node list` and `node weight`, and the catalog's part of `status` and `node drain --undo`.
+
+use std::fmt::Write as _;
+
+use logdrive_catalog::Overview;
+use serde_json::json;
+
+use super::{CatalogClient};
+use crate::base::output::listed;
+use crate::base::output::count;
+use crate::base::failure::{Exit, Failure};
+use crate::admin::args::CommonArgs;
+use crate::base::output::to_json;
+use crate::base::output;
+
+/// The most groups or operations that a summary names.
+const NAMED_MAX: usize = 10;
+
+pub(crate) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
+    let overview = CatalogClient::open(common)?.overview;
+    let mut rows = vec![
+        ["node", "address", "zone", "weight", "replicas", "leaders", "state"].map(str::to_owned).to_vec(),
+    ];
+    rows.extend(overview.nodes.iter().map(|(id, node)| {
+        let state = if node.is_up { "up" } else { "down" }.to_owned()
+            + if node.record.draining { ", draining" } else { "" };
+        vec![
+            id.to_string(),
+            output::printable(&node.record.address),
+            output::printable(node.record.zone.as_deref().unwrap_or("-")),
+            node.record.weight.to_string(),
+            node.replicas.to_string(),
+            node.leaders.to_string(),
+            state,
+        ]
+    }));
+    output::print(&if common.json {
+        to_json(&overview)?
+    } else {
+        format!("{}\n{}", output::align(&rows), summary(&overview))
+    })?;
+    Ok(if overview.nodes.values().all(|node| node.is_up) { Exit::Done } else { Exit::Unhealthy })
+}
+
+pub(crate) fn set_weight(node: u32, weight: u16, common: &CommonArgs) -> Result<Exit, Failure> {
+    let mut client = CatalogClient::open(common)?;
+    let mut request = client.request()?;
+    request.weights.insert(node, weight);
+    client.submit(&request)?;
+    let text = format!("node {node} has weight {weight}: `logdrive rebalance` gives it that share\n");
+    output::print(&if common.json { to_json(&json!({ "node": node, "weight": weight }))? } else { text })?;
+    Ok(Exit::Done)
+}
+
+/// Lets a node have replicas again.
+pub(crate) fn end_drain(node: u32, common: &CommonArgs) -> Result<(), Failure> {
+    let mut client = CatalogClient::open(common)?;
+    let mut request = client.request()?;
+    request.draining.insert(node, false);
+    client.submit(&request).map(drop)
+}
+
+/// Where the catalog is, what moves, and what lacks replicas.
+pub(crate) fn summary(overview: &Overview) -> String {
+    let mut text = format!(
+        "groups should have {}; the catalog is on nodes {}\n",
+        count(overview.replicas.into(), "replica"),
+        listed(&overview.voters)
+    );
+    for operation in overview.running.iter().take(NAMED_MAX) {
+        let _ = writeln!(text, "operation {}, {}", operation.id, output::printable(&operation.to_string()));
+    }
+    if !overview.running.is_empty() {
+        let _ = writeln!(
+            text,
+            "{} under way, {} queued",
+            count(overview.running.len() as u64, "operation"),
+            overview.queued
+        );
+    }
+    for (group, reason) in overview.stalls.iter().take(NAMED_MAX) {
+        let _ = writeln!(text, "{}", stall(*group, reason));
+    }
+    if !overview.under_replicated.is_empty() {
+        let _ =
+            writeln!(text, "{}; start their nodes, or run `logdrive rebalance`", under_replicated(overview));
+    }
+    text
+}
+
+pub(crate) fn stall(group: u64, reason: &str) -> String {
+    format!("the operation on group {group} is stalled: {}", output::printable(reason))
+}
+
+pub(crate) fn under_replicated(overview: &Overview) -> String {
+    let groups = &overview.under_replicated;
+    let more = if groups.len() > NAMED_MAX { ",..." } else { "" };
+    format!(
+        "{} with fewer than {} reachable replicas: {}{more}",
+        count(groups.len() as u64, "group"),
+        overview.replicas,
+        listed(&groups[..groups.len().min(NAMED_MAX)])
+    )
+}

@@ -1,0 +1,300 @@
+//! `logdrive rebalance`: plans the moves to an even cluster, and hands them to the catalog.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use logdrive_catalog::{CatalogService, Change, Command, Move, Operation, Phase, Plan, Reply, Request, plan};
+use serde::{Deserialize, Serialize};
+
+use super::{CatalogClient, OperationArgs, admin_failure, exit_of, no_plan, print_operations, refused};
+use crate::base::output::listed;
+use crate::base::units::Bytes;
+use crate::base::output::count;
+use crate::base::failure::{Exit, Failure};
+use crate::admin::args::CommonArgs;
+use crate::admin::args::node_number;
+use crate::base::output::to_json;
+use crate::base::output;
+
+/// The most moves in the table. The JSON has all.
+const SHOWN_MAX: usize = 20;
+/// Roughly how many rounds of the catalog the move of an empty group takes.
+const ROUNDS_PER_MOVE: u32 = 6;
+
+/// Arguments of `rebalance`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    options: PlanOptions,
+    /// Drop the queued moves and splits, and call off the moves that are still copying. A later rebalance continues from there.
+    #[arg(long, conflicts_with_all = ["PlanOptions", "resume"])]
+    stop: bool,
+    /// Wait for the moves that are under way, and then plan whatever is left.
+    #[arg(long)]
+    resume: bool,
+    #[command(flatten)]
+    operation: OperationArgs,
+}
+
+#[derive(Debug, Default, clap::Args)]
+struct PlanOptions {
+    /// Print the plan, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// The number of voters for every group, from now on. At first, it is what most groups have.
+    #[arg(long, value_name = "N")]
+    replicas: Option<u8>,
+    /// How many groups move at once, and how many split, from now on. At first, 4.
+    #[arg(long, value_name = "N")]
+    moves: Option<u16>,
+    /// Move all replicas off these nodes, and keep them off.
+    #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = node_number())]
+    drain: Vec<u32>,
+    /// If there are too few zones, let one hold so many of a group's replicas that its loss stops the group.
+    #[arg(long)]
+    allow_zone_majority: bool,
+}
+
+/// A plan, its cost, and what became of it.
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    plan: Plan,
+    /// The data to copy.
+    bytes: u64,
+    /// How long one core takes to send it at its limit, plus the fixed cost of the moves.
+    seconds: u64,
+    bytes_per_s: u64,
+    moves_at_once: u16,
+    /// Slots of groups that have never reported to this catalog.
+    unindexed_slots: usize,
+    operations: Vec<Operation>,
+}
+
+pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
+    let OperationArgs { wait, common } = &args.operation;
+    let mut client = CatalogClient::open(common)?;
+    let mut moving = moving(&client);
+    if args.stop {
+        let is_queued_split = |operation: &&Operation| {
+            matches!((&operation.change, &operation.phase), (Change::Split { .. }, Phase::Queued))
+        };
+        moving.extend(client.catalog.under_way().filter(is_queued_split).cloned());
+        let reply = client.ask::<Reply>(&["CATALOG", "STOP"]).map_err(|failed| admin_failure(&failed))?;
+        reply.map_err(|refusal| refused(&refusal))?;
+        let stopped = client.follow(moving, *wait, |_| {})?;
+        print_operations(&stopped, common)?;
+        return Ok(if *wait == 0 || stopped.iter().all(Operation::has_ended) {
+            Exit::Done
+        } else {
+            Exit::TimedOut
+        });
+    }
+    if args.resume {
+        let followed = client.follow(moving, *wait, progress(common))?;
+        if !followed.iter().all(Operation::has_ended) {
+            return print_operations(&followed, common).map(|()| Exit::TimedOut);
+        }
+    }
+    rebalance(client, &args.options, *wait, common)
+}
+
+/// `logdrive node drain --replicas`.
+pub(crate) fn drain(node: u32, wait_s: u32, common: &CommonArgs) -> Result<Exit, Failure> {
+    rebalance(
+        CatalogClient::open(common)?,
+        &PlanOptions { drain: vec![node], ..PlanOptions::default() },
+        wait_s,
+        common,
+    )
+}
+
+fn rebalance(
+    mut client: CatalogClient,
+    options: &PlanOptions,
+    wait_s: u32,
+    common: &CommonArgs,
+) -> Result<Exit, Failure> {
+    if let Some(first) = moving(&client).first() {
+        let help =
+            "wait for them with `logdrive rebalance --resume`, or end them with `logdrive rebalance --stop`";
+        return Err(Failure::with_help(
+            Exit::Mismatch,
+            format!("another command's moves are under way ({first})"),
+            help,
+        ));
+    }
+    let mut request = client.request()?;
+    (request.replicas, request.moves_max) = (options.replicas, options.moves);
+    request.draining.extend(options.drain.iter().map(|node| (*node, true)));
+    let (mut report, sizes) = prepare(&mut client, &request, options)?;
+    if !common.json {
+        output::print(&report.text(&client, &sizes))?;
+    }
+    if !options.dry_run {
+        request.changes.extend(
+            report
+                .plan
+                .moves
+                .iter()
+                .map(|planned| Change::Move { group: planned.group, voters: planned.to.clone() }),
+        );
+        let started = client.submit(&request)?;
+        report.operations = client.follow(started, wait_s, progress(common))?;
+    }
+    output::print(&if common.json { to_json(&report)? } else { report.conclusion() })?;
+    Ok(match exit_of(&report.operations, wait_s) {
+        Exit::Done
+            if !report.plan.without_quorum.is_empty()
+                || !report.plan.busy.is_empty()
+                || report.unindexed_slots > 0 =>
+        {
+            Exit::Unhealthy
+        }
+        exit => exit,
+    })
+}
+
+/// Plans for the catalog as `request` would leave it. Also returns the size of each group.
+fn prepare(
+    client: &mut CatalogClient,
+    request: &Request,
+    options: &PlanOptions,
+) -> Result<(Report, BTreeMap<u64, u64>), Failure> {
+    #[derive(Deserialize)]
+    struct Replica {
+        group: u64,
+        state_bytes: u64,
+    }
+    let (mut catalog, mut goal) = (client.catalog.clone(), client.goal());
+    catalog.execute(Command::Request(request.clone())).map_err(|refusal| refused(&refusal))?;
+    goal.allows_zone_majority = options.allow_zone_majority;
+    let plan = plan(&catalog, &goal).map_err(|error| no_plan(&error))?;
+    if options.replicas.is_none()
+        && let Some(Move { group, from, to, .. }) =
+            plan.moves.iter().find(|planned| planned.to.len() < planned.from.len())
+    {
+        let what = format!("group {group} would go from {} voters to {}", from.len(), to.len());
+        return Err(Failure::with_help(
+            Exit::Refused,
+            what,
+            "say how many you want with `logdrive rebalance --replicas N`",
+        ));
+    }
+    let waves = plan.moves.len().div_ceil(catalog.moves_max().into()) as u32;
+    let fixed = CatalogService::round_time(catalog.groups.len() as u64) * ROUNDS_PER_MOVE * waves;
+    let sizes = client.highest_by_group("REPLICAS", |all: Vec<Replica>| {
+        all.iter().map(|replica| (replica.group, replica.state_bytes)).collect()
+    });
+    let bytes: u64 = plan.moves.iter().map(|planned| bytes_of(planned, &sizes)).sum();
+    let rate =
+        client.overview.nodes.values().map(|node| node.transfer_bytes_per_s).filter(|rate| *rate > 0).min();
+    let report = Report {
+        plan,
+        bytes,
+        seconds: rate.map_or(0, |rate| bytes.div_ceil(rate)) + fixed.as_secs(),
+        bytes_per_s: rate.unwrap_or(0),
+        moves_at_once: catalog.moves_max(),
+        unindexed_slots: client.unindexed_slots(),
+        operations: Vec::new(),
+    };
+    Ok((report, sizes))
+}
+
+fn moving(client: &CatalogClient) -> Vec<Operation> {
+    let is_moving = |operation: &&Operation| {
+        matches!((&operation.change, &operation.phase), (Change::Move { .. }, Phase::Queued | Phase::Running))
+    };
+    client.catalog.under_way().filter(is_moving).cloned().collect()
+}
+
+fn progress(common: &CommonArgs) -> impl Fn(&Operation) {
+    |operation| {
+        if !common.json {
+            output::say(operation)
+        }
+    }
+}
+
+fn bytes_of(planned: &Move, sizes: &BTreeMap<u64, u64>) -> u64 {
+    sizes.get(&planned.group).unwrap_or(&0)
+        * planned.to.iter().filter(|node| !planned.from.contains(node)).count() as u64
+}
+
+impl Report {
+    fn text(&self, client: &CatalogClient, sizes: &BTreeMap<u64, u64>) -> String {
+        let Plan { moves, replicas, leaders, .. } = &self.plan;
+        if moves.is_empty() {
+            return "nothing to move\n".to_owned();
+        }
+        let mut groups = vec![["group", "from", "to", "to copy"].map(str::to_owned).to_vec()];
+        groups.extend(moves.iter().take(SHOWN_MAX).map(|planned| {
+            vec![
+                planned.group.to_string(),
+                listed(&planned.from),
+                listed(&planned.to),
+                Bytes(bytes_of(planned, sizes)).to_string(),
+            ]
+        }));
+        groups
+            .extend((moves.len() > SHOWN_MAX).then(|| vec![format!("and {} more", moves.len() - SHOWN_MAX)]));
+        let mut nodes = vec![["node", "zone", "replicas", "leaders"].map(str::to_owned).to_vec()];
+        nodes.extend(client.overview.nodes.iter().map(|(id, node)| {
+            let change =
+                |before, after: &BTreeMap<u32, u64>| format!("{before} -> {}", after.get(id).unwrap_or(&0));
+            let name = if node.is_up { id.to_string() } else { format!("{id} (down)") };
+            vec![
+                name,
+                output::printable(node.record.zone.as_deref().unwrap_or("-")),
+                change(node.replicas, replicas),
+                change(node.leaders, leaders),
+            ]
+        }));
+        let time = match self.bytes_per_s {
+            0 => "at an unlimited rate".to_owned(),
+            rate => format!("about {} s at {}/s", self.seconds, Bytes(rate)),
+        };
+        let cost = format!(
+            "{}, {} at once: {} to copy, {time}",
+            count(moves.len() as u64, "move"),
+            self.moves_at_once,
+            Bytes(self.bytes)
+        );
+        format!("{}\n{}\n{cost}\n", output::align(&groups), output::align(&nodes))
+    }
+
+    fn conclusion(&self) -> String {
+        let mut text = String::new();
+        let done = self.operations.iter().filter(|operation| operation.phase == Phase::Done).count();
+        let _ = match self.operations.len() {
+            0 => Ok(()),
+            all if done == all => writeln!(text, "all moves are done"),
+            all => writeln!(
+                text,
+                "{done} of {all} moves are done; `logdrive rebalance --resume` waits for the rest, and plans those that failed again"
+            ),
+        };
+        if !self.plan.without_quorum.is_empty() {
+            let _ = writeln!(
+                text,
+                "groups {} cannot move until a majority of their voters is back",
+                listed(&self.plan.without_quorum)
+            );
+        }
+        if !self.plan.busy.is_empty() {
+            let _ = writeln!(
+                text,
+                "groups {} are part of other operations: rebalance again when those have ended",
+                listed(&self.plan.busy)
+            );
+        }
+        if self.unindexed_slots > 0 {
+            let _ = writeln!(
+                text,
+                "the groups of {} hash slots were left out: they have had no leader to report them",
+                self.unindexed_slots
+            );
+        }
+        text
+    }
+}

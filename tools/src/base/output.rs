@@ -1,0 +1,61 @@
+//! Printing. The reader may go away at any time (`| head`, a closed terminal), and that must not stop a node.
+
+use std::fmt::{Display, Write as _};
+use std::io::{ErrorKind, Write};
+
+use crate::base::failure::Failure;
+
+/// Prints a result on standard output.
+pub(crate) fn print(text: &str) -> Result<(), Failure> {
+    let mut out = std::io::stdout().lock();
+    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(Failure::io("standard output", &error)),
+        _ => Ok(()),
+    }
+}
+
+/// Prints and flushes one line on standard output.
+pub(crate) fn say(line: impl Display) {
+    let mut out = std::io::stdout().lock();
+    // Ignore errors: the line is informational, and there is nowhere to report them.
+    let _ = writeln!(out, "{line}").and_then(|()| out.flush());
+}
+
+/// One line on standard error.
+pub(crate) fn note(line: impl Display) {
+    // As in `say`.
+    let _ = writeln!(std::io::stderr().lock(), "{line}");
+}
+
+/// Escapes control characters, so that untrusted text cannot forge a line or control a terminal.
+pub(crate) fn printable(text: &str) -> String {
+    text.chars()
+        .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
+        .collect()
+}
+
+/// Pads each column to its widest field. A row's last field is ignored, so it can hold a long message.
+pub(crate) fn align(rows: &[Vec<String>]) -> String {
+    let mut widths: Vec<usize> = Vec::new();
+    for row in rows {
+        for (at, field) in row.iter().enumerate().take(row.len().saturating_sub(1)) {
+            if widths.len() <= at {
+                widths.push(0);
+            }
+            widths[at] = widths[at].max(field.chars().count());
+        }
+    }
+    let mut text = String::new();
+    for row in rows {
+        let last = row.len().saturating_sub(1);
+        for (at, field) in row.iter().enumerate() {
+            if at == last {
+                text.push_str(field);
+            } else {
+                let _ = write!(text, "{field:<width$}  ", width = widths[at]);
+            }
+        }
+        text.push('\n');
+    }
+    text
+}

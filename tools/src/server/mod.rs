@@ -1,0 +1,358 @@
+//! `logdrive serve`: runs one node until it receives a stop signal.
+
+mod prefault;
+mod resident;
+mod room;
+mod security;
+mod store;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use logdrive::core::{CoreId, Fatal};
+use logdrive::node::NodeError;
+use logdrive::runtime::{Engine, Hooks, Service, StartError};
+use logdrive_catalog::{CatalogService, WithCatalog};
+use logdrive_redis::memory;
+use logdrive_redis::{FrontDoorError, ServiceOptions};
+use miette::Report;
+
+use self::security::Reloader;
+use crate::config::{self, LoadError, NodeConfig, Problem, StoreEngine};
+use crate::base::units::Bytes;
+use crate::base::failure::{Exit, Failure};
+use crate::server::monitor::{self, Monitor};
+use crate::base::os;
+use crate::base::output::{note, say};
+
+/// The default log budget is a fraction of the file system, with a cap per node.
+const BUDGET_PART: u64 = 10;
+const BUDGET_BYTES_MAX: u64 = 64 << 30;
+
+/// With this many segments the reserved ones are a small share, and space is reclaimed in small steps. With eight, clients that
+/// overwrite at full speed are occasionally refused. The minimum is five.
+const SEGMENTS_WANTED: u64 = 32;
+/// On a small file system, the segment size is a multiple of this.
+const SEGMENT_STEP: u64 = 1 << 20;
+
+/// File descriptors needed per process and per core, not counting segments and peer connections: listeners, rings and snapshot
+/// files.
+const OPEN_FILES_BASE: u64 = 64;
+const OPEN_FILES_OF_CORE: u64 = 64;
+
+/// A smaller log is recovered too quickly for progress reports to be useful.
+const PROGRESS_BYTES_MIN: u64 = 256 << 20;
+
+/// Arguments of `serve`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The node's configuration file.
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// Start a node of a new cluster for the first time, creating its data directory if needed.
+    ///
+    /// Without this flag, a missing or empty directory is refused. A node that lost its disk must not return under its old
+    /// identity, because it may have acknowledged data that it no longer has.
+    #[arg(long)]
+    bootstrap: bool,
+    /// Start a node that joins an existing cluster for the first time, creating its data directory if needed.
+    ///
+    /// Register the node first with `logdrive node add`. It belongs to no group until you run `logdrive rebalance`,
+    /// or add it with `logdrive group`.
+    #[arg(long, conflicts_with = "bootstrap")]
+    join: bool,
+    /// Validate the configuration and exit.
+    #[arg(long, conflicts_with_all = ["bootstrap", "join"])]
+    check: bool,
+}
+
+/// Runs a node until SIGTERM or SIGINT.
+pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
+    let mut config = load(&args.config)?;
+    set_memory(&mut config);
+    store::check(&config)?;
+    if args.check {
+        if let Some(problem) = security::exposure(&Reloader::new(&config)?.security.policy())
+            && !config.security.insecure
+        {
+            note(format_args!("warning: {problem}; --bootstrap refuses this (see docs/security.md)"));
+        }
+        say(format_args!("{}: ok", args.config.display()));
+        return Ok(Exit::Done);
+    }
+    crate::base::logging::start_tracing();
+    config.engine.bootstrap = args.bootstrap;
+    config.engine.join = args.join;
+    set_budget(&mut config);
+    let open_files_wanted = reserve_open_files(&mut config);
+    config.engine.hooks = hooks();
+    let stop = os::stop_signals().map_err(|error| Failure::io("signal handlers", &error))?;
+    os::block_stop_signals().map_err(|error| Failure::io("blocking signals", &error))?;
+    let memory_bytes_max = config.resources.memory_bytes_max;
+    resident::watch(memory_bytes_max).map_err(|error| Failure::io("the memory thread", &error))?;
+    let reloader = Reloader::new(&config)?;
+    reloader.check_exposure(&config)?;
+    let (tls, security) = (reloader.tls.clone(), reloader.security.clone());
+    reloader.spawn(args.config.clone(), config.security.clone())?;
+    let mut placement = logdrive_catalog::Options::new(&config.engine);
+    placement.zone = config.monitoring.zones.get(&placement.node).cloned();
+    let catalog = CatalogService::new(placement);
+    let monitor = Monitor::start(&config, open_files_wanted, catalog.clone())?;
+    let store = store::open(&config)?;
+    let room = room::gauge(&config, store.as_ref());
+    let on_disk = store.map(logdrive_redis::StoreMachine::new);
+
+    let (node, groups, cores) = (config.engine.node, config.engine.groups, config.engine.cores);
+    let clients = config.frontend.listen;
+    let mut options = ServiceOptions::default();
+    options.replicas = config.replicas;
+    options.resources = config.resources;
+    options.security = security;
+    options.observer = Some(monitor.clone());
+    options.catalog = Some(catalog.clone());
+    options.limits_replies = true;
+    let frontend = logdrive_redis::service_with_options(config.frontend, options);
+    let services = [frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
+    let services = services.map(without_glommio).into();
+    let prefaulter = prefault::Prefaulter::start(cores, memory_bytes_max);
+    let engine = match on_disk {
+        Some(machine) => Engine::start_on_disk(config.engine, Some(tls), machine, services),
+        None => Engine::start_with_tls(
+            config.engine,
+            Some(tls),
+            |_| WithCatalog::new(logdrive_redis::Machine::new()),
+            services,
+        ),
+    };
+    drop(prefaulter);
+    let engine = engine.map_err(|error| start_failure(&error))?;
+    engine.set_state_room(room);
+    monitor.watch(engine.meter()).map_err(|error| Failure::io("the monitoring thread", &error))?;
+    warn(config.listed.warnings(&engine.removed_nodes()));
+    let peers = engine.peer_address();
+    let pid = std::process::id();
+    say(format_args!(
+        "ready node={node} clients={clients} peers={peers} groups={groups} cores={cores} pid={pid}"
+    ));
+    // The signal thread owns the sender and never exits.
+    let signal = stop.recv().unwrap_or("the end of the signal thread");
+    monitor.stopping();
+    tracing::info!("{signal}: transferring leadership and stopping");
+    engine.shutdown().map_err(|fatal| Failure::with_help(Exit::Failed, fatal.to_string(), ""))?;
+    say(format_args!("stopped node={node}"));
+    Ok(Exit::Done)
+}
+
+fn without_glommio(service: Box<Service>) -> Box<Service> {
+    Box::new(move |client| {
+        client.opt_out_of_glommio();
+        service(client)
+    })
+}
+
+/// The callbacks through which the engine reports to this process.
+fn hooks() -> Hooks {
+    let reported = Mutex::new(BTreeMap::new());
+    let on_progress = move |core: CoreId, done: u64, total: u64| {
+        let tenths = done.saturating_mul(10) / total.max(1);
+        // Poisoned only if another core's thread panicked, and then this process is about to end.
+        let Ok(mut reported) = reported.lock() else { return };
+        if total >= PROGRESS_BYTES_MIN && reported.insert(core, tenths) != Some(tenths) {
+            tracing::info!(
+                "core {}: recovered {} of {} in this pass (snapshots first, then the log)",
+                core.0,
+                Bytes(done),
+                Bytes(total)
+            );
+        }
+    };
+    let on_fatal = |fatal: &Fatal| {
+        let help = "acknowledged writes are safe on disk and on the other nodes";
+        note(format_args!("{:?}", Failure::with_help(Exit::Failed, fatal.to_string(), help).report));
+        std::process::exit(Exit::Failed as i32);
+    };
+    Hooks { on_fatal: Arc::new(on_fatal), on_progress: Arc::new(on_progress) }
+}
+
+fn warn(warnings: Vec<Problem>) {
+    for warning in warnings {
+        note(format_args!("{:?}", Report::new(warning)));
+    }
+}
+
+/// Loads a configuration and prints its warnings.
+pub(crate) fn load(path: &Path) -> Result<NodeConfig, Failure> {
+    match config::load(path) {
+        Ok((config, warnings)) => {
+            warn(warnings);
+            Ok(config)
+        }
+        Err(LoadError::Invalid(invalid)) => Err(Failure::new(Exit::Refused, invalid)),
+        Err(error @ LoadError::Unreadable { .. }) => {
+            let help = "pass an existing file with --config; README.md has an example";
+            Err(Failure::with_help(Exit::Refused, error.to_string(), help))
+        }
+    }
+}
+
+/// The default budget depends on the file system and is divided between the node's cores.
+fn set_budget(config: &mut NodeConfig) {
+    let existing = config.engine.dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
+    // If this fails, keep the log's own default. The log will hit the same error and report it.
+    let Ok(space) = rustix::fs::statvfs(existing) else { return };
+    let total = space.f_blocks.saturating_mul(space.f_frsize);
+    let Some(budget) =
+        adjusted_budget(config.log_budget_bytes, total, config.engine.cores, &config.engine.core.wal)
+    else {
+        return;
+    };
+    if config.log_budget_bytes != 0 {
+        tracing::warn!(
+            file_system_bytes = total,
+            budget_bytes = budget,
+            "log.budget_bytes leaves no room for snapshots on this file system; using a smaller budget"
+        );
+        config.engine.core.wal.budget_bytes = budget / u64::from(config.engine.cores);
+        return;
+    }
+    let wal = &mut config.engine.core.wal;
+    wal.budget_bytes = budget / u64::from(config.engine.cores);
+    if !config.has_segment_bytes {
+        // The live data of an existing segment must fit into a new one.
+        let known = largest_segment(&config.engine.dir).min(wal.segment_bytes);
+        wal.segment_bytes = fitting_segment(wal).max(known);
+    }
+}
+
+/// The node's budget on a file system of `total` bytes, if it differs from the configured one. With too large a budget, the log
+/// would fill the file system before it triggers snapshots, leaving no room for them.
+fn adjusted_budget(written: u64, total: u64, cores: u16, wal: &logdrive_wal::Options) -> Option<u64> {
+    if written == 0 {
+        return Some((total / BUDGET_PART).min(BUDGET_BYTES_MAX));
+    }
+    let least = crate::config::SEGMENTS_MIN * wal.segment_bytes * u64::from(cores);
+    (total > 0 && written > total / 10 * 9).then(|| (total / 2).max(least))
+}
+
+/// The size of the largest segment in a data directory; 0 if there is none.
+fn largest_segment(dir: &Path) -> u64 {
+    let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let segments = entries(dir).flat_map(|core| entries(&core.path()).collect::<Vec<_>>());
+    let segments = segments.filter(|file| file.path().extension().is_some_and(|end| end == "seg"));
+    segments.filter_map(|file| file.metadata().ok()).map(|file| file.len()).max().unwrap_or(0)
+}
+
+/// The default segment size, or a smaller one if a small file system or many cores leave each core a small budget.
+fn fitting_segment(wal: &logdrive_wal::Options) -> u64 {
+    let least = 2 * u64::from(wal.payload_bytes_max.max(wal.batch_bytes_max));
+    let fitting = (wal.budget_bytes / SEGMENTS_WANTED).max(least);
+    wal.segment_bytes.min(fitting.next_multiple_of(SEGMENT_STEP))
+}
+
+/// Sets the default memory limit. All replicas hold the same data, so if one were killed for running out of memory, all would be.
+fn set_memory(config: &mut NodeConfig) {
+    let limit = &mut config.resources.memory_bytes_max;
+    if *limit == 0 {
+        // The rest is for allocator overhead, for snapshots built alongside the live state, and for the system.
+        *limit = memory::available_bytes().map_or(0, |bytes| bytes / 4 * 3);
+    }
+    logdrive_redis::shortage::limit_memory(*limit);
+}
+
+/// Each log segment and each client takes a file descriptor. A log that cannot open its next segment stops all writes, so clients
+/// are refused first. Returns the limit that the log and all clients need together.
+fn reserve_open_files(config: &mut NodeConfig) -> u64 {
+    let limit = os::raise_open_files();
+    let (engine, clients) = (&config.engine, &config.frontend.limits);
+    let (cores, wal) = (u64::from(engine.cores), &engine.core.wal);
+    let segments = wal.budget_bytes.div_ceil(wal.segment_bytes) + u64::from(wal.segments_ahead);
+    let links = engine.nodes.len() as u64 * cores;
+    let http = config.monitoring.listen.map_or(0, |_| (monitor::CONNECTIONS_MAX + engine.nodes.len()) as u64);
+    let store =
+        if config.store.engine == StoreEngine::Disk { logdrive_store::Options::OPEN_FILES } else { 0 };
+    let needed = OPEN_FILES_BASE + store + http + cores * (segments + links + OPEN_FILES_OF_CORE);
+    // If there are too few for both, each gets half, since the log is not always at its maximum size.
+    let reserved = needed.max(config.resources.files_reserved.into()).min(limit / 2);
+    config.resources.files_reserved = u32::try_from(reserved).unwrap_or(u32::MAX);
+    let wanted = needed + u64::from(clients.connections_max) * cores;
+    if limit < wanted {
+        let clients = limit - reserved;
+        tracing::warn!(
+            limit,
+            wanted,
+            clients,
+            "the open file limit restricts how many clients can connect; raise it with `ulimit -n`"
+        );
+    }
+    wanted
+}
+
+/// The exit code and advice for a frontend that fails to start.
+fn frontend_failure(error: &FrontDoorError) -> Failure {
+    let (exit, help) = match error {
+        FrontDoorError::Listen { .. } => {
+            (Exit::Machine, "stop that process, or set another port under [[nodes]] and [listen]")
+        }
+        _ => (Exit::Refused, "change the configuration"),
+    };
+    Failure::with_help(exit, error.to_string(), help)
+}
+
+/// The exit code and advice for an engine that fails to start.
+fn start_failure(error: &StartError) -> Failure {
+    let (exit, help) = match error {
+        StartError::Settings(_) => (Exit::Refused, "change the configuration"),
+        StartError::IoUring { .. } | StartError::Memlock { .. } | StartError::Executor { .. } => {
+            (Exit::Machine, "docs/deployment.md lists the system requirements")
+        }
+        StartError::Listen { .. } => (
+            Exit::Machine,
+            "stop the process that is using the address, or set another one under [[nodes]] and [listen]",
+        ),
+        StartError::Log { .. } => {
+            (Exit::Directory, "`logdrive wal verify` shows the state of a log without changing it")
+        }
+        StartError::Node(node) if matches!(**node, NodeError::NotBootstrapped { .. }) => (
+            Exit::Directory,
+            "use `logdrive serve --bootstrap` (new cluster) or `--join` (new node), but only for the first start",
+        ),
+        _ => (Exit::Directory, "nothing was changed in the directory"),
+    };
+    Failure::with_help(exit, error.to_string(), help)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_budget_that_the_file_system_cannot_hold_is_lowered() {
+        let budget = |written: u64, total: u64| {
+            adjusted_budget(written << 20, total << 20, 1, &logdrive_wal::Options::default())
+        };
+        assert_eq!(budget(65_536, 20_000), Some(10_000 << 20));
+        assert_eq!(budget(65_536, 500), Some(320 << 20), "not below what a log needs");
+        assert_eq!([budget(15_000, 20_000), budget(15_000, 0)], [None, None]);
+    }
+
+    #[test]
+    fn a_small_file_system_and_many_cores_get_segments_that_fit() {
+        let segment = |budget_bytes| {
+            fitting_segment(&logdrive_wal::Options { budget_bytes, ..logdrive_wal::Options::default() }) >> 20
+        };
+        assert_eq!([64 << 30, 512 << 20, 204 << 20, 1 << 20].map(segment), [64, 16, 7, 2]);
+    }
+
+    #[test]
+    fn the_segments_that_are_there_are_measured() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(largest_segment(&dir.path().join("new")), 0);
+        std::fs::create_dir(dir.path().join("core-0")).unwrap();
+        for (name, bytes) in [("wal-01.seg", 4096), ("wal-02.seg", 8192), ("other", 20_000)] {
+            std::fs::write(dir.path().join("core-0").join(name), vec![0; bytes]).unwrap();
+        }
+        std::fs::write(dir.path().join("identity"), "").unwrap();
+        assert_eq!(largest_segment(dir.path()), 8192);
+    }
+}

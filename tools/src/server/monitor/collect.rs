@@ -1,0 +1,258 @@
+//! Builds a [`Report`] from a node's configuration and the engine's measurements.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use logdrive::api::ClockStatus;
+use logdrive::core::{CoreHealth, CoreStatus};
+use logdrive::runtime::{PeerStatus, Reading};
+use logdrive_wal::Histogram;
+
+use crate::diagnosis::report::{Clients, Elections, Groups, Host, Peer, RefusedVotes, Report, Storage, VoterSet};
+use super::window::Counts;
+use crate::config::{NodeConfig, StoreEngine};
+use crate::base::units::Bytes;
+use crate::diagnosis::Timing;
+
+/// Older vote refusals are omitted.
+const REFUSAL_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// The part of a report that depends only on the configuration.
+pub(super) fn configured(config: &NodeConfig, open_files_wanted: u64) -> Report {
+    let (engine, snapshots) = (&config.engine, &config.engine.core.snapshots);
+    Report {
+        cluster: engine.cluster.to_string(),
+        node: engine.node.0,
+        zone: config.monitoring.zones.get(&engine.node.0).cloned(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        level_max: logdrive::node::LEVEL_MAX,
+        serves_metrics: config.monitoring.listen.is_some(),
+        clients_listen: Some(config.frontend.listen),
+        settings: shared_settings(config),
+        timing: Timing::of(&engine.core.shard),
+        groups: Groups { total: engine.groups, ..Groups::default() },
+        storage: Storage {
+            keys_on_disk: config.store.engine == StoreEngine::Disk,
+            snapshots_automatic: snapshots.every_entries > 0 || snapshots.every_bytes > 0,
+            ..Storage::default()
+        },
+        host: Host {
+            open_files_wanted,
+            memory_limit_bytes: config.resources.memory_bytes_max,
+            ..Host::default()
+        },
+        ..Report::default()
+    }
+}
+
+/// Omits cores, budgets and caches, which may differ between machines.
+fn shared_settings(config: &NodeConfig) -> BTreeMap<String, String> {
+    let (engine, core, clients) = (&config.engine, &config.engine.core, &config.frontend.limits);
+    let fixed = [
+        ("cluster", engine.cluster.to_string()),
+        ("groups", engine.groups.to_string()),
+        ("timing.election_base_ms", core.shard.election_base.as_millis().to_string()),
+        ("timing.election_spread_ms", core.shard.election_spread.as_millis().to_string()),
+        ("timing.heartbeat_ms", core.shard.heartbeat_interval.as_millis().to_string()),
+        ("timing.clock_drift_permille", core.shard.clock_drift_permille.to_string()),
+        ("limits.payload_bytes", Bytes(core.payload_bytes_max.into()).to_string()),
+        ("limits.session_expiry_s", core.session_expiry.as_secs().to_string()),
+        ("snapshots.every_entries", core.snapshots.every_entries.to_string()),
+        ("snapshots.every_bytes", Bytes(core.snapshots.every_bytes).to_string()),
+        ("clients.request_bytes_max", Bytes(clients.request_bytes_max.into()).to_string()),
+        ("clients.arguments_max", clients.arguments_max.to_string()),
+        ("clients.park_ms", clients.park_ms.to_string()),
+    ];
+    let mut settings: BTreeMap<_, _> = fixed.map(|(key, value)| (key.to_owned(), value)).into();
+    for node in engine.nodes.iter().map(|node| node.node) {
+        let priority = core.priorities.iter().find(|(named, _)| *named == node).map_or(0, |named| named.1);
+        settings.insert(format!("priority of node {node}"), priority.to_string());
+    }
+    settings.extend(
+        config.monitoring.zones.iter().map(|(node, zone)| (format!("zone of node {node}"), zone.clone())),
+    );
+    settings
+}
+
+/// A reading with its counters, in total and over the recent `period`.
+pub(super) struct Measured<'a> {
+    pub(super) reading: &'a Reading,
+    pub(super) total: Counts,
+    pub(super) recent: Counts,
+    pub(super) period: Duration,
+    pub(super) connections: u64,
+}
+
+impl Measured<'_> {
+    pub(super) fn fill(&self, report: &mut Report) {
+        let mut nodes: Vec<u32> = self.reading.nodes.iter().map(|node| node.node.0).collect();
+        nodes.sort_unstable();
+        report.settings.insert("nodes".to_owned(), format!("{nodes:?}"));
+        for node in &self.reading.nodes {
+            report.settings.insert(format!("peer address of node {}", node.node), node.peer.clone());
+            report.settings.insert(format!("client address of node {}", node.node), node.client.clone());
+        }
+        report.level = self.reading.level;
+        report.draining = self.cores().any(|core| core.draining);
+        report.groups = self.groups(report.groups.total);
+        report.peers = self.reading.peers.iter().map(|peer| self.peer(peer, report.timing)).collect();
+        report.clock = self.health().map(|core| core.clock).fold(ClockStatus::default(), ClockStatus::merge);
+        report.elections = self.elections();
+        report.storage = self.storage(&report.storage);
+        let per_second = |requests: &Histogram| requests.count() as f64 / self.period.as_secs_f64().max(1.0);
+        report.clients = Clients {
+            connections: self.connections,
+            recent_writes_per_s: per_second(&self.recent.writes),
+            recent_reads_per_s: per_second(&self.recent.reads),
+            recent_write_p99_ms: p99_ms(&self.recent.writes),
+            recent_read_p99_ms: p99_ms(&self.recent.reads),
+        };
+    }
+
+    fn cores(&self) -> impl Iterator<Item = &CoreStatus> {
+        self.reading.cores.iter().map(|core| &core.survey.status)
+    }
+
+    fn health(&self) -> impl Iterator<Item = &CoreHealth> {
+        self.reading.cores.iter().map(|core| &core.survey.health)
+    }
+
+    fn sum<N: Into<u64>>(&self, of: impl Fn(&CoreStatus) -> N) -> u64 {
+        self.cores().map(|core| of(core).into()).sum()
+    }
+
+    fn groups(&self, total: u64) -> Groups {
+        let surveys = || self.reading.cores.iter().map(|core| &core.survey);
+        let mut voter_sets: BTreeMap<Vec<u32>, u64> = BTreeMap::new();
+        for (voters, groups) in surveys().flat_map(|survey| &survey.voter_sets) {
+            *voter_sets.entry(voters.iter().map(|voter| voter.0).collect()).or_default() +=
+                u64::from(*groups);
+        }
+        let mut groups = surveys().flat_map(|survey| &survey.groups);
+        Groups {
+            total,
+            leading: self.sum(|core| core.leaders),
+            following: self.sum(|core| core.followers),
+            campaigning: self.sum(|core| core.candidates),
+            leaderless: self.sum(|core| core.leaderless),
+            first_leaderless: groups.find(|group| !group.leader.is_some()).map(|group| group.id.0),
+            damaged: self.sum(|core| core.damaged),
+            stopped: self.health().map(|core| u64::from(core.stopped)).sum(),
+            stopped_at: self.health().flat_map(|core| core.stopped_at.clone()).collect(),
+            commit_lag: self.sum(|core| core.commit_lag),
+            apply_lag: self.sum(|core| core.apply_lag),
+            voter_sets: voter_sets.into_iter().map(|(voters, groups)| VoterSet { voters, groups }).collect(),
+        }
+    }
+
+    fn peer(&self, status: &PeerStatus, timing: Timing) -> Peer {
+        let (node, cores, connected) =
+            (logdrive_shard::NodeId(status.node), &self.reading.cores, status.links > 0);
+        // Measurements from a closed connection are stale.
+        let links = || {
+            cores.iter().flat_map(|core| &core.metrics.links).filter(|link| connected && link.node == node)
+        };
+        let round_trips = || links().filter_map(|link| link.round_trip);
+        let round_trip_ms = round_trips().map(|trip| trip.median).max().map(millis);
+        let recent = self.recent.peers.get(&node.0).copied().unwrap_or_default();
+        Peer {
+            node: node.0,
+            address: self
+                .reading
+                .nodes
+                .iter()
+                .find(|known| known.node == node)
+                .map(|known| known.peer.clone())
+                .unwrap_or_default(),
+            connected,
+            in_contact: links().next().is_some() && links().all(|link| link.in_contact),
+            refused: status.refused.clone(),
+            dial_error: self
+                .reading
+                .dial_errors
+                .iter()
+                .find(|(of, _)| !connected && *of == node)
+                .map(|(_, error)| error.clone()),
+            leading: cores
+                .iter()
+                .flat_map(|core| &core.survey.groups)
+                .filter(|group| group.leader == node)
+                .count() as u64,
+            lag: cores.iter().filter_map(|core| core.survey.peer_lags.get(&node)).sum(),
+            round_trip_ms,
+            round_trip_min_ms: recent.round_trip.filter(|_| connected).map(millis),
+            timing_margin_ms: round_trip_ms.map(|trip| timing.round_trip_max_ms() - trip),
+            // Delayed pulses make a clock look slow.
+            clock_offset_ms: links().filter_map(|link| link.clock_offset_ms).max(),
+            contact_losses: self.total.peers.get(&node.0).map_or(0, |total| total.contact_losses),
+            recent_contact_losses: recent.contact_losses,
+            recent_segments: recent.segments,
+            recent_retransmissions: recent.retransmissions,
+        }
+    }
+
+    fn elections(&self) -> Elections {
+        let cores = || self.reading.cores.iter().map(|core| &core.metrics);
+        let mut recent: Vec<_> =
+            cores().flat_map(|core| &core.refused_votes).filter(|it| it.age <= REFUSAL_AGE_MAX).collect();
+        recent.sort_unstable_by_key(|it| (it.candidate, it.reason, it.age));
+        let refused_votes =
+            recent.chunk_by(|a, b| (a.candidate, a.reason) == (b.candidate, b.reason)).map(|alike| {
+                RefusedVotes {
+                    candidate: alike[0].candidate.0,
+                    reason: alike[0].reason.to_owned(),
+                    count: alike.iter().map(|it| it.count).sum(),
+                    group: alike[0].group.0,
+                    age_s: alike[0].age.as_secs(),
+                }
+            });
+        Elections {
+            failovers: cores().map(|core| core.elections.failovers).sum(),
+            recent_unplanned: self.recent.unplanned_elections,
+            refused_votes: refused_votes.collect(),
+        }
+    }
+
+    fn storage(&self, configured: &Storage) -> Storage {
+        Storage {
+            log_used_bytes: self.sum(|core| core.log_used_bytes),
+            log_budget_bytes: self.sum(|core| core.log_budget_bytes),
+            out_of_space: self.cores().any(|core| core.log_out_of_space),
+            log_held_by: self.health().find_map(|core| core.log_held_by.clone()),
+            disk_failing: self.cores().any(|core| core.disk_failing),
+            writes: self.total.durable_writes.count(),
+            write_p99_ms: p99_ms(&self.total.durable_writes),
+            recent_writes: self.recent.durable_writes.count(),
+            recent_write_p99_ms: p99_ms(&self.recent.durable_writes),
+            oldest_write_ms: self
+                .reading
+                .cores
+                .iter()
+                .map(|core| core.metrics.oldest_write)
+                .max()
+                .map_or(0.0, millis),
+            keys_on_disk: configured.keys_on_disk,
+            below_reserve: logdrive_redis::disk_space::is_low()
+                || self
+                    .reading
+                    .cores
+                    .iter()
+                    .any(|core| core.metrics.shortage == Some(logdrive::api::Shortage::Disk)),
+            store_damaged: self.health().map(|core| u64::from(core.store_damaged)).sum(),
+            store_damaged_groups: self.health().flat_map(|core| core.store_damaged_groups.clone()).collect(),
+            store_damaged_files: logdrive_redis::disk_space::damaged_files(),
+            snapshots_automatic: configured.snapshots_automatic,
+            snapshots: self.sum(|core| core.snapshots),
+            snapshot_bytes: self.sum(|core| core.snapshot_bytes),
+            snapshots_failing: self.health().find_map(|core| core.snapshots_failing.clone()),
+        }
+    }
+}
+
+fn millis(time: Duration) -> f64 {
+    time.as_micros() as f64 / 1e3
+}
+
+fn p99_ms(latencies: &Histogram) -> Option<f64> {
+    latencies.quantile_nanos(0.99).map(Duration::from_nanos).map(millis)
+}

@@ -1,0 +1,57 @@
+//! The data of the status page: this node's report, those that the others serve on their HTTP ports, and the diagnosis.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use logdrive::runtime::{PeerAddress, Reading};
+use serde::Serialize;
+
+use crate::diagnosis::report::Report;
+use super::{Monitor, http, json};
+use crate::diagnosis::{self, Answer, Cluster, Finding, Node};
+
+/// Longer than a node waits for a silent core.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Serialize)]
+struct Status<'a> {
+    /// The node that serves the page.
+    node: u32,
+    groups_without_leader: u64,
+    findings: Vec<Finding>,
+    nodes: &'a [Node],
+}
+
+/// `None` while the engine starts.
+pub(super) fn status_json(monitor: &Monitor) -> Option<Arc<Vec<u8>>> {
+    let reading = monitor.survey()?;
+    Some(monitor.page.get(|| gather(monitor, &reading)))
+}
+
+fn gather(monitor: &Monitor, reading: &Reading) -> Vec<u8> {
+    let own = monitor.public_report(reading);
+    let ask = |known: &PeerAddress| {
+        let node = known.node.0;
+        let answer = match monitor.addresses.get(&node) {
+            _ if node == own.node => Answer::Report(Box::new(own.clone())),
+            Some(address) => match fetch(address) {
+                Ok(report) => Answer::of(Some(&own.cluster), node, report),
+                Err(error) => Answer::Error(format!("{address}: {error}")),
+            },
+            None => Answer::Unasked("it has no `metrics` address under [[nodes]]".to_owned()),
+        };
+        Node { node, address: known.client.clone(), answer }
+    };
+    let cluster = Cluster::new(diagnosis::in_parallel(&reading.nodes, ask));
+    let status = Status {
+        node: own.node,
+        groups_without_leader: cluster.groups_without_leader(),
+        findings: diagnosis::diagnose(&cluster),
+        nodes: &cluster.nodes,
+    };
+    json(&status)
+}
+
+fn fetch(address: &str) -> std::io::Result<Report> {
+    Ok(serde_json::from_slice(&http::get(address, "/report.json", PEER_TIMEOUT)?)?)
+}
