@@ -1,37 +1,29 @@
 //! `logdrive`: runs nodes and local clusters, and provides the admin tools.
+//!
+//! `server`, `admin` and `offline` hold the commands, and import nothing from each other. They share `base`, the configuration file in
+//! `config`, and the reports and findings in `diagnosis`.
+//!
+//! No request passes through this package, so it is built with little optimisation. Code that runs for each request, and any use of the
+//! engine with a state machine as its type argument, belongs in `logdrive-redis`.
 
-mod account;
+mod admin;
 mod allocator;
-mod cert;
-mod client;
+mod base;
 mod config;
-mod dev;
 mod diagnosis;
-mod doctor;
-mod failure;
-mod group;
-mod import;
-mod logging;
-mod monitor;
-mod node;
-mod os;
-mod output;
-mod placement;
-mod secrets;
-mod serve;
-mod simulate;
-mod snapshot;
-mod status;
-mod time;
-mod upgrade;
-mod wal;
+#[cfg(not(all(feature = "import", feature = "sim")))]
+mod left_out;
+mod offline;
+mod server;
 
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use failure::{EXIT_CODES, Exit, Failure};
-use logging::start_tracing;
+use admin::{client, dev, doctor, group, node, placement, status, upgrade};
+use base::failure::{self, EXIT_CODES, Exit, Failure};
+use base::output;
+use offline::{account, cert, snapshot, wal};
 
 /// Thousands of Raft groups on one shared log per core, behind a Redis Cluster interface.
 #[derive(Debug, Parser)]
@@ -44,7 +36,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run one node until SIGTERM or Ctrl-C.
-    Serve(serve::Args),
+    Serve(server::Args),
     /// Run a cluster of processes on this machine.
     Dev(dev::Args),
     /// Show the nodes of a running cluster, their groups and their logs.
@@ -67,7 +59,11 @@ enum Command {
     #[command(subcommand)]
     Cluster(upgrade::Command),
     /// Copy the keys of a running Redis into the cluster.
-    Import(import::Args),
+    #[cfg(feature = "import")]
+    Import(admin::import::Args),
+    /// Not in this build: it lacks the feature `import`.
+    #[cfg(not(feature = "import"))]
+    Import(left_out::Args),
     /// Create or renew a certificate authority and node certificates.
     Cert(cert::Args),
     /// Edit the accounts file: users, rights and passwords.
@@ -79,13 +75,17 @@ enum Command {
     #[command(subcommand)]
     Snapshot(snapshot::Command),
     /// Run the production code on a simulated clock, network and disk, injecting faults from a seed.
-    Sim(logdrive_tools::sim::cli::Options),
+    #[cfg(feature = "sim")]
+    Sim(logdrive_sim::cli::Options),
+    /// Not in this build: it lacks the feature `sim`.
+    #[cfg(not(feature = "sim"))]
+    Sim(left_out::Args),
 }
 
 fn main() -> ExitCode {
     allocator::tune();
-    logdrive_tools::memory::measure_with(allocator::used_bytes);
-    logdrive_tools::memory::count_allocations_with(allocator::allocations);
+    logdrive_redis::memory::measure_with(allocator::used_bytes);
+    logdrive_redis::memory::count_allocations_with(allocator::allocations);
     failure::install_printer();
     let matches = client::login::add_options(Cli::command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
@@ -103,7 +103,7 @@ fn main() -> ExitCode {
 
 fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
-        Command::Serve(args) => serve::run(args),
+        Command::Serve(args) => server::run(args),
         Command::Dev(args) => dev::run(args),
         Command::Status(args) => status::run(args),
         Command::Doctor(args) => doctor::doctor(args),
@@ -112,11 +112,17 @@ fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Node(command) => node::run(command),
         Command::Rebalance(args) => placement::rebalance::run(args),
         Command::Cluster(command) => upgrade::run(command),
-        Command::Import(args) => import::run(args),
+        #[cfg(feature = "import")]
+        Command::Import(args) => admin::import::run(args),
+        #[cfg(not(feature = "import"))]
+        Command::Import(args) => left_out::run("import", args),
         Command::Cert(args) => cert::run(args),
         Command::Account(args) => account::run(args),
         Command::Wal(command) => wal::run(command),
         Command::Snapshot(command) => snapshot::run(command),
-        Command::Sim(args) => simulate::run(args),
+        #[cfg(feature = "sim")]
+        Command::Sim(args) => offline::simulate::run(args),
+        #[cfg(not(feature = "sim"))]
+        Command::Sim(args) => left_out::run("sim", args),
     }
 }

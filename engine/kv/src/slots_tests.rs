@@ -2,7 +2,7 @@ use logdrive_api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
 use logdrive_shard::LogIndex;
 
 use super::*;
-use crate::{AnyCommand, AnyQuery, Command, Condition, Expiry, KvMachine, KvView, Query, Reply};
+use crate::{AnyCommand, AnyQuery, Command, Condition, Expiry, KvMachine, KvView, Operation, Query, Reply};
 
 /// Keys of the slots 3,300, 7,365 and 15,495.
 const KEYS: [&[u8]; 3] = [b"b", b"c", b"a"];

@@ -12,6 +12,7 @@ mod upgrade;
 use logdrive::api::{ApplyFailure, Error};
 use logdrive::core::{GroupStatus, GroupSummary, TransferStatus};
 use logdrive::runtime::{CoreClient, PeerAddress, Scope};
+use logdrive_catalog::CatalogService;
 use logdrive_shard::{
     GroupId, HistoryEntry, HistoryEvent, LogIndex, MemberKind, MemberStep, MembershipChange, NodeId,
     PeerReport, Report, Role,
@@ -20,7 +21,7 @@ use serde::Serialize;
 
 use self::catalog::CatalogRequest;
 use self::nodes::NodeRequest;
-use crate::context::NodeContext;
+use crate::observer::Observer;
 use crate::resp::request::{Arguments, decimal};
 
 /// A parsed admin command.
@@ -147,10 +148,15 @@ fn change(
 }
 
 /// Executes a request and returns its reply.
-pub(crate) async fn perform(client: &CoreClient, shared: &NodeContext, request: AdminRequest) -> AdminResult {
+pub(crate) async fn perform(
+    client: &CoreClient,
+    observer: Option<&dyn Observer>,
+    placement: Option<&CatalogService>,
+    request: AdminRequest,
+) -> AdminResult {
     match request {
         AdminRequest::Report => {
-            let observer = shared.observer.as_ref().ok_or("ERR this node runs without monitoring")?;
+            let observer = observer.ok_or("ERR this node runs without monitoring")?;
             Ok(observer.report_json(&client.measure(Scope::Groups).await))
         }
         AdminRequest::List => {
@@ -199,7 +205,7 @@ pub(crate) async fn perform(client: &CoreClient, shared: &NodeContext, request: 
             let index = index.map_err(|error| refusal(client, error))?;
             Ok(json(&Changed { group: group.0, index: index.0 }))
         }
-        AdminRequest::Catalog(request) => catalog::perform(client, shared.catalog.as_ref(), request).await,
+        AdminRequest::Catalog(request) => catalog::perform(client, placement, request).await,
         AdminRequest::Node(request) => nodes::perform(client, request).await,
         AdminRequest::CorrectTime(may_advance) => time::perform(client, may_advance).await,
         AdminRequest::Upgrade(without) => upgrade::perform(client, &without).await,

@@ -3,8 +3,10 @@
 
 use std::sync::{Condvar, Mutex, PoisonError};
 
-use logdrive::kv::{AnyCommandView, AnyQueryView, CommandView, KEY_BYTES_MAX, OBJECT_BYTES_MAX};
-use logdrive::kv::{Operation, QueryView, Strings, with_reply_limit};
+use logdrive::kv::{
+    AnyCommandView, AnyQueryView, CommandView, KEY_BYTES_MAX, OBJECT_BYTES_MAX, Operation, QueryView,
+    Strings, with_reply_limit,
+};
 
 use super::resp::request::decimal;
 

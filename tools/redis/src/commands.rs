@@ -15,19 +15,19 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use logdrive::kv::{AnyCommand, AnyQuery, Operation, Query};
 use logdrive_shard::{GroupId, Moment};
 
-use crate::info::{self, Sections};
-use crate::table::{self, Id};
 use crate::admin;
 use crate::backend::Backend;
 use crate::connection::barrier::BarrierKind;
 use crate::connection::request_order::EngineRequest;
 use crate::connection::{Closing, Connection};
 use crate::context::{CoreContext, Owner};
+use crate::info::{self, Sections};
 use crate::resp::reply::{Protocol, Writer};
-use crate::resp::request::{Arguments, decimal};
+use crate::resp::request::{Arguments, decimal, is};
 use crate::resp::shape::ReplyShape;
-use crate::slots::slot_of;
 use crate::security::Rights;
+use crate::slots::slot_of;
+use crate::table::{self, Id};
 
 /// How many argument bytes the error for an unknown command quotes.
 const QUOTED_BYTES_MAX: usize = 128;
@@ -476,16 +476,6 @@ impl Connection {
         self.reply(context, |writer| writer.encoded(&out));
         context.recycle(out);
     }
-}
-
-pub(super) fn is(argument: &[u8], text: &str) -> bool {
-    argument.eq_ignore_ascii_case(text.as_bytes())
-}
-
-/// The slot that all keys share, if any.
-pub(super) fn common_slot<'k>(mut keys: impl Iterator<Item = &'k [u8]>) -> Option<u16> {
-    let slot = slot_of(keys.next()?);
-    keys.all(|key| slot_of(key) == slot).then_some(slot)
 }
 
 #[cfg(test)]

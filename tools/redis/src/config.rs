@@ -175,3 +175,6 @@ impl FrontDoorConfig {
         }
     }
 }
+
+/// No request is handled with an older view of the node list, the catalog, the security settings and the memory in use.
+pub(crate) const TICK: Duration = Duration::from_millis(10);

@@ -6,6 +6,7 @@ pub(super) mod barrier;
 pub(super) mod deferred;
 pub(super) mod errors;
 mod growth;
+pub(super) mod in_progress;
 pub(super) mod output;
 pub(super) mod request_order;
 mod reroute;
@@ -19,18 +20,16 @@ use self::access::Access;
 use self::all_keys::Coverage;
 use self::barrier::Barrier;
 use self::deferred::NO_MEMORY;
+use self::in_progress::{Scan, Script, Transaction, Watched};
 use self::output::Output;
-use crate::pipeline::{Pending, Pipeline, RequestKind, RequestState, Seq};
 use self::request_order::{OrderedQueue, QUEUES};
-use super::scripts::Script;
 use crate::admin::AdminRequest;
 use crate::backend::Backend;
 use crate::budget::SMALL_BYTES;
-use crate::commands::clients::Client;
-use crate::commands::scan::Scan;
-use crate::commands::transaction::{Transaction, Watched};
+use crate::clients::Client;
 use crate::config::Limits;
 use crate::context::CoreContext;
+use crate::pipeline::{Pending, Pipeline, RequestKind, RequestState, Seq};
 use crate::resp::reply::{Protocol, Writer};
 use crate::resp::shape::ReplyShape;
 
@@ -56,6 +55,17 @@ pub(crate) enum Closing {
     /// Closes immediately and drops unsent replies.
     Now,
     /// The client is gone, but engine requests may still be outstanding.
+    Gone,
+}
+
+/// Whether a client is still connected, as seen by polling its socket without reading.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Presence {
+    /// There is no sign of a disconnect.
+    Connected,
+    /// It has closed its sending side, possibly with input still unread. It may be waiting for replies, or it may be gone.
+    HungUp,
+    /// It has closed the connection.
     Gone,
 }
 

@@ -13,80 +13,22 @@ use logdrive_shard::{GroupId, Moment};
 use crate::admin::AdminRequest;
 use crate::backend::{Backend, Topology};
 use crate::budget::{Budget, NodeBudget};
-use crate::commands::clients::Clients;
+use crate::clients::Clients;
 use crate::cluster::ReplyCache;
-use crate::commands::slowlog::SlowLog;
 use crate::config::{Limits, ResourceLimits};
-use crate::connection::access::Admission;
-use crate::pipeline::Seq;
+use crate::counters::{self, Counter, Counters};
 use crate::full_log::FullLog;
 use crate::handovers::Handovers;
 use crate::memory_charge::ChargeTotal;
-use crate::observer::{Latencies, Observer};
+use crate::observer::Observer;
+use crate::pipeline::Seq;
 use crate::resp::request::RequestLimits;
-use crate::security::Security;
+use crate::security::{Attempt, Policy, Security};
+use crate::slow_log::SlowLog;
 
 /// The size of the buffer pool for replies that complete out of order.
 const BUFFERS_KEPT: usize = 1_024;
 const BUFFER_BYTES_KEPT: usize = 4_096;
-
-/// A counter that one core writes and any core may read.
-#[derive(Debug, Default)]
-pub(crate) struct Counter(AtomicU64);
-
-impl Counter {
-    /// Only the owning core writes, so no locked instruction is needed.
-    pub(crate) fn add(&self, n: u64) {
-        self.0.store(self.0.load(Ordering::Relaxed) + n, Ordering::Relaxed);
-    }
-
-    pub(crate) fn sub(&self, n: u64) {
-        self.0.store(self.0.load(Ordering::Relaxed) - n, Ordering::Relaxed);
-    }
-
-    pub(crate) fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-/// One core's counters.
-#[derive(Debug, Default)]
-#[repr(align(128))]
-pub(crate) struct Counters {
-    /// Connections open now.
-    pub(crate) connections: Counter,
-    pub(crate) connections_accepted: Counter,
-    /// Over [`Limits::connections_max`].
-    pub(crate) connections_rejected: Counter,
-    pub(crate) commands: Counter,
-    pub(crate) protocol_errors: Counter,
-    pub(crate) moved: Counter,
-    /// Requests currently waiting for a leader, a busy engine or earlier requests.
-    pub(crate) held: Counter,
-    /// Requests that waited for a leader or a busy engine.
-    pub(crate) parked: Counter,
-    /// Requests refused because too many are parked already.
-    pub(crate) parked_rejected: Counter,
-    /// Answered `-CLUSTERDOWN` after waiting.
-    pub(crate) cluster_down: Counter,
-    /// Answered `-BUSY`.
-    pub(crate) busy: Counter,
-    /// Answered `-OOM`.
-    pub(crate) out_of_memory: Counter,
-    /// Answered `-OUTOFSPACE`.
-    pub(crate) out_of_space: Counter,
-    /// Answered `-INDETERMINATE`.
-    pub(crate) indeterminate: Counter,
-    /// How often a limit paused reading from a connection.
-    pub(crate) paused: Counter,
-    /// How often a request waited for memory for its reply.
-    pub(crate) memory_waits: Counter,
-    /// Clients disconnected for not reading their replies.
-    pub(crate) unread: Counter,
-    /// The latencies of completed requests.
-    pub(crate) write_latencies: Latencies,
-    pub(crate) read_latencies: Latencies,
-}
 
 /// State shared by all cores of a node.
 #[derive(Debug)]
@@ -101,7 +43,7 @@ pub(crate) struct NodeContext {
     pub(crate) slow: SlowLog,
     pub(crate) observer: Option<Arc<dyn Observer>>,
     pub(crate) catalog: Option<CatalogService>,
-    pub(crate) cores: Vec<Counters>,
+    pub(crate) cores: Arc<[Counters]>,
 }
 
 impl NodeContext {
@@ -127,7 +69,7 @@ impl NodeContext {
 
     /// A counter's total over all cores.
     pub(crate) fn sum(&self, of: impl Fn(&Counters) -> &Counter) -> u64 {
-        self.cores.iter().map(|core| of(core).get()).sum()
+        counters::sum(&self.cores, of)
     }
 }
 
@@ -149,6 +91,27 @@ pub(crate) struct BlockedQueue {
     /// The connection may be gone and its key reused.
     pub(crate) client: u64,
     pub(crate) queue: u8,
+}
+
+/// One core's copy of the policy, and its pending connections.
+pub(crate) struct Admission {
+    pub(crate) epoch: u64,
+    pub(crate) policy: Arc<Policy>,
+    /// Each one's key and the time that it became pending, by client id and therefore oldest first.
+    pub(crate) pending: BTreeMap<u64, (u32, Moment)>,
+    /// Passwords to be checked.
+    pub(crate) logins_wanted: Vec<(u32, Seq, Attempt)>,
+}
+
+impl Admission {
+    pub(crate) fn new(security: &Security) -> Admission {
+        Admission {
+            epoch: security.epoch(),
+            policy: security.policy(),
+            pending: BTreeMap::new(),
+            logins_wanted: Vec::new(),
+        }
+    }
 }
 
 /// State shared by all connections of one core.

@@ -17,9 +17,10 @@ use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 use super::scripts::Machine;
 use crate::backend::{Backend, Topology};
 use crate::config::Limits;
-use crate::connection::barrier::NodeStatus;
+use crate::connection::Presence;
 use crate::context::{CoreContext, NodeContext};
-use crate::frontend::{Frontend, Presence};
+use crate::frontend::Frontend;
+use crate::info::NodeStatus;
 
 /// The node under test.
 pub(crate) const ME: NodeId = NodeId(1);

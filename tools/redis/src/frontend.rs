@@ -11,26 +11,15 @@ use crate::admin::{AdminRequest, AdminResult};
 use crate::backend::Backend;
 use crate::budget::SMALL_BYTES;
 use crate::cluster::ReplyCache;
-use crate::connection::barrier::NodeStatus;
 use crate::connection::deferred::NO_MEMORY;
-use crate::pipeline::Seq;
-use crate::connection::{Closing, Connection};
+use crate::connection::{Closing, Connection, Presence};
 use crate::context::{BlockedQueue, CoreContext};
+use crate::info::NodeStatus;
+use crate::pipeline::Seq;
 use crate::resp::request::{Parsed, Parser, TooLarge};
 
 /// How much consumed input may accumulate before the input buffer is compacted.
 const CONSUMED_SLACK: usize = 32 * 1024;
-
-/// Whether a client is still connected, as seen by polling its socket without reading.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Presence {
-    /// There is no sign of a disconnect.
-    Connected,
-    /// It has closed its sending side, possibly with input still unread. It may be waiting for replies, or it may be gone.
-    HungUp,
-    /// It has closed the connection.
-    Gone,
-}
 
 /// One connection with its input.
 struct ConnectionEntry {
@@ -57,7 +46,7 @@ pub(crate) struct Frontend<B> {
     slow_readers: Vec<u32>,
     /// Connections with [`Connection::probe_deadline`].
     probed: Vec<u32>,
-    /// The last value of [`Clients::kills`](crate::commands::clients::Clients::kills) that was handled.
+    /// The last value of [`Clients::kills`](crate::clients::Clients::kills) that was handled.
     kills: u64,
     swept_at: Moment,
 }

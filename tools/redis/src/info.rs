@@ -10,7 +10,6 @@ use logdrive_catalog::Overview;
 use serde::Serialize;
 
 use crate::backend::Backend;
-use crate::connection::barrier::NodeStatus;
 use crate::context::CoreContext;
 use crate::resp::reply::Writer;
 
@@ -36,6 +35,21 @@ const NAMES: [&str; 10] = [
     "security",
     "logdrive",
 ];
+
+/// What the node says about itself, for INFO and LOGDRIVE STATUS.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeStatus {
+    pub(crate) cores: Vec<(CoreStatus, CoreHealth)>,
+    pub(crate) peers: Vec<PeerStatus>,
+    pub(crate) uptime_s: u64,
+    /// Memory in use, bytes.
+    pub(crate) memory_bytes: u64,
+    /// Resident bytes, including memory that the allocator retains.
+    pub(crate) resident_bytes: u64,
+    pub(crate) runtime: RuntimeCounters,
+    /// The cluster level, as this node knows it.
+    pub(crate) level: u16,
+}
 
 /// A set of INFO's sections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

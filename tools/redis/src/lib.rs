@@ -5,13 +5,21 @@
 //! - `net`: the `Server`, with its sockets and tasks.
 //! - `frontend`: one core's connections as a state machine. It consumes bytes and engine completions, and produces engine requests and bytes.
 //!   It has no clock or socket and reaches the engine through a `Backend`, so tests exercise the real ordering, parking and timeout code.
-//! - `context`: the state that connections share, per core and per node.
-//! - `budget`, `allowance`: the node's memory for clients, and how a reply is kept within it.
-//! - `resp`: the request parser and the reply encoder.
-//! - `connection`: one client's rights, pipeline, request order and output buffer.
-//! - `commands`: the command table and the commands. `scripts` runs Lua, and `slots` maps keys to groups.
+//! - `scripts`: Lua, and the state machines that run it.
+//! - `commands`: the dispatch of a request, and the commands.
+//! - `connection`: one client's rights, request order and output buffer. `info` writes INFO and the node's status.
+//! - `context`: the state that connections share, per core and per node. It holds `clients`, `slow_log`, `counters` and the cached
+//!   replies of `cluster`.
 //! - `admin`: the LOGDRIVE commands that operators use to manage groups, nodes and the cluster level.
 //! - `observer`: the interface to the node's monitoring.
+//! - `pipeline`: one client's unanswered requests.
+//! - `table`: the name, arity, flags and keys of each command. `slots` maps keys to groups.
+//! - `resp`: the request parser and the reply encoder.
+//! - `budget`, `allowance`: the node's memory for clients, and how a reply is kept within it.
+//! - [`security`]: accounts and logins.
+//! - [`memory`], [`disk_space`], [`shortage`]: facts about the whole process.
+//!
+//! A module imports only from those that are listed after it. To add a command, describe it in `table` and dispatch it in `commands`.
 //!
 //! Semantics:
 //!
@@ -30,30 +38,34 @@ mod admin;
 mod allowance;
 mod backend;
 mod budget;
+mod clients;
+mod cluster;
 mod commands;
 mod config;
 mod connection;
 mod context;
+mod counters;
+pub mod disk_space;
 #[cfg(test)]
 mod fake;
 mod frontend;
 mod full_log;
 mod handovers;
+mod info;
+pub mod memory;
 mod memory_charge;
 mod net;
 mod observer;
-mod resp;
-mod scripts;
-mod slots;
-mod table;
-mod info;
-mod cluster;
 mod pipeline;
+mod resp;
 mod script_request;
+mod scripts;
 pub mod security;
-pub mod memory;
-pub mod disk_space;
 pub mod shortage;
+mod slots;
+mod slow_log;
+mod start;
+mod table;
 
 use std::net::TcpListener;
 use std::rc::Rc;
@@ -65,6 +77,8 @@ use logdrive_catalog::CatalogService;
 use logdrive_shard::NodeId;
 pub use observer::{ClientMeter, ClientStats, Observer};
 pub use scripts::{Machine, StoreGroup, StoreMachine};
+#[doc(hidden)]
+pub use start::start_engine;
 
 use crate::security::Security;
 use backend::Topology;
@@ -140,7 +154,10 @@ pub fn service_with_options(
     shared.limits_replies = limits_replies;
     let shared = Arc::new(shared);
     if let Some(observer) = &shared.observer {
-        observer.attach(ClientMeter(Arc::downgrade(&shared)));
+        observer.attach(ClientMeter {
+            cores: Arc::downgrade(&shared.cores),
+            security: Arc::downgrade(&shared.security),
+        });
     }
     let replicas: Arc<[(NodeId, String)]> = replicas.into();
     Ok(Box::new(move |client: CoreClient| {

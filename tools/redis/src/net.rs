@@ -23,15 +23,15 @@ use logdrive::runtime::{AsyncSocket, CoreClient, Port, TLS_FIRST_BYTE};
 use logdrive_shard::{Moment, NodeId};
 
 pub(crate) use self::port_backend::PortBackend;
-pub(super) use self::ticks::TICK;
 use self::tls::Encryption;
-use crate::memory;
-use crate::admin;
 use crate::budget::SMALL_BYTES;
+use crate::config::TICK;
+use crate::connection::Presence;
 use crate::connection::access::Transport;
-use crate::connection::barrier::NodeStatus;
-use crate::frontend::{Frontend, Presence};
+use crate::frontend::Frontend;
+use crate::info::NodeStatus;
 use crate::security::{Security, Verdict};
+use crate::{admin, memory};
 
 /// Bytes read at once.
 const READ_BYTES: usize = 64 * 1024;
@@ -367,7 +367,8 @@ impl Server {
         for (key, seq, request) in state.frontend.take_admin_wanted() {
             let (server, shared) = (self.clone(), state.frontend.context.shared.clone());
             self.client.spawn(async move {
-                let answer = admin::perform(&server.client, &shared, request).await;
+                let (observer, catalog) = (shared.observer.as_deref(), shared.catalog.as_ref());
+                let answer = admin::perform(&server.client, observer, catalog, request).await;
                 let mut state = server.state.borrow_mut();
                 state.frontend.on_admin(key, seq, &answer);
                 state.flush(server.now());

@@ -1,14 +1,13 @@
 //! The interface between the frontend and a node's monitoring.
 
 use std::fmt::Debug;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::Weak;
 
 use logdrive::runtime::Reading;
 use logdrive_wal::Histogram;
 
-use crate::pipeline::RequestKind;
-use crate::context::{Counter, Counters, NodeContext};
+use crate::counters::{Counters, Latencies, sum};
+use crate::security::Security;
 
 /// A node's monitoring, as the frontend sees it. The cores call it, so it must not block.
 pub trait Observer: Debug + Send + Sync {
@@ -22,7 +21,10 @@ pub trait Observer: Debug + Send + Sync {
 
 /// Reads the frontend's counters from any thread.
 #[derive(Clone, Debug)]
-pub struct ClientMeter(pub(super) std::sync::Weak<NodeContext>);
+pub struct ClientMeter {
+    pub(crate) cores: Weak<[Counters]>,
+    pub(crate) security: Weak<Security>,
+}
 
 /// The frontend's counters, totalled over all cores.
 #[derive(Clone, Debug, Default)]
@@ -55,51 +57,25 @@ pub struct ClientStats {
 impl ClientMeter {
     /// The counters; `None` once the frontend has stopped.
     pub fn read(&self) -> Option<ClientStats> {
-        let shared: Arc<NodeContext> = self.0.upgrade()?;
-        let latencies = |of: fn(&Counters) -> &Latencies| Histogram {
-            buckets: std::array::from_fn(|at| shared.sum(|core| &of(core).buckets[at])),
-            sum_nanos: shared.sum(|core| &of(core).sum_micros).wrapping_mul(1_000),
-        };
+        let (cores, security) = (self.cores.upgrade()?, self.security.upgrade()?);
         Some(ClientStats {
-            connections: shared.sum(|core| &core.connections),
-            connections_accepted: shared.sum(|core| &core.connections_accepted),
-            connections_rejected: shared.sum(|core| &core.connections_rejected),
-            commands: shared.sum(|core| &core.commands),
-            redirects: shared.sum(|core| &core.moved),
-            indeterminate: shared.sum(|core| &core.indeterminate),
-            waiting: shared.sum(|core| &core.held),
+            connections: sum(&cores, |core| &core.connections),
+            connections_accepted: sum(&cores, |core| &core.connections_accepted),
+            connections_rejected: sum(&cores, |core| &core.connections_rejected),
+            commands: sum(&cores, |core| &core.commands),
+            redirects: sum(&cores, |core| &core.moved),
+            indeterminate: sum(&cores, |core| &core.indeterminate),
+            waiting: sum(&cores, |core| &core.held),
             refused: vec![
-                ("no_leader", shared.sum(|core| &core.cluster_down)),
-                ("busy", shared.sum(|core| &core.busy)),
-                ("out_of_memory", shared.sum(|core| &core.out_of_memory)),
-                ("out_of_space", shared.sum(|core| &core.out_of_space)),
-                ("protocol", shared.sum(|core| &core.protocol_errors)),
+                ("no_leader", sum(&cores, |core| &core.cluster_down)),
+                ("busy", sum(&cores, |core| &core.busy)),
+                ("out_of_memory", sum(&cores, |core| &core.out_of_memory)),
+                ("out_of_space", sum(&cores, |core| &core.out_of_space)),
+                ("protocol", sum(&cores, |core| &core.protocol_errors)),
             ],
-            writes: latencies(|core| &core.write_latencies),
-            reads: latencies(|core| &core.read_latencies),
-            security: shared.security.report(),
+            writes: Latencies::sum(&cores, |core| &core.write_latencies),
+            reads: Latencies::sum(&cores, |core| &core.read_latencies),
+            security: security.report(),
         })
-    }
-}
-
-impl Counters {
-    pub(super) fn latencies(&self, kind: RequestKind) -> &Latencies {
-        if kind == RequestKind::Write { &self.write_latencies } else { &self.read_latencies }
-    }
-}
-
-/// A [`Histogram`] that one core writes and any thread reads.
-#[derive(Debug, Default)]
-pub(crate) struct Latencies {
-    buckets: [Counter; Histogram::BUCKETS],
-    sum_micros: Counter,
-}
-
-impl Latencies {
-    #[inline]
-    pub(crate) fn record(&self, took: Duration) {
-        let nanos = took.as_nanos() as u64;
-        self.buckets[Histogram::bucket_of(nanos)].add(1);
-        self.sum_micros.add(nanos / 1_000);
     }
 }

@@ -4,13 +4,22 @@ use std::collections::VecDeque;
 
 use logdrive_shard::{GroupId, Moment};
 
-use super::growth::Attempt;
 use crate::allowance::ReplySize;
 use crate::resp::reply::Protocol;
 use crate::resp::shape::ReplyShape;
 
 /// The position of a request in its connection's order; wraps around.
 pub(crate) type Seq = u32;
+
+/// What a write has asked of the budget.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Attempt {
+    /// Too little to matter.
+    #[default]
+    Small,
+    Tentative,
+    Full,
+}
 
 /// The capacity for encoded requests that an idle connection keeps.
 const BODIES_KEPT: usize = 16 * 1024;
@@ -87,7 +96,7 @@ pub(crate) struct Pending {
     /// Its part of the budget while it is in flight.
     pub(crate) reserved: u32,
     pub(crate) disk_reserved: u32,
-    pub(super) attempt: Attempt,
+    pub(crate) attempt: Attempt,
     /// The shape of the reply.
     pub(crate) shape: ReplyShape,
     /// The same for each command of a transaction.

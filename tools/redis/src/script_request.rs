@@ -4,9 +4,10 @@
 use logdrive::kv::slots::Ownership;
 use logdrive_shard::GroupId;
 
-use super::store::Digest;
-use super::vm::Outcome;
 use crate::resp::reply::Protocol;
+
+/// A script's SHA-1 digest.
+pub(crate) type Digest = [u8; 20];
 
 /// Key-value queries start with their version, which is far lower.
 const TAG: u8 = 0xe5;
@@ -20,21 +21,21 @@ const OUT_OF_MEMORY: u8 = 4;
 
 /// A script and its arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ScriptRequest<'a> {
-    pub(super) digest: Digest,
-    pub(super) is_read_only: bool,
-    pub(super) is_out_of_memory: bool,
-    pub(super) memory_bytes_max: u32,
+pub(crate) struct ScriptRequest<'a> {
+    pub(crate) digest: Digest,
+    pub(crate) is_read_only: bool,
+    pub(crate) is_out_of_memory: bool,
+    pub(crate) memory_bytes_max: u32,
     /// The protocol of the reply.
-    pub(super) protocol: Protocol,
+    pub(crate) protocol: Protocol,
     /// The group's inclusive slot range. A script without declared keys may use any one of these slots.
-    pub(super) slots: (u16, u16),
-    pub(super) keys: Vec<&'a [u8]>,
-    pub(super) arguments: Vec<&'a [u8]>,
+    pub(crate) slots: (u16, u16),
+    pub(crate) keys: Vec<&'a [u8]>,
+    pub(crate) arguments: Vec<&'a [u8]>,
 }
 
 impl<'a> ScriptRequest<'a> {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         let flags = flag(self.is_read_only, READ_ONLY)
             | flag(self.protocol == Protocol::Resp3, RESP3)
@@ -52,7 +53,7 @@ impl<'a> ScriptRequest<'a> {
     }
 
     /// Returns `None` if the bytes are not a script request.
-    pub(super) fn decode(bytes: &'a [u8]) -> Option<ScriptRequest<'a>> {
+    pub(crate) fn decode(bytes: &'a [u8]) -> Option<ScriptRequest<'a>> {
         let ([TAG, flags], rest) = bytes.split_first_chunk()? else { return None };
         let (digest, rest) = rest.split_first_chunk()?;
         let (memory_bytes_max, rest) = rest.split_first_chunk()?;
@@ -79,14 +80,14 @@ impl<'a> ScriptRequest<'a> {
     }
 
     /// Adopts the group's own slots, because the frontend may not know of the latest split.
-    pub(super) fn restrict_to(&mut self, ownership: Option<Ownership>) {
+    pub(crate) fn restrict_to(&mut self, ownership: Option<Ownership>) {
         if let Some(ownership) = ownership {
             self.slots = (ownership.slots().start, ownership.slots().end - 1);
         }
     }
 
     /// [`Ownership::query_moved`] for a query that may be a script.
-    pub(super) fn query_moved(ownership: Ownership, request: &[u8]) -> Option<GroupId> {
+    pub(crate) fn query_moved(ownership: Ownership, request: &[u8]) -> Option<GroupId> {
         match ScriptRequest::decode(request) {
             Some(script) => ownership.key_moved(script.keys.first()?),
             None => ownership.query_moved(request),
@@ -94,20 +95,29 @@ impl<'a> ScriptRequest<'a> {
     }
 
     /// Whether a query is a script request, without decoding it.
-    pub(super) fn is_script(bytes: &[u8]) -> bool {
+    pub(crate) fn is_script(bytes: &[u8]) -> bool {
         bytes.first() == Some(&TAG)
     }
 }
 
+/// The result of running a script.
+#[derive(Debug)]
+pub(crate) struct Outcome {
+    /// The entry to propose; empty if nothing changed.
+    pub(crate) payload: Vec<u8>,
+    /// The reply, as the client gets it.
+    pub(crate) reply: Vec<u8>,
+}
+
 impl Outcome {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&(self.payload.len() as u32).to_le_bytes());
         out.extend_from_slice(&self.payload);
         out.extend_from_slice(&self.reply);
     }
 
     /// Payload and reply.
-    pub(super) fn decode(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
         let (len, rest) = bytes.split_first_chunk()?;
         rest.split_at_checked(u32::from_le_bytes(*len) as usize)
     }

@@ -75,6 +75,12 @@ impl SlotMap {
     }
 }
 
+/// The slot that all keys share, if any.
+pub(crate) fn common_slot<'k>(mut keys: impl Iterator<Item = &'k [u8]>) -> Option<u16> {
+    let slot = slot_of(keys.next()?);
+    keys.all(|key| slot_of(key) == slot).then_some(slot)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,13 +1,13 @@
 //! The commands, as `COMMAND` describes them. Names, arities, flags, key positions and categories are those of Redis 7.0.
 
+mod collections;
+
 use std::sync::LazyLock;
 
 use logdrive::core::LEVEL_WITH_TIME;
 use logdrive::kv::Operation;
 use logdrive::node::{LEVEL_MIN, LEVEL_WITH_TYPES};
 
-use crate::commands::collections;
-use crate::commands::expiry::Unit;
 use crate::resp::request::{Arguments, decimal};
 
 /// Where a command's keys are, and what it does with them.
@@ -85,6 +85,17 @@ pub(crate) enum Id {
     ReadOnly,
     ReadWrite,
     Logdrive,
+}
+
+/// How a command expresses an expiry time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Unit {
+    /// Seconds from now.
+    Seconds,
+    Millis,
+    /// Unix time in seconds.
+    SecondsAt,
+    MillisAt,
 }
 
 /// One command.

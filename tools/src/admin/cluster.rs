@@ -227,6 +227,11 @@ impl ClusterClient {
     }
 }
 
+/// The arguments of a LOGDRIVE command.
+pub(crate) fn words(words: &[&str], numbers: &[u64]) -> Vec<String> {
+    words.iter().map(|word| (*word).to_owned()).chain(numbers.iter().map(u64::to_string)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;

@@ -7,11 +7,11 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::admin::client::{Connection, KnownNode, NodeReport, RequestError};
-use crate::base::units::Bytes;
-use crate::base::failure::{Exit, Failure};
 use crate::admin::cluster::Deadline;
+use crate::base::failure::{Exit, Failure};
 use crate::base::output;
-use crate::admin::time;
+use crate::base::units::Bytes;
+use crate::diagnosis::clocks;
 
 /// Arguments of `status`.
 #[derive(Debug, clap::Args)]
@@ -268,14 +268,14 @@ impl ClusterStatus {
         let reports = || self.nodes.iter().flat_map(|node| &node.report);
         let mut problems = String::new();
         for report in reports() {
-            time::problems(&report.clock())
+            clocks::problems(&report.clock())
                 .for_each(|it| _ = writeln!(problems, "node {}: {it}", report.node));
         }
         if !problems.is_empty() {
             problems +=
                 "set the system clocks right; if a difference remains, run `logdrive cluster correct-time`\n";
         }
-        time::summary(reports().map(NodeReport::clock)).unwrap_or_default() + &problems
+        clocks::summary(reports().map(NodeReport::clock)).unwrap_or_default() + &problems
     }
 
     /// One line for each node that has met backpressure. These are totals since startup, so they do not affect the exit code.

@@ -6,14 +6,13 @@ use std::time::Duration;
 use logdrive_catalog::LEVEL_WITH_CATALOG;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::client::{RequestError, UpgradeBlocker};
-use crate::base::failure::{Exit, Failure};
-use crate::admin::cluster::ClusterClient;
 use crate::admin::args::CommonArgs;
-use crate::admin::cluster::Deadline;
-use crate::base::output::to_json;
-use crate::base::output;
+use crate::admin::client::{RequestError, UpgradeBlocker};
+use crate::admin::cluster::{ClusterClient, Deadline};
 use crate::admin::placement;
+use crate::base::failure::{Exit, Failure};
+use crate::base::output;
+use crate::base::output::to_json;
 
 /// How long the other nodes have to adopt the new level.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,7 +3,9 @@
 use std::fmt::{Display, Write as _};
 use std::io::{ErrorKind, Write};
 
-use crate::base::failure::Failure;
+use serde::Serialize;
+
+use crate::base::failure::{Exit, Failure};
 
 /// Prints a result on standard output.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
@@ -58,4 +60,20 @@ pub(crate) fn align(rows: &[Vec<String>]) -> String {
         text.push('\n');
     }
     text
+}
+
+pub(crate) fn to_json(value: &impl Serialize) -> Result<String, Failure> {
+    let text = serde_json::to_string_pretty(value);
+    let text = text.map_err(|error| Failure::with_help(Exit::Failed, error.to_string(), ""))?;
+    Ok(text + "\n")
+}
+
+/// "1 group", "2 groups".
+pub(crate) fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Ids as they are written on the command line.
+pub(crate) fn listed(ids: &[impl ToString]) -> String {
+    ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }

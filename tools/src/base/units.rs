@@ -52,7 +52,7 @@ impl<'a> Quantity<'a> {
 
 impl Bytes {
     /// Fractions of a byte are dropped.
-    pub(super) fn parse(text: &str) -> Result<Bytes, String> {
+    pub(crate) fn parse(text: &str) -> Result<Bytes, String> {
         let expected = "a size: write a number and B, KiB, MiB, GiB or TiB, as in \"1.5 GiB\"";
         let Quantity { digits, scale, unit } = Quantity::parse(text, expected)?;
         let unit = if unit.is_empty() { "B" } else { unit };
@@ -67,7 +67,7 @@ impl Bytes {
 }
 
 /// A time such as `1.5 s`, as a whole number of the `wanted` unit.
-pub(super) fn duration_in(wanted: &str, text: &str) -> Result<u64, String> {
+pub(crate) fn duration_in(wanted: &str, text: &str) -> Result<u64, String> {
     let micros = |unit: &str| match TIME_UNITS
         .iter()
         .find(|(names, _)| names.contains(&unit.to_ascii_lowercase().as_str()))
@@ -153,7 +153,7 @@ pub(crate) fn split_address(address: &str) -> Result<(&str, u16), String> {
 }
 
 /// The error message for an address that is written as a URL.
-pub(super) fn url_reason(address: &str) -> Option<String> {
+pub(crate) fn url_reason(address: &str) -> Option<String> {
     let (scheme, rest) = address.split_once("://")?;
     let bare = rest.rsplit('@').next()?.split('/').next()?;
     Some(format!(
@@ -162,7 +162,7 @@ pub(super) fn url_reason(address: &str) -> Option<String> {
 }
 
 /// Why other machines cannot reach a host, and the remedy.
-pub(super) fn unreachable_host(host: &str) -> Option<(String, &'static str)> {
+pub(crate) fn unreachable_host(host: &str) -> Option<(String, &'static str)> {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     let ip = bare.split('%').next()?.parse::<std::net::IpAddr>();
     if host == "*" || ip.as_ref().is_ok_and(|ip| ip.to_canonical().is_unspecified()) {

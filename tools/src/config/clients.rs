@@ -1,6 +1,6 @@
 //! `[clients]`: the limits of the Redis frontend.
 
-use logdrive_redis::{ResourceLimits};
+use logdrive_redis::ResourceLimits;
 use serde::Deserialize;
 
 /// The fields of [`logdrive_redis::Limits`] and [`ResourceLimits`] in one table. With `#[serde(flatten)]`, errors would lose their position.

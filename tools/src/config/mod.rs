@@ -1,6 +1,6 @@
 //! Reads and validates a node's `node.toml` before anything starts.
 //!
-//! [`load`] reads the file, and [`check`] converts it into engine settings. All problems are collected with their locations, so
+//! [`load`] reads the file, and [`node`] converts it into engine settings. All problems are collected with their locations, so
 //! that the user can fix them in one pass.
 
 mod check;
@@ -8,6 +8,7 @@ mod clients;
 mod file;
 mod internal;
 mod monitoring;
+mod node;
 mod numbers;
 mod problem;
 #[cfg(test)]
@@ -17,7 +18,6 @@ mod settings;
 mod snapshots;
 mod store;
 mod text;
-mod units;
 
 pub(crate) use settings::{DISK_STALL_MS, SEGMENTS_MIN};
 
@@ -26,15 +26,19 @@ use std::ops::Range;
 use std::path::Path;
 
 use logdrive::runtime::NodeSettings;
-use logdrive_shard::NodeId;
 use logdrive_redis::{FrontDoorConfig, ReplicaConfig, ResourceLimits};
+use logdrive_shard::NodeId;
+use miette::Report;
 
-pub(crate) use check::GROUPS_MAX;
+use crate::base::failure::{Exit, Failure};
+use crate::base::output::note;
+use crate::base::units::Bytes;
+
 pub(crate) use monitoring::Monitoring;
+pub(crate) use node::GROUPS_MAX;
 pub(crate) use problem::{Invalid, Problem, Source};
 pub(crate) use security::{SecuritySettings, TlsFiles};
 pub(crate) use store::{StoreEngine, StoreSettings};
-pub(crate) use units::{Bytes, split_address};
 
 /// A larger file cannot be a configuration.
 const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -136,5 +140,26 @@ pub(crate) fn read(path: &Path) -> std::io::Result<Vec<u8>> {
 pub(crate) fn parse(name: &str, text: String, base: &Path) -> Result<(NodeConfig, Vec<Problem>), Invalid> {
     let source = Source::new(name, text);
     let file: file::File = numbers::deserialize(&source)?;
-    check::check(&source, &file, base)
+    node::check(&source, &file, base)
+}
+
+/// Loads a configuration and prints its warnings.
+pub(crate) fn load_for_command(path: &Path) -> Result<NodeConfig, Failure> {
+    match load(path) {
+        Ok((config, warnings)) => {
+            warn(warnings);
+            Ok(config)
+        }
+        Err(LoadError::Invalid(invalid)) => Err(Failure::new(Exit::Refused, invalid)),
+        Err(error @ LoadError::Unreadable { .. }) => {
+            let help = "pass an existing file with --config; README.md has an example";
+            Err(Failure::with_help(Exit::Refused, error.to_string(), help))
+        }
+    }
+}
+
+pub(crate) fn warn(warnings: Vec<Problem>) {
+    for warning in warnings {
+        note(format_args!("{:?}", Report::new(warning)));
+    }
 }

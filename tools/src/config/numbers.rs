@@ -8,8 +8,8 @@ use std::ops::Range;
 use serde::de::DeserializeOwned;
 use toml::de::{DeTable, DeValue, Deserializer};
 
-use crate::base::units::{Bytes, duration_in};
 use super::{Problem, Source, text};
+use crate::base::units::{Bytes, duration_in};
 
 /// Reads a file into its tables.
 pub(super) fn deserialize<T: DeserializeOwned>(source: &Source) -> Result<T, Problem> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use Outcome::{Fail, Pass, Warn};
 use serde::Serialize;
 
 use super::timing::{self, Fit};
@@ -9,7 +10,6 @@ use super::{Cluster, Severity, diagnose, named, network, resources, settings, sh
 use crate::base::output::count;
 use crate::base::units::Bytes;
 use crate::diagnosis::report::Report;
-use Outcome::{Fail, Pass, Warn};
 
 /// Worst first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -207,8 +207,10 @@ fn clocks(cluster: &Cluster) -> Point {
     let findings = network::clock_step(cluster).into_iter().chain(network::groups_ahead(cluster));
     lines.extend(findings.flat_map(|finding| finding.evidence).map(|evidence| (Fail, evidence)));
     let correction = cluster.command("cluster correct-time");
-    let remedy =
-        format!("{} If the cluster's time still differs, run {correction}.", crate::diagnosis::clocks::CLOCK_REMEDY);
+    let remedy = format!(
+        "{} If the cluster's time still differs, run {correction}.",
+        crate::diagnosis::clocks::CLOCK_REMEDY
+    );
     Point::new("clocks", "Clocks", lines, &remedy)
 }
 

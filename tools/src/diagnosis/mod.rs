@@ -1,12 +1,14 @@
 //! Interprets the nodes' reports: the findings of `logdrive doctor` and the status page, and the checklist of `logdrive check`.
 //!
-//! The rules are pure functions of a [`Cluster`], by subject: `timing`, `network`, `consensus`, `placement`, `resources`, `settings`. Causes come before
-//! their symptoms.
+//! `report` is what a node says about itself. The rules are pure functions of a [`Cluster`], by subject: `timing`, `network`,
+//! `consensus`, `placement`, `resources`, `settings`. Causes come before their symptoms.
 
 pub(crate) mod checklist;
+pub(crate) mod clocks;
 mod consensus;
 mod network;
-mod placement;
+pub(crate) mod placement;
+pub(crate) mod report;
 mod resources;
 mod settings;
 #[cfg(test)]
@@ -17,8 +19,8 @@ use std::fmt::Display;
 
 use serde::Serialize;
 
-use crate::diagnosis::report::{Peer, Report};
-pub(crate) use timing::{Timing, timing_warnings};
+use self::report::{Peer, Report};
+pub(crate) use timing::timing_warnings;
 
 /// Lines of evidence in one finding; the rest are counted.
 const EVIDENCE_MAX: usize = 16;
@@ -76,12 +78,18 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     /// When they were asked, in seconds since 1970.
     unix_time: u64,
+    /// What a command needs to log in to them, with a space before each option.
+    login_options: &'static str,
 }
 
 impl Cluster {
-    pub(crate) fn new(mut nodes: Vec<Node>) -> Cluster {
+    pub(crate) fn new(mut nodes: Vec<Node>, login_options: &'static str) -> Cluster {
         nodes.sort_by_key(|node| node.node);
-        Cluster { nodes, unix_time: std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs()) }
+        Cluster {
+            nodes,
+            login_options,
+            unix_time: std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs()),
+        }
     }
 
     pub(crate) fn reports(&self) -> impl Iterator<Item = &Report> {
@@ -113,7 +121,7 @@ impl Cluster {
     pub(crate) fn command(&self, words: impl Display) -> String {
         let address =
             self.nodes.iter().find(|node| node.report().is_some()).map_or("HOST:PORT", |node| &node.address);
-        format!("`logdrive {words} --addr {address}{}`", crate::admin::client::login::given_options())
+        format!("`logdrive {words} --addr {address}{}`", self.login_options)
     }
 
     fn report_of(&self, node: u32) -> Option<&Report> {
@@ -218,11 +226,6 @@ fn shortened(mut evidence: Vec<String>) -> Vec<String> {
         evidence.push(format!("and {} more", rest.len()));
     }
     evidence
-}
-
-/// "1 group", "2 groups".
-pub(crate) fn count(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// "node 1", "nodes 1, 2".

@@ -6,10 +6,8 @@ use super::Severity::{Critical, Note, Warning};
 use super::timing::{Fit, judge};
 use super::{Answer, Cluster, Finding, Node, Rule, named, time};
 use crate::base::output::count;
+use crate::diagnosis::clocks::{CLOCK_REMEDY, group_problem, system_clock_problem};
 use crate::diagnosis::report::{Peer, Report};
-use crate::diagnosis::clocks::CLOCK_REMEDY;
-use crate::diagnosis::clocks::group_problem;
-use crate::diagnosis::clocks::system_clock_problem;
 
 pub(super) const RULES: &[Rule] =
     &[down, refused, disconnected, no_contact, unreachable, lossy, clocks, clock_step, groups_ahead, unasked];

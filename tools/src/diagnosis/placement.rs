@@ -1,8 +1,13 @@
 //! Rules about the catalog and the number of replicas.
 
+use logdrive_catalog::Overview;
+
 use super::Severity::Warning;
 use super::{Cluster, Finding, Rule};
-use crate::admin::placement::nodes::{stall, under_replicated};
+use crate::base::output::{self, count, listed};
+
+/// The most groups or operations that a summary names.
+pub(crate) const NAMED_MAX: usize = 10;
 
 pub(super) const RULES: &[Rule] = &[no_catalog, too_few_replicas, stalled_operations];
 
@@ -47,4 +52,19 @@ fn stalled_operations(cluster: &Cluster) -> Option<Finding> {
         cluster.command("rebalance --stop")
     );
     Warning.finding("operation_stalled", "Some operations make no progress", evidence, next)
+}
+
+pub(crate) fn stall(group: u64, reason: &str) -> String {
+    format!("the operation on group {group} is stalled: {}", output::printable(reason))
+}
+
+pub(crate) fn under_replicated(overview: &Overview) -> String {
+    let groups = &overview.under_replicated;
+    let more = if groups.len() > NAMED_MAX { ",..." } else { "" };
+    format!(
+        "{} with fewer than {} reachable replicas: {}{more}",
+        count(groups.len() as u64, "group"),
+        overview.replicas,
+        listed(&groups[..groups.len().min(NAMED_MAX)])
+    )
 }

@@ -5,9 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use logdrive_shard::Config;
 use serde::{Deserialize, Serialize};
-
-use crate::diagnosis::Timing;
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -175,4 +174,21 @@ pub(crate) struct Clients {
     pub(crate) recent_reads_per_s: f64,
     pub(crate) recent_write_p99_ms: Option<f64>,
     pub(crate) recent_read_p99_ms: Option<f64>,
+}
+
+/// The timeouts that a node is configured with.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Timing {
+    pub(super) election_base_ms: u64,
+    pub(super) heartbeat_ms: u64,
+}
+
+impl Timing {
+    pub(crate) fn of(config: &Config) -> Timing {
+        Timing {
+            election_base_ms: config.election_base.as_millis() as u64,
+            heartbeat_ms: config.heartbeat_interval.as_millis() as u64,
+        }
+    }
 }

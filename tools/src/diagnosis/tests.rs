@@ -4,7 +4,7 @@ use logdrive::api::TimingPreset;
 
 use super::checklist::{Outcome, points};
 use super::*;
-use crate::diagnosis::report::{Elections, Groups, Host, RefusedVotes, Storage, VoterSet};
+use crate::diagnosis::report::{Elections, Groups, Host, RefusedVotes, Storage, Timing, VoterSet};
 
 type Fault = fn(&mut Report);
 
@@ -66,7 +66,7 @@ fn cluster(fault: Fault) -> Cluster {
         address: "db:7001".to_owned(),
         answer: Answer::Report(Box::new(report)),
     });
-    Cluster { nodes: nodes.into(), unix_time: 1_000 }
+    Cluster { nodes: nodes.into(), unix_time: 1_000, login_options: "" }
 }
 
 const FINDINGS: &[(&str, Fault, &str)] = &[

@@ -9,11 +9,10 @@ use std::fmt;
 
 use logdrive::api::TimingPreset;
 use logdrive_shard::Config;
-use serde::{Deserialize, Serialize};
 
 use super::Severity::{Critical, Warning};
 use super::{Cluster, Finding, Rule, time};
-use crate::diagnosis::report::{Peer, Report};
+use crate::diagnosis::report::{Peer, Report, Timing};
 
 pub(super) const RULES: &[Rule] = &[impossible, tight, heartbeat];
 
@@ -28,13 +27,6 @@ const PRESETS: [(TimingPreset, &str); 4] = [
 /// A good timing survives round trips this many times as long: one retransmission doubles them.
 const HEADROOM: f64 = 2.0;
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(default)]
-pub(crate) struct Timing {
-    election_base_ms: u64,
-    pub(super) heartbeat_ms: u64,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fit {
     Good,
@@ -44,13 +36,6 @@ pub(super) enum Fit {
 }
 
 impl Timing {
-    pub(crate) fn of(config: &Config) -> Timing {
-        Timing {
-            election_base_ms: config.election_base.as_millis() as u64,
-            heartbeat_ms: config.heartbeat_interval.as_millis() as u64,
-        }
-    }
-
     pub(super) fn of_preset(preset: TimingPreset) -> Timing {
         let mut config = Config::default();
         preset.apply_to(&mut config);

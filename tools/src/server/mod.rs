@@ -1,5 +1,6 @@
 //! `logdrive serve`: runs one node until it receives a stop signal.
 
+mod monitor;
 mod prefault;
 mod resident;
 mod room;
@@ -12,19 +13,17 @@ use std::sync::{Arc, Mutex};
 
 use logdrive::core::{CoreId, Fatal};
 use logdrive::node::NodeError;
-use logdrive::runtime::{Engine, Hooks, Service, StartError};
-use logdrive_catalog::{CatalogService, WithCatalog};
-use logdrive_redis::memory;
-use logdrive_redis::{FrontDoorError, ServiceOptions};
-use miette::Report;
+use logdrive::runtime::{Hooks, Service, StartError};
+use logdrive_catalog::CatalogService;
+use logdrive_redis::{FrontDoorError, ServiceOptions, memory};
 
+use self::monitor::Monitor;
 use self::security::Reloader;
-use crate::config::{self, LoadError, NodeConfig, Problem, StoreEngine};
-use crate::base::units::Bytes;
 use crate::base::failure::{Exit, Failure};
-use crate::server::monitor::{self, Monitor};
 use crate::base::os;
 use crate::base::output::{note, say};
+use crate::base::units::Bytes;
+use crate::config::{self, NodeConfig, StoreEngine};
 
 /// The default log budget is a fraction of the file system, with a cap per node.
 const BUDGET_PART: u64 = 10;
@@ -69,7 +68,7 @@ pub(crate) struct Args {
 
 /// Runs a node until SIGTERM or SIGINT.
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
-    let mut config = load(&args.config)?;
+    let mut config = config::load_for_command(&args.config)?;
     set_memory(&mut config);
     store::check(&config)?;
     if args.check {
@@ -101,7 +100,6 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let monitor = Monitor::start(&config, open_files_wanted, catalog.clone())?;
     let store = store::open(&config)?;
     let room = room::gauge(&config, store.as_ref());
-    let on_disk = store.map(logdrive_redis::StoreMachine::new);
 
     let (node, groups, cores) = (config.engine.node, config.engine.groups, config.engine.cores);
     let clients = config.frontend.listen;
@@ -116,20 +114,12 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let services = [frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
     let services = services.map(without_glommio).into();
     let prefaulter = prefault::Prefaulter::start(cores, memory_bytes_max);
-    let engine = match on_disk {
-        Some(machine) => Engine::start_on_disk(config.engine, Some(tls), machine, services),
-        None => Engine::start_with_tls(
-            config.engine,
-            Some(tls),
-            |_| WithCatalog::new(logdrive_redis::Machine::new()),
-            services,
-        ),
-    };
+    let engine = logdrive_redis::start_engine(config.engine, tls, store, services);
     drop(prefaulter);
     let engine = engine.map_err(|error| start_failure(&error))?;
     engine.set_state_room(room);
     monitor.watch(engine.meter()).map_err(|error| Failure::io("the monitoring thread", &error))?;
-    warn(config.listed.warnings(&engine.removed_nodes()));
+    config::warn(config.listed.warnings(&engine.removed_nodes()));
     let peers = engine.peer_address();
     let pid = std::process::id();
     say(format_args!(
@@ -173,27 +163,6 @@ fn hooks() -> Hooks {
         std::process::exit(Exit::Failed as i32);
     };
     Hooks { on_fatal: Arc::new(on_fatal), on_progress: Arc::new(on_progress) }
-}
-
-fn warn(warnings: Vec<Problem>) {
-    for warning in warnings {
-        note(format_args!("{:?}", Report::new(warning)));
-    }
-}
-
-/// Loads a configuration and prints its warnings.
-pub(crate) fn load(path: &Path) -> Result<NodeConfig, Failure> {
-    match config::load(path) {
-        Ok((config, warnings)) => {
-            warn(warnings);
-            Ok(config)
-        }
-        Err(LoadError::Invalid(invalid)) => Err(Failure::new(Exit::Refused, invalid)),
-        Err(error @ LoadError::Unreadable { .. }) => {
-            let help = "pass an existing file with --config; README.md has an example";
-            Err(Failure::with_help(Exit::Refused, error.to_string(), help))
-        }
-    }
 }
 
 /// The default budget depends on the file system and is divided between the node's cores.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use logdrive::api::StateRoom;
-use logdrive_store::KvStore;
 use logdrive_redis::memory;
+use logdrive_store::KvStore;
 
 use crate::config::NodeConfig;
 

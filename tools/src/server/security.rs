@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logdrive::runtime::{PeerTls, TlsMode};
+use logdrive_redis::security::{Accounts, Policy, Security};
 use logdrive_shard::NodeId;
 use logdrive_tls::{Credentials, NodeTls, Part, Timestamp};
-use logdrive_redis::security::{Accounts, Policy, Security};
 
-use crate::config::{self, LoadError, NodeConfig, SecuritySettings, TlsFiles};
 use crate::base::failure::{Exit, Failure};
 use crate::base::secrets;
+use crate::config::{self, LoadError, NodeConfig, SecuritySettings, TlsFiles};
 
 /// The time between two reads of the files.
 const POLL: Duration = Duration::from_secs(1);

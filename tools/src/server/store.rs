@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use logdrive_store::KvStore;
 
-use crate::config::{NodeConfig, StoreEngine};
-use crate::base::units::Bytes;
 use crate::base::failure::{Exit, Failure};
+use crate::base::units::Bytes;
+use crate::config::{NodeConfig, StoreEngine};
 
 /// On the log's file system, the store leaves the log's budget free, up to this. The log of a node on disk is cut as it is written.
 const LOG_BYTES_MAX: u64 = 1 << 30;

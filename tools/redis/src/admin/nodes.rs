@@ -5,7 +5,7 @@ use logdrive_shard::{GroupId, NodeId};
 use serde::Serialize;
 
 use crate::admin::{AdminResult, json};
-use crate::net::TICK;
+use crate::config::TICK;
 use crate::resp::request::Arguments;
 
 /// An admin request that concerns a whole node.

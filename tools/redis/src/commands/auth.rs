@@ -5,14 +5,15 @@ use std::net::SocketAddr;
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;
-use crate::info::REDIS_VERSION;
-use crate::commands::{BAD_NAME, SYNTAX, is};
+use crate::commands::{BAD_NAME, SYNTAX};
 use crate::connection::Connection;
 use crate::connection::barrier::BarrierKind;
-use crate::pipeline::Seq;
+use crate::connection::in_progress::{Hello, Login};
 use crate::context::CoreContext;
+use crate::info::REDIS_VERSION;
+use crate::pipeline::Seq;
 use crate::resp::reply::{Protocol, Writer};
-use crate::resp::request::{Arguments, decimal};
+use crate::resp::request::{Arguments, decimal, is};
 use crate::security::{Account, Attempt, DEFAULT_USER, Right, Rights, User, Verdict};
 
 // Client libraries recognise the next three by their text.
@@ -23,19 +24,6 @@ const NO_ACCOUNTS: &str = "WRONGPASS this node has no accounts";
 const THROTTLED: &str = "ERR too many login attempts for this account from your address, try again later";
 const READ_ONLY_ACL: &str =
     "ERR accounts are kept in a file: change it with `logdrive account` and copy it to all nodes";
-
-/// A login in progress. It is a barrier, so later requests run with the resulting rights.
-pub(crate) struct Login {
-    user: User,
-    password: Vec<u8>,
-    hello: Option<Hello>,
-}
-
-/// What HELLO changes if it succeeds.
-struct Hello {
-    protocol: Protocol,
-    name: Option<Vec<u8>>,
-}
 
 impl Connection {
     /// `AUTH [user] password`

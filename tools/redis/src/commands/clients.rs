@@ -1,132 +1,13 @@
 //! CLIENT LIST, INFO and KILL. Each connection belongs to one core, but these commands cover the whole node.
 
-use std::collections::BTreeMap;
-use std::fmt::Write;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;
-use crate::table;
-use crate::commands::{SYNTAX, is};
+use crate::clients::Client;
+use crate::commands::SYNTAX;
 use crate::connection::{Closing, Connection};
 use crate::context::CoreContext;
-use crate::resp::request::{Arguments, decimal};
-use crate::security::DEFAULT_USER;
-
-/// A connected client. Its core writes here without a lock.
-#[derive(Debug)]
-pub(crate) struct Client {
-    pub(crate) id: u64,
-    connected_at: Moment,
-    /// The remote and the local address.
-    addresses: Mutex<(String, String)>,
-    name: Mutex<String>,
-    user: Mutex<String>,
-    /// When it last sent something, in nanoseconds.
-    seen_at: AtomicU64,
-    /// The number of its last command, plus one.
-    command: AtomicU32,
-    is_killed: AtomicBool,
-}
-
-/// All clients of a node.
-#[derive(Debug, Default)]
-pub(crate) struct Clients {
-    connected: Mutex<BTreeMap<u64, Arc<Client>>>,
-    /// Incremented when clients are marked for disconnection.
-    kills: AtomicU64,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code panics while holding this lock.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-impl Clients {
-    pub(crate) fn connect(&self, id: u64, now: Moment) -> Arc<Client> {
-        let client = Arc::new(Client {
-            id,
-            connected_at: now,
-            addresses: Mutex::default(),
-            name: Mutex::default(),
-            user: Mutex::new(DEFAULT_USER.to_owned()),
-            seen_at: AtomicU64::new(now.0),
-            command: AtomicU32::new(0),
-            is_killed: AtomicBool::new(false),
-        });
-        lock(&self.connected).insert(id, client.clone());
-        client
-    }
-
-    pub(crate) fn disconnect(&self, id: u64) {
-        lock(&self.connected).remove(&id);
-    }
-
-    pub(crate) fn kills(&self) -> u64 {
-        self.kills.load(Ordering::Acquire)
-    }
-
-    fn all(&self) -> Vec<Arc<Client>> {
-        lock(&self.connected).values().cloned().collect()
-    }
-}
-
-impl Client {
-    pub(crate) fn set_addresses(&self, from: String, to: String) {
-        *lock(&self.addresses) = (from, to);
-    }
-
-    /// The remote address.
-    pub(crate) fn address(&self) -> String {
-        lock(&self.addresses).0.clone()
-    }
-
-    pub(crate) fn name(&self) -> String {
-        lock(&self.name).clone()
-    }
-
-    pub(crate) fn set_name(&self, name: &[u8]) {
-        *lock(&self.name) = String::from_utf8_lossy(name).into_owned();
-    }
-
-    pub(crate) fn set_user(&self, user: &str) {
-        user.clone_into(&mut lock(&self.user));
-    }
-
-    pub(crate) fn on_input(&self, now: Moment) {
-        self.seen_at.store(now.0, Ordering::Relaxed);
-    }
-
-    pub(crate) fn on_command(&self, number: usize) {
-        self.command.store(number as u32 + 1, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_killed(&self) -> bool {
-        self.is_killed.load(Ordering::Acquire)
-    }
-
-    /// A line of CLIENT LIST.
-    fn write(&self, now: Moment, out: &mut String) {
-        let (from, to) = lock(&self.addresses).clone();
-        let name = lock(&self.name).clone();
-        let (age, idle) =
-            (now.since(self.connected_at), now.since(Moment(self.seen_at.load(Ordering::Relaxed))));
-        let command =
-            (self.command.load(Ordering::Relaxed) as usize).checked_sub(1).and_then(|n| table::ALL.get(n));
-        let command = command.map_or("NULL", |command| command.name);
-        // Writing to a string does not fail.
-        let _ = writeln!(
-            out,
-            "id={} addr={from} laddr={to} name={name} age={} idle={} flags=N db=0 cmd={command} user={}",
-            self.id,
-            age.as_secs(),
-            idle.as_secs(),
-            lock(&self.user)
-        );
-    }
-}
+use crate::resp::request::{Arguments, decimal, is};
 
 /// The clients that CLIENT KILL selects.
 #[derive(Default)]
@@ -163,11 +44,11 @@ impl Filter {
     }
 
     fn fits(&self, client: &Client, me: u64) -> bool {
-        let (from, to) = lock(&client.addresses).clone();
+        let (from, to) = client.addresses();
         self.id.is_none_or(|id| id == client.id)
             && self.from.as_ref().is_none_or(|wanted| *wanted == from)
             && self.to.as_ref().is_none_or(|wanted| *wanted == to)
-            && self.user.as_ref().is_none_or(|wanted| *wanted == *lock(&client.user))
+            && self.user.as_ref().is_none_or(|wanted| client.is_user(wanted))
             && !(self.skips_me && client.id == me)
     }
 }
@@ -206,7 +87,7 @@ impl Connection {
         let shared = context.shared.clone();
         let all = shared.clients.all();
         let killed = all.iter().filter(|client| filter.fits(client, self.client));
-        let killed = killed.inspect(|client| client.is_killed.store(true, Ordering::Release)).count();
+        let killed = killed.inspect(|client| client.kill()).count();
         match address {
             Some(_) if killed == 0 => self.error(context, "ERR No such client"),
             Some(_) => self.ok(context),
@@ -216,6 +97,6 @@ impl Connection {
             // Send the reply before closing.
             self.closing = Closing::AfterReplies;
         }
-        shared.clients.kills.fetch_add(1, Ordering::Release);
+        shared.clients.announce_kills();
     }
 }

@@ -1,7 +1,7 @@
 //! The replies to COMMAND and its subcommands.
 
-use crate::table::{ALL, Command, find};
 use crate::resp::reply::Writer;
+use crate::table::{ALL, Command, find};
 
 /// `COMMAND` and `COMMAND INFO`: one element per command; null for an unknown one.
 pub(crate) fn write_infos<'n>(

@@ -4,28 +4,18 @@ use logdrive::kv::{AnyCommand, AnyQuery, Condition, ExpireIf, Expiry, Query};
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;
-use crate::commands::{NOT_AN_INTEGER, SYNTAX, is};
+use crate::commands::{NOT_AN_INTEGER, SYNTAX};
 use crate::connection::Connection;
 use crate::connection::request_order::EngineRequest;
 use crate::context::CoreContext;
-use crate::resp::request::{Arguments, decimal};
+use crate::resp::request::{Arguments, decimal, is};
 use crate::resp::shape::ReplyShape;
 use crate::slots::slot_of;
+use crate::table::Unit;
 
 /// An upper bound on any clock, in Unix milliseconds. An expiry that would overflow when added to it is refused, as Redis does
 /// with its own clock.
 const CLOCK_MAX: i64 = 1 << 42;
-
-/// How a command expresses an expiry time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unit {
-    /// Seconds from now.
-    Seconds,
-    Millis,
-    /// Unix time in seconds.
-    SecondsAt,
-    MillisAt,
-}
 
 impl Unit {
     /// Returns `None` if the time overflows in milliseconds.

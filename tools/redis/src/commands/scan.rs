@@ -19,14 +19,14 @@ use logdrive_shard::{GroupId, LogIndex};
 use crate::allowance::ReplySize;
 use crate::backend::Backend;
 use crate::budget::{REPLY_COPIES, SMALL_BYTES};
-use crate::commands::{NOT_AN_INTEGER, SYNTAX, is};
+use crate::commands::{NOT_AN_INTEGER, SYNTAX};
 use crate::connection::Connection;
 use crate::connection::barrier::{BarrierKind, LOCAL};
 use crate::connection::deferred::NO_MEMORY;
-use crate::pipeline::Seq;
+use crate::connection::in_progress::Scan;
 use crate::context::{CoreContext, Owner};
-use crate::memory_charge::Charge;
-use crate::resp::request::{Arguments, decimal};
+use crate::pipeline::Seq;
+use crate::resp::request::{Arguments, decimal, is};
 use crate::slots::{SLOTS, SlotMap};
 
 /// The default COUNT, as in Redis.
@@ -46,31 +46,6 @@ const UNREADABLE: &str = "BUSY a group could not be read, try again later";
 const TOO_MANY_KEYS: &str = "ERR the keys are over the limit of 64 MiB for one reply; use SCAN";
 const PATTERN_TOO_LONG: &str = "ERR the pattern is over the limit of 1024 bytes";
 
-/// A SCAN or KEYS in progress.
-#[derive(Debug)]
-pub(crate) struct Scan {
-    pattern: Vec<u8>,
-    /// The number of keys requested; `None` for KEYS, which returns all.
-    count: Option<u32>,
-    /// The type filter; empty for any type.
-    type_name: Vec<u8>,
-    /// The first slot of the group being scanned; `SLOTS` or more at the end.
-    slot: u32,
-    /// The group has no more keys, and was asked for its slots.
-    is_confirming: bool,
-    from: u32,
-    /// The group's leader is asked, because the replica here has failed to answer.
-    is_forwarded: bool,
-    /// The size of a batch that was larger than its allowance.
-    batch_size: ReplySize,
-    asked: u32,
-    /// Keys found, each as a bulk string.
-    found: u32,
-    keys: Vec<u8>,
-    /// The memory charge for the collected keys.
-    charge: Option<Charge>,
-}
-
 impl Scan {
     fn new(cursor: u64, pattern: &[u8]) -> Scan {
         Scan {
@@ -87,10 +62,6 @@ impl Scan {
             keys: Vec::new(),
             charge: None,
         }
-    }
-
-    pub(crate) fn memory_bytes(&self) -> usize {
-        self.keys.capacity()
     }
 
     fn next_group(&mut self, slots: &SlotMap) {

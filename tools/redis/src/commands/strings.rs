@@ -4,15 +4,15 @@ use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, Expiry, Query};
 use logdrive_shard::Moment;
 
 use super::expiry::take_expiry_option;
-use crate::table::{self, Id};
-use super::{NOT_AN_INTEGER, SYNTAX, common_slot};
+use super::{NOT_AN_INTEGER, SYNTAX};
 use crate::backend::Backend;
 use crate::connection::Connection;
 use crate::connection::request_order::EngineRequest;
 use crate::context::CoreContext;
 use crate::resp::request::{Arguments, decimal};
 use crate::resp::shape::ReplyShape;
-use crate::slots::slot_of;
+use crate::slots::{common_slot, slot_of};
+use crate::table::{self, Id};
 
 /// A request with up to this many keys needs no allocation.
 const KEYS_INLINE: usize = 16;

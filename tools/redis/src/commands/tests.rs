@@ -5,8 +5,8 @@ use logdrive::runtime::{PeerStatus, RuntimeCounters};
 use logdrive_shard::{GroupId, NodeId};
 
 use crate::config::Limits;
-use crate::connection::barrier::NodeStatus;
 use crate::fake::{Fixture, GROUPS, check, fixture};
+use crate::info::NodeStatus;
 
 #[test]
 fn keyed_commands_answer_as_redis() {

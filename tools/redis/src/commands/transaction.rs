@@ -9,73 +9,23 @@ use logdrive_shard::Moment;
 
 use crate::backend::Backend;
 use crate::budget::SMALL_BYTES;
-use crate::commands::common_slot;
-use crate::table::{Command, Id};
 use crate::connection::Connection;
 use crate::connection::deferred::NO_MEMORY;
 use crate::connection::errors::moved;
+use crate::connection::in_progress::Watched;
 use crate::connection::request_order::EngineRequest;
 use crate::context::{CoreContext, Owner};
 use crate::memory_charge::Charge;
 use crate::resp::request::Arguments;
 use crate::resp::shape::ReplyShape;
+use crate::slots::common_slot;
+use crate::table::{Command, Id};
 
 /// How far a transaction may pad strings below the cluster level at which its entry has limits.
 const PADDING_BYTES_MAX: u64 = 256 << 20;
 
 /// The approximate overhead of a queued command or a watched key.
 const KEPT_BYTES: usize = 64;
-
-/// The commands queued since MULTI.
-#[derive(Debug, Default)]
-pub(crate) struct Transaction {
-    /// Encoded commands and queries.
-    steps: Vec<Vec<u8>>,
-    /// The shape of each command's reply.
-    shapes: Vec<ReplyShape>,
-    charge: Option<Charge>,
-    slot: Option<u16>,
-    crosses_slots: bool,
-    /// A command could not be queued, so none will be executed.
-    has_failed: bool,
-}
-
-impl Transaction {
-    pub(crate) fn memory_bytes(&self) -> usize {
-        self.charge.as_ref().map_or(0, Charge::bytes) as usize
-    }
-
-    /// Marks the transaction as failed and discards its commands.
-    pub(crate) fn fail(&mut self) {
-        *self = Transaction { has_failed: true, ..Transaction::default() };
-    }
-}
-
-/// Keys that are watched.
-#[derive(Debug, Default)]
-pub(crate) struct Watched {
-    keys: Vec<(Vec<u8>, u64)>,
-    charge: Option<Charge>,
-    slot: u16,
-    /// Keys whose versions have been requested from the engine.
-    asked: Vec<Vec<u8>>,
-}
-
-impl Watched {
-    pub(crate) fn memory_bytes(&self) -> usize {
-        self.charge.as_ref().map_or(0, Charge::bytes) as usize
-    }
-
-    /// Whether a version lookup is outstanding. Later requests wait for it.
-    pub(crate) fn awaits_versions(&self) -> bool {
-        !self.asked.is_empty()
-    }
-
-    /// Ends the version lookup, whether or not it succeeded.
-    pub(crate) fn end_version_lookup(&mut self) {
-        self.asked.clear();
-    }
-}
 
 impl Connection {
     /// Handles the transaction commands, and refuses commands that a transaction cannot contain. Returns whether the request was

@@ -3,22 +3,18 @@
 //! A connection is *pending* until it completes the required TLS handshake and login. Pending connections are bounded in number,
 //! bytes and time.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use logdrive::runtime::TlsMode;
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;
-use crate::commands::auth::Login;
-use crate::commands::is;
-use crate::table::{Command, Id};
-use crate::pipeline::Seq;
+use crate::connection::in_progress::Login;
 use crate::connection::{Closing, Connection};
-use crate::context::CoreContext;
-use crate::resp::request::Arguments;
-use crate::security::{Attempt, DEFAULT_USER, Policy, Right, Rights, Security, User};
+use crate::context::{Admission, CoreContext};
+use crate::resp::request::{Arguments, is};
+use crate::security::{DEFAULT_USER, Policy, Right, Rights, User};
+use crate::table::{Command, Id};
 
 /// Request bytes that a pending connection may send in all.
 const PENDING_BYTES_MAX: usize = 16 << 10;
@@ -75,27 +71,6 @@ impl Access {
             Transport::Tls => false,
             Transport::Handshaking => true,
             Transport::Unknown | Transport::Plain => policy.tls == TlsMode::Require,
-        }
-    }
-}
-
-/// One core's copy of the policy, and its pending connections.
-pub(crate) struct Admission {
-    pub(crate) epoch: u64,
-    pub(crate) policy: Arc<Policy>,
-    /// Each one's key and the time that it became pending, by client id and therefore oldest first.
-    pub(crate) pending: BTreeMap<u64, (u32, Moment)>,
-    /// Passwords to be checked.
-    pub(crate) logins_wanted: Vec<(u32, Seq, Attempt)>,
-}
-
-impl Admission {
-    pub(crate) fn new(security: &Security) -> Admission {
-        Admission {
-            epoch: security.epoch(),
-            policy: security.policy(),
-            pending: BTreeMap::new(),
-            logins_wanted: Vec::new(),
         }
     }
 }

@@ -2,17 +2,15 @@
 //! complete, and blocks later ones. DBSIZE therefore counts the client's earlier writes and none of its later ones.
 
 use logdrive::api::{Error, ReadPolicy};
-use logdrive::core::{CoreHealth, CoreStatus};
 use logdrive::kv::{AnyQuery, Query, Reply};
-use logdrive::runtime::{PeerStatus, RuntimeCounters};
 use logdrive_shard::{GroupId, LogIndex};
 
 use crate::admin::{AdminRequest, AdminResult};
 use crate::backend::Backend;
-use crate::info::{self, Sections};
 use crate::connection::Connection;
-use crate::pipeline::{Pending, RequestKind, RequestState, Seq};
 use crate::context::CoreContext;
+use crate::info::{self, NodeStatus, Sections};
+use crate::pipeline::{Pending, RequestKind, RequestState, Seq};
 
 /// A read of whatever this node has applied.
 pub(crate) const LOCAL: ReadPolicy =
@@ -51,21 +49,6 @@ pub(crate) struct Barrier {
     keys: i64,
     /// A group could not be counted.
     failed: bool,
-}
-
-/// What the node says about itself, for INFO and LOGDRIVE STATUS.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct NodeStatus {
-    pub(crate) cores: Vec<(CoreStatus, CoreHealth)>,
-    pub(crate) peers: Vec<PeerStatus>,
-    pub(crate) uptime_s: u64,
-    /// Memory in use, bytes.
-    pub(crate) memory_bytes: u64,
-    /// Resident bytes, including memory that the allocator retains.
-    pub(crate) resident_bytes: u64,
-    pub(crate) runtime: RuntimeCounters,
-    /// The cluster level, as this node knows it.
-    pub(crate) level: u16,
 }
 
 impl Connection {

@@ -10,13 +10,13 @@ use logdrive::api::{Error, ReadPolicy};
 use logdrive::kv::Growth;
 use logdrive_shard::{GroupId, LogIndex, Moment};
 
-use crate::pipeline::{RequestKind, RequestState, RetryReason, Seq};
 use super::request_order::QUEUES;
 use super::{Closing, Connection};
 use crate::allowance::{Allowance, ReplySize, write_reply_bytes_max};
 use crate::backend::Backend;
 use crate::budget::{Need, REPLY_COPIES, SMALL_BYTES, Turn};
 use crate::context::CoreContext;
+use crate::pipeline::{RequestKind, RequestState, RetryReason, Seq};
 use crate::resp::shape::ReplyShape;
 
 /// The allowance that a read gets without evidence that it needs one: this much divided by its position in the pipeline, and a small

@@ -2,9 +2,9 @@
 
 use logdrive::api::{DiskFault, Error, Shortage};
 
-use crate::pipeline::RetryReason;
 use crate::backend::Backend;
 use crate::context::CoreContext;
+use crate::pipeline::RetryReason;
 
 pub(crate) fn moved<B: Backend>(context: &CoreContext<B>, slot: u16, leader: usize) -> String {
     context.counters().moved.add(1);

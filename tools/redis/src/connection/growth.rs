@@ -10,10 +10,10 @@ use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive_shard::{LogIndex, Moment};
 
 use super::Connection;
-use crate::pipeline::{RequestState, Seq};
 use crate::backend::Backend;
 use crate::budget::{Need, SMALL_BYTES};
 use crate::context::CoreContext;
+use crate::pipeline::{Attempt, RequestState, Seq};
 
 /// A first attempt gets this share of the spare memory.
 const FIRST_SHARE: u64 = 512;
@@ -24,16 +24,6 @@ const AMPLE_SHARE: u64 = 8;
 const WEIGHT_MAX: u64 = 4;
 /// A store writes new data twice: to its journal, and to a table.
 const DISK_COPIES: u64 = 2;
-
-/// What a write has asked of the budget.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Attempt {
-    /// Too little to matter.
-    #[default]
-    Small,
-    Tentative,
-    Full,
-}
 
 impl Connection {
     /// Reserves memory for a write's growth and its reply, and limits its entry to that. Returns `None` if it must wait.

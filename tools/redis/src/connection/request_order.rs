@@ -18,13 +18,12 @@ use logdrive::kv::{AnyCommand, AnyQuery, Command, Query};
 use logdrive_shard::{GroupId, LogIndex, Moment};
 
 use crate::backend::Backend;
-use crate::commands::slowlog::SLOW;
 use crate::connection::errors::{error_text, moved, refusal};
-use crate::pipeline::{Pending, RequestKind, RequestState, RetryReason, Seq};
-use crate::connection::{Closing, Connection};
+use crate::connection::{Closing, Connection, Presence};
 use crate::context::{BlockedQueue, CoreContext, Owner};
-use crate::frontend::Presence;
+use crate::pipeline::{Pending, RequestKind, RequestState, RetryReason, Seq};
 use crate::resp::shape::{ReplyShape, write_all};
+use crate::slow_log::SLOW;
 
 /// The number of ordered queues per connection.
 pub(crate) const QUEUES: usize = 64;

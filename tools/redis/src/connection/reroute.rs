@@ -5,9 +5,9 @@ use logdrive_shard::{LogIndex, Moment};
 
 use super::Connection;
 use super::errors::moved;
-use crate::pipeline::{RequestKind, Seq};
 use crate::backend::Backend;
 use crate::context::{CoreContext, Owner};
+use crate::pipeline::{RequestKind, Seq};
 use crate::slots::SlotMap;
 
 impl Connection {

@@ -13,9 +13,9 @@ use logdrive::api::{Busy, Error, ReadPolicy};
 use logdrive_shard::{GroupId, NodeId};
 
 use crate::config::Limits;
+use crate::connection::Presence;
 use crate::connection::request_order::QUEUES;
 use crate::fake::{BUSY, Fixture, GROUPS, NOBODY};
-use crate::frontend::Presence;
 use crate::slots::{SlotMap, slot_of};
 
 fn fixture() -> (Fixture, u32) {

@@ -12,7 +12,7 @@ use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{SendFlags, SocketAddrAny, getpeername, getsockname, sockopt};
 use rustix::process::{Resource, getrlimit};
 
-use crate::frontend::Presence;
+use crate::connection::Presence;
 
 /// TCP keepalive as in Redis: the idle time before the first probe, and the interval and number of probes.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(300);

@@ -13,9 +13,8 @@ use logdrive_shard::Moment;
 
 use super::{Server, presence, set_waker, socket};
 use crate::backend::Topology;
+use crate::config::TICK;
 
-/// No request is handled with an older view of the node list, the catalog, the security settings and the memory in use.
-pub(crate) const TICK: Duration = Duration::from_millis(10);
 /// The time between ticks while no request arrives and nothing waits for one. Waking up is most of what an idle node costs.
 const TICK_RESTING: Duration = Duration::from_millis(250);
 /// The time between ticks while a request is parked.

@@ -6,8 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_lite::{AsyncRead, AsyncWrite};
-use logdrive::runtime::AsyncSocket;
-use logdrive::runtime::TlsSession;
+use logdrive::runtime::{AsyncSocket, TlsSession};
 use logdrive_shard::Moment;
 use logdrive_tls::Session;
 

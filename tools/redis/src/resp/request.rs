@@ -421,5 +421,10 @@ pub(crate) fn decimal(text: &[u8]) -> Option<i64> {
     Some(value)
 }
 
+/// Whether an argument is this keyword, in any case.
+pub(crate) fn is(argument: &[u8], text: &str) -> bool {
+    argument.eq_ignore_ascii_case(text.as_bytes())
+}
+
 #[cfg(test)]
 mod tests;

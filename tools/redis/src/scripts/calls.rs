@@ -13,15 +13,15 @@ use mlua::{Lua, Result};
 use super::clock::{Clock, time_is_over};
 use super::memory::{Held, free_bytes, out_of_memory};
 use crate::backend::{Backend, Topology};
-use crate::info::write_time;
-use crate::table::{self, Id};
 use crate::config::Limits;
 use crate::connection::Connection;
-use crate::pipeline::Seq;
 use crate::context::{CoreContext, NodeContext};
+use crate::info::write_time;
+use crate::pipeline::Seq;
 use crate::resp::reply::{Protocol, Writer};
 use crate::resp::request::Arguments;
 use crate::slots::slot_of;
+use crate::table::{self, Id};
 
 /// How often a command's arguments are copied: into its request, the captured request and the draft.
 const ARGUMENT_COPIES: usize = 3;

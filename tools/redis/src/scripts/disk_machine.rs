@@ -10,9 +10,9 @@ use logdrive_catalog::Catalog;
 use logdrive_shard::{GroupId, LogIndex};
 use logdrive_store::{KvGroup, KvStore};
 
-use crate::script_request::ScriptRequest;
 use super::runner::Runner;
 use crate::allowance::{Allowance, Workspace};
+use crate::script_request::ScriptRequest;
 
 /// The only key of a system group. Its value is the encoded catalog.
 const CATALOG_KEY: &[u8] = b"catalog";

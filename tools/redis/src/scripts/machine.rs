@@ -4,9 +4,9 @@ use logdrive::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
 use logdrive::kv::{KvLoading, KvMachine, KvView};
 use logdrive_shard::GroupId;
 
-use crate::script_request::ScriptRequest;
 use super::runner::Runner;
 use crate::allowance::Allowance;
+use crate::script_request::ScriptRequest;
 
 /// A script's cost against the core's per-turn budget. It can take as long as processing this many bytes.
 const SCRIPT_COST_BYTES: u64 = 2 << 20;

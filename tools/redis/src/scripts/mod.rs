@@ -21,42 +21,25 @@ mod strings;
 mod values;
 mod vm;
 
-use std::rc::Rc;
-
 use logdrive_shard::Moment;
 
 pub use disk_machine::{StoreGroup, StoreMachine};
 pub use machine::Machine;
 
 use self::memory::{SCRIPT_BYTES_MAX, SCRIPT_BYTES_MIN};
-use crate::script_request::ScriptRequest;
-use self::vm::Outcome;
 use super::backend::Backend;
-use super::commands::{NOT_AN_INTEGER, common_slot, is};
+use super::commands::NOT_AN_INTEGER;
 use super::connection::Connection;
-use crate::pipeline::{RequestKind, Seq};
 use super::connection::request_order::EngineRequest;
 use super::context::CoreContext;
 use super::resp::request::{Arguments, decimal};
 use super::resp::shape::ReplyShape;
+use crate::connection::in_progress::Script;
+use crate::pipeline::{RequestKind, Seq};
+use crate::resp::request::is;
+use crate::script_request::{Outcome, ScriptRequest};
 use crate::security::Right;
-
-/// A script in progress. It blocks its connection's next request.
-#[derive(Debug, Default)]
-pub(crate) struct Script {
-    /// The encoded request, kept for retries.
-    request: Vec<u8>,
-    /// The result, once the script has run.
-    reply: Vec<u8>,
-    /// Held while its writes are in flight.
-    writes: Option<Rc<()>>,
-}
-
-impl Script {
-    pub(super) fn memory_bytes(&self) -> usize {
-        self.request.capacity() + self.reply.capacity()
-    }
-}
+use crate::slots::common_slot;
 
 impl Connection {
     /// EVAL, EVALSHA and their read-only forms.

@@ -4,8 +4,8 @@ use std::cell::RefCell;
 
 use logdrive::kv::Draft;
 
-use crate::script_request::ScriptRequest;
-use super::vm::{Outcome, Vm};
+use super::vm::Vm;
+use crate::script_request::{Outcome, ScriptRequest};
 
 /// A Lua state that is created when the first script runs.
 #[derive(Default)]

@@ -6,8 +6,7 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
 use sha1::{Digest as _, Sha1};
 
-/// A script's SHA-1 digest.
-pub(crate) type Digest = [u8; 20];
+use crate::script_request::Digest;
 
 /// The cache's total size. Beyond it, the oldest scripts are evicted.
 const BYTES_MAX: usize = 16 << 20;

@@ -15,11 +15,11 @@ use mlua::{
 use super::calls::{Caller, Calls};
 use super::clock::{Clock, time_is_over};
 use super::memory::{Buffer, Held, SCRIPT_BYTES_MAX, message, out_of_memory};
-use crate::script_request::ScriptRequest;
-use super::store::{self, Digest, hex};
+use super::store::{self, hex};
 use super::{json, strings, values};
 use crate::resp::reply::Writer;
 use crate::resp::request::Arguments;
+use crate::script_request::{Digest, Outcome, ScriptRequest};
 
 /// The most that an interpreter keeps between scripts, mostly compiled ones. Beyond it, a new interpreter takes its place.
 const RESTING_BYTES_MAX: usize = 4 << 20;
@@ -57,15 +57,6 @@ const FUNCTIONS: &[&str] = &[
     "xpcall",
 ];
 const LIBRARIES: &[&str] = &["string", "table", "math", "bit", "cjson"];
-
-/// The result of running a script.
-#[derive(Debug)]
-pub(super) struct Outcome {
-    /// The entry to propose; empty if nothing changed.
-    pub(super) payload: Vec<u8>,
-    /// The reply, as the client gets it.
-    pub(super) reply: Vec<u8>,
-}
 
 pub(super) struct Vm {
     lua: Lua,

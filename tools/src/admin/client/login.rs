@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use clap::{Arg, ArgMatches, value_parser};
 use logdrive_redis::security::DEFAULT_USER;
-use redis::cluster::{ClusterClient, ClusterConnection};
 use redis::{Client, Connection, RedisError, RedisResult, TlsCertificates};
 
 use crate::base::failure::{Exit, Failure};
@@ -107,7 +106,10 @@ pub(crate) fn connect(address: &str, timeout: Duration) -> RedisResult<Connectio
 }
 
 /// Connects to all nodes through any of them.
-pub(crate) fn connect_cluster(address: &str) -> RedisResult<ClusterConnection> {
+#[cfg(feature = "import")]
+pub(crate) fn connect_cluster(address: &str) -> RedisResult<redis::cluster::ClusterConnection> {
+    use redis::cluster::ClusterClient;
+
     // The cluster client does not say why a node refused it.
     redis::cmd("PING").exec(&mut connect(address, LOGIN_TIMEOUT_MIN)?)?;
     let login = LOGIN.get_or_init(Login::default);

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Args;
 use super::ports::Ports;
-use crate::config::StoreEngine;
 use crate::base::failure::{Exit, Failure};
+use crate::config::StoreEngine;
 
 /// A peer port is the client port plus this offset, if that port is free.
 const PEER_PORT_OFFSET: u16 = 10_000;

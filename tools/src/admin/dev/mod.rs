@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use logdrive::api::TimingPreset;
 
 use crate::admin::client::NodeReport;
-use crate::config::{DISK_STALL_MS, GROUPS_MAX, StoreEngine};
 use crate::base::failure::{Exit, Failure};
 use crate::base::os;
 use crate::base::output::{note, say};
+use crate::config::{DISK_STALL_MS, GROUPS_MAX, StoreEngine};
 use layout::Layout;
 use node::NodeProcess;
 use watch::{LeaderCounts, LeaderWatch};

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use crate::admin::client::login::given_options;
 use crate::admin::client::{Connection, KnownNode, RequestError};
+use crate::base::failure::{Exit, Failure};
+use crate::base::output::{self, count, printable};
 use crate::diagnosis::checklist::{self, Outcome};
 use crate::diagnosis::{self, Answer, Cluster, Node, Severity};
-use crate::base::output::count;
-use crate::base::failure::{Exit, Failure};
-use crate::base::output::{self, printable};
 
 /// Leaders also move in a healthy cluster. Findings that a move could explain are checked again after this pause.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
@@ -139,19 +139,21 @@ impl Target {
         if let Some(node) = first.and_then(|first| known.iter_mut().find(|known| known.node == first.node)) {
             node.address.clone_from(&self.addr);
         }
-        let mut cluster = Cluster::new(diagnosis::in_parallel(known, |known| self.ask(id.as_deref(), known)));
+        let nodes = diagnosis::in_parallel(known, |known| self.ask(id.as_deref(), known));
+        let mut cluster = Cluster::new(nodes, given_options());
         if cluster.reports().next().is_none() {
             let help = "the nodes run an older version, or cannot be reached; `logdrive status` works with every version";
             return Err(Failure::with_help(Exit::Unhealthy, "no node returned a report", help));
         }
         if cluster.groups_without_leader() > 0 || cluster.reports().count() < cluster.nodes.len() {
             std::thread::sleep(RECHECK_DELAY);
-            cluster = Cluster::new(diagnosis::in_parallel(cluster.nodes, |node| match node.answer {
+            let nodes = diagnosis::in_parallel(cluster.nodes, |node| match node.answer {
                 Answer::Report(_) => {
                     self.ask(id.as_deref(), KnownNode { node: node.node, address: node.address })
                 }
                 _ => node,
-            }));
+            });
+            cluster = Cluster::new(nodes, given_options());
         }
         Ok(cluster)
     }

@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use super::RECHECK_DELAY;
 use crate::admin::client::{Connection, RequestError};
+use crate::admin::cluster::Deadline;
+use crate::base::output::count;
 use crate::base::units::Bytes;
 use crate::diagnosis::Severity::{Critical, Note, Warning};
 use crate::diagnosis::{Cluster, Finding, in_parallel};
-use crate::base::output::count;
-use crate::admin::cluster::Deadline;
 
 /// A digest blocks a core while it reads the whole group. Larger groups are left to the operator, so that a diagnosis never
 /// causes an election.

@@ -3,10 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::show::{Configuration, GroupDetails, leader_view};
-use crate::admin::cluster::AdminError;
-use crate::admin::cluster::ClusterClient;
-use crate::admin::cluster::Deadline;
-use crate::admin::cluster::words;
+use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
 
 /// The desired end state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,16 +5,14 @@ use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 
+use super::selected_groups;
 use super::show::{self, Configuration, GroupDetails};
-use super::{selected_groups};
-use crate::admin::cluster::ClusterClient;
 use crate::admin::args::CommonArgs;
-use crate::admin::cluster::Deadline;
-use crate::base::groups::Groups;
-use crate::base::output::to_json;
-use crate::admin::cluster::words;
+use crate::admin::cluster::{ClusterClient, Deadline, words};
 use crate::base::failure::{Exit, Failure};
+use crate::base::groups::Groups;
 use crate::base::output;
+use crate::base::output::to_json;
 
 /// How many applied indexes are remembered for a group whose members never line up.
 const INDEXES_MAX: usize = 64;

@@ -1,33 +1,26 @@
 //! `logdrive group`: shows groups, compares their states, moves their leaders, changes their members.
 
 mod change;
-mod cluster;
 mod digest;
-mod select;
 mod show;
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::admin::args::{CommonArgs, Wait, node_number};
 use crate::admin::client::Refusal;
-use crate::base::failure::{Exit, Failure};
-use crate::base::output;
+use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
 use crate::admin::placement;
+use crate::base::failure::{Exit, Failure};
+use crate::base::groups::Groups;
+use crate::base::output;
+use crate::base::output::to_json;
 use change::{ChangeOptions, Goal};
-pub(crate) use cluster::{AdminError, ClusterClient, Deadline};
-pub(crate) use select::Groups;
 use show::Configuration;
 
 /// How long a change is retried without `--wait`, for example while a leader is new or a learner is behind.
 const CHANGE_S: u64 = 10;
-/// The default value of `--wait`, in seconds.
-pub(crate) const WAIT_S: &str = "60";
-
-/// Node ids start at 1.
-pub(crate) fn node_number() -> clap::builder::RangedI64ValueParser<u32> {
-    clap::value_parser!(u32).range(1..)
-}
 
 /// `logdrive group ...`
 #[derive(Debug, clap::Subcommand)]
@@ -177,45 +170,6 @@ impl ChangeArgs {
             waits: self.wait.wait.is_some(),
             deadline: Deadline::after(Duration::from_secs(self.wait.wait.unwrap_or(CHANGE_S))),
         }
-    }
-}
-
-/// Arguments shared by all admin commands.
-#[derive(Debug, clap::Args)]
-pub(crate) struct CommonArgs {
-    /// The client address of any node; the others are found through it.
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7001")]
-    pub(crate) addr: String,
-    /// Print JSON instead of a table.
-    #[arg(long)]
-    pub(crate) json: bool,
-    /// A node that does not answer within this time counts as unreachable.
-    #[arg(long, value_name = "MS", default_value_t = 5000, value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) timeout_ms: u64,
-}
-
-impl CommonArgs {
-    pub(crate) fn cluster(&self) -> Result<ClusterClient, Failure> {
-        ClusterClient::find(&self.addr, Duration::from_millis(self.timeout_ms))
-    }
-}
-
-/// The `--wait` option.
-#[derive(Debug, clap::Args)]
-pub(crate) struct Wait {
-    /// Retry until done, for at most SECONDS (60 if no number is given).
-    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = WAIT_S)]
-    pub(crate) wait: Option<u64>,
-}
-
-impl Wait {
-    pub(crate) fn seconds_or(&self, default: u32) -> u32 {
-        self.wait.map_or(default, |seconds| seconds.try_into().unwrap_or(u32::MAX))
-    }
-
-    /// Without `--wait`, the deadline has already passed.
-    pub(crate) fn deadline(&self) -> Deadline {
-        Deadline::after(Duration::from_secs(self.wait.unwrap_or(0)))
     }
 }
 
@@ -446,16 +400,6 @@ impl Outcomes {
     }
 }
 
-pub(crate) fn to_json(value: &impl Serialize) -> Result<String, Failure> {
-    let text = serde_json::to_string_pretty(value);
-    let text = text.map_err(|error| Failure::with_help(Exit::Failed, error.to_string(), ""))?;
-    Ok(text + "\n")
-}
-
-pub(crate) fn words(words: &[&str], numbers: &[u64]) -> Vec<String> {
-    words.iter().map(|word| (*word).to_owned()).chain(numbers.iter().map(u64::to_string)).collect()
-}
-
 /// Transfers the leadership of one group and returns the new leader.
 fn transfer(
     cluster: &mut ClusterClient,
@@ -519,7 +463,9 @@ fn snapshot(cluster: &mut ClusterClient, group: u64, addresses: &[String]) -> Re
             Ok(taken) => done.snapshots.push(taken),
             Err(crate::admin::client::RequestError::Refused(refusal))
                 if addresses.len() > 1 && refusal.code == "NOGROUP" => {}
-            Err(crate::admin::client::RequestError::Refused(refusal)) => return Err(AdminError::Refused(refusal)),
+            Err(crate::admin::client::RequestError::Refused(refusal)) => {
+                return Err(AdminError::Refused(refusal));
+            }
             Err(error) => return Err(AdminError::Unreachable(format!("{address}: {error}"))),
         }
     }

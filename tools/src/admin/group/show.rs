@@ -8,18 +8,14 @@ use logdrive_catalog::Catalog;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::{selected_groups};
-use crate::admin::cluster::AdminError;
-use crate::admin::cluster::ClusterClient;
+use super::selected_groups;
 use crate::admin::args::CommonArgs;
-use crate::admin::cluster::Deadline;
-use crate::base::groups::Groups;
-use crate::base::output::to_json;
-use crate::admin::cluster::words;
 use crate::admin::client::RequestError;
+use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
 use crate::base::failure::{Exit, Failure};
+use crate::base::groups::Groups;
 use crate::base::output;
-use crate::base::output::listed;
+use crate::base::output::{listed, to_json};
 
 /// How long to search for a group's leader before falling back to another member's view.
 const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);

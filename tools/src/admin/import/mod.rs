@@ -16,7 +16,6 @@ use redis::{Client, RedisError};
 use crate::admin::client::RequestError;
 use crate::base::failure::{Exit, Failure};
 use crate::base::output;
-
 use progress::Progress;
 use source::{Source, Sources};
 use target::Target;

@@ -6,16 +6,14 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::admin::args::{CommonArgs, Wait, node_number};
 use crate::admin::client::RequestError;
-use crate::base::units::split_address;
-use crate::base::failure::{Exit, Failure};
-use crate::admin::args::CommonArgs;
-use crate::admin::args::Wait;
-use crate::admin::args::node_number;
-use crate::base::output::to_json;
 use crate::admin::cluster::words;
-use crate::base::output;
 use crate::admin::placement;
+use crate::base::failure::{Exit, Failure};
+use crate::base::output;
+use crate::base::output::to_json;
+use crate::base::units::split_address;
 
 /// `logdrive node ...`
 #[derive(Debug, clap::Subcommand)]

@@ -8,14 +8,13 @@ use logdrive_catalog::CATALOG_GROUPS;
 use serde::{Deserialize, Serialize};
 
 use super::name_nodes;
-use crate::admin::client::{KnownNode, RequestError};
-use crate::base::failure::{Exit, Failure};
-use crate::admin::cluster::ClusterClient;
 use crate::admin::args::CommonArgs;
-use crate::admin::cluster::Deadline;
-use crate::base::output::to_json;
-use crate::base::output;
+use crate::admin::client::{KnownNode, RequestError};
+use crate::admin::cluster::{ClusterClient, Deadline};
 use crate::admin::placement;
+use crate::base::failure::{Exit, Failure};
+use crate::base::output;
+use crate::base::output::to_json;
 
 /// How long to wait for elections before a group's membership counts as unknown.
 const ELECTION_WAIT: Duration = Duration::from_secs(10);

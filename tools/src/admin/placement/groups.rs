@@ -11,14 +11,12 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{CatalogClient, OperationArgs, exit_of, no_plan, print_operations, refused};
-use crate::base::output::listed;
-use crate::base::failure::{Exit, Failure};
-use crate::admin::args::CommonArgs;
-use crate::base::groups::Groups;
-use crate::admin::args::node_number;
-use crate::base::output::to_json;
+use crate::admin::args::{CommonArgs, node_number};
 use crate::admin::cluster::words;
+use crate::base::failure::{Exit, Failure};
+use crate::base::groups::Groups;
 use crate::base::output;
+use crate::base::output::{listed, to_json};
 
 /// How long writes are counted to find the busiest groups.
 const SAMPLE_TIME: Duration = Duration::from_secs(1);

@@ -13,14 +13,12 @@ use logdrive_catalog::{
 };
 use serde_json::{Value, json};
 
-use crate::base::failure::{Exit, Failure};
-use crate::admin::cluster::AdminError;
-use crate::admin::cluster::ClusterClient;
 use crate::admin::args::CommonArgs;
-use crate::admin::cluster::Deadline;
-use crate::base::output::to_json;
-use crate::admin::cluster::words;
+use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
+use crate::base::failure::{Exit, Failure};
 use crate::base::output;
+use crate::base::output::to_json;
+use crate::diagnosis::placement::stall;
 
 /// How often a command checks on its operations.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -152,7 +150,7 @@ impl CatalogClient {
                     && let Some(reason) = self.overview.stalls.get(&group)
                     && noted.insert(group, reason.clone()).as_ref() != Some(reason)
                 {
-                    output::note(nodes::stall(group, reason));
+                    output::note(stall(group, reason));
                 }
             }
         }
@@ -288,9 +286,4 @@ fn no_plan(error: &PlanError) -> Failure {
         _ => "start or add nodes, or ask for fewer with `logdrive rebalance --replicas N`",
     };
     Failure::with_help(Exit::Refused, error.to_string(), help)
-}
-
-/// Ids as they are written on the command line.
-pub(crate) fn listed(ids: &[impl ToString]) -> String {
-    ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }

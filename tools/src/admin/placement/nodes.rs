@@ -5,16 +5,12 @@ use std::fmt::Write as _;
 use logdrive_catalog::Overview;
 use serde_json::json;
 
-use super::{CatalogClient};
-use crate::base::output::listed;
-use crate::base::output::count;
-use crate::base::failure::{Exit, Failure};
+use super::CatalogClient;
 use crate::admin::args::CommonArgs;
-use crate::base::output::to_json;
+use crate::base::failure::{Exit, Failure};
 use crate::base::output;
-
-/// The most groups or operations that a summary names.
-const NAMED_MAX: usize = 10;
+use crate::base::output::{count, listed, to_json};
+use crate::diagnosis::placement::{NAMED_MAX, stall, under_replicated};
 
 pub(crate) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     let overview = CatalogClient::open(common)?.overview;
@@ -86,19 +82,4 @@ pub(crate) fn summary(overview: &Overview) -> String {
             writeln!(text, "{}; start their nodes, or run `logdrive rebalance`", under_replicated(overview));
     }
     text
-}
-
-pub(crate) fn stall(group: u64, reason: &str) -> String {
-    format!("the operation on group {group} is stalled: {}", output::printable(reason))
-}
-
-pub(crate) fn under_replicated(overview: &Overview) -> String {
-    let groups = &overview.under_replicated;
-    let more = if groups.len() > NAMED_MAX { ",..." } else { "" };
-    format!(
-        "{} with fewer than {} reachable replicas: {}{more}",
-        count(groups.len() as u64, "group"),
-        overview.replicas,
-        listed(&groups[..groups.len().min(NAMED_MAX)])
-    )
 }

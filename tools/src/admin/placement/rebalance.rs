@@ -7,14 +7,11 @@ use logdrive_catalog::{CatalogService, Change, Command, Move, Operation, Phase, 
 use serde::{Deserialize, Serialize};
 
 use super::{CatalogClient, OperationArgs, admin_failure, exit_of, no_plan, print_operations, refused};
-use crate::base::output::listed;
-use crate::base::units::Bytes;
-use crate::base::output::count;
+use crate::admin::args::{CommonArgs, node_number};
 use crate::base::failure::{Exit, Failure};
-use crate::admin::args::CommonArgs;
-use crate::admin::args::node_number;
-use crate::base::output::to_json;
 use crate::base::output;
+use crate::base::output::{count, listed, to_json};
+use crate::base::units::Bytes;
 
 /// The most moves in the table. The JSON has all.
 const SHOWN_MAX: usize = 20;

@@ -7,9 +7,9 @@ use logdrive_shard::Membership;
 use serde_json::json;
 
 use super::{Args, examine_if_present, files, half_written, to_json};
-use crate::base::units::Bytes;
 use crate::base::failure::{Exit, Failure};
 use crate::base::output;
+use crate::base::units::Bytes;
 
 pub(super) fn inspect(args: &Args) -> Result<Exit, Failure> {
     let found = files(&args.path)?;

@@ -6,9 +6,9 @@ use logdrive::snapshot::offline::{Depth, Examined};
 use serde_json::{Value, json};
 
 use super::{Args, examine_if_present, files, half_written, to_json};
-use crate::base::units::Bytes;
 use crate::base::failure::{Exit, Failure};
 use crate::base::output;
+use crate::base::units::Bytes;
 
 pub(super) fn verify(args: &Args) -> Result<Exit, Failure> {
     let found = files(&args.path)?;

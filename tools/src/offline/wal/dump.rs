@@ -7,9 +7,9 @@ use logdrive_wal::offline::{Batch, Record, RecordKind, Segment};
 use serde_json::json;
 
 use super::{NamedLog, describe_use, open};
-use crate::base::units::Bytes;
 use crate::base::failure::{Exit, Failure};
 use crate::base::output;
+use crate::base::units::Bytes;
 
 /// Output is flushed at this size, because a dump may not fit in memory.
 const PRINT_BYTES: usize = 64 << 10;

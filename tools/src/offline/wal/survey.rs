@@ -6,9 +6,9 @@ use logdrive_wal::offline::{Log, SegmentUse, Survey};
 use serde_json::{Value, json};
 
 use super::{NamedLog, open};
-use crate::base::units::Bytes;
 use crate::base::failure::{Exit, Failure};
 use crate::base::output;
+use crate::base::units::Bytes;
 
 /// The number of groups that `stats` shows without `--all`.
 const GROUPS_SHOWN: usize = 10;

@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 
 use super::survey::print_json;
 use super::{NamedLog, open};
-use crate::base::units::Bytes;
 use crate::base::failure::{Exit, Failure};
 use crate::base::output;
+use crate::base::units::Bytes;
 
 /// How many records and ranges the text lists per damaged region. The JSON has all of them.
 const NAMED_MAX: usize = 20;

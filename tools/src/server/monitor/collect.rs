@@ -8,11 +8,12 @@ use logdrive::core::{CoreHealth, CoreStatus};
 use logdrive::runtime::{PeerStatus, Reading};
 use logdrive_wal::Histogram;
 
-use crate::diagnosis::report::{Clients, Elections, Groups, Host, Peer, RefusedVotes, Report, Storage, VoterSet};
 use super::window::Counts;
-use crate::config::{NodeConfig, StoreEngine};
 use crate::base::units::Bytes;
-use crate::diagnosis::Timing;
+use crate::config::{NodeConfig, StoreEngine};
+use crate::diagnosis::report::{
+    Clients, Elections, Groups, Host, Peer, RefusedVotes, Report, Storage, Timing, VoterSet,
+};
 
 /// Older vote refusals are omitted.
 const REFUSAL_AGE_MAX: Duration = Duration::from_secs(60);

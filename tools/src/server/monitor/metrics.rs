@@ -6,10 +6,10 @@ use logdrive_redis::ClientStats;
 
 use super::Monitor;
 use super::exposition::Exposition;
-use crate::diagnosis::report::{Peer, Report};
 use super::window::Counts;
 use crate::base::groups::Groups;
 use crate::base::os;
+use crate::diagnosis::report::{Peer, Report};
 
 /// All series, and those of the `wanted` groups.
 pub(super) fn scrape(monitor: &Monitor, wanted: &[Groups]) -> String {

@@ -3,7 +3,7 @@
 //! [`Monitor::start`] opens the HTTP port before the engine starts, so that probes are answered during log recovery.
 //! [`Monitor::watch`] then samples the engine once a second without visiting groups. Groups are surveyed only on request.
 //!
-//! - `report`: what a node says about itself; `collect`, `window` and `host` gather it.
+//! - `collect`, `window`, `host`: gather the node's [report](crate::diagnosis::report).
 //! - `http`: the bounded server, and the client that asks other nodes; `routes`: what it serves.
 //! - `metrics`, `exposition`: the Prometheus series and their text format.
 //! - `alarms`: warnings that the node logs on its own initiative.
@@ -18,7 +18,6 @@ mod host;
 mod http;
 mod metrics;
 mod page;
-pub(crate) mod report;
 mod routes;
 mod window;
 
@@ -33,14 +32,14 @@ use logdrive::runtime::{Meter, Reading, Scope};
 use logdrive_catalog::{CATALOG_GROUPS, CatalogService};
 use logdrive_redis::{ClientMeter, ClientStats, Observer};
 
-use crate::config::NodeConfig;
 use crate::base::failure::{Exit, Failure};
-use crate::diagnosis;
 use crate::base::os;
+use crate::config::NodeConfig;
+use crate::diagnosis;
+use crate::diagnosis::report::Report;
 use alarms::Alarms;
 use collect::Measured;
 pub(crate) use http::CONNECTIONS_MAX;
-use report::Report;
 use window::{Counts, Window};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,8 +6,8 @@ use std::time::Duration;
 use logdrive::runtime::{PeerAddress, Reading};
 use serde::Serialize;
 
-use crate::diagnosis::report::Report;
 use super::{Monitor, http, json};
+use crate::diagnosis::report::Report;
 use crate::diagnosis::{self, Answer, Cluster, Finding, Node};
 
 /// Longer than a node waits for a silent core.
@@ -42,7 +42,7 @@ fn gather(monitor: &Monitor, reading: &Reading) -> Vec<u8> {
         };
         Node { node, address: known.client.clone(), answer }
     };
-    let cluster = Cluster::new(diagnosis::in_parallel(&reading.nodes, ask));
+    let cluster = Cluster::new(diagnosis::in_parallel(&reading.nodes, ask), "");
     let status = Status {
         node: own.node,
         groups_without_leader: cluster.groups_without_leader(),

@@ -1,10 +1,10 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::table;
 use crate::config::Limits;
 use crate::fake::Fixture;
 use crate::security::{Account, Accounts, PasswordHash, Verdict};
+use crate::table;
 
 /// Sets a policy with one account for each right, named after it, changed by `change`.
 fn set_policy(fixture: &mut Fixture, change: impl FnOnce(&mut Policy, &mut BTreeMap<String, Account>)) {

@@ -1,0 +1,17 @@
+//! The commands that work on a running cluster. They reach it only through its client ports.
+//!
+//! `client` talks to one node, `cluster` finds the node that can serve a request, and `args` has the shared options.
+
+mod args;
+pub(crate) mod client;
+mod cluster;
+pub(crate) mod dev;
+pub(crate) mod doctor;
+pub(crate) mod group;
+#[cfg(feature = "import")]
+pub(crate) mod import;
+pub(crate) mod node;
+pub(crate) mod placement;
+pub(crate) mod status;
+mod time;
+pub(crate) mod upgrade;

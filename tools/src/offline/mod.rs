@@ -1,0 +1,8 @@
+//! The commands that need no running node.
+
+pub(crate) mod account;
+pub(crate) mod cert;
+#[cfg(feature = "sim")]
+pub(crate) mod simulate;
+pub(crate) mod snapshot;
+pub(crate) mod wal;
