@@ -85,6 +85,6 @@ pub use self::names::SnapshotId;
 pub use self::store::SnapshotStore;
 pub use self::time_share::Share;
 pub use self::types::{
-    Compression, Opened, Progress, ReadId, ReadPart, Received, SnapshotFileSettings, SnapshotMeta,
-    StoreEvent, StoreStats, WriteId,
+    Opened, Progress, ReadId, ReadPart, Received, SnapshotMeta, StoreEvent, StoreStats, WriteId,
 };
+pub use crate::api::snapshot_files::{Compression, SnapshotFileSettings};

@@ -35,7 +35,8 @@ pub fn embed() {
     println!("cargo::rerun-if-env-changed=LOGDRIVE_COMMIT");
     println!("cargo::rerun-if-changed=src");
     let root = git(&["rev-parse", "--show-cdup"]).unwrap_or_default();
-    let sources = ["engine/src", "shard/src", "wal/src", "Cargo.lock"].map(|path| format!("{root}{path}"));
+    let sources = ["engine/src", "engine/api/src", "engine/kv/src", "shard/src", "wal/src", "Cargo.lock"]
+        .map(|path| format!("{root}{path}"));
     let heads = ["HEAD", "logs/HEAD"].into_iter().filter_map(|name| git(&["rev-parse", "--git-path", name]));
     // A path that does not exist would make cargo run this script at every build.
     for path in heads.chain(sources).filter(|path| std::path::Path::new(path).exists()) {

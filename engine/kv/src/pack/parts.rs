@@ -1,0 +1,150 @@
+//! The parts of a pack, in memory or in a store.
+
+use std::collections::VecDeque;
+
+use logdrive_api::RecordWrite;
+
+use super::Pack;
+use super::pages::{Pages, Root};
+use super::part::Part;
+
+/// A sequence of parts.
+#[derive(Clone, Debug)]
+pub(super) enum Parts {
+    Flat(VecDeque<Part>),
+    /// Each is read from the store when it is first used.
+    Paged(Box<Pages>),
+}
+
+impl Default for Parts {
+    fn default() -> Parts {
+        Parts::Flat(VecDeque::new())
+    }
+}
+
+impl Parts {
+    #[inline]
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Parts::Flat(parts) => parts.len(),
+            Parts::Paged(pages) => pages.len(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn get(&self, index: usize) -> Option<&Part> {
+        match self {
+            Parts::Flat(parts) => parts.get(index),
+            Parts::Paged(pages) => pages.get(index),
+        }
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Part> {
+        (0..).map_while(|index| self.get(index))
+    }
+
+    /// Changes a part, which must not end up empty.
+    #[inline]
+    pub(super) fn update<R>(&mut self, index: usize, change: impl FnOnce(&mut Part) -> R) -> R {
+        match self {
+            Parts::Flat(parts) => change(&mut parts[index]),
+            Parts::Paged(pages) => pages.update(index, change),
+        }
+    }
+
+    pub(super) fn insert(&mut self, index: usize, part: Part) {
+        match self {
+            Parts::Flat(parts) => parts.insert(index, part),
+            Parts::Paged(pages) => pages.insert(index, part),
+        }
+    }
+
+    pub(super) fn remove(&mut self, index: usize) {
+        match self {
+            Parts::Flat(parts) => drop(parts.remove(index)),
+            Parts::Paged(pages) => pages.remove(index),
+        }
+    }
+
+    /// The number of leading parts whose first name satisfies `is_before`.
+    #[inline]
+    pub(super) fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> usize {
+        match self {
+            Parts::Flat(parts) => parts.partition_point(|part| is_before(part.first_name())),
+            Parts::Paged(pages) => pages.partition_point(&is_before),
+        }
+    }
+
+    /// How many of all `len` items come before a part.
+    pub(super) fn items_before(&self, index: usize, len: usize) -> usize {
+        let count = |part: &Part| part.count as usize;
+        match self {
+            Parts::Flat(parts) if index <= parts.len() / 2 => parts.range(..index).map(count).sum(),
+            Parts::Flat(parts) => len - parts.range(index..).map(count).sum::<usize>(),
+            Parts::Paged(pages) => pages.items_before(index),
+        }
+    }
+
+    /// The part that holds the item at `position`, which is below `len`, and the number of items before it there.
+    pub(super) fn locate(&self, position: usize, len: usize) -> (usize, usize) {
+        match self {
+            Parts::Flat(parts) if position <= len / 2 => {
+                let (mut index, mut left) = (0, position);
+                while left >= parts[index].count as usize {
+                    left -= parts[index].count as usize;
+                    index += 1;
+                }
+                (index, left)
+            }
+            Parts::Flat(parts) => {
+                let (mut end, mut index) = (len, parts.len());
+                while end > position {
+                    index -= 1;
+                    end -= parts[index].count as usize;
+                }
+                (index, position - end)
+            }
+            Parts::Paged(pages) => pages.locate(position),
+        }
+    }
+}
+
+impl std::ops::Index<usize> for Parts {
+    type Output = Part;
+
+    #[inline]
+    fn index(&self, index: usize) -> &Part {
+        self.get(index).expect("the pack has this part")
+    }
+}
+
+impl Root {
+    /// The pack, with none of its pages read yet. `None` if the root is invalid.
+    pub(crate) fn open(&self, prefix: Vec<u8>, name_bytes_min: usize) -> Option<Pack> {
+        let (pages, len) = Pages::open(self, prefix, name_bytes_min)?;
+        Some(Pack { parts: Parts::Paged(Box::new(pages)), len, bytes: self.bytes as usize })
+    }
+}
+
+impl Pack {
+    /// Whether it was opened from a [`Root`].
+    pub(crate) fn is_paged(&self) -> bool {
+        matches!(self.parts, Parts::Paged(_))
+    }
+
+    /// A copy that needs no store.
+    pub(crate) fn loaded(&self) -> Pack {
+        Pack { parts: Parts::Flat(self.parts.iter().cloned().collect()), ..*self }
+    }
+
+    /// Passes `stage` the rows that have changed since the pack was opened. Any other pack becomes a new tree whose ids begin at
+    /// `first_id`.
+    pub(crate) fn store(&self, prefix: &[u8], first_id: u64, stage: &mut dyn FnMut(RecordWrite)) -> Root {
+        match &self.parts {
+            Parts::Paged(pages) => pages.store(prefix, self.bytes as u64, stage),
+            Parts::Flat(parts) => {
+                Pages::build(parts.iter(), first_id).store(prefix, self.bytes as u64, stage)
+            }
+        }
+    }
+}

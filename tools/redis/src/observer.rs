@@ -1,0 +1,81 @@
+//! The interface between the frontend and a node's monitoring.
+
+use std::fmt::Debug;
+use std::sync::Weak;
+
+use logdrive::runtime::Reading;
+use logdrive_wal::Histogram;
+
+use crate::counters::{Counters, Latencies, sum};
+use crate::security::Security;
+
+/// A node's monitoring, as the frontend sees it. The cores call it, so it must not block.
+pub trait Observer: Debug + Send + Sync {
+    /// Called once, before the first client is served.
+    fn attach(&self, clients: ClientMeter);
+    /// The answer to `LOGDRIVE REPORT`.
+    fn report_json(&self, reading: &Reading) -> Vec<u8>;
+    /// The warnings in `LOGDRIVE STATUS`.
+    fn warnings(&self) -> Vec<String>;
+}
+
+/// Reads the frontend's counters from any thread.
+#[derive(Clone, Debug)]
+pub struct ClientMeter {
+    pub(crate) cores: Weak<[Counters]>,
+    pub(crate) security: Weak<Security>,
+}
+
+/// The frontend's counters, totalled over all cores.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ClientStats {
+    /// Open connections.
+    pub connections: u64,
+    /// Connections accepted.
+    pub connections_accepted: u64,
+    /// Connections over a limit.
+    pub connections_rejected: u64,
+    /// Commands of every kind.
+    pub commands: u64,
+    /// Requests answered with `-MOVED`.
+    pub redirects: u64,
+    /// Requests answered with `-INDETERMINATE`.
+    pub indeterminate: u64,
+    /// Requests that are queued now.
+    pub waiting: u64,
+    /// Refused requests by reason.
+    pub refused: Vec<(&'static str, u64)>,
+    /// Latencies of completed writes.
+    pub writes: Histogram,
+    /// Latencies of completed reads.
+    pub reads: Histogram,
+    /// TLS and logins.
+    pub security: crate::security::Report,
+}
+
+impl ClientMeter {
+    /// The counters; `None` once the frontend has stopped.
+    pub fn read(&self) -> Option<ClientStats> {
+        let (cores, security) = (self.cores.upgrade()?, self.security.upgrade()?);
+        Some(ClientStats {
+            connections: sum(&cores, |core| &core.connections),
+            connections_accepted: sum(&cores, |core| &core.connections_accepted),
+            connections_rejected: sum(&cores, |core| &core.connections_rejected),
+            commands: sum(&cores, |core| &core.commands),
+            redirects: sum(&cores, |core| &core.moved),
+            indeterminate: sum(&cores, |core| &core.indeterminate),
+            waiting: sum(&cores, |core| &core.held),
+            refused: vec![
+                ("no_leader", sum(&cores, |core| &core.cluster_down)),
+                ("busy", sum(&cores, |core| &core.busy)),
+                ("out_of_memory", sum(&cores, |core| &core.out_of_memory)),
+                ("out_of_space", sum(&cores, |core| &core.out_of_space)),
+                ("protocol", sum(&cores, |core| &core.protocol_errors)),
+            ],
+            writes: Latencies::sum(&cores, |core| &core.write_latencies),
+            reads: Latencies::sum(&cores, |core| &core.read_latencies),
+            security: security.report(),
+        })
+    }
+}
