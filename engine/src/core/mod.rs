@@ -33,6 +33,7 @@
 //! Clocks, sockets, entropy and threads. Consensus is in `logdrive-shard`, and the log's format in `logdrive-wal`.
 
 mod base;
+#[path = "apply/disk/mod.rs"]
 mod disk;
 mod dynamic;
 mod erased;
@@ -42,6 +43,7 @@ mod handle;
 mod leadership;
 mod log;
 mod machine;
+#[path = "lifecycle/mod.rs"]
 mod membership;
 mod open;
 mod parts;

@@ -15,15 +15,25 @@
 //! | `damage` | starting a group whose disk lost data |
 //! | `observe` | events and per-group counters |
 
+#[path = "procedures/damage.rs"]
 mod damage;
+#[path = "procedures/inquiry.rs"]
 mod inquiry;
+#[path = "procedures/intents.rs"]
 mod intents;
+#[path = "procedures/observe.rs"]
 mod observe;
+#[path = "procedures/operations.rs"]
 mod operations;
+#[path = "procedures/room.rs"]
 mod room;
+#[path = "procedures/search.rs"]
 mod search;
+#[path = "procedures/seeds.rs"]
 mod seeds;
+#[path = "procedures/sharing.rs"]
 mod sharing;
+#[path = "procedures/slots.rs"]
 mod slots;
 
 use std::collections::{BTreeMap, BTreeSet};

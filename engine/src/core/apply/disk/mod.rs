@@ -15,12 +15,18 @@
 //!
 //! Syncs and snapshots are in `snapshots::procedures`: `store_sync`, `export` and `restore`.
 
+#[path = "procedures/complete.rs"]
 mod complete;
+#[path = "procedures/dispatch.rs"]
 mod dispatch;
+#[path = "procedures/faults.rs"]
 mod faults;
 pub(super) mod front;
+#[path = "procedures/open.rs"]
 mod open;
+#[path = "procedures/requests.rs"]
 mod requests;
+#[path = "procedures/split.rs"]
 mod split;
 pub(super) mod worker;
 
