@@ -3,8 +3,19 @@
 use logdrive_shard::Moment;
 use logdrive_wal::Disk;
 
-use super::procedures::read::ReadRequest;
+use super::groups::Groups;
+use super::groups::procedures::prefetch::{prefetch_leader, prefetch_writes};
+use super::leadership::procedures::leader_placement::{on_campaign, on_drain, on_hand_over};
+use super::leadership::procedures::leader_transfer::{on_cancel_transfer, on_transfer};
+use super::lifecycle::procedures::hosting::resolve;
+use super::lifecycle::procedures::membership_change::on_change;
+use super::peers::procedures::links::{on_link_down, on_link_up};
+use super::peers::procedures::receive::on_frame;
+use super::requests::procedures::propose::{on_propose, on_session};
+use super::requests::procedures::read::{ReadRequest, on_read};
 use super::requests::proposal_batch::{BatchedProposal, ProposalBatch};
+use super::snapshots::procedures::lifecycle::on_snapshot_disk;
+use super::snapshots::procedures::triggers::on_snapshot_order;
 use super::state::Core;
 use crate::api::StateMachine;
 use crate::event::Event;
@@ -16,74 +27,98 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Handles one event. An error means that the peer sent an invalid frame: close that connection.
     #[inline(never)]
     pub fn handle(&mut self, now: Moment, event: Event<'_>) -> Result<(), FrameError> {
-        self.advance_clock(now);
+        let Core { host, states, scratch, .. } = self;
+        host.parts.advance_clock(now);
         if !matches!(event, Event::SnapshotDisk) {
-            self.foreground_at = self.parts.now;
+            host.parts.foreground_at = host.parts.now;
         }
         match event {
-            Event::Frame { link, bytes } => self.on_frame(link, bytes)?,
-            Event::LinkUp { hello } => self.on_link_up(hello),
-            Event::LinkDown { link } => self.on_link_down(link),
+            Event::Frame { link, bytes } => on_frame(host, states, scratch, link, bytes)?,
+            Event::LinkUp { hello } => on_link_up(host, hello),
+            Event::LinkDown { link } => on_link_down(host, link),
             Event::Propose { port, token, slot, payload } => {
                 // The misses for the group's Raft state, hot state and stream overlap, instead of following each other.
-                let slot = self.target(slot);
-                self.prefetch(slot);
-                self.on_propose(port, token, slot, payload);
+                let slot = target(&host.parts.groups, slot);
+                prefetch_leader(&host.rafts, &host.parts.groups, slot.0);
+                host.parts.log.prefetch(slot.0);
+                on_propose(host, states, scratch, port, token, slot, payload);
             }
-            Event::Session { port, token, slot, op } => self.on_session(port, token, self.target(slot), op),
+            Event::Session { port, token, slot, op } => {
+                let slot = target(&host.parts.groups, slot);
+                on_session(host, states, scratch, port, token, slot, op);
+            }
             Event::Read { port, token, slot, policy, request } => {
-                self.on_read(ReadRequest { port, token, slot: self.target(slot), policy, request });
+                let read =
+                    ReadRequest { port, token, slot: target(&host.parts.groups, slot), policy, request };
+                on_read(host, states, scratch, read);
             }
             Event::Disk => {}
-            Event::SnapshotDisk => self.on_snapshot_disk(),
-            Event::Transfer { port, token, slot, to } => self.on_transfer(port, token, self.target(slot), to),
+            Event::SnapshotDisk => on_snapshot_disk(&mut states.snapshots),
+            Event::Transfer { port, token, slot, to } => {
+                let slot = target(&host.parts.groups, slot);
+                on_transfer(host, port, token, slot, to);
+            }
             Event::CancelTransfer { port, token, slot } => {
-                self.on_cancel_transfer(port, token, self.target(slot))
+                let slot = target(&host.parts.groups, slot);
+                on_cancel_transfer(host, port, token, slot);
             }
             Event::Change { port, token, slot, change } => {
-                self.on_change(port, token, self.target(slot), change)
+                let slot = target(&host.parts.groups, slot);
+                on_change(host, &states.backend, &mut states.snapshots, port, token, slot, change);
             }
-            Event::Snapshot { port, token, slot } => self.on_snapshot_order(port, token, self.target(slot)),
-            Event::Campaign { slot } => self.on_campaign(self.target(slot)),
-            Event::Drain(draining) => self.on_drain(draining),
-            Event::HandOver => self.on_hand_over(),
+            Event::Snapshot { port, token, slot } => {
+                let slot = target(&host.parts.groups, slot);
+                on_snapshot_order(&mut host.parts, &host.rafts, &mut states.snapshots, port, token, slot);
+            }
+            Event::Campaign { slot } => {
+                let slot = target(&host.parts.groups, slot);
+                on_campaign(host, slot);
+            }
+            Event::Drain(draining) => {
+                on_drain(&mut host.parts, &host.rafts, &host.promises, &host.clocks, draining)
+            }
+            Event::HandOver => on_hand_over(&mut host.parts, &host.rafts),
         }
-        self.parts.log.maybe_submit_early(self.parts.now);
+        host.parts.log.maybe_submit_early(host.parts.now);
         Ok(())
     }
 
     /// Handles each proposal of a batch like [`Event::Propose`], and empties it.
     #[inline(never)]
     pub(crate) fn handle_proposals(&mut self, now: Moment, waiting: &mut ProposalBatch) {
+        let Core { host, states, scratch, .. } = self;
         // After a panic, the ports that are dropped must not find the same proposals waiting again.
         let mut batch = std::mem::take(waiting);
-        self.advance_clock(now);
-        self.foreground_at = self.parts.now;
-        batch.proposals.iter_mut().for_each(|proposal| proposal.slot = self.target(proposal.slot));
+        host.parts.advance_clock(now);
+        host.parts.foreground_at = host.parts.now;
+        batch
+            .proposals
+            .iter_mut()
+            .for_each(|proposal| proposal.slot = target(&host.parts.groups, proposal.slot));
         let slot_at = |at: usize| batch.proposals.get(at).map(|next| next.slot.0);
         let mut payloads = &batch.payloads[..];
         for (n, &BatchedProposal { port, token, slot, bytes }) in batch.proposals.iter().enumerate() {
-            ahead_of(n, AHEAD).map_while(slot_at).for_each(|next| self.parts.groups.prefetch_timer(next));
-            self.prefetch_writes(n, slot_at);
+            ahead_of(n, AHEAD).map_while(slot_at).for_each(|next| host.parts.groups.prefetch_timer(next));
+            prefetch_writes(&host.rafts, &host.parts.groups, &host.parts.log, n, slot_at);
             let payload = payloads.split_off(..bytes).expect("every proposal has its payload");
-            self.on_propose(port, token, slot, payload);
-            self.parts.log.maybe_submit_early(self.parts.now);
+            on_propose(host, states, scratch, port, token, slot, payload);
+            host.parts.log.maybe_submit_early(host.parts.now);
         }
         batch.proposals.clear();
         batch.payloads.clear();
         *waiting = batch;
     }
 
-    /// The slot that a request is for. An unknown id stays out of range, so the request is refused.
-    #[inline(always)]
-    fn target(&self, slot: Slot) -> Slot {
-        self.resolve(slot).unwrap_or(slot)
-    }
-
     /// Whether the log's backlog is over its limit. The runtime stops reading from sockets while it is. A log that is out of space
     /// does not count: it accepts nothing anyway, and reads must continue.
     pub fn is_saturated(&self) -> bool {
-        self.parts.log.wal().backlog_bytes() > self.parts.settings.log_backlog_bytes_max
-            && *self.parts.log.wal().health() == logdrive_wal::Health::Running
+        self.host.parts.log.wal().backlog_bytes() > self.host.parts.settings.log_backlog_bytes_max
+            && *self.host.parts.log.wal().health() == logdrive_wal::Health::Running
     }
+}
+
+/// The slot that a request is for. An unknown id stays out of range, so the request is refused.
+#[inline(always)]
+fn target(groups: &Groups, slot: Slot) -> Slot {
+    resolve(groups, slot).unwrap_or(slot)
 }

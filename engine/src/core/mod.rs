@@ -13,15 +13,18 @@
 //!
 //! # Layers
 //!
-//! Each layer imports only from those below it. Owners keep their fields private, and do not know [`Core`].
+//! Each layer imports only from those below it, and no files import each other in a cycle. A procedure is a function whose
+//! parameters name the parts that it may touch. Nothing below the entry points knows [`Core`].
 //!
 //! | layer | modules | |
 //! |---|---|---|
-//! | entry points | `open`, `handle`, `turn`, `report`, `erased` | start reading at `turn` |
-//! | procedures | `procedures`, `snapshots::procedures`, `dynamic`, `disk` | coordinate several owners; one file per activity |
-//! | assembly | `state`, `parts`, `sink` | [`Core`]; the owners that a Raft step can reach; where the step's output goes |
-//! | owners | `snapshots`, `recovery` | snapshots in progress; replaying the log |
-//! | | `leadership`, `membership`, `machine` | leader placement; invitations and retirements; sessions, clocks, panics |
+//! | entry points | `state`, `open`, `handle`, `turn`, `calls`, `report`, `erased` | [`Core`] and its methods; start reading at `turn` |
+//! | procedures | `step`, and `procedures` in each owner's folder | coordinate several owners; one file per activity |
+//! | assembly | `host`, `states`, `scratch` | the half that takes part in consensus, and the half that holds the applied state |
+//! | | `parts`, `sink` | the owners that a Raft step can reach; where the step's output goes |
+//! | owners | `apply`, `snapshots`, `recovery`, `feeds` | memory or disk; snapshots in progress; replaying the log; change feeds |
+//! | | `leadership`, `lifecycle`, `dynamic` | leader placement; invitations and retirements; work on whole groups |
+//! | | `machine` | sessions, clocks, panics, stopped groups |
 //! | | `requests` | admission, waiting requests, answers |
 //! | | `log` | the write-ahead log, its cache, cold reads, deferred messages, space, repair |
 //! | | `peers` | links, pulses, flow control, routes |
@@ -32,49 +35,54 @@
 //!
 //! Clocks, sockets, entropy and threads. Consensus is in `logdrive-shard`, and the log's format in `logdrive-wal`.
 
+mod apply;
 mod base;
-#[path = "apply/disk/mod.rs"]
-mod disk;
+mod calls;
 mod dynamic;
 mod erased;
 mod feeds;
 mod groups;
 mod handle;
+mod host;
 mod leadership;
+mod lifecycle;
 mod log;
 mod machine;
-#[path = "lifecycle/mod.rs"]
-mod membership;
 mod open;
 mod parts;
 mod peers;
-mod procedures;
 mod recovery;
 mod report;
 mod requests;
+mod scratch;
 mod sink;
 mod snapshots;
 mod state;
+mod states;
+mod step;
 mod turn;
 
+pub use self::apply::disk::front::DiskFront;
+pub use self::apply::disk::worker::job::DiskJob;
+pub use self::apply::disk::worker::store::DiskStore;
 pub use self::base::counters::Counters;
 pub use self::base::errors::{Fatal, OpenError};
 pub use self::base::options::{CoreOptions, Disks, GroupSetup};
 pub use self::base::registry::GroupRegistry;
 pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
-pub use self::disk::front::DiskFront;
-pub use self::disk::worker::job::DiskJob;
-pub use self::disk::worker::store::DiskStore;
 pub use self::erased::{ErasedCore, ErasedDisk, ErasedMachine};
 pub(crate) use self::feeds::{ChangeBatch, FeedRequest};
+#[doc(hidden)]
 pub use self::groups::timers::TimerWheel;
 pub use self::leadership::elections::{ElectionCause, ElectionCounts, VOTE_REFUSALS};
 pub use self::machine::clocks::LEVEL_WITH_TIME;
 pub use self::machine::crash_marker::CrashMarker;
+pub use self::peers::link::LinkDemand;
 pub use self::peers::round_trips::RoundTrip;
 pub use self::report::metrics::{CoreMetrics, LinkMetrics, RefusedVotes, Survey};
 pub use self::report::types::{CoreHealth, CoreStatus, GroupDigest, GroupStatus, GroupSummary};
 pub(crate) use self::requests::proposal_batch::ProposalBatch;
+#[doc(hidden)]
 pub use self::snapshots::procedures::install::Offered;
 pub use self::snapshots::status::{
     SnapshotCounters, SnapshotStatus, TransferCounters, TransferStatus, TransferStep,
@@ -83,7 +91,6 @@ pub use self::state::Core;
 pub use crate::bounded::ResourceUsage;
 pub use crate::event::Event;
 pub use crate::ids::{CoreId, GROUP_ID_MAX, LinkId, PortId, Slot};
-pub use peers::link::quiet::LinkDemand;
 
 /// See [`ResourceUsage`].
 #[deprecated(note = "renamed to `ResourceUsage`")]

@@ -2,30 +2,38 @@
 
 use std::collections::BTreeMap;
 
-use logdrive_shard::{
-    Config as ShardConfig, Group, GroupId, HardState, LogEnd, LogIndex, Moment, Random, Setup, Start,
-    StartError, Term,
-};
+use logdrive_shard::{Config as ShardConfig, GroupId, Moment, Random};
 use logdrive_wal::Disk;
 
+use super::apply::Backend;
+use super::apply::disk::OnDisk;
+use super::apply::disk::front::DiskFront;
+use super::apply::disk::procedures::open::start_all_on_disk;
+use super::apply::disk::worker::record::Record;
+use super::apply::disk::worker::store::DiskStore;
+use super::apply::procedures::crashes::stop_after_crashes;
+use super::apply::procedures::panics::rebuild_states;
 use super::base::errors::OpenError;
 use super::base::options::{CoreOptions, Disks};
-use super::base::replica::LocalReplica;
-use super::base::slot::put;
-use super::disk::OnDisk;
-use super::disk::worker::record::Record;
 use super::dynamic::Dynamic;
+use super::dynamic::procedures::discard::discard_reserved;
+use super::dynamic::procedures::seeds::add_seed;
+use super::dynamic::procedures::slots::init_dynamic_slot;
 use super::feeds::Feeds;
+use super::host::Host;
+use super::lifecycle::procedures::start::start_group;
+use super::lifecycle::retirements::Retirements;
 use super::log::promise::Promises;
 use super::machine::clocks::Clocks;
 use super::machine::crash_marker::CrashMarker;
 use super::machine::panic_guard::PanicGuard;
-use super::membership::retirements::Retirements;
 use super::parts::Parts;
-use super::recovery::group::RecoveredGroup;
 use super::recovery::{Recovered, recover};
+use super::scratch::Scratch;
 use super::snapshots::Snapshots;
-use super::state::{Core, Scratch};
+use super::snapshots::procedures::shrinkage::note_sizes;
+use super::state::Core;
+use super::states::States;
 use crate::api::StateMachine;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
@@ -78,8 +86,37 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Core::open_on(now, options, disks, (machine, PanicGuard::new(Some(make), marker)), None, progress)
     }
 
+    /// Like [`Core::open`], for a machine on disk. `wrap` makes the core's `M` from the stand-in; `|front| front` will do.
+    ///
+    /// The caller must run the jobs from [`Core::take_disk_jobs`], and pass them to [`Core::complete_disk_job`].
+    ///
+    /// # Errors
+    /// [`OpenError`].
     #[inline(never)]
-    pub(super) fn open_on(
+    pub fn open_on_disk(
+        now: Moment,
+        options: CoreOptions,
+        disks: Disks<D>,
+        store: DiskStore,
+        wrap: fn(DiskFront) -> M,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<Self, OpenError> {
+        let marker = store.marker().clone();
+        let (disk, records) = OnDisk::open(now, &options, store)?;
+        let machine = (wrap(disk.front()), PanicGuard::new(None, marker));
+        let mut core = Core::open_on(now, options, disks, machine, Some((disk, &records)), progress)?;
+        start_all_on_disk(
+            &mut core.host,
+            &mut core.states.machine,
+            &mut core.states.backend,
+            &mut core.states.snapshots,
+            &records,
+        );
+        Ok(core)
+    }
+
+    #[inline(never)]
+    fn open_on(
         now: Moment,
         options: CoreOptions,
         disks: Disks<D>,
@@ -112,170 +149,52 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let earlier = ShardConfig { election_base, ..config.clone() };
 
         let snapshots = Snapshots::new(store, replayed.len(), options.seed, &settings);
-        let mut core = Core {
-            id: options.core,
-            boot: options.boot,
-            level: 1,
-            raft: Vec::with_capacity(replayed.len()),
+        let host = Host {
+            rafts: Vec::with_capacity(replayed.len()),
             config,
             random: Random::new(options.seed),
             dynamic: Dynamic::new(groups.table().configured(), has_unknown_losses),
             parts: Parts::new(now, &options, settings, groups, log),
-            feeds: Feeds::default(),
             promises,
             retirements: Retirements::default(),
+            clocks: Clocks::default(),
+        };
+        let states = States {
             machine,
-            disk: disk.map(Box::new),
-            machine_has_work: false,
+            backend: Backend::new(disk),
             sessions,
             guard,
-            clocks: Clocks::default(),
             snapshots,
-            foreground_at: now,
-            scratch: Scratch::default(),
+            feeds: Feeds::default(),
         };
-        core.parts.counters.applied = applied;
+        let mut core = Core { host, states, scratch: Scratch::default(), machine_has_work: false };
+        core.host.parts.counters.applied = applied;
         for (slot, group) in (0..).zip(replayed) {
-            if core.parts.groups.table().is_dynamic(slot) {
-                core.init_dynamic_slot(slot);
+            if core.host.parts.groups.table().is_dynamic(slot) {
+                init_dynamic_slot(&mut core.host, slot);
             }
-            if !core.parts.groups.table().is_free(slot) {
-                core.start_group(slot, group, &earlier)?;
+            if !core.host.parts.groups.table().is_free(slot) {
+                start_group(&mut core.host, &mut core.states, slot, group, &earlier)?;
             }
         }
-        core.note_sizes(&loaded, &peaks);
-        seeds.into_iter().for_each(|(parent, seed)| core.add_seed(parent, seed));
-        cancelled.into_iter().for_each(|reservation| core.discard_reserved(reservation));
-        core.promises.persist(&mut core.parts.log, now);
+        note_sizes(
+            &core.host.parts.groups,
+            &core.states.machine,
+            &core.states.backend,
+            &mut core.states.snapshots,
+            &loaded,
+            &peaks,
+        );
+        seeds.into_iter().for_each(|(parent, seed)| {
+            add_seed(&core.host.parts, &core.host.config, &mut core.host.dynamic, parent, seed)
+        });
+        cancelled.into_iter().for_each(|reservation| discard_reserved(&mut core.host, reservation));
+        core.host.promises.persist(&mut core.host.parts.log, now);
         if has_panicked {
-            core.guard.note_panic();
-            core.rebuild_states();
+            core.states.guard.note_panic();
+            rebuild_states(&mut core.host.parts, &core.host.rafts, &mut core.host.dynamic, &mut core.states);
         }
-        core.stop_after_crashes();
+        stop_after_crashes(&mut core.host.parts, &core.host.rafts, &mut core.states.guard);
         Ok(core)
     }
-
-    /// `earlier`: the settings under which earlier runs made their promises.
-    pub(super) fn start_group(
-        &mut self,
-        slot: u32,
-        mut replayed: RecoveredGroup,
-        earlier: &ShardConfig,
-    ) -> Result<(), OpenError> {
-        let at = slot as usize;
-        let (last, saved, group) = (replayed.log_last(), replayed.saved_term(), self.parts.groups.id(slot).0);
-        let (start, is_damaged) = match replayed.start() {
-            Ok(start) => (start, false),
-            Err(error) if self.disk.is_some() && !matches!(error, StartError::Gap { .. }) => {
-                let why = format!(
-                    "group {group} has another history in the store ({error}): restore the right store, or empty it"
-                );
-                return Err(OpenError::Store { why });
-            }
-            Err(error) => (self.start_damaged(slot, &mut replayed, &error), true),
-        };
-        let is_dynamic = self.parts.groups.table().is_dynamic(slot);
-
-        let mut hard_state = start.hard_state;
-        tracing::debug!(group, ?start, log_last = ?last, "opens");
-        let applied =
-            if start.log_is_void { start.applied } else { LogIndex(replayed.applied).max(start.applied) };
-        hard_state.commit = hard_state.commit.max(applied);
-        let replica = replayed.replica(self.parts.me, &start.memberships);
-        let is_blank = start.memberships.is_empty() && start.log.last == LogIndex(0);
-        let was_reset = self.parts.log.generation(slot).life > 0 && !is_dynamic;
-        if is_blank && was_reset && replica == LocalReplica::FIRST {
-            hard_state.lost.log = hard_state.lost.log.or(Some(floor_after_legacy_removal(hard_state.term)));
-        }
-        self.parts.groups[slot].applied = applied;
-        self.sessions.skipped.forget_until(slot, start.applied.0);
-        let setup = Setup {
-            fresh: replayed.fresh,
-            preferred_leader: self.parts.balancer.preferred(slot),
-            priorities: &self.parts.settings.priorities,
-            applied,
-            hard_state,
-            ..start.setup(self.parts.me)
-        };
-        let number = replica.number;
-        self.parts.groups.set_replica(slot, replica);
-        let group_state = Group::of_replica(self.parts.now, earlier, &mut self.random, &setup, number);
-        self.parts.groups.arm(slot, group_state.next_deadline());
-        put(&mut self.raft, slot, group_state);
-        if is_dynamic {
-            self.raft[at].distrust_damaged_configuration();
-        }
-        if is_damaged {
-            self.keep_log_untouched(slot, last);
-        } else if start.log_is_void {
-            self.parts
-                .log
-                .restart_after(&mut self.parts.groups, slot, start.applied, last, hard_state)
-                .map_err(|error| OpenError::NoRoom { group, error })?;
-        } else {
-            self.parts
-                .log
-                .skip_lost_tail(slot, start.log.last)
-                .map_err(|error| OpenError::NoRoom { group, error })?;
-        }
-        if hard_state.lost.is_any() && !is_damaged {
-            self.write_losses(slot, hard_state);
-        } else if hard_state.term > saved && !is_damaged {
-            // A snapshot becomes durable before its term does. The log must have that term before the member sends anything in it.
-            self.parts.log.write_state(&mut self.parts.groups, slot, hard_state);
-        }
-        self.init_snapshots(slot, &start, replayed.founding(), replayed.log_bytes);
-        self.update_preferred_leader(slot);
-        self.note_numbers(slot);
-        self.maybe_retire(slot);
-        self.note_intent(slot);
-        self.note_vacancy(slot);
-        if !start.log_is_void {
-            // Cache the entries that are not known to be committed: they will be needed first.
-            for (n, entry) in replayed.tail.into_iter().enumerate() {
-                let index = applied.plus(1 + n as u64);
-                self.parts.log.cache_entry(&mut self.parts.groups, slot, index, entry.kind, &entry.payload);
-            }
-        }
-        Ok(())
-    }
-
-    /// Starts a group whose snapshot and log do not match. It serves nothing from them. They may be the only copy, so they
-    /// stay untouched until another member leads.
-    fn start_damaged(&mut self, slot: u32, replayed: &mut RecoveredGroup, error: &StartError) -> Start {
-        let is_gap = matches!(error, StartError::Gap { .. });
-        let start = replayed.start_without_log(is_gap);
-        if start.applied == LogIndex(0) {
-            self.machine.forget(slot);
-            self.sessions.forget(slot);
-        }
-        tracing::error!(
-            group = self.parts.groups.id(slot).0,
-            %error,
-            "the group is unavailable on this node until its leader has sent the missing data. If this is its only member, \
-             restore the missing files in the snapshot directory and restart; neither that directory nor the log was changed. \
-             A state machine on disk needs its latest store instead"
-        );
-        start
-    }
-
-    /// Records a group's losses before the group does anything: the log reports damage only until it is overwritten.
-    pub(super) fn write_losses(&mut self, slot: u32, state: HardState) {
-        let (id, lost) = (self.parts.groups.id(slot), state.lost);
-        if lost.state || !self.raft[slot as usize].membership().is_empty() {
-            tracing::error!(
-                group = id.0,
-                %lost,
-                "the disk lost data that this node had acknowledged for the group. Until the other members have restored it, this \
-                 node neither leads the group nor votes for a candidate that lacks it. Check the disk"
-            );
-        }
-        self.parts.log.write_losses(&mut self.parts.groups, slot, state);
-    }
-}
-
-/// The first release emptied removed members without recording where their logs had ended. Until a leader reports its commit
-/// index, they must not vote for a candidate that may lack entries.
-fn floor_after_legacy_removal(term: Term) -> LogEnd {
-    LogEnd { term, index: LogIndex(u64::MAX) }
 }

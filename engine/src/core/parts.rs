@@ -10,20 +10,29 @@ use super::groups::Groups;
 use super::leadership::balancer::Balancer;
 use super::leadership::elections::Elections;
 use super::leadership::eligibility::Eligibility;
+use super::leadership::hindrances::Hindrances;
+use super::lifecycle::invitations::Invitations;
 use super::log::Log;
 use super::log::awaiting_durable::{DeferredBody, LocalNotice};
 use super::log::repair::Repairs;
-use super::membership::invitations::Invitations;
+use super::machine::stops::Stops;
 use super::peers::{Peers, unpack_route};
 use super::requests::Requests;
 use crate::api::{CoreSettings, Shortage};
+use crate::ids::CoreId;
 use crate::wire::Address;
 use crate::wire::replicas::word;
 
 /// The owners of a core's state, and the few values that all procedures share. They are in one struct so that a step's sink needs one pointer.
 pub(super) struct Parts<D: Disk> {
     pub(super) me: NodeId,
+    pub(super) core_id: CoreId,
+    pub(super) boot: u64,
+    /// The feature level that every node of the cluster supports.
+    pub(super) level: u16,
     pub(super) now: Moment,
+    /// When the core last handled anything other than snapshots: a frame, a request, a completion of the log.
+    pub(super) foreground_at: Moment,
     pub(super) settings: CoreSettings,
     pub(super) counters: Counters,
     /// What keeps the state on this core from growing, and when to find out again.
@@ -39,6 +48,8 @@ pub(super) struct Parts<D: Disk> {
     pub(super) eligibility: Eligibility,
     pub(super) elections: Elections,
     pub(super) invitations: Invitations,
+    pub(super) stops: Stops,
+    pub(super) hindrances: Hindrances,
 
     /// Output of the current step, handled when it ends.
     pub(super) effects: StepEffects,
@@ -83,7 +94,11 @@ impl<D: Disk> Parts<D> {
         let slots = options.groups.len();
         Parts {
             me: options.node,
+            core_id: options.core,
+            boot: options.boot,
+            level: 1,
             now,
+            foreground_at: now,
             counters: Counters::default(),
             shortage: None,
             next_shortage_check: now,
@@ -96,10 +111,18 @@ impl<D: Disk> Parts<D> {
             eligibility: Eligibility::new(settings.shard.election_base),
             elections: Elections::new(slots),
             invitations: Invitations::default(),
+            stops: Stops::default(),
+            hindrances: Hindrances::default(),
             effects: StepEffects::default(),
             snapshot_orders: Vec::new(),
             settings,
         }
+    }
+
+    /// Advances the core's time, which never goes back.
+    #[inline]
+    pub(super) fn advance_clock(&mut self, now: Moment) {
+        self.now = self.now.max(now);
     }
 
     /// The address of a peer's replica of the group in `slot`. `remote` is the group's slot at the other end of `link`.

@@ -1,67 +1,102 @@
-//! Stepping one Raft group, and handling the effects of the step.
+//! Handling the effects of a step of one Raft group. A new configuration gives the group its routes, which takes further steps.
 
-use logdrive_shard::{Env, Group, NodeId};
+use logdrive_shard::{Group, NodeId};
 use logdrive_wal::Disk;
 
-use crate::api::StateMachine;
-use crate::core::parts::{Parts, StepEffects};
-use crate::core::sink::StepSink;
-use crate::core::state::Core;
+use super::base::replica::LEVEL_WITH_REPLICAS;
+use super::dynamic::procedures::schedule::note_intent;
+use super::dynamic::procedures::sharing::share_with_members;
+use super::host::Host;
+use super::leadership::procedures::fitness::update_preferred_leader;
+use super::lifecycle::procedures::hosting::{maybe_retire, note_numbers, recheck_leader};
+use super::parts::{Parts, StepEffects};
+use super::peers::procedures::quiet_links::{needs_link, wake_link};
 use crate::mutant;
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Runs one step of a group. Follow it with the writes that belong to the step, and then with [`Core::end_step`].
-    pub(in crate::core) fn step<R>(
-        &mut self,
-        slot: u32,
-        input: impl FnOnce(&mut Group, &mut Env<'_, StepSink<'_, D>>) -> R,
-    ) -> R {
-        let group = &mut self.raft[slot as usize];
-        self.parts.counters.steps += 1;
-        self.parts.effects = StepEffects { commit: group.commit(), ..StepEffects::default() };
-        let now = self.parts.now;
-        let mut sink = StepSink { parts: &mut self.parts, slot };
-        input(group, &mut Env { now, config: &self.config, random: &mut self.random, sink: &mut sink })
-    }
+/// Handles the effects of a step.
+#[inline(never)]
+pub(super) fn end_step<D: Disk>(host: &mut Host<D>, slot: u32) {
+    end_step_inline(host, slot);
+}
 
-    /// Handles the effects of a step.
-    #[inline(never)]
-    pub(in crate::core) fn end_step(&mut self, slot: u32) {
-        self.end_step_inline(slot);
+/// [`end_step`] for the few steps that every entry takes.
+#[inline(always)]
+pub(super) fn end_step_inline<D: Disk>(host: &mut Host<D>, slot: u32) {
+    let StepEffects { committed, leadership_lost_at, reads_lost, members_changed, .. } = host.parts.effects;
+    if reads_lost || leadership_lost_at.is_some() {
+        fail_requests_of_lost_leader(&mut host.parts, &host.rafts, slot);
     }
+    let group = &host.rafts[slot as usize];
+    host.parts.log.end_step(&host.parts.groups[slot], &mut host.parts.counters);
+    if committed {
+        if group.applicable() > host.parts.groups[slot].applied || mutant::APPLIES_UNDURABLE.on() {
+            host.parts.groups.queue_apply(slot);
+        }
+        if group.is_leader() && group.has_peers() {
+            host.parts.groups.queue_commit_notice(slot, host.parts.now, host.parts.settings.commit_delay);
+        }
+    }
+    host.parts.groups.arm(slot, group.next_deadline());
+    if members_changed {
+        on_members_changed(host, slot);
+    }
+}
 
-    /// [`Core::end_step`] for the few steps that every entry takes.
-    #[inline(always)]
-    pub(in crate::core) fn end_step_inline(&mut self, slot: u32) {
-        let StepEffects { committed, leadership_lost_at, reads_lost, members_changed, .. } =
-            self.parts.effects;
-        if reads_lost || leadership_lost_at.is_some() {
-            self.fail_requests_of_lost_leader(slot);
-        }
-        let group = &self.raft[slot as usize];
-        self.parts.log.end_step(&self.parts.groups[slot], &mut self.parts.counters);
-        if committed {
-            if group.applicable() > self.parts.groups[slot].applied || mutant::APPLIES_UNDURABLE.on() {
-                self.parts.groups.queue_apply(slot);
-            }
-            if group.is_leader() && group.has_peers() {
-                self.parts.groups.queue_commit_notice(slot, self.parts.now, self.parts.settings.commit_delay);
-            }
-        }
-        self.parts.groups.arm(slot, group.next_deadline());
-        if members_changed {
-            self.on_members_changed(slot);
-        }
+#[cold]
+fn fail_requests_of_lost_leader<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], slot: u32) {
+    let Parts { effects, requests, groups, now, .. } = parts;
+    if effects.reads_lost {
+        requests.fail_unconfirmed_reads(slot, NodeId::NONE);
     }
+    if let Some(commit) = effects.leadership_lost_at {
+        requests.on_leadership_lost(groups, *now, slot, commit, rafts[slot as usize].leader());
+    }
+}
 
-    #[cold]
-    fn fail_requests_of_lost_leader(&mut self, slot: u32) {
-        let Parts { effects, requests, groups, now, .. } = &mut self.parts;
-        if effects.reads_lost {
-            requests.fail_unconfirmed_reads(slot, NodeId::NONE);
-        }
-        if let Some(commit) = effects.leadership_lost_at {
-            requests.on_leadership_lost(groups, *now, slot, commit, self.raft[slot as usize].leader());
-        }
+/// Updates routes, leader placement and retirement after a new configuration took effect.
+fn on_members_changed<D: Disk>(host: &mut Host<D>, slot: u32) {
+    note_numbers(&mut host.parts, &host.rafts, &host.dynamic, slot);
+    if host.parts.level >= LEVEL_WITH_REPLICAS {
+        host.parts.invitations.queue(host.parts.now, slot);
     }
+    update_routes(host, slot);
+    update_preferred_leader(&mut host.parts, &mut host.rafts, slot);
+    maybe_retire(
+        &host.rafts,
+        &host.config,
+        &mut host.retirements,
+        &mut host.parts.groups,
+        host.parts.now,
+        slot,
+    );
+    share_with_members(&host.rafts, &host.parts.groups, &mut host.parts.peers, slot);
+    note_intent(&host.rafts, &mut host.dynamic, host.parts.now, slot);
+}
+
+/// Gives a group the route and contact state of every connected peer.
+pub(super) fn update_routes<D: Disk>(host: &mut Host<D>, slot: u32) {
+    for at in 0..host.parts.peers.len() {
+        let link = &host.parts.peers[at];
+        if !link.is_up() || !link.shares(slot) {
+            continue;
+        }
+        let (node, contact) = (link.node(), link.in_contact());
+        if link.may_be_idle() && needs_link(&host.rafts, &host.parts.groups, &host.parts.peers, slot, at) {
+            wake_link(&mut host.parts, &host.promises, &host.clocks, at);
+        }
+        update_route(host, at, slot);
+        host.step(slot, |group, env| group.on_contact(env, node, contact));
+        end_step(host, slot);
+    }
+}
+
+/// Gives a group the route to a peer.
+pub(super) fn update_route<D: Disk>(host: &mut Host<D>, at: usize, slot: u32) {
+    let node = host.parts.peers[at].node();
+    let named = host.rafts[slot as usize].membership().number_of(node);
+    host.parts.peers[at].set_named(slot, named);
+    let via = host.parts.peers.route_to(at, slot);
+    host.step(slot, |group, env| group.on_route(env, node, via));
+    end_step(host, slot);
+    recheck_leader(&host.rafts, &mut host.parts.groups, slot);
 }

@@ -3,9 +3,32 @@
 use logdrive_shard::{Moment, NodeId};
 use logdrive_wal::Disk;
 
+use super::apply::disk::procedures::loans::next_disk_work;
+use super::apply::procedures::crashes::retry_crashed_when_due;
+use super::apply::procedures::dispatch::{apply_and_serve, dispatch_jobs, watch_restart_memory};
+use super::apply::procedures::shortage::watch_shortage;
 use super::base::errors::Fatal;
 use super::base::slot::SlotFlags;
+use super::dynamic::procedures::poll::poll_dynamic;
+use super::groups::procedures::prefetch::{prefetch_leader, prefetch_slot};
+use super::host::Host;
+use super::leadership::procedures::leader_placement::balance_when_due;
+use super::lifecycle::procedures::announce::invite_when_due;
+use super::lifecycle::procedures::hosting::known_leader;
+use super::lifecycle::procedures::retire::retire_when_due;
+use super::log::procedures::durable::{poll_log, release_deferred};
+use super::log::procedures::log_space::{poll_log_pressure, report_log_full};
+use super::log::procedures::repair::repair_when_due;
+use super::machine::procedures::clock_steps::{check_group_times_when_due, review_clock};
+use super::machine::procedures::time::{next_expiry_scan, scan_expiries_when_due};
+use super::peers::procedures::links::{answer_pulses, any_drained, pulse_when_due, resume_drained};
+use super::requests::procedures::read::decide_lease_reads;
+use super::requests::procedures::read_timeout::{expire_stalled_reads, next_read_timeout};
+use super::scratch::Scratch;
+use super::snapshots::procedures::poll::{next_snapshot_work, poll_snapshots};
 use super::state::Core;
+use super::states::States;
+use super::step::{end_step, end_step_inline};
 use crate::api::StateMachine;
 use crate::ids::Slot;
 use crate::prefetch::{AHEAD, ahead_of};
@@ -15,40 +38,33 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// produces answers and one frame per link. Read `now` after the turn's events were collected.
     #[inline(never)]
     pub fn turn(&mut self, now: Moment) -> Result<(), Fatal> {
-        self.advance_clock(now);
-        self.answer_pulses();
-        self.review_clock();
-        self.poll_log()?;
-        self.poll_log_pressure();
-        self.expire_deadlines();
-        self.decide_lease_reads();
-        self.resume_drained();
-        self.flush_groups();
-        self.report_log_full();
-        self.parts.log.submit(&self.parts.groups, self.parts.now);
-        let backlog_bytes = self.parts.log.wal().backlog_bytes();
-        self.parts.log.buggify_cache(&mut self.parts.groups);
-        if self.disk.is_some() {
-            self.queue_committed();
-            self.queue_ready_reads();
-        } else {
-            self.apply_committed();
-            self.serve_reads();
-        }
-        self.machine_has_work = self.machine.tidy();
-        self.parts.requests.expire_local_reads(&self.parts.groups, self.parts.now);
-        self.parts.requests.expire_doubts(&mut self.parts.groups, &self.raft, self.parts.now);
-        self.expire_stalled_reads();
-        self.watch_shortage();
-        self.watch_shrinkage();
-        self.poll_snapshots();
-        if self.disk.is_some() {
-            self.dispatch_disk_jobs();
-        }
-        self.release_deferred();
-        if self.parts.log.wal().backlog_bytes() != backlog_bytes {
+        let Core { host, states, scratch, .. } = self;
+        host.parts.advance_clock(now);
+        answer_pulses(host, &states.machine);
+        review_clock(&mut host.parts, &host.rafts, &host.promises, &mut host.clocks, &states.machine);
+        poll_log(host, states)?;
+        poll_log_pressure(host, &states.backend, &mut states.sessions, &mut states.snapshots);
+        expire_deadlines(host, states, scratch);
+        decide_lease_reads(host);
+        resume_drained(host, scratch);
+        flush_groups(host, scratch);
+        report_log_full(&mut host.parts, &host.rafts, &host.promises, &host.clocks);
+        host.parts.log.submit(&host.parts.groups, host.parts.now);
+        let backlog_bytes = host.parts.log.wal().backlog_bytes();
+        host.parts.log.buggify_cache(&mut host.parts.groups);
+        apply_and_serve(host, states, scratch);
+        self.machine_has_work = states.machine.tidy();
+        host.parts.requests.expire_local_reads(&host.parts.groups, host.parts.now);
+        host.parts.requests.expire_doubts(&mut host.parts.groups, &host.rafts, host.parts.now);
+        expire_stalled_reads(&mut host.parts, &mut host.rafts, &host.config);
+        watch_shortage(host, &states.machine, &states.backend, &states.guard, &mut states.snapshots);
+        watch_restart_memory(host, &states.machine, &states.backend, &states.guard, &mut states.snapshots);
+        poll_snapshots(host, states);
+        dispatch_jobs(host, states);
+        release_deferred(host);
+        if host.parts.log.wal().backlog_bytes() != backlog_bytes {
             // Work after the submit caused new writes: for example, a single voter won its election.
-            self.parts.log.submit_again(self.parts.now);
+            host.parts.log.submit_again(host.parts.now);
         }
         Ok(())
     }
@@ -57,7 +73,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     #[inline(never)]
     pub fn next_deadline(&self) -> Moment {
         if self.pending_work().iter().any(|(_, pending)| *pending) {
-            return self.parts.now;
+            return self.host.parts.now;
         }
         self.deadlines().iter().fold(Moment::NEVER, |next, (_, at)| next.min(*at))
     }
@@ -65,119 +81,75 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// The reasons why the next turn is due at once. For diagnosing a core that never goes idle.
     pub fn due(&self) -> Vec<&'static str> {
         let pending = self.pending_work().into_iter().filter(|(_, pending)| *pending).map(|(name, _)| name);
-        let deadlines = self.deadlines().into_iter().filter(|(_, at)| *at <= self.parts.now);
+        let deadlines = self.deadlines().into_iter().filter(|(_, at)| *at <= self.host.parts.now);
         pending.chain(deadlines.map(|(name, _)| name)).collect()
     }
 
     /// The work that is left for the next turn.
     #[inline]
     fn pending_work(&self) -> [(&'static str, bool); 6] {
-        let groups = &self.parts.groups;
+        let groups = &self.host.parts.groups;
         [
             ("entries to apply", groups.apply_queue_len() > 0),
             ("groups to flush", groups.has_flushes()),
             ("reads", groups.has_reads()),
-            ("completions of the log", self.parts.log.has_completions()),
-            ("links that drained", self.any_drained()),
+            ("completions of the log", self.host.parts.log.has_completions()),
+            ("links that drained", any_drained(&self.host.parts.peers)),
             ("the state machine's own work", self.machine_has_work),
         ]
     }
 
     #[inline]
     fn deadlines(&self) -> [(&'static str, Moment); 21] {
+        let Core { host, states, .. } = self;
         let at = |nanos: Option<u64>| nanos.map_or(Moment::NEVER, Moment);
         [
-            ("a group's timer", self.parts.groups.next_timer()),
-            ("pulses", self.parts.peers.next_pulse()),
-            ("notices", self.parts.groups.next_commit_notice()),
-            ("proposals in doubt", self.parts.requests.next_doubt_deadline()),
+            ("a group's timer", host.parts.groups.next_timer()),
+            ("pulses", host.parts.peers.next_pulse()),
+            ("notices", host.parts.groups.next_commit_notice()),
+            ("proposals in doubt", host.parts.requests.next_doubt_deadline()),
             (
                 "a full log",
-                self.parts.log.next_write_retry().min(self.parts.eligibility.next_room_decision()),
+                host.parts.log.next_write_retry().min(host.parts.eligibility.next_room_decision()),
             ),
-            ("the log's mark", at(self.parts.log.wal().mark_due_nanos())),
-            ("local reads", self.parts.requests.next_local_read_deadline()),
-            ("stalled reads", self.next_read_timeout()),
-            ("loads", self.parts.log.next_read_retry()),
-            ("an entry that killed the process", self.guard.suspects.next_retry()),
-            ("balance", self.parts.balancer.next_round()),
-            ("retirement", self.retirements.next_deadline()),
-            ("missing replicas", self.parts.invitations.next_deadline()),
-            ("operations on groups", self.dynamic.next_poll()),
-            ("healing", self.parts.repairs.next_fetch()),
-            ("the scrubber", at(self.parts.log.wal().scrub_due_nanos())),
-            ("reclaim", at(self.parts.log.wal().reclaim_due_nanos())),
-            ("the machine on disk", self.next_disk_work()),
-            ("snapshots", self.next_snapshot_work()),
-            ("an expiry in the state machine", self.next_expiry_scan()),
-            ("groups that are ahead in time", self.clocks.next_group_check.unwrap_or(Moment::NEVER)),
+            ("the log's mark", at(host.parts.log.wal().mark_due_nanos())),
+            ("local reads", host.parts.requests.next_local_read_deadline()),
+            ("stalled reads", next_read_timeout(&host.config, &host.parts.requests)),
+            ("loads", host.parts.log.next_read_retry()),
+            ("an entry that killed the process", states.guard.suspects.next_retry()),
+            ("balance", host.parts.balancer.next_round()),
+            ("retirement", host.retirements.next_deadline()),
+            ("missing replicas", host.parts.invitations.next_deadline()),
+            ("operations on groups", host.dynamic.next_poll()),
+            ("healing", host.parts.repairs.next_fetch()),
+            ("the scrubber", at(host.parts.log.wal().scrub_due_nanos())),
+            ("reclaim", at(host.parts.log.wal().reclaim_due_nanos())),
+            (
+                "the machine on disk",
+                next_disk_work(&host.parts.hindrances, &states.backend, &states.snapshots, host.parts.now),
+            ),
+            ("snapshots", next_snapshot_work(&host.parts, &host.config, &states.snapshots)),
+            (
+                "an expiry in the state machine",
+                next_expiry_scan(&host.clocks, &states.machine, host.parts.now),
+            ),
+            ("groups that are ahead in time", host.clocks.next_group_check.unwrap_or(Moment::NEVER)),
         ]
-    }
-
-    fn expire_deadlines(&mut self) {
-        let mut slots = std::mem::take(&mut self.scratch.slots);
-        self.parts.groups.take_expired(self.parts.now, &mut slots);
-        for (n, &slot) in slots.iter().enumerate() {
-            ahead_of(n, AHEAD).filter_map(|at| slots.get(at)).for_each(|&next| self.prefetch_slot(next));
-            let deadline = self.raft[slot as usize].next_deadline();
-            if deadline <= self.parts.now {
-                self.step(slot, |group, env| group.on_deadline(env));
-                self.end_step(slot);
-            } else {
-                self.parts.groups.arm(slot, deadline);
-            }
-        }
-        slots.clear();
-        self.scratch.slots = slots;
-        self.send_commit_notices();
-        self.pulse_when_due();
-        self.balance_when_due();
-        self.retry_crashed_when_due();
-        if self.dynamic.next_poll() <= self.parts.now {
-            self.poll_dynamic();
-        }
-        self.retire_when_due();
-        self.invite_when_due();
-        self.repair_when_due();
-        self.scan_expiries_when_due();
-        self.check_group_times_when_due();
-    }
-
-    fn send_commit_notices(&mut self) {
-        let now = self.parts.now;
-        let due = |core: &Self, position| core.parts.groups.peek_commit_notice(position, now);
-        (0..AHEAD).map_while(|position| due(self, position)).for_each(|next| self.prefetch_leader(next));
-        while let Some(slot) = self.parts.groups.pop_commit_notice(now) {
-            if let Some(next) = due(self, AHEAD - 1) {
-                self.prefetch_leader(next);
-            }
-            self.step(slot, |group, env| group.flush_commit(env));
-            self.end_step(slot);
-        }
-    }
-
-    fn flush_groups(&mut self) {
-        let mut slots = std::mem::take(&mut self.scratch.slots);
-        self.parts.groups.take_flushes(&mut slots);
-        for (n, &slot) in slots.iter().enumerate() {
-            ahead_of(n, AHEAD).map_while(|at| slots.get(at)).for_each(|&next| self.prefetch_leader(next));
-            self.parts.groups[slot].flags.clear(SlotFlags::FLUSH);
-            self.step(slot, |group, env| group.flush(env));
-            self.end_step_inline(slot);
-        }
-        // A flush never queues another flush.
-        assert!(!self.parts.groups.has_flushes());
-        slots.clear();
-        self.scratch.slots = slots;
     }
 
     /// Groups whose known leader changed since the last call, with the leader now known (`NONE` if none is). Appended to
     /// `changes`, each group at most once. All leaders are unknown when the core opens.
     pub fn leadership_changes(&mut self, changes: &mut Vec<(Slot, NodeId)>) {
         let first = changes.len();
-        self.parts.groups.take_leader_changes(|slot| changes.push((Slot(slot), NodeId::NONE)));
+        self.host.parts.groups.take_leader_changes(|slot| changes.push((Slot(slot), NodeId::NONE)));
         for (slot, leader) in &mut changes[first..] {
-            *leader = self.known_leader(slot.0);
+            *leader = known_leader(
+                &self.host.rafts,
+                &self.host.parts.groups,
+                &self.host.parts.peers,
+                self.host.parts.level,
+                slot.0,
+            );
         }
     }
 
@@ -185,14 +157,80 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// committed entries without asking its peers. Blocks.
     #[inline(never)]
     pub fn close(mut self, now: Moment) -> Result<(), Fatal> {
-        let core = self.id.0;
-        for (slot, group) in (0..).zip(&self.raft) {
-            if self.parts.groups[slot].applied.0 > 0 {
+        let core = self.host.parts.core_id.0;
+        for (slot, group) in (0..).zip(&self.host.rafts) {
+            if self.host.parts.groups[slot].applied.0 > 0 {
                 // If there is no space, the next start learns the commit index from its peers.
-                self.parts.log.write_state(&mut self.parts.groups, slot, group.hard_state());
+                self.host.parts.log.write_state(&mut self.host.parts.groups, slot, group.hard_state());
             }
         }
-        self.snapshots.close();
-        self.parts.log.close(now).map_err(|error| Fatal::LogPoisoned { core, error })
+        self.states.snapshots.close();
+        self.host.parts.log.close(now).map_err(|error| Fatal::LogPoisoned { core, error })
     }
+}
+
+fn expire_deadlines<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+) {
+    let mut slots = std::mem::take(&mut scratch.slots);
+    host.parts.groups.take_expired(host.parts.now, &mut slots);
+    for (n, &slot) in slots.iter().enumerate() {
+        ahead_of(n, AHEAD)
+            .filter_map(|at| slots.get(at))
+            .for_each(|&next| prefetch_slot(&host.rafts, &host.parts.groups, next));
+        let deadline = host.rafts[slot as usize].next_deadline();
+        if deadline <= host.parts.now {
+            host.step(slot, |group, env| group.on_deadline(env));
+            end_step(host, slot);
+        } else {
+            host.parts.groups.arm(slot, deadline);
+        }
+    }
+    slots.clear();
+    scratch.slots = slots;
+    send_commit_notices(host);
+    pulse_when_due(host);
+    balance_when_due(host, &states.snapshots);
+    retry_crashed_when_due(&mut host.parts, &host.rafts, &mut states.guard);
+    if host.dynamic.next_poll() <= host.parts.now {
+        poll_dynamic(host, states);
+    }
+    retire_when_due(host, states);
+    invite_when_due(&mut host.parts, &host.rafts, &host.config);
+    repair_when_due(host, &mut states.snapshots);
+    scan_expiries_when_due(host, &states.machine);
+    check_group_times_when_due(host, &states.machine);
+}
+
+fn send_commit_notices<D: Disk>(host: &mut Host<D>) {
+    let now = host.parts.now;
+
+    (0..AHEAD)
+        .map_while(|position| host.parts.groups.peek_commit_notice(position, now))
+        .for_each(|next| prefetch_leader(&host.rafts, &host.parts.groups, next));
+    while let Some(slot) = host.parts.groups.pop_commit_notice(now) {
+        if let Some(next) = host.parts.groups.peek_commit_notice(AHEAD - 1, now) {
+            prefetch_leader(&host.rafts, &host.parts.groups, next);
+        }
+        host.step(slot, |group, env| group.flush_commit(env));
+        end_step(host, slot);
+    }
+}
+
+fn flush_groups<D: Disk>(host: &mut Host<D>, scratch: &mut Scratch) {
+    let mut slots = std::mem::take(&mut scratch.slots);
+    host.parts.groups.take_flushes(&mut slots);
+    for (n, &slot) in slots.iter().enumerate() {
+        ahead_of(n, AHEAD)
+            .map_while(|at| slots.get(at))
+            .for_each(|&next| prefetch_leader(&host.rafts, &host.parts.groups, next));
+        host.parts.groups[slot].flags.clear(SlotFlags::FLUSH);
+        host.step(slot, |group, env| group.flush(env));
+        end_step_inline(host, slot);
+    }
+    assert!(!host.parts.groups.has_flushes(), "a flush never queues another flush");
+    slots.clear();
+    scratch.slots = slots;
 }

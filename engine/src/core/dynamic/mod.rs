@@ -1,61 +1,24 @@
 //! Groups that are created, moved, split and removed at run time. `docs/groups.md` describes the design.
 //!
-//! [`Dynamic`] owns the state. The procedures that drive it are methods of `Core`:
-//!
-//! | file | |
-//! |---|---|
-//! | `slots` | giving a group a slot, and taking it back |
-//! | `sharing` | telling peers the slots of the groups that they have in common |
-//! | `inquiry` | asking nodes what they know about an id |
-//! | `operations` | a client's request, from its checks to its answer |
-//! | `intents` | carrying out what a configuration declares, whoever asked for it |
-//! | `room` | making sure that nodes have room for a split or a move |
-//! | `seeds` | giving the child of a split its state |
-//! | `search` | finding the group of a replica whose peers are gone |
-//! | `damage` | starting a group whose disk lost data |
-//! | `observe` | events and per-group counters |
+//! [`Dynamic`] owns the state, and `procedures` drives it.
 
-#[path = "procedures/damage.rs"]
-mod damage;
-#[path = "procedures/inquiry.rs"]
-mod inquiry;
-#[path = "procedures/intents.rs"]
-mod intents;
-#[path = "procedures/observe.rs"]
-mod observe;
-#[path = "procedures/operations.rs"]
-mod operations;
-#[path = "procedures/room.rs"]
-mod room;
-#[path = "procedures/search.rs"]
-mod search;
-#[path = "procedures/seeds.rs"]
-mod seeds;
-#[path = "procedures/sharing.rs"]
-mod sharing;
-#[path = "procedures/slots.rs"]
-mod slots;
+pub(super) mod procedures;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use logdrive_shard::{GroupId, LogIndex, Moment};
-use logdrive_wal::{Disk, Ticket};
+use logdrive_wal::Ticket;
 
-use self::damage::UntouchedLog;
-use self::inquiry::Inquiry;
-use self::operations::Pending;
-use self::room::Claims;
-use self::search::Search;
 use super::base::registry::GroupRegistry;
+use super::base::room::{Claimed, Need};
 use super::machine::split::Seed;
-use super::state::Core;
-use crate::api::{GroupCounters, GroupEvent, StateMachine};
-use crate::wire::groups::GroupOrigin;
+use crate::api::{Error, GroupCounters, GroupEvent, GroupOperation};
+use crate::ids::PortId;
+use crate::wire::groups::{GroupOrigin, IdStatus, RoomAnswer};
 
-/// The pause between two polls, for each request, intent and seed that a poll visits.
-const REST_PER_ITEM: Duration = Duration::from_micros(10);
+/// Election timeouts from a change of links to the first search. The pause then doubles.
+const FIRST_ELECTIONS: u32 = 2;
 
 /// The work on whole groups that a core has in progress. While there is any, it is checked a few times per heartbeat interval.
 pub(super) struct Dynamic {
@@ -127,6 +90,18 @@ impl Dynamic {
         self.untouched.contains_key(&slot)
     }
 
+    fn emit(&mut self, event: impl FnOnce() -> GroupEvent) {
+        if let Some(events) = &mut self.events {
+            events.push(event());
+        }
+    }
+
+    /// A group's counters, if they are being kept.
+    #[inline(always)]
+    pub(super) fn counters(&mut self, slot: u32) -> Option<&mut GroupCounters> {
+        self.counters.get_mut(slot as usize)
+    }
+
     fn is_idle(&self) -> bool {
         self.operations.is_empty()
             && self.inquiries.is_empty()
@@ -140,38 +115,90 @@ impl Dynamic {
     }
 }
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Advances all work on whole groups. Call it after the log's completions were handled, and before groups are flushed.
-    #[cold]
-    pub(super) fn poll_dynamic(&mut self) {
-        let items = self.dynamic.operations.len() + self.dynamic.intents.len() + self.dynamic.seeds.len();
-        self.dynamic.rests_until = self.parts.now.after(REST_PER_ITEM * items as u32);
-        self.dynamic.next_poll = self.parts.now.after(self.poll_interval());
-        self.poll_bindings();
-        self.poll_untouched_logs();
-        self.bury_cancelled();
-        self.poll_claims();
-        self.poll_seeds();
-        self.poll_intents();
-        self.poll_operations();
-        self.end_inquiries();
-        self.release_vacant_slots();
-        self.search_when_due();
-        if self.dynamic.is_idle() {
-            self.dynamic.next_poll = self.dynamic.search.due;
-        }
+/// A log that does not match its snapshot. It may be the only copy, which restoring the snapshot would bring back.
+struct UntouchedLog {
+    last: LogIndex,
+    /// A leader has appeared, but there was no room to restart the log.
+    is_given_up: bool,
+}
+
+/// The open questions about one id.
+#[derive(Default)]
+struct Inquiry {
+    /// When to ask again, by link and by the kind of question.
+    ask_at: BTreeMap<(usize, Question), Moment>,
+    /// By link.
+    reports: BTreeMap<usize, IdStatus>,
+    room: BTreeMap<usize, RoomAnswer>,
+    is_needed: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Question {
+    Status,
+    Bind,
+    Room,
+}
+
+/// A request that waits.
+struct Pending {
+    from: (PortId, u64),
+    group: GroupId,
+    operation: GroupOperation,
+    progress: Progress,
+    ends_at: Moment,
+}
+
+struct Progress {
+    /// Set once the operation may take effect: the index of its first entry, or 0 for a creation.
+    started: Option<LogIndex>,
+    stalls_at: Moment,
+    /// For a split that this node has seen end: whether the state was cut.
+    was_cut: Option<bool>,
+    /// For a move that this node has called off: why.
+    refusal: Option<Error>,
+}
+
+/// What one core has promised.
+#[derive(Default)]
+struct Claims {
+    /// With the time when each ends.
+    leases: BTreeMap<GroupId, (Need, Moment)>,
+    /// By the parent's slot and the index of its split.
+    debts: BTreeMap<(u32, LogIndex), u64>,
+    total: Claimed,
+}
+
+impl Claims {
+    fn is_empty(&self) -> bool {
+        self.leases.is_empty() && self.debts.is_empty()
     }
 
-    fn poll_dynamic_soon(&mut self) {
-        self.dynamic.next_poll = self.dynamic.next_poll.min(self.parts.now.max(self.dynamic.rests_until));
+    fn lease(&mut self, group: GroupId, need: Need, until: Moment) {
+        let before = self.leases.insert(group, (need, until));
+        assert!(before.is_none(), "group {group}: a lease is released before it is renewed");
+        self.total.leased.state += need.state;
+        self.total.leased.files += need.files;
     }
 
-    fn poll_interval(&self) -> Duration {
-        (self.config.heartbeat_interval / 4).max(Duration::from_millis(1))
+    /// Returns whether the group had a lease.
+    fn release(&mut self, group: GroupId) -> bool {
+        let Some((need, _)) = self.leases.remove(&group) else { return false };
+        self.total.leased.state -= need.state;
+        self.total.leased.files -= need.files;
+        true
     }
+}
 
-    /// The time after `count` of the longest election timeouts.
-    fn after_elections(&self, count: u32) -> Moment {
-        self.parts.now.after((self.config.election_base + self.config.election_spread) * count)
-    }
+struct Search {
+    due: Moment,
+    pause_elections: u32,
+    next_slot: usize,
+    /// Some slot before `next_slot` had no leader.
+    has_found: bool,
+}
+
+impl Search {
+    const NONE: Search =
+        Search { due: Moment::NEVER, pause_elections: FIRST_ELECTIONS, next_slot: 0, has_found: false };
 }

@@ -2,6 +2,7 @@
 //!
 //! The Raft state is not here, because a step borrows it while its sink changes this table.
 
+pub(super) mod procedures;
 pub(super) mod table;
 pub(super) mod timers;
 
@@ -80,7 +81,7 @@ impl Groups {
         self.table.ids()
     }
 
-    /// The table that [`find_slot`] searches.
+    /// The table that [`table::find_slot`] searches.
     pub(crate) fn sorted(&self) -> &[(GroupId, u32)] {
         self.table.sorted()
     }
@@ -270,18 +271,4 @@ impl IndexMut<u32> for Groups {
     fn index_mut(&mut self, slot: u32) -> &mut SlotState {
         &mut self.states[slot as usize]
     }
-}
-
-/// The slot of `group` in a table sorted by id.
-pub(super) fn find_slot(sorted: &[(GroupId, u32)], group: GroupId) -> Option<u32> {
-    // Ids are usually dense, so the position is known without a search.
-    let first = sorted.first()?.0;
-    let guess = group.0.checked_sub(first.0)? as usize;
-    if let Some(&(id, slot)) = sorted.get(guess)
-        && id == group
-    {
-        return Some(slot);
-    }
-    let at = sorted.binary_search_by_key(&group, |&(id, _)| id).ok()?;
-    Some(sorted[at].1)
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use logdrive_shard::GroupId;
 
-use super::find_slot;
 use crate::core::base::generation::Generation;
 use crate::core::base::slot::put;
 use crate::wire::groups::GroupOrigin;
@@ -109,4 +108,18 @@ impl SlotTable {
             self.tombstones.insert(group, tombstone);
         }
     }
+}
+
+/// The slot of `group` in a table sorted by id.
+pub(crate) fn find_slot(sorted: &[(GroupId, u32)], group: GroupId) -> Option<u32> {
+    // Ids are usually dense, so the position is known without a search.
+    let first = sorted.first()?.0;
+    let guess = group.0.checked_sub(first.0)? as usize;
+    if let Some(&(id, slot)) = sorted.get(guess)
+        && id == group
+    {
+        return Some(slot);
+    }
+    let at = sorted.binary_search_by_key(&group, |&(id, _)| id).ok()?;
+    Some(sorted[at].1)
 }

@@ -3,3 +3,5 @@
 pub(super) mod balancer;
 pub(super) mod elections;
 pub(super) mod eligibility;
+pub(super) mod hindrances;
+pub(super) mod procedures;

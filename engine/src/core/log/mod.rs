@@ -5,6 +5,7 @@
 pub(super) mod awaiting_durable;
 pub(super) mod cache;
 pub(super) mod cold_reads;
+pub(super) mod procedures;
 pub(super) mod promise;
 pub(super) mod read;
 pub(super) mod record;

@@ -1,4 +1,4 @@
-//! What a node is applying, in memory that outlives its process. `procedures/crashes.rs` says what the next start makes of it.
+//! What a node is applying, in memory that outlives its process. `apply/procedures/crashes.rs` says what the next start makes of it.
 //!
 //! The memory has 1,024 records of eight 64-bit words, in the machine's byte order:
 //!
@@ -43,7 +43,7 @@ thread_local! {
 
 /// Records which entries a node's state machines are applying, so that the next start can find one that kills the process.
 ///
-/// All cores of a node share one marker. The default one records nothing. [`Engine`](crate::runtime::Engine) makes its own.
+/// All cores of a node share one marker. The default one records nothing. `Engine` makes its own.
 #[derive(Clone, Default)]
 pub struct CrashMarker(Option<Arc<Shared>>);
 

@@ -1,26 +1,16 @@
-//! Calls the state machine and catches its panics. Tracks the groups that a panic has stopped, and those whose state is being rebuilt.
+//! Calls the state machine and catches its panics. Tracks the groups whose state is being rebuilt.
 
 use std::collections::BTreeMap;
 
-use logdrive_shard::{Group, LogIndex, NodeId};
+use logdrive_shard::{Group, LogIndex};
 
 use super::crash_marker::CrashMarker;
+use super::stops::Stops;
 use super::suspects::Suspects;
-use crate::api::{ApplyEntry, ApplyFailure, Error, Replies, StateMachine};
-use crate::core::base::slot::SlotFlags;
+use crate::api::{ApplyEntry, Error, Replies, StateMachine};
 use crate::core::groups::Groups;
 use crate::core::groups::table::SlotTable;
 use crate::panics::contained;
-
-/// A group that a panic has stopped.
-#[derive(Debug)]
-struct Stopped {
-    failure: &'static ApplyFailure,
-    /// Voters that were offered leadership since they last connected or resumed.
-    tried: Vec<NodeId>,
-    /// Bytes appended to its log since it stopped.
-    log_bytes: u64,
-}
 
 /// A call of the state machine panicked.
 #[derive(Debug)]
@@ -34,9 +24,6 @@ pub(crate) struct Panicked {
 pub(crate) struct PanicGuard<M> {
     /// Creates a new state machine. Without it, panics are not caught.
     make: Option<Box<dyn FnMut() -> M>>,
-    stopped: BTreeMap<u32, Stopped>,
-    /// By slot: the reason for the latest stop.
-    reasons: BTreeMap<u32, &'static ApplyFailure>,
     /// Groups whose state is being rebuilt, with the index that each had reached.
     behind: BTreeMap<u32, LogIndex>,
     /// Entries are applied one at a time until the rebuild is complete.
@@ -49,15 +36,7 @@ pub(crate) struct PanicGuard<M> {
 impl<M: StateMachine> PanicGuard<M> {
     pub(crate) fn new(make: Option<Box<dyn FnMut() -> M>>, marker: CrashMarker) -> PanicGuard<M> {
         let suspects = Suspects::new(marker);
-        PanicGuard {
-            suspects,
-            make,
-            stopped: BTreeMap::new(),
-            reasons: BTreeMap::new(),
-            behind: BTreeMap::new(),
-            one_by_one: false,
-            panics: 0,
-        }
+        PanicGuard { suspects, make, behind: BTreeMap::new(), one_by_one: false, panics: 0 }
     }
 
     /// Replaces a state machine that panicked during recovery with an empty one, and returns whether it did. The rebuild identifies
@@ -136,25 +115,6 @@ impl<M: StateMachine> PanicGuard<M> {
         if self.make.is_none() { Ok(call_read_only()) } else { contained(call_read_only) }
     }
 
-    /// The last index that may be applied. For a stopped group it precedes the failed entry.
-    pub(crate) fn limit(&self, slot: u32, applicable: u64) -> u64 {
-        let stopped = self.stopped.get(&slot);
-        stopped.map_or(applicable, |stopped| applicable.min(stopped.failure.index.0 - 1))
-    }
-
-    /// Why a group has stopped.
-    pub(crate) fn failure(&self, slot: u32) -> Option<&'static ApplyFailure> {
-        self.stopped.get(&slot).map(|stopped| stopped.failure)
-    }
-
-    pub(crate) fn failures(&self) -> impl Iterator<Item = &'static ApplyFailure> {
-        self.stopped.values().map(|stopped| stopped.failure)
-    }
-
-    pub(crate) fn count(&self) -> u32 {
-        self.stopped.len() as u32
-    }
-
     pub(crate) fn note_panic(&mut self) {
         self.panics += 1;
     }
@@ -166,35 +126,6 @@ impl<M: StateMachine> PanicGuard<M> {
     /// Whether a group's state is still being rebuilt. No snapshot is taken meanwhile.
     pub(crate) fn is_behind(&self, slot: u32) -> bool {
         !self.behind.is_empty() && self.behind.contains_key(&slot)
-    }
-
-    /// Whether this stopped member has yet to offer leadership to `voter`.
-    pub(crate) fn may_ask(&self, slot: u32, voter: NodeId) -> bool {
-        self.stopped.get(&slot).is_some_and(|stopped| !stopped.tried.contains(&voter))
-    }
-
-    pub(crate) fn asked(&mut self, slot: u32, voter: NodeId) {
-        if let Some(stopped) = self.stopped.get_mut(&slot) {
-            stopped.tried.push(voter);
-        }
-    }
-
-    pub(crate) fn ask_again(&mut self, slot: u32, voter: NodeId) {
-        if let Some(stopped) = self.stopped.get_mut(&slot) {
-            stopped.tried.retain(|tried| *tried != voter);
-        }
-    }
-
-    /// Whether a stopped member, which stores entries for the others, has room for more.
-    pub(crate) fn takes_entries(&self, slot: u32, bytes_max: u64) -> bool {
-        self.stopped.get(&slot).is_none_or(|stopped| stopped.log_bytes < bytes_max)
-    }
-
-    /// Counts bytes that a stopped member has accepted.
-    pub(crate) fn on_taken(&mut self, slot: u32, bytes: u64) {
-        if let Some(stopped) = self.stopped.get_mut(&slot) {
-            stopped.log_bytes += bytes;
-        }
     }
 
     pub(crate) fn catches_panics(&self) -> bool {
@@ -213,28 +144,11 @@ impl<M: StateMachine> PanicGuard<M> {
         self.one_by_one = true;
     }
 
-    /// Stops a group before the entry that failed.
-    pub(crate) fn stop(&mut self, groups: &mut Groups, slot: u32, failure: ApplyFailure) {
-        // Errors are copied by the thousand, so the reason is leaked, once for each entry that a group stops at.
-        let known = self.reasons.get(&slot).copied().filter(|known| **known == failure);
-        let failure = known.unwrap_or_else(|| Box::leak(Box::new(failure)));
-        self.reasons.insert(slot, failure);
-        self.stopped.insert(slot, Stopped { failure, tried: Vec::new(), log_bytes: 0 });
-        groups[slot].flags.set(SlotFlags::STOPPED);
-    }
-
     /// Lets a group continue, because a snapshot replaced the entry or the group started a new life.
-    pub(crate) fn resume(&mut self, groups: &mut Groups, slot: u32) {
+    pub(crate) fn resume(&mut self, stops: &mut Stops, groups: &mut Groups, slot: u32) {
         self.behind.remove(&slot);
         self.suspects.on_passed(groups.id(slot), u64::MAX);
-        self.lift_stop(groups, slot);
-    }
-
-    /// Lets a stopped group try its entry again.
-    pub(crate) fn lift_stop(&mut self, groups: &mut Groups, slot: u32) {
-        if self.stopped.remove(&slot).is_some() {
-            groups[slot].flags.clear(SlotFlags::STOPPED);
-        }
+        stops.lift_stop(groups, slot);
     }
 
     /// A group counts as being rebuilt until it is applied at least up to `index`.
@@ -244,13 +158,13 @@ impl<M: StateMachine> PanicGuard<M> {
     }
 
     /// Takes the groups whose rebuild is complete.
-    pub(crate) fn take_rebuilt(&mut self, groups: &Groups, raft: &[Group]) -> Vec<u32> {
+    pub(crate) fn take_rebuilt(&mut self, stops: &Stops, groups: &Groups, raft: &[Group]) -> Vec<u32> {
         let mut rebuilt = Vec::new();
         if self.behind.is_empty() {
             return rebuilt;
         }
         self.behind.retain(|&slot, &mut target| {
-            let stops_at = self.stopped.get(&slot).map(|stopped| LogIndex(stopped.failure.index.0 - 1));
+            let stops_at = stops.failure(slot).map(|failure| LogIndex(failure.index.0 - 1));
             // The entries that it had applied are still in the log, unless the log was restarted.
             let last = raft[slot as usize].last_index();
             let is_rebuilt = groups[slot].applied >= stops_at.unwrap_or(target).min(target).min(last);
@@ -261,14 +175,6 @@ impl<M: StateMachine> PanicGuard<M> {
             self.one_by_one = false;
         }
         rebuilt
-    }
-
-    /// A node has connected and may run a different program now, so it may be asked to lead again. Returns the stopped groups.
-    pub(crate) fn on_node_connected(&mut self, node: NodeId) -> Vec<u32> {
-        for stopped in self.stopped.values_mut() {
-            stopped.tried.retain(|tried| *tried != node);
-        }
-        self.stopped.keys().copied().collect()
     }
 }
 

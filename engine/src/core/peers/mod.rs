@@ -1,6 +1,7 @@
 //! The links to the cores of other nodes, and the questions that concern several of them: routes, contact, room on a quorum.
 
 pub(super) mod link;
+pub(super) mod procedures;
 pub(super) mod round_trips;
 mod slot_set;
 

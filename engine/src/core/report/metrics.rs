@@ -6,9 +6,12 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, Moment, NodeId};
 use logdrive_wal::{Disk, Histogram};
 
+use super::status::{count_roles, group_summary, health_without_groups, is_system, status_without_roles};
 use super::types::{CoreHealth, CoreStatus, GroupSummary};
 use crate::api::StateMachine;
 use crate::core::leadership::elections::ElectionCounts;
+use crate::core::machine::procedures::clock_steps::count_groups_ahead;
+use crate::core::peers::procedures::pulses::heard_nodes;
 use crate::core::peers::round_trips::RoundTrip;
 use crate::core::state::Core;
 use crate::ids::LinkId;
@@ -95,18 +98,19 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Elections, links and the disk. The cost depends only on the number of links.
     #[inline(never)]
     pub fn metrics(&self, now: Moment) -> CoreMetrics {
+        let host = &self.host;
         let refused_votes =
-            self.parts.elections.refusals().map(|(&(candidate, reason), refused)| RefusedVotes {
+            host.parts.elections.refusals().map(|(&(candidate, reason), refused)| RefusedVotes {
                 candidate,
                 reason,
                 count: refused.count,
-                group: self.parts.groups.id(refused.last_slot),
+                group: host.parts.groups.id(refused.last_slot),
                 age: now.since(refused.last_at),
             });
-        let links = (0..).zip(self.parts.peers.iter()).map(|(at, link)| {
+        let links = (0..).zip(host.parts.peers.iter()).map(|(at, link)| {
             let round_trip = link.round_trip();
             // The time in a pulse is half a round trip old when it arrives.
-            let offset = self.clocks.offset_ms(link.node()).zip(round_trip);
+            let offset = host.clocks.offset_ms(link.node()).zip(round_trip);
             LinkMetrics {
                 link: LinkId(at),
                 node: link.node(),
@@ -120,12 +124,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
         });
         CoreMetrics {
-            elections: self.parts.elections.counts(),
+            elections: host.parts.elections.counts(),
             refused_votes: refused_votes.collect(),
             links: links.collect(),
-            shortage: self.parts.shortage,
-            durable_writes: *self.parts.log.wal().write_latency(),
-            oldest_write: self
+            shortage: host.parts.shortage,
+            durable_writes: *host.parts.log.wal().write_latency(),
+            oldest_write: host
                 .parts
                 .log
                 .wal()
@@ -136,10 +140,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// Begins a pass over the groups; [`Core::continue_survey`] makes it.
     pub fn begin_survey(&self) -> Survey {
-        let groups = Vec::with_capacity(self.raft.len());
+        let Core { host, states, .. } = self;
+        let groups = Vec::with_capacity(host.rafts.len());
         Survey {
-            status: self.status_without_roles(),
-            health: self.health_without_groups(),
+            status: status_without_roles(&host.parts, states),
+            health: health_without_groups(&host.parts, &host.rafts, &host.clocks, &states.snapshots),
             groups,
             ..Survey::default()
         }
@@ -148,23 +153,31 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Visits the next few groups. Returns whether any are left.
     #[inline(never)]
     pub fn continue_survey(&self, survey: &mut Survey) -> bool {
-        let slots = survey.next_slot..(survey.next_slot + SURVEY_SLICE).min(self.raft.len());
+        let Core { host, states, .. } = self;
+        let slots = survey.next_slot..(survey.next_slot + SURVEY_SLICE).min(host.rafts.len());
         survey.next_slot = slots.end;
-        self.count_roles(slots.clone(), &mut survey.status);
-        self.count_groups_ahead(slots.clone(), &mut survey.health.clock);
-        let heard = self.heard_nodes();
-        for at in slots.filter(|&at| self.raft[at].is_member() && !self.is_system(at)) {
-            survey.groups.push(self.group_summary(at, &heard));
-            survey.state_bytes.push(self.machine.state_bytes(at as u32));
-            for (peer, lag) in self.raft[at].peer_lags() {
+        count_roles(&host.parts, &host.rafts, &host.dynamic, slots.clone(), &mut survey.status);
+        count_groups_ahead(
+            &host.parts,
+            &host.rafts,
+            &host.clocks,
+            &states.machine,
+            slots.clone(),
+            &mut survey.health.clock,
+        );
+        let heard = heard_nodes(&host.parts.peers, host.parts.me, host.parts.now);
+        for at in slots.filter(|&at| host.rafts[at].is_member() && !is_system(&host.parts.groups, at)) {
+            survey.groups.push(group_summary(&host.rafts, &host.parts.groups, at, &heard));
+            survey.state_bytes.push(states.machine.state_bytes(at as u32));
+            for (peer, lag) in host.rafts[at].peer_lags() {
                 *survey.peer_lags.entry(peer).or_default() += lag;
             }
-            let voters = self.raft[at].membership().voters();
+            let voters = host.rafts[at].membership().voters();
             match survey.voter_sets.get_mut(voters) {
                 Some(groups) => *groups += 1,
                 None => _ = survey.voter_sets.insert(voters.to_vec(), 1),
             }
         }
-        survey.next_slot < self.raft.len()
+        survey.next_slot < host.rafts.len()
     }
 }

@@ -6,6 +6,7 @@ mod admin;
 mod admission;
 mod lease_and_local_reads;
 mod ports;
+pub(super) mod procedures;
 pub(super) mod proposal_batch;
 mod proposal_queue;
 mod proposals;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use logdrive_shard::Moment;
 
-use super::GroupSnapshots;
+use super::group::GroupSnapshots;
 use crate::snapshot::HEADER_BYTES;
 
 /// What a file takes beyond its content: the header, and the padding of the last chunk.

@@ -11,7 +11,7 @@ use logdrive_wal::Disk;
 
 use super::Snapshots;
 use crate::api::{CoreSettings, StateMachine};
-use crate::core::groups::find_slot;
+use crate::core::groups::table::find_slot;
 use crate::core::machine::sessions::Sessions;
 use crate::snapshot::{BeginError, ReadId, ReadPart, SnapshotHeader, SnapshotStore, StoreEvent};
 

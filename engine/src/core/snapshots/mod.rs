@@ -1,12 +1,13 @@
 //! The snapshots of a core's groups.
 //!
-//! [`Snapshots`] owns the state: that of each group here, the files being written or installed in `jobs`, and the files being sent or received in
+//! [`Snapshots`] owns the state: that of each group in `group`, the files being written or installed in `jobs`, and the files being sent or received in
 //! `transfers`. The files themselves belong to the [`SnapshotStore`]. The configurations are noted as they are applied, so that each snapshot
 //! gets the one that belongs to its state.
 //!
 //! The code that drives this state is in `procedures`. It lives in this folder so that the rest of the core cannot reach the fields.
 
 mod disk_plan;
+mod group;
 mod jobs;
 pub(super) mod load;
 pub(super) mod procedures;
@@ -17,70 +18,19 @@ mod transfers;
 
 use std::collections::VecDeque;
 
-use logdrive_shard::{GroupId, LogIndex, Membership, Moment, NodeId};
+use logdrive_shard::{GroupId, Moment, NodeId};
 use logdrive_wal::{Disk, Ticket};
 
 use self::disk_plan::DiskPlan;
-use self::jobs::{Incoming, Install, InstallRefusal, Slices, Writing};
+use self::group::GroupSnapshots;
+use self::jobs::{Incoming, Install, Slices, Writing};
 use self::schedule::{FailureBackoff, OVERLAPPING_MAX, check_shift};
 use self::status::SnapshotCounters;
 use self::stored::StoreWork;
 use self::transfers::Transfers;
 use super::base::slot::put;
 use crate::api::{CoreSettings, StateMachine};
-use crate::ids::PortId;
 use crate::snapshot::{SnapshotFileSettings, SnapshotOpenError, SnapshotStore, StoreEvent};
-
-/// A request that waits for a snapshot.
-#[derive(Clone, Copy, Debug)]
-struct SnapshotWaiter {
-    port: PortId,
-    token: u64,
-    /// The applied index when it arrived.
-    index: LogIndex,
-}
-
-/// What is known of one group's snapshots.
-#[derive(Debug, Default)]
-struct GroupSnapshots {
-    /// The last index that the newest durable snapshot covers; 0 if there is none.
-    index: LogIndex,
-    /// Bytes of its file.
-    file_bytes: u64,
-    /// The index of a snapshot, and the size that the state machine reported for that state.
-    measured: Option<(LogIndex, u64)>,
-    /// The same size for the snapshot being written.
-    frozen_bytes: u64,
-    /// The largest size that was seen since the newest snapshot.
-    peak_bytes: u64,
-    /// When it became durable; `None` if that was before the core opened.
-    at: Option<Moment>,
-    /// Approximate bytes of the entries applied after it.
-    log_bytes: u64,
-    /// About how many bytes an entry took between the last two snapshots.
-    entry_bytes: u64,
-    /// The configuration that was applied last, and the index of its entry.
-    membership_index: LogIndex,
-    membership: Membership,
-    /// The founding configuration, once another has replaced it. A rebuilt state may start from it.
-    founding: Option<Box<Membership>>,
-    /// Waits for its turn.
-    is_due: bool,
-    /// Is being written, or installed.
-    is_busy: bool,
-    /// Is in [`Snapshots::uncompacted`].
-    is_uncompacted: bool,
-    /// A snapshot was due during a split.
-    awaits_split: bool,
-    /// The log has asked for old entries, so none are kept for slow followers.
-    under_pressure: bool,
-    /// The requests that wait for a snapshot.
-    waiters: Vec<SnapshotWaiter>,
-    /// Why the last snapshot failed, if it did.
-    failure: Option<Box<str>>,
-    /// Set if the state machine could not load a snapshot from another node.
-    refusal: Option<Box<InstallRefusal>>,
-}
 
 /// The snapshot state of a core.
 pub(super) struct Snapshots<D: Disk, M: StateMachine> {
@@ -206,11 +156,6 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
             || transfers.outgoing.iter().any(|outgoing| outgoing.slot == slot)
             || transfers.queue.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX))).next().is_some()
             || transfers.receiving.iter().any(|receiving| receiving.slot == slot)
-    }
-
-    /// Whether the group's last snapshot failed.
-    pub(super) fn has_failed(&self, slot: u32) -> bool {
-        self.groups[slot as usize].failure.is_some()
     }
 
     /// Whether there is nothing to do: the usual case, which costs a turn as little as possible.

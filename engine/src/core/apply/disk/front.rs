@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use logdrive_shard::GroupId;
 
-use super::worker::job::Summary;
+use super::worker::batch::Summary;
 use super::worker::store::DiskStore;
 use crate::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
 
@@ -15,6 +15,9 @@ const OFF_THE_CORE: &str = "the state of a machine on disk is reached only throu
 
 /// Stands in for the state machine of a core whose state is on disk. It knows the machine's format for time, and each group's size and
 /// next expiry. It holds no state, so loading a snapshot into it only verifies the file.
+///
+/// It is a [`StateMachine`] so that it can be the `M` of a core. That core never applies, queries or freezes through it, and those
+/// methods panic.
 #[derive(Clone, Debug)]
 pub struct DiskFront {
     store: DiskStore,

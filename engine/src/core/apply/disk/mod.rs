@@ -5,46 +5,32 @@
 //!
 //! | file | |
 //! |---|---|
-//! | `open` | matching the store's records with the log at a start |
-//! | `dispatch`, `complete` | choosing a group's next job, and taking its results |
-//! | `requests` | reads, digests and backpressure |
-//! | `faults` | resuming after a full disk, scrubbing, and refilling damaged groups |
-//! | `split` | forking a child before its parent applies the split |
+//! | `procedures` | making jobs, and taking their results |
 //! | `front` | what the core knows of the machine without a job |
 //! | `worker` | running the jobs |
 //!
 //! Syncs and snapshots are in `snapshots::procedures`: `store_sync`, `export` and `restore`.
 
-#[path = "procedures/complete.rs"]
-mod complete;
-#[path = "procedures/dispatch.rs"]
-mod dispatch;
-#[path = "procedures/faults.rs"]
-mod faults;
-pub(super) mod front;
-#[path = "procedures/open.rs"]
-mod open;
-#[path = "procedures/requests.rs"]
-mod requests;
-#[path = "procedures/split.rs"]
-mod split;
-pub(super) mod worker;
+pub(in crate::core) mod front;
+pub(in crate::core) mod procedures;
+pub(in crate::core) mod worker;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use logdrive_shard::{LogIndex, Moment, SnapshotMeta};
-use logdrive_wal::{Disk, Ticket};
+use logdrive_wal::Ticket;
 
-use self::faults::Faults;
 use self::front::DiskFront;
-use self::worker::job::{Batch, DigestReply, DiskJob, Read, Summary, Work};
+use self::worker::batch::{Batch, Summary};
+use self::worker::job::{DigestReply, DiskJob, Read, Work};
 use self::worker::record::Owner;
 use self::worker::replica::Replica;
 use self::worker::store::DiskStore;
-use super::base::slot::{SlotFlags, put};
-use super::state::Core;
-use crate::api::{Error, StateMachine};
+use crate::api::DiskSettings;
+use crate::core::base::slot::put;
+use crate::core::leadership::hindrances::Hindrances;
+use crate::snapshot::SnapshotHeader;
 
 /// How soon a postponed group is looked at again.
 const RETRY: Duration = Duration::from_millis(5);
@@ -55,7 +41,7 @@ const SPARE_BATCHES_MAX: usize = 1024;
 const SPARE_BATCH_BYTES_MAX: usize = 4 << 10;
 
 /// A core's side of a machine on disk.
-pub(super) struct OnDisk {
+pub(in crate::core) struct OnDisk {
     store: DiskStore,
     owner: Owner,
     front: DiskFront,
@@ -75,7 +61,7 @@ pub(super) struct OnDisk {
 }
 
 #[derive(Default)]
-struct DiskGroup {
+pub(super) struct DiskGroup {
     /// Counts the times that the state was discarded or replaced. A job from an earlier epoch changes nothing in the core.
     epoch: u64,
     replica: Option<Box<Replica>>,
@@ -100,20 +86,25 @@ struct DiskGroup {
 }
 
 impl OnDisk {
+    #[inline]
+    pub(super) fn group(&mut self, slot: u32) -> &mut DiskGroup {
+        &mut self.groups[slot as usize]
+    }
+
     /// Has the next turn look for work in a group.
-    pub(super) fn wake(&mut self, slot: u32) {
+    pub(in crate::core) fn wake(&mut self, slot: u32) {
         let group = &mut self.groups[slot as usize];
         if !group.is_lent && !std::mem::replace(&mut group.is_ready, true) {
             self.ready.push_back(slot);
         }
     }
 
-    pub(super) fn postpone(&mut self, now: Moment, slot: u32) {
+    pub(in crate::core) fn postpone(&mut self, now: Moment, slot: u32) {
         self.postponed.insert(slot);
         self.retry_at = self.retry_at.min(now.after(RETRY));
     }
 
-    pub(super) fn submit(&mut self, work: Work) {
+    pub(in crate::core) fn submit(&mut self, work: Work) {
         self.jobs.push(DiskJob(work));
     }
 
@@ -123,7 +114,7 @@ impl OnDisk {
         }
     }
 
-    pub(super) fn trailing_log_bytes(&self) -> u64 {
+    pub(in crate::core) fn trailing_log_bytes(&self) -> u64 {
         self.store.settings().trailing_log_bytes
     }
 
@@ -131,7 +122,7 @@ impl OnDisk {
         self.store.machine().set_level(level);
     }
 
-    pub(super) fn sync_interval(&self) -> Duration {
+    pub(in crate::core) fn sync_interval(&self) -> Duration {
         self.store.settings().sync_interval
     }
 
@@ -147,57 +138,80 @@ impl OnDisk {
     }
 
     /// Deletes a group's data once `ticket` is durable. The group has no other job before that.
-    pub(super) fn discard_after(&mut self, slot: u32, ticket: Ticket) {
-        self.begin_epoch(slot);
+    pub(in crate::core) fn discard_after(&mut self, hindrances: &mut Hindrances, slot: u32, ticket: Ticket) {
+        self.begin_epoch(hindrances, slot);
         self.groups[slot as usize].wipe_after = Some(ticket);
     }
 
     /// Disowns a group's state, and the job that may be changing it. A wipe or a load must follow.
-    pub(super) fn begin_epoch(&mut self, slot: u32) {
+    pub(in crate::core) fn begin_epoch(&mut self, hindrances: &mut Hindrances, slot: u32) {
         let group = &mut self.groups[slot as usize];
         group.epoch += 1;
         (group.needs_summary, group.needs_tidying, group.forked) = (false, false, None);
         group.isolated_until = LogIndex(0);
         group.verdicts.clear();
         self.faults.forget(slot);
+        hindrances.clear_damage(slot);
         self.front.update(slot, Summary::default());
         self.wake(slot);
     }
 }
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Appends the jobs for a machine on disk to `jobs`. Call it after every turn.
-    pub fn take_disk_jobs(&mut self, jobs: &mut Vec<DiskJob>) {
-        if let Some(disk) = &mut self.disk {
-            jobs.append(&mut disk.jobs);
+/// The groups of a core that a fault of the store has hit.
+struct Faults {
+    /// Those that wait for a recovery, each with the snapshot that it was loading.
+    waiting: BTreeMap<u32, Option<SnapshotHeader>>,
+    /// Those that go on, although a call has failed.
+    hindered: BTreeSet<u32>,
+    /// The latest run of the store that a job has reported, and the one that groups last began to wait in.
+    run: u64,
+    failed_in: u64,
+    /// These two are `NEVER` while their job is in flight.
+    next_recovery: Moment,
+    next_scrub: Moment,
+    next_ask: Moment,
+    /// The slot that asks next.
+    ask_cursor: u32,
+    pending_bytes_max: u64,
+}
+
+impl Faults {
+    fn new(now: Moment, settings: &DiskSettings) -> Faults {
+        let interval = settings.scrub_interval;
+        Faults {
+            waiting: BTreeMap::new(),
+            hindered: BTreeSet::new(),
+            run: 0,
+            failed_in: 0,
+            next_recovery: now,
+            next_scrub: if interval.is_zero() { Moment::NEVER } else { now.after(interval) },
+            next_ask: now,
+            ask_cursor: 0,
+            pending_bytes_max: u64::MAX,
         }
     }
 
-    pub(super) fn on_disk(&mut self) -> &mut OnDisk {
-        self.disk.as_mut().expect("only a core with a machine on disk gets here")
+    /// The group's state is discarded or replaced.
+    fn forget(&mut self, slot: u32) {
+        self.waiting.remove(&slot);
+        self.hindered.remove(&slot);
     }
 
-    fn disk_group(&mut self, slot: u32) -> &mut DiskGroup {
-        &mut self.on_disk().groups[slot as usize]
+    fn note_run(&mut self, run: u64) {
+        self.run = self.run.max(run);
     }
 
     #[inline]
-    pub(super) fn next_disk_work(&self) -> Moment {
-        match &self.disk {
-            None => Moment::NEVER,
-            Some(disk) if !disk.ready.is_empty() && disk.lent_bytes < LENT_BYTES_MAX => self.parts.now,
-            Some(disk) => disk.retry_at.min(self.next_store_work()).min(disk.faults.next_work()),
-        }
+    fn wants_recovery(&self) -> bool {
+        !self.waiting.is_empty() || !self.hindered.is_empty()
     }
 
-    /// Discards the state of a group whose life on this node has just ended.
-    pub(super) fn forget_on_disk(&mut self, slot: u32) {
-        let Some(disk) = &mut self.disk else { return };
-        disk.discard_after(slot, self.parts.log.wal().last_ticket());
-        let group = &mut disk.groups[slot as usize];
-        group.digests.drain(..).for_each(|reply| reply(Err(Error::NoSuchGroup)));
-        self.fail_disk_reads(slot, self.not_leader(slot));
-        self.cancel_store_work(slot);
-        self.parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
+    #[inline]
+    fn next_work(&self, hindrances: &Hindrances) -> Moment {
+        match (self.wants_recovery(), hindrances.has_damage()) {
+            (false, false) => self.next_scrub,
+            (false, true) => self.next_scrub.min(self.next_ask),
+            (true, _) => self.next_scrub.min(self.next_ask).min(self.next_recovery),
+        }
     }
 }

@@ -17,66 +17,75 @@
 
 use std::time::Duration;
 
-use logdrive_shard::LogIndex;
+use logdrive_shard::{Group, LogIndex, NodeId};
 use logdrive_wal::Disk;
 
+use super::stops::{lift_stop, stop_group};
 use crate::api::{FROM_CRASHES, StateMachine};
+use crate::core::leadership::procedures::fitness::maybe_misplaced;
 use crate::core::machine::crash_marker::{Entries, Suspect};
-use crate::core::state::Core;
+use crate::core::machine::panic_guard::PanicGuard;
+use crate::core::parts::Parts;
 
 /// The pause before the first retry. Each retry that fails makes it four times as long.
 const PAUSE_MIN: Duration = Duration::from_secs(60);
 const PAUSE_MAX: Duration = Duration::from_secs(6 * 3600);
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Stops the groups whose entries have killed the process too often. Call it once the groups have started.
-    pub(in crate::core) fn stop_after_crashes(&mut self) {
-        self.guard.suspects.retain(|group| self.parts.groups.slot_of(group).is_some());
-        for slot in 0..self.raft.len() as u32 {
-            if self.parts.groups.table().is_free(slot) {
-                continue;
-            }
-            let (group, applied) = (self.parts.groups.id(slot), self.parts.groups[slot].applied.0);
-            let last = self.raft[slot as usize].last_index().0;
-            self.guard.suspects.on_opened(Entries { group, first: applied + 1, last });
-            if let Some(suspect) = self.guard.suspects.stopping(group, applied)
-                && self.guard.failure(slot).is_none()
-            {
-                let pause = self.pause_before_retry(slot, &suspect);
-                let message = format!(
-                    "{FROM_CRASHES}{} times while applying it (out of memory, an abort, a stack overflow or a kill). It is tried again \
-                     {} s after this start, or when you restart the node",
-                    suspect.deaths(),
-                    pause.as_secs()
-                );
-                self.stop(slot, LogIndex(suspect.index), message);
-                self.guard.suspects.retry_at(self.parts.now.after(pause), slot);
-            }
+/// Stops the groups whose entries have killed the process too often. Call it once the groups have started.
+pub(in crate::core) fn stop_after_crashes<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    guard: &mut PanicGuard<M>,
+) {
+    guard.suspects.retain(|group| parts.groups.slot_of(group).is_some());
+    for slot in 0..rafts.len() as u32 {
+        if parts.groups.table().is_free(slot) {
+            continue;
+        }
+        let (group, applied) = (parts.groups.id(slot), parts.groups[slot].applied.0);
+        let last = rafts[slot as usize].last_index().0;
+        guard.suspects.on_opened(Entries { group, first: applied + 1, last });
+        if let Some(suspect) = guard.suspects.stopping(group, applied)
+            && parts.stops.failure(slot).is_none()
+        {
+            let pause = pause_before_retry(rafts, parts.me, slot, &suspect);
+            let message = format!(
+                "{FROM_CRASHES}{} times while applying it (out of memory, an abort, a stack overflow or a kill). It is tried again \
+                 {} s after this start, or when you restart the node",
+                suspect.deaths(),
+                pause.as_secs()
+            );
+            stop_group(parts, rafts, slot, LogIndex(suspect.index), message);
+            guard.suspects.retry_at(parts.now.after(pause), slot);
         }
     }
+}
 
-    /// Members wait for different times, so that they do not all die at once and take the other groups with them.
-    fn pause_before_retry(&self, slot: u32, suspect: &Suspect) -> Duration {
-        let members = self.raft[slot as usize].membership().members();
-        let rank = 1 + members.filter(|node| *node < self.parts.me).count() as u32;
-        PAUSE_MAX.min(PAUSE_MIN * (1 << (2 * suspect.failed_retries().min(8)))) * rank
-    }
+/// Members wait for different times, so that they do not all die at once and take the other groups with them.
+fn pause_before_retry(rafts: &[Group], me: NodeId, slot: u32, suspect: &Suspect) -> Duration {
+    let members = rafts[slot as usize].membership().members();
+    let rank = 1 + members.filter(|node| *node < me).count() as u32;
+    PAUSE_MAX.min(PAUSE_MIN * (1 << (2 * suspect.failed_retries().min(8)))) * rank
+}
 
-    #[inline]
-    pub(in crate::core) fn retry_crashed_when_due(&mut self) {
-        while let Some(slot) = self.guard.suspects.take_retry(self.parts.now) {
-            self.retry_crashed(slot);
-        }
+#[inline]
+pub(in crate::core) fn retry_crashed_when_due<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    guard: &mut PanicGuard<M>,
+) {
+    while let Some(slot) = guard.suspects.take_retry(parts.now) {
+        retry_crashed(parts, rafts, slot);
     }
+}
 
-    #[cold]
-    fn retry_crashed(&mut self, slot: u32) {
-        let Some(failure) = self.guard.failure(slot).filter(|it| it.message.starts_with(FROM_CRASHES)) else {
-            return;
-        };
-        tracing::warn!(group = %failure.group, index = %failure.index, "trying again the entry at which the process died");
-        self.lift_stop(slot);
-        self.parts.groups.queue_apply(slot);
-        self.maybe_misplaced(slot);
-    }
+#[cold]
+fn retry_crashed<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], slot: u32) {
+    let Some(failure) = parts.stops.failure(slot).filter(|it| it.message.starts_with(FROM_CRASHES)) else {
+        return;
+    };
+    tracing::warn!(group = %failure.group, index = %failure.index, "trying again the entry at which the process died");
+    lift_stop(parts, slot);
+    parts.groups.queue_apply(slot);
+    maybe_misplaced(parts, rafts, slot);
 }

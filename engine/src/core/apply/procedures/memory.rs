@@ -3,245 +3,263 @@
 use logdrive_shard::{Group, LogIndex, Membership, SessionEntry, SessionOp};
 use logdrive_wal::Disk;
 
+use super::changes::wake_feeds;
+use super::panics::{finish_rebuilds, on_panic};
+use super::progress::{ENTRY_COST_BYTES, end_range};
 use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, Error, StateMachine};
 use crate::core::base::buggify::APPLY_ONE;
 use crate::core::base::slot::SlotFlags;
+use crate::core::dynamic::Dynamic;
+use crate::core::dynamic::procedures::seeds::maybe_split;
 use crate::core::groups::Groups;
+use crate::core::host::Host;
+use crate::core::lifecycle::procedures::announce::invite_learners;
 use crate::core::log::cold_reads::ReadPurpose;
 use crate::core::machine::crash_marker::{Care, Entries};
-use crate::core::machine::panic_guard::Panicked;
+use crate::core::machine::panic_guard::{PanicGuard, Panicked};
 use crate::core::machine::sessions::{SessionAnswer, Sessions};
 use crate::core::machine::split::moved_to;
 use crate::core::parts::Parts;
 use crate::core::requests::Requests;
-use crate::core::state::{ApplyRange, Core};
+use crate::core::scratch::{ApplyRange, Scratch};
+use crate::core::snapshots::procedures::disk_space::count_growth;
+use crate::core::snapshots::procedures::lifecycle::note_membership;
+use crate::core::states::States;
 use crate::mutant;
 use crate::prefetch::{AHEAD, prefetch};
 use crate::wire::EntryKind;
 
-/// An entry's cost against the turn's budget, in addition to its payload.
-pub(in crate::core) const ENTRY_COST_BYTES: u64 = 64;
-
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Applies entries up to the turn's budget. The rest waits for the next turn.
-    pub(in crate::core) fn apply_committed(&mut self) {
-        if self.parts.groups.apply_queue_len() == 0 {
-            return;
-        }
-        let mut budget = self.parts.settings.apply_bytes_per_turn.max(1);
-        if self.parts.log.strikes(APPLY_ONE) {
-            budget = 1;
-        }
-        while budget > 0 && self.apply_some(&mut budget) {}
+/// Applies entries up to the turn's budget. The rest waits for the next turn.
+pub(super) fn apply_committed<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+) {
+    if host.parts.groups.apply_queue_len() == 0 {
+        return;
     }
-
-    /// Applies entries in one call of the state machine. True if there may be more for this turn: the call was ended early.
-    fn apply_some(&mut self, budget: &mut u64) -> bool {
-        let mut ranges = std::mem::take(&mut self.scratch.ranges);
-        let (is_cut, care) = self.choose_ranges(&mut ranges, budget);
-        let entries = match ranges[..] {
-            [ApplyRange { slot, first, last, .. }] => {
-                Some(Entries { group: self.parts.groups.id(slot), first, last })
-            }
-            _ => None,
-        };
-        let call = (!ranges.is_empty()).then(|| self.guard.suspects.marker.begin(entries, care));
-        let is_applied = self.apply_ranges(ranges, budget);
-        call.into_iter().for_each(|call| self.guard.suspects.marker.end(call));
-        if let Some(Entries { group, last, .. }) = entries.filter(|_| is_applied) {
-            self.guard.suspects.on_passed(group, last);
-        }
-        is_applied && is_cut
+    let mut budget = host.parts.settings.apply_bytes_per_turn.max(1);
+    if host.parts.log.strikes(APPLY_ONE) {
+        budget = 1;
     }
+    while budget > 0 && apply_some(host, states, scratch, &mut budget) {}
+}
 
-    /// Returns false if the state machine failed.
-    fn apply_ranges(&mut self, mut ranges: Vec<ApplyRange>, budget: &mut u64) -> bool {
-        let mut entries = recycle(std::mem::take(&mut self.scratch.entries));
-        // Almost always empty.
-        let mut configs = Vec::new();
-        let (parts, may_have_split) = (&mut self.parts, self.machine.has_split());
-        let mut failure = None;
-        'batch: for &ApplyRange { slot, first, last, .. } in &ranges {
-            let (hot, group) = (&parts.groups[slot], parts.groups.id(slot));
-            for index in first..=last {
-                let entry = parts.log.entry(hot, slot, ReadPurpose::Apply, index);
-                let (kind, payload) = entry.expect("the chosen entries are in memory");
-                if may_have_split
-                    && let Some(moved) = moved_to(&self.machine, slot, kind, payload).transpose()
-                {
-                    match moved {
-                        Ok(group) => self.sessions.skip(slot, index, entries.len(), Error::Moved { group }),
-                        Err(message) => {
-                            failure = Some(Panicked { at: Some((slot, LogIndex(index))), message });
-                            break 'batch;
-                        }
+/// Applies entries in one call of the state machine. True if there may be more for this turn: the call was ended early.
+fn apply_some<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+    budget: &mut u64,
+) -> bool {
+    let mut ranges = std::mem::take(&mut scratch.ranges);
+    let (is_cut, care) = choose_ranges(
+        &mut host.parts,
+        &host.rafts,
+        &host.dynamic,
+        &states.machine,
+        &states.guard,
+        &mut ranges,
+        budget,
+    );
+    let entries = match ranges[..] {
+        [ApplyRange { slot, first, last, .. }] => {
+            Some(Entries { group: host.parts.groups.id(slot), first, last })
+        }
+        _ => None,
+    };
+    let call = (!ranges.is_empty()).then(|| states.guard.suspects.marker.begin(entries, care));
+    let is_applied = apply_ranges(host, states, scratch, ranges, budget);
+    call.into_iter().for_each(|call| states.guard.suspects.marker.end(call));
+    if let Some(Entries { group, last, .. }) = entries.filter(|_| is_applied) {
+        states.guard.suspects.on_passed(group, last);
+    }
+    is_applied && is_cut
+}
+
+/// Returns false if the state machine failed.
+fn apply_ranges<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+    mut ranges: Vec<ApplyRange>,
+    budget: &mut u64,
+) -> bool {
+    let mut entries = recycle(std::mem::take(&mut scratch.entries));
+    // Almost always empty.
+    let mut configs = Vec::new();
+    let parts = &mut host.parts;
+    let may_have_split = states.machine.has_split();
+    let mut failure = None;
+    'batch: for &ApplyRange { slot, first, last, .. } in &ranges {
+        let (hot, group) = (&parts.groups[slot], parts.groups.id(slot));
+        for index in first..=last {
+            let entry = parts.log.entry(hot, slot, ReadPurpose::Apply, index);
+            let (kind, payload) = entry.expect("the chosen entries are in memory");
+            if may_have_split && let Some(moved) = moved_to(&states.machine, slot, kind, payload).transpose()
+            {
+                match moved {
+                    Ok(group) => states.sessions.skip(slot, index, entries.len(), Error::Moved { group }),
+                    Err(message) => {
+                        failure = Some(Panicked { at: Some((slot, LogIndex(index))), message });
+                        break 'batch;
                     }
-                    self.sessions.skipped.insert(slot, index);
+                }
+                states.sessions.skipped.insert(slot, index);
+                continue;
+            }
+            let payload = match kind {
+                EntryKind::Payload => payload,
+                EntryKind::Session => {
+                    let command = states.sessions.admit(slot, index, payload, entries.len(), parts.now);
+                    let Some(command) = command else {
+                        states.sessions.skipped.insert(slot, index);
+                        continue;
+                    };
+                    command
+                }
+                EntryKind::Config => {
+                    configs.push((slot, LogIndex(index), payload.to_vec()));
                     continue;
                 }
-                let payload = match kind {
-                    EntryKind::Payload => payload,
-                    EntryKind::Session => {
-                        let command = self.sessions.admit(slot, index, payload, entries.len(), parts.now);
-                        let Some(command) = command else {
-                            self.sessions.skipped.insert(slot, index);
-                            continue;
-                        };
-                        command
-                    }
-                    EntryKind::Config => {
-                        configs.push((slot, LogIndex(index), payload.to_vec()));
-                        continue;
-                    }
-                    EntryKind::Empty => continue,
-                };
-                entries.push(ApplyEntry { slot, group, index: LogIndex(index), payload });
-            }
+                EntryKind::Empty => continue,
+            };
+            entries.push(ApplyEntry { slot, group, index: LogIndex(index), payload });
         }
-        let replies = &mut self.scratch.replies;
-        if failure.is_none() && !entries.is_empty() {
-            failure = self.guard.apply(&mut self.machine, &entries, replies).err();
-        }
-        if let Some(panicked) = failure {
-            replies.clear();
-            self.scratch.entries = recycle(entries);
-            self.on_panic(panicked, ranges.drain(..).map(|range| (range.slot, range.last)));
-            self.scratch.ranges = ranges;
-            return false;
-        }
-        let cost = replies.cost();
-        *budget = budget.saturating_sub(cost);
-        parts.counters.applied += entries.len() as u64;
-        let has_sessions = self.sessions.has_unsettled();
-        let (requests, groups, raft) = (&mut parts.requests, &mut parts.groups, &self.raft[..]);
-        for (n, entry) in entries.iter().enumerate() {
-            if has_sessions {
-                answer_sessions(requests, groups, raft, &mut self.sessions, n);
-                self.sessions.executed(n, replies.get(n));
-            }
-            let at = (entry.slot, entry.index.0);
-            requests.answer_proposal(groups, raft, at, Ok(entry.index), replies.get(n));
-        }
-        if has_sessions {
-            answer_sessions(requests, groups, raft, &mut self.sessions, entries.len());
-            self.sessions.end_batch();
-        }
-        self.scratch.entries = recycle(entries);
+    }
+    let replies = &mut scratch.replies;
+    if failure.is_none() && !entries.is_empty() {
+        failure = states.guard.apply(&mut states.machine, &entries, replies).err();
+    }
+    if let Some(panicked) = failure {
         replies.clear();
-        self.count_growth(cost);
-        self.end_batch(ranges, &configs)
+        scratch.entries = recycle(entries);
+        on_panic(host, states, panicked, ranges.drain(..).map(|range| (range.slot, range.last)));
+        scratch.ranges = ranges;
+        return false;
     }
-
-    /// Updates the groups of a batch that was applied. Returns false if the state machine failed at a split.
-    fn end_batch(&mut self, mut ranges: Vec<ApplyRange>, configs: &[(u32, LogIndex, Vec<u8>)]) -> bool {
-        for (slot, index, bytes) in configs {
-            self.note_membership(*slot, *index, bytes);
-            self.invite_learners(*slot);
+    let cost = replies.cost();
+    *budget = budget.saturating_sub(cost);
+    parts.counters.applied += entries.len() as u64;
+    let has_sessions = states.sessions.has_unsettled();
+    let (requests, groups, raft) = (&mut parts.requests, &mut parts.groups, &host.rafts[..]);
+    for (n, entry) in entries.iter().enumerate() {
+        if has_sessions {
+            answer_sessions(requests, groups, raft, &mut states.sessions, n);
+            states.sessions.executed(n, replies.get(n));
         }
-        if self.feeds.has_parked() {
-            ranges.iter().for_each(|range| self.wake_feeds(range.slot, LogIndex(range.last)));
-        }
-        for range in ranges.drain(..) {
-            self.end_range(range);
-        }
-        self.scratch.ranges = ranges;
-        self.finish_rebuilds();
-        configs.iter().all(|(slot, index, bytes)| self.maybe_split(*slot, *index, bytes))
+        let at = (entry.slot, entry.index.0);
+        requests.answer_proposal(groups, raft, at, Ok(entry.index), replies.get(n));
     }
+    if has_sessions {
+        answer_sessions(requests, groups, raft, &mut states.sessions, entries.len());
+        states.sessions.end_batch();
+    }
+    scratch.entries = recycle(entries);
+    replies.clear();
+    count_growth(&mut states.snapshots, cost);
+    end_batch(host, states, scratch, ranges, &configs)
+}
 
-    /// Dequeues groups and chooses the entries to apply now. Returns true if it stopped because of costly entries or suspects, and the
-    /// care that the call needs.
-    fn choose_ranges(&mut self, ranges: &mut Vec<ApplyRange>, budget: &mut u64) -> (bool, Care) {
-        let may_split = || self.machine.supports_splits() || self.dynamic.has_intents();
-        let never: fn(&[u8]) -> bool = |_| false;
-        let tells_costly = self.machine.costly().or_else(|| may_split().then_some(never));
-        let parts = &mut self.parts;
-        let mut costly = 0;
-        // A group that is queued again is not visited twice.
-        for n in 0..parts.groups.apply_queue_len() {
-            if *budget == 0 || costly >= COSTLY_PER_CALL_MAX {
+/// Updates the groups of a batch that was applied. Returns false if the state machine failed at a split.
+fn end_batch<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+    mut ranges: Vec<ApplyRange>,
+    configs: &[(u32, LogIndex, Vec<u8>)],
+) -> bool {
+    for (slot, index, bytes) in configs {
+        note_membership(host, &mut states.snapshots, *slot, *index, bytes);
+        invite_learners(&mut host.parts, &host.rafts, *slot);
+    }
+    if states.feeds.has_parked() {
+        ranges.iter().for_each(|range| {
+            wake_feeds(&mut host.parts, &host.rafts, states, range.slot, LogIndex(range.last))
+        });
+    }
+    for range in ranges.drain(..) {
+        end_range(&mut host.parts, &mut host.rafts, &mut host.dynamic, &mut states.snapshots, range);
+    }
+    scratch.ranges = ranges;
+    finish_rebuilds(
+        &host.rafts,
+        &host.parts.groups,
+        &host.parts.stops,
+        &mut states.guard,
+        &mut states.snapshots,
+    );
+    configs.iter().all(|(slot, index, bytes)| maybe_split(host, states, *slot, *index, bytes))
+}
+
+/// Dequeues groups and chooses the entries to apply now. Returns true if it stopped because of costly entries or suspects, and the
+/// care that the call needs.
+fn choose_ranges<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    dynamic: &Dynamic,
+    machine: &M,
+    guard: &PanicGuard<M>,
+    ranges: &mut Vec<ApplyRange>,
+    budget: &mut u64,
+) -> (bool, Care) {
+    let may_split = || machine.supports_splits() || dynamic.has_intents();
+    let never: fn(&[u8]) -> bool = |_| false;
+    let tells_costly = machine.costly().or_else(|| may_split().then_some(never));
+    let mut costly = 0;
+    // A group that is queued again is not visited twice.
+    for n in 0..parts.groups.apply_queue_len() {
+        if *budget == 0 || costly >= COSTLY_PER_CALL_MAX {
+            break;
+        }
+        prefetch_apply_queue(parts, rafts, n == 0);
+        let Some(slot) = parts.groups.peek_apply(0) else { break };
+        let first = parts.groups[slot].applied.0 + 1;
+        let (care, last) = guard.suspects.care(parts.groups.id(slot), first);
+        if care != Care::Shared && !ranges.is_empty() {
+            return (true, Care::Shared);
+        }
+        parts.groups.begin_apply();
+        let hot = &mut parts.groups[slot];
+        let group = &rafts[slot as usize];
+        let mut limit = if mutant::APPLIES_UNDURABLE.on() { group.commit() } else { group.applicable() }.0;
+        if hot.flags.has(SlotFlags::STOPPED) {
+            limit = parts.stops.limit(slot, limit);
+        }
+        let (mut next, mut bytes) = (first, 0);
+        let mut is_cold = false;
+        while next <= limit.min(last) && *budget > 0 && costly < COSTLY_PER_CALL_MAX {
+            let len = match tells_costly {
+                None => parts.log.entry_len(hot, slot, next),
+                Some(is_costly) => {
+                    parts.log.entry(hot, slot, ReadPurpose::Apply, next).map(|(kind, payload)| {
+                        costly += weight(is_costly, kind, payload);
+                        payload.len() as u64
+                    })
+                }
+            };
+            let Some(len) = len else {
+                is_cold = true;
                 break;
-            }
-            prefetch_apply_queue(parts, &self.raft, n == 0);
-            let Some(slot) = parts.groups.peek_apply(0) else { break };
-            let first = parts.groups[slot].applied.0 + 1;
-            let (care, last) = self.guard.suspects.care(parts.groups.id(slot), first);
-            if care != Care::Shared && !ranges.is_empty() {
-                return (true, Care::Shared);
-            }
-            parts.groups.begin_apply();
-            let hot = &mut parts.groups[slot];
-            let group = &self.raft[slot as usize];
-            let mut limit =
-                if mutant::APPLIES_UNDURABLE.on() { group.commit() } else { group.applicable() }.0;
-            if hot.flags.has(SlotFlags::STOPPED) {
-                limit = self.guard.limit(slot, limit);
-            }
-            let (mut next, mut bytes) = (first, 0);
-            let mut is_cold = false;
-            while next <= limit.min(last) && *budget > 0 && costly < COSTLY_PER_CALL_MAX {
-                let len = match tells_costly {
-                    None => parts.log.entry_len(hot, slot, next),
-                    Some(is_costly) => {
-                        parts.log.entry(hot, slot, ReadPurpose::Apply, next).map(|(kind, payload)| {
-                            costly += weight(is_costly, kind, payload);
-                            payload.len() as u64
-                        })
-                    }
-                };
-                let Some(len) = len else {
-                    is_cold = true;
-                    break;
-                };
-                let cost = len + ENTRY_COST_BYTES;
-                bytes += cost;
-                *budget = budget.saturating_sub(cost);
-                next += 1;
-            }
-            if next > first {
-                ranges.push(ApplyRange { slot, first, last: next - 1, bytes });
-            }
-            if is_cold && next == first {
-                // These entries are applied after they are read back. Other groups do not wait.
-                parts.log.read_for_apply(hot, slot, next, limit);
-            }
-            parts.groups.end_apply(slot, next <= limit && (next > first || !is_cold));
-            if care != Care::Shared && next > first {
-                return (true, care);
-            }
+            };
+            let cost = len + ENTRY_COST_BYTES;
+            bytes += cost;
+            *budget = budget.saturating_sub(cost);
+            next += 1;
         }
-        (costly >= COSTLY_PER_CALL_MAX, Care::Shared)
-    }
-
-    /// Updates a group after a range of its entries was applied.
-    #[inline(always)]
-    pub(in crate::core) fn end_range(&mut self, range: ApplyRange) {
-        let ApplyRange { slot, first, last, bytes } = range;
-        self.raft[slot as usize].on_applied(LogIndex(last));
-        self.parts.groups[slot].applied = LogIndex(last);
-        self.count_applied(slot, first, last, bytes);
-        if let Some(counters) = self.dynamic.counters(slot) {
-            let entries = last - first + 1;
-            counters.writes += entries;
-            counters.write_bytes += bytes - entries * ENTRY_COST_BYTES;
+        if next > first {
+            ranges.push(ApplyRange { slot, first, last: next - 1, bytes });
         }
-        self.parts.requests.on_applied(&mut self.parts.groups, &self.raft, slot, LogIndex(last));
-        self.parts.log.on_applied(slot, last);
-        self.release_cache(slot);
-        if self.parts.groups[slot].flags.has(SlotFlags::HAS_READS) {
-            self.parts.groups.queue_reads(slot);
+        if is_cold && next == first {
+            // These entries are applied after they are read back. Other groups do not wait.
+            parts.log.read_for_apply(hot, slot, next, limit);
+        }
+        parts.groups.end_apply(slot, next <= limit && (next > first || !is_cold));
+        if care != Care::Shared && next > first {
+            return (true, care);
         }
     }
-
-    /// Releases cached entries that are applied here and known to every voter.
-    #[inline(always)]
-    pub(super) fn release_cache(&mut self, slot: u32) {
-        let hot = &mut self.parts.groups[slot];
-        if hot.window.first().is_some_and(|first| first <= hot.applied.0) {
-            let done = hot.applied.next().min(self.raft[slot as usize].needed_from());
-            self.parts.log.release_cached(hot, done);
-        }
-    }
+    (costly >= COSTLY_PER_CALL_MAX, Care::Shared)
 }
 
 /// Prefetches what the next groups in the apply queue need, in two stages: their states, and then what those point to.

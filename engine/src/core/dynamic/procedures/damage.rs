@@ -1,88 +1,94 @@
 //! Groups whose log does not match their snapshot. Any group may have grown from one node, or shrunk to one. So the configuration
 //! that survives the damage does not tell whether there are other copies.
 
-use logdrive_shard::LogIndex;
+use logdrive_shard::{Group, HardState};
 use logdrive_wal::Disk;
 
-use crate::api::StateMachine;
-use crate::core::state::Core;
+use super::schedule::poll_dynamic_soon;
+use crate::core::dynamic::Dynamic;
+use crate::core::groups::Groups;
+use crate::core::lifecycle::procedures::hosting::note_numbers;
+use crate::core::log::Log;
+use crate::core::parts::Parts;
+use crate::core::peers::procedures::addressing::addressed_slot;
 use crate::wire::FrameView;
 
-/// A log that does not match its snapshot. It may be the only copy, which restoring the snapshot would bring back.
-pub(super) struct UntouchedLog {
-    pub(super) last: LogIndex,
-    /// A leader has appeared, but there was no room to restart the log.
-    is_given_up: bool,
+/// Whether the log has lost records that it cannot identify.
+pub(in crate::core) fn has_unknown_losses(dynamic: &Dynamic) -> bool {
+    dynamic.has_unknown_losses
 }
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Whether the log has lost records that it cannot identify. The core then starts each dynamic group as a member in doubt.
-    pub fn has_unknown_losses(&self) -> bool {
-        self.dynamic.has_unknown_losses
-    }
-
-    /// Gives up the untouched logs that a frame would write to. Learners and stale replicas send no such messages.
-    #[cold]
-    pub(in crate::core) fn give_up_logs_for(&mut self, at: usize, frame: &FrameView<'_>) {
-        let appends = frame.appends().map(|(to, message, _)| (to, message.term));
-        let heartbeats = frame.heartbeats().map(|(to, message)| (to, message.term));
-        let offers = frame.snapshot_offers().map(|(to, offer, _)| (to, offer.term));
-        let votes = frame
-            .vote_requests()
-            .filter(|(_, request)| !request.pre_vote)
-            .map(|(to, request)| (to, request.term));
-        for (to, term) in appends.chain(heartbeats).chain(offers).chain(votes) {
-            if self.dynamic.untouched.contains_key(&to.slot)
-                && let Some(slot) = self.addressed_slot(at, to)
-                && term >= self.raft[slot as usize].term()
-            {
-                self.give_up_untouched_log(slot);
-            }
+/// Gives up the untouched logs that a frame would write to. Learners and stale replicas send no such messages.
+#[cold]
+pub(in crate::core) fn give_up_logs_for<D: Disk>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    dynamic: &mut Dynamic,
+    at: usize,
+    frame: &FrameView<'_>,
+) {
+    let appends = frame.appends().map(|(to, message, _)| (to, message.term));
+    let heartbeats = frame.heartbeats().map(|(to, message)| (to, message.term));
+    let offers = frame.snapshot_offers().map(|(to, offer, _)| (to, offer.term));
+    let votes = frame
+        .vote_requests()
+        .filter(|(_, request)| !request.pre_vote)
+        .map(|(to, request)| (to, request.term));
+    for (to, term) in appends.chain(heartbeats).chain(offers).chain(votes) {
+        if dynamic.untouched.contains_key(&to.slot)
+            && let Some(slot) = addressed_slot(parts, rafts, dynamic, at, to)
+            && term >= rafts[slot as usize].term()
+        {
+            give_up_untouched_log(parts, rafts, dynamic, slot);
         }
     }
+}
 
-    /// Leaves a log that ends at `last` on the disk until another node leads the group, or campaigns with a majority behind it.
-    pub(in crate::core) fn keep_log_untouched(&mut self, slot: u32, last: LogIndex) {
-        self.dynamic.untouched.insert(slot, UntouchedLog { last, is_given_up: false });
-    }
-
-    /// Restarts an untouched log, so that a leader can restore it. Returns false if the group cannot take messages yet.
-    pub(super) fn give_up_untouched_log(&mut self, slot: u32) -> bool {
-        let Some(untouched) = self.dynamic.untouched.get_mut(&slot) else { return true };
-        let (index, state) = (self.raft[slot as usize].last_index(), self.raft[slot as usize].hard_state());
-        if self.parts.log.restart_after(&mut self.parts.groups, slot, index, untouched.last, state).is_err() {
-            if !std::mem::replace(&mut untouched.is_given_up, true) {
-                self.note_numbers(slot);
-                self.poll_dynamic_soon();
-            }
-            return false;
+/// Restarts an untouched log, so that a leader can restore it. Returns false if the group cannot take messages yet.
+pub(super) fn give_up_untouched_log<D: Disk>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    dynamic: &mut Dynamic,
+    slot: u32,
+) -> bool {
+    let Some(untouched) = dynamic.untouched.get_mut(&slot) else { return true };
+    let (index, state) = (rafts[slot as usize].last_index(), rafts[slot as usize].hard_state());
+    if parts.log.restart_after(&mut parts.groups, slot, index, untouched.last, state).is_err() {
+        if !std::mem::replace(&mut untouched.is_given_up, true) {
+            note_numbers(parts, rafts, dynamic, slot);
+            poll_dynamic_soon(dynamic, parts.now);
         }
-        self.dynamic.untouched.remove(&slot);
-        self.note_numbers(slot);
-        self.write_losses(slot, state);
-        true
+        return false;
     }
+    dynamic.untouched.remove(&slot);
+    note_numbers(parts, rafts, dynamic, slot);
+    write_losses(rafts, &mut parts.groups, &mut parts.log, slot, state);
+    true
+}
 
-    /// Whether a group must ignore its peers, because there is no room to restart its log yet.
-    pub(in crate::core) fn awaits_log_restart(&self, slot: u32) -> bool {
-        self.dynamic.untouched.get(&slot).is_some_and(|untouched| untouched.is_given_up)
+pub(super) fn poll_untouched_logs<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], dynamic: &mut Dynamic) {
+    let due = dynamic.untouched.iter().filter(|(_, untouched)| untouched.is_given_up);
+    for slot in due.map(|(slot, _)| *slot).collect::<Vec<_>>() {
+        give_up_untouched_log(parts, rafts, dynamic, slot);
     }
+}
 
-    /// The last entry on the disk, which Raft does not know of if the log is untouched.
-    pub(in crate::core) fn last_stored_index(&self, slot: u32) -> LogIndex {
-        let untouched = self.dynamic.untouched.get(&slot).map(|untouched| untouched.last);
-        self.raft[slot as usize].last_index().max(untouched.unwrap_or_default())
+/// Records a group's losses before the group does anything: the log reports damage only until it is overwritten.
+pub(in crate::core) fn write_losses<D: Disk>(
+    rafts: &[Group],
+    groups: &mut Groups,
+    log: &mut Log<D>,
+    slot: u32,
+    state: HardState,
+) {
+    let (id, lost) = (groups.id(slot), state.lost);
+    if lost.state || !rafts[slot as usize].membership().is_empty() {
+        tracing::error!(
+            group = id.0,
+            %lost,
+            "the disk lost data that this node had acknowledged for the group. Until the other members have restored it, this \
+             node neither leads the group nor votes for a candidate that lacks it. Check the disk"
+        );
     }
-
-    /// A group's log was discarded with its replica.
-    pub(in crate::core) fn on_log_discarded(&mut self, slot: u32) {
-        self.dynamic.untouched.remove(&slot);
-    }
-
-    pub(super) fn poll_untouched_logs(&mut self) {
-        let due = self.dynamic.untouched.iter().filter(|(_, untouched)| untouched.is_given_up);
-        for slot in due.map(|(slot, _)| *slot).collect::<Vec<_>>() {
-            self.give_up_untouched_log(slot);
-        }
-    }
+    log.write_losses(groups, slot, state);
 }

@@ -4,13 +4,30 @@
 //! tell each other of a new group (`sharing.rs`), and leaders carry out intents (`intents.rs`). A repeated request finds the
 //! operation in progress or done.
 
-use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment, NodeId, SPLIT_ARGUMENT_BYTES_MAX};
+use logdrive_shard::{
+    Group, GroupId, Intent, LogIndex, Membership, Moment, NodeId, SPLIT_ARGUMENT_BYTES_MAX,
+};
 use logdrive_wal::Disk;
 
+use super::discard::{discard_unborn_everywhere, remove_if_left_behind};
+use super::identity::has_committed_removal;
+use super::inquiry::inquire;
+use super::intents::declare;
+use super::room::secure_room;
+use super::schedule::{after_elections, poll_dynamic_soon};
 use crate::api::{Busy, Error, GroupOperation, StateMachine};
+use crate::core::apply::disk::procedures::split::accepts_split;
 use crate::core::base::errors::busy;
 use crate::core::base::replica::LEVEL_WITH_GROUPS;
-use crate::core::state::Core;
+use crate::core::dynamic::{Dynamic, Pending, Progress};
+use crate::core::groups::Groups;
+use crate::core::host::Host;
+use crate::core::lifecycle::procedures::hosting::hosted_slot;
+use crate::core::parts::Parts;
+use crate::core::peers::Peers;
+use crate::core::peers::procedures::pulses::hears;
+use crate::core::requests::procedures::refusals::{not_leader, refuse, stopped_error};
+use crate::core::states::States;
 use crate::ids::PortId;
 use crate::mutant;
 use crate::wire::groups::{GroupOrigin, Stage};
@@ -22,369 +39,351 @@ const STALL_ELECTIONS: u32 = 5;
 /// A request ends after this many election timeouts in any case.
 const WAIT_ELECTIONS: u32 = 300;
 
-/// A request that waits.
-pub(super) struct Pending {
-    from: (PortId, u64),
+/// Requests an operation on a whole group.
+pub(in crate::core) fn operate<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    machine: &M,
+    now: Moment,
+    port: PortId,
+    token: u64,
     group: GroupId,
-    operation: GroupOperation,
-    progress: Progress,
-    ends_at: Moment,
+    mut operation: GroupOperation,
+) {
+    host.parts.advance_clock(now);
+    if !host.parts.requests.is_open(port) {
+        return;
+    }
+    if let GroupOperation::Create { voters } | GroupOperation::Move { voters } = &mut operation {
+        voters.sort_unstable();
+    }
+    if let Err(error) = admit_operation(&host.parts, &host.dynamic, machine, group, &operation) {
+        return refuse(&mut host.parts.requests, &mut host.parts.counters, port, token, error);
+    }
+    host.parts.requests.begin(port, 0);
+    // Reports from before this request may be outdated.
+    let subject = if let GroupOperation::Split { child, .. } = operation { child } else { group };
+    host.dynamic.inquiries.remove(&subject);
+    host.dynamic.inquiries.remove(&group);
+    let progress = Progress {
+        started: None,
+        was_cut: None,
+        refusal: None,
+        stalls_at: after_elections(&host.config, host.parts.now, STALL_ELECTIONS),
+    };
+    let ends_at = after_elections(&host.config, host.parts.now, WAIT_ELECTIONS);
+    host.dynamic.operations.push(Pending { from: (port, token), group, operation, progress, ends_at });
+    poll_dynamic_soon(&mut host.dynamic, host.parts.now);
 }
 
-struct Progress {
-    /// Set once the operation may take effect: the index of its first entry, or 0 for a creation.
-    started: Option<LogIndex>,
-    stalls_at: Moment,
-    /// For a split that this node has seen end: whether the state was cut.
-    was_cut: Option<bool>,
-    /// For a move that this node has called off: why.
-    refusal: Option<Error>,
+fn admit_operation<D: Disk, M: StateMachine>(
+    parts: &Parts<D>,
+    dynamic: &Dynamic,
+    machine: &M,
+    group: GroupId,
+    operation: &GroupOperation,
+) -> Result<(), Error> {
+    if parts.level < LEVEL_WITH_GROUPS {
+        return Err(Error::NeedsLevel { level: LEVEL_WITH_GROUPS });
+    }
+    parts.requests.check_limits(0)?;
+    if dynamic.operations.len() >= OPERATIONS_MAX {
+        return Err(busy(Busy::CoreRequests));
+    }
+    let check_voters =
+        |voters| Membership::founding(voters).map(drop).map_err(|invalid| Error::BadChange(invalid.into()));
+    match operation {
+        GroupOperation::Create { voters } => check_dynamic(dynamic, machine, group).and(check_voters(voters)),
+        GroupOperation::Remove => check_dynamic(dynamic, machine, group),
+        GroupOperation::Move { voters } => check_voters(voters),
+        GroupOperation::Split { .. } if !machine.supports_splits() => {
+            Err(Error::Unsupported { method: "supports_splits" })
+        }
+        GroupOperation::Split { argument, .. } if argument.len() > SPLIT_ARGUMENT_BYTES_MAX => {
+            Err(Error::PayloadTooLarge {
+                bytes: argument.len() as u64,
+                limit: SPLIT_ARGUMENT_BYTES_MAX as u64,
+            })
+        }
+        GroupOperation::Split { child, .. } => check_dynamic(dynamic, machine, *child),
+    }
 }
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Requests an operation on a whole group. It is answered on `port`, with index 0 and no reply. As after an event, a turn must
-    /// follow.
-    #[inline(never)]
-    pub fn operate(
-        &mut self,
-        now: Moment,
-        port: PortId,
-        token: u64,
-        group: GroupId,
-        mut operation: GroupOperation,
-    ) {
-        self.advance_clock(now);
-        if !self.parts.requests.is_open(port) {
-            return;
-        }
-        if let GroupOperation::Create { voters } | GroupOperation::Move { voters } = &mut operation {
-            voters.sort_unstable();
-        }
-        if let Err(error) = self.admit_operation(group, &operation) {
-            return self.refuse(port, token, error);
-        }
-        self.parts.requests.begin(port, 0);
-        // Reports from before this request may be outdated.
-        let subject = if let GroupOperation::Split { child, .. } = operation { child } else { group };
-        self.dynamic.inquiries.remove(&subject);
-        self.dynamic.inquiries.remove(&group);
-        let progress = Progress {
-            started: None,
-            was_cut: None,
-            refusal: None,
-            stalls_at: self.after_elections(STALL_ELECTIONS),
+fn check_dynamic<M: StateMachine>(dynamic: &Dynamic, machine: &M, group: GroupId) -> Result<(), Error> {
+    if !machine.supports_dynamic_groups() {
+        return Err(Error::Unsupported { method: "supports_dynamic_groups" });
+    }
+    if !dynamic.registry.is_dynamic(group) {
+        return Err(Error::BadGroupId { group, first: dynamic.registry.first_dynamic() });
+    }
+    Ok(())
+}
+
+pub(super) fn poll_operations<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+    let mut operations = std::mem::take(&mut host.dynamic.operations);
+    operations.retain_mut(|Pending { from, group, operation, progress, ends_at }| {
+        // Each of these returns whether the operation is complete.
+        let polled = match operation {
+            GroupOperation::Create { voters } => poll_create(host, states, *group, voters, progress),
+            GroupOperation::Remove => poll_remove(host, *group, progress),
+            GroupOperation::Move { voters } => poll_move(host, states, *group, voters, progress),
+            GroupOperation::Split { child, argument } => {
+                poll_split(host, states, *group, *child, argument, progress)
+            }
         };
-        let ends_at = self.after_elections(WAIT_ELECTIONS);
-        self.dynamic.operations.push(Pending { from: (port, token), group, operation, progress, ends_at });
-        self.poll_dynamic_soon();
-    }
-
-    fn admit_operation(&self, group: GroupId, operation: &GroupOperation) -> Result<(), Error> {
-        if self.level < LEVEL_WITH_GROUPS {
-            return Err(Error::NeedsLevel { level: LEVEL_WITH_GROUPS });
-        }
-        self.parts.requests.check_limits(0)?;
-        if self.dynamic.operations.len() >= OPERATIONS_MAX {
-            return Err(busy(Busy::CoreRequests));
-        }
-        let check_voters = |voters| {
-            Membership::founding(voters).map(drop).map_err(|invalid| Error::BadChange(invalid.into()))
-        };
-        match operation {
-            GroupOperation::Create { voters } => self.check_dynamic(group).and(check_voters(voters)),
-            GroupOperation::Remove => self.check_dynamic(group),
-            GroupOperation::Move { voters } => check_voters(voters),
-            GroupOperation::Split { .. } if !self.machine.supports_splits() => {
-                Err(Error::Unsupported { method: "supports_splits" })
-            }
-            GroupOperation::Split { argument, .. } if argument.len() > SPLIT_ARGUMENT_BYTES_MAX => {
-                Err(Error::PayloadTooLarge {
-                    bytes: argument.len() as u64,
-                    limit: SPLIT_ARGUMENT_BYTES_MAX as u64,
-                })
-            }
-            GroupOperation::Split { child, .. } => self.check_dynamic(*child),
-        }
-    }
-
-    fn check_dynamic(&self, group: GroupId) -> Result<(), Error> {
-        if !self.machine.supports_dynamic_groups() {
-            return Err(Error::Unsupported { method: "supports_dynamic_groups" });
-        }
-        if !self.dynamic.registry.is_dynamic(group) {
-            return Err(Error::BadGroupId { group, first: self.dynamic.registry.first_dynamic() });
-        }
-        Ok(())
-    }
-
-    pub(super) fn poll_operations(&mut self) {
-        let mut operations = std::mem::take(&mut self.dynamic.operations);
-        operations.retain_mut(|Pending { from, group, operation, progress, ends_at }| {
-            // Each of these returns whether the operation is complete.
-            let polled = match operation {
-                GroupOperation::Create { voters } => self.poll_create(*group, voters, progress),
-                GroupOperation::Remove => self.poll_remove(*group, progress),
-                GroupOperation::Move { voters } => self.poll_move(*group, voters, progress),
-                GroupOperation::Split { child, argument } => {
-                    self.poll_split(*group, *child, argument, progress)
-                }
-            };
-            let waits = self.parts.now < progress.stalls_at.min(*ends_at)
-                && !self.parts.eligibility.is_handing_over();
-            let result = match polled {
-                Ok(true) => Ok(LogIndex(0)),
-                Ok(false)
-                | Err(Error::Busy { why: Busy::ChangePending | Busy::Transferring | Busy::Room, .. })
-                    if waits =>
-                {
-                    return true;
-                }
-                Ok(false) => Err(Error::Indeterminate),
-                Err(Error::NoSuchGroup) if progress.started.is_some() => Err(Error::Indeterminate),
-                Err(error) => Err(error),
-            };
-            self.parts.requests.finish(*from, 0, result, &[]);
-            false
-        });
-        self.dynamic.operations = operations;
-    }
-
-    fn poll_create(
-        &mut self,
-        group: GroupId,
-        voters: &[NodeId],
-        progress: &mut Progress,
-    ) -> Result<bool, Error> {
-        let origin = GroupOrigin { founders: voters.to_vec(), parent: None };
-        let is_ours = |other: &GroupOrigin| *other == origin;
-        if progress.started.is_none() && !voters.contains(&self.parts.me) {
-            self.inquire(group, &[self.parts.me], None).check(group, is_ours)?;
-        }
-        let findings = self.inquire(group, voters, progress.started.map(|_| &origin));
-        let is_established = findings.stage(is_ours) == Some(Stage::Established);
-        if findings.is_incomplete && !is_established {
-            return Ok(false);
-        }
-        if 2 * findings.used.iter().filter(|used| !is_ours(&used.1)).count() >= voters.len() {
-            // Another creation took so many founders that this one can never elect a leader.
-            self.discard_unborn_everywhere(group, &origin);
-        } else if findings.used.iter().any(|used| !is_ours(&used.1))
-            && findings.stage(is_ours).is_some_and(|stage| stage < Stage::Removed)
-        {
-            return Err(Error::GroupContested { group });
-        }
-        findings.check(group, is_ours)?;
-        if is_established || (mutant::CREATION_ANSWERED_EARLY.on() && !findings.used.is_empty()) {
-            return Ok(true);
-        }
-        if progress.started.is_none() && 2 * findings.unreachable.len() < voters.len() {
-            if findings.used.is_empty() {
-                findings.check_able()?;
-            }
-            progress.started = Some(LogIndex(0));
-            self.poll_dynamic_soon();
-        }
-        Ok(false)
-    }
-
-    fn poll_remove(&mut self, group: GroupId, progress: &mut Progress) -> Result<bool, Error> {
-        let Some(slot) = self.hosted_slot(group) else {
-            return if self.has_committed_removal(group) { Ok(true) } else { Err(Error::NoSuchGroup) };
-        };
-        let raft = &self.raft[slot as usize];
-        if raft.is_being_removed() {
-            progress.started = Some(raft.membership_index());
-        } else if progress.started.is_none() && self.remove_if_left_behind(slot) {
-            progress.started = Some(LogIndex(0));
-        } else if progress.started.is_none() {
-            self.check_may_start(slot)?;
-            progress.started = Some(self.declare(slot, Some(Intent::Remove))?);
-        }
-        Ok(false)
-    }
-
-    fn poll_move(
-        &mut self,
-        group: GroupId,
-        voters: &[NodeId],
-        progress: &mut Progress,
-    ) -> Result<bool, Error> {
-        let slot = self.parts.groups.slot_of(group).ok_or(Error::NoSuchGroup)?;
-        let intent = Intent::Move { voters: voters.to_vec() };
-        let is_under_way = |known: &Membership| {
-            known.intent() == Some(&intent) || (known.auto_leave() && known.voters() == voters)
-        };
-        let has_arrived = |known: &Membership| {
-            known.voters() == voters
-                && !known.is_joint()
-                && !matches!(known.intent(), Some(Intent::Move { .. } | Intent::Remove))
-        };
-        let raft = &self.raft[slot as usize];
-        let is_in_contact = |node: NodeId| {
-            node == self.parts.me
-                || self.parts.peers.iter().any(|link| link.node() == node && link.in_contact())
-        };
-        let added: Vec<NodeId> =
-            voters.iter().copied().filter(|node| !raft.membership().is_voter(*node)).collect();
-        let absent: Vec<NodeId> = voters.iter().copied().filter(|node| !is_in_contact(*node)).collect();
-        let unreachable =
-            absent.iter().copied().find(|node| added.contains(node) || 2 * absent.len() >= voters.len());
-        if let Some(started) = progress.started {
-            let retired_by = self.parts.groups.replica(slot).retired_by.as_deref();
-            let (index, committed) =
-                retired_by.map_or(raft.committed_membership(), |(index, known)| (*index, known));
-            if index >= started && !is_under_way(committed) {
-                return has_arrived(committed)
-                    .then_some(true)
-                    .ok_or(progress.refusal.unwrap_or(Error::MoveSuperseded));
-            }
-            if is_under_way(raft.membership()) && is_in_contact(raft.leader()) && unreachable.is_none() {
-                progress.stalls_at = self.after_elections(STALL_ELECTIONS);
-            }
-            return Ok(false);
-        }
-        if raft.is_leader() && is_under_way(raft.membership()) {
-            progress.started = Some(raft.membership_index());
-            return Ok(false);
-        }
-        // A move to the current voters appends an entry too: it cancels any other move, and proves that this node still leads.
-        let intent = (raft.membership().voters() != voters).then_some(intent);
-        self.check_may_start(slot)?;
-        if let Some(node) = unreachable {
-            return Err(Error::NodeUnreachable { node });
-        }
-        if self.may_host(slot, &added)? {
-            progress.started = Some(self.declare(slot, intent)?);
-        }
-        Ok(false)
-    }
-
-    /// Whether `nodes` can take replicas of a group. False while answers are missing.
-    fn may_host(&mut self, slot: u32, nodes: &[NodeId]) -> Result<bool, Error> {
-        if let Some(origin) = self.parts.groups.table().origin(slot).cloned() {
-            let group = self.parts.groups.id(slot);
-            let findings = self.inquire(group, nodes, None);
-            findings.check(group, |other| *other == origin).and(findings.check_able())?;
-            if findings.is_incomplete {
-                return Ok(false);
-            }
-        }
-        self.secure_room(slot, nodes, false)
-    }
-
-    /// Tells the requests for a move to `voters` why it ends.
-    pub(super) fn on_move_called_off(&mut self, slot: u32, voters: &[NodeId], why: Error) {
-        let group = self.parts.groups.id(slot);
-        for pending in self.dynamic.operations.iter_mut().filter(|pending| pending.group == group) {
-            if matches!(&pending.operation, GroupOperation::Move { voters: wanted } if wanted == voters) {
-                pending.progress.refusal = Some(why);
-            }
-        }
-    }
-
-    fn poll_split(
-        &mut self,
-        group: GroupId,
-        child: GroupId,
-        argument: &[u8],
-        progress: &mut Progress,
-    ) -> Result<bool, Error> {
-        let slot = self.hosted_slot(group).ok_or(Error::NoSuchGroup)?;
-        let raft = &self.raft[slot as usize];
-        let is_under_way =
-            |known: &Membership| known.intent().and_then(Intent::split) == Some((child, argument));
-        if is_under_way(raft.membership()) || is_under_way(raft.committed_membership().1) {
-            progress.started.get_or_insert(raft.membership_index());
-            if raft.is_leader() || self.hears(raft.leader()) {
-                progress.stalls_at = self.after_elections(STALL_ELECTIONS);
-            }
-            return Ok(false);
-        }
-        let voters = raft.membership().voters().to_vec();
-        let crc = crc32c::crc32c(argument);
-        let is_ours = |origin: &GroupOrigin| {
-            origin.parent.is_some_and(|parent| (parent.group, parent.argument_crc) == (group, crc))
-        };
-        let is_applied = self.parts.groups[slot].applied >= raft.membership_index();
-        let witnesses =
-            if progress.started.is_some() { voters.clone() } else { self.witnesses_of_splits(slot) };
-        let mut findings = self.inquire(child, &witnesses, None);
-        findings.unable.retain(|node| voters.contains(node));
-        if findings.stage(is_ours) == Some(Stage::Established) || progress.was_cut == Some(true) {
-            return Ok(true);
-        }
-        match findings.check(child, is_ours) {
-            Err(Error::GroupRemoved { .. }) if progress.was_cut == Some(false) => {
-                return Err(Error::SplitCancelled { child });
-            }
-            // Only the entry that ends the split tells a discarded child from one that lived and was removed.
-            Err(Error::GroupRemoved { .. }) if progress.started.is_some() && !is_applied => return Ok(false),
-            checked => checked?,
-        }
-        if progress.started.is_some() || findings.is_incomplete || !findings.used.is_empty() {
-            return Ok(false);
-        }
-        self.check_may_start(slot)?;
-        findings.check_able()?;
-        let raft = &self.raft[slot as usize];
-        if raft.membership().intent().is_some() {
-            return Err(busy(Busy::Moving));
-        }
-        if let Some(error) = self.stopped_error(slot) {
-            return Err(error);
-        }
-        if !is_applied {
-            // The state machine must judge the argument after all earlier splits.
-            return Err(busy(Busy::ChangePending));
-        }
-        if !self.secure_room(slot, &voters, true)? {
-            return Ok(false);
-        }
-        let Some(is_accepted) = self.accepts_split(slot, argument) else { return Ok(false) };
-        if !is_accepted {
-            return Err(Error::BadSplit);
-        }
-        progress.started =
-            Some(self.declare(slot, Some(Intent::Reserve { child, argument: argument.to_vec() }))?);
-        Ok(false)
-    }
-
-    /// The nodes that may know a group's children. Children stay behind when their parent moves, and nothing records where it has been.
-    fn witnesses_of_splits(&self, slot: u32) -> Vec<NodeId> {
-        let membership = self.raft[slot as usize].membership();
-        let mut nodes = membership.voters().to_vec();
-        let origin = self.parts.groups.table().origin(slot);
-        if membership.has_later_replicas() || origin.is_some_and(|origin| origin.founders != nodes) {
-            nodes.extend(self.parts.peers.iter().map(|link| link.node()));
-            nodes.sort_unstable();
-            nodes.dedup();
-        }
-        nodes
-    }
-
-    /// Tells the requests for a split that it has ended. `last` is its last intent, from the entry at `index`.
-    pub(super) fn on_split_ended(&mut self, slot: u32, index: LogIndex, last: &Intent) {
-        let group = self.parts.groups.id(slot);
-        for pending in self.dynamic.operations.iter_mut().filter(|pending| pending.group == group) {
-            if let GroupOperation::Split { child, argument } = &pending.operation
-                && last.split() == Some((*child, argument))
-                && pending.progress.started.is_some_and(|started| started <= index)
+        let waits =
+            host.parts.now < progress.stalls_at.min(*ends_at) && !host.parts.eligibility.is_handing_over();
+        let result = match polled {
+            Ok(true) => Ok(LogIndex(0)),
+            Ok(false)
+            | Err(Error::Busy { why: Busy::ChangePending | Busy::Transferring | Busy::Room, .. })
+                if waits =>
             {
-                pending.progress.was_cut = Some(matches!(last, Intent::Split { .. }));
+                return true;
             }
+            Ok(false) => Err(Error::Indeterminate),
+            Err(Error::NoSuchGroup) if progress.started.is_some() => Err(Error::Indeterminate),
+            Err(error) => Err(error),
+        };
+        host.parts.requests.finish(*from, 0, result, &[]);
+        false
+    });
+    assert!(
+        host.dynamic.operations.is_empty(),
+        "operations arrived during a poll: {}",
+        host.dynamic.operations.len()
+    );
+    host.dynamic.operations = operations;
+}
+
+fn poll_create<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    group: GroupId,
+    voters: &[NodeId],
+    progress: &mut Progress,
+) -> Result<bool, Error> {
+    let origin = GroupOrigin { founders: voters.to_vec(), parent: None };
+    let is_ours = |other: &GroupOrigin| *other == origin;
+    if progress.started.is_none() && !voters.contains(&host.parts.me) {
+        inquire(host, states, group, &[host.parts.me], None).check(group, is_ours)?;
+    }
+    let findings = inquire(host, states, group, voters, progress.started.map(|_| &origin));
+    let is_established = findings.stage(is_ours) == Some(Stage::Established);
+    if findings.is_incomplete && !is_established {
+        return Ok(false);
+    }
+    if 2 * findings.used.iter().filter(|used| !is_ours(&used.1)).count() >= voters.len() {
+        // Another creation took so many founders that this one can never elect a leader.
+        discard_unborn_everywhere(host, group, &origin);
+    } else if findings.used.iter().any(|used| !is_ours(&used.1))
+        && findings.stage(is_ours).is_some_and(|stage| stage < Stage::Removed)
+    {
+        return Err(Error::GroupContested { group });
+    }
+    findings.check(group, is_ours)?;
+    if is_established || (mutant::CREATION_ANSWERED_EARLY.on() && !findings.used.is_empty()) {
+        return Ok(true);
+    }
+    if progress.started.is_none() && 2 * findings.unreachable.len() < voters.len() {
+        if findings.used.is_empty() {
+            findings.check_able()?;
+        }
+        progress.started = Some(LogIndex(0));
+        poll_dynamic_soon(&mut host.dynamic, host.parts.now);
+    }
+    Ok(false)
+}
+
+fn poll_remove<D: Disk>(host: &mut Host<D>, group: GroupId, progress: &mut Progress) -> Result<bool, Error> {
+    let Some(slot) = hosted_slot(&host.parts.groups, group) else {
+        return if has_committed_removal(&host.parts.groups, group) {
+            Ok(true)
+        } else {
+            Err(Error::NoSuchGroup)
+        };
+    };
+    let raft = &host.rafts[slot as usize];
+    if raft.is_being_removed() {
+        progress.started = Some(raft.membership_index());
+    } else if progress.started.is_none() && remove_if_left_behind(host, slot) {
+        progress.started = Some(LogIndex(0));
+    } else if progress.started.is_none() {
+        check_may_start(&host.parts, &host.rafts, slot)?;
+        progress.started = Some(declare(host, slot, Some(Intent::Remove))?);
+    }
+    Ok(false)
+}
+
+fn poll_move<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    group: GroupId,
+    voters: &[NodeId],
+    progress: &mut Progress,
+) -> Result<bool, Error> {
+    let slot = host.parts.groups.slot_of(group).ok_or(Error::NoSuchGroup)?;
+    let intent = Intent::Move { voters: voters.to_vec() };
+    let is_under_way = |known: &Membership| {
+        known.intent() == Some(&intent) || (known.auto_leave() && known.voters() == voters)
+    };
+    let has_arrived = |known: &Membership| {
+        known.voters() == voters
+            && !known.is_joint()
+            && !matches!(known.intent(), Some(Intent::Move { .. } | Intent::Remove))
+    };
+    let raft = &host.rafts[slot as usize];
+    let is_in_contact = |node: NodeId| {
+        node == host.parts.me || host.parts.peers.iter().any(|link| link.node() == node && link.in_contact())
+    };
+    let added: Vec<NodeId> =
+        voters.iter().copied().filter(|node| !raft.membership().is_voter(*node)).collect();
+    let absent: Vec<NodeId> = voters.iter().copied().filter(|node| !is_in_contact(*node)).collect();
+    let unreachable =
+        absent.iter().copied().find(|node| added.contains(node) || 2 * absent.len() >= voters.len());
+    if let Some(started) = progress.started {
+        let retired_by = host.parts.groups.replica(slot).retired_by.as_deref();
+        let (index, committed) =
+            retired_by.map_or(raft.committed_membership(), |(index, known)| (*index, known));
+        if index >= started && !is_under_way(committed) {
+            return has_arrived(committed)
+                .then_some(true)
+                .ok_or(progress.refusal.unwrap_or(Error::MoveSuperseded));
+        }
+        if is_under_way(raft.membership()) && is_in_contact(raft.leader()) && unreachable.is_none() {
+            progress.stalls_at = after_elections(&host.config, host.parts.now, STALL_ELECTIONS);
+        }
+        return Ok(false);
+    }
+    if raft.is_leader() && is_under_way(raft.membership()) {
+        progress.started = Some(raft.membership_index());
+        return Ok(false);
+    }
+    // A move to the current voters appends an entry too: it cancels any other move, and proves that this node still leads.
+    let intent = (raft.membership().voters() != voters).then_some(intent);
+    check_may_start(&host.parts, &host.rafts, slot)?;
+    if let Some(node) = unreachable {
+        return Err(Error::NodeUnreachable { node });
+    }
+    if may_host(host, states, slot, &added)? {
+        progress.started = Some(declare(host, slot, intent)?);
+    }
+    Ok(false)
+}
+
+/// Whether `nodes` can take replicas of a group. False while answers are missing.
+fn may_host<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    slot: u32,
+    nodes: &[NodeId],
+) -> Result<bool, Error> {
+    if let Some(origin) = host.parts.groups.table().origin(slot).cloned() {
+        let group = host.parts.groups.id(slot);
+        let findings = inquire(host, states, group, nodes, None);
+        findings.check(group, |other| *other == origin).and(findings.check_able())?;
+        if findings.is_incomplete {
+            return Ok(false);
         }
     }
+    secure_room(host, &states.machine, &states.backend, &mut states.snapshots, slot, nodes, false)
+}
 
-    /// Checks that this node leads the group, and that no operation has to finish first.
-    fn check_may_start(&self, slot: u32) -> Result<(), Error> {
-        let raft = &self.raft[slot as usize];
-        match raft.membership().intent() {
-            _ if self.parts.groups.is_vacant(slot) => Err(Error::NoSuchGroup),
-            _ if !raft.is_leader() || self.parts.eligibility.is_handing_over() => Err(self.not_leader(slot)),
-            _ if raft.membership().auto_leave() => Err(busy(Busy::ChangePending)),
-            Some(Intent::Remove) => Err(busy(Busy::Removing)),
-            Some(intent) if intent.is_exclusive() => Err(busy(Busy::Splitting)),
-            _ => Ok(()),
+fn poll_split<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    group: GroupId,
+    child: GroupId,
+    argument: &[u8],
+    progress: &mut Progress,
+) -> Result<bool, Error> {
+    let slot = hosted_slot(&host.parts.groups, group).ok_or(Error::NoSuchGroup)?;
+    let raft = &host.rafts[slot as usize];
+    let is_under_way = |known: &Membership| known.intent().and_then(Intent::split) == Some((child, argument));
+    if is_under_way(raft.membership()) || is_under_way(raft.committed_membership().1) {
+        progress.started.get_or_insert(raft.membership_index());
+        if raft.is_leader() || hears(&host.parts.peers, host.parts.now, raft.leader()) {
+            progress.stalls_at = after_elections(&host.config, host.parts.now, STALL_ELECTIONS);
         }
+        return Ok(false);
+    }
+    let voters = raft.membership().voters().to_vec();
+    let crc = crc32c::crc32c(argument);
+    let is_ours = |origin: &GroupOrigin| {
+        origin.parent.is_some_and(|parent| (parent.group, parent.argument_crc) == (group, crc))
+    };
+    let is_applied = host.parts.groups[slot].applied >= raft.membership_index();
+    let witnesses = if progress.started.is_some() {
+        voters.clone()
+    } else {
+        witnesses_of_splits(&host.rafts, &host.parts.groups, &host.parts.peers, slot)
+    };
+    let mut findings = inquire(host, states, child, &witnesses, None);
+    findings.unable.retain(|node| voters.contains(node));
+    if findings.stage(is_ours) == Some(Stage::Established) || progress.was_cut == Some(true) {
+        return Ok(true);
+    }
+    match findings.check(child, is_ours) {
+        Err(Error::GroupRemoved { .. }) if progress.was_cut == Some(false) => {
+            return Err(Error::SplitCancelled { child });
+        }
+        // Only the entry that ends the split tells a discarded child from one that lived and was removed.
+        Err(Error::GroupRemoved { .. }) if progress.started.is_some() && !is_applied => return Ok(false),
+        checked => checked?,
+    }
+    if progress.started.is_some() || findings.is_incomplete || !findings.used.is_empty() {
+        return Ok(false);
+    }
+    check_may_start(&host.parts, &host.rafts, slot)?;
+    findings.check_able()?;
+    let raft = &host.rafts[slot as usize];
+    if raft.membership().intent().is_some() {
+        return Err(busy(Busy::Moving));
+    }
+    if let Some(error) = stopped_error(&host.parts.stops, slot) {
+        return Err(error);
+    }
+    if !is_applied {
+        // The state machine must judge the argument after all earlier splits.
+        return Err(busy(Busy::ChangePending));
+    }
+    if !secure_room(host, &states.machine, &states.backend, &mut states.snapshots, slot, &voters, true)? {
+        return Ok(false);
+    }
+    let Some(is_accepted) =
+        accepts_split(&states.machine, &mut states.backend, &states.guard, slot, argument)
+    else {
+        return Ok(false);
+    };
+    if !is_accepted {
+        return Err(Error::BadSplit);
+    }
+    progress.started =
+        Some(declare(host, slot, Some(Intent::Reserve { child, argument: argument.to_vec() }))?);
+    Ok(false)
+}
+
+/// The nodes that may know a group's children. Children stay behind when their parent moves, and nothing records where it has been.
+fn witnesses_of_splits(rafts: &[Group], groups: &Groups, peers: &Peers, slot: u32) -> Vec<NodeId> {
+    let membership = rafts[slot as usize].membership();
+    let mut nodes = membership.voters().to_vec();
+    let origin = groups.table().origin(slot);
+    if membership.has_later_replicas() || origin.is_some_and(|origin| origin.founders != nodes) {
+        nodes.extend(peers.iter().map(|link| link.node()));
+        nodes.sort_unstable();
+        nodes.dedup();
+    }
+    nodes
+}
+
+/// Checks that this node leads the group, and that no operation has to finish first.
+fn check_may_start<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32) -> Result<(), Error> {
+    let raft = &rafts[slot as usize];
+    match raft.membership().intent() {
+        _ if parts.groups.is_vacant(slot) => Err(Error::NoSuchGroup),
+        _ if !raft.is_leader() || parts.eligibility.is_handing_over() => Err(not_leader(parts, rafts, slot)),
+        _ if raft.membership().auto_leave() => Err(busy(Busy::ChangePending)),
+        Some(Intent::Remove) => Err(busy(Busy::Removing)),
+        Some(intent) if intent.is_exclusive() => Err(busy(Busy::Splitting)),
+        _ => Ok(()),
     }
 }

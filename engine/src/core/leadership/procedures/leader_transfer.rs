@@ -3,74 +3,81 @@
 use logdrive_shard::{LogIndex, NodeId, Refused};
 use logdrive_wal::Disk;
 
-use crate::api::{Busy, Error, StateMachine};
+use crate::api::{Busy, Error};
 use crate::core::base::errors::busy;
-use crate::core::state::Core;
+use crate::core::host::Host;
+use crate::core::requests::Requests;
+use crate::core::requests::procedures::refusals::refuse;
+use crate::core::step::end_step;
 use crate::ids::{PortId, Slot};
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    pub(in crate::core) fn on_transfer(&mut self, port: PortId, token: u64, slot: Slot, to: NodeId) {
-        if !self.parts.requests.is_open(port) {
-            return;
-        }
-        match self.transfer(port, token, slot, to) {
-            Ok(None) => {}
-            Ok(Some(leader)) => self.answer_node(port, token, leader),
-            Err(error) => self.refuse(port, token, error),
-        }
+pub(in crate::core) fn on_transfer<D: Disk>(
+    host: &mut Host<D>,
+    port: PortId,
+    token: u64,
+    slot: Slot,
+    to: NodeId,
+) {
+    if !host.parts.requests.is_open(port) {
+        return;
     }
+    match begin_transfer(host, port, token, slot, to) {
+        Ok(None) => {}
+        Ok(Some(leader)) => answer_node(&mut host.parts.requests, port, token, leader),
+        Err(error) => refuse(&mut host.parts.requests, &mut host.parts.counters, port, token, error),
+    }
+}
 
-    pub(in crate::core) fn on_cancel_transfer(&mut self, port: PortId, token: u64, slot: Slot) {
-        if !self.parts.requests.is_open(port) {
-            return;
-        }
-        match self.cancel_transfer(slot) {
-            Ok(to) => self.answer_node(port, token, to),
-            Err(error) => self.refuse(port, token, error),
-        }
+pub(in crate::core) fn on_cancel_transfer<D: Disk>(host: &mut Host<D>, port: PortId, token: u64, slot: Slot) {
+    if !host.parts.requests.is_open(port) {
+        return;
     }
+    match cancel_transfer(host, slot) {
+        Ok(to) => answer_node(&mut host.parts.requests, port, token, to),
+        Err(error) => refuse(&mut host.parts.requests, &mut host.parts.counters, port, token, error),
+    }
+}
 
-    /// Cancels the transfer in progress. Returns its target, or `NONE` if there was none.
-    fn cancel_transfer(&mut self, slot: Slot) -> Result<NodeId, Error> {
-        let at = slot.0;
-        let group = self.raft.get(at as usize).ok_or(Error::NoSuchGroup)?;
-        if !group.is_leader() {
-            return Err(Error::NotLeader { leader: group.leader() });
-        }
-        let Some(to) = group.transferring() else { return Ok(NodeId::NONE) };
-        self.step(at, |group, env| group.cancel_transfer(env));
-        self.end_step(at);
-        Ok(to)
+/// Cancels the transfer in progress. Returns its target, or `NONE` if there was none.
+fn cancel_transfer<D: Disk>(host: &mut Host<D>, slot: Slot) -> Result<NodeId, Error> {
+    let at = slot.0;
+    let group = host.rafts.get(at as usize).ok_or(Error::NoSuchGroup)?;
+    if !group.is_leader() {
+        return Err(Error::NotLeader { leader: group.leader() });
     }
+    let Some(to) = group.transferring() else { return Ok(NodeId::NONE) };
+    host.step(at, |group, env| group.cancel_transfer(env));
+    end_step(host, at);
+    Ok(to)
+}
 
-    fn answer_node(&mut self, port: PortId, token: u64, node: NodeId) {
-        self.parts.requests.answer_now(port, token, LogIndex(0), &node.0.to_le_bytes());
-    }
+fn answer_node(requests: &mut Requests, port: PortId, token: u64, node: NodeId) {
+    requests.answer_now(port, token, LogIndex(0), &node.0.to_le_bytes());
+}
 
-    /// Begins a transfer, or joins one in progress to the same node. Returns `Some` if that node already leads.
-    fn transfer(
-        &mut self,
-        port: PortId,
-        token: u64,
-        slot: Slot,
-        to: NodeId,
-    ) -> Result<Option<NodeId>, Error> {
-        let at = slot.0;
-        let group = self.raft.get(at as usize).ok_or(Error::NoSuchGroup)?;
-        if to.is_some() && group.leader() == to {
-            return Ok(Some(to));
-        }
-        self.parts.requests.admit_transfer()?;
-        let begun = self.step(at, |group, env| match to.is_some() {
-            true => group.transfer_leadership(env, to).map(|()| to),
-            false => group.transfer_to_best(env),
-        });
-        if let Ok(to) = begun {
-            self.parts.requests.add_transfer(at, (port, token), to);
-        }
-        self.end_step(at);
-        begun.map(|_| None).map_err(refused_transfer)
+/// Begins a transfer, or joins one in progress to the same node. Returns `Some` if that node already leads.
+fn begin_transfer<D: Disk>(
+    host: &mut Host<D>,
+    port: PortId,
+    token: u64,
+    slot: Slot,
+    to: NodeId,
+) -> Result<Option<NodeId>, Error> {
+    let at = slot.0;
+    let group = host.rafts.get(at as usize).ok_or(Error::NoSuchGroup)?;
+    if to.is_some() && group.leader() == to {
+        return Ok(Some(to));
     }
+    host.parts.requests.admit_transfer()?;
+    let begun = host.step(at, |group, env| match to.is_some() {
+        true => group.transfer_leadership(env, to).map(|()| to),
+        false => group.transfer_to_best(env),
+    });
+    if let Ok(to) = begun {
+        host.parts.requests.add_transfer(at, (port, token), to);
+    }
+    end_step(host, at);
+    begun.map(|_| None).map_err(refused_transfer)
 }
 
 /// Converts a refusal into the error for the client.

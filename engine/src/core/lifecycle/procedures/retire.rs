@@ -18,206 +18,239 @@
 //! a candidate that lacks committed entries. With the old end as a floor ([`Lost::log`](logdrive_shard::Lost::log)), it refuses the same
 //! candidates as it would have with its log.
 
-use std::time::Duration;
-
 use logdrive_shard::{
     Group, HardState, LogEnd, LogIndex, LogState, Lost, Membership, NodeId, ReplicaNumber, Setup,
 };
 use logdrive_wal::Disk;
 
+use super::announce::announce;
+use super::hosting::maybe_retire;
+use super::numbers::enable_replica_numbers;
 use crate::api::StateMachine;
-use crate::core::base::replica::{CommittedMembership, LEVEL_WITH_REPLICAS, LocalReplica};
+use crate::core::apply::disk::procedures::loans::forget_on_disk;
+use crate::core::base::replica::{LEVEL_WITH_REPLICAS, LocalReplica};
 use crate::core::base::slot::SlotFlags;
-use crate::core::state::Core;
+use crate::core::dynamic::procedures::schedule::{last_stored_index, on_log_discarded, on_replica_changed};
+use crate::core::groups::Groups;
+use crate::core::host::Host;
+use crate::core::lifecycle::retirements::Retirements;
+use crate::core::parts::Parts;
+use crate::core::snapshots::procedures::cancel::forget_snapshots;
+use crate::core::states::States;
+use crate::core::step::update_routes;
 use crate::mutant;
 
 /// The most retirements in one turn. Each writes a record and sends a message on every link.
 const RETIRED_PER_TURN: usize = 64;
+
 /// Work in progress that delays a group's retirement.
 const BUSY: [SlotFlags; 4] =
     [SlotFlags::UNWRITTEN, SlotFlags::READING_TO_SEND, SlotFlags::HAS_READS, SlotFlags::CREATING];
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// How long a removed member keeps its data.
-    fn retention_period(&self) -> Duration {
-        (self.config.election_base + self.config.election_spread) * 8
-    }
-
-    /// Queues a group for retirement if this node is not a member.
-    pub(in crate::core) fn maybe_retire(&mut self, slot: u32) {
-        let group = &self.raft[slot as usize];
-        let is_removed = !group.membership().is_empty() && !group.is_member();
-        if is_removed {
-            let at = self.parts.now.after(self.retention_period());
-            self.retirements.queue(&mut self.parts.groups, at, slot);
+pub(in crate::core) fn retire_when_due<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+) {
+    let mut postponed = Vec::new();
+    for _ in 0..RETIRED_PER_TURN {
+        let Some(slot) = host.retirements.pop_due(&mut host.parts.groups, host.parts.now) else { break };
+        if is_removal_final(
+            &host.rafts,
+            &host.retirements,
+            &host.parts.groups,
+            host.parts.me,
+            host.parts.level,
+            slot,
+        ) {
+            // The leader may have given them an index that it will never replicate to this member.
+            host.parts.requests.fail_all_reads(&mut host.parts.groups, slot);
+        }
+        let is_done =
+            is_retirable(&host.parts, &host.rafts, &host.retirements, slot) && retire(host, states, slot);
+        if !is_done && host.retirements.reported_removal(slot).is_some() {
+            postponed.push(slot);
+        } else if !is_done {
+            // Check again later, unless this node is a member again.
+            maybe_retire(
+                &host.rafts,
+                &host.config,
+                &mut host.retirements,
+                &mut host.parts.groups,
+                host.parts.now,
+                slot,
+            );
         }
     }
-
-    /// A peer reported a committed configuration that retires this replica. Only local work in progress can delay that now.
-    pub(in crate::core) fn on_removal_reported(&mut self, slot: u32, committed: CommittedMembership) {
-        // The members of a removed group can still elect a leader until they have retired.
-        let leads_again = committed.1.is_removal() && self.raft[slot as usize].is_leader();
-        if self.retirements.report_removal(slot, committed) || leads_again {
-            self.step(slot, |group, env| group.on_removed(env));
-            self.end_step(slot);
-        }
-        self.retirements.expedite(&mut self.parts.groups, slot);
+    for slot in postponed {
+        let at = host.parts.now.after(host.config.heartbeat_interval);
+        host.retirements.postpone(&mut host.parts.groups, at, slot);
     }
+}
 
-    pub(in crate::core) fn retire_when_due(&mut self) {
-        let mut postponed = Vec::new();
-        for _ in 0..RETIRED_PER_TURN {
-            let Some(slot) = self.retirements.pop_due(&mut self.parts.groups, self.parts.now) else { break };
-            if self.is_removal_final(slot) {
-                // The leader may have given them an index that it will never replicate to this member.
-                self.parts.requests.fail_all_reads(&mut self.parts.groups, slot);
-            }
-            let is_done = self.is_retirable(slot) && self.retire(slot);
-            if !is_done && self.retirements.reported_removal(slot).is_some() {
-                postponed.push(slot);
-            } else if !is_done {
-                // Check again later, unless this node is a member again.
-                self.maybe_retire(slot);
-            }
-        }
-        for slot in postponed {
-            let at = self.parts.now.after(self.config.heartbeat_interval);
-            self.retirements.postpone(&mut self.parts.groups, at, slot);
-        }
+/// Whether the removal is final.
+fn is_removal_final(
+    rafts: &[Group],
+    retirements: &Retirements,
+    groups: &Groups,
+    me: NodeId,
+    level: u16,
+    slot: u32,
+) -> bool {
+    let group = &rafts[slot as usize];
+    if group.is_leader() {
+        return false;
     }
+    if retirements.reported_removal(slot).is_some() || retired_by(rafts, groups, me, slot).is_some() {
+        return true;
+    }
+    // With replica numbers, a configuration that does not name this replica may predate its addition.
+    !group.membership().is_empty()
+        && !group.is_member()
+        && level < LEVEL_WITH_REPLICAS
+        && group.membership_is_settled()
+        && group.membership_index() <= group.commit()
+}
 
-    /// Whether the removal is final.
-    fn is_removal_final(&self, slot: u32) -> bool {
-        let group = &self.raft[slot as usize];
-        if group.is_leader() {
-            return false;
-        }
-        if self.retirements.reported_removal(slot).is_some() || self.retired_by(slot).is_some() {
-            return true;
-        }
-        // With replica numbers, a configuration that does not name this replica may predate its addition.
-        !group.membership().is_empty()
-            && !group.is_member()
-            && self.level < LEVEL_WITH_REPLICAS
-            && group.membership_is_settled()
-            && group.membership_index() <= group.commit()
-    }
+/// The committed configuration that retires this replica, if it is in the local log.
+fn retired_by<'a>(
+    rafts: &'a [Group],
+    groups: &Groups,
+    me: NodeId,
+    slot: u32,
+) -> Option<(LogIndex, &'a Membership)> {
+    let number = groups.replica(slot).number;
+    let committed = rafts[slot as usize].committed_membership();
+    Some(committed).filter(|(_, membership)| {
+        membership.retires(me, number)
+            || (mutant::BURIED_UNCOMMITTED.on()
+                && !membership.is_empty()
+                && !rafts[slot as usize].is_member())
+    })
+}
 
-    /// The committed configuration that retires this replica, if it is in the local log.
-    fn retired_by(&self, slot: u32) -> Option<(LogIndex, &Membership)> {
-        let number = self.parts.groups.replica(slot).number;
-        let committed = self.raft[slot as usize].committed_membership();
-        Some(committed).filter(|(_, membership)| {
-            membership.retires(self.parts.me, number)
-                || (mutant::BURIED_UNCOMMITTED.on()
-                    && !membership.is_empty()
-                    && !self.raft[slot as usize].is_member())
-        })
-    }
+/// Whether the removal is final, and the group has no work in progress.
+fn is_retirable<D: Disk>(parts: &Parts<D>, rafts: &[Group], retirements: &Retirements, slot: u32) -> bool {
+    let (group, hot) = (&rafts[slot as usize], &parts.groups[slot]);
+    // A numbered replica may retire while in doubt: the next replica inherits the doubt.
+    let is_retired = retirements.reported_removal(slot).is_some()
+        || retired_by(rafts, &parts.groups, parts.me, slot).is_some();
+    let has_applied = (hot.applied == group.applicable() || hot.flags.has(SlotFlags::STOPPED))
+        && !hot.flags.has(SlotFlags::APPLY)
+        && !hot.flags.has(SlotFlags::READING_TO_APPLY);
+    // No peer may be left to repair the entries, and they would pin the log for ever.
+    let cannot_apply = is_retired && parts.repairs.is_damaged(slot);
+    is_removal_final(rafts, retirements, &parts.groups, parts.me, parts.level, slot)
+        && (is_retired || !group.hard_state().lost.state)
+        && group.durable() == group.last_index()
+        && (has_applied || cannot_apply)
+        && BUSY.iter().all(|flag| !hot.flags.has(*flag))
+}
 
-    /// Whether the removal is final, and the group has no work in progress.
-    fn is_retirable(&self, slot: u32) -> bool {
-        let (group, hot) = (&self.raft[slot as usize], &self.parts.groups[slot]);
-        // A numbered replica may retire while in doubt: the next replica inherits the doubt.
-        let is_retired = self.retirements.reported_removal(slot).is_some() || self.retired_by(slot).is_some();
-        let has_applied = (hot.applied == group.applicable() || hot.flags.has(SlotFlags::STOPPED))
-            && !hot.flags.has(SlotFlags::APPLY)
-            && !hot.flags.has(SlotFlags::READING_TO_APPLY);
-        // No peer may be left to repair the entries, and they would pin the log for ever.
-        let cannot_apply = is_retired && self.parts.repairs.is_damaged(slot);
-        self.is_removal_final(slot)
-            && (is_retired || !group.hard_state().lost.state)
-            && group.durable() == group.last_index()
-            && (has_applied || cannot_apply)
-            && BUSY.iter().all(|flag| !hot.flags.has(*flag))
-    }
-
-    /// Discards the group. Returns false if the log has no room for that now.
-    pub(in crate::core) fn retire(&mut self, slot: u32) -> bool {
-        let at = slot as usize;
-        let retired_by = self.retired_by(slot).map(|(index, membership)| (index, membership.clone()));
-        let retired_by = self.retirements.reported_removal(slot).cloned().or(retired_by);
-        let (state, replica) = match retired_by {
-            _ if mutant::RETIRED_FORGETS_VOTE.on() => (HardState::default(), LocalReplica::FIRST),
-            None => (self.state_without_log(at), self.parts.groups.replica(slot).clone()),
-            Some(committed) => {
-                let lowest = match mutant::TOMBSTONE_FORGOTTEN.on() {
-                    true => ReplicaNumber::FIRST,
-                    false => committed.1.lowest_number(self.parts.me),
-                };
-                let state = self.raft[at].hard_state();
-                let lost = Lost { log: None, state: state.lost.state };
-                let state = HardState { commit: LogIndex(0), lost, ..state };
-                let number = ReplicaNumber::NONE;
-                (state, LocalReplica { number, lowest, retired_by: Some(Box::new(committed)) })
-            }
-        };
-        if !self.reset_group(slot, state, replica) {
-            return false;
+/// Discards the group. Returns false if the log has no room for that now.
+fn retire<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>, slot: u32) -> bool {
+    let at = slot as usize;
+    let retired_by = retired_by(&host.rafts, &host.parts.groups, host.parts.me, slot)
+        .map(|(index, membership)| (index, membership.clone()));
+    let retired_by = host.retirements.reported_removal(slot).cloned().or(retired_by);
+    let (state, replica) = match retired_by {
+        _ if mutant::RETIRED_FORGETS_VOTE.on() => (HardState::default(), LocalReplica::FIRST),
+        None => (state_without_log(&host.rafts, at), host.parts.groups.replica(slot).clone()),
+        Some(committed) => {
+            let lowest = match mutant::TOMBSTONE_FORGOTTEN.on() {
+                true => ReplicaNumber::FIRST,
+                false => committed.1.lowest_number(host.parts.me),
+            };
+            let state = host.rafts[at].hard_state();
+            let lost = Lost { log: None, state: state.lost.state };
+            let state = HardState { commit: LogIndex(0), lost, ..state };
+            let number = ReplicaNumber::NONE;
+            (state, LocalReplica { number, lowest, retired_by: Some(Box::new(committed)) })
         }
-        self.retirements.on_retired(slot);
-        self.parts.counters.retired += 1;
-        let group = self.parts.groups.id(slot);
-        tracing::info!(%group, "this node is no longer a member of the group; discarding its log and state");
-        self.announce(slot);
-        true
+    };
+    if !reset_group(host, states, slot, state, replica) {
+        return false;
     }
+    host.retirements.on_retired(slot);
+    host.parts.counters.retired += 1;
+    let group = host.parts.groups.id(slot);
+    tracing::info!(%group, "this node is no longer a member of the group; discarding its log and state");
+    announce(&mut host.parts, &host.rafts, &host.dynamic, slot);
+    true
+}
 
-    /// The hard state to keep when the log is discarded: term, vote, and the log's end as a floor.
-    fn state_without_log(&self, at: usize) -> HardState {
-        let group = &self.raft[at];
-        let (state, index) = (group.hard_state(), group.last_index());
-        let end = LogEnd { term: group.term_at(index).unwrap_or(state.term), index };
-        let floor = match mutant::RETIRED_FORGETS_LOG.on() {
-            true => None,
-            false => state.lost.log.max(Some(end)),
-        };
-        HardState { commit: LogIndex(0), lost: Lost { log: floor, ..state.lost }, ..state }
-    }
+/// The hard state to keep when the log is discarded: term, vote, and the log's end as a floor.
+fn state_without_log(rafts: &[Group], at: usize) -> HardState {
+    let group = &rafts[at];
+    let (state, index) = (group.hard_state(), group.last_index());
+    let end = LogEnd { term: group.term_at(index).unwrap_or(state.term), index };
+    let floor = match mutant::RETIRED_FORGETS_LOG.on() {
+        true => None,
+        false => state.lost.log.max(Some(end)),
+    };
+    HardState { commit: LogIndex(0), lost: Lost { log: floor, ..state.lost }, ..state }
+}
 
-    /// Resets the group to an empty `replica`. Returns false if the log has no room for that now.
-    pub(super) fn reset_group(&mut self, slot: u32, state: HardState, replica: LocalReplica) -> bool {
-        let at = slot as usize;
-        let last = self.last_stored_index(slot);
-        if !self.parts.log.begin_generation(&mut self.parts.groups, slot, last, state, &replica) {
-            return false;
-        }
-        self.on_log_discarded(slot);
-        self.parts.groups[slot].applied = LogIndex(0);
-        self.parts.balancer.clear_preferred(slot);
-        self.parts.requests.abandon_transfers(slot);
-        self.parts.requests.abort_proposals_from(&mut self.parts.groups[slot], LogIndex(1));
-        self.guard.resume(&mut self.parts.groups, slot);
-        self.machine.forget(slot);
-        self.sessions.forget(slot);
-        self.forget_snapshots(slot);
-        self.forget_on_disk(slot);
-        // A new replica has promised nothing, so it can vote when its leader hands over at the end of a move. Its predecessor's
-        // promises ended with the committed removal: no leader that counts on them still has a lease. A node that has just started,
-        // or has lost its state, may have been this replica before.
-        let is_new =
-            replica.number.is_some() && !state.lost.state && !self.promises.may_be_bound(self.parts.now);
-        let setup = Setup {
-            me: self.parts.me,
-            memberships: &[],
-            hard_state: state,
-            log: &LogState { first: LogIndex(1), ..LogState::default() },
-            applied: LogIndex(0),
-            fresh: is_new,
-            preferred_leader: NodeId::NONE,
-            priorities: &self.parts.settings.priorities,
-        };
-        let number = replica.number;
-        self.parts.groups.set_replica(slot, replica);
-        let group = Group::of_replica(self.parts.now, &self.config, &mut self.random, &setup, number);
-        let before = std::mem::replace(&mut self.raft[at], group);
-        self.raft[at].begin_epoch_after(before.epoch());
-        self.parts.groups.queue_leader_change(slot);
-        self.enable_replica_numbers(slot);
-        self.update_routes(slot);
-        if self.level >= LEVEL_WITH_REPLICAS {
-            self.on_replica_changed(slot);
-        }
-        true
+/// Resets the group to an empty `replica`. Returns false if the log has no room for that now.
+pub(super) fn reset_group<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    slot: u32,
+    state: HardState,
+    replica: LocalReplica,
+) -> bool {
+    let at = slot as usize;
+    let last = last_stored_index(&host.rafts, &host.dynamic, slot);
+    if !host.parts.log.begin_generation(&mut host.parts.groups, slot, last, state, &replica) {
+        return false;
     }
+    on_log_discarded(&mut host.dynamic, slot);
+    host.parts.groups[slot].applied = LogIndex(0);
+    host.parts.balancer.clear_preferred(slot);
+    host.parts.requests.abandon_transfers(slot);
+    host.parts.requests.abort_proposals_from(&mut host.parts.groups[slot], LogIndex(1));
+    states.guard.resume(&mut host.parts.stops, &mut host.parts.groups, slot);
+    states.machine.forget(slot);
+    states.sessions.forget(slot);
+    forget_snapshots(&mut host.parts, &mut states.machine, &mut states.snapshots, slot);
+    forget_on_disk(
+        &mut host.parts,
+        &host.rafts,
+        &mut states.machine,
+        &mut states.backend,
+        &mut states.snapshots,
+        slot,
+    );
+    // A new replica has promised nothing, so it can vote when its leader hands over at the end of a move. Its predecessor's
+    // promises ended with the committed removal: no leader that counts on them still has a lease. A node that has just started,
+    // or has lost its state, may have been this replica before.
+    let is_new = replica.number.is_some() && !state.lost.state && !host.promises.may_be_bound(host.parts.now);
+    let setup = Setup {
+        me: host.parts.me,
+        memberships: &[],
+        hard_state: state,
+        log: &LogState { first: LogIndex(1), ..LogState::default() },
+        applied: LogIndex(0),
+        fresh: is_new,
+        preferred_leader: NodeId::NONE,
+        priorities: &host.parts.settings.priorities,
+    };
+    let number = replica.number;
+    host.parts.groups.set_replica(slot, replica);
+    let group = Group::of_replica(host.parts.now, &host.config, &mut host.random, &setup, number);
+    let before = std::mem::replace(&mut host.rafts[at], group);
+    host.rafts[at].begin_epoch_after(before.epoch());
+    host.parts.groups.queue_leader_change(slot);
+    enable_replica_numbers(host, slot);
+    update_routes(host, slot);
+    if host.parts.level >= LEVEL_WITH_REPLICAS {
+        on_replica_changed(
+            &host.config,
+            &mut host.dynamic,
+            &host.parts.groups,
+            &host.parts.log,
+            host.parts.now,
+            slot,
+        );
+    }
+    true
 }

@@ -5,34 +5,35 @@
 
 use std::time::Duration;
 
-use logdrive_shard::{Intent, LogIndex};
+use logdrive_shard::{Group, Intent, LogIndex};
 use logdrive_wal::Disk;
 
-use crate::api::StateMachine;
+use crate::api::CoreSettings;
+use crate::core::host::Host;
 use crate::core::log::cold_reads::ColdRange;
-use crate::core::state::Core;
+use crate::core::step::end_step;
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    pub(super) fn is_paced(&self, read: &ColdRange) -> bool {
-        let group = &self.raft[read.slot as usize];
-        let (membership, began) = (group.membership(), group.membership_index());
-        self.parts.settings.snapshots.transfer_bytes_per_s > 0
-            && matches!(membership.intent(), Some(Intent::Move { .. }))
-            && LogIndex(read.first) < began
-            && !group.report().peers.iter().any(|peer| {
-                peer.alive && peer.matched.next() < began && membership.voters().contains(&peer.node)
-            })
-    }
+pub(super) fn is_paced(rafts: &[Group], settings: &CoreSettings, read: &ColdRange) -> bool {
+    let group = &rafts[read.slot as usize];
+    let (membership, began) = (group.membership(), group.membership_index());
+    settings.snapshots.transfer_bytes_per_s > 0
+        && matches!(membership.intent(), Some(Intent::Move { .. }))
+        && LogIndex(read.first) < began
+        && !group
+            .report()
+            .peers
+            .iter()
+            .any(|peer| peer.alive && peer.matched.next() < began && membership.voters().contains(&peer.node))
+}
 
-    /// Lets a group send the entries that were read for it, and delays its next read.
-    pub(super) fn send_paced_entries(&mut self, slot: u32) {
-        let before = self.parts.peers.frame_bytes();
-        self.parts.log.begin_cold_send();
-        self.step(slot, |group, env| group.on_entries_loaded(env));
-        self.end_step(slot);
-        let bytes = self.parts.peers.frame_bytes().saturating_sub(before) as u64;
-        let pause =
-            Duration::from_nanos(bytes * 1_000_000_000 / self.parts.settings.snapshots.transfer_bytes_per_s);
-        self.parts.log.pause_cold_send(self.parts.now, slot, pause);
-    }
+/// Lets a group send the entries that were read for it, and delays its next read.
+pub(super) fn send_paced_entries<D: Disk>(host: &mut Host<D>, slot: u32) {
+    let before = host.parts.peers.frame_bytes();
+    host.parts.log.begin_cold_send();
+    host.step(slot, |group, env| group.on_entries_loaded(env));
+    end_step(host, slot);
+    let bytes = host.parts.peers.frame_bytes().saturating_sub(before) as u64;
+    let pause =
+        Duration::from_nanos(bytes * 1_000_000_000 / host.parts.settings.snapshots.transfer_bytes_per_s);
+    host.parts.log.pause_cold_send(host.parts.now, slot, pause);
 }

@@ -4,131 +4,146 @@ use std::time::Duration;
 
 use logdrive_wal::{Disk, ReadError};
 
+use super::catch_up::{is_paced, send_paced_entries};
+use super::repair::{on_fetch_read, poll_damage};
 use crate::api::StateMachine;
+use crate::core::apply::procedures::changes::on_feed_read;
 use crate::core::base::errors::Fatal;
 use crate::core::base::slot::SlotFlags;
+use crate::core::groups::Groups;
+use crate::core::groups::procedures::prefetch::prefetch_leader;
+use crate::core::host::Host;
+use crate::core::lifecycle::procedures::announce::on_replica_durable;
 use crate::core::log::LOG_RETRY;
 use crate::core::log::awaiting_durable::LocalNotice;
 use crate::core::log::cold_reads::ReadPurpose;
 use crate::core::log::read::FinishedRead;
-use crate::core::state::Core;
+use crate::core::states::States;
+use crate::core::step::{end_step, end_step_inline};
 use crate::mutant;
 use crate::prefetch::AHEAD;
 
 /// The delay before a failed read of the log is retried.
 const READ_RETRY: Duration = Duration::from_secs(1);
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Handles the log's completions. A poisoned log is fatal: nothing more is acknowledged.
-    pub(in crate::core) fn poll_log(&mut self) -> Result<(), Fatal> {
-        self.parts.log.poll(self.parts.now).map_err(|error| Fatal::LogPoisoned { core: self.id.0, error })?;
-        self.finish_cold_reads();
-        self.poll_damage();
-        let written = self.parts.log.wal().last_ticket();
-        let durable =
-            if mutant::DURABLE_WHEN_WRITTEN.on() { written } else { self.parts.log.wal().durable() };
-        while let Some(write) = self.parts.log.pop_durable_write(durable) {
-            if let Some(next) = self.parts.log.peek_write(AHEAD) {
-                self.prefetch_leader(next);
-            }
-            let (slot, epoch, last) = (write.slot, write.epoch, logdrive_shard::LogIndex(write.last));
-            self.step(slot, |group, env| group.on_durable(env, epoch, last));
-            self.end_step_inline(slot);
-            if self.raft[slot as usize].applicable() > self.parts.groups[slot].applied {
-                self.parts.groups.queue_apply(slot);
-            }
+/// Handles the log's completions. A poisoned log is fatal: nothing more is acknowledged.
+pub(in crate::core) fn poll_log<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+) -> Result<(), Fatal> {
+    host.parts
+        .log
+        .poll(host.parts.now)
+        .map_err(|error| Fatal::LogPoisoned { core: host.parts.core_id.0, error })?;
+    finish_cold_reads(host, states);
+    poll_damage(host);
+    let written = host.parts.log.wal().last_ticket();
+    let durable = if mutant::DURABLE_WHEN_WRITTEN.on() { written } else { host.parts.log.wal().durable() };
+    while let Some(write) = host.parts.log.pop_durable_write(durable) {
+        if let Some(next) = host.parts.log.peek_write(AHEAD) {
+            prefetch_leader(&host.rafts, &host.parts.groups, next);
         }
-        self.release_deferred();
-        if self.parts.log.has_unwritten() {
-            self.parts.log.retry_unwritten(&mut self.parts.groups, self.parts.now, self.parts.me);
-        }
-        Ok(())
-    }
-
-    /// Delivers the deferred messages whose writes are durable.
-    pub(in crate::core) fn release_deferred(&mut self) {
-        let written = self.parts.log.wal().last_ticket();
-        let durable = if mutant::VOUCHES_EARLY.on() { written } else { self.parts.log.wal().durable() };
-        while let Some((slot, own)) = self.parts.release(durable) {
-            match own {
-                LocalNotice::Vote(term) => {
-                    self.step(slot, |group, env| group.on_vote_durable(env, term));
-                    self.end_step(slot);
-                }
-                LocalNotice::ReplicaCreated => self.on_replica_durable(slot),
-            }
+        let (slot, epoch, last) = (write.slot, write.epoch, logdrive_shard::LogIndex(write.last));
+        host.step(slot, |group, env| group.on_durable(env, epoch, last));
+        end_step_inline(host, slot);
+        if host.rafts[slot as usize].applicable() > host.parts.groups[slot].applied {
+            host.parts.groups.queue_apply(slot);
         }
     }
+    release_deferred(host);
+    if host.parts.log.has_unwritten() {
+        host.parts.log.retry_unwritten(&mut host.parts.groups, host.parts.now, host.parts.me);
+    }
+    Ok(())
+}
 
-    fn finish_cold_reads(&mut self) {
-        while let Some(read) = self.parts.log.poll_read() {
-            let (want, entries, result) = match read {
-                FinishedRead::Cold { want, entries, result } => (want, entries, result),
-                FinishedRead::ForFeed(done) => {
-                    self.on_feed_read(done);
-                    continue;
-                }
-                FinishedRead::ForPeer(done) => {
-                    self.on_fetch_read(done);
-                    continue;
-                }
-            };
-            self.parts.counters.cold_entries += entries;
-            match (result, want.purpose) {
-                (Ok(()), ReadPurpose::Send) if self.is_paced(&want) => self.send_paced_entries(want.slot),
-                (Ok(()), ReadPurpose::Send) => self.send_cold_entries(want.slot),
-                (Ok(()), ReadPurpose::Apply) => self.continue_apply(want.slot),
-                (Err(ReadError::NotFound { index }), purpose) => {
-                    self.on_entry_not_found(want.slot, index, purpose)
-                }
-                (Err(error), purpose) => {
-                    let slot = want.slot;
-                    let group = self.parts.groups.id(slot);
-                    // Damage is already being repaired.
-                    if !matches!(error, ReadError::Damaged { .. }) {
-                        tracing::error!(%group, %error, "reading the log failed");
-                    }
-                    self.parts.log.retry_read_at(self.parts.now.after(READ_RETRY), slot, purpose);
-                }
+/// Delivers the deferred messages whose writes are durable.
+pub(in crate::core) fn release_deferred<D: Disk>(host: &mut Host<D>) {
+    let written = host.parts.log.wal().last_ticket();
+    let durable = if mutant::VOUCHES_EARLY.on() { written } else { host.parts.log.wal().durable() };
+    while let Some((slot, own)) = host.parts.release(durable) {
+        match own {
+            LocalNotice::Vote(term) => {
+                host.step(slot, |group, env| group.on_vote_durable(env, term));
+                end_step(host, slot);
             }
-        }
-        while let Some(want) = self.parts.log.pop_asked_in_pause() {
-            // A group has only one read at a time, and commits may depend on a voter that waits behind a learner.
-            if !self.is_paced(&want) && self.parts.log.end_pause(want.slot) {
-                self.send_cold_entries(want.slot);
-            }
-        }
-        while let Some((slot, purpose)) = self.parts.log.pop_read_retry(self.parts.now) {
-            match purpose {
-                ReadPurpose::Send => self.send_cold_entries(slot),
-                ReadPurpose::Apply => self.continue_apply(slot),
+            LocalNotice::ReplicaCreated => {
+                on_replica_durable(&mut host.parts, &host.rafts, &host.dynamic, slot)
             }
         }
     }
+}
 
-    /// The log lacks an entry that a group asked for. Usually it was compacted or replaced meanwhile, and the group decides again at
-    /// once. But an evicted entry that still waits for space appears only when there is room, so retrying at once would spin.
-    fn on_entry_not_found(&mut self, slot: u32, index: u64, purpose: ReadPurpose) {
-        let group = &self.raft[slot as usize];
-        if (group.first_index().0..=group.last_index().0).contains(&index) {
-            return self.parts.log.retry_read_at(self.parts.now.after(LOG_RETRY), slot, purpose);
+fn finish_cold_reads<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+    while let Some(read) = host.parts.log.poll_read() {
+        let (want, entries, result) = match read {
+            FinishedRead::Cold { want, entries, result } => (want, entries, result),
+            FinishedRead::ForFeed(done) => {
+                on_feed_read(&mut host.parts, &host.rafts, states, done);
+                continue;
+            }
+            FinishedRead::ForPeer(done) => {
+                on_fetch_read(&mut host.parts, done);
+                continue;
+            }
+        };
+        host.parts.counters.cold_entries += entries;
+        match (result, want.purpose) {
+            (Ok(()), ReadPurpose::Send) if is_paced(&host.rafts, &host.parts.settings, &want) => {
+                send_paced_entries(host, want.slot)
+            }
+            (Ok(()), ReadPurpose::Send) => send_cold_entries(host, want.slot),
+            (Ok(()), ReadPurpose::Apply) => continue_apply(&mut host.parts.groups, want.slot),
+            (Err(ReadError::NotFound { index }), purpose) => {
+                on_entry_not_found(host, want.slot, index, purpose)
+            }
+            (Err(error), purpose) => {
+                let slot = want.slot;
+                let group = host.parts.groups.id(slot);
+                // Damage is already being repaired.
+                if !matches!(error, ReadError::Damaged { .. }) {
+                    tracing::error!(%group, %error, "reading the log failed");
+                }
+                host.parts.log.retry_read_at(host.parts.now.after(READ_RETRY), slot, purpose);
+            }
         }
+    }
+    while let Some(want) = host.parts.log.pop_asked_in_pause() {
+        // A group has only one read at a time, and commits may depend on a voter that waits behind a learner.
+        if !is_paced(&host.rafts, &host.parts.settings, &want) && host.parts.log.end_pause(want.slot) {
+            send_cold_entries(host, want.slot);
+        }
+    }
+    while let Some((slot, purpose)) = host.parts.log.pop_read_retry(host.parts.now) {
         match purpose {
-            ReadPurpose::Send => self.send_cold_entries(slot),
-            ReadPurpose::Apply => self.continue_apply(slot),
+            ReadPurpose::Send => send_cold_entries(host, slot),
+            ReadPurpose::Apply => continue_apply(&mut host.parts.groups, slot),
         }
     }
+}
 
-    /// Lets a group send the cold entries that were read for it, or ask for them again.
-    fn send_cold_entries(&mut self, slot: u32) {
-        self.parts.log.begin_cold_send();
-        self.step(slot, |group, env| group.on_entries_loaded(env));
-        self.end_step(slot);
-        self.parts.log.end_cold_send(&mut self.parts.groups[slot], slot);
+/// The log lacks an entry that a group asked for. Usually it was compacted or replaced meanwhile, and the group decides again at
+/// once. But an evicted entry that still waits for space appears only when there is room, so retrying at once would spin.
+fn on_entry_not_found<D: Disk>(host: &mut Host<D>, slot: u32, index: u64, purpose: ReadPurpose) {
+    let group = &host.rafts[slot as usize];
+    if (group.first_index().0..=group.last_index().0).contains(&index) {
+        return host.parts.log.retry_read_at(host.parts.now.after(LOG_RETRY), slot, purpose);
     }
+    match purpose {
+        ReadPurpose::Send => send_cold_entries(host, slot),
+        ReadPurpose::Apply => continue_apply(&mut host.parts.groups, slot),
+    }
+}
 
-    fn continue_apply(&mut self, slot: u32) {
-        self.parts.groups[slot].flags.clear(SlotFlags::READING_TO_APPLY);
-        self.parts.groups.queue_apply(slot);
-    }
+/// Lets a group send the cold entries that were read for it, or ask for them again.
+fn send_cold_entries<D: Disk>(host: &mut Host<D>, slot: u32) {
+    host.parts.log.begin_cold_send();
+    host.step(slot, |group, env| group.on_entries_loaded(env));
+    end_step(host, slot);
+    host.parts.log.end_cold_send(&mut host.parts.groups[slot], slot);
+}
+
+fn continue_apply(groups: &mut Groups, slot: u32) {
+    groups[slot].flags.clear(SlotFlags::READING_TO_APPLY);
+    groups.queue_apply(slot);
 }

@@ -6,62 +6,82 @@
 //!
 //! If the log fills up anyway, the core tells its peers at once, and sheds its leaders a little later.
 
+use logdrive_shard::Group;
 use logdrive_wal::Disk;
 
 use crate::api::StateMachine;
-use crate::core::state::Core;
+use crate::core::apply::Backend;
+use crate::core::host::Host;
+use crate::core::leadership::procedures::fitness::shed_leaders;
+use crate::core::log::promise::Promises;
+use crate::core::machine::clocks::Clocks;
+use crate::core::machine::sessions::Sessions;
+use crate::core::parts::Parts;
+use crate::core::peers::procedures::pulses::pulse_all;
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::procedures::triggers::{reclaim_log, reclaim_when_half_full};
 use crate::mutant;
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Whether the log refuses all proposals.
-    pub fn is_log_full(&self) -> bool {
-        self.parts.log.is_full()
+/// Handles the log's requests for compaction, once per turn.
+pub(in crate::core) fn poll_log_pressure<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    backend: &Backend,
+    sessions: &mut Sessions,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    while let Some((slot, bytes)) = host.parts.log.poll_pressure(&host.parts.groups) {
+        on_log_pressure(host, backend, sessions, snapshots, slot, bytes);
     }
+    reclaim_when_half_full(host, backend, sessions, snapshots);
+}
 
-    /// Handles the log's requests for compaction, once per turn.
-    pub(in crate::core) fn poll_log_pressure(&mut self) {
-        while let Some((slot, bytes)) = self.parts.log.poll_pressure(&self.parts.groups) {
-            self.on_log_pressure(slot, bytes);
-        }
-        self.reclaim_when_half_full();
+/// A group pins old segments with about `bytes` of entries. Unless it compacts in time, the log moves them itself.
+fn on_log_pressure<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    backend: &Backend,
+    sessions: &mut Sessions,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+    bytes: u64,
+) {
+    host.parts.counters.log_pressure += 1;
+    tracing::debug!(group = %host.parts.groups.id(slot), bytes, "the log asks the group to discard old entries");
+    reclaim_log(host, backend, sessions, snapshots, slot);
+}
+
+/// Tells all peers at once when this log fills up or has room again.
+pub(in crate::core) fn report_log_full<D: Disk>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    promises: &Promises,
+    clocks: &Clocks,
+) {
+    let full = parts.log.is_full();
+    if parts.eligibility.set_log_full(full) {
+        pulse_all(parts, promises, clocks);
     }
+    watch_room(parts, rafts, promises, clocks);
+}
 
-    /// A group pins old segments with about `bytes` of entries. Unless it compacts in time, the log moves them itself.
-    fn on_log_pressure(&mut self, slot: u32, bytes: u64) {
-        self.parts.counters.log_pressure += 1;
-        tracing::debug!(group = %self.parts.groups.id(slot), bytes, "the log asks the group to discard old entries");
-        self.reclaim_log(slot);
+/// Decides once per turn whether to shed leaders for lack of room, or to accept them again.
+fn watch_room<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], promises: &Promises, clocks: &Clocks) {
+    if mutant::FULL_LEADS.on() {
+        return;
     }
-
-    /// Tells all peers at once when this log fills up or has room again.
-    pub(in crate::core) fn report_log_full(&mut self) {
-        let full = self.parts.log.is_full();
-        if self.parts.eligibility.set_log_full(full) {
-            self.pulse_all();
-        }
-        self.watch_room();
+    if !parts.eligibility.watch_room(parts.now, || parts.log.has_ample_room()) {
+        return;
     }
-
-    /// Decides once per turn whether to shed leaders for lack of room, or to accept them again.
-    fn watch_room(&mut self) {
-        if mutant::FULL_LEADS.on() {
-            return;
-        }
-        if !self.parts.eligibility.watch_room(self.parts.now, || self.parts.log.has_ample_room()) {
-            return;
-        }
-        let (core, space) = (self.id.0, self.parts.log.wal().space());
-        if self.parts.eligibility.is_out_of_room() {
-            tracing::warn!(
-                core,
-                used_bytes = space.used_bytes,
-                budget_bytes = space.budget_bytes,
-                "the log is full; moving leaders to nodes with room, if there are any"
-            );
-            self.shed_leaders();
-        } else {
-            tracing::info!(core, "the log has room again: leaders may come back");
-            self.pulse_all();
-        }
+    let (core, space) = (parts.core_id.0, parts.log.wal().space());
+    if parts.eligibility.is_out_of_room() {
+        tracing::warn!(
+            core,
+            used_bytes = space.used_bytes,
+            budget_bytes = space.budget_bytes,
+            "the log is full; moving leaders to nodes with room, if there are any"
+        );
+        shed_leaders(parts, rafts, promises, clocks);
+    } else {
+        tracing::info!(core, "the log has room again: leaders may come back");
+        pulse_all(parts, promises, clocks);
     }
 }

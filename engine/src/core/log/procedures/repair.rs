@@ -10,150 +10,177 @@
 //! A group with missing entries keeps running, but does not lead if another member can ([`logdrive_shard::Group::set_log_readable`]). If the disk loses
 //! repaired data again, repairs stop and the core sheds all its leaders.
 
-use logdrive_shard::{Append, LogIndex, Term};
+use logdrive_shard::{Append, Config as ShardConfig, Group, LogIndex, Term};
 use logdrive_wal::{AppendError, Disk, EntryHeader, ReadDone};
 
 use crate::api::StateMachine;
+use crate::core::apply::disk::procedures::faults::on_snapshot_asked;
+use crate::core::host::Host;
+use crate::core::leadership::procedures::fitness::{maybe_misplaced, on_member_resumed, shed_leaders};
 use crate::core::log::record::{entry_note, note_kind};
 use crate::core::log::repair::PeerFetch;
-use crate::core::parts::SnapshotOrder;
-use crate::core::state::Core;
+use crate::core::parts::{Parts, SnapshotOrder};
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::procedures::queries::is_getting_snapshot;
+use crate::core::snapshots::procedures::queue::snapshot_over_damage;
+use crate::core::step::end_step;
 use crate::wire::Entries;
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Handles the damage that the log has found.
-    pub(super) fn poll_damage(&mut self) {
-        while let Some(slot) =
-            self.parts.repairs.poll_damage(&mut self.parts.log, &self.parts.groups, self.parts.now)
-        {
-            self.step(slot, |group, env| group.set_log_readable(env, false));
-            self.end_step(slot);
-            self.maybe_misplaced(slot);
-        }
-        if self.parts.repairs.poll_failing_disk(&mut self.parts.log, self.id) {
-            self.shed_leaders();
-        }
+/// Handles the damage that the log has found.
+pub(super) fn poll_damage<D: Disk>(host: &mut Host<D>) {
+    while let Some(slot) =
+        host.parts.repairs.poll_damage(&mut host.parts.log, &host.parts.groups, host.parts.now)
+    {
+        host.step(slot, |group, env| group.set_log_readable(env, false));
+        end_step(host, slot);
+        maybe_misplaced(&mut host.parts, &host.rafts, slot);
     }
-
-    /// Ends the completed repairs, and sends the fetches that are due.
-    pub(in crate::core) fn repair_when_due(&mut self) {
-        if self.parts.repairs.is_idle() {
-            return;
-        }
-        for slot in self.parts.repairs.repaired(&self.parts.log) {
-            self.parts.repairs.finish(slot);
-            self.parts.log.expedite_read_retries(slot);
-            self.step(slot, |group, env| group.set_log_readable(env, true));
-            self.end_step(slot);
-            self.parts.counters.healed += 1;
-            tracing::info!(group = %self.parts.groups.id(slot), "all entries that the disk lost are repaired");
-        }
-        for slot in self.parts.repairs.due(self.parts.now) {
-            self.send_fetch(slot);
-        }
+    if host.parts.repairs.poll_failing_disk(&mut host.parts.log, host.parts.core_id) {
+        shed_leaders(&mut host.parts, &host.rafts, &host.promises, &host.clocks);
     }
+}
 
-    /// Asks the leader for the first missing entries or, if it did not answer, the next member.
-    fn send_fetch(&mut self, slot: u32) {
-        let awaits_snapshot = self.is_getting_snapshot(slot);
-        let fetch = self.parts.repairs.begin_fetch(&self.parts.log, self.parts.now, slot, awaits_snapshot);
-        let Some((first, last, asked)) = fetch else { return };
-        let leader = self.raft[slot as usize].leader();
-        let links = &self.parts.peers;
-        let able: Vec<usize> = (0..links.len())
-            .filter(|&at| links[at].is_up() && links[at].shares(slot) && links[at].has_room())
-            .collect();
-        let to_leader = able.iter().position(|&at| links[at].node() == leader).unwrap_or(0);
-        let nobody_has_it = asked >= able.len();
-        if nobody_has_it && LogIndex(first) <= self.parts.groups[slot].applied {
-            return self.snapshot_over_damage(slot);
-        }
-        if able.is_empty() {
-            return;
-        }
-        let at = able[(to_leader + asked) % able.len()];
-        let Some(remote) = links[at].remote(slot) else { return };
-        let to = self.parts.address(slot, at, remote);
-        self.parts.peers[at].frame().fetch(to, LogIndex(first), LogIndex(last));
+/// Ends the completed repairs, and sends the fetches that are due.
+pub(in crate::core) fn repair_when_due<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    if host.parts.repairs.is_idle() {
+        return;
     }
-
-    /// Handles a fetch from a member whose disk lost entries. One from index 0 has another meaning.
-    pub(super) fn on_fetch(&mut self, link: usize, slot: u32, first: LogIndex, last: LogIndex) {
-        match (first.0, last.0) {
-            (0, 0) => return self.on_member_resumed(link, slot),
-            (0, bytes_max) => return self.on_snapshot_asked(link, slot, bytes_max),
-            _ => {}
-        }
-        if !self.parts.repairs.can_serve() || last < first {
-            self.parts.counters.dropped += 1;
-            return;
-        }
-        if first < self.raft[slot as usize].first_index() {
-            // The entries are compacted. If this member leads, it sends a snapshot instead.
-            let at_least = LogIndex(self.raft[slot as usize].first_index().0 - 1);
-            self.parts.snapshot_orders.push(SnapshotOrder::Missed { slot, link, at_least });
-            return;
-        }
-        let fetch = PeerFetch { slot, link, connection: self.parts.peers[link].connection() };
-        self.parts.repairs.begin_serving(&mut self.parts.log, fetch, first, last);
+    for slot in host.parts.repairs.repaired(&host.parts.log) {
+        host.parts.repairs.finish(slot);
+        host.parts.log.expedite_read_retries(slot);
+        host.step(slot, |group, env| group.set_log_readable(env, true));
+        end_step(host, slot);
+        host.parts.counters.healed += 1;
+        tracing::info!(group = %host.parts.groups.id(slot), "all entries that the disk lost are repaired");
     }
+    for slot in host.parts.repairs.due(host.parts.now) {
+        send_fetch(&mut host.parts, &host.rafts, &host.config, snapshots, slot);
+    }
+}
 
-    /// Sends the entries that were read for a peer's fetch.
-    pub(super) fn on_fetch_read(&mut self, done: ReadDone) {
-        let Some(PeerFetch { slot, link, connection }) = self.parts.repairs.end_serving(done.token) else {
+/// Asks the leader for the first missing entries or, if it did not answer, the next member.
+fn send_fetch<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    config: &ShardConfig,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+) {
+    let awaits_snapshot = is_getting_snapshot(config, &parts.peers, snapshots, parts.now, slot);
+    let fetch = parts.repairs.begin_fetch(&parts.log, parts.now, slot, awaits_snapshot);
+    let Some((first, last, asked)) = fetch else { return };
+    let leader = rafts[slot as usize].leader();
+    let links = &parts.peers;
+    let able: Vec<usize> = (0..links.len())
+        .filter(|&at| links[at].is_up() && links[at].shares(slot) && links[at].has_room())
+        .collect();
+    let to_leader = able.iter().position(|&at| links[at].node() == leader).unwrap_or(0);
+    let nobody_has_it = asked >= able.len();
+    if nobody_has_it && LogIndex(first) <= parts.groups[slot].applied {
+        return snapshot_over_damage(snapshots, slot);
+    }
+    if able.is_empty() {
+        return;
+    }
+    let at = able[(to_leader + asked) % able.len()];
+    let Some(remote) = links[at].remote(slot) else { return };
+    let to = parts.address(slot, at, remote);
+    parts.peers[at].frame().fetch(to, LogIndex(first), LogIndex(last));
+}
+
+/// Handles a fetch from a member whose disk lost entries. One from index 0 has another meaning.
+pub(in crate::core) fn on_fetch<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    machine: &M,
+    link: usize,
+    slot: u32,
+    first: LogIndex,
+    last: LogIndex,
+) {
+    match (first.0, last.0) {
+        (0, 0) => return on_member_resumed(parts, rafts, link, slot),
+        (0, bytes_max) => return on_snapshot_asked(parts, machine, link, slot, bytes_max),
+        _ => {}
+    }
+    if !parts.repairs.can_serve() || last < first {
+        parts.counters.dropped += 1;
+        return;
+    }
+    if first < rafts[slot as usize].first_index() {
+        // The entries are compacted. If this member leads, it sends a snapshot instead.
+        let at_least = LogIndex(rafts[slot as usize].first_index().0 - 1);
+        parts.snapshot_orders.push(SnapshotOrder::Missed { slot, link, at_least });
+        return;
+    }
+    let fetch = PeerFetch { slot, link, connection: parts.peers[link].connection() };
+    parts.repairs.begin_serving(&mut parts.log, fetch, first, last);
+}
+
+/// Sends the entries that were read for a peer's fetch.
+pub(super) fn on_fetch_read<D: Disk>(parts: &mut Parts<D>, done: ReadDone) {
+    let Some(PeerFetch { slot, link, connection }) = parts.repairs.end_serving(done.token) else {
+        return;
+    };
+    let entries = match done.result {
+        Ok(entries) => entries,
+        // The peer will ask another member.
+        Err(error) => {
+            return tracing::debug!(group = %parts.groups.id(slot), %error, "cannot read the entries that a peer asked for");
+        }
+    };
+    let known = &parts.peers[link];
+    let Some(remote) = known.remote(slot).filter(|_| known.connection() == connection) else { return };
+    let to = parts.address(slot, link, remote);
+    let link = &mut parts.peers[link];
+    for run in entries.chunk_by(|(a, _), (b, _)| a.tag == b.tag) {
+        let Some((head, _)) = run.first() else { continue };
+        let bytes: usize = run.iter().map(|(_, payload)| payload.len()).sum();
+        if !link.has_room() || !link.has_room_for(bytes as u32) {
+            parts.counters.dropped += 1;
             return;
-        };
-        let entries = match done.result {
-            Ok(entries) => entries,
-            // The peer will ask another member.
+        }
+        let entries = run.iter().map(|(header, payload)| (note_kind(header.note), payload.as_slice()));
+        link.frame().fetched(to, LogIndex(head.index), Term(head.tag), entries);
+    }
+}
+
+/// Rewrites those of the fetched entries that are missing and have the right term.
+pub(in crate::core) fn on_fetched<D: Disk>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    slot: u32,
+    message: &Append,
+    entries: Entries<'_>,
+) {
+    if !parts.repairs.is_damaged(slot) || parts.repairs.is_disk_failing() {
+        return;
+    }
+    let group = &rafts[slot as usize];
+    let commit = group.commit();
+    let mut any_repaired = false;
+    for (n, (kind, payload)) in (1..).zip(entries) {
+        let index = message.prev_index.plus(n);
+        if group.term_at(index) != Some(message.entry_term) {
+            parts.counters.ignored += 1;
+            continue;
+        }
+        let note = entry_note(kind, commit);
+        let header = EntryHeader { index: index.0, tag: message.entry_term.0, note };
+        match parts.log.repair_entry(slot, header, payload) {
+            Ok(_) => any_repaired = true,
+            Err(AppendError::NotDamaged { .. }) => {}
+            // It is fetched again later, unless the disk is failing.
             Err(error) => {
-                return tracing::debug!(group = %self.parts.groups.id(slot), %error, "cannot read the entries that a peer asked for");
-            }
-        };
-        let known = &self.parts.peers[link];
-        let Some(remote) = known.remote(slot).filter(|_| known.connection() == connection) else { return };
-        let to = self.parts.address(slot, link, remote);
-        let link = &mut self.parts.peers[link];
-        for run in entries.chunk_by(|(a, _), (b, _)| a.tag == b.tag) {
-            let Some((head, _)) = run.first() else { continue };
-            let bytes: usize = run.iter().map(|(_, payload)| payload.len()).sum();
-            if !link.has_room() || !link.has_room_for(bytes as u32) {
-                self.parts.counters.dropped += 1;
+                tracing::warn!(group = %parts.groups.id(slot), %error, "could not repair an entry");
                 return;
             }
-            let entries = run.iter().map(|(header, payload)| (note_kind(header.note), payload.as_slice()));
-            link.frame().fetched(to, LogIndex(head.index), Term(head.tag), entries);
         }
     }
-
-    /// Rewrites those of the fetched entries that are missing and have the right term.
-    pub(super) fn on_fetched(&mut self, slot: u32, message: &Append, entries: Entries<'_>) {
-        if !self.parts.repairs.is_damaged(slot) || self.parts.repairs.is_disk_failing() {
-            return;
-        }
-        let group = &self.raft[slot as usize];
-        let commit = group.commit();
-        let mut any_repaired = false;
-        for (n, (kind, payload)) in (1..).zip(entries) {
-            let index = message.prev_index.plus(n);
-            if group.term_at(index) != Some(message.entry_term) {
-                self.parts.counters.ignored += 1;
-                continue;
-            }
-            let note = entry_note(kind, commit);
-            let header = EntryHeader { index: index.0, tag: message.entry_term.0, note };
-            match self.parts.log.repair_entry(slot, header, payload) {
-                Ok(_) => any_repaired = true,
-                Err(AppendError::NotDamaged { .. }) => {}
-                // It is fetched again later, unless the disk is failing.
-                Err(error) => {
-                    tracing::warn!(group = %self.parts.groups.id(slot), %error, "could not repair an entry");
-                    return;
-                }
-            }
-        }
-        if any_repaired {
-            self.parts.repairs.on_progress(self.parts.now, slot);
-        }
+    if any_repaired {
+        parts.repairs.on_progress(parts.now, slot);
     }
 }

@@ -15,11 +15,16 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use logdrive_shard::Moment;
+use logdrive_shard::{Group, Moment, NodeId};
 use logdrive_wal::Disk;
 
+use super::time::{append_stamped, append_time_entry, time_of};
 use crate::api::{CLOCK_TOLERANCE_MS, ClockStatus, CorrectTimeError, StateMachine};
-use crate::core::state::Core;
+use crate::core::host::Host;
+use crate::core::log::promise::Promises;
+use crate::core::machine::clocks::Clocks;
+use crate::core::parts::Parts;
+use crate::core::peers::procedures::pulses::pulse_all;
 use crate::node::LEVEL_WITH_LIMITS;
 
 /// How long after the operator's call a core corrects the groups that it leads. That covers a few elections.
@@ -29,189 +34,233 @@ const CORRECTION_INTERVAL: Duration = Duration::from_millis(200);
 /// A core that has settled gives its replicas this long to catch up, and then logs those that are ahead.
 const WARNING_DELAY: Duration = Duration::from_secs(2);
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Sets the number of nodes in the cluster, of which a majority decides between clocks that disagree. The default is the number
-    /// of members of the first group, or of nodes heard if that is higher.
-    pub fn set_node_count(&mut self, nodes: usize) {
-        self.clocks.node_count = Some(nodes);
+pub(in crate::core) fn correct_time<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    machine: &M,
+    now: Moment,
+    may_advance: bool,
+) -> Result<(), CorrectTimeError> {
+    host.parts.advance_clock(now);
+    let distance = host.clocks.system_distance();
+    if host.parts.level < LEVEL_WITH_LIMITS {
+        return Err(CorrectTimeError::NeedsLevel);
     }
+    if distance > 0 && !may_advance {
+        return Err(CorrectTimeError::Behind { behind_ms: distance.unsigned_abs() });
+    }
+    if distance < 0 && !machine.time_entry().is_empty() && !supports_corrections(machine) {
+        return Err(CorrectTimeError::Unsupported);
+    }
+    if distance != 0 {
+        begin_generation(host, machine, host.clocks.generation().saturating_add(1));
+    }
+    host.clocks.corrects_until = now.after(CORRECTION_PERIOD);
+    host.clocks.next_group_check = Some(now);
+    Ok(())
+}
 
-    /// This core's part of [`Engine::correct_time`](crate::runtime::Engine::correct_time). Call it on every core of every running
-    /// node, after [`Core::set_clock`].
-    pub fn correct_time(&mut self, now: Moment, may_advance: bool) -> Result<(), CorrectTimeError> {
-        self.advance_clock(now);
-        let distance = self.clocks.system_distance();
-        if self.level < LEVEL_WITH_LIMITS {
-            return Err(CorrectTimeError::NeedsLevel);
-        }
-        if distance > 0 && !may_advance {
-            return Err(CorrectTimeError::Behind { behind_ms: distance.unsigned_abs() });
-        }
-        if distance < 0 && !self.machine.time_entry().is_empty() && !self.supports_corrections() {
-            return Err(CorrectTimeError::Unsupported);
-        }
-        if distance != 0 {
-            self.begin_generation(self.clocks.generation().saturating_add(1));
-        }
-        self.clocks.corrects_until = now.after(CORRECTION_PERIOD);
-        self.clocks.next_group_check = Some(now);
-        Ok(())
-    }
+/// The state of the clocks, without the groups that are ahead.
+pub(in crate::core) fn clock_status(clocks: &Clocks, now: Moment) -> ClockStatus {
+    let (time_ms, system) = clocks.times(now);
+    ClockStatus { time_ms, system_ahead_ms: system as i64 - time_ms as i64, ..ClockStatus::default() }
+}
 
-    /// The state of the clocks, without the groups that are ahead.
-    pub(crate) fn clock_status(&self) -> ClockStatus {
-        let (time_ms, system) = self.clocks.times(self.parts.now);
-        ClockStatus { time_ms, system_ahead_ms: system as i64 - time_ms as i64, ..ClockStatus::default() }
+/// Adds the groups that are ahead to a status. The margin allows for leaders whose clocks merely agree with this one.
+pub(in crate::core) fn count_groups_ahead<D: Disk, M: StateMachine>(
+    parts: &Parts<D>,
+    rafts: &[Group],
+    clocks: &Clocks,
+    machine: &M,
+    slots: Range<usize>,
+    status: &mut ClockStatus,
+) {
+    let (now, _) = clocks.times(parts.now);
+    for (_, applied) in applied_times(rafts, machine, slots).filter(|_| now > 0) {
+        if applied > now + 2 * CLOCK_TOLERANCE_MS {
+            status.groups_ahead += 1;
+            status.groups_ahead_ms = status.groups_ahead_ms.max(applied - now);
+        }
     }
+}
 
-    /// Adds the groups that are ahead to a status. The margin allows for leaders whose clocks merely agree with this one.
-    pub(in crate::core) fn count_groups_ahead(&self, slots: Range<usize>, status: &mut ClockStatus) {
-        let (now, _) = self.clocks.times(self.parts.now);
-        for (_, applied) in self.applied_times(slots).filter(|_| now > 0) {
-            if applied > now + 2 * CLOCK_TOLERANCE_MS {
-                status.groups_ahead += 1;
-                status.groups_ahead_ms = status.groups_ahead_ms.max(applied - now);
-            }
-        }
+/// Takes the time in the pulse that has arrived on a link.
+pub(in crate::core) fn on_peer_clock<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    machine: &M,
+    link: usize,
+    time: u64,
+) {
+    let (node, state) = (host.parts.peers[link].node(), host.parts.peers[link].clock_state());
+    if let Some(later) = state.filter(|state| state.generation > host.clocks.generation()) {
+        begin_generation(host, machine, later.generation);
     }
+    host.clocks.on_peer_time(host.parts.now, node, time, state);
+}
 
-    /// Takes the time in the pulse that has arrived on a link.
-    pub(super) fn on_peer_clock(&mut self, link: usize, time: u64) {
-        let (node, state) = (self.parts.peers[link].node(), self.parts.peers[link].clock_state());
-        if let Some(later) = state.filter(|state| state.generation > self.clocks.generation()) {
-            self.begin_generation(later.generation);
-        }
-        self.clocks.on_peer_time(self.parts.now, node, time, state);
+/// Compares the clocks, if a reading calls for that.
+#[inline]
+pub(in crate::core) fn review_clock<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    promises: &Promises,
+    clocks: &mut Clocks,
+    machine: &M,
+) {
+    if clocks.take_review() {
+        compare_clocks(parts, rafts, promises, clocks, machine);
     }
+}
 
-    /// Compares the clocks, if a reading calls for that.
-    #[inline]
-    pub(in crate::core) fn review_clock(&mut self) {
-        if self.clocks.take_review() {
-            self.compare_clocks();
-        }
+#[cold]
+fn compare_clocks<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    promises: &Promises,
+    clocks: &mut Clocks,
+    machine: &M,
+) {
+    let (now, core) = (parts.now, parts.core_id.0);
+    let node_count = clocks.node_count.unwrap_or_else(|| {
+        let members = rafts.first().map_or(0, |group| group.membership().members().count());
+        members.max(clocks.known_count())
+    });
+    if clocks.settle(now, node_count) {
+        clocks.next_group_check.get_or_insert(now.after(WARNING_DELAY));
+        pulse_all(parts, promises, clocks);
     }
+    let mut distance = clocks.take_new_distance(now);
+    let is_correctable = parts.level >= LEVEL_WITH_LIMITS && supports_corrections(machine);
+    if (clocks.take_lasting_step(now) && !is_correctable)
+        || clocks.peers_confirm_system(node_count)
+        || (distance > Some(0) && groups_confirm_system(rafts, clocks, machine, parts.now))
+    {
+        let step_ms = clocks.system_distance();
+        tracing::warn!(
+            core,
+            step_ms,
+            "following a step of the system clock, which the peers or the logs confirm, or which has lasted"
+        );
+        clocks.follow_system(now);
+        distance = clocks.take_new_distance(now);
+    }
+    match distance {
+        None => return,
+        Some(0) => tracing::info!(core, "the system clock agrees with the cluster's time again"),
+        Some(system_ahead_ms) => tracing::warn!(
+            core,
+            system_ahead_ms,
+            "the system clock differs from the cluster's time and is not followed: set the clock right, or run \
+             `logdrive cluster correct-time` if it is right"
+        ),
+    }
+    pulse_all(parts, promises, clocks);
+}
 
-    #[cold]
-    fn compare_clocks(&mut self) {
-        let (now, core) = (self.parts.now, self.id.0);
-        let node_count = self.clocks.node_count.unwrap_or_else(|| {
-            let members = self.raft.first().map_or(0, |group| group.membership().members().count());
-            members.max(self.clocks.known_count())
-        });
-        if self.clocks.settle(now, node_count) {
-            self.clocks.next_group_check.get_or_insert(now.after(WARNING_DELAY));
-            self.pulse_all();
-        }
-        let mut distance = self.clocks.take_new_distance(now);
-        let is_correctable = self.level >= LEVEL_WITH_LIMITS && self.supports_corrections();
-        if (self.clocks.take_lasting_step(now) && !is_correctable)
-            || self.clocks.peers_confirm_system(node_count)
-            || (distance > Some(0) && self.groups_confirm_system())
-        {
-            let step_ms = self.clocks.system_distance();
-            tracing::warn!(
-                core,
-                step_ms,
-                "following a step of the system clock, which the peers or the logs confirm, or which has lasted"
-            );
-            self.clocks.follow_system(now);
-            distance = self.clocks.take_new_distance(now);
-        }
-        match distance {
-            None => return,
-            Some(0) => tracing::info!(core, "the system clock agrees with the cluster's time again"),
-            Some(system_ahead_ms) => tracing::warn!(
-                core,
-                system_ahead_ms,
-                "the system clock differs from the cluster's time and is not followed: set the clock right, or run \
-                 `logdrive cluster correct-time` if it is right"
-            ),
-        }
-        self.pulse_all();
-    }
+/// Whether most groups have already covered half of a step forward. The node must then have started with a clock that was behind,
+/// and nothing would expire until it follows.
+fn groups_confirm_system<M: StateMachine>(
+    rafts: &[Group],
+    clocks: &Clocks,
+    machine: &M,
+    now: Moment,
+) -> bool {
+    let (cluster, system) = clocks.times(now);
+    let between = cluster.midpoint(system).max(cluster + 2 * CLOCK_TOLERANCE_MS)..system + CLOCK_TOLERANCE_MS;
+    let votes = applied_times(rafts, machine, 0..rafts.len()).map(|(_, applied)| between.contains(&applied));
+    votes.map(|confirms| if confirms { 1 } else { -1 }).sum::<i64>() > 0
+}
 
-    /// Whether most groups have already covered half of a step forward. The node must then have started with a clock that was behind,
-    /// and nothing would expire until it follows.
-    fn groups_confirm_system(&self) -> bool {
-        let (cluster, system) = self.clocks.times(self.parts.now);
-        let between =
-            cluster.midpoint(system).max(cluster + 2 * CLOCK_TOLERANCE_MS)..system + CLOCK_TOLERANCE_MS;
-        let votes = self.applied_times(0..self.raft.len()).map(|(_, applied)| between.contains(&applied));
-        votes.map(|confirms| if confirms { 1 } else { -1 }).sum::<i64>() > 0
-    }
-
-    #[cold]
-    fn begin_generation(&mut self, generation: u32) {
-        let step_ms = self.clocks.system_distance();
-        if step_ms < 0 && self.supports_corrections() && !self.machine.time_entry().is_empty() {
-            let (_, system) = self.clocks.times(self.parts.now);
-            let used_from = self.clocks.set_at().min(system + CLOCK_TOLERANCE_MS);
-            for (slot, time) in self.led_groups_where(|applied, time| (used_from..time).contains(&applied)) {
-                // Without room for the entry, the group's deadlines move later by the time since its last one.
-                let _ = self.append_time_entry(slot, time);
-            }
-        }
-        if step_ms != 0 {
-            tracing::warn!(core = self.id.0, step_ms, "setting the cluster's time to the system clock");
-        }
-        self.clocks.begin_generation(self.parts.now, generation);
-        self.pulse_all();
-    }
-
-    /// Corrects the groups that are ahead if the operator has asked for it, and otherwise logs them.
-    pub(in crate::core) fn check_group_times_when_due(&mut self) {
-        let now = self.parts.now;
-        if self.clocks.next_group_check.take_if(|due| *due <= now).is_none() {
-            return;
-        }
-        if now < self.clocks.corrects_until && self.supports_corrections() {
-            self.clocks.next_group_check = Some(now.after(CORRECTION_INTERVAL));
-            return self.correct_groups();
-        }
-        let mut status = ClockStatus::default();
-        self.count_groups_ahead(0..self.raft.len(), &mut status);
-        if status.groups_ahead > 0 {
-            tracing::warn!(
-                core = self.id.0,
-                groups = status.groups_ahead,
-                ahead_ms = status.groups_ahead_ms,
-                "groups are ahead of the cluster's time, and nothing expires in them: check the clocks, then run \
-                 `logdrive cluster correct-time`"
-            );
+#[cold]
+fn begin_generation<D: Disk, M: StateMachine>(host: &mut Host<D>, machine: &M, generation: u32) {
+    let step_ms = host.clocks.system_distance();
+    if step_ms < 0 && supports_corrections(machine) && !machine.time_entry().is_empty() {
+        let (_, system) = host.clocks.times(host.parts.now);
+        let used_from = host.clocks.set_at().min(system + CLOCK_TOLERANCE_MS);
+        for (slot, time) in led_groups_where(
+            &host.rafts,
+            &host.clocks,
+            machine,
+            host.parts.me,
+            host.parts.now,
+            |applied, time| (used_from..time).contains(&applied),
+        ) {
+            // Without room for the entry, the group's deadlines move later by the time since its last one.
+            let _ = append_time_entry(host, machine, slot, time);
         }
     }
-
-    fn correct_groups(&mut self) {
-        let (_, system) = self.clocks.times(self.parts.now);
-        // Only the system clock has the operator's word.
-        let is_ahead = |applied, time: u64| {
-            applied > time + CLOCK_TOLERANCE_MS && time.abs_diff(system) <= CLOCK_TOLERANCE_MS
-        };
-        for (slot, time) in self.led_groups_where(is_ahead) {
-            // Without room for the entry, the next check retries.
-            let _ = self.append_stamped(slot, self.machine.correction_entry().to_vec(), time);
-        }
+    if step_ms != 0 {
+        tracing::warn!(
+            core = host.parts.core_id.0,
+            step_ms,
+            "setting the cluster's time to the system clock"
+        );
     }
+    host.clocks.begin_generation(host.parts.now, generation);
+    pulse_all(&mut host.parts, &host.promises, &host.clocks);
+}
 
-    fn supports_corrections(&self) -> bool {
-        !self.machine.correction_entry().is_empty()
+/// Corrects the groups that are ahead if the operator has asked for it, and otherwise logs them.
+pub(in crate::core) fn check_group_times_when_due<D: Disk, M: StateMachine>(host: &mut Host<D>, machine: &M) {
+    let now = host.parts.now;
+    if host.clocks.next_group_check.take_if(|due| *due <= now).is_none() {
+        return;
     }
+    if now < host.clocks.corrects_until && supports_corrections(machine) {
+        host.clocks.next_group_check = Some(now.after(CORRECTION_INTERVAL));
+        return correct_groups(host, machine);
+    }
+    let mut status = ClockStatus::default();
+    count_groups_ahead(&host.parts, &host.rafts, &host.clocks, machine, 0..host.rafts.len(), &mut status);
+    if status.groups_ahead > 0 {
+        tracing::warn!(
+            core = host.parts.core_id.0,
+            groups = status.groups_ahead,
+            ahead_ms = status.groups_ahead_ms,
+            "groups are ahead of the cluster's time, and nothing expires in them: check the clocks, then run \
+             `logdrive cluster correct-time`"
+        );
+    }
+}
 
-    /// The groups led here whose applied time and present time are `wanted`, with the latter.
-    fn led_groups_where(&self, wanted: impl Fn(u64, u64) -> bool) -> Vec<(u32, u64)> {
-        let led =
-            self.applied_times(0..self.raft.len()).filter(|(slot, _)| self.raft[*slot as usize].is_leader());
-        let times = led.map(|(slot, applied)| (slot, applied, self.time_of(slot)));
-        times
-            .filter(|(_, applied, time)| wanted(*applied, *time))
-            .map(|(slot, _, time)| (slot, time))
-            .collect()
+fn correct_groups<D: Disk, M: StateMachine>(host: &mut Host<D>, machine: &M) {
+    let (_, system) = host.clocks.times(host.parts.now);
+    // Only the system clock has the operator's word.
+    let is_ahead = |applied, time: u64| {
+        applied > time + CLOCK_TOLERANCE_MS && time.abs_diff(system) <= CLOCK_TOLERANCE_MS
+    };
+    for (slot, time) in
+        led_groups_where(&host.rafts, &host.clocks, machine, host.parts.me, host.parts.now, is_ahead)
+    {
+        // Without room for the entry, the next check retries.
+        let _ = append_stamped(host, machine, slot, machine.correction_entry().to_vec(), time);
     }
+}
 
-    /// The replicas that have applied a time, with that time.
-    fn applied_times(&self, slots: Range<usize>) -> impl Iterator<Item = (u32, u64)> {
-        let replicas = slots.filter(|&at| self.raft[at].is_member()).map(|at| at as u32);
-        replicas.map(|slot| (slot, self.machine.applied_time(slot))).filter(|(_, applied)| *applied > 0)
-    }
+fn supports_corrections<M: StateMachine>(machine: &M) -> bool {
+    !machine.correction_entry().is_empty()
+}
+
+/// The groups led here whose applied time and present time are `wanted`, with the latter.
+fn led_groups_where<M: StateMachine>(
+    rafts: &[Group],
+    clocks: &Clocks,
+    machine: &M,
+    me: NodeId,
+    now: Moment,
+    wanted: impl Fn(u64, u64) -> bool,
+) -> Vec<(u32, u64)> {
+    let led =
+        applied_times(rafts, machine, 0..rafts.len()).filter(|(slot, _)| rafts[*slot as usize].is_leader());
+    let times = led.map(|(slot, applied)| (slot, applied, time_of(rafts, clocks, me, now, slot)));
+    times.filter(|(_, applied, time)| wanted(*applied, *time)).map(|(slot, _, time)| (slot, time)).collect()
+}
+
+/// The replicas that have applied a time, with that time.
+fn applied_times<M: StateMachine>(
+    rafts: &[Group],
+    machine: &M,
+    slots: Range<usize>,
+) -> impl Iterator<Item = (u32, u64)> {
+    let replicas = slots.filter(|&at| rafts[at].is_member()).map(|at| at as u32);
+    replicas.map(|slot| (slot, machine.applied_time(slot))).filter(|(_, applied)| *applied > 0)
 }

@@ -2,6 +2,7 @@
 //!
 //! `liveness` has the pulses, `quiet` the rules for unused links, and `replicas` what is known about the peer's replicas.
 
+mod backlog;
 mod groups;
 pub(crate) mod liveness;
 pub(crate) mod quiet;
@@ -11,8 +12,7 @@ use std::time::Duration;
 
 use logdrive_shard::{Moment, NodeId, ReplicaNumber};
 
-use self::groups::Backlog;
-use self::quiet::{LinkDemand, Quiet};
+use self::backlog::Backlog;
 use super::round_trips::RoundTrips;
 use super::slot_set::SlotSet;
 use crate::ids::CoreId;
@@ -27,6 +27,33 @@ const PULSES: usize = 64;
 const BULK_BYTES_MAX: usize = 256 << 10;
 /// The size of one replica announcement (`wire/replicas.rs`).
 const REPLICA_NEWS_BYTES: usize = 12;
+
+/// What a core needs of a link's connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LinkDemand {
+    /// One of its ends uses it.
+    Active,
+    /// It only keeps the two ends in touch.
+    Quiet,
+    /// It may be closed for as long as no link between the two nodes is active.
+    Spare,
+    /// Too many messages waited for the peer, and some were dropped. Close the connection; the next one starts afresh.
+    Overrun,
+}
+
+/// How far one connection has gone quiet.
+#[derive(Debug, Default)]
+struct Quiet {
+    /// When to check whether the link is needed; `None` if it must stay active.
+    check_at: Option<Moment>,
+    may_close: bool,
+    is_idle: bool,
+    is_announced_idle: bool,
+    is_peer_idle: bool,
+    /// The timeout stays extended until then.
+    waking_until: Moment,
+}
 
 /// A pulse that was sent.
 #[derive(Clone, Copy, Debug, Default)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use logdrive_shard::Moment;
 
-use super::Link;
+use super::{Link, LinkDemand};
 use crate::wire::{ReplicaNews, VERSION_WITH_QUIET};
 
 /// The time between the pulses of a quiet link. Peers rely on it, so it is not a setting.
@@ -18,33 +18,6 @@ pub(crate) const QUIET_INTERVAL: Duration = Duration::from_secs(2);
 const QUIET_GRACE: Duration = Duration::from_secs(5);
 /// The time between checks of whether a link is still needed.
 const LINGER: Duration = Duration::from_secs(3);
-
-/// What a core needs of a link's connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum LinkDemand {
-    /// One of its ends uses it.
-    Active,
-    /// It only keeps the two ends in touch.
-    Quiet,
-    /// It may be closed for as long as no link between the two nodes is active.
-    Spare,
-    /// Too many messages waited for the peer, and some were dropped. Close the connection; the next one starts afresh.
-    Overrun,
-}
-
-/// The state of one connection.
-#[derive(Debug, Default)]
-pub(super) struct Quiet {
-    /// When to check whether the link is needed; `None` if it must stay active.
-    check_at: Option<Moment>,
-    may_close: bool,
-    is_idle: bool,
-    is_announced_idle: bool,
-    is_peer_idle: bool,
-    /// The timeout stays extended until then.
-    waking_until: Moment,
-}
 
 impl Link {
     pub(crate) fn allow_quiet(&mut self, now: Moment, may_close: bool) {

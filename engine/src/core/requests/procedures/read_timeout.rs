@@ -9,59 +9,63 @@
 
 use std::time::Duration;
 
-use logdrive_shard::Moment;
+use logdrive_shard::{Config as ShardConfig, Group, Moment};
 use logdrive_wal::Disk;
 
-use crate::api::StateMachine;
-use crate::core::state::Core;
+use super::refusals::not_leader;
+use crate::core::parts::Parts;
+use crate::core::requests::Requests;
 
 /// Reads fail after this many maximum election timeouts without progress, or at most twice as many. That leaves time to elect a new
 /// leader, and for its followers to catch up.
 const TIMEOUT_ELECTIONS: u32 = 3;
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    fn read_timeout(&self) -> Duration {
-        (self.config.election_base + self.config.election_spread) * TIMEOUT_ELECTIONS
-    }
+#[inline]
+fn read_timeout(config: &ShardConfig) -> Duration {
+    (config.election_base + config.election_spread) * TIMEOUT_ELECTIONS
+}
 
-    /// When the next group's reads are checked for progress.
-    pub(in crate::core) fn next_read_timeout(&self) -> Moment {
-        self.parts.requests.oldest_watch().map_or(Moment::NEVER, |since| since.after(self.read_timeout()))
-    }
+/// When the next group's reads are checked for progress.
+#[inline]
+pub(in crate::core) fn next_read_timeout(config: &ShardConfig, requests: &Requests) -> Moment {
+    requests.oldest_watch().map_or(Moment::NEVER, |since| since.after(read_timeout(config)))
+}
 
-    /// Checks the groups that are due, and fails their stalled reads.
-    pub(in crate::core) fn expire_stalled_reads(&mut self) {
-        let timeout = self.read_timeout();
-        // A group that is watched again is not visited twice.
-        for _ in 0..self.parts.requests.watch_count() {
-            let watch = self.parts.requests.pop_watch(&mut self.parts.groups, self.parts.now, timeout);
-            let Some((slot, stalled_since)) = watch else { return };
-            if let Some(since) = stalled_since {
-                self.fail_stalled_reads(slot, since);
-            }
-            if self.parts.requests.reads_waiting(slot) > 0 {
-                self.parts.requests.watch_reads(&mut self.parts.groups, self.parts.now, slot);
-            }
+/// Checks the groups that are due, and fails their stalled reads.
+pub(in crate::core) fn expire_stalled_reads<D: Disk>(
+    parts: &mut Parts<D>,
+    rafts: &mut [Group],
+    config: &ShardConfig,
+) {
+    let timeout = read_timeout(config);
+    // A group that is watched again is not visited twice.
+    for _ in 0..parts.requests.watch_count() {
+        let watch = parts.requests.pop_watch(&mut parts.groups, parts.now, timeout);
+        let Some((slot, stalled_since)) = watch else { return };
+        if let Some(since) = stalled_since {
+            fail_stalled_reads(parts, rafts, slot, since);
+        }
+        if parts.requests.reads_waiting(slot) > 0 {
+            parts.requests.watch_reads(&mut parts.groups, parts.now, slot);
         }
     }
+}
 
-    /// Fails a group's reads that arrived by `until`.
-    fn fail_stalled_reads(&mut self, slot: u32, until: Moment) {
-        let (at, leads) = (slot as usize, self.raft[slot as usize].is_leader());
-        if self.parts.requests.reads_waiting(slot) == 0 {
-            return;
-        }
-        let not_leader = self.not_leader(slot);
-        let have = self.parts.groups[slot].applied;
-        let given_up =
-            self.parts.requests.fail_stalled_reads(&mut self.parts.groups, slot, until, leads, not_leader);
-        self.parts.counters.reads_given_up += given_up;
-        if given_up > 0 {
-            tracing::debug!(group = %self.parts.groups.id(slot), applied = %have, given_up, "reads timed out without progress");
-        }
-        if !leads && self.parts.requests.reads_waiting(slot) == 0 {
-            // No read waits for the leader's answer any more, so stop asking for it.
-            self.raft[at].forget_forwarded_reads();
-        }
+/// Fails a group's reads that arrived by `until`.
+fn fail_stalled_reads<D: Disk>(parts: &mut Parts<D>, rafts: &mut [Group], slot: u32, until: Moment) {
+    let (at, leads) = (slot as usize, rafts[slot as usize].is_leader());
+    if parts.requests.reads_waiting(slot) == 0 {
+        return;
+    }
+    let not_leader = not_leader(parts, rafts, slot);
+    let have = parts.groups[slot].applied;
+    let given_up = parts.requests.fail_stalled_reads(&mut parts.groups, slot, until, leads, not_leader);
+    parts.counters.reads_given_up += given_up;
+    if given_up > 0 {
+        tracing::debug!(group = %parts.groups.id(slot), applied = %have, given_up, "reads timed out without progress");
+    }
+    if !leads && parts.requests.reads_waiting(slot) == 0 {
+        // No read waits for the leader's answer any more, so stop asking for it.
+        rafts[at].forget_forwarded_reads();
     }
 }

@@ -10,16 +10,29 @@ use logdrive_shard::{
 };
 use logdrive_wal::Disk;
 
-use super::triggers::COMPACTION_RETRY;
+use super::answers::send_refusal;
+use super::cancel::{abandon_installs, abandon_writing};
+use super::compaction::COMPACTION_RETRY;
+use super::queue::{answer_waiters, resume_postponed_snapshot};
+use super::restore::begin_restore;
 use crate::api::StateMachine;
+use crate::core::apply::Backend;
+use crate::core::apply::disk::procedures::damage::is_refill;
 use crate::core::base::slot::SlotFlags;
+use crate::core::dynamic::procedures::applied::on_members_applied;
+use crate::core::groups::Groups;
+use crate::core::host::Host;
+use crate::core::leadership::hindrances::Hindrances;
+use crate::core::log::Log;
+use crate::core::parts::Parts;
 use crate::core::peers::Peers;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::jobs::{
     Incoming, Install, InstallRefusal, Origin, REFUSE_MAX, REFUSE_MIN, SliceProgress,
 };
 use crate::core::snapshots::load::decode_sessions;
-use crate::core::state::Core;
+use crate::core::states::States;
+use crate::core::step::end_step;
 use crate::ids::Slot;
 use crate::snapshot::{BeginError, ReadId, ReadPart, SnapshotHeader, SnapshotId, StoreEvent, WriteId};
 
@@ -46,384 +59,468 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
     }
 }
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Handles a snapshot that `from`, the leader of `leader_term`, offers. `header` is encoded as in the file.
-    ///
-    /// # Errors
-    /// If the store or the log cannot accept it, for now or for good.
-    #[inline(never)]
-    pub fn offer_snapshot(
-        &mut self,
-        slot: Slot,
-        from: NodeId,
-        leader_term: Term,
-        header: &[u8],
-    ) -> Result<Offered, BeginError> {
-        let at = slot.0 as usize;
-        let named = SnapshotHeader::decode(header).map_err(BeginError::Header)?;
-        if named.group != self.parts.groups.id(slot.0) || !self.is_useful(slot.0, leader_term, &named) {
-            return Ok(Offered::Unneeded);
-        }
-        let now = self.parts.now;
-        if self.snapshots.groups[at].refusal.as_ref().is_some_and(|refusal| refusal.applies_to(named.id, now))
-        {
-            return Ok(Offered::Refused);
-        }
-        if !self.parts.log.has_room_to_install(slot.0) {
-            // It would wait here, and keep the sender from sending the snapshots of the groups that fill the log.
-            return Err(BeginError::LogFull);
-        }
-        let generation = self.parts.log.generation(slot.0);
-        let origin = Origin { slot: slot.0, generation, from, leader_term };
-        self.snapshots.more = true;
-        let write = match self.snapshots.store.begin_receive(header, generation.number()) {
-            Ok(write) => write,
-            Err(BeginError::Here(snapshot)) => {
-                self.begin_install(origin, snapshot);
-                return Ok(Offered::Here);
-            }
-            Err(error) => return Err(error),
-        };
-        // A leader of a later term may continue with the same file.
-        self.snapshots.incoming.retain(|incoming| incoming.write != write);
-        self.snapshots.incoming.push(Incoming { write, origin });
-        Ok(Offered::Receive(write))
+/// Handles a snapshot that `from`, the leader of `leader_term`, offers.
+pub(in crate::core) fn offer_snapshot<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    states: &mut States<D, M>,
+    slot: Slot,
+    from: NodeId,
+    leader_term: Term,
+    header: &[u8],
+) -> Result<Offered, BeginError> {
+    let at = slot.0 as usize;
+    let named = SnapshotHeader::decode(header).map_err(BeginError::Header)?;
+    if named.group != parts.groups.id(slot.0)
+        || !is_useful(parts, rafts, &states.backend, &states.snapshots, slot.0, leader_term, &named)
+    {
+        return Ok(Offered::Unneeded);
     }
-
-    /// Whether a snapshot would be installed.
-    fn is_useful(&self, slot: u32, leader_term: Term, snapshot: &SnapshotHeader) -> bool {
-        let (group, index) = (&self.raft[slot as usize], snapshot.index);
-        (index > self.parts.groups[slot].applied && group.needs_snapshot(leader_term, index))
-            || self.is_refill(slot, snapshot)
+    let now = parts.now;
+    if states.snapshots.groups[at].refusal.as_ref().is_some_and(|refusal| refusal.applies_to(named.id, now)) {
+        return Ok(Offered::Refused);
     }
-
-    /// Whether a snapshot of the group is being received or installed.
-    pub(in crate::core) fn is_getting_snapshot(&self, slot: u32) -> bool {
-        self.is_receiving(slot) || self.snapshots.installs.iter().any(|install| install.origin.slot == slot)
+    if !parts.log.has_room_to_install(slot.0) {
+        // It would wait here, and keep the sender from sending the snapshots of the groups that fill the log.
+        return Err(BeginError::LogFull);
     }
-
-    /// Takes the store's events for files that are being sent or received.
-    pub fn take_transfer_events(&mut self, events: &mut Vec<StoreEvent>) {
-        events.append(&mut self.snapshots.transfer_events);
-    }
-
-    /// A file is complete and durable.
-    pub(super) fn on_received(&mut self, write: WriteId, snapshot: SnapshotId) {
-        let incoming = &mut self.snapshots.incoming;
-        let Some(at) = incoming.iter().position(|incoming| incoming.write == write) else { return };
-        let Incoming { origin, .. } = incoming.swap_remove(at);
-        self.snapshots.transfer_events.push(StoreEvent::Durable { write, snapshot });
-        self.begin_install(origin, snapshot);
-    }
-
-    pub(super) fn begin_install(&mut self, origin: Origin, snapshot: SnapshotId) {
-        let at = origin.slot as usize;
-        let same = |install: &Install<M::Loading>| install.header.id == snapshot;
-        if let Some(install) = self.snapshots.installs.iter_mut().find(|install| same(install)) {
-            install.origin = origin;
-            return;
+    let generation = parts.log.generation(slot.0);
+    let origin = Origin { slot: slot.0, generation, from, leader_term };
+    states.snapshots.more = true;
+    let write = match states.snapshots.store.begin_receive(header, generation.number()) {
+        Ok(write) => write,
+        Err(BeginError::Here(snapshot)) => {
+            begin_install(
+                parts,
+                rafts,
+                &mut states.machine,
+                &states.backend,
+                &mut states.snapshots,
+                origin,
+                snapshot,
+            );
+            return Ok(Offered::Here);
         }
-        let Some(header) = self.snapshots.store.header(snapshot).cloned() else { return };
-        let is_needed = self.is_useful(origin.slot, origin.leader_term, &header);
-        if self.parts.log.generation(origin.slot).life != origin.generation.life || !is_needed {
-            self.snapshots.store.remove(snapshot);
-            return;
-        }
-        // One at a time: an older snapshot is not worth finishing.
-        self.abandon_installs(origin.slot);
-        self.abandon_writing(origin.slot);
-        match self.snapshots.store.begin_read(snapshot) {
-            Ok(read) => {
-                let loading = self.machine.begin_load(origin.slot);
-                self.snapshots.groups[at].is_busy = true;
-                self.snapshots.more = true;
-                self.snapshots.installs.push(Install {
-                    origin,
-                    header,
-                    read,
-                    loading,
-                    sessions: None,
-                    rest: Vec::new(),
-                    from: 0,
-                    is_stuck: false,
-                    loaded_bytes: 0,
-                    is_built: false,
-                    not_before: Moment(0),
-                });
-            }
-            Err(error) => self.on_install_failed(origin.slot, &error.to_string()),
-        }
-    }
+        Err(error) => return Err(error),
+    };
+    // A leader of a later term may continue with the same file.
+    states.snapshots.incoming.retain(|incoming| incoming.write != write);
+    states.snapshots.incoming.push(Incoming { write, origin });
+    Ok(Offered::Receive(write))
+}
 
-    /// Builds the next part of a state.
-    pub(super) fn load_step(&mut self, at: usize, bytes_max: usize) -> SliceProgress {
-        self.snapshots.more = true;
-        let install = &self.snapshots.installs[at];
-        if install.is_built {
-            self.finish_install(at);
+/// Whether a snapshot would be installed.
+fn is_useful<D: Disk, M: StateMachine>(
+    parts: &Parts<D>,
+    rafts: &[Group],
+    backend: &Backend,
+    snapshots: &Snapshots<D, M>,
+    slot: u32,
+    leader_term: Term,
+    snapshot: &SnapshotHeader,
+) -> bool {
+    let (group, index) = (&rafts[slot as usize], snapshot.index);
+    (index > parts.groups[slot].applied && group.needs_snapshot(leader_term, index))
+        || is_refill(rafts, &parts.hindrances, backend, snapshots, slot, snapshot)
+}
+
+/// Takes the store's events for files that are being sent or received.
+pub(in crate::core) fn take_transfer_events<D: Disk, M: StateMachine>(
+    snapshots: &mut Snapshots<D, M>,
+    events: &mut Vec<StoreEvent>,
+) {
+    events.append(&mut snapshots.transfer_events);
+}
+
+/// A file is complete and durable.
+pub(super) fn on_received<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    machine: &mut M,
+    backend: &Backend,
+    snapshots: &mut Snapshots<D, M>,
+    write: WriteId,
+    snapshot: SnapshotId,
+) {
+    let incoming = &mut snapshots.incoming;
+    let Some(at) = incoming.iter().position(|incoming| incoming.write == write) else { return };
+    let Incoming { origin, .. } = incoming.swap_remove(at);
+    snapshots.transfer_events.push(StoreEvent::Durable { write, snapshot });
+    begin_install(parts, rafts, machine, backend, snapshots, origin, snapshot);
+}
+
+fn begin_install<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    machine: &mut M,
+    backend: &Backend,
+    snapshots: &mut Snapshots<D, M>,
+    origin: Origin,
+    snapshot: SnapshotId,
+) {
+    let at = origin.slot as usize;
+    let same = |install: &Install<M::Loading>| install.header.id == snapshot;
+    if let Some(install) = snapshots.installs.iter_mut().find(|install| same(install)) {
+        install.origin = origin;
+        return;
+    }
+    let Some(header) = snapshots.store.header(snapshot).cloned() else { return };
+    let is_needed = is_useful(parts, rafts, backend, snapshots, origin.slot, origin.leader_term, &header);
+    if parts.log.generation(origin.slot).life != origin.generation.life || !is_needed {
+        snapshots.store.remove(snapshot);
+        return;
+    }
+    // One at a time: an older snapshot is not worth finishing.
+    abandon_installs(snapshots, origin.slot);
+    abandon_writing(machine, snapshots, origin.slot);
+    match snapshots.store.begin_read(snapshot) {
+        Ok(read) => {
+            let loading = machine.begin_load(origin.slot);
+            snapshots.groups[at].is_busy = true;
+            snapshots.more = true;
+            snapshots.installs.push(Install {
+                origin,
+                header,
+                read,
+                loading,
+                sessions: None,
+                rest: Vec::new(),
+                from: 0,
+                is_stuck: false,
+                loaded_bytes: 0,
+                is_built: false,
+                not_before: Moment(0),
+            });
+        }
+        Err(error) => on_install_failed(
+            &parts.groups,
+            &mut parts.hindrances,
+            snapshots,
+            origin.slot,
+            &error.to_string(),
+        ),
+    }
+}
+
+/// Passes bytes to the state machine, or reads more.
+pub(super) fn load_next<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    machine: &mut M,
+    snapshots: &mut Snapshots<D, M>,
+    at: usize,
+    bytes_max: usize,
+) -> SliceProgress {
+    let install = &mut snapshots.installs[at];
+    if install.from < install.rest.len() {
+        let end = install.rest.len().min(install.from + bytes_max);
+        let bytes = end - install.from;
+        let taken = machine.load_part(&mut install.loading, &install.rest[install.from..end]);
+        install.from = end;
+        if let Err(error) = taken {
+            reject_install(parts, snapshots, at, &error.to_string());
             return SliceProgress::Over;
         }
-        if install.from == install.rest.len() && !self.may_load_beside(at) {
-            return SliceProgress::Over;
-        }
-        self.load_next(at, bytes_max)
+        return SliceProgress::Done(bytes as u64);
     }
-
-    /// Passes bytes to the state machine, or reads more.
-    pub(super) fn load_next(&mut self, at: usize, bytes_max: usize) -> SliceProgress {
-        let install = &mut self.snapshots.installs[at];
-        if install.from < install.rest.len() {
-            let end = install.rest.len().min(install.from + bytes_max);
-            let bytes = end - install.from;
-            let taken = self.machine.load_part(&mut install.loading, &install.rest[install.from..end]);
-            install.from = end;
-            if let Err(error) = taken {
-                self.reject_install(at, &error.to_string());
-                return SliceProgress::Over;
-            }
-            return SliceProgress::Done(bytes as u64);
+    match snapshots.store.read_part(install.read) {
+        Ok(Some(ReadPart::State(bytes))) => {
+            install.loaded_bytes += bytes.len() as u64;
+            (install.rest, install.from) = (bytes, 0);
         }
-        match self.snapshots.store.read_part(install.read) {
-            Ok(Some(ReadPart::State(bytes))) => {
-                install.loaded_bytes += bytes.len() as u64;
-                (install.rest, install.from) = (bytes, 0);
-            }
-            Ok(Some(ReadPart::Sessions(bytes))) => match decode_sessions(&bytes) {
-                Ok(sessions) => install.sessions = sessions,
-                Err(error) => {
-                    self.reject_install(at, &error);
-                    return SliceProgress::Over;
-                }
-            },
-            Ok(Some(ReadPart::End)) => install.is_built = true,
-            // An event will report more data or a failure.
-            Ok(None) | Err(_) => {
-                install.is_stuck = true;
-                return SliceProgress::Over;
-            }
-        }
-        SliceProgress::Done(0)
-    }
-
-    /// The state is built: the group decides, and everything is moved in this turn.
-    pub(super) fn finish_install(&mut self, at: usize) {
-        let Origin { slot, generation, from, leader_term } = self.snapshots.installs[at].origin;
-        let of = slot as usize;
-        if !self.can_move_log(slot) {
-            self.snapshots.installs[at].not_before = self.parts.now.after(COMPACTION_RETRY);
-            return;
-        }
-        let Install { header, loading, sessions, .. } = self.snapshots.installs.swap_remove(at);
-        self.snapshots.groups[of].is_busy = false;
-        let membership = match Membership::decode(&header.membership) {
-            Ok(membership) => membership,
+        Ok(Some(ReadPart::Sessions(bytes))) => match decode_sessions(&bytes) {
+            Ok(sessions) => install.sessions = sessions,
             Err(error) => {
-                return self.refuse_install((slot, from, leader_term), header.id, &error.to_string());
+                reject_install(parts, snapshots, at, &error);
+                return SliceProgress::Over;
             }
-        };
-        let meta = logdrive_shard::SnapshotMeta {
-            index: header.index,
-            term: header.term,
-            membership,
-            membership_index: header.membership_index,
-        };
-        assert_eq!(
-            self.parts.log.generation(slot).life,
-            generation.life,
-            "slot {slot}: a new life cancels installations"
+        },
+        Ok(Some(ReadPart::End)) => install.is_built = true,
+        // An event will report more data or a failure.
+        Ok(None) | Err(_) => {
+            install.is_stuck = true;
+            return SliceProgress::Over;
+        }
+    }
+    SliceProgress::Done(0)
+}
+
+/// The state is built: the group decides, and everything is moved in this turn.
+pub(super) fn finish_install<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    at: usize,
+) {
+    let Origin { slot, generation, from, leader_term } = states.snapshots.installs[at].origin;
+    let of = slot as usize;
+    if !can_move_log(&host.parts.groups, &mut host.parts.log, slot) {
+        states.snapshots.installs[at].not_before = host.parts.now.after(COMPACTION_RETRY);
+        return;
+    }
+    let Install { header, loading, sessions, .. } = states.snapshots.installs.swap_remove(at);
+    states.snapshots.groups[of].is_busy = false;
+    let membership = match Membership::decode(&header.membership) {
+        Ok(membership) => membership,
+        Err(error) => {
+            return refuse_install(
+                &mut host.parts,
+                &mut states.snapshots,
+                (slot, from, leader_term),
+                header.id,
+                &error.to_string(),
+            );
+        }
+    };
+    let meta = logdrive_shard::SnapshotMeta {
+        index: header.index,
+        term: header.term,
+        membership,
+        membership_index: header.membership_index,
+    };
+    assert_eq!(
+        host.parts.log.generation(slot).life,
+        generation.life,
+        "slot {slot}: a new life cancels installations"
+    );
+    if is_refill(&host.rafts, &host.parts.hindrances, &states.backend, &states.snapshots, slot, &header) {
+        return refill(host, states, slot, header, meta, sessions);
+    }
+    if meta.index <= host.parts.groups[slot].applied {
+        // The entries that this member could not read have been repaired and applied.
+        states.snapshots.store.remove(header.id);
+        return resume_postponed_snapshot(&host.parts.groups, &mut states.snapshots, slot);
+    }
+    let last = host.rafts[of].last_index();
+    let installs = would_install(host, slot, from, leader_term, &meta);
+    if installs && let Err(error) = states.machine.finish_load(slot, loading) {
+        return refuse_install(
+            &mut host.parts,
+            &mut states.snapshots,
+            (slot, from, leader_term),
+            header.id,
+            &error.to_string(),
         );
-        if self.is_refill(slot, &header) {
-            return self.refill(slot, header, meta, sessions);
+    }
+
+    let decision = host.step(slot, |group, env| group.on_snapshot(env, from, leader_term, &meta));
+    assert_eq!(decision.installs(), installs, "slot {slot}: the group decides as its copy did");
+    if installs {
+        move_log(&mut host.parts, &host.rafts, &mut states.snapshots, slot, meta.index, last, decision);
+        tracing::info!(group = %host.parts.groups.id(slot), index = %meta.index, "installed a snapshot from another node");
+        states.snapshots.counters.installed +=
+            u64::from(!crate::api::is_system_group(host.parts.groups.id(slot)));
+        states.snapshots.store.accept(header.id);
+        swap_state(host, states, slot, header.file_bytes(), meta, sessions);
+        if states.backend.loads_by_jobs() {
+            begin_restore(
+                &mut host.parts,
+                &host.rafts,
+                &mut states.machine,
+                &mut states.backend,
+                &mut states.snapshots,
+                slot,
+                header,
+            );
         }
-        if meta.index <= self.parts.groups[slot].applied {
-            // The entries that this member could not read have been repaired and applied.
-            self.snapshots.store.remove(header.id);
-            return self.resume_postponed_snapshot(slot);
-        }
-        let last = self.raft[of].last_index();
-        let installs = self.would_install(slot, from, leader_term, &meta);
-        if installs && let Err(error) = self.machine.finish_load(slot, loading) {
-            return self.refuse_install((slot, from, leader_term), header.id, &error.to_string());
-        }
-
-        let decision = self.step(slot, |group, env| group.on_snapshot(env, from, leader_term, &meta));
-        assert_eq!(decision.installs(), installs, "slot {slot}: the group decides as its copy did");
-        if installs {
-            self.move_log(slot, meta.index, last, decision);
-            tracing::info!(group = %self.parts.groups.id(slot), index = %meta.index, "installed a snapshot from another node");
-            self.snapshots.counters.installed +=
-                u64::from(!crate::api::is_system_group(self.parts.groups.id(slot)));
-            self.snapshots.store.accept(header.id);
-            self.swap_state(slot, header.file_bytes(), meta, sessions);
-            if self.disk.is_some() {
-                self.begin_restore(slot, header);
-            }
-        } else {
-            self.snapshots.store.remove(header.id);
-            self.resume_postponed_snapshot(slot);
-        }
-        self.end_step(slot);
+    } else {
+        states.snapshots.store.remove(header.id);
+        resume_postponed_snapshot(&host.parts.groups, &mut states.snapshots, slot);
     }
+    end_step(host, slot);
+}
 
-    pub(super) fn can_move_log(&mut self, slot: u32) -> bool {
-        self.parts.log.has_room_to_install(slot)
-            && self.parts.log.generation(slot).next_log().is_some()
-            && !self.parts.groups[slot].flags.has(SlotFlags::UNWRITTEN)
-    }
+pub(super) fn can_move_log<D: Disk>(groups: &Groups, log: &mut Log<D>, slot: u32) -> bool {
+    log.has_room_to_install(slot)
+        && log.generation(slot).next_log().is_some()
+        && !groups[slot].flags.has(SlotFlags::UNWRITTEN)
+}
 
-    /// Starts an empty log after a state that is durable: a seed, or a fork in a store. Returns false if that has to wait.
-    pub(in crate::core) fn seed_log(&mut self, slot: u32, base: &logdrive_shard::SnapshotMeta) -> bool {
-        if !self.can_move_log(slot) || self.raft[slot as usize].last_index() > LogIndex(0) {
-            return false;
-        }
-        let decision = self.step(slot, |group, env| group.seed(env, base));
-        self.move_log(slot, base.index, LogIndex(0), decision);
-        self.swap_state(slot, 0, base.clone(), None);
-        self.end_step(slot);
-        true
+/// Starts an empty log after a state that is durable: a seed, or a fork in a store. Returns false if that has to wait.
+pub(in crate::core) fn seed_log<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    slot: u32,
+    base: &logdrive_shard::SnapshotMeta,
+) -> bool {
+    if !can_move_log(&host.parts.groups, &mut host.parts.log, slot)
+        || host.rafts[slot as usize].last_index() > LogIndex(0)
+    {
+        return false;
     }
+    let decision = host.step(slot, |group, env| group.seed(env, base));
+    move_log(&mut host.parts, &host.rafts, &mut states.snapshots, slot, base.index, LogIndex(0), decision);
+    swap_state(host, states, slot, 0, base.clone(), None);
+    end_step(host, slot);
+    true
+}
 
-    /// Requests a snapshot that an installation or rebuild had displaced. Requests may be waiting for it. Or the group's log has
-    /// reached its limit meanwhile, so that no proposal would ever trigger one.
-    pub(in crate::core) fn resume_postponed_snapshot(&mut self, slot: u32) {
-        let at = slot as usize;
-        if self.parts.groups[slot].flags.has(SlotFlags::LOG_FULL)
-            || !self.snapshots.groups[at].waiters.is_empty()
-        {
-            self.want_snapshot(slot, true);
-        }
-    }
+/// Asks a copy of the group what it will decide, because nothing may fail after the real decision.
+pub(super) fn would_install<D: Disk>(
+    host: &Host<D>,
+    slot: u32,
+    from: NodeId,
+    leader_term: Term,
+    meta: &logdrive_shard::SnapshotMeta,
+) -> bool {
+    let mut copy: Group = host.rafts[slot as usize].clone();
+    let mut random = host.random.clone();
+    let sink = &mut TrialSink { peers: &host.parts.peers, slot };
+    let mut env = Env { now: host.parts.now, config: &host.config, random: &mut random, sink };
+    copy.on_snapshot(&mut env, from, leader_term, meta).installs()
+}
 
-    /// Asks a copy of the group what it will decide, because nothing may fail after the real decision.
-    pub(super) fn would_install(
-        &self,
-        slot: u32,
-        from: NodeId,
-        leader_term: Term,
-        meta: &logdrive_shard::SnapshotMeta,
-    ) -> bool {
-        let mut copy: Group = self.raft[slot as usize].clone();
-        let mut random = self.random.clone();
-        let sink = &mut TrialSink { peers: &self.parts.peers, slot };
-        let mut env = Env { now: self.parts.now, config: &self.config, random: &mut random, sink };
-        copy.on_snapshot(&mut env, from, leader_term, meta).installs()
-    }
+/// Applies the group's decision to the log and the cache.
+fn move_log<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+    index: LogIndex,
+    last: LogIndex,
+    decision: SnapshotDecision,
+) {
+    let at = slot as usize;
+    let keeps = decision == SnapshotDecision::FastForward;
+    let state = rafts[at].hard_state();
+    parts.log.install_snapshot(&mut parts.groups, slot, index, last, state, keeps);
+    snapshots.counters.fast_forwards += u64::from(keeps);
+}
 
-    /// Applies the group's decision to the log and the cache.
-    fn move_log(&mut self, slot: u32, index: LogIndex, last: LogIndex, decision: SnapshotDecision) {
-        let at = slot as usize;
-        let keeps = decision == SnapshotDecision::FastForward;
-        let state = self.raft[at].hard_state();
-        self.parts.log.install_snapshot(&mut self.parts.groups, slot, index, last, state, keeps);
-        self.snapshots.counters.fast_forwards += u64::from(keeps);
-    }
+/// Replaces the state in a store by a snapshot of entries that the log has too.
+fn refill<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    slot: u32,
+    header: SnapshotHeader,
+    meta: logdrive_shard::SnapshotMeta,
+    sessions: Option<SessionTable>,
+) {
+    tracing::info!(group = %host.parts.groups.id(slot), index = %meta.index, "refilling the group from a peer's snapshot");
+    states.snapshots.counters.installed +=
+        u64::from(!crate::api::is_system_group(host.parts.groups.id(slot)));
+    states.snapshots.store.accept(header.id);
+    swap_state(host, states, slot, header.file_bytes(), meta, sessions);
+    begin_restore(
+        &mut host.parts,
+        &host.rafts,
+        &mut states.machine,
+        &mut states.backend,
+        &mut states.snapshots,
+        slot,
+        header,
+    );
+}
 
-    /// Replaces the state in a store by a snapshot of entries that the log has too.
-    fn refill(
-        &mut self,
-        slot: u32,
-        header: SnapshotHeader,
-        meta: logdrive_shard::SnapshotMeta,
-        sessions: Option<SessionTable>,
-    ) {
-        tracing::info!(group = %self.parts.groups.id(slot), index = %meta.index, "refilling the group from a peer's snapshot");
-        self.snapshots.counters.installed +=
-            u64::from(!crate::api::is_system_group(self.parts.groups.id(slot)));
-        self.snapshots.store.accept(header.id);
-        self.swap_state(slot, header.file_bytes(), meta, sessions);
-        self.begin_restore(slot, header);
+fn swap_state<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    slot: u32,
+    file_bytes: u64,
+    meta: logdrive_shard::SnapshotMeta,
+    sessions: Option<SessionTable>,
+) {
+    let at = slot as usize;
+    states.sessions.install(slot, sessions);
+    host.parts.groups[slot].applied = meta.index;
+    states.sessions.skipped.forget_until(slot, meta.index.0);
+    host.parts.requests.on_snapshot_installed(&mut host.parts.groups, slot, meta.index);
+    host.parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
+    host.rafts[at].on_applied(meta.index);
+    on_members_applied(
+        &mut host.parts,
+        &host.rafts,
+        &mut host.dynamic,
+        slot,
+        meta.membership_index,
+        &meta.membership,
+    );
+    let state = &mut states.snapshots.groups[at];
+    (state.index, state.file_bytes, state.at) = (meta.index, file_bytes, Some(host.parts.now));
+    (state.membership_index, state.membership) = (meta.membership_index, meta.membership);
+    (state.log_bytes, state.refusal) = (0, None);
+    host.parts.hindrances.set_snapshot_failure(slot, None);
+    state.peak_bytes = states.machine.state_bytes(slot);
+    state.measured = Some((meta.index, state.peak_bytes));
+    answer_waiters(&mut host.parts.requests, &mut states.snapshots, slot, Ok(meta.index));
+    states.guard.resume(&mut host.parts.stops, &mut host.parts.groups, slot);
+    if host.rafts[at].applicable() > meta.index {
+        host.parts.groups.queue_apply(slot);
     }
+    if host.parts.groups[slot].flags.has(SlotFlags::HAS_READS) {
+        host.parts.groups.queue_reads(slot);
+    }
+}
 
-    fn swap_state(
-        &mut self,
-        slot: u32,
-        file_bytes: u64,
-        meta: logdrive_shard::SnapshotMeta,
-        sessions: Option<SessionTable>,
-    ) {
-        let at = slot as usize;
-        self.sessions.install(slot, sessions);
-        self.parts.groups[slot].applied = meta.index;
-        self.sessions.skipped.forget_until(slot, meta.index.0);
-        self.parts.requests.on_snapshot_installed(&mut self.parts.groups, slot, meta.index);
-        self.parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
-        self.raft[at].on_applied(meta.index);
-        self.on_members_applied(slot, meta.membership_index, &meta.membership);
-        let state = &mut self.snapshots.groups[at];
-        (state.index, state.file_bytes, state.at) = (meta.index, file_bytes, Some(self.parts.now));
-        (state.membership_index, state.membership) = (meta.membership_index, meta.membership);
-        (state.log_bytes, state.failure, state.refusal) = (0, None, None);
-        state.peak_bytes = self.machine.state_bytes(slot);
-        state.measured = Some((meta.index, state.peak_bytes));
-        self.answer_waiters(slot, Ok(meta.index));
-        self.guard.resume(&mut self.parts.groups, slot);
-        if self.raft[at].applicable() > meta.index {
-            self.parts.groups.queue_apply(slot);
-        }
-        if self.parts.groups[slot].flags.has(SlotFlags::HAS_READS) {
-            self.parts.groups.queue_reads(slot);
-        }
-    }
+/// Ends an installation whose file cannot be read.
+pub(super) fn fail_install<D: Disk, M: StateMachine>(
+    groups: &Groups,
+    hindrances: &mut Hindrances,
+    snapshots: &mut Snapshots<D, M>,
+    at: usize,
+    why: &str,
+) {
+    let install = end_install(snapshots, at);
+    snapshots.store.remove(install.header.id);
+    on_install_failed(groups, hindrances, snapshots, install.origin.slot, why);
+}
 
-    /// Ends an installation whose file cannot be read.
-    pub(super) fn fail_install(&mut self, at: usize, why: &str) {
-        let install = self.end_install(at);
-        self.snapshots.store.remove(install.header.id);
-        self.on_install_failed(install.origin.slot, why);
-    }
+/// Ends an installation whose contents cannot be loaded.
+pub(super) fn reject_install<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    snapshots: &mut Snapshots<D, M>,
+    at: usize,
+    why: &str,
+) {
+    let install = end_install(snapshots, at);
+    let Origin { slot, from, leader_term, .. } = install.origin;
+    refuse_install(parts, snapshots, (slot, from, leader_term), install.header.id, why);
+}
 
-    /// Ends an installation whose contents cannot be loaded.
-    pub(super) fn reject_install(&mut self, at: usize, why: &str) {
-        let install = self.end_install(at);
-        let Origin { slot, from, leader_term, .. } = install.origin;
-        self.refuse_install((slot, from, leader_term), install.header.id, why);
-    }
+fn end_install<D: Disk, M: StateMachine>(snapshots: &mut Snapshots<D, M>, at: usize) -> Install<M::Loading> {
+    let install = snapshots.installs.swap_remove(at);
+    snapshots.store.end_read(install.read);
+    snapshots.groups[install.origin.slot as usize].is_busy = false;
+    install
+}
 
-    fn end_install(&mut self, at: usize) -> Install<M::Loading> {
-        let install = self.snapshots.installs.swap_remove(at);
-        self.snapshots.store.end_read(install.read);
-        self.snapshots.groups[install.origin.slot as usize].is_busy = false;
-        install
-    }
+/// Deletes an unusable file, and tells the leader.
+fn refuse_install<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    snapshots: &mut Snapshots<D, M>,
+    (slot, from, term): (u32, NodeId, Term),
+    snapshot: SnapshotId,
+    why: &str,
+) {
+    snapshots.store.remove(snapshot);
+    let now = parts.now;
+    let refusal = &mut snapshots.groups[slot as usize].refusal;
+    let count = refusal.as_ref().map_or(0, |refusal| refusal.count);
+    let pause = REFUSE_MIN * 2_u32.saturating_pow(count.min(16));
+    *refusal = Some(Box::new(InstallRefusal {
+        snapshot,
+        count: count + 1,
+        at: now,
+        until: now.after(pause.min(REFUSE_MAX)),
+    }));
+    on_install_failed(&parts.groups, &mut parts.hindrances, snapshots, slot, why);
+    send_refusal(&parts.peers, &mut parts.counters, snapshots, slot, from, term, snapshot);
+}
 
-    /// Deletes an unusable file, and tells the leader.
-    fn refuse_install(&mut self, (slot, from, term): (u32, NodeId, Term), snapshot: SnapshotId, why: &str) {
-        self.snapshots.store.remove(snapshot);
-        let now = self.parts.now;
-        let refusal = &mut self.snapshots.groups[slot as usize].refusal;
-        let count = refusal.as_ref().map_or(0, |refusal| refusal.count);
-        let pause = REFUSE_MIN * 2_u32.saturating_pow(count.min(16));
-        *refusal = Some(Box::new(InstallRefusal {
-            snapshot,
-            count: count + 1,
-            at: now,
-            until: now.after(pause.min(REFUSE_MAX)),
-        }));
-        self.on_install_failed(slot, why);
-        self.send_refusal(slot, from, term, snapshot);
-    }
-
-    fn on_install_failed(&mut self, slot: u32, why: &str) {
-        tracing::error!(
-            group = %self.parts.groups.id(slot),
-            why,
-            "could not install a snapshot from another node; the group keeps its state and lags until its leader sends a usable \
-             one. If this persists, check that this node runs the same version and settings as the leader"
-        );
-        self.snapshots.counters.installs_failed += 1;
-        let state = &mut self.snapshots.groups[slot as usize];
-        state.failure = Some(why.into());
-        self.resume_postponed_snapshot(slot);
-    }
-
-    /// Cancels a group's installations.
-    pub(super) fn abandon_installs(&mut self, slot: u32) {
-        while let Some(at) = self.snapshots.installs.iter().position(|install| install.origin.slot == slot) {
-            let install = self.snapshots.installs.swap_remove(at);
-            self.snapshots.store.end_read(install.read);
-            self.snapshots.groups[slot as usize].is_busy = false;
-        }
-    }
+fn on_install_failed<D: Disk, M: StateMachine>(
+    groups: &Groups,
+    hindrances: &mut Hindrances,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+    why: &str,
+) {
+    tracing::error!(
+        group = %groups.id(slot),
+        why,
+        "could not install a snapshot from another node; the group keeps its state and lags until its leader sends a usable \
+         one. If this persists, check that this node runs the same version and settings as the leader"
+    );
+    snapshots.counters.installs_failed += 1;
+    hindrances.set_snapshot_failure(slot, Some(why.into()));
+    resume_postponed_snapshot(groups, snapshots, slot);
 }
 
 /// A sink for stepping a copy of a group. It discards all output, but must answer a follower's queries as the real sink does.

@@ -7,132 +7,180 @@
 use logdrive_shard::{Membership, SnapshotMeta};
 use logdrive_wal::Disk;
 
-use super::triggers::COMPACTION_RETRY;
+use super::compaction::COMPACTION_RETRY;
+use super::install::{can_move_log, fail_install, finish_install, load_next, reject_install, would_install};
+use super::lifecycle::abandon_all_states;
+use super::queries::is_getting_snapshot;
 use crate::api::{StateMachine, is_system_group};
-use crate::core::snapshots::jobs::{Install, Origin};
-use crate::core::state::Core;
+use crate::core::apply::Backend;
+use crate::core::apply::procedures::panics::rebuild_states;
+use crate::core::dynamic::procedures::claims::room_to_load;
+use crate::core::host::Host;
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::jobs::{Install, Origin, SliceProgress};
+use crate::core::states::States;
 use crate::snapshot::{ReadId, SnapshotHeader, StoreEvent};
 
 /// The most calls of [`StateMachine::tidy`] that free an old state.
 const TIDY_CALLS_MAX: usize = 1 << 20;
 /// The most bytes in one call of [`StateMachine::load_part`].
 const PART_BYTES: usize = 1 << 20;
-/// A store's reserve has room for a snapshot of this size, as it has for a log entry.
-const SMALL_BYTES: u64 = 1 << 20;
 const REMEDY: &str = "delete data, move groups away, or give the node more";
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Whether an offered snapshot must be refused, because its state would not fit even in place of the present one.
-    pub(super) fn refuses_for_room(&mut self, slot: u32, header: &SnapshotHeader) -> bool {
-        let free = self.room_to_load().saturating_add(self.machine.state_bytes(slot));
-        if header.content_bytes <= free
-            || (self.disk.is_some() && header.content_bytes <= SMALL_BYTES)
-            || is_system_group(header.group)
-            || header.index <= self.parts.groups[slot].applied
-            || self.is_getting_snapshot(slot)
-        {
-            return false;
-        }
-        let why = self.describe_lack(header.content_bytes, free);
-        if self.snapshots.groups[slot as usize].failure.replace(why.as_str().into()).is_none() {
-            tracing::warn!(group = %header.group, why, "refusing the leader's snapshot; the group lags on this node");
-        }
-        true
+/// Whether an offered snapshot must be refused, because its state would not fit even in place of the present one.
+pub(super) fn refuses_for_room<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    machine: &M,
+    backend: &Backend,
+    snapshots: &Snapshots<D, M>,
+    slot: u32,
+    header: &SnapshotHeader,
+) -> bool {
+    let free = room_to_load(&host.dynamic).saturating_add(machine.state_bytes(slot));
+    if header.content_bytes <= free
+        || backend.has_reserve_for(header.content_bytes)
+        || is_system_group(header.group)
+        || header.index <= host.parts.groups[slot].applied
+        || is_getting_snapshot(&host.config, &host.parts.peers, snapshots, host.parts.now, slot)
+    {
+        return false;
     }
-
-    fn describe_lack(&self, needed: u64, free: u64) -> String {
-        let kind = if self.disk.is_some() { "disk space" } else { "memory" };
-        format!(
-            "the leader's snapshot needs at least {needed} bytes of {kind}, and this node has {free}: {REMEDY}"
-        )
+    let why = describe_lack(backend, header.content_bytes, free);
+    if host.parts.hindrances.set_snapshot_failure(slot, Some(why.as_str().into())).is_none() {
+        tracing::warn!(group = %header.group, why, "refusing the leader's snapshot; the group lags on this node");
     }
+    true
+}
 
-    /// Checks that the rest of a state fits beside the old one. If not, deals with the installation and returns false.
-    pub(super) fn may_load_beside(&mut self, at: usize) -> bool {
-        let Install { header, origin, loaded_bytes, .. } = &self.snapshots.installs[at];
-        if self.disk.is_some() || is_system_group(header.group) {
-            return true;
-        }
-        let rest = header.content_bytes.saturating_sub(header.sessions_bytes).saturating_sub(*loaded_bytes);
-        let room = self.room_to_load();
-        if rest <= room {
-            return true;
-        }
-        let free = room.saturating_add(self.machine.state_bytes(origin.slot));
-        if rest <= free {
-            self.install_in_place(at);
-        } else {
-            self.reject_install(at, &self.describe_lack(rest, free));
-        }
-        false
+fn describe_lack(backend: &Backend, needed: u64, free: u64) -> String {
+    let kind = backend.medium_name();
+    format!(
+        "the leader's snapshot needs at least {needed} bytes of {kind}, and this node has {free}: {REMEDY}"
+    )
+}
+
+/// Checks that the rest of a state fits beside the old one. If not, deals with the installation and returns false.
+fn may_load_beside<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    at: usize,
+) -> bool {
+    let Install { header, origin, loaded_bytes, .. } = &states.snapshots.installs[at];
+    if states.backend.loads_by_jobs() || is_system_group(header.group) {
+        return true;
     }
+    let rest = header.content_bytes.saturating_sub(header.sessions_bytes).saturating_sub(*loaded_bytes);
+    let room = room_to_load(&host.dynamic);
+    if rest <= room {
+        return true;
+    }
+    let free = room.saturating_add(states.machine.state_bytes(origin.slot));
+    if rest <= free {
+        install_in_place(host, states, at);
+    } else {
+        reject_install(
+            &mut host.parts,
+            &mut states.snapshots,
+            at,
+            &describe_lack(&states.backend, rest, free),
+        );
+    }
+    false
+}
 
-    fn install_in_place(&mut self, at: usize) {
-        let Install { header, origin: Origin { slot, from, leader_term, .. }, read, .. } =
-            &self.snapshots.installs[at];
-        let (slot, read, index) = (*slot, *read, header.index);
-        let is_wanted = index > self.parts.groups[slot].applied
-            && Membership::decode(&header.membership).is_ok_and(|membership| {
-                let membership_index = header.membership_index;
-                let meta = SnapshotMeta { index, term: header.term, membership, membership_index };
-                self.would_install(slot, *from, *leader_term, &meta)
-            });
-        if !self.can_move_log(slot) {
-            self.snapshots.installs[at].not_before = self.parts.now.after(COMPACTION_RETRY);
+fn install_in_place<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>, at: usize) {
+    let Install { header, origin: Origin { slot, from, leader_term, .. }, read, .. } =
+        &states.snapshots.installs[at];
+    let (slot, read, index) = (*slot, *read, header.index);
+    let is_wanted = index > host.parts.groups[slot].applied
+        && Membership::decode(&header.membership).is_ok_and(|membership| {
+            let membership_index = header.membership_index;
+            let meta = SnapshotMeta { index, term: header.term, membership, membership_index };
+            would_install(host, slot, *from, *leader_term, &meta)
+        });
+    if !can_move_log(&host.parts.groups, &mut host.parts.log, slot) {
+        states.snapshots.installs[at].not_before = host.parts.now.after(COMPACTION_RETRY);
+        return;
+    }
+    if !is_wanted {
+        states.snapshots.store.end_read(read);
+        return finish_install(host, states, at);
+    }
+    tracing::warn!(
+        group = %host.parts.groups.id(slot),
+        "no memory to load the leader's snapshot beside the group's state; pausing this core to load it in its place"
+    );
+    free_states(&mut states.machine, [slot]);
+    load_to_end(host, states, read);
+    if host.parts.groups[slot].applied != index {
+        // The group's own snapshot and log are untouched.
+        abandon_all_states(host, &mut states.snapshots)
+            .into_iter()
+            .for_each(|view| states.machine.release(view));
+        let table = host.parts.groups.table();
+        free_states(
+            &mut states.machine,
+            (0..host.rafts.len() as u32).filter(|slot| !table.is_free(*slot)).collect::<Vec<_>>(),
+        );
+        rebuild_states(&mut host.parts, &host.rafts, &mut host.dynamic, states);
+    }
+}
+
+fn free_states<M: StateMachine>(machine: &mut M, slots: impl IntoIterator<Item = u32>) {
+    slots.into_iter().for_each(|slot| machine.forget(slot));
+    for _ in 0..TIDY_CALLS_MAX {
+        if !machine.tidy() {
             return;
         }
-        if !is_wanted {
-            self.snapshots.store.end_read(read);
-            return self.finish_install(at);
-        }
-        tracing::warn!(
-            group = %self.parts.groups.id(slot),
-            "no memory to load the leader's snapshot beside the group's state; pausing this core to load it in its place"
-        );
-        self.free_states([slot]);
-        self.load_to_end(read);
-        if self.parts.groups[slot].applied != index {
-            // The group's own snapshot and log are untouched.
-            self.abandon_all_states().into_iter().for_each(|view| self.machine.release(view));
-            let table = self.parts.groups.table();
-            self.free_states(
-                (0..self.raft.len() as u32).filter(|slot| !table.is_free(*slot)).collect::<Vec<_>>(),
-            );
-            self.rebuild_states();
-        }
     }
+}
 
-    fn free_states(&mut self, slots: impl IntoIterator<Item = u32>) {
-        slots.into_iter().for_each(|slot| self.machine.forget(slot));
-        for _ in 0..TIDY_CALLS_MAX {
-            if !self.machine.tidy() {
-                return;
-            }
+/// Blocks on the disk until an installation has ended. The store's other events wait.
+fn load_to_end<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>, read: ReadId) {
+    while let Some(at) = states.snapshots.install(read) {
+        if states.snapshots.installs[at].is_built {
+            return finish_install(host, states, at);
+        }
+        // A state can be far larger than its file.
+        if room_to_load(&host.dynamic) == 0 {
+            let loaded = states.snapshots.installs[at].loaded_bytes;
+            let why = format!("no memory is left after {loaded} bytes of the leader's snapshot: {REMEDY}");
+            return reject_install(&mut host.parts, &mut states.snapshots, at, &why);
+        }
+        if std::mem::take(&mut states.snapshots.installs[at].is_stuck) {
+            states.snapshots.store.wait(host.parts.now, &mut states.snapshots.events);
+        }
+        let is_failure =
+            |event: &mut StoreEvent| matches!(event, StoreEvent::ReadFailed { read: of, .. } if *of == read);
+        let failure = states.snapshots.events.extract_if(.., is_failure).next();
+        match failure {
+            Some(StoreEvent::ReadFailed { failure, .. }) => fail_install(
+                &host.parts.groups,
+                &mut host.parts.hindrances,
+                &mut states.snapshots,
+                at,
+                &failure.to_string(),
+            ),
+            _ => _ = load_next(&mut host.parts, &mut states.machine, &mut states.snapshots, at, PART_BYTES),
         }
     }
+}
 
-    /// Blocks on the disk until an installation has ended. The store's other events wait.
-    fn load_to_end(&mut self, read: ReadId) {
-        while let Some(at) = self.snapshots.install(read) {
-            if self.snapshots.installs[at].is_built {
-                return self.finish_install(at);
-            }
-            // A state can be far larger than its file.
-            if self.room_to_load() == 0 {
-                let loaded = self.snapshots.installs[at].loaded_bytes;
-                let why =
-                    format!("no memory is left after {loaded} bytes of the leader's snapshot: {REMEDY}");
-                return self.reject_install(at, &why);
-            }
-            if std::mem::take(&mut self.snapshots.installs[at].is_stuck) {
-                self.snapshots.store.wait(self.parts.now, &mut self.snapshots.events);
-            }
-            let is_failure = |event: &mut StoreEvent| matches!(event, StoreEvent::ReadFailed { read: of, .. } if *of == read);
-            let failure = self.snapshots.events.extract_if(.., is_failure).next();
-            match failure {
-                Some(StoreEvent::ReadFailed { failure, .. }) => self.fail_install(at, &failure.to_string()),
-                _ => _ = self.load_next(at, PART_BYTES),
-            }
-        }
+/// Builds the next part of a state.
+pub(super) fn load_step<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    at: usize,
+    bytes_max: usize,
+) -> SliceProgress {
+    states.snapshots.more = true;
+    let install = &states.snapshots.installs[at];
+    if install.is_built {
+        finish_install(host, states, at);
+        return SliceProgress::Over;
     }
+    if install.from == install.rest.len() && !may_load_beside(host, states, at) {
+        return SliceProgress::Over;
+    }
+    load_next(&mut host.parts, &mut states.machine, &mut states.snapshots, at, bytes_max)
 }

@@ -1,40 +1,49 @@
-//! The procedures that take, send, receive and install snapshots. They are methods of `Core`.
+//! The procedures that take, send, receive and install snapshots.
 //!
 //! | file | |
 //! |---|---|
-//! | `lifecycle` | the entry points: opening, each turn, events of the store, resetting a group |
-//! | `triggers` | which group needs a snapshot, and when |
+//! | `poll` | the work of each turn, and the events of the store |
+//! | `lifecycle`, `cancel` | opening a group and noting its configurations; cancelling its work |
+//! | `queries` | what other procedures may ask |
+//! | `triggers`, `queue` | which group needs a snapshot, and when; the groups and requests that wait |
 //! | `disk_space` | keeping room for the snapshots that free the disk |
 //! | `shrinkage` | snapshots of groups that have shrunk, so that a restart fits in memory |
 //! | `slices` | dividing the work on a file into slices |
-//! | `writing` | from the frozen state to the durable file; log compaction |
+//! | `writing`, `compaction` | from the frozen state to the durable file; cutting the log |
 //! | `install` | replacing a group's log and state with a received file |
 //! | `load_room` | the same on a node that is short of room |
 //! | `seed` | the first snapshot of a split's child |
 //! | `transfer` | the transfer protocol, and what both ends share |
-//! | `send`, `send_queue` | the leader's end, and the members that wait for their turn |
+//! | `send`, `outgoing`, `send_queue` | the leader's end, and the members that wait for their turn |
 //! | `retention` | keeping the log that a receiver needs after its snapshot |
 //! | `repair_and_refusal` | members that request a snapshot, or refuse one |
 //! | `relay` | a follower sends on behalf of a busy leader |
-//! | `receive` | the receiver's end |
+//! | `receive`, `answers` | the receiver's end |
 //! | `store_sync`, `export`, `restore` | for a machine on disk: syncs in place of snapshots; from the store to a file, and back |
 
-mod disk_space;
-mod export;
-pub(crate) mod install;
-mod lifecycle;
+mod answers;
+pub(in crate::core) mod cancel;
+mod compaction;
+pub(in crate::core) mod disk_space;
+pub(in crate::core) mod export;
+pub(in crate::core) mod install;
+pub(in crate::core) mod lifecycle;
 mod load_room;
-mod receive;
-mod relay;
+mod outgoing;
+pub(in crate::core) mod poll;
+pub(in crate::core) mod queries;
+pub(in crate::core) mod queue;
+pub(in crate::core) mod receive;
+pub(in crate::core) mod relay;
 mod repair_and_refusal;
-mod restore;
-mod retention;
-mod seed;
-mod send;
+pub(in crate::core) mod restore;
+pub(in crate::core) mod retention;
+pub(in crate::core) mod seed;
+pub(in crate::core) mod send;
 mod send_queue;
-mod shrinkage;
-mod slices;
-mod store_sync;
-mod transfer;
-mod triggers;
+pub(in crate::core) mod shrinkage;
+pub(in crate::core) mod slices;
+pub(in crate::core) mod store_sync;
+pub(in crate::core) mod transfer;
+pub(in crate::core) mod triggers;
 mod writing;

@@ -2,390 +2,454 @@
 
 use std::collections::VecDeque;
 
-use logdrive_shard::{Moment, NodeId, Term};
+use logdrive_shard::{Config as ShardConfig, Group, Moment};
 use logdrive_wal::Disk;
 
-use super::install::Offered;
-use crate::api::StateMachine;
+use super::answers::answer_stray;
+use super::install::{Offered, offer_snapshot};
+use super::load_room::refuses_for_room;
+use super::queries::{IDLE_AFTER, heartbeats};
+use super::restore::is_store_busy;
+use crate::api::{CoreSettings, StateMachine};
+use crate::core::base::counters::Counters;
+use crate::core::dynamic::procedures::seeds::is_seeding;
+use crate::core::host::Host;
+use crate::core::parts::Parts;
+use crate::core::peers::Peers;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::status::{TransferStatus, TransferStep};
 use crate::core::snapshots::transfers::{FilePosition, Receiving, StrayAnswer};
-use crate::core::state::Core;
+use crate::core::states::States;
 use crate::ids::Slot;
-use crate::snapshot::{BeginError, Received, SnapshotHeader, SnapshotId, WriteFailure, WriteId};
+use crate::snapshot::{BeginError, Received, SnapshotHeader, WriteFailure, WriteId};
 use crate::wire::{SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotVerdict};
 
-/// The most answers per turn that belong to no reception. Further ones are dropped.
-const STRAYS_MAX: usize = 64;
-
-// The following times are in heartbeat intervals.
-/// A reception that is silent for this long may be displaced by another.
-const IDLE_AFTER: u32 = 100;
-/// A reception that is silent for this long is aborted.
+/// A reception that is silent for this many heartbeat intervals is aborted.
 const GIVE_UP_AFTER: u32 = 3_000;
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    // -- messages from the sender -------------------------------------------------------------------------------------
-
-    pub(in crate::core) fn on_snapshot_offer(
-        &mut self,
-        link: usize,
-        slot: u32,
-        offer: &SnapshotOffer,
-        encoded: &[u8],
+pub(in crate::core) fn on_snapshot_offer<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    link: usize,
+    slot: u32,
+    offer: &SnapshotOffer,
+    encoded: &[u8],
+) {
+    let (from, connection, now) =
+        (host.parts.peers[link].node(), host.parts.peers[link].connection(), host.parts.now);
+    let header = match SnapshotHeader::decode(encoded) {
+        Ok(header) if header.id == offer.snapshot => header,
+        Ok(_) => return host.parts.counters.ignored += 1,
+        Err(error) => {
+            tracing::warn!(group = %host.parts.groups.id(slot), node = %from, %error, "cannot read the header of an offered snapshot");
+            return answer_stray(
+                &host.parts.peers,
+                &mut host.parts.counters,
+                &mut states.snapshots,
+                link,
+                slot,
+                offer,
+                SnapshotVerdict::NoRoom,
+            );
+        }
+    };
+    if is_seeding(&host.rafts, &host.dynamic, &host.parts.groups, &states.snapshots, slot)
+        || is_store_busy(&host.rafts, &host.parts.hindrances, &states.backend, &states.snapshots, slot)
+    {
+        return answer_stray(
+            &host.parts.peers,
+            &mut host.parts.counters,
+            &mut states.snapshots,
+            link,
+            slot,
+            offer,
+            SnapshotVerdict::Busy,
+        );
+    }
+    if refuses_for_room(host, &states.machine, &states.backend, &states.snapshots, slot, &header) {
+        return answer_stray(
+            &host.parts.peers,
+            &mut host.parts.counters,
+            &mut states.snapshots,
+            link,
+            slot,
+            offer,
+            SnapshotVerdict::NoRoom,
+        );
+    }
+    let group = &host.rafts[slot as usize];
+    let leader = if offer.is_on_behalf() { group.leader() } else { from };
+    if offer.is_on_behalf() && (group.term() != offer.term || !leader.is_some() || leader == from) {
+        // The offer will be repeated, and by then this member will know the leader of that term.
+        let is_over = group.term() > offer.term || leader == from;
+        let verdict = if is_over { SnapshotVerdict::Unneeded } else { SnapshotVerdict::Busy };
+        return answer_stray(
+            &host.parts.peers,
+            &mut host.parts.counters,
+            &mut states.snapshots,
+            link,
+            slot,
+            offer,
+            verdict,
+        );
+    }
+    let receiving = &mut states.snapshots.transfers.receiving;
+    if let Some(at) = receiving.iter().position(|receiving| receiving.slot == slot) {
+        let known = &receiving[at];
+        let is_other = known.header.id != header.id;
+        let is_second = known.term == offer.term && known.from != from && offer.is_on_behalf();
+        if known.term > offer.term || is_second {
+            return answer_stray(
+                &host.parts.peers,
+                &mut host.parts.counters,
+                &mut states.snapshots,
+                link,
+                slot,
+                offer,
+                SnapshotVerdict::Unneeded,
+            );
+        }
+        if is_other {
+            // The leader has switched to another snapshot, or was replaced.
+            let given_up = receiving.swap_remove(at);
+            abort_reception(&mut states.snapshots, &given_up);
+        }
+    }
+    let verdict = match offer_snapshot(
+        &mut host.parts,
+        &host.rafts,
+        states,
+        Slot(slot),
+        leader,
+        offer.term,
+        encoded,
     ) {
-        let (from, connection, now) =
-            (self.parts.peers[link].node(), self.parts.peers[link].connection(), self.parts.now);
-        let header = match SnapshotHeader::decode(encoded) {
-            Ok(header) if header.id == offer.snapshot => header,
-            Ok(_) => return self.parts.counters.ignored += 1,
-            Err(error) => {
-                tracing::warn!(group = %self.parts.groups.id(slot), node = %from, %error, "cannot read the header of an offered snapshot");
-                return self.answer_stray(link, slot, offer, SnapshotVerdict::NoRoom);
-            }
-        };
-        if self.is_seeding(slot) || self.is_store_busy(slot) {
-            return self.answer_stray(link, slot, offer, SnapshotVerdict::Busy);
-        }
-        if self.refuses_for_room(slot, &header) {
-            return self.answer_stray(link, slot, offer, SnapshotVerdict::NoRoom);
-        }
-        let group = &self.raft[slot as usize];
-        let leader = if offer.is_on_behalf() { group.leader() } else { from };
-        if offer.is_on_behalf() && (group.term() != offer.term || !leader.is_some() || leader == from) {
-            // The offer will be repeated, and by then this member will know the leader of that term.
-            let is_over = group.term() > offer.term || leader == from;
-            let verdict = if is_over { SnapshotVerdict::Unneeded } else { SnapshotVerdict::Busy };
-            return self.answer_stray(link, slot, offer, verdict);
-        }
-        let receiving = &mut self.snapshots.transfers.receiving;
-        if let Some(at) = receiving.iter().position(|receiving| receiving.slot == slot) {
-            let known = &receiving[at];
-            let is_other = known.header.id != header.id;
-            let is_second = known.term == offer.term && known.from != from && offer.is_on_behalf();
-            if known.term > offer.term || is_second {
-                return self.answer_stray(link, slot, offer, SnapshotVerdict::Unneeded);
-            }
-            if is_other {
-                // The leader has switched to another snapshot, or was replaced.
-                let given_up = receiving.swap_remove(at);
-                self.abort_reception(&given_up);
-            }
-        }
-        let verdict = match self.offer_snapshot(Slot(slot), leader, offer.term, encoded) {
-            Ok(Offered::Receive(write)) => {
-                self.parts.eligibility.note_behind(self.parts.now);
-                let receiving = &mut self.snapshots.transfers.receiving;
-                if let Some(known) = receiving.iter_mut().find(|known| known.write == write) {
-                    let is_same =
-                        (known.link, known.connection, known.term) == (link, connection, offer.term);
-                    if !is_same {
-                        known.open = Default::default();
-                    }
-                    (known.link, known.connection, known.from) = (link, connection, from);
-                    (known.term, known.attempt, known.heard) = (offer.term, offer.attempt, now);
-                    known.wants_answer = true;
-                    return;
+        Ok(Offered::Receive(write)) => {
+            host.parts.eligibility.note_behind(host.parts.now);
+            let receiving = &mut states.snapshots.transfers.receiving;
+            if let Some(known) = receiving.iter_mut().find(|known| known.write == write) {
+                let is_same = (known.link, known.connection, known.term) == (link, connection, offer.term);
+                if !is_same {
+                    known.open = Default::default();
                 }
-                receiving.push(Receiving {
-                    slot,
-                    link,
-                    connection,
-                    from,
-                    term: offer.term,
-                    header,
-                    attempt: offer.attempt,
-                    write,
-                    open: Default::default(),
-                    waiting: VecDeque::new(),
-                    waiting_bytes: 0,
-                    wants_answer: true,
-                    heard: now,
-                });
+                (known.link, known.connection, known.from) = (link, connection, from);
+                (known.term, known.attempt, known.heard) = (offer.term, offer.attempt, now);
+                known.wants_answer = true;
                 return;
             }
-            Ok(Offered::Here) => SnapshotVerdict::Here,
-            Ok(Offered::Unneeded) => SnapshotVerdict::Unneeded,
-            Ok(Offered::Refused) => SnapshotVerdict::Refused,
-            Err(BeginError::LogFull) => SnapshotVerdict::NoRoom,
-            Err(BeginError::TooMany { .. }) => {
-                self.make_room_for_receptions();
-                SnapshotVerdict::Busy
-            }
-            Err(error) => {
-                tracing::warn!(group = %self.parts.groups.id(slot), node = %from, %error, "refusing an offered snapshot");
-                SnapshotVerdict::NoRoom
-            }
-        };
-        self.answer_stray(link, slot, offer, verdict);
-    }
+            receiving.push(Receiving {
+                slot,
+                link,
+                connection,
+                from,
+                term: offer.term,
+                header,
+                attempt: offer.attempt,
+                write,
+                open: Default::default(),
+                waiting: VecDeque::new(),
+                waiting_bytes: 0,
+                wants_answer: true,
+                heard: now,
+            });
+            return;
+        }
+        Ok(Offered::Here) => SnapshotVerdict::Here,
+        Ok(Offered::Unneeded) => SnapshotVerdict::Unneeded,
+        Ok(Offered::Refused) => SnapshotVerdict::Refused,
+        Err(BeginError::LogFull) => SnapshotVerdict::NoRoom,
+        Err(BeginError::TooMany { .. }) => {
+            make_room_for_receptions(&host.config, &mut states.snapshots, host.parts.now);
+            SnapshotVerdict::Busy
+        }
+        Err(error) => {
+            tracing::warn!(group = %host.parts.groups.id(slot), node = %from, %error, "refusing an offered snapshot");
+            SnapshotVerdict::NoRoom
+        }
+    };
+    answer_stray(
+        &host.parts.peers,
+        &mut host.parts.counters,
+        &mut states.snapshots,
+        link,
+        slot,
+        offer,
+        verdict,
+    );
+}
 
-    pub(in crate::core) fn on_snapshot_part(
-        &mut self,
-        link: usize,
-        slot: u32,
-        part: &SnapshotPart,
-        bytes: &[u8],
-    ) {
-        let connection = self.parts.peers[link].connection();
-        let group_term = self.raft[slot as usize].term();
-        let transfers = &mut self.snapshots.transfers;
-        let known = transfers.receiving.iter().position(|receiving| {
-            (receiving.slot, receiving.link, receiving.connection) == (slot, link, connection)
-                && (receiving.term, receiving.header.id) == (part.term, part.snapshot)
-        });
-        if group_term > part.term {
-            // The part is from a former leader.
+pub(in crate::core) fn on_snapshot_part<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    snapshots: &mut Snapshots<D, M>,
+    link: usize,
+    slot: u32,
+    part: &SnapshotPart,
+    bytes: &[u8],
+) {
+    let connection = parts.peers[link].connection();
+    let group_term = rafts[slot as usize].term();
+    let transfers = &mut snapshots.transfers;
+    let known = transfers.receiving.iter().position(|receiving| {
+        (receiving.slot, receiving.link, receiving.connection) == (slot, link, connection)
+            && (receiving.term, receiving.header.id) == (part.term, part.snapshot)
+    });
+    if group_term > part.term {
+        // The part is from a former leader.
+        transfers.counters.parts_refused += 1;
+        return;
+    }
+    let Some(at) = known else {
+        transfers.counters.parts_refused += 1;
+        let offer = SnapshotOffer { term: part.term, snapshot: part.snapshot, attempt: 0 };
+        return answer_stray(
+            &parts.peers,
+            &mut parts.counters,
+            snapshots,
+            link,
+            slot,
+            &offer,
+            SnapshotVerdict::Unknown,
+        );
+    };
+    let receiving = &mut transfers.receiving[at];
+    receiving.heard = parts.now;
+    receiving.wants_answer = true;
+    parts.eligibility.note_behind(parts.now);
+    let end = u64::from(part.offset) + bytes.len() as u64;
+    let is_in = part.number < receiving.header.chunks()
+        && end <= u64::from(receiving.header.len_of(part.number))
+        && !bytes.is_empty();
+    if !is_in {
+        transfers.counters.parts_refused += 1;
+        return;
+    }
+    let is_whole = end == u64::from(receiving.header.len_of(part.number));
+    transfers.counters.parts_taken += 1;
+    transfers.counters.bytes_taken += bytes.len() as u64;
+    let open = &mut receiving.open;
+    if part.offset == 0 && is_whole {
+        return take_chunk(&parts.settings, snapshots, at, part.number, bytes.to_vec());
+    }
+    if part.offset == 0 {
+        open.0 = part.number;
+        open.1.clear();
+    } else if open.0 != part.number || open.1.len() != part.offset as usize {
+        // An earlier part was lost, or this one is a duplicate.
+        transfers.counters.parts_dropped += 1;
+        return;
+    }
+    open.1.extend_from_slice(bytes);
+    if is_whole {
+        let whole = std::mem::take(&mut open.1);
+        take_chunk(&parts.settings, snapshots, at, part.number, whole);
+    }
+}
+
+/// Passes a complete chunk to the store.
+fn take_chunk<D: Disk, M: StateMachine>(
+    settings: &CoreSettings,
+    snapshots: &mut Snapshots<D, M>,
+    at: usize,
+    number: u64,
+    bytes: Vec<u8>,
+) {
+    let Snapshots { store, transfers, more, .. } = snapshots;
+    let receiving = &mut transfers.receiving[at];
+    *more = true;
+    match store.receive(receiving.write, receiving.header.id, number, &bytes) {
+        Ok(Received::Taken | Received::Duplicate) => {}
+        Ok(Received::Full) => {
+            let chunk = u64::from(receiving.header.chunk_bytes);
+            let room = u64::from(settings.snapshots.transfer_window_bytes) + chunk;
+            if receiving.waiting_bytes + bytes.len() as u64 > room {
+                transfers.counters.parts_dropped += 1;
+                return;
+            }
+            receiving.waiting_bytes += bytes.len() as u64;
+            receiving.waiting.push_back((number, bytes));
+        }
+        Err(error) => {
+            // The chunk comes again when the sender asks what is missing.
+            tracing::warn!(group = %receiving.header.group, %error, "refusing a part of a snapshot");
             transfers.counters.parts_refused += 1;
-            return;
-        }
-        let Some(at) = known else {
-            transfers.counters.parts_refused += 1;
-            let offer = SnapshotOffer { term: part.term, snapshot: part.snapshot, attempt: 0 };
-            return self.answer_stray(link, slot, &offer, SnapshotVerdict::Unknown);
-        };
-        let receiving = &mut transfers.receiving[at];
-        receiving.heard = self.parts.now;
-        receiving.wants_answer = true;
-        self.parts.eligibility.note_behind(self.parts.now);
-        let end = u64::from(part.offset) + bytes.len() as u64;
-        let is_in = part.number < receiving.header.chunks()
-            && end <= u64::from(receiving.header.len_of(part.number))
-            && !bytes.is_empty();
-        if !is_in {
-            transfers.counters.parts_refused += 1;
-            return;
-        }
-        let is_whole = end == u64::from(receiving.header.len_of(part.number));
-        transfers.counters.parts_taken += 1;
-        transfers.counters.bytes_taken += bytes.len() as u64;
-        let open = &mut receiving.open;
-        if part.offset == 0 && is_whole {
-            return self.take_chunk(at, part.number, bytes.to_vec());
-        }
-        if part.offset == 0 {
-            open.0 = part.number;
-            open.1.clear();
-        } else if open.0 != part.number || open.1.len() != part.offset as usize {
-            // An earlier part was lost, or this one is a duplicate.
-            transfers.counters.parts_dropped += 1;
-            return;
-        }
-        open.1.extend_from_slice(bytes);
-        if is_whole {
-            let whole = std::mem::take(&mut open.1);
-            self.take_chunk(at, part.number, whole);
         }
     }
+}
 
-    /// Passes a complete chunk to the store.
-    fn take_chunk(&mut self, at: usize, number: u64, bytes: Vec<u8>) {
-        let Snapshots { store, transfers, more, .. } = &mut self.snapshots;
-        let receiving = &mut transfers.receiving[at];
-        *more = true;
-        match store.receive(receiving.write, receiving.header.id, number, &bytes) {
-            Ok(Received::Taken | Received::Duplicate) => {}
-            Ok(Received::Full) => {
-                let chunk = u64::from(receiving.header.chunk_bytes);
-                let room = u64::from(self.parts.settings.snapshots.transfer_window_bytes) + chunk;
-                if receiving.waiting_bytes + bytes.len() as u64 > room {
-                    transfers.counters.parts_dropped += 1;
-                    return;
-                }
-                receiving.waiting_bytes += bytes.len() as u64;
-                receiving.waiting.push_back((number, bytes));
-            }
-            Err(error) => {
-                // The chunk comes again when the sender asks what is missing.
-                tracing::warn!(group = %receiving.header.group, %error, "refusing a part of a snapshot");
-                transfers.counters.parts_refused += 1;
-            }
+pub(super) fn on_reception_writable<D: Disk, M: StateMachine>(
+    settings: &CoreSettings,
+    snapshots: &mut Snapshots<D, M>,
+    write: WriteId,
+) {
+    let Some(at) = reception(snapshots, write) else { return };
+    let receiving = &mut snapshots.transfers.receiving[at];
+    receiving.wants_answer = true;
+    receiving.waiting_bytes = 0;
+    for (number, bytes) in std::mem::take(&mut receiving.waiting) {
+        take_chunk(settings, snapshots, at, number, bytes);
+    }
+}
+
+pub(super) fn on_reception_durable<D: Disk, M: StateMachine>(
+    peers: &Peers,
+    counters: &mut Counters,
+    snapshots: &mut Snapshots<D, M>,
+    write: WriteId,
+) {
+    end_reception(peers, counters, snapshots, write, SnapshotVerdict::Here);
+}
+
+pub(super) fn on_reception_failed<D: Disk, M: StateMachine>(
+    peers: &Peers,
+    counters: &mut Counters,
+    snapshots: &mut Snapshots<D, M>,
+    write: WriteId,
+    failure: &WriteFailure,
+) {
+    if let Some(at) = reception(snapshots, write) {
+        let group = snapshots.transfers.receiving[at].header.group;
+        tracing::error!(%group, %failure, "receiving a snapshot failed");
+    }
+    let is_full = failure.is_out_of_space();
+    let verdict = if is_full { SnapshotVerdict::NoRoom } else { SnapshotVerdict::Failed };
+    end_reception(peers, counters, snapshots, write, verdict);
+}
+
+fn reception<D: Disk, M: StateMachine>(snapshots: &Snapshots<D, M>, write: WriteId) -> Option<usize> {
+    snapshots.transfers.receiving.iter().position(|receiving| receiving.write == write)
+}
+
+fn end_reception<D: Disk, M: StateMachine>(
+    peers: &Peers,
+    counters: &mut Counters,
+    snapshots: &mut Snapshots<D, M>,
+    write: WriteId,
+    verdict: SnapshotVerdict,
+) {
+    let Some(at) = reception(snapshots, write) else { return };
+    let Receiving { slot, link, connection, term, header, attempt, .. } =
+        snapshots.transfers.receiving.swap_remove(at);
+    let offer = SnapshotOffer { term, snapshot: header.id, attempt };
+    if peers.is_connected(link, connection) {
+        answer_stray(peers, counters, snapshots, link, slot, &offer, verdict);
+    }
+}
+
+fn abort_reception<D: Disk, M: StateMachine>(snapshots: &mut Snapshots<D, M>, receiving: &Receiving) {
+    // The write may have ended already.
+    let _ = snapshots.store.abort(receiving.write);
+    snapshots.more = true;
+}
+
+/// At the limit of receptions, aborts the one that has been silent longest, if it is idle.
+fn make_room_for_receptions<D: Disk, M: StateMachine>(
+    config: &ShardConfig,
+    snapshots: &mut Snapshots<D, M>,
+    now: Moment,
+) {
+    let idle = heartbeats(config, IDLE_AFTER);
+    let transfers = &mut snapshots.transfers;
+    let longest = (0..transfers.receiving.len()).min_by_key(|&at| transfers.receiving[at].heard);
+    if let Some(at) = longest
+        && now.since(transfers.receiving[at].heard) >= idle
+    {
+        let given_up = transfers.receiving.swap_remove(at);
+        abort_reception(snapshots, &given_up);
+    }
+}
+
+/// Reports progress to the senders, and aborts silent receptions.
+pub(super) fn poll_receiving<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    config: &ShardConfig,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    for StrayAnswer { slot, link, connection, answer } in std::mem::take(&mut snapshots.transfers.strays) {
+        send_answer(parts, slot, link, connection, &answer);
+    }
+    let (now, give_up) = (parts.now, heartbeats(config, GIVE_UP_AFTER));
+    let mut at = 0;
+    while at < snapshots.transfers.receiving.len() {
+        let receiving = &mut snapshots.transfers.receiving[at];
+        if now.since(receiving.heard) >= give_up {
+            let given_up = snapshots.transfers.receiving.swap_remove(at);
+            abort_reception(snapshots, &given_up);
+            continue;
+        }
+        at += 1;
+        if std::mem::take(&mut receiving.wants_answer) {
+            let (slot, link, connection) = (receiving.slot, receiving.link, receiving.connection);
+            let answer = answer_of(&parts.settings, snapshots, at - 1);
+            send_answer(parts, slot, link, connection, &answer);
         }
     }
+}
 
-    // -- events of the store ------------------------------------------------------------------------------------------
-
-    pub(super) fn on_reception_writable(&mut self, write: WriteId) {
-        let Some(at) = self.reception(write) else { return };
-        let receiving = &mut self.snapshots.transfers.receiving[at];
-        receiving.wants_answer = true;
-        receiving.waiting_bytes = 0;
-        for (number, bytes) in std::mem::take(&mut receiving.waiting) {
-            self.take_chunk(at, number, bytes);
-        }
+fn answer_of<D: Disk, M: StateMachine>(
+    settings: &CoreSettings,
+    snapshots: &Snapshots<D, M>,
+    at: usize,
+) -> SnapshotAnswer {
+    let receiving = &snapshots.transfers.receiving[at];
+    let FilePosition { chunk, offset } = position_of(snapshots, receiving);
+    let window = u64::from(settings.snapshots.transfer_window_bytes);
+    let is_resuming = snapshots.store.is_resuming(receiving.write);
+    SnapshotAnswer {
+        term: receiving.term,
+        snapshot: receiving.header.id,
+        attempt: receiving.attempt,
+        // While resuming, the store is still finding out how much an earlier run received.
+        verdict: if is_resuming { SnapshotVerdict::Busy } else { SnapshotVerdict::Going },
+        next: chunk,
+        offset,
+        window: window.saturating_sub(receiving.waiting_bytes) as u32,
     }
+}
 
-    pub(super) fn on_reception_durable(&mut self, write: WriteId) {
-        self.end_reception(write, SnapshotVerdict::Here);
+/// The position of the first missing byte.
+fn position_of<D: Disk, M: StateMachine>(snapshots: &Snapshots<D, M>, receiving: &Receiving) -> FilePosition {
+    let next = snapshots.store.progress(receiving.write).map_or(0, |progress| progress.next);
+    let offset = if receiving.open.0 == next { receiving.open.1.len() as u32 } else { 0 };
+    FilePosition { chunk: next, offset }
+}
+
+fn send_answer<D: Disk>(
+    parts: &mut Parts<D>,
+    slot: u32,
+    link: usize,
+    connection: u32,
+    answer: &SnapshotAnswer,
+) {
+    if !parts.peers.is_connected(link, connection) {
+        return;
     }
+    let open = &parts.peers[link];
+    let Some(remote) = open.remote(slot).filter(|_| open.has_room()) else { return };
+    let to = parts.address(slot, link, remote);
+    parts.peers[link].frame().snapshot_answer(to, answer);
+}
 
-    pub(super) fn on_reception_failed(&mut self, write: WriteId, failure: &WriteFailure) {
-        if let Some(at) = self.reception(write) {
-            let group = self.snapshots.transfers.receiving[at].header.group;
-            tracing::error!(%group, %failure, "receiving a snapshot failed");
-        }
-        let is_full = failure.is_out_of_space();
-        let verdict = if is_full { SnapshotVerdict::NoRoom } else { SnapshotVerdict::Failed };
-        self.end_reception(write, verdict);
+pub(super) fn next_of_reception(config: &ShardConfig, now: Moment, receiving: &Receiving) -> Moment {
+    match receiving.wants_answer {
+        true => now,
+        false => receiving.heard.after(heartbeats(config, GIVE_UP_AFTER)),
     }
+}
 
-    /// Whether a snapshot of the group is coming in, and its sender was heard lately.
-    pub(super) fn is_receiving(&self, slot: u32) -> bool {
-        let idle = self.heartbeats(IDLE_AFTER);
-        self.snapshots.transfers.receiving.iter().any(|receiving| {
-            receiving.slot == slot
-                && self.parts.peers.is_connected(receiving.link, receiving.connection)
-                && self.parts.now.since(receiving.heard) < idle
-        })
-    }
-
-    fn reception(&self, write: WriteId) -> Option<usize> {
-        self.snapshots.transfers.receiving.iter().position(|receiving| receiving.write == write)
-    }
-
-    fn end_reception(&mut self, write: WriteId, verdict: SnapshotVerdict) {
-        let Some(at) = self.reception(write) else { return };
-        let Receiving { slot, link, connection, term, header, attempt, .. } =
-            self.snapshots.transfers.receiving.swap_remove(at);
-        let offer = SnapshotOffer { term, snapshot: header.id, attempt };
-        if self.parts.peers.is_connected(link, connection) {
-            self.answer_stray(link, slot, &offer, verdict);
-        }
-    }
-
-    /// Tells the leader that its snapshot could not be loaded.
-    pub(super) fn send_refusal(&mut self, slot: u32, from: NodeId, term: Term, snapshot: SnapshotId) {
-        let link = self.parts.peers.link_to(slot, from);
-        if let Some(link) = link {
-            let offer = SnapshotOffer { term, snapshot, attempt: 0 };
-            self.answer_stray(link, slot, &offer, SnapshotVerdict::Refused);
-        }
-    }
-
-    fn abort_reception(&mut self, receiving: &Receiving) {
-        // The write may have ended already.
-        let _ = self.snapshots.store.abort(receiving.write);
-        self.snapshots.more = true;
-    }
-
-    /// At the limit of receptions, aborts the one that has been silent longest, if it is idle.
-    fn make_room_for_receptions(&mut self) {
-        let idle = self.heartbeats(IDLE_AFTER);
-        let transfers = &mut self.snapshots.transfers;
-        let longest = (0..transfers.receiving.len()).min_by_key(|&at| transfers.receiving[at].heard);
-        if let Some(at) = longest
-            && self.parts.now.since(transfers.receiving[at].heard) >= idle
-        {
-            let given_up = transfers.receiving.swap_remove(at);
-            self.abort_reception(&given_up);
-        }
-    }
-
-    // -- a turn -------------------------------------------------------------------------------------------------------
-
-    fn answer_stray(&mut self, link: usize, slot: u32, offer: &SnapshotOffer, verdict: SnapshotVerdict) {
-        let strays = &mut self.snapshots.transfers.strays;
-        if strays.len() >= STRAYS_MAX {
-            self.parts.counters.dropped += 1;
-            return;
-        }
-        let answer = SnapshotAnswer {
-            term: offer.term,
-            snapshot: offer.snapshot,
-            attempt: offer.attempt,
-            verdict,
-            next: 0,
-            offset: 0,
-            window: 0,
-        };
-        let is_same = |stray: &&mut StrayAnswer| {
-            (stray.slot, stray.link, stray.answer.snapshot) == (slot, link, offer.snapshot)
-        };
-        let connection = self.parts.peers[link].connection();
-        match strays.iter_mut().find(is_same) {
-            Some(stray) if verdict == SnapshotVerdict::Unknown => stray.connection = connection,
-            Some(stray) => *stray = StrayAnswer { slot, link, connection, answer },
-            None => strays.push(StrayAnswer { slot, link, connection, answer }),
-        }
-    }
-
-    /// Reports progress to the senders, and aborts silent receptions.
-    pub(super) fn poll_receiving(&mut self) {
-        for StrayAnswer { slot, link, connection, answer } in
-            std::mem::take(&mut self.snapshots.transfers.strays)
-        {
-            self.send_answer(slot, link, connection, &answer);
-        }
-        let (now, give_up) = (self.parts.now, self.heartbeats(GIVE_UP_AFTER));
-        let mut at = 0;
-        while at < self.snapshots.transfers.receiving.len() {
-            let receiving = &mut self.snapshots.transfers.receiving[at];
-            if now.since(receiving.heard) >= give_up {
-                let given_up = self.snapshots.transfers.receiving.swap_remove(at);
-                self.abort_reception(&given_up);
-                continue;
-            }
-            at += 1;
-            if std::mem::take(&mut receiving.wants_answer) {
-                let (slot, link, connection) = (receiving.slot, receiving.link, receiving.connection);
-                let answer = self.answer_of(at - 1);
-                self.send_answer(slot, link, connection, &answer);
-            }
-        }
-    }
-
-    fn answer_of(&self, at: usize) -> SnapshotAnswer {
-        let receiving = &self.snapshots.transfers.receiving[at];
-        let FilePosition { chunk, offset } = self.position_of(receiving);
-        let window = u64::from(self.parts.settings.snapshots.transfer_window_bytes);
-        let is_resuming = self.snapshots.store.is_resuming(receiving.write);
-        SnapshotAnswer {
-            term: receiving.term,
-            snapshot: receiving.header.id,
-            attempt: receiving.attempt,
-            // While resuming, the store is still finding out how much an earlier run received.
-            verdict: if is_resuming { SnapshotVerdict::Busy } else { SnapshotVerdict::Going },
-            next: chunk,
-            offset,
-            window: window.saturating_sub(receiving.waiting_bytes) as u32,
-        }
-    }
-
-    /// The position of the first missing byte.
-    fn position_of(&self, receiving: &Receiving) -> FilePosition {
-        let next = self.snapshots.store.progress(receiving.write).map_or(0, |progress| progress.next);
-        let offset = if receiving.open.0 == next { receiving.open.1.len() as u32 } else { 0 };
-        FilePosition { chunk: next, offset }
-    }
-
-    fn send_answer(&mut self, slot: u32, link: usize, connection: u32, answer: &SnapshotAnswer) {
-        if !self.parts.peers.is_connected(link, connection) {
-            return;
-        }
-        let open = &self.parts.peers[link];
-        let Some(remote) = open.remote(slot).filter(|_| open.has_room()) else { return };
-        let to = self.parts.address(slot, link, remote);
-        self.parts.peers[link].frame().snapshot_answer(to, answer);
-    }
-
-    pub(super) fn next_of_reception(&self, receiving: &Receiving) -> Moment {
-        match receiving.wants_answer {
-            true => self.parts.now,
-            false => receiving.heard.after(self.heartbeats(GIVE_UP_AFTER)),
-        }
-    }
-
-    pub(super) fn reception_status(&self, receiving: &Receiving) -> TransferStatus {
-        let total = receiving.header.file_bytes().saturating_sub(receiving.header.offset_of(0));
-        let place = self.position_of(receiving);
-        let is_whole = place.chunk == receiving.header.chunks();
-        TransferStatus {
-            peer: receiving.from,
-            outgoing: false,
-            step: if is_whole { TransferStep::Installing } else { TransferStep::Moving },
-            index: receiving.header.index,
-            bytes: place.bytes(&receiving.header).min(total),
-            bytes_total: total,
-        }
+pub(super) fn reception_status<D: Disk, M: StateMachine>(
+    snapshots: &Snapshots<D, M>,
+    receiving: &Receiving,
+) -> TransferStatus {
+    let total = receiving.header.file_bytes().saturating_sub(receiving.header.offset_of(0));
+    let place = position_of(snapshots, receiving);
+    let is_whole = place.chunk == receiving.header.chunks();
+    TransferStatus {
+        peer: receiving.from,
+        outgoing: false,
+        step: if is_whole { TransferStep::Installing } else { TransferStep::Moving },
+        index: receiving.header.index,
+        bytes: place.bytes(&receiving.header).min(total),
+        bytes_total: total,
     }
 }

@@ -4,17 +4,19 @@
 //! transfer that makes no progress retains nothing. A transfer exceeds `transfer_bytes_per_s` if the retained entries, or the writes of other
 //! groups, would otherwise outgrow its share of the log ([`is_urgent`]). And if proposals are about to be refused anyway, the entries are discarded.
 
-use logdrive_shard::{LogIndex, NodeId};
+use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment, NodeId};
 use logdrive_wal::Disk;
 
-use super::send::KEEP_FOR;
+use super::queries::{KEEP_FOR, bytes_after, heartbeats, is_getting_snapshot};
 use crate::api::StateMachine;
-use crate::core::snapshots::transfers::{Outgoing, Retention, Sending};
-use crate::core::state::Core;
+use crate::core::apply::Backend;
+use crate::core::groups::Groups;
+use crate::core::log::Log;
+use crate::core::parts::Parts;
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::transfers::{Retention, Sending};
 use crate::mutant;
 
-/// The most retentions for members that have just received a snapshot.
-const RETENTIONS_MAX: usize = 1024;
 /// All transfers together may retain the space for entries divided by this.
 const RETAINED_DIVISOR: u64 = 2;
 /// The eighths of that allowance that may be used at the start of a transfer, and in addition by its end. The rest gives the member
@@ -28,116 +30,153 @@ fn is_urgent(behind: u64, room: u64, arrived: u64, total: u64) -> bool {
     8 * behind * total > room * (EIGHTHS_AT_START * total + EIGHTHS_AT_END * u128::from(arrived))
 }
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    pub(super) fn end_unneeded(&mut self, slot: u32, to: NodeId) {
-        let transfers = &mut self.snapshots.transfers;
-        let waiting = transfers.queue.remove(&(slot, to));
-        let relayed = transfers.relays.remove(&(slot, to)).and(waiting);
-        transfers.refused.remove(&(slot, to));
-        let is_of = |outgoing: &Outgoing| (outgoing.slot, outgoing.to) == (slot, to);
-        let ended = transfers.outgoing.iter().position(is_of).map(|at| self.remove_outgoing(at));
-        self.snapshots.transfers.counters.ended += u64::from(ended.is_some());
-        let index = ended.and_then(|ended| ended.file).map(|file| file.header.index);
-        let Some(index) = index.or(relayed.map(|relayed| relayed.wanted.at_least)) else { return };
-        self.renew_retentions(|_| true);
-        let until = self.parts.now.after(self.heartbeats(KEEP_FOR));
-        let retentions = &mut self.snapshots.transfers.retentions;
-        if retentions.len() < RETENTIONS_MAX {
-            retentions.push(Retention { slot, to, index, until });
+/// Extends the retentions of members that make progress. Drops those that have expired or whose member has caught up.
+pub(super) fn renew_retentions<D: Disk, M: StateMachine>(
+    parts: &Parts<D>,
+    rafts: &[Group],
+    config: &ShardConfig,
+    snapshots: &mut Snapshots<D, M>,
+    is_meant: impl Fn(u32) -> bool,
+) {
+    let (now, keep) = (parts.now, heartbeats(config, KEEP_FOR));
+    let mut retentions = std::mem::take(&mut snapshots.transfers.retentions);
+    retentions.retain_mut(|hold| {
+        if !is_meant(hold.slot) {
+            return true;
+        }
+        let matched = matched(rafts, hold.slot, hold.to);
+        if matched > hold.index {
+            (hold.index, hold.until) = (matched, now.after(keep));
+        }
+        hold.until > now && matched < rafts[hold.slot as usize].commit()
+    });
+    assert!(
+        snapshots.transfers.retentions.is_empty(),
+        "retentions began during their renewal: {}",
+        snapshots.transfers.retentions.len()
+    );
+    snapshots.transfers.retentions = retentions;
+}
+
+/// The index after which entries must be kept for receivers of snapshots. `is_asked`: the log has asked for old entries.
+pub(super) fn retained_for_transfers<D: Disk, M: StateMachine>(
+    parts: &Parts<D>,
+    rafts: &[Group],
+    config: &ShardConfig,
+    backend: &Backend,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+    is_asked: bool,
+) -> LogIndex {
+    renew_retentions(parts, rafts, config, snapshots, |of| of == slot);
+    if is_asked && (!parts.log.has_ample_room() || mutant::TRANSFER_OUTRUN.on()) {
+        return LogIndex(u64::MAX);
+    }
+    let (now, keep) = (parts.now, heartbeats(config, KEEP_FOR));
+    let transfers = &snapshots.transfers;
+    let held = transfers.retentions.iter().filter(|hold| hold.slot == slot).map(|hold| hold.index);
+    let sent = transfers.outgoing.iter().filter(|outgoing| outgoing.slot == slot);
+    let sent = sent.filter_map(|outgoing| outgoing.file.as_deref());
+    let makes_progress = |file: &&Sending| file.has_arrived() || now.since(file.moved) < keep;
+    let sent = sent.filter(|file| !is_asked || makes_progress(file)).map(|file| file.header.index);
+    let relayed = transfers.queue.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX)));
+    let relayed = relayed.filter(|(of, _)| transfers.relays.contains_key(*of));
+    let relayed = relayed.map(|(_, waiting)| waiting.wanted.at_least);
+    held.chain(sent)
+        .chain(relayed)
+        .chain(retained_on_disk(parts, rafts, config, backend, snapshots, slot, is_asked))
+        .min()
+        .unwrap_or(LogIndex(u64::MAX))
+}
+
+/// Nodes that have just received a snapshot, and none of the entries after it yet.
+pub(in crate::core) fn resuming_nodes<D: Disk, M: StateMachine>(
+    rafts: &[Group],
+    snapshots: &Snapshots<D, M>,
+    now: Moment,
+) -> impl Iterator<Item = NodeId> {
+    let waits = move |hold: &&Retention| {
+        let group = &rafts[hold.slot as usize];
+        let is_open = hold.until > now && group.is_leader() && group.commit() > hold.index;
+        is_open && matched(rafts, hold.slot, hold.to) <= hold.index
+    };
+    snapshots.transfers.retentions.iter().filter(waits).map(|hold| hold.to)
+}
+
+/// A member's match index, in a group that this node leads.
+fn matched(rafts: &[Group], slot: u32, member: NodeId) -> LogIndex {
+    let report = rafts[slot as usize].report();
+    report.peers.iter().find(|peer| peer.node == member).map_or(LogIndex(0), |peer| peer.matched)
+}
+
+/// Decides which transfers must exceed the configured rate.
+pub(super) fn update_urgency<D: Disk, M: StateMachine>(
+    groups: &Groups,
+    log: &Log<D>,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    for at in 0..snapshots.transfers.outgoing.len() {
+        let end = log.wal().durable_end();
+        let written = end - *snapshots.transfers.outgoing[at].began_at.get_or_insert(end);
+        let outgoing = &snapshots.transfers.outgoing[at];
+        let is_urgent = outgoing
+            .file
+            .as_deref()
+            .is_some_and(|file| must_exceed_rate(groups, log, snapshots, outgoing.slot, file, written));
+        if let Some(file) = snapshots.transfers.outgoing[at].file.as_deref_mut() {
+            file.is_urgent = is_urgent;
         }
     }
+}
 
-    /// Extends the retentions of members that make progress. Drops those that have expired or whose member has caught up.
-    fn renew_retentions(&mut self, is_meant: impl Fn(u32) -> bool) {
-        let (now, keep) = (self.parts.now, self.heartbeats(KEEP_FOR));
-        let mut retentions = std::mem::take(&mut self.snapshots.transfers.retentions);
-        retentions.retain_mut(|hold| {
-            if !is_meant(hold.slot) {
-                return true;
-            }
-            let matched = self.matched(hold.slot, hold.to);
-            if matched > hold.index {
-                (hold.index, hold.until) = (matched, now.after(keep));
-            }
-            hold.until > now && matched < self.raft[hold.slot as usize].commit()
-        });
-        self.snapshots.transfers.retentions = retentions;
-    }
+/// `written`: bytes that all groups have written since the transfer began. They push the retained entries into the oldest
+/// segment.
+fn must_exceed_rate<D: Disk, M: StateMachine>(
+    groups: &Groups,
+    log: &Log<D>,
+    snapshots: &Snapshots<D, M>,
+    slot: u32,
+    file: &Sending,
+    written: u64,
+) -> bool {
+    let files = snapshots.transfers.outgoing.len().max(1) as u64;
+    let room = log.wal().entry_bytes_max() / RETAINED_DIVISOR;
+    let behind = bytes_after(groups, log, slot, file.header.index).saturating_mul(files).max(written);
+    !mutant::TRANSFER_OUTRUN.on() && is_urgent(behind, room, file.arrived.bytes(&file.header), file.total())
+}
 
-    /// The index after which entries must be kept for receivers of snapshots. `is_asked`: the log has asked for old entries.
-    pub(super) fn retained_for_transfers(&mut self, slot: u32, is_asked: bool) -> LogIndex {
-        self.renew_retentions(|of| of == slot);
-        if is_asked && (!self.parts.log.has_ample_room() || mutant::TRANSFER_OUTRUN.on()) {
-            return LogIndex(u64::MAX);
-        }
-        let (now, keep) = (self.parts.now, self.heartbeats(KEEP_FOR));
-        let transfers = &self.snapshots.transfers;
-        let held = transfers.retentions.iter().filter(|hold| hold.slot == slot).map(|hold| hold.index);
-        let sent = transfers.outgoing.iter().filter(|outgoing| outgoing.slot == slot);
-        let sent = sent.filter_map(|outgoing| outgoing.file.as_deref());
-        let makes_progress = |file: &&Sending| file.has_arrived() || now.since(file.moved) < keep;
-        let sent = sent.filter(|file| !is_asked || makes_progress(file)).map(|file| file.header.index);
-        let relayed = transfers.queue.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX)));
-        let relayed = relayed.filter(|(of, _)| transfers.relays.contains_key(*of));
-        let relayed = relayed.map(|(_, waiting)| waiting.wanted.at_least);
-        held.chain(sent)
-            .chain(relayed)
-            .chain(self.retained_on_disk(slot, is_asked))
-            .min()
-            .unwrap_or(LogIndex(u64::MAX))
+/// The index after which entries stay for peers. A snapshot of a large state costs far more than entries do, so those for a lagging
+/// member stay until the log is half full, and then up to the group's share.
+/// `is_asked`: the log has asked for old entries.
+fn retained_on_disk<D: Disk, M: StateMachine>(
+    parts: &Parts<D>,
+    rafts: &[Group],
+    config: &ShardConfig,
+    backend: &Backend,
+    snapshots: &Snapshots<D, M>,
+    slot: u32,
+    is_asked: bool,
+) -> Option<LogIndex> {
+    if backend.restarts_from_snapshots() {
+        return None;
     }
-
-    /// Nodes that have just received a snapshot, and none of the entries after it yet.
-    pub(in crate::core) fn resuming_nodes(&self) -> impl Iterator<Item = NodeId> {
-        let waits = |hold: &&Retention| {
-            let group = &self.raft[hold.slot as usize];
-            let is_open = hold.until > self.parts.now && group.is_leader() && group.commit() > hold.index;
-            is_open && self.matched(hold.slot, hold.to) <= hold.index
-        };
-        self.snapshots.transfers.retentions.iter().filter(waits).map(|hold| hold.to)
+    if parts.hindrances.is_store_damaged(slot)
+        && (!is_asked || is_getting_snapshot(config, &parts.peers, snapshots, parts.now, slot))
+    {
+        // The snapshot that replaces the state may be older than it.
+        return Some(LogIndex(0));
     }
-
-    /// A member's match index, in a group that this node leads.
-    fn matched(&self, slot: u32, member: NodeId) -> LogIndex {
-        let report = self.raft[slot as usize].report();
-        report.peers.iter().find(|peer| peer.node == member).map_or(LogIndex(0), |peer| peer.matched)
-    }
-
-    /// Decides which transfers must exceed the configured rate.
-    pub(super) fn update_urgency(&mut self) {
-        for at in 0..self.snapshots.transfers.outgoing.len() {
-            let end = self.parts.log.wal().durable_end();
-            let written = end - *self.snapshots.transfers.outgoing[at].began_at.get_or_insert(end);
-            let outgoing = &self.snapshots.transfers.outgoing[at];
-            let is_urgent = outgoing
-                .file
-                .as_deref()
-                .is_some_and(|file| self.must_exceed_rate(outgoing.slot, file, written));
-            if let Some(file) = self.snapshots.transfers.outgoing[at].file.as_deref_mut() {
-                file.is_urgent = is_urgent;
-            }
-        }
-    }
-
-    /// `written`: bytes that all groups have written since the transfer began. They push the retained entries into the oldest
-    /// segment.
-    fn must_exceed_rate(&self, slot: u32, file: &Sending, written: u64) -> bool {
-        let files = self.snapshots.transfers.outgoing.len().max(1) as u64;
-        let room = self.parts.log.wal().entry_bytes_max() / RETAINED_DIVISOR;
-        let behind = self.bytes_after(slot, file.header.index).saturating_mul(files).max(written);
-        !mutant::TRANSFER_OUTRUN.on()
-            && is_urgent(behind, room, file.arrived.bytes(&file.header), file.total())
-    }
-
-    /// The approximate size of a group's entries after `index`.
-    pub(in crate::core) fn bytes_after(&self, slot: u32, index: LogIndex) -> u64 {
-        let stream = self.parts.groups[slot].stream;
-        let Some((first, last)) = self.parts.log.wal().entries(stream) else { return 0 };
-        let behind = u128::from(last.saturating_sub(index.0.max(first - 1)));
-        let bytes =
-            behind * u128::from(self.parts.log.wal().entry_bytes(stream)) / u128::from(last - first + 1);
-        u64::try_from(bytes).unwrap_or(u64::MAX)
-    }
+    let is_awaited =
+        snapshots.transfers.queue.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX))).next().is_some();
+    let exported = snapshots.stored.files.get(&slot).copied().filter(|_| is_awaited);
+    let (raft, wal) = (&rafts[slot as usize], parts.log.wal());
+    // This is 0 while a member is disconnected.
+    let matched = LogIndex(raft.needed_from().0 - 1);
+    let half = wal.entry_bytes_max() / 2;
+    let sharers = if wal.space().used_bytes < half { 1 } else { rafts.len() as u64 };
+    let share = (half / sharers).min(parts.settings.snapshots.group_log_bytes_max);
+    let keeps = !is_asked && bytes_after(&parts.groups, &parts.log, slot, matched) < share;
+    exported.into_iter().chain(keeps.then_some(matched)).min()
 }
 
 #[cfg(test)]

@@ -1,14 +1,19 @@
 //! The first snapshot of a split's child. It is written like any other, and the child's log then begins after it.
 
-use logdrive_shard::{LogIndex, Membership};
+use logdrive_shard::{Group, LogIndex, Membership};
 use logdrive_wal::Disk;
 
-use crate::api::{BadSnapshot, StateMachine};
+use super::install::seed_log;
+use super::queries::is_seed;
+use super::queue::on_snapshot_failed;
+use crate::api::{BadSnapshot, CoreSettings, StateMachine};
+use crate::core::host::Host;
 use crate::core::machine::split::{SEED_TERM, Seed};
+use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::jobs::Writing;
 use crate::core::snapshots::load::decode_sessions;
-use crate::core::state::Core;
+use crate::core::states::States;
 use crate::snapshot::{SnapshotId, SnapshotMeta};
 
 impl<D: Disk, M: StateMachine> Snapshots<D, M> {
@@ -24,98 +29,94 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
     }
 }
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    pub(in crate::core) fn may_begin_seeding(&self, slot: u32) -> bool {
-        // The child serves nothing meanwhile, so it does not queue behind the snapshots of other groups.
-        let seeding = self.snapshots.writings.iter().filter(|writing| self.is_seed(writing)).count();
-        !self.snapshots.groups[slot as usize].is_busy
-            && seeding < self.parts.settings.snapshots.at_once.max(1) as usize
-    }
+pub(in crate::core) fn may_begin_seeding<D: Disk, M: StateMachine>(
+    rafts: &[Group],
+    settings: &CoreSettings,
+    snapshots: &Snapshots<D, M>,
+    slot: u32,
+) -> bool {
+    // The child serves nothing meanwhile, so it does not queue behind the snapshots of other groups.
+    let seeding = snapshots.writings.iter().filter(|writing| is_seed(rafts, writing)).count();
+    !snapshots.groups[slot as usize].is_busy && seeding < settings.snapshots.at_once.max(1) as usize
+}
 
-    /// Begins to write the state of an empty replica, if the seed could be `placed` there.
-    pub(in crate::core) fn begin_seeding(&mut self, slot: u32, seed: &Seed, placed: Result<(), BadSnapshot>) {
-        if let Err(error) = placed {
-            return self
-                .on_snapshot_failed(slot, &format!("the part that was split off does not load: {error}"));
+/// Begins to write the state of an empty replica, if the seed could be `placed` there.
+pub(in crate::core) fn begin_seeding<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    machine: &mut M,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+    seed: &Seed,
+    placed: Result<(), BadSnapshot>,
+) {
+    if let Err(error) = placed {
+        return on_snapshot_failed(
+            parts,
+            rafts,
+            snapshots,
+            slot,
+            &format!("the part that was split off does not load: {error}"),
+        );
+    }
+    let base = base_of(seed);
+    let meta = SnapshotMeta {
+        group: parts.groups.id(slot),
+        life: parts.log.generation(slot).number(),
+        index: base.index,
+        term: base.term,
+        membership_index: base.membership_index,
+        membership: base.membership.encode(),
+        sessions: seed.sessions.clone(),
+    };
+    match snapshots.store.begin_write(meta, machine.state_bytes(slot)) {
+        Ok(write) => {
+            snapshots.groups[slot as usize].is_busy = true;
+            snapshots.writings.push(Writing {
+                slot,
+                view: Some(machine.freeze(slot)),
+                is_streaming: false,
+                write,
+                index: seed.index,
+                log_bytes: 0,
+                uncounted_bytes: 0,
+                rest: Vec::new(),
+                from: 0,
+                is_stuck: false,
+                is_finished: false,
+            });
         }
-        let base = base_of(seed);
-        let meta = SnapshotMeta {
-            group: self.parts.groups.id(slot),
-            life: self.parts.log.generation(slot).number(),
-            index: base.index,
-            term: base.term,
-            membership_index: base.membership_index,
-            membership: base.membership.encode(),
-            sessions: seed.sessions.clone(),
-        };
-        match self.snapshots.store.begin_write(meta, self.machine.state_bytes(slot)) {
-            Ok(write) => {
-                self.snapshots.groups[slot as usize].is_busy = true;
-                self.snapshots.writings.push(Writing {
-                    slot,
-                    view: Some(self.machine.freeze(slot)),
-                    is_streaming: false,
-                    write,
-                    index: seed.index,
-                    log_bytes: 0,
-                    uncounted_bytes: 0,
-                    rest: Vec::new(),
-                    from: 0,
-                    is_stuck: false,
-                    is_finished: false,
-                });
-            }
-            Err(error) => self.on_snapshot_failed(slot, &error.to_string()),
-        }
+        Err(error) => on_snapshot_failed(parts, rafts, snapshots, slot, &error.to_string()),
     }
+}
 
-    /// Asks for the snapshot that ends a parent's split. It begins once the child is safe.
-    pub(in crate::core) fn want_snapshot_after_split(&mut self, slot: u32) {
-        if !self.snapshots.groups[slot as usize].awaits_split {
-            self.want_snapshot(slot, true);
-        }
+/// Starts a child's log after the durable file of its seed. Returns false if that has to wait, or the file is gone.
+pub(in crate::core) fn adopt_seed<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    slot: u32,
+    seed: &mut Seed,
+    file: SnapshotId,
+) -> bool {
+    let Some(file_bytes) = states.snapshots.store.header(file).map(|header| header.file_bytes()) else {
+        seed.written = None;
+        return false;
+    };
+    if !seed_log(host, states, slot, &base_of(seed)) {
+        return false;
     }
+    states.sessions.install(slot, decode_sessions(&seed.sessions).expect("this core has encoded them"));
+    states.snapshots.groups[slot as usize].file_bytes = file_bytes;
+    states.snapshots.counters.installed += 1;
+    true
+}
 
-    /// Retries the snapshot that a parent had to put off.
-    pub(in crate::core) fn resume_snapshot_after_split(&mut self, slot: u32) {
-        if std::mem::take(&mut self.snapshots.groups[slot as usize].awaits_split) {
-            self.want_snapshot(slot, true);
-        }
-    }
-
-    pub(super) fn is_seed(&self, writing: &Writing<M::View>) -> bool {
-        self.raft[writing.slot as usize].last_index() == LogIndex(0)
-    }
-
-    pub(in crate::core) fn is_writing_seed(&self, slot: u32) -> bool {
-        self.snapshots.writings.iter().any(|writing| writing.slot == slot && self.is_seed(writing))
-    }
-
-    pub(super) fn on_seed_written(&mut self, at: usize, file: SnapshotId) {
-        let slot = self.snapshots.writings.swap_remove(at).slot;
-        self.snapshots.groups[slot as usize].is_busy = false;
-        self.on_seed_durable(slot, file);
-    }
-
-    /// Starts a child's log after the durable file of its seed. Returns false if that has to wait, or the file is gone.
-    pub(in crate::core) fn adopt_seed(&mut self, slot: u32, seed: &mut Seed, file: SnapshotId) -> bool {
-        let Some(file_bytes) = self.snapshots.store.header(file).map(|header| header.file_bytes()) else {
-            seed.written = None;
-            return false;
-        };
-        if !self.seed_log(slot, &base_of(seed)) {
-            return false;
-        }
-        self.sessions.install(slot, decode_sessions(&seed.sessions).expect("this core has encoded them"));
-        self.snapshots.groups[slot as usize].file_bytes = file_bytes;
-        self.snapshots.counters.installed += 1;
-        true
-    }
-
-    pub(in crate::core) fn discard_seed_file(&mut self, file: SnapshotId) {
-        self.snapshots.store.remove(file);
-        self.snapshots.more = true;
-    }
+pub(in crate::core) fn discard_seed_file<D: Disk, M: StateMachine>(
+    snapshots: &mut Snapshots<D, M>,
+    file: SnapshotId,
+) {
+    snapshots.store.remove(file);
+    snapshots.more = true;
 }
 
 fn base_of(seed: &Seed) -> logdrive_shard::SnapshotMeta {

@@ -10,8 +10,14 @@ use std::time::Duration;
 use logdrive_shard::LogIndex;
 use logdrive_wal::Disk;
 
+use super::queue::want_snapshot;
 use crate::api::StateMachine;
-use crate::core::state::Core;
+use crate::core::apply::Backend;
+use crate::core::dynamic::procedures::claims::room_per_core;
+use crate::core::groups::Groups;
+use crate::core::host::Host;
+use crate::core::machine::panic_guard::PanicGuard;
+use crate::core::snapshots::Snapshots;
 
 /// The least time between two checks. Each group adds to it, so that measuring takes a small share of the core.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -23,53 +29,67 @@ const SHRINKAGE_BYTES_MIN: u64 = 16 << 10;
 /// The most groups that one check queues.
 const SNAPSHOTS_MAX: usize = 256;
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Records the sizes of the groups during recovery, by slot: as loaded from their snapshots, and at their largest.
-    pub(in crate::core) fn note_sizes(&mut self, loaded: &[Option<(LogIndex, u64)>], peaks: &[u64]) {
-        for (slot, group) in self.snapshots.groups.iter_mut().enumerate() {
-            group.measured = loaded.get(slot).copied().flatten();
-            if self.parts.groups[slot as u32].applied > LogIndex(0) && self.disk.is_none() {
-                group.peak_bytes =
-                    self.machine.state_bytes(slot as u32).max(peaks.get(slot).copied().unwrap_or(0));
-            }
+/// Records the sizes of the groups during recovery, by slot: as loaded from their snapshots, and at their largest.
+pub(in crate::core) fn note_sizes<D: Disk, M: StateMachine>(
+    groups: &Groups,
+    machine: &M,
+    backend: &Backend,
+    snapshots: &mut Snapshots<D, M>,
+    loaded: &[Option<(LogIndex, u64)>],
+    peaks: &[u64],
+) {
+    for (slot, group) in snapshots.groups.iter_mut().enumerate() {
+        group.measured = loaded.get(slot).copied().flatten();
+        if groups[slot as u32].applied > LogIndex(0) && backend.restarts_from_snapshots() {
+            group.peak_bytes = machine.state_bytes(slot as u32).max(peaks.get(slot).copied().unwrap_or(0));
         }
     }
+}
 
-    #[inline]
-    pub(in crate::core) fn watch_shrinkage(&mut self) {
-        let (next, applied) = self.snapshots.shrinkage_check;
-        if self.parts.now >= next && self.parts.counters.applied != applied {
-            self.check_shrinkage();
+#[inline]
+pub(in crate::core) fn watch_shrinkage<D: Disk, M: StateMachine>(
+    host: &Host<D>,
+    machine: &M,
+    guard: &PanicGuard<M>,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    let (next, applied) = snapshots.shrinkage_check;
+    if host.parts.now >= next && host.parts.counters.applied != applied {
+        check_shrinkage(host, machine, guard, snapshots);
+    }
+}
+
+#[cold]
+fn check_shrinkage<D: Disk, M: StateMachine>(
+    host: &Host<D>,
+    machine: &M,
+    guard: &PanicGuard<M>,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    let interval = CHECK_INTERVAL + CHECK_INTERVAL_PER_GROUP * host.rafts.len() as u32;
+    snapshots.shrinkage_check = (host.parts.now.after(interval), host.parts.counters.applied);
+    if host.parts.settings.snapshots.are_on_order_only() {
+        return;
+    }
+    let Some(room) = room_per_core(&host.dynamic) else { return };
+    let (mut total, mut shrunk) = (0_u64, Vec::new());
+    // All groups that have shrunk by less make up a quarter of the room at most.
+    let by_min = (room / (4 * host.rafts.len().max(1) as u64)).max(SHRINKAGE_BYTES_MIN);
+    for slot in 0..host.rafts.len() as u32 {
+        let state = &mut snapshots.groups[slot as usize];
+        if host.parts.groups[slot].applied <= state.index || guard.is_behind(slot) {
+            continue;
+        }
+        let bytes = machine.state_bytes(slot);
+        state.peak_bytes = state.peak_bytes.max(bytes);
+        let by = state.peak_bytes - bytes;
+        total = total.saturating_add(by);
+        if by > by_min.max(bytes / SHRINKAGE_DIVISOR) && !state.is_busy && !state.is_due {
+            shrunk.push((Reverse(by), slot));
         }
     }
-
-    #[cold]
-    fn check_shrinkage(&mut self) {
-        let interval = CHECK_INTERVAL + CHECK_INTERVAL_PER_GROUP * self.raft.len() as u32;
-        self.snapshots.shrinkage_check = (self.parts.now.after(interval), self.parts.counters.applied);
-        if self.disk.is_some() || self.parts.settings.snapshots.are_on_order_only() {
-            return;
-        }
-        let Some(room) = self.room_per_core() else { return };
-        let (mut total, mut shrunk) = (0_u64, Vec::new());
-        // All groups that have shrunk by less make up a quarter of the room at most.
-        let by_min = (room / (4 * self.raft.len().max(1) as u64)).max(SHRINKAGE_BYTES_MIN);
-        for slot in 0..self.raft.len() as u32 {
-            let state = &mut self.snapshots.groups[slot as usize];
-            if self.parts.groups[slot].applied <= state.index || self.guard.is_behind(slot) {
-                continue;
-            }
-            let bytes = self.machine.state_bytes(slot);
-            state.peak_bytes = state.peak_bytes.max(bytes);
-            let by = state.peak_bytes - bytes;
-            total = total.saturating_add(by);
-            if by > by_min.max(bytes / SHRINKAGE_DIVISOR) && !state.is_busy && !state.is_due {
-                shrunk.push((Reverse(by), slot));
-            }
-        }
-        if total > room / 2 {
-            shrunk.sort_unstable();
-            shrunk.into_iter().take(SNAPSHOTS_MAX).for_each(|(_, slot)| self.want_snapshot(slot, false));
-        }
+    if total > room / 2 {
+        shrunk.sort_unstable();
+        shrunk.into_iter().take(SNAPSHOTS_MAX).for_each(|(_, slot)| want_snapshot(snapshots, slot, false));
     }
 }

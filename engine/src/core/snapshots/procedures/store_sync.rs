@@ -1,212 +1,201 @@
 //! Syncing a machine on disk, cutting the log up to there, and deleting the files that nobody needs.
 
-use logdrive_shard::{LogIndex, Moment, NodeId};
+use logdrive_shard::{Config as ShardConfig, Group, LogIndex};
 use logdrive_wal::Disk;
 
-use super::send::ASK_AFTER;
+use super::compaction::{compact_log, cut_log, cut_skipped_damage};
+use super::export::poll_exports;
+use super::queries::{ASK_AFTER, heartbeats, refused_transfers};
+use super::queue::answer_waiters;
+use super::restore::begin_restore;
+use super::retention::retained_for_transfers;
 use crate::api::{Error, StateMachine};
+use crate::core::apply::Backend;
+use crate::core::apply::disk::procedures::backpressure::update_backpressure;
+use crate::core::apply::disk::procedures::damage::{is_covered_by_sync, note_store_run, stop_on_disk};
+use crate::core::apply::disk::worker::failure::Failure;
+use crate::core::apply::disk::worker::job::Work;
 use crate::core::base::slot::SlotFlags;
-use crate::core::disk::worker::failure::Failure;
-use crate::core::disk::worker::job::Work;
-use crate::core::state::Core;
+use crate::core::groups::Groups;
+use crate::core::host::Host;
+use crate::core::leadership::hindrances::Hindrances;
+use crate::core::log::Log;
+use crate::core::machine::sessions::Sessions;
+use crate::core::parts::Parts;
+use crate::core::snapshots::Snapshots;
 use crate::mutant;
 
 /// How many groups lose their old trailing entries after one sync, which bounds the records that this adds to a batch.
 const EXPIRED_PER_SYNC: u64 = 1_024;
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Starts a group that the store holds up to `stored`. If recovery got further, it has found a newer file.
-    pub(in crate::core) fn start_from_store(&mut self, slot: u32, stored: LogIndex) {
-        let applied = self.parts.groups[slot].applied;
-        let state = &mut self.snapshots.groups[slot as usize];
-        if state.index > LogIndex(0) {
-            self.snapshots.stored.files.insert(slot, state.index);
+/// Starts a group that the store holds up to `stored`. If recovery got further, it has found a newer file.
+pub(in crate::core) fn start_from_store<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    machine: &mut M,
+    backend: &mut Backend,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+    stored: LogIndex,
+) {
+    let applied = host.parts.groups[slot].applied;
+    let state = &mut snapshots.groups[slot as usize];
+    if state.index > LogIndex(0) {
+        snapshots.stored.files.insert(slot, state.index);
+    }
+    (state.index, state.log_bytes) = (applied, 0);
+    cut_skipped_damage(&host.rafts, &host.dynamic, &host.parts.groups, &mut host.parts.log, snapshots, slot);
+    if applied > stored {
+        let wanted = (host.parts.groups.id(slot), host.parts.log.generation(slot).number(), applied);
+        let file =
+            snapshots.store.snapshots().find(|file| (file.group, file.life, file.index) == wanted).cloned();
+        begin_restore(
+            &mut host.parts,
+            &host.rafts,
+            machine,
+            backend,
+            snapshots,
+            slot,
+            file.expect("recovery has just verified it"),
+        );
+    }
+}
+
+pub(in crate::core) fn poll_store_work<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    config: &ShardConfig,
+    backend: &mut Backend,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    poll_exports(&parts.settings, backend, snapshots);
+    sweep_files(parts, rafts, config, snapshots);
+    let stored = &mut snapshots.stored;
+    if stored.syncing.is_some() || stored.sync_due.take_if(|due| *due <= parts.now).is_none() {
+        return;
+    }
+    let covered = std::mem::take(&mut stored.unsynced).into_iter().filter_map(|slot| {
+        let (hot, state) = (&mut parts.groups[slot], &mut snapshots.groups[slot as usize]);
+        state.log_bytes += u64::from(std::mem::take(&mut hot.uncounted_bytes));
+        // A start cannot build on a record without a configuration, so that log stays whole.
+        (!state.membership.is_empty()).then_some((slot, (hot.applied, state.log_bytes)))
+    });
+    stored.syncing = Some(covered.collect());
+    backend.on_disk().submit(Work::Sync(0, Ok(())));
+}
+
+pub(in crate::core) fn on_store_synced<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    backend: &mut Backend,
+    sessions: &mut Sessions,
+    snapshots: &mut Snapshots<D, M>,
+    run: u64,
+    result: Result<(), Failure>,
+) {
+    note_store_run(backend, run);
+    for (slot, (index, log_bytes)) in snapshots.stored.syncing.take().unwrap_or_default() {
+        if let Err(why) = &result {
+            stop_on_disk(&mut host.parts, &host.rafts, backend, slot, why.clone());
+            answer_waiters(&mut host.parts.requests, snapshots, slot, Err(Error::SnapshotFailed));
+            continue;
         }
-        (state.index, state.log_bytes) = (applied, 0);
-        self.cut_skipped_damage(slot);
-        if applied > stored {
-            let wanted = (self.parts.groups.id(slot), self.parts.log.generation(slot).number(), applied);
-            let file = self
-                .snapshots
-                .store
-                .snapshots()
-                .find(|file| (file.group, file.life, file.index) == wanted)
-                .cloned();
-            self.begin_restore(slot, file.expect("recovery has just verified it"));
+        if !is_covered_by_sync(&mut host.parts.groups, backend, snapshots, host.parts.now, slot, run) {
+            continue;
         }
-    }
-
-    /// The applied configuration; empty if there is none.
-    pub(in crate::core) fn applied_membership_bytes(&self, slot: u32) -> Vec<u8> {
-        let membership = &self.snapshots.groups[slot as usize].membership;
-        if membership.is_empty() { Vec::new() } else { membership.encode() }
-    }
-
-    pub(in crate::core) fn applied_membership_index(&self, slot: u32) -> LogIndex {
-        self.snapshots.groups[slot as usize].membership_index
-    }
-
-    /// A group has gone back to `index`, so no earlier sync or export vouches for more.
-    pub(in crate::core) fn forget_syncs_after(&mut self, slot: u32, index: LogIndex) {
-        self.end_export(slot);
-        if let Some(syncing) = &mut self.snapshots.stored.syncing {
-            syncing.remove(&slot);
+        let index = if mutant::SYNC_COVERS_LATER.on() { host.parts.groups[slot].applied } else { index };
+        if !snapshots.uses_slot(slot) {
+            host.parts.hindrances.set_snapshot_failure(slot, None);
         }
-        let state = &mut self.snapshots.groups[slot as usize];
-        (state.index, state.log_bytes) = (state.index.min(index), 0);
+        let state = &mut snapshots.groups[slot as usize];
+        state.log_bytes = state.log_bytes.saturating_sub(log_bytes);
+        if index > state.index {
+            state.entry_bytes = log_bytes / (index.0 - state.index.0);
+            (state.index, state.at) = (index, Some(host.parts.now));
+        }
+        compact_log(host, backend, sessions, snapshots, slot);
+        update_backpressure(&mut host.parts, &host.rafts, backend, snapshots, slot);
+        answer_waiters(&mut host.parts.requests, snapshots, slot, Ok(index));
     }
+    expire_trailing_entries(host, backend, sessions, snapshots);
+}
 
-    /// Includes a group in a sync that begins by `due`, or after the one in flight.
-    pub(in crate::core) fn sync_store_by(&mut self, slot: u32, due: Moment) {
-        let stored = &mut self.snapshots.stored;
-        stored.unsynced.insert(slot);
-        stored.sync_due = Some(stored.sync_due.map_or(due, |known| known.min(due)));
+/// Cuts the logs of groups that write seldom. Their few entries would keep every later segment, which a start has to read.
+fn expire_trailing_entries<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    backend: &mut Backend,
+    sessions: &mut Sessions,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    let (limit, end) = (backend.on_disk().trailing_log_bytes(), host.parts.log.wal().durable_end());
+    if end < snapshots.stored.next_expiry_bytes.max(limit) {
+        return;
     }
-
-    pub(in crate::core) fn has_too_much_unsynced(&self, slot: u32) -> bool {
-        self.snapshots.groups[slot as usize].log_bytes >= self.parts.settings.snapshots.group_log_bytes_max
-    }
-
-    pub(in crate::core) fn next_store_work(&self) -> Moment {
-        let stored = &self.snapshots.stored;
-        let sync = stored.sync_due.filter(|_| stored.syncing.is_none()).unwrap_or(Moment::NEVER);
-        if stored.files.is_empty() { sync } else { sync.min(stored.next_sweep) }
-    }
-
-    pub(in crate::core) fn poll_store_work(&mut self) {
-        self.poll_exports();
-        self.sweep_files();
-        let stored = &mut self.snapshots.stored;
-        if stored.syncing.is_some() || stored.sync_due.take_if(|due| *due <= self.parts.now).is_none() {
+    let cuts_before = snapshots.counters.logs_cut;
+    for slot in 0..host.rafts.len() as u32 {
+        let is_stopped = host.parts.groups[slot].flags.has(SlotFlags::STOPPED);
+        let older_than = |bytes| host.parts.log.last_entry_older_than(&host.parts.groups, slot, bytes);
+        // Cutting to half the limit leaves the group alone for a while. Change feeds and peers may still need the rest.
+        let Some(old) = older_than(limit).filter(|_| !is_stopped).and_then(|_| older_than(limit / 2)) else {
+            continue;
+        };
+        if snapshots.counters.logs_cut - cuts_before == EXPIRED_PER_SYNC {
             return;
         }
-        let covered = std::mem::take(&mut stored.unsynced).into_iter().filter_map(|slot| {
-            let (hot, state) = (&mut self.parts.groups[slot], &mut self.snapshots.groups[slot as usize]);
-            state.log_bytes += u64::from(std::mem::take(&mut hot.uncounted_bytes));
-            // A start cannot build on a record without a configuration, so that log stays whole.
-            (!state.membership.is_empty()).then_some((slot, (hot.applied, state.log_bytes)))
-        });
-        stored.syncing = Some(covered.collect());
-        self.on_disk().submit(Work::Sync(0, Ok(())));
+        let held =
+            retained_for_transfers(&host.parts, &host.rafts, &host.config, backend, snapshots, slot, false);
+        cut_log(host, sessions, snapshots, slot, snapshots.groups[slot as usize].index.min(held).min(old), 0);
     }
+    snapshots.stored.next_expiry_bytes = end.saturating_add(limit / 16);
+}
 
-    pub(in crate::core) fn on_store_synced(&mut self, run: u64, result: Result<(), Failure>) {
-        self.note_store_run(run);
-        for (slot, (index, log_bytes)) in self.snapshots.stored.syncing.take().unwrap_or_default() {
-            if let Err(why) = &result {
-                self.stop_on_disk(slot, why.clone());
-                self.answer_waiters(slot, Err(Error::SnapshotFailed));
-                continue;
-            }
-            if !self.is_covered_by_sync(slot, run) {
-                continue;
-            }
-            let index = if mutant::SYNC_COVERS_LATER.on() { self.parts.groups[slot].applied } else { index };
-            let needs_snapshot = self.snapshots.uses_slot(slot);
-            let state = &mut self.snapshots.groups[slot as usize];
-            state.failure.take_if(|_| !needs_snapshot);
-            state.log_bytes = state.log_bytes.saturating_sub(log_bytes);
-            if index > state.index {
-                state.entry_bytes = log_bytes / (index.0 - state.index.0);
-                (state.index, state.at) = (index, Some(self.parts.now));
-            }
-            self.compact_log(slot);
-            self.update_backpressure(slot);
-            self.answer_waiters(slot, Ok(index));
-        }
-        self.expire_trailing_entries();
+fn sweep_files<D: Disk, M: StateMachine>(
+    parts: &Parts<D>,
+    rafts: &[Group],
+    config: &ShardConfig,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    if snapshots.stored.files.is_empty() || parts.now < snapshots.stored.next_sweep {
+        return;
     }
+    snapshots.stored.next_sweep = parts.now.after(heartbeats(config, ASK_AFTER));
+    let mut files = std::mem::take(&mut snapshots.stored.files);
+    files.retain(|&slot, _| {
+        needs_files(rafts, &parts.groups, &parts.hindrances, snapshots, slot)
+            || !delete_files(&parts.groups, &parts.log, snapshots, slot)
+    });
+    assert!(
+        snapshots.stored.files.is_empty(),
+        "files appeared during a sweep: {}",
+        snapshots.stored.files.len()
+    );
+    snapshots.stored.files = files;
+}
 
-    /// Cuts the logs of groups that write seldom. Their few entries would keep every later segment, which a start has to read.
-    fn expire_trailing_entries(&mut self) {
-        let (limit, end) = (self.on_disk().trailing_log_bytes(), self.parts.log.wal().durable_end());
-        if end < self.snapshots.stored.next_expiry_bytes.max(limit) {
-            return;
-        }
-        let cuts_before = self.snapshots.counters.logs_cut;
-        for slot in 0..self.raft.len() as u32 {
-            let is_stopped = self.parts.groups[slot].flags.has(SlotFlags::STOPPED);
-            let older_than = |bytes| self.parts.log.last_entry_older_than(&self.parts.groups, slot, bytes);
-            // Cutting to half the limit leaves the group alone for a while. Change feeds and peers may still need the rest.
-            let Some(old) = older_than(limit).filter(|_| !is_stopped).and_then(|_| older_than(limit / 2))
-            else {
-                continue;
-            };
-            if self.snapshots.counters.logs_cut - cuts_before == EXPIRED_PER_SYNC {
-                return;
-            }
-            let held = self.retained_for_transfers(slot, false);
-            self.cut_log(slot, self.snapshots.groups[slot as usize].index.min(held).min(old), 0);
-        }
-        self.snapshots.stored.next_expiry_bytes = end.saturating_add(limit / 16);
-    }
+fn needs_files<D: Disk, M: StateMachine>(
+    rafts: &[Group],
+    groups: &Groups,
+    hindrances: &Hindrances,
+    snapshots: &Snapshots<D, M>,
+    slot: u32,
+) -> bool {
+    // The file of a failed restore is the only copy of the state on this node.
+    groups[slot].flags.has(SlotFlags::STOPPED)
+        || hindrances.is_restoring(slot)
+        || snapshots.stored.exports.contains_key(&slot)
+        || snapshots.uses_slot(slot)
+        || refused_transfers(rafts, snapshots, slot).next().is_some()
+}
 
-    /// The index after which entries stay for peers. A snapshot of a large state costs far more than entries do, so those for a lagging
-    /// member stay until the log is half full, and then up to the group's share.
-    /// `is_asked`: the log has asked for old entries.
-    pub(super) fn retained_on_disk(&self, slot: u32, is_asked: bool) -> Option<LogIndex> {
-        self.disk.as_ref()?;
-        if self.is_store_damaged(slot) && (!is_asked || self.is_getting_snapshot(slot)) {
-            // The snapshot that replaces the state may be older than it.
-            return Some(LogIndex(0));
-        }
-        let is_awaited = self
-            .snapshots
-            .transfers
-            .queue
-            .range((slot, NodeId(0))..=(slot, NodeId(u32::MAX)))
-            .next()
-            .is_some();
-        let exported = self.snapshots.stored.files.get(&slot).copied().filter(|_| is_awaited);
-        let (raft, wal) = (&self.raft[slot as usize], self.parts.log.wal());
-        // This is 0 while a member is disconnected.
-        let matched = LogIndex(raft.needed_from().0 - 1);
-        let half = wal.entry_bytes_max() / 2;
-        let sharers = if wal.space().used_bytes < half { 1 } else { self.raft.len() as u64 };
-        let share = (half / sharers).min(self.parts.settings.snapshots.group_log_bytes_max);
-        let keeps = !is_asked && self.bytes_after(slot, matched) < share;
-        exported.into_iter().chain(keeps.then_some(matched)).min()
-    }
-
-    /// Drops the work for a group whose state is discarded or replaced.
-    pub(in crate::core) fn cancel_store_work(&mut self, slot: u32) {
-        self.end_restore(slot);
-        self.end_export(slot);
-        let stored = &mut self.snapshots.stored;
-        stored.unsynced.remove(&slot);
-        stored.files.remove(&slot);
-        if let Some(syncing) = &mut stored.syncing {
-            syncing.remove(&slot);
-        }
-    }
-
-    fn sweep_files(&mut self) {
-        if self.snapshots.stored.files.is_empty() || self.parts.now < self.snapshots.stored.next_sweep {
-            return;
-        }
-        self.snapshots.stored.next_sweep = self.parts.now.after(self.heartbeats(ASK_AFTER));
-        let mut files = std::mem::take(&mut self.snapshots.stored.files);
-        files.retain(|&slot, _| self.needs_files(slot) || !self.delete_files(slot));
-        self.snapshots.stored.files = files;
-    }
-
-    fn needs_files(&self, slot: u32) -> bool {
-        // The file of a failed restore is the only copy of the state on this node.
-        self.parts.groups[slot].flags.has(SlotFlags::STOPPED)
-            || self.is_restoring(slot)
-            || self.snapshots.stored.exports.contains_key(&slot)
-            || self.snapshots.uses_slot(slot)
-            || self.refused_transfers(slot).next().is_some()
-    }
-
-    /// Deletes the files that the store has caught up with. Returns false if one is still being read.
-    fn delete_files(&mut self, slot: u32) -> bool {
-        let of = (self.parts.groups.id(slot), self.parts.log.generation(slot).number());
-        let (state, store) = (&mut self.snapshots.groups[slot as usize], &mut self.snapshots.store);
-        let covered =
-            store.snapshots().filter(|file| (file.group, file.life) == of && file.index <= state.index);
-        let covered: Vec<_> = covered.map(|file| file.id).collect();
-        (state.file_bytes, self.snapshots.more) = (0, true);
-        covered.into_iter().all(|file| store.remove(file))
-    }
+/// Deletes the files that the store has caught up with. Returns false if one is still being read.
+fn delete_files<D: Disk, M: StateMachine>(
+    groups: &Groups,
+    log: &Log<D>,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+) -> bool {
+    let of = (groups.id(slot), log.generation(slot).number());
+    let (state, store) = (&mut snapshots.groups[slot as usize], &mut snapshots.store);
+    let covered = store.snapshots().filter(|file| (file.group, file.life) == of && file.index <= state.index);
+    let covered: Vec<_> = covered.map(|file| file.id).collect();
+    (state.file_bytes, snapshots.more) = (0, true);
+    covered.into_iter().all(|file| store.remove(file))
 }

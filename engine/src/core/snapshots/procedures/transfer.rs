@@ -15,77 +15,110 @@
 //! term that offered one, and none from a past term. The store checks each chunk against its snapshot, number and position, and checks the whole
 //! file before it renames it.
 
-use logdrive_shard::{Moment, NodeId};
+use logdrive_shard::{Config as ShardConfig, Group, Moment, NodeId};
 use logdrive_wal::Disk;
 
-use crate::api::StateMachine;
+use super::queries::refused_transfers;
+use super::receive::{
+    next_of_reception, on_reception_durable, on_reception_failed, on_reception_writable, poll_receiving,
+    reception_status,
+};
+use super::relay::{queued_status, send_relay_messages};
+use super::repair_and_refusal::want_for_repair;
+use super::send::{
+    end_unneeded, next_of_outgoing, on_chunk_read, on_send_failed, poll_outgoing, want_transfer,
+};
+use crate::api::{CoreSettings, StateMachine};
+use crate::core::apply::Backend;
+use crate::core::host::Host;
 use crate::core::parts::SnapshotOrder;
+use crate::core::peers::Peers;
+use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::status::{TransferCounters, TransferStatus};
 use crate::core::snapshots::transfers::Outgoing;
-use crate::core::state::Core;
 use crate::ids::Slot;
 use crate::snapshot::StoreEvent;
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Does a turn's work on transfers, after everything else.
-    pub(super) fn poll_transfers(&mut self) {
-        for order in std::mem::take(&mut self.parts.snapshot_orders) {
-            match order {
-                SnapshotOrder::Wanted { slot, to, route, wanted } => {
-                    self.want_transfer(slot, to, route, wanted)
-                }
-                SnapshotOrder::Unneeded { slot, to } => self.end_unneeded(slot, to),
-                SnapshotOrder::Missed { slot, link, at_least } => self.want_for_repair(slot, link, at_least),
+/// Does a turn's work on transfers, after everything else.
+pub(super) fn poll_transfers<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    machine: &M,
+    backend: &mut Backend,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    for order in std::mem::take(&mut host.parts.snapshot_orders) {
+        match order {
+            SnapshotOrder::Wanted { slot, to, route, wanted } => {
+                want_transfer(&host.parts, snapshots, slot, to, route, wanted)
+            }
+            SnapshotOrder::Unneeded { slot, to } => {
+                end_unneeded(&host.parts, &host.rafts, &host.config, snapshots, slot, to)
+            }
+            SnapshotOrder::Missed { slot, link, at_least } => {
+                want_for_repair(&host.parts, &host.rafts, &host.config, snapshots, slot, link, at_least)
             }
         }
-        for event in std::mem::take(&mut self.snapshots.transfer_events) {
-            match event {
-                StoreEvent::Chunk { read, number, bytes } => self.on_chunk_read(read, number, bytes),
-                StoreEvent::ReadFailed { read, ref failure, .. } => self.on_send_failed(read, failure),
-                StoreEvent::Writable { write } => self.on_reception_writable(write),
-                StoreEvent::Durable { write, .. } => self.on_reception_durable(write),
-                StoreEvent::WriteFailed { write, ref failure } => self.on_reception_failed(write, failure),
-                StoreEvent::Readable { .. } => {}
+    }
+    for event in std::mem::take(&mut snapshots.transfer_events) {
+        match event {
+            StoreEvent::Chunk { read, number, bytes } => on_chunk_read(snapshots, read, number, bytes),
+            StoreEvent::ReadFailed { read, ref failure, .. } => {
+                on_send_failed(host, backend, snapshots, read, failure)
             }
+            StoreEvent::Writable { write } => on_reception_writable(&host.parts.settings, snapshots, write),
+            StoreEvent::Durable { write, .. } => {
+                on_reception_durable(&host.parts.peers, &mut host.parts.counters, snapshots, write)
+            }
+            StoreEvent::WriteFailed { write, ref failure } => {
+                on_reception_failed(&host.parts.peers, &mut host.parts.counters, snapshots, write, failure)
+            }
+            StoreEvent::Readable { .. } => {}
         }
-        self.poll_outgoing();
-        self.poll_receiving();
-        self.send_relay_messages();
     }
+    poll_outgoing(host, machine, backend, snapshots);
+    poll_receiving(&mut host.parts, &host.config, snapshots);
+    send_relay_messages(&mut host.parts, snapshots);
+}
 
-    /// When transfers next need a turn.
-    pub(super) fn next_transfer_work(&self) -> Moment {
-        let transfers = &self.snapshots.transfers;
-        if !self.snapshots.transfer_events.is_empty()
-            || !transfers.strays.is_empty()
-            || !transfers.relay_messages.is_empty()
-        {
-            return self.parts.now;
-        }
-        let next = transfers.receiving.iter().map(|receiving| self.next_of_reception(receiving)).min();
-        self.next_of_outgoing().min(next.unwrap_or(Moment::NEVER))
+/// When transfers next need a turn.
+pub(super) fn next_transfer_work<D: Disk, M: StateMachine>(
+    config: &ShardConfig,
+    peers: &Peers,
+    settings: &CoreSettings,
+    snapshots: &Snapshots<D, M>,
+    now: Moment,
+) -> Moment {
+    let transfers = &snapshots.transfers;
+    if !snapshots.transfer_events.is_empty()
+        || !transfers.strays.is_empty()
+        || !transfers.relay_messages.is_empty()
+    {
+        return now;
     }
+    let next = transfers.receiving.iter().map(|receiving| next_of_reception(config, now, receiving)).min();
+    next_of_outgoing(config, peers, settings, snapshots, now).min(next.unwrap_or(Moment::NEVER))
+}
 
-    /// The duration of `count` heartbeat intervals.
-    pub(super) fn heartbeats(&self, count: u32) -> std::time::Duration {
-        self.config.heartbeat_interval * count
-    }
+/// A group's snapshots that are being sent or received.
+pub(in crate::core) fn transfer_status<D: Disk, M: StateMachine>(
+    rafts: &[Group],
+    snapshots: &Snapshots<D, M>,
+    slot: Slot,
+) -> Vec<TransferStatus> {
+    let transfers = &snapshots.transfers;
+    let sent = transfers.outgoing.iter().filter(|outgoing| outgoing.slot == slot.0);
+    let queue = transfers.queue.range((slot.0, NodeId(0))..=(slot.0, NodeId(u32::MAX)));
+    let sent = sent.map(Outgoing::status);
+    let outgoing = sent.chain(queue.map(|(_, waiting)| queued_status(snapshots, waiting)));
+    let receiving = transfers.receiving.iter().filter(|receiving| receiving.slot == slot.0);
+    let received = receiving.map(|receiving| reception_status(snapshots, receiving));
+    let all = outgoing.chain(received);
+    all.chain(refused_transfers(rafts, snapshots, slot.0)).collect()
+}
 
-    /// A group's snapshots that are being sent or received.
-    pub fn transfer_status(&self, slot: Slot) -> Vec<TransferStatus> {
-        let transfers = &self.snapshots.transfers;
-        let sent = transfers.outgoing.iter().filter(|outgoing| outgoing.slot == slot.0);
-        let queue = transfers.queue.range((slot.0, NodeId(0))..=(slot.0, NodeId(u32::MAX)));
-        let sent = sent.map(Outgoing::status);
-        let outgoing = sent.chain(queue.map(|(_, waiting)| self.queued_status(waiting)));
-        let receiving = transfers.receiving.iter().filter(|receiving| receiving.slot == slot.0);
-        let received = receiving.map(|receiving| self.reception_status(receiving));
-        let all = outgoing.chain(received);
-        all.chain(self.refused_transfers(slot.0)).collect()
-    }
-
-    /// Counters since the core opened.
-    pub fn transfer_counters(&self) -> TransferCounters {
-        self.snapshots.transfers.counters
-    }
+/// Counters since the core opened.
+pub(in crate::core) fn transfer_counters<D: Disk, M: StateMachine>(
+    snapshots: &Snapshots<D, M>,
+) -> TransferCounters {
+    snapshots.transfers.counters
 }

@@ -5,15 +5,27 @@
 
 use std::time::Duration;
 
-use logdrive_shard::LogIndex;
+use logdrive_shard::{Group, LogIndex};
 use logdrive_wal::Disk;
 
-use crate::api::{Busy, EVERY_ENTRIES_DEFAULT, Error, StateMachine};
+use super::compaction::compact_log;
+use super::disk_space::count_growth;
+use super::queue::want_snapshot;
+use super::writing::begin_snapshot;
+use crate::api::{Busy, CoreSettings, EVERY_ENTRIES_DEFAULT, Error, StateMachine};
+use crate::core::apply::Backend;
 use crate::core::base::errors::busy;
 use crate::core::base::slot::{SlotFlags, SlotState};
+use crate::core::host::Host;
+use crate::core::leadership::procedures::fitness::maybe_misplaced;
+use crate::core::log::Log;
+use crate::core::machine::sessions::Sessions;
+use crate::core::parts::Parts;
+use crate::core::requests::procedures::refusals::refuse;
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::group::{GroupSnapshots, SnapshotWaiter};
 use crate::core::snapshots::schedule::{OVERLAPPING_MAX, spread_out};
-use crate::core::snapshots::{GroupSnapshots, SnapshotWaiter, Snapshots};
-use crate::core::state::Core;
+use crate::core::states::States;
 use crate::ids::{PortId, Slot};
 use crate::mutant;
 
@@ -28,162 +40,170 @@ const EXPANSION: u64 = 4;
 const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
 /// The most groups that one such check queues.
 const RECLAIMED_AT_ONCE: usize = 128;
-/// How often to retry a compaction that the log had no room to record.
-pub(super) const COMPACTION_RETRY: Duration = Duration::from_millis(100);
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Counts the applied entries `first ..= last`, of `bytes` in total, towards a group's next snapshot.
-    #[inline]
-    pub(in crate::core) fn count_applied(&mut self, slot: u32, first: u64, last: u64, bytes: u64) {
-        self.count_growth(bytes);
-        let hot = &mut self.parts.groups[slot];
-        let bytes = u64::from(hot.uncounted_bytes) + bytes;
-        hot.uncounted_bytes = (bytes % CHECK_BYTES) as u16;
-        let shift = self.snapshots.check_shift;
-        if bytes >= CHECK_BYTES || (first - 1) >> shift != last >> shift {
-            self.check_growth(slot, bytes - bytes % CHECK_BYTES);
-        }
+/// Counts the applied entries `first ..= last`, of `bytes` in total, towards a group's next snapshot.
+#[inline]
+pub(in crate::core) fn count_applied<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+    first: u64,
+    last: u64,
+    bytes: u64,
+) {
+    count_growth(snapshots, bytes);
+    let hot = &mut parts.groups[slot];
+    let bytes = u64::from(hot.uncounted_bytes) + bytes;
+    hot.uncounted_bytes = (bytes % CHECK_BYTES) as u16;
+    let shift = snapshots.check_shift;
+    if bytes >= CHECK_BYTES || (first - 1) >> shift != last >> shift {
+        check_growth(parts, rafts, snapshots, slot, bytes - bytes % CHECK_BYTES);
     }
+}
 
-    #[cold]
-    fn check_growth(&mut self, slot: u32, bytes: u64) {
-        let at = slot as usize;
-        self.snapshots.groups[at].log_bytes += bytes;
-        let state = &self.snapshots.groups[at];
-        let settings = &self.parts.settings.snapshots;
-        let is_full = state.log_bytes >= settings.group_log_bytes_max;
-        // The first snapshots of groups that were created together are spread the most.
-        let spread = if state.index == LogIndex(0) { 768 } else { 256 };
-        let threshold =
-            |threshold| spread_out(threshold, self.snapshots.seed, self.parts.groups.id(slot).0, spread);
-        let entries = self.parts.groups[slot].applied.0 - state.index.0;
-        let is_worth_it = settings.every_entries != EVERY_ENTRIES_DEFAULT
-            || state.log_bytes >= state.file_bytes.saturating_mul(EXPANSION);
-        let is_due = is_full
-            || (settings.every_entries > 0 && is_worth_it && entries >= threshold(settings.every_entries))
-            || (settings.every_bytes > 0 && state.log_bytes >= threshold(settings.every_bytes));
-        if is_full && self.parts.groups[slot].flags.set(SlotFlags::LOG_FULL) {
-            self.snapshots.counters.logs_full += 1;
-            self.maybe_misplaced(slot);
-        }
-        if is_due {
-            self.want_snapshot(slot, is_full);
-        }
+#[cold]
+fn check_growth<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+    bytes: u64,
+) {
+    let at = slot as usize;
+    snapshots.groups[at].log_bytes += bytes;
+    let state = &snapshots.groups[at];
+    let settings = &parts.settings.snapshots;
+    let is_full = state.log_bytes >= settings.group_log_bytes_max;
+    // The first snapshots of groups that were created together are spread the most.
+    let spread = if state.index == LogIndex(0) { 768 } else { 256 };
+    let threshold = |threshold| spread_out(threshold, snapshots.seed, parts.groups.id(slot).0, spread);
+    let entries = parts.groups[slot].applied.0 - state.index.0;
+    let is_worth_it = settings.every_entries != EVERY_ENTRIES_DEFAULT
+        || state.log_bytes >= state.file_bytes.saturating_mul(EXPANSION);
+    let is_due = is_full
+        || (settings.every_entries > 0 && is_worth_it && entries >= threshold(settings.every_entries))
+        || (settings.every_bytes > 0 && state.log_bytes >= threshold(settings.every_bytes));
+    if is_full && parts.groups[slot].flags.set(SlotFlags::LOG_FULL) {
+        snapshots.counters.logs_full += 1;
+        maybe_misplaced(parts, rafts, slot);
     }
-
-    /// Queues a group for a snapshot; at the front if it is `urgent`.
-    pub(in crate::core) fn want_snapshot(&mut self, slot: u32, urgent: bool) {
-        let Snapshots { groups, due, .. } = &mut self.snapshots;
-        let state = &mut groups[slot as usize];
-        if state.is_busy || std::mem::replace(&mut state.is_due, true) {
-            return;
-        }
-        if urgent { due.push_front(slot) } else { due.push_back(slot) }
+    if is_due {
+        want_snapshot(snapshots, slot, is_full);
     }
+}
 
-    /// Takes a snapshot to cover applied entries that the disk lost and no other member has.
-    pub(in crate::core) fn snapshot_over_damage(&mut self, slot: u32) {
-        self.snapshots.groups[slot as usize].under_pressure = true;
-        self.want_snapshot(slot, true);
+/// Frees a group's old entries: at once those that a snapshot covers, and the rest after the next snapshot.
+pub(in crate::core) fn reclaim_log<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    backend: &Backend,
+    sessions: &mut Sessions,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+) {
+    snapshots.groups[slot as usize].under_pressure = true;
+    if snapshots.groups[slot as usize].is_uncompacted {
+        // There is no room even to record a compaction. It is retried after a pause, however often the log asks.
+        return;
     }
-
-    /// Frees a group's old entries: at once those that a snapshot covers, and the rest after the next snapshot.
-    pub(in crate::core) fn reclaim_log(&mut self, slot: u32) {
-        self.snapshots.groups[slot as usize].under_pressure = true;
-        if self.snapshots.groups[slot as usize].is_uncompacted {
-            // There is no room even to record a compaction. It is retried after a pause, however often the log asks.
-            return;
-        }
-        self.compact_log(slot);
-        if !self.parts.settings.snapshots.are_on_order_only() {
-            self.snapshots.groups[slot as usize].under_pressure = true;
-            self.want_snapshot(slot, false);
-        }
+    compact_log(host, backend, sessions, snapshots, slot);
+    if !host.parts.settings.snapshots.are_on_order_only() {
+        snapshots.groups[slot as usize].under_pressure = true;
+        want_snapshot(snapshots, slot, false);
     }
+}
 
-    /// The log asks for old entries only when that frees more than it costs to move the live ones. If many groups fill it while each
-    /// stays below its threshold, everything is live, and it would not ask until it is full. So when it is half full, the groups
-    /// with the longest logs take their snapshots early.
-    pub(in crate::core) fn reclaim_when_half_full(&mut self) {
-        if self.parts.now < self.snapshots.next_reclaim {
-            return;
-        }
-        self.snapshots.next_reclaim = self.parts.now.after(RECLAIM_INTERVAL);
-        let space = self.parts.log.wal().space();
-        let room = if mutant::PRESSURE_SILENT.on() {
-            space.budget_bytes
-        } else {
-            self.parts.log.wal().entry_bytes_max()
-        };
-        if space.used_bytes < room / 2 || !self.snapshots.due.is_empty() {
-            return;
-        }
-        // A group that holds less than its share is not what fills the log.
-        let share = space.used_bytes / (2 * self.raft.len().max(1) as u64);
-        let states = self.parts.groups.states();
-        let length = |(hot, state): (&SlotState, &GroupSnapshots)| {
-            let has_news = hot.applied > state.index && !state.is_busy && !state.is_due;
-            if has_news { state.log_bytes + u64::from(hot.uncounted_bytes) } else { 0 }
-        };
-        let lengths = states.iter().zip(&self.snapshots.groups).map(length);
-        let mut longest: Vec<(u64, u32)> = lengths.zip(0..).filter(|&(bytes, _)| bytes > share).collect();
-        longest.sort_unstable_by_key(|&(bytes, slot)| (std::cmp::Reverse(bytes), slot));
-        for (_, slot) in longest.into_iter().take(RECLAIMED_AT_ONCE) {
-            self.reclaim_log(slot);
-        }
+/// The log asks for old entries only when that frees more than it costs to move the live ones. If many groups fill it while each
+/// stays below its threshold, everything is live, and it would not ask until it is full. So when it is half full, the groups
+/// with the longest logs take their snapshots early.
+pub(in crate::core) fn reclaim_when_half_full<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    backend: &Backend,
+    sessions: &mut Sessions,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    if host.parts.now < snapshots.next_reclaim {
+        return;
     }
-
-    pub(in crate::core) fn on_snapshot_order(&mut self, port: PortId, token: u64, slot: Slot) {
-        if !self.parts.requests.is_open(port) {
-            return;
-        }
-        let at = slot.0 as usize;
-        if at >= self.raft.len() {
-            return self.refuse(port, token, Error::NoSuchGroup);
-        }
-        if self.snapshots.groups[at].waiters.len() >= WAITERS_MAX {
-            return self.refuse(port, token, busy(Busy::CoreRequests));
-        }
-        if let Err(error) = self.parts.requests.check_limits(0) {
-            return self.refuse(port, token, error);
-        }
-        self.parts.requests.begin(port, 0);
-        let index = self.parts.groups[slot.0].applied;
-        self.snapshots.groups[at].waiters.push(SnapshotWaiter { port, token, index });
-        self.want_snapshot(slot.0, true);
+    snapshots.next_reclaim = host.parts.now.after(RECLAIM_INTERVAL);
+    let space = host.parts.log.wal().space();
+    let room = if mutant::PRESSURE_SILENT.on() {
+        space.budget_bytes
+    } else {
+        host.parts.log.wal().entry_bytes_max()
+    };
+    if space.used_bytes < room / 2 || !snapshots.due.is_empty() {
+        return;
     }
-
-    pub(super) fn answer_snapshot(&mut self, waiter: SnapshotWaiter, result: Result<LogIndex, Error>) {
-        let SnapshotWaiter { port, token, .. } = waiter;
-
-        let index = result.unwrap_or_default();
-        self.parts.requests.finish((port, token), 0, result, &index.0.to_le_bytes());
+    // A group that holds less than its share is not what fills the log.
+    let share = space.used_bytes / (2 * host.rafts.len().max(1) as u64);
+    let hot_states = host.parts.groups.states();
+    let length = |(hot, state): (&SlotState, &GroupSnapshots)| {
+        let has_news = hot.applied > state.index && !state.is_busy && !state.is_due;
+        if has_news { state.log_bytes + u64::from(hot.uncounted_bytes) } else { 0 }
+    };
+    let lengths = hot_states.iter().zip(&snapshots.groups).map(length);
+    let mut longest: Vec<(u64, u32)> = lengths.zip(0..).filter(|&(bytes, _)| bytes > share).collect();
+    longest.sort_unstable_by_key(|&(bytes, slot)| (std::cmp::Reverse(bytes), slot));
+    for (_, slot) in longest.into_iter().take(RECLAIMED_AT_ONCE) {
+        reclaim_log(host, backend, sessions, snapshots, slot);
     }
+}
 
-    /// Whether another snapshot may begin.
-    ///
-    /// A small snapshot spends nearly all its time waiting for two syncs, and one old segment can hold entries of thousands of groups. So
-    /// while the log is half full, snapshots that only wait for the disk do not count against `at_once`: their syncs overlap.
-    pub(super) fn may_begin_snapshot(&self) -> bool {
-        let writings = &self.snapshots.writings;
-        // A tight disk has room for one second copy of the largest group.
-        let at_once = if self.snapshots.store.is_tight() { 1 } else { self.parts.settings.snapshots.at_once };
-        let at_once = at_once.max(1) as usize;
-        writings.len() < at_once
-            || (writings.len() < OVERLAPPING_MAX as usize
-                && writings.iter().filter(|writing| !writing.is_finished).count() < at_once
-                && self.parts.log.wal().space().used_bytes >= self.parts.log.wal().entry_bytes_max() / 2)
+pub(in crate::core) fn on_snapshot_order<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    snapshots: &mut Snapshots<D, M>,
+    port: PortId,
+    token: u64,
+    slot: Slot,
+) {
+    if !parts.requests.is_open(port) {
+        return;
     }
+    let at = slot.0 as usize;
+    if at >= rafts.len() {
+        return refuse(&mut parts.requests, &mut parts.counters, port, token, Error::NoSuchGroup);
+    }
+    if snapshots.groups[at].waiters.len() >= WAITERS_MAX {
+        return refuse(&mut parts.requests, &mut parts.counters, port, token, busy(Busy::CoreRequests));
+    }
+    if let Err(error) = parts.requests.check_limits(0) {
+        return refuse(&mut parts.requests, &mut parts.counters, port, token, error);
+    }
+    parts.requests.begin(port, 0);
+    let index = parts.groups[slot.0].applied;
+    snapshots.groups[at].waiters.push(SnapshotWaiter { port, token, index });
+    want_snapshot(snapshots, slot.0, true);
+}
 
-    /// Begins the snapshots that are due, as capacity allows.
-    pub(super) fn begin_due_snapshots(&mut self) {
-        while self.snapshots.failures.pause_until <= self.parts.now
-            && !self.snapshots.due.is_empty()
-            && self.may_begin_snapshot()
-        {
-            let Some(slot) = self.snapshots.due.pop_front() else { return };
-            self.snapshots.groups[slot as usize].is_due = false;
-            self.begin_snapshot(slot);
-        }
+/// Whether another snapshot may begin.
+///
+/// A small snapshot spends nearly all its time waiting for two syncs, and one old segment can hold entries of thousands of groups. So
+/// while the log is half full, snapshots that only wait for the disk do not count against `at_once`: their syncs overlap.
+pub(super) fn may_begin_snapshot<D: Disk, M: StateMachine>(
+    log: &Log<D>,
+    settings: &CoreSettings,
+    snapshots: &Snapshots<D, M>,
+) -> bool {
+    let writings = &snapshots.writings;
+    // A tight disk has room for one second copy of the largest group.
+    let at_once = if snapshots.store.is_tight() { 1 } else { settings.snapshots.at_once };
+    let at_once = at_once.max(1) as usize;
+    writings.len() < at_once
+        || (writings.len() < OVERLAPPING_MAX as usize
+            && writings.iter().filter(|writing| !writing.is_finished).count() < at_once
+            && log.wal().space().used_bytes >= log.wal().entry_bytes_max() / 2)
+}
+
+/// Begins the snapshots that are due, as capacity allows.
+pub(super) fn begin_due_snapshots<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+    while states.snapshots.failures.pause_until <= host.parts.now
+        && !states.snapshots.due.is_empty()
+        && may_begin_snapshot(&host.parts.log, &host.parts.settings, &states.snapshots)
+    {
+        let Some(slot) = states.snapshots.due.pop_front() else { return };
+        states.snapshots.groups[slot as usize].is_due = false;
+        begin_snapshot(host, states, slot);
     }
 }

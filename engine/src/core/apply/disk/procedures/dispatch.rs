@@ -1,206 +1,262 @@
 //! Choosing the next job of each group that has none in flight.
 
-use logdrive_shard::{LogIndex, Membership, Moment};
+use logdrive_shard::{Group, LogIndex, Membership, Moment};
 use logdrive_wal::Disk;
 
-use super::LENT_BYTES_MAX;
-use super::split::ChildState;
-use super::worker::job::{Batch, GroupJob, Loan, Task, Work};
-use super::worker::record::Identity;
-use super::worker::replica::command_of;
+use super::backpressure::update_backpressure;
+use super::faults::poll_faults;
+use super::loans::{lend, postpone, takes_heavy_job};
+use super::split::{ChildState, adopt_fork, child_state, fork_task};
 use crate::api::{COSTLY_PER_CALL_MAX, StateMachine};
+use crate::core::apply::Backend;
+use crate::core::apply::disk::LENT_BYTES_MAX;
+use crate::core::apply::disk::worker::batch::Batch;
+use crate::core::apply::disk::worker::job::{GroupJob, Task, Work};
+use crate::core::apply::disk::worker::replica::command_of;
+use crate::core::apply::procedures::progress::ENTRY_COST_BYTES;
 use crate::core::base::slot::SlotFlags;
+use crate::core::groups::Groups;
+use crate::core::host::Host;
+use crate::core::leadership::hindrances::Hindrances;
+use crate::core::log::Log;
 use crate::core::log::cold_reads::ReadPurpose;
-use crate::core::procedures::apply::ENTRY_COST_BYTES;
-use crate::core::state::Core;
+use crate::core::parts::Parts;
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::procedures::export::begin_freeze;
+use crate::core::snapshots::procedures::queries::applied_membership_bytes;
+use crate::core::snapshots::procedures::restore::next_restore_task;
+use crate::core::snapshots::procedures::store_sync::poll_store_work;
+use crate::core::states::States;
 use crate::mutant;
 use crate::wire::EntryKind;
 
 /// A job takes no more entries once it has this many bytes.
 const JOB_BYTES: u64 = 1 << 20;
-/// The most [heavy](Task::is_heavy) jobs in flight, so that threads remain for the others.
-const HEAVY_JOBS_MAX: u32 = 2;
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Takes the place of applying: notes which groups have entries for the machine.
-    pub(in crate::core) fn queue_committed(&mut self) {
-        while let Some(slot) = self.parts.groups.begin_apply() {
-            self.parts.groups.end_apply(slot, false);
-            self.update_backpressure(slot);
-            self.on_disk().wake(slot);
-        }
+/// Takes the place of applying: notes which groups have entries for the machine.
+pub(in crate::core) fn queue_committed<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    backend: &mut Backend,
+    snapshots: &Snapshots<D, M>,
+) {
+    while let Some(slot) = parts.groups.begin_apply() {
+        parts.groups.end_apply(slot, false);
+        update_backpressure(parts, rafts, backend, snapshots, slot);
+        backend.on_disk().wake(slot);
     }
+}
 
-    /// Makes this turn's jobs.
-    pub(in crate::core) fn dispatch_disk_jobs(&mut self) {
-        self.poll_store_work();
-        self.poll_faults();
-        let (now, budget) = (self.parts.now, self.parts.settings.apply_bytes_per_turn.max(1));
-        let disk = self.on_disk();
-        if disk.retry_at <= now {
-            disk.retry_at = Moment::NEVER;
-            std::mem::take(&mut disk.postponed).into_iter().for_each(|slot| disk.wake(slot));
-        }
-        let bytes_max = disk.lent_bytes.saturating_add(budget).min(LENT_BYTES_MAX);
-        while self.on_disk().lent_bytes < bytes_max
-            && let Some(slot) = self.on_disk().ready.pop_front()
+/// Makes this turn's jobs.
+pub(in crate::core) fn dispatch_disk_jobs<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+) {
+    poll_store_work(&mut host.parts, &host.rafts, &host.config, &mut states.backend, &mut states.snapshots);
+    poll_faults(host, &states.machine, &mut states.backend, &states.snapshots);
+    let (now, budget) = (host.parts.now, host.parts.settings.apply_bytes_per_turn.max(1));
+    let disk = states.backend.on_disk();
+    if disk.retry_at <= now {
+        disk.retry_at = Moment::NEVER;
+        std::mem::take(&mut disk.postponed).into_iter().for_each(|slot| disk.wake(slot));
+    }
+    let bytes_max = disk.lent_bytes.saturating_add(budget).min(LENT_BYTES_MAX);
+    while states.backend.on_disk().lent_bytes < bytes_max
+        && let Some(slot) = states.backend.on_disk().ready.pop_front()
+    {
+        let group = states.backend.group(slot);
+        group.is_ready = false;
+        if !group.is_lent
+            && let Some(task) = next_task(host, states, slot)
         {
-            let group = self.disk_group(slot);
-            group.is_ready = false;
-            if !group.is_lent
-                && let Some(task) = self.next_task(slot)
-            {
-                self.dispatch(slot, task);
-            }
+            dispatch(
+                &host.parts.groups,
+                &host.parts.log,
+                &host.parts.hindrances,
+                &mut states.backend,
+                slot,
+                task,
+            );
         }
     }
+}
 
-    fn next_task(&mut self, slot: u32) -> Option<Task> {
-        if let Some(ticket) = self.disk_group(slot).wipe_after {
-            let is_durable = ticket <= self.parts.log.wal().durable() || mutant::WIPED_EARLY.on();
-            if !is_durable || !self.takes_heavy_job() {
-                return self.postpone(slot);
-            }
-            self.disk_group(slot).wipe_after = None;
-            return Some(Task::Wipe);
+fn next_task<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    slot: u32,
+) -> Option<Task> {
+    if let Some(ticket) = states.backend.group(slot).wipe_after {
+        let is_durable = ticket <= host.parts.log.wal().durable() || mutant::WIPED_EARLY.on();
+        if !is_durable || !takes_heavy_job(&mut states.backend) {
+            return postpone(&mut states.backend, host.parts.now, slot);
         }
-        if self.is_restoring(slot) {
-            return self.next_restore_task(slot);
-        }
-        if !self.adopt_fork(slot) {
-            return self.postpone(slot);
-        }
-        // Entries take turns with the other work, so that neither starves.
-        let task = match self.disk_group(slot).has_applied {
-            true => self.side_task(slot).or_else(|| self.entry_task(slot)),
-            false => self.entry_task(slot).or_else(|| self.side_task(slot)),
-        };
-        let group = self.disk_group(slot);
-        task.or((group.needs_summary || !group.reads.is_empty()).then_some(Task::Open))
+        states.backend.group(slot).wipe_after = None;
+        return Some(Task::Wipe);
     }
-
-    pub(in crate::core) fn postpone(&mut self, slot: u32) -> Option<Task> {
-        let now = self.parts.now;
-        self.on_disk().postpone(now, slot);
-        None
-    }
-
-    pub(super) fn takes_heavy_job(&mut self) -> bool {
-        self.on_disk().heavy_jobs < HEAVY_JOBS_MAX
-    }
-
-    fn side_task(&mut self, slot: u32) -> Option<Task> {
-        if self.begin_freeze(slot) {
-            return Some(Task::Freeze(None));
-        }
-        let takes_heavy_job = self.takes_heavy_job();
-        let group = self.disk_group(slot);
-        if let Some((argument, _)) = group.verdicts.iter().find(|(_, verdict)| verdict.is_none()) {
-            return Some(Task::JudgeSplit { argument: argument.clone(), is_accepted: false });
-        }
-        match group.digests.is_empty() {
-            true => std::mem::take(&mut group.needs_tidying).then_some(Task::Tidy),
-            false if takes_heavy_job => Some(Task::Digest(std::mem::take(&mut group.digests))),
-            false => self.postpone(slot),
-        }
-    }
-
-    /// The task for a group's next committed entries, if they are in memory.
-    fn entry_task(&mut self, slot: u32) -> Option<Task> {
-        let (first, limit) = (self.parts.groups[slot].applied.next(), self.raft[slot as usize].applicable());
-        if first > limit {
-            return None;
-        }
-        if self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
-            // Frees the entries that were read back for it.
-            self.parts.log.on_applied(slot, limit.0);
-            return None;
-        }
-        let is_isolated = first <= self.disk_group(slot).isolated_until;
-        let mut batch = self.on_disk().spare_batches.pop().unwrap_or_default();
-        let (care, last) = self.guard.suspects.care(self.parts.groups.id(slot), first.0);
-        batch.care = care;
-        self.copy_entries(
+    if host.parts.hindrances.is_restoring(slot) {
+        return next_restore_task(
+            &mut host.parts,
+            &host.rafts,
+            &mut states.machine,
+            &mut states.backend,
+            &mut states.snapshots,
             slot,
-            first,
-            if is_isolated { first } else { limit.min(LogIndex(last)) },
-            &mut batch,
         );
-        if batch.kinds.is_empty() {
-            self.parts.log.read_for_apply(&mut self.parts.groups[slot], slot, first.0, limit.0);
-            return None;
-        }
-        let last = first.plus(batch.kinds.len() as u64 - 1);
-        // A slow group should not hold one of the few buffers for cold entries.
-        self.parts.log.on_applied(slot, last.0);
-        if batch.kinds[0] == EntryKind::Config
-            && let Ok(membership) = Membership::decode(batch.payloads.get(0))
-        {
-            match self.child_state(slot, first, &membership) {
-                ChildState::Settled => {}
-                ChildState::Unready => return self.postpone(slot),
-                ChildState::Empty(child) => return self.fork_task(child, first, &membership),
+    }
+    if !adopt_fork(host, states, slot) {
+        return postpone(&mut states.backend, host.parts.now, slot);
+    }
+    // Entries take turns with the other work, so that neither starves.
+    let task = match states.backend.group(slot).has_applied {
+        true => side_task(host, &mut states.machine, &mut states.backend, &mut states.snapshots, slot)
+            .or_else(|| entry_task(host, states, slot)),
+        false => entry_task(host, states, slot).or_else(|| {
+            side_task(host, &mut states.machine, &mut states.backend, &mut states.snapshots, slot)
+        }),
+    };
+    let group = states.backend.group(slot);
+    task.or((group.needs_summary || !group.reads.is_empty()).then_some(Task::Open))
+}
+
+fn side_task<D: Disk, M: StateMachine>(
+    host: &Host<D>,
+    machine: &mut M,
+    backend: &mut Backend,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+) -> Option<Task> {
+    if begin_freeze(host, machine, backend, snapshots, slot) {
+        return Some(Task::Freeze(None));
+    }
+    let takes_heavy_job = takes_heavy_job(backend);
+    let group = backend.group(slot);
+    if let Some((argument, _)) = group.verdicts.iter().find(|(_, verdict)| verdict.is_none()) {
+        return Some(Task::JudgeSplit { argument: argument.clone(), is_accepted: false });
+    }
+    match group.digests.is_empty() {
+        true => std::mem::take(&mut group.needs_tidying).then_some(Task::Tidy),
+        false if takes_heavy_job => Some(Task::Digest(std::mem::take(&mut group.digests))),
+        false => postpone(backend, host.parts.now, slot),
+    }
+}
+
+/// The task for a group's next committed entries, if they are in memory.
+fn entry_task<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    slot: u32,
+) -> Option<Task> {
+    let (first, limit) = (host.parts.groups[slot].applied.next(), host.rafts[slot as usize].applicable());
+    if first > limit {
+        return None;
+    }
+    if host.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
+        // Frees the entries that were read back for it.
+        host.parts.log.on_applied(slot, limit.0);
+        return None;
+    }
+    let is_isolated = first <= states.backend.group(slot).isolated_until;
+    let mut batch = states.backend.on_disk().spare_batches.pop().unwrap_or_default();
+    let (care, last) = states.guard.suspects.care(host.parts.groups.id(slot), first.0);
+    batch.care = care;
+    copy_entries(
+        &host.parts.groups,
+        &host.parts.log,
+        &states.backend,
+        slot,
+        first,
+        if is_isolated { first } else { limit.min(LogIndex(last)) },
+        &mut batch,
+    );
+    if batch.kinds.is_empty() {
+        host.parts.log.read_for_apply(&mut host.parts.groups[slot], slot, first.0, limit.0);
+        return None;
+    }
+    let last = first.plus(batch.kinds.len() as u64 - 1);
+    // A slow group should not hold one of the few buffers for cold entries.
+    host.parts.log.on_applied(slot, last.0);
+    if batch.kinds[0] == EntryKind::Config
+        && let Ok(membership) = Membership::decode(batch.payloads.get(0))
+    {
+        match child_state(host, states, slot, first, &membership) {
+            ChildState::Settled => {}
+            ChildState::Unready => return postpone(&mut states.backend, host.parts.now, slot),
+            ChildState::Empty(child) => {
+                return fork_task(
+                    &host.parts.groups,
+                    &host.parts.log,
+                    &mut states.backend,
+                    child,
+                    first,
+                    &membership,
+                );
             }
         }
-        batch.term = self.raft[slot as usize].term_at(last).expect("unapplied entries are in the log");
-        batch.founding = (first == LogIndex(1)).then(|| self.applied_membership_bytes(slot));
-        Some(Task::Apply(batch))
     }
+    batch.term = host.rafts[slot as usize].term_at(last).expect("unapplied entries are in the log");
+    batch.founding = (first == LogIndex(1)).then(|| applied_membership_bytes(&states.snapshots, slot));
+    Some(Task::Apply(batch))
+}
 
-    fn copy_entries(&self, slot: u32, first: LogIndex, last: LogIndex, batch: &mut Batch) {
-        let mut costly = 0;
-        let is_costly =
-            |command| self.disk.as_ref().is_some_and(|disk| disk.store.machine().is_costly(command));
-        for index in first.0..=last.0 {
-            let entry = self.parts.log.entry(&self.parts.groups[slot], slot, ReadPurpose::Apply, index);
-            // A configuration goes alone, because a split decides where the later entries belong.
-            let Some((kind, payload)) =
-                entry.filter(|entry| entry.0 != EntryKind::Config || index == first.0)
-            else {
-                break;
-            };
-            batch.kinds.push(kind);
-            batch.payloads.push(payload);
-            batch.bytes += payload.len() as u64 + ENTRY_COST_BYTES;
-            costly += u32::from(command_of(kind, payload).is_some_and(is_costly));
-            if kind == EntryKind::Config || batch.bytes >= JOB_BYTES || costly >= COSTLY_PER_CALL_MAX {
-                break;
-            }
-        }
-    }
-
-    pub(super) fn lend(&mut self, slot: u32) -> Loan {
-        let owner = self.on_disk().owner;
-        let id =
-            Identity { owner, group: self.parts.groups.id(slot), life: self.parts.log.generation(slot).life };
-        let group = self.disk_group(slot);
-        group.is_lent = true;
-        Loan { slot, epoch: group.epoch, id, replica: group.replica.take(), run: group.run }
-    }
-
-    fn dispatch(&mut self, slot: u32, task: Task) {
-        let (loan, applied) = (self.lend(slot), self.parts.groups[slot].applied);
-        let has_state =
-            !matches!(task, Task::Wipe) && (!self.is_restoring(slot) || mutant::READ_DURING_LOAD.on());
-        let disk = self.on_disk();
-        disk.heavy_jobs += u32::from(task.is_heavy());
-        if let Task::Apply(batch) = &task {
-            disk.lent_bytes += batch.bytes;
-        }
-        let group = &mut disk.groups[slot as usize];
-        (group.has_applied, group.needs_summary) = (matches!(task, Task::Apply(_)), false);
-        let reads = if has_state { std::mem::take(&mut group.reads) } else { Vec::new() };
-        let is_isolated = applied < group.isolated_until;
-        let job = GroupJob {
-            loan,
-            applied,
-            reads,
-            task,
-            is_isolated,
-            staged: None,
-            outcome: Ok(None),
-            read_failure: None,
+fn copy_entries<D: Disk>(
+    groups: &Groups,
+    log: &Log<D>,
+    backend: &Backend,
+    slot: u32,
+    first: LogIndex,
+    last: LogIndex,
+    batch: &mut Batch,
+) {
+    let mut costly = 0;
+    let is_costly =
+        |command| backend.disk.as_ref().is_some_and(|disk| disk.store.machine().is_costly(command));
+    for index in first.0..=last.0 {
+        let entry = log.entry(&groups[slot], slot, ReadPurpose::Apply, index);
+        // A configuration goes alone, because a split decides where the later entries belong.
+        let Some((kind, payload)) = entry.filter(|entry| entry.0 != EntryKind::Config || index == first.0)
+        else {
+            break;
         };
-        disk.submit(Work::Group(Box::new(job)));
+        batch.kinds.push(kind);
+        batch.payloads.push(payload);
+        batch.bytes += payload.len() as u64 + ENTRY_COST_BYTES;
+        costly += u32::from(command_of(kind, payload).is_some_and(is_costly));
+        if kind == EntryKind::Config || batch.bytes >= JOB_BYTES || costly >= COSTLY_PER_CALL_MAX {
+            break;
+        }
     }
+}
+
+fn dispatch<D: Disk>(
+    groups: &Groups,
+    log: &Log<D>,
+    hindrances: &Hindrances,
+    backend: &mut Backend,
+    slot: u32,
+    task: Task,
+) {
+    let (loan, applied) = (lend(groups, log, backend, slot), groups[slot].applied);
+    let has_state =
+        !matches!(task, Task::Wipe) && (!hindrances.is_restoring(slot) || mutant::READ_DURING_LOAD.on());
+    let disk = backend.on_disk();
+    disk.heavy_jobs += u32::from(task.is_heavy());
+    if let Task::Apply(batch) = &task {
+        disk.lent_bytes += batch.bytes;
+    }
+    let group = &mut disk.groups[slot as usize];
+    (group.has_applied, group.needs_summary) = (matches!(task, Task::Apply(_)), false);
+    let reads = if has_state { std::mem::take(&mut group.reads) } else { Vec::new() };
+    let is_isolated = applied < group.isolated_until;
+    let job = GroupJob {
+        loan,
+        applied,
+        reads,
+        task,
+        is_isolated,
+        staged: None,
+        outcome: Ok(None),
+        read_failure: None,
+    };
+    disk.submit(Work::Group(Box::new(job)));
 }

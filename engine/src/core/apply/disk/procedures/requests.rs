@@ -1,150 +1,156 @@
-//! Reads and digests of a machine on disk, and the limits of its queues.
+//! Reads and digests of a machine on disk.
 
-use logdrive_shard::LogIndex;
+use logdrive_shard::{Group, LogIndex};
 use logdrive_wal::Disk;
 
-use super::worker::job::{Read, ReadKind};
 use crate::api::{Busy, Error, StateMachine};
+use crate::core::apply::Backend;
+use crate::core::apply::disk::worker::job::{Read, ReadKind};
 use crate::core::base::errors::busy;
 use crate::core::base::slot::SlotFlags;
+use crate::core::groups::Groups;
+use crate::core::host::Host;
+use crate::core::lifecycle::procedures::hosting::resolve;
+use crate::core::machine::clocks::Clocks;
+use crate::core::machine::procedures::time::{repeat_after_time, time_to_read};
+use crate::core::machine::sessions::Sessions;
+use crate::core::parts::Parts;
 use crate::core::report::types::GroupDigest;
-use crate::core::state::Core;
 use crate::ids::{PortId, Slot};
 
 /// The most requests that wait for the digest of one group.
 const DIGESTS_MAX: usize = 16;
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Like [`Core::group_digest`], for either kind of machine. One on disk calls `reply` later, from a job, so a turn must follow.
-    #[inline(never)]
-    pub fn request_digest(
-        &mut self,
-        slot: Slot,
-        reply: impl FnOnce(Result<GroupDigest, Error>) + Send + 'static,
-    ) {
-        let Some(slot) = self.resolve(slot).filter(|slot| (slot.0 as usize) < self.raft.len()) else {
-            return reply(Err(Error::NoSuchGroup));
-        };
-        let Some(disk) = &mut self.disk else { return reply(Ok(self.group_digest(slot))) };
-        let digests = &mut disk.groups[slot.0 as usize].digests;
-        if digests.len() >= DIGESTS_MAX {
-            return reply(Err(busy(Busy::GroupReads)));
-        }
-        digests
-            .push(Box::new(|result| reply(result.map(|(applied, digest)| GroupDigest { applied, digest }))));
-        disk.wake(slot.0);
+pub(in crate::core) fn request_digest<M: StateMachine>(
+    rafts: &[Group],
+    groups: &Groups,
+    machine: &M,
+    backend: &mut Backend,
+    sessions: &Sessions,
+    slot: Slot,
+    reply: impl FnOnce(Result<GroupDigest, Error>) + Send + 'static,
+) {
+    let Some(slot) = resolve(groups, slot).filter(|slot| (slot.0 as usize) < rafts.len()) else {
+        return reply(Err(Error::NoSuchGroup));
+    };
+    let Some(disk) = &mut backend.disk else {
+        return reply(Ok(group_digest(groups, machine, sessions, slot)));
+    };
+    let digests = &mut disk.groups[slot.0 as usize].digests;
+    if digests.len() >= DIGESTS_MAX {
+        return reply(Err(busy(Busy::GroupReads)));
     }
+    digests.push(Box::new(|result| reply(result.map(|(applied, digest)| GroupDigest { applied, digest }))));
+    disk.wake(slot.0);
+}
 
-    /// Takes the place of serving reads: queues those that are ready for the group's next job.
-    pub(in crate::core) fn queue_ready_reads(&mut self) {
-        while let Some(slot) = self.parts.groups.pop_reads() {
-            let (now, applied) = (self.time_to_read(slot), self.parts.groups[slot].applied);
-            while let Some((at, _)) = self.parts.requests.pop_ready_read(slot, applied) {
-                let read = self.parts.requests.take_read(at);
-                let (time, kind) = if read.time > 0 {
-                    (read.time, ReadKind::Repeated)
-                } else {
-                    (now, ReadKind::Linearizable)
-                };
-                self.queue_disk_read(slot, (read.port, read.token), read.request, time, kind);
-            }
-            while let Some(read) = self.parts.requests.pop_ready_local_read(slot, applied) {
-                self.queue_disk_read(slot, (read.port, read.token), read.request, now, ReadKind::Local);
-            }
-            self.parts.requests.update_has_reads(&mut self.parts.groups, slot);
+/// Takes the place of serving reads: queues those that are ready for the group's next job.
+pub(in crate::core) fn queue_ready_reads<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    clocks: &Clocks,
+    machine: &M,
+    backend: &mut Backend,
+) {
+    while let Some(slot) = parts.groups.pop_reads() {
+        let (now, applied) =
+            (time_to_read(rafts, clocks, machine, parts.me, parts.now, slot), parts.groups[slot].applied);
+        while let Some((at, _)) = parts.requests.pop_ready_read(slot, applied) {
+            let read = parts.requests.take_read(at);
+            let (time, kind) =
+                if read.time > 0 { (read.time, ReadKind::Repeated) } else { (now, ReadKind::Linearizable) };
+            queue_disk_read(parts, backend, slot, (read.port, read.token), read.request, time, kind);
         }
-    }
-
-    /// Admits a local read whose index is applied.
-    pub(in crate::core) fn read_local_on_disk(
-        &mut self,
-        slot: u32,
-        from: (PortId, u64),
-        request: &[u8],
-    ) -> Result<(), Error> {
-        self.parts.requests.check_limits(request.len())?;
-        self.parts.requests.begin(from.0, request.len());
-        self.parts.counters.reads += 1;
-        self.queue_disk_read(slot, from, request.to_vec(), self.time_to_read(slot), ReadKind::Local);
-        Ok(())
-    }
-
-    fn queue_disk_read(
-        &mut self,
-        slot: u32,
-        from: (PortId, u64),
-        request: Vec<u8>,
-        time: u64,
-        kind: ReadKind,
-    ) {
-        if self.is_restoring(slot) && !crate::mutant::READ_DURING_LOAD.on() {
-            // A load can take minutes.
-            return self.parts.requests.finish(from, request.len(), Err(busy(Busy::ApplyQueue)), &[]);
-        }
-        if self.disk_group(slot).reads.len() >= self.parts.settings.group_reads_max as usize {
-            self.parts.counters.busy += 1;
-            return self.parts.requests.finish(from, request.len(), Err(busy(Busy::GroupReads)), &[]);
-        }
-        self.disk_group(slot).reads.push(Read {
-            from,
-            request,
-            time,
-            kind,
-            result: Err(Error::QueryFailed),
-            reply: Vec::new(),
-        });
-        self.on_disk().wake(slot);
-    }
-
-    /// Fails the reads that wait for a group's next job.
-    pub(in crate::core) fn fail_disk_reads(&mut self, slot: u32, error: Error) {
-        for read in std::mem::take(&mut self.disk_group(slot).reads) {
-            self.parts.requests.finish(read.from, read.request.len(), Err(error), &[]);
-        }
-    }
-
-    pub(super) fn answer_disk_read(&mut self, slot: u32, applied: LogIndex, read: Read) {
-        if read.result == Ok(true) && read.kind != ReadKind::Local {
-            self.repeat_after_time(
+        while let Some(read) = parts.requests.pop_ready_local_read(slot, applied) {
+            queue_disk_read(
+                parts,
+                backend,
                 slot,
-                read.from,
-                &read.request,
-                read.time,
-                read.kind == ReadKind::Repeated,
+                (read.port, read.token),
+                read.request,
+                now,
+                ReadKind::Local,
             );
-            self.parts.groups[slot].flags.set(SlotFlags::HAS_READS);
-            return self.parts.groups.queue_reads(slot);
         }
-        self.parts.requests.finish(read.from, read.request.len(), read.result.map(|_| applied), &read.reply);
+        parts.requests.update_has_reads(&mut parts.groups, slot);
     }
+}
 
-    /// Roughly the bytes of the committed entries that wait for a machine on disk.
-    pub(in crate::core) fn backlog_bytes(&self, slot: u32) -> u64 {
-        let (applied, applicable) = (self.parts.groups[slot].applied, self.raft[slot as usize].applicable());
-        if self.disk.is_none() || applicable <= applied.next() {
-            return 0;
-        }
-        self.bytes_after(slot, applied) - self.bytes_after(slot, applicable)
-    }
+/// Admits a local read whose index is applied.
+pub(in crate::core) fn read_local_on_disk<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    machine: &M,
+    backend: &mut Backend,
+    slot: u32,
+    from: (PortId, u64),
+    request: &[u8],
+) -> Result<(), Error> {
+    host.parts.requests.check_limits(request.len())?;
+    host.parts.requests.begin(from.0, request.len());
+    host.parts.counters.reads += 1;
+    let time = time_to_read(&host.rafts, &host.clocks, machine, host.parts.me, host.parts.now, slot);
+    queue_disk_read(&mut host.parts, backend, slot, from, request.to_vec(), time, ReadKind::Local);
+    Ok(())
+}
 
-    /// Whether a group's queue for a machine on disk is full, or stands still for a load.
-    pub(in crate::core) fn is_backlogged(&self, slot: u32) -> bool {
-        self.disk.as_ref().map(|disk| disk.store.settings()).is_some_and(|settings| {
-            let entries =
-                self.raft[slot as usize].applicable().0.saturating_sub(self.parts.groups[slot].applied.0);
-            let bytes_max = settings.queue_bytes_max.min(self.parts.settings.snapshots.group_log_bytes_max);
-            self.is_restoring(slot)
-                || entries >= settings.queue_entries_max.max(1)
-                || self.backlog_bytes(slot) >= bytes_max.max(1)
-        })
+fn queue_disk_read<D: Disk>(
+    parts: &mut Parts<D>,
+    backend: &mut Backend,
+    slot: u32,
+    from: (PortId, u64),
+    request: Vec<u8>,
+    time: u64,
+    kind: ReadKind,
+) {
+    if parts.hindrances.is_restoring(slot) && !crate::mutant::READ_DURING_LOAD.on() {
+        // A load can take minutes.
+        return parts.requests.finish(from, request.len(), Err(busy(Busy::ApplyQueue)), &[]);
     }
+    if backend.group(slot).reads.len() >= parts.settings.group_reads_max as usize {
+        parts.counters.busy += 1;
+        return parts.requests.finish(from, request.len(), Err(busy(Busy::GroupReads)), &[]);
+    }
+    backend.group(slot).reads.push(Read {
+        from,
+        request,
+        time,
+        kind,
+        result: Err(Error::QueryFailed),
+        reply: Vec::new(),
+    });
+    backend.on_disk().wake(slot);
+}
 
-    /// A full queue shares its flag with a full log, so that admitting an entry costs no extra check.
-    pub(in crate::core) fn update_backpressure(&mut self, slot: u32) {
-        if self.is_backlogged(slot) || self.has_too_much_unsynced(slot) {
-            self.parts.groups[slot].flags.set(SlotFlags::LOG_FULL);
-        } else {
-            self.parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
-        }
+pub(super) fn answer_disk_read<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    machine: &M,
+    slot: u32,
+    applied: LogIndex,
+    read: Read,
+) {
+    if read.result == Ok(true) && read.kind != ReadKind::Local {
+        repeat_after_time(
+            host,
+            machine,
+            slot,
+            read.from,
+            &read.request,
+            read.time,
+            read.kind == ReadKind::Repeated,
+        );
+        host.parts.groups[slot].flags.set(SlotFlags::HAS_READS);
+        return host.parts.groups.queue_reads(slot);
     }
+    host.parts.requests.finish(read.from, read.request.len(), read.result.map(|_| applied), &read.reply);
+}
+
+/// The digest of a group's state.
+pub(in crate::core) fn group_digest<M: StateMachine>(
+    groups: &Groups,
+    machine: &M,
+    sessions: &Sessions,
+    slot: Slot,
+) -> GroupDigest {
+    let applied = groups[slot.0].applied;
+    GroupDigest { applied, digest: machine.digest(slot.0) ^ sessions.digest(slot.0) }
 }

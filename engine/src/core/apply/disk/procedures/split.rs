@@ -7,10 +7,19 @@
 use logdrive_shard::{Intent, LogIndex, Membership, SnapshotMeta};
 use logdrive_wal::Disk;
 
-use super::worker::job::Task;
+use super::loans::{lend, takes_heavy_job};
 use crate::api::StateMachine;
+use crate::core::apply::Backend;
+use crate::core::apply::disk::worker::job::Task;
+use crate::core::dynamic::procedures::schedule::has_outgrown_seed;
+use crate::core::dynamic::procedures::seeds::{empty_child, prepare_for_seed};
+use crate::core::groups::Groups;
+use crate::core::host::Host;
+use crate::core::log::Log;
+use crate::core::machine::panic_guard::PanicGuard;
 use crate::core::machine::split::SEED_TERM;
-use crate::core::state::Core;
+use crate::core::snapshots::procedures::install::seed_log;
+use crate::core::states::States;
 
 /// The most arguments of splits that a group remembers.
 const VERDICTS_MAX: usize = 16;
@@ -23,72 +32,81 @@ pub(super) enum ChildState {
     Empty(u32),
 }
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Whether the machine accepts a split. `None` while one on disk is being asked: call again.
-    pub(in crate::core) fn accepts_split(&mut self, slot: u32, argument: &[u8]) -> Option<bool> {
-        let Some(disk) = &mut self.disk else {
-            return Some(
-                self.guard.call_read_only(|| self.machine.accepts_split(slot, argument)) == Ok(true),
-            );
-        };
-        let verdicts = &mut disk.groups[slot as usize].verdicts;
-        if let Some(at) = verdicts.iter().position(|asked| asked.0 == argument) {
-            return verdicts[at].1.inspect(|_| drop(verdicts.remove(at)));
-        }
-        if verdicts.len() < VERDICTS_MAX {
-            verdicts.push((argument.to_vec(), None));
-        } else {
-            // Their requests may have ended.
-            verdicts.retain(|asked| asked.1.is_none());
-        }
-        disk.wake(slot);
-        None
+/// Whether the machine accepts a split. `None` while one on disk is being asked: call again.
+pub(in crate::core) fn accepts_split<M: StateMachine>(
+    machine: &M,
+    backend: &mut Backend,
+    guard: &PanicGuard<M>,
+    slot: u32,
+    argument: &[u8],
+) -> Option<bool> {
+    let Some(disk) = &mut backend.disk else {
+        return Some(guard.call_read_only(|| machine.accepts_split(slot, argument)) == Ok(true));
+    };
+    let verdicts = &mut disk.groups[slot as usize].verdicts;
+    if let Some(at) = verdicts.iter().position(|asked| asked.0 == argument) {
+        return verdicts[at].1.inspect(|_| drop(verdicts.remove(at)));
     }
+    if verdicts.len() < VERDICTS_MAX {
+        verdicts.push((argument.to_vec(), None));
+    } else {
+        // Their requests may have ended.
+        verdicts.retain(|asked| asked.1.is_none());
+    }
+    disk.wake(slot);
+    None
+}
 
-    /// What the configuration at `index` has to wait for before `parent` applies it.
-    pub(super) fn child_state(
-        &mut self,
-        parent: u32,
-        index: LogIndex,
-        membership: &Membership,
-    ) -> ChildState {
-        if !matches!(membership.intent(), Some(Intent::Split { .. })) || !membership.is_voter(self.parts.me) {
-            return ChildState::Settled;
-        }
-        let child = self.empty_child(self.parts.groups.id(parent), index, membership);
-        let Some(child) = child.filter(|child| !self.has_outgrown_seed(*child, index)) else {
-            return ChildState::Settled;
-        };
-        let group = self.disk_group(child);
-        let is_idle = !group.is_lent && group.wipe_after.is_none() && group.forked.is_none();
-        if is_idle && self.takes_heavy_job() && self.prepare_for_seed(child) {
-            ChildState::Empty(child)
-        } else {
-            ChildState::Unready
-        }
+/// What the configuration at `index` has to wait for before `parent` applies it.
+pub(super) fn child_state<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    parent: u32,
+    index: LogIndex,
+    membership: &Membership,
+) -> ChildState {
+    if !matches!(membership.intent(), Some(Intent::Split { .. })) || !membership.is_voter(host.parts.me) {
+        return ChildState::Settled;
     }
+    let child = empty_child(host, states, host.parts.groups.id(parent), index, membership);
+    let Some(child) = child.filter(|child| !has_outgrown_seed(&host.dynamic, *child, index)) else {
+        return ChildState::Settled;
+    };
+    let group = states.backend.group(child);
+    let is_idle = !group.is_lent && group.wipe_after.is_none() && group.forked.is_none();
+    if is_idle
+        && takes_heavy_job(&mut states.backend)
+        && prepare_for_seed(&mut host.parts, &host.rafts, &mut host.dynamic, child)
+    {
+        ChildState::Empty(child)
+    } else {
+        ChildState::Unready
+    }
+}
 
-    pub(super) fn fork_task(&mut self, child: u32, index: LogIndex, split: &Membership) -> Option<Task> {
-        let (_, argument) = split.intent()?.split()?;
-        let membership = Membership::founding(split.voters()).expect("the voters of a valid configuration");
-        let base =
-            Box::new(SnapshotMeta { index, term: SEED_TERM, membership, membership_index: LogIndex(0) });
-        Some(Task::Fork { child: self.lend(child), argument: argument.to_vec(), base })
-    }
+pub(super) fn fork_task<D: Disk>(
+    groups: &Groups,
+    log: &Log<D>,
+    backend: &mut Backend,
+    child: u32,
+    index: LogIndex,
+    split: &Membership,
+) -> Option<Task> {
+    let (_, argument) = split.intent()?.split()?;
+    let membership = Membership::founding(split.voters()).expect("the voters of a valid configuration");
+    let base = Box::new(SnapshotMeta { index, term: SEED_TERM, membership, membership_index: LogIndex(0) });
+    Some(Task::Fork { child: lend(groups, log, backend, child), argument: argument.to_vec(), base })
+}
 
-    /// Whether an empty group is about to get its state from its parent.
-    pub(in crate::core) fn is_being_forked(&self, slot: u32) -> bool {
-        let group = self.disk.as_ref().map(|disk| &disk.groups[slot as usize]);
-        self.raft[slot as usize].last_index() == LogIndex(0)
-            && group.is_some_and(|group| group.is_lent || group.forked.is_some())
-    }
-
-    /// Starts a child's log after its forked state, if it has one. Returns false if the log has no room yet.
-    pub(super) fn adopt_fork(&mut self, slot: u32) -> bool {
-        let Some(base) = self.disk_group(slot).forked.take() else { return true };
-        let is_adopted = self.seed_log(slot, &base);
-        let group = self.disk_group(slot);
-        (group.needs_summary, group.forked) = (true, (!is_adopted).then_some(base));
-        is_adopted
-    }
+/// Starts a child's log after its forked state, if it has one. Returns false if the log has no room yet.
+pub(super) fn adopt_fork<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    slot: u32,
+) -> bool {
+    let Some(base) = states.backend.group(slot).forked.take() else { return true };
+    let is_adopted = seed_log(host, states, slot, &base);
+    let group = states.backend.group(slot);
+    (group.needs_summary, group.forked) = (true, (!is_adopted).then_some(base));
+    is_adopted
 }

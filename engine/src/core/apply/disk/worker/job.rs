@@ -2,20 +2,20 @@
 
 use std::fmt;
 
-use logdrive_shard::{GroupId, LogIndex, SnapshotMeta, Term};
+use logdrive_shard::{GroupId, LogIndex, SnapshotMeta};
 
+use super::batch::{Batch, Summary};
 use super::failure::Failure;
 use super::record::Identity;
 use super::replica::{Replica, wipe};
 use super::store::{DiskStore, attempt};
-use crate::api::{DiskResult, Error, RecordWrite, Replies, SnapshotStream};
+use crate::api::{DiskResult, Error, RecordWrite, SnapshotStream};
 use crate::core::machine::crash_marker::{Care, Entries};
 use crate::ids::PortId;
 use crate::mutant;
 use crate::panics::contained;
 use crate::prefetch::{prefetch, prefetch_allocation};
 use crate::snapshot::WriteId;
-use crate::wire::EntryKind;
 
 /// A piece of work for a [`DiskMachine`](crate::api::DiskMachine), from [`Core::take_disk_jobs`](crate::core::Core::take_disk_jobs).
 ///
@@ -100,43 +100,6 @@ pub(crate) enum Task {
     Wipe,
 }
 
-/// Consecutive entries, and their answers.
-#[derive(Default)]
-pub(crate) struct Batch {
-    pub(crate) kinds: Vec<EntryKind>,
-    pub(crate) payloads: Replies,
-    /// The term of the last entry.
-    pub(crate) term: Term,
-    /// Their approximate size in the log.
-    pub(crate) bytes: u64,
-    /// With a group's first entry: the configuration before it, empty if unknown.
-    pub(crate) founding: Option<Vec<u8>>,
-    /// Unless this is `Shared`, they share no commit.
-    pub(crate) care: Care,
-    pub(crate) executed: u64,
-    pub(crate) results: Vec<(u64, Result<LogIndex, Error>)>,
-    pub(crate) replies: Replies,
-}
-
-impl Batch {
-    /// The size of its allocations.
-    pub(crate) fn capacity_bytes(&self) -> usize {
-        let per_entry =
-            self.kinds.capacity() + self.results.capacity() * size_of::<(u64, Result<LogIndex, Error>)>();
-        per_entry + self.payloads.capacity_bytes() + self.replies.capacity_bytes()
-    }
-
-    /// Empties it for another job, which saves six allocations. Half of them would be freed by another thread.
-    pub(crate) fn cleared(self) -> Batch {
-        let Batch { mut kinds, mut payloads, mut results, mut replies, .. } = self;
-        kinds.clear();
-        payloads.clear();
-        results.clear();
-        replies.clear();
-        Batch { kinds, payloads, results, replies, ..Batch::default() }
-    }
-}
-
 /// A read whose index is applied.
 pub(crate) struct Read {
     pub(crate) from: (PortId, u64),
@@ -154,17 +117,6 @@ pub(crate) enum ReadKind {
     Linearizable,
     /// It has waited for a time entry.
     Repeated,
-}
-
-/// What the core needs to know of a group between jobs.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Summary {
-    pub(crate) state_bytes: u64,
-    pub(crate) next_expiry: Option<u64>,
-    pub(crate) applied_time: u64,
-    pub(crate) needs_tidying: bool,
-    /// The time of the session table, and its length.
-    pub(crate) sessions: Option<(u64, usize)>,
 }
 
 impl fmt::Debug for DiskJob {

@@ -1,5 +1,6 @@
 //! The side of a machine on disk that runs off the core. It knows nothing of [`Core`](crate::core::Core).
 
+pub(in crate::core) mod batch;
 pub(in crate::core) mod failure;
 pub(in crate::core) mod job;
 pub(in crate::core) mod record;

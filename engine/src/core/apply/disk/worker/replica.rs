@@ -2,8 +2,8 @@
 
 use logdrive_shard::{Intent, LogIndex, Membership, Moment, SessionEntry, SessionOp, SnapshotMeta};
 
+use super::batch::{Batch, Summary};
 use super::failure::{Failure, Remainder};
-use super::job::{Batch, Summary};
 use super::record::{Identity, Record, SESSIONS};
 use super::session_journal::SessionJournal;
 use super::store::{DiskStore, Handle};

@@ -1,0 +1,85 @@
+//! The limits of the queues of a machine on disk.
+
+use logdrive_shard::Group;
+use logdrive_wal::Disk;
+
+use super::damage::faults_of;
+use crate::api::{Busy, Error, StateMachine};
+use crate::core::apply::Backend;
+use crate::core::base::errors::busy;
+use crate::core::base::slot::SlotFlags;
+use crate::core::groups::Groups;
+use crate::core::log::Log;
+use crate::core::parts::Parts;
+use crate::core::requests::Requests;
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::procedures::queries::{bytes_after, has_too_much_unsynced};
+
+/// Checks that the store has room for the requests that are already waiting.
+#[inline]
+pub(in crate::core) fn admit_to_store(requests: &Requests, backend: &Backend) -> Result<(), Error> {
+    match faults_of(backend) {
+        Some(faults) if requests.bytes() > faults.pending_bytes_max => Err(busy(Busy::ApplyQueue)),
+        _ => Ok(()),
+    }
+}
+
+/// Fails the reads that wait for a group's next job.
+pub(in crate::core) fn fail_disk_reads(
+    requests: &mut Requests,
+    backend: &mut Backend,
+    slot: u32,
+    error: Error,
+) {
+    for read in std::mem::take(&mut backend.group(slot).reads) {
+        requests.finish(read.from, read.request.len(), Err(error), &[]);
+    }
+}
+
+/// Roughly the bytes of the committed entries that wait for a machine on disk.
+#[inline]
+pub(in crate::core) fn backlog_bytes<D: Disk>(
+    rafts: &[Group],
+    groups: &Groups,
+    log: &Log<D>,
+    backend: &Backend,
+    slot: u32,
+) -> u64 {
+    let (applied, applicable) = (groups[slot].applied, rafts[slot as usize].applicable());
+    if backend.disk.is_none() || applicable <= applied.next() {
+        return 0;
+    }
+    bytes_after(groups, log, slot, applied) - bytes_after(groups, log, slot, applicable)
+}
+
+/// Whether a group's queue for a machine on disk is full, or stands still for a load.
+#[inline]
+pub(in crate::core) fn is_backlogged<D: Disk>(
+    parts: &Parts<D>,
+    rafts: &[Group],
+    backend: &Backend,
+    slot: u32,
+) -> bool {
+    backend.disk.as_ref().map(|disk| disk.store.settings()).is_some_and(|settings| {
+        let entries = rafts[slot as usize].applicable().0.saturating_sub(parts.groups[slot].applied.0);
+        let bytes_max = settings.queue_bytes_max.min(parts.settings.snapshots.group_log_bytes_max);
+        parts.hindrances.is_restoring(slot)
+            || entries >= settings.queue_entries_max.max(1)
+            || backlog_bytes(rafts, &parts.groups, &parts.log, backend, slot) >= bytes_max.max(1)
+    })
+}
+
+/// A full queue shares its flag with a full log, so that admitting an entry costs no extra check.
+pub(in crate::core) fn update_backpressure<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    backend: &Backend,
+    snapshots: &Snapshots<D, M>,
+    slot: u32,
+) {
+    if is_backlogged(parts, rafts, backend, slot) || has_too_much_unsynced(&parts.settings, snapshots, slot) {
+        parts.groups[slot].flags.set(SlotFlags::LOG_FULL);
+    } else {
+        parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
+    }
+}

@@ -1,0 +1,91 @@
+//! Lending a group's state to a job, and taking the group out of the queue for a while.
+
+use logdrive_shard::{Group, LogIndex, Moment};
+use logdrive_wal::Disk;
+
+use super::backpressure::fail_disk_reads;
+use crate::api::{Error, StateMachine};
+use crate::core::apply::Backend;
+use crate::core::apply::disk::LENT_BYTES_MAX;
+use crate::core::apply::disk::worker::job::{DiskJob, Loan, Task};
+use crate::core::apply::disk::worker::record::Identity;
+use crate::core::base::slot::SlotFlags;
+use crate::core::groups::Groups;
+use crate::core::leadership::hindrances::Hindrances;
+use crate::core::log::Log;
+use crate::core::parts::Parts;
+use crate::core::requests::procedures::refusals::not_leader;
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::procedures::cancel::cancel_store_work;
+use crate::core::snapshots::procedures::queries::next_store_work;
+
+/// The most [heavy](Task::is_heavy) jobs in flight, so that threads remain for the others.
+const HEAVY_JOBS_MAX: u32 = 2;
+
+#[inline]
+pub(in crate::core) fn postpone(backend: &mut Backend, now: Moment, slot: u32) -> Option<Task> {
+    backend.on_disk().postpone(now, slot);
+    None
+}
+
+#[inline]
+pub(super) fn takes_heavy_job(backend: &mut Backend) -> bool {
+    backend.on_disk().heavy_jobs < HEAVY_JOBS_MAX
+}
+
+pub(super) fn lend<D: Disk>(groups: &Groups, log: &Log<D>, backend: &mut Backend, slot: u32) -> Loan {
+    let owner = backend.on_disk().owner;
+    let id = Identity { owner, group: groups.id(slot), life: log.generation(slot).life };
+    let group = backend.group(slot);
+    assert!(!group.is_lent, "slot {slot}: a group has at most one job in flight");
+    group.is_lent = true;
+    Loan { slot, epoch: group.epoch, id, replica: group.replica.take(), run: group.run }
+}
+
+/// Appends the jobs for a machine on disk to `jobs`.
+#[inline]
+pub(in crate::core) fn take_disk_jobs(backend: &mut Backend, jobs: &mut Vec<DiskJob>) {
+    if let Some(disk) = &mut backend.disk {
+        jobs.append(&mut disk.jobs);
+    }
+}
+
+#[inline]
+pub(in crate::core) fn next_disk_work<D: Disk, M: StateMachine>(
+    hindrances: &Hindrances,
+    backend: &Backend,
+    snapshots: &Snapshots<D, M>,
+    now: Moment,
+) -> Moment {
+    match &backend.disk {
+        None => Moment::NEVER,
+        Some(disk) if !disk.ready.is_empty() && disk.lent_bytes < LENT_BYTES_MAX => now,
+        Some(disk) => disk.retry_at.min(next_store_work(snapshots)).min(disk.faults.next_work(hindrances)),
+    }
+}
+
+/// Discards the state of a group whose life on this node has just ended.
+pub(in crate::core) fn forget_on_disk<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    machine: &mut M,
+    backend: &mut Backend,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+) {
+    let Some(disk) = &mut backend.disk else { return };
+    disk.discard_after(&mut parts.hindrances, slot, parts.log.wal().last_ticket());
+    let group = &mut disk.groups[slot as usize];
+    group.digests.drain(..).for_each(|reply| reply(Err(Error::NoSuchGroup)));
+    let error = not_leader(parts, rafts, slot);
+    fail_disk_reads(&mut parts.requests, backend, slot, error);
+    cancel_store_work(&mut parts.hindrances, machine, backend, snapshots, slot);
+    parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
+}
+
+/// Whether an empty group is about to get its state from its parent.
+pub(in crate::core) fn is_being_forked(rafts: &[Group], backend: &Backend, slot: u32) -> bool {
+    let group = backend.disk.as_ref().map(|disk| &disk.groups[slot as usize]);
+    rafts[slot as usize].last_index() == LogIndex(0)
+        && group.is_some_and(|group| group.is_lent || group.forked.is_some())
+}

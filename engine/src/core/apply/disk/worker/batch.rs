@@ -1,0 +1,55 @@
+//! The entries that a job applies, and what it reports of its group.
+
+use logdrive_shard::{LogIndex, Term};
+
+use crate::api::{Error, Replies};
+use crate::core::machine::crash_marker::Care;
+use crate::wire::EntryKind;
+
+/// Consecutive entries, and their answers.
+#[derive(Default)]
+pub(crate) struct Batch {
+    pub(crate) kinds: Vec<EntryKind>,
+    pub(crate) payloads: Replies,
+    /// The term of the last entry.
+    pub(crate) term: Term,
+    /// Their approximate size in the log.
+    pub(crate) bytes: u64,
+    /// With a group's first entry: the configuration before it, empty if unknown.
+    pub(crate) founding: Option<Vec<u8>>,
+    /// Unless this is `Shared`, they share no commit.
+    pub(crate) care: Care,
+    pub(crate) executed: u64,
+    pub(crate) results: Vec<(u64, Result<LogIndex, Error>)>,
+    pub(crate) replies: Replies,
+}
+
+impl Batch {
+    /// The size of its allocations.
+    pub(crate) fn capacity_bytes(&self) -> usize {
+        let per_entry =
+            self.kinds.capacity() + self.results.capacity() * size_of::<(u64, Result<LogIndex, Error>)>();
+        per_entry + self.payloads.capacity_bytes() + self.replies.capacity_bytes()
+    }
+
+    /// Empties it for another job, which saves six allocations. Half of them would be freed by another thread.
+    pub(crate) fn cleared(self) -> Batch {
+        let Batch { mut kinds, mut payloads, mut results, mut replies, .. } = self;
+        kinds.clear();
+        payloads.clear();
+        results.clear();
+        replies.clear();
+        Batch { kinds, payloads, results, replies, ..Batch::default() }
+    }
+}
+
+/// What the core needs to know of a group between jobs.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Summary {
+    pub(crate) state_bytes: u64,
+    pub(crate) next_expiry: Option<u64>,
+    pub(crate) applied_time: u64,
+    pub(crate) needs_tidying: bool,
+    /// The time of the session table, and its length.
+    pub(crate) sessions: Option<(u64, usize)>,
+}

@@ -1,0 +1,57 @@
+//! The points at which a machine in memory and a machine on disk take different paths.
+
+use logdrive_wal::Disk;
+
+use super::memory::apply_committed;
+use super::reads::serve_reads;
+use crate::api::StateMachine;
+use crate::core::apply::Backend;
+use crate::core::apply::disk::procedures::dispatch::{dispatch_disk_jobs, queue_committed};
+use crate::core::apply::disk::procedures::requests::queue_ready_reads;
+use crate::core::host::Host;
+use crate::core::machine::panic_guard::PanicGuard;
+use crate::core::scratch::Scratch;
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::procedures::shrinkage::watch_shrinkage;
+use crate::core::states::States;
+
+/// Applies the committed entries and answers the reads that are ready, or queues both for the jobs of a machine on disk.
+#[inline]
+pub(in crate::core) fn apply_and_serve<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+) {
+    if states.backend.disk.is_some() {
+        queue_committed(&mut host.parts, &host.rafts, &mut states.backend, &states.snapshots);
+        queue_ready_reads(&mut host.parts, &host.rafts, &host.clocks, &states.machine, &mut states.backend);
+    } else {
+        apply_committed(host, states, scratch);
+        serve_reads(host, &states.machine, &states.guard, scratch);
+    }
+}
+
+/// Keeps the memory that a restart needs within the node's room. A machine on disk loads nothing at a restart.
+#[inline]
+pub(in crate::core) fn watch_restart_memory<D: Disk, M: StateMachine>(
+    host: &Host<D>,
+    machine: &M,
+    backend: &Backend,
+    guard: &PanicGuard<M>,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    if backend.disk.is_none() {
+        watch_shrinkage(host, machine, guard, snapshots);
+    }
+}
+
+/// Makes this turn's jobs, if the machine is on disk.
+#[inline]
+pub(in crate::core) fn dispatch_jobs<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+) {
+    if states.backend.disk.is_some() {
+        dispatch_disk_jobs(host, states);
+    }
+}

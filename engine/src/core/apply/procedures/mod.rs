@@ -1,0 +1,12 @@
+//! Applying entries and answering reads, and what follows when the state machine fails or runs short.
+
+pub(in crate::core) mod changes;
+pub(in crate::core) mod crashes;
+pub(in crate::core) mod dispatch;
+mod memory;
+pub(in crate::core) mod panics;
+pub(in crate::core) mod progress;
+pub(in crate::core) mod queries;
+mod reads;
+pub(in crate::core) mod shortage;
+pub(in crate::core) mod stops;

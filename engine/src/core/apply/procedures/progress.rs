@@ -1,0 +1,58 @@
+//! Updating a group after its entries were applied, in memory or on disk.
+
+use logdrive_shard::{Group, LogIndex};
+use logdrive_wal::Disk;
+
+use crate::api::StateMachine;
+use crate::core::base::slot::SlotFlags;
+use crate::core::dynamic::Dynamic;
+use crate::core::groups::Groups;
+use crate::core::log::Log;
+use crate::core::parts::Parts;
+use crate::core::scratch::ApplyRange;
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::procedures::triggers::count_applied;
+
+/// An entry's cost against the turn's budget, in addition to its payload.
+pub(in crate::core) const ENTRY_COST_BYTES: u64 = 64;
+
+/// Updates a group after a range of its entries was applied.
+#[inline(always)]
+pub(in crate::core) fn end_range<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &mut [Group],
+    dynamic: &mut Dynamic,
+    snapshots: &mut Snapshots<D, M>,
+    range: ApplyRange,
+) {
+    let ApplyRange { slot, first, last, bytes } = range;
+    rafts[slot as usize].on_applied(LogIndex(last));
+    parts.groups[slot].applied = LogIndex(last);
+    count_applied(parts, rafts, snapshots, slot, first, last, bytes);
+    if let Some(counters) = dynamic.counters(slot) {
+        let entries = last - first + 1;
+        counters.writes += entries;
+        counters.write_bytes += bytes - entries * ENTRY_COST_BYTES;
+    }
+    parts.requests.on_applied(&mut parts.groups, rafts, slot, LogIndex(last));
+    parts.log.on_applied(slot, last);
+    release_cache(rafts, &mut parts.groups, &mut parts.log, slot);
+    if parts.groups[slot].flags.has(SlotFlags::HAS_READS) {
+        parts.groups.queue_reads(slot);
+    }
+}
+
+/// Releases cached entries that are applied here and known to every voter.
+#[inline(always)]
+pub(in crate::core) fn release_cache<D: Disk>(
+    rafts: &[Group],
+    groups: &mut Groups,
+    log: &mut Log<D>,
+    slot: u32,
+) {
+    let hot = &mut groups[slot];
+    if hot.window.first().is_some_and(|first| first <= hot.applied.0) {
+        let done = hot.applied.next().min(rafts[slot as usize].needed_from());
+        log.release_cached(hot, done);
+    }
+}

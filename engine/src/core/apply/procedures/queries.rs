@@ -1,0 +1,33 @@
+//! Answering a local read: at once from memory, or later from a job.
+
+use logdrive_wal::Disk;
+
+use crate::api::{Error, StateMachine, clear_replies};
+use crate::core::apply::disk::procedures::requests::read_local_on_disk;
+use crate::core::host::Host;
+use crate::core::machine::procedures::time::time_to_read;
+use crate::core::scratch::Scratch;
+use crate::core::states::States;
+use crate::ids::PortId;
+
+/// Serves a local read whose index is applied.
+#[inline]
+pub(in crate::core) fn query_local<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+    slot: u32,
+    (port, token): (PortId, u64),
+    request: &[u8],
+) -> Result<(), Error> {
+    if states.backend.disk.is_some() {
+        return read_local_on_disk(host, &states.machine, &mut states.backend, slot, (port, token), request);
+    }
+    let at =
+        (slot, time_to_read(&host.rafts, &host.clocks, &states.machine, host.parts.me, host.parts.now, slot));
+    states.guard.query(&states.machine, at, request, &mut scratch.reply)?;
+    host.parts.counters.reads += 1;
+    host.parts.requests.answer_now(port, token, host.parts.groups[slot].applied, &scratch.reply);
+    clear_replies(&mut scratch.reply);
+    Ok(())
+}

@@ -1,0 +1,34 @@
+//! The procedures that create, move, split and remove groups.
+//!
+//! | file | |
+//! |---|---|
+//! | `schedule`, `poll` | noting work, and advancing all of it |
+//! | `slots` | giving a group a slot, and taking it back |
+//! | `sharing`, `messages` | telling peers the slots of the groups that they have in common; handling what they send |
+//! | `identity`, `inquiry` | what this core knows about an id; asking other nodes |
+//! | `operations` | a client's request, from its checks to its answer |
+//! | `intents`, `applied` | carrying out what a configuration declares; what follows once it is applied |
+//! | `discard` | removing groups that cannot commit their removal |
+//! | `room`, `claims` | making sure that nodes have room for a split or a move; what this core has promised |
+//! | `seeds` | giving the child of a split its state |
+//! | `search` | finding the group of a replica whose peers are gone |
+//! | `damage` | starting a group whose disk lost data |
+//! | `observe` | events and per-group counters |
+
+pub(in crate::core) mod applied;
+pub(in crate::core) mod claims;
+pub(in crate::core) mod damage;
+pub(in crate::core) mod discard;
+pub(in crate::core) mod identity;
+pub(in crate::core) mod inquiry;
+mod intents;
+pub(in crate::core) mod messages;
+pub(in crate::core) mod observe;
+pub(in crate::core) mod operations;
+pub(in crate::core) mod poll;
+pub(in crate::core) mod room;
+pub(in crate::core) mod schedule;
+pub(in crate::core) mod search;
+pub(in crate::core) mod seeds;
+pub(in crate::core) mod sharing;
+pub(in crate::core) mod slots;

@@ -1,0 +1,42 @@
+//! Advancing all work on whole groups.
+
+use std::time::Duration;
+
+use logdrive_wal::Disk;
+
+use super::claims::poll_claims;
+use super::damage::poll_untouched_logs;
+use super::inquiry::end_inquiries;
+use super::intents::{bury_cancelled, poll_intents};
+use super::operations::poll_operations;
+use super::schedule::poll_interval;
+use super::search::search_when_due;
+use super::seeds::poll_seeds;
+use super::slots::{poll_bindings, release_vacant_slots};
+use crate::api::StateMachine;
+use crate::core::host::Host;
+use crate::core::states::States;
+
+/// The pause between two polls, for each request, intent and seed that a poll visits.
+const REST_PER_ITEM: Duration = Duration::from_micros(10);
+
+/// Advances all work on whole groups. Call it after the log's completions were handled, and before groups are flushed.
+#[cold]
+pub(in crate::core) fn poll_dynamic<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+    let items = host.dynamic.operations.len() + host.dynamic.intents.len() + host.dynamic.seeds.len();
+    host.dynamic.rests_until = host.parts.now.after(REST_PER_ITEM * items as u32);
+    host.dynamic.next_poll = host.parts.now.after(poll_interval(&host.config));
+    poll_bindings(&host.parts, &mut host.dynamic);
+    poll_untouched_logs(&mut host.parts, &host.rafts, &mut host.dynamic);
+    bury_cancelled(host, states);
+    poll_claims(&host.parts, &host.rafts, &mut host.dynamic, &mut states.snapshots);
+    poll_seeds(host, states);
+    poll_intents(host, states);
+    poll_operations(host, states);
+    end_inquiries(&mut host.dynamic);
+    release_vacant_slots(host, &mut states.machine, &states.backend, &states.snapshots);
+    search_when_due(&mut host.parts, &host.rafts, &host.config, &mut host.dynamic);
+    if host.dynamic.is_idle() {
+        host.dynamic.next_poll = host.dynamic.search.due;
+    }
+}

@@ -1,0 +1,40 @@
+//! [`Host`]: the half of a core that takes part in consensus.
+
+use logdrive_shard::{Config as ShardConfig, Env, Group, Random};
+use logdrive_wal::Disk;
+
+use super::dynamic::Dynamic;
+use super::lifecycle::retirements::Retirements;
+use super::log::promise::Promises;
+use super::machine::clocks::Clocks;
+use super::parts::{Parts, StepEffects};
+use super::sink::StepSink;
+
+/// The replicas of a core, and all that a step of one and its effects can reach. It knows nothing of the state machine.
+pub(super) struct Host<D: Disk> {
+    /// By slot: the Raft state of each group.
+    pub(super) rafts: Vec<Group>,
+    pub(super) config: ShardConfig,
+    pub(super) random: Random,
+    pub(super) parts: Parts<D>,
+    pub(super) promises: Promises,
+    pub(super) retirements: Retirements,
+    pub(super) dynamic: Dynamic,
+    pub(super) clocks: Clocks,
+}
+
+impl<D: Disk> Host<D> {
+    /// Runs one step of a group. Follow it with the writes that belong to the step, and then with `end_step`.
+    pub(super) fn step<R>(
+        &mut self,
+        slot: u32,
+        input: impl FnOnce(&mut Group, &mut Env<'_, StepSink<'_, D>>) -> R,
+    ) -> R {
+        let group = &mut self.rafts[slot as usize];
+        self.parts.counters.steps += 1;
+        self.parts.effects = StepEffects { commit: group.commit(), ..StepEffects::default() };
+        let now = self.parts.now;
+        let mut sink = StepSink { parts: &mut self.parts, slot };
+        input(group, &mut Env { now, config: &self.config, random: &mut self.random, sink: &mut sink })
+    }
+}

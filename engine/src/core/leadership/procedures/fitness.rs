@@ -1,0 +1,111 @@
+//! Finding the groups that are led here and should not be, and queuing them for a transfer.
+
+use logdrive_shard::{Group, LogIndex, Moment, NodeId};
+use logdrive_wal::Disk;
+
+use crate::core::base::slot::SlotFlags;
+use crate::core::groups::Groups;
+use crate::core::leadership::balancer::Balancer;
+use crate::core::leadership::hindrances::Hindrances;
+use crate::core::log::promise::Promises;
+use crate::core::machine::clocks::Clocks;
+use crate::core::machine::stops::Stops;
+use crate::core::parts::Parts;
+use crate::core::peers::procedures::pulses::pulse_all;
+
+/// Starts to move all leaders away, and tells the peers at once.
+pub(in crate::core) fn shed_leaders<D: Disk>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    promises: &Promises,
+    clocks: &Clocks,
+) {
+    pulse_all(parts, promises, clocks);
+    queue_all_leaders(rafts, &mut parts.groups, &mut parts.balancer, parts.now);
+}
+
+/// Queues every group that is led here for a transfer.
+pub(super) fn queue_all_leaders(rafts: &[Group], groups: &mut Groups, balancer: &mut Balancer, now: Moment) {
+    balancer.queue_all(groups, rafts, now);
+}
+
+pub(super) fn is_misplaced<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32) -> bool {
+    let preferred = parts.balancer.preferred(slot);
+    let elsewhere = preferred.is_some() && preferred != parts.me;
+    let unfit = parts.repairs.is_damaged(slot)
+        || is_stuck(&parts.groups, &parts.hindrances, slot)
+        || seeks_successor(rafts, &parts.groups, &parts.stops, parts.me, slot);
+    rafts[slot as usize].is_leader() && (elsewhere || unfit || parts.sheds_leaders())
+}
+
+/// Chooses the preferred leader round-robin among the voters with the highest priority, as when the groups were founded.
+pub(in crate::core) fn update_preferred_leader<D: Disk>(
+    parts: &mut Parts<D>,
+    rafts: &mut [Group],
+    slot: u32,
+) {
+    let at = slot as usize;
+    let group = &mut rafts[at];
+    let membership = group.membership();
+    // For the founding configuration, the setup names the preferred leader.
+    let is_founding = group.membership_index() == LogIndex(0);
+    if is_founding || membership.is_joint() || membership.voters().is_empty() {
+        return;
+    }
+    let voters = parts.settings.most_wanted(membership.voters());
+    let turn = parts.groups.id(slot).0.wrapping_sub(1) % voters.len() as u64;
+    let preferred = voters[turn as usize];
+    if !parts.balancer.prefer(slot, preferred) {
+        return;
+    }
+    group.prefer(preferred);
+    maybe_misplaced(parts, rafts, slot);
+}
+
+/// Queues a group that is led here and should not be.
+pub(in crate::core) fn maybe_misplaced<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], slot: u32) {
+    if is_misplaced(parts, rafts, slot) {
+        parts.balancer.queue(&mut parts.groups, slot);
+    }
+}
+
+/// Whether a group takes no proposals here because its snapshots fail or its store is loading one, or is damaged in the store.
+#[inline]
+pub(in crate::core) fn is_stuck(groups: &Groups, hindrances: &Hindrances, slot: u32) -> bool {
+    let is_full = groups[slot].flags.has(SlotFlags::LOG_FULL);
+    (is_full && (hindrances.has_snapshot_failed(slot) || hindrances.is_restoring(slot)))
+        || hindrances.is_store_damaged(slot)
+}
+
+/// Whether this member has stopped, and some voter has not been offered leadership yet.
+pub(super) fn seeks_successor(
+    rafts: &[Group],
+    groups: &Groups,
+    stops: &Stops,
+    me: NodeId,
+    slot: u32,
+) -> bool {
+    groups[slot].flags.has(SlotFlags::STOPPED)
+        && rafts[slot as usize].membership().members().any(|node| {
+            let membership = rafts[slot as usize].membership();
+            node != me && membership.is_voter(node) && stops.may_ask(slot, node)
+        })
+}
+
+pub(in crate::core) fn on_member_resumed<D: Disk>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    link: usize,
+    slot: u32,
+) {
+    parts.stops.ask_again(slot, parts.peers[link].node());
+    maybe_misplaced(parts, rafts, slot);
+}
+
+/// A node has connected, and may run a different program now.
+pub(in crate::core) fn on_node_connected<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], node: NodeId) {
+    parts.balancer.on_node_connected(parts.now, node);
+    for slot in parts.stops.on_node_connected(node) {
+        maybe_misplaced(parts, rafts, slot);
+    }
+}

@@ -1,0 +1,63 @@
+//! Sending pulses, and finding out which peers are heard.
+
+use logdrive_shard::{Moment, NodeId};
+use logdrive_wal::Disk;
+
+use crate::api::CoreSettings;
+use crate::core::leadership::balancer::Balancer;
+use crate::core::leadership::eligibility::Eligibility;
+use crate::core::log::Log;
+use crate::core::log::promise::Promises;
+use crate::core::machine::clocks::Clocks;
+use crate::core::parts::Parts;
+use crate::core::peers::Peers;
+use crate::core::peers::link::liveness::PulseStatus;
+
+/// Whether this node is about to stop and no longer leads anything. It then reports itself unhealthy, so that no peer transfers
+/// a leader back.
+#[inline]
+fn has_handed_over(balancer: &Balancer, eligibility: &Eligibility) -> bool {
+    eligibility.is_handing_over() && balancer.is_idle()
+}
+
+/// Whether this core's disk has completed its writes in time.
+#[inline]
+pub(super) fn is_healthy<D: Disk>(log: &Log<D>, settings: &CoreSettings, now: Moment) -> bool {
+    !log.is_stalled(now, settings.disk_stall)
+}
+
+pub(super) fn send_pulse<D: Disk>(parts: &mut Parts<D>, promises: &Promises, clocks: &Clocks, link: usize) {
+    let healthy = is_healthy(&parts.log, &parts.settings, parts.now)
+        && !has_handed_over(&parts.balancer, &parts.eligibility);
+    let (full, durable_end) = (parts.log.is_full(), parts.log.wal().durable_end());
+    let promise = promises.reported();
+    let news = PulseStatus { healthy, full, drained: parts.sheds_leaders(), durable_end, promise };
+    // While promises from before its start may last, this core could not campaign.
+    let is_behind = promises.may_be_bound(parts.now) || parts.eligibility.is_behind(parts.now);
+    parts.peers[link].pulse(parts.now, news);
+    parts.peers[link].frame().pulse_is_behind(is_behind);
+    parts.peers[link].frame().pulse_shortage(parts.shortage);
+    let (time, clock_state) = clocks.reported(parts.now);
+    parts.peers[link].frame().pulse_time(time);
+    parts.peers[link].frame().pulse_clock_state(clock_state);
+}
+
+/// Sends a pulse on every link now, to announce a change.
+pub(in crate::core) fn pulse_all<D: Disk>(parts: &mut Parts<D>, promises: &Promises, clocks: &Clocks) {
+    for link in 0..parts.peers.len() {
+        if parts.peers[link].is_up() {
+            send_pulse(parts, promises, clocks, link);
+        }
+    }
+}
+
+/// This node and those that were heard recently. A live leader is among them; a group keeps naming a dead one until it notices.
+pub(in crate::core) fn heard_nodes(peers: &Peers, me: NodeId, now: Moment) -> Vec<NodeId> {
+    let heard = peers.iter().filter(|link| link.is_heard(now));
+    std::iter::once(me).chain(heard.map(|link| link.node())).collect()
+}
+
+/// Whether any core of `node` was heard recently, healthy or not.
+pub(in crate::core) fn hears(peers: &Peers, now: Moment, node: NodeId) -> bool {
+    peers.iter().any(|link| link.node() == node && link.is_heard(now))
+}

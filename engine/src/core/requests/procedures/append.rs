@@ -1,0 +1,196 @@
+//! Appending an entry on the leader. Every limit is checked before anything changes.
+
+use logdrive_shard::{Group, LogIndex, SessionEntry, SessionOp, Term};
+use logdrive_wal::Disk;
+
+use super::refusals::{not_leader, refuse, stopped_error};
+use crate::api::{Busy, Error, StateMachine, is_system_group};
+use crate::core::apply::Backend;
+use crate::core::apply::disk::procedures::backpressure::{admit_to_store, is_backlogged};
+use crate::core::base::errors::{busy, refusal_error};
+use crate::core::base::slot::SlotFlags;
+use crate::core::host::Host;
+use crate::core::log::EntryMeta;
+use crate::core::parts::Parts;
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::procedures::queue::want_snapshot;
+use crate::core::states::States;
+use crate::core::step::end_step_inline;
+use crate::ids::{PortId, Slot};
+use crate::wire::EntryKind;
+
+pub(in crate::core) fn propose_or_refuse<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    port: PortId,
+    token: u64,
+    slot: Slot,
+    entry: (EntryKind, &[u8]),
+) {
+    if !host.parts.requests.is_open(port) {
+        return;
+    }
+    if let Err(error) = propose(host, states, port, token, slot, entry) {
+        refuse(&mut host.parts.requests, &mut host.parts.counters, port, token, error);
+    }
+}
+
+fn propose<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    port: PortId,
+    token: u64,
+    slot: Slot,
+    entry: (EntryKind, &[u8]),
+) -> Result<(), Error> {
+    let bytes = entry.1.len();
+    let (index, term) =
+        append_entry(host, &states.machine, &states.backend, &mut states.snapshots, slot, entry)?;
+    let hot = &mut host.parts.groups[slot.0];
+    host.parts.requests.add_proposal(hot, (port, token), (index, term), bytes);
+    host.parts.counters.proposals += 1;
+    Ok(())
+}
+
+/// Appends an entry, if this member leads and no limit is reached.
+fn append_entry<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    machine: &M,
+    backend: &Backend,
+    snapshots: &mut Snapshots<D, M>,
+    slot: Slot,
+    entry: (EntryKind, &[u8]),
+) -> Result<(LogIndex, Term), Error> {
+    append_if(host, machine, slot, entry, |host, slot, bytes| {
+        admit_entry(&host.parts, &host.rafts, backend, snapshots, slot, bytes)
+    })
+}
+
+/// Like [`append_entry`], with `admit` as the check for space.
+pub(in crate::core) fn append_if<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    machine: &M,
+    slot: Slot,
+    entry: (EntryKind, &[u8]),
+    admit: impl FnOnce(&mut Host<D>, Slot, u64) -> Result<(), Error>,
+) -> Result<(LogIndex, Term), Error> {
+    let payload = entry.1;
+    let at = slot.0;
+    let group = host.rafts.get(at as usize).ok_or(Error::NoSuchGroup)?;
+    let limit = host.parts.settings.payload_bytes_max;
+    if payload.len() > limit as usize {
+        return Err(Error::PayloadTooLarge { bytes: payload.len() as u64, limit: u64::from(limit) });
+    }
+    if !group.is_leader() || host.parts.eligibility.is_handing_over() {
+        return Err(not_leader(&host.parts, &host.rafts, at));
+    }
+    if group.is_being_removed() && !crate::mutant::REMOVED_SERVES.on() {
+        return Err(busy(Busy::Removing));
+    }
+    host.parts.requests.check_limits(payload.len())?;
+    if host.parts.log.wal().backlog_bytes() > host.parts.settings.log_backlog_bytes_max {
+        return Err(busy(Busy::LogBacklog));
+    }
+    admit_growth(&host.parts, &host.rafts, machine, at, entry)?;
+    admit(host, slot, payload.len() as u64)?;
+    let proposed = host.step(at, |group, env| group.propose(env, 1, payload.len() as u32));
+    let proposed = proposed.map_err(refusal_error)?;
+    let commit = host.parts.effects.commit;
+    let meta = EntryMeta { index: proposed.first, term: proposed.term, epoch: proposed.epoch, commit };
+    host.parts.log.write_entry(&mut host.parts.groups, at, meta, entry);
+    end_step_inline(host, at);
+    host.parts.requests.on_appended(&mut host.parts.groups, at, proposed.first);
+    host.parts.groups.queue_flush(at);
+    Ok((proposed.first, proposed.term))
+}
+
+/// Checks that there is room for a proposal of `bytes`, here and on a quorum.
+pub(in crate::core) fn admit_entry<D: Disk, M: StateMachine>(
+    parts: &Parts<D>,
+    rafts: &[Group],
+    backend: &Backend,
+    snapshots: &mut Snapshots<D, M>,
+    slot: Slot,
+    bytes: u64,
+) -> Result<(), Error> {
+    parts.log.admit_proposal(bytes)?;
+    admit_to_store(&parts.requests, backend)?;
+    let flags = parts.groups[slot.0].flags;
+    if flags.has(SlotFlags::REFUSES) {
+        if let Some(error) = stopped_error(&parts.stops, slot.0) {
+            return Err(error);
+        }
+        if is_backlogged(parts, rafts, backend, slot.0) {
+            return Err(busy(Busy::ApplyQueue));
+        }
+        // The snapshot that was due may have failed. Nothing is being applied, so nothing else would trigger another.
+        want_snapshot(snapshots, slot.0, true);
+        return Err(busy(Busy::GroupLog));
+    }
+    let group = &rafts[slot.0 as usize];
+    // The bytes of all waiting requests approximate the uncommitted bytes of all groups.
+    parts.log.admit_to_share(group.uncommitted_bytes().into(), parts.requests.bytes(), bytes)?;
+    let unwritten = flags.has(SlotFlags::UNWRITTEN);
+    if unwritten || !parts.peers.quorum_has_room(parts.me, slot.0, group) {
+        return Err(parts.log.out_of_space());
+    }
+    Ok(())
+}
+
+/// Checks that there is room for an entry that a read depends on. It may use the headroom and exceed the group's share. It is
+/// refused if a quorum is full: it would never commit, and all later reads would wait.
+pub(in crate::core) fn admit_for_reads<D: Disk>(
+    parts: &Parts<D>,
+    rafts: &[Group],
+    slot: Slot,
+    bytes: u64,
+) -> Result<(), Error> {
+    parts.log.admit_into_headroom(bytes)?;
+    if !parts.peers.quorum_has_room(parts.me, slot.0, &rafts[slot.0 as usize]) {
+        return Err(parts.log.out_of_space());
+    }
+    match stopped_error(&parts.stops, slot.0) {
+        Some(error) => Err(error),
+        None if parts.groups[slot.0].flags.has(SlotFlags::UNWRITTEN) => Err(parts.log.out_of_space()),
+        None => Ok(()),
+    }
+}
+
+/// Checks that a group's replicas have room for what an entry may add.
+#[inline]
+fn admit_growth<D: Disk, M: StateMachine>(
+    parts: &Parts<D>,
+    rafts: &[Group],
+    machine: &M,
+    slot: u32,
+    entry: (EntryKind, &[u8]),
+) -> Result<(), Error> {
+    match parts.shortage.is_some() || parts.peers.any_shortage() {
+        true => admit_growth_when_short(parts, rafts, machine, slot, entry),
+        false => Ok(()),
+    }
+}
+
+#[cold]
+fn admit_growth_when_short<D: Disk, M: StateMachine>(
+    parts: &Parts<D>,
+    rafts: &[Group],
+    machine: &M,
+    slot: u32,
+    (kind, payload): (EntryKind, &[u8]),
+) -> Result<(), Error> {
+    let command = match (kind, SessionEntry::decode(payload)) {
+        (EntryKind::Payload, _) => payload,
+        (EntryKind::Session, Ok(SessionEntry { op: SessionOp::Command { command, .. }, .. })) => command,
+        _ => return Ok(()),
+    };
+    // The catalog must stay writable, because moving groups away is one remedy.
+    if is_system_group(parts.groups.id(slot)) || !machine.may_grow(command) {
+        return Ok(());
+    }
+    let (me, members) = ((parts.me, parts.shortage), rafts[slot as usize].membership());
+    match parts.peers.blocking_shortage(me, slot, members) {
+        Some((node, shortage)) => Err(Error::NoRoom { node, shortage }),
+        None => Ok(()),
+    }
+}

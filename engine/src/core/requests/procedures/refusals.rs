@@ -1,0 +1,75 @@
+//! Refusing a request, and choosing the error and the leader to refer its client to.
+
+use logdrive_shard::{Group, NodeId, Refused};
+use logdrive_wal::Disk;
+
+use crate::api::{Busy, Error};
+use crate::core::base::counters::Counters;
+use crate::core::base::errors::busy;
+use crate::core::lifecycle::procedures::hosting::known_leader;
+use crate::core::machine::stops::Stops;
+use crate::core::parts::Parts;
+use crate::core::requests::Requests;
+use crate::ids::{PortId, Slot};
+
+/// Converts a refusal into the error for the client.
+pub(in crate::core) fn refused_change(refused: Refused) -> Error {
+    match refused {
+        Refused::NotLeader { leader } => Error::NotLeader { leader },
+        Refused::Transferring { .. } => busy(Busy::Transferring),
+        Refused::MembershipMismatch { expected, actual } => Error::MembershipMismatch { expected, actual },
+        Refused::ChangePending { .. } | Refused::NotCommittedInTerm => busy(Busy::ChangePending),
+        Refused::LearnerBehind { node, lag, limit } => Error::LearnerBehind { node, lag, limit },
+        Refused::LearnerUnknown { node } => Error::LearnerUnknown { node },
+        Refused::NoQuorum => Error::NoQuorum,
+        Refused::BadChange(change) => Error::BadChange(change),
+        _ => Error::NotLeader { leader: NodeId::NONE },
+    }
+}
+
+/// The error for requests to a stopped group.
+pub(in crate::core) fn stopped_error(stops: &Stops, slot: u32) -> Option<Error> {
+    stops.failure(slot).map(Error::ApplyFailed)
+}
+
+pub(in crate::core) fn refuse(
+    requests: &mut Requests,
+    counters: &mut Counters,
+    port: PortId,
+    token: u64,
+    error: Error,
+) {
+    counters.busy += u64::from(matches!(error, Error::Busy { .. }));
+    requests.refuse(port, token, error);
+}
+
+/// Fails as a proposal would if this node does not lead the group.
+pub(in crate::core) fn check_leader<D: Disk>(
+    parts: &Parts<D>,
+    rafts: &[Group],
+    slot: Slot,
+) -> Result<(), Error> {
+    if rafts[slot.0 as usize].is_leader() { Ok(()) } else { Err(not_leader(parts, rafts, slot.0)) }
+}
+
+/// The error for a proposal or read on a node that does not lead.
+pub(in crate::core) fn not_leader<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32) -> Error {
+    let leader = other_leader(parts, rafts, slot);
+    if !leader.is_some() {
+        if let Some(error) = stopped_error(&parts.stops, slot) {
+            return error;
+        }
+        let group = &rafts[slot as usize];
+        if group.lost().is_any() && !group.membership().is_empty() {
+            return Error::GroupCorrupt;
+        }
+    }
+    Error::NotLeader { leader }
+}
+
+/// The leader to refer a client to. Never this node, which has just refused.
+pub(in crate::core) fn other_leader<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32) -> NodeId {
+    let (group, leader) =
+        (&rafts[slot as usize], known_leader(rafts, &parts.groups, &parts.peers, parts.level, slot));
+    if leader != parts.me { leader } else { group.transferring().unwrap_or(NodeId::NONE) }
+}

@@ -1,0 +1,150 @@
+//! Discarding the entries that a durable snapshot covers.
+
+use std::time::Duration;
+
+use logdrive_shard::{Group, LogIndex};
+use logdrive_wal::Disk;
+
+use super::queries::unreadable;
+use super::retention::retained_for_transfers;
+use crate::api::StateMachine;
+use crate::core::apply::Backend;
+use crate::core::dynamic::Dynamic;
+use crate::core::groups::Groups;
+use crate::core::host::Host;
+use crate::core::log::Log;
+use crate::core::machine::sessions::Sessions;
+use crate::core::snapshots::Snapshots;
+use crate::ids::Slot;
+
+/// How often to retry a compaction that the log had no room to record.
+pub(super) const COMPACTION_RETRY: Duration = Duration::from_millis(100);
+
+/// At a start: discards the damaged entries that the group does without, so that they are not reported as awaiting repair.
+pub(super) fn cut_skipped_damage<D: Disk, M: StateMachine>(
+    rafts: &[Group],
+    dynamic: &Dynamic,
+    groups: &Groups,
+    log: &mut Log<D>,
+    snapshots: &Snapshots<D, M>,
+    slot: u32,
+) {
+    if unreadable(groups, log, Slot(slot)).is_some() {
+        cut_skipped_entries(rafts, dynamic, groups, log, slot, snapshots.groups[slot as usize].index);
+    }
+}
+
+/// Discards the entries that a durable snapshot covers, except the last ones, which followers may need.
+pub(super) fn compact_log<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    backend: &Backend,
+    sessions: &mut Sessions,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+) {
+    let at = slot as usize;
+    // A member that receives a snapshot needs the entries after it.
+    let held = retained_for_transfers(
+        &host.parts,
+        &host.rafts,
+        &host.config,
+        backend,
+        snapshots,
+        slot,
+        snapshots.groups[at].under_pressure,
+    );
+    let settings = &host.parts.settings.snapshots;
+    let state = &mut snapshots.groups[at];
+    let trailing = match std::mem::take(&mut state.under_pressure) {
+        true => 0,
+        false => settings.keep_trailing_entries.min(settings.keep_trailing_bytes / state.entry_bytes.max(1)),
+    };
+    let upto = state.index.min(held);
+    cut_log(host, sessions, snapshots, slot, upto, trailing);
+}
+
+/// Discards the entries up to `trailing` before `upto`, which a durable snapshot covers.
+pub(super) fn cut_log<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    sessions: &mut Sessions,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+    upto: LogIndex,
+    trailing: u64,
+) {
+    let at = slot as usize;
+    let Some(index) = host.rafts[at].compactable(upto, trailing) else {
+        if trailing == 0 {
+            cut_skipped_entries(
+                &host.rafts,
+                &host.dynamic,
+                &host.parts.groups,
+                &mut host.parts.log,
+                slot,
+                upto,
+            );
+        }
+        return;
+    };
+    let state = &mut snapshots.groups[at];
+    if let Err(error) = host.parts.log.compact(slot, index) {
+        if snapshots.uncompacted.is_empty() && !snapshots.compaction_failure_logged {
+            tracing::warn!(group = %host.parts.groups.id(slot), %error, "cannot compact logs after snapshots; will keep retrying");
+            snapshots.compaction_failure_logged = true;
+        }
+        state.under_pressure = trailing == 0;
+        if !std::mem::replace(&mut state.is_uncompacted, true) {
+            snapshots.uncompacted.push(slot);
+        }
+        snapshots.next_compaction = host.parts.now.after(COMPACTION_RETRY);
+        return;
+    }
+    host.rafts[at].compacted(index);
+    sessions.skipped.forget_until(slot, index.0);
+    host.parts.log.release_cached(&mut host.parts.groups[slot], index.next());
+    snapshots.counters.logs_cut += 1;
+}
+
+/// Discards the entries up to `upto` that are still on the disk, although Raft's log began after them at the start. If one is
+/// damaged, nothing else ends its repair or frees its segment.
+fn cut_skipped_entries<D: Disk>(
+    rafts: &[Group],
+    dynamic: &Dynamic,
+    groups: &Groups,
+    log: &mut Log<D>,
+    slot: u32,
+    upto: LogIndex,
+) {
+    let index = upto.min(LogIndex(rafts[slot as usize].first_index().0 - 1));
+    let stored = log.wal().entries(groups[slot].stream);
+    if stored.is_some_and(|(first, _)| first <= index.0)
+        && !dynamic.is_log_untouched(slot)
+        && let Err(error) = log.compact(slot, index)
+    {
+        // The log, or the repair, asks again.
+        tracing::debug!(group = %groups.id(slot), %error, "cannot compact the log yet");
+    }
+}
+
+pub(super) fn retry_compactions<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    backend: &Backend,
+    sessions: &mut Sessions,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    if host.parts.now < snapshots.next_compaction {
+        return;
+    }
+    snapshots.next_compaction = logdrive_shard::Moment::NEVER;
+    let mut slots = std::mem::take(&mut snapshots.uncompacted);
+    while let Some(slot) = slots.pop() {
+        snapshots.groups[slot as usize].is_uncompacted = false;
+        compact_log(host, backend, sessions, snapshots, slot);
+        if !snapshots.uncompacted.is_empty() {
+            // If one compaction was refused, the others would be too.
+            break;
+        }
+    }
+    snapshots.uncompacted.append(&mut slots);
+    snapshots.compaction_failure_logged &= !snapshots.uncompacted.is_empty();
+}

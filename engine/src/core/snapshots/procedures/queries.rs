@@ -1,0 +1,180 @@
+//! Questions about the snapshots of a group. Nothing here changes any state.
+
+use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment, NodeId};
+use logdrive_wal::Disk;
+
+use crate::api::{CoreSettings, StateMachine};
+use crate::core::groups::Groups;
+use crate::core::leadership::hindrances::Hindrances;
+use crate::core::log::Log;
+use crate::core::peers::Peers;
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::jobs::Writing;
+use crate::core::snapshots::status::{SnapshotCounters, SnapshotStatus, TransferStatus, TransferStep};
+use crate::core::snapshots::transfers::Outgoing;
+use crate::ids::Slot;
+
+// The following times are in heartbeat intervals.
+/// A reception that is silent for this long may be displaced by another.
+pub(super) const IDLE_AFTER: u32 = 100;
+/// After this long without progress, the receiver is asked for its position.
+pub(super) const ASK_AFTER: u32 = 10;
+/// How often the group is notified that its transfer is still running or queued.
+pub(super) const REPORT_AFTER: u32 = 50;
+/// A transfer fails if the receiver is silent for this long.
+pub(super) const SILENCE_MAX: u32 = 100;
+/// How long a file stays open for an unreachable receiver, and how long entries are retained after a transfer.
+pub(super) const KEEP_FOR: u32 = 100;
+
+/// The first range of a group's entries that the log cannot read.
+pub(in crate::core) fn unreadable<D: Disk>(
+    groups: &Groups,
+    log: &Log<D>,
+    slot: Slot,
+) -> Option<(LogIndex, LogIndex)> {
+    let ranges = log.wal().damaged_ranges(groups[slot.0].stream);
+    ranges.first().map(|(first, last)| (LogIndex(*first), LogIndex(*last)))
+}
+
+/// Whether a snapshot of the group is being received or installed.
+pub(in crate::core) fn is_getting_snapshot<D: Disk, M: StateMachine>(
+    config: &ShardConfig,
+    peers: &Peers,
+    snapshots: &Snapshots<D, M>,
+    now: Moment,
+    slot: u32,
+) -> bool {
+    is_receiving(config, peers, snapshots, now, slot)
+        || snapshots.installs.iter().any(|install| install.origin.slot == slot)
+}
+
+/// A group's snapshots.
+pub(in crate::core) fn snapshot_status<D: Disk, M: StateMachine>(
+    rafts: &[Group],
+    hindrances: &Hindrances,
+    snapshots: &Snapshots<D, M>,
+    now: Moment,
+    slot: Slot,
+) -> SnapshotStatus {
+    let at = slot.0 as usize;
+    let state = &snapshots.groups[at];
+    SnapshotStatus {
+        index: state.index,
+        file_bytes: state.file_bytes,
+        nanos_ago: state.at.map(|at| now.since(at).as_nanos() as u64),
+        log_bytes: state.log_bytes,
+        log_first: rafts[at].first_index(),
+        is_busy: state.is_busy,
+        failure: hindrances.snapshot_failure(slot.0).map(str::to_owned),
+    }
+}
+
+/// Counters since the core opened.
+pub(in crate::core) fn snapshot_counters<D: Disk, M: StateMachine>(
+    snapshots: &Snapshots<D, M>,
+) -> SnapshotCounters {
+    snapshots.counters
+}
+
+/// Whether a snapshot of the group is coming in, and its sender was heard lately.
+fn is_receiving<D: Disk, M: StateMachine>(
+    config: &ShardConfig,
+    peers: &Peers,
+    snapshots: &Snapshots<D, M>,
+    now: Moment,
+    slot: u32,
+) -> bool {
+    let idle = heartbeats(config, IDLE_AFTER);
+    snapshots.transfers.receiving.iter().any(|receiving| {
+        receiving.slot == slot
+            && peers.is_connected(receiving.link, receiving.connection)
+            && now.since(receiving.heard) < idle
+    })
+}
+
+/// The members that refused this leader's offer.
+pub(super) fn refused_transfers<D: Disk, M: StateMachine>(
+    rafts: &[Group],
+    snapshots: &Snapshots<D, M>,
+    slot: u32,
+) -> impl Iterator<Item = TransferStatus> {
+    let transfers = &snapshots.transfers;
+    let group = &rafts[slot as usize];
+    let refused = transfers.refused.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX)));
+    let refused = refused.filter(move |(of, refused)| {
+        let is_tried = |outgoing: &Outgoing| (outgoing.slot, outgoing.to) == **of;
+        let leads = group.is_leader() && group.term() == refused.term;
+        leads && !transfers.outgoing.iter().any(is_tried) && !transfers.queue.contains_key(*of)
+    });
+    refused.map(|((_, peer), refused)| TransferStatus {
+        peer: *peer,
+        outgoing: true,
+        step: TransferStep::Refused,
+        index: refused.index,
+        bytes: 0,
+        bytes_total: refused.bytes,
+    })
+}
+
+/// The approximate size of a group's entries after `index`.
+pub(in crate::core) fn bytes_after<D: Disk>(
+    groups: &Groups,
+    log: &Log<D>,
+    slot: u32,
+    index: LogIndex,
+) -> u64 {
+    let stream = groups[slot].stream;
+    let Some((first, last)) = log.wal().entries(stream) else { return 0 };
+    let behind = u128::from(last.saturating_sub(index.0.max(first - 1)));
+    let bytes = behind * u128::from(log.wal().entry_bytes(stream)) / u128::from(last - first + 1);
+    u64::try_from(bytes).unwrap_or(u64::MAX)
+}
+
+pub(super) fn is_seed<V>(rafts: &[Group], writing: &Writing<V>) -> bool {
+    rafts[writing.slot as usize].last_index() == LogIndex(0)
+}
+
+pub(in crate::core) fn is_writing_seed<D: Disk, M: StateMachine>(
+    rafts: &[Group],
+    snapshots: &Snapshots<D, M>,
+    slot: u32,
+) -> bool {
+    snapshots.writings.iter().any(|writing| writing.slot == slot && is_seed(rafts, writing))
+}
+
+/// The applied configuration; empty if there is none.
+pub(in crate::core) fn applied_membership_bytes<D: Disk, M: StateMachine>(
+    snapshots: &Snapshots<D, M>,
+    slot: u32,
+) -> Vec<u8> {
+    let membership = &snapshots.groups[slot as usize].membership;
+    if membership.is_empty() { Vec::new() } else { membership.encode() }
+}
+
+pub(in crate::core) fn applied_membership_index<D: Disk, M: StateMachine>(
+    snapshots: &Snapshots<D, M>,
+    slot: u32,
+) -> LogIndex {
+    snapshots.groups[slot as usize].membership_index
+}
+
+pub(in crate::core) fn has_too_much_unsynced<D: Disk, M: StateMachine>(
+    settings: &CoreSettings,
+    snapshots: &Snapshots<D, M>,
+    slot: u32,
+) -> bool {
+    snapshots.groups[slot as usize].log_bytes >= settings.snapshots.group_log_bytes_max
+}
+
+#[inline]
+pub(in crate::core) fn next_store_work<D: Disk, M: StateMachine>(snapshots: &Snapshots<D, M>) -> Moment {
+    let stored = &snapshots.stored;
+    let sync = stored.sync_due.filter(|_| stored.syncing.is_none()).unwrap_or(Moment::NEVER);
+    if stored.files.is_empty() { sync } else { sync.min(stored.next_sweep) }
+}
+
+/// The duration of `count` heartbeat intervals.
+#[inline]
+pub(super) fn heartbeats(config: &ShardConfig, count: u32) -> std::time::Duration {
+    config.heartbeat_interval * count
+}
