@@ -1,0 +1,217 @@
+//! Driving a [`DiskMachine`](crate::api::DiskMachine): jobs go out, and come back done. `docs/state-machines.md` has the design.
+//!
+//! A group has at most one job in flight, and its open state travels with that job. Entries wait in the log until then. A group's applied
+//! index moves when its job is back, so the rest of the core sees nothing but a slow machine.
+//!
+//! | file | |
+//! |---|---|
+//! | `procedures` | making jobs, and taking their results |
+//! | `front` | what the core knows of the machine without a job |
+//! | `worker` | running the jobs |
+//!
+//! Syncs and snapshots are in `snapshots::procedures`: `store_sync`, `export` and `restore`.
+
+pub(in crate::core) mod front;
+pub(in crate::core) mod procedures;
+pub(in crate::core) mod worker;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use logdrive_shard::{LogIndex, Moment, SnapshotMeta};
+use logdrive_wal::Ticket;
+
+use self::front::DiskFront;
+use self::worker::batch::{Batch, Summary};
+use self::worker::job::{DigestReply, DiskJob, Read, Work};
+use self::worker::record::Owner;
+use self::worker::replica::Replica;
+use self::worker::store::DiskStore;
+use crate::api::DiskSettings;
+use crate::core::base::slot::put;
+use crate::core::leadership::hindrances::Hindrances;
+use crate::snapshot::SnapshotHeader;
+
+/// How soon a postponed group is looked at again.
+const RETRY: Duration = Duration::from_millis(5);
+/// The most bytes of entries in a core's jobs.
+const LENT_BYTES_MAX: u64 = 64 << 20;
+/// The most batches that are kept for reuse, and the largest.
+const SPARE_BATCHES_MAX: usize = 1024;
+const SPARE_BATCH_BYTES_MAX: usize = 4 << 10;
+
+/// A core's side of a machine on disk.
+pub(in crate::core) struct OnDisk {
+    store: DiskStore,
+    owner: Owner,
+    front: DiskFront,
+    /// By slot.
+    groups: Vec<DiskGroup>,
+    /// Groups that may have work for a job. Each is here once.
+    ready: VecDeque<u32>,
+    /// Groups that wait for something rare, until `retry_at`.
+    postponed: BTreeSet<u32>,
+    retry_at: Moment,
+    jobs: Vec<DiskJob>,
+    /// Empty, for the next jobs.
+    spare_batches: Vec<Batch>,
+    lent_bytes: u64,
+    heavy_jobs: u32,
+    faults: Faults,
+}
+
+#[derive(Default)]
+pub(super) struct DiskGroup {
+    /// Counts the times that the state was discarded or replaced. A job from an earlier epoch changes nothing in the core.
+    epoch: u64,
+    replica: Option<Box<Replica>>,
+    /// The run of the store in which the group was last found at its applied index.
+    run: u64,
+    is_lent: bool,
+    is_ready: bool,
+    /// The data of an ended life is deleted once this write, which records the end, is durable.
+    wipe_after: Option<Ticket>,
+    needs_summary: bool,
+    needs_tidying: bool,
+    /// The last task applied entries, so other work may go first.
+    has_applied: bool,
+    /// Entries up to here have failed once, and go one at a time.
+    isolated_until: LogIndex,
+    reads: Vec<Read>,
+    digests: Vec<DigestReply>,
+    /// Arguments of splits, and whether the machine accepts them.
+    verdicts: Vec<(Vec<u8>, Option<bool>)>,
+    /// The store has this forked state, and the log does not know yet.
+    forked: Option<Box<SnapshotMeta>>,
+}
+
+impl OnDisk {
+    #[inline]
+    pub(super) fn group(&mut self, slot: u32) -> &mut DiskGroup {
+        &mut self.groups[slot as usize]
+    }
+
+    /// Has the next turn look for work in a group.
+    pub(in crate::core) fn wake(&mut self, slot: u32) {
+        let group = &mut self.groups[slot as usize];
+        if !group.is_lent && !std::mem::replace(&mut group.is_ready, true) {
+            self.ready.push_back(slot);
+        }
+    }
+
+    pub(in crate::core) fn postpone(&mut self, now: Moment, slot: u32) {
+        self.postponed.insert(slot);
+        self.retry_at = self.retry_at.min(now.after(RETRY));
+    }
+
+    pub(in crate::core) fn submit(&mut self, work: Work) {
+        self.jobs.push(DiskJob(work));
+    }
+
+    fn recycle(&mut self, batch: Batch) {
+        if self.spare_batches.len() < SPARE_BATCHES_MAX && batch.capacity_bytes() <= SPARE_BATCH_BYTES_MAX {
+            self.spare_batches.push(batch.cleared());
+        }
+    }
+
+    pub(in crate::core) fn trailing_log_bytes(&self) -> u64 {
+        self.store.settings().trailing_log_bytes
+    }
+
+    pub(super) fn set_level(&self, level: u16) {
+        self.store.machine().set_level(level);
+    }
+
+    pub(in crate::core) fn sync_interval(&self) -> Duration {
+        self.store.settings().sync_interval
+    }
+
+    /// Starts the slot of a dynamic group.
+    pub(super) fn add_slot(&mut self, slot: u32) {
+        put(&mut self.groups, slot, DiskGroup::default());
+        self.faults.forget(slot);
+    }
+
+    pub(super) fn uses_slot(&self, slot: u32) -> bool {
+        let group = &self.groups[slot as usize];
+        group.is_lent || group.is_ready || self.postponed.contains(&slot)
+    }
+
+    /// Deletes a group's data once `ticket` is durable. The group has no other job before that.
+    pub(in crate::core) fn discard_after(&mut self, hindrances: &mut Hindrances, slot: u32, ticket: Ticket) {
+        self.begin_epoch(hindrances, slot);
+        self.groups[slot as usize].wipe_after = Some(ticket);
+    }
+
+    /// Disowns a group's state, and the job that may be changing it. A wipe or a load must follow.
+    pub(in crate::core) fn begin_epoch(&mut self, hindrances: &mut Hindrances, slot: u32) {
+        let group = &mut self.groups[slot as usize];
+        group.epoch += 1;
+        (group.needs_summary, group.needs_tidying, group.forked) = (false, false, None);
+        group.isolated_until = LogIndex(0);
+        group.verdicts.clear();
+        self.faults.forget(slot);
+        hindrances.clear_damage(slot);
+        self.front.update(slot, Summary::default());
+        self.wake(slot);
+    }
+}
+
+/// The groups of a core that a fault of the store has hit.
+struct Faults {
+    /// Those that wait for a recovery, each with the snapshot that it was loading.
+    waiting: BTreeMap<u32, Option<SnapshotHeader>>,
+    /// Those that go on, although a call has failed.
+    hindered: BTreeSet<u32>,
+    /// The latest run of the store that a job has reported, and the one that groups last began to wait in.
+    run: u64,
+    failed_in: u64,
+    /// These two are `NEVER` while their job is in flight.
+    next_recovery: Moment,
+    next_scrub: Moment,
+    next_ask: Moment,
+    /// The slot that asks next.
+    ask_cursor: u32,
+    pending_bytes_max: u64,
+}
+
+impl Faults {
+    fn new(now: Moment, settings: &DiskSettings) -> Faults {
+        let interval = settings.scrub_interval;
+        Faults {
+            waiting: BTreeMap::new(),
+            hindered: BTreeSet::new(),
+            run: 0,
+            failed_in: 0,
+            next_recovery: now,
+            next_scrub: if interval.is_zero() { Moment::NEVER } else { now.after(interval) },
+            next_ask: now,
+            ask_cursor: 0,
+            pending_bytes_max: u64::MAX,
+        }
+    }
+
+    /// The group's state is discarded or replaced.
+    fn forget(&mut self, slot: u32) {
+        self.waiting.remove(&slot);
+        self.hindered.remove(&slot);
+    }
+
+    fn note_run(&mut self, run: u64) {
+        self.run = self.run.max(run);
+    }
+
+    #[inline]
+    fn wants_recovery(&self) -> bool {
+        !self.waiting.is_empty() || !self.hindered.is_empty()
+    }
+
+    #[inline]
+    fn next_work(&self, hindrances: &Hindrances) -> Moment {
+        match (self.wants_recovery(), hindrances.has_damage()) {
+            (false, false) => self.next_scrub,
+            (false, true) => self.next_scrub.min(self.next_ask),
+            (true, _) => self.next_scrub.min(self.next_ask).min(self.next_recovery),
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Serving change feeds from the log. A feed gets only entries that this node has applied.
+
+use logdrive_shard::{Group, Intent, LogIndex, Membership, SessionEntry, SessionOp};
+use logdrive_wal::{Disk, ReadDone};
+
+use crate::api::{Change, ChangesError, SessionCall, StateMachine};
+use crate::core::base::slot::SlotFlags;
+use crate::core::dynamic::procedures::identity::has_committed_removal;
+use crate::core::feeds::FeedRequest;
+use crate::core::groups::Groups;
+use crate::core::lifecycle::procedures::hosting::is_hosted;
+use crate::core::log::record::note_kind;
+use crate::core::machine::sessions::Sessions;
+use crate::core::parts::Parts;
+use crate::core::states::States;
+use crate::wire::EntryKind;
+
+const BATCH_ENTRIES_MAX: u64 = 1024;
+/// A batch ends with the entry that reaches this size.
+const BATCH_BYTES: u32 = 256 << 10;
+
+/// Asks for a feed's next batch, and returns the request's id.
+pub(in crate::core) fn request_changes<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    states: &mut States<D, M>,
+    request: FeedRequest,
+) -> u64 {
+    let id = states.feeds.new_id();
+    serve_feed(parts, rafts, states, id, request);
+    id
+}
+
+/// Serves the feeds that wait for a group's entries up to `last`. Call it once they are applied, before they leave the cache.
+#[inline(never)]
+pub(in crate::core) fn wake_feeds<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    states: &mut States<D, M>,
+    slot: u32,
+    last: LogIndex,
+) {
+    while let Some((id, request)) = states.feeds.pop_due(parts.groups.id(slot), last) {
+        read_changes(parts, rafts, states, slot, last, id, request);
+    }
+}
+
+pub(in crate::core) fn on_feed_read<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    states: &mut States<D, M>,
+    ReadDone { token: id, result }: ReadDone,
+) {
+    let Some((source, request)) = states.feeds.end_read(id) else { return };
+    // The group may have been compacted, replaced or removed during the read.
+    let is_current = feed_slot(rafts, &parts.groups, &request)
+        .is_ok_and(|slot| source == (slot, parts.log.generation(slot)));
+    match result {
+        _ if !is_current => serve_feed(parts, rafts, states, id, request),
+        Ok(entries) => {
+            let entries = entries.iter().map(|(header, payload)| (note_kind(header.note), &payload[..]));
+            answer_feed(&states.machine, &states.sessions, source.0, request, entries);
+        }
+        Err(error) => {
+            tracing::warn!(group = %request.group, %error, "reading the log for a change feed failed");
+            (request.reply)(Err(ChangesError::ReplicaFailed { index: request.from }));
+        }
+    }
+    while let Some((id, request)) = states.feeds.pop_queued() {
+        serve_feed(parts, rafts, states, id, request);
+    }
+}
+
+fn serve_feed<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    states: &mut States<D, M>,
+    id: u64,
+    request: FeedRequest,
+) {
+    let slot = match feed_slot(rafts, &parts.groups, &request) {
+        Ok(slot) => slot,
+        Err(error) => return (request.reply)(Err(error)),
+    };
+    let hot = &parts.groups[slot];
+    if request.from <= hot.applied {
+        read_changes(parts, rafts, states, slot, hot.applied, id, request);
+    } else if hot.flags.has(SlotFlags::STOPPED) {
+        (request.reply)(Err(ChangesError::ReplicaFailed { index: request.from }));
+    } else {
+        states.feeds.park(id, request);
+    }
+}
+
+/// The slot whose log has, or will have, the requested entry.
+fn feed_slot(rafts: &[Group], groups: &Groups, request: &FeedRequest) -> Result<u32, ChangesError> {
+    // A new replica of a dynamic group may not have its configuration yet.
+    let has_replica = |slot: &u32| match groups.table().is_dynamic(*slot) {
+        true => !groups.is_vacant(*slot),
+        false => is_hosted(rafts, groups, *slot),
+    };
+    let Some(slot) = groups.slot_of(request.group).filter(has_replica) else {
+        return Err(if has_committed_removal(groups, request.group) {
+            ChangesError::Removed
+        } else {
+            ChangesError::NoReplica
+        });
+    };
+    let first = rafts[slot as usize].first_index();
+    if request.from < first { Err(ChangesError::Compacted { wanted: request.from, first }) } else { Ok(slot) }
+}
+
+fn read_changes<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    states: &mut States<D, M>,
+    slot: u32,
+    applied: LogIndex,
+    id: u64,
+    request: FeedRequest,
+) {
+    if let Err(error) = feed_slot(rafts, &parts.groups, &request) {
+        return (request.reply)(Err(error));
+    }
+    let (first, last) = (request.from.0, applied.0.min(request.from.0 + BATCH_ENTRIES_MAX - 1));
+    let cached = |index| parts.log.cached(&parts.groups[slot], index);
+    if cached(first).is_some() {
+        answer_feed(&states.machine, &states.sessions, slot, request, (first..=last).map_while(cached));
+    } else if states.feeds.may_read() {
+        parts.log.read_for_feed(id, slot, first, last, BATCH_BYTES);
+        states.feeds.begin_read(id, (slot, parts.log.generation(slot)), request);
+    } else {
+        states.feeds.queue(id, request);
+    }
+}
+
+fn answer_feed<'e, M: StateMachine>(
+    machine: &M,
+    sessions: &Sessions,
+    slot: u32,
+    request: FeedRequest,
+    entries: impl Iterator<Item = (EntryKind, &'e [u8])>,
+) {
+    let (mut changes, mut next, mut bytes) = (Vec::new(), request.from, 0);
+    for (kind, payload) in entries {
+        changes.extend(change_of(machine, sessions, slot, next, kind, payload));
+        (next, bytes) = (next.next(), bytes + payload.len());
+        if bytes >= BATCH_BYTES as usize {
+            break;
+        }
+    }
+    (request.reply)(Ok((changes, next)));
+}
+
+fn change_of<M: StateMachine>(
+    machine: &M,
+    sessions: &Sessions,
+    slot: u32,
+    index: LogIndex,
+    kind: EntryKind,
+    bytes: &[u8],
+) -> Option<Change> {
+    let (payload, call) = match kind {
+        EntryKind::Empty => return None,
+        EntryKind::Payload => (bytes, None),
+        EntryKind::Session => match SessionEntry::decode(bytes).ok()?.op {
+            SessionOp::Command { session, sequence, answered_below, command } => {
+                (command, Some(SessionCall { session, sequence, answered_below }))
+            }
+            _ => return None,
+        },
+        EntryKind::Config => {
+            let membership = Membership::decode(bytes).ok()?;
+            let Intent::Split { child, argument, .. } = membership.intent()? else { return None };
+            return Some(Change::Split { index, child: *child, argument: argument.clone() });
+        }
+    };
+    let is_confirmed = match sessions.skipped.get(slot, index.0) {
+        Some(true) => return None,
+        Some(false) => true,
+        None => call.is_none() && !machine.has_split(),
+    };
+    Some(Change::Write { index, payload: payload.to_vec(), call, is_confirmed })
+}

@@ -1,0 +1,36 @@
+//! Noticing that memory or disk are about to run out, so that growth is refused: see [`Shortage`].
+
+use std::time::Duration;
+
+use logdrive_wal::Disk;
+
+use crate::api::{Shortage, StateMachine};
+use crate::core::apply::Backend;
+use crate::core::host::Host;
+use crate::core::machine::panic_guard::PanicGuard;
+use crate::core::peers::procedures::pulses::pulse_all;
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::procedures::disk_space::plan_disk;
+
+/// The least time between two checks. Measuring the memory in use may read the counters of all threads.
+const CHECK_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Finds out what this core is short of, and tells all peers at once when that changes.
+pub(in crate::core) fn watch_shortage<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    machine: &M,
+    backend: &Backend,
+    guard: &PanicGuard<M>,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    if host.parts.now < host.parts.next_shortage_check {
+        return;
+    }
+    host.parts.next_shortage_check = host.parts.now.after(CHECK_INTERVAL);
+    // A machine on disk decides that itself.
+    let lacks_disk = backend.disk.is_none() && plan_disk(&host.parts, &host.rafts, machine, guard, snapshots);
+    let shortage = machine.shortage().or(lacks_disk.then_some(Shortage::Disk));
+    if std::mem::replace(&mut host.parts.shortage, shortage) != shortage {
+        pulse_all(&mut host.parts, &host.promises, &host.clocks);
+    }
+}

@@ -1,0 +1,94 @@
+//! Groups whose log does not match their snapshot. Any group may have grown from one node, or shrunk to one. So the configuration
+//! that survives the damage does not tell whether there are other copies.
+
+use logdrive_shard::{Group, HardState};
+use logdrive_wal::Disk;
+
+use super::schedule::poll_dynamic_soon;
+use crate::core::dynamic::Dynamic;
+use crate::core::groups::Groups;
+use crate::core::lifecycle::procedures::hosting::note_numbers;
+use crate::core::log::Log;
+use crate::core::parts::Parts;
+use crate::core::peers::procedures::addressing::addressed_slot;
+use crate::wire::FrameView;
+
+/// Whether the log has lost records that it cannot identify.
+pub(in crate::core) fn has_unknown_losses(dynamic: &Dynamic) -> bool {
+    dynamic.has_unknown_losses
+}
+
+/// Gives up the untouched logs that a frame would write to. Learners and stale replicas send no such messages.
+#[cold]
+pub(in crate::core) fn give_up_logs_for<D: Disk>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    dynamic: &mut Dynamic,
+    at: usize,
+    frame: &FrameView<'_>,
+) {
+    let appends = frame.appends().map(|(to, message, _)| (to, message.term));
+    let heartbeats = frame.heartbeats().map(|(to, message)| (to, message.term));
+    let offers = frame.snapshot_offers().map(|(to, offer, _)| (to, offer.term));
+    let votes = frame
+        .vote_requests()
+        .filter(|(_, request)| !request.pre_vote)
+        .map(|(to, request)| (to, request.term));
+    for (to, term) in appends.chain(heartbeats).chain(offers).chain(votes) {
+        if dynamic.untouched.contains_key(&to.slot)
+            && let Some(slot) = addressed_slot(parts, rafts, dynamic, at, to)
+            && term >= rafts[slot as usize].term()
+        {
+            give_up_untouched_log(parts, rafts, dynamic, slot);
+        }
+    }
+}
+
+/// Restarts an untouched log, so that a leader can restore it. Returns false if the group cannot take messages yet.
+pub(super) fn give_up_untouched_log<D: Disk>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    dynamic: &mut Dynamic,
+    slot: u32,
+) -> bool {
+    let Some(untouched) = dynamic.untouched.get_mut(&slot) else { return true };
+    let (index, state) = (rafts[slot as usize].last_index(), rafts[slot as usize].hard_state());
+    if parts.log.restart_after(&mut parts.groups, slot, index, untouched.last, state).is_err() {
+        if !std::mem::replace(&mut untouched.is_given_up, true) {
+            note_numbers(parts, rafts, dynamic, slot);
+            poll_dynamic_soon(dynamic, parts.now);
+        }
+        return false;
+    }
+    dynamic.untouched.remove(&slot);
+    note_numbers(parts, rafts, dynamic, slot);
+    write_losses(rafts, &mut parts.groups, &mut parts.log, slot, state);
+    true
+}
+
+pub(super) fn poll_untouched_logs<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], dynamic: &mut Dynamic) {
+    let due = dynamic.untouched.iter().filter(|(_, untouched)| untouched.is_given_up);
+    for slot in due.map(|(slot, _)| *slot).collect::<Vec<_>>() {
+        give_up_untouched_log(parts, rafts, dynamic, slot);
+    }
+}
+
+/// Records a group's losses before the group does anything: the log reports damage only until it is overwritten.
+pub(in crate::core) fn write_losses<D: Disk>(
+    rafts: &[Group],
+    groups: &mut Groups,
+    log: &mut Log<D>,
+    slot: u32,
+    state: HardState,
+) {
+    let (id, lost) = (groups.id(slot), state.lost);
+    if lost.state || !rafts[slot as usize].membership().is_empty() {
+        tracing::error!(
+            group = id.0,
+            %lost,
+            "the disk lost data that this node had acknowledged for the group. Until the other members have restored it, this \
+             node neither leads the group nor votes for a candidate that lacks it. Check the disk"
+        );
+    }
+    log.write_losses(groups, slot, state);
+}

@@ -1,0 +1,206 @@
+//! Asking nodes what they know about a group id, and having them bind it.
+//!
+//! The question is repeated for as long as some operation needs the answer. A report that an id is used stays true for ever, so late
+//! reports do no harm, and all operations on one id can share them.
+
+use logdrive_shard::{Config as ShardConfig, GroupId, Moment, NodeId};
+use logdrive_wal::Disk;
+
+use super::identity::id_status;
+use super::schedule::{poll_dynamic_soon, poll_interval};
+use super::slots::slot_for;
+use crate::api::{Error, StateMachine};
+use crate::core::dynamic::{Dynamic, Inquiry, Question};
+use crate::core::host::Host;
+use crate::core::parts::Parts;
+use crate::core::states::States;
+use crate::wire::groups::{GroupMessage, GroupOrigin, IdStatus, RoomAnswer, RoomRequest, Stage};
+
+/// What is known so far about an id on some nodes.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// The nodes that have bound the id.
+    pub(super) used: Vec<(NodeId, GroupOrigin, Stage)>,
+    /// This node, if another of its cores has the id.
+    other_core: Option<NodeId>,
+    pub(super) unable: Vec<NodeId>,
+    pub(super) unreachable: Vec<NodeId>,
+    /// A node in contact has yet to answer.
+    pub(super) is_incomplete: bool,
+}
+
+impl Findings {
+    /// The furthest stage that any node reports for the group.
+    pub(super) fn stage(&self, is_ours: impl Fn(&GroupOrigin) -> bool) -> Option<Stage> {
+        self.used.iter().filter(|used| is_ours(&used.1)).map(|used| used.2).max()
+    }
+
+    /// Checks that the id belongs to neither another group nor a removed one.
+    pub(super) fn check(&self, group: GroupId, is_ours: impl Fn(&GroupOrigin) -> bool) -> Result<(), Error> {
+        let other = self.used.iter().find(|used| !is_ours(&used.1) && used.2 != Stage::Removed);
+        match other.map(|used| used.0).or(self.other_core) {
+            Some(node) => Err(Error::GroupExists { group, node }),
+            None if self.stage(|_| true) == Some(Stage::Removed) => Err(Error::GroupRemoved { group }),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn check_able(&self) -> Result<(), Error> {
+        self.unable.first().map_or(Ok(()), |&node| Err(Error::NodeRefusesGroups { node }))
+    }
+}
+
+/// Asks `nodes` about an id, and returns their answers so far. With an origin, those that have the id free bind it.
+pub(super) fn inquire<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    group: GroupId,
+    nodes: &[NodeId],
+    bind: Option<&GroupOrigin>,
+) -> Findings {
+    let mut findings = Findings::default();
+    for &node in nodes {
+        let reports = if node == host.parts.me {
+            findings.other_core = host
+                .dynamic
+                .registry
+                .get(group)
+                .filter(|known| known.core != host.parts.core_id)
+                .map(|_| node);
+            vec![answer_inquiry(host, states, group, bind)]
+        } else {
+            let question = match bind {
+                Some(origin) => (Question::Bind, GroupMessage::Create(origin.clone())),
+                None => (Question::Status, GroupMessage::Query),
+            };
+            ask_node(
+                &mut host.parts,
+                &host.config,
+                &mut host.dynamic,
+                group,
+                node,
+                question,
+                |inquiry, at| inquiry.reports.get(&at).cloned(),
+            )
+        };
+        let used = reports.iter().flatten().find(|status| matches!(status, IdStatus::Used(..)));
+        match used {
+            Some(IdStatus::Used(origin, stage)) => findings.used.push((node, origin.clone(), *stage)),
+            _ if reports.is_empty() => findings.unreachable.push(node),
+            _ if reports.contains(&None) => findings.is_incomplete = true,
+            _ if reports.contains(&Some(IdStatus::Unable)) => findings.unable.push(node),
+            _ => findings.is_incomplete |= bind.is_some(),
+        }
+    }
+    findings
+}
+
+pub(super) fn ask_for_room<D: Disk>(
+    parts: &mut Parts<D>,
+    config: &ShardConfig,
+    dynamic: &mut Dynamic,
+    group: GroupId,
+    node: NodeId,
+    request: RoomRequest,
+) -> Vec<Option<RoomAnswer>> {
+    let question = (Question::Room, GroupMessage::AskRoom(request));
+    ask_node(parts, config, dynamic, group, node, question, |inquiry, at| inquiry.room.get(&at).copied())
+}
+
+/// Asks the cores of a node that are in contact, and returns the latest answer of each.
+fn ask_node<D: Disk, A>(
+    parts: &mut Parts<D>,
+    config: &ShardConfig,
+    dynamic: &mut Dynamic,
+    group: GroupId,
+    node: NodeId,
+    (question, message): (Question, GroupMessage),
+    answer_of: impl Fn(&Inquiry, usize) -> Option<A>,
+) -> Vec<Option<A>> {
+    let (now, interval) = (parts.now, poll_interval(config));
+    let inquiry = dynamic.inquiries.entry(group).or_default();
+    inquiry.is_needed = true;
+    let mut reports = Vec::new();
+    for at in 0..parts.peers.len() {
+        let link = &mut parts.peers[at];
+        if link.node() != node || !link.in_contact() {
+            continue;
+        }
+        let ask_at = inquiry.ask_at.entry((at, question)).or_insert(now);
+        if *ask_at <= now && link.has_room() {
+            *ask_at = now.after(interval);
+            link.send_group_message(group, &message);
+        }
+        reports.push(answer_of(inquiry, at));
+    }
+    // The question reopens the links to the node's other cores, and one of those may have the id.
+    if !reports.is_empty() && parts.peers.iter().any(|link| link.node() == node && link.is_parked()) {
+        reports.push(None);
+    }
+    reports
+}
+
+/// Drops the inquiries that nothing has needed since the last call.
+pub(super) fn end_inquiries(dynamic: &mut Dynamic) {
+    dynamic.inquiries.retain(|_, inquiry| std::mem::take(&mut inquiry.is_needed));
+}
+
+pub(super) fn send_report<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    at: usize,
+    group: GroupId,
+    bind: Option<&GroupOrigin>,
+) {
+    if let Some(status) =
+        answer_inquiry(host, states, group, bind).filter(|_| host.parts.peers[at].has_room())
+    {
+        host.parts.peers[at].send_group_message(group, &GroupMessage::Report(status));
+    }
+}
+
+pub(super) fn on_report(dynamic: &mut Dynamic, now: Moment, at: usize, group: GroupId, status: IdStatus) {
+    let Some(inquiry) = dynamic.inquiries.get_mut(&group) else { return };
+    if inquiry.reports.insert(at, status.clone()) != Some(status) {
+        poll_dynamic_soon(dynamic, now);
+    }
+}
+
+pub(super) fn on_room_answer(
+    dynamic: &mut Dynamic,
+    now: Moment,
+    at: usize,
+    group: GroupId,
+    answer: RoomAnswer,
+) {
+    let Some(inquiry) = dynamic.inquiries.get_mut(&group) else { return };
+    if inquiry.room.insert(at, answer) != Some(answer) {
+        poll_dynamic_soon(dynamic, now);
+    }
+}
+
+fn answer_inquiry<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    group: GroupId,
+    bind: Option<&GroupOrigin>,
+) -> Option<IdStatus> {
+    match (
+        id_status(&host.rafts, &host.dynamic, &host.parts.groups, &host.parts.log, &states.machine, group)?,
+        bind,
+    ) {
+        (IdStatus::Free, Some(origin)) if origin.parent.is_some() && !states.machine.supports_splits() => {
+            Some(IdStatus::Unable)
+        }
+        (IdStatus::Free, Some(origin)) => {
+            slot_for(host, states, group, origin, true);
+            id_status(&host.rafts, &host.dynamic, &host.parts.groups, &host.parts.log, &states.machine, group)
+        }
+        (status, _) => Some(status),
+    }
+}
+
+/// Names the nodes that have left the cluster for good.
+pub(in crate::core) fn set_removed_nodes(dynamic: &Dynamic, nodes: Vec<NodeId>) {
+    dynamic.registry.set_removed_nodes(nodes);
+}

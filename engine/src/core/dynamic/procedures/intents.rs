@@ -1,0 +1,172 @@
+//! Carrying out the intent in a group's configuration. Whichever node leads takes the next step.
+//!
+//! A **move** has added its new nodes as learners. Once they have caught up, one membership change makes them the voters. It is
+//! called off if one of them runs out of room.
+//!
+//! A **removal** retires every replica once it is committed, so it spreads like the removal of a member.
+//!
+//! A **split** takes three entries:
+//!
+//! 1. `Reserve`: the voters bind the child's id. If it turns out to be taken, the split is called off, and no data has moved.
+//! 2. `Split`: each replica cuts its state, and writes the child's part, the *seed*, as the child's first snapshot (`seeds.rs`).
+//! 3. No intent: the child has committed an entry, so a majority holds its state. Until then, the parent takes no snapshot and
+//!    keeps its members. So a majority can always derive the seed again from the parent's log.
+//!
+//! Each replica of the parent then takes a snapshot, so that a restart need not cut again.
+
+use logdrive_shard::{
+    INTENT_BYTES_MAX, Intent, LogIndex, MEMBERSHIP_BYTES_MAX, MemberStep, Membership, MembershipChange,
+    NodeId,
+};
+use logdrive_wal::Disk;
+
+use super::applied::on_move_called_off;
+use super::discard::discard_unborn;
+use super::identity::child_of;
+use super::inquiry::inquire;
+use super::room::secure_room;
+use super::slots::slot_for;
+use crate::api::{Error, StateMachine};
+use crate::core::apply::Backend;
+use crate::core::apply::disk::procedures::split::accepts_split;
+use crate::core::base::slot::SlotFlags;
+use crate::core::groups::Groups;
+use crate::core::host::Host;
+use crate::core::lifecycle::procedures::numbers::on_removal_reported;
+use crate::core::log::Log;
+use crate::core::requests::procedures::refusals::{refused_change, stopped_error};
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::procedures::queue::resume_snapshot_after_split;
+use crate::core::states::States;
+use crate::core::step::end_step;
+use crate::mutant;
+use crate::wire::groups::{GroupOrigin, Stage};
+
+/// Appends a configuration that sets or clears the intent, and returns its index.
+pub(super) fn declare<D: Disk>(
+    host: &mut Host<D>,
+    slot: u32,
+    intent: Option<Intent>,
+) -> Result<LogIndex, Error> {
+    admit_intent(&host.parts.groups, &host.parts.log, slot)?;
+    let appended = host.step(slot, |group, env| group.declare(env, intent));
+    end_step(host, slot);
+    host.parts.groups.queue_flush(slot);
+    appended.map(|appended| appended.first).map_err(refused_change)
+}
+
+/// These entries may use the headroom and exceed the group's limit, because they lead to space being freed.
+fn admit_intent<D: Disk>(groups: &Groups, log: &Log<D>, slot: u32) -> Result<(), Error> {
+    if groups[slot].flags.has(SlotFlags::UNWRITTEN) {
+        return Err(log.out_of_space());
+    }
+    log.admit_into_headroom((MEMBERSHIP_BYTES_MAX + INTENT_BYTES_MAX) as u64)
+}
+
+pub(super) fn poll_intents<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+    host.dynamic.intents.retain(|&slot| host.rafts[slot as usize].membership().intent().is_some());
+    for slot in host.dynamic.intents.clone() {
+        resume_snapshot_after_split(&mut states.snapshots, slot);
+        let raft = &host.rafts[slot as usize];
+        if raft.membership_index() > raft.commit() || !(raft.is_leader() || raft.is_being_removed()) {
+            continue;
+        }
+        let (index, membership) = (raft.membership_index(), raft.membership().clone());
+        let advanced = match membership.intent() {
+            Some(Intent::Move { voters }) => advance_move(
+                host,
+                &states.machine,
+                &states.backend,
+                &mut states.snapshots,
+                slot,
+                membership.voters(),
+                voters,
+            ),
+            Some(Intent::Remove) => {
+                on_removal_reported(host, slot, (index, membership));
+                Ok(())
+            }
+            _ => advance_split(host, states, slot, index, &membership),
+        };
+        if let Err(error) = advanced {
+            tracing::trace!(group = %host.parts.groups.id(slot), %error, "the next step has to wait");
+        }
+    }
+}
+
+/// Replaces the voters. The group refuses until the new ones have caught up.
+fn advance_move<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    machine: &M,
+    backend: &Backend,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+    from: &[NodeId],
+    to: &[NodeId],
+) -> Result<(), Error> {
+    admit_intent(&host.parts.groups, &host.parts.log, slot)?;
+    let promoted = to.iter().filter(|node| !from.contains(node)).map(|node| MemberStep::Promote(*node));
+    let removed = from.iter().filter(|node| !to.contains(node)).map(|node| MemberStep::Remove(*node));
+    let change = MembershipChange::of(&promoted.chain(removed).collect::<Vec<_>>());
+    let appended = host.step(slot, |group, env| group.change_membership(env, &change));
+    end_step(host, slot);
+    if appended.is_ok() {
+        host.parts.groups.queue_flush(slot);
+        return Ok(());
+    }
+    let added: Vec<NodeId> = to.iter().copied().filter(|node| !from.contains(node)).collect();
+    if let Err(error @ Error::NoRoomForGroup { .. }) =
+        secure_room(host, machine, backend, snapshots, slot, &added, false)
+    {
+        declare(host, slot, None)?;
+        tracing::warn!(group = %host.parts.groups.id(slot), %error, "calling off a move");
+        on_move_called_off(&mut host.dynamic, &host.parts.groups, slot, to, error);
+    }
+    appended.map(drop).map_err(refused_change)
+}
+
+fn advance_split<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    slot: u32,
+    index: LogIndex,
+    membership: &Membership,
+) -> Result<(), Error> {
+    let Some((child, origin)) = child_of(&host.parts.groups, slot, index, membership) else { return Ok(()) };
+    let is_ours = |other: &GroupOrigin| *other == origin;
+    let findings = inquire(host, states, child, &origin.founders, Some(&origin));
+    let next = if let Some(Intent::Reserve { argument, .. }) = membership.intent() {
+        let is_possible = findings.check(child, is_ours).and(findings.check_able()).is_ok()
+            && stopped_error(&host.parts.stops, slot).is_none();
+        let is_ready =
+            2 * findings.used.len() > origin.founders.len() && host.parts.groups[slot].applied >= index;
+        if is_possible && !is_ready && !mutant::SPLIT_UNRESERVED.on() {
+            return Ok(());
+        }
+        // The state may have changed since the request.
+        let verdict = if is_possible {
+            accepts_split(&states.machine, &mut states.backend, &states.guard, slot, argument)
+        } else {
+            Some(false)
+        };
+        let Some(proceeds) = verdict else { return Ok(()) };
+        proceeds.then(|| Intent::Split { child, argument: argument.clone(), reserved_at: index })
+    } else if findings.stage(is_ours) >= Some(Stage::Established) || mutant::SPLIT_ENDS_EARLY.on() {
+        None
+    } else {
+        return Ok(());
+    };
+    declare(host, slot, next).map(drop)
+}
+
+/// Leaves a tombstone for each cancelled child whose id is still free here. If only a minority had one, a repeated split could
+/// succeed without them, and they could never hold its child.
+pub(super) fn bury_cancelled<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+    for (child, origin) in std::mem::take(&mut host.dynamic.cancelled) {
+        if host.dynamic.registry.get(child).is_none()
+            && slot_for(host, states, child, &origin, true).is_some()
+        {
+            discard_unborn(host, child, &origin);
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! Giving a dynamic group a slot, and taking it back.
+//!
+//! The first time that a core hears of a group, it **binds** the id to the group's origin, durably and for good. A founder then has
+//! the first replica; any other node waits for an invitation. A slot without a replica is **vacant**. It behaves like a configured
+//! group on a node that is not a member, and shrinks to a tombstone after a while. A peer that mentions the group brings it back.
+//!
+//! Slots need no generations. Local work refers to a slot, so the slot is not released while any is in flight. Clients and messages
+//! about replicas name the group by its id, and Raft messages carry its creation id.
+
+use std::sync::Arc;
+
+use logdrive_shard::{Group, GroupId, HardState, LogIndex, LogState, NodeId, ReplicaNumber, Setup};
+use logdrive_wal::Disk;
+
+use super::identity::is_home;
+use super::schedule::{on_replica_changed, poll_dynamic_soon};
+use super::sharing::{share_with_founders, share_with_members, unshare_everywhere};
+use crate::api::{GroupCounters, StateMachine};
+use crate::core::apply::Backend;
+use crate::core::base::generation::Generation;
+use crate::core::base::registry::GroupRegistry;
+use crate::core::base::replica::LocalReplica;
+use crate::core::base::slot::{SlotFlags, SlotState, put};
+use crate::core::dynamic::Dynamic;
+use crate::core::groups::Groups;
+use crate::core::groups::table::Tombstone;
+use crate::core::host::Host;
+use crate::core::lifecycle::procedures::numbers::enable_replica_numbers;
+use crate::core::lifecycle::procedures::start::start_group;
+use crate::core::log::record::{decode_origin, decode_state, state_of};
+use crate::core::log::repair::Repairs;
+use crate::core::parts::Parts;
+use crate::core::recovery::group::RecoveredGroup;
+use crate::core::snapshots::Snapshots;
+use crate::core::states::States;
+use crate::ids::CoreId;
+use crate::mutant;
+use crate::wire::groups::GroupOrigin;
+
+/// The most slots released in one turn.
+const RELEASES_PER_TURN: usize = 64;
+
+/// Enters this core's dynamic groups in its node's registry.
+pub(in crate::core) fn set_registry(
+    dynamic: &mut Dynamic,
+    groups: &Groups,
+    core_id: CoreId,
+    registry: Arc<GroupRegistry>,
+) {
+    let buried = groups.table().tombstones().keys().map(|group| (*group, false));
+    for (group, is_hosted) in
+        groups.table().dynamic().map(|(slot, group)| (group, !groups.is_vacant(slot))).chain(buried)
+    {
+        if registry.claim(group, core_id) {
+            registry.update(group, |known| known.is_hosted = is_hosted);
+        }
+    }
+    dynamic.registry = registry;
+}
+
+/// The slot of the group with this id and origin. A tombstone gets a slot again, and with `may_bind` so does an unknown group.
+pub(super) fn slot_for<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    group: GroupId,
+    origin: &GroupOrigin,
+    may_bind: bool,
+) -> Option<u32> {
+    let table = host.parts.groups.table();
+    if let Some(slot) = table.slot_of(group) {
+        if table.origin(slot) == Some(origin) || mutant::ORIGIN_IGNORED.on() {
+            return Some(slot);
+        }
+        tracing::warn!(%group, founders = ?origin.founders, "a different group has the same id as this node's; remove one of them");
+        return None;
+    }
+    let tombstone = table.tombstones().get(&group);
+    if let Some(tombstone) = tombstone
+        && let Some((known, state)) = decode_origin(&tombstone.state)
+    {
+        let (state, _, replica) = decode_state(state).filter(|_| known == *origin)?;
+        let mut found = RecoveredGroup::dynamic(tombstone.generation);
+        found.on_state(state, origin.creation_id(group), replica);
+        let slot = add_slot(host, states, group, origin, found.generation);
+        start_slot(host, states, slot, found);
+        return Some(slot);
+    }
+    let generation = tombstone.map_or(Some(Generation::FIRST_DYNAMIC), |lost| lost.generation.next())?;
+    let registry = &host.dynamic.registry;
+    let binds = may_bind
+        && registry.is_dynamic(group)
+        && (is_home(&host.dynamic, &host.parts.groups, host.parts.core_id, origin.root(group))
+            || mutant::ANY_CORE_BINDS.on())
+        && states.machine.supports_dynamic_groups()
+        && registry.claim(group, host.parts.core_id);
+    binds.then(|| bind(host, states, group, origin, generation))
+}
+
+fn bind<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    group: GroupId,
+    origin: &GroupOrigin,
+    generation: Generation,
+) -> u32 {
+    let slot = add_slot(host, states, group, origin, generation);
+    let is_founder = origin.founders.contains(&host.parts.me);
+    let mut found = RecoveredGroup::dynamic(generation);
+    found.on_state(
+        HardState::default(),
+        origin.creation_id(group),
+        if is_founder { LocalReplica::FIRST } else { LocalReplica::NONE },
+    );
+    found.on_origin(origin);
+    found.fresh = true;
+    let may_be_lost = generation > Generation::FIRST_DYNAMIC
+        || host.parts.log.wal().is_tainted(host.parts.groups[slot].stream).is_some();
+    if may_be_lost && !mutant::LOST_GROUP_IS_NEW.on() {
+        // This node may have voted and acknowledged in the group before.
+        found.damaged(1, u64::MAX);
+        found.doubt_state();
+    }
+    start_slot(host, states, slot, found);
+    // Votes and acknowledgements wait for this record, like for any earlier write.
+    host.parts.log.write_state(&mut host.parts.groups, slot, host.rafts[slot as usize].hard_state());
+    host.dynamic.binding.insert(slot, None);
+    poll_dynamic_soon(&mut host.dynamic, host.parts.now);
+    if is_founder {
+        on_replica_changed(
+            &host.config,
+            &mut host.dynamic,
+            &host.parts.groups,
+            &host.parts.log,
+            host.parts.now,
+            slot,
+        );
+    }
+    share_with_members(&host.rafts, &host.parts.groups, &mut host.parts.peers, slot);
+    if origin.parent.is_some() && !mutant::CHILD_UNSHARED.on() {
+        share_with_founders(&host.rafts, &host.parts.groups, &mut host.parts.peers, slot, origin);
+    }
+    slot
+}
+
+fn add_slot<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    group: GroupId,
+    origin: &GroupOrigin,
+    generation: Generation,
+) -> u32 {
+    let (slot, _) = host.parts.groups.table_mut().assign(group);
+    host.parts.groups.table_mut().set_origin(slot, origin.clone());
+    let stream = host.parts.log.add_slot(slot, group, generation);
+    host.parts.groups.add_slot(slot, SlotState::new(stream, origin.creation_id(group), LogIndex(0)));
+    states.sessions.add_slot(slot, group);
+    states.snapshots.add_slot(slot);
+    host.parts.hindrances.add_slot(slot);
+    states.machine.add_group(slot, group);
+    states.backend.add_slot(slot);
+    init_dynamic_slot(host, slot);
+    slot
+}
+
+/// Starts the parts of a slot that recovery knows nothing about. The slot is left without a replica.
+pub(in crate::core) fn init_dynamic_slot<D: Disk>(host: &mut Host<D>, slot: u32) {
+    let preferred = host.parts.groups.table().origin(slot).map_or(NodeId::NONE, |origin| {
+        let voters = host.parts.settings.most_wanted(&origin.founders);
+        voters[((host.parts.groups.id(slot).0 - 1) % voters.len() as u64) as usize]
+    });
+    host.parts.balancer.add_slot(slot, preferred);
+    host.parts.elections.add_slot(slot);
+    host.parts.requests.add_slot(slot);
+    clear_replica(host, slot);
+}
+
+fn clear_replica<D: Disk>(host: &mut Host<D>, slot: u32) {
+    let log = &LogState { first: LogIndex(1), ..LogState::default() };
+    let setup = Setup { me: host.parts.me, log, ..Setup::default() };
+    put(
+        &mut host.rafts,
+        slot,
+        Group::of_replica(host.parts.now, &host.config, &mut host.random, &setup, ReplicaNumber::NONE),
+    );
+    host.parts.groups.set_replica(slot, LocalReplica::NONE);
+}
+
+fn start_slot<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    slot: u32,
+    found: RecoveredGroup,
+) {
+    start_group(host, states, slot, found, &host.config.clone()).expect("an empty log need not be moved");
+    enable_replica_numbers(host, slot);
+}
+
+pub(super) fn poll_bindings<D: Disk>(parts: &Parts<D>, dynamic: &mut Dynamic) {
+    let (groups, wal) = (&parts.groups, parts.log.wal());
+    dynamic.binding.retain(|&slot, ticket| {
+        groups[slot].flags.has(SlotFlags::UNWRITTEN)
+            || *ticket.get_or_insert(wal.last_ticket()) > wal.durable()
+    });
+}
+
+pub(super) fn release_vacant_slots<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    machine: &mut M,
+    backend: &Backend,
+    snapshots: &Snapshots<D, M>,
+) {
+    let durable = host.parts.log.wal().durable();
+    let due = host.dynamic.vacant.iter().filter(|&(&slot, &(at, ticket))| {
+        at <= host.parts.now
+            && ((ticket <= durable
+                && !is_slot_in_use(
+                    &host.dynamic,
+                    &host.parts.groups,
+                    &host.parts.repairs,
+                    backend,
+                    snapshots,
+                    slot,
+                ))
+                || mutant::SLOT_REUSED_EARLY.on())
+    });
+    for slot in due.map(|(slot, _)| *slot).take(RELEASES_PER_TURN).collect::<Vec<_>>() {
+        release_slot(host, machine, slot);
+    }
+}
+
+fn is_slot_in_use<D: Disk, M: StateMachine>(
+    dynamic: &Dynamic,
+    groups: &Groups,
+    repairs: &Repairs,
+    backend: &Backend,
+    snapshots: &Snapshots<D, M>,
+    slot: u32,
+) -> bool {
+    !groups[slot].flags.is_idle()
+        || dynamic.binding.contains_key(&slot)
+        || repairs.uses_slot(slot)
+        || snapshots.uses_slot(slot)
+        || backend.uses_slot(slot)
+}
+
+fn release_slot<D: Disk, M: StateMachine>(host: &mut Host<D>, machine: &mut M, slot: u32) {
+    unshare_everywhere(&host.parts.groups, &mut host.parts.peers, slot);
+    let state = state_of(
+        &host.parts.groups,
+        slot,
+        host.rafts[slot as usize].hard_state(),
+        host.parts.groups.replica(slot),
+    );
+    let tombstone = Tombstone { generation: host.parts.log.generation(slot), state: state[..].into() };
+    host.parts.groups.table_mut().release(slot, tombstone);
+    clear_replica(host, slot);
+    host.parts.log.release_slot(slot);
+    host.parts.requests.release_slot(slot);
+    host.clocks.release_slot(slot);
+    machine.forget(slot);
+    host.dynamic.vacant.remove(&slot);
+    if let Some(counters) = host.dynamic.counters.get_mut(slot as usize) {
+        *counters = GroupCounters::default();
+    }
+}

@@ -1,0 +1,175 @@
+//! Moving leaders to their preferred nodes, and away from a node that is stopping, drained or unable to lead.
+//!
+//! A group whose snapshots fail here grows until its log reaches the limit. It is then led elsewhere, and this member declines to lead it until
+//! a snapshot succeeds.
+
+use std::time::Duration;
+
+use logdrive_shard::{Group, Moment, NodeId};
+use logdrive_wal::Disk;
+
+use super::fitness::{is_misplaced, is_stuck, queue_all_leaders, seeks_successor};
+use crate::api::StateMachine;
+use crate::core::host::Host;
+use crate::core::leadership::balancer::{Balancer, DECLINED_MAX, DECLINED_URGENT};
+use crate::core::leadership::elections::ElectionCause;
+use crate::core::leadership::eligibility::CAUGHT_UP_AFTER;
+use crate::core::log::promise::Promises;
+use crate::core::machine::clocks::Clocks;
+use crate::core::parts::Parts;
+use crate::core::peers::Peers;
+use crate::core::peers::link::Link;
+use crate::core::peers::procedures::pulses::pulse_all;
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::procedures::retention::resuming_nodes;
+use crate::core::step::end_step;
+use crate::ids::Slot;
+use crate::mutant;
+
+pub(in crate::core) fn on_campaign<D: Disk>(host: &mut Host<D>, slot: Slot) {
+    let slot = slot.0;
+    if (slot as usize) < host.rafts.len() {
+        host.parts.elections.set_cause(slot, ElectionCause::Operator);
+        host.step(slot, |group, env| group.campaign(env));
+        end_step(host, slot);
+    }
+}
+
+/// A voter that could take over at once and is not excluded: the preferred leader if possible, otherwise the one with the
+/// longest log.
+fn best_successor<D: Disk>(
+    parts: &Parts<D>,
+    rafts: &[Group],
+    slot: Slot,
+    excludes: impl Fn(NodeId) -> bool,
+) -> Option<NodeId> {
+    let group = &rafts[slot.0 as usize];
+    let able = |node: NodeId| {
+        parts.peers.takes_leadership(slot.0, node) && group.peer_caught_up(node) && !excludes(node)
+    };
+    let preferred = parts.balancer.preferred(slot.0);
+    if preferred.is_some() && able(preferred) {
+        return Some(preferred);
+    }
+    let peers = group.report().peers;
+    peers.iter().filter(|peer| able(peer.node)).max_by_key(|peer| peer.matched).map(|peer| peer.node)
+}
+
+pub(in crate::core) fn on_drain<D: Disk>(
+    parts: &mut Parts<D>,
+    rafts: &[Group],
+    promises: &Promises,
+    clocks: &Clocks,
+    draining: bool,
+) {
+    if !parts.eligibility.set_draining(draining) {
+        return;
+    }
+    // Tell the peers at once, so that none of them transfers a leader to a draining node.
+    pulse_all(parts, promises, clocks);
+    if draining {
+        queue_all_leaders(rafts, &mut parts.groups, &mut parts.balancer, parts.now);
+    }
+}
+
+pub(in crate::core) fn on_hand_over<D: Disk>(parts: &mut Parts<D>, rafts: &[Group]) {
+    parts.eligibility.begin_hand_over();
+    queue_all_leaders(rafts, &mut parts.groups, &mut parts.balancer, parts.now);
+}
+
+pub(in crate::core) fn balance_when_due<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    snapshots: &Snapshots<D, M>,
+) {
+    if host.parts.now < host.parts.balancer.next_round() {
+        return;
+    }
+    let snapshot_receivers = snapshots
+        .snapshot_receivers()
+        .chain(resuming_nodes(&host.rafts, snapshots, host.parts.now))
+        .collect();
+    let urgent = host.parts.sheds_leaders();
+    for _ in 0..host.parts.balancer.begin_round(host.parts.now, &host.rafts, snapshot_receivers, urgent) {
+        let Some(slot) = host.parts.balancer.begin_check(urgent) else { break };
+        let is_misplaced = is_misplaced(&host.parts, &host.rafts, slot);
+        if is_misplaced {
+            maybe_transfer(host, slot);
+        }
+        host.parts.balancer.end_check(&mut host.parts.groups, slot, is_misplaced);
+    }
+    host.parts.balancer.end_round(host.parts.now);
+}
+
+/// Begins a transfer to the preferred node or, if this node must give up the group, to any node that could take over at once.
+fn maybe_transfer<D: Disk>(host: &mut Host<D>, slot: u32) {
+    let group = &host.rafts[slot as usize];
+    let nobody_wants = !host.parts.peers.iter().any(Link::takes_leaders);
+    // If the group would otherwise stand still, a successor that is full, draining or has declined is better than none.
+    let anybody_will_do = host.parts.eligibility.is_handing_over() || group.holds_up_followers();
+    if group.transferring().is_some() || (nobody_wants && !anybody_will_do) {
+        return;
+    }
+    let has_declined =
+        |node: NodeId| host.parts.balancer.has_declined(host.parts.now, slot, node, DECLINED_URGENT);
+    let must_go = host.parts.sheds_leaders()
+        || host.parts.repairs.is_damaged(slot)
+        || is_stuck(&host.parts.groups, &host.parts.hindrances, slot);
+    let to = if must_go {
+        let best = best_successor(&host.parts, &host.rafts, Slot(slot), has_declined);
+        let anybody = || {
+            let able = group.membership().members().filter(|node| group.peer_caught_up(*node));
+            able.min_by_key(|node| has_declined(*node))
+        };
+        best.or_else(|| anybody_will_do.then(anybody).flatten())
+    } else if seeks_successor(&host.rafts, &host.parts.groups, &host.parts.stops, host.parts.me, slot) {
+        let able = |node: &NodeId| {
+            is_ready(
+                &host.parts.peers,
+                &host.parts.balancer,
+                host.parts.now,
+                slot,
+                *node,
+                host.config.election_base,
+            ) && host.parts.peers.takes_leadership(slot, *node)
+                && group.peer_caught_up(*node)
+        };
+        group.membership().members().find(|node| able(node) && host.parts.stops.may_ask(slot, *node))
+    } else if host.parts.settings.balance_leaders {
+        ready_preferred_leader(&host.parts, &host.rafts, slot)
+    } else {
+        None
+    };
+    let Some(to) = to else { return };
+    let begun = host.step(slot, |group, env| group.transfer_leadership(env, to)).is_ok();
+    end_step(host, slot);
+    if begun {
+        host.parts.balancer.on_transfer_begun(slot, to);
+        host.parts.stops.asked(slot, to);
+    }
+}
+
+/// Whether a node has been in contact for `connected_for` and has caught up. Until then it is busy, and a node that has just
+/// started is bound by its earlier promises for one election timeout.
+fn is_ready(
+    peers: &Peers,
+    balancer: &Balancer,
+    now: Moment,
+    slot: u32,
+    node: NodeId,
+    connected_for: Duration,
+) -> bool {
+    if mutant::LEADS_BEHIND.on() {
+        return true;
+    }
+    balancer.is_ready(now, node, connected_for) && !peers.is_behind(slot, node)
+}
+
+/// The preferred leader, if the group can be transferred to it now.
+fn ready_preferred_leader<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32) -> Option<NodeId> {
+    let (now, preferred) = (parts.now, parts.balancer.preferred(slot));
+    let may_lead = is_ready(&parts.peers, &parts.balancer, parts.now, slot, preferred, CAUGHT_UP_AFTER)
+        && parts.peers.takes_leadership(slot, preferred)
+        && rafts[slot as usize].peer_caught_up(preferred)
+        && !parts.balancer.has_declined(now, slot, preferred, DECLINED_MAX);
+    may_lead.then_some(preferred)
+}

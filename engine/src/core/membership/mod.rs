@@ -1,4 +1,0 @@
-//! Work that follows from membership changes: replicas to create on other nodes, and replicas to remove from this one.
-
-pub(super) mod invitations;
-pub(super) mod retirements;

@@ -1,0 +1,77 @@
+//! Deciding which links no group needs, and waking them again. `peers/link/quiet.rs` has the protocol.
+
+use logdrive_shard::{Group, Moment, VOTERS_MAX};
+use logdrive_wal::Disk;
+
+use super::pulses::send_pulse;
+use crate::core::groups::Groups;
+use crate::core::log::promise::Promises;
+use crate::core::machine::clocks::Clocks;
+use crate::core::parts::Parts;
+use crate::core::peers::Peers;
+
+/// With fewer peers, all links stay active: they cost little, and failures show sooner.
+const QUIET_FROM_PEERS: usize = VOTERS_MAX;
+
+pub(super) fn maybe_become_idle(rafts: &[Group], groups: &Groups, peers: &mut Peers, now: Moment, at: usize) {
+    if peers[at].poll_idle_check(now)
+        && peers.has_nodes(QUIET_FROM_PEERS)
+        && !peers[at].slots().iter().rev().any(|&slot| needs_link(rafts, groups, peers, slot, at))
+    {
+        peers[at].become_idle();
+    }
+}
+
+/// Whether a group that has a slot at both ends depends on the link. A configured group has a slot on every node.
+pub(in crate::core) fn needs_link(
+    rafts: &[Group],
+    groups: &Groups,
+    peers: &Peers,
+    slot: u32,
+    at: usize,
+) -> bool {
+    let (group, link) = (&rafts[slot as usize], &peers[at]);
+    groups.table().is_dynamic(slot)
+        || link.redirects(slot)
+        || group.leader() == link.node()
+        || group.membership().contains(link.node())
+        || group.committed_membership().1.contains(link.node())
+}
+
+pub(in crate::core) fn wake_link<D: Disk>(
+    parts: &mut Parts<D>,
+    promises: &Promises,
+    clocks: &Clocks,
+    at: usize,
+) {
+    if parts.peers.wake(at, parts.now) {
+        send_pulse(parts, promises, clocks, at);
+    }
+}
+
+pub(super) fn on_peer_idle<D: Disk>(
+    parts: &mut Parts<D>,
+    promises: &Promises,
+    clocks: &Clocks,
+    at: usize,
+    is_idle: bool,
+) {
+    parts.peers[at].set_peer_idle(is_idle);
+    if !is_idle {
+        wake_link(parts, promises, clocks, at);
+    }
+}
+
+/// Wakes a link if its frame holds a message, and adds any change of state to the frame.
+#[cold]
+pub(super) fn finish_idle_frame<D: Disk>(
+    parts: &mut Parts<D>,
+    promises: &Promises,
+    clocks: &Clocks,
+    at: usize,
+) {
+    if parts.peers[at].has_messages() {
+        wake_link(parts, promises, clocks, at);
+    }
+    parts.peers[at].announce_idle();
+}

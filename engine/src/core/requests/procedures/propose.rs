@@ -1,0 +1,69 @@
+//! Turning a client's proposal or session call into an entry.
+
+use logdrive_shard::SessionOp;
+use logdrive_wal::Disk;
+
+use super::append::propose_or_refuse;
+use crate::api::StateMachine;
+use crate::core::host::Host;
+use crate::core::machine::procedures::time::propose_with_time;
+use crate::core::scratch::Scratch;
+use crate::core::states::States;
+use crate::ids::{PortId, Slot};
+use crate::wire::EntryKind;
+
+/// The largest entry buffer that is kept for reuse.
+const ENTRY_BYTES_KEPT: usize = 64 << 10;
+
+/// Proposes a payload, first stamping it with the time if the state machine reserves a field for it.
+pub(in crate::core) fn on_propose<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+    port: PortId,
+    token: u64,
+    slot: Slot,
+    payload: &[u8],
+) {
+    let Some(place) = states.machine.time_at(payload) else {
+        return propose_or_refuse(host, states, port, token, slot, (EntryKind::Payload, payload));
+    };
+    let mut entry = std::mem::take(&mut scratch.entry);
+    entry.clear();
+    entry.extend_from_slice(payload);
+    propose_with_time(host, states, port, token, slot, (EntryKind::Payload, &mut entry), place);
+    if entry.capacity() <= ENTRY_BYTES_KEPT {
+        scratch.entry = entry;
+    }
+}
+
+pub(in crate::core) fn on_session<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+    port: PortId,
+    token: u64,
+    slot: Slot,
+    op: SessionOp<'_>,
+) {
+    let mut entry = std::mem::take(&mut scratch.entry);
+    if (slot.0 as usize) < host.rafts.len() {
+        let expiry = u64::try_from(host.parts.settings.session_expiry.as_millis()).unwrap_or(u64::MAX);
+        let is_pooled = host.parts.level >= crate::node::LEVEL_WITH_LIMITS;
+        states.sessions.encode(slot.0, host.parts.now, expiry, op, is_pooled, &mut entry);
+    }
+    let place = match op {
+        // The command is the end of its entry.
+        SessionOp::Command { command, .. } if !entry.is_empty() => {
+            states.machine.time_at(command).map(|place| entry.len() - command.len() + place)
+        }
+        _ => None,
+    };
+    match place {
+        Some(place) => {
+            propose_with_time(host, states, port, token, slot, (EntryKind::Session, &mut entry), place)
+        }
+        None => propose_or_refuse(host, states, port, token, slot, (EntryKind::Session, &entry)),
+    }
+    scratch.entry = entry;
+}
