@@ -1,6 +1,7 @@
 //! A cluster that its own data has filled refuses growth, and takes it again after deletes.
 
 use logdrive::api::{Error, Shortage};
+use logdrive::core::{Event, Slot};
 use logdrive_shard::NodeId;
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
@@ -78,4 +79,26 @@ fn one_replica_without_memory_stops_growth_but_one_without_disk_does_not() {
     let refused = grow_after(other, Some(Shortage::Disk));
     assert!(matches!(refused, Some(Error::NoRoom { shortage: Shortage::Disk, .. })), "{refused:?}");
     assert_eq!(grow_after(one, None), None);
+}
+
+#[test]
+fn snapshot_is_retried_if_memory_grows_far_beyond_the_limit() {
+    for (overdraft_permille, attempts) in [(80, 1), (81, 2)] {
+        let mut setup = Setup { groups: 1, ..Setup::default() };
+        let snapshots = &mut setup.settings.snapshots;
+        (snapshots.every_entries, snapshots.slice_bytes, snapshots.slice_interval) = (0, 1 << 10, ms(5));
+        snapshots.files.space_reserve_bytes = 0;
+        let mut cluster = Cluster::new(setup);
+        cluster.elect();
+        assert!((0..5).all(|_| cluster.write(1, GROW).result.is_ok()));
+        cluster.settle();
+        cluster.core(1).journal().shortage.set(Some(Shortage::Memory));
+        cluster.core(1).journal().overdraft_permille.set(50);
+        let token = cluster.ask(1, |port, token| Event::Snapshot { port, token, slot: Slot(0) });
+        cluster.run_for(ms(8));
+        cluster.core(1).journal().overdraft_permille.set(overdraft_permille);
+        assert!(cluster.wait(1, token).result.is_ok());
+        let counters = cluster.core(1).snapshot_counters();
+        assert_eq!((counters.begun, counters.written, counters.failed), (attempts, 1, 0));
+    }
 }

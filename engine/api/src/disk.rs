@@ -144,6 +144,11 @@ pub trait DiskMachine: Send + Sync + 'static {
     fn shortage(&self) -> Option<super::Shortage> {
         None
     }
+    /// Whether the changes that `apply` has just staged must be committed before this thread does anything else.
+    #[doc(hidden)]
+    fn is_commit_due(&self, _group: &Self::Group) -> bool {
+        false
+    }
     /// Whether an entry may cost far more than its length. One `apply` gets only a few of those. Runs on a core.
     fn is_costly(&self, _payload: &[u8]) -> bool {
         false

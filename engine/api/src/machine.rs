@@ -282,6 +282,12 @@ pub trait StateMachine: 'static {
     fn shortage(&self) -> Option<Shortage> {
         None
     }
+    /// How far this node is above its memory limit, in thousandths of the limit. If that grows by 3 % while a view is written and
+    /// [`StateMachine::shortage`] reports memory, the engine releases the view and takes the snapshot later.
+    #[doc(hidden)]
+    fn memory_overdraft_permille(&self) -> u32 {
+        0
+    }
 
     /// Whether the machine implements [`StateMachine::add_group`], so that groups can be created at run time.
     fn supports_dynamic_groups(&self) -> bool {

@@ -162,6 +162,10 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
         self.inner.may_grow(payload)
     }
 
+    fn memory_overdraft_permille(&self) -> u32 {
+        self.inner.memory_overdraft_permille()
+    }
+
     fn shortage(&self) -> Option<logdrive::api::Shortage> {
         self.inner.shortage()
     }

@@ -57,7 +57,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         host.parts.requests.expire_local_reads(&host.parts.groups, host.parts.now);
         host.parts.requests.expire_doubts(&mut host.parts.groups, &host.rafts, host.parts.now);
         expire_stalled_reads(&mut host.parts, &mut host.rafts, &host.config);
-        watch_shortage(host, &states.machine, &states.backend, &states.guard, &mut states.snapshots);
+        watch_shortage(host, &mut states.machine, &states.backend, &states.guard, &mut states.snapshots);
         watch_restart_memory(host, &states.machine, &states.backend, &states.guard, &mut states.snapshots);
         poll_snapshots(host, states);
         dispatch_jobs(host, states);

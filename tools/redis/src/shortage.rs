@@ -16,6 +16,16 @@ pub(crate) fn memory_bytes_max() -> u64 {
     MEMORY_BYTES_MAX.load(Ordering::Relaxed)
 }
 
+/// How far the memory in use is above the limit, in thousandths of the limit.
+pub(crate) fn overdraft_permille() -> u32 {
+    let limit = memory_bytes_max();
+    if limit == u64::MAX {
+        return 0;
+    }
+    u32::try_from(crate::memory::used_bytes().saturating_sub(limit).saturating_mul(1_000) / limit)
+        .unwrap_or(u32::MAX)
+}
+
 pub(crate) fn current() -> Option<Shortage> {
     let limit = memory_bytes_max();
     if limit < u64::MAX && crate::memory::used_bytes() > limit {

@@ -91,6 +91,9 @@ macro_rules! forward_plain_methods {
         fn may_grow(&self, payload: &[u8]) -> bool {
             self.0.may_grow(payload)
         }
+        fn memory_overdraft_permille(&self) -> u32 {
+            self.0.memory_overdraft_permille()
+        }
         fn shortage(&self) -> Option<crate::api::Shortage> {
             self.0.shortage()
         }

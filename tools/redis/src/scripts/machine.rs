@@ -82,6 +82,10 @@ impl StateMachine for Machine {
         self.kv.may_grow(payload)
     }
 
+    fn memory_overdraft_permille(&self) -> u32 {
+        crate::shortage::overdraft_permille()
+    }
+
     fn shortage(&self) -> Option<logdrive::api::Shortage> {
         crate::shortage::current()
     }

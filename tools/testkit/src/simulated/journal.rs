@@ -27,6 +27,8 @@ pub struct Journal {
     pub reply_bytes_max: usize,
     /// What it reports. Only payloads that start with `+` may grow.
     pub shortage: Cell<Option<Shortage>>,
+    /// What it reports as its memory overdraft.
+    pub overdraft_permille: Cell<u32>,
     /// Supports dynamic groups and splits. A payload or query that starts with `#` or `+#` has its key in the next byte. A split at a key
     /// moves that key and all higher ones, and leaves a marker at index 0: the key, then the child.
     pub is_dynamic: bool,
@@ -55,6 +57,7 @@ impl Default for Journal {
             kv: KvMachine::new(),
             reply_bytes_max: 0,
             shortage: Cell::new(None),
+            overdraft_permille: Cell::new(0),
             is_dynamic: false,
             cannot_split: Cell::new(false),
             front: None,
@@ -213,6 +216,10 @@ impl StateMachine for Journal {
 
     fn may_grow(&self, payload: &[u8]) -> bool {
         payload.starts_with(b"+")
+    }
+
+    fn memory_overdraft_permille(&self) -> u32 {
+        self.overdraft_permille.get()
     }
 
     fn shortage(&self) -> Option<Shortage> {

@@ -11,6 +11,7 @@ use crate::core::machine::panic_guard::PanicGuard;
 use crate::core::peers::procedures::pulses::pulse_all;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::procedures::disk_space::plan_disk;
+use crate::core::snapshots::procedures::overdraft::abandon_overdrawn;
 
 /// The least time between two checks. Measuring the memory in use may read the counters of all threads.
 const CHECK_INTERVAL: Duration = Duration::from_millis(1);
@@ -18,7 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// Finds out what this core is short of, and tells all peers at once when that changes.
 pub(in crate::core) fn watch_shortage<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
-    machine: &M,
+    machine: &mut M,
     backend: &Backend,
     guard: &PanicGuard<M>,
     snapshots: &mut Snapshots<D, M>,
@@ -30,6 +31,9 @@ pub(in crate::core) fn watch_shortage<D: Disk, M: StateMachine>(
     // A machine on disk decides that itself.
     let lacks_disk = backend.disk.is_none() && plan_disk(&host.parts, &host.rafts, machine, guard, snapshots);
     let shortage = machine.shortage().or(lacks_disk.then_some(Shortage::Disk));
+    if shortage == Some(Shortage::Memory) {
+        abandon_overdrawn(&host.parts, machine, snapshots);
+    }
     if std::mem::replace(&mut host.parts.shortage, shortage) != shortage {
         pulse_all(&mut host.parts, &host.promises, &host.clocks);
     }

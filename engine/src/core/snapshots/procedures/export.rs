@@ -122,6 +122,7 @@ pub(in crate::core) fn on_frozen<D: Disk, M: StateMachine>(
     states.snapshots.writings.push(Writing {
         slot,
         view: None,
+        overdraft_permille: None,
         is_streaming: true,
         write,
         index,

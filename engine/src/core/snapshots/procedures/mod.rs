@@ -8,6 +8,7 @@
 //! | `triggers`, `queue` | which group needs a snapshot, and when; the groups and requests that wait |
 //! | `disk_space` | keeping room for the snapshots that free the disk |
 //! | `shrinkage` | snapshots of groups that have shrunk, so that a restart fits in memory |
+//! | `overdraft` | giving up snapshots that keep too much memory |
 //! | `slices` | dividing the work on a file into slices |
 //! | `writing`, `compaction` | from the frozen state to the durable file; cutting the log |
 //! | `install` | replacing a group's log and state with a received file |
@@ -30,6 +31,7 @@ pub(in crate::core) mod install;
 pub(in crate::core) mod lifecycle;
 mod load_room;
 mod outgoing;
+pub(in crate::core) mod overdraft;
 pub(in crate::core) mod poll;
 pub(in crate::core) mod queries;
 pub(in crate::core) mod queue;

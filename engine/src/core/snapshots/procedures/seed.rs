@@ -75,6 +75,7 @@ pub(in crate::core) fn begin_seeding<D: Disk, M: StateMachine>(
             snapshots.writings.push(Writing {
                 slot,
                 view: Some(machine.freeze(slot)),
+                overdraft_permille: None,
                 is_streaming: false,
                 write,
                 index: seed.index,

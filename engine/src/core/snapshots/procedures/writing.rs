@@ -97,6 +97,7 @@ pub(super) fn begin_snapshot<D: Disk, M: StateMachine>(
     states.snapshots.writings.push(Writing {
         slot,
         view: Some(states.machine.freeze(slot)),
+        overdraft_permille: Some(states.machine.memory_overdraft_permille()),
         is_streaming: false,
         write,
         index: applied,

@@ -160,7 +160,9 @@ impl DiskJob {
                 if let Err(why) = attempt(|| job.run(store, *run)) {
                     job.fail(why);
                 }
-                if job.is_isolated || care != Care::Shared {
+                let is_due = |replica: &Replica| store.machine().is_commit_due(&replica.handle);
+                if job.is_isolated || care != Care::Shared || job.loan.replica.as_deref().is_some_and(is_due)
+                {
                     commit_staged(store, &mut [&mut **job]);
                 }
                 call.into_iter().for_each(|call| store.marker().end(call));

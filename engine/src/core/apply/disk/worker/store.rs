@@ -182,6 +182,9 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     fn may_grow(&self, payload: &[u8]) -> bool {
         self.0.may_grow(payload)
     }
+    fn is_commit_due(&self, group: &Handle) -> bool {
+        self.0.is_commit_due(shared(group))
+    }
     fn shortage(&self) -> Option<crate::api::Shortage> {
         self.0.shortage()
     }
