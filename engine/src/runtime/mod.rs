@@ -5,92 +5,48 @@
 //! - [`GroupClient`] takes requests to a group's leader from any node.
 //! - [`CoreClient`] and [`Port`] are the batched API for a [`Service`] that runs on a core's executor.
 //!
-//! | modules | job |
+//! Each layer imports only from those below it.
+//!
+//! | layer | job |
 //! |---|---|
-//! | `engine`, `thread` | starting and stopping the node and each core's thread |
-//! | `executor` | one core's tasks, timers and sockets |
-//! | `core_task` | one core's inputs and turns |
-//! | `inbox` | input from other threads, including the lanes of [`crate::mesh`] |
-//! | `accept`, `dial`, `connect` | establishing connections |
-//! | `links`, `link_task` | sending and receiving frames |
-//! | `identity`, `known_nodes` | the data directory and the node list |
-//! | `marker_file` | the note of what is being applied, which outlives the process |
-//! | `gossip`, `node_admin`, `upgrade` | spreading and changing the node list and the cluster level |
-//! | `group_admin`, `events` | operations on whole groups, and their events |
-//! | `changes` | change feeds |
-//! | `group_client`, `routing` | finding the leader, and forwarding requests to it |
-//! | `watchdog` | waking executors that parked with work to do |
+//! | `lifecycle` | starting, running and stopping the node's threads |
+//! | `client` | the handles through which a program uses the node |
+//! | `routing` | finding a group's leader, and forwarding requests to it |
+//! | `cluster` | links to the other nodes, gossip, and changes to the node list and level |
+//! | `task` | one core's inputs, turns and answers |
+//! | `shared` | the state that all threads share, and each core's inbox |
+//! | `identity` | the data directory, the known nodes, and who may connect |
+//! | `net` | one connection: TCP, TLS and buffers |
+//! | `base` | settings, errors and status reports |
+//! | `executor` | one thread's tasks, timers and sockets |
 //!
 //! Deliberately absent: protocol decisions. [`crate::core`] decides what to send, write and answer, and
 //! [`crate::mesh`] routes requests. This module holds only what a deterministic state machine cannot.
 
-mod accept;
-mod admin_error;
-mod bulletins;
-mod campaign;
-mod changes;
+mod base;
 mod client;
-mod clock;
-mod connect;
-mod connection;
-mod connector;
-mod core_task;
-mod correction;
-mod demand;
-mod dial;
-mod embedded;
-mod engine;
-mod events;
+mod cluster;
 mod executor;
-mod gossip;
-mod group;
-mod group_admin;
-mod group_client;
-mod handshake_io;
 mod identity;
-mod inbox;
-mod interrupt;
-mod known_nodes;
-mod link_task;
-mod links;
-mod locations;
-mod marker_file;
-mod meter;
-mod node_admin;
-mod notify;
-mod peer;
-mod port;
-mod read_buffer;
-mod reply;
-mod resolve;
-mod retransmit;
+mod lifecycle;
+mod net;
 mod routing;
-mod session;
-mod settings;
 mod shared;
-mod start_error;
-mod status;
-mod thread;
-mod throttle;
-mod tls;
-mod unidentified;
-mod upgrade;
-mod watchdog;
-mod workers;
+mod task;
 
 pub use crate::ids::PeerAddress;
 pub use crate::panics::abort_on_panics;
-pub use admin_error::{AddNodeError, BlockingNode, RemoveNodeError, UpgradeError};
-pub use changes::Changes;
-pub use client::{CoreClient, Port, Service};
-pub use engine::{Engine, GROUPS_MAX};
-pub use events::GroupEvents;
+pub use base::admin_error::{AddNodeError, BlockingNode, RemoveNodeError, UpgradeError};
+pub use base::settings::{ANSWER_MAX, EXIT_FATAL, Hooks, NodeSettings, RuntimeSettings};
+pub use base::start_error::{SettingsError, StartError};
+pub use base::status::{CoreReading, LedGroups, PeerStatus, RuntimeCounters, Scope};
+pub use client::changes::Changes;
+pub use client::core_client::{CoreClient, Port, Service};
+pub use client::group::Group;
+pub use client::group_client::GroupClient;
+pub use client::meter::{Meter, Reading};
 pub use executor::AsyncSocket;
-pub use group::Group;
-pub use group_client::GroupClient;
-pub use meter::{Meter, Reading};
-pub use settings::{ANSWER_MAX, EXIT_FATAL, Hooks, NodeSettings, RuntimeSettings};
-pub use start_error::{SettingsError, StartError};
-pub use status::{CoreReading, LedGroups, PeerStatus, RuntimeCounters, Scope};
-pub use throttle::LogThrottle;
-pub use tls::{ByteStream, PeerTls, TLS_FIRST_BYTE, TlsHandshake, TlsMode, TlsSession};
+pub use lifecycle::engine::{Engine, GROUPS_MAX};
+pub use net::throttle::LogThrottle;
+pub use net::tls::{ByteStream, PeerTls, TLS_FIRST_BYTE, TlsHandshake, TlsMode, TlsSession};
+pub use shared::events::GroupEvents;

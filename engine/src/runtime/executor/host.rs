@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use futures_lite::{AsyncReadExt, FutureExt};
 
-use super::Executor;
-use crate::runtime::clock;
+use super::{Executor, clock};
 
 /// How often to look for events while the process has no file descriptor left to wait with.
 const FALLBACK_PAUSE: Duration = Duration::from_millis(1);

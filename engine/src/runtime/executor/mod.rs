@@ -15,8 +15,12 @@
 //! | `socket` | nonblocking sockets |
 //! | `host` | waiting in glommio |
 
+pub(super) mod clock;
 mod host;
+pub(super) mod interrupt;
+pub(super) mod notify;
 mod poller;
+pub(super) mod reply;
 mod socket;
 mod tasks;
 #[cfg(test)]
@@ -37,7 +41,6 @@ pub use self::socket::AsyncSocket;
 pub(crate) use self::socket::connect;
 use self::tasks::Tasks;
 pub(crate) use self::timers::Timers;
-use super::clock;
 
 thread_local! {
     static CURRENT: RefCell<Option<Rc<Executor>>> = const { RefCell::new(None) };

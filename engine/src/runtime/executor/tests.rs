@@ -6,9 +6,9 @@ use std::task::Poll;
 
 use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
 
+use super::notify::{Notify, yield_once};
+use super::reply::reply;
 use super::*;
-use crate::runtime::notify::{Notify, yield_once};
-use crate::runtime::reply::reply;
 
 const MS: Duration = Duration::from_millis(1);
 

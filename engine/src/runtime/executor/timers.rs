@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use logdrive_shard::Moment;
 
-use crate::runtime::clock;
+use super::clock;
 
 #[derive(Default)]
 pub(crate) struct Timers {

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::Outcome;
 use crate::api::{Busy, Error};
-use crate::runtime::connection::Connection;
-use crate::runtime::handshake_io::HandshakeFailed;
-use crate::runtime::notify::{Notify, yield_once};
+use crate::runtime::executor::notify::{Notify, yield_once};
+use crate::runtime::identity::handshake_io::HandshakeFailed;
+use crate::runtime::net::connection::Connection;
 use crate::wire::requests::{Message, REPLY_BYTES_MAX};
 
 /// How often the acceptor sends a pulse.

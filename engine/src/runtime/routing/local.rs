@@ -8,8 +8,8 @@ use super::Outcome;
 use super::pending::Pending;
 use crate::api::Completions;
 use crate::mesh::{Kind, SessionKind};
-use crate::runtime::client::{CoreClient, Port};
-use crate::runtime::core_task::CoreTask;
+use crate::runtime::client::core_client::{CoreClient, Port};
+use crate::runtime::task::core_task::CoreTask;
 use crate::wire::requests::Action;
 
 pub(super) struct Local {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::Outcome;
 use crate::api::Error;
-use crate::runtime::reply::{ReplySender, reply};
+use crate::runtime::executor::reply::{ReplySender, reply};
 
 /// The unanswered requests of a port or connection, by id.
 #[derive(Default)]

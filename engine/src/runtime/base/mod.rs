@@ -1,0 +1,6 @@
+//! The public settings, errors and status reports. They are plain data.
+
+pub(super) mod admin_error;
+pub(super) mod settings;
+pub(super) mod start_error;
+pub(super) mod status;

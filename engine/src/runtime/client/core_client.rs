@@ -1,0 +1,506 @@
+//! The batched API for services that run on a core's executor.
+
+use std::cell::{Cell, RefCell};
+use std::future::{Future, poll_fn};
+use std::os::fd::OwnedFd;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId};
+
+use super::changes::Changes;
+use super::group::{Group, index_reply, node_reply};
+use super::group_client::GroupClient;
+use super::meter::Reading;
+use crate::api::{ApplyFailure, Completions, Error, GroupCounters, GroupOperation, ReadPolicy, SessionCall};
+use crate::core::{CoreHealth, CoreStatus, GroupDigest, GroupStatus, GroupSummary};
+use crate::ids::{CoreId, GroupLocation, PeerAddress};
+use crate::mesh::{Kind, SessionKind};
+use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
+use crate::runtime::base::settings::ANSWER_MAX;
+use crate::runtime::base::status::{LedGroups, PeerStatus, RuntimeCounters, Scope};
+use crate::runtime::executor::reply::{ReplySender, reply};
+use crate::runtime::executor::{AsyncSocket, GlommioUse, clock};
+use crate::runtime::lifecycle::group_admin::operate;
+use crate::runtime::shared::events::GroupEvents;
+use crate::runtime::shared::inbox::InboxItem;
+use crate::runtime::task::core_task::{LocalCore, TaskContext};
+use crate::runtime::task::port_state::PortState;
+
+/// The batched API for services that run on a core's executor. It is cheap to clone and is not `Send`.
+///
+/// Requests for a group on another core go through the mesh. Answers return to the same port in completion
+/// order.
+#[derive(Clone)]
+pub struct CoreClient {
+    core: Rc<dyn LocalCore>,
+    glommio: GlommioClaim,
+}
+
+/// A service's claim on glommio, until it opts out. It outlives the service, whose tasks may keep running.
+pub(crate) type GlommioClaim = Rc<Cell<Option<GlommioUse>>>;
+
+/// A consumer of answers on a core. Dropping it closes the port: answers that come later are dropped.
+pub struct Port {
+    core: Rc<dyn LocalCore>,
+    state: Rc<PortState>,
+}
+
+impl CoreClient {
+    pub(crate) fn new(core: Rc<dyn LocalCore>) -> CoreClient {
+        CoreClient::for_service(core, GlommioClaim::default())
+    }
+
+    pub(crate) fn for_service(core: Rc<dyn LocalCore>, glommio: GlommioClaim) -> CoreClient {
+        CoreClient { core, glommio }
+    }
+
+    pub(crate) fn base(&self) -> &TaskContext {
+        self.core.base()
+    }
+
+    /// This core.
+    pub fn core(&self) -> CoreId {
+        self.base().id
+    }
+
+    /// This node.
+    pub fn node(&self) -> NodeId {
+        self.base().node.settings.node
+    }
+
+    /// This node's number of cores.
+    pub fn cores(&self) -> u16 {
+        self.base().node.settings.cores
+    }
+
+    /// The number of configured groups: ids 1 ..= groups.
+    pub fn groups(&self) -> u64 {
+        self.base().node.settings.groups
+    }
+
+    /// All currently known nodes, with their addresses.
+    pub fn nodes(&self) -> Arc<[PeerAddress]> {
+        self.base().node.known_nodes.nodes()
+    }
+
+    /// Increases whenever [`CoreClient::nodes`] changes.
+    pub fn nodes_epoch(&self) -> u64 {
+        self.base().node.known_nodes.epoch()
+    }
+
+    /// Whether a node is known here, connected or not.
+    pub fn knows(&self, node: NodeId) -> bool {
+        self.base().node.known_nodes.ids().contains(&node)
+    }
+
+    /// As [`Engine::add_node`](crate::runtime::Engine::add_node).
+    pub async fn add_node(&self, node: PeerAddress) -> Result<(), AddNodeError> {
+        let (sender, waiting) = reply();
+        let item = InboxItem::AddNode(node, sender);
+        self.base().node.inbox(self.base().id).put(item).map_err(|_| AddNodeError::Stopped)?;
+        waiting.await.unwrap_or(Err(AddNodeError::Stopped))
+    }
+
+    /// As [`Engine::remove_node`](crate::runtime::Engine::remove_node).
+    pub async fn remove_node(&self, node: NodeId) -> Result<(), RemoveNodeError> {
+        let (sender, waiting) = reply();
+        let item = InboxItem::RemoveNode(node, sender);
+        self.base().node.inbox(self.base().id).put(item).map_err(|_| RemoveNodeError::Stopped)?;
+        waiting.await.unwrap_or(Err(RemoveNodeError::Stopped))
+    }
+
+    /// The groups that this node leads, and those that include `member`. Omits cores that have stopped or do
+    /// not answer within [`ANSWER_MAX`].
+    pub async fn led_groups(&self, member: NodeId) -> LedGroups {
+        let mut all = LedGroups::default();
+        for groups in self.ask_cores(|reply| InboxItem::LedGroups(member, reply)).await {
+            all.add(groups);
+        }
+        all
+    }
+
+    /// As [`Engine::level`](crate::runtime::Engine::level).
+    pub fn level(&self) -> u16 {
+        self.base().node.level.load(Ordering::Acquire)
+    }
+
+    /// As [`Engine::upgrade`](crate::runtime::Engine::upgrade).
+    pub async fn upgrade(&self, without: &[NodeId]) -> Result<u16, UpgradeError> {
+        let (sender, waiting) = reply();
+        let item = InboxItem::Upgrade(without.to_vec(), sender);
+        self.base().node.inbox(self.base().id).put(item).map_err(|_| UpgradeError::Stopped)?;
+        waiting.await.unwrap_or(Err(UpgradeError::Stopped))
+    }
+
+    /// The core that hosts a group, or `None` if this node does not host it. Requests from other cores also
+    /// work, but cost a trip through the mesh.
+    pub fn core_of(&self, group: GroupId) -> Option<CoreId> {
+        self.base().node.location(group).map(|location| location.core)
+    }
+
+    /// The leader of any group of this node, as last known here (shared table, no mesh round trip). `NONE` if unknown.
+    pub fn leader_of(&self, group: GroupId) -> NodeId {
+        self.base().node.leader_of(group)
+    }
+
+    /// Whether this node leads a group or led it within the last `time`, as far as this process knows.
+    /// For a dynamic group, only the present counts.
+    pub fn led_within(&self, group: GroupId, time: Duration) -> bool {
+        self.base().node.led_within(clock::now(), group, time)
+    }
+
+    /// Whether another node has been heard from recently. A silent leader may be dead and not yet replaced.
+    pub fn hears(&self, node: NodeId) -> bool {
+        self.core.hears(node)
+    }
+
+    /// How many milliseconds the system clock is ahead of the cluster's time; 0 if they agree.
+    pub fn system_clock_ahead_ms(&self) -> i64 {
+        self.core.system_clock_ahead_ms()
+    }
+
+    /// Increases when this node sees a leader change. Cached leader information is valid while it stays the
+    /// same.
+    pub fn leadership_epoch(&self) -> u64 {
+        self.base().node.leadership_epoch()
+    }
+
+    /// Opens a port for sending requests and receiving answers.
+    pub fn open_port(&self) -> Port {
+        let id = self.core.add_port();
+        let mut mesh = self.base().mesh.borrow_mut();
+        let state = PortState::new(mesh.key(id));
+        // If the core is gone, the port has no id and only ever returns `Stopped`.
+        if id.is_some() {
+            mesh.open(state.key, state.clone());
+        }
+        drop(mesh);
+        Port { core: self.core.clone(), state }
+    }
+
+    /// The status of each core. Omits cores that have stopped or do not answer within [`ANSWER_MAX`].
+    pub async fn node_status(&self) -> Vec<CoreStatus> {
+        self.node_health().await.into_iter().map(|(status, _)| status).collect()
+    }
+
+    /// Like [`CoreClient::node_status`], with the health of each core.
+    pub async fn node_health(&self) -> Vec<(CoreStatus, CoreHealth)> {
+        self.ask_cores(InboxItem::Status).await
+    }
+
+    /// As [`Meter::measure`](crate::runtime::Meter::measure), with a timeout of [`ANSWER_MAX`].
+    pub async fn measure(&self, scope: Scope) -> Reading {
+        Reading::new(&self.base().node, self.ask_cores(|reply| InboxItem::Measure(scope, reply)).await)
+    }
+
+    /// The state of one group on this node.
+    pub async fn group_status(&self, group: GroupId) -> Result<GroupStatus, Error> {
+        let location = self.base().node.hosted(group)?;
+        let (sender, waiting) = reply();
+        self.base().node.inbox(location.core).put(InboxItem::GroupStatus(location.slot, sender))?;
+        waiting.await.ok_or(Error::Stopped)?
+    }
+
+    /// As [`Group::apply_failure`](crate::runtime::Group::apply_failure).
+    pub async fn apply_failure(&self, group: GroupId) -> Result<Option<&'static ApplyFailure>, Error> {
+        Group::new(self.base().node.clone(), group)?.apply_failure().await
+    }
+
+    /// As [`Group::counters`](crate::runtime::Group::counters).
+    pub async fn group_counters(&self, group: GroupId) -> Result<GroupCounters, Error> {
+        Group::new(self.base().node.clone(), group)?.counters().await
+    }
+
+    /// As [`Group::changes`](crate::runtime::Group::changes).
+    pub fn changes(&self, group: GroupId, from: LogIndex) -> Changes {
+        Changes::new(self.base().node.clone(), group, from)
+    }
+
+    /// As [`Engine::client`](crate::runtime::Engine::client).
+    pub fn client(&self, group: GroupId) -> GroupClient {
+        GroupClient::new(self.base().node.clone(), group)
+    }
+
+    /// Creates, removes, moves or splits a group.
+    pub async fn operate(&self, group: GroupId, operation: GroupOperation) -> Result<(), Error> {
+        operate(self.base().node.clone(), group, operation).await
+    }
+
+    /// As [`Engine::events`](crate::runtime::Engine::events).
+    pub fn events(&self) -> GroupEvents {
+        self.base().node.subscribers.subscribe()
+    }
+
+    /// As [`Group::digest`](crate::runtime::Group::digest).
+    pub async fn group_digest(&self, group: GroupId) -> Result<GroupDigest, Error> {
+        let location = self.base().node.hosted(group)?;
+        let (sender, waiting) = reply();
+        self.base().node.inbox(location.core).put(InboxItem::GroupDigest(location.slot, sender))?;
+        waiting.await.ok_or(Error::Stopped)?
+    }
+
+    /// Transfers leadership to another voter, or to the best candidate if `to` is `NONE`. Returns the new
+    /// leader. See [`Group::transfer_leadership`](crate::runtime::Group::transfer_leadership).
+    pub async fn transfer_leadership(&self, group: GroupId, to: NodeId) -> Result<NodeId, Error> {
+        let location = self.base().node.hosted(group)?;
+        let (sender, waiting) = reply();
+        self.base().node.inbox(location.core).put(InboxItem::Transfer {
+            slot: location.slot,
+            to,
+            reply: sender,
+        })?;
+        node_reply(waiting).await
+    }
+
+    /// As [`Group::cancel_transfer`](crate::runtime::Group::cancel_transfer).
+    pub async fn cancel_transfer(&self, group: GroupId) -> Result<Option<NodeId>, Error> {
+        let location = self.base().node.hosted(group)?;
+        let (sender, waiting) = reply();
+        self.base()
+            .node
+            .inbox(location.core)
+            .put(InboxItem::CancelTransfer { slot: location.slot, reply: sender })?;
+        node_reply(waiting).await.map(|to| to.is_some().then_some(to))
+    }
+
+    /// As [`Group::change_membership`](crate::runtime::Group::change_membership).
+    pub async fn change_membership(
+        &self,
+        group: GroupId,
+        change: MembershipChange,
+    ) -> Result<LogIndex, Error> {
+        let location = self.base().node.hosted(group)?;
+        let (sender, waiting) = reply();
+        let item = InboxItem::Change { slot: location.slot, change, reply: sender };
+        self.base().node.inbox(location.core).put(item)?;
+        index_reply(waiting).await
+    }
+
+    /// As [`Group::snapshot`](crate::runtime::Group::snapshot).
+    pub async fn snapshot(&self, group: GroupId) -> Result<LogIndex, Error> {
+        let location = self.base().node.hosted(group)?;
+        let (sender, waiting) = reply();
+        self.base()
+            .node
+            .inbox(location.core)
+            .put(InboxItem::Snapshot { slot: location.slot, reply: sender })?;
+        index_reply(waiting).await
+    }
+
+    /// As [`Group::campaign`](crate::runtime::Group::campaign).
+    pub async fn campaign(&self, group: GroupId) -> Result<(), Error> {
+        let location = self.base().node.hosted(group)?;
+        let (sender, waiting) = reply();
+        self.base()
+            .node
+            .inbox(location.core)
+            .put(InboxItem::Campaign { slot: location.slot, reply: sender })?;
+        waiting.await.ok_or(Error::Stopped)?
+    }
+
+    /// All groups on this node, sorted by id. Omits cores that have stopped or do not answer within
+    /// [`ANSWER_MAX`].
+    pub async fn group_list(&self) -> Vec<GroupSummary> {
+        let mut list: Vec<GroupSummary> =
+            self.ask_cores(InboxItem::GroupList).await.into_iter().flatten().collect();
+        list.sort_unstable_by_key(|group| group.id);
+        list
+    }
+
+    /// Moves all leaders off this node and keeps them off; `false` lets them return. Draining does not
+    /// survive a restart.
+    pub async fn drain(&self, draining: bool) {
+        self.ask_cores(|reply| InboxItem::Drain(draining, reply)).await;
+    }
+
+    pub(crate) async fn ask_cores<T>(&self, item: impl Fn(ReplySender<T>) -> InboxItem) -> Vec<T> {
+        let asked: Vec<_> = self
+            .base()
+            .node
+            .inboxes
+            .iter()
+            .filter_map(|inbox| {
+                let (sender, waiting) = reply();
+                inbox.put(item(sender)).is_ok().then_some(waiting)
+            })
+            .collect();
+        let mut answers = Vec::with_capacity(asked.len());
+        let until = clock::now().after(ANSWER_MAX);
+        for waiting in asked {
+            let too_long = async {
+                self.sleep(until.since(clock::now())).await;
+                None
+            };
+            answers.extend(futures_lite::future::or(waiting, too_long).await);
+        }
+        answers
+    }
+
+    /// The connection status of each other node.
+    pub fn peers(&self) -> Vec<PeerStatus> {
+        self.base().node.peer_status()
+    }
+
+    /// The node's connection counters.
+    pub fn counters(&self) -> RuntimeCounters {
+        self.base().node.counters()
+    }
+
+    /// The number of this node's links that are up without TLS.
+    pub fn plain_links(&self) -> u64 {
+        self.base().node.counters.plain_links.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
+    /// Sleeps (so that users need not depend on the runtime's timers).
+    pub async fn sleep(&self, duration: Duration) {
+        self.base().executor.sleep(duration).await;
+    }
+
+    /// Like [`CoreClient::sleep`], for periodic checks. It costs an idle core no wake-up, but ends up to
+    /// [`wake_interval`](crate::runtime::RuntimeSettings::wake_interval) late, or ten times that on an idle core.
+    pub async fn sleep_coarse(&self, duration: Duration) {
+        self.base().coarse_timers.sleep_until(clock::now().after(duration)).await;
+    }
+
+    /// Whether the engine is stopping. Services should then close their connections and return.
+    pub fn is_stopping(&self) -> bool {
+        self.base().node.is_stopping()
+    }
+
+    /// Waits until the engine begins to stop.
+    pub async fn stopping(&self) {
+        let base = self.base();
+        base.stopping.wait_while(|| !base.node.is_stopping()).await;
+    }
+
+    /// Nanoseconds of the monotonic clock, for latency.
+    pub fn now_nanos(&self) -> u64 {
+        clock::now().0
+    }
+
+    /// Runs a task on this core's executor. It is cancelled if it is still running when the engine has
+    /// stopped.
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.base().executor.spawn(task);
+    }
+
+    /// Has this core watch a listening or connected TCP socket, such as a [`std::net::TcpListener`]. Makes it nonblocking.
+    pub fn socket(&self, socket: impl Into<OwnedFd>) -> AsyncSocket {
+        AsyncSocket::new(self.base().executor.clone(), socket.into())
+    }
+
+    /// Declares that this service and its tasks use none of glommio's tasks, timers, sockets or files. They use [`CoreClient::spawn`],
+    /// [`CoreClient::sleep`] and [`CoreClient::socket`] instead, and any future that another task or thread wakes.
+    ///
+    /// Once all services of a core have called this, it stops running glommio, and each wake-up costs much less. Anything that
+    /// still waits for glommio may then wait for ever. So a library's service should leave this call to the program, which may wrap it
+    /// in one that needs glommio.
+    pub fn opt_out_of_glommio(&self) {
+        self.glommio.take();
+    }
+}
+
+impl Port {
+    /// Queues a proposal for this turn without blocking. The answer carries `token`, and is `Busy` if a limit
+    /// is exceeded.
+    pub fn propose(&self, token: u64, group: GroupId, payload: &[u8]) {
+        self.ask(token, group, Kind::Propose, payload);
+    }
+
+    /// Queues a request to open a session, whose commands execute exactly once. The reply is the session id
+    /// (8 bytes, little-endian) for [`crate::api::Session::new`].
+    pub fn open_session(&self, token: u64, group: GroupId) {
+        self.ask(token, group, Kind::Session(SessionKind::Open), &[]);
+    }
+
+    /// Queues a session command. A retry returns the reply of the first execution; see
+    /// [`Group::propose_in_session`](crate::runtime::Group::propose_in_session).
+    pub fn propose_in_session(&self, token: u64, group: GroupId, call: SessionCall, payload: &[u8]) {
+        self.ask(token, group, Kind::Session(SessionKind::Command(call)), payload);
+    }
+
+    /// Queues a keep-alive for a session.
+    pub fn keep_session(&self, token: u64, group: GroupId, session: u64) {
+        self.ask(token, group, Kind::Session(SessionKind::KeepAlive(session)), &[]);
+    }
+
+    /// Queues a request to close a session and discard its stored replies.
+    pub fn close_session(&self, token: u64, group: GroupId, session: u64) {
+        self.ask(token, group, Kind::Session(SessionKind::Close(session)), &[]);
+    }
+
+    /// Queues a read.
+    pub fn read(&self, token: u64, group: GroupId, policy: ReadPolicy, request: &[u8]) {
+        self.ask(token, group, Kind::Read(policy), request);
+    }
+
+    pub(crate) fn ask(&self, token: u64, group: GroupId, kind: Kind, bytes: &[u8]) {
+        let base = self.core.base();
+        let taken = match base.node.location(group) {
+            None => Err(Error::NoSuchGroup),
+            Some(GroupLocation { core, slot }) if core == base.id => {
+                self.core.request(kind.event(self.state.id(), token, slot, bytes))
+            }
+            Some(GroupLocation { core, slot }) => {
+                base.turn.notify();
+                base.mesh.borrow_mut().ask(core, slot, self.state.key, token, kind, bytes)
+            }
+        };
+        if let Err(error) = taken {
+            self.state.answer(token, Err(error), &[]);
+        }
+    }
+
+    /// Waits until there are answers and swaps them into `answers` (cleared first).
+    pub async fn answers(&self, answers: &mut Completions) {
+        // The `RefCell` only lets the closure borrow `answers` again on each poll.
+        let answers = RefCell::new(answers);
+        poll_fn(|context| self.poll_answers(context, &mut answers.borrow_mut())).await;
+    }
+
+    /// The polling form of [`Port::answers`], for a custom future that also waits for other events. A port
+    /// supports one waiter.
+    pub fn poll_answers(&self, context: &mut Context<'_>, answers: &mut Completions) -> Poll<()> {
+        loop {
+            if self.take(answers) {
+                return Poll::Ready(());
+            }
+            // `Ready` here is a stale wake-up for answers that were already taken.
+            if self.state.wake.poll(context).is_pending() {
+                return Poll::Pending;
+            }
+        }
+    }
+
+    /// Clears `answers` and swaps any available answers into it. Returns false if there are none.
+    pub fn take(&self, answers: &mut Completions) -> bool {
+        answers.clear();
+        if self.state.ready.replace(false) {
+            self.core.take_answers(self.state.id(), answers);
+        }
+        let mut elsewhere = self.state.elsewhere.borrow_mut();
+        if !elsewhere.is_empty() {
+            answers.append(&mut elsewhere);
+        }
+        !answers.is_empty()
+    }
+}
+
+impl Drop for Port {
+    fn drop(&mut self) {
+        let base = self.core.base();
+        let was_open = base.mesh.borrow_mut().close(self.state.key);
+        if was_open {
+            self.core.remove_port(self.state.id());
+        }
+    }
+}
+
+/// Code that runs on every core alongside the groups, such as the Redis frontend. It is called once on each
+/// core's executor. It may use glommio, unless it calls [`CoreClient::opt_out_of_glommio`].
+pub type Service = dyn Fn(CoreClient) -> Pin<Box<dyn Future<Output = ()>>> + Send + Sync;

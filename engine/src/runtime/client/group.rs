@@ -1,0 +1,334 @@
+//! A thread-safe handle to one group.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Instant;
+
+use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId};
+
+use super::changes::Changes;
+use super::group_client::GroupClient;
+use crate::api::{Answer, ApplyFailure, Error, GroupCounters, ReadPolicy, Session, SessionCall};
+use crate::core::{GroupDigest, GroupStatus};
+use crate::ids::GroupLocation;
+use crate::mesh::SessionKind;
+use crate::runtime::executor::reply::{ReplyReceiver, reply};
+use crate::runtime::shared::inbox::{InboxItem, Outcome};
+use crate::runtime::shared::node::Node;
+use crate::runtime::shared::session::SessionRequest;
+
+/// A handle to one group, usable from any thread and any async runtime. It is cheap to clone.
+///
+/// Its futures are `Send` and borrow nothing. Each sends its request when first polled. A future may be
+/// dropped at any time, but the request may still take effect. Every request fails with `Stopped` once the
+/// engine has stopped.
+#[derive(Clone)]
+pub struct Group {
+    node: Arc<Node>,
+    id: GroupId,
+    location: GroupLocation,
+}
+
+impl Group {
+    pub(crate) fn new(node: Arc<Node>, id: GroupId) -> Result<Group, Error> {
+        let location = node.hosted(id)?;
+        Ok(Group { node, id, location })
+    }
+
+    /// Its id.
+    pub fn id(&self) -> GroupId {
+        self.id
+    }
+
+    /// The leader, as last known here. `NONE` if unknown.
+    pub fn leader(&self) -> NodeId {
+        self.node.leader_of(self.id)
+    }
+
+    /// A client that takes requests to the group's leader, on whichever node that is.
+    pub fn client(&self) -> GroupClient {
+        GroupClient::new(self.node.clone(), self.id)
+    }
+
+    /// Proposes at the leader, waiting through elections until `deadline`. See [`GroupClient::propose_by`].
+    pub fn propose_by(
+        &self,
+        payload: Vec<u8>,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Answer, Error>> + Send + use<> {
+        self.client().propose_by(payload, deadline)
+    }
+
+    /// Reads on a node that can serve `policy`, waiting through elections until `deadline`. See [`GroupClient::read_by`].
+    pub fn read_by(
+        &self,
+        policy: ReadPolicy,
+        request: Vec<u8>,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Answer, Error>> + Send + use<> {
+        self.client().read_by(policy, request, deadline)
+    }
+
+    /// Proposes and waits for the reply of the state machine. Fails with `NotLeader` unless this node leads the group.
+    pub fn propose(&self, payload: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, Error>> + Send + use<> {
+        let batch = self.propose_batch(vec![payload]);
+        async move { batch.await.pop().unwrap_or(Err(Error::Stopped)) }
+    }
+
+    /// Proposes several payloads and returns one result for each. They are appended in order but succeed
+    /// independently: a later one can succeed after an earlier one fails.
+    pub fn propose_batch(
+        &self,
+        payloads: Vec<Vec<u8>>,
+    ) -> impl Future<Output = Vec<Result<Vec<u8>, Error>>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let count = payloads.len();
+            let (sender, waiting) = reply();
+            let item = InboxItem::Propose { slot: group.location.slot, payloads, reply: sender };
+            let refusal = match group.put(item) {
+                Err(error) => error,
+                Ok(()) => match waiting.await {
+                    Some(outcomes) => return outcomes,
+                    // Dropped before the core took it.
+                    None => Error::Stopped,
+                },
+            };
+            vec![Err(refusal); count]
+        }
+    }
+
+    /// Opens a session, whose commands execute exactly once however often they are retried. If the answer is
+    /// lost, the session eventually expires.
+    pub fn open_session(&self) -> impl Future<Output = Result<Session, Error>> + Send + use<> {
+        let opened = self.session(SessionKind::Open.into());
+        async move {
+            let id = opened.await?;
+            let id = id.try_into().map(u64::from_le_bytes).map_err(|_| Error::SessionFormat)?;
+            Ok(Session::new(id))
+        }
+    }
+
+    /// Proposes a session command and returns the reply of its first execution. After `Indeterminate`,
+    /// `Timeout`, `NotLeader` or a lost connection, retry at the leader with the same `call`.
+    ///
+    /// Fails with `UnknownSession` if the session has ended, or `SessionSequence` if the sequence number is
+    /// outside its window.
+    pub fn propose_in_session(
+        &self,
+        call: SessionCall,
+        payload: Vec<u8>,
+    ) -> impl Future<Output = Result<Vec<u8>, Error>> + Send + use<> {
+        self.session(SessionRequest { kind: SessionKind::Command(call), command: payload })
+    }
+
+    /// Keeps a session from expiring.
+    pub fn keep_session(&self, session: u64) -> impl Future<Output = Result<(), Error>> + Send + use<> {
+        let kept = self.session(SessionKind::KeepAlive(session).into());
+        async move { kept.await.map(drop) }
+    }
+
+    /// Closes a session and discards its stored replies.
+    pub fn close_session(&self, session: u64) -> impl Future<Output = Result<(), Error>> + Send + use<> {
+        let closed = self.session(SessionKind::Close(session).into());
+        async move { closed.await.map(drop) }
+    }
+
+    fn session(&self, op: SessionRequest) -> impl Future<Output = Outcome> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting): (_, ReplyReceiver<Vec<Outcome>>) = reply();
+            group.put(InboxItem::Session { slot: group.location.slot, op, reply: sender })?;
+            waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))
+        }
+    }
+
+    /// Queries the state machine. `policy` determines how fresh the answer must be.
+    pub fn read(
+        &self,
+        policy: ReadPolicy,
+        request: Vec<u8>,
+    ) -> impl Future<Output = Result<Vec<u8>, Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting): (_, ReplyReceiver<Vec<Outcome>>) = reply();
+            group.put(InboxItem::Read { slot: group.location.slot, policy, request, reply: sender })?;
+            waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))
+        }
+    }
+
+    /// The group's committed changes from index `from` on, in order, as this replica applies them. Any replica will do.
+    ///
+    /// The feed reads the log one batch at a time, as it is polled. It delays neither writes nor compaction:
+    /// [`SnapshotSettings::keep_trailing_entries`](crate::api::SnapshotSettings::keep_trailing_entries) sets how far it may lag.
+    pub fn changes(&self, from: LogIndex) -> Changes {
+        Changes::new(self.node.clone(), self.id, from)
+    }
+
+    /// The group's state on this node.
+    pub fn status(&self) -> impl Future<Output = Result<GroupStatus, Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::GroupStatus(group.location.slot, sender))?;
+            waiting.await.ok_or(Error::Stopped)?
+        }
+    }
+
+    /// The entry at which the state machine panicked on this node, if any. The group has stopped before it.
+    pub fn apply_failure(
+        &self,
+    ) -> impl Future<Output = Result<Option<&'static ApplyFailure>, Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::ApplyFailure(group.location.slot, sender))?;
+            waiting.await.ok_or(Error::Stopped)?
+        }
+    }
+
+    /// The group's load on this node. Counting starts with the first call.
+    pub fn counters(&self) -> impl Future<Output = Result<GroupCounters, Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::GroupCounters(group.location.slot, sender))?;
+            waiting.await.ok_or(Error::Stopped)?
+        }
+    }
+
+    /// The digest of the group's state on this node, for comparing nodes at the same applied index: see
+    /// [`StateMachine::digest`](crate::api::StateMachine::digest). It may cost a pass over the state, during which the core of
+    /// the group does nothing else.
+    pub fn digest(&self) -> impl Future<Output = Result<GroupDigest, Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::GroupDigest(group.location.slot, sender))?;
+            waiting.await.ok_or(Error::Stopped)?
+        }
+    }
+
+    /// Transfers leadership from this node to another voter and waits for the outcome. Proposals fail with
+    /// `Busy` in the meantime.
+    ///
+    /// # Errors
+    ///
+    /// - `NotLeader`: this node is not the leader.
+    /// - `BadTransferee`: `to` is not a voter.
+    /// - `Busy`: a transfer to another node is in progress.
+    /// - `TransferTimedOut`: `to` did not take over in time, and this node still leads.
+    /// - `TransferCancelled`: for example, `to` is no longer a voter.
+    /// - `TransferElsewhere`: a different node leads now, or none does.
+    pub fn transfer_leadership(&self, to: NodeId) -> impl Future<Output = Result<(), Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::Transfer { slot: group.location.slot, to, reply: sender })?;
+            node_reply(waiting).await.map(drop)
+        }
+    }
+
+    /// Changes the group's membership and waits for the change to commit. Returns the new configuration's
+    /// index, which a later change can pass as its expected index. If the change goes through a joint
+    /// configuration that the leader leaves automatically, this waits for the final configuration.
+    ///
+    /// # Errors
+    ///
+    /// - `NotLeader`: this node is not the leader.
+    /// - `MembershipMismatch`: the current configuration is not the expected one.
+    /// - `LearnerBehind`, `LearnerUnknown`, `NoQuorum`: the change would keep the group from committing.
+    /// - `Busy`: an earlier change or a transfer is in progress.
+    /// - `Indeterminate`: leadership was lost before the final configuration committed.
+    pub fn change_membership(
+        &self,
+        change: MembershipChange,
+    ) -> impl Future<Output = Result<LogIndex, Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::Change { slot: group.location.slot, change, reply: sender })?;
+            index_reply(waiting).await
+        }
+    }
+
+    /// Transfers leadership to the best voter and returns the new leader. It looks for a reachable voter that
+    /// is not draining and has all committed entries, then favours the preferred leader, then the longest
+    /// log.
+    ///
+    /// Fails like [`Group::transfer_leadership`], or with `NobodyToTakeOver`.
+    pub fn transfer_to_best(&self) -> impl Future<Output = Result<NodeId, Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::Transfer { slot: group.location.slot, to: NodeId::NONE, reply: sender })?;
+            node_reply(waiting).await
+        }
+    }
+
+    /// Cancels the current leader transfer, however it was started, and returns its target, or `None` if
+    /// there was no transfer. Proposals are accepted again, and callers waiting for the transfer get
+    /// `TransferCancelled`.
+    ///
+    /// A target that was already told to campaign may still take over. An automatic transfer, for balancing
+    /// or draining, starts again after a while.
+    ///
+    /// Fails with `NotLeader` unless this node leads.
+    pub fn cancel_transfer(&self) -> impl Future<Output = Result<Option<NodeId>, Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::CancelTransfer { slot: group.location.slot, reply: sender })?;
+            node_reply(waiting).await.map(|to| to.is_some().then_some(to))
+        }
+    }
+
+    /// Takes a snapshot on this node, whatever its role, and waits until it is durable. Returns the last
+    /// index that it covers. If nothing was applied since the last snapshot, that one is reused. The log may
+    /// then discard entries that it no longer needs.
+    ///
+    /// Fails with `SnapshotFailed` if the snapshot could not be written. The engine retries later.
+    pub fn snapshot(&self) -> impl Future<Output = Result<LogIndex, Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::Snapshot { slot: group.location.slot, reply: sender })?;
+            index_reply(waiting).await
+        }
+    }
+
+    /// Starts a campaign on this node and waits until it leads. Meant for tests and repairs. Fails with
+    /// `Timeout` if it is not elected; no node votes for it while a leader is in contact with a quorum.
+    pub fn campaign(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::Campaign { slot: group.location.slot, reply: sender })?;
+            waiting.await.ok_or(Error::Stopped)?
+        }
+    }
+
+    fn put(&self, item: InboxItem) -> Result<(), Error> {
+        self.node.inbox(self.location.core).put(item)
+    }
+}
+
+/// Waits for the index of a requested configuration or snapshot.
+pub(crate) async fn index_reply(waiting: ReplyReceiver<Vec<Outcome>>) -> Result<LogIndex, Error> {
+    let reply = waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))?;
+    let index = reply.try_into().map(u64::from_le_bytes);
+    Ok(LogIndex(index.expect("the core answers changes and snapshots with an index")))
+}
+
+/// Waits for the node id that answers a transfer request.
+pub(crate) async fn node_reply(waiting: ReplyReceiver<Vec<Outcome>>) -> Result<NodeId, Error> {
+    let reply = waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))?;
+    let node = reply.try_into().map(u32::from_le_bytes);
+    Ok(NodeId(node.expect("the core answers transfers with a node")))
+}
+
+impl fmt::Debug for Group {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Group").field("id", &self.id).field("place", &self.location).finish()
+    }
+}

@@ -1,0 +1,15 @@
+//! The handles through which a program uses a running node.
+//!
+//! | module | job |
+//! |---|---|
+//! | `group` | this node's replica of a group, from any thread |
+//! | `group_client` | a group's leader on any node, from any thread |
+//! | `core_client` | the whole node, for a service on a core's executor |
+//! | `changes` | change feeds |
+//! | `meter` | measurements for monitoring |
+
+pub(super) mod changes;
+pub(super) mod core_client;
+pub(super) mod group;
+pub(super) mod group_client;
+pub(super) mod meter;

@@ -1,0 +1,82 @@
+//! Spreads the cluster level and the node list between peers.
+//!
+//! A change is saved first, then passed to all cores, and each core sends it to its peers. On every
+//! connection, a higher level is announced before the first frame that needs it.
+
+use std::rc::Rc;
+
+use logdrive_shard::NodeId;
+
+use crate::ids::CoreId;
+use crate::node::versions_at;
+use crate::runtime::identity::authenticator::Connector;
+use crate::runtime::identity::node_identity::LearnError;
+use crate::runtime::net::links::Link;
+use crate::runtime::shared::inbox::InboxItem;
+use crate::runtime::shared::node::Node;
+use crate::runtime::task::core_task::CoreTask;
+use crate::wire::gossip::Gossip;
+
+/// Merges a peer's gossip. Once this returns, the core can handle frames that need the announced level.
+pub(crate) async fn learn(
+    task: &CoreTask,
+    connector: &Connector,
+    by: NodeId,
+    mut gossip: Gossip,
+) -> Result<(), LearnError> {
+    if let Some(bulletin) = gossip.bulletin.take() {
+        task.base.node.bulletins.set(by, bulletin);
+    }
+    if connector.identity.learn(by, gossip).await? {
+        spread(&task.base.node);
+    }
+    // Another core may have learned the level first, and its notification may still be queued.
+    if task.level.get() < connector.identity.level() {
+        send_to_all(task, connector);
+    }
+    Ok(())
+}
+
+/// Asks every core to send gossip and to dial any new nodes.
+pub(crate) fn spread(node: &Node) {
+    let peers = node.new_peers();
+    for inbox in &node.inboxes {
+        // This fails only if the core has already stopped.
+        let _ = inbox.put(InboxItem::SendGossip);
+        for peer in &peers {
+            let _ = inbox.put(InboxItem::Dial(peer.clone()));
+        }
+    }
+}
+
+/// Sends gossip on all of this core's links, then applies the current level to the core.
+pub(crate) fn send_to_all(task: &CoreTask, connector: &Connector) {
+    for link in task.links.all() {
+        send_to(task, connector, &link);
+    }
+    let level = connector.identity.level();
+    task.level.set(level);
+    task.with_core(|core| core.set_level(level));
+    task.with_core(|core| core.set_node_count(task.base.node.known_nodes.nodes().len()));
+    task.base.turn.notify();
+}
+
+/// Sends gossip on one link. If the peer was removed or its frame version is too old for the level, closes
+/// the link instead; later handshakes refuse it.
+pub(crate) fn send_to(task: &CoreTask, connector: &Connector, link: &Link) {
+    let level = connector.identity.level();
+    if link.version < versions_at(level).min || task.base.node.known_nodes.is_removed(link.peer.0) {
+        link.close();
+        return;
+    }
+    if !link.accepts_gossip {
+        return;
+    }
+    // One connection per pair of nodes is enough to carry the list.
+    let with_nodes = (task.base.id, link.peer.1) == (CoreId(0), CoreId(0));
+    let gossip = if with_nodes { connector.identity.to_gossip() } else { Gossip::default() };
+    let mut bytes = Vec::new();
+    let bulletin = task.base.node.bulletins.get(task.base.node.settings.node).filter(|_| with_nodes);
+    Gossip { level, bulletin, ..gossip }.encode(&mut bytes);
+    link.send_gossip(Rc::from(bytes));
+}

@@ -1,0 +1,19 @@
+//! Keeps a core linked to the other nodes, and spreads and changes the node list and the cluster level.
+//!
+//! | module | job |
+//! |---|---|
+//! | `accept`, `dial` | the two ends of a new connection |
+//! | `handshake` | the steps that they share: greeting and admitting a peer |
+//! | `link_task`, `link_end` | a link from its handshake to its end |
+//! | `demand` | closing unused links, and opening them again |
+//! | `gossip` | spreading the level and the node list |
+//! | `node_admin`, `upgrade` | adding and removing nodes, and raising the level |
+
+pub(super) mod accept;
+pub(super) mod demand;
+pub(super) mod dial;
+pub(super) mod gossip;
+pub(super) mod handshake;
+pub(super) mod link_task;
+pub(super) mod node_admin;
+pub(super) mod upgrade;

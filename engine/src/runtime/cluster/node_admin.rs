@@ -1,0 +1,106 @@
+//! Adding and removing nodes at run time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use logdrive_shard::NodeId;
+
+use super::gossip::spread;
+use crate::ids::PeerAddress;
+use crate::node::{LEVEL_WITH_REMOVALS, is_address};
+use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError};
+use crate::runtime::base::status::LedGroups;
+use crate::runtime::executor::reply::{ReplySender, reply};
+use crate::runtime::executor::sleep;
+use crate::runtime::identity::authenticator::Connector;
+use crate::runtime::shared::inbox::InboxItem;
+use crate::runtime::shared::node::Node;
+
+/// How many times, and at what interval, to check whether the local groups have dropped a node.
+const CHECKS_MAX: u32 = 20;
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Saves a new node, then admits it in handshakes, dials it and tells the other nodes.
+pub(crate) async fn add(
+    node: Arc<Node>,
+    connector: Arc<Connector>,
+    address: PeerAddress,
+    reply: ReplySender<Result<(), AddNodeError>>,
+) {
+    reply.send(try_add(&node, &connector, address).await);
+}
+
+async fn try_add(node: &Node, connector: &Connector, address: PeerAddress) -> Result<(), AddNodeError> {
+    let id = address.node;
+    // An embedding program need not have clients.
+    let has_clients = address.client.is_empty() || is_address(&address.client);
+    if !id.is_some() || !is_address(&address.peer) || !has_clients {
+        return Err(AddNodeError::Invalid { node: id });
+    }
+    if let Some(owner) = node.known_nodes.owner_of(&address) {
+        return Err(AddNodeError::Taken { node: id, owner });
+    }
+    connector.identity.add_node(address.clone()).await?;
+    tracing::info!(peer = id.0, "a node was added");
+    node.known_nodes.add(address);
+    spread(node);
+    Ok(())
+}
+
+/// Saves a permanent removal, then closes the node's connections and tells the other nodes.
+pub(crate) async fn remove(
+    node: Arc<Node>,
+    connector: Arc<Connector>,
+    gone: NodeId,
+    reply: ReplySender<Result<(), RemoveNodeError>>,
+) {
+    reply.send(try_remove(&node, &connector, gone).await);
+}
+
+async fn try_remove(node: &Node, connector: &Connector, gone: NodeId) -> Result<(), RemoveNodeError> {
+    let level = connector.identity.level();
+    if level < LEVEL_WITH_REMOVALS {
+        return Err(RemoveNodeError::Level { level });
+    }
+    if gone == node.settings.node {
+        return Err(RemoveNodeError::Itself { node: gone });
+    }
+    if node.known_nodes.is_removed(gone) {
+        return Ok(());
+    }
+    if !node.known_nodes.ids().contains(&gone) {
+        return Err(RemoveNodeError::NoSuchNode { node: gone });
+    }
+    check_groups(node, gone).await?;
+    connector.identity.remove_node(gone).await?;
+    tracing::info!(peer = gone.0, "a node was removed");
+    spread(node);
+    Ok(())
+}
+
+/// Fails if a local group still includes the node. Retries briefly for groups led elsewhere, since this
+/// node's view of them may lag.
+async fn check_groups(node: &Node, member: NodeId) -> Result<(), RemoveNodeError> {
+    for ask in 1.. {
+        let groups = groups_with(node, member).await?;
+        if groups.shared.is_empty() {
+            break;
+        }
+        if !groups.with_member.is_empty() || ask == CHECKS_MAX {
+            return Err(RemoveNodeError::Member { node: member, groups: groups.shared });
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// The local groups that include the node. Fails if a core does not answer, because it might have some.
+async fn groups_with(node: &Node, member: NodeId) -> Result<LedGroups, RemoveNodeError> {
+    let mut all = LedGroups::default();
+    for inbox in &node.inboxes {
+        let (sender, waiting) = reply();
+        inbox.put(InboxItem::LedGroups(member, sender)).map_err(|_| RemoveNodeError::Stopped)?;
+        all.add(waiting.await.ok_or(RemoveNodeError::Stopped)?);
+    }
+    Ok(all)
+}

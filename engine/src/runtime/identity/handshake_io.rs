@@ -1,0 +1,106 @@
+//! Sending and receiving handshake messages.
+
+use std::future::Future;
+use std::io;
+use std::time::Duration;
+
+use super::node_identity::{LearnError, NotSaved};
+use crate::runtime::executor::sleep;
+use crate::runtime::net::connection::Connection;
+use crate::wire::gossip::{Greeting, Introduction};
+use crate::wire::handshake::{
+    HANDSHAKE_HEADER_LEN, HELLO_BYTES_MAX, Handshake, HandshakeError, Reject, handshake_len,
+};
+
+impl Greeting {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Greeting, HandshakeFailed> {
+        match Handshake::decode(bytes)? {
+            Handshake::Hello(hello) => Ok(Greeting { hello, introduction: Introduction::after_hello(bytes) }),
+            Handshake::Reject(reject) => Err(HandshakeFailed::RefusedByPeer(reject)),
+            Handshake::Groups(_) => Err(HandshakeFailed::Unexpected),
+        }
+    }
+}
+
+/// Why a handshake failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HandshakeFailed {
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    InvalidMessage(#[from] HandshakeError),
+    #[error("unexpected message")]
+    Unexpected,
+    #[error("{0}")]
+    NotSaved(#[from] NotSaved),
+    #[error("{0}")]
+    NotLearned(#[from] LearnError),
+    #[error("the handshake timed out")]
+    TimedOut,
+    #[error("refused by this node: {0}")]
+    Refused(Reject),
+    #[error("refused by the peer: {0}")]
+    RefusedByPeer(Reject),
+}
+
+/// Reads the peer's greeting.
+pub(crate) async fn receive_greeting(connection: &Connection) -> Result<Greeting, HandshakeFailed> {
+    Greeting::decode(&read_message(connection, HELLO_BYTES_MAX).await?)
+}
+
+/// Sends a refusal and returns the matching error.
+pub(crate) async fn refuse(connection: &Connection, reject: Reject) -> HandshakeFailed {
+    // If sending fails, the peer still sees the connection close.
+    let _ = send(connection, &Handshake::Reject(reject)).await;
+    HandshakeFailed::Refused(reject)
+}
+
+pub(crate) async fn send(connection: &Connection, message: &Handshake) -> io::Result<()> {
+    let mut bytes = Vec::new();
+    message.encode(&mut bytes);
+    connection.write_all(bytes).await
+}
+
+/// The next message; a refusal is an error.
+pub(crate) async fn receive(connection: &Connection) -> Result<Handshake, HandshakeFailed> {
+    match Handshake::decode(&read_message(connection, usize::MAX).await?)? {
+        Handshake::Reject(reject) => Err(HandshakeFailed::RefusedByPeer(reject)),
+        message => Ok(message),
+    }
+}
+
+async fn read_message(connection: &Connection, bytes_max: usize) -> Result<Vec<u8>, HandshakeFailed> {
+    read_body(connection, read_header(connection).await?, bytes_max).await
+}
+
+pub(crate) async fn read_header(connection: &Connection) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; HANDSHAKE_HEADER_LEN];
+    connection.read_exact(&mut bytes).await?;
+    Ok(bytes)
+}
+
+/// Completes the message whose header is in `bytes`.
+pub(crate) async fn read_body(
+    connection: &Connection,
+    mut bytes: Vec<u8>,
+    bytes_max: usize,
+) -> Result<Vec<u8>, HandshakeFailed> {
+    let len = handshake_len(&bytes)?;
+    if len > bytes_max {
+        return Err(HandshakeError::TooLong { len: len as u64, limit: bytes_max as u64 }.into());
+    }
+    bytes.resize(len, 0);
+    connection.read_exact(&mut bytes[HANDSHAKE_HEADER_LEN..]).await?;
+    Ok(bytes)
+}
+
+pub(crate) async fn within<T>(
+    time: Duration,
+    work: impl Future<Output = Result<T, HandshakeFailed>>,
+) -> Result<T, HandshakeFailed> {
+    let too_long = async {
+        sleep(time).await;
+        Err(HandshakeFailed::TimedOut)
+    };
+    futures_lite::future::or(work, too_long).await
+}

@@ -1,0 +1,556 @@
+//! The embedding program's handle to a running node.
+
+use std::fmt;
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use logdrive_shard::{GroupId, NodeId, VOTERS_MAX};
+
+use super::thread::{self, CoreStart, LogEnd};
+use super::watchdog::Watchdog;
+use crate::api::{DiskMachine, Error, StateMachine};
+use crate::core::{CoreOptions, CoreStatus, CrashMarker, DiskStore, ErasedMachine, Fatal};
+use crate::ids::{CoreId, PeerAddress};
+use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
+use crate::runtime::base::settings::{ANSWER_MAX, NodeSettings};
+use crate::runtime::base::start_error::{SettingsError, StartError};
+use crate::runtime::base::status::{PeerStatus, RuntimeCounters};
+use crate::runtime::client::core_client::Service;
+use crate::runtime::client::group::Group;
+use crate::runtime::client::group_client::GroupClient;
+use crate::runtime::client::meter::Meter;
+use crate::runtime::executor::clock;
+use crate::runtime::executor::reply::{ReplyReceiver, ReplySender, reply};
+use crate::runtime::identity::authenticator::Connector;
+use crate::runtime::identity::node_identity::{DirectoryWriter, OpenedNode};
+use crate::runtime::identity::{marker_file, node_identity as identity};
+use crate::runtime::net::tls::PeerTls;
+use crate::runtime::shared::inbox::{Inbox, InboxItem};
+use crate::runtime::shared::node::Node;
+use crate::runtime::shared::workers::Workers;
+
+/// The maximum number of configured groups: as many as one handshake can list for a core.
+pub const GROUPS_MAX: u64 = crate::wire::handshake::HELLO_GROUPS_MAX as u64;
+
+/// How long a core may take to close its log and free its state.
+const CLOSE_MAX: Duration = Duration::from_secs(60);
+/// How often shutdown checks whether the threads of closed cores have ended.
+const EXIT_POLL: Duration = Duration::from_millis(1);
+
+/// A running node. If dropped without [`Engine::shutdown`], it stops immediately, as if the process had
+/// crashed; it waits only for the calls of a machine on disk that are in progress.
+pub struct Engine {
+    pub(super) node: Arc<Node>,
+    address: SocketAddr,
+    threads: Vec<JoinHandle<()>>,
+    workers: Workers,
+    _watchdog: Watchdog,
+    /// Dropped last: it holds the lock of the directory.
+    _writer: DirectoryWriter,
+}
+
+/// Where a node's state lives.
+enum NodeMachine {
+    InMemory(thread::MachineFactory),
+    OnDisk(DiskStore),
+}
+
+impl NodeMachine {
+    fn for_core(
+        &self,
+        node: &Arc<Node>,
+        core: CoreId,
+        marker: CrashMarker,
+        workers: &mut Workers,
+    ) -> Result<thread::Machine, StartError> {
+        match self {
+            NodeMachine::InMemory(make) => Ok(thread::Machine::InMemory(make.clone(), marker)),
+            NodeMachine::OnDisk(store) => {
+                workers.add_pool(node, core, store.clone().with_marker(marker)).map(thread::Machine::OnDisk)
+            }
+        }
+    }
+}
+
+impl fmt::Debug for Engine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Engine")
+            .field("node", &self.node.settings.node)
+            .field("address", &self.address)
+            .finish()
+    }
+}
+
+impl Engine {
+    /// Starts the node and returns once every core has opened its log and is running. `machine` creates each
+    /// core's state machine on that core's thread, and is called again if the machine panics. Every service
+    /// is called once on every core.
+    ///
+    /// A panic in [`StateMachine::apply`] stops the entry's group; see that trait for details. Other panics
+    /// on a core's thread end the process. A core that is a quarter of a second late is interrupted with
+    /// SIGURG, so the state machine's system calls may fail with EINTR.
+    pub fn start<M: StateMachine>(
+        settings: NodeSettings,
+        machine: impl Fn(CoreId) -> M + Send + Sync + 'static,
+        services: Vec<Box<Service>>,
+    ) -> Result<Engine, StartError> {
+        Engine::start_with_tls(settings, None, machine, services)
+    }
+
+    /// As [`Engine::start`], with TLS between the nodes. The crate `logdrive-tls` provides it.
+    pub fn start_with_tls<M: StateMachine>(
+        settings: NodeSettings,
+        tls: Option<Arc<dyn PeerTls>>,
+        machine: impl Fn(CoreId) -> M + Send + Sync + 'static,
+        services: Vec<Box<Service>>,
+    ) -> Result<Engine, StartError> {
+        let make = Arc::new(move |core| ErasedMachine::new(machine(core)));
+        Engine::start_erased(settings, tls, NodeMachine::InMemory(make), services)
+    }
+
+    /// As [`Engine::start_with_tls`], with the state of all groups in one machine on disk. It returns without applying anything: each
+    /// group catches up from the index that the store holds. The machine is dropped with the engine.
+    pub fn start_on_disk(
+        settings: NodeSettings,
+        tls: Option<Arc<dyn PeerTls>>,
+        machine: impl DiskMachine,
+        services: Vec<Box<Service>>,
+    ) -> Result<Engine, StartError> {
+        Engine::start_erased(settings, tls, NodeMachine::OnDisk(DiskStore::new(machine)), services)
+    }
+
+    fn start_erased(
+        settings: NodeSettings,
+        tls: Option<Arc<dyn PeerTls>>,
+        machine: NodeMachine,
+        services: Vec<Box<Service>>,
+    ) -> Result<Engine, StartError> {
+        check(&settings)?;
+        check_memlock(&settings)?;
+        // Check for io_uring before touching the directory, and before glommio panics over it.
+        logdrive_wal::RingDisk::check_available().map_err(|error| StartError::ring(0, error))?;
+        let OpenedNode { identity, memory, writer, locations, mut groups, dirs, known_nodes, level } =
+            identity::open(&settings)?;
+        let listener = listen(&settings)?;
+        let address =
+            listener.local_addr().map_err(|error| StartError::Listen { address: settings.listen, error })?;
+        let mut is_preferred = vec![false; locations.len()];
+        for group in groups.iter().flatten() {
+            is_preferred[(group.id.0 - 1) as usize] = group.preferred_leader == settings.node;
+        }
+        let node = Arc::new(Node::new(settings, locations, &is_preferred, known_nodes, level));
+        let connector = Arc::new(Connector::new(memory, tls));
+        let services = Arc::new(services);
+        let mut listener = Some(listener);
+        let marker = marker_file::open(&node.settings.dir);
+        let mut workers = Workers::default();
+        let mut starting = Starting::new(node.clone());
+        for (core, dirs) in (0..node.settings.cores).zip(dirs) {
+            let options = CoreOptions {
+                node: node.settings.node,
+                core: CoreId(core),
+                cluster: node.settings.cluster,
+                boot: identity.boot,
+                seed: identity::random(u64::from(core)),
+                groups: std::mem::take(&mut groups[usize::from(core)]),
+                settings: node.settings.core.clone(),
+            };
+            let (go_sender, go) = channel();
+            let start = CoreStart {
+                node: node.clone(),
+                connector: connector.clone(),
+                id: CoreId(core),
+                options,
+                dirs,
+                services: services.clone(),
+                listener: listener.take(),
+                opened: starting.opened_sender.clone(),
+                go,
+            };
+            let machine = machine.for_core(&node, CoreId(core), marker.clone(), &mut workers)?;
+            starting.spawn(core, go_sender, move || thread::run(start, machine))?;
+        }
+        let watchdog =
+            Watchdog::start(node.clone()).map_err(|error| StartError::Executor { core: 0, error })?;
+        let ends = starting.await_open()?;
+        // This must precede every log write and handshake of this boot.
+        connector.identity.begin(writer.begin_logs(ends)?);
+        let threads = starting.go();
+        let engine = Engine { node, address, threads, workers, _writer: writer, _watchdog: watchdog };
+        engine.await_turns();
+        Ok(engine)
+    }
+
+    /// Waits until every core responds. If one failed immediately, [`Engine::failure`] says why.
+    fn await_turns(&self) {
+        for (core, inbox) in self.node.inboxes.iter().enumerate() {
+            loop {
+                let (sender, waiting) = reply();
+                let until = clock::now().after(ANSWER_MAX);
+                if inbox.put(InboxItem::Ping(sender)).is_err()
+                    || waiting.wait_until(until).is_some()
+                    || self.node.fatal().is_some()
+                {
+                    break;
+                }
+                tracing::warn!(
+                    core,
+                    "the core is not responding yet: it has many entries to apply, or the machine is overloaded"
+                );
+            }
+        }
+    }
+
+    /// Returns a handle to a group, usable from any thread.
+    pub fn group(&self, id: GroupId) -> Result<Group, Error> {
+        Group::new(self.node.clone(), id)
+    }
+
+    /// Returns a client that takes requests to a group's leader, whether or not this node has a replica.
+    pub fn client(&self, group: GroupId) -> GroupClient {
+        GroupClient::new(self.node.clone(), group)
+    }
+
+    /// Returns a handle for reading this node's metrics from any thread.
+    pub fn meter(&self) -> Meter {
+        Meter { node: self.node.clone() }
+    }
+
+    /// Where peers reach this node.
+    pub fn peer_address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The status of each core. Omits cores that have stopped or do not answer within [`ANSWER_MAX`].
+    ///
+    /// This blocks; on an executor's thread, use [`CoreClient::node_status`](crate::runtime::CoreClient::node_status).
+    pub fn status(&self) -> Vec<CoreStatus> {
+        let asked = self.ask_all(InboxItem::Status).into_iter().flatten();
+        let until = clock::now().after(ANSWER_MAX);
+        asked.filter_map(|waiting| waiting.wait_until(until)).map(|(status, _)| status).collect()
+    }
+
+    /// Moves all leaders off this node and keeps them off; `false` lets them return.
+    ///
+    /// This blocks until the cores have the request; on an executor's thread, use
+    /// [`CoreClient::drain`](crate::runtime::CoreClient::drain).
+    pub fn drain(&self, draining: bool) {
+        for waiting in self.ask_all(|reply| InboxItem::Drain(draining, reply)).into_iter().flatten() {
+            waiting.wait();
+        }
+    }
+
+    /// Durably adds a node, or updates the address of a known one. This node then accepts its connections and
+    /// dials it. Every node in the cluster must learn of it.
+    ///
+    /// This blocks; do not call it on an executor's thread.
+    pub fn add_node(&self, node: PeerAddress) -> Result<(), AddNodeError> {
+        let (sender, waiting) = reply();
+        let item = InboxItem::AddNode(node, sender);
+        self.node.inboxes[0].put(item).map_err(|_| AddNodeError::Stopped)?;
+        waiting.wait().unwrap_or(Err(AddNodeError::Stopped))
+    }
+
+    /// Permanently removes a node from the cluster. It can no longer connect, and its id cannot be reused.
+    /// The other nodes follow as soon as they hear of the removal. The call is idempotent.
+    ///
+    /// Fails if the node is a member of a group with a replica here. The caller must check the other groups
+    /// ([`CoreClient::led_groups`](crate::runtime::CoreClient::led_groups)).
+    ///
+    /// This blocks; do not call it on an executor's thread.
+    pub fn remove_node(&self, node: NodeId) -> Result<(), RemoveNodeError> {
+        let (sender, waiting) = reply();
+        let item = InboxItem::RemoveNode(node, sender);
+        self.node.inboxes[0].put(item).map_err(|_| RemoveNodeError::Stopped)?;
+        waiting.wait().unwrap_or(Err(RemoveNodeError::Stopped))
+    }
+
+    /// The nodes known to be removed. They stay excluded even if the settings list them.
+    pub fn removed_nodes(&self) -> Vec<NodeId> {
+        self.node.known_nodes.removed()
+    }
+
+    /// The level of the cluster, as far as this node knows: see [`crate::node::LEVEL_MAX`].
+    pub fn level(&self) -> u16 {
+        self.node.level.load(Ordering::Acquire)
+    }
+
+    /// Raises the cluster to the highest level that this build supports, provided all nodes support it, and
+    /// returns that level. Nodes in `without` are not checked, and are refused afterwards if they run an
+    /// older build. The other nodes follow as soon as they hear of the upgrade. The call is idempotent.
+    ///
+    /// This blocks; do not call it on an executor's thread.
+    pub fn upgrade(&self, without: &[NodeId]) -> Result<u16, UpgradeError> {
+        let (sender, waiting) = reply();
+        let item = InboxItem::Upgrade(without.to_vec(), sender);
+        self.node.inboxes[0].put(item).map_err(|_| UpgradeError::Stopped)?;
+        waiting.wait().unwrap_or(Err(UpgradeError::Stopped))
+    }
+
+    /// The connection status of each other node.
+    pub fn peers(&self) -> Vec<PeerStatus> {
+        self.node.peer_status()
+    }
+
+    /// The node's connection counters.
+    pub fn counters(&self) -> RuntimeCounters {
+        self.node.counters()
+    }
+
+    /// The leader of any group of this node, as last known here. `NONE` if unknown.
+    pub fn leader_of(&self, group: GroupId) -> NodeId {
+        self.node.leader_of(group)
+    }
+
+    /// Increases when this node sees a leader change.
+    pub fn leadership_epoch(&self) -> u64 {
+        self.node.leadership_epoch()
+    }
+
+    /// The fatal error that stopped the cores, if any. See [`Hooks::on_fatal`](crate::runtime::Hooks::on_fatal).
+    pub fn failure(&self) -> Option<Fatal> {
+        self.node.fatal()
+    }
+
+    /// Hands over leadership, stops the services, answers pending requests, closes the logs and joins the
+    /// threads. [`RuntimeSettings`](crate::runtime::RuntimeSettings) limits how long each step waits. Do not call it on an executor's
+    /// thread.
+    ///
+    /// Fails with [`Fatal::CoreStuck`] if a core takes more than a minute to close, or has stopped responding.
+    /// Fails with [`Fatal::StoreStuck`] if a machine on disk exceeds its [`close_max`](crate::api::DiskSettings::close_max).
+    /// The directory then stays locked until that thread or the process ends.
+    pub fn shutdown(mut self) -> Result<(), Fatal> {
+        let runtime = &self.node.settings.runtime;
+        self.await_step(InboxItem::HandOver, runtime.hand_over_max);
+        let is_responsive = self.await_step(InboxItem::StopServices, runtime.services_stop_max);
+        let until =
+            clock::now().after(runtime.drain_max).after(if is_responsive { CLOSE_MAX } else { ANSWER_MAX });
+        let closing = self.ask_all(InboxItem::Close);
+        let mut result = self.node.fatal().map_or(Ok(()), Err);
+        for waiting in closing.into_iter().flatten() {
+            if let Some(Err(fatal)) = waiting.wait_until(until) {
+                result = result.and(Err(fatal));
+            }
+        }
+        while let Some(core) = self.threads.iter().position(|thread| !thread.is_finished()) {
+            if clock::now() >= until {
+                // The core may still write, so the lock must outlive it. If the spawn fails, this thread waits.
+                let _ = std::thread::Builder::new().name("logdrive-stuck".into()).spawn(move || drop(self));
+                return result.and(Err(Fatal::CoreStuck { core: core as u16 }));
+            }
+            std::thread::sleep(EXIT_POLL);
+        }
+        self.join();
+        result.and(self.close_store())
+    }
+
+    /// Ends the workers of a machine on disk. Another thread does that, because a call may never return.
+    fn close_store(mut self) -> Result<(), Fatal> {
+        let Some(until) = self.workers.close_max().map(|limit| clock::now().after(limit)) else {
+            return Ok(());
+        };
+        let (closed, waiting) = reply();
+        let close = move || {
+            std::mem::take(&mut self.workers).close();
+            // Releases the directory's lock.
+            drop(self);
+            closed.send(());
+        };
+        match std::thread::Builder::new().name("logdrive-close".into()).spawn(close) {
+            Ok(_) => waiting.wait_until(until).ok_or(Fatal::StoreStuck),
+            // The workers were dropped here, without the last sync.
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Has all cores take a step that lasts at most `limit`. Returns whether they answered in time.
+    fn await_step(&self, step: fn(ReplySender<()>) -> InboxItem, limit: Duration) -> bool {
+        let until = clock::now().after(limit).after(ANSWER_MAX);
+        for waiting in self.ask_all(step).into_iter().flatten() {
+            waiting.wait_until(until);
+        }
+        clock::now() < until
+    }
+
+    pub(super) fn ask_all<T>(
+        &self,
+        item: impl Fn(ReplySender<T>) -> InboxItem,
+    ) -> Vec<Option<ReplyReceiver<T>>> {
+        let ask = |inbox: &Inbox| {
+            let (sender, waiting) = reply();
+            inbox.put(item(sender)).is_ok().then_some(waiting)
+        };
+        self.node.inboxes.iter().map(ask).collect()
+    }
+
+    fn join(&mut self) {
+        for thread in self.threads.drain(..) {
+            // A panic on a core's thread aborts the process: there is none to report here.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        abandon(&self.node);
+        self.join();
+    }
+}
+
+fn abandon(node: &Node) {
+    for inbox in &node.inboxes {
+        // This fails only if the core has already stopped.
+        let _ = inbox.put(InboxItem::Abandon);
+    }
+}
+
+/// Threads that are opening their cores. Dropping this before `go` ends them all.
+struct Starting {
+    node: Arc<Node>,
+    opened_sender: Sender<Result<LogEnd, StartError>>,
+    opened: Receiver<Result<LogEnd, StartError>>,
+    go: Vec<Sender<()>>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Starting {
+    fn new(node: Arc<Node>) -> Starting {
+        let (opened_sender, opened) = channel();
+        Starting { node, opened_sender, opened, go: Vec::new(), threads: Vec::new() }
+    }
+
+    fn spawn(
+        &mut self,
+        core: u16,
+        go: Sender<()>,
+        body: impl FnOnce() + Send + 'static,
+    ) -> Result<(), StartError> {
+        let name = format!("logdrive-{}-{core}", self.node.settings.node);
+        let thread = std::thread::Builder::new()
+            .name(name)
+            .spawn(body)
+            .map_err(|error| StartError::Executor { core, error })?;
+        self.threads.push(thread);
+        self.go.push(go);
+        Ok(())
+    }
+
+    /// Waits until all cores are open, and returns each core's log end.
+    fn await_open(&mut self) -> Result<Vec<u64>, StartError> {
+        let mut ends = vec![0; self.threads.len()];
+        for _ in 0..self.threads.len() {
+            // Every thread answers once before it ends.
+            if let Ok(opened) = self.opened.recv() {
+                let LogEnd { core, end } = opened?;
+                ends[usize::from(core.0)] = end;
+            }
+        }
+        Ok(ends)
+    }
+
+    /// Lets the cores run.
+    fn go(mut self) -> Vec<JoinHandle<()>> {
+        for go in self.go.drain(..) {
+            // A thread waits for this.
+            let _ = go.send(());
+        }
+        std::mem::take(&mut self.threads)
+    }
+}
+
+impl Drop for Starting {
+    fn drop(&mut self) {
+        // Closing the channels tells the waiting threads to exit.
+        self.go.clear();
+        for thread in self.threads.drain(..) {
+            let _ = thread.join();
+        }
+    }
+}
+
+fn check(settings: &NodeSettings) -> Result<(), SettingsError> {
+    if settings.node == NodeId::NONE || settings.nodes.iter().any(|n| n.node == NodeId::NONE) {
+        return Err(SettingsError::NodeZero);
+    }
+    if settings.cluster == 0 {
+        return Err(SettingsError::ClusterZero);
+    }
+    if !settings.nodes.iter().any(|n| n.node == settings.node) {
+        return Err(SettingsError::SelfMissing { node: settings.node });
+    }
+    let mut ids: Vec<NodeId> = settings.nodes.iter().map(|n| n.node).collect();
+    ids.sort_unstable();
+    if let Some(twice) = ids.windows(2).find(|pair| pair[0] == pair[1]) {
+        return Err(SettingsError::DuplicateNode { node: twice[0] });
+    }
+    if ids.len() > VOTERS_MAX {
+        return Err(SettingsError::TooManyNodes { nodes: ids.len(), max: VOTERS_MAX });
+    }
+    if settings.cores == 0 {
+        return Err(SettingsError::NoCores);
+    }
+    if !(1..=GROUPS_MAX).contains(&settings.groups) {
+        return Err(SettingsError::Groups { groups: settings.groups, max: GROUPS_MAX });
+    }
+    settings.core.clone().checked()?;
+    if let Some(first) = settings.pin_from {
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        if first + usize::from(settings.cores) > cpus {
+            return Err(SettingsError::Pinning { first, cores: settings.cores, cpus });
+        }
+    }
+    Ok(())
+}
+
+/// glommio cannot create an executor below this limit.
+const MEMLOCK_MIN: u64 = 512 << 10;
+
+fn check_memlock(settings: &NodeSettings) -> Result<(), StartError> {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
+    let Some(limit) = limit else { return Ok(()) };
+    // Each executor registers its memory with three rings; the log's ring registers buffers of its own.
+    let ring = logdrive_wal::RingOptions::default();
+    let log = u64::from(ring.buffers) * u64::from(ring.buffer_bytes);
+    let needed = u64::from(settings.cores) * (3 * settings.runtime.io_memory_bytes as u64 + log);
+    if limit < MEMLOCK_MIN {
+        return Err(StartError::Memlock { limit, needed: needed.max(MEMLOCK_MIN) });
+    }
+    if limit < needed && !rustix::process::geteuid().is_root() {
+        tracing::warn!(
+            limit,
+            needed,
+            "the limit on locked memory is too low to register buffers, so I/O costs more CPU; raise it \
+             with `ulimit -l`"
+        );
+    }
+    Ok(())
+}
+
+/// How long to retry an address that is in use. The kernel needs a moment to finish the I/O of an engine that
+/// just stopped.
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(1);
+const LISTEN_RETRY: Duration = Duration::from_millis(20);
+
+fn listen(settings: &NodeSettings) -> Result<TcpListener, StartError> {
+    let mut tries = LISTEN_TIMEOUT.as_millis() / LISTEN_RETRY.as_millis();
+    let listener = loop {
+        let bound = match &settings.listener {
+            Some(listener) => listener.try_clone(),
+            None => TcpListener::bind(settings.listen),
+        };
+        match bound {
+            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse && tries > 0 => {
+                tries -= 1;
+                std::thread::sleep(LISTEN_RETRY);
+            }
+            bound => break bound,
+        }
+    };
+    let listener = listener.and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
+    listener.map_err(|error| StartError::Listen { address: settings.listen, error })
+}

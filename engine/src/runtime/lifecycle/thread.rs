@@ -1,0 +1,506 @@
+//! One core's thread: it opens the log, runs the executor and handles shutdown.
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender};
+use std::time::Duration;
+
+use glommio::{LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement};
+use logdrive_wal::{DurableWrites, RingDisk, RingOptions};
+
+use super::{correction, watchdog};
+use crate::core::{
+    Core, CoreOptions, CrashMarker, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, Fatal, OpenError,
+};
+use crate::ids::CoreId;
+use crate::panics::message_of;
+use crate::runtime::base::settings::print_before_exit;
+use crate::runtime::base::start_error::StartError;
+use crate::runtime::base::status::LedGroups;
+use crate::runtime::client::core_client::{CoreClient, GlommioClaim, Service};
+use crate::runtime::client::{changes, meter};
+use crate::runtime::cluster::dial::dial;
+use crate::runtime::cluster::{accept, gossip, node_admin, upgrade};
+use crate::runtime::executor::notify::{Notify, yield_once};
+use crate::runtime::executor::reply::ReplySender;
+use crate::runtime::executor::{AsyncSocket, Executor, GlommioUse, clock, sleep};
+use crate::runtime::identity::authenticator::Connector;
+use crate::runtime::routing::Router;
+use crate::runtime::shared::inbox::InboxItem;
+use crate::runtime::shared::node::Node;
+use crate::runtime::shared::workers::Pool;
+use crate::runtime::task::core_task::{CoreTask, TurnBuffers, TurnOutcome};
+
+/// Creates a core's state machine, on that core's thread.
+pub(crate) type MachineFactory = Arc<dyn Fn(CoreId) -> ErasedMachine + Send + Sync>;
+
+/// Where a core's state lives.
+pub(crate) enum Machine {
+    InMemory(MachineFactory, CrashMarker),
+    OnDisk(Arc<Pool>),
+}
+
+/// What a core's thread starts with.
+pub(crate) struct CoreStart {
+    pub(crate) node: Arc<Node>,
+    pub(crate) connector: Arc<Connector>,
+    pub(crate) id: CoreId,
+    pub(crate) options: CoreOptions,
+    pub(crate) dirs: Disks<std::path::PathBuf>,
+    pub(crate) services: Arc<Vec<Box<Service>>>,
+    /// Core 0 accepts for all.
+    pub(crate) listener: Option<std::net::TcpListener>,
+    /// Reports, once, whether the core opened.
+    pub(crate) opened: Sender<Result<LogEnd, StartError>>,
+    /// Signals the start, or closes if another core failed to open.
+    pub(crate) go: Receiver<()>,
+}
+
+/// Where the log of a core ended when it was opened.
+pub(crate) struct LogEnd {
+    pub(crate) core: CoreId,
+    pub(crate) end: u64,
+}
+
+/// The body of a core's thread. A panic here would leave the node half alive, so it aborts the process. The
+/// core catches state machine panics in `apply` before they get here.
+pub(crate) fn run(start: CoreStart, machine: Machine) {
+    let core = start.id.0;
+    let result = catch_unwind(AssertUnwindSafe(|| open_and_run(start, machine)));
+    if let Err(payload) = result {
+        let why = message_of(payload.as_ref());
+        print_before_exit(&format!(
+            "logdrive: core {core} panicked: {why}. Aborting; restart the node to recover"
+        ));
+        std::process::abort();
+    }
+}
+
+fn open_and_run(start: CoreStart, machine: Machine) {
+    let CoreStart { node, connector, id, options, dirs, services, listener, opened, go } = start;
+
+    let pool = if let Machine::OnDisk(pool) = &machine { Some(pool.clone()) } else { None };
+    let open = || -> Result<(LocalExecutor, Rc<Executor>, ErasedCore), StartError> {
+        let (host, executor) = (glommio_executor(&node, id, &dirs.log)?, executor(&node, id)?);
+        let durable_writes = node.settings.runtime.durable_writes;
+        let open = |dir, options| {
+            RingDisk::open(dir, options).map(ErasedDisk::new).map_err(|error| StartError::ring(id.0, error))
+        };
+        let log = open(&dirs.log, RingOptions { durable_writes, ..RingOptions::default() })?;
+        // Occasional large files need no registered buffers. Probing the disk is pointless too: files are
+        // synced as a whole, and nothing waits for a single chunk.
+        let (durable_writes, background) = (DurableWrites::Dsync, true);
+        let snapshot_ring = RingOptions {
+            buffers: 0,
+            queue_entries: 64,
+            durable_writes,
+            background,
+            ..RingOptions::default()
+        };
+        let disks = Disks { log, snapshots: open(&dirs.snapshots, snapshot_ring)? };
+        let progress = &mut |done, total| (node.settings.hooks.on_progress)(id, done, total);
+        let core = match machine {
+            // The factory is called again if the state machine panics.
+            Machine::InMemory(make, marker) => Core::open_with_marker(
+                clock::now(),
+                options,
+                disks,
+                Box::new(move || make(id)),
+                marker,
+                progress,
+            ),
+            Machine::OnDisk(pool) => Core::open_on_disk(
+                clock::now(),
+                options,
+                disks,
+                pool.store.clone(),
+                ErasedMachine::new,
+                progress,
+            ),
+        };
+        let core = core.map_err(|error| {
+            let dir = match &error {
+                OpenError::Snapshots(_) => dirs.snapshots.clone(),
+                _ => dirs.log.clone(),
+            };
+            StartError::Log { core: id.0, dir, error }
+        })?;
+        Ok((host, executor, core))
+    };
+    let (host, executor, mut core) = match open() {
+        Ok(open) => open,
+        Err(error) => {
+            // This fails only if another core failed first.
+            let _ = opened.send(Err(error));
+            return;
+        }
+    };
+    core.set_registry(node.registry.clone());
+    core.share_disk_claims(node.disk_claims.clone());
+    let sent = opened.send(Ok(LogEnd { core: id, end: core.log().durable_end() }));
+    drop(opened);
+    if sent.is_err() || go.recv().is_err() {
+        return;
+    }
+    let watched = node.clone();
+    let _registration = watched.executor_threads[usize::from(id.0)].begin(executor.rouser());
+    watched.inbox(id).awake_by(clock::now());
+    let owned = executor.clone();
+    let main = async move {
+        let task = CoreTask::new(node, id, owned, core, pool);
+        Rc::new(Lifecycle::default()).run(task, connector, services, listener).await;
+    };
+    host.run(executor.run(main, |is_alone| watchdog::set_alone(&watched, id, is_alone)));
+}
+
+fn executor(node: &Node, id: CoreId) -> Result<Rc<Executor>, StartError> {
+    let settings = &node.settings;
+    let spin = Duration::from_micros(settings.pin_from.map_or(0, |_| settings.spin_us));
+    Executor::new(settings.runtime.preempt_timer, spin)
+        .map_err(|error| StartError::Executor { core: id.0, error })
+}
+
+fn glommio_executor(node: &Node, id: CoreId, log_dir: &std::path::Path) -> Result<LocalExecutor, StartError> {
+    let settings = &node.settings;
+    let placement = match settings.pin_from {
+        Some(first) => Placement::Fixed(first + usize::from(id.0)),
+        None => Placement::Unbound,
+    };
+    let made = LocalExecutorBuilder::new(placement)
+        .name(&format!("logdrive-{}-{}", settings.node, id.0))
+        .io_memory(settings.runtime.io_memory_bytes)
+        .preempt_timer(settings.runtime.preempt_timer)
+        .spin_before_park(Duration::from_micros(settings.spin_us))
+        .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
+        .make();
+    made.map_err(|error| match RingDisk::open(log_dir, RingOptions::default()) {
+        // The log's ring gives a more helpful error.
+        Err(ring) => StartError::ring(id.0, ring),
+        Ok(_) => StartError::Executor { core: id.0, error: io::Error::from(error) },
+    })
+}
+
+/// A core's shutdown state: its running services and any stop request.
+#[derive(Default)]
+pub(crate) struct Lifecycle {
+    services: Cell<usize>,
+    service_ended: Notify,
+    stop: RefCell<Option<StopRequest>>,
+    stop_requested: Notify,
+}
+
+enum StopRequest {
+    Close(ReplySender<Result<(), Fatal>>),
+    Abandon,
+}
+
+impl Lifecycle {
+    async fn run(
+        self: Rc<Lifecycle>,
+        task: Rc<CoreTask>,
+        connector: Arc<Connector>,
+        services: Arc<Vec<Box<Service>>>,
+        listener: Option<std::net::TcpListener>,
+    ) {
+        let executor = task.base.executor.clone();
+        executor.spawn(turns(task.clone(), self.clone()));
+        executor.spawn(deadlines(task.clone()));
+        for of_snapshots in [false, true] {
+            executor.spawn(completions(task.clone(), self.clone(), of_snapshots));
+        }
+        executor.spawn(inbox(task.clone(), connector.clone(), self.clone()));
+        // Another core may have learned of a higher level while this one opened.
+        gossip::send_to_all(&task, &connector);
+        accept::start(&task, &connector, listener);
+        let claim = |_| GlommioClaim::new(Cell::new(Some(GlommioUse::new(executor.clone()))));
+        let claims: Vec<_> = services.iter().map(claim).collect();
+        // The state machine may use glommio too, and only a service can opt out.
+        let _without_services = services.is_empty().then(|| GlommioUse::new(executor.clone()));
+        for (service, claim) in services.iter().zip(&claims) {
+            let client = CoreClient::for_service(task.clone(), claim.clone());
+            self.services.set(self.services.get() + 1);
+            let (service, lifecycle) = (service(client), self.clone());
+            executor.spawn(async move {
+                service.await;
+                lifecycle.services.set(lifecycle.services.get() - 1);
+                lifecycle.service_ended.notify();
+            });
+        }
+        task.base.turn.notify();
+        let stop = loop {
+            self.stop_requested.notified().await;
+            if let Some(stop) = self.stop.take() {
+                break stop;
+            }
+        };
+        if matches!(stop, StopRequest::Close(_)) {
+            drain(&task).await;
+        }
+        task.base.node.inbox(task.base.id).close();
+        task.links.close_all();
+        task.base.node.on_core_stopped();
+        executor.cancel_others();
+        // glommio drops the tasks of its own that those have cancelled.
+        yield_once().await;
+        let core = task.take_core();
+        task.batches.borrow_mut().abandon();
+        if let StopRequest::Close(reply) = stop {
+            let closed = match core {
+                Some(core) => core.close(clock::now()),
+                None => Ok(()),
+            };
+            reply.send(closed);
+        }
+    }
+
+    fn end(&self, stop: StopRequest) {
+        self.stop.borrow_mut().get_or_insert(stop);
+        self.stop_requested.notify();
+    }
+}
+
+/// The turn task.
+async fn turns(task: Rc<CoreTask>, lifecycle: Rc<Lifecycle>) {
+    let mut scratch = TurnBuffers::default();
+    loop {
+        task.base.turn.notified().await;
+        match task.turn(&mut scratch) {
+            TurnOutcome::Done => {}
+            TurnOutcome::SliceDue => {
+                // Let ready tasks run first, so that this turn's answers and frames go out.
+                futures_lite::future::yield_now().await;
+                task.slice();
+            }
+            TurnOutcome::Failed => {
+                lifecycle.end(StopRequest::Abandon);
+                return;
+            }
+        }
+    }
+}
+
+/// Wakes the turn task at the core's next deadline.
+async fn deadlines(task: Rc<CoreTask>) {
+    loop {
+        futures_lite::future::or(task.rearm.notified(), task.base.executor.sleep(task.arm())).await;
+    }
+}
+
+/// Notifies the core of completions on its log disk or snapshot disk.
+async fn completions(task: Rc<CoreTask>, lifecycle: Rc<Lifecycle>, of_snapshots: bool) {
+    let event_fd = task.with_core(|core| {
+        let disk = if of_snapshots { core.snapshot_disk() } else { core.wal().disk() };
+        disk.downcast_mut::<RingDisk>().expect("the runtime opens only real disks").clone_event_fd()
+    });
+    let Some(event_fd) = event_fd else { return };
+    let error = match event_fd {
+        Ok(event_fd) => relay_completions(&task, event_fd, of_snapshots).await,
+        Err(error) => error,
+    };
+    tracing::error!(%error, of_snapshots, "cannot wait on a disk's eventfd");
+    lifecycle.end(StopRequest::Abandon);
+}
+
+async fn relay_completions(task: &CoreTask, event_fd: OwnedFd, of_snapshots: bool) -> io::Error {
+    let event = AsyncSocket::new(task.base.executor.clone(), event_fd);
+    loop {
+        if let Err(error) = event.signalled().await {
+            return error;
+        }
+        task.note_work();
+        // Only frames are refused.
+        let _ = task.input(if of_snapshots { Event::SnapshotDisk } else { Event::Disk });
+    }
+}
+
+/// Handles input from other threads.
+async fn inbox(task: Rc<CoreTask>, connector: Arc<Connector>, lifecycle: Rc<Lifecycle>) {
+    let mut scratch = TurnBuffers::default();
+    let mut items = Vec::new();
+    let router = Router::new(task.clone(), connector.clone());
+    let node = task.base.node.clone();
+    loop {
+        let inbox = node.inbox(task.base.id);
+        std::future::poll_fn(|context| inbox.poll_signal(context)).await;
+        let has_batches = task.take_lanes(&mut scratch);
+        inbox.take(&mut items);
+        // Monitoring and the catalog ask for reports all the time, also of a core that is idle.
+        let is_report = |item: &InboxItem| {
+            matches!(
+                item,
+                InboxItem::GroupStatus(..)
+                    | InboxItem::ApplyFailure(..)
+                    | InboxItem::Status(_)
+                    | InboxItem::Measure(..)
+                    | InboxItem::Ping(_)
+            )
+        };
+        if has_batches || !items.iter().all(is_report) {
+            task.note_work();
+        }
+        for item in items.drain(..) {
+            take_item(&task, &connector, &lifecycle, &router, item);
+        }
+    }
+}
+
+fn take_item(
+    task: &Rc<CoreTask>,
+    connector: &Arc<Connector>,
+    lifecycle: &Rc<Lifecycle>,
+    router: &Rc<Router>,
+    item: InboxItem,
+) {
+    match item {
+        InboxItem::Call(call, reply) => router.start(*call, reply),
+        InboxItem::Propose { slot, payloads, reply } => task.propose_batch(slot, &payloads, reply),
+        InboxItem::Session { slot, op, reply } => task.session_one(slot, &op, reply),
+        InboxItem::Read { slot, policy, request, reply } => task.read_one(slot, policy, &request, reply),
+        InboxItem::Transfer { slot, to, reply } => task.transfer_one(slot, to, reply),
+        InboxItem::CancelTransfer { slot, reply } => task.cancel_transfer(slot, reply),
+        InboxItem::Change { slot, change, reply } => task.change_one(slot, &change, reply),
+        InboxItem::Snapshot { slot, reply } => task.snapshot_one(slot, reply),
+        InboxItem::Campaign { slot, reply } => {
+            let (now, give_up) = (task.now(), give_up_at(task));
+            let mut campaigns = task.campaigns.borrow_mut();
+            let me = task.base.node.settings.node;
+            task.with_core(|core| campaigns.begin(now, core, give_up, (slot, me), reply));
+            task.base.turn.notify();
+        }
+        InboxItem::AddNode(node, reply) => {
+            task.base.executor.spawn(node_admin::add(task.base.node.clone(), connector.clone(), node, reply));
+        }
+        InboxItem::RemoveNode(node, reply) => {
+            task.base.executor.spawn(node_admin::remove(
+                task.base.node.clone(),
+                connector.clone(),
+                node,
+                reply,
+            ));
+        }
+        InboxItem::LedGroups(member, reply) => {
+            let mut groups = LedGroups::default();
+            let asked = task.with_core(|core| {
+                core.led_groups(member, &mut groups.led, &mut groups.with_member);
+                groups.shared.extend(core.groups_with_member(member));
+            });
+            if asked.is_some() {
+                reply.send(groups);
+            }
+        }
+        InboxItem::Dial(peer) => dial(task, connector, peer),
+        InboxItem::Upgrade(without, reply) => {
+            let (node, connector) = (task.base.node.clone(), connector.clone());
+            task.base.executor.spawn(upgrade::upgrade(node, connector, without, reply));
+        }
+        InboxItem::ResumeDialling => task.parked_diallers.open(),
+        InboxItem::SendGossip => gossip::send_to_all(task, connector),
+        InboxItem::Drain(draining, reply) => {
+            let _ = task.input(Event::Drain(draining));
+            reply.send(());
+        }
+        InboxItem::CorrectTime(may_advance, reply) => reply.send(correction::on_core(task, may_advance)),
+        InboxItem::GroupList(reply) => {
+            let mut list = Vec::new();
+            if task.with_core(|core| core.group_list(&mut list)).is_some() {
+                reply.send(list);
+            }
+        }
+        InboxItem::Measure(scope, reply) => {
+            task.base.executor.spawn(meter::answer(task.clone(), scope, reply))
+        }
+        InboxItem::Changes { group, from, reply } => {
+            task.base.executor.spawn(changes::fetch(task.clone(), group, from, reply))
+        }
+        InboxItem::Ping(reply) => reply.send(()),
+        InboxItem::Status(reply) => {
+            if let Some(status) = task.with_core(|core| (core.status(), core.health())) {
+                reply.send(status);
+            }
+        }
+        InboxItem::GroupStatus(slot, reply) => {
+            reply.send(task.with_group(slot, |core, slot| core.group_status(slot)))
+        }
+        InboxItem::ApplyFailure(slot, reply) => {
+            reply.send(task.with_group(slot, |core, slot| core.apply_failure(slot)))
+        }
+        InboxItem::GroupDigest(slot, reply) => {
+            task.with_core(|core| core.request_digest(slot, |digest| reply.send(digest)));
+            task.base.turn.notify();
+        }
+        InboxItem::DiskJobs(jobs) => task.complete_disk_jobs(jobs),
+        InboxItem::GroupCounters(slot, reply) => reply.send(task.with_group(slot, Core::group_counters)),
+        InboxItem::Operate { group, operation, reply } => task.operate(group, operation, reply),
+        InboxItem::Accepted { socket, greeting, permit } if greeting.forwards_requests() => {
+            router.adopt(socket, greeting, permit)
+        }
+        InboxItem::Accepted { socket, greeting, permit } => {
+            accept::adopt(task, connector, socket, *greeting, permit);
+        }
+        InboxItem::HandOver(reply) => task.base.executor.spawn(hand_over(task.clone(), reply)),
+        InboxItem::StopServices(reply) => {
+            task.base.executor.spawn(stop_services(task.clone(), lifecycle.clone(), reply))
+        }
+        InboxItem::Close(reply) => lifecycle.end(StopRequest::Close(reply)),
+        InboxItem::Abandon => lifecycle.end(StopRequest::Abandon),
+    }
+}
+
+/// The deadline for a requested campaign.
+fn give_up_at(task: &CoreTask) -> logdrive_shard::Moment {
+    let shard = &task.base.node.settings.core.shard;
+    task.now().after(shard.election_base * 2 + shard.election_spread)
+}
+
+/// How often a stopping core checks its progress.
+const STOP_POLL: Duration = Duration::from_millis(2);
+
+/// Hands over leadership. Finishes when no leaders remain, no peer is alive, or the timeout expires.
+async fn hand_over(task: Rc<CoreTask>, reply: ReplySender<()>) {
+    let _ = task.input(Event::HandOver);
+    let give_up = clock::now().after(task.base.node.settings.runtime.hand_over_max);
+    while clock::now() < give_up {
+        sleep(STOP_POLL).await;
+        let status = task.with_core(|core| core.status());
+        if status.is_none_or(|status| status.leaders == 0 || status.links_alive == 0) {
+            break;
+        }
+    }
+    reply.send(());
+}
+
+async fn stop_services(task: Rc<CoreTask>, lifecycle: Rc<Lifecycle>, reply: ReplySender<()>) {
+    task.base.node.stop_services();
+    task.base.stopping.open();
+    let ended = async {
+        while lifecycle.services.get() > 0 {
+            lifecycle.service_ended.notified().await;
+        }
+    };
+    let too_long = async {
+        sleep(task.base.node.settings.runtime.services_stop_max).await;
+        tracing::warn!(core = task.base.id.0, "services did not stop in time; cancelling them");
+    };
+    futures_lite::future::or(ended, too_long).await;
+    reply.send(());
+}
+
+/// Waits until all requests are answered or the timeout expires.
+async fn drain(task: &Rc<CoreTask>) {
+    let give_up = clock::now().after(task.base.node.settings.runtime.drain_max);
+    while clock::now() < give_up {
+        let waiting = task.with_core(|core| core.requests_waiting()).unwrap_or(0);
+        if waiting == 0 && task.mesh_unanswered() == 0 {
+            return;
+        }
+        sleep(STOP_POLL).await;
+    }
+    tracing::warn!(
+        core = task.base.id.0,
+        "requests were not answered in time; they may or may not take effect"
+    );
+}

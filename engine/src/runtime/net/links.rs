@@ -1,0 +1,188 @@
+//! A core's established connections, and the sending of each turn's frames.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::io;
+use std::rc::Rc;
+use std::task::Poll;
+
+use logdrive_shard::NodeId;
+use rustix::io::Errno;
+use rustix::net::{SendFlags, send};
+
+use super::connection::{Connection, OUT_KEEP_BYTES};
+use crate::core::ErasedCore;
+use crate::ids::{CoreId, LinkId};
+use crate::runtime::executor::notify::Notify;
+
+/// One link: a connection after its handshake.
+pub(crate) struct Link {
+    pub(crate) id: LinkId,
+    pub(crate) connection: Connection,
+    /// The other end.
+    pub(crate) peer: (NodeId, CoreId),
+    pub(crate) version: u16,
+    /// Whether the peer understands gossip between frames.
+    pub(crate) accepts_gossip: bool,
+    /// The latest unsent gossip. It is sent before any further frames.
+    gossip: RefCell<Option<Rc<[u8]>>>,
+    out: RefCell<Vec<u8>>,
+    sent: Cell<usize>,
+    /// The socket is full. The writer task is waiting, and messages accumulate in the core.
+    pub(crate) blocked: Cell<bool>,
+    pub(crate) closed: Cell<bool>,
+    /// Whether a read is pending on the socket. False while the core is overloaded.
+    pub(crate) is_listening: Cell<bool>,
+    pub(crate) write_wanted: Notify,
+}
+
+impl Link {
+    pub(crate) fn new(
+        id: LinkId,
+        connection: Connection,
+        peer: (NodeId, CoreId),
+        version: u16,
+        accepts_gossip: bool,
+    ) -> Link {
+        Link {
+            id,
+            connection,
+            peer,
+            version,
+            accepts_gossip,
+            gossip: RefCell::default(),
+            out: RefCell::default(),
+            sent: Cell::new(0),
+            blocked: Cell::new(false),
+            closed: Cell::new(false),
+            is_listening: Cell::new(false),
+            write_wanted: Notify::default(),
+        }
+    }
+
+    pub(crate) fn close(&self) {
+        if !self.closed.replace(true) {
+            self.connection.shut();
+        }
+    }
+
+    /// Sends encoded gossip, replacing any that is still unsent.
+    pub(crate) fn send_gossip(&self, gossip: Rc<[u8]>) {
+        *self.gossip.borrow_mut() = Some(gossip);
+        if !self.blocked.get() && !self.closed.get() {
+            self.queue_gossip();
+            self.send_now();
+        }
+    }
+
+    fn queue_gossip(&self) {
+        if let Some(gossip) = self.gossip.take() {
+            self.out.borrow_mut().extend_from_slice(&gossip);
+        }
+    }
+
+    /// Sends what `out` holds without waiting. The link is not blocked, so all of it is new plaintext.
+    fn send_now(&self) {
+        let mut out = self.out.borrow_mut();
+        if self.connection.encrypt(&mut out).is_err() {
+            return self.close();
+        }
+        while self.sent.get() < out.len() {
+            let rest = &out[self.sent.get()..];
+            match send(&self.connection.socket, rest, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
+                Ok(sent) => self.sent.set(self.sent.get() + sent),
+                Err(Errno::INTR) => {}
+                Err(Errno::AGAIN) => {
+                    self.blocked.set(true);
+                    self.write_wanted.notify();
+                    return;
+                }
+                Err(_) => {
+                    // The reader finds the same error and ends the link.
+                    self.close();
+                    break;
+                }
+            }
+        }
+        self.sent.set(0);
+        out.clear();
+        if out.capacity() > OUT_KEEP_BYTES {
+            out.shrink_to(OUT_KEEP_BYTES);
+        }
+    }
+
+    /// Waits until `out` is fully sent. Called by the writer task.
+    pub(crate) async fn send_rest(&self) -> io::Result<()> {
+        poll_fn(|context| {
+            let mut out = self.out.borrow_mut();
+            while self.sent.get() < out.len() {
+                match self.connection.poll_write(context, &out[self.sent.get()..]) {
+                    Poll::Ready(Ok(sent)) => self.sent.set(self.sent.get() + sent),
+                    Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
+                    Poll::Pending => return Poll::Pending,
+                }
+            }
+            self.sent.set(0);
+            out.clear();
+            Poll::Ready(Ok(()))
+        })
+        .await
+    }
+}
+
+/// A core's links, indexed by [`LinkId`].
+#[derive(Default)]
+pub(crate) struct Links {
+    links: RefCell<Vec<Option<Rc<Link>>>>,
+}
+
+impl Links {
+    pub(crate) fn get(&self, id: LinkId) -> Option<Rc<Link>> {
+        self.links.borrow().get(usize::from(id.0)).cloned().flatten()
+    }
+
+    /// Stores a link under its id and returns the one it replaces.
+    pub(crate) fn put(&self, link: Rc<Link>) -> Option<Rc<Link>> {
+        let mut links = self.links.borrow_mut();
+        let index = usize::from(link.id.0);
+        if index >= links.len() {
+            links.resize_with(index + 1, || None);
+        }
+        links[index].replace(link)
+    }
+
+    /// Removes a link, unless it has already been replaced.
+    pub(crate) fn remove(&self, link: &Rc<Link>) -> bool {
+        let mut links = self.links.borrow_mut();
+        match links.get_mut(usize::from(link.id.0)) {
+            Some(place) if place.as_ref().is_some_and(|there| Rc::ptr_eq(there, link)) => {
+                *place = None;
+                true
+            }
+            _ => false,
+        }
+    }
+
+    pub(crate) fn all(&self) -> Vec<Rc<Link>> {
+        self.links.borrow().iter().flatten().cloned().collect()
+    }
+
+    pub(crate) fn close_all(&self) {
+        for link in self.links.borrow().iter().flatten() {
+            link.close();
+        }
+    }
+
+    /// Sends the core's pending frames for a link. Returns true if the socket filled up.
+    pub(crate) fn flush(&self, id: LinkId, core: &mut ErasedCore) -> bool {
+        let links = self.links.borrow();
+        let Some(Some(link)) = links.get(usize::from(id.0)) else { return false };
+        if link.blocked.get() || link.closed.get() {
+            return false;
+        }
+        link.queue_gossip();
+        while core.take_frames(id, &mut link.out.borrow_mut()) {}
+        link.send_now();
+        link.blocked.get()
+    }
+}

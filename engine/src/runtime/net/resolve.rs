@@ -1,0 +1,125 @@
+//! Resolves peer host names.
+//!
+//! Every dial resolves the name again, because addresses change. A network outage often takes DNS down too,
+//! so a slow or failed lookup falls back to the last known addresses.
+
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::panic::catch_unwind;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crate::runtime::executor::{self, GlommioUse, clock, sleep};
+
+/// How often to check whether a lookup has finished.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The last known addresses of one peer.
+#[derive(Debug, Default)]
+pub(crate) struct AddressCache(Mutex<Resolved>);
+
+#[derive(Debug, Default)]
+struct Resolved {
+    name: String,
+    addresses: Option<Vec<SocketAddr>>,
+    is_resolving: bool,
+}
+
+impl AddressCache {
+    fn resolved(&self) -> MutexGuard<'_, Resolved> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The cached addresses, if they belong to `name`.
+    fn known(&self, name: &str) -> Option<Vec<SocketAddr>> {
+        let resolved = self.resolved();
+        resolved.addresses.clone().filter(|_| resolved.name == name)
+    }
+
+    /// Returns true if the caller should start a lookup. Only one runs at a time, because each occupies a
+    /// thread.
+    fn begin(&self) -> bool {
+        !std::mem::replace(&mut self.resolved().is_resolving, true)
+    }
+
+    fn end(&self, name: &str, answer: Option<Vec<SocketAddr>>) {
+        let mut resolved = self.resolved();
+        resolved.is_resolving = false;
+        if answer.is_some() {
+            (resolved.name, resolved.addresses) = (name.to_owned(), answer);
+        }
+    }
+}
+
+/// Resolves `host:port` to at least one address. If addresses are cached, waits at most `timeout` for fresh
+/// ones.
+pub(crate) async fn look_up(
+    cache: &Arc<AddressCache>,
+    name: String,
+    timeout: Duration,
+) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(address) = name.parse() {
+        return Ok(vec![address]);
+    }
+    if cache.known(&name).is_none() {
+        let answer = resolve(name.clone()).await;
+        cache.end(&name, answer.as_ref().ok().cloned());
+        return answer;
+    }
+    if cache.begin() {
+        let (cache, name) = (cache.clone(), name.clone());
+        executor::current().spawn(async move {
+            let answer = resolve(name.clone()).await;
+            cache.end(&name, answer.ok());
+        });
+    }
+    let until = clock::now().after(timeout);
+    while cache.resolved().is_resolving && clock::now() < until {
+        sleep(POLL_INTERVAL).await;
+    }
+    cache.known(&name).ok_or_else(|| not_found(&name))
+}
+
+async fn resolve(name: String) -> io::Result<Vec<SocketAddr>> {
+    let (asked, _pool) = (name.clone(), GlommioUse::new(executor::current()));
+    // A panic in the pool would leave this task waiting for ever.
+    let resolved = glommio::executor()
+        .spawn_blocking(move || catch_unwind(|| asked.to_socket_addrs().map(Vec::from_iter)))
+        .await;
+    match resolved {
+        Ok(Ok(mut addresses)) if !addresses.is_empty() => {
+            // A name service that rotates its answers must not undo the dialler's own rotation.
+            addresses.sort_unstable();
+            addresses.dedup();
+            Ok(addresses)
+        }
+        Ok(Err(error)) => Err(io::Error::new(error.kind(), format!("cannot look up {name}: {error}"))),
+        _ => Err(not_found(&name)),
+    }
+}
+
+fn not_found(name: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::NotFound, format!("no address is known for {name}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_kept_while_the_service_does_not_answer_or_knows_nothing() {
+        let (cache, old, new) = (AddressCache::default(), "10.0.0.1:9000", "10.0.0.2:9000");
+        let resolved = |address: &str| Some(vec![address.parse().unwrap()]);
+        assert!(cache.begin() && !cache.begin(), "one lookup at a time");
+        cache.end("a:9000", resolved(old));
+        assert_eq!(cache.known("a:9000"), resolved(old));
+        assert_eq!(cache.known("b:9000"), None, "the node has moved to another name");
+        assert!(cache.begin());
+        assert_eq!(cache.known("a:9000"), resolved(old));
+        cache.end("a:9000", None);
+        assert_eq!(cache.known("a:9000"), resolved(old));
+        assert!(cache.begin());
+        cache.end("a:9000", resolved(new));
+        assert_eq!(cache.known("a:9000"), resolved(new));
+    }
+}

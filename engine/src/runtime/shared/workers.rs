@@ -1,0 +1,182 @@
+//! The threads that run one core's jobs for a machine on disk.
+//!
+//! A worker takes one job at a time, and puts it on a shared list when it has run. Whichever worker finds the queue empty, or that list
+//! old, commits the whole list and hands it back to the core. So a worker that is stuck in a call holds no job but its own. Only a few
+//! workers run at once, because more would only take processors from the cores. One more stands by, and steps in for a stuck one.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use logdrive_shard::Moment;
+
+use super::inbox::InboxItem;
+use super::node::Node;
+use crate::core::{DiskJob, DiskStore};
+use crate::ids::CoreId;
+use crate::runtime::base::start_error::StartError;
+use crate::runtime::executor::clock;
+
+/// A call that has taken this long no longer counts against the concurrency.
+const STUCK_AFTER: Duration = Duration::from_millis(2);
+/// How long a job that has run waits for others to share its commit, and how often the worker on standby looks.
+const GATHER: Duration = Duration::from_millis(1);
+
+/// The workers of all cores. Dropping it waits for the calls in progress.
+#[derive(Default)]
+pub(crate) struct Workers {
+    pools: Vec<Arc<Pool>>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+/// The jobs of one core.
+pub(crate) struct Pool {
+    pub(crate) store: DiskStore,
+    state: Mutex<State>,
+    work: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    queue: VecDeque<DiskJob>,
+    uncommitted: Vec<DiskJob>,
+    commit_by: Moment,
+    /// By worker: when its call counts as stuck; in the past if it is idle.
+    busy_until: Vec<Moment>,
+    has_standby: bool,
+    /// A sleeping worker was woken to help or to stand by, and has not run yet.
+    is_calling: bool,
+    is_closed: bool,
+}
+
+impl State {
+    fn has_work(&self) -> bool {
+        !self.queue.is_empty() || !self.uncommitted.is_empty()
+    }
+}
+
+impl Workers {
+    /// Call it on a thread that is not pinned, because the workers inherit its processors.
+    pub(crate) fn add_pool(
+        &mut self,
+        node: &Arc<Node>,
+        core: CoreId,
+        store: DiskStore,
+    ) -> Result<Arc<Pool>, StartError> {
+        if self.pools.is_empty() {
+            // So do the threads of a store that opens at its first call. A failure is permanent, and the core reports it.
+            let _ = store.sync();
+        }
+        let count = store.settings().threads.max(1) as usize;
+        let state = Mutex::new(State { busy_until: vec![Moment(0); count], ..State::default() });
+        let pool = Arc::new(Pool { store, state, work: Condvar::new() });
+        self.pools.push(pool.clone());
+        for worker in 0..count {
+            let builder =
+                std::thread::Builder::new().name(format!("store-{}-{}", node.settings.node, core.0));
+            let (pool, node) = (pool.clone(), node.clone());
+            let deliver = move |jobs| {
+                // This fails only if the core has stopped.
+                let _ = node.inbox(core).put(InboxItem::DiskJobs(jobs));
+            };
+            let thread = builder.spawn(move || pool.work(worker, deliver));
+            self.threads.push(thread.map_err(|error| StartError::Executor { core: core.0, error })?);
+        }
+        Ok(pool)
+    }
+
+    /// How long [`Workers::close`] may take; `None` without a machine on disk.
+    pub(crate) fn close_max(&self) -> Option<Duration> {
+        Some(self.pools.first()?.store.settings().close_max)
+    }
+
+    /// Ends the threads and syncs the store, so that the next start has nothing to apply again.
+    pub(crate) fn close(self) {
+        let Some(store) = self.pools.first().map(|pool| pool.store.clone()) else { return };
+        drop(self);
+        if let Err(why) = store.sync() {
+            tracing::warn!(%why, "the next start will apply the latest entries again");
+        }
+    }
+}
+
+impl Drop for Workers {
+    fn drop(&mut self) {
+        for pool in &self.pools {
+            pool.lock().is_closed = true;
+            pool.work.notify_all();
+        }
+        for thread in self.threads.drain(..) {
+            // Jobs contain the machine's panics.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Pool {
+    /// Queues the jobs, and leaves `jobs` empty.
+    pub(crate) fn submit(&self, jobs: &mut Vec<DiskJob>) {
+        if !jobs.is_empty() {
+            self.lock().queue.extend(jobs.drain(..));
+            self.work.notify_one();
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn work(&self, worker: usize, deliver: impl Fn(Vec<DiskJob>)) {
+        let concurrency = self.store.settings().concurrency.max(1) as usize;
+        let mut state = self.lock();
+        while !state.is_closed {
+            let now = clock::now();
+            state.busy_until[worker] = Moment(0);
+            if !state.has_work()
+                || state.busy_until.iter().filter(|until| **until > now).count() >= concurrency
+            {
+                state = self.rest(state);
+                continue;
+            }
+            state.busy_until[worker] = now.after(STUCK_AFTER);
+            if state.uncommitted.is_empty() {
+                state.commit_by = now.after(GATHER);
+            }
+            let job = if now < state.commit_by { state.queue.pop_front() } else { None };
+            DiskJob::prefetch_to_run(state.queue.iter());
+            let mut batch = if job.is_none() { std::mem::take(&mut state.uncommitted) } else { Vec::new() };
+            let calls =
+                state.has_work() && !state.has_standby && !std::mem::replace(&mut state.is_calling, true);
+            drop(state);
+            if calls {
+                self.work.notify_one();
+            }
+            let job = job.map(|mut job| {
+                job.run(&self.store);
+                job
+            });
+            if !batch.is_empty() {
+                DiskJob::commit(&self.store, &mut batch);
+                deliver(batch);
+            }
+            state = self.lock();
+            state.uncommitted.extend(job);
+        }
+    }
+
+    /// Stands by if work is waiting and no other worker does. Otherwise sleeps until called.
+    fn rest<'a>(&self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
+        // A call that found no sleeper is answered by this worker.
+        state.is_calling = false;
+        if state.has_work() && !state.has_standby {
+            state.has_standby = true;
+            state = self.work.wait_timeout(state, GATHER).unwrap_or_else(PoisonError::into_inner).0;
+            state.has_standby = false;
+        } else {
+            state = self.work.wait(state).unwrap_or_else(PoisonError::into_inner);
+        }
+        state.is_calling = false;
+        state
+    }
+}
