@@ -22,6 +22,8 @@
 //! Threads, wake-ups and clocks. The driver, either the [`runtime`](crate::runtime) or a simulator, decides
 //! which core to wake and when to drain a lane.
 
+#![doc(hidden)]
+
 mod kind;
 mod lane;
 mod pair;

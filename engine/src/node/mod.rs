@@ -1,5 +1,8 @@
 //! A node's data directory: its identity, the placement of groups on cores, and its records of peers.
 //!
+//! An embedding program needs only [`NodeError`] and the cluster levels, up to [`LEVEL_MAX`]. The other items are internal, and hidden
+//! from this page.
+//!
 //! ```text
 //! identity    cluster, node, incarnation (directory id), boot counter, recent boot names, cluster level
 //! placement   the core of every group
@@ -26,12 +29,12 @@
 //! The cluster level (`level.rs`) selects the versions to write, so a node can roll back to its previous
 //! build until the cluster is upgraded.
 //!
-//! At startup, call [`DirectoryLock::acquire`] and then [`NodeDirectory::open`], which bootstraps or
+//! At startup, call `DirectoryLock::acquire` and then `NodeDirectory::open`, which bootstraps or
 //! validates the directory and durably increments the boot counter. Only then open the core logs, and call
-//! [`NodeDirectory::begin_logs`] before writing to them.
+//! `NodeDirectory::begin_logs` before writing to them.
 //!
-//! In a [handshake](crate::wire::handshake), [`judge`] the peer's `Hello`, pass it to
-//! [`PeersMemory::remember`], and call [`NodeDirectory::save_peers`] if the result requires it. Only then
+//! In a handshake, `judge` the peer's `Hello`, pass it to
+//! `PeersMemory::remember`, and call `NodeDirectory::save_peers` if the result requires it. Only then
 //! accept the peer.
 //!
 //! Each file is written in full under a temporary name, synced and renamed, and then the directory is synced.
@@ -52,14 +55,21 @@ mod placement;
 mod saved_nodes;
 
 pub use crate::wire::gossip::LEVEL_WITH_REMOVALS;
-pub use admission::{Accepted, Own, judge};
-pub use directory::{Identity, NodeDirectory, Start};
 pub use error::NodeError;
-pub use level::{
-    LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_FORWARDING, LEVEL_WITH_LIMITS, LEVEL_WITH_TYPES, versions_at,
-};
+pub use level::{LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_FORWARDING, LEVEL_WITH_LIMITS, LEVEL_WITH_TYPES};
+
+#[doc(hidden)]
+pub use admission::{Accepted, Own, judge};
+#[doc(hidden)]
+pub use directory::{Identity, NodeDirectory, Start};
+#[doc(hidden)]
+pub use level::versions_at;
+#[doc(hidden)]
 pub use lock::{DirectoryLock, has_subdirectories};
+#[doc(hidden)]
 pub use peers::{PeerMemory, PeersMemory, Remember};
+#[doc(hidden)]
 pub use placement::Placement;
 pub(crate) use saved_nodes::is_address;
+#[doc(hidden)]
 pub use saved_nodes::{ADDED_MAX, Roster, SavedNodes, added_max};

@@ -21,7 +21,7 @@
 //! | `executor` | one thread's tasks, timers and sockets |
 //!
 //! Deliberately absent: protocol decisions. [`crate::core`] decides what to send, write and answer, and
-//! [`crate::mesh`] routes requests. This module holds only what a deterministic state machine cannot.
+//! the mesh routes requests. This module holds only what a deterministic state machine cannot.
 
 mod base;
 mod client;
@@ -41,12 +41,14 @@ pub use base::settings::{ANSWER_MAX, EXIT_FATAL, Hooks, NodeSettings, RuntimeSet
 pub use base::start_error::{SettingsError, StartError};
 pub use base::status::{CoreReading, LedGroups, PeerStatus, RuntimeCounters, Scope};
 pub use client::changes::Changes;
-pub use client::core_client::{CoreClient, Port, Service};
+pub use client::core_client::{CoreClient, Service};
 pub use client::group::Group;
 pub use client::group_client::GroupClient;
 pub use client::meter::{Meter, Reading};
 pub use executor::AsyncSocket;
 pub use lifecycle::engine::{Engine, GROUPS_MAX};
+#[doc(hidden)]
 pub use net::throttle::LogThrottle;
 pub use net::tls::{ByteStream, PeerTls, TLS_FIRST_BYTE, TlsHandshake, TlsMode, TlsSession};
 pub use shared::events::GroupEvents;
+pub use task::port::Port;

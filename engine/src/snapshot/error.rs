@@ -33,7 +33,7 @@ pub enum DamageKind {
     #[error("not a snapshot header")]
     Magic,
     /// The format version is unsupported. The file may be intact.
-    #[error("format version {found}, but this build reads version {}", super::format::VERSION)]
+    #[error("format version {found}, but this build reads version {}", super::version::VERSION)]
     Version {
         /// The file's version.
         found: u32,

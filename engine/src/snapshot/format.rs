@@ -6,9 +6,8 @@ use logdrive_wal::ALIGNMENT;
 use super::error::DamageKind;
 use super::names::{FileKey, SnapshotId};
 use super::types::Compression;
+use super::version::VERSION;
 
-/// The version that is written, and the only one that is read.
-pub(super) const VERSION: u32 = 1;
 /// The length of the file header.
 pub const HEADER_BYTES: usize = ALIGNMENT;
 const MAGIC: [u8; 8] = *b"LDSNAP\r\n";

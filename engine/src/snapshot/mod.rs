@@ -1,30 +1,32 @@
 //! Snapshot files. Each core keeps them in a directory next to its log, with a separate ring.
 //!
-//! A [`SnapshotStore`] writes local snapshots, receives remote ones chunk by chunk, and reads both. Like the
+//! An embedding program needs only [`SnapshotFileSettings`] and [`SnapshotOpenError`]. The store is internal, and hidden from this page.
+//!
+//! A `SnapshotStore` writes local snapshots, receives remote ones chunk by chunk, and reads both. Like the
 //! log, it is driven by completions and has no clock, thread or async. FORMAT.md, in this directory,
 //! specifies the files.
 //!
 //! # Order of calls
 //!
-//! [`SnapshotStore::open`] removes half-written files, reads the headers and reports damage. After that, call
-//! [`SnapshotStore::poll`] once per turn to make progress and collect [`StoreEvent`]s. If it returns `true`,
-//! poll again. Otherwise, wait for the ring's eventfd or until [`SnapshotStore::next_wake`]; only the rate
+//! `SnapshotStore::open` removes half-written files, reads the headers and reports damage. After that, call
+//! `SnapshotStore::poll` once per turn to make progress and collect `StoreEvent`s. If it returns `true`,
+//! poll again. Otherwise, wait for the ring's eventfd or until `SnapshotStore::next_wake`; only the rate
 //! limit depends on time.
 //!
-//! - **Write:** call [`begin_write`](SnapshotStore::begin_write), then [`write`](SnapshotStore::write)
-//!   repeatedly. It accepts what fits, and [`StoreEvent::Writable`] signals more room. Call
-//!   [`finish`](SnapshotStore::finish) and wait for [`StoreEvent::Durable`] or [`StoreEvent::WriteFailed`].
-//! - **Load:** call [`newest`](SnapshotStore::newest) and [`begin_read`](SnapshotStore::begin_read), then
-//!   [`read_part`](SnapshotStore::read_part) after each [`StoreEvent::Readable`]. It yields the sessions, the
+//! - **Write:** call `begin_write`, then `write`
+//!   repeatedly. It accepts what fits, and `StoreEvent::Writable` signals more room. Call
+//!   `finish` and wait for `StoreEvent::Durable` or `StoreEvent::WriteFailed`.
+//! - **Load:** call `newest` and `begin_read`, then
+//!   `read_part` after each `StoreEvent::Readable`. It yields the sessions, the
 //!   state in parts, and an end marker. Only the end marker confirms that everything was intact. After
-//!   [`StoreEvent::ReadFailed`], `newest` returns the next older snapshot.
-//! - **Send:** send [`header_of`](SnapshotStore::header_of) first. [`begin_send`](SnapshotStore::begin_send)
-//!   and [`read_chunk`](SnapshotStore::read_chunk) then yield the raw chunks.
-//! - **Receive:** call [`begin_receive`](SnapshotStore::begin_receive) with the header, then
-//!   [`receive`](SnapshotStore::receive) for each chunk, in any order. [`progress`](SnapshotStore::progress)
+//!   `StoreEvent::ReadFailed`, `newest` returns the next older snapshot.
+//! - **Send:** send `header_of` first. `begin_send`
+//!   and `read_chunk` then yield the raw chunks.
+//! - **Receive:** call `begin_receive` with the header, then
+//!   `receive` for each chunk, in any order. `progress`
 //!   reports the first missing chunk, even after a reconnect. The last chunk leads to `Durable` or
-//!   `WriteFailed`. Then [`accept`](SnapshotStore::accept) the snapshot once its state is in use, or
-//!   [`remove`](SnapshotStore::remove) it.
+//!   `WriteFailed`. Then `accept` the snapshot once its state is in use, or
+//!   `remove` it.
 //!
 //! # When a file is complete
 //!
@@ -40,7 +42,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `format` | encoding headers and chunks |
+//! | `format`, `version` | encoding headers and chunks |
 //! | `content`, `crc_combine` | chunking, compression and checksums |
 //! | `names` | file names and snapshot ids |
 //! | `error`, `types` | errors, settings and events |
@@ -49,20 +51,22 @@
 //! | `io` | in-flight disk operations |
 //! | `output` | one file, from its first chunk to the directory sync |
 //! | `write`, `receive`, `read` | the sources and readers of files |
-//! | `reception` | the chunks received so far |
+//! | `reception`, `active_read` | the chunks received so far, and the state of a read |
 //! | `pace`, `time_share` | limits on bytes per second and on CPU time |
-//! | [`offline`] | read-only inspection and verification |
+//! | `offline` | read-only inspection and verification |
 //!
 //! # What is deliberately absent
 //!
 //! Policy. The core decides when to take a snapshot, where to send it and whether to install it.
 
+mod active_read;
 mod content;
 mod crc_combine;
 mod error;
 mod format;
 mod io;
 mod names;
+#[doc(hidden)]
 pub mod offline;
 mod open;
 mod output;
@@ -74,17 +78,25 @@ mod space;
 mod store;
 mod time_share;
 mod types;
+mod version;
 mod write;
 
+pub use self::error::SnapshotOpenError;
+pub use self::types::{Compression, SnapshotFileSettings};
+
+#[doc(hidden)]
 pub use self::error::{
-    BeginError, Damage, DamageKind, NoGoodSnapshot, ReadFailure, ReceiveError, SnapshotOpenError, UnknownId,
-    WriteFailure,
+    BeginError, Damage, DamageKind, NoGoodSnapshot, ReadFailure, ReceiveError, UnknownId, WriteFailure,
 };
+#[doc(hidden)]
 pub use self::format::{HEADER_BYTES, SnapshotHeader};
+#[doc(hidden)]
 pub use self::names::SnapshotId;
+#[doc(hidden)]
 pub use self::store::SnapshotStore;
+#[doc(hidden)]
 pub use self::time_share::Share;
+#[doc(hidden)]
 pub use self::types::{
-    Compression, Opened, Progress, ReadId, ReadPart, Received, SnapshotFileSettings, SnapshotMeta,
-    StoreEvent, StoreStats, WriteId,
+    Opened, Progress, ReadId, ReadPart, Received, SnapshotMeta, StoreEvent, StoreStats, WriteId,
 };

@@ -2,51 +2,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use logdrive_wal::{Buffer, Completion, Disk, Done, FileId, Op, OpenMode};
+use logdrive_wal::{Completion, Disk, Done, Op, OpenMode};
 
+use super::active_read::{ActiveRead, CHUNKS_AHEAD_MAX, Load, Mode};
 use super::content::Decoder;
 use super::error::{BeginError, Damage, DamageKind, ReadFailure, UnknownId};
-use super::format::{SnapshotHeader, open};
-use super::io::{DiskQueue, Purpose};
-use super::names::{FileKey, SnapshotId};
+use super::format::open;
+use super::io::Purpose;
+use super::names::SnapshotId;
 use super::store::SnapshotStore;
 use super::types::{ReadId, ReadPart, StoreEvent};
-
-/// The maximum number of chunks per file that are read ahead, or requested but not yet delivered.
-const CHUNKS_AHEAD_MAX: usize = 2;
-
-pub(super) struct ActiveRead {
-    snapshot: SnapshotId,
-    name: String,
-    header: SnapshotHeader,
-    file: Option<FileId>,
-    in_flight: u32,
-    mode: Mode,
-    /// The read was cancelled and ends once its I/O completes.
-    ending: bool,
-}
-
-enum Mode {
-    Load(Box<Load>),
-    /// Chunks that were asked for before the file was open.
-    Send(VecDeque<u64>),
-}
-
-struct Load {
-    decoder: Decoder,
-    /// The next chunk to read.
-    ahead: u64,
-    /// Chunks that have been read, keyed by number because they complete in any order.
-    ready: BTreeMap<u64, (Buffer, u32)>,
-    /// The chunk being decoded, and its remaining payload.
-    open: Option<(Buffer, std::ops::Range<usize>)>,
-    /// The session bytes read so far; `None` once they have been returned.
-    sessions: Option<Vec<u8>>,
-    /// State bytes that were decoded together with the end of the sessions.
-    state: Vec<u8>,
-    /// The caller is waiting for a part.
-    starved: bool,
-}
 
 impl<D: Disk> SnapshotStore<D> {
     /// Starts reading a snapshot in order to load it.
@@ -236,112 +201,5 @@ impl<D: Disk> SnapshotStore<D> {
             let key = reading.key();
             self.retain(key.group, key.life, false);
         }
-    }
-}
-
-impl ActiveRead {
-    pub(super) fn key(&self) -> FileKey {
-        self.header.key()
-    }
-
-    /// Submits the next disk reads.
-    fn ask<D: Disk>(&mut self, read: u64, io: &mut DiskQueue<D>) {
-        let Some(file) = self.file else { return };
-        loop {
-            let number = match &mut self.mode {
-                Mode::Send(waiting) => match waiting.pop_front() {
-                    Some(number) => number,
-                    None => return,
-                },
-                Mode::Load(load) => {
-                    let held = load.ready.len() + usize::from(load.open.is_some());
-                    let number = load.ahead;
-                    if held + self.in_flight as usize >= CHUNKS_AHEAD_MAX || number >= self.header.chunks() {
-                        return;
-                    }
-                    load.ahead += 1;
-                    number
-                }
-            };
-            let (offset, len) = (self.header.offset_of(number), self.header.len_of(number));
-            let buffer = io.disk.buffer(len as usize);
-            self.in_flight += 1;
-            io.submit(Purpose::Chunk { read, number }, Op::Read { file, offset, buffer, len });
-        }
-    }
-
-    fn drop_buffers<D: Disk>(&mut self, io: &mut DiskQueue<D>) {
-        let Mode::Load(load) = &mut self.mode else { return };
-        let ready = std::mem::take(&mut load.ready).into_values().map(|(buffer, _)| buffer);
-        ready.chain(load.open.take().map(|open| open.0)).for_each(|buffer| io.disk.recycle(buffer));
-    }
-}
-
-impl Load {
-    /// The next part, or the offset and kind of the damage.
-    fn part<D: Disk>(
-        &mut self,
-        header: &SnapshotHeader,
-        io: &mut DiskQueue<D>,
-    ) -> Result<Option<ReadPart>, (u64, DamageKind)> {
-        loop {
-            if let Some(sessions) = &mut self.sessions
-                && sessions.len() as u64 == header.sessions_bytes
-            {
-                let sessions = std::mem::take(sessions);
-                self.sessions = None;
-                return Ok(Some(ReadPart::Sessions(sessions)));
-            }
-            if !self.state.is_empty() && self.sessions.is_none() {
-                return Ok(Some(ReadPart::State(std::mem::take(&mut self.state))));
-            }
-            let next = self.decoder.next();
-            if self.open.is_none() {
-                if next == header.chunks() {
-                    self.decoder.finish(header).map_err(|kind| (0, kind))?;
-                    return Ok(Some(ReadPart::End));
-                }
-                let Some((buffer, len)) = self.ready.remove(&next) else {
-                    self.starved = true;
-                    return Ok(None);
-                };
-                match self.decoder.push(header, &buffer.as_slice()[..len as usize]) {
-                    Ok(payload) => self.open = Some((buffer, payload)),
-                    Err(kind) => {
-                        io.disk.recycle(buffer);
-                        return Err((header.offset_of(next), kind));
-                    }
-                }
-            }
-            let mut content = Vec::new();
-            self.take_apart(header, &mut content, io)?;
-            if let Some(sessions) = &mut self.sessions {
-                let missing = header.sessions_bytes - sessions.len() as u64;
-                let rest =
-                    content.split_off(content.len().min(usize::try_from(missing).unwrap_or(usize::MAX)));
-                sessions.append(&mut content);
-                self.state = rest;
-            } else if !content.is_empty() {
-                return Ok(Some(ReadPart::State(content)));
-            }
-        }
-    }
-
-    fn take_apart<D: Disk>(
-        &mut self,
-        header: &SnapshotHeader,
-        content: &mut Vec<u8>,
-        io: &mut DiskQueue<D>,
-    ) -> Result<(), (u64, DamageKind)> {
-        let Some((buffer, payload)) = &mut self.open else { return Ok(()) };
-        let place = header.offset_of(self.decoder.next() - 1);
-        let taken = self.decoder.content(header, &buffer.as_slice()[payload.clone()], content);
-        payload.start += taken.map_err(|kind| (place, kind))?;
-        if payload.start == payload.end
-            && let Some((buffer, _)) = self.open.take()
-        {
-            io.disk.recycle(buffer);
-        }
-        Ok(())
     }
 }

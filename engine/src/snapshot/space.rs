@@ -9,16 +9,6 @@ use logdrive_wal::Disk;
 use super::error::BeginError;
 use super::store::SnapshotStore;
 
-/// What the store knows about space, beyond its settings.
-#[derive(Debug, Default)]
-pub(super) struct Space {
-    pub(super) is_tight: bool,
-    /// The log takes no proposals until snapshots let it discard entries.
-    is_log_full: bool,
-    /// The size of the files that are being removed.
-    pub(super) removing_bytes: u64,
-}
-
 impl<D: Disk> SnapshotStore<D> {
     /// The free space, counting files as free while they are being written or removed.
     pub(crate) fn available_bytes(&mut self) -> u64 {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use logdrive_shard::{GroupId, LogIndex, Moment};
 use logdrive_wal::{Completion, Disk, Op};
 
+use super::active_read::ActiveRead;
 use super::error::{
     BeginError, Damage, DamageKind, NoGoodSnapshot, ReadFailure, SnapshotOpenError, WriteFailure,
 };
@@ -14,8 +15,6 @@ use super::names::{FileKey, SnapshotId};
 use super::open::{PartialFile, StoredFile};
 use super::output::{Output, Source, Stage, pump};
 use super::pace::Pace;
-use super::read::ActiveRead;
-use super::space::Space;
 use super::types::{Opened, SnapshotFileSettings, StoreEvent, StoreStats, WriteId};
 
 /// The maximum number of submit-and-collect rounds per poll.
@@ -44,6 +43,16 @@ pub struct SnapshotStore<D: Disk> {
     /// The output served last, for round-robin scheduling.
     served: u64,
     next: u64,
+}
+
+/// What the store knows about space, beyond its settings.
+#[derive(Debug, Default)]
+pub(super) struct Space {
+    pub(super) is_tight: bool,
+    /// The log takes no proposals until snapshots let it discard entries.
+    pub(super) is_log_full: bool,
+    /// The size of the files that are being removed.
+    pub(super) removing_bytes: u64,
 }
 
 impl<D: Disk> SnapshotStore<D> {

@@ -1,20 +1,26 @@
 //! The protocol between cores on different nodes.
 //!
-//! - [`frame`]: one frame per link and turn carries the messages of all groups that two cores share.
+//! Only a program that drives [cores](crate::core) itself needs anything here: it passes each [`PeerHello`] on, and closes a link after
+//! a [`FrameError`]. The other items are internal, and hidden from this page.
+//!
+//! - `frame`: one frame per link and turn carries the messages of all groups that two cores share.
 //! - `view`, `validate`: validating a received frame and reading it in place.
 //! - `replicas`, `snapshots`: replica updates and snapshot transfers, carried in the same frames.
 //! - `groups`: the replica updates of dynamic groups.
-//! - [`handshake`]: the exchange before the first frame. [`boots`]: detecting restored backups.
+//! - `handshake`: the exchange before the first frame. `boots`: detecting restored backups.
 //! - `gossip`: the cluster level and node list, sent after a `Hello` and between frames.
 //! - `requests`: client requests that one node forwards to another.
 
 mod appends;
+#[doc(hidden)]
 pub mod boots;
 pub(crate) mod bytes;
 mod error;
+#[doc(hidden)]
 pub mod frame;
 pub(crate) mod gossip;
 pub(crate) mod groups;
+#[doc(hidden)]
 pub mod handshake;
 mod records;
 mod reject;
@@ -25,23 +31,32 @@ mod validate;
 mod version;
 mod view;
 
-pub use appends::{AppendReplies, Appends, Entries};
-pub use boots::{BOOT_NAMES_MAX, BootName, BootNames};
 pub use error::FrameError;
+pub use handshake::{HelloGroup, PeerHello};
+pub use version::{VERSION_MAX, VERSION_MIN};
+
+#[doc(hidden)]
+pub use appends::{AppendReplies, Appends, Entries};
+#[doc(hidden)]
+pub use boots::{BOOT_NAMES_MAX, BootName, BootNames};
 pub(crate) use frame::{APPEND_BYTES_MAX, FRAME_MESSAGES_BYTES, FRAME_RESERVE_BYTES};
+#[doc(hidden)]
 pub use frame::{Address, EntryKind, FRAME_BYTES_MAX, FrameBuilder, HEADER_LEN, Pulse};
+#[doc(hidden)]
 pub use handshake::{
-    HANDSHAKE_HEADER_LEN, HELLO_BYTES_MAX, HELLO_GROUPS_MAX, Handshake, HandshakeError, Hello, HelloGroup,
-    PeerHello, Reject, Remembered, Versions, handshake_len,
+    HANDSHAKE_HEADER_LEN, HELLO_BYTES_MAX, HELLO_GROUPS_MAX, Handshake, HandshakeError, Hello, Reject,
+    Remembered, Versions, handshake_len,
 };
 pub(crate) use records::NUMBER_LIMIT;
+#[doc(hidden)]
 pub use replicas::{ClockState, ReplicaNews};
+#[doc(hidden)]
 pub use snapshots::{
     PART_BYTES_MAX, RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay, SnapshotVerdict,
 };
-pub use version::{VERSION_MAX, VERSION_MIN};
 pub(crate) use version::{
     VERSION_WITH_CLOCK_STATE, VERSION_WITH_GROUPS, VERSION_WITH_LEADERS, VERSION_WITH_NEWS,
     VERSION_WITH_QUIET,
 };
+#[doc(hidden)]
 pub use view::{FrameView, frame_len};

@@ -100,6 +100,12 @@ impl StartError {
     }
 }
 
+impl From<NodeError> for StartError {
+    fn from(error: NodeError) -> StartError {
+        StartError::Node(Box::new(error))
+    }
+}
+
 /// What is wrong with the settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]

@@ -1,35 +1,34 @@
 //! The batched API for services that run on a core's executor.
 
-use std::cell::{Cell, RefCell};
-use std::future::{Future, poll_fn};
+use std::cell::Cell;
+use std::future::Future;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId};
 
 use super::changes::Changes;
-use super::group::{Group, index_reply, node_reply};
+use super::group::Group;
 use super::group_client::GroupClient;
 use super::meter::Reading;
-use crate::api::{ApplyFailure, Completions, Error, GroupCounters, GroupOperation, ReadPolicy, SessionCall};
+use crate::api::{ApplyFailure, CorrectTimeError, Error, GroupCounters, GroupOperation};
 use crate::core::{CoreHealth, CoreStatus, GroupDigest, GroupStatus, GroupSummary};
-use crate::ids::{CoreId, GroupLocation, PeerAddress};
-use crate::mesh::{Kind, SessionKind};
+use crate::ids::{CoreId, PeerAddress};
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use crate::runtime::base::settings::ANSWER_MAX;
 use crate::runtime::base::status::{LedGroups, PeerStatus, RuntimeCounters, Scope};
 use crate::runtime::executor::reply::{ReplySender, reply};
 use crate::runtime::executor::{AsyncSocket, GlommioUse, clock};
-use crate::runtime::lifecycle::group_admin::operate;
 use crate::runtime::shared::events::GroupEvents;
 use crate::runtime::shared::inbox::InboxItem;
+use crate::runtime::shared::requests::{index_reply, node_reply, operate, transfer};
 use crate::runtime::task::core_task::{LocalCore, TaskContext};
-use crate::runtime::task::port_state::PortState;
+use crate::runtime::task::port::Port;
+use crate::wire::gossip::BULLETIN_BYTES_MAX;
 
 /// The batched API for services that run on a core's executor. It is cheap to clone and is not `Send`.
 ///
@@ -44,22 +43,12 @@ pub struct CoreClient {
 /// A service's claim on glommio, until it opts out. It outlives the service, whose tasks may keep running.
 pub(crate) type GlommioClaim = Rc<Cell<Option<GlommioUse>>>;
 
-/// A consumer of answers on a core. Dropping it closes the port: answers that come later are dropped.
-pub struct Port {
-    core: Rc<dyn LocalCore>,
-    state: Rc<PortState>,
-}
-
 impl CoreClient {
-    pub(crate) fn new(core: Rc<dyn LocalCore>) -> CoreClient {
-        CoreClient::for_service(core, GlommioClaim::default())
-    }
-
-    pub(crate) fn for_service(core: Rc<dyn LocalCore>, glommio: GlommioClaim) -> CoreClient {
+    pub(crate) fn new(core: Rc<dyn LocalCore>, glommio: GlommioClaim) -> CoreClient {
         CoreClient { core, glommio }
     }
 
-    pub(crate) fn base(&self) -> &TaskContext {
+    fn base(&self) -> &TaskContext {
         self.core.base()
     }
 
@@ -150,6 +139,7 @@ impl CoreClient {
 
     /// Whether this node leads a group or led it within the last `time`, as far as this process knows.
     /// For a dynamic group, only the present counts.
+    #[doc(hidden)]
     pub fn led_within(&self, group: GroupId, time: Duration) -> bool {
         self.base().node.led_within(clock::now(), group, time)
     }
@@ -160,6 +150,7 @@ impl CoreClient {
     }
 
     /// How many milliseconds the system clock is ahead of the cluster's time; 0 if they agree.
+    #[doc(hidden)]
     pub fn system_clock_ahead_ms(&self) -> i64 {
         self.core.system_clock_ahead_ms()
     }
@@ -172,15 +163,7 @@ impl CoreClient {
 
     /// Opens a port for sending requests and receiving answers.
     pub fn open_port(&self) -> Port {
-        let id = self.core.add_port();
-        let mut mesh = self.base().mesh.borrow_mut();
-        let state = PortState::new(mesh.key(id));
-        // If the core is gone, the port has no id and only ever returns `Stopped`.
-        if id.is_some() {
-            mesh.open(state.key, state.clone());
-        }
-        drop(mesh);
-        Port { core: self.core.clone(), state }
+        Port::open(self.core.clone())
     }
 
     /// The status of each core. Omits cores that have stopped or do not answer within [`ANSWER_MAX`].
@@ -247,14 +230,7 @@ impl CoreClient {
     /// Transfers leadership to another voter, or to the best candidate if `to` is `NONE`. Returns the new
     /// leader. See [`Group::transfer_leadership`](crate::runtime::Group::transfer_leadership).
     pub async fn transfer_leadership(&self, group: GroupId, to: NodeId) -> Result<NodeId, Error> {
-        let location = self.base().node.hosted(group)?;
-        let (sender, waiting) = reply();
-        self.base().node.inbox(location.core).put(InboxItem::Transfer {
-            slot: location.slot,
-            to,
-            reply: sender,
-        })?;
-        node_reply(waiting).await
+        transfer(&self.base().node, group, to).await
     }
 
     /// As [`Group::cancel_transfer`](crate::runtime::Group::cancel_transfer).
@@ -318,7 +294,14 @@ impl CoreClient {
         self.ask_cores(|reply| InboxItem::Drain(draining, reply)).await;
     }
 
-    pub(crate) async fn ask_cores<T>(&self, item: impl Fn(ReplySender<T>) -> InboxItem) -> Vec<T> {
+    /// See [`Engine::correct_time`](crate::runtime::Engine::correct_time).
+    pub async fn correct_time(&self, may_advance: bool) -> Result<(), CorrectTimeError> {
+        let mut answers = self.ask_cores(|reply| InboxItem::CorrectTime(may_advance, reply)).await;
+        answers.resize(self.cores().into(), Err(CorrectTimeError::Stopped));
+        answers.into_iter().collect()
+    }
+
+    async fn ask_cores<T>(&self, item: impl Fn(ReplySender<T>) -> InboxItem) -> Vec<T> {
         let asked: Vec<_> = self
             .base()
             .node
@@ -352,8 +335,32 @@ impl CoreClient {
     }
 
     /// The number of this node's links that are up without TLS.
+    #[doc(hidden)]
     pub fn plain_links(&self) -> u64 {
         self.base().node.counters.plain_links.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
+    /// Replaces this node's bulletin. From cluster level 5 on, every other node gets the latest one now, and whenever it connects.
+    /// Bulletins are not stored. A node has only one, which `logdrive-catalog` uses if it runs.
+    ///
+    /// Fails with `PayloadTooLarge` above 3 MiB.
+    #[doc(hidden)]
+    pub fn publish(&self, bulletin: &[u8]) -> Result<(), Error> {
+        if bulletin.len() > BULLETIN_BYTES_MAX {
+            return Err(Error::PayloadTooLarge {
+                bytes: bulletin.len() as u64,
+                limit: BULLETIN_BYTES_MAX as u64,
+            });
+        }
+        let node = &self.base().node;
+        node.bulletins.set(self.node(), bulletin.into());
+        node.inboxes[0].put(InboxItem::SendGossip)
+    }
+
+    /// The latest bulletin received from a node, which may have died since: see [`CoreClient::hears`].
+    #[doc(hidden)]
+    pub fn bulletin(&self, node: NodeId) -> Option<Arc<[u8]>> {
+        self.base().node.bulletins.get(node)
     }
 
     /// Sleeps (so that users need not depend on the runtime's timers).
@@ -402,102 +409,6 @@ impl CoreClient {
     /// in one that needs glommio.
     pub fn opt_out_of_glommio(&self) {
         self.glommio.take();
-    }
-}
-
-impl Port {
-    /// Queues a proposal for this turn without blocking. The answer carries `token`, and is `Busy` if a limit
-    /// is exceeded.
-    pub fn propose(&self, token: u64, group: GroupId, payload: &[u8]) {
-        self.ask(token, group, Kind::Propose, payload);
-    }
-
-    /// Queues a request to open a session, whose commands execute exactly once. The reply is the session id
-    /// (8 bytes, little-endian) for [`crate::api::Session::new`].
-    pub fn open_session(&self, token: u64, group: GroupId) {
-        self.ask(token, group, Kind::Session(SessionKind::Open), &[]);
-    }
-
-    /// Queues a session command. A retry returns the reply of the first execution; see
-    /// [`Group::propose_in_session`](crate::runtime::Group::propose_in_session).
-    pub fn propose_in_session(&self, token: u64, group: GroupId, call: SessionCall, payload: &[u8]) {
-        self.ask(token, group, Kind::Session(SessionKind::Command(call)), payload);
-    }
-
-    /// Queues a keep-alive for a session.
-    pub fn keep_session(&self, token: u64, group: GroupId, session: u64) {
-        self.ask(token, group, Kind::Session(SessionKind::KeepAlive(session)), &[]);
-    }
-
-    /// Queues a request to close a session and discard its stored replies.
-    pub fn close_session(&self, token: u64, group: GroupId, session: u64) {
-        self.ask(token, group, Kind::Session(SessionKind::Close(session)), &[]);
-    }
-
-    /// Queues a read.
-    pub fn read(&self, token: u64, group: GroupId, policy: ReadPolicy, request: &[u8]) {
-        self.ask(token, group, Kind::Read(policy), request);
-    }
-
-    pub(crate) fn ask(&self, token: u64, group: GroupId, kind: Kind, bytes: &[u8]) {
-        let base = self.core.base();
-        let taken = match base.node.location(group) {
-            None => Err(Error::NoSuchGroup),
-            Some(GroupLocation { core, slot }) if core == base.id => {
-                self.core.request(kind.event(self.state.id(), token, slot, bytes))
-            }
-            Some(GroupLocation { core, slot }) => {
-                base.turn.notify();
-                base.mesh.borrow_mut().ask(core, slot, self.state.key, token, kind, bytes)
-            }
-        };
-        if let Err(error) = taken {
-            self.state.answer(token, Err(error), &[]);
-        }
-    }
-
-    /// Waits until there are answers and swaps them into `answers` (cleared first).
-    pub async fn answers(&self, answers: &mut Completions) {
-        // The `RefCell` only lets the closure borrow `answers` again on each poll.
-        let answers = RefCell::new(answers);
-        poll_fn(|context| self.poll_answers(context, &mut answers.borrow_mut())).await;
-    }
-
-    /// The polling form of [`Port::answers`], for a custom future that also waits for other events. A port
-    /// supports one waiter.
-    pub fn poll_answers(&self, context: &mut Context<'_>, answers: &mut Completions) -> Poll<()> {
-        loop {
-            if self.take(answers) {
-                return Poll::Ready(());
-            }
-            // `Ready` here is a stale wake-up for answers that were already taken.
-            if self.state.wake.poll(context).is_pending() {
-                return Poll::Pending;
-            }
-        }
-    }
-
-    /// Clears `answers` and swaps any available answers into it. Returns false if there are none.
-    pub fn take(&self, answers: &mut Completions) -> bool {
-        answers.clear();
-        if self.state.ready.replace(false) {
-            self.core.take_answers(self.state.id(), answers);
-        }
-        let mut elsewhere = self.state.elsewhere.borrow_mut();
-        if !elsewhere.is_empty() {
-            answers.append(&mut elsewhere);
-        }
-        !answers.is_empty()
-    }
-}
-
-impl Drop for Port {
-    fn drop(&mut self) {
-        let base = self.core.base();
-        let was_open = base.mesh.borrow_mut().close(self.state.key);
-        if was_open {
-            self.core.remove_port(self.state.id());
-        }
     }
 }
 

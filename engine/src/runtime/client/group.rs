@@ -13,9 +13,9 @@ use crate::core::{GroupDigest, GroupStatus};
 use crate::ids::GroupLocation;
 use crate::mesh::SessionKind;
 use crate::runtime::executor::reply::{ReplyReceiver, reply};
-use crate::runtime::shared::inbox::{InboxItem, Outcome};
+use crate::runtime::shared::inbox::{InboxItem, Outcome, SessionRequest};
 use crate::runtime::shared::node::Node;
-use crate::runtime::shared::session::SessionRequest;
+use crate::runtime::shared::requests::{index_reply, node_reply};
 
 /// A handle to one group, usable from any thread and any async runtime. It is cheap to clone.
 ///
@@ -311,20 +311,6 @@ impl Group {
     fn put(&self, item: InboxItem) -> Result<(), Error> {
         self.node.inbox(self.location.core).put(item)
     }
-}
-
-/// Waits for the index of a requested configuration or snapshot.
-pub(crate) async fn index_reply(waiting: ReplyReceiver<Vec<Outcome>>) -> Result<LogIndex, Error> {
-    let reply = waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))?;
-    let index = reply.try_into().map(u64::from_le_bytes);
-    Ok(LogIndex(index.expect("the core answers changes and snapshots with an index")))
-}
-
-/// Waits for the node id that answers a transfer request.
-pub(crate) async fn node_reply(waiting: ReplyReceiver<Vec<Outcome>>) -> Result<NodeId, Error> {
-    let reply = waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))?;
-    let node = reply.try_into().map(u32::from_le_bytes);
-    Ok(NodeId(node.expect("the core answers transfers with a node")))
 }
 
 impl fmt::Debug for Group {

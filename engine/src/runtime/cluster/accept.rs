@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::dial::dial;
-use super::handshake::{admit_peer, link_up, our_groups, report_failure, send_greeting, serve_link};
+use super::handshake::{admit_peer, our_groups, report_failure, send_greeting};
+use super::link_task::{link_up, serve_link};
 use crate::runtime::executor::notify::yield_once;
 use crate::runtime::executor::{AsyncSocket, clock, sleep};
-use crate::runtime::identity::authenticator::{Connector, Permit};
+use crate::runtime::identity::authenticator::{Authenticator, Permit};
 use crate::runtime::identity::handshake_io::{HandshakeFailed, read_header, receive, refuse, send, within};
 use crate::runtime::net::connection::{Connection, Detached};
 use crate::runtime::net::links::Link;
@@ -27,29 +28,29 @@ use crate::wire::handshake::{Handshake, Reject};
 /// Starts accepting and dialling.
 pub(crate) fn start(
     task: &Rc<CoreTask>,
-    connector: &Arc<Connector>,
+    authenticator: &Arc<Authenticator>,
     listener: Option<std::net::TcpListener>,
 ) {
     if let Some(listener) = listener {
         let listener = AsyncSocket::new(task.base.executor.clone(), listener.into());
-        task.base.executor.spawn(accept(task.clone(), connector.clone(), listener));
+        task.base.executor.spawn(accept(task.clone(), authenticator.clone(), listener));
     }
     for peer in task.base.node.peers() {
-        dial(task, connector, peer);
+        dial(task, authenticator, peer);
     }
 }
 
 /// The pause after a failed accept, which most likely ran out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-async fn accept(task: Rc<CoreTask>, connector: Arc<Connector>, listener: AsyncSocket) {
+async fn accept(task: Rc<CoreTask>, authenticator: Arc<Authenticator>, listener: AsyncSocket) {
     let counters = &task.base.node.counters;
     let mut unidentified = UnidentifiedList::default();
     loop {
         let socket = match poll_fn(|context| listener.poll_accept(context)).await {
             Ok(socket) => socket.into_fd(),
             Err(error) => {
-                if connector.log.accept_failed.admit(clock::now()).is_some() {
+                if authenticator.log.accept_failed.admit(clock::now()).is_some() {
                     tracing::warn!(%error, "cannot accept peer connections");
                 }
                 sleep(ACCEPT_PAUSE).await;
@@ -57,11 +58,11 @@ async fn accept(task: Rc<CoreTask>, connector: Arc<Connector>, listener: AsyncSo
             }
         };
         count(&counters.accepted);
-        let take = || Permit::take(&connector, task.base.node.settings.runtime.handshakes_max);
+        let take = || Permit::take(&authenticator, task.base.node.settings.runtime.handshakes_max);
         let mut permit = take();
         if permit.is_none() {
             count(&counters.handshakes_over_limit);
-            if let Some(suppressed) = connector.log.over_limit.admit(clock::now()) {
+            if let Some(suppressed) = authenticator.log.over_limit.admit(clock::now()) {
                 tracing::warn!(suppressed, "too many handshakes at the peer address: closing one connection");
             }
             unidentified.evict_one(clock::now());
@@ -84,9 +85,9 @@ async fn greet(task: Rc<CoreTask>, socket: OwnedFd, permit: Permit, pending: Rc<
         let mut connection = Connection::new(socket, &node.settings.runtime)?;
         let header = read_header(&connection).await?;
         pending.has_sent.set(true);
-        let greeting = permit.connector.receive_first(&mut connection, header).await?;
+        let greeting = permit.authenticator.receive_first(&mut connection, header).await?;
         // Authenticate early, so that an impostor cannot affect the status of the node it claims to be.
-        if let Err(reject) = permit.connector.authenticate(&connection, greeting.hello.node) {
+        if let Err(reject) = permit.authenticator.authenticate(&connection, greeting.hello.node) {
             return Err(refuse(&connection, reject).await);
         }
         let (cores, to_core) = (node.settings.cores, greeting.hello.to_core);
@@ -109,7 +110,7 @@ async fn greet(task: Rc<CoreTask>, socket: OwnedFd, permit: Permit, pending: Rc<
         }
         Err(error) => {
             count(&node.counters.handshakes_failed);
-            if let Some(suppressed) = permit.connector.log.closed.admit(clock::now()) {
+            if let Some(suppressed) = permit.authenticator.log.closed.admit(clock::now()) {
                 tracing::info!(%from, %error, suppressed, "a connection to the peer address was closed");
             }
         }
@@ -119,27 +120,29 @@ async fn greet(task: Rc<CoreTask>, socket: OwnedFd, permit: Permit, pending: Rc<
 /// Continues a handshake that core 0 started.
 pub(crate) fn adopt(
     task: &Rc<CoreTask>,
-    connector: &Arc<Connector>,
+    authenticator: &Arc<Authenticator>,
     socket: Detached,
     greeting: Greeting,
     permit: Permit,
 ) {
-    let (core_task, connector) = (task.clone(), connector.clone());
+    let (core_task, authenticator) = (task.clone(), authenticator.clone());
     task.base.executor.spawn(async move {
         let task = core_task;
         let timeout = task.base.node.settings.runtime.handshake_timeout;
         let from = peer_name(&socket.socket);
-        let shaken = within(timeout, answer(&task, &connector, socket, &greeting)).await;
+        let shaken = within(timeout, answer(&task, &authenticator, socket, &greeting)).await;
         drop(permit);
         match shaken {
-            Ok(Some((link, peer))) => _ = serve_link(&task, &connector, &link, &peer, &greeting.hello).await,
+            Ok(Some((link, peer))) => {
+                _ = serve_link(&task, &authenticator, &link, &peer, &greeting.hello).await
+            }
             Ok(None) => {}
             Err(error) => {
                 count(&task.base.node.counters.handshakes_failed);
                 let is_announcement =
                     greeting.introduction.as_ref().is_some_and(|introduction| introduction.is_announcement);
                 let peer = task.base.node.peer(greeting.hello.node);
-                report_failure(&connector, peer.as_deref(), &from, &error, is_announcement);
+                report_failure(&authenticator, peer.as_deref(), &from, &error, is_announcement);
             }
         }
     });
@@ -148,17 +151,17 @@ pub(crate) fn adopt(
 /// Completes the handshake. Returns `None` if the peer was only announcing itself.
 async fn answer(
     task: &Rc<CoreTask>,
-    connector: &Connector,
+    authenticator: &Authenticator,
     socket: Detached,
     greeting: &Greeting,
 ) -> Result<Option<(Rc<Link>, Arc<Peer>)>, HandshakeFailed> {
     let connection = socket.attach(&task.base.node.settings.runtime)?;
     let hello = &greeting.hello;
-    let version = admit_peer(task, connector, &connection, greeting, None).await?;
+    let version = admit_peer(task, authenticator, &connection, greeting, None).await?;
     let Some(peer) = task.base.node.peer(hello.node) else {
         return Err(refuse(&connection, Reject::UnknownNode { node: hello.node }).await);
     };
-    send_greeting(task, connector, &connection, (hello.node, hello.core), false).await?;
+    send_greeting(task, authenticator, &connection, (hello.node, hello.core), false).await?;
     if greeting.introduction.as_ref().is_some_and(|introduction| introduction.is_announcement) {
         return Ok(None);
     }
@@ -169,7 +172,7 @@ async fn answer(
         return Err(refuse(&connection, reject).await);
     }
     send(&connection, &Handshake::Groups(our_groups(task)?)).await?;
-    Ok(Some((link_up(task, connector, connection, (version, greeting), &theirs)?, peer)))
+    Ok(Some((link_up(task, authenticator, connection, (version, greeting), &theirs)?, peer)))
 }
 
 fn peer_name(socket: &OwnedFd) -> String {

@@ -3,51 +3,24 @@
 //! Every core keeps a *standing* link to each node. It carries gossip, liveness and the durable end of the core's log, and its waking
 //! tells both nodes that the other links are needed again. Only the node that dials closes and opens links.
 
-use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use logdrive_shard::Moment;
 
-use super::link_task::LinkEnd;
+use super::link_end::LinkEnd;
 use crate::core::LinkDemand;
 use crate::ids::CoreId;
 use crate::runtime::executor::clock;
 use crate::runtime::net::links::Link;
-use crate::runtime::shared::inbox::InboxItem;
-use crate::runtime::shared::node::Node;
 use crate::runtime::shared::peer::Peer;
 use crate::runtime::task::core_task::CoreTask;
 
 /// Spare links close when no link to their node has been active for this long. Active links report once a second.
 const CLOSE_AFTER: Duration = Duration::from_secs(3);
 
-/// The use of the links to one node, over all cores.
-#[derive(Default)]
-pub(crate) struct Activity {
-    active_at: AtomicU64,
-    /// A dialler waits for `active_at` to change.
-    is_awaited: AtomicBool,
-}
-
-impl Activity {
-    /// Records that a link is active, and resumes the diallers of the closed ones.
-    pub(crate) fn note(&self, node: &Node) {
-        self.active_at.fetch_max(clock::now().0, SeqCst);
-        if self.is_awaited.swap(false, SeqCst) {
-            // This fails only if the core has already stopped.
-            node.inboxes.iter().for_each(|inbox| _ = inbox.put(InboxItem::ResumeDialling));
-        }
-    }
-
-    /// Waits until a link is active later than `since`.
-    pub(crate) async fn wait(&self, task: &CoreTask, since: Moment) {
-        let is_unused = || {
-            self.is_awaited.store(true, SeqCst);
-            self.active_at.load(SeqCst) <= since.0
-        };
-        task.parked_diallers.wait_while(is_unused).await;
-    }
+/// Waits until a link to `peer` is active later than `since`.
+pub(crate) async fn wait(task: &CoreTask, peer: &Peer, since: Moment) {
+    task.parked_diallers.wait_while(|| peer.activity.watch(since)).await;
 }
 
 /// Whether the link between two cores always stays open. Each comes with its node's number of cores.
@@ -58,11 +31,11 @@ pub(crate) fn is_standing(ours: (CoreId, u16), theirs: (CoreId, u16)) -> bool {
 
 /// Reports a link's activity, and returns the reason if it should end now.
 pub(crate) fn check(task: &CoreTask, link: &Link, peer: &Peer) -> Option<LinkEnd> {
-    let since = Moment(peer.activity.active_at.load(SeqCst));
+    let since = peer.activity.active_at();
     let may_close = task.base.node.settings.node < peer.node && clock::now().since(since) >= CLOSE_AFTER;
     match task.with_core(|core| core.link_demand(link.id))? {
         LinkDemand::Active => {
-            peer.activity.note(&task.base.node);
+            task.base.node.note_activity(peer);
             None
         }
         LinkDemand::Quiet => None,

@@ -18,13 +18,15 @@ use std::time::Duration;
 
 use logdrive_shard::Moment;
 
-use super::handshake::{admit_peer, link_up, our_groups, report_failure, send_greeting, serve_link};
-use super::link_task::LinkEnd;
+use super::demand;
+use super::handshake::{admit_peer, our_groups, report_failure, send_greeting};
+use super::link_end::LinkEnd;
+use super::link_task::{link_up, serve_link};
 use crate::ids::CoreId;
 use crate::runtime::base::settings::RuntimeSettings;
 use crate::runtime::executor::notify::Notify;
 use crate::runtime::executor::{self, clock, sleep};
-use crate::runtime::identity::authenticator::Connector;
+use crate::runtime::identity::authenticator::Authenticator;
 use crate::runtime::identity::handshake_io::{
     HandshakeFailed, receive, receive_greeting, refuse, send, within,
 };
@@ -39,7 +41,7 @@ use crate::wire::gossip::Greeting;
 use crate::wire::handshake::Handshake;
 
 /// Starts dialling a peer, or announcing this node to it, depending on which id is lower.
-pub(crate) fn dial(task: &Rc<CoreTask>, connector: &Arc<Connector>, peer: Arc<Peer>) {
+pub(crate) fn dial(task: &Rc<CoreTask>, authenticator: &Arc<Authenticator>, peer: Arc<Peer>) {
     let mut dialled = task.dialled.borrow_mut();
     // A node discovered while this core is starting is requested twice.
     if dialled.contains(&peer.node) {
@@ -49,7 +51,7 @@ pub(crate) fn dial(task: &Rc<CoreTask>, connector: &Arc<Connector>, peer: Arc<Pe
     let is_lower = peer.node > task.base.node.settings.node;
     let dialler = Dialler {
         task: task.clone(),
-        connector: connector.clone(),
+        authenticator: authenticator.clone(),
         peer,
         attempt: Cell::new(0),
         connect_time: Cell::new(None),
@@ -64,7 +66,7 @@ pub(crate) fn dial(task: &Rc<CoreTask>, connector: &Arc<Connector>, peer: Arc<Pe
 /// Maintains this core's connections to the cores of one node.
 struct Dialler {
     task: Rc<CoreTask>,
-    connector: Arc<Connector>,
+    authenticator: Arc<Authenticator>,
     peer: Arc<Peer>,
     /// Counts failed dials. Each failure moves on to the next address of the peer's name.
     attempt: Cell<usize>,
@@ -76,7 +78,7 @@ impl Clone for Dialler {
     fn clone(&self) -> Dialler {
         Dialler {
             task: self.task.clone(),
-            connector: self.connector.clone(),
+            authenticator: self.authenticator.clone(),
             peer: self.peer.clone(),
             attempt: self.attempt.clone(),
             connect_time: self.connect_time.clone(),
@@ -119,7 +121,7 @@ impl Dialler {
                         backoff.reset();
                         on_cores(greeting.hello.cores);
                         if let LinkEnd::Unused { since } = self.keep(core, (link, greeting)).await {
-                            self.peer().activity.wait(&self.task, since).await;
+                            demand::wait(&self.task, self.peer(), since).await;
                             continue;
                         }
                         lost_at = Some(clock::now());
@@ -137,7 +139,8 @@ impl Dialler {
         loop {
             let ended = Notify::default();
             let run = async {
-                let end = serve_link(&self.task, &self.connector, &link, self.peer(), &greeting.hello).await;
+                let end =
+                    serve_link(&self.task, &self.authenticator, &link, self.peer(), &greeting.hello).await;
                 ended.notify();
                 end
             };
@@ -150,7 +153,7 @@ impl Dialler {
     /// Dials again alongside a plain link once the mode asks for TLS. The plain link serves until that succeeds, so a wrong
     /// certificate interrupts nothing.
     async fn move_to_tls(&self, core: CoreId, link: &Link, ended: &Notify) -> Option<(Rc<Link>, Greeting)> {
-        self.connector.tls_from(TlsMode::Off).filter(|_| link.connection.is_plain())?;
+        self.authenticator.tls_from(TlsMode::Off).filter(|_| link.connection.is_plain())?;
         // The jitter keeps a leader from replacing all its links at the same moment.
         let mut pauses = Backoff::new(TLS_CHECK_INTERVAL, TLS_CHECK_INTERVAL);
         let mut has_failed = false;
@@ -164,7 +167,7 @@ impl Dialler {
                 None
             };
             futures_lite::future::or(end, pause).await?;
-            if self.connector.tls_from(TlsMode::Dial).is_some() {
+            if self.authenticator.tls_from(TlsMode::Dial).is_some() {
                 match self.dial(core, self.runtime().connect_timeout).await {
                     Ok(secured) => return Some(secured),
                     Err(error) => self.failed(core, &error, false),
@@ -188,7 +191,7 @@ impl Dialler {
         self.peer().set_dial_error((!is_refusal).then(|| error.to_string()));
         self.attempt.set(self.attempt.get().wrapping_add(1));
         let from = format!("node {} core {}", self.peer().node, core.0);
-        report_failure(&self.connector, Some(self.peer()), &from, error, is_announcement);
+        report_failure(&self.authenticator, Some(self.peer()), &from, error, is_announcement);
     }
 
     async fn dial(
@@ -217,11 +220,11 @@ impl Dialler {
         mut connection: Connection,
         core: CoreId,
     ) -> Result<(Rc<Link>, Greeting), HandshakeFailed> {
-        let (task, connector, node) = (&self.task, &self.connector, self.peer().node);
-        connector.secure_dialled(&mut connection, node).await?;
-        send_greeting(task, connector, &connection, (node, core), false).await?;
+        let (task, authenticator, node) = (&self.task, &self.authenticator, self.peer().node);
+        authenticator.secure_dialled(&mut connection, node).await?;
+        send_greeting(task, authenticator, &connection, (node, core), false).await?;
         let greeting = receive_greeting(&connection).await?;
-        let version = admit_peer(task, connector, &connection, &greeting, Some((node, core))).await?;
+        let version = admit_peer(task, authenticator, &connection, &greeting, Some((node, core))).await?;
         send(&connection, &Handshake::Groups(our_groups(task)?)).await?;
         let Handshake::Groups(theirs) = receive(&connection).await? else {
             return Err(HandshakeFailed::Unexpected);
@@ -229,7 +232,7 @@ impl Dialler {
         if let Err(reject) = theirs.check(&greeting.hello) {
             return Err(refuse(&connection, reject).await);
         }
-        Ok((link_up(task, connector, connection, (version, &greeting), &theirs)?, greeting))
+        Ok((link_up(task, authenticator, connection, (version, &greeting), &theirs)?, greeting))
     }
 
     /// Announces this node whenever a peer that should dial it is not connected.
@@ -254,10 +257,10 @@ impl Dialler {
         let mut connection = self.connect(self.runtime().connect_timeout).await?;
         let core_0 = (self.peer().node, CoreId(0));
         let met = async {
-            self.connector.secure_dialled(&mut connection, core_0.0).await?;
-            send_greeting(&self.task, &self.connector, &connection, core_0, true).await?;
+            self.authenticator.secure_dialled(&mut connection, core_0.0).await?;
+            send_greeting(&self.task, &self.authenticator, &connection, core_0, true).await?;
             let greeting = receive_greeting(&connection).await?;
-            admit_peer(&self.task, &self.connector, &connection, &greeting, Some(core_0)).await
+            admit_peer(&self.task, &self.authenticator, &connection, &greeting, Some(core_0)).await
         };
         within(self.runtime().handshake_timeout, met).await.map(|_| ())
     }

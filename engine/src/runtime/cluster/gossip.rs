@@ -9,7 +9,7 @@ use logdrive_shard::NodeId;
 
 use crate::ids::CoreId;
 use crate::node::versions_at;
-use crate::runtime::identity::authenticator::Connector;
+use crate::runtime::identity::authenticator::Authenticator;
 use crate::runtime::identity::node_identity::LearnError;
 use crate::runtime::net::links::Link;
 use crate::runtime::shared::inbox::InboxItem;
@@ -20,19 +20,19 @@ use crate::wire::gossip::Gossip;
 /// Merges a peer's gossip. Once this returns, the core can handle frames that need the announced level.
 pub(crate) async fn learn(
     task: &CoreTask,
-    connector: &Connector,
+    authenticator: &Authenticator,
     by: NodeId,
     mut gossip: Gossip,
 ) -> Result<(), LearnError> {
     if let Some(bulletin) = gossip.bulletin.take() {
         task.base.node.bulletins.set(by, bulletin);
     }
-    if connector.identity.learn(by, gossip).await? {
+    if authenticator.identity.learn(by, gossip).await? {
         spread(&task.base.node);
     }
     // Another core may have learned the level first, and its notification may still be queued.
-    if task.level.get() < connector.identity.level() {
-        send_to_all(task, connector);
+    if task.level.get() < authenticator.identity.level() {
+        send_to_all(task, authenticator);
     }
     Ok(())
 }
@@ -50,11 +50,11 @@ pub(crate) fn spread(node: &Node) {
 }
 
 /// Sends gossip on all of this core's links, then applies the current level to the core.
-pub(crate) fn send_to_all(task: &CoreTask, connector: &Connector) {
+pub(crate) fn send_to_all(task: &CoreTask, authenticator: &Authenticator) {
     for link in task.links.all() {
-        send_to(task, connector, &link);
+        send_to(task, authenticator, &link);
     }
-    let level = connector.identity.level();
+    let level = authenticator.identity.level();
     task.level.set(level);
     task.with_core(|core| core.set_level(level));
     task.with_core(|core| core.set_node_count(task.base.node.known_nodes.nodes().len()));
@@ -63,8 +63,8 @@ pub(crate) fn send_to_all(task: &CoreTask, connector: &Connector) {
 
 /// Sends gossip on one link. If the peer was removed or its frame version is too old for the level, closes
 /// the link instead; later handshakes refuse it.
-pub(crate) fn send_to(task: &CoreTask, connector: &Connector, link: &Link) {
-    let level = connector.identity.level();
+pub(crate) fn send_to(task: &CoreTask, authenticator: &Authenticator, link: &Link) {
+    let level = authenticator.identity.level();
     if link.version < versions_at(level).min || task.base.node.known_nodes.is_removed(link.peer.0) {
         link.close();
         return;
@@ -74,7 +74,7 @@ pub(crate) fn send_to(task: &CoreTask, connector: &Connector, link: &Link) {
     }
     // One connection per pair of nodes is enough to carry the list.
     let with_nodes = (task.base.id, link.peer.1) == (CoreId(0), CoreId(0));
-    let gossip = if with_nodes { connector.identity.to_gossip() } else { Gossip::default() };
+    let gossip = if with_nodes { authenticator.identity.to_gossip() } else { Gossip::default() };
     let mut bytes = Vec::new();
     let bulletin = task.base.node.bulletins.get(task.base.node.settings.node).filter(|_| with_nodes);
     Gossip { level, bulletin, ..gossip }.encode(&mut bytes);

@@ -1,24 +1,143 @@
-//! The task that runs a link: it reads frames, finishes blocked writes and detects silence.
+//! A link from its handshake to its end. Its task reads frames, finishes blocked writes and detects silence.
+//!
+//! There is at most one link per pair of cores on different nodes.
 
-use std::io;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use logdrive_shard::Moment;
-
-use super::gossip;
-use crate::core::Event;
+use super::link_end::LinkEnd;
+use super::{demand, gossip};
+use crate::core::{Event, LinkDemand};
 use crate::runtime::executor::clock;
 use crate::runtime::executor::notify::yield_once;
-use crate::runtime::identity::authenticator::Connector;
-use crate::runtime::identity::node_identity::LearnError;
+use crate::runtime::identity::authenticator::Authenticator;
+use crate::runtime::identity::handshake_io::HandshakeFailed;
+use crate::runtime::net::connection::Connection;
 use crate::runtime::net::links::Link;
-use crate::runtime::net::read_buffer::{InvalidMessage, Message, ReadBuffer};
+use crate::runtime::net::read_buffer::{Message, ReadBuffer};
 use crate::runtime::net::retransmit::shorten_timeout;
+use crate::runtime::net::tls::TlsMode;
+use crate::runtime::shared::node::count;
+use crate::runtime::shared::peer::Peer;
 use crate::runtime::task::core_task::CoreTask;
+use crate::wire::gossip::Greeting;
+use crate::wire::handshake::{Hello, Reject};
+
+/// Registers the link with the core, closing any older connection to the same peer core.
+pub(crate) fn link_up(
+    task: &CoreTask,
+    authenticator: &Authenticator,
+    connection: Connection,
+    (version, greeting): (u16, &Greeting),
+    theirs: &crate::wire::PeerHello,
+) -> Result<Rc<Link>, HandshakeFailed> {
+    let id = |task: &CoreTask| task.with_core(|core| core.link_of(theirs.node, theirs.core)).flatten();
+    if let Some(old) = id(task).and_then(|id| task.links.get(id)) {
+        old.close();
+        if task.links.remove(&old) {
+            let _ = task.input(Event::LinkDown { link: old.id });
+        }
+    }
+    let _ = task.input(Event::LinkUp { hello: theirs });
+    let Some(id) = id(task) else { return Err(HandshakeFailed::Refused(Reject::Stopping)) };
+    task.with_core(|core| core.set_link_version(id, version));
+    if greeting.introduction.as_ref().is_some_and(|peer| peer.wants_echo_delay) {
+        task.with_core(|core| core.send_echo_delays(id));
+    }
+    let is_standing = demand::is_standing(
+        (task.base.id, task.base.node.settings.cores),
+        (theirs.core, greeting.hello.cores),
+    );
+    task.with_core(|core| core.allow_quiet(id, !is_standing));
+    let accepts_gossip = greeting.introduction.is_some();
+    let link = Rc::new(Link::new(id, connection, (theirs.node, theirs.core), version, accepts_gossip));
+    task.links.put(link.clone());
+    // The level may have risen since this side said hello.
+    gossip::send_to(task, authenticator, &link);
+    Ok(link)
+}
+
+/// Runs an established link until it closes, and keeps the peer's status up to date.
+pub(crate) async fn serve_link(
+    task: &Rc<CoreTask>,
+    authenticator: &Authenticator,
+    link: &Rc<Link>,
+    peer: &Peer,
+    hello: &Hello,
+) -> LinkEnd {
+    task.base.node.note_activity(peer);
+    peer.cores.store(hello.cores, Ordering::Relaxed);
+    peer.version_max.store(hello.versions.max, Ordering::Relaxed);
+    peer.links.fetch_add(1, Ordering::Relaxed);
+    let (plain_links, plain) = (&task.base.node.counters.plain_links, u64::from(link.connection.is_plain()));
+    plain_links.fetch_add(plain, Ordering::Relaxed);
+    task.base.node.known_nodes.connected(peer.node, true);
+    if peer.accept() {
+        tracing::info!(peer = peer.node.0, "the peer is accepted again");
+    }
+    tracing::debug!(core = task.base.id.0, peer = peer.node.0, peer_core = hello.core.0, "connected");
+    let end = futures_lite::future::or(
+        run_link(task, authenticator, link),
+        maintain(task, authenticator, link, peer, hello),
+    )
+    .await;
+    peer.links.fetch_sub(1, Ordering::Relaxed);
+    plain_links.fetch_sub(plain, Ordering::Relaxed);
+    task.base.node.known_nodes.connected(peer.node, false);
+    if let LinkEnd::InvalidMessage(error) = &end {
+        count(&task.base.node.counters.frames_refused);
+        tracing::warn!(peer = peer.node.0, peer_core = hello.core.0, %error, "a peer sent invalid data; closing the connection");
+    } else if task.with_core(|core| core.link_demand(link.id)) == Some(LinkDemand::Spare) {
+        tracing::debug!(
+            core = task.base.id.0,
+            peer = peer.node.0,
+            peer_core = hello.core.0,
+            "an unused link closed"
+        );
+    } else {
+        tracing::info!(core = task.base.id.0, peer = peer.node.0, peer_core = hello.core.0, reason = %end, "disconnected");
+    }
+    link.close();
+    if task.links.remove(link) {
+        remember_end(task, authenticator, link, hello);
+        let _ = task.input(Event::LinkDown { link: link.id });
+    }
+    end
+}
+
+/// How often a peer's durable end is recorded.
+const REMEMBER_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Notes the peer's durable end, and ends a link that is unused, overrun, or plain although TLS is required.
+async fn maintain(
+    task: &CoreTask,
+    authenticator: &Authenticator,
+    link: &Link,
+    peer: &Peer,
+    hello: &Hello,
+) -> LinkEnd {
+    loop {
+        task.base.coarse_timers.tick(REMEMBER_INTERVAL).await;
+        remember_end(task, authenticator, link, hello);
+        if link.connection.is_plain() && authenticator.tls_from(TlsMode::Require).is_some() {
+            return LinkEnd::TlsRequired;
+        }
+        if let Some(end) = demand::check(task, link, peer) {
+            return end;
+        }
+    }
+}
+
+fn remember_end(task: &CoreTask, authenticator: &Authenticator, link: &Link, hello: &Hello) {
+    if let Some(end) = task.with_core(|core| core.peer_durable_end(link.id)) {
+        authenticator.identity.remember_end(hello.node, hello.core, hello.boot, end);
+    }
+}
 
 /// Runs a link until its connection ends.
-pub(crate) async fn run_link(task: &CoreTask, connector: &Connector, link: &Link) -> LinkEnd {
-    let run = futures_lite::future::or(read_link(task, connector, link), write_link(task, link));
+async fn run_link(task: &CoreTask, authenticator: &Authenticator, link: &Link) -> LinkEnd {
+    let run = futures_lite::future::or(read_link(task, authenticator, link), write_link(task, link));
     let election_base = task.base.node.settings.core.shard.election_base;
     shorten_timeout(std::os::fd::AsFd::as_fd(&link.connection.socket), election_base);
     let silence = election_base.max(SILENCE_MIN);
@@ -66,29 +185,8 @@ async fn write_link(task: &CoreTask, link: &Link) -> LinkEnd {
     }
 }
 
-/// Why a link ended.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum LinkEnd {
-    #[error("the peer closed the connection")]
-    Closed,
-    #[error("the two nodes share no group")]
-    Unused { since: Moment },
-    #[error("the peer reads too slowly: too many messages about groups were waiting for it")]
-    Overrun,
-    #[error("the connection is unencrypted, and TLS is now required")]
-    TlsRequired,
-    #[error("the connection failed: {0}")]
-    Io(#[from] io::Error),
-    #[error("nothing received for {} ms", silence.as_millis())]
-    Silent { silence: Duration },
-    #[error("the peer sent invalid data: {0}")]
-    InvalidMessage(#[from] InvalidMessage),
-    #[error("{0}")]
-    NotLearned(#[from] LearnError),
-}
-
 /// Reads frames and gives them to the core, until the connection ends.
-async fn read_link(task: &CoreTask, connector: &Connector, link: &Link) -> LinkEnd {
+async fn read_link(task: &CoreTask, authenticator: &Authenticator, link: &Link) -> LinkEnd {
     let mut buffer = ReadBuffer::new();
     let mut without_pause = 0;
     loop {
@@ -118,7 +216,7 @@ async fn read_link(task: &CoreTask, connector: &Connector, link: &Link) -> LinkE
                 Err(error) => return LinkEnd::InvalidMessage(error),
             };
             // Finish this first: later frames may need the announced level.
-            if let Err(error) = gossip::learn(task, connector, link.peer.0, gossip).await {
+            if let Err(error) = gossip::learn(task, authenticator, link.peer.0, gossip).await {
                 return LinkEnd::NotLearned(error);
             }
         }

@@ -14,6 +14,7 @@ pub(super) mod demand;
 pub(super) mod dial;
 pub(super) mod gossip;
 pub(super) mod handshake;
+pub(super) mod link_end;
 pub(super) mod link_task;
 pub(super) mod node_admin;
 pub(super) mod upgrade;

@@ -12,7 +12,7 @@ use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError};
 use crate::runtime::base::status::LedGroups;
 use crate::runtime::executor::reply::{ReplySender, reply};
 use crate::runtime::executor::sleep;
-use crate::runtime::identity::authenticator::Connector;
+use crate::runtime::identity::authenticator::Authenticator;
 use crate::runtime::shared::inbox::InboxItem;
 use crate::runtime::shared::node::Node;
 
@@ -23,14 +23,18 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Saves a new node, then admits it in handshakes, dials it and tells the other nodes.
 pub(crate) async fn add(
     node: Arc<Node>,
-    connector: Arc<Connector>,
+    authenticator: Arc<Authenticator>,
     address: PeerAddress,
     reply: ReplySender<Result<(), AddNodeError>>,
 ) {
-    reply.send(try_add(&node, &connector, address).await);
+    reply.send(try_add(&node, &authenticator, address).await);
 }
 
-async fn try_add(node: &Node, connector: &Connector, address: PeerAddress) -> Result<(), AddNodeError> {
+async fn try_add(
+    node: &Node,
+    authenticator: &Authenticator,
+    address: PeerAddress,
+) -> Result<(), AddNodeError> {
     let id = address.node;
     // An embedding program need not have clients.
     let has_clients = address.client.is_empty() || is_address(&address.client);
@@ -40,7 +44,7 @@ async fn try_add(node: &Node, connector: &Connector, address: PeerAddress) -> Re
     if let Some(owner) = node.known_nodes.owner_of(&address) {
         return Err(AddNodeError::Taken { node: id, owner });
     }
-    connector.identity.add_node(address.clone()).await?;
+    authenticator.identity.add_node(address.clone()).await?;
     tracing::info!(peer = id.0, "a node was added");
     node.known_nodes.add(address);
     spread(node);
@@ -50,15 +54,15 @@ async fn try_add(node: &Node, connector: &Connector, address: PeerAddress) -> Re
 /// Saves a permanent removal, then closes the node's connections and tells the other nodes.
 pub(crate) async fn remove(
     node: Arc<Node>,
-    connector: Arc<Connector>,
+    authenticator: Arc<Authenticator>,
     gone: NodeId,
     reply: ReplySender<Result<(), RemoveNodeError>>,
 ) {
-    reply.send(try_remove(&node, &connector, gone).await);
+    reply.send(try_remove(&node, &authenticator, gone).await);
 }
 
-async fn try_remove(node: &Node, connector: &Connector, gone: NodeId) -> Result<(), RemoveNodeError> {
-    let level = connector.identity.level();
+async fn try_remove(node: &Node, authenticator: &Authenticator, gone: NodeId) -> Result<(), RemoveNodeError> {
+    let level = authenticator.identity.level();
     if level < LEVEL_WITH_REMOVALS {
         return Err(RemoveNodeError::Level { level });
     }
@@ -72,7 +76,7 @@ async fn try_remove(node: &Node, connector: &Connector, gone: NodeId) -> Result<
         return Err(RemoveNodeError::NoSuchNode { node: gone });
     }
     check_groups(node, gone).await?;
-    connector.identity.remove_node(gone).await?;
+    authenticator.identity.remove_node(gone).await?;
     tracing::info!(peer = gone.0, "a node was removed");
     spread(node);
     Ok(())

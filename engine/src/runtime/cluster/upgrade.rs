@@ -9,7 +9,7 @@ use super::gossip;
 use crate::node::{LEVEL_MAX, versions_at};
 use crate::runtime::base::admin_error::{BlockingNode, UpgradeError};
 use crate::runtime::executor::reply::ReplySender;
-use crate::runtime::identity::authenticator::Connector;
+use crate::runtime::identity::authenticator::Authenticator;
 use crate::runtime::shared::node::Node;
 use crate::wire::gossip::Gossip;
 
@@ -17,28 +17,28 @@ use crate::wire::gossip::Gossip;
 /// level.
 pub(crate) async fn upgrade(
     node: Arc<Node>,
-    connector: Arc<Connector>,
+    authenticator: Arc<Authenticator>,
     without: Vec<NodeId>,
     reply: ReplySender<Result<u16, UpgradeError>>,
 ) {
-    reply.send(raise(&node, &connector, &without).await);
+    reply.send(raise(&node, &authenticator, &without).await);
 }
 
-async fn raise(node: &Node, connector: &Connector, without: &[NodeId]) -> Result<u16, UpgradeError> {
+async fn raise(node: &Node, authenticator: &Authenticator, without: &[NodeId]) -> Result<u16, UpgradeError> {
     let known = node.known_nodes.ids();
     let is_unknown =
         |left_out: &&NodeId| !known.contains(left_out) && !node.known_nodes.is_removed(**left_out);
     if let Some(unknown) = without.iter().find(is_unknown) {
         return Err(UpgradeError::NoSuchNode { node: *unknown });
     }
-    if connector.identity.level() < LEVEL_MAX {
+    if authenticator.identity.level() < LEVEL_MAX {
         let nodes = blocking_nodes(node, without);
         if !nodes.is_empty() {
             return Err(UpgradeError::Blocked { nodes });
         }
         let gossip = Gossip { level: LEVEL_MAX, ..Gossip::default() };
         let own = node.settings.node;
-        connector.identity.learn(own, gossip).await.map_err(|_| UpgradeError::NotSaved)?;
+        authenticator.identity.learn(own, gossip).await.map_err(|_| UpgradeError::NotSaved)?;
         gossip::spread(node);
     }
     Ok(LEVEL_MAX)

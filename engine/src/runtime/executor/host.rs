@@ -1,4 +1,5 @@
-//! The loop while something needs glommio: it yields after each pass, and lets glommio wait for the epoll descriptor.
+//! Runs the loop as a task of glommio. While something needs glommio, the loop yields after each pass, and lets glommio wait for
+//! the epoll descriptor.
 
 use std::future::poll_fn;
 use std::os::fd::{FromRawFd, IntoRawFd};
@@ -9,7 +10,8 @@ use std::time::Duration;
 
 use futures_lite::{AsyncReadExt, FutureExt};
 
-use super::{Executor, clock};
+use super::clock;
+use super::event_loop::{CURRENT, Executor};
 
 /// How often to look for events while the process has no file descriptor left to wait with.
 const FALLBACK_PAUSE: Duration = Duration::from_millis(1);
@@ -34,8 +36,36 @@ impl Drop for GlommioUse {
     }
 }
 
+impl Executor {
+    /// Runs tasks until `main` ends, then drops the others. Await this on a glommio executor.
+    ///
+    /// `set_alone` learns when the loop begins to run without glommio, and when it is about to return to it.
+    pub(crate) async fn run(
+        self: Rc<Self>,
+        main: impl Future<Output = ()> + 'static,
+        set_alone: impl Fn(bool),
+    ) {
+        CURRENT.set(Some(self.clone()));
+        let executor = self.clone();
+        self.spawn(async move {
+            main.await;
+            executor.cancel_others();
+        });
+        while !self.tasks.is_finished() {
+            if self.needs_glommio() {
+                run_in_glommio(&self).await;
+            } else {
+                set_alone(true);
+                self.run_alone();
+                set_alone(false);
+            }
+        }
+        CURRENT.set(None);
+    }
+}
+
 /// Runs the loop until it is finished, or nothing needs glommio any more.
-pub(super) async fn run(executor: &Executor) {
+async fn run_in_glommio(executor: &Executor) {
     let tasks = &executor.tasks;
     tasks.set_host(Some(poll_fn(|context| Poll::Ready(context.waker().clone())).await));
     let mut events = pin!(poll_events(executor));

@@ -9,13 +9,18 @@
 //!
 //! | module | job |
 //! |---|---|
+//! | `event_loop` | one pass over the ready tasks, and the wait for events |
 //! | `tasks` | the futures, the run queue and wakers |
 //! | `timers` | sleeping tasks by deadline |
 //! | `poller` | the epoll instance and each descriptor's readiness |
 //! | `socket` | nonblocking sockets |
 //! | `host` | waiting in glommio |
+//! | `notify`, `reply` | wake-ups between tasks, and answers to other threads |
+//! | `interrupt` | waking a parked executor, for the watchdog |
+//! | `clock` | the only place where the engine reads clocks |
 
 pub(super) mod clock;
+mod event_loop;
 mod host;
 pub(super) mod interrupt;
 pub(super) mod notify;
@@ -27,145 +32,8 @@ mod tasks;
 mod tests;
 mod timers;
 
-use std::cell::{Cell, RefCell};
-use std::io;
-use std::rc::Rc;
-use std::task::Waker;
-use std::time::Duration;
-
-use logdrive_shard::Moment;
-
+pub(crate) use self::event_loop::{Executor, current, sleep};
 pub(crate) use self::host::GlommioUse;
-use self::poller::Poller;
 pub use self::socket::AsyncSocket;
 pub(crate) use self::socket::connect;
-use self::tasks::Tasks;
 pub(crate) use self::timers::Timers;
-
-thread_local! {
-    static CURRENT: RefCell<Option<Rc<Executor>>> = const { RefCell::new(None) };
-}
-
-/// The executor of this thread, which must be a core's.
-pub(crate) fn current() -> Rc<Executor> {
-    CURRENT.with_borrow(Clone::clone).expect("only a core's tasks call this")
-}
-
-/// Sleeps on this thread's executor.
-pub(crate) async fn sleep(duration: Duration) {
-    current().sleep(duration).await;
-}
-
-pub(crate) struct Executor {
-    tasks: Tasks,
-    timers: Timers,
-    poller: Poller,
-    /// While tasks stay ready, the first pass to end after this time is followed by a poll for I/O.
-    poll_interval: Duration,
-    /// How long to poll before sleeping.
-    spin: Duration,
-    /// The number of live [`GlommioUse`]s.
-    glommio_uses: Cell<u32>,
-}
-
-impl Executor {
-    pub(crate) fn new(poll_interval: Duration, spin: Duration) -> io::Result<Rc<Executor>> {
-        let tasks = Tasks::new()?;
-        let poller = Poller::new(tasks.wake_fd())?;
-        let (timers, glommio_uses) = Default::default();
-        Ok(Rc::new(Executor { tasks, timers, poller, poll_interval, spin, glommio_uses }))
-    }
-
-    /// Runs tasks until `main` ends, then drops the others. Await this on a glommio executor.
-    ///
-    /// `set_alone` learns when the loop begins to run without glommio, and when it is about to return to it.
-    pub(crate) async fn run(
-        self: Rc<Self>,
-        main: impl Future<Output = ()> + 'static,
-        set_alone: impl Fn(bool),
-    ) {
-        CURRENT.set(Some(self.clone()));
-        let executor = self.clone();
-        self.spawn(async move {
-            main.await;
-            executor.cancel_others();
-        });
-        while !self.tasks.is_finished() {
-            if self.needs_glommio() {
-                host::run(&self).await;
-            } else {
-                set_alone(true);
-                self.run_alone();
-                set_alone(false);
-            }
-        }
-        CURRENT.set(None);
-    }
-
-    /// Schedules a task. It never runs immediately, so callers may hold borrows. Does nothing after [`Executor::cancel_others`].
-    pub(crate) fn spawn(&self, future: impl Future<Output = ()> + 'static) {
-        self.tasks.spawn(Box::pin(future));
-    }
-
-    /// Drops every task but the caller's.
-    pub(crate) fn cancel_others(&self) {
-        self.tasks.cancel_others();
-    }
-
-    pub(crate) async fn sleep(&self, duration: Duration) {
-        // The caller may be a task of glommio, and the loop has to set its alarm.
-        self.tasks.wake_host();
-        self.timers.sleep_until(clock::now().after(duration)).await;
-    }
-
-    /// For the watchdog: wakes the loop from any thread, even if glommio has parked after an earlier wake-up.
-    pub(crate) fn rouser(&self) -> Waker {
-        self.tasks.rouser()
-    }
-
-    fn needs_glommio(&self) -> bool {
-        self.glommio_uses.get() > 0
-    }
-
-    /// The loop while nothing needs glommio.
-    fn run_alone(&self) {
-        let mut poll_at = Moment(0);
-        loop {
-            self.tasks.run_ready(|| false);
-            if self.tasks.is_finished() || self.needs_glommio() {
-                return;
-            }
-            if !self.tasks.has_ready() {
-                poll_at = self.wait().after(self.poll_interval);
-            } else if clock::now() >= poll_at {
-                poll_at = self.poll(false).after(self.poll_interval);
-            }
-        }
-    }
-
-    /// Waits for events, and returns the time.
-    fn wait(&self) -> Moment {
-        if !self.spin.is_zero() {
-            let until = clock::now().after(self.spin);
-            while self.poll(false) < until && !self.tasks.has_ready() {}
-            if self.tasks.has_ready() {
-                return clock::now();
-            }
-        }
-        self.poller.set_alarm(self.timers.earliest());
-        self.poll(self.tasks.prepare_to_block())
-    }
-
-    /// Queues the tasks that I/O, other threads or timers have woken, and returns the time.
-    fn poll(&self, block: bool) -> Moment {
-        self.poller.collect(block);
-        self.tasks.take_remote();
-        self.tasks.locally(|| {
-            self.poller.dispatch();
-            let now = clock::now();
-            self.poller.expire_alarm(now);
-            self.timers.expire(now);
-            now
-        })
-    }
-}

@@ -14,8 +14,8 @@ use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{RecvFlags, SendFlags, Shutdown, SocketFlags};
 use socket2::{Domain, SockRef, Socket, Type};
 
+use super::event_loop::{Executor, current};
 use super::poller::{Direction, Readiness};
-use super::{Executor, current};
 
 /// A listening or connected TCP socket that a core's executor watches; see [`CoreClient::socket`](crate::runtime::CoreClient::socket).
 ///

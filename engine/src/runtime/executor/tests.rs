@@ -1,8 +1,11 @@
+use std::cell::{Cell, RefCell};
 use std::future::{pending, poll_fn};
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::rc::Rc;
 use std::sync::mpsc;
 use std::task::Poll;
+use std::time::Duration;
 
 use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
 
@@ -72,7 +75,7 @@ fn tasks_run_in_the_order_in_which_they_were_woken_and_never_inside_spawn() {
 #[test]
 fn no_wake_up_from_another_thread_is_lost_without_any_timer() {
     on_each_loop(async || {
-        let (ask, asked) = mpsc::channel::<crate::runtime::reply::ReplySender<u32>>();
+        let (ask, asked) = mpsc::channel::<crate::runtime::executor::reply::ReplySender<u32>>();
         let other = std::thread::spawn(move || asked.into_iter().zip(0..).for_each(|(to, n)| to.send(n)));
         for n in 0..2_000 {
             let (sender, answer) = reply();

@@ -14,8 +14,8 @@ use crate::runtime::net::tls::{PeerTls, TLS_FIRST_BYTE, TlsMode};
 use crate::wire::gossip::Greeting;
 use crate::wire::handshake::{HELLO_BYTES_MAX, Reject};
 
-/// The connection state shared by all cores of a node.
-pub(crate) struct Connector {
+/// Secures new connections and checks who is at the other end. All cores of a node share it.
+pub(crate) struct Authenticator {
     pub(crate) identity: NodeIdentity,
     handshakes: AtomicU32,
     tls: Option<Arc<dyn PeerTls>>,
@@ -31,9 +31,9 @@ pub(crate) struct LogThrottles {
     pub(crate) refused: LogThrottle,
 }
 
-impl Connector {
-    pub(crate) fn new(identity: NodeIdentity, tls: Option<Arc<dyn PeerTls>>) -> Connector {
-        Connector { identity, handshakes: AtomicU32::new(0), tls, log: LogThrottles::default() }
+impl Authenticator {
+    pub(crate) fn new(identity: NodeIdentity, tls: Option<Arc<dyn PeerTls>>) -> Authenticator {
+        Authenticator { identity, handshakes: AtomicU32::new(0), tls, log: LogThrottles::default() }
     }
 
     /// The node's TLS, if it has reached `mode`.
@@ -76,21 +76,21 @@ impl Connector {
 
 /// Counts one accepted connection against the limit on concurrent handshakes.
 pub(crate) struct Permit {
-    pub(crate) connector: Arc<Connector>,
+    pub(crate) authenticator: Arc<Authenticator>,
 }
 
 impl Permit {
-    pub(crate) fn take(connector: &Arc<Connector>, max: u32) -> Option<Permit> {
-        if connector.handshakes.fetch_add(1, Ordering::AcqRel) >= max {
-            connector.handshakes.fetch_sub(1, Ordering::AcqRel);
+    pub(crate) fn take(authenticator: &Arc<Authenticator>, max: u32) -> Option<Permit> {
+        if authenticator.handshakes.fetch_add(1, Ordering::AcqRel) >= max {
+            authenticator.handshakes.fetch_sub(1, Ordering::AcqRel);
             return None;
         }
-        Some(Permit { connector: connector.clone() })
+        Some(Permit { authenticator: authenticator.clone() })
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.connector.handshakes.fetch_sub(1, Ordering::AcqRel);
+        self.authenticator.handshakes.fetch_sub(1, Ordering::AcqRel);
     }
 }

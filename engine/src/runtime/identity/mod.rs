@@ -12,8 +12,10 @@
 //! | `authenticator` | TLS on new connections, and the limit on handshakes |
 
 pub(super) mod authenticator;
+pub(super) mod directory_writer;
 pub(super) mod handshake_io;
 pub(super) mod known_nodes;
 pub(super) mod locations;
 pub(super) mod marker_file;
 pub(super) mod node_identity;
+pub(super) mod open;

@@ -12,7 +12,7 @@ use logdrive_shard::{GroupId, NodeId, VOTERS_MAX};
 
 use super::thread::{self, CoreStart, LogEnd};
 use super::watchdog::Watchdog;
-use crate::api::{DiskMachine, Error, StateMachine};
+use crate::api::{CorrectTimeError, DiskMachine, Error, StateMachine};
 use crate::core::{CoreOptions, CoreStatus, CrashMarker, DiskStore, ErasedMachine, Fatal};
 use crate::ids::{CoreId, PeerAddress};
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
@@ -25,9 +25,10 @@ use crate::runtime::client::group_client::GroupClient;
 use crate::runtime::client::meter::Meter;
 use crate::runtime::executor::clock;
 use crate::runtime::executor::reply::{ReplyReceiver, ReplySender, reply};
-use crate::runtime::identity::authenticator::Connector;
-use crate::runtime::identity::node_identity::{DirectoryWriter, OpenedNode};
-use crate::runtime::identity::{marker_file, node_identity as identity};
+use crate::runtime::identity::authenticator::Authenticator;
+use crate::runtime::identity::directory_writer::{DirectoryWriter, random};
+use crate::runtime::identity::marker_file;
+use crate::runtime::identity::open::{OpenedNode, open};
 use crate::runtime::net::tls::PeerTls;
 use crate::runtime::shared::inbox::{Inbox, InboxItem};
 use crate::runtime::shared::node::Node;
@@ -134,7 +135,7 @@ impl Engine {
         // Check for io_uring before touching the directory, and before glommio panics over it.
         logdrive_wal::RingDisk::check_available().map_err(|error| StartError::ring(0, error))?;
         let OpenedNode { identity, memory, writer, locations, mut groups, dirs, known_nodes, level } =
-            identity::open(&settings)?;
+            open(&settings)?;
         let listener = listen(&settings)?;
         let address =
             listener.local_addr().map_err(|error| StartError::Listen { address: settings.listen, error })?;
@@ -143,7 +144,7 @@ impl Engine {
             is_preferred[(group.id.0 - 1) as usize] = group.preferred_leader == settings.node;
         }
         let node = Arc::new(Node::new(settings, locations, &is_preferred, known_nodes, level));
-        let connector = Arc::new(Connector::new(memory, tls));
+        let authenticator = Arc::new(Authenticator::new(memory, tls));
         let services = Arc::new(services);
         let mut listener = Some(listener);
         let marker = marker_file::open(&node.settings.dir);
@@ -155,14 +156,14 @@ impl Engine {
                 core: CoreId(core),
                 cluster: node.settings.cluster,
                 boot: identity.boot,
-                seed: identity::random(u64::from(core)),
+                seed: random(u64::from(core)),
                 groups: std::mem::take(&mut groups[usize::from(core)]),
                 settings: node.settings.core.clone(),
             };
             let (go_sender, go) = channel();
             let start = CoreStart {
                 node: node.clone(),
-                connector: connector.clone(),
+                authenticator: authenticator.clone(),
                 id: CoreId(core),
                 options,
                 dirs,
@@ -178,7 +179,7 @@ impl Engine {
             Watchdog::start(node.clone()).map_err(|error| StartError::Executor { core: 0, error })?;
         let ends = starting.await_open()?;
         // This must precede every log write and handshake of this boot.
-        connector.identity.begin(writer.begin_logs(ends)?);
+        authenticator.identity.begin(writer.begin_logs(ends)?);
         let threads = starting.go();
         let engine = Engine { node, address, threads, workers, _writer: writer, _watchdog: watchdog };
         engine.await_turns();
@@ -242,6 +243,23 @@ impl Engine {
         for waiting in self.ask_all(|reply| InboxItem::Drain(draining, reply)).into_iter().flatten() {
             waiting.wait();
         }
+    }
+
+    /// Sets the cluster's time to the system clocks, and corrects the groups that are led here and have run ahead. What has expired
+    /// stays expired, and the rest keeps its remaining time. A cluster that is behind is refused unless `may_advance` is set, because
+    /// everything that is due by the new time expires at once.
+    ///
+    /// Make sure that the system clocks are right, and call this on **every running node**: one that was cut off could later bring the
+    /// old time back. The groups are corrected in the background, for up to 30 s, and [`ClockStatus`](crate::api::ClockStatus) shows
+    /// the result. Repeating the call is harmless.
+    ///
+    /// This blocks; on an executor's thread, use [`CoreClient::correct_time`](crate::runtime::CoreClient::correct_time).
+    pub fn correct_time(&self, may_advance: bool) -> Result<(), CorrectTimeError> {
+        let until = clock::now().after(ANSWER_MAX);
+        let asked = self.ask_all(|reply| InboxItem::CorrectTime(may_advance, reply));
+        asked.into_iter().try_for_each(|waiting| {
+            waiting.and_then(|waiting| waiting.wait_until(until)).unwrap_or(Err(CorrectTimeError::Stopped))
+        })
     }
 
     /// Durably adds a node, or updates the address of a known one. This node then accepts its connections and
@@ -376,10 +394,7 @@ impl Engine {
         clock::now() < until
     }
 
-    pub(super) fn ask_all<T>(
-        &self,
-        item: impl Fn(ReplySender<T>) -> InboxItem,
-    ) -> Vec<Option<ReplyReceiver<T>>> {
+    fn ask_all<T>(&self, item: impl Fn(ReplySender<T>) -> InboxItem) -> Vec<Option<ReplyReceiver<T>>> {
         let ask = |inbox: &Inbox| {
             let (sender, waiting) = reply();
             inbox.put(item(sender)).is_ok().then_some(waiting)

@@ -1,15 +1,11 @@
 //! Creating, removing, moving and splitting groups. The cores do the work; this only passes the requests on.
 
-use std::sync::Arc;
-
 use logdrive_shard::{GroupId, NodeId};
 
 use super::engine::Engine;
 use crate::api::{Error, GroupOperation, StateRoom};
-use crate::runtime::executor::reply::reply;
 use crate::runtime::shared::events::GroupEvents;
-use crate::runtime::shared::inbox::InboxItem;
-use crate::runtime::shared::node::Node;
+use crate::runtime::shared::requests::operate;
 
 /// Operations on whole groups; see `docs/groups.md`. They need cluster level 4.
 ///
@@ -107,20 +103,4 @@ impl Engine {
     pub fn events(&self) -> GroupEvents {
         self.node.subscribers.subscribe()
     }
-}
-
-pub(crate) async fn operate(node: Arc<Node>, group: GroupId, operation: GroupOperation) -> Result<(), Error> {
-    if let GroupOperation::Create { voters } | GroupOperation::Move { voters } = &operation {
-        let known = node.known_nodes.ids();
-        if let Some(&node) = voters.iter().find(|voter| !known.contains(voter)) {
-            return Err(Error::NoSuchNode { node });
-        }
-    }
-    if operation == GroupOperation::Remove {
-        node.registry.set_removed_nodes(node.known_nodes.removed());
-    }
-    let core = node.core_for(group);
-    let (sender, waiting) = reply();
-    node.inbox(core).put(InboxItem::Operate { group, operation, reply: sender })?;
-    waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped)).map(drop)
 }

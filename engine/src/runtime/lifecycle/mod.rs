@@ -6,7 +6,6 @@
 //! | `thread` | one core's thread: it opens the log, spawns the tasks and dispatches the inbox |
 //! | `watchdog` | waking executors that parked with work to do |
 
-pub(super) mod correction;
 pub(super) mod engine;
 pub(super) mod group_admin;
 pub(super) mod thread;

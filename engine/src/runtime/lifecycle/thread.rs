@@ -12,7 +12,8 @@ use std::time::Duration;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement};
 use logdrive_wal::{DurableWrites, RingDisk, RingOptions};
 
-use super::{correction, watchdog};
+use super::watchdog;
+use crate::api::CorrectTimeError;
 use crate::core::{
     Core, CoreOptions, CrashMarker, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, Fatal, OpenError,
 };
@@ -28,7 +29,7 @@ use crate::runtime::cluster::{accept, gossip, node_admin, upgrade};
 use crate::runtime::executor::notify::{Notify, yield_once};
 use crate::runtime::executor::reply::ReplySender;
 use crate::runtime::executor::{AsyncSocket, Executor, GlommioUse, clock, sleep};
-use crate::runtime::identity::authenticator::Connector;
+use crate::runtime::identity::authenticator::Authenticator;
 use crate::runtime::routing::Router;
 use crate::runtime::shared::inbox::InboxItem;
 use crate::runtime::shared::node::Node;
@@ -47,7 +48,7 @@ pub(crate) enum Machine {
 /// What a core's thread starts with.
 pub(crate) struct CoreStart {
     pub(crate) node: Arc<Node>,
-    pub(crate) connector: Arc<Connector>,
+    pub(crate) authenticator: Arc<Authenticator>,
     pub(crate) id: CoreId,
     pub(crate) options: CoreOptions,
     pub(crate) dirs: Disks<std::path::PathBuf>,
@@ -81,7 +82,7 @@ pub(crate) fn run(start: CoreStart, machine: Machine) {
 }
 
 fn open_and_run(start: CoreStart, machine: Machine) {
-    let CoreStart { node, connector, id, options, dirs, services, listener, opened, go } = start;
+    let CoreStart { node, authenticator, id, options, dirs, services, listener, opened, go } = start;
 
     let pool = if let Machine::OnDisk(pool) = &machine { Some(pool.clone()) } else { None };
     let open = || -> Result<(LocalExecutor, Rc<Executor>, ErasedCore), StartError> {
@@ -152,7 +153,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
     let owned = executor.clone();
     let main = async move {
         let task = CoreTask::new(node, id, owned, core, pool);
-        Rc::new(Lifecycle::default()).run(task, connector, services, listener).await;
+        Rc::new(Lifecycle::default()).run(task, authenticator, services, listener).await;
     };
     host.run(executor.run(main, |is_alone| watchdog::set_alone(&watched, id, is_alone)));
 }
@@ -202,7 +203,7 @@ impl Lifecycle {
     async fn run(
         self: Rc<Lifecycle>,
         task: Rc<CoreTask>,
-        connector: Arc<Connector>,
+        authenticator: Arc<Authenticator>,
         services: Arc<Vec<Box<Service>>>,
         listener: Option<std::net::TcpListener>,
     ) {
@@ -212,16 +213,16 @@ impl Lifecycle {
         for of_snapshots in [false, true] {
             executor.spawn(completions(task.clone(), self.clone(), of_snapshots));
         }
-        executor.spawn(inbox(task.clone(), connector.clone(), self.clone()));
+        executor.spawn(inbox(task.clone(), authenticator.clone(), self.clone()));
         // Another core may have learned of a higher level while this one opened.
-        gossip::send_to_all(&task, &connector);
-        accept::start(&task, &connector, listener);
+        gossip::send_to_all(&task, &authenticator);
+        accept::start(&task, &authenticator, listener);
         let claim = |_| GlommioClaim::new(Cell::new(Some(GlommioUse::new(executor.clone()))));
         let claims: Vec<_> = services.iter().map(claim).collect();
         // The state machine may use glommio too, and only a service can opt out.
         let _without_services = services.is_empty().then(|| GlommioUse::new(executor.clone()));
         for (service, claim) in services.iter().zip(&claims) {
-            let client = CoreClient::for_service(task.clone(), claim.clone());
+            let client = CoreClient::new(task.clone(), claim.clone());
             self.services.set(self.services.get() + 1);
             let (service, lifecycle) = (service(client), self.clone());
             executor.spawn(async move {
@@ -318,10 +319,10 @@ async fn relay_completions(task: &CoreTask, event_fd: OwnedFd, of_snapshots: boo
 }
 
 /// Handles input from other threads.
-async fn inbox(task: Rc<CoreTask>, connector: Arc<Connector>, lifecycle: Rc<Lifecycle>) {
+async fn inbox(task: Rc<CoreTask>, authenticator: Arc<Authenticator>, lifecycle: Rc<Lifecycle>) {
     let mut scratch = TurnBuffers::default();
     let mut items = Vec::new();
-    let router = Router::new(task.clone(), connector.clone());
+    let router = Router::new(task.clone(), authenticator.clone());
     let node = task.base.node.clone();
     loop {
         let inbox = node.inbox(task.base.id);
@@ -343,14 +344,14 @@ async fn inbox(task: Rc<CoreTask>, connector: Arc<Connector>, lifecycle: Rc<Life
             task.note_work();
         }
         for item in items.drain(..) {
-            take_item(&task, &connector, &lifecycle, &router, item);
+            take_item(&task, &authenticator, &lifecycle, &router, item);
         }
     }
 }
 
 fn take_item(
     task: &Rc<CoreTask>,
-    connector: &Arc<Connector>,
+    authenticator: &Arc<Authenticator>,
     lifecycle: &Rc<Lifecycle>,
     router: &Rc<Router>,
     item: InboxItem,
@@ -372,12 +373,17 @@ fn take_item(
             task.base.turn.notify();
         }
         InboxItem::AddNode(node, reply) => {
-            task.base.executor.spawn(node_admin::add(task.base.node.clone(), connector.clone(), node, reply));
+            task.base.executor.spawn(node_admin::add(
+                task.base.node.clone(),
+                authenticator.clone(),
+                node,
+                reply,
+            ));
         }
         InboxItem::RemoveNode(node, reply) => {
             task.base.executor.spawn(node_admin::remove(
                 task.base.node.clone(),
-                connector.clone(),
+                authenticator.clone(),
                 node,
                 reply,
             ));
@@ -392,18 +398,18 @@ fn take_item(
                 reply.send(groups);
             }
         }
-        InboxItem::Dial(peer) => dial(task, connector, peer),
+        InboxItem::Dial(peer) => dial(task, authenticator, peer),
         InboxItem::Upgrade(without, reply) => {
-            let (node, connector) = (task.base.node.clone(), connector.clone());
-            task.base.executor.spawn(upgrade::upgrade(node, connector, without, reply));
+            let (node, authenticator) = (task.base.node.clone(), authenticator.clone());
+            task.base.executor.spawn(upgrade::upgrade(node, authenticator, without, reply));
         }
         InboxItem::ResumeDialling => task.parked_diallers.open(),
-        InboxItem::SendGossip => gossip::send_to_all(task, connector),
+        InboxItem::SendGossip => gossip::send_to_all(task, authenticator),
         InboxItem::Drain(draining, reply) => {
             let _ = task.input(Event::Drain(draining));
             reply.send(());
         }
-        InboxItem::CorrectTime(may_advance, reply) => reply.send(correction::on_core(task, may_advance)),
+        InboxItem::CorrectTime(may_advance, reply) => reply.send(correct_time(task, may_advance)),
         InboxItem::GroupList(reply) => {
             let mut list = Vec::new();
             if task.with_core(|core| core.group_list(&mut list)).is_some() {
@@ -439,7 +445,7 @@ fn take_item(
             router.adopt(socket, greeting, permit)
         }
         InboxItem::Accepted { socket, greeting, permit } => {
-            accept::adopt(task, connector, socket, *greeting, permit);
+            accept::adopt(task, authenticator, socket, *greeting, permit);
         }
         InboxItem::HandOver(reply) => task.base.executor.spawn(hand_over(task.clone(), reply)),
         InboxItem::StopServices(reply) => {
@@ -448,6 +454,17 @@ fn take_item(
         InboxItem::Close(reply) => lifecycle.end(StopRequest::Close(reply)),
         InboxItem::Abandon => lifecycle.end(StopRequest::Abandon),
     }
+}
+
+/// Answers [`InboxItem::CorrectTime`].
+fn correct_time(task: &CoreTask, may_advance: bool) -> Result<(), CorrectTimeError> {
+    let (now, time) = clock::now_and_time();
+    task.base.turn.notify();
+    let corrected = task.with_core(|core| {
+        core.set_clock(now, time);
+        core.correct_time(now, may_advance)
+    });
+    corrected.unwrap_or(Err(CorrectTimeError::Stopped))
 }
 
 /// The deadline for a requested campaign.

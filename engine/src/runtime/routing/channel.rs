@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use super::Outcome;
+use super::pending::Outcome;
 use crate::api::{Busy, Error};
 use crate::runtime::executor::notify::{Notify, yield_once};
 use crate::runtime::identity::handshake_io::HandshakeFailed;

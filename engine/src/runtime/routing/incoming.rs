@@ -12,7 +12,7 @@ use super::local::Local;
 use crate::api::Error;
 use crate::runtime::cluster::handshake::{admit_peer, send_greeting};
 use crate::runtime::executor::{clock, sleep};
-use crate::runtime::identity::authenticator::{Connector, Permit};
+use crate::runtime::identity::authenticator::{Authenticator, Permit};
 use crate::runtime::identity::handshake_io::{HandshakeFailed, within};
 use crate::runtime::net::connection::{Connection, Detached};
 use crate::runtime::shared::node::count;
@@ -41,11 +41,11 @@ pub(super) async fn serve(
     greeting: Box<Greeting>,
     permit: Permit,
 ) {
-    let (node, connector, peer) = (&task.base.node, permit.connector.clone(), greeting.hello.node);
+    let (node, authenticator, peer) = (&task.base.node, permit.authenticator.clone(), greeting.hello.node);
     let handshake = async {
         let connection = socket.attach(&node.settings.runtime)?;
-        admit_peer(&task, &connector, &connection, &greeting, None).await?;
-        send_greeting(&task, &connector, &connection, (peer, greeting.hello.core), false).await?;
+        admit_peer(&task, &authenticator, &connection, &greeting, None).await?;
+        send_greeting(&task, &authenticator, &connection, (peer, greeting.hello.core), false).await?;
         Ok(connection)
     };
     let connection = match within(node.settings.runtime.handshake_timeout, handshake).await {
@@ -59,7 +59,7 @@ pub(super) async fn serve(
     let incoming =
         Rc::new(Incoming { task: task.clone(), local, outbox: Outbox::default(), executing: Cell::new(0) });
     let Err(error) = incoming
-        .pulse(&connector, &connection, peer)
+        .pulse(&authenticator, &connection, peer)
         .or(read_from(&connection, async |message, payload| incoming.take(message, payload).await))
         .or(incoming.outbox.write_to(&connection))
         .await;
@@ -72,10 +72,10 @@ pub(super) async fn serve(
 
 impl Incoming {
     /// Sends pulses for as long as the peer would be admitted.
-    async fn pulse(&self, connector: &Connector, connection: &Connection, peer: NodeId) -> Ended {
+    async fn pulse(&self, authenticator: &Authenticator, connection: &Connection, peer: NodeId) -> Ended {
         while !self.task.base.node.known_nodes.is_removed(peer) {
             if connection.is_plain() {
-                connector.authenticate(connection, peer).map_err(HandshakeFailed::Refused)?;
+                authenticator.authenticate(connection, peer).map_err(HandshakeFailed::Refused)?;
             }
             if !self.outbox.is_full() {
                 self.outbox.push(&Message::Pulse { now: clock::now() }, &[]);

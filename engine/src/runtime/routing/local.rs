@@ -1,27 +1,29 @@
 //! Executes requests on this node, whichever core has their group.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use logdrive_shard::{GroupId, LogIndex};
 
-use super::Outcome;
-use super::pending::Pending;
+use super::pending::{Outcome, Pending};
 use crate::api::Completions;
 use crate::mesh::{Kind, SessionKind};
-use crate::runtime::client::core_client::{CoreClient, Port};
+use crate::runtime::shared::node::Node;
+use crate::runtime::shared::requests::{operate, transfer};
 use crate::runtime::task::core_task::CoreTask;
+use crate::runtime::task::port::Port;
 use crate::wire::requests::Action;
 
 pub(super) struct Local {
-    client: CoreClient,
+    node: Arc<Node>,
     port: Port,
     pending: Pending,
 }
 
 impl Local {
     pub(super) fn start(task: &Rc<CoreTask>) -> Rc<Local> {
-        let client = CoreClient::new(task.clone());
-        let local = Rc::new(Local { port: client.open_port(), client, pending: Pending::default() });
+        let (node, port) = (task.base.node.clone(), Port::open(task.clone()));
+        let local = Rc::new(Local { node, port, pending: Pending::default() });
         task.base.executor.spawn(local.clone().deliver());
         local
     }
@@ -36,12 +38,14 @@ impl Local {
             Action::KeepSession { session } => Kind::Session(SessionKind::KeepAlive(session)),
             Action::CloseSession { session } => Kind::Session(SessionKind::Close(session)),
             Action::Operate { operation } => {
-                return self.client.operate(group, operation).await.map(|()| (LogIndex(0), Vec::new()));
+                return operate(self.node.clone(), group, operation)
+                    .await
+                    .map(|()| (LogIndex(0), Vec::new()));
             }
             Action::Transfer { to } => {
                 // A repeated transfer finds its target leading.
-                let is_done = to == self.client.node() && self.client.leader_of(group) == to;
-                let leader = if is_done { to } else { self.client.transfer_leadership(group, to).await? };
+                let is_done = to == self.node.settings.node && self.node.leader_of(group) == to;
+                let leader = if is_done { to } else { transfer(&self.node, group, to).await? };
                 return Ok((LogIndex(0), leader.0.to_le_bytes().to_vec()));
             }
         };

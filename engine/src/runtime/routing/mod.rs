@@ -1,4 +1,4 @@
-//! Takes the calls of a [`GroupClient`](super::GroupClient) to the node that can serve them.
+//! Takes the calls of a [`GroupClient`](crate::runtime::GroupClient) to the node that can serve them.
 //!
 //! Each call is a task on one core of the caller's node, and only that task ever retries it.
 //!
@@ -20,6 +20,3 @@ mod route;
 mod router;
 
 pub(crate) use router::Router;
-
-/// The index and reply of one attempt, or why there are none.
-type Outcome = Result<(logdrive_shard::LogIndex, Vec<u8>), crate::api::Error>;

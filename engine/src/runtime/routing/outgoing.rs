@@ -10,16 +10,15 @@ use std::time::Duration;
 use futures_lite::FutureExt;
 use logdrive_shard::{GroupId, Moment};
 
-use super::Outcome;
 use super::channel::{Ended, Outbox, PULSE_INTERVAL, QUEUE_FULL, read_from};
-use super::pending::Pending;
+use super::pending::{Outcome, Pending};
 use crate::api::Error;
 use crate::ids::CoreId;
 use crate::node::LEVEL_WITH_FORWARDING;
 use crate::runtime::cluster::handshake::{admit_peer, durable_end};
 use crate::runtime::executor::notify::Gate;
 use crate::runtime::executor::{self, clock, sleep};
-use crate::runtime::identity::authenticator::Connector;
+use crate::runtime::identity::authenticator::Authenticator;
 use crate::runtime::identity::handshake_io::{HandshakeFailed, receive_greeting, within};
 use crate::runtime::net::connection::Connection;
 use crate::runtime::net::resolve::look_up;
@@ -52,7 +51,7 @@ enum State {
 
 pub(super) struct Outgoing {
     task: Rc<CoreTask>,
-    connector: Arc<Connector>,
+    authenticator: Arc<Authenticator>,
     peer: Arc<Peer>,
     state: Cell<State>,
     state_changed: Gate,
@@ -70,14 +69,14 @@ pub(super) struct Outgoing {
 impl Outgoing {
     pub(super) fn dial(
         task: Rc<CoreTask>,
-        connector: Arc<Connector>,
+        authenticator: Arc<Authenticator>,
         peer: Arc<Peer>,
         failures: usize,
     ) -> Rc<Outgoing> {
         let now = clock::now();
         let outgoing = Rc::new(Outgoing {
             task,
-            connector,
+            authenticator,
             peer,
             state: Cell::new(State::Dialling),
             state_changed: Gate::default(),
@@ -165,26 +164,26 @@ impl Outgoing {
 
     /// Returns the connection and its frame version.
     async fn connect(&self) -> Result<(Connection, u16), HandshakeFailed> {
-        let (task, connector, to) = (&self.task, &self.connector, self.peer.node);
+        let (task, authenticator, to) = (&self.task, &self.authenticator, self.peer.node);
         let runtime = &task.base.node.settings.runtime;
         let name = task.base.node.known_nodes.peer_address(to).unwrap_or_default();
         let addresses = look_up(&self.peer.addresses, name, DIAL_PATIENCE).await?;
         let address = addresses[self.failures.get() % addresses.len()];
         let mut connection =
             Connection::new(executor::connect(address, runtime.connect_timeout).await?, runtime)?;
-        connector.secure_dialled(&mut connection, to).await?;
+        authenticator.secure_dialled(&mut connection, to).await?;
 
         // Any core will do. This choice spreads the load, and between equal nodes it is usually the core that has the group.
         let core = CoreId(task.base.id.0 % self.peer.cores.load(Ordering::Relaxed).max(1));
         let mut hello = Vec::new();
-        Handshake::Hello(connector.identity.hello(task.base.id, durable_end(task), to, core))
+        Handshake::Hello(authenticator.identity.hello(task.base.id, durable_end(task), to, core))
             .encode(&mut hello);
         // An older build sees only the announcement, and answers with its versions.
-        Introduction { forwards_requests: true, ..connector.identity.introduction(true) }
+        Introduction { forwards_requests: true, ..authenticator.identity.introduction(true) }
             .append_to(&mut hello);
         connection.write_all(hello).await?;
         let greeting = receive_greeting(&connection).await?;
-        let version = admit_peer(task, connector, &connection, &greeting, Some((to, core))).await?;
+        let version = admit_peer(task, authenticator, &connection, &greeting, Some((to, core))).await?;
         Ok((connection, version))
     }
 
@@ -206,7 +205,7 @@ impl Outgoing {
             sleep(PULSE_INTERVAL).await;
             let is_silent = connection.received_bytes() == before;
             self.silence.update(|silence| if is_silent { silence + PULSE_INTERVAL } else { Duration::ZERO });
-            let needs_tls = connection.is_plain() && self.connector.tls_from(TlsMode::Dial).is_some();
+            let needs_tls = connection.is_plain() && self.authenticator.tls_from(TlsMode::Dial).is_some();
             let is_idle = self.pending.is_empty() && clock::now().since(self.used_at.get()) >= IDLE_MAX;
             if needs_tls || is_idle || node.known_nodes.is_removed(self.peer.node) {
                 self.is_retired.set(true);

@@ -3,9 +3,13 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use super::Outcome;
+use logdrive_shard::LogIndex;
+
 use crate::api::Error;
 use crate::runtime::executor::reply::{ReplySender, reply};
+
+/// The index and reply of one attempt, or why there are none.
+pub(super) type Outcome = Result<(LogIndex, Vec<u8>), Error>;
 
 /// The unanswered requests of a port or connection, by id.
 #[derive(Default)]

@@ -9,14 +9,15 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, Moment, NodeId};
 
 use super::channel::QUEUE_FULL;
+use super::incoming;
 use super::local::Local;
 use super::outgoing::Outgoing;
+use super::pending::Outcome;
 use super::route::{Route, Step, View};
-use super::{Outcome, incoming};
 use crate::api::{Answer, Error};
 use crate::runtime::executor::reply::ReplySender;
 use crate::runtime::executor::{clock, sleep};
-use crate::runtime::identity::authenticator::{Connector, Permit};
+use crate::runtime::identity::authenticator::{Authenticator, Permit};
 use crate::runtime::net::connection::Detached;
 use crate::runtime::shared::inbox::Call;
 use crate::runtime::task::core_task::CoreTask;
@@ -31,7 +32,7 @@ const PAUSE_PER_CALL: Duration = Duration::from_micros(50);
 /// The calls of one core. It opens no port or connection before the first.
 pub(crate) struct Router {
     task: Rc<CoreTask>,
-    connector: Arc<Connector>,
+    authenticator: Arc<Authenticator>,
     local: OnceCell<Rc<Local>>,
     outgoing: RefCell<BTreeMap<NodeId, Rc<Outgoing>>>,
     last_served: RefCell<BTreeMap<GroupId, NodeId>>,
@@ -49,13 +50,13 @@ struct Running {
 }
 
 impl Router {
-    pub(crate) fn new(task: Rc<CoreTask>, connector: Arc<Connector>) -> Rc<Router> {
+    pub(crate) fn new(task: Rc<CoreTask>, authenticator: Arc<Authenticator>) -> Rc<Router> {
         let runtime = &task.base.node.settings.runtime;
         Rc::new(Router {
             running: Budget::new(runtime.queue_requests_max, runtime.queue_bytes_max),
             paused: Budget::new(runtime.queue_requests_max / 2, runtime.queue_bytes_max / 2),
             task,
-            connector,
+            authenticator,
             local: OnceCell::new(),
             outgoing: RefCell::default(),
             last_served: RefCell::default(),
@@ -174,7 +175,7 @@ impl Router {
         let node = &self.task.base.node;
         let peer = node.peer(to).filter(|_| !node.known_nodes.is_removed(to))?;
         let failures = all.get(&to).map_or(0, |last| last.failures());
-        let outgoing = Outgoing::dial(self.task.clone(), self.connector.clone(), peer, failures);
+        let outgoing = Outgoing::dial(self.task.clone(), self.authenticator.clone(), peer, failures);
         all.insert(to, outgoing.clone());
         Some(outgoing)
     }

@@ -9,7 +9,6 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId};
 
 use super::peer::Peer;
-use super::session::SessionRequest;
 use crate::api::{
     Answer, ApplyFailure, Busy, CorrectTimeError, Error, GroupCounters, GroupOperation, ReadPolicy,
 };
@@ -17,7 +16,7 @@ use crate::core::{
     ChangeBatch, CoreHealth, CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary,
 };
 use crate::ids::{PeerAddress, Slot};
-use crate::mesh::Lane;
+use crate::mesh::{Lane, SessionKind};
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use crate::runtime::base::status::{CoreReading, LedGroups, Scope};
 use crate::runtime::executor::reply::ReplySender;
@@ -47,6 +46,20 @@ impl Call {
             _ => self.payload.len(),
         };
         bytes as u64
+    }
+}
+
+/// An owned session request that can cross threads.
+#[derive(Debug)]
+pub(crate) struct SessionRequest {
+    pub(crate) kind: SessionKind,
+    /// Empty unless it is a command.
+    pub(crate) command: Vec<u8>,
+}
+
+impl From<SessionKind> for SessionRequest {
+    fn from(kind: SessionKind) -> SessionRequest {
+        SessionRequest { kind, command: Vec::new() }
     }
 }
 

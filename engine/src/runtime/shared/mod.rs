@@ -14,5 +14,5 @@ pub(super) mod events;
 pub(super) mod inbox;
 pub(super) mod node;
 pub(super) mod peer;
-pub(super) mod session;
+pub(super) mod requests;
 pub(super) mod workers;

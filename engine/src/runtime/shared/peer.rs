@@ -1,12 +1,13 @@
 //! The connection state of another node, shared by all cores.
 
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
+use std::sync::atomic::Ordering::{self, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use logdrive_shard::NodeId;
+use logdrive_shard::{Moment, NodeId};
 
 use crate::runtime::base::status::PeerStatus;
-use crate::runtime::cluster::demand::Activity;
+use crate::runtime::executor::clock;
 use crate::runtime::net::resolve::AddressCache;
 
 /// Another node.
@@ -76,5 +77,32 @@ impl Peer {
             links: self.links.load(Ordering::Relaxed),
             refused: self.refused.lock().unwrap_or_else(PoisonError::into_inner).clone(),
         }
+    }
+}
+
+/// The use of the links to one node, over all cores.
+#[derive(Default)]
+pub(crate) struct Activity {
+    active_at: AtomicU64,
+    /// A dialler waits for `active_at` to change.
+    is_awaited: AtomicBool,
+}
+
+impl Activity {
+    /// Records that a link is active. Returns true if diallers wait for that.
+    pub(super) fn note(&self) -> bool {
+        self.active_at.fetch_max(clock::now().0, SeqCst);
+        self.is_awaited.swap(false, SeqCst)
+    }
+
+    /// When a link was last active.
+    pub(crate) fn active_at(&self) -> Moment {
+        Moment(self.active_at.load(SeqCst))
+    }
+
+    /// Asks for a wake-up at the next activity, and returns whether there has been none later than `since`.
+    pub(crate) fn watch(&self, since: Moment) -> bool {
+        self.is_awaited.store(true, SeqCst);
+        self.active_at() <= since
     }
 }

@@ -21,9 +21,8 @@ use crate::runtime::executor::notify::{Gate, Notify};
 use crate::runtime::executor::reply::ReplySender;
 use crate::runtime::executor::{Executor, Timers, clock};
 use crate::runtime::net::links::Links;
-use crate::runtime::shared::inbox::{InboxItem, Outcome};
+use crate::runtime::shared::inbox::{InboxItem, Outcome, SessionRequest};
 use crate::runtime::shared::node::{Node, count};
-use crate::runtime::shared::session::SessionRequest;
 use crate::runtime::shared::workers::Pool;
 use crate::wire::FrameError;
 
@@ -258,7 +257,7 @@ impl CoreTask {
         }
         while let Some(node) = core.pop_woken_node() {
             if let Some(peer) = self.base.node.peer(node) {
-                peer.activity.note(&self.base.node);
+                self.base.node.note_activity(&peer);
             }
         }
         core.leadership_changes(&mut scratch.leaders);

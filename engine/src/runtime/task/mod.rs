@@ -10,4 +10,5 @@
 pub(super) mod campaign;
 pub(super) mod core_task;
 pub(super) mod embedded;
+pub(super) mod port;
 pub(super) mod port_state;

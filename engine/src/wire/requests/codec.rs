@@ -7,11 +7,51 @@ use std::time::Duration;
 
 use logdrive_shard::{BadChange, GroupId, LogIndex, MemberKind, Moment, NodeId};
 
-use super::{Action, Message};
+use super::message::{Action, Message, REPLY_BYTES_MAX};
 use crate::api::{Busy, Error, GroupOperation, ReadPolicy, Retry, SessionCall, Shortage};
 use crate::wire::bytes::Reader;
+use crate::wire::handshake::{
+    HANDSHAKE_HEADER_LEN, HandshakeError, is_handshake, malformed, open_message, seal_message, start_message,
+};
 
-pub(super) trait Field: Sized {
+pub(super) const KIND_REQUESTS: u16 = 16;
+
+const BODY_BYTES_MAX: usize = REPLY_BYTES_MAX + 1024;
+
+impl Message {
+    /// Appends the message and its data to `out`.
+    pub(crate) fn encode(&self, data: &[u8], out: &mut Vec<u8>) {
+        let start = start_message(out, KIND_REQUESTS);
+        self.put(out);
+        out.extend_from_slice(data);
+        seal_message(out, start);
+    }
+
+    /// The length of the message at the start of `bytes`, once all of it is there.
+    pub(crate) fn complete_len(bytes: &[u8]) -> Result<Option<usize>, HandshakeError> {
+        let Some(header) = bytes.get(..HANDSHAKE_HEADER_LEN) else { return Ok(None) };
+        let mut fields = Reader::new(&header[8..]);
+        let (true, Some(KIND_REQUESTS), Some(0), Some(len)) =
+            (is_handshake(header), fields.u16(), fields.u16(), fields.u32())
+        else {
+            return Err(malformed("unknown message kind among forwarded requests"));
+        };
+        if len as usize > BODY_BYTES_MAX {
+            return Err(HandshakeError::TooLong { len: len.into(), limit: BODY_BYTES_MAX as u64 });
+        }
+        Ok(Some(HANDSHAKE_HEADER_LEN + len as usize).filter(|len| *len <= bytes.len()))
+    }
+
+    /// Reads a whole message, header included, and returns it with its data.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<(Message, &[u8]), HandshakeError> {
+        let (_, body) = open_message(bytes)?;
+        let mut fields = Reader::new(body);
+        let message = Message::get(&mut fields).ok_or(malformed("invalid forwarded request or answer"))?;
+        Ok((message, &body[body.len() - fields.left()..]))
+    }
+}
+
+trait Field: Sized {
     fn put(&self, out: &mut Vec<u8>);
     fn get(from: &mut Reader<'_>) -> Option<Self>;
 }

@@ -1,6 +1,10 @@
+use logdrive_shard::{GroupId, Moment, NodeId};
 use proptest::prelude::*;
 
+use super::codec::KIND_REQUESTS;
 use super::*;
+use crate::api::{Error, SessionCall};
+use crate::wire::handshake::{HANDSHAKE_HEADER_LEN, HandshakeError, seal_message, start_message};
 
 fn encoded(message: &Message, data: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();

@@ -1,0 +1,116 @@
+//! The loop that runs tasks, and waits for sockets, timers and other threads.
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::rc::Rc;
+use std::task::Waker;
+use std::time::Duration;
+
+use logdrive_shard::Moment;
+
+use super::clock;
+use super::poller::Poller;
+use super::tasks::Tasks;
+use super::timers::Timers;
+
+thread_local! {
+    pub(super) static CURRENT: RefCell<Option<Rc<Executor>>> = const { RefCell::new(None) };
+}
+
+/// The executor of this thread, which must be a core's.
+pub(crate) fn current() -> Rc<Executor> {
+    CURRENT.with_borrow(Clone::clone).expect("only a core's tasks call this")
+}
+
+/// Sleeps on this thread's executor.
+pub(crate) async fn sleep(duration: Duration) {
+    current().sleep(duration).await;
+}
+
+pub(crate) struct Executor {
+    pub(super) tasks: Tasks,
+    pub(super) timers: Timers,
+    pub(super) poller: Poller,
+    /// While tasks stay ready, the first pass to end after this time is followed by a poll for I/O.
+    poll_interval: Duration,
+    /// How long to poll before sleeping.
+    spin: Duration,
+    /// The number of live [`GlommioUse`](super::GlommioUse)s.
+    pub(super) glommio_uses: Cell<u32>,
+}
+
+impl Executor {
+    pub(crate) fn new(poll_interval: Duration, spin: Duration) -> io::Result<Rc<Executor>> {
+        let tasks = Tasks::new()?;
+        let poller = Poller::new(tasks.wake_fd())?;
+        let (timers, glommio_uses) = Default::default();
+        Ok(Rc::new(Executor { tasks, timers, poller, poll_interval, spin, glommio_uses }))
+    }
+
+    /// Schedules a task. It never runs immediately, so callers may hold borrows. Does nothing after [`Executor::cancel_others`].
+    pub(crate) fn spawn(&self, future: impl Future<Output = ()> + 'static) {
+        self.tasks.spawn(Box::pin(future));
+    }
+
+    /// Drops every task but the caller's.
+    pub(crate) fn cancel_others(&self) {
+        self.tasks.cancel_others();
+    }
+
+    pub(crate) async fn sleep(&self, duration: Duration) {
+        // The caller may be a task of glommio, and the loop has to set its alarm.
+        self.tasks.wake_host();
+        self.timers.sleep_until(clock::now().after(duration)).await;
+    }
+
+    /// For the watchdog: wakes the loop from any thread, even if glommio has parked after an earlier wake-up.
+    pub(crate) fn rouser(&self) -> Waker {
+        self.tasks.rouser()
+    }
+
+    pub(super) fn needs_glommio(&self) -> bool {
+        self.glommio_uses.get() > 0
+    }
+
+    /// The loop while nothing needs glommio.
+    pub(super) fn run_alone(&self) {
+        let mut poll_at = Moment(0);
+        loop {
+            self.tasks.run_ready(|| false);
+            if self.tasks.is_finished() || self.needs_glommio() {
+                return;
+            }
+            if !self.tasks.has_ready() {
+                poll_at = self.wait().after(self.poll_interval);
+            } else if clock::now() >= poll_at {
+                poll_at = self.poll(false).after(self.poll_interval);
+            }
+        }
+    }
+
+    /// Waits for events, and returns the time.
+    fn wait(&self) -> Moment {
+        if !self.spin.is_zero() {
+            let until = clock::now().after(self.spin);
+            while self.poll(false) < until && !self.tasks.has_ready() {}
+            if self.tasks.has_ready() {
+                return clock::now();
+            }
+        }
+        self.poller.set_alarm(self.timers.earliest());
+        self.poll(self.tasks.prepare_to_block())
+    }
+
+    /// Queues the tasks that I/O, other threads or timers have woken, and returns the time.
+    pub(super) fn poll(&self, block: bool) -> Moment {
+        self.poller.collect(block);
+        self.tasks.take_remote();
+        self.tasks.locally(|| {
+            self.poller.dispatch();
+            let now = clock::now();
+            self.poller.expire_alarm(now);
+            self.timers.expire(now);
+            now
+        })
+    }
+}

@@ -1,0 +1,247 @@
+//! The thread that locks and writes the data directory.
+//!
+//! Writing the directory's files blocks and uses a ring that belongs to one thread. All cores share the peer records in memory. The
+//! writer saves them on request, and once a second if they have changed.
+
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use logdrive_shard::NodeId;
+use logdrive_wal::{RingDisk, RingOptions};
+
+use crate::ids::PeerAddress;
+use crate::node::{
+    DirectoryLock, Identity, NodeDirectory, NodeError, PeersMemory, Placement, SavedNodes, Start, added_max,
+    has_subdirectories,
+};
+use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError};
+use crate::runtime::base::settings::NodeSettings;
+use crate::runtime::base::start_error::StartError;
+use crate::runtime::executor::reply::{ReplySender, reply};
+use crate::wire::gossip::{Gossip, REMOVED_MAX};
+use crate::wire::{BootName, BootNames};
+
+/// The peer records, shared by the cores and the directory writer.
+#[derive(Default)]
+pub(super) struct SharedPeers {
+    pub(super) memory: Mutex<PeersMemory>,
+    /// There is something to save when convenient.
+    pub(super) changed: AtomicBool,
+    /// Counts the changes that must be saved before their handshake continues. `urgent_saved` counts those
+    /// saved.
+    pub(super) urgent: AtomicU64,
+    pub(super) urgent_saved: AtomicU64,
+}
+
+impl SharedPeers {
+    pub(super) fn lock(&self) -> MutexGuard<'_, PeersMemory> {
+        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A shared copy of the cluster state in the directory.
+#[derive(Default)]
+pub(super) struct ClusterState {
+    pub(super) level: Arc<AtomicU16>,
+    saved_nodes: Mutex<SavedNodes>,
+}
+
+impl ClusterState {
+    pub(super) fn saved_nodes(&self) -> MutexGuard<'_, SavedNodes> {
+        self.saved_nodes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn refresh(&self, directory: &NodeDirectory<RingDisk>) {
+        self.level.store(directory.level(), Ordering::Release);
+        *self.saved_nodes() = directory.saved_nodes().clone();
+    }
+}
+
+pub(super) enum WriterRequest {
+    BeginLogs(Vec<u64>, ReplySender<Result<Vec<BootNames>, NodeError>>),
+    Save(ReplySender<bool>),
+    AddNode(PeerAddress, ReplySender<Result<(), AddNodeError>>),
+    RemoveNode(NodeId, ReplySender<Result<(), RemoveNodeError>>),
+    /// Saves a peer's gossip, and replies whether that succeeded.
+    Learn(NodeId, Gossip, ReplySender<bool>),
+    Stop,
+}
+
+/// The thread that locks and writes the data directory. Dropping this ends the thread.
+pub(crate) struct DirectoryWriter {
+    pub(super) requests: Sender<WriterRequest>,
+    pub(super) thread: Option<JoinHandle<()>>,
+}
+
+impl DirectoryWriter {
+    /// Runs [`NodeDirectory::begin_logs`] on the writer thread. Blocks.
+    pub(crate) fn begin_logs(&self, ends: Vec<u64>) -> Result<Vec<BootNames>, StartError> {
+        let (sender, begun) = reply();
+        // The thread lives as long as `self`, unless it panicked; then there is no reply.
+        let _ = self.requests.send(WriterRequest::BeginLogs(ends, sender));
+        match begun.wait() {
+            Some(names) => Ok(names?),
+            None => Err(StartError::Executor {
+                core: 0,
+                error: io::Error::other("the directory writer thread exited"),
+            }),
+        }
+    }
+}
+
+impl Drop for DirectoryWriter {
+    fn drop(&mut self) {
+        // The thread has already exited if the directory failed to open.
+        let _ = self.requests.send(WriterRequest::Stop);
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+/// How long to wait for a process that was just killed to let go of the directory.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How often non-urgent changes are saved.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+type OpenedDirectory = Result<(Identity, Placement, SavedNodes), StartError>;
+
+pub(super) fn run_writer(
+    settings: &NodeSettings,
+    (peers, known): (&SharedPeers, &ClusterState),
+    opened: &Sender<OpenedDirectory>,
+    requests: &Receiver<WriterRequest>,
+) {
+    let (_lock, mut directory) = match open_directory(settings) {
+        Ok(open) => open,
+        Err(error) => {
+            let _ = opened.send(Err(error));
+            return;
+        }
+    };
+    *peers.lock() = directory.peers().clone();
+    known.refresh(&directory);
+    let found = (directory.identity(), directory.placement().clone(), directory.saved_nodes().clone());
+    if opened.send(Ok(found)).is_err() {
+        return;
+    }
+    loop {
+        let request = requests.recv_timeout(SAVE_INTERVAL);
+        let mut saved = true;
+        if peers.changed.swap(false, Ordering::AcqRel) || matches!(request, Ok(WriterRequest::Save(_))) {
+            let urgent = peers.urgent.load(Ordering::Acquire);
+            let memory = peers.lock().clone();
+            match directory.save_peers(&memory) {
+                Ok(()) => peers.urgent_saved.store(urgent, Ordering::Release),
+                Err(error) => {
+                    tracing::error!(%error, "cannot save the peers file");
+                    saved = false;
+                }
+            }
+        }
+        match request {
+            Ok(WriterRequest::Save(reply)) => reply.send(saved),
+            Ok(WriterRequest::BeginLogs(ends, reply)) => reply.send(directory.begin_logs(&ends)),
+            Ok(WriterRequest::AddNode(node, reply)) => {
+                let added = add_node(&mut directory, node);
+                known.refresh(&directory);
+                reply.send(added);
+            }
+            Ok(WriterRequest::RemoveNode(node, reply)) => {
+                let removed = remove_node(&mut directory, node);
+                known.refresh(&directory);
+                reply.send(removed);
+            }
+            Ok(WriterRequest::Learn(by, gossip, reply)) => {
+                let learned = learn(&mut directory, by, &gossip);
+                known.refresh(&directory);
+                let saved = learned.inspect_err(
+                    |error| tracing::error!(%error, "cannot save the cluster's level or node list"),
+                );
+                reply.send(saved.is_ok());
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+            Ok(WriterRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return,
+        }
+    }
+}
+
+fn add_node(directory: &mut NodeDirectory<RingDisk>, node: PeerAddress) -> Result<(), AddNodeError> {
+    let mut saved_nodes = directory.saved_nodes().clone();
+    if saved_nodes.removed().contains(&node.node) {
+        return Err(AddNodeError::Removed { node: node.node });
+    }
+    if !saved_nodes.add_at(directory.level(), node) {
+        return Err(AddNodeError::TooMany { max: added_max(directory.level()) });
+    }
+    directory.save_nodes(&saved_nodes).map_err(|error| {
+        tracing::error!(%error, "cannot save the added node");
+        AddNodeError::NotSaved
+    })
+}
+
+fn remove_node(directory: &mut NodeDirectory<RingDisk>, node: NodeId) -> Result<(), RemoveNodeError> {
+    let mut saved_nodes = directory.saved_nodes().clone();
+    if !saved_nodes.remove(node) {
+        return Err(RemoveNodeError::TooMany { max: REMOVED_MAX });
+    }
+    directory.save_nodes(&saved_nodes).map_err(|error| {
+        tracing::error!(%error, "cannot save the removal of a node");
+        RemoveNodeError::NotSaved
+    })
+}
+
+fn learn(directory: &mut NodeDirectory<RingDisk>, by: NodeId, gossip: &Gossip) -> Result<(), NodeError> {
+    if gossip.level > directory.level() {
+        directory.raise_level(gossip.level)?;
+        tracing::info!(level = gossip.level, "the cluster was upgraded");
+    }
+    let mut saved_nodes = directory.saved_nodes().clone();
+    merge_gossip(&mut saved_nodes, by, gossip);
+    directory.save_nodes(&saved_nodes)
+}
+
+/// Returns true if the list changed.
+pub(super) fn merge_gossip(saved_nodes: &mut SavedNodes, by: NodeId, gossip: &Gossip) -> bool {
+    let before = saved_nodes.version();
+    // Removals beyond the list's limit are known only to the nodes that made them.
+    gossip.removed.iter().for_each(|node| _ = saved_nodes.remove(*node));
+    let learned = gossip.nodes.iter().filter(|node| saved_nodes.learn(gossip.level, node, by)).count();
+    learned > 0 || saved_nodes.version() != before
+}
+
+fn open_directory(settings: &NodeSettings) -> Result<(DirectoryLock, NodeDirectory<RingDisk>), StartError> {
+    let lock = DirectoryLock::acquire(&settings.dir, LOCK_TIMEOUT)?;
+    let occupied = has_subdirectories(&settings.dir)?;
+    // Occasional small writes justify neither registered buffers nor probing the disk.
+    let durable_writes = logdrive_wal::DurableWrites::Dsync;
+    let options = RingOptions { buffers: 0, queue_entries: 8, durable_writes, ..RingOptions::default() };
+    let disk = RingDisk::open(&settings.dir, options).map_err(|error| StartError::ring(0, error))?;
+    let founders: Vec<NodeId> = match settings.join {
+        true => Vec::new(),
+        false => settings.nodes.iter().map(|n| n.node).collect(),
+    };
+    let start = Start {
+        cluster: settings.cluster,
+        node: settings.node,
+        cores: settings.cores,
+        groups: settings.groups,
+        bootstrap: settings.bootstrap || settings.join,
+        founders: &founders,
+        incarnation: random(0) | 1,
+        boot_name: BootName(random(1).max(1)),
+        occupied,
+    };
+    Ok((lock, NodeDirectory::open(disk, &start)?))
+}
+
+/// An unpredictable number, derived from the standard library's system randomness.
+pub(crate) fn random(salt: u64) -> u64 {
+    RandomState::new().hash_one(salt)
+}

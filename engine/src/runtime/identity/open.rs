@@ -1,0 +1,103 @@
+//! Opens the data directory when a node starts.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU16;
+use std::sync::mpsc::channel;
+use std::sync::{Arc, OnceLock};
+
+use logdrive_shard::NodeId;
+
+use super::directory_writer::{ClusterState, DirectoryWriter, SharedPeers, run_writer};
+use super::known_nodes::KnownNodes;
+use super::locations::Locations;
+use super::node_identity::NodeIdentity;
+use crate::api::CoreSettings;
+use crate::core::{Disks, GroupSetup};
+use crate::ids::CoreId;
+use crate::node::{Identity, Placement};
+use crate::runtime::base::settings::NodeSettings;
+use crate::runtime::base::start_error::StartError;
+
+/// The result of opening the data directory.
+pub(crate) struct OpenedNode {
+    pub(crate) identity: Identity,
+    pub(crate) memory: NodeIdentity,
+    pub(crate) writer: DirectoryWriter,
+    pub(crate) locations: Locations,
+    /// By core, by slot.
+    pub(crate) groups: Vec<Vec<GroupSetup>>,
+    /// By core.
+    pub(crate) dirs: Vec<Disks<PathBuf>>,
+    pub(crate) known_nodes: Arc<KnownNodes>,
+    pub(crate) level: Arc<AtomicU16>,
+}
+
+/// Locks and opens the data directory, creating it on a first start, and increments the boot counter. Blocks.
+pub(crate) fn open(settings: &NodeSettings) -> Result<OpenedNode, StartError> {
+    let (peers, known) = (Arc::new(SharedPeers::default()), Arc::new(ClusterState::default()));
+    let (requests, inbox) = channel();
+    let (sender, opened) = channel();
+    let (thread_settings, thread_peers, thread_known) = (settings.clone(), peers.clone(), known.clone());
+    let thread = std::thread::Builder::new()
+        .name(format!("logdrive-{}-keeper", settings.node))
+        .spawn(move || run_writer(&thread_settings, (&thread_peers, &thread_known), &sender, &inbox))
+        .map_err(|error| StartError::Directory { dir: settings.dir.clone(), error })?;
+    let writer = DirectoryWriter { requests: requests.clone(), thread: Some(thread) };
+    // The thread answers once, or it panicked.
+    let Ok(opened) = opened.recv() else {
+        let error = io::Error::other("the thread that opens the directory panicked");
+        return Err(StartError::Directory { dir: settings.dir.clone(), error });
+    };
+    let (identity, placement, saved_nodes) = opened?;
+    let dirs = core_dirs(settings, &identity)?;
+    let locations = Locations::new(&placement);
+    let groups = groups(&placement, &saved_nodes.roster.founders, &settings.core);
+    let known_nodes = Arc::new(KnownNodes::new(&settings.nodes, &saved_nodes));
+    let level = known.level.clone();
+    let (cores, names) = (settings.cores, OnceLock::new());
+    let memory =
+        NodeIdentity { identity, names, cores, known_nodes: known_nodes.clone(), peers, known, requests };
+    Ok(OpenedNode { identity, memory, writer, locations, groups, dirs, known_nodes, level })
+}
+
+/// Computes each core's groups. Every group has a slot on every node, so any node
+/// can become a member at any time. The founders are every group's initial voters, and preferred leaders
+/// rotate among those with the highest priority.
+fn groups(placement: &Placement, founders: &[NodeId], settings: &CoreSettings) -> Vec<Vec<GroupSetup>> {
+    let leaders = settings.most_wanted(founders);
+    let of_core = |core: u16| {
+        let setups = placement.groups_of(CoreId(core)).map(|id| {
+            let turn = (id.0 - 1).checked_rem(leaders.len() as u64);
+            let preferred_leader = turn.map_or(NodeId::NONE, |turn| leaders[turn as usize]);
+            GroupSetup { id, founders: founders.to_vec(), preferred_leader }
+        });
+        setups.collect()
+    };
+    (0..placement.cores()).map(of_core).collect()
+}
+
+/// Returns each core's directories. Log directories are created only on the first start, so that a missing
+/// log is noticed. Missing snapshots are noticed when a log needs them.
+fn core_dirs(settings: &NodeSettings, identity: &Identity) -> Result<Vec<Disks<PathBuf>>, StartError> {
+    let failed = |dir: &Path, error| StartError::Directory { dir: dir.to_owned(), error };
+    let of_core = |core| Disks {
+        log: settings.dir.join(format!("core-{core}")),
+        snapshots: settings.dir.join(format!("snapshots-{core}")),
+    };
+    let dirs: Vec<Disks<PathBuf>> = (0..settings.cores).map(of_core).collect();
+    for Disks { log, snapshots } in &dirs {
+        if !log.is_dir() && identity.boot > 1 {
+            let gone = "this log is missing. Restore the node's data, or rejoin as a new member with a new id. If \
+             the node's first start was interrupted, remove the whole data directory";
+            return Err(failed(log, io::Error::new(io::ErrorKind::NotFound, gone)));
+        }
+        for dir in [log, snapshots].into_iter().filter(|dir| !dir.is_dir()) {
+            std::fs::create_dir(dir).map_err(|error| failed(dir, error))?;
+        }
+    }
+    std::fs::File::open(&settings.dir)
+        .and_then(|dir| dir.sync_all())
+        .map_err(|error| failed(&settings.dir, error))?;
+    Ok(dirs)
+}

@@ -1,0 +1,49 @@
+//! Requests through a core's inbox that both the handles and the router make.
+
+use std::sync::Arc;
+
+use logdrive_shard::{GroupId, LogIndex, NodeId};
+
+use super::inbox::{InboxItem, Outcome};
+use super::node::Node;
+use crate::api::{Error, GroupOperation};
+use crate::runtime::executor::reply::{ReplyReceiver, reply};
+
+/// Creates, removes, moves or splits a group.
+pub(crate) async fn operate(node: Arc<Node>, group: GroupId, operation: GroupOperation) -> Result<(), Error> {
+    if let GroupOperation::Create { voters } | GroupOperation::Move { voters } = &operation {
+        let known = node.known_nodes.ids();
+        if let Some(&node) = voters.iter().find(|voter| !known.contains(voter)) {
+            return Err(Error::NoSuchNode { node });
+        }
+    }
+    if operation == GroupOperation::Remove {
+        node.registry.set_removed_nodes(node.known_nodes.removed());
+    }
+    let core = node.core_for(group);
+    let (sender, waiting) = reply();
+    node.inbox(core).put(InboxItem::Operate { group, operation, reply: sender })?;
+    waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped)).map(drop)
+}
+
+/// Transfers a group's leadership to `to`, or to the best candidate if `to` is `NONE`. Returns the new leader.
+pub(crate) async fn transfer(node: &Node, group: GroupId, to: NodeId) -> Result<NodeId, Error> {
+    let location = node.hosted(group)?;
+    let (sender, waiting) = reply();
+    node.inbox(location.core).put(InboxItem::Transfer { slot: location.slot, to, reply: sender })?;
+    node_reply(waiting).await
+}
+
+/// Waits for the index of a requested configuration or snapshot.
+pub(crate) async fn index_reply(waiting: ReplyReceiver<Vec<Outcome>>) -> Result<LogIndex, Error> {
+    let reply = waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))?;
+    let index = reply.try_into().map(u64::from_le_bytes);
+    Ok(LogIndex(index.expect("the core answers changes and snapshots with an index")))
+}
+
+/// Waits for the node id that answers a transfer request.
+pub(crate) async fn node_reply(waiting: ReplyReceiver<Vec<Outcome>>) -> Result<NodeId, Error> {
+    let reply = waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))?;
+    let node = reply.try_into().map(u32::from_le_bytes);
+    Ok(NodeId(node.expect("the core answers transfers with a node")))
+}

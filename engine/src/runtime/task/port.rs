@@ -1,0 +1,128 @@
+//! A service's channel for requests and answers, on a core's executor.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+
+use logdrive_shard::GroupId;
+
+use super::core_task::LocalCore;
+use super::port_state::PortState;
+use crate::api::{Completions, Error, ReadPolicy, SessionCall};
+use crate::ids::GroupLocation;
+use crate::mesh::{Kind, SessionKind};
+
+/// A consumer of answers on a core. Dropping it closes the port: answers that come later are dropped.
+pub struct Port {
+    core: Rc<dyn LocalCore>,
+    state: Rc<PortState>,
+}
+
+impl Port {
+    pub(crate) fn open(core: Rc<dyn LocalCore>) -> Port {
+        let id = core.add_port();
+        let mut mesh = core.base().mesh.borrow_mut();
+        let state = PortState::new(mesh.key(id));
+        // If the core is gone, the port has no id and only ever returns `Stopped`.
+        if id.is_some() {
+            mesh.open(state.key, state.clone());
+        }
+        drop(mesh);
+        Port { core, state }
+    }
+
+    /// Queues a proposal for this turn without blocking. The answer carries `token`, and is `Busy` if a limit
+    /// is exceeded.
+    pub fn propose(&self, token: u64, group: GroupId, payload: &[u8]) {
+        self.ask(token, group, Kind::Propose, payload);
+    }
+
+    /// Queues a request to open a session, whose commands execute exactly once. The reply is the session id
+    /// (8 bytes, little-endian) for [`crate::api::Session::new`].
+    pub fn open_session(&self, token: u64, group: GroupId) {
+        self.ask(token, group, Kind::Session(SessionKind::Open), &[]);
+    }
+
+    /// Queues a session command. A retry returns the reply of the first execution; see
+    /// [`Group::propose_in_session`](crate::runtime::Group::propose_in_session).
+    pub fn propose_in_session(&self, token: u64, group: GroupId, call: SessionCall, payload: &[u8]) {
+        self.ask(token, group, Kind::Session(SessionKind::Command(call)), payload);
+    }
+
+    /// Queues a keep-alive for a session.
+    pub fn keep_session(&self, token: u64, group: GroupId, session: u64) {
+        self.ask(token, group, Kind::Session(SessionKind::KeepAlive(session)), &[]);
+    }
+
+    /// Queues a request to close a session and discard its stored replies.
+    pub fn close_session(&self, token: u64, group: GroupId, session: u64) {
+        self.ask(token, group, Kind::Session(SessionKind::Close(session)), &[]);
+    }
+
+    /// Queues a read.
+    pub fn read(&self, token: u64, group: GroupId, policy: ReadPolicy, request: &[u8]) {
+        self.ask(token, group, Kind::Read(policy), request);
+    }
+
+    pub(crate) fn ask(&self, token: u64, group: GroupId, kind: Kind, bytes: &[u8]) {
+        let base = self.core.base();
+        let taken = match base.node.location(group) {
+            None => Err(Error::NoSuchGroup),
+            Some(GroupLocation { core, slot }) if core == base.id => {
+                self.core.request(kind.event(self.state.id(), token, slot, bytes))
+            }
+            Some(GroupLocation { core, slot }) => {
+                base.turn.notify();
+                base.mesh.borrow_mut().ask(core, slot, self.state.key, token, kind, bytes)
+            }
+        };
+        if let Err(error) = taken {
+            self.state.answer(token, Err(error), &[]);
+        }
+    }
+
+    /// Waits until there are answers and swaps them into `answers` (cleared first).
+    pub async fn answers(&self, answers: &mut Completions) {
+        // The `RefCell` only lets the closure borrow `answers` again on each poll.
+        let answers = RefCell::new(answers);
+        poll_fn(|context| self.poll_answers(context, &mut answers.borrow_mut())).await;
+    }
+
+    /// The polling form of [`Port::answers`], for a custom future that also waits for other events. A port
+    /// supports one waiter.
+    pub fn poll_answers(&self, context: &mut Context<'_>, answers: &mut Completions) -> Poll<()> {
+        loop {
+            if self.take(answers) {
+                return Poll::Ready(());
+            }
+            // `Ready` here is a stale wake-up for answers that were already taken.
+            if self.state.wake.poll(context).is_pending() {
+                return Poll::Pending;
+            }
+        }
+    }
+
+    /// Clears `answers` and swaps any available answers into it. Returns false if there are none.
+    pub fn take(&self, answers: &mut Completions) -> bool {
+        answers.clear();
+        if self.state.ready.replace(false) {
+            self.core.take_answers(self.state.id(), answers);
+        }
+        let mut elsewhere = self.state.elsewhere.borrow_mut();
+        if !elsewhere.is_empty() {
+            answers.append(&mut elsewhere);
+        }
+        !answers.is_empty()
+    }
+}
+
+impl Drop for Port {
+    fn drop(&mut self) {
+        let base = self.core.base();
+        let was_open = base.mesh.borrow_mut().close(self.state.key);
+        if was_open {
+            self.core.remove_port(self.state.id());
+        }
+    }
+}
