@@ -8,9 +8,9 @@ use logdrive::kv::slots::{Ownership, initial_slots};
 use logdrive_shard::{Intent, Role};
 use serde::{Deserialize, Serialize};
 
-use crate::agent::Options;
 use crate::operation::{Operation, Outcome};
-use crate::state::{GroupRecord, NodeRecord};
+use crate::options::Options;
+use crate::record::{GroupRecord, NodeRecord};
 
 const PREFIX: &[u8] = b"LDCATBU1";
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::operation::{Change, Operation, Outcome};
-use crate::state::{GroupRecord, NodeRecord};
+use crate::record::{GroupRecord, NodeRecord};
 
 /// The start of every entry, ending with the format's version.
 pub(crate) const PREFIX: &[u8; 8] = b"LDCATOP1";

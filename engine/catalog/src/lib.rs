@@ -36,19 +36,23 @@ mod command;
 mod directory;
 mod machine;
 mod operation;
+mod options;
 mod plan;
+mod record;
 mod service;
 mod state;
 
-pub use agent::{Action, Agent, Options, Peer, Task};
+pub use agent::{Action, Agent, Peer, Task};
 pub use bulletin::{GroupReport, NodeOverview, Overview};
 pub use command::{Command, Refusal, Reply, Request, Update};
 pub use directory::Directory;
 pub use machine::{Hosted, WithCatalog};
 pub use operation::{Change, Operation, Phase};
+pub use options::Options;
 pub use plan::{Goal, Move, Plan, PlanError, place, plan};
+pub use record::{GroupRecord, NodeRecord};
 pub use service::CatalogService;
-pub use state::{Catalog, GroupRecord, NodeRecord};
+pub use state::Catalog;
 
 /// The cluster level at which the catalog is created.
 pub const LEVEL_WITH_CATALOG: u16 = 5;

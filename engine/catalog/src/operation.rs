@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::GroupRecord;
+use crate::record::GroupRecord;
 
 /// A change to one group.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]

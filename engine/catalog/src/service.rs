@@ -12,10 +12,11 @@ use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
 use logdrive::runtime::{CoreClient, GroupEvents, Port, Service};
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 
-use crate::agent::{Action, Agent, Options, Peer, Task};
+use crate::agent::{Action, Agent, Peer, Task};
 use crate::bulletin::GroupReport;
 use crate::command::Command;
 use crate::directory::Directory;
+use crate::options::Options;
 use crate::state::Catalog;
 use crate::{CATALOG_GROUPS, LEVEL_WITH_CATALOG};
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{Command, Refusal, Reply, Request, Update};
 use crate::operation::{Change, Operation, Outcome, Phase};
+use crate::record::{GroupRecord, NodeRecord};
 use crate::{CATALOG_GROUPS, to_json};
 
 const MAGIC: [u8; 4] = *b"LDCA";
@@ -19,38 +20,6 @@ const HISTORY_MAX: usize = 64;
 /// How many accepted requests are recognised when they are repeated.
 const REQUESTS_MAX: usize = 64;
 const MOVES_DEFAULT: u16 = 4;
-
-/// A node of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-#[non_exhaustive]
-pub struct NodeRecord {
-    /// Where clients reach it.
-    pub address: String,
-    /// Its failure domain, as the node last reported it.
-    pub zone: Option<String>,
-    /// Its share of the replicas, relative to the other nodes. Default: 100.
-    pub weight: u16,
-    /// It should hold no replicas.
-    pub draining: bool,
-}
-
-impl Default for NodeRecord {
-    fn default() -> NodeRecord {
-        NodeRecord { address: String::new(), zone: None, weight: 100, draining: false }
-    }
-}
-
-/// A group, as its leader reported it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[non_exhaustive]
-pub struct GroupRecord {
-    /// Its hash slots; possibly none.
-    pub slots: Range<u16>,
-    /// Ascending.
-    pub voters: Vec<u32>,
-    /// The leader's term and the index of the configuration. A later report has a higher pair.
-    pub version: (u64, u64),
-}
 
 /// The nodes, groups and operations of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]

@@ -18,6 +18,7 @@ use ring::digest::{SHA256, digest};
 
 use crate::batch::Batch;
 use crate::error::failed;
+use crate::lock::lock;
 use crate::lost::Groups;
 use crate::{Options, StoreError, Tree};
 
@@ -252,11 +253,6 @@ impl Rows for BufferedTree {
     fn hash(&self, key: &[u8]) -> [u8; 32] {
         digest(&SHA256, key).as_ref().try_into().expect("SHA-256 has 32 bytes")
     }
-}
-
-/// Ignores poisoning: the engine discards a group whose write panicked, and the other locks guard nothing that a panic leaves half done.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

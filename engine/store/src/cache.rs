@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use logdrive::kv::slots::Ownership;
 use logdrive::kv::stored::StoredGroup;
 
-use crate::buffer::lock;
+use crate::lock::lock;
 
 /// The handle of one group of a [`KvStore`](crate::KvStore).
 pub struct KvGroup(Arc<Mutex<Shared>>);

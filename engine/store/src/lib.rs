@@ -10,7 +10,7 @@
 //! | `buffer`, `batch` | merge many small commits into one batch, which a thread writes |
 //! | `tree` | everything that knows fjall: the journal, compaction, reclaiming space and finding damage |
 //! | `space` | the reserve, and what may use it |
-//! | `lost` | groups that damage has cost rows |
+//! | `lost`, `repair` | groups that damage has cost rows, and discarding that damage |
 //! | `memtable_filter` | lets most reads skip the memtables |
 //!
 //! `FORMAT.md` describes the rows. Deliberately absent: a sync per write, because the Raft log is the durable copy.
@@ -19,10 +19,12 @@ mod batch;
 mod buffer;
 mod cache;
 mod error;
+mod lock;
 mod lost;
 mod machine;
 mod memtable_filter;
 mod options;
+mod repair;
 mod space;
 mod tree;
 

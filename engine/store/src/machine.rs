@@ -10,8 +10,9 @@ use logdrive::kv::slots::Split;
 use logdrive::kv::stored::{Rows, StoredGroup};
 use logdrive_shard::GroupId;
 
-use crate::buffer::{BufferedTree, lock};
+use crate::buffer::BufferedTree;
 use crate::cache::{CollectionCache, KvGroup};
+use crate::lock::lock;
 use crate::lost::RECORDS;
 use crate::{Options, StoreError};
 

@@ -12,10 +12,11 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use crate::Options;
-use crate::buffer::lock;
+use crate::lock::lock;
 
 /// The default reserve is a fraction of the file system, with a cap.
 const RESERVE_DIVISOR: u64 = 10;

@@ -13,11 +13,11 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
-use rustls::{CipherSuite, ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
+use rustls::{
+    CertificateError, CipherSuite, ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion,
+};
 use time::OffsetDateTime;
 use webpki::EndEntityCert;
-
-use crate::session::explain;
 
 /// The DNS name that the certificate of a node carries, such as `node-3.7.logdrive`.
 pub fn node_name(cluster: u64, node: NodeId) -> String {
@@ -95,6 +95,28 @@ fn describe(error: &rustls::Error) -> String {
     match error {
         rustls::Error::InvalidCertificate(error) => explain(error),
         error => format!("cannot be used: {error}"),
+    }
+}
+
+/// Completes a sentence that starts with "the certificate".
+pub(crate) fn explain(error: &CertificateError) -> String {
+    match error {
+        CertificateError::ExpiredContext { not_after, .. } => {
+            format!("expired on {}: renew it", Timestamp(not_after.as_secs()))
+        }
+        CertificateError::NotValidYetContext { not_before, .. } => {
+            format!("is not valid before {}: check the clocks", Timestamp(not_before.as_secs()))
+        }
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+            "is not signed by a trusted authority: add its authority to the CA file".to_owned()
+        }
+        CertificateError::NotValidForNameContext { expected, .. } => {
+            format!("lacks the name {}: check the address of that node", expected.to_str())
+        }
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            "must allow both serverAuth and clientAuth in its extended key usage".to_owned()
+        }
+        error => format!("is invalid: {error}"),
     }
 }
 

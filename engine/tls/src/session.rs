@@ -6,9 +6,9 @@ use std::io::{self, BufRead, Write};
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use logdrive::runtime::{ByteStream, TlsSession};
 use logdrive_shard::NodeId;
-use rustls::{AlertDescription, CertificateError, Connection, Error, InvalidMessage};
+use rustls::{AlertDescription, Connection, Error, InvalidMessage};
 
-use crate::credentials::{Timestamp, nodes_named};
+use crate::credentials::{explain, nodes_named};
 use crate::pool::Pool;
 
 /// Bytes that the other side may send before the handshake is complete.
@@ -163,27 +163,5 @@ pub(crate) fn tls_error(error: Error) -> io::Error {
             "the other side does not speak TLS: set tls to \"accept\" on all nodes before any dials with it",
         ),
         error => refusal(error),
-    }
-}
-
-/// Completes a sentence that starts with "the certificate".
-pub(crate) fn explain(error: &CertificateError) -> String {
-    match error {
-        CertificateError::ExpiredContext { not_after, .. } => {
-            format!("expired on {}: renew it", Timestamp(not_after.as_secs()))
-        }
-        CertificateError::NotValidYetContext { not_before, .. } => {
-            format!("is not valid before {}: check the clocks", Timestamp(not_before.as_secs()))
-        }
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "is not signed by a trusted authority: add its authority to the CA file".to_owned()
-        }
-        CertificateError::NotValidForNameContext { expected, .. } => {
-            format!("lacks the name {}: check the address of that node", expected.to_str())
-        }
-        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "must allow both serverAuth and clientAuth in its extended key usage".to_owned()
-        }
-        error => format!("is invalid: {error}"),
     }
 }

@@ -9,7 +9,8 @@ use crate::CATALOG_GROUPS;
 use crate::bulletin::{GroupReport, NodeOverview, Overview};
 use crate::command::{Command, Update};
 use crate::operation::Phase;
-use crate::state::{Catalog, NodeRecord};
+use crate::record::NodeRecord;
+use crate::state::Catalog;
 
 /// The most groups in one entry, about 10 KiB.
 pub(super) const RECORDS_MAX: usize = 128;

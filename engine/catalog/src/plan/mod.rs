@@ -8,7 +8,8 @@ use serde::Serialize;
 
 use self::layout::{Host, Layout};
 use crate::CATALOG_GROUPS;
-use crate::state::{Catalog, GroupRecord};
+use crate::record::GroupRecord;
+use crate::state::Catalog;
 
 /// What a plan must take into account besides the catalog.
 #[derive(Clone, Debug, Default)]

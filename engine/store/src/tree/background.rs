@@ -13,8 +13,8 @@ use lsm_tree::{AbstractTree, SeqNo, Table, TableId};
 use super::first_level::RUNS_WANTED_MAX;
 use super::{DATABASE, Shared, Tree, journal};
 use crate::StoreError;
-use crate::buffer::lock;
 use crate::error::failed;
+use crate::lock::lock;
 
 const COMPACTION_THREADS: usize = 3;
 /// How soon work is tried again after it has failed or found no room.

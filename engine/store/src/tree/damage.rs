@@ -18,8 +18,8 @@ use xxhash_rust::xxh3::Xxh3Default;
 use super::rewrite::Successors;
 use super::{DAMAGED, Shared, Tree};
 use crate::StoreError;
-use crate::buffer::lock;
 use crate::error::{READ, failed};
+use crate::lock::lock;
 
 /// A small store is scrubbed no more often than this.
 const PASS_MIN: Duration = Duration::from_secs(30);

@@ -33,16 +33,17 @@ use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
 use lsm_tree::{AbstractTree, InternalValue, SeqNo, SequenceNumberCounter, Slice, ValueType};
 
 use self::background::Background;
-pub(crate) use self::damage::Hole;
 use self::damage::{Findings, Scrub};
 use self::journal::Journal;
 use self::open::Opened;
 use self::reclaim::Cycle;
-use crate::buffer::lock;
 use crate::error::{READ, failed};
+use crate::lock::lock;
 use crate::memtable_filter::MemtableFilters;
 use crate::space::Space;
 use crate::{Options, StoreError};
+
+pub(crate) use self::damage::Hole;
 
 /// The database is a subdirectory, so that the store's own directory can be a link or a mount point.
 const DATABASE: &str = "tree";

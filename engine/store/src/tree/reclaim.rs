@@ -11,8 +11,8 @@ use lsm_tree::{AbstractTree, InternalValue, SeqNo, Table, TableId};
 use super::rewrite::Successors;
 use super::{Shared, Tree};
 use crate::StoreError;
-use crate::buffer::lock;
 use crate::error::{READ, failed};
+use crate::lock::lock;
 
 /// A table is rewritten if its dead rows are at least its size divided by this: when space is short, and when the store is quiet.
 const PRESSED_DIVISOR: u64 = 16;

@@ -13,8 +13,8 @@ use lsm_tree::{AbstractTree, InternalValue, Table, TableId};
 
 use super::{REWRITTEN, Shared, open};
 use crate::StoreError;
-use crate::buffer::lock;
 use crate::error::failed;
+use crate::lock::lock;
 
 /// How often, and how far apart, a replacement looks for a moment without iterators.
 const IDLE_ATTEMPTS_MAX: u32 = 200;

@@ -1,0 +1,104 @@
+//! Finds and discards damaged tables, and deletes the groups that lose rows with them. `lost.rs` explains why.
+
+use std::collections::BTreeSet;
+
+use logdrive::api::{DiskResult, RecordWrite};
+use logdrive_shard::GroupId;
+
+use crate::StoreError;
+use crate::buffer::BufferedTree;
+use crate::lock::lock;
+use crate::lost::{DATA, LOST, RECORDS, SUMMARIES, group_of, key_of, named_in};
+use crate::tree::Hole;
+
+const DELETED_AT_ONCE: usize = 1024;
+
+impl BufferedTree {
+    /// Continues the scrub, and returns the groups that need a replacement.
+    pub(crate) fn scrub(&self, bytes_per_s: u64) -> Vec<GroupId> {
+        let scrubbed = self.tree().scrub(bytes_per_s);
+        if let Err(error) =
+            scrubbed.and_then(|()| self.drop_holes(|hole| self.groups_in(hole).is_empty(), None))
+        {
+            tracing::warn!(%error, "the scrub could not finish; will keep retrying");
+        }
+        let mut groups = lock(&self.groups.lost).clone();
+        groups.extend(self.tree().holes().iter().flat_map(|hole| self.groups_in(hole)));
+        groups.into_iter().collect()
+    }
+
+    /// Deletes a group whose rows are damaged, with its records. Only a replacement is worth the loss of other groups.
+    pub(crate) fn discard_damage(&self, group: GroupId, is_replaced: bool) -> DiskResult<()> {
+        let mut unwanted = lock(&self.groups.unwanted);
+        unwanted.remove(&group);
+        self.tree().examine_suspects()?;
+        let is_own = |hole: &Hole| self.groups_in(hole).iter().all(|other| *other == group);
+        let may_go = |hole: &Hole| hole.touches(group) && (is_replaced || is_own(hole));
+        self.tree().repairing(|| {
+            if self.tree().holes().iter().any(may_go) && self.flush().is_err() {
+                // The damage may be what has stopped the writes.
+                self.recover()?;
+            }
+            self.drop_holes(may_go, Some(group))
+        })?;
+        if self.tree().holes().iter().any(|hole| hole.touches(group)) {
+            unwanted.insert(group);
+        }
+        let lost = lock(&self.groups.lost).clone();
+        let mut due = lost.into_iter().filter(|lost| *lost == group || unwanted.contains(lost));
+        due.try_for_each(|group| self.delete_lost(group))
+    }
+
+    fn delete_lost(&self, group: GroupId) -> DiskResult<()> {
+        self.flush()?;
+        let data = key_of(DATA, group)..[&key_of(DATA, group)[..], &[u8::MAX; 9]].concat();
+        let mut keys = self.tree().range(data).chain(self.tree().range(vec![RECORDS]..vec![LOST])).peekable();
+        while keys.peek().is_some() {
+            let rows = keys.by_ref().take(DELETED_AT_ONCE).collect::<DiskResult<Vec<_>>>()?;
+            let own = rows.into_iter().filter(|(key, _)| group_of(key) == Some(group));
+            self.commit(own.map(|(key, _)| (key, None)).collect())?;
+        }
+        self.commit(vec![(key_of(SUMMARIES, group), None), (key_of(LOST, group), None)])?;
+        self.sync()?;
+        if self.groups.forget(group) {
+            self.tree().delete_kept_tables()?;
+        }
+        Ok(())
+    }
+
+    /// Gives up the groups whose records cannot be read, so that the node can start with the others.
+    pub(crate) fn drop_damaged_records(&self) -> Result<(), StoreError> {
+        self.tree().examine_suspects()?;
+        self.drop_holes(|hole| hole.last[..] >= [RECORDS][..], None)
+    }
+
+    fn drop_holes(
+        &self,
+        may_go: impl Fn(&Hole) -> bool,
+        replaced: Option<GroupId>,
+    ) -> Result<(), StoreError> {
+        self.tree().drop_holes(may_go, |hole| {
+            self.flush()?;
+            let mut groups = self.groups_in(hole);
+            groups.extend(replaced);
+            self.groups.mark_lost(&groups);
+            self.commit(groups.iter().flat_map(|group| self.mark_rows(*group)).collect())?;
+            self.sync()?;
+            Ok(groups.iter().any(|group| Some(*group) != replaced))
+        })
+    }
+
+    /// Moves the summary into the mark. Every build refuses a group whose summary is empty.
+    fn mark_rows(&self, group: GroupId) -> [RecordWrite; 2] {
+        let row = |tag| self.tree().get(&key_of(tag, group)).ok().flatten();
+        let summary = row(LOST).or_else(|| row(SUMMARIES)).unwrap_or_default();
+        [(key_of(LOST, group), Some(summary)), (key_of(SUMMARIES, group), Some(Vec::new()))]
+    }
+
+    fn groups_in(&self, hole: &Hole) -> BTreeSet<GroupId> {
+        let mut groups = lock(&self.groups.known).clone();
+        groups.extend([SUMMARIES, RECORDS].into_iter().flat_map(|tag| named_in(self.tree(), tag)));
+        groups.retain(|group| hole.touches(*group));
+        groups
+    }
+}
