@@ -1,18 +1,6 @@
 //! The arguments and results of [`crate::Group`] methods, other than messages and sink effects.
 
-use crate::{BadChange, Config, LogIndex, Lost, MemberKind, Membership, Moment, NodeId, Random, Sink, Term};
-
-/// The context passed to every step.
-pub struct Env<'a, S: Sink> {
-    /// The time, read after the inputs of this turn were collected.
-    pub now: Moment,
-    /// Settings of the core.
-    pub config: &'a Config,
-    /// The core's random numbers.
-    pub random: &'a mut Random,
-    /// Receives what the step produces.
-    pub sink: &'a mut S,
-}
+use crate::{BadChange, LogIndex, Lost, MemberKind, Membership, NodeId, Term};
 
 /// The role of a group member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,7 +83,7 @@ pub enum Refused {
         node: NodeId,
         /// The number of entries that it has not acknowledged.
         lag: u64,
-        /// See [`Config::promotion_lag_max`].
+        /// See [`Config::promotion_lag_max`](crate::Config::promotion_lag_max).
         limit: u64,
     },
     /// A prospective voter is out of contact, or its progress is not known yet.

@@ -1,8 +1,9 @@
 //! Settings shared by all groups of a core, and the state a group starts from.
 
+use std::fmt;
 use std::time::Duration;
 
-use crate::{LogIndex, Lost, Membership, NodeId, Term};
+use crate::{LogIndex, Membership, NodeId, Term};
 
 /// Timing and limits. One per core, borrowed by every step.
 #[derive(Clone, Debug)]
@@ -67,6 +68,49 @@ pub struct HardState {
     /// Data that the member's disk lost and that is not recovered yet. The caller sets it when it opens a
     /// damaged log, and must **write it before** the group's first step. The group clears it.
     pub lost: Lost,
+}
+
+/// The end of a log, ordered as elections compare logs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LogEnd {
+    /// Term of the last entry.
+    pub term: Term,
+    /// Index of the last entry.
+    pub index: LogIndex,
+}
+
+/// Data that a member's disk lost. `lost.rs` describes the consequences.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Lost {
+    /// Acknowledged entries may be missing from the end of the log, but none beyond this floor. An index of
+    /// `u64::MAX` means that the extent is unknown.
+    pub log: Option<LogEnd>,
+    /// The newest term and vote may be missing.
+    pub state: bool,
+}
+
+impl fmt::Display for Lost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.log {
+            None => {}
+            Some(LogEnd { index: LogIndex(u64::MAX), .. }) => write!(f, "entries past the end of the log")?,
+            Some(LogEnd { index, term }) => write!(f, "entries up to {index} of term {term} at most")?,
+        }
+        if self.state {
+            write!(f, "{}term and vote", if self.log.is_some() { "; " } else { "" })?;
+        }
+        Ok(())
+    }
+}
+
+impl Lost {
+    /// Nothing is lost.
+    pub const NOTHING: Lost = Lost { log: None, state: false };
+
+    /// Whether anything is lost.
+    pub fn is_any(self) -> bool {
+        self != Lost::NOTHING
+    }
 }
 
 /// The log as recovery found it: `first ..= last` is readable, terms by run.

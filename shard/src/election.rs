@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use crate::group::NUMBER_MAX;
-use crate::mutant;
 use crate::progress::Progress;
 use crate::quorum::PeerSet;
-use crate::role::{Candidate, Flags, Follower, INLINE_PEERS, Leader, PreCandidate, RoleState};
+use crate::role::{Candidate, Flags, Follower, Leader, PreCandidate, RoleState};
 use crate::sink::places;
+use crate::spill::INLINE_PEERS;
 use crate::{
     Config, Env, Group, HistoryEvent, Moment, NodeId, Role, Route, Sink, StepDown, Term, VoteRefusal,
-    VoteReply, VoteRequest,
+    VoteReply, VoteRequest, mutant,
 };
 
 /// Backoff factor by number of failed campaigns, in thousandths: times 1.5 each, capped at 8.
@@ -71,6 +71,7 @@ impl Group {
 
     /// Enters the next term, votes for itself and requests votes. Its own vote counts once it is durable.
     pub(crate) fn become_candidate<S: Sink>(&mut self, env: &mut Env<'_, S>, transfer: bool) {
+        assert!(!self.is_leader(), "the leader of term {} campaigns", self.term);
         if self.term.0 >= NUMBER_MAX {
             return;
         }
@@ -167,6 +168,7 @@ impl Group {
     }
 
     fn become_leader<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+        assert_eq!(self.cold.vote, self.cold.me, "the leader of term {} voted for another", self.term);
         self.clear_departing();
         let probe = Progress::probe(self.tail.last.next());
         self.role = RoleState::Leader(Leader { progress: [probe; INLINE_PEERS] });
@@ -190,7 +192,7 @@ impl Group {
 
     /// Enters a higher term without knowing its leader.
     pub(crate) fn adopt_term<S: Sink>(&mut self, env: &mut Env<'_, S>, term: Term) {
-        debug_assert!(term > self.term);
+        assert!(term > self.term, "term {term} is adopted in term {}", self.term);
         self.withdraw_lease_support(env);
         self.become_follower(env, term, NodeId::NONE);
     }
@@ -275,6 +277,7 @@ impl Group {
         } else if !message.pre_vote {
             self.note(env, HistoryEvent::Voted { candidate: from });
             if self.cold.vote != from {
+                assert_eq!(self.cold.vote, NodeId::NONE, "a second vote in term {}, for {from}", self.term);
                 self.cold.vote = from;
                 if !mutant::VOTE_UNSAVED.on() {
                     self.flags.set(Flags::UNSAVED);

@@ -110,6 +110,7 @@ impl Group {
     /// so that late completions of the old writes do not mark the new entries durable.
     fn replace_from(&mut self, keep: LogIndex, end: LogIndex, term: Term) {
         if keep < self.tail.last {
+            assert!(!self.is_leader(), "the leader of term {} truncates its log to {keep}", self.term);
             assert!(keep >= self.commit, "truncation to {keep} below the commit index {}", self.commit);
             self.tail.truncate(&mut self.cold.older_runs, keep);
             self.durable = self.durable.min(keep);

@@ -6,35 +6,11 @@
 //! the old id may have been confirmed before a waiting read arrived. A member numbers requests and rounds
 //! with the same counter in every role, so a ticket stays valid if the follower becomes the leader.
 
-use crate::role::{Flags, RoleState};
+use crate::role::Flags;
 use crate::{Env, Group, Moment, NodeId, ReadIndexReply, ReadIndexRequest, Refused, Route, Sink};
 
 /// Heartbeat intervals before a follower retries an unanswered request.
 const REPEAT_AFTER_INTERVALS: u32 = 3;
-
-/// A follower's read index requests.
-#[derive(Clone, Copy, Debug, Hash)]
-pub(crate) struct Forward {
-    /// The upper half of each request id, which distinguishes requests across restarts. 0 until it is drawn.
-    nonce: u32,
-    /// Reads are waiting for the next request.
-    waiting: bool,
-    /// The ticket of the request in flight, or 0.
-    in_flight: u64,
-    /// When to retry.
-    pub(crate) retry_at: Moment,
-}
-
-impl Forward {
-    pub(crate) fn new() -> Forward {
-        Forward { nonce: 0, waiting: false, in_flight: 0, retry_at: Moment::NEVER }
-    }
-
-    /// The request id on the wire.
-    fn id(&self, ticket: u64) -> u64 {
-        u64::from(self.nonce) << 32 | (ticket & 0xffff_ffff)
-    }
-}
 
 impl Group {
     /// Registers a linearizable read on a follower and returns its ticket. Serve the read once
@@ -194,7 +170,7 @@ impl Group {
 
     /// Replies to the requests in the round that was just confirmed.
     pub(crate) fn answer_forwarded<S: Sink>(&mut self, env: &mut Env<'_, S>, index: crate::LogIndex) {
-        debug_assert!(matches!(self.role, RoleState::Leader(_)));
+        assert!(self.is_leader(), "a {:?} confirms reads in term {}", self.role(), self.term);
         if self.cold.leader.reads.in_round.is_empty() {
             return;
         }

@@ -1,19 +1,20 @@
 //! The state of one group member, its constructors and its accessors.
 
-use crate::forward::Forward;
+use std::hash::Hash;
+
 use crate::history::RecentEvents;
 use crate::lazy::Lazy;
-use crate::lost::Recovering;
-use crate::members::MembersState;
-use crate::mutant;
 use crate::progress::Progress;
 use crate::quorum::PeerSet;
-use crate::role::{Flags, Follower, INLINE_PEERS, LeaderCold, RoleState};
-use crate::spill::Spill;
+use crate::role::{Flags, Follower, LeaderCold, RoleState};
+use crate::spill::{INLINE_PEERS, Spill};
+use crate::state::forward::Forward;
+use crate::state::members::MembersState;
+use crate::state::recovering::Recovering;
 use crate::term_runs::{OlderRuns, Tail};
 use crate::{
-    Config, Env, HardState, LogIndex, Moment, NodeId, PeerReport, Random, ReplicaNumber, Report, Role, Route,
-    Setup, Sink, Term,
+    Config, Env, HardState, HistoryEntry, HistoryEvent, LogIndex, Moment, NodeId, PeerReport, Random,
+    ReplicaNumber, Report, Role, Route, Setup, Sink, Term, mutant,
 };
 
 /// Larger terms and indexes from peers are rejected, so that arithmetic cannot overflow.
@@ -467,5 +468,18 @@ impl Group {
     /// Reports the current role, leader and term to the sink.
     pub(crate) fn report_role<S: Sink>(&self, env: &mut Env<'_, S>) {
         env.sink.role_changed(self.role(), self.leader, self.term);
+    }
+}
+
+impl Group {
+    /// Recent campaigns, votes, refusals, step-downs and transfers, oldest first; at most
+    /// [`HISTORY_MAX`](crate::HISTORY_MAX).
+    pub fn history(&self) -> impl Iterator<Item = HistoryEntry> + '_ {
+        self.cold.history.iter()
+    }
+
+    pub(crate) fn note<S: Sink>(&mut self, env: &mut Env<'_, S>, event: HistoryEvent) {
+        self.cold.history.note(env.now, self.term, event);
+        env.sink.history_event(event);
     }
 }

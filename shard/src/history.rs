@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 
-use crate::{Env, Group, LogIndex, Moment, NodeId, Sink, Term};
+use crate::{LogIndex, Moment, NodeId, Term};
 
 /// The maximum number of events kept. The oldest are dropped first.
 pub const HISTORY_MAX: usize = 32;
@@ -139,7 +139,11 @@ impl Hash for RecentEvents {
 }
 
 impl RecentEvents {
-    fn note(&mut self, at: Moment, term: Term, event: HistoryEvent) {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = HistoryEntry> + '_ {
+        self.0.iter().copied()
+    }
+
+    pub(crate) fn note(&mut self, at: Moment, term: Term, event: HistoryEvent) {
         if let Some(last) = self.0.back_mut()
             && (last.term, last.event) == (term, event)
         {
@@ -153,18 +157,6 @@ impl RecentEvents {
         // Most groups only ever see one election.
         self.0.reserve_exact(1);
         self.0.push_back(HistoryEntry { at, term, count: 1, event });
-    }
-}
-
-impl Group {
-    /// Recent campaigns, votes, refusals, step-downs and transfers, oldest first; at most [`HISTORY_MAX`].
-    pub fn history(&self) -> impl Iterator<Item = HistoryEntry> + '_ {
-        self.cold.history.0.iter().copied()
-    }
-
-    pub(crate) fn note<S: Sink>(&mut self, env: &mut Env<'_, S>, event: HistoryEvent) {
-        self.cold.history.note(env.now, self.term, event);
-        env.sink.history_event(event);
     }
 }
 

@@ -3,18 +3,12 @@
 //! The usual one or two messages are tracked inline. The newest always ends at `next - 1`, so only the older
 //! one needs storing. With three or more, all but the oldest go into a reusable [`Ring`] in the cold state.
 
-use std::collections::VecDeque;
-
-use crate::lazy::Lazy;
-use crate::progress::Progress;
+use crate::progress::{Progress, Ring};
 use crate::{Config, LogIndex};
 
 /// Maximum entries in one append. A window has at most 65,535 messages, so all indexes in flight are within
 /// 2^31 of each other and their low 32 bits identify them.
 pub(crate) const APPEND_ENTRIES_MAX: u64 = 32_768;
-
-/// With three or more messages in flight, all but the oldest: the low half of the last index, and the bytes.
-pub(crate) type Ring = Lazy<VecDeque<(u32, u32)>>;
 
 impl Progress {
     /// Whether another append may be sent.
@@ -103,6 +97,7 @@ fn low(index: u64) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::VecDeque;
 
     /// Compares a random mix of sends and acknowledgements with a plain list.
     #[test]

@@ -1,6 +1,6 @@
 //! Operations on a whole group that a configuration records, so that any later leader can finish them.
 
-use crate::{GroupId, LogIndex, Membership, NodeId};
+use crate::{GroupId, LogIndex, NodeId};
 
 /// The maximum length of a split's argument.
 pub const SPLIT_ARGUMENT_BYTES_MAX: usize = 256;
@@ -73,6 +73,7 @@ impl Intent {
         }
     }
 
+    /// `None` if the bytes are malformed. The caller checks that the voters of a move form a configuration.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Intent> {
         fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
             bytes.split_first_chunk().map(|(number, rest)| (u64::from_le_bytes(*number), rest))
@@ -82,8 +83,7 @@ impl Intent {
             (&MOVE, rest) => {
                 let (ids, rest) = rest.as_chunks();
                 let voters: Vec<_> = ids.iter().map(|id| NodeId(u32::from_le_bytes(*id))).collect();
-                (rest.is_empty() && Membership::founding(&voters).ok()?.voters() == voters)
-                    .then_some(Intent::Move { voters })
+                rest.is_empty().then_some(Intent::Move { voters })
             }
             (&REMOVE, []) => Some(Intent::Remove),
             (&RESERVE, rest) => {
@@ -121,6 +121,7 @@ impl std::fmt::Display for Intent {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Membership;
 
     /// This encoding is stored in logs and snapshots, so it must stay readable.
     #[test]

@@ -46,24 +46,9 @@
 
 use std::time::Duration;
 
-use crate::lazy::Empty;
-use crate::mutant;
 use crate::quorum::PeerSet;
-use crate::role::{Flags, INLINE_PEERS};
-use crate::spill::Spill;
-use crate::{Config, Env, Group, LogIndex, Moment, NodeId, Sink};
-
-/// A peer core's latest reply to one of our pulses, and the promise that it carries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Support {
-    /// The support epoch. It changes when a group on the peer withdraws, on a reconnect and on a restart.
-    /// Never 0.
-    pub epoch: u64,
-    /// When this node sent the pulse, by its own clock.
-    pub sent_at: Moment,
-    /// How long the promise holds after the peer received the pulse: the peer's election base.
-    pub promised: Duration,
-}
+use crate::role::Flags;
+use crate::{Config, Env, Group, LogIndex, Moment, NodeId, Sink, mutant};
 
 /// Why a lease read was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -78,67 +63,6 @@ pub enum LeaseRefused {
     /// The leader holds no lease. Use [`Group::read_index`], whose round also acquires a lease if possible.
     #[error("the leader holds no lease")]
     NoLease,
-}
-
-/// The leader's evidence.
-#[derive(Clone, Debug, Hash)]
-pub(crate) struct Lease {
-    inline: [Epochs; INLINE_PEERS],
-    more: Spill<Epochs>,
-    /// This leader has ordered a campaign, which disables leases for the rest of the term.
-    off: bool,
-}
-
-/// The support epochs of one peer.
-#[derive(Clone, Copy, Debug, Default, Hash)]
-struct Epochs {
-    /// Its epoch when the current round was sent, or 0.
-    asked: u64,
-    /// The epoch under which it is known to follow in this term, or 0.
-    confirmed: u64,
-}
-
-impl Empty for Lease {
-    const EMPTY: &Lease =
-        &Lease { inline: [Epochs { asked: 0, confirmed: 0 }; INLINE_PEERS], more: Spill::EMPTY, off: false };
-}
-
-impl Lease {
-    /// Resets the lease for a new term.
-    pub(crate) fn begin(&mut self) {
-        self.off = false;
-        self.forget();
-    }
-
-    /// Records the peer's reply to the current round.
-    pub(crate) fn on_answer(&mut self, peer: usize) {
-        let epochs = self.epochs_mut(peer);
-        epochs.confirmed = epochs.asked;
-    }
-
-    /// No lease for the rest of the term.
-    pub(crate) fn give_up(&mut self) {
-        self.off = true;
-    }
-
-    /// Discards all evidence, after a membership change or an election.
-    pub(crate) fn forget(&mut self) {
-        (self.inline, self.more) = (Default::default(), Spill::EMPTY);
-    }
-
-    fn confirmed(&self, peer: usize) -> u64 {
-        self.inline
-            .get(peer)
-            .or_else(|| self.more.get(peer - INLINE_PEERS))
-            .map_or(0, |epochs| epochs.confirmed)
-    }
-
-    fn epochs_mut(&mut self, peer: usize) -> &mut Epochs {
-        match peer.checked_sub(INLINE_PEERS) {
-            None => &mut self.inline[peer],
-            Some(spilled) => &mut self.more.or_fill(Epochs::default())[spilled],
-        }
-    }
 }
 
 impl Group {

@@ -125,6 +125,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `group.rs`, `role.rs` | hot and cold state, and the state of each role |
+//! | `state/` | the cold state of each procedure |
 //! | `election.rs` | campaigns, votes, role changes, the election deadline |
 //! | `replication.rs` | the leader: proposals, appends, acknowledgements, commit |
 //! | `follower.rs` | the follower: appends and heartbeats |
@@ -190,6 +191,7 @@ mod sink;
 mod snapshot;
 mod spill;
 mod start;
+mod state;
 mod term_runs;
 #[cfg(test)]
 mod testing;
@@ -197,14 +199,13 @@ mod transfer;
 mod types;
 mod uncommitted;
 
-pub use api::{Accepted, Env, PeerReport, Proposed, Refused, Report, Role};
+pub use api::{Accepted, PeerReport, Proposed, Refused, Report, Role};
 pub use confchange::{BadChange, MemberStep, MembershipChange, Transition};
-pub use config::{Config, HardState, LogState, Setup};
+pub use config::{Config, HardState, LogEnd, LogState, Lost, Setup};
 pub use group::Group;
 pub use history::{HISTORY_MAX, HistoryEntry, HistoryEvent, StepDown, TransferEnd, VoteRefusal};
 pub use intent::{INTENT_BYTES_MAX, Intent, SPLIT_ARGUMENT_BYTES_MAX};
-pub use lease::{LeaseRefused, Support};
-pub use lost::{LogEnd, Lost};
+pub use lease::LeaseRefused;
 pub use membership::{
     InvalidMembership, MEMBERS_MAX, MEMBERSHIP_BYTES_MAX, MemberKind, Members, Membership, VOTERS_MAX,
 };
@@ -217,9 +218,7 @@ pub use sessions::{
     Admitted, SESSION_HEADER_MAX, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, SessionEntry,
     SessionFormatError, SessionKey, SessionOp, SessionRefused, SessionTable,
 };
-pub use sink::{Fit, Sink};
-pub use snapshot::{
-    SNAPSHOT_SILENCE_INTERVALS, SnapshotDecision, SnapshotMeta, SnapshotStatus, SnapshotWanted,
-};
+pub use sink::{Env, Fit, Sink, SnapshotWanted, Support};
+pub use snapshot::{SNAPSHOT_SILENCE_INTERVALS, SnapshotDecision, SnapshotMeta, SnapshotStatus};
 pub use start::{Start, StartError};
 pub use types::{GroupId, LogIndex, Moment, NodeId, ReplicaNumber, Route, Term};

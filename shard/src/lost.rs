@@ -94,90 +94,18 @@
 //! Source for the problem, and for never treating damage as a crash: Alagappan et al., "Protocol-Aware
 //! Recovery for Consensus-Based Storage" (FAST 2018).
 
-use std::fmt;
-
 use crate::group::NUMBER_MAX;
-use crate::lazy::Empty;
-use crate::mutant;
 use crate::quorum::PeerSet;
 use crate::role::{Flags, RoleState};
-use crate::{Env, Group, LogIndex, Moment, NodeId, Route, Sink, Term, TermQuery, TermReport, VoteRequest};
+use crate::state::recovering::Recovering;
+use crate::{
+    Env, Group, LogEnd, LogIndex, Lost, Moment, NodeId, Route, Sink, Term, TermQuery, TermReport,
+    VoteRequest, mutant,
+};
 
 /// The maximum number of nodes that report or are listed in reports. It exceeds any realistic sequence of
 /// configurations. A member that would have to ask more stays in doubt and must be replaced.
 const NAMED_MAX: usize = 64;
-
-/// The end of a log, ordered as elections compare logs.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LogEnd {
-    /// Term of the last entry.
-    pub term: Term,
-    /// Index of the last entry.
-    pub index: LogIndex,
-}
-
-/// Data that a member's disk lost. `lost.rs` describes the consequences.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Lost {
-    /// Acknowledged entries may be missing from the end of the log, but none beyond this floor. An index of
-    /// `u64::MAX` means that the extent is unknown.
-    pub log: Option<LogEnd>,
-    /// The newest term and vote may be missing.
-    pub state: bool,
-}
-
-impl fmt::Display for Lost {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.log {
-            None => {}
-            Some(LogEnd { index: LogIndex(u64::MAX), .. }) => write!(f, "entries past the end of the log")?,
-            Some(LogEnd { index, term }) => write!(f, "entries up to {index} of term {term} at most")?,
-        }
-        if self.state {
-            write!(f, "{}term and vote", if self.log.is_some() { "; " } else { "" })?;
-        }
-        Ok(())
-    }
-}
-
-impl Lost {
-    /// Nothing is lost.
-    pub const NOTHING: Lost = Lost { log: None, state: false };
-
-    /// Whether anything is lost.
-    pub fn is_any(self) -> bool {
-        self != Lost::NOTHING
-    }
-}
-
-/// The recovery progress of a member that lost data.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Recovering {
-    pub(crate) lost: Lost,
-    /// The log is complete once it is durable up to this index.
-    complete_at: Option<LogIndex>,
-    /// The nodes that reported a term, and the highest term reported.
-    reported: Vec<NodeId>,
-    reported_term: Term,
-    /// The voters listed in those reports.
-    named: Vec<NodeId>,
-}
-
-impl Empty for Recovering {
-    const EMPTY: &Recovering = &Recovering {
-        lost: Lost::NOTHING,
-        complete_at: None,
-        reported: Vec::new(),
-        reported_term: Term(0),
-        named: Vec::new(),
-    };
-}
-
-impl Recovering {
-    pub(crate) fn new(lost: Lost) -> Recovering {
-        Recovering { lost, ..Recovering::default() }
-    }
-}
 
 impl Group {
     /// Data that this member's disk lost and that is not recovered yet.

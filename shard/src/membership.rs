@@ -420,7 +420,13 @@ impl Membership {
             return None;
         }
         let membership = Membership::decode(rest).ok().filter(|membership| !membership.is_joint())?;
-        Some(membership.with_intent(Some(Intent::decode(intent)?)))
+        let intent = Intent::decode(intent)?;
+        if let Intent::Move { voters } = &intent
+            && Membership::founding(voters).ok()?.voters() != voters
+        {
+            return None;
+        }
+        Some(membership.with_intent(Some(intent)))
     }
 
     /// Reads the replica numbers that follow the lists in version 2; `None` if they are invalid.

@@ -1,9 +1,13 @@
 //! A peer's replication progress, as the leader sees it (the states of etcd-io/raft).
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::inflights::Ring;
+use crate::lazy::Lazy;
 use crate::{LogIndex, Moment};
+
+/// With three or more messages in flight, all but the oldest: the low half of the last index, and the bytes.
+pub(crate) type Ring = Lazy<VecDeque<(u32, u32)>>;
 
 /// How the leader sends to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

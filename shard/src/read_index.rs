@@ -5,71 +5,9 @@
 //! were registered. No round starts until the leader has committed an entry of its own term, because until
 //! then its commit index may lag what earlier leaders acknowledged.
 
-use crate::lazy::Lazy;
-use crate::members::PositionMap;
-use crate::mutant;
 use crate::quorum::PeerSet;
-use crate::role::{Flags, RoleState};
-use crate::{Env, Group, Heartbeat, HeartbeatReply, LogIndex, NodeId, Refused, Route, Sink};
-
-/// A leader's read rounds. A member never reuses a round number, so it recognises stale replies.
-#[derive(Clone, Debug, Hash)]
-pub(crate) struct Reads {
-    /// The next round, which newly registered reads join.
-    pub(crate) collecting: u64,
-    /// The commit index at the start of the current round.
-    index: LogIndex,
-    /// Peers that confirmed it.
-    confirmed: PeerSet,
-    /// A reply has arrived since the leader's last deadline.
-    answered: bool,
-    /// Follower requests for the next round, at most one per peer: position and id.
-    asked: Lazy<Vec<(u8, u64)>>,
-    /// Follower requests in the current round.
-    pub(crate) in_round: Lazy<Vec<(u8, u64)>>,
-}
-
-impl Reads {
-    pub(crate) fn new() -> Reads {
-        let (asked, in_round) = (Lazy::new(), Lazy::new());
-        Reads {
-            collecting: 1,
-            index: LogIndex(0),
-            confirmed: PeerSet::EMPTY,
-            answered: false,
-            asked,
-            in_round,
-        }
-    }
-
-    /// Adds a follower's request to the next round, superseding its earlier one.
-    pub(crate) fn ask(&mut self, peer: usize, id: u64) {
-        match self.asked.iter_mut().find(|question| usize::from(question.0) == peer) {
-            Some(question) => question.1 = id,
-            None => self.asked.push((peer as u8, id)),
-        }
-    }
-
-    /// Drops all follower requests when leadership begins or ends.
-    pub(crate) fn clear_forwarded_requests(&mut self) {
-        self.asked.if_used(Vec::clear);
-        self.in_round.if_used(Vec::clear);
-    }
-
-    /// Remaps the peer positions.
-    pub(crate) fn move_peers(&mut self, moves: &PositionMap) {
-        self.confirmed = moves.set(self.confirmed);
-        for questions in [&mut self.asked, &mut self.in_round].into_iter().filter(|list| !list.is_empty()) {
-            let moved = |(peer, id): (u8, u64)| Some((moves.position(usize::from(peer))? as u8, id));
-            *questions = questions.drain(..).filter_map(moved).collect();
-        }
-    }
-
-    /// The round in flight, if there is one.
-    fn open_round(&self) -> u64 {
-        self.collecting - 1
-    }
-}
+use crate::role::Flags;
+use crate::{Env, Group, Heartbeat, HeartbeatReply, LogIndex, NodeId, Refused, Route, Sink, mutant};
 
 impl Group {
     /// Registers a linearizable read and returns its round. All reads registered while a round is in flight
@@ -123,7 +61,12 @@ impl Group {
         reads.index = self.commit;
         reads.confirmed = PeerSet::EMPTY;
         reads.answered = false;
-        debug_assert!(reads.in_round.is_empty());
+        assert!(
+            reads.in_round.is_empty(),
+            "round {} begins before {:?} are answered",
+            reads.open_round(),
+            reads.in_round
+        );
         std::mem::swap(&mut reads.asked, &mut reads.in_round);
         self.note_support(env);
         for peer in 0..self.peers() {
@@ -184,7 +127,7 @@ impl Group {
 
     /// Sends a heartbeat even if the peer is not in contact.
     pub(crate) fn announce<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize) {
-        debug_assert!(matches!(self.role, RoleState::Leader(_)));
+        assert!(self.is_leader(), "a {:?} sends a heartbeat in term {}", self.role(), self.term);
         let route = self.route(peer);
         if route == Route::NONE {
             return;

@@ -3,14 +3,14 @@
 
 use crate::group::NUMBER_MAX;
 use crate::inflights::APPEND_ENTRIES_MAX;
-use crate::mutant;
 use crate::progress::{Progress, State};
 use crate::quorum::{PeerSet, SELF, reached_by_quorum};
-use crate::role::{Flags, INLINE_PEERS, RoleState};
+use crate::role::{Flags, RoleState};
 use crate::sink::places;
+use crate::spill::INLINE_PEERS;
 use crate::{
     Append, AppendOutcome, AppendReply, Env, Fit, Group, LogIndex, NodeId, Proposed, Refused, Route, Sink,
-    Term, VOTERS_MAX,
+    Term, VOTERS_MAX, mutant,
 };
 
 /// Heartbeat intervals before a leader retries an unanswered message.

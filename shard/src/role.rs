@@ -1,19 +1,13 @@
 //! The roles of a member, each with its own state.
 
-use crate::LogIndex;
-use crate::Role;
-use crate::inflights::Ring;
 use crate::lazy::Lazy;
-use crate::lease::Lease;
-use crate::progress::Progress;
+use crate::progress::{Progress, Ring};
 use crate::quorum::PeerSet;
-use crate::read_index::Reads;
-use crate::spill::Spill;
-use crate::transfer::Transfer;
-
-/// Peers whose progress is part of the hot state. A group of more than five voters keeps the rest in the cold
-/// part.
-pub(crate) const INLINE_PEERS: usize = 4;
+use crate::spill::{INLINE_PEERS, Spill};
+use crate::state::lease::Lease;
+use crate::state::reads::Reads;
+use crate::state::transfer::Transfer;
+use crate::{LogIndex, Role};
 
 /// A member's role and that role's state.
 ///

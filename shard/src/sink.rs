@@ -1,11 +1,25 @@
 //! What a step produces. The sink is owned by the caller and shared by all its groups; a step allocates
 //! nothing.
 
+use std::time::Duration;
+
 use crate::{
-    Append, AppendReply, HardState, Heartbeat, HeartbeatReply, HistoryEvent, LogIndex, Membership, Moment,
-    NodeId, ReadIndexReply, ReadIndexRequest, Role, Route, SnapshotWanted, Support, Term, TermQuery,
-    TermReport, TimeoutNow, TransferEnd, VoteReply, VoteRequest,
+    Append, AppendReply, Config, HardState, Heartbeat, HeartbeatReply, HistoryEvent, LogIndex, Membership,
+    Moment, NodeId, Random, ReadIndexReply, ReadIndexRequest, Role, Route, Term, TermQuery, TermReport,
+    TimeoutNow, TransferEnd, VoteReply, VoteRequest,
 };
+
+/// The context passed to every step.
+pub struct Env<'a, S: Sink> {
+    /// The time, read after the inputs of this turn were collected.
+    pub now: Moment,
+    /// Settings of the core.
+    pub config: &'a Config,
+    /// The core's random numbers.
+    pub random: &'a mut Random,
+    /// Receives what the step produces.
+    pub sink: &'a mut S,
+}
 
 /// How much of a run of entries fits into one append message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +45,27 @@ pub(crate) mod places {
     pub(crate) const APPEND_OF_ONE: &str = "appends of one entry";
     /// An election timeout fires well before the configured minimum.
     pub(crate) const EARLY_ELECTION: &str = "early election timeouts";
+}
+
+/// A peer core's latest reply to one of our pulses, and the promise that it carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Support {
+    /// The support epoch. It changes when a group on the peer withdraws, on a reconnect and on a restart.
+    /// Never 0.
+    pub epoch: u64,
+    /// When this node sent the pulse, by its own clock.
+    pub sent_at: Moment,
+    /// How long the promise holds after the peer received the pulse: the peer's election base.
+    pub promised: Duration,
+}
+
+/// What a peer needs: see [`Sink::snapshot_wanted`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SnapshotWanted {
+    /// The leader's term. Send it with every part of the snapshot, and pass it to [`Group::on_snapshot`](crate::Group::on_snapshot).
+    pub term: Term,
+    /// The lowest usable snapshot index. An older snapshot would leave a gap before the log.
+    pub at_least: LogIndex,
 }
 
 /// Receives the outputs of a group's step, in order.

@@ -30,7 +30,7 @@
 //! 3. Swap the state, the sessions and the last applied configuration before applying anything else.
 //! 4. The reply from step 2 is **deferred** as usual, so send it once the log is durable.
 //!
-//! After a crash, [`Start::join`] works out how far this got. If the snapshot is ahead of the log or
+//! After a crash, [`Start::join`](crate::Start::join) works out how far this got. If the snapshot is ahead of the log or
 //! conflicts with it, step 1 completed, and the log is updated as in step 2.
 //!
 //! A snapshot must carry the last configuration **applied** at its index. A member that has not applied one
@@ -38,15 +38,12 @@
 
 use crate::group::NUMBER_MAX;
 use crate::history::HistoryEvent;
-use crate::mutant;
 use crate::progress::State;
 use crate::role::RoleState;
 use crate::{
-    Append, AppendOutcome, AppendReply, Env, Group, LogIndex, Membership, NodeId, Route, Sink, Term,
+    Append, AppendOutcome, AppendReply, Env, Group, LogIndex, Membership, NodeId, Route, Sink,
+    SnapshotWanted, Term, mutant,
 };
-
-#[cfg(doc)]
-use crate::Start;
 
 /// Heartbeat intervals between probes of a peer that is waiting for a snapshot.
 const ASK_AFTER_INTERVALS: u32 = 30;
@@ -66,15 +63,6 @@ pub struct SnapshotMeta {
     pub membership: Membership,
     /// The index of that configuration; 0 for the initial one.
     pub membership_index: LogIndex,
-}
-
-/// What a peer needs: see [`Sink::snapshot_wanted`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SnapshotWanted {
-    /// The leader's term. Send it with every part of the snapshot, and pass it to [`Group::on_snapshot`].
-    pub term: Term,
-    /// The lowest usable snapshot index. An older snapshot would leave a gap before the log.
-    pub at_least: LogIndex,
 }
 
 /// The status of a snapshot transfer.
@@ -350,6 +338,12 @@ impl Group {
 
     /// Starts a new epoch, so that late completions of old writes do not mark new entries durable.
     fn replace_log(&mut self, snapshot: &SnapshotMeta, leader_term: Term) {
+        assert!(
+            snapshot.index >= self.commit,
+            "a snapshot at {} replaces a log committed to {}",
+            snapshot.index,
+            self.commit
+        );
         let term = if mutant::SNAPSHOT_WRONG_TERM.on() { leader_term } else { snapshot.term };
         self.tail.replace(&mut self.cold.older_runs, snapshot.index, term);
         (self.commit, self.durable) = (snapshot.index, snapshot.index);

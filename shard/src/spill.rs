@@ -3,7 +3,10 @@
 use std::ops::{Deref, DerefMut};
 
 use crate::quorum::PEERS_MAX;
-use crate::role::INLINE_PEERS;
+
+/// Peers whose progress is part of the hot state. A group of more than five voters keeps the rest in the cold
+/// part.
+pub(crate) const INLINE_PEERS: usize = 4;
 
 /// One value for each position after the inline ones. As a slice it is either complete or empty.
 #[derive(Clone, Debug, Hash)]

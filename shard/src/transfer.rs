@@ -1,22 +1,10 @@
 //! Leader transfer (dissertation, 3.10): the target catches up, then is told to campaign at once.
 
 use crate::role::Flags;
+use crate::state::transfer::Transfer;
 use crate::{
-    Env, Group, HistoryEvent, LogIndex, Moment, NodeId, Refused, Route, Sink, TimeoutNow, TransferEnd,
-    VoteReply,
+    Env, Group, HistoryEvent, LogIndex, NodeId, Refused, Route, Sink, TimeoutNow, TransferEnd, VoteReply,
 };
-
-/// A transfer in progress.
-#[derive(Clone, Copy, Debug, Hash)]
-pub(crate) struct Transfer {
-    /// Position of the target among the peers.
-    peer: usize,
-    to: NodeId,
-    /// When to give up and keep leading.
-    until: Moment,
-    /// The commit index when it began.
-    commit: LogIndex,
-}
 
 impl Group {
     /// Transfers leadership to `to` once it has caught up, or gives up after one election timeout. Meanwhile

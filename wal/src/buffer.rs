@@ -4,7 +4,8 @@ use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::fmt;
 use std::ptr::NonNull;
 
-use crate::disk::ALIGNMENT;
+/// Alignment of every offset, length and address of a read or write, in bytes.
+pub const ALIGNMENT: usize = 4096;
 
 /// Owned memory whose address and capacity are multiples of [`ALIGNMENT`]. It starts zeroed, but a reused
 /// buffer keeps its old contents.

@@ -13,9 +13,6 @@ pub struct FileId(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
-/// Alignment of every offset, length and address of a read or write, in bytes.
-pub const ALIGNMENT: usize = 4096;
-
 /// How a file is opened. All files are opened for direct I/O where the file system has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
@@ -47,11 +44,11 @@ pub enum Op {
     Write {
         /// Which file.
         file: FileId,
-        /// Byte offset, a multiple of [`ALIGNMENT`].
+        /// Byte offset, a multiple of [`ALIGNMENT`](crate::ALIGNMENT).
         offset: u64,
         /// Returned with the completion.
         buffer: Buffer,
-        /// Bytes to write, a multiple of [`ALIGNMENT`].
+        /// Bytes to write, a multiple of [`ALIGNMENT`](crate::ALIGNMENT).
         len: u32,
         /// On stable storage at completion.
         durable: bool,
@@ -60,11 +57,11 @@ pub enum Op {
     Read {
         /// Which file.
         file: FileId,
-        /// Byte offset, a multiple of [`ALIGNMENT`].
+        /// Byte offset, a multiple of [`ALIGNMENT`](crate::ALIGNMENT).
         offset: u64,
         /// Returned with the completion.
         buffer: Buffer,
-        /// Bytes to read, a multiple of [`ALIGNMENT`].
+        /// Bytes to read, a multiple of [`ALIGNMENT`](crate::ALIGNMENT).
         len: u32,
     },
     /// Everything written to the file by completed writes is on stable storage when this completes.
@@ -175,7 +172,7 @@ pub trait Disk: Buggify {
     /// Like `poll`, but blocks for at least one completion if any operation is in flight. For opening,
     /// closing and offline tools; never call it from a running core.
     fn wait(&mut self, completions: &mut Vec<Completion>);
-    /// A buffer of at least `len` bytes, zeroed or not, aligned to [`ALIGNMENT`]; registered with the device
+    /// A buffer of at least `len` bytes, zeroed or not, aligned to [`ALIGNMENT`](crate::ALIGNMENT); registered with the device
     /// if one is free.
     fn buffer(&mut self, len: usize) -> Buffer;
     /// Takes a buffer back for reuse.

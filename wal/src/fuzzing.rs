@@ -4,7 +4,7 @@
 //! An input's first byte selects whether checksums are fixed up first, because random bytes would never pass
 //! them.
 
-use crate::disk::ALIGNMENT;
+use crate::buffer::ALIGNMENT;
 use crate::format::{
     BATCH_HEADER_BYTES, BLOCK, BatchFault, BatchHeader, HeaderBlock, Lsn, RECORD_OVERHEAD_MAX, RecordFault,
     Records, SegmentHeader, decode_record, encode_record, parse_file_name,

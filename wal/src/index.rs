@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use crate::format::Lsn;
-use crate::wal::{StreamId, StreamSlot};
+use crate::ids::{StreamId, StreamSlot};
 
 /// The maximum number of distances in a chunk.
 const CHUNK_ENTRIES: usize = 256;

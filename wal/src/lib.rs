@@ -83,7 +83,7 @@
 //! | `wal::reclaim` | freeing old segments |
 //! | `wal::damage` | the scrubber, known losses and repairs |
 //! | `format`, `crc` | the on-disk format; see FORMAT.md |
-//! | `index` | the position of each entry, in about four bytes |
+//! | `ids`, `index` | the names of streams; the position of each entry, in about four bytes |
 //! | `disk`, `buffer` | the [`Disk`] trait and aligned memory |
 //! | `ring` | [`RingDisk`]: io_uring, O_DIRECT, registered buffers and files |
 //! | `sim` | [`SimDisk`]: an in-memory disk with fault injection |
@@ -104,6 +104,7 @@ mod format;
 #[doc(hidden)]
 pub mod fuzzing;
 mod histogram;
+mod ids;
 mod index;
 mod mutant;
 pub mod offline;
@@ -113,10 +114,10 @@ mod ring;
 mod sim;
 mod wal;
 
-pub use buffer::Buffer;
+pub use buffer::{ALIGNMENT, Buffer};
 pub use buggify::{Buggify, CUT_BATCH, Point};
 pub use crc::crc32c_append;
-pub use disk::{ALIGNMENT, Completion, Disk, DiskError, Done, FileId, Op, OpenMode, Token};
+pub use disk::{Completion, Disk, DiskError, Done, FileId, Op, OpenMode, Token};
 pub use histogram::Histogram;
 pub use ring::{DiskFacts, DurableChoice, DurableWrites, RingDisk, RingError, RingOptions};
 pub use sim::{

@@ -25,11 +25,12 @@ pub(crate) use self::recovery::verify_log;
 use self::space::Segments;
 pub use self::types::{
     AppendError, Damage, DamageKind, EntryHeader, Health, LostEntries, OpenError, Options, ReadDone,
-    ReadError, Recovered, Recovery, Space, Stats, StreamId, StreamSlot, Ticket,
+    ReadError, Recovered, Recovery, Space, Stats, Ticket,
 };
 use self::writer::PendingWrite;
 use crate::disk::{Completion, Disk, DiskError, Token};
 use crate::format::{Directory, Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
+pub use crate::ids::{StreamId, StreamSlot};
 use crate::index::Index;
 
 /// Set in the log's tokens, and clear in those of the owner's own disk operations.

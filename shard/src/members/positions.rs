@@ -6,11 +6,12 @@
 
 use crate::group::NUMBER_MAX;
 use crate::joint::JointConfig;
-use crate::mutant;
 use crate::progress::Progress;
 use crate::quorum::{PEERS_MAX, PeerSet, SELF};
-use crate::role::{INLINE_PEERS, RoleState};
-use crate::{Env, Group, LogIndex, NodeId, ReplicaNumber, Route, Sink, Term};
+use crate::role::RoleState;
+use crate::spill::INLINE_PEERS;
+use crate::state::position_map::PositionMap;
+use crate::{Env, Group, LogIndex, NodeId, ReplicaNumber, Route, Sink, Term, mutant};
 
 impl Group {
     /// Reports that `node` belongs to a configuration that this member has not seen. The member then listens
@@ -187,26 +188,5 @@ impl Group {
             None => self.ids[peer] = node,
             Some(spilled) => self.cold.more_ids.set(spilled, node, NodeId::NONE),
         }
-    }
-}
-
-/// Maps each new position to the peer's old position.
-pub(crate) struct PositionMap {
-    from: Vec<Option<usize>>,
-}
-
-impl PositionMap {
-    pub(crate) fn position(&self, old: usize) -> Option<usize> {
-        self.from.iter().position(|&from| from == Some(old))
-    }
-
-    pub(crate) fn set(&self, old: PeerSet) -> PeerSet {
-        let mut set = PeerSet::EMPTY;
-        for (new, _) in
-            self.from.iter().enumerate().filter(|(_, from)| from.is_some_and(|old_at| old.contains(old_at)))
-        {
-            set.insert(new);
-        }
-        set
     }
 }

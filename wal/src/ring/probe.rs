@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use super::setup::{DurableChoice, DurableWrites, open_probe};
 use super::{OpenFile, RingDisk, memo};
-use crate::disk::{ALIGNMENT, Completion, Disk, DiskError, Done, FileId, Op, Token};
+use crate::buffer::ALIGNMENT;
+use crate::disk::{Completion, Disk, DiskError, Done, FileId, Op, Token};
 
 /// The maximum number of timed writes of each kind.
 const ROUNDS: u64 = 32;

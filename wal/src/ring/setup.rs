@@ -10,8 +10,7 @@ use std::path::{Path, PathBuf};
 use io_uring::IoUring;
 
 use super::container::seccomp_hint;
-use crate::buffer::Buffer;
-use crate::disk::ALIGNMENT;
+use crate::buffer::{ALIGNMENT, Buffer};
 
 /// The maximum size of the ring's file table.
 const REGISTERED_FILES: u32 = 1024;

@@ -6,7 +6,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use super::*;
 use crate::{Done, OpenError, Options, Recovery, StreamId, Wal};
 
-const BLOCK: usize = crate::disk::ALIGNMENT;
+const BLOCK: usize = crate::buffer::ALIGNMENT;
 
 fn disk() -> (tempfile::TempDir, RingDisk) {
     let directory = tempfile::tempdir().unwrap();

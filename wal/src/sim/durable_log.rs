@@ -2,9 +2,11 @@
 //! survive a power loss.
 
 use super::SimPlatter;
-use crate::disk::ALIGNMENT;
-use crate::format::{BATCH_HEADER_BYTES, BLOCK, BatchHeader, FileName, HeaderBlock, Lsn, SegmentId};
-use crate::format::{SegmentHeader, parse_file_name};
+use crate::buffer::ALIGNMENT;
+use crate::format::{
+    BATCH_HEADER_BYTES, BLOCK, BatchHeader, FileName, HeaderBlock, Lsn, SegmentHeader, SegmentId,
+    parse_file_name,
+};
 use crate::offline::{Batch, Record};
 
 /// A claim by the log that the medium contradicts.

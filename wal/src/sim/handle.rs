@@ -7,7 +7,8 @@ use super::SimDisk;
 use super::fault::{Fault, FaultKind, OpKind};
 use super::perform::corrupt;
 use super::platter::{DirChange, Platter, SECTOR};
-use crate::disk::{ALIGNMENT, DiskError};
+use crate::buffer::ALIGNMENT;
+use crate::disk::DiskError;
 
 /// The storage of a simulated disk, which outlives its processes.
 #[derive(Clone)]

@@ -4,8 +4,8 @@ use super::fault::FaultKind;
 use super::injector::Random;
 use super::platter::{DirChange, Platter, SECTOR};
 use super::{Handle, Pending, SimDisk, kind_of};
-use crate::buffer::Buffer;
-use crate::disk::{ALIGNMENT, Completion, DiskError, Done, FileId, Op, OpenMode};
+use crate::buffer::{ALIGNMENT, Buffer};
+use crate::disk::{Completion, DiskError, Done, FileId, Op, OpenMode};
 
 impl SimDisk {
     pub(super) fn perform(&mut self, pending: Pending) {

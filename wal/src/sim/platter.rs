@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use super::fault::{FaultKind, OpKind};
 use super::injector::{FaultInjector, Random};
-use crate::disk::ALIGNMENT;
+use crate::buffer::ALIGNMENT;
 
 /// The device's unit of atomic writes.
 pub(super) const SECTOR: usize = 512;

@@ -14,6 +14,7 @@
 //! `recovery/rewrite_recovery.rs` explains why recovery always finds one complete copy.
 
 mod live_bytes;
+mod piece;
 mod pressure;
 mod relocate;
 mod rewrite;

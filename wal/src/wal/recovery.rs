@@ -6,6 +6,7 @@ mod hole;
 mod lost_header;
 mod move_tail;
 mod replay_index;
+mod replay_rewrites;
 mod resume;
 mod rewrite_recovery;
 mod scan;

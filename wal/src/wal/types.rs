@@ -1,14 +1,7 @@
 //! The log's public types: options, headers, errors and reports.
 
 use crate::disk::DiskError;
-
-/// The on-disk id of a stream of records, such as one Raft group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct StreamId(pub u64);
-
-/// A stream's dense handle in this open log: no hashing after [`Wal::stream`](crate::Wal::stream).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct StreamSlot(pub u32);
+use crate::ids::{StreamId, StreamSlot};
 
 /// Identifies a batch. Its records are durable once [`Wal::durable`](crate::Wal::durable) reaches the ticket.
 /// Tickets are consecutive and become durable in order.

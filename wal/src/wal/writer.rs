@@ -294,6 +294,12 @@ impl<D: Disk> Wal<D> {
 
     fn submit_batch(&mut self, mut batch: Batch, now_nanos: u64) {
         assert_eq!(batch.lsn, self.next_lsn, "batches are submitted in the order of the log");
+        assert!(
+            batch.ticket > self.durable,
+            "{:?} is submitted after {:?} became durable",
+            batch.ticket,
+            self.durable
+        );
         let padded = batch.padded();
         let (file, segment_id, offset): (FileId, SegmentId, u64) = self.segments.place(padded);
         self.segments.count_entries(batch.entries, batch.dead, batch.live_bytes);
@@ -449,6 +455,7 @@ impl<D: Disk> Wal<D> {
             self.first_write_number += 1;
             match write.what {
                 WriteKind::Batch { ticket, end } => {
+                    assert_eq!(write.lsn, self.durable_end, "batches become durable in order, without gaps");
                     self.durable = ticket;
                     self.durable_end = end;
                     self.news = true;

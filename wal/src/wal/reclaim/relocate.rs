@@ -6,7 +6,7 @@
 //! dead data makes progress, whichever stream pins its oldest segment. See `recovery/scattered.rs` for
 //! recovery.
 
-use super::rewrite::{CopyProgress, PIECE_BYTES, Piece};
+use super::piece::{CopyProgress, PIECE_BYTES, Piece};
 use crate::disk::Disk;
 use crate::format::{Kind, Lsn, RecordHeader};
 use crate::wal::damage::Place;

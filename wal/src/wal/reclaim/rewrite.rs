@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 
+use super::piece::{CopyProgress, PIECE_BYTES, Piece, piece_bytes};
 use super::pressure::Pressure;
 use super::relocate::Relocation;
 use crate::disk::Disk;
@@ -13,8 +14,6 @@ use crate::format::{BLOCK, Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
 use crate::mutant;
 use crate::wal::{EntryHeader, StreamSlot, Wal};
 
-/// Payload bytes copied at a time: small enough not to delay the owner's batches.
-pub(super) const PIECE_BYTES: u32 = 64 << 10;
 /// The maximum pieces written in one turn.
 const PIECES_PER_TURN: u32 = 4;
 /// The maximum streams examined in one turn.
@@ -24,9 +23,6 @@ const BURST_NANOS: u64 = 10_000_000;
 
 /// The maximum number of queued [`Wal::rewrite`] requests.
 const ORDERS_MAX: usize = 1024;
-
-/// Entries as read.
-pub(super) type Piece = Vec<(EntryHeader, Vec<u8>)>;
 
 /// The last rewrite of a stream, or its last replacement as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,15 +80,6 @@ impl Rewriter {
     pub(super) fn is_busy(&self) -> bool {
         self.job.is_some() || self.relocation.is_some()
     }
-}
-
-pub(super) enum CopyProgress {
-    /// More work is ready.
-    Continue,
-    /// Waits for a read, for the rate or for room.
-    Wait,
-    /// Finished or abandoned.
-    Done,
 }
 
 impl<D: Disk> Wal<D> {
@@ -429,9 +416,4 @@ impl<D: Disk> Wal<D> {
         self.stats.rewrites_abandoned += 1;
         CopyProgress::Done
     }
-}
-
-/// About how many bytes the records of these entries take.
-fn piece_bytes(piece: &Piece) -> u64 {
-    piece.iter().map(|(_, payload)| (payload.len() + RECORD_OVERHEAD_MAX) as u64).sum()
 }

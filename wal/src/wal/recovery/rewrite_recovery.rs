@@ -32,19 +32,17 @@
 //! recovery reads only the newest header and the intact batches from its `durable_end` on.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 
-use super::replay_index::ReplayIndex;
 use super::scan::SegmentFile;
 use crate::disk::{Disk, DiskError};
 use crate::format::{
-    BLOCK, BatchHeader, Kind, Lsn, RECORD_OVERHEAD_MAX, Record, RecordFault, RecordHeader, Records,
-    SCATTERED, SegmentId, decode_moves, decode_record,
+    BLOCK, BatchHeader, Kind, Lsn, Record, RecordFault, RecordHeader, Records, SCATTERED, SegmentId,
+    decode_moves, decode_record,
 };
 use crate::index::Index;
 use crate::wal::blocking_io::read_pieces;
 use crate::wal::reclaim::LastRewrite;
-use crate::wal::{EntryHeader, OpenError, Recovery, StreamId, StreamSlot};
+use crate::wal::{EntryHeader, OpenError, StreamId, StreamSlot};
 
 /// A trim record.
 #[derive(Clone, Debug)]
@@ -55,27 +53,27 @@ struct Trim {
 }
 
 /// A copy in memory; `None` if it is damaged or the owner has the original.
-type HeldCopy = Option<(EntryHeader, Vec<u8>)>;
+pub(super) type HeldCopy = Option<(EntryHeader, Vec<u8>)>;
 
 /// A rewrite whose end was not seen yet.
 #[derive(Debug)]
-struct OpenRewrite {
-    stream: u64,
-    begin: Lsn,
+pub(super) struct OpenRewrite {
+    pub(super) stream: u64,
+    pub(super) begin: Lsn,
     /// A trim record says that it is complete.
-    known: bool,
-    first: u64,
+    pub(super) known: bool,
+    pub(super) first: u64,
     /// The positions of the copies so far, starting at `first`.
-    positions: Vec<Lsn>,
+    pub(super) positions: Vec<Lsn>,
     /// A copy is damaged.
-    lost: bool,
+    pub(super) lost: bool,
     /// The copies themselves, buffered if the owner may not have seen all the originals.
-    held: Option<Vec<HeldCopy>>,
+    pub(super) held: Option<Vec<HeldCopy>>,
 }
 
 impl OpenRewrite {
     /// The index of the next copy.
-    fn next(&self) -> u64 {
+    pub(super) fn next(&self) -> u64 {
         self.first + self.positions.len() as u64
     }
 }
@@ -86,12 +84,12 @@ pub(super) struct RewriteRecovery {
     /// Trim records that may be the newest, oldest first.
     trims: Vec<Trim>,
     /// Streams listed in the newest trim record: the start of the rewrite, and the newest entry skipped.
-    known: BTreeMap<u64, (Lsn, Lsn)>,
+    pub(super) known: BTreeMap<u64, (Lsn, Lsn)>,
     /// Streams that it lists as scattered; see `scattered.rs`.
     pub(super) scattered: BTreeSet<u64>,
     /// The newest trim record is lost, so those lists were reconstructed from the intact batches alone.
     pub(super) is_surveyed: bool,
-    open: Option<OpenRewrite>,
+    pub(super) open: Option<OpenRewrite>,
     /// Complete rewrites, by slot.
     pub(super) found: BTreeMap<u32, LastRewrite>,
 }
@@ -190,195 +188,6 @@ impl RewriteRecovery {
         let dead_until = self.known.get(&open.stream).map_or(Lsn(0), |known| known.1);
         self.found.insert(slot.0, LastRewrite { slot, begin: open.begin, end: at, dead_until });
         Some(slot)
-    }
-}
-
-/// Replays rewrite records in log order.
-impl ReplayIndex {
-    /// A rewrite begins, at a position in `at`.
-    pub(super) fn rewrite_begins(&mut self, stream: u64, at: Range<Lsn>, first: u64) {
-        let named = self.rewrites.known.get(&stream).map(|(begin, _)| *begin);
-        if named.is_some_and(|begin| begin >= at.end) {
-            // The trim record lists a newer rewrite, which supersedes this one.
-            return;
-        }
-        let known = named.is_some_and(|begin| at.contains(&begin));
-        let slot = self.index.slot(StreamId(stream));
-        let unseen = self.index.stream(slot).is_empty() || self.losses.contains(slot) || self.gaps;
-        let held = (!known && unseen).then(Vec::new);
-        let begin = named.filter(|_| known).unwrap_or(at.start);
-        self.rewrites.open =
-            Some(OpenRewrite { stream, begin, known, first, positions: Vec::new(), lost: false, held });
-    }
-
-    /// Replays a copy. It enters the index once it takes effect, and goes to the owner only if the original
-    /// did not.
-    pub(super) fn copy(
-        &mut self,
-        recovery: &mut dyn Recovery,
-        lsn: Lsn,
-        record: &Record<'_>,
-    ) -> Result<(), String> {
-        let RecordHeader { stream, index, tag, note, .. } = record.header;
-        let Some(open) = self.rewrites.open.as_mut().filter(|open| open.stream == stream) else {
-            return self.stray_copy(recovery, lsn, record);
-        };
-        if open.known || crate::mutant::REWRITE_NOT_ATOMIC.on() {
-            return self.entry(recovery, StreamId(stream), lsn, record);
-        }
-        if index != open.next() {
-            self.rewrites.open = None;
-            return Ok(());
-        }
-        if open.held.is_none() && !self.losses.is_empty() {
-            // An entry that was appended during the rewrite may be damaged, and the owner then needs its copy.
-            let is_needed = self.losses.is_damaged(self.index.slot(StreamId(stream)), index);
-            open.held = is_needed.then(|| vec![None; open.positions.len()]);
-        }
-        open.positions.push(lsn);
-        if let Some(held) = &mut open.held {
-            held.push(Some((EntryHeader { index, tag, note }, record.payload.to_vec())));
-        }
-        Ok(())
-    }
-
-    /// Replays a copy whose begin record is missing or superseded.
-    fn stray_copy(
-        &mut self,
-        recovery: &mut dyn Recovery,
-        lsn: Lsn,
-        record: &Record<'_>,
-    ) -> Result<(), String> {
-        let RecordHeader { stream, index, tag, note, .. } = record.header;
-        if !self.gaps {
-            return Ok(());
-        }
-        // Register the stream in any case, so that the final verdicts cover it.
-        let slot = self.index.slot(StreamId(stream));
-        if self.rewrites.known.get(&stream).is_none_or(|(begin, _)| lsn <= *begin) {
-            return Ok(());
-        }
-        if index >= self.index.stream(slot).next {
-            return self.entry(recovery, StreamId(stream), lsn, record);
-        }
-        if self.losses.is_damaged(slot, index) {
-            self.losses.repaired(slot, index, lsn);
-            recovery.repaired(StreamId(stream), EntryHeader { index, tag, note }, record.payload);
-        }
-        Ok(())
-    }
-
-    /// Handles copies `first ..= last` that were lost in the hole at `at`.
-    pub(super) fn lose_copies(
-        &mut self,
-        recovery: &mut dyn Recovery,
-        stream: u64,
-        at: Lsn,
-        first: u64,
-        last: u64,
-    ) {
-        let Some(open) = self.rewrites.open.as_mut().filter(|open| open.stream == stream) else { return };
-        if open.known {
-            let slot = self.index.slot(StreamId(stream));
-            return self.lose_entries(recovery, slot, at, first, last);
-        }
-        if first != open.next() {
-            self.rewrites.open = None;
-            return;
-        }
-        open.lost = true;
-        for _ in first..=last {
-            open.positions.push(at);
-            if let Some(held) = &mut open.held {
-                held.push(None);
-            }
-        }
-    }
-
-    /// Replays the end record of a rewrite of `first ..= last`. `last` is `None` if the record is damaged and
-    /// known only from a directory.
-    pub(super) fn rewrite_ends(
-        &mut self,
-        recovery: &mut dyn Recovery,
-        stream: u64,
-        end: Lsn,
-        first: u64,
-        last: Option<u64>,
-    ) {
-        let Some(open) = self.rewrites.open.take().filter(|open| open.stream == stream) else { return };
-        let slot = self.index.slot(StreamId(stream));
-        let begin = open.begin;
-        if open.known {
-            let dead_until = self.rewrites.known.get(&stream).map_or(Lsn(0), |known| known.1);
-            // The rewrite supersedes all earlier relocated entries, damaged or not.
-            self.newest_moved.remove(&slot.0);
-            self.rewrites.found.insert(slot.0, LastRewrite { slot, begin, end, dead_until });
-            return;
-        }
-        let last = last.unwrap_or(open.next() - 1);
-        if open.first != first || open.next() != last + 1 {
-            // Copies are unaccounted for, so keep the readable originals.
-            return;
-        }
-        let there = self.index.stream(slot);
-        let newest_moved = self.newest_moved.get(&slot.0).copied().unwrap_or(Lsn(0));
-        let dead_until = there.lsn(last).unwrap_or(Lsn(0)).max(newest_moved);
-        if there.is_empty() && first > there.compacted {
-            let Some(held) = open.held else { return };
-            for ((index, held), at) in (first..).zip(held).zip(&open.positions) {
-                match held {
-                    Some((header, payload)) => {
-                        self.index.push(slot, index, *at);
-                        self.index.stream_mut(slot).bytes += (payload.len() + RECORD_OVERHEAD_MAX) as u64;
-                        recovery.entry(StreamId(stream), header, &payload);
-                    }
-                    None => self.lose_entries(recovery, slot, *at, index, index),
-                }
-            }
-        } else if !self.take_over(recovery, slot, &open, end, last) {
-            return;
-        }
-        self.note_after(slot);
-        self.newest_moved.remove(&slot.0);
-        self.rewrites.found.insert(slot.0, LastRewrite { slot, begin, end, dead_until });
-    }
-
-    /// Replaces a stream's entries, some of which may be damaged, with the copies. Returns false if a copy is
-    /// damaged; the intact copies then only repair damaged originals.
-    fn take_over(
-        &mut self,
-        recovery: &mut dyn Recovery,
-        slot: StreamSlot,
-        open: &OpenRewrite,
-        end: Lsn,
-        last: u64,
-    ) -> bool {
-        let there = self.index.stream(slot);
-        let (id, first, next) = (there.id, open.first, there.next);
-        let lacks_end = self.gaps && next <= last && next >= first;
-        if there.first > first || !(next == last + 1 || lacks_end) {
-            return false;
-        }
-        if lacks_end {
-            self.lose_entries(recovery, slot, end, next, last);
-        }
-        for (copy, at) in open.held.iter().flatten().zip(&open.positions) {
-            let Some((header, payload)) = copy else { continue };
-            if self.losses.is_damaged(slot, header.index) {
-                self.losses.repaired(slot, header.index, *at);
-                recovery.repaired(id, *header, payload);
-            }
-        }
-        if open.lost {
-            return false;
-        }
-        self.losses.rewritten(slot, first, last);
-        let bytes = self.index.stream(slot).bytes;
-        for (index, at) in (first..).zip(&open.positions) {
-            self.index.push(slot, index, *at);
-        }
-        self.index.stream_mut(slot).bytes = bytes;
-        true
     }
 }
 

@@ -1,0 +1,65 @@
+//! What a leader's lease rests on: see `lease.rs`.
+
+use crate::lazy::Empty;
+use crate::spill::{INLINE_PEERS, Spill};
+
+/// The leader's evidence.
+#[derive(Clone, Debug, Hash)]
+pub(crate) struct Lease {
+    inline: [Epochs; INLINE_PEERS],
+    more: Spill<Epochs>,
+    /// This leader has ordered a campaign, which disables leases for the rest of the term.
+    pub(crate) off: bool,
+}
+
+/// The support epochs of one peer.
+#[derive(Clone, Copy, Debug, Default, Hash)]
+pub(crate) struct Epochs {
+    /// Its epoch when the current round was sent, or 0.
+    pub(crate) asked: u64,
+    /// The epoch under which it is known to follow in this term, or 0.
+    confirmed: u64,
+}
+
+impl Empty for Lease {
+    const EMPTY: &Lease =
+        &Lease { inline: [Epochs { asked: 0, confirmed: 0 }; INLINE_PEERS], more: Spill::EMPTY, off: false };
+}
+
+impl Lease {
+    /// Resets the lease for a new term.
+    pub(crate) fn begin(&mut self) {
+        self.off = false;
+        self.forget();
+    }
+
+    /// Records the peer's reply to the current round.
+    pub(crate) fn on_answer(&mut self, peer: usize) {
+        let epochs = self.epochs_mut(peer);
+        epochs.confirmed = epochs.asked;
+    }
+
+    /// No lease for the rest of the term.
+    pub(crate) fn give_up(&mut self) {
+        self.off = true;
+    }
+
+    /// Discards all evidence, after a membership change or an election.
+    pub(crate) fn forget(&mut self) {
+        (self.inline, self.more) = (Default::default(), Spill::EMPTY);
+    }
+
+    pub(crate) fn confirmed(&self, peer: usize) -> u64 {
+        self.inline
+            .get(peer)
+            .or_else(|| self.more.get(peer - INLINE_PEERS))
+            .map_or(0, |epochs| epochs.confirmed)
+    }
+
+    pub(crate) fn epochs_mut(&mut self, peer: usize) -> &mut Epochs {
+        match peer.checked_sub(INLINE_PEERS) {
+            None => &mut self.inline[peer],
+            Some(spilled) => &mut self.more.or_fill(Epochs::default())[spilled],
+        }
+    }
+}
