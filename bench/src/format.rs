@@ -1,5 +1,7 @@
 //! Human-readable numbers.
 
+use clap::ValueEnum;
+
 /// `1234567.8` as `1,234,568`.
 pub(crate) fn count(value: f64) -> String {
     if value.is_nan() {
@@ -60,6 +62,16 @@ pub(crate) fn nanos(value: f64) -> String {
 pub(crate) fn plural(number: u64, thing: &str) -> String {
     let plural = if number == 1 { "" } else { "s" };
     format!("{} {thing}{plural}", count(number as f64))
+}
+
+/// How a value is spelled on the command line.
+pub(crate) fn value_name(value: &impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
+
+/// Escapes text for HTML and SVG.
+pub(crate) fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
 #[cfg(test)]

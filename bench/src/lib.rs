@@ -20,6 +20,7 @@ mod format;
 mod latency;
 mod load;
 mod machine;
+mod output;
 mod payload;
 mod progress;
 mod report;

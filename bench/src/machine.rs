@@ -3,12 +3,20 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use clap::ValueEnum;
 use logdrive::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
 use logdrive::kv::{Command, Condition, DigestMachine, KvMachine, Query};
 use logdrive::runtime::{Engine, NodeSettings, Service, StartError};
 use logdrive_shard::GroupId;
 
-use crate::cli::MachineKind;
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum MachineKind {
+    /// Folds every entry into a per-group checksum: the cheapest way to verify that nodes agree.
+    Digest,
+    /// The in-memory key-value machine; every proposal sets a key.
+    Kv,
+}
 
 enum AnyMachine {
     Digest(DigestMachine),

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum, value_parser};
 use logdrive::api::TimingPreset;
 
-use super::ReportOutputArgs;
 use super::units::{self, count, positive_seconds};
 use crate::latency::LatencyLimit;
+use crate::output::ReportOutputArgs;
 use crate::results::Figure;
 
 #[derive(Args, Clone, Debug)]
@@ -117,28 +117,6 @@ pub(crate) struct FailoverArgs {
     /// Further options of `run`, such as --nodes 5 or --rtt 200ms.
     #[arg(last = true, value_name = "RUN OPTIONS")]
     pub(crate) options: Vec<String>,
-}
-
-#[derive(Args, Clone, Debug)]
-pub(crate) struct ReportArgs {
-    /// Results that `run`, `compare`, `tune` or `failover` wrote with --json. Several are shown side by side.
-    #[arg(required = true, value_name = "RESULT")]
-    pub(crate) results: Vec<PathBuf>,
-    /// The results come from generators that loaded one system at the same time: add them up.
-    #[arg(long)]
-    pub(crate) merge: bool,
-    /// The HTML file (default, if no other output is named: the first result's name with .html).
-    #[arg(long, value_name = "FILE")]
-    pub(crate) html: Option<PathBuf>,
-    /// Write a line per run as CSV.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) csv: Option<PathBuf>,
-    /// Write the latencies as an HdrHistogram interval log.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) hlog: Option<PathBuf>,
-    /// Write the combined result as JSON.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) json: Option<PathBuf>,
 }
 
 /// The options of `run` that a child process was started with.

@@ -6,18 +6,17 @@ pub(crate) mod sweep;
 mod units;
 
 use std::ffi::OsString;
-use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 
-pub(crate) use self::analysis::{
-    ChildArgs, CompareArgs, FailoverArgs, FailoverFault, ReportArgs, TuneArgs, TuningGoal,
-};
-pub(crate) use self::run::{ClusterArgs, LoadArgs, RunArgs, Switch};
 use self::units::{count, positive_seconds, seconds, size};
 use crate::format::bytes;
-use crate::report::check_path;
+use crate::output::OutputArgs;
+use crate::results::ReportArgs;
+
+pub(crate) use self::analysis::{ChildArgs, CompareArgs, FailoverArgs, FailoverFault, TuneArgs, TuningGoal};
+pub(crate) use self::run::{ClusterArgs, LoadArgs, RunArgs, Switch};
 
 /// Benchmarks for logdrive: a whole cluster, or the log, snapshots and disk in isolation.
 ///
@@ -82,35 +81,6 @@ pub(crate) enum Command {
     Node(ChildArgs),
 }
 
-/// Where data and results go.
-#[derive(Args, Clone, Debug)]
-pub(crate) struct OutputArgs {
-    /// Directory for the data (default: a temporary one on a real disk).
-    #[arg(long, value_name = "DIR")]
-    pub(crate) dir: Option<PathBuf>,
-    /// Also write the results to this file, as JSON.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) json: Option<PathBuf>,
-}
-
-/// Output options of the commands that have an HTML report.
-#[derive(Args, Clone, Debug)]
-pub(crate) struct ReportOutputArgs {
-    #[command(flatten)]
-    pub(crate) data: OutputArgs,
-    /// Also write the report to this file, as HTML.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) html: Option<PathBuf>,
-}
-
-impl ReportOutputArgs {
-    pub(crate) fn check(&self) -> anyhow::Result<()> {
-        ensure!(self.html.is_none() || self.html != self.data.json, "--json and --html name the same file");
-        check_path("--json", self.data.json.as_deref())?;
-        check_path("--html", self.html.as_deref())
-    }
-}
-
 /// Settings of the log.
 #[derive(Args, Clone, Debug, PartialEq)]
 pub(crate) struct LogArgs {
@@ -142,15 +112,6 @@ impl LogArgs {
         );
         Ok(())
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum MachineKind {
-    /// Folds every entry into a per-group checksum: the cheapest way to verify that nodes agree.
-    Digest,
-    /// The in-memory key-value machine; every proposal sets a key.
-    Kv,
 }
 
 /// The set of load shapes to measure.
@@ -325,11 +286,6 @@ pub(crate) fn resolve_alias(mut line: Vec<OsString>) -> Vec<OsString> {
     line
 }
 
-/// How a value is spelled on the command line.
-pub(crate) fn name(value: &impl ValueEnum) -> String {
-    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
-}
-
 pub(crate) fn timing_name(timing: logdrive::api::TimingPreset) -> String {
     serde_json::json!(timing).as_str().unwrap_or_default().to_owned()
 }
@@ -351,6 +307,7 @@ fn multiple(text: &str) -> Result<f64, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::MachineKind;
     use clap::CommandFactory;
 
     #[test]
@@ -362,7 +319,7 @@ mod tests {
     fn defaults_are_the_documented_ones() {
         let Command::Run(run) = Cli::parse_from(["logdrive-bench", "run"]).command else { panic!("not run") };
         assert_eq!((run.cluster.nodes, run.cluster.cores_per_node, run.cluster.groups), (3, 1, 1024));
-        assert_eq!((run.load.payload, crate::load::Workload::new(&run).clients), (128, 1024));
+        assert_eq!((run.load.payload, run.workload().clients), (128, 1024));
         assert_eq!((run.seconds(), run.warmup()), (10.0, 3.0));
         assert_eq!(
             (run.machine(), run.cluster.snapshot_every, run.soak),

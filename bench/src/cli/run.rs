@@ -6,10 +6,15 @@ use anyhow::{Result, anyhow};
 use clap::{Args, Parser, ValueEnum, value_parser};
 use logdrive::api::TimingPreset;
 
+use super::LogArgs;
 use super::units::{self, VALUE_BYTES, count, positive_seconds, seconds, size};
-use super::{LogArgs, MachineKind, ReportOutputArgs};
 use crate::latency::LatencyLimit;
-use crate::load::{Arrivals, KeyDistribution, ReadMode, Sizes};
+use crate::load::{
+    Arrivals, CLOSED_LOOP_CLIENTS, DATA_BYTES_MAX, KeyDistribution, OPEN_LOOP_CLIENTS, ReadMode, Sizes,
+    Workload,
+};
+use crate::machine::{KEYS_PER_GROUP, MachineKind};
+use crate::output::ReportOutputArgs;
 
 #[derive(Parser, Clone, Debug)]
 #[command(name = "run", args_override_self = true)]
@@ -187,6 +192,29 @@ impl RunArgs {
         } else {
             MachineKind::Digest
         })
+    }
+
+    /// The load that these arguments ask for.
+    pub(crate) fn workload(&self) -> Workload {
+        let (load, value, groups) = (&self.load, self.value(), self.cluster.groups);
+        let fitting = DATA_BYTES_MAX / u64::from(value.max);
+        let is_open = load.rate.is_some() || load.limit.is_some();
+        let clients = if is_open { OPEN_LOOP_CLIENTS.min(fitting as u32) } else { CLOSED_LOOP_CLIENTS };
+        // In this process every group gets a key, even if that exceeds the size bound.
+        let least = if load.on == "process" { groups } else { 1 };
+        Workload {
+            rate: load.rate.map(|rate| rate as f64),
+            arrivals: load.arrivals,
+            clients: load.clients.unwrap_or(clients),
+            reads: load.reads,
+            read_policy: load.read_policy,
+            keys: load.keys,
+            key_count: load.key_count.unwrap_or((groups * KEYS_PER_GROUP).min(fitting).max(least)),
+            value,
+            seed: self.seed,
+            warmup: self.warmup(),
+            seconds: self.seconds(),
+        }
     }
 }
 

@@ -12,7 +12,6 @@ use self::side::{LaunchMode, Side, parse_options};
 use crate::cli::{self, CompareArgs};
 use crate::directory::DataDir;
 use crate::format::plural;
-use crate::load::Workload;
 use crate::load::endpoint::redact;
 use crate::progress::ProgressDisplay;
 use crate::results::{Figure, Point, Results};
@@ -43,7 +42,7 @@ fn compare_binaries(arguments: &CompareArgs, mode: LaunchMode) -> Result<Verdict
     let options = own.map(|own| [arguments.options.clone(), cli::words(own)].concat());
     let parsed = [parse_options(&options[0])?, parse_options(&options[1])?];
     let warnings = [target::validate(&parsed[0])?, target::validate(&parsed[1])?].concat();
-    let workload = Workload::new(&parsed[0]);
+    let workload = parsed[0].workload();
     let figure =
         arguments.figure.unwrap_or(if workload.rate.is_some() { Figure::P99 } else { Figure::Throughput });
     let directory = DataDir::prepare(arguments.output.data.dir.as_deref())?;

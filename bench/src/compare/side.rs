@@ -10,7 +10,6 @@ use rustix::process::Signal;
 
 use crate::child::{self, Child};
 use crate::cli::RunArgs;
-use crate::load::Workload;
 use crate::report::CheckFailed;
 use crate::results::{self, Point, Run};
 use crate::run::worker::{RoundRequest, WorkerReply};
@@ -104,7 +103,7 @@ impl Side {
         options: &[String],
         directory: PathBuf,
     ) -> Result<Side> {
-        let workload = Some(Workload::new(&parse_options(options)?));
+        let workload = Some(parse_options(options)?.workload());
         let point = Point { label: label.to_owned(), series: label.to_owned(), workload, ..Point::default() };
         let (binary, options) = (std::path::absolute(binary)?, options.to_vec());
         let mut side = Side { binary, options, directory, worker: None, build: String::new(), point };

@@ -12,11 +12,12 @@ use self::trial::{FaultTrial, GroupRecovery};
 use crate::cli::{self, FailoverArgs, FailoverFault, RunArgs};
 use crate::compare::side::parse_options;
 use crate::directory::DataDir;
-use crate::format::{micros, plural};
+use crate::format::{micros, plural, value_name};
 use crate::load::Workload;
 use crate::progress::ProgressDisplay;
 use crate::report::CheckFailed;
 use crate::results::{Point, Results};
+use crate::run::details::describe_cluster;
 use crate::run::target;
 use crate::{signals, stats};
 
@@ -60,20 +61,20 @@ impl Prediction {
 pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
     arguments.output.check()?;
     let (options, parsed) = run_options(arguments)?;
-    let (cluster, workload) = (&parsed.cluster, Workload::new(&parsed));
+    let (cluster, workload) = (&parsed.cluster, parsed.workload());
     let warnings = target::validate(&parsed)?;
     let mut timing = Config::default();
     cluster.timing.apply_to(&mut timing);
     let directory = DataDir::prepare(arguments.output.data.dir.as_deref())?;
     let mut results = Results::new("failover", crate::run::environment(&directory)?);
     warnings.into_iter().for_each(|warning| results.warn(warning));
-    let nodes = target::describe_cluster(cluster);
+    let nodes = describe_cluster(cluster);
     results.title = format!("{nodes}, {} timing; {}", cli::timing_name(cluster.timing), workload.describe());
     let (mut reports, mut progress) =
         (Vec::new(), ProgressDisplay::new(arguments.fault.len() * arguments.repeat as usize));
     signals::keep_results();
     let outcome = arguments.fault.iter().try_for_each(|&fault| {
-        let (name, index) = (cli::name(&fault), reports.len());
+        let (name, index) = (value_name(&fault), reports.len());
         let predicted = Prediction::new(fault, &timing, cluster.rtt * 1e3);
         reports.push(FaultReport { fault: name.clone(), predicted, groups: Vec::new() });
         for _ in 0..arguments.repeat {

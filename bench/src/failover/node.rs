@@ -15,9 +15,9 @@ use logdrive_shard::{GroupId, HistoryEvent, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::child::{from_parent, to_parent};
-use crate::cli::{ChildArgs, MachineKind, RunArgs};
+use crate::cli::{ChildArgs, RunArgs};
 use crate::clock;
-use crate::machine::Requests;
+use crate::machine::{MachineKind, Requests};
 use crate::run::check;
 use crate::run::node::{LogPlan, NodeLauncher, listen};
 

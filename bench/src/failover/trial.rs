@@ -18,7 +18,7 @@ use crate::child::{self, Child};
 use crate::cli::{FailoverFault, RunArgs};
 use crate::clock;
 use crate::load::Workload;
-use crate::load::generator::GeneratorJob;
+use crate::load::job::GeneratorJob;
 use crate::progress::ProgressDisplay;
 use crate::report::CheckReport;
 use crate::results::Run;

@@ -8,11 +8,13 @@ use rustix::event::{PollFd, Timespec};
 
 use super::connection::PipelinedConnection;
 use super::endpoint::refusal;
-use super::generator::GeneratorJob;
+use super::job::GeneratorJob;
 use super::recorder::RunTotals;
+use super::request::{LoadRequest, Operation};
 use super::resp::{self, RespValue};
 use super::routes::Routes;
 use crate::clock;
+use crate::format::value_name;
 use crate::payload::{Payloads, SEQUENCE_BYTES};
 
 /// The pause before a refused request is sent again.
@@ -26,29 +28,6 @@ const REDIRECTS_MAX: u8 = 2;
 /// Consecutive requests that share connections, and so system calls.
 const BATCH_REQUESTS: usize = 128;
 const WAIT_NANOS_MAX: u64 = 10_000_000;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Operation {
-    Write {
-        bytes: u32,
-    },
-    Read,
-    /// A read from the leader of a key whose write was acknowledged.
-    Verify,
-    Delete,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct LoadRequest {
-    pub(super) kind: Operation,
-    pub(super) key: u64,
-    /// The intended start.
-    pub(super) due: u64,
-    /// The actual start of the first attempt.
-    pub(super) sent: u64,
-    slot: usize,
-    redirects: u8,
-}
 
 pub(super) struct ClusterClient<'a> {
     job: &'a GeneratorJob,
@@ -73,7 +52,7 @@ impl<'a> ClusterClient<'a> {
         let routes = Routes::discover(&job.endpoint, job.groups)?;
         let mut setup = job.endpoint.setup.clone();
         if job.groups.is_some() {
-            setup.push(vec!["READPOLICY".to_owned(), crate::cli::name(&job.workload.read_policy)]);
+            setup.push(vec!["READPOLICY".to_owned(), value_name(&job.workload.read_policy)]);
         } else if routes.is_cluster && !job.workload.read_policy.needs_leader() {
             setup.push(vec!["READONLY".to_owned()]);
         }

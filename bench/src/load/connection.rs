@@ -7,7 +7,7 @@ use std::net::{SocketAddr, TcpStream};
 use rustix::event::{PollFd, PollFlags};
 use socket2::{Domain, Socket, Type};
 
-use super::client::LoadRequest;
+use super::request::LoadRequest;
 use super::resp;
 
 pub(super) struct PipelinedConnection {

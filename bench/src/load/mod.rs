@@ -6,7 +6,9 @@ mod client;
 mod connection;
 pub(crate) mod endpoint;
 pub(crate) mod generator;
+pub(crate) mod job;
 pub(crate) mod recorder;
+mod request;
 pub(crate) mod resp;
 pub(crate) mod routes;
 
@@ -20,16 +22,14 @@ use rand::{RngExt, SeedableRng};
 use rand_distr::{Exp1, Zipf};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::{self, RunArgs};
-use crate::format::{bytes, count, plural};
-use crate::machine::KEYS_PER_GROUP;
+use crate::format::{bytes, count, plural, value_name};
 
 /// Every key begins with this and ends with its number.
 pub(crate) const KEY_PREFIX: &str = "logdrive-bench:";
 pub(crate) const CLOSED_LOOP_CLIENTS: u32 = 1024;
-const OPEN_LOOP_CLIENTS: u32 = 65_536;
+pub(crate) const OPEN_LOOP_CLIENTS: u32 = 65_536;
 /// Bounds the default number of keys, and the values that a generator has in flight.
-const DATA_BYTES_MAX: u64 = 256 << 20;
+pub(crate) const DATA_BYTES_MAX: u64 = 256 << 20;
 /// As in YCSB.
 const ZIPF_EXPONENT: f64 = 0.99;
 
@@ -101,28 +101,6 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    pub(crate) fn new(arguments: &RunArgs) -> Workload {
-        let (load, value, groups) = (&arguments.load, arguments.value(), arguments.cluster.groups);
-        let fitting = DATA_BYTES_MAX / u64::from(value.max);
-        let is_open = load.rate.is_some() || load.limit.is_some();
-        let clients = if is_open { OPEN_LOOP_CLIENTS.min(fitting as u32) } else { CLOSED_LOOP_CLIENTS };
-        // In this process every group gets a key, even if that exceeds the size bound.
-        let least = if load.on == "process" { groups } else { 1 };
-        Workload {
-            rate: load.rate.map(|rate| rate as f64),
-            arrivals: load.arrivals,
-            clients: load.clients.unwrap_or(clients),
-            reads: load.reads,
-            read_policy: load.read_policy,
-            keys: load.keys,
-            key_count: load.key_count.unwrap_or((groups * KEYS_PER_GROUP).min(fitting).max(least)),
-            value,
-            seed: arguments.seed,
-            warmup: arguments.warmup(),
-            seconds: arguments.seconds(),
-        }
-    }
-
     /// The share of the load for source `number` out of `sources`.
     pub(crate) fn share(&self, number: u32, sources: u32) -> Workload {
         Workload {
@@ -135,7 +113,7 @@ impl Workload {
 
     pub(crate) fn describe(&self) -> String {
         let pace = match self.rate {
-            Some(rate) => format!("open loop at {}/s ({} arrivals)", count(rate), cli::name(&self.arrivals)),
+            Some(rate) => format!("open loop at {}/s ({} arrivals)", count(rate), value_name(&self.arrivals)),
             None => format!("closed loop of {}", plural(self.clients.into(), "client")),
         };
         format!("{pace}, {}", self.describe_requests())
@@ -147,9 +125,9 @@ impl Workload {
             text += &format!(" to {}", bytes(self.value.max.into()));
         }
         if self.reads > 0.0 {
-            text += &format!(", {:.0} % {} reads", self.reads * 100.0, cli::name(&self.read_policy));
+            text += &format!(", {:.0} % {} reads", self.reads * 100.0, value_name(&self.read_policy));
         }
-        text + &format!(", {} {} keys", count(self.key_count as f64), cli::name(&self.keys))
+        text + &format!(", {} {} keys", count(self.key_count as f64), value_name(&self.keys))
     }
 }
 
@@ -200,9 +178,10 @@ impl Sampler {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::{self, RunArgs};
 
     fn workload(options: &str) -> Workload {
-        Workload::new(&RunArgs::from_options(&cli::words(options)).unwrap())
+        RunArgs::from_options(&cli::words(options)).unwrap().workload()
     }
 
     fn share_of(mut event: impl FnMut() -> bool) -> f64 {

@@ -1,8 +1,7 @@
 //! The charts of the HTML report, as inline SVG. Colours and fonts are in the page's style sheet.
 
-use super::html::escape;
 use super::{Figure, Point, Run};
-use crate::format::{count, micros};
+use crate::format::{count, escape, micros};
 use crate::stats;
 
 const WIDTH: f64 = 880.0;

@@ -1,12 +1,12 @@
 //! Result files: reading them, and the `report` command.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use clap::Args;
 use serde_json::Value;
 
 use super::{Point, Results, Run, export, html, merge};
-use crate::cli::ReportArgs;
 use crate::latency::Distribution;
 use crate::load::recorder::RunTotals;
 use crate::report::{FORMAT, check_path, write_file, write_json};
@@ -46,6 +46,28 @@ fn summary_run(results: &Results) -> Option<Run> {
         totals: RunTotals { seconds, ..RunTotals::default() },
         ..Run::default()
     })
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ReportArgs {
+    /// Results that `run`, `compare`, `tune` or `failover` wrote with --json. Several are shown side by side.
+    #[arg(required = true, value_name = "RESULT")]
+    pub(crate) results: Vec<PathBuf>,
+    /// The results come from generators that loaded one system at the same time: add them up.
+    #[arg(long)]
+    pub(crate) merge: bool,
+    /// The HTML file (default, if no other output is named: the first result's name with .html).
+    #[arg(long, value_name = "FILE")]
+    pub(crate) html: Option<PathBuf>,
+    /// Write a line per run as CSV.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) csv: Option<PathBuf>,
+    /// Write the latencies as an HdrHistogram interval log.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) hlog: Option<PathBuf>,
+    /// Write the combined result as JSON.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) json: Option<PathBuf>,
 }
 
 /// `logdrive-bench report`.

@@ -1,6 +1,7 @@
 //! The HTML report: one file without scripts or external resources.
 
 use super::{Figure, Results, chart, text};
+use crate::format::escape;
 use crate::report::environment_rows;
 
 const TEMPLATE: &str = include_str!("report.html");
@@ -27,10 +28,6 @@ pub(super) fn page(results: &Results) -> String {
     // One pass, so that text from a result is never taken for a slot.
     let fill = |part: &str| part.split_once("}}").map_or(part.to_owned(), |(name, rest)| slot(name) + rest);
     TEMPLATE.split("{{").map(fill).collect()
-}
-
-pub(super) fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
 fn elements(tag: &str, texts: &[String]) -> String {

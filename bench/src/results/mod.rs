@@ -14,16 +14,17 @@ use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-pub(crate) use self::figure::Figure;
-pub(crate) use self::file::{load, report};
-use crate::cli::ReportOutputArgs;
 use crate::environment::Environment;
 use crate::format::{count, micros};
 use crate::latency::Distribution;
 use crate::load::Workload;
 use crate::load::recorder::RunTotals;
+use crate::output::ReportOutputArgs;
 use crate::report::{CheckFailed, FORMAT, write_file, write_json};
 use crate::{signals, stats, terminal};
+
+pub(crate) use self::figure::Figure;
+pub(crate) use self::file::{ReportArgs, load, report};
 
 /// A run is void if the generator's p99 lateness exceeds this share of the p99 latency.
 const LATENESS_SHARE_MAX: f64 = 0.1;

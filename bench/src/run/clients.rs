@@ -14,11 +14,10 @@ use logdrive::runtime::{CoreClient, Port};
 use logdrive_shard::GroupId;
 
 use super::assignment::{Assignment, AssignmentSlot};
-use crate::cli::MachineKind;
 use crate::clock;
 use crate::load::recorder::{LoadEvent, Recorder, RunTotals};
 use crate::load::{KeyDistribution, Sampler, Workload};
-use crate::machine::Requests;
+use crate::machine::{MachineKind, Requests};
 use crate::payload::Payloads;
 
 /// The interval between checks for a stop request and for due retries.

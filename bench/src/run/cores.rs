@@ -18,13 +18,13 @@ use logdrive_wal::{RingDisk, RingOptions};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use serde_json::json;
 
-use super::target::Details;
-use crate::cli::{ClusterArgs, LoadArgs, MachineKind, RunArgs};
+use super::details::Details;
+use crate::cli::{ClusterArgs, LoadArgs, RunArgs};
 use crate::format::{bytes, count, plural};
 use crate::latency::Latencies;
 use crate::load::Workload;
 use crate::load::recorder::RunTotals;
-use crate::machine::CountingMachine;
+use crate::machine::{CountingMachine, MachineKind};
 use crate::payload::Payloads;
 use crate::progress::ProgressDisplay;
 use crate::report::{self, CheckReport, LogReport};
@@ -102,7 +102,7 @@ impl<'a> Cores<'a> {
         directory: &Path,
         progress: &ProgressDisplay,
     ) -> Result<Cores<'a>> {
-        let (cluster, load) = (&arguments.cluster, Workload::new(arguments));
+        let (cluster, load) = (&arguments.cluster, arguments.workload());
         let segment_bytes = cluster.log.segment_mib << 20;
         let estimate = space::log_bytes(load.clients, 1, load.value.max, load.seconds + load.warmup);
         let segments =
@@ -145,7 +145,7 @@ impl<'a> Cores<'a> {
         segments: u32,
         segment_bytes: u64,
     ) -> Result<Vec<DrivenCore>> {
-        let (cluster, load) = (&arguments.cluster, Workload::new(arguments));
+        let (cluster, load) = (&arguments.cluster, arguments.workload());
         let mut settings = CoreSettings::default();
         settings.payload_bytes_max = settings.payload_bytes_max.max(load.value.max);
         settings.wal.writes_in_flight = cluster.log.writes_in_flight;

@@ -101,7 +101,7 @@ fn measure_frontend(
 }
 
 fn short_workload(arguments: &RunArgs) -> Workload {
-    let main = Workload::new(arguments);
+    let main = arguments.workload();
     Workload { seconds: main.seconds.min(SECONDS), warmup: main.warmup.min(WARMUP), ..main }
 }
 

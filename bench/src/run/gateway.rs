@@ -17,10 +17,9 @@ use logdrive::api::{Completions, Error};
 use logdrive::runtime::{AsyncSocket, CoreClient, Port};
 use logdrive_shard::{GroupId, NodeId};
 
-use crate::cli::MachineKind;
 use crate::load::resp::{self, RespValue, put_bulk, put_line};
 use crate::load::{KEY_PREFIX, ReadMode};
-use crate::machine::{self, Requests};
+use crate::machine::{self, MachineKind, Requests};
 
 const READ_BYTES: usize = 64 << 10;
 /// A connection stops reading at this many unanswered requests or unsent bytes.

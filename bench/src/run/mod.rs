@@ -8,6 +8,7 @@ pub(crate) mod check;
 mod clients;
 mod cluster;
 mod cores;
+pub(crate) mod details;
 mod extras;
 mod gateway;
 pub(crate) mod measure;
@@ -26,13 +27,15 @@ pub(crate) mod worker;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
+use self::details::Details;
 use self::search::RateSearch;
-use self::target::{Details, Target};
-use crate::cli::{MachineKind, RunArgs};
+use self::target::Target;
+use crate::cli::RunArgs;
 use crate::directory::DataDir;
 use crate::environment::Environment;
 use crate::latency::LatencyLimit;
 use crate::load::{CLOSED_LOOP_CLIENTS, Workload};
+use crate::machine::MachineKind;
 use crate::progress::ProgressDisplay;
 use crate::report::{self, CheckReport};
 use crate::results::{Figure, Point, Results, Run, SearchSummary};
@@ -159,7 +162,7 @@ impl Sweep<'_> {
             if let Target::Process(cluster) = &mut target {
                 cluster.ends_when_full = arguments.cluster.log.segments.is_some() && !arguments.soak;
             }
-            self.measure(&mut target, &plan.choices, Workload::new(arguments))?;
+            self.measure(&mut target, &plan.choices, arguments.workload())?;
         }
         if let Target::Process(cluster) = &mut target
             && self.has_extras
@@ -210,7 +213,7 @@ impl Sweep<'_> {
     }
 
     fn search(&mut self, target: &mut Target<'_>, plan: &PointPlan, limit: LatencyLimit) -> Result<()> {
-        let workload = Workload::new(&plan.arguments);
+        let workload = plan.arguments.workload();
         let clients = workload.clients.min(CLOSED_LOOP_CLIENTS);
         let closed = Workload { clients, seconds: workload.seconds.min(1.0), ..workload };
         let mut search = RateSearch::new(match workload.rate {

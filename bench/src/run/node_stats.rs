@@ -2,13 +2,14 @@
 
 use serde_json::{Value, json};
 
+use super::details::Details;
 use super::nodes::SnapshotCounts;
 use super::soak::MinuteReport;
-use super::target::Details;
-use crate::cli::{MachineKind, RunArgs};
+use crate::cli::RunArgs;
 use crate::environment;
 use crate::format::{bytes, count};
 use crate::load::Workload;
+use crate::machine::MachineKind;
 use crate::report::{self, LogReport};
 use crate::results::Run;
 use crate::usage::CpuUse;
@@ -160,7 +161,7 @@ mod tests {
         run.totals.seconds = 2.0;
         let outcome = NodeStats {
             arguments: &arguments,
-            workload: Workload::new(&arguments),
+            workload: arguments.workload(),
             run: &run.judged(),
             sampled_seconds: 2.5,
             per_second,

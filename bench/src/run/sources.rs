@@ -14,7 +14,7 @@ use super::assignment::{Assignment, AssignmentSlot};
 use crate::child::{self, Child};
 use crate::cli::RunArgs;
 use crate::load::endpoint::Endpoint;
-use crate::load::generator::GeneratorJob;
+use crate::load::job::GeneratorJob;
 use crate::load::recorder::{LoadEvent, RunTotals, RunWindow};
 use crate::load::{KEY_PREFIX, Workload};
 use crate::progress::ProgressDisplay;
@@ -38,7 +38,7 @@ pub(super) fn job(arguments: &RunArgs, endpoint: Endpoint) -> GeneratorJob {
         endpoint,
         groups: None,
         prefix: KEY_PREFIX.to_owned(),
-        workload: Workload::new(arguments),
+        workload: arguments.workload(),
         phase: 0.0,
         connections: arguments.load.connections as usize,
         timeout_nanos: TIMEOUT_NANOS,

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use serde_json::Value;
 
 use super::cluster::InProcessCluster;
 use super::cores::{self, Cores};
+use super::details::{Details, describe_cluster};
 use super::node_binary;
 use super::server::Server;
 use crate::cli::{ClusterArgs, RunArgs, Switch};
@@ -26,16 +26,6 @@ pub(super) enum Target<'a> {
     Process(Box<InProcessCluster<'a>>),
     Cores(Box<Cores<'a>>),
     Server(Box<Server<'a>>),
-}
-
-/// Target-specific additions to a run's report.
-#[derive(Debug, Default)]
-pub(super) struct Details {
-    /// An object of top-level JSON fields.
-    pub(super) fields: Value,
-    pub(super) facts: Vec<(&'static str, String)>,
-    pub(super) notes: Vec<&'static str>,
-    pub(super) warnings: Vec<String>,
 }
 
 impl<'a> Target<'a> {
@@ -89,14 +79,6 @@ impl<'a> Target<'a> {
             Target::Server(server) => server.check(),
         }
     }
-}
-
-pub(crate) fn describe_cluster(cluster: &ClusterArgs) -> String {
-    let (nodes, cores) =
-        (plural(cluster.nodes.into(), "node"), plural(cluster.cores_per_node.into(), "core"));
-    let rtt =
-        if cluster.rtt > 0.0 { format!(", {:.1} ms round trip", cluster.rtt * 1e3) } else { String::new() };
-    format!("{nodes} of {cores}, {}{rtt}", plural(cluster.groups, "group"))
 }
 
 /// Rejects conflicting options and returns warnings about ineffective ones.

@@ -42,7 +42,7 @@ fn serve(child: &ChildArgs) -> Result<WorkerReply> {
     let build = super::environment(&directory)?.describe_build();
     let mut target = Target::start(&arguments, directory.path(), &progress)?;
     to_parent(&WorkerReply::Ready { target: target.describe(), build })?;
-    let workload = Workload::new(&arguments);
+    let workload = arguments.workload();
     while let Some(RoundRequest { warmup, seconds, clients }) = from_parent()? {
         let workload = Workload { warmup, seconds, clients: clients.unwrap_or(workload.clients), ..workload };
         to_parent(&WorkerReply::Measured(Box::new(target.measure(workload, &mut progress)?.0)))?;

@@ -16,11 +16,11 @@ use logdrive_shard::{GroupId, MemberStep, MembershipChange, NodeId, Random};
 use serde::Serialize;
 
 use super::single_group::{KEY_BYTES, key};
-use crate::cli::{MachineKind, SnapshotArgs};
-use crate::clock;
+use crate::cli::SnapshotArgs;
 use crate::latency::{Latencies, LatencySummary};
+use crate::machine::{self, MachineKind};
 use crate::payload::Payloads;
-use crate::{machine, signals};
+use crate::{clock, signals};
 
 const GROUP: GroupId = GroupId(1);
 /// The size of each command that loads the keys, and the number proposed at once.

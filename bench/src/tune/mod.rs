@@ -15,13 +15,13 @@ use self::candidates::{CORES, CandidateSettings, KNOBS};
 use self::clusters::Clusters;
 use self::file::NodeToml;
 use self::selection::{CandidateResult, Disqualification, Selection};
-use crate::cli::{self, TuneArgs, TuningGoal};
+use crate::cli::{TuneArgs, TuningGoal};
 use crate::compare::side::parse_options;
 use crate::directory::DataDir;
-use crate::format::plural;
-use crate::load::Workload;
+use crate::format::{plural, value_name};
 use crate::progress::ProgressDisplay;
 use crate::results::{Figure, Results};
+use crate::run::details::describe_cluster;
 use crate::run::target;
 use crate::{clock, environment, signals, stats};
 
@@ -38,7 +38,7 @@ pub(crate) fn run(arguments: &TuneArgs) -> Result<()> {
     let file = arguments.write.as_deref().map(NodeToml::read).transpose()?;
     let options = baseline_options(arguments, file.as_ref())?;
     let baseline = parse_options(&options)?;
-    let (workload, cluster) = (Workload::new(&baseline), &baseline.cluster);
+    let (workload, cluster) = (baseline.workload(), &baseline.cluster);
     let directory = DataDir::prepare(arguments.output.data.dir.as_deref())?;
     if let Some(data) =
         file.as_ref().and_then(NodeToml::data_directory).filter(|_| arguments.output.data.dir.is_none())
@@ -61,7 +61,7 @@ pub(crate) fn run(arguments: &TuneArgs) -> Result<()> {
     let under = arguments.limit.map(|limit| format!(" under {limit}")).unwrap_or_default();
     let is_adaptive = arguments.limit.is_some() && figure == Figure::Throughput;
     let load = if is_adaptive { workload.describe_requests() } else { workload.describe() };
-    let (goal, nodes) = (cli::name(&arguments.goal), target::describe_cluster(cluster));
+    let (goal, nodes) = (value_name(&arguments.goal), describe_cluster(cluster));
     results.title = format!("for {goal}{under}; {nodes}; {load}; rounds of {round_seconds:.1} s");
     let may_change_cores = cluster.cores_per_node == 1 && !file.as_ref().is_some_and(NodeToml::has_data);
     let candidates = CandidateSettings::list(

@@ -1,0 +1,24 @@
+//! One request of a generator.
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Operation {
+    Write {
+        bytes: u32,
+    },
+    Read,
+    /// A read from the leader of a key whose write was acknowledged.
+    Verify,
+    Delete,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LoadRequest {
+    pub(super) kind: Operation,
+    pub(super) key: u64,
+    /// The intended start.
+    pub(super) due: u64,
+    /// The actual start of the first attempt.
+    pub(super) sent: u64,
+    pub(super) slot: usize,
+    pub(super) redirects: u8,
+}
