@@ -5,10 +5,9 @@ use logdrive_wal::ALIGNMENT;
 
 use super::error::DamageKind;
 use super::names::{FileKey, SnapshotId};
+use super::version::VERSION;
 use crate::api::snapshot_files::Compression;
 
-/// The version that is written, and the only one that is read.
-pub(super) const VERSION: u32 = 1;
 /// The length of the file header.
 pub const HEADER_BYTES: usize = ALIGNMENT;
 const MAGIC: [u8; 8] = *b"LDSNAP\r\n";
