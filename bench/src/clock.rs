@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn never_goes_back() {
+    fn clock_is_monotonic() {
         let first = now_nanos();
         let second = now_nanos();
         assert!(second >= first);

@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_directory_is_taken_and_kept() {
+    fn empty_directory_is_used_and_not_deleted() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("new/deep");
         let directory = DataDir::prepare(Some(&path)).unwrap();
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_ours_is_emptied() {
+    fn own_directory_is_emptied() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("data");
         let directory = DataDir::prepare(Some(&path)).unwrap();
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_in_a_directory_of_ours_is_removed_and_not_followed() {
+    fn cleanup_removes_symlink_without_following_it() {
         let parent = tempfile::tempdir().unwrap();
         let outside = parent.path().join("outside");
         fs::create_dir(&outside).unwrap();
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn temporary_directories_come_and_go_and_the_left_behind_are_removed() {
+    fn temporary_directories_are_removed_including_stale_ones() {
         // Use the target directory, because /tmp may be a tmpfs.
         let binary = std::env::current_exe().unwrap();
         let parent = tempfile::tempdir_in(binary.parent().unwrap()).unwrap();
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_real_disk_there_is_a_clear_message() {
+    fn missing_real_disk_gives_clear_error() {
         let error = DataDir::temporary(&[PathBuf::from("/nowhere")]).unwrap_err().to_string();
         assert!(error.contains("/nowhere") && error.contains("--dir"), "{error}");
     }

@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_probe_has_a_line_for_each_combination() {
+    fn probe_reports_each_size_and_depth() {
         let directory = tempfile::tempdir().unwrap();
         let (mut disk, _) = open(directory.path()).unwrap();
         let bar = ProgressBar::hidden();

@@ -317,7 +317,7 @@ garbage
 ";
 
     #[test]
-    fn the_mount_of_a_path_is_the_longest_and_the_last() {
+    fn mount_lookup_picks_longest_and_latest_match() {
         let of = |path: &str| parse_mounts(MOUNTS, Path::new(path)).unwrap();
         assert_eq!(of("/home/me").file_system, "ext4");
         assert_eq!(of("/home/me").options, "rw,relatime,rw,discard");
@@ -343,7 +343,7 @@ garbage
     }
 
     #[test]
-    fn this_machine_has_an_environment() {
+    fn environment_is_detected_on_this_machine() {
         let found = environment(true, true);
         assert!(found.cores > 0);
         assert!(found.memory_bytes > 0);
@@ -360,7 +360,7 @@ garbage
     }
 
     #[test]
-    fn a_log_that_is_not_durable_is_said_aloud() {
+    fn non_durable_log_triggers_warning() {
         let mut found = environment(false, false);
         found.file_system = "ext4".to_owned();
         let all = found.warnings().join("\n");

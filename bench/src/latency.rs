@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn cores_add_up() {
+    fn per_core_latencies_merge() {
         let mut all = Latencies::default();
         for core in 1..=3u64 {
             let mut one = Latencies::default();
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_recorded_is_all_zero_and_too_long_is_kept() {
+    fn empty_summary_is_zero_and_outliers_are_recorded() {
         let mut latencies = Latencies::default();
         assert_eq!(latencies.summary(), LatencySummary::default());
         latencies.record(3 * LATENCY_NANOS_MAX);

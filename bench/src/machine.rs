@@ -205,7 +205,7 @@ mod tests {
     use logdrive_shard::LogIndex;
 
     #[test]
-    fn both_machines_count_and_digest_what_they_apply() {
+    fn both_machines_count_and_digest_applied_entries() {
         for kind in [MachineKind::Digest, MachineKind::Kv] {
             let applied = Arc::new(AtomicU64::new(0));
             let mut machine = CountingMachine::new(kind, Arc::clone(&applied));

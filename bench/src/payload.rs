@@ -56,7 +56,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn payloads_differ_and_repeat_with_the_seed() {
+    fn payloads_are_distinct_and_deterministic() {
         let take = |source| {
             let mut payloads = Payloads::new(7, source, 40);
             (0..60_000).map(|_| payloads.next().to_vec()).collect::<Vec<_>>()
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_and_the_smallest_fit() {
+    fn payloads_support_min_and_max_size() {
         for len in [SEQUENCE_BYTES, 1 << 20] {
             let mut payloads = Payloads::new(1, 0, len);
             for _ in 0..100 {

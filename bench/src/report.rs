@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_cannot_be_written_is_found_before_the_run() {
+    fn unwritable_report_path_fails_before_run() {
         let directory = tempfile::tempdir().unwrap();
         assert!(check_json_path(None).is_ok());
         assert!(check_json_path(Some(Path::new("result.json"))).is_ok());
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_machine_is_said_aloud() {
+    fn busy_machine_triggers_warning() {
         let use_of = |others_percent, stolen_percent| CpuUse {
             user_seconds: 1.0,
             system_seconds: 1.0,

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_load_needs_more_log_up_to_what_a_disk_can_write() {
+    fn log_size_grows_with_load_up_to_disk_throughput() {
         let few = log_bytes(16, 1, 128, 10.0);
         let default = log_bytes(1_024, 1, 128, 13.0);
         let many = log_bytes(100_000, 1, 128, 13.0);
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_are_rounded_up_and_leave_the_reserve() {
+    fn segment_count_rounds_up_and_adds_reserve() {
         assert_eq!(segments(1, 64 << 20), 1 + SEGMENTS_MIN);
         assert_eq!(segments(64 << 20, 64 << 20), 1 + SEGMENTS_MIN);
         assert_eq!(segments((64 << 20) + 1, 64 << 20), 2 + SEGMENTS_MIN);
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_is_too_small_is_refused_with_the_option_to_change() {
+    fn too_small_disk_error_names_option_to_change() {
         let directory = tempfile::tempdir().unwrap();
         check(directory.path(), 0, "--seconds").unwrap();
         let error = check(directory.path(), 1 << 60, "--seconds").unwrap_err().to_string();

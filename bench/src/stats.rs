@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_paired_interval_ends_where_counting_all_signs_says() {
+    fn paired_interval_matches_exact_signed_rank_test() {
         let ratios: Vec<f64> = (0..14).map(|n| f64::from(1 << n)).collect();
         let rank_sum = |signs: u32| (0..14).filter(|n| signs >> n & 1 == 1).map(|n| n + 1).sum::<usize>();
         let mut sums: Vec<usize> = (0..1 << 14).map(rank_sum).collect();
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_whole_interval_clears_the_margin() {
+    fn margin_verdict_needs_whole_interval_on_one_side() {
         let clears = |low, high| Interval { low, estimate: low, high }.clears_margin();
         assert_eq!(
             [clears(0.06, 0.2), clears(0.03, 0.2), clears(0.01, 0.04)],

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_wider_than_the_terminal_and_nothing_is_lost() {
+    fn output_wraps_to_terminal_width_without_loss() {
         let text = format!("{} {}\x1b[31m", "wörd ".repeat(50), "x".repeat(250));
         let rows = [vec![text.clone(), "1".to_owned()], vec!["short".to_owned(), "22".to_owned()]];
         for lines in [wrap("  label  ", &text), table(&rows)] {

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_add_up_to_everything() {
+    fn cpu_shares_sum_to_100_percent() {
         let ticks = |busy, idle, steal| Some(MachineTicks { busy, idle, steal });
         let before = Usage { process: ProcessCpu::default(), machine: ticks(0, 0, 0) };
         let process = ProcessCpu { user: 30.0 / ticks_per_second(), system: 20.0 / ticks_per_second() };

@@ -10,7 +10,7 @@ use logdrive_testkit_base::child::Running;
 use crate::common::{BINARY, LATENCIES, LOG, Workspace, assert_environment, assert_positive, bench, report};
 
 #[test]
-fn wal_reports_the_log_alone() {
+fn wal_reports_standalone_log_results() {
     let arguments = ["wal-alone", "--seconds", "1", "--warmup", "0", "--groups", "16", "--segment-mib", "8"];
     let (json, table) = report(&arguments);
     assert_positive(&json, &["appends_per_s", "bytes_per_s"]);
@@ -22,7 +22,7 @@ fn wal_reports_the_log_alone() {
 }
 
 #[test]
-fn wal_reports_our_log_beside_the_limit() {
+fn wal_reports_log_against_disk_baseline() {
     let arguments = [
         "wal",
         "--shapes",
@@ -72,7 +72,7 @@ fn disk_reports_a_line_for_each_size_and_depth() {
 }
 
 #[test]
-fn a_directory_with_other_things_is_refused() {
+fn directory_with_foreign_files_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("precious"), "x").unwrap();
     let output = bench(&["disk"], directory.path());
@@ -83,7 +83,7 @@ fn a_directory_with_other_things_is_refused() {
 }
 
 #[test]
-fn a_result_that_could_not_be_written_is_refused_before_the_run() {
+fn unwritable_result_path_fails_before_run() {
     let directory = tempfile::tempdir().unwrap();
     let output = bench(&["run", "--json", "/no/such/directory/result.json"], &directory.path().join("data"));
     assert_eq!(output.status.code(), Some(1));

@@ -64,7 +64,7 @@ fn assert_has_fields(released: &Value, now: &Value) {
 }
 
 #[test]
-fn a_run_has_the_released_fields_and_shows_snapshots_and_the_front_door() {
+fn run_keeps_released_fields_and_reports_snapshots_and_frontend() {
     let workspace = Workspace::new();
     let measure = |seconds| run_under_cargo(&workspace, &format!("--seconds {seconds}"));
     let (json, text) = lengthen_until(0.3, measure, |json| json["points"][2].is_object());
@@ -79,7 +79,7 @@ fn a_run_has_the_released_fields_and_shows_snapshots_and_the_front_door() {
 }
 
 #[test]
-fn without_the_binary_the_frontend_has_no_figure() {
+fn frontend_has_no_result_without_server_binary() {
     let workspace = Workspace::new();
     let (json, text) = run_under_cargo(&workspace, "--seconds 0.1 --logdrive missing");
     assert!(text.contains("frontend not measured: --logdrive missing"), "{text}");

@@ -47,7 +47,7 @@ fn the_open_loop_shows_a_stall_that_the_closed_loop_hides() {
 }
 
 #[test]
-fn a_repeated_sweep_of_merged_generators_is_exported_without_loss() {
+fn repeated_sweep_with_merged_generators_exports_all_requests() {
     let workspace = Workspace::new();
     let load = "--rate 200,0.4k --generators 2 --reads 50% --keys zipf --value 100..4k --spin-us 5 --pin off";
     let text = workspace
@@ -88,7 +88,7 @@ fn a_repeated_sweep_of_merged_generators_is_exported_without_loss() {
 }
 
 #[test]
-fn reads_wait_for_the_network_only_where_their_policy_asks_for_it() {
+fn read_latency_includes_network_only_if_policy_requires() {
     let workspace = Workspace::new();
     let load = "--rate 100 --reads 100% --read-policy linearizable,follower --rtt 20ms --key-count 12";
     workspace.run(&format!("run {SMALL} {load} --seconds 0.2 --warmup 0 --json r.json"), 0);
@@ -105,7 +105,7 @@ fn reads_wait_for_the_network_only_where_their_policy_asks_for_it() {
 }
 
 #[test]
-fn a_limit_that_cannot_be_held_is_reported_as_such() {
+fn unachievable_latency_limit_is_reported() {
     let line = format!("run {SMALL} --nodes 1 --limit p50=1us --rate 200 --seconds 0.1 --warmup 0");
     let text = Workspace::new().run(&line, 0);
     assert!(text.contains("No rate met p50 <= 1 us") && text.contains("rate=50"), "{text}");
@@ -123,7 +123,7 @@ fn large_values_and_sizes_with_units_are_accepted() {
 }
 
 #[test]
-fn contradictions_are_refused_before_anything_starts() {
+fn conflicting_options_are_refused_before_start() {
     let workspace = Workspace::new();
     workspace.write("broken.json", "{\"benchmark\": 1");
     for (line, reason) in [

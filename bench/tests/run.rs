@@ -38,7 +38,7 @@ fn run_reports_a_small_cluster() {
 }
 
 #[test]
-fn run_with_the_key_value_machine_and_two_cores_per_node_agrees() {
+fn kv_run_with_two_cores_per_node_passes_check() {
     let line =
         "run --warmup 0 --groups 8 --clients 12 --segment-mib 8 --machine kv --cores-per-node 2 --no-probe";
     let (json, _) = report_with_commits(line, 0.5);
@@ -76,7 +76,7 @@ fn a_run_that_outgrows_its_log_ends_early_and_says_so() {
 }
 
 #[test]
-fn core_is_a_target_of_run_and_keeps_its_released_fields() {
+fn run_supports_core_target_with_released_fields() {
     let line = "core --nodes 1 --groups 4 --clients 8 --payload 64 --warmup 0.1 --segment-mib 8";
     let (json, _) = report_with_commits(line, 0.2);
     assert_positive(
@@ -90,7 +90,7 @@ fn core_is_a_target_of_run_and_keeps_its_released_fields() {
 }
 
 #[test]
-fn a_sweep_over_groups_shows_the_cpu_time_and_memory_of_each_point() {
+fn group_sweep_reports_cpu_and_memory_per_point() {
     let line = "run --warmup 0 --groups 4,32 --clients 8 --segment-mib 8 --timing lan --no-probe";
     let measure = |seconds| report(&format!("{line} --seconds {seconds}").split(' ').collect::<Vec<_>>());
     let has = |json: &Value, field: &str| {

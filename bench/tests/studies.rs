@@ -65,7 +65,7 @@ fn compare_judges_results_only_if_they_have_enough_runs() {
 }
 
 #[test]
-fn tune_keeps_the_defaults_if_nothing_holds_the_limit() {
+fn tune_keeps_defaults_if_no_candidate_meets_limit() {
     let workspace = Workspace::new();
     let file = "# mine\nnode = 1\n";
     workspace.write("node.toml", file);

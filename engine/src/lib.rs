@@ -31,7 +31,7 @@
 //! - [`wire`]: the protocol between nodes: handshake and frames.
 //! - [`snapshot`]: snapshot files.
 //! - [`node`]: the data directory (identity, group placement, known peers) and the rules for admitting peers.
-//! - [`mesh`]: requests between the cores of one node; also deterministic.
+//! - `mesh`: requests between the cores of one node; also deterministic.
 //! - [`runtime`]: executors, sockets, timers, startup and shutdown; the embedding API.
 //! - [`kv`]: the key-value state machine, which the engine itself does not use. It needs the default feature `kv`.
 //!

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_message_of_a_panic_is_kept_as_far_as_it_goes() {
+    fn panic_message_is_captured_and_truncated() {
         assert_eq!(contained(|| 7), Ok(7));
         assert_eq!(contained(|| panic!("a constant")), Err::<(), _>("a constant".to_owned()));
         let long = "\u{e4}".repeat(400);

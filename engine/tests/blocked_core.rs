@@ -38,7 +38,7 @@ fn blocked() -> (mpsc::Sender<()>, Cluster) {
 }
 
 #[test]
-fn status_and_shutdown_give_up_on_a_stuck_core_and_its_directory_stays_locked() {
+fn status_and_shutdown_time_out_on_stuck_core_and_keep_lock() {
     // On a node of its own, so that the timeouts overlap.
     let status = std::thread::spawn(|| {
         let (release, mut cluster) = blocked();

@@ -24,7 +24,7 @@ fn three_cores_elect_commit_apply_and_answer() {
 }
 
 #[test]
-fn proposals_are_pipelined_many_in_one_round_trip() {
+fn proposals_are_pipelined_in_one_round_trip() {
     let mut cluster = Cluster::new(Setup { groups: 1, ..Setup::default() });
     cluster.elect();
     let leader = cluster.leader(1);
@@ -45,7 +45,7 @@ fn proposals_are_pipelined_many_in_one_round_trip() {
 }
 
 #[test]
-fn a_restarted_node_replays_what_its_disk_has_and_catches_up() {
+fn restarted_node_replays_log_and_catches_up() {
     let mut cluster = Cluster::new(Setup::default());
     cluster.elect();
     for n in 0..256 {
@@ -77,7 +77,7 @@ fn a_restarted_node_replays_what_its_disk_has_and_catches_up() {
 }
 
 #[test]
-fn all_nodes_may_lose_power_and_nothing_acknowledged_is_lost() {
+fn cluster_wide_power_loss_keeps_acknowledged_writes() {
     let mut cluster = Cluster::new(Setup { groups: 16, ..Setup::default() });
     cluster.elect();
     let mut sent = Vec::new();
@@ -139,7 +139,7 @@ fn a_follower_catches_up_from_cold_log_reads() {
 }
 
 #[test]
-fn entries_that_left_the_cache_before_they_were_applied_are_read_back() {
+fn entries_evicted_before_apply_are_read_from_log() {
     let mut setup = Setup { groups: 2, ..Setup::default() };
     setup.settings.cache_bytes_max = 1;
     let mut cluster = Cluster::new(setup);
@@ -190,7 +190,7 @@ fn many_reads_share_one_round() {
 }
 
 #[test]
-fn a_local_read_names_the_index_it_needs() {
+fn local_read_honours_min_index() {
     let mut cluster = Cluster::new(Setup { groups: 1, ..Setup::default() });
     cluster.elect();
     let written = cluster.write(1, b"x").result.expect("written");
@@ -216,7 +216,7 @@ fn a_local_read_names_the_index_it_needs() {
 }
 
 #[test]
-fn requests_to_groups_that_do_not_live_here_and_oversized_payloads_are_refused() {
+fn unknown_group_and_oversized_payload_are_refused() {
     let mut setup = Setup { groups: 1, ..Setup::default() };
     setup.settings.payload_bytes_max = 100;
     let mut cluster = Cluster::new(setup);
@@ -238,7 +238,7 @@ fn requests_to_groups_that_do_not_live_here_and_oversized_payloads_are_refused()
 }
 
 #[test]
-fn a_single_voter_needs_nobody() {
+fn single_voter_works_without_peers() {
     let mut cluster = Cluster::new(Setup { nodes: 1, groups: 3, ..Setup::default() });
     cluster.elect();
     let token = cluster.propose(1, 2, b"alone");

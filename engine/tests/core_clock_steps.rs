@@ -120,7 +120,7 @@ fn correct(cluster: &mut Cluster, may_advance: bool) {
 }
 
 #[test]
-fn a_step_of_any_clocks_is_reported_and_changes_no_expiry() {
+fn system_clock_step_is_reported_and_does_not_affect_expiry() {
     for (nodes, step) in
         [1, 2, 3].into_iter().flat_map(|count| [DAY, -DAY, 3_000].map(|step| (&ALL[..count], step)))
     {
@@ -138,7 +138,7 @@ fn a_step_of_any_clocks_is_reported_and_changes_no_expiry() {
 }
 
 #[test]
-fn restarted_nodes_take_the_time_of_those_that_kept_running() {
+fn restarted_nodes_adopt_time_from_running_peers() {
     for step in [DAY, -DAY] {
         let mut cluster = cluster();
         let end = write_witness(&mut cluster, 1);
@@ -153,7 +153,7 @@ fn restarted_nodes_take_the_time_of_those_that_kept_running() {
 }
 
 #[test]
-fn lasting_step_is_followed_only_where_no_correction_is_possible() {
+fn lasting_step_is_followed_only_below_correction_level() {
     for level in [LEVEL_WITH_LIMITS - 1, LEVEL_WITH_LIMITS] {
         let mut cluster = Cluster::new(Setup { level, ..Setup::default() });
         set_clocks(&mut cluster, &ALL, DAY);
@@ -185,7 +185,7 @@ fn the_first_node_to_start_does_not_spread_its_wrong_clock() {
 }
 
 #[test]
-fn keys_expire_over_a_suspension_and_over_a_stop() {
+fn keys_expire_across_suspend_and_shutdown() {
     let mut cluster = cluster();
     write_witness(&mut cluster, 1);
     cluster.now += 7 * DAY as u64 * MS;
@@ -198,7 +198,7 @@ fn keys_expire_over_a_suspension_and_over_a_stop() {
 }
 
 #[test]
-fn a_node_follows_its_system_clock_to_the_time_that_the_others_keep() {
+fn node_follows_system_clock_step_that_agrees_with_peers() {
     let mut cluster = cluster();
     ALL.into_iter().for_each(|node| cluster.kill(node));
     set_clocks(&mut cluster, &[1], -DAY);
@@ -212,7 +212,7 @@ fn a_node_follows_its_system_clock_to_the_time_that_the_others_keep() {
 }
 
 #[test]
-fn nodes_that_started_behind_their_logs_follow_their_clocks_forward() {
+fn nodes_started_behind_log_time_follow_clock_forward() {
     let mut cluster = cluster();
     let end = write_witness(&mut cluster, 1);
     reboot(&mut cluster, &ALL, -DAY);
@@ -224,7 +224,7 @@ fn nodes_that_started_behind_their_logs_follow_their_clocks_forward() {
 }
 
 #[test]
-fn a_cluster_that_started_ahead_is_corrected_and_keeps_the_time_left() {
+fn correcting_fast_cluster_clock_preserves_remaining_ttl() {
     // In the second case the group has been idle for longer than it is ahead.
     for ahead in [DAY, 15_000] {
         let mut cluster = cluster();
@@ -261,7 +261,7 @@ fn a_correction_spares_the_groups_that_never_ran_ahead() {
 }
 
 #[test]
-fn a_node_that_missed_a_correction_does_not_lead_with_the_old_time() {
+fn node_that_missed_correction_does_not_lead_with_old_time() {
     let mut cluster = cluster();
     reboot(&mut cluster, &ALL, DAY);
     let end = write_witness(&mut cluster, 1);
@@ -285,7 +285,7 @@ fn a_node_that_missed_a_correction_does_not_lead_with_the_old_time() {
 }
 
 #[test]
-fn a_correction_needs_the_level_and_goes_forward_only_if_allowed() {
+fn correction_requires_level_and_permission_to_go_forward() {
     let mut old = Cluster::new(Setup { level: LEVEL_WITH_LIMITS - 1, ..Setup::default() });
     assert_eq!(correct_on(&mut old, 1, true), Err(CorrectTimeError::NeedsLevel));
 

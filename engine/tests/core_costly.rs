@@ -33,7 +33,7 @@ fn check_replies(cluster: &mut Cluster, node: u32, tokens: &[u64]) {
 }
 
 #[test]
-fn a_pipeline_of_short_entries_that_answer_with_a_long_value_is_applied_a_few_at_once() {
+fn entries_with_large_replies_are_applied_in_small_batches() {
     let mut cluster = cluster_with_a_long_value();
     let leader = cluster.leader(GROUP);
     let mut payload = Vec::new();

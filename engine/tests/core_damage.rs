@@ -53,7 +53,7 @@ fn assert_whole(cluster: &mut Cluster, acknowledged: &BTreeMap<u64, Vec<Vec<u8>>
 }
 
 #[test]
-fn a_flipped_bit_in_the_middle_of_a_log_is_made_up_for_by_the_leaders() {
+fn bit_flip_in_middle_of_log_is_repaired_from_leaders() {
     let (mut cluster, acknowledged) = written(3, 320);
     cluster.kill(2);
     let (name, end) = used(&mut cluster, 2).remove(0);
@@ -73,7 +73,7 @@ fn a_flipped_bit_in_the_middle_of_a_log_is_made_up_for_by_the_leaders() {
 }
 
 #[test]
-fn groups_without_a_byte_in_the_damaged_place_run_on() {
+fn groups_outside_damaged_region_keep_running() {
     let (mut cluster, _) = written(4, 64);
     cluster.kill(2);
     let (name, end) = used(&mut cluster, 2).remove(0);
@@ -88,7 +88,7 @@ fn groups_without_a_byte_in_the_damaged_place_run_on() {
 }
 
 #[test]
-fn whatever_one_disk_loses_nothing_acknowledged_is_lost_and_all_come_together() {
+fn damage_on_one_disk_loses_no_acknowledged_write() {
     let seeds = std::env::var("LOGDRIVE_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(sweep(25));
     for seed in 0..seeds {
         let mut random = Random::new(seed);
@@ -156,7 +156,7 @@ fn damage(cluster: &mut Cluster, node: u32, what: FaultKind) {
 }
 
 #[test]
-fn damage_while_running_is_found_by_the_scrubber_and_fetched_without_a_restart() {
+fn scrubber_finds_and_repairs_damage_without_restart() {
     let kinds = [
         FaultKind::Garbage { sector: 0, seed: 5 },
         FaultKind::Lost,
@@ -194,7 +194,7 @@ fn damage_while_running_is_found_by_the_scrubber_and_fetched_without_a_restart()
 }
 
 #[test]
-fn a_leader_that_cannot_read_what_it_must_send_hands_over_and_is_whole_again() {
+fn leader_with_unreadable_entries_hands_over_and_is_repaired() {
     let mut setup = cold(21, 3_600);
     // Nothing stays in memory: what a peer lacks is read from the disk.
     setup.settings.cache_bytes_max = 1 << 10;
@@ -241,7 +241,7 @@ fn a_leader_that_cannot_read_what_it_must_send_hands_over_and_is_whole_again() {
 /// A leader's disk loses the only copies of its proposals. They cannot be repaired, and no follower can
 /// accept a transfer.
 #[test]
-fn a_leader_that_cannot_read_what_all_others_wait_for_makes_way() {
+fn leader_that_lost_only_copy_of_entries_steps_down() {
     let mut setup = cold(41, 3_600);
     setup.settings.cache_bytes_max = 1 << 10;
     setup.preferred = false;
@@ -283,7 +283,7 @@ fn a_leader_that_cannot_read_what_all_others_wait_for_makes_way() {
 }
 
 #[test]
-fn damage_that_comes_back_stops_the_repairing_and_sheds_leadership_and_the_group_goes_on() {
+fn recurring_damage_stops_repairs_and_sheds_leadership() {
     let mut setup = cold(31, 1);
     setup.settings.snapshots.keep_trailing_entries = 0;
     setup.settings.snapshots.files.space_reserve_bytes = 0;
@@ -352,7 +352,7 @@ fn damage_that_comes_back_stops_the_repairing_and_sheds_leadership_and_the_group
 }
 
 #[test]
-fn damage_that_a_snapshot_covers_is_discarded_at_the_start() {
+fn damage_covered_by_snapshot_is_discarded_at_start() {
     let mut setup = cold(41, 3_600);
     setup.settings.snapshots.files.space_reserve_bytes = 0;
     let mut cluster = Cluster::new(setup);
@@ -411,7 +411,7 @@ fn end_of_a_log_is_lost(before: u64, blocks: usize) {
 }
 
 #[test]
-fn the_end_of_a_log_that_a_snapshot_stands_for_may_be_lost_and_the_log_goes_on_behind_it() {
+fn log_continues_after_losing_tail_covered_by_snapshot() {
     for before in 4..14 {
         (2..5).for_each(|blocks| end_of_a_log_is_lost(before, blocks));
     }

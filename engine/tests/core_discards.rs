@@ -56,7 +56,7 @@ fn edit_log(cluster: &mut Cluster, edit: impl FnOnce(&mut Vec<(StreamId, Record)
 
 /// A full log may take the compaction and not the successor's state record. A disk may also lose that record later.
 #[test]
-fn a_discarded_log_whose_successor_is_missing_has_its_uncommitted_tail_left_unapplied() {
+fn discarded_log_without_successor_does_not_apply_uncommitted_tail() {
     let mut cluster = Cluster::with_group(dynamic(3));
     (2..=3).for_each(|node| cluster.hold(1, node));
     cluster.begin_put(1, 10, UNCOMMITTED_KEY);

@@ -11,7 +11,7 @@ fn one_group() -> Setup {
 }
 
 #[test]
-fn a_limit_of_10_pending_with_followers_delayed_3_s_gives_busy_appends_nothing_and_recovers() {
+fn pending_limit_returns_busy_without_appending_and_recovers() {
     let mut setup = one_group();
     setup.settings.shard.uncommitted_entries_max = 10;
     // The followers are slow but stay in contact.
@@ -52,7 +52,7 @@ fn a_limit_of_10_pending_with_followers_delayed_3_s_gives_busy_appends_nothing_a
 }
 
 #[test]
-fn the_bounds_of_a_core_give_busy_before_anything_is_appended() {
+fn core_limits_return_busy_before_append() {
     let mut setup = one_group();
     setup.settings.requests_max = 5;
     setup.settings.request_bytes_max = 1000;
@@ -82,7 +82,7 @@ fn the_bounds_of_a_core_give_busy_before_anything_is_appended() {
 }
 
 #[test]
-fn replies_blocked_leader_killed_the_clients_retry_applies_twice() {
+fn retry_without_session_after_lost_reply_applies_twice() {
     let mut cluster = Cluster::new(one_group());
     cluster.elect();
     cluster.settle();
@@ -108,7 +108,7 @@ fn replies_blocked_leader_killed_the_clients_retry_applies_twice() {
 }
 
 #[test]
-fn two_of_three_killed_pending_is_indeterminate_new_is_refused_local_reads_work_a_restart_heals() {
+fn quorum_loss_fails_writes_but_serves_local_reads_until_restart() {
     let mut cluster = Cluster::new(one_group());
     cluster.elect();
     assert!(cluster.write(1, b"before").result.is_ok());
@@ -145,7 +145,7 @@ fn two_of_three_killed_pending_is_indeterminate_new_is_refused_local_reads_work_
 }
 
 #[test]
-fn a_leader_cut_off_steps_down_and_its_uncommitted_entries_are_replaced() {
+fn partitioned_leader_steps_down_and_loses_uncommitted_entries() {
     let mut cluster = Cluster::new(one_group());
     cluster.elect();
     cluster.settle();
@@ -177,7 +177,7 @@ fn with_a_proposal() -> (Cluster, u32, Vec<u32>) {
 }
 
 #[test]
-fn a_proposal_that_the_next_leader_commits_is_answered_by_the_old_one() {
+fn old_leader_answers_proposal_committed_by_successor() {
     let (mut cluster, old, others) = with_a_proposal();
     let token = cluster.propose(old, 1, b"kept");
     // The followers accept the entry, but their replies never arrive.
@@ -194,7 +194,7 @@ fn a_proposal_that_the_next_leader_commits_is_answered_by_the_old_one() {
 }
 
 #[test]
-fn a_proposal_whose_place_another_entry_takes_was_not_written() {
+fn overwritten_proposal_is_reported_as_not_written() {
     let (mut cluster, old, others) = with_a_proposal();
     cluster.partition(&[&[old], &others]);
     let tokens = [cluster.propose(old, 1, b"lost"), cluster.propose(old, 1, b"lost, too")];
@@ -214,7 +214,7 @@ fn a_proposal_whose_place_another_entry_takes_was_not_written() {
 
 /// The re-elected leader's log ends before the indexes of its earlier proposals.
 #[test]
-fn proposals_of_a_lost_leadership_end_although_it_was_won_back() {
+fn old_proposals_end_even_if_leader_is_reelected() {
     let (mut cluster, old, others) = with_a_proposal();
     cluster.partition(&[&[old], &others]);
     let tokens: Vec<u64> = (0..6).map(|_| cluster.propose(old, 1, b"lost")).collect();
@@ -235,7 +235,7 @@ fn proposals_of_a_lost_leadership_end_although_it_was_won_back() {
 }
 
 #[test]
-fn out_of_space_proposals_say_so_reads_go_on_and_a_restart_still_works() {
+fn full_log_refuses_proposals_but_allows_reads_and_restart() {
     let mut setup = Setup { groups: 4, ..Setup::default() };
     setup.settings.wal.budget_bytes = 5 << 20;
     let mut cluster = Cluster::new(setup);
@@ -274,7 +274,7 @@ fn out_of_space_proposals_say_so_reads_go_on_and_a_restart_still_works() {
 }
 
 #[test]
-fn a_full_disk_stops_writes_and_space_that_returns_resumes_them() {
+fn full_disk_pauses_writes_until_space_returns() {
     let mut cluster = Cluster::new(Setup { groups: 2, disk_bytes: 6 << 20, ..Setup::default() });
     cluster.elect();
     let leader = cluster.leader(1);
@@ -351,7 +351,7 @@ fn frames_for_another_boot_or_group_are_ignored_and_counted() {
 }
 
 #[test]
-fn a_group_created_anew_under_the_same_id_is_not_joined() {
+fn group_recreated_with_same_id_is_not_joined() {
     let mut cluster = Cluster::new(one_group());
     cluster.elect();
     cluster.settle();
@@ -407,7 +407,7 @@ fn a_slow_peer_neither_holds_back_others_nor_grows_memory() {
 }
 
 #[test]
-fn bytes_in_flight_to_a_peer_are_bounded_and_the_rest_follows_as_they_arrive() {
+fn bytes_in_flight_to_peer_are_bounded() {
     let mut setup = Setup { groups: 8, ..Setup::default() };
     setup.settings.peer_inflight_bytes_max = 200_000;
     setup.settings.shard.election_base = ms(60_000);
@@ -432,7 +432,7 @@ fn bytes_in_flight_to_a_peer_are_bounded_and_the_rest_follows_as_they_arrive() {
 }
 
 #[test]
-fn a_core_whose_disk_is_stuck_is_not_alive() {
+fn core_with_stuck_disk_counts_as_dead() {
     let mut setup = one_group();
     setup.settings.disk_stall = ms(300);
     let mut cluster = Cluster::new(setup);
@@ -456,7 +456,7 @@ fn a_core_whose_disk_is_stuck_is_not_alive() {
 /// Terms and no-ops that do not fit even in the log's reserve are not acknowledged. A larger budget restores
 /// progress.
 #[test]
-fn elections_beyond_the_reserve_vouch_for_nothing_and_heal_with_more_budget() {
+fn exhausted_reserve_acknowledges_nothing_until_budget_grows() {
     let mut setup = Setup { groups: 200, preferred: false, ..Setup::default() };
     setup.settings.wal.budget_bytes = 5 << 20;
     setup.settings.balance_leaders = false;

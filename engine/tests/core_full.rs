@@ -59,7 +59,7 @@ fn snapshot_all(cluster: &mut Cluster) {
 }
 
 #[test]
-fn a_healthy_node_with_the_smallest_log_takes_writes_for_ever() {
+fn minimum_size_log_accepts_writes_indefinitely() {
     let mut cluster = Cluster::new(smallest(1, 16));
     cluster.elect();
     let budget = cluster.setup.settings.wal.budget_bytes;
@@ -115,7 +115,7 @@ fn elect_without_1(cluster: &mut Cluster, groups: u64) {
 }
 
 #[test]
-fn small_entries_that_cannot_be_committed_do_not_stop_the_other_groups() {
+fn uncommittable_small_entries_do_not_block_other_groups() {
     let mut cluster = orphaned(8);
     let slot = Cluster::slot(8);
     for _ in 0..60 {
@@ -130,7 +130,7 @@ fn small_entries_that_cannot_be_committed_do_not_stop_the_other_groups() {
 }
 
 #[test]
-fn a_group_that_cannot_commit_is_refused_at_its_share_and_the_others_go_on() {
+fn stuck_group_is_refused_at_its_quota_while_others_continue() {
     let mut cluster = orphaned(8);
     let slot = Cluster::slot(8);
     let tokens: Vec<u64> = (0..100).map(|_| cluster.propose(2, 8, &[7; VALUE])).collect();
@@ -162,7 +162,7 @@ fn a_group_that_cannot_commit_is_refused_at_its_share_and_the_others_go_on() {
 /// Half the groups have only voters 1 and 2, and node 1 freezes. Their individual limits add up to several
 /// times the log.
 #[test]
-fn many_groups_that_cannot_commit_are_refused_before_the_others() {
+fn many_stuck_groups_are_refused_before_healthy_ones() {
     let mut cluster = Cluster::new(smallest(3, 32));
     cluster.elect();
     let orphans = 17..=32;

@@ -12,7 +12,7 @@ use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms};
 const NOBODY: [u32; 0] = [];
 
 #[test]
-fn a_created_group_lives_only_on_its_voters_and_survives_a_power_loss() {
+fn created_group_exists_only_on_voters_and_survives_power_loss() {
     let mut cluster = Cluster::with_group(dynamic(5));
     assert_eq!(cluster.operate(1, 11, create(&[5, 3, 4])), Ok(()));
     assert_eq!(cluster.operate(1, 12, create(&[2])), Ok(()));
@@ -62,7 +62,7 @@ fn bad_requests_get_a_clear_error_and_leave_nothing_behind() {
 }
 
 #[test]
-fn the_operations_need_the_cluster_level() {
+fn group_operations_require_cluster_level() {
     let mut cluster = Cluster::new(Setup { level: LEVEL_WITH_GROUPS - 1, ..dynamic(3) });
     for operation in [create(&[1]), Remove, move_to(&[1]), split(11, 5)] {
         assert_eq!(cluster.operate(1, 10, operation), Err(Error::NeedsLevel { level: LEVEL_WITH_GROUPS }));
@@ -91,7 +91,7 @@ fn a_machine_without_dynamic_groups_can_only_move_configured_ones() {
 
 #[test]
 #[should_panic(expected = "group 10 was created at run time")]
-fn a_machine_without_dynamic_groups_does_not_open_a_log_that_has_one() {
+fn machine_without_dynamic_groups_refuses_log_containing_one() {
     let mut cluster = Cluster::with_group(dynamic(3));
     cluster.kill(2);
     cluster.setup.is_dynamic = false;
@@ -99,7 +99,7 @@ fn a_machine_without_dynamic_groups_does_not_open_a_log_that_has_one() {
 }
 
 #[test]
-fn a_creation_without_a_quorum_is_indeterminate_and_can_be_repeated() {
+fn creation_without_quorum_is_indeterminate_and_retryable() {
     let mut cluster = Cluster::with_group(dynamic(3));
     cluster.partition(&[&[1], &[2, 3]]);
     assert_eq!(cluster.operate(1, 11, create(&[1, 2, 3])), Err(Error::Indeterminate));
@@ -108,7 +108,7 @@ fn a_creation_without_a_quorum_is_indeterminate_and_can_be_repeated() {
 }
 
 #[test]
-fn a_creation_that_only_one_founder_has_stored_is_not_acknowledged_and_finishes_by_itself() {
+fn creation_stored_by_one_founder_is_unacknowledged_but_completes() {
     let mut cluster = Cluster::with_group(dynamic(3));
     let token = cluster.begin(1, 11, create(&[1, 2, 3]));
     cluster.run_until(ms(100), |cluster| cluster.hosts(11) == [1]);
@@ -120,7 +120,7 @@ fn a_creation_that_only_one_founder_has_stored_is_not_acknowledged_and_finishes_
 }
 
 #[test]
-fn only_the_core_that_a_group_belongs_on_creates_its_replica() {
+fn only_owning_core_creates_replica() {
     let mut cluster = Cluster::with_group(dynamic(4));
     // Node 4 acts as the first of two cores, and the other one is down.
     cluster.core(4).set_registry(Arc::new(GroupRegistry::new(2, 1)));
@@ -163,7 +163,7 @@ fn a_stale_replica_follows_the_tombstones_to_its_removal() {
 }
 
 #[test]
-fn replica_whose_peers_are_gone_stays_until_another_node_knows_better() {
+fn orphaned_replica_stays_until_told_of_removal() {
     let mut cluster = Cluster::with_group(dynamic(4));
     cluster.kill(3);
     cluster.must_operate(10, move_to(&[4]));
@@ -176,7 +176,7 @@ fn replica_whose_peers_are_gone_stays_until_another_node_knows_better() {
 }
 
 #[test]
-fn removing_a_replica_that_was_left_behind_spares_the_group_elsewhere() {
+fn removing_stale_replica_does_not_affect_live_group() {
     let mut cluster = Cluster::with_group(Setup { level: logdrive::node::LEVEL_WITH_LIMITS, ..dynamic(4) });
     cluster.kill(3);
     cluster.must_operate(10, move_to(&[4]));
@@ -273,7 +273,7 @@ fn a_slot_is_not_reused_while_its_writes_are_in_flight() {
 }
 
 #[test]
-fn late_messages_and_requests_do_not_reach_the_next_group_in_a_slot() {
+fn late_messages_do_not_reach_next_group_in_slot() {
     let mut cluster = Cluster::with_group(dynamic(3));
     let slot = cluster.core(3).slot_of(GroupId(10));
     cluster.hold(1, 3);
@@ -298,13 +298,13 @@ fn erase_log(cluster: &mut Cluster, from: u64, to: u64) {
 }
 
 #[test]
-fn a_sole_founder_whose_disk_lost_the_later_configurations_asks_the_later_voters() {
+fn sole_founder_that_lost_configurations_asks_later_voters() {
     lose_later_configurations(13, false);
     lose_later_configurations(13, true);
 }
 
 #[test]
-fn a_configured_group_that_grew_from_one_voter_survives_the_loss_of_its_later_configurations() {
+fn group_grown_from_one_voter_survives_lost_configurations() {
     lose_later_configurations(1, true);
 }
 
@@ -365,7 +365,7 @@ fn a_founder_whose_disk_lost_the_whole_group_elects_no_empty_leader() {
 }
 
 #[test]
-fn a_member_in_doubt_hears_from_a_removed_node_that_only_a_stale_peer_names() {
+fn member_in_doubt_hears_removed_node_named_by_stale_peer() {
     let mut cluster = Cluster::with_group(dynamic(4));
     cluster.must_operate(1, move_to(&[1, 2, 3, 4]));
     cluster.settle_group(1);
@@ -439,7 +439,7 @@ fn a_move_to_the_current_voters_cancels_a_move() {
 }
 
 #[test]
-fn events_and_counters_follow_a_replica() {
+fn events_and_counters_track_replica_lifecycle() {
     let mut cluster = Cluster::with_group(dynamic(4));
     let group = GroupId(10);
     let slot = cluster.core(1).slot_of(group).unwrap();

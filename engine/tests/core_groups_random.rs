@@ -418,12 +418,12 @@ fn run(seed: u64, nodes: u32) -> [u64; 4] {
 }
 
 #[test]
-fn every_write_stays_in_exactly_one_group_under_random_operations_and_failures() {
+fn random_operations_keep_each_write_in_exactly_one_group() {
     run_seeds(5, sweep(30));
 }
 
 #[test]
-fn groups_come_and_go_on_links_that_go_quiet() {
+fn groups_are_created_and_removed_over_quiet_links() {
     run_seeds(12, sweep(10));
 }
 

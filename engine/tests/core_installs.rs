@@ -123,7 +123,7 @@ fn one_is_away(setup: Setup, leaves: impl FnOnce(&mut Cluster, u32)) -> (Cluster
 }
 
 #[test]
-fn a_member_that_the_log_does_not_reach_any_more_goes_on_from_a_snapshot() {
+fn member_behind_compacted_log_recovers_from_snapshot() {
     let (mut cluster, leader, lags, file) = one_lags(setup());
     cluster.start(lags);
     cluster.run_for(ms(1_000));
@@ -194,7 +194,7 @@ fn install_crash(operations: u64, of_snapshots: bool, power: bool) -> bool {
 }
 
 #[test]
-fn a_crash_after_any_operation_of_the_snapshots_disk_during_an_installation_recovers() {
+fn install_survives_crash_at_any_snapshot_disk_operation() {
     for power in [false, true] {
         let mut operations = 0;
         while install_crash(operations, true, power) {
@@ -205,7 +205,7 @@ fn a_crash_after_any_operation_of_the_snapshots_disk_during_an_installation_reco
 }
 
 #[test]
-fn a_crash_after_any_operation_of_the_log_during_an_installation_recovers() {
+fn install_survives_crash_at_any_log_operation() {
     for power in [false, true] {
         let mut operations = 0;
         while operations < 40 && install_crash(operations, false, power) {
@@ -323,17 +323,17 @@ fn parted(damaged_before: bool, power_loss_before_the_move: bool) {
 }
 
 #[test]
-fn what_lies_behind_a_snapshot_on_another_way_is_gone_for_good() {
+fn snapshot_discards_divergent_suffix() {
     parted(false, false);
 }
 
 #[test]
-fn a_log_that_lost_what_it_cannot_name_suspects_no_stream_that_is_begun_later() {
+fn unattributed_log_loss_does_not_taint_later_streams() {
     parted(true, false);
 }
 
 #[test]
-fn a_log_that_parted_from_a_durable_snapshot_is_moved_by_the_next_start() {
+fn restart_resets_log_that_diverges_from_durable_snapshot() {
     parted(false, true);
 }
 
@@ -345,7 +345,7 @@ fn says_in(frame: &FrameView<'_>, term: Term) -> bool {
 }
 
 #[test]
-fn a_term_that_only_a_snapshot_brought_is_in_the_log_before_anything_is_said_in_it() {
+fn term_from_snapshot_is_logged_before_it_is_used() {
     // The seed decides whether the last log write survives.
     for seed in 1..=8 {
         let setup = Setup { seed, disk_latency: 2_000_000..4_000_000, ..setup() };
@@ -397,7 +397,7 @@ fn a_term_that_only_a_snapshot_brought_is_in_the_log_before_anything_is_said_in_
 }
 
 #[test]
-fn field_9_a_snapshot_has_its_own_term_and_the_configuration_that_was_in_force_at_its_end() {
+fn snapshot_records_term_and_configuration_of_its_last_entry() {
     let mut setup = setup();
     setup.nodes = 4;
     setup.founders = 3;
@@ -437,7 +437,7 @@ fn field_9_a_snapshot_has_its_own_term_and_the_configuration_that_was_in_force_a
 }
 
 #[test]
-fn a_snapshot_that_was_given_up_for_an_installation_that_cannot_begin_is_taken_later() {
+fn snapshot_aborted_for_blocked_install_is_taken_later() {
     let mut setup = setup();
     setup.settings.snapshots.files.reads_max = 1;
     setup.settings.snapshots.loads_at_once = 1;
@@ -476,7 +476,7 @@ fn a_snapshot_that_was_given_up_for_an_installation_that_cannot_begin_is_taken_l
 
 /// The log reaches its limit during an installation, which is then dropped because the log caught up first.
 #[test]
-fn a_log_that_is_full_when_an_installation_comes_to_nothing_gets_its_snapshot() {
+fn full_log_gets_snapshot_after_abandoned_install() {
     let mut setup = setup();
     let snapshots = &mut setup.settings.snapshots;
     snapshots.keep_trailing_entries = 1_000;
@@ -518,7 +518,7 @@ fn a_log_that_is_full_when_an_installation_comes_to_nothing_gets_its_snapshot() 
 /// A leader cannot read committed entries to apply them, and the others compact their logs before resending
 /// them.
 #[test]
-fn what_a_leader_cannot_read_is_answered_when_a_snapshot_stands_for_it_and_so_is_what_comes_after() {
+fn snapshot_answers_unreadable_proposals_and_unblocks_later_ones() {
     let mut setup = setup();
     // Unapplied entries beyond this size are read from disk.
     setup.settings.cache_bytes_max = 1 << 10;

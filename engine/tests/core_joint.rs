@@ -220,7 +220,7 @@ fn turns_to_try(turns: usize, set: usize) -> Vec<usize> {
 }
 
 #[test]
-fn power_lost_at_any_turn_of_a_joint_change_leaves_it_done_or_undone_everywhere() {
+fn joint_change_is_atomic_under_power_loss() {
     for leader_stays in [true, false] {
         let turns = turns_of(leader_stays);
         assert!(turns > 10, "only {turns} turns: too few to test anything");

@@ -20,7 +20,7 @@ fn misplaced(cluster: &mut Cluster) -> usize {
 }
 
 #[test]
-fn leaders_are_spread_and_spread_again_when_a_node_returns() {
+fn leaders_rebalance_when_node_returns() {
     let mut cluster = Cluster::new(Setup { groups: 90, ..Setup::default() });
     cluster.elect();
     cluster.run_until(ms(5_000), |cluster| misplaced(cluster) == 0);
@@ -39,7 +39,7 @@ fn leaders_are_spread_and_spread_again_when_a_node_returns() {
 /// A member's disk fails slowly at the last step of a snapshot for group 1. Until the leader probes it again,
 /// nothing is in flight and the member does not know that it is behind.
 #[test]
-fn a_node_whose_snapshot_came_to_nothing_is_given_no_leaders_before_it_is_brought_up() {
+fn node_with_failed_snapshot_gets_no_leaders_until_caught_up() {
     let mut setup = Setup { groups: 2, ..Setup::default() };
     TimingPreset::Default.apply_to(&mut setup.settings.shard);
     setup.settings.snapshots.keep_trailing_entries = 0;
@@ -70,7 +70,7 @@ fn a_node_whose_snapshot_came_to_nothing_is_given_no_leaders_before_it_is_brough
 }
 
 #[test]
-fn leadership_moves_when_it_is_ordered_and_proposals_meanwhile_are_not_lost() {
+fn requested_transfer_moves_leadership_without_losing_proposals() {
     let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
     setup.settings.balance_leaders = false;
     let mut cluster = Cluster::new(setup);
@@ -102,7 +102,7 @@ fn unbalanced() -> (Cluster, u32) {
 }
 
 #[test]
-fn a_group_whose_leader_was_just_lost_counts_as_one_without() {
+fn group_that_just_lost_its_leader_counts_as_leaderless() {
     let (mut cluster, leader) = unbalanced();
     let follower = leader % 3 + 1;
     assert_eq!(cluster.core(follower).status().leaderless, 0);
@@ -119,7 +119,7 @@ fn a_group_whose_leader_was_just_lost_counts_as_one_without() {
 }
 
 #[test]
-fn a_transfer_to_a_node_that_cannot_catch_up_times_out_and_proposals_go_on() {
+fn transfer_to_lagging_node_times_out_and_proposals_resume() {
     let (mut cluster, leader) = unbalanced();
     let (slow, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     // Its disk is slower than an election timeout, so it does not acknowledge in time.
@@ -158,7 +158,7 @@ fn a_transfer_to_a_node_that_cannot_catch_up_times_out_and_proposals_go_on() {
 }
 
 #[test]
-fn transfers_that_cannot_begin_are_refused_and_one_that_loses_its_leader_ends_too() {
+fn invalid_transfers_are_refused_and_step_down_ends_pending_one() {
     let (mut cluster, leader) = unbalanced();
     let (one, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let mut ask = |node, to| {
@@ -189,7 +189,7 @@ fn transfers_that_cannot_begin_are_refused_and_one_that_loses_its_leader_ends_to
 }
 
 #[test]
-fn a_transfer_that_is_called_off_ends_for_all_who_wait_for_it_and_proposals_go_on() {
+fn cancelled_transfer_answers_all_waiters_and_proposals_resume() {
     let (mut cluster, leader) = unbalanced();
     let slow = leader % 3 + 1;
     let slot = Cluster::slot(1);
@@ -224,7 +224,7 @@ fn a_transfer_that_is_called_off_ends_for_all_who_wait_for_it_and_proposals_go_o
 /// The transfer's target is an outgoing voter. It is unreachable when the joint configuration ends, which
 /// removes it.
 #[test]
-fn a_transfer_to_a_node_that_is_removed_meanwhile_is_cancelled_and_proposals_go_on() {
+fn removing_transfer_target_cancels_transfer() {
     let mut setup = Setup { nodes: 4, founders: 3, groups: 1, preferred: false, ..Setup::default() };
     setup.settings.balance_leaders = false;
     // Long enough not to end the transfer first.
@@ -250,7 +250,7 @@ fn a_transfer_to_a_node_that_is_removed_meanwhile_is_cancelled_and_proposals_go_
 }
 
 #[test]
-fn a_node_that_stops_hands_all_its_leaders_over_and_takes_no_proposals() {
+fn stopping_node_hands_over_all_groups_and_refuses_proposals() {
     let mut cluster = Cluster::new(Setup::default());
     cluster.elect();
     cluster.run_until(ms(5_000), |cluster| misplaced(cluster) == 0);
@@ -292,7 +292,7 @@ fn ten_thousand_idle_groups_are_not_touched() {
 
 /// A `now` read before a pause must not validate a lease or round that ended during the pause.
 #[test]
-fn field_44_a_read_after_a_pause_is_confirmed_only_by_what_was_answered_after_it() {
+fn read_after_pause_needs_fresh_confirmation() {
     let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
     setup.settings.balance_leaders = false;
     let mut cluster = Cluster::new(setup);
@@ -350,7 +350,7 @@ fn field_44_a_read_after_a_pause_is_confirmed_only_by_what_was_answered_after_it
 
 /// A leader that commits through its followers applies an index that its own log does not hold durably yet.
 #[test]
-fn field_45_a_leader_does_not_apply_what_its_own_log_does_not_hold() {
+fn leader_does_not_apply_beyond_its_durable_log() {
     let mut cluster = Cluster::new(Setup { groups: 1, ..Setup::default() });
     cluster.elect();
     cluster.settle();
@@ -370,7 +370,7 @@ fn field_45_a_leader_does_not_apply_what_its_own_log_does_not_hold() {
 /// Two of five nodes campaign unsuccessfully for a long time. The third returns with a shorter log, so only
 /// they can win.
 #[test]
-fn who_tried_in_vain_for_long_does_not_wait_when_there_is_a_quorum_again() {
+fn election_backoff_resets_when_quorum_returns() {
     for seed in 1..=10 {
         let mut cluster =
             Cluster::new(Setup { nodes: 5, groups: 3, seed, preferred: false, ..Setup::default() });
@@ -391,7 +391,7 @@ fn who_tried_in_vain_for_long_does_not_wait_when_there_is_a_quorum_again() {
 }
 
 #[test]
-fn the_last_of_a_thousand_groups_has_a_leader_within_2_2_election_timeouts_of_a_kill() {
+fn thousand_groups_fail_over_within_2_2_election_timeouts() {
     for preset in [TimingPreset::Lan, TimingPreset::Default] {
         let mut setup = Setup { groups: 3_000, ..Setup::default() };
         preset.apply_to(&mut setup.settings.shard);

@@ -33,7 +33,7 @@ fn served_by_lease(cluster: &mut Cluster, node: u32) -> u64 {
 }
 
 #[test]
-fn the_first_read_asks_for_a_round_and_later_ones_ask_nobody() {
+fn first_read_needs_a_round_and_later_reads_use_lease() {
     let (mut cluster, leader) = leased();
     assert_eq!(served_by_lease(&mut cluster, leader), 0, "the first one brought the lease");
     cluster.run_for(ms(200));
@@ -53,7 +53,7 @@ fn the_first_read_asks_for_a_round_and_later_ones_ask_nobody() {
 /// The leader pauses for longer than its lease, while the others elect a new leader and write. A read that
 /// arrives when it resumes must not see the old state, whatever timestamp the event carries.
 #[test]
-fn field_44_a_paused_leader_serves_no_read_under_a_lease_that_ended() {
+fn paused_leader_serves_no_read_under_expired_lease() {
     let (mut cluster, old) = leased();
     let paused_at = cluster.now;
     let others: Vec<u32> = (1..=3).filter(|&node| node != old).collect();
@@ -113,7 +113,7 @@ fn a_leader_cut_off_serves_reads_only_as_long_as_its_lease_lasts() {
 }
 
 #[test]
-fn a_lease_is_off_while_leadership_is_handed_over_and_starts_anew() {
+fn lease_is_suspended_during_transfer_and_then_renewed() {
     let (mut cluster, leader) = leased();
     let to = leader % 3 + 1;
     let slot = Cluster::slot(1);
@@ -130,7 +130,7 @@ fn a_lease_is_off_while_leadership_is_handed_over_and_starts_anew() {
 }
 
 #[test]
-fn a_follower_serves_linearizable_reads_of_its_own() {
+fn follower_serves_linearizable_reads() {
     let (mut cluster, leader) = leased();
     for n in 0..20_u64 {
         let payload = n.to_le_bytes();
@@ -145,7 +145,7 @@ fn a_follower_serves_linearizable_reads_of_its_own() {
 }
 
 #[test]
-fn reads_on_a_follower_share_one_question() {
+fn follower_reads_share_one_read_index_request() {
     let (mut cluster, leader) = leased();
     let follower = leader % 3 + 1;
     let frames = cluster.core(follower).counters().frames_out;
@@ -158,7 +158,7 @@ fn reads_on_a_follower_share_one_question() {
 }
 
 #[test]
-fn reads_on_a_follower_end_when_their_leader_is_lost() {
+fn follower_reads_fail_when_leader_is_lost() {
     let (mut cluster, leader) = leased();
     let follower = leader % 3 + 1;
     cluster.hold(leader, follower);
@@ -172,7 +172,7 @@ fn reads_on_a_follower_end_when_their_leader_is_lost() {
 }
 
 #[test]
-fn a_local_read_waits_for_its_index_as_long_as_it_may() {
+fn local_read_waits_for_index_until_max_wait() {
     let (mut cluster, leader) = leased();
     let follower = leader % 3 + 1;
     let written = cluster.write(1, b"second").result.unwrap();
@@ -191,7 +191,7 @@ fn a_local_read_waits_for_its_index_as_long_as_it_may() {
 /// Both followers promise five seconds, then restart with a half-second election timeout while cut off from
 /// the leader. Their promises must hold, because the leader serves lease reads until they expire.
 #[test]
-fn promises_outlive_a_restart_with_quicker_elections() {
+fn lease_promises_survive_restart_with_shorter_election_timeout() {
     let mut setup = one_group();
     (setup.settings.shard.election_base, setup.settings.shard.election_spread) = (ms(5_000), ms(500));
     let mut cluster = Cluster::new(setup);

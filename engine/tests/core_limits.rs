@@ -18,7 +18,7 @@ fn large(payload_bytes: u32) -> Setup {
 }
 
 #[test]
-fn the_largest_payload_that_can_be_set_is_committed_everywhere() {
+fn maximum_payload_commits_on_all_nodes() {
     let mut cluster = Cluster::new(large(PAYLOAD_BYTES_MAX));
     cluster.elect();
     let payload = vec![7; PAYLOAD_BYTES_MAX as usize];
@@ -71,7 +71,7 @@ fn refusal(change: impl FnOnce(&mut CoreSettings)) -> OpenError {
 }
 
 #[test]
-fn limits_that_cannot_work_are_refused_with_the_one_that_can() {
+fn unworkable_limits_are_refused_with_suggested_value() {
     let error = refusal(|settings| settings.payload_bytes_max = PAYLOAD_BYTES_MAX + 1);
     let (name, value, max) =
         ("payload_bytes_max", 1 + u64::from(PAYLOAD_BYTES_MAX), PAYLOAD_BYTES_MAX.into());

@@ -82,7 +82,7 @@ fn one_has_what_it_cannot_read(cluster: &mut Cluster) -> (u32, u32) {
 }
 
 #[test]
-fn what_was_not_applied_and_no_log_has_any_more_comes_with_a_snapshot_of_the_leader() {
+fn unapplied_entries_lost_everywhere_are_repaired_by_leader_snapshot() {
     let mut cluster = Cluster::new(setup());
     let (leader, away) = one_has_what_it_cannot_read(&mut cluster);
     cluster.heal();
@@ -139,7 +139,7 @@ fn new_entries_leave_room_for_the_snapshot_that_repairs_a_full_log() {
 }
 
 #[test]
-fn a_leader_that_changes_while_it_sends_for_a_damaged_log_is_followed_by_one_that_sends() {
+fn new_leader_takes_over_snapshot_repair_of_damaged_log() {
     let mut setup = setup();
     setup.settings.snapshots.transfer_window_bytes = 8 << 10;
     setup.settings.snapshots.transfer_bytes_per_turn = 4 << 10;
@@ -156,7 +156,7 @@ fn a_leader_that_changes_while_it_sends_for_a_damaged_log_is_followed_by_one_tha
 }
 
 #[test]
-fn what_was_applied_and_no_log_has_any_more_goes_with_a_snapshot_of_the_members_own() {
+fn applied_entries_lost_everywhere_are_covered_by_own_snapshot() {
     let mut cluster = Cluster::new(setup());
     cluster.elect();
     for n in 0..110 {

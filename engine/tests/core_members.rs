@@ -42,7 +42,7 @@ fn await_applied(cluster: &mut Cluster, group: u64, node: u32) {
 }
 
 #[test]
-fn a_node_that_was_not_there_does_nothing_until_it_is_made_a_member_and_then_catches_up() {
+fn new_node_idles_until_added_and_then_catches_up() {
     let mut cluster = with_a_spare(4);
     write(&mut cluster, 2, 0, 50);
     let idle = cluster.core(4).group_status(Cluster::slot(2));
@@ -75,7 +75,7 @@ fn a_node_that_was_not_there_does_nothing_until_it_is_made_a_member_and_then_cat
 }
 
 #[test]
-fn every_group_moves_from_one_node_to_another_while_it_is_written() {
+fn all_groups_move_to_new_node_under_writes() {
     let groups = 12;
     let mut cluster = with_a_spare(groups);
     for (round, steps) in [LEARN, PROMOTE, &[MemberStep::Remove(NodeId(1))]].into_iter().enumerate() {
@@ -124,7 +124,7 @@ fn write_when_led(cluster: &mut Cluster, group: u64, from: u64, count: u64) {
 }
 
 #[test]
-fn a_change_that_was_not_committed_is_undone_on_the_old_leader() {
+fn uncommitted_change_is_rolled_back_on_old_leader() {
     let mut cluster = with_a_spare(1);
     write(&mut cluster, 1, 0, 3);
     let old = cluster.leader(1);
@@ -150,7 +150,7 @@ fn a_change_that_was_not_committed_is_undone_on_the_old_leader() {
 }
 
 #[test]
-fn changes_are_refused_with_what_to_do() {
+fn invalid_changes_are_refused_with_reason() {
     let mut setup = Setup { nodes: 4, founders: 3, groups: 1, preferred: false, ..Setup::default() };
     setup.settings.balance_leaders = false;
     let mut cluster = Cluster::new(setup);
@@ -230,7 +230,7 @@ fn with_a_learner() -> (Cluster, u32) {
 }
 
 #[test]
-fn a_joint_change_is_answered_when_the_joint_configuration_was_left() {
+fn joint_change_is_answered_after_leaving_joint_configuration() {
     let (mut cluster, leader) = with_a_learner();
     let slot = Cluster::slot(1);
     let gone = leader % 3 + 1;
@@ -254,7 +254,7 @@ fn a_joint_change_is_answered_when_the_joint_configuration_was_left() {
 }
 
 #[test]
-fn a_joint_change_that_is_to_be_left_on_request_is_answered_when_it_was_entered() {
+fn explicit_leave_joint_change_is_answered_on_entry() {
     let (mut cluster, leader) = with_a_learner();
     let gone = leader % 3 + 1;
     let enter = MembershipChange {
@@ -271,7 +271,7 @@ fn a_joint_change_that_is_to_be_left_on_request_is_answered_when_it_was_entered(
 }
 
 #[test]
-fn a_joint_change_whose_leader_is_lost_before_it_was_left_is_indeterminate() {
+fn joint_change_is_indeterminate_if_leader_is_lost_midway() {
     let (mut cluster, old) = with_a_learner();
     let slot = Cluster::slot(1);
     let gone = old % 3 + 1;
@@ -293,7 +293,7 @@ fn a_joint_change_whose_leader_is_lost_before_it_was_left_is_indeterminate() {
 }
 
 #[test]
-fn a_removed_member_gives_its_log_up_keeps_its_vote_and_can_learn_again_from_the_start() {
+fn removed_member_drops_log_keeps_vote_and_can_rejoin() {
     let mut setup = Setup { groups: 2, preferred: false, ..Setup::default() };
     setup.settings.balance_leaders = false;
     let mut cluster = Cluster::new(setup);
@@ -339,7 +339,7 @@ fn a_removed_member_gives_its_log_up_keeps_its_vote_and_can_learn_again_from_the
 }
 
 #[test]
-fn a_read_at_a_member_that_was_removed_is_refused_and_keeps_nothing_waiting() {
+fn read_at_removed_member_is_refused_and_not_queued() {
     let mut cluster = with_a_spare(1);
     write(&mut cluster, 1, 0, 5);
     let gone = cluster.leader(1) % 3 + 1;

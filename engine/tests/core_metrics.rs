@@ -14,7 +14,7 @@ fn started(cluster: &mut Cluster, cause: ElectionCause) -> u64 {
 }
 
 #[test]
-fn round_trips_are_exact_with_echo_delays_and_within_a_heartbeat_without() {
+fn rtt_is_exact_with_echo_delay_and_within_a_heartbeat_without() {
     for (has_echo_delays, tolerance) in [(true, ms(1)), (false, ms(30))] {
         let mut cluster = Cluster::new(Setup { nodes: 2, groups: 1, ..Setup::default() });
         if has_echo_delays {
@@ -68,7 +68,7 @@ fn elections_are_counted_by_cause_and_refusals_by_candidate() {
 }
 
 #[test]
-fn a_slow_disk_shows_in_the_durable_writes() {
+fn slow_disk_shows_in_durable_write_metrics() {
     let mut cluster = Cluster::new(Setup { groups: 1, disk_latency: 20 * MS..21 * MS, ..Setup::default() });
     cluster.elect();
     cluster.write(1, b"slow");
@@ -92,7 +92,7 @@ fn a_clock_that_is_ahead_shows_as_an_offset() {
 }
 
 #[test]
-fn a_survey_takes_slices_and_adds_up_to_the_status() {
+fn survey_runs_in_slices_and_matches_status() {
     let mut cluster = Cluster::new(Setup { groups: 600, ..Setup::default() });
     cluster.elect();
     let core = cluster.core(1);

@@ -25,7 +25,7 @@ fn led(cluster: &mut Cluster) -> [u64; 3] {
 }
 
 #[test]
-fn who_is_wanted_most_leads_and_the_next_one_when_it_is_dead() {
+fn highest_priority_live_node_leads() {
     let mut cluster = with_priorities(&[(2, 200), (3, 100)]);
     assert_eq!(led(&mut cluster), [0, GROUPS, 0]);
     cluster.kill(2);
@@ -45,7 +45,7 @@ fn who_is_wanted_most_leads_and_the_next_one_when_it_is_dead() {
 }
 
 #[test]
-fn leaders_are_spread_over_those_that_are_wanted_most() {
+fn leaders_spread_over_highest_priority_nodes() {
     let mut setup = Setup { nodes: 4, founders: 3, groups: GROUPS, ..Setup::default() };
     setup.settings.priorities = vec![(NodeId(3), 7), (NodeId(4), 7)];
     let mut cluster = Cluster::new(setup);
@@ -71,7 +71,7 @@ fn leaders_are_spread_over_those_that_are_wanted_most() {
 
 /// Nodes may disagree during a rolling settings change, or permanently.
 #[test]
-fn nodes_that_do_not_agree_on_who_should_lead_pass_leadership_on_less_and_less() {
+fn conflicting_priorities_back_off_transfers() {
     // Enough groups for transfers to queue.
     let groups = 600;
     let mut cluster = Cluster::new(Setup { groups, ..Setup::default() });

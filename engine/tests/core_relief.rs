@@ -41,7 +41,7 @@ fn led_by(cluster: &mut Cluster, node: u32) -> usize {
 }
 
 #[test]
-fn a_leader_whose_disk_is_full_makes_way_and_leads_again_when_there_was_room_for_a_while() {
+fn leader_with_full_disk_steps_aside_until_space_is_stable() {
     let mut setup = Setup { groups: 9, keeps: 2, ..Setup::default() };
     // Compact old entries, so that only the capped disk fills up.
     setup.settings.snapshots.every_bytes = 1 << 20;
@@ -68,7 +68,7 @@ fn a_leader_whose_disk_is_full_makes_way_and_leads_again_when_there_was_room_for
 }
 
 #[test]
-fn where_all_logs_are_full_leaders_stay_and_reads_go_on() {
+fn leaders_stay_and_serve_reads_when_all_logs_are_full() {
     let mut setup = Setup { groups: 3, disk_bytes: 6 << 20, ..Setup::default() };
     setup.settings.snapshots.files.space_reserve_bytes = 0;
     let mut cluster = Cluster::new(setup);
@@ -94,7 +94,7 @@ fn where_all_logs_are_full_leaders_stay_and_reads_go_on() {
 }
 
 #[test]
-fn a_group_whose_snapshots_fail_at_its_leader_is_led_by_a_member_that_can_write_them() {
+fn leader_with_failing_snapshots_hands_over_to_healthy_member() {
     let mut setup = Setup { groups: 3, keeps: 2, ..Setup::default() };
     setup.settings.snapshots.every_bytes = 128 << 10;
     setup.settings.snapshots.group_log_bytes_max = 512 << 10;
@@ -115,7 +115,7 @@ fn a_group_whose_snapshots_fail_at_its_leader_is_led_by_a_member_that_can_write_
 }
 
 #[test]
-fn a_node_that_comes_back_leads_nothing_before_it_is_level() {
+fn returning_node_leads_nothing_until_caught_up() {
     let mut cluster = Cluster::new(Setup { groups: 30, ..Setup::default() });
     cluster.elect();
     cluster.run_until(ms(10_000), |cluster| led_by(cluster, 1) == 10);
@@ -147,7 +147,7 @@ fn a_node_that_comes_back_leads_nothing_before_it_is_level() {
 }
 
 #[test]
-fn who_has_just_started_declines_at_once_and_its_leader_goes_on_taking_writes() {
+fn just_started_node_declines_transfer_without_blocking_writes() {
     let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
     setup.settings.balance_leaders = false;
     // No node may campaign for this long after starting.
@@ -170,7 +170,7 @@ fn who_has_just_started_declines_at_once_and_its_leader_goes_on_taking_writes() 
 }
 
 #[test]
-fn a_leader_that_was_removed_is_not_waited_for_by_a_member_that_cannot_hear_its_successor() {
+fn member_stops_waiting_for_removed_leader_without_hearing_successor() {
     let mut setup = Setup { nodes: 4, groups: 1, preferred: false, ..Setup::default() };
     setup.settings.balance_leaders = false;
     let mut cluster = Cluster::new(setup);

@@ -63,7 +63,7 @@ fn third(one: u32, other: u32) -> u32 {
 }
 
 #[test]
-fn a_removed_member_that_has_forgotten_its_log_does_not_elect_one_that_slept_through_the_removal() {
+fn removed_member_without_log_does_not_elect_stale_member() {
     for (level, restart) in LEVELS.into_iter().flat_map(|level| [(level, false), (level, true)]) {
         let mut cluster = cluster(4, level);
         write(&mut cluster, 0, 10);
@@ -92,7 +92,7 @@ fn a_removed_member_that_has_forgotten_its_log_does_not_elect_one_that_slept_thr
 }
 
 #[test]
-fn a_member_that_is_removed_and_added_again_at_once_begins_from_nothing_and_keeps_up() {
+fn immediately_readded_member_starts_empty_and_catches_up() {
     let mut cluster = cluster(3, LEVEL_WITH_REPLICAS);
     write(&mut cluster, 0, 10);
     let back = cluster.leader(1) % 3 + 1;
@@ -116,7 +116,7 @@ fn a_member_that_is_removed_and_added_again_at_once_begins_from_nothing_and_keep
 }
 
 #[test]
-fn a_removal_that_is_cut_off_costs_nobody_its_vote() {
+fn truncated_removal_keeps_members_vote() {
     let mut cluster = founded(5, 5, LEVEL_WITH_REPLICAS);
     write(&mut cluster, 0, 5);
     let old = cluster.leader(1);
@@ -146,7 +146,7 @@ fn a_removal_that_is_cut_off_costs_nobody_its_vote() {
 }
 
 #[test]
-fn a_member_that_slept_while_all_others_were_replaced_finds_its_group() {
+fn offline_member_finds_group_after_all_peers_are_replaced() {
     for level in LEVELS {
         let mut cluster = cluster(5, level);
         write(&mut cluster, 0, 10);
@@ -171,7 +171,7 @@ fn a_member_that_slept_while_all_others_were_replaced_finds_its_group() {
 }
 
 #[test]
-fn a_removed_member_that_slept_is_told_and_gives_its_log_up() {
+fn member_removed_while_offline_is_notified_and_drops_log() {
     let mut cluster = cluster(4, LEVEL_WITH_REPLICAS);
     write(&mut cluster, 0, 10);
     let gone = cluster.leader(1) % 3 + 1;
@@ -190,7 +190,7 @@ fn a_removed_member_that_slept_is_told_and_gives_its_log_up() {
 }
 
 #[test]
-fn a_learner_that_slept_through_its_removal_and_a_change_of_leader_asks_and_retires() {
+fn learner_that_missed_removal_and_leader_change_asks_and_retires() {
     let mut cluster = cluster(4, LEVEL_WITH_REPLICAS);
     cluster.must_change(1, &add(4));
     write(&mut cluster, 0, 5);
@@ -219,7 +219,7 @@ fn a_new_replica_is_announced_only_once_its_number_is_durable() {
 }
 
 #[test]
-fn a_removed_replica_ignores_appends_that_were_delayed_past_its_removal() {
+fn removed_replica_ignores_delayed_appends() {
     let mut cluster = cluster(3, LEVEL_WITH_REPLICAS);
     write(&mut cluster, 0, 5);
     let leader = cluster.leader(1);
@@ -265,7 +265,7 @@ fn named_by(cluster: &mut Cluster, node: u32) -> u32 {
 }
 
 #[test]
-fn a_node_without_a_replica_names_one_that_has_it_while_leaders_do_not_tell() {
+fn non_member_redirects_to_a_replica_until_leader_is_known() {
     let mut cluster = cluster(5, 1);
     let mut gone = Vec::new();
     for _ in 0..3 {
@@ -278,7 +278,7 @@ fn a_node_without_a_replica_names_one_that_has_it_while_leaders_do_not_tell() {
 }
 
 #[test]
-fn a_node_without_a_replica_names_the_leader_and_nobody_where_none_is() {
+fn non_member_redirects_to_leader_only_if_one_exists() {
     let mut cluster = cluster(5, LEVEL_WITH_REPLICAS);
     for _ in 0..2 {
         cluster.run_until(ms(10_000), |cluster| {
@@ -311,7 +311,7 @@ fn a_node_without_a_replica_names_the_leader_and_nobody_where_none_is() {
 }
 
 #[test]
-fn who_leads_tells_which_of_its_groups_have_a_node_as_a_member() {
+fn leader_reports_which_groups_include_a_node() {
     let mut cluster = cluster(4, LEVEL_WITH_REPLICAS);
     let groups = |cluster: &mut Cluster, node: u32, member: u32| {
         let (mut led, mut with_member) = (Vec::new(), Vec::new());
@@ -344,7 +344,7 @@ fn a_new_member_hears_its_leader_however_many_nodes_it_has_met() {
 }
 
 #[test]
-fn a_cluster_begins_to_number_its_replicas_while_it_runs() {
+fn running_cluster_upgrades_to_numbered_replicas() {
     let mut cluster = cluster(4, 1);
     write(&mut cluster, 0, 10);
     let leader = cluster.leader(1);
@@ -413,7 +413,7 @@ fn edit_state(cluster: &mut Cluster, node: u32, edit: impl FnOnce(&mut Vec<u8>))
 }
 
 #[test]
-fn a_member_that_the_first_release_emptied_elects_nobody_who_may_lack_something() {
+fn member_emptied_by_first_release_refuses_unsafe_votes() {
     let mut cluster = cluster(4, 1);
     write(&mut cluster, 0, 10);
     let leader = cluster.leader(1);
@@ -453,7 +453,7 @@ fn put_in_doubt(cluster: &mut Cluster, node: u32) {
 }
 
 #[test]
-fn a_member_in_doubt_whose_witness_is_gone_for_good_recovers_when_it_is_removed_and_added_again() {
+fn member_in_doubt_without_witness_recovers_when_readded() {
     // With 18 nodes the new replica has no position for every voter.
     for nodes in [4, 18] {
         let mut cluster = cluster(nodes, LEVEL_WITH_REPLICAS);
@@ -488,7 +488,7 @@ fn a_member_in_doubt_whose_witness_is_gone_for_good_recovers_when_it_is_removed_
 }
 
 #[test]
-fn a_learner_whose_addition_was_cut_off_can_be_added_under_a_lower_number() {
+fn learner_with_truncated_addition_can_rejoin_with_lower_number() {
     let mut cluster = cluster(5, LEVEL_WITH_REPLICAS);
     write(&mut cluster, 0, 5);
     let old = cluster.leader(1);
@@ -513,7 +513,7 @@ fn a_learner_whose_addition_was_cut_off_can_be_added_under_a_lower_number() {
 }
 
 #[test]
-fn a_member_in_doubt_hears_the_term_of_one_that_was_removed_while_it_slept() {
+fn member_in_doubt_learns_term_from_removed_peer() {
     for level in LEVELS {
         let mut cluster = cluster(4, level);
         write(&mut cluster, 0, 10);
@@ -534,7 +534,7 @@ fn a_member_in_doubt_hears_the_term_of_one_that_was_removed_while_it_slept() {
 }
 
 #[test]
-fn a_member_that_was_not_there_when_it_was_added_votes_for_who_needs_it() {
+fn member_added_while_offline_can_vote() {
     let mut cluster = cluster(4, LEVEL_WITH_REPLICAS);
     write(&mut cluster, 0, 10);
     let leader = cluster.leader(1);

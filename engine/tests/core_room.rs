@@ -80,7 +80,7 @@ fn split_is_refused_while_any_voter_lacks_memory_or_disk() {
 }
 
 #[test]
-fn splits_that_fit_only_alone_take_turns_until_each_parent_has_its_snapshot() {
+fn splits_that_only_fit_alone_wait_for_each_parent_snapshot() {
     let mut cluster = cluster(1_000);
     (1..=3).for_each(|node| _ = limit(&mut cluster, node, BYTES * 3 / 2));
     let requests = [10, 20].map(|group| begin(&mut cluster, group, split(group + 1, 5)));
@@ -101,7 +101,7 @@ fn splits_that_fit_only_alone_take_turns_until_each_parent_has_its_snapshot() {
 }
 
 #[test]
-fn parent_takes_its_snapshot_after_a_restart_that_came_first() {
+fn parent_snapshot_is_taken_after_early_restart() {
     let mut cluster = cluster(1_000);
     cluster.begin(1, 10, split(11, 5));
     cluster.run_until(ms(1_000), |cluster| snapshot_index(cluster, 3, 11).0 > 0);
@@ -143,7 +143,7 @@ fn child_without_its_snapshot_serves_no_local_read() {
 }
 
 #[test]
-fn move_is_refused_or_called_off_when_its_target_lacks_room() {
+fn move_is_refused_or_cancelled_when_target_lacks_room() {
     let mut cluster = cluster(0);
     snapshot(&mut cluster, 1, 10);
     let room = limit(&mut cluster, 4, BYTES - 1);
@@ -191,7 +191,7 @@ fn entries(cluster: &mut Cluster) -> usize {
 }
 
 #[test]
-fn snapshot_that_does_not_fit_beside_the_state_is_loaded_in_its_place() {
+fn snapshot_too_large_for_second_copy_loads_in_place() {
     for (room, replaced) in [(2 * BYTES, 3), (BYTES / 2, 0)] {
         let (mut cluster, _) = lagging(room, 100);
         assert_eq!(cluster.settle_group(10), [1, 2, 3]);

@@ -68,7 +68,7 @@ fn links_of_a_small_cluster_stay_active() {
 }
 
 #[test]
-fn a_link_is_active_only_while_its_nodes_share_a_group_and_never_loses_contact() {
+fn link_is_active_only_for_shared_groups_and_keeps_contact() {
     let mut cluster = rested(10);
     let before = cluster.core(10).counters().frames_out;
     cluster.run_for(ms(10_000));

@@ -34,7 +34,7 @@ fn digests(cluster: &mut Cluster) -> Vec<u64> {
 }
 
 #[test]
-fn a_retry_after_a_lost_reply_applies_once_in_a_session_and_twice_outside() {
+fn retry_applies_once_with_session_and_twice_without() {
     let mut cluster = one_group();
     let session = cluster.open_session(1);
     let leader = cluster.leader(1);
@@ -64,7 +64,7 @@ fn a_retry_after_a_lost_reply_applies_once_in_a_session_and_twice_outside() {
 }
 
 #[test]
-fn members_stay_equal_though_a_leader_was_asked_for_a_session_that_never_came_about() {
+fn failed_session_open_keeps_members_identical() {
     let mut cluster = one_group();
     let leader = cluster.leader(1);
     let others = [leader % 3 + 1, (leader + 1) % 3 + 1];
@@ -84,7 +84,7 @@ fn members_stay_equal_though_a_leader_was_asked_for_a_session_that_never_came_ab
 }
 
 #[test]
-fn copies_that_meet_in_one_turn_are_executed_once_and_answered_alike_in_order() {
+fn duplicates_in_one_turn_execute_once_and_get_same_reply() {
     let mut cluster = one_group();
     let (one, other) = (cluster.open_session(1), cluster.open_session(1));
     let leader = cluster.leader(1);
@@ -148,7 +148,7 @@ fn a_restart_replays_the_sessions_with_their_replies() {
 }
 
 #[test]
-fn what_a_session_may_not_do_is_refused_by_name() {
+fn invalid_session_commands_get_specific_errors() {
     let mut cluster = one_group();
     let session = cluster.open_session(1);
     let leader = cluster.leader(1);
@@ -165,7 +165,7 @@ fn what_a_session_may_not_do_is_refused_by_name() {
 }
 
 #[test]
-fn sessions_expire_by_the_log_under_whichever_leader() {
+fn sessions_expire_by_log_time_across_leader_changes() {
     let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
     setup.settings.session_expiry = Duration::from_secs(10);
     let mut cluster = Cluster::new(setup);
@@ -192,7 +192,7 @@ fn sessions_expire_by_the_log_under_whichever_leader() {
 }
 
 #[test]
-fn an_idle_group_keeps_its_sessions_however_long_it_is_idle() {
+fn idle_group_never_expires_sessions() {
     let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
     setup.settings.session_expiry = Duration::from_secs(60);
     let mut cluster = Cluster::new(setup);

@@ -39,7 +39,7 @@ fn fill(cluster: &mut Cluster) -> u64 {
 }
 
 #[test]
-fn filled_disks_take_deletes_and_then_growth() {
+fn full_disks_accept_deletes_and_then_new_writes() {
     // With frequent snapshots the older files fill the disk; with rare ones the state has none yet.
     for every_bytes in [128 << 10, 8 << 20] {
         let mut cluster = small_disks(every_bytes);
@@ -61,7 +61,7 @@ fn filled_disks_take_deletes_and_then_growth() {
 }
 
 #[test]
-fn one_replica_without_memory_stops_growth_but_one_without_disk_does_not() {
+fn one_replica_out_of_memory_blocks_growth_but_out_of_disk_does_not() {
     let mut cluster = Cluster::new(Setup { groups: 1, ..Setup::default() });
     cluster.elect();
     cluster.run_for(ms(5_000));

@@ -98,15 +98,14 @@ fn slices_of_ever_slower_machines(is_busy: bool) -> Vec<usize> {
 }
 
 #[test]
-fn a_slice_ends_when_its_time_is_used_whatever_the_machine_gives_and_a_core_with_nothing_else_to_do_takes_longer_ones()
- {
+fn slices_are_time_bounded_and_longer_on_idle_core() {
     let busy = slices_of_ever_slower_machines(true);
     let alone = slices_of_ever_slower_machines(false);
     assert!(alone[1] * 2 < busy[1], "{alone:?} slices, and {busy:?} on a busy core");
 }
 
 #[test]
-fn a_state_is_built_from_a_snapshot_in_slices_that_end_when_their_time_is_used() {
+fn snapshot_loads_in_time_bounded_slices() {
     let step = 20_000;
     let mut cluster = Cluster::new(setup());
     cluster.elect();
@@ -132,7 +131,7 @@ fn a_state_is_built_from_a_snapshot_in_slices_that_end_when_their_time_is_used()
 }
 
 #[test]
-fn the_frames_of_a_turn_leave_before_its_slice_and_writes_go_on_between_slices() {
+fn frames_are_sent_before_slice_and_writes_continue_between_slices() {
     let step = 400_000;
     let mut cluster = Cluster::new(setup());
     cluster.elect();

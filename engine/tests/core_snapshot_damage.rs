@@ -18,7 +18,7 @@ fn write_much(cluster: &mut Cluster) {
 }
 
 #[test]
-fn field_14_a_gap_between_snapshot_and_log_after_a_restart_is_noticed() {
+fn restart_detects_gap_between_snapshot_and_log() {
     let mut cluster = Cluster::new(setup());
     cluster.elect();
     write_much(&mut cluster);
@@ -38,14 +38,14 @@ fn field_14_a_gap_between_snapshot_and_log_after_a_restart_is_noticed() {
 }
 
 #[test]
-fn field_30_a_state_older_than_the_start_of_the_log_is_noticed_and_the_only_copy_is_left_as_it_is() {
+fn state_older_than_log_start_is_detected_and_only_copy_preserved() {
     let mut cluster = Cluster::new(setup());
     cluster.elect();
     lose_and_restore_snapshots(cluster);
 }
 
 #[test]
-fn a_group_that_shrank_to_one_voter_keeps_its_log_while_its_snapshots_are_missing() {
+fn single_voter_keeps_log_while_snapshots_are_missing() {
     let mut cluster = Cluster::new(Setup { nodes: 3, level: LEVEL_WITH_GROUPS, ..setup() });
     cluster.elect();
     cluster.must_operate(1, move_to(&[1]));
@@ -112,7 +112,7 @@ fn recover_from(cluster: &mut Cluster, index: LogIndex) {
 }
 
 #[test]
-fn a_damaged_newest_file_is_not_loaded_and_the_older_one_serves_if_the_log_reaches_back_to_it() {
+fn damaged_snapshot_falls_back_to_older_one_if_log_reaches_it() {
     let (mut cluster, older, _) = two_snapshots();
     damage_newest(&mut cluster);
     recover_from(&mut cluster, older);
@@ -142,7 +142,7 @@ fn the_log_is_not_compacted_for_a_file_that_the_state_machine_refused() {
 }
 
 #[test]
-fn a_voter_that_lost_its_configuration_with_its_snapshots_counts_as_damaged() {
+fn voter_that_lost_configuration_with_snapshots_counts_as_damaged() {
     let mut cluster = Cluster::new(Setup { nodes: 4, founders: 3, level: LEVEL_WITH_GROUPS, ..setup() });
     cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some());
     cluster.must_operate(1, move_to(&[1, 2, 4]));

@@ -59,7 +59,7 @@ fn trouble(cluster: &mut Cluster, random: &mut Random, written: &mut u64) {
 }
 
 #[test]
-fn whatever_happens_while_snapshots_are_taken_and_sent_all_come_together() {
+fn replicas_converge_under_random_faults_during_snapshots() {
     let seeds = std::env::var("LOGDRIVE_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(sweep(20));
     let (mut installed, mut resumed, mut relayed, mut refused) = (0, 0, 0, 0);
     for seed in 0..seeds {

@@ -85,7 +85,7 @@ fn relayed(cluster: &mut Cluster) -> Vec<u64> {
 }
 
 #[test]
-fn a_follower_sends_when_its_leader_sends_as_many_as_it_may() {
+fn follower_relays_snapshot_when_leader_is_at_send_limit() {
     let mut cluster = all_groups_are_behind();
     cluster.run_until(ms(20_000), |cluster| cluster.core(HELPER).transfer_counters().bytes_sent > 0);
     let by_helper = relayed(&mut cluster);
@@ -121,7 +121,7 @@ fn a_relay_nearly_halves_the_catch_up_when_one_leader_is_the_limit() {
 }
 
 #[test]
-fn what_a_follower_does_not_bring_to_an_end_its_leader_sends() {
+fn leader_takes_over_unfinished_relay() {
     let mut cluster = all_groups_are_behind();
     cluster.run_until(ms(20_000), |cluster| cluster.core(HELPER).transfer_counters().bytes_sent > 50_000);
     cluster.kill(HELPER);
@@ -130,7 +130,7 @@ fn what_a_follower_does_not_bring_to_an_end_its_leader_sends() {
 }
 
 #[test]
-fn a_follower_replaces_the_files_that_it_finds_damaged_while_it_sends_them() {
+fn relaying_follower_replaces_its_damaged_files() {
     let mut cluster = away();
     for (name, _) in cluster.node(HELPER).snapshots.list() {
         assert!(!name.ends_with(".snapshot") || cluster.node(HELPER).snapshots.flip(&name, 100_000, 0x10));
@@ -145,7 +145,7 @@ fn a_follower_replaces_the_files_that_it_finds_damaged_while_it_sends_them() {
 }
 
 #[test]
-fn a_follower_without_a_snapshot_that_helps_says_so() {
+fn follower_without_useful_snapshot_declines_relay() {
     let mut cluster = all_groups_are_behind();
     // Make the helper's snapshots too old to be useful.
     cluster.partition(&[&[LEADER, HELPER], &[AWAY]]);
@@ -179,7 +179,7 @@ fn a_follower_that_could_not_send_at_first_is_asked_again() {
 }
 
 #[test]
-fn a_new_leader_ends_what_was_sent_on_behalf_of_the_old_one() {
+fn new_leader_cancels_relays_of_old_leader() {
     let mut cluster = all_groups_are_behind();
     cluster.run_until(ms(20_000), |cluster| cluster.core(HELPER).transfer_counters().bytes_sent > 50_000);
     for group in relayed(&mut cluster) {
@@ -191,7 +191,7 @@ fn a_new_leader_ends_what_was_sent_on_behalf_of_the_old_one() {
 }
 
 #[test]
-fn a_receiver_that_stands_still_does_not_hold_up_the_snapshots_of_another() {
+fn stalled_receiver_does_not_block_other_transfers() {
     const STILL: u32 = HELPER;
     let setup = Setup { nodes: 5, ..setup() };
     let heartbeat = setup.settings.shard.heartbeat_interval;

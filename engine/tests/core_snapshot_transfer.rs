@@ -85,7 +85,7 @@ fn run_until_sent(cluster: &mut Cluster, from: u32, bytes: u64) {
 }
 
 #[test]
-fn a_member_away_for_longer_than_the_log_reaches_is_brought_up_while_the_others_serve() {
+fn lagging_member_catches_up_by_snapshot_while_others_serve() {
     let mut cluster = Cluster::new(setup());
     let (leader, away) = one_is_away(&mut cluster, 300);
     cluster.heal();
@@ -116,7 +116,7 @@ fn a_member_away_for_longer_than_the_log_reaches_is_brought_up_while_the_others_
 }
 
 #[test]
-fn a_new_and_empty_learner_is_brought_up_by_a_snapshot() {
+fn empty_learner_catches_up_by_snapshot() {
     let mut setup = setup();
     (setup.nodes, setup.founders) = (4, 3);
     // Large chunks, which are sent in parts.
@@ -140,7 +140,7 @@ fn a_new_and_empty_learner_is_brought_up_by_a_snapshot() {
 }
 
 #[test]
-fn parts_that_are_lost_doubled_and_overtaken_do_no_harm() {
+fn transfer_tolerates_lost_duplicated_and_reordered_parts() {
     for seed in 1..=6_u64 {
         let mut cluster = Cluster::new(setup());
         let (_, away) = one_is_away(&mut cluster, 150);
@@ -168,7 +168,7 @@ fn parts_that_are_lost_doubled_and_overtaken_do_no_harm() {
 }
 
 #[test]
-fn a_damaged_part_is_refused_and_comes_again() {
+fn damaged_part_is_rejected_and_resent() {
     let mut cluster = Cluster::new(setup());
     let (leader, away) = one_is_away(&mut cluster, 150);
     let mut seen = 0;
@@ -190,7 +190,7 @@ fn a_damaged_part_is_refused_and_comes_again() {
 }
 
 #[test]
-fn after_a_reconnect_it_goes_on_where_it_stopped() {
+fn transfer_resumes_after_reconnect() {
     let mut cluster = Cluster::new(setup());
     let (leader, away) = one_is_away(&mut cluster, 300);
     cluster.heal();
@@ -209,7 +209,7 @@ fn after_a_reconnect_it_goes_on_where_it_stopped() {
 }
 
 #[test]
-fn a_receiver_that_was_killed_goes_on_where_it_stopped() {
+fn transfer_resumes_after_receiver_crash() {
     for in_order in [false, true] {
         let mut cluster = Cluster::new(setup());
         let (leader, away) = one_is_away(&mut cluster, 300);
@@ -234,7 +234,7 @@ fn a_receiver_that_was_killed_goes_on_where_it_stopped() {
 }
 
 #[test]
-fn a_sender_that_was_killed_goes_on_with_the_same_file() {
+fn transfer_resumes_with_same_file_after_sender_crash() {
     let mut setup = setup();
     (setup.nodes, setup.founders) = (2, 1);
     let mut cluster = Cluster::new(setup);
@@ -256,7 +256,7 @@ fn a_sender_that_was_killed_goes_on_with_the_same_file() {
 }
 
 #[test]
-fn a_newer_snapshot_does_not_take_the_place_of_one_that_is_half_way() {
+fn newer_snapshot_does_not_replace_half_finished_transfer() {
     let mut cluster = Cluster::new(setup());
     let (leader, away) = one_is_away(&mut cluster, 300);
     cluster.heal();
@@ -270,7 +270,7 @@ fn a_newer_snapshot_does_not_take_the_place_of_one_that_is_half_way() {
 }
 
 #[test]
-fn field_21_a_leader_change_in_the_middle_and_parts_of_the_old_one_make_no_mixture() {
+fn leader_change_mid_transfer_does_not_mix_snapshots() {
     let mut cluster = Cluster::new(setup());
     let (leader, away) = one_is_away(&mut cluster, 300);
     // Record the old leader's frames to replay them later.
@@ -315,7 +315,7 @@ fn a_source_file_that_is_damaged_is_replaced_by_another_snapshot() {
 }
 
 #[test]
-fn a_receiver_whose_disk_is_full_is_brought_up_when_it_has_room() {
+fn receiver_with_full_disk_catches_up_when_space_returns() {
     let mut cluster = Cluster::new(setup());
     let (leader, away) = one_is_away(&mut cluster, 200);
     cluster.node(away).snapshots.set_capacity(60_000);
@@ -329,7 +329,7 @@ fn a_receiver_whose_disk_is_full_is_brought_up_when_it_has_room() {
 }
 
 #[test]
-fn a_snapshot_that_the_state_machine_refuses_is_not_sent_again_and_both_ends_say_so() {
+fn rejected_snapshot_is_not_resent_and_both_ends_report_it() {
     let mut cluster = Cluster::new(setup());
     let (leader, away) = one_is_away(&mut cluster, 200);
     cluster.core(away).journal().refuses.set(u32::MAX);
@@ -399,7 +399,7 @@ fn crash_after(operations: u64, of_snapshots: bool, power: bool) -> bool {
 }
 
 #[test]
-fn a_receiver_that_ends_at_any_step_is_brought_up_after_its_restart() {
+fn receiver_crashing_at_any_step_catches_up_after_restart() {
     for power in [false, true] {
         let mut operations = 0;
         while crash_after(operations, true, power) {
@@ -413,7 +413,7 @@ fn a_receiver_that_ends_at_any_step_is_brought_up_after_its_restart() {
 }
 
 #[test]
-fn parts_leave_behind_everything_else_of_a_turn_and_in_bounds_and_appends_flow() {
+fn snapshot_parts_are_bounded_and_do_not_delay_appends() {
     let mut cluster = Cluster::new(setup());
     let (leader, away) = one_is_away(&mut cluster, 400);
     #[derive(Default)]
@@ -464,7 +464,7 @@ fn parts_leave_behind_everything_else_of_a_turn_and_in_bounds_and_appends_flow()
 }
 
 #[test]
-fn while_a_socket_is_full_no_more_parts_are_made_than_one_frame_holds() {
+fn full_socket_limits_queued_parts_to_one_frame() {
     let mut setup = setup();
     setup.settings.snapshots.transfer_window_bytes = 64 << 20;
     setup.settings.snapshots.transfer_bytes_per_turn = 1 << 20;
@@ -547,7 +547,7 @@ fn transfers_over_the_limit_wait_for_their_turn() {
 }
 
 #[test]
-fn parts_that_come_slower_than_the_receiver_is_asked_where_it_is_make_up_a_chunk_all_the_same() {
+fn chunk_completes_when_parts_arrive_slower_than_probes() {
     let mut setup = setup();
     let snapshots = &mut setup.settings.snapshots;
     snapshots.files.chunk_bytes = 1 << 20;

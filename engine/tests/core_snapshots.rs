@@ -56,7 +56,7 @@ fn a_log_stays_short_under_endless_writes() {
 }
 
 #[test]
-fn a_restart_finds_the_same_with_snapshots_and_without_sessions_and_members_included() {
+fn restart_restores_same_state_with_or_without_snapshots() {
     let run = |every_entries: u64| {
         let mut setup = setup();
         setup.nodes = 3;
@@ -152,7 +152,7 @@ fn crash_after(operations: u64, of_snapshots: bool, power: bool) -> bool {
 }
 
 #[test]
-fn a_crash_after_any_operation_of_the_snapshots_disk_loses_nothing() {
+fn crash_at_any_snapshot_disk_operation_loses_nothing() {
     for power in [false, true] {
         let mut operations = 0;
         while crash_after(operations, true, power) {
@@ -163,7 +163,7 @@ fn a_crash_after_any_operation_of_the_snapshots_disk_loses_nothing() {
 }
 
 #[test]
-fn a_crash_after_any_operation_of_the_log_around_a_snapshot_loses_nothing() {
+fn crash_at_any_log_operation_during_snapshot_loses_nothing() {
     for power in [false, true] {
         // Enough to cover the snapshot and compaction, which follow about 64 entries.
         for operations in (0..110).step_by(3) {
@@ -173,7 +173,7 @@ fn a_crash_after_any_operation_of_the_log_around_a_snapshot_loses_nothing() {
 }
 
 #[test]
-fn a_full_disk_of_the_snapshots_stops_no_writes_and_is_tried_again() {
+fn full_snapshot_disk_is_retried_without_blocking_writes() {
     let mut cluster = Cluster::new(setup());
     cluster.elect();
     cluster.node(1).snapshots.set_capacity(0);
@@ -203,7 +203,7 @@ fn a_small_log_leaves_room_for_snapshots_on_a_small_disk() {
 }
 
 #[test]
-fn a_groups_log_at_its_bound_takes_no_proposals_until_a_snapshot_is_durable() {
+fn group_at_log_limit_refuses_proposals_until_snapshot_is_durable() {
     let mut setup = setup();
     setup.settings.snapshots.every_entries = 0;
     setup.settings.snapshots.group_log_bytes_max = 256 << 10;
@@ -227,7 +227,7 @@ fn a_groups_log_at_its_bound_takes_no_proposals_until_a_snapshot_is_durable() {
 }
 
 #[test]
-fn a_cold_group_that_holds_old_segments_takes_a_snapshot_and_gives_its_log_up() {
+fn cold_group_pinning_old_segments_snapshots_and_compacts() {
     let mut setup = setup();
     setup.groups = 2;
     setup.settings.wal.budget_bytes = 8 << 20;
@@ -296,7 +296,7 @@ fn a_group_that_left_this_node_leaves_no_snapshots_behind() {
 }
 
 #[test]
-fn what_stays_in_the_log_for_slow_followers_is_bounded_in_entries_and_in_bytes() {
+fn trailing_log_is_bounded_in_entries_and_bytes() {
     let stays = |entry: usize| {
         let mut setup = setup();
         setup.settings.snapshots.every_entries = 0;
@@ -318,7 +318,7 @@ fn what_stays_in_the_log_for_slow_followers_is_bounded_in_entries_and_in_bytes()
 }
 
 #[test]
-fn groups_that_grow_alike_take_their_snapshots_one_after_the_other_and_a_few_at_a_time() {
+fn equally_growing_groups_stagger_their_snapshots() {
     let mut setup = setup();
     setup.groups = 48;
     setup.settings.snapshots.at_once = 2;
@@ -368,7 +368,7 @@ fn small_snapshots_overlap_their_syncs_only_while_the_log_is_half_full() {
 }
 
 #[test]
-fn a_start_loads_a_few_snapshots_at_a_time_and_tells_how_far_it_is() {
+fn startup_loads_few_snapshots_at_a_time_and_reports_progress() {
     let mut setup = setup();
     setup.groups = 12;
     setup.settings.snapshots.every_entries = 0;
@@ -400,7 +400,7 @@ fn a_start_loads_a_few_snapshots_at_a_time_and_tells_how_far_it_is() {
 }
 
 #[test]
-fn so_many_bytes_make_a_group_take_a_snapshot_as_well() {
+fn byte_threshold_triggers_snapshot() {
     let mut setup = setup();
     setup.settings.snapshots.every_entries = 0;
     setup.settings.snapshots.every_bytes = 400 << 10;
@@ -417,7 +417,7 @@ fn so_many_bytes_make_a_group_take_a_snapshot_as_well() {
 }
 
 #[test]
-fn a_state_that_its_snapshot_does_not_stand_for_any_more_gets_another_one_at_once() {
+fn damaged_snapshot_is_replaced_immediately() {
     let mut setup = Setup { groups: 1, ..Setup::default() };
     let snapshots = &mut setup.settings.snapshots;
     (snapshots.every_entries, snapshots.every_bytes, snapshots.keep_trailing_entries) = (0, 0, 0);
@@ -445,7 +445,7 @@ fn a_state_that_its_snapshot_does_not_stand_for_any_more_gets_another_one_at_onc
 }
 
 #[test]
-fn by_default_a_large_state_is_not_written_again_for_a_short_log() {
+fn large_state_is_not_snapshotted_for_short_log_by_default() {
     let default = logdrive::api::SnapshotSettings::default().every_entries;
     // Snapshots after 12,000 small entries, and after 96,000, on top of a state of 1 MB.
     let taken = |every_entries: u64| {

@@ -75,7 +75,7 @@ fn vote_request(cluster: &mut Cluster, node: u32, term: Term) -> Vec<u8> {
 }
 
 #[test]
-fn a_leaders_no_op_ends_the_process_of_a_follower_whose_disk_has_no_room_for_it() {
+fn follower_survives_having_no_room_for_leaders_no_op() {
     let mut cluster = Cluster::new(setup(3));
     cluster.elect();
     let leader = cluster.leader(1);
@@ -96,7 +96,7 @@ fn a_leaders_no_op_ends_the_process_of_a_follower_whose_disk_has_no_room_for_it(
 }
 
 #[test]
-fn a_no_op_that_waits_for_room_and_is_in_no_cache_is_not_looked_for_without_end() {
+fn unwritten_uncached_no_op_does_not_cause_busy_loop() {
     let mut setup = setup(3);
     setup.settings.cache_bytes_max = 0;
     let mut cluster = Cluster::new(setup);
@@ -135,7 +135,7 @@ fn a_no_op_that_waits_for_room_and_is_in_no_cache_is_not_looked_for_without_end(
 }
 
 #[test]
-fn a_candidate_whose_vote_for_itself_found_no_space_stays_a_candidate_for_ever() {
+fn candidate_without_room_for_own_vote_wins_when_space_returns() {
     let mut cluster = Cluster::new(setup(1));
     cluster.elect();
     take_last_room(&mut cluster, 1);
@@ -149,7 +149,7 @@ fn a_candidate_whose_vote_for_itself_found_no_space_stays_a_candidate_for_ever()
 }
 
 #[test]
-fn a_hard_state_that_found_no_space_is_written_after_a_newer_one_and_undoes_a_vote() {
+fn delayed_hard_state_never_overwrites_newer_one() {
     let mut cluster = Cluster::new(setup(3));
     cluster.elect();
     let leader = cluster.leader(1);
@@ -197,7 +197,7 @@ fn a_hard_state_that_found_no_space_is_written_after_a_newer_one_and_undoes_a_vo
 }
 
 #[test]
-fn a_member_whose_log_has_no_room_does_not_keep_others_from_their_snapshots() {
+fn member_with_full_log_does_not_block_snapshots_to_others() {
     let mut setup = setup(5);
     let snapshots = &mut setup.settings.snapshots;
     (snapshots.every_entries, snapshots.keep_trailing_entries, snapshots.transfers_max) = (0, 5, 1);
@@ -230,7 +230,7 @@ fn a_member_whose_log_has_no_room_does_not_keep_others_from_their_snapshots() {
 }
 
 #[test]
-fn a_follower_without_room_for_all_of_an_append_takes_a_part() {
+fn follower_short_of_space_accepts_partial_append() {
     let mut setup = setup(3);
     let wal = &mut setup.settings.wal;
     (wal.segment_bytes, wal.budget_bytes) = (64 << 10, 8 * (64 << 10));

@@ -30,7 +30,7 @@ fn snapshot(cluster: &mut Cluster, node: u32) -> u64 {
 }
 
 #[test]
-fn a_split_divides_the_keys_within_one_election_and_sends_no_snapshot() {
+fn split_divides_keys_within_one_election_without_snapshot() {
     let mut cluster = Cluster::with_group(dynamic(3));
     let began = cluster.now;
     cluster.must_operate(10, split(11, 5));
@@ -50,7 +50,7 @@ fn a_split_divides_the_keys_within_one_election_and_sends_no_snapshot() {
 }
 
 #[test]
-fn a_split_cuts_nothing_before_a_majority_has_bound_the_child_durably() {
+fn split_waits_until_majority_has_durably_bound_child() {
     let mut cluster = Cluster::with_group(dynamic(3));
     cluster.kill(3);
     cluster.begin(1, 10, split(11, 5));
@@ -165,7 +165,7 @@ fn a_parent_keeps_its_members_until_its_child_is_safe() {
 }
 
 #[test]
-fn the_state_of_a_child_survives_the_loss_of_the_only_node_that_wrote_it() {
+fn child_state_survives_loss_of_only_node_that_wrote_it() {
     let mut cluster = stalled_split();
     cluster.node(1).snapshots.set_capacity(256 << 20);
     let token = snapshot(&mut cluster, 1);
@@ -182,7 +182,7 @@ fn the_state_of_a_child_survives_the_loss_of_the_only_node_that_wrote_it() {
 }
 
 #[test]
-fn a_member_that_never_sees_the_split_gets_both_halves_as_snapshots() {
+fn member_that_missed_split_gets_both_halves_as_snapshots() {
     let mut setup = dynamic(3);
     setup.settings.snapshots.keep_trailing_entries = 0;
     let mut cluster = Cluster::with_group(setup);
@@ -197,7 +197,7 @@ fn a_member_that_never_sees_the_split_gets_both_halves_as_snapshots() {
 }
 
 #[test]
-fn a_replayed_split_leaves_a_child_alone_that_has_advanced_moved_or_ended() {
+fn replayed_split_leaves_advanced_moved_or_removed_child_alone() {
     let mut cluster = Cluster::with_group(dynamic(4));
     cluster.must_operate(10, split(11, 5));
     cluster.put(11, 8);
@@ -218,7 +218,7 @@ fn a_replayed_split_leaves_a_child_alone_that_has_advanced_moved_or_ended() {
 }
 
 #[test]
-fn a_split_is_called_off_if_another_caller_takes_the_id() {
+fn split_is_cancelled_if_child_id_is_taken() {
     let mut cluster = Cluster::with_group(dynamic(3));
     let token = cluster.begin(1, 10, split(11, 5));
     cluster.begin(2, 11, create(&[2, 3]));
@@ -265,7 +265,7 @@ fn a_panic_while_routing_fails_one_read_or_stops_one_group() {
 }
 
 #[test]
-fn a_split_is_called_off_if_a_voter_cannot_split() {
+fn split_is_cancelled_if_a_voter_cannot_split() {
     let mut cluster = Cluster::with_group(dynamic(3));
     cluster.core(3).journal().cannot_split.set(true);
     assert_eq!(cluster.operate(1, 10, split(11, 5)), Err(Error::SplitCancelled { child: GroupId(11) }));
@@ -273,7 +273,7 @@ fn a_split_is_called_off_if_a_voter_cannot_split() {
 }
 
 #[test]
-fn a_split_that_was_called_off_is_not_repeated_without_the_only_voter_that_had_bound_its_child() {
+fn cancelled_split_is_not_retried_without_voter_that_bound_child() {
     let mut cluster = Cluster::with_group(dynamic(3));
     let set_unable = |cluster: &mut Cluster, is_unable| {
         [2, 3].into_iter().for_each(|node| cluster.core(node).journal().cannot_split.set(is_unable))
@@ -290,7 +290,7 @@ fn a_split_that_was_called_off_is_not_repeated_without_the_only_voter_that_had_b
 }
 
 #[test]
-fn an_unreadable_snapshot_costs_a_child_nothing_whether_or_not_it_has_other_copies() {
+fn child_survives_unreadable_snapshot_with_or_without_other_copies() {
     for voters in [&[1][..], &[1, 2, 3]] {
         let mut cluster = Cluster::with_group(dynamic(4));
         cluster.must_operate(10, move_to(&[1]));
@@ -327,7 +327,7 @@ fn an_unreadable_snapshot_costs_a_child_nothing_whether_or_not_it_has_other_copi
 }
 
 #[test]
-fn a_repeated_split_finds_the_child_that_its_parent_has_left_behind() {
+fn retried_split_finds_child_after_parent_moved() {
     let mut cluster = Cluster::with_group(dynamic(4));
     cluster.must_operate(10, split(11, 5));
     cluster.must_operate(10, move_to(&[4]));
@@ -338,7 +338,7 @@ fn a_repeated_split_finds_the_child_that_its_parent_has_left_behind() {
 }
 
 #[test]
-fn a_split_whose_child_is_removed_before_the_answer_has_succeeded() {
+fn split_succeeds_even_if_child_is_removed_before_answer() {
     let mut cluster = Cluster::with_group(dynamic(3));
     let first = begin_split(&mut cluster);
     let watcher = cluster.begin(3, 10, split(11, 5));
@@ -350,7 +350,7 @@ fn a_split_whose_child_is_removed_before_the_answer_has_succeeded() {
 }
 
 #[test]
-fn a_node_that_cannot_write_a_seed_gives_up_and_takes_a_snapshot_later() {
+fn failed_seed_write_falls_back_to_later_snapshot() {
     let mut cluster = Cluster::with_group(dynamic(3));
     cluster.node(3).snapshots.set_capacity(0);
     cluster.must_operate(10, split(11, 5));
@@ -361,7 +361,7 @@ fn a_node_that_cannot_write_a_seed_gives_up_and_takes_a_snapshot_later() {
 }
 
 #[test]
-fn voters_that_never_apply_the_end_of_a_split_learn_from_another_that_it_was_called_off() {
+fn stopped_voters_learn_of_cancelled_split_from_peer() {
     let mut cluster = Cluster::with_group(Setup { panics_at: Some(b"#\x03"), ..dynamic(3) });
     cluster.kill(2);
     cluster.setup.panics_at = None;
@@ -376,7 +376,7 @@ fn voters_that_never_apply_the_end_of_a_split_learn_from_another_that_it_was_cal
 }
 
 #[test]
-fn a_split_that_only_recovery_sees_called_off_leaves_no_child() {
+fn split_cancellation_seen_only_in_recovery_leaves_no_child() {
     let mut cluster = Cluster::with_group(Setup { panics_at: Some(b"#\x03"), ..dynamic(3) });
     cluster.begin(1, 10, split(11, 5));
     cluster.run_until(ms(1_000), |cluster| cluster.intent(1, 10).is_some());

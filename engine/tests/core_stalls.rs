@@ -26,7 +26,7 @@ fn stall(cluster: &mut Cluster, node: u32, stall: u64) {
 }
 
 #[test]
-fn field_19_a_leader_whose_disk_stands_still_sheds_leadership_also_when_nobody_writes() {
+fn idle_leader_with_stalled_disk_sheds_leadership() {
     let mut cluster = cluster(3);
     let leader = cluster.leader(1);
     let led: Vec<u64> = (1..=GROUPS).filter(|&group| cluster.leader(group) == leader).collect();
@@ -46,7 +46,7 @@ fn field_19_a_leader_whose_disk_stands_still_sheds_leadership_also_when_nobody_w
 }
 
 #[test]
-fn stalls_from_a_millisecond_to_half_a_minute_cost_no_acknowledged_write_and_only_long_ones_the_leadership() {
+fn disk_stalls_lose_no_writes_and_only_long_ones_move_leadership() {
     for (seed, length) in (10..).zip([1, 10, 100, 1_000, 10_000, 30_000]) {
         let mut cluster = cluster(seed);
         let mut acknowledged: Vec<(u64, Vec<u8>)> = Vec::new();
@@ -86,7 +86,7 @@ fn stalls_from_a_millisecond_to_half_a_minute_cost_no_acknowledged_write_and_onl
 
 /// A throttled cloud disk stalls every few seconds. Other nodes take over and stay leaders.
 #[test]
-fn groups_stay_away_from_a_disk_that_stands_still_again_and_again() {
+fn leadership_avoids_repeatedly_stalling_disk() {
     let mut setup = Setup { groups: 9, ..Setup::default() };
     TimingPreset::Default.apply_to(&mut setup.settings.shard);
     let mut cluster = Cluster::new(setup);

@@ -62,7 +62,7 @@ fn others_are_equal(cluster: &mut Cluster) {
 }
 
 #[test]
-fn one_bad_command_stops_its_group_and_a_repaired_program_continues_it() {
+fn bad_command_stops_its_group_until_build_is_fixed() {
     let mut cluster = Cluster::new(setup(4));
     cluster.elect();
     let index = propose_bad_command(&mut cluster);
@@ -117,7 +117,7 @@ fn one_bad_command_stops_its_group_and_a_repaired_program_continues_it() {
 
 /// Only one node runs a build that can apply the entry. It leads, regardless of the preferred leader.
 #[test]
-fn a_member_that_can_apply_leads_in_the_place_of_those_that_cannot() {
+fn leadership_moves_to_member_that_can_apply() {
     for repaired in 1..=3 {
         let mut cluster = Cluster::new(setup(4));
         cluster.elect();
@@ -144,7 +144,7 @@ fn a_member_that_can_apply_leads_in_the_place_of_those_that_cannot() {
 
 /// States and sessions are rebuilt from snapshots and the log, so a retried command still executes once.
 #[test]
-fn all_other_groups_come_back_from_their_snapshots_and_logs() {
+fn other_groups_recover_from_snapshots_and_logs() {
     let mut setup = setup(3);
     (setup.settings.snapshots.every_entries, setup.settings.snapshots.keep_trailing_entries) = (20, 5);
     let mut cluster = Cluster::new(setup);

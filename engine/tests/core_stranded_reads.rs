@@ -62,7 +62,7 @@ fn ends_and_says_whom_to_ask(cluster: &mut Cluster, node: u32, token: u64) {
 /// The leader gives a follower a read index, removes it, and hands over to a node that never knew it. The
 /// follower gets neither the entries nor notice of its removal.
 #[test]
-fn reads_at_a_follower_that_was_removed_and_not_told_end() {
+fn reads_fail_at_follower_unaware_of_its_removal() {
     let (mut cluster, leader) = three();
     let (gone, next) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let slot = Cluster::slot(1);
@@ -94,7 +94,7 @@ fn reads_at_a_follower_that_was_removed_and_not_told_end() {
 }
 
 #[test]
-fn a_confirmed_read_at_a_follower_that_gets_nothing_ends_and_one_that_gets_on_waits() {
+fn confirmed_follower_read_waits_only_while_entries_arrive() {
     let (mut cluster, leader) = three();
     let follower = leader % 3 + 1;
     let loses = lose_appends_to(&mut cluster, follower);
@@ -112,7 +112,7 @@ fn a_confirmed_read_at_a_follower_that_gets_nothing_ends_and_one_that_gets_on_wa
 /// A read waits for an entry that is stuck in the leader's own log. The read fails, and the leader keeps
 /// leading.
 #[test]
-fn a_confirmed_read_at_a_leader_whose_log_hangs_ends() {
+fn confirmed_read_fails_when_leaders_log_hangs() {
     let (mut cluster, leader) = three();
     let slot = Cluster::slot(1);
     let latency = 60_000 * MS;

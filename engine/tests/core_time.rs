@@ -45,7 +45,7 @@ fn last_index(cluster: &mut Cluster) -> u64 {
 }
 
 #[test]
-fn a_key_that_a_leader_found_ended_does_not_come_back_with_a_slower_successor() {
+fn expired_key_stays_expired_under_leader_with_slower_clock() {
     for expiry in [200, 900] {
         let mut cluster = cluster([0, 0, 0], 2);
         let old = cluster.leader(GROUP);
@@ -69,7 +69,7 @@ fn a_key_that_a_leader_found_ended_does_not_come_back_with_a_slower_successor() 
 }
 
 #[test]
-fn a_clock_that_is_an_hour_ahead_ends_no_lock_and_one_that_is_behind_keeps_none() {
+fn one_skewed_clock_neither_shortens_nor_extends_locks() {
     for ahead in [[HOUR, 0, 0], [0, HOUR, 0], [0, 0, -HOUR], [-HOUR, 0, 3]] {
         let mut cluster = cluster(ahead, 2);
         for leader in 1..=3 {
@@ -88,7 +88,7 @@ fn a_clock_that_is_an_hour_ahead_ends_no_lock_and_one_that_is_behind_keeps_none(
 }
 
 #[test]
-fn an_idle_group_is_told_the_time_once_when_something_ends_and_never_otherwise() {
+fn idle_group_commits_time_only_when_keys_expire() {
     let mut cluster = cluster([0, 0, 0], 2);
     for n in 0..100_u8 {
         assert!(cluster.write(GROUP, &set(&[n], Expiry::After(3_000))).result.is_ok());
@@ -107,7 +107,7 @@ fn an_idle_group_is_told_the_time_once_when_something_ends_and_never_otherwise()
 }
 
 #[test]
-fn entries_with_a_time_need_the_level_and_the_clocks_of_a_majority() {
+fn timed_entries_require_level_and_majority_of_clocks() {
     let mut old = cluster([0, 0, 0], 1);
     let answer = old.write(GROUP, &set(b"k", Expiry::After(1)));
     assert_eq!(answer.result, Err(Error::NeedsLevel { level: 2 }));
@@ -126,7 +126,7 @@ fn entries_with_a_time_need_the_level_and_the_clocks_of_a_majority() {
 }
 
 #[test]
-fn reads_of_keys_that_have_ended_are_answered_although_the_log_takes_no_writes() {
+fn reads_of_expired_keys_succeed_while_log_is_full() {
     let mut setup = Setup { groups: 1, level: 2, ..Setup::default() };
     setup.settings.snapshots.group_log_bytes_max = 512 << 10;
     let mut cluster = Cluster::new(setup);

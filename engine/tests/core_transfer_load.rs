@@ -42,7 +42,7 @@ fn write_until(cluster: &mut Cluster, seconds_max: u64, is_over: impl Fn(&mut Cl
 }
 
 #[test]
-fn a_transfer_under_load_ends_although_its_rate_is_below_that_of_the_writes_and_the_log_is_small() {
+fn transfer_slower_than_writes_completes_with_small_log() {
     let mut cluster = Cluster::new(setup());
     cluster.elect();
     let leader = cluster.leader(1);

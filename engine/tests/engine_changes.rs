@@ -77,7 +77,7 @@ fn slow_consumers_hold_up_no_write_and_catch_up_from_the_disk() {
 }
 
 #[test]
-fn a_compacted_feed_names_the_first_index_and_resumes_after_a_read() {
+fn compacted_feed_reports_first_index_and_resumes_after_read() {
     let mut cluster = Cluster::new(1, 1, 1);
     cluster.settings(1).core.snapshots.keep_trailing_entries = 3;
     let cluster = cluster.run();
@@ -95,7 +95,7 @@ fn a_compacted_feed_names_the_first_index_and_resumes_after_a_read() {
 }
 
 #[test]
-fn session_commands_before_the_snapshot_of_a_restart_are_unconfirmed() {
+fn session_commands_before_restart_snapshot_are_unconfirmed() {
     let mut cluster = Cluster::start(1, 1, 1);
     let (client, payload) = (cluster.engine(1).client(GroupId(1)), set("key", "value"));
     let mut session = block_on(client.open_session_by(later())).unwrap();
@@ -118,7 +118,7 @@ fn session_commands_before_the_snapshot_of_a_restart_are_unconfirmed() {
 }
 
 #[test]
-fn a_feed_reports_a_split_leaves_out_moved_writes_and_ends_with_its_replica() {
+fn feed_reports_split_omits_moved_writes_and_ends_with_replica() {
     let mut cluster = Cluster::steady(2, 1, 1);
     restart_all::<PerGroup<Range>>(&mut cluster);
     let (parent, upper) = (create(&cluster, 1, &[1]), GroupId(11));
@@ -142,7 +142,7 @@ fn a_feed_reports_a_split_leaves_out_moved_writes_and_ends_with_its_replica() {
 }
 
 #[test]
-fn the_feed_of_a_machine_on_disk_leaves_out_duplicates_and_resumes_after_a_restart() {
+fn on_disk_feed_omits_duplicates_and_resumes_after_restart() {
     let (mut cluster, store) = (Cluster::new(1, 1, 1), SimStore::default());
     let mut start = || {
         let machine = Counters(store.clone(), DiskSettings::default());

@@ -174,7 +174,7 @@ fn every_node_writes_and_reads_from_tokio_while_leadership_moves() {
 }
 
 #[test]
-fn a_node_without_a_replica_follows_a_group_through_split_move_and_removal() {
+fn non_member_follows_group_through_split_move_and_removal() {
     let mut cluster = Cluster::steady(3, 2, 1);
     restart_all::<PerGroup<Range>>(&mut cluster);
     let parent = create(&cluster, 3, &[1]);
@@ -224,7 +224,7 @@ fn a_service_forwards_large_payloads_and_replies() {
 }
 
 #[test]
-fn a_proposal_whose_answer_is_lost_is_indeterminate_and_is_not_repeated() {
+fn proposal_with_lost_answer_is_indeterminate_and_not_retried() {
     let ends: [fn(&mut Cluster, &Caught); 3] = [
         |_, caught| drop(caught.caller.shutdown(Shutdown::Both)),
         |cluster, _| cluster.crash(2),
@@ -247,7 +247,7 @@ fn a_proposal_whose_answer_is_lost_is_indeterminate_and_is_not_repeated() {
 }
 
 #[test]
-fn a_session_command_executes_once_although_its_leader_dies_before_answering() {
+fn session_command_executes_once_when_leader_dies_before_answering() {
     let mut cluster = Cluster::new(4, 1, 1);
     let trap = Trap::start(&mut cluster);
     let client = create(&cluster, 4, &[1, 2, 3]);
@@ -318,7 +318,7 @@ fn calls_that_wait_for_a_leader_are_bounded_and_leave_room_for_others() {
 }
 
 #[test]
-fn nothing_is_forwarded_to_the_released_program() {
+fn nothing_is_forwarded_to_first_release_node() {
     let mut cluster = Cluster::new(2, 1, 1);
     let old = cluster.settings(2).listener.clone().unwrap();
     // It ends with the test program.

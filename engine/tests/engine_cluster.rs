@@ -15,7 +15,7 @@ use logdrive_testkit_base::wait::eventually;
 const LOCAL: ReadPolicy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
 
 #[test]
-fn what_is_proposed_at_the_leader_is_read_under_every_policy_on_every_node() {
+fn writes_are_readable_on_every_node_under_every_policy() {
     log_to_stderr();
     let cluster = Cluster::steady(3, 1, 8).run();
     for group in 1..=8 {
@@ -36,7 +36,7 @@ fn what_is_proposed_at_the_leader_is_read_under_every_policy_on_every_node() {
 }
 
 #[test]
-fn a_follower_says_who_leads_and_a_read_of_the_future_says_how_far_it_is() {
+fn follower_redirects_to_leader_and_future_read_reports_lag() {
     let cluster = Cluster::steady(3, 1, 1).run();
     cluster.set(1, "a", "1");
     let leader = cluster.leader(1);
@@ -75,7 +75,7 @@ fn a_batch_is_answered_in_order_and_a_dropped_future_does_no_harm() {
 }
 
 #[test]
-fn a_session_goes_on_at_the_next_leader_and_counts_once() {
+fn session_survives_leader_change_and_executes_once() {
     let mut cluster = Cluster::start(3, 1, 1);
     cluster.set(1, "n", "0");
     let ask = |cluster: &Cluster, call| {
@@ -124,7 +124,7 @@ fn a_payload_over_the_limit_is_refused_and_nothing_is_appended() {
 }
 
 #[test]
-fn what_does_not_fit_into_the_sockets_at_once_arrives_all_the_same() {
+fn data_larger_than_socket_buffers_is_delivered() {
     let mut cluster = Cluster::steady(3, 1, 2);
     for id in 1..=3 {
         // A small backlog limit and one write in flight make the readers pause and resume.
@@ -170,7 +170,7 @@ fn what_does_not_fit_into_the_sockets_at_once_arrives_all_the_same() {
 }
 
 #[test]
-fn requests_beyond_the_queue_of_a_core_are_busy() {
+fn full_core_queue_returns_busy() {
     let mut cluster = Cluster::new(1, 1, 1);
     cluster.settings(1).runtime.queue_requests_max = 10;
     cluster.start_node(1);
@@ -199,7 +199,7 @@ fn unbalanced(mut cluster: Cluster) -> (Cluster, u32, Group) {
 }
 
 #[test]
-fn leadership_is_transferred_to_a_voter_and_to_nobody_else() {
+fn leadership_transfers_only_to_voters() {
     let (cluster, leader, group) = unbalanced(Cluster::steady(3, 1, 1));
     cluster.await_links();
     cluster.await_equal();
@@ -217,7 +217,7 @@ fn leadership_is_transferred_to_a_voter_and_to_nobody_else() {
 }
 
 #[test]
-fn a_transfer_can_be_called_off() {
+fn transfer_can_be_cancelled() {
     let (mut cluster, leader, group) = unbalanced(Cluster::steady(3, 1, 1));
     let (gone, other) = (NodeId(1 + leader % 3), 1 + (leader + 1) % 3);
     assert_eq!(block_on(group.cancel_transfer()), Ok(None));
@@ -241,7 +241,7 @@ fn a_transfer_can_be_called_off() {
 }
 
 #[test]
-fn status_tells_roles_links_and_progress() {
+fn status_reports_roles_links_and_progress() {
     let cluster = Cluster::steady(3, 1, 6).run();
     cluster.await_leaders();
     for group in 1..=6 {
@@ -269,7 +269,7 @@ fn status_tells_roles_links_and_progress() {
 }
 
 #[test]
-fn a_restarted_node_catches_up_and_a_whole_cluster_comes_back_with_its_data() {
+fn node_and_cluster_restarts_keep_data() {
     log_to_stderr();
     let mut cluster = Cluster::start(3, 1, 4);
     for group in 1..=4 {
@@ -296,7 +296,7 @@ fn a_restarted_node_catches_up_and_a_whole_cluster_comes_back_with_its_data() {
 }
 
 #[test]
-fn a_node_that_shuts_down_hands_its_groups_over_and_ends_what_it_was_asked() {
+fn shutdown_hands_over_groups_and_ends_pending_requests() {
     let mut cluster = Cluster::start(3, 1, 6);
     cluster.await_leaders();
     for group in 1..=6 {
@@ -314,7 +314,7 @@ fn a_node_that_shuts_down_hands_its_groups_over_and_ends_what_it_was_asked() {
 }
 
 #[test]
-fn a_single_node_needs_nobody() {
+fn single_node_works_without_peers() {
     let mut cluster = Cluster::start(1, 1, 2);
     cluster.set(1, "a", "1");
     cluster.set(2, "a", "2");
@@ -325,7 +325,7 @@ fn a_single_node_needs_nobody() {
 }
 
 #[test]
-fn settings_that_contradict_themselves_are_refused_with_the_reason() {
+fn inconsistent_settings_are_refused_with_reason() {
     #[track_caller]
     fn refused(change: impl FnOnce(&mut Cluster)) -> SettingsError {
         let mut cluster = Cluster::new(3, 1, 1);
@@ -349,7 +349,7 @@ fn settings_that_contradict_themselves_are_refused_with_the_reason() {
 }
 
 #[test]
-fn an_address_in_use_is_named() {
+fn address_in_use_is_reported() {
     let mut cluster = Cluster::new(1, 1, 1);
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let wanted = taken.local_addr().unwrap();
@@ -369,7 +369,7 @@ fn an_address_in_use_is_named() {
 }
 
 #[test]
-fn two_of_three_are_enough_and_one_is_not() {
+fn commits_need_two_of_three_nodes() {
     let (mut cluster, leader, _) = unbalanced(Cluster::new(3, 1, 1));
     let (second, third) = (1 + leader % 3, 1 + (leader + 1) % 3);
     cluster.crash(second);

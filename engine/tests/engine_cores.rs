@@ -144,7 +144,7 @@ fn nodes_with_different_numbers_of_cores_work_together() {
 }
 
 #[test]
-fn a_node_of_two_cores_comes_back_with_its_data() {
+fn two_core_node_keeps_data_across_restart() {
     let mut cluster = Cluster::start(3, 2, 6);
     for group in 1..=6 {
         cluster.set(group, "k", "1");
@@ -222,7 +222,7 @@ fn the_mesh_between_two_cores_is_bounded() {
 
 /// A service asks through its port, from its own core and across the mesh; a command that is repeated is executed once.
 #[test]
-fn sessions_are_used_through_a_port_on_this_core_and_across_the_mesh() {
+fn sessions_work_through_local_and_cross_core_ports() {
     let mut cluster = Cluster::new(1, 2, 2);
     let (sender, done) = channel();
     let sender = Mutex::new(sender);
@@ -286,7 +286,7 @@ fn sessions_are_used_through_a_port_on_this_core_and_across_the_mesh() {
 }
 
 #[test]
-fn services_are_told_to_stop_and_awaited_and_their_tasks_end() {
+fn shutdown_signals_and_awaits_services_and_drops_their_tasks() {
     struct Alive(Arc<AtomicU32>);
     impl Drop for Alive {
         fn drop(&mut self) {
@@ -324,7 +324,7 @@ fn services_are_told_to_stop_and_awaited_and_their_tasks_end() {
 }
 
 #[test]
-fn a_dropped_engine_stops_its_threads_and_lets_go_of_the_directory() {
+fn dropping_engine_stops_threads_and_unlocks_directory() {
     let mut cluster = Cluster::new(1, 2, 2);
     for round in 0..3 {
         let run = service(|client| async move { client.stopping().await });

@@ -8,9 +8,9 @@ mod range_store;
 use logdrive_testkit_base::child::in_own_process;
 
 #[test]
-fn the_ledger_of_the_example_runs() {
+fn ledger_example_runs() {
     // Its data is in the working directory.
-    if !in_own_process("engine_embed::the_ledger_of_the_example_runs") {
+    if !in_own_process("engine_embed::ledger_example_runs") {
         return;
     }
     std::env::set_current_dir(env!("CARGO_TARGET_TMPDIR")).expect("the directory exists");

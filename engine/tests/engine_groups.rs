@@ -133,7 +133,7 @@ pub(crate) fn restart_all<M: StateMachine + Default>(cluster: &mut Cluster) {
 }
 
 #[test]
-fn groups_are_created_split_moved_and_removed_on_nodes_with_different_core_counts() {
+fn group_operations_work_across_different_core_counts() {
     let mut cluster = Cluster::new(3, 1, 2);
     (1..=3).for_each(|id| cluster.settings(id).cores = id as u16);
     restart_all::<PerGroup<range::Range>>(&mut cluster);
@@ -188,7 +188,7 @@ fn a_subscriber_sees_a_group_come_and_go() {
 }
 
 #[test]
-fn the_directories_of_the_first_release_take_new_groups_and_move_and_split_their_own() {
+fn first_release_directories_support_create_move_and_split() {
     let mut cluster = Cluster::new(3, 1, 8);
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/tests/fixtures/cluster-251487c.tar.gz");
     assert!(Command::new("tar").args(["xzf", fixture, "-C"]).arg(cluster.path()).status().unwrap().success());

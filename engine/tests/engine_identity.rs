@@ -80,7 +80,7 @@ fn try_copy(from: &Path, to: &Path) -> std::io::Result<()> {
 /// A copy is taken in boot 1. The node acknowledges more in boot 2, then starts a second boot 2 from the
 /// copy.
 #[test]
-fn field_29_a_restored_backup_is_refused_even_in_a_boot_that_was_met() {
+fn restored_backup_is_refused_even_with_known_boot_number() {
     let mut cluster = Cluster::start(3, 1, 1);
     cluster.set(1, "a", "1");
     cluster.await_equal();
@@ -134,7 +134,7 @@ fn await_pulses(cluster: &Cluster, from: u32, to: u32) {
 /// The copy is taken while the node runs. After one more acknowledged write, the node restarts from the copy
 /// repeatedly.
 #[test]
-fn a_restored_backup_of_a_running_node_is_refused_however_often_it_starts() {
+fn backup_of_running_node_is_refused_on_every_restart() {
     let mut cluster = Cluster::start(3, 1, 1);
     cluster.set(1, "a", "1");
     cluster.await_equal();
@@ -170,7 +170,7 @@ fn a_restored_backup_of_a_running_node_is_refused_however_often_it_starts() {
 }
 
 #[test]
-fn a_log_that_is_gone_is_noticed_at_home() {
+fn missing_log_is_detected_at_startup() {
     let mut cluster = Cluster::start(1, 1, 1);
     cluster.set(1, "a", "1");
     cluster.shutdown(1);
@@ -235,7 +235,7 @@ fn a_cluster_does_not_talk_to_another() {
 }
 
 #[test]
-fn garbage_at_the_address_for_peers_does_no_harm() {
+fn garbage_on_peer_port_is_harmless() {
     let cluster = Cluster::start(3, 1, 1);
     cluster.set(1, "a", "1");
     let connected = || cluster.engine(2).peers().iter().all(|peer| peer.links == 1);
@@ -261,7 +261,7 @@ fn garbage_at_the_address_for_peers_does_no_harm() {
 }
 
 #[test]
-fn handshakes_under_way_are_bounded() {
+fn concurrent_handshakes_are_bounded() {
     let mut cluster = Cluster::new(1, 1, 1);
     cluster.settings(1).runtime.handshakes_max = 4;
     cluster.start_node(1);

@@ -1,4 +1,4 @@
-//! The cluster level, between engines and with a node from the first release.
+//! The feature level, between engines and with a node from the first release.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -46,7 +46,7 @@ fn greet(cluster: &Cluster, hello: &Handshake) -> (Handshake, TcpStream) {
 }
 
 #[test]
-fn a_node_with_the_released_program_is_let_in_at_the_first_level_only() {
+fn first_release_node_is_admitted_only_at_level_1() {
     let mut cluster = Cluster::new(2, 1, 1);
     let settings = cluster.settings(1);
     (settings.bootstrap, settings.join) = (false, true);
@@ -78,7 +78,7 @@ fn a_node_with_the_released_program_is_let_in_at_the_first_level_only() {
 }
 
 #[test]
-fn a_level_reaches_who_is_connected_and_who_comes_later() {
+fn level_propagates_to_connected_and_later_nodes() {
     let mut cluster = Cluster::new(3, 2, 4);
     for id in 1..=3 {
         let settings = cluster.settings(id);

@@ -38,7 +38,7 @@ fn await_link(cluster: &Cluster, from: u32, to: u32) {
 }
 
 #[test]
-fn a_node_that_slept_while_another_was_added_learns_of_it_and_keeps_it() {
+fn offline_node_learns_and_persists_added_node() {
     let mut cluster = founders_and(1);
     cluster.shutdown(3);
     let fourth = address(&mut cluster, 4);
@@ -56,7 +56,7 @@ fn a_node_that_slept_while_another_was_added_learns_of_it_and_keeps_it() {
 }
 
 #[test]
-fn a_node_that_slept_while_all_others_were_replaced_is_found_by_the_new_ones() {
+fn offline_node_is_found_after_all_peers_are_replaced() {
     let mut cluster = founders_and(2);
     cluster.shutdown(3);
     // The last one knows only one of the others by its configuration.
@@ -83,7 +83,7 @@ fn a_node_that_slept_while_all_others_were_replaced_is_found_by_the_new_ones() {
 }
 
 #[test]
-fn a_node_that_nobody_added_is_not_let_in_whatever_it_says_of_itself() {
+fn unregistered_node_is_refused() {
     let mut cluster = founders_and(1);
     cluster.start_node(4);
     let refused = |cluster: &Cluster| {
@@ -118,7 +118,7 @@ fn await_level(cluster: &Cluster) {
 }
 
 #[test]
-fn a_node_that_was_removed_is_forgotten_by_who_slept_too_and_is_let_in_by_nobody() {
+fn removed_node_is_forgotten_and_refused_even_by_offline_peers() {
     let mut cluster = founders_and(1);
     await_level(&cluster);
     let fourth = address(&mut cluster, 4);
@@ -157,7 +157,7 @@ fn a_node_that_was_removed_is_forgotten_by_who_slept_too_and_is_let_in_by_nobody
 }
 
 #[test]
-fn a_member_cannot_be_removed_and_a_removal_wins_over_the_configuration() {
+fn group_member_cannot_be_removed_and_removal_overrides_config() {
     let mut cluster = founders_and(0);
     await_level(&cluster);
     let leaders = [cluster.leader(1), cluster.leader(2)];
@@ -191,7 +191,7 @@ fn a_member_cannot_be_removed_and_a_removal_wins_over_the_configuration() {
 }
 
 #[test]
-fn an_address_of_another_node_is_refused_by_its_name() {
+fn taken_address_is_refused_with_its_owner() {
     let mut cluster = founders_and(1);
     let (second, fourth) = (address(&mut cluster, 2), address(&mut cluster, 4));
     let (node, owner) = (NodeId(4), NodeId(2));
@@ -203,7 +203,7 @@ fn an_address_of_another_node_is_refused_by_its_name() {
 }
 
 #[test]
-fn below_its_level_nobody_is_removed() {
+fn node_removal_requires_level() {
     let mut cluster = Cluster::new(2, 1, 1);
     let settings = cluster.settings(1);
     (settings.bootstrap, settings.join) = (false, true);

@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// Passes the directory and all node addresses to the node's process.
 const PLACES: &str = "LOGDRIVE_TEST_PAUSED_NODE";
-const NODE: &str = "engine_pause::the_node_that_is_stopped";
+const NODE: &str = "engine_pause::paused_node_child_process";
 /// The number of reads waiting in its pipe when it resumes.
 const READS: usize = 20;
 
@@ -61,7 +61,7 @@ impl Paused {
 }
 
 #[test]
-fn a_leader_that_was_stopped_longer_than_its_lease_does_not_trust_it() {
+fn leader_paused_past_its_lease_does_not_use_it() {
     let mut cluster = Cluster::new(3, 1, 1);
     cluster.settings(1).listen = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let addresses: Vec<String> = cluster.settings.iter().map(|node| node.listen.to_string()).collect();
@@ -106,7 +106,7 @@ fn a_leader_that_was_stopped_longer_than_its_lease_does_not_trust_it() {
 
 /// The child process's entry point. It does nothing when run as an ordinary test.
 #[test]
-fn the_node_that_is_stopped() {
+fn paused_node_child_process() {
     let Ok(places) = std::env::var(PLACES) else { return };
     let mut places = places.split(';');
     let dir = places.next().expect("a directory");

@@ -13,7 +13,7 @@ use rustix::event::{Timespec, poll};
 use rustix::io::Errno;
 
 #[test]
-fn a_node_that_nobody_sends_anything_turns_though_its_executor_parks_with_work_to_do() {
+fn watchdog_wakes_executor_parked_with_pending_work() {
     let mut cluster = Cluster::new(1, 1, 1);
     cluster.settings(1).runtime.preempt_timer = Duration::from_micros(20);
     // Without services, nothing opts out of glommio.
@@ -32,7 +32,7 @@ fn park(woken: &AtomicU32) {
 }
 
 #[test]
-fn cores_that_sleep_before_their_first_task_or_after_their_last_are_woken() {
+fn cores_are_woken_before_first_task_and_after_last() {
     struct ParksAtEnd(Arc<AtomicU32>);
     impl Drop for ParksAtEnd {
         fn drop(&mut self) {

@@ -79,7 +79,7 @@ fn glommio_runs(services: &[MakeService]) -> Vec<u64> {
 }
 
 #[test]
-fn a_service_may_use_glommio_also_beside_one_that_opts_out() {
+fn service_can_use_glommio_while_another_opts_out() {
     assert!(glommio_runs(&[on_glommio])[0] > 0);
     assert!(glommio_runs(&[opted_out, on_glommio]).iter().all(|runs| *runs > 0));
 }
@@ -91,7 +91,7 @@ fn a_core_does_not_run_glommio_once_all_services_have_opted_out() {
 
 /// The runtime collects small proposals. Large ones, other requests and a full batch must not overtake them.
 #[test]
-fn requests_reach_a_group_in_the_order_in_which_they_were_made() {
+fn requests_reach_group_in_submission_order() {
     const REQUESTS: u64 = 1_000;
     let (done, indexes) = channel();
     let service = move |client: CoreClient, done: Sender<Vec<(u64, u64)>>| async move {

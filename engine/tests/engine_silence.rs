@@ -55,7 +55,7 @@ fn pass(mut from: TcpStream, mut to: TcpStream, is_swallowed: impl Fn() -> bool)
 }
 
 #[test]
-fn a_connection_on_which_nothing_arrives_is_replaced() {
+fn silent_connection_is_replaced() {
     let mut cluster = Cluster::new(2, 1, 1);
     let relay = Relay::to(cluster.settings(2).listen);
     cluster.settings(1).nodes[1].peer = relay.address.to_string();
@@ -69,7 +69,7 @@ fn a_connection_on_which_nothing_arrives_is_replaced() {
 }
 
 #[test]
-fn a_lost_peer_is_dialled_often_although_its_kernel_drops_the_attempts() {
+fn lost_peer_is_redialled_often_despite_dropped_syns() {
     let mut cluster = Cluster::new(2, 1, 1);
     let (runtime, hour) = (&mut cluster.settings(1).runtime, Duration::from_secs(3_600));
     (runtime.connect_timeout, runtime.dial_backoff_min, runtime.dial_backoff_max) = (hour, hour, hour);

@@ -21,7 +21,7 @@ fn files(cluster: &Cluster) -> usize {
 }
 
 #[test]
-fn a_crashed_node_goes_on_from_its_snapshots_and_a_log_that_was_cut() {
+fn crashed_node_recovers_from_snapshots_and_compacted_log() {
     log_to_stderr();
     let mut cluster = Cluster::new(3, 1, 4);
     for id in 1..=3 {
@@ -94,7 +94,7 @@ mod oversized {
     }
 
     #[test]
-    fn a_state_beyond_bytes_max_loads_and_a_limit_of_the_machine_is_named() {
+    fn state_over_bytes_max_loads_and_machine_limit_is_reported() {
         let mut cluster = Cluster::new(1, 1, 1);
         cluster.settings(1).core.snapshots.keep_trailing_entries = 0;
         restart::<{ usize::MAX }>(&mut cluster);

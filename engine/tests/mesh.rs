@@ -47,7 +47,7 @@ fn cross(mesh: &mut Mesh<u32>, lane: &Lane) -> Batch {
 }
 
 #[test]
-fn a_request_reaches_the_other_core_and_its_answer_the_client() {
+fn request_crosses_cores_and_answer_reaches_client() {
     let (mut here, mut there) = (end(2, WIDE), end(2, WIDE));
     let key = connect(&mut here, 7, 70);
     assert_eq!(here.owner(PortId(7)), &Owner::Client(70));
@@ -89,7 +89,7 @@ fn a_request_reaches_the_other_core_and_its_answer_the_client() {
 }
 
 #[test]
-fn batches_that_meet_in_a_lane_keep_their_order_and_bytes() {
+fn batches_sharing_a_lane_keep_order_and_content() {
     let (mut mesh, lane) = (end(2, WIDE), Lane::default());
     let key = connect(&mut mesh, 3, 0);
     mesh.ask(CoreId(1), Slot(10), key, 1, Kind::Propose, b"one").unwrap();
@@ -114,7 +114,7 @@ fn batches_that_meet_in_a_lane_keep_their_order_and_bytes() {
 }
 
 #[test]
-fn what_is_not_answered_is_bounded_in_number_and_bytes_and_a_refusal_gives_it_back() {
+fn unanswered_requests_are_bounded_and_refusals_free_budget() {
     let limits = Limits { requests_max: 2, bytes_max: 10 };
     let (mut here, mut there) = (end(2, limits), end(2, limits));
     let key = connect(&mut here, 3, 0);
@@ -148,7 +148,7 @@ fn what_is_not_answered_is_bounded_in_number_and_bytes_and_a_refusal_gives_it_ba
 }
 
 #[test]
-fn a_request_larger_than_the_bound_is_let_in_when_no_other_one_waits() {
+fn oversized_request_is_admitted_when_none_is_pending() {
     let mut mesh = end(2, Limits { requests_max: 9, bytes_max: 10 });
     let key = connect(&mut mesh, 3, 0);
     let ask = |mesh: &mut Mesh<u32>, to: u16, bytes: usize| {
@@ -223,7 +223,7 @@ fn requests_over_the_mesh_allocate_nothing_in_the_steady_state() {
 }
 
 #[test]
-fn an_answer_to_an_earlier_life_of_a_port_is_dropped() {
+fn answer_for_previous_owner_of_port_is_dropped() {
     let (mut here, mut there) = (end(2, WIDE), end(2, WIDE));
     let old = connect(&mut here, 7, 70);
     here.ask(CoreId(1), Slot(0), old, 1, Kind::Propose, b"").unwrap();
@@ -407,7 +407,7 @@ impl Node {
 }
 
 #[test]
-fn every_request_is_answered_once_to_whoever_asked_or_its_port_was_closed() {
+fn every_request_is_answered_once_unless_its_port_closed() {
     let one = std::env::var("LOGDRIVE_MESH_SEED").ok().map(|text| text.parse::<u64>().unwrap());
     for seed in one.map_or(1..60, |seed| seed..seed + 1) {
         println!("repeat with LOGDRIVE_MESH_SEED={seed}");

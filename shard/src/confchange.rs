@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn one_voter_comes_or_goes_in_one_step() {
+    fn single_voter_change_takes_one_step() {
         use MemberStep::{AddLearner, AddVoter, Demote, Promote, Remove};
         let ok = |step, text: &str| assert_eq!(changed(&[step]), Ok(text.to_owned()));
         ok(AddLearner(NodeId(5)), "voters 1 2 3, learners 4 5");
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_one_goes_through_a_joint_configuration() {
+    fn multi_voter_change_uses_joint_configuration() {
         let replace = MembershipChange::replace(NodeId(3), NodeId(4));
         let joint = start().changed(&replace).unwrap();
         assert_eq!(joint.to_string(), "voters 1 2 4, outgoing 1 2 3, leaves by itself");
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_demoted_in_a_joint_change_decides_until_it_is_left() {
+    fn demoted_voter_votes_until_joint_configuration_ends() {
         let mut change =
             MembershipChange::of(&[MemberStep::Demote(NodeId(1)), MemberStep::AddVoter(NodeId(5))]);
         change.transition = Transition::JointUntilLeft;
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_that_cannot_be_taken_say_why() {
+    fn invalid_steps_are_refused_with_reason() {
         use MemberStep::{AddLearner, AddVoter, Demote, Promote, Remove};
         let wrong = |step: MemberStep, kind| {
             assert_eq!(changed(&[step]), Err(BadChange::WrongKind { node: step.node(), kind }));

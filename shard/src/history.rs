@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repetitions_are_counted_and_the_oldest_go_first() {
+    fn repeated_events_are_merged_and_oldest_evicted() {
         let mut history = RecentEvents::default();
         for at in 0..1_000 {
             history.note(Moment(at), Term(1), HistoryEvent::Rehearsed);

@@ -125,7 +125,7 @@ mod tests {
 
     /// This encoding is stored in logs and snapshots, so it must stay readable.
     #[test]
-    fn the_bytes_of_version_three() {
+    fn v3_encoding_is_stable() {
         let plain = Membership::founding(&[NodeId(1)]).unwrap().with_numbers();
         let (child, reserved_at) = (GroupId(9), LogIndex(5));
         for (intent, prefix) in [

@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn a_joint_configuration_takes_both_majorities_not_one_of_the_union() {
+    fn joint_quorum_needs_both_majorities() {
         let joint = JointConfig { incoming: set(&[0, 1, 2]), outgoing: set(&[SELF, 3, 4]) };
         assert!(!joint.is_quorum(set(&[0, 1, 2, 3])), "four of six, but one of three");
         assert!(joint.is_quorum(set(&[0, 1, 3]).with_self()));
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_configuration_nothing_is_a_quorum() {
+    fn empty_configuration_has_no_quorum() {
         let none = JointConfig::default();
         assert!(!none.is_quorum(set(&[0, 1, 2]).with_self()));
         assert_eq!(none.reached(|_| LogIndex(9)), LogIndex(0));

@@ -18,7 +18,7 @@ fn lists(voters: &[u32], outgoing: &[u32], learners: &[u32], learners_next: &[u3
 }
 
 #[test]
-fn lists_are_sorted_and_members_named_once() {
+fn member_lists_are_sorted_and_unique() {
     let membership = Membership::new(lists(&[4, 1, 3], &[3, 2, 1], &[9, 7], &[2])).unwrap();
     assert_eq!(membership.voters(), nodes(&[1, 3, 4]));
     assert_eq!(membership.members().collect::<Vec<_>>(), nodes(&[1, 3, 4, 2, 7, 9]));
@@ -29,7 +29,7 @@ fn lists_are_sorted_and_members_named_once() {
 }
 
 #[test]
-fn what_contradicts_itself_is_no_configuration() {
+fn inconsistent_configuration_is_rejected() {
     use InvalidMembership::{Contradiction, NoVoters, NotJoint, TooMany};
     let refused = |members| Membership::new(members).unwrap_err();
     let twice = |id| Contradiction { node: NodeId(id) };
@@ -49,7 +49,7 @@ fn what_contradicts_itself_is_no_configuration() {
 
 /// This encoding is stored in logs and snapshots, so it must stay readable.
 #[test]
-fn the_bytes_of_version_one() {
+fn v1_encoding_is_stable() {
     let joint = Members { auto_leave: true, ..lists(&[1, 300], &[1, 2], &[5], &[2]) };
     let membership = Membership::new(joint).unwrap();
     let bytes = [1, 1, 2, 2, 1, 1, 1, 0, 0, 0, 44, 1, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 5, 0, 0, 0, 2, 0, 0, 0];
@@ -72,7 +72,7 @@ fn changed(membership: &Membership, steps: &[MemberStep]) -> Membership {
 
 /// This encoding is stored in logs and snapshots, so it must stay readable.
 #[test]
-fn the_bytes_of_version_two() {
+fn v2_encoding_is_stable() {
     let founding = Membership::founding(&nodes(&[1, 2, 3])).unwrap().with_numbers();
     let membership = changed(&founding, &[MemberStep::AddLearner(NodeId(300))]);
     let bytes = [
@@ -97,7 +97,7 @@ fn the_bytes_of_version_two() {
 }
 
 #[test]
-fn who_stays_keeps_its_number_and_who_comes_back_gets_another() {
+fn staying_member_keeps_number_and_readded_one_gets_new_number() {
     use MemberStep::{AddLearner, AddVoter, Demote, Promote, Remove};
     let founding = Membership::founding(&nodes(&[1, 2, 3])).unwrap();
     let first = changed(&founding.with_numbers(), &[AddLearner(NodeId(4))]);
@@ -116,7 +116,7 @@ fn who_stays_keeps_its_number_and_who_comes_back_gets_another() {
 
 /// A new member replays configurations from before it was added. They must not retire it.
 #[test]
-fn a_configuration_buries_only_numbers_that_were_given_before() {
+fn configuration_retires_only_previously_assigned_numbers() {
     let first = Membership::founding(&nodes(&[1, 2, 3])).unwrap().with_numbers();
     assert!(!first.retires(NodeId(4), ReplicaNumber(2)), "it is to be added");
     let added = changed(&first, &[MemberStep::AddLearner(NodeId(4))]);
@@ -128,7 +128,7 @@ fn a_configuration_buries_only_numbers_that_were_given_before() {
 /// The versions that wrote them let removed members vote. Numbering by position would also retire a member
 /// that never left: node 3 is third among 1, 2 and 3, but second among 1, 3 and 4.
 #[test]
-fn a_configuration_without_numbers_means_first_replicas_and_buries_nobody() {
+fn unnumbered_configuration_means_first_replicas_and_retires_none() {
     let old = Membership::founding(&nodes(&[1, 3, 4])).unwrap();
     assert_eq!([1, 2, 3, 4].map(|node| number(&old, node)), [1, 0, 1, 1]);
     assert!(!old.retires(NodeId(2), ReplicaNumber::FIRST));
@@ -160,7 +160,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+    fn decode_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
         drop(Membership::decode(&bytes));
     }
 }

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_in_flight_is_forgotten_and_what_matched_is_not() {
+    fn become_probe_clears_inflights_and_keeps_matched() {
         let mut ring = Ring::new();
         let mut progress = Progress::probe(LogIndex(1));
         progress.matched = LogIndex(4);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_answered_is_not_asked_again_until_the_next_deadline() {
+    fn answered_flag_is_cleared_when_taken() {
         let mut progress = Progress::probe(LogIndex(1));
         assert!(!progress.take_answered());
         progress.set_answered();
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_waited_for_as_long_as_there_is_word_of_it() {
+    fn snapshot_wait_lasts_while_progress_is_reported() {
         let mut ring = Ring::new();
         let mut progress = Progress::probe(LogIndex(1));
         progress.become_snapshot(&mut ring, LogIndex(7), at(100));

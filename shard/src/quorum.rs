@@ -102,12 +102,12 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_one_to_seven() {
+    fn majority_sizes_for_one_to_seven_voters() {
         assert_eq!((1..=7).map(quorum).collect::<Vec<_>>(), [1, 2, 2, 3, 3, 4, 4]);
     }
 
     #[test]
-    fn the_index_a_majority_reached() {
+    fn quorum_index_is_reached_by_majority() {
         assert_eq!(reached(&[5]), 5);
         assert_eq!(reached(&[5, 3]), 3);
         assert_eq!(reached(&[9, 1, 2, 3]), 2);

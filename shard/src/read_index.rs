@@ -147,7 +147,7 @@ mod tests {
     use crate::{Config, HeartbeatReply, LogIndex, MemberStep, MembershipChange, NodeId, Refused, Term};
 
     #[test]
-    fn reads_of_a_turn_share_a_round_and_later_ones_get_a_later_round() {
+    fn reads_in_one_turn_share_a_round() {
         let (config, mut alone) = (Config::default(), SingleVoter::leading());
         let rounds = alone.step(&config, |group, env| {
             let first = (group.read_index(env), group.read_index(env));
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_is_confirmed_by_a_majority_at_the_commit_index_that_it_began_with() {
+    fn majority_confirms_round_at_its_starting_commit_index() {
         let mut led = LeaderOfThree::of_three();
         let round = led.step(|group, env| group.read_index(env)).expect("it leads");
         assert!(led.outputs.heartbeats.is_empty(), "with the end of the turn");

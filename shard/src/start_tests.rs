@@ -41,7 +41,7 @@ fn group(start: &Start) -> (u64, Vec<u64>, u64, u64) {
 }
 
 #[test]
-fn without_a_snapshot_the_log_is_everything() {
+fn start_without_snapshot_uses_whole_log() {
     let start =
         Start::join(None, log(1, 0, &[1, 1, 2]), state(2, 2), vec![(LogIndex(0), members(&[1]))]).unwrap();
     assert_eq!((start.applied, start.log_is_void), (LogIndex(0), false));
@@ -49,7 +49,7 @@ fn without_a_snapshot_the_log_is_everything() {
 }
 
 #[test]
-fn field_30_a_state_older_than_the_start_of_the_log_is_detected() {
+fn state_older_than_log_start_is_detected() {
     let error = Start::join(None, log(8, 1, &[1]), state(1, 7), Vec::new()).unwrap_err();
     assert_eq!(error, StartError::Gap { snapshot: LogIndex(0), first: LogIndex(8) });
     let error = join(&snapshot(5, 1), log(8, 1, &[1]), state(1, 7)).unwrap_err();
@@ -58,7 +58,7 @@ fn field_30_a_state_older_than_the_start_of_the_log_is_detected() {
 }
 
 #[test]
-fn field_14_a_snapshot_ahead_of_the_whole_log_leaves_no_gap_behind_it() {
+fn snapshot_ahead_of_log_leaves_no_gap() {
     for log in [log(1, 0, &[1, 1, 2]), log(3, 1, &[2]), log(1, 0, &[])] {
         let start = join(&snapshot(9, 4), log, state(2, 1)).unwrap();
         assert!(start.log_is_void, "entries 4 to 9 would be missing in it");
@@ -68,7 +68,7 @@ fn field_14_a_snapshot_ahead_of_the_whole_log_leaves_no_gap_behind_it() {
 }
 
 #[test]
-fn a_log_that_parted_from_the_snapshot_before_its_end_is_void() {
+fn log_diverging_from_snapshot_is_discarded() {
     let start = join(&snapshot(3, 4), log(1, 0, &[1, 1, 2, 2, 2]), state(5, 2)).unwrap();
     assert!(start.log_is_void);
     assert_eq!(group(&start), (4, vec![4], 3, 5));
@@ -76,13 +76,13 @@ fn a_log_that_parted_from_the_snapshot_before_its_end_is_void() {
 }
 
 #[test]
-fn a_committed_log_that_parted_from_the_snapshot_is_of_another_group() {
+fn committed_log_diverging_from_snapshot_is_an_error() {
     let error = join(&snapshot(3, 4), log(1, 0, &[1, 1, 2, 2, 2]), state(5, 3)).unwrap_err();
     assert_eq!(error, StartError::Differs { index: LogIndex(3), snapshot: Term(4), log: Term(2) });
 }
 
 #[test]
-fn what_follows_the_snapshot_is_kept_and_so_is_what_trails() {
+fn entries_after_snapshot_and_trailing_entries_are_kept() {
     // The log starts just after the snapshot, which supplies the previous term.
     for prev_term in [0, 2] {
         let start = join(&snapshot(4, 2), log(5, prev_term, &[2, 3]), state(3, 4)).unwrap();
@@ -102,7 +102,7 @@ fn what_follows_the_snapshot_is_kept_and_so_is_what_trails() {
 }
 
 #[test]
-fn field_9_a_configuration_is_recovered_from_snapshot_and_log() {
+fn configuration_is_recovered_from_snapshot_and_log() {
     let in_log =
         |indexes: &[u64]| indexes.iter().map(|&at| (LogIndex(at), members(&[at as u32]))).collect::<Vec<_>>();
     let join = |found: &[u64]| {
@@ -123,7 +123,7 @@ fn field_9_a_configuration_is_recovered_from_snapshot_and_log() {
 }
 
 #[test]
-fn field_9_a_snapshot_without_its_configuration_or_its_term_is_not_started_from() {
+fn snapshot_without_configuration_or_term_is_refused() {
     let mut bare = snapshot(4, 2);
     bare.membership = Membership::default();
     let senseless =
@@ -137,7 +137,7 @@ fn field_9_a_snapshot_without_its_configuration_or_its_term_is_not_started_from(
 }
 
 #[test]
-fn a_snapshot_that_reaches_what_was_lost_makes_up_for_it() {
+fn snapshot_covering_lost_entries_clears_loss() {
     let damaged = |floor: (u64, u64), is_in_doubt| {
         let end = LogEnd { term: Term(floor.0), index: LogIndex(floor.1) };
         HardState { lost: crate::Lost { log: Some(end), state: is_in_doubt }, ..state(4, 1) }

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_log_knows_the_term_before_it() {
+    fn empty_log_knows_previous_term() {
         let (tail, older) = Tail::recovered(&log(1, 0, &[]));
         assert_eq!((tail.last, tail.term_at(&older, LogIndex(0))), (LogIndex(0), Some(Term(0))));
         let (tail, older) = Tail::recovered(&log(8, 3, &[]));
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "begins at 5 after 3")]
-    fn a_gap_in_the_recovered_runs_is_not_built_upon() {
+    fn gap_in_recovered_runs_panics() {
         let mut state = log(4, 0, &[1]);
         state.term_runs[0].0 = LogIndex(5);
         Tail::recovered(&state);

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_target_is_told_to_campaign_when_it_has_everything_and_told_again() {
+    fn target_is_told_to_campaign_once_caught_up_and_on_retry() {
         let mut led = LeaderOfThree::of_three();
         led.propose().expect("it leads");
         led.flush();
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn proposals_wait_and_one_transfer_is_made_at_a_time_until_its_time_is_over() {
+    fn transfer_blocks_proposals_and_other_transfers_until_timeout() {
         let mut led = LeaderOfThree::of_three();
         assert_eq!(to(&mut led, 2), Ok(()));
         assert_eq!(to(&mut led, 2), Ok(()), "asking again changes nothing");
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_called_off_ends_once_and_at_once() {
+    fn cancel_ends_transfer_immediately_and_only_once() {
         let mut led = LeaderOfThree::of_three();
         assert!(!led.step(|group, env| group.cancel_transfer(env)), "there is none");
         assert_eq!(to(&mut led, 2), Ok(()));
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_best_is_in_contact_and_has_what_is_committed() {
+    fn best_target_is_in_contact_and_has_committed_entries() {
         let mut led = LeaderOfThree::of_three();
         led.propose().expect("it leads");
         led.flush();

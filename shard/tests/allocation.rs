@@ -23,7 +23,7 @@ fn one_entry_at_a_time_allocates_nothing() {
 }
 
 #[test]
-fn a_window_of_sixteen_allocates_nothing_once_it_was_that_wide() {
+fn window_of_sixteen_allocates_nothing_after_warm_up() {
     let mut trio = Trio::elected();
     trio.commit_pipelined(16);
     let during = allocations_of(|| (0..1_000).for_each(|_| trio.commit_pipelined(16)));

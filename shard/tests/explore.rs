@@ -112,7 +112,7 @@ fn explore_first_reads() {
 
 /// With pre-vote and check-quorum, while contact comes and goes.
 #[test]
-fn explore_contact() {
+fn explore_contact_changes() {
     let budget = Budget { deadlines: 1, contacts: 2, proposals: 1, ..Budget::default() };
     let large = Budget { deadlines: 3, contacts: 3, proposals: 1, crashes: 1, ..Budget::default() };
     let model = Model { led: true, pre_vote: true, check_quorum: true, ..Model::new("contact", budget) };
@@ -231,7 +231,7 @@ fn explore_snapshots() {
 
 /// A member whose log diverged gets a snapshot, possibly twice.
 #[test]
-fn explore_snapshots_of_what_diverged() {
+fn explore_snapshots_of_diverged_logs() {
     let logs = vec![vec![1, 3], vec![1, 3], vec![1, 2, 2]];
     let budget = Budget { deadlines: 1, snapshots: 1, duplicates: 1, ..Budget::default() };
     let large = Budget { deadlines: 2, snapshots: 2, duplicates: 1, crashes: 1, ..Budget::default() };

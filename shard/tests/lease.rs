@@ -37,7 +37,7 @@ fn a_lease_serves_reads_without_a_message() {
 }
 
 #[test]
-fn a_lease_runs_from_the_sending_of_the_pulse_and_not_from_its_answer() {
+fn lease_starts_when_pulse_is_sent_not_answered() {
     let mut cluster = leased(3);
     cluster.now = cluster.now.after(ms(500));
     cluster.pulse(1, 2);
@@ -72,7 +72,7 @@ fn a_lease_needs_a_round_in_its_own_term_and_a_quorum() {
 }
 
 #[test]
-fn a_new_connection_carries_no_old_evidence() {
+fn new_connection_discards_old_lease_evidence() {
     let mut cluster = leased(3);
     for peer in [2, 3] {
         cluster.reroute(1, peer);
@@ -85,7 +85,7 @@ fn a_new_connection_carries_no_old_evidence() {
 }
 
 #[test]
-fn a_drift_of_everything_means_no_leases() {
+fn maximum_clock_drift_disables_leases() {
     let start = Start { fresh: true, ..Start::default() };
     let config = Config { clock_drift_permille: 1_000, ..config() };
     let mut cluster = Cluster::dark(3, config, 7, &start);
@@ -97,7 +97,7 @@ fn a_drift_of_everything_means_no_leases() {
 }
 
 #[test]
-fn field_16_a_member_that_restarts_does_not_break_what_it_promised() {
+fn restarted_member_keeps_its_lease_promise() {
     let mut cluster = leased(3);
     cluster.crash(3, 9);
     cluster.cut(1, 2);
@@ -111,7 +111,7 @@ fn field_16_a_member_that_restarts_does_not_break_what_it_promised() {
 }
 
 #[test]
-fn a_follower_is_bound_to_the_leader_it_left() {
+fn follower_keeps_lease_promise_after_losing_leader() {
     let mut cluster = leased(3);
     let promised = cluster.now;
     cluster.now = cluster.now.after(ms(300));
@@ -142,7 +142,7 @@ fn a_follower_is_bound_to_the_leader_it_left() {
 
 /// A member follows another leader while its core keeps answering pulses. Those replies must not count.
 #[test]
-fn answers_of_a_core_whose_member_has_left_are_no_lease() {
+fn pulse_replies_from_former_follower_grant_no_lease() {
     let mut cluster = leased(3);
     // The group on node 1 hears nothing any more, while the pulses of its core are answered.
     for other in [2, 3] {
@@ -186,7 +186,7 @@ fn answers_of_a_core_whose_member_has_left_are_no_lease() {
 }
 
 #[test]
-fn field_17_a_lease_does_not_survive_the_order_to_campaign() {
+fn order_to_campaign_ends_lease() {
     let mut cluster = leased(3);
     cluster.transfer(1, 3).unwrap();
     assert_eq!(cluster.lease_read(1), NO_LEASE);
@@ -220,7 +220,7 @@ fn field_17_a_lease_does_not_survive_the_order_to_campaign() {
 }
 
 #[test]
-fn a_transfer_that_gave_no_order_leaves_the_lease() {
+fn transfer_without_order_to_campaign_keeps_lease() {
     let mut cluster = leased(3);
     cluster.propose(1, 1, 1).unwrap();
     cluster.discard(|e| e.to.0 == 3);
@@ -239,7 +239,7 @@ fn a_transfer_that_gave_no_order_leaves_the_lease() {
 }
 
 #[test]
-fn field_20_a_lease_serves_nothing_before_a_commit_in_the_own_term() {
+fn lease_reads_wait_for_commit_in_current_term() {
     let mut cluster = leased(3);
     cluster.propose(1, 1, 1).unwrap();
     cluster.stabilize();
@@ -256,7 +256,7 @@ fn field_20_a_lease_serves_nothing_before_a_commit_in_the_own_term() {
 }
 
 #[test]
-fn field_44_a_pause_longer_than_the_lease_ends_it() {
+fn pause_longer_than_lease_ends_lease() {
     let mut cluster = leased(3);
     cluster.pulse_all();
     assert!(cluster.lease_read(1).is_ok());

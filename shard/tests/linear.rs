@@ -11,13 +11,13 @@ use crate::common::chaos::{Chaos, for_seeds_of};
 const STEPS: u32 = 1_500;
 
 #[test]
-fn what_clients_see_is_linearizable() {
+fn client_history_is_linearizable() {
     judge(Chaos::new, 1_000, |_| None, Chaos::heal);
 }
 
 /// While members come and go, disks are damaged, and nodes fail and return.
 #[test]
-fn what_clients_see_is_linearizable_with_everything_at_once() {
+fn client_history_is_linearizable_under_all_faults() {
     let faults = |chaos: &mut Chaos| match chaos.dice.below(80) {
         0..8 => Some(chaos.change()),
         8 => Some(chaos.fail_and_return()),
@@ -53,6 +53,6 @@ fn judge(
 }
 
 #[test]
-fn the_checker_would_notice_a_stale_read() {
+fn checker_detects_stale_read() {
     assert!(Expected::sees_through_a_stale_read());
 }

@@ -32,7 +32,7 @@ fn damage(cluster: &mut Cluster, id: u32, keep: usize, vague: bool, back: Option
 }
 
 #[test]
-fn a_damaged_range_is_asked_of_the_leader_and_filled() {
+fn damaged_range_is_refetched_from_leader() {
     let mut cluster = led_by_one(8);
     damage(&mut cluster, 3, 4, false, None);
     cluster.restart(3);
@@ -45,7 +45,7 @@ fn a_damaged_range_is_asked_of_the_leader_and_filled() {
 }
 
 #[test]
-fn a_follower_that_does_not_know_how_much_it_lost_is_whole_with_its_leaders_commit() {
+fn follower_with_unbounded_loss_recovers_at_leaders_commit_index() {
     let mut cluster = led_by_one(8);
     damage(&mut cluster, 3, 4, true, None);
     cluster.restart(3);
@@ -56,7 +56,7 @@ fn a_follower_that_does_not_know_how_much_it_lost_is_whole_with_its_leaders_comm
 }
 
 #[test]
-fn a_member_with_a_gap_neither_campaigns_nor_elects_who_lacks_what_it_acknowledged() {
+fn member_with_gap_neither_campaigns_nor_votes_below_its_floor() {
     let mut cluster = led_by_one(4);
     // Entries that nodes 1 and 3 have and node 2 has not.
     cluster.cut(1, 2);
@@ -85,7 +85,7 @@ fn a_member_with_a_gap_neither_campaigns_nor_elects_who_lacks_what_it_acknowledg
 }
 
 #[test]
-fn a_member_with_a_gap_may_elect_whoever_reaches_its_floor() {
+fn member_with_gap_votes_for_candidate_at_its_floor() {
     let mut cluster = led_by_one(4);
     damage(&mut cluster, 3, 2, false, None);
     cluster.crash(1, usize::MAX);
@@ -94,7 +94,7 @@ fn a_member_with_a_gap_may_elect_whoever_reaches_its_floor() {
 }
 
 #[test]
-fn field_42_a_voter_whose_vote_may_be_lost_waits_for_every_other_voters_term() {
+fn voter_with_lost_vote_waits_for_terms_of_all_voters() {
     let mut cluster = led_by_one(2);
     // Node 3 votes for node 2 in term 2; then its newest hard state is gone.
     cluster.plain(2, |group, env| group.campaign(env));
@@ -122,7 +122,7 @@ fn field_42_a_voter_whose_vote_may_be_lost_waits_for_every_other_voters_term() {
 }
 
 #[test]
-fn field_42_a_voter_in_doubt_acknowledges_nothing_and_members_in_doubt_do_not_answer_each_other() {
+fn voters_in_doubt_neither_acknowledge_nor_answer_each_other() {
     let mut cluster = led_by_one(2);
     for id in [2, 3] {
         damage(&mut cluster, id, usize::MAX, false, Some(0));
@@ -151,7 +151,7 @@ fn field_42_a_voter_in_doubt_acknowledges_nothing_and_members_in_doubt_do_not_an
 
 /// The vote went to a node that only a newer configuration knows, and that configuration is lost as well.
 #[test]
-fn field_42_a_voter_that_lost_its_vote_and_a_configuration_asks_the_voters_of_the_newer_one() {
+fn voter_that_lost_vote_and_configuration_asks_newer_voters() {
     let start = Start { voters: vec![1, 2, 3], fresh: true, ..Start::default() };
     let mut cluster = Cluster::dark(4, config(), 7, &start);
     cluster.connect_all();
@@ -203,7 +203,7 @@ fn field_42_a_voter_that_lost_its_vote_and_a_configuration_asks_the_voters_of_th
 }
 
 #[test]
-fn losses_are_remembered_over_further_restarts() {
+fn losses_persist_across_restarts() {
     let mut cluster = led_by_one(6);
     cluster.partition(&[&[1, 2], &[3]]);
     damage(&mut cluster, 3, 3, true, None);
@@ -233,7 +233,7 @@ fn a_single_voter_that_lost_entries_stays_down() {
 }
 
 #[test]
-fn a_member_that_cannot_read_all_of_its_log_follows_and_votes_and_does_not_campaign() {
+fn member_with_unreadable_log_follows_and_votes_but_never_campaigns() {
     let mut cluster = led_by_one(4);
     for id in [2, 3] {
         cluster.set_unreadable(id, 3);
@@ -262,7 +262,7 @@ fn a_member_that_cannot_read_all_of_its_log_follows_and_votes_and_does_not_campa
 
 /// The next leader replaces the entries that node 2 accepted while its log was unreadable, before the repair.
 #[test]
-fn what_an_unreadable_member_took_is_acknowledged_to_whoever_leads_when_it_is_repaired() {
+fn repaired_member_acknowledges_entries_to_current_leader() {
     let mut cluster = led_by_one(4);
     cluster.set_unreadable(2, 3);
     cluster.propose(1, 3, 10).unwrap();
@@ -291,7 +291,7 @@ fn what_an_unreadable_member_took_is_acknowledged_to_whoever_leads_when_it_is_re
 }
 
 #[test]
-fn a_leader_that_cannot_read_all_of_its_log_goes_on_until_it_hands_over_and_is_not_handed_to() {
+fn unreadable_leader_leads_until_handover_and_refuses_transfer_back() {
     let mut cluster = led_by_one(4);
     cluster.set_unreadable(1, 3);
     cluster.propose(1, 1, 10).unwrap();
@@ -310,7 +310,7 @@ fn a_leader_that_cannot_read_all_of_its_log_goes_on_until_it_hands_over_and_is_n
 }
 
 #[test]
-fn a_single_voter_leads_whatever_it_can_read() {
+fn single_voter_leads_despite_unreadable_log() {
     let start = Start { fresh: true, ..Start::default() };
     let mut cluster = Cluster::dark(1, config(), 7, &start);
     cluster.set_unreadable(1, 3);
@@ -338,7 +338,7 @@ fn the_only_copies_are_lost(nodes: u32) -> Cluster {
 }
 
 #[test]
-fn a_leader_whose_followers_wait_for_what_it_cannot_read_makes_way_if_they_can_do_without_it() {
+fn leader_blocking_followers_on_unreadable_entries_steps_down() {
     let mut cluster = the_only_copies_are_lost(3);
     cluster.plain(1, |group, env| group.transfer_leadership(env, NodeId(2)).unwrap());
     cluster.run_for(ms(20_000));
@@ -353,7 +353,7 @@ fn a_leader_whose_followers_wait_for_what_it_cannot_read_makes_way_if_they_can_d
 }
 
 #[test]
-fn a_leader_whose_followers_need_its_vote_leads_on_and_serves_reads() {
+fn unreadable_leader_needed_for_quorum_stays_and_serves_reads() {
     let mut cluster = the_only_copies_are_lost(3);
     cluster.crash(3, usize::MAX);
     for _ in 0..3 {
@@ -373,7 +373,7 @@ fn a_leader_whose_followers_need_its_vote_leads_on_and_serves_reads() {
 }
 
 #[test]
-fn a_leader_that_still_commits_leads_on_whatever_it_cannot_read() {
+fn unreadable_leader_stays_while_it_still_commits() {
     let mut cluster = Cluster::led(5);
     cluster.propose(1, 4, 10).unwrap();
     cluster.run_for(ms(1_000));
@@ -391,7 +391,7 @@ fn a_leader_that_still_commits_leads_on_whatever_it_cannot_read() {
 }
 
 #[test]
-fn where_a_majority_cannot_read_its_logs_reads_are_served_and_writes_wait_for_the_repair() {
+fn unreadable_majority_serves_reads_and_holds_writes_until_repair() {
     let mut cluster = led_by_one(4);
     for id in [1, 2, 3] {
         cluster.set_unreadable(id, 4);
@@ -415,7 +415,7 @@ fn where_a_majority_cannot_read_its_logs_reads_are_served_and_writes_wait_for_th
 /// A leader of five with an unreadable log loses contact with all but one follower, which would not notice it
 /// stepping down.
 #[test]
-fn a_leader_that_cannot_read_all_of_its_log_and_steps_down_tells_who_still_follows_it() {
+fn unreadable_leader_notifies_followers_when_stepping_down() {
     let mut cluster = Cluster::led(5);
     cluster.set_unreadable(1, 2);
     cluster.crash(5, usize::MAX);

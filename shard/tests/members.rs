@@ -15,7 +15,7 @@ use logdrive_shard::{
 const STEPS: u32 = 800;
 
 #[test]
-fn nodes_come_and_go_under_faults_and_nothing_committed_is_lost() {
+fn membership_changes_under_faults_lose_no_committed_entry() {
     let (mut runs, mut changes) = (0, 0);
     for_seeds_of(Chaos::with_few_founders, "members::", 1_000, |chaos| {
         for _ in 0..STEPS {
@@ -63,9 +63,9 @@ fn recovered(memberships: &[(LogIndex, Membership)], commit: u64) -> Group {
     Group::new(Moment(0), &Config::default(), &mut Random::new(1), &setup)
 }
 
-/// FIELD 9: a snapshot without its configuration.
+/// Guards against a known bug: a snapshot without its configuration.
 #[test]
-fn the_configuration_of_a_snapshot_is_in_force_until_the_log_has_another() {
+fn snapshot_configuration_applies_until_log_has_newer_one() {
     let of_snapshot = (LogIndex(3), voters(&[1, 2, 3]));
     let group = recovered(std::slice::from_ref(&of_snapshot), 5);
     assert_eq!((group.membership(), group.membership_index()), (&of_snapshot.1, LogIndex(3)));
@@ -83,13 +83,13 @@ fn the_configuration_of_a_snapshot_is_in_force_until_the_log_has_another() {
 
 #[test]
 #[should_panic(expected = "a configuration of index 10 is past the log's last index 9")]
-fn a_configuration_behind_the_log_is_not_built_upon() {
+fn configuration_beyond_log_end_panics() {
     recovered(&[(LogIndex(10), voters(&[1]))], 5);
 }
 
 /// Nine initial voters, the maximum. No more can join.
 #[test]
-fn nine_voters_elect_commit_and_are_the_most_there_can_be() {
+fn nine_voters_work_and_are_the_maximum() {
     let mut cluster = Cluster::new(9, Config::default(), 1);
     let leader = cluster.elect();
     let others: Vec<u32> = cluster.ids().into_iter().filter(|&id| id != leader).collect();
@@ -109,7 +109,7 @@ fn nine_voters_elect_commit_and_are_the_most_there_can_be() {
 }
 
 #[test]
-fn a_replica_is_no_member_of_a_configuration_that_names_its_successor() {
+fn replica_is_excluded_by_configuration_naming_its_successor() {
     let change = |membership: Membership, step| membership.changed(&MembershipChange::of(&[step])).unwrap();
     let removed = change(voters(&[1, 2, 3]).with_numbers(), MemberStep::Remove(NodeId(1)));
     let added_again = change(removed, MemberStep::AddVoter(NodeId(1)));

@@ -51,7 +51,7 @@ fn random_runs_keep_the_safety_properties_and_heal() {
 /// All faults and all features: membership changes, damaged disks, priorities, leases under clocks that differ, forwarded reads, transfers,
 /// restarts, partitions, and nodes that disagree whether pre-vote and check-quorum are on.
 #[test]
-fn random_runs_with_everything_at_once_keep_the_safety_properties_and_heal() {
+fn random_runs_with_everything_enabled_stay_safe_and_heal() {
     let (mut runs, mut committed, mut terms, mut changes, mut damages, mut leases) = (0, 0, 0, 0, 0, 0);
     let (mut taken, mut installed) = (0, 0);
     for_seeds_of(Chaos::with_everything, "random::random_runs_with_everything", 700, |chaos| {

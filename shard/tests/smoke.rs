@@ -4,7 +4,7 @@ use crate::common::{Cluster, config, ms};
 use logdrive_shard::{LogIndex, Moment, NodeId, Role};
 
 #[test]
-fn three_nodes_elect_replicate_and_fall_silent() {
+fn three_nodes_elect_replicate_and_go_idle() {
     let mut cluster = Cluster::new(3, config(), 1);
     let leader = cluster.elect();
     cluster.propose(leader, 3, 100).unwrap();
@@ -41,7 +41,7 @@ fn a_single_voter_elects_itself() {
 
 /// Otherwise clients would be redirected to the dead leader forever.
 #[test]
-fn the_last_node_in_contact_with_nobody_forgets_its_leader() {
+fn isolated_node_forgets_its_leader() {
     for first in 1..=3 {
         let mut cluster = Cluster::new(3, config(), 1);
         let leader = cluster.elect();
@@ -58,7 +58,7 @@ fn the_last_node_in_contact_with_nobody_forgets_its_leader() {
 }
 
 #[test]
-fn field_33_the_window_is_bounded_in_bytes() {
+fn inflight_window_is_bounded_in_bytes() {
     let mut cluster = Cluster::new(3, config(), 1);
     let leader = cluster.elect();
     cluster.config.inflight_bytes_max = 1_000;

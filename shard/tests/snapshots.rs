@@ -81,7 +81,7 @@ fn a_follower_that_is_too_far_behind_gets_a_snapshot_and_then_the_log() {
 }
 
 #[test]
-fn field_9_a_snapshot_of_the_wrong_term_or_without_its_configuration_is_refused() {
+fn snapshot_with_wrong_term_or_no_configuration_is_refused() {
     let mut cluster = one_is_behind();
     let request = reconnect(&mut cluster);
     let good = snapshot_of(&cluster, 1);
@@ -106,7 +106,7 @@ fn field_9_a_snapshot_of_the_wrong_term_or_without_its_configuration_is_refused(
 }
 
 #[test]
-fn field_9_a_new_empty_member_has_the_configuration_of_its_snapshot() {
+fn new_member_takes_configuration_from_snapshot() {
     let mut four = led_by_one(4);
     four.propose(1, 4, 1).unwrap();
     four.stabilize();
@@ -128,7 +128,7 @@ fn field_9_a_new_empty_member_has_the_configuration_of_its_snapshot() {
 }
 
 #[test]
-fn field_9_a_stale_configuration_does_not_come_with_a_snapshot_of_entries_that_are_here() {
+fn snapshot_of_held_entries_with_stale_configuration_is_refused() {
     let mut cluster = led_by_one(3);
     cluster.change(1, &MembershipChange::of(&[MemberStep::Remove(NodeId(2))])).unwrap();
     cluster.deliver(|e| e.to.0 == 3);
@@ -147,7 +147,7 @@ fn field_9_a_stale_configuration_does_not_come_with_a_snapshot_of_entries_that_a
 }
 
 #[test]
-fn field_10_appends_that_lie_inside_an_installed_snapshot_are_answered_with_what_matched() {
+fn appends_inside_installed_snapshot_are_answered_as_matched() {
     let mut cluster = one_is_behind();
     let request = reconnect(&mut cluster);
     assert!(cluster.send_snapshot(1, request));
@@ -173,7 +173,7 @@ fn field_10_appends_that_lie_inside_an_installed_snapshot_are_answered_with_what
 }
 
 #[test]
-fn field_14_a_crash_between_any_two_steps_leaves_no_gap_between_snapshot_and_log() {
+fn crash_during_install_leaves_no_gap_between_snapshot_and_log() {
     for step in 0..4 {
         let mut cluster = one_is_behind();
         let request = reconnect(&mut cluster);
@@ -208,7 +208,7 @@ fn field_14_a_crash_between_any_two_steps_leaves_no_gap_between_snapshot_and_log
 }
 
 #[test]
-fn field_21_snapshots_that_come_twice_or_in_the_wrong_order_change_nothing() {
+fn duplicate_or_reordered_snapshots_change_nothing() {
     let mut cluster = one_is_behind();
     let older = snapshot_of(&cluster, 1);
     cluster.propose(1, 3, 1).unwrap();
@@ -251,7 +251,7 @@ fn a_deposed_leaders_snapshot_is_refused_and_it_learns_why() {
 }
 
 #[test]
-fn a_snapshot_of_entries_that_are_here_keeps_what_follows_them() {
+fn snapshot_of_held_entries_keeps_log_suffix() {
     let mut cluster = led_by_one(3);
     cluster.propose(1, 7, 1).unwrap();
     cluster.deliver(|e| e.to.0 == 3);
@@ -272,7 +272,7 @@ fn a_snapshot_of_entries_that_are_here_keeps_what_follows_them() {
 }
 
 #[test]
-fn a_member_that_cannot_read_its_log_takes_a_snapshot_of_what_is_committed_there() {
+fn member_with_unreadable_log_accepts_snapshot_of_committed_entries() {
     let mut cluster = led_by_one(3);
     cluster.propose(1, 7, 1).unwrap();
     cluster.stabilize();
@@ -293,7 +293,7 @@ fn a_member_that_cannot_read_its_log_takes_a_snapshot_of_what_is_committed_there
 }
 
 #[test]
-fn a_member_that_cannot_read_its_log_takes_a_snapshot_from_before_its_configuration() {
+fn member_with_unreadable_log_accepts_snapshot_older_than_its_config() {
     let mut cluster = led_by_one(4);
     cluster.propose(1, 4, 1).unwrap();
     cluster.stabilize();
@@ -314,7 +314,7 @@ fn a_member_that_cannot_read_its_log_takes_a_snapshot_from_before_its_configurat
 }
 
 #[test]
-fn nothing_waits_for_ever() {
+fn stalled_snapshot_transfer_is_always_retried() {
     let wanted = |cluster: &Cluster| cluster.requests.len();
     // The acknowledgement of the installation is lost, so the leader probes.
     let mut cluster = one_is_behind();
@@ -364,7 +364,7 @@ fn nothing_waits_for_ever() {
 }
 
 #[test]
-fn a_snapshot_that_reaches_beyond_the_damage_makes_a_member_whole() {
+fn snapshot_past_damage_repairs_member() {
     let mut cluster = one_is_behind();
     let disk = |cluster: &mut Cluster, keep| {
         cluster.crash_unnoticed(3, 9);
@@ -380,7 +380,7 @@ fn a_snapshot_that_reaches_beyond_the_damage_makes_a_member_whole() {
 }
 
 #[test]
-fn what_may_be_forgotten_is_applied_durable_and_no_more_than_the_snapshot() {
+fn compaction_is_limited_to_applied_durable_snapshotted_entries() {
     let mut cluster = one_is_behind();
     cluster.plain(1, |group, env| group.flush_commit(env));
     cluster.stabilize();

@@ -15,7 +15,7 @@ use logdrive_shard::{Config, LogIndex, Role, Term};
 use logdrive_testkit_base::sweep::sweep;
 
 #[test]
-fn replicated_but_not_committed_the_next_leader_commits_what_a_majority_has() {
+fn next_leader_commits_entry_replicated_to_majority() {
     let mut cluster = Cluster::led(3);
     let before = cluster.group(1).commit();
     let at = cluster.propose(1, 1, 10).unwrap().first;
@@ -33,7 +33,7 @@ fn replicated_but_not_committed_the_next_leader_commits_what_a_majority_has() {
 }
 
 #[test]
-fn replicated_to_nobody_a_write_is_gone_with_its_leader_and_was_never_confirmed() {
+fn unreplicated_write_is_lost_with_leader_and_never_acknowledged() {
     let mut cluster = Cluster::led(3);
     let at = cluster.propose(1, 1, 10).unwrap().first;
     let data = cluster.nodes[&1].log[at.0 as usize - 1].data;
@@ -47,7 +47,7 @@ fn replicated_to_nobody_a_write_is_gone_with_its_leader_and_was_never_confirmed(
 }
 
 #[test]
-fn logs_of_three_nodes_that_diverged_twice_come_together() {
+fn twice_diverged_logs_converge() {
     let mut cluster = Cluster::led(3);
     cluster.partition(&[&[1], &[2, 3]]);
     // Node 1 does not know yet that it leads alone: contact ends later than the connection.
@@ -72,7 +72,7 @@ fn logs_of_three_nodes_that_diverged_twice_come_together() {
 }
 
 #[test]
-fn partition_2_3_of_five_the_minority_appends_and_cannot_commit_the_majority_goes_on() {
+fn only_majority_commits_in_2_3_partition() {
     let mut cluster = Cluster::led(5);
     let before = cluster.group(1).commit();
     cluster.cut(1, 3);
@@ -108,7 +108,7 @@ fn partition_2_3_of_five_the_minority_appends_and_cannot_commit_the_majority_goe
 }
 
 #[test]
-fn partition_1_2_2_of_five_nobody_leads_no_term_rises_and_healing_elects_once() {
+fn three_way_partition_keeps_terms_and_elects_once_after_healing() {
     let mut cluster = Cluster::led(5);
     cluster.propose(1, 3, 1).unwrap();
     cluster.run_for(ms(1_000));
@@ -162,7 +162,7 @@ fn messages_to_catch_up(leaders: &[u64], theirs: &[u64], per_append: u32) -> usi
 /// A new, a lagging and a diverged follower each need a few probes and receive each entry once. Here an entry
 /// is one byte, an append holds a hundred, and each term has ten.
 #[test]
-fn a_new_a_far_behind_and_a_diverged_follower_are_caught_up_without_storms() {
+fn new_lagging_and_diverged_followers_catch_up_without_resends() {
     let leaders: Vec<u64> = (0..1_000).map(|n| 2 + n / 10 * 2).collect();
     let appends = |entries: u64, runs: u64| (entries / 100 + runs) as usize;
     let new = messages_to_catch_up(&leaders, &[], 100);
@@ -208,7 +208,7 @@ fn five_nodes_with_one_slow_commit_at_the_speed_of_the_quorum() {
 }
 
 #[test]
-fn nine_nodes_answering_in_10_50_100_30_ms_with_one_dead_commit_at_the_speed_of_the_quorum() {
+fn nine_nodes_with_mixed_latency_commit_at_quorum_speed() {
     let answers = [Some(10), Some(50), Some(100), Some(30), Some(10), Some(50), Some(100), None];
     // The leader and the four fastest.
     assert_eq!(commit_latency(&answers), ms(50));
@@ -243,7 +243,7 @@ fn highest_term(cluster: &Cluster) -> u64 {
 }
 
 #[test]
-fn seven_nodes_far_apart_elect_less_than_once_an_hour_with_wan_settings() {
+fn wan_cluster_with_wan_settings_elects_less_than_hourly() {
     let wan = Config { election_base: ms(2_000), election_spread: ms(2_000), ..config() };
     let elections = elections_far_apart(wan, 1, sweep(60));
     println!("wan settings: {elections} elections in {} minutes", sweep(60));
@@ -253,7 +253,7 @@ fn seven_nodes_far_apart_elect_less_than_once_an_hour_with_wan_settings() {
 }
 
 #[test]
-fn seven_nodes_far_apart_cannot_be_led_with_settings_for_one_room() {
+fn wan_cluster_with_lan_settings_has_no_leader() {
     let lan =
         Config { election_base: ms(150), election_spread: ms(150), heartbeat_interval: ms(30), ..config() };
     let mut cluster = Cluster::new(7, lan, 1);
@@ -265,7 +265,7 @@ fn seven_nodes_far_apart_cannot_be_led_with_settings_for_one_room() {
 }
 
 #[test]
-fn a_retry_after_a_lost_reply_is_applied_once_in_a_session_and_twice_outside() {
+fn retry_applies_once_with_session_and_twice_without() {
     for in_session in [true, false] {
         let mut cluster = Cluster::led(3);
         let mut work = BTreeMap::new();

@@ -9,7 +9,7 @@ use logdrive_tools::redis::{Limits, ResourceLimits};
 use redis::cluster::ClusterClient;
 
 #[test]
-fn a_cluster_client_reads_what_it_wrote_wherever_it_lives() {
+fn cluster_client_reads_its_writes_on_any_node() {
     let cluster = Cluster::start_steady(3, 1, 24);
     let client = ClusterClient::new(cluster.urls()).unwrap();
     let mut connection = client.get_connection().unwrap();
@@ -65,7 +65,7 @@ fn a_plain_client_speaks_resp3_and_is_moved_to_the_leader() {
 }
 
 #[test]
-fn after_readonly_a_follower_answers_what_it_has_applied() {
+fn readonly_follower_serves_applied_state() {
     let cluster = Cluster::start_steady(3, 1, 4);
     let (leader, follower) = (cluster.leader_of("foo"), cluster.follower_of("foo"));
     assert_eq!(Client::connect(cluster.address(leader)).ask(&["SET", "foo", "bar"]), Reply::ok());
@@ -136,7 +136,7 @@ fn a_pipeline_of_10_000_over_groups_and_cores_keeps_its_order() {
 }
 
 #[test]
-fn requests_wait_through_an_election_and_get_clusterdown_without_a_majority() {
+fn requests_wait_out_election_and_get_clusterdown_without_majority() {
     let limits = Limits { park_ms: 1_500, ..Limits::default() };
     let mut cluster = Cluster::start_with(3, 1, 4, limits);
     let leader = cluster.leader_of("foo");
@@ -232,7 +232,7 @@ fn a_value_over_the_limit_does_not_break_the_pipeline_it_is_in() {
 }
 
 #[test]
-fn a_pipeline_may_be_written_to_its_end_before_anything_is_read() {
+fn whole_pipeline_can_be_written_before_reading() {
     let cluster = Cluster::start(1, 1, 4);
     let mut client = Client::connect(cluster.address(1));
     let value = "x".repeat(500);
@@ -292,7 +292,7 @@ fn timer(local: std::net::SocketAddr, remote: std::net::SocketAddr) -> Option<St
 }
 
 #[test]
-fn a_silent_client_is_asked_whether_it_is_there() {
+fn idle_client_gets_tcp_keepalive() {
     let cluster = Cluster::start(1, 1, 1);
     let mut client = Client::connect(cluster.address(1));
     assert_eq!(client.ask(&["PING"]), Reply::Simple("PONG".to_owned()));
@@ -314,7 +314,7 @@ fn inline_requests_and_clients_that_stop_sending_are_answered() {
 }
 
 #[test]
-fn one_client_too_many_is_told_so() {
+fn client_over_connection_limit_gets_error() {
     let cluster = Cluster::start_with(1, 1, 1, Limits { connections_max: 2, ..Limits::default() });
     let mut clients: Vec<Client> = (0..2).map(|_| Client::connect(cluster.address(1))).collect();
     for client in &mut clients {
@@ -332,7 +332,7 @@ fn one_client_too_many_is_told_so() {
 }
 
 #[test]
-fn a_node_that_stops_ends_its_connections_and_a_restarted_one_has_its_keys() {
+fn stop_closes_connections_and_restart_keeps_keys() {
     let mut cluster = Cluster::start(1, 2, 8);
     let mut clients: Vec<Client> = (0..16).map(|_| Client::connect(cluster.address(1))).collect();
     for (n, client) in clients.iter_mut().enumerate() {
@@ -352,7 +352,7 @@ fn a_node_that_stops_ends_its_connections_and_a_restarted_one_has_its_keys() {
 }
 
 #[test]
-fn info_and_status_tell_about_all_cores() {
+fn info_and_status_cover_all_cores() {
     let cluster = Cluster::start_steady(3, 2, 16);
     let mut client = Client::connect(cluster.address(2));
     let info = client.ask(&["INFO"]);

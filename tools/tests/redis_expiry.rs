@@ -114,7 +114,7 @@ fn check(who: &str, address: SocketAddr) {
 }
 
 #[test]
-fn answers_are_those_of_redis() {
+fn expiry_replies_match_redis() {
     // All keys are in one group, so that its leader has them all.
     let cluster = Cluster::start_steady(3, 1, 1);
     check("logdrive", cluster.address(cluster.leader_of("{k}")));
@@ -125,7 +125,7 @@ fn answers_are_those_of_redis() {
 }
 
 #[test]
-fn a_key_with_an_end_is_gone_on_the_next_leader_too_and_stays_gone() {
+fn expired_key_stays_expired_on_next_leader() {
     let mut lock_ms = 150;
     rerun_if_disturbed(|| {
         lock_ms *= 2;

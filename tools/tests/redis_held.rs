@@ -35,7 +35,7 @@ fn counter(cluster: &Cluster, key: &str) -> i64 {
 }
 
 #[test]
-fn requests_that_wait_for_a_leader_end_with_their_client() {
+fn parked_requests_are_dropped_on_disconnect() {
     let limits = Limits { park_ms: 600_000, pipeline_requests_max: 32, ..Limits::default() };
     let mut cluster = Cluster::start_with(3, 1, 16, limits);
     for id in [2, 3] {
@@ -73,7 +73,7 @@ fn requests_that_wait_for_a_leader_end_with_their_client() {
 }
 
 #[test]
-fn nobody_is_sent_to_a_dead_leader() {
+fn clients_are_not_redirected_to_dead_leader() {
     let mut cluster = Cluster::start(3, 1, 24);
     let keys = cluster.keys_led_by(1, 20);
     let dead = cluster.address(1);
@@ -245,7 +245,7 @@ fn count_impatiently(key: &str, nodes: &[SocketAddr], stop: &AtomicBool, progres
 }
 
 #[test]
-fn impatient_clients_count_nothing_that_was_refused_when_nodes_crash() {
+fn refused_requests_of_impatient_clients_never_apply_during_crashes() {
     let mut cluster = Cluster::start(3, 1, 24);
     let nodes: Arc<[SocketAddr]> = cluster.ids().map(|id| cluster.address(id)).collect();
     let (stop, progress) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));

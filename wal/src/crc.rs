@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_and_long_pieces_have_the_checksums_of_the_crate() {
+    fn checksums_match_reference_crate_at_all_lengths() {
         let bytes: Vec<u8> = (0..4 * LONG_BYTES).map(|n| (n * 131 % 251) as u8).collect();
         assert_eq!(crc32c(b"123456789"), 0xe306_9283, "the check value of CRC-32C");
         for len in (0..100).chain([LONG_BYTES - 1, LONG_BYTES, LONG_BYTES + 1, bytes.len()]) {

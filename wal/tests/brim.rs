@@ -110,7 +110,7 @@ fn full_disk(seed: u64) -> (Log, SimPlatter, u64, u64) {
 }
 
 #[test]
-fn field_28_a_log_opens_on_a_full_disk_without_a_spare_segment_again_and_again() {
+fn log_reopens_repeatedly_on_full_disk_without_spare_segment() {
     for (seed, how) in [(1, End::Close), (2, End::Kill), (3, End::Power)] {
         let (mut wal, platter, next, mut now) = full_disk(seed);
         settle(&mut wal, &mut now);
@@ -149,7 +149,7 @@ fn field_28_a_log_opens_on_a_full_disk_without_a_spare_segment_again_and_again()
 }
 
 #[test]
-fn field_28_a_log_whose_last_segment_is_full_to_its_end_opens_and_goes_on_when_there_is_space() {
+fn log_with_full_last_segment_opens_and_resumes_when_space_returns() {
     let (mut wal, platter, mut next, mut now) = full_disk(4);
     let slot = wal.stream(StreamId(1));
     // Use up the reserve too, with votes and compactions that free no segment.
@@ -183,7 +183,7 @@ fn field_28_a_log_whose_last_segment_is_full_to_its_end_opens_and_goes_on_when_t
 }
 
 #[test]
-fn field_28_no_space_for_any_operation_is_no_end() {
+fn enospc_on_any_operation_is_recoverable() {
     // A directory needs blocks, too, and a file system that copies on write needs some to delete.
     let kinds = [OpKind::Open, OpKind::Write, OpKind::Sync, OpKind::Rename, OpKind::SyncDir, OpKind::Unlink];
     for (number, kind) in kinds.into_iter().enumerate() {
@@ -227,7 +227,7 @@ fn field_28_no_space_for_any_operation_is_no_end() {
 }
 
 #[test]
-fn a_writer_at_the_budget_is_refused_at_once_and_everything_taken_is_written() {
+fn writer_at_budget_is_refused_at_once_and_accepted_entries_persist() {
     let disk = SimDisk::new(SimOptions::default());
     let small = Options { budget_bytes: 6 * SEGMENT, ..options() };
     let mut wal = Wal::open(disk, small, 0, &mut Streams::default()).unwrap();

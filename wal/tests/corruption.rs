@@ -354,7 +354,7 @@ fn hit(log: &Log, name: &str, offset: u64, what: FaultKind) -> Outcome {
 }
 
 #[test]
-fn every_flipped_byte_of_a_small_log_is_cut_named_or_harmless() {
+fn any_flipped_byte_is_truncated_reported_or_harmless() {
     let log = tiny();
     let mut counts = Counts::default();
     for (name, len) in log.platter.list() {
@@ -375,7 +375,7 @@ fn every_flipped_byte_of_a_small_log_is_cut_named_or_harmless() {
 }
 
 #[test]
-fn every_sector_of_garbage_and_every_lost_or_misdirected_block_is_cut_named_or_harmless() {
+fn garbage_lost_or_misdirected_blocks_are_never_silent_damage() {
     let log = tiny();
     let mut counts = Counts::default();
     for (name, len) in log.platter.list() {
@@ -394,7 +394,7 @@ fn every_sector_of_garbage_and_every_lost_or_misdirected_block_is_cut_named_or_h
 }
 
 #[test]
-fn random_bits_of_large_logs_are_cut_named_or_harmless() {
+fn random_bit_flips_are_truncated_reported_or_harmless() {
     let trials = std::env::var("LOGDRIVE_SEEDS").map_or_else(|_| sweep(60), |text| text.parse().unwrap());
     let mut counts = Counts::default();
     for (streams, batches) in [(3, 150), (40, 400)] {
@@ -422,7 +422,7 @@ fn random_bits_of_large_logs_are_cut_named_or_harmless() {
 }
 
 #[test]
-fn bits_that_flip_under_a_running_log_are_errors_of_the_reads_that_meet_them() {
+fn bit_flips_in_running_log_fail_affected_reads() {
     let mut errors = 0;
     for trial in 0..40u64 {
         let log = log(Options { log_id: 7, ..small() }, 60, 3, 2500);

@@ -155,7 +155,7 @@ fn bytes_written_are_read_back(factory: &impl Factory) {
     assert_eq!(read(&mut disk, file, 0, 32768), bytes);
 }
 
-fn open_modes_are_kept(factory: &impl Factory) {
+fn open_modes_are_enforced(factory: &impl Factory) {
     let mut disk = factory.open();
     let missing = Op::Open { name: name("a"), mode: OpenMode::ReadWrite };
     assert_eq!(fails(&mut disk, missing).errno, libc::ENOENT);
@@ -178,7 +178,7 @@ fn open_modes_are_kept(factory: &impl Factory) {
     }
 }
 
-fn names_change_as_told(factory: &impl Factory) {
+fn directory_operations_update_listing(factory: &impl Factory) {
     let mut disk = factory.open();
     for (number, text) in ["c", "a", "b"].into_iter().enumerate() {
         let (file, _) = open(&mut disk, text, OpenMode::CreateNew);
@@ -207,11 +207,11 @@ fn names_change_as_told(factory: &impl Factory) {
     ok(&mut disk, Op::SyncDir);
 }
 
-fn many_operations_are_under_way_at_once(factory: &impl Factory) {
+fn many_operations_run_concurrently(factory: &impl Factory) {
     many_writes(factory, false);
 }
 
-fn many_durable_writes_are_under_way_at_once(factory: &impl Factory) {
+fn many_durable_writes_run_concurrently(factory: &impl Factory) {
     many_writes(factory, true);
 }
 
@@ -269,14 +269,14 @@ fn buffers_are_aligned_and_reused(factory: &impl Factory) {
     }
 }
 
-fn a_second_one_on_the_directory_is_refused(factory: &impl Factory) {
+fn second_disk_on_same_directory_is_refused(factory: &impl Factory) {
     let disk = factory.open();
     assert!(factory.is_refused());
     drop(disk);
     assert!(!factory.is_refused());
 }
 
-fn dropped_with_operations_under_way(factory: &impl Factory) {
+fn drop_with_operations_in_flight_is_safe(factory: &impl Factory) {
     let mut disk = factory.open();
     let (file, _) = open(&mut disk, "a", OpenMode::CreateNew);
     write(&mut disk, file, 0, 0, 1 << 20, true);
@@ -300,7 +300,7 @@ fn dropped_with_operations_under_way(factory: &impl Factory) {
     }
 }
 
-fn space_is_told(factory: &impl Factory) {
+fn free_and_total_space_are_reported(factory: &impl Factory) {
     let mut disk = factory.open();
     let (free, total) = (disk.free_bytes(), disk.total_bytes());
     assert!(free > 0 && free <= total);
@@ -332,19 +332,19 @@ macro_rules! suite {
 
 suite!(
     bytes_written_are_read_back,
-    open_modes_are_kept,
-    names_change_as_told,
-    many_operations_are_under_way_at_once,
-    many_durable_writes_are_under_way_at_once,
+    open_modes_are_enforced,
+    directory_operations_update_listing,
+    many_operations_run_concurrently,
+    many_durable_writes_run_concurrently,
     closed_and_unknown_files_are_refused,
     buffers_are_aligned_and_reused,
-    a_second_one_on_the_directory_is_refused,
-    dropped_with_operations_under_way,
-    space_is_told,
+    second_disk_on_same_directory_is_refused,
+    drop_with_operations_in_flight_is_safe,
+    free_and_total_space_are_reported,
 );
 
 #[test]
-fn a_file_system_in_memory_is_called_not_durable() {
+fn tmpfs_is_reported_as_not_durable() {
     let ring = memory_ring();
     let disk = ring.open();
     if disk.facts().file_system == "tmpfs" {
@@ -354,7 +354,7 @@ fn a_file_system_in_memory_is_called_not_durable() {
 }
 
 #[test]
-fn the_ring_says_how_it_makes_writes_durable_and_why() {
+fn ring_reports_durable_write_mode_and_reason() {
     let (linked, dsync, auto) = (linked_ring(), dsync_ring(), ring());
     let disk = linked.open();
     assert_eq!(disk.facts().durable_writes, DurableChoice::Set(DurableWrites::Fsync));
@@ -380,7 +380,7 @@ fn the_ring_says_how_it_makes_writes_durable_and_why() {
 }
 
 #[test]
-fn a_linked_sync_of_a_write_that_failed_reports_the_write() {
+fn linked_sync_reports_error_of_failed_write() {
     let factory = linked_ring();
     let mut disk = factory.open();
     let (file, _) = open(&mut disk, "a", OpenMode::CreateNew);
@@ -406,7 +406,7 @@ fn a_linked_sync_of_a_write_that_failed_reports_the_write() {
 }
 
 #[test]
-fn a_missing_directory_is_named() {
+fn missing_directory_is_reported() {
     let missing = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("no-such-directory");
     match RingDisk::open(&missing, RingOptions::default()) {
         Err(error) => assert!(error.to_string().contains("no-such-directory"), "{error}"),
@@ -415,7 +415,7 @@ fn a_missing_directory_is_named() {
 }
 
 #[test]
-fn all_logs_of_a_disk_make_writes_durable_in_the_same_way() {
+fn logs_on_one_disk_share_durable_write_mode() {
     let (one, other) = (ring(), ring());
     let choices = std::thread::scope(|scope| {
         let both = [&one.0, &other.0].map(|directory| {
@@ -433,7 +433,7 @@ const FEW_FILES: &str = "LOGDRIVE_WAL_TEST_FEW_FILES";
 
 /// The kernel ends the writes of a killed process in its own time. Until then the ring has to hold the lock.
 #[test]
-fn the_ring_holds_the_lock_where_a_process_may_open_few_files() {
+fn ring_holds_lock_under_low_open_file_limit() {
     use rustix::process::{Resource, Rlimit, setrlimit};
     if let Ok(directory) = std::env::var(FEW_FILES) {
         setrlimit(Resource::Nofile, Rlimit { current: Some(100), maximum: Some(100) }).unwrap();
@@ -445,7 +445,7 @@ fn the_ring_holds_the_lock_where_a_process_may_open_few_files() {
     }
     let ring = ring();
     let module = module_path!().split_once("::").map_or(String::new(), |(_, module)| format!("{module}::"));
-    let test = module + "the_ring_holds_the_lock_where_a_process_may_open_few_files";
+    let test = module + "ring_holds_lock_under_low_open_file_limit";
     let output = std::process::Command::new(std::env::current_exe().unwrap())
         .args(["--exact", &test])
         .env(FEW_FILES, ring.0.path())

@@ -73,7 +73,7 @@ fn sectors(platter: &SimPlatter, block: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_torn_write_reaches_the_sectors_it_names() {
+fn torn_write_persists_only_listed_sectors() {
     for errno in [0, libc::EIO] {
         let (mut disk, platter, file) = calm();
         platter.inject(Fault::next(OpKind::Write, FaultKind::Torn { sectors: 0b1010_0101, errno }));
@@ -93,7 +93,7 @@ fn a_lost_write_is_reported_as_done_and_leaves_the_stale_block() {
 }
 
 #[test]
-fn flipped_bits_and_garbage_are_on_the_medium_or_only_on_the_way() {
+fn write_corruption_persists_and_read_corruption_is_transient() {
     for (on, stays) in [(OpKind::Write, true), (OpKind::Read, false)] {
         for what in [FaultKind::Flip { at: 700, mask: 4 }, FaultKind::Garbage { sector: 1, seed: 3 }] {
             let (mut disk, platter, file) = calm();
@@ -115,7 +115,7 @@ fn flipped_bits_and_garbage_are_on_the_medium_or_only_on_the_way() {
 }
 
 #[test]
-fn a_misdirected_write_and_read_meet_another_block() {
+fn misdirected_write_and_read_hit_another_block() {
     let (mut disk, platter, file) = calm();
     platter.inject(Fault::next(OpKind::Write, FaultKind::Misdirected { block: 6 }));
     write(&mut disk, file, 1, &[9], true).unwrap();
@@ -127,7 +127,7 @@ fn a_misdirected_write_and_read_meet_another_block() {
 }
 
 #[test]
-fn a_stale_read_finds_what_was_there_before() {
+fn stale_read_returns_previous_content() {
     let (mut disk, platter, file) = calm();
     write(&mut disk, file, 1, &[9], true).unwrap();
     platter.inject(Fault::next(OpKind::Read, FaultKind::Stale));
@@ -136,7 +136,7 @@ fn a_stale_read_finds_what_was_there_before() {
 }
 
 #[test]
-fn errors_short_transfers_and_a_full_disk() {
+fn injects_errors_short_transfers_and_full_disk() {
     let (mut disk, platter, file) = calm();
     platter.inject_all(&[
         Fault::next(OpKind::Read, FaultKind::Errno(libc::EIO)),
@@ -157,7 +157,7 @@ fn errors_short_transfers_and_a_full_disk() {
 }
 
 #[test]
-fn a_sync_that_failed_is_followed_by_one_that_lies() {
+fn sync_after_failed_sync_falsely_succeeds() {
     let (mut disk, platter, file) = calm();
     platter.inject(Fault::next(OpKind::Sync, FaultKind::Forgets(libc::EIO)));
     write(&mut disk, file, 0, &[9], false).unwrap();
@@ -187,7 +187,7 @@ fn a_stalled_write_is_overtaken() {
 }
 
 #[test]
-fn a_calm_disk_loses_what_is_not_durable_and_faults_say_what_it_keeps() {
+fn power_loss_drops_unsynced_data_unless_fault_keeps_it() {
     let (mut disk, platter, file) = calm();
     write(&mut disk, file, 0, &[9], false).unwrap();
     write(&mut disk, file, 1, &[9], false).unwrap();
@@ -230,7 +230,7 @@ fn lands(faults: &[Fault]) -> Vec<u8> {
 }
 
 #[test]
-fn a_dead_process_may_still_write() {
+fn writes_of_killed_process_may_still_land() {
     let at = |polls| lands(&[Fault::next(OpKind::Orphan, FaultKind::Lands(polls))]);
     assert_eq!(lands(&[]), [1, 1, 1, 1, 1]);
     assert_eq!(at(0), [9, 9, 9, 9, 9]);
@@ -239,7 +239,7 @@ fn a_dead_process_may_still_write() {
 }
 
 #[test]
-fn damage_at_rest_is_a_value_too() {
+fn damage_can_be_injected_at_rest() {
     let (disk, platter, _) = calm();
     drop(disk);
     let copy = platter.copy(7);
@@ -255,7 +255,7 @@ fn damage_at_rest_is_a_value_too() {
 }
 
 #[test]
-fn the_text_of_a_fault_makes_it_again() {
+fn fault_round_trips_through_text() {
     let plain = Fault::at(OpKind::Write, 3, FaultKind::Torn { sectors: 5, errno: 0 });
     assert_eq!(plain.to_string(), "Fault::at(OpKind::Write, 3, FaultKind::Torn { sectors: 5, errno: 0 })");
     let full = Fault { durable: Some(true), name_contains: ".seg".to_owned(), ..plain.clone() };
@@ -292,7 +292,7 @@ fn contents(platter: &SimPlatter) -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn what_chance_decided_is_replayed_by_the_faults_it_recorded() {
+fn recorded_faults_replay_random_run() {
     let mut different = 0;
     for seed in 0..40 {
         let wild = SimDisk::new(SimOptions { seed, ..SimOptions::default() }).platter();
@@ -334,7 +334,7 @@ fn loses(faults: &[Fault]) -> bool {
 }
 
 #[test]
-fn a_failure_under_many_faults_is_made_small() {
+fn failure_under_many_faults_is_minimised() {
     let mut faults: Vec<Fault> =
         (0..24).map(|n| Fault::at(OpKind::Write, 3 * n, FaultKind::Stall(n % 3))).collect();
     faults.extend((0..24).map(|n| Fault::at(OpKind::Turn, n, FaultKind::Overtakes(1))));
@@ -346,7 +346,7 @@ fn a_failure_under_many_faults_is_made_small() {
 }
 
 #[test]
-fn minimising_finds_what_is_needed_together_and_no_more() {
+fn minimiser_keeps_only_required_faults() {
     let mut asked = 0;
     let needed = [3, 57, 58, 91];
     let small = minimise(&(0..100).collect::<Vec<_>>(), |list| {

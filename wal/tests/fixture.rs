@@ -118,7 +118,7 @@ fn this_version_still_writes_the_same_bytes() {
 }
 
 #[test]
-fn a_directory_of_version_1_is_refused_by_its_version() {
+fn v1_directory_is_refused_as_unsupported() {
     let opened = Wal::open(load(&path(1)), options(), 0, &mut Streams::default());
     let Err(OpenError::Version { found: 1, supported: 2, .. }) = opened else { panic!("{:?}", opened.err()) };
 }

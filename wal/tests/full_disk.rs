@@ -169,11 +169,11 @@ fn brim(durable_writes: DurableWrites) {
 }
 
 #[test]
-fn a_real_disk_filled_to_the_brim_with_dsync_writes() {
+fn log_survives_real_full_disk_with_dsync_writes() {
     brim(DurableWrites::Dsync);
 }
 
 #[test]
-fn a_real_disk_filled_to_the_brim_with_linked_syncs() {
+fn log_survives_real_full_disk_with_linked_syncs() {
     brim(DurableWrites::Fsync);
 }

@@ -76,7 +76,7 @@ fn recovers(mut wal: Log, platter: &SimPlatter, entries: u64, what: &str) {
 }
 
 #[test]
-fn field_28_opening_survives_a_full_disk_whatever_it_refuses() {
+fn open_survives_enospc_on_any_operation() {
     // Opening a file that is there allocates nothing.
     let kinds = [
         (OpKind::Open, ".new"),
@@ -124,7 +124,7 @@ fn field_28_opening_survives_a_full_disk_whatever_it_refuses() {
 }
 
 #[test]
-fn field_28_a_new_log_opens_on_a_full_disk_and_begins_when_there_is_space() {
+fn new_log_opens_on_full_disk_and_starts_when_space_returns() {
     let errno = FaultKind::Errno(libc::ENOSPC);
     for kinds in [&[OpKind::Open][..], &[OpKind::Write], &[OpKind::Sync], &[OpKind::Write, OpKind::Unlink]] {
         let disk = SimDisk::new(SimOptions::default());
@@ -141,7 +141,7 @@ fn field_28_a_new_log_opens_on_a_full_disk_and_begins_when_there_is_space() {
 }
 
 #[test]
-fn what_a_full_disk_refuses_to_flush_is_written_once_more_before_it_counts() {
+fn tail_is_rewritten_when_full_disk_refuses_flush() {
     for seed in 0..20 {
         for entries in [1, 12, 40] {
             // The last entries were written by a process that died before anything attested them.
@@ -171,7 +171,7 @@ fn what_a_full_disk_refuses_to_flush_is_written_once_more_before_it_counts() {
 }
 
 #[test]
-fn a_disk_that_takes_neither_a_flush_nor_a_write_opens_no_log_that_might_forget() {
+fn open_fails_if_unattested_tail_cannot_be_made_durable() {
     let platter = log(5, 30, End::Kill);
     // Nothing attests the last batch: it may be in a cache.
     let errno = FaultKind::Errno(libc::ENOSPC);

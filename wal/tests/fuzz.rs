@@ -100,19 +100,19 @@ fn fuzz(target: &str, run: fn(&[u8])) -> u64 {
 }
 
 #[test]
-fn blocks_of_any_bytes_are_parsed_or_refused() {
+fn block_parsing_never_panics() {
     write_corpus();
     assert!(fuzz("block", fuzzing::block) >= ROUNDS);
 }
 
 #[test]
-fn records_of_any_bytes_are_parsed_or_refused() {
+fn record_parsing_never_panics() {
     write_corpus();
     assert!(fuzz("record", fuzzing::record) >= ROUNDS);
 }
 
 #[test]
-fn a_log_with_any_edits_opens_or_is_refused_and_gives_back_what_was_written() {
+fn mutated_log_is_refused_or_returns_written_data() {
     write_corpus();
     assert!(fuzz("log", fuzzing::log) >= ROUNDS);
 }

@@ -27,7 +27,7 @@ fn append(wal: &mut Log, indexes: RangeInclusive<u64>, mut now: u64) {
 }
 
 #[test]
-fn the_first_entries_of_a_stream_are_not_lost_silently_in_an_opaque_hole() {
+fn loss_of_first_entries_in_opaque_hole_is_reported() {
     let mut wal = new_log(small());
     append(&mut wal, 1..=5, 0);
     let platter = wal.into_disk().power_loss();
@@ -93,7 +93,7 @@ fn a_recycled_file_with_a_garbage_header_is_not_foreign() {
 
 /// The log starts an empty segment in the file of the failed move, and a mark names it before it has a header.
 #[test]
-fn a_tail_move_that_found_the_disk_full_does_not_replace_the_original() {
+fn tail_move_failing_on_full_disk_keeps_original() {
     for sectors in [0xff, 0xff_00ff] {
         let mut wal = new_log(small());
         append(&mut wal, 1..=3, 0);
@@ -149,7 +149,7 @@ fn a_misread_mark_still_attests_the_last_batch() {
 }
 
 #[test]
-fn a_state_that_is_both_salvaged_and_listed_does_not_hide_the_loss_of_another() {
+fn salvaged_and_listed_state_does_not_hide_loss_of_another() {
     let mut wal = new_log(small());
     for (stream, state) in [(7, b"old"), (7, b"new"), (8, b"any")] {
         let slot = wal.stream(StreamId(stream));

@@ -83,7 +83,7 @@ impl Writer {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args([
             "--exact",
-            "kill::killed_fifty_times_while_appending_nothing_acknowledged_is_lost",
+            "kill::repeated_kills_while_appending_lose_nothing_acknowledged",
             "--nocapture",
         ]);
         command.env(CHILD, directory).stdout(Stdio::piped());
@@ -165,7 +165,7 @@ fn is_locked(directory: &Path) -> bool {
 }
 
 #[test]
-fn killed_fifty_times_while_appending_nothing_acknowledged_is_lost() {
+fn repeated_kills_while_appending_lose_nothing_acknowledged() {
     if let Ok(directory) = std::env::var(CHILD) {
         child(Path::new(&directory));
     }

@@ -50,7 +50,7 @@ fn check_reads<D: Disk>(wal: &mut Wal<D>, model: &Streams) {
 }
 
 #[test]
-fn what_was_acknowledged_comes_back_on_the_simulated_disk() {
+fn acknowledged_data_is_recovered_on_simulated_disk() {
     let disk = SimDisk::new(SimOptions::default());
     let platter = disk.platter();
     let mut model = Streams::default();
@@ -71,7 +71,7 @@ fn what_was_acknowledged_comes_back_on_the_simulated_disk() {
 }
 
 #[test]
-fn what_was_acknowledged_comes_back_from_a_real_disk() {
+fn acknowledged_data_is_recovered_on_real_disk() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mut model = Streams::default();
     for round in 0..3u64 {
@@ -97,7 +97,7 @@ fn closed_with_an_open_batch<D: Disk>(mut wal: Wal<D>) {
 }
 
 #[test]
-fn closing_writes_what_is_open() {
+fn close_flushes_open_batch() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let ring = || RingDisk::open(directory.path(), RingOptions::default()).unwrap();
     closed_with_an_open_batch(Wal::open(ring(), small(), 0, &mut Streams::default()).unwrap());

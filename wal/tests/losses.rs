@@ -75,7 +75,7 @@ fn log(behind: u64) -> (SimPlatter, Streams) {
 }
 
 #[test]
-fn field_43_the_damaged_last_record_of_a_stream_is_told_by_what_stands_behind_it() {
+fn damaged_last_record_of_stream_is_identified_from_later_data() {
     // By the next batch, by the seal and the next segment's first batch, and at the end of the log by the mark.
     for behind in 0..20 {
         let (platter, model) = log(behind);
@@ -110,8 +110,7 @@ fn field_43_the_damaged_last_record_of_a_stream_is_told_by_what_stands_behind_it
 }
 
 #[test]
-fn field_43_where_a_batch_and_the_copy_of_its_directory_are_lost_every_stream_without_a_later_record_is_tainted()
- {
+fn lost_batch_and_directory_taint_streams_without_later_record() {
     let (platter, model) = log(6);
     let places = batches(&platter);
     // Stream 2's last entry, and the next batch, which holds that entry's directory and the stream's state.
@@ -134,7 +133,7 @@ fn field_43_where_a_batch_and_the_copy_of_its_directory_are_lost_every_stream_wi
 }
 
 #[test]
-fn an_entry_that_replaced_nothing_is_not_taken_for_the_replacement_that_was_lost_before_it() {
+fn plain_append_is_not_mistaken_for_lost_replacement() {
     let (mut wal, platter) = new_log();
     let (mut model, mut now) = (Streams::default(), 0);
     // Another leader replaces the last three.
@@ -154,7 +153,7 @@ fn an_entry_that_replaced_nothing_is_not_taken_for_the_replacement_that_was_lost
 }
 
 #[test]
-fn field_43_damage_that_leaves_a_gap_in_a_stream_is_told_exactly_without_a_directory() {
+fn gap_in_stream_is_reported_exactly_without_directory() {
     for (round, later) in [(2, true), (3, false)] {
         let (platter, model) = log_of(3, 2);
         let places = batches(&platter);
@@ -174,7 +173,7 @@ fn field_43_damage_that_leaves_a_gap_in_a_stream_is_told_exactly_without_a_direc
 }
 
 #[test]
-fn verdicts_are_told_at_every_open_until_the_owner_has_dealt_with_them() {
+fn verdicts_are_reported_at_every_open_until_resolved() {
     let (platter, mut model) = log(6);
     let places = batches(&platter);
     for number in [3, 4] {
@@ -286,7 +285,7 @@ fn damaged_entries_are_repaired_in_any_order_and_stay_repaired() {
 }
 
 #[test]
-fn damaged_entries_are_given_up_by_replacing_or_compacting_them() {
+fn replacing_or_compacting_damaged_entries_clears_loss() {
     let (platter, mut model) = log_of(4, 20);
     let places = batches(&platter);
     for number in [3, 4, 5] {
@@ -314,7 +313,7 @@ fn damaged_entries_are_given_up_by_replacing_or_compacting_them() {
 }
 
 #[test]
-fn a_place_that_was_judged_accuses_nobody_when_what_came_before_it_is_recycled() {
+fn recycling_earlier_segments_does_not_widen_known_damage() {
     let (mut wal, platter) = new_log();
     let (mut model, mut now) = (Streams::default(), 0);
     // Stream 1 begins in the oldest segment.

@@ -85,7 +85,7 @@ fn a_partial_copy_does_not_replace_an_original_with_a_damaged_batch() {
 }
 
 #[test]
-fn a_partial_copy_that_a_mark_names_does_not_replace_an_original_with_a_damaged_end() {
+fn marked_partial_copy_does_not_replace_original_with_damaged_end() {
     for sectors in [0xff, 0xffff, 0xff_00ff] {
         assert_only_the_damaged_entry_is_lost(&interrupted_move(true, sectors, libc::ENOSPC), 4);
     }
@@ -118,7 +118,7 @@ fn a_used_copy_counts_even_if_its_header_and_a_batch_are_damaged() {
 }
 
 #[test]
-fn a_segment_with_a_garbage_header_is_foreign_if_it_contradicts_the_log() {
+fn segment_with_garbage_header_is_foreign_if_it_contradicts_log() {
     // The other segment starts at the same position as our first one, or inside it.
     for (own, other) in [(20, 2), (20, 10), (24, 1)] {
         let (wal, platter) = new_log(1, own);
@@ -142,7 +142,7 @@ fn a_segment_with_a_garbage_header_is_foreign_if_it_contradicts_the_log() {
 }
 
 #[test]
-fn a_header_that_is_misread_throughout_one_open_does_not_give_the_log_a_second_id() {
+fn header_misread_throughout_open_does_not_change_log_id() {
     for entries in [0, 3] {
         let (wal, platter) = new_log(1, entries);
         drop(wal);

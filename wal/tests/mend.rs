@@ -75,7 +75,7 @@ fn segments(platter: &SimPlatter) -> Vec<(String, u64)> {
 }
 
 #[test]
-fn a_damaged_header_is_named_and_written_again_as_it_was() {
+fn damaged_header_is_reported_and_restored() {
     let (mut wal, platter, mut now) = log(60);
     let segments = segments(&platter);
     let (active, sealed) = (&segments.last().unwrap().0, &segments[1].0);
@@ -105,7 +105,7 @@ fn a_damaged_header_is_named_and_written_again_as_it_was() {
 }
 
 #[test]
-fn a_header_that_cannot_be_read_is_mended_too_and_one_that_was_lost_before_is_named_at_every_open() {
+fn unreadable_header_is_mended_and_lost_one_reported_at_every_open() {
     let (mut wal, platter, mut now) = log(60);
     let name = segments(&platter)[1].0.clone();
     platter.damage(&name, 0, FaultKind::Errno(libc::EIO));
@@ -125,7 +125,7 @@ fn a_header_that_cannot_be_read_is_mended_too_and_one_that_was_lost_before_is_na
 }
 
 #[test]
-fn a_damaged_seal_is_named_and_written_again() {
+fn damaged_seal_is_reported_and_rewritten() {
     for restart in [false, true] {
         let (mut wal, platter, mut now) = log(60);
         let (name, offset) = segments(&platter)[1].clone();
@@ -162,7 +162,7 @@ fn a_damaged_seal_is_named_and_written_again() {
 }
 
 #[test]
-fn a_segment_that_never_had_a_seal_lacks_none() {
+fn never_sealed_segment_is_not_damage() {
     let (mut wal, platter, mut now) = log(5);
     // Every process leaves a segment behind that is not full.
     for life in 1..=6 {
@@ -175,7 +175,7 @@ fn a_segment_that_never_had_a_seal_lacks_none() {
 }
 
 #[test]
-fn a_damaged_mark_is_named_and_the_next_marks_take_its_place() {
+fn damaged_mark_is_reported_and_overwritten() {
     let (mut wal, platter, mut now) = log(20);
     assert_eq!(pass(&mut wal, &mut now), []);
     for (slot, what) in [(0, FaultKind::Garbage { sector: 0, seed: 3 }), (1, FaultKind::Errno(libc::EIO))] {
@@ -197,7 +197,7 @@ fn a_damaged_mark_is_named_and_the_next_marks_take_its_place() {
 }
 
 #[test]
-fn opening_names_marks_that_are_damaged_for_certain_and_no_others() {
+fn open_reports_only_certainly_damaged_marks() {
     let (wal, platter, now) = log(20);
     wal.close(now).unwrap();
     let newest = |platter: &SimPlatter| {
@@ -223,7 +223,7 @@ fn opening_names_marks_that_are_damaged_for_certain_and_no_others() {
 }
 
 #[test]
-fn states_that_no_entry_shares_its_block_with_are_named_and_kept() {
+fn damaged_state_only_batch_is_reported_and_state_kept() {
     let (mut wal, platter, mut now) = log(4);
     let slot = wal.stream(StreamId(7));
     wal.put_state(slot, b"vote").unwrap();

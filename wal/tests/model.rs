@@ -485,7 +485,7 @@ fn number(name: &str, default: u64) -> u64 {
 }
 
 #[test]
-fn a_crash_at_every_write_of_random_operations_leaves_what_the_model_says() {
+fn crash_at_every_write_matches_model() {
     let (first, count) = (number("LOGDRIVE_SEED", 1), number("LOGDRIVE_SEEDS", sweep(20)));
     let mut crashes = 0;
     for seed in first..first + count {
@@ -500,7 +500,7 @@ fn a_crash_at_every_write_of_random_operations_leaves_what_the_model_says() {
 }
 
 #[test]
-fn long_sequences_agree_with_the_model_without_a_crash_at_every_write() {
+fn long_sequences_without_crash_sweep_match_model() {
     for seed in 1000..1000 + number("LOGDRIVE_SEEDS", sweep(20)) {
         let steps = steps(seed, 1500);
         let platter = disk(seed, None);
@@ -511,7 +511,7 @@ fn long_sequences_agree_with_the_model_without_a_crash_at_every_write() {
 }
 
 #[test]
-fn a_disk_that_lies_is_noticed_and_the_failure_is_made_small() {
+fn model_detects_lying_disk_and_minimises_failure() {
     // The log cannot help it when an acknowledged write is lost for good; the model must see it.
     let lie = Fault { durable: Some(true), ..Fault::at(OpKind::Write, 6, FaultKind::Lost) };
     let fails = |steps: &[LogAction], faults: &[Fault]| run(&disk(0, Some(faults)), steps, None);

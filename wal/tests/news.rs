@@ -65,7 +65,7 @@ fn turn_until_quiet(wal: &mut Wal<Queued>) {
 }
 
 #[test]
-fn the_owner_sleeps_while_a_step_of_preparing_a_segment_or_a_read_was_never_handed_to_the_disk() {
+fn log_submits_all_queued_io_before_owner_sleeps() {
     let disk = Queued { inner: SimDisk::new(SimOptions::default()), queue: Vec::new() };
     let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
     let slot = wal.stream(StreamId(1));

@@ -30,7 +30,7 @@ fn write(directory: &Path) -> Streams {
 }
 
 #[test]
-fn every_record_of_a_log_at_rest_is_listed_and_the_log_is_sound() {
+fn intact_log_verifies_and_lists_every_record() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let model = write(directory.path());
     let log = Log::open(directory.path()).unwrap();
@@ -68,7 +68,7 @@ fn every_record_of_a_log_at_rest_is_listed_and_the_log_is_sound() {
 }
 
 #[test]
-fn damage_of_acknowledged_bytes_is_found_and_nothing_is_written() {
+fn verify_finds_damage_without_writing() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     write(directory.path());
     let (name, offset) = {
@@ -104,7 +104,7 @@ fn a_log_in_use_and_an_empty_directory_are_told_apart() {
 }
 
 #[test]
-fn a_survey_says_what_is_live_in_which_segment() {
+fn survey_reports_live_data_per_segment() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     write(directory.path());
     let log = Log::open(directory.path()).unwrap();
@@ -139,7 +139,7 @@ fn a_survey_says_what_is_live_in_which_segment() {
 }
 
 #[test]
-fn a_survey_goes_on_behind_damage_and_names_what_it_hit() {
+fn survey_continues_past_damage_and_reports_affected_records() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     write(directory.path());
     let log = Log::open(directory.path()).unwrap();
@@ -170,7 +170,7 @@ fn a_survey_goes_on_behind_damage_and_names_what_it_hit() {
 }
 
 #[test]
-fn a_damaged_header_and_a_damaged_mark_of_a_closed_log_are_named_though_nothing_is_lost() {
+fn harmless_header_and_mark_damage_is_reported() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     write(directory.path());
     let verify = || Log::open(directory.path()).unwrap().verify();

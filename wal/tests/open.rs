@@ -154,7 +154,7 @@ fn impossible_options_are_refused_with_the_reason() {
 }
 
 #[test]
-fn a_second_process_is_refused_and_told_who_holds_the_directory() {
+fn second_process_is_refused_with_lock_holder() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let _first = RingDisk::open(directory.path(), RingOptions::default()).unwrap();
     let options = RingOptions { lock_wait_ms: 100, ..RingOptions::default() };
@@ -168,7 +168,7 @@ fn a_second_process_is_refused_and_told_who_holds_the_directory() {
 }
 
 #[test]
-fn the_last_batch_torn_at_each_sector_is_cut_as_a_whole() {
+fn torn_last_batch_is_truncated_whole() {
     let (platter, _) = log(5);
     // Three more batches of 6 KiB, two blocks each: the last one is torn at every sector, forwards and backwards.
     let mut wal = open(&platter, small()).unwrap().0;
@@ -219,7 +219,7 @@ fn restore(mut disk: SimDisk, from: &SimPlatter, changed: &str, bytes: &[u8]) {
 }
 
 #[test]
-fn every_flipped_byte_is_a_cut_named_damage_or_harmless_and_never_a_wrong_entry() {
+fn flipped_byte_never_yields_wrong_entry() {
     let options =
         Options { segment_bytes: 24 << 10, batch_bytes_max: 4096, payload_bytes_max: 4000, ..small() };
     for marked in [false, true] {
@@ -314,7 +314,7 @@ fn cut_and_landed_late() -> (SimPlatter, Streams) {
 }
 
 #[test]
-fn a_tail_that_was_cut_stays_cut_through_crashes_while_the_log_opens() {
+fn truncated_tail_stays_truncated_across_crashes_during_open() {
     let (origin, model) = cut_and_landed_late();
     let larger = Options { segment_bytes: 128 << 10, ..small() };
     let full = origin.list().iter().map(|(_, len)| len).sum();

@@ -69,7 +69,7 @@ fn reopen(wal: Log, platter: &SimPlatter, options: &Options, model: &Streams) ->
 
 /// A few small, long-lived entries lie among large, short-lived ones.
 #[test]
-fn small_entries_that_stay_do_not_stop_a_log_of_the_smallest_budget() {
+fn long_lived_small_entries_do_not_block_minimum_budget_log() {
     // Budgets need not be whole segments.
     let part = SEGMENT / 8;
     for (rewrite_bytes_max, more) in
@@ -94,7 +94,7 @@ fn small_entries_that_stay_do_not_stop_a_log_of_the_smallest_budget() {
 /// In the first release's format, streams can only be rewritten as a whole. That must not wait for more
 /// garbage than the only sealed segment holds, because no more appears while writes are refused.
 #[test]
-fn small_entries_that_stay_do_not_fill_a_log_that_the_first_release_opens() {
+fn long_lived_small_entries_do_not_fill_first_release_log() {
     for more in [0, 6 * SEGMENT / 8] {
         let options = Options { budget_bytes: smallest().budget_bytes + more, ..smallest() };
         let (mut wal, platter) = new_log(&options);
@@ -167,7 +167,7 @@ fn a_large_stream_is_moved_in_parts_and_read_back_in_order() {
 }
 
 #[test]
-fn before_writers_are_refused_the_owners_of_the_oldest_segment_are_asked_whatever_is_dead() {
+fn owners_of_oldest_segment_are_asked_to_compact_even_without_garbage() {
     let options = Options { budget_bytes: 12 * SEGMENT, ..smallest() };
     let (mut wal, _) = new_log(&options);
     let (mut model, mut now, mut index) = (Streams::default(), 0, 0);
@@ -193,7 +193,7 @@ fn before_writers_are_refused_the_owners_of_the_oldest_segment_are_asked_whateve
 
 /// A stream lost entries, and they were repaired. Its owner has begun another stream since and never comes back to this one.
 #[test]
-fn what_was_repaired_or_judged_holds_no_segment() {
+fn repaired_or_judged_entries_pin_no_segment() {
     let options = smallest();
     let (mut wal, platter) = new_log(&options);
     let (mut model, mut now) = (Streams::default(), 0);
@@ -389,7 +389,7 @@ fn busy(seed: u64) -> (Busy, Log, SimPlatter) {
 }
 
 #[test]
-fn whatever_is_done_to_streams_that_move_they_come_back_as_they_were() {
+fn moved_streams_recover_intact_under_any_operations() {
     let mut moved = 0;
     for seed in 1..=sweep(100) {
         let (mut busy, mut wal, platter) = busy(seed);
@@ -411,7 +411,7 @@ fn whatever_is_done_to_streams_that_move_they_come_back_as_they_were() {
 /// Open reports the losses from a damaged block. Nothing more may go missing as the log continues and frees
 /// segments.
 #[test]
-fn a_damaged_block_takes_nothing_with_it_later() {
+fn damaged_block_causes_no_later_loss() {
     // Each history with damage in many places.
     for (seed, place) in (0..sweep(100)).map(|n| (1 + n / 5, n % 5 * 4 + n / 5 % 4)) {
         let (mut busy, wal, platter) = busy(seed);
@@ -459,7 +459,7 @@ fn a_damaged_block_takes_nothing_with_it_later() {
 /// An owner may stop short of the limit to leave room for others. It must still be asked to compact, even if
 /// the budget includes a partial segment.
 #[test]
-fn owners_that_stop_a_little_before_the_end_are_asked_in_time() {
+fn owners_stopping_short_of_limit_are_still_asked_to_compact() {
     for eighths in [0, 5, 6, 7, 8, 12] {
         let budget_bytes = 5 * SEGMENT + eighths * SEGMENT / 8;
         let options = Options { budget_bytes, ..smallest() };
@@ -515,7 +515,7 @@ fn moved_entries_that_were_replaced_are_not_reported_as_lost() {
 }
 
 #[test]
-fn a_moved_entry_in_a_damaged_batch_is_reported_if_the_trim_record_is_damaged_too() {
+fn damaged_moved_entry_is_reported_if_trim_record_is_damaged_too() {
     let options = Options { rewrite_bytes_max: 0, ..smallest() };
     let (mut wal, platter) = new_log(&options);
     let (mut model, mut now) = (Streams::default(), 0);

@@ -64,7 +64,7 @@ fn entries_of_the_open_batch_are_read_before_they_are_written() {
 }
 
 #[test]
-fn entries_under_way_are_read_when_their_write_is_complete() {
+fn in_flight_entries_are_read_once_write_completes() {
     let mut wal = new_log(small());
     let slot = wal.stream(StreamId(1));
     wal.disk().hold();
@@ -165,7 +165,7 @@ fn a_read_is_bounded_in_bytes_and_gives_at_least_one_entry() {
 }
 
 #[test]
-fn what_is_not_in_the_log_is_not_found() {
+fn missing_entries_are_not_found() {
     let mut wal = new_log(small());
     let slot = wal.stream(StreamId(1));
     assert_eq!(read(&mut wal, slot, 1, 1, 100), Err(ReadError::NotFound { index: 1 }));
@@ -182,7 +182,7 @@ fn what_is_not_in_the_log_is_not_found() {
 }
 
 #[test]
-fn a_replaced_entry_is_never_read_as_it_was() {
+fn read_never_returns_replaced_entry() {
     let mut wal = new_log(small());
     let slot = wal.stream(StreamId(1));
     let mut now = 0;

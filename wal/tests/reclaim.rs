@@ -1,4 +1,4 @@
-//! Old segments become free whatever holds them: owners are asked, and cold streams are rewritten (FIELD 24, 38). Crashes meanwhile are
+//! Old segments become free whatever holds them: owners are asked, and cold streams are rewritten. Crashes meanwhile are
 //! in `reclaim_crash.rs`.
 #![allow(clippy::unwrap_used)]
 
@@ -86,7 +86,7 @@ fn run_hot(
 }
 
 #[test]
-fn field_38_cold_streams_are_asked_then_rewritten_and_the_disk_stays_in_its_budget() {
+fn cold_streams_are_asked_to_compact_then_rewritten_within_budget() {
     let options = options(16);
     let budget = options.budget_bytes;
     let (mut wal, platter) = new_log(options.clone());
@@ -127,7 +127,7 @@ fn field_38_cold_streams_are_asked_then_rewritten_and_the_disk_stays_in_its_budg
 }
 
 #[test]
-fn field_38_an_owner_that_compacts_when_asked_spares_the_log_the_rewrite() {
+fn compacting_on_request_avoids_rewrite() {
     let options = Options { reclaim_patience_ms: 2_000, ..options(24) };
     let (mut wal, _) = new_log(options);
     let (mut model, mut now) = (Streams::default(), 0);
@@ -147,7 +147,7 @@ fn field_38_an_owner_that_compacts_when_asked_spares_the_log_the_rewrite() {
 }
 
 #[test]
-fn field_38_a_stream_that_is_too_large_to_be_rewritten_is_asked_for_again() {
+fn stream_too_large_to_rewrite_is_asked_to_compact_again() {
     let options = Options { rewrite_bytes_max: 20 << 10, ..options(24) };
     let (mut wal, _) = new_log(options);
     let (mut model, mut now) = (Streams::default(), 0);
@@ -174,7 +174,7 @@ fn field_38_a_stream_that_is_too_large_to_be_rewritten_is_asked_for_again() {
 }
 
 #[test]
-fn a_log_full_of_live_entries_refuses_writers_and_is_not_rewritten_in_circles() {
+fn log_full_of_live_entries_refuses_writes_without_rewrite_loop() {
     let (mut wal, _) = new_log(options(16));
     let (mut model, mut now) = (Streams::default(), 0);
     let mut index = 0;
@@ -214,7 +214,7 @@ fn a_log_full_of_live_entries_refuses_writers_and_is_not_rewritten_in_circles() 
 }
 
 #[test]
-fn field_24_readers_of_a_stream_that_is_rewritten_meanwhile_get_every_entry() {
+fn readers_get_every_entry_during_rewrite() {
     for seed in 0..30 {
         let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
         let options = Options { reclaim_patience_ms: 0, ..options(16) };
@@ -246,7 +246,7 @@ fn field_24_readers_of_a_stream_that_is_rewritten_meanwhile_get_every_entry() {
 }
 
 #[test]
-fn field_24_a_stream_that_is_overwritten_or_compacted_while_it_is_rewritten_is_given_up_and_left_whole() {
+fn overwrite_or_compaction_aborts_rewrite_and_keeps_stream_intact() {
     // A slow rate, so that the rewrite of a stream takes many turns.
     let options = Options { reclaim_patience_ms: 0, reclaim_bytes_per_s: 256 << 10, ..options(48) };
     let (mut wal, platter) = new_log(options.clone());
@@ -297,7 +297,7 @@ fn field_24_a_stream_that_is_overwritten_or_compacted_while_it_is_rewritten_is_g
 }
 
 #[test]
-fn an_idle_log_goes_on_reclaiming_when_it_says_that_it_wants_to_and_then_says_no_more() {
+fn idle_log_requests_turns_until_reclaim_finishes() {
     let options = Options { reclaim_patience_ms: 5_000, ..options(16) };
     let (mut wal, _) = new_log(options);
     let (mut model, mut now) = (Streams::default(), 0);
@@ -330,7 +330,7 @@ fn an_idle_log_goes_on_reclaiming_when_it_says_that_it_wants_to_and_then_says_no
 }
 
 #[test]
-fn a_rewrite_that_began_in_the_oldest_segment_does_not_hold_it_for_ever() {
+fn rewrite_starting_in_oldest_segment_does_not_pin_it() {
     // Large entries: often the begin of a rewrite is the last thing in a segment, and its copies are in the next one.
     let options = Options { reclaim_patience_ms: 0, ..options(24) };
     let bytes = 10 * options.budget_bytes;
@@ -347,7 +347,7 @@ fn a_rewrite_that_began_in_the_oldest_segment_does_not_hold_it_for_ever() {
 }
 
 #[test]
-fn writers_are_refused_only_when_the_budget_is_used_and_not_for_what_is_to_be_rewritten() {
+fn pending_rewrites_do_not_cause_refusals_below_budget() {
     for (patience, streams, len) in [(100, 10, 300), (0, 10, 300), (5_000, 6, 1_000)] {
         let options = Options { reclaim_patience_ms: patience, ..options(8) };
         let what = format!("{streams} streams with entries of {len} bytes, patience {patience}");

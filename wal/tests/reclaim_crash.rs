@@ -1,4 +1,4 @@
-//! While streams are rewritten the process is killed, or power is lost, at every operation of the disk (FIELD 24).
+//! While streams are rewritten the process is killed, or power is lost, at every operation of the disk.
 //!
 //! Unless the sweep is full, tests of "every" operation try one in seven.
 #![allow(clippy::unwrap_used)]
@@ -207,12 +207,12 @@ fn sweep(how: Crash, options: &Options) {
 }
 
 #[test]
-fn field_24_a_kill_at_every_operation_while_streams_are_rewritten_loses_nothing() {
+fn kill_at_any_operation_during_rewrite_loses_nothing() {
     sweep(Crash::Kill, &crash_options());
 }
 
 #[test]
-fn field_24_a_power_loss_at_every_operation_while_streams_are_rewritten_loses_nothing() {
+fn power_loss_at_any_operation_during_rewrite_loses_nothing() {
     sweep(Crash::Power, &crash_options());
 }
 
@@ -222,11 +222,11 @@ fn in_parts() -> Options {
 }
 
 #[test]
-fn a_kill_at_every_operation_while_streams_are_moved_in_parts_loses_nothing() {
+fn kill_at_any_operation_during_partial_move_loses_nothing() {
     sweep(Crash::Kill, &in_parts());
 }
 
 #[test]
-fn a_power_loss_at_every_operation_while_streams_are_moved_in_parts_loses_nothing() {
+fn power_loss_at_any_operation_during_partial_move_loses_nothing() {
     sweep(Crash::Power, &in_parts());
 }

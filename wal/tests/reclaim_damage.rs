@@ -1,5 +1,5 @@
 //! Damage in logs with rewritten streams: to copies, originals, begin and end records, trim records and
-//! headers. The log must open with no wrong entry and no silent loss (FIELD 24, 26).
+//! headers. The log must open with no wrong entry and no silent loss.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -112,12 +112,12 @@ fn in_parts() -> Options {
 }
 
 #[test]
-fn field_26_each_damaged_batch_of_a_log_with_rewrites_is_named_or_harmless() {
+fn damaged_batch_after_rewrites_is_reported_or_harmless() {
     damage_each_batch(&options());
 }
 
 #[test]
-fn each_damaged_batch_of_a_log_with_streams_moved_in_parts_is_named_or_harmless() {
+fn damaged_batch_after_partial_moves_is_reported_or_harmless() {
     damage_each_batch(&in_parts());
 }
 
@@ -139,12 +139,12 @@ fn damage_each_batch(options: &Options) {
 }
 
 #[test]
-fn field_26_two_damaged_batches_and_damaged_headers_of_a_log_with_rewrites_are_named_or_harmless() {
+fn damaged_batch_pairs_and_headers_after_rewrites_are_never_silent() {
     damage_two_batches(&options());
 }
 
 #[test]
-fn two_damaged_batches_of_a_log_with_streams_moved_in_parts_are_named_or_harmless() {
+fn damaged_batch_pairs_after_partial_moves_are_never_silent() {
     damage_two_batches(&in_parts());
 }
 

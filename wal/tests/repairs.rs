@@ -136,7 +136,7 @@ fn a_state_outlives_the_loss_of_any_block() {
 
 /// Older logs may have both records of a state in one batch. Losing it must put the state in doubt.
 #[test]
-fn a_copy_that_is_lost_without_what_it_was_a_copy_of_is_told() {
+fn loss_of_state_copy_after_original_is_recycled_is_reported() {
     let (mut wal, platter) = new_log(&small());
     let vote = wal.stream(StreamId(7));
     wal.put_state(vote, VOTE).unwrap();
@@ -165,7 +165,7 @@ fn a_copy_that_is_lost_without_what_it_was_a_copy_of_is_told() {
 /// The last batch is unreadable at one open and readable at the next, so later batches do not know its
 /// checksum.
 #[test]
-fn a_batch_that_reads_again_is_a_batch_like_any_other() {
+fn temporarily_unreadable_batch_is_recovered_normally() {
     for behind in [1, 10, 40] {
         let (mut wal, platter) = new_log(&small());
         let mut now = 0;
@@ -192,7 +192,7 @@ fn a_batch_that_reads_again_is_a_batch_like_any_other() {
 /// The disk is too full to flush, so recovery rereads the unattested tail and writes it back. One read has a
 /// flipped bit.
 #[test]
-fn what_is_written_back_while_opening_was_checked() {
+fn recovery_verifies_tail_before_writing_it_back() {
     let (mut wal, platter) = new_log(&small());
     let mut now = 0;
     append(&mut wal, 1..=12, &mut now);
@@ -223,7 +223,7 @@ fn what_is_written_back_while_opening_was_checked() {
 /// A failed flush marks unwritten pages clean. Reads see them and the next flush succeeds, but a power loss
 /// discards them.
 #[test]
-fn what_a_failed_flush_forgot_is_written_once_more() {
+fn data_dropped_by_failed_flush_is_rewritten() {
     for seed in 0..40 {
         let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
         let platter = disk.platter();
@@ -245,7 +245,7 @@ fn what_a_failed_flush_forgot_is_written_once_more() {
 }
 
 #[test]
-fn a_mark_never_takes_the_place_of_the_last_good_one() {
+fn new_mark_never_overwrites_last_good_one() {
     let (mut wal, platter) = new_log(&scrubbed());
     let mut now = 0;
     append_to_all(&mut wal, 1, &mut now);
@@ -269,7 +269,7 @@ fn a_mark_never_takes_the_place_of_the_last_good_one() {
 
 /// No mark was ever intact, and the next one is torn too. That is not damage.
 #[test]
-fn the_first_marks_may_all_be_torn() {
+fn torn_first_marks_are_not_damage() {
     let (mut wal, platter) = new_log(&scrubbed());
     let mut now = 0;
     let short = Fault::next(OpKind::Write, FaultKind::Short(4096));
@@ -282,7 +282,7 @@ fn the_first_marks_may_all_be_torn() {
 }
 
 #[test]
-fn a_mark_torn_by_a_crash_is_no_damage_though_the_log_was_closed_before() {
+fn torn_mark_is_not_damage_even_after_earlier_clean_close() {
     let (mut wal, platter) = new_log(&scrubbed());
     let mut now = 0;
     append_to_all(&mut wal, 1, &mut now);
@@ -310,7 +310,7 @@ fn a_mark_torn_by_a_crash_is_no_damage_though_the_log_was_closed_before() {
 
 /// The power fails while a seal is being written. Its remains are not damage.
 #[test]
-fn a_seal_torn_by_a_crash_is_no_damage() {
+fn torn_seal_is_not_damage() {
     let (mut wal, platter) = new_log(&scrubbed());
     let mut now = 0;
     append_to_all(&mut wal, 1, &mut now);
@@ -356,7 +356,7 @@ fn sealed_log() -> (Log, SimPlatter, u64, String, u64) {
 }
 
 #[test]
-fn a_repair_that_was_written_in_part_is_written_again() {
+fn partly_written_repair_is_retried() {
     let (mut wal, platter, mut now, name, seal) = sealed_log();
     let before = platter.read_file(&name).unwrap();
     platter.overwrite(&name, seal, &[0x55; 8192]);
@@ -369,7 +369,7 @@ fn a_repair_that_was_written_in_part_is_written_again() {
 }
 
 #[test]
-fn a_repair_that_fails_condemns_the_disk_and_not_the_log() {
+fn failed_repair_marks_disk_failing_but_log_keeps_running() {
     let (mut wal, platter, mut now, name, _) = sealed_log();
     platter.flip(&name, 50, 1);
     let eio = Fault::next(OpKind::Write, FaultKind::Errno(libc::EIO));
@@ -383,7 +383,7 @@ fn a_repair_that_fails_condemns_the_disk_and_not_the_log() {
 
 /// A file that ends in the middle of a batch: the scrubber comes to the end of it, and what is missing is repaired.
 #[test]
-fn a_segment_that_was_truncated_lacks_some_entries_and_is_no_place_to_stay() {
+fn scrubber_reports_entries_lost_from_truncated_segment() {
     let (mut wal, platter, mut now, name, _) = sealed_log();
     let (_, offset, len) = batches(&platter)[1].clone();
     assert!(len > 8192);
@@ -403,7 +403,7 @@ fn a_segment_that_was_truncated_lacks_some_entries_and_is_no_place_to_stay() {
 
 /// The process has too many files open, or the machine too little memory, when the next segment is made.
 #[test]
-fn a_segment_that_cannot_be_opened_now_is_made_later() {
+fn failed_segment_creation_is_retried() {
     for errno in [libc::EMFILE, libc::ENFILE, libc::ENOMEM] {
         let (mut wal, platter) = new_log(&small());
         let fault = Fault::next(OpKind::Open, FaultKind::Errno(errno));

@@ -85,7 +85,7 @@ fn ranges(wal: &mut Log, lost: &[LostEntries]) -> BTreeSet<(u64, u64, u64)> {
 }
 
 #[test]
-fn the_scrubber_finds_what_nobody_reads_and_what_is_repaired_is_whole_without_a_restart() {
+fn scrubber_finds_unread_damage_and_repair_needs_no_restart() {
     let (mut wal, platter, model, mut now) = log(40, 1500);
     assert_eq!(pass(&mut wal, &mut now), []);
     assert!(wal.stats().scrub_bytes > 100_000, "all sealed segments were read");
@@ -115,7 +115,7 @@ fn the_scrubber_finds_what_nobody_reads_and_what_is_repaired_is_whole_without_a_
 }
 
 #[test]
-fn what_stands_in_a_damaged_place_is_told_apart() {
+fn damage_kinds_are_distinguished() {
     let (wal, platter, ..) = log(40, 1500);
     drop(wal);
     let places = batches(&platter);
@@ -174,7 +174,7 @@ fn what_stands_in_a_damaged_place_is_told_apart() {
 }
 
 #[test]
-fn states_and_marks_in_a_damaged_place_are_written_again_at_once() {
+fn damaged_states_and_marks_are_rewritten_immediately() {
     let (mut wal, platter, mut model, mut now) = log(40, 1500);
     let slot = wal.stream(StreamId(3));
     wal.compact(slot, 1).unwrap();
@@ -209,7 +209,7 @@ fn states_and_marks_in_a_damaged_place_are_written_again_at_once() {
 }
 
 #[test]
-fn damage_that_comes_back_after_its_repair_ends_the_repairing_and_names_the_disk() {
+fn recurring_damage_stops_repairs_and_marks_disk_failing() {
     let (mut wal, platter, _, mut now) = log(40, 1500);
     let (name, offset, _) = batches(&platter)[5].clone();
     platter.flip(&name, offset + 500, 1);
@@ -235,7 +235,7 @@ fn damage_that_comes_back_after_its_repair_ends_the_repairing_and_names_the_disk
 }
 
 #[test]
-fn what_was_only_spoilt_on_the_way_is_read_again_and_no_damage() {
+fn transient_read_corruption_is_retried_and_not_reported() {
     let (mut wal, platter, _, mut now) = log(40, 1500);
     let way = [
         FaultKind::Flip { at: 700, mask: 8 },
@@ -259,7 +259,7 @@ fn what_was_only_spoilt_on_the_way_is_read_again_and_no_damage() {
 }
 
 #[test]
-fn an_unreadable_block_costs_the_entries_in_it_and_no_others() {
+fn unreadable_block_loses_only_its_entries() {
     let (mut wal, platter, _, _) = log(40, 1000);
     let (name, offset, _) = batches(&platter)[7].clone();
     platter.damage(&name, offset, FaultKind::Errno(libc::EIO));
@@ -282,7 +282,7 @@ fn an_unreadable_block_costs_the_entries_in_it_and_no_others() {
 }
 
 #[test]
-fn the_scrubber_keeps_to_its_rate_and_goes_behind_writers_and_readers() {
+fn scrubber_keeps_its_rate_and_yields_to_writers_and_readers() {
     let (mut wal, _platter, _, mut now) = log(200, 1500);
     now += SECOND;
     wal.disk().hold();
@@ -318,7 +318,7 @@ fn the_scrubber_keeps_to_its_rate_and_goes_behind_writers_and_readers() {
 }
 
 #[test]
-fn a_rate_of_nothing_turns_the_scrubber_off() {
+fn zero_rate_disables_scrubber() {
     let (wal, platter, ..) = log(60, 1500);
     drop(wal);
     let off = Options { scrub_bytes_per_s: 0, ..options() };
@@ -332,7 +332,7 @@ fn a_rate_of_nothing_turns_the_scrubber_off() {
 }
 
 #[test]
-fn a_segment_that_is_scrubbed_is_not_given_away_meanwhile() {
+fn segment_is_not_recycled_while_scrubbed() {
     let (mut wal, _platter, _, mut now) = log(60, 1500);
     now += SECOND;
     wal.disk().hold();
@@ -365,7 +365,7 @@ fn a_segment_that_is_scrubbed_is_not_given_away_meanwhile() {
 
 /// The repair record outlives its entry, which was compacted and whose segment was recycled.
 #[test]
-fn a_repair_of_an_entry_that_was_let_go_since_keeps_no_log_from_opening() {
+fn repair_record_of_compacted_entry_does_not_block_open() {
     let (mut wal, platter, mut model, mut now) = log(40, 1500);
     let (name, offset, _) = batches(&platter)[10].clone();
     platter.flip(&name, offset + 64 + 1500 + 300, 4);

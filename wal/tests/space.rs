@@ -78,7 +78,7 @@ fn budget(segments: u64) -> Options {
 }
 
 #[test]
-fn at_the_budget_entries_are_refused_and_the_reserve_is_for_states_and_compactions() {
+fn full_budget_refuses_entries_but_accepts_states_and_compactions() {
     let (mut wal, platter) = new_log(budget(8));
     let mut now = 0;
     let taken = fill(&mut wal, 1, 1, &mut now);
@@ -129,7 +129,7 @@ fn at_the_budget_entries_are_refused_and_the_reserve_is_for_states_and_compactio
 }
 
 #[test]
-fn states_are_refused_when_the_reserve_is_used_up_too_and_nothing_breaks() {
+fn exhausted_reserve_refuses_states_safely() {
     let (mut wal, platter) = new_log(budget(5));
     let mut now = 0;
     let taken = fill(&mut wal, 1, 1, &mut now);
@@ -174,7 +174,7 @@ fn restarts_at_the_budget_leave_room_for_votes() {
 }
 
 #[test]
-fn a_log_that_is_given_less_than_it_has_comes_down_to_it() {
+fn log_shrinks_to_lowered_budget() {
     let (mut wal, platter) = new_log(budget(16));
     let mut now = 0;
     let taken = fill(&mut wal, 1, 1, &mut now);
@@ -269,17 +269,17 @@ fn write_faults(fault: FaultKind) {
 }
 
 #[test]
-fn field_28_a_full_disk_stops_writes_keeps_reads_and_the_log_goes_on_by_itself() {
+fn full_disk_pauses_writes_serves_reads_and_recovers() {
     write_faults(FaultKind::Errno(libc::ENOSPC));
 }
 
 #[test]
-fn field_28_a_short_write_is_a_full_disk_and_is_repeated_at_the_same_place() {
+fn short_write_counts_as_full_disk_and_is_retried_in_place() {
     write_faults(FaultKind::Short(512));
 }
 
 #[test]
-fn field_28_a_crash_while_the_disk_is_full_loses_nothing_acknowledged() {
+fn crash_on_full_disk_loses_nothing_acknowledged() {
     for seed in 0..50 {
         let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
         let platter = disk.platter();
@@ -301,7 +301,7 @@ fn field_28_a_crash_while_the_disk_is_full_loses_nothing_acknowledged() {
 }
 
 #[test]
-fn field_28_a_log_on_a_full_disk_closes_whatever_was_refused() {
+fn log_closes_on_full_disk_despite_refused_operations() {
     let mut refused = 0;
     for skip in 0..40 {
         for appends in [0, 1, 40] {
@@ -339,7 +339,7 @@ fn field_28_a_log_on_a_full_disk_closes_whatever_was_refused() {
 }
 
 #[test]
-fn field_28_a_disk_too_full_for_another_segment_refuses_entries_and_recovers() {
+fn no_room_for_new_segment_refuses_entries_and_recovers() {
     let (mut wal, platter) = new_log(small());
     let mut now = 0;
     // Two segments are there already; a third does not fit, by a few blocks.
@@ -364,7 +364,7 @@ fn field_28_a_disk_too_full_for_another_segment_refuses_entries_and_recovers() {
 }
 
 #[test]
-fn field_28_a_log_opens_on_a_full_disk() {
+fn log_opens_on_full_disk() {
     let (mut wal, platter) = new_log(small());
     let mut now = 0;
     let slot = wal.stream(StreamId(1));
@@ -427,7 +427,7 @@ fn cold_states_do_not_pin_segments_and_survive() {
 /// Small segments have few blocks, each vote takes one, and each segment holds some idle stream's state. A
 /// restart on a full log adds a segment for votes, so the budget can be used to the last block.
 #[test]
-fn a_log_whose_budget_is_used_up_to_the_last_blocks_makes_room_again() {
+fn log_reclaims_space_after_using_last_block_of_budget() {
     const HOT: u64 = 1_000;
     for lives in 1..=6 {
         let options = Options {
@@ -465,7 +465,7 @@ fn a_log_whose_budget_is_used_up_to_the_last_blocks_makes_room_again() {
 /// Verdicts are copied before their segment is freed. If votes have used up their room, the copies must use
 /// reclaim's, or the two would deadlock.
 #[test]
-fn verdicts_of_a_full_log_are_written_before_there_is_room_for_votes() {
+fn full_log_copies_verdicts_even_without_room_for_votes() {
     for lives in 1..=8 {
         let options = Options { budget_bytes: 6 * (64 << 10), ..small() };
         let (mut wal, platter) = new_log(options.clone());

@@ -28,7 +28,7 @@ fn turn(wal: &mut Wal<SimDisk>, now: &mut u64, end: u64) {
 }
 
 #[test]
-fn a_write_that_stalls_holds_back_what_comes_behind_it_and_is_told_by_its_age() {
+fn stalled_write_blocks_later_ones_and_reports_its_age() {
     for stall in STALLS_MS {
         let mut now = 5 * MS;
         let mut wal = timed(now);
@@ -61,7 +61,7 @@ fn a_write_that_stalls_holds_back_what_comes_behind_it_and_is_told_by_its_age() 
 }
 
 #[test]
-fn a_log_that_has_nothing_to_write_tells_all_the_same_that_its_disk_stands_still() {
+fn idle_log_detects_stalled_disk() {
     for stall in STALLS_MS {
         let mut now = 5 * MS;
         let mut wal = timed(now);
@@ -89,7 +89,7 @@ fn a_log_that_has_nothing_to_write_tells_all_the_same_that_its_disk_stands_still
 }
 
 #[test]
-fn waiting_for_the_disk_books_what_completed_with_the_time_after_the_wait() {
+fn wait_timestamps_completions_after_waiting() {
     let mut wal = timed(0);
     let slot = wal.stream(StreamId(1));
     let ticket = wal.append(slot, header(1), b"waits").unwrap();

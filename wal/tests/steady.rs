@@ -41,7 +41,7 @@ fn wait(event: i32) {
 }
 
 #[test]
-fn appending_allocates_nothing_per_record_once_it_runs() {
+fn steady_state_append_allocates_nothing_per_record() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let disk = RingDisk::open(directory.path(), RingOptions::default()).unwrap();
     println!("{}", disk.describe());

@@ -30,7 +30,7 @@ fn open(platter: &SimPlatter) -> Result<(Wal<SimDisk>, Told), OpenError> {
 }
 
 #[test]
-fn a_block_that_cannot_be_read_is_damage_in_its_place_and_the_log_opens() {
+fn unreadable_block_is_local_damage_and_log_opens() {
     let (platter, model) = log(30, 5000);
     for (number, (name, offset, _)) in batches(&platter).into_iter().enumerate() {
         for (block, errno) in [(0, libc::EIO), (1, libc::EILSEQ)] {
@@ -50,7 +50,7 @@ fn a_block_that_cannot_be_read_is_damage_in_its_place_and_the_log_opens() {
 }
 
 #[test]
-fn a_segment_header_that_cannot_be_read_costs_nothing_and_is_named() {
+fn unreadable_segment_header_is_reported_and_loses_nothing() {
     let (platter, model) = log(30, 3900);
     let name = batches(&platter)[12].0.clone();
     platter.damage(&name, 0, FaultKind::Errno(libc::EIO));
@@ -62,7 +62,7 @@ fn a_segment_header_that_cannot_be_read_costs_nothing_and_is_named() {
 
 /// The file was renamed for reuse, its process stopped before writing the header, and block 0 is unreadable.
 #[test]
-fn an_unused_segment_whose_first_block_cannot_be_read_keeps_no_log_from_opening() {
+fn unreadable_unused_segment_does_not_block_open() {
     let (platter, model) = log(30, 3900);
     let used: Vec<String> = batches(&platter).into_iter().map(|batch| batch.0).collect();
     let is_unused = |name: &String| name.ends_with(".seg") && !used.contains(name);
@@ -96,7 +96,7 @@ fn a_read_that_fails_once_is_tried_again_and_leaves_no_trace() {
 }
 
 #[test]
-fn a_device_that_reads_nothing_is_no_empty_log() {
+fn unreadable_device_fails_open_instead_of_looking_empty() {
     let (platter, model) = log(30, 3000);
     platter.inject(Fault { times: u32::MAX, ..Fault::next(OpKind::Read, FaultKind::Errno(libc::EIO)) });
     let Err(OpenError::Disk(error)) = open(&platter).map(|_| ()) else { panic!("it opened") };

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_multiply_and_paths_are_no_lists() {
+    fn list_options_expand_but_paths_do_not() {
         let variants = expanded("b run --groups=1,2 --json a,b --limit p99=1ms,p50=2ms").unwrap();
         assert_eq!(variants.len(), 4);
         assert_eq!(variants[1].arguments, ["b", "run", "--groups=1", "--json", "a,b", "--limit", "p50=2ms"]);
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn commas_that_were_not_meant_as_lists_are_refused() {
+    fn commas_in_non_list_options_are_refused() {
         assert!(expanded("b run --clients 1,024").is_err());
         let error = expanded("b run --on redis://me:sec,ret@localhost").unwrap_err().to_string();
         assert!(error.contains("%2C") && !error.contains("sec"), "{error}");

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn times_shares_and_limits() {
+    fn durations_shares_and_limits_are_parsed() {
         assert_eq!(["3", "500ms", "2m"].map(|text| seconds(text).unwrap()), [3.0, 0.5, 120.0]);
         assert_eq!((share("90%"), share("0.5")), (Ok(0.9), Ok(0.5)));
         assert!(share("90").is_err() && share("101%").is_err());

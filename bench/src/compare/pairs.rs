@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn recorded_noise_gives_a_wrong_verdict_in_at_most_one_percent_of_replays() {
+    fn recorded_noise_gives_at_most_one_percent_wrong_verdicts() {
         for [better, worse, ..] in recordings().map(|rounds| replay(&rounds, 1.0)) {
             assert!(better + worse <= 10);
         }

@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silent_seconds_are_reported_and_stragglers_fall_into_the_last_one() {
+    fn idle_seconds_are_reported_and_late_replies_count_in_last_second() {
         let at = |seconds: f64| (seconds * 1e9) as u64;
         let window = RunWindow { start: at(9.5), begin: at(10.0), end: at(13.0) };
         let (sender, events) = std::sync::mpsc::channel();

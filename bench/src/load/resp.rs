@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_taken_only_when_it_is_complete() {
+    fn value_is_parsed_only_when_complete() {
         let whole = b"*4\r\n$3\r\na\r\n\r\n:-7\r\n$-1\r\n-NO\r\n";
         for cut in 0..whole.len() {
             let mut part = &whole[..cut];

@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_generator_voids_a_point_without_selecting_its_slow_runs() {
+    fn late_generator_voids_point_without_biasing_median() {
         let (fast, slow) = (run(1000.0, 101.0, 10_000), run(3000.0, 299.0, 10_000));
         assert!(fast.void && !slow.void);
         let point = Point { runs: vec![slow, fast.clone(), fast], ..Point::default() };
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn falling_behind_the_rate_is_overload() {
+    fn falling_behind_target_rate_counts_as_overload() {
         assert!(run(1.0, 0.0, 9000).overloaded && !run(1.0, 0.0, 9800).overloaded);
     }
 }

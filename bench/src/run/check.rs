@@ -204,7 +204,7 @@ mod tests {
     const WRITES: WriteCounts = WriteCounts { acknowledged: 10, unknown: 2 };
 
     #[test]
-    fn equal_nodes_with_everything_acknowledged_are_well() {
+    fn check_passes_when_nodes_match_acknowledged_writes() {
         for found in [10, 11, 12] {
             let report = judge(&[found; 3].map(Some), 1, 2, &[], WRITES);
             assert!(report.ok, "{}", report.message);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_and_invented_entries_are_faults() {
+    fn check_fails_on_lost_or_extra_entries() {
         let lost = judge(&[10, 9, 10].map(Some), 1, 2, &[], WRITES);
         assert!(!lost.ok && lost.message.contains("node 2 lacks 1 "), "{}", lost.message);
         let invented = judge(&[13, 13, 13].map(Some), 1, 2, &[], WRITES);
@@ -225,13 +225,13 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_caught_up_by_snapshot_is_judged_by_the_others() {
+    fn check_skips_count_of_node_restored_from_snapshot() {
         assert!(judge(&[Some(10), None], 1, 2, &[], WRITES).ok);
         assert!(!judge(&[Some(9), None], 1, 2, &[], WRITES).ok);
     }
 
     #[test]
-    fn groups_that_differ_are_named() {
+    fn check_reports_diverged_groups() {
         let groups = [GroupId(1), GroupId(2)];
         let ends = [vec![(5, 50), (6, 60)], vec![(5, 50), (6, 60)], vec![(5, 50), (6, 61)]];
         assert!(differences(&groups, &ends[..2]).is_empty());

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_use_the_time_they_were_counted_in() {
+    fn rates_use_their_own_measurement_interval() {
         let details = details(false, vec![500_000, 500_000]);
         // 2.5 CPU seconds in 2.5 s at half a million a second.
         assert_eq!(details.fields["cpu_seconds_per_million"], 2.0);
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_outgrew_its_log_says_how_to_repeat_it() {
+    fn outgrown_log_warning_suggests_rerun_options() {
         let all = details(true, vec![300_000, 700_000]).warnings.join("\n");
         // 5 of 13 seconds took 48 segments.
         assert!(all.contains("--segments 137") && all.contains("not steady"), "{all}");

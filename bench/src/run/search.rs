@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_whose_median_misses_the_limit_is_not_the_result() {
+    fn search_rejects_rate_whose_median_misses_limit() {
         let point = |rate: f64, p99s: &[f64]| {
             let mut runs =
                 vec![Run { offered_per_s: Some(rate), completed: 1, ..Run::default() }; p99s.len()];

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_minute_is_a_line_under_its_heads() {
+    fn minute_report_aligns_with_header() {
         let report = MinuteReport {
             minute: 3,
             committed_per_s: 1_234_567.0,

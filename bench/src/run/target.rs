@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scarce_cpus_and_locked_memory_are_said_aloud() {
+    fn low_cpu_count_and_locked_memory_trigger_warnings() {
         assert!(resource_warnings(3, 8, None).is_empty());
         assert!(resource_warnings(3, 8, Some(64 << 20)).is_empty());
         let all = resource_warnings(3, 2, Some(8 << 20)).join("\n");

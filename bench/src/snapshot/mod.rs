@@ -359,7 +359,7 @@ mod tests {
     use clap::Parser;
 
     #[test]
-    fn a_small_snapshot_is_measured_from_freezing_to_loading() {
+    fn snapshot_benchmark_measures_freeze_through_load() {
         let run = |seconds| {
             let directory = tempfile::tempdir().unwrap();
             let line =
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_node_is_brought_up_by_a_snapshot_and_that_is_measured() {
+    fn snapshot_catch_up_of_new_node_is_measured() {
         // The target directory is on a real disk.
         let binary = std::env::current_exe().unwrap();
         let directory = tempfile::tempdir_in(binary.parent().unwrap()).unwrap();
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_that_fell_behind_and_scarce_memory_are_said_aloud() {
+    fn lagging_writes_and_low_memory_trigger_warnings() {
         let report = |quiet, busy| KeysReport {
             keys: 10,
             foreground_per_s: quiet,

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn the_baseline_is_what_a_node_does_by_default() {
+    fn baseline_matches_node_defaults() {
         let cluster = RunArgs::from_options(&CandidateSettings::default().options()).unwrap().cluster;
         let (node, log) = (logdrive::api::CoreSettings::default(), &cluster.log);
         assert_eq!(

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_clients_settle_below_the_limit_despite_noise() {
+    fn client_count_converges_below_limit_despite_noise() {
         // Without noise, 200 clients would just meet the limit.
         let (mut random, mut clients, mut held) = (logdrive_shard::Random::new(1), 1024, 0);
         for round in 0..100 {

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_settings_and_the_evidence_change() {
+    fn write_changes_only_tuned_settings_and_evidence() {
         let directory = tempfile::tempdir().unwrap();
         let (path, link) = (directory.path().join("real.toml"), directory.path().join("node.toml"));
         std::fs::write(

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_recommended_without_the_time_to_confirm_it() {
+    fn no_recommendation_without_time_to_confirm() {
         assert_eq!(choice(Figure::Throughput, &[("writes_in_flight=1", 3.0)], 25, 1), None);
     }
 }

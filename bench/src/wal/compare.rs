@@ -416,7 +416,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn medians() {
+    fn median_ignores_nan_and_is_computed_per_field() {
         assert!(median(vec![]).is_nan());
         assert_eq!(median(vec![f64::NAN, 3.0, f64::NAN]), 3.0);
         assert_eq!(median(vec![3.0, 1.0, 2.0]), 2.0);

@@ -423,7 +423,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_that_is_full_is_tried_again_but_not_filled_by_giving_up_what_is_to_be_recovered() {
+    fn full_log_fails_fill_but_is_retried_under_load() {
         let directory = tempfile::tempdir().unwrap();
         let options = logdrive_wal::Options {
             segment_bytes: 4 << 20,
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_are_compacted_as_often_as_the_budget_asks() {
+    fn compaction_rate_follows_budget() {
         let load = |streams, payload| LoadShape { streams, payload, in_flight: 1 };
         let small = load(1, 16).compactions_per_append(1 << 30);
         assert_eq!(small, COMPACTIONS_MIN);

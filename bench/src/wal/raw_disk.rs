@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_writes_around_its_segments() {
+    fn raw_disk_baseline_measures_closed_and_open_loop() {
         let directory = tempfile::tempdir().unwrap();
         let options = RingOptions { buffers: 4, buffer_bytes: 64 << 10, ..RingOptions::default() };
         let mut raw_disk = RawDisk::new(directory.path(), 2, 1 << 20, options).unwrap();

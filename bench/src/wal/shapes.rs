@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_shape_is_there_once() {
+    fn load_shapes_are_unique() {
         for (set, count) in [(ShapeSet::One, 1), (ShapeSet::Default, 11), (ShapeSet::All, 80)] {
             let shapes = shapes(set, BASE);
             assert_eq!(shapes.len(), count);

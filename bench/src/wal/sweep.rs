@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disturbed_round_shows_in_the_spread_and_not_in_the_figure() {
+    fn noisy_round_affects_spread_but_not_result() {
         let rounds = [12e3, 600e3, 612e3]
             .map(|usual_appends_per_s| SweepCell { usual_appends_per_s, ..SweepCell::default() });
         let cell = summarise(&rounds).unwrap();

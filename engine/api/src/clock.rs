@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_corrected_clock_continues_from_where_it_was() {
+    fn corrected_clock_stays_continuous() {
         let ahead = GroupClock::default().advanced(9_000).advanced(1_000);
         assert_eq!((ahead.now(), ahead.time_of_day()), (9_000, 9_000));
         let corrected = ahead.corrected(1_000);

@@ -219,7 +219,7 @@ pub trait DiskMachine: Send + Sync + 'static {
         None
     }
 
-    /// Reports the cluster level after the start and whenever it rises, once per core. A store that has gained a
+    /// Reports the feature level after the start and whenever it rises, once per core. A store that has gained a
     /// format writes it only from the level at which no node can go back to an older build. Runs on a core.
     fn set_level(&self, _level: u16) {}
 

@@ -28,6 +28,6 @@ pub use per_group::{GroupState, PerGroup};
 pub use shortage::Shortage;
 pub use snapshot::{BadSnapshot, BytesLoading, BytesView, exactly};
 
-/// The first cluster level whose entries carry limits on the work and memory that applying them takes.
+/// The first feature level whose entries carry limits on the work and memory that applying them takes.
 #[doc(hidden)]
 pub const LEVEL_WITH_LIMITS: u16 = 6;

@@ -228,7 +228,7 @@ pub trait StateMachine: 'static {
     fn finish_load(&mut self, slot: u32, loading: Self::Loading) -> Result<(), BadSnapshot>;
 
     /// The offset in a payload where the leader writes the timestamp (8 bytes, little-endian). Such payloads
-    /// are refused below cluster level 2.
+    /// are refused below feature level 2.
     fn time_at(&self, _payload: &[u8]) -> Option<usize> {
         None
     }
@@ -237,7 +237,7 @@ pub trait StateMachine: 'static {
         &[]
     }
     /// A payload whose only effect is [`GroupClock::corrected`](super::GroupClock::corrected). A leader appends it to a group that is
-    /// ahead when the operator asks, from cluster level 6 on.
+    /// ahead when the operator asks, from feature level 6 on.
     fn correction_entry(&self) -> &[u8] {
         &[]
     }

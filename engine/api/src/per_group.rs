@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_view_keeps_its_state_and_loads_into_another_machine() {
+    fn view_is_frozen_and_loads_into_another_machine() {
         let (mut from, mut to) = (PerGroup::<Sum>::default(), PerGroup::<Sum>::default());
         from.open(&[GroupId(1), GroupId(2)]);
         to.open(&[GroupId(1), GroupId(2)]);

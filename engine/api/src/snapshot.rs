@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_view_of_bytes_is_cut_at_any_size() {
+    fn bytes_view_writes_in_chunks_of_any_size() {
         let state: Vec<u8> = (0..100).collect();
         for bytes_max in [1, 7, 99, 100, 1000] {
             let (mut view, mut out) = (BytesView::new(state.clone()), vec![0xEE]);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loading_of_bytes_keeps_its_bound_and_says_what_is_wrong() {
+    fn bytes_loading_enforces_limit_and_reports_errors() {
         let mut loading = BytesLoading::new(8);
         loading.push(&[1, 2, 3]).unwrap();
         assert_eq!(loading.exactly::<4>(), Err(BadSnapshot::Truncated { bytes: 3 }));

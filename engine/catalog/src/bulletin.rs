@@ -37,7 +37,7 @@ impl Bulletin {
         [PREFIX, &crate::to_json(self)].concat()
     }
 
-    /// Leaves out what begins at cluster level 6.
+    /// Leaves out what begins at feature level 6.
     pub(crate) fn for_level_5(mut self) -> Bulletin {
         self.obstacles.clear();
         self.leads.values_mut().for_each(|report| report.underway = None);

@@ -65,10 +65,10 @@ pub struct Update {
     pub(crate) outcomes: BTreeMap<u64, Outcome>,
     /// Operations to call off, with the reasons.
     pub(crate) stalled: BTreeMap<u64, String>,
-    /// Operations that cannot be called off, and that the catalog stops waiting for. From cluster level 6 on.
+    /// Operations that cannot be called off, and that the catalog stops waiting for. From feature level 6 on.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) abandoned: BTreeMap<u64, String>,
-    /// Later splits wait for their turn. From cluster level 6 on.
+    /// Later splits wait for their turn. From feature level 6 on.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) queues_splits: bool,
 }

@@ -54,7 +54,7 @@ pub use record::{GroupRecord, NodeRecord};
 pub use service::CatalogService;
 pub use state::Catalog;
 
-/// The cluster level at which the catalog is created.
+/// The feature level at which the catalog is created.
 pub const LEVEL_WITH_CATALOG: u16 = 5;
 
 /// The ids of catalog groups. Each rebuild takes the next one, and the highest that exists is in charge.

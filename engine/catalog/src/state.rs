@@ -43,7 +43,7 @@ pub struct Catalog {
     requests: BTreeMap<u64, (u64, Range<u64>)>,
     /// A late report must not bring these back.
     removed: BTreeSet<u64>,
-    /// Set by the first update at cluster level 6.
+    /// Set by the first update at feature level 6.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) queues_splits: bool,
 }

@@ -62,17 +62,17 @@ fn at_every_step(prepare: impl Fn(&mut Cluster) -> Change) {
 }
 
 #[test]
-fn a_creation_is_finished_whenever_it_is_interrupted() {
+fn interrupted_creation_completes() {
     at_every_step(|_| Change::Create { voters: vec![2, 4, 5] });
 }
 
 #[test]
-fn a_split_is_finished_whenever_it_is_interrupted() {
+fn interrupted_split_completes() {
     at_every_step(|_| Change::Split { group: 2, at: 12_000 });
 }
 
 #[test]
-fn a_move_is_finished_whenever_it_is_interrupted() {
+fn interrupted_move_completes() {
     // The leader leaves the group.
     at_every_step(|cluster| Change::Move {
         group: 2,
@@ -81,19 +81,19 @@ fn a_move_is_finished_whenever_it_is_interrupted() {
 }
 
 #[test]
-fn a_move_of_the_catalog_itself_is_finished_whenever_it_is_interrupted() {
+fn interrupted_catalog_move_completes() {
     at_every_step(|_| Change::Move { group: CATALOG_GROUPS.start, voters: vec![1, 4, 5] });
 }
 
 #[test]
-fn a_removal_is_finished_whenever_it_is_interrupted() {
+fn interrupted_removal_completes() {
     at_every_step(|cluster| Change::Remove {
         group: cluster.perform(Change::Create { voters: vec![2, 4, 5] }).new_group.unwrap(),
     });
 }
 
 #[test]
-fn a_move_that_is_stopped_at_any_step_ends_where_the_catalog_says() {
+fn move_stopped_at_any_step_matches_catalog() {
     // Group 3 is dynamic, so its move begins only when the new voter has answered.
     for group in [2, 3] {
         let is_called_off = |steps: &u32| {

@@ -27,7 +27,7 @@ fn down(nodes: &[u32]) -> Goal {
 }
 
 #[test]
-fn a_growing_cluster_gets_even_replicas_and_leaders_with_few_copies() {
+fn growing_cluster_is_balanced_with_few_moves() {
     for (nodes, zones, groups) in [
         (3, 3, 64),
         (4, 0, 64),
@@ -66,7 +66,7 @@ fn a_growing_cluster_gets_even_replicas_and_leaders_with_few_copies() {
 }
 
 #[test]
-fn weights_drains_and_the_number_of_replicas_are_followed() {
+fn plan_respects_weights_drains_and_replica_count() {
     let mut catalog = catalog(7, 0, 70);
     let mut request = catalog.request(1);
     (request.weights, request.draining) = ([(7, 200)].into(), [(1, true)].into());
@@ -85,7 +85,7 @@ fn weights_drains_and_the_number_of_replicas_are_followed() {
 }
 
 #[test]
-fn lost_replicas_are_restored_first_and_a_group_without_a_quorum_is_left_alone() {
+fn plan_restores_lost_replicas_first_and_skips_quorumless_groups() {
     let mut catalog = catalog(6, 0, 12);
     catalog.groups.get_mut(&9).unwrap().voters = vec![1, 2, 6];
     catalog.groups.get_mut(&4).unwrap().voters = vec![1, 5, 6];
@@ -105,7 +105,7 @@ fn too_few_zones_or_nodes_are_refused() {
 }
 
 #[test]
-fn neither_an_unheard_node_nor_a_stuck_split_holds_up_a_repair() {
+fn silent_node_or_stuck_split_does_not_block_repair() {
     let mut catalog = catalog(4, 1, 3);
     catalog.nodes.get_mut(&3).unwrap().zone = None;
     let mut request = catalog.request(1);
@@ -116,14 +116,14 @@ fn neither_an_unheard_node_nor_a_stuck_split_holds_up_a_repair() {
 }
 
 #[test]
-fn groups_that_were_cut_down_to_two_voters_get_their_third_back() {
+fn groups_shrunk_to_two_voters_regain_third() {
     let mut catalog = catalog(3, 0, 3);
     catalog.groups.values_mut().for_each(|group| group.voters.truncate(2));
     assert_eq!(apply(&mut catalog, &Goal::default()).replicas[&3], 3);
 }
 
 #[test]
-fn a_catalog_that_was_placed_by_hand_keeps_its_number_of_voters() {
+fn manually_placed_catalog_keeps_voter_count() {
     let (mut catalog, own) = (catalog(6, 0, 6), logdrive_catalog::CATALOG_GROUPS.start);
     catalog.groups.entry(own).or_default().voters = vec![1, 2, 3, 4, 5];
     catalog.is_pinned = true;

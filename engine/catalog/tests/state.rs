@@ -25,7 +25,7 @@ fn request(catalog: &Catalog, token: u64, changes: &[Change]) -> Command {
 }
 
 #[test]
-fn of_two_operators_one_wins_and_may_repeat_and_the_other_is_told() {
+fn concurrent_requests_have_one_winner_whose_retry_succeeds() {
     let mut catalog = catalog(3, 0, 2);
     let split = [Change::Split { group: 1, at: 5 }];
     let [first, second] = [1, 2].map(|token| request(&catalog, token, &split));
@@ -69,7 +69,7 @@ fn a_request_with_one_bad_change_changes_nothing() {
 }
 
 #[test]
-fn moves_run_a_few_at_a_time_and_the_history_is_bounded() {
+fn concurrent_moves_and_history_are_bounded() {
     let mut catalog = catalog(4, 0, 100);
     let moves: Vec<Change> = (1..=100).map(|group| Change::Move { group, voters: vec![4, 3, 2] }).collect();
     let started = catalog.execute(request(&catalog, 1, &moves)).unwrap();
@@ -88,7 +88,7 @@ fn moves_run_a_few_at_a_time_and_the_history_is_bounded() {
 }
 
 #[test]
-fn a_snapshot_is_read_back_and_any_damage_is_noticed() {
+fn snapshot_round_trips_and_detects_corruption() {
     let mut catalog = catalog(3, 3, 2);
     catalog.execute(request(&catalog, u64::MAX, &[Change::Split { group: 1, at: 5 }])).unwrap();
     let bytes = catalog.encode();
@@ -101,7 +101,7 @@ fn a_snapshot_is_read_back_and_any_damage_is_noticed() {
 }
 
 #[test]
-fn a_request_whose_reply_was_lost_is_not_called_refused_after_another_operators() {
+fn retry_returns_original_result_after_other_requests() {
     let mut catalog = catalog(3, 0, 3);
     let mut accepted = Vec::new();
     for group in 1..=3 {
@@ -117,7 +117,7 @@ fn a_request_whose_reply_was_lost_is_not_called_refused_after_another_operators(
 }
 
 #[test]
-fn splits_queue_only_after_the_update_of_level_6() {
+fn splits_queue_only_after_level_6_update() {
     for (update, running) in [("{}", 10), (r#"{"queues_splits":true}"#, 4)] {
         let mut catalog = catalog(3, 0, 10);
         catalog.apply(format!(r#"LDCATOP1{{"update":{update}}}"#).as_bytes());

@@ -8,7 +8,7 @@ use logdrive_catalog::{CATALOG_GROUPS, Change, Command, Phase};
 use crate::cluster::{Cluster, NODES};
 
 #[test]
-fn the_catalog_learns_of_changes_behind_its_back_and_follows_group_1() {
+fn catalog_picks_up_external_changes_and_follows_group_1() {
     let mut cluster = Cluster::new();
     cluster.check();
     let argument = Split::new(8_192..16_384, 9_000).unwrap().encode();
@@ -24,7 +24,7 @@ fn the_catalog_learns_of_changes_behind_its_back_and_follows_group_1() {
 }
 
 #[test]
-fn a_lost_catalog_is_rebuilt_from_the_groups_and_the_old_one_gives_way() {
+fn catalog_rebuilt_from_groups_supersedes_lost_one() {
     let mut cluster = Cluster::new();
     cluster.perform(Change::Split { group: 2, at: 9_000 });
     cluster.perform(Change::Move { group: CATALOG_GROUPS.start, voters: vec![1, 2] });
@@ -58,7 +58,7 @@ fn a_lost_catalog_is_rebuilt_from_the_groups_and_the_old_one_gives_way() {
 }
 
 #[test]
-fn a_move_to_a_node_that_dies_is_called_off_by_an_operator_or_by_itself() {
+fn move_to_dead_node_is_cancelled_manually_or_automatically() {
     for (stops, reason) in [(true, "an operator stopped it"), (false, "node 1 is down")] {
         let mut cluster = Cluster::new();
         cluster.check();
@@ -77,7 +77,7 @@ fn a_move_to_a_node_that_dies_is_called_off_by_an_operator_or_by_itself() {
 }
 
 #[test]
-fn a_node_that_returns_drops_what_was_restored_elsewhere() {
+fn returning_node_drops_replicas_restored_elsewhere() {
     let mut cluster = Cluster::new();
     cluster.perform(Change::Split { group: 2, at: 9_000 });
     cluster.cut_power(5);
@@ -95,7 +95,7 @@ fn a_node_that_returns_drops_what_was_restored_elsewhere() {
 }
 
 #[test]
-fn a_former_leader_of_the_catalog_that_returns_does_not_revive_a_finished_move() {
+fn former_catalog_leader_does_not_revive_finished_move() {
     let mut cluster = Cluster::new();
     cluster.check();
     let request = cluster.request(&[Change::Move { group: 2, voters: vec![4, 5] }]);
@@ -122,7 +122,7 @@ fn stall_of(cluster: &Cluster, node: u32, group: u64) -> Option<&str> {
 }
 
 #[test]
-fn rebuilt_catalog_has_a_group_that_was_moving_to_a_dead_node_and_the_move_ends() {
+fn rebuilt_catalog_ends_stalled_move_to_dead_node() {
     let mut cluster = Cluster::new();
     cluster.perform(Change::Move { group: CATALOG_GROUPS.start, voters: vec![1] });
     let request = cluster.request(&[Change::Move { group: 2, voters: vec![1, 4, 5] }]);
@@ -145,7 +145,7 @@ fn rebuilt_catalog_has_a_group_that_was_moving_to_a_dead_node_and_the_move_ends(
 }
 
 #[test]
-fn operations_on_groups_without_a_leader_show_why_and_fail() {
+fn operations_on_leaderless_groups_fail_with_reason() {
     let mut cluster = Cluster::new();
     let [removed, moved] =
         [(); 2].map(|()| cluster.perform(Change::Create { voters: vec![4, 5] }).new_group.unwrap());

@@ -139,7 +139,7 @@ mod tests {
 
     /// If this compiles, so do exhaustive matches written for the first release.
     #[test]
-    fn programs_that_match_all_that_the_first_release_had_still_compile() {
+    fn exhaustive_matches_from_first_release_still_compile() {
         let name = |payload: &[u8]| match CommandView::decode(payload) {
             Ok(CommandView::Set { .. }) => "set",
             Ok(CommandView::Delete { .. }) => "delete",

@@ -12,7 +12,7 @@
 //! log, so operation numbers and flags are never reused and never change meaning.
 //!
 //! - Version 1 (since 251487c) has only operations 1 to 4.
-//! - Version 2 (since ef663d2) needs cluster level 2 and is never appended below it; see
+//! - Version 2 (since ef663d2) needs feature level 2 and is never appended below it; see
 //!   [`StateMachine::time_at`](logdrive_api::StateMachine::time_at).
 //! - Version 3 (since 1832d61) needs level 3. It has transactions and the collection operations numbered in
 //!   [`Operation`].
@@ -59,17 +59,17 @@ const TRANSACTION: u8 = 0;
 const FLAG_IF_ABSENT: u8 = 1;
 const FLAG_IF_PRESENT: u8 = 2;
 const FLAG_GET: u8 = 4;
-/// Makes [`TIME`] a correction, from cluster level 6 on (since 5ad0fa5).
+/// Makes [`TIME`] a correction, from feature level 6 on (since 5ad0fa5).
 const FLAG_CORRECTION: u8 = 1;
 
 /// A write to one group, with the semantics of the named Redis command. All keys must belong to that group.
 ///
-/// Every variant except [`AnyCommand::Basic`] needs at least cluster level 2, as does anything encoded with
+/// Every variant except [`AnyCommand::Basic`] needs at least feature level 2, as does anything encoded with
 /// [`AnyCommand::encode_timed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AnyCommand<'a> {
-    /// A basic command, available at every cluster level.
+    /// A basic command, available at every feature level.
     Basic(Command<'a>),
     /// `SET key value` with EX, PX, EXAT, PXAT or KEEPTTL. Replies as [`Command::Set`].
     SetFor {
@@ -136,7 +136,7 @@ pub enum AnyCommand<'a> {
     },
     /// FLUSHALL for this group. Replies `Ok`. Takes constant time.
     Clear,
-    /// An operation on a hash, set, list or sorted set. Needs cluster level 3.
+    /// An operation on a hash, set, list or sorted set. Needs feature level 3.
     Call {
         /// The operation.
         operation: Operation,
@@ -145,7 +145,7 @@ pub enum AnyCommand<'a> {
     },
     /// Runs commands and queries atomically. Replies `Nil` and does nothing if a watched key has changed.
     /// Otherwise replies `Values` with each step's encoded reply. Replies beyond the first 32 MiB become
-    /// failures, although their commands take effect. Needs cluster level 3.
+    /// failures, although their commands take effect. Needs feature level 3.
     Transaction {
         /// Keys, and the version that each must have: see [`AnyQuery::Versions`](super::AnyQuery::Versions).
         watched: &'a [(&'a [u8], u64)],
@@ -162,7 +162,7 @@ impl AnyCommand<'_> {
     }
 
     /// Appends the encoded command to `out` with room for a timestamp, so that it does not see keys that have
-    /// expired by then. Needs cluster level 2.
+    /// expired by then. Needs feature level 2.
     pub fn encode_timed(&self, out: &mut Vec<u8>) {
         self.put(TIMED, out);
     }
@@ -234,7 +234,7 @@ impl AnyCommand<'_> {
 #[allow(missing_docs)]
 #[non_exhaustive]
 pub enum AnyCommandView<'a> {
-    /// A basic command, available at every cluster level.
+    /// A basic command, available at every feature level.
     Basic(CommandView<'a>),
     SetFor {
         key: &'a [u8],
@@ -393,7 +393,7 @@ pub(super) fn is_costly(payload: &[u8]) -> bool {
     }
 }
 
-/// Makes an encoded [transaction](AnyCommand::Transaction) or [call](AnyCommand::Call) subject to limits. Needs cluster level 6.
+/// Makes an encoded [transaction](AnyCommand::Transaction) or [call](AnyCommand::Call) subject to limits. Needs feature level 6.
 ///
 /// The entry fails and changes nothing if the sizes of its keys show that it may take more than `memory_bytes` ([`Failure::NoRoom`]),
 /// or more memory or work than any entry may ([`Failure::EntryTooLarge`]). The amount is rounded down by up to an eighth. Other

@@ -22,7 +22,7 @@ fn asked(query: AnyQuery<'_>) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn set_and_increment_are_read_back(
+    fn set_and_increment_round_trip(
         key in string(), value in string(), condition in 0..3, get in any::<bool>(), by in any::<i64>(),
     ) {
         let condition = [Condition::Always, Condition::IfAbsent, Condition::IfPresent][condition as usize];
@@ -36,7 +36,7 @@ proptest! {
     }
 
     #[test]
-    fn lists_are_read_back(strings in vec(string(), 0..6)) {
+    fn lists_round_trip(strings in vec(string(), 0..6)) {
         let keys: Vec<&[u8]> = strings.iter().map(|s| &s[..]).collect();
         let bytes = encoded(AnyCommand::Basic(Command::Delete { keys: &keys }));
         match AnyCommandView::decode(&bytes) {
@@ -60,7 +60,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_are_errors_or_commands(mut bytes in vec(any::<u8>(), 0..60), operation in 0..40_u8, version in 1..=2_u8) {
+    fn command_decode_never_panics(mut bytes in vec(any::<u8>(), 0..60), operation in 0..40_u8, version in 1..=2_u8) {
         let _ = (AnyCommandView::decode(&bytes), AnyQueryView::decode(&bytes));
         if bytes.len() > 2 {
             bytes[..3].copy_from_slice(&[version, operation, 0]);
@@ -69,7 +69,7 @@ proptest! {
     }
 
     #[test]
-    fn cut_and_padded_commands_are_errors(key in string(), value in string(), cut in 0..10_usize) {
+    fn truncated_or_padded_commands_are_rejected(key in string(), value in string(), cut in 0..10_usize) {
         let (condition, get) = (Condition::Always, false);
         let mut bytes = encoded(AnyCommand::Basic(Command::Set { key: &key, value: &value, condition, get }));
         bytes.push(0);
@@ -93,7 +93,7 @@ fn the_count_query_has_no_strings() {
 }
 
 #[test]
-fn commands_with_room_for_the_time_are_read_back_and_the_first_release_knows_only_its_own() {
+fn timed_commands_round_trip_and_old_decoder_accepts_only_basic_ones() {
     let (key, value, expiry) = (&b"k"[..], &b"value"[..], Expiry::After(-7));
     let (condition, pairs) = (Condition::IfAbsent, &[(key, value)][..]);
     let if_later = ExpireIf { later: true, ends: true, ..ExpireIf::default() };

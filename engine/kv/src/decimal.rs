@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_are_those_of_the_documentation_of_redis() {
+    fn sums_match_redis_documentation() {
         for (a, b, expected) in [
             ("10.50", "0.1", "10.6"),
             ("10.6", "-5", "5.6"),
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number_or_too_large_is_refused() {
+    fn invalid_or_oversized_numbers_are_rejected() {
         for text in [
             "",
             "-",

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn digests_tell_order_index_and_payload_apart() {
+    fn digest_depends_on_order_index_and_payload() {
         let base = applied(&[(1, b"a"), (2, b"b")]);
         assert_eq!(base.digest(1), applied(&[(1, b"a"), (2, b"b")]).digest(1));
         assert_eq!((base.entries(1), base.entries(0), base.digest(0)), (2, 0, 0));

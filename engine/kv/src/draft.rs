@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_draft_leaves_the_group_alone_and_takes_effect_if_nothing_has_changed() {
+    fn draft_is_isolated_and_commits_if_keys_are_unchanged() {
         let mut machine = KvMachine::new();
         machine.open(&[GroupId(1)]);
         let push = |element: &[u8]| {

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ends_that_overflow_are_far_away_or_past() {
+    fn overflowing_expiry_times_saturate() {
         assert_eq!(Expiry::After(i64::MAX).end(5, NEVER), i64::MAX as u64);
         assert_eq!(Expiry::After(i64::MIN).end(5, NEVER), 0);
         assert_eq!(Expiry::After(-3).end(5, NEVER), 2);
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_take_an_endless_key_for_the_one_that_ends_last() {
+    fn expire_conditions_treat_no_ttl_as_infinite() {
         let (later, earlier) = (
             ExpireIf { later: true, ..ExpireIf::default() },
             ExpireIf { earlier: true, ..ExpireIf::default() },

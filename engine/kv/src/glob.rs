@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn many_stars_take_no_more_steps_than_the_product_of_the_lengths() {
+    fn many_stars_match_in_quadratic_time() {
         let text = vec![b'a'; 20_000];
         let pattern = [b"a*".repeat(100), b"b".to_vec()].concat();
         assert!(!matches(&pattern, &text));

@@ -103,7 +103,7 @@ fn incrby_refuses_what_redis_refuses() {
 }
 
 #[test]
-fn lists_of_keys_count_as_in_redis() {
+fn multi_key_commands_count_as_in_redis() {
     let mut m = machine();
     assert_eq!(
         apply(&mut m, Command::SetMany { pairs: &[(b"a", b"1"), (b"b", b"2"), (b"a", b"3")] }),
@@ -127,7 +127,7 @@ fn groups_do_not_share_keys() {
 }
 
 #[test]
-fn what_is_not_a_command_is_answered_and_changes_nothing() {
+fn malformed_command_gets_reply_and_changes_nothing() {
     let mut m = machine();
     apply(&mut m, set(b"k", b"v"));
     let before = m.digest(0);

@@ -429,7 +429,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scores_sort_as_their_bytes_do() {
+    fn score_encoding_preserves_order() {
         let scores = [f64::NEG_INFINITY, -1e300, -2.5, -1e-300, 0.0, 1e-300, 1.0, 2.5, 1e300, f64::INFINITY];
         let packed = scores.map(pack_score);
         assert!(packed.is_sorted());
@@ -441,7 +441,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(crate::sweep::sweep(256) as u32))]
 
         #[test]
-        fn members_are_in_both_orders(steps in prop::collection::vec((0..40_u8, 0..12_i8, 0..4_u8), 1..300)) {
+        fn sorted_set_matches_model(steps in prop::collection::vec((0..40_u8, 0..12_i8, 0..4_u8), 1..300)) {
             let (mut sorted, mut model) = (Sorted::default(), BTreeMap::new());
             for (member, score, step) in steps {
                 let (member, score) = (vec![b'm'; usize::from(member)], f64::from(score) / 2.0);

@@ -44,7 +44,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::sweep::sweep(256) as u32))]
 
     #[test]
-    fn a_pack_is_a_list_and_copies_stay_what_they_were(steps in vec(step(), 1..400)) {
+    fn pack_matches_list_model_and_clones_are_independent(steps in vec(step(), 1..400)) {
         let (mut pack, mut model) = (Pack::default(), Model::new());
         let mut copy = (pack.clone(), model.clone());
         for step in steps {
@@ -81,7 +81,7 @@ proptest! {
     }
 
     #[test]
-    fn bytes_from_outside_are_items_or_refused(bytes in vec(any::<u8>(), 0..40)) {
+    fn pack_decode_never_panics(bytes in vec(any::<u8>(), 0..40)) {
         if let Unpacked::Item(item, len) = unpack(&bytes) {
             let mut pack = Pack::default();
             pack.push_back([item.name, &[]], item.value);
@@ -91,7 +91,7 @@ proptest! {
 }
 
 #[test]
-fn sorted_items_are_found_in_whatever_order_they_came() {
+fn sorted_items_are_found_regardless_of_insertion_order() {
     for step in [1_u32, 7, 9_999] {
         let mut pack = Pack::default();
         for n in (0..10_000_u32).map(|n| n * step % 10_000) {

@@ -368,7 +368,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn replies_are_read_back(number in any::<i64>(), values in vec(prop::option::of(vec(any::<u8>(), 0..9)), 0..6)) {
+        fn replies_round_trip(number in any::<i64>(), values in vec(prop::option::of(vec(any::<u8>(), 0..9)), 0..6)) {
             check(&Reply::Integer(number));
             let mut bytes = Vec::new();
             put_values(&mut bytes, values.iter().map(|value| value.as_deref()));
@@ -387,7 +387,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_are_errors_or_replies(mut bytes in vec(any::<u8>(), 0..40), tag in 0..8_u8) {
+        fn reply_decode_never_panics(mut bytes in vec(any::<u8>(), 0..40), tag in 0..8_u8) {
             let _ = Reply::decode(&bytes);
             bytes.insert(0, tag);
             let _ = Reply::decode(&bytes);
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_replies_are_read_back() {
+    fn plain_replies_round_trip() {
         for reply in [Reply::Ok, Reply::Nil] {
             check(&reply);
         }

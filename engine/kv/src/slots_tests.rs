@@ -52,7 +52,7 @@ fn split(machine: &mut KvMachine, child: u64, slots: Range<u16>, at: u16) -> KvM
 }
 
 #[test]
-fn neighbours_lead_to_the_owner_of_a_key() {
+fn moved_key_is_redirected_towards_its_owner() {
     let mut lower = filled();
     assert!(!lower.has_split());
     let upper = split(&mut lower, 2, 0..SLOTS, 10_000);
@@ -122,7 +122,7 @@ fn a_transaction_aborts_if_a_watched_key_went_to_the_other_half() {
 }
 
 #[test]
-fn slots_are_those_of_the_cluster_specification() {
+fn key_slots_match_redis_cluster_spec() {
     assert_eq!(crc16(b"123456789"), 0x31C3);
     assert_eq!(slot_of(b"foo"), 12182);
     assert_eq!(slot_of(b""), 0);

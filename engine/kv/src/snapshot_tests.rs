@@ -216,7 +216,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: cases(), ..ProptestConfig::default() })]
 
     #[test]
-    fn a_view_is_the_state_at_its_freeze_whatever_is_applied_meanwhile(steps in steps()) {
+    fn frozen_view_is_unaffected_by_later_writes(steps in steps()) {
         let mut run = Run { machine: machine(), model: Model::new(), open: Vec::new(), last: None };
         steps.iter().for_each(|step| run.step(step));
         holds(&run.machine, 0, &run.model);
@@ -229,7 +229,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_bytes_are_an_error(
+    fn damaged_snapshot_is_rejected(
         damage in vec((0..4_u8, any::<prop::sample::Index>(), any::<prop::sample::Index>(), 0..8_u8), 1..4),
         cut in 1..400_usize,
         keys in 0..60_u32,
@@ -262,7 +262,7 @@ proptest! {
     }
 
     #[test]
-    fn made_up_bytes_are_an_error(mut bytes in vec(any::<u8>(), 0..200), cut in 1..50_usize, headed in any::<bool>()) {
+    fn arbitrary_bytes_are_rejected(mut bytes in vec(any::<u8>(), 0..200), cut in 1..50_usize, headed in any::<bool>()) {
         if headed && bytes.len() > 16 {
             bytes[..4].copy_from_slice(b"LDKV");
             bytes[4..16].copy_from_slice(&[1, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
@@ -280,7 +280,7 @@ fn cases() -> u32 {
 }
 
 #[test]
-fn records_in_another_order_or_twice_are_an_error() {
+fn reordered_or_duplicate_records_are_rejected() {
     let mut from = machine();
     (0..20_u32).for_each(|number| set(&mut from, 0, &number.to_le_bytes(), b"same"));
     let bytes = snapshot(&mut from, 0);
@@ -306,7 +306,7 @@ fn records_in_another_order_or_twice_are_an_error() {
 }
 
 #[test]
-fn a_length_that_lies_costs_no_memory() {
+fn bogus_length_does_not_allocate() {
     let mut bytes = snapshot(&mut machine(), 0);
     bytes[8..16].copy_from_slice(&u64::MAX.to_le_bytes());
     bytes.truncate(HEADER_BYTES);
@@ -323,7 +323,7 @@ fn a_length_that_lies_costs_no_memory() {
 }
 
 #[test]
-fn what_a_view_keeps_is_dropped_as_it_is_written_and_when_it_is_given_up() {
+fn view_frees_old_values_as_it_is_written_or_released() {
     let mut machine = machine();
     let keys: Vec<[u8; 4]> = (0..5000_u32).map(u32::to_le_bytes).collect();
     keys.iter().for_each(|key| set(&mut machine, 0, key, &[1; 100]));
@@ -349,7 +349,7 @@ fn what_a_view_keeps_is_dropped_as_it_is_written_and_when_it_is_given_up() {
 }
 
 #[test]
-fn what_is_given_up_is_freed_by_the_calls_that_follow() {
+fn discarded_state_is_freed_incrementally() {
     let mut machine = machine();
     (0..3000_u32).for_each(|number| set(&mut machine, 0, &number.to_le_bytes(), b"value"));
     let bytes = snapshot(&mut machine, 0);
@@ -370,7 +370,7 @@ fn what_is_given_up_is_freed_by_the_calls_that_follow() {
 }
 
 #[test]
-fn views_that_were_dropped_instead_of_released_keep_nothing_for_ever() {
+fn dropped_views_do_not_leak_memory() {
     let mut machine = machine();
     set(&mut machine, 0, b"key", b"value");
     for _ in 0..2 * VIEWS_PER_GROUP_MAX {

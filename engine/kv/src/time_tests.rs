@@ -77,7 +77,7 @@ fn loaded(bytes: &[u8], cut: usize) -> KvMachine {
 }
 
 #[test]
-fn a_key_is_gone_once_an_entry_has_brought_its_end() {
+fn key_expires_once_an_entry_passes_its_deadline() {
     let mut m = machine();
     check(&mut m, 1_000, set(b"lock", b"a", Expiry::After(500)), OK);
     assert_eq!(ask(&m, 1_200, AnyQuery::TimeLeft { key: b"lock" }), (300, false));
@@ -107,7 +107,7 @@ fn a_key_is_gone_once_an_entry_has_brought_its_end() {
 }
 
 #[test]
-fn commands_keep_set_and_remove_ends_as_in_redis() {
+fn commands_keep_set_and_clear_ttl_as_in_redis() {
     let mut m = machine();
     let expire = |expiry, condition| AnyCommand::Expire { key: b"k", expiry, condition };
     let (always, number) = (ExpireIf::default(), Reply::Integer);
@@ -148,7 +148,7 @@ fn commands_keep_set_and_remove_ends_as_in_redis() {
 }
 
 #[test]
-fn strings_are_built_within_a_limit_that_their_snapshot_can_be_loaded_with() {
+fn string_growth_is_capped_at_loadable_size() {
     let mut m = machine();
     let write = |offset, value| AnyCommand::SetRange { key: b"k", offset, value };
     check(&mut m, 1, write(0, b""), Reply::Integer(0));
@@ -168,7 +168,7 @@ fn strings_are_built_within_a_limit_that_their_snapshot_can_be_loaded_with() {
 }
 
 #[test]
-fn a_hundred_thousand_keys_that_end_at_once_are_freed_bit_by_bit() {
+fn mass_expiry_frees_keys_incrementally() {
     let mut m = machine();
     for n in 0..100_000_u32 {
         check(&mut m, 1, set(&n.to_le_bytes(), b"session", Expiry::At(50)), OK);
@@ -190,7 +190,7 @@ fn a_hundred_thousand_keys_that_end_at_once_are_freed_bit_by_bit() {
 }
 
 #[test]
-fn a_scan_with_a_long_pattern_looks_at_few_long_keys_at_once() {
+fn scan_with_long_pattern_visits_few_long_keys_per_call() {
     let mut m = machine();
     let calls = |m: &KvMachine, pattern: &[u8]| {
         let (mut calls, mut next) = (0, Some(0));
@@ -364,7 +364,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn members_agree_whenever_they_free_memory_or_start_anew(steps in steps()) {
+    fn replicas_agree_regardless_of_cleanup_and_reload_timing(steps in steps()) {
         let (mut model, mut machines) = (Model { time: 1_000, ..Model::default() }, [machine(), machine()]);
         for step in &steps {
             model.step(&mut machines, step);
@@ -416,7 +416,7 @@ proptest! {
 }
 
 #[test]
-fn a_correction_survives_snapshots_splits_and_flushes() {
+fn time_correction_survives_snapshots_splits_and_flushes() {
     let mut m = machine();
     check(&mut m, 9_000, set(b"old", b"v", Expiry::After(300)), OK);
     let mut correction = m.correction_entry().to_vec();

@@ -8,7 +8,7 @@
 //! trailer   digest (u64)
 //! ```
 //!
-//! Version 2 (since ef663d2, cluster level 2) adds the clock and key expiry:
+//! Version 2 (since ef663d2, feature level 2) adds the clock and key expiry:
 //!
 //! ```text
 //! header    magic "LDKV", version (u32), number of keys (u64), which may count expired ones
@@ -18,7 +18,7 @@
 //! trailer   digest (u64)
 //! ```
 //!
-//! Version 3 (since 1832d61, cluster level 3) is written for a group that has ever held a collection. It
+//! Version 3 (since 1832d61, feature level 3) is written for a group that has ever held a collection. It
 //! extends version 2 with a second record type, marked by bit 30 of the key length:
 //!
 //! ```text
@@ -30,14 +30,14 @@
 //! sorted set, it is the score, as eight bytes that sort numerically, followed by the member. These items are
 //! sorted by name. List items have empty names and keep their list order.
 //!
-//! Version 4 (cluster level 5) is written for a group that was part of a split. The digest covers its slots:
+//! Version 4 (feature level 5) is written for a group that was part of a split. The digest covers its slots:
 //!
 //! ```text
 //! header    magic "LDKV", version (u32), first slot (u16), end of the slots (u16), next group (u32) or 0
 //! state     in version 1, 2 or 3, with its own header
 //! ```
 //!
-//! Version 5 (since 5ad0fa5, cluster level 6) is written for a group whose clock was corrected. The clock and the expiry times in its
+//! Version 5 (since 5ad0fa5, feature level 6) is written for a group whose clock was corrected. The clock and the expiry times in its
 //! state are ahead of the time of day by the offset, which the digest covers:
 //!
 //! ```text

@@ -130,8 +130,8 @@ pub enum Error {
         /// The limit.
         limit: u64,
     },
-    /// The command needs a higher cluster level, so that every node understands it; nothing was appended.
-    #[error("this needs cluster level {level}: run `logdrive cluster upgrade`; nothing was appended")]
+    /// The command needs a higher feature level, so that every node understands it; nothing was appended.
+    #[error("this needs feature level {level}: run `logdrive cluster upgrade`; nothing was appended")]
     NeedsLevel {
         /// The required level.
         level: u16,

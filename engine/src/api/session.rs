@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_of_unanswered_commands_is_the_limit() {
+    fn session_window_limits_unanswered_commands() {
         let mut session = Session::new(9);
         let calls: Vec<_> = std::iter::from_fn(|| session.next_call()).collect();
         assert_eq!(calls.len() as u64, SESSION_WINDOW);

@@ -43,7 +43,7 @@ impl ClockStatus {
 #[non_exhaustive]
 pub enum CorrectTimeError {
     /// Older builds could not apply a correction.
-    #[error("correcting the time needs cluster level {LEVEL_WITH_LIMITS}: upgrade the cluster first")]
+    #[error("correcting the time needs feature level {LEVEL_WITH_LIMITS}: upgrade the cluster first")]
     NeedsLevel,
     /// The cluster is behind, and the caller has not allowed a step forward.
     #[error(

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_of_asked_requests_are_reused_and_give_the_request_back() {
+    fn request_tokens_return_their_request_and_are_reused() {
         let from = PortKey { port: 3, generation: 9 };
         let (mut asked, mut batch) = (Incoming::default(), Batch::default());
         let a = asked.insert(from, 100, 1);

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_of_the_cluster_is_accepted_and_remembered() {
+    fn first_hello_from_cluster_peer_is_accepted_and_remembered() {
         assert_eq!(
             judge(&own(), &PeersMemory::default(), &hello()),
             Ok(Accepted { version: Versions::OURS.max })
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn those_who_meant_somebody_else_are_refused() {
+    fn misaddressed_or_incompatible_hello_is_refused() {
         let refused = |hello: Hello| judge(&own(), &PeersMemory::default(), &hello).unwrap_err();
         assert_eq!(refused(Hello { cluster: 8, ..hello() }), Reject::ForeignCluster { ours: 9, theirs: 8 });
         assert_eq!(
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dialler_that_reached_another_node_or_core_is_told_so() {
+    fn dialler_detects_wrong_node_or_core() {
         let dialled = |node, core| Own { dialled: Some((NodeId(node), CoreId(core))), ..own() };
         let memory = PeersMemory::default();
         assert!(judge(&dialled(2, 1), &memory, &hello()).is_ok());
@@ -285,7 +285,7 @@ mod tests {
     /// The copy was taken during the boot in which the node was last seen. All names match, and its log grows
     /// with every start.
     #[test]
-    fn a_restored_backup_of_the_same_boot_is_refused_however_much_it_writes() {
+    fn backup_from_same_boot_is_refused_however_much_it_writes() {
         let copy = |boot: u64, ends: &[(u64, u64)]| {
             let names = (1..=boot).fold(BootNames::default(), |names, boot| {
                 let names = names.begin(BootName(70 + boot));
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn field_29_a_restored_backup_that_begins_the_same_boot_again_is_refused() {
+    fn backup_that_reuses_boot_number_is_refused() {
         // A copy of boot 6 gets a different boot 7 and different later boots, however much it writes.
         let copy = |boot: u64| {
             let anew = (7..=boot).fold(names(70, 6), |names, boot| names.begin(BootName(500 + boot)));
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn boots_that_were_met_before_they_had_names_are_judged_by_their_numbers() {
+    fn unnamed_boots_are_compared_by_number() {
         let mut memory = PeersMemory::default();
         let unnamed = |boot| Hello { names: BootNames::default(), ..hello_of(boot) };
         assert_eq!(memory.remember(&unnamed(6)), Remember::Now);
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_core_of_a_restarted_node_is_judged_like_the_first() {
+    fn each_core_of_restarted_node_is_checked() {
         let mut memory = memory();
         let first = Hello { core: CoreId(0), durable_end: 100, ..hello_of(8) };
         assert!(judge(&own(), &memory, &first).is_ok());
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn another_number_of_cores_is_another_set_of_logs() {
+    fn changed_core_count_resets_remembered_log_ends() {
         let mut memory = memory();
         let more = Hello { cores: 4, durable_end: 10, ..hello_of(8) };
         assert!(judge(&own(), &memory, &more).is_ok());

@@ -13,7 +13,7 @@ use super::log_ends::LogEnds;
 use super::saved_nodes::{WITH_HINTS, WITH_REMOVED};
 use super::{NodeError, PeersMemory, Placement, Roster, SavedNodes};
 
-/// Version 2 adds boot names and version 3 adds the cluster level. Level 1 is written as version 2, so a
+/// Version 2 adds boot names and version 3 adds the feature level. Level 1 is written as version 2, so a
 /// level-1 build can open a directory at that level only.
 const IDENTITY: Format = Format {
     name: "identity",
@@ -141,7 +141,7 @@ impl<D: Disk> NodeDirectory<D> {
         self.level
     }
 
-    /// Durably raises the cluster level. The level never decreases.
+    /// Durably raises the feature level. The level never decreases.
     pub fn raise_level(&mut self, level: u16) -> Result<(), NodeError> {
         if level > self.level {
             write_identity(&mut self.files, &self.identity, level)?;

@@ -57,7 +57,7 @@ fn hello(boot: u64) -> Hello {
 }
 
 #[test]
-fn every_start_counts_a_boot_and_keeps_the_rest() {
+fn each_start_increments_boot_and_keeps_other_state() {
     let platter = bootstrapped();
     let mut names = BootNames::default().begin(BootName(1000));
     for boot in 2..5 {
@@ -90,7 +90,7 @@ fn an_empty_directory_without_bootstrap_is_refused() {
 }
 
 #[test]
-fn a_directory_of_something_else_is_refused() {
+fn unrelated_directory_is_refused() {
     let mut disk = empty();
     let name = "photo.jpg".to_owned();
     disk.submit(
@@ -130,7 +130,7 @@ fn the_directory_of_a_foreign_cluster_or_another_node_is_refused() {
 }
 
 #[test]
-fn another_number_of_cores_or_groups_is_refused_with_the_way_out() {
+fn changed_core_or_group_count_is_refused_with_advice() {
     let platter = bootstrapped();
     let error = refused(&platter, &Start { cores: 3, ..AGAIN });
     assert!(matches!(error, NodeError::CoresChanged { found: 2, expected: 3, .. }), "{error}");
@@ -155,7 +155,7 @@ fn a_flipped_bit_in_any_file_is_refused() {
 }
 
 #[test]
-fn a_file_of_a_later_version_is_refused_as_such() {
+fn newer_file_version_is_refused_as_unsupported() {
     const LATER: Format = Format { version: 4, ..IDENTITY };
     let platter = bootstrapped();
     Files::new(platter.open().unwrap()).write(&LATER, b"something else").unwrap();
@@ -167,7 +167,7 @@ fn a_file_of_a_later_version_is_refused_as_such() {
 
 /// Version 1 files have no boot names.
 #[test]
-fn a_directory_from_before_boots_had_names_is_opened_and_its_next_boot_has_one() {
+fn v1_directory_opens_and_gets_named_boot() {
     const IDENTITY_1: Format = Format { version: 1, ..IDENTITY };
     const PEERS_1: Format = Format { version: 1, ..PEERS };
     let platter = bootstrapped();
@@ -204,7 +204,7 @@ fn a_directory_from_before_boots_had_names_is_opened_and_its_next_boot_has_one()
 }
 
 #[test]
-fn what_was_saved_of_peers_is_there_after_a_power_loss() {
+fn saved_peers_survive_power_loss() {
     let platter = bootstrapped();
     let mut node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
     let mut peers = node.peers().clone();
@@ -232,7 +232,7 @@ pub(super) fn dies_at(platter: &SimPlatter, n: u64, power: bool, work: impl FnOn
 }
 
 #[test]
-fn a_crash_at_any_point_of_the_bootstrap_leaves_an_empty_or_a_whole_directory() {
+fn bootstrap_is_crash_atomic() {
     for power in [false, true] {
         let mut n = 0;
         loop {
@@ -252,7 +252,7 @@ fn a_crash_at_any_point_of_the_bootstrap_leaves_an_empty_or_a_whole_directory() 
 }
 
 #[test]
-fn a_boot_that_was_reported_is_never_reported_again() {
+fn boot_numbers_are_never_reused() {
     for power in [false, true] {
         let mut n = 0;
         loop {
@@ -277,7 +277,7 @@ fn a_boot_that_was_reported_is_never_reported_again() {
 }
 
 #[test]
-fn a_crash_while_peers_are_saved_leaves_the_old_or_the_new_memory() {
+fn saving_peers_is_crash_atomic() {
     for power in [false, true] {
         let mut n = 0;
         loop {
@@ -301,7 +301,7 @@ fn a_crash_while_peers_are_saved_leaves_the_old_or_the_new_memory() {
 }
 
 #[test]
-fn a_full_disk_and_a_failed_write_are_named() {
+fn full_disk_and_write_errors_are_reported() {
     for fault in [FaultKind::Errno(libc::ENOSPC), FaultKind::Short(0)] {
         let platter = bootstrapped();
         platter.inject(Fault::next(OpKind::Write, fault));
@@ -339,7 +339,7 @@ fn start_on_a_full_disk(platter: &SimPlatter, boot: u64) {
 }
 
 #[test]
-fn a_node_starts_again_and_again_on_a_full_disk() {
+fn node_restarts_repeatedly_on_full_disk() {
     let platter = bootstrapped();
     NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap().begin_logs(&[0, 0]).unwrap();
     (1..=40).for_each(|round| start_on_a_full_disk(&platter, 1 + 2 * round));
@@ -347,7 +347,7 @@ fn a_node_starts_again_and_again_on_a_full_disk() {
 
 /// Older builds keep no spares and remove any that they find.
 #[test]
-fn a_directory_without_spares_needs_room_once_and_says_so() {
+fn directory_without_spares_reports_one_time_need_for_space() {
     let platter = bootstrapped();
     for spare in ["identity.new", "nodes.new", "peers.new", "ends.new"] {
         platter.remove(spare);
@@ -362,7 +362,7 @@ fn a_directory_without_spares_needs_room_once_and_says_so() {
 }
 
 #[test]
-fn the_founders_are_those_of_the_first_start_and_added_nodes_stay() {
+fn founders_are_fixed_at_first_start_and_added_nodes_persist() {
     let platter = bootstrapped();
     let others = Start { founders: &[NodeId(2), NodeId(9)], ..AGAIN };
     let mut node = NodeDirectory::open(platter.open().unwrap(), &others).unwrap();
@@ -378,7 +378,7 @@ fn the_founders_are_those_of_the_first_start_and_added_nodes_stay() {
 }
 
 #[test]
-fn a_directory_of_an_earlier_version_gets_the_founders_of_its_configuration() {
+fn old_directory_takes_founders_from_configuration() {
     let platter = bootstrapped();
     platter.remove("nodes");
     let node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();

@@ -1,4 +1,4 @@
-//! The cluster level, which determines the formats that nodes may write and send.
+//! The feature level, which determines the formats that nodes may write and send.
 //!
 //! - Level 1 is the format of the first release.
 //! - Level 2 adds replica numbers in configurations, and the entry timestamps that some key-value operations
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_shuts_out_who_speaks_only_the_frames_of_earlier_ones() {
+    fn level_excludes_peers_with_older_frame_versions() {
         // The range that the level-1 release advertises.
         let released = Versions { min: 2, max: 2 };
         assert_eq!(versions_at(1).highest_common(released), Some(2));

@@ -22,7 +22,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn the_first_level_is_written_as_the_released_program_wrote_it() {
+fn level_1_encoding_matches_first_release() {
     let names = BootNames::default().begin(BootName(0xb1bc_a386_efd6_eb14));
     let identity =
         Identity { cluster: 251_487, node: NodeId(1), incarnation: 0x3566_5ae7_7ee7_497b, boot: 1, names };
@@ -47,7 +47,7 @@ fn released_reads(platter: &SimPlatter) -> Result<(), NodeError> {
 }
 
 #[test]
-fn a_cluster_of_one_begins_at_the_highest_level_and_who_has_others_at_the_lowest() {
+fn single_node_starts_at_highest_level_and_cluster_at_lowest() {
     let alone = NodeDirectory::open(empty(), &Start { founders: &[START.node], ..START }).unwrap();
     assert_eq!(alone.level(), LEVEL_MAX);
     let node = NodeDirectory::open(bootstrapped().open().unwrap(), &AGAIN).unwrap();
@@ -57,7 +57,7 @@ fn a_cluster_of_one_begins_at_the_highest_level_and_who_has_others_at_the_lowest
 }
 
 #[test]
-fn the_released_program_opens_a_directory_until_the_level_rises_and_refuses_it_then() {
+fn first_release_opens_directory_only_until_level_rises() {
     let platter = joined();
     let mut node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
     let address = |node, host: &str| PeerAddress {
@@ -104,7 +104,7 @@ const NODES_BY_LEVEL: [&str; 3] = [
 ];
 
 #[test]
-fn the_nodes_of_each_level_are_written_and_read_as_they_were_first() {
+fn nodes_file_encoding_is_stable_at_each_level() {
     let address =
         |node, peer: &str| PeerAddress { node: NodeId(node), peer: peer.to_owned(), client: String::new() };
     let mut saved_nodes = SavedNodes::founded_by(&[NodeId(1), NodeId(2)]);
@@ -133,7 +133,7 @@ fn the_nodes_of_each_level_are_written_and_read_as_they_were_first() {
 }
 
 #[test]
-fn a_level_that_was_reported_never_goes_back() {
+fn reported_level_never_decreases() {
     for power in [false, true] {
         let mut n = 0;
         loop {
@@ -159,7 +159,7 @@ fn a_level_that_was_reported_never_goes_back() {
 }
 
 #[test]
-fn the_directory_of_a_cluster_at_a_later_level_is_refused() {
+fn directory_at_unknown_level_is_refused() {
     let platter = joined();
     let mut node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
     node.raise_level(LEVEL_MAX + 1).unwrap();

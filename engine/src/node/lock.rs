@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_given_back_while_waiting_is_taken() {
+    fn waiter_acquires_released_lock() {
         let root = tempfile::tempdir().unwrap();
         let lock = DirectoryLock::acquire(root.path(), Duration::ZERO).unwrap();
         let dir = root.path().to_owned();
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn subdirectories_are_seen_and_files_are_not() {
+    fn has_subdirectories_ignores_files() {
         let root = tempfile::tempdir().unwrap();
         std::fs::write(root.path().join("file"), b"x").unwrap();
         assert!(!has_subdirectories(root.path()).unwrap());

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_boots_are_known_by_name_and_core() {
+    fn recent_log_ends_are_kept_by_boot_name_and_core() {
         let (mut ends, mut names) = (LogEnds::default(), BootNames::default());
         for boot in 1..=40_u64 {
             names = names.begin(BootName(boot));
@@ -89,7 +89,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_are_no_ends_or_some(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn decode_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             let _ = LogEnds::decode(&bytes);
         }
     }

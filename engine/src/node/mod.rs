@@ -1,10 +1,10 @@
 //! A node's data directory: its identity, the placement of groups on cores, and its records of peers.
 //!
-//! An embedding program needs only [`NodeError`] and the cluster levels, up to [`LEVEL_MAX`]. The other items are internal, and hidden
+//! An embedding program needs only [`NodeError`] and the feature levels, up to [`LEVEL_MAX`]. The other items are internal, and hidden
 //! from this page.
 //!
 //! ```text
-//! identity    cluster, node, incarnation (directory id), boot counter, recent boot names, cluster level
+//! identity    cluster, node, incarnation (directory id), boot counter, recent boot names, feature level
 //! placement   the core of every group
 //! nodes       the founders; nodes added or removed since; address hints for other nodes
 //! peers       for each peer: incarnation, boot counter and name, durable ends of its logs
@@ -21,12 +21,12 @@
 //! | `identity`, `peers` | 2 | 251487c | boot names |
 //! | `placement`, `nodes` | 1 | 251487c | |
 //! | `ends` | 1 | 1a3a87b | |
-//! | `identity` | 3 | 1a3a87b, at level 2 | the cluster level |
+//! | `identity` | 3 | 1a3a87b, at level 2 | the feature level |
 //! | `nodes` | 2 | 1a3a87b, at level 2 | address versions and hints |
 //! | `nodes` | 3 | 766872d, at level 3 | removed nodes; from level 5, more than 64 added ones |
 //! | `applying` | 1 | e4f0a67, at any level; older builds ignore it, and it may be deleted while the node is down | |
 //!
-//! The cluster level (`level.rs`) selects the versions to write, so a node can roll back to its previous
+//! The feature level (`level.rs`) selects the versions to write, so a node can roll back to its previous
 //! build until the cluster is upgraded.
 //!
 //! At startup, call `DirectoryLock::acquire` and then `NodeDirectory::open`, which bootstraps or

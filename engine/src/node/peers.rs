@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn however_many_nodes_say_hello_what_is_remembered_can_be_saved() {
+    fn peers_memory_stays_small_enough_to_save() {
         let mut memory = PeersMemory::default();
         for node in 1..=2 * PEERS_MAX as u32 {
             if memory.has_room_for(NodeId(node)) {
@@ -175,7 +175,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn memories_are_read_back(
+        fn peers_memory_round_trips(
             peers in prop::collection::vec((1..9_u32, any::<u64>(), any::<u64>(), 0..4_u16, any::<u64>()), 0..6),
         ) {
             let mut memory = PeersMemory::default();
@@ -191,7 +191,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_are_no_memory_or_one(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn decode_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             let _ = PeersMemory::decode(&bytes, true);
             let _ = PeersMemory::decode(&bytes, false);
         }

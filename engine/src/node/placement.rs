@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_go_round_the_cores() {
+    fn groups_are_placed_round_robin() {
         let placement = Placement::round_robin(7, 3);
         assert_eq!(placement.core_of(GroupId(1)), Some(CoreId(0)));
         assert_eq!(placement.core_of(GroupId(6)), Some(CoreId(2)));
@@ -88,13 +88,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn placements_are_read_back(groups in 0..2000_u64, cores in 1..20_u16) {
+        fn placement_round_trips(groups in 0..2000_u64, cores in 1..20_u16) {
             let placement = Placement::round_robin(groups, cores);
             prop_assert_eq!(Placement::decode(&placement.encode()), Some(placement));
         }
 
         #[test]
-        fn arbitrary_bytes_are_no_placement_or_one_in_range(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn decode_never_yields_out_of_range_core(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             if let Some(placement) = Placement::decode(&bytes) {
                 prop_assert!(placement.table.iter().all(|core| *core < placement.cores));
             }

@@ -19,7 +19,7 @@ use crate::ids::PeerAddress;
 use crate::wire::bytes::{Put, Reader};
 use crate::wire::gossip::{GossipNode, LEVEL_WITH_MANY_NODES, REMOVED_MAX};
 
-/// The maximum number of nodes added at run time, below cluster level 5. See [`added_max`].
+/// The maximum number of nodes added at run time, below feature level 5. See [`added_max`].
 pub const ADDED_MAX: usize = 64;
 /// The limit from level 5. Nothing is allocated by it; it bounds what a peer's gossip can make a node store and dial.
 const MANY_ADDED_MAX: usize = 1024;
@@ -57,7 +57,7 @@ pub struct SavedNodes {
     removed: BTreeSet<NodeId>,
 }
 
-/// The maximum number of nodes added at run time, at a cluster level.
+/// The maximum number of nodes added at run time, at a feature level.
 pub fn added_max(level: u16) -> usize {
     if level >= LEVEL_WITH_MANY_NODES { MANY_ADDED_MAX } else { ADDED_MAX }
 }
@@ -122,7 +122,7 @@ impl SavedNodes {
         self.add_at(LEVEL_MIN, node)
     }
 
-    /// Like [`SavedNodes::add`], with the limit of a cluster level.
+    /// Like [`SavedNodes::add`], with the limit of a feature level.
     #[must_use]
     pub(crate) fn add_at(&mut self, level: u16, node: PeerAddress) -> bool {
         let version = match self.roster.added.iter().find(|known| known.node == node.node) {
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_roster_keeps_removals_and_versions_a_changed_address() {
+    fn new_roster_keeps_removals_and_bumps_changed_address_version() {
         let mut list = SavedNodes::founded_by(&[NodeId(1)]);
         assert!(list.add(address(4, "here")) && list.add(address(5, "h")) && list.remove(NodeId(6)));
         let mut roster = list.roster.clone();
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_list_is_gossiped_and_stored_whole() {
+    fn maximum_size_list_is_gossiped_and_stored_whole() {
         use crate::wire::gossip::Gossip;
         let (level, host) = (LEVEL_WITH_MANY_NODES, "h".repeat(1000));
         let (mut ours, mut theirs) = (SavedNodes::default(), SavedNodes::default());
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn who_missed_a_move_learns_the_newer_address_and_nobody_an_older_one() {
+    fn gossip_accepts_only_newer_address() {
         let (mut awake, mut asleep) = (SavedNodes::default(), SavedNodes::default());
         assert!(awake.add(address(4, "here")) && asleep.add(address(4, "here")));
         assert_eq!(awake.version(), asleep.version());
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_that_were_added_to_apart_become_the_same() {
+    fn diverged_node_lists_converge() {
         let (mut left, mut right) = (SavedNodes::default(), SavedNodes::default());
         assert!(left.add(address(4, "l")) && right.add(address(5, "r")));
         let (of_left, of_right) = (left.to_gossip(&[]), right.to_gossip(&[]));
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn doors_are_told_on_and_moved_only_by_who_lives_there() {
+    fn address_hint_is_gossiped_and_updated_only_by_its_owner() {
         let mut saved_nodes = SavedNodes::default();
         assert!(saved_nodes.learn(LEVEL_MIN, &told(3, "a", 0), NodeId(1)));
         assert!(!saved_nodes.learn(LEVEL_MIN, &told(3, "b", 0), NodeId(1)));
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_removed_comes_back_through_nobody() {
+    fn gossip_never_restores_removed_node() {
         let (mut awake, mut asleep) = (SavedNodes::default(), SavedNodes::default());
         for saved_nodes in [&mut awake, &mut asleep] {
             assert!(saved_nodes.add(address(4, "here")) && saved_nodes.add(address(4, "there")));
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_doors_are_forgotten_first_in_whatever_order_they_come() {
+    fn hint_eviction_is_independent_of_arrival_order() {
         let mut saved_nodes = SavedNodes::default();
         let many = HINTS_MAX as u32 + 10;
         let mut other = SavedNodes::default();
@@ -453,7 +453,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rosters_are_read_back(
+        fn roster_round_trips(
             founders in prop::collection::btree_set(1..99_u32, 0..VOTERS_MAX),
             added in prop::collection::vec((1..9_u32, "[a-z.]{0,20}"), 0..6),
             hints in prop::collection::vec((9..20_u32, "[a-z.]{1,20}"), 0..6),
@@ -485,7 +485,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_are_no_roster_or_one(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn decode_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             for version in 1..=WITH_REMOVED {
                 let _ = SavedNodes::decode(&bytes, version);
             }

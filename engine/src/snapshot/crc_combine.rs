@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_of_pieces_make_the_sum_of_the_whole() {
+    fn combined_crc_equals_crc_of_whole() {
         let bytes: Vec<u8> = (0..70_000_u32).map(|n| (n * 131 % 251) as u8).collect();
         for len in [0, 1, 2, 7, 31, 32, 4096, 65_535, 65_536, 70_000] {
             let join = CrcCombiner::new(len);

@@ -82,7 +82,6 @@ mod version;
 mod write;
 
 pub use self::error::SnapshotOpenError;
-pub use self::types::{Compression, SnapshotFileSettings};
 
 #[doc(hidden)]
 pub use self::error::{

@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_say_what_they_were_made_of_and_others_say_nothing() {
+    fn file_names_round_trip_and_foreign_names_are_rejected() {
         let key = FileKey { group: GroupId(7), life: 2, index: LogIndex(u64::MAX), id: SnapshotId(0xabc) };
         assert_eq!(key.name(), "0000000000000007-00000002-ffffffffffffffff-0000000000000abc.snapshot");
         assert_eq!(FileKey::parse(&key.name()), Some(key));

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn over_time_no_more_than_the_limit_goes_through_and_no_less() {
+    fn long_run_throughput_matches_limit() {
         let (rate, chunk) = (1_000_000, 65_536_u32);
         let mut pace = Pace::new(rate, chunk);
         let (mut now, mut sent) = (Moment(0), 0);
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_limit_it_is_always_open() {
+    fn unlimited_pace_never_blocks() {
         let mut pace = Pace::new(0, 4096);
         pace.take(u32::MAX);
         pace.advance(Moment(5));

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_comes_often_gets_small_slices_and_whoever_comes_rarely_whole_ones_of_the_same_share() {
+    fn slice_size_adapts_to_poll_rate_within_share() {
         let share = || Share::new(us(10), us(50));
         let (often, many) = take(&mut share(), (1, 1), BUSY);
         let (rarely, few) = take(&mut share(), (60, 1), BUSY);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_that_take_longer_than_granted_are_paid_for_by_pauses() {
+    fn slice_overruns_are_repaid_with_pauses() {
         let (took, _) = take(&mut Share::new(us(10), us(50)), (1, 5), BUSY);
         assert!(took <= 20_500 * US, "{took} ns of 100 ms, with slices five times too long");
         let mut share = Share::new(us(10), us(50));
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshots_get_no_more_than_half_of_a_busy_core_whatever_the_settings_say() {
+    fn snapshots_take_at_most_half_of_busy_core() {
         for interval in [0, 1, 10, 19] {
             let (took, _) = take(&mut Share::new(us(10), us(interval)), (1, 1), BUSY);
             assert!(took <= 50_050 * US, "{took} ns of 100 ms");
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_core_that_has_nothing_else_to_do_takes_one_short_slice_after_the_other() {
+    fn idle_core_runs_short_slices_back_to_back() {
         let (took, slices) = take(&mut Share::new(us(10), us(50)), (1, 1), Moment(0));
         assert!((75_000 * US..=80_100 * US).contains(&took), "{took} ns of 100 ms");
         assert!(took / slices <= 40 * US, "{took} ns in {slices} slices");
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_comes_up_meets_no_other_slice_at_once_and_takes_the_larger_share_away() {
+    fn new_work_defers_next_slice_and_restores_busy_share() {
         let mut share = Share::new(us(10), us(50));
         let start = Moment(1_000 * US);
         assert_eq!(share.grant(start, Moment(0)), Some(us(40)));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_core_alone_that_is_put_aside_again_and_again_pays_for_that() {
+    fn descheduled_idle_core_is_charged_for_overruns() {
         // On a contended machine, overruns are charged even if the core is idle.
         let (took, slices) = take(&mut Share::new(us(10), us(50)), (1, 10), Moment(0));
         assert!(took <= 26_000 * US, "{took} ns of 100 ms in {slices} slices");

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_known_as_many_boots_back_as_are_kept() {
+    fn boot_name_history_is_bounded() {
         let mut names = BootNames::default();
         assert_eq!((names.newest(), names.before(3)), (BootName::NONE, Some(BootName::NONE)));
         for boot in 1..=40 {
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_read_back_and_more_than_are_kept_are_skipped() {
+    fn boot_names_round_trip_and_excess_is_skipped() {
         for count in [0, 1, 7, 40] {
             let names = (1..=count).fold(BootNames::default(), |names, boot| names.begin(BootName(boot)));
             let mut bytes = Vec::new();
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn ends_are_read_back_beside_their_names() {
+    fn log_ends_round_trip_with_boot_names() {
         let names = (1..=3).fold(BootNames::default(), |names, boot| names.begin(BootName(boot)));
         let first = BootNames::default().begin(BootName(1)).with_end(10);
         let known = first.begin(BootName(2)).begin(BootName(3)).with_end(30);

@@ -187,7 +187,7 @@ impl FrameBuilder {
         self.close_append(to, &message, COUNT_FETCHED);
     }
 
-    /// Asks for entries that this member's disk has lost. From cluster level 6, a fetch from index 0 asks for a snapshot of at most
+    /// Asks for entries that this member's disk has lost. From feature level 6, a fetch from index 0 asks for a snapshot of at most
     /// `last` bytes, and one from 0 to 0 says that this member can apply entries again.
     pub fn fetch(&mut self, to: Address, first: LogIndex, last: LogIndex) {
         self.add(|body| &mut body.hints, WireHint { index: last.0, term: 0 });

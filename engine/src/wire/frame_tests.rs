@@ -234,7 +234,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::sweep::sweep(512) as u32))]
 
     #[test]
-    fn what_was_added_is_read_back_in_order(mut all in messages(), pulse in pulse(), boot in any::<u64>()) {
+    fn messages_round_trip_in_order(mut all in messages(), pulse in pulse(), boot in any::<u64>()) {
         let bytes = build(&all, pulse, boot);
         let frame = FrameView::parse(&bytes, VERSION_MAX).unwrap();
         prop_assert_eq!(frame.receiver_boot(), boot);
@@ -252,7 +252,7 @@ proptest! {
     }
 
     #[test]
-    fn tampered_frames_with_a_right_checksum_are_errors_or_messages(
+    fn tampered_frame_with_valid_checksum_never_panics(
         all in messages(),
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 1..8),
     ) {
@@ -268,7 +268,7 @@ proptest! {
     }
 
     #[test]
-    fn tampered_archives_are_errors_or_messages(
+    fn tampered_archive_never_panics(
         all in messages(),
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
@@ -302,7 +302,7 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_or_padded_frame_is_an_error(all in messages(), cut in any::<prop::sample::Index>()) {
+    fn truncated_or_padded_frame_is_rejected(all in messages(), cut in any::<prop::sample::Index>()) {
         let mut bytes = build(&all, None, 7);
         prop_assert!(FrameView::parse(&bytes[..cut.index(bytes.len())], VERSION_MAX).is_err());
         bytes.push(0);
@@ -324,7 +324,7 @@ fn one_append(count: u32) -> Append {
 const TO: Address = Address { slot: 4, history: 5 };
 
 #[test]
-fn frames_are_read_at_any_address() {
+fn frames_parse_at_any_alignment() {
     let mut builder = FrameBuilder::new();
     builder.append(TO, &one_append(1), [(EntryKind::Payload, &b"hello"[..])].into_iter());
     let mut out = vec![0xEE];
@@ -361,7 +361,7 @@ fn buffers_are_swapped_and_reused() {
 }
 
 #[test]
-fn the_last_pulse_counts() {
+fn last_pulse_in_frame_wins() {
     let pulse = |seq| Pulse {
         seq,
         echo: 1,
@@ -427,7 +427,7 @@ fn a_version_2_frame_with_newer_pulse_flags_is_refused() {
 }
 
 #[test]
-fn another_version_and_a_foreign_protocol_are_named() {
+fn wrong_version_and_foreign_protocol_are_reported() {
     let bytes = build(&[], None, 1);
     let (found, expected) = (VERSION_MAX, VERSION_MAX + 1);
     assert_eq!(FrameView::parse(&bytes, expected).unwrap_err(), FrameError::Version { found, expected });
@@ -446,7 +446,7 @@ fn a_frame_over_the_limit_is_refused_by_its_header() {
 }
 
 #[test]
-fn entry_counts_that_do_not_fit_are_refused() {
+fn mismatched_entry_count_is_refused() {
     // A frame with one append of one entry, whose count is then raised to two.
     let mut builder = FrameBuilder::new();
     builder.append(TO, &one_append(1), [(EntryKind::Payload, &b"hello"[..])].into_iter());
@@ -474,7 +474,7 @@ fn numbers_that_could_overflow_are_refused() {
 }
 
 #[test]
-fn questions_for_lost_entries_and_their_answers_do_not_mix_with_appends_and_replies() {
+fn fetch_messages_stay_separate_from_appends_and_replies() {
     let to = |slot| Address { slot, history: 7 };
     let append = |count, prev_index| Append {
         term: Term(9),
@@ -540,7 +540,7 @@ fn part_with(offset: u32, bytes: u32) -> FrameError {
 }
 
 #[test]
-fn parts_of_chunks_that_do_not_fit_are_refused() {
+fn out_of_bounds_chunk_parts_are_refused() {
     let beyond = FrameError::Malformed { what: "snapshot part out of range" };
     assert_eq!(part_with(0, PART_BYTES_MAX + 1), beyond);
     assert_eq!(part_with(u32::MAX, 5), beyond);
@@ -551,7 +551,7 @@ fn parts_of_chunks_that_do_not_fit_are_refused() {
 }
 
 #[test]
-fn what_leaders_and_followers_say_about_snapshots_that_these_send_is_no_answer_of_a_receiver() {
+fn snapshot_relay_messages_are_not_read_as_answers() {
     let words = [RelayWord::Send, RelayWord::Going, RelayWord::Done, RelayWord::Failed];
     let relay = |word| SnapshotRelay { term: Term(3), to: NodeId(u32::MAX), at_least: LogIndex(77), word };
     let mut builder = FrameBuilder::new();

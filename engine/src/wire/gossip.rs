@@ -1,4 +1,4 @@
-//! Messages that spread the cluster level and the node list.
+//! Messages that spread the feature level and the node list.
 //!
 //! - An [`Introduction`] follows the fields of a `Hello`, where older builds skip it. It carries the sender's
 //!   level, node list version and addresses.

@@ -41,7 +41,7 @@ fn node() -> impl Strategy<Value = GossipNode> {
 
 proptest! {
     #[test]
-    fn an_introduction_is_read_back_and_skipped_by_who_does_not_know_it(
+    fn introduction_round_trips_and_old_peers_skip_it(
         level in any::<u16>(), is_announcement in any::<bool>(), is_new in any::<bool>(), list_version in any::<u64>(),
         wants_echo_delay in any::<bool>(),
         peer in "[a-z.]{0,250}:17001", client in "[a-z.]{0,250}:7001",
@@ -54,7 +54,7 @@ proptest! {
     }
 
     #[test]
-    fn news_are_read_back_from_among_other_bytes(
+    fn gossip_is_decoded_from_within_byte_stream(
         level in 1..6_u16, nodes in vec(node(), 0..20), removed in vec(any::<u32>(), 0..20),
     ) {
         let removed = if level >= 3 { removed.into_iter().map(NodeId).collect() } else { Vec::new() };
@@ -70,7 +70,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_news_are_errors_and_tampered_ones_errors_or_news(
+    fn damaged_gossip_is_rejected_and_tampered_gossip_never_panics(
         nodes in vec(node(), 1..4), at in any::<prop::sample::Index>(), flip in 1..=255_u8,
     ) {
         let mut bytes = Vec::new();
@@ -87,7 +87,7 @@ proptest! {
 }
 
 #[test]
-fn a_hello_without_an_introduction_has_none() {
+fn introduction_is_optional_in_hello() {
     let mut bytes = Vec::new();
     Handshake::Hello(a_hello()).encode(&mut bytes);
     assert_eq!(Introduction::after_hello(&bytes), None);
@@ -127,7 +127,7 @@ const HELLO_OF_251487C: &str = "4c44531a61e21a1d0100000066000000020002005fd60300
     000000000100903b48e1e33fd9a5";
 
 #[test]
-fn the_released_program_is_understood_and_finds_its_own_fields_where_they_were() {
+fn encoding_is_compatible_with_first_release() {
     let bytes: Vec<u8> = (0..HELLO_OF_251487C.len())
         .step_by(2)
         .map(|at| u8::from_str_radix(&HELLO_OF_251487C[at..at + 2], 16).unwrap())

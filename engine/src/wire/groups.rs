@@ -16,7 +16,7 @@
 //! | 14, 15 | `Room`: granted, wait | |
 //! | 16, 17 | `Room`: lacks memory, lacks disk space | bytes needed (8), bytes free (8) |
 //!
-//! Kinds 12 to 17 (since f22f8d2) are sent from cluster level 6 on, and for configured groups too.
+//! Kinds 12 to 17 (since f22f8d2) are sent from feature level 6 on, and for configured groups too.
 //!
 //! An origin is the number of founders (2), their ids (4 each) and the parent (8; 0 for none). A parent is followed by the root (8),
 //! the index (8) and the argument's CRC32C (4).
@@ -274,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_exact_encoding_of_a_message_decodes_to_it() {
+    fn decode_accepts_only_canonical_encoding() {
         let parent =
             Some(Parent { group: GroupId(5), root: GroupId(2), index: LogIndex(77), argument_crc: 3 });
         let origin = GroupOrigin { founders: vec![NodeId(1), NodeId(4)], parent };

@@ -377,7 +377,7 @@ pub struct PeerHello {
     pub core: CoreId,
     /// Its boot counter.
     pub boot: u64,
-    /// Every group on the sender's core in which the receiver is a voter.
+    /// Every configured group on the sender's core.
     pub groups: Vec<HelloGroup>,
 }
 

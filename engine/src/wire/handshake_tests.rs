@@ -94,7 +94,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn messages_are_read_back(message in message_strategy(), before in vec(any::<u8>(), 0..4)) {
+    fn messages_round_trip(message in message_strategy(), before in vec(any::<u8>(), 0..4)) {
         let mut bytes = before.clone();
         message.encode(&mut bytes);
         let bytes = &bytes[before.len()..];
@@ -111,7 +111,7 @@ proptest! {
     }
 
     #[test]
-    fn tampered_messages_with_a_right_checksum_are_errors_or_messages(
+    fn tampered_message_with_valid_checksum_never_panics(
         message in message_strategy(),
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
         cut in 0..40_usize,
@@ -174,7 +174,7 @@ fn a_hello_with_fields_of_a_later_version_is_understood() {
 }
 
 #[test]
-fn a_hello_of_an_earlier_version_has_no_names_of_boots() {
+fn old_hello_has_no_boot_names() {
     let remembered = Remembered { name: BootName(77), ..Remembered::default() };
     let mut bytes = encoded(&Handshake::Hello(Hello { remembered, ..a_hello() }));
     // One name remembered, a count, and two names; a count of ends.
@@ -187,7 +187,7 @@ fn a_hello_of_an_earlier_version_has_no_names_of_boots() {
 }
 
 #[test]
-fn the_highest_common_version_is_taken() {
+fn highest_common_version_is_chosen() {
     let versions = |min, max| Versions { min, max };
     assert_eq!(versions(1, 3).highest_common(versions(2, 5)), Some(3));
     assert_eq!(versions(2, 5).highest_common(versions(1, 3)), Some(3));
@@ -198,7 +198,7 @@ fn the_highest_common_version_is_taken() {
 }
 
 #[test]
-fn contradictory_tables_of_groups_are_refused() {
+fn inconsistent_group_tables_are_refused() {
     let group = |id, slot| HelloGroup { id: GroupId(id), slot, history: 1 };
     let table = |groups| PeerHello { node: NodeId(2), core: CoreId(0), boot: 3, groups };
     let hello = a_hello();
@@ -211,7 +211,7 @@ fn contradictory_tables_of_groups_are_refused() {
 }
 
 #[test]
-fn a_client_that_calls_the_wrong_port_is_told_apart() {
+fn client_on_peer_port_is_recognised() {
     let error = handshake_len(b"*1\r\n$4\r\nPING\r\n  ").unwrap_err();
     assert!(error.to_string().contains("client address"), "{error}");
 }

@@ -8,7 +8,7 @@
 //! - `replicas`, `snapshots`: replica updates and snapshot transfers, carried in the same frames.
 //! - `groups`: the replica updates of dynamic groups.
 //! - `handshake`: the exchange before the first frame. `boots`: detecting restored backups.
-//! - `gossip`: the cluster level and node list, sent after a `Hello` and between frames.
+//! - `gossip`: the feature level and node list, sent after a `Hello` and between frames.
 //! - `requests`: client requests that one node forwards to another.
 
 mod appends;

@@ -62,7 +62,7 @@ pub enum ReplicaNews<'a> {
         slot: u32,
         /// None if the sender has no replica.
         number: ReplicaNumber,
-        /// The sender leads the group. Sent only in frame version 4, and only to nodes without a replica,
+        /// The sender leads the group. Sent from frame version 4 on, and only to nodes without a replica,
         /// which need it to redirect their clients.
         leads: bool,
     },
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_read_back_and_nothing_else_does() {
+    fn records_round_trip_and_malformed_ones_are_rejected() {
         let news = [
             ReplicaNews::Lives { slot: 7, number: ReplicaNumber(3), leads: true },
             ReplicaNews::Members {
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn the_word_tells_replicas_and_directions_apart() {
+    fn address_tag_distinguishes_replicas_and_directions() {
         let number = ReplicaNumber;
         let words = [(1, 1), (1, 2), (2, 1), (2, 2), (0, 1), (1, 0), (3, 7), (7, 3)];
         let mut words = words.map(|(from, to)| word(0xdead_beef, number(from), number(to)));
@@ -225,7 +225,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn any_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn decode_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             if is_sound(&bytes) {
                 records(&bytes).for_each(drop);
             }

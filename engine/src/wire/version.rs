@@ -11,13 +11,13 @@ pub const VERSION_MIN: u16 = 2;
 /// The highest frame version that this build speaks.
 ///
 /// - Version 2 is that of the first release (commit 251487c).
-/// - Version 3 (commit 16e655f) adds replica updates and replica addressing, and adds the sender's clock and
+/// - Version 3 (commit 1a3a87b) adds replica updates and replica addressing, and adds the sender's clock and
 ///   "behind" flag to pulses. Messages between first replicas are the same as in version 2.
-/// - Version 4 identifies builds that support cluster level 3. Leaders also announce themselves to nodes
+/// - Version 4 identifies builds that support feature level 3. Leaders also announce themselves to nodes
 ///   without a replica.
-/// - Version 5 (commit 8cc5c81) identifies builds that support cluster level 4, and adds messages about dynamic groups.
-/// - Version 6 identifies builds that support cluster level 5 and take forwarded requests. Unused links go quiet.
-/// - Version 7 (commit bd2c471) identifies builds that support cluster level 6. Pulses report a shortage of memory or disk, and come
+/// - Version 5 (commit 8cc5c81) identifies builds that support feature level 4, and adds messages about dynamic groups.
+/// - Version 6 identifies builds that support feature level 5 and take forwarded requests. Unused links go quiet.
+/// - Version 7 (commit bd2c471) identifies builds that support feature level 6. Pulses report a shortage of memory or disk, and come
 ///   with the state of the sender's clock.
 pub const VERSION_MAX: u16 = 7;
 

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_latest_value_counts_whether_it_is_longer_shorter_empty_or_deleted() {
+    fn latest_write_wins_regardless_of_length_or_deletion() {
         let (mut batch, mut model) = (Batch::default(), BTreeMap::new());
         for step in 0..2_000_usize {
             let key = vec![(step * 7 % 13) as u8; 1 + step % 2];
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_is_rewritten_at_the_same_length_takes_no_more_memory() {
+    fn same_length_overwrite_uses_no_extra_memory() {
         let mut batch = Batch::default();
         batch.put(b"summary", Some(b"first"));
         let before = batch.memory_bytes();

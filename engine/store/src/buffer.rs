@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_panics_in_the_background_fails_the_later_ones_and_stays_readable() {
+    fn background_write_panic_fails_later_writes_but_not_reads() {
         let dir = tempfile::tempdir().unwrap();
         let rows = open(&dir);
         // The tree panics over an empty key.

@@ -37,7 +37,7 @@ impl KvGroup {
 pub(crate) struct CollectionCache {
     bytes_max: usize,
     usage: Mutex<Usage>,
-    /// The cluster level, which all handles follow.
+    /// The feature level, which all handles follow.
     level: Arc<AtomicU16>,
 }
 
@@ -116,7 +116,7 @@ mod tests {
     use crate::{KvStore, Options};
 
     #[test]
-    fn the_groups_used_longest_ago_lose_their_collections() {
+    fn least_recently_used_groups_are_evicted() {
         let dir = tempfile::tempdir().unwrap();
         let store = KvStore::new(Options { memory_bytes: 8 << 20, ..Options::new(dir.path().join("store")) });
         let mut payload = Vec::new();

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_and_the_growth_beside_it_stay_above_the_floor() {
+    fn compaction_step_plus_writes_stay_above_space_floor() {
         for (reserve, free) in [None, Some(8 * MIB)].into_iter().flat_map(|r| (32..320).map(move |f| (r, f)))
         {
             let space = space(reserve);

@@ -47,7 +47,7 @@ fn with_journal(options: &Options) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_hole_in_the_journal_drops_all_later_batches_and_is_damage_only_if_it_was_synced() {
+fn journal_hole_drops_later_batches_and_is_damage_only_if_synced() {
     // In a batch's first bytes, in its row's header, and in its value.
     for (batch, before_value) in [1, 3, 4, 6].into_iter().flat_map(|batch| [36, 20, 0].map(|at| (batch, at)))
     {
@@ -74,7 +74,7 @@ fn a_hole_in_the_journal_drops_all_later_batches_and_is_damage_only_if_it_was_sy
 }
 
 #[test]
-fn a_journal_that_fjall_has_written_opens_whole() {
+fn journal_written_by_fjall_opens_intact() {
     let dir = tempfile::tempdir().unwrap();
     let options = options(dir.path());
     with_journal(&options);
@@ -132,7 +132,7 @@ fn scrub(options: &Options) -> (KvStore, Vec<GroupId>) {
 }
 
 #[test]
-fn a_flipped_bit_is_found_without_a_read_and_costs_only_its_group() {
+fn bit_flip_is_found_without_a_read_and_affects_only_its_group() {
     let dir = tempfile::tempdir().unwrap();
     let options = options(dir.path());
     let tables = with_tables(&options, 2000);
@@ -196,7 +196,7 @@ fn open_handle_of_a_lost_group_cannot_write() {
 }
 
 #[test]
-fn store_opens_whole_after_hundreds_of_flushes_beside_a_damaged_table() {
+fn store_opens_after_many_flushes_with_a_damaged_table() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = options(dir.path());
     // No compaction starts without knowing its tables.
@@ -227,7 +227,7 @@ fn store_opens_whole_after_hundreds_of_flushes_beside_a_damaged_table() {
 }
 
 #[test]
-fn groups_that_share_a_damaged_block_fail_and_keep_the_file_until_each_is_replaced() {
+fn shared_damaged_block_fails_its_groups_until_all_are_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let options = options(dir.path());
     damage_shared_block(&options);

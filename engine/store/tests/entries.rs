@@ -64,7 +64,7 @@ fn transaction_over_the_limits_changes_nothing() {
 }
 
 #[test]
-fn entry_takes_no_more_than_it_is_allowed() {
+fn entry_stays_within_its_allowance() {
     let mut pair = with_set();
     check_refused(&mut pair, limited(copy(0), 7 * MIB), Failure::NoRoom);
     check_refused(&mut pair, limited(transaction(&[], (0..3).map(copy)), 15 * MIB), Failure::NoRoom);
@@ -124,7 +124,7 @@ fn small_steps_on_large_items_stay_small() {
 }
 
 #[test]
-fn reads_of_many_members_take_no_more_than_their_reply_limit() {
+fn multi_member_reads_stay_within_reply_limit() {
     let mut pair = Pair::new();
     let members: Vec<_> = (0..50_000).map(|n| n.to_string()).collect();
     for members in members.chunks(10_000) {
@@ -201,7 +201,7 @@ fn limited_transaction_stops_reading_once_its_replies_are_full() {
 }
 
 #[test]
-fn view_keeps_no_copies_of_long_strings_that_change_a_little() {
+fn view_does_not_copy_long_strings_on_small_changes() {
     let mut pair = with_strings(8);
     let (expected, bytes) = (pair.snapshot(), pair.memory.state_bytes(0));
     let mut view = pair.memory.freeze(0);
@@ -227,7 +227,7 @@ fn view_keeps_no_copies_of_long_strings_that_change_a_little() {
 }
 
 #[test]
-fn range_of_names_among_unequal_scores_does_not_depend_on_the_parts() {
+fn lex_range_with_unequal_scores_is_independent_of_layout() {
     let remaining = |is_reloaded| {
         let mut pair = Pair::new();
         let member = |n: u32| format!("{:0>100}", n * 7919 % 1000);

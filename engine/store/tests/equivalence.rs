@@ -172,7 +172,7 @@ fn a_truncated_row_of_a_collection_is_an_error() {
 
 /// Stores on disk depend on these bytes. A change needs a new format version.
 #[test]
-fn rows_are_laid_out_as_the_format_says() {
+fn row_layout_matches_format() {
     let mut pair = Pair::new();
     let push = encode(AnyCommand::Call { operation: Operation::RPush, arguments: &[b"l", b"e"] });
     pair.apply(vec![set(b"k", b"v", Expiry::At(9)), push]);
@@ -181,7 +181,7 @@ fn rows_are_laid_out_as_the_format_says() {
 
 /// The same for both ways to store several parts. Long runs of the letter x are left out.
 #[test]
-fn chains_and_trees_are_laid_out_as_the_format_says() {
+fn chain_and_tree_layout_matches_format() {
     let rows = [LEVEL_WITH_LIMITS - 1, LEVEL_WITH_LIMITS].map(|level| {
         let (mut pair, member) = (Pair::at_level(level), |last: &str| "x".repeat(1100) + last);
         pair.apply(vec![call(

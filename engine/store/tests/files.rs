@@ -39,7 +39,7 @@ pub(crate) fn fill(store: &KvStore, group: &mut KvGroup, seed: u64) {
 }
 
 #[test]
-fn concurrent_groups_reopen_with_data_that_matches_their_records() {
+fn concurrent_groups_reopen_consistent_with_their_records() {
     let dir = tempfile::tempdir().unwrap();
     let (store, ids) = (KvStore::new(options(dir.path())), [1, 2, 254, 255]);
     let count = |id: u8| {
@@ -145,7 +145,7 @@ fn an_idle_store_returns_the_space_of_deleted_keys() {
 }
 
 #[test]
-fn a_store_short_of_space_frees_a_few_deleted_keys_by_itself() {
+fn store_short_of_space_reclaims_deleted_keys_by_itself() {
     let dir = tempfile::tempdir().unwrap();
     let (mut options, tables) = (options(dir.path()), dir.path().join("store/tree/keyspaces"));
     options.reserve_bytes = Some(1 << 60);
@@ -175,7 +175,7 @@ fn size_of_journals(store: &Path) -> u64 {
 }
 
 #[test]
-fn rewriting_tables_beside_writes_changes_no_read() {
+fn table_rewrite_during_writes_does_not_change_reads() {
     let (dir, mut random, mut model) = (tempfile::tempdir().unwrap(), Random(2), BTreeMap::new());
     for start in 0..2 {
         let mut options = options(dir.path());
@@ -206,7 +206,7 @@ fn rewriting_tables_beside_writes_changes_no_read() {
 }
 
 #[test]
-fn an_interrupted_creation_is_repeated_and_a_newer_format_is_refused() {
+fn interrupted_creation_is_retried_and_newer_format_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir_all(dir.path().join("store/tree.new")).unwrap();
     std::fs::write(dir.path().join("store/tree.new/0.jnl"), "torn").unwrap();

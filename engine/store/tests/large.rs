@@ -115,7 +115,7 @@ fn long_member(n: usize) -> String {
 }
 
 #[test]
-fn deep_trees_follow_any_history() {
+fn deep_trees_match_model_for_any_history() {
     let (mut pair, mut random) = (Pair::new(), Random(7));
     fill(&mut pair, 0..7000, long_member);
     let templates = "hget h M, hset h M N, hdel h M M, hscan h N000000, sadd s M M, srem s M, spop s 9, spop s F, \
@@ -171,7 +171,7 @@ fn chains_stay_below_level_6_and_become_trees_once_used() {
 }
 
 #[test]
-fn failed_page_read_fails_the_draft_without_unwinding_through_its_user() {
+fn failed_page_read_fails_draft_without_unwinding() {
     let mut pair = Pair::new();
     fill(&mut pair, 0..1000, |n| format!("member-{n}"));
     let mut has_ended = false;
@@ -186,7 +186,7 @@ fn failed_page_read_fails_the_draft_without_unwinding_through_its_user() {
 }
 
 #[test]
-fn expiries_pass_the_tombstones_of_refreshed_keys_once() {
+fn expiry_scans_tombstones_of_refreshed_keys_once() {
     const KEYS: u32 = 3000;
     let mut pair = Pair::new();
     for end in [1_000_000, 2_000_000] {

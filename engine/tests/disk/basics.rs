@@ -13,7 +13,7 @@ fn lazy(mut setup: Setup) -> Setup {
 }
 
 #[test]
-fn the_log_is_cut_without_a_snapshot_and_a_restart_applies_only_what_the_store_lacks() {
+fn log_compacts_without_snapshot_and_restart_applies_only_the_rest() {
     let mut cluster = started(lazy(on_disk(1)));
     (0..20).for_each(|_| cluster.put(1, 1));
     let token = cluster.ask(1, |port, token| Event::Snapshot { port, token, slot: by_id(1) });
@@ -28,7 +28,7 @@ fn the_log_is_cut_without_a_snapshot_and_a_restart_applies_only_what_the_store_l
 }
 
 #[test]
-fn the_trailing_entries_of_an_idle_group_do_not_keep_the_log_from_being_cut() {
+fn trailing_entries_of_idle_group_do_not_block_compaction() {
     let used_after_writes = |trailing_log_bytes| {
         let mut setup = Setup { groups: 2, ..on_disk(1) };
         setup.settings.snapshots.keep_trailing_entries = 10;
@@ -51,7 +51,7 @@ fn the_trailing_entries_of_an_idle_group_do_not_keep_the_log_from_being_cut() {
 }
 
 #[test]
-fn an_old_trailing_entry_does_not_take_the_recent_ones_with_it() {
+fn dropping_old_trailing_entry_keeps_recent_ones() {
     let mut setup = Setup { groups: 2, ..on_disk(1) };
     setup.settings.snapshots.keep_trailing_entries = 1_000;
     setup.on_disk.as_mut().unwrap().trailing_log_bytes = 512 << 10;
@@ -115,7 +115,7 @@ fn a_stalled_group_fills_its_own_queue_and_delays_no_other() {
 }
 
 #[test]
-fn a_follower_with_a_stalled_store_takes_only_its_share_and_then_a_snapshot() {
+fn follower_with_stalled_store_stops_at_quota_then_gets_snapshot() {
     let mut cluster = started(with_short_logs(3));
     let mut client = Client::new(&mut cluster, 1);
     cluster.run_for(ms(50));
@@ -142,7 +142,7 @@ fn a_linearizable_read_waits_for_a_slow_store() {
 }
 
 #[test]
-fn a_member_gets_entries_within_its_share_and_otherwise_a_snapshot_whose_files_go_again() {
+fn member_gets_entries_within_quota_or_a_temporary_snapshot() {
     for (setup, snapshots) in [(on_disk(3), 0), (with_short_logs(3), 1)] {
         let (mut cluster, _) = with_member_behind(setup);
         cluster.start(3);
@@ -159,7 +159,7 @@ fn a_member_gets_entries_within_its_share_and_otherwise_a_snapshot_whose_files_g
 }
 
 #[test]
-fn a_transfer_resumes_after_a_crash_while_the_group_is_written_to() {
+fn transfer_resumes_after_crash_under_writes() {
     let mut setup = with_short_logs(3);
     setup.settings.snapshots.transfer_window_bytes = 8 << 10;
     let (mut cluster, mut client) = with_member_behind(setup);
@@ -194,7 +194,7 @@ fn a_large_session_table_is_stored_as_changes_and_survives_a_restart() {
 }
 
 #[test]
-fn an_expiry_is_committed_before_a_read_shows_it_and_without_any_read() {
+fn expiry_is_committed_before_reads_see_it_and_without_reads() {
     let mut cluster = started(on_disk(1));
     cluster.clocks.insert(1, 0);
     cluster.put(1, 1);

@@ -32,7 +32,7 @@ fn unpack(dir: PathBuf, bytes: &[u8], step: usize) -> DiskResult<()> {
 }
 
 #[test]
-fn a_checkpoint_is_unpacked_from_parts_of_any_size_and_a_bad_one_is_refused() {
+fn checkpoint_unpacks_from_any_part_size_and_bad_one_is_refused() {
     let dir = temp_dir();
     let at = |name: &str| dir.path().join(name);
     let files = [("aaaa", &b"first"[..]), ("tables/1", &[7; 300]), ("tables/empty", b"")];
@@ -128,7 +128,7 @@ impl DiskMachine for Files {
 }
 
 #[test]
-fn a_new_member_gets_the_files_of_a_store_that_is_written_to() {
+fn new_member_receives_store_files_under_writes() {
     let mut cluster = Cluster::steady(2, 1, 1);
     for node in [1, 2] {
         cluster.settings(node).core.snapshots.keep_trailing_entries = 0;

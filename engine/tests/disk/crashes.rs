@@ -107,7 +107,7 @@ fn while_a_snapshot_is_made_or_installed() {
 }
 
 #[test]
-fn a_sync_does_not_cover_what_is_committed_after_it() {
+fn sync_does_not_cover_later_commits() {
     let (mut cluster, mut client) = alone();
     cluster.workers(1).stalled.insert(0);
     cluster.run_for(ms(50));
@@ -119,7 +119,7 @@ fn a_sync_does_not_cover_what_is_committed_after_it() {
 }
 
 #[test]
-fn what_a_killed_process_left_unsynced_survives_a_later_power_loss() {
+fn unsynced_data_from_killed_process_survives_later_power_loss() {
     let (mut cluster, client) = alone();
     cluster.kill(1);
     cluster.start(1);

@@ -35,7 +35,7 @@ fn an_error_or_a_panic_stops_one_group_at_its_entry_until_a_restart() {
 }
 
 #[test]
-fn a_failed_commit_stops_only_the_group_that_caused_it_and_is_never_applied_twice() {
+fn failed_commit_stops_only_its_group_and_is_not_applied_twice() {
     for is_written in [false, true] {
         let mut cluster = started(Setup { groups: 3, ..on_disk(1) });
         cluster.workers(1).latency = 1;
@@ -58,7 +58,7 @@ fn a_failed_commit_stops_only_the_group_that_caused_it_and_is_never_applied_twic
 }
 
 #[test]
-fn a_leader_with_a_full_store_hands_over_and_still_counts_for_the_quorum() {
+fn leader_with_full_store_hands_over_and_stays_in_quorum() {
     let mut cluster = started(on_disk(3));
     let mut client = Client::new(&mut cluster, 1);
     cluster.kill(3);
@@ -72,7 +72,7 @@ fn a_leader_with_a_full_store_hands_over_and_still_counts_for_the_quorum() {
 }
 
 #[test]
-fn a_failed_sync_is_not_retried_and_cuts_nothing() {
+fn failed_sync_is_not_retried_and_log_is_not_compacted() {
     let mut cluster = started(Setup { groups: 2, ..on_disk(1) });
     cluster.run_for(ms(50));
     cluster.store(1).failures.insert(b"sync".to_vec(), 1);
@@ -86,7 +86,7 @@ fn a_failed_sync_is_not_retried_and_cuts_nothing() {
 }
 
 #[test]
-fn a_snapshot_that_the_store_fails_to_make_is_tried_again() {
+fn failed_store_snapshot_is_retried() {
     let (mut cluster, _) = with_member_behind(with_short_logs(3));
     cluster.store(2).failures.extend([(b"snapshot".to_vec(), 1), (b"stream".to_vec(), 1)]);
     cluster.start(3);
@@ -110,7 +110,7 @@ fn a_failed_load_serves_nothing_and_is_repeated_from_its_file() {
 }
 
 #[test]
-fn a_child_whose_fork_fails_gets_a_snapshot_and_its_parent_does_not_overwrite_it() {
+fn failed_fork_gets_child_a_snapshot_that_parent_does_not_overwrite() {
     let mut cluster = started(on_disk(3));
     let mut client = Client::new(&mut cluster, 1);
     client.write(&mut cluster, 0..10);
@@ -124,7 +124,7 @@ fn a_child_whose_fork_fails_gets_a_snapshot_and_its_parent_does_not_overwrite_it
 }
 
 #[test]
-fn a_store_older_than_the_log_catches_up_from_the_log_or_from_the_leader() {
+fn stale_store_catches_up_from_log_or_leader() {
     for (trailing, is_empty) in [(1_000, false), (1_000, true), (0, false), (0, true)] {
         let mut setup = on_disk(3);
         setup.settings.snapshots.keep_trailing_entries = trailing;
@@ -142,7 +142,7 @@ fn a_store_older_than_the_log_catches_up_from_the_log_or_from_the_leader() {
 }
 
 #[test]
-fn the_only_member_serves_nothing_from_an_old_store_and_recovers_with_the_right_one() {
+fn sole_member_refuses_stale_store_and_recovers_with_current_one() {
     let mut cluster = started(on_disk(1));
     let backup = cluster.store(1).clone();
     cluster.put(1, 1);

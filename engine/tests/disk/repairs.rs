@@ -17,7 +17,7 @@ fn scrubbed(mut setup: Setup) -> Setup {
 }
 
 #[test]
-fn a_full_store_resumes_and_applies_again_what_its_recovery_lost() {
+fn full_store_resumes_and_reapplies_entries_lost_in_recovery() {
     for survivors in 0..4 {
         let mut setup = Setup { groups: 2, ..on_disk(1) };
         setup.on_disk.as_mut().unwrap().sync_interval = ms(5_000);
@@ -49,7 +49,7 @@ fn a_full_store_resumes_and_applies_again_what_its_recovery_lost() {
 }
 
 #[test]
-fn a_failed_sync_is_followed_by_a_recovery_and_never_by_another_sync() {
+fn failed_sync_triggers_recovery_instead_of_retry() {
     let mut cluster = started(on_disk(1));
     let mut client = Client::new(&mut cluster, 1);
     cluster.run_for(ms(50));
@@ -68,7 +68,7 @@ fn a_failed_sync_is_followed_by_a_recovery_and_never_by_another_sync() {
 }
 
 #[test]
-fn snapshot_that_meets_a_full_disk_does_not_stop_its_group() {
+fn snapshot_on_full_disk_does_not_stop_group() {
     let (mut cluster, _) = with_member_behind(with_short_logs(3));
     cluster.store(2).failures.insert(b"snapshot".to_vec(), 1);
     cluster.store(2).failures_are_full_disks = true;
@@ -79,7 +79,7 @@ fn snapshot_that_meets_a_full_disk_does_not_stop_its_group() {
 }
 
 #[test]
-fn a_load_that_met_a_full_disk_is_repeated_from_its_file() {
+fn load_on_full_disk_is_retried_from_file() {
     let (mut cluster, _) = with_member_behind(with_short_logs(3));
     cluster.start_alone(3);
     cluster.store(3).is_full = true;
@@ -94,7 +94,7 @@ fn a_load_that_met_a_full_disk_is_repeated_from_its_file() {
 }
 
 #[test]
-fn a_damaged_leader_hands_over_and_is_refilled_whether_or_not_the_group_writes() {
+fn damaged_leader_hands_over_and_is_refilled_even_when_idle() {
     for (trailing, is_writing) in [(0, false), (0, true), (1_000, false), (1_000, true)] {
         // Below that level, it takes a leader that has cut its log.
         let mut setup =
@@ -167,7 +167,7 @@ fn a_crash_at_any_step_of_a_refill_loses_nothing() {
 }
 
 #[test]
-fn a_leader_accepts_no_more_at_once_than_its_store_has_room_for() {
+fn leader_admits_only_what_its_store_has_room_for() {
     let mut cluster = started(on_disk(1));
     cluster.store(1).headroom_bytes = Some(1 << 20);
     cluster.put(1, 1);

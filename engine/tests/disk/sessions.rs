@@ -9,7 +9,7 @@ use logdrive_testkit::simulated::{Setup, ms};
 use super::{on_disk, started};
 
 #[test]
-fn an_oversized_reply_costs_only_its_own_retry() {
+fn oversized_reply_affects_only_its_own_retry() {
     let mut cluster = started(Setup { level: LEVEL_WITH_LIMITS, ..on_disk(3) });
     let [modest, greedy] = [(); 2].map(|()| cluster.in_session(1, SessionOp::Open).unwrap());
     let loud = [b"#k", LOUD].concat();

@@ -119,7 +119,7 @@ fn groups_that_sleep_in_apply_hold_up_no_other() {
 
 /// The threads that it starts then would all share the processor of a pinned core.
 #[test]
-fn a_store_that_opens_at_its_first_call_does_not_open_on_a_core() {
+fn lazily_opened_store_does_not_open_on_core_thread() {
     let (mut cluster, gated) = (Cluster::new(1, 2, 2), Arc::new(Gated::default()));
     let machine = Counters(Shared(gated.clone()), DiskSettings::default());
     let engine = Engine::start_on_disk(cluster.settings(1).clone(), None, machine, Vec::new()).unwrap();

@@ -10,7 +10,7 @@ fn name_count(bench: &mut Bench<logdrive_wal::SimDisk>) -> usize {
 }
 
 #[test]
-fn what_is_written_is_read_after_a_reopen_whatever_its_length() {
+fn snapshots_of_any_length_round_trip_after_reopen() {
     for compression in [Compression::Off, Compression::Lz4] {
         // Lengths around chunk boundaries. A chunk holds 4064 bytes.
         let first = 4064 - meta(3, 90).sessions.len();
@@ -39,7 +39,7 @@ fn what_is_written_is_read_after_a_reopen_whatever_its_length() {
 }
 
 #[test]
-fn content_without_sessions_and_state_is_a_snapshot_too() {
+fn empty_snapshot_is_valid() {
     let mut bench = Bench::open(sim(1), settings());
     let id =
         bench.write(logdrive::snapshot::SnapshotMeta { sessions: Vec::new(), ..meta(1, 1) }, &[]).unwrap();
@@ -48,7 +48,7 @@ fn content_without_sessions_and_state_is_a_snapshot_too() {
 }
 
 #[test]
-fn older_snapshots_go_when_newer_ones_are_durable_and_settings_say_how_many_stay() {
+fn old_snapshots_are_pruned_to_limit_once_newer_is_durable() {
     for kept in 0..3_u32 {
         let mut bench = Bench::open(sim(9), SnapshotFileSettings { snapshots_kept: kept, ..settings() });
         for index in 1..=5 {
@@ -64,7 +64,7 @@ fn older_snapshots_go_when_newer_ones_are_durable_and_settings_say_how_many_stay
 }
 
 #[test]
-fn a_new_life_of_a_group_does_not_see_the_snapshots_of_the_old_one() {
+fn new_group_life_does_not_see_old_snapshots() {
     let mut bench = Bench::open(sim(2), settings());
     bench.write(meta(1, 500), &state(1, 500, 5000)).unwrap();
     assert!(bench.store.newest(GroupId(1), 1).unwrap().is_none());
@@ -79,7 +79,7 @@ fn a_new_life_of_a_group_does_not_see_the_snapshots_of_the_old_one() {
 }
 
 #[test]
-fn limits_are_said_by_name_and_several_writes_go_on_at_once() {
+fn writes_run_concurrently_and_limit_errors_name_the_setting() {
     let mut bench = Bench::open(sim(3), SnapshotFileSettings { writes_max: 3, reads_max: 1, ..settings() });
     let writes: Vec<_> = (1..=3).map(|group| bench.store.begin_write(meta(group, 10), 0).unwrap()).collect();
     let error = bench.store.begin_write(meta(4, 10), 0).unwrap_err();
@@ -123,7 +123,7 @@ fn an_aborted_write_leaves_nothing() {
 }
 
 #[test]
-fn bytes_per_second_are_kept_to_and_the_store_says_when_it_goes_on() {
+fn rate_limit_is_enforced_and_store_reports_resume_time() {
     let limited = SnapshotFileSettings { snapshot_bytes_per_s: 1_000_000, ..settings() };
     let (mut store, _) = SnapshotStore::open(sim(5), limited).unwrap();
     let write = store.begin_write(meta(1, 10), 0).unwrap();

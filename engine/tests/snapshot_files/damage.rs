@@ -33,7 +33,7 @@ fn load(platter: &SimPlatter) -> (u64, Vec<u8>) {
 }
 
 #[test]
-fn whichever_byte_is_flipped_the_older_snapshot_is_loaded() {
+fn any_flipped_byte_falls_back_to_older_snapshot() {
     for compression in [Compression::Off, Compression::Lz4] {
         let (platter, name) = two(compression, 6000);
         assert_eq!(load(&platter).0, 20);
@@ -49,7 +49,7 @@ fn whichever_byte_is_flipped_the_older_snapshot_is_loaded() {
 }
 
 #[test]
-fn damage_names_file_and_place_and_when_nothing_is_good_that_is_said() {
+fn damage_is_reported_with_location_even_if_no_snapshot_is_left() {
     let (platter, name) = two(Compression::Off, 30_000);
     let old = platter.list().remove(0).0;
     let place = 4096 + 3 * 4096;
@@ -79,7 +79,7 @@ fn damage_names_file_and_place_and_when_nothing_is_good_that_is_said() {
 }
 
 #[test]
-fn a_good_snapshot_replaces_a_damaged_one_with_the_same_index_whatever_their_ids() {
+fn good_snapshot_replaces_damaged_one_at_same_index() {
     for id_seed in 100..108 {
         let (platter, name) = two(Compression::Off, 30_000);
         platter.flip(&name, 4096 + 50, 1);
@@ -93,7 +93,7 @@ fn a_good_snapshot_replaces_a_damaged_one_with_the_same_index_whatever_their_ids
 }
 
 #[test]
-fn damage_is_noted_for_each_of_two_lives_that_received_the_same_snapshot() {
+fn damage_is_tracked_per_life_for_same_snapshot() {
     let mut from = Bench::open(sim(1), settings());
     let id = from.write(meta(1, 20), &state(1, 20, 10_000)).unwrap();
     let (header, chunks) = from.chunks(id);
@@ -136,7 +136,7 @@ fn a_damaged_chunk_is_not_sent() {
 }
 
 #[test]
-fn files_that_are_cut_swapped_or_of_another_version_are_not_used() {
+fn truncated_swapped_or_wrong_version_files_are_not_used() {
     let (platter, name) = two(Compression::Off, 30_000);
     let old = platter.list().remove(0).0;
     // The older one's bytes under the newer one's name.
@@ -167,7 +167,7 @@ fn files_that_are_cut_swapped_or_of_another_version_are_not_used() {
 }
 
 #[test]
-fn a_file_that_cannot_be_read_is_not_offered_and_the_older_one_is() {
+fn unreadable_file_falls_back_to_older_snapshot() {
     let (platter, name) = two(Compression::Off, 30_000);
     let mut bench = Bench::open(platter.open().unwrap(), settings());
     let id = bench.store.newest(GroupId(1), 0).unwrap().unwrap().id;

@@ -24,7 +24,7 @@ fn pause(disk: &RingDisk) {
 }
 
 #[test]
-fn on_io_uring_snapshots_are_written_kept_copied_and_found_again() {
+fn snapshot_lifecycle_works_on_io_uring() {
     let dir = temp_dir();
     let other = temp_dir();
     let ring = |dir: &tempfile::TempDir| RingDisk::open(dir.path(), RingOptions::default()).unwrap();

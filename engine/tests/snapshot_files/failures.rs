@@ -7,7 +7,7 @@ use super::common::{Bench, meta, settings, sim, state};
 
 /// Fails each operation of a write, and of a reception, in turn.
 #[test]
-fn whichever_operation_fails_the_older_snapshot_stays_and_the_next_one_succeeds() {
+fn failed_operation_keeps_old_snapshot_and_next_one_succeeds() {
     let mut source = Bench::open(sim(9), settings());
     let id = source.write(meta(1, 20), &state(1, 20, 20_000)).unwrap();
     let (header, chunks) = source.chunks(id);
@@ -64,7 +64,7 @@ fn whichever_operation_fails_the_older_snapshot_stays_and_the_next_one_succeeds(
 }
 
 #[test]
-fn a_disk_that_runs_full_ends_the_write_with_its_name_and_the_space_comes_back() {
+fn full_disk_fails_write_with_clear_error_and_frees_space() {
     // With a reserve, the store stops before the disk is full. Without one, the disk reports it.
     for reserve in [0, 40_960] {
         let mut bench =
@@ -86,7 +86,7 @@ fn a_disk_that_runs_full_ends_the_write_with_its_name_and_the_space_comes_back()
 }
 
 #[test]
-fn a_short_write_is_named_with_its_place() {
+fn short_write_is_reported_with_location() {
     let mut bench = Bench::open(sim(1), settings());
     bench.store.disk_mut().inject(Fault::at(OpKind::Write, 2, FaultKind::Short(512)));
     bench.store.disk().platter().calm();
@@ -97,7 +97,7 @@ fn a_short_write_is_named_with_its_place() {
 }
 
 #[test]
-fn others_go_on_while_one_write_fails() {
+fn failed_write_does_not_affect_others() {
     let mut bench = Bench::open(sim(1), settings());
     let writes: Vec<_> = (1..=4).map(|group| bench.store.begin_write(meta(group, 10), 0).unwrap()).collect();
     let platter = bench.store.disk().platter();

@@ -83,7 +83,7 @@ fn snapshots_of_all_versions_are_read() {
 
 /// Any change in the output is a format change, which needs a new version and a new fixture.
 #[test]
-fn what_is_written_today_is_the_fixture_of_this_version() {
+fn current_output_matches_fixture() {
     for (name, bytes) in write() {
         let fixture = std::fs::read(path(VERSION).join(&name)).unwrap();
         // Compressed output may vary with the compressor's version, but stays readable.

@@ -28,7 +28,7 @@ fn write(dir: &Path, compression: Compression) -> Vec<std::path::PathBuf> {
 }
 
 #[test]
-fn sound_files_are_found_wherever_they_are_and_say_what_is_in_them() {
+fn intact_files_are_found_and_described() {
     for compression in [Compression::Off, Compression::Lz4] {
         let dir = temp_dir();
         let files = write(dir.path(), compression);
@@ -45,7 +45,7 @@ fn sound_files_are_found_wherever_they_are_and_say_what_is_in_them() {
 }
 
 #[test]
-fn every_damage_is_named_with_its_place() {
+fn all_damage_is_reported_with_location() {
     let dir = temp_dir();
     let file = write(dir.path(), Compression::Lz4).remove(0);
     let good = std::fs::read(&file).unwrap();

@@ -52,7 +52,7 @@ fn load(bench: &mut Bench<SimDisk>, group: u64, place: &str) -> bool {
 }
 
 #[test]
-fn whatever_the_disk_does_what_is_loaded_is_what_was_written() {
+fn random_disk_faults_never_load_wrong_data() {
     let seeds =
         std::env::var("LOGDRIVE_SNAPSHOT_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(sweep(150));
     let (mut loaded, mut refused) = (0, 0);

@@ -50,7 +50,7 @@ fn begun(chunks: &[Vec<u8>], header: &[u8], id: SnapshotId, count: u64) -> (Benc
 }
 
 #[test]
-fn what_a_killed_process_received_is_gone_on_with_where_it_stopped() {
+fn receive_resumes_after_crash() {
     let (id, header, chunks) = sent(10);
     for count in [0, 1, 5, chunks.len() as u64 - 1] {
         let (bench, platter) = begun(&chunks, &header, id, count);
@@ -71,7 +71,7 @@ fn what_a_killed_process_received_is_gone_on_with_where_it_stopped() {
 }
 
 #[test]
-fn what_is_not_good_of_it_comes_again_whatever_happened_to_the_file() {
+fn resume_refetches_damaged_part_of_partial_file() {
     let (id, header, chunks) = sent(10);
     for seed in 0..60 {
         let mut random = Random::new(seed);
@@ -96,7 +96,7 @@ fn what_is_not_good_of_it_comes_again_whatever_happened_to_the_file() {
 }
 
 #[test]
-fn what_was_received_goes_when_another_snapshot_takes_its_place() {
+fn partial_file_is_deleted_when_superseded() {
     let (id, header, chunks) = sent(10);
     let (other, other_header, other_chunks) = sent(12);
     let is_there = |platter: &SimPlatter| platter.list().iter().any(|(name, _)| name.ends_with("-part"));
@@ -128,7 +128,7 @@ fn what_was_received_goes_when_another_snapshot_takes_its_place() {
 }
 
 #[test]
-fn a_process_that_ends_in_order_keeps_what_it_received_and_one_that_gives_up_does_not() {
+fn clean_shutdown_keeps_partial_file_and_abort_deletes_it() {
     let (id, header, chunks) = sent(10);
     let (bench, platter) = begun(&chunks, &header, id, 5);
     drop(bench.store.close());
@@ -141,7 +141,7 @@ fn a_process_that_ends_in_order_keeps_what_it_received_and_one_that_gives_up_doe
 }
 
 #[test]
-fn a_reception_can_be_given_up_while_it_is_read_how_far_it_is() {
+fn receive_can_be_aborted_while_resuming() {
     let (id, header, chunks) = sent(10);
     let (bench, platter) = begun(&chunks, &header, id, 5);
     drop(bench);

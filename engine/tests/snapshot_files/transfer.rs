@@ -9,7 +9,7 @@ use logdrive_shard::{GroupId, LogIndex};
 use super::common::{Bench, meta, settings, sim, state};
 
 #[test]
-fn a_copy_is_the_same_file_but_for_the_life_and_can_be_sent_on() {
+fn received_copy_matches_original_and_can_be_forwarded() {
     for compression in [Compression::Off, Compression::Lz4] {
         let mut from = Bench::open(sim(1), SnapshotFileSettings { compression, ..settings() });
         let id = from.write(meta(5, 70), &state(5, 70, 60_000)).unwrap();
@@ -32,7 +32,7 @@ fn a_copy_is_the_same_file_but_for_the_life_and_can_be_sent_on() {
 }
 
 #[test]
-fn chunks_come_in_any_order_twice_and_after_a_reconnect_where_it_stopped() {
+fn receive_handles_reordering_duplicates_and_reconnects() {
     let mut from = Bench::open(sim(1), settings());
     let id = from.write(meta(1, 10), &state(1, 10, 40_000)).unwrap();
     let (header, chunks) = from.chunks(id);
@@ -59,7 +59,7 @@ fn chunks_come_in_any_order_twice_and_after_a_reconnect_where_it_stopped() {
 
 /// Two snapshots of one group in quick succession, with their chunks interleaved.
 #[test]
-fn chunks_of_two_snapshots_never_become_one() {
+fn chunks_of_two_snapshots_never_mix() {
     let mut from = Bench::open(sim(1), SnapshotFileSettings { snapshots_kept: 3, ..settings() });
     // The second pair has the same index and term: two members took a snapshot of the same state, or one took it twice.
     for (first, second) in [(10, 11), (20, 20)] {
@@ -95,7 +95,7 @@ fn chunks_of_two_snapshots_never_become_one() {
 }
 
 #[test]
-fn no_byte_of_a_chunk_or_header_may_be_another_one_on_the_way() {
+fn any_byte_corrupted_in_transit_is_detected() {
     let mut from = Bench::open(sim(1), settings());
     let id = from.write(meta(1, 10), &state(1, 10, 5_000)).unwrap();
     let (header, chunks) = from.chunks(id);
@@ -125,7 +125,7 @@ fn no_byte_of_a_chunk_or_header_may_be_another_one_on_the_way() {
 
 /// Every chunk is valid, but the header does not match them. Only the overall checksum can detect this.
 #[test]
-fn a_whole_that_is_not_what_its_header_says_is_not_used() {
+fn snapshot_with_wrong_overall_checksum_is_rejected() {
     let mut from = Bench::open(sim(1), settings());
     let id = from.write(meta(1, 10), &state(1, 10, 20_000)).unwrap();
     let (header, chunks) = from.chunks(id);
@@ -149,7 +149,7 @@ fn a_whole_that_is_not_what_its_header_says_is_not_used() {
 }
 
 #[test]
-fn a_snapshot_is_sent_to_its_end_while_newer_ones_replace_it() {
+fn send_completes_while_newer_snapshots_replace_it() {
     let mut from = Bench::open(sim(1), SnapshotFileSettings { snapshots_kept: 0, ..settings() });
     let id = from.write(meta(1, 10), &state(1, 10, 40_000)).unwrap();
     let header = from.store.header_of(id).unwrap();
@@ -174,7 +174,7 @@ fn a_snapshot_is_sent_to_its_end_while_newer_ones_replace_it() {
 }
 
 #[test]
-fn what_is_received_counts_against_its_own_limit_and_the_space_there_is() {
+fn receives_respect_their_own_limit_and_free_space() {
     let mut from = Bench::open(sim(1), settings());
     let a = from.write(meta(1, 10), &state(1, 10, 400_000)).unwrap();
     let b = from.write(SnapshotMeta { index: LogIndex(11), ..meta(2, 10) }, &state(2, 11, 400_000)).unwrap();
@@ -192,7 +192,7 @@ fn what_is_received_counts_against_its_own_limit_and_the_space_there_is() {
 /// A received snapshot may turn out to be useless or unloadable. The older one must then still exist, because
 /// the log starts after it.
 #[test]
-fn what_was_received_makes_older_files_superfluous_only_when_something_rests_on_it() {
+fn received_snapshot_replaces_older_files_only_once_accepted() {
     let mut from = Bench::open(sim(1), settings());
     let id = from.write(meta(1, 20), &state(1, 20, 40_000)).unwrap();
     let (header, chunks) = from.chunks(id);

@@ -16,7 +16,7 @@
 //! ```
 //!
 //! The top bit of a length in the pool marks a reply that was dropped, and no bytes follow. A table whose pool is empty has version 1.
-//! Operation 5 and version 2 begin at cluster level 6, and were first written by 63a291d.
+//! Operation 5 and version 2 begin at feature level 6, and were first written by 63a291d.
 
 use std::collections::BTreeMap;
 

@@ -58,7 +58,7 @@ impl Replica {
 }
 
 #[test]
-fn excess_replies_cost_only_the_session_that_holds_the_most() {
+fn excess_replies_affect_only_largest_session() {
     let mut replica = Replica::with_sessions(21);
     (1..=20).for_each(|session| replica.apply(&[command(session, 1, 1, 10_000)]));
     let sizes = [1_100_000, 1_000_000, 400_000, 500_000, 7];
@@ -108,7 +108,7 @@ fn random_entry(random: &mut Random, step: u64) -> Vec<u8> {
 }
 
 #[test]
-fn replicas_drop_the_same_replies_whatever_their_batches() {
+fn replicas_drop_same_replies_regardless_of_batching() {
     let mut dropped = 0;
     for seed in 0..20 {
         let mut random = Random::new(seed);
@@ -128,7 +128,7 @@ fn replicas_drop_the_same_replies_whatever_their_batches() {
 }
 
 #[test]
-fn a_damaged_pool_is_an_error_or_another_pool() {
+fn damaged_pool_decode_never_panics() {
     let mut replica = Replica::with_sessions(2);
     replica.apply(&[command(1, 1, 1, 3), command(1, 2, 1, 2 << 20), command(2, 1, 1, 0)]);
     let table = replica.encoded();

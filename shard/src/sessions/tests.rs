@@ -76,7 +76,7 @@ fn a_command_is_executed_once_however_often_it_is_proposed() {
 }
 
 #[test]
-fn numbers_need_not_come_in_order() {
+fn sequence_numbers_may_arrive_out_of_order() {
     let mut log = Log::default();
     let session = log.open(5);
     for sequence in [3, 1, 64, 2] {
@@ -89,7 +89,7 @@ fn numbers_need_not_come_in_order() {
 }
 
 #[test]
-fn replies_that_the_client_has_are_forgotten_and_their_numbers_refused() {
+fn acknowledged_replies_are_dropped_and_their_numbers_refused() {
     let mut log = Log::default();
     let session = log.open(5);
     for sequence in 1..=64 {
@@ -120,7 +120,7 @@ fn an_unknown_session_is_an_error_and_not_a_second_execution() {
 }
 
 #[test]
-fn sessions_expire_by_the_time_of_the_log_alone() {
+fn sessions_expire_by_log_time_only() {
     let mut log = Log::default();
     let (idle, busy) = (log.open(1_000), log.open(1_000));
     assert!(matches!(log.command(idle, 1, b"a"), Outcome::Reply(_)));
@@ -139,7 +139,7 @@ fn sessions_expire_by_the_time_of_the_log_alone() {
 }
 
 #[test]
-fn the_least_recently_used_session_makes_room() {
+fn least_recently_used_session_is_evicted() {
     let mut log = Log::default();
     let first = log.open(5);
     let second = log.open(5);
@@ -174,7 +174,7 @@ fn replies_are_bounded_in_bytes() {
 }
 
 #[test]
-fn a_copy_in_the_same_batch_waits_for_the_first() {
+fn duplicate_in_same_batch_waits_for_original() {
     let mut log = Log::default();
     let session = log.open(5);
     let op = SessionOp::Command { session, sequence: 1, answered_below: 1, command: b"a" };
@@ -191,7 +191,7 @@ fn a_copy_in_the_same_batch_waits_for_the_first() {
 }
 
 #[test]
-fn entries_read_back_and_garbage_is_an_error() {
+fn entries_round_trip_and_garbage_is_rejected() {
     let command = SessionOp::Command { session: 7, sequence: 8, answered_below: 5, command: b"text" };
     let ops =
         [SessionOp::Open, SessionOp::Close { session: 3 }, SessionOp::KeepAlive { session: 4 }, command];
@@ -234,7 +234,7 @@ fn random_entry(random: &mut Random, index: u64) -> Vec<u8> {
 }
 
 #[test]
-fn replicas_agree_and_a_table_from_a_snapshot_goes_on_as_the_one_it_was_taken_of() {
+fn replicas_and_restored_tables_stay_identical() {
     for seed in 0..200 {
         let mut random = Random::new(seed);
         let (mut one, mut other) = (Log::default(), Log::default());
@@ -256,7 +256,7 @@ fn replicas_agree_and_a_table_from_a_snapshot_goes_on_as_the_one_it_was_taken_of
 }
 
 #[test]
-fn a_damaged_table_is_an_error_or_another_table_and_never_a_panic() {
+fn damaged_table_decode_never_panics() {
     let mut log = Log::default();
     let mut random = Random::new(1);
     for index in 1..=60 {

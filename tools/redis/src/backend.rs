@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_have_distinct_ids_of_40_digits_and_their_client_addresses() {
+    fn nodes_have_distinct_40_digit_ids_and_client_addresses() {
         let nodes = [address(3, "[::1]:7003"), address(1, "10.0.0.1:7001"), address(7, "db.example:7007")];
         let topology = Topology::new(9, NodeId(3), &nodes, &[], 16).unwrap();
         let hosts: Vec<_> = topology.nodes().iter().map(|n| (n.host.as_str(), n.port, n.peer_port)).collect();

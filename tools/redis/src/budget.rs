@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn worst_case_does_not_block_the_line() {
+    fn worst_case_request_does_not_block_queue() {
         let [mut budget, _] = cores();
         budget.hold(&mut 0, 40 * MIB);
         budget.wait(Moment(0), 1, Need { bytes_wanted: 64 * MIB, ..Need::default() });

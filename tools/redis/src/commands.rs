@@ -194,7 +194,7 @@ impl Connection {
         self.error(context, format!("ERR wrong number of arguments for '{command}' command"));
     }
 
-    /// Refuses a command that needs a higher cluster level.
+    /// Refuses a command that needs a higher feature level.
     pub(super) fn needs_upgrade<B: Backend>(&mut self, context: &mut CoreContext<B>, what: &str) {
         self.error(context, format!("ERR {what} requires a cluster upgrade: run `logdrive cluster upgrade`, or start the other nodes of a new cluster"));
     }

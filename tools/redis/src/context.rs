@@ -254,7 +254,7 @@ impl<B: Backend> CoreContext<B> {
         self.backend.led_within(group, time) || self.handovers.has_changed(self.now, slot, time)
     }
 
-    /// Whether the cluster level supports expiry and the other commands of that level.
+    /// Whether the feature level supports expiry and the other commands of that level.
     pub(crate) fn has_time(&self) -> bool {
         self.backend.level() >= LEVEL_WITH_TIME
     }

@@ -47,7 +47,7 @@ pub(crate) struct NodeStatus {
     /// Resident bytes, including memory that the allocator retains.
     pub(crate) resident_bytes: u64,
     pub(crate) runtime: RuntimeCounters,
-    /// The cluster level, as this node knows it.
+    /// The feature level, as this node knows it.
     pub(crate) level: u16,
 }
 

@@ -10,7 +10,7 @@
 //! - `connection`: one client's rights, request order and output buffer. `info` writes INFO and the node's status.
 //! - `context`: the state that connections share, per core and per node. It holds `clients`, `slow_log`, `counters` and the cached
 //!   replies of `cluster`.
-//! - `admin`: the LOGDRIVE commands that operators use to manage groups, nodes and the cluster level.
+//! - `admin`: the LOGDRIVE commands that operators use to manage groups, nodes and the feature level.
 //! - `observer`: the interface to the node's monitoring.
 //! - `pipeline`: one client's unanswered requests.
 //! - `table`: the name, arity, flags and keys of each command. `slots` maps keys to groups.

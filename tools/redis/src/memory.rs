@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_says_how_much_there_is() {
+    fn memory_size_and_cgroup_are_detected() {
         assert!(available_bytes().is_some_and(|bytes| bytes > 16 << 20));
         assert!(used_bytes() > 1 << 20);
         assert_eq!(control_group("0::/a/b"), Some(("/sys/fs/cgroup", "a/b", "memory.max")));

@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bodies_stay_readable_while_the_ring_moves() {
+    fn bodies_stay_readable_as_ring_buffer_advances() {
         let mut pipeline = Pipeline::default();
         let mut waiting = VecDeque::new();
         for n in 0..5_000u32 {

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_slot_belongs_to_the_group_whose_run_contains_it() {
+    fn every_slot_maps_to_group_owning_its_range() {
         for groups in [1u64, 2, 3, 5, 7, 1000, 1024, 5461, 16383, 16384] {
             let map = SlotMap::new(groups).unwrap();
             let mut next = 0;

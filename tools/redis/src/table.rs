@@ -106,7 +106,7 @@ pub(crate) struct Command {
     /// The number of arguments including the name. A negative value means at least that many.
     pub(crate) arity: i64,
     pub(crate) flags: &'static [&'static str],
-    /// The minimum cluster level.
+    /// The minimum feature level.
     pub(crate) level: u16,
     pub(crate) keys: Option<Keys>,
     pub(crate) categories: &'static [&'static str],

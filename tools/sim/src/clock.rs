@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_drifts_and_jumps_never_goes_back_and_names_moments_it_has_reached() {
+    fn drifting_clock_is_monotonic_and_invertible() {
         let mut clock = NodeClock::new(1_000, 77);
         let mut last = 0;
         for (n, ppm) in [0, 40_000, -40_000, 3, -7].into_iter().enumerate() {

@@ -62,7 +62,7 @@ fn start_again(world: &mut World, node: usize, how: Stop) -> CheckResult {
 }
 
 #[test]
-fn blocks_of_one_node_are_damaged_at_a_time_and_of_another_one_when_that_is_settled() {
+fn damage_hits_one_node_at_a_time_until_repaired() {
     play(5, |world| {
         damage(world, 0, Rot::Garbage { sector: 1, seed: 7 })?;
         // The other nodes are now protected from damage.
@@ -84,7 +84,7 @@ fn blocks_of_one_node_are_damaged_at_a_time_and_of_another_one_when_that_is_sett
 }
 
 #[test]
-fn every_kind_of_damage_is_made_up_for_by_the_other_members() {
+fn every_kind_of_damage_is_repaired_from_peers() {
     let kinds = [
         Rot::Flip { at: 40, mask: 4 },
         Rot::Garbage { sector: 0, seed: 3 },
@@ -105,7 +105,7 @@ fn every_kind_of_damage_is_made_up_for_by_the_other_members() {
 }
 
 #[test]
-fn a_disk_that_is_gone_ends_its_node_and_comes_back() {
+fn missing_disk_stops_node_until_it_returns() {
     play(40, |world| {
         world.run_for(2 * SECOND)?;
         let gone = Fault { id: FaultId(0), at: world.now(), span: 0, what: FaultKind::DiskGone { node: 1 } };
@@ -121,7 +121,7 @@ fn a_disk_that_is_gone_ends_its_node_and_comes_back() {
 /// Reads fail while the scrubber verifies a repaired header, so it rightly declares the disk failing. The
 /// node need not converge until its operator restarts it.
 #[test]
-fn a_node_that_gave_up_its_disk_is_started_anew_when_troubles_end() {
+fn node_with_failing_disk_is_restarted_after_fault_phase() {
     let has_given_up =
         |world: &World| world.cores().any(|at| world.core(at).is_some_and(|core| core.status().disk_failing));
     play(64, |world| {
@@ -144,7 +144,7 @@ fn a_node_that_gave_up_its_disk_is_started_anew_when_troubles_end() {
 }
 
 #[test]
-fn a_node_that_is_refused_is_started_once_more_however_often_that_was_ordered() {
+fn refused_node_restarts_once_despite_repeated_orders() {
     let only = Some("none".parse().unwrap());
     let plan = Plan { clients: 0, only, ..Plan::new(Profile::Default, 1) };
     let mut world = World::new(plan.clone(), Trace::new(plan.groups as usize, None));

@@ -16,7 +16,7 @@ fn members_get_their_snapshots_while_other_groups_overwrite_a_small_log() {
 }
 
 #[test]
-fn a_member_that_keeps_falling_behind_in_one_group_gets_the_snapshots_of_the_others_too() {
+fn member_lagging_in_one_group_still_gets_snapshots_of_others() {
     cover(3..4, |number| Plan { ticks: 1_000, ..extreme(Profile::Disk, number) }, &["snapshots installed"]);
 }
 

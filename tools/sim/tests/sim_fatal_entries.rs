@@ -82,7 +82,7 @@ fn serves_all_but(world: &mut World, stopped: GroupId) -> CheckResult {
 }
 
 #[test]
-fn other_groups_are_served_and_a_fixed_program_resumes_the_stopped_one() {
+fn other_groups_keep_serving_and_fixed_build_resumes_stopped_one() {
     play(6, 15 * SECOND, true, |world, _| world.run_for(15 * SECOND));
 }
 

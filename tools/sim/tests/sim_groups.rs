@@ -32,12 +32,12 @@ fn options(line: &str) -> Options {
 }
 
 #[test]
-fn groups_come_split_and_go_under_faults() {
+fn groups_are_created_split_and_removed_under_faults() {
     cover(0..12, |seed| plan(Plan::with_dynamic_groups, seed), &PATHS);
 }
 
 #[test]
-fn groups_on_disk_come_split_and_go_under_faults() {
+fn on_disk_groups_are_created_split_and_removed_under_faults() {
     let paths = [&PATHS[..], &["store: unsynced calls lost", "store: crashes inside a job"]].concat();
     cover(0..12, |seed| plan(Plan::on_disk, seed), &paths);
 }

@@ -24,7 +24,7 @@ const PATHS: [&str; 6] = [
 ];
 
 #[test]
-fn requests_cross_the_mesh_whatever_strikes_and_every_path_of_it_is_reached() {
+fn mesh_delivers_under_faults_and_all_paths_are_covered() {
     let plan = |seed| Plan {
         ticks: 3_000,
         ..Plan::new([Profile::Membership, Profile::Disk, Profile::Network][seed as usize % 3], seed)
@@ -56,7 +56,7 @@ fn met(world: &World, path: &str) -> u64 {
 }
 
 #[test]
-fn the_lanes_to_a_slow_core_fill_and_empty_again_and_a_crash_takes_what_is_in_them() {
+fn lanes_to_slow_core_fill_drain_and_are_lost_on_crash() {
     let (mut full, mut lost) = (0, 0);
     for seed in 1..9 {
         let mut world = world(seed, Limits { requests_max: 2, bytes_max: 4 << 10 });

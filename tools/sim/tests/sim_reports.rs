@@ -97,7 +97,7 @@ fn read_command(command: &str) -> Plan {
 }
 
 #[test]
-fn a_planted_bug_is_reduced_to_the_two_faults_that_it_takes() {
+fn planted_bug_is_minimised_to_two_faults() {
     let plan = plan();
     let both = two_faults(&plan);
     let (broken, struck) = run_planted(&plan, Some(both));
@@ -131,7 +131,7 @@ fn a_planted_bug_is_reduced_to_the_two_faults_that_it_takes() {
 }
 
 #[test]
-fn a_report_has_all_that_it_takes_to_repeat_and_to_understand() {
+fn report_has_enough_to_reproduce_and_diagnose() {
     let plan = plan();
     let both = two_faults(&plan);
     let (outcome, _) = run_planted(&plan, Some(both));
@@ -162,7 +162,7 @@ fn a_report_has_all_that_it_takes_to_repeat_and_to_understand() {
 }
 
 #[test]
-fn a_summary_marks_what_never_struck_and_what_was_never_reached() {
+fn summary_marks_unfired_faults_and_unreached_paths() {
     let plan = Plan { only: Some("none".parse().unwrap()), ticks: 1_000, ..plan() };
     let (mut outcome, _) = run_planted(&plan, None);
     assert!(outcome.injected.is_empty() && outcome.faults.is_empty());

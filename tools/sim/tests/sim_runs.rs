@@ -22,37 +22,37 @@ fn all_go_well(profile: Profile, from: u64, count: u64, ticks: u64) {
 }
 
 #[test]
-fn a_little_of_everything() {
+fn default_profile_runs_clean() {
     all_go_well(Profile::Default, 1, 4, 10_000);
 }
 
 #[test]
-fn disks_fail() {
+fn disk_profile_runs_clean() {
     all_go_well(Profile::Disk, 1, 4, 6_000);
 }
 
 #[test]
-fn networks_fail() {
+fn network_profile_runs_clean() {
     all_go_well(Profile::Network, 1, 4, 6_000);
 }
 
 #[test]
-fn members_come_and_go() {
+fn membership_profile_runs_clean() {
     all_go_well(Profile::Membership, 1, 4, 6_000);
 }
 
 #[test]
-fn many_groups() {
+fn scale_profile_runs_clean() {
     all_go_well(Profile::Scale, 1, 1, 2_000);
 }
 
 #[test]
-fn swarms() {
+fn swarm_profile_runs_clean() {
     all_go_well(Profile::Swarm, 1, 8, 6_000);
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn same_seed_gives_same_run() {
     for (seed, profile) in Profile::ALL.into_iter().filter(|profile| *profile != Profile::Scale).enumerate() {
         let plan = Plan { ticks: sweep(3_000).max(1_000), ..Plan::new(profile, 50 + seed as u64) };
         let [one, other] = [(); 2].map(|()| run(&plan));

@@ -16,7 +16,7 @@ const PATHS: [&str; 8] = [
 ];
 
 #[test]
-fn snapshots_are_written_sent_installed_and_damaged_and_all_members_end_equal() {
+fn members_converge_under_snapshot_faults() {
     let plan =
         |seed| Plan { ticks: 12_000, ..Plan::new([Profile::Disk, Profile::Swarm][seed as usize % 2], seed) };
     let faults = ["snapshots ordered", "snapshot damaged", "snapshot disk fault"];
@@ -24,7 +24,7 @@ fn snapshots_are_written_sent_installed_and_damaged_and_all_members_end_equal() 
 }
 
 #[test]
-fn a_node_that_drops_appends_for_want_of_room_is_given_no_leaders() {
+fn node_dropping_appends_for_lack_of_space_gets_no_leaders() {
     for (profile, seed) in [(Profile::Swarm, 20_245), (Profile::Disk, 20_418)] {
         cover(
             seed..seed + 1,

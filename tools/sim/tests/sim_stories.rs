@@ -222,7 +222,7 @@ fn a_leader_whose_disk_is_stuck_is_replaced() {
 }
 
 #[test]
-fn a_log_at_its_budget_refuses_writes_and_goes_on_reading() {
+fn full_log_refuses_writes_and_serves_reads() {
     for_seeds(4, |seed| {
         let mut world = world(Plan { clients: 30, ..plan(seed, 3) }, |shape| {
             shape.log_bytes = 3 << 19;
@@ -291,7 +291,7 @@ fn can_be_read(world: &mut World, groups: &[GroupId]) {
 }
 
 #[test]
-fn a_new_leader_finds_a_follower_whose_disk_is_full() {
+fn new_leader_commits_despite_follower_with_full_disk() {
     for_seeds(8, |seed| {
         let (mut world, leader) = calm(plan(seed, 3));
         let others = all_but(&world, leader);
@@ -315,7 +315,7 @@ fn a_new_leader_finds_a_follower_whose_disk_is_full() {
 }
 
 #[test]
-fn who_comes_back_with_less_than_it_had_is_refused() {
+fn node_returning_with_lost_data_is_refused() {
     for_seeds(10, |seed| {
         let (mut world, _) = calm(plan(seed, 3));
         apply_fault(&mut world, FaultKind::Wipe { node: 1 });
@@ -329,7 +329,7 @@ fn who_comes_back_with_less_than_it_had_is_refused() {
 
 /// The copy's next boot reuses a boot number that all peers have seen, but under a different name.
 #[test]
-fn a_backup_that_begins_a_boot_again_is_refused() {
+fn backup_that_reuses_boot_number_is_refused() {
     for_seeds(10, |seed| {
         let (mut world, _) = calm(plan(seed, 3));
         let what = FaultKind::Restore { node: 1 };
@@ -374,7 +374,7 @@ fn remove(world: &mut World, leader: NodeId, out: NodeId, look: Nanos) {
 /// Snapshot files are deleted only once the removal is durable in the log. Otherwise a crash in between would
 /// look like data loss.
 #[test]
-fn a_node_that_ends_while_it_gives_up_a_group_has_lost_nothing() {
+fn crash_while_dropping_group_is_not_data_loss() {
     for_seeds(6, |seed| {
         let mut world = world(plan(seed, 4), |shape| {
             shape.snapshots.every_entries = 4;
@@ -402,7 +402,7 @@ fn a_node_that_ends_while_it_gives_up_a_group_has_lost_nothing() {
 
 /// A removed member keeps its term and vote; its other promises no longer apply.
 #[test]
-fn a_node_that_a_group_left_may_come_back_without_its_log() {
+fn removed_member_may_return_without_its_log() {
     for_seeds(6, |seed| {
         let (mut world, leader) = calm(plan(seed, 4));
         let out = all_but(&world, leader)[0];
@@ -415,7 +415,7 @@ fn a_node_that_a_group_left_may_come_back_without_its_log() {
 
 /// A disk that halts mid-operation counts as the planned crash, even if another crash point was set since.
 #[test]
-fn a_disk_that_halts_is_a_crash_whatever_was_ordered_since() {
+fn halted_disk_counts_as_crash_despite_later_crash_point() {
     for_seeds(6, |seed| {
         let mut world = world(plan(seed, 3), |_| {});
         for point in [TurnPoint::InDisk(seed as u16 * 3), TurnPoint::AfterFrames(u8::MAX)] {
@@ -429,7 +429,7 @@ fn a_disk_that_halts_is_a_crash_whatever_was_ordered_since() {
 }
 
 #[test]
-fn a_node_whose_log_has_no_room_for_a_snapshot_that_arrived_waits_without_turning_for_ever() {
+fn node_without_log_room_for_received_snapshot_does_not_spin() {
     let mut installed = 0;
     for seed in 1..=8 {
         let _replay = Replay(seed);
@@ -457,7 +457,7 @@ fn a_node_whose_log_has_no_room_for_a_snapshot_that_arrived_waits_without_turnin
 const SERVICE: Nanos = 4 * SECOND;
 
 #[test]
-fn service_returns_when_a_follower_still_hears_the_removed_leader_and_never_heard_its_successor() {
+fn service_recovers_when_follower_hears_only_removed_leader() {
     for_seeds(4, |seed| {
         let (mut world, old) = calm(Plan { groups: 1, cores: 1, clients: 1, ..plan(seed, 4) });
         let [deaf, successor, _] = all_but(&world, old)[..] else { panic!("four nodes") };

@@ -9,7 +9,7 @@ use logdrive_sim::report;
 use logdrive_sim::run::run;
 
 #[test]
-fn time_returns_after_all_clocks_step_by_a_day() {
+fn time_recovers_after_all_clocks_step_by_a_day() {
     for (by_ms, reboots) in
         [(86_400_000, false), (86_400_000, true), (-86_400_000, false), (-86_400_000, true)]
     {

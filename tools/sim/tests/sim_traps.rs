@@ -9,7 +9,7 @@ use logdrive_sim::traps::Trap;
 const PATHS: [&str; 3] = ["crashes while starting", "sockets full", "cache evictions"];
 
 #[test]
-fn every_trap_strikes_and_every_place_does_its_worst_and_nothing_is_lost() {
+fn all_traps_and_fault_points_fire_without_data_loss() {
     let plan = |seed| Plan {
         ticks: 9_000,
         ..Plan::new([Profile::Membership, Profile::Disk][seed as usize % 2], seed)

@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn all_are_asked_at_once_and_nobody_is_waited_for_longer_than_that() {
+    fn nodes_are_queried_in_parallel_within_deadline() {
         let both = std::sync::Arc::new(std::sync::Barrier::new(2));
         let meet = move |node: &u32| {
             // Both block until both have been queried.
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn while_somebody_is_silent_the_others_are_asked_again() {
+    fn responsive_nodes_are_requeried_while_one_is_silent() {
         // Node 7 is asked again only if it has answered by then, which can take a while on a busy machine.
         let is_asked_again = [10, 100, 1_000, 10_000].map(Duration::from_millis).into_iter().any(|wait| {
             let asked = std::sync::Arc::new(std::sync::atomic::AtomicU32::new(0));
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn backpressure_is_totalled_over_cores_and_shown_only_where_it_occurred() {
+    fn backpressure_is_summed_over_cores_and_hidden_when_zero() {
         let mut pressed = node(2, 4, 0);
         let core =
             CoreReport { held_back: 5, appends_refused: 2, reads_given_up: 1, ..CoreReport::default() };
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_node_is_not_well() {
+    fn refused_node_is_unhealthy() {
         let mut refusing = node(1, 8, 0);
         let peer = PeerReport { node: 2, links: 0, refused: Some("another incarnation".to_owned()) };
         refusing.report.as_mut().expect("it has one").peers.push(peer);
@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_does_not_keep_what_is_written_is_not_well() {
+    fn disk_that_loses_writes_is_unhealthy() {
         let mut failing = node(2, 0, 0);
         failing.report.as_mut().expect("it has one").cores[0].disk_failing = true;
         let cluster = ClusterStatus::new(vec![node(1, 8, 0), failing]);
@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_log_is_full_says_who_leads_its_groups() {
+    fn node_with_full_log_reports_who_leads_its_groups() {
         let full = |leaders| {
             let mut full = node(2, leaders, 0);
             let core = &mut full.report.as_mut().expect("it has one").cores[0];
@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn what_holds_a_log_and_why_snapshots_fail_is_said_in_a_line_each() {
+    fn log_holders_and_snapshot_failures_get_one_line_each() {
         let mut full = node(2, 8, 0);
         let core = &mut full.report.as_mut().expect("it has one").cores[0];
         core.log_held_by = Some("group 7 has 9 KiB of it, and cannot commit".to_owned());
@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_that_has_stopped_is_not_well_and_says_where() {
+    fn stopped_group_is_unhealthy_and_shows_where_it_stopped() {
         let mut stopped = node(1, 8, 0);
         let core = &mut stopped.report.as_mut().expect("it has one").cores[0];
         (core.stopped, core.stopped_at) = (1, vec!["entry 7 of group 3: a bug".to_owned()]);
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn below_the_highest_level_the_way_up_is_named_once_all_programs_know_it() {
+    fn upgrade_is_suggested_once_all_nodes_support_higher_level() {
         let at = |number, level, level_max| {
             let mut node = node(number, 8 / 2, 0);
             let report = node.report.as_mut().expect("it has one");
@@ -557,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn with_a_node_out_of_reach_the_others_word_counts() {
+    fn status_uses_remaining_nodes_when_one_is_unreachable() {
         let cluster = ClusterStatus::new(vec![node(1, 3, 0), node(2, 3, 2), lost()]);
         assert_eq!((cluster.groups_without_leader, cluster.nodes_unreachable), (2, 1));
         assert!(!cluster.is_healthy());

@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clocks_disagree_only_beyond_what_the_requests_took() {
+    fn clock_comparison_allows_for_request_latency() {
         let node = |node, system_ms| NodeClock { node, clock: ClockStatus::default(), system_ms };
         assert_eq!(disagreeing(&[node(1, (0, 10)), node(2, (0, 3_000)), node(3, (400, 410))]), None);
         assert_eq!(disagreeing(&[node(1, (0, 10)), node(2, (0, 3_000)), node(3, (600, 610))]), Some((1, 3)));

@@ -1,4 +1,4 @@
-//! `logdrive cluster upgrade`: raises the cluster level, which rules out a rollback to older versions.
+//! `logdrive cluster upgrade`: raises the feature level, which rules out a rollback to older versions.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -52,7 +52,7 @@ pub(crate) enum Command {
 /// The result of an upgrade.
 #[derive(Debug, Serialize)]
 struct Outcome {
-    /// The current cluster level.
+    /// The current feature level.
     level: u16,
     /// The reachable nodes and their levels.
     nodes: Vec<NodeLevel>,

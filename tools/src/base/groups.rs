@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_are_named_one_by_one_in_ranges_or_all() {
+    fn groups_are_selected_by_id_range_or_all() {
         let groups = |text: &str| text.parse::<Groups>().expect(text).among(&(1..=20).collect());
         assert_eq!(groups("7"), Ok(vec![7]));
         assert_eq!(groups("3-5,1,4"), Ok(vec![1, 3, 4, 5]));

@@ -76,7 +76,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn numbers_in_quotes_and_with_units_have_the_values_that_they_say() {
+    fn quoted_numbers_and_units_are_parsed() {
         let text = r#"
             cluster = "7"
             node = "1"

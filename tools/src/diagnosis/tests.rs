@@ -140,7 +140,7 @@ fn a_group_without_a_leader_shows_who_refused_whom() {
 }
 
 #[test]
-fn a_node_that_misses_leaders_which_exist_does_not_make_groups_leaderless() {
+fn one_node_missing_leaders_does_not_make_groups_leaderless() {
     assert_eq!(cluster(|report| report.groups.leaderless = 6).groups_without_leader(), 0);
 }
 
@@ -194,7 +194,7 @@ const POINTS: &[(&str, Fault, Outcome)] = &[
 ];
 
 #[test]
-fn each_shortcoming_shows_in_its_point_and_no_other() {
+fn each_shortcoming_fails_only_its_own_check() {
     for point in points(&cluster(|_| {})) {
         assert!(point.outcome == Outcome::Pass && !point.evidence.is_empty(), "{point:?}");
     }

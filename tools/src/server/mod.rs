@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_segments_that_are_there_are_measured() {
+    fn existing_segments_are_measured() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(largest_segment(&dir.path().join("new")), 0);
         std::fs::create_dir(dir.path().join("core-0")).unwrap();

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holes_can_be_refilled_but_the_process_cannot_grow_beside_them() {
+    fn freed_memory_can_be_reused_but_resident_size_stays_capped() {
         let is_full = |resident, allocated| allocated + overhead(resident, allocated, 1_000) > 1_000;
         assert!(!is_full(900, 100) && !is_full(1_000, 870));
         assert!(is_full(1_030, 900), "sizes were rounded up");

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_in_use_is_counted() {
+    fn allocated_bytes_are_counted() {
         for earlier_threads in [0, OWN_COUNTS] {
             (0..earlier_threads).for_each(|_| drop(std::thread::spawn(|| vec![1_u8]).join()));
             let before = used_bytes();
@@ -156,7 +156,7 @@ mod tests {
 
     /// Another mimalloc version may number its options differently. No other option defaults to 10,000.
     #[test]
-    fn the_option_is_the_one_that_is_meant() {
+    fn mimalloc_option_number_is_correct() {
         tune();
         // SAFETY: as above.
         let set = unsafe { mi_option_get(COLLECT_EVERY) };

@@ -10,7 +10,7 @@ use redis::Commands;
 use super::secured::{AS_ROOT, PASSWORD, Secured, report};
 
 #[test]
-fn passwords_are_checked_and_changed_in_turn_without_a_quorum() {
+fn passwords_are_checked_and_rotated_without_quorum() {
     let mut secured = Secured::prepare(3, 1, "require");
     secured.cluster.nodes[0].spawn(true);
     let mut root = secured.root(0);
@@ -49,7 +49,7 @@ fn passwords_are_checked_and_changed_in_turn_without_a_quorum() {
 }
 
 #[test]
-fn operators_log_in_and_are_told_what_they_lack() {
+fn operators_log_in_and_missing_rights_are_reported() {
     let secured = Secured::prepare(1, 1, "require");
     secured.run(0, "account add app --rights write --password-file password");
     secured.run(0, "cert --config node-1.toml --dir other");
@@ -84,7 +84,7 @@ fn operators_log_in_and_are_told_what_they_lack() {
 }
 
 #[test]
-fn a_node_without_accounts_is_not_taken_for_a_locked_one() {
+fn node_without_accounts_accepts_admin_commands() {
     let secured = Secured::prepare(1, 1, "require");
     edit(&secured.cluster.nodes[0].config, "accounts = 'accounts.toml'", "");
     let secured = secured.start();
@@ -99,7 +99,7 @@ fn a_node_without_accounts_is_not_taken_for_a_locked_one() {
 }
 
 #[test]
-fn only_bootstrap_refuses_to_be_open_to_the_network() {
+fn insecure_public_listener_is_refused_only_at_bootstrap() {
     const OPEN: &str = "listens beyond loopback and does not require";
     let mut secured = Secured::prepare(1, 1, "dial");
     let config = secured.cluster.nodes[0].config.clone();

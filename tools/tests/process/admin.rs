@@ -127,7 +127,7 @@ fn groups_are_listed_and_shown_and_their_leaders_moved() {
 }
 
 #[test]
-fn what_cannot_be_done_is_refused_with_an_exit_code() {
+fn impossible_commands_fail_with_exit_code() {
     let mut cluster = Cluster::start(Shape { groups: 2, ..Shape::default() });
     let (code, said) = say(&cluster, &["group", "show", "3"]);
     assert!(code == REFUSED && said.contains("there is no group 3"), "{said}");
@@ -150,7 +150,7 @@ fn what_cannot_be_done_is_refused_with_an_exit_code() {
 }
 
 #[test]
-fn a_transfer_to_a_node_that_stands_still_is_called_off() {
+fn transfer_to_frozen_node_is_cancelled() {
     let cluster = Cluster::start(Shape::steady(3));
     let (code, nothing) = ask(&cluster, &["group", "transfer", "all", "--cancel"]);
     assert_eq!((code, &nothing["done"]), (DONE, &3.into()), "there is none: {nothing}");

@@ -19,7 +19,7 @@ fn scan(node: &Node) -> RedisResult<BTreeSet<u32>> {
 }
 
 #[test]
-fn scan_follows_groups_off_the_node_and_nothing_answers_without_a_majority() {
+fn scan_follows_moved_groups_and_fails_without_majority() {
     let more = "[clients]\npark_ms = 500\n";
     let mut cluster = Cluster::start(Shape { groups: 4, more, ..Shape::default() });
     let mut client = cluster.client();

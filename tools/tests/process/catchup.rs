@@ -33,7 +33,7 @@ pub(crate) fn wait_for_cuts(cluster: &Cluster, before: &[(u64, u64)]) {
 }
 
 #[test]
-fn a_node_killed_and_away_for_longer_than_the_logs_reach_is_brought_up_by_snapshots_under_load() {
+fn long_dead_node_catches_up_by_snapshots_under_load() {
     let mut cluster = Cluster::start(shape());
     let written = under_load(&mut cluster, |cluster, acknowledged| {
         cluster.nodes[2].kill();
@@ -57,7 +57,7 @@ fn a_node_killed_and_away_for_longer_than_the_logs_reach_is_brought_up_by_snapsh
 }
 
 #[test]
-fn a_member_is_replaced_by_a_new_and_empty_one_that_only_snapshots_bring_up() {
+fn empty_replacement_member_catches_up_by_snapshots() {
     let mut cluster = Cluster::start(shape());
     let written = under_load(&mut cluster, |cluster, acknowledged| {
         wait_for_cuts(cluster, &logs(cluster));

@@ -154,7 +154,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn bad_files_are_refused_with_place_and_reason() {
+fn bad_files_are_refused_with_location_and_reason() {
     let dir = temp_dir();
     for (from, to, expected) in REFUSED {
         assert!(GOOD.contains(from), "{from} is not in the good file");
@@ -166,7 +166,7 @@ fn bad_files_are_refused_with_place_and_reason() {
 }
 
 #[test]
-fn all_problems_are_said_at_once() {
+fn all_problems_are_reported_at_once() {
     let dir = temp_dir();
     let output = check(dir.path(), &GOOD.replace("groups = 64", "groups = 0").replace("id = 3", "id = 2"));
     let stderr = String::from_utf8(output.stderr).unwrap();
@@ -192,7 +192,7 @@ fn a_good_file_is_accepted() {
 }
 
 #[test]
-fn a_heartbeat_over_a_fifth_of_the_election_time_is_warned_about() {
+fn heartbeat_over_a_fifth_of_election_timeout_warns() {
     let dir = temp_dir();
     let output = check(dir.path(), &format!("{GOOD}\n[timing]\npreset = \"lan\"\nheartbeat_ms = 31\n"));
     let stderr = String::from_utf8(output.stderr).unwrap();
@@ -204,7 +204,7 @@ fn a_heartbeat_over_a_fifth_of_the_election_time_is_warned_about() {
 }
 
 #[test]
-fn a_missing_file_is_named() {
+fn missing_file_is_reported() {
     let dir = temp_dir();
     let output = Command::new(env!("CARGO_BIN_EXE_logdrive"))
         .current_dir(dir.path())

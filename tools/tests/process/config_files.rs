@@ -22,7 +22,7 @@ fn refusal(bytes: impl AsRef<[u8]>) -> Option<String> {
 }
 
 #[test]
-fn a_byte_order_mark_crlf_and_tabs_are_read_and_other_encodings_are_named() {
+fn bom_crlf_and_tabs_are_accepted_and_other_encodings_reported() {
     let marked = format!("\u{feff}{GOOD}");
     for file in
         [&marked, &marked.replace('\n', "\r\n"), &GOOD.replace(' ', "\t"), &GOOD.replace("Zürich", "“so”")]
@@ -71,7 +71,7 @@ const MISTAKES: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn mistakes_are_named_by_their_cause() {
+fn mistakes_are_reported_with_their_cause() {
     for (from, to, expected) in MISTAKES {
         let said = refusal(GOOD.replace(from, to)).unwrap_or_default();
         assert!(said.contains(expected), "{to}: expected {expected}, got {said}");
@@ -79,7 +79,7 @@ fn mistakes_are_named_by_their_cause() {
 }
 
 #[test]
-fn a_node_that_has_data_starts_with_what_a_new_one_is_refused_for() {
+fn existing_node_only_warns_about_config_refused_for_new_node() {
     let mut cluster = Cluster::prepare(Shape { nodes: 1, ..small("lan") });
     bootstrap(&mut cluster);
     let node = &mut cluster.nodes[0];
@@ -117,7 +117,7 @@ fn block_io_uring(errno: i32) -> std::io::Result<()> {
 }
 
 #[test]
-fn a_container_that_blocks_io_uring_is_named() {
+fn blocked_io_uring_is_reported() {
     let cluster = Cluster::prepare(Shape { nodes: 1, ..small("lan") });
     for (name, errno) in [("Podman", libc::ENOSYS), ("Docker", libc::EPERM)] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_logdrive"));

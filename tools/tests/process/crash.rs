@@ -59,7 +59,7 @@ fn nothing_acknowledged_is_lost_when_all_nodes_are_killed_at_once() {
 }
 
 #[test]
-fn with_two_of_three_killed_stale_reads_go_on_and_one_restart_restores_writes() {
+fn quorum_loss_serves_stale_reads_and_one_restart_restores_writes() {
     let mut cluster = Cluster::start(Shape::default());
     cluster.client().set::<_, _, ()>("key", "value").unwrap();
     cluster.wait_for_equal_digests();

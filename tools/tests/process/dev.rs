@@ -156,7 +156,7 @@ fn nodes_do_not_outlive_a_killed_supervisor() {
 }
 
 #[test]
-fn a_kept_directory_is_used_again() {
+fn kept_directory_is_reused() {
     let kept = temp_dir();
     let dir = kept.path().to_str().unwrap();
     let mut dev = Dev::start(&["--dir", dir]);

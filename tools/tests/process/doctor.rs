@@ -61,7 +61,7 @@ fn relay_peers(cluster: &Cluster, delay: Duration) -> Vec<((u32, u32), Relay)> {
 }
 
 #[test]
-fn on_a_200_ms_network_the_lan_preset_is_named_in_the_log_in_status_and_by_doctor() {
+fn on_a_200_ms_network_log_status_and_doctor_flag_lan_preset() {
     let mut cluster = Cluster::prepare(small("lan"));
     let _relays = relay_peers(&cluster, Duration::from_millis(100));
     bootstrap(&mut cluster);
@@ -146,7 +146,7 @@ fn a_partition_a_dead_node_and_a_wiped_one_are_told_apart() {
 
 /// Replicas cannot be made to diverge, so a relay falsifies the digests that node 3 reports.
 #[test]
-fn differing_settings_accounts_and_digests_are_named_with_their_nodes() {
+fn differing_settings_accounts_and_digests_are_reported_by_node() {
     let mut cluster = Cluster::prepare(small("lan"));
     let relay = Relay::start(&cluster.nodes[2].clients, Duration::ZERO, |bytes| {
         let key = br#""digest":""#;
@@ -186,7 +186,7 @@ fn differing_settings_accounts_and_digests_are_named_with_their_nodes() {
 }
 
 #[test]
-fn doctor_logs_in_over_tls_and_says_what_its_account_may_not_compare() {
+fn doctor_logs_in_over_tls_and_reports_checks_it_lacks_rights_for() {
     let secured = Secured::prepare(1, 1, "require");
     secured.run(0, "cert --config node-1.toml --valid-for 50h");
     secured.run(0, "account add viewer --rights read --password-file password");
@@ -202,7 +202,7 @@ fn doctor_logs_in_over_tls_and_says_what_its_account_may_not_compare() {
 }
 
 #[test]
-fn a_full_disk_is_named() {
+fn full_disk_is_reported() {
     let mut cluster = Cluster::prepare(Shape { nodes: 1, ..small("lan") });
     let Some(disk) = Mounted::new(&cluster.nodes[0].dir, 32 << 20) else { return };
     bootstrap(&mut cluster);

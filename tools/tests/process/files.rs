@@ -41,7 +41,7 @@ fn a_node_raises_its_limit_on_open_files() {
 }
 
 #[test]
-fn clients_leave_the_log_its_open_files() {
+fn clients_cannot_exhaust_file_descriptors_needed_by_log() {
     let mut cluster = start("ulimit -n 320");
     let mut writer = cluster.nodes[0].connect().unwrap();
     // Open more connections than there are descriptors, and keep the accepted ones open.

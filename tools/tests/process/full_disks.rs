@@ -22,7 +22,7 @@ fn write(cluster: &Cluster, from: u64, to: u64) {
 }
 
 #[test]
-fn a_node_starts_on_a_full_disk_follows_and_reads_and_leads_again_when_there_is_room() {
+fn node_starts_on_full_disk_and_leads_again_when_space_returns() {
     let shape = Shape { groups: 8, more: SMALL, ..Shape::default() };
     let mut cluster = Cluster::prepare(shape);
     let Some(disk) = Mounted::new(&cluster.nodes[0].dir, 64 << 20) else { return };
@@ -68,7 +68,7 @@ fn keys_of_healthy_groups(node: &Node) -> Vec<String> {
 }
 
 #[test]
-fn one_orphaned_group_and_one_lost_node_stop_nobody_however_much_is_overwritten() {
+fn one_orphaned_group_and_lost_node_do_not_block_other_writes() {
     let mut cluster = Cluster::prepare(Shape { groups: GROUPS, more: SMALL, ..Shape::default() });
     let mut disks = Vec::new();
     for node in &cluster.nodes {

@@ -129,7 +129,7 @@ fn wait_until_brought_up(cluster: &Cluster, node: usize) {
 }
 
 #[test]
-fn a_node_that_was_away_and_a_new_one_are_brought_up_by_snapshots_while_clients_write() {
+fn lagging_and_new_nodes_catch_up_by_snapshots_under_writes() {
     let size = Size::get();
     let mut cluster = Cluster::start(size.shape());
     let addresses = cluster.addresses();

@@ -131,7 +131,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn field_29_a_backup_that_was_put_back_is_refused_by_the_peers_of_its_node() {
+fn restored_backup_is_refused_by_peers() {
     let mut cluster = Cluster::start(Shape { nodes: 3, ..one_node() });
     let set = |cluster: &Cluster, n: u32| {
         cluster.wait_for_leaders();

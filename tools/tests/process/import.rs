@@ -15,7 +15,7 @@ fn import(from: &redis_common::Cluster, to: &Cluster, more: &[&str]) -> (i32, St
 }
 
 #[test]
-fn all_keys_arrive_with_what_they_hold_and_when_they_end() {
+fn import_copies_all_keys_with_values_and_ttls() {
     let from = redis_common::Cluster::start_steady(2, 1, 4);
     let to = Cluster::start(Shape { nodes: 2, ..Shape::steady(4) });
     let mut there = ClusterClient::new(from.urls()).unwrap().get_connection().unwrap();
@@ -60,7 +60,7 @@ fn all_keys_arrive_with_what_they_hold_and_when_they_end() {
 }
 
 #[test]
-fn what_cannot_be_copied_is_named() {
+fn import_reports_what_it_cannot_copy() {
     let from = redis_common::Cluster::start(1, 1, 2);
     let more = "[limits]\npayload_bytes = \"2 KiB\"\n";
     let to = Cluster::start(Shape { nodes: 1, groups: 2, more, ..Shape::default() });

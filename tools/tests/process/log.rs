@@ -42,7 +42,7 @@ fn find(dir: &std::path::Path, needle: &[u8]) -> (PathBuf, u64) {
 }
 
 #[test]
-fn durable_writes_are_made_as_set_and_the_log_says_so() {
+fn durable_write_mode_is_applied_and_logged() {
     for (setting, said) in [
         ("[log]\ndurable_writes = \"fsync\"\n", "write + fdatasync (as set)"),
         ("[log]\ndurable_writes = \"dsync\"\n", "RWF_DSYNC writes (as set)"),
@@ -57,7 +57,7 @@ fn durable_writes_are_made_as_set_and_the_log_says_so() {
 }
 
 #[test]
-fn wal_verify_accepts_a_stopped_node_and_names_damage() {
+fn wal_verify_accepts_stopped_node_and_reports_damage() {
     let mut cluster = Cluster::start(one_node(TINY));
     let mut client = cluster.client();
     for n in 0..200 {
@@ -171,7 +171,7 @@ fn looks_into_a_log(dir: &str, segment: &str) {
 }
 
 #[test]
-fn at_the_end_of_the_budget_writes_are_refused_and_reads_go_on() {
+fn exhausted_budget_refuses_writes_and_serves_reads() {
     let mut cluster = Cluster::start(Shape { nodes: 3, ..one_node(TINY_WITHOUT_SNAPSHOTS) });
     let mut client = cluster.client();
     let value = "v".repeat(8 << 10);

@@ -78,7 +78,7 @@ fn clients_that_know_only_a_node_without_groups_find_the_others() {
 }
 
 #[test]
-fn a_fourth_node_takes_the_place_of_an_old_one_under_load_with_kills_in_between() {
+fn fourth_node_replaces_old_one_under_load_and_kills() {
     let mut cluster = Cluster::start(shape());
     let written = under_load(&mut cluster, |cluster, acknowledged| {
         join_another(cluster);

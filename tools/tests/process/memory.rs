@@ -7,7 +7,7 @@ use logdrive_testkit_base::wait::{patience, wait_for};
 use logdrive_testkit_processes::{Cluster, Shape, final_reply};
 
 #[test]
-fn a_node_without_memory_takes_reads_and_deletes_and_writes_again_after_them() {
+fn node_out_of_memory_serves_reads_and_recovers_after_deletes() {
     let more = "[clients]\nmemory_bytes_max = 200000000\n";
     let mut cluster = Cluster::start(Shape { nodes: 1, groups: 4, more, ..Shape::default() });
     let mut client = cluster.nodes[0].connect().unwrap();

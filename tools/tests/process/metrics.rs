@@ -57,7 +57,7 @@ fn scrape(address: &str, query: &str) -> BTreeMap<String, f64> {
 }
 
 #[test]
-fn scrapes_during_load_count_every_request_in_a_bounded_number_of_series() {
+fn scrapes_under_load_count_all_requests_in_bounded_series() {
     let (mut cluster, addresses) = prepare(Shape { nodes: 1, groups: 2_000, cores: 2, ..small("lan") });
     bootstrap(&mut cluster);
     cluster.wait_for_leaders();
@@ -171,7 +171,7 @@ fn probes_need_no_quorum_and_survive_bad_and_idle_clients() {
 }
 
 #[test]
-fn alerts_dashboard_and_manual_name_the_metrics_that_a_node_serves() {
+fn alerts_dashboard_and_manual_match_served_metrics() {
     let (mut cluster, addresses) = prepare(Shape { nodes: 1, ..small("lan") });
     bootstrap(&mut cluster);
     let body = complete_metrics(&addresses[0], "?groups=1");

@@ -93,7 +93,7 @@ fn killed_nodes_apply_no_entry_twice_and_leave_none_out() {
 }
 
 #[test]
-fn nodes_of_both_kinds_join_by_snapshots_and_split_under_load() {
+fn memory_and_disk_nodes_join_by_snapshot_and_split_under_load() {
     let mut cluster = Cluster::prepare(shape(3));
     edit(&cluster.nodes[0].config, "\"disk\"", "\"memory\"");
     start(&mut cluster.nodes, true);
@@ -136,7 +136,7 @@ fn a_directory_moves_from_memory_to_disk_but_not_back() {
 }
 
 #[test]
-fn a_damaged_store_is_refused_and_an_emptied_one_is_refilled_by_its_peers() {
+fn damaged_store_is_refused_and_emptied_one_is_refilled() {
     let mut cluster = Cluster::start(shape(3));
     let written = under_load(&mut cluster, |cluster, _| wait_for_cuts(cluster, &logs(cluster)));
     cluster.nodes[2].stop();

@@ -220,7 +220,7 @@ fn three_nodes_become_six_then_five_then_three_and_lose_nothing() {
 }
 
 #[test]
-fn the_busiest_group_is_split_under_a_pipeline_that_keeps_its_order() {
+fn splitting_busiest_group_keeps_pipeline_order() {
     rerun_if_disturbed(|| {
         let cluster = Cluster::start(Shape { nodes: 1, cores: 2, ..Shape::steady(4) });
         let (mut connection, keys) = (cluster.nodes[0].connect().unwrap(), [key_in(4, 8), key_in(5, 8)]);
@@ -265,7 +265,7 @@ fn increment(cluster: &Cluster, connection: &mut Connection, key: &str) -> Resul
 }
 
 #[test]
-fn a_client_of_three_nodes_notices_no_more_of_a_split_than_one_redirect() {
+fn split_costs_client_at_most_one_redirect() {
     rerun_if_disturbed(|| {
         // With many groups, an election is quicker than the news of a split.
         const GROUPS: usize = 2_048;

@@ -27,7 +27,7 @@ fn is_redirected_once(cluster: &Cluster, from: &Node, key: &str) {
 }
 
 #[test]
-fn without_the_catalog_all_keys_are_served_even_after_a_restart_and_it_can_be_rebuilt() {
+fn keys_are_served_without_catalog_and_it_can_be_rebuilt() {
     let mut cluster = start_in_zones(shape(2));
     grow(&mut cluster, 6);
     done(&cluster, "group split all");
@@ -64,7 +64,7 @@ fn without_the_catalog_all_keys_are_served_even_after_a_restart_and_it_can_be_re
 }
 
 #[test]
-fn a_slow_rebalance_excludes_a_second_operator_and_can_be_stopped_and_resumed() {
+fn rebalance_excludes_second_operator_and_can_stop_and_resume() {
     const SLOW: &str = "transfer_bytes_per_s = 1024";
     let more = format!("[snapshots]\nkeep_trailing_entries = 0\n{SLOW}\n").leak();
     let mut cluster = start_in_zones(Shape { more, ..shape(4) });
@@ -105,7 +105,7 @@ fn a_slow_rebalance_excludes_a_second_operator_and_can_be_stopped_and_resumed() 
 }
 
 #[test]
-fn groups_are_created_and_removed_and_a_single_slot_is_too_small_to_split() {
+fn groups_are_created_and_removed_and_single_slot_cannot_split() {
     let cluster = Cluster::start(Shape { cores: 2, ..shape(2) });
     let () = cluster.client().set("b", "b").unwrap();
     println!("{}", expect(&cluster, "group create --slots 3300 --on 2,3", DONE, "move group 3"));
@@ -153,7 +153,7 @@ fn clients_are_offered_only_the_voters_of_a_group_as_its_replicas() {
 }
 
 #[test]
-fn a_command_that_loses_the_catalog_says_that_its_split_goes_on() {
+fn command_that_loses_catalog_reports_that_split_continues() {
     let mut cluster = Cluster::start(shape(2));
     done(&cluster, "group move 2 --to 3");
     cluster.nodes[2].kill();

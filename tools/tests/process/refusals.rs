@@ -109,8 +109,7 @@ fn is_replaced(file: &Path) {
 }
 
 #[test]
-fn a_snapshot_that_the_receiver_can_make_nothing_of_is_refused_and_both_ends_say_so_until_another_one_comes()
-{
+fn unloadable_snapshot_is_refused_and_reported_until_replaced() {
     rerun_if_disturbed(refuse_an_unloadable_snapshot);
 }
 
@@ -139,7 +138,7 @@ fn refuse_an_unloadable_snapshot() -> Result<(), String> {
 }
 
 #[test]
-fn a_snapshot_that_rotted_on_the_disk_of_its_sender_is_not_sent_to_its_end_and_another_one_is() {
+fn snapshot_corrupted_on_sender_is_aborted_and_replaced() {
     let (mut cluster, file) = one_node();
     // Damage the third chunk. The earlier chunks are intact and get sent.
     let third = |file: &File| HEADER_BYTES + 2 * (number(file, CHUNK_BYTES_AT) & 0xffff_ffff) + 1000;
@@ -158,7 +157,7 @@ fn a_snapshot_that_rotted_on_the_disk_of_its_sender_is_not_sent_to_its_end_and_a
 }
 
 #[test]
-fn the_pattern_that_no_checksum_sees_is_one() {
+fn test_corruption_pattern_preserves_crc() {
     let bytes: Vec<u8> = (0..100).collect();
     let mut other = bytes.clone();
     other[17..].iter_mut().zip(UNSEEN).for_each(|(byte, flip)| *byte ^= flip);

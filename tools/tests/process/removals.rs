@@ -69,7 +69,7 @@ fn a_dead_node_is_replaced_and_then_forgotten_for_good() {
 }
 
 #[test]
-fn what_is_no_new_node_is_refused_before_anything_is_changed() {
+fn invalid_new_node_is_refused_before_any_change() {
     let mut cluster = Cluster::start(shape());
     let add = |cluster: &Cluster, node: &str, peers: &str, clients: &str| {
         say(cluster, &["node", "add", node, "--peers", peers, "--clients", clients])
@@ -120,7 +120,7 @@ fn what_is_no_new_node_is_refused_before_anything_is_changed() {
 }
 
 #[test]
-fn a_node_that_stands_still_is_named_as_one_that_does_not_answer() {
+fn frozen_node_is_reported_as_unresponsive() {
     let cluster = Cluster::start(shape());
     cluster.nodes[2].signal(Signal::STOP);
     // The other nodes may miss the short timeout too.
@@ -146,7 +146,7 @@ fn owners(node: &Node) -> Vec<(i64, i64, u16)> {
 }
 
 #[test]
-fn a_node_without_groups_tells_what_their_members_say() {
+fn node_without_groups_reports_cluster_state_from_members() {
     let mut cluster = Cluster::start(shape());
     join_another(&mut cluster);
     wait_for("the same leaders on both", || {

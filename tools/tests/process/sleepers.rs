@@ -34,7 +34,7 @@ fn links(cluster: &Cluster, from: usize, to: u64) -> Option<u64> {
 }
 
 #[test]
-fn a_member_that_slept_while_all_others_were_replaced_is_found_and_counts_again() {
+fn offline_member_rejoins_quorum_after_all_peers_are_replaced() {
     let mut cluster = Cluster::start(Shape { groups: GROUPS, ..Shape::default() });
     let written = under_load(&mut cluster, |cluster, acknowledged| {
         cluster.nodes[2].stop();
@@ -61,7 +61,7 @@ fn a_member_that_slept_while_all_others_were_replaced_is_found_and_counts_again(
 }
 
 #[test]
-fn a_replaced_node_that_keeps_running_does_not_elect_a_member_that_slept() {
+fn replaced_node_does_not_elect_stale_member() {
     let mut cluster = Cluster::start(Shape { groups: GROUPS, ..Shape::default() });
     let written = under_load(&mut cluster, |cluster, acknowledged| {
         cluster.nodes[2].kill();

@@ -24,7 +24,7 @@ fn a_node(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn snapshot_verify_and_inspect_show_sound_files_and_name_the_place_of_damage() {
+fn verify_and_inspect_list_intact_files_and_locate_damage() {
     let dir = tempfile::tempdir().unwrap();
     let files = a_node(dir.path());
     let dir_text = dir.path().to_str().unwrap();

@@ -89,7 +89,7 @@ fn bytes_below(dir: &Path) -> u64 {
 }
 
 #[test]
-fn a_node_under_load_that_takes_snapshots_and_is_killed_serves_all_keys_in_a_bounded_log() {
+fn killed_node_restores_all_keys_from_snapshots_and_bounded_log() {
     let shape = Shape { nodes: 1, groups: 4, more: OFTEN, ..Shape::default() };
     let mut cluster = Cluster::start(shape);
     let addresses = cluster.addresses();

@@ -18,7 +18,7 @@ fn set(cluster: &Cluster, keys: Range<u32>) {
 }
 
 #[test]
-fn sigterm_hands_leaders_over_and_ends_with_0() {
+fn sigterm_hands_over_leadership_and_exits_with_0() {
     rerun_if_disturbed(stop_and_restart_a_leader);
 }
 
@@ -51,7 +51,7 @@ fn stop_and_restart_a_leader() -> Result<(), String> {
 }
 
 #[test]
-fn a_whole_cluster_stops_and_starts_with_everything_it_had() {
+fn cluster_restart_keeps_all_data() {
     let mut cluster = Cluster::start(Shape::default());
     set(&cluster, 0..500);
     cluster.nodes.iter_mut().for_each(|node| node.stop());

@@ -38,7 +38,7 @@ fn has_failed(node: &Node) -> bool {
 }
 
 #[test]
-fn a_store_that_its_data_has_filled_takes_writes_again_after_deletes_or_a_flush() {
+fn full_store_accepts_writes_after_deletes_or_flush() {
     let Some((_disks, cluster)) = on_small_disks(&[64]) else { return };
     let (mut client, full) = (cluster.client(), fill(&cluster, 0));
     assert!(full > 300, "only {full} keys fit");
@@ -84,7 +84,7 @@ fn a_follower_with_less_room_catches_up_after_deletes() {
 }
 
 #[test]
-fn a_store_that_met_a_full_disk_resumes_when_space_returns() {
+fn store_on_full_disk_resumes_when_space_returns() {
     let mut cluster = Cluster::prepare(shape(1));
     start(&mut cluster.nodes, true);
     cluster.nodes[0].stop();

@@ -112,7 +112,7 @@ fn a_group_that_is_a_day_ahead_is_reported_and_corrected_on_disk() {
 }
 
 #[test]
-fn a_correction_needs_every_node_that_is_not_declared_stopped() {
+fn correction_requires_all_nodes_not_declared_stopped() {
     let mut cluster = Cluster::start(Shape::steady(1));
     cluster.nodes[2].kill();
     let (code, output) = run(&cluster.nodes[0], "cluster correct-time");

@@ -72,7 +72,7 @@ fn a_cluster_moves_from_plain_to_tls_under_load_without_a_restart() {
 }
 
 #[test]
-fn an_expired_certificate_is_named_and_renewed_without_a_restart() {
+fn expired_certificate_is_reported_and_renewed_without_restart() {
     let mut secured = Secured::prepare(2, 1, "require").start();
     let mut connected = secured.root(1);
     let first = report(&mut connected).certificate_expires_at;
@@ -104,7 +104,7 @@ fn an_expired_certificate_is_named_and_renewed_without_a_restart() {
 }
 
 #[test]
-fn only_the_certificate_of_the_calling_node_opens_the_peer_port() {
+fn peer_port_requires_certificate_of_calling_node() {
     // Node 1 dials without TLS, and the test poses as node 2 to capture its greeting.
     let mut secured = Secured::prepare(2, 1, "accept");
     let peers = secured.cluster.nodes[1].peers.clone();
@@ -219,7 +219,7 @@ fn a_flood_of_one_log_line_does_not_hide_another() {
 }
 
 #[test]
-fn records_count_against_the_bound_before_the_login() {
+fn tls_record_overhead_counts_against_pre_login_limit() {
     let secured = Secured::prepare(1, 1, "require");
     edit(&secured.cluster.nodes[0].config, "[security]", "[security]\nlogin_timeout_ms = 600000");
     let secured = secured.start();
@@ -273,7 +273,7 @@ fn clients_that_connect_at_once_cause_no_election() {
 }
 
 #[test]
-fn mistakes_with_certificates_name_the_file_and_the_cause() {
+fn certificate_errors_report_file_and_cause() {
     let secured = Secured::prepare(3, 1, "require");
     secured.run(0, "cert --config node-1.toml --dir other --host db.example");
     secured.expect(0, "cert --config node-1.toml --dir other", "db.example");

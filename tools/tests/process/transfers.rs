@@ -80,7 +80,7 @@ fn sent(node: &Node) -> u64 {
 }
 
 #[test]
-fn a_transfer_goes_on_where_it_stopped_when_the_receiver_and_then_the_sender_is_killed() {
+fn transfer_resumes_after_receiver_and_sender_are_killed() {
     rerun_if_disturbed(kill_both_ends_of_a_transfer);
 }
 
@@ -124,7 +124,7 @@ fn kill_both_ends_of_a_transfer() -> Result<(), String> {
 }
 
 #[test]
-fn a_follower_sends_in_the_place_of_a_leader_that_sends_as_many_as_it_may() {
+fn follower_relays_snapshot_when_leader_is_at_send_limit() {
     rerun_if_disturbed(relay_a_snapshot);
 }
 

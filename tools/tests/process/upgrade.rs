@@ -80,7 +80,7 @@ fn levels(cluster: &Cluster) -> (u64, Vec<u64>) {
 }
 
 #[test]
-fn the_directories_of_the_released_program_are_opened_and_upgraded_with_every_key() {
+fn released_directories_upgrade_with_all_keys() {
     let mut cluster = released();
     start(&mut cluster, &[0, 1, 2]);
     cluster.wait_for_leaders();
@@ -149,7 +149,7 @@ fn the_directories_of_the_released_program_are_opened_and_upgraded_with_every_ke
 }
 
 #[test]
-fn a_released_cluster_gets_its_catalog_with_the_upgrade_and_moves_its_keys_to_a_new_node() {
+fn upgraded_cluster_gets_catalog_and_moves_keys_to_new_node() {
     let mut cluster = released();
     start(&mut cluster, &[0, 1, 2]);
     expect(&cluster, "rebalance", REFUSED, "no catalog yet");
@@ -192,7 +192,7 @@ fn identity_version(cluster: &Cluster, node: usize) -> u16 {
 }
 
 #[test]
-fn a_new_cluster_is_at_the_highest_level_and_who_joins_takes_it() {
+fn new_cluster_starts_at_highest_level_and_joiners_adopt_it() {
     let mut cluster = Cluster::start(Shape { groups: 4, ..Shape::default() });
     wait_for("the level of a new cluster", || {
         (levels(&cluster) == (HIGHEST, vec![HIGHEST; 3])).then_some(())

@@ -253,7 +253,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn effects_expand_to_the_records_they_were_made_of(
+        fn effects_round_trip_to_records(
             records in proptest::collection::vec(
                 (prop_oneof![
                     Just(Kind::Entry), Just(Kind::State), Just(Kind::Compacted), Just(Kind::Repair)
@@ -272,13 +272,13 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_taken_without_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
+        fn decode_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
             prop_assert!(Effects::new(&bytes).count() <= bytes.len());
         }
     }
 
     #[test]
-    fn an_entry_takes_few_bytes_in_the_usual_shape() {
+    fn typical_entry_takes_few_bytes() {
         // One entry each of 390 of 1,024 streams, in no order, at indexes that are near each other and not
         // small.
         let records: Vec<(Kind, u64, u64)> =

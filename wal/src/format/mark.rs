@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_comes_back_as_written_and_only_in_its_slot() {
+    fn mark_round_trips_only_in_its_slot() {
         let directory = vec![7; 5000];
         let mark = Mark {
             log_id: 9,

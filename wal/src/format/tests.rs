@@ -63,7 +63,7 @@ fn batch(lsn: Lsn, records: &[Written]) -> (BatchHeader, Vec<u8>) {
 
 proptest! {
     #[test]
-    fn records_come_back_as_written((header, payload) in record(), position in any::<u32>()) {
+    fn records_round_trip((header, payload) in record(), position in any::<u32>()) {
         let lsn = Lsn(u64::from(position) * 8);
         let mut out = vec![0xbb; payload.len() + RECORD_OVERHEAD_MAX];
         let (bytes, _) = encode_record(&mut out, lsn, &header, &payload);
@@ -77,7 +77,7 @@ proptest! {
     }
 
     #[test]
-    fn batches_come_back_as_written(records in prop::collection::vec(record(), 0..20), block in any::<u32>()) {
+    fn batches_round_trip(records in prop::collection::vec(record(), 0..20), block in any::<u32>()) {
         let lsn = Lsn(u64::from(block) * BLOCK);
         let (header, bytes) = batch(lsn, &records);
         prop_assert_eq!(BatchHeader::decode(&bytes), Some(header));
@@ -103,7 +103,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_are_no_batch_and_nothing_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..600), magic in any::<bool>()) {
+    fn arbitrary_bytes_are_rejected_without_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..600), magic in any::<bool>()) {
         if magic && bytes.len() >= 8 {
             bytes[0..4].copy_from_slice(&BATCH_MAGIC.to_le_bytes());
             let len = bytes.len() as u32;
@@ -122,7 +122,7 @@ proptest! {
     }
 
     #[test]
-    fn mutated_records_in_a_batch_with_a_right_checksum_do_not_panic(
+    fn mutated_records_with_valid_batch_checksum_never_panic(
         records in prop::collection::vec(record(), 1..8),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..10),
     ) {
@@ -145,7 +145,7 @@ proptest! {
     }
 
     #[test]
-    fn segment_headers_come_back_and_changes_are_noticed(
+    fn segment_header_round_trips_and_detects_corruption(
         numbers in prop::array::uniform7(any::<u64>()),
         previous_crc in any::<u32>(),
         at in 0..SEGMENT_HEADER_BYTES,
@@ -172,7 +172,7 @@ proptest! {
     }
 
     #[test]
-    fn file_names_come_back(number in 1u64.., other in "[a-z0-9.-]{0,30}") {
+    fn file_names_round_trip(number in 1u64.., other in "[a-z0-9.-]{0,30}") {
         let name = SegmentId(number).file_name();
         prop_assert_eq!(parse_file_name(&name), Some(FileName::Segment(SegmentId(number))));
         if let Some(FileName::Segment(segment_id)) = parse_file_name(&other) {
@@ -197,7 +197,7 @@ fn names_that_are_not_quite_segments_are_left_alone() {
 }
 
 #[test]
-fn a_small_record_takes_few_bytes_beside_its_payload() {
+fn small_record_has_little_overhead() {
     let mut out = vec![0; 256];
     let (bytes, _) =
         encode_record(&mut out, Lsn(64), &header(Kind::Entry, [1000, 100_000, 5, 99_990]), &[1; 128]);
@@ -217,7 +217,7 @@ fn large_payloads_are_copied_in_pieces_and_checked_as_a_whole() {
 }
 
 #[test]
-fn records_that_were_written_for_another_batch_are_noticed() {
+fn records_from_another_batch_are_detected() {
     let lsn = Lsn(8 * BLOCK);
     let one = (header(Kind::Entry, [1, 2, 3, 4]), vec![5; 40]);
     let other = (header(Kind::Entry, [1, 2, 3, 4]), vec![6; 40]);
@@ -230,7 +230,7 @@ fn records_that_were_written_for_another_batch_are_noticed() {
 }
 
 #[test]
-fn zeros_are_an_unused_segment_and_other_bytes_a_foreign_file() {
+fn zeros_mean_unused_segment_and_garbage_means_foreign_file() {
     assert_eq!(SegmentHeader::decode(&[0; 4096]), HeaderBlock::Zeros);
     assert_eq!(SegmentHeader::decode(&[1; 4096]), HeaderBlock::Foreign);
     assert_eq!(SegmentHeader::decode(&[0; 100]), HeaderBlock::Foreign);

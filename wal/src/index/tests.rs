@@ -28,7 +28,7 @@ fn step() -> impl Strategy<Value = IndexOp> {
 
 proptest! {
     #[test]
-    fn positions_are_those_of_the_newest_records(steps in prop::collection::vec(step(), 1..60), stride in 1u64..(1 << 34)) {
+    fn index_points_to_newest_records(steps in prop::collection::vec(step(), 1..60), stride in 1u64..(1 << 34)) {
         let mut index = Index::new();
         let mut model: Vec<BTreeMap<u64, Lsn>> = vec![BTreeMap::new(); 3];
         let mut compacted = [0u64; 3];
@@ -135,7 +135,7 @@ proptest! {
 }
 
 #[test]
-fn dropped_chunks_are_used_again() {
+fn dropped_chunks_are_reused() {
     let mut index = Index::new();
     let slot = index.slot(StreamId(1));
     let mut lsn = Lsn(64);
@@ -240,7 +240,7 @@ fn a_range_of_entries_of_one_size_takes_48_bytes() {
 }
 
 #[test]
-fn neither_rhythm_nor_its_end_makes_entries_cost_more_than_seven_bytes() {
+fn entries_cost_at_most_seven_bytes_at_any_spacing() {
     for run in [1, 2, 3, 8, 15, 16, 17, 40, 255, 256, 257] {
         const ENTRIES: u64 = 300_000;
         let bytes = allocated(|index| {

@@ -40,7 +40,7 @@ impl Recovery for Nothing {
 
 /// Older kernels leave the resubmission to the program.
 #[test]
-fn what_the_kernel_did_not_begin_or_finish_is_submitted_again() {
+fn unstarted_or_partial_operations_are_resubmitted() {
     let (_directory, mut disk) = disk();
     let file = create(&mut disk, "file");
     for errno in [libc::EAGAIN, libc::EINTR] {
@@ -64,7 +64,7 @@ fn break_ring(disk: &RingDisk) {
 }
 
 #[test]
-fn operations_of_a_ring_that_breaks_end_with_an_error() {
+fn broken_ring_fails_pending_operations() {
     let (_directory, mut disk) = disk();
     let file = create(&mut disk, "file");
     write(&mut disk, 1, file);
@@ -79,7 +79,7 @@ fn operations_of_a_ring_that_breaks_end_with_an_error() {
 }
 
 #[test]
-fn a_log_does_not_wait_for_ever_for_a_ring_that_breaks_while_it_opens() {
+fn open_does_not_hang_on_broken_ring() {
     let (_directory, disk) = disk();
     break_ring(&disk);
     let opened = Wal::open(disk, Options { budget_bytes: 1 << 30, ..Options::default() }, 0, &mut Nothing);
@@ -88,7 +88,7 @@ fn a_log_does_not_wait_for_ever_for_a_ring_that_breaks_while_it_opens() {
 
 /// The kernel reports a failed write-back only once, to the next sync of the file.
 #[test]
-fn without_direct_io_a_file_has_one_write_under_way() {
+fn buffered_file_has_one_write_in_flight() {
     let (_directory, mut disk) = disk();
     let (one, other) = (create(&mut disk, "one"), create(&mut disk, "other"));
     disk.facts.direct = false;

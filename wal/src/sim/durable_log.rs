@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_log_says_is_durable_is_on_the_medium_over_many_segments() {
+    fn reported_durable_data_is_on_medium_across_segments() {
         let mut log = log();
         let platter = log.disk().platter();
         let mut follower = DurableLog::default();
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_only_said_to_be_durable_is_named() {
+    fn false_durability_claim_is_detected() {
         let mut log = log();
         let platter = log.disk().platter();
         let mut follower = DurableLog::default();
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_follows_another_one_is_seen() {
+    fn batch_with_wrong_predecessor_is_detected() {
         let (platter, mut follower, at) = read_log();
         let before = follower.chain.unwrap();
         follower.chain = Some(before ^ 1);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_older_segments_have_behind_the_end_that_an_open_found_is_cut_off_and_nothing_else() {
+    fn only_old_segment_data_past_recovered_end_counts_as_cut() {
         let (platter, mut follower, at) = read_log();
         follower.opened(&platter, at);
         follower.find(&platter);
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_that_was_cut_and_comes_back_is_seen() {
+    fn resurrected_tail_is_detected() {
         let (platter, mut follower, at) = read_log();
         let newest = segments(&platter).map(|place| place.segment_id).max().unwrap();
         follower.opened(&platter, at);

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_writes_at_once_are_worth_it_where_the_disk_is_what_is_waited_for() {
+    fn extra_writes_are_issued_only_when_disk_is_bottleneck() {
         let mut pace = Pacing::new(0);
         assert!(!pace.is_worth_a_write(1 << 20, 5_000, 0), "nobody knows yet how much comes at once");
         // One write after another.

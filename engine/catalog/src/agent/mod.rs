@@ -133,7 +133,7 @@ impl Agent {
         }
     }
 
-    /// Sets the cluster level. From level 6 on, splits wait for their turn, and stalled operations show their reasons and end.
+    /// Sets the feature level. From level 6 on, splits wait for their turn, and stalled operations show their reasons and end.
     pub fn set_level(&mut self, level: u16) {
         if !self.has_limits && level >= LEVEL_WITH_LIMITS {
             (self.has_limits, self.published, self.due) = (true, None, Moment(0));

@@ -116,7 +116,7 @@ proptest! {
 
     /// A view of all types is unaffected by later writes, and the loaded state behaves like the original.
     #[test]
-    fn snapshots_have_all_types_as_they_were(before in vec(line(), 1..150), after in vec(line(), 0..80), part in 1..5_000_usize) {
+    fn snapshot_preserves_all_types_at_freeze(before in vec(line(), 1..150), after in vec(line(), 0..80), part in 1..5_000_usize) {
         let mut one = One::new();
         before.iter().for_each(|line| { one.call(line); });
         let (digest, whole) = (one.machine.digest(0), one.snapshot());
@@ -158,7 +158,7 @@ proptest! {
     }
 
     #[test]
-    fn any_arguments_are_answered(operation in any::<prop::sample::Index>(), arguments in vec(prop_oneof![vec(any::<u8>(), 0..6), Just(b"k".to_vec()), Just(b"1".to_vec()), Just(b"-1".to_vec())], 0..8)) {
+    fn arbitrary_arguments_always_get_a_reply(operation in any::<prop::sample::Index>(), arguments in vec(prop_oneof![vec(any::<u8>(), 0..6), Just(b"k".to_vec()), Just(b"1".to_vec()), Just(b"-1".to_vec())], 0..8)) {
         let mut one = One::new();
         for line in ["hset h k 1", "sadd s k", "rpush l k 1", "zadd k 1 k 2 1"] {
             one.call(line);
@@ -170,7 +170,7 @@ proptest! {
 
     /// A member present throughout a scan is found, regardless of other insertions and removals.
     #[test]
-    fn scans_of_a_key_miss_nothing(stays in prop::collection::btree_set(0..400_u16, 1..80), comes in vec(401..800_u16, 0..80)) {
+    fn collection_scans_miss_no_member(stays in prop::collection::btree_set(0..400_u16, 1..80), comes in vec(401..800_u16, 0..80)) {
         let mut one = One::new();
         stays.iter().for_each(|member| { one.call(&format!("sadd s {member}")); });
         let (mut cursor, mut found, mut comes) = ("0".to_owned(), BTreeSet::new(), comes.into_iter());
@@ -219,7 +219,7 @@ fn a_large_key_is_written_in_parts_and_counts_its_bytes() {
 }
 
 #[test]
-fn a_key_holds_no_more_than_a_snapshot_takes_back() {
+fn key_size_is_capped_at_loadable_size() {
     let mut one = One::new();
     let element = "x".repeat(1 << 20);
     let pushed = (0..80)
@@ -233,7 +233,7 @@ fn a_key_holds_no_more_than_a_snapshot_takes_back() {
 }
 
 #[test]
-fn transactions_take_effect_as_a_whole_or_not_at_all() {
+fn transactions_are_atomic() {
     let mut one = One::new();
     one.call("hset h f 1");
     let versions = |one: &One| {
@@ -273,7 +273,7 @@ fn transactions_take_effect_as_a_whole_or_not_at_all() {
 }
 
 #[test]
-fn random_choices_are_the_same_on_all_members_and_reach_everybody() {
+fn random_picks_are_deterministic_and_cover_all_members() {
     let (mut one, mut other) = (One::new(), One::new());
     let mut popped = BTreeMap::new();
     for round in 0..400 {
@@ -290,7 +290,7 @@ fn random_choices_are_the_same_on_all_members_and_reach_everybody() {
 }
 
 #[test]
-fn what_does_not_fit_into_a_reply_is_not_taken() {
+fn pop_over_reply_limit_removes_nothing() {
     let mut one = One::new();
     let elements = vec![&b"x"[..]; 400_000];
     for _ in 0..24 {
@@ -304,7 +304,7 @@ fn what_does_not_fit_into_a_reply_is_not_taken() {
 }
 
 #[test]
-fn memory_of_long_items_is_given_back() {
+fn memory_of_long_items_is_freed() {
     let mut one = One::new();
     let long = "x".repeat(1 << 20);
     one.call(&format!("hset h a {long} b {long}"));

@@ -57,7 +57,7 @@ pub struct StoredGroup {
     staged: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     /// Large chains in decoded form, least recently used first.
     cache: VecDeque<Chain>,
-    /// Whether the cluster level allows new trees.
+    /// Whether the feature level allows new trees.
     writes_trees: bool,
     /// The names of the chains that were used since then.
     unconverted: BTreeSet<Vec<u8>>,
@@ -118,7 +118,7 @@ impl StoredGroup {
         })
     }
 
-    /// Sets the cluster level. From level 6, collections are stored as trees, of which a command reads only what it touches.
+    /// Sets the feature level. From level 6, collections are stored as trees, of which a command reads only what it touches.
     pub fn set_level(&mut self, level: u16) {
         self.writes_trees = level >= LEVEL_WITH_LIMITS;
     }

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_names_the_group_its_life_and_the_log_in_it() {
+    fn stream_id_encodes_group_and_generation() {
         for (group, life, log) in [(1, 0, 0), (1 << 20, 3, 1), (u64::from(u32::MAX), u16::MAX, u16::MAX)] {
             let generation = Generation { life, log };
             assert_eq!(generation_of(stream_of(GroupId(group), generation)), (GroupId(group), generation));
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn every_life_and_log_comes_after_those_before_it() {
+    fn generations_increase_monotonically() {
         let first = Generation::default();
         let (log, generation) = (first.next_log().unwrap(), first.next().unwrap());
         assert!(first < log && log < generation && generation < generation.next_log().unwrap());

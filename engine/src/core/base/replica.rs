@@ -2,9 +2,9 @@
 
 use logdrive_shard::{LogIndex, Membership, ReplicaNumber};
 
-/// The cluster level from which configurations number their replicas.
+/// The feature level from which configurations number their replicas.
 pub const LEVEL_WITH_REPLICAS: u16 = 2;
-/// The cluster level from which groups can be created, moved, split and removed at run time.
+/// The feature level from which groups can be created, moved, split and removed at run time.
 pub const LEVEL_WITH_GROUPS: u16 = 4;
 
 /// A configuration that is committed, with its index.

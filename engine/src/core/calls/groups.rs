@@ -101,7 +101,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         group.lease_read(&mut env).is_ok()
     }
 
-    /// Sets the cluster level, which says what all nodes support. Call it after opening, and whenever the level rises. The default
+    /// Sets the feature level, which says what all nodes support. Call it after opening, and whenever the level rises. The default
     /// is 1, the level of the first release.
     #[inline(never)]
     pub fn set_level(&mut self, level: u16) {

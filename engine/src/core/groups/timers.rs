@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_due_already_comes_with_the_next_tick() {
+    fn overdue_deadline_fires_on_next_tick() {
         let now = 500 * MILLISECOND;
         let mut wheel = TimerWheel::new(Moment(now), 1);
         wheel.arm(0, Moment(3));
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_of_many_rotations_reports_everything() {
+    fn long_pause_fires_all_due_deadlines() {
         let mut wheel = TimerWheel::new(Moment(0), 10_000);
         for slot in 0..10_000_u32 {
             wheel.arm(slot, Moment(u64::from(slot) * 3 * MILLISECOND));

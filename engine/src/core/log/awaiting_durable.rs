@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_parked_waits_for_the_ticket_of_the_end_of_its_step() {
+    fn deferred_messages_wait_for_their_steps_ticket() {
         let mut waiting = AwaitingDurable::default();
         waiting.defer(vote(1));
         waiting.defer(vote(2));
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_write_of_a_slot_in_a_batch_stands_for_all_of_its_epoch() {
+    fn writes_in_one_batch_coalesce_per_slot_and_epoch() {
         let mut waiting = AwaitingDurable::default();
         let mut states: Vec<SlotState> =
             (0..2).map(|n| SlotState::new(StreamSlot(n), 1, LogIndex(0))).collect();

@@ -71,7 +71,7 @@ fn agrees_with_plain_maps() {
 }
 
 #[test]
-fn what_is_released_early_keeps_the_cache_small() {
+fn early_release_keeps_cache_small() {
     let mut states = states(1024);
     let mut cache = EntryCache::new(64 << 20);
     for index in 1..200 {
@@ -85,7 +85,7 @@ fn what_is_released_early_keeps_the_cache_small() {
 }
 
 #[test]
-fn entries_without_payload_do_not_grow_a_chunk_for_ever() {
+fn empty_entries_do_not_grow_chunk_without_bound() {
     let mut states = states(2);
     let mut cache = EntryCache::new(1 << 20);
     cache.push(&mut states[0].window, 0, 1, EntryKind::Payload, b"stays");

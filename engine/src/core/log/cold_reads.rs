@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_applied_together_with_cached_entries_behind_it_gives_its_place_back() {
+    fn applying_past_loaded_range_releases_cold_read() {
         let mut cold_reads = ColdReads::default();
         for slot in 0..10 * COLD_READS_MAX as u32 {
             loaded(&mut cold_reads, slot, 4, 3);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_log_does_not_have_is_no_load_that_ended_well_unless_it_was_replaced_meanwhile() {
+    fn missing_entry_fails_cold_read_unless_replaced() {
         for replaced in [false, true] {
             let mut cold_reads = ColdReads::default();
             cold_reads.want(ColdRange {

@@ -144,7 +144,7 @@ mod tests {
 
     /// Pins the encoding of version 1.
     #[test]
-    fn a_promise_of_version_1_is_these_bytes() {
+    fn promise_v1_encoding_is_stable() {
         let mut recorded = RecordedPromise::default();
         assert!(recorded.read(&[1, 0, 0, 0, 0x88, 0x13, 0, 0]));
         assert_eq!(recorded.lasts, Some(Duration::from_secs(5)));

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_reads_back_and_other_versions_and_lengths_do_not() {
+    fn state_round_trips_and_rejects_bad_version_or_length() {
         let state = HardState {
             term: Term(3 << 40),
             vote: NodeId(7),
@@ -178,7 +178,7 @@ mod tests {
 
     /// Pins the encoding of version 1.
     #[test]
-    fn the_state_of_version_1_is_these_bytes() {
+    fn state_v1_encoding_is_stable() {
         let state = HardState { term: Term(2), vote: NodeId(3), commit: LogIndex(4), lost: Lost::NOTHING };
         let expected = [
             1, 0, 0, 0, 5, 0, 0, 0, // version, creation id
@@ -191,7 +191,7 @@ mod tests {
 
     /// Pins the encoding of version 2.
     #[test]
-    fn the_state_of_version_2_is_these_bytes_and_reads_back() {
+    fn state_v2_encoding_is_stable() {
         let floor = LogEnd { term: Term(6), index: LogIndex(7) };
         let lost = Lost { log: Some(floor), state: true };
         let state = HardState { term: Term(2), vote: NodeId(3), commit: LogIndex(4), lost };
@@ -214,7 +214,7 @@ mod tests {
 
     /// Pins the encoding of version 3.
     #[test]
-    fn the_state_of_version_3_is_these_bytes_and_reads_back() {
+    fn state_v3_encoding_is_stable() {
         let state = HardState { term: Term(2), vote: NodeId(3), commit: LogIndex(4), lost: Lost::NOTHING };
         let membership = Membership::founding(&[NodeId(9)]).unwrap();
         let (number, lowest) = (ReplicaNumber::NONE, ReplicaNumber(7));
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_note_carries_kind_and_commit() {
+    fn entry_note_round_trips_kind_and_commit() {
         for kind in [EntryKind::Payload, EntryKind::Empty, EntryKind::Config, EntryKind::Session] {
             let note = entry_note(kind, LogIndex(77));
             assert_eq!((note_kind(note), note_commit(note)), (kind, LogIndex(77)));
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn first_histories_are_the_same_everywhere_and_differ_by_cluster() {
+    fn first_creation_id_is_deterministic_per_cluster() {
         assert_eq!(first_creation_id(1, GroupId(5)), first_creation_id(1, GroupId(5)));
         assert_ne!(first_creation_id(1, GroupId(5)), first_creation_id(2, GroupId(5)));
         assert!((0..1000).all(|group| first_creation_id(0, GroupId(group)) != 0));

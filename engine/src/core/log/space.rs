@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_that_cannot_commit_leave_as_much_as_each_of_them_has() {
+    fn stuck_groups_leave_as_much_free_space_as_each_holds() {
         for count in [1, 2, 16, 300] {
             let mut own = vec![0; count];
             for turn in 0..100_000 {

@@ -15,7 +15,7 @@ use logdrive_shard::{Group, LogIndex, Membership, Moment, NodeId, Term};
 use super::own_clock::{Offset, OwnClock, agree, offset_of, time_at};
 use crate::wire::ClockState;
 
-/// The cluster level from which entries can carry the time.
+/// The feature level from which entries can carry the time.
 pub const LEVEL_WITH_TIME: u16 = 2;
 /// How often a leader scans for groups with expired data.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_is_one_that_a_majority_has_passed() {
+    fn majority_time_is_passed_by_a_quorum_of_clocks() {
         for (own, peers, expected) in [
             (100, &[101, 102][..], Some(101)),
             (3_600_000, &[100, 101], Some(101)),
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_pulse_hardly_changes_what_a_peer_has_passed_and_a_clock_set_back_does() {
+    fn peer_clock_estimate_resists_late_pulse_but_follows_step_back() {
         let (mut clocks, at) = (clocks(0, &[]), |ms: u64| Moment(ms * 1_000_000));
         clocks.on_peer_time(at(1_000), NODES[1], 5_000, None);
         clocks.on_peer_time(at(1_300), NODES[1], 5_140, None);

@@ -29,7 +29,7 @@ fn of(group: u64, first: u64, last: u64) -> Option<Entries> {
 }
 
 #[test]
-fn three_deaths_narrow_down_to_one_entry() {
+fn three_crashes_isolate_the_fatal_entry() {
     for first_two in [[None, of(7, 10, 20)], [of(7, 10, 20), of(7, 16, 16)]] {
         let mut node = Node::new();
         first_two.into_iter().for_each(|call| assert_eq!(node.restart(&[call], 1), []));
@@ -38,7 +38,7 @@ fn three_deaths_narrow_down_to_one_entry() {
 }
 
 #[test]
-fn kills_at_different_entries_stop_nothing() {
+fn kills_at_different_entries_stop_no_group() {
     let mut node = Node::new();
     for n in 1..2 * SUSPECTS_MAX as u64 / 64 {
         let calls: Vec<_> = (0..64).map(|group| of(group, 10 * n, 10 * n + 9)).chain([None]).collect();
@@ -48,7 +48,7 @@ fn kills_at_different_entries_stop_nothing() {
 }
 
 #[test]
-fn only_a_start_after_a_death_of_the_same_program_stops_groups() {
+fn groups_stop_only_after_crash_of_same_build() {
     let mut node = Node::new();
     for group in [1, 1, 1, 2, 2] {
         node.restart(&[of(group, 5, 5)], 1);
@@ -63,7 +63,7 @@ fn only_a_start_after_a_death_of_the_same_program_stops_groups() {
 }
 
 #[test]
-fn suspects_are_applied_one_after_another() {
+fn suspect_entries_are_applied_one_at_a_time() {
     let (node, inside) = (Node::new(), AtomicU64::new(0));
     let work = || {
         assert_eq!(inside.fetch_add(1, SeqCst), 0);
@@ -79,7 +79,7 @@ fn suspects_are_applied_one_after_another() {
 }
 
 #[test]
-fn garbage_in_the_memory_stops_nothing() {
+fn corrupt_marker_stops_no_group() {
     let (mut node, mut random) = (Node::new(), Random::new(1));
     for first_damaged in [0, 1] {
         node.memory[first_damaged..].iter().for_each(|word| word.store(random.next_u64(), Relaxed));

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_step_is_spread_out_and_a_large_one_is_not_followed() {
+    fn small_clock_step_is_slewed_and_large_one_ignored() {
         for (step, followed) in [(40, 40), (-3_000, -100), (86_400_000, 0), (-86_400_000, 0)] {
             let mut clock = OwnClock::new(Moment(0), 1 << 40);
             for ms in (0..=100_000).step_by(250) {

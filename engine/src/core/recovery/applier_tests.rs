@@ -37,7 +37,7 @@ impl StateMachine for Costly {
 }
 
 #[test]
-fn short_entries_about_long_values_are_applied_a_few_at_once_when_the_log_is_read_back() {
+fn replay_applies_costly_entries_in_small_batches() {
     let ids = [GroupId(5)];
     let mut applier = Applier::new(Costly, Sessions::new(1), Moment(0), false);
     let entry = TailEntry { kind: EntryKind::Payload, payload: b"short".to_vec().into(), term: Term(1) };

@@ -106,7 +106,7 @@ fn call() -> impl Strategy<Value = Call> {
 
 proptest! {
     #[test]
-    fn records_are_sorted_by_group_and_never_pass_a_report_of_damage(
+    fn grouping_records_never_reorders_across_damage_report(
         calls in prop::collection::vec(call(), 0..80),
         small_window in 0..1_000_usize,
     ) {

@@ -116,7 +116,7 @@ fn entries_are_applied_once_a_later_record_proves_them_committed() {
 }
 
 #[test]
-fn a_hard_state_proves_too_and_the_last_one_counts() {
+fn hard_state_proves_commit_and_latest_one_wins() {
     let (groups, applied, _) = replay(|replay| {
         entry(replay, 5, 1, 1, 0);
         let state = HardState { term: Term(2), vote: NodeId(3), commit: LogIndex(0), ..HardState::default() };
@@ -149,7 +149,7 @@ fn replaced_entries_are_never_applied() {
 
 /// An append that catches a follower up carries a commit index beyond its own entries; not all of it may have become durable.
 #[test]
-fn a_commit_index_beyond_the_log_applies_what_is_there() {
+fn commit_index_beyond_log_applies_existing_entries() {
     let (groups, applied, _) = replay(|replay| {
         entry(replay, 5, 1, 1, 100);
         entry(replay, 5, 2, 1, 100);
@@ -159,7 +159,7 @@ fn a_commit_index_beyond_the_log_applies_what_is_there() {
 }
 
 #[test]
-fn the_no_op_of_a_leader_is_not_shown_to_the_machine() {
+fn leader_no_op_is_not_passed_to_machine() {
     let (groups, applied, _) = replay(|replay| {
         let note = entry_note(EntryKind::Empty, LogIndex(0));
         replay.entry(StreamId(5), EntryHeader { index: 1, tag: 1, note }, &[]);
@@ -171,7 +171,7 @@ fn the_no_op_of_a_leader_is_not_shown_to_the_machine() {
 }
 
 #[test]
-fn a_compacted_log_starts_later() {
+fn compacted_log_starts_after_compaction_point() {
     let (groups, ..) = replay(|replay| {
         for index in 1..=6 {
             entry(replay, 5, index, 1 + index / 4, index - 1);
@@ -188,7 +188,7 @@ fn floor(group: &RecoveredGroup) -> Option<(u64, u64)> {
 }
 
 #[test]
-fn a_damaged_range_cuts_the_log_and_its_floor_is_what_was_acknowledged_behind_it() {
+fn damage_truncates_log_and_sets_floor_to_last_acknowledged() {
     let (groups, applied, _) = replay(|replay| {
         for index in 1..=3 {
             entry(replay, 5, index, 1, 2);
@@ -209,7 +209,7 @@ fn a_damaged_range_cuts_the_log_and_its_floor_is_what_was_acknowledged_behind_it
 }
 
 #[test]
-fn damage_at_the_end_takes_the_term_of_the_hard_state_and_taint_has_no_end() {
+fn tail_damage_floor_uses_hard_state_term_and_taint_is_unbounded() {
     let (groups, ..) = replay(|replay| {
         for group in [5, 9] {
             let state = HardState { term: Term(4), ..HardState::default() };
@@ -226,7 +226,7 @@ fn damage_at_the_end_takes_the_term_of_the_hard_state_and_taint_has_no_end() {
 }
 
 #[test]
-fn what_a_leader_replaced_is_not_missing_any_more() {
+fn entries_replaced_by_leader_are_no_longer_missing() {
     let (groups, ..) = replay(|replay| {
         for index in 1..=3 {
             entry(replay, 5, index, 1, 0);
@@ -248,7 +248,7 @@ fn what_a_leader_replaced_is_not_missing_any_more() {
 }
 
 #[test]
-fn streams_that_nothing_is_known_of_may_have_had_anything() {
+fn unknown_streams_are_treated_as_fully_lost() {
     let (groups, ..) = replay(|replay| {
         entry(replay, 5, 1, 1, 0);
         replay.streams_unknown();
@@ -264,7 +264,7 @@ fn put_back(replay: &mut Replay<'_, Journal>, group: u64, index: u64, term: u64,
 }
 
 #[test]
-fn a_log_whose_missing_entries_were_put_back_later_is_whole() {
+fn log_with_all_missing_entries_restored_is_intact() {
     let (groups, applied, _) = replay(|replay| {
         (1..=3).for_each(|index| entry(replay, 5, index, 1, 0));
         replay.damaged(StreamId(5), 4, 5);
@@ -284,7 +284,7 @@ fn a_log_whose_missing_entries_were_put_back_later_is_whole() {
 }
 
 #[test]
-fn a_log_of_which_only_a_part_was_put_back_ends_before_the_damage_and_knows_how_far_it_went() {
+fn partly_restored_log_ends_before_damage_and_keeps_floor() {
     let (groups, ..) = replay(|replay| {
         (1..=3).for_each(|index| entry(replay, 5, index, 1, 0));
         replay.damaged(StreamId(5), 4, 6);
@@ -298,7 +298,7 @@ fn a_log_of_which_only_a_part_was_put_back_ends_before_the_damage_and_knows_how_
 }
 
 #[test]
-fn what_was_put_back_and_replaced_afterwards_stays_replaced() {
+fn restored_then_replaced_entries_stay_replaced() {
     let (groups, ..) = replay(|replay| {
         (1..=3).for_each(|index| entry(replay, 5, index, 1, 0));
         replay.damaged(StreamId(5), 2, 2);
@@ -318,7 +318,7 @@ fn snapshot_of(index: u64, term: u64) -> SnapshotMeta {
 }
 
 #[test]
-fn what_a_snapshot_stands_for_is_not_applied_again() {
+fn entries_covered_by_snapshot_are_not_reapplied() {
     let (mut groups, applied, _) = replay(|replay| {
         replay.groups[0].on_snapshot(0, snapshot_of(3, 1));
         for index in 1..=5 {
@@ -332,7 +332,7 @@ fn what_a_snapshot_stands_for_is_not_applied_again() {
 }
 
 #[test]
-fn a_log_that_begins_behind_its_mark_and_its_snapshot_is_joined_to_it() {
+fn log_starting_after_compaction_point_joins_snapshot() {
     // The segments before entry 3 were freed; the compaction mark was rewritten at the end.
     let (mut groups, applied, _) = replay(|replay| {
         replay.groups[0].on_snapshot(0, snapshot_of(4, 2));
@@ -348,7 +348,7 @@ fn a_log_that_begins_behind_its_mark_and_its_snapshot_is_joined_to_it() {
 }
 
 #[test]
-fn an_older_snapshot_serves_if_what_was_cut_off_can_still_be_read_and_else_not() {
+fn older_snapshot_is_usable_only_if_compacted_entries_are_readable() {
     let (mut groups, applied, _) = replay(|replay| {
         for (slot, group) in [(0, 5), (1, 9)] {
             replay.groups[slot].on_snapshot(0, snapshot_of(2, 1));
@@ -369,7 +369,7 @@ fn an_older_snapshot_serves_if_what_was_cut_off_can_still_be_read_and_else_not()
 }
 
 #[test]
-fn what_is_cut_off_and_can_be_read_was_committed_whatever_the_log_knew_then() {
+fn readable_compacted_entries_count_as_committed() {
     let (mut groups, applied, _) = replay(|replay| {
         for index in 1..=6 {
             entry(replay, 5, index, index.div_ceil(2), 0);
@@ -383,7 +383,7 @@ fn what_is_cut_off_and_can_be_read_was_committed_whatever_the_log_knew_then() {
 }
 
 #[test]
-fn a_log_that_begins_anew_goes_on_from_the_term_of_what_was_applied_and_not_from_that_of_what_was_cut_off() {
+fn new_log_continues_from_applied_term_not_compacted_term() {
     let second =
         crate::core::base::generation::stream_of(GroupId(5), Generation::default().next_log().unwrap());
     let (mut groups, applied, _) = replay(|replay| {
@@ -408,7 +408,7 @@ fn a_log_that_begins_anew_goes_on_from_the_term_of_what_was_applied_and_not_from
 }
 
 #[test]
-fn a_state_that_went_on_from_an_older_snapshot_is_not_taken_back_to_it_when_the_log_has_a_gap() {
+fn log_gap_does_not_roll_state_back_to_older_snapshot() {
     let (mut groups, applied, _) = replay(|replay| {
         replay.groups[0].on_snapshot(0, snapshot_of(2, 1));
         entry(replay, 5, 3, 1, 2);
@@ -435,7 +435,7 @@ fn sent_again(replay: &mut Replay<'_, Journal>, last: u64) {
 }
 
 #[test]
-fn what_was_committed_and_sent_again_after_a_start_that_could_not_read_it_is_applied_once() {
+fn committed_entries_resent_after_damage_are_applied_once() {
     for last in 2..=5 {
         let (mut groups, applied, _) = replay(|replay| sent_again(replay, last));
         assert_eq!(applied.iter().map(|(_, index, _)| *index).collect::<Vec<_>>(), [1, 2]);
@@ -447,7 +447,7 @@ fn what_was_committed_and_sent_again_after_a_start_that_could_not_read_it_is_app
 }
 
 #[test]
-fn a_log_that_ends_while_what_is_applied_is_sent_again_begins_anew_behind_it() {
+fn log_ending_mid_resend_restarts_after_applied_index() {
     let (mut groups, applied, _) = replay(|replay| sent_again(replay, 1));
     assert_eq!(applied.len(), 2, "{applied:?}");
     let start = groups[0].start().unwrap();
@@ -468,7 +468,7 @@ fn a_log_that_ends_while_what_is_applied_is_sent_again_begins_anew_behind_it() {
 
 #[test]
 #[should_panic(expected = "entry 1 of term 2 after 3 with 2 committed")]
-fn what_was_committed_is_never_another_entry() {
+fn replacing_committed_entry_panics() {
     replay(|replay| {
         sent_again(replay, 0);
         entry(replay, 5, 1, 2, 2);
@@ -476,7 +476,7 @@ fn what_was_committed_is_never_another_entry() {
 }
 
 #[test]
-fn another_log_of_the_same_life_keeps_the_snapshot_and_voids_the_log_before_it() {
+fn new_log_in_same_life_keeps_snapshot_and_voids_old_log() {
     let second =
         crate::core::base::generation::stream_of(GroupId(5), Generation::default().next_log().unwrap());
     let (mut groups, applied, _) = replay(|replay| {
@@ -497,7 +497,7 @@ fn another_log_of_the_same_life_keeps_the_snapshot_and_voids_the_log_before_it()
 
 /// The start before could not read entry 10 and had an older snapshot or none: it was sent again.
 #[test]
-fn a_log_that_was_sent_again_from_a_damaged_entry_on_begins_with_it_though_a_snapshot_stands_for_it() {
+fn log_resent_from_damaged_entry_starts_there_despite_snapshot() {
     let (mut groups, applied, _) = replay(|replay| {
         replay.groups[0].on_snapshot(0, snapshot_of(14, 12));
         replay.damaged(StreamId(5), 10, 10);
@@ -516,7 +516,7 @@ fn a_log_that_was_sent_again_from_a_damaged_entry_on_begins_with_it_though_a_sna
 /// A leader's last entry, a configuration, reached no other member. Another leader's snapshot, which is ahead of this log, replaced
 /// it.
 #[test]
-fn a_configuration_that_a_snapshot_parted_from_is_none_of_the_log_that_begins_behind_it() {
+fn configuration_replaced_by_snapshot_is_dropped_from_log() {
     let configuration = Membership::founding(&[NodeId(1), NodeId(4)]).expect("two voters").encode();
     let config = |replay: &mut Replay<'_, Journal>, index, term, commit| {
         let note = entry_note(EntryKind::Config, LogIndex(commit));
@@ -548,7 +548,7 @@ fn a_configuration_that_a_snapshot_parted_from_is_none_of_the_log_that_begins_be
 }
 
 #[test]
-fn term_and_vote_of_an_earlier_life_go_on_when_a_snapshot_of_the_present_one_is_all_there_is_of_it() {
+fn term_and_vote_carry_over_to_life_with_only_a_snapshot() {
     let (groups, ..) = replay(|replay| {
         replay.groups[0].on_snapshot(1, snapshot_of(4, 5));
         entry(replay, 5, 1, 7, 1);
@@ -561,7 +561,7 @@ fn term_and_vote_of_an_earlier_life_go_on_when_a_snapshot_of_the_present_one_is_
 
 /// The remaining log starts with damage. Then come another leader's entries before and after it, and then a compaction between them.
 #[test]
-fn entries_that_are_cut_off_are_no_part_of_what_follows_damage() {
+fn compacted_entries_are_excluded_from_log_after_damage() {
     let (mut groups, ..) = replay(|replay| {
         replay.groups[0].on_snapshot(0, snapshot_of(5, 3));
         replay.damaged(StreamId(5), 6, 6);

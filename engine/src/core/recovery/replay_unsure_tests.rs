@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn nothing_is_applied_that_may_have_been_replaced_in_a_place_that_cannot_be_read() {
+fn entries_possibly_replaced_in_unreadable_region_are_not_applied() {
     let committed = |commit| {
         let state = HardState { term: Term(2), commit: LogIndex(commit), ..HardState::default() };
         encode_state(state, 44)
@@ -33,7 +33,7 @@ fn nothing_is_applied_that_may_have_been_replaced_in_a_place_that_cannot_be_read
 }
 
 #[test]
-fn what_an_earlier_start_did_not_keep_is_not_applied_by_the_next_one() {
+fn replay_respects_commit_index_lowered_by_earlier_start() {
     let end = LogEnd { term: Term(2), index: LogIndex(u64::MAX) };
     let state = HardState { term: Term(2), commit: LogIndex(4), ..HardState::default() };
     let kept = HardState { commit: LogIndex(2), lost: Lost { log: Some(end), state: false }, ..state };
@@ -57,7 +57,7 @@ fn what_an_earlier_start_did_not_keep_is_not_applied_by_the_next_one() {
 }
 
 #[test]
-fn an_entry_of_the_same_leader_tells_that_nothing_before_it_was_replaced() {
+fn entry_from_same_leader_confirms_entries_before_damage() {
     let (_, applied, _) = replay(|replay| {
         for group in [5, 9] {
             for index in 1..=4 {

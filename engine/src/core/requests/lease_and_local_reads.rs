@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_are_served_by_index_and_given_up_by_time() {
+    fn reads_are_served_by_index_and_expire_by_deadline() {
         let mut reads = LocalReads::default();
         for (slot, index, until) in [(1, 5, 30), (1, 3, 20), (2, 1, 10), (1, 3, 40)] {
             let token = u64::from(slot) * 100 + index * 10 + until;

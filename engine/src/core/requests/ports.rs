@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_listed_once_and_its_id_is_used_again_when_all_its_answers_came() {
+    fn port_is_listed_once_and_its_id_reused_after_last_answer() {
         let mut ports = Ports::default();
         let (a, b) = (ports.add(), ports.add());
         for token in 0..3 {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_removed_with_answers_untaken_is_listed_for_its_next_owner() {
+    fn port_removed_with_pending_answers_is_listed_for_next_owner() {
         let mut ports = Ports::default();
         let a = ports.add();
         ports.refuse(a, 1, Error::Stopped);

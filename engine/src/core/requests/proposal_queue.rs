@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proposals_are_answered_by_index_and_those_behind_the_commit_index_fail() {
+    fn proposals_complete_by_index_and_fail_when_truncated() {
         let mut hot = SlotState::new(StreamSlot(0), 1, LogIndex(0));
         let mut proposals = ProposalQueues::default();
         for index in [2, 3, 5, 6] {
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn proposals_that_a_snapshot_stands_for_do_not_hold_up_those_behind_them() {
+    fn proposals_covered_by_snapshot_do_not_block_later_ones() {
         let mut hot = SlotState::new(StreamSlot(0), 1, LogIndex(0));
         let mut proposals = ProposalQueues::default();
         for index in [2, 3, 5] {

@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn losing_leadership_ends_unconfirmed_reads_only_and_rounds_may_start_anew() {
+    fn leadership_loss_fails_only_unconfirmed_reads() {
         let mut reads = ReadQueues::new(1);
         reads.push(0, (PortId(0), 1), 8, b"a", Moment(1));
         reads.push(0, (PortId(0), 2), 9, b"bc", Moment(2));
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn losing_leadership_ends_reads_that_wait_for_an_entry_with_the_time() {
+    fn leadership_loss_fails_reads_waiting_for_time_entry() {
         let mut reads = ReadQueues::new(1);
         reads.push_confirmed(0, (PortId(0), 1), LogIndex(5), b"a", Moment(1));
         reads.push_timed(0, (PortId(0), 2), LogIndex(5_000), b"bc", (Moment(2), 77));
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_that_came_long_ago_are_taken_from_the_front_until_one_that_may_wait_on() {
+    fn old_reads_expire_from_front_of_queue() {
         let cut = |reads: &mut ReadQueues, until, all| {
             let mut gone = Vec::new();
             reads.cut_older(0, Moment(until), all, |read, index| gone.push((read.token, index)));

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn estimate_follows_the_change_since_a_compressed_file() {
+    fn estimate_tracks_state_change_since_compressed_snapshot() {
         let next = |state| group(10 * MB, 100 * MB, 0).next_file_bytes(state * MB) / MB;
         assert_eq!([0, 50, 100, 130].map(next), [0, 5, 10, 40]);
         assert_eq!(group(10 * MB, 100 * MB, 20 * MB).next_file_bytes(100 * MB), 30 * MB);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn cores_add_up_their_claims() {
+    fn space_claims_are_summed_across_cores() {
         let (mut one, mut other, node) = (DiskPlan::default(), DiskPlan::default(), Arc::default());
         one.set_claim(5, 0);
         one.share(Arc::clone(&node));

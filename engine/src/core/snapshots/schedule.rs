@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn growth_is_looked_at_often_enough_for_the_setting_and_not_more() {
+    fn growth_check_interval_scales_with_threshold() {
         assert_eq!(
             [0, 1, 60, 10_000, u64::MAX].map(check_shift),
             [CHECK_SHIFT_MAX, 0, 0, 7, CHECK_SHIFT_MAX]
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn thresholds_are_spread_below_those_of_the_settings_and_stay_the_same() {
+    fn threshold_jitter_is_deterministic_and_below_setting() {
         let of = |group| spread_out(10_000, 7, group, 256);
         let mut all: Vec<u64> = (1..=1000).map(of).collect();
         assert!(all.iter().all(|&entries| (7_500..=10_000).contains(&entries)));
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_up_to_a_minute() {
+    fn backoff_doubles_up_to_one_minute() {
         let mut failures = FailureBackoff::default();
         let mut pauses = Vec::new();
         for _ in 0..40 {

@@ -340,7 +340,7 @@ impl CoreClient {
         self.base().node.counters.plain_links.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Replaces this node's bulletin. From cluster level 5 on, every other node gets the latest one now, and whenever it connects.
+    /// Replaces this node's bulletin. From feature level 5 on, every other node gets the latest one now, and whenever it connects.
     /// Bulletins are not stored. A node has only one, which `logdrive-catalog` uses if it runs.
     ///
     /// Fails with `PayloadTooLarge` above 3 MiB.

@@ -330,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_far_peer_gets_time_to_accept_and_a_near_one_is_redialled_quickly() {
+    fn dial_timeout_adapts_to_peer_distance() {
         let ms = Duration::from_millis;
         let timeouts = [None, Some(1), Some(200), Some(1_500)]
             .map(|last| connect_timeout(ms(100), last.map(ms), ms(2_000)));

@@ -1,4 +1,4 @@
-//! Spreads the cluster level and the node list between peers.
+//! Spreads the feature level and the node list between peers.
 //!
 //! A change is saved first, then passed to all cores, and each core sends it to its peers. On every
 //! connection, a higher level is announced before the first frame that needs it.

@@ -1,4 +1,4 @@
-//! Keeps a core linked to the other nodes, and spreads and changes the node list and the cluster level.
+//! Keeps a core linked to the other nodes, and spreads and changes the node list and the feature level.
 //!
 //! | module | job |
 //! |---|---|

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_sleeps_in_a_system_call_with_nothing_to_wait_for_is_woken() {
+    fn interrupt_wakes_thread_blocked_in_syscall() {
         let sleeper = Arc::new(ExecutorThread::default());
         let asleep = Arc::clone(&sleeper);
         let thread = std::thread::spawn(move || {

@@ -54,7 +54,7 @@ async fn connection() -> (AsyncSocket, TcpStream) {
 }
 
 #[test]
-fn tasks_run_in_the_order_in_which_they_were_woken_and_never_inside_spawn() {
+fn tasks_run_in_wake_order_and_never_inside_spawn() {
     on_each_loop(async || {
         let order = Rc::new(RefCell::new(Vec::new()));
         for n in 0..3 {
@@ -73,7 +73,7 @@ fn tasks_run_in_the_order_in_which_they_were_woken_and_never_inside_spawn() {
 }
 
 #[test]
-fn no_wake_up_from_another_thread_is_lost_without_any_timer() {
+fn cross_thread_wake_ups_are_not_lost_without_timers() {
     on_each_loop(async || {
         let (ask, asked) = mpsc::channel::<crate::runtime::executor::reply::ReplySender<u32>>();
         let other = std::thread::spawn(move || asked.into_iter().zip(0..).for_each(|(to, n)| to.send(n)));
@@ -88,7 +88,7 @@ fn no_wake_up_from_another_thread_is_lost_without_any_timer() {
 }
 
 #[test]
-fn very_many_wake_ups_from_another_thread_may_arrive_during_one_pass() {
+fn one_pass_handles_many_cross_thread_wake_ups() {
     on_each_loop(async || {
         let woken = Rc::new(Cell::new(0));
         let (senders, answers): (Vec<_>, Vec<_>) = (0..40_000).map(|_| reply::<()>()).unzip();
@@ -138,7 +138,7 @@ fn a_task_that_is_always_ready_starves_neither_timers_nor_sockets() {
 }
 
 #[test]
-fn the_end_of_the_main_task_drops_the_others_and_what_they_spawn_meanwhile() {
+fn main_task_exit_drops_remaining_and_newly_spawned_tasks() {
     struct SpawnsWhenDropped(Rc<()>);
     impl Drop for SpawnsWhenDropped {
         fn drop(&mut self) {
@@ -188,7 +188,7 @@ fn waiting_in_glommio_ends_only_with_an_event() {
 }
 
 #[test]
-fn the_end_of_input_is_seen_when_it_arrives_with_the_last_bytes() {
+fn eof_arriving_with_last_bytes_is_detected() {
     on_each_loop(async || {
         let ((mut server, mut client), mut buffer) = (connection().await, [0; 64]);
         client.write_all(b"first").unwrap();
@@ -201,7 +201,7 @@ fn the_end_of_input_is_seen_when_it_arrives_with_the_last_bytes() {
 }
 
 #[test]
-fn input_behind_urgent_data_is_read() {
+fn input_after_urgent_data_is_read() {
     on_each_loop(async || {
         let ((mut server, mut client), mut buffer) = (connection().await, [0; 64]);
         client.write_all(b"before").unwrap();
@@ -216,7 +216,7 @@ fn input_behind_urgent_data_is_read() {
 }
 
 #[test]
-fn one_task_waits_for_room_while_another_waits_for_input() {
+fn reader_and_writer_wait_on_same_socket() {
     on_each_loop(async || {
         let (server, mut client) = connection().await;
         let (server, bytes) = (Rc::new(server), vec![7; 16 << 20]);
@@ -237,7 +237,7 @@ fn one_task_waits_for_room_while_another_waits_for_input() {
 }
 
 #[test]
-fn a_socket_that_leaves_and_returns_keeps_its_input() {
+fn reregistered_socket_keeps_its_input() {
     on_each_loop(async || {
         let ((server, mut client), mut buffer) = (connection().await, [0; 64]);
         assert!(poll_fn(|context| Poll::Ready(server.poll_recv(context, &mut buffer))).await.is_pending());
@@ -266,7 +266,7 @@ fn connecting_succeeds_is_refused_or_times_out() {
 }
 
 #[test]
-fn each_signal_of_an_eventfd_is_seen_though_it_is_never_read() {
+fn every_eventfd_signal_is_seen_without_reading_it() {
     on_each_loop(async || {
         let fd = rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).unwrap();
         let event = AsyncSocket::new(current(), fd);

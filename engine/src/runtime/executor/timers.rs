@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sleep_ends_at_the_first_expiry_after_its_deadline_and_a_dropped_one_leaves_nothing() {
+    fn sleep_fires_after_deadline_and_drop_cancels_it() {
         let timers = Timers::default();
         let mut sleep = pin!(timers.sleep_until(Moment(10)));
         assert_eq!(block_on(poll_once(timers.sleep_until(Moment(10)))), None);

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configuration_counts_more_than_what_others_tell_and_less_than_an_operator() {
+    fn configuration_overrides_gossip_but_not_operator() {
         let mut saved_nodes = SavedNodes::default();
         assert!(saved_nodes.add(address(2, "added")) && saved_nodes.add(address(4, "added")));
         let known_nodes = KnownNodes::new(&[address(1, "file"), address(2, "file")], &saved_nodes);
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_has_one_owner_until_that_is_removed() {
+    fn address_has_one_owner_until_node_is_removed() {
         let mut saved_nodes = SavedNodes::default();
         let at = |node: u32, peer: &str, client: &str| PeerAddress {
             node: NodeId(node),
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_of_which_only_the_door_is_known_counts_while_it_is_connected() {
+    fn hinted_node_is_listed_only_while_connected() {
         let mut saved_nodes = SavedNodes::default();
         assert!(saved_nodes.learn(
             crate::node::LEVEL_MIN,

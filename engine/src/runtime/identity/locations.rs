@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_computed_location_is_the_position_among_the_groups_of_its_core() {
+    fn round_robin_location_is_computed() {
         for (groups, cores) in [(0, 1), (1, 4), (7, 3), (100, 1), (1_000, 16)] {
             let placement = Placement::round_robin(groups, cores);
             let locations = Locations::new(&placement);
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn any_other_placement_is_looked_up() {
+    fn custom_placement_uses_lookup_table() {
         let locations = Locations::table([1, 1, 0, 1].map(CoreId).into_iter(), 2);
         let found = [1, 2, 3, 4, 5].map(|id| locations.get(GroupId(id)).map(|at| (at.core.0, at.slot.0)));
         assert_eq!(found, [Some((1, 0)), Some((1, 1)), Some((0, 0)), Some((1, 2)), None]);

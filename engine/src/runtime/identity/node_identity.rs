@@ -98,7 +98,7 @@ impl NodeIdentity {
         !self.known.saved_nodes().roster.founders.is_empty() && self.peers.lock().is_empty()
     }
 
-    /// The cluster level stored in the directory.
+    /// The feature level stored in the directory.
     pub(crate) fn level(&self) -> u16 {
         self.known.level.load(Ordering::Acquire)
     }

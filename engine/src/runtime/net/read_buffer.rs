@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_buffer_never_runs_out_of_room_in_the_middle_of_a_frame() {
+    fn buffer_always_has_room_for_partial_frame() {
         // Many buffers' worth of frames whose size does not divide the buffer's.
         let sent: Vec<Vec<u8>> = (0..20_000).map(frame).collect();
         let mut buffer = ReadBuffer::new();

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_kept_while_the_service_does_not_answer_or_knows_nothing() {
+    fn cached_address_survives_slow_or_failed_lookup() {
         let (cache, old, new) = (AddressCache::default(), "10.0.0.1:9000", "10.0.0.2:9000");
         let resolved = |address: &str| Some(vec![address.parse().unwrap()]);
         assert!(cache.begin() && !cache.begin(), "one lookup at a time");

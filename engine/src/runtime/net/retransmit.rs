@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn both_timeouts_are_a_twentieth_of_the_election_timeout_and_at_least_1_ms() {
+    fn timeouts_are_a_twentieth_of_election_timeout_with_1_ms_floor() {
         assert_eq!(attempts(200, 0, libc::EINVAL), [(TCP_RTO_MIN_US, 10), (TCP_DELACK_MAX_US, 10)]);
         assert_eq!(attempts(0, 0, libc::EINVAL), [(TCP_RTO_MIN_US, 1), (TCP_DELACK_MAX_US, 1)]);
     }
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kernel_without_the_option_is_asked_once() {
+    fn unsupported_socket_option_is_tried_once() {
         assert_eq!(attempts(200, u128::MAX, libc::ENOPROTOOPT), [(TCP_RTO_MIN_US, 10)]);
     }
 }

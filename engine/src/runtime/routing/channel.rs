@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_to_reads_do_not_pile_up_for_a_slow_peer_and_those_to_writes_are_kept() {
+    fn slow_peer_drops_read_replies_but_keeps_write_replies() {
         let (outbox, index) = (Outbox::default(), LogIndex(7));
         (0..5)
             .for_each(|id| outbox.push_answer(id, Ok((index, vec![0; UNSENT_REPLY_BYTES_MAX / 2])), id < 4));

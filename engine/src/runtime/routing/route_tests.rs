@@ -43,7 +43,7 @@ fn first_then(first: Error, later: Result<(), Error>) -> impl FnMut(u32, GroupId
 }
 
 #[test]
-fn only_a_repeatable_request_is_sent_again_after_a_lost_answer() {
+fn only_idempotent_request_is_retried_after_lost_answer() {
     let lost = || first_then(Error::Indeterminate, Ok(()));
     assert_eq!(run(Action::Propose, 9, lost()), (Err(Error::Indeterminate), vec![2]));
     assert_eq!(run(COMMAND, 9, lost()).0, Ok(()));
@@ -60,13 +60,13 @@ fn a_later_refusal_never_hides_an_attempt_that_may_have_executed() {
 }
 
 #[test]
-fn a_busy_leader_is_asked_again_and_nobody_else() {
+fn busy_leader_is_retried_without_trying_others() {
     let answers = |node, _| if node == 4 { Err(BUSY) } else { not_leader(4) };
     assert_eq!(run(Action::Propose, 3, answers), (Err(BUSY), vec![2, 4, 4, 4]));
 }
 
 #[test]
-fn members_that_name_each_other_are_asked_once_a_round() {
+fn redirect_loop_asks_each_member_once_per_round() {
     assert_eq!(run(READ, 2, |node, _| not_leader(5 - node)), (Err(Error::Unavailable), vec![2, 3, 2, 3]));
 }
 
@@ -96,14 +96,14 @@ fn the_child_of_a_split_is_awaited() {
 }
 
 #[test]
-fn a_split_is_not_followed_with_an_index_of_the_parent_or_in_circles() {
+fn split_redirect_is_not_followed_with_parent_index_or_in_a_loop() {
     let policy = ReadPolicy::Local { min_index: LogIndex(5), max_wait: Duration::ZERO };
     assert_eq!(run(Action::Read { policy }, 9, first_then(MOVED, Ok(()))).0, Err(MOVED));
     assert_eq!(run(READ, 9, |_, _| Err(MOVED)).0, Err(MOVED));
 }
 
 #[test]
-fn an_older_build_ends_the_call_only_if_it_leads() {
+fn older_build_fails_call_only_if_it_leads() {
     let older = Error::NeedsLevel { level: LEVEL_WITH_FORWARDING };
     assert_eq!(run(READ, 9, first_then(older, Ok(()))).0, Ok(()));
     let answers = |node, _| if node == 4 { Err(older) } else { not_leader(4) };

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_subscriber_is_told_of_the_gap_and_gets_the_newest_events() {
+    fn slow_subscriber_sees_gap_then_newest_events() {
         let subscribers = Subscribers::new();
         let slow = subscribers.subscribe();
         let events: Vec<_> =

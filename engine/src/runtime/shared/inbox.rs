@@ -91,7 +91,7 @@ pub(crate) enum InboxItem {
     LedGroups(NodeId, ReplySender<LedGroups>),
     /// Start dialling, or announcing to, a newly known node.
     Dial(Arc<Peer>),
-    /// Raise the cluster level without checking these nodes.
+    /// Raise the feature level without checking these nodes.
     Upgrade(Vec<NodeId>, ReplySender<Result<u16, UpgradeError>>),
     /// Tell peers that the level or the node list has changed.
     SendGossip,
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn signals_share_one_wake_up_and_a_core_is_late_after_its_deadline() {
+    fn signals_coalesce_and_missed_deadline_marks_core_late() {
         let late = Duration::from_nanos(100);
         let inbox = Inbox::new(1, 3, 100);
         let count = Arc::new(Count::default());
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_over_the_bound_are_busy_and_a_closed_inbox_is_stopped() {
+    fn full_inbox_returns_busy_and_closed_inbox_returns_stopped() {
         let inbox = Inbox::new(1, 3, 100);
         assert_eq!(inbox.put(proposal(10, 2).0), Ok(()));
         assert!(matches!(inbox.put(proposal(10, 2).0), Err(Error::Busy { why: Busy::Queue, .. })));

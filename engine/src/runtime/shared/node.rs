@@ -90,7 +90,7 @@ pub(crate) struct Node {
     /// All nodes with their addresses.
     pub(crate) known_nodes: Arc<KnownNodes>,
     peers: RwLock<Vec<Arc<Peer>>>,
-    /// The cluster level stored in the directory.
+    /// The feature level stored in the directory.
     pub(crate) level: Arc<AtomicU16>,
     pub(crate) counters: Counters,
     /// Set when services should stop.
@@ -284,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_was_started_again_may_have_led_what_it_should_lead_until_then() {
+    fn restarted_node_assumes_it_recently_led_its_preferred_groups() {
         let (start, hour) = (Moment(7_000_000_000_000), Duration::from_secs(3_600));
         let last_led = LastLed::new(start, &[true, false]);
         assert!(last_led.is_within(0, start.after(hour), hour));

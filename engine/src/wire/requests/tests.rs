@@ -43,7 +43,7 @@ fn a_partial_message_is_awaited_and_a_damaged_one_is_refused() {
 }
 
 #[test]
-fn an_error_without_a_code_still_says_whether_anything_was_appended() {
+fn error_without_code_still_reports_whether_appended() {
     let failed = Error::ReplicaFailed { node: NodeId::NONE };
     for (sent, error) in [(Error::Timeout, Error::Indeterminate), (Error::GroupCorrupt, failed)] {
         let bytes = encoded(&Message::Failure { id: 1, error: sent }, &[]);
@@ -53,7 +53,7 @@ fn an_error_without_a_code_still_says_whether_anything_was_appended() {
 
 proptest! {
     #[test]
-    fn any_body_is_refused_or_encodes_to_the_same_bytes(
+    fn decoded_body_reencodes_identically(
         (kind, skipped, code) in prop_oneof![(Just(1u8), Just(24), 0..10u8), (Just(3), Just(8), 0..42u8)],
         rest in prop::collection::vec(prop_oneof![Just(0u16), 1..5u16, any::<u16>()], 0..24),
     ) {

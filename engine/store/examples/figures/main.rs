@@ -57,7 +57,7 @@ struct Args {
     /// Measures only point commands and expiry, with these numbers of elements, such as 10000,100000,1000000.
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..=2_000_000))]
     elements: Vec<u64>,
-    /// The cluster level for that.
+    /// The feature level for that.
     #[arg(long, default_value_t = logdrive::node::LEVEL_MAX)]
     level: u16,
     #[arg(long, hide = true)]

@@ -170,7 +170,7 @@ impl Connection {
                 slot_of(key),
                 EngineRequest::Write(AnyCommand::Expire { key, expiry, condition }),
             ),
-            // Keys never expire at lower cluster levels.
+            // Keys never expire at lower feature levels.
             false => self.submit_exists(context, now, key, ReplyShape::ExpiryRemoved),
         }
     }

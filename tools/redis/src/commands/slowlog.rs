@@ -55,7 +55,7 @@ mod tests {
     use crate::fake::fixture;
 
     #[test]
-    fn commands_that_took_long_are_kept_with_what_they_were_about() {
+    fn slow_commands_are_logged_with_details() {
         let (mut fixture, key) = fixture();
         fixture.ask(key, "SET quick 1");
         fixture.send(key, format!("SET slow {}\r\n", "x".repeat(200)));

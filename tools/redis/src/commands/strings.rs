@@ -42,7 +42,7 @@ impl Connection {
             Some(Err(text)) => return self.error(context, text),
         };
         let command = match expiry {
-            // Keys never expire at lower cluster levels, so there is no expiry to keep.
+            // Keys never expire at lower feature levels, so there is no expiry to keep.
             Expiry::Keep if !context.has_time() => {
                 AnyCommand::Basic(Command::Set { key, value, condition, get })
             }

@@ -163,7 +163,7 @@ fn every_reply_to_a_tracking_client_is_invalidated_at_once() {
 }
 
 #[test]
-fn without_memory_writes_are_refused_and_reads_and_deletes_go_on() {
+fn out_of_memory_refuses_writes_but_allows_reads_and_deletes() {
     let mut fixture = Fixture::new(Limits::default());
     fixture.frontend.context.resources.memory_bytes_max = 1_000;
     let key = fixture.connect();
@@ -181,7 +181,7 @@ fn without_memory_writes_are_refused_and_reads_and_deletes_go_on() {
 }
 
 #[test]
-fn unknown_commands_are_named_as_redis_names_them() {
+fn unknown_command_errors_match_redis() {
     let long = "a".repeat(200);
     check(&[
         ("FOO", "-ERR unknown command 'FOO', with args beginning with: ~"),
@@ -306,7 +306,7 @@ fn cluster_nodes_has_one_line_per_node_with_its_slots() {
 }
 
 #[test]
-fn a_group_without_a_leader_stays_with_the_last_one_known() {
+fn leaderless_group_is_listed_under_last_known_leader() {
     let (mut fixture, key) = with_two_leaders();
     let before = fixture.ask(key, "CLUSTER SLOTS");
     assert!(fixture.ask(key, "CLUSTER INFO").contains("cluster_state:ok\r\n"));
@@ -369,7 +369,7 @@ fn status() -> NodeStatus {
 }
 
 #[test]
-fn info_has_what_clients_look_for() {
+fn info_has_fields_that_clients_expect() {
     let (mut fixture, key) = fixture();
     fixture.ask(key, "SET foo 1");
     fixture.send(key, "INFO\r\nPING\r\n");
@@ -409,7 +409,7 @@ fn info_has_what_clients_look_for() {
 }
 
 #[test]
-fn logdrive_status_is_json_of_the_nodes_counts() {
+fn logdrive_status_returns_node_counters_as_json() {
     let (mut fixture, key) = fixture();
     fixture.send(key, "LOGDRIVE STATUS\r\n");
     fixture.reply_with_status(&status());
@@ -426,7 +426,7 @@ fn logdrive_status_is_json_of_the_nodes_counts() {
 }
 
 #[test]
-fn a_status_that_comes_when_the_client_is_gone_is_dropped() {
+fn status_reply_for_disconnected_client_is_dropped() {
     let (mut fixture, key) = fixture();
     fixture.send(key, "LOGDRIVE STATUS\r\n");
     fixture.frontend.close(key);

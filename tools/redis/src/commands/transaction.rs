@@ -21,7 +21,7 @@ use crate::resp::shape::ReplyShape;
 use crate::slots::common_slot;
 use crate::table::{Command, Id};
 
-/// How far a transaction may pad strings below the cluster level at which its entry has limits.
+/// How far a transaction may pad strings below the feature level at which its entry has limits.
 const PADDING_BYTES_MAX: u64 = 256 << 20;
 
 /// The approximate overhead of a queued command or a watched key.
@@ -199,7 +199,7 @@ mod tests {
     use crate::fake::Fixture;
 
     #[test]
-    fn what_is_collected_for_exec_is_bounded_for_one_client_and_for_all() {
+    fn queued_transactions_are_bounded_per_client_and_globally() {
         let mut fixture = Fixture::new(Limits { request_bytes_max: 1_000, ..Limits::default() });
         fixture.frontend.context.resources.unread_bytes_sum_max = 1_500;
         let (one, other) = (fixture.connect(), fixture.connect());

@@ -258,7 +258,7 @@ impl Connection {
                     Err(Error::GroupCorrupt) => {
                         self.on_returned(queue, seq, RetryReason::NoLeader, now.after(LEADER_RETRY));
                     }
-                    // The cluster level has just been raised, and the group's core has not seen that yet.
+                    // The feature level has just been raised, and the group's core has not seen that yet.
                     Err(Error::NeedsLevel { .. }) if context.has_time() => {
                         self.on_returned(queue, seq, RetryReason::Busy, now.after(BUSY_RETRY_MIN));
                     }

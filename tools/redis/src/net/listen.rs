@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cores_share_an_address_that_others_cannot_have() {
+    fn cores_share_listen_address_exclusively() {
         let first = listen_exclusively(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
         let address = first.local_addr().unwrap();
         let error = listen_with_retry(address).unwrap_err().to_string();

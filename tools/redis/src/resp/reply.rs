@@ -195,14 +195,14 @@ mod tests {
     }
 
     #[test]
-    fn numbers_have_all_their_digits() {
+    fn integers_are_encoded_in_full() {
         for number in [0, 1, -1, 9, 10, -10, 12345, i64::MAX, i64::MIN] {
             assert_eq!(written(Protocol::Resp2, |w| w.integer(number)), format!(":{number}\r\n"));
         }
     }
 
     #[test]
-    fn doubles_are_as_short_as_can_be() {
+    fn doubles_use_shortest_form() {
         let cases = [
             (0.0, "0"),
             (1.0, "1"),
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn both_protocols_have_their_own_shapes() {
+    fn resp2_and_resp3_use_their_own_encodings() {
         let all = |w: &mut Writer<'_>| {
             w.simple("OK");
             w.error("ERR a\r\nb");

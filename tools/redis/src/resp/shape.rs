@@ -22,7 +22,7 @@ pub(crate) enum ReplyShape {
     Type,
     /// Milliseconds converted to seconds. Negative numbers are unchanged.
     Seconds,
-    /// Whether an expiry was removed, on a cluster level where keys have none.
+    /// Whether an expiry was removed, on a feature level where keys have none.
     ExpiryRemoved,
     /// OK, regardless of the result.
     Done,
@@ -196,7 +196,7 @@ mod tests {
     use super::part;
 
     #[test]
-    fn parts_are_those_that_redis_gives() {
+    fn substring_ranges_match_redis() {
         let value = b"This is a string";
         for (from, to, expected) in [
             (0, 3, "This"),

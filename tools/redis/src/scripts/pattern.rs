@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_that_would_take_minutes_ends_with_its_time() {
+    fn slow_pattern_stops_at_time_limit() {
         let text = "a".repeat(10_000);
         let mut steps = 0;
         let mut matcher = Matcher::new(text.as_bytes(), b".-.-.-.-b", || {
@@ -343,7 +343,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn patterns_match_what_those_of_lua_match(text in "[ab1 ()]{0,12}", pattern in r"(%a|%d|%s|%W|a|b|\.|\[ab\]|\[\^a\]|\[%d-\]|\(|\)|%b\(\)|%f\[a\]|%1|\$|%)([*+?-]|)(%a|b|1|\)|)") {
+        fn patterns_match_as_in_lua(text in "[ab1 ()]{0,12}", pattern in r"(%a|%d|%s|%W|a|b|\.|\[ab\]|\[\^a\]|\[%d-\]|\(|\)|%b\(\)|%f\[a\]|%1|\$|%)([*+?-]|)(%a|b|1|\)|)") {
             // Without any of these a pattern is plain text to Lua.
             prop_assume!(pattern.contains(['^', '$', '*', '+', '?', '.', '(', '[', '%', '-']));
             let lua = mlua::Lua::new();

@@ -9,7 +9,7 @@ fn eval(fixture: &mut Fixture, key: u32, script: &str, rest: &str) -> String {
 }
 
 #[test]
-fn a_script_is_one_entry_of_what_it_has_written() {
+fn script_commits_its_writes_as_one_entry() {
     let (mut fixture, key) = fixture();
     let script = "redis.call('SET', KEYS[1], ARGV[1]) return redis.call('INCRBY', KEYS[1], 2)";
     fixture.send(key, format!("EVAL \"{script}\" 1 {{a}}k 5\r\nGET {{a}}k\r\n"));
@@ -59,7 +59,7 @@ fn a_random_choice_is_made_once() {
 }
 
 #[test]
-fn scripts_take_no_more_than_their_time_and_memory_and_write_nothing_then() {
+fn script_over_time_or_memory_limit_writes_nothing() {
     let (mut fixture, key) = fixture();
     for script in [
         "redis.call('SET', KEYS[1], 'x') while true do end",
@@ -89,7 +89,7 @@ fn an_endless_script_fails_with_the_time_limit() {
 }
 
 #[test]
-fn scripts_leave_nothing_behind_for_others() {
+fn scripts_leak_no_state_to_other_scripts() {
     let (mut fixture, key) = fixture();
     for script in [
         "x = 1",
@@ -156,7 +156,7 @@ fn scripts_without_keys_stay_in_a_group_that_is_led_here() {
 }
 
 #[test]
-fn scripts_in_one_slot_follow_each_other() {
+fn scripts_in_one_slot_are_serialised() {
     let (mut fixture, _) = fixture();
     let clients: Vec<u32> = (0..5).map(|_| fixture.connect()).collect();
     for key in &clients {
@@ -178,7 +178,7 @@ fn scripts_in_one_slot_follow_each_other() {
 }
 
 #[test]
-fn the_end_of_a_key_counts_as_a_change_of_it() {
+fn key_expiry_counts_as_change() {
     let (mut fixture, key) = fixture();
     let other = fixture.connect();
     for command in ["EXPIRE {a}h 100", "PERSIST {a}h", "HSET {a}h f w"] {

@@ -183,7 +183,7 @@ mod tests {
     const OPEN: &str = "[accounts.default]\nrights = [\"read\", \"write\"]\nno_password = true\n";
 
     #[test]
-    fn the_digest_depends_only_on_the_meaning() {
+    fn digest_ignores_formatting() {
         let digest = |text: &str| Accounts::parse(text.as_bytes()).unwrap().digest();
         let windows = "\u{feff}# ours\r\n[accounts.default]\r\nno_password\t= true\r\nrights = ['write']\r\n";
         assert_eq!(digest(OPEN), digest(windows));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named_without_repeating_a_password() {
+    fn errors_never_quote_passwords() {
         for (from, to, expected) in [
             (OPEN, "", "at least one account"),
             ("default", "app", "only \"default\""),

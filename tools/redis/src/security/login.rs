@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn ipv6_addresses_share_a_delay_per_64_and_mapped_ipv4_addresses_do_not() {
+    fn ipv6_shares_delay_per_64_prefix_but_mapped_ipv4_does_not() {
         let logins = logins();
         let from =
             |address: &str, password: &str| attempt_from(&logins, 0, address.parse().unwrap(), password);
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn known_passwords_need_no_helper_even_after_a_reload() {
+    fn cached_passwords_skip_helper_even_after_reload() {
         let first = logins();
         attempt(&first, 0, 1, "new");
         let mut logins = (Logins::new(first.0.accounts.clone(), Some(&first.0)), first.1);

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hash_from_pythons_hashlib_is_verified_and_then_recalled() {
+    fn python_hashlib_hash_is_verified_and_cached() {
         let text = "$pbkdf2-sha256$i=1000$c2FsdHNhbHQ$hgR9HsqtKupWxpnv8y99TrPDajTT/9PcSTlNafpdLXQ";
         let hash = PasswordHash::try_from(text.to_owned()).unwrap();
         assert!(!hash.verify(b"Secret") && !hash.verify(b"secret\0"));

@@ -126,7 +126,7 @@ mod tests {
     use crate::plan::inputs::Profile;
 
     #[test]
-    fn a_place_that_is_insisted_on_strikes_every_time_where_it_is() {
+    fn forced_fault_point_always_fires_on_selected_cores() {
         let buggify = RunBuggify::of(&Plan::new(Profile::Swarm, 1), false);
         let mut cores = [3, 4].map(|core| RunBuggify::of_core(&buggify, core, 1));
         let mut strikes = || cores.each_mut().map(|core| core.strikes(Point(CACHE_EMPTIED)));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn places_strike_in_some_runs_by_the_seed_alone_and_never_when_the_troubles_have_ended() {
+    fn fault_points_fire_by_seed_and_stop_after_fault_phase() {
         let strikes = |seed: u64| {
             let buggify = RunBuggify::of(&Plan::new(Profile::Swarm, seed), true);
             let mut core = RunBuggify::of_core(&buggify, 1, 1);

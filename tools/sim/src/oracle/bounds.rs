@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_passes_its_bound_is_seen() {
+    fn detects_exceeded_bound() {
         let held = |held| [ResourceUsage { what: "requests", held, at_most: 3 }];
         check(&held(3)).unwrap();
         assert_eq!(check(&held(4)).unwrap_err().what, "requests: 4 of 3");

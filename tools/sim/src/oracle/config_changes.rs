@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn configurations_that_break_the_rules_are_seen() {
+    fn detects_illegal_configuration_change() {
         assert_eq!(assertion(3, 0, 4), None);
         assert_eq!(assertion(2, 0, 4), Some("a change waits for a commit in the leader's term"));
         assert_eq!(assertion(3, 0, 2), Some("a configuration matches its entry"));

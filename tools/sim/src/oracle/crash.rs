@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_and_what_is_too_much_after_a_crash_is_seen() {
+    fn detects_missing_or_extra_data_after_crash() {
         let member = member(&mut AgreedLog::default(), &[1, 1, 2]);
         let mut recovered = RecoveredRecords::default();
         for (index, term) in [(1, 1), (2, 1), (3, 2)] {
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_given_up_and_comes_back_or_is_not_known_to_be_gone_is_seen() {
+    fn detects_resurrected_entries_and_lost_compaction() {
         let mut agreed = AgreedLog::default();
         let mut member = member(&mut agreed, &[1, 1]);
         let compacted = |index| logdrive_wal::offline::Record {

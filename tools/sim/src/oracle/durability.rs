@@ -464,7 +464,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_candidate_that_counts_votes_too_early_is_seen() {
+    fn detects_votes_counted_too_early() {
         let (group, at, [one, two]) = (GroupId(1), CoreAt(0), [1, 2].map(NodeId));
         let mut ledger = Durability { cores: vec![DurableCore::default()], ..Durability::default() };
         ledger.campaigns(at, group, one, Term(2), &[]).unwrap();

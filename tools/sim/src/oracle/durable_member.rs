@@ -349,7 +349,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_term_or_a_vote_that_goes_back_is_seen() {
+    fn detects_term_or_vote_regression() {
         let mut member = DurableMember::default();
         for (term, vote) in [(1, 0), (1, 2), (1, 2), (3, 1)] {
             member.put_state(&state(term, vote), 0).unwrap();
@@ -362,7 +362,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_committed_entry_that_is_replaced_is_seen() {
+    fn detects_replaced_committed_entry() {
         let mut agreed = AgreedLog::default();
         let mut member = member(&mut agreed, &[1, 1, 1]);
         member.commits(&mut agreed, LogIndex(2), LogIndex(1), |_| None).unwrap();
@@ -374,7 +374,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_new_life_comes_after_a_new_log_of_the_old_one() {
+    fn new_life_sorts_after_new_log_of_old_life() {
         let (life, log) = (1 << 32 | 7, 1 << 48 | 7);
         assert!(life_of(7) < life_of(log) && life_of(log) < life_of(life));
         for stream in [7, life, log, 3 << 48 | 2 << 32 | 9] {
@@ -384,7 +384,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn places_follow_entries_that_are_compacted_and_written_again() {
+    fn needed_log_position_tracks_compaction_and_rewrite() {
         let mut agreed = AgreedLog::default();
         let mut member = member(&mut agreed, &[1, 1, 2]);
         assert_eq!(member.needs_from(), Some(100));

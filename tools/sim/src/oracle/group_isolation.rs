@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_payload_of_another_group_is_seen() {
+    fn detects_payload_from_another_group() {
         let group_of = |attempt| (attempt == 7).then_some(GroupId(3));
         let mut payload = 7_u64.to_le_bytes().to_vec();
         payload.extend_from_slice(b"padding");

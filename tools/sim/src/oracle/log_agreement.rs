@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn logs_that_do_not_match_are_seen() {
+    fn detects_log_mismatch() {
         let mut agreed = AgreedLog::default();
         member(&mut agreed, &[1, 1, 2]);
         member(&mut agreed, &[1, 1, 1]);
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn two_things_committed_at_one_index_are_seen() {
+    fn detects_conflicting_commits_at_one_index() {
         let mut agreed = AgreedLog::default();
         let (mut one, mut other) = (member(&mut agreed, &[1, 1, 2]), member(&mut agreed, &[1, 1, 1]));
         one.commits(&mut agreed, LogIndex(3), LogIndex(1), |_| None).unwrap();
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn two_configurations_of_one_entry_are_seen() {
+    fn detects_conflicting_configurations_for_one_entry() {
         let mut agreed = AgreedLog::default();
         agreed.configured(LogIndex(3), Term(2), 7).unwrap();
         agreed.configured(LogIndex(3), Term(3), 8).unwrap();
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_does_not_know_a_committed_configuration_is_seen() {
+    fn detects_member_missing_committed_configuration() {
         let mut agreed = AgreedLog::default();
         agreed.commits(LogIndex(3), EntryDigest { kind: EntryKind::Config, ..entry(1, 3) }).unwrap();
         agreed.commits(LogIndex(4), entry(1, 4)).unwrap();

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_takes_part_again_before_all_who_are_named_have_reported_is_seen() {
+    fn detects_rejoin_before_all_voters_report() {
         let mut reports = TermReports::default();
         reports.take(NodeId(2), &[NodeId(1), NodeId(2), NodeId(4)]);
         let broken = reports.settles(NodeId(1)).unwrap_err();

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_gives_up_when_it_is_refused_for_its_term_is_seen() {
+    fn detects_stale_term_pre_vote_that_is_not_retried() {
         let broken = asks_again(Role::Follower, NodeId::NONE, Term(7), Term(4)).unwrap_err();
         assert_eq!(broken.assertion, "a pre-vote with a stale term is retried at once");
         asks_again(Role::PreCandidate, NodeId::NONE, Term(7), Term(4)).unwrap();

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn votes_that_are_not_durable_are_seen() {
+    fn detects_non_durable_vote() {
         let broken = vote(&DurableMember::default(), Term(1), NodeId(2)).unwrap_err();
         assert_eq!(broken.assertion, "a vote is durable before it is sent");
         let later = member(&mut AgreedLog::default(), &[2]);
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn acknowledgements_that_rest_on_nothing_are_seen() {
+    fn detects_unfounded_acknowledgement() {
         let member = member(&mut AgreedLog::default(), &[1, 1, 2]);
         let (two, three, four) = (LogIndex(2), LogIndex(3), LogIndex(4));
         let assertion = |verdict: CheckResult| verdict.unwrap_err().assertion;
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_only_thought_to_be_durable_is_seen() {
+    fn detects_false_durable_index() {
         let member = member(&mut AgreedLog::default(), &[1, 1, 2]);
         durable(&member, LogIndex(0), None).unwrap();
         durable(&member, LogIndex(3), Some(Term(2))).unwrap();
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_is_one_of_both_configurations() {
+    fn joint_quorum_needs_both_configurations() {
         let nodes = [1, 2, 3].map(NodeId);
         let membership = Membership::founding(&nodes).unwrap();
         assert!(is_quorum(&membership, |node| node.0 < 3));

@@ -288,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_of_the_term_that_go_are_seen() {
+    fn detects_dropped_entries_of_current_term() {
         let (mut group, node) = (ObservedGroup::default(), NodeId(1));
         let mut keeps = |term, last, of| group.keeps(node, Term(term), LogIndex(last), Some(Term(of)));
         keeps(3, 7, 2).unwrap();

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_that_come_back_or_end_too_early_are_seen() {
+    fn detects_revived_or_prematurely_retired_replica() {
         let founding = Membership::founding(&[NodeId(1), NodeId(2), NodeId(3)]).unwrap().with_numbers();
         let removed = Membership::founding(&[NodeId(1), NodeId(2)]).unwrap().with_numbers();
         let mut check = ReplicaLifecycle::default();

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_that_begins_anew_for_what_was_said_late_is_seen() {
+    fn detects_probe_caused_by_stale_snapshot_answer() {
         let before = ObservedProgress {
             term: Term(2),
             matched: LogIndex(5),
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_asks_anew_whom_it_is_in_contact_with_again_by_the_same_frame() {
+    fn allows_probe_when_same_frame_restores_contact() {
         let before = ObservedProgress {
             term: Term(2),
             matched: LogIndex(8),

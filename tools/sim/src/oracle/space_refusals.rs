@@ -145,14 +145,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_is_refused_for_long_while_disks_are_well_is_seen() {
+    fn detects_long_refusal_with_healthy_disks() {
         assert!(check(0, 0, PATIENCE - 1).is_ok() && check(0, 5, PATIENCE).is_ok());
         assert_eq!(check(0, 5, PATIENCE + 5).unwrap_err().what, "no write was accepted for 10 s");
         let why = |why| Error::Busy { why, retry_after: std::time::Duration::ZERO };
         assert!(lacks_room(why(Busy::GroupLog)) && !lacks_room(why(Busy::GroupUncommitted)));
     }
     #[test]
-    fn a_trouble_is_over_after_long_with_room_and_not_when_room_comes_and_goes() {
+    fn refusal_period_ends_only_after_sustained_free_space() {
         let of_logs = RefusalPeriod { since: 0, is_of_logs: true, room_since: None };
         let mut period = of_logs;
         assert!(!period.ends(true, 1) && !period.ends(true, CALM) && period.ends(true, CALM + 1));

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_back_is_seen() {
+    fn detects_term_or_index_regression() {
         let before = summary();
         let assertion = |now: GroupSummary| grows(&before, &now, 0).err().map(|broken| broken.assertion);
         assert_eq!(assertion(before), None);
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_campaign_out_of_nothing_is_seen() {
+    fn detects_campaign_without_pre_vote_or_transfer() {
         let mut terms = Terms::default();
         let (group, node) = (GroupId(1), NodeId(2));
         terms.campaigns(group, node, Term(4), true, false).unwrap();

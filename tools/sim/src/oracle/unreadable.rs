@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_acknowledgement_of_what_came_after_the_loss_is_seen_unless_others_have_committed_it() {
+    fn detects_acknowledgement_of_uncommitted_entries_after_loss() {
         let (four, six, seven) = (LogIndex(4), LogIndex(6), LogIndex(7));
         rests_on_nothing_new(six, four, six).unwrap();
         rests_on_nothing_new(four, seven, seven).unwrap();

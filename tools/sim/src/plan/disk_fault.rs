@@ -160,7 +160,7 @@ mod tests {
     use crate::plan::fault::FaultKind as Kind;
 
     #[test]
-    fn everything_that_is_drawn_has_a_name_in_the_summary_and_every_name_is_drawn() {
+    fn generated_faults_match_summary_names() {
         let mut random = Random::new(5);
         let mut drawn: BTreeSet<&str> =
             (0..2_000).flat_map(|_| [name(&draw_fault(&mut random)), draw_rot(&mut random).name()]).collect();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_fails_is_no_lie() {
+    fn plain_io_errors_are_not_corruption() {
         let of = |on, what| is_corruption(&Fault::next(on, what));
         assert!(
             !of(OpKind::Write, FaultKind::Errno(libc::EIO)) && !of(OpKind::Read, FaultKind::Errno(libc::EIO))

@@ -137,7 +137,7 @@ mod tests {
     use crate::plan::shape::Shape;
 
     #[test]
-    fn lists_of_all_profiles_are_read_as_they_were_written() {
+    fn fault_lists_of_all_profiles_round_trip() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("faults");
         for profile in Profile::ALL {
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_list_is_refused_with_its_line() {
+    fn bad_fault_file_reports_line() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("faults");
         let good = r#"{"id":1,"at":5,"span":0,"what":"Blackout"}"#;

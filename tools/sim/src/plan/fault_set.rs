@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_of_faults_is_read_as_it_was_written() {
+    fn fault_set_round_trips() {
         for text in ["none", "0", "3,17-20", "1-2,4,9-12"] {
             let set: FaultSet = text.parse().unwrap();
             assert_eq!(set.to_string(), text);

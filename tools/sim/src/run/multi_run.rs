@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_that_stands_still_is_told_of_once() {
+    fn stalled_run_is_reported_once() {
         let at = Duration::from_secs;
         let mut running = RunningSeeds::default();
         running.begins(7, at(0));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_watch_tells_of_it_while_the_job_lasts_and_ends_with_it() {
+    fn watchdog_reports_stall_and_exits_with_job() {
         let running = Mutex::new(RunningSeeds::default());
         running.lock().unwrap().begins(7, Duration::ZERO);
         let (job, jobs) = channel();

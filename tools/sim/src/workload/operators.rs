@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_order_is_known_by_its_token_and_operators_hurry_now_and_then() {
+    fn change_tokens_are_recognised_and_follow_ups_vary() {
         let token = change_token(GroupId(7));
         assert!(is_change(token) && !is_change(12));
         let hurried = |follow_up| !matches!(follow_up, FollowUp::Patient);

@@ -30,7 +30,7 @@ pub(crate) struct NodeReport {
     /// One entry per other node.
     #[serde(default)]
     pub(crate) peers: Vec<PeerReport>,
-    /// The cluster level as this node knows it; 0 from versions that predate levels.
+    /// The feature level as this node knows it; 0 from versions that predate levels.
     #[serde(default)]
     pub(crate) level: u16,
     /// The highest level that the node's version supports.
@@ -272,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_are_found_in_cluster_nodes() {
+    fn cluster_nodes_reply_is_parsed() {
         let line = "07c3 127.0.0.1:7001@17001,host myself,master - 0 0 12 connected 0-5460";
         let expected = KnownNode { node: 12, address: "127.0.0.1:7001".to_owned() };
         assert_eq!(KnownNode::parse(line), Some(expected));
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_is_called_one() {
+    fn socket_timeout_is_reported_as_timeout() {
         let error = std::io::Error::from_raw_os_error(11);
         assert_eq!(RequestError::from(redis::RedisError::from(error)).to_string(), "timed out");
         let error = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn an_even_spread_is_told_at_once_and_once() {
+    fn even_spread_is_reported_immediately_and_only_once() {
         let mut watch = LeaderWatch::new(8);
         assert_eq!(watch.observe(&reports([Some(5), Some(0), None])), None);
         assert_eq!(
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn an_uneven_spread_is_told_once_it_has_settled() {
+    fn uneven_spread_is_reported_after_settling() {
         let mut watch = LeaderWatch::new(8);
         let uneven = reports([Some(4), Some(4), None]);
         let reported = (0..20).filter(|_| watch.observe(&uneven).is_some()).count();
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn after_an_event_the_same_spread_is_told_again() {
+    fn same_spread_is_reported_again_after_event() {
         let mut watch = LeaderWatch::new(2);
         let even = reports([Some(1), Some(1), Some(0)]);
         assert!(watch.observe(&even).is_some());

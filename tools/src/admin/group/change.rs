@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn who_fails_half_way_says_what_is_left() {
+    fn partial_failure_lists_remaining_groups() {
         let now = configuration(&[1, 2, 3], &[4]);
         let late = || AdminError::Unreachable("late".to_owned());
         let said = |goal| with_partial_result(late(), 7, &now, goal).refusal();
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn each_goal_is_reached_by_steps_and_reached_again_by_none() {
+    fn each_goal_is_reached_in_steps_and_is_idempotent() {
         let ask = |word, nodes: &[u64]| ChangeAction::Send(word, nodes.to_vec());
         let founding = configuration(&[1, 2, 3], &[]);
         let learning = configuration(&[1, 2, 3], &[4]);

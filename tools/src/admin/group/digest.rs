@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_all_members_had_at_one_index_is_equal() {
+    fn equal_verdict_needs_all_members_at_same_index() {
         let equal = seen(&[(1, 5, "a"), (2, 6, "b"), (2, 5, "a"), (3, 5, "a"), (1, 6, "b")]);
         assert_eq!((equal.verdict, equal.applied, equal.missing.len()), (Some(DigestVerdict::Equal), 5, 0));
         let unsettled = seen(&[(1, 5, "a"), (2, 6, "b"), (3, 7, "c")]);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_counts_even_if_a_member_is_silent_and_strangers_do_not() {
+    fn difference_counts_despite_silent_member_and_ignores_non_members() {
         let different = seen(&[(1, 5, "a"), (2, 5, "b"), (1, 6, "c"), (2, 6, "c"), (3, 6, "c")]);
         assert_eq!((different.verdict, different.applied), (Some(DigestVerdict::Different), 5));
         let stranger = seen(&[(1, 5, "a"), (2, 5, "a"), (3, 5, "a"), (4, 5, "x")]);

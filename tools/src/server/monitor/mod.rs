@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_long_silence_of_a_core_asks_for_a_restart() {
+    fn liveness_fails_only_after_long_core_silence() {
         let start = os::now();
         let probe = |phase: Phase, seconds| {
             let now = start + Duration::from_secs(seconds);

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_round_trip_counts_once_it_has_lasted() {
+    fn high_rtt_counts_only_when_sustained() {
         let counts = |ms| Counts {
             peers: [(2, PeerCounts { round_trip: Some(Duration::from_millis(ms)), ..PeerCounts::default() })]
                 .into(),
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_survives_a_new_connection_and_is_forgotten_after_a_minute() {
+    fn counter_growth_survives_reconnect_and_expires_after_a_minute() {
         let counts = |retransmissions| Counts {
             peers: [(2, PeerCounts { retransmissions, ..PeerCounts::default() })].into(),
             ..Counts::default()

@@ -18,7 +18,7 @@ pub struct Setup {
     pub preferred: bool,
     /// Rotates the preferred leaders by this much on nodes started from now on.
     pub turn: u64,
-    /// The cluster level.
+    /// The feature level.
     pub level: u16,
     /// Nodes started from now on panic on this payload.
     pub panics_at: Option<&'static [u8]>,

@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn verdicts_add_up_until_they_are_healed() {
+    fn verdicts_accumulate_until_healed() {
         let mut losses = Losses::default();
         let slot = StreamSlot(0);
         losses.add_verdict(slot, Verdict { tainted_from: Some(9), state: false, at: Some(Lsn(8)) });

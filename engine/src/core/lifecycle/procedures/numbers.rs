@@ -10,7 +10,7 @@ use crate::core::base::replica::{CommittedMembership, LEVEL_WITH_REPLICAS, Local
 use crate::core::host::Host;
 use crate::core::step::{end_step, update_route};
 
-/// Sets the cluster level, which says what all nodes support.
+/// Sets the feature level, which says what all nodes support.
 pub(in crate::core) fn set_level<D: Disk>(host: &mut Host<D>, backend: &Backend, level: u16) {
     if level <= host.parts.level {
         return;

@@ -9,7 +9,7 @@
 //! - A node that asks for votes while it is behind, or that addresses a removed replica, is sent the newest **committed** configuration. It uses
 //!   the members as addresses, never as its own configuration. If that configuration removes its replica, it retires at once (`retire.rs`).
 //!
-//! All of this starts at the cluster level at which every node understands it (`Core::set_level`). Below that level every replica is its
+//! All of this starts at the feature level at which every node understands it (`Core::set_level`). Below that level every replica is its
 //! node's first, on disk and in frames.
 
 use logdrive_shard::{HardState, LogEnd, LogIndex, Lost, Membership, ReplicaNumber, Term, TermReport};

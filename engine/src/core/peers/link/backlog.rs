@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backlog_over_its_limit_frees_its_messages_and_takes_no_more() {
+    fn overflowing_backlog_drops_messages_and_accepts_no_more() {
         let (mut backlog, half) = (Backlog::default(), || Vec::with_capacity(BACKLOG_BYTES_MAX / 2));
         for _ in 0..3 {
             backlog.push(half());

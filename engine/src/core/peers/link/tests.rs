@@ -48,7 +48,7 @@ impl Pair {
 }
 
 #[test]
-fn contact_needs_an_echo_and_not_only_a_voice() {
+fn contact_requires_echoed_pulse() {
     let mut pair = Pair::new();
     pair.pulse(0, true, 1);
     assert!(!pair.is_alive(1), "it is heard, but has not said that it hears");
@@ -60,7 +60,7 @@ fn contact_needs_an_echo_and_not_only_a_voice() {
 }
 
 #[test]
-fn a_peer_that_falls_silent_or_deaf_or_ill_is_out_of_contact() {
+fn silent_deaf_or_unhealthy_peer_loses_contact() {
     let mut silent = Pair::new();
     for _ in 0..3 {
         silent.pulse(0, true, 1);
@@ -92,7 +92,7 @@ fn a_peer_that_falls_silent_or_deaf_or_ill_is_out_of_contact() {
 
 /// Pulses are remembered sparsely, so that a slow path with many pulses in flight stays in contact.
 #[test]
-fn hundreds_of_pulses_on_the_way_do_not_end_contact() {
+fn many_pulses_in_flight_keep_contact() {
     let mut pair = Pair::new();
     let mut on_the_way = std::collections::VecDeque::new();
     for n in 0..2_000_u64 {
@@ -118,7 +118,7 @@ fn hundreds_of_pulses_on_the_way_do_not_end_contact() {
 }
 
 #[test]
-fn a_full_way_holds_back_and_tells_who_waits_when_it_has_drained() {
+fn full_link_applies_backpressure_and_wakes_waiters_on_drain() {
     let mut pair = Pair::new();
     let link = &mut pair.ends[0];
     assert!(!link.is_full());
@@ -157,7 +157,7 @@ fn a_full_way_holds_back_and_tells_who_waits_when_it_has_drained() {
 }
 
 #[test]
-fn nothing_of_an_old_connection_counts_on_the_next() {
+fn new_connection_ignores_state_of_old_one() {
     let mut pair = Pair::new();
     pair.pulse(0, true, 1);
     pair.pulse(1, true, 1);
@@ -174,7 +174,7 @@ fn nothing_of_an_old_connection_counts_on_the_next() {
 }
 
 #[test]
-fn a_link_that_reopens_to_an_unhealthy_core_is_no_longer_waited_for() {
+fn reopened_link_to_unhealthy_core_is_not_awaited() {
     let mut pair = Pair::new();
     for end in &mut pair.ends {
         end.allow_quiet(Moment(pair.now), true);

@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_sent_as_fast_as_the_log_behind_it_grows() {
+    fn transfer_is_urgent_when_log_growth_outpaces_it() {
         assert!(!is_urgent(0, 800, 0, 1_000) && !is_urgent(100, 800, 0, 1_000), "it has just begun");
         assert!(is_urgent(101, 800, 0, 1_000) && !is_urgent(300, 800, 500, 1_000));
         assert!(is_urgent(301, 800, 500, 1_000) && !is_urgent(500, 800, 1_000, 1_000));

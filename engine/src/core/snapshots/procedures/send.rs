@@ -432,7 +432,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_newer_snapshot_supersedes_a_transfer_only_when_that_costs_no_more_or_nothing_else_helps() {
+    fn newer_snapshot_supersedes_transfer_only_if_cheaper_or_required() {
         assert!(is_cheaper(1_000, 1_000, true), "nothing was sent yet");
         assert!(is_cheaper(1_100, 1_000, true), "it has grown a little, and spares the log between");
         assert!(!is_cheaper(1_000, 500, true), "half of the old one is there");

@@ -1,9 +1,9 @@
-//! Replies to the expiry commands and to the others of the same cluster level. The texts match Redis 7.0.15.
+//! Replies to the expiry commands and to the others of the same feature level. The texts match Redis 7.0.15.
 
 use crate::fake::{check, fixture};
 
 #[test]
-fn commands_about_ends_answer_as_redis() {
+fn expiry_commands_answer_as_redis() {
     check(&[
         ("SET k v EX 10", "+OK~"),
         ("TTL k", ":10~"),
@@ -101,7 +101,7 @@ fn commands_that_build_strings_answer_as_redis() {
 }
 
 #[test]
-fn keys_end_while_time_passes() {
+fn keys_expire_as_time_passes() {
     let (mut fixture, key) = fixture();
     assert_eq!(fixture.ask(key, "SET lock me NX PX 30"), "+OK\r\n");
     assert_eq!(fixture.ask(key, "SET lock you NX PX 30"), "$-1\r\n");
@@ -113,7 +113,7 @@ fn keys_end_while_time_passes() {
 }
 
 #[test]
-fn a_cluster_of_the_first_release_keeps_its_commands_and_says_how_to_get_others() {
+fn level_1_cluster_keeps_old_commands_and_suggests_upgrade() {
     let (mut fixture, key) = fixture();
     fixture.is_old();
     for line in ["SET k v", "SET k v KEEPTTL", "MSET k v"] {

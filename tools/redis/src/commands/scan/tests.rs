@@ -31,7 +31,7 @@ fn scan(fixture: &mut Fixture, key: u32, options: &str) -> Vec<String> {
 }
 
 #[test]
-fn scans_find_all_keys_of_the_groups_that_are_led_here_or_were_lately() {
+fn scan_covers_groups_led_here_now_or_recently() {
     let (mut fixture, key) = fixture();
     let mut all: Vec<String> = (0..500).map(|n| format!("key:{n}")).collect();
     all.iter().for_each(|name| assert_eq!(fixture.ask(key, &format!("SET {name} v")), "+OK\r\n"));
@@ -58,7 +58,7 @@ fn scans_find_all_keys_of_the_groups_that_are_led_here_or_were_lately() {
 }
 
 #[test]
-fn a_group_that_was_led_here_is_read_as_its_leader_knows_it() {
+fn scan_of_formerly_led_group_checks_with_leader() {
     let (mut fixture, key) = fixture();
     fixture.lead(GroupId(1), NodeId(2));
     fixture.send(key, "SCAN 0\r\n");
@@ -84,7 +84,7 @@ fn scans_refuse_what_redis_refuses() {
 }
 
 #[test]
-fn a_scan_during_which_leadership_is_lost_asks_the_leader_and_a_flush_says_so() {
+fn leadership_loss_makes_scan_ask_leader_and_flush_report_it() {
     let (mut fixture, key) = fixture();
     assert_eq!(fixture.ask(key, "SET foo v"), "+OK\r\n");
     fixture.send(key, "SCAN 0 COUNT 1000\r\n");

@@ -58,7 +58,7 @@ fn example(command: &Command) -> String {
 }
 
 #[test]
-fn a_login_that_returns_a_tracking_client_to_resp2_gets_no_push_message() {
+fn login_that_switches_tracking_client_to_resp2_sends_no_push() {
     let mut fixture = secured();
     let key = log_in(&mut fixture, "read");
     check(&mut fixture, key, &[("HELLO 3", "%7"), ("CLIENT TRACKING ON", "+OK")]);
@@ -140,7 +140,7 @@ fn rights_hold_in_transactions_and_scripts() {
 }
 
 #[test]
-fn pipelined_requests_wait_for_the_login_and_a_failed_hello_changes_nothing() {
+fn pipeline_waits_for_login_and_failed_hello_changes_nothing() {
     let mut fixture = secured();
     let key = fixture.connect();
     check(

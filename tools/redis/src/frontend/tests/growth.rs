@@ -71,7 +71,7 @@ fn second_attempt_keeps_its_place_among_writes() {
 }
 
 #[test]
-fn small_results_take_one_entry_each_and_do_not_wait_for_each_other() {
+fn small_results_take_one_entry_each_and_run_concurrently() {
     let (mut fixture, key) = node();
     fixture.ask(key, "SADD {a}small member");
     let keys: Vec<u32> = (0..100).map(|_| fixture.connect()).collect();

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn reading_pauses_at_the_pipeline_bounds_and_goes_on() {
+fn reading_pauses_at_pipeline_limit_and_resumes() {
     let limits = Limits { pipeline_requests_max: 4, ..Limits::default() };
     let mut fixture = Fixture::new(limits);
     let key = fixture.connect();
@@ -53,7 +53,7 @@ fn a_client_may_write_all_of_a_pipeline_before_it_reads() {
 }
 
 #[test]
-fn clients_that_let_too_many_answers_pile_up_are_disconnected() {
+fn clients_with_too_many_unread_replies_are_disconnected() {
     let limits = Limits { output_bytes_max: 100, ..Limits::default() };
     let mut fixture = Fixture::new(limits);
     let resources = &mut fixture.frontend.context.resources;
@@ -83,7 +83,7 @@ fn clients_that_let_too_many_answers_pile_up_are_disconnected() {
 }
 
 #[test]
-fn a_value_over_the_limit_is_refused_and_its_neighbours_are_executed() {
+fn oversized_value_is_refused_and_adjacent_requests_run() {
     let (mut fixture, key) = fixture();
     let big = "x".repeat(5_000);
     fixture.send(key, "INCR foo\r\n*3\r\n$3\r\nSET\r\n$3\r\nbig\r\n$5000\r\n");
@@ -137,7 +137,7 @@ fn reading_pauses_while_large_values_are_awaited() {
 }
 
 #[test]
-fn a_protocol_error_is_told_behind_the_earlier_replies_and_ends_the_connection() {
+fn protocol_error_follows_earlier_replies_and_closes_connection() {
     let (mut fixture, key) = fixture();
     fixture.send(key, "SET foo 1\r\n*1\r\nPING\r\nGET foo\r\n");
     assert!(!fixture.frontend.is_finished(key));

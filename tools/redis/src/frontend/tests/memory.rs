@@ -129,7 +129,7 @@ fn many_clients_share_the_budget() {
 }
 
 #[test]
-fn only_clients_that_stopped_reading_make_room() {
+fn only_clients_that_stopped_reading_are_evicted() {
     let (mut fixture, slow) = full_node();
     let others: Vec<u32> = (0..20).map(|_| fixture.connect()).collect();
     for key in [&[slow], &others[..]].concat() {
@@ -146,7 +146,7 @@ fn only_clients_that_stopped_reading_make_room() {
 }
 
 #[test]
-fn write_that_waited_for_memory_is_dropped_if_its_client_has_hung_up() {
+fn write_waiting_for_memory_is_dropped_on_disconnect() {
     let (mut fixture, key) = full_node();
     fixture.frontend.context.budget.overdraw(BUDGET);
     fixture.send(key, "GETDEL big\r\n");
@@ -160,7 +160,7 @@ fn write_that_waited_for_memory_is_dropped_if_its_client_has_hung_up() {
 }
 
 #[test]
-fn reply_that_can_never_fit_is_refused_unbuilt() {
+fn oversized_reply_is_refused_without_being_built() {
     let (mut fixture, key) = full_node();
     fixture.ask(key, &format!("SADD set {}", "x".repeat(4_000)));
     for line in [format!("MGET{}", " big".repeat(30)), "SRANDMEMBER set -15000".to_owned()] {

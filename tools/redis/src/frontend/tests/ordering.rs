@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn replies_keep_the_order_of_requests_whatever_the_engine_answers_first() {
+fn replies_keep_request_order() {
     let (mut fixture, key) = fixture();
     fixture.send(key, "SET a 1\r\nPING\r\nSET b 2\r\nECHO hi\r\nINCR c\r\n");
     assert_eq!(fixture.asked().len(), 3);
@@ -16,7 +16,7 @@ fn replies_keep_the_order_of_requests_whatever_the_engine_answers_first() {
 }
 
 #[test]
-fn a_get_waits_for_its_connections_last_write_to_that_group_and_for_no_other() {
+fn get_waits_only_for_own_last_write_to_same_group() {
     let (mut fixture, key) = fixture();
     let (one, other) = (key_of(GroupId(3), 0), key_of(GroupId(4), 0));
     fixture.send(key, format!("SET {one} 1\r\nSET {one} 2\r\nGET {one}\r\nGET {other}\r\nSET {one} 3\r\n"));
@@ -36,7 +36,7 @@ fn a_get_waits_for_its_connections_last_write_to_that_group_and_for_no_other() {
 }
 
 #[test]
-fn another_node_leads_and_the_client_is_moved() {
+fn client_is_redirected_to_leader() {
     let (mut fixture, key) = fixture();
     fixture.lead(group_of("foo"), NodeId(3));
     assert_eq!(fixture.ask(key, "GET foo"), "-MOVED 12182 127.0.0.1:7003\r\n");
@@ -49,7 +49,7 @@ fn another_node_leads_and_the_client_is_moved() {
 }
 
 #[test]
-fn nobody_is_moved_to_a_leader_that_is_not_heard() {
+fn client_is_not_redirected_to_unreachable_leader() {
     let (mut fixture, key) = fixture();
     let group = group_of("foo");
     fixture.lead(group, NodeId(2));
@@ -111,7 +111,7 @@ fn requests_without_a_leader_wait_for_one_and_keep_their_order() {
 }
 
 #[test]
-fn requests_without_a_leader_are_moved_when_another_node_wins() {
+fn parked_requests_are_redirected_when_another_node_wins() {
     let (mut fixture, key) = fixture();
     fixture.lead(group_of("foo"), NodeId::NONE);
     fixture.send(key, "SET foo 1\r\nGET foo\r\n");
@@ -122,7 +122,7 @@ fn requests_without_a_leader_are_moved_when_another_node_wins() {
 }
 
 #[test]
-fn parked_requests_end_with_clusterdown_after_their_time() {
+fn parked_requests_time_out_with_clusterdown() {
     let mut fixture = Fixture::new(Limits { park_ms: 1_500, ..Limits::default() });
     let key = fixture.connect();
     fixture.lead(group_of("foo"), NodeId::NONE);
@@ -141,7 +141,7 @@ fn parked_requests_end_with_clusterdown_after_their_time() {
 }
 
 #[test]
-fn what_waits_for_a_leader_ends_with_its_client() {
+fn parked_requests_are_dropped_on_disconnect() {
     let (mut fixture, key) = fixture();
     let group = group_of("foo");
     let down = "-CLUSTERDOWN Hash slot not served\r\n";
@@ -175,7 +175,7 @@ fn what_waits_for_a_leader_ends_with_its_client() {
 }
 
 #[test]
-fn what_waited_behind_a_slow_request_is_not_sent_for_a_client_that_has_gone() {
+fn requests_queued_behind_slow_one_are_dropped_on_disconnect() {
     let (mut fixture, key) = fixture();
     fixture.send(key, "INCR foo\r\nGET foo\r\nINCR foo\r\n");
     fixture.pass(500);
@@ -206,7 +206,7 @@ fn what_waited_behind_a_slow_request_is_not_sent_for_a_client_that_has_gone() {
 }
 
 #[test]
-fn input_that_was_unread_when_its_client_hung_up_is_answered_if_it_is_still_there() {
+fn unread_input_is_answered_after_half_close() {
     let (mut fixture, key) = fixture();
     fixture.lead(group_of("foo"), NodeId::NONE);
     fixture.send(key, "INCR foo\r\n");
@@ -274,7 +274,7 @@ fn a_closed_connection_leaves_nothing_parked() {
 }
 
 #[test]
-fn what_came_back_unappended_is_sent_again_in_order() {
+fn unappended_requests_are_retried_in_order() {
     let (mut fixture, key) = fixture();
     fixture.send(key, "SET foo 1\r\nINCR foo\r\nINCR foo\r\n");
     fixture.fail(2, NOBODY);
@@ -287,7 +287,7 @@ fn what_came_back_unappended_is_sent_again_in_order() {
 }
 
 #[test]
-fn what_came_back_is_not_sent_again_behind_a_later_request_that_was_taken() {
+fn returned_request_is_not_retried_after_later_one_was_accepted() {
     let (mut fixture, key) = fixture();
     fixture.send(key, "SET foo 1\r\nSET foo 2\r\nSET foo 3\r\n");
     fixture.fail(0, NOBODY);
@@ -301,7 +301,7 @@ fn what_came_back_is_not_sent_again_behind_a_later_request_that_was_taken() {
 }
 
 #[test]
-fn a_lane_shared_with_a_leaderless_group_fails_the_requests_of_neither() {
+fn sharing_lane_with_leaderless_group_fails_no_requests() {
     let (mut fixture, key) = fixture();
     let (sick, well) = (GroupId(5), GroupId(5 + QUEUES as u64));
     let (one, two, three) = (key_of(sick, 0), key_of(well, 0), key_of(sick, 1));
@@ -319,7 +319,7 @@ fn a_lane_shared_with_a_leaderless_group_fails_the_requests_of_neither() {
 }
 
 #[test]
-fn busy_is_retried_briefly_and_then_told() {
+fn busy_is_retried_briefly_then_reported() {
     let (mut fixture, key) = fixture();
     fixture.send(key, "SET foo 1\r\n");
     fixture.fail(0, BUSY);
@@ -341,7 +341,7 @@ fn busy_is_retried_briefly_and_then_told() {
 }
 
 #[test]
-fn writes_wait_for_log_space_and_fail_at_once_when_the_log_stays_full() {
+fn writes_wait_for_log_space_and_fail_fast_if_log_stays_full() {
     const FULL: Error = Error::OutOfSpace { used: 9, budget: 10 };
     let (mut fixture, key) = fixture();
     let refuse_for = |fixture: &mut Fixture, ms: u64| {
@@ -372,7 +372,7 @@ fn writes_wait_for_log_space_and_fail_at_once_when_the_log_stays_full() {
 }
 
 #[test]
-fn errors_of_the_engine_have_codes_of_their_own() {
+fn engine_errors_have_distinct_codes() {
     let (mut fixture, key) = fixture();
     for (error, code) in [
         (Error::Indeterminate, "-INDETERMINATE "),
@@ -408,7 +408,7 @@ fn after_readonly_a_follower_answers_from_its_own_state() {
 }
 
 #[test]
-fn dbsize_counts_what_was_written_before_it_on_the_groups_led_here() {
+fn dbsize_counts_earlier_writes_in_locally_led_groups() {
     let (mut fixture, key) = fixture();
     fixture.lead(GroupId(2), NodeId(3));
     let (one, two) = (key_of(GroupId(3), 0), key_of(GroupId(4), 0));

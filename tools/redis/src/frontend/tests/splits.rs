@@ -21,7 +21,7 @@ fn finish(fixture: &mut Fixture, key: u32) -> String {
 }
 
 #[test]
-fn a_pipeline_keeps_its_order_wherever_the_split_and_its_news_fall() {
+fn pipeline_keeps_order_regardless_of_split_timing() {
     let other = format!("INCR {}", staying());
     let lines = ["APPEND b 1", &other, "APPEND b 2", "GET b", "APPEND b 3", &other, "GET b"];
     for (cut, news, answered) in
@@ -46,7 +46,7 @@ fn a_pipeline_keeps_its_order_wherever_the_split_and_its_news_fall() {
 }
 
 #[test]
-fn a_request_behind_a_split_gets_one_redirect_to_the_leader_of_the_child() {
+fn request_after_split_gets_one_redirect_to_child_leader() {
     let (mut fixture, key) = fixture();
     fixture.split(AT);
     fixture.lead(CHILD, NodeId(2));
@@ -74,7 +74,7 @@ fn a_watch_holds_across_a_split() {
 }
 
 #[test]
-fn a_script_takes_effect_once_if_a_split_comes_before_it_or_before_its_writes() {
+fn script_takes_effect_once_across_split() {
     for has_run in [false, true] {
         let (mut fixture, key) = fixture();
         fixture.ask(key, "SET b 5");
@@ -91,7 +91,7 @@ fn a_script_takes_effect_once_if_a_split_comes_before_it_or_before_its_writes() 
 }
 
 #[test]
-fn a_replica_that_has_given_a_key_away_does_not_report_it_missing() {
+fn replica_does_not_report_split_off_key_as_missing() {
     let (mut fixture, key) = fixture();
     fixture.ask(key, "SET b 5\r\nREADONLY");
     fixture.split(AT);
@@ -100,7 +100,7 @@ fn a_replica_that_has_given_a_key_away_does_not_report_it_missing() {
 }
 
 #[test]
-fn commands_on_all_keys_do_not_skip_a_half_that_the_map_lacks() {
+fn commands_on_all_keys_cover_child_missing_from_slot_map() {
     let (mut fixture, key) = fixture();
     fixture.ask(key, "SET b 5");
     fixture.split(AT);
@@ -120,7 +120,7 @@ fn commands_on_all_keys_do_not_skip_a_half_that_the_map_lacks() {
 }
 
 #[test]
-fn a_read_of_an_empty_half_is_not_repeated_behind_a_later_write() {
+fn read_of_empty_half_is_not_retried_after_later_write() {
     let (mut fixture, key) = fixture();
     fixture.ask(key, "SET b old\r\nREADONLY");
     fixture.split(AT);

@@ -62,7 +62,7 @@ fn words(input: &str) -> Result<Vec<Vec<String>>, ProtocolError> {
 }
 
 #[test]
-fn arrays_and_inline_lines_are_requests() {
+fn array_and_inline_requests_are_parsed() {
     assert_eq!(
         words("*1\r\n$4\r\nPING\r\n*2\r\n$3\r\nGET\r\n$0\r\n\r\n").unwrap(),
         [vec!["PING"], vec!["GET", ""]]
@@ -76,7 +76,7 @@ fn arrays_and_inline_lines_are_requests() {
 }
 
 #[test]
-fn malformed_input_is_named_as_redis_names_it() {
+fn protocol_errors_match_redis() {
     let text = |input: &str| words(input).unwrap_err().to_string();
     assert_eq!(text("*x\r\n"), "invalid multibulk length");
     assert_eq!(text("*2147483648\r\n"), "invalid multibulk length");
@@ -95,7 +95,7 @@ fn malformed_input_is_named_as_redis_names_it() {
 }
 
 #[test]
-fn what_is_too_large_is_read_past_and_named_with_its_limit() {
+fn oversized_request_is_skipped_and_limit_reported() {
     let ping = vec![b"PING".to_vec()];
     let cases = [
         (
@@ -118,7 +118,7 @@ fn what_is_too_large_is_read_past_and_named_with_its_limit() {
 }
 
 #[test]
-fn nothing_of_what_is_too_large_is_kept() {
+fn oversized_request_is_not_buffered() {
     let mut parser = Parser::new(LIMITS);
     assert_eq!(parser.parse(b"*2\r\n$3\r\nSET\r\n$500000000\r\n"), Ok(Parsed::Skipped(25)));
     for _ in 0..100 {
@@ -144,12 +144,12 @@ fn requests() -> impl Strategy<Value = Vec<Vec<Vec<u8>>>> {
 
 proptest! {
     #[test]
-    fn requests_survive_any_cutting(requests in requests(), cuts in prop::collection::vec(1usize..300, 0..5)) {
+    fn requests_survive_any_fragmentation(requests in requests(), cuts in prop::collection::vec(1usize..300, 0..5)) {
         prop_assert_eq!(read_all(&encode(&requests), &cuts), Ok(requests));
     }
 
     #[test]
-    fn cutting_changes_nothing_about_what_is_too_large(
+    fn fragmentation_does_not_affect_size_limits(
         lengths in prop::collection::vec(prop::collection::vec(0usize..5_000, 1..8), 1..5),
         cuts in prop::collection::vec(1usize..6_000, 1..5),
     ) {
@@ -161,7 +161,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_never_panic_and_cutting_changes_nothing(
+    fn arbitrary_bytes_never_panic_and_ignore_fragmentation(
         bytes in prop::collection::vec(prop_oneof![any::<u8>(), prop::sample::select(b"*$\r\n0123\"'\\x ".to_vec())], 0..400),
         cuts in prop::collection::vec(1usize..50, 1..5),
     ) {

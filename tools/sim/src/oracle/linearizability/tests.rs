@@ -115,7 +115,7 @@ fn a_correct_history_needs_no_search() {
 }
 
 #[test]
-fn stale_reads_and_lost_writes_are_found_at_the_end_of_a_long_history() {
+fn stale_reads_and_lost_writes_are_found_in_long_history() {
     let mut ops = correct_history(&mut Random::new(3), 2_000, 4, 50);
     ops.push((answered(KeyAction::Set(70_000), Answer::Ok, 10_000, 10_001), Some(5_000)));
     ops.push((answered(KeyAction::Set(80_000), Answer::Ok, 10_002, 10_003), Some(5_001)));
@@ -170,7 +170,7 @@ fn parse(line: &str) -> KeyOp {
 
 /// A simulated group held 38 writes of one key while it served reads, and then answered them all. Its orders are too many to try.
 #[test]
-fn the_history_of_a_stalled_group_is_decided_without_its_applied_order() {
+fn stalled_group_history_is_decided_without_apply_order() {
     let mut ops: Vec<KeyOp> = include_str!("stalled_group.txt").lines().map(parse).collect();
     assert_eq!(decide(&ops, 20_000), Verdict::Linearizable);
     let read = ops.iter_mut().find(|op| op.begun == 1622).unwrap();

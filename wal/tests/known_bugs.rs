@@ -1,4 +1,4 @@
-//! Bugs that logs and disks have shipped before, each by its number in the project's list of them.
+//! Bugs that logs and disks have shipped before.
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Streams, Told, batches, header, payload, settle, small};
@@ -40,7 +40,7 @@ fn put(wal: &mut Log, slot: StreamSlot, index: u64, len: usize) -> Ticket {
 }
 
 #[test]
-fn field_03_after_a_failed_write_nothing_later_is_acknowledged() {
+fn nothing_is_acknowledged_after_failed_write() {
     let (mut wal, platter) = new_log(small());
     let model = append(&mut wal, 1, 1..=3, 100);
     platter.inject(Fault::next(OpKind::Write, FaultKind::Errno(libc::EIO)));
@@ -63,7 +63,7 @@ fn field_03_after_a_failed_write_nothing_later_is_acknowledged() {
 }
 
 #[test]
-fn field_03_a_failed_sync_of_a_new_segment_is_not_repeated() {
+fn failed_sync_of_new_segment_is_not_retried() {
     let (mut wal, platter) = new_log(small());
     platter.inject(Fault::next(OpKind::Sync, FaultKind::Errno(libc::EIO)));
     let slot = wal.stream(StreamId(1));
@@ -82,7 +82,7 @@ fn field_03_a_failed_sync_of_a_new_segment_is_not_repeated() {
 }
 
 #[test]
-fn field_03_a_failed_write_ends_even_if_the_next_one_is_complete() {
+fn failed_write_poisons_log_even_if_next_write_completed() {
     let (mut wal, platter) = new_log(small());
     let slot = wal.stream(StreamId(1));
     wal.disk().hold();
@@ -99,7 +99,7 @@ fn field_03_a_failed_write_ends_even_if_the_next_one_is_complete() {
 }
 
 #[test]
-fn field_23_nothing_in_a_new_segment_counts_before_the_old_one_and_the_header() {
+fn new_segment_is_durable_only_after_old_segment_and_header() {
     let (mut wal, platter) = new_log(small());
     let slot = wal.stream(StreamId(1));
     // Fill the segment until one more batch crosses into the next.
@@ -149,7 +149,7 @@ fn field_23_nothing_in_a_new_segment_counts_before_the_old_one_and_the_header() 
 }
 
 #[test]
-fn field_25_old_batches_of_a_recycled_segment_are_not_replayed() {
+fn old_batches_in_recycled_segment_are_not_replayed() {
     let (mut wal, platter) = new_log(small());
     let slot = wal.stream(StreamId(1));
     append(&mut wal, 1, 1..=60, 3900);
@@ -186,7 +186,7 @@ fn told(platter: &SimPlatter, options: Options) -> (Log, Told) {
 }
 
 #[test]
-fn field_26_a_flipped_bit_in_acknowledged_data_is_named_and_nothing_behind_it_is_truncated() {
+fn bit_flip_in_acknowledged_data_is_reported_without_truncation() {
     let (mut wal, platter) = new_log(small());
     let model = append(&mut wal, 1, 1..=30, 5000);
     wal.close(1).unwrap();
@@ -217,7 +217,7 @@ fn field_26_a_flipped_bit_in_acknowledged_data_is_named_and_nothing_behind_it_is
 }
 
 #[test]
-fn field_26_a_damaged_segment_header_costs_nothing_and_is_named() {
+fn damaged_segment_header_is_reported_and_loses_nothing() {
     let (mut wal, platter) = new_log(small());
     let model = append(&mut wal, 1, 1..=40, 3900);
     wal.close(1).unwrap();
@@ -240,7 +240,7 @@ fn field_26_a_damaged_segment_header_costs_nothing_and_is_named() {
 }
 
 #[test]
-fn field_26_a_read_of_damaged_bytes_is_an_error_and_the_log_runs_on() {
+fn read_of_damaged_bytes_fails_and_log_keeps_running() {
     let (mut wal, platter) = new_log(small());
     append(&mut wal, 1, 1..=10, 3000);
     let (name, offset, _) = batches(&platter)[4].clone();
@@ -269,7 +269,7 @@ fn field_26_a_read_of_damaged_bytes_is_an_error_and_the_log_runs_on() {
 }
 
 #[test]
-fn field_27_a_batch_in_the_wrong_place_is_named_a_misdirected_write() {
+fn misplaced_batch_is_reported_as_misdirected_write() {
     let (mut wal, platter) = new_log(small());
     append(&mut wal, 1, 1..=12, 3000);
     let places = batches(&platter);
@@ -298,7 +298,7 @@ fn field_27_a_batch_in_the_wrong_place_is_named_a_misdirected_write() {
 }
 
 #[test]
-fn field_34_several_writes_are_in_flight_and_acknowledged_in_order() {
+fn concurrent_writes_are_acknowledged_in_order() {
     let (mut wal, _) = new_log(Options { writes_in_flight: 4, ..small() });
     let slot = wal.stream(StreamId(1));
     wal.disk().hold();
@@ -328,7 +328,7 @@ fn field_34_several_writes_are_in_flight_and_acknowledged_in_order() {
 }
 
 #[test]
-fn field_35_an_entry_takes_few_bytes_of_memory() {
+fn entry_takes_few_bytes_of_memory() {
     let options = Options { budget_bytes: 512 << 20, segment_bytes: 8 << 20, ..small() };
     let (mut wal, _) = new_log(options);
     let slots: Vec<StreamSlot> = (0..1024).map(|id| wal.stream(StreamId(id))).collect();
@@ -345,7 +345,7 @@ fn field_35_an_entry_takes_few_bytes_of_memory() {
 }
 
 #[test]
-fn field_39_a_stale_batch_behind_a_cut_tail_is_not_replayed() {
+fn stale_batch_after_truncated_tail_is_not_replayed() {
     let (mut wal, platter) = new_log(small());
     let mut model = append(&mut wal, 1, 1..=3, 100);
     let slot = wal.stream(StreamId(1));
@@ -377,7 +377,7 @@ fn field_39_a_stale_batch_behind_a_cut_tail_is_not_replayed() {
 }
 
 #[test]
-fn field_39_a_batch_that_followed_another_predecessor_ends_the_log() {
+fn batch_with_wrong_predecessor_ends_log() {
     // Two runs that differ in one batch with the same segment, offset and size.
     let life = |text: &[u8]| {
         let (mut wal, platter) = new_log(small());
@@ -401,7 +401,7 @@ fn field_39_a_batch_that_followed_another_predecessor_ends_the_log() {
 }
 
 #[test]
-fn field_40_a_write_of_a_killed_process_that_lands_late_changes_nothing() {
+fn late_write_from_killed_process_changes_nothing() {
     for seed in 0..200 {
         let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
         let platter = disk.platter();
@@ -437,7 +437,7 @@ fn field_40_a_write_of_a_killed_process_that_lands_late_changes_nothing() {
 }
 
 #[test]
-fn field_41_what_recovery_read_from_the_cache_is_flushed_before_it_is_used() {
+fn recovery_flushes_cached_data_before_using_it() {
     let mut unacknowledged_came_back = 0;
     for seed in 0..100 {
         let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
@@ -459,7 +459,7 @@ fn field_41_what_recovery_read_from_the_cache_is_flushed_before_it_is_used() {
 }
 
 #[test]
-fn a_small_batch_waits_a_little_while_a_write_is_under_way_if_that_is_wanted() {
+fn small_batch_lingers_during_write_if_configured() {
     let (mut wal, _) = new_log(Options { batch_bytes_min: 8 << 10, segment_bytes: 1 << 20, ..small() });
     let slot = wal.stream(StreamId(1));
     // Writes take 160 us here.
@@ -488,7 +488,7 @@ fn a_small_batch_waits_a_little_while_a_write_is_under_way_if_that_is_wanted() {
 }
 
 #[test]
-fn a_long_turn_is_divided_so_that_the_disk_works_meanwhile() {
+fn long_turn_submits_early_to_keep_disk_busy() {
     let options = Options { segment_bytes: 2 << 20, batch_bytes_max: 256 << 10, ..small() };
     let (mut wal, _) = new_log(options);
     let slot = wal.stream(StreamId(1));
@@ -528,7 +528,7 @@ fn a_long_turn_is_divided_so_that_the_disk_works_meanwhile() {
 }
 
 #[test]
-fn where_the_disk_is_waited_for_another_write_goes_while_others_are_under_way() {
+fn disk_bound_log_overlaps_writes() {
     let options = Options { segment_bytes: 4 << 20, batch_bytes_max: 256 << 10, ..small() };
     let (mut wal, _) = new_log(options);
     let slot = wal.stream(StreamId(1));
@@ -559,7 +559,7 @@ fn where_the_disk_is_waited_for_another_write_goes_while_others_are_under_way() 
 }
 
 #[test]
-fn what_is_full_goes_as_soon_as_a_write_has_ended() {
+fn full_batch_is_submitted_as_soon_as_a_write_completes() {
     let options =
         Options { segment_bytes: 1 << 20, batch_bytes_max: 16 << 10, writes_in_flight: 2, ..small() };
     let (mut wal, _) = new_log(options);

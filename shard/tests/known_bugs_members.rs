@@ -1,4 +1,4 @@
-//! Membership bugs that other Raft implementations shipped, one test each. Continues `field.rs`.
+//! Membership bugs that other Raft implementations shipped, one test each. Continues `known_bugs.rs`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use crate::common::{Cluster, ms};
@@ -13,7 +13,7 @@ fn voters(cluster: &Cluster, id: u32) -> Vec<u32> {
 }
 
 #[test]
-fn field_09_a_configuration_that_is_cut_off_is_undone_also_after_a_restart() {
+fn truncated_configuration_is_rolled_back_even_after_restart() {
     let mut cluster = Cluster::led(3);
     cluster.change(1, &remove(3)).unwrap();
     cluster.complete_writes(1);
@@ -31,7 +31,7 @@ fn field_09_a_configuration_that_is_cut_off_is_undone_also_after_a_restart() {
 }
 
 #[test]
-fn field_12_a_change_during_a_partition_loses_no_update() {
+fn change_during_partition_loses_no_update() {
     let mut cluster = Cluster::led(5);
     // The leader and one follower are cut off and try to shrink the group to themselves. They are a majority
     // of the new voters, but not of the joint configuration.
@@ -62,7 +62,7 @@ fn field_12_a_change_during_a_partition_loses_no_update() {
 }
 
 #[test]
-fn field_13_one_change_at_a_time_and_none_before_a_commit_in_the_own_term() {
+fn change_waits_for_previous_change_and_commit_in_current_term() {
     let mut cluster = Cluster::led(4);
     let first = cluster.change(1, &remove(4)).unwrap().first;
     assert_eq!(cluster.change(1, &remove(3)), Err(Refused::ChangePending { index: first }));
@@ -90,7 +90,7 @@ fn field_13_one_change_at_a_time_and_none_before_a_commit_in_the_own_term() {
 }
 
 #[test]
-fn field_17_a_lease_does_not_survive_a_change_of_the_configuration() {
+fn configuration_change_ends_lease() {
     let mut cluster = Cluster::led(3);
     cluster.pulse_all();
     cluster.read(1).unwrap();
@@ -111,7 +111,7 @@ fn field_17_a_lease_does_not_survive_a_change_of_the_configuration() {
 }
 
 #[test]
-fn an_idle_learner_that_is_told_its_ways_again_goes_on_following_its_leader() {
+fn idle_learner_keeps_leader_when_same_routes_are_set_again() {
     let mut cluster = Cluster::led(3);
     cluster.change(1, &MembershipChange::of(&[MemberStep::Demote(NodeId(3))])).unwrap();
     cluster.run_for(ms(5_000));

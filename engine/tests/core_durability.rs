@@ -15,7 +15,7 @@ fn slow_disks(nodes: u32) -> Cluster {
 }
 
 #[test]
-fn field_1_a_single_voter_acknowledges_when_its_own_log_is_durable() {
+fn single_voter_acknowledges_only_when_durable() {
     let mut cluster = slow_disks(1);
     cluster.elect();
     for n in 0..5_u64 {
@@ -28,7 +28,7 @@ fn field_1_a_single_voter_acknowledges_when_its_own_log_is_durable() {
 }
 
 #[test]
-fn field_2_an_append_reply_leaves_when_its_bytes_are_durable() {
+fn append_reply_is_sent_only_when_durable() {
     let mut cluster = slow_disks(3);
     cluster.elect();
     cluster.settle();
@@ -43,7 +43,7 @@ fn field_2_an_append_reply_leaves_when_its_bytes_are_durable() {
 }
 
 #[test]
-fn field_2_a_vote_counts_when_it_is_durable() {
+fn vote_counts_only_when_durable() {
     let mut cluster = slow_disks(3);
     let slot = Cluster::slot(1);
     let role = |cluster: &mut Cluster, node: u32| {

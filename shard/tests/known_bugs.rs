@@ -1,35 +1,35 @@
-//! Bugs that other Raft implementations shipped, one test each. The numbers are those of
-//! the project's list; the sources are public issue trackers.
+//! Bugs that other Raft implementations shipped, one test each.
+//! The sources are public issue trackers.
 //!
-//! The items that concern the protocol, the tests beside those named `field_NN`, and the mutants that put the bug back:
+//! The protocol bugs, the other tests that cover each, and the mutants that put it back:
 //!
-//! | item | also shown by | mutants |
+//! | bug | also shown by | mutants |
 //! |---|---|---|
-//! | 1 | `testdata/persistence.txt`, `explore.rs` | `own_copy_early` |
-//! | 2 | `testdata/persistence.txt`; that callers park is shown where the engine parks | `own_vote_early` |
-//! | 5 | `testdata/matched.txt`, `explore.rs` (diverged logs) | `reports_last`, `commits_last` |
-//! | 6 | `testdata/figure_8.txt`, `explore.rs` (figure 8) | `commits_older_term` |
-//! | 7 | `explore.rs` (first reads), `linear.rs` | `reads_before_commit` |
-//! | 8 | `testdata/read_index.txt`, `testdata/forwarded_reads.txt`, `linear.rs` | |
-//! | 9 | `field_members.rs`, `members.rs`, `testdata/members_truncated.txt` | `members_not_undone` |
-//! | 10 | `testdata/inside_snapshot.txt` | |
-//! | 11 | `testdata/aba.txt`, `explore.rs` | `aba` |
-//! | 12 | `field_members.rs`, `testdata/members_partition.txt`, `explore.rs` (joint change) | `members_at_commit` |
-//! | 13 | `field_members.rs`, `testdata/members_two_changes.txt`, `explore.rs` (two leaders) | `two_changes`, `change_before_commit` |
-//! | 14 | `testdata/snapshot_and_crash.txt` | |
-//! | 15 | `testdata/election.txt`; every step of every cluster here, and of the explorer | `vote_unsaved` |
-//! | 16 | `lease.rs`, `testdata/restart.txt` | `votes_after_restart`, `promise_broken` |
-//! | 17 | `lease.rs`, `testdata/leases.txt`, `field_members.rs`, `random.rs`, `explore.rs` (leases) | `lease_after_transfer`, `lease_ignores_withdrawal` |
-//! | 18 | `testdata/one_way.txt` | |
-//! | 19 | `testdata/slow_disk.txt` | |
-//! | 20 | `testdata/read_index.txt`, `lease.rs`, `linear.rs` | |
-//! | 21 | `testdata/snapshots.txt` | `snapshot_twice` |
-//! | 22 | `testdata/elevated_term.txt`, `testdata/pre_vote_mixed.txt` | `elevated_term` |
-//! | 42 | `lost.rs`, `testdata/lost_vote.txt`, `explore.rs` (lost vote) | `doubt_ignored`, `named_ignored` |
-//! | 44 | `lease.rs`, `testdata/leases.txt`; where the clock is read is shown where the engine reads it | |
-//! | 45 | `testdata/undurable_leader.txt` | |
+//! | durable commit | `testdata/persistence.txt`, `explore.rs` | `own_copy_early` |
+//! | durable vote | `testdata/persistence.txt`; that callers park is shown where the engine parks | `own_vote_early` |
+//! | matched index | `testdata/matched.txt`, `explore.rs` (diverged logs) | `reports_last`, `commits_last` |
+//! | older-term commit | `testdata/figure_8.txt`, `explore.rs` (figure 8) | `commits_older_term` |
+//! | early read | `explore.rs` (first reads), `linear.rs` | `reads_before_commit` |
+//! | stale read | `testdata/read_index.txt`, `testdata/forwarded_reads.txt`, `linear.rs` | |
+//! | configuration recovery | `known_bugs_members.rs`, `members.rs`, `testdata/members_truncated.txt` | `members_not_undone` |
+//! | append inside snapshot | `testdata/inside_snapshot.txt` | |
+//! | stale write completion | `testdata/aba.txt`, `explore.rs` | `aba` |
+//! | change during partition | `known_bugs_members.rs`, `testdata/members_partition.txt`, `explore.rs` (joint change) | `members_at_commit` |
+//! | concurrent changes | `known_bugs_members.rs`, `testdata/members_two_changes.txt`, `explore.rs` (two leaders) | `two_changes`, `change_before_commit` |
+//! | gap after snapshot | `testdata/snapshot_and_crash.txt` | |
+//! | unsaved vote | `testdata/election.txt`; every step of every cluster here, and of the explorer | `vote_unsaved` |
+//! | vote after restart | `lease.rs`, `testdata/restart.txt` | `votes_after_restart`, `promise_broken` |
+//! | outdated lease | `lease.rs`, `testdata/leases.txt`, `known_bugs_members.rs`, `random.rs`, `explore.rs` (leases) | `lease_after_transfer`, `lease_ignores_withdrawal` |
+//! | one-way link | `testdata/one_way.txt` | |
+//! | stalled disk | `testdata/slow_disk.txt` | |
+//! | read confirmation | `testdata/read_index.txt`, `lease.rs`, `linear.rs` | |
+//! | duplicate snapshot | `testdata/snapshots.txt` | `snapshot_twice` |
+//! | elevated term | `testdata/elevated_term.txt`, `testdata/pre_vote_mixed.txt` | `elevated_term` |
+//! | lost vote | `lost.rs`, `testdata/lost_vote.txt`, `explore.rs` (lost vote) | `doubt_ignored`, `named_ignored` |
+//! | paused leader | `lease.rs`, `testdata/leases.txt`; where the clock is read is shown where the engine reads it | |
+//! | apply before durable | `testdata/undurable_leader.txt` | |
 //!
-//! Items 3 and 4 are about the log and shown there; 33 is in `smoke.rs`.
+//! Failed and overlapping writes are tested in `wal`, and the in-flight byte limit in `smoke.rs`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use crate::common::node::{Entry, Start};
@@ -92,7 +92,7 @@ fn last_reply(cluster: &Cluster, from: u32) -> AppendReply {
 }
 
 #[test]
-fn field_01_even_a_single_voter_commits_only_what_its_own_disk_holds() {
+fn single_voter_commits_only_durable_entries() {
     let mut cluster = Cluster::new(1, config(), 1);
     cluster.run_for(ms(0));
     assert_eq!(cluster.group(1).role(), Role::Leader);
@@ -103,7 +103,7 @@ fn field_01_even_a_single_voter_commits_only_what_its_own_disk_holds() {
 }
 
 #[test]
-fn field_01_the_leaders_copy_counts_only_when_durable() {
+fn leader_counts_own_copy_only_when_durable() {
     let mut cluster = led_by_one();
     cluster.propose(1, 1, 10).unwrap();
     cluster.deliver(|e| e.to.0 == 2);
@@ -115,7 +115,7 @@ fn field_01_the_leaders_copy_counts_only_when_durable() {
 }
 
 #[test]
-fn field_02_no_reply_and_no_vote_leaves_before_its_bytes_are_durable() {
+fn replies_and_votes_are_sent_only_when_durable() {
     let mut cluster = led_by_one();
     cluster.propose(1, 1, 10).unwrap();
     cluster.deliver(|e| e.to.0 == 2);
@@ -147,7 +147,7 @@ fn field_02_no_reply_and_no_vote_leaves_before_its_bytes_are_durable() {
 }
 
 #[test]
-fn field_02_a_candidate_counts_its_own_vote_only_when_durable() {
+fn candidate_counts_own_vote_only_when_durable() {
     let mut cluster = with_logs(&[&[1], &[1], &[1]], 0);
     cluster.plain(1, |group, env| group.campaign(env));
     cluster.deliver(|e| e.to.0 == 2);
@@ -164,7 +164,7 @@ fn field_02_a_candidate_counts_its_own_vote_only_when_durable() {
 }
 
 #[test]
-fn field_05_a_follower_reports_what_it_matched_and_not_its_own_last_index() {
+fn follower_reports_matched_index_not_last_index() {
     let mut cluster = with_logs(&[&[1, 2, 2], &[1, 1, 1, 1, 1], &[1]], 0);
     cluster.hand_over(from(1, 2, append(2, (1, 1), 2, 0, 0)));
     cluster.complete_writes(2);
@@ -173,7 +173,7 @@ fn field_05_a_follower_reports_what_it_matched_and_not_its_own_last_index() {
 }
 
 #[test]
-fn field_05_a_follower_commits_only_up_to_what_it_matched() {
+fn follower_commits_only_up_to_matched_index() {
     let mut cluster = with_logs(&[&[1, 2, 2], &[1, 1, 1, 1, 1], &[1, 2, 2]], 0);
     // Three entries are committed in the leader's log; this append matches only the first.
     cluster.hand_over(from(1, 2, append(2, (1, 1), 2, 0, 3)));
@@ -183,7 +183,7 @@ fn field_05_a_follower_commits_only_up_to_what_it_matched() {
 }
 
 #[test]
-fn field_06_an_entry_of_an_older_term_is_not_committed_by_counting_copies() {
+fn older_term_entry_is_not_committed_by_counting_replicas() {
     let mut cluster = with_logs(&[&[1, 2], &[1, 2], &[1]], 0);
     cluster.plain(1, |group, env| group.campaign(env));
     cluster.deliver(|e| e.to.0 == 2);
@@ -207,7 +207,7 @@ fn field_06_an_entry_of_an_older_term_is_not_committed_by_counting_copies() {
 }
 
 #[test]
-fn field_07_no_read_is_confirmed_before_a_commit_in_the_own_term() {
+fn reads_wait_for_commit_in_current_term() {
     let mut cluster = with_logs(&[&[1, 1], &[1, 1], &[1, 1]], 1);
     cluster.plain(1, |group, env| group.campaign(env));
     while cluster.group(1).role() != Role::Leader {
@@ -226,7 +226,7 @@ fn field_07_no_read_is_confirmed_before_a_commit_in_the_own_term() {
 }
 
 #[test]
-fn field_08_a_late_answer_to_an_earlier_round_confirms_no_read() {
+fn late_answer_to_earlier_round_confirms_no_read() {
     let mut cluster = led_by_one();
     let first = cluster.read(1).unwrap();
     let late: Vec<Envelope> = {
@@ -260,7 +260,7 @@ fn field_08_a_late_answer_to_an_earlier_round_confirms_no_read() {
 }
 
 #[test]
-fn field_08_a_deposed_leader_that_was_paused_confirms_no_read() {
+fn paused_deposed_leader_confirms_no_read() {
     let mut cluster = led_by_one();
     // Node 1 is paused, so its view of contact is frozen. The others replace it.
     for other in [2, 3] {
@@ -293,7 +293,7 @@ fn field_08_a_deposed_leader_that_was_paused_confirms_no_read() {
 }
 
 #[test]
-fn field_10_an_append_that_begins_inside_the_snapshot_is_answered_not_rejected() {
+fn append_starting_inside_snapshot_is_accepted() {
     let mut cluster = with_logs(&[&[1, 1, 1, 1, 1, 1], &[1, 1, 1, 1, 1]], 5);
     cluster.compact(2, LogIndex(4));
     // Entirely inside, reaching to its end, and beyond it.
@@ -307,7 +307,7 @@ fn field_10_an_append_that_begins_inside_the_snapshot_is_answered_not_rejected()
 }
 
 #[test]
-fn field_11_an_old_write_does_not_make_what_replaced_it_durable() {
+fn stale_write_completion_does_not_make_replacement_durable() {
     let mut cluster = with_logs(&[&[1], &[1], &[1]], 0);
     cluster.hand_over(from(1, 3, append(1, (1, 1), 1, 2, 0)));
     cluster.hand_over(from(2, 3, append(2, (1, 1), 2, 2, 0)));
@@ -321,7 +321,7 @@ fn field_11_an_old_write_does_not_make_what_replaced_it_durable() {
 }
 
 #[test]
-fn field_11_what_stayed_before_a_truncation_becomes_durable_with_the_write_that_truncates() {
+fn kept_prefix_becomes_durable_with_truncating_write() {
     let mut cluster = with_logs(&[&[1], &[1], &[1]], 0);
     cluster.hand_over(from(1, 3, append(1, (1, 1), 1, 3, 0)));
     cluster.hand_over(from(2, 3, append(2, (2, 1), 2, 1, 0)));
@@ -334,12 +334,12 @@ fn field_11_what_stayed_before_a_truncation_becomes_durable_with_the_write_that_
 
 #[test]
 #[should_panic(expected = "commit 5 is past the log's last index 3")]
-fn field_14_a_log_that_ends_before_what_was_committed_is_not_built_upon() {
+fn log_ending_before_commit_index_panics() {
     with_logs(&[&[1, 1, 1]], 5);
 }
 
 #[test]
-fn field_15_every_change_of_term_or_vote_is_handed_to_the_log_in_its_step() {
+fn term_and_vote_changes_are_saved_in_same_step() {
     // The cluster asserts it after each step; here are the ways to change them.
     let mut cluster = led_by_one();
     let higher = AppendReply { term: Term(5), outcome: AppendOutcome::Matched(LogIndex(0)) };
@@ -362,7 +362,7 @@ fn field_15_every_change_of_term_or_vote_is_handed_to_the_log_in_its_step() {
 }
 
 #[test]
-fn field_15_a_vote_in_a_term_that_was_adopted_and_saved_before_is_saved_too() {
+fn vote_in_already_saved_term_is_saved() {
     let mut cluster = led_by_one();
     // Node 3 learns of term 9 without voting in it, and that is durable before anybody asks for the vote.
     let refusal = VoteReply { pre_vote: false, granted: false, term: Term(9) };
@@ -378,7 +378,7 @@ fn field_15_a_vote_in_a_term_that_was_adopted_and_saved_before_is_saved_too() {
 }
 
 #[test]
-fn field_16_no_vote_and_no_campaign_within_one_election_timeout_after_a_restart() {
+fn restarted_node_waits_one_election_timeout_to_vote_or_campaign() {
     let mut cluster = led_by_one();
     cluster.crash(3, 0);
     cluster.restart(3);
@@ -404,7 +404,7 @@ fn field_16_no_vote_and_no_campaign_within_one_election_timeout_after_a_restart(
 }
 
 #[test]
-fn field_18_a_lasting_broken_link_to_the_leader_does_not_livelock_elections() {
+fn broken_link_to_leader_does_not_livelock_elections() {
     for cut in [vec![(1, 3)], vec![(1, 4), (1, 5)], vec![(2, 3), (3, 4), (1, 5)]] {
         let mut cluster = Cluster::led(5);
         for &(a, b) in &cut {
@@ -429,7 +429,7 @@ fn field_18_a_lasting_broken_link_to_the_leader_does_not_livelock_elections() {
 }
 
 #[test]
-fn field_18_messages_one_way_only_do_not_livelock_elections() {
+fn one_way_link_does_not_livelock_elections() {
     // Node 3 hears nobody, everybody hears node 3. Contact needs both directions, so there is none; its questions arrive.
     let mut cluster = led_by_one();
     for other in [1, 2] {
@@ -448,7 +448,7 @@ fn field_18_messages_one_way_only_do_not_livelock_elections() {
 }
 
 #[test]
-fn field_19_a_leader_whose_disk_stands_still_is_replaced() {
+fn leader_with_stalled_disk_is_replaced() {
     // Contact requires recent disk writes, so it ends although messages still flow.
     let mut cluster = led_by_one();
     cluster.propose(1, 1, 1).unwrap();
@@ -475,7 +475,7 @@ fn field_19_a_leader_whose_disk_stands_still_is_replaced() {
 }
 
 #[test]
-fn field_20_a_read_waits_for_a_round_that_began_after_it() {
+fn read_waits_for_round_started_after_it() {
     let mut cluster = led_by_one();
     let first = cluster.read(1).unwrap();
     cluster.propose(1, 1, 1).unwrap();
@@ -495,7 +495,7 @@ fn field_20_a_read_waits_for_a_round_that_began_after_it() {
 }
 
 #[test]
-fn field_21_a_snapshot_reported_twice_or_late_moves_nothing() {
+fn duplicate_or_late_snapshot_report_is_ignored() {
     let mut cluster = led_by_one();
     cluster.cut(1, 3);
     cluster.propose(1, 4, 1).unwrap();
@@ -522,7 +522,7 @@ fn field_21_a_snapshot_reported_twice_or_late_moves_nothing() {
 }
 
 #[test]
-fn field_22_an_elevated_term_of_a_healed_minority_does_not_depose_the_leader() {
+fn healed_minority_with_higher_term_does_not_depose_leader() {
     let mut cluster = Cluster::led(5);
     cluster.partition(&[&[1, 2, 3], &[4, 5]]);
     cluster.run_for(ms(60_000));
@@ -536,7 +536,7 @@ fn field_22_an_elevated_term_of_a_healed_minority_does_not_depose_the_leader() {
 }
 
 #[test]
-fn field_22_nodes_that_disagree_whether_pre_vote_is_on_come_to_rest() {
+fn mixed_pre_vote_settings_converge() {
     let mut cluster = led_by_one();
     cluster.cut(1, 3);
     // Node 3 runs without pre-vote: it campaigns in term 2, and the others stick to their leader.
@@ -556,7 +556,7 @@ fn field_22_nodes_that_disagree_whether_pre_vote_is_on_come_to_rest() {
 }
 
 #[test]
-fn field_32_a_hibernating_follower_of_a_leader_that_leads_no_more_wakes_up() {
+fn hibernating_follower_wakes_when_leader_no_longer_leads() {
     for seed in 0..20 {
         // All restart so quickly that nobody's contact ends; nobody leads, and everybody is in contact with everybody.
         let mut cluster = Cluster::new(3, config(), seed);
@@ -571,7 +571,7 @@ fn field_32_a_hibernating_follower_of_a_leader_that_leads_no_more_wakes_up() {
 }
 
 #[test]
-fn field_45_a_leader_that_commits_through_its_followers_does_not_apply_what_it_does_not_hold_durably() {
+fn leader_does_not_apply_beyond_its_durable_log() {
     let mut cluster = led_by_one();
     cluster.propose(1, 3, 1).unwrap();
     for id in [2, 3] {

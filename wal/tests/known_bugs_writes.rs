@@ -1,4 +1,4 @@
-//! Bugs that logs and disks have shipped before, continued from `field.rs`: writes that overlap, directories that are not what they
+//! Bugs that logs and disks have shipped before, continued from `known_bugs.rs`: writes that overlap, directories that are not what they
 //! were.
 #![allow(clippy::unwrap_used)]
 
@@ -30,7 +30,7 @@ fn tags(streams: &Streams) -> BTreeMap<u64, u64> {
 }
 
 #[test]
-fn field_04_a_truncation_that_overlaps_a_write_leaves_one_history_or_the_other() {
+fn truncation_overlapping_write_leaves_old_or_new_history() {
     let mut seen = BTreeMap::new();
     for seed in 0..120 {
         let (mut wal, platter) = new_log(seed);
@@ -71,7 +71,7 @@ fn field_04_a_truncation_that_overlaps_a_write_leaves_one_history_or_the_other()
 }
 
 #[test]
-fn field_11_the_completion_of_an_old_write_does_not_vouch_for_the_entry_that_replaced_it() {
+fn stale_write_completion_does_not_make_replacement_durable() {
     let (mut wal, platter) = new_log(1);
     platter.calm();
     let slot = wal.stream(StreamId(1));
@@ -119,7 +119,7 @@ fn open_as(platter: &SimPlatter, id: u64) -> Result<Streams, OpenError> {
 }
 
 #[test]
-fn field_29_a_directory_of_another_log_is_refused() {
+fn directory_of_another_log_is_refused() {
     let (platter, model) = log_of(5, 40);
     match open_as(&platter, 6) {
         Err(OpenError::ForeignFile { why, .. }) => {
@@ -131,7 +131,7 @@ fn field_29_a_directory_of_another_log_is_refused() {
 }
 
 #[test]
-fn field_29_a_directory_that_lost_a_file_is_refused_or_says_what_it_lost() {
+fn directory_with_missing_file_is_refused_or_reports_loss() {
     let (platter, model) = log_of(5, 40);
     let count = model.entries[&1].len();
     let used = |bytes: &[u8]| bytes.get(4096..4100).is_some_and(|magic| magic == b"LDB2");
