@@ -1,0 +1,39 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  run:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      # .ci/run installs Debian's packages. The version is the rust-version of Cargo.toml.
+      image: rust:1.95-trixie
+      # Docker's default seccomp profile blocks io_uring, and its registered buffers count as locked memory.
+      # --init reaps the servers that tests kill.
+      options: --init --security-opt seccomp=unconfined --ulimit memlock=-1:-1
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # .ci/packages builds the examples of a released commit.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-deny@0.19.0
+      - name: Prepare the container
+        run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          rustup component add clippy rustfmt
+      - run: bash .ci/run
