@@ -83,7 +83,10 @@ fn one_replica_out_of_memory_blocks_growth_but_out_of_disk_does_not() {
 
 #[test]
 fn snapshot_is_retried_if_memory_grows_far_beyond_the_limit() {
-    for (overdraft_permille, attempts) in [(80, 1), (81, 2)] {
+    // The overdraft at the freeze and later, and whether the group changes.
+    for (before, after, changes, attempts) in
+        [(50, 80, true, 1), (50, 81, true, 2), (50, 200, false, 1), (140, 140, true, 2)]
+    {
         let mut setup = Setup { groups: 1, ..Setup::default() };
         let snapshots = &mut setup.settings.snapshots;
         (snapshots.every_entries, snapshots.slice_bytes, snapshots.slice_interval) = (0, 1 << 10, ms(5));
@@ -93,10 +96,11 @@ fn snapshot_is_retried_if_memory_grows_far_beyond_the_limit() {
         assert!((0..5).all(|_| cluster.write(1, GROW).result.is_ok()));
         cluster.settle();
         cluster.core(1).journal().shortage.set(Some(Shortage::Memory));
-        cluster.core(1).journal().overdraft_permille.set(50);
+        cluster.core(1).journal().overdraft_permille.set(before);
         let token = cluster.ask(1, |port, token| Event::Snapshot { port, token, slot: Slot(0) });
         cluster.run_for(ms(8));
-        cluster.core(1).journal().overdraft_permille.set(overdraft_permille);
+        assert!(!changes || cluster.write(1, DELETE).result.is_ok());
+        cluster.core(1).journal().overdraft_permille.set(after);
         assert!(cluster.wait(1, token).result.is_ok());
         let counters = cluster.core(1).snapshot_counters();
         assert_eq!((counters.begun, counters.written, counters.failed), (attempts, 1, 0));

@@ -5,7 +5,7 @@ use futures_lite::future::{block_on, poll_once};
 use logdrive::api::{Change, ChangesError, DiskSettings, GroupOperation, PerGroup, ReadPolicy};
 use logdrive::runtime::{Changes, Engine, GroupClient};
 use logdrive::{GroupId, LogIndex, NodeId};
-use logdrive_testkit::simulated::counters::Counters;
+use logdrive_testkit::simulated::counting_machine::Counters;
 use logdrive_testkit::simulated::store::SimStore;
 use logdrive_testkit::threads::{Cluster, get, set};
 use logdrive_testkit_base::wait::eventually;

@@ -12,7 +12,7 @@ use logdrive::api::{
     exactly,
 };
 use logdrive::runtime::{Engine, Group};
-use logdrive_testkit::simulated::counters::{Backend, Counters, data_prefix, number};
+use logdrive_testkit::simulated::counting_machine::{Backend, Counters, data_prefix, number};
 use logdrive_testkit::temp_dir;
 use logdrive_testkit::threads::single_node;
 use logdrive_testkit_base::child::test_command;

@@ -61,7 +61,8 @@ fn dangling(page: &Path, text: &str) -> Vec<String> {
 
 #[test]
 fn links_and_source_paths_in_markdown_files_exist() {
-    let mut pages = vec![root().join("README.md"), root().join("ARCHITECTURE.md")];
+    let top = ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"];
+    let mut pages = Vec::from(top.map(|page| root().join(page)));
     // `.ci` has no pages of its own, but may hold installed packages.
     for directory in SOURCE_DIRECTORIES.iter().filter(|directory| **directory != ".ci/") {
         find_pages(&root().join(directory), &mut pages);

@@ -133,3 +133,9 @@ fn timed_commands_round_trip_and_old_decoder_accepts_only_basic_ones() {
     );
     assert_eq!(AnyCommandView::decode(TIME_ENTRY), Ok(AnyCommandView::Time));
 }
+
+#[test]
+fn short_command_on_a_long_value_is_costly() {
+    assert!(is_costly(&encoded(AnyCommand::GetDelete { key: b"k" })));
+    assert!(!is_costly(&encoded(Command::Delete { keys: &[b"k"] }.into())));
+}

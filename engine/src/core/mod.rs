@@ -66,6 +66,7 @@ pub use self::apply::disk::front::DiskFront;
 pub use self::apply::disk::worker::job::DiskJob;
 pub use self::apply::disk::worker::store::DiskStore;
 pub use self::base::counters::Counters;
+pub use self::base::digest::GroupDigest;
 pub use self::base::errors::{Fatal, OpenError};
 pub use self::base::options::{CoreOptions, Disks, GroupSetup};
 pub use self::base::registry::GroupRegistry;
@@ -80,7 +81,7 @@ pub use self::machine::crash_marker::CrashMarker;
 pub use self::peers::link::LinkDemand;
 pub use self::peers::round_trips::RoundTrip;
 pub use self::report::metrics::{CoreMetrics, LinkMetrics, RefusedVotes, Survey};
-pub use self::report::types::{CoreHealth, CoreStatus, GroupDigest, GroupStatus, GroupSummary};
+pub use self::report::types::{CoreHealth, CoreStatus, GroupStatus, GroupSummary};
 pub(crate) use self::requests::proposal_batch::ProposalBatch;
 #[doc(hidden)]
 pub use self::snapshots::procedures::install::Offered;

@@ -11,7 +11,7 @@ use logdrive::api::{
     stream_checkpoint,
 };
 use logdrive::runtime::Engine;
-use logdrive_testkit::simulated::counters::Backend;
+use logdrive_testkit::simulated::counting_machine::Backend;
 use logdrive_testkit::simulated::ms;
 use logdrive_testkit::simulated::store::SimStore;
 use logdrive_testkit::temp_dir;

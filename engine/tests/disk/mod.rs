@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use logdrive::api::{DiskSettings, Error, GroupOperation, ReadPolicy};
 use logdrive::core::Event;
 use logdrive_shard::SessionOp;
-use logdrive_testkit::simulated::counters::{Backend, data_prefix, number};
+use logdrive_testkit::simulated::counting_machine::{Backend, data_prefix, number};
 use logdrive_testkit::simulated::groups::{by_id, dynamic};
 use logdrive_testkit::simulated::{Cluster, MS, Setup, ms};
 

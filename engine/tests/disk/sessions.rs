@@ -3,7 +3,7 @@
 use logdrive::api::Error;
 use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive_shard::{SESSION_REPLY_BYTES_MAX, SessionOp};
-use logdrive_testkit::simulated::counters::LOUD;
+use logdrive_testkit::simulated::counting_machine::LOUD;
 use logdrive_testkit::simulated::{Setup, ms};
 
 use super::{on_disk, started};

@@ -12,7 +12,7 @@ use logdrive::GroupId;
 use logdrive::api::{DiskResult, DiskSettings, Error, ReadPolicy, RecordWrite};
 use logdrive::core::Fatal;
 use logdrive::runtime::{Engine, Group};
-use logdrive_testkit::simulated::counters::{Backend, Counters, number};
+use logdrive_testkit::simulated::counting_machine::{Backend, Counters, number};
 use logdrive_testkit::simulated::ms;
 use logdrive_testkit::simulated::store::SimStore;
 use logdrive_testkit::temp_dir;

@@ -62,7 +62,7 @@ impl Connection {
         let is_elsewhere = |key| {
             matches!(context.owner_of(context.topology.slots().group_of(slot_of(key))), Owner::There(_))
         };
-        if context.is_out_of_memory()
+        if context.refuses_growth()
             && command.needs_memory()
             && !command.first_key(arguments).is_some_and(is_elsewhere)
         {

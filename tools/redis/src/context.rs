@@ -271,7 +271,7 @@ impl<B: Backend> CoreContext<B> {
     }
 
     /// Whether the process has reached its memory limit, or its store the reserve on disk.
-    pub(crate) fn is_out_of_memory(&self) -> bool {
+    pub(crate) fn refuses_growth(&self) -> bool {
         (self.resources.memory_bytes_max > 0 && self.memory_bytes > self.resources.memory_bytes_max)
             || self.refuses_for_disk()
     }

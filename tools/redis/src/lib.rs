@@ -20,6 +20,7 @@
 //! - [`memory`], [`disk_space`], [`shortage`]: facts about the whole process.
 //!
 //! A module imports only from those that are listed after it. To add a command, describe it in `table` and dispatch it in `commands`.
+//! Commands on collections are instead generated from the operations of `logdrive-kv`. `CONTRIBUTING.md` lists the steps.
 //!
 //! Semantics:
 //!

@@ -24,7 +24,7 @@ const OUT_OF_MEMORY: u8 = 4;
 pub(crate) struct ScriptRequest<'a> {
     pub(crate) digest: Digest,
     pub(crate) is_read_only: bool,
-    pub(crate) is_out_of_memory: bool,
+    pub(crate) refuses_growth: bool,
     pub(crate) memory_bytes_max: u32,
     /// The protocol of the reply.
     pub(crate) protocol: Protocol,
@@ -39,7 +39,7 @@ impl<'a> ScriptRequest<'a> {
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         let flags = flag(self.is_read_only, READ_ONLY)
             | flag(self.protocol == Protocol::Resp3, RESP3)
-            | flag(self.is_out_of_memory, OUT_OF_MEMORY);
+            | flag(self.refuses_growth, OUT_OF_MEMORY);
         out.extend_from_slice(&[TAG, flags]);
         out.extend_from_slice(&self.digest);
         out.extend_from_slice(&self.memory_bytes_max.to_le_bytes());
@@ -70,7 +70,7 @@ impl<'a> ScriptRequest<'a> {
         Some(ScriptRequest {
             digest: *digest,
             is_read_only: flags & READ_ONLY != 0,
-            is_out_of_memory: flags & OUT_OF_MEMORY != 0,
+            refuses_growth: flags & OUT_OF_MEMORY != 0,
             memory_bytes_max: u32::from_le_bytes(*memory_bytes_max),
             protocol: if flags & RESP3 != 0 { Protocol::Resp3 } else { Protocol::Resp2 },
             slots: (u16::from_le_bytes(*first), u16::from_le_bytes(*last)),

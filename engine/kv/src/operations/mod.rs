@@ -2,6 +2,9 @@
 //!
 //! An operation takes the same arguments as in Redis, starting with the key. Its number is stored in the log,
 //! so it is never reused and its behaviour never changes, bugs included. A fix gets a new number.
+//!
+//! A new operation needs a feature level that is not released yet, even if it only reads: transactions log their reads.
+//! `CONTRIBUTING.md` lists the steps.
 
 use super::read_context::ReadContext;
 use super::reply::{Failure, Reply};

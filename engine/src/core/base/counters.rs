@@ -1,6 +1,7 @@
 //! Event counters for status reports and tests.
 
 /// Counters of a core since it opened.
+// Programs may build or match this whole, so it gets no more fields. New counts go into `Parts` and `CoreHealth`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Steps of groups: an idle core makes none.

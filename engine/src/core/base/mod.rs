@@ -2,6 +2,7 @@
 
 pub(super) mod buggify;
 pub(super) mod counters;
+pub(super) mod digest;
 pub(super) mod errors;
 pub(super) mod generation;
 pub(super) mod options;

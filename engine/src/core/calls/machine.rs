@@ -9,9 +9,9 @@ use crate::core::apply::disk::procedures::loans::take_disk_jobs;
 use crate::core::apply::disk::procedures::requests::request_digest;
 use crate::core::apply::disk::worker::job::DiskJob;
 use crate::core::apply::procedures::changes::request_changes;
+use crate::core::base::digest::GroupDigest;
 use crate::core::feeds::FeedRequest;
 use crate::core::machine::procedures::clock_steps::{clock_status, correct_time};
-use crate::core::report::types::GroupDigest;
 use crate::core::state::Core;
 use crate::ids::Slot;
 

@@ -6,12 +6,13 @@ use logdrive_shard::{Group, GroupId, LogIndex, Membership, Moment, NodeId, Repli
 use logdrive_wal::{Disk, Health, Wal};
 
 use super::diagnosis::{log_held_by, snapshots_failing};
-use super::types::{CoreHealth, CoreStatus, GroupDigest, GroupStatus, GroupSummary};
+use super::types::{CoreHealth, CoreStatus, GroupStatus, GroupSummary};
 use crate::api::{CoreSettings, StateMachine, is_system_group};
 use crate::bounded::ResourceUsage;
 use crate::core::apply::disk::procedures::damage::damaged_in_store;
 use crate::core::apply::disk::procedures::requests::group_digest;
 use crate::core::base::counters::Counters;
+use crate::core::base::digest::GroupDigest;
 use crate::core::dynamic::Dynamic;
 use crate::core::groups::Groups;
 use crate::core::log::Log;

@@ -6,6 +6,7 @@ use crate::api::ClockStatus;
 use crate::core::snapshots::status::{SnapshotStatus, TransferStatus};
 
 /// Counts of a core, for status, metrics and benchmarks. See also [`CoreHealth`].
+// Programs may build or match this whole, so it gets no more fields. New ones go into `CoreHealth`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 #[allow(missing_docs)]
 pub struct CoreStatus {
@@ -104,15 +105,6 @@ pub struct GroupSummary {
     pub last: LogIndex,
     /// The last index that is durable on this node.
     pub durable: LogIndex,
-}
-
-/// A digest of a group's state. It is equal on nodes that applied the same entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GroupDigest {
-    /// The last index applied on this node.
-    pub applied: LogIndex,
-    /// The digest of the state machine, and of the group's sessions if it ever had any.
-    pub digest: u64,
 }
 
 /// A group's state on this core, for status and tests. It does not query the state machine.

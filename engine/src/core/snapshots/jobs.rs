@@ -12,7 +12,7 @@ pub(super) struct Writing<V> {
     pub(super) slot: u32,
     /// `None` once the state machine has produced all its bytes.
     pub(super) view: Option<V>,
-    /// The machine's memory overdraft at the freeze. `None` if the file must be completed whatever memory it takes.
+    /// The machine's lowest memory overdraft since the freeze. `None` if the file must be completed whatever memory it takes.
     pub(super) overdraft_permille: Option<u32>,
     /// More bytes will come from a machine on disk.
     pub(super) is_streaming: bool,

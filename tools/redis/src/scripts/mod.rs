@@ -77,14 +77,14 @@ impl Connection {
             None if texts.is_empty() => self.slot_led_here(context),
             None => return self.cross_slot(context),
         };
-        let is_out_of_memory = context.is_out_of_memory();
+        let refuses_growth = context.refuses_growth();
         let protocol = self.protocol;
         let (range, _) = context.topology.slots().run_of(slot.into());
         let slots = (range.start as u16, (range.end - 1) as u16);
         let request = ScriptRequest {
             digest,
             is_read_only: is_read_only || !self.access.has(Right::Write),
-            is_out_of_memory,
+            refuses_growth,
             memory_bytes_max: context
                 .budget
                 .per_core()

@@ -94,7 +94,7 @@ impl Vm {
         self.clock.start();
         // This fails only for a state that mlua did not create.
         let _ = self.lua.set_memory_limit(request.memory_bytes_max as usize);
-        self.caller.set_out_of_memory(request.is_out_of_memory);
+        self.caller.set_out_of_memory(request.refuses_growth);
         let slot = request.keys.first().map(|key| crate::slots::slot_of(key));
         let calls = Calls {
             caller: &mut self.caller,

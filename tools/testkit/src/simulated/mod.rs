@@ -1,7 +1,7 @@
 //! A small cluster of [`Core`]s in one thread: simulated disks, a network of delayed frames, a clock that jumps to the next
 //! event. The same calls give the same run.
 
-pub mod counters;
+pub mod counting_machine;
 pub mod groups;
 mod journal;
 mod members;

@@ -4,7 +4,7 @@ use logdrive::api::{Error, GroupOperation, ReadPolicy, Retry};
 use logdrive::core::{Event, GroupDigest};
 use logdrive_shard::SessionOp;
 
-use super::counters::{Backend, data_prefix, number};
+use super::counting_machine::{Backend, data_prefix, number};
 use super::groups::by_id;
 use super::{Answer, Cluster, MS, ms};
 

@@ -8,7 +8,7 @@ use logdrive::api::{DiskFault, DiskResult, DiskSettings, RecordWrite};
 use logdrive::core::{DiskJob, DiskStore};
 use logdrive_shard::{Moment, Random};
 
-use super::counters::{Backend, Counters, data_prefix};
+use super::counting_machine::{Backend, Counters, data_prefix};
 use super::{Cluster, TestCore};
 
 type Contents = BTreeMap<Vec<u8>, Vec<u8>>;

@@ -31,7 +31,7 @@ pub(in crate::core) fn watch_shortage<D: Disk, M: StateMachine>(
     // A machine on disk decides that itself.
     let lacks_disk = backend.disk.is_none() && plan_disk(&host.parts, &host.rafts, machine, guard, snapshots);
     let shortage = machine.shortage().or(lacks_disk.then_some(Shortage::Disk));
-    if shortage == Some(Shortage::Memory) {
+    if [shortage, host.parts.shortage].contains(&Some(Shortage::Memory)) {
         abandon_overdrawn(&host.parts, machine, snapshots);
     }
     if std::mem::replace(&mut host.parts.shortage, shortage) != shortage {

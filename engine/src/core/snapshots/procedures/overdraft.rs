@@ -17,10 +17,14 @@ use crate::core::snapshots::jobs::Writing;
 /// How much the overdraft may grow while a view is written, in thousandths of the limit.
 const GROWTH_PERMILLE_MAX: u32 = 30;
 
-/// Time for the machine to free the view, so that the next attempt does not start from a higher overdraft.
+/// What clients alone may take. A view that begins at more gets no more, so that retries cannot climb on each other's memory.
+const BASELINE_PERMILLE_MAX: u32 = 100;
+
+/// Time for the machine to free the view.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Abandons the snapshots that began at a much lower overdraft. They are taken again after a pause.
+/// Abandons the snapshots of changing groups if the overdraft has grown much while they were written. They are taken again after a
+/// pause. The view of an unchanged group keeps nothing.
 #[cold]
 pub(in crate::core) fn abandon_overdrawn<D: Disk, M: StateMachine>(
     parts: &Parts<D>,
@@ -28,9 +32,13 @@ pub(in crate::core) fn abandon_overdrawn<D: Disk, M: StateMachine>(
     snapshots: &mut Snapshots<D, M>,
 ) {
     let overdraft_permille = machine.memory_overdraft_permille();
+    for least in snapshots.writings.iter_mut().filter_map(|writing| writing.overdraft_permille.as_mut()) {
+        *least = overdraft_permille.min(*least).min(BASELINE_PERMILLE_MAX);
+    }
     let is_overdrawn = |writing: &&Writing<M::View>| {
-        let began_at = writing.overdraft_permille.filter(|_| writing.view.is_some());
-        began_at.is_some_and(|began_at| overdraft_permille.saturating_sub(began_at) > GROWTH_PERMILLE_MAX)
+        writing.overdraft_permille.is_some_and(|least| overdraft_permille - least > GROWTH_PERMILLE_MAX)
+            && writing.view.is_some()
+            && parts.groups[writing.slot].applied > writing.index
     };
     while let Some(slot) = snapshots.writings.iter().find(is_overdrawn).map(|writing| writing.slot) {
         tracing::warn!(

@@ -20,7 +20,7 @@ fn run_within(vm: &mut Vm, memory_bytes_max: usize, script: &str) -> String {
     let request = ScriptRequest {
         digest: store::add(script.as_bytes()),
         is_read_only: false,
-        is_out_of_memory: false,
+        refuses_growth: false,
         memory_bytes_max: memory_bytes_max as u32,
         protocol: Protocol::Resp2,
         slots: (0, u16::MAX),

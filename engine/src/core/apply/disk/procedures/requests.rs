@@ -6,6 +6,7 @@ use logdrive_wal::Disk;
 use crate::api::{Busy, Error, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::worker::job::{Read, ReadKind};
+use crate::core::base::digest::GroupDigest;
 use crate::core::base::errors::busy;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
@@ -15,7 +16,6 @@ use crate::core::machine::clocks::Clocks;
 use crate::core::machine::procedures::time::{repeat_after_time, time_to_read};
 use crate::core::machine::sessions::Sessions;
 use crate::core::parts::Parts;
-use crate::core::report::types::GroupDigest;
 use crate::ids::{PortId, Slot};
 
 /// The most requests that wait for the digest of one group.
