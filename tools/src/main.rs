@@ -3,7 +3,7 @@
 //! `server`, `admin` and `offline` hold the commands, and import nothing from each other. They share `base`, the configuration file in
 //! `config`, and the reports and findings in `diagnosis`.
 //!
-//! No request passes through this package, so it is built with little optimisation. Code that runs for each request, and any use of the
+//! No request passes through this package, so it is built without optimisation. Code that runs for each request, and any use of the
 //! engine with a state machine as its type argument, belongs in `logdrive-redis`.
 
 mod admin;
