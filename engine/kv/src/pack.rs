@@ -228,7 +228,7 @@ impl Pack {
             _ => (part, at),
         };
         let is_too_large = self.parts.update(part, |target| {
-            splice(Rc::make_mut(&mut target.items), at, 0, &pieces);
+            splice(unshared(&mut target.items), at, 0, &pieces);
             target.count += 1;
             is_too_large(target)
         });
@@ -244,7 +244,7 @@ impl Pack {
         let added: usize = pieces.iter().map(|piece| piece.len()).sum();
         self.bytes = self.bytes - place.len + added;
         let is_too_large = self.parts.update(place.part, |part| {
-            splice(Rc::make_mut(&mut part.items), place.at, place.len, &pieces);
+            splice(unshared(&mut part.items), place.at, place.len, &pieces);
             is_too_large(part)
         });
         if is_too_large {
@@ -290,7 +290,7 @@ impl Pack {
         }
         self.parts.update(part, |here| {
             here.count -= items as u32;
-            splice(Rc::make_mut(&mut here.items), bytes.start, bytes.len(), &[]);
+            splice(unshared(&mut here.items), bytes.start, bytes.len(), &[]);
         });
     }
 
@@ -305,11 +305,10 @@ impl Pack {
                 }
                 (at, nth) = (next, nth + 1);
             }
-            let behind = Part { items: Rc::new(part.items[at..].to_vec()), count: part.count - nth };
-            part.count = nth;
-            let items = Rc::make_mut(&mut part.items);
-            items.truncate(at);
-            items.shrink_to(PART_BYTES_MAX);
+            // Blocks of one size can take each other's place. Halves that grew step by step would leave sparse pages of each size.
+            let half = |items| Rc::new(copy_with_capacity(items, PART_BYTES_MAX));
+            let behind = Part { items: half(&part.items[at..]), count: part.count - nth };
+            *part = Part { items: half(&part.items[..at]), count: nth };
             behind
         });
         self.parts.insert(index + 1, behind);
@@ -334,10 +333,25 @@ impl Pack {
         let behind = self.parts[first + 1].clone();
         self.parts.remove(first + 1);
         self.parts.update(first, |part| {
-            Rc::make_mut(&mut part.items).extend_from_slice(&behind.items);
+            unshared(&mut part.items).extend_from_slice(&behind.items);
             part.count += behind.count;
         });
     }
+}
+
+/// A part's items for writing. A copy has the size of the original, whose block the next copy can then reuse.
+#[inline]
+fn unshared(items: &mut Rc<Vec<u8>>) -> &mut Vec<u8> {
+    if Rc::strong_count(items) > 1 {
+        *items = Rc::new(copy_with_capacity(items, items.capacity().min(PART_BYTES_MAX)));
+    }
+    Rc::make_mut(items)
+}
+
+fn copy_with_capacity(items: &[u8], capacity: usize) -> Vec<u8> {
+    let mut copy = Vec::with_capacity(capacity.max(items.len()));
+    copy.extend_from_slice(items);
+    copy
 }
 
 fn is_too_large(part: &Part) -> bool {
@@ -447,7 +461,8 @@ fn splice(bytes: &mut Vec<u8>, at: usize, removed: usize, pieces: &[&[u8]]) {
         let grown = len + added - removed;
         if grown > bytes.capacity() {
             // Reserve an extra eighth: small values stay small, and large ones are not moved on every write.
-            bytes.reserve_exact(grown - len + grown / 8);
+            let ceiling = if grown <= PART_BYTES_MAX { PART_BYTES_MAX } else { usize::MAX };
+            bytes.reserve_exact((grown + grown / 8).min(ceiling) - len);
         }
         bytes.resize(grown, 0);
     }

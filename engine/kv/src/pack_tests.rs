@@ -113,3 +113,15 @@ fn sorted_items_are_found_regardless_of_insertion_order() {
         );
     }
 }
+
+#[test]
+fn parts_of_a_large_pack_have_blocks_of_one_size() {
+    let mut pack = Pack::default();
+    for n in 0..5_000 {
+        pack.insert(pack.place(2_654_435_761 % (n + 1)), [&[], &[]], &[0; 200]);
+    }
+    let _frozen = pack.clone();
+    (0..500).for_each(|n| pack.remove(pack.place(n * 9)));
+    let others = pack.parts.iter().filter(|part| part.items.capacity() != PART_BYTES_MAX).count();
+    assert!(others * 10 < pack.piece_count(), "{others} of {}", pack.piece_count());
+}

@@ -8,8 +8,11 @@ use logdrive_wal::{EntryHeader, Recovery, StreamId};
 use crate::core::base::generation::generation_of;
 use crate::prefetch::{AHEAD, ahead_of, prefetch_bytes};
 
-/// The bytes of records that are sorted together.
+/// The most bytes of records that are sorted together.
 pub(super) const WINDOW_BYTES: usize = 32 << 20;
+/// The window adds to the memory of a full node, and few groups gain nothing from a large one.
+const WINDOW_BYTES_PER_GROUP: usize = 32 << 10;
+const WINDOW_BYTES_MIN: usize = 2 << 20;
 /// How much of a record to prefetch. The hardware prefetcher handles the rest.
 const PREFETCH_BYTES: usize = 320;
 
@@ -21,6 +24,11 @@ const ENTRY: u64 = 0;
 const STATE: u64 = 1;
 const COMPACTED: u64 = 2;
 const KIND_BITS: u32 = 2;
+
+/// The window of a core with this many groups.
+pub(super) fn window_bytes(groups: usize) -> usize {
+    groups.saturating_mul(WINDOW_BYTES_PER_GROUP).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES)
+}
 
 /// Passes records on to `inner`. End with [`ByGroup::flush`].
 pub(super) struct ByGroup<'a> {

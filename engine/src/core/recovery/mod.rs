@@ -16,7 +16,7 @@ use logdrive_shard::{GroupId, LogIndex, Moment};
 use logdrive_wal::{Disk, Wal};
 
 use self::applier::Applier;
-use self::by_group::{ByGroup, WINDOW_BYTES};
+use self::by_group::{ByGroup, window_bytes};
 use self::group::RecoveredGroup;
 use self::leftovers::Reservation;
 use self::replay::Replay;
@@ -101,7 +101,7 @@ pub(super) fn recover<D: Disk, M: StateMachine>(
             .then(|| (LogIndex(group.applied), replay.applier.machine.state_bytes(slot)))
     };
     let loaded = (0..).zip(&replay.groups).map(measure).collect();
-    let window_bytes = if replay.applier.is_deferred { 0 } else { WINDOW_BYTES };
+    let window_bytes = if replay.applier.is_deferred { 0 } else { window_bytes(options.groups.len()) };
     let mut by_group = ByGroup::new(&mut replay, window_bytes);
     let mut wal = Wal::open(disks.log, settings.wal.clone(), now.0, &mut by_group)?;
     by_group.flush();

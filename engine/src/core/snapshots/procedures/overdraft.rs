@@ -17,8 +17,8 @@ use crate::core::snapshots::jobs::Writing;
 /// How much the overdraft may grow while a view is written, in thousandths of the limit.
 const GROWTH_PERMILLE_MAX: u32 = 30;
 
-/// What clients alone may take. A view that begins at more gets no more, so that retries cannot climb on each other's memory.
-const BASELINE_PERMILLE_MAX: u32 = 100;
+/// Growth counts from no higher than this, so that retries cannot climb on each other's memory.
+const BASELINE_PERMILLE_MAX: u32 = 50;
 
 /// Time for the machine to free the view.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ pub(in crate::core) fn abandon_overdrawn<D: Disk, M: StateMachine>(
         tracing::warn!(
             group = %parts.groups.id(slot),
             overdraft_permille,
-            "gave up a snapshot because the node is far above its memory limit; will retry after a pause"
+            "gave up a snapshot because it keeps old values and the node is above its memory limit; will retry after a pause"
         );
         abandon_writing(machine, snapshots, slot);
         snapshots.failures.pause_until = snapshots.failures.pause_until.max(parts.now.after(PAUSE));
