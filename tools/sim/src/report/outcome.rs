@@ -16,7 +16,7 @@ pub struct Minimised {
     pub faults_before: usize,
     /// Number of runs tried.
     pub runs: u32,
-    /// Whether the search finished within [`RUNS_MAX`].
+    /// Whether the search finished within its limit on runs.
     pub is_complete: bool,
 }
 
