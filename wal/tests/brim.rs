@@ -256,3 +256,37 @@ fn writer_at_budget_is_refused_at_once_and_accepted_entries_persist() {
     }
     assert!(next > 40 * 100, "{next}");
 }
+
+#[test]
+fn full_log_of_tiny_streams_regains_its_room() {
+    const SEGMENT: u64 = 64 << 10;
+    let options = Options { segment_bytes: SEGMENT, budget_bytes: 40 * SEGMENT, ..options() };
+    let options = Options { reclaim_patience_ms: 1 << 30, rewrite_bytes_max: 1 << 20, ..options };
+    let disk = SimDisk::new(SimOptions::default());
+    let (platter, mut now, mut streams) = (disk.platter(), 0, 0);
+    let mut wal = Wal::open(disk, options.clone(), 0, &mut Streams::default()).unwrap();
+    // Each stream takes a block, as after the elections of many idle groups. The owner never compacts.
+    let mut refused = 0;
+    while streams < 1_000 {
+        if wal.admit(100).is_ok() {
+            streams += 1;
+            let slot = wal.stream(StreamId(streams));
+            wal.put_state(slot, b"vote").unwrap();
+            wal.append(slot, header(1), b"x").unwrap();
+        } else {
+            refused += 1;
+            assert!(refused < 5_000, "full for good after {streams} streams: {:?}", wal.space());
+        }
+        now += 1_000_000;
+        wal.poll(now);
+        wal.submit(now);
+    }
+    settle(&mut wal, &mut now);
+    assert!(wal.stats().rewrites > 100);
+    end(wal, End::Close, now);
+    let (mut wal, _) = reopen(&platter, options, "tiny streams");
+    for stream in 1..=streams {
+        let slot = wal.stream(StreamId(stream));
+        assert_eq!(wal.entries(slot), Some((1, 1)));
+    }
+}

@@ -16,6 +16,10 @@ use crate::mutant;
 
 /// How long the log waits before it repeats a write that found the disk full.
 pub(super) const RETRY_NANOS: u64 = 100_000_000;
+/// A batch of this size wastes little by its padding.
+const PACKED_BYTES: usize = 4 * BLOCK as usize;
+/// How long a full log lets a smaller batch wait for the copies of reclaim.
+const PACKING_NANOS_MAX: u64 = 50_000_000;
 /// Limits on injected batch cuts: the maximum queued batches, and the minimum room left for entries.
 const CUT_BATCHES_MAX: usize = 8;
 const CUT_ROOM_BYTES: u64 = 64 * BLOCK;
@@ -226,11 +230,13 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Whether to let a small open batch grow. Its acknowledgement has to wait for earlier writes anyway.
+    /// Whether to let a small open batch grow. Its acknowledgement has to wait for earlier writes anyway, or the log cannot
+    /// afford its padding.
     fn worth_waiting(&self, bytes: usize, now_nanos: u64) -> bool {
-        self.batches_in_flight > 0
-            && bytes < self.options.batch_bytes_min as usize
-            && now_nanos.saturating_sub(self.last_submit_nanos) < self.mean_write_nanos / 2
+        let waited = now_nanos.saturating_sub(self.last_submit_nanos);
+        let is_small = bytes < self.options.batch_bytes_min as usize;
+        (self.batches_in_flight > 0 && is_small && waited < self.mean_write_nanos / 2)
+            || (self.awaits_copies() && bytes < PACKED_BYTES && waited < PACKING_NANOS_MAX)
     }
 
     /// Starts the next segment. Its header is written like a batch, and nothing after it is acknowledged

@@ -88,6 +88,17 @@ impl<D: Disk> Wal<D> {
         bytes <= self.options.rewrite_bytes_max && !self.losses.contains(stream)
     }
 
+    /// Whether a full log is reading entries that it will copy. If each small stream took a block of its own, emptying a segment
+    /// could take more than a segment.
+    #[inline]
+    pub(in crate::wal) fn awaits_copies(&self) -> bool {
+        let rewriter = &self.reclaim.rewriter;
+        rewriter.is_busy()
+            && rewriter.reading.is_some()
+            && !self.reader.has_own()
+            && self.pressure() == Pressure::Critical
+    }
+
     /// Advances the round's rewrites and relocations.
     pub(super) fn step_rewrites(&mut self, now_nanos: u64) {
         self.refill_allowance(now_nanos);
