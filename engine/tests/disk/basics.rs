@@ -289,3 +289,18 @@ fn a_member_that_is_loading_declines_leadership_and_newer_snapshots() {
     cluster.workers(3).stalled.clear();
     cluster.converge(1);
 }
+
+#[test]
+fn job_whose_commit_is_due_shares_no_batch() {
+    let writes = |commits_early| {
+        let mut cluster = started(lazy(Setup { groups: 8, ..on_disk(1) }));
+        cluster.run_for(ms(100));
+        cluster.store(1).commits_early = commits_early;
+        let before = cluster.store(1).writes;
+        let tokens: Vec<_> = (1..=8).map(|group| cluster.begin_put(1, group, 1)).collect();
+        tokens.into_iter().for_each(|token| assert!(cluster.wait(1, token).result.is_ok()));
+        cluster.store(1).writes - before
+    };
+    assert!(writes(false) < 8);
+    assert_eq!(writes(true), 8);
+}

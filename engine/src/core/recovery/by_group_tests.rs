@@ -104,6 +104,11 @@ fn call() -> impl Strategy<Value = Call> {
     })
 }
 
+#[test]
+fn window_stays_small_on_a_core_with_few_groups() {
+    assert_eq!([1, 64, 256, usize::MAX].map(window_bytes), [2 << 20, 2 << 20, 8 << 20, WINDOW_BYTES]);
+}
+
 proptest! {
     #[test]
     fn grouping_records_never_reorders_across_damage_report(

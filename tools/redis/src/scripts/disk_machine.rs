@@ -269,3 +269,38 @@ impl DiskMachine for StoreMachine {
         self.store.settings()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use logdrive::kv::{AnyCommand, Operation};
+    use logdrive_store::Options;
+
+    use super::*;
+
+    fn apply(machine: &StoreMachine, group: &mut StoreGroup, operation: Operation, arguments: &[&[u8]]) {
+        let mut payload = Vec::new();
+        AnyCommand::Call { operation, arguments }.encode_timed(&mut payload);
+        let entry = ApplyEntry { slot: 0, group: group.id, index: LogIndex(1), payload: &payload };
+        machine.apply(group, &[entry], &mut Replies::default()).unwrap();
+    }
+
+    #[test]
+    fn write_that_loads_much_keeps_its_turn_until_it_is_committed() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = Options::new(dir.path());
+        (options.memory_bytes, options.reserve_bytes) = (Options::MEMORY_BYTES_MIN, Some(0));
+        let machine = StoreMachine::new(Arc::new(KvStore::new(options)));
+        machine.set_level(logdrive::node::LEVEL_WITH_LIMITS);
+        let mut group = machine.open(GroupId(1)).unwrap();
+        for _ in 0..12 {
+            apply(&machine, &mut group, Operation::RPush, &[b"list", &[7; 500_000]]);
+            assert!(!machine.is_commit_due(&group));
+            machine.commit(&mut [&mut group], &[]).unwrap();
+        }
+        let mut group = machine.open(GroupId(1)).unwrap();
+        apply(&machine, &mut group, Operation::LRem, &[b"list", b"0", b"absent"]);
+        assert!(machine.is_commit_due(&group));
+        machine.commit(&mut [&mut group], &[]).unwrap();
+        assert!(!machine.is_commit_due(&group));
+    }
+}

@@ -40,6 +40,9 @@ pub trait Backend: Send + Sync + 'static {
         Vec::new()
     }
     fn discard_damage(&self, _group: GroupId) {}
+    fn is_commit_due(&self) -> bool {
+        false
+    }
     fn headroom_bytes(&self) -> u64 {
         u64::MAX
     }
@@ -123,6 +126,10 @@ impl<B: Backend> DiskMachine for Counters<B> {
             replies.push(&group.get(row).to_le_bytes().repeat(copies));
         }
         Ok(())
+    }
+
+    fn is_commit_due(&self, _group: &Rows) -> bool {
+        self.0.is_commit_due()
     }
 
     fn commit(&self, groups: &mut [&mut Rows], records: &[RecordWrite]) -> DiskResult<()> {

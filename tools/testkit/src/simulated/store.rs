@@ -43,6 +43,8 @@ pub struct StoreState {
     /// The groups that cannot be read.
     pub damaged: BTreeSet<u64>,
     pub headroom_bytes: Option<u64>,
+    /// The machine wants each job committed before the next one runs.
+    pub commits_early: bool,
     pub writes: u64,
     pub written_bytes: usize,
     pub syncs: u64,
@@ -139,6 +141,10 @@ impl Backend for SimStore {
 
     fn discard_damage(&self, group: GroupId) {
         self.state().damaged.remove(&group.0);
+    }
+
+    fn is_commit_due(&self) -> bool {
+        self.state().commits_early
     }
 
     fn headroom_bytes(&self) -> u64 {
