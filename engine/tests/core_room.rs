@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use logdrive::api::{Busy, Error, GroupOperation, ReadPolicy, Shortage, StateRoom};
 use logdrive::core::{Event, TransferStep};
 use logdrive::node::LEVEL_WITH_LIMITS;
-use logdrive_shard::{GroupId, Intent, LogIndex, NodeId};
+use logdrive_shard::{GroupId, Intent, LogIndex, MemberStep, MembershipChange, NodeId};
 use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
@@ -221,4 +221,55 @@ fn snapshot_that_does_not_fit_at_all_is_refused_until_there_is_room() {
     assert_eq!((entries(&mut cluster), cluster.core(3).transfer_counters().bytes_taken), (3, 0));
     room.store(3 * BYTES, Ordering::Relaxed);
     assert_eq!(cluster.settle_group(10), [1, 2, 3]);
+}
+
+#[test]
+fn member_is_added_only_if_it_has_room() {
+    let mut cluster = cluster(1_000);
+    let (room, _) = (limit(&mut cluster, 4, BYTES - 1), limit(&mut cluster, 1, 0));
+    let change = &MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))]);
+    let add = |cluster: &mut Cluster| {
+        let token = cluster.ask(1, |port, token| Event::Change { port, token, slot: by_id(10), change });
+        cluster.wait(1, token).result.map(drop)
+    };
+    assert_eq!(add(&mut cluster), lacks(4, Shortage::Memory, BYTES - 1));
+    assert_eq!(cluster.settle_group(10), [1, 2, 3]);
+    room.store(BYTES, Ordering::Relaxed);
+    assert_eq!(add(&mut cluster), Ok(()));
+    assert_eq!(cluster.settle_group(10), [1, 2, 3, 4]);
+}
+
+/// Node 3 has three entries and this much room. It has missed one that adds nothing, and `count` that each add `BYTES`.
+fn behind_in_log(count: u64, room: u64) -> (Cluster, Arc<AtomicU64>) {
+    let mut cluster = cluster(1_000);
+    cluster.kill(3);
+    cluster.put(10, 1);
+    (0..count).for_each(|_| grow(&mut cluster, 10, BYTES));
+    cluster.start(3);
+    let room = limit(&mut cluster, 3, room);
+    (cluster, room)
+}
+
+#[test]
+fn full_member_takes_committed_entries_only_up_to_the_first_that_grows() {
+    let (mut cluster, room) = behind_in_log(2, 0);
+    cluster.run_for(ms(5_000));
+    assert_eq!(entries(&mut cluster), 4);
+    cluster.put(10, 2);
+    room.store(1, Ordering::Relaxed);
+    assert_eq!(cluster.settle_group(10), [1, 2, 3]);
+}
+
+#[test]
+fn member_catches_up_in_steps_that_fit_and_without_pauses() {
+    let (mut cluster, _) = behind_in_log(12, 4 * 16 * BYTES);
+    let mut turns = Vec::new();
+    cluster.run_until(ms(5_000), |cluster| entries(cluster) > 3);
+    // Less than the time after which a leader resends by itself.
+    cluster.run_until(2 * cluster.setup.settings.shard.heartbeat_interval, |cluster| {
+        let status = cluster.replica_status(3, 10).unwrap();
+        turns.push(status.raft.last.0 - status.applied.0);
+        entries(cluster) == 4 + 12
+    });
+    assert!(turns.iter().all(|unapplied| *unapplied <= 2), "{turns:?}");
 }

@@ -277,6 +277,11 @@ pub trait StateMachine: 'static {
     fn may_grow(&self, _payload: &[u8]) -> bool {
         false
     }
+    /// The most memory that a payload builds beyond its own size, in a state of at most `state_bytes`.
+    #[doc(hidden)]
+    fn built_bytes_max(&self, _payload: &[u8], _state_bytes: u64) -> u64 {
+        0
+    }
     /// What this node is short of, if anything. The engine asks often, and itself notices when snapshots of
     /// [`StateMachine::state_bytes`] would no longer fit on the disk. The answer may differ between nodes, so `apply` must ignore it.
     fn shortage(&self) -> Option<Shortage> {

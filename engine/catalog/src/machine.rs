@@ -158,6 +158,10 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
         self.inner.split(slot, child, argument)
     }
 
+    fn built_bytes_max(&self, payload: &[u8], state_bytes: u64) -> u64 {
+        self.inner.built_bytes_max(payload, state_bytes)
+    }
+
     fn may_grow(&self, payload: &[u8]) -> bool {
         self.inner.may_grow(payload)
     }

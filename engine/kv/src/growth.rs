@@ -1,9 +1,10 @@
 //! Which commands a full node still accepts, and which need room to be set aside.
 
 use super::basic::CommandView;
-use super::codec::{AnyCommandView, may_build};
+use super::codec::{AnyCommandView, allowance, may_build};
 use super::keyspace::Step;
-use super::operations::Operation;
+
+use super::operations::{OBJECT_BYTES_MAX, Operation};
 use super::record::KEY_BYTES_MAX;
 
 /// How much data an encoded command may add beyond its own size.
@@ -50,6 +51,14 @@ impl Growth {
             _ => {}
         }
     }
+}
+
+/// The most that an encoded command builds in a group of `state_bytes`. A stored result has no member that the group lacks, but may
+/// take twice the space for each.
+pub(super) fn built_bytes_max(payload: &[u8], state_bytes: u64) -> u64 {
+    let Growth { padding_bytes, stores, .. } = Growth::of(payload);
+    let stored = stores * 2 * state_bytes.min(OBJECT_BYTES_MAX as u64);
+    (padding_bytes + stored).min(allowance(payload).unwrap_or(u64::MAX))
 }
 
 /// Whether an encoded command can add data. As in Redis, overwriting a value counts as adding one, and setting an expiry does not.
@@ -107,6 +116,16 @@ mod tests {
         let mut payload = Vec::new();
         command.encode_timed(&mut payload);
         payload
+    }
+
+    #[test]
+    fn built_bytes_are_bounded_by_the_group_and_the_allowance() {
+        let mut store =
+            encoded(AnyCommand::Call { operation: Operation::SUnionStore, arguments: &[b"a", b"b"] });
+        assert_eq!([1_000, u64::MAX].map(|state| built_bytes_max(&store, state)), [2_000, 128 << 20]);
+        crate::limit_entry(&mut store, 4_096);
+        assert_eq!(built_bytes_max(&store, u64::MAX), 4_096);
+        assert_eq!(built_bytes_max(&encoded(AnyCommand::Append { key: b"k", value: b"v" }), u64::MAX), 0);
     }
 
     #[test]

@@ -186,6 +186,10 @@ impl StateMachine for KvMachine {
         }
     }
 
+    fn built_bytes_max(&self, payload: &[u8], state_bytes: u64) -> u64 {
+        super::growth::built_bytes_max(payload, state_bytes)
+    }
+
     fn may_grow(&self, payload: &[u8]) -> bool {
         super::growth::may_grow(payload)
     }

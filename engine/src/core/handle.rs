@@ -3,12 +3,12 @@
 use logdrive_shard::Moment;
 use logdrive_wal::Disk;
 
+use super::dynamic::procedures::additions::on_change;
 use super::groups::Groups;
 use super::groups::procedures::prefetch::{prefetch_leader, prefetch_writes};
 use super::leadership::procedures::leader_placement::{on_campaign, on_drain, on_hand_over};
 use super::leadership::procedures::leader_transfer::{on_cancel_transfer, on_transfer};
 use super::lifecycle::procedures::hosting::resolve;
-use super::lifecycle::procedures::membership_change::on_change;
 use super::peers::procedures::links::{on_link_down, on_link_up};
 use super::peers::procedures::receive::on_frame;
 use super::requests::procedures::propose::{on_propose, on_session};
@@ -64,7 +64,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
             Event::Change { port, token, slot, change } => {
                 let slot = target(&host.parts.groups, slot);
-                on_change(host, &states.backend, &mut states.snapshots, port, token, slot, change);
+                on_change(host, states, (port, token), slot, change);
             }
             Event::Snapshot { port, token, slot } => {
                 let slot = target(&host.parts.groups, slot);

@@ -3,6 +3,7 @@
 use logdrive_shard::{LogIndex, Moment, NodeId, Route, SnapshotWanted};
 use logdrive_wal::{Disk, Ticket};
 
+use super::base::arrears::Arrears;
 use super::base::counters::Counters;
 use super::base::options::CoreOptions;
 use super::base::slot::SlotFlags;
@@ -38,6 +39,7 @@ pub(super) struct Parts<D: Disk> {
     /// What keeps the state on this core from growing, and when to find out again.
     pub(super) shortage: Option<Shortage>,
     pub(super) next_shortage_check: Moment,
+    pub(super) arrears: Arrears,
 
     pub(super) groups: Groups,
     pub(super) requests: Requests,
@@ -102,6 +104,7 @@ impl<D: Disk> Parts<D> {
             counters: Counters::default(),
             shortage: None,
             next_shortage_check: now,
+            arrears: Arrears::default(),
             groups,
             requests: Requests::new(slots, &settings),
             log,

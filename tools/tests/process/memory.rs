@@ -3,8 +3,11 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
-use logdrive_testkit_base::wait::{patience, wait_for};
-use logdrive_testkit_processes::{Cluster, Shape, final_reply};
+use logdrive_testkit_base::wait::{patience, retry, wait_for};
+use logdrive_testkit_processes::{Cluster, Shape, edit, final_reply};
+use redis::Commands;
+
+use super::placement::restart;
 
 #[test]
 fn node_out_of_memory_serves_reads_and_recovers_after_deletes() {
@@ -66,4 +69,36 @@ fn large_replies_to_many_clients_stay_within_the_memory_limit() {
         let peak_kib = node.peak_resident_bytes() >> 10;
         assert!(peak_kib < LIMIT_KIB * 115 / 100, "{peak_kib} KiB with {more}");
     }
+}
+
+#[test]
+fn read_that_would_load_too_much_from_disk_is_refused() {
+    let more =
+        "[clients]\nmemory_bytes_max = \"80 MiB\"\n[store]\nengine = \"disk\"\nmemory_bytes = \"4 MiB\"\n";
+    let cluster = Cluster::start(Shape { nodes: 1, groups: 1, more, ..Shape::default() });
+    let (mut client, element) = (cluster.nodes[0].connect().unwrap(), vec![b'x'; 500_000]);
+    (0..80).for_each(|_| retry("a push", || client.rpush::<_, _, ()>("list", &element)));
+    let refused = final_reply(|| redis::cmd("LPOS").arg("list").arg("absent").exec(&mut client)).unwrap_err();
+    assert_eq!(refused.code(), Some("OOM"), "{refused}");
+    assert!(client.lindex::<_, Vec<u8>>("list", 49).unwrap() == element);
+    assert!(cluster.nodes[0].stderr().contains("memory_bytes_max is so low"));
+}
+
+#[test]
+fn node_with_less_memory_than_its_peers_catches_up_only_after_deletes() {
+    const LIMIT: &str = "memory_bytes_max = \"2 GiB\"";
+    const SMALL_BYTES: u64 = 256 << 20;
+    let more = format!("[clients]\n{LIMIT}\n").leak();
+    let mut cluster = Cluster::start(Shape { groups: 2, more, ..Shape::default() });
+    let mut client = cluster.client();
+    let _: () = retry("a write", || client.set("first", 1));
+    cluster.nodes[2].stop();
+    (0..100).for_each(|key| retry("a write", || client.setrange::<_, _, ()>(key, (4 << 20) - 1, "x")));
+    edit(&cluster.nodes[2].config, LIMIT, &format!("memory_bytes_max = {SMALL_BYTES}"));
+    restart(&mut cluster, &[2]);
+    wait_for("a refusal", || cluster.nodes[2].stderr().contains("no memory for entries").then_some(()));
+    (5..100).for_each(|key| retry("a delete", || client.del::<_, ()>(key)));
+    cluster.wait_for_equal_digests();
+    let peak = cluster.nodes[2].peak_resident_bytes();
+    assert!(peak <= SMALL_BYTES * 115 / 100, "{} MiB", peak >> 20);
 }

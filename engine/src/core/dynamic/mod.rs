@@ -7,7 +7,7 @@ pub(super) mod procedures;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use logdrive_shard::{GroupId, LogIndex, Moment};
+use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId};
 use logdrive_wal::Ticket;
 
 use super::base::registry::GroupRegistry;
@@ -30,6 +30,7 @@ pub(super) struct Dynamic {
     rests_until: Moment,
     untouched: BTreeMap<u32, UntouchedLog>,
     operations: Vec<Pending>,
+    additions: Vec<Addition>,
     inquiries: BTreeMap<GroupId, Inquiry>,
     /// Slots whose configuration has an intent.
     intents: BTreeSet<u32>,
@@ -58,6 +59,7 @@ impl Dynamic {
             rests_until: Moment(0),
             untouched: BTreeMap::new(),
             operations: Vec::new(),
+            additions: Vec::new(),
             inquiries: BTreeMap::new(),
             intents: BTreeSet::new(),
             cancelled: Vec::new(),
@@ -104,6 +106,7 @@ impl Dynamic {
 
     fn is_idle(&self) -> bool {
         self.operations.is_empty()
+            && self.additions.is_empty()
             && self.inquiries.is_empty()
             && self.intents.is_empty()
             && self.cancelled.is_empty()
@@ -146,6 +149,15 @@ struct Pending {
     group: GroupId,
     operation: GroupOperation,
     progress: Progress,
+    ends_at: Moment,
+}
+
+/// A membership change that waits until the nodes that it adds have room.
+struct Addition {
+    from: (PortId, u64),
+    group: GroupId,
+    change: MembershipChange,
+    nodes: Vec<NodeId>,
     ends_at: Moment,
 }
 

@@ -88,6 +88,9 @@ macro_rules! forward_plain_methods {
         fn tidy(&mut self) -> bool {
             self.0.tidy()
         }
+        fn built_bytes_max(&self, payload: &[u8], state_bytes: u64) -> u64 {
+            self.0.built_bytes_max(payload, state_bytes)
+        }
         fn may_grow(&self, payload: &[u8]) -> bool {
             self.0.may_grow(payload)
         }

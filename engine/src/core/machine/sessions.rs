@@ -11,6 +11,20 @@ use logdrive_shard::{
 use super::skipped::SkippedEntries;
 use crate::api::Error;
 use crate::core::base::slot::put;
+use crate::wire::EntryKind;
+
+/// The part of an entry that is meant for the machine.
+#[inline]
+pub(crate) fn command_of(kind: EntryKind, payload: &[u8]) -> Option<&[u8]> {
+    match kind {
+        EntryKind::Payload => Some(payload),
+        EntryKind::Session => match SessionEntry::decode(payload).ok()?.op {
+            SessionOp::Command { command, .. } => Some(command),
+            _ => None,
+        },
+        EntryKind::Empty | EntryKind::Config => None,
+    }
+}
 
 /// The sessions of one group.
 #[derive(Debug, Default)]

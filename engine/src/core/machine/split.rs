@@ -2,9 +2,9 @@
 
 use std::any::Any;
 
-use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment, SessionEntry, SessionOp, Term};
+use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment, Term};
 
-use super::sessions::Sessions;
+use super::sessions::{Sessions, command_of};
 use crate::api::StateMachine;
 use crate::mutant;
 use crate::panics::contained;
@@ -92,13 +92,6 @@ pub(crate) fn moved_to<M: StateMachine>(
     kind: EntryKind,
     payload: &[u8],
 ) -> Result<Option<GroupId>, String> {
-    contained(|| match kind {
-        _ if mutant::MOVED_WRITE_APPLIED.on() => None,
-        EntryKind::Payload => machine.entry_moved(slot, payload),
-        EntryKind::Session => match SessionEntry::decode(payload).ok()?.op {
-            SessionOp::Command { command, .. } => machine.entry_moved(slot, command),
-            _ => None,
-        },
-        EntryKind::Empty | EntryKind::Config => None,
-    })
+    let command = command_of(kind, payload).filter(|_| !mutant::MOVED_WRITE_APPLIED.on());
+    contained(|| machine.entry_moved(slot, command?))
 }

@@ -22,7 +22,7 @@ impl Requests {
         Ok(())
     }
 
-    /// Begins a change whose configuration was appended at `index`. `leaves`: it is a joint one that the leader leaves automatically.
+    /// Keeps a request that has begun, and whose configuration was appended at `index`. `leaves`: it is a joint one that the leader leaves automatically.
     pub(crate) fn add_change(
         &mut self,
         slot: u32,
@@ -30,7 +30,6 @@ impl Requests {
         index: LogIndex,
         leaves: bool,
     ) {
-        self.admission.begin(port, 0);
         self.changes.push(PendingChange { slot, index, leaves, port, token });
     }
 

@@ -15,7 +15,7 @@ use crate::snapshot::HEADER_BYTES;
 /// What a file takes beyond its content: the header, and the padding of the last chunk.
 const FILE_OVERHEAD_BYTES: u64 = 2 * HEADER_BYTES as u64;
 /// Applying a byte is taken to add at most this many to the state. Tiny members of a set come closest.
-const GROWTH_MAX: u64 = 16;
+pub(in crate::core) const GROWTH_MAX: u64 = 16;
 /// An early snapshot must free at least its own size divided by this.
 const GAIN_DIVISOR: u64 = 8;
 

@@ -6,7 +6,7 @@
 //!
 //! The code that drives this state is in `procedures`. It lives in this folder so that the rest of the core cannot reach the fields.
 
-mod disk_plan;
+pub(super) mod disk_plan;
 mod group;
 mod jobs;
 pub(super) mod load;

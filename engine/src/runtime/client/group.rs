@@ -238,7 +238,8 @@ impl Group {
     /// - `NotLeader`: this node is not the leader.
     /// - `MembershipMismatch`: the current configuration is not the expected one.
     /// - `LearnerBehind`, `LearnerUnknown`, `NoQuorum`: the change would keep the group from committing.
-    /// - `Busy`: an earlier change or a transfer is in progress.
+    /// - `NoRoomForGroup`: a new member has no [room](crate::runtime::Engine::set_state_room) for the group.
+    /// - `Busy`: an earlier change or a transfer is in progress, or other groups hold the room.
     /// - `Indeterminate`: leadership was lost before the final configuration committed.
     pub fn change_membership(
         &self,

@@ -78,6 +78,10 @@ impl StateMachine for Machine {
         self.kv.apply(entries, replies);
     }
 
+    fn built_bytes_max(&self, payload: &[u8], state_bytes: u64) -> u64 {
+        self.kv.built_bytes_max(payload, state_bytes)
+    }
+
     fn may_grow(&self, payload: &[u8]) -> bool {
         self.kv.may_grow(payload)
     }

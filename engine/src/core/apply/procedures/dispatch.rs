@@ -27,6 +27,10 @@ pub(in crate::core) fn apply_and_serve<D: Disk, M: StateMachine>(
         queue_ready_reads(&mut host.parts, &host.rafts, &host.clocks, &states.machine, &mut states.backend);
     } else {
         apply_committed(host, states, scratch);
+        if host.parts.arrears.bytes() > 0 && host.parts.groups.apply_queue_len() == 0 {
+            let wal = host.parts.log.wal();
+            host.parts.arrears.on_applied(wal.durable(), wal.last_ticket());
+        }
         serve_reads(host, &states.machine, &states.guard, scratch);
     }
 }

@@ -1,6 +1,6 @@
 //! Applying the entries that are committed and locally durable, in one call to the state machine for all groups.
 
-use logdrive_shard::{Group, LogIndex, Membership, SessionEntry, SessionOp};
+use logdrive_shard::{Group, LogIndex, Membership};
 use logdrive_wal::Disk;
 
 use super::changes::wake_feeds;
@@ -17,7 +17,7 @@ use crate::core::lifecycle::procedures::announce::invite_learners;
 use crate::core::log::cold_reads::ReadPurpose;
 use crate::core::machine::crash_marker::{Care, Entries};
 use crate::core::machine::panic_guard::{PanicGuard, Panicked};
-use crate::core::machine::sessions::{SessionAnswer, Sessions};
+use crate::core::machine::sessions::{SessionAnswer, Sessions, command_of};
 use crate::core::machine::split::moved_to;
 use crate::core::parts::Parts;
 use crate::core::requests::Requests;
@@ -288,11 +288,7 @@ fn recycle<'b>(mut entries: Vec<ApplyEntry<'_>>) -> Vec<ApplyEntry<'b>> {
 /// How many costly entries an entry counts as. An intent ends the call, because a split decides where the later entries belong.
 fn weight(is_costly: fn(&[u8]) -> bool, kind: EntryKind, payload: &[u8]) -> u32 {
     match kind {
-        EntryKind::Payload => is_costly(payload).into(),
-        EntryKind::Session => match SessionEntry::decode(payload) {
-            Ok(SessionEntry { op: SessionOp::Command { command, .. }, .. }) => is_costly(command).into(),
-            _ => 0,
-        },
+        EntryKind::Payload | EntryKind::Session => command_of(kind, payload).is_some_and(is_costly).into(),
         EntryKind::Config if Membership::encodes_intent(payload) && !mutant::SPLIT_IN_BATCH.on() => {
             COSTLY_PER_CALL_MAX
         }

@@ -7,6 +7,7 @@
 //! | `sharing`, `messages` | telling peers the slots of the groups that they have in common; handling what they send |
 //! | `identity`, `inquiry` | what this core knows about an id; asking other nodes |
 //! | `operations` | a client's request, from its checks to its answer |
+//! | `additions` | a client's membership change, which waits for room if it adds members |
 //! | `intents`, `applied` | carrying out what a configuration declares; what follows once it is applied |
 //! | `discard` | removing groups that cannot commit their removal |
 //! | `room`, `claims` | making sure that nodes have room for a split or a move; what this core has promised |
@@ -15,6 +16,7 @@
 //! | `damage` | starting a group whose disk lost data |
 //! | `observe` | events and per-group counters |
 
+pub(in crate::core) mod additions;
 pub(in crate::core) mod applied;
 pub(in crate::core) mod claims;
 pub(in crate::core) mod damage;

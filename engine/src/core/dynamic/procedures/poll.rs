@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use logdrive_wal::Disk;
 
+use super::additions::poll_additions;
 use super::claims::poll_claims;
 use super::damage::poll_untouched_logs;
 use super::inquiry::end_inquiries;
@@ -14,6 +15,7 @@ use super::search::search_when_due;
 use super::seeds::poll_seeds;
 use super::slots::{poll_bindings, release_vacant_slots};
 use crate::api::StateMachine;
+use crate::core::dynamic::Dynamic;
 use crate::core::host::Host;
 use crate::core::states::States;
 
@@ -23,7 +25,8 @@ const REST_PER_ITEM: Duration = Duration::from_micros(10);
 /// Advances all work on whole groups. Call it after the log's completions were handled, and before groups are flushed.
 #[cold]
 pub(in crate::core) fn poll_dynamic<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
-    let items = host.dynamic.operations.len() + host.dynamic.intents.len() + host.dynamic.seeds.len();
+    let Dynamic { operations, additions, intents, seeds, .. } = &host.dynamic;
+    let items = operations.len() + additions.len() + intents.len() + seeds.len();
     host.dynamic.rests_until = host.parts.now.after(REST_PER_ITEM * items as u32);
     host.dynamic.next_poll = host.parts.now.after(poll_interval(&host.config));
     poll_bindings(&host.parts, &mut host.dynamic);
@@ -33,6 +36,7 @@ pub(in crate::core) fn poll_dynamic<D: Disk, M: StateMachine>(host: &mut Host<D>
     poll_seeds(host, states);
     poll_intents(host, states);
     poll_operations(host, states);
+    poll_additions(host, states);
     end_inquiries(&mut host.dynamic);
     release_vacant_slots(host, &mut states.machine, &states.backend, &states.snapshots);
     search_when_due(&mut host.parts, &host.rafts, &host.config, &mut host.dynamic);

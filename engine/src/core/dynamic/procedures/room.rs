@@ -1,4 +1,4 @@
-//! Making sure that nodes have room for a split or a move.
+//! Making sure that nodes have room for a split, a move or a new member.
 //!
 //! The leader asks each node that will spend some. A node that has room **leases** it to the group, so that operations that each fit do
 //! not start together if they do not fit together. Nodes are asked in ascending order, one after the other, so no two operations wait for

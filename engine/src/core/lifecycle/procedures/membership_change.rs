@@ -1,4 +1,4 @@
-//! Membership changes that clients request, and what follows when a new configuration takes effect.
+//! Appending a membership change that a client has requested.
 
 use logdrive_shard::MembershipChange;
 use logdrive_wal::Disk;
@@ -7,7 +7,7 @@ use crate::api::{Error, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::host::Host;
 use crate::core::requests::procedures::append::admit_entry;
-use crate::core::requests::procedures::refusals::{other_leader, refuse, refused_change};
+use crate::core::requests::procedures::refusals::{other_leader, refused_change};
 use crate::core::snapshots::Snapshots;
 use crate::core::step::end_step;
 use crate::ids::{PortId, Slot};
@@ -16,48 +16,36 @@ use crate::mutant;
 /// A configuration entry is admitted like a payload of this size.
 const MEMBERSHIP_BYTES: u64 = logdrive_shard::MEMBERSHIP_BYTES_MAX as u64;
 
-pub(in crate::core) fn on_change<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
+/// Checks that this member leads, and that the logs have room for a configuration.
+pub(in crate::core) fn admit_change<D: Disk, M: StateMachine>(
+    host: &Host<D>,
     backend: &Backend,
     snapshots: &mut Snapshots<D, M>,
-    port: PortId,
-    token: u64,
     slot: Slot,
-    change: &MembershipChange,
-) {
-    if !host.parts.requests.is_open(port) {
-        return;
+) -> Result<(), Error> {
+    let group = host.rafts.get(slot.0 as usize).ok_or(Error::NoSuchGroup)?;
+    if !group.is_leader() || host.parts.eligibility.is_handing_over() {
+        return Err(Error::NotLeader { leader: other_leader(&host.parts, &host.rafts, slot.0) });
     }
-    if let Err(error) = change_membership(host, backend, snapshots, port, token, slot, change) {
-        refuse(&mut host.parts.requests, &mut host.parts.counters, port, token, error);
-    }
+    admit_entry(&host.parts, &host.rafts, backend, snapshots, slot, MEMBERSHIP_BYTES)
 }
 
-fn change_membership<D: Disk, M: StateMachine>(
+/// Appends the change of a request that has begun. After an error, the caller answers it.
+pub(in crate::core) fn append_change<D: Disk>(
     host: &mut Host<D>,
-    backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
-    port: PortId,
-    token: u64,
-    slot: Slot,
+    from: (PortId, u64),
+    slot: u32,
     change: &MembershipChange,
 ) -> Result<(), Error> {
-    let at = slot.0;
-    let group = host.rafts.get(at as usize).ok_or(Error::NoSuchGroup)?;
-    if !group.is_leader() || host.parts.eligibility.is_handing_over() {
-        return Err(Error::NotLeader { leader: other_leader(&host.parts, &host.rafts, at) });
-    }
-    host.parts.requests.admit_change()?;
-    admit_entry(&host.parts, &host.rafts, backend, snapshots, slot, MEMBERSHIP_BYTES)?;
-    let appended = host.step(at, |group, env| {
+    let appended = host.step(slot, |group, env| {
         let appended = group.change_membership(env, change)?;
         Ok((appended.first, group.membership().auto_leave() && !mutant::JOINT_ANSWERED_EARLY.on()))
     });
     if let Ok((index, leaves)) = appended {
-        host.parts.requests.add_change(at, (port, token), index, leaves);
+        host.parts.requests.add_change(slot, from, index, leaves);
     }
-    end_step(host, at);
+    end_step(host, slot);
     appended.map_err(refused_change)?;
-    host.parts.groups.queue_flush(at);
+    host.parts.groups.queue_flush(slot);
     Ok(())
 }

@@ -9,6 +9,7 @@ use super::quiet_links::on_peer_idle;
 use crate::api::StateMachine;
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::backpressure::{backlog_bytes, is_backlogged};
+use crate::core::apply::procedures::catch_up::{Admitted, admit_committed};
 use crate::core::apply::procedures::progress::release_cache;
 use crate::core::base::slot::SlotFlags;
 use crate::core::dynamic::procedures::damage::give_up_logs_for;
@@ -195,7 +196,11 @@ fn on_requests<D: Disk, M: StateMachine>(
         if message.commit > LogIndex(end) && !host.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
             host.parts.eligibility.note_behind(host.parts.now);
         }
-        on_append(host, &states.backend, scratch, link, slot, &message, entries);
+        if message.commit > message.prev_index && message.count > 0 {
+            on_committed_append(host, states, scratch, link, slot, &message, entries);
+        } else {
+            on_append(host, &states.backend, scratch, link, slot, &message, entries);
+        }
     }
     for (to, first, last) in frame.fetches() {
         let Some(slot) = addressed_slot(&mut host.parts, &host.rafts, &host.dynamic, link, to) else {
@@ -282,6 +287,38 @@ fn has_used_its_share<D: Disk>(parts: &Parts<D>, rafts: &[Group], backend: &Back
         || backlog_bytes(rafts, &parts.groups, &parts.log, backend, slot) > bytes_max
 }
 
+/// Takes as much of an append as there is memory for, if the other members have committed it without this one.
+#[cold]
+fn on_committed_append<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &States<D, M>,
+    scratch: &mut Scratch,
+    link: usize,
+    slot: u32,
+    message: &Append,
+    entries: Entries<'_>,
+) {
+    let Admitted { count, growth_bytes } = admit_committed(host, states, link, slot, message, &entries);
+    let (backend, last) = (&states.backend, host.rafts[slot as usize].last_index());
+    if count > 0 {
+        let taken = Append { count, ..*message };
+        on_append(host, backend, scratch, link, slot, &taken, entries.first(count as usize));
+    }
+    let has_grown = host.rafts[slot as usize].last_index() > last;
+    host.parts.arrears.add(if has_grown { growth_bytes } else { 0 });
+    if count < message.count {
+        host.parts.counters.appends_refused += 1;
+        host.parts.eligibility.note_behind(host.parts.now);
+    }
+    if count < message.count && has_grown {
+        // Reject the empty append that the leader would send after a while. It then resends the rest once this part is durable.
+        let prev_index = message.prev_index.plus(message.count.into());
+        let empty = Append { prev_index, prev_term: message.entry_term, count: 0, ..*message };
+        on_append(host, backend, scratch, link, slot, &empty, entries.first(0));
+    }
+}
+
+#[inline(always)]
 fn on_append<D: Disk>(
     host: &mut Host<D>,
     backend: &Backend,

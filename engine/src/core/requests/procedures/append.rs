@@ -1,6 +1,6 @@
 //! Appending an entry on the leader. Every limit is checked before anything changes.
 
-use logdrive_shard::{Group, LogIndex, SessionEntry, SessionOp, Term};
+use logdrive_shard::{Group, LogIndex, Term};
 use logdrive_wal::Disk;
 
 use super::refusals::{not_leader, refuse, stopped_error};
@@ -11,6 +11,7 @@ use crate::core::base::errors::{busy, refusal_error};
 use crate::core::base::slot::SlotFlags;
 use crate::core::host::Host;
 use crate::core::log::EntryMeta;
+use crate::core::machine::sessions::command_of;
 use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::procedures::queue::want_snapshot;
@@ -179,11 +180,7 @@ fn admit_growth_when_short<D: Disk, M: StateMachine>(
     slot: u32,
     (kind, payload): (EntryKind, &[u8]),
 ) -> Result<(), Error> {
-    let command = match (kind, SessionEntry::decode(payload)) {
-        (EntryKind::Payload, _) => payload,
-        (EntryKind::Session, Ok(SessionEntry { op: SessionOp::Command { command, .. }, .. })) => command,
-        _ => return Ok(()),
-    };
+    let Some(command) = command_of(kind, payload) else { return Ok(()) };
     // The catalog must stay writable, because moving groups away is one remedy.
     if is_system_group(parts.groups.id(slot)) || !machine.may_grow(command) {
         return Ok(());

@@ -1,6 +1,6 @@
 //! One group in the store, and the order of the calls that keep its data and its record in step.
 
-use logdrive_shard::{Intent, LogIndex, Membership, Moment, SessionEntry, SessionOp, SnapshotMeta};
+use logdrive_shard::{Intent, LogIndex, Membership, Moment, SnapshotMeta};
 
 use super::batch::{Batch, Summary};
 use super::failure::{Failure, Remainder};
@@ -8,6 +8,7 @@ use super::record::{Identity, Record, SESSIONS};
 use super::session_journal::SessionJournal;
 use super::store::{DiskStore, Handle};
 use crate::api::{ApplyEntry, DiskFault, DiskResult, Error, RecordWrite, Replies};
+use crate::core::machine::sessions::command_of;
 use crate::mutant;
 use crate::wire::EntryKind;
 
@@ -216,17 +217,5 @@ impl Replica {
             needs_tidying: store.machine().needs_tidying(&self.handle),
             sessions: self.sessions.live.extent(0),
         }
-    }
-}
-
-/// The part of an entry that is meant for the machine.
-pub(crate) fn command_of(kind: EntryKind, payload: &[u8]) -> Option<&[u8]> {
-    match kind {
-        EntryKind::Payload => Some(payload),
-        EntryKind::Session => match SessionEntry::decode(payload).ok()?.op {
-            SessionOp::Command { command, .. } => Some(command),
-            _ => None,
-        },
-        EntryKind::Empty | EntryKind::Config => None,
     }
 }

@@ -1,0 +1,91 @@
+//! Membership changes that clients request. One that adds members waits until those have room for the group, as a move does.
+
+use logdrive_shard::{MemberStep, MembershipChange, NodeId};
+use logdrive_wal::Disk;
+
+use super::room::secure_room;
+use super::schedule::{after_elections, poll_dynamic_soon};
+use crate::api::{Busy, Error, StateMachine};
+use crate::core::dynamic::Addition;
+use crate::core::host::Host;
+use crate::core::lifecycle::procedures::hosting::hosted_slot;
+use crate::core::lifecycle::procedures::membership_change::{admit_change, append_change};
+use crate::core::requests::procedures::refusals::refuse;
+use crate::core::states::States;
+use crate::ids::{PortId, Slot};
+
+/// A change waits for answers, or for room that other groups have leased, for this many election timeouts.
+const WAIT_ELECTIONS: u32 = 5;
+
+pub(in crate::core) fn on_change<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    from: (PortId, u64),
+    slot: Slot,
+    change: &MembershipChange,
+) {
+    if !host.parts.requests.is_open(from.0) {
+        return;
+    }
+    let admitted = admit_change(host, &states.backend, &mut states.snapshots, slot);
+    if let Err(error) = admitted.and_then(|()| host.parts.requests.admit_change()) {
+        return refuse(&mut host.parts.requests, &mut host.parts.counters, from.0, from.1, error);
+    }
+    host.parts.requests.begin(from.0, 0);
+    let nodes = added_nodes(host, slot.0, change);
+    if nodes.is_empty() || host.dynamic.registry.room.lock().gauge.is_none() {
+        return append_change(host, from, slot.0, change).unwrap_or_else(|error| fail(host, from, error));
+    }
+    let (group, now) = (host.parts.groups.id(slot.0), host.parts.now);
+    // Answers from before this request may be outdated.
+    host.dynamic.inquiries.remove(&group);
+    let ends_at = after_elections(&host.config, now, WAIT_ELECTIONS);
+    host.dynamic.additions.push(Addition { from, group, change: change.clone(), nodes, ends_at });
+    poll_dynamic_soon(&mut host.dynamic, now);
+}
+
+/// In ascending order, as room is leased.
+fn added_nodes<D: Disk>(host: &Host<D>, slot: u32, change: &MembershipChange) -> Vec<NodeId> {
+    let added = change.steps.iter().filter_map(|step| match step {
+        MemberStep::AddLearner(node) | MemberStep::AddVoter(node) => Some(*node),
+        _ => None,
+    });
+    let mut nodes: Vec<_> =
+        added.filter(|node| !host.rafts[slot as usize].membership().contains(*node)).collect();
+    nodes.sort_unstable();
+    nodes
+}
+
+pub(super) fn poll_additions<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+    let mut additions = std::mem::take(&mut host.dynamic.additions);
+    additions.retain(|addition| match poll_addition(host, states, addition) {
+        Ok(is_appended) => !is_appended,
+        Err(Error::Busy { why: Busy::Room, .. }) if host.parts.now < addition.ends_at => true,
+        Err(error) => {
+            fail(host, addition.from, error);
+            false
+        }
+    });
+    host.dynamic.additions = additions;
+}
+
+/// Returns whether the change is appended. A node that does not answer protects itself when it catches up.
+fn poll_addition<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    Addition { from, group, change, nodes, ends_at }: &Addition,
+) -> Result<bool, Error> {
+    let slot = hosted_slot(&host.parts.groups, *group).ok_or(Error::NoSuchGroup)?;
+    admit_change(host, &states.backend, &mut states.snapshots, Slot(slot))?;
+    let has_room =
+        secure_room(host, &states.machine, &states.backend, &mut states.snapshots, slot, nodes, false)?;
+    if !has_room && host.parts.now < *ends_at {
+        return Ok(false);
+    }
+    append_change(host, *from, slot, change).map(|()| true)
+}
+
+fn fail<D: Disk>(host: &mut Host<D>, from: (PortId, u64), error: Error) {
+    host.parts.counters.busy += u64::from(matches!(error, Error::Busy { .. }));
+    host.parts.requests.finish(from, 0, Err(error), &[]);
+}
