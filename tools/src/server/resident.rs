@@ -53,17 +53,6 @@ fn step(resident: &mut u64, limit: u64) -> Duration {
     ahead.clamp(if is_growing { PAUSE_MIN } else { PAUSE_STEADY }, PAUSE_MAX)
 }
 
-/// The memory in use, without the thread's delay. A member that catches up can fill a node between two of its steps.
-pub(super) fn used_bytes_now(limit: u64) -> u64 {
-    let mut resident = memory::private_bytes();
-    if resident / COUNTS_FULLY_PERCENT > limit / 100 {
-        allocator::release_free_pages();
-        resident = memory::private_bytes();
-    }
-    let allocated = allocator::used_bytes();
-    allocated + overhead(resident, allocated, limit)
-}
-
 /// The part of the resident but unallocated memory that counts as in use.
 fn overhead(resident: u64, allocated: u64, limit: u64) -> u64 {
     let from = limit / 100 * COUNTS_FROM_PERCENT;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use logdrive::api::StateRoom;
+use logdrive_redis::memory;
 use logdrive_store::KvStore;
 
-use super::resident::used_bytes_now;
 use crate::config::NodeConfig;
 
 /// Splits and snapshots may exceed the memory limit by this fraction of it, so that a full node can still split and catch up.
@@ -23,7 +23,7 @@ pub(super) fn gauge(
             StateRoom::new(free, free)
         }
         None => {
-            let used = used_bytes_now(limit);
+            let used = memory::used_bytes();
             StateRoom::new(
                 limit.saturating_sub(used),
                 limit.saturating_add(limit / MARGIN_PART).saturating_sub(used),
