@@ -273,3 +273,34 @@ fn member_catches_up_in_steps_that_fit_and_without_pauses() {
     });
     assert!(turns.iter().all(|unapplied| *unapplied <= 2), "{turns:?}");
 }
+
+#[test]
+fn node_far_above_its_limit_loads_a_state_that_takes_no_more() {
+    let (mut cluster, _) = lagging(0, 100);
+    // As if the limit had been lowered. The old state makes up for the new one.
+    cluster.core(3).journal().overdraft_permille.set(500);
+    cluster.core(3).journal().extra_bytes.set(BYTES);
+    assert_eq!(cluster.settle_group(10), [1, 2, 3]);
+    assert_eq!(cluster.core(3).snapshot_counters().installs_failed, 0);
+}
+
+#[test]
+fn entries_that_replace_a_divergent_tail_need_room_too() {
+    let mut cluster = cluster(1_000);
+    cluster.partition(&[&[1], &[2, 3, 4]]);
+    (0..5).for_each(|_| _ = cluster.begin_put(1, 10, 1));
+    let elected = |cluster: &Cluster| {
+        [2, 3]
+            .into_iter()
+            .find(|node| cluster.replica_status(*node, 10).unwrap().raft.leader == NodeId(*node))
+    };
+    cluster.run_until(ms(10_000), |cluster| elected(cluster).is_some());
+    let leader = elected(&cluster).unwrap();
+    let payload = &[&b"+#"[..], &[7; BYTES as usize]].concat();
+    let token = cluster.ask(leader, |port, token| Event::Propose { port, token, slot: by_id(10), payload });
+    let index = cluster.wait(leader, token).result.unwrap();
+    limit(&mut cluster, 1, 0);
+    cluster.heal();
+    cluster.run_for(ms(5_000));
+    assert_eq!(cluster.replica_status(1, 10).unwrap().applied.next(), index);
+}

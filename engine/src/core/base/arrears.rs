@@ -3,13 +3,23 @@
 use logdrive_shard::Moment;
 use logdrive_wal::Ticket;
 
+/// The memory that is left for catching up.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Room {
+    /// What one core may take at once.
+    pub(crate) share: u64,
+    pub(crate) node: u64,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Arrears {
     /// This much is settled once the ticket is durable and nothing waits to be applied.
     older: (u64, Ticket),
     newer_bytes: u64,
-    /// The core's share of the node's room, and when it was measured.
-    room: Option<(Moment, Option<u64>)>,
+    /// With the time of the measurement. `None` inside if the node has no limit.
+    room: Option<(Moment, Option<Room>)>,
+    /// This core has accepted an entry that exceeds its share.
+    pub(crate) has_turn: bool,
     /// Entries were refused for lack of room, and none were taken since.
     pub(crate) is_refusing: bool,
 }
@@ -33,7 +43,7 @@ impl Arrears {
     }
 
     /// Measures at most once per turn.
-    pub(crate) fn room(&mut self, now: Moment, measure: impl FnOnce() -> Option<u64>) -> Option<u64> {
+    pub(crate) fn room(&mut self, now: Moment, measure: impl FnOnce() -> Option<Room>) -> Option<Room> {
         let known = self.room.filter(|(at, _)| *at == now);
         self.room.insert(known.unwrap_or_else(|| (now, measure()))).1
     }

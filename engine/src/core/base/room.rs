@@ -35,6 +35,8 @@ pub(crate) struct NodeRoom(Mutex<Ledger>);
 pub(crate) struct Ledger {
     pub(crate) gauge: Option<Gauge>,
     pub(crate) cores: BTreeMap<CoreId, Claimed>,
+    /// A core that catches up has accepted an entry that exceeds its share, and has not applied it yet.
+    pub(crate) is_turn_taken: bool,
 }
 
 impl NodeRoom {

@@ -87,8 +87,8 @@ impl Engine {
     }
 
     /// Tells the engine how much more state this node can hold, in the units of
-    /// [`StateMachine::state_bytes`](crate::api::StateMachine::state_bytes). A member then catches up only as far as the snapshots and
-    /// entries fit. From cluster level 6 on, splits, moves and new members that do not fit are refused. Groups that have shrunk take
+    /// [`StateMachine::state_bytes`](crate::api::StateMachine::state_bytes). Snapshots that do not fit are then refused. From cluster
+    /// level 6 on, so are splits, moves, new members and the entries of a member that catches up. Groups that have shrunk take
     /// snapshots early enough for a restart to fit. By default there is no limit.
     ///
     /// The cores call `gauge` often, so it must be quick.

@@ -29,6 +29,8 @@ pub struct Journal {
     pub shortage: Cell<Option<Shortage>>,
     /// What it reports as its memory overdraft.
     pub overdraft_permille: Cell<u32>,
+    /// Counts towards the size of every state in memory.
+    pub extra_bytes: Cell<u64>,
     /// Supports dynamic groups and splits. A payload or query that starts with `#` or `+#` has its key in the next byte. A split at a key
     /// moves that key and all higher ones, and leaves a marker at index 0: the key, then the child.
     pub is_dynamic: bool,
@@ -58,6 +60,7 @@ impl Default for Journal {
             reply_bytes_max: 0,
             shortage: Cell::new(None),
             overdraft_permille: Cell::new(0),
+            extra_bytes: Cell::new(0),
             is_dynamic: false,
             cannot_split: Cell::new(false),
             front: None,
@@ -210,7 +213,7 @@ impl StateMachine for Journal {
     fn state_bytes(&self, slot: u32) -> u64 {
         let grown =
             self.entries.get(slot as usize).into_iter().flatten().filter(|entry| self.may_grow(&entry.1));
-        let own = || grown.map(|entry| entry.1.len() as u64).sum();
+        let own = || grown.map(|entry| entry.1.len() as u64).sum::<u64>() + self.extra_bytes.get();
         self.front.as_ref().map_or_else(own, |front| front.state_bytes(slot))
     }
 

@@ -8,14 +8,20 @@ use logdrive_shard::{Append, LogIndex};
 use logdrive_wal::Disk;
 
 use crate::api::{StateMachine, is_system_group};
-use crate::core::dynamic::procedures::claims::{room_per_core, room_to_load};
+use crate::core::base::arrears::{Arrears, Room};
+use crate::core::dynamic::Dynamic;
+use crate::core::dynamic::procedures::claims::{room_per_core, room_to_load, set_turn_taken};
 use crate::core::host::Host;
 use crate::core::machine::sessions::command_of;
+use crate::core::parts::Parts;
 use crate::core::snapshots::disk_plan::GROWTH_MAX;
 use crate::core::snapshots::procedures::queries::bytes_after;
 use crate::core::states::States;
 use crate::node::LEVEL_WITH_LIMITS;
 use crate::wire::{Entries, NUMBER_LIMIT};
+
+/// A node without any room wants a snapshot that is smaller than its state by that divided by this.
+const SHRINKAGE_DIVISOR: u64 = 8;
 
 /// The part of an append that a member has room for.
 pub(in crate::core) struct Admitted {
@@ -36,52 +42,66 @@ pub(in crate::core) fn admit_committed<D: Disk, M: StateMachine>(
 ) -> Admitted {
     let mut admitted = Admitted { count: message.count, growth_bytes: 0 };
     let Host { parts, dynamic, rafts, .. } = host;
-    let Some(held) = rafts[slot as usize].last_index().0.checked_sub(message.prev_index.0) else {
-        return admitted;
-    };
-    // A store on disk stops the group at the entry that does not fit.
-    if states.backend.disk.is_some() || is_system_group(parts.groups.id(slot)) {
+    let group = &rafts[slot as usize];
+    // A store on disk stops the group at the entry that does not fit. Earlier levels have no snapshot to ask for.
+    let is_exempt = states.backend.disk.is_some() || parts.level < LEVEL_WITH_LIMITS;
+    if is_exempt || message.prev_index > group.last_index() || is_system_group(parts.groups.id(slot)) {
         return admitted;
     }
     // Half at a time, because the allocator's overhead shows only in the next measurement.
-    let measure = || room_per_core(dynamic).map(|room| room / 2);
+    let measure = || Some(Room { share: room_per_core(dynamic)? / 2, node: room_to_load(dynamic) });
     let Some(room) = parts.arrears.room(parts.now, measure) else { return admitted };
     let machine = &states.machine;
     let unapplied = bytes_after(&parts.groups, &parts.log, slot, parts.groups[slot].applied);
     let carried = (unapplied + entries.payload_bytes() as u64).saturating_mul(GROWTH_MAX);
     let state_bytes = machine.state_bytes(slot).saturating_add(carried);
-    let committed = (0..message.commit.0 - message.prev_index.0).zip(entries.clone());
-    for (n, (kind, payload)) in committed.filter(|(n, _)| *n >= held) {
-        let Some(command) = command_of(kind, payload).filter(|command| machine.may_grow(command)) else {
+    for (n, (kind, payload)) in (0..message.commit.0 - message.prev_index.0).zip(entries.clone()) {
+        let index = message.prev_index.plus(n + 1);
+        let is_new = index > group.commit() && group.term_at(index) != Some(message.entry_term);
+        let Some(command) = command_of(kind, payload).filter(|command| is_new && machine.may_grow(command))
+        else {
             continue;
         };
-        let (built, owed) = (machine.built_bytes_max(command, state_bytes), parts.arrears.bytes());
+        let built = machine.built_bytes_max(command, state_bytes);
         let growth = built.saturating_add(command.len() as u64 * GROWTH_MAX);
-        let fits = match owed + admitted.growth_bytes {
-            // One entry at a time may use the whole node's room, so that a member can fill up as far as its leader did.
-            0 => growth <= room || built < room_to_load(dynamic),
-            before => growth <= room.saturating_sub(before),
-        };
-        if !fits {
-            admitted.count = n as u32;
-            if owed + admitted.growth_bytes == 0 {
-                ask_for_state_that_fits(host, machine, link, slot);
+        let before = parts.arrears.bytes() + admitted.growth_bytes;
+        if growth > room.share.saturating_sub(before) {
+            // One entry at a time may take more, so that a member can fill up as far as its leader did.
+            let fits_alone = before == 0 && built < room.node.div_ceil(2);
+            if !fits_alone || (built > 0 && !take_turn(&mut parts.arrears, dynamic)) {
+                admitted.count = n as u32;
+                if before == 0 && !fits_alone {
+                    ask_for_state_that_fits(parts, machine.state_bytes(slot), room.node, link, slot);
+                }
+                break;
             }
-            break;
+        } else {
+            parts.arrears.is_refusing = false;
         }
         admitted.growth_bytes += growth;
-        parts.arrears.is_refusing &= room < growth;
     }
     admitted
 }
 
-fn ask_for_state_that_fits<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
-    link: usize,
-    slot: u32,
-) {
-    let parts = &mut host.parts;
+/// Only one core of a node at a time exceeds its share.
+fn take_turn(arrears: &mut Arrears, dynamic: &Dynamic) -> bool {
+    arrears.has_turn = arrears.has_turn || !set_turn_taken(dynamic, true);
+    arrears.has_turn
+}
+
+/// Call it after applying.
+#[inline]
+pub(super) fn settle_arrears<D: Disk>(parts: &mut Parts<D>, dynamic: &Dynamic) {
+    if parts.arrears.bytes() > 0 && parts.groups.apply_queue_len() == 0 {
+        parts.arrears.on_applied(parts.log.wal().durable(), parts.log.wal().last_ticket());
+    }
+    if parts.arrears.has_turn && parts.arrears.bytes() == 0 {
+        parts.arrears.has_turn = false;
+        set_turn_taken(dynamic, false);
+    }
+}
+
+fn ask_for_state_that_fits<D: Disk>(parts: &mut Parts<D>, own_bytes: u64, room: u64, link: usize, slot: u32) {
     if !std::mem::replace(&mut parts.arrears.is_refusing, true) {
         tracing::warn!(
             core = parts.core_id.0,
@@ -90,9 +110,10 @@ fn ask_for_state_that_fits<D: Disk, M: StateMachine>(
              or give the node more"
         );
     }
-    let bytes_max = machine.state_bytes(slot).saturating_add(room_to_load(&host.dynamic));
+    let bytes_max =
+        if room > 0 { own_bytes.saturating_add(room) } else { own_bytes - own_bytes / SHRINKAGE_DIVISOR };
     let peer = &parts.peers[link];
-    if let Some(remote) = peer.remote(slot).filter(|_| parts.level >= LEVEL_WITH_LIMITS && peer.has_room()) {
+    if let Some(remote) = peer.remote(slot).filter(|_| peer.has_room()) {
         let to = parts.address(slot, link, remote);
         parts.peers[link].frame().fetch(to, LogIndex(0), LogIndex(bytes_max.clamp(1, NUMBER_LIMIT - 1)));
     }

@@ -2,6 +2,7 @@
 
 use logdrive_wal::Disk;
 
+use super::catch_up::settle_arrears;
 use super::memory::apply_committed;
 use super::reads::serve_reads;
 use crate::api::StateMachine;
@@ -27,10 +28,7 @@ pub(in crate::core) fn apply_and_serve<D: Disk, M: StateMachine>(
         queue_ready_reads(&mut host.parts, &host.rafts, &host.clocks, &states.machine, &mut states.backend);
     } else {
         apply_committed(host, states, scratch);
-        if host.parts.arrears.bytes() > 0 && host.parts.groups.apply_queue_len() == 0 {
-            let wal = host.parts.log.wal();
-            host.parts.arrears.on_applied(wal.durable(), wal.last_ticket());
-        }
+        settle_arrears(&mut host.parts, &host.dynamic);
         serve_reads(host, &states.machine, &states.guard, scratch);
     }
 }

@@ -71,6 +71,11 @@ pub(in crate::core) fn room_per_core(dynamic: &Dynamic) -> Option<u64> {
     ledger.gauge.as_ref().map(|gauge| gauge().brief_bytes / u64::from(registry.cores))
 }
 
+/// Takes or returns the turn to exceed a core's share. Returns whether it was taken before.
+pub(in crate::core) fn set_turn_taken(dynamic: &Dynamic, is_taken: bool) -> bool {
+    std::mem::replace(&mut dynamic.registry.room.lock().is_turn_taken, is_taken)
+}
+
 /// Ends the leases that have run out, and asks for the snapshots that are owed.
 pub(super) fn poll_claims<D: Disk, M: StateMachine>(
     parts: &Parts<D>,

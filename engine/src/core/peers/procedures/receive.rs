@@ -299,12 +299,16 @@ fn on_committed_append<D: Disk, M: StateMachine>(
     entries: Entries<'_>,
 ) {
     let Admitted { count, growth_bytes } = admit_committed(host, states, link, slot, message, &entries);
-    let (backend, last) = (&states.backend, host.rafts[slot as usize].last_index());
+    let (backend, taken) = (&states.backend, Append { count, ..*message });
+    let end = |host: &Host<D>| {
+        let group = &host.rafts[slot as usize];
+        (group.last_index(), group.term_at(group.last_index()))
+    };
+    let before = end(host);
     if count > 0 {
-        let taken = Append { count, ..*message };
         on_append(host, backend, scratch, link, slot, &taken, entries.first(count as usize));
     }
-    let has_grown = host.rafts[slot as usize].last_index() > last;
+    let has_grown = end(host) != before;
     host.parts.arrears.add(if has_grown { growth_bytes } else { 0 });
     if count < message.count {
         host.parts.counters.appends_refused += 1;

@@ -25,6 +25,8 @@ use crate::snapshot::{ReadId, SnapshotHeader, StoreEvent};
 const TIDY_CALLS_MAX: usize = 1 << 20;
 /// The most bytes in one call of [`StateMachine::load_part`].
 const PART_BYTES: usize = 1 << 20;
+/// How much the memory in use varies by itself, in thousandths of the limit.
+const NOISE_PERMILLE: u32 = 10;
 const REMEDY: &str = "delete data, move groups away, or give the node more";
 
 /// Whether an offered snapshot must be refused, because its state would not fit even in place of the present one.
@@ -110,8 +112,9 @@ fn install_in_place<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut S
         group = %host.parts.groups.id(slot),
         "no memory to load the leader's snapshot beside the group's state; pausing this core to load it in its place"
     );
+    let overdraft_permille = states.machine.memory_overdraft_permille();
     free_states(&mut states.machine, [slot]);
-    load_to_end(host, states, read);
+    load_to_end(host, states, read, overdraft_permille);
     if host.parts.groups[slot].applied != index {
         // The group's own snapshot and log are untouched.
         abandon_all_states(host, &mut states.snapshots)
@@ -135,14 +138,23 @@ fn free_states<M: StateMachine>(machine: &mut M, slots: impl IntoIterator<Item =
     }
 }
 
-/// Blocks on the disk until an installation has ended. The store's other events wait.
-fn load_to_end<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>, read: ReadId) {
+/// Blocks on the disk until an installation has ended. The store's other events wait. A node that was above its limit by
+/// `overdraft_permille` may get as far again, or one whose limit was lowered could never replace a state by a smaller one.
+fn load_to_end<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    read: ReadId,
+    overdraft_permille: u32,
+) {
     while let Some(at) = states.snapshots.install(read) {
         if states.snapshots.installs[at].is_built {
             return finish_install(host, states, at);
         }
         // A state can be far larger than its file.
-        if room_to_load(&host.dynamic) == 0 {
+        let is_no_worse = overdraft_permille > 0
+            && states.machine.memory_overdraft_permille()
+                <= overdraft_permille.saturating_add(NOISE_PERMILLE);
+        if room_to_load(&host.dynamic) == 0 && !is_no_worse {
             let loaded = states.snapshots.installs[at].loaded_bytes;
             let why = format!("no memory is left after {loaded} bytes of the leader's snapshot: {REMEDY}");
             return reject_install(&mut host.parts, &mut states.snapshots, at, &why);
