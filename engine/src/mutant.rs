@@ -31,8 +31,10 @@ pub(crate) const LEASE_BY_OLD_CLOCK: Mutant = Mutant("lease_by_old_clock");
 pub(crate) const PROMISE_BY_SETTINGS: Mutant = Mutant("promise_by_settings");
 /// A node that lost data is judged by its current log end, which includes everything it has written since.
 pub(crate) const END_OF_TODAY: Mutant = Mutant("end_of_today");
-/// Committed entries are applied before they are durable in the local log.
+/// Every member applies committed entries before they are durable in its log.
 pub(crate) const APPLIES_UNDURABLE: Mutant = Mutant("applies_undurable");
+/// A snapshot is written before the log has the entries that it covers.
+pub(crate) const SNAPSHOT_BEFORE_LOG: Mutant = Mutant("snapshot_before_log");
 /// The group is not notified of entries that the log has lost.
 pub(crate) const LOSS_UNNOTICED: Mutant = Mutant("loss_unnoticed");
 /// A removed member that discards its log also forgets its term and vote.
@@ -101,6 +103,8 @@ pub(crate) const SPLIT_OVERWRITES_CHILD: Mutant = Mutant("split_overwrites_child
 pub(crate) const SPLIT_IN_BATCH: Mutant = Mutant("split_in_batch");
 /// A machine on disk commits its data and the engine's record separately.
 pub(crate) const RECORD_APART: Mutant = Mutant("record_apart");
+/// A leader's store commits entries before its log has them.
+pub(crate) const STORE_BEFORE_LOG: Mutant = Mutant("store_before_log");
 /// The log is cut without a sync of the store.
 pub(crate) const LOG_CUT_UNSYNCED: Mutant = Mutant("log_cut_unsynced");
 /// A sync of the store is taken to cover what was committed after it began.

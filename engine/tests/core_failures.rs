@@ -446,8 +446,8 @@ fn core_with_stuck_disk_counts_as_dead() {
         (1..=3).any(|node| node != leader && cluster.core(node).is_leader(Cluster::slot(1)))
     });
     assert!(!cluster.core(leader).is_leader(Cluster::slot(1)));
-    // The core knows that the entry is committed, but answers only once it is applied locally.
-    assert_eq!(cluster.answer(leader, token), None);
+    // Its followers had committed the entry before it stepped down.
+    assert!(cluster.answer(leader, token).is_some_and(|answer| answer.result.is_ok()));
     let next = cluster.leader(1);
     let token = cluster.propose(next, 1, b"without it");
     assert!(cluster.wait(next, token).result.is_ok());

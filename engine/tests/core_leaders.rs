@@ -348,25 +348,6 @@ fn read_after_pause_needs_fresh_confirmation() {
     assert!(matches!(answer.result, Err(Error::NotLeader { .. })), "{answer:?}");
 }
 
-/// A leader that commits through its followers applies an index that its own log does not hold durably yet.
-#[test]
-fn leader_does_not_apply_beyond_its_durable_log() {
-    let mut cluster = Cluster::new(Setup { groups: 1, ..Setup::default() });
-    cluster.elect();
-    cluster.settle();
-    let leader = cluster.leader(1);
-    cluster.core(leader).log_disk().set_latency(500 * MS..501 * MS);
-    let token = cluster.propose(leader, 1, b"durable elsewhere first");
-    cluster.run_for(ms(100));
-    let status = cluster.core(leader).group_status(Cluster::slot(1));
-    assert_eq!(status.raft.commit, LogIndex(2), "both followers have it");
-    assert_eq!((status.raft.durable, status.applied), (LogIndex(1), LogIndex(1)));
-    assert_eq!(cluster.answer(leader, token), None);
-    cluster.run_for(ms(500));
-    assert_eq!(cluster.answer(leader, token).expect("durable here too").result, Ok(LogIndex(2)));
-    assert_eq!(cluster.core(leader).applied(Cluster::slot(1)), LogIndex(2));
-}
-
 /// Two of five nodes campaign unsuccessfully for a long time. The third returns with a shorter log, so only
 /// they can win.
 #[test]

@@ -109,17 +109,17 @@ fn confirmed_follower_read_waits_only_while_entries_arrive() {
     assert_eq!(cluster.core(follower).counters().reads_given_up, 1);
 }
 
-/// A read waits for an entry that is stuck in the leader's own log. The read fails, and the leader keeps
-/// leading.
+/// A read waits for an entry that is stuck in the leader's own log, behind more than it may apply early. The read
+/// fails, and the leader keeps leading.
 #[test]
 fn confirmed_read_fails_when_leaders_log_hangs() {
     let (mut cluster, leader) = three();
     let slot = Cluster::slot(1);
     let latency = 60_000 * MS;
     cluster.core(leader).log_disk().set_latency(latency..latency + 1);
-    let written = cluster.propose(leader, 1, b"durable on the others only");
-    let before = cluster.core(leader).group_status(slot).raft.commit;
-    cluster.run_until(ms(500), |cluster| cluster.core(leader).group_status(slot).raft.commit > before);
+    let written = (0..32).map(|_| cluster.propose(leader, 1, &[7; 100_000])).last().expect("there are some");
+    let last = cluster.core(leader).group_status(slot).raft.last;
+    cluster.run_until(ms(500), |cluster| cluster.core(leader).group_status(slot).raft.commit == last);
     let token = cluster.read(leader, 1, ReadPolicy::Linearizable);
     cluster.run_until(ms(20_000), |cluster| cluster.answer(leader, token).is_some());
     let answer = cluster.answer(leader, token).expect("it came").result;

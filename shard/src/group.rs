@@ -222,6 +222,28 @@ impl Group {
         self.commit.min(self.durable)
     }
 
+    /// Like [`Group::applicable`], but a leader does not wait for its own disk once a quorum has an entry. It still waits for its
+    /// no-op and for configurations, so only ordinary entries of its own term come early.
+    ///
+    /// A crash may take these entries from this log. The caller must make nothing durable that depends on them until
+    /// [`Group::durable`] has caught up, and must not pass them to [`Group::on_applied`]. The index falls back when the leader
+    /// steps down or appends a configuration.
+    #[doc(hidden)]
+    #[inline]
+    pub fn applicable_early(&self) -> LogIndex {
+        if self.commit <= self.durable || (self.is_leader() && self.writes_only_proposals()) {
+            self.commit
+        } else {
+            self.durable
+        }
+    }
+
+    /// Whether a leader's log is intact, and durable except for proposals.
+    fn writes_only_proposals(&self) -> bool {
+        let awaited = self.tail.run_first.max(self.membership_index());
+        (awaited <= self.durable || mutant::APPLIES_ALL_EARLY.on()) && self.cold.acked_before_damage.is_none()
+    }
+
     /// This member's current role.
     pub fn role(&self) -> Role {
         self.role.name()

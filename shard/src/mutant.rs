@@ -85,3 +85,5 @@ pub(crate) const SNAPSHOT_DROPS_LOG: Mutant = Mutant("snapshot_drops_log");
 pub(crate) const SENDER_UNPLACED: Mutant = Mutant("sender_unplaced");
 /// The members can change during a split or a removal.
 pub(crate) const CHANGE_DURING_SPLIT: Mutant = Mutant("change_during_split");
+/// A leader applies its no-op and configurations before they are durable in its own log.
+pub(crate) const APPLIES_ALL_EARLY: Mutant = Mutant("applies_all_early");

@@ -583,3 +583,22 @@ fn leader_does_not_apply_beyond_its_durable_log() {
     cluster.complete_writes(1);
     assert_eq!(cluster.group(1).applicable(), LogIndex(4));
 }
+
+#[test]
+fn leader_applies_proposals_early_but_not_configurations() {
+    let mut cluster = led_by_one();
+    let commit_through_followers = |cluster: &mut Cluster| {
+        for id in [2, 3] {
+            cluster.deliver(|e| e.to.0 == id);
+            cluster.complete_writes(id);
+        }
+        cluster.deliver(|e| e.to.0 == 1);
+        (cluster.group(1).commit().0, cluster.group(1).applicable_early().0)
+    };
+    cluster.propose(1, 3, 1).unwrap();
+    assert_eq!(commit_through_followers(&mut cluster), (4, 4));
+    assert_eq!(cluster.group(1).hard_state().commit, LogIndex(1));
+    let add = logdrive_shard::MemberStep::AddLearner(NodeId(4));
+    cluster.change(1, &logdrive_shard::MembershipChange::of(&[add])).unwrap();
+    assert_eq!(commit_through_followers(&mut cluster), (5, 1));
+}

@@ -29,7 +29,7 @@ pub(super) fn end_step_inline<D: Disk>(host: &mut Host<D>, slot: u32) {
     let group = &host.rafts[slot as usize];
     host.parts.log.end_step(&host.parts.groups[slot], &mut host.parts.counters);
     if committed {
-        if group.applicable() > host.parts.groups[slot].applied || mutant::APPLIES_UNDURABLE.on() {
+        if group.applicable_early() > host.parts.groups[slot].applied || mutant::APPLIES_UNDURABLE.on() {
             host.parts.groups.queue_apply(slot);
         }
         if group.is_leader() && group.has_peers() {

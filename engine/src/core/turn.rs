@@ -159,9 +159,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub fn close(mut self, now: Moment) -> Result<(), Fatal> {
         let core = self.host.parts.core_id.0;
         for (slot, group) in (0..).zip(&self.host.rafts) {
-            if self.host.parts.groups[slot].applied.0 > 0 {
+            let applied = self.host.parts.groups[slot].applied;
+            if applied.0 > 0 {
+                // A leader may have applied entries that are still being written. This record follows them in the log.
+                let mut state = group.hard_state();
+                state.commit = state.commit.max(applied);
                 // If there is no space, the next start learns the commit index from its peers.
-                self.host.parts.log.write_state(&mut self.host.parts.groups, slot, group.hard_state());
+                self.host.parts.log.write_state(&mut self.host.parts.groups, slot, state);
             }
         }
         self.states.snapshots.close();

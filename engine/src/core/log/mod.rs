@@ -30,6 +30,9 @@ use crate::wire::EntryKind;
 /// How often a log that is out of space is tried again.
 pub(super) const LOG_RETRY: Duration = Duration::from_millis(100);
 
+/// Leaders apply ahead of the log while its backlog is within its limit, divided by this.
+const OVERTAKEN_DIVISOR: u64 = 4;
+
 /// The log of all groups of a core.
 pub(crate) struct Log<D: Disk> {
     wal: Wal<D>,
@@ -162,6 +165,14 @@ impl<D: Disk> Log<D> {
     pub(crate) fn is_stalled(&self, now: Moment, limit: Duration) -> bool {
         let is_late = self.wal.oldest_write_nanos().is_some_and(|since| now.since(Moment(since)) >= limit);
         is_late && *self.wal.health() != Health::OutOfSpace
+    }
+
+    /// Whether leaders may apply entries that are not durable here yet. Beyond this bound their clients wait for the disk, which
+    /// slows them down before the backlog causes refusals.
+    #[inline]
+    pub(crate) fn may_be_overtaken(&self, settings: &CoreSettings) -> bool {
+        self.wal.backlog_bytes() <= settings.log_backlog_bytes_max / OVERTAKEN_DIVISOR
+            && matches!(self.wal.health(), Health::Running)
     }
 
     /// Prefetches a group's stream.

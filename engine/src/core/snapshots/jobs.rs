@@ -16,6 +16,8 @@ pub(super) struct Writing<V> {
     pub(super) overdraft_permille: Option<u32>,
     /// More bytes will come from a machine on disk.
     pub(super) is_streaming: bool,
+    /// A leader froze a state that is ahead of its durable log. Nothing is written until the log has caught up.
+    pub(super) awaits_log: bool,
     pub(super) write: WriteId,
     pub(super) index: LogIndex,
     /// The size of the group's log when the state was frozen.
@@ -33,7 +35,7 @@ pub(super) struct Writing<V> {
 
 impl<V> Writing<V> {
     pub(super) fn wants_slice(&self) -> bool {
-        !self.is_stuck && !self.is_finished && !self.awaits_stream()
+        !self.is_stuck && !self.is_finished && !self.awaits_log && !self.awaits_stream()
     }
 
     pub(super) fn awaits_stream(&self) -> bool {

@@ -108,6 +108,9 @@ impl Durability {
         let snapshot = core.snapshot_status(changed.slot);
         member.has_snapshot(snapshot.index);
         member.commits(agreed, now.commit, snapshot.log_first, |index| core.term_at(changed.slot, index))?;
+        ensure(snapshot.index <= now.durable, "a snapshot is not ahead of the durable log", || {
+            format!("snapshot at {}, durable index {}", snapshot.index, now.durable)
+        })?;
         if now.durable > snapshot.index {
             promises::durable(member, now.durable, core.term_at(changed.slot, now.durable))?;
         }
@@ -137,6 +140,8 @@ impl Durability {
                 ensure(quorum, "committed entries are on a quorum of disks", || {
                     format!("{} is committed under {membership:?}", now.commit)
                 })?;
+                let agreed = self.groups.entry(group).or_default();
+                agreed.on_quorum = agreed.on_quorum.max(now.commit);
             }
         }
         self.groups.entry(group).or_default().in_force(index, now.commit)?;
@@ -212,11 +217,21 @@ impl Durability {
         })
     }
 
-    fn check_applied_here(&mut self, at: CoreAt, applied: &Applied) -> CheckResult {
+    fn check_applied_here(&mut self, world: &World, at: CoreAt, applied: &Applied) -> CheckResult {
         let last = self.member(at, applied.group).last();
-        ensure(last >= applied.index, "applied entries are on the local disk", || {
-            format!("applied index {}, durable index {last}", applied.index)
-        })?;
+        if applied.index > last {
+            let agreed = self.groups.entry(applied.group).or_default();
+            let on_quorum = agreed.on_quorum;
+            ensure(
+                applied.index <= on_quorum,
+                "applied entries are on the local disk or on a quorum",
+                || format!("applied index {}, durable index {last}, on a quorum {on_quorum}", applied.index),
+            )?;
+            let term = world.core(at).and_then(|core| core.term_at(Slot(applied.slot), applied.index));
+            if !agreed.commits_elsewhere(applied.index, term.unwrap_or_default())? {
+                return Ok(());
+            }
+        }
         self.check_applied(applied)
     }
 
@@ -404,7 +419,7 @@ impl Observer for Durability {
             self.check(world, at, changed).map_err(|broken| broken.in_group(changed.now.id).on_node(node))?;
         }
         for applied in std::mem::take(&mut self.cores[at.0].applied) {
-            self.check_applied_here(at, &applied)
+            self.check_applied_here(world, at, &applied)
                 .map_err(|broken| broken.in_group(applied.group).on_node(node))?;
         }
         Ok(())
@@ -439,7 +454,9 @@ impl Observer for Durability {
         let mut lineage = std::iter::successors(Some(group), |group| world.cluster.directory[*group].parent);
         let owner = lineage.find(|group| world.cluster.directory[*group].cut_at < Some(index));
         let committed = owner.and_then(|owner| self.groups.get(&owner)?.committed(index));
-        ensure(last >= index && committed.is_some(), "a write is durable before it is answered", || {
+        let is_on_quorum = self.groups.get(&group).is_some_and(|agreed| index <= agreed.on_quorum);
+        let is_durable = if index <= last { committed.is_some() } else { is_on_quorum };
+        ensure(is_durable, "a write is durable before it is answered", || {
             format!(
                 "attempt {attempt} took effect at {index}; durable index {last}, committed entry {committed:?}"
             )

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use logdrive::wire::EntryKind;
 use logdrive_shard::{LogIndex, Term};
 
-use crate::check::{CheckResult, ensure};
+use crate::check::{CheckResult, Violation, ensure};
 
 /// One group's entries across all members and restarts.
 #[derive(Debug, Default)]
@@ -13,6 +13,8 @@ pub(super) struct AgreedLog {
     /// Entries by index and term, each with its predecessor's term if known.
     seen: BTreeMap<(LogIndex, Term), (EntryDigest, Option<Term>)>,
     committed: BTreeMap<LogIndex, EntryDigest>,
+    /// The highest commit index of a leader that was found on a quorum of disks.
+    pub(super) on_quorum: LogIndex,
     /// Indexes of configurations that are committed.
     changes: BTreeSet<LogIndex>,
     /// Checksums of configurations, by index and term of their entries.
@@ -56,6 +58,12 @@ impl AgreedLog {
         ensure(first == entry, "all members commit the same entries", || {
             format!("{first:?} and {entry:?} at {index}")
         })
+    }
+
+    /// Records that a leader has committed an entry that only other disks hold. Returns false if none that can be read has it.
+    pub(super) fn commits_elsewhere(&mut self, index: LogIndex, term: Term) -> Result<bool, Box<Violation>> {
+        let Some(&(entry, _)) = self.seen.get(&(index, term)) else { return Ok(false) };
+        self.commits(index, entry).map(|()| true)
     }
 
     /// Checks that no committed configuration up to `commit` is newer than the one at `in_force`.

@@ -62,9 +62,6 @@ impl ObservedGroup {
         ensure(status.applied <= raft.commit, "only committed entries are applied", || {
             format!("applied {}, commit {}", status.applied, raft.commit)
         })?;
-        ensure(status.applied <= raft.durable, "only durable entries are applied", || {
-            format!("applied {}, durable {}", status.applied, raft.durable)
-        })?;
         let before = self.members.entry(node).or_default().clone();
         let mut seen = ObservedMember {
             durable: raft.durable,
@@ -101,6 +98,31 @@ impl ObservedGroup {
             })?;
         }
         Ok(())
+    }
+
+    /// Checks what a member has applied beyond its durable log. `term_at` reads its log in memory.
+    fn applies_early(
+        &self,
+        node: NodeId,
+        status: &GroupStatus,
+        is_on_disk: bool,
+        term_at: impl Fn(LogIndex) -> Option<Term>,
+    ) -> CheckResult {
+        let (applied, durable, config) = (status.applied, status.raft.durable, status.raft.membership_index);
+        if applied <= durable {
+            return Ok(());
+        }
+        let term = term_at(applied);
+        let describe =
+            || format!("applied {applied} of term {term:?}, durable {durable}, configuration at {config}");
+        ensure(!is_on_disk, "a store is never ahead of the log", describe)?;
+        let has_led = term.is_some_and(|term| self.leaders.get(&term) == Some(&node));
+        let are_proposals = term_at(durable) == term && !(durable.next()..=applied).contains(&config);
+        ensure(
+            has_led && are_proposals,
+            "only a leader's own proposals are applied before they are durable",
+            describe,
+        )
     }
 
     fn holds_quorum(&self, membership: &Membership, index: LogIndex, lied: &impl Fn(NodeId) -> bool) -> bool {
@@ -246,9 +268,11 @@ impl Observer for Raft {
             if changed.before.term == Term(0) && world.cluster.is_dynamic(status.id) {
                 group.takes_slot(node, &status).map_err(|broken| broken.in_group(status.id).on_node(node))?;
             }
-            let of = live.term_at(changed.slot, status.raft.last);
+            let term_at = |index| live.term_at(changed.slot, index);
+            let of = term_at(status.raft.last);
             group
                 .see(node, &status, |node| lied(world, node))
+                .and_then(|()| group.applies_early(node, &status, world.setup.plan.is_on_disk(), term_at))
                 .and_then(|()| group.keeps(node, status.raft.term, status.raft.last, of))
                 .map_err(|broken| broken.in_group(status.id).on_node(node))?;
         }

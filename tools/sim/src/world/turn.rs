@@ -89,6 +89,8 @@ fn show_turn(world: &mut World, at: CoreAt) -> CheckResult {
     let changed = world.cluster.find_changes(at, has_new_slots, world.fatal.has_struck());
     note_cuts(&mut world.cluster, &mut world.reached)?;
     note_stages(&world.setup, &mut world.cluster, &mut world.reached, at, &changed);
+    let early = changed.iter().filter(|it| it.now.applied > it.before.applied.max(it.now.durable));
+    world.reached.tally_by("applies ahead of the log", early.count() as u64);
     for applied in &applied {
         world.trace.mix(applied.index.0 ^ u64::from(applied.crc) << 32);
         show_applied(world, at, applied)?;

@@ -1,4 +1,7 @@
-//! Applying the entries that are committed and locally durable, in one call to the state machine for all groups.
+//! Applying committed entries to a state machine in memory, in one call for all groups.
+//!
+//! A leader does not wait for its own log if a quorum has the entries. A crash loses its state together with them, and a snapshot
+//! of that state is written only once the log has caught up.
 
 use logdrive_shard::{Group, LogIndex, Membership, SessionEntry, SessionOp};
 use logdrive_wal::Disk;
@@ -179,7 +182,7 @@ fn end_batch<D: Disk, M: StateMachine>(
         });
     }
     for range in ranges.drain(..) {
-        end_range(&mut host.parts, &mut host.rafts, &mut host.dynamic, &mut states.snapshots, range);
+        end_range(&mut host.parts, &host.rafts, &mut host.dynamic, &mut states.snapshots, range);
     }
     scratch.ranges = ranges;
     finish_rebuilds(
@@ -206,6 +209,7 @@ fn choose_ranges<D: Disk, M: StateMachine>(
     let may_split = || machine.supports_splits() || dynamic.has_intents();
     let never: fn(&[u8]) -> bool = |_| false;
     let tells_costly = machine.costly().or_else(|| may_split().then_some(never));
+    let may_be_early = parts.log.may_be_overtaken(&parts.settings);
     let mut costly = 0;
     // A group that is queued again is not visited twice.
     for n in 0..parts.groups.apply_queue_len() {
@@ -222,7 +226,7 @@ fn choose_ranges<D: Disk, M: StateMachine>(
         parts.groups.begin_apply();
         let hot = &mut parts.groups[slot];
         let group = &rafts[slot as usize];
-        let mut limit = if mutant::APPLIES_UNDURABLE.on() { group.commit() } else { group.applicable() }.0;
+        let mut limit = apply_limit(group, may_be_early).0;
         if hot.flags.has(SlotFlags::STOPPED) {
             limit = parts.stops.limit(slot, limit);
         }
@@ -260,6 +264,16 @@ fn choose_ranges<D: Disk, M: StateMachine>(
         }
     }
     (costly >= COSTLY_PER_CALL_MAX, Care::Shared)
+}
+
+/// The last entry that a group may apply now. If that is not the commit index, the group is queued again by its next durable write.
+#[inline(always)]
+fn apply_limit(group: &Group, may_be_early: bool) -> LogIndex {
+    match may_be_early {
+        _ if mutant::APPLIES_UNDURABLE.on() => group.commit(),
+        true => group.applicable_early(),
+        false => group.applicable(),
+    }
 }
 
 /// Prefetches what the next groups in the apply queue need, in two stages: their states, and then what those point to.

@@ -20,13 +20,14 @@ pub(in crate::core) const ENTRY_COST_BYTES: u64 = 64;
 #[inline(always)]
 pub(in crate::core) fn end_range<D: Disk, M: StateMachine>(
     parts: &mut Parts<D>,
-    rafts: &mut [Group],
+    rafts: &[Group],
     dynamic: &mut Dynamic,
     snapshots: &mut Snapshots<D, M>,
     range: ApplyRange,
 ) {
     let ApplyRange { slot, first, last, bytes } = range;
-    rafts[slot as usize].on_applied(LogIndex(last));
+    let commit = rafts[slot as usize].commit();
+    assert!(last <= commit.0, "slot {slot}: applied {last}, but the commit index is {commit}");
     parts.groups[slot].applied = LogIndex(last);
     count_applied(parts, rafts, snapshots, slot, first, last, bytes);
     if let Some(counters) = dynamic.counters(slot) {

@@ -46,7 +46,7 @@ pub(in crate::core) fn poll_log<D: Disk, M: StateMachine>(
         let (slot, epoch, last) = (write.slot, write.epoch, logdrive_shard::LogIndex(write.last));
         host.step(slot, |group, env| group.on_durable(env, epoch, last));
         end_step_inline(host, slot);
-        if host.rafts[slot as usize].applicable() > host.parts.groups[slot].applied {
+        if host.rafts[slot as usize].applicable_early() > host.parts.groups[slot].applied {
             host.parts.groups.queue_apply(slot);
         }
     }

@@ -124,6 +124,7 @@ pub(in crate::core) fn on_frozen<D: Disk, M: StateMachine>(
         view: None,
         overdraft_permille: None,
         is_streaming: true,
+        awaits_log: false,
         write,
         index,
         log_bytes: 0,

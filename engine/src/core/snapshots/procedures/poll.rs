@@ -10,7 +10,7 @@ use super::restore::{fail_restore, restored_from};
 use super::slices::{run_slice, slice_in_turn};
 use super::transfer::{next_transfer_work, poll_transfers};
 use super::triggers::{begin_due_snapshots, may_begin_snapshot};
-use super::writing::{on_write_failed, on_written};
+use super::writing::{on_write_failed, on_written, resume_after_log};
 use crate::api::{DiskFault, StateMachine};
 use crate::core::apply::disk::worker::failure::Failure;
 use crate::core::dynamic::procedures::seeds::on_seed_durable;
@@ -41,6 +41,7 @@ pub(in crate::core) fn poll_snapshots<D: Disk, M: StateMachine>(
     states: &mut States<D, M>,
 ) {
     delete_ended_lives(&host.parts.log, &mut states.snapshots);
+    resume_after_log(&host.rafts, &mut states.snapshots);
     if states.snapshots.is_quiet() && host.parts.snapshot_orders.is_empty() {
         return;
     }

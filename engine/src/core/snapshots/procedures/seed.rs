@@ -77,6 +77,7 @@ pub(in crate::core) fn begin_seeding<D: Disk, M: StateMachine>(
                 view: Some(machine.freeze(slot)),
                 overdraft_permille: None,
                 is_streaming: false,
+                awaits_log: false,
                 write,
                 index: seed.index,
                 log_bytes: 0,

@@ -18,6 +18,7 @@ use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::jobs::{SliceProgress, Writing};
 use crate::core::states::States;
+use crate::mutant;
 use crate::snapshot::{SnapshotMeta, WriteId};
 
 impl<D: Disk, M: StateMachine> Snapshots<D, M> {
@@ -99,6 +100,7 @@ pub(super) fn begin_snapshot<D: Disk, M: StateMachine>(
         view: Some(states.machine.freeze(slot)),
         overdraft_permille: Some(states.machine.memory_overdraft_permille()),
         is_streaming: false,
+        awaits_log: applied > host.rafts[at].durable() && !mutant::SNAPSHOT_BEFORE_LOG.on(),
         write,
         index: applied,
         log_bytes,
@@ -109,6 +111,15 @@ pub(super) fn begin_snapshot<D: Disk, M: StateMachine>(
         is_finished: false,
     });
     states.snapshots.counters.begun += 1;
+}
+
+/// Lets the snapshots go on whose entries have become durable in the log.
+#[inline]
+pub(super) fn resume_after_log<D: Disk, M: StateMachine>(rafts: &[Group], snapshots: &mut Snapshots<D, M>) {
+    for writing in snapshots.writings.iter_mut().filter(|writing| writing.awaits_log) {
+        writing.awaits_log = writing.index > rafts[writing.slot as usize].durable();
+        snapshots.more |= !writing.awaits_log;
+    }
 }
 
 /// Hands the next bytes of a frozen state to the store.

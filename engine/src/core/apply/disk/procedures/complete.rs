@@ -266,7 +266,7 @@ fn on_batch_applied<D: Disk, M: StateMachine>(
     wake_feeds(&mut host.parts, &host.rafts, states, slot, LogIndex(last));
     end_range(
         &mut host.parts,
-        &mut host.rafts,
+        &host.rafts,
         &mut host.dynamic,
         &mut states.snapshots,
         ApplyRange { slot, first, last, bytes: batch.bytes },

@@ -147,7 +147,9 @@ fn entry_task<D: Disk, M: StateMachine>(
     states: &mut States<D, M>,
     slot: u32,
 ) -> Option<Task> {
-    let (first, limit) = (host.parts.groups[slot].applied.next(), host.rafts[slot as usize].applicable());
+    let (first, group) = (host.parts.groups[slot].applied.next(), &host.rafts[slot as usize]);
+    // Even a leader waits for its log, because a store may make a commit durable at any time.
+    let limit = if mutant::STORE_BEFORE_LOG.on() { group.applicable_early() } else { group.applicable() };
     if first > limit {
         return None;
     }
