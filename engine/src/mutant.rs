@@ -29,6 +29,8 @@ pub(crate) const LEASE_BY_OLD_CLOCK: Mutant = Mutant("lease_by_old_clock");
 /// After a restart, a member delays its vote according to the current settings instead of its earlier
 /// promise.
 pub(crate) const PROMISE_BY_SETTINGS: Mutant = Mutant("promise_by_settings");
+/// Closed connections count as proof that a leader has ended, so its followers drop promises that a lease rests on.
+pub(crate) const CLOSED_ENDS_PROMISE: Mutant = Mutant("closed_ends_promise");
 /// A node that lost data is judged by its current log end, which includes everything it has written since.
 pub(crate) const END_OF_TODAY: Mutant = Mutant("end_of_today");
 /// Every member applies committed entries before they are durable in its log.

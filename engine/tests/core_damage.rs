@@ -233,6 +233,8 @@ fn leader_with_unreadable_entries_hands_over_and_is_repaired() {
     cluster.run_until(ms(30_000), |cluster| {
         leads.iter().any(|&group| cluster.find_leader(group).is_some_and(|now| now != leader))
     });
+    // It keeps finding damage until the follower has caught up.
+    cluster.settle();
     cluster.run_until(ms(60_000), |cluster| cluster.core(leader).status().damaged == 0);
     assert_whole(&mut cluster, &acknowledged);
     assert!(cluster.core(leader).counters().healed > 0);

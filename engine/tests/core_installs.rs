@@ -233,6 +233,8 @@ fn damage_in_the_middle(cluster: &mut Cluster, node: u32) {
     cluster.settle();
     let leader = cluster.leader(1);
     if leader != node {
+        // A node that has just started declines until its earlier promises have ended.
+        cluster.run_for(cluster.setup.settings.shard.election_base);
         let token = cluster.transfer(leader, 1, node);
         cluster.wait(leader, token).result.expect("it hands over");
         cluster.settle();

@@ -10,6 +10,7 @@ mod core_damage;
 mod core_discards;
 mod core_durability;
 mod core_early_apply;
+mod core_failover;
 mod core_failures;
 mod core_full;
 mod core_groups;

@@ -3,6 +3,9 @@
 use crate::role::{Follower, RoleState};
 use crate::{Env, Group, Moment, NodeId, Route, Sink};
 
+/// The random part of the election timeout is divided by this when the leader has probably ended.
+const HURRIED_SPREAD_DIVISOR: u32 = 4;
+
 impl Group {
     /// Reports that the route to `peer` changed.
     ///
@@ -114,6 +117,39 @@ impl Group {
             RoleState::Follower(_) if was_waited_for => self.draw_earlier_deadline(env),
             _ => {}
         }
+    }
+
+    /// Reports that the last connection to the leader's node has closed, after [`Group::on_route`]. That proves nothing, so the
+    /// follower keeps its promise ([`Sink::promised`]). It only campaigns sooner afterwards, and only if a mistake is harmless:
+    /// members that still hear the leader must refuse its pre-vote.
+    #[doc(hidden)]
+    pub fn on_leader_disconnected<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+        if self.is_following() && env.config.pre_vote && env.config.check_quorum {
+            self.hurry_campaign(env, self.deadline);
+        }
+    }
+
+    /// Reports that the process that this member has followed has certainly ended. Its lease ended with it, so the follower leaves
+    /// without waiting for its promise. Call it before any message from that node's next process.
+    #[doc(hidden)]
+    pub fn on_leader_ended<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+        if self.is_following() {
+            let before = self.deadline;
+            self.become_leaderless_follower(env);
+            self.hurry_campaign(env, before);
+        }
+    }
+
+    fn is_following(&self) -> bool {
+        self.leader.is_some() && matches!(self.role, RoleState::Follower(_))
+    }
+
+    /// Draws an early deadline, or keeps the one at `latest`. The other followers' promises may end up to one pulse later, and
+    /// until then they would refuse.
+    fn hurry_campaign<S: Sink>(&mut self, env: &mut Env<'_, S>, latest: Moment) {
+        let spread = env.config.election_spread / HURRIED_SPREAD_DIVISOR;
+        self.arm_first_campaign_within(env, env.config.heartbeat_interval, spread);
+        self.deadline = self.deadline.min(latest);
     }
 
     /// Handles the deadline. An early call is harmless, and a late one only causes delay.

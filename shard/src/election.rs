@@ -429,6 +429,16 @@ impl Group {
     /// already passed in silence, so only the random part remains. The preferred leader campaigns almost at
     /// once.
     pub(crate) fn arm_first_campaign<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+        self.arm_first_campaign_within(env, Duration::ZERO, env.config.election_spread);
+    }
+
+    /// Like [`Group::arm_first_campaign`], with a delay of `least` plus a random part of at most `spread`.
+    pub(crate) fn arm_first_campaign_within<S: Sink>(
+        &mut self,
+        env: &mut Env<'_, S>,
+        least: Duration,
+        spread: Duration,
+    ) {
         let preferred = self.cold.preferred;
         let waits_for_preferred = preferred != self.cold.me
             && self.peer(preferred).is_some_and(|peer| self.alive.contains(peer) && self.is_voter(peer));
@@ -443,12 +453,9 @@ impl Group {
         }
         // Spread the preferred leader's many campaigns over several turns. The other nodes may also have
         // started later and be unable to vote yet.
-        let spread = if preferred == self.cold.me {
-            nanos(env.config.election_base) / 8
-        } else {
-            nanos(env.config.election_spread)
-        };
-        let delay = env.random.below(spread.saturating_add(1));
+        let spread =
+            if preferred == self.cold.me { nanos(env.config.election_base) / 8 } else { nanos(spread) };
+        let delay = nanos(least).saturating_add(env.random.below(spread.saturating_add(1)));
         let bound = self.lease_promise_until(env).max(self.cold.may_vote_from);
         self.deadline = env.now.max(bound).after(Duration::from_nanos(delay));
     }

@@ -11,8 +11,11 @@
 //!   nor campaigns until then. In the same step it calls [`Sink::withdraw_support`], so all later pulses to
 //!   that node carry a new support *epoch*. It cannot vote without leaving first.
 //! - A restarted member does not vote for one election base, which outlasts any earlier promise. A new replica has made none.
-//! - A follower leaves without waiting or withdrawing in two cases: its leader has given up (it requests
-//!   votes, or it ordered the campaign), or the follower hears from the leader of a later term.
+//! - A follower leaves without waiting or withdrawing in three cases: its leader has given up (it requests
+//!   votes, or it ordered the campaign), the leader's process has certainly ended, or the follower hears from
+//!   the leader of a later term.
+//! - The caller may drop a promise that the leader's core has waived. That core must not report it in
+//!   [`Sink::support`].
 //!
 //! # What a leader relies on
 //!
@@ -31,6 +34,7 @@
 //! - If V left bound by its promise, it voted a full base (on its clock) after it received the pulse. By then
 //!   the lease had expired.
 //! - If V left because the leader requested votes, the leader had already stepped down.
+//! - If V left because the leader's process had ended, so had the lease, which exists only in memory.
 //! - If V left on the leader's order, there was no lease. A leader that orders a campaign gives up leases for
 //!   the rest of its term.
 //! - V cannot have left for M or a later leader, because it voted before M was elected.

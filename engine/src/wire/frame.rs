@@ -26,10 +26,10 @@ use rkyv::rancor::Failure;
 use rkyv::ser::allocator::SubAllocator;
 
 use super::records::{
-    ArchivedBody, Body, ECHO_DELAY_STEP_US, PULSE_SHORT_OF_DISK, PULSE_SHORT_OF_MEMORY, PULSE_SHORTAGES,
-    TERM_ELSEWHERE, WireAppend, WireAppendReply, WireHeartbeat, WireHeartbeatReply, WireHint, WirePulse,
-    WireReadIndex, WireSnapshotAnswer, WireSnapshotOffer, WireSnapshotPart, WireTerm, WireTermReport,
-    WireTimeoutNow, WireVoteReply, WireVoteRequest,
+    ArchivedBody, Body, ECHO_DELAY_STEP_US, PULSE_HIGH_FLAGS, PULSE_SHORT_OF_DISK, PULSE_SHORT_OF_MEMORY,
+    PULSE_WAIVES_PROMISES, TERM_ELSEWHERE, WireAppend, WireAppendReply, WireHeartbeat, WireHeartbeatReply,
+    WireHint, WirePulse, WireReadIndex, WireSnapshotAnswer, WireSnapshotOffer, WireSnapshotPart, WireTerm,
+    WireTermReport, WireTimeoutNow, WireVoteReply, WireVoteRequest,
 };
 use super::replicas::{ClockState, ReplicaNews};
 use super::snapshots::{
@@ -400,8 +400,8 @@ impl FrameBuilder {
     /// version 3 or later.
     pub fn pulse_time(&mut self, time: u64) {
         if let Some(pulse) = self.body.pulses.first_mut() {
-            let time = if time >> 46 == 0 { time } else { 0 };
-            pulse.flags = pulse.flags & (0xffff | PULSE_SHORTAGES) | time << 16;
+            let time = if time >> 45 == 0 { time } else { 0 };
+            pulse.flags = pulse.flags & (0xffff | PULSE_HIGH_FLAGS) | time << 16;
         }
     }
 
@@ -413,6 +413,13 @@ impl FrameBuilder {
                 Some(_) => PULSE_SHORT_OF_MEMORY,
                 None => 0,
             };
+        }
+    }
+
+    /// Says that the sender will base no lease on the echo of this pulse. Sent only in frame version 7 or later.
+    pub(crate) fn pulse_waives_promises(&mut self) {
+        if let Some(pulse) = self.body.pulses.first_mut() {
+            pulse.flags |= PULSE_WAIVES_PROMISES;
         }
     }
 
@@ -460,7 +467,7 @@ impl FrameBuilder {
         self.frame.extend_from_slice(&self.offers);
         self.frame.extend_from_slice(&self.parts);
         if version < VERSION_WITH_SHORTAGE {
-            self.body.pulses.iter_mut().for_each(|pulse| pulse.flags &= !PULSE_SHORTAGES);
+            self.body.pulses.iter_mut().for_each(|pulse| pulse.flags &= !PULSE_HIGH_FLAGS);
         }
         if version < VERSION_WITH_NEWS {
             self.news.clear();

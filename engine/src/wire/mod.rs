@@ -56,7 +56,7 @@ pub use snapshots::{
 };
 pub(crate) use version::{
     VERSION_WITH_CLOCK_STATE, VERSION_WITH_GROUPS, VERSION_WITH_LEADERS, VERSION_WITH_NEWS,
-    VERSION_WITH_QUIET,
+    VERSION_WITH_QUIET, VERSION_WITH_WAIVER,
 };
 #[doc(hidden)]
 pub use view::{FrameView, frame_len};

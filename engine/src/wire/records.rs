@@ -139,7 +139,7 @@ pub(super) struct WirePulse {
     ///   introduction requests it.
     /// - Bits 16 to 61: the sender's clock in milliseconds since 1970, or 0.
     ///
-    /// Version 7 adds bit 62, short of memory, and bit 63, short of disk space.
+    /// Version 7 takes bit 61 from the clock for "waives promises", and adds bit 62, short of memory, and bit 63, short of disk space.
     pub(super) flags: u64,
     /// The sender's support for the receiver's leaders. The epoch changes when a group withdraws support. The
     /// promise runs from the receipt of the echoed pulse; 0 means no promise.
@@ -148,9 +148,12 @@ pub(super) struct WirePulse {
 }
 
 /// See [`WirePulse::flags`].
+pub(super) const PULSE_WAIVES_PROMISES: u64 = 1 << 61;
 pub(super) const PULSE_SHORT_OF_MEMORY: u64 = 1 << 62;
 pub(super) const PULSE_SHORT_OF_DISK: u64 = 1 << 63;
 pub(super) const PULSE_SHORTAGES: u64 = PULSE_SHORT_OF_MEMORY | PULSE_SHORT_OF_DISK;
+/// The flags above the sender's clock, which version 7 added.
+pub(super) const PULSE_HIGH_FLAGS: u64 = PULSE_WAIVES_PROMISES | PULSE_SHORTAGES;
 
 /// A read index request or reply.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]

@@ -11,7 +11,10 @@ use crate::snapshot::SnapshotId;
 use super::appends::{AppendReplies, Appends, address};
 use super::error::FrameError;
 use super::frame::{Address, FRAME_BYTES_MAX, HEADER_LEN, MAGIC, OUTCOME_FETCH, OUTCOME_MATCHED, Pulse};
-use super::records::{ArchivedBody, ECHO_DELAY_STEP_US, PULSE_SHORT_OF_DISK, PULSE_SHORTAGES};
+use super::records::{
+    ArchivedBody, ECHO_DELAY_STEP_US, PULSE_HIGH_FLAGS, PULSE_SHORT_OF_DISK, PULSE_SHORTAGES,
+    PULSE_WAIVES_PROMISES,
+};
 use super::replicas;
 use super::replicas::{ClockState, ReplicaNews};
 use super::snapshots::{
@@ -132,7 +135,7 @@ impl<'a> FrameView<'a> {
 
     /// The sender's clock in milliseconds since 1970, or 0 if the frame does not carry it.
     pub fn pulse_time(&self) -> u64 {
-        self.body.pulses.first().map_or(0, |pulse| (pulse.flags.to_native() & !PULSE_SHORTAGES) >> 16)
+        self.body.pulses.first().map_or(0, |pulse| (pulse.flags.to_native() & !PULSE_HIGH_FLAGS) >> 16)
     }
 
     /// What the sender of the frame's pulse is short of.
@@ -142,6 +145,11 @@ impl<'a> FrameView<'a> {
             PULSE_SHORT_OF_DISK => Some(Shortage::Disk),
             _ => Some(Shortage::Memory),
         }
+    }
+
+    /// Whether the sender will base no lease on the echo of the frame's pulse. Meaningless before version 7.
+    pub(crate) fn pulse_waives_promises(&self) -> bool {
+        self.body.pulses.first().is_some_and(|pulse| pulse.flags.to_native() & PULSE_WAIVES_PROMISES != 0)
     }
 
     /// The state of the clock that [`FrameView::pulse_time`] comes from.

@@ -26,7 +26,7 @@ pub struct CoreOptions {
     pub core: CoreId,
     /// The cluster's id, from which the groups' creation ids are derived.
     pub cluster: u64,
-    /// This boot of the node: higher than every earlier one.
+    /// This boot of the node: higher than every earlier one. Those must have ended, because peers stop waiting for their leases.
     pub boot: u64,
     /// Seed of the core's random numbers (the runtime takes it from the system; the simulator from its seed).
     pub seed: u64,

@@ -30,6 +30,8 @@ pub(crate) struct Peers {
     any_full: bool,
     /// Some peer has reported a shortage.
     any_shortage: bool,
+    /// This core has had a lease read. Until then, its pulses waive the peers' promises.
+    uses_leases: bool,
 }
 
 impl Peers {
@@ -41,6 +43,7 @@ impl Peers {
             woken: Vec::new(),
             any_full: false,
             any_shortage: false,
+            uses_leases: false,
         }
     }
 
@@ -223,6 +226,27 @@ impl Peers {
     /// When this core's promises to the leaders on `node` expire.
     pub(crate) fn promised(&self, node: NodeId) -> Moment {
         self.links.iter().filter(|link| link.node == node).map(Link::promised).max().unwrap_or(Moment(0))
+    }
+
+    /// Makes this core ask for promises from now on. Returns whether that is new.
+    #[inline]
+    pub(crate) fn use_leases(&mut self) -> bool {
+        !std::mem::replace(&mut self.uses_leases, true)
+    }
+
+    /// Whether `hello` is the first sign that its node has restarted.
+    fn is_new_boot(&self, hello: &PeerHello) -> bool {
+        let boots = self.links.iter().filter(|link| link.node == hello.node).map(Link::boot);
+        boots.max().is_some_and(|known| known < hello.boot)
+    }
+
+    /// Drops the promises that `node` has waived, if no connection to it is left. Returns whether none is.
+    fn release_if_disconnected(&mut self, node: NodeId) -> bool {
+        let is_disconnected = !self.links.iter().any(|link| link.node == node && link.up);
+        if is_disconnected {
+            self.links.iter_mut().filter(|link| link.node == node).for_each(Link::drop_waived_promises);
+        }
+        is_disconnected
     }
 
     /// A group has stopped following its leader on `node`.

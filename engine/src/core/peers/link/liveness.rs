@@ -6,7 +6,8 @@ use logdrive_shard::{Moment, Support};
 
 use super::{Link, PULSES, SentPulse};
 use crate::core::peers::round_trips::RoundTrip;
-use crate::wire::{ClockState, FrameView, Pulse, VERSION_WITH_CLOCK_STATE};
+use crate::mutant;
+use crate::wire::{ClockState, FrameView, Pulse, VERSION_WITH_CLOCK_STATE, VERSION_WITH_WAIVER};
 
 /// How many pulses are remembered per timeout, unless traffic calls for more.
 const PULSES_PER_TIMEOUT: u32 = 16;
@@ -36,6 +37,11 @@ impl Link {
         self.wants_answer |= self.on_frame(bytes);
         let Some(pulse) = frame.pulse() else { return false };
         self.wants_answer |= self.on_pulse(now, pulse);
+        let needs_promises = self.version < VERSION_WITH_WAIVER || !frame.pulse_waives_promises();
+        if needs_promises && !self.peer_needs_promises {
+            // Its leaders have no lease until they get the echo.
+            (self.peer_needs_promises, self.wants_answer) = (true, true);
+        }
         self.peer_behind = frame.pulse_is_behind();
         self.peer_shortage = frame.pulse_shortage();
         self.reported_time = frame.pulse_time();
@@ -125,12 +131,19 @@ impl Link {
         }
     }
 
+    /// Tells the peer that no lease will rest on its echo of the pulse that was just added, or of any earlier one.
+    pub(crate) fn waive_promises(&mut self) {
+        self.builder.pulse_waives_promises();
+        (self.waived_seq, self.is_promised) = (self.pulse_seq, false);
+    }
+
     /// Handles the peer's pulse. Returns whether it is the first, which must be answered at once.
     pub(super) fn on_pulse(&mut self, now: Moment, pulse: Pulse) -> bool {
         let first = self.received_seq == 0;
         self.received_seq = self.received_seq.max(pulse.seq);
         self.peer_epoch = pulse.support_epoch;
         self.peer_promise = Duration::from_millis(u64::from(pulse.promise_ms));
+        self.is_promised |= pulse.echo > self.waived_seq;
         self.heard_at = now;
         // The first echo decides about contact, which an unhealthy peer does not get.
         self.is_parked &= pulse.echo == 0;
@@ -159,6 +172,9 @@ impl Link {
         if self.received_seq > self.seen {
             self.seen = self.received_seq;
             self.promised_until = self.promised_until.max(now.after(self.limits.promise));
+            if self.peer_needs_promises && !mutant::CLOSED_ENDS_PROMISE.on() {
+                self.needed_until = self.promised_until;
+            }
         }
     }
 
@@ -170,6 +186,11 @@ impl Link {
     /// When this core's promise to the peer expires.
     pub(crate) fn promised(&self) -> Moment {
         self.promised_until
+    }
+
+    /// Keeps only the promises that a lease may rest on.
+    pub(in crate::core::peers) fn drop_waived_promises(&mut self) {
+        self.promised_until = self.needed_until;
     }
 
     /// A group stopped following its leader on this peer, so later pulses carry a new epoch.
@@ -184,8 +205,9 @@ impl Link {
         let promises = self.up && !self.peer_promise.is_zero() && self.echoed_sent_at != Moment(0);
         // Every connection has its own number, and none has 0.
         let epoch = u64::from(self.connection) << 32 | u64::from(self.peer_epoch);
-        let (sent_at, promised) = (self.echoed_sent_at, self.peer_promise);
-        promises.then_some(Support { epoch, sent_at, promised })
+        // The epoch holds even without a promise, so the round of the first lease read is not wasted.
+        let promised = if self.is_promised { self.peer_promise } else { Duration::ZERO };
+        promises.then_some(Support { epoch, sent_at: self.echoed_sent_at, promised })
     }
 
     /// Whether the peer is healthy, and both ends have heard each other recently.

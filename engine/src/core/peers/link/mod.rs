@@ -138,6 +138,13 @@ pub(crate) struct Link {
     seen: u64,
     /// When this core's promise to the peer expires. Like the promise, it outlives the connection.
     promised_until: Moment,
+    /// Likewise, without the promises that the peer has waived.
+    needed_until: Moment,
+    /// A pulse on this connection has not waived our promise.
+    peer_needs_promises: bool,
+    /// Our latest pulse that waived the peer's promise, and whether the peer has echoed a later one.
+    waived_seq: u64,
+    is_promised: bool,
     /// The epoch of our support for the peer's leaders, and whether a pulse has carried it.
     support_epoch: u32,
     epoch_is_sent: bool,
@@ -207,6 +214,10 @@ impl Link {
             received_seq: 0,
             seen: 0,
             promised_until: Moment(0),
+            needed_until: Moment(0),
+            peer_needs_promises: false,
+            waived_seq: 0,
+            is_promised: false,
             support_epoch: 1,
             epoch_is_sent: false,
             peer_epoch: 0,
@@ -273,6 +284,9 @@ impl Link {
         self.pulses = [SentPulse::default(); PULSES];
         self.received_seq = 0;
         self.seen = 0;
+        self.peer_needs_promises = false;
+        self.waived_seq = 0;
+        self.is_promised = false;
         self.support_epoch = 1;
         self.epoch_is_sent = false;
         self.peer_epoch = 0;

@@ -1,6 +1,6 @@
 //! Links going up and down, the rhythm of their pulses, and handing outgoing frames to the runtime.
 
-use logdrive_shard::{Group, Route};
+use logdrive_shard::{Env, Group, NodeId, Route};
 use logdrive_wal::Disk;
 
 use super::pulses::{is_healthy, send_pulse};
@@ -20,6 +20,7 @@ use crate::core::parts::Parts;
 use crate::core::peers::Peers;
 use crate::core::peers::link::Link;
 use crate::core::scratch::Scratch;
+use crate::core::sink::StepSink;
 use crate::core::step::{end_step, update_route};
 use crate::ids::LinkId;
 use crate::wire::{HelloGroup, PeerHello, VERSION_MAX, VERSION_MIN};
@@ -36,6 +37,7 @@ pub(in crate::core) fn hello<D: Disk>(parts: &Parts<D>) -> PeerHello {
 
 pub(in crate::core) fn on_link_up<D: Disk>(host: &mut Host<D>, hello: &PeerHello) {
     let configured = host.parts.groups.table().configured().len();
+    let is_new_boot = host.parts.peers.is_new_boot(hello);
     let link = host.parts.peers.find_or_add(hello, configured, &host.config, &host.parts.settings);
     let Some(link) = link else {
         return tracing::error!(
@@ -43,7 +45,11 @@ pub(in crate::core) fn on_link_up<D: Disk>(host: &mut Host<D>, hello: &PeerHello
             "cannot connect: the cluster has more than 65,534 cores"
         );
     };
-    on_link_down(host, link);
+    end_connection(host, link);
+    if is_new_boot {
+        // The new process holds the lock on the node's directory, so the one that led has ended.
+        step_followers_of(host, hello.node, |group, env| group.on_leader_ended(env));
+    }
     schedule_search(&host.rafts, &host.config, &mut host.dynamic, &host.parts.groups, host.parts.now);
     let at = link.0 as usize;
     host.parts.peers.connect(at, hello.boot, host.parts.now.after(host.config.heartbeat_interval));
@@ -81,9 +87,32 @@ pub(in crate::core) fn set_link_version(
 }
 
 pub(in crate::core) fn on_link_down<D: Disk>(host: &mut Host<D>, link: LinkId) {
+    if let Some(node) = end_connection(host, link)
+        && host.parts.peers.release_if_disconnected(node)
+    {
+        step_followers_of(host, node, |group, env| group.on_leader_disconnected(env));
+    }
+}
+
+/// Steps the groups that follow a leader on `node`.
+fn step_followers_of<D: Disk>(
+    host: &mut Host<D>,
+    node: NodeId,
+    input: impl Fn(&mut Group, &mut Env<'_, StepSink<'_, D>>),
+) {
+    for slot in 0..host.rafts.len() as u32 {
+        if host.rafts[slot as usize].leader() == node {
+            host.step(slot, &input);
+            end_step(host, slot);
+        }
+    }
+}
+
+/// Ends a link's connection, if it has one, and returns the peer.
+fn end_connection<D: Disk>(host: &mut Host<D>, link: LinkId) -> Option<NodeId> {
     let at = link.0 as usize;
-    if !host.parts.peers.get(at).is_some_and(|link| link.is_up()) {
-        return;
+    if !host.parts.peers.get(at)?.is_up() {
+        return None;
     }
     schedule_search(&host.rafts, &host.config, &mut host.dynamic, &host.parts.groups, host.parts.now);
     let (node, in_contact) = (host.parts.peers[at].node(), host.parts.peers[at].in_contact());
@@ -96,6 +125,7 @@ pub(in crate::core) fn on_link_down<D: Disk>(host: &mut Host<D>, link: LinkId) {
         end_step(host, slot);
         recheck_leader(&host.rafts, &mut host.parts.groups, slot);
     }
+    Some(node)
 }
 
 /// Processes this turn's pulses with a clock reading taken after they arrived: starts the promises, records the peers' clocks,

@@ -35,6 +35,9 @@ pub(super) fn send_pulse<D: Disk>(parts: &mut Parts<D>, promises: &Promises, clo
     // While promises from before its start may last, this core could not campaign.
     let is_behind = promises.may_be_bound(parts.now) || parts.eligibility.is_behind(parts.now);
     parts.peers[link].pulse(parts.now, news);
+    if !parts.peers.uses_leases {
+        parts.peers[link].waive_promises();
+    }
     parts.peers[link].frame().pulse_is_behind(is_behind);
     parts.peers[link].frame().pulse_shortage(parts.shortage);
     let (time, clock_state) = clocks.reported(parts.now);

@@ -11,6 +11,7 @@ use crate::core::apply::procedures::queries::query_local;
 use crate::core::base::errors::{busy, refusal_error};
 use crate::core::base::slot::SlotFlags;
 use crate::core::host::Host;
+use crate::core::peers::procedures::pulses::pulse_all;
 use crate::core::scratch::Scratch;
 use crate::core::states::States;
 use crate::core::step::end_step;
@@ -93,6 +94,9 @@ fn admit_read<D: Disk, M: StateMachine>(
 /// Serves the reads that arrived before the turn read the clock under a lease, or else adds them to a confirmation round.
 pub(in crate::core) fn decide_lease_reads<D: Disk>(host: &mut Host<D>) {
     let Some(reads) = host.parts.requests.take_lease_reads() else { return };
+    if host.parts.peers.use_leases() {
+        pulse_all(&mut host.parts, &host.promises, &host.clocks);
+    }
     let now = host.parts.now;
     for (read, request) in reads.iter() {
         let (slot, from) = (read.slot, (read.port, read.token));

@@ -12,6 +12,13 @@ use crate::workload::ops::ClientOpKind;
 use crate::world::state::World;
 use crate::world::stop::stop_node;
 
+/// Starts a lease. A core asks for promises only after its first lease read, whose heartbeat round then brings the lease.
+fn start_lease(world: &mut World, group: GroupId, leader: usize) -> CheckResult {
+    let kind =
+        if world.setup.shape.leases_hold { ClientOpKind::ReadLease } else { ClientOpKind::ReadLinearizable };
+    ask_if_up(world, kind, group, leader)
+}
+
 pub(super) fn lose_supporter(
     world: &mut World,
     active: usize,
@@ -33,8 +40,7 @@ pub(super) fn lose_supporter(
     }
     let [candidate, supporter, ..] = world.faults[active].trap.others[..] else { return Ok(()) };
     if step < at {
-        // A read's heartbeat round starts a lease.
-        return ask_if_up(world, ClientOpKind::ReadLinearizable, group, leader);
+        return start_lease(world, group, leader);
     }
     let restarts =
         matches!(world.faults[active].fault.what, FaultKind::Trap { what: Trap::SupporterRestarts, .. });
@@ -73,6 +79,7 @@ pub(super) fn leader_stalls(
     choice: u32,
 ) -> CheckResult {
     match step {
+        0 => start_lease(world, group, node)?,
         2 => {
             slow_down(
                 &world.setup,
@@ -110,7 +117,7 @@ pub(super) fn sleeping_leader(
     span: Nanos,
 ) -> CheckResult {
     match step {
-        0 | 1 => ask_if_up(world, ClientOpKind::ReadLinearizable, group, node),
+        0 | 1 => start_lease(world, group, node),
         2 if world.cluster.nodes[node].responds(world.timeline.now()) => {
             world.cluster.pause(node, world.timeline.now() + span - 2 * (span / STEPS));
             Ok(())
