@@ -366,12 +366,16 @@ fn stopped_voters_learn_of_cancelled_split_from_peer() {
     cluster.kill(2);
     cluster.setup.panics_at = None;
     cluster.start(2);
+    // If node 2 took over before the split is called off, it would complete it.
+    cluster.ask(2, |_, _| Event::Drain(true));
     cluster.run_for(ms(3_000));
     cluster.begin(1, 10, split(11, 5));
     cluster.run_until(ms(1_000), |cluster| cluster.intent(1, 10).is_some());
     // This write stops the group on nodes 1 and 3, before the entry that calls the split off.
     cluster.begin_put(1, 10, 3);
     cluster.run_until(ms(1_000), |cluster| cluster.hosts(11).contains(&3));
+    cluster.run_until(ms(1_000), |cluster| cluster.intent(1, 10).is_none());
+    cluster.ask(2, |_, _| Event::Drain(false));
     cluster.run_until(ms(5_000), |cluster| cluster.hosts(11).is_empty());
 }
 

@@ -398,6 +398,7 @@ fn frame_with_all_pulse_flags(version: u16) -> Vec<u8> {
     let mut builder = FrameBuilder::new();
     builder.pulse(FLAGGED_PULSE);
     builder.pulse_is_behind(true);
+    builder.pulse_waives_promises();
     builder.pulse_time(PULSE_TIME);
     builder.pulse_echo_delay(ECHO_DELAY);
     let mut out = Vec::new();
@@ -406,7 +407,7 @@ fn frame_with_all_pulse_flags(version: u16) -> Vec<u8> {
 }
 
 #[test]
-fn newer_pulse_flags_are_masked_only_for_version_2_peers() {
+fn newer_pulse_flags_are_masked_for_older_peers() {
     for version in 2..=VERSION_MAX {
         let bytes = frame_with_all_pulse_flags(version);
         let frame = FrameView::parse(&bytes, version).unwrap();
@@ -414,6 +415,8 @@ fn newer_pulse_flags_are_masked_only_for_version_2_peers() {
         let found = (frame.pulse_is_behind(), frame.pulse_time(), frame.pulse_echo_delay());
         let expected = if version == 2 { (false, 0, None) } else { (true, PULSE_TIME, Some(ECHO_DELAY)) };
         assert_eq!(found, expected, "version {version}");
+        // An older peer would take this bit for part of the time.
+        assert_eq!(frame.pulse_waives_promises(), version >= 7, "version {version}");
     }
 }
 
