@@ -9,6 +9,8 @@ mod core_costly;
 mod core_damage;
 mod core_discards;
 mod core_durability;
+mod core_early_apply;
+mod core_failover;
 mod core_failures;
 mod core_full;
 mod core_groups;
