@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
@@ -115,10 +115,16 @@ fn exercised(cores: [u16; 3]) {
         let seen = &led[&id];
         assert_eq!(seen.len(), usize::from(cores[id as usize - 1]), "one service per core of node {id}");
     }
-    let links = |id: u32| u32::from(total - cores[id as usize - 1]) * u32::from(cores[id as usize - 1]);
+    let sharing = |a: u32, b: u32| {
+        let pair = |group: u16| (group % cores[a as usize - 1], group % cores[b as usize - 1]);
+        (0..12).map(pair).collect::<BTreeSet<_>>().len() as u32
+    };
+    let links = |id: u32| (1..=3).filter(|other| *other != id).map(|other| sharing(id, other)).sum::<u32>();
     for id in 1..=3 {
         let up = || cluster.engine(id).peers().iter().map(|peer| peer.links).sum::<u32>();
-        eventually("one connection per pair of cores", || (up() == links(id)).then_some(()));
+        eventually("one connection per pair of cores with a common group", || {
+            (up() == links(id)).then_some(())
+        });
     }
     cluster.await_equal();
     for id in 1..=3 {

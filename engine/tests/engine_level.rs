@@ -87,7 +87,7 @@ fn level_propagates_to_connected_and_later_nodes() {
     (1..=2).for_each(|id| cluster.start_node(id));
     eventually("they are connected", || {
         let peers = cluster.engine(1).peers();
-        peers.iter().any(|peer| peer.node == 2 && peer.links == 4).then_some(())
+        peers.iter().any(|peer| peer.node == 2 && peer.links == 2).then_some(())
     });
     assert_eq!(cluster.engine(1).upgrade(&[NodeId(3)]), Ok(LEVEL_MAX));
     eventually("node 2 follows", || (cluster.engine(2).level() == LEVEL_MAX).then_some(()));

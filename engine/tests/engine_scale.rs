@@ -1,6 +1,11 @@
 //! Large clusters of real engines.
 
+use std::collections::BTreeSet;
+
 use futures_lite::future::block_on;
+use logdrive::api::Error;
+use logdrive::core::GroupRegistry;
+use logdrive::kv::slots::Split;
 use logdrive_shard::{GroupId, NodeId};
 use logdrive_testkit::threads::Cluster;
 use logdrive_testkit_base::wait::eventually;
@@ -46,7 +51,7 @@ fn more_than_64_added_nodes_are_gossiped_and_survive_a_restart() {
 }
 
 #[test]
-fn spare_links_close_and_a_new_group_opens_them_again() {
+fn large_cluster_has_standing_links_until_groups_need_more() {
     let mut cluster = founded(10);
     (cluster.settings(9).cores, cluster.settings(10).cores) = (2, 3);
     (2..=10).for_each(|id| cluster.start_node(id));
@@ -63,5 +68,54 @@ fn spare_links_close_and_a_new_group_opens_them_again() {
         create(&cluster, 10, group, &[9, 10]);
         cluster.set(group, "key", "value");
     }
-    await_links(&cluster, 9, 10, 6);
+    let standing = [(0, 0), (1, 1), (0, 2)];
+    let pairs: BTreeSet<_> = (2..8).map(|group| (home(group, 2), home(group, 3))).chain(standing).collect();
+    assert!(pairs.len() > standing.len());
+    await_links(&cluster, 9, 10, pairs.len() as u32);
+}
+
+fn home(group: u64, cores: u16) -> u16 {
+    GroupRegistry::new(cores, 1).core_of(GroupId(group)).0
+}
+
+/// The ids of dynamic groups that belong on core `a` of two, and on core `b` of three.
+fn groups_on(a: u16, b: u16) -> impl Iterator<Item = u64> {
+    (2..).filter(move |group| (home(*group, 2), home(*group, 3)) == (a, b))
+}
+
+#[test]
+fn link_of_a_dynamic_group_opens_survives_restarts_and_closes() {
+    let mut cluster = Cluster::new(2, 2, 1);
+    cluster.settings(2).cores = 3;
+    let mut cluster = cluster.run();
+    await_links(&cluster, 1, 2, 3);
+    // One is asked for by the node that dials, and one by the other.
+    let groups = [(1, 0), (0, 1)].map(|(a, b)| groups_on(a, b).next().unwrap());
+    create(&cluster, 1, groups[0], &[1, 2]);
+    create(&cluster, 2, groups[1], &[1, 2]);
+    for node in [1, 2] {
+        cluster.crash(node);
+        cluster.start_node(node);
+        groups.into_iter().for_each(|group| cluster.set(group, "key", "value"));
+        await_links(&cluster, 1, 2, 5);
+    }
+    for group in groups.map(GroupId) {
+        eventually("the group is removed", || {
+            cluster.running().find_map(|(_, engine)| block_on(engine.remove_group(group)).ok())
+        });
+    }
+    await_links(&cluster, 1, 2, 3);
+}
+
+#[test]
+fn id_that_a_peer_has_on_an_unlinked_core_is_refused() {
+    let cluster = Cluster::steady(2, 2, 1).run();
+    let (parent, child) = (groups_on(0, 0).next().unwrap(), GroupId(groups_on(1, 1).next().unwrap()));
+    create(&cluster, 2, parent, &[2]);
+    let split = Split::new(0..16_384, 100).unwrap().encode();
+    eventually("the group is split", || {
+        block_on(cluster.engine(2).split_group(GroupId(parent), child, &split)).ok()
+    });
+    let created = block_on(cluster.engine(1).create_group(child, &[NodeId(1), NodeId(2)]));
+    assert_eq!(created, Err(Error::GroupExists { group: child, node: NodeId(2) }));
 }

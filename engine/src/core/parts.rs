@@ -106,7 +106,7 @@ impl<D: Disk> Parts<D> {
             requests: Requests::new(slots, &settings),
             log,
             repairs: Repairs::new(),
-            peers: Peers::new(),
+            peers: Peers::new(options.node, options.core),
             balancer: Balancer::new(&options.groups),
             eligibility: Eligibility::new(settings.shard.election_base),
             elections: Elections::new(slots),

@@ -15,8 +15,9 @@
 //! | 12, 13 | `AskRoom`: for a move, for a split | root (8), bytes of the state (8) |
 //! | 14, 15 | `Room`: granted, wait | |
 //! | 16, 17 | `Room`: lacks memory, lacks disk space | bytes needed (8), bytes free (8) |
+//! | 18, 19 | `Elsewhere`, `Dial` | core (2) |
 //!
-//! Kinds 12 to 17 (since f22f8d2) are sent from feature level 6 on, and for configured groups too.
+//! Kinds 12 to 17 (since f22f8d2) are sent from feature level 6 on, and for configured groups too. Kinds 18 and 19 need frame version 7.
 //!
 //! An origin is the number of founders (2), their ids (4 each) and the parent (8; 0 for none). A parent is followed by the root (8),
 //! the index (8) and the argument's CRC32C (4).
@@ -26,6 +27,7 @@ use logdrive_shard::{GroupId, LogIndex, Membership, NodeId, Random, ReplicaNumbe
 use super::bytes::{Put, Reader};
 use super::records::NUMBER_LIMIT;
 use crate::api::Shortage;
+use crate::ids::CoreId;
 
 /// The maximum length of an encoded origin.
 pub(crate) const ORIGIN_BYTES_MAX: usize = 2 + 4 * VOTERS_MAX + 28;
@@ -168,6 +170,10 @@ pub(crate) enum GroupMessage {
     Report(IdStatus),
     AskRoom(RoomRequest),
     Room(RoomAnswer),
+    /// Precedes a report: this other core of the sender's node has the id.
+    Elsewhere(CoreId),
+    /// Asks for a link between the sender and this core of the receiver's node. It names no group.
+    Dial(CoreId),
 }
 
 impl GroupMessage {
@@ -187,6 +193,8 @@ impl GroupMessage {
             GroupMessage::Room(RoomAnswer::Wait) => (15, None),
             GroupMessage::Room(RoomAnswer::Lacks { shortage: Shortage::Disk, .. }) => (17, None),
             GroupMessage::Room(RoomAnswer::Lacks { .. }) => (16, None),
+            GroupMessage::Elsewhere(_) => (18, None),
+            GroupMessage::Dial(_) => (19, None),
         };
         let mut out = Vec::new();
         out.put_u16(kind);
@@ -211,6 +219,7 @@ impl GroupMessage {
                 out.put_u64(*needed);
                 out.put_u64(*free);
             }
+            GroupMessage::Elsewhere(core) | GroupMessage::Dial(core) => out.put_u16(core.0),
             _ => {}
         }
         if let Some(origin) = origin {
@@ -263,6 +272,8 @@ impl GroupMessage {
                 needed: from.u64()?,
                 free: from.u64()?,
             }),
+            18 => GroupMessage::Elsewhere(CoreId(from.u16()?)),
+            19 => GroupMessage::Dial(CoreId(from.u16()?)),
             _ => return None,
         };
         (from.left() == 0).then_some((group, message))
@@ -304,6 +315,8 @@ mod tests {
             GroupMessage::Room(RoomAnswer::Granted),
             GroupMessage::Room(RoomAnswer::Wait),
             GroupMessage::Room(RoomAnswer::Lacks { shortage: Shortage::Disk, needed: 7, free: 5 }),
+            GroupMessage::Elsewhere(CoreId(3)),
+            GroupMessage::Dial(CoreId(300)),
         ] {
             let (bytes, expected) = (message.encode(group), Some((group, message)));
             assert_eq!(GroupMessage::decode(&bytes), expected);

@@ -1,6 +1,6 @@
 //! The handshake that precedes the first frame.
 //!
-//! One connection per pair of cores of different nodes, dialled by the node with the lower id:
+//! At most one connection per pair of cores of different nodes, dialled by the node with the lower id:
 //!
 //! ```text
 //! dialler                         acceptor

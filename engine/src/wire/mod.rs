@@ -55,8 +55,8 @@ pub use snapshots::{
     PART_BYTES_MAX, RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay, SnapshotVerdict,
 };
 pub(crate) use version::{
-    VERSION_WITH_CLOCK_STATE, VERSION_WITH_GROUPS, VERSION_WITH_LEADERS, VERSION_WITH_NEWS,
-    VERSION_WITH_QUIET,
+    VERSION_WITH_CLOCK_STATE, VERSION_WITH_DEMAND, VERSION_WITH_GROUPS, VERSION_WITH_LEADERS,
+    VERSION_WITH_NEWS, VERSION_WITH_QUIET,
 };
 #[doc(hidden)]
 pub use view::{FrameView, frame_len};

@@ -18,7 +18,7 @@ pub const VERSION_MIN: u16 = 2;
 /// - Version 5 (commit 8cc5c81) identifies builds that support feature level 4, and adds messages about dynamic groups.
 /// - Version 6 identifies builds that support feature level 5 and take forwarded requests. Unused links go quiet.
 /// - Version 7 (commit bd2c471) identifies builds that support feature level 6. Pulses report a shortage of memory or disk, and come
-///   with the state of the sender's clock.
+///   with the state of the sender's clock. Cores are linked only where they need to be.
 pub const VERSION_MAX: u16 = 7;
 
 /// The first version with replica updates.
@@ -30,6 +30,8 @@ pub(crate) const VERSION_WITH_LEADERS: u16 = 4;
 pub(crate) const VERSION_WITH_GROUPS: u16 = 5;
 /// The first version in which unused links go quiet.
 pub(crate) const VERSION_WITH_QUIET: u16 = 6;
+/// The first version in which a core is not linked to every core of a peer.
+pub(crate) const VERSION_WITH_DEMAND: u16 = 7;
 /// The first version in which pulses report a shortage.
 pub(crate) const VERSION_WITH_SHORTAGE: u16 = 7;
 /// The first version in which a pulse comes with the state of the sender's clock.

@@ -60,7 +60,7 @@ fn a_cluster_moves_from_plain_to_tls_under_load_without_a_restart() {
         format!("status --timeout-ms 60000 --addr {} --ca certs/ca.pem", secured.cluster.nodes[0].clients);
     secured.expect(5, &status, "does not speak TLS");
     under_load(&secured, "redis", || {
-        step("off", "accept", 8);
+        step("off", "accept", 4);
         step("accept", "dial", 0);
     });
     let mut plain = secured.cluster.nodes[0].connect().unwrap();

@@ -69,8 +69,13 @@ impl GroupRegistry {
 
     /// The core of a created group and of all that is split from it. Stored data depends on this rule.
     pub(crate) fn home(&self, root: GroupId) -> CoreId {
+        GroupRegistry::home_among(root, self.cores)
+    }
+
+    /// The same on any node with this many cores.
+    pub(crate) fn home_among(root: GroupId, cores: u16) -> CoreId {
         // Preferred leaders rotate with the id, so a plain remainder could put all of a node's leaders on one core.
-        CoreId(((root.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) % u64::from(self.cores)) as u16)
+        CoreId(((root.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) % u64::from(cores.max(1))) as u16)
     }
 
     pub(crate) fn first_dynamic(&self) -> GroupId {

@@ -6,6 +6,7 @@ use logdrive_shard::{Moment, NodeId};
 use logdrive_wal::Disk;
 
 use crate::api::StateMachine;
+use crate::core::peers::demand::WantedLink;
 use crate::core::peers::link::LinkDemand;
 use crate::core::peers::procedures::links::{hello, links_with_frames, set_link_version, take_frames};
 use crate::core::state::Core;
@@ -90,6 +91,18 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     #[inline]
     pub fn pop_woken_node(&mut self) -> Option<NodeId> {
         self.host.parts.peers.pop_woken()
+    }
+
+    /// With its number of cores, declares that links to a node are opened on demand. Otherwise this core must be linked to all of them.
+    /// Call it before each [`Event::LinkUp`](crate::core::Event::LinkUp).
+    pub(crate) fn set_links_on_demand(&mut self, node: NodeId, cores: Option<u16>) {
+        self.host.parts.peers.demand.set_cores(node, cores);
+    }
+
+    /// The next link that a core of this node must dial until it succeeds.
+    #[inline]
+    pub(crate) fn pop_wanted_link(&mut self) -> Option<WantedLink> {
+        self.host.parts.peers.demand.pop_dial()
     }
 
     /// How much longer than usual a link's peer may be silent.

@@ -7,14 +7,14 @@ pub(super) mod procedures;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use logdrive_shard::{GroupId, LogIndex, Moment};
+use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 use logdrive_wal::Ticket;
 
 use super::base::registry::GroupRegistry;
 use super::base::room::{Claimed, Need};
 use super::machine::split::Seed;
 use crate::api::{Error, GroupCounters, GroupEvent, GroupOperation};
-use crate::ids::PortId;
+use crate::ids::{CoreId, PortId};
 use crate::wire::groups::{GroupOrigin, IdStatus, RoomAnswer};
 
 /// Election timeouts from a change of links to the first search. The pause then doubles.
@@ -130,6 +130,8 @@ struct Inquiry {
     /// By link.
     reports: BTreeMap<usize, IdStatus>,
     room: BTreeMap<usize, RoomAnswer>,
+    /// The core of each node that has the id, if another of its cores has said so.
+    owners: BTreeMap<NodeId, CoreId>,
     is_needed: bool,
 }
 

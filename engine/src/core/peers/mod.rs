@@ -1,5 +1,6 @@
 //! The links to the cores of other nodes, and the questions that concern several of them: routes, contact, room on a quorum.
 
+pub(super) mod demand;
 pub(super) mod link;
 pub(super) mod procedures;
 pub(super) mod round_trips;
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use logdrive_shard::{Config as ShardConfig, Group, Membership, Moment, NodeId, ReplicaNumber, Route};
 
+use self::demand::Demand;
 use self::link::quiet::QUIET_INTERVAL;
 use self::link::{Link, LinkLimits};
 use crate::api::{CoreSettings, Shortage};
@@ -20,6 +22,7 @@ use crate::wire::{FrameView, PeerHello};
 #[derive(Debug)]
 pub(crate) struct Peers {
     links: Vec<Link>,
+    pub(crate) demand: Demand,
     /// When the next pulses are due; `NEVER` while no link is up.
     next_pulse: Moment,
     /// Quiet links all pulse in the same turn, the first one after this time.
@@ -33,9 +36,10 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    pub(crate) fn new() -> Peers {
+    pub(crate) fn new(me: NodeId, core: CoreId) -> Peers {
         Peers {
             links: Vec::new(),
+            demand: Demand::new(me, core),
             next_pulse: Moment::NEVER,
             next_quiet_pulse: Moment(0),
             woken: Vec::new(),
@@ -177,9 +181,10 @@ impl Peers {
 
     /// Whether this core is connected to at least `count` other nodes.
     pub(crate) fn has_nodes(&self, count: usize) -> bool {
-        let first_cores =
-            self.links.iter().filter(|link| link.core == CoreId(0) && (link.up || link.is_parked()));
-        first_cores.take(count).count() == count
+        let connected = || self.links.iter().filter(|link| link.up).map(|link| link.node);
+        let firsts =
+            connected().enumerate().filter(|&(n, node)| !connected().take(n).any(|seen| seen == node));
+        firsts.take(count).count() == count
     }
 
     /// The total size of the frames being built.

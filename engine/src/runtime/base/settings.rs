@@ -98,7 +98,7 @@ pub struct RuntimeSettings {
     /// The kernel's send and receive buffer size per connection. With 0, the kernel tunes them automatically.
     pub socket_buffer_bytes: usize,
     /// The maximum number of concurrent incoming handshakes. A further connection evicts an idle one or is
-    /// closed immediately.
+    /// closed immediately. Each peer that dials this node adds one for every core beyond the first.
     pub handshakes_max: u32,
     /// The maximum number of unanswered requests from one core to another. Further requests fail with `Busy`.
     pub mesh_requests_max: u32,

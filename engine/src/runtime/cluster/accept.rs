@@ -6,6 +6,7 @@ use std::future::poll_fn;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::dial::dial;
@@ -19,7 +20,7 @@ use crate::runtime::net::connection::{Connection, Detached};
 use crate::runtime::net::links::Link;
 use crate::runtime::net::unidentified::{Unidentified, UnidentifiedList};
 use crate::runtime::shared::inbox::InboxItem;
-use crate::runtime::shared::node::count;
+use crate::runtime::shared::node::{Node, count};
 use crate::runtime::shared::peer::Peer;
 use crate::runtime::task::core_task::CoreTask;
 use crate::wire::gossip::Greeting;
@@ -58,7 +59,8 @@ async fn accept(task: Rc<CoreTask>, authenticator: Arc<Authenticator>, listener:
             }
         };
         count(&counters.accepted);
-        let take = || Permit::take(&authenticator, task.base.node.settings.runtime.handshakes_max);
+        let limit = handshakes_max(&task.base.node);
+        let take = || Permit::take(&authenticator, limit);
         let mut permit = take();
         if permit.is_none() {
             count(&counters.handshakes_over_limit);
@@ -75,6 +77,14 @@ async fn accept(task: Rc<CoreTask>, authenticator: Arc<Authenticator>, listener:
         // A flood of connections must not keep the turn from running.
         yield_once().await;
     }
+}
+
+/// The setting, plus room for the standing links of all further cores: they are dialled at the same moment.
+fn handshakes_max(node: &Node) -> u32 {
+    let further =
+        |peer: &Arc<Peer>| u32::from(peer.cores.load(Ordering::Relaxed).max(node.settings.cores) - 1);
+    let links: u32 = node.peers().iter().filter(|peer| peer.node < node.settings.node).map(further).sum();
+    node.settings.runtime.handshakes_max.saturating_add(links)
 }
 
 /// Reads the greeting and hands the connection to the core that it names.
@@ -133,9 +143,7 @@ pub(crate) fn adopt(
         let shaken = within(timeout, answer(&task, &authenticator, socket, &greeting)).await;
         drop(permit);
         match shaken {
-            Ok(Some((link, peer))) => {
-                _ = serve_link(&task, &authenticator, &link, &peer, &greeting.hello).await
-            }
+            Ok(Some((link, peer))) => serve_link(&task, &authenticator, &link, &peer, &greeting.hello).await,
             Ok(None) => {}
             Err(error) => {
                 count(&task.base.node.counters.handshakes_failed);

@@ -1,26 +1,39 @@
-//! Closing the spare links between two nodes that share no group, and opening them again.
+//! Which links between two nodes are open.
 //!
-//! Every core keeps a *standing* link to each node. It carries gossip, liveness and the durable end of the core's log, and its waking
-//! tells both nodes that the other links are needed again. Only the node that dials closes and opens links.
+//! Every core keeps a *standing* link to each node. It carries gossip, liveness, the durable end of the core's log, and the requests for
+//! other links. The links of configured groups are kept too. Any other is opened when a core asks for it, and closed once it is spare.
+//! Only the node that dials opens and closes links.
 
-use std::time::Duration;
-
-use logdrive_shard::Moment;
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
 use super::link_end::LinkEnd;
 use crate::core::LinkDemand;
 use crate::ids::CoreId;
-use crate::runtime::executor::clock;
 use crate::runtime::net::links::Link;
 use crate::runtime::shared::peer::Peer;
 use crate::runtime::task::core_task::CoreTask;
+use crate::wire::VERSION_WITH_DEMAND;
 
-/// Spare links close when no link to their node has been active for this long. Active links report once a second.
-const CLOSE_AFTER: Duration = Duration::from_secs(3);
+/// The cores of `peer` to which this core stays linked.
+pub(crate) fn kept_cores(task: &CoreTask, peer: &Peer) -> BTreeSet<CoreId> {
+    let (core, settings) = (task.base.id, &task.base.node.settings);
+    match peer.cores.load(Ordering::Acquire) {
+        // The first cores of the two nodes find out how many there are.
+        0 => Some(core).filter(|core| core.0 == 0).into_iter().collect(),
+        // An older build expects its messages about groups to reach every core.
+        cores if peer.version_max.load(Ordering::Acquire) < VERSION_WITH_DEMAND => {
+            (0..cores).map(CoreId).collect()
+        }
+        cores => kept_among((core, settings.cores), cores, settings.groups),
+    }
+}
 
-/// Waits until a link to `peer` is active later than `since`.
-pub(crate) async fn wait(task: &CoreTask, peer: &Peer, since: Moment) {
-    task.parked_diallers.wait_while(|| peer.activity.watch(since)).await;
+/// Every node deals its configured groups out to its cores in turn.
+fn kept_among(ours: (CoreId, u16), cores: u16, groups: u64) -> BTreeSet<CoreId> {
+    let standing = (0..cores).map(CoreId).filter(|core| is_standing(ours, (*core, cores)));
+    let own_groups = (u64::from(ours.0.0)..groups).step_by(ours.1.into()).take(cores.into());
+    standing.chain(own_groups.map(|index| CoreId((index % u64::from(cores)) as u16))).collect()
 }
 
 /// Whether the link between two cores always stays open. Each comes with its node's number of cores.
@@ -29,24 +42,38 @@ pub(crate) fn is_standing(ours: (CoreId, u16), theirs: (CoreId, u16)) -> bool {
     ours.0.0 % fewer == theirs.0.0 % fewer
 }
 
-/// Reports a link's activity, and returns the reason if it should end now.
+/// The reason why a link should end now, if any.
 pub(crate) fn check(task: &CoreTask, link: &Link, peer: &Peer) -> Option<LinkEnd> {
-    let since = peer.activity.active_at();
-    let may_close = task.base.node.settings.node < peer.node && clock::now().since(since) >= CLOSE_AFTER;
+    let may_close =
+        || task.base.node.settings.node < peer.node && !kept_cores(task, peer).contains(&link.peer.1);
     match task.with_core(|core| core.link_demand(link.id))? {
-        LinkDemand::Active => {
-            task.base.node.note_activity(peer);
-            None
-        }
-        LinkDemand::Quiet => None,
-        LinkDemand::Spare => may_close.then_some(LinkEnd::Unused { since }),
+        LinkDemand::Active | LinkDemand::Quiet => None,
+        LinkDemand::Spare => may_close().then_some(LinkEnd::Unused),
         LinkDemand::Overrun => Some(LinkEnd::Overrun),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use logdrive_shard::GroupId;
+
     use super::*;
+    use crate::node::Placement;
+
+    #[test]
+    fn kept_links_are_standing_or_share_a_configured_group() {
+        for (ours, theirs, groups, links) in
+            [(64, 64, 1_024, 64), (8, 64, 1_024, 64), (64, 48, 1_024, 192), (3, 2, 1, 3), (2, 3, 4, 4)]
+        {
+            let kept = |core| kept_among((core, ours), theirs, groups);
+            let (here, there) =
+                (Placement::round_robin(groups, ours), Placement::round_robin(groups, theirs));
+            for group in (1..=groups).map(GroupId) {
+                assert!(kept(here.core_of(group).unwrap()).contains(&there.core_of(group).unwrap()));
+            }
+            assert_eq!((0..ours).map(|core| kept(CoreId(core)).len()).sum::<usize>(), links);
+        }
+    }
 
     #[test]
     fn every_core_has_a_standing_link_and_both_ends_agree() {

@@ -1,13 +1,14 @@
 //! Dialling other nodes.
 //!
-//! The node with the lower id dials. A core that does not know the peer's core count dials core 0 and learns
-//! it from the reply.
+//! The node with the lower id dials. Its core 0 dials the peer's core 0 and learns the number of cores from the
+//! reply. Then each core dials those that `demand` names.
 //!
 //! The node with the higher id announces itself if it is not being dialled. The peer may have been down when
 //! this node was added, and may have no other way to learn its address. An announcement only introduces the
 //! two nodes; it creates no link.
 
 use std::cell::Cell;
+use std::collections::btree_map::Entry;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::SocketAddr;
@@ -20,7 +21,6 @@ use logdrive_shard::Moment;
 
 use super::demand;
 use super::handshake::{admit_peer, our_groups, report_failure, send_greeting};
-use super::link_end::LinkEnd;
 use super::link_task::{link_up, serve_link};
 use crate::ids::CoreId;
 use crate::runtime::base::settings::RuntimeSettings;
@@ -40,30 +40,36 @@ use crate::runtime::task::core_task::CoreTask;
 use crate::wire::gossip::Greeting;
 use crate::wire::handshake::Handshake;
 
-/// Starts dialling a peer, or announcing this node to it, depending on which id is lower.
+/// Starts dialling the links that a peer always has, or announcing this node to it, depending on which id is lower.
 pub(crate) fn dial(task: &Rc<CoreTask>, authenticator: &Arc<Authenticator>, peer: Arc<Peer>) {
-    let mut dialled = task.dialled.borrow_mut();
-    // A node discovered while this core is starting is requested twice.
-    if dialled.contains(&peer.node) {
-        return;
-    }
-    dialled.push(peer.node);
-    let is_lower = peer.node > task.base.node.settings.node;
-    let dialler = Dialler {
-        task: task.clone(),
-        authenticator: authenticator.clone(),
-        peer,
-        attempt: Cell::new(0),
-        connect_time: Cell::new(None),
-    };
-    if is_lower {
-        task.base.executor.spawn(dialler.dial_node());
-    } else if task.base.id == CoreId(0) {
+    if peer.node > task.base.node.settings.node {
+        for core in demand::kept_cores(task, &peer) {
+            if let Some(dialler) = Dialler::new(task, authenticator, &peer, core) {
+                task.base.executor.spawn(dialler.dial_core(core));
+            }
+        }
+    } else if task.base.id == CoreId(0)
+        && let Some(dialler) = Dialler::new(task, authenticator, &peer, CoreId(0))
+    {
         task.base.executor.spawn(dialler.keep_announcing());
     }
 }
 
-/// Maintains this core's connections to the cores of one node.
+/// Opens a link that a core at either end has asked for. If it seems to be open, it is opened again when it ends: the other end may
+/// have seen that first.
+pub(crate) fn dial_on_demand(
+    task: &Rc<CoreTask>,
+    authenticator: &Arc<Authenticator>,
+    peer: Arc<Peer>,
+    core: CoreId,
+) {
+    if let Some(dialler) = Dialler::new(task, authenticator, &peer, core) {
+        task.base.executor.spawn(dialler.dial_core(core));
+    }
+    task.dialled.borrow_mut().insert((peer.node, core), true);
+}
+
+/// Maintains this core's connection to one core of a peer.
 struct Dialler {
     task: Rc<CoreTask>,
     authenticator: Arc<Authenticator>,
@@ -74,78 +80,73 @@ struct Dialler {
     connect_time: Cell<Option<Duration>>,
 }
 
-impl Clone for Dialler {
-    fn clone(&self) -> Dialler {
-        Dialler {
-            task: self.task.clone(),
-            authenticator: self.authenticator.clone(),
-            peer: self.peer.clone(),
-            attempt: self.attempt.clone(),
-            connect_time: self.connect_time.clone(),
-        }
-    }
-}
-
 impl Dialler {
+    /// `None` if that core already has a dialler.
+    fn new(
+        task: &Rc<CoreTask>,
+        authenticator: &Arc<Authenticator>,
+        peer: &Arc<Peer>,
+        core: CoreId,
+    ) -> Option<Dialler> {
+        let mut dialled = task.dialled.borrow_mut();
+        let Entry::Vacant(entry) = dialled.entry((peer.node, core)) else { return None };
+        entry.insert(false);
+        Some(Dialler {
+            task: task.clone(),
+            authenticator: authenticator.clone(),
+            peer: peer.clone(),
+            attempt: Cell::new(0),
+            connect_time: Cell::new(None),
+        })
+    }
+
     fn peer(&self) -> &Peer {
         &self.peer
     }
 
-    /// Dials core 0, and each other core once it is known to exist.
-    async fn dial_node(self) {
-        let dialled = Rc::new(Cell::new(1));
-        let others = self.clone();
-        self.dial_core(CoreId(0), move |cores| {
-            for core in dialled.get()..cores {
-                others.task.base.executor.spawn(others.clone().dial_core(CoreId(core), |_| {}));
-            }
-            dialled.set(dialled.get().max(cores));
-        })
-        .await;
-    }
-
-    async fn dial_core(self, core: CoreId, on_cores: impl Fn(u16)) {
+    /// Keeps the link open for as long as it is needed.
+    async fn dial_core(self, core: CoreId) {
         let runtime = &self.task.base.node.settings.runtime;
         let mut backoff = Backoff::new(runtime.dial_backoff_min, runtime.dial_backoff_max);
         let mut lost_at = None;
-        while !self.is_removed() {
+        while !self.is_removed() && self.is_needed(core) {
             // The kernel resends a lost SYN only after a second, so a fresh attempt is quicker.
             let is_urgent = lost_at.is_some_and(|lost: Moment| clock::now().since(lost) < URGENT_FOR);
             // Even after a long outage, reconnect within a few election timeouts of the peer's return.
             let wait_max = self.urgent_timeout() * if is_urgent { 1 } else { RELAXED_FACTOR };
-            // The other node may come back with fewer cores.
-            if core.0 == 0 || core.0 < self.peer().cores.load(Ordering::Relaxed) {
-                let timeout = connect_timeout(wait_max, self.connect_time.get(), runtime.connect_timeout);
-                match self.dial(core, timeout).await {
-                    Ok((link, greeting)) => {
-                        backoff.reset();
-                        on_cores(greeting.hello.cores);
-                        if let LinkEnd::Unused { since } = self.keep(core, (link, greeting)).await {
-                            demand::wait(&self.task, self.peer(), since).await;
-                            continue;
-                        }
-                        lost_at = Some(clock::now());
-                    }
-                    Err(error) => self.failed(core, &error, false),
+            let timeout = connect_timeout(wait_max, self.connect_time.get(), runtime.connect_timeout);
+            match self.dial(core, timeout).await {
+                Ok(opened) => {
+                    backoff.reset();
+                    self.task.dialled.borrow_mut().insert((self.peer.node, core), false);
+                    self.keep(core, opened).await;
+                    lost_at = Some(clock::now());
                 }
+                Err(error) => self.failed(core, &error, false),
             }
             sleep(backoff.next().min(wait_max)).await;
         }
+        self.task.dialled.borrow_mut().remove(&(self.peer.node, core));
+    }
+
+    fn is_needed(&self, core: CoreId) -> bool {
+        let is_wanted = self.task.dialled.borrow().get(&(self.peer.node, core)) == Some(&true);
+        // The other node may come back with fewer cores.
+        (is_wanted && core.0 < self.peer.cores.load(Ordering::Acquire))
+            || demand::kept_cores(&self.task, &self.peer).contains(&core)
     }
 
     /// Runs a link, and then the one with TLS that replaces it.
-    async fn keep(&self, core: CoreId, first: (Rc<Link>, Greeting)) -> LinkEnd {
+    async fn keep(&self, core: CoreId, first: (Rc<Link>, Greeting)) {
         let (mut link, mut greeting) = first;
         loop {
             let ended = Notify::default();
             let run = async {
-                let end =
-                    serve_link(&self.task, &self.authenticator, &link, self.peer(), &greeting.hello).await;
+                serve_link(&self.task, &self.authenticator, &link, &self.peer, &greeting.hello).await;
                 ended.notify();
-                end
             };
-            let (end, next) = futures_lite::future::zip(run, self.move_to_tls(core, &link, &ended)).await;
-            let Some(next) = next else { return end };
+            let ((), next) = futures_lite::future::zip(run, self.move_to_tls(core, &link, &ended)).await;
+            let Some(next) = next else { return };
             (link, greeting) = next;
         }
     }

@@ -3,8 +3,6 @@
 use std::io;
 use std::time::Duration;
 
-use logdrive_shard::Moment;
-
 use crate::runtime::identity::node_identity::LearnError;
 use crate::runtime::net::read_buffer::InvalidMessage;
 
@@ -13,8 +11,8 @@ use crate::runtime::net::read_buffer::InvalidMessage;
 pub(crate) enum LinkEnd {
     #[error("the peer closed the connection")]
     Closed,
-    #[error("the two nodes share no group")]
-    Unused { since: Moment },
+    #[error("the two cores share no group")]
+    Unused,
     #[error("the peer reads too slowly: too many messages about groups were waiting for it")]
     Overrun,
     #[error("the connection is unencrypted, and TLS is now required")]

@@ -3,6 +3,7 @@
 //! There is at most one link per pair of cores on different nodes.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -18,9 +19,11 @@ use crate::runtime::net::links::Link;
 use crate::runtime::net::read_buffer::{Message, ReadBuffer};
 use crate::runtime::net::retransmit::shorten_timeout;
 use crate::runtime::net::tls::TlsMode;
+use crate::runtime::shared::inbox::InboxItem;
 use crate::runtime::shared::node::count;
 use crate::runtime::shared::peer::Peer;
 use crate::runtime::task::core_task::CoreTask;
+use crate::wire::VERSION_WITH_DEMAND;
 use crate::wire::gossip::Greeting;
 use crate::wire::handshake::{Hello, Reject};
 
@@ -33,6 +36,8 @@ pub(crate) fn link_up(
     theirs: &crate::wire::PeerHello,
 ) -> Result<Rc<Link>, HandshakeFailed> {
     let id = |task: &CoreTask| task.with_core(|core| core.link_of(theirs.node, theirs.core)).flatten();
+    let cores = Some(greeting.hello.cores).filter(|_| version >= VERSION_WITH_DEMAND);
+    task.with_core(|core| core.set_links_on_demand(theirs.node, cores));
     if let Some(old) = id(task).and_then(|id| task.links.get(id)) {
         old.close();
         if task.links.remove(&old) {
@@ -63,12 +68,13 @@ pub(crate) async fn serve_link(
     task: &Rc<CoreTask>,
     authenticator: &Authenticator,
     link: &Rc<Link>,
-    peer: &Peer,
+    peer: &Arc<Peer>,
     hello: &Hello,
-) -> LinkEnd {
-    task.base.node.note_activity(peer);
-    peer.cores.store(hello.cores, Ordering::Relaxed);
-    peer.version_max.store(hello.versions.max, Ordering::Relaxed);
+) {
+    if peer.set_shape(hello.cores, hello.versions.max) {
+        // This fails only if the core has already stopped.
+        task.base.node.inboxes.iter().for_each(|inbox| _ = inbox.put(InboxItem::Dial(peer.clone())));
+    }
     peer.links.fetch_add(1, Ordering::Relaxed);
     let (plain_links, plain) = (&task.base.node.counters.plain_links, u64::from(link.connection.is_plain()));
     plain_links.fetch_add(plain, Ordering::Relaxed);
@@ -103,7 +109,6 @@ pub(crate) async fn serve_link(
         remember_end(task, authenticator, link, hello);
         let _ = task.input(Event::LinkDown { link: link.id });
     }
-    end
 }
 
 /// How often a peer's durable end is recorded.

@@ -5,7 +5,7 @@
 //! | `accept`, `dial` | the two ends of a new connection |
 //! | `handshake` | the steps that they share: greeting and admitting a peer |
 //! | `link_task`, `link_end` | a link from its handshake to its end |
-//! | `demand` | closing unused links, and opening them again |
+//! | `demand` | which links are open |
 //! | `gossip` | spreading the level and the node list |
 //! | `node_admin`, `upgrade` | adding and removing nodes, and raising the level |
 

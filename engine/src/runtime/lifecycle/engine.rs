@@ -549,6 +549,8 @@ fn check_memlock(settings: &NodeSettings) -> Result<(), StartError> {
 /// How long to retry an address that is in use. The kernel needs a moment to finish the I/O of an engine that
 /// just stopped.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(1);
+/// All cores of all peers may dial at once.
+const LISTEN_BACKLOG: i32 = 4_096;
 const LISTEN_RETRY: Duration = Duration::from_millis(20);
 
 fn listen(settings: &NodeSettings) -> Result<TcpListener, StartError> {
@@ -567,5 +569,7 @@ fn listen(settings: &NodeSettings) -> Result<TcpListener, StartError> {
         }
     };
     let listener = listener.and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
+    let listener =
+        listener.and_then(|listener| Ok(rustix::net::listen(&listener, LISTEN_BACKLOG).map(|()| listener)?));
     listener.map_err(|error| StartError::Listen { address: settings.listen, error })
 }

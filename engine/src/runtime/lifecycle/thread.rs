@@ -24,7 +24,7 @@ use crate::runtime::base::start_error::StartError;
 use crate::runtime::base::status::LedGroups;
 use crate::runtime::client::core_client::{CoreClient, GlommioClaim, Service};
 use crate::runtime::client::{changes, meter};
-use crate::runtime::cluster::dial::dial;
+use crate::runtime::cluster::dial::{dial, dial_on_demand};
 use crate::runtime::cluster::{accept, gossip, node_admin, upgrade};
 use crate::runtime::executor::notify::{Notify, yield_once};
 use crate::runtime::executor::reply::ReplySender;
@@ -399,11 +399,11 @@ fn take_item(
             }
         }
         InboxItem::Dial(peer) => dial(task, authenticator, peer),
+        InboxItem::DialCore(peer, core) => dial_on_demand(task, authenticator, peer, core),
         InboxItem::Upgrade(without, reply) => {
             let (node, authenticator) = (task.base.node.clone(), authenticator.clone());
             task.base.executor.spawn(upgrade::upgrade(node, authenticator, without, reply));
         }
-        InboxItem::ResumeDialling => task.parked_diallers.open(),
         InboxItem::SendGossip => gossip::send_to_all(task, authenticator),
         InboxItem::Drain(draining, reply) => {
             let _ = task.input(Event::Drain(draining));

@@ -15,7 +15,7 @@ use crate::api::{
 use crate::core::{
     ChangeBatch, CoreHealth, CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary,
 };
-use crate::ids::{PeerAddress, Slot};
+use crate::ids::{CoreId, PeerAddress, Slot};
 use crate::mesh::{Lane, SessionKind};
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use crate::runtime::base::status::{CoreReading, LedGroups, Scope};
@@ -89,14 +89,14 @@ pub(crate) enum InboxItem {
     RemoveNode(NodeId, ReplySender<Result<(), RemoveNodeError>>),
     /// List the groups that the core leads, and those that include this node.
     LedGroups(NodeId, ReplySender<LedGroups>),
-    /// Start dialling, or announcing to, a newly known node.
+    /// Start dialling, or announcing to, a node that is new or has changed.
     Dial(Arc<Peer>),
+    /// Open the link to this core of a node.
+    DialCore(Arc<Peer>, CoreId),
     /// Raise the feature level without checking these nodes.
     Upgrade(Vec<NodeId>, ReplySender<Result<u16, UpgradeError>>),
     /// Tell peers that the level or the node list has changed.
     SendGossip,
-    /// Links that were closed as unused may be needed again.
-    ResumeDialling,
     /// Move leaders off and keep them off, or let them come back.
     Drain(bool, ReplySender<()>),
     /// Correct the time; forward too, if true.

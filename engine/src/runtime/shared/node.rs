@@ -8,7 +8,7 @@ use logdrive_shard::{GroupId, Moment, NodeId};
 
 use super::bulletins::Bulletins;
 use super::events::Subscribers;
-use super::inbox::{Inbox, InboxItem};
+use super::inbox::Inbox;
 use super::peer::Peer;
 use crate::api::Error;
 use crate::core::{Fatal, GroupRegistry};
@@ -199,14 +199,6 @@ impl Node {
             .iter()
             .find(|peer| peer.node == node)
             .cloned()
-    }
-
-    /// Records that a link to `peer` is active, and resumes the diallers of the closed ones.
-    pub(crate) fn note_activity(&self, peer: &Peer) {
-        if peer.activity.note() {
-            // This fails only if the core has already stopped.
-            self.inboxes.iter().for_each(|inbox| _ = inbox.put(InboxItem::ResumeDialling));
-        }
     }
 
     /// Creates and returns a peer for each newly known node.

@@ -1,13 +1,12 @@
 //! The connection state of another node, shared by all cores.
 
-use std::sync::atomic::Ordering::{self, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64};
+use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use logdrive_shard::{Moment, NodeId};
+use logdrive_shard::NodeId;
 
 use crate::runtime::base::status::PeerStatus;
-use crate::runtime::executor::clock;
 use crate::runtime::net::resolve::AddressCache;
 
 /// Another node.
@@ -15,7 +14,6 @@ pub(crate) struct Peer {
     pub(crate) node: NodeId,
     pub(crate) cores: AtomicU16,
     pub(crate) links: AtomicU32,
-    pub(crate) activity: Activity,
     /// Its highest frame version, from the last handshake; 0 before the first.
     pub(crate) version_max: AtomicU16,
     pub(crate) addresses: Arc<AddressCache>,
@@ -31,13 +29,19 @@ impl Peer {
             node,
             cores: AtomicU16::new(0),
             links: AtomicU32::new(0),
-            activity: Activity::default(),
             version_max: AtomicU16::new(0),
             addresses: Arc::default(),
             refused: Mutex::new(None),
             dial_error: Mutex::new(None),
             is_refusal_unlogged: AtomicBool::new(false),
         }
+    }
+
+    /// Records the number of cores and the highest version in a handshake. Returns true if either changed.
+    pub(crate) fn set_shape(&self, cores: u16, version_max: u16) -> bool {
+        // The version first: a core that sees the number of cores must not mistake the peer for an older build.
+        let version_before = self.version_max.swap(version_max, Ordering::AcqRel);
+        self.cores.swap(cores, Ordering::AcqRel) != cores || version_before != version_max
     }
 
     /// Records why a handshake was refused. Returns true if the reason changed.
@@ -77,32 +81,5 @@ impl Peer {
             links: self.links.load(Ordering::Relaxed),
             refused: self.refused.lock().unwrap_or_else(PoisonError::into_inner).clone(),
         }
-    }
-}
-
-/// The use of the links to one node, over all cores.
-#[derive(Default)]
-pub(crate) struct Activity {
-    active_at: AtomicU64,
-    /// A dialler waits for `active_at` to change.
-    is_awaited: AtomicBool,
-}
-
-impl Activity {
-    /// Records that a link is active. Returns true if diallers wait for that.
-    pub(super) fn note(&self) -> bool {
-        self.active_at.fetch_max(clock::now().0, SeqCst);
-        self.is_awaited.swap(false, SeqCst)
-    }
-
-    /// When a link was last active.
-    pub(crate) fn active_at(&self) -> Moment {
-        Moment(self.active_at.load(SeqCst))
-    }
-
-    /// Asks for a wake-up at the next activity, and returns whether there has been none later than `since`.
-    pub(crate) fn watch(&self, since: Moment) -> bool {
-        self.is_awaited.store(true, SeqCst);
-        self.active_at() <= since
     }
 }

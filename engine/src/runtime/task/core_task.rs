@@ -5,6 +5,7 @@
 //! how batches form. No task awaits while holding the core, so borrowing it never fails.
 
 use std::cell::{Cell, RefCell, RefMut};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -81,10 +82,8 @@ pub(crate) struct CoreTask {
     saturated: Cell<bool>,
     unsaturated: Gate,
     pub(crate) links: Links,
-    /// The nodes that already have a dialler, so that none gets two.
-    pub(crate) dialled: RefCell<Vec<NodeId>>,
-    /// The diallers of links that were closed as unused wait here.
-    pub(crate) parked_diallers: Gate,
+    /// The peer cores that have a dialler, each with whether a link was asked for since the last one opened.
+    pub(crate) dialled: RefCell<BTreeMap<(NodeId, CoreId), bool>>,
     /// The cluster's level as this core knows it.
     pub(crate) level: Cell<u16>,
     pub(crate) batches: RefCell<Batches>,
@@ -156,7 +155,6 @@ impl CoreTask {
             unsaturated: Gate::default(),
             links: Links::default(),
             dialled: RefCell::default(),
-            parked_diallers: Gate::default(),
             level: Cell::new(0),
             batches: RefCell::default(),
             embedded_port: Cell::new(embedded_port),
@@ -255,9 +253,10 @@ impl CoreTask {
             core.take_disk_jobs(&mut scratch.jobs);
             pool.submit(&mut scratch.jobs);
         }
-        while let Some(node) = core.pop_woken_node() {
-            if let Some(peer) = self.base.node.peer(node) {
-                self.base.node.note_activity(&peer);
+        while let Some(link) = core.pop_wanted_link() {
+            if let Some(peer) = self.base.node.peer(link.node) {
+                // This fails only if the core has already stopped.
+                let _ = self.base.node.inbox(link.ours).put(InboxItem::DialCore(peer, link.theirs));
             }
         }
         core.leadership_changes(&mut scratch.leaders);

@@ -75,6 +75,12 @@ pub(in crate::core) fn is_outdated_removal(
     heard.1.is_removal() && !own.is_removal() && UNBORN < heard.0 && heard.0 <= index
 }
 
+/// The group that determines the core of the one in `slot`.
+pub(super) fn root_of(groups: &Groups, slot: u32) -> GroupId {
+    let group = groups.id(slot);
+    groups.table().origin(slot).map_or(group, |origin| origin.root(group))
+}
+
 /// The id and origin of the child, if the configuration at `index` belongs to a split.
 pub(super) fn child_of(
     groups: &Groups,
@@ -86,7 +92,7 @@ pub(super) fn child_of(
     let (child, argument) = intent.split()?;
     let index = if let Intent::Split { reserved_at, .. } = intent { *reserved_at } else { index };
     let group = groups.id(slot);
-    let root = groups.table().origin(slot).map_or(group, |origin| origin.root(group));
+    let root = root_of(groups, slot);
     let parent = Some(Parent { group, root, index, argument_crc: crc32c::crc32c(argument) });
     Some((child, GroupOrigin { founders: membership.voters().to_vec(), parent }))
 }

@@ -2,6 +2,8 @@
 //!
 //! The question is repeated for as long as some operation needs the answer. A report that an id is used stays true for ever, so late
 //! reports do no harm, and all operations on one id can share them.
+//!
+//! A node's answer comes from the core on which the group belongs, and from any other that already has the id.
 
 use logdrive_shard::{Config as ShardConfig, GroupId, Moment, NodeId};
 use logdrive_wal::Disk;
@@ -13,7 +15,10 @@ use crate::api::{Error, StateMachine};
 use crate::core::dynamic::{Dynamic, Inquiry, Question};
 use crate::core::host::Host;
 use crate::core::parts::Parts;
+use crate::core::peers::Peers;
+use crate::core::peers::procedures::demand::{home_on, link_or_ask};
 use crate::core::states::States;
+use crate::ids::CoreId;
 use crate::wire::groups::{GroupMessage, GroupOrigin, IdStatus, RoomAnswer, RoomRequest, Stage};
 
 /// What is known so far about an id on some nodes.
@@ -50,11 +55,12 @@ impl Findings {
     }
 }
 
-/// Asks `nodes` about an id, and returns their answers so far. With an origin, those that have the id free bind it.
+/// Asks `nodes` about the id of a group that has or would have this root, and returns their answers so far. With an origin, those that
+/// have the id free bind it.
 pub(super) fn inquire<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
     states: &mut States<D, M>,
-    group: GroupId,
+    (group, root): (GroupId, GroupId),
     nodes: &[NodeId],
     bind: Option<&GroupOrigin>,
 ) -> Findings {
@@ -77,7 +83,7 @@ pub(super) fn inquire<D: Disk, M: StateMachine>(
                 &mut host.parts,
                 &host.config,
                 &mut host.dynamic,
-                group,
+                (group, root),
                 node,
                 question,
                 |inquiry, at| inquiry.reports.get(&at).cloned(),
@@ -104,7 +110,9 @@ pub(super) fn ask_for_room<D: Disk>(
     request: RoomRequest,
 ) -> Vec<Option<RoomAnswer>> {
     let question = (Question::Room, GroupMessage::AskRoom(request));
-    ask_node(parts, config, dynamic, group, node, question, |inquiry, at| inquiry.room.get(&at).copied())
+    ask_node(parts, config, dynamic, (group, request.root), node, question, |inquiry, at| {
+        inquiry.room.get(&at).copied()
+    })
 }
 
 /// Asks the cores of a node that are in contact, and returns the latest answer of each.
@@ -112,7 +120,7 @@ fn ask_node<D: Disk, A>(
     parts: &mut Parts<D>,
     config: &ShardConfig,
     dynamic: &mut Dynamic,
-    group: GroupId,
+    (group, root): (GroupId, GroupId),
     node: NodeId,
     (question, message): (Question, GroupMessage),
     answer_of: impl Fn(&Inquiry, usize) -> Option<A>,
@@ -133,8 +141,21 @@ fn ask_node<D: Disk, A>(
         }
         reports.push(answer_of(inquiry, at));
     }
-    // The question reopens the links to the node's other cores, and one of those may have the id.
-    if !reports.is_empty() && parts.peers.iter().any(|link| link.node() == node && link.is_parked()) {
+    let peers = &mut parts.peers;
+    let Some(via) = peers.iter().position(|link| link.node() == node && link.in_contact()) else {
+        return reports;
+    };
+    let lacks_link = if peers.demand.cores_of(node).is_some() {
+        let needed = [home_on(&parts.groups, peers, node, root), inquiry.owners.get(&node).copied()];
+        needed
+            .into_iter()
+            .flatten()
+            .any(|core| link_or_ask(peers, via, core).is_none_or(|at| peers[at].is_opening()))
+    } else {
+        // The question reopens the links to the node's other cores, and one of those may have the id.
+        peers.iter().any(|link| link.node() == node && link.is_parked())
+    };
+    if lacks_link {
         reports.push(None);
     }
     reports
@@ -152,10 +173,24 @@ pub(super) fn send_report<D: Disk, M: StateMachine>(
     group: GroupId,
     bind: Option<&GroupOrigin>,
 ) {
-    if let Some(status) =
-        answer_inquiry(host, states, group, bind).filter(|_| host.parts.peers[at].has_room())
+    let status = answer_inquiry(host, states, group, bind);
+    let peers = &mut host.parts.peers;
+    let Some(status) = status.filter(|_| peers[at].has_room()) else { return };
+    if let Some(known) = host.dynamic.registry.get(group)
+        && known.core != host.parts.core_id
+        && peers.demand.cores_of(peers[at].node()).is_some()
     {
-        host.parts.peers[at].send_group_message(group, &GroupMessage::Report(status));
+        peers[at].send_group_message(group, &GroupMessage::Elsewhere(known.core));
+    }
+    peers[at].send_group_message(group, &GroupMessage::Report(status));
+}
+
+pub(super) fn on_elsewhere(dynamic: &mut Dynamic, peers: &Peers, at: usize, group: GroupId, core: CoreId) {
+    let node = peers[at].node();
+    if let Some(inquiry) = dynamic.inquiries.get_mut(&group)
+        && peers.demand.cores_of(node).is_some_and(|cores| core.0 < cores)
+    {
+        inquiry.owners.insert(node, core);
     }
 }
 

@@ -134,7 +134,7 @@ fn advance_split<D: Disk, M: StateMachine>(
 ) -> Result<(), Error> {
     let Some((child, origin)) = child_of(&host.parts.groups, slot, index, membership) else { return Ok(()) };
     let is_ours = |other: &GroupOrigin| *other == origin;
-    let findings = inquire(host, states, child, &origin.founders, Some(&origin));
+    let findings = inquire(host, states, (child, origin.root(child)), &origin.founders, Some(&origin));
     let next = if let Some(Intent::Reserve { argument, .. }) = membership.intent() {
         let is_possible = findings.check(child, is_ours).and(findings.check_able()).is_ok()
             && stopped_error(&host.parts.stops, slot).is_none();

@@ -4,7 +4,7 @@ use logdrive_shard::{GroupId, Route};
 use logdrive_wal::Disk;
 
 use super::discard::discard_unborn;
-use super::inquiry::{on_report, on_room_answer, send_report};
+use super::inquiry::{on_elsewhere, on_report, on_room_answer, send_report};
 use super::room::send_room_answer;
 use super::sharing::{maybe_share, send_share};
 use super::slots::slot_for;
@@ -15,6 +15,7 @@ use crate::core::lifecycle::procedures::announce::inform;
 use crate::core::lifecycle::procedures::hosting::note_numbers;
 use crate::core::lifecycle::procedures::numbers::on_peer_replica_changed;
 use crate::core::lifecycle::procedures::replicas::on_members_heard;
+use crate::core::peers::demand::WantedLink;
 use crate::core::states::States;
 use crate::core::step::end_step;
 use crate::wire::groups::{GroupMessage, Share};
@@ -27,7 +28,7 @@ pub(in crate::core) fn on_group_message<D: Disk, M: StateMachine>(
     bytes: &[u8],
 ) {
     let is_allowed = |(group, message): &(GroupId, GroupMessage)| {
-        matches!(message, GroupMessage::AskRoom(_) | GroupMessage::Room(_))
+        matches!(message, GroupMessage::AskRoom(_) | GroupMessage::Room(_) | GroupMessage::Dial(_))
             || (host.parts.level >= LEVEL_WITH_GROUPS && host.dynamic.registry.is_dynamic(*group))
     };
     let Some((group, message)) = GroupMessage::decode(bytes).filter(is_allowed) else {
@@ -49,6 +50,14 @@ pub(in crate::core) fn on_group_message<D: Disk, M: StateMachine>(
         (GroupMessage::Create(origin), _) => send_report(host, states, at, group, Some(&origin)),
         (GroupMessage::Discard(origin), _) => discard_unborn(host, group, &origin),
         (GroupMessage::Report(status), _) => on_report(&mut host.dynamic, host.parts.now, at, group, status),
+        (GroupMessage::Elsewhere(core), _) => {
+            on_elsewhere(&mut host.dynamic, &host.parts.peers, at, group, core)
+        }
+        (GroupMessage::Dial(ours), _) if ours.0 < host.dynamic.registry.cores => {
+            let (node, theirs) = (host.parts.peers[at].node(), host.parts.peers[at].core());
+            host.parts.peers.demand.dial(WantedLink { node, ours, theirs });
+        }
+        (GroupMessage::Dial(_), _) => host.parts.counters.ignored += 1,
         (GroupMessage::AskRoom(request), _) => send_room_answer(
             host,
             &states.machine,

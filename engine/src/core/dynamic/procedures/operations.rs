@@ -10,7 +10,7 @@ use logdrive_shard::{
 use logdrive_wal::Disk;
 
 use super::discard::{discard_unborn_everywhere, remove_if_left_behind};
-use super::identity::has_committed_removal;
+use super::identity::{has_committed_removal, root_of};
 use super::inquiry::inquire;
 use super::intents::declare;
 use super::room::secure_room;
@@ -165,9 +165,9 @@ fn poll_create<D: Disk, M: StateMachine>(
     let origin = GroupOrigin { founders: voters.to_vec(), parent: None };
     let is_ours = |other: &GroupOrigin| *other == origin;
     if progress.started.is_none() && !voters.contains(&host.parts.me) {
-        inquire(host, states, group, &[host.parts.me], None).check(group, is_ours)?;
+        inquire(host, states, (group, group), &[host.parts.me], None).check(group, is_ours)?;
     }
-    let findings = inquire(host, states, group, voters, progress.started.map(|_| &origin));
+    let findings = inquire(host, states, (group, group), voters, progress.started.map(|_| &origin));
     let is_established = findings.stage(is_ours) == Some(Stage::Established);
     if findings.is_incomplete && !is_established {
         return Ok(false);
@@ -279,7 +279,7 @@ fn may_host<D: Disk, M: StateMachine>(
 ) -> Result<bool, Error> {
     if let Some(origin) = host.parts.groups.table().origin(slot).cloned() {
         let group = host.parts.groups.id(slot);
-        let findings = inquire(host, states, group, nodes, None);
+        let findings = inquire(host, states, (group, origin.root(group)), nodes, None);
         findings.check(group, |other| *other == origin).and(findings.check_able())?;
         if findings.is_incomplete {
             return Ok(false);
@@ -317,7 +317,8 @@ fn poll_split<D: Disk, M: StateMachine>(
     } else {
         witnesses_of_splits(&host.rafts, &host.parts.groups, &host.parts.peers, slot)
     };
-    let mut findings = inquire(host, states, child, &witnesses, None);
+    let root = root_of(&host.parts.groups, slot);
+    let mut findings = inquire(host, states, (child, root), &witnesses, None);
     findings.unable.retain(|node| voters.contains(node));
     if findings.stage(is_ours) == Some(Stage::Established) || progress.was_cut == Some(true) {
         return Ok(true);

@@ -11,7 +11,7 @@ use logdrive_shard::{GroupId, NodeId};
 use logdrive_wal::Disk;
 
 use super::claims::CLAIM_BYTES_MAX;
-use super::identity::is_home;
+use super::identity::{is_home, root_of};
 use super::inquiry::ask_for_room;
 use super::schedule::after_elections;
 use crate::api::{Busy, Error, Shortage, StateMachine, StateRoom};
@@ -49,7 +49,7 @@ pub(super) fn secure_room<D: Disk, M: StateMachine>(
     if host.parts.level < LEVEL_WITH_LIMITS || bytes == 0 {
         return Ok(true);
     }
-    let root = host.parts.groups.table().origin(slot).map_or(group, |origin| origin.root(group));
+    let root = root_of(&host.parts.groups, slot);
     let request = RoomRequest { root, bytes, is_split };
     for &node in nodes {
         let answers = match node == host.parts.me {

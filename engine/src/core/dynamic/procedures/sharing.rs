@@ -1,6 +1,6 @@
 //! Telling peers the slots of dynamic groups. The handshake lists only the configured ones. `messages.rs` is the other end.
 //!
-//! A replica offers its slot to every core of the nodes in its configuration. The core that the group belongs on answers with its own
+//! A replica offers its slot to the nodes in its configuration. The core that the group belongs on answers with its own
 //! slot and its newest committed configuration, and from then on the group works like a configured one. That is how a node that was
 //! down learns of a new group, and how a stale replica follows the tombstones to the current members or to the group's removal.
 
@@ -9,24 +9,54 @@ use logdrive_shard::{Group, NodeId};
 use crate::core::groups::Groups;
 use crate::core::lifecycle::procedures::hosting::announced_number;
 use crate::core::peers::Peers;
+use crate::core::peers::demand::Offers;
+use crate::core::peers::procedures::demand::{home_on, link_or_ask};
 use crate::wire::groups::{GroupMessage, GroupOrigin, Share};
 
+/// Offers a group on a link. If it belongs on another core of that node, only makes sure that the link to that core gets an offer.
 pub(in crate::core) fn send_share(groups: &Groups, peers: &mut Peers, at: usize, slot: u32, is_member: bool) {
     let Some(origin) = groups.table().origin(slot).cloned() else { return };
+    let (group, node) = (groups.id(slot), peers[at].node());
+    if let Some(home) = home_on(groups, peers, node, origin.root(group))
+        && home != peers[at].core()
+        && !peers[at].shares(slot)
+    {
+        if peers[at].is_up() && link_or_ask(peers, at, home).is_none() {
+            peers.demand.defer_offer(node, home, group, is_member);
+        }
+        return;
+    }
     let (number, wants_reply) = (announced_number(groups, slot), !peers[at].shares(slot));
     let message = GroupMessage::Share(Share { slot, number, is_member, wants_reply, origin });
-    peers[at].send_group_message(groups.id(slot), &message);
+    peers[at].send_group_message(group, &message);
 }
 
 pub(in crate::core) fn links_sharing(peers: &Peers, slot: u32) -> Vec<usize> {
     (0..peers.len()).filter(|&at| peers[at].shares(slot)).collect()
 }
 
-/// Offers a new connection the groups that concern its node.
-pub(in crate::core) fn share_dynamic_groups(rafts: &[Group], groups: &Groups, peers: &mut Peers, at: usize) {
-    for slot in groups.table().configured().len()..rafts.len() {
-        maybe_share(rafts, groups, peers, at, slot as u32);
+/// Offers a new connection the groups that concern its node, and those that have waited for it.
+pub(in crate::core) fn share_dynamic_groups(
+    rafts: &[Group],
+    groups: &Groups,
+    peers: &mut Peers,
+    at: usize,
+    deferred: &Offers,
+) {
+    for slot in groups.table().configured().len() as u32..rafts.len() as u32 {
+        if !groups.is_vacant(slot) {
+            let waited = deferred.get(&groups.id(slot)).copied();
+            if let Some(is_member) = offer_for(&rafts[slot as usize], peers[at].node()).max(waited) {
+                send_share(groups, peers, at, slot, is_member);
+            }
+        }
     }
+}
+
+/// Whether `node` counts as a member, if the group concerns it at all.
+fn offer_for(group: &Group, node: NodeId) -> Option<bool> {
+    let is_member = group.membership().contains(node) || group.committed_membership().1.contains(node);
+    (is_member || !group.is_member()).then_some(is_member)
 }
 
 /// Offers a group to a member. A replica that is not in its own configuration does not know the members, and asks any node.
@@ -37,9 +67,9 @@ pub(in crate::core) fn maybe_share(
     at: usize,
     slot: u32,
 ) {
-    let (group, node) = (&rafts[slot as usize], peers[at].node());
-    let is_member = group.membership().contains(node) || group.committed_membership().1.contains(node);
-    if !groups.is_vacant(slot) && (is_member || !group.is_member()) {
+    if let Some(is_member) =
+        offer_for(&rafts[slot as usize], peers[at].node()).filter(|_| !groups.is_vacant(slot))
+    {
         send_share(groups, peers, at, slot, is_member);
     }
 }

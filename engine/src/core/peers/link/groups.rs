@@ -10,6 +10,7 @@ impl Link {
     /// Sends a message about a dynamic group. These arrive in order, and are lost only with the connection.
     pub(crate) fn send_group_message(&mut self, group: GroupId, message: &GroupMessage) {
         if self.up && self.version >= VERSION_WITH_GROUPS {
+            self.quiet.has_sent = true;
             self.group_backlog.push(message.encode(group));
             self.drain_group_backlog();
         }

@@ -36,7 +36,7 @@ pub enum LinkDemand {
     Active,
     /// It only keeps the two ends in touch.
     Quiet,
-    /// It may be closed for as long as no link between the two nodes is active.
+    /// It may be closed until it is needed again.
     Spare,
     /// Too many messages waited for the peer, and some were dropped. Close the connection; the next one starts afresh.
     Overrun,
@@ -48,6 +48,10 @@ struct Quiet {
     /// When to check whether the link is needed; `None` if it must stay active.
     check_at: Option<Moment>,
     may_close: bool,
+    /// A message about a group was sent since the last check.
+    has_sent: bool,
+    /// The last check that found such a message.
+    sent_by: Moment,
     is_idle: bool,
     is_announced_idle: bool,
     is_peer_idle: bool,
@@ -242,6 +246,7 @@ impl Link {
         if self.demand() == LinkDemand::Spare {
             // This does not count as a loss of contact.
             (self.is_parked, self.contact) = (true, false);
+            (self.builder, self.bulk) = (FrameBuilder::new(), FrameBuilder::new());
         }
         let slots = self.take_slots();
         self.reset();
@@ -294,6 +299,10 @@ impl Link {
     #[inline]
     pub(crate) fn node(&self) -> NodeId {
         self.node
+    }
+
+    pub(crate) fn core(&self) -> CoreId {
+        self.core
     }
 
     pub(crate) fn boot(&self) -> u64 {

@@ -32,7 +32,24 @@ impl Link {
         if is_due {
             self.quiet.check_at = Some(now.after(LINGER));
         }
-        is_due
+        is_due && (!self.quiet.may_close || self.has_delivered(now))
+    }
+
+    /// Whether the peer has read all messages about groups, so that closing the link cannot lose one.
+    fn has_delivered(&mut self, now: Moment) -> bool {
+        if std::mem::take(&mut self.quiet.has_sent) || !self.group_backlog.is_empty() {
+            self.quiet.sent_by = now;
+        }
+        self.echoed_sent_at > self.quiet.sent_by
+    }
+
+    pub(crate) fn may_close(&self) -> bool {
+        self.quiet.may_close
+    }
+
+    /// Whether the connection is too new to tell if the peer is in contact.
+    pub(crate) fn is_opening(&self) -> bool {
+        self.echoed_sent_at == Moment(0)
     }
 
     pub(crate) fn become_idle(&mut self) {
@@ -85,7 +102,7 @@ impl Link {
             LinkDemand::Overrun
         } else if !self.is_quiet() {
             LinkDemand::Active
-        } else if self.quiet.may_close && self.slots.is_empty() {
+        } else if self.quiet.may_close && self.slots.is_empty() && !self.quiet.has_sent {
             LinkDemand::Spare
         } else {
             LinkDemand::Quiet

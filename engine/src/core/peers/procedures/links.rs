@@ -3,6 +3,7 @@
 use logdrive_shard::{Group, Route};
 use logdrive_wal::Disk;
 
+use super::demand::on_link_lost;
 use super::pulses::{is_healthy, send_pulse};
 use super::quiet_links::{finish_idle_frame, maybe_become_idle};
 use crate::api::StateMachine;
@@ -18,7 +19,7 @@ use crate::core::machine::clocks::Clocks;
 use crate::core::machine::procedures::clock_steps::on_peer_clock;
 use crate::core::parts::Parts;
 use crate::core::peers::Peers;
-use crate::core::peers::link::Link;
+use crate::core::peers::link::{Link, LinkDemand};
 use crate::core::scratch::Scratch;
 use crate::core::step::{end_step, update_route};
 use crate::ids::LinkId;
@@ -59,7 +60,8 @@ pub(in crate::core) fn on_link_up<D: Disk>(host: &mut Host<D>, hello: &PeerHello
         update_route(host, at, slot);
     }
     announce_replicas(&mut host.parts, at);
-    share_dynamic_groups(&host.rafts, &host.parts.groups, &mut host.parts.peers, at);
+    let deferred = host.parts.peers.demand.on_link_up(hello.node, hello.core);
+    share_dynamic_groups(&host.rafts, &host.parts.groups, &mut host.parts.peers, at, &deferred);
 }
 
 /// Sets the frame version that both ends agreed on.
@@ -87,7 +89,13 @@ pub(in crate::core) fn on_link_down<D: Disk>(host: &mut Host<D>, link: LinkId) {
     }
     schedule_search(&host.rafts, &host.config, &mut host.dynamic, &host.parts.groups, host.parts.now);
     let (node, in_contact) = (host.parts.peers[at].node(), host.parts.peers[at].in_contact());
-    for slot in host.parts.peers.disconnect(at) {
+    let was_used = host.parts.peers[at].demand() != LinkDemand::Spare;
+    let is_standing = !host.parts.peers[at].may_close();
+    let slots = host.parts.peers.disconnect(at);
+    if was_used {
+        on_link_lost(&mut host.parts.peers, at, is_standing);
+    }
+    for slot in slots {
         if in_contact {
             host.step(slot, |group, env| group.on_contact(env, node, false));
             end_step(host, slot);

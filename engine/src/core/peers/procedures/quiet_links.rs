@@ -10,13 +10,18 @@ use crate::core::machine::clocks::Clocks;
 use crate::core::parts::Parts;
 use crate::core::peers::Peers;
 
-/// With fewer peers, all links stay active: they cost little, and failures show sooner.
+/// With fewer peers, all links that stay open are active: they cost little, and failures show sooner.
 const QUIET_FROM_PEERS: usize = VOTERS_MAX;
 
 pub(super) fn maybe_become_idle(rafts: &[Group], groups: &Groups, peers: &mut Peers, now: Moment, at: usize) {
-    if peers[at].poll_idle_check(now)
-        && peers.has_nodes(QUIET_FROM_PEERS)
-        && !peers[at].slots().iter().rev().any(|&slot| needs_link(rafts, groups, peers, slot, at))
+    if !peers[at].poll_idle_check(now) {
+        return;
+    }
+    let link = &peers[at];
+    let will_close =
+        link.may_close() && link.slots().is_empty() && peers.demand.cores_of(link.node()).is_some();
+    if (will_close || peers.has_nodes(QUIET_FROM_PEERS))
+        && !link.slots().iter().rev().any(|&slot| needs_link(rafts, groups, peers, slot, at))
     {
         peers[at].become_idle();
     }

@@ -1,0 +1,86 @@
+//! The links that this core lacks and has asked for. `procedures/demand.rs` says when it does.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logdrive_shard::{GroupId, NodeId};
+
+use crate::ids::CoreId;
+
+/// A link that one of this node's cores should dial.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WantedLink {
+    pub(crate) node: NodeId,
+    pub(crate) ours: CoreId,
+    pub(crate) theirs: CoreId,
+}
+
+/// The groups to offer on a link once it is up, each with whether the peer counts as a member.
+pub(crate) type Offers = BTreeMap<GroupId, bool>;
+
+#[derive(Debug)]
+pub(crate) struct Demand {
+    me: NodeId,
+    core: CoreId,
+    /// The numbers of cores of the nodes that open links on demand. With any other node, all pairs of cores are linked.
+    cores: BTreeMap<NodeId, u16>,
+    awaited: BTreeMap<(NodeId, CoreId), Offers>,
+    /// Until the runtime collects them.
+    to_dial: BTreeSet<WantedLink>,
+}
+
+impl Demand {
+    pub(super) fn new(me: NodeId, core: CoreId) -> Demand {
+        Demand { me, core, cores: BTreeMap::new(), awaited: BTreeMap::new(), to_dial: BTreeSet::new() }
+    }
+
+    pub(crate) fn set_cores(&mut self, node: NodeId, cores: Option<u16>) {
+        match cores {
+            Some(cores) => self.cores.insert(node, cores),
+            None => self.cores.remove(&node),
+        };
+    }
+
+    /// A node's number of cores, if it opens links on demand.
+    pub(crate) fn cores_of(&self, node: NodeId) -> Option<u16> {
+        self.cores.get(&node).copied()
+    }
+
+    /// Notes that a link is needed. Returns true if the peer must be told, because it is the one that dials.
+    pub(super) fn want(&mut self, node: NodeId, theirs: CoreId) -> bool {
+        if self.awaited.contains_key(&(node, theirs)) {
+            return false;
+        }
+        self.awaited.insert((node, theirs), Offers::new());
+        self.dial(WantedLink { node, ours: self.core, theirs });
+        node < self.me
+    }
+
+    /// Has the runtime dial a link, if that is up to this node.
+    pub(crate) fn dial(&mut self, link: WantedLink) {
+        if self.me < link.node && self.cores.contains_key(&link.node) {
+            self.to_dial.insert(link);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn pop_dial(&mut self) -> Option<WantedLink> {
+        self.to_dial.pop_first()
+    }
+
+    /// Keeps an offer for a link that is awaited.
+    pub(crate) fn defer_offer(&mut self, node: NodeId, theirs: CoreId, group: GroupId, is_member: bool) {
+        if let Some(offers) = self.awaited.get_mut(&(node, theirs)) {
+            *offers.entry(group).or_default() |= is_member;
+        }
+    }
+
+    /// A link is up. Returns the offers that waited for it.
+    pub(super) fn on_link_up(&mut self, node: NodeId, theirs: CoreId) -> Offers {
+        self.awaited.remove(&(node, theirs)).unwrap_or_default()
+    }
+
+    /// Forgets what a node was asked for, because the request may have been lost.
+    pub(super) fn forget(&mut self, node: NodeId) {
+        self.awaited.retain(|(of, _), _| *of != node);
+    }
+}

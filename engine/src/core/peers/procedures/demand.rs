@@ -1,0 +1,56 @@
+//! Asking for the links that dynamic groups need.
+//!
+//! The runtime keeps a *standing* link from each core to every node, and the links of the configured groups. A group's root determines its
+//! core on every node, so whatever is meant for a core without a link is noticed at the standing one, and asks for that link.
+//!
+//! A request is lost only with a connection that was in use. That one is then opened again, and every new connection is offered all
+//! groups, which repeats the requests.
+
+use logdrive_shard::{GroupId, NodeId};
+
+use crate::core::base::registry::GroupRegistry;
+use crate::core::groups::Groups;
+use crate::core::peers::Peers;
+use crate::ids::CoreId;
+use crate::wire::groups::GroupMessage;
+
+/// The core of `node` that has `root` and all that is split from it, unless the runtime keeps the link to it anyway.
+pub(in crate::core) fn home_on(
+    groups: &Groups,
+    peers: &Peers,
+    node: NodeId,
+    root: GroupId,
+) -> Option<CoreId> {
+    let cores = peers.demand.cores_of(node)?;
+    let is_configured = groups.slot_of(root).is_some_and(|slot| !groups.table().is_dynamic(slot));
+    (!is_configured).then(|| GroupRegistry::home_among(root, cores))
+}
+
+/// The link to `core` of the node at the other end of `via`, which must be up. If there is none, asks for it.
+pub(in crate::core) fn link_or_ask(peers: &mut Peers, via: usize, core: CoreId) -> Option<usize> {
+    let (node, boot) = (peers[via].node(), peers[via].boot());
+    // A link to another boot is dead, although it may not have noticed yet.
+    let known = peers.find(node, core).map(|link| usize::from(link.0));
+    let link = known.filter(|&at| peers[at].is_up() && peers[at].boot() == boot);
+    if link.is_none() {
+        ask_for_link(peers, via, core);
+    }
+    link
+}
+
+fn ask_for_link(peers: &mut Peers, via: usize, core: CoreId) {
+    let node = peers[via].node();
+    if peers.demand.want(node, core) {
+        peers[via].send_group_message(GroupId(0), &GroupMessage::Dial(core));
+    }
+}
+
+/// A connection that was in use has ended. Asks for it again, unless it is a standing one.
+pub(super) fn on_link_lost(peers: &mut Peers, at: usize, is_standing: bool) {
+    let (node, core) = (peers[at].node(), peers[at].core());
+    peers.demand.forget(node);
+    let via = peers.iter().position(|link| link.node() == node && link.is_up());
+    if let Some(via) = via.filter(|_| !is_standing && peers.demand.cores_of(node).is_some()) {
+        ask_for_link(peers, via, core);
+    }
+}
