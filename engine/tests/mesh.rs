@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use logdrive::api::{Busy, Completions, Error, ReadPolicy};
 use logdrive::core::{CoreId, Event, PortId, Slot};
-use logdrive::mesh::{Batch, Kind, Lane, Limits, Mesh, Owner, PortKey};
+use logdrive::mesh::{Batch, Kind, Lane, Lanes, Limits, Mesh, Owner, PortKey};
 use logdrive_shard::{LogIndex, Random};
 use logdrive_testkit_base::heap;
 
@@ -220,6 +220,38 @@ fn requests_over_the_mesh_allocate_nothing_in_the_steady_state() {
         round(&mut here, &mut there, &lanes, key, &mut scratch);
     }
     assert_eq!(heap::allocations() - before, 0);
+}
+
+/// The memory of the buffers that each core keeps after it has sent every other a request, twice; and after it has freed them.
+fn bytes_kept_per_core(cores: u16, payload: &[u8]) -> (i64, i64) {
+    let limits = Limits { bytes_max: u64::MAX, ..WIDE };
+    let mut ends: Vec<_> = (0..cores).map(|_| end(cores, limits)).collect();
+    let lanes: Vec<_> = (0..cores).map(|_| Lanes::new(cores)).collect();
+    let (before, mut spare) = (heap::live_bytes(), Batch::default());
+    for from in (0..cores).chain(0..cores) {
+        for to in (0..cores).filter(|to| *to != from) {
+            let (here, lanes) = (&mut ends[usize::from(from)], &lanes[usize::from(to)]);
+            let key = here.key(None);
+            here.ask(CoreId(to), Slot(0), key, 0, Kind::Propose, payload).unwrap();
+            here.leave(|_, batch| lanes.put(CoreId(from), batch));
+            let mut senders = Vec::new();
+            lanes.take_each(&mut spare, here.keep_bytes(), |sender, _| senders.push(sender.0));
+            assert_eq!(senders, [from]);
+        }
+    }
+    drop(spare);
+    let kept = heap::live_bytes() - before;
+    ends.iter_mut().for_each(Mesh::free_buffers);
+    lanes.iter().for_each(Lanes::free_buffers);
+    (kept / i64::from(cores), (heap::live_bytes() - before) / i64::from(cores))
+}
+
+#[test]
+fn buffers_of_a_core_do_not_grow_with_the_number_of_cores() {
+    for (cores, bytes) in [(4, 500_000), (16, 500_000), (66, 1_000)] {
+        let (kept, left) = bytes_kept_per_core(cores, &vec![0; bytes]);
+        assert!(kept <= 4 << 20 && left == 0, "{cores} cores keep {kept} bytes each, and then {left}");
+    }
 }
 
 #[test]

@@ -77,6 +77,19 @@ impl Completions {
         self.items.is_empty()
     }
 
+    /// The size of the contents.
+    pub(crate) fn bytes(&self) -> usize {
+        size_of_val(&self.items[..]) + self.bytes.len()
+    }
+
+    /// Gives up the unused memory if all of it exceeds `bytes_max`.
+    pub(crate) fn trim(&mut self, bytes_max: usize) {
+        if self.items.capacity() * size_of::<Completion>() + self.bytes.capacity() > bytes_max {
+            self.items.shrink_to_fit();
+            self.bytes.shrink_to_fit();
+        }
+    }
+
     /// Clears the contents but keeps the allocations, unless they are very large.
     pub fn clear(&mut self) {
         self.items.clear();

@@ -70,6 +70,7 @@ pub use self::base::digest::GroupDigest;
 pub use self::base::errors::{Fatal, OpenError};
 pub use self::base::options::{CoreOptions, Disks, GroupSetup};
 pub use self::base::registry::GroupRegistry;
+pub(crate) use self::base::registry::Registration;
 pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
 pub use self::erased::{ErasedCore, ErasedDisk, ErasedMachine};
 pub(crate) use self::feeds::{ChangeBatch, FeedRequest};

@@ -1,11 +1,12 @@
 //! Batches of messages between cores, and the lanes that carry them.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use logdrive_shard::LogIndex;
 
 use crate::api::Error;
-use crate::ids::Slot;
+use crate::ids::{CoreId, Slot};
 use crate::mutant;
 
 use super::{Kind, PortKey};
@@ -95,6 +96,20 @@ impl Batch {
         }
     }
 
+    /// The size of its contents.
+    pub(crate) fn bytes(&self) -> usize {
+        size_of_val(&self.requests[..]) + size_of_val(&self.answers[..]) + self.bytes.len()
+    }
+
+    /// Frees its memory if that exceeds `bytes_max`, unless it is in use.
+    pub fn trim(&mut self, bytes_max: usize) {
+        let arrays =
+            self.requests.capacity() * size_of::<Request>() + self.answers.capacity() * size_of::<Answer>();
+        if self.is_empty() && arrays + self.bytes.capacity() > bytes_max {
+            *self = Batch::default();
+        }
+    }
+
     fn append(&mut self, other: &mut Batch) {
         let base = self.bytes.len();
         let moved = |(start, end): (usize, usize)| (start + base, end + base);
@@ -106,10 +121,11 @@ impl Batch {
 }
 
 /// A buffer that has grown beyond this size releases the excess.
-const KEEP_BYTES: usize = 4 << 20;
+pub(super) const KEEP_BYTES: usize = 4 << 20;
 
 /// A one-way queue from one core to another.
 #[derive(Debug, Default)]
+#[repr(align(128))]
 pub struct Lane {
     batch: Mutex<Batch>,
 }
@@ -144,4 +160,64 @@ impl Lane {
         let waiting = self.batch.lock().unwrap_or_else(PoisonError::into_inner);
         (waiting.requests.len(), waiting.answers.len())
     }
+}
+
+/// The lanes that lead to one core. It visits only those that hold something.
+#[derive(Debug)]
+pub struct Lanes {
+    /// Indexed by the sending core.
+    lanes: Vec<Lane>,
+    filled: Vec<Filled>,
+}
+
+/// A bit for each of 64 lanes, set after a batch was added.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct Filled(AtomicU64);
+
+impl Lanes {
+    /// One lane from each core.
+    pub fn new(cores: u16) -> Lanes {
+        Lanes {
+            lanes: (0..cores).map(|_| Lane::default()).collect(),
+            filled: (0..cores.div_ceil(64)).map(|_| Filled::default()).collect(),
+        }
+    }
+
+    /// As [`Lane::put`].
+    pub fn put(&self, from: CoreId, batch: &mut Batch) {
+        let from = usize::from(from.0);
+        self.lanes[from].put(batch);
+        self.filled[from / 64].0.fetch_or(1 << (from % 64), Ordering::Release);
+    }
+
+    /// Passes the contents of each lane to `take`. `spare` must be empty; it replaces a lane's batch, and no batch that has more than
+    /// `keep_bytes` is left behind.
+    pub fn take_each(&self, spare: &mut Batch, keep_bytes: usize, mut take: impl FnMut(CoreId, &Batch)) {
+        for (word, Filled(bits)) in self.filled.iter().enumerate() {
+            for from in cores_in(word, bits.swap(0, Ordering::Acquire)) {
+                if self.lanes[usize::from(from.0)].take(spare) {
+                    take(from, spare);
+                    spare.clear();
+                    spare.trim(keep_bytes);
+                }
+            }
+        }
+    }
+
+    /// Frees the memory of the empty lanes.
+    pub fn free_buffers(&self) {
+        for lane in &self.lanes {
+            lane.batch.lock().unwrap_or_else(PoisonError::into_inner).trim(0);
+        }
+    }
+}
+
+/// The cores whose bits are set in one word of a bitmap, ascending.
+pub(super) fn cores_in(word: usize, mut bits: u64) -> impl Iterator<Item = CoreId> {
+    std::iter::from_fn(move || {
+        let bit = (bits != 0).then(|| bits.trailing_zeros() as usize)?;
+        bits &= bits - 1;
+        Some(CoreId((word * 64 + bit) as u16))
+    })
 }

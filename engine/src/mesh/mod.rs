@@ -15,7 +15,7 @@
 //!    the core and answers to the clients.
 //!
 //! A batch consists of arrays and one byte buffer. Batches are swapped rather than sent, so the steady state
-//! does not allocate.
+//! does not allocate. The more cores there are, the less each batch keeps ([`Mesh::keep_bytes`]).
 //!
 //! # Deliberately absent
 //!
@@ -30,10 +30,11 @@ mod pair;
 mod ports;
 
 pub use kind::{Kind, SessionKind};
-pub use lane::{Answer, Batch, Lane, Request};
+pub use lane::{Answer, Batch, Lane, Lanes, Request};
 pub use pair::Limits;
 pub use ports::{Owner, PortKey};
 
+use lane::{KEEP_BYTES, cores_in};
 use pair::{Incoming, Outgoing};
 use ports::Ports;
 
@@ -57,6 +58,8 @@ pub struct Mesh<C> {
     limits: Limits,
     /// Indexed by core. This core's own element is unused.
     pairs: Vec<Pair>,
+    /// A bit for each core for which this turn may have a batch.
+    touched: Vec<u64>,
     ports: Ports<C>,
 }
 
@@ -78,7 +81,13 @@ impl<C> Mesh<C> {
                 Pair { port, out: Outgoing::default(), asked: Incoming::default() }
             })
             .collect();
-        Mesh { limits, pairs, ports }
+        Mesh { limits, pairs, touched: vec![0; cores.div_ceil(64).into()], ports }
+    }
+
+    fn touch(&mut self, other: CoreId) -> usize {
+        let other = usize::from(other.0);
+        self.touched[other / 64] |= 1 << (other % 64);
+        other
     }
 
     // -- clients ---------------------------------------------------------------------------------------------------------
@@ -116,14 +125,16 @@ impl<C> Mesh<C> {
         kind: Kind,
         payload: &[u8],
     ) -> Result<(), Error> {
-        self.pairs[usize::from(to.0)].out.ask(self.limits, from, token, slot, kind, payload)
+        let to = self.touch(to);
+        self.pairs[to].out.ask(self.limits, from, token, slot, kind, payload)
     }
 
     // -- sending and receiving --
 
     /// Queues answers to the requests from `other`, to be sent this turn.
     pub fn answered(&mut self, other: CoreId, answers: &Completions) {
-        let Pair { out, asked, .. } = &mut self.pairs[usize::from(other.0)];
+        let other = self.touch(other);
+        let Pair { out, asked, .. } = &mut self.pairs[other];
         for (completion, reply) in answers.iter() {
             asked.answer(completion.token, completion.result, reply, &mut out.batch);
         }
@@ -131,9 +142,14 @@ impl<C> Mesh<C> {
 
     /// Flushes this turn's batches. `put` is called once per destination core and must empty the batch.
     pub fn leave(&mut self, mut put: impl FnMut(CoreId, &mut Batch)) {
-        for (other, pair) in (0..).zip(&mut self.pairs) {
-            if !pair.out.batch.is_empty() {
-                put(CoreId(other), &mut pair.out.batch);
+        let keep_bytes = self.keep_bytes();
+        for (word, bits) in self.touched.iter_mut().enumerate() {
+            for other in cores_in(word, std::mem::take(bits)) {
+                let batch = &mut self.pairs[usize::from(other.0)].out.batch;
+                if !batch.is_empty() {
+                    put(other, batch);
+                    batch.trim(keep_bytes);
+                }
             }
         }
     }
@@ -149,7 +165,8 @@ impl<C> Mesh<C> {
         mut submit: impl FnMut(Event<'_>) -> Result<(), Error>,
         mut deliver: impl FnMut(Option<&C>, &Answer, &[u8]),
     ) -> bool {
-        let Pair { port, out, asked } = &mut self.pairs[usize::from(other.0)];
+        let other = self.touch(other);
+        let Pair { port, out, asked } = &mut self.pairs[other];
         let mut refused = false;
         for (request, payload) in batch.requests() {
             let token = asked.insert(request.from, request.token, payload.len() as u32);
@@ -163,6 +180,28 @@ impl<C> Mesh<C> {
             deliver(self.ports.client(answer.to), answer, reply);
         }
         refused
+    }
+
+    // -- memory --
+
+    /// The most memory that a buffer for one other core keeps between uses. The total for a core does not depend on their number.
+    pub fn keep_bytes(&self) -> usize {
+        KEEP_BYTES / self.pairs.len().max(1)
+    }
+
+    /// Frees the buffers that are not in use.
+    pub fn free_buffers(&mut self) {
+        for pair in &mut self.pairs {
+            pair.out.batch.trim(0);
+            if pair.asked.len() == 0 {
+                pair.asked = Incoming::default();
+            }
+        }
+    }
+
+    /// All ports that have or had an owner are below this one.
+    pub(crate) fn ports_end(&self) -> PortId {
+        self.ports.end()
     }
 
     // -- usage --

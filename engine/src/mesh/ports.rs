@@ -75,6 +75,10 @@ impl<C> Ports<C> {
         open
     }
 
+    pub(super) fn end(&self) -> PortId {
+        PortId(self.owners.len() as u32)
+    }
+
     pub(super) fn owner(&self, port: PortId) -> &Owner<C> {
         self.owners.get(port.0 as usize).map_or(&Owner::Nobody, |(_, owner)| owner)
     }

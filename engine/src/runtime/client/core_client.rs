@@ -26,7 +26,8 @@ use crate::runtime::executor::{AsyncSocket, GlommioUse, clock};
 use crate::runtime::shared::events::GroupEvents;
 use crate::runtime::shared::inbox::InboxItem;
 use crate::runtime::shared::requests::{index_reply, node_reply, operate, transfer};
-use crate::runtime::task::core_task::{LocalCore, TaskContext};
+use crate::runtime::task::context::TaskContext;
+use crate::runtime::task::core_task::LocalCore;
 use crate::runtime::task::port::Port;
 use crate::wire::gossip::BULLETIN_BYTES_MAX;
 
@@ -129,12 +130,12 @@ impl CoreClient {
     /// The core that hosts a group, or `None` if this node does not host it. Requests from other cores also
     /// work, but cost a trip through the mesh.
     pub fn core_of(&self, group: GroupId) -> Option<CoreId> {
-        self.base().node.location(group).map(|location| location.core)
+        self.base().location(group).map(|location| location.core)
     }
 
     /// The leader of any group of this node, as last known here (shared table, no mesh round trip). `NONE` if unknown.
     pub fn leader_of(&self, group: GroupId) -> NodeId {
-        self.base().node.leader_of(group)
+        self.base().leader_of(group)
     }
 
     /// Whether this node leads a group or led it within the last `time`, as far as this process knows.

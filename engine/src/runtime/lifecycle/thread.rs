@@ -320,14 +320,13 @@ async fn relay_completions(task: &CoreTask, event_fd: OwnedFd, of_snapshots: boo
 
 /// Handles input from other threads.
 async fn inbox(task: Rc<CoreTask>, authenticator: Arc<Authenticator>, lifecycle: Rc<Lifecycle>) {
-    let mut scratch = TurnBuffers::default();
     let mut items = Vec::new();
     let router = Router::new(task.clone(), authenticator.clone());
     let node = task.base.node.clone();
     loop {
         let inbox = node.inbox(task.base.id);
         std::future::poll_fn(|context| inbox.poll_signal(context)).await;
-        let has_batches = task.take_lanes(&mut scratch);
+        let has_batches = task.take_lanes();
         inbox.take(&mut items);
         // Monitoring and the catalog ask for reports all the time, also of a core that is idle.
         let is_report = |item: &InboxItem| {

@@ -16,7 +16,7 @@ use crate::core::{
     ChangeBatch, CoreHealth, CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary,
 };
 use crate::ids::{CoreId, PeerAddress, Slot};
-use crate::mesh::{Lane, SessionKind};
+use crate::mesh::{Lanes, SessionKind};
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use crate::runtime::base::status::{CoreReading, LedGroups, Scope};
 use crate::runtime::executor::reply::ReplySender;
@@ -171,9 +171,9 @@ struct Queue {
 }
 
 /// One core's inbox. Everything added before the core next checks it shares one wake-up.
+#[repr(align(128))]
 pub(crate) struct Inbox {
-    /// Indexed by the sending core.
-    lanes: Vec<Lane>,
+    pub(crate) lanes: Lanes,
     queue: Mutex<Queue>,
     signalled: AtomicBool,
     waker: Mutex<Option<Waker>>,
@@ -186,7 +186,7 @@ pub(crate) struct Inbox {
 impl Inbox {
     pub(crate) fn new(cores: u16, requests_max: u32, bytes_max: u64) -> Inbox {
         Inbox {
-            lanes: (0..cores).map(|_| Lane::default()).collect(),
+            lanes: Lanes::new(cores),
             queue: Mutex::default(),
             signalled: AtomicBool::new(false),
             waker: Mutex::new(None),
@@ -194,14 +194,6 @@ impl Inbox {
             requests_max,
             bytes_max,
         }
-    }
-
-    pub(crate) fn lane(&self, from: usize) -> &Lane {
-        &self.lanes[from]
-    }
-
-    pub(crate) fn lanes(&self) -> usize {
-        self.lanes.len()
     }
 
     /// Adds an item. Refuses requests over the limit, and everything once the core has stopped.

@@ -49,7 +49,9 @@ impl LastLed {
 /// The maximum number of peers over the life of the process, far above any cluster's size.
 const PEERS_MAX: usize = 4096;
 
+/// Aligned, so that counting does not disturb the fields that every request reads.
 #[derive(Default)]
+#[repr(align(128))]
 pub(crate) struct Counters {
     pub(crate) accepted: AtomicU64,
     pub(crate) handshakes_failed: AtomicU64,

@@ -11,9 +11,11 @@ use std::sync::Arc;
 
 use logdrive_shard::{GroupId, MembershipChange, Moment, NodeId};
 
+use super::buffer_use::BufferUse;
 use super::campaign::Campaigns;
+use super::context::TaskContext;
 use super::embedded::Batches;
-use super::port_state::PortState;
+use super::own_groups::OwnGroups;
 use crate::api::{Completions, Error, GroupEvent, GroupOperation, ReadPolicy};
 use crate::core::{Core, DiskJob, ErasedCore, Event, ProposalBatch};
 use crate::ids::{CoreId, LinkId, PortId, Slot};
@@ -31,21 +33,6 @@ use crate::wire::FrameError;
 const IDLE_AFTER_ARMS: u32 = 10;
 /// An idle core sleeps for up to this many wake intervals. Waking up is most of what it costs.
 const IDLE_WAKE_INTERVALS: u32 = 10;
-
-/// The part of a [`CoreTask`] that does not depend on the state machine type.
-pub(crate) struct TaskContext {
-    pub(crate) node: Arc<Node>,
-    pub(crate) id: CoreId,
-    pub(crate) executor: Rc<Executor>,
-    /// Signals that there is input for a turn.
-    pub(crate) turn: Notify,
-    /// The port owners, and this turn's batches for other cores.
-    pub(crate) mesh: RefCell<Mesh<Rc<PortState>>>,
-    /// Opened when services should stop.
-    pub(crate) stopping: Gate,
-    /// For periodic checks. These timers never wake the core: they expire when it wakes for its own.
-    pub(crate) coarse_timers: Timers,
-}
 
 /// What a [`CoreClient`](crate::runtime::CoreClient) sees of its core.
 pub(crate) trait LocalCore {
@@ -87,6 +74,8 @@ pub(crate) struct CoreTask {
     /// The cluster's level as this core knows it.
     pub(crate) level: Cell<u16>,
     pub(crate) batches: RefCell<Batches>,
+    /// Takes the place of each batch that arrives from another core.
+    spare_batch: RefCell<Batch>,
     embedded_port: Cell<PortId>,
     pub(crate) campaigns: RefCell<Campaigns>,
 }
@@ -98,7 +87,6 @@ pub(crate) struct TurnBuffers {
     ports: Vec<PortId>,
     leaders: Vec<(Slot, NodeId)>,
     answers: Completions,
-    batch: Batch,
     jobs: Vec<DiskJob>,
 }
 
@@ -141,6 +129,8 @@ impl CoreTask {
                 mesh: RefCell::new(mesh),
                 stopping: Gate::default(),
                 coarse_timers: Timers::default(),
+                buffer_use: BufferUse::default(),
+                own_groups: OwnGroups::default(),
             },
             core: RefCell::new(Some(core)),
             proposals: RefCell::default(),
@@ -157,6 +147,7 @@ impl CoreTask {
             dialled: RefCell::default(),
             level: Cell::new(0),
             batches: RefCell::default(),
+            spare_batch: RefCell::default(),
             embedded_port: Cell::new(embedded_port),
             campaigns: RefCell::default(),
         })
@@ -270,6 +261,9 @@ impl CoreTask {
             self.note_work();
             self.deliver(port, core, &mut scratch.answers);
         }
+        if self.base.buffer_use.poll_free(now) {
+            self.free_buffers(core, &mut scratch.answers);
+        }
         self.campaigns.borrow_mut().check(now, core);
         if self.saturated.get() && !core.is_saturated() {
             self.saturated.set(false);
@@ -310,8 +304,14 @@ impl CoreTask {
             let group = core.group_of(slot);
             if node.leader_of(group) != leader {
                 node.set_leader(now, group, leader);
+                self.base.own_groups.forget(group);
                 // Nothing follows `Dropped` for a dynamic group.
                 events.extend(node.location(group).map(|_| GroupEvent::Leader { group, leader }));
+            }
+        }
+        for event in &events {
+            if let GroupEvent::Dropped { group, .. } = event {
+                self.base.own_groups.forget(*group);
             }
         }
         if !leaders.is_empty() {
@@ -335,6 +335,8 @@ impl CoreTask {
                 }
             }
             &Owner::Core(other) => {
+                // This buffer stays with the port.
+                answers.trim(mesh.keep_bytes());
                 core.take_answers(port, answers);
                 mesh.answered(other, answers);
             }
@@ -343,26 +345,42 @@ impl CoreTask {
         answers.clear();
     }
 
+    /// Frees the buffers of the mesh and of all ports.
+    #[cold]
+    fn free_buffers(&self, core: &mut ErasedCore, answers: &mut Completions) {
+        let ports_end = self.base.mesh.borrow().ports_end();
+        for port in (0..ports_end.0).map(PortId) {
+            if let Owner::Client(state) = self.base.mesh.borrow().owner(port) {
+                state.frees_buffers.set(true);
+            }
+            // This swaps an empty buffer for the port's.
+            self.deliver(port, core, &mut Completions::default());
+        }
+        answers.trim(0);
+        self.spare_batch.borrow_mut().trim(0);
+        self.base.mesh.borrow_mut().free_buffers();
+        self.base.node.inbox(self.base.id).lanes.free_buffers();
+    }
+
     /// Hands this turn's batches to the other cores, one wake each.
     fn flush_mesh(&self) {
         self.base.mesh.borrow_mut().leave(|to, batch| {
             let inbox = self.base.node.inbox(to);
-            inbox.lane(usize::from(self.base.id.0)).put(batch);
+            self.base.buffer_use.note(batch.bytes());
+            inbox.lanes.put(self.base.id, batch);
             inbox.signal();
         });
     }
 
     /// Handles the batches from other cores. Returns whether there were any.
-    pub(crate) fn take_lanes(&self, scratch: &mut TurnBuffers) -> bool {
-        let mut has_batches = false;
-        let inbox = self.base.node.inbox(self.base.id);
-        for other in 0..inbox.lanes() {
-            if inbox.lane(other).take(&mut scratch.batch) {
-                self.take_batch(CoreId(other as u16), &scratch.batch);
-                scratch.batch.clear();
-                has_batches = true;
-            }
-        }
+    pub(crate) fn take_lanes(&self) -> bool {
+        let (mut has_batches, keep_bytes) = (false, self.base.mesh.borrow().keep_bytes());
+        let lanes = &self.base.node.inbox(self.base.id).lanes;
+        lanes.take_each(&mut self.spare_batch.borrow_mut(), keep_bytes, |other, batch| {
+            self.base.buffer_use.note(batch.bytes());
+            self.take_batch(other, batch);
+            has_batches = true;
+        });
         has_batches
     }
 
@@ -482,6 +500,9 @@ impl CoreTask {
         let is_polling = self.saturated.get() || !self.campaigns.borrow().is_empty();
         let intervals = if self.is_idle() && !is_polling { IDLE_WAKE_INTERVALS } else { 1 };
         let mut armed_for = now.after(self.base.node.settings.runtime.wake_interval * intervals);
+        if self.base.buffer_use.is_due(now) {
+            self.base.turn.notify();
+        }
         if self.next_deadline.get() <= now || is_polling {
             // The turn will set the next deadline.
             self.base.turn.notify();

@@ -7,8 +7,11 @@
 //! | `embedded` | answers to requests from other threads |
 //! | `campaign` | campaigns whose callers wait for the result |
 
+mod buffer_use;
 pub(super) mod campaign;
+pub(super) mod context;
 pub(super) mod core_task;
 pub(super) mod embedded;
+mod own_groups;
 pub(super) mod port;
 pub(super) mod port_state;

@@ -13,6 +13,9 @@ use crate::api::{Completions, Error, ReadPolicy, SessionCall};
 use crate::ids::GroupLocation;
 use crate::mesh::{Kind, SessionKind};
 
+/// Buffers that held less are not worth freeing.
+const LARGE_ANSWERS_BYTES: usize = 64 << 10;
+
 /// A consumer of answers on a core. Dropping it closes the port: answers that come later are dropped.
 pub struct Port {
     core: Rc<dyn LocalCore>,
@@ -67,7 +70,7 @@ impl Port {
 
     pub(crate) fn ask(&self, token: u64, group: GroupId, kind: Kind, bytes: &[u8]) {
         let base = self.core.base();
-        let taken = match base.node.location(group) {
+        let taken = match base.location(group) {
             None => Err(Error::NoSuchGroup),
             Some(GroupLocation { core, slot }) if core == base.id => {
                 self.core.request(kind.event(self.state.id(), token, slot, bytes))
@@ -106,12 +109,23 @@ impl Port {
     /// Clears `answers` and swaps any available answers into it. Returns false if there are none.
     pub fn take(&self, answers: &mut Completions) -> bool {
         answers.clear();
+        let frees_buffers = self.state.frees_buffers.replace(false);
+        if frees_buffers {
+            answers.trim(0);
+        }
         if self.state.ready.replace(false) {
             self.core.take_answers(self.state.id(), answers);
         }
         let mut elsewhere = self.state.elsewhere.borrow_mut();
         if !elsewhere.is_empty() {
             answers.append(&mut elsewhere);
+        }
+        if frees_buffers {
+            answers.trim(0);
+            elsewhere.trim(0);
+        }
+        if answers.bytes() > LARGE_ANSWERS_BYTES {
+            self.core.base().buffer_use.note(answers.bytes());
         }
         !answers.is_empty()
     }

@@ -17,6 +17,8 @@ pub(crate) struct PortState {
     pub(crate) ready: Cell<bool>,
     /// Answers from other cores, and refusals of requests that never reached a core.
     pub(crate) elsewhere: RefCell<Completions>,
+    /// The next look for answers should free the unused memory of all buffers, including the consumer's.
+    pub(crate) frees_buffers: Cell<bool>,
     pub(crate) wake: Notify,
 }
 
@@ -26,6 +28,7 @@ impl PortState {
             key,
             ready: Cell::new(false),
             elsewhere: RefCell::default(),
+            frees_buffers: Cell::new(false),
             wake: Notify::default(),
         })
     }

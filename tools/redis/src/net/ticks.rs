@@ -72,7 +72,11 @@ impl Server {
         let context = &mut state.frontend.context;
         context.measure_memory();
         context.follow_time(now);
-        self.security.counters.plain_peer_links.store(self.client.plain_links(), Ordering::Relaxed);
+        let (reported, plain_links) = (&self.security.counters.plain_peer_links, self.client.plain_links());
+        // A store at every tick would take the cache line from all other cores.
+        if reported.load(Ordering::Relaxed) != plain_links {
+            reported.store(plain_links, Ordering::Relaxed);
+        }
         if state.frontend.needs_ticks() {
             let super::ServerState { frontend, sockets, .. } = &mut *state;
             let has_input =

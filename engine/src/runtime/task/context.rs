@@ -1,0 +1,55 @@
+//! The state of a core's thread that services reach without borrowing the core.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use logdrive_shard::{GroupId, NodeId};
+
+use super::buffer_use::BufferUse;
+use super::own_groups::OwnGroups;
+use super::port_state::PortState;
+use crate::ids::{CoreId, GroupLocation, Slot};
+use crate::mesh::Mesh;
+use crate::runtime::executor::notify::{Gate, Notify};
+use crate::runtime::executor::{Executor, Timers};
+use crate::runtime::shared::node::Node;
+
+/// The part of a core's task that does not depend on the state machine type.
+pub(crate) struct TaskContext {
+    pub(crate) node: Arc<Node>,
+    pub(crate) id: CoreId,
+    pub(crate) executor: Rc<Executor>,
+    /// Signals that there is input for a turn.
+    pub(crate) turn: Notify,
+    /// The port owners, and this turn's batches for other cores.
+    pub(crate) mesh: RefCell<Mesh<Rc<PortState>>>,
+    /// Opened when services should stop.
+    pub(crate) stopping: Gate,
+    /// For periodic checks. These timers never wake the core: they expire when it wakes for its own.
+    pub(crate) coarse_timers: Timers,
+    pub(super) buffer_use: BufferUse,
+    pub(super) own_groups: OwnGroups,
+}
+
+impl TaskContext {
+    /// As [`Node::location`], but takes no lock for a group of this core.
+    #[inline]
+    pub(crate) fn location(&self, group: GroupId) -> Option<GroupLocation> {
+        if group.0 <= self.node.settings.groups {
+            return self.node.location(group);
+        }
+        let known =
+            self.own_groups.get(&self.node.registry, self.id, group).filter(|known| known.is_hosted)?;
+        Some(GroupLocation { core: known.core, slot: Slot::by_id(group) })
+    }
+
+    /// As [`Node::leader_of`], but takes no lock for a group of this core.
+    #[inline]
+    pub(crate) fn leader_of(&self, group: GroupId) -> NodeId {
+        if group.0 <= self.node.settings.groups {
+            return self.node.leader_of(group);
+        }
+        self.own_groups.get(&self.node.registry, self.id, group).map_or(NodeId::NONE, |known| known.leader)
+    }
+}
