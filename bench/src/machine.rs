@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use clap::ValueEnum;
 use logdrive::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
 use logdrive::kv::{Command, Condition, DigestMachine, KvMachine, Query};
-use logdrive::runtime::{Engine, NodeSettings, Service, StartError};
+use logdrive::runtime::{Engine, NodeSettings, Service, StartError, StartOptions};
 use logdrive_shard::GroupId;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
@@ -57,7 +57,9 @@ pub(crate) fn start(
     applied: Arc<AtomicU64>,
     services: Vec<Box<Service>>,
 ) -> Result<Engine, StartError> {
-    Engine::start(settings, move |_| CountingMachine::new(kind, Arc::clone(&applied)), services)
+    let mut options = StartOptions::default();
+    (options.services, options.glommio) = (services, false);
+    Engine::start_with_options(settings, move |_| CountingMachine::new(kind, Arc::clone(&applied)), options)
 }
 
 /// The group of a workload's key, and the key's number within that group.

@@ -108,6 +108,24 @@ fn link_of_a_dynamic_group_opens_survives_restarts_and_closes() {
 }
 
 #[test]
+fn stale_replica_finds_its_group_on_an_unlinked_core_of_a_stranger() {
+    let mut cluster = Cluster::new(4, 1, 1);
+    (cluster.settings(1).cores, cluster.settings(4).cores) = (2, 3);
+    let mut cluster = cluster.run();
+    let group = GroupId(groups_on(1, 0).next().unwrap());
+    create(&cluster, 1, group.0, &[1, 2, 3]);
+    eventually("node 1 has a replica", || cluster.engine(1).group(group).ok());
+    cluster.shutdown(1);
+    eventually("the group has moved", || {
+        cluster.running().find_map(|(_, engine)| block_on(engine.move_group(group, &[NodeId(4)])).ok())
+    });
+    cluster.set(group.0, "key", "value");
+    (2..=3).for_each(|node| cluster.crash(node));
+    cluster.start_node(1);
+    eventually("the replica is discarded", || cluster.engine(1).group(group).err());
+}
+
+#[test]
 fn id_that_a_peer_has_on_an_unlinked_core_is_refused() {
     let cluster = Cluster::steady(2, 2, 1).run();
     let (parent, child) = (groups_on(0, 0).next().unwrap(), GroupId(groups_on(1, 1).next().unwrap()));

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use logdrive::api::Completions;
-use logdrive::runtime::{ByteStream, CoreClient, Service};
+use logdrive::kv::KvMachine;
+use logdrive::runtime::{ByteStream, CoreClient, Engine, Service, StartOptions};
 use logdrive_shard::GroupId;
 use logdrive_testkit::threads::Cluster;
 
@@ -87,6 +88,35 @@ fn service_can_use_glommio_while_another_opts_out() {
 #[test]
 fn a_core_does_not_run_glommio_once_all_services_have_opted_out() {
     assert_eq!(glommio_runs(&[opted_out, opted_out]), [0, 0]);
+}
+
+#[test]
+fn node_without_glommio_pins_its_thread_and_looks_up_names() {
+    let mut cluster = Cluster::new(2, 1, 1);
+    let (report, reports) = channel();
+    for id in 1..=2 {
+        let mut settings = cluster.settings(id).clone();
+        settings.nodes.iter_mut().for_each(|node| node.peer = node.peer.replace("127.0.0.1", "localhost"));
+        // A container may not have the first CPU.
+        let may_pin = allowed_cpus().starts_with('0');
+        settings.pin_from = may_pin.then_some(0);
+        let (mut options, report) = (StartOptions::default(), report.clone());
+        options.glommio = false;
+        options.services.push(Box::new(move |_| {
+            report.send(!may_pin || allowed_cpus() == "0").unwrap();
+            Box::pin(async {})
+        }));
+        let engine = Engine::start_with_options(settings, |_| KvMachine::new(), options).unwrap();
+        cluster.engines[id as usize - 1] = Some(engine);
+    }
+    cluster.set(1, "a", "the nodes have found each other");
+    assert_eq!(reports.try_iter().collect::<Vec<_>>(), [true, true]);
+    (1..=2).for_each(|id| cluster.shutdown(id));
+}
+
+fn allowed_cpus() -> String {
+    let status = std::fs::read_to_string("/proc/thread-self/status").unwrap();
+    status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap().trim().to_owned()
 }
 
 /// The runtime collects small proposals. Large ones, other requests and a full batch must not overtake them.

@@ -46,7 +46,9 @@ pub use client::group::Group;
 pub use client::group_client::GroupClient;
 pub use client::meter::{Meter, Reading};
 pub use executor::AsyncSocket;
-pub use lifecycle::engine::{Engine, GROUPS_MAX};
+pub use lifecycle::checks::GROUPS_MAX;
+pub use lifecycle::engine::Engine;
+pub use lifecycle::start_options::StartOptions;
 #[doc(hidden)]
 pub use net::throttle::LogThrottle;
 pub use net::tls::{ByteStream, PeerTls, TLS_FIRST_BYTE, TlsHandshake, TlsMode, TlsSession};

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use logdrive::runtime::{Engine, NodeSettings, PeerTls, Service, StartError};
+use logdrive::runtime::{Engine, NodeSettings, PeerTls, Service, StartError, StartOptions};
 use logdrive_catalog::WithCatalog;
 use logdrive_store::KvStore;
 
 use crate::scripts::{Machine, StoreMachine};
 
-/// Starts a node that keeps its keys in `store`, or in memory without one.
+/// Starts a node that keeps its keys in `store`, or in memory without one. Its services cannot use glommio.
 ///
 /// The engine's generic code is compiled in the crate that names the state machine. Doing that here lets the caller be built with
 /// little optimisation.
@@ -18,8 +18,10 @@ pub fn start_engine(
     store: Option<Arc<KvStore>>,
     services: Vec<Box<Service>>,
 ) -> Result<Engine, StartError> {
+    let mut options = StartOptions::default();
+    (options.tls, options.services, options.glommio) = (Some(tls), services, false);
     match store {
-        Some(store) => Engine::start_on_disk(settings, Some(tls), StoreMachine::new(store), services),
-        None => Engine::start_with_tls(settings, Some(tls), |_| WithCatalog::new(Machine::new()), services),
+        Some(store) => Engine::start_on_disk_with_options(settings, StoreMachine::new(store), options),
+        None => Engine::start_with_options(settings, |_| WithCatalog::new(Machine::new()), options),
     }
 }

@@ -10,10 +10,9 @@ use tracing_subscriber::fmt::format::{Writer, debug_fn};
 /// Longer fields are truncated.
 const FIELD_CHARS_MAX: usize = 4_096;
 
-/// Logs to standard error, filtered by `RUST_LOG`. glommio's warnings are suppressed because the engine reports the same problems
-/// with a remedy.
+/// Logs to standard error, filtered by `RUST_LOG`.
 pub(crate) fn start_tracing() {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,glommio=error"));
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
     let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     // This fails only if a subscriber is already installed, which then does the printing.
     let _ = subscriber.with_ansi(false).fmt_fields(debug_fn(write_field).delimited(" ")).try_init();

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 
 use logdrive::core::{CoreId, Fatal};
 use logdrive::node::NodeError;
-use logdrive::runtime::{Hooks, Service, StartError};
+use logdrive::runtime::{Hooks, StartError};
 use logdrive_catalog::CatalogService;
 use logdrive_redis::{FrontDoorError, ServiceOptions, memory};
 
@@ -115,8 +115,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     options.catalog = Some(catalog.clone());
     options.limits_replies = true;
     let frontend = logdrive_redis::service_with_options(config.frontend, options);
-    let services = [frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
-    let services = services.map(without_glommio).into();
+    let services = vec![frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
     let prefaulter = prefault::Prefaulter::start(cores, memory_bytes_max);
     let engine = logdrive_redis::start_engine(config.engine, tls, store, services);
     drop(prefaulter);
@@ -136,13 +135,6 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     engine.shutdown().map_err(|fatal| Failure::with_help(Exit::Failed, fatal.to_string(), ""))?;
     say(format_args!("stopped node={node}"));
     Ok(Exit::Done)
-}
-
-fn without_glommio(service: Box<Service>) -> Box<Service> {
-    Box::new(move |client| {
-        client.opt_out_of_glommio();
-        service(client)
-    })
 }
 
 /// The callbacks through which the engine reports to this process.
@@ -254,6 +246,7 @@ fn reserve_open_files(config: &mut NodeConfig) -> u64 {
     let (engine, clients) = (&config.engine, &config.frontend.limits);
     let (cores, wal) = (u64::from(engine.cores), &engine.core.wal);
     let segments = wal.budget_bytes.div_ceil(wal.segment_bytes) + u64::from(wal.segments_ahead);
+    // Enough for peers with an older build, which link every pair of cores.
     let links = engine.nodes.len() as u64 * cores;
     let http = config.monitoring.listen.map_or(0, |_| (monitor::CONNECTIONS_MAX + engine.nodes.len()) as u64);
     let store =

@@ -8,6 +8,7 @@ mod all_keys;
 mod catchup;
 mod config;
 mod config_files;
+mod cores;
 mod crash;
 mod dev;
 mod doctor;

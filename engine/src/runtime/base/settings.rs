@@ -114,7 +114,7 @@ pub struct RuntimeSettings {
     pub services_stop_max: Duration,
     /// How long shutdown waits for pending requests.
     pub drain_max: Duration,
-    /// The memory that each executor registers with io_uring for its own I/O. The log has a separate ring and
+    /// The memory that each glommio executor registers with io_uring for its own I/O. The log has a separate ring and
     /// buffers.
     pub io_memory_bytes: usize,
     /// How the logs make their writes durable.

@@ -37,7 +37,8 @@ pub struct RuntimeCounters {
     /// How often an overloaded core paused reading from its links.
     pub reads_paused: u64,
     /// How often the watchdog woke an overdue core, which had either parked with work to do or been starved
-    /// of CPU. While no core uses glommio, it looks only once a second.
+    /// of CPU. While no core uses glommio, it looks only once a second. A node that was started without glommio has no
+    /// watchdog.
     pub executors_roused: u64,
 }
 

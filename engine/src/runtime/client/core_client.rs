@@ -407,7 +407,7 @@ impl CoreClient {
     ///
     /// Once all services of a core have called this, it stops running glommio, and each wake-up costs much less. Anything that
     /// still waits for glommio may then wait for ever. So a library's service should leave this call to the program, which may wrap it
-    /// in one that needs glommio.
+    /// in one that needs glommio. A program that never needs it saves more with [`StartOptions::glommio`](crate::runtime::StartOptions::glommio).
     pub fn opt_out_of_glommio(&self) {
         self.glommio.take();
     }

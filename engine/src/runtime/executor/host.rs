@@ -37,7 +37,7 @@ impl Drop for GlommioUse {
 }
 
 impl Executor {
-    /// Runs tasks until `main` ends, then drops the others. Await this on a glommio executor.
+    /// Runs tasks until `main` ends, then drops the others. Await this on a glommio executor, unless there will be no [`GlommioUse`].
     ///
     /// `set_alone` learns when the loop begins to run without glommio, and when it is about to return to it.
     pub(crate) async fn run(

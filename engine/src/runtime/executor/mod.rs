@@ -1,4 +1,4 @@
-//! A core's event loop: its tasks, timers and sockets. The loop is one task of the thread's glommio executor.
+//! A core's event loop: its tasks, timers and sockets. If the thread has a glommio executor, the loop is one of its tasks.
 //!
 //! Each pass runs the ready tasks in the order in which they were woken. With none left, it sleeps in a single `epoll_wait` for
 //! sockets, disks, timers and other threads. Parking in glommio instead takes about ten `io_uring_enter` calls, several timers and a

@@ -1,15 +1,17 @@
 //! The embedding program's handle to a running node.
 
 use std::fmt;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use logdrive_shard::{GroupId, NodeId, VOTERS_MAX};
+use logdrive_shard::{GroupId, NodeId};
 
+use super::checks::{check, check_memlock, listen};
+use super::start_options::StartOptions;
 use super::thread::{self, CoreStart, LogEnd};
 use super::watchdog::Watchdog;
 use crate::api::{CorrectTimeError, DiskMachine, Error, StateMachine};
@@ -17,7 +19,7 @@ use crate::core::{CoreOptions, CoreStatus, CrashMarker, DiskStore, ErasedMachine
 use crate::ids::{CoreId, PeerAddress};
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use crate::runtime::base::settings::{ANSWER_MAX, NodeSettings};
-use crate::runtime::base::start_error::{SettingsError, StartError};
+use crate::runtime::base::start_error::StartError;
 use crate::runtime::base::status::{PeerStatus, RuntimeCounters};
 use crate::runtime::client::core_client::Service;
 use crate::runtime::client::group::Group;
@@ -34,9 +36,6 @@ use crate::runtime::shared::inbox::{Inbox, InboxItem};
 use crate::runtime::shared::node::Node;
 use crate::runtime::shared::workers::Workers;
 
-/// The maximum number of configured groups: as many as one handshake can list for a core.
-pub const GROUPS_MAX: u64 = crate::wire::handshake::HELLO_GROUPS_MAX as u64;
-
 /// How long a core may take to close its log and free its state.
 const CLOSE_MAX: Duration = Duration::from_secs(60);
 /// How often shutdown checks whether the threads of closed cores have ended.
@@ -49,7 +48,7 @@ pub struct Engine {
     address: SocketAddr,
     threads: Vec<JoinHandle<()>>,
     workers: Workers,
-    _watchdog: Watchdog,
+    _watchdog: Option<Watchdog>,
     /// Dropped last: it holds the lock of the directory.
     _writer: DirectoryWriter,
 }
@@ -109,8 +108,17 @@ impl Engine {
         machine: impl Fn(CoreId) -> M + Send + Sync + 'static,
         services: Vec<Box<Service>>,
     ) -> Result<Engine, StartError> {
+        Engine::start_with_options(settings, machine, StartOptions { tls, services, glommio: true })
+    }
+
+    /// As [`Engine::start`], with options. A program that does not use glommio should turn it off there.
+    pub fn start_with_options<M: StateMachine>(
+        settings: NodeSettings,
+        machine: impl Fn(CoreId) -> M + Send + Sync + 'static,
+        options: StartOptions,
+    ) -> Result<Engine, StartError> {
         let make = Arc::new(move |core| ErasedMachine::new(machine(core)));
-        Engine::start_erased(settings, tls, NodeMachine::InMemory(make), services)
+        Engine::start_erased(settings, NodeMachine::InMemory(make), options)
     }
 
     /// As [`Engine::start_with_tls`], with the state of all groups in one machine on disk. It returns without applying anything: each
@@ -121,17 +129,25 @@ impl Engine {
         machine: impl DiskMachine,
         services: Vec<Box<Service>>,
     ) -> Result<Engine, StartError> {
-        Engine::start_erased(settings, tls, NodeMachine::OnDisk(DiskStore::new(machine)), services)
+        Engine::start_on_disk_with_options(settings, machine, StartOptions { tls, services, glommio: true })
+    }
+
+    /// As [`Engine::start_on_disk`], with options.
+    pub fn start_on_disk_with_options(
+        settings: NodeSettings,
+        machine: impl DiskMachine,
+        options: StartOptions,
+    ) -> Result<Engine, StartError> {
+        Engine::start_erased(settings, NodeMachine::OnDisk(DiskStore::new(machine)), options)
     }
 
     fn start_erased(
         settings: NodeSettings,
-        tls: Option<Arc<dyn PeerTls>>,
         machine: NodeMachine,
-        services: Vec<Box<Service>>,
+        StartOptions { tls, services, glommio }: StartOptions,
     ) -> Result<Engine, StartError> {
         check(&settings)?;
-        check_memlock(&settings)?;
+        check_memlock(&settings, glommio)?;
         // Check for io_uring before touching the directory, and before glommio panics over it.
         logdrive_wal::RingDisk::check_available().map_err(|error| StartError::ring(0, error))?;
         let OpenedNode { identity, memory, writer, locations, mut groups, dirs, known_nodes, level } =
@@ -168,6 +184,7 @@ impl Engine {
                 options,
                 dirs,
                 services: services.clone(),
+                glommio,
                 listener: listener.take(),
                 opened: starting.opened_sender.clone(),
                 go,
@@ -175,8 +192,8 @@ impl Engine {
             let machine = machine.for_core(&node, CoreId(core), marker.clone(), &mut workers)?;
             starting.spawn(core, go_sender, move || thread::run(start, machine))?;
         }
-        let watchdog =
-            Watchdog::start(node.clone()).map_err(|error| StartError::Executor { core: 0, error })?;
+        let watchdog = glommio.then(|| Watchdog::start(node.clone())).transpose();
+        let watchdog = watchdog.map_err(|error| StartError::Executor { core: 0, error })?;
         let ends = starting.await_open()?;
         // This must precede every log write and handshake of this boot.
         authenticator.identity.begin(writer.begin_logs(ends)?);
@@ -486,90 +503,4 @@ impl Drop for Starting {
             let _ = thread.join();
         }
     }
-}
-
-fn check(settings: &NodeSettings) -> Result<(), SettingsError> {
-    if settings.node == NodeId::NONE || settings.nodes.iter().any(|n| n.node == NodeId::NONE) {
-        return Err(SettingsError::NodeZero);
-    }
-    if settings.cluster == 0 {
-        return Err(SettingsError::ClusterZero);
-    }
-    if !settings.nodes.iter().any(|n| n.node == settings.node) {
-        return Err(SettingsError::SelfMissing { node: settings.node });
-    }
-    let mut ids: Vec<NodeId> = settings.nodes.iter().map(|n| n.node).collect();
-    ids.sort_unstable();
-    if let Some(twice) = ids.windows(2).find(|pair| pair[0] == pair[1]) {
-        return Err(SettingsError::DuplicateNode { node: twice[0] });
-    }
-    if ids.len() > VOTERS_MAX {
-        return Err(SettingsError::TooManyNodes { nodes: ids.len(), max: VOTERS_MAX });
-    }
-    if settings.cores == 0 {
-        return Err(SettingsError::NoCores);
-    }
-    if !(1..=GROUPS_MAX).contains(&settings.groups) {
-        return Err(SettingsError::Groups { groups: settings.groups, max: GROUPS_MAX });
-    }
-    settings.core.clone().checked()?;
-    if let Some(first) = settings.pin_from {
-        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        if first + usize::from(settings.cores) > cpus {
-            return Err(SettingsError::Pinning { first, cores: settings.cores, cpus });
-        }
-    }
-    Ok(())
-}
-
-/// glommio cannot create an executor below this limit.
-const MEMLOCK_MIN: u64 = 512 << 10;
-
-fn check_memlock(settings: &NodeSettings) -> Result<(), StartError> {
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
-    let Some(limit) = limit else { return Ok(()) };
-    // Each executor registers its memory with three rings; the log's ring registers buffers of its own.
-    let ring = logdrive_wal::RingOptions::default();
-    let log = u64::from(ring.buffers) * u64::from(ring.buffer_bytes);
-    let needed = u64::from(settings.cores) * (3 * settings.runtime.io_memory_bytes as u64 + log);
-    if limit < MEMLOCK_MIN {
-        return Err(StartError::Memlock { limit, needed: needed.max(MEMLOCK_MIN) });
-    }
-    if limit < needed && !rustix::process::geteuid().is_root() {
-        tracing::warn!(
-            limit,
-            needed,
-            "the limit on locked memory is too low to register buffers, so I/O costs more CPU; raise it \
-             with `ulimit -l`"
-        );
-    }
-    Ok(())
-}
-
-/// How long to retry an address that is in use. The kernel needs a moment to finish the I/O of an engine that
-/// just stopped.
-const LISTEN_TIMEOUT: Duration = Duration::from_secs(1);
-/// All cores of all peers may dial at once.
-const LISTEN_BACKLOG: i32 = 4_096;
-const LISTEN_RETRY: Duration = Duration::from_millis(20);
-
-fn listen(settings: &NodeSettings) -> Result<TcpListener, StartError> {
-    let mut tries = LISTEN_TIMEOUT.as_millis() / LISTEN_RETRY.as_millis();
-    let listener = loop {
-        let bound = match &settings.listener {
-            Some(listener) => listener.try_clone(),
-            None => TcpListener::bind(settings.listen),
-        };
-        match bound {
-            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse && tries > 0 => {
-                tries -= 1;
-                std::thread::sleep(LISTEN_RETRY);
-            }
-            bound => break bound,
-        }
-    };
-    let listener = listener.and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
-    let listener =
-        listener.and_then(|listener| Ok(rustix::net::listen(&listener, LISTEN_BACKLOG).map(|()| listener)?));
-    listener.map_err(|error| StartError::Listen { address: settings.listen, error })
 }

@@ -3,10 +3,13 @@
 //! | module | job |
 //! |---|---|
 //! | `engine`, `group_admin` | the program's handle to the node, and its operations on whole groups |
+//! | `start_options`, `checks` | what a node starts with, and what it checks first |
 //! | `thread` | one core's thread: it opens the log, spawns the tasks and dispatches the inbox |
-//! | `watchdog` | waking executors that parked with work to do |
+//! | `watchdog` | waking glommio executors that parked with work to do |
 
+pub(super) mod checks;
 pub(super) mod engine;
 pub(super) mod group_admin;
+pub(super) mod start_options;
 pub(super) mod thread;
 pub(super) mod watchdog;

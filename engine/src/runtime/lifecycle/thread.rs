@@ -53,6 +53,8 @@ pub(crate) struct CoreStart {
     pub(crate) options: CoreOptions,
     pub(crate) dirs: Disks<std::path::PathBuf>,
     pub(crate) services: Arc<Vec<Box<Service>>>,
+    /// Whether the loop runs inside a glommio executor.
+    pub(crate) glommio: bool,
     /// Core 0 accepts for all.
     pub(crate) listener: Option<std::net::TcpListener>,
     /// Reports, once, whether the core opened.
@@ -82,11 +84,11 @@ pub(crate) fn run(start: CoreStart, machine: Machine) {
 }
 
 fn open_and_run(start: CoreStart, machine: Machine) {
-    let CoreStart { node, authenticator, id, options, dirs, services, listener, opened, go } = start;
+    let CoreStart { node, authenticator, id, options, dirs, services, glommio, listener, opened, go } = start;
 
     let pool = if let Machine::OnDisk(pool) = &machine { Some(pool.clone()) } else { None };
-    let open = || -> Result<(LocalExecutor, Rc<Executor>, ErasedCore), StartError> {
-        let (host, executor) = (glommio_executor(&node, id, &dirs.log)?, executor(&node, id)?);
+    let open = || -> Result<(Option<LocalExecutor>, Rc<Executor>, ErasedCore), StartError> {
+        let (host, executor) = (host(&node, id, glommio, &dirs.log)?, executor(&node, id)?);
         let durable_writes = node.settings.runtime.durable_writes;
         let open = |dir, options| {
             RingDisk::open(dir, options).map(ErasedDisk::new).map_err(|error| StartError::ring(id.0, error))
@@ -148,14 +150,17 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         return;
     }
     let watched = node.clone();
-    let _registration = watched.executor_threads[usize::from(id.0)].begin(executor.rouser());
+    let _registration = glommio.then(|| watched.executor_threads[usize::from(id.0)].begin(executor.rouser()));
     watched.inbox(id).awake_by(clock::now());
     let owned = executor.clone();
     let main = async move {
         let task = CoreTask::new(node, id, owned, core, pool);
-        Rc::new(Lifecycle::default()).run(task, authenticator, services, listener).await;
+        Rc::new(Lifecycle::default()).run(task, authenticator, services, glommio, listener).await;
     };
-    host.run(executor.run(main, |is_alone| watchdog::set_alone(&watched, id, is_alone)));
+    match host {
+        Some(host) => host.run(executor.run(main, |is_alone| watchdog::set_alone(&watched, id, is_alone))),
+        None => futures_lite::future::block_on(executor.run(main, |_| ())),
+    }
 }
 
 fn executor(node: &Node, id: CoreId) -> Result<Rc<Executor>, StartError> {
@@ -163,6 +168,34 @@ fn executor(node: &Node, id: CoreId) -> Result<Rc<Executor>, StartError> {
     let spin = Duration::from_micros(settings.pin_from.map_or(0, |_| settings.spin_us));
     Executor::new(settings.runtime.preempt_timer, spin)
         .map_err(|error| StartError::Executor { core: id.0, error })
+}
+
+/// Pins this thread if the settings say so, and creates its glommio executor if it has one.
+fn host(
+    node: &Node,
+    id: CoreId,
+    glommio: bool,
+    log_dir: &std::path::Path,
+) -> Result<Option<LocalExecutor>, StartError> {
+    if glommio {
+        return glommio_executor(node, id, log_dir).map(Some);
+    }
+    if let Some(first) = node.settings.pin_from {
+        pin_to(first + usize::from(id.0)).map_err(|error| StartError::Executor { core: id.0, error })?;
+    }
+    Ok(None)
+}
+
+fn pin_to(cpu: usize) -> io::Result<()> {
+    let word_bits = libc::c_ulong::BITS as usize;
+    let mut mask: Vec<libc::c_ulong> =
+        vec![0; (cpu / word_bits + 1).max(libc::CPU_SETSIZE as usize / word_bits)];
+    mask[cpu / word_bits] = 1 << (cpu % word_bits);
+    // SAFETY: a CPU set is an array of such words, and the call reads only the given size (sched_setaffinity(2)).
+    match unsafe { libc::sched_setaffinity(0, size_of_val(&mask[..]), mask.as_ptr().cast()) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
 }
 
 fn glommio_executor(node: &Node, id: CoreId, log_dir: &std::path::Path) -> Result<LocalExecutor, StartError> {
@@ -205,6 +238,7 @@ impl Lifecycle {
         task: Rc<CoreTask>,
         authenticator: Arc<Authenticator>,
         services: Arc<Vec<Box<Service>>>,
+        glommio: bool,
         listener: Option<std::net::TcpListener>,
     ) {
         let executor = task.base.executor.clone();
@@ -217,10 +251,11 @@ impl Lifecycle {
         // Another core may have learned of a higher level while this one opened.
         gossip::send_to_all(&task, &authenticator);
         accept::start(&task, &authenticator, listener);
-        let claim = |_| GlommioClaim::new(Cell::new(Some(GlommioUse::new(executor.clone()))));
+        let glommio_use = || glommio.then(|| GlommioUse::new(executor.clone()));
+        let claim = |_| GlommioClaim::new(Cell::new(glommio_use()));
         let claims: Vec<_> = services.iter().map(claim).collect();
         // The state machine may use glommio too, and only a service can opt out.
-        let _without_services = services.is_empty().then(|| GlommioUse::new(executor.clone()));
+        let _without_services = services.is_empty().then(glommio_use);
         for (service, claim) in services.iter().zip(&claims) {
             let client = CoreClient::new(task.clone(), claim.clone());
             self.services.set(self.services.get() + 1);

@@ -9,7 +9,9 @@ use std::panic::catch_unwind;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::runtime::executor::{self, GlommioUse, clock, sleep};
+use logdrive_shard::Moment;
+
+use crate::runtime::executor::{clock, sleep};
 
 /// How often to check whether a lookup has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -23,6 +25,8 @@ struct Resolved {
     name: String,
     addresses: Option<Vec<SocketAddr>>,
     is_resolving: bool,
+    /// Why the last lookup failed.
+    error: Option<io::Error>,
 }
 
 impl AddressCache {
@@ -42,11 +46,14 @@ impl AddressCache {
         !std::mem::replace(&mut self.resolved().is_resolving, true)
     }
 
-    fn end(&self, name: &str, answer: Option<Vec<SocketAddr>>) {
+    fn end(&self, name: &str, answer: io::Result<Vec<SocketAddr>>) {
         let mut resolved = self.resolved();
         resolved.is_resolving = false;
-        if answer.is_some() {
-            (resolved.name, resolved.addresses) = (name.to_owned(), answer);
+        match answer {
+            Ok(addresses) => {
+                (resolved.name, resolved.addresses, resolved.error) = (name.to_owned(), Some(addresses), None)
+            }
+            Err(error) => resolved.error = Some(error),
         }
     }
 }
@@ -61,32 +68,27 @@ pub(crate) async fn look_up(
     if let Ok(address) = name.parse() {
         return Ok(vec![address]);
     }
-    if cache.known(&name).is_none() {
-        let answer = resolve(name.clone()).await;
-        cache.end(&name, answer.as_ref().ok().cloned());
-        return answer;
-    }
     if cache.begin() {
-        let (cache, name) = (cache.clone(), name.clone());
-        executor::current().spawn(async move {
-            let answer = resolve(name.clone()).await;
-            cache.end(&name, answer.ok());
-        });
+        let (shared, asked) = (cache.clone(), name.clone());
+        let thread = std::thread::Builder::new().name("logdrive-lookup".into());
+        if let Err(error) = thread.spawn(move || shared.end(&asked, resolve(&asked))) {
+            cache.end(&name, Err(error));
+        }
     }
-    let until = clock::now().after(timeout);
+    let until = cache.known(&name).map_or(Moment::NEVER, |_| clock::now().after(timeout));
     while cache.resolved().is_resolving && clock::now() < until {
         sleep(POLL_INTERVAL).await;
     }
-    cache.known(&name).ok_or_else(|| not_found(&name))
+    cache.known(&name).ok_or_else(|| match &cache.resolved().error {
+        Some(error) => io::Error::new(error.kind(), error.to_string()),
+        None => not_found(&name),
+    })
 }
 
-async fn resolve(name: String) -> io::Result<Vec<SocketAddr>> {
-    let (asked, _pool) = (name.clone(), GlommioUse::new(executor::current()));
-    // A panic in the pool would leave this task waiting for ever.
-    let resolved = glommio::executor()
-        .spawn_blocking(move || catch_unwind(|| asked.to_socket_addrs().map(Vec::from_iter)))
-        .await;
-    match resolved {
+/// Blocks.
+fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
+    // After a panic, the lookup would never end.
+    match catch_unwind(|| name.to_socket_addrs().map(Vec::from_iter)) {
         Ok(Ok(mut addresses)) if !addresses.is_empty() => {
             // A name service that rotates its answers must not undo the dialler's own rotation.
             addresses.sort_unstable();
@@ -94,7 +96,7 @@ async fn resolve(name: String) -> io::Result<Vec<SocketAddr>> {
             Ok(addresses)
         }
         Ok(Err(error)) => Err(io::Error::new(error.kind(), format!("cannot look up {name}: {error}"))),
-        _ => Err(not_found(&name)),
+        _ => Err(not_found(name)),
     }
 }
 
@@ -110,16 +112,17 @@ mod tests {
     fn cached_address_survives_slow_or_failed_lookup() {
         let (cache, old, new) = (AddressCache::default(), "10.0.0.1:9000", "10.0.0.2:9000");
         let resolved = |address: &str| Some(vec![address.parse().unwrap()]);
+        let answer = |address| resolved(address).ok_or_else(|| not_found(address));
         assert!(cache.begin() && !cache.begin(), "one lookup at a time");
-        cache.end("a:9000", resolved(old));
+        cache.end("a:9000", answer(old));
         assert_eq!(cache.known("a:9000"), resolved(old));
         assert_eq!(cache.known("b:9000"), None, "the node has moved to another name");
         assert!(cache.begin());
         assert_eq!(cache.known("a:9000"), resolved(old));
-        cache.end("a:9000", None);
+        cache.end("a:9000", Err(not_found("a:9000")));
         assert_eq!(cache.known("a:9000"), resolved(old));
         assert!(cache.begin());
-        cache.end("a:9000", resolved(new));
+        cache.end("a:9000", answer(new));
         assert_eq!(cache.known("a:9000"), resolved(new));
     }
 }

@@ -3,6 +3,8 @@
 //! | module | job |
 //! |---|---|
 //! | `core_task` | the core's inputs and turns |
+//! | `context`, `own_groups` | what services reach without borrowing the core |
+//! | `buffer_use` | when to free the buffers of the mesh and the ports |
 //! | `port`, `port_state` | requests and answers of a service on the same executor |
 //! | `embedded` | answers to requests from other threads |
 //! | `campaign` | campaigns whose callers wait for the result |

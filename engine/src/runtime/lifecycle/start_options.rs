@@ -1,0 +1,31 @@
+//! What a node starts with, besides its settings and its state machine.
+
+use std::fmt;
+use std::sync::Arc;
+
+use crate::runtime::client::core_client::Service;
+use crate::runtime::net::tls::PeerTls;
+
+/// Options for [`Engine::start_with_options`](crate::runtime::Engine::start_with_options). Start from the default and set fields.
+#[non_exhaustive]
+pub struct StartOptions {
+    /// TLS between the nodes. The crate `logdrive-tls` provides it.
+    pub tls: Option<Arc<dyn PeerTls>>,
+    /// Each is called once on every core.
+    pub services: Vec<Box<Service>>,
+    /// Whether each core's thread has a glommio executor; true by default. Without one, a core saves three rings, a thread and their
+    /// locked memory, and the node needs no watchdog and sends no signals. Any use of glommio on a core then aborts the process.
+    pub glommio: bool,
+}
+
+impl Default for StartOptions {
+    fn default() -> StartOptions {
+        StartOptions { tls: None, services: Vec::new(), glommio: true }
+    }
+}
+
+impl fmt::Debug for StartOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StartOptions").field("glommio", &self.glommio).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,97 @@
+//! What a node with many cores costs.
+//!
+//! `LOGDRIVE_CORES="1 8 32 64"` chooses the sizes of the idle clusters, and `--nocapture` shows their figures.
+
+use std::fs::{read_dir, read_link, read_to_string};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use logdrive_testkit_base::wait::{now, retry, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, Shape};
+use redis::Commands;
+
+const SMALL_LOG: &str = "[log]\nsegment_bytes = \"2 MiB\"\n";
+
+fn entries(node: &Node, folder: &str) -> impl Iterator<Item = PathBuf> {
+    read_dir(node.proc_path(folder)).unwrap().flatten().map(|entry| entry.path())
+}
+
+/// The first number after `name`, which must begin a line.
+fn number(text: &str, name: &str) -> Option<u64> {
+    text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
+}
+
+/// 0 if the thread has ended.
+fn number_in(file: &Path, name: &str) -> u64 {
+    number(&read_to_string(file).unwrap_or_default(), name).unwrap_or(0)
+}
+
+fn info(node: &Node, name: &str) -> u64 {
+    let text: String = redis::cmd("INFO").query(&mut node.connect().unwrap()).unwrap();
+    number(&text, &format!("{name}:")).unwrap_or_else(|| panic!("no {name} in {text}"))
+}
+
+/// Wake-ups per second, and the percentage of one CPU.
+fn activity(node: &Node, period: Duration) -> (f64, f64) {
+    let total =
+        |file, name| entries(node, "task").map(|task| number_in(&task.join(file), name)).sum::<u64>() as f64;
+    let read = || (total("status", "voluntary_ctxt_switches:"), total("schedstat", ""), now());
+    let before = read();
+    std::thread::sleep(period);
+    let after = read();
+    let seconds = (after.2 - before.2).as_secs_f64();
+    ((after.0 - before.0) / seconds, (after.1 - before.1) / seconds / 1e7)
+}
+
+#[test]
+fn links_rings_and_threads_grow_linearly_with_cores() {
+    let sizes = std::env::var("LOGDRIVE_CORES").ok();
+    let rest = Duration::from_millis(if sizes.is_some() { 3_000 } else { 100 });
+    for cores in sizes.as_deref().unwrap_or("4").split_whitespace().map(|size| size.parse().unwrap()) {
+        let cluster = Cluster::start(Shape { cores, timing: "default", more: SMALL_LOG, ..Shape::default() });
+        // This node accepts all its links.
+        let (node, cores) = (&cluster.nodes[2], u64::from(cores));
+        wait_for("the standing links", || node.count("links_alive").filter(|links| *links >= 2 * cores));
+        std::thread::sleep(rest);
+        let (wake_ups, cpu) = activity(node, rest);
+        let files: Vec<_> = entries(node, "fd").filter_map(|file| read_link(file).ok()).collect();
+        let rings = files.iter().filter(|file| file.ends_with("anon_inode:[io_uring]")).count() as u64;
+        let names = entries(node, "task").filter_map(|task| read_to_string(task.join("comm")).ok());
+        // The kernel's workers for io_uring come and go.
+        let threads = names.filter(|name| !name.starts_with("iou-")).count() as u64;
+        let mib = |name| number_in(&node.proc_path("status"), name) >> 10;
+        let links = node.count("links_alive").unwrap();
+        println!(
+            "{cores} cores: {links} links, {threads} threads, {rings} rings, {} descriptors, {} MiB resident, {} MiB locked, \
+             {wake_ups:.0} wake-ups/s, {cpu:.1} % of a CPU",
+            files.len(),
+            mib("RssAnon:"),
+            mib("VmPin:"),
+        );
+        assert!(links <= 2 * cores && rings == 2 * cores && threads <= cores + 16);
+        assert!(!node.stderr().contains("too many handshakes"), "{}", node.stderr());
+    }
+}
+
+#[test]
+fn buffers_between_cores_are_given_back() {
+    const VALUE_BYTES: usize = 256 << 10;
+    let cluster = Cluster::start(Shape { nodes: 1, cores: 4, more: SMALL_LOG, ..Shape::steady(4) });
+    let node = &cluster.nodes[0];
+    // One key for each group.
+    let keys = ["b", "c", "d", "a"];
+    let mut writer = node.connect().unwrap();
+    keys.iter().for_each(|key| retry("a write", || writer.set::<_, _, ()>(key, vec![0_u8; VALUE_BYTES])));
+    let before = info(node, "used_memory");
+    // The kernel spreads the connections over the cores.
+    for _ in 0..8 {
+        let mut reads = redis::pipe();
+        keys.iter().cycle().take(32).for_each(|key| _ = reads.get(key));
+        let values: Vec<Vec<u8>> = reads.query(&mut node.connect().unwrap()).unwrap();
+        assert!(values.iter().all(|value| value.len() == VALUE_BYTES));
+    }
+    retry("the buffers to be freed", || match info(node, "used_memory").saturating_sub(before) >> 20 {
+        0..12 => Ok(()),
+        mib => Err(format!("{mib} MiB are still in use")),
+    });
+}
