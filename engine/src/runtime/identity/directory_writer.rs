@@ -134,8 +134,15 @@ pub(super) fn run_writer(
     loop {
         let request = requests.recv_timeout(SAVE_INTERVAL);
         let mut saved = true;
-        if peers.changed.swap(false, Ordering::AcqRel) || matches!(request, Ok(WriterRequest::Save(_))) {
-            let urgent = peers.urgent.load(Ordering::Acquire);
+        let urgent = peers.urgent.load(Ordering::Acquire);
+        // The handshakes of all cores wait here at once. If each cost a write, the last ones would time out.
+        let is_due = match request {
+            Ok(WriterRequest::Save(_)) => peers.urgent_saved.load(Ordering::Acquire) < urgent,
+            Ok(WriterRequest::Learn(..)) => false,
+            _ => peers.changed.load(Ordering::Acquire),
+        };
+        if is_due {
+            peers.changed.swap(false, Ordering::AcqRel);
             let memory = peers.lock().clone();
             match directory.save_peers(&memory) {
                 Ok(()) => peers.urgent_saved.store(urgent, Ordering::Release),
