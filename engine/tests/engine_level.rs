@@ -1,5 +1,6 @@
 //! The feature level, between engines and with a node from the first release.
 
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
@@ -7,8 +8,8 @@ use logdrive::core::CoreId;
 use logdrive::node::LEVEL_MAX;
 use logdrive::runtime::{BlockingNode, UpgradeError};
 use logdrive::wire::{
-    BootName, BootNames, HANDSHAKE_HEADER_LEN, Handshake, Hello, Reject, Remembered, VERSION_MAX, Versions,
-    handshake_len,
+    BootName, BootNames, HANDSHAKE_HEADER_LEN, Handshake, Hello, PeerHello, Reject, Remembered, VERSION_MAX,
+    Versions, handshake_len,
 };
 use logdrive_shard::NodeId;
 use logdrive_testkit::threads::{CLUSTER, Cluster};
@@ -35,14 +36,47 @@ pub(crate) fn released(boot: u64) -> Handshake {
 /// Greets a node, and returns its answer and the connection.
 fn greet(cluster: &Cluster, hello: &Handshake) -> (Handshake, TcpStream) {
     let mut socket = TcpStream::connect(cluster.engine(1).peer_address()).unwrap();
+    send(&mut socket, hello);
+    (receive(&mut socket).unwrap(), socket)
+}
+
+fn send(socket: &mut TcpStream, message: &Handshake) {
     let mut bytes = Vec::new();
-    hello.encode(&mut bytes);
+    message.encode(&mut bytes);
     socket.write_all(&bytes).unwrap();
-    let mut answer = vec![0; HANDSHAKE_HEADER_LEN];
-    socket.read_exact(&mut answer).unwrap();
-    answer.resize(handshake_len(&answer).unwrap(), 0);
-    socket.read_exact(&mut answer[HANDSHAKE_HEADER_LEN..]).unwrap();
-    (Handshake::decode(&answer).unwrap(), socket)
+}
+
+fn receive(socket: &mut TcpStream) -> Option<Handshake> {
+    let mut bytes = vec![0; HANDSHAKE_HEADER_LEN];
+    socket.read_exact(&mut bytes).ok()?;
+    bytes.resize(handshake_len(&bytes).unwrap(), 0);
+    socket.read_exact(&mut bytes[HANDSHAKE_HEADER_LEN..]).ok()?;
+    Some(Handshake::decode(&bytes).unwrap())
+}
+
+#[test]
+fn every_core_dials_every_core_of_a_released_build() {
+    let mut cluster = Cluster::new(2, 2, 1);
+    let settings = cluster.settings(1);
+    (settings.bootstrap, settings.join) = (false, true);
+    cluster.start_node(1);
+    let listener = cluster.settings(2).listener.clone().unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let Handshake::Hello(first_core) = released(1) else { unreachable!() };
+    let (mut pairs, mut open) = (BTreeSet::new(), Vec::new());
+    eventually("all four pairs are dialled", || {
+        let (mut socket, _) = listener.accept().ok()?;
+        let Handshake::Hello(hello) = receive(&mut socket)? else { panic!("no greeting") };
+        if (hello.core, hello.to_core) == (CoreId(0), CoreId(0)) {
+            send(&mut socket, &Handshake::Hello(Hello { cores: 2, ..first_core }));
+            receive(&mut socket)?;
+            let groups = PeerHello { node: NodeId(2), core: CoreId(0), boot: 1, groups: Vec::new() };
+            send(&mut socket, &Handshake::Groups(groups));
+            open.push(socket);
+        }
+        pairs.insert((hello.core, hello.to_core));
+        (pairs.len() == 4).then_some(())
+    });
 }
 
 #[test]

@@ -16,6 +16,12 @@ fn entries(node: &Node, folder: &str) -> impl Iterator<Item = PathBuf> {
     read_dir(node.proc_path(folder)).unwrap().flatten().map(|entry| entry.path())
 }
 
+/// Without the kernel's workers for io_uring, which come and go.
+fn threads(node: &Node) -> impl Iterator<Item = PathBuf> {
+    entries(node, "task")
+        .filter(|task| read_to_string(task.join("comm")).is_ok_and(|name| !name.starts_with("iou-")))
+}
+
 /// The first number after `name`, which must begin a line.
 fn number(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
@@ -33,8 +39,7 @@ fn info(node: &Node, name: &str) -> u64 {
 
 /// Wake-ups per second, and the percentage of one CPU.
 fn activity(node: &Node, period: Duration) -> (f64, f64) {
-    let total =
-        |file, name| entries(node, "task").map(|task| number_in(&task.join(file), name)).sum::<u64>() as f64;
+    let total = |file, name| threads(node).map(|task| number_in(&task.join(file), name)).sum::<u64>() as f64;
     let read = || (total("status", "voluntary_ctxt_switches:"), total("schedstat", ""), now());
     let before = read();
     std::thread::sleep(period);
@@ -56,19 +61,16 @@ fn links_rings_and_threads_grow_linearly_with_cores() {
         let (wake_ups, cpu) = activity(node, rest);
         let files: Vec<_> = entries(node, "fd").filter_map(|file| read_link(file).ok()).collect();
         let rings = files.iter().filter(|file| file.ends_with("anon_inode:[io_uring]")).count() as u64;
-        let names = entries(node, "task").filter_map(|task| read_to_string(task.join("comm")).ok());
-        // The kernel's workers for io_uring come and go.
-        let threads = names.filter(|name| !name.starts_with("iou-")).count() as u64;
-        let mib = |name| number_in(&node.proc_path("status"), name) >> 10;
+        let threads = threads(node).count() as u64;
+        let resident = number_in(&node.proc_path("status"), "RssAnon:") >> 10;
         let links = node.count("links_alive").unwrap();
         println!(
-            "{cores} cores: {links} links, {threads} threads, {rings} rings, {} descriptors, {} MiB resident, {} MiB locked, \
+            "{cores} cores: {links} links, {threads} threads, {rings} rings, {} descriptors, {resident} MiB resident, \
              {wake_ups:.0} wake-ups/s, {cpu:.1} % of a CPU",
             files.len(),
-            mib("RssAnon:"),
-            mib("VmPin:"),
         );
-        assert!(links <= 2 * cores && rings == 2 * cores && threads <= cores + 16);
+        // glommio alone would have three rings for each core.
+        assert!(links <= 2 * cores && rings <= 3 * cores && threads <= cores + 16);
         assert!(!node.stderr().contains("too many handshakes"), "{}", node.stderr());
     }
 }
