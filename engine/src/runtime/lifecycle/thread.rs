@@ -24,7 +24,7 @@ use crate::runtime::base::start_error::StartError;
 use crate::runtime::base::status::LedGroups;
 use crate::runtime::client::core_client::{CoreClient, GlommioClaim, Service};
 use crate::runtime::client::{changes, meter};
-use crate::runtime::cluster::dial::dial;
+use crate::runtime::cluster::dial::{dial, dial_on_demand};
 use crate::runtime::cluster::{accept, gossip, node_admin, upgrade};
 use crate::runtime::executor::notify::{Notify, yield_once};
 use crate::runtime::executor::reply::ReplySender;
@@ -53,6 +53,8 @@ pub(crate) struct CoreStart {
     pub(crate) options: CoreOptions,
     pub(crate) dirs: Disks<std::path::PathBuf>,
     pub(crate) services: Arc<Vec<Box<Service>>>,
+    /// Whether the loop runs inside a glommio executor.
+    pub(crate) glommio: bool,
     /// Core 0 accepts for all.
     pub(crate) listener: Option<std::net::TcpListener>,
     /// Reports, once, whether the core opened.
@@ -82,11 +84,11 @@ pub(crate) fn run(start: CoreStart, machine: Machine) {
 }
 
 fn open_and_run(start: CoreStart, machine: Machine) {
-    let CoreStart { node, authenticator, id, options, dirs, services, listener, opened, go } = start;
+    let CoreStart { node, authenticator, id, options, dirs, services, glommio, listener, opened, go } = start;
 
     let pool = if let Machine::OnDisk(pool) = &machine { Some(pool.clone()) } else { None };
-    let open = || -> Result<(LocalExecutor, Rc<Executor>, ErasedCore), StartError> {
-        let (host, executor) = (glommio_executor(&node, id, &dirs.log)?, executor(&node, id)?);
+    let open = || -> Result<(Option<LocalExecutor>, Rc<Executor>, ErasedCore), StartError> {
+        let (host, executor) = (host(&node, id, glommio, &dirs.log)?, executor(&node, id)?);
         let durable_writes = node.settings.runtime.durable_writes;
         let open = |dir, options| {
             RingDisk::open(dir, options).map(ErasedDisk::new).map_err(|error| StartError::ring(id.0, error))
@@ -148,14 +150,17 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         return;
     }
     let watched = node.clone();
-    let _registration = watched.executor_threads[usize::from(id.0)].begin(executor.rouser());
+    let _registration = glommio.then(|| watched.executor_threads[usize::from(id.0)].begin(executor.rouser()));
     watched.inbox(id).awake_by(clock::now());
     let owned = executor.clone();
     let main = async move {
         let task = CoreTask::new(node, id, owned, core, pool);
-        Rc::new(Lifecycle::default()).run(task, authenticator, services, listener).await;
+        Rc::new(Lifecycle::default()).run(task, authenticator, services, glommio, listener).await;
     };
-    host.run(executor.run(main, |is_alone| watchdog::set_alone(&watched, id, is_alone)));
+    match host {
+        Some(host) => host.run(executor.run(main, |is_alone| watchdog::set_alone(&watched, id, is_alone))),
+        None => futures_lite::future::block_on(executor.run(main, |_| ())),
+    }
 }
 
 fn executor(node: &Node, id: CoreId) -> Result<Rc<Executor>, StartError> {
@@ -163,6 +168,34 @@ fn executor(node: &Node, id: CoreId) -> Result<Rc<Executor>, StartError> {
     let spin = Duration::from_micros(settings.pin_from.map_or(0, |_| settings.spin_us));
     Executor::new(settings.runtime.preempt_timer, spin)
         .map_err(|error| StartError::Executor { core: id.0, error })
+}
+
+/// Pins this thread if the settings say so, and creates its glommio executor if it has one.
+fn host(
+    node: &Node,
+    id: CoreId,
+    glommio: bool,
+    log_dir: &std::path::Path,
+) -> Result<Option<LocalExecutor>, StartError> {
+    if glommio {
+        return glommio_executor(node, id, log_dir).map(Some);
+    }
+    if let Some(first) = node.settings.pin_from {
+        pin_to(first + usize::from(id.0)).map_err(|error| StartError::Executor { core: id.0, error })?;
+    }
+    Ok(None)
+}
+
+fn pin_to(cpu: usize) -> io::Result<()> {
+    let word_bits = libc::c_ulong::BITS as usize;
+    let mut mask: Vec<libc::c_ulong> =
+        vec![0; (cpu / word_bits + 1).max(libc::CPU_SETSIZE as usize / word_bits)];
+    mask[cpu / word_bits] = 1 << (cpu % word_bits);
+    // SAFETY: a CPU set is an array of such words, and the call reads only the given size (sched_setaffinity(2)).
+    match unsafe { libc::sched_setaffinity(0, size_of_val(&mask[..]), mask.as_ptr().cast()) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
 }
 
 fn glommio_executor(node: &Node, id: CoreId, log_dir: &std::path::Path) -> Result<LocalExecutor, StartError> {
@@ -205,6 +238,7 @@ impl Lifecycle {
         task: Rc<CoreTask>,
         authenticator: Arc<Authenticator>,
         services: Arc<Vec<Box<Service>>>,
+        glommio: bool,
         listener: Option<std::net::TcpListener>,
     ) {
         let executor = task.base.executor.clone();
@@ -217,10 +251,11 @@ impl Lifecycle {
         // Another core may have learned of a higher level while this one opened.
         gossip::send_to_all(&task, &authenticator);
         accept::start(&task, &authenticator, listener);
-        let claim = |_| GlommioClaim::new(Cell::new(Some(GlommioUse::new(executor.clone()))));
+        let glommio_use = || glommio.then(|| GlommioUse::new(executor.clone()));
+        let claim = |_| GlommioClaim::new(Cell::new(glommio_use()));
         let claims: Vec<_> = services.iter().map(claim).collect();
         // The state machine may use glommio too, and only a service can opt out.
-        let _without_services = services.is_empty().then(|| GlommioUse::new(executor.clone()));
+        let _without_services = services.is_empty().then(glommio_use);
         for (service, claim) in services.iter().zip(&claims) {
             let client = CoreClient::new(task.clone(), claim.clone());
             self.services.set(self.services.get() + 1);
@@ -320,14 +355,13 @@ async fn relay_completions(task: &CoreTask, event_fd: OwnedFd, of_snapshots: boo
 
 /// Handles input from other threads.
 async fn inbox(task: Rc<CoreTask>, authenticator: Arc<Authenticator>, lifecycle: Rc<Lifecycle>) {
-    let mut scratch = TurnBuffers::default();
     let mut items = Vec::new();
     let router = Router::new(task.clone(), authenticator.clone());
     let node = task.base.node.clone();
     loop {
         let inbox = node.inbox(task.base.id);
         std::future::poll_fn(|context| inbox.poll_signal(context)).await;
-        let has_batches = task.take_lanes(&mut scratch);
+        let has_batches = task.take_lanes();
         inbox.take(&mut items);
         // Monitoring and the catalog ask for reports all the time, also of a core that is idle.
         let is_report = |item: &InboxItem| {
@@ -399,11 +433,11 @@ fn take_item(
             }
         }
         InboxItem::Dial(peer) => dial(task, authenticator, peer),
+        InboxItem::DialCore(peer, core) => dial_on_demand(task, authenticator, peer, core),
         InboxItem::Upgrade(without, reply) => {
             let (node, authenticator) = (task.base.node.clone(), authenticator.clone());
             task.base.executor.spawn(upgrade::upgrade(node, authenticator, without, reply));
         }
-        InboxItem::ResumeDialling => task.parked_diallers.open(),
         InboxItem::SendGossip => gossip::send_to_all(task, authenticator),
         InboxItem::Drain(draining, reply) => {
             let _ = task.input(Event::Drain(draining));

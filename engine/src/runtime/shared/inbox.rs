@@ -15,8 +15,8 @@ use crate::api::{
 use crate::core::{
     ChangeBatch, CoreHealth, CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary,
 };
-use crate::ids::{PeerAddress, Slot};
-use crate::mesh::{Lane, SessionKind};
+use crate::ids::{CoreId, PeerAddress, Slot};
+use crate::mesh::{Lanes, SessionKind};
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use crate::runtime::base::status::{CoreReading, LedGroups, Scope};
 use crate::runtime::executor::reply::ReplySender;
@@ -89,14 +89,14 @@ pub(crate) enum InboxItem {
     RemoveNode(NodeId, ReplySender<Result<(), RemoveNodeError>>),
     /// List the groups that the core leads, and those that include this node.
     LedGroups(NodeId, ReplySender<LedGroups>),
-    /// Start dialling, or announcing to, a newly known node.
+    /// Start dialling, or announcing to, a node that is new or has changed.
     Dial(Arc<Peer>),
+    /// Open the link to this core of a node.
+    DialCore(Arc<Peer>, CoreId),
     /// Raise the feature level without checking these nodes.
     Upgrade(Vec<NodeId>, ReplySender<Result<u16, UpgradeError>>),
     /// Tell peers that the level or the node list has changed.
     SendGossip,
-    /// Links that were closed as unused may be needed again.
-    ResumeDialling,
     /// Move leaders off and keep them off, or let them come back.
     Drain(bool, ReplySender<()>),
     /// Correct the time; forward too, if true.
@@ -171,9 +171,9 @@ struct Queue {
 }
 
 /// One core's inbox. Everything added before the core next checks it shares one wake-up.
+#[repr(align(128))]
 pub(crate) struct Inbox {
-    /// Indexed by the sending core.
-    lanes: Vec<Lane>,
+    pub(crate) lanes: Lanes,
     queue: Mutex<Queue>,
     signalled: AtomicBool,
     waker: Mutex<Option<Waker>>,
@@ -186,7 +186,7 @@ pub(crate) struct Inbox {
 impl Inbox {
     pub(crate) fn new(cores: u16, requests_max: u32, bytes_max: u64) -> Inbox {
         Inbox {
-            lanes: (0..cores).map(|_| Lane::default()).collect(),
+            lanes: Lanes::new(cores),
             queue: Mutex::default(),
             signalled: AtomicBool::new(false),
             waker: Mutex::new(None),
@@ -194,14 +194,6 @@ impl Inbox {
             requests_max,
             bytes_max,
         }
-    }
-
-    pub(crate) fn lane(&self, from: usize) -> &Lane {
-        &self.lanes[from]
-    }
-
-    pub(crate) fn lanes(&self) -> usize {
-        self.lanes.len()
     }
 
     /// Adds an item. Refuses requests over the limit, and everything once the core has stopped.
