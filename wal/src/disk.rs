@@ -130,6 +130,11 @@ impl DiskError {
         [libc::EMFILE, libc::ENFILE, libc::ENOMEM].contains(&self.errno)
     }
 
+    /// The kernel or the file system does not have this operation.
+    pub(crate) fn is_unsupported(&self) -> bool {
+        [libc::EOPNOTSUPP, libc::ENOSYS, libc::EINVAL].contains(&self.errno)
+    }
+
     /// A read hit a media error. That range is damaged, but the rest of the disk is still usable.
     pub fn is_unreadable(&self) -> bool {
         let medium = [libc::EIO, libc::EILSEQ, libc::ENODATA, libc::EBADMSG, libc::EREMOTEIO];
@@ -191,5 +196,17 @@ pub trait Disk: Buggify {
     fn exchange(&mut self, first: &str, second: &str) -> Result<(), DiskError> {
         let name = format!("{first} with {second}");
         Err(DiskError { op: "exchange", name, offset: None, errno: libc::EOPNOTSUPP })
+    }
+    /// Queues the allocation of `len` bytes at `offset`, as by fallocate(2), which completes with [`Done::Ok`].
+    /// It reserves the space and extends the file without writing data. Existing bytes are unchanged, and new
+    /// ones read as zeros. The allocation is durable only after [`Op::Sync`]. A durable write into the range
+    /// must not complete before the metadata needed to read it back is durable too.
+    ///
+    /// A disk without support returns false and queues nothing, or completes with `EOPNOTSUPP`. The log then
+    /// writes zeros instead.
+    #[must_use]
+    fn submit_allocate(&mut self, token: Token, file: FileId, offset: u64, len: u64) -> bool {
+        let _ = (token, file, offset, len);
+        false
     }
 }

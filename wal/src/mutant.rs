@@ -24,6 +24,8 @@ pub(crate) const FAILED_WRITE_REPEATED: Mutant = Mutant("failed_write_repeated")
 pub(crate) const OLD_SEGMENT_UNSYNCED: Mutant = Mutant("old_segment_unsynced");
 /// A segment is used before its name in the directory is durable (etcd#6368).
 pub(crate) const DIRECTORY_UNSYNCED: Mutant = Mutant("directory_unsynced");
+/// An allocated segment gets its name before its length and extents are durable.
+pub(crate) const ALLOCATION_UNSYNCED: Mutant = Mutant("allocation_unsynced");
 /// A damaged batch counts as the end of the log, even if it is attested as durable (FAST'18).
 pub(crate) const CUT_ACKNOWLEDGED: Mutant = Mutant("cut_acknowledged");
 /// Batches are not checked against their predecessors. That matters only in a resumed segment, so its stale

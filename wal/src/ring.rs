@@ -1,7 +1,8 @@
 //! The io_uring disk: one directory and one ring, with completions signalled on an eventfd.
 //!
 //! A ring belongs to the thread that built it (`SINGLE_ISSUER`) and is not `Send`. Reads, writes, syncs,
-//! opens, renames and unlinks go through the ring. Closing a file and listing the directory are direct calls.
+//! allocations, opens, renames and unlinks go through the ring. Closing a file and listing the directory are
+//! direct calls.
 
 mod container;
 mod entry;
@@ -32,6 +33,8 @@ enum Kind {
     Open(OpenMode),
     Write,
     Read,
+    /// With its length in bytes.
+    Allocate(u64),
     Sync,
     Rename,
     Unlink,
@@ -45,6 +48,7 @@ impl Kind {
             Kind::Open(_) => "open",
             Kind::Write => "write",
             Kind::Read => "read",
+            Kind::Allocate(_) => "allocate",
             Kind::Sync => "sync",
             Kind::Rename => "rename",
             Kind::Unlink => "unlink",
@@ -226,7 +230,7 @@ impl RingDisk {
     fn start(&mut self, index: u32) {
         let Slot { kind, file, .. } = self.slots[index as usize];
         if !self.facts.direct
-            && matches!(kind, Kind::Write | Kind::Sync)
+            && matches!(kind, Kind::Write | Kind::Allocate(_) | Kind::Sync)
             && let Some(Some(open)) = self.files.get_mut(file.0 as usize)
         {
             if open.busy {
@@ -417,6 +421,18 @@ impl Disk for RingDisk {
             let name = format!("{first} with {second}");
             DiskError { op: "exchange", name, offset: None, errno: error.raw_os_error() }
         })
+    }
+
+    fn submit_allocate(&mut self, token: Token, file: FileId, offset: u64, len: u64) -> bool {
+        if let Some(errno) = self.broken {
+            self.fail_now(token, "submit", self.root(), errno, None);
+            return true;
+        }
+        let index = self.slot(Kind::Allocate(len), token);
+        let slot = &mut self.slots[index as usize];
+        (slot.file, slot.offset) = (file, offset);
+        self.start(index);
+        true
     }
 }
 

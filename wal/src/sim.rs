@@ -6,6 +6,10 @@
 //! each of their sectors independently. A write in flight when its process dies may land at once, never, or
 //! at any time until the file's next flush. A prefix of the unsynced directory changes survives.
 //!
+//! Allocated blocks are *unwritten* until a write to them is durable. If a power loss takes the file's metadata,
+//! they read as zeros, whichever of their sectors reached the medium. For faults, an allocation counts as a
+//! write that is not durable.
+//!
 //! By default all operations complete at the next poll, in random order. [`SimDisk::hold`] gives the test
 //! control, and [`SimDisk::set_latency`] uses a simulated clock.
 //!
@@ -31,7 +35,7 @@ pub use self::handle::SimPlatter;
 pub use self::minimise::minimise;
 use self::platter::Platter;
 use crate::buffer::{Buffer, Spares};
-use crate::disk::{Completion, Disk, DiskError, Op, Token};
+use crate::disk::{Completion, Disk, DiskError, FileId, Op, Token};
 
 /// Settings of a simulated disk.
 #[derive(Clone, Debug)]
@@ -58,9 +62,41 @@ enum CompletionMode {
     Timed(u64, u64),
 }
 
+/// What was submitted.
+enum Request {
+    Op(Op),
+    Allocate { file: FileId, offset: u64, len: u64 },
+}
+
+impl Request {
+    /// Its kind for faults, and whether it is a durable write.
+    fn kind(&self) -> (OpKind, bool) {
+        let Request::Op(op) = self else { return (OpKind::Write, false) };
+        match op {
+            Op::Open { .. } => (OpKind::Open, false),
+            Op::Close { .. } => (OpKind::Close, false),
+            Op::Write { durable, .. } => (OpKind::Write, *durable),
+            Op::Read { .. } => (OpKind::Read, false),
+            Op::Sync { .. } => (OpKind::Sync, false),
+            Op::Rename { .. } => (OpKind::Rename, false),
+            Op::Unlink { .. } => (OpKind::Unlink, false),
+            Op::SyncDir => (OpKind::SyncDir, false),
+            Op::List => (OpKind::List, false),
+        }
+    }
+
+    fn offset(&self) -> Option<u64> {
+        match self {
+            Request::Op(Op::Write { offset, .. } | Op::Read { offset, .. })
+            | Request::Allocate { offset, .. } => Some(*offset),
+            Request::Op(_) => None,
+        }
+    }
+}
+
 struct Pending {
     token: Token,
-    op: Op,
+    request: Request,
     /// Nanoseconds of the simulated clock; 0 without one.
     due: u64,
     /// Without a clock, the number of polls that skip it.
@@ -138,7 +174,7 @@ impl SimDisk {
 
     fn leave(&mut self) {
         for pending in std::mem::take(&mut self.pending) {
-            self.orphan(&pending.op);
+            self.orphan(&pending.request);
         }
     }
 
@@ -197,13 +233,7 @@ impl SimDisk {
 
     /// The operations in flight, oldest first: kind, file, and offset for reads and writes.
     pub fn under_way(&self) -> Vec<(OpKind, String, Option<u64>)> {
-        let describe = |p: &Pending| {
-            let offset = match &p.op {
-                Op::Write { offset, .. } | Op::Read { offset, .. } => Some(*offset),
-                _ => None,
-            };
-            (kind_of(&p.op).0, self.name_of(&p.op), offset)
-        };
+        let describe = |p: &Pending| (p.request.kind().0, self.name_of(&p.request), p.request.offset());
         self.pending.iter().map(describe).collect()
     }
 
@@ -268,43 +298,9 @@ impl SimDisk {
         }
     }
 
-    fn submit_fault(&mut self, op: &Op) -> Option<FaultKind> {
-        let (kind, durable) = kind_of(op);
-        let name = self.name_of(op);
-        self.platter.borrow_mut().injector.of(kind, &name, durable)
-    }
-
-    fn name_of(&self, op: &Op) -> String {
-        match op {
-            Op::Open { name, .. } | Op::Unlink { name } => name.clone(),
-            Op::Rename { from, .. } => from.clone(),
-            Op::Close { file } | Op::Sync { file } | Op::Write { file, .. } | Op::Read { file, .. } => {
-                self.files.get(&file.0).map_or_else(|| format!("file {}", file.0), |h| h.name.clone())
-            }
-            Op::SyncDir | Op::List => ".".to_owned(),
-        }
-    }
-}
-
-fn kind_of(op: &Op) -> (OpKind, bool) {
-    match op {
-        Op::Open { .. } => (OpKind::Open, false),
-        Op::Close { .. } => (OpKind::Close, false),
-        Op::Write { durable, .. } => (OpKind::Write, *durable),
-        Op::Read { .. } => (OpKind::Read, false),
-        Op::Sync { .. } => (OpKind::Sync, false),
-        Op::Rename { .. } => (OpKind::Rename, false),
-        Op::Unlink { .. } => (OpKind::Unlink, false),
-        Op::SyncDir => (OpKind::SyncDir, false),
-        Op::List => (OpKind::List, false),
-    }
-}
-
-impl crate::Buggify for SimDisk {}
-
-impl Disk for SimDisk {
-    fn submit(&mut self, token: Token, op: Op) {
-        let fault = self.submit_fault(&op);
+    fn queue(&mut self, token: Token, request: Request) {
+        let (kind, durable) = request.kind();
+        let fault = self.platter.borrow_mut().injector.of(kind, &self.name_of(&request), durable);
         let mut due = match self.mode {
             CompletionMode::Timed(from, to) => self.now + from + self.latency(to - from),
             _ => 0,
@@ -315,7 +311,34 @@ impl Disk for SimDisk {
             Some(FaultKind::Stall(polls)) => stalled = polls,
             _ => {}
         }
-        self.pending.push(Pending { token, op, due, stalled, fault });
+        self.pending.push(Pending { token, request, due, stalled, fault });
+    }
+
+    fn name_of(&self, request: &Request) -> String {
+        match request {
+            Request::Op(Op::Open { name, .. } | Op::Unlink { name }) => name.clone(),
+            Request::Op(Op::Rename { from, .. }) => from.clone(),
+            Request::Op(
+                Op::Close { file } | Op::Sync { file } | Op::Write { file, .. } | Op::Read { file, .. },
+            )
+            | Request::Allocate { file, .. } => {
+                self.files.get(&file.0).map_or_else(|| format!("file {}", file.0), |h| h.name.clone())
+            }
+            Request::Op(Op::SyncDir | Op::List) => ".".to_owned(),
+        }
+    }
+}
+
+impl crate::Buggify for SimDisk {}
+
+impl Disk for SimDisk {
+    fn submit(&mut self, token: Token, op: Op) {
+        self.queue(token, Request::Op(op));
+    }
+
+    fn submit_allocate(&mut self, token: Token, file: FileId, offset: u64, len: u64) -> bool {
+        self.queue(token, Request::Allocate { file, offset, len });
+        true
     }
 
     fn poll(&mut self, completions: &mut Vec<Completion>) {

@@ -24,11 +24,20 @@ struct Life {
     base: Streams,
     journal: Vec<(Ticket, Op)>,
     acknowledged: Ticket,
+    /// Segments that it created by zeroing, and by allocating.
+    zeroed: u64,
+    allocated: u64,
+}
+
+impl Life {
+    fn new(base: &Streams) -> Life {
+        Life { base: base.clone(), journal: Vec::new(), acknowledged: Ticket(0), zeroed: 0, allocated: 0 }
+    }
 }
 
 /// Appends, overwrites, states and compactions, until `turns` are over or the disk halts. Completions come in random order.
 fn live(wal: &mut Wal<SimDisk>, base: &Streams, seed: u64, turns: u64) -> Life {
-    let mut life = Life { base: base.clone(), journal: Vec::new(), acknowledged: Ticket(0) };
+    let mut life = Life::new(base);
     let mut model = base.clone();
     let mut rng = seed;
     wal.disk().hold();
@@ -66,6 +75,8 @@ fn live(wal: &mut Wal<SimDisk>, base: &Streams, seed: u64, turns: u64) -> Life {
         wal.disk().run_some(count);
         wal.poll(now);
         life.acknowledged = wal.durable();
+        life.allocated = wal.segments_allocated();
+        life.zeroed = wal.stats().segments_created.saturating_sub(life.allocated);
         if *wal.health() != Health::Running {
             return life;
         }
@@ -132,7 +143,6 @@ fn reopen(platter: &SimPlatter, what: &str) -> (Wal<SimDisk>, Streams) {
 /// Runs and crashes after `at` disk operations, or at the end. Returns what was written and whether `at` was
 /// reached.
 fn live_until(platter: &SimPlatter, base: &Streams, seed: u64, at: u64, how: Crash) -> (Life, bool) {
-    let empty = || Life { base: base.clone(), journal: Vec::new(), acknowledged: Ticket(0) };
     platter.halt_after(at);
     let mut found = Streams::default();
     let life = match Wal::open(platter.open().unwrap(), options(), 0, &mut found) {
@@ -146,7 +156,7 @@ fn live_until(platter: &SimPlatter, base: &Streams, seed: u64, at: u64, how: Cra
             if how == Crash::Power {
                 platter.power_loss();
             }
-            empty()
+            Life::new(base)
         }
     };
     let halted = platter.halted();
@@ -164,6 +174,8 @@ fn crash_everywhere(how: Crash, seeds: std::ops::Range<u64>) {
             let what = format!("{how:?}, seed {seed}, operation {at}");
             let (life, halted) = live_until(&platter, &Streams::default(), seed, at, how);
             if !halted {
+                let Life { zeroed, allocated, .. } = life;
+                assert!(zeroed >= 2 && allocated >= 2, "{what}: {zeroed} zeroed, {allocated} allocated");
                 break;
             }
             crashes += 1;

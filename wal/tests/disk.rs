@@ -155,6 +155,36 @@ fn bytes_written_are_read_back(factory: &impl Factory) {
     assert_eq!(read(&mut disk, file, 0, 32768), bytes);
 }
 
+fn allocate<D: Disk>(disk: &mut D, file: FileId, offset: u64, len: u64) -> Result<Done, DiskError> {
+    assert!(disk.submit_allocate(Token(78), file, offset, len));
+    let mut completions = Vec::new();
+    disk.wait(&mut completions);
+    let completion = completions.pop().unwrap();
+    assert!(completions.is_empty() && completion.token == Token(78) && completion.buffer.is_none());
+    completion.result
+}
+
+fn allocation_extends_file_with_zeros_and_keeps_data(factory: &impl Factory) {
+    let mut disk = factory.open();
+    let (file, _) = open(&mut disk, "a", OpenMode::CreateNew);
+    write(&mut disk, file, 0, 1, 8192, false);
+    assert!(matches!(allocate(&mut disk, file, 4096, 20480), Ok(Done::Ok)));
+    assert_eq!(names(&mut disk), [(name("a"), 24576)]);
+    ok(&mut disk, Op::Sync { file });
+    write(&mut disk, file, 12288, 2, 4096, true);
+    // A range inside the file changes nothing.
+    allocate(&mut disk, file, 0, 16384).unwrap();
+    drop(disk);
+    let mut disk = factory.open();
+    let (reader, _) = open(&mut disk, "a", OpenMode::ReadOnly);
+    assert_eq!(read(&mut disk, reader, 0, 32768), [1, 1, 0, 2, 0, 0].map(|fill| [fill; 4096]).concat());
+    let error = allocate(&mut disk, reader, 24576, 4096).unwrap_err();
+    assert_eq!((error.op, error.name.as_str(), error.offset), ("allocate", "a", Some(24576)));
+    assert_eq!(error.errno, libc::EBADF);
+    ok(&mut disk, Op::Close { file: reader });
+    assert_eq!(allocate(&mut disk, reader, 0, 4096).unwrap_err().errno, libc::EBADF);
+}
+
 fn open_modes_are_enforced(factory: &impl Factory) {
     let mut disk = factory.open();
     let missing = Op::Open { name: name("a"), mode: OpenMode::ReadWrite };
@@ -332,6 +362,7 @@ macro_rules! suite {
 
 suite!(
     bytes_written_are_read_back,
+    allocation_extends_file_with_zeros_and_keeps_data,
     open_modes_are_enforced,
     directory_operations_update_listing,
     many_operations_run_concurrently,

@@ -239,6 +239,34 @@ fn writes_of_killed_process_may_still_land() {
 }
 
 #[test]
+fn power_loss_keeps_write_to_allocated_block_only_with_its_extent() {
+    let after_power_loss = |is_synced: bool, durable: Option<bool>, keeps_metadata: bool| {
+        let (mut disk, platter, file) = calm();
+        assert!(disk.submit_allocate(Token(1), file, 8 * BLOCK as u64, 2 * BLOCK as u64));
+        disk.wait(&mut Vec::new());
+        if is_synced {
+            perform(&mut disk, Op::Sync { file });
+        }
+        if let Some(durable) = durable {
+            write(&mut disk, file, 7, &[20, 21], durable).unwrap();
+        }
+        // All data reaches the medium.
+        let keeps = Fault::next(OpKind::CachedBlock, FaultKind::Keeps { sectors: 0xff });
+        platter.inject(Fault { times: u32::MAX, ..keeps });
+        if keeps_metadata {
+            platter.inject(Fault::next(OpKind::CachedLength, FaultKind::KeepsLength));
+        }
+        drop(disk.power_loss());
+        bytes(&platter).chunks(BLOCK).skip(7).map(|block| block[0]).collect::<Vec<_>>()
+    };
+    assert_eq!(after_power_loss(false, None, false), [8]);
+    assert_eq!(after_power_loss(false, None, true), [8, 0, 0]);
+    assert_eq!(after_power_loss(true, Some(false), false), [20, 0, 0]);
+    assert_eq!(after_power_loss(true, Some(false), true), [20, 21, 0]);
+    assert_eq!(after_power_loss(true, Some(true), false), [20, 21, 0]);
+}
+
+#[test]
 fn damage_can_be_injected_at_rest() {
     let (disk, platter, _) = calm();
     drop(disk);

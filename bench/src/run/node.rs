@@ -126,8 +126,6 @@ impl NodeLauncher<'_> {
         core.wal.batch_bytes_min = cluster.log.batch_bytes_min;
         core.wal.segment_bytes = self.log.segment_bytes;
         core.wal.segments_ahead = self.log.prepared;
-        // Keep all freed segments, so that none is zeroed twice.
-        core.wal.segments_ready_max = self.log.segments + self.log.prepared;
         core.wal.budget_bytes = u64::from(self.log.segments) * self.log.segment_bytes;
         core.snapshots.every_entries = cluster.snapshot_every;
         if cluster.snapshot_every == 0 {

@@ -31,7 +31,9 @@ impl RingDisk {
     /// A slot's submission entry; `None` if its file is not open.
     pub(super) fn entry(&mut self, index: u32) -> Option<squeue::Entry> {
         let target = match self.slots[index as usize].kind {
-            Kind::Write | Kind::Read | Kind::Sync => Some(self.descriptor(self.slots[index as usize].file)?),
+            Kind::Write | Kind::Read | Kind::Allocate(_) | Kind::Sync => {
+                Some(self.descriptor(self.slots[index as usize].file)?)
+            }
             _ => None,
         };
         let directory = types::Fd(self.directory.as_raw_fd());
@@ -86,6 +88,10 @@ impl RingDisk {
                     }
                 }
             }
+            Kind::Allocate(len) => match target? {
+                Target::Fixed(f) => opcode::Fallocate::new(f, len).offset(slot.offset).build(),
+                Target::Plain(f) => opcode::Fallocate::new(f, len).offset(slot.offset).build(),
+            },
             Kind::Sync => match target? {
                 Target::Fixed(f) => opcode::Fsync::new(f).build(),
                 Target::Plain(f) => opcode::Fsync::new(f).build(),

@@ -155,7 +155,7 @@ impl RingDisk {
             None => disk.name_of(file),
         };
         let result = if result < 0 {
-            let offset = matches!(kind, Kind::Write | Kind::Read).then_some(offset);
+            let offset = matches!(kind, Kind::Write | Kind::Read | Kind::Allocate(_)).then_some(offset);
             Err(DiskError { op: kind.name(), name: name(self), offset, errno: -result })
         } else {
             match kind {

@@ -9,7 +9,7 @@ pub enum OpKind {
     Open,
     /// [`crate::Op::Close`]
     Close,
-    /// [`crate::Op::Write`]
+    /// [`crate::Op::Write`], or [`crate::Disk::submit_allocate`]
     Write,
     /// [`crate::Op::Read`]
     Read,
@@ -31,7 +31,7 @@ pub enum OpKind {
     Orphan,
     /// A block that was not durable at a power loss: [`FaultKind::Keeps`].
     CachedBlock,
-    /// A file length that was not durable at a power loss: [`FaultKind::KeepsLength`].
+    /// A file's length or extents that were not durable at a power loss: [`FaultKind::KeepsLength`].
     CachedLength,
     /// The directory at a power loss: [`FaultKind::KeepsNames`].
     CachedNames,
@@ -113,7 +113,7 @@ pub enum FaultKind {
         /// A bit for each sector.
         sectors: u8,
     },
-    /// A file's cached length reaches the medium. Without this fault it reverts to its durable length.
+    /// A file's cached length and extents reach the medium. Without this fault they revert to the durable ones.
     KeepsLength,
     /// This many unsynced directory changes reach the medium, oldest first. Without this fault none does.
     KeepsNames(u32),

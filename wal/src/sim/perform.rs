@@ -3,7 +3,7 @@
 use super::fault::FaultKind;
 use super::injector::Random;
 use super::platter::{DirChange, Platter, SECTOR};
-use super::{Handle, Pending, SimDisk, kind_of};
+use super::{Handle, Pending, Request, SimDisk};
 use crate::buffer::{ALIGNMENT, Buffer};
 use crate::disk::{Completion, DiskError, Done, FileId, Op, OpenMode};
 
@@ -15,52 +15,40 @@ impl SimDisk {
             platter.performed += u64::from(alive);
             alive
         };
-        if !alive {
+        let Pending { token, request, fault, .. } = pending;
+        let op = if matches!(request, Request::Op(_)) { request.kind().0.name() } else { "allocate" };
+        let (name, offset) = (self.name_of(&request), request.offset());
+        let (result, buffer) = match request {
             // The process counts as dead. It gets an error, and its write may still land.
-            let (kind, _) = kind_of(&pending.op);
-            let name = self.name_of(&pending.op);
-            let error = DiskError { op: kind.name(), name, offset: None, errno: libc::ESHUTDOWN };
-            let buffer = self.copy_buffer(&pending.op);
-            self.complete.push(Completion { token: pending.token, result: Err(error), buffer });
-            if self.platter.borrow().owner == Some(self.generation) {
-                self.orphan(&pending.op);
+            request if !alive => {
+                if self.platter.borrow().owner == Some(self.generation) {
+                    self.orphan(&request);
+                }
+                (Err(libc::ESHUTDOWN), copy_buffer(&request))
             }
-            return;
-        }
-        let completion = self.perform_alive(pending);
-        self.complete.push(completion);
-    }
-
-    fn copy_buffer(&mut self, op: &Op) -> Option<Buffer> {
-        match op {
-            Op::Write { buffer, .. } | Op::Read { buffer, .. } => Some(Buffer::heap(buffer.capacity())),
-            _ => None,
-        }
+            Request::Op(op) => self.perform_alive(op, fault),
+            Request::Allocate { file, offset, len } => (self.allocate(file, offset, len, fault), None),
+        };
+        let result = result.map_err(|errno| DiskError { op, name, offset, errno });
+        self.complete.push(Completion { token, result, buffer });
     }
 
     /// Records a write that was in flight when its process died.
-    pub(super) fn orphan(&self, op: &Op) {
-        let Op::Write { file, offset, buffer, len, .. } = op else { return };
+    pub(super) fn orphan(&self, request: &Request) {
+        let Request::Op(Op::Write { file, offset, buffer, len, .. }) = request else { return };
         let Some(handle) = self.files.get(&file.0) else { return };
         let bytes = buffer.as_slice()[..*len as usize].to_vec();
         self.platter.borrow_mut().orphan(handle.inode, *offset, bytes);
     }
 
-    fn perform_alive(&mut self, pending: Pending) -> Completion {
-        let Pending { token, op, fault, .. } = pending;
-        let (kind, _) = kind_of(&op);
-        let name = self.name_of(&op);
-        let offset = match &op {
-            Op::Write { offset, .. } | Op::Read { offset, .. } => Some(*offset),
-            _ => None,
-        };
-        let error = |errno: i32| DiskError { op: kind.name(), name: name.clone(), offset, errno };
+    /// Returns the result or the errno, and the operation's buffer.
+    fn perform_alive(&mut self, op: Op, fault: Option<FaultKind>) -> (Result<Done, i32>, Option<Buffer>) {
         if let Some(FaultKind::Errno(errno)) = fault {
             let buffer = match op {
                 Op::Write { buffer, .. } | Op::Read { buffer, .. } => Some(buffer),
                 _ => None,
             };
-            return Completion { token, result: Err(error(errno)), buffer };
+            return (Err(errno), buffer);
         }
         let mut returned = None;
         let platter_rc = self.platter.clone();
@@ -104,7 +92,26 @@ impl SimDisk {
             }
             Op::List => Ok(Done::Listed(platter.list())),
         };
-        Completion { token, result: result.map_err(error), buffer: returned }
+        (result, returned)
+    }
+
+    /// Like ext4, it keeps what it could allocate before the disk was full.
+    fn allocate(&self, file: FileId, offset: u64, len: u64, fault: Option<FaultKind>) -> Result<Done, i32> {
+        let mut platter = self.platter.borrow_mut();
+        let free = match fault {
+            Some(FaultKind::Errno(errno) | FaultKind::Torn { errno, .. }) if errno != 0 => return Err(errno),
+            Some(FaultKind::Short(bytes)) => u64::from(bytes),
+            _ => u64::MAX,
+        };
+        let free = free.min(platter.capacity.saturating_sub(platter.used_bytes()));
+        let handle = self.files.get(&file.0).filter(|handle| handle.writable).ok_or(libc::EBADF)?;
+        let data = platter.inodes.get_mut(&handle.inode).ok_or(libc::EBADF)?;
+        if len == 0 {
+            return Err(libc::EINVAL);
+        }
+        let end = offset.saturating_add(len);
+        data.allocate(end.min(data.len + free / ALIGNMENT as u64 * ALIGNMENT as u64));
+        if data.len < end { Err(libc::ENOSPC) } else { Ok(Done::Ok) }
     }
 
     fn sync(&self, platter: &mut Platter, file: FileId, fault: Option<FaultKind>) -> Result<Done, i32> {
@@ -258,6 +265,15 @@ impl SimDisk {
             corrupt(&mut out[..bytes], what);
         }
         Ok(Done::Transferred(bytes as u32))
+    }
+}
+
+fn copy_buffer(request: &Request) -> Option<Buffer> {
+    match request {
+        Request::Op(Op::Write { buffer, .. } | Op::Read { buffer, .. }) => {
+            Some(Buffer::heap(buffer.capacity()))
+        }
+        _ => None,
     }
 }
 

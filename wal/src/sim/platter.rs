@@ -1,6 +1,6 @@
 //! The state that outlives a process: files, with their durable and cached contents.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use super::fault::{FaultKind, OpKind};
@@ -26,6 +26,8 @@ pub(super) struct File {
     previous: BTreeMap<u64, Page>,
     /// Blocks whose reads fail with this errno until they are written again.
     unreadable: BTreeMap<u64, i32>,
+    /// Allocated blocks that the durable metadata still marks as unwritten.
+    unwritten: BTreeSet<u64>,
 }
 
 impl File {
@@ -67,6 +69,12 @@ impl File {
         self.unreadable.range(blocks).next().map(|(_, errno)| *errno)
     }
 
+    /// Extends the file to at least `len` bytes with unwritten blocks.
+    pub(super) fn allocate(&mut self, len: u64) {
+        self.unwritten.extend(self.len.div_ceil(ALIGNMENT as u64)..len.div_ceil(ALIGNMENT as u64));
+        self.len = self.len.max(len);
+    }
+
     /// A completed write of whole sectors.
     pub(super) fn write(&mut self, offset: u64, bytes: &[u8], durable: bool) {
         for (number, chunk) in bytes.chunks(ALIGNMENT).enumerate() {
@@ -79,6 +87,7 @@ impl File {
                 let page = merge(self.durable.get(&at), chunk);
                 set(&mut self.durable, at, &page);
                 self.cached.retain(|(cached, _)| *cached != at);
+                self.unwritten.remove(&at);
             } else {
                 self.cached.push((at, page));
             }
@@ -100,6 +109,7 @@ impl File {
     pub(super) fn sync(&mut self) {
         for (at, page) in self.cached.drain(..) {
             set(&mut self.durable, at, &page);
+            self.unwritten.remove(&at);
         }
         self.durable_len = self.len;
     }
@@ -109,8 +119,11 @@ impl File {
         self.cached.clear();
     }
 
-    /// Each cached write is independently kept, lost or torn.
+    /// Each cached write is independently kept, lost or torn. One to an unwritten block also needs the metadata
+    /// to survive.
     fn power_loss(&mut self, name: &str, injector: &mut FaultInjector) {
+        let converted: Vec<u64> =
+            self.cached.iter().map(|(at, _)| *at).filter(|at| self.unwritten.contains(at)).collect();
         for (at, page) in std::mem::take(&mut self.cached) {
             let draw = |random: &mut Random| Some(FaultKind::Keeps { sectors: tear(random) });
             if let Some(FaultKind::Keeps { sectors }) =
@@ -121,11 +134,15 @@ impl File {
             }
         }
         let draw = |random: &mut Random| (random.below(2) == 0).then_some(FaultKind::KeepsLength);
-        if self.durable_len != self.len && injector.decide(OpKind::CachedLength, name, false, draw).is_some()
-        {
+        let has_changed = self.durable_len != self.len || !converted.is_empty();
+        if has_changed && injector.decide(OpKind::CachedLength, name, false, draw).is_some() {
             self.durable_len = self.len;
+            self.unwritten.retain(|at| !converted.contains(at));
+        } else {
+            self.durable.retain(|at, _| !converted.contains(at));
         }
         self.len = self.durable_len;
+        self.unwritten.retain(|at| at * (ALIGNMENT as u64) < self.durable_len);
         self.durable.retain(|at, _| at * (ALIGNMENT as u64) < self.durable_len);
         self.pages = self.durable.clone();
         self.previous.clear();
@@ -143,6 +160,7 @@ impl File {
             let page = Rc::new(page);
             set(&mut self.pages, number, &page);
             set(&mut self.durable, number, &page);
+            self.unwritten.remove(&number);
             (at, rest) = (at + take as u64, &rest[take..]);
         }
     }
@@ -154,6 +172,7 @@ impl File {
             pages.retain(|at, _| at * (ALIGNMENT as u64) < bytes);
         }
         self.cached.retain(|(at, _)| at * (ALIGNMENT as u64) < bytes);
+        self.unwritten.retain(|at| at * (ALIGNMENT as u64) < bytes);
     }
 
     /// The byte at an offset inside the file.

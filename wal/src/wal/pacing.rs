@@ -1,4 +1,5 @@
-//! Decides when to submit the open batch in the middle of the owner's turn.
+//! Decides when to submit the open batch in the middle of the owner's turn, and whether the disk has time to
+//! zero segments.
 //!
 //! Without early submits, all appends in flight merge into one batch as soon as the owner has once waited for
 //! all of them. From then on the disk and the CPU take turns instead of overlapping. But too many submits
@@ -14,6 +15,10 @@ const BUSY_BYTES_MIN: u64 = 64 << 10;
 const BUSY_DEPTH_MIN: u64 = 150;
 /// The measuring window, in batches. It also ends when the disk goes idle.
 const WINDOW_BATCHES: u32 = 16;
+/// A load is heavy from this mean batch size and this mean number of writes in flight, in hundredths. Zeroing
+/// costs per byte and an unwritten extent costs per write, so small batches gain by zeroing even on a busy disk.
+const HEAVY_BYTES_MIN: u64 = 16 << 10;
+const HEAVY_DEPTH_MIN: u64 = 25;
 
 #[derive(Debug)]
 pub(super) struct Pacing {
@@ -21,6 +26,8 @@ pub(super) struct Pacing {
     part_bytes: u64,
     /// The recent mean number of writes in flight, in hundredths.
     depth: u64,
+    /// The recent mean size of a batch.
+    batch_bytes: u64,
     /// The current window: peak bytes, batch count, total write time and start time.
     peak_bytes: u64,
     batches: u32,
@@ -33,6 +40,7 @@ impl Pacing {
         Pacing {
             part_bytes: u64::MAX,
             depth: 0,
+            batch_bytes: 0,
             peak_bytes: 0,
             batches: 0,
             write_nanos: 0,
@@ -40,9 +48,11 @@ impl Pacing {
         }
     }
 
-    /// Records a submit. `bytes` is the total now in flight or queued.
-    pub(super) fn on_submitted(&mut self, bytes: u64) {
-        self.peak_bytes = self.peak_bytes.max(bytes);
+    /// Records the submit of a batch of `bytes`. `total_bytes` are now in flight or queued.
+    pub(super) fn on_submitted(&mut self, bytes: u64, total_bytes: u64) {
+        self.peak_bytes = self.peak_bytes.max(total_bytes);
+        // A moving average over about 32 batches.
+        self.batch_bytes = self.batch_bytes - self.batch_bytes / 32 + bytes / 32;
     }
 
     /// Records a write that took `nanos`. `in_flight` of at most `writes_in_flight` writes remain.
@@ -67,6 +77,11 @@ impl Pacing {
             || self.depth >= BUSY_DEPTH_MIN && (records >= BUSY_RECORDS_MIN || bytes >= BUSY_BYTES_MIN);
         worth && bytes >= self.part_bytes
     }
+
+    /// Whether large batches keep the disk busy, so that zeroing would take its bandwidth from them.
+    pub(super) fn is_heavy(&self) -> bool {
+        self.batch_bytes >= HEAVY_BYTES_MIN && self.depth >= HEAVY_DEPTH_MIN
+    }
 }
 
 #[cfg(test)]
@@ -80,7 +95,7 @@ mod tests {
         // One write after another.
         let mut now = 0;
         for _ in 0..200 {
-            pace.on_submitted(100 << 10);
+            pace.on_submitted(20 << 10, 100 << 10);
             now += 100_000;
             pace.on_written(100_000, 1, 4, now);
         }
@@ -89,7 +104,7 @@ mod tests {
         assert!(!pace.is_worth_a_write(80 << 10, 1_000, 1), "one write at a time keeps up");
         // Two writes are always in flight, so the disk is the bottleneck.
         for _ in 0..200 {
-            pace.on_submitted(100 << 10);
+            pace.on_submitted(20 << 10, 100 << 10);
             now += 50_000;
             pace.on_written(100_000, 1, 4, now);
         }

@@ -3,18 +3,20 @@
 mod budget;
 mod prepare;
 mod segment;
+mod surplus;
 
 use std::collections::VecDeque;
 
 pub(super) use self::budget::SEGMENTS_MIN;
 use self::prepare::PreparePhase;
 pub(super) use self::segment::{Seal, Segment, capacity, directory_bytes_max, seal_bytes};
+use self::surplus::Surplus;
 use super::Options;
 use crate::buffer::Buffer;
 use crate::disk::FileId;
 use crate::format::{BLOCK, Lsn, SegmentHeader, SegmentId};
 
-/// A file ready to become a segment: zeroed or recycled, its name durable, open.
+/// A file ready to become a segment: zeroed, allocated or recycled, its name durable, open.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Prepared {
     pub(super) segment_id: SegmentId,
@@ -57,6 +59,11 @@ pub(super) struct Segments {
     /// While the disk has no room for another segment, the time of the next attempt.
     pub(super) blocked_until: Option<u64>,
     zeros: Option<Buffer>,
+    /// False once the disk has declined to allocate.
+    can_allocate: bool,
+    /// The number of files allocated since open.
+    allocated: u64,
+    surplus: Surplus,
 }
 
 impl Segments {
@@ -79,6 +86,9 @@ impl Segments {
             over_bytes: 0,
             blocked_until: None,
             zeros: None,
+            can_allocate: true,
+            allocated: 0,
+            surplus: Surplus::default(),
         }
     }
 

@@ -39,9 +39,11 @@ pub struct Options {
     /// The limit for all segment files together, including the reserve. 0 means a tenth of the file system,
     /// up to 64 GiB.
     pub budget_bytes: u64,
-    /// Segments zeroed before the log opens, and kept ready in the background.
+    /// Segments zeroed before the log opens, and kept ready in the background. Under a heavy load, new ones are
+    /// only allocated.
     pub segments_ahead: u32,
-    /// The maximum number of prepared and spare segments. Any more are removed.
+    /// The maximum number of prepared and spare segments. Any more are removed. More than eight are kept only
+    /// within the budget, while they get used and the disk has plenty of free space.
     pub segments_ready_max: u32,
     /// The rate limit for copying live entries out of old segments. It is lifted when space is nearly
     /// exhausted.
@@ -74,7 +76,7 @@ impl Default for Options {
             payload_bytes_max: 1 << 20,
             budget_bytes: 0,
             segments_ahead: 1,
-            segments_ready_max: 8,
+            segments_ready_max: 1024,
             reclaim_bytes_per_s: 64 << 20,
             rewrite_bytes_max: 16 << 20,
             reclaim_patience_ms: 1000,
@@ -370,7 +372,7 @@ pub struct Stats {
     pub records: u64,
     /// The total latency of completed writes, in nanoseconds.
     pub write_nanos: u64,
-    /// Segments created by writing zeros.
+    /// Segments created, whether zeroed or only allocated.
     pub segments_created: u64,
     /// Segments recycled.
     pub segments_recycled: u64,

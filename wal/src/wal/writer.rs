@@ -324,7 +324,7 @@ impl<D: Disk> Wal<D> {
         let what = WriteKind::Batch { ticket: batch.ticket, end: batch.end() };
         self.batches_in_flight += 1;
         self.bytes_in_flight += padded;
-        self.pace.on_submitted(self.bytes_in_flight + self.closed_bytes);
+        self.pace.on_submitted(padded, self.bytes_in_flight + self.closed_bytes);
         self.last_submit_nanos = now_nanos;
         self.submit_write(what, file, offset, padded as u32, batch.lsn, batch.buffer, now_nanos);
     }

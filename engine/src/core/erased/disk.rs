@@ -3,7 +3,7 @@
 use std::any::{Any, TypeId};
 use std::fmt;
 
-use logdrive_wal::{Buffer, Buggify, Completion, Disk, DiskError, Op, Point, RingDisk, Token};
+use logdrive_wal::{Buffer, Buggify, Completion, Disk, DiskError, FileId, Op, Point, RingDisk, Token};
 
 trait AnyDisk: Disk + Any {}
 
@@ -82,5 +82,9 @@ impl Disk for ErasedDisk {
 
     fn exchange(&mut self, first: &str, second: &str) -> Result<(), DiskError> {
         self.disk.exchange(first, second)
+    }
+
+    fn submit_allocate(&mut self, token: Token, file: FileId, offset: u64, len: u64) -> bool {
+        self.disk.submit_allocate(token, file, offset, len)
     }
 }

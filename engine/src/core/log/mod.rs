@@ -117,6 +117,11 @@ impl<D: Disk> Log<D> {
         self.wal.keep_format_of_first_release(false);
     }
 
+    /// While the disk is short of space, the log gives back most of its spare segments.
+    pub(crate) fn set_disk_short(&mut self, is_short: bool) {
+        self.wal.set_disk_short(is_short);
+    }
+
     /// Collects the disk's completions. An error means that the log is poisoned.
     pub(crate) fn poll(&mut self, now: Moment) -> Result<(), DiskError> {
         self.wal.poll(now.0);

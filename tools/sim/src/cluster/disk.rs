@@ -255,6 +255,10 @@ impl Disk for WatchedDisk {
         self.inner.submit(token, op);
     }
 
+    fn submit_allocate(&mut self, token: Token, file: FileId, offset: u64, len: u64) -> bool {
+        self.inner.submit_allocate(token, file, offset, len)
+    }
+
     fn poll(&mut self, completions: &mut Vec<Completion>) {
         let before = completions.len();
         self.inner.poll(completions);

@@ -1,4 +1,8 @@
-//! Preparing segment files in the background: zeroing new ones, renaming spares and removing the surplus.
+//! Preparing segment files in the background: filling new ones and renaming spares.
+//!
+//! A durable write to a zeroed file changes no metadata, which makes small writes faster. But zeroing doubles
+//! the bytes that a growing log writes. So under a heavy load, or when the segment is needed soon, the rest of a
+//! new file is only allocated. It reads as zeros either way, so recovery sees no difference.
 
 use super::{Prepared, Spare};
 use crate::buffer::Buffer;
@@ -23,6 +27,12 @@ pub(super) enum PreparePhase {
         file: FileId,
         offset: u64,
     },
+    /// Allocating the file from `offset` to its end.
+    Allocating {
+        name: String,
+        file: FileId,
+        offset: u64,
+    },
     Syncing {
         name: String,
         file: FileId,
@@ -43,28 +53,32 @@ pub(super) enum PreparePhase {
 }
 
 impl<D: Disk> Wal<D> {
+    /// The new segments since open that were allocated instead of zeroed, in whole or in part.
+    pub fn segments_allocated(&self) -> u64 {
+        self.segments.allocated
+    }
+
     /// Begins to prepare a segment if one is wanted and allowed.
     pub(in crate::wal) fn maybe_prepare(&mut self, now_nanos: u64) {
         if !self.segments.is_idle() || self.segments.blocked_until.is_some_and(|at| now_nanos < at) {
             return;
         }
         let wanted = self.segments.ahead;
-        if self.segments.prepared_count() >= wanted {
+        let is_ready = self.segments.prepared_count() >= wanted;
+        let wrong_size = self.segments.spares.front().is_some_and(|s| s.bytes != self.segments.segment_bytes);
+        if wrong_size || (is_ready && self.has_too_many_spares(now_nanos)) {
             return self.drop_spare();
         }
+        if is_ready {
+            return;
+        }
         if let Some(spare) = self.segments.spares.pop_front() {
-            if spare.bytes != self.segments.segment_bytes {
-                self.segments.spares.push_front(spare);
-                return self.drop_spare();
-            }
             return self.rename_prepared(spare.name, spare.file, spare.bytes);
         }
         let over = self.segments.files_bytes() + self.segments.segment_bytes > self.segments.limit_bytes();
         // Admitted data must be written before anything can be freed. Space is wasted at the end of each
         // segment, so it may need one more segment than planned.
-        let next = self.closed.front().or(self.open.as_ref());
-        let is_stuck = self.batches_in_flight == 0
-            && next.is_some_and(|batch| batch.padded() > self.segments.active_room());
+        let is_stuck = self.batches_in_flight == 0 && self.waits_for_segment();
         if over && (self.segments.prepared_count() > 0 || (self.segments.active && !is_stuck)) {
             return;
         }
@@ -74,13 +88,21 @@ impl<D: Disk> Wal<D> {
         self.disk.submit(token(CLASS_SPACE, 0), Op::Open { name, mode: OpenMode::CreateNew });
     }
 
-    /// Removes a surplus spare file.
+    /// Whether the next batch does not fit into the active segment.
+    fn waits_for_segment(&self) -> bool {
+        let next = self.closed.front().or(self.open.as_ref());
+        next.is_some_and(|batch| batch.padded() > self.segments.active_room())
+    }
+
+    /// Whether the segment in preparation is the next one, and is needed now or soon.
+    fn is_behind(&self) -> bool {
+        let segments = &self.segments;
+        let is_nearly_full = segments.active && segments.active_room() < segments.segment_bytes / 4;
+        segments.prepared_count() == 0 && (is_nearly_full || self.waits_for_segment())
+    }
+
+    /// Removes the oldest spare file.
     fn drop_spare(&mut self) {
-        let keep = self.options.segments_ready_max.saturating_sub(self.options.segments_ahead) as usize;
-        let wrong_size = |s: &Spare| s.bytes != self.segments.segment_bytes;
-        if self.segments.spares.len() <= keep && !self.segments.spares.front().is_some_and(wrong_size) {
-            return;
-        }
         let Some(spare) = self.segments.spares.pop_front() else { return };
         self.segments.removals = 2;
         self.disk.submit(token(CLASS_SPACE, 1), Op::Close { file: spare.file });
@@ -94,10 +116,37 @@ impl<D: Disk> Wal<D> {
         self.disk.submit(token(CLASS_SPACE, 0), Op::Rename { from, to: segment_id.file_name() });
     }
 
-    fn write_zeros(&mut self, name: String, file: FileId, offset: u64) {
-        let len = ZERO_PIECE.min(self.segments.segment_bytes - offset);
+    /// Continues a new file that is filled up to `offset`.
+    fn fill(&mut self, name: String, file: FileId, offset: u64) {
+        let rest = self.segments.segment_bytes - offset;
+        if rest == 0 {
+            return self.sync_filled(name, file);
+        }
+        if self.segments.can_allocate && (self.pace.is_heavy() || self.is_behind()) {
+            // Without a journal, a crash during the first write to an allocated block can expose a deleted
+            // file's data. In a batch that is a torn tail, but in the header it would be a foreign file.
+            if offset == 0 {
+                return self.write_zeros(name, file, 0, BLOCK);
+            }
+            if self.disk.submit_allocate(token(CLASS_SPACE, 0), file, offset, rest) {
+                self.segments.phase = PreparePhase::Allocating { name, file, offset };
+                return;
+            }
+            self.segments.can_allocate = false;
+        }
+        self.write_zeros(name, file, offset, rest.min(ZERO_PIECE));
+    }
+
+    fn sync_filled(&mut self, name: String, file: FileId) {
+        self.segments.zeros = None;
+        self.segments.phase = PreparePhase::Syncing { name, file };
+        self.disk.submit(token(CLASS_SPACE, 0), Op::Sync { file });
+    }
+
+    fn write_zeros(&mut self, name: String, file: FileId, offset: u64, len: u64) {
         // A private buffer, reused between pieces so that it is zeroed only once.
-        let buffer = self.segments.zeros.take().unwrap_or_else(|| Buffer::heap(len as usize));
+        let zeros = self.segments.zeros.take().filter(|zeros| zeros.capacity() as u64 >= len);
+        let buffer = zeros.unwrap_or_else(|| Buffer::heap(len as usize));
         self.segments.phase = PreparePhase::Zeroing { name, file, offset };
         let op = Op::Write { file, offset, buffer, len: len as u32, durable: false };
         self.disk.submit(token(CLASS_SPACE, 0), op);
@@ -119,20 +168,25 @@ impl<D: Disk> Wal<D> {
         }
         let phase = std::mem::replace(&mut self.segments.phase, PreparePhase::Idle);
         match (completion.result, phase) {
-            (Ok(Done::Opened { file, .. }), PreparePhase::Opening { name }) => {
-                self.write_zeros(name, file, 0)
-            }
+            (Ok(Done::Opened { file, .. }), PreparePhase::Opening { name }) => self.fill(name, file, 0),
             (Ok(Done::Transferred(bytes)), PreparePhase::Zeroing { name, file, offset }) => {
                 let end = offset + u64::from(bytes);
                 if bytes == 0 || !end.is_multiple_of(BLOCK) {
                     return self.discard_unfinished(name, Some(file), now_nanos);
                 }
-                if end < self.segments.segment_bytes {
-                    return self.write_zeros(name, file, end);
-                }
-                self.segments.zeros = None;
-                self.segments.phase = PreparePhase::Syncing { name, file };
-                self.disk.submit(token(CLASS_SPACE, 0), Op::Sync { file });
+                self.fill(name, file, end);
+            }
+            (Ok(_), PreparePhase::Allocating { name, file, .. }) if mutant::ALLOCATION_UNSYNCED.on() => {
+                self.rename_prepared(name, file, self.segments.segment_bytes);
+            }
+            (Ok(_), PreparePhase::Allocating { name, file, .. }) => {
+                self.segments.allocated += 1;
+                self.sync_filled(name, file);
+            }
+            (Err(error), PreparePhase::Allocating { name, file, offset }) if error.is_unsupported() => {
+                tracing::info!(%error, "the file system cannot allocate space; new segments are always zeroed");
+                self.segments.can_allocate = false;
+                self.fill(name, file, offset);
             }
             (Ok(_), PreparePhase::Syncing { name, file }) => {
                 self.stats.segments_created += 1;
@@ -163,7 +217,9 @@ impl<D: Disk> Wal<D> {
     fn retry_prepare_later(&mut self, phase: PreparePhase, now_nanos: u64) {
         match phase {
             PreparePhase::Opening { name } => self.discard_unfinished(name, None, now_nanos),
-            PreparePhase::Zeroing { name, file, .. } | PreparePhase::Syncing { name, file } => {
+            PreparePhase::Zeroing { name, file, .. }
+            | PreparePhase::Allocating { name, file, .. }
+            | PreparePhase::Syncing { name, file } => {
                 self.discard_unfinished(name, Some(file), now_nanos);
             }
             PreparePhase::Renaming { name, file, bytes, .. } => self.postpone(name, file, bytes, now_nanos),

@@ -10,7 +10,7 @@ use crate::core::host::Host;
 use crate::core::machine::panic_guard::PanicGuard;
 use crate::core::peers::procedures::pulses::pulse_all;
 use crate::core::snapshots::Snapshots;
-use crate::core::snapshots::procedures::disk_space::plan_disk;
+use crate::core::snapshots::procedures::disk_space::{is_disk_tight, plan_disk};
 use crate::core::snapshots::procedures::overdraft::abandon_overdrawn;
 
 /// The least time between two checks. Measuring the memory in use may read the counters of all threads.
@@ -31,6 +31,8 @@ pub(in crate::core) fn watch_shortage<D: Disk, M: StateMachine>(
     // A machine on disk decides that itself.
     let lacks_disk = backend.disk.is_none() && plan_disk(&host.parts, &host.rafts, machine, guard, snapshots);
     let shortage = machine.shortage().or(lacks_disk.then_some(Shortage::Disk));
+    let is_disk_short = shortage == Some(Shortage::Disk) || is_disk_tight(snapshots);
+    host.parts.log.set_disk_short(is_disk_short);
     if [shortage, host.parts.shortage].contains(&Some(Shortage::Memory)) {
         abandon_overdrawn(&host.parts, machine, snapshots);
     }

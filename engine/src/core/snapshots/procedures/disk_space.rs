@@ -53,6 +53,11 @@ pub(in crate::core) fn plan_disk<D: Disk, M: StateMachine>(
     snapshots.plan.is_short
 }
 
+/// Whether the slack is so small that the older snapshots have been given up.
+pub(in crate::core) fn is_disk_tight<D: Disk, M: StateMachine>(snapshots: &Snapshots<D, M>) -> bool {
+    snapshots.store.is_tight()
+}
+
 #[cold]
 fn check_disk<D: Disk, M: StateMachine>(
     parts: &Parts<D>,

@@ -1,0 +1,113 @@
+//! Freed segments are kept while they get used and nothing else needs their space.
+#![allow(clippy::unwrap_used)]
+
+use crate::common::{Streams, header, payload, settle, small};
+use logdrive_wal::{Options, SimDisk, SimOptions, SimPlatter, StreamId, Wal};
+
+const SECOND: u64 = 1_000_000_000;
+/// The active segment, and the eight that are always kept.
+const FILES_MIN: usize = 9;
+
+struct Log {
+    wal: Wal<SimDisk>,
+    platter: SimPlatter,
+    now: u64,
+    last: u64,
+}
+
+impl Log {
+    /// A log that has grown to about twenty segments, and freed them.
+    fn after_cycle(options: Options) -> Log {
+        let disk = SimDisk::new(SimOptions::default());
+        let platter = disk.platter();
+        let wal = Wal::open(disk, options, 0, &mut Streams::default()).unwrap();
+        let mut log = Log { wal, platter, now: 0, last: 0 };
+        log.cycle(140);
+        log
+    }
+
+    /// Appends entries, seven to a segment, and compacts them all.
+    fn cycle(&mut self, entries: u64) {
+        let slot = self.wal.stream(StreamId(1));
+        for _ in 0..entries {
+            self.last += 1;
+            self.wal.append(slot, header(self.last), &payload(1, self.last, 8_000)).unwrap();
+            settle(&mut self.wal, &mut self.now);
+        }
+        self.wal.compact(slot, self.last).unwrap();
+        self.rest(1);
+    }
+
+    fn rest(&mut self, seconds: u64) {
+        for _ in 0..50 {
+            self.now += seconds * SECOND / 50;
+            self.wal.submit(self.now);
+            self.wal.poll(self.now);
+        }
+    }
+
+    fn files(&self) -> usize {
+        self.platter.list().iter().filter(|(name, _)| name.ends_with(".seg")).count()
+    }
+}
+
+#[test]
+fn log_that_grows_again_reuses_its_segments() {
+    let mut log = Log::after_cycle(small());
+    let created = log.wal.stats().segments_created;
+    for _ in 0..4 {
+        log.rest(200);
+        log.cycle(130);
+    }
+    assert_eq!(log.wal.stats().segments_created, created);
+}
+
+#[test]
+fn unused_spares_are_removed() {
+    let mut log = Log::after_cycle(small());
+    let files = log.files();
+    for _ in 0..7 {
+        log.rest(100);
+        log.cycle(42);
+    }
+    assert!((14..=16).contains(&log.files()) && files > 20, "{} of {files}", log.files());
+    log.rest(700);
+    log.rest(1);
+    assert_eq!(log.files(), FILES_MIN);
+}
+
+#[test]
+fn spares_are_removed_when_disk_is_short() {
+    let mut log = Log::after_cycle(small());
+    let used: u64 = log.platter.list().iter().map(|(_, len)| len).sum();
+    log.platter.set_capacity(used);
+    log.rest(1);
+    assert!(log.files() <= FILES_MIN + 1, "{}", log.files());
+}
+
+#[test]
+fn spares_are_removed_when_owner_is_short() {
+    let mut log = Log::after_cycle(small());
+    log.wal.set_disk_short(true);
+    log.rest(1);
+    assert_eq!(log.files(), FILES_MIN);
+}
+
+#[test]
+fn spares_shrink_to_lowered_budget() {
+    let Log { wal, platter, now, last } = Log::after_cycle(small());
+    wal.close(now).unwrap();
+    let options = Options { budget_bytes: 12 * (64 << 10), ..small() };
+    let wal = Wal::open(platter.open().unwrap(), options, now, &mut Streams::default()).unwrap();
+    let mut log = Log { wal, platter, now, last };
+    log.rest(1);
+    assert_eq!(log.files(), 12);
+}
+
+#[test]
+fn spares_stay_within_configured_limit() {
+    for segments_ready_max in [3, 12] {
+        let log = Log::after_cycle(Options { segments_ready_max, ..small() });
+        assert_eq!(log.files(), 1 + segments_ready_max as usize);
+    }
+}
