@@ -61,6 +61,36 @@ fn full_disks_accept_deletes_and_then_new_writes() {
 }
 
 #[test]
+fn log_gives_back_spare_segments_when_disk_is_short() {
+    for is_store in [false, true] {
+        let mut setup = Setup { nodes: 1, groups: 1, keeps: 2, ..Setup::default() };
+        let settings = &mut setup.settings;
+        (settings.payload_bytes_max, settings.wal.payload_bytes_max) = (32 << 10, 32 << 10);
+        (settings.wal.segment_bytes, settings.wal.batch_bytes_max) = (128 << 10, 32 << 10);
+        settings.snapshots.keep_trailing_entries = 0;
+        settings.snapshots.files.space_reserve_bytes = 512 << 10;
+        let mut cluster = Cluster::new(setup);
+        cluster.elect();
+        assert!((0..100).all(|_| cluster.write(1, GROW).result.is_ok()));
+        let token = cluster.ask(1, |port, token| Event::Snapshot { port, token, slot: Slot(0) });
+        assert!(cluster.wait(1, token).result.is_ok());
+        let unused_segments = |cluster: &mut Cluster| {
+            cluster.run_for(ms(2_000));
+            let files = cluster.node(1).platter.list();
+            let segments = files.iter().filter(|(name, _)| name.ends_with(".seg")).count() as u64;
+            segments - cluster.core(1).wal().space().used_bytes / (128 << 10)
+        };
+        assert!(unused_segments(&mut cluster) > 8);
+        if is_store {
+            cluster.core(1).journal().shortage.set(Some(Shortage::Disk));
+        } else {
+            cluster.node(1).snapshots.set_capacity(512 << 10);
+        }
+        assert_eq!(unused_segments(&mut cluster), 8);
+    }
+}
+
+#[test]
 fn one_replica_out_of_memory_blocks_growth_but_out_of_disk_does_not() {
     let mut cluster = Cluster::new(Setup { groups: 1, ..Setup::default() });
     cluster.elect();
