@@ -4,6 +4,7 @@
 //! the bytes that a growing log writes. So under a heavy load, or when the segment is needed soon, the rest of a
 //! new file is only allocated. It reads as zeros either way, so recovery sees no difference.
 
+use super::surplus::READY_KEPT;
 use super::{Prepared, Spare};
 use crate::buffer::Buffer;
 use crate::disk::{Completion, Disk, DiskError, Done, FileId, Op, OpenMode};
@@ -58,6 +59,12 @@ impl<D: Disk> Wal<D> {
         self.segments.allocated
     }
 
+    /// Tells the log whether the owner is short of space on the same file system. While it is, the log keeps only
+    /// a few freed segments for reuse.
+    pub fn set_disk_short(&mut self, is_short: bool) {
+        self.segments.surplus.is_unwanted = is_short;
+    }
+
     /// Begins to prepare a segment if one is wanted and allowed.
     pub(in crate::wal) fn maybe_prepare(&mut self, now_nanos: u64) {
         if !self.segments.is_idle() || self.segments.blocked_until.is_some_and(|at| now_nanos < at) {
@@ -99,6 +106,22 @@ impl<D: Disk> Wal<D> {
         let segments = &self.segments;
         let is_nearly_full = segments.active && segments.active_room() < segments.segment_bytes / 4;
         segments.prepared_count() == 0 && (is_nearly_full || self.waits_for_segment())
+    }
+
+    /// Whether to remove a spare now.
+    fn has_too_many_spares(&mut self, now_nanos: u64) -> bool {
+        let (options, segments) = (&self.options, &mut self.segments);
+        let beyond = |ready: u32| {
+            let spares = ready.saturating_sub(options.segments_ahead);
+            (segments.spares.len() as u64).saturating_sub(spares.into())
+        };
+        let (files, is_over_limit) = (beyond(READY_KEPT), beyond(options.segments_ready_max) > 0);
+        if segments.surplus.take_unused(files, now_nanos) || is_over_limit {
+            return true;
+        }
+        files > 0
+            && (segments.files_bytes() > segments.budget_bytes
+                || files > segments.surplus.allowed(&mut self.disk, segments.segment_bytes, now_nanos))
     }
 
     /// Removes the oldest spare file.
