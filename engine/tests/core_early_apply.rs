@@ -1,5 +1,7 @@
 //! A leader applies and answers once a quorum has an entry, without waiting for its own disk.
 
+use std::time::Duration;
+
 use logdrive::api::{DiskSettings, Error, ReadPolicy};
 use logdrive::core::{Event, Slot};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, Moment, NodeId, SessionOp, Transition};
@@ -242,4 +244,23 @@ fn leader_with_store_does_not_apply_beyond_its_durable_log() {
     cluster.run_for(ms(500));
     assert_eq!(cluster.answer(leader, token).expect("durable here too").result, Ok(LogIndex(2)));
     assert_eq!(cluster.core(leader).applied(Cluster::slot(1)), LogIndex(2));
+}
+
+#[test]
+fn leader_is_never_ahead_of_a_log_that_waits_for_disk_space() {
+    let mut setup = one_group();
+    setup.settings.snapshots.every_entries = 0;
+    let segment_bytes = setup.settings.wal.segment_bytes;
+    let (mut cluster, leader) = settled(setup);
+    let platter = cluster.core(leader).log_disk().platter();
+    platter.set_capacity(platter.list().iter().map(|(_, bytes)| bytes).sum());
+    cluster.core(leader).log_disk().set_latency(20 * MS..21 * MS);
+    for _ in 0..4 * segment_bytes / 8_000 {
+        cluster.propose(leader, 1, &[7; 8_000]);
+        cluster.run_for(Duration::from_micros(200));
+    }
+    cluster.run_for(ms(1_000));
+    let status = cluster.core(leader).group_status(SLOT);
+    assert!(cluster.core(leader).wal().is_disk_full());
+    assert!(status.applied <= status.raft.durable, "{status:?}");
 }

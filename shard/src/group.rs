@@ -23,7 +23,7 @@ pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 /// One member of one Raft group.
 ///
 /// It takes four cache lines plus a boxed cold part. With three members, the hot path touches three of the
-/// lines and none of the cold part. Callers keep groups in a dense array.
+/// lines, and the cold part only when a leader applies ahead of its own disk. Callers keep groups in a dense array.
 ///
 /// `Clone` and `Hash` exist for model checkers, which branch on states and recognise visited ones. Never run
 /// a clone in a real system: it would be the same member twice.
@@ -241,7 +241,8 @@ impl Group {
     /// Whether a leader's log is intact, and durable except for proposals.
     fn writes_only_proposals(&self) -> bool {
         let awaited = self.tail.run_first.max(self.membership_index());
-        (awaited <= self.durable || mutant::APPLIES_ALL_EARLY.on()) && self.cold.acked_before_damage.is_none()
+        let is_readable = !self.flags.has(Flags::SLOW_PATH) || self.cold.acked_before_damage.is_none();
+        (awaited <= self.durable || mutant::APPLIES_ALL_EARLY.on()) && is_readable
     }
 
     /// This member's current role.

@@ -173,11 +173,13 @@ impl<D: Disk> Log<D> {
     }
 
     /// Whether leaders may apply entries that are not durable here yet. Beyond this bound their clients wait for the disk, which
-    /// slows them down before the backlog causes refusals.
+    /// slows them down before the backlog causes refusals. A group that is ahead cannot take a snapshot, so its entries must not need
+    /// the space that one would free.
     #[inline]
     pub(crate) fn may_be_overtaken(&self, settings: &CoreSettings) -> bool {
         self.wal.backlog_bytes() <= settings.log_backlog_bytes_max / OVERTAKEN_DIVISOR
             && matches!(self.wal.health(), Health::Running)
+            && self.wal.has_files_for_backlog()
     }
 
     /// Prefetches a group's stream.

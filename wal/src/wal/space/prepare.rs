@@ -95,6 +95,16 @@ impl<D: Disk> Wal<D> {
         self.disk.submit(token(CLASS_SPACE, 0), Op::Open { name, mode: OpenMode::CreateNew });
     }
 
+    /// Whether the files that exist have room for all that waits to be written. If not, a full disk may still hold it up.
+    #[doc(hidden)]
+    #[inline]
+    pub fn has_files_for_backlog(&self) -> bool {
+        let segments = &self.segments;
+        // Half, because a batch never straddles two segments.
+        let prepared = u64::from(segments.prepared_count()) * (segments.segment_bytes / 2);
+        self.backlog_bytes() + BLOCK <= segments.active_room().max(prepared)
+    }
+
     /// Whether the next batch does not fit into the active segment.
     fn waits_for_segment(&self) -> bool {
         let next = self.closed.front().or(self.open.as_ref());

@@ -288,7 +288,7 @@ fn prefetch_apply_queue<D: Disk>(parts: &Parts<D>, raft: &[Group], is_first: boo
         prefetch(&groups.ids()[slot as usize]);
     }
     for slot in queued(AHEAD) {
-        parts.log.prefetch_unapplied(&groups[slot], raft[slot as usize].applicable());
+        parts.log.prefetch_unapplied(&groups[slot], raft[slot as usize].commit());
         parts.requests.prefetch_proposal(&groups[slot]);
     }
 }

@@ -24,6 +24,7 @@ use crate::core::parts::Parts;
 use crate::core::requests::procedures::refusals::refuse;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::group::{GroupSnapshots, SnapshotWaiter};
+use crate::core::snapshots::jobs::Writing;
 use crate::core::snapshots::schedule::{OVERLAPPING_MAX, spread_out};
 use crate::core::states::States;
 use crate::ids::{PortId, Slot};
@@ -189,7 +190,9 @@ pub(super) fn may_begin_snapshot<D: Disk, M: StateMachine>(
     let writings = &snapshots.writings;
     // A tight disk has room for one second copy of the largest group.
     let at_once = if snapshots.store.is_tight() { 1 } else { settings.snapshots.at_once };
-    let at_once = at_once.max(1) as usize;
+    // On a file system that copies on write, any write of the log may find the disk full. Other snapshots must then free it.
+    let is_held_up = |writing: &&Writing<M::View>| writing.awaits_log && log.wal().is_disk_full();
+    let at_once = at_once.max(1) as usize + writings.iter().filter(is_held_up).count();
     writings.len() < at_once
         || (writings.len() < OVERLAPPING_MAX as usize
             && writings.iter().filter(|writing| !writing.is_finished).count() < at_once
