@@ -71,6 +71,8 @@ pub(crate) const APPENDS_TAKE_REPAIR_ROOM: Mutant = Mutant("appends_take_repair_
 pub(crate) const PRESSURE_SILENT: Mutant = Mutant("pressure_silent");
 /// Snapshots leave 64 MiB of the file system free, however small the log is.
 pub(crate) const RESERVE_FIXED: Mutant = Mutant("reserve_fixed");
+/// No link is paced, so a core whose log is behind stops reading its peers, and with them their pulses.
+pub(crate) const PULSES_UNREAD: Mutant = Mutant("pulses_unread");
 /// A dynamic group leaves no tombstone, so its first replica can be created again (tikv#5852).
 pub(crate) const GROUP_FORGOTTEN: Mutant = Mutant("group_forgotten");
 /// Two groups that were created with the same id talk to each other (tikv#15439).

@@ -163,7 +163,8 @@ fn stuck_group_is_refused_at_its_quota_while_others_continue() {
 /// times the log.
 #[test]
 fn many_stuck_groups_are_refused_before_healthy_ones() {
-    let mut cluster = Cluster::new(smallest(3, 32));
+    // With grants, the window to node 1 would stop them before their share of the log does.
+    let mut cluster = Cluster::new(Setup { frame_version: 6, ..smallest(3, 32) });
     cluster.elect();
     let orphans = 17..=32;
     for group in orphans.clone() {

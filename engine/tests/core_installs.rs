@@ -519,7 +519,8 @@ fn full_log_gets_snapshot_after_abandoned_install() {
 /// them.
 #[test]
 fn snapshot_answers_unreadable_proposals_and_unblocks_later_ones() {
-    let mut setup = setup();
+    // With grants, the leader would not send so much without replies.
+    let mut setup = Setup { frame_version: 6, ..setup() };
     // Unapplied entries beyond this size are read from disk.
     setup.settings.cache_bytes_max = 1 << 10;
     let mut cluster = Cluster::new(setup);

@@ -8,7 +8,8 @@ use logdrive_wal::FaultKind;
 const SLOT: Slot = Slot(0);
 
 fn setup() -> Setup {
-    let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
+    // With grants, a leader would not send so many entries without replies.
+    let mut setup = Setup { groups: 1, preferred: false, frame_version: 6, ..Setup::default() };
     let settings = &mut setup.settings;
     settings.snapshots.keep_trailing_entries = 20;
     settings.snapshots.files.chunk_bytes = 4096;

@@ -127,7 +127,7 @@ fn a_payload_over_the_limit_is_refused_and_nothing_is_appended() {
 fn data_larger_than_socket_buffers_is_delivered() {
     let mut cluster = Cluster::steady(3, 1, 2);
     for id in 1..=3 {
-        // A small backlog limit and one write in flight make the readers pause and resume.
+        // A small backlog limit and one write in flight make the followers withhold their grants.
         cluster.settings(id).core.log_backlog_bytes_max = 64 << 10;
         cluster.settings(id).core.wal.writes_in_flight = 1;
         cluster.settings(id).runtime.socket_buffer_bytes = 64 << 10;
@@ -165,7 +165,7 @@ fn data_larger_than_socket_buffers_is_delivered() {
     assert_eq!(cluster.get(2, "k").as_deref(), Some("last"));
     let counters: Vec<_> = (1..=3).map(|id| cluster.engine(id).counters()).collect();
     assert!(counters.iter().any(|node| node.writes_blocked > 0), "{counters:?}");
-    assert!(counters.iter().any(|node| node.reads_paused > 0), "{counters:?}");
+    assert!(counters.iter().all(|node| node.reads_paused == 0), "pulses must be read: {counters:?}");
     assert!(counters.iter().all(|node| node.frames_refused == 0), "{counters:?}");
 }
 

@@ -21,6 +21,7 @@ mod core_limits;
 mod core_lost_everywhere;
 mod core_members;
 mod core_metrics;
+mod core_overload;
 mod core_priorities;
 mod core_random;
 mod core_relief;

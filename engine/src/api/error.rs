@@ -35,7 +35,7 @@ pub enum Busy {
     GroupLog,
     /// Reads waiting for this group.
     GroupReads,
-    /// Bytes waiting for the log.
+    /// Bytes waiting for the log, on this node or on the way to a quorum.
     LogBacklog,
     /// Requests or bytes in flight between two cores of this node.
     Mesh,

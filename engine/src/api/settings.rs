@@ -80,14 +80,15 @@ pub struct CoreSettings {
     pub group_reads_max: u32,
     /// The size of a core's entry cache. It uses at most 15 GiB.
     pub cache_bytes_max: u64,
-    /// Payload bytes in flight to one peer core, over all groups.
+    /// The most bytes in flight to one peer core, over all groups. The window is smaller if the network or the peer's log
+    /// is slow. Small appends may exceed it by a quarter, or by 32 KiB.
     pub peer_inflight_bytes_max: u64,
     /// Appends to a peer core are held back once this many bytes are queued for it. Values below 4 KiB are
     /// raised to 4 KiB.
     pub outbox_bytes_max: u64,
     /// Payload bytes applied in one turn.
     pub apply_bytes_per_turn: u64,
-    /// The core stops accepting input while more than this many bytes are waiting for the log.
+    /// The core takes only small writes while more than this many bytes are waiting for the log. It stops earlier if the disk is slow.
     pub log_backlog_bytes_max: u64,
     /// A commit index that no append has carried is sent on its own after this time.
     pub commit_delay: Duration,

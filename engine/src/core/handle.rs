@@ -19,7 +19,7 @@ use super::snapshots::procedures::triggers::on_snapshot_order;
 use super::state::Core;
 use crate::api::StateMachine;
 use crate::event::Event;
-use crate::ids::Slot;
+use crate::ids::{LinkId, Slot};
 use crate::prefetch::{AHEAD, ahead_of};
 use crate::wire::FrameError;
 
@@ -109,11 +109,17 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         *waiting = batch;
     }
 
-    /// Whether the log's backlog is over its limit. The runtime stops reading from sockets while it is. A log that is out of space
-    /// does not count: it accepts nothing anyway, and reads must continue.
+    /// Whether the log's backlog is over its limit. [`Core::pauses_link`] says which links are not to be read while it is. A log
+    /// that is out of space does not count: it accepts nothing anyway, and reads must continue.
     pub fn is_saturated(&self) -> bool {
         self.host.parts.log.wal().backlog_bytes() > self.host.parts.settings.log_backlog_bytes_max
             && *self.host.parts.log.wal().health() == logdrive_wal::Health::Running
+    }
+
+    /// Whether the runtime should stop reading a link for now. That also holds up the peer's pulses, so it is only for a peer whose
+    /// frame version has no grants.
+    pub fn pauses_link(&self, link: LinkId) -> bool {
+        self.is_saturated() && self.host.parts.peers.get(link.0 as usize).is_some_and(|link| !link.is_paced())
     }
 }
 

@@ -9,10 +9,12 @@ use logdrive_shard::{
 };
 use logdrive_wal::{Disk, Point, Ticket};
 
-use super::base::slot::SlotFlags;
-use super::log::EntryMeta;
+use super::base::flow::SMALL_BYTES;
+use super::base::slot::{SlotFlags, SlotState};
 use super::log::awaiting_durable::{Deferred, DeferredBody};
 use super::log::cold_reads::ReadPurpose;
+use super::log::record::RECORD_BYTES;
+use super::log::{EntryMeta, Log};
 use super::parts::{Parts, SnapshotOrder};
 use super::peers::link::Link;
 use super::peers::unpack_route;
@@ -250,20 +252,68 @@ impl<D: Disk> Sink for StepSink<'_, D> {
     fn fit(&mut self, to: Route, first: LogIndex, last: LogIndex, bytes_max: u32) -> Fit {
         let Some((at, _)) = unpack_route(to) else { return Fit::Loading };
         let Parts { peers, groups, log, counters, .. } = &mut *self.parts;
-        let link = &mut peers[at];
-        if link.is_full() {
-            link.wait(self.slot);
+        let (slot, link) = (self.slot, &mut peers[at]);
+        let bytes_max = link.append_bytes_max(bytes_max);
+        let fit = match log.fit_cached(&groups[slot], first, last, bytes_max) {
+            Some(fit) if !link.is_full() => Some(fit),
+            Some(fit) => fit_reserve(log, &groups[slot], link, (first, last), fit),
+            None => fit_uncached(log, &mut groups[slot], link, slot, (first, last), bytes_max),
+        };
+        let Some(fit) = fit else {
+            link.wait(slot);
             counters.held_back += 1;
             return Fit::Loading;
-        }
-        let fit = log.fit(&mut groups[self.slot], self.slot, first, last, bytes_max);
-        if let Fit::Ready { bytes, .. } = fit
-            && !link.has_room_for(bytes)
-        {
-            link.wait_for_frame(self.slot);
-            counters.held_back += 1;
-            return Fit::Loading;
+        };
+        if let Fit::Ready { bytes, .. } = fit {
+            if !link.has_room_for(bytes) {
+                link.wait_for_frame(slot);
+                counters.held_back += 1;
+                return Fit::Loading;
+            }
+            link.on_append(bytes);
         }
         fit
     }
+}
+
+/// What a full link still takes of the entries that `fit`: a no-op or configuration that is next, or all that a group has to send, if
+/// that is little.
+#[cold]
+fn fit_reserve<D: Disk>(
+    log: &Log<D>,
+    hot: &SlotState,
+    link: &mut Link,
+    (first, last): (LogIndex, LogIndex),
+    fit: Fit,
+) -> Option<Fit> {
+    let (kind, payload) = log.cached(hot, first.0)?;
+    if kind.is_for_raft() {
+        return Some(Fit::Ready { count: 1, bytes: payload.len() as u32 });
+    }
+    let Fit::Ready { count, bytes } = fit else { return None };
+    let is_small = bytes <= SMALL_BYTES && first.plus(count.into()) > last;
+    (is_small && link.reserve_left() > 0).then(|| {
+        link.use_reserve(u64::from(bytes) + RECORD_BYTES);
+        fit
+    })
+}
+
+/// Entries that have left the cache are read only when the link has room for them. `None` if the group must wait for the link.
+fn fit_uncached<D: Disk>(
+    log: &mut Log<D>,
+    hot: &mut SlotState,
+    link: &mut Link,
+    slot: u32,
+    (first, last): (LogIndex, LogIndex),
+    bytes_max: u32,
+) -> Option<Fit> {
+    if let Some(fit @ Fit::Ready { bytes, .. }) = log.fit_loaded(slot, first, last, bytes_max) {
+        return link.on_read(bytes.into()).then_some(fit);
+    }
+    link.has_spare_room().then(|| {
+        if log.read_to_send(hot, slot, first, last, bytes_max) {
+            link.on_read_begun();
+        }
+        Fit::Loading
+    })
 }

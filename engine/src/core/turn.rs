@@ -22,6 +22,9 @@ use super::log::procedures::repair::repair_when_due;
 use super::machine::procedures::clock_steps::{check_group_times_when_due, review_clock};
 use super::machine::procedures::time::{next_expiry_scan, scan_expiries_when_due};
 use super::peers::procedures::links::{answer_pulses, any_drained, pulse_when_due, resume_drained};
+use super::peers::procedures::pulses::renew_grants;
+use super::requests::procedures::overload::plan_admission;
+use super::requests::procedures::propose::propose_waiting;
 use super::requests::procedures::read::decide_lease_reads;
 use super::requests::procedures::read_timeout::{expire_stalled_reads, next_read_timeout};
 use super::scratch::Scratch;
@@ -46,7 +49,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         poll_log_pressure(host, &states.backend, &mut states.sessions, &mut states.snapshots);
         expire_deadlines(host, states, scratch);
         decide_lease_reads(host);
-        resume_drained(host, scratch);
+        resume_drained(host);
+        propose_waiting(host, states, scratch);
         flush_groups(host, scratch);
         report_log_full(&mut host.parts, &host.rafts, &host.promises, &host.clocks);
         host.parts.log.submit(&host.parts.groups, host.parts.now);
@@ -66,6 +70,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             // Work after the submit caused new writes: for example, a single voter won its election.
             host.parts.log.submit_again(host.parts.now);
         }
+        plan_admission(&mut host.parts);
+        renew_grants(&mut host.parts, &host.promises, &host.clocks);
         Ok(())
     }
 
@@ -87,7 +93,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// The work that is left for the next turn.
     #[inline]
-    fn pending_work(&self) -> [(&'static str, bool); 6] {
+    fn pending_work(&self) -> [(&'static str, bool); 7] {
         let groups = &self.host.parts.groups;
         [
             ("entries to apply", groups.apply_queue_len() > 0),
@@ -95,18 +101,20 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             ("reads", groups.has_reads()),
             ("completions of the log", self.host.parts.log.has_completions()),
             ("links that drained", any_drained(&self.host.parts.peers)),
+            ("proposals that can be appended", self.host.parts.requests.waiting.is_due()),
             ("the state machine's own work", self.machine_has_work),
         ]
     }
 
     #[inline]
-    fn deadlines(&self) -> [(&'static str, Moment); 21] {
+    fn deadlines(&self) -> [(&'static str, Moment); 22] {
         let Core { host, states, .. } = self;
         let at = |nanos: Option<u64>| nanos.map_or(Moment::NEVER, Moment);
         [
             ("a group's timer", host.parts.groups.next_timer()),
             ("pulses", host.parts.peers.next_pulse()),
             ("notices", host.parts.groups.next_commit_notice()),
+            ("proposals that wait", host.parts.requests.waiting.next_deadline()),
             ("proposals in doubt", host.parts.requests.next_doubt_deadline()),
             (
                 "a full log",

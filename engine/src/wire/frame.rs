@@ -31,12 +31,13 @@ use super::records::{
     WireReadIndex, WireSnapshotAnswer, WireSnapshotOffer, WireSnapshotPart, WireTerm, WireTermReport,
     WireTimeoutNow, WireVoteReply, WireVoteRequest,
 };
-use super::replicas::{ClockState, ReplicaNews};
+use super::replicas::{ClockState, Credit, ReplicaNews};
 use super::snapshots::{
     OFFER_BYTES_MAX, PART_BYTES_MAX, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay,
 };
 use super::version::{
-    VERSION_MAX, VERSION_MIN, VERSION_WITH_CLOCK_STATE, VERSION_WITH_NEWS, VERSION_WITH_SHORTAGE,
+    VERSION_MAX, VERSION_MIN, VERSION_WITH_CLOCK_STATE, VERSION_WITH_CREDIT, VERSION_WITH_NEWS,
+    VERSION_WITH_SHORTAGE,
 };
 use crate::api::Shortage;
 
@@ -88,6 +89,11 @@ impl EntryKind {
             _ => None,
         }
     }
+
+    /// Whether it is a no-op or a configuration. These are few and small, and flow control never holds them back.
+    pub(crate) fn is_for_raft(self) -> bool {
+        matches!(self, EntryKind::Empty | EntryKind::Config)
+    }
 }
 
 /// The periodic liveness message between two cores.
@@ -132,8 +138,9 @@ pub struct FrameBuilder {
     parts: Vec<u8>,
     /// Replica updates, which end the payload area.
     news: Vec<u8>,
-    /// It joins `news` only when the frame is finished, so that it does not count as a message.
+    /// These join `news` only when the frame is finished, so that they do not count as messages.
     clock_state: ClockState,
+    credit: Option<Credit>,
     body: Body,
     /// The total size of the records in `body`. Every message asks for the frame's size, and adding up all arrays is slow.
     record_bytes: usize,
@@ -421,6 +428,12 @@ impl FrameBuilder {
         self.clock_state = state;
     }
 
+    /// Adds flow control to the pulse. A request for an echo passes from a replaced pulse to this one. Sent only in frame version 7 or later.
+    pub(crate) fn pulse_credit(&mut self, credit: Credit) {
+        let wants_echo = credit.wants_echo || self.credit.is_some_and(|replaced| replaced.wants_echo);
+        self.credit = Some(Credit { wants_echo, ..credit });
+    }
+
     /// Adds how long ago the echoed pulse arrived, if the value fits. Use only for peers that request it.
     pub(crate) fn pulse_echo_delay(&mut self, delay: std::time::Duration) {
         let steps = delay.as_micros() as u64 / ECHO_DELAY_STEP_US + 1;
@@ -470,6 +483,9 @@ impl FrameBuilder {
         if self.clock_state != ClockState::default() && version >= VERSION_WITH_CLOCK_STATE {
             ReplicaNews::Clock(self.clock_state).encode(&mut self.news);
         }
+        if let Some(credit) = self.credit.filter(|_| version >= VERSION_WITH_CREDIT) {
+            ReplicaNews::Credit(credit).encode(&mut self.news);
+        }
         self.frame.extend_from_slice(&self.news);
         let archive_offset = self.frame.len();
         let frame = std::mem::take(&mut self.frame);
@@ -493,6 +509,7 @@ impl FrameBuilder {
         self.parts.clear();
         self.news.clear();
         self.clock_state = ClockState::default();
+        self.credit = None;
         self.body.clear();
         self.record_bytes = 0;
     }

@@ -48,15 +48,16 @@ pub use handshake::{
     Remembered, Versions, handshake_len,
 };
 pub(crate) use records::NUMBER_LIMIT;
+pub(crate) use replicas::Grant;
 #[doc(hidden)]
-pub use replicas::{ClockState, ReplicaNews};
+pub use replicas::{ClockState, Credit, ReplicaNews};
 #[doc(hidden)]
 pub use snapshots::{
     PART_BYTES_MAX, RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay, SnapshotVerdict,
 };
 pub(crate) use version::{
-    VERSION_WITH_CLOCK_STATE, VERSION_WITH_GROUPS, VERSION_WITH_LEADERS, VERSION_WITH_NEWS,
-    VERSION_WITH_QUIET,
+    VERSION_WITH_CLOCK_STATE, VERSION_WITH_CREDIT, VERSION_WITH_GROUPS, VERSION_WITH_LEADERS,
+    VERSION_WITH_NEWS, VERSION_WITH_QUIET,
 };
 #[doc(hidden)]
 pub use view::{FrameView, frame_len};

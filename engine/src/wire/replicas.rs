@@ -18,6 +18,8 @@
 //! From version 6, such a record without data is `Idle`: the number is 1 if the sender does not need the link, and otherwise 0.
 //! From version 7 (commit 5ad0fa5), a record of kind 1 with that slot is `Clock`. The number is the generation, and the data is the
 //! system clock's distance (i64) and a byte that is 1 while the sender is starting. A pulse without it has the default state.
+//! One with eight bytes of data is `Credit`. The number is the round trip in microseconds, with the top bit asking for an echo, and the
+//! data is the grant (u32) and its reserve (u32).
 //!
 //! # Addressing
 //!
@@ -26,6 +28,8 @@
 //! replicas this equals the creation id, as in version 2. Both ends know the expected value, so they compare
 //! the word and never decode it. Replica numbers 65,536 apart collide, but no message stays in flight that
 //! long.
+
+use std::time::Duration;
 
 use logdrive_shard::{LogIndex, ReplicaNumber, Term};
 
@@ -38,6 +42,9 @@ const MEMBERS: u32 = 1;
 const NO_SLOT: u32 = u32::MAX;
 /// A flag in the replica number of `Lives`. Real numbers never get this high.
 const LEADS: u32 = 1 << 31;
+/// A flag in the number of `Credit`.
+const WANTS_ECHO: u32 = 1 << 31;
+const CREDIT_BYTES: usize = 8;
 
 /// What a pulse says about the sender's clock, besides its time. Only a state other than the default takes space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,6 +56,35 @@ pub struct ClockState {
     pub is_starting: bool,
     /// How far its system clock is ahead of the time in the pulse; 0 if they agree.
     pub system_ahead_ms: i64,
+}
+
+/// What the receiver of a pulse may send after the pulse that it echoes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Grant {
+    /// Appends are held back beyond this many bytes of frames.
+    pub(crate) bytes: u32,
+    /// Further bytes for small appends.
+    pub(crate) reserve: u32,
+}
+
+/// What a pulse says about flow control.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Credit {
+    pub(crate) grant: Grant,
+    /// The sender's estimate, which the grants to it must cover.
+    pub(crate) round_trip: Duration,
+    /// The pulse should be echoed at once.
+    pub(crate) wants_echo: bool,
+}
+
+impl Credit {
+    /// What holds without one.
+    pub(crate) const UNLIMITED: Credit = Credit {
+        grant: Grant { bytes: u32::MAX, reserve: u32::MAX },
+        round_trip: Duration::ZERO,
+        wants_echo: false,
+    };
 }
 
 /// An update about a group's replicas.
@@ -87,6 +123,8 @@ pub enum ReplicaNews<'a> {
     Idle(bool),
     /// Belongs to the frame's pulse. Sent only in frame version 7 or later.
     Clock(ClockState),
+    /// Belongs to the frame's pulse. Sent only in frame version 7 or later.
+    Credit(Credit),
 }
 
 impl ReplicaNews<'_> {
@@ -117,6 +155,14 @@ impl ReplicaNews<'_> {
                 out.put_u64(system_ahead_ms as u64);
                 out.push(is_starting.into());
             }
+            ReplicaNews::Credit(Credit { grant, round_trip, wants_echo }) => {
+                let micros = round_trip.as_micros().min((WANTS_ECHO - 1).into()) as u32;
+                out.put_u32(NO_SLOT);
+                out.put_u32((CREDIT_BYTES as u32) << 1 | MEMBERS);
+                out.put_u32(micros | if wants_echo { WANTS_ECHO } else { 0 });
+                out.put_u32(grant.bytes);
+                out.put_u32(grant.reserve);
+            }
             ReplicaNews::Group(message) => {
                 out.put_u32(NO_SLOT);
                 out.put_u32((message.len() as u32) << 1 | LIVES);
@@ -140,6 +186,12 @@ fn take<'a>(area: &mut &'a [u8]) -> Option<ReplicaNews<'a>> {
         LIVES => {
             let (number, leads) = (ReplicaNumber(number.0 & !LEADS), number.0 & LEADS != 0);
             body.is_empty().then_some(ReplicaNews::Lives { slot, number, leads })
+        }
+        _ if slot == NO_SLOT && body.len() == CREDIT_BYTES => {
+            let mut words = Reader::new(body);
+            let grant = Grant { bytes: words.u32()?, reserve: words.u32()? };
+            let round_trip = Duration::from_micros((number.0 & !WANTS_ECHO).into());
+            Some(ReplicaNews::Credit(Credit { grant, round_trip, wants_echo: number.0 & WANTS_ECHO != 0 }))
         }
         _ if slot == NO_SLOT => {
             let (distance, &[is_starting @ (0 | 1)]) = body.split_first_chunk()? else { return None };
@@ -200,12 +252,17 @@ mod tests {
             },
             ReplicaNews::Lives { slot: 0, number: ReplicaNumber::NONE, leads: false },
             ReplicaNews::Clock(ClockState { generation: 3, is_starting: true, system_ahead_ms: -7 }),
+            ReplicaNews::Credit(Credit {
+                grant: Grant { bytes: 70_000, reserve: 9 },
+                round_trip: Duration::from_micros(1_500),
+                wants_echo: true,
+            }),
         ];
         let mut area = Vec::new();
         news.iter().for_each(|news| news.encode(&mut area));
         assert!(is_sound(&area));
         assert_eq!(records(&area).collect::<Vec<_>>(), news);
-        let whole = [0, 12, 12 + 12 + 16 + 3, area.len() - 21, area.len()];
+        let whole = [0, 12, 12 + 12 + 16 + 3, area.len() - 41, area.len() - 20, area.len()];
         for len in 0..=area.len() {
             assert_eq!(is_sound(&area[..len]), whole.contains(&len), "{len} bytes");
         }

@@ -18,7 +18,7 @@ pub const VERSION_MIN: u16 = 2;
 /// - Version 5 (commit 8cc5c81) identifies builds that support feature level 4, and adds messages about dynamic groups.
 /// - Version 6 identifies builds that support feature level 5 and take forwarded requests. Unused links go quiet.
 /// - Version 7 (commit bd2c471) identifies builds that support feature level 6. Pulses report a shortage of memory or disk, and come
-///   with the state of the sender's clock.
+///   with the state of the sender's clock and a grant of bytes.
 pub const VERSION_MAX: u16 = 7;
 
 /// The first version with replica updates.
@@ -34,3 +34,5 @@ pub(crate) const VERSION_WITH_QUIET: u16 = 6;
 pub(crate) const VERSION_WITH_SHORTAGE: u16 = 7;
 /// The first version in which a pulse comes with the state of the sender's clock.
 pub(crate) const VERSION_WITH_CLOCK_STATE: u16 = 7;
+/// The first version in which a pulse grants bytes.
+pub(crate) const VERSION_WITH_CREDIT: u16 = 7;

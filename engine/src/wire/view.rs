@@ -13,7 +13,7 @@ use super::error::FrameError;
 use super::frame::{Address, FRAME_BYTES_MAX, HEADER_LEN, MAGIC, OUTCOME_FETCH, OUTCOME_MATCHED, Pulse};
 use super::records::{ArchivedBody, ECHO_DELAY_STEP_US, PULSE_SHORT_OF_DISK, PULSE_SHORTAGES};
 use super::replicas;
-use super::replicas::{ClockState, ReplicaNews};
+use super::replicas::{ClockState, Credit, ReplicaNews};
 use super::snapshots::{
     RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay, SnapshotVerdict,
 };
@@ -148,6 +148,12 @@ impl<'a> FrameView<'a> {
     pub(crate) fn pulse_clock_state(&self) -> ClockState {
         let state = |news| if let ReplicaNews::Clock(state) = news { Some(state) } else { None };
         self.replica_news().find_map(state).unwrap_or_default()
+    }
+
+    /// What the frame's pulse says about flow control.
+    pub(crate) fn pulse_credit(&self) -> Credit {
+        let credit = |news| if let ReplicaNews::Credit(credit) = news { Some(credit) } else { None };
+        self.replica_news().find_map(credit).unwrap_or(Credit::UNLIMITED)
     }
 
     /// How long the sender held the pulse that it echoes, if it says so.

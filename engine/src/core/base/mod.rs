@@ -4,6 +4,7 @@ pub(super) mod buggify;
 pub(super) mod counters;
 pub(super) mod digest;
 pub(super) mod errors;
+pub(super) mod flow;
 pub(super) mod generation;
 pub(super) mod options;
 pub(super) mod registry;

@@ -8,8 +8,8 @@
 //! its leaders. Some disks stall every few seconds, so here too leaders return only after a quiet period.
 //!
 //! **A node that returns** gets its leaders back once it has caught up. Until then its disk and core are busy, and any group that it led would
-//! wait. The node itself knows best: it is behind while any of its groups receives a snapshot, or an append that ends before the commit index.
-//! Its pulses say so. A leader that has to give its group away ignores this.
+//! wait. The node itself knows best: it is behind while any of its groups receives a snapshot, or an append that ends before the commit index,
+//! or committed entries faster than its log drains. Its pulses say so. A leader that has to give its group away ignores this.
 
 use std::time::Duration;
 

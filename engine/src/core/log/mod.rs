@@ -1,10 +1,11 @@
 //! The log of a core's groups: the write-ahead log, the entry cache in front of it, and everything that waits for either.
 //!
-//! The core changes the write-ahead log only through the methods of [`Log`], which are here and in `write`, `read`, `space` and `streams`.
+//! The core changes the write-ahead log only through the methods of [`Log`], which are here and in `write`, `read`, `space`, `intake` and `streams`.
 
 pub(super) mod awaiting_durable;
 pub(super) mod cache;
 pub(super) mod cold_reads;
+pub(super) mod intake;
 pub(super) mod procedures;
 pub(super) mod promise;
 pub(super) mod read;
@@ -22,6 +23,7 @@ use logdrive_wal::{Disk, DiskError, Health, Point, StreamSlot, Wal};
 use self::awaiting_durable::AwaitingDurable;
 use self::cache::EntryCache;
 use self::cold_reads::ColdReads;
+use self::intake::Intake;
 use super::groups::Groups;
 use crate::api::CoreSettings;
 use crate::core::base::generation::Generation;
@@ -40,6 +42,7 @@ pub(crate) struct Log<D: Disk> {
     cache: EntryCache,
     cold_reads: ColdReads,
     awaiting: AwaitingDurable,
+    intake: Intake,
     unwritten: Vec<Unwritten>,
     /// Bytes reserved for entries from other leaders; see `space`.
     headroom: u64,
@@ -85,6 +88,7 @@ impl<D: Disk> Log<D> {
         Log {
             headroom: Self::headroom(settings, wal.space().budget_bytes),
             state_record_bytes: Self::state_record_bytes(groups.table().dynamic().next().is_some()),
+            intake: Intake::new(settings, wal.durable_end()),
             wal,
             streams: groups.states().iter().map(|hot| hot.stream).collect(),
             generations,

@@ -63,44 +63,53 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// How many entries from `first` on fit into one append. Queues a read if the first is not in memory.
+    /// How many cached entries from `first` on fit into one append. `None` if the first is not cached.
     #[inline(always)]
-    pub(crate) fn fit(
-        &mut self,
-        hot: &mut SlotState,
-        slot: u32,
+    pub(crate) fn fit_cached(
+        &self,
+        hot: &SlotState,
         first: LogIndex,
         last: LogIndex,
         bytes_max: u32,
-    ) -> Fit {
-        match measure(first, last, bytes_max, |index| self.cache.len_of(&hot.window, index)) {
-            Some(fit) => fit,
-            None => self.fit_cold(hot, slot, first, last, bytes_max),
-        }
+    ) -> Option<Fit> {
+        measure(first, last, bytes_max, |index| self.cache.len_of(&hot.window, index))
     }
 
-    fn fit_cold(
+    /// Like [`Log::fit_cached`], for entries that were read to be sent.
+    pub(crate) fn fit_loaded(
+        &self,
+        slot: u32,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: u32,
+    ) -> Option<Fit> {
+        measure(first, last, bytes_max, |index| {
+            Some(self.cold_reads.get(slot, ReadPurpose::Send, index)?.1.len() as u32)
+        })
+    }
+
+    /// Asks for uncached entries from `first` on, to send them. Returns false if the group must wait for another read or a pause first.
+    pub(crate) fn read_to_send(
         &mut self,
         hot: &mut SlotState,
         slot: u32,
         first: LogIndex,
         last: LogIndex,
         bytes_max: u32,
-    ) -> Fit {
-        let loaded = |index: u64| Some(self.cold_reads.get(slot, ReadPurpose::Send, index)?.1.len() as u32);
-        if let Some(fit) = measure(first, last, bytes_max, loaded) {
-            return fit;
-        }
+    ) -> bool {
         let last = hot.window.first().map_or(last.0, |cached| last.0.min(cached - 1));
         let want = ColdRange { slot, purpose: ReadPurpose::Send, first: first.0, last, bytes_max };
         if hot.flags.set(SlotFlags::READING_TO_SEND) {
             self.cold_reads.want(want);
         } else if self.cold_reads.is_paused(slot) {
             self.cold_reads.asked_in_pause.push(want);
+            return false;
         } else if self.cold_reads.next.is_none() {
             self.cold_reads.next = Some(want);
+        } else {
+            return false;
         }
-        Fit::Loading
+        true
     }
 
     /// Call before the step in which a group sends the entries that were read for it.

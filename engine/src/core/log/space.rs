@@ -24,8 +24,8 @@ use crate::wire::{Entries, EntryKind};
 const HEADROOM_BYTES_MAX: u64 = 16 << 20;
 /// All groups together may have the space for entries, divided by this, uncommitted.
 const UNCOMMITTED_DIVISOR: u64 = 4;
-/// Appends from leaders are refused while the log's backlog exceeds its limit by this factor. The runtime should have stopped
-/// reading earlier.
+/// Appends from leaders are refused while the log's backlog exceeds its limit by this factor. Grants stop them
+/// earlier, unless many leaders use theirs at once.
 pub(crate) const BACKLOG_FACTOR: u64 = 4;
 
 /// The most records needed to move a log past a snapshot: two compactions and two states.
@@ -97,7 +97,8 @@ impl<D: Disk> Log<D> {
         !hot.flags.has(SlotFlags::UNWRITTEN)
             && !matches!(wal.health(), Health::Poisoned(_))
             && fits
-            && wal.backlog_bytes() <= settings.log_backlog_bytes_max.saturating_mul(BACKLOG_FACTOR)
+            && (wal.backlog_bytes() <= settings.log_backlog_bytes_max.saturating_mul(BACKLOG_FACTOR)
+                || entries.clone().all(|(kind, _)| kind.is_for_raft()))
             && (((wal.admit(bytes).is_ok() || only_no_ops())
                 && wal.has_reserve_room(bytes + self.state_record_bytes))
                 || self.admit_as_repair(hot, prev_index, bytes + self.state_record_bytes))

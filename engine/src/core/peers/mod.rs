@@ -245,22 +245,38 @@ impl Peers {
         self.links.iter().map(|link| link.builder.bytes()).max().unwrap_or(0)
     }
 
-    /// Whether enough voters could accept an entry. Voters that are out of contact count against it only if another voter is full:
-    /// otherwise the problem is not one of space.
+    /// Whether enough voters have space for an entry.
     #[inline(always)]
     pub(crate) fn quorum_has_room(&self, me: NodeId, slot: u32, group: &Group) -> bool {
-        let has_room = |voters| self.majority_has_room(me, slot, voters);
-        !self.any_full || (has_room(group.membership().voters()) && has_room(group.membership().outgoing()))
+        !self.any_full || self.has_quorum_without(me, slot, group, |link| link.peer_full)
     }
 
-    fn majority_has_room(&self, me: NodeId, slot: u32, voters: &[NodeId]) -> bool {
-        let (mut able, mut full) = (usize::from(voters.contains(&me)), false);
-        for at in voters.iter().filter(|voter| **voter != me).filter_map(|voter| self.link_to(slot, *voter)) {
-            let link = &self.links[at];
-            full |= link.peer_full;
-            able += usize::from(link.contact && !link.peer_full);
-        }
-        !full || able > voters.len() / 2
+    /// Whether a group can commit without the voters whose link `is_full`. Voters that are out of contact count against it only if
+    /// another voter's link is full: otherwise the problem is not one of room.
+    pub(crate) fn has_quorum_without(
+        &self,
+        me: NodeId,
+        slot: u32,
+        group: &Group,
+        is_full: impl Fn(&Link) -> bool,
+    ) -> bool {
+        [group.membership().voters(), group.membership().outgoing()].into_iter().all(|voters| {
+            let (mut able, mut any_full) = (usize::from(voters.contains(&me)), false);
+            for at in
+                voters.iter().filter(|voter| **voter != me).filter_map(|voter| self.link_to(slot, *voter))
+            {
+                let full = is_full(&self.links[at]);
+                any_full |= full;
+                able += usize::from(self.links[at].contact && !full);
+            }
+            !any_full || able > voters.len() / 2
+        })
+    }
+
+    /// The bytes that one turn may propose, whichever links their groups use.
+    #[inline]
+    pub(crate) fn proposal_bytes(&self) -> u64 {
+        self.links.iter().filter(|link| link.contact).map(Link::proposal_bytes).min().unwrap_or(u64::MAX)
     }
 
     #[inline]

@@ -68,6 +68,10 @@ pub struct CoreHealth {
     pub appends_refused: u64,
     /// Linearizable reads that timed out without progress.
     pub reads_given_up: u64,
+    /// Proposals that had to wait before they were appended, because the log or the links to a quorum were behind.
+    pub proposals_delayed: u64,
+    /// Proposals that were refused because they would have waited too long.
+    pub proposals_shed: u64,
     /// What fills a nearly full log, with the remedy.
     pub log_held_by: Option<String>,
     /// The log accepts no entries. Leaders move to nodes with room, and return after this log has had room for a while.

@@ -1,4 +1,5 @@
-//! Request accounting. Every request that waits passes through [`Admission::begin`] once and [`Admission::finish`] once.
+//! Request accounting. Every request that waits passes through [`Admission::begin`] once and [`Admission::finish`] or
+//! [`Admission::withdraw`] once.
 
 use logdrive_shard::LogIndex;
 
@@ -58,6 +59,12 @@ impl Admission {
         self.count -= 1;
         self.bytes -= bytes as u64;
         self.ports.answer(port, token, result, reply);
+    }
+
+    /// Takes back a request that began without bytes, and leaves it unanswered.
+    pub(super) fn withdraw(&mut self, port: PortId) {
+        self.count -= 1;
+        self.ports.forget(port);
     }
 
     #[inline]

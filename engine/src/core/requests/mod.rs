@@ -1,6 +1,6 @@
 //! Client requests, from admission to answer.
 //!
-//! [`Requests`] owns the requests that wait. Its verbs are in `proposals`, `reads` and `admin`; all of them answer through `admission`.
+//! [`Requests`] owns the requests that wait. Its verbs are in `waiting`, `proposals`, `reads` and `admin`; all of them answer through `admission`.
 
 mod admin;
 mod admission;
@@ -12,6 +12,7 @@ mod proposal_queue;
 mod proposals;
 mod read_queue;
 mod reads;
+mod waiting;
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -22,6 +23,7 @@ use self::lease_and_local_reads::{LeaseReads, LocalReads};
 use self::ports::Ports;
 use self::proposal_queue::ProposalQueues;
 use self::read_queue::ReadQueues;
+use self::waiting::Waiting;
 use crate::api::{CoreSettings, Error};
 use crate::ids::PortId;
 
@@ -29,6 +31,8 @@ use crate::ids::PortId;
 #[derive(Debug)]
 pub(crate) struct Requests {
     admission: Admission,
+    /// Proposals that are not appended yet, and those that are.
+    pub(crate) waiting: Waiting,
     proposals: ProposalQueues,
     /// Groups with proposals from a lost leadership.
     in_doubt: BTreeSet<u32>,
@@ -77,6 +81,7 @@ impl Requests {
     pub(crate) fn new(slots: usize, settings: &CoreSettings) -> Requests {
         Requests {
             admission: Admission::new(settings),
+            waiting: Waiting::default(),
             proposals: ProposalQueues::default(),
             in_doubt: BTreeSet::new(),
             doubt_deadlines: VecDeque::new(),

@@ -53,6 +53,15 @@ impl Ports {
         self.ports[port.0 as usize].outstanding += 1;
     }
 
+    /// Expects one answer less for `port`.
+    pub(super) fn forget(&mut self, port: PortId) {
+        let state = &mut self.ports[port.0 as usize];
+        state.outstanding -= 1;
+        if !state.open && state.outstanding == 0 {
+            self.free.push(port.0);
+        }
+    }
+
     /// Answers a request that was refused at once.
     pub(super) fn refuse(&mut self, port: PortId, token: u64, error: Error) {
         self.expect(port);

@@ -190,7 +190,7 @@ async fn read_link(task: &CoreTask, authenticator: &Authenticator, link: &Link) 
     let mut buffer = ReadBuffer::new();
     let mut without_pause = 0;
     loop {
-        task.admitted().await;
+        task.admitted(link.id).await;
         link.is_listening.set(true);
         let read = link.connection.read(buffer.free()).await;
         link.is_listening.set(false);

@@ -31,7 +31,7 @@ pub(crate) struct Link {
     /// The socket is full. The writer task is waiting, and messages accumulate in the core.
     pub(crate) blocked: Cell<bool>,
     pub(crate) closed: Cell<bool>,
-    /// Whether a read is pending on the socket. False while the core is overloaded.
+    /// Whether a read is pending on the socket. False while the core pauses the link.
     pub(crate) is_listening: Cell<bool>,
     pub(crate) write_wanted: Notify,
 }

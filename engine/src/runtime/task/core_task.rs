@@ -77,7 +77,7 @@ pub(crate) struct CoreTask {
     pub(crate) rearm: Notify,
     /// How often the timer was armed since the last answer, disk completion or input from another thread.
     idle_arms: Cell<u32>,
-    /// Readers wait here while the core is over its bounds.
+    /// The readers of links without grants wait here while the core is over its bounds.
     saturated: Cell<bool>,
     unsaturated: Gate,
     pub(crate) links: Links,
@@ -217,10 +217,10 @@ impl CoreTask {
         self.base.turn.notify();
     }
 
-    /// Waits while the core is over its bounds.
-    pub(crate) async fn admitted(&self) {
+    /// Waits while a link is not to be read.
+    pub(crate) async fn admitted(&self, link: LinkId) {
         let saturated = || {
-            let saturated = self.with_core(|core| core.is_saturated()).unwrap_or(false);
+            let saturated = self.with_core(|core| core.pauses_link(link)).unwrap_or(false);
             if saturated && !self.saturated.replace(true) {
                 count(&self.base.node.counters.reads_paused);
             }

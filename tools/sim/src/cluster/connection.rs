@@ -48,6 +48,8 @@ pub(crate) struct SimConnection {
     /// Packets in flight **to** each side, with their arrival times.
     queues: [VecDeque<(Nanos, Packet)>; 2],
     bytes: [usize; 2],
+    /// Since when each side's core has left its socket unread.
+    unread_since: [Option<Nanos>; 2],
     /// Frames were lost, duplicated or reordered, so the connection is reset when the fault ends.
     pub(crate) is_disturbed: bool,
     /// The last handshake was refused.
@@ -63,6 +65,7 @@ impl SimConnection {
             links: [None; 2],
             queues: [VecDeque::new(), VecDeque::new()],
             bytes: [0; 2],
+            unread_since: [None; 2],
             is_disturbed: false,
             is_refused: false,
         }
@@ -99,6 +102,13 @@ impl SimConnection {
         self.is_disturbed = false;
         self.queues.iter_mut().for_each(VecDeque::clear);
         self.bytes = [0; 2];
+        self.unread_since = [None; 2];
+    }
+
+    /// Notes whether a side reads its socket. Returns for how long it has not.
+    pub(crate) fn note_reading(&mut self, to: usize, now: Nanos, is_paused: bool) -> Nanos {
+        self.unread_since[to] = is_paused.then(|| self.unread_since[to].unwrap_or(now));
+        self.unread_since[to].map_or(0, |since| now - since)
     }
 
     /// Whether the bytes in flight fill the sender's socket buffer.

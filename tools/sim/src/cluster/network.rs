@@ -13,7 +13,7 @@ use super::frame_filter::{FrameFilter, says};
 use super::node::{CLUSTER, CoreAt};
 use super::state::Cluster;
 use super::timeline::{Timeline, WorldEvent};
-use crate::check::{CheckResult, Violation};
+use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, Nanos};
 use crate::counts::{Counts, Tally};
 use crate::plan::fault::LinkTrouble;
@@ -157,6 +157,29 @@ impl Network {
         let route = self.route(nodes[1 - to], nodes[to]);
         let is_current = state.is_open && state.generation == generation;
         is_current && !route.is_cut && !route.is_clogged && cluster.stalled_until(state.ends[to]) <= now
+    }
+
+    /// Whether a side's core leaves its socket unread, as the runtime does when asked to. If so, it looks again later. Pulses wait
+    /// in that socket too, so the pause must end before it costs contact.
+    pub(crate) fn is_unread(
+        &mut self,
+        timeline: &mut Timeline,
+        cluster: &Cluster,
+        (connection, to): (usize, usize),
+        pause_max: Nanos,
+    ) -> Result<bool, Box<Violation>> {
+        let state = &mut self.connections[connection];
+        let live = cluster.cores[state.ends[to].0].live.as_ref();
+        let is_paused = live.zip(state.links[to]).is_some_and(|(live, link)| live.core.pauses_link(link));
+        let paused_for = state.note_reading(to, timeline.now(), is_paused);
+        ensure(paused_for <= pause_max, "pulses are read while the log is behind", || {
+            format!("a socket was not read for {} ms", paused_for / MILLISECOND)
+        })?;
+        if is_paused {
+            let (connection, generation, to) = (connection as u32, state.generation, to as u8);
+            timeline.put_after(MILLISECOND, WorldEvent::Arrive { connection, generation, to });
+        }
+        Ok(is_paused)
     }
 
     /// Removes the next packet that has arrived at a side.

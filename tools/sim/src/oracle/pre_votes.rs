@@ -2,7 +2,7 @@
 //! win could keep raising the term before each retry, leaving a healthy group leaderless.
 
 use logdrive::core::Slot;
-use logdrive::wire::FrameView;
+use logdrive::wire::{FrameView, ReplicaNews};
 use logdrive_shard::{NodeId, Role, Term};
 
 use crate::check::{CheckResult, ensure};
@@ -35,7 +35,7 @@ fn is_all_for(frame: &FrameView<'_>, slot: u32) -> bool {
         && !frame.timeout_nows().any(|(to, _)| to.slot == slot)
         && !frame.snapshot_offers().any(|(to, ..)| to.slot == slot)
         // It may learn that it is no member any more.
-        && frame.replica_news().next().is_none()
+        && frame.replica_news().all(|news| matches!(news, ReplicaNews::Credit(_)))
 }
 
 fn asks_again(role: Role, leader: NodeId, refusal: Term, before: Term) -> CheckResult {

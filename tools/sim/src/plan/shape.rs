@@ -206,6 +206,7 @@ impl Shape {
         settings.outbox_bytes_max = rarely(8 << 20, 4 << 10);
         settings.apply_bytes_per_turn = rarely(4 << 20, 256);
         settings.balance_leaders = rarely(1, 0) == 1;
+        settings.log_backlog_bytes_max = rarely(8 << 20, 8 << 10);
         settings.snapshots = self.snapshots.clone();
         settings.disk_stall = match self.preset {
             TimingPreset::Lan => Duration::from_millis(200),

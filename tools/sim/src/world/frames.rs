@@ -62,6 +62,10 @@ pub(crate) fn arrive(world: &mut World, connection: usize, generation: u32, to: 
     if !world.network.can_deliver(world.timeline.now(), &world.cluster, connection, generation, to) {
         return Ok(());
     }
+    let pause_max = world.setup.shape.election_base() / 5;
+    if world.network.is_unread(&mut world.timeline, &world.cluster, (connection, to), pause_max)? {
+        return Ok(());
+    }
     let state = &world.network.connections()[connection];
     let was_full = state.is_socket_full(to, world.setup.shape.socket_bytes);
     let core = state.ends[to];

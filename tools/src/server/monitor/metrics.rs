@@ -155,6 +155,13 @@ fn backpressure(out: &mut Exposition, reading: &Reading) {
     )
     .value(total(|core| core.appends_refused));
     out.counter(
+        "proposals_delayed_total",
+        "Writes that waited to be appended because this node's log, or a majority, was behind.",
+    )
+    .value(total(|core| core.proposals_delayed));
+    out.counter("proposals_shed_total", "Writes that were refused because they would have waited too long.")
+        .value(total(|core| core.proposals_shed));
+    out.counter(
         "reads_given_up_total",
         "Linearizable reads that this node abandoned because their group made no progress.",
     )

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use logdrive::core::{CoreId, Event, LinkId};
-use logdrive::wire::{FrameView, VERSION_MAX};
+use logdrive::wire::FrameView;
 use logdrive_shard::{Moment, NodeId};
 
-use super::Cluster;
+use super::{Cluster, TestCore};
 
 impl Cluster {
     pub(super) fn pair(a: u32, b: u32) -> (u32, u32) {
@@ -24,8 +24,9 @@ impl Cluster {
             let hello = self.core(from).hello();
             let now = Moment(self.now);
             self.core(to).handle(now, Event::LinkUp { hello: &hello }).expect("only frames are refused");
+            let (link, version) = (self.link(to, from), self.setup.frame_version);
+            self.core(to).set_link_version(link, version);
             if self.setup.has_quiet_links {
-                let link = self.link(to, from);
                 self.core(to).allow_quiet(link, false);
             }
             self.node(to).dirty = true;
@@ -73,10 +74,19 @@ impl Cluster {
         self.held.remove(&(from, to));
     }
 
+    /// Whether frames from `from` stay in the socket of `to`: they are held, or its core does not read the link.
+    pub(super) fn is_unread(&self, from: u32, to: u32) -> bool {
+        let is_paused = |core: &TestCore| {
+            core.link_of(NodeId(from), CoreId(0)).is_some_and(|link| core.pauses_link(link))
+        };
+        self.held.contains(&(from, to)) || self.nodes[to as usize - 1].core.as_ref().is_some_and(is_paused)
+    }
+
     /// Drops all snapshot transfer messages from now on.
     pub fn lose_snapshots(&mut self) {
-        self.tamper = Some(Box::new(|_, _, frame| {
-            let view = FrameView::parse(&frame, VERSION_MAX).expect("a core's own frame");
+        let version = self.setup.frame_version;
+        self.tamper = Some(Box::new(move |_, _, frame| {
+            let view = FrameView::parse(&frame, version).expect("a core's own frame");
             let is_lost = view.snapshot_offers().next().is_some() || view.snapshot_parts().next().is_some();
             if is_lost { Vec::new() } else { vec![frame] }
         }));

@@ -1,7 +1,10 @@
 //! The parameters of a test cluster.
 
+use std::time::Duration;
+
 use logdrive::api::{CoreSettings, DiskSettings, TimingPreset};
 use logdrive::core::LEVEL_WITH_REPLICAS;
+use logdrive::wire::VERSION_MAX;
 
 /// The cluster's parameters.
 #[derive(Clone)]
@@ -32,6 +35,12 @@ pub struct Setup {
     pub on_disk: Option<DiskSettings>,
     /// Links that no group needs may go quiet, as they do in the runtime.
     pub has_quiet_links: bool,
+    /// The frame version of new connections.
+    pub frame_version: u16,
+    /// The bandwidth of each direction of a link, if it is limited.
+    pub link_bytes_per_s: Option<u64>,
+    /// The delay of frames, unless [`Cluster::set_delay`](super::Cluster::set_delay) says otherwise.
+    pub link_delay: Duration,
 }
 
 impl Default for Setup {
@@ -61,6 +70,9 @@ impl Default for Setup {
             is_dynamic: false,
             on_disk: None,
             has_quiet_links: false,
+            frame_version: VERSION_MAX,
+            link_bytes_per_s: None,
+            link_delay: Duration::from_micros(200),
         }
     }
 }

@@ -57,9 +57,9 @@ impl Cluster {
             next = next.min(node.snapshot_due.unwrap_or(u64::MAX));
             next = next.min(node.workers.as_ref().map_or(u64::MAX, SimWorkers::next_due));
         }
-        for (direction, wire) in &self.wires {
+        for (&(from, to), wire) in &self.wires {
             if let Some((at, _)) = wire.front()
-                && !self.held.contains(direction)
+                && !self.is_unread(from, to)
             {
                 next = next.min(*at);
             }
@@ -71,10 +71,8 @@ impl Cluster {
     fn deliver(&mut self, due: u64) {
         let directions: Vec<(u32, u32)> = self.wires.keys().copied().collect();
         for (from, to) in directions {
-            if self.held.contains(&(from, to)) {
-                continue;
-            }
-            while let Some(wire) = self.wires.get_mut(&(from, to))
+            while !self.is_unread(from, to)
+                && let Some(wire) = self.wires.get_mut(&(from, to))
                 && wire.front().is_some_and(|packet| packet.0 <= due)
             {
                 let Some((_, packet)) = wire.pop_front() else { break };
@@ -196,10 +194,12 @@ impl Cluster {
             while links.contains(&link) && self.core(node).take_frames(link, &mut bytes) {
                 let bytes = std::mem::take(&mut bytes);
                 taken += 1;
-                let delay = self.delay.get(&(node, other)).copied().unwrap_or(Duration::from_micros(200));
+                let delay = self.delay.get(&(node, other)).copied().unwrap_or(self.setup.link_delay);
                 let wire = self.wires.entry((node, other)).or_default();
                 let at = self.now + delay.as_nanos() as u64;
                 let at = wire.back().map_or(at, |last| last.0.max(at));
+                let at =
+                    at + self.setup.link_bytes_per_s.map_or(0, |rate| bytes.len() as u64 * 1_000 * MS / rate);
                 let frames = match &mut self.tamper {
                     Some(tamper) => tamper(self.now, (node, other), bytes),
                     None => vec![bytes],

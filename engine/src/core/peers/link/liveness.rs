@@ -6,7 +6,7 @@ use logdrive_shard::{Moment, Support};
 
 use super::{Link, PULSES, SentPulse};
 use crate::core::peers::round_trips::RoundTrip;
-use crate::wire::{ClockState, FrameView, Pulse, VERSION_WITH_CLOCK_STATE};
+use crate::wire::{ClockState, FrameView, Grant, Pulse, VERSION_WITH_CLOCK_STATE};
 
 /// How many pulses are remembered per timeout, unless traffic calls for more.
 const PULSES_PER_TIMEOUT: u32 = 16;
@@ -22,6 +22,9 @@ pub(crate) struct PulseStatus {
     pub(crate) durable_end: u64,
     /// How long its promises last.
     pub(crate) promise: Duration,
+    /// What the peer may send, and whether that is less than usual.
+    pub(crate) grant: Grant,
+    pub(crate) is_grant_short: bool,
 }
 
 impl Link {
@@ -36,6 +39,9 @@ impl Link {
         self.wants_answer |= self.on_frame(bytes);
         let Some(pulse) = frame.pulse() else { return false };
         self.wants_answer |= self.on_pulse(now, pulse);
+        let credit = frame.pulse_credit();
+        self.wants_answer |= credit.wants_echo;
+        self.window.on_credit(now, pulse.echo, credit);
         self.peer_behind = frame.pulse_is_behind();
         self.peer_shortage = frame.pulse_shortage();
         self.reported_time = frame.pulse_time();
@@ -93,12 +99,13 @@ impl Link {
 
     /// Adds a pulse to the frame under construction.
     pub(crate) fn pulse(&mut self, now: Moment, news: PulseStatus) {
-        let PulseStatus { healthy, full, drained, durable_end, promise } = news;
+        let PulseStatus { healthy, full, drained, durable_end, promise, grant, is_grant_short } = news;
         self.informed.clear();
         self.pulse_seq += 1;
         self.received_since_pulse = 0;
         // Snapshot data is sent after this frame, so the echo does not acknowledge it.
-        self.bytes_at_pulse = self.sent_bytes + self.builder.bytes() as u64;
+        let queued = self.builder.bytes() as u64;
+        self.bytes_at_pulse = self.window.sent_bytes() + queued;
         let (seq, echo) = (self.pulse_seq, self.seen);
         let support_epoch = self.support_epoch;
         let promise_ms = u32::try_from(promise.as_millis()).unwrap_or(u32::MAX);
@@ -113,6 +120,8 @@ impl Link {
             promise_ms,
             durable_end,
         });
+        self.builder.pulse_credit(self.window.credit(now, seq, queued, grant));
+        self.short_grant = (is_grant_short && self.is_paced()).then_some(grant);
         if self.sends_echo_delay && echo == self.received_seq {
             self.builder.pulse_echo_delay(now.since(self.heard_at));
         }
@@ -142,7 +151,7 @@ impl Link {
         let seen = self.pulses.iter().filter(|sent| sent.seq != 0 && sent.seq <= pulse.echo);
         if let Some(sent) = seen.max_by_key(|sent| sent.seq) {
             self.echoed_sent_at = self.echoed_sent_at.max(sent.at);
-            self.arrived_bytes = self.arrived_bytes.max(sent.bytes);
+            self.window.on_arrived(sent.bytes);
         }
         first
     }
@@ -151,6 +160,7 @@ impl Link {
     pub(super) fn time_echo(&mut self, now: Moment, echo: u64, delay: Option<Duration>, heartbeat: Duration) {
         if let Some(sent) = self.pulses.iter().find(|sent| sent.seq == echo && echo != 0) {
             self.round_trips.on_echo(now, sent.at, delay, heartbeat);
+            self.window.on_round_trip(now.since(sent.at).saturating_sub(delay.unwrap_or_default()));
         }
     }
 
@@ -212,11 +222,12 @@ impl Link {
 
     /// Whether enough was sent since the last pulse to ask for an acknowledgement.
     pub(crate) fn wants_pulse(&self) -> bool {
-        let bytes = self.sent_bytes + self.builder.bytes() as u64;
-        bytes.saturating_sub(self.bytes_at_pulse) >= self.pulse_bytes()
+        let queued = self.builder.bytes() as u64;
+        self.window.wants_probe(queued)
+            || (self.window.sent_bytes() + queued).saturating_sub(self.bytes_at_pulse) >= self.pulse_bytes()
     }
 
-    /// The traffic in either direction that triggers a pulse.
+    /// The traffic in either direction that triggers a pulse, whether or not the peer sends probes.
     fn pulse_bytes(&self) -> u64 {
         self.limits.inflight_bytes_max.div_ceil(8)
     }

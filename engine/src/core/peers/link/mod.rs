@@ -1,24 +1,28 @@
 //! A link to a peer core: its connection, the frames being built for it, and flow control.
 //!
-//! `liveness` has the pulses, `quiet` the rules for unused links, and `replicas` what is known about the peer's replicas.
+//! `flow` and `window` decide what may be sent, `liveness` has the pulses, `quiet` the rules for unused links, and `replicas` what is known about the peer's replicas.
 
 mod backlog;
+mod flow;
 mod groups;
 pub(crate) mod liveness;
 pub(crate) mod quiet;
 mod replicas;
+mod window;
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use logdrive_shard::{Moment, NodeId, ReplicaNumber};
 
 use self::backlog::Backlog;
+use self::window::Window;
 use super::round_trips::RoundTrips;
 use super::slot_set::SlotSet;
 use crate::ids::CoreId;
+use crate::mutant;
 use crate::wire::{
-    APPEND_BYTES_MAX, ClockState, FRAME_BYTES_MAX, FRAME_MESSAGES_BYTES, FRAME_RESERVE_BYTES, FrameBuilder,
-    VERSION_MAX,
+    ClockState, FRAME_BYTES_MAX, FRAME_RESERVE_BYTES, FrameBuilder, Grant, VERSION_MAX, VERSION_WITH_CREDIT,
 };
 
 /// The number of sent pulses that are remembered. Of several in quick succession, only the first is.
@@ -73,7 +77,7 @@ pub(super) struct LinkLimits {
     pub(super) promise: Duration,
     /// Appends are held back while this many bytes wait to be sent.
     pub(super) outbox_bytes_max: u64,
-    /// Appends are held back while this many bytes are unacknowledged.
+    /// The largest window.
     pub(super) inflight_bytes_max: u64,
 }
 
@@ -121,8 +125,8 @@ pub(crate) struct Link {
     pub(super) contact: bool,
     /// The highest durable end of its log that the peer has reported.
     peer_durable_end: u64,
-    /// Slots that wait for the link to drain.
-    waiting: Vec<u32>,
+    /// Slots that wait for the link to drain, in turn.
+    waiting: VecDeque<u32>,
     is_waiting: SlotSet,
     /// One of them needs an emptier frame, regardless of the link's limits.
     waits_for_frame: bool,
@@ -162,8 +166,9 @@ pub(crate) struct Link {
     contact_losses: u64,
     sends_echo_delay: bool,
 
-    sent_bytes: u64,
-    arrived_bytes: u64,
+    window: Window,
+    /// The last grant to the peer, if the log was behind when it was made.
+    short_grant: Option<Grant>,
     received_since_pulse: u64,
     /// Bytes sent up to the last pulse.
     bytes_at_pulse: u64,
@@ -198,7 +203,7 @@ impl Link {
             clock_state: ClockState::default(),
             contact: false,
             peer_durable_end: 0,
-            waiting: Vec::new(),
+            waiting: VecDeque::new(),
             is_waiting: SlotSet::new(slots),
             waits_for_frame: false,
             pulse_seq: 0,
@@ -222,8 +227,8 @@ impl Link {
             round_trips: RoundTrips::default(),
             contact_losses: 0,
             sends_echo_delay: false,
-            sent_bytes: 0,
-            arrived_bytes: 0,
+            window: Window::new(limits.inflight_bytes_max, limits.timeout),
+            short_grant: None,
             received_since_pulse: 0,
             bytes_at_pulse: 0,
         }
@@ -233,7 +238,7 @@ impl Link {
     pub(super) fn begin(&mut self, boot: u64) {
         self.reset();
         self.boot = boot;
-        self.version = VERSION_MAX;
+        self.set_version(VERSION_MAX);
         self.up = true;
     }
 
@@ -285,8 +290,8 @@ impl Link {
         self.peer_behind = false;
         self.heard_at = Moment(0);
         self.echoed_sent_at = Moment(0);
-        self.sent_bytes = 0;
-        self.arrived_bytes = 0;
+        self.window = Window::new(self.limits.inflight_bytes_max, self.limits.timeout);
+        self.short_grant = None;
         self.received_since_pulse = 0;
         self.bytes_at_pulse = 0;
     }
@@ -318,6 +323,7 @@ impl Link {
 
     pub(crate) fn set_version(&mut self, version: u16) {
         self.version = version;
+        self.window.set_paced(version >= VERSION_WITH_CREDIT && !mutant::PULSES_UNREAD.on());
     }
 
     /// The frame being built. Check [`Link::has_room`] before adding to it.
@@ -373,74 +379,17 @@ impl Link {
         self.up && self.builder.bytes() + news < FRAME_BYTES_MAX - FRAME_RESERVE_BYTES
     }
 
-    /// Whether appends are held back: too much waits to be sent, or was sent and has not arrived.
+    /// Whether there is anything to send, if only a pulse that asks for the last frames to be acknowledged.
     #[inline]
-    pub(crate) fn is_full(&self) -> bool {
-        self.builder.bytes() as u64 >= self.limits.outbox_bytes_max || self.is_window_full()
-    }
-
-    /// Whether the frame being built has room for an append with this much payload.
-    #[inline]
-    pub(crate) fn has_room_for(&self, payload_bytes: u32) -> bool {
-        self.builder.bytes() + payload_bytes as usize <= APPEND_BYTES_MAX as usize + FRAME_MESSAGES_BYTES
-    }
-
-    /// `slot` has an append for this peer that needs an emptier frame.
-    pub(crate) fn wait_for_frame(&mut self, slot: u32) {
-        self.waits_for_frame = true;
-        self.wait(slot);
-    }
-
-    /// Whether there is anything to send.
     pub(crate) fn has_frames(&self) -> bool {
-        self.up && !(self.builder.is_empty() && self.bulk.is_empty())
-    }
-
-    /// Whether snapshot parts may be added: the previous ones were sent, and half of the window stays free for appends.
-    pub(crate) fn takes_bulk(&self) -> bool {
-        self.up
-            && self.bulk.bytes() < BULK_BYTES_MAX
-            && self.bytes() - self.arrived_bytes < self.limits.inflight_bytes_max / 2
-    }
-
-    /// Bytes sent or waiting to be sent.
-    #[inline]
-    fn bytes(&self) -> u64 {
-        let bulk = if self.bulk.is_empty() { 0 } else { self.bulk.bytes() };
-        self.sent_bytes + (self.builder.bytes() + bulk) as u64
-    }
-
-    #[inline]
-    fn is_window_full(&self) -> bool {
-        self.bytes() - self.arrived_bytes >= self.limits.inflight_bytes_max
-    }
-
-    /// `slot` has something for this peer and waits until there is room.
-    pub(crate) fn wait(&mut self, slot: u32) {
-        if self.is_waiting.insert(slot) {
-            self.waiting.push(slot);
-        }
-    }
-
-    /// Whether slots wait and there is room again.
-    pub(crate) fn has_drained(&self) -> bool {
-        !self.waiting.is_empty()
-            && self.builder.bytes() as u64 <= self.limits.outbox_bytes_max / 2
-            && (!self.waits_for_frame || self.has_room_for(APPEND_BYTES_MAX))
-            && !self.is_window_full()
-    }
-
-    /// The slots that wait, swapped into `slots` (empty).
-    pub(crate) fn take_waiting(&mut self, slots: &mut Vec<u32>) {
-        self.waits_for_frame = false;
-        std::mem::swap(&mut self.waiting, slots);
-        self.is_waiting.clear();
+        self.up && (!self.builder.is_empty() || !self.bulk.is_empty() || self.window.wants_probe(0))
     }
 
     /// Appends the finished main frame to `out`, or the snapshot frame if the main one is empty.
     pub(crate) fn finish(&mut self, out: &mut Vec<u8>) {
-        let builder = if self.builder.is_empty() { &mut self.bulk } else { &mut self.builder };
-        self.sent_bytes += builder.bytes() as u64;
+        let is_bulk = self.builder.is_empty();
+        let builder = if is_bulk { &mut self.bulk } else { &mut self.builder };
+        self.window.on_frame_sent(builder.bytes() as u64, is_bulk);
         builder.finish(self.boot, self.version, out);
         if !self.group_backlog.is_empty() {
             self.drain_group_backlog();

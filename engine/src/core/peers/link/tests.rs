@@ -136,8 +136,7 @@ fn full_link_applies_backpressure_and_wakes_waiters_on_drain() {
     assert!(!link.has_drained());
     pair.hand_over(0, 1);
     assert!(pair.ends[0].has_drained());
-    let mut slots = Vec::new();
-    pair.ends[0].take_waiting(&mut slots);
+    let slots: Vec<u32> = std::iter::from_fn(|| pair.ends[0].pop_waiting()).collect();
     assert_eq!(slots, [7, 9]);
     // Sent and not known to have arrived: after ten times as much the window is full, until a pulse is echoed.
     while !pair.ends[0].is_window_full() {

@@ -19,7 +19,6 @@ use crate::core::machine::procedures::clock_steps::on_peer_clock;
 use crate::core::parts::Parts;
 use crate::core::peers::Peers;
 use crate::core::peers::link::Link;
-use crate::core::scratch::Scratch;
 use crate::core::step::{end_step, update_route};
 use crate::ids::LinkId;
 use crate::wire::{HelloGroup, PeerHello, VERSION_MAX, VERSION_MIN};
@@ -144,6 +143,7 @@ pub(in crate::core) fn pulse_when_due<D: Disk>(host: &mut Host<D>) {
     let includes_quiet = host.parts.peers.poll_quiet_pulse(host.parts.now, host.config.heartbeat_interval);
     for at in 0..host.parts.peers.len() {
         if host.parts.peers[at].is_up() {
+            host.parts.peers[at].forget_reads();
             maybe_become_idle(&host.rafts, &host.parts.groups, &mut host.parts.peers, host.parts.now, at);
             if includes_quiet || !host.parts.peers[at].is_quiet() {
                 send_pulse(&mut host.parts, &host.promises, &host.clocks, at);
@@ -153,19 +153,17 @@ pub(in crate::core) fn pulse_when_due<D: Disk>(host: &mut Host<D>) {
     }
 }
 
-/// Resumes the groups that waited for a full link to drain.
-pub(in crate::core) fn resume_drained<D: Disk>(host: &mut Host<D>, scratch: &mut Scratch) {
+/// Resumes the groups that waited for a full link, for as long as it has room.
+pub(in crate::core) fn resume_drained<D: Disk>(host: &mut Host<D>) {
     for at in 0..host.parts.peers.len() {
         if !host.parts.peers[at].has_drained() {
             continue;
         }
-        let mut slots = std::mem::take(&mut scratch.slots);
-        host.parts.peers[at].take_waiting(&mut slots);
-        for slot in slots.drain(..) {
+        for _ in 0..host.parts.peers[at].begin_resuming() {
+            let Some(slot) = host.parts.peers[at].pop_waiting() else { break };
             host.step(slot, |group, env| group.on_entries_loaded(env));
             end_step(host, slot);
         }
-        scratch.slots = slots;
     }
 }
 

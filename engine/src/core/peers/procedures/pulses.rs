@@ -31,7 +31,10 @@ pub(super) fn send_pulse<D: Disk>(parts: &mut Parts<D>, promises: &Promises, clo
         && !has_handed_over(&parts.balancer, &parts.eligibility);
     let (full, durable_end) = (parts.log.is_full(), parts.log.wal().durable_end());
     let promise = promises.reported();
-    let news = PulseStatus { healthy, full, drained: parts.sheds_leaders(), durable_end, promise };
+    let (grant, is_grant_short) =
+        (parts.log.grant(parts.peers[link].peer_round_trip()), parts.log.is_behind());
+    let drained = parts.sheds_leaders();
+    let news = PulseStatus { healthy, full, drained, durable_end, promise, grant, is_grant_short };
     // While promises from before its start may last, this core could not campaign.
     let is_behind = promises.may_be_bound(parts.now) || parts.eligibility.is_behind(parts.now);
     parts.peers[link].pulse(parts.now, news);
@@ -47,6 +50,17 @@ pub(in crate::core) fn pulse_all<D: Disk>(parts: &mut Parts<D>, promises: &Promi
     for link in 0..parts.peers.len() {
         if parts.peers[link].is_up() {
             send_pulse(parts, promises, clocks, link);
+        }
+    }
+}
+
+/// Tells the peers that were granted little when the log has room for more.
+#[inline]
+pub(in crate::core) fn renew_grants<D: Disk>(parts: &mut Parts<D>, promises: &Promises, clocks: &Clocks) {
+    for at in 0..parts.peers.len() {
+        let link = &parts.peers[at];
+        if link.has_short_grant() && link.is_worth_granting(parts.log.grant(link.peer_round_trip())) {
+            send_pulse(parts, promises, clocks, at);
         }
     }
 }

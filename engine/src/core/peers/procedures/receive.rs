@@ -10,6 +10,7 @@ use crate::api::StateMachine;
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::backpressure::{backlog_bytes, is_backlogged};
 use crate::core::apply::procedures::progress::release_cache;
+use crate::core::base::flow::SMALL_BYTES;
 use crate::core::base::slot::SlotFlags;
 use crate::core::dynamic::procedures::damage::give_up_logs_for;
 use crate::core::dynamic::procedures::messages::on_group_message;
@@ -64,7 +65,24 @@ pub(in crate::core) fn on_frame<D: Disk, M: StateMachine>(
     on_replies(host, states, at, &frame);
     on_requests(host, states, scratch, at, &frame);
     on_resignations(host, at, &frame);
+    if host.parts.log.is_behind() {
+        on_appends_while_behind(&mut host.parts, &frame);
+    }
     Ok(())
+}
+
+/// Accounts for the appends in a frame that leaves the log at its limit.
+#[cold]
+fn on_appends_while_behind<D: Disk>(parts: &mut Parts<D>, frame: &FrameView<'_>) {
+    for (_, message, entries) in frame.appends().filter(|(_, message, _)| message.count > 0) {
+        if entries.payload_bytes() <= SMALL_BYTES as usize {
+            parts.log.charge(true, entries.payload_bytes() as u64 + entries.len() as u64 * RECORD_BYTES);
+        }
+        // The others committed these without this node, and its grants may be holding back those of other groups.
+        if message.commit > message.prev_index {
+            parts.eligibility.note_behind(parts.now);
+        }
+    }
 }
 
 /// A leader that steps down sends its last heartbeat, and then a pre-vote. A frame's vote requests are handled first, so the
@@ -364,8 +382,8 @@ fn on_replica_news<D: Disk, M: StateMachine>(
         ReplicaNews::Idle(is_idle) => {
             on_peer_idle(&mut host.parts, &host.promises, &host.clocks, at, is_idle)
         }
-        // It is read with its pulse.
-        ReplicaNews::Clock(_) => {}
+        // These are read with their pulse.
+        ReplicaNews::Clock(_) | ReplicaNews::Credit(_) => {}
         ReplicaNews::Group(message) => on_group_message(host, states, at, message),
         ReplicaNews::Lives { slot, .. } | ReplicaNews::Members { slot, .. }
             if !host.parts.peers[at].shares(slot) || host.parts.groups.table().is_dynamic(slot) =>

@@ -11,6 +11,7 @@ use crate::core::base::errors::{busy, refusal_error};
 use crate::core::base::slot::SlotFlags;
 use crate::core::host::Host;
 use crate::core::log::EntryMeta;
+use crate::core::log::intake::SMALL_BACKLOG_FACTOR;
 use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::procedures::queue::want_snapshot;
@@ -88,7 +89,9 @@ pub(in crate::core) fn append_if<D: Disk, M: StateMachine>(
         return Err(busy(Busy::Removing));
     }
     host.parts.requests.check_limits(payload.len())?;
-    if host.parts.log.wal().backlog_bytes() > host.parts.settings.log_backlog_bytes_max {
+    if host.parts.log.wal().backlog_bytes()
+        > host.parts.settings.log_backlog_bytes_max.saturating_mul(SMALL_BACKLOG_FACTOR)
+    {
         return Err(busy(Busy::LogBacklog));
     }
     admit_growth(&host.parts, &host.rafts, machine, at, entry)?;

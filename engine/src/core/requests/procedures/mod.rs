@@ -4,6 +4,7 @@
 //! all of them, `receive` on the leader again, and `apply`.
 
 pub(in crate::core) mod append;
+pub(in crate::core) mod overload;
 pub(in crate::core) mod propose;
 pub(in crate::core) mod read;
 pub(in crate::core) mod read_timeout;

@@ -4,9 +4,12 @@ use logdrive_shard::SessionOp;
 use logdrive_wal::Disk;
 
 use super::append::propose_or_refuse;
-use crate::api::StateMachine;
+use super::overload::{admit_or_hold, expire_waiting, next_admitted};
+use super::refusals::refuse;
+use crate::api::{Error, StateMachine};
 use crate::core::host::Host;
 use crate::core::machine::procedures::time::propose_with_time;
+use crate::core::requests::waiting::WaitingProposal;
 use crate::core::scratch::Scratch;
 use crate::core::states::States;
 use crate::ids::{PortId, Slot};
@@ -25,6 +28,11 @@ pub(in crate::core) fn on_propose<D: Disk, M: StateMachine>(
     slot: Slot,
     payload: &[u8],
 ) {
+    if !host.parts.requests.waiting.admit_freely(payload.len())
+        && !admit_or_hold(host, states, (port, token), slot, (None, payload))
+    {
+        return;
+    }
     let Some(place) = states.machine.time_at(payload) else {
         return propose_or_refuse(host, states, port, token, slot, (EntryKind::Payload, payload));
     };
@@ -43,6 +51,63 @@ pub(in crate::core) fn on_session<D: Disk, M: StateMachine>(
     scratch: &mut Scratch,
     port: PortId,
     token: u64,
+    slot: Slot,
+    op: SessionOp<'_>,
+) {
+    let (bare, command) = replace_command(op, &[]);
+    if host.parts.requests.waiting.admit_freely(command.len())
+        || admit_or_hold(host, states, (port, token), slot, (Some(bare), command))
+    {
+        propose_in_session(host, states, scratch, (port, token), slot, op);
+    }
+}
+
+/// A session call with another command, and the command that it had. Only [`SessionOp::Command`] has one.
+fn replace_command<'old, 'new>(op: SessionOp<'old>, new: &'new [u8]) -> (SessionOp<'new>, &'old [u8]) {
+    match op {
+        SessionOp::Open => (SessionOp::Open, &[]),
+        SessionOp::Close { session } => (SessionOp::Close { session }, &[]),
+        SessionOp::KeepAlive { session } => (SessionOp::KeepAlive { session }, &[]),
+        SessionOp::Command { session, sequence, answered_below, command } => {
+            (SessionOp::Command { session, sequence, answered_below, command: new }, command)
+        }
+    }
+}
+
+/// Proposes what has waited and can now be appended.
+pub(in crate::core) fn propose_waiting<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+) {
+    if host.parts.requests.waiting.is_empty() {
+        return;
+    }
+    expire_waiting(&mut host.parts);
+    let mut passed_over = std::mem::take(&mut scratch.slots);
+    while let Some(WaitingProposal { from, slot, group, op, mut payload }) =
+        next_admitted(host, &mut passed_over)
+    {
+        let ((port, token), slot) = (from, Slot(slot));
+        if host.parts.groups.id(slot.0) != group {
+            refuse(&mut host.parts.requests, &mut host.parts.counters, port, token, Error::NoSuchGroup);
+        } else if let Some(op) = op {
+            propose_in_session(host, states, scratch, from, slot, replace_command(op, &payload).0);
+        } else if let Some(place) = states.machine.time_at(&payload) {
+            propose_with_time(host, states, port, token, slot, (EntryKind::Payload, &mut payload), place);
+        } else {
+            propose_or_refuse(host, states, port, token, slot, (EntryKind::Payload, &payload));
+        }
+    }
+    passed_over.clear();
+    scratch.slots = passed_over;
+}
+
+fn propose_in_session<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+    (port, token): (PortId, u64),
     slot: Slot,
     op: SessionOp<'_>,
 ) {

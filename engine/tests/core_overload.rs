@@ -1,0 +1,299 @@
+//! More writes than the disks or the links can take: they wait briefly or are refused, and nothing else suffers.
+
+use std::time::Duration;
+
+use logdrive::api::{Busy, Error, TimingPreset};
+use logdrive::wire::VERSION_MAX;
+use logdrive_shard::{MemberStep, MembershipChange, NodeId, SessionOp};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms};
+
+const LARGE: usize = 60_000;
+/// This group gets small writes, and the others large ones.
+const QUIET: u64 = 1;
+const GROUPS: u64 = 13;
+
+/// Default timing and limits. A write to the disk takes one large value.
+fn setup() -> Setup {
+    let mut setup = Setup { groups: GROUPS, keeps: 1, disk_bytes: 1 << 30, ..Setup::default() };
+    TimingPreset::Default.apply_to(&mut setup.settings.shard);
+    (setup.settings.wal.segment_bytes, setup.settings.wal.budget_bytes) = (8 << 20, 512 << 20);
+    setup
+}
+
+/// Disks that write 100 large values a second.
+fn slow_disks() -> Setup {
+    let mut setup = Setup { disk_latency: 19 * MS..21 * MS, ..setup() };
+    setup.settings.wal.writes_in_flight = 2;
+    setup
+}
+
+/// Links that carry 33 large values a second.
+fn slow_links() -> Setup {
+    Setup { link_bytes_per_s: Some(2_000_000), ..setup() }
+}
+
+fn start(setup: Setup) -> Cluster {
+    let mut cluster = Cluster::new(setup);
+    cluster.run_until(ms(20_000), |cluster| {
+        (1..=GROUPS).all(|group| cluster.find_leader(group) == Some(group as u32 % 3 + 1))
+    });
+    cluster.settle();
+    cluster
+}
+
+/// A client with one write at a time. After a refusal it pauses as long as it is asked to.
+struct Client {
+    group: u64,
+    bytes: usize,
+    /// The node, token and start of its write.
+    write: Option<(u32, u64, u64)>,
+    next_at: u64,
+}
+
+#[derive(Debug, Default)]
+struct Tally {
+    written: u64,
+    refused: u64,
+    failed: u64,
+    /// The longest time to any answer.
+    slowest: Duration,
+}
+
+struct Load {
+    cluster: Cluster,
+    clients: Vec<Client>,
+}
+
+impl Load {
+    /// One client of the quiet group, and `count` with large values for these groups.
+    fn new(cluster: Cluster, count: usize, groups: &[u64]) -> Load {
+        let client = |group, bytes| Client { group, bytes, write: None, next_at: 0 };
+        let large = groups.iter().cycle().take(count).map(|&group| client(group, LARGE));
+        Load { cluster, clients: std::iter::once(client(QUIET, 100)).chain(large).collect() }
+    }
+
+    fn everywhere(setup: Setup, count: usize) -> Load {
+        Load::new(start(setup), count, &(2..=GROUPS).collect::<Vec<_>>())
+    }
+
+    /// Returns what became of the small writes and of the large ones.
+    fn run(&mut self, duration: Duration) -> [Tally; 2] {
+        let (cluster, value) = (&mut self.cluster, vec![7; LARGE]);
+        let (mut tallies, end) = (<[Tally; 2]>::default(), cluster.now + duration.as_nanos() as u64);
+        while cluster.now < end {
+            for client in &mut self.clients {
+                let tally = &mut tallies[usize::from(client.bytes == LARGE)];
+                if let Some((node, token, began)) = client.write {
+                    let Some(answer) = cluster.node(node).answers.remove(&token) else { continue };
+                    client.write = None;
+                    tally.slowest = tally.slowest.max(Duration::from_nanos(cluster.now - began));
+                    match answer.result {
+                        Ok(_) => tally.written += 1,
+                        Err(Error::Busy { retry_after, .. }) => {
+                            tally.refused += 1;
+                            client.next_at = cluster.now + retry_after.as_nanos() as u64;
+                        }
+                        Err(_) => tally.failed += 1,
+                    }
+                }
+                if client.next_at <= cluster.now
+                    && let Some(node) = cluster.find_leader(client.group)
+                {
+                    let token = cluster.propose(node, client.group, &value[..client.bytes]);
+                    client.write = Some((node, token, cluster.now));
+                }
+            }
+            cluster.run_for(ms(5));
+        }
+        println!("{tallies:?}");
+        tallies
+    }
+
+    fn contact_losses(&mut self) -> u64 {
+        let now = logdrive_shard::Moment(self.cluster.now);
+        let links = (1..=3).flat_map(|node| self.cluster.core(node).metrics(now).links);
+        links.map(|link| link.contact_losses).sum()
+    }
+
+    /// Overloads a cluster that can take `per_second` large values, and checks all that flow control promises.
+    fn degrades_gently(mut self, per_second: u64, small_latency: Duration) {
+        let [small, large] = self.run(ms(2_000));
+        assert!(
+            small.failed + large.failed + small.refused == 0 && large.slowest < ms(1_500),
+            "{small:?} {large:?}"
+        );
+        let [small, large] = self.run(ms(2_000));
+        assert!(small.failed + small.refused == 0 && small.slowest <= small_latency, "{small:?}");
+        assert!(large.failed == 0 && large.slowest < ms(1_000), "{large:?}");
+        assert!(large.written >= 2 * per_second * 85 / 100, "{large:?}");
+        // Each client that is refused returns after 200 ms at the latest.
+        assert!((1..=10 * self.clients.len() as u64).contains(&large.refused), "{large:?}");
+        assert_eq!(self.contact_losses(), 0);
+        for node in 1..=3 {
+            let health = self.cluster.core(node).health();
+            assert!(
+                health.proposals_delayed > 0 && health.proposals_shed > 0 && health.appends_refused == 0,
+                "{health:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn slow_disks_cause_no_election_and_no_long_wait() {
+    Load::everywhere(slow_disks(), 400).degrades_gently(100, ms(150));
+}
+
+#[test]
+fn slow_links_cause_no_election_and_no_long_wait() {
+    Load::everywhere(slow_links(), 200).degrades_gently(100, ms(200));
+}
+
+#[test]
+fn only_peers_without_grants_are_paused() {
+    for (frame_version, is_expected) in [(6, true), (VERSION_MAX, false)] {
+        let mut setup = Setup { frame_version, ..slow_disks() };
+        setup.settings.log_backlog_bytes_max = 200_000;
+        let (mut cluster, mut was_paused) = (start(setup), false);
+        cluster.core(1).log_disk().set_latency(80 * MS..81 * MS);
+        let link = cluster.link(1, 2);
+        for token in [0; 16].map(|n| cluster.propose(2, 4, &[n; LARGE])) {
+            cluster.run_until(ms(1_000), |cluster| {
+                was_paused |= cluster.core(1).pauses_link(link);
+                cluster.node(2).answers.contains_key(&token)
+            });
+            assert!(cluster.wait(2, token).result.is_ok());
+        }
+        assert_eq!(was_paused, is_expected);
+    }
+}
+
+#[test]
+fn follower_catches_up_over_slow_link_without_rereading_or_delaying_small_writes() {
+    let mut setup = slow_links();
+    setup.settings.cache_bytes_max = 1;
+    setup.settings.balance_leaders = false;
+    let mut cluster = Cluster::new(Setup { groups: 40, preferred: false, ..setup });
+    cluster.elect();
+    cluster.kill(3);
+    cluster.elect();
+    for group in (2..=40).chain(2..=40) {
+        assert!(cluster.write(group, &[0; LARGE]).result.is_ok());
+    }
+    let read =
+        |cluster: &mut Cluster| (1..=2).map(|node| cluster.core(node).counters().cold_entries).sum::<u64>();
+    let before = read(&mut cluster);
+    cluster.start(3);
+    let mut load = Load::new(cluster, 0, &[]);
+    let [small, _] = load.run(ms(2_500));
+    assert!(small.slowest <= ms(5), "{small:?}");
+    load.cluster.settle();
+    let read = read(&mut load.cluster) - before;
+    assert!(read < 3 * 78, "{read} entries were read for 78");
+    assert_eq!(load.contact_losses(), 2, "only the two that the kill caused");
+}
+
+/// Closed-loop clients that the cluster can keep up with must each get a write per round trip.
+fn keeps_up(load: &mut Load, round_trip: Duration, rounds: u32) {
+    let [_, large] = load.run(round_trip * rounds);
+    let clients = load.clients.len() as u64 - 1;
+    assert!(
+        large.refused + large.failed == 0 && large.written >= clients * u64::from(rounds - 1),
+        "{large:?}"
+    );
+}
+
+#[test]
+fn long_round_trip_loses_no_throughput() {
+    let mut load = Load::new(start(Setup { link_delay: ms(40), ..setup() }), 80, &[2, 5, 8, 11]);
+    load.run(ms(800));
+    keeps_up(&mut load, ms(90), 4);
+}
+
+#[test]
+fn window_follows_round_trip_that_grows() {
+    let mut load = Load::new(start(setup()), 16, &[2, 5]);
+    load.run(ms(20));
+    for (from, to) in [(1, 3), (3, 1), (2, 3), (3, 2)] {
+        load.cluster.set_delay(from, to, ms(40));
+    }
+    load.run(ms(1_800));
+    keeps_up(&mut load, ms(90), 4);
+}
+
+#[test]
+fn limits_recover_when_disks_become_fast() {
+    let mut load = Load::everywhere(slow_disks(), 96);
+    load.run(ms(1_500));
+    for node in 1..=3 {
+        load.cluster.core(node).log_disk().set_latency(300_000..400_000);
+    }
+    load.run(ms(60));
+    // The disks now write 28 values in each step of the clients.
+    let [_, large] = load.run(ms(50));
+    assert!(large.refused == 0 && large.written >= 240, "{large:?}");
+}
+
+#[test]
+fn slow_minority_delays_no_write_and_stays_in_contact() {
+    let mut cluster = start(setup());
+    cluster.core(1).log_disk().set_latency(100 * MS..101 * MS);
+    let mut load = Load::new(cluster, 4, &[2, 5]);
+    let [small, large] = load.run(ms(400));
+    assert!(small.slowest.max(large.slowest) <= ms(5) && large.refused == 0, "{small:?} {large:?}");
+    load.cluster.run_for(ms(1_500));
+    assert_eq!((load.contact_losses(), load.cluster.core(1).health().appends_refused), (0, 0));
+}
+
+/// Node 2 leads the quiet group. It hears nothing from its followers, so its windows fill and writes to group 4 wait.
+fn stuck() -> (Cluster, Vec<u64>) {
+    let mut setup = Setup { keeps: usize::MAX, ..setup() };
+    setup.settings.shard.election_base = ms(60_000);
+    let mut cluster = start(setup);
+    cluster.hold(1, 2);
+    cluster.hold(3, 2);
+    let tokens = (0..20).map(|n| cluster.propose(2, 4, &[n; LARGE])).collect();
+    cluster.run_for(ms(10));
+    assert!(cluster.core(2).health().proposals_delayed > 0);
+    (cluster, tokens)
+}
+
+#[test]
+fn waiting_proposals_keep_their_order() {
+    let (mut cluster, mut tokens) = stuck();
+    tokens.push(cluster.propose(2, 4, b"small"));
+    tokens.push(cluster.session(2, 4, SessionOp::Open));
+    cluster.unhold(1, 2);
+    let indexes: Vec<_> = tokens.into_iter().map(|token| cluster.wait(2, token).result.unwrap()).collect();
+    assert!(indexes.is_sorted(), "{indexes:?}");
+}
+
+#[test]
+fn proposal_that_waits_too_long_is_refused_and_never_appended() {
+    let (mut cluster, tokens) = stuck();
+    cluster.run_for(ms(1_000));
+    let is_refused = |token: &&u64| {
+        let result = cluster.answer(2, **token).map(|answer| answer.result);
+        matches!(result, Some(Err(Error::Busy { why: Busy::LogBacklog, .. })))
+    };
+    let refused = tokens.iter().filter(is_refused).count();
+    cluster.unhold(1, 2);
+    cluster.unhold(3, 2);
+    cluster.settle();
+    assert!(refused > 0 && cluster.core(2).journal().entries[3].len() + refused == tokens.len(), "{refused}");
+}
+
+#[test]
+fn member_change_passes_links_whose_reserve_is_used_up() {
+    let (mut cluster, _) = stuck();
+    for _ in 0..20 {
+        cluster.propose(2, 7, &[0; 10_000]);
+        cluster.run_for(ms(1));
+    }
+    let last =
+        |cluster: &mut Cluster, node, group| cluster.core(node).group_status(Cluster::slot(group)).raft.last;
+    cluster.change(2, QUIET, &MembershipChange::of(&[MemberStep::Remove(NodeId(3))]));
+    cluster.run_for(ms(5));
+    assert_eq!(cluster.membership(1, QUIET), cluster.membership(2, QUIET));
+    assert!(last(&mut cluster, 1, QUIET) > last(&mut cluster, 1, 10));
+}
