@@ -7,6 +7,7 @@ mod core_basics;
 mod core_clock_steps;
 mod core_costly;
 mod core_damage;
+mod core_demand;
 mod core_discards;
 mod core_durability;
 mod core_failures;

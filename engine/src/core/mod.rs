@@ -79,6 +79,7 @@ pub use self::groups::timers::TimerWheel;
 pub use self::leadership::elections::{ElectionCause, ElectionCounts, VOTE_REFUSALS};
 pub use self::machine::clocks::LEVEL_WITH_TIME;
 pub use self::machine::crash_marker::CrashMarker;
+pub(crate) use self::peers::demand::is_standing;
 pub use self::peers::link::LinkDemand;
 pub use self::peers::round_trips::RoundTrip;
 pub use self::report::metrics::{CoreMetrics, LinkMetrics, RefusedVotes, Survey};

@@ -95,7 +95,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// With its number of cores, declares that links to a node are opened on demand. Otherwise this core must be linked to all of them.
     /// Call it before each [`Event::LinkUp`](crate::core::Event::LinkUp).
-    pub(crate) fn set_links_on_demand(&mut self, node: NodeId, cores: Option<u16>) {
+    #[doc(hidden)]
+    pub fn set_links_on_demand(&mut self, node: NodeId, cores: Option<u16>) {
         self.host.parts.peers.demand.set_cores(node, cores);
     }
 

@@ -71,6 +71,11 @@ impl Dynamic {
         }
     }
 
+    /// This node's number of cores.
+    pub(super) fn cores(&self) -> u16 {
+        self.registry.cores
+    }
+
     #[inline]
     pub(super) fn next_poll(&self) -> Moment {
         self.next_poll
@@ -132,6 +137,8 @@ struct Inquiry {
     room: BTreeMap<usize, RoomAnswer>,
     /// The core of each node that has the id, if another of its cores has said so.
     owners: BTreeMap<NodeId, CoreId>,
+    /// When to stop waiting for each core that is needed and out of contact.
+    deadlines: BTreeMap<(NodeId, CoreId), Moment>,
     is_needed: bool,
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logdrive_shard::{GroupId, NodeId};
+use logdrive_shard::{GroupId, Moment, NodeId};
 
 use crate::ids::CoreId;
 
@@ -17,13 +17,26 @@ pub(crate) struct WantedLink {
 /// The groups to offer on a link once it is up, each with whether the peer counts as a member.
 pub(crate) type Offers = BTreeMap<GroupId, bool>;
 
+/// Whether the link between two cores always stays open. Each comes with its node's number of cores.
+pub(crate) fn is_standing(ours: (CoreId, u16), theirs: (CoreId, u16)) -> bool {
+    let fewer = ours.1.min(theirs.1).max(1);
+    ours.0.0 % fewer == theirs.0.0 % fewer
+}
+
+#[derive(Debug, Default)]
+struct Awaited {
+    offers: Offers,
+    /// When questions stop waiting for the link. The first one sets it.
+    due: Option<Moment>,
+}
+
 #[derive(Debug)]
 pub(crate) struct Demand {
     me: NodeId,
     core: CoreId,
     /// The numbers of cores of the nodes that open links on demand. With any other node, all pairs of cores are linked.
     cores: BTreeMap<NodeId, u16>,
-    awaited: BTreeMap<(NodeId, CoreId), Offers>,
+    awaited: BTreeMap<(NodeId, CoreId), Awaited>,
     /// Until the runtime collects them.
     to_dial: BTreeSet<WantedLink>,
 }
@@ -50,7 +63,7 @@ impl Demand {
         if self.awaited.contains_key(&(node, theirs)) {
             return false;
         }
-        self.awaited.insert((node, theirs), Offers::new());
+        self.awaited.insert((node, theirs), Awaited::default());
         self.dial(WantedLink { node, ours: self.core, theirs });
         node < self.me
     }
@@ -67,16 +80,25 @@ impl Demand {
         self.to_dial.pop_first()
     }
 
+    pub(super) fn is_awaited(&self, node: NodeId, theirs: CoreId) -> bool {
+        self.awaited.contains_key(&(node, theirs))
+    }
+
+    /// When to stop waiting for a link: at `due`, unless an earlier question has been waiting for it to open.
+    pub(crate) fn deadline(&mut self, node: NodeId, theirs: CoreId, due: Moment) -> Moment {
+        self.awaited.get_mut(&(node, theirs)).map_or(due, |link| *link.due.get_or_insert(due))
+    }
+
     /// Keeps an offer for a link that is awaited.
     pub(crate) fn defer_offer(&mut self, node: NodeId, theirs: CoreId, group: GroupId, is_member: bool) {
-        if let Some(offers) = self.awaited.get_mut(&(node, theirs)) {
+        if let Some(Awaited { offers, .. }) = self.awaited.get_mut(&(node, theirs)) {
             *offers.entry(group).or_default() |= is_member;
         }
     }
 
     /// A link is up. Returns the offers that waited for it.
     pub(super) fn on_link_up(&mut self, node: NodeId, theirs: CoreId) -> Offers {
-        self.awaited.remove(&(node, theirs)).unwrap_or_default()
+        self.awaited.remove(&(node, theirs)).unwrap_or_default().offers
     }
 
     /// Forgets what a node was asked for, because the request may have been lost.

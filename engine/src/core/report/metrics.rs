@@ -11,6 +11,7 @@ use super::types::{CoreHealth, CoreStatus, GroupSummary};
 use crate::api::StateMachine;
 use crate::core::leadership::elections::ElectionCounts;
 use crate::core::machine::procedures::clock_steps::count_groups_ahead;
+use crate::core::peers::procedures::demand::is_unneeded;
 use crate::core::peers::procedures::pulses::heard_nodes;
 use crate::core::peers::round_trips::RoundTrip;
 use crate::core::state::Core;
@@ -61,7 +62,7 @@ pub struct LinkMetrics {
     pub link: LinkId,
     /// The other node.
     pub node: NodeId,
-    /// Both ends hear each other in time, and both disks write. Also true of a link that was closed because nothing needs it.
+    /// Both ends hear each other in time, and both disks write. Also true of a link that is closed because nothing needs it.
     pub in_contact: bool,
     /// How often contact ended, with or without the connection.
     pub contact_losses: u64,
@@ -107,14 +108,16 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 group: host.parts.groups.id(refused.last_slot),
                 age: now.since(refused.last_at),
             });
+        let ours = (host.parts.core_id, host.dynamic.cores());
         let links = (0..).zip(host.parts.peers.iter()).map(|(at, link)| {
-            let round_trip = link.round_trip();
+            let is_unneeded = is_unneeded(&host.parts.groups, &host.parts.peers, ours, link);
+            let round_trip = link.round_trip().filter(|_| !is_unneeded);
             // The time in a pulse is half a round trip old when it arrives.
             let offset = host.clocks.offset_ms(link.node()).zip(round_trip);
             LinkMetrics {
                 link: LinkId(at),
                 node: link.node(),
-                in_contact: link.in_contact() || link.is_parked(),
+                in_contact: link.in_contact() || link.is_parked() || is_unneeded,
                 contact_losses: link.contact_losses(),
                 round_trip,
                 clock_offset_ms: offset

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use super::link_end::LinkEnd;
-use crate::core::LinkDemand;
+use crate::core::{LinkDemand, is_standing};
 use crate::ids::CoreId;
 use crate::runtime::net::links::Link;
 use crate::runtime::shared::peer::Peer;
@@ -34,12 +34,6 @@ fn kept_among(ours: (CoreId, u16), cores: u16, groups: u64) -> BTreeSet<CoreId> 
     let standing = (0..cores).map(CoreId).filter(|core| is_standing(ours, (*core, cores)));
     let own_groups = (u64::from(ours.0.0)..groups).step_by(ours.1.into()).take(cores.into());
     standing.chain(own_groups.map(|index| CoreId((index % u64::from(cores)) as u16))).collect()
-}
-
-/// Whether the link between two cores always stays open. Each comes with its node's number of cores.
-pub(crate) fn is_standing(ours: (CoreId, u16), theirs: (CoreId, u16)) -> bool {
-    let fewer = ours.1.min(theirs.1).max(1);
-    ours.0.0 % fewer == theirs.0.0 % fewer
 }
 
 /// The reason why a link should end now, if any.

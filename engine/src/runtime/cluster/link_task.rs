@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::link_end::LinkEnd;
 use super::{demand, gossip};
-use crate::core::{Event, LinkDemand};
+use crate::core::{Event, LinkDemand, is_standing};
 use crate::runtime::executor::clock;
 use crate::runtime::executor::notify::yield_once;
 use crate::runtime::identity::authenticator::Authenticator;
@@ -50,10 +50,8 @@ pub(crate) fn link_up(
     if greeting.introduction.as_ref().is_some_and(|peer| peer.wants_echo_delay) {
         task.with_core(|core| core.send_echo_delays(id));
     }
-    let is_standing = demand::is_standing(
-        (task.base.id, task.base.node.settings.cores),
-        (theirs.core, greeting.hello.cores),
-    );
+    let is_standing =
+        is_standing((task.base.id, task.base.node.settings.cores), (theirs.core, greeting.hello.cores));
     task.with_core(|core| core.allow_quiet(id, !is_standing));
     let accepts_gossip = greeting.introduction.is_some();
     let link = Rc::new(Link::new(id, connection, (theirs.node, theirs.core), version, accepts_gossip));

@@ -3,31 +3,35 @@
 //! The question is repeated for as long as some operation needs the answer. A report that an id is used stays true for ever, so late
 //! reports do no harm, and all operations on one id can share them.
 //!
-//! A node's answer comes from the core on which the group belongs, and from any other that already has the id.
+//! A node's answer comes from the core on which the group belongs, and from any other that already has the id. If one of them stays
+//! out of contact, the node is unreachable. Even a core with a stalled disk can say that an id is used, or which core has it.
 
 use logdrive_shard::{Config as ShardConfig, GroupId, Moment, NodeId};
 use logdrive_wal::Disk;
 
 use super::identity::id_status;
-use super::schedule::{poll_dynamic_soon, poll_interval};
+use super::schedule::{after_elections, poll_dynamic_soon, poll_interval};
 use super::slots::slot_for;
 use crate::api::{Error, StateMachine};
 use crate::core::dynamic::{Dynamic, Inquiry, Question};
 use crate::core::host::Host;
 use crate::core::parts::Parts;
 use crate::core::peers::Peers;
-use crate::core::peers::procedures::demand::{home_on, link_or_ask};
+use crate::core::peers::procedures::demand::{configured_core, home_on, link_or_ask};
 use crate::core::states::States;
 use crate::ids::CoreId;
 use crate::wire::groups::{GroupMessage, GroupOrigin, IdStatus, RoomAnswer, RoomRequest, Stage};
+
+/// How many election timeouts a question waits for a core that is out of contact.
+const LINK_ELECTIONS: u32 = 2;
 
 /// What is known so far about an id on some nodes.
 #[derive(Default)]
 pub(super) struct Findings {
     /// The nodes that have bound the id.
     pub(super) used: Vec<(NodeId, GroupOrigin, Stage)>,
-    /// This node, if another of its cores has the id.
-    other_core: Option<NodeId>,
+    /// A node that has the id on a core where the group does not belong, and so for another group.
+    pub(super) other_core: Option<NodeId>,
     pub(super) unable: Vec<NodeId>,
     pub(super) unreachable: Vec<NodeId>,
     /// A node in contact has yet to answer.
@@ -72,33 +76,44 @@ pub(super) fn inquire<D: Disk, M: StateMachine>(
                 .registry
                 .get(group)
                 .filter(|known| known.core != host.parts.core_id)
-                .map(|_| node);
+                .map(|_| node)
+                .or(findings.other_core);
             vec![answer_inquiry(host, states, group, bind)]
         } else {
             let question = match bind {
                 Some(origin) => (Question::Bind, GroupMessage::Create(origin.clone())),
                 None => (Question::Status, GroupMessage::Query),
             };
-            ask_node(
-                &mut host.parts,
-                &host.config,
-                &mut host.dynamic,
-                (group, root),
-                node,
-                question,
-                |inquiry, at| inquiry.reports.get(&at).cloned(),
-            )
+            ask_node(&mut host.parts, &host.config, &mut host.dynamic, (group, root), node, question)
         };
         let used = reports.iter().flatten().find(|status| matches!(status, IdStatus::Used(..)));
         match used {
             Some(IdStatus::Used(origin, stage)) => findings.used.push((node, origin.clone(), *stage)),
-            _ if reports.is_empty() => findings.unreachable.push(node),
+            _ if reports.is_empty() => {
+                findings.unreachable.push(node);
+                if is_on_other_core(&host.parts, &host.dynamic, (group, root), node) {
+                    findings.other_core.get_or_insert(node);
+                }
+            }
             _ if reports.contains(&None) => findings.is_incomplete = true,
             _ if reports.contains(&Some(IdStatus::Unable)) => findings.unable.push(node),
             _ => findings.is_incomplete |= bind.is_some(),
         }
     }
     findings
+}
+
+/// Whether a peer has named another core than the root's. On the root's core, the id may belong to the very group in question.
+fn is_on_other_core<D: Disk>(
+    parts: &Parts<D>,
+    dynamic: &Dynamic,
+    (group, root): (GroupId, GroupId),
+    node: NodeId,
+) -> bool {
+    let owner = dynamic.inquiries.get(&group).and_then(|inquiry| inquiry.owners.get(&node));
+    owner.zip(parts.peers.demand.cores_of(node)).is_some_and(|(owner, cores)| {
+        *owner != home_on(&parts.groups, &parts.peers, node, root).unwrap_or(configured_core(root, cores))
+    })
 }
 
 pub(super) fn ask_for_room<D: Disk>(
@@ -110,54 +125,105 @@ pub(super) fn ask_for_room<D: Disk>(
     request: RoomRequest,
 ) -> Vec<Option<RoomAnswer>> {
     let question = (Question::Room, GroupMessage::AskRoom(request));
-    ask_node(parts, config, dynamic, (group, request.root), node, question, |inquiry, at| {
-        inquiry.room.get(&at).copied()
-    })
+    ask_node(parts, config, dynamic, (group, request.root), node, question)
 }
 
-/// Asks the cores of a node that are in contact, and returns the latest answer of each.
-fn ask_node<D: Disk, A>(
+/// A core's answer to a question.
+trait Answer: Sized {
+    fn latest(inquiry: &Inquiry, at: usize) -> Option<Self>;
+
+    /// Whether it holds whatever the state of the node and its cores.
+    fn is_final(&self) -> bool;
+}
+
+impl Answer for IdStatus {
+    fn latest(inquiry: &Inquiry, at: usize) -> Option<IdStatus> {
+        inquiry.reports.get(&at).cloned()
+    }
+
+    fn is_final(&self) -> bool {
+        matches!(self, IdStatus::Used(..))
+    }
+}
+
+impl Answer for RoomAnswer {
+    fn latest(inquiry: &Inquiry, at: usize) -> Option<RoomAnswer> {
+        inquiry.room.get(&at).copied()
+    }
+
+    fn is_final(&self) -> bool {
+        false
+    }
+}
+
+/// Asks the cores of a node, and returns their latest answers, with `None` for each that is awaited. An unreachable node has none.
+fn ask_node<D: Disk, A: Answer>(
     parts: &mut Parts<D>,
     config: &ShardConfig,
     dynamic: &mut Dynamic,
     (group, root): (GroupId, GroupId),
     node: NodeId,
     (question, message): (Question, GroupMessage),
-    answer_of: impl Fn(&Inquiry, usize) -> Option<A>,
 ) -> Vec<Option<A>> {
-    let (now, interval) = (parts.now, poll_interval(config));
+    let (now, interval, peers) = (parts.now, poll_interval(config), &mut parts.peers);
+    let (is_on_demand, due) =
+        (peers.demand.cores_of(node).is_some(), after_elections(config, now, LINK_ELECTIONS));
     let inquiry = dynamic.inquiries.entry(group).or_default();
     inquiry.is_needed = true;
     let mut reports = Vec::new();
-    for at in 0..parts.peers.len() {
-        let link = &mut parts.peers[at];
-        if link.node() != node || !link.in_contact() {
+    for at in 0..peers.len() {
+        let link = &mut peers[at];
+        let (question, message) = if link.node() != node {
             continue;
-        }
+        } else if link.in_contact() {
+            inquiry.deadlines.remove(&(node, link.core()));
+            reports.push(A::latest(inquiry, at));
+            (question, &message)
+        } else if is_on_demand && question != Question::Room && link.is_heard(now) {
+            match A::latest(inquiry, at) {
+                None if now < *inquiry.deadlines.entry((node, link.core())).or_insert(due) => {
+                    reports.push(None)
+                }
+                Some(answer) if answer.is_final() => reports.push(Some(answer)),
+                _ => {}
+            }
+            (Question::Status, &GroupMessage::Query)
+        } else {
+            continue;
+        };
         let ask_at = inquiry.ask_at.entry((at, question)).or_insert(now);
         if *ask_at <= now && link.has_room() {
             *ask_at = now.after(interval);
-            link.send_group_message(group, &message);
+            link.send_group_message(group, message);
         }
-        reports.push(answer_of(inquiry, at));
     }
-    let peers = &mut parts.peers;
-    let Some(via) = peers.iter().position(|link| link.node() == node && link.in_contact()) else {
+    if !is_on_demand {
+        // The question reopens the links to the node's other cores, and one of those may have the id.
+        if !reports.is_empty() && peers.iter().any(|link| link.node() == node && link.is_parked()) {
+            reports.push(None);
+        }
+        return reports;
+    }
+    let Some(via) = peers.iter().position(|link| link.node() == node && link.is_heard(now)) else {
         return reports;
     };
-    let lacks_link = if peers.demand.cores_of(node).is_some() {
-        let needed = [home_on(&parts.groups, peers, node, root), inquiry.owners.get(&node).copied()];
-        needed
-            .into_iter()
-            .flatten()
-            .any(|core| link_or_ask(peers, via, core).is_none_or(|at| peers[at].is_opening()))
-    } else {
-        // The question reopens the links to the node's other cores, and one of those may have the id.
-        peers.iter().any(|link| link.node() == node && link.is_parked())
-    };
-    if lacks_link {
-        reports.push(None);
+    let owner = inquiry.owners.get(&node).copied().filter(|_| question != Question::Room);
+    let mut lacks_core = false;
+    for core in [home_on(&parts.groups, peers, node, root), owner].into_iter().flatten() {
+        let link = link_or_ask(peers, via, core);
+        if link.is_some_and(|at| peers[at].in_contact()) {
+            continue;
+        }
+        lacks_core = true;
+        if link.is_none_or(|at| peers[at].is_opening()) {
+            let due = peers.demand.deadline(node, core, due);
+            if now < *inquiry.deadlines.entry((node, core)).or_insert(due) {
+                reports.push(None);
+            }
+        }
     }
+    // The other cores cannot speak for one that is missing.
+    reports.retain(|report| !lacks_core || report.as_ref().is_none_or(A::is_final));
     reports
 }
 

@@ -175,7 +175,8 @@ fn poll_create<D: Disk, M: StateMachine>(
     if 2 * findings.used.iter().filter(|used| !is_ours(&used.1)).count() >= voters.len() {
         // Another creation took so many founders that this one can never elect a leader.
         discard_unborn_everywhere(host, group, &origin);
-    } else if findings.used.iter().any(|used| !is_ours(&used.1))
+    } else if (findings.used.iter().any(|used| !is_ours(&used.1))
+        || findings.other_core.is_some_and(|node| node != host.parts.me))
         && findings.stage(is_ours).is_some_and(|stage| stage < Stage::Removed)
     {
         return Err(Error::GroupContested { group });

@@ -11,6 +11,8 @@ use logdrive_shard::{GroupId, NodeId};
 use crate::core::base::registry::GroupRegistry;
 use crate::core::groups::Groups;
 use crate::core::peers::Peers;
+use crate::core::peers::demand::is_standing;
+use crate::core::peers::link::Link;
 use crate::ids::CoreId;
 use crate::wire::groups::GroupMessage;
 
@@ -24,6 +26,27 @@ pub(in crate::core) fn home_on(
     let cores = peers.demand.cores_of(node)?;
     let is_configured = groups.slot_of(root).is_some_and(|slot| !groups.table().is_dynamic(slot));
     (!is_configured).then(|| GroupRegistry::home_among(root, cores))
+}
+
+/// The core of a configured group on a node with this many cores.
+pub(in crate::core) fn configured_core(group: GroupId, cores: u16) -> CoreId {
+    CoreId((group.0.saturating_sub(1) % u64::from(cores.max(1))) as u16)
+}
+
+/// Whether a link is down only because nothing needs it. `ours` is this core, with its node's number of cores.
+pub(in crate::core) fn is_unneeded(groups: &Groups, peers: &Peers, ours: (CoreId, u16), link: &Link) -> bool {
+    let (node, core) = (link.node(), link.core());
+    let Some(cores) = peers.demand.cores_of(node).filter(|_| !link.is_up()) else { return false };
+    let is_needed = is_standing(ours, (core, cores))
+        || peers.demand.is_awaited(node, core)
+        || groups
+            .table()
+            .configured()
+            .iter()
+            .take(cores.into())
+            .any(|id| configured_core(*id, cores) == core);
+    // The node may have come back with fewer cores.
+    (core.0 >= cores || !is_needed) && peers.iter().any(|other| other.node() == node && other.is_up())
 }
 
 /// The link to `core` of the node at the other end of `via`, which must be up. If there is none, asks for it.
