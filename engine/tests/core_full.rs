@@ -6,7 +6,7 @@ use std::time::Duration;
 use logdrive::api::{Busy, Error};
 use logdrive::core::Event;
 use logdrive_shard::{MemberStep, MembershipChange, NodeId};
-use logdrive_testkit::simulated::{Cluster, Setup, ms};
+use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
 const VALUE: usize = 20_000;
 /// Writers of healthy groups wait no longer than this.
@@ -163,8 +163,7 @@ fn stuck_group_is_refused_at_its_quota_while_others_continue() {
 /// times the log.
 #[test]
 fn many_stuck_groups_are_refused_before_healthy_ones() {
-    // With grants, the window to node 1 would stop them before their share of the log does.
-    let mut cluster = Cluster::new(Setup { frame_version: 6, ..smallest(3, 32) });
+    let mut cluster = Cluster::new(smallest(3, 32));
     cluster.elect();
     let orphans = 17..=32;
     for group in orphans.clone() {
@@ -179,15 +178,19 @@ fn many_stuck_groups_are_refused_before_healthy_ones() {
             assert!(cluster.wait(leader, token).result.is_ok());
         }
     }
-    for other in [2, 3] {
-        cluster.hold(1, other);
-        cluster.hold(other, 1);
-    }
+    // Its disk freezes first. It still grants bytes, so their share of the log stops them before the window does.
+    cluster.core(1).log_disk().set_latency(250_000_000..251_000_000);
     let mut tokens = Vec::new();
     for _ in 0..200 {
         tokens.extend(orphans.clone().map(|group| cluster.propose(2, group, &[7; 2_000])));
         cluster.run_for(ms(1));
     }
+    for other in [2, 3] {
+        cluster.hold(1, other);
+        cluster.hold(other, 1);
+    }
+    let latency = cluster.setup.disk_latency.clone();
+    cluster.core(1).log_disk().set_latency(latency);
     let reason = |cluster: &mut Cluster, token| match cluster.answer(2, token)?.result {
         Err(Error::Busy { why, .. }) => Some(why),
         Err(Error::NotLeader { .. } | Error::Indeterminate) => None,

@@ -521,8 +521,7 @@ fn full_log_gets_snapshot_after_abandoned_install() {
 /// them.
 #[test]
 fn snapshot_answers_unreadable_proposals_and_unblocks_later_ones() {
-    // With grants, the leader would not send so much without replies.
-    let mut setup = Setup { frame_version: 6, ..setup() };
+    let mut setup = setup();
     // Unapplied entries beyond this size are read from disk.
     setup.settings.cache_bytes_max = 1 << 10;
     let mut cluster = Cluster::new(setup);
@@ -533,8 +532,8 @@ fn snapshot_answers_unreadable_proposals_and_unblocks_later_ones() {
     cluster.settle();
     let leader = cluster.leader(1);
     let others = [leader % 3 + 1, (leader + 1) % 3 + 1];
-    // The followers have the entries, but their replies are held.
-    others.iter().for_each(|&other| cluster.hold(other, leader));
+    // The followers have the entries, but their slow disks delay the replies. Pulses still open the window.
+    others.iter().for_each(|&other| cluster.core(other).log_disk().set_latency(30_000_000..31_000_000));
     let waiting: Vec<u64> = (0..48).map(|n| cluster.propose(leader, 1, &[n; 15_000])).collect();
     cluster.run_for(ms(20));
     let commit = |cluster: &mut Cluster| cluster.core(leader).group_status(SLOT).raft.commit;
@@ -544,7 +543,8 @@ fn snapshot_answers_unreadable_proposals_and_unblocks_later_ones() {
             cluster.node(leader).platter.damage(&name, offset, FaultKind::Garbage { sector: 1, seed: 3 });
         }
     }
-    others.iter().for_each(|&other| cluster.unhold(other, leader));
+    let latency = cluster.setup.disk_latency.clone();
+    others.iter().for_each(|&other| cluster.core(other).log_disk().set_latency(latency.clone()));
     cluster.run_until(ms(1_000), |cluster| commit(cluster) >= LogIndex(committed.0 + 48));
     cluster.partition(&[&[leader], &others]);
     cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some_and(|now| now != leader));

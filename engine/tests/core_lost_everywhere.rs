@@ -2,14 +2,13 @@
 
 use logdrive::core::{Event, Slot};
 use logdrive_shard::LogIndex;
-use logdrive_testkit::simulated::{Cluster, Setup, ms, payload};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms, payload};
 use logdrive_wal::FaultKind;
 
 const SLOT: Slot = Slot(0);
 
 fn setup() -> Setup {
-    // With grants, a leader would not send so many entries without replies.
-    let mut setup = Setup { groups: 1, preferred: false, frame_version: 6, ..Setup::default() };
+    let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
     let settings = &mut setup.settings;
     settings.snapshots.keep_trailing_entries = 20;
     settings.snapshots.files.chunk_bytes = 4096;
@@ -57,14 +56,18 @@ fn one_has_what_it_cannot_read(cluster: &mut Cluster) -> (u32, u32) {
     let leader = cluster.leader(1);
     let away = leader % 3 + 1;
     let third = (1..=3).find(|node| ![leader, away].contains(node)).expect("there are three");
-    // Delay the replies, so that the commit index never reaches it.
-    cluster.hold(away, leader);
-    cluster.hold(third, leader);
+    // Slow disks delay the replies, but not the pulses that open the window. The commit index never reaches it.
+    for node in [away, third] {
+        cluster.core(node).log_disk().set_latency(30 * MS..31 * MS);
+    }
     let last = (10..110).map(|n| cluster.propose(leader, 1, &large(n))).last().expect("a hundred");
-    cluster.run_until(ms(100), |cluster| cluster.core(away).group_status(SLOT).raft.durable.0 == 111);
+    cluster.run_until(ms(29), |cluster| cluster.core(away).group_status(SLOT).raft.last.0 == 111);
     cluster.hold(leader, away);
-    cluster.unhold(away, leader);
-    cluster.unhold(third, leader);
+    for node in [away, third] {
+        let latency = cluster.setup.disk_latency.clone();
+        cluster.core(node).log_disk().set_latency(latency);
+    }
+    cluster.run_until(ms(100), |cluster| cluster.core(away).group_status(SLOT).raft.durable.0 == 111);
     assert!(cluster.wait(leader, last).result.is_ok());
     cluster.run_for(ms(5));
     cluster.partition(&[&[leader, third], &[away]]);
