@@ -192,7 +192,7 @@ fn long_backlog_makes_clients_wait_instead_of_refusing_them() {
         index.0 - durable(&mut cluster, leader).0.min(index.0)
     });
     let most = ahead.max().unwrap();
-    // Four batches of 64 KiB in flight, and a quarter of the backlog's limit.
+    // Four batches of 64 KiB in flight, and half of the backlog's limit of 128 KiB.
     assert!((2..=5 * (64 << 10) / 10_000).contains(&most), "{most} entries ahead");
 }
 

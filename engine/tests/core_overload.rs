@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use logdrive::api::{Busy, Error, TimingPreset};
+use logdrive::core::{Event, LEVEL_WITH_GROUPS};
 use logdrive::wire::VERSION_MAX;
-use logdrive_shard::{MemberStep, MembershipChange, NodeId, SessionOp};
+use logdrive_shard::{MemberStep, MembershipChange, Moment, NodeId, SessionOp};
+use logdrive_testkit::simulated::groups::move_to;
 use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms};
 
 const LARGE: usize = 60_000;
@@ -35,7 +37,7 @@ fn slow_links() -> Setup {
 fn start(setup: Setup) -> Cluster {
     let mut cluster = Cluster::new(setup);
     cluster.run_until(ms(20_000), |cluster| {
-        (1..=GROUPS).all(|group| cluster.find_leader(group) == Some(group as u32 % 3 + 1))
+        (1..=cluster.setup.groups).all(|group| cluster.find_leader(group) == Some(group as u32 % 3 + 1))
     });
     cluster.settle();
     cluster
@@ -110,7 +112,7 @@ impl Load {
     }
 
     fn contact_losses(&mut self) -> u64 {
-        let now = logdrive_shard::Moment(self.cluster.now);
+        let now = Moment(self.cluster.now);
         let links = (1..=3).flat_map(|node| self.cluster.core(node).metrics(now).links);
         links.map(|link| link.contact_losses).sum()
     }
@@ -211,6 +213,20 @@ fn long_round_trip_loses_no_throughput() {
 }
 
 #[test]
+fn window_grows_at_longest_recommended_round_trips() {
+    use TimingPreset::{CrossZone, Default, Lan, Wan};
+    for (preset, round_trip) in [(Lan, ms(45)), (CrossZone, ms(150)), (Default, ms(400)), (Wan, ms(900))] {
+        let mut setup = Setup { groups: 2, link_delay: round_trip / 2, ..setup() };
+        preset.apply_to(&mut setup.settings.shard);
+        // Nearly three times the first window.
+        let mut load = Load::new(start(setup), 12, &[2]);
+        load.run(round_trip * 9);
+        keeps_up(&mut load, round_trip + ms(10), 4);
+        assert_eq!(load.contact_losses(), 0);
+    }
+}
+
+#[test]
 fn window_follows_round_trip_that_grows() {
     let mut load = Load::new(start(setup()), 16, &[2, 5]);
     load.run(ms(20));
@@ -247,7 +263,7 @@ fn slow_minority_delays_no_write_and_stays_in_contact() {
 
 /// Node 2 leads the quiet group. It hears nothing from its followers, so its windows fill and writes to group 4 wait.
 fn stuck() -> (Cluster, Vec<u64>) {
-    let mut setup = Setup { keeps: usize::MAX, ..setup() };
+    let mut setup = Setup { keeps: usize::MAX, level: LEVEL_WITH_GROUPS, ..setup() };
     setup.settings.shard.election_base = ms(60_000);
     let mut cluster = start(setup);
     cluster.hold(1, 2);
@@ -296,4 +312,119 @@ fn member_change_passes_links_whose_reserve_is_used_up() {
     cluster.run_for(ms(5));
     assert_eq!(cluster.membership(1, QUIET), cluster.membership(2, QUIET));
     assert!(last(&mut cluster, 1, QUIET) > last(&mut cluster, 1, 10));
+}
+
+fn all_succeed(cluster: &mut Cluster, node: u32, tokens: Vec<u64>) {
+    for token in tokens {
+        assert_eq!(cluster.wait(node, token).result.err(), None);
+    }
+}
+
+fn burst(cluster: &mut Cluster, node: u32, group: u64, count: usize) -> Vec<u64> {
+    (0..count).map(|_| cluster.propose(node, group, &[7; LARGE])).collect()
+}
+
+#[test]
+fn stall_is_forgotten_once_nothing_has_waited_for_a_second() {
+    let mut setup = Setup { nodes: 1, groups: 1, ..setup() };
+    setup.settings.disk_stall = ms(5_000);
+    let mut cluster = Cluster::new(setup);
+    cluster.elect();
+    cluster.settle();
+    cluster.core(1).log_disk().set_latency(1_200 * MS..1_201 * MS);
+    burst(&mut cluster, 1, 1, 40);
+    for _ in 0..11 {
+        cluster.wake(1);
+        cluster.run_for(ms(100));
+    }
+    assert!(cluster.core(1).health().proposals_shed > 0);
+    cluster.core(1).log_disk().set_latency(100_000..300_000);
+    cluster.run_for(ms(1_500));
+    let tokens = burst(&mut cluster, 1, 1, 70);
+    all_succeed(&mut cluster, 1, tokens);
+}
+
+#[test]
+fn waiting_proposals_outlive_their_port_and_keep_its_id() {
+    let (mut cluster, tokens) = stuck();
+    let (now, core) = (Moment(cluster.now), cluster.core(2));
+    let port = core.add_port();
+    core.handle(now, Event::Propose { port, token: 0, slot: Cluster::slot(4), payload: b"orphan" }).unwrap();
+    core.remove_port(port);
+    assert_ne!(core.add_port(), port);
+    cluster.unhold(1, 2);
+    cluster.unhold(3, 2);
+    all_succeed(&mut cluster, 2, tokens);
+    cluster.settle();
+    assert_eq!(cluster.core(2).journal().entries[3].last().unwrap().1, b"orphan");
+    assert_eq!(cluster.core(2).add_port(), port);
+    assert_ne!(cluster.core(2).add_port(), port, "it is freed once");
+}
+
+#[test]
+fn nothing_that_ends_leadership_overtakes_waiting_proposals() {
+    let requests: [fn(&mut Cluster) -> u64; 5] = [
+        |cluster| cluster.transfer(2, 4, 1),
+        |cluster| cluster.change(2, 4, &MembershipChange::of(&[MemberStep::Remove(NodeId(2))])),
+        |cluster| cluster.begin(2, 4, move_to(&[1, 3])),
+        |cluster| cluster.ask(2, |_, _| Event::HandOver),
+        |cluster| cluster.ask(2, |_, _| Event::Drain(true)),
+    ];
+    for request in requests {
+        let (mut cluster, tokens) = stuck();
+        request(&mut cluster);
+        cluster.run_for(ms(200));
+        assert!(cluster.core(2).group_status(Cluster::slot(4)).raft.last.0 > 20, "all are appended");
+        cluster.unhold(1, 2);
+        cluster.unhold(3, 2);
+        all_succeed(&mut cluster, 2, tokens);
+    }
+}
+
+#[test]
+fn stuck_group_neither_delays_others_nor_gets_them_refused() {
+    let mut setup = setup();
+    setup.settings.shard.election_base = ms(60_000);
+    let mut cluster = start(setup);
+    cluster.must_change(4, &MembershipChange::of(&[MemberStep::Remove(NodeId(3))]));
+    cluster.run_until(ms(1_000), |cluster| cluster.find_leader(4) == Some(2));
+    cluster.hold(1, 2);
+    burst(&mut cluster, 2, 4, 120);
+    cluster.run_for(ms(600));
+    let refused = cluster.propose(2, 4, &[7; LARGE]);
+    assert!(matches!(cluster.wait(2, refused).result, Err(Error::Busy { why: Busy::LogBacklog, .. })));
+    let (began, tokens) = (cluster.now, burst(&mut cluster, 2, 7, 20));
+    all_succeed(&mut cluster, 2, tokens);
+    assert!(cluster.now - began < 20 * MS);
+}
+
+#[test]
+fn small_write_that_had_to_wait_still_passes_large_ones() {
+    let mut setup = Setup { nodes: 1, groups: 41, ..slow_disks() };
+    setup.settings.log_backlog_bytes_max = 256 << 10;
+    let mut cluster = Cluster::new(setup);
+    cluster.elect();
+    cluster.settle();
+    let large: Vec<_> = (12..=41).map(|group| cluster.propose(1, group, &[7; LARGE])).collect();
+    cluster.run_for(ms(1));
+    let delayed = cluster.core(1).health().proposals_delayed;
+    // These use up the share of small writes.
+    for group in 2..=5 {
+        cluster.propose(1, group, &[7; 15_000]);
+    }
+    let small = [0; 3].map(|n| cluster.propose(1, QUIET, &[n; 100]));
+    assert!(cluster.core(1).health().proposals_delayed >= delayed + 3);
+    all_succeed(&mut cluster, 1, small.to_vec());
+    let answered = large.iter().filter(|token| cluster.answer(1, **token).is_some()).count();
+    assert!(answered <= 15, "{answered} large writes went first");
+}
+
+#[test]
+fn slow_leader_stops_answering_early_before_proposals_have_to_wait() {
+    let mut cluster = start(Setup { groups: 1, ..setup() });
+    cluster.core(2).log_disk().set_latency(100 * MS..101 * MS);
+    for _ in 0..40 {
+        assert!(cluster.write(1, &[7; LARGE]).result.is_ok());
+    }
+    assert_eq!(cluster.core(2).health().proposals_delayed, 0);
 }

@@ -339,6 +339,13 @@ impl Group {
             && self.progress(peer).is_some_and(|progress| progress.matched >= self.commit)
     }
 
+    /// The route that was last reported for `peer`, or [`Route::NONE`].
+    #[doc(hidden)]
+    #[inline]
+    pub fn route_to(&self, peer: NodeId) -> Route {
+        self.peer(peer).map_or(Route::NONE, |peer| self.route(peer))
+    }
+
     /// The number of messages ignored as invalid: a second leader in one term, a conflict below the commit
     /// index, numbers out of range, or a sender without a route.
     pub fn refused_messages(&self) -> u64 {

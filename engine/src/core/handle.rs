@@ -11,7 +11,7 @@ use super::leadership::procedures::leader_transfer::{on_cancel_transfer, on_tran
 use super::lifecycle::procedures::hosting::resolve;
 use super::peers::procedures::links::{on_link_down, on_link_up};
 use super::peers::procedures::receive::on_frame;
-use super::requests::procedures::propose::{on_propose, on_session};
+use super::requests::procedures::propose::{flush_all_waiting, flush_waiting, on_propose, on_session};
 use super::requests::procedures::read::{ReadRequest, on_read};
 use super::requests::proposal_batch::{BatchedProposal, ProposalBatch};
 use super::snapshots::procedures::lifecycle::on_snapshot_disk;
@@ -56,6 +56,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             Event::SnapshotDisk => on_snapshot_disk(&mut states.snapshots),
             Event::Transfer { port, token, slot, to } => {
                 let slot = target(&host.parts.groups, slot);
+                flush_waiting(host, states, scratch, slot.0);
                 on_transfer(host, port, token, slot, to);
             }
             Event::CancelTransfer { port, token, slot } => {
@@ -64,6 +65,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
             Event::Change { port, token, slot, change } => {
                 let slot = target(&host.parts.groups, slot);
+                flush_waiting(host, states, scratch, slot.0);
                 on_change(host, states, (port, token), slot, change);
             }
             Event::Snapshot { port, token, slot } => {
@@ -77,7 +79,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             Event::Drain(draining) => {
                 on_drain(&mut host.parts, &host.rafts, &host.promises, &host.clocks, draining)
             }
-            Event::HandOver => on_hand_over(&mut host.parts, &host.rafts),
+            Event::HandOver => {
+                flush_all_waiting(host, states, scratch);
+                on_hand_over(&mut host.parts, &host.rafts);
+            }
         }
         host.parts.log.maybe_submit_early(host.parts.now);
         Ok(())

@@ -70,7 +70,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             // Work after the submit caused new writes: for example, a single voter won its election.
             host.parts.log.submit_again(host.parts.now);
         }
-        plan_admission(&mut host.parts);
+        plan_admission(&mut host.parts, &host.rafts);
         renew_grants(&mut host.parts, &host.promises, &host.clocks);
         Ok(())
     }
@@ -204,7 +204,7 @@ fn expire_deadlines<D: Disk, M: StateMachine>(
     scratch.slots = slots;
     send_commit_notices(host);
     pulse_when_due(host);
-    balance_when_due(host, &states.snapshots);
+    balance_when_due(host, states, scratch);
     retry_crashed_when_due(&mut host.parts, &host.rafts, &mut states.guard);
     if host.dynamic.next_poll() <= host.parts.now {
         poll_dynamic(host, states);

@@ -15,6 +15,7 @@ use crate::core::dynamic::procedures::room::set_state_room;
 use crate::core::dynamic::procedures::slots::set_registry;
 use crate::core::lifecycle::procedures::hosting::resolve;
 use crate::core::lifecycle::procedures::numbers::set_level;
+use crate::core::requests::procedures::propose::flush_waiting;
 use crate::core::requests::procedures::refusals::check_leader;
 use crate::core::sink::StepSink;
 use crate::core::state::Core;
@@ -61,7 +62,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         group: GroupId,
         operation: GroupOperation,
     ) {
-        operate(&mut self.host, &self.states.machine, now, port, token, group, operation);
+        self.host.parts.advance_clock(now);
+        if let Some(slot) = self.host.parts.groups.slot_of(group) {
+            flush_waiting(&mut self.host, &mut self.states, &mut self.scratch, slot);
+        }
+        operate(&mut self.host, &self.states.machine, port, token, group, operation);
     }
 
     /// See `Engine::set_state_room`. It holds for all cores that share this one's registry.

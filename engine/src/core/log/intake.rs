@@ -53,6 +53,11 @@ impl Intake {
         intake
     }
 
+    #[inline]
+    pub(super) fn limit(&self) -> u64 {
+        self.limit
+    }
+
     fn update_limit(&mut self) {
         let wanted = self.rate.bytes_in(BACKLOG_TIME).max(self.limit_min);
         self.limit = wanted.min(self.backlog_max / 2).max(LIMIT_BYTES_MIN);

@@ -32,9 +32,6 @@ use crate::wire::EntryKind;
 /// How often a log that is out of space is tried again.
 pub(super) const LOG_RETRY: Duration = Duration::from_millis(100);
 
-/// Leaders apply ahead of the log while its backlog is within its limit, divided by this.
-const OVERTAKEN_DIVISOR: u64 = 4;
-
 /// The log of all groups of a core.
 pub(crate) struct Log<D: Disk> {
     wal: Wal<D>,
@@ -176,12 +173,12 @@ impl<D: Disk> Log<D> {
         is_late && *self.wal.health() != Health::OutOfSpace
     }
 
-    /// Whether leaders may apply entries that are not durable here yet. Beyond this bound their clients wait for the disk, which
-    /// slows them down before the backlog causes refusals. A group that is ahead cannot take a snapshot, so its entries must not need
-    /// the space that one would free.
+    /// Whether leaders may apply entries that are not durable here yet. Beyond half of the backlog's limit their clients wait for the
+    /// disk, which slows them down before proposals have to wait. A group that is ahead cannot take a snapshot, so its entries must not
+    /// need the space that one would free.
     #[inline]
-    pub(crate) fn may_be_overtaken(&self, settings: &CoreSettings) -> bool {
-        self.wal.backlog_bytes() <= settings.log_backlog_bytes_max / OVERTAKEN_DIVISOR
+    pub(crate) fn may_be_overtaken(&self) -> bool {
+        self.wal.backlog_bytes() <= self.intake.limit() / 2
             && matches!(self.wal.health(), Health::Running)
             && self.wal.has_files_for_backlog()
     }

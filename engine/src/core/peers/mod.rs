@@ -200,6 +200,12 @@ impl Peers {
         self.links.iter().position(|link| link.node == node && link.up && link.shares(slot))
     }
 
+    /// The link on which a group reaches another member. Unlike [`Peers::link_to`], it needs no search.
+    #[inline]
+    pub(crate) fn link_of_member(&self, group: &Group, node: NodeId) -> Option<usize> {
+        unpack_route(group.route_to(node)).map(|(at, _)| at).filter(|&at| self.links[at].up)
+    }
+
     /// The route to a peer's replica. There is none if it has no replica, or a superseded one.
     pub(super) fn route_to(&self, at: usize, slot: u32) -> Route {
         let link = &self.links[at];
@@ -276,8 +282,8 @@ impl Peers {
 
     /// Whether enough voters have space for an entry.
     #[inline(always)]
-    pub(crate) fn quorum_has_room(&self, me: NodeId, slot: u32, group: &Group) -> bool {
-        !self.any_full || self.has_quorum_without(me, slot, group, |link| link.peer_full)
+    pub(crate) fn quorum_has_room(&self, me: NodeId, group: &Group) -> bool {
+        !self.any_full || self.has_quorum_without(me, group, |link| link.peer_full)
     }
 
     /// Whether a group can commit without the voters whose link `is_full`. Voters that are out of contact count against it only if
@@ -285,15 +291,12 @@ impl Peers {
     pub(crate) fn has_quorum_without(
         &self,
         me: NodeId,
-        slot: u32,
         group: &Group,
         is_full: impl Fn(&Link) -> bool,
     ) -> bool {
         [group.membership().voters(), group.membership().outgoing()].into_iter().all(|voters| {
             let (mut able, mut any_full) = (usize::from(voters.contains(&me)), false);
-            for at in
-                voters.iter().filter(|voter| **voter != me).filter_map(|voter| self.link_to(slot, *voter))
-            {
+            for at in voters.iter().filter_map(|voter| self.link_of_member(group, *voter)) {
                 let full = is_full(&self.links[at]);
                 any_full |= full;
                 able += usize::from(self.links[at].contact && !full);

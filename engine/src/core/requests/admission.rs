@@ -61,10 +61,9 @@ impl Admission {
         self.ports.answer(port, token, result, reply);
     }
 
-    /// Takes back a request that began without bytes, and leaves it unanswered.
-    pub(super) fn withdraw(&mut self, port: PortId) {
+    /// Stops counting a request that began without bytes. Its port's id stays reserved until [`Ports::forget`].
+    pub(super) fn withdraw(&mut self) {
         self.count -= 1;
-        self.ports.forget(port);
     }
 
     #[inline]

@@ -1,7 +1,7 @@
 //! Proposals that wait to be appended, because the log or the links to a quorum are behind.
 //!
-//! Here they delay nobody else, and can still be refused. The queue takes as much as it has lately passed on in [`WAIT`], and
-//! refuses the rest at once.
+//! Here they delay nobody else, and can still be refused. Each group has its own line, and the groups take turns. The queue takes as
+//! much as it has lately passed on in [`WAIT`], and refuses the rest at once. Only what can delay a proposal counts against it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use logdrive_shard::{GroupId, Moment, SessionOp};
 
 use super::Requests;
 use crate::api::{Busy, Error};
-use crate::core::base::flow::{DrainRate, Load};
+use crate::core::base::flow::{DrainRate, Load, SMALL_BYTES};
 use crate::core::log::record::RECORD_BYTES;
 use crate::ids::PortId;
 
@@ -18,6 +18,10 @@ use crate::ids::PortId;
 const WAIT: Duration = Duration::from_millis(250);
 /// A proposal that has waited this long is refused.
 const WAIT_MAX: Duration = Duration::from_secs(1);
+/// A queue that was empty for this long forgets its rate. Only waiting proposals could correct what a stall left behind.
+const RATE_LIFETIME: Duration = Duration::from_secs(1);
+/// A group's turn ends when it has passed on this much.
+const TURN_BYTES: u64 = SMALL_BYTES as u64;
 /// The bounds of the pause that a refusal asks for. Clients return before the queue runs empty.
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_millis(200);
@@ -42,15 +46,50 @@ pub(crate) fn cost(payload_bytes: usize) -> u64 {
     payload_bytes as u64 + RECORD_BYTES
 }
 
+/// The waiting proposals of one slot.
+#[derive(Debug, Default)]
+struct Line {
+    /// With their deadlines, in the order of arrival.
+    proposals: VecDeque<(Moment, WaitingProposal)>,
+    bytes: u64,
+    /// What it has passed on since its turn began.
+    served: u64,
+}
+
+/// What waited at the end of the last turn.
+#[derive(Debug, Default)]
+pub(crate) struct Survey {
+    /// The bytes of groups whose writes are not small.
+    pub(crate) large: u64,
+    /// The bytes of groups whose links to a quorum are backed up.
+    pub(crate) blocked: u64,
+    /// A small write can be appended.
+    pub(crate) has_small_ready: bool,
+}
+
+/// What a new proposal would wait for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Obstacles {
+    pub(crate) log: bool,
+    pub(crate) links: bool,
+    /// It passes large writes.
+    pub(crate) is_small: bool,
+}
+
 /// The queue, and what the current turn has admitted.
 #[derive(Debug, Default)]
 pub(crate) struct Waiting {
-    /// With their deadlines, in the order of arrival.
-    queue: VecDeque<(Moment, WaitingProposal)>,
-    /// By slot: how many are in the queue.
-    counts: Vec<u32>,
+    /// By slot.
+    lines: Vec<Line>,
+    /// The slots whose lines are not empty, in the order of their turns. A *position* is an index into this.
+    order: VecDeque<u32>,
     bytes: u64,
+    survey: Survey,
+    /// No proposal expires before this.
+    next_deadline: Moment,
     rate: DrainRate,
+    /// When the last turn ended with proposals in the queue.
+    used_at: Moment,
     /// What the log and all links can take in this turn; 0 while proposals wait.
     free: u64,
     /// The bytes admitted in this turn; of those, small ones beyond `free`, and those from the queue.
@@ -82,31 +121,53 @@ impl Waiting {
 
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
-        self.queue.is_empty()
+        self.order.is_empty()
     }
 
-    /// Whether a group has proposals here, which later ones must not overtake.
-    pub(crate) fn has(&self, slot: u32) -> bool {
-        self.counts.get(slot as usize).is_some_and(|count| *count > 0)
+    /// The bytes that a group has here. Its later proposals must not overtake them.
+    pub(crate) fn bytes_of(&self, slot: u32) -> u64 {
+        self.lines.get(slot as usize).map_or(0, |line| line.bytes)
     }
 
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Whether one more proposal would wait too long, or the queue has `bytes_max`.
-    pub(crate) fn is_full(&self, bytes_max: u64) -> bool {
-        !self.is_empty() && self.bytes >= self.rate.bytes_in(WAIT).min(bytes_max)
+    /// Whether one more proposal would wait too long, or its group has as much as is left of `bytes_max`.
+    pub(crate) fn is_full(&self, slot: u32, obstacles: Obstacles, bytes_max: u64) -> bool {
+        let passed = match obstacles {
+            Obstacles { log: false, links: false, .. } => self.bytes,
+            Obstacles { is_small: true, .. } => self.survey.large,
+            Obstacles { links: false, .. } => self.survey.blocked,
+            Obstacles { links: true, .. } => 0,
+        };
+        self.bytes.saturating_sub(passed) > self.rate.bytes_in(WAIT)
+            || self.bytes + self.bytes_of(slot) > bytes_max
     }
 
-    pub(crate) fn get(&self, position: usize) -> Option<&WaitingProposal> {
-        self.queue.get(position).map(|(_, proposal)| proposal)
+    /// The oldest proposal of the group at `position`.
+    pub(crate) fn head(&self, position: usize) -> Option<&WaitingProposal> {
+        self.lines[*self.order.get(position)? as usize].proposals.front().map(|(_, proposal)| proposal)
     }
 
-    /// When the oldest proposal must be refused.
+    pub(crate) fn position_of(&self, slot: u32) -> Option<usize> {
+        (self.bytes_of(slot) > 0).then(|| self.order.iter().position(|other| *other == slot))?
+    }
+
+    /// When to look for proposals that have waited too long.
     #[inline]
     pub(crate) fn next_deadline(&self) -> Moment {
-        self.queue.front().map_or(Moment::NEVER, |(deadline, _)| *deadline)
+        if self.is_empty() { Moment::NEVER } else { self.next_deadline }
+    }
+
+    /// The first position from `from` on with a proposal that has waited too long. Call it until there is none.
+    pub(crate) fn find_expired(&mut self, now: Moment, from: usize) -> Option<usize> {
+        let deadline = |slot: &u32| self.lines[*slot as usize].proposals.front().map(|(at, _)| *at);
+        let found = self.order.range(from..).position(|slot| deadline(slot).is_some_and(|at| at <= now));
+        if found.is_none() {
+            self.next_deadline = self.order.iter().filter_map(deadline).min().unwrap_or(Moment::NEVER);
+        }
+        found.map(|offset| from + offset)
     }
 
     #[inline]
@@ -114,18 +175,33 @@ impl Waiting {
         self.is_due
     }
 
-    /// Counts a proposal that has left the queue for the log.
-    pub(crate) fn on_drained(&mut self, cost: u64) {
+    /// Counts a proposal that has left the line at `position` for the log. A group that has had its turn goes to the back.
+    fn on_drained(&mut self, position: usize, slot: u32, cost: u64) {
         self.drained += cost;
+        let line = &mut self.lines[slot as usize];
+        if line.proposals.is_empty() {
+            return;
+        }
+        line.served += cost;
+        if line.served >= TURN_BYTES {
+            line.served = 0;
+            self.order.remove(position);
+            self.order.push_back(slot);
+        }
     }
 
     /// Begins the next turn's count, in which the log and the links can take `free` bytes.
     #[inline]
-    pub(crate) fn end_turn(&mut self, now: Moment, free: u64, log_takes_more: bool) {
+    pub(crate) fn end_turn(&mut self, now: Moment, free: u64, log_takes_more: bool, survey: Survey) {
         let load = if self.is_empty() { Load::Idle } else { Load::Saturated };
         self.rate.update(now, std::mem::take(&mut self.drained), load);
+        if !self.is_empty() {
+            self.used_at = now;
+        }
         self.waits_for_log &= !self.is_empty();
-        self.is_due = !self.is_empty() && log_takes_more && (self.waits_for_log || self.admitted > 0);
+        self.is_due = survey.has_small_ready
+            || (!self.is_empty() && log_takes_more && (self.waits_for_log || self.admitted > 0));
+        self.survey = survey;
         self.free = if self.is_empty() { free } else { 0 };
         (self.admitted, self.admitted_small) = (0, 0);
     }
@@ -155,20 +231,49 @@ impl Requests {
     pub(crate) fn add_waiting(&mut self, now: Moment, proposal: WaitingProposal) {
         let waiting = &mut self.waiting;
         self.admission.begin(proposal.from.0, 0);
-        waiting.counts.resize(waiting.counts.len().max(proposal.slot as usize + 1), 0);
-        waiting.counts[proposal.slot as usize] += 1;
-        waiting.bytes += cost(proposal.payload.len());
-        waiting.queue.push_back((now.after(WAIT_MAX), proposal));
+        if waiting.is_empty() {
+            waiting.next_deadline = now.after(WAIT_MAX);
+            if now.since(waiting.used_at) >= RATE_LIFETIME {
+                waiting.rate = DrainRate::default();
+            }
+        }
+        let (slot, cost) = (proposal.slot, cost(proposal.payload.len()));
+        waiting.lines.resize_with(waiting.lines.len().max(slot as usize + 1), Line::default);
+        let line = &mut waiting.lines[slot as usize];
+        if line.proposals.is_empty() {
+            waiting.order.push_back(slot);
+        }
+        line.proposals.push_back((now.after(WAIT_MAX), proposal));
+        line.bytes += cost;
+        waiting.bytes += cost;
         waiting.free = 0;
         waiting.delayed += 1;
     }
 
-    /// Takes the proposal at `position` out of the queue, as if it had just arrived. `None` if its port has closed.
+    /// Takes out the oldest proposal of the group at `position`. Append or refuse it, and then call [`Requests::end_waiting`].
     pub(crate) fn take_waiting(&mut self, position: usize) -> Option<WaitingProposal> {
-        let (_, proposal) = self.waiting.queue.remove(position)?;
-        self.waiting.counts[proposal.slot as usize] -= 1;
-        self.waiting.bytes -= cost(proposal.payload.len());
-        self.admission.withdraw(proposal.from.0);
-        self.is_open(proposal.from.0).then_some(proposal)
+        let waiting = &mut self.waiting;
+        let line = &mut waiting.lines[*waiting.order.get(position)? as usize];
+        let (_, proposal) = line.proposals.pop_front()?;
+        line.bytes -= cost(proposal.payload.len());
+        waiting.bytes -= cost(proposal.payload.len());
+        if line.proposals.is_empty() {
+            *line = Line::default();
+            waiting.order.remove(position);
+        }
+        self.admission.withdraw();
+        Some(proposal)
+    }
+
+    /// [`Requests::take_waiting`] for a proposal that flow control has admitted.
+    pub(crate) fn take_admitted(&mut self, position: usize) -> Option<WaitingProposal> {
+        let proposal = self.take_waiting(position)?;
+        self.waiting.on_drained(position, proposal.slot, cost(proposal.payload.len()));
+        Some(proposal)
+    }
+
+    /// Ends a proposal's claim on the id of its port, which may have closed while it waited.
+    pub(crate) fn end_waiting(&mut self, port: PortId) {
+        self.admission.ports.forget(port);
     }
 }

@@ -209,7 +209,7 @@ fn choose_ranges<D: Disk, M: StateMachine>(
     let may_split = || machine.supports_splits() || dynamic.has_intents();
     let never: fn(&[u8]) -> bool = |_| false;
     let tells_costly = machine.costly().or_else(|| may_split().then_some(never));
-    let may_be_early = parts.log.may_be_overtaken(&parts.settings);
+    let may_be_early = parts.log.may_be_overtaken();
     let mut costly = 0;
     // A group that is queued again is not visited twice.
     for n in 0..parts.groups.apply_queue_len() {

@@ -4,9 +4,7 @@
 //! tell each other of a new group (`sharing.rs`), and leaders carry out intents (`intents.rs`). A repeated request finds the
 //! operation in progress or done.
 
-use logdrive_shard::{
-    Group, GroupId, Intent, LogIndex, Membership, Moment, NodeId, SPLIT_ARGUMENT_BYTES_MAX,
-};
+use logdrive_shard::{Group, GroupId, Intent, LogIndex, Membership, NodeId, SPLIT_ARGUMENT_BYTES_MAX};
 use logdrive_wal::Disk;
 
 use super::discard::{discard_unborn_everywhere, remove_if_left_behind};
@@ -43,13 +41,11 @@ const WAIT_ELECTIONS: u32 = 300;
 pub(in crate::core) fn operate<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
     machine: &M,
-    now: Moment,
     port: PortId,
     token: u64,
     group: GroupId,
     mut operation: GroupOperation,
 ) {
-    host.parts.advance_clock(now);
     if !host.parts.requests.is_open(port) {
         return;
     }

@@ -20,8 +20,10 @@ use crate::core::parts::Parts;
 use crate::core::peers::Peers;
 use crate::core::peers::link::Link;
 use crate::core::peers::procedures::pulses::pulse_all;
-use crate::core::snapshots::Snapshots;
+use crate::core::requests::procedures::propose::flush_waiting;
+use crate::core::scratch::Scratch;
 use crate::core::snapshots::procedures::retention::resuming_nodes;
+use crate::core::states::States;
 use crate::core::step::end_step;
 use crate::ids::Slot;
 use crate::mutant;
@@ -79,11 +81,13 @@ pub(in crate::core) fn on_hand_over<D: Disk>(parts: &mut Parts<D>, rafts: &[Grou
 
 pub(in crate::core) fn balance_when_due<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
-    snapshots: &Snapshots<D, M>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
 ) {
     if host.parts.now < host.parts.balancer.next_round() {
         return;
     }
+    let snapshots = &states.snapshots;
     let snapshot_receivers = snapshots
         .snapshot_receivers()
         .chain(resuming_nodes(&host.rafts, snapshots, host.parts.now))
@@ -92,29 +96,30 @@ pub(in crate::core) fn balance_when_due<D: Disk, M: StateMachine>(
     for _ in 0..host.parts.balancer.begin_round(host.parts.now, &host.rafts, snapshot_receivers, urgent) {
         let Some(slot) = host.parts.balancer.begin_check(urgent) else { break };
         let is_misplaced = is_misplaced(&host.parts, &host.rafts, slot);
-        if is_misplaced {
-            maybe_transfer(host, slot);
+        if is_misplaced && let Some(to) = choose_successor(host, slot) {
+            flush_waiting(host, states, scratch, slot);
+            begin_transfer(host, slot, to);
         }
         host.parts.balancer.end_check(&mut host.parts.groups, slot, is_misplaced);
     }
     host.parts.balancer.end_round(host.parts.now);
 }
 
-/// Begins a transfer to the preferred node or, if this node must give up the group, to any node that could take over at once.
-fn maybe_transfer<D: Disk>(host: &mut Host<D>, slot: u32) {
+/// The preferred node or, if this node must give up the group, any node that could take over at once.
+fn choose_successor<D: Disk>(host: &Host<D>, slot: u32) -> Option<NodeId> {
     let group = &host.rafts[slot as usize];
     let nobody_wants = !host.parts.peers.iter().any(Link::takes_leaders);
     // If the group would otherwise stand still, a successor that is full, draining or has declined is better than none.
     let anybody_will_do = host.parts.eligibility.is_handing_over() || group.holds_up_followers();
     if group.transferring().is_some() || (nobody_wants && !anybody_will_do) {
-        return;
+        return None;
     }
     let has_declined =
         |node: NodeId| host.parts.balancer.has_declined(host.parts.now, slot, node, DECLINED_URGENT);
     let must_go = host.parts.sheds_leaders()
         || host.parts.repairs.is_damaged(slot)
         || is_stuck(&host.parts.groups, &host.parts.hindrances, slot);
-    let to = if must_go {
+    if must_go {
         let best = best_successor(&host.parts, &host.rafts, Slot(slot), has_declined);
         let anybody = || {
             let able = group.membership().members().filter(|node| group.peer_caught_up(*node));
@@ -138,8 +143,10 @@ fn maybe_transfer<D: Disk>(host: &mut Host<D>, slot: u32) {
         ready_preferred_leader(&host.parts, &host.rafts, slot)
     } else {
         None
-    };
-    let Some(to) = to else { return };
+    }
+}
+
+fn begin_transfer<D: Disk>(host: &mut Host<D>, slot: u32, to: NodeId) {
     let begun = host.step(slot, |group, env| group.transfer_leadership(env, to)).is_ok();
     end_step(host, slot);
     if begun {

@@ -67,10 +67,7 @@ pub(in crate::core) fn propose_with_time<D: Disk, M: StateMachine>(
             entry[place..place + 8].copy_from_slice(&time.to_le_bytes());
             propose_or_refuse(host, states, port, token, slot, (kind, entry));
         }
-        Err(error) if host.parts.requests.is_open(port) => {
-            refuse(&mut host.parts.requests, &mut host.parts.counters, port, token, error)
-        }
-        Err(_) => {}
+        Err(error) => refuse(&mut host.parts.requests, &mut host.parts.counters, port, token, error),
     }
 }
 

@@ -2,8 +2,9 @@
 //!
 //! Pulses, votes and replies are never held back, but they travel behind the appends that were sent before them. So the window is the lesser of:
 //!
-//! - **What the path carries** in two round trips plus [`QUEUE_TIME`], the *target*. After each quarter of the window, a pulse asks to be echoed at
-//!   once: a *probe*. An echo within the target shows a rate that the path can carry, and only ever widens the window. Late echoes narrow it.
+//! - **What the path carries** in two round trips plus [`QUEUE_TIME`], the *target*. That exceeds one round trip by at most a quarter of the timeout.
+//!   After each quarter of the window, a pulse asks to be echoed at once: a *probe*. An echo within the target shows a rate that the path can
+//!   carry, and only ever widens the window. Late echoes narrow it.
 //! - **What the peer's log grants** with each pulse. A grant counts from the pulse that it echoes, so a lost one needs no repair.
 //!
 //! Small appends have a *reserve* beyond the window. Snapshots have a window of their own, of the path's size, so neither they nor appends starve.
@@ -271,7 +272,8 @@ impl Window {
     fn resize(&mut self, probe: &Probe, took: Duration) {
         self.on_round_trip(took);
         let round_trip = self.round_trip.unwrap_or(took);
-        let target_max = self.timeout / 4;
+        // Only the time in queues is capped: no window can shorten the round trip itself.
+        let target_max = round_trip + (self.timeout / 4).min(self.timeout.saturating_sub(round_trip) / 2);
         let target = (round_trip * 2 + QUEUE_TIME.min(self.timeout / 8)).min(target_max);
         let in_target = |bytes| scale(bytes, target.as_nanos() as u64, took.as_nanos() as u64);
         if took <= target {

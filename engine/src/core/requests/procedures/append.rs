@@ -21,6 +21,7 @@ use crate::core::step::end_step_inline;
 use crate::ids::{PortId, Slot};
 use crate::wire::EntryKind;
 
+/// The port must be open, or still expect an answer.
 pub(in crate::core) fn propose_or_refuse<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
     states: &mut States<D, M>,
@@ -29,9 +30,6 @@ pub(in crate::core) fn propose_or_refuse<D: Disk, M: StateMachine>(
     slot: Slot,
     entry: (EntryKind, &[u8]),
 ) {
-    if !host.parts.requests.is_open(port) {
-        return;
-    }
     if let Err(error) = propose(host, states, port, token, slot, entry) {
         refuse(&mut host.parts.requests, &mut host.parts.counters, port, token, error);
     }
@@ -135,7 +133,7 @@ pub(in crate::core) fn admit_entry<D: Disk, M: StateMachine>(
     // The bytes of all waiting requests approximate the uncommitted bytes of all groups.
     parts.log.admit_to_share(group.uncommitted_bytes().into(), parts.requests.bytes(), bytes)?;
     let unwritten = flags.has(SlotFlags::UNWRITTEN);
-    if unwritten || !parts.peers.quorum_has_room(parts.me, slot.0, group) {
+    if unwritten || !parts.peers.quorum_has_room(parts.me, group) {
         return Err(parts.log.out_of_space());
     }
     Ok(())
@@ -150,7 +148,7 @@ pub(in crate::core) fn admit_for_reads<D: Disk>(
     bytes: u64,
 ) -> Result<(), Error> {
     parts.log.admit_into_headroom(bytes)?;
-    if !parts.peers.quorum_has_room(parts.me, slot.0, &rafts[slot.0 as usize]) {
+    if !parts.peers.quorum_has_room(parts.me, &rafts[slot.0 as usize]) {
         return Err(parts.log.out_of_space());
     }
     match stopped_error(&parts.stops, slot.0) {

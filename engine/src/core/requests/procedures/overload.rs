@@ -12,12 +12,9 @@ use crate::core::base::flow::SMALL_BYTES;
 use crate::core::host::Host;
 use crate::core::parts::Parts;
 use crate::core::peers::link::Link;
-use crate::core::requests::waiting::{WaitingProposal, cost};
+use crate::core::requests::waiting::{Obstacles, Survey, WaitingProposal, cost};
 use crate::core::states::States;
 use crate::ids::{PortId, Slot};
-
-/// The most proposals that one turn passes over because their links are behind.
-const PASSED_OVER_MAX: usize = 64;
 
 /// Decides about a proposal that was not admitted freely. Returns true if the caller is to go on with it; otherwise it waits, or was refused.
 #[inline(never)]
@@ -29,18 +26,21 @@ pub(super) fn admit_or_hold<D: Disk, M: StateMachine>(
     (op, payload): (Option<SessionOp<'static>>, &[u8]),
 ) -> bool {
     let parts = &mut host.parts;
-    let is_valid =
-        payload.len() <= parts.settings.payload_bytes_max as usize && parts.requests.is_open(from.0);
+    let is_valid = payload.len() <= parts.settings.payload_bytes_max as usize;
     // The caller refuses the others.
     let Some(group) = host.rafts.get(slot.0 as usize).filter(|group| group.is_leader() && is_valid) else {
         return true;
     };
-    if !parts.requests.waiting.has(slot.0) && admit_new(parts, group, slot.0, payload.len()) {
+    let (bytes, queued) = (payload.len() as u64, parts.requests.waiting.bytes_of(slot.0));
+    let is_small = is_small(group, queued + bytes);
+    if queued == 0 && may_pass(parts, group, is_small, admitted(parts)) {
+        charge(parts, is_small, cost(payload.len()));
         return true;
     }
-    let bytes = payload.len() as u64;
     parts.requests.waiting.waits_for_log |= !parts.log.takes(false);
-    let held = match parts.requests.waiting.is_full(parts.settings.request_bytes_max / 2) {
+    let log = parts.requests.waiting.waits_for_log;
+    let obstacles = Obstacles { log, links: is_blocked(parts, group), is_small };
+    let held = match parts.requests.waiting.is_full(slot.0, obstacles, parts.settings.request_bytes_max / 2) {
         true => Err(parts.requests.waiting.refusal(parts.now, parts.core_id.0, cost(payload.len()))),
         false => parts.requests.check_limits(payload.len() + parts.requests.waiting.bytes() as usize),
     };
@@ -59,21 +59,27 @@ pub(super) fn admit_or_hold<D: Disk, M: StateMachine>(
     false
 }
 
-/// Admits a proposal ahead of those that wait, if it is small or takes nothing that they wait for.
-fn admit_new<D: Disk>(parts: &mut Parts<D>, group: &Group, slot: u32, payload_bytes: usize) -> bool {
-    let waiting = &parts.requests.waiting;
-    let is_small = group.uncommitted_bytes() as usize + payload_bytes <= SMALL_BYTES as usize;
-    let is_behind = |link: &Link| {
-        waiting.admitted >= link.proposal_bytes()
-            && (!is_small || waiting.admitted_small >= link.reserve_left())
-    };
-    let is_admitted = (is_small || !waiting.waits_for_log)
+/// Whether a group's writes are small, with `bytes` that are not appended yet.
+fn is_small(group: &Group, bytes: u64) -> bool {
+    u64::from(group.uncommitted_bytes()) + bytes <= u64::from(SMALL_BYTES)
+}
+
+/// Whether appends already wait for so many of a group's links that the rest are no quorum.
+fn is_blocked<D: Disk>(parts: &Parts<D>, group: &Group) -> bool {
+    !parts.peers.has_quorum_without(parts.me, group, |link| link.proposal_bytes() == 0)
+}
+
+/// Whether a proposal may go ahead of other groups that wait: it is small, or takes nothing that they wait for. The turn has
+/// admitted `all` bytes, and `small` of them as small writes.
+fn may_pass<D: Disk>(parts: &Parts<D>, group: &Group, is_small: bool, (all, small): (u64, u64)) -> bool {
+    let is_behind = |link: &Link| all >= link.proposal_bytes() && (!is_small || small >= link.reserve_left());
+    (is_small || !parts.requests.waiting.waits_for_log)
         && parts.log.takes(is_small)
-        && parts.peers.has_quorum_without(parts.me, slot, group, is_behind);
-    if is_admitted {
-        charge(parts, is_small, cost(payload_bytes));
-    }
-    is_admitted
+        && parts.peers.has_quorum_without(parts.me, group, is_behind)
+}
+
+fn admitted<D: Disk>(parts: &Parts<D>) -> (u64, u64) {
+    (parts.requests.waiting.admitted, parts.requests.waiting.admitted_small)
 }
 
 fn charge<D: Disk>(parts: &mut Parts<D>, is_small: bool, cost: u64) {
@@ -84,50 +90,66 @@ fn charge<D: Disk>(parts: &mut Parts<D>, is_small: bool, cost: u64) {
 
 /// Refuses the proposals that have waited too long.
 pub(super) fn expire_waiting<D: Disk>(parts: &mut Parts<D>) {
-    while parts.requests.waiting.next_deadline() <= parts.now {
-        let Some(WaitingProposal { from, payload, .. }) = parts.requests.take_waiting(0) else { continue };
+    if parts.now < parts.requests.waiting.next_deadline() {
+        return;
+    }
+    let mut position = 0;
+    while let Some(found) = parts.requests.waiting.find_expired(parts.now, position)
+        && let Some(WaitingProposal { from, payload, .. }) = parts.requests.take_waiting(found)
+    {
         let error = parts.requests.waiting.refusal(parts.now, parts.core_id.0, cost(payload.len()));
         refuse(&mut parts.requests, &mut parts.counters, from.0, from.1, error);
+        parts.requests.end_waiting(from.0);
+        position = found;
     }
 }
 
-/// The oldest waiting proposal that can be appended now. `passed_over` has the slots of those before it, and starts empty in each turn.
-pub(super) fn next_admitted<D: Disk>(
-    host: &mut Host<D>,
-    passed_over: &mut Vec<u32>,
-) -> Option<WaitingProposal> {
+/// The next small write that can be appended now. `position` starts at 0 in each turn, and moves past the groups that have none.
+pub(super) fn next_small<D: Disk>(host: &mut Host<D>, position: &mut usize) -> Option<WaitingProposal> {
     let parts = &mut host.parts;
-    while passed_over.len() < PASSED_OVER_MAX {
-        let next = parts.requests.waiting.get(passed_over.len())?;
-        let (slot, cost) = (next.slot, cost(next.payload.len()));
-        parts.requests.waiting.waits_for_log = !parts.log.takes(false);
-        if parts.requests.waiting.waits_for_log {
-            break;
+    while parts.log.takes(true) {
+        let next = parts.requests.waiting.head(*position)?;
+        let (group, bytes) = (&host.rafts[next.slot as usize], next.payload.len());
+        if is_small(group, bytes as u64) && may_pass(parts, group, true, admitted(parts)) {
+            charge(parts, true, cost(bytes));
+            return parts.requests.take_admitted(*position);
         }
-        if passed_over.contains(&slot) || !links_admit(parts, &host.rafts[slot as usize], slot, cost) {
-            passed_over.push(slot);
-        } else if let Some(proposal) = parts.requests.take_waiting(passed_over.len()) {
-            charge(parts, false, cost);
-            parts.requests.waiting.on_drained(cost);
-            return Some(proposal);
-        }
+        *position += 1;
     }
     None
 }
 
+/// Like [`next_small`], for writes of any size. A group whose links are behind keeps its place.
+pub(super) fn next_in_turn<D: Disk>(host: &mut Host<D>, position: &mut usize) -> Option<WaitingProposal> {
+    let parts = &mut host.parts;
+    loop {
+        let next = parts.requests.waiting.head(*position)?;
+        let (group, cost) = (&host.rafts[next.slot as usize], cost(next.payload.len()));
+        parts.requests.waiting.waits_for_log = !parts.log.takes(false);
+        if parts.requests.waiting.waits_for_log {
+            return None;
+        }
+        if links_admit(parts, group, cost) {
+            charge(parts, false, cost);
+            return parts.requests.take_admitted(*position);
+        }
+        *position += 1;
+    }
+}
+
 /// Whether a quorum's links take a proposal that has waited, if need be on their shares.
-fn links_admit<D: Disk>(parts: &mut Parts<D>, group: &Group, slot: u32, cost: u64) -> bool {
+fn links_admit<D: Disk>(parts: &mut Parts<D>, group: &Group, cost: u64) -> bool {
     let (me, admitted, peers) = (parts.me, parts.requests.waiting.admitted, &mut parts.peers);
     let is_behind = |link: &Link| admitted >= link.proposal_bytes();
-    if !group.is_leader() || peers.has_quorum_without(me, slot, group, is_behind) {
+    if !group.is_leader() || peers.has_quorum_without(me, group, is_behind) {
         return true;
     }
-    if !peers.has_quorum_without(me, slot, group, |link| is_behind(link) && !link.has_share()) {
+    if !peers.has_quorum_without(me, group, |link| is_behind(link) && !link.has_share()) {
         return false;
     }
     for node in group.membership().members() {
         if let Some(at) =
-            peers.link_to(slot, node).filter(|&at| is_behind(&peers[at]) && peers[at].has_share())
+            peers.link_of_member(group, node).filter(|&at| is_behind(&peers[at]) && peers[at].has_share())
         {
             peers[at].spend_share(cost);
         }
@@ -137,8 +159,21 @@ fn links_admit<D: Disk>(parts: &mut Parts<D>, group: &Group, slot: u32, cost: u6
 
 /// Finds out how much the next turn may admit. Call it after the log was submitted.
 #[inline]
-pub(in crate::core) fn plan_admission<D: Disk>(parts: &mut Parts<D>) {
+pub(in crate::core) fn plan_admission<D: Disk>(parts: &mut Parts<D>, rafts: &[Group]) {
     parts.log.update_intake(parts.now);
     let free = parts.log.free_bytes().min(parts.peers.proposal_bytes());
-    parts.requests.waiting.end_turn(parts.now, free, parts.log.takes(false));
+    let survey = survey(parts, rafts);
+    parts.requests.waiting.end_turn(parts.now, free, parts.log.takes(false), survey);
+}
+
+fn survey<D: Disk>(parts: &Parts<D>, rafts: &[Group]) -> Survey {
+    let (waiting, mut survey) = (&parts.requests.waiting, Survey::default());
+    for head in (0..).map_while(|position| waiting.head(position)) {
+        let (group, bytes) = (&rafts[head.slot as usize], waiting.bytes_of(head.slot));
+        survey.large += if is_small(group, bytes) { 0 } else { bytes };
+        survey.blocked += if is_blocked(parts, group) { bytes } else { 0 };
+        survey.has_small_ready |=
+            is_small(group, head.payload.len() as u64) && may_pass(parts, group, true, (0, 0));
+    }
+    survey
 }

@@ -4,7 +4,7 @@ use logdrive_shard::SessionOp;
 use logdrive_wal::Disk;
 
 use super::append::propose_or_refuse;
-use super::overload::{admit_or_hold, expire_waiting, next_admitted};
+use super::overload::{admit_or_hold, expire_waiting, next_in_turn, next_small};
 use super::refusals::refuse;
 use crate::api::{Error, StateMachine};
 use crate::core::host::Host;
@@ -28,6 +28,9 @@ pub(in crate::core) fn on_propose<D: Disk, M: StateMachine>(
     slot: Slot,
     payload: &[u8],
 ) {
+    if !host.parts.requests.is_open(port) {
+        return;
+    }
     if !host.parts.requests.waiting.admit_freely(payload.len())
         && !admit_or_hold(host, states, (port, token), slot, (None, payload))
     {
@@ -54,6 +57,9 @@ pub(in crate::core) fn on_session<D: Disk, M: StateMachine>(
     slot: Slot,
     op: SessionOp<'_>,
 ) {
+    if !host.parts.requests.is_open(port) {
+        return;
+    }
     let (bare, command) = replace_command(op, &[]);
     if host.parts.requests.waiting.admit_freely(command.len())
         || admit_or_hold(host, states, (port, token), slot, (Some(bare), command))
@@ -84,23 +90,58 @@ pub(in crate::core) fn propose_waiting<D: Disk, M: StateMachine>(
         return;
     }
     expire_waiting(&mut host.parts);
-    let mut passed_over = std::mem::take(&mut scratch.slots);
-    while let Some(WaitingProposal { from, slot, group, op, mut payload }) =
-        next_admitted(host, &mut passed_over)
-    {
-        let ((port, token), slot) = (from, Slot(slot));
-        if host.parts.groups.id(slot.0) != group {
-            refuse(&mut host.parts.requests, &mut host.parts.counters, port, token, Error::NoSuchGroup);
-        } else if let Some(op) = op {
-            propose_in_session(host, states, scratch, from, slot, replace_command(op, &payload).0);
-        } else if let Some(place) = states.machine.time_at(&payload) {
-            propose_with_time(host, states, port, token, slot, (EntryKind::Payload, &mut payload), place);
-        } else {
-            propose_or_refuse(host, states, port, token, slot, (EntryKind::Payload, &payload));
+    for next in [next_small::<D>, next_in_turn::<D>] {
+        let mut position = 0;
+        while let Some(proposal) = next(host, &mut position) {
+            propose_taken(host, states, scratch, proposal);
         }
     }
-    passed_over.clear();
-    scratch.slots = passed_over;
+}
+
+/// Proposes all that waits for a group, whatever flow control says. Call it before anything that can end the group's writes here.
+pub(in crate::core) fn flush_waiting<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+    slot: u32,
+) {
+    let Some(position) = host.parts.requests.waiting.position_of(slot) else { return };
+    while host.parts.requests.waiting.bytes_of(slot) > 0
+        && let Some(proposal) = host.parts.requests.take_waiting(position)
+    {
+        propose_taken(host, states, scratch, proposal);
+    }
+}
+
+/// [`flush_waiting`] for all groups.
+pub(in crate::core) fn flush_all_waiting<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+) {
+    while let Some(proposal) = host.parts.requests.take_waiting(0) {
+        propose_taken(host, states, scratch, proposal);
+    }
+}
+
+/// Appends or refuses a proposal that has left the queue, even if its port has closed.
+fn propose_taken<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+    WaitingProposal { from, slot, group, op, mut payload }: WaitingProposal,
+) {
+    let ((port, token), slot) = (from, Slot(slot));
+    if host.parts.groups.id(slot.0) != group {
+        refuse(&mut host.parts.requests, &mut host.parts.counters, port, token, Error::NoSuchGroup);
+    } else if let Some(op) = op {
+        propose_in_session(host, states, scratch, from, slot, replace_command(op, &payload).0);
+    } else if let Some(place) = states.machine.time_at(&payload) {
+        propose_with_time(host, states, port, token, slot, (EntryKind::Payload, &mut payload), place);
+    } else {
+        propose_or_refuse(host, states, port, token, slot, (EntryKind::Payload, &payload));
+    }
+    host.parts.requests.end_waiting(port);
 }
 
 fn propose_in_session<D: Disk, M: StateMachine>(
