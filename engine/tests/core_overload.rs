@@ -428,3 +428,18 @@ fn slow_leader_stops_answering_early_before_proposals_have_to_wait() {
     }
     assert_eq!(cluster.core(2).health().proposals_delayed, 0);
 }
+
+#[test]
+fn more_groups_wait_than_one_turn_visits_and_all_are_served() {
+    let mut setup = Setup { groups: 900, ..setup() };
+    setup.settings.shard.election_base = ms(60_000);
+    let mut cluster = start(setup);
+    [1, 3].into_iter().for_each(|node| cluster.hold(node, 2));
+    let mut tokens = burst(&mut cluster, 2, 1, 10);
+    cluster.run_for(ms(10));
+    tokens.extend((1..300).map(|n| cluster.propose(2, 1 + 3 * n, &[7; 17_000])));
+    cluster.run_for(ms(10));
+    assert!(cluster.core(2).health().proposals_delayed >= 299);
+    [1, 3].into_iter().for_each(|node| cluster.unhold(node, 2));
+    all_succeed(&mut cluster, 2, tokens);
+}

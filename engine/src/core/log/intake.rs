@@ -87,6 +87,10 @@ impl<D: Disk> Log<D> {
         intake.large.earn(drained, intake.limit / 4);
     }
 
+    pub(crate) fn drain_rate(&self) -> &DrainRate {
+        &self.intake.rate
+    }
+
     /// The bytes that the backlog may grow by before it reaches its limit.
     #[inline]
     pub(crate) fn free_bytes(&self) -> u64 {

@@ -134,20 +134,28 @@ impl Waiting {
     }
 
     /// Whether one more proposal would wait too long, or its group has as much as is left of `bytes_max`.
-    pub(crate) fn is_full(&self, slot: u32, obstacles: Obstacles, bytes_max: u64) -> bool {
+    pub(crate) fn is_full(&self, slot: u32, obstacles: Obstacles, log: &DrainRate, bytes_max: u64) -> bool {
+        // Groups that are stuck drag the queue's own rate down, which says nothing about one that waits only for the log.
+        let rate = if !obstacles.links && self.survey.blocked > 0 { log } else { &self.rate };
         let passed = match obstacles {
             Obstacles { log: false, links: false, .. } => self.bytes,
+            Obstacles { is_small: true, links: false, .. } => self.survey.large.max(self.survey.blocked),
             Obstacles { is_small: true, .. } => self.survey.large,
             Obstacles { links: false, .. } => self.survey.blocked,
             Obstacles { links: true, .. } => 0,
         };
-        self.bytes.saturating_sub(passed) > self.rate.bytes_in(WAIT)
+        self.bytes.saturating_sub(passed) > rate.bytes_in(WAIT)
             || self.bytes + self.bytes_of(slot) > bytes_max
     }
 
     /// The oldest proposal of the group at `position`.
     pub(crate) fn head(&self, position: usize) -> Option<&WaitingProposal> {
         self.lines[*self.order.get(position)? as usize].proposals.front().map(|(_, proposal)| proposal)
+    }
+
+    /// Sends the first `count` groups to the back.
+    pub(crate) fn rotate(&mut self, count: usize) {
+        self.order.rotate_left(count.min(self.order.len()));
     }
 
     pub(crate) fn position_of(&self, slot: u32) -> Option<usize> {

@@ -8,13 +8,16 @@ use logdrive_wal::Disk;
 use super::append::admit_entry;
 use super::refusals::refuse;
 use crate::api::StateMachine;
-use crate::core::base::flow::SMALL_BYTES;
+use crate::core::base::flow::{SMALL_BYTES, scale};
 use crate::core::host::Host;
 use crate::core::parts::Parts;
 use crate::core::peers::link::Link;
 use crate::core::requests::waiting::{Obstacles, Survey, WaitingProposal, cost};
 use crate::core::states::States;
 use crate::ids::{PortId, Slot};
+
+/// The most groups that one turn passes over, or surveys. Thousands may wait behind one link.
+const VISITED_MAX: usize = 256;
 
 /// Decides about a proposal that was not admitted freely. Returns true if the caller is to go on with it; otherwise it waits, or was refused.
 #[inline(never)]
@@ -40,7 +43,8 @@ pub(super) fn admit_or_hold<D: Disk, M: StateMachine>(
     parts.requests.waiting.waits_for_log |= !parts.log.takes(false);
     let log = parts.requests.waiting.waits_for_log;
     let obstacles = Obstacles { log, links: is_blocked(parts, group), is_small };
-    let held = match parts.requests.waiting.is_full(slot.0, obstacles, parts.settings.request_bytes_max / 2) {
+    let bytes_max = parts.settings.request_bytes_max / 2;
+    let held = match parts.requests.waiting.is_full(slot.0, obstacles, parts.log.drain_rate(), bytes_max) {
         true => Err(parts.requests.waiting.refusal(parts.now, parts.core_id.0, cost(payload.len()))),
         false => parts.requests.check_limits(payload.len() + parts.requests.waiting.bytes() as usize),
     };
@@ -107,7 +111,7 @@ pub(super) fn expire_waiting<D: Disk>(parts: &mut Parts<D>) {
 /// The next small write that can be appended now. `position` starts at 0 in each turn, and moves past the groups that have none.
 pub(super) fn next_small<D: Disk>(host: &mut Host<D>, position: &mut usize) -> Option<WaitingProposal> {
     let parts = &mut host.parts;
-    while parts.log.takes(true) {
+    while parts.log.takes(true) && *position < VISITED_MAX {
         let next = parts.requests.waiting.head(*position)?;
         let (group, bytes) = (&host.rafts[next.slot as usize], next.payload.len());
         if is_small(group, bytes as u64) && may_pass(parts, group, true, admitted(parts)) {
@@ -122,7 +126,7 @@ pub(super) fn next_small<D: Disk>(host: &mut Host<D>, position: &mut usize) -> O
 /// Like [`next_small`], for writes of any size. A group whose links are behind keeps its place.
 pub(super) fn next_in_turn<D: Disk>(host: &mut Host<D>, position: &mut usize) -> Option<WaitingProposal> {
     let parts = &mut host.parts;
-    loop {
+    while *position < VISITED_MAX {
         let next = parts.requests.waiting.head(*position)?;
         let (group, cost) = (&host.rafts[next.slot as usize], cost(next.payload.len()));
         parts.requests.waiting.waits_for_log = !parts.log.takes(false);
@@ -135,6 +139,9 @@ pub(super) fn next_in_turn<D: Disk>(host: &mut Host<D>, position: &mut usize) ->
         }
         *position += 1;
     }
+    // The next turn looks at the others.
+    parts.requests.waiting.rotate(VISITED_MAX);
+    None
 }
 
 /// Whether a quorum's links take a proposal that has waited, if need be on their shares.
@@ -168,12 +175,18 @@ pub(in crate::core) fn plan_admission<D: Disk>(parts: &mut Parts<D>, rafts: &[Gr
 
 fn survey<D: Disk>(parts: &Parts<D>, rafts: &[Group]) -> Survey {
     let (waiting, mut survey) = (&parts.requests.waiting, Survey::default());
-    for head in (0..).map_while(|position| waiting.head(position)) {
+    let mut surveyed = 0;
+    for head in (0..VISITED_MAX).map_while(|position| waiting.head(position)) {
         let (group, bytes) = (&rafts[head.slot as usize], waiting.bytes_of(head.slot));
+        surveyed += bytes;
         survey.large += if is_small(group, bytes) { 0 } else { bytes };
         survey.blocked += if is_blocked(parts, group) { bytes } else { 0 };
         survey.has_small_ready |=
             is_small(group, head.payload.len() as u64) && may_pass(parts, group, true, (0, 0));
+    }
+    if surveyed < waiting.bytes() {
+        let for_all = |bytes| scale(bytes, waiting.bytes(), surveyed);
+        (survey.large, survey.blocked) = (for_all(survey.large), for_all(survey.blocked));
     }
     survey
 }
