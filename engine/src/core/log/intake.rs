@@ -7,12 +7,9 @@
 use std::time::Duration;
 
 use logdrive_shard::Moment;
-use logdrive_wal::{Disk, Health};
 
-use super::Log;
 use crate::api::CoreSettings;
-use crate::core::base::flow::{DrainRate, Load, Share, scale};
-use crate::wire::Grant;
+use crate::core::base::flow::{DrainRate, Load, Share};
 
 /// The time that the backlog may take to drain.
 const BACKLOG_TIME: Duration = Duration::from_millis(10);
@@ -24,16 +21,16 @@ pub(crate) const SMALL_BACKLOG_FACTOR: u64 = 2;
 /// The log's limit, and the shares of its writers.
 #[derive(Debug)]
 pub(super) struct Intake {
-    rate: DrainRate,
+    pub(super) rate: DrainRate,
     limit: u64,
     /// What the log can submit at once. With that much waiting, the disk is never short of work.
     limit_min: u64,
-    backlog_max: u64,
+    pub(super) backlog_max: u64,
     batch_bytes: u64,
     /// The durable end at the last update.
     durable_end: u64,
-    small: Share,
-    large: Share,
+    pub(super) small: Share,
+    pub(super) large: Share,
 }
 
 impl Intake {
@@ -58,80 +55,27 @@ impl Intake {
         self.limit
     }
 
-    fn update_limit(&mut self) {
-        let wanted = self.rate.bytes_in(BACKLOG_TIME).max(self.limit_min);
-        self.limit = wanted.min(self.backlog_max / 2).max(LIMIT_BYTES_MIN);
-    }
-}
-
-impl<D: Disk> Log<D> {
-    /// Measures how fast the log drains. Call it once per turn, after [`Log::submit`].
+    /// Measures how fast the log drains. `backlog` is `None` if the log has nothing to write, or cannot write.
     #[inline]
-    pub(crate) fn update_intake(&mut self, now: Moment) {
-        let (wal, intake) = (&self.wal, &mut self.intake);
-        let drained = wal.durable_end().saturating_sub(intake.durable_end);
-        intake.durable_end = wal.durable_end();
-        let load = if wal.durable() >= wal.last_ticket() || *wal.health() != Health::Running {
-            Load::Idle
-        } else if wal.backlog_bytes() < intake.batch_bytes.min(intake.limit) {
-            Load::Busy
-        } else {
-            Load::Saturated
+    pub(super) fn update(&mut self, now: Moment, durable_end: u64, backlog: Option<u64>) {
+        let drained = durable_end.saturating_sub(self.durable_end);
+        self.durable_end = durable_end;
+        let load = match backlog {
+            None => Load::Idle,
+            Some(bytes) if bytes < self.batch_bytes.min(self.limit) => Load::Busy,
+            Some(_) => Load::Saturated,
         };
-        if intake.rate.update(now, drained, load) {
-            intake.update_limit();
+        if self.rate.update(now, drained, load) {
+            self.update_limit();
         }
         // An idle log forgives all debts.
         let drained = if load == Load::Idle { u64::MAX } else { drained };
-        intake.small.earn(drained, intake.limit / 4);
-        intake.large.earn(drained, intake.limit / 4);
+        self.small.earn(drained, self.limit / 4);
+        self.large.earn(drained, self.limit / 4);
     }
 
-    pub(crate) fn drain_rate(&self) -> &DrainRate {
-        &self.intake.rate
-    }
-
-    /// The bytes that the backlog may grow by before it reaches its limit.
-    #[inline]
-    pub(crate) fn free_bytes(&self) -> u64 {
-        self.intake.limit.saturating_sub(self.wal.backlog_bytes())
-    }
-
-    /// Whether the backlog has reached its limit. A log that is out of space does not count: it refuses entries anyway.
-    #[inline]
-    pub(crate) fn is_behind(&self) -> bool {
-        self.free_bytes() == 0 && *self.wal.health() == Health::Running
-    }
-
-    /// Whether the backlog has room for a proposal of this kind.
-    pub(crate) fn takes(&self, is_small: bool) -> bool {
-        let (share, factor) =
-            if is_small { (&self.intake.small, SMALL_BACKLOG_FACTOR) } else { (&self.intake.large, 1) };
-        !self.is_behind()
-            || (share.left() > 0
-                && self.wal.backlog_bytes() <= self.intake.backlog_max.saturating_mul(factor))
-    }
-
-    /// Charges a write to its share, if the backlog has reached its limit.
-    pub(crate) fn charge(&mut self, is_small: bool, bytes: u64) {
-        if self.is_behind() {
-            if is_small { &mut self.intake.small } else { &mut self.intake.large }.spend(bytes);
-        }
-    }
-
-    /// What a peer that is `round_trip` away may send. It shrinks to nothing as the backlog grows.
-    pub(crate) fn grant(&self, round_trip: Duration) -> Grant {
-        let intake = &self.intake;
-        let backlog = if *self.wal.health() == Health::Running { self.wal.backlog_bytes() } else { 0 };
-        let on_the_way = intake.rate.bytes_in(round_trip);
-        // Twice what drains in a round trip, so that a peer can show that the log is faster than its estimate.
-        let most = intake.limit.saturating_add(on_the_way).saturating_mul(2);
-        let closed_at = most.min(intake.backlog_max.max(2 * intake.limit));
-        let reserve = if self.takes(true) { intake.small.left().saturating_add(on_the_way / 4) } else { 0 };
-        let word = |bytes| u32::try_from(bytes).unwrap_or(u32::MAX);
-        Grant {
-            bytes: word(scale(most, closed_at.saturating_sub(backlog), closed_at)),
-            reserve: word(reserve),
-        }
+    fn update_limit(&mut self) {
+        let wanted = self.rate.bytes_in(BACKLOG_TIME).max(self.limit_min);
+        self.limit = wanted.min(self.backlog_max / 2).max(LIMIT_BYTES_MIN);
     }
 }

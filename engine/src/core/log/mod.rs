@@ -1,8 +1,9 @@
 //! The log of a core's groups: the write-ahead log, the entry cache in front of it, and everything that waits for either.
 //!
-//! The core changes the write-ahead log only through the methods of [`Log`], which are here and in `write`, `read`, `space`, `intake` and `streams`.
+//! The core changes the write-ahead log only through the methods of [`Log`], which are here and in `write`, `read`, `space`, `backlog` and `streams`.
 
 pub(super) mod awaiting_durable;
+mod backlog;
 pub(super) mod cache;
 pub(super) mod cold_reads;
 pub(super) mod intake;

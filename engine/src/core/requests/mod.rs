@@ -1,6 +1,6 @@
 //! Client requests, from admission to answer.
 //!
-//! [`Requests`] owns the requests that wait. Its verbs are in `waiting`, `proposals`, `reads` and `admin`; all of them answer through `admission`.
+//! [`Requests`] owns the requests that wait. Its verbs are in `proposals`, `reads` and `admin`; all of them answer through `admission`.
 
 mod admin;
 mod admission;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use logdrive_shard::{Group, LogIndex, Moment, NodeId, Term};
 
 use super::Requests;
+use super::waiting::{WaitingProposal, cost};
 use crate::api::Error;
 use crate::core::base::slot::SlotState;
 use crate::core::groups::Groups;
@@ -17,6 +18,31 @@ use crate::ids::PortId;
 const DOUBT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Requests {
+    /// Queues a proposal. It counts as a request, but its bytes are not yet among those on their way to the log.
+    pub(crate) fn add_waiting(&mut self, now: Moment, proposal: WaitingProposal) {
+        self.admission.begin(proposal.from.0, 0);
+        self.waiting.push(now, proposal);
+    }
+
+    /// Takes out the oldest proposal of the group at `position`. Append or refuse it, and then call [`Requests::end_waiting`].
+    pub(crate) fn take_waiting(&mut self, position: usize) -> Option<WaitingProposal> {
+        let proposal = self.waiting.pop(position)?;
+        self.admission.withdraw();
+        Some(proposal)
+    }
+
+    /// [`Requests::take_waiting`] for a proposal that flow control has admitted.
+    pub(crate) fn take_admitted(&mut self, position: usize) -> Option<WaitingProposal> {
+        let proposal = self.take_waiting(position)?;
+        self.waiting.on_drained(position, proposal.slot, cost(proposal.payload.len()));
+        Some(proposal)
+    }
+
+    /// Ends a proposal's claim on the id of its port, which may have closed while it waited.
+    pub(crate) fn end_waiting(&mut self, port: PortId) {
+        self.admission.ports.forget(port);
+    }
+
     /// Begins a proposal that was appended at an index in a term.
     #[inline]
     pub(crate) fn add_proposal(

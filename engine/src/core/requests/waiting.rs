@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use logdrive_shard::{GroupId, Moment, SessionOp};
 
-use super::Requests;
 use crate::api::{Busy, Error};
 use crate::core::base::flow::{DrainRate, Load, SMALL_BYTES};
 use crate::core::log::record::RECORD_BYTES;
@@ -184,7 +183,7 @@ impl Waiting {
     }
 
     /// Counts a proposal that has left the line at `position` for the log. A group that has had its turn goes to the back.
-    fn on_drained(&mut self, position: usize, slot: u32, cost: u64) {
+    pub(super) fn on_drained(&mut self, position: usize, slot: u32, cost: u64) {
         self.drained += cost;
         let line = &mut self.lines[slot as usize];
         if line.proposals.is_empty() {
@@ -232,56 +231,38 @@ impl Waiting {
         self.last_retry = now.after(pause);
         Error::Busy { why: Busy::LogBacklog, retry_after: pause.max(RETRY_MIN) }
     }
-}
 
-impl Requests {
-    /// Queues a proposal. It counts as a request, but its bytes are not yet among those on their way to the log.
-    pub(crate) fn add_waiting(&mut self, now: Moment, proposal: WaitingProposal) {
-        let waiting = &mut self.waiting;
-        self.admission.begin(proposal.from.0, 0);
-        if waiting.is_empty() {
-            waiting.next_deadline = now.after(WAIT_MAX);
-            if now.since(waiting.used_at) >= RATE_LIFETIME {
-                waiting.rate = DrainRate::default();
+    /// Adds a proposal to the end of its group's line.
+    pub(super) fn push(&mut self, now: Moment, proposal: WaitingProposal) {
+        if self.is_empty() {
+            self.next_deadline = now.after(WAIT_MAX);
+            if now.since(self.used_at) >= RATE_LIFETIME {
+                self.rate = DrainRate::default();
             }
         }
         let (slot, cost) = (proposal.slot, cost(proposal.payload.len()));
-        waiting.lines.resize_with(waiting.lines.len().max(slot as usize + 1), Line::default);
-        let line = &mut waiting.lines[slot as usize];
+        self.lines.resize_with(self.lines.len().max(slot as usize + 1), Line::default);
+        let line = &mut self.lines[slot as usize];
         if line.proposals.is_empty() {
-            waiting.order.push_back(slot);
+            self.order.push_back(slot);
         }
         line.proposals.push_back((now.after(WAIT_MAX), proposal));
         line.bytes += cost;
-        waiting.bytes += cost;
-        waiting.free = 0;
-        waiting.delayed += 1;
+        self.bytes += cost;
+        self.free = 0;
+        self.delayed += 1;
     }
 
-    /// Takes out the oldest proposal of the group at `position`. Append or refuse it, and then call [`Requests::end_waiting`].
-    pub(crate) fn take_waiting(&mut self, position: usize) -> Option<WaitingProposal> {
-        let waiting = &mut self.waiting;
-        let line = &mut waiting.lines[*waiting.order.get(position)? as usize];
+    /// Takes out the oldest proposal of the group at `position`.
+    pub(super) fn pop(&mut self, position: usize) -> Option<WaitingProposal> {
+        let line = &mut self.lines[*self.order.get(position)? as usize];
         let (_, proposal) = line.proposals.pop_front()?;
         line.bytes -= cost(proposal.payload.len());
-        waiting.bytes -= cost(proposal.payload.len());
+        self.bytes -= cost(proposal.payload.len());
         if line.proposals.is_empty() {
             *line = Line::default();
-            waiting.order.remove(position);
+            self.order.remove(position);
         }
-        self.admission.withdraw();
         Some(proposal)
-    }
-
-    /// [`Requests::take_waiting`] for a proposal that flow control has admitted.
-    pub(crate) fn take_admitted(&mut self, position: usize) -> Option<WaitingProposal> {
-        let proposal = self.take_waiting(position)?;
-        self.waiting.on_drained(position, proposal.slot, cost(proposal.payload.len()));
-        Some(proposal)
-    }
-
-    /// Ends a proposal's claim on the id of its port, which may have closed while it waited.
-    pub(crate) fn end_waiting(&mut self, port: PortId) {
-        self.admission.ports.forget(port);
     }
 }
