@@ -217,7 +217,12 @@ fn a_leader_whose_disk_is_stuck_is_replaced() {
         let (new_leader, _) = write_somewhere(&mut world, &others, PATIENCE * 5);
         assert_ne!(new_leader, leader);
         world.run_for(PATIENCE).expect("no violation");
-        assert!(!matches!(world.answer(stuck), Some(Ok(_))), "its own copy is not durable");
+        // The old leader may answer without its own copy, but only for an entry that the others have kept: the checks compare what they applied.
+        if let Some(Ok(index)) = world.answer(stuck) {
+            let (core, slot) = world.replica(place(new_leader) as usize, GROUP).expect("a replica");
+            assert!(core.group_status(slot).raft.commit > index);
+            assert!(world.reached["applies ahead of the log"] > 0);
+        }
     });
 }
 
