@@ -13,6 +13,9 @@ use logdrive_support::allocator;
 /// The resident size, in percent of the limit, from which unallocated memory counts in part, and from which it counts in full.
 const COUNTS_FROM_PERCENT: u64 = 90;
 const COUNTS_FULLY_PERCENT: u64 = 106;
+/// Below this limit, huge pages are never used. Each thread leaves some of them nearly empty, and the allocator cannot return the empty
+/// parts. Some 80 MiB of those would keep a small node full for good.
+const HUGE_PAGES_FROM_LIMIT: u64 = 512 << 20;
 /// The resident size must grow by this much to count as growing.
 const STEP_BYTES: u64 = 1 << 20;
 /// The thread sleeps no longer than it takes to reach the limit at this rate.
@@ -27,6 +30,7 @@ pub(super) fn watch(limit: u64) -> std::io::Result<()> {
     if limit == 0 {
         return Ok(());
     }
+    allocator::allow_huge_pages(limit >= HUGE_PAGES_FROM_LIMIT);
     let mut resident = 0;
     let follow = move || {
         loop {
@@ -44,7 +48,7 @@ fn step(resident: &mut u64, limit: u64) -> Duration {
         allocator::release_free_pages();
         *resident = memory::private_bytes();
     }
-    if (before < near) != (*resident < near) {
+    if limit >= HUGE_PAGES_FROM_LIMIT && (before < near) != (*resident < near) {
         // A huge page is resident as a whole, however little of it is used.
         allocator::allow_huge_pages(*resident < near);
     }
