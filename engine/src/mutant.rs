@@ -31,6 +31,10 @@ pub(crate) const LEASE_BY_OLD_CLOCK: Mutant = Mutant("lease_by_old_clock");
 pub(crate) const PROMISE_BY_SETTINGS: Mutant = Mutant("promise_by_settings");
 /// Closed connections count as proof that a leader has ended, so its followers drop promises that a lease rests on.
 pub(crate) const CLOSED_ENDS_PROMISE: Mutant = Mutant("closed_ends_promise");
+/// The echo of a pulse that was sent before a read arrived confirms the read.
+pub(crate) const EARLIER_ECHO_CONFIRMS: Mutant = Mutant("earlier_echo_confirms");
+/// A pulse that arrives after a newer one brings back the support that was withdrawn between them.
+pub(crate) const OVERTAKEN_PULSE_COUNTS: Mutant = Mutant("overtaken_pulse_counts");
 /// A node that lost data is judged by its current log end, which includes everything it has written since.
 pub(crate) const END_OF_TODAY: Mutant = Mutant("end_of_today");
 /// Every member applies committed entries before they are durable in its log.

@@ -11,6 +11,7 @@ mod core_demand;
 mod core_discards;
 mod core_durability;
 mod core_early_apply;
+mod core_echoes;
 mod core_failover;
 mod core_failures;
 mod core_full;

@@ -79,11 +79,7 @@ impl Group {
         if !self.is_leader() {
             return Err(LeaseRefused::NotLeader { leader: self.leader });
         }
-        if !self.membership_is_settled() {
-            return Err(LeaseRefused::NoLease);
-        }
-        let transferring = self.flags.has(Flags::TRANSFER) || self.cold.leader.lease.off;
-        if (transferring && !mutant::LEASE_AFTER_TRANSFER.on()) || !self.has_committed_in_term() {
+        if !self.may_rely_on_support() {
             return Err(LeaseRefused::NoLease);
         }
         let mut supporters = PeerSet::EMPTY;
@@ -98,22 +94,36 @@ impl Group {
         Ok(self.commit)
     }
 
+    /// Whether this leader's commit index is current, and no voter can elect another without withdrawing its support.
+    #[inline]
+    pub(crate) fn may_rely_on_support(&self) -> bool {
+        let transferring = self.flags.has(Flags::TRANSFER) || self.cold.leader.lease.off;
+        self.membership_is_settled()
+            && (!transferring || mutant::LEASE_AFTER_TRANSFER.on())
+            && self.has_committed_in_term()
+    }
+
+    /// Whether the peer has followed this leader under the support epoch that it reports.
+    #[inline]
+    pub(crate) fn follows_under(&self, peer: usize, epoch: u64) -> bool {
+        let confirmed = self.cold.leader.lease.confirmed(peer);
+        confirmed != 0 && (epoch == confirmed || mutant::LEASE_IGNORES_WITHDRAWAL.on())
+    }
+
     /// Whether the peer's promise currently covers this leader.
     fn supports_now<S: Sink>(&self, env: &mut Env<'_, S>, peer: usize) -> bool {
-        let confirmed = self.cold.leader.lease.confirmed(peer);
-        let support = env.sink.support(self.route(peer));
-        support.is_some_and(|support| {
-            let same = support.epoch == confirmed || mutant::LEASE_IGNORES_WITHDRAWAL.on();
+        env.sink.support(self.route(peer)).is_some_and(|support| {
             let lasts = env.config.lease_of(support.promised);
-            confirmed != 0 && same && env.now < support.sent_at.after(lasts)
+            self.follows_under(peer, support.epoch) && env.now < support.sent_at.after(lasts)
         })
     }
 
     /// Records the support epochs under which replies to the new round will count.
     pub(crate) fn note_support<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+        let round = self.cold.leader.reads.open_round();
         for peer in 0..self.peers() {
             let epoch = env.sink.support(self.route(peer)).map_or(0, |support| support.epoch);
-            self.cold.leader.lease.epochs_mut(peer).asked = epoch;
+            self.cold.leader.lease.on_asked(peer, epoch, round);
         }
     }
 

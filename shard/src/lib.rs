@@ -192,6 +192,7 @@ mod snapshot;
 mod spill;
 mod start;
 mod state;
+mod supporters;
 mod term_runs;
 #[cfg(test)]
 mod testing;
@@ -221,4 +222,6 @@ pub use sessions::{
 pub use sink::{Env, Fit, Sink, SnapshotWanted, Support};
 pub use snapshot::{SNAPSHOT_SILENCE_INTERVALS, SnapshotDecision, SnapshotMeta, SnapshotStatus};
 pub use start::{Start, StartError};
+#[doc(hidden)]
+pub use supporters::Supporters;
 pub use types::{GroupId, LogIndex, Moment, NodeId, ReplicaNumber, Route, Term};

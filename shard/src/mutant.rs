@@ -34,9 +34,9 @@ pub(crate) const READS_BEFORE_COMMIT: Mutant = Mutant("reads_before_commit");
 pub(crate) const ABA: Mutant = Mutant("aba");
 /// Votes at once after a restart (tikv#15035).
 pub(crate) const VOTES_AFTER_RESTART: Mutant = Mutant("votes_after_restart");
-/// A lease outlives the order to another member to campaign (tikv#4680).
+/// Leases and echoes still confirm reads after the order to another member to campaign (tikv#4680).
 pub(crate) const LEASE_AFTER_TRANSFER: Mutant = Mutant("lease_after_transfer");
-/// A lease counts the support of a member that has withdrawn.
+/// Leases and echoes count the support of a member that has withdrawn.
 pub(crate) const LEASE_IGNORES_WITHDRAWAL: Mutant = Mutant("lease_ignores_withdrawal");
 /// A member votes while its lease promise to the previous leader still holds.
 pub(crate) const PROMISE_BROKEN: Mutant = Mutant("promise_broken");

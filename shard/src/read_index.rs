@@ -37,14 +37,17 @@ impl Group {
             self.save(env);
             return;
         }
-        let is_open = self.is_leader() && self.flags.has(Flags::ROUND_OPEN);
-        let reads = &mut self.cold.leader.reads;
-        if message.term < self.term || !is_open || message.round != reads.open_round() {
+        let latest = self.cold.leader.reads.open_round();
+        if message.term < self.term || !self.is_leader() || message.round > latest {
             return;
         }
+        self.cold.leader.lease.on_answer(peer, message.round);
+        if message.round < latest || !self.flags.has(Flags::ROUND_OPEN) {
+            return;
+        }
+        let reads = &mut self.cold.leader.reads;
         reads.confirmed.insert(peer);
         reads.answered = true;
-        self.cold.leader.lease.on_answer(peer);
         self.maybe_confirm_reads(env);
     }
 

@@ -11,7 +11,7 @@ use crate::mutant;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReadPolicy {
-    /// Sees every write acknowledged before it began (ReadIndex, batched).
+    /// Sees every write acknowledged before it began (ReadIndex, batched over groups). It depends on no clock.
     Linearizable,
     /// Reads from the leader's state. As fresh as `Linearizable`, but needs no round trip while the leader
     /// holds a lease. Leases assume that clocks run at nearly the same rate (`clock_drift_permille`). Without

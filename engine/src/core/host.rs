@@ -3,6 +3,7 @@
 use logdrive_shard::{Config as ShardConfig, Env, Group, Random};
 use logdrive_wal::Disk;
 
+use super::base::slot::put;
 use super::dynamic::Dynamic;
 use super::lifecycle::retirements::Retirements;
 use super::log::promise::Promises;
@@ -24,6 +25,14 @@ pub(super) struct Host<D: Disk> {
 }
 
 impl<D: Disk> Host<D> {
+    /// Puts a new Raft state into a slot. Its predecessor's leader must not count on it.
+    pub(super) fn put_group(&mut self, slot: u32, group: Group) {
+        if let Some(before) = self.rafts.get(slot as usize).filter(|before| before.leader().is_some()) {
+            self.parts.peers.withdraw_support(before.leader());
+        }
+        put(&mut self.rafts, slot, group);
+    }
+
     /// Runs one step of a group. Follow it with the writes that belong to the step, and then with `end_step`.
     pub(super) fn step<R>(
         &mut self,

@@ -25,7 +25,7 @@ use super::peers::procedures::links::{answer_pulses, any_drained, pulse_when_due
 use super::peers::procedures::pulses::renew_grants;
 use super::requests::procedures::overload::plan_admission;
 use super::requests::procedures::propose::propose_waiting;
-use super::requests::procedures::read::decide_lease_reads;
+use super::requests::procedures::read::{decide_echoed_reads, decide_lease_reads};
 use super::requests::procedures::read_timeout::{expire_stalled_reads, next_read_timeout};
 use super::scratch::Scratch;
 use super::snapshots::procedures::poll::{next_snapshot_work, poll_snapshots};
@@ -48,6 +48,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         poll_log(host, states)?;
         poll_log_pressure(host, &states.backend, &mut states.sessions, &mut states.snapshots);
         expire_deadlines(host, states, scratch);
+        decide_echoed_reads(host);
         decide_lease_reads(host);
         resume_drained(host);
         propose_waiting(host, states, scratch);

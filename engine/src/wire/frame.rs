@@ -99,7 +99,7 @@ impl EntryKind {
 /// The periodic liveness message between two cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pulse {
-    /// Counts the sender's pulses on this link.
+    /// Grows with each of the sender's pulses on this link.
     pub seq: u64,
     /// Highest `seq` of the receiver's pulses that the sender has seen: "I hear you".
     pub echo: u64,

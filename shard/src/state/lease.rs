@@ -8,22 +8,28 @@ use crate::spill::{INLINE_PEERS, Spill};
 pub(crate) struct Lease {
     inline: [Epochs; INLINE_PEERS],
     more: Spill<Epochs>,
+    /// The first round that was sent under all the present `asked` epochs.
+    first_round: u64,
     /// This leader has ordered a campaign, which disables leases for the rest of the term.
     pub(crate) off: bool,
 }
 
 /// The support epochs of one peer.
 #[derive(Clone, Copy, Debug, Default, Hash)]
-pub(crate) struct Epochs {
+struct Epochs {
     /// Its epoch when the current round was sent, or 0.
-    pub(crate) asked: u64,
+    asked: u64,
     /// The epoch under which it is known to follow in this term, or 0.
     confirmed: u64,
 }
 
 impl Empty for Lease {
-    const EMPTY: &Lease =
-        &Lease { inline: [Epochs { asked: 0, confirmed: 0 }; INLINE_PEERS], more: Spill::EMPTY, off: false };
+    const EMPTY: &Lease = &Lease {
+        inline: [Epochs { asked: 0, confirmed: 0 }; INLINE_PEERS],
+        more: Spill::EMPTY,
+        first_round: 0,
+        off: false,
+    };
 }
 
 impl Lease {
@@ -33,10 +39,19 @@ impl Lease {
         self.forget();
     }
 
-    /// Records the peer's reply to the current round.
-    pub(crate) fn on_answer(&mut self, peer: usize) {
-        let epochs = self.epochs_mut(peer);
-        epochs.confirmed = epochs.asked;
+    /// Records the peer's epoch as `round` is sent.
+    pub(crate) fn on_asked(&mut self, peer: usize, epoch: u64, round: u64) {
+        if std::mem::replace(&mut self.epochs_mut(peer).asked, epoch) != epoch {
+            self.first_round = round;
+        }
+    }
+
+    /// Records the peer's reply to a round of this term. It also counts if a quorum of faster peers has ended the round.
+    pub(crate) fn on_answer(&mut self, peer: usize, round: u64) {
+        if round >= self.first_round {
+            let epochs = self.epochs_mut(peer);
+            epochs.confirmed = epochs.asked;
+        }
     }
 
     /// No lease for the rest of the term.
@@ -46,9 +61,10 @@ impl Lease {
 
     /// Discards all evidence, after a membership change or an election.
     pub(crate) fn forget(&mut self) {
-        (self.inline, self.more) = (Default::default(), Spill::EMPTY);
+        (self.inline, self.more, self.first_round) = (Default::default(), Spill::EMPTY, 0);
     }
 
+    #[inline]
     pub(crate) fn confirmed(&self, peer: usize) -> u64 {
         self.inline
             .get(peer)
@@ -56,7 +72,7 @@ impl Lease {
             .map_or(0, |epochs| epochs.confirmed)
     }
 
-    pub(crate) fn epochs_mut(&mut self, peer: usize) -> &mut Epochs {
+    fn epochs_mut(&mut self, peer: usize) -> &mut Epochs {
         match peer.checked_sub(INLINE_PEERS) {
             None => &mut self.inline[peer],
             Some(spilled) => &mut self.more.or_fill(Epochs::default())[spilled],

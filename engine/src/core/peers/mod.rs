@@ -9,13 +9,16 @@ mod slot_set;
 use std::ops::{Index, IndexMut};
 use std::time::Duration;
 
-use logdrive_shard::{Config as ShardConfig, Group, Membership, Moment, NodeId, ReplicaNumber, Route};
+use logdrive_shard::{
+    Config as ShardConfig, Group, Membership, Moment, NodeId, ReplicaNumber, Route, Supporters,
+};
 
 use self::demand::Demand;
 use self::link::quiet::QUIET_INTERVAL;
 use self::link::{Link, LinkLimits};
 use crate::api::{CoreSettings, Shortage};
 use crate::ids::{CoreId, LinkId};
+use crate::mutant;
 use crate::wire::{FrameView, PeerHello};
 
 /// The links of a core, indexed by the number in their [`LinkId`].
@@ -23,6 +26,8 @@ use crate::wire::{FrameView, PeerHello};
 pub(crate) struct Peers {
     links: Vec<Link>,
     pub(crate) demand: Demand,
+    /// The number of the latest pulse. All links share the numbering, so a pulse with a higher number is sent later, on any of them.
+    last_pulse: u64,
     /// When the next pulses are due; `NEVER` while no link is up.
     next_pulse: Moment,
     /// Quiet links all pulse in the same turn, the first one after this time.
@@ -42,6 +47,7 @@ impl Peers {
         Peers {
             links: Vec::new(),
             demand: Demand::new(me, core),
+            last_pulse: 0,
             next_pulse: Moment::NEVER,
             next_quiet_pulse: Moment(0),
             woken: Vec::new(),
@@ -258,6 +264,36 @@ impl Peers {
             self.links.iter_mut().filter(|link| link.node == node).for_each(Link::drop_waived_promises);
         }
         is_disconnected
+    }
+
+    /// The voters whose echoes can confirm the reads of a group that is led here.
+    #[inline]
+    pub(crate) fn supporters<'g>(&self, group: &'g Group) -> Option<Supporters<'g>> {
+        group.supporters(|route| self.links[unpack_route(route)?.0].echo_epoch())
+    }
+
+    /// The lowest number of a pulse that is sent from now on.
+    #[inline]
+    pub(crate) fn next_pulse_number(&self) -> u64 {
+        if mutant::EARLIER_ECHO_CONFIRMS.on() { 1 } else { self.last_pulse + 1 }
+    }
+
+    /// Asks the supporters of the group in `slot` to echo the next pulse. Returns their number.
+    #[inline]
+    pub(crate) fn await_echoes(&mut self, supporters: Supporters<'_>, slot: u32) -> u32 {
+        let (pulse, mut asked) = (self.next_pulse_number(), 0);
+        for (at, _) in supporters.routes().filter_map(unpack_route) {
+            self.links[at].await_echo(pulse, slot);
+            asked += 1;
+        }
+        asked
+    }
+
+    /// Whether a quorum has echoed `pulse` or a later one.
+    #[inline]
+    pub(crate) fn quorum_has_echoed(&self, supporters: Supporters<'_>, pulse: u64) -> bool {
+        supporters
+            .confirm(|route| unpack_route(route).is_some_and(|(at, _)| self.links[at].has_echoed(pulse)))
     }
 
     /// A group has stopped following its leader on `node`.

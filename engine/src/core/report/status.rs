@@ -320,6 +320,7 @@ pub(super) fn health_without_groups<D: Disk, M: StateMachine>(
         held_back: counters.held_back,
         appends_refused: counters.appends_refused,
         reads_given_up: counters.reads_given_up,
+        lease_reads: counters.lease_reads,
         proposals_delayed: parts.requests.waiting.delayed,
         proposals_shed: parts.requests.waiting.refused,
         log_held_by: log_held_by(parts, rafts, snapshots, is_log_refusing(&parts.log, &parts.settings)),

@@ -68,6 +68,8 @@ pub struct CoreHealth {
     pub appends_refused: u64,
     /// Linearizable reads that timed out without progress.
     pub reads_given_up: u64,
+    /// Reads served under a lease.
+    pub lease_reads: u64,
     /// Proposals that had to wait before they were appended, because the log or the links to a quorum were behind.
     pub proposals_delayed: u64,
     /// Proposals that were refused because they would have waited too long.

@@ -86,11 +86,15 @@ impl LocalReads {
 
     /// Whether any wait for `slot`.
     pub(super) fn any_waiting(&self, slot: u32) -> bool {
-        self.waiting.range((slot, 0, 0)..=(slot, u64::MAX, u64::MAX)).next().is_some()
+        !self.waiting.is_empty()
+            && self.waiting.range((slot, 0, 0)..=(slot, u64::MAX, u64::MAX)).next().is_some()
     }
 
     /// Takes the next read of `slot` whose index is applied.
     pub(super) fn pop_ready(&mut self, slot: u32, applied: LogIndex) -> Option<LocalRead> {
+        if self.waiting.is_empty() {
+            return None;
+        }
         let (&key, _) = self.waiting.range((slot, 0, 0)..=(slot, applied.0, u64::MAX)).next()?;
         let read = self.waiting.remove(&key)?;
         self.by_time.remove(&(read.until, key));

@@ -1,4 +1,4 @@
-//! The waiting linearizable reads of each group, in the order of their confirmation rounds.
+//! The waiting linearizable reads of each group, in order of arrival. A round confirms them, or the echoes of a pulse.
 
 use logdrive_shard::{LogIndex, Moment};
 
@@ -17,9 +17,19 @@ pub(crate) struct PendingRead {
     round: u64,
     /// The index that must be applied; `u64::MAX` until the round is confirmed.
     index: u64,
+    echo: Echo,
     /// Unless 0: the read waits for a time entry, and is answered as of this time.
     pub(crate) time: u64,
     next: u32,
+}
+
+/// How echoes confirm a read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Echo {
+    /// The first pulse after the read arrived; 0 if only a round can confirm it.
+    pub(crate) pulse: u64,
+    /// The commit index when it arrived.
+    pub(crate) commit: LogIndex,
 }
 
 /// A group's reads, in the order of their rounds.
@@ -28,11 +38,16 @@ struct ReadQueue {
     head: u32,
     tail: u32,
     count: u32,
+    /// The echoes that links await for the group.
+    echoes: u32,
     confirmed_round: u64,
     confirmed_index: u64,
+    /// The latest pulse that a read depends on, or 0. Unless it is 0, `echoes` is not.
+    pulse: u64,
 }
 
-const EMPTY: ReadQueue = ReadQueue { head: NIL, tail: NIL, count: 0, confirmed_round: 0, confirmed_index: 0 };
+const EMPTY: ReadQueue =
+    ReadQueue { head: NIL, tail: NIL, count: 0, echoes: 0, confirmed_round: 0, confirmed_index: 0, pulse: 0 };
 
 /// All reads of a core that wait, one queue per group in one slab.
 #[derive(Debug)]
@@ -79,6 +94,7 @@ impl ReadQueues {
         read.request.extend_from_slice(request);
         read.round = round;
         read.index = if confirmed { queue.confirmed_index } else { u64::MAX };
+        read.echo = Echo::default();
         read.time = 0;
         read.next = NIL;
         if queue.head == NIL {
@@ -117,6 +133,50 @@ impl ReadQueues {
         self.push_confirmed(slot, from, index, request, now);
         let tail = self.queues[slot].tail;
         self.slab[tail as usize].time = time;
+    }
+
+    /// Lets echoes confirm the read that was just added. If it is the group's first for that pulse, `ask` must ask for them and return
+    /// their number.
+    #[inline]
+    pub(super) fn await_echoes(&mut self, slot: usize, echo: Echo, ask: impl FnOnce() -> u32) {
+        let queue = &mut self.queues[slot];
+        self.slab[queue.tail as usize].echo = echo;
+        if std::mem::replace(&mut queue.pulse, echo.pulse) != echo.pulse {
+            queue.echoes += ask();
+        }
+    }
+
+    /// Counts an echo that is no longer awaited. Returns whether reads depend on echoes.
+    #[inline]
+    pub(super) fn end_echo(&mut self, slot: usize) -> bool {
+        let queue = &mut self.queues[slot];
+        // The echo may have been for the slot's previous group.
+        queue.echoes = queue.echoes.saturating_sub(1);
+        queue.pulse != 0
+    }
+
+    /// A quorum has echoed `pulse`: the reads from before it wait for their commit index to be applied.
+    #[inline]
+    pub(super) fn confirm_echoed(&mut self, slot: usize, pulse: u64) {
+        let queue = &mut self.queues[slot];
+        if queue.pulse <= pulse {
+            queue.pulse = 0;
+        }
+        let mut at = queue.head;
+        while at != NIL && self.slab[at as usize].echo.pulse <= pulse {
+            let read = &mut self.slab[at as usize];
+            if read.index == u64::MAX && read.echo.pulse != 0 {
+                (read.index, read.round) = (read.echo.commit.0, 0);
+            }
+            at = read.next;
+        }
+    }
+
+    /// Stops depending on echoes, unless they `may_confirm` and some are still to come. Returns whether reads need a round instead.
+    #[inline]
+    pub(super) fn give_up_echoes(&mut self, slot: usize, may_confirm: bool) -> bool {
+        let queue = &mut self.queues[slot];
+        (!may_confirm || queue.echoes == 0) && std::mem::take(&mut queue.pulse) != 0
     }
 
     /// Rounds up to `round` are confirmed: their reads wait for `index` to be applied.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use logdrive_shard::{LogIndex, Moment, NodeId};
 
 use super::lease_and_local_reads::{LeaseReads, LocalRead};
-use super::read_queue::PendingRead;
+use super::read_queue::{Echo, PendingRead};
 use super::{ReadWatch, Requests};
 use crate::api::Error;
 use crate::core::base::slot::SlotFlags;
@@ -19,7 +19,8 @@ impl Requests {
         self.reads.count(slot as usize)
     }
 
-    /// Queues a read until a quorum, or the leader, confirms its round.
+    /// Queues a read until a quorum, or the leader, confirms its round. The caller has the group flushed, or calls
+    /// [`Requests::await_echoes`].
     #[inline]
     pub(crate) fn await_round(
         &mut self,
@@ -35,7 +36,31 @@ impl Requests {
             groups.queue_reads(slot);
         }
         self.watch_reads(groups, now, slot);
-        groups.queue_flush(slot);
+    }
+
+    /// Lets echoes confirm the read that was just queued. `ask` asks for them if the group has not done so, and returns their number.
+    #[inline]
+    pub(super) fn await_echoes(&mut self, slot: u32, echo: Echo, ask: impl FnOnce() -> u32) {
+        self.reads.await_echoes(slot as usize, echo, ask);
+    }
+
+    /// Counts an echo that a link no longer awaits. Returns whether the group's reads depend on echoes.
+    #[inline]
+    pub(super) fn end_echo(&mut self, slot: u32) -> bool {
+        self.reads.end_echo(slot as usize)
+    }
+
+    /// Confirms the reads that arrived before `pulse` was sent.
+    #[inline]
+    pub(super) fn confirm_echoed(&mut self, groups: &mut Groups, slot: u32, pulse: u64) {
+        self.reads.confirm_echoed(slot as usize, pulse);
+        groups.queue_reads(slot);
+    }
+
+    /// Stops depending on echoes, unless they `may_confirm` and some are still to come. Returns whether reads need a round instead.
+    #[inline]
+    pub(super) fn give_up_echoes(&mut self, slot: u32, may_confirm: bool) -> bool {
+        self.reads.give_up_echoes(slot as usize, may_confirm)
     }
 
     /// Queues a read that a lease has confirmed until `index` is applied.

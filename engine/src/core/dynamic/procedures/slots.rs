@@ -20,7 +20,7 @@ use crate::core::apply::Backend;
 use crate::core::base::generation::Generation;
 use crate::core::base::registry::GroupRegistry;
 use crate::core::base::replica::LocalReplica;
-use crate::core::base::slot::{SlotFlags, SlotState, put};
+use crate::core::base::slot::{SlotFlags, SlotState};
 use crate::core::dynamic::Dynamic;
 use crate::core::groups::Groups;
 use crate::core::groups::table::Tombstone;
@@ -177,11 +177,9 @@ pub(in crate::core) fn init_dynamic_slot<D: Disk>(host: &mut Host<D>, slot: u32)
 fn clear_replica<D: Disk>(host: &mut Host<D>, slot: u32) {
     let log = &LogState { first: LogIndex(1), ..LogState::default() };
     let setup = Setup { me: host.parts.me, log, ..Setup::default() };
-    put(
-        &mut host.rafts,
-        slot,
-        Group::of_replica(host.parts.now, &host.config, &mut host.random, &setup, ReplicaNumber::NONE),
-    );
+    let group =
+        Group::of_replica(host.parts.now, &host.config, &mut host.random, &setup, ReplicaNumber::NONE);
+    host.put_group(slot, group);
     host.parts.groups.set_replica(slot, LocalReplica::NONE);
 }
 

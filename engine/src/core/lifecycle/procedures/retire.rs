@@ -236,9 +236,9 @@ pub(super) fn reset_group<D: Disk, M: StateMachine>(
     };
     let number = replica.number;
     host.parts.groups.set_replica(slot, replica);
-    let group = Group::of_replica(host.parts.now, &host.config, &mut host.random, &setup, number);
-    let before = std::mem::replace(&mut host.rafts[at], group);
-    host.rafts[at].begin_epoch_after(before.epoch());
+    let mut group = Group::of_replica(host.parts.now, &host.config, &mut host.random, &setup, number);
+    group.begin_epoch_after(host.rafts[at].epoch());
+    host.put_group(slot, group);
     host.parts.groups.queue_leader_change(slot);
     enable_replica_numbers(host, slot);
     update_routes(host, slot);

@@ -7,7 +7,6 @@ use super::hosting::{maybe_retire, note_numbers};
 use crate::api::StateMachine;
 use crate::core::base::errors::OpenError;
 use crate::core::base::replica::LocalReplica;
-use crate::core::base::slot::put;
 use crate::core::dynamic::procedures::damage::write_losses;
 use crate::core::dynamic::procedures::schedule::{keep_log_untouched, note_intent, note_vacancy};
 use crate::core::groups::Groups;
@@ -77,7 +76,7 @@ pub(in crate::core) fn start_group<D: Disk, M: StateMachine>(
     host.parts.groups.set_replica(slot, replica);
     let group_state = Group::of_replica(host.parts.now, earlier, &mut host.random, &setup, number);
     host.parts.groups.arm(slot, group_state.next_deadline());
-    put(&mut host.rafts, slot, group_state);
+    host.put_group(slot, group_state);
     if is_dynamic {
         host.rafts[at].distrust_damaged_configuration();
     }

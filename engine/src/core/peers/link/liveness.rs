@@ -1,4 +1,4 @@
-//! Pulses: one heartbeat for all groups on a link. Their echoes prove contact, carry lease promises, and acknowledge bytes for flow control.
+//! Pulses: one heartbeat for all groups on a link. Their echoes prove contact, confirm reads, carry lease promises, and acknowledge bytes for flow control.
 
 use std::time::Duration;
 
@@ -103,16 +103,16 @@ impl Link {
         self.sends_echo_delay = true;
     }
 
-    /// Adds a pulse to the frame under construction.
-    pub(crate) fn pulse(&mut self, now: Moment, news: PulseStatus) {
+    /// Adds a pulse to the frame under construction. `seq` must be higher than any before it.
+    pub(crate) fn pulse(&mut self, now: Moment, seq: u64, news: PulseStatus) {
         let PulseStatus { healthy, full, drained, durable_end, promise, grant, is_grant_short } = news;
         self.informed.clear();
-        self.pulse_seq += 1;
+        self.pulse_seq = seq;
         self.received_since_pulse = 0;
         // Snapshot data is sent after this frame, so the echo does not acknowledge it.
         let queued = self.builder.bytes() as u64;
         self.bytes_at_pulse = self.window.sent_bytes() + queued;
-        let (seq, echo) = (self.pulse_seq, self.seen);
+        let echo = self.seen;
         let support_epoch = self.support_epoch;
         let promise_ms = u32::try_from(promise.as_millis()).unwrap_or(u32::MAX);
         self.epoch_is_sent = true;
@@ -126,7 +126,9 @@ impl Link {
             promise_ms,
             durable_end,
         });
-        self.builder.pulse_credit(self.window.credit(now, seq, queued, grant));
+        let mut credit = self.window.credit(now, seq, queued, grant);
+        credit.wants_echo |= std::mem::take(&mut self.wants_echo);
+        self.builder.pulse_credit(credit);
         self.short_grant = (is_grant_short && self.is_paced()).then_some(grant);
         if self.sends_echo_delay && echo == self.received_seq {
             self.builder.pulse_echo_delay(now.since(self.heard_at));
@@ -149,8 +151,12 @@ impl Link {
     /// Handles the peer's pulse. Returns whether it is the first, which must be answered at once.
     pub(super) fn on_pulse(&mut self, now: Moment, pulse: Pulse) -> bool {
         let first = self.received_seq == 0;
-        self.received_seq = self.received_seq.max(pulse.seq);
-        self.peer_epoch = pulse.support_epoch;
+        // A pulse that was overtaken must not bring back its epoch, which would then count with the later echo.
+        if pulse.seq >= self.received_seq || mutant::OVERTAKEN_PULSE_COUNTS.on() {
+            self.received_seq = self.received_seq.max(pulse.seq);
+            self.peer_epoch = pulse.support_epoch;
+            self.echoed = self.echoed.max(pulse.echo.min(self.pulse_seq));
+        }
         self.peer_promise = Duration::from_millis(u64::from(pulse.promise_ms));
         self.is_promised |= pulse.echo > self.waived_seq;
         self.heard_at = now;
@@ -212,12 +218,10 @@ impl Link {
 
     /// Our latest pulse that the peer has echoed on this connection, with its promise.
     pub(crate) fn support(&self) -> Option<Support> {
-        let promises = self.up && !self.peer_promise.is_zero() && self.echoed_sent_at != Moment(0);
-        // Every connection has its own number, and none has 0.
-        let epoch = u64::from(self.connection) << 32 | u64::from(self.peer_epoch);
-        // The epoch holds even without a promise, so the round of the first lease read is not wasted.
+        // The epoch holds even without a promise. Echoes confirm reads by it, and the round of the first lease read is not wasted.
+        let epoch = self.peer_support_epoch()?;
         let promised = if self.is_promised { self.peer_promise } else { Duration::ZERO };
-        promises.then_some(Support { epoch, sent_at: self.echoed_sent_at, promised })
+        Some(Support { epoch, sent_at: self.echoed_sent_at, promised })
     }
 
     /// Whether the peer is healthy, and both ends have heard each other recently.
@@ -242,10 +246,11 @@ impl Link {
         self.received_since_pulse >= self.pulse_bytes()
     }
 
-    /// Whether enough was sent since the last pulse to ask for an acknowledgement.
+    /// Whether reads need an echo, or enough was sent since the last pulse to ask for an acknowledgement.
     pub(crate) fn wants_pulse(&self) -> bool {
         let queued = self.builder.bytes() as u64;
-        self.window.wants_probe(queued)
+        self.wants_echo
+            || self.window.wants_probe(queued)
             || (self.window.sent_bytes() + queued).saturating_sub(self.bytes_at_pulse) >= self.pulse_bytes()
     }
 

@@ -1,8 +1,10 @@
 //! A link to a peer core: its connection, the frames being built for it, and flow control.
 //!
-//! `flow` and `window` decide what may be sent, `liveness` has the pulses, `quiet` the rules for unused links, and `replicas` what is known about the peer's replicas.
+//! `flow` and `window` decide what may be sent, `liveness` has the pulses, `echoes` the reads that wait for them, `quiet` the rules
+//! for unused links, and `replicas` what is known about the peer's replicas.
 
 mod backlog;
+mod echoes;
 mod flow;
 mod groups;
 pub(crate) mod liveness;
@@ -159,6 +161,12 @@ pub(crate) struct Link {
     /// The epoch of the peer's support for our leaders, and the duration of its promise (zero if it makes none).
     peer_epoch: u32,
     peer_promise: Duration,
+    /// The highest of our pulses that the peer's newest one echoes.
+    echoed: u64,
+    /// Slots with reads that wait for an echo, each after the number of the pulse, ascending. They outlive the connection by a turn.
+    awaited: VecDeque<(u64, u32)>,
+    /// The next pulse is due now, and asks for an echo.
+    wants_echo: bool,
     /// The peer should be answered in this turn.
     wants_answer: bool,
     heard_at: Moment,
@@ -231,6 +239,9 @@ impl Link {
             epoch_is_sent: false,
             peer_epoch: 0,
             peer_promise: Duration::ZERO,
+            echoed: 0,
+            awaited: VecDeque::new(),
+            wants_echo: false,
             wants_answer: false,
             heard_at: Moment(0),
             peer_healthy: false,
@@ -301,6 +312,8 @@ impl Link {
         self.epoch_is_sent = false;
         self.peer_epoch = 0;
         self.peer_promise = Duration::ZERO;
+        self.echoed = 0;
+        self.wants_echo = false;
         self.wants_answer = false;
         self.peer_healthy = false;
         self.peer_full = false;
@@ -402,10 +415,14 @@ impl Link {
         self.up && self.builder.bytes() + news < FRAME_BYTES_MAX - FRAME_RESERVE_BYTES
     }
 
-    /// Whether there is anything to send, if only a pulse that asks for the last frames to be acknowledged.
+    /// Whether there is anything to send, if only a pulse that asks for an echo.
     #[inline]
     pub(crate) fn has_frames(&self) -> bool {
-        self.up && (!self.builder.is_empty() || !self.bulk.is_empty() || self.window.wants_probe(0))
+        self.up
+            && (!self.builder.is_empty()
+                || !self.bulk.is_empty()
+                || self.wants_echo
+                || self.window.wants_probe(0))
     }
 
     /// Appends the finished main frame to `out`, or the snapshot frame if the main one is empty.

@@ -25,7 +25,8 @@ impl Pair {
 
     /// One end sends a pulse, and it arrives `delay` ms later.
     fn pulse(&mut self, from: usize, healthy: bool, delay: u64) {
-        self.ends[from].pulse(Moment(self.now), PulseStatus { healthy, ..PulseStatus::default() });
+        let seq = self.ends[from].pulse_seq + 1;
+        self.ends[from].pulse(Moment(self.now), seq, PulseStatus { healthy, ..PulseStatus::default() });
         self.hand_over(from, delay);
     }
 
@@ -76,7 +77,8 @@ fn silent_deaf_or_unhealthy_peer_loses_contact() {
     for _ in 0..9 {
         deaf.pulse(1, true, 100);
         assert!(deaf.is_alive(0));
-        deaf.ends[0].pulse(Moment(deaf.now), PulseStatus { healthy: true, ..PulseStatus::default() });
+        let seq = deaf.ends[0].pulse_seq + 1;
+        deaf.ends[0].pulse(Moment(deaf.now), seq, PulseStatus { healthy: true, ..PulseStatus::default() });
         deaf.ends[0].builder.clear();
     }
     deaf.pulse(1, true, 100);
@@ -145,7 +147,8 @@ fn full_link_applies_backpressure_and_wakes_waiters_on_drain() {
         }
         if pair.ends[0].wants_pulse() {
             let now = Moment(pair.now);
-            pair.ends[0].pulse(now, PulseStatus { healthy: true, ..PulseStatus::default() });
+            let seq = pair.ends[0].pulse_seq + 1;
+            pair.ends[0].pulse(now, seq, PulseStatus { healthy: true, ..PulseStatus::default() });
         }
         pair.hand_over(0, 0);
     }

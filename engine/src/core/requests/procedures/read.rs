@@ -1,4 +1,4 @@
-//! Admitting reads under each policy.
+//! Admitting reads under each policy, and deciding those that leases or echoes confirm.
 
 use std::time::Duration;
 
@@ -11,7 +11,9 @@ use crate::core::apply::procedures::queries::query_local;
 use crate::core::base::errors::{busy, refusal_error};
 use crate::core::base::slot::SlotFlags;
 use crate::core::host::Host;
+use crate::core::parts::Parts;
 use crate::core::peers::procedures::pulses::pulse_all;
+use crate::core::requests::read_queue::Echo;
 use crate::core::scratch::Scratch;
 use crate::core::states::States;
 use crate::core::step::end_step;
@@ -80,18 +82,64 @@ fn admit_read<D: Disk, M: StateMachine>(
         }
         return Ok(());
     }
-    let round =
-        host.step(at, |group, env| if forwards { group.forward_read(env) } else { group.read_index(env) });
-    end_step(host, at);
-    let round = round.map_err(refusal_error)?;
+    await_confirmation(host, at, (read.port, read.token), forwards, read.request)?;
     host.parts.requests.begin(read.port, read.request.len());
     host.parts.counters.reads += 1;
-    let from = (read.port, read.token);
-    host.parts.requests.await_round(&mut host.parts.groups, host.parts.now, at, from, round, read.request);
     Ok(())
 }
 
-/// Serves the reads that arrived before the turn read the clock under a lease, or else adds them to a confirmation round.
+/// Queues a read until echoes confirm it, or a round if the group has no supporters.
+#[inline]
+fn await_confirmation<D: Disk>(
+    host: &mut Host<D>,
+    slot: u32,
+    from: (PortId, u64),
+    forwards: bool,
+    request: &[u8],
+) -> Result<(), Error> {
+    let (group, now) = (&host.rafts[slot as usize], host.parts.now);
+    if let Some(supporters) = host.parts.peers.supporters(group) {
+        let Parts { requests, groups, peers, .. } = &mut host.parts;
+        let echo = Echo { pulse: peers.next_pulse_number(), commit: group.commit() };
+        requests.await_round(groups, now, slot, from, supporters.next_round(), request);
+        requests.await_echoes(slot, echo, || peers.await_echoes(supporters, slot));
+    } else {
+        let round = ask_for_round(host, slot, forwards)?;
+        host.parts.requests.await_round(&mut host.parts.groups, now, slot, from, round, request);
+    }
+    Ok(())
+}
+
+/// Has the turn start the group's next round, or ask its leader for one if it `forwards`.
+fn ask_for_round<D: Disk>(host: &mut Host<D>, slot: u32, forwards: bool) -> Result<u64, Error> {
+    let round =
+        host.step(slot, |group, env| if forwards { group.forward_read(env) } else { group.read_index(env) });
+    end_step(host, slot);
+    round.inspect(|_| host.parts.groups.queue_flush(slot)).map_err(refusal_error)
+}
+
+/// Confirms the reads whose pulse a quorum has echoed. Those that echoes can no longer confirm get a round.
+#[inline]
+pub(in crate::core) fn decide_echoed_reads<D: Disk>(host: &mut Host<D>) {
+    for link in 0..host.parts.peers.len() {
+        while let Some((pulse, slot)) = host.parts.peers[link].pop_awaited() {
+            let Parts { requests, groups, peers, .. } = &mut host.parts;
+            if !requests.end_echo(slot) {
+                continue;
+            }
+            let supporters = peers.supporters(&host.rafts[slot as usize]);
+            if supporters.is_some_and(|supporters| peers.quorum_has_echoed(supporters, pulse)) {
+                requests.confirm_echoed(groups, slot, pulse);
+            }
+            if requests.give_up_echoes(slot, supporters.is_some()) {
+                // This fails only if leadership was lost, and the reads with it.
+                let _ = ask_for_round(host, slot, false);
+            }
+        }
+    }
+}
+
+/// Serves the reads that arrived before the turn read the clock under a lease, or else has them confirmed like any others.
 pub(in crate::core) fn decide_lease_reads<D: Disk>(host: &mut Host<D>) {
     let Some(reads) = host.parts.requests.take_lease_reads() else { return };
     if host.parts.peers.use_leases() {
@@ -100,21 +148,14 @@ pub(in crate::core) fn decide_lease_reads<D: Disk>(host: &mut Host<D>) {
     let now = host.parts.now;
     for (read, request) in reads.iter() {
         let (slot, from) = (read.slot, (read.port, read.token));
-        match host.step(slot, |group, env| group.lease_read(env)) {
-            Ok(index) => {
-                host.parts.counters.lease_reads += 1;
-                host.parts.requests.await_index(&mut host.parts.groups, now, slot, from, index, request);
-            }
-            Err(_) => match host.step(slot, |group, env| group.read_index(env)) {
-                Ok(round) => {
-                    host.parts.requests.await_round(&mut host.parts.groups, now, slot, from, round, request)
-                }
-                Err(error) => {
-                    host.parts.requests.finish(from, request.len(), Err(refusal_error(error)), &[]);
-                }
-            },
-        }
+        let leased = host.step(slot, |group, env| group.lease_read(env));
         end_step(host, slot);
+        if let Ok(index) = leased {
+            host.parts.counters.lease_reads += 1;
+            host.parts.requests.await_index(&mut host.parts.groups, now, slot, from, index, request);
+        } else if let Err(error) = await_confirmation(host, slot, from, false, request) {
+            host.parts.requests.finish(from, request.len(), Err(error), &[]);
+        }
     }
     host.parts.requests.recycle_lease_reads(reads);
 }
