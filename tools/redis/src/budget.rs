@@ -51,7 +51,7 @@ pub(crate) struct NodeBudget {
 #[derive(Debug)]
 #[repr(align(128))]
 struct CoreShare {
-    /// As of the core's last tick.
+    /// As of the core's last tick, to within a step.
     held: AtomicU64,
     /// When the first request in its line began to wait.
     waiting_since: AtomicU64,
@@ -134,14 +134,23 @@ impl Budget {
 
     /// Adopts the process's memory use and its limit, which is 0 if there is none.
     pub(crate) fn resize(&mut self, used_bytes: u64, bytes_max: u64) {
-        self.node.cores[self.core].held.store(self.held, Ordering::Relaxed);
-        let held: u64 = self.node.cores.iter().map(|core| core.held.load(Ordering::Relaxed)).sum();
+        // This runs at every tick, and a write takes the cache line from all other cores.
+        let published = &self.node.cores[self.core].held;
+        if published.load(Ordering::Relaxed).abs_diff(self.held) > self.step {
+            published.store(self.held, Ordering::Relaxed);
+        }
+        let all: u64 = self.node.cores.iter().map(|core| core.held.load(Ordering::Relaxed)).sum();
+        let held = all - published.load(Ordering::Relaxed) + self.held;
         let free = bytes_max.saturating_sub(used_bytes.saturating_sub(held));
         let size = (bytes_max / 10).max(SIZE_MIN) + free / 2;
         self.size = if bytes_max == 0 { UNLIMITED } else { size.min(UNLIMITED) };
         self.step = (self.per_core() / 64).min(STEP_MAX);
         self.others_wait = self.first_elsewhere() != Moment::NEVER;
-        self.renew_lease();
+        if self.lease.abs_diff(self.held + self.reserved + self.step) > self.step / 2 {
+            self.renew_lease();
+        } else {
+            self.see_others();
+        }
     }
 
     pub(crate) fn size(&self) -> u64 {
@@ -347,6 +356,23 @@ mod tests {
         one.release(40 * MIB);
         assert_eq!(other.next_turn(later), Some((7, Turn::Granted(60 * MIB))));
         assert_eq!(one.next_turn(later), Some((8, Turn::Granted(MIB))));
+    }
+
+    #[test]
+    fn small_changes_write_nothing_that_cores_share() {
+        let [mut budget, _] = cores();
+        let shared = |budget: &Budget| {
+            [&budget.node.leased, &budget.node.cores[0].held].map(|bytes| bytes.load(Ordering::Relaxed))
+        };
+        let (before, mut counted) = (shared(&budget), 0);
+        for bytes in [SMALL_BYTES as u64, 100, budget.step / 3] {
+            budget.hold(&mut counted, bytes);
+            budget.resize(1_000 * MIB + bytes, 1_000 * MIB);
+            assert_eq!(shared(&budget), before);
+        }
+        budget.hold(&mut counted, 2 * MIB);
+        budget.resize(1_000 * MIB, 1_000 * MIB);
+        assert_eq!(shared(&budget)[1], 2 * MIB);
     }
 
     #[test]

@@ -38,6 +38,8 @@ pub(crate) struct NodeContext {
     budget: Arc<NodeBudget>,
     /// See [`ServiceOptions::limits_replies`](super::ServiceOptions::limits_replies).
     pub(crate) limits_replies: bool,
+    /// See [`ServiceOptions::lease_reads`](super::ServiceOptions::lease_reads).
+    pub(crate) lease_reads: bool,
     pub(crate) security: Arc<Security>,
     pub(crate) clients: Clients,
     pub(crate) slow: SlowLog,
@@ -53,6 +55,7 @@ impl NodeContext {
             resources: ResourceLimits::default(),
             budget: Arc::new(NodeBudget::new(cores)),
             limits_replies: false,
+            lease_reads: false,
             security: Arc::default(),
             clients: Clients::default(),
             slow: SlowLog::default(),
@@ -261,9 +264,13 @@ impl<B: Backend> CoreContext<B> {
 
     /// Measures the memory in use if there is a limit, and sizes the budget by it.
     pub(crate) fn measure_memory(&mut self) {
+        self.measure_memory_with(B::used_bytes);
+    }
+
+    pub(crate) fn measure_memory_with(&mut self, gauge: impl FnOnce(&B) -> Option<u64>) {
         let bytes_max = self.resources.memory_bytes_max;
         if bytes_max > 0
-            && let Some(bytes) = self.backend.used_bytes()
+            && let Some(bytes) = gauge(&self.backend)
         {
             self.memory_bytes = bytes;
             self.budget.resize(bytes, bytes_max);

@@ -106,6 +106,9 @@ pub struct ServiceOptions {
     /// Whether a large reply to a read is built only once there is memory for it. Set this if the state machine is [`Machine`] or
     /// [`StoreMachine`]. No other understands such reads.
     pub limits_replies: bool,
+    /// Whether a leader serves reads under its [lease](logdrive::api::ReadPolicy::LeaderLease), without asking its followers. They are
+    /// then linearizable only while the nodes' clocks run at nearly the same rate.
+    pub lease_reads: bool,
 }
 
 /// Binds the client address and returns the service that [`Engine::start`](logdrive::runtime::Engine::start) runs on each core.
@@ -132,8 +135,16 @@ pub fn service_with_options(
     config: FrontDoorConfig,
     options: ServiceOptions,
 ) -> Result<Box<Service>, FrontDoorError> {
-    let ServiceOptions { listener, replicas, resources, security, observer, catalog, limits_replies } =
-        options;
+    let ServiceOptions {
+        listener,
+        replicas,
+        resources,
+        security,
+        observer,
+        catalog,
+        limits_replies,
+        lease_reads,
+    } = options;
     config.check(&resources)?;
     let open = |address| listen::share(listen::listen_with_retry(address)?, config.cores);
     let first = match listener {
@@ -153,6 +164,7 @@ pub fn service_with_options(
     shared.observer = observer;
     shared.catalog = catalog;
     shared.limits_replies = limits_replies;
+    shared.lease_reads = lease_reads;
     let shared = Arc::new(shared);
     if let Some(observer) = &shared.observer {
         observer.attach(ClientMeter {
@@ -194,7 +206,7 @@ async fn run(
         return;
     };
     let port = Rc::new(client.open_port());
-    let backend = PortBackend::new(client.clone(), port.clone());
+    let backend = PortBackend::new(client.clone(), port.clone(), shared.lease_reads);
     let core = usize::from(client.core().0);
     let context = CoreContext::new(backend, topology, config.limits, config.payload_bytes_max, shared, core);
     Server::serve((client, config.cluster, replicas), port, Frontend::new(context), listeners).await;

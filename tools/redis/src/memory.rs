@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 /// The function that reports the bytes in use.
 static GAUGE: OnceLock<fn() -> u64> = OnceLock::new();
@@ -24,6 +25,46 @@ pub fn set_overhead(bytes: u64) {
 /// The bytes in use. Falls back to the resident size if [`measure_with`] was not called.
 pub fn used_bytes() -> u64 {
     GAUGE.get().map_or_else(resident_bytes, |gauge| gauge() + OVERHEAD.load(Ordering::Relaxed))
+}
+
+/// How long all cores use one measurement, in microseconds.
+const SAMPLE_LIFE_US: u64 = 1_000;
+
+/// The latest measurement. Each one takes a cache line from every thread that allocates, so the cores do not all make their own.
+#[repr(align(128))]
+struct Sample {
+    bytes: AtomicU64,
+    expires_us: AtomicU64,
+}
+
+static SAMPLE: Sample = Sample::new();
+
+impl Sample {
+    const fn new() -> Sample {
+        Sample { bytes: AtomicU64::new(0), expires_us: AtomicU64::new(0) }
+    }
+
+    fn get(&self, now_us: u64, gauge: impl FnOnce() -> u64) -> u64 {
+        if now_us >= self.expires_us.load(Ordering::Acquire) {
+            self.bytes.store(gauge(), Ordering::Relaxed);
+            self.expires_us.store(now_us + SAMPLE_LIFE_US, Ordering::Release);
+        }
+        self.bytes.load(Ordering::Relaxed)
+    }
+}
+
+/// [`used_bytes`] as some core has found it within the last millisecond. For periodic checks.
+#[allow(clippy::disallowed_methods, reason = "the measurement is of the real process")]
+pub(crate) fn recent_bytes() -> u64 {
+    static START: OnceLock<Instant> = OnceLock::new();
+    SAMPLE.get(START.get_or_init(Instant::now).elapsed().as_micros() as u64, used_bytes)
+}
+
+/// [`used_bytes`] after a large change, which [`recent_bytes`] then includes too.
+pub(crate) fn measure() -> u64 {
+    let bytes = used_bytes();
+    SAMPLE.bytes.store(bytes, Ordering::Relaxed);
+    bytes
 }
 
 /// The function that counts allocations.
@@ -96,6 +137,13 @@ fn control_group(line: &str) -> Option<(&'static str, &str, &'static str)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_measurement_serves_all_cores_for_a_millisecond() {
+        let sample = Sample::new();
+        let seen = [0, 1, 999, 1_000, 1_999, 5_000].map(|now_us| sample.get(now_us, || now_us + 7));
+        assert_eq!(seen, [7, 7, 7, 1_007, 1_007, 5_007]);
+    }
 
     #[test]
     fn memory_size_and_cgroup_are_detected() {

@@ -28,7 +28,7 @@ pub(crate) fn overdraft_permille() -> u32 {
 
 pub(crate) fn current() -> Option<Shortage> {
     let limit = memory_bytes_max();
-    if limit < u64::MAX && crate::memory::used_bytes() > limit {
+    if limit < u64::MAX && crate::memory::recent_bytes() > limit {
         return Some(Shortage::Memory);
     }
     crate::disk_space::is_low().then_some(Shortage::Disk)

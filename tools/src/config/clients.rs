@@ -1,4 +1,4 @@
-//! `[clients]`: the limits of the Redis frontend.
+//! `[clients]`: the limits of the Redis frontend, and how it reads.
 
 use logdrive_redis::ResourceLimits;
 use serde::Deserialize;
@@ -21,6 +21,7 @@ pub(crate) struct Limits {
     parked_bytes_max: u64,
     park_ms: u64,
     busy_ms: u64,
+    pub(super) lease_reads: bool,
 }
 
 impl Default for Limits {
@@ -41,6 +42,7 @@ impl Default for Limits {
             parked_bytes_max: limits.parked_bytes_max,
             park_ms: limits.park_ms,
             busy_ms: limits.busy_ms,
+            lease_reads: false,
         }
     }
 }

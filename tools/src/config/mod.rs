@@ -52,6 +52,8 @@ pub(crate) struct NodeConfig {
     pub(crate) frontend: FrontDoorConfig,
     /// The frontend's limits on memory and files.
     pub(crate) resources: ResourceLimits,
+    /// Whether the frontend reads under leases.
+    pub(crate) lease_reads: bool,
     /// The addresses for replica reads, if this node has one.
     pub(crate) replicas: Option<ReplicaConfig>,
     /// The HTTP port and the zones.

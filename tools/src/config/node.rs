@@ -83,6 +83,7 @@ pub(super) fn check(
             engine,
             frontend,
             resources: file.clients.resources(),
+            lease_reads: file.clients.lease_reads,
             replicas,
             monitoring,
             log_budget_bytes,

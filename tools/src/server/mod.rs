@@ -114,6 +114,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     options.observer = Some(monitor.clone());
     options.catalog = Some(catalog.clone());
     options.limits_replies = true;
+    options.lease_reads = config.lease_reads;
     let frontend = logdrive_redis::service_with_options(config.frontend, options);
     let services = vec![frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
     let prefaulter = prefault::Prefaulter::start(cores, memory_bytes_max);

@@ -97,3 +97,22 @@ fn buffers_between_cores_are_given_back() {
         mib => Err(format!("{mib} MiB are still in use")),
     });
 }
+
+#[test]
+fn script_flush_reaches_every_core() {
+    let cluster = Cluster::start(Shape { nodes: 1, groups: 2, cores: 2, ..Shape::default() });
+    let mut connections: Vec<_> = (0..12).map(|_| cluster.nodes[0].connect().unwrap()).collect();
+    for _ in 0..2 {
+        let digest: String =
+            redis::cmd("SCRIPT").arg(&["LOAD", "return 7"]).query(&mut connections[0]).unwrap();
+        for exists in [true, false] {
+            for connection in &mut connections {
+                assert_eq!(
+                    redis::cmd("SCRIPT").arg("EXISTS").arg(&digest).query(connection),
+                    Ok(vec![exists])
+                );
+            }
+            redis::cmd("SCRIPT").arg("FLUSH").exec(&mut connections[0]).unwrap();
+        }
+    }
+}

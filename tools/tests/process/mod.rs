@@ -17,6 +17,7 @@ mod full_disks;
 mod grown;
 mod identity;
 mod import;
+mod leases;
 mod limits;
 mod load;
 mod log;

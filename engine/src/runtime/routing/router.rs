@@ -137,7 +137,7 @@ impl Router {
         if matches!(action, Action::Read { .. } | Action::Operate { .. }) {
             return Ok(());
         }
-        let location = self.task.base.node.hosted(group)?;
+        let location = self.task.base.location(group).ok_or(Error::NoSuchGroup)?;
         if location.core != self.task.base.id {
             return Ok(());
         }
@@ -145,11 +145,11 @@ impl Router {
     }
 
     fn view(&self, group: GroupId) -> View {
-        let node = &self.task.base.node;
+        let base = &self.task.base;
         View {
-            me: node.settings.node,
-            has_slot: node.location(group).is_some(),
-            leader: node.leader_of(group),
+            me: base.node.settings.node,
+            has_slot: base.location(group).is_some(),
+            leader: base.leader_of(group),
             last_served: self.last_served.borrow().get(&group).copied().unwrap_or(NodeId::NONE),
         }
     }

@@ -16,6 +16,7 @@ pub(crate) struct PortBackend {
     client: CoreClient,
     port: Rc<Port>,
     me: NodeId,
+    lease_reads: bool,
     directory: Option<Arc<Directory>>,
     /// [`CatalogService::directory_changes`] before `directory` was read.
     changes: Option<u64>,
@@ -24,8 +25,8 @@ pub(crate) struct PortBackend {
 }
 
 impl PortBackend {
-    pub(crate) fn new(client: CoreClient, port: Rc<Port>) -> PortBackend {
-        PortBackend { me: client.node(), client, port, directory: None, changes: None, epoch: 0 }
+    pub(crate) fn new(client: CoreClient, port: Rc<Port>, lease_reads: bool) -> PortBackend {
+        PortBackend { me: client.node(), client, port, lease_reads, directory: None, changes: None, epoch: 0 }
     }
 
     /// Adopts the latest directory. Returns whether there was a new one.
@@ -83,7 +84,7 @@ impl Backend for PortBackend {
     }
 
     fn used_bytes(&self) -> Option<u64> {
-        Some(crate::memory::used_bytes())
+        Some(crate::memory::measure())
     }
 
     fn level(&self) -> u16 {
@@ -99,6 +100,7 @@ impl Backend for PortBackend {
     }
 
     fn read(&mut self, token: u64, group: GroupId, policy: ReadPolicy, request: &[u8]) {
-        self.port.read(token, group, policy, request);
+        let is_leased = self.lease_reads && policy == ReadPolicy::Linearizable;
+        self.port.read(token, group, if is_leased { ReadPolicy::LeaderLease } else { policy }, request);
     }
 }

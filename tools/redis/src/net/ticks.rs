@@ -70,7 +70,7 @@ impl Server {
         }
         state.follow_catalog();
         let context = &mut state.frontend.context;
-        context.measure_memory();
+        context.measure_memory_with(|_| Some(crate::memory::recent_bytes()));
         context.follow_time(now);
         let (reported, plain_links) = (&self.security.counters.plain_peer_links, self.client.plain_links());
         // A store at every tick would take the cache line from all other cores.

@@ -65,7 +65,7 @@ impl Connection {
         };
         let digest = match is_digest {
             false => Some(store::add(arguments.get(1))),
-            true => store::read_hex(arguments.get(1)).filter(|digest| store::text_of(*digest).is_some()),
+            true => store::read_hex(arguments.get(1)).filter(|digest| store::contains(*digest)),
         };
         let Some(digest) = digest else {
             return self.error(context, "NOSCRIPT No matching script. Please use EVAL.");
@@ -176,8 +176,7 @@ impl Connection {
             3.. if is(sub, "exists") => self.reply(context, |writer| {
                 writer.array(arguments.len() - 2);
                 for digest in arguments.from(2) {
-                    let is_present =
-                        store::read_hex(digest).is_some_and(|digest| store::text_of(digest).is_some());
+                    let is_present = store::read_hex(digest).is_some_and(store::contains);
                     writer.integer(i64::from(is_present));
                 }
             }),

@@ -1,7 +1,11 @@
 //! The script cache for EVALSHA, keyed by digest. As in Redis, it is local to the node and lost on restart; clients resend
 //! missing scripts.
+//!
+//! Each core remembers the digests that it has found, so that running a script takes no lock that cores share.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
 use sha1::{Digest as _, Sha1};
@@ -24,6 +28,14 @@ struct Store {
 
 static STORE: LazyLock<Mutex<Store>> = LazyLock::new(Mutex::default);
 
+/// Counts the times that scripts were removed. It changes under the lock.
+static REMOVALS: AtomicU64 = AtomicU64::new(0);
+
+thread_local! {
+    /// A count of removals, and digests that were in the store after it.
+    static FOUND: RefCell<(u64, BTreeSet<Digest>)> = const { RefCell::new((0, BTreeSet::new())) };
+}
+
 fn store() -> MutexGuard<'static, Store> {
     // No code panics while holding this lock.
     STORE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -36,6 +48,9 @@ pub(super) fn digest_of(text: &[u8]) -> Digest {
 /// Caches a script.
 pub(super) fn add(text: &[u8]) -> Digest {
     let digest = digest_of(text);
+    if contains(digest) {
+        return digest;
+    }
     let mut store = store();
     if !store.texts.contains_key(&digest) {
         store.bytes += text.len();
@@ -44,9 +59,20 @@ pub(super) fn add(text: &[u8]) -> Digest {
         while store.bytes > BYTES_MAX && store.texts.len() > 1 || store.texts.len() > TEXTS_MAX {
             let Some(oldest) = store.ages.pop_front() else { break };
             store.bytes -= store.texts.remove(&oldest).map_or(0, |text| text.len());
+            REMOVALS.fetch_add(1, Ordering::Release);
         }
     }
     digest
+}
+
+pub(super) fn contains(digest: Digest) -> bool {
+    FOUND.with_borrow_mut(|(removals, found)| {
+        let latest = REMOVALS.load(Ordering::Acquire);
+        if std::mem::replace(removals, latest) != latest {
+            found.clear();
+        }
+        found.contains(&digest) || (store().texts.contains_key(&digest) && found.insert(digest))
+    })
 }
 
 pub(super) fn text_of(digest: Digest) -> Option<Arc<[u8]>> {
@@ -54,7 +80,9 @@ pub(super) fn text_of(digest: Digest) -> Option<Arc<[u8]>> {
 }
 
 pub(super) fn forget_all() {
-    *store() = Store::default();
+    let mut store = store();
+    *store = Store::default();
+    REMOVALS.fetch_add(1, Ordering::Release);
 }
 
 pub(super) fn hex(digest: Digest) -> String {
