@@ -134,6 +134,7 @@
 //! | `snapshot.rs`, `start.rs` | compaction; sending, installing and starting from a snapshot |
 //! | `read_index.rs`, `forward.rs` | linearizable reads on the leader and on followers |
 //! | `lease.rs` | lease reads, and why they are safe |
+//! | `supporters.rs` | reads that echoed pulses confirm, and why they are safe |
 //! | `transfer.rs` | leader transfer |
 //! | `history.rs` | recent events, for operators |
 //! | `lost.rs` | recovery after the disk loses acknowledged data |
