@@ -134,6 +134,7 @@
 //! | `snapshot.rs`, `start.rs` | compaction; sending, installing and starting from a snapshot |
 //! | `read_index.rs`, `forward.rs` | linearizable reads on the leader and on followers |
 //! | `lease.rs` | lease reads, and why they are safe |
+//! | `supporters.rs` | reads that echoed pulses confirm, and why they are safe |
 //! | `transfer.rs` | leader transfer |
 //! | `history.rs` | recent events, for operators |
 //! | `lost.rs` | recovery after the disk loses acknowledged data |
@@ -192,6 +193,7 @@ mod snapshot;
 mod spill;
 mod start;
 mod state;
+mod supporters;
 mod term_runs;
 #[cfg(test)]
 mod testing;
@@ -221,4 +223,6 @@ pub use sessions::{
 pub use sink::{Env, Fit, Sink, SnapshotWanted, Support};
 pub use snapshot::{SNAPSHOT_SILENCE_INTERVALS, SnapshotDecision, SnapshotMeta, SnapshotStatus};
 pub use start::{Start, StartError};
+#[doc(hidden)]
+pub use supporters::Supporters;
 pub use types::{GroupId, LogIndex, Moment, NodeId, ReplicaNumber, Route, Term};
