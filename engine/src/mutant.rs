@@ -37,6 +37,10 @@ pub(crate) const END_OF_TODAY: Mutant = Mutant("end_of_today");
 pub(crate) const APPLIES_UNDURABLE: Mutant = Mutant("applies_undurable");
 /// A snapshot is written before the log has the entries that it covers.
 pub(crate) const SNAPSHOT_BEFORE_LOG: Mutant = Mutant("snapshot_before_log");
+/// A bundle of snapshots gets its name although its content was never synced.
+pub(crate) const BUNDLE_UNSYNCED: Mutant = Mutant("bundle_unsynced");
+/// The snapshots in a bundle count as durable before its name is.
+pub(crate) const BUNDLE_NAME_UNSYNCED: Mutant = Mutant("bundle_name_unsynced");
 /// The group is not notified of entries that the log has lost.
 pub(crate) const LOSS_UNNOTICED: Mutant = Mutant("loss_unnoticed");
 /// A removed member that discards its log also forgets its term and vote.

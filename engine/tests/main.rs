@@ -4,6 +4,7 @@
 mod blocked_core;
 mod compatibility;
 mod core_basics;
+mod core_bundles;
 mod core_clock_steps;
 mod core_costly;
 mod core_damage;

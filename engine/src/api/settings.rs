@@ -264,7 +264,7 @@ pub struct SnapshotSettings {
     /// previous snapshot.
     pub keep_trailing_bytes: u64,
     /// How many snapshots a core writes concurrently. While the log is half full, snapshots that are only
-    /// waiting for the disk do not count.
+    /// waiting for the disk do not count. Nor do small ones that wait for a file that they share.
     pub at_once: u32,
     /// A group refuses proposals while more than this many bytes of its log are not covered by a snapshot.
     /// Capped at half of the log's entry space, unless snapshots are taken only on request.

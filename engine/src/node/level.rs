@@ -9,7 +9,7 @@
 //!   bulletins, the catalog, and lists of more than 64 added nodes.
 //! - Level 6 ([`LEVEL_WITH_LIMITS`]) bounds what replicas spend. It adds limited key-value entries,
 //!   collections as trees on disk, a pool for the replies of sessions, room for splits and moves, an end for stalled operations,
-//!   corrections of a group's clock, and snapshots on request for a store that is damaged or full.
+//!   corrections of a group's clock, bundles of small snapshots, and snapshots on request for a store that is damaged or full.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through
 //! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.

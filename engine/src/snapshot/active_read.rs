@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use logdrive_wal::{Buffer, Disk, FileId, Op};
 
+use super::bundles::Place;
 use super::content::Decoder;
 use super::error::DamageKind;
 use super::format::SnapshotHeader;
@@ -17,6 +18,8 @@ pub(super) const CHUNKS_AHEAD_MAX: usize = 2;
 pub(super) struct ActiveRead {
     pub(super) snapshot: SnapshotId,
     pub(super) name: String,
+    /// Where it is, if it is in a bundle.
+    pub(super) place: Option<Place>,
     pub(super) header: SnapshotHeader,
     pub(super) file: Option<FileId>,
     pub(super) in_flight: u32,
@@ -52,6 +55,11 @@ impl ActiveRead {
         self.header.key()
     }
 
+    /// Where the snapshot begins in the file.
+    pub(super) fn start(&self) -> u64 {
+        self.place.map_or(0, |place| place.offset)
+    }
+
     /// Submits the next disk reads.
     pub(super) fn ask<D: Disk>(&mut self, read: u64, io: &mut DiskQueue<D>) {
         let Some(file) = self.file else { return };
@@ -71,7 +79,7 @@ impl ActiveRead {
                     number
                 }
             };
-            let (offset, len) = (self.header.offset_of(number), self.header.len_of(number));
+            let (offset, len) = (self.start() + self.header.offset_of(number), self.header.len_of(number));
             let buffer = io.disk.buffer(len as usize);
             self.in_flight += 1;
             io.submit(Purpose::Chunk { read, number }, Op::Read { file, offset, buffer, len });

@@ -223,14 +223,14 @@ pub(super) fn is_chunk_bytes(bytes: u32) -> bool {
     (CHUNK_BYTES_MIN..=CHUNK_BYTES_MAX).contains(&bytes) && bytes.is_multiple_of(ALIGNMENT as u32)
 }
 
-fn header_crc(bytes: &[u8]) -> u32 {
+pub(super) fn header_crc(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..])
 }
 
 /// Reads numbers from a slice that is known to be long enough.
-struct FieldReader<'b> {
-    bytes: &'b [u8],
-    at: usize,
+pub(super) struct FieldReader<'b> {
+    pub(super) bytes: &'b [u8],
+    pub(super) at: usize,
 }
 
 impl FieldReader<'_> {
@@ -241,11 +241,11 @@ impl FieldReader<'_> {
         number
     }
 
-    fn u32(&mut self) -> u32 {
+    pub(super) fn u32(&mut self) -> u32 {
         u32::from_le_bytes(self.take())
     }
 
-    fn u64(&mut self) -> u64 {
+    pub(super) fn u64(&mut self) -> u64 {
         u64::from_le_bytes(self.take())
     }
 }

@@ -18,6 +18,8 @@ pub(super) enum Purpose {
     Output { output: u64, place: WriteRange },
     /// A chunk read back for verification.
     Verify { output: u64 },
+    /// A bundle that is being written.
+    Bundle { bundle: u64 },
     /// A file that is being read.
     Read { read: u64 },
     /// A chunk of a file that is being read.

@@ -11,11 +11,12 @@
 //! `SnapshotStore::open` removes half-written files, reads the headers and reports damage. After that, call
 //! `SnapshotStore::poll` once per turn to make progress and collect `StoreEvent`s. If it returns `true`,
 //! poll again. Otherwise, wait for the ring's eventfd or until `SnapshotStore::next_wake`; only the rate
-//! limit depends on time.
+//! limit and bundles depend on time.
 //!
 //! - **Write:** call `begin_write`, then `write`
 //!   repeatedly. It accepts what fits, and `StoreEvent::Writable` signals more room. Call
-//!   `finish` and wait for `StoreEvent::Durable` or `StoreEvent::WriteFailed`.
+//!   `finish` and wait for `StoreEvent::Durable` or `StoreEvent::WriteFailed`. With `begin_shared_write`, a small
+//!   snapshot shares a file, a *bundle*, with others. All other calls treat it like any snapshot.
 //! - **Load:** call `newest` and `begin_read`, then
 //!   `read_part` after each `StoreEvent::Readable`. It yields the sessions, the
 //!   state in parts, and an end marker. Only the end marker confirms that everything was intact. After
@@ -51,6 +52,8 @@
 //! | `io` | in-flight disk operations |
 //! | `output` | one file, from its first chunk to the directory sync |
 //! | `write`, `receive`, `read` | the sources and readers of files |
+//! | `share` | gathering small snapshots into bundles; removing and rewriting those |
+//! | `bundle_format`, `bundle_job`, `bundles` | a bundle's layout, the stages of writing one, and which of their bytes are in use |
 //! | `reception`, `active_read` | the chunks received so far, and the state of a read |
 //! | `pace`, `time_share` | limits on bytes per second and on CPU time |
 //! | `offline` | read-only inspection and verification |
@@ -60,6 +63,9 @@
 //! Policy. The core decides when to take a snapshot, where to send it and whether to install it.
 
 mod active_read;
+mod bundle_format;
+mod bundle_job;
+mod bundles;
 mod content;
 mod crc_combine;
 mod error;
@@ -74,6 +80,7 @@ pub(crate) mod pace;
 mod read;
 mod receive;
 mod reception;
+mod share;
 mod space;
 mod store;
 mod time_share;

@@ -5,6 +5,7 @@ use logdrive_shard::{GroupId, LogIndex};
 const SUFFIX: &str = ".snapshot";
 const TEMPORARY: &str = ".snapshot-tmp";
 const PARTIAL: &str = ".snapshot-part";
+const BUNDLE: &str = ".bundle";
 /// The number of hex digits for the group, generation, index and id.
 const WIDTHS: [usize; 4] = [16, 8, 16, 16];
 
@@ -60,6 +61,21 @@ impl FileKey {
         let key = FileKey { group: GroupId(group), life, index: LogIndex(index), id: SnapshotId(id) };
         fields.next().is_none().then_some(key)
     }
+}
+
+/// The name of a complete bundle.
+pub(super) fn bundle_name(bundle: u64) -> String {
+    format!("{bundle:016x}{BUNDLE}")
+}
+
+/// The name of a bundle while it is written.
+pub(super) fn bundle_temporary(bundle: u64) -> String {
+    format!("{bundle:016x}{TEMPORARY}")
+}
+
+/// Parses the name of a complete bundle.
+pub(super) fn parse_bundle(name: &str) -> Option<u64> {
+    u64::from_str_radix(name.strip_suffix(BUNDLE)?, 16).ok().filter(|bundle| bundle_name(*bundle) == name)
 }
 
 /// Whether this is the name of a partly written file.

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 
 use logdrive_shard::{Membership, SessionTable};
 
+use super::bundle_format::{INDEX_BYTES, Index, is_index, second_index_at};
 use super::content::Decoder;
 use super::error::{Damage, DamageKind};
 use super::format::{HEADER_BYTES, SnapshotHeader, open};
-use super::names::{FileKey, is_partial, is_temporary};
+use super::names::{FileKey, is_partial, is_temporary, parse_bundle};
 
 /// How many directory levels to search: enough to get from a node's directory to its snapshots.
 const DEPTH_MAX: u32 = 4;
@@ -19,7 +20,7 @@ const DEPTH_MAX: u32 = 4;
 /// The snapshot files under a path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Found {
-    /// Complete files, in the order of their names.
+    /// Complete files and bundles, in the order of their names.
     pub files: Vec<PathBuf>,
     /// Files that are being written, or were when their process ended.
     pub half_written: Vec<PathBuf>,
@@ -34,7 +35,7 @@ pub enum Depth {
     All,
 }
 
-/// The result of examining a file.
+/// The result of examining a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Examined {
     /// Where it is.
@@ -70,7 +71,7 @@ fn search(dir: &Path, depth: u32, found: &mut Found) -> io::Result<()> {
     paths.sort();
     for path in paths {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if FileKey::parse(name).is_some() {
+        if FileKey::parse(name).is_some() || parse_bundle(name).is_some() {
             found.files.push(path);
         } else if is_temporary(name) || is_partial(name) {
             found.half_written.push(path);
@@ -81,47 +82,89 @@ fn search(dir: &Path, depth: u32, found: &mut Found) -> io::Result<()> {
     Ok(())
 }
 
-/// Examines one file.
+/// Examines one file. For a bundle, returns its first damaged snapshot, or else its first; [`examine_all`] returns each.
 ///
 /// # Errors
 /// The file cannot be opened. Read errors are reported as damage instead.
 pub fn examine(path: &Path, depth: Depth) -> io::Result<Examined> {
+    let all = examine_all(path, depth)?.into_iter();
+    Ok(all.min_by_key(|examined| examined.damages.is_empty()).unwrap_or_else(|| Examined::new(path, 0)))
+}
+
+/// Examines every snapshot in a file. A bundle may also hold some that newer ones have replaced. Damage to its index is a result of
+/// its own, without a header.
+///
+/// # Errors
+/// The file cannot be opened. Read errors are reported as damage instead.
+pub fn examine_all(path: &Path, depth: Depth) -> io::Result<Vec<Examined>> {
     let file = File::open(path)?;
     let bytes = file.metadata()?.len();
-    let mut examined = Examined {
-        path: path.to_owned(),
-        bytes,
-        header: None,
-        membership: None,
-        sessions: None,
-        damages: Vec::new(),
-    };
-    let header = read(&file, 0, HEADER_BYTES.min(usize::try_from(bytes).unwrap_or(usize::MAX)))
-        .and_then(|bytes| SnapshotHeader::decode(&bytes));
-    let header = match header {
-        Ok(header) => header,
-        Err(kind) => {
-            examined.damaged(0, kind);
-            return Ok(examined);
-        }
-    };
-    examined.check_header(&header);
-    if depth == Depth::All {
-        examined.check_chunks(&file, &header);
+    // A copy may have an arbitrary name.
+    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    let (key, bundle) = (FileKey::parse(name), parse_bundle(name));
+    let is_bundle = bundle.is_some()
+        || (key.is_none() && read(&file, 0, INDEX_BYTES).is_ok_and(|first| is_index(&first)));
+    if !is_bundle {
+        return Ok(vec![Examined::new(path, bytes).check(&Image { file: &file, start: 0, key }, depth)]);
     }
-    examined.header = Some(header);
-    Ok(examined)
+    let mut whole = Examined::new(path, bytes);
+    let mut index = None;
+    for offset in [0, second_index_at(bytes)] {
+        match read(&file, offset, INDEX_BYTES).and_then(|bytes| Index::decode(&bytes, bundle)) {
+            Ok(copy) => index = index.or(Some(copy)),
+            Err(kind) => whole.damaged(offset, kind),
+        }
+    }
+    if let Some(expected) = index.as_ref().map(Index::file_bytes).filter(|expected| *expected != bytes) {
+        whole.damaged(expected.min(bytes), DamageKind::Length { expected, found: bytes });
+    }
+    let members = index.into_iter().flat_map(|index| index.members).map(|member| {
+        let image = Image { file: &file, start: member.offset, key: Some(member.key) };
+        Examined::new(path, member.bytes).check(&image, depth)
+    });
+    Ok((!whole.damages.is_empty()).then_some(whole).into_iter().chain(members).collect())
+}
+
+/// Where a snapshot is, and which one it should be.
+struct Image<'f> {
+    file: &'f File,
+    start: u64,
+    key: Option<FileKey>,
 }
 
 impl Examined {
+    fn new(path: &Path, bytes: u64) -> Examined {
+        Examined {
+            path: path.to_owned(),
+            bytes,
+            header: None,
+            membership: None,
+            sessions: None,
+            damages: Vec::new(),
+        }
+    }
+
+    fn check(mut self, image: &Image<'_>, depth: Depth) -> Examined {
+        match read(image.file, image.start, HEADER_BYTES).and_then(|bytes| SnapshotHeader::decode(&bytes)) {
+            Ok(header) => {
+                self.check_header(&header, image.key);
+                if depth == Depth::All {
+                    self.check_chunks(image, &header);
+                }
+                self.header = Some(header);
+            }
+            Err(kind) => self.damaged(0, kind),
+        }
+        self.damages.iter_mut().for_each(|damage| damage.offset += image.start);
+        self
+    }
+
     fn damaged(&mut self, offset: u64, kind: DamageKind) {
         self.damages.push(Damage { file: self.path.display().to_string(), offset, kind });
     }
 
-    fn check_header(&mut self, header: &SnapshotHeader) {
-        let name = self.path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        // A copy may have an arbitrary name.
-        if FileKey::parse(name).is_some_and(|key| key != header.key()) {
+    fn check_header(&mut self, header: &SnapshotHeader, key: Option<FileKey>) {
+        if key.is_some_and(|key| key != header.key()) {
             self.damaged(0, DamageKind::Name);
         }
         match Membership::decode(&header.membership) {
@@ -134,7 +177,7 @@ impl Examined {
         }
     }
 
-    fn check_chunks(&mut self, file: &File, header: &SnapshotHeader) {
+    fn check_chunks(&mut self, image: &Image<'_>, header: &SnapshotHeader) {
         let mut content = Content { decoder: Decoder::new(), sessions: Vec::new(), scratch: Vec::new() };
         // The overall checksums are meaningful only if every chunk is intact.
         let mut is_whole = true;
@@ -145,7 +188,7 @@ impl Examined {
                 is_whole = false;
                 break;
             }
-            let chunk = read(file, offset, header.len_of(number) as usize);
+            let chunk = read(image.file, image.start + offset, header.len_of(number) as usize);
             let checked = chunk.and_then(|chunk| match is_whole {
                 true => content.take(header, &chunk),
                 false => open(header, number, &chunk).map(drop),

@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use logdrive_wal::{Buffer, Completion, Disk, DiskError, Done, FileId, Op, OpenMode, Token};
+use logdrive_wal::{Completion, Disk, DiskError, Done, FileId, Op, OpenMode, Token};
 
+use super::bundle_format::{INDEX_BYTES, Index, Member, second_index_at};
+use super::bundles::{Bundles, Place};
 use super::error::{Damage, DamageKind, ReadFailure, SnapshotOpenError};
 use super::format::{HEADER_BYTES, SnapshotHeader};
-use super::names::{FileKey, is_partial, is_temporary};
+use super::names::{FileKey, bundle_name, is_partial, is_temporary, parse_bundle};
 use super::types::Opened;
 
 /// How many headers are read concurrently.
 const AT_ONCE: usize = 64;
 
-/// The complete files, the partly received files, and a report.
-type Scanned = (BTreeMap<FileKey, StoredFile>, BTreeMap<FileKey, PartialFile>, Opened);
+/// The snapshots, the partly received files, the bundles, and a report.
+type Scanned = (BTreeMap<FileKey, StoredFile>, BTreeMap<FileKey, PartialFile>, Bundles, Opened);
 
 /// Removes temporary files and reads the other files' headers. Keeps at most `partials_max` partly received
 /// files.
@@ -27,7 +29,7 @@ pub(super) fn scan<D: Disk>(disk: &mut D, partials_max: u32) -> Result<Scanned, 
         Some(Err(error)) => return Err(fail(error)),
         other => unreachable!("unexpected result of a directory listing: {other:?}"),
     };
-    let (mut keys, mut part_keys) = (Vec::new(), Vec::new());
+    let (mut keys, mut part_keys, mut numbers) = (Vec::new(), Vec::new(), Vec::new());
     for (name, bytes) in names {
         if is_temporary(&name) {
             opened.half_written.push(name);
@@ -38,6 +40,8 @@ pub(super) fn scan<D: Disk>(disk: &mut D, partials_max: u32) -> Result<Scanned, 
             }
         } else if let Some(key) = FileKey::parse(&name) {
             keys.push((key, bytes));
+        } else if let Some(bundle) = parse_bundle(&name) {
+            numbers.push(bundle);
         }
     }
     let mut partials = BTreeMap::new();
@@ -65,13 +69,18 @@ pub(super) fn scan<D: Disk>(disk: &mut D, partials_max: u32) -> Result<Scanned, 
     for some in keys.chunks(AT_ONCE) {
         read_headers(disk, some, FileKey::name, &mut files);
     }
+    let mut bundles = Bundles::default();
+    for bundle in numbers {
+        bundles.last = bundle;
+        opened.damaged.extend(open_bundle(disk, bundle, &mut files, &mut bundles).err());
+    }
     for entry in files.values() {
         match &entry.header {
             Ok(_) => opened.snapshots += 1,
             Err(failure) => opened.damaged.push(failure.clone()),
         }
     }
-    Ok((files, partials, opened))
+    Ok((files, partials, bundles, opened))
 }
 
 fn read_headers<D: Disk>(
@@ -89,38 +98,105 @@ fn read_headers<D: Disk>(
             Err(error) if error.errno == libc::ENOENT => {}
             Err(error) => {
                 let header = Err(ReadFailure::Disk(error));
-                files.insert(*key, StoredFile { bytes: *bytes, header, awaits_accept: false });
+                files.insert(*key, StoredFile::new(*bytes, header));
             }
             Ok(other) => unreachable!("unexpected result of an open: {other:?}"),
         }
     }
-    let reads = open.iter().map(|(_, _, file)| {
-        let buffer = disk.buffer(HEADER_BYTES);
-        Op::Read { file: *file, offset: 0, buffer, len: HEADER_BYTES as u32 }
-    });
-    let reads = reads.collect();
+    let reads = open.iter().map(|(_, _, file)| read_block(disk, *file, 0)).collect();
     for (completion, (key, bytes, _)) in run(disk, reads).into_iter().zip(&open) {
-        let header = header_of((*key, name_of(*key)), *bytes, &completion.result, completion.buffer.as_ref());
-        files.insert(*key, StoredFile { bytes: *bytes, header, awaits_accept: false });
+        let header = header_of((*key, name_of(*key)), (0, *bytes), &completion);
+        files.insert(*key, StoredFile::new(*bytes, header));
         completion.buffer.into_iter().for_each(|buffer| disk.recycle(buffer));
     }
     // A failed close only leaks a descriptor.
     run(disk, open.iter().map(|(_, _, file)| Op::Close { file: *file }).collect());
 }
 
-/// Decodes a header and checks it against the file's name and length.
+/// Adds a bundle and its snapshots. One whose index cannot be read is left alone.
+fn open_bundle<D: Disk>(
+    disk: &mut D,
+    bundle: u64,
+    files: &mut BTreeMap<FileKey, StoredFile>,
+    bundles: &mut Bundles,
+) -> Result<(), ReadFailure> {
+    let open = Op::Open { name: bundle_name(bundle), mode: OpenMode::ReadOnly };
+    let (file, len) = match run(disk, vec![open]).pop().map(|completion| completion.result) {
+        Some(Ok(Done::Opened { file, len })) => (file, len),
+        // It was being removed when the process was killed.
+        Some(Err(error)) if error.errno == libc::ENOENT => return Ok(()),
+        Some(Err(error)) => return Err(ReadFailure::Disk(error)),
+        other => unreachable!("unexpected result of an open: {other:?}"),
+    };
+    let index = read_index(disk, file, bundle, 0)
+        .or_else(|first| read_index(disk, file, bundle, second_index_at(len)).map_err(|_| first));
+    if let Ok(Index { members, .. }) = &index {
+        bundles.add(bundle, members.clone());
+        for some in members.chunks(AT_ONCE) {
+            let reads = some.iter().map(|member| read_block(disk, file, member.offset)).collect();
+            for (completion, member) in run(disk, reads).into_iter().zip(some) {
+                let header =
+                    header_of((member.key, bundle_name(bundle)), (member.offset, member.bytes), &completion);
+                completion.buffer.into_iter().for_each(|buffer| disk.recycle(buffer));
+                add_member(bundle, member, header, files, bundles);
+            }
+        }
+    }
+    run(disk, vec![Op::Close { file }]);
+    index.map(drop)
+}
+
+fn read_index<D: Disk>(disk: &mut D, file: FileId, bundle: u64, offset: u64) -> Result<Index, ReadFailure> {
+    let read = read_block(disk, file, offset);
+    let completion = run(disk, vec![read]).pop().expect("every operation completes");
+    let damaged = |kind| ReadFailure::Damaged(Damage { file: bundle_name(bundle), offset, kind });
+    let index = bytes_read(&completion).and_then(|bytes| Index::decode(bytes, Some(bundle)).map_err(damaged));
+    completion.buffer.into_iter().for_each(|buffer| disk.recycle(buffer));
+    index
+}
+
+/// Lists a snapshot of a bundle. There may be other copies: a plain file replaces a damaged original, and an interrupted rewrite leaves
+/// one in an earlier bundle.
+fn add_member(
+    bundle: u64,
+    member: &Member,
+    header: Result<SnapshotHeader, ReadFailure>,
+    files: &mut BTreeMap<FileKey, StoredFile>,
+    bundles: &mut Bundles,
+) {
+    match files.get(&member.key) {
+        Some(StoredFile { place: Some(earlier), bytes, .. }) if header.is_ok() => {
+            bundles.release(*earlier, *bytes)
+        }
+        Some(_) => return,
+        None => {}
+    }
+    let place = Place { bundle, offset: member.offset };
+    bundles.revive(place, member.bytes);
+    files.insert(member.key, StoredFile { place: Some(place), ..StoredFile::new(member.bytes, header) });
+}
+
+/// The read of a header or an index.
+fn read_block<D: Disk>(disk: &mut D, file: FileId, offset: u64) -> Op {
+    const { assert!(HEADER_BYTES == INDEX_BYTES) };
+    Op::Read { file, offset, buffer: disk.buffer(HEADER_BYTES), len: HEADER_BYTES as u32 }
+}
+
+fn bytes_read(completion: &Completion) -> Result<&[u8], ReadFailure> {
+    match (&completion.result, &completion.buffer) {
+        (Ok(Done::Transferred(len)), Some(buffer)) => Ok(&buffer.as_slice()[..*len as usize]),
+        (Err(error), _) => Err(ReadFailure::Disk(error.clone())),
+        other => unreachable!("unexpected result of a read: {other:?}"),
+    }
+}
+
+/// Decodes the header at `offset`, and checks it against the key and length that the directory or the bundle's index gives.
 fn header_of(
     (key, name): (FileKey, String),
-    bytes: u64,
-    result: &Result<Done, DiskError>,
-    buffer: Option<&Buffer>,
+    (offset, bytes): (u64, u64),
+    completion: &Completion,
 ) -> Result<SnapshotHeader, ReadFailure> {
-    let (len, buffer) = match (result, buffer) {
-        (Ok(Done::Transferred(len)), Some(buffer)) => (*len as usize, buffer),
-        (Err(error), _) => return Err(ReadFailure::Disk(error.clone())),
-        other => unreachable!("unexpected result of a read: {other:?}"),
-    };
-    let checked = SnapshotHeader::decode(&buffer.as_slice()[..len]).and_then(|header| {
+    let checked = SnapshotHeader::decode(bytes_read(completion)?).and_then(|header| {
         let expected = header.file_bytes();
         if header.key() != key {
             return Err(DamageKind::Name);
@@ -131,7 +207,7 @@ fn header_of(
         }
         Ok(header)
     });
-    checked.map_err(|kind| ReadFailure::Damaged(Damage { file: name, offset: 0, kind }))
+    checked.map_err(|kind| ReadFailure::Damaged(Damage { file: name, offset, kind }))
 }
 
 /// Runs the operations and returns their completions in the same order.
@@ -150,13 +226,21 @@ fn run<D: Disk>(disk: &mut D, ops: Vec<Op>) -> Vec<Completion> {
     ended
 }
 
-/// A complete file.
+/// A complete snapshot.
 pub(super) struct StoredFile {
     pub(super) bytes: u64,
     /// Its header, or why it is not used.
     pub(super) header: Result<SnapshotHeader, ReadFailure>,
     /// Received but not accepted yet. It may still be removed, so it does not supersede older files.
     pub(super) awaits_accept: bool,
+    /// Where it is, if it is in a bundle.
+    pub(super) place: Option<Place>,
+}
+
+impl StoredFile {
+    pub(super) fn new(bytes: u64, header: Result<SnapshotHeader, ReadFailure>) -> StoredFile {
+        StoredFile { bytes, header, awaits_accept: false, place: None }
+    }
 }
 
 /// A file that an earlier process was receiving.

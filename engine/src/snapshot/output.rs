@@ -3,8 +3,10 @@
 
 use std::collections::VecDeque;
 
+use logdrive_shard::Moment;
 use logdrive_wal::{Buffer, Completion, Disk, Done, FileId, Op, OpenMode};
 
+use super::bundle_format::MEMBER_BYTES_MAX;
 use super::content::{Decoder, Encoder, Piece};
 use super::error::{Damage, DamageKind, WriteFailure};
 use super::format::{HEADER_BYTES, SnapshotHeader, open};
@@ -37,6 +39,10 @@ pub(super) struct LocalWrite {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
+    /// It has no file, and stays in memory in order to join a bundle that is written by `due`.
+    Held {
+        due: Moment,
+    },
     Opening,
     /// A received file gets its header first, so that it can be resumed after a restart.
     Begin,
@@ -155,7 +161,7 @@ impl Output {
         if matches!(self.stage, Stage::Failing | Stage::CleanClose | Stage::CleanUnlink | Stage::Gone) {
             return;
         }
-        self.stage = Stage::Failing;
+        self.stage = if matches!(self.stage, Stage::Held { .. }) { Stage::Gone } else { Stage::Failing };
         self.failure = Some(failure);
         for piece in self.queue.drain(..) {
             io.disk.recycle(piece.buffer);
@@ -245,6 +251,11 @@ impl Output {
     pub(super) fn advance<D: Disk>(&mut self, io: &mut DiskQueue<D>) {
         while self.in_flight == 0 {
             match self.stage {
+                Stage::Held { .. } if self.fits_bundle() => return,
+                Stage::Held { .. } => {
+                    self.stage = Stage::Opening;
+                    self.open(io);
+                }
                 Stage::Opening => match &self.source {
                     Source::Local(_) => self.stage = Stage::Body,
                     Source::Remote(reception) if reception.resumes => self.stage = Stage::Resume,
@@ -294,6 +305,12 @@ impl Output {
                 Stage::Done | Stage::Gone => return,
             }
         }
+    }
+
+    /// Whether it can stay in memory: it is small, and is complete or has room to continue.
+    fn fits_bundle(&self) -> bool {
+        let bytes = self.queue.back().map_or(0, |piece| piece.offset + u64::from(piece.len));
+        bytes <= MEMBER_BYTES_MAX && (self.header.is_some() || self.has_room())
     }
 
     fn on_file<D: Disk>(&mut self, io: &mut DiskQueue<D>, stage: Stage, op: impl FnOnce(FileId) -> Op) {
@@ -385,7 +402,8 @@ pub(super) fn feed<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>, bytes: &
 
 /// Encodes the sessions ahead of the state, and flushes the last chunk once the state is finished.
 pub(super) fn pump<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>) {
-    if output.failure.is_some() || !matches!(output.stage, Stage::Opening | Stage::Body) {
+    if output.failure.is_some() || !matches!(output.stage, Stage::Held { .. } | Stage::Opening | Stage::Body)
+    {
         return;
     }
     feed_sessions(output, io);

@@ -9,7 +9,7 @@ use super::content::Decoder;
 use super::error::{BeginError, Damage, DamageKind, ReadFailure, UnknownId};
 use super::format::open;
 use super::io::Purpose;
-use super::names::SnapshotId;
+use super::names::{SnapshotId, bundle_name};
 use super::store::SnapshotStore;
 use super::types::{ReadId, ReadPart, StoreEvent};
 
@@ -43,10 +43,12 @@ impl<D: Disk> SnapshotStore<D> {
         let header = self.header(snapshot).ok_or(BeginError::Gone(snapshot))?.clone();
         self.check_reads()?;
         let read = self.next_number();
-        let name = header.key().name();
+        let place = self.files.get(&header.key()).and_then(|file| file.place);
+        let name = place.map_or_else(|| header.key().name(), |place| bundle_name(place.bundle));
         let op = Op::Open { name: name.clone(), mode: OpenMode::ReadOnly };
         self.io.submit(Purpose::Read { read }, op);
-        let reading = ActiveRead { snapshot, name, header, file: None, in_flight: 1, mode, ending: false };
+        let reading =
+            ActiveRead { snapshot, name, place, header, file: None, in_flight: 1, mode, ending: false };
         self.reads.insert(read, reading);
         Ok(ReadId(read))
     }
@@ -108,7 +110,7 @@ impl<D: Disk> SnapshotStore<D> {
 
     fn fail_read(&mut self, read: u64, (offset, kind): (u64, DamageKind)) {
         let Some(reading) = self.reads.get(&read) else { return };
-        let damage = Damage { file: reading.name.clone(), offset, kind };
+        let damage = Damage { file: reading.name.clone(), offset: reading.start() + offset, kind };
         self.give_up_read(read, ReadFailure::Damaged(damage));
     }
 
@@ -126,8 +128,8 @@ impl<D: Disk> SnapshotStore<D> {
         match completion.result {
             Ok(Done::Opened { file, len }) => {
                 reading.file = Some(file);
-                let expected = reading.header.file_bytes();
-                if len == expected {
+                let expected = reading.start() + reading.header.file_bytes();
+                if len == expected || (len > expected && reading.place.is_some()) {
                     reading.ask(read, &mut self.io);
                     self.feed_read(read);
                 } else {
@@ -198,6 +200,7 @@ impl<D: Disk> SnapshotStore<D> {
             && let Some(reading) = self.reads.remove(&read)
         {
             reading.file.into_iter().for_each(|file| self.io.close(file));
+            self.bundles.wants_sweep |= reading.place.is_some();
             let key = reading.key();
             self.retain(key.group, key.life, false);
         }

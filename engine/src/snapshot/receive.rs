@@ -55,7 +55,7 @@ impl<D: Disk> SnapshotStore<D> {
         let resumes = self.partials.remove(&key).is_some();
         self.stats.resumed += u64::from(resumes);
         let reception = Reception { header, here: Vec::new(), count: 0, next: 0, resumes };
-        let write = self.begin_output(key, Source::Remote(Box::new(reception)));
+        let write = self.begin_output(key, Source::Remote(Box::new(reception)), None);
         if let Some(output) = self.outputs.get_mut(&write.0) {
             output.wants_room = resumes;
         }

@@ -2,6 +2,7 @@
 //!
 //! They normally leave `space_reserve_bytes` free for the log. But only snapshots can free a disk that the data has filled. While space
 //! is **tight**, each group keeps just its newest file, so a new file may borrow as much of the reserve as the old one gives back.
+//! A snapshot in a bundle gives nothing back until the bundle is rewritten, so that happens at once while space is tight.
 
 use logdrive_shard::GroupId;
 use logdrive_wal::Disk;
@@ -13,7 +14,9 @@ impl<D: Disk> SnapshotStore<D> {
     /// The free space, counting files as free while they are being written or removed.
     pub(crate) fn available_bytes(&mut self) -> u64 {
         let writing: u64 = self.outputs.values().map(|output| output.written_bytes).sum();
-        self.io.disk.free_bytes().saturating_add(writing + self.space.removing_bytes)
+        let is_rewriting = self.space.is_tight && self.bundles.retry_at.is_none();
+        let dead = if is_rewriting { self.bundles.dead_bytes() } else { 0 };
+        self.io.disk.free_bytes().saturating_add(writing + dead + self.space.removing_bytes)
     }
 
     pub(crate) fn reserve_bytes(&self) -> u64 {
@@ -31,6 +34,9 @@ impl<D: Disk> SnapshotStore<D> {
         if has_begun {
             self.retain_each();
         }
+        if is_tight {
+            self.bundles.request_sweep();
+        }
         has_begun
     }
 
@@ -40,10 +46,16 @@ impl<D: Disk> SnapshotStore<D> {
         if !self.space.is_tight {
             return reserve;
         }
-        let replaced = self.newest(group, life).ok().flatten().map_or(0, |header| header.file_bytes());
+        let newest = self.newest(group, life).ok().flatten();
+        let replaced = newest.map_or(0, |header| header.file_bytes());
+        let bundle =
+            newest.and_then(|header| self.bundles.files.get(&self.files.get(&header.key())?.place?.bundle));
+        let rewritten = bundle
+            .filter(|bundle| bundle.live_bytes > replaced)
+            .map_or(0, |bundle| bundle.rewritten_bytes() - replaced);
         // The other half stays for the snapshots that follow deletes.
         let reserve = if self.space.is_log_full { reserve / 2 } else { reserve };
-        if bytes <= replaced { 0 } else { reserve.saturating_sub(replaced) }
+        rewritten.max(if bytes <= replaced { 0 } else { reserve.saturating_sub(replaced) })
     }
 
     /// Checks that there is room for the `needed` bytes that a group's new file of `bytes` still lacks.

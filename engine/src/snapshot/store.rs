@@ -6,12 +6,13 @@ use logdrive_shard::{GroupId, LogIndex, Moment};
 use logdrive_wal::{Completion, Disk, Op};
 
 use super::active_read::ActiveRead;
+use super::bundles::Bundles;
 use super::error::{
     BeginError, Damage, DamageKind, NoGoodSnapshot, ReadFailure, SnapshotOpenError, WriteFailure,
 };
 use super::format::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, SnapshotHeader, is_chunk_bytes};
 use super::io::{DiskQueue, Purpose};
-use super::names::{FileKey, SnapshotId};
+use super::names::{FileKey, SnapshotId, bundle_name};
 use super::open::{PartialFile, StoredFile};
 use super::output::{Output, Source, Stage, pump};
 use super::pace::Pace;
@@ -25,7 +26,8 @@ const ROUNDS_MAX: u32 = 4;
 pub struct SnapshotStore<D: Disk> {
     pub(super) io: DiskQueue<D>,
     pub(super) settings: SnapshotFileSettings,
-    files: BTreeMap<FileKey, StoredFile>,
+    pub(super) files: BTreeMap<FileKey, StoredFile>,
+    pub(super) bundles: Bundles,
     pub(super) partials: BTreeMap<FileKey, PartialFile>,
     pub(super) outputs: BTreeMap<u64, Output>,
     pub(super) reads: BTreeMap<u64, ActiveRead>,
@@ -35,10 +37,12 @@ pub struct SnapshotStore<D: Disk> {
     /// There has been a new request since the last poll.
     pub(super) moved: bool,
     /// No file is removed as surplus until [`SnapshotStore::retain_all`].
-    keeps_all: bool,
+    pub(super) keeps_all: bool,
     /// The number of ids generated.
     pub(super) ids: u64,
-    pace: Pace,
+    /// The latest time of a poll.
+    pub(super) now: Moment,
+    pub(super) pace: Pace,
     /// A chunk is waiting for the rate limit.
     paced: bool,
     /// The output served last, for round-robin scheduling.
@@ -80,13 +84,16 @@ impl<D: Disk> SnapshotStore<D> {
         settings: SnapshotFileSettings,
     ) -> Result<(SnapshotStore<D>, Opened), SnapshotOpenError> {
         check_settings(&settings)?;
-        let (files, partials, opened) = super::open::scan(&mut disk, settings.receives_max)?;
+        let (files, partials, mut bundles, opened) = super::open::scan(&mut disk, settings.receives_max)?;
+        // An operation of a killed process may still take effect, so avoid the numbers that it may have used.
+        bundles.last = bundles.last.wrapping_add(2 + (settings.id_seed >> 44));
         let damaged = opened.damaged.len() as u64;
         let pace = Pace::new(settings.snapshot_bytes_per_s, settings.chunk_bytes);
         let store = SnapshotStore {
             io: DiskQueue::new(disk),
             settings,
             files,
+            bundles,
             partials,
             outputs: BTreeMap::new(),
             reads: BTreeMap::new(),
@@ -96,6 +103,7 @@ impl<D: Disk> SnapshotStore<D> {
             moved: true,
             keeps_all: true,
             ids: 0,
+            now: Moment(0),
             pace,
             paced: false,
             served: 0,
@@ -112,6 +120,7 @@ impl<D: Disk> SnapshotStore<D> {
     /// Applies the retention settings to every group, now and from now on.
     pub(crate) fn retain_all(&mut self) {
         self.keeps_all = false;
+        self.bundles.request_sweep();
         self.retain_each();
     }
 
@@ -168,13 +177,20 @@ impl<D: Disk> SnapshotStore<D> {
     /// being read.
     pub fn remove(&mut self, snapshot: SnapshotId) -> bool {
         let Some(key) = self.files.keys().rfind(|key| key.id == snapshot).copied() else { return false };
-        !self.is_read(key) && self.remove_file(key)
+        if self.is_read(key) {
+            return false;
+        }
+        self.bundles.mark_stale(key.group, |other| other == key);
+        self.remove_file(key);
+        true
     }
 
     /// Removes a group's snapshots up to and including generation `life`, and aborts those being written. A
     /// read that already has its file open still finishes.
     pub fn forget(&mut self, group: GroupId, life: u32) {
         self.forget_partials(|key| key.group == group && key.life <= life);
+        self.bundles.mark_stale(group, |key| key.life <= life);
+        self.abort_bundled(|_, key| key.group == group && key.life <= life);
         let first = FileKey { group, life: 0, index: LogIndex(0), id: SnapshotId(0) };
         let keys = self.files.range(first..).map(|(key, _)| *key);
         let keys: Vec<FileKey> = keys.take_while(|key| key.group == group && key.life <= life).collect();
@@ -191,6 +207,7 @@ impl<D: Disk> SnapshotStore<D> {
     /// there is more to do immediately.
     #[inline(never)]
     pub fn poll(&mut self, now: Moment, events: &mut Vec<StoreEvent>) -> bool {
+        self.now = self.now.max(now);
         self.pace.advance(now);
         self.moved = false;
         let mut completions = Vec::new();
@@ -201,6 +218,7 @@ impl<D: Disk> SnapshotStore<D> {
                 self.on_completion(completion);
             }
             self.move_outputs();
+            self.move_bundles();
             if !self.io.fresh {
                 break;
             }
@@ -224,20 +242,25 @@ impl<D: Disk> SnapshotStore<D> {
         events.append(&mut self.events);
     }
 
-    /// When the rate limit allows the next chunk. Poll then, even if the disk has no completions.
+    /// When the rate limit allows the next chunk, or a bundle is due. Poll then, even if the disk has no completions.
     pub fn next_wake(&self) -> Moment {
-        if self.paced { self.pace.opens_at() } else { Moment::NEVER }
+        self.next_bundle_work().min(if self.paced { self.pace.opens_at() } else { Moment::NEVER })
     }
 
     /// Whether nothing is in progress.
     pub fn is_idle(&self) -> bool {
-        self.io.is_idle() && self.outputs.is_empty() && self.reads.is_empty() && self.events.is_empty()
+        self.io.is_idle()
+            && self.bundles.is_idle()
+            && self.outputs.is_empty()
+            && self.reads.is_empty()
+            && self.events.is_empty()
     }
 
     /// The store's counters and current usage.
     pub fn stats(&self) -> StoreStats {
         let files = self.snapshots().count() as u64;
-        let file_bytes = self.files.values().map(|entry| entry.bytes).sum();
+        let file_bytes =
+            self.files.values().map(|entry| entry.bytes).sum::<u64>() + self.bundles.overhead_bytes();
         StoreStats { files, file_bytes, ..self.stats }
     }
 
@@ -258,6 +281,9 @@ impl<D: Disk> SnapshotStore<D> {
         for output in self.outputs.values_mut() {
             output.stays = output.failure.is_none() && matches!(output.source, Source::Remote(_));
             output.fail(&mut self.io, WriteFailure::Aborted);
+        }
+        if let Some((draft, _)) = self.bundles.gathering.take() {
+            self.io.disk.recycle(draft.buffer);
         }
         let reads: Vec<u64> = self.reads.keys().copied().collect();
         for read in reads {
@@ -293,6 +319,7 @@ impl<D: Disk> SnapshotStore<D> {
                     output.on_verified(&mut self.io, completion);
                 }
             }
+            Purpose::Bundle { bundle } => self.on_bundle_completion(bundle, completion),
             Purpose::Read { read } => self.on_read_opened(read, completion),
             Purpose::Chunk { read, number } => self.on_chunk_read(read, number, completion),
             Purpose::Removal { name, bytes } => {
@@ -362,15 +389,9 @@ impl<D: Disk> SnapshotStore<D> {
         let write = WriteId(number);
         match (output.failure, output.header) {
             (None, Some(header)) => {
-                let key = output.key;
-                self.stats.durable += 1;
-                self.events.push(StoreEvent::Durable { write, snapshot: header.id });
                 let awaits_accept = matches!(output.source, Source::Remote(_));
-                self.files.insert(
-                    key,
-                    StoredFile { bytes: header.file_bytes(), header: Ok(header), awaits_accept },
-                );
-                self.retain(key.group, key.life, true);
+                let file = StoredFile { awaits_accept, ..StoredFile::new(header.file_bytes(), Ok(header)) };
+                self.on_durable(write, output.key, file);
             }
             (failure, _) => {
                 self.stats.failed += 1;
@@ -378,6 +399,17 @@ impl<D: Disk> SnapshotStore<D> {
                 self.events.push(StoreEvent::WriteFailed { write, failure });
             }
         }
+    }
+
+    /// Lists a snapshot that has become durable, and reports it.
+    pub(super) fn on_durable(&mut self, write: WriteId, key: FileKey, file: StoredFile) {
+        self.stats.durable += 1;
+        self.events.push(StoreEvent::Durable { write, snapshot: key.id });
+        // A peer may send back a snapshot whose original is damaged.
+        if let Some(StoredFile { place: Some(place), bytes, .. }) = self.files.insert(key, file) {
+            self.bundles.release(place, bytes);
+        }
+        self.retain(key.group, key.life, true);
     }
 
     /// Removes the snapshots of a group's generation that the retention settings no longer keep.
@@ -422,13 +454,15 @@ impl<D: Disk> SnapshotStore<D> {
         }
     }
 
-    fn remove_file(&mut self, key: FileKey) -> bool {
-        let Some(file) = self.files.remove(&key) else { return false };
-        self.unlink(key.name(), file.bytes);
-        true
+    fn remove_file(&mut self, key: FileKey) {
+        let Some(file) = self.files.remove(&key) else { return };
+        match file.place {
+            Some(place) => self.bundles.release(place, file.bytes),
+            None => self.unlink(key.name(), file.bytes),
+        }
     }
 
-    fn unlink(&mut self, name: String, bytes: u64) {
+    pub(super) fn unlink(&mut self, name: String, bytes: u64) {
         self.space.removing_bytes += bytes;
         self.io.submit(Purpose::Removal { name: name.clone(), bytes }, Op::Unlink { name });
         self.moved = true;
@@ -436,7 +470,11 @@ impl<D: Disk> SnapshotStore<D> {
 
     /// Stops offering a file whose checksums match, but whose content could not be loaded.
     pub(crate) fn mark_unloadable(&mut self, header: &SnapshotHeader, why: String) {
-        let damage = Damage { file: header.key().name(), offset: 0, kind: DamageKind::Unloadable { why } };
+        let (file, offset) = match self.files.get(&header.key()).and_then(|file| file.place) {
+            Some(place) => (bundle_name(place.bundle), place.offset),
+            None => (header.key().name(), 0),
+        };
+        let damage = Damage { file, offset, kind: DamageKind::Unloadable { why } };
         self.mark_unreadable(header.id, &ReadFailure::Damaged(damage));
     }
 
@@ -467,10 +505,13 @@ impl<D: Disk> SnapshotStore<D> {
         self.next
     }
 
-    pub(super) fn begin_output(&mut self, key: FileKey, source: Source) -> WriteId {
+    pub(super) fn begin_output(&mut self, key: FileKey, source: Source, due: Option<Moment>) -> WriteId {
         let number = self.next_number();
         let mut output = Output::new(number, key, source);
-        output.open(&mut self.io);
+        match due {
+            Some(due) => output.stage = Stage::Held { due },
+            None => output.open(&mut self.io),
+        }
         self.outputs.insert(number, output);
         self.moved = true;
         WriteId(number)

@@ -1,5 +1,6 @@
 //! Writing local snapshots as the state machine produces them.
 
+use logdrive_shard::Moment;
 use logdrive_wal::Disk;
 
 use super::content::Encoder;
@@ -17,6 +18,16 @@ impl<D: Disk> SnapshotStore<D> {
     /// # Errors
     /// [`BeginError`]; nothing was started.
     pub fn begin_write(&mut self, meta: SnapshotMeta, state_bytes: u64) -> Result<WriteId, BeginError> {
+        self.begin_local(meta, state_bytes, None)
+    }
+
+    /// `due`: if it may join a bundle, when to write that.
+    pub(super) fn begin_local(
+        &mut self,
+        meta: SnapshotMeta,
+        state_bytes: u64,
+        due: Option<Moment>,
+    ) -> Result<WriteId, BeginError> {
         debug_assert!(
             meta.membership_index <= meta.index,
             "the configuration cannot be newer than the state"
@@ -55,7 +66,7 @@ impl<D: Disk> SnapshotStore<D> {
         let encoder = Encoder::new(id, header.chunk_bytes, header.compression);
         let key = header.key();
         let writing = LocalWrite { encoder, sessions: meta.sessions, fed: 0, finished: false, header };
-        Ok(self.begin_output(key, Source::Local(Box::new(writing))))
+        Ok(self.begin_output(key, Source::Local(Box::new(writing)), due))
     }
 
     /// Appends state and returns how many bytes were accepted. After a partial write,
@@ -106,7 +117,9 @@ impl<D: Disk> SnapshotStore<D> {
     /// # Errors
     /// It has already ended.
     pub fn abort(&mut self, write: WriteId) -> Result<(), UnknownId> {
-        let output = self.outputs.get_mut(&write.0).ok_or(UnknownId(write.0))?;
+        let Some(output) = self.outputs.get_mut(&write.0) else {
+            return self.abort_bundled(|other, _| other == write).then_some(()).ok_or(UnknownId(write.0));
+        };
         output.fail(&mut self.io, WriteFailure::Aborted);
         self.moved = true;
         Ok(())

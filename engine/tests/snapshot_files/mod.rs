@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "what fails here fails the test")]
 
 mod basics;
+mod bundles;
 mod common;
 mod crash;
 mod damage;

@@ -4,6 +4,8 @@ use logdrive_wal::Point;
 
 /// A snapshot slice handles one byte, or the smallest possible amount.
 pub(crate) const TINY_SLICE: Point = Point("slices of snapshots of one byte");
+/// Snapshots share bundles as if many groups were taking them.
+pub(crate) const CROWDED: Point = Point("snapshots in bundles");
 /// The cache evicts its oldest chunk although it has room.
 pub(crate) const CACHE_EMPTIED: Point = Point("cached entries given up");
 /// A turn applies only one entry.

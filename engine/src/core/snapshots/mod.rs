@@ -41,6 +41,8 @@ pub(super) struct Snapshots<D: Disk, M: StateMachine> {
     incoming: Vec<Incoming>,
     installs: Vec<Install<M::Loading>>,
     slices: Slices,
+    /// Until then, small snapshots share bundles.
+    crowded_until: Moment,
     failures: FailureBackoff,
     plan: DiskPlan,
     /// Groups whose compaction failed for lack of room and must be retried. Each is here once.
@@ -120,6 +122,7 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
             incoming: Vec::new(),
             installs: Vec::new(),
             slices: Slices::default(),
+            crowded_until: Moment(0),
             failures: FailureBackoff::default(),
             plan: DiskPlan::default(),
             uncompacted: Vec::new(),

@@ -27,16 +27,22 @@ pub const PLACES: [(&str, &str, u64); 8] = [
     ("one part of a snapshot in a turn", "buggify: one part of a snapshot in a turn", 2),
 ];
 
+/// All points. The length of [`PLACES`] is part of its type, so that array never grows.
+const POINTS: [(&str, &str, u64); 9] = {
+    let [a, b, c, d, e, f, g, h] = PLACES;
+    [a, b, c, d, e, f, g, h, ("snapshots in bundles", "buggify: snapshots in bundles", 2)]
+};
+
 /// Buggify state shared by all cores of a run.
 #[derive(Debug)]
 pub struct RunBuggify {
     seed: u64,
     /// The odds of each point (one in N); 0 disables it.
-    one_in: [u64; PLACES.len()],
+    one_in: [u64; POINTS.len()],
     is_on: Cell<bool>,
     /// Bit set of cores whose caches are emptied in every turn.
     cacheless_cores: Cell<u128>,
-    struck: RefCell<[u64; PLACES.len()]>,
+    struck: RefCell<[u64; POINTS.len()]>,
 }
 
 impl RunBuggify {
@@ -44,13 +50,13 @@ impl RunBuggify {
     pub fn of(plan: &Plan, are_wanted: bool) -> Rc<RunBuggify> {
         let mut random = stream(plan.seed, RandomPurpose::Buggify, 0);
         let quiet = chance(&mut random, 3) || !are_wanted;
-        let one_in = PLACES.map(|(.., mostly)| match random.below(6) {
+        let one_in = POINTS.map(|(.., mostly)| match random.below(6) {
             _ if quiet => 0,
             0 | 1 => mostly,
             2 => 10 * mostly,
             _ => 0,
         });
-        let struck = RefCell::new([0; PLACES.len()]);
+        let struck = RefCell::new([0; POINTS.len()]);
         Rc::new(RunBuggify {
             seed: plan.seed,
             one_in,
@@ -79,7 +85,7 @@ impl RunBuggify {
 
     /// Adds the points that fired to the coverage counts.
     pub(crate) fn count(&self, reached: &mut Counts) {
-        for ((_, name, _), &count) in PLACES.iter().zip(self.struck.borrow().iter()) {
+        for ((_, name, _), &count) in POINTS.iter().zip(self.struck.borrow().iter()) {
             if count > 0 {
                 *reached.entry(name).or_default() += count;
             }
@@ -97,9 +103,9 @@ pub struct CoreBuggify {
 
 impl CoreBuggify {
     pub(crate) fn strikes(&mut self, point: Point) -> bool {
-        let Some(place) = PLACES.iter().position(|(name, ..)| *name == point.0) else { return false };
+        let Some(place) = POINTS.iter().position(|(name, ..)| *name == point.0) else { return false };
         let one_in = self.buggify.one_in[place];
-        if PLACES[place].0 == CACHE_EMPTIED && self.buggify.cacheless_cores.get() >> self.core & 1 == 1 {
+        if POINTS[place].0 == CACHE_EMPTIED && self.buggify.cacheless_cores.get() >> self.core & 1 == 1 {
             // Draw no random number, so that the other points are unaffected.
             self.buggify.struck.borrow_mut()[place] += 1;
             return true;
@@ -143,11 +149,11 @@ mod tests {
             let buggify = RunBuggify::of(&Plan::new(Profile::Swarm, seed), true);
             let mut core = RunBuggify::of_core(&buggify, 1, 1);
             let mut drawn: Vec<bool> = Vec::new();
-            for (name, ..) in PLACES {
+            for (name, ..) in POINTS {
                 drawn.extend((0..100).map(|_| core.strikes(Point(name))));
             }
             buggify.end();
-            assert!(!PLACES.iter().any(|(name, ..)| (0..100).any(|_| core.strikes(Point(name)))));
+            assert!(!POINTS.iter().any(|(name, ..)| (0..100).any(|_| core.strikes(Point(name)))));
             let mut counts = Counts::new();
             buggify.count(&mut counts);
             let struck = drawn.iter().filter(|struck| **struck).count() as u64;
@@ -162,7 +168,7 @@ mod tests {
             quiet += u32::from(counts.is_empty());
             met.extend(counts);
         }
-        assert_eq!(met.len(), PLACES.len(), "{met:?}");
+        assert_eq!(met.len(), POINTS.len(), "{met:?}");
         assert!((4..30).contains(&quiet), "{quiet} of 40 without");
     }
 }

@@ -162,7 +162,8 @@ impl WatchedDisk {
     /// to damage.
     pub fn snapshot_block(&self, place: u32) -> Option<(String, u64)> {
         let mut files: Vec<(String, u64)> = self.inner.platter().list();
-        files.retain(|(name, bytes)| name.ends_with(".snapshot") && *bytes > 0);
+        files
+            .retain(|(name, bytes)| (name.ends_with(".snapshot") || name.ends_with(".bundle")) && *bytes > 0);
         let (name, bytes) = files.get((place as usize).checked_rem(files.len())?)?;
         let block = u64::from(place) / files.len() as u64 % bytes.div_ceil(ALIGNMENT as u64);
         Some((name.clone(), block))

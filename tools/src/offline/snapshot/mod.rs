@@ -6,7 +6,7 @@ mod verify;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use logdrive::snapshot::offline::{Depth, Examined, Found, examine, find};
+use logdrive::snapshot::offline::{Depth, Examined, Found, examine_all, find};
 use serde_json::{Value, json};
 
 use crate::base::failure::{Exit, Failure};
@@ -49,11 +49,11 @@ fn files(path: &Path) -> Result<Found, Failure> {
     Ok(found)
 }
 
-/// Examines a file. Returns `None` if the node has deleted it in the meantime.
-fn examine_if_present(path: &Path, depth: Depth) -> Result<Option<Examined>, Failure> {
-    match examine(path, depth) {
-        Ok(examined) => Ok(Some(examined)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+/// Examines the snapshots in a file. Returns none if the node has deleted it in the meantime.
+fn examine_if_present(path: &Path, depth: Depth) -> Result<Vec<Examined>, Failure> {
+    match examine_all(path, depth) {
+        Ok(examined) => Ok(examined),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(Failure::io(path.display(), &error)),
     }
 }

@@ -15,15 +15,16 @@ pub(super) fn verify(args: &Args) -> Result<Exit, Failure> {
     let (mut sound, mut damaged) = (0_u64, 0_u64);
     let mut snapshots: Vec<Value> = Vec::new();
     for path in &found.files {
-        let Some(examined) = examine_if_present(path, Depth::All)? else { continue };
-        let is_sound = examined.damages.is_empty();
-        *(if is_sound { &mut sound } else { &mut damaged }) += 1;
-        if args.json {
-            let mut value = to_json(&examined);
-            value["sound"] = is_sound.into();
-            snapshots.push(value);
-        } else {
-            output::print(&describe(&examined))?;
+        for examined in examine_if_present(path, Depth::All)? {
+            let is_sound = examined.damages.is_empty();
+            *(if is_sound { &mut sound } else { &mut damaged }) += 1;
+            if args.json {
+                let mut value = to_json(&examined);
+                value["sound"] = is_sound.into();
+                snapshots.push(value);
+            } else {
+                output::print(&describe(&examined))?;
+            }
         }
     }
     if args.json {

@@ -182,6 +182,7 @@ pub(in crate::core) fn on_snapshot_order<D: Disk, M: StateMachine>(
 ///
 /// A small snapshot spends nearly all its time waiting for two syncs, and one old segment can hold entries of thousands of groups. So
 /// while the log is half full, snapshots that only wait for the disk do not count against `at_once`: their syncs overlap.
+/// Those that wait in a bundle never count; the store bounds them.
 pub(super) fn may_begin_snapshot<D: Disk, M: StateMachine>(
     log: &Log<D>,
     settings: &CoreSettings,
@@ -193,8 +194,9 @@ pub(super) fn may_begin_snapshot<D: Disk, M: StateMachine>(
     // On a file system that copies on write, any write of the log may find the disk full. Other snapshots must then free it.
     let is_held_up = |writing: &&Writing<M::View>| writing.awaits_log && log.wal().is_disk_full();
     let at_once = at_once.max(1) as usize + writings.iter().filter(is_held_up).count();
-    writings.len() < at_once
-        || (writings.len() < OVERLAPPING_MAX as usize
+    let active = writings.len().saturating_sub(snapshots.store.bundled_writes());
+    active < at_once
+        || (active < OVERLAPPING_MAX as usize
             && writings.iter().filter(|writing| !writing.is_finished).count() < at_once
             && log.wal().space().used_bytes >= log.wal().entry_bytes_max() / 2)
 }

@@ -1,6 +1,8 @@
 //! Writing a frozen state to a durable file.
 
-use logdrive_shard::Group;
+use std::time::Duration;
+
+use logdrive_shard::{Group, Moment};
 use logdrive_wal::Disk;
 
 use super::compaction::compact_log;
@@ -9,6 +11,7 @@ use super::queue::{answer_waiters, on_snapshot_failed, sync_store_by, want_snaps
 use crate::api::{Error, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::backpressure::update_backpressure;
+use crate::core::base::buggify::CROWDED;
 use crate::core::base::slot::SlotFlags;
 use crate::core::dynamic::procedures::identity::is_child_at_risk;
 use crate::core::host::Host;
@@ -19,7 +22,15 @@ use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::jobs::{SliceProgress, Writing};
 use crate::core::states::States;
 use crate::mutant;
+use crate::node::LEVEL_WITH_LIMITS;
 use crate::snapshot::{SnapshotMeta, WriteId};
+
+/// Small snapshots share bundles once this many groups are taking one or waiting for their turn.
+const CROWD: usize = 8;
+/// How long they keep doing so after the crowd has gone.
+const CROWDED_FOR: Duration = Duration::from_secs(1);
+/// How long a snapshot that nothing waits for lets its bundle fill.
+const LINGER: Duration = Duration::from_millis(100);
 
 impl<D: Disk, M: StateMachine> Snapshots<D, M> {
     pub(super) fn writing(&self, write: WriteId) -> Option<usize> {
@@ -80,7 +91,11 @@ pub(super) fn begin_snapshot<D: Disk, M: StateMachine>(
         states.machine.state_bytes(slot),
         next_file_bytes(&host.parts.groups, &states.machine, &states.guard, &mut states.snapshots, slot),
     );
-    let write = match states.snapshots.store.begin_write(meta, file_bytes.min(state_bytes)) {
+    let begun = match bundle_due(&mut host.parts, &mut states.snapshots, slot) {
+        Some(due) => states.snapshots.store.begin_shared_write(meta, file_bytes.min(state_bytes), due),
+        None => states.snapshots.store.begin_write(meta, file_bytes.min(state_bytes)),
+    };
+    let write = match begun {
         Ok(write) => write,
         Err(error) => {
             return on_snapshot_failed(
@@ -111,6 +126,25 @@ pub(super) fn begin_snapshot<D: Disk, M: StateMachine>(
         is_finished: false,
     });
     states.snapshots.counters.begun += 1;
+}
+
+/// If the group's snapshot may join a bundle: when to write that, at the latest.
+fn bundle_due<D: Disk, M: StateMachine>(
+    parts: &mut Parts<D>,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+) -> Option<Moment> {
+    if parts.level < LEVEL_WITH_LIMITS {
+        return None;
+    }
+    if 1 + snapshots.writings.len() + snapshots.due.len() >= CROWD || parts.log.strikes(CROWDED) {
+        snapshots.crowded_until = parts.now.after(CROWDED_FOR);
+    }
+    let state = &snapshots.groups[slot as usize];
+    let is_urgent = state.under_pressure
+        || !state.waiters.is_empty()
+        || parts.groups[slot].flags.has(SlotFlags::LOG_FULL);
+    (parts.now < snapshots.crowded_until).then(|| if is_urgent { parts.now } else { parts.now.after(LINGER) })
 }
 
 /// Lets the snapshots go on whose entries have become durable in the log.
