@@ -18,6 +18,7 @@ mod core_groups;
 mod core_groups_random;
 mod core_installs;
 mod core_joint;
+mod core_large_payloads;
 mod core_leaders;
 mod core_leases;
 mod core_limits;

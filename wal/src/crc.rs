@@ -4,6 +4,8 @@
 //! kernel) than on the checksum. Here they take one instruction per eight bytes. Long inputs go to the
 //! `crc32c` crate, which interleaves three streams.
 
+use crate::crc_combine::CrcCombiner;
+
 /// The length from which interleaving three streams pays off.
 const LONG_BYTES: usize = 1536;
 
@@ -11,6 +13,8 @@ const LONG_BYTES: usize = 1536;
 /// inputs.
 #[inline]
 pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
+    #[cfg(feature = "mutants")]
+    CHECKSUMMED_BYTES.set(CHECKSUMMED_BYTES.get() + bytes.len() as u64);
     #[cfg(target_arch = "x86_64")]
     if bytes.len() < LONG_BYTES && std::arch::is_x86_feature_detected!("sse4.2") {
         // SAFETY: the check above confirmed that the processor supports the required instructions.
@@ -23,6 +27,42 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
 #[inline]
 pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
     crc32c_append(0, bytes)
+}
+
+/// The CRC-32C of a payload, from which the checksums of its record and its frames follow without another pass.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Checksum {
+    crc: u32,
+    combiner: CrcCombiner,
+    bytes: usize,
+}
+
+impl Checksum {
+    /// Reads the payload.
+    pub fn of(payload: &[u8]) -> Checksum {
+        Checksum { crc: crc32c(payload), combiner: CrcCombiner::new(payload.len()), bytes: payload.len() }
+    }
+
+    /// The same as [`crc32c_append`] with the payload.
+    pub fn append_to(self, crc: u32) -> u32 {
+        self.combiner.join(crc, self.crc)
+    }
+
+    /// The payload's length.
+    pub fn bytes(self) -> usize {
+        self.bytes
+    }
+}
+
+#[cfg(feature = "mutants")]
+thread_local! {
+    static CHECKSUMMED_BYTES: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
+
+/// For tests: how many bytes this thread has passed to [`crc32c_append`].
+#[cfg(feature = "mutants")]
+pub fn checksummed_bytes() -> u64 {
+    CHECKSUMMED_BYTES.get()
 }
 
 #[cfg(target_arch = "x86_64")]

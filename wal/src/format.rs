@@ -11,6 +11,7 @@ pub(crate) use self::directory::{Directory, Effect, Effects};
 pub(crate) use self::kind::Kind;
 pub(crate) use self::mark::{MARK_SLOT_BYTES, MARKS_FILE, Mark, MarkSlot};
 pub(crate) use self::moves::{MOVE_BYTES, SCATTERED, decode_moves, encode_moves};
+use crate::crc::Checksum;
 
 /// Version of the format, in every segment header.
 pub(crate) const FORMAT_VERSION: u32 = 2;
@@ -401,6 +402,18 @@ fn width_code(value: u64) -> u8 {
 /// [`RECORD_OVERHEAD_MAX`].
 #[inline(always)]
 pub(crate) fn encode_record(out: &mut [u8], lsn: Lsn, header: &RecordHeader, payload: &[u8]) -> (usize, u32) {
+    encode_record_with(out, lsn, header, payload, None)
+}
+
+/// [`encode_record`], which only copies a payload whose checksum is known.
+#[inline(always)]
+pub(crate) fn encode_record_with(
+    out: &mut [u8],
+    lsn: Lsn,
+    header: &RecordHeader,
+    payload: &[u8],
+    checksum: Option<Checksum>,
+) -> (usize, u32) {
     assert!(out.len() >= payload.len() + RECORD_OVERHEAD_MAX && payload.len() <= PAYLOAD_MAX as usize);
     out[0..4].copy_from_slice(&record_seed(lsn).to_le_bytes());
     out[4..8].copy_from_slice(&(payload.len() as u32 | header.kind.code() << 28).to_le_bytes());
@@ -417,7 +430,11 @@ pub(crate) fn encode_record(out: &mut [u8], lsn: Lsn, header: &RecordHeader, pay
     out[8] = widths;
     let end = at + payload.len();
     let padded = end.next_multiple_of(RECORD_ALIGN);
-    let crc = if payload.len() <= COPY_PIECE_BYTES {
+    let crc = if let Some(checksum) = checksum {
+        out[at..end].copy_from_slice(payload);
+        out[end..end + RECORD_ALIGN].fill(0);
+        crate::crc::crc32c_append(checksum.append_to(crate::crc::crc32c(&out[..at])), &out[end..padded])
+    } else if payload.len() <= COPY_PIECE_BYTES {
         out[at..end].copy_from_slice(payload);
         out[end..end + RECORD_ALIGN].fill(0);
         crate::crc::crc32c(&out[..padded])

@@ -82,7 +82,7 @@
 //! | `wal::recovery` | opening: replay, torn tails and holes |
 //! | `wal::reclaim` | freeing old segments |
 //! | `wal::damage` | the scrubber, known losses and repairs |
-//! | `format`, `crc` | the on-disk format; see FORMAT.md |
+//! | `format`, `crc`, `crc_combine` | the on-disk format; see FORMAT.md |
 //! | `ids`, `index` | the names of streams; the position of each entry, in about four bytes |
 //! | `disk`, `buffer` | the [`Disk`] trait and aligned memory |
 //! | `ring` | [`RingDisk`]: io_uring, O_DIRECT, registered buffers and files |
@@ -99,6 +99,7 @@
 mod buffer;
 mod buggify;
 mod crc;
+mod crc_combine;
 mod disk;
 mod format;
 #[doc(hidden)]
@@ -116,7 +117,14 @@ mod wal;
 
 pub use buffer::{ALIGNMENT, Buffer};
 pub use buggify::{Buggify, CUT_BATCH, Point};
+#[doc(hidden)]
+pub use crc::Checksum;
+#[cfg(feature = "mutants")]
+#[doc(hidden)]
+pub use crc::checksummed_bytes;
 pub use crc::crc32c_append;
+#[doc(hidden)]
+pub use crc_combine::CrcCombiner;
 pub use disk::{Completion, Disk, DiskError, Done, FileId, Op, OpenMode, Token};
 pub use histogram::Histogram;
 pub use ring::{DiskFacts, DurableChoice, DurableWrites, RingDisk, RingError, RingOptions};

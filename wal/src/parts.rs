@@ -64,7 +64,7 @@ impl Batches {
         }
         let EntryHeader { index, tag, note } = entry;
         let header = RecordHeader { kind: Kind::Entry, stream: stream.0, index, tag, note };
-        self.batch.put(&header, payload);
+        self.batch.put(&header, payload, None);
         true
     }
 

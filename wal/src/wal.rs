@@ -28,6 +28,7 @@ pub use self::types::{
     ReadError, Recovered, Recovery, Space, Stats, Ticket,
 };
 use self::writer::PendingWrite;
+use crate::crc::Checksum;
 use crate::disk::{Completion, Disk, DiskError, Token};
 use crate::format::{Directory, Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
 pub use crate::ids::{StreamId, StreamSlot};
@@ -171,6 +172,20 @@ impl<D: Disk> Wal<D> {
         header: EntryHeader,
         payload: &[u8],
     ) -> Result<Ticket, AppendError> {
+        self.append_with(stream, header, payload, None)
+    }
+
+    /// [`Wal::append`], which does not checksum the payload again if its checksum is given. With a wrong one, the entry is
+    /// later found damaged.
+    #[doc(hidden)]
+    #[inline(always)]
+    pub fn append_with(
+        &mut self,
+        stream: StreamSlot,
+        header: EntryHeader,
+        payload: &[u8],
+        checksum: Option<Checksum>,
+    ) -> Result<Ticket, AppendError> {
         let bytes = payload.len() + RECORD_OVERHEAD_MAX;
         let room = if payload.is_empty() { self.reserve_room } else { self.append_room };
         if bytes as u64 > room || payload.len() > self.options.payload_bytes_max as usize {
@@ -191,7 +206,7 @@ impl<D: Disk> Wal<D> {
             note: header.note,
         };
         let replaced = if replaces { self.note_replaced(stream, header.index) } else { None };
-        let (lsn, ticket) = self.put_inline(&record, payload);
+        let (lsn, ticket) = self.put_inline(&record, payload, checksum);
         self.replaced = self.replaced.wrapping_add(u32::from(replaces));
         if let Some(dead_until) = replaced {
             self.reclaim.note_rewrite(LastRewrite { slot: stream, begin: lsn, end: lsn, dead_until });
@@ -257,19 +272,24 @@ impl<D: Disk> Wal<D> {
     /// Puts an admitted record into the open batch, opening the next one if it does not fit.
     #[inline(never)]
     fn put(&mut self, record: &RecordHeader, payload: &[u8]) -> (Lsn, Ticket) {
-        self.put_inline(record, payload)
+        self.put_inline(record, payload, None)
     }
 
     /// [`Wal::put`] for entries. Inlined, the header stays in registers and its kind is a constant.
     #[inline(always)]
-    fn put_inline(&mut self, record: &RecordHeader, payload: &[u8]) -> (Lsn, Ticket) {
+    fn put_inline(
+        &mut self,
+        record: &RecordHeader,
+        payload: &[u8],
+        checksum: Option<Checksum>,
+    ) -> (Lsn, Ticket) {
         let fits = self.open.as_ref().is_some_and(|b| b.fits(payload.len())) && !self.directory.is_full();
         if !fits || self.is_cut_here() {
             self.next_batch(payload.len());
         }
         let batch = self.open.as_mut().expect("next_batch opens one");
         let before = batch.len;
-        let lsn = batch.put(record, payload);
+        let lsn = batch.put(record, payload, checksum);
         self.directory.push(record.kind, record.stream, record.index);
         let bytes = (batch.len - before) as u64;
         self.entry_room = self.entry_room.saturating_sub(bytes);

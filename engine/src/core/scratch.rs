@@ -1,6 +1,7 @@
 //! Temporary buffers, kept to avoid allocations.
 
 use crate::api::Replies;
+use crate::wire::PayloadChecksums;
 
 /// A core's buffers. Nothing in them outlasts the procedure that uses them.
 #[derive(Default)]
@@ -11,6 +12,8 @@ pub(super) struct Scratch {
     pub(super) reply: Vec<u8>,
     /// An entry under construction.
     pub(super) entry: Vec<u8>,
+    /// Of the frame being handled.
+    pub(super) checksums: PayloadChecksums,
     pub(super) ranges: Vec<ApplyRange>,
     pub(super) entries: Vec<crate::api::ApplyEntry<'static>>,
 }

@@ -77,7 +77,7 @@ impl<D: Disk> Sink for StepSink<'_, D> {
             .map(|index| log.entry(hot, slot, ReadPurpose::Send, index));
         // `fit` has just confirmed that they are in memory.
         let entries = entries.map(|entry| entry.expect("an append carries entries that were said to fit"));
-        link.frame().append(address, &message, entries);
+        link.frame().append_shared(address, &message, entries, |n| log.shared_payload(hot, first + n as u64));
     }
 
     fn heartbeat(&mut self, to: Route, message: Heartbeat) {

@@ -2,9 +2,8 @@
 
 use std::collections::VecDeque;
 
-use logdrive_wal::{ALIGNMENT, Buffer};
+use logdrive_wal::{ALIGNMENT, Buffer, CrcCombiner};
 
-use super::crc_combine::CrcCombiner;
 use super::error::DamageKind;
 use super::format::{CHUNK_HEAD, ChunkPlace, HEADER_BYTES, SnapshotHeader, open, seal_head};
 use super::names::SnapshotId;

@@ -43,7 +43,7 @@
 //! | module | job |
 //! |---|---|
 //! | `format`, `version` | encoding headers and chunks |
-//! | `content`, `crc_combine` | chunking, compression and checksums |
+//! | `content` | chunking, compression and checksums |
 //! | `names` | file names and snapshot ids |
 //! | `error`, `types` | errors, settings and events |
 //! | `store`, `open` | the file list, retention and polling |
@@ -61,7 +61,6 @@
 
 mod active_read;
 mod content;
-mod crc_combine;
 mod error;
 mod format;
 mod io;

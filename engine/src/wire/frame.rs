@@ -15,8 +15,9 @@
 //!      a         archive (rkyv, unaligned, little-endian, 32-bit pointers), its root at the end of the frame
 //! ```
 //!
-//! Payloads precede the archive so that each is copied only once, straight into the frame. The archive is
-//! validated before it is read. The length must be exact, because the archive's root is located from the end.
+//! Payloads precede the archive so that a small one is copied straight into the frame, and a large one is only
+//! spliced in (`payloads.rs`). The archive is validated before it is read. The length must be exact, because the
+//! archive's root is located from the end.
 
 use logdrive_shard::{
     Append, AppendOutcome, AppendReply, Heartbeat, HeartbeatReply, LogIndex, ReadIndexReply,
@@ -25,6 +26,7 @@ use logdrive_shard::{
 use rkyv::rancor::Failure;
 use rkyv::ser::allocator::SubAllocator;
 
+use super::payloads::{LARGE_PAYLOAD_BYTES, SharedPayload, Splice, move_frame, spliced_crc};
 use super::records::{
     ArchivedBody, Body, ECHO_DELAY_STEP_US, PULSE_HIGH_FLAGS, PULSE_SHORT_OF_DISK, PULSE_SHORT_OF_MEMORY,
     PULSE_WAIVES_PROMISES, TERM_ELSEWHERE, WireAppend, WireAppendReply, WireHeartbeat, WireHeartbeatReply,
@@ -133,6 +135,8 @@ pub struct Address {
 pub struct FrameBuilder {
     /// Room for the header, then the payload area; the archive is appended by `finish`. Empty if there are no payloads yet.
     frame: Vec<u8>,
+    /// The payloads that are left out of `frame`.
+    splices: Vec<Splice>,
     /// Snapshot headers and parts, which follow the payloads.
     offers: Vec<u8>,
     parts: Vec<u8>,
@@ -142,8 +146,9 @@ pub struct FrameBuilder {
     clock_state: ClockState,
     credit: Option<Credit>,
     body: Body,
-    /// The total size of the records in `body`. Every message asks for the frame's size, and adding up all arrays is slow.
-    record_bytes: usize,
+    /// The total size of the records in `body` and the payloads in `splices`. Every message asks for the frame's size, and adding
+    /// up all arrays is slow.
+    listed_bytes: usize,
 }
 
 impl FrameBuilder {
@@ -159,16 +164,40 @@ impl FrameBuilder {
         m: &Append,
         entries: impl Iterator<Item = (EntryKind, &'p [u8])>,
     ) {
+        self.append_shared(to, m, entries, |_| None);
+    }
+
+    /// Like [`FrameBuilder::append`], but does not copy the large payloads that `shared` finds by their number in the append.
+    #[inline]
+    pub(crate) fn append_shared<'p>(
+        &mut self,
+        to: Address,
+        m: &Append,
+        entries: impl Iterator<Item = (EntryKind, &'p [u8])>,
+        shared: impl Fn(usize) -> Option<&'p SharedPayload>,
+    ) {
         self.start();
         let before = self.body.entries.len();
         for (kind, payload) in entries {
-            assert!(payload.len() <= LENGTH_MASK as usize, "a payload of {} bytes", payload.len());
+            if payload.len() < LARGE_PAYLOAD_BYTES {
+                self.frame.extend_from_slice(payload);
+            } else {
+                self.add_large(payload, shared(self.body.entries.len() - before));
+            }
             self.add(|body| &mut body.entries, (kind as u32) << KIND_SHIFT | payload.len() as u32);
-            self.frame.extend_from_slice(payload);
         }
         let added = self.body.entries.len() - before;
         assert!(added == m.count as usize, "an append of {} entries was given {added}", m.count);
         self.close_append(to, m, 0);
+    }
+
+    #[cold]
+    fn add_large(&mut self, payload: &[u8], shared: Option<&SharedPayload>) {
+        assert!(payload.len() <= LENGTH_MASK as usize, "a payload of {} bytes", payload.len());
+        let Some(shared) = shared else { return self.frame.extend_from_slice(payload) };
+        assert!(std::ptr::eq(payload, shared.bytes()), "the shared payload is another entry's");
+        self.splices.push(Splice { at: self.frame.len(), payload: shared.clone() });
+        self.listed_bytes += payload.len();
     }
 
     /// Adds entries that a member fetched because its disk lost them. They must be consecutive from `first`,
@@ -387,7 +416,7 @@ impl FrameBuilder {
     pub fn pulse(&mut self, pulse: Pulse) {
         let Pulse { seq, echo, healthy, full, drained, support_epoch, promise_ms, durable_end } = pulse;
         let flags = flags(healthy, full) | u64::from(drained) << 2;
-        self.record_bytes -= size_of_val(&self.body.pulses[..]);
+        self.listed_bytes -= size_of_val(&self.body.pulses[..]);
         self.body.pulses.clear();
         self.add(
             |body| &mut body.pulses,
@@ -457,7 +486,7 @@ impl FrameBuilder {
     /// Whether there is nothing to send.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.record_bytes == 0 && self.news.is_empty()
+        self.listed_bytes == 0 && self.news.is_empty()
     }
 
     /// Whether there is more to send than a pulse.
@@ -470,11 +499,22 @@ impl FrameBuilder {
     #[inline]
     pub fn bytes(&self) -> usize {
         let areas = self.offers.len() + self.parts.len() + self.news.len();
-        self.frame.len().max(HEADER_LEN) + areas + size_of::<ArchivedBody>() + self.record_bytes
+        self.frame.len().max(HEADER_LEN) + areas + size_of::<ArchivedBody>() + self.listed_bytes
     }
 
     /// Appends the whole frame to `out` (by a swap of buffers if `out` is empty) and leaves the builder empty.
     pub fn finish(&mut self, receiver_boot: u64, version: u16, out: &mut Vec<u8>) {
+        self.finish_into(receiver_boot, version, out, None);
+    }
+
+    /// Like [`FrameBuilder::finish`]. With `splices`, shared payloads are added to that list instead of being copied into `out`.
+    pub(crate) fn finish_into(
+        &mut self,
+        receiver_boot: u64,
+        version: u16,
+        out: &mut Vec<u8>,
+        splices: Option<&mut Vec<Splice>>,
+    ) {
         assert!((VERSION_MIN..=VERSION_MAX).contains(&version), "frame version {version} was not negotiated");
         self.start();
         self.frame.extend_from_slice(&self.offers);
@@ -499,33 +539,29 @@ impl FrameBuilder {
         let written =
             rkyv::api::low::to_bytes_in_with_alloc::<_, _, Failure>(&self.body, frame, SubAllocator::empty());
         self.frame = written.expect("flat records need no scratch space");
-        assert!(self.frame.len() <= FRAME_BYTES_MAX, "a frame of {} bytes was built", self.frame.len());
-        self.write_header(receiver_boot, version, archive_offset as u32);
-        if out.is_empty() {
-            std::mem::swap(out, &mut self.frame);
-        } else {
-            out.extend_from_slice(&self.frame);
-        }
+        self.write_header(receiver_boot, version, archive_offset);
+        move_frame((&mut self.frame, &mut self.splices), out, splices);
         self.clear();
     }
 
     /// Clears the contents but keeps the allocations.
     pub fn clear(&mut self) {
         self.frame.clear();
+        self.splices.clear();
         self.offers.clear();
         self.parts.clear();
         self.news.clear();
         self.clock_state = ClockState::default();
         self.credit = None;
         self.body.clear();
-        self.record_bytes = 0;
+        self.listed_bytes = 0;
     }
 
     /// Adds a record to one of the body's arrays.
     #[inline(always)]
     fn add<T>(&mut self, array: impl FnOnce(&mut Body) -> &mut Vec<T>, record: T) {
         array(&mut self.body).push(record);
-        self.record_bytes += size_of::<T>();
+        self.listed_bytes += size_of::<T>();
     }
 
     /// Makes room for the header.
@@ -536,8 +572,12 @@ impl FrameBuilder {
         }
     }
 
-    fn write_header(&mut self, receiver_boot: u64, version: u16, archive_offset: u32) {
-        let length = self.frame.len() as u32;
+    /// `archive_at` is an offset in `frame`, which lacks the spliced payloads.
+    fn write_header(&mut self, receiver_boot: u64, version: u16, archive_at: usize) {
+        let spliced: usize = self.splices.iter().map(|splice| splice.payload.bytes().len()).sum();
+        let length = self.frame.len() + spliced;
+        assert!(length <= FRAME_BYTES_MAX, "a frame of {length} bytes was built");
+        let (length, archive_offset) = (length as u32, (archive_at + spliced) as u32);
         let header = &mut self.frame[..HEADER_LEN];
         header.fill(0);
         header[0..4].copy_from_slice(&MAGIC.to_le_bytes());
@@ -546,7 +586,7 @@ impl FrameBuilder {
         header[16..24].copy_from_slice(&receiver_boot.to_le_bytes());
         header[24..28].copy_from_slice(&archive_offset.to_le_bytes());
         header[28..32].copy_from_slice(&(self.news.len() as u32).to_le_bytes());
-        let crc = crc32c::crc32c(&self.frame[8..]);
+        let crc = spliced_crc(&self.frame, 8, &self.splices);
         self.frame[4..8].copy_from_slice(&crc.to_le_bytes());
     }
 }

@@ -5,6 +5,7 @@
 //!
 //! - `frame`: one frame per link and turn carries the messages of all groups that two cores share.
 //! - `view`, `validate`: validating a received frame and reading it in place.
+//! - `payloads`: large payloads, which frames share with the entry cache, and their checksums.
 //! - `replicas`, `snapshots`: replica updates and snapshot transfers, carried in the same frames.
 //! - `groups`: the replica updates of dynamic groups.
 //! - `handshake`: the exchange before the first frame. `boots`: detecting restored backups.
@@ -22,6 +23,7 @@ pub(crate) mod gossip;
 pub(crate) mod groups;
 #[doc(hidden)]
 pub mod handshake;
+mod payloads;
 mod records;
 mod reject;
 pub(crate) mod replicas;
@@ -47,6 +49,7 @@ pub use handshake::{
     HANDSHAKE_HEADER_LEN, HELLO_BYTES_MAX, HELLO_GROUPS_MAX, Handshake, HandshakeError, Hello, Reject,
     Remembered, Versions, handshake_len,
 };
+pub(crate) use payloads::{LARGE_PAYLOAD_BYTES, PayloadChecksums, SharedPayload, Splice};
 pub(crate) use records::NUMBER_LIMIT;
 pub(crate) use replicas::Grant;
 #[doc(hidden)]

@@ -4,13 +4,17 @@ use logdrive_shard::{
     Heartbeat, HeartbeatReply, LogIndex, NodeId, ReadIndexReply, ReadIndexRequest, Term, TermQuery,
     TermReport, TimeoutNow, VoteReply, VoteRequest,
 };
+use logdrive_wal::crc32c_append;
 use rkyv::rancor::Failure;
 
 use crate::snapshot::SnapshotId;
 
 use super::appends::{AppendReplies, Appends, address};
 use super::error::FrameError;
-use super::frame::{Address, FRAME_BYTES_MAX, HEADER_LEN, MAGIC, OUTCOME_FETCH, OUTCOME_MATCHED, Pulse};
+use super::frame::{
+    Address, FRAME_BYTES_MAX, HEADER_LEN, LENGTH_MASK, MAGIC, OUTCOME_FETCH, OUTCOME_MATCHED, Pulse,
+};
+use super::payloads::{LARGE_PAYLOAD_BYTES, PayloadChecksums};
 use super::records::{
     ArchivedBody, ECHO_DELAY_STEP_US, PULSE_HIGH_FLAGS, PULSE_SHORT_OF_DISK, PULSE_SHORTAGES,
     PULSE_WAIVES_PROMISES,
@@ -72,14 +76,37 @@ impl<'a> FrameView<'a> {
     /// Validates a complete frame: magic, version, exact length, CRC, the archive, and the consistency of its
     /// arrays and payload area. A frame that passes can be read without further checks.
     pub fn parse(bytes: &'a [u8], version: u16) -> Result<FrameView<'a>, FrameError> {
+        FrameView::parse_with_checksums(bytes, version, &mut PayloadChecksums::default())
+    }
+
+    /// Like [`FrameView::parse`], and keeps the checksums of the large payloads.
+    pub(crate) fn parse_with_checksums(
+        bytes: &'a [u8],
+        version: u16,
+        checksums: &mut PayloadChecksums,
+    ) -> Result<FrameView<'a>, FrameError> {
+        checksums.clear();
         if frame_len(bytes, version)? != bytes.len() {
             return Err(FrameError::Malformed { what: "the length does not match the header" });
         }
+        // The unverified structure only says where to pause. The CRC covers the same bytes, whatever it says.
+        let view = FrameView::parse_structure(bytes, version);
+        let found = match &view {
+            Ok(view) if view.has_large_payload() => {
+                checksums.crc(&bytes[8..], HEADER_LEN - 8, view.entry_lengths())
+            }
+            _ => crc32c_append(0, &bytes[8..]),
+        };
         let expected = u32::from_le_bytes(field(bytes, 4));
-        let found = crc32c::crc32c(&bytes[8..]);
         if found != expected {
             return Err(FrameError::Crc { found, expected });
         }
+        view
+    }
+
+    /// Validates everything but the CRC of a frame whose length is right.
+    #[inline]
+    fn parse_structure(bytes: &'a [u8], version: u16) -> Result<FrameView<'a>, FrameError> {
         let news_bytes = u32::from_le_bytes(field(bytes, 28)) as usize;
         if field(bytes, 10) != [0; 2] || (news_bytes > 0 && version < VERSION_WITH_NEWS) {
             return Err(FrameError::Malformed { what: "reserved bytes are not zero" });
@@ -112,6 +139,17 @@ impl<'a> FrameView<'a> {
         let (offers, parts) = rest.split_at(offer_bytes as usize);
         let receiver_boot = u64::from_le_bytes(field(bytes, 16));
         Ok(FrameView { receiver_boot, payloads, offers, parts, news, body })
+    }
+
+    fn entry_lengths(&self) -> impl Iterator<Item = usize> + use<'a> {
+        self.body.entries.iter().map(|word| (word.to_native() & LENGTH_MASK) as usize)
+    }
+
+    /// Combines the lengths' bits instead of comparing each, so that the loop is vectorised.
+    fn has_large_payload(&self) -> bool {
+        const { assert!(LARGE_PAYLOAD_BYTES.is_power_of_two()) };
+        let bits = self.body.entries.iter().fold(0, |bits, word| bits | word.to_native());
+        (bits & LENGTH_MASK) as usize >= LARGE_PAYLOAD_BYTES
     }
 
     /// The receiver's boot that the frame is addressed to.

@@ -217,6 +217,26 @@ fn large_payloads_are_copied_in_pieces_and_checked_as_a_whole() {
 }
 
 #[test]
+fn known_checksum_gives_same_record() {
+    let header = header(Kind::Entry, [3, 70_000, 1, 2]);
+    for len in (0..9).chain(4096..4105).chain([100_000]) {
+        let payload: Vec<u8> = (0..len).map(|n| (n * 31 % 251) as u8).collect();
+        let [summed, combined] = [None, Some(Checksum::of(&payload))].map(|checksum| {
+            let mut out = vec![0xbb; len + RECORD_OVERHEAD_MAX];
+            (encode_record_with(&mut out, Lsn(4096), &header, &payload, checksum), out)
+        });
+        assert!(summed == combined, "{len} bytes");
+    }
+}
+
+#[test]
+fn payload_damaged_after_its_checksum_is_detected() {
+    let (header, mut out) = (header(Kind::Entry, [3, 4, 1, 2]), [0; 200]);
+    encode_record_with(&mut out, Lsn(4096), &header, &[1; 100], Some(Checksum::of(&[0; 100])));
+    assert!(matches!(check_record(&out, Lsn(4096)), Err(RecordFault::Crc { .. })));
+}
+
+#[test]
 fn records_from_another_batch_are_detected() {
     let lsn = Lsn(8 * BLOCK);
     let one = (header(Kind::Entry, [1, 2, 3, 4]), vec![5; 40]);

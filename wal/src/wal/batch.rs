@@ -1,8 +1,9 @@
 //! The batch that is being filled.
 
 use crate::buffer::Buffer;
+use crate::crc::Checksum;
 use crate::format::{
-    BATCH_HEADER_BYTES, Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader, digest_append, encode_record,
+    BATCH_HEADER_BYTES, Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader, digest_append, encode_record_with,
 };
 use crate::wal::Ticket;
 
@@ -59,14 +60,14 @@ impl Batch {
 
     /// Appends a record, which must fit, and returns its position.
     #[inline(always)]
-    pub(crate) fn put(&mut self, header: &RecordHeader, payload: &[u8]) -> Lsn {
+    pub(crate) fn put(&mut self, header: &RecordHeader, payload: &[u8], checksum: Option<Checksum>) -> Lsn {
         let lsn = self.lsn.plus(self.len as u64);
         let out = &mut self.buffer.as_mut_slice()[self.len..];
         // The checksum reads the record back, and would wait for each of its cache lines.
         if let Some(ahead) = out.get(PREFETCH_AHEAD_BYTES..PREFETCH_AHEAD_BYTES + 192) {
             ahead.as_chunks::<64>().0.iter().for_each(|line| crate::index::prefetch(&line[0]));
         }
-        let (bytes, crc) = encode_record(out, lsn, header, payload);
+        let (bytes, crc) = encode_record_with(out, lsn, header, payload, checksum);
         self.len += bytes;
         self.digest = digest_append(self.digest, crc);
         self.records += 1;

@@ -114,7 +114,11 @@ impl<D: Disk> Wal<D> {
         let mut batch = Batch::new(buffer, limit, lsn, self.next_ticket);
         (batch.states, batch.replaced) = (self.states, self.replaced);
         let index = previous.map_or(0, |p| lsn.since(p));
-        batch.put(&RecordHeader { kind: Kind::Directory, stream: 0, index, tag: 0, note: 0 }, directory);
+        batch.put(
+            &RecordHeader { kind: Kind::Directory, stream: 0, index, tag: 0, note: 0 },
+            directory,
+            None,
+        );
         self.directory.clear();
         let bytes = batch.len as u64;
         self.entry_room = self.entry_room.saturating_sub(bytes);

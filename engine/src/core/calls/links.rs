@@ -11,7 +11,7 @@ use crate::core::peers::link::LinkDemand;
 use crate::core::peers::procedures::links::{hello, links_with_frames, set_link_version, take_frames};
 use crate::core::state::Core;
 use crate::ids::{CoreId, LinkId};
-use crate::wire::PeerHello;
+use crate::wire::{PeerHello, Splice};
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// The handshake for a peer. It lists every configured group with its slot, because memberships may change while the connection lasts.
@@ -61,7 +61,18 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// followed by one with snapshot parts, which must not be sent while the socket is full.
     #[inline(never)]
     pub fn take_frames(&mut self, link: LinkId, out: &mut Vec<u8>) -> bool {
-        take_frames(&mut self.host.parts, &self.host.promises, &self.host.clocks, link, out)
+        take_frames(&mut self.host.parts, &self.host.promises, &self.host.clocks, link, out, None)
+    }
+
+    /// Like [`Core::take_frames`], but adds large payloads to `splices` instead of copying them into `out`.
+    #[inline(never)]
+    pub(crate) fn take_spliced_frames(
+        &mut self,
+        link: LinkId,
+        out: &mut Vec<u8>,
+        splices: &mut Vec<Splice>,
+    ) -> bool {
+        take_frames(&mut self.host.parts, &self.host.promises, &self.host.clocks, link, out, Some(splices))
     }
 
     /// Links that have frames to send, added to `links`.

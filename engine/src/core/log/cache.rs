@@ -6,25 +6,31 @@
 //!
 //! A group's cached entries are one contiguous run that ends at its last entry, see [`CacheWindow`]. Its references point straight
 //! into the chunks, where a header precedes each payload. Reading an entry costs one cache miss, and releasing it none.
+//!
+//! A large entry has a chunk of its own that holds only its header. Its payload is a [`SharedPayload`], which frames refer to. One
+//! that leaves the cache before it is sent still counts against the limits of its links.
 
+use logdrive_wal::Checksum;
+
+use super::spare_payloads::SparePayloads;
 use crate::core::base::slot::SlotState;
 use crate::core::base::window::{CacheWindow, NIL, Spills};
 use crate::prefetch::prefetch_bytes;
-use crate::wire::EntryKind;
+use crate::wire::{EntryKind, LARGE_PAYLOAD_BYTES, SharedPayload};
 
 /// Bytes of a chunk.
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;
-/// A larger payload gets a chunk of its own.
-const SHARED_PAYLOAD_BYTES_MAX: usize = CHUNK_BYTES / 4;
 /// Empty chunks whose memory is kept.
 const CHUNKS_KEPT: usize = 64;
 /// The size of an [`EntryHeader`]. Entries begin at multiples of it.
 const HEADER_BYTES: usize = 16;
 /// A reference holds an entry's offset, in units of [`HEADER_BYTES`], in this many low bits. The other bits number the chunk.
 const OFFSET_BITS: u32 = (CHUNK_BYTES / HEADER_BYTES).ilog2();
-/// The largest size limit. Even with the smallest chunks, their numbers then fit into a reference.
+/// The most chunks in use. Their numbers, and those of the empty ones, must fit into a reference.
+const CHUNKS_MAX: u64 = 15 << 16;
+const _: () = assert!(CHUNKS_MAX + 1024 < 1 << (32 - OFFSET_BITS));
+/// The largest size limit.
 const BYTES_MAX: u64 = 15 << 30;
-const _: () = assert!(BYTES_MAX / SHARED_PAYLOAD_BYTES_MAX as u64 + 1024 < 1 << (32 - OFFSET_BITS));
 /// How much of an entry to prefetch. The hardware prefetcher handles the rest.
 const PREFETCH_BYTES: usize = 192;
 
@@ -66,6 +72,8 @@ fn reference_to(chunk: u32, offset: usize) -> u32 {
 #[derive(Debug)]
 struct Chunk {
     data: Vec<u8>,
+    /// The payload of a large entry, whose header is all of `data`.
+    large: Option<SharedPayload>,
     /// Entries in it that are in a window.
     live: u32,
     /// Neighbours in order of age.
@@ -79,8 +87,9 @@ pub(super) struct EntryCache {
     chunks: Vec<Chunk>,
     /// Unused chunks that have kept their memory.
     chunks_free: Vec<u32>,
-    /// Chunks without memory.
+    /// Unused chunks with room for a header at most.
     chunks_bare: Vec<u32>,
+    spares: SparePayloads,
     oldest: u32,
     newest: u32,
     /// The chunk being filled.
@@ -97,6 +106,7 @@ impl EntryCache {
             chunks: Vec::new(),
             chunks_free: Vec::new(),
             chunks_bare: Vec::new(),
+            spares: SparePayloads::default(),
             oldest: NIL,
             newest: NIL,
             current: NIL,
@@ -137,6 +147,10 @@ impl EntryCache {
         kind: EntryKind,
         payload: &[u8],
     ) {
+        if payload.len() >= LARGE_PAYLOAD_BYTES {
+            self.push_large(window, slot, index, (kind, payload), None);
+            return;
+        }
         let bytes = entry_bytes(payload.len());
         let chunk = self.chunk_for(bytes);
         let into = &mut self.chunks[chunk as usize];
@@ -148,13 +162,43 @@ impl EntryCache {
         window.push(&mut self.spills, slot, index, reference_to(chunk, offset));
     }
 
+    /// [`EntryCache::push`] for a large payload. Returns its checksum, which is computed unless it is `known`.
+    #[cold]
+    pub(super) fn push_large(
+        &mut self,
+        window: &mut CacheWindow,
+        slot: u32,
+        index: u64,
+        (kind, payload): (EntryKind, &[u8]),
+        known: Option<Checksum>,
+    ) -> Checksum {
+        let checksum = known.unwrap_or_else(|| Checksum::of(payload));
+        let large = self.spares.fill(payload, checksum);
+        let chunk = self.open_chunk(Some(large));
+        let into = &mut self.chunks[chunk as usize];
+        into.data.extend_from_slice(&EntryHeader { index, slot, len: payload.len() as u32, kind }.encode());
+        into.live = 1;
+        window.push(&mut self.spills, slot, index, reference_to(chunk, 0));
+        checksum
+    }
+
     /// The entry at `index`, if it is cached.
     #[inline(always)]
     pub(super) fn get(&self, window: &CacheWindow, index: u64) -> Option<(EntryKind, &[u8])> {
         let bytes = self.bytes_from(window, index)?;
         let header = EntryHeader::decode(bytes);
         debug_assert_eq!(header.index, index);
-        Some((header.kind, &bytes[HEADER_BYTES..HEADER_BYTES + header.len as usize]))
+        match bytes.get(HEADER_BYTES..HEADER_BYTES + header.len as usize) {
+            Some(payload) => Some((header.kind, payload)),
+            None => Some((header.kind, self.shared(window, index)?.bytes())),
+        }
+    }
+
+    /// The payload of the entry at `index`, if it is cached and large.
+    #[cold]
+    pub(super) fn shared(&self, window: &CacheWindow, index: u64) -> Option<&SharedPayload> {
+        let reference = window.contains(index).then(|| window.reference(&self.spills, index))?;
+        self.chunks[(reference >> OFFSET_BITS) as usize].large.as_ref()
     }
 
     /// Payload bytes of the entry at `index`, if it is cached.
@@ -251,32 +295,36 @@ impl EntryCache {
     /// A chunk with room for `len` more bytes.
     #[inline(always)]
     fn chunk_for(&mut self, len: usize) -> u32 {
-        if len > entry_bytes(SHARED_PAYLOAD_BYTES_MAX) {
-            return self.open_chunk(len);
-        }
         if self.current != NIL {
             let current = &self.chunks[self.current as usize];
             if current.data.len() + len <= CHUNK_BYTES {
                 return self.current;
             }
         }
-        self.current = self.open_chunk(CHUNK_BYTES);
+        self.current = self.open_chunk(None);
         self.current
     }
 
-    /// Takes an empty chunk into use, as the newest.
+    /// What a chunk in use counts for. In a very large cache that can be more than its size, to keep within [`CHUNKS_MAX`].
+    fn counted_bytes(&self, chunk: u32) -> u64 {
+        let bytes = self.chunks[chunk as usize].large.as_ref().map_or(CHUNK_BYTES, SharedPayload::capacity);
+        (bytes as u64).max(self.bytes_max.div_ceil(CHUNKS_MAX))
+    }
+
+    /// Takes an empty chunk into use as the newest, for small entries or for a large one.
     #[cold]
-    fn open_chunk(&mut self, capacity: usize) -> u32 {
-        let reused = if capacity == CHUNK_BYTES { self.chunks_free.pop() } else { None };
+    fn open_chunk(&mut self, large: Option<SharedPayload>) -> u32 {
+        let reused = if large.is_none() { self.chunks_free.pop() } else { None };
         let chunk = reused.or_else(|| self.chunks_bare.pop()).unwrap_or_else(|| {
-            self.chunks.push(Chunk { data: Vec::new(), live: 0, older: NIL, newer: NIL });
+            self.chunks.push(Chunk { data: Vec::new(), large: None, live: 0, older: NIL, newer: NIL });
             (self.chunks.len() - 1) as u32
         });
         let opened = &mut self.chunks[chunk as usize];
-        opened.data.reserve_exact(capacity);
+        opened.data.reserve_exact(if large.is_none() { CHUNK_BYTES } else { HEADER_BYTES });
+        opened.large = large;
         opened.older = self.newest;
         opened.newer = NIL;
-        self.bytes += opened.data.capacity() as u64;
+        self.bytes += self.counted_bytes(chunk);
         match self.newest {
             NIL => self.oldest = chunk,
             newest => self.chunks[newest as usize].newer = chunk,
@@ -297,10 +345,13 @@ impl EntryCache {
             NIL => self.newest = older,
             newer => self.chunks[newer as usize].older = older,
         }
+        self.bytes -= self.counted_bytes(chunk);
         let retired = &mut self.chunks[chunk as usize];
-        self.bytes -= retired.data.capacity() as u64;
-        if retired.data.capacity() == CHUNK_BYTES && self.chunks_free.len() < CHUNKS_KEPT {
-            retired.data.clear();
+        retired.data.clear();
+        if let Some(large) = retired.large.take() {
+            self.spares.put(large);
+            self.chunks_bare.push(chunk);
+        } else if self.chunks_free.len() < CHUNKS_KEPT {
             self.chunks_free.push(chunk);
         } else {
             retired.data = Vec::new();

@@ -97,3 +97,28 @@ fn empty_entries_do_not_grow_chunk_without_bound() {
     assert!(cache.chunks.len() <= 3, "chunks are used again: {}", cache.chunks.len());
     assert_eq!(cache.get(&states[0].window, 1), Some((EntryKind::Payload, &b"stays"[..])));
 }
+
+#[test]
+fn shared_payload_outlives_truncation_and_eviction() {
+    let mut states = states(1);
+    let mut cache = EntryCache::new(1 << 20);
+    let mut in_frames = Vec::new();
+    for byte in 0..4 {
+        cache.push(&mut states[0].window, 0, 1, EntryKind::Payload, &[byte; LARGE_PAYLOAD_BYTES]);
+        assert_eq!(cache.bytes(), LARGE_PAYLOAD_BYTES as u64);
+        in_frames.push(cache.shared(&states[0].window, 1).expect("large").clone());
+        match byte % 2 {
+            0 => cache.truncate(&mut states[0].window, 1),
+            _ => cache.evict_oldest(&mut states),
+        }
+    }
+    assert_eq!(cache.bytes(), 0);
+    assert!(in_frames.iter().zip(0..).all(|(payload, byte)| payload.bytes() == [byte; LARGE_PAYLOAD_BYTES]));
+}
+
+#[test]
+fn largest_cache_fills_before_chunk_numbers_run_out() {
+    let mut cache = EntryCache::new(u64::MAX);
+    cache.push(&mut states(1)[0].window, 0, 1, EntryKind::Payload, &[1; LARGE_PAYLOAD_BYTES]);
+    assert!(cache.bytes() * CHUNKS_MAX >= cache.bytes_max());
+}

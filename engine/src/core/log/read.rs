@@ -12,7 +12,7 @@ use super::repair::Repairs;
 use crate::core::base::buggify::CACHE_EMPTIED;
 use crate::core::base::slot::{SlotFlags, SlotState};
 use crate::core::groups::Groups;
-use crate::wire::EntryKind;
+use crate::wire::{EntryKind, SharedPayload};
 
 /// A group's entries are far apart if each came with another turn. Many entries probably came together.
 const PREFETCH_ENTRIES: u64 = 4;
@@ -46,6 +46,12 @@ impl<D: Disk> Log<D> {
             let (header, payload) = self.cold_reads.get(slot, purpose, index)?;
             Some((note_kind(header.note), payload.as_slice()))
         })
+    }
+
+    /// The payload of the entry at `index`, if it is cached and large.
+    #[inline]
+    pub(crate) fn shared_payload(&self, hot: &SlotState, index: u64) -> Option<&SharedPayload> {
+        self.cache.shared(&hot.window, index)
     }
 
     /// The payload size of an entry that is available for applying. Does not touch the payload.

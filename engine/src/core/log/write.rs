@@ -1,7 +1,7 @@
 //! Writing entries and hard states, and deferring messages until those writes are durable.
 
 use logdrive_shard::{HardState, LogIndex, Moment, NodeId};
-use logdrive_wal::{AppendError, Disk, EntryHeader, Ticket};
+use logdrive_wal::{AppendError, Checksum, Disk, EntryHeader, Ticket};
 
 use super::awaiting_durable::{Deferred, LocalNotice, PendingWrite};
 use super::record::{entry_note, state_of};
@@ -9,10 +9,10 @@ use super::{EntryMeta, LOG_RETRY, Log, Unwritten};
 use crate::core::base::counters::Counters;
 use crate::core::base::slot::{SlotFlags, SlotState};
 use crate::core::groups::Groups;
-use crate::wire::EntryKind;
+use crate::wire::{EntryKind, LARGE_PAYLOAD_BYTES};
 
 impl<D: Disk> Log<D> {
-    /// Writes an admitted entry to the log and the cache.
+    /// Writes an admitted entry to the log and the cache. If the payload is large, `checksum` is asked whether it is known.
     #[inline(always)]
     pub(crate) fn write_entry(
         &mut self,
@@ -20,8 +20,14 @@ impl<D: Disk> Log<D> {
         slot: u32,
         meta: EntryMeta,
         (kind, payload): (EntryKind, &[u8]),
+        checksum: impl FnOnce() -> Option<Checksum>,
     ) {
+        // The copies of `meta` are made only on these rare paths.
         let EntryMeta { index, term, epoch, commit } = meta;
+        if payload.len() >= LARGE_PAYLOAD_BYTES && kind != EntryKind::Empty {
+            let meta = EntryMeta { index, term, epoch, commit };
+            return self.write_large_entry(groups, slot, meta, (kind, payload), checksum());
+        }
         self.cache_entry(groups, slot, index, kind, payload);
         if kind == EntryKind::Empty {
             return self.write_or_retain(
@@ -32,9 +38,37 @@ impl<D: Disk> Log<D> {
                 payload,
             );
         }
+        self.append_admitted(&mut groups[slot], slot, meta, (kind, payload), None);
+    }
+
+    #[cold]
+    fn write_large_entry(
+        &mut self,
+        groups: &mut Groups,
+        slot: u32,
+        meta: EntryMeta,
+        entry: (EntryKind, &[u8]),
+        known: Option<Checksum>,
+    ) {
+        let checksum = self.cache.push_large(&mut groups[slot].window, slot, meta.index.0, entry, known);
+        debug_assert_eq!(checksum.append_to(0), crc32c::crc32c(entry.1), "the checksum is another payload's");
+        if self.cache.is_over() {
+            self.cache.evict(groups.states_mut());
+        }
+        self.append_admitted(&mut groups[slot], slot, meta, entry, Some(checksum));
+    }
+
+    #[inline(always)]
+    fn append_admitted(
+        &mut self,
+        hot: &mut SlotState,
+        slot: u32,
+        EntryMeta { index, term, epoch, commit }: EntryMeta,
+        (kind, payload): (EntryKind, &[u8]),
+        checksum: Option<Checksum>,
+    ) {
         let header = EntryHeader { index: index.0, tag: term.0, note: entry_note(kind, commit) };
-        let hot = &mut groups[slot];
-        match self.wal.append(hot.stream, header, payload) {
+        match self.wal.append_with(hot.stream, header, payload, checksum) {
             Ok(ticket) => self.awaiting.note_write(hot, slot, ticket, epoch, index.0),
             // Nothing is acknowledged from here on: the turn fails with this error.
             Err(AppendError::Poisoned(_)) => {}

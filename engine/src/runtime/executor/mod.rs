@@ -35,5 +35,5 @@ mod timers;
 pub(crate) use self::event_loop::{Executor, current, sleep};
 pub(crate) use self::host::GlommioUse;
 pub use self::socket::AsyncSocket;
-pub(crate) use self::socket::connect;
+pub(crate) use self::socket::{connect, send_slices};
 pub(crate) use self::timers::Timers;

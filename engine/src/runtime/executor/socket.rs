@@ -1,7 +1,7 @@
 //! Nonblocking TCP sockets on a core's executor.
 
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::pin::Pin;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_lite::{AsyncRead, AsyncWrite, FutureExt};
 use rustix::io::{Errno, retry_on_intr};
-use rustix::net::{RecvFlags, SendFlags, Shutdown, SocketFlags};
+use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown, SocketFlags};
 use socket2::{Domain, SockRef, Socket, Type};
 
 use super::event_loop::{Executor, current};
@@ -59,8 +59,16 @@ impl AsyncSocket {
 
     /// Sends a prefix of `bytes` and returns its length.
     pub fn poll_send(&self, context: &Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
-        self.poll_io(context, Direction::Write, || rustix::net::send(self, bytes, flags))
+        self.poll_write_with(context, || send_slices(self.as_fd(), &[IoSlice::new(bytes)]))
+    }
+
+    /// Calls `write`, and waits for room in the socket if it fails with `EAGAIN`.
+    pub(crate) fn poll_write_with<T>(
+        &self,
+        context: &Context<'_>,
+        write: impl FnMut() -> Result<T, Errno>,
+    ) -> Poll<io::Result<T>> {
+        self.poll_io(context, Direction::Write, write)
     }
 
     /// Takes the socket off this core. It stays nonblocking.
@@ -101,6 +109,15 @@ impl AsyncSocket {
     fn with_readiness<T>(&self, call: impl FnOnce(&mut Readiness) -> T) -> T {
         self.executor.poller.with_readiness(self.as_fd(), call)
     }
+}
+
+/// Sends a prefix of `slices` without waiting, and returns its length.
+pub(crate) fn send_slices(socket: BorrowedFd<'_>, slices: &[IoSlice<'_>]) -> Result<usize, Errno> {
+    let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+    retry_on_intr(|| match slices {
+        [bytes] => rustix::net::send(socket, bytes, flags),
+        _ => rustix::net::sendmsg(socket, slices, &mut SendAncillaryBuffer::default(), flags),
+    })
 }
 
 /// Opens a TCP connection.

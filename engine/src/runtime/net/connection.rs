@@ -4,11 +4,11 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::task::{Context, Poll};
 
 use logdrive_shard::NodeId;
 use rustix::net::{Shutdown, shutdown};
 
+use super::send_buffer::OUT_KEEP_BYTES;
 use super::tls::{PeerTls, TlsSession};
 use crate::runtime::base::settings::RuntimeSettings;
 use crate::runtime::executor::{self, AsyncSocket};
@@ -100,16 +100,11 @@ impl Connection {
         result
     }
 
-    /// Writes bytes that went through [`Connection::encrypt`].
-    pub(crate) fn poll_write(&self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.socket.poll_send(context, bytes)
-    }
-
     pub(crate) async fn write_all(&self, mut message: Vec<u8>) -> io::Result<()> {
         self.encrypt(&mut message)?;
         let mut bytes = message.as_slice();
         while !bytes.is_empty() {
-            let written = poll_fn(|context| self.poll_write(context, bytes)).await?;
+            let written = poll_fn(|context| self.socket.poll_send(context, bytes)).await?;
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
@@ -190,6 +185,3 @@ impl Encryption {
         count
     }
 }
-
-/// A buffer that has grown beyond this size releases the excess.
-pub(crate) const OUT_KEEP_BYTES: usize = 4 << 20;

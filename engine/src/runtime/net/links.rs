@@ -4,16 +4,16 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
-use std::task::Poll;
 
 use logdrive_shard::NodeId;
 use rustix::io::Errno;
-use rustix::net::{SendFlags, send};
 
-use super::connection::{Connection, OUT_KEEP_BYTES};
+use super::connection::Connection;
+use super::send_buffer::SendBuffer;
 use crate::core::ErasedCore;
 use crate::ids::{CoreId, LinkId};
 use crate::runtime::executor::notify::Notify;
+use crate::runtime::executor::send_slices;
 
 /// One link: a connection after its handshake.
 pub(crate) struct Link {
@@ -26,8 +26,7 @@ pub(crate) struct Link {
     pub(crate) accepts_gossip: bool,
     /// The latest unsent gossip. It is sent before any further frames.
     gossip: RefCell<Option<Rc<[u8]>>>,
-    out: RefCell<Vec<u8>>,
-    sent: Cell<usize>,
+    out: RefCell<SendBuffer>,
     /// The socket is full. The writer task is waiting, and messages accumulate in the core.
     pub(crate) blocked: Cell<bool>,
     pub(crate) closed: Cell<bool>,
@@ -52,7 +51,6 @@ impl Link {
             accepts_gossip,
             gossip: RefCell::default(),
             out: RefCell::default(),
-            sent: Cell::new(0),
             blocked: Cell::new(false),
             closed: Cell::new(false),
             is_listening: Cell::new(false),
@@ -77,56 +75,46 @@ impl Link {
 
     fn queue_gossip(&self) {
         if let Some(gossip) = self.gossip.take() {
-            self.out.borrow_mut().extend_from_slice(&gossip);
+            self.out.borrow_mut().bytes.extend_from_slice(&gossip);
         }
     }
 
     /// Sends what `out` holds without waiting. The link is not blocked, so all of it is new plaintext.
     fn send_now(&self) {
-        let mut out = self.out.borrow_mut();
-        if self.connection.encrypt(&mut out).is_err() {
+        if self.connection.encrypt(&mut self.out.borrow_mut().bytes).is_err() {
             return self.close();
         }
-        while self.sent.get() < out.len() {
-            let rest = &out[self.sent.get()..];
-            match send(&self.connection.socket, rest, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
-                Ok(sent) => self.sent.set(self.sent.get() + sent),
-                Err(Errno::INTR) => {}
-                Err(Errno::AGAIN) => {
-                    self.blocked.set(true);
-                    self.write_wanted.notify();
-                    return;
-                }
-                Err(_) => {
-                    // The reader finds the same error and ends the link.
-                    self.close();
-                    break;
-                }
+        match self.drain() {
+            Ok(()) => {}
+            Err(Errno::AGAIN) => {
+                self.blocked.set(true);
+                self.write_wanted.notify();
             }
-        }
-        self.sent.set(0);
-        out.clear();
-        if out.capacity() > OUT_KEEP_BYTES {
-            out.shrink_to(OUT_KEEP_BYTES);
+            Err(_) => {
+                // The reader finds the same error and ends the link.
+                self.close();
+                self.out.borrow_mut().clear();
+            }
         }
     }
 
     /// Waits until `out` is fully sent. Called by the writer task.
     pub(crate) async fn send_rest(&self) -> io::Result<()> {
-        poll_fn(|context| {
-            let mut out = self.out.borrow_mut();
-            while self.sent.get() < out.len() {
-                match self.connection.poll_write(context, &out[self.sent.get()..]) {
-                    Poll::Ready(Ok(sent)) => self.sent.set(self.sent.get() + sent),
-                    Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
-                    Poll::Pending => return Poll::Pending,
-                }
-            }
-            self.sent.set(0);
-            out.clear();
-            Poll::Ready(Ok(()))
-        })
-        .await
+        poll_fn(|context| self.connection.socket.poll_write_with(context, || self.drain())).await
+    }
+
+    fn drain(&self) -> Result<(), Errno> {
+        self.out.borrow_mut().drain(|slices| send_slices(self.connection.fd(), slices))
+    }
+
+    /// Moves the core's pending frames into `out`. Encryption needs them in one piece.
+    fn take_frames(&self, core: &mut ErasedCore) {
+        let out = &mut *self.out.borrow_mut();
+        if self.connection.is_plain() {
+            while core.take_spliced_frames(self.id, &mut out.bytes, &mut out.splices) {}
+        } else {
+            while core.take_frames(self.id, &mut out.bytes) {}
+        }
     }
 }
 
@@ -181,7 +169,7 @@ impl Links {
             return false;
         }
         link.queue_gossip();
-        while core.take_frames(id, &mut link.out.borrow_mut()) {}
+        link.take_frames(core);
         link.send_now();
         link.blocked.get()
     }

@@ -5,6 +5,7 @@
 //! | `connection` | one TCP connection, plain or encrypted |
 //! | `links` | connections after their handshake, and the sending of frames |
 //! | `read_buffer` | splitting received bytes into messages |
+//! | `send_buffer` | unsent output, and vectored writes |
 //! | `tls` | the traits that `logdrive-tls` implements |
 //! | `resolve` | host names |
 //! | `retransmit` | TCP's retransmission timeout |
@@ -15,6 +16,7 @@ pub(super) mod links;
 pub(super) mod read_buffer;
 pub(super) mod resolve;
 pub(super) mod retransmit;
+mod send_buffer;
 pub(super) mod throttle;
 pub(super) mod tls;
 pub(super) mod unidentified;

@@ -22,7 +22,8 @@ use super::slot_set::SlotSet;
 use crate::ids::CoreId;
 use crate::mutant;
 use crate::wire::{
-    ClockState, FRAME_BYTES_MAX, FRAME_RESERVE_BYTES, FrameBuilder, Grant, VERSION_MAX, VERSION_WITH_CREDIT,
+    ClockState, FRAME_BYTES_MAX, FRAME_RESERVE_BYTES, FrameBuilder, Grant, Splice, VERSION_MAX,
+    VERSION_WITH_CREDIT,
 };
 
 /// The number of sent pulses that are remembered. Of several in quick succession, only the first is.
@@ -408,12 +409,13 @@ impl Link {
         self.up && (!self.builder.is_empty() || !self.bulk.is_empty() || self.window.wants_probe(0))
     }
 
-    /// Appends the finished main frame to `out`, or the snapshot frame if the main one is empty.
-    pub(crate) fn finish(&mut self, out: &mut Vec<u8>) {
+    /// Appends the finished main frame to `out`, or the snapshot frame if the main one is empty. Large payloads go to
+    /// `splices`, if given.
+    pub(crate) fn finish(&mut self, out: &mut Vec<u8>, splices: Option<&mut Vec<Splice>>) {
         let is_bulk = self.builder.is_empty();
         let builder = if is_bulk { &mut self.bulk } else { &mut self.builder };
         self.window.on_frame_sent(builder.bytes() as u64, is_bulk);
-        builder.finish(self.boot, self.version, out);
+        builder.finish_into(self.boot, self.version, out, splices);
         if !self.group_backlog.is_empty() {
             self.drain_group_backlog();
         }

@@ -31,7 +31,7 @@ impl Pair {
 
     fn hand_over(&mut self, from: usize, delay: u64) {
         let mut bytes = Vec::new();
-        self.ends[from].finish(&mut bytes);
+        self.ends[from].finish(&mut bytes, None);
         self.now += delay * MS;
         let pulse = FrameView::parse(&bytes, VERSION_MAX).expect("sound").pulse();
         let to = &mut self.ends[1 - from];

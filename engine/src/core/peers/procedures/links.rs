@@ -23,7 +23,7 @@ use crate::core::peers::link::{Link, LinkDemand};
 use crate::core::sink::StepSink;
 use crate::core::step::{end_step, update_route};
 use crate::ids::LinkId;
-use crate::wire::{HelloGroup, PeerHello, VERSION_MAX, VERSION_MIN};
+use crate::wire::{HelloGroup, PeerHello, Splice, VERSION_MAX, VERSION_MIN};
 
 /// The handshake for a peer.
 pub(in crate::core) fn hello<D: Disk>(parts: &Parts<D>) -> PeerHello {
@@ -211,13 +211,14 @@ pub(in crate::core) fn any_drained(peers: &Peers) -> bool {
     peers.iter().any(Link::has_drained)
 }
 
-/// Appends the next frame for a link to `out`.
+/// Appends the next frame for a link to `out`. Large payloads go to `splices`, if given.
 pub(in crate::core) fn take_frames<D: Disk>(
     parts: &mut Parts<D>,
     promises: &Promises,
     clocks: &Clocks,
     link: LinkId,
     out: &mut Vec<u8>,
+    splices: Option<&mut Vec<Splice>>,
 ) -> bool {
     let at = link.0 as usize;
     if !parts.peers.get(at).is_some_and(Link::has_frames) {
@@ -229,7 +230,7 @@ pub(in crate::core) fn take_frames<D: Disk>(
     if parts.peers[at].may_be_idle() {
         finish_idle_frame(parts, promises, clocks, at);
     }
-    parts.peers[at].finish(out);
+    parts.peers[at].finish(out, splices);
     parts.counters.frames_out += 1;
     true
 }

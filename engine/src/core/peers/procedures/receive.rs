@@ -47,7 +47,7 @@ pub(in crate::core) fn on_frame<D: Disk, M: StateMachine>(
 ) -> Result<(), FrameError> {
     let at = link.0 as usize;
     let version = host.parts.peers.get(at).map_or(VERSION_MAX, |link| link.version());
-    let frame = FrameView::parse(bytes, version)?;
+    let frame = FrameView::parse_with_checksums(bytes, version, &mut scratch.checksums)?;
     host.parts.counters.frames_in += 1;
     if !host.parts.peers.get(at).is_some_and(|link| link.is_up()) || frame.receiver_boot() != host.parts.boot
     {
@@ -387,7 +387,8 @@ fn on_append<D: Disk>(
         for (n, (kind, payload)) in taken.enumerate() {
             let (index, term) = (first.plus(n as u64), message.entry_term);
             let meta = EntryMeta { index, term, epoch: accepted.epoch, commit };
-            host.parts.log.write_entry(&mut host.parts.groups, slot, meta, (kind, payload));
+            let checksum = || scratch.checksums.of(payload);
+            host.parts.log.write_entry(&mut host.parts.groups, slot, meta, (kind, payload), checksum);
         }
     }
     end_step_inline(host, slot);

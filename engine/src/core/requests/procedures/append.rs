@@ -99,7 +99,7 @@ pub(in crate::core) fn append_if<D: Disk, M: StateMachine>(
     let proposed = proposed.map_err(refusal_error)?;
     let commit = host.parts.effects.commit;
     let meta = EntryMeta { index: proposed.first, term: proposed.term, epoch: proposed.epoch, commit };
-    host.parts.log.write_entry(&mut host.parts.groups, at, meta, entry);
+    host.parts.log.write_entry(&mut host.parts.groups, at, meta, entry, || None);
     end_step_inline(host, at);
     host.parts.requests.on_appended(&mut host.parts.groups, at, proposed.first);
     host.parts.groups.queue_flush(at);
