@@ -44,7 +44,7 @@
 //! | module | job |
 //! |---|---|
 //! | `format`, `version` | encoding headers and chunks |
-//! | `content`, `crc_combine` | chunking, compression and checksums |
+//! | `content` | chunking, compression and checksums |
 //! | `names` | file names and snapshot ids |
 //! | `error`, `types` | errors, settings and events |
 //! | `store`, `open` | the file list, retention and polling |
@@ -67,7 +67,6 @@ mod bundle_format;
 mod bundle_job;
 mod bundles;
 mod content;
-mod crc_combine;
 mod error;
 mod format;
 mod io;
