@@ -37,6 +37,8 @@ pub(super) struct ClusterClient<'a> {
     connections: Vec<Option<PipelinedConnection>>,
     /// Refused requests, by the time of their next attempt. They count as outstanding, which bounds the queue.
     retries: VecDeque<(u64, LoadRequest)>,
+    /// After [`ClusterClient::stop_sending`], the requests that will not be sent.
+    withheld: Option<Vec<LoadRequest>>,
     /// Rotates requests over connections and replicas.
     turn: usize,
     reads: usize,
@@ -62,6 +64,7 @@ impl<'a> ClusterClient<'a> {
             setup,
             connections: Vec::new(),
             retries: VecDeque::new(),
+            withheld: None,
             turn: 0,
             reads: 0,
             payloads: Payloads::new(job.workload.seed, 0, job.workload.value.max as usize),
@@ -76,7 +79,7 @@ impl<'a> ClusterClient<'a> {
             }
         }
         // A login can take long, and is not part of the load. Silent connections time out.
-        while client.connections.iter().flatten().any(|connection| !connection.waiting.is_empty()) {
+        while client.last_reply().is_some() {
             client.poll(u64::MAX, &mut Vec::new())?;
         }
         Ok(client)
@@ -100,6 +103,10 @@ impl<'a> ClusterClient<'a> {
 
     /// `importer` is the node that an ASK redirect named.
     fn send(&mut self, mut request: LoadRequest, importer: Option<usize>, now: u64) -> Result<()> {
+        if let Some(withheld) = &mut self.withheld {
+            withheld.push(request);
+            return Ok(());
+        }
         self.name.clear();
         write!(self.name, "{}{}", self.job.prefix, request.key)?;
         request.slot = self.routes.slot(request.key, &self.name);
@@ -170,7 +177,7 @@ impl<'a> ClusterClient<'a> {
         }
         let (mut rest, mut refused) = (&connection.input[..], Vec::new());
         while let Some(reply) = resp::take(&mut rest)? {
-            match (connection.waiting.pop_front().flatten(), reply) {
+            match (connection.waiting.pop_front().and_then(|(_, request)| request), reply) {
                 (None, RespValue::Error(error)) => return Err(refusal(&self.routes.nodes[node], error)),
                 (None, _) => {}
                 (Some(request), RespValue::Error(error)) => {
@@ -229,13 +236,27 @@ impl<'a> ClusterClient<'a> {
 
     /// Drops a connection and queues its requests for another attempt.
     fn close(&mut self, place: usize, now: u64) {
-        let Some(connection) = self.connections[place].take() else { return };
-        for request in connection.waiting.into_iter().flatten() {
-            self.totals.refused.unknown +=
-                u64::from(connection.has_sent && matches!(request.kind, Operation::Write { .. }));
+        let Some(mut connection) = self.connections[place].take() else { return };
+        let unsent = connection.withdraw_unsent();
+        let sent = connection.waiting.into_iter().filter_map(|(_, request)| request);
+        let writes = sent.clone().filter(|request| matches!(request.kind, Operation::Write { .. }));
+        self.totals.refused.unknown += writes.count() as u64;
+        for request in sent.chain(unsent) {
             self.routes.avoid(request.slot, place / self.job.connections);
             self.retry(request, now);
         }
+    }
+
+    /// If any replies are awaited, when the last of those connections was heard.
+    pub(super) fn last_reply(&self) -> Option<u64> {
+        let awaited = self.connections.iter().flatten().filter(|connection| !connection.waiting.is_empty());
+        awaited.map(|connection| connection.silent_since).max()
+    }
+
+    /// Until [`ClusterClient::abandon`], only finishes the requests that are already on their way.
+    pub(super) fn stop_sending(&mut self) {
+        let unsent = self.connections.iter_mut().flatten().flat_map(PipelinedConnection::withdraw_unsent);
+        self.withheld = Some(unsent.collect());
     }
 
     /// Abandons all outstanding requests and returns them.
@@ -243,7 +264,11 @@ impl<'a> ClusterClient<'a> {
         if std::mem::take(&mut self.outstanding) > 0 {
             (0..self.connections.len()).for_each(|place| self.close(place, 0));
         }
-        self.retries.drain(..).map(|(_, request)| request).collect()
+        self.retries
+            .drain(..)
+            .map(|(_, request)| request)
+            .chain(self.withheld.take().into_iter().flatten())
+            .collect()
     }
 }
 

@@ -15,11 +15,11 @@ pub(super) struct PipelinedConnection {
     output: Vec<u8>,
     /// Bytes of `output` already written to the socket.
     written: usize,
-    /// Whether any bytes were written, in which case a request may have reached the server.
-    pub(super) has_sent: bool,
+    /// Written bytes that have left `output`.
+    dropped: u64,
     pub(super) input: Vec<u8>,
-    /// Requests awaiting replies, in order; `None` is a setup command.
-    pub(super) waiting: VecDeque<Option<LoadRequest>>,
+    /// Requests awaiting replies, in order, each with the position of its first byte in the stream; `None` is a setup command.
+    pub(super) waiting: VecDeque<(u64, Option<LoadRequest>)>,
     /// When bytes last arrived, or when the wait began.
     pub(super) silent_since: u64,
 }
@@ -39,7 +39,7 @@ impl PipelinedConnection {
             stream: socket.into(),
             output: Vec::new(),
             written: 0,
-            has_sent: false,
+            dropped: 0,
             input: Vec::new(),
             waiting: VecDeque::new(),
             silent_since: now,
@@ -52,8 +52,17 @@ impl PipelinedConnection {
         if self.waiting.is_empty() {
             self.silent_since = now;
         }
+        self.waiting.push_back((self.dropped + self.output.len() as u64, request));
         resp::put_command(&mut self.output, words);
-        self.waiting.push_back(request);
+    }
+
+    /// Takes back the requests of which no byte has been written, in order. They cannot have run.
+    pub(super) fn withdraw_unsent(&mut self) -> Vec<LoadRequest> {
+        let sent = self.waiting.partition_point(|(start, _)| *start < self.dropped + self.written as u64);
+        if let Some((start, _)) = self.waiting.get(sent) {
+            self.output.truncate((start - self.dropped) as usize);
+        }
+        self.waiting.drain(sent..).filter_map(|(_, request)| request).collect()
     }
 
     /// Writes as much as the socket takes.
@@ -62,10 +71,9 @@ impl PipelinedConnection {
             return Ok(());
         }
         self.written += unless_blocked(self.stream.write(&self.output[self.written..]))?.unwrap_or(0);
-        self.has_sent |= self.written > 0;
         if self.written >= self.output.len() / 2 {
             self.output.drain(..self.written);
-            self.written = 0;
+            self.dropped += std::mem::take(&mut self.written) as u64;
         }
         Ok(())
     }
@@ -93,5 +101,38 @@ fn unless_blocked(result: io::Result<usize>) -> io::Result<Option<usize>> {
     match result {
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(None),
         other => other.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Shutdown, TcpListener};
+
+    use super::super::request::Operation;
+    use super::*;
+
+    #[test]
+    fn withdrawn_requests_never_reach_server() {
+        const REQUESTS: u64 = 64;
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut connection = PipelinedConnection::open(listener.local_addr().unwrap(), &[], 0).unwrap();
+        let mut server = listener.accept().unwrap().0;
+        let (words, mut command) = ([vec![b'x'; 1 << 20]], Vec::new());
+        resp::put_command(&mut command, &words);
+        for key in 0..REQUESTS {
+            let request = LoadRequest { kind: Operation::Read, key, due: 0, sent: 0, slot: 0, redirects: 0 };
+            connection.push(&words, Some(request), 0);
+            connection.flush().unwrap();
+        }
+        let withdrawn: Vec<u64> = connection.withdraw_unsent().iter().map(|request| request.key).collect();
+        let sent = connection.waiting.len();
+        assert!(sent > 0 && !withdrawn.is_empty());
+        assert!(withdrawn.into_iter().eq(sent as u64..REQUESTS));
+        let reader = std::thread::spawn(move || io::copy(&mut server, &mut io::sink()).unwrap());
+        while !connection.output.is_empty() {
+            connection.flush().unwrap();
+        }
+        connection.stream.shutdown(Shutdown::Write).unwrap();
+        assert_eq!(reader.join().unwrap(), (sent * command.len()) as u64);
     }
 }

@@ -21,8 +21,10 @@ use crate::{child, clock};
 const BURST_MAX: usize = 256;
 /// After the window, overdue requests are still sent for this long.
 const CATCH_UP_NANOS: u64 = 1_000_000_000;
-/// After the window, replies are awaited for this long.
+/// After the window, requests that have begun are sent and retried for this long.
 const DRAIN_NANOS: u64 = 10_000_000_000;
+/// After that, replies are awaited until none has arrived for this long.
+const SILENCE_NANOS: u64 = 5_000_000_000;
 /// The number of most recent writes to read back.
 const VERIFIED_KEYS: usize = 1000;
 /// The number of buckets used to record the latencies of unsent requests.
@@ -171,6 +173,7 @@ impl Generator<'_> {
             if next.is_none() && self.client.outstanding == 0 && now >= self.recorder.window.end
                 || now > self.recorder.window.end + DRAIN_NANOS
             {
+                let now = self.await_sent(now)?;
                 self.give_up(now);
                 return Ok(());
             }
@@ -235,6 +238,18 @@ impl Generator<'_> {
                 self.written.push_front(request.key);
             }
         }
+    }
+
+    /// Hanging up on a server that is still answering would make the outcome of writes unknown. Returns the time at the end.
+    fn await_sent(&mut self, mut now: u64) -> Result<u64> {
+        let (mut done, until) = (Vec::new(), now + DRAIN_NANOS);
+        self.client.stop_sending();
+        while self.client.last_reply().is_some_and(|at| now < until.min(at + SILENCE_NANOS)) {
+            self.client.poll(u64::MAX, &mut done)?;
+            now = clock::shared_nanos();
+            self.record(&mut done, now);
+        }
+        Ok(now)
     }
 
     /// Requests without an answer count with the time they have waited so far; leaving them out would flatter the server.
