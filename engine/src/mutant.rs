@@ -35,6 +35,8 @@ pub(crate) const CLOSED_ENDS_PROMISE: Mutant = Mutant("closed_ends_promise");
 pub(crate) const EARLIER_ECHO_CONFIRMS: Mutant = Mutant("earlier_echo_confirms");
 /// A pulse that arrives after a newer one brings back the support that was withdrawn between them.
 pub(crate) const OVERTAKEN_PULSE_COUNTS: Mutant = Mutant("overtaken_pulse_counts");
+/// Each link numbers its own connections, so a follower that comes back on another core repeats its support epochs.
+pub(crate) const EPOCHS_PER_LINK: Mutant = Mutant("epochs_per_link");
 /// A node that lost data is judged by its current log end, which includes everything it has written since.
 pub(crate) const END_OF_TODAY: Mutant = Mutant("end_of_today");
 /// Every member applies committed entries before they are durable in its log.

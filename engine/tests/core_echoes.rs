@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use logdrive::api::{ReadPolicy, TimingPreset};
-use logdrive::core::{Event, Slot};
-use logdrive::wire::{FrameView, VERSION_MAX};
+use logdrive::core::{CoreId, Event, Slot};
+use logdrive::wire::{FrameView, PeerHello, VERSION_MAX};
 use logdrive_shard::{MemberStep, MembershipChange, Moment, NodeId};
 use logdrive_testkit::simulated::{Cluster, MS, Setup, ms};
 
@@ -62,12 +62,18 @@ fn messages(cluster: &mut Cluster) -> (usize, usize) {
 
 /// From now on, node 2 gets only frames that say nothing about any group.
 fn hide_groups_from_old_leader(cluster: &mut Cluster) {
-    cluster.tamper = Some(Box::new(|_, (_, to), frame| {
-        let view = FrameView::parse(&frame, VERSION_MAX).unwrap();
-        let requests = view.vote_requests().count() + view.appends().count() + view.heartbeats().count();
-        let replies = view.append_replies().count() + view.heartbeat_replies().count();
-        if to == OLD && requests + replies > 0 { Vec::new() } else { vec![frame] }
-    }));
+    cluster.tamper =
+        Some(Box::new(
+            |_, (_, to), frame| {
+                if to == OLD && speaks_of_groups(&frame) { Vec::new() } else { vec![frame] }
+            },
+        ));
+}
+
+fn speaks_of_groups(frame: &[u8]) -> bool {
+    let view = FrameView::parse(frame, VERSION_MAX).unwrap();
+    let requests = view.vote_requests().count() + view.appends().count() + view.heartbeats().count();
+    requests + view.append_replies().count() + view.heartbeat_replies().count() > 0
 }
 
 /// Replaces the connections between node 2 and its followers.
@@ -270,17 +276,8 @@ fn overtaken_pulse_does_not_restore_support() {
 fn echoes_on_a_new_connection_confirm_nothing() {
     for restarts in [false, true] {
         let mut cluster = with_patient_leader(3);
-        // Node 2 notices nothing, and so keeps a quorum while the others reconnect in turn.
-        for follower in [1, 3] {
-            cluster.hold(OLD, follower);
-            cluster.hold(follower, OLD);
-            let (now, link) = (Moment(cluster.now), cluster.link(follower, OLD));
-            cluster.core(follower).handle(now, Event::LinkDown { link }).unwrap();
-            cluster.wake(follower);
-        }
-        write_at_successor(&mut cluster);
+        let follower = hang_up_unnoticed(&mut cluster);
         hide_groups_from_old_leader(&mut cluster);
-        let follower = 4 - cluster.leader(1);
         if restarts {
             cluster.kill(follower);
             cluster.start(follower);
@@ -294,6 +291,53 @@ fn echoes_on_a_new_connection_confirm_nothing() {
         assert!(cluster.core(OLD).is_leader(SLOT));
         assert_eq!(cluster.answer(OLD, token), None);
     }
+}
+
+#[test]
+fn echoes_from_another_core_of_a_follower_confirm_nothing() {
+    let mut cluster = with_patient_leader(3);
+    let follower = hang_up_unnoticed(&mut cluster);
+    cluster.disconnect(OLD, follower);
+    let ends = [(follower, CoreId(1), OLD), (OLD, CoreId(0), follower)];
+    let [to_follower, to_old] = ends.map(|(from, core, to)| {
+        let (now, hello) = (Moment(cluster.now), PeerHello { core, ..cluster.core(from).hello() });
+        cluster.core(to).handle(now, Event::LinkUp { hello: &hello }).unwrap();
+        cluster.core(to).link_of(NodeId(from), core).unwrap()
+    });
+    // The cluster connects only first cores, so these frames are carried by hand.
+    let exchange = |cluster: &mut Cluster| {
+        for _ in 0..300 {
+            for (from, out, to, link) in
+                [(OLD, to_follower, follower, to_old), (follower, to_old, OLD, to_follower)]
+            {
+                let (now, mut bytes) = (Moment(cluster.now), Vec::new());
+                if cluster.core(from).take_frames(out, &mut bytes) && !speaks_of_groups(&bytes) {
+                    cluster.core(to).handle(now, Event::Frame { link, bytes: &bytes }).unwrap();
+                    cluster.wake(to);
+                }
+            }
+            cluster.run_for(ms(1));
+        }
+    };
+    exchange(&mut cluster);
+    let token = cluster.read(OLD, 1, ReadPolicy::Linearizable);
+    exchange(&mut cluster);
+    assert!(cluster.core(OLD).is_leader(SLOT));
+    assert_eq!(cluster.answer(OLD, token), None);
+}
+
+/// Nodes 1 and 3 lose their connections to node 2, and elect a successor. Returns the one that follows it. Node 2 notices nothing,
+/// and so keeps a quorum while that one reconnects.
+fn hang_up_unnoticed(cluster: &mut Cluster) -> u32 {
+    for follower in [1, 3] {
+        cluster.hold(OLD, follower);
+        cluster.hold(follower, OLD);
+        let (now, link) = (Moment(cluster.now), cluster.link(follower, OLD));
+        cluster.core(follower).handle(now, Event::LinkDown { link }).unwrap();
+        cluster.wake(follower);
+    }
+    write_at_successor(cluster);
+    4 - cluster.leader(1)
 }
 
 /// Frames with their senders.

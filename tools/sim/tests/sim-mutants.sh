@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Shows that the simulator alone finds each known bug (src/mutant.rs of wal, shard and engine). Exits non-zero if one survives.
+# Shows which known bugs (src/mutant.rs of wal, shard and engine) the simulator alone finds. Exits non-zero if one survives.
+# tools/sim/README.md lists those that rely on other tests.
 #
 #   tests/sim-mutants.sh               all mutants, one after the other: which seed found it, and which assertion
 #   tests/sim-mutants.sh NAME...       these mutants

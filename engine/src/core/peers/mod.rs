@@ -28,6 +28,8 @@ pub(crate) struct Peers {
     pub(crate) demand: Demand,
     /// The number of the latest pulse. All links share the numbering, so a pulse with a higher number is sent later, on any of them.
     last_pulse: u64,
+    /// The number of the next connection, on any link. It is odd, because a link counts one further when its connection ends.
+    next_connection: u32,
     /// When the next pulses are due; `NEVER` while no link is up.
     next_pulse: Moment,
     /// Quiet links all pulse in the same turn, the first one after this time.
@@ -48,6 +50,7 @@ impl Peers {
             links: Vec::new(),
             demand: Demand::new(me, core),
             last_pulse: 0,
+            next_connection: 1,
             next_pulse: Moment::NEVER,
             next_quiet_pulse: Moment(0),
             woken: Vec::new(),
@@ -105,6 +108,11 @@ impl Peers {
     /// Begins a connection. If it is the only one, periodic pulses start at `first_pulse`.
     pub(crate) fn connect(&mut self, at: usize, boot: u64, first_pulse: Moment) {
         self.links[at].begin(boot);
+        // The number is part of the peer's support epochs, and a node that lost its data may come back with a group on another core.
+        if !mutant::EPOCHS_PER_LINK.on() {
+            self.links[at].connection = self.next_connection;
+            self.next_connection = self.next_connection.wrapping_add(2);
+        }
         if self.next_pulse == Moment::NEVER {
             self.next_pulse = first_pulse;
         }

@@ -99,7 +99,7 @@ pub(crate) struct Link {
     /// The frame version, in both directions.
     version: u16,
     pub(super) up: bool,
-    /// Counts connections. Messages that were deferred for an earlier one are dropped.
+    /// Identifies the connection among those of all links. Messages that were deferred for an earlier one are dropped.
     pub(super) connection: u32,
     pub(super) builder: FrameBuilder,
     /// A separate frame for snapshots, sent after the main one.

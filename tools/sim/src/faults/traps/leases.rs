@@ -12,7 +12,7 @@ use crate::workload::ops::ClientOpKind;
 use crate::world::state::World;
 use crate::world::stop::stop_node;
 
-/// Starts a lease. A core asks for promises only after its first lease read, whose heartbeat round then brings the lease.
+/// Starts a lease. A core asks for promises only after its first lease read, whose confirmation then brings the lease.
 fn start_lease(world: &mut World, group: GroupId, leader: usize) -> CheckResult {
     let kind =
         if world.setup.shape.leases_hold { ClientOpKind::ReadLease } else { ClientOpKind::ReadLinearizable };

@@ -34,7 +34,7 @@ pub(super) fn unheard_leader(
     }
     let Some(&deserter) = world.faults[active].trap.others.first() else { return Ok(()) };
     if step < LEAVES_AT {
-        // A read's heartbeat round starts a lease.
+        // The first read's round shows the epochs that echoes and leases rest on.
         return ask_if_up(world, ClientOpKind::ReadLinearizable, group, leader);
     }
     if step == LEAVES_AT {
