@@ -322,20 +322,27 @@ impl EntryCache {
         let opened = &mut self.chunks[chunk as usize];
         opened.data.reserve_exact(if large.is_none() { CHUNK_BYTES } else { HEADER_BYTES });
         opened.large = large;
-        opened.older = self.newest;
-        opened.newer = NIL;
         self.bytes += self.counted_bytes(chunk);
+        // The chunk being filled must not age behind large entries. Evicting its recent entries would take all earlier ones along.
+        if self.current != NIL {
+            self.unlink(self.current);
+            self.link_as_newest(self.current);
+        }
+        self.link_as_newest(chunk);
+        chunk
+    }
+
+    fn link_as_newest(&mut self, chunk: u32) {
+        let linked = &mut self.chunks[chunk as usize];
+        (linked.older, linked.newer) = (self.newest, NIL);
         match self.newest {
             NIL => self.oldest = chunk,
             newest => self.chunks[newest as usize].newer = chunk,
         }
         self.newest = chunk;
-        chunk
     }
 
-    /// Takes an empty chunk out of use.
-    #[cold]
-    fn retire(&mut self, chunk: u32) {
+    fn unlink(&mut self, chunk: u32) {
         let Chunk { older, newer, .. } = self.chunks[chunk as usize];
         match older {
             NIL => self.oldest = newer,
@@ -345,6 +352,12 @@ impl EntryCache {
             NIL => self.newest = older,
             newer => self.chunks[newer as usize].older = older,
         }
+    }
+
+    /// Takes an empty chunk out of use.
+    #[cold]
+    fn retire(&mut self, chunk: u32) {
+        self.unlink(chunk);
         self.bytes -= self.counted_bytes(chunk);
         let retired = &mut self.chunks[chunk as usize];
         retired.data.clear();

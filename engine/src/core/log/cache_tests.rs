@@ -122,3 +122,19 @@ fn largest_cache_fills_before_chunk_numbers_run_out() {
     cache.push(&mut states(1)[0].window, 0, 1, EntryKind::Payload, &[1; LARGE_PAYLOAD_BYTES]);
     assert!(cache.bytes() * CHUNKS_MAX >= cache.bytes_max());
 }
+
+/// Evicting an entry takes all earlier ones of its group along, so a chunk must not be evicted while it gets new entries.
+#[test]
+fn small_entries_among_large_ones_do_not_empty_full_cache() {
+    for (small_bytes, every) in [(10, 20), (3000, 5)] {
+        let mut states = states(1);
+        let mut cache = EntryCache::new(1 << 20);
+        for index in 1..600 {
+            let len = if index % every == 0 { small_bytes } else { 2 * LARGE_PAYLOAD_BYTES };
+            cache.push(&mut states[0].window, 0, index, EntryKind::Payload, &vec![1; len]);
+            cache.evict(&mut states);
+            let cached = index + 1 - states[0].window.first().expect("the newest is cached");
+            assert!(cached >= index.min(100), "{cached} entries are cached at {index}");
+        }
+    }
+}
