@@ -1,8 +1,9 @@
 //! When many groups take snapshots at once, the small ones share files.
 
-use logdrive::core::Slot;
+use logdrive::core::{Event, Slot};
 use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
+use logdrive_wal::{Fault, FaultKind, OpKind};
 
 const GROUPS: u64 = 16;
 
@@ -103,14 +104,78 @@ fn tight_disk_gets_dead_bytes_back() {
     let mut setup = setup(1);
     setup.settings.snapshots.files.space_reserve_bytes = 1 << 20;
     let mut cluster = start(setup);
-    let used =
-        |cluster: &mut Cluster| cluster.node(1).snapshots.list().iter().map(|file| file.1).sum::<u64>();
     assert!(write_round(&mut cluster, GROUPS, 0));
-    let full = used(&mut cluster);
+    let full = used_bytes(&mut cluster);
     assert!(write_round(&mut cluster, GROUPS - 1, 1));
-    assert!(used(&mut cluster) > full * 3 / 2, "the idle group pins the first bundle");
+    assert!(used_bytes(&mut cluster) > full * 3 / 2, "the idle group pins the first bundle");
     cluster.node(1).snapshots.set_capacity(1 << 20);
     cluster.run_for(ms(1_000));
     write_round(&mut cluster, 1, 2);
-    assert!(used(&mut cluster) <= full + 8192, "{:?}", cluster.node(1).snapshots.list());
+    assert!(used_bytes(&mut cluster) <= full + 8192, "{:?}", cluster.node(1).snapshots.list());
+}
+
+fn used_bytes(cluster: &mut Cluster) -> u64 {
+    cluster.node(1).snapshots.list().iter().map(|file| file.1).sum()
+}
+
+#[test]
+fn snapshot_that_fits_does_not_wait_for_room_to_rewrite_its_bundle() {
+    let mut setup = setup(1);
+    setup.settings.snapshots.every_entries = 0;
+    let mut cluster = start(setup);
+    let order =
+        |cluster: &mut Cluster, slot| cluster.ask(1, |port, token| Event::Snapshot { port, token, slot });
+    assert!(write_round(&mut cluster, GROUPS, 0));
+    (0..GROUPS as u32).for_each(|slot| _ = order(&mut cluster, Slot(slot)));
+    assert!(write_round(&mut cluster, GROUPS, 1) && bundles(&mut cluster, 1) > 0);
+    let capacity = used_bytes(&mut cluster) + (32 << 10);
+    cluster.node(1).snapshots.set_capacity(capacity);
+    cluster.run_for(ms(1_000));
+    for slot in [1, GROUPS as u32 / 2, GROUPS as u32 - 1] {
+        let token = order(&mut cluster, Slot(slot));
+        assert_eq!(cluster.wait(1, token).result.err(), None, "slot {slot}");
+        cluster.run_for(ms(50));
+    }
+}
+
+#[test]
+fn idle_core_retries_failed_rewrite() {
+    let mut cluster = start(setup(1));
+    assert!(write_round(&mut cluster, GROUPS, 0));
+    let before = used_bytes(&mut cluster);
+    cluster.node(1).snapshots.inject(Fault::next(OpKind::Write, FaultKind::Errno(libc::EIO)));
+    let store = cluster.core(1).snapshots();
+    let id = store.snapshots().next().unwrap().id;
+    assert!(store.remove(id));
+    cluster.run_for(ms(500));
+    assert_eq!(used_bytes(&mut cluster), before);
+    cluster.run_for(ms(1_000));
+    assert!(used_bytes(&mut cluster) < before);
+}
+
+#[test]
+fn disk_that_data_has_filled_beside_bundles_recovers_after_deletes() {
+    const KEEPS: usize = 8;
+    let mut setup = Setup { keeps: KEEPS, ..setup(1) };
+    setup.settings.snapshots.files.space_reserve_bytes = 512 << 10;
+    let mut cluster = start(setup);
+    cluster.node(1).snapshots.set_capacity(7 << 20);
+    (1..=GROUPS).for_each(|group| _ = cluster.propose(1, group, &[b'+'; 100_000]));
+    cluster.run_for(ms(500));
+    let fill = |cluster: &mut Cluster| {
+        let groups = (1..=GROUPS).step_by(2).cycle().take(KEEPS * GROUPS as usize / 2);
+        let accepted = groups.filter(|group| {
+            cluster.run_for(ms(20));
+            cluster.write(*group, &[b'+'; 100_000]).result.is_ok()
+        });
+        accepted.count()
+    };
+    let accepted = fill(&mut cluster);
+    assert!(accepted < KEEPS * GROUPS as usize / 2 && bundles(&mut cluster, 1) > 0, "{accepted}");
+    for group in (1..=GROUPS).cycle().take(KEEPS * GROUPS as usize) {
+        assert!(cluster.write(group, b"-").result.is_ok());
+    }
+    cluster.run_for(ms(2_000));
+    assert!(fill(&mut cluster) >= accepted);
+    assert_eq!(cluster.core(1).snapshot_counters().failed, 0);
 }

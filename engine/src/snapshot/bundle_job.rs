@@ -7,7 +7,7 @@ use super::bundle_format::{Draft, Part};
 use super::error::{Damage, DamageKind, WriteFailure};
 use super::format::{HEADER_BYTES, SnapshotHeader};
 use super::io::{DiskQueue, Purpose};
-use super::names::{bundle_name, bundle_temporary};
+use super::names::{FileKey, bundle_name, bundle_temporary};
 use crate::mutant;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +41,8 @@ pub(super) struct BundleJob {
     file: Option<FileId>,
     renamed: bool,
     pub(super) failure: Option<WriteFailure>,
+    /// The snapshot that could not be copied, if that is the failure.
+    pub(super) unreadable: Option<FileKey>,
 }
 
 impl BundleJob {
@@ -76,6 +78,7 @@ impl BundleJob {
             file: None,
             renamed: false,
             failure: None,
+            unreadable: None,
         }
     }
 
@@ -87,7 +90,10 @@ impl BundleJob {
     /// Handles the completion and submits the next operation. Returns true once the bundle is durable, or has failed and is removed.
     pub(super) fn on_completion<D: Disk>(&mut self, io: &mut DiskQueue<D>, completion: Completion) -> bool {
         let Completion { result, buffer, .. } = completion;
+        let was_read = self.stage == Stage::Copy && self.file.is_some();
+        let read = self.to_copy.last().filter(|_| was_read).map(|(_, header)| header.key());
         let checked = result.map_err(WriteFailure::Disk).and_then(|done| self.on_done(done, buffer.as_ref()));
+        self.unreadable = self.unreadable.or(read.filter(|_| checked.is_err()));
         buffer.into_iter().for_each(|buffer| io.disk.recycle(buffer));
         // Cleanup is best effort. Leftovers are removed when the store next opens.
         self.failure = self.failure.take().or(checked.err());

@@ -1,8 +1,8 @@
 //! The bundles of a store, and which of their bytes are still in use.
 //!
 //! A snapshot in a bundle is **live** while the store lists it, and **dead** afterwards. Only memory records the difference, so a dead one
-//! reappears after a restart. That is harmless if a newer snapshot replaced it: retention drops it again. If it was removed for any other
-//! reason, its bundle is **stale** and is rewritten at once. A crash before that is like a crash before the unlink of a plain file.
+//! reappears after a restart. That is harmless if a newer snapshot replaced it: retention drops it again. If it is damaged, or was removed
+//! for any other reason, its bundle is **stale** and is rewritten at once. A crash before that is like a crash before the unlink of a plain file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,7 @@ pub(super) struct Bundles {
     pub(super) waiting: usize,
     /// A bundle may need to be removed or rewritten.
     pub(super) wants_sweep: bool,
-    /// The earliest retry of a rewrite. The store does not wake for it.
+    /// The earliest retry of a rewrite. The store counts as idle until then.
     pub(super) retry_at: Option<Moment>,
 }
 

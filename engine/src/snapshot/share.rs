@@ -52,10 +52,13 @@ impl<D: Disk> SnapshotStore<D> {
 
     /// When bundles need a poll, even if the disk has no completions.
     pub(super) fn next_bundle_work(&self) -> Moment {
+        let retry_at = self.bundles.retry_at.unwrap_or(Moment::NEVER);
         match &self.bundles.gathering {
             _ if self.bundles.wants_sweep => Moment(0),
-            Some((_, due)) if self.bundles.writing.is_none() => (*due).max(self.pace.opens_at()),
-            _ => Moment::NEVER,
+            Some((_, due)) if self.bundles.writing.is_none() => {
+                retry_at.min((*due).max(self.pace.opens_at()))
+            }
+            _ => retry_at,
         }
     }
 
@@ -156,7 +159,13 @@ impl<D: Disk> SnapshotStore<D> {
             (Some(failure), None) => self.fail_parts(parts, &failure),
             (Some(failure), Some(old)) => {
                 tracing::warn!(file = bundle_name(old), %failure, "cannot rewrite a bundle of snapshots; will retry");
-                let is_damaged = matches!(failure, WriteFailure::Damaged(_));
+                if job.unreadable.is_some_and(|key| self.drop_fallback(key)) {
+                    return;
+                }
+                let has_failed_before =
+                    self.bundles.files.get(&old).is_some_and(|file| file.retry_at > Moment(0));
+                let is_damaged = matches!(failure, WriteFailure::Damaged(_))
+                    || (job.unreadable.is_some() && has_failed_before);
                 self.postpone_rewrite(old, if is_damaged { DAMAGE_RETRY } else { REWRITE_RETRY });
             }
         }
@@ -208,6 +217,12 @@ impl<D: Disk> SnapshotStore<D> {
 
     /// A rewrite may use the reserve, because it gives back more than it takes.
     fn begin_rewrite(&mut self, old: u64) {
+        let keys = self.bundles.files[&old].members.iter().map(|member| member.key);
+        let damaged: Vec<FileKey> = keys.filter(|key| !self.is_good(*key)).collect();
+        if damaged.into_iter().any(|key| self.drop_fallback(key)) {
+            // The next sweep decides again.
+            return;
+        }
         let bundle = &self.bundles.files[&old];
         let live = bundle.members.iter().rev().filter_map(|member| {
             let place = Some(Place { bundle: old, offset: member.offset });
@@ -226,6 +241,19 @@ impl<D: Disk> SnapshotStore<D> {
         let draft = Draft { buffer: self.io.disk.buffer(bytes as usize), parts: Vec::new() };
         let bundle = self.next_bundle();
         self.bundles.rewriting = Some(BundleJob::rewrite(&mut self.io, bundle, draft, old, to_copy));
+    }
+
+    /// Removes a snapshot that cannot be copied, if its group uses a newer one. Returns whether it did.
+    fn drop_fallback(&mut self, key: FileKey) -> bool {
+        let is_surplus = !self.keeps_all
+            && self.files.get(&key).is_some_and(|file| file.place.is_some())
+            && self.covered(key.group, key.life) > Some(key.index);
+        if is_surplus {
+            self.bundles.mark_stale(key.group, |other| other == key);
+            self.remove_file(key);
+            self.stats.removed += 1;
+        }
+        is_surplus
     }
 
     fn postpone_rewrite(&mut self, bundle: u64, pause: Duration) {

@@ -50,8 +50,11 @@ impl<D: Disk> SnapshotStore<D> {
         let replaced = newest.map_or(0, |header| header.file_bytes());
         let bundle =
             newest.and_then(|header| self.bundles.files.get(&self.files.get(&header.key())?.place?.bundle));
+        // Room for the rewrite is kept only while waiting may provide it. Otherwise a group could never cut its log or shrink.
+        let is_freeing = self.bundles.rewriting.is_some() || self.space.removing_bytes > 0;
+        let may_wait = is_freeing || (bytes > replaced && !self.space.is_log_full);
         let rewritten = bundle
-            .filter(|bundle| bundle.live_bytes > replaced)
+            .filter(|bundle| may_wait && bundle.live_bytes > replaced)
             .map_or(0, |bundle| bundle.rewritten_bytes() - replaced);
         // The other half stays for the snapshots that follow deletes.
         let reserve = if self.space.is_log_full { reserve / 2 } else { reserve };

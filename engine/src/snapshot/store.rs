@@ -424,8 +424,7 @@ impl<D: Disk> SnapshotStore<D> {
         self.forget_partials(|key| key.group == group && key.life == life && key.index <= newest);
         let kept = if self.space.is_tight { 1 } else { self.settings.snapshots_kept as usize + 1 };
         // Ids are random, so a damaged file may sort after a good one with the same index.
-        let in_use = self.of(group, life).filter(|(_, entry)| entry.header.is_ok() && !entry.awaits_accept);
-        let covered = in_use.map(|(key, _)| key.index).next_back().filter(|_| damaged);
+        let covered = self.covered(group, life).filter(|_| damaged);
         let mut good = 0;
         let mut superfluous = Vec::new();
         for (key, entry) in self.of(group, life).rev() {
@@ -445,6 +444,12 @@ impl<D: Disk> SnapshotStore<D> {
         }
     }
 
+    /// The index of the newest snapshot that a group's generation may rely on.
+    pub(super) fn covered(&self, group: GroupId, life: u32) -> Option<LogIndex> {
+        let in_use = self.of(group, life).filter(|(_, entry)| entry.header.is_ok() && !entry.awaits_accept);
+        in_use.map(|(key, _)| key.index).next_back()
+    }
+
     /// Removes the matching files that an earlier process partly received.
     pub(super) fn forget_partials(&mut self, which: impl Fn(FileKey) -> bool) {
         let keys: Vec<FileKey> = self.partials.keys().copied().filter(|key| which(*key)).collect();
@@ -454,8 +459,12 @@ impl<D: Disk> SnapshotStore<D> {
         }
     }
 
-    fn remove_file(&mut self, key: FileKey) {
+    pub(super) fn remove_file(&mut self, key: FileKey) {
         let Some(file) = self.files.remove(&key) else { return };
+        if file.header.is_err() {
+            // Or every start would find the damage again.
+            self.bundles.mark_stale(key.group, |other| other == key);
+        }
         match file.place {
             Some(place) => self.bundles.release(place, file.bytes),
             None => self.unlink(key.name(), file.bytes),

@@ -205,6 +205,32 @@ fn damaged_bundle_is_neither_copied_nor_removed() {
 }
 
 #[test]
+fn damaged_fallback_does_not_keep_removed_group_on_disk() {
+    // The header and the chunk of group 2.
+    for block in [3, 4] {
+        let (mut bench, platter) = open(settings());
+        write_all(&mut bench, 1..=3, 10);
+        assert!(platter.flip(&platter.list()[0].0, block * 4096 + 40, 1));
+        write_all(&mut bench, 2..=2, 20);
+        let mut bench = reopen(bench);
+        bench.store.forget(GroupId(1), 0);
+        bench.settle();
+        assert_eq!(read_all(&mut reopen(bench)), BTreeMap::from([(2, 20), (3, 10)]), "block {block}");
+    }
+}
+
+#[test]
+fn replaced_damage_is_gone_after_restart() {
+    let (mut bench, platter) = open(settings());
+    write_all(&mut bench, 1..=3, 10);
+    assert!(platter.flip(&platter.list()[0].0, 3 * 4096 + 40, 1));
+    let mut bench = reopen(bench);
+    assert_eq!(bench.store.stats().damaged, 1);
+    write_all(&mut bench, 2..=2, 20);
+    assert_eq!(reopen(bench).store.stats().damaged, 0);
+}
+
+#[test]
 fn failure_of_any_operation_loses_nothing() {
     use OpKind::{Close, Open, Read, Rename, Sync, SyncDir, Write};
     for kind in [Open, Read, Write, Sync, Close, Rename, SyncDir] {

@@ -42,7 +42,10 @@ pub(in crate::core) fn poll_snapshots<D: Disk, M: StateMachine>(
 ) {
     delete_ended_lives(&host.parts.log, &mut states.snapshots);
     resume_after_log(&host.rafts, &mut states.snapshots);
-    if states.snapshots.is_quiet() && host.parts.snapshot_orders.is_empty() {
+    if states.snapshots.is_quiet()
+        && host.parts.snapshot_orders.is_empty()
+        && host.parts.now < states.snapshots.store.next_wake()
+    {
         return;
     }
     poll_transfers(host, &states.machine, &mut states.backend, &mut states.snapshots);
@@ -59,7 +62,7 @@ pub(in crate::core) fn next_snapshot_work<D: Disk, M: StateMachine>(
     snapshots: &Snapshots<D, M>,
 ) -> Moment {
     if snapshots.is_quiet() && parts.snapshot_orders.is_empty() {
-        return Moment::NEVER;
+        return snapshots.store.next_wake().max(parts.now);
     }
     if snapshots.more || !parts.snapshot_orders.is_empty() {
         return parts.now;
