@@ -35,7 +35,14 @@ impl Pace {
     pub(crate) fn take(&mut self, bytes: u32) {
         if self.bytes_per_s > 0 {
             // Cap the debt, so that a forced burst does not cause minutes of stalling.
-            self.level = (self.level - i128::from(bytes) * SECOND).max(-self.full);
+            self.level = (self.level - i128::from(bytes) * SECOND).max(self.level.min(-self.full));
+        }
+    }
+
+    /// Takes a write that may be larger than the bucket. It has waited for [`Pace::is_open`], which bounds the debt.
+    pub(crate) fn take_in_full(&mut self, bytes: u32) {
+        if self.bytes_per_s > 0 {
+            self.level -= i128::from(bytes) * SECOND;
         }
     }
 

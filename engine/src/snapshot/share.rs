@@ -110,7 +110,7 @@ impl<D: Disk> SnapshotStore<D> {
             let file = bundle_temporary(bundle);
             self.fail_parts(draft.parts, &WriteFailure::NoSpace { file, offset: 0, free, reserve });
         } else {
-            self.pace.take(bytes as u32);
+            self.pace.take_in_full(bytes as u32);
             self.bundles.writing = Some(BundleJob::write(&mut self.io, bundle, draft));
         }
         true

@@ -231,6 +231,17 @@ fn replaced_damage_is_gone_after_restart() {
 }
 
 #[test]
+fn bundle_counts_in_full_against_rate_limit() {
+    const BYTES_PER_S: u64 = 1 << 20;
+    let (mut bench, platter) = open(SnapshotFileSettings { snapshot_bytes_per_s: BYTES_PER_S, ..settings() });
+    write_all(&mut bench, 1..=100, 10);
+    // The bucket starts with a twentieth of a second's bytes.
+    let owed = platter.list()[0].1 - BYTES_PER_S / 20;
+    begin(&mut bench, 101, 10, STATE_BYTES);
+    assert!(owed > BYTES_PER_S / 2 && bench.store.next_wake().0 >= owed * 1_000_000_000 / BYTES_PER_S);
+}
+
+#[test]
 fn failure_of_any_operation_loses_nothing() {
     use OpKind::{Close, Open, Read, Rename, Sync, SyncDir, Write};
     for kind in [Open, Read, Write, Sync, Close, Rename, SyncDir] {
