@@ -155,5 +155,7 @@ pub(crate) const CHILD_LOG_FROM_START: Mutant = Mutant("child_log_from_start");
 pub(crate) const MOVED_WRITE_APPLIED: Mutant = Mutant("moved_write_applied");
 /// A superseded stream is compacted at its last entry, which recovery takes as proof of commitment.
 pub(crate) const DISCARD_COMMITS: Mutant = Mutant("discard_commits");
+/// A bundle keeps the snapshots of a group that has left the node.
+pub(crate) const BUNDLE_OUTLIVES_REPLICA: Mutant = Mutant("bundle_outlives_replica");
 /// The snapshots of a group that left a node are never deleted.
 pub(crate) const SNAPSHOTS_OUTLIVE_REPLICA: Mutant = Mutant("snapshots_outlive_replica");

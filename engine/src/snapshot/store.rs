@@ -18,6 +18,7 @@ use super::output::{Output, Source, Stage, pump};
 use super::pace::Pace;
 use super::types::{Opened, StoreEvent, StoreStats, WriteId};
 use crate::api::snapshot_files::SnapshotFileSettings;
+use crate::mutant;
 
 /// The maximum number of submit-and-collect rounds per poll.
 const ROUNDS_MAX: u32 = 4;
@@ -189,7 +190,7 @@ impl<D: Disk> SnapshotStore<D> {
     /// read that already has its file open still finishes.
     pub fn forget(&mut self, group: GroupId, life: u32) {
         self.forget_partials(|key| key.group == group && key.life <= life);
-        self.bundles.mark_stale(group, |key| key.life <= life);
+        self.bundles.mark_stale(group, |key| key.life <= life && !mutant::BUNDLE_OUTLIVES_REPLICA.on());
         self.abort_bundled(|_, key| key.group == group && key.life <= life);
         let first = FileKey { group, life: 0, index: LogIndex(0), id: SnapshotId(0) };
         let keys = self.files.range(first..).map(|(key, _)| *key);

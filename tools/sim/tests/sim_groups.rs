@@ -33,7 +33,8 @@ fn options(line: &str) -> Options {
 
 #[test]
 fn groups_are_created_split_and_removed_under_faults() {
-    cover(0..12, |seed| plan(Plan::with_dynamic_groups, seed), &PATHS);
+    let paths = [&PATHS[..], &["bundles left on a disk"]].concat();
+    cover(0..12, |seed| plan(Plan::with_dynamic_groups, seed), &paths);
 }
 
 #[test]

@@ -86,8 +86,11 @@ pub(crate) fn count_snapshot_start(cluster: &Cluster, reached: &mut Counts, at: 
 fn collect_snapshot_counters(cluster: &Cluster, reached: &mut Counts, at: CoreAt) {
     let Some(live) = &cluster.cores[at.0].live else { return };
     let (snapshots, transfers) = (live.core.snapshot_counters(), live.core.transfer_counters());
+    let files = cluster.cores[at.0].snapshots.list();
+    let bundles = files.iter().filter(|(name, _)| name.ends_with(".bundle")).count();
     let counts = [
         ("snapshots written", snapshots.written),
+        ("bundles left on a disk", bundles as u64),
         ("snapshots failed", snapshots.failed),
         ("logs cut", snapshots.logs_cut),
         ("snapshots installed", snapshots.installed),

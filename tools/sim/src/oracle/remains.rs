@@ -18,7 +18,7 @@ pub(crate) fn find_remains(now: Nanos, cluster: &Cluster, damage: &DamageTracker
     groups.find_map(|group| {
         (0..cluster.nodes.len()).filter(|&node| must_forget(now, cluster, damage, node, group)).find_map(
             |node| {
-                let what = remains_on(cluster, node, group)?;
+                let what = remains_on(cluster, node, group, damage.disk_lied(node))?;
                 let broken = Violation::new("nothing remains of a group that left a node", what);
                 Some(broken.in_group(group).on_node(cluster.nodes[node].id))
             },
@@ -42,7 +42,7 @@ fn must_forget(now: Nanos, cluster: &Cluster, damage: &DamageTracker, node: usiz
     is_gone && cluster.is_participating(now, node) && (is_intact || !damage.disk_lied(node))
 }
 
-fn remains_on(cluster: &Cluster, node: usize, group: GroupId) -> Option<String> {
+fn remains_on(cluster: &Cluster, node: usize, group: GroupId, is_damaged: bool) -> Option<String> {
     if let Some((_, Slot(slot))) = cluster.replica(node, group) {
         return Some(format!("slot {slot} of a group that is {:?}", cluster.directory[group].stage));
     }
@@ -50,6 +50,23 @@ fn remains_on(cluster: &Cluster, node: usize, group: GroupId) -> Option<String> 
         return Some("its data in the store".to_owned());
     }
     let prefix = format!("{:016x}-", group.0);
-    let files = cluster.cores[cluster.home(node, group).0.0].snapshots.list();
-    files.into_iter().map(|(name, _)| name).find(|name| name.starts_with(&prefix))
+    let platter = &cluster.cores[cluster.home(node, group).0.0].snapshots;
+    // Damage to another group's snapshot may keep a bundle from being rewritten.
+    let is_bundled = |name: &str| {
+        !is_damaged
+            && name.ends_with(".bundle")
+            && platter.read_file(name).is_some_and(|bundle| lists(&bundle, group))
+    };
+    platter
+        .list()
+        .into_iter()
+        .map(|(name, _)| name)
+        .find(|name| name.starts_with(&prefix) || is_bundled(name))
+}
+
+/// Whether the index of a bundle names a group. See `engine/src/snapshot/FORMAT.md`.
+fn lists(bundle: &[u8], group: GroupId) -> bool {
+    let mut rows = bundle.chunks_exact(32);
+    let count = rows.next().map_or(0, |fixed| usize::from(fixed[24]));
+    rows.take(count).any(|entry| entry.starts_with(&group.0.to_le_bytes()))
 }
