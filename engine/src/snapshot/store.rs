@@ -18,6 +18,7 @@ use super::output::{Output, Source, Stage, pump};
 use super::pace::Pace;
 use super::types::{Opened, StoreEvent, StoreStats, WriteId};
 use crate::api::snapshot_files::SnapshotFileSettings;
+use crate::mutant;
 
 /// The maximum number of submit-and-collect rounds per poll.
 const ROUNDS_MAX: u32 = 4;
@@ -189,7 +190,7 @@ impl<D: Disk> SnapshotStore<D> {
     /// read that already has its file open still finishes.
     pub fn forget(&mut self, group: GroupId, life: u32) {
         self.forget_partials(|key| key.group == group && key.life <= life);
-        self.bundles.mark_stale(group, |key| key.life <= life);
+        self.bundles.mark_stale(group, |key| key.life <= life && !mutant::BUNDLE_OUTLIVES_REPLICA.on());
         self.abort_bundled(|_, key| key.group == group && key.life <= life);
         let first = FileKey { group, life: 0, index: LogIndex(0), id: SnapshotId(0) };
         let keys = self.files.range(first..).map(|(key, _)| *key);
@@ -424,8 +425,7 @@ impl<D: Disk> SnapshotStore<D> {
         self.forget_partials(|key| key.group == group && key.life == life && key.index <= newest);
         let kept = if self.space.is_tight { 1 } else { self.settings.snapshots_kept as usize + 1 };
         // Ids are random, so a damaged file may sort after a good one with the same index.
-        let in_use = self.of(group, life).filter(|(_, entry)| entry.header.is_ok() && !entry.awaits_accept);
-        let covered = in_use.map(|(key, _)| key.index).next_back().filter(|_| damaged);
+        let covered = self.covered(group, life).filter(|_| damaged);
         let mut good = 0;
         let mut superfluous = Vec::new();
         for (key, entry) in self.of(group, life).rev() {
@@ -445,6 +445,12 @@ impl<D: Disk> SnapshotStore<D> {
         }
     }
 
+    /// The index of the newest snapshot that a group's generation may rely on.
+    pub(super) fn covered(&self, group: GroupId, life: u32) -> Option<LogIndex> {
+        let in_use = self.of(group, life).filter(|(_, entry)| entry.header.is_ok() && !entry.awaits_accept);
+        in_use.map(|(key, _)| key.index).next_back()
+    }
+
     /// Removes the matching files that an earlier process partly received.
     pub(super) fn forget_partials(&mut self, which: impl Fn(FileKey) -> bool) {
         let keys: Vec<FileKey> = self.partials.keys().copied().filter(|key| which(*key)).collect();
@@ -454,8 +460,12 @@ impl<D: Disk> SnapshotStore<D> {
         }
     }
 
-    fn remove_file(&mut self, key: FileKey) {
+    pub(super) fn remove_file(&mut self, key: FileKey) {
         let Some(file) = self.files.remove(&key) else { return };
+        if file.header.is_err() {
+            // Or every start would find the damage again.
+            self.bundles.mark_stale(key.group, |other| other == key);
+        }
         match file.place {
             Some(place) => self.bundles.release(place, file.bytes),
             None => self.unlink(key.name(), file.bytes),
