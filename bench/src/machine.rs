@@ -141,6 +141,11 @@ impl StateMachine for CountingMachine {
             AnyMachine::Kv(machine) => machine.costly(),
         }
     }
+    fn prefetch_queries(&self, reads: &mut [(u32, &[u8])]) {
+        if let AnyMachine::Kv(machine) = &self.machine {
+            machine.prefetch_queries(reads);
+        }
+    }
     fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
         match &self.machine {
             AnyMachine::Digest(machine) => machine.query(slot, request, reply),

@@ -201,6 +201,10 @@ pub trait StateMachine: 'static {
     fn query_cost(&self, _request: &[u8]) -> u64 {
         0
     }
+    /// A hint that these reads, each with its group's slot, are about to be answered. A machine can prefetch what they will touch, so
+    /// that their cache misses overlap. They are not validated, and some may never be answered. The slice is a scratch copy.
+    #[doc(hidden)]
+    fn prefetch_queries(&self, _reads: &mut [(u32, &[u8])]) {}
     /// Answers a read from a group's current state by appending to `reply`.
     fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>);
     /// A digest of a group's whole state. It must be equal on all nodes at the same applied index, whether

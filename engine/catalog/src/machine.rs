@@ -186,6 +186,10 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
         self.inner.query_cost(request)
     }
 
+    fn prefetch_queries(&self, reads: &mut [(u32, &[u8])]) {
+        self.inner.prefetch_queries(reads);
+    }
+
     fn time_entry(&self) -> &[u8] {
         self.inner.time_entry()
     }

@@ -202,6 +202,10 @@ impl StateMachine for KvMachine {
         super::query::cost(request)
     }
 
+    fn prefetch_queries(&self, reads: &mut [(u32, &[u8])]) {
+        Prefetcher::default().all(&self.groups, reads);
+    }
+
     fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
         self.query_at(0, slot, request, reply);
     }

@@ -1,4 +1,4 @@
-//! Prefetches the records for a run of commands.
+//! Prefetches the records for a run of commands or queries.
 //!
 //! A lookup is a chain of cache misses: the table, the chunk, its control bytes, the bucket and the key. Commands run one by one would
 //! wait for each miss in turn. Here each batch of commands follows one link at a time, while earlier batches execute.
@@ -6,9 +6,10 @@
 use logdrive_api::ApplyEntry;
 use logdrive_api::prefetch::prefetch;
 
-use crate::basic::CommandView;
+use crate::basic::{CommandView, QueryView};
 use crate::codec::AnyCommandView;
 use crate::order::{bucket_hash, hash_of, order};
+use crate::query::AnyQueryView;
 use crate::record::Record;
 use crate::table::{Chunk, Table};
 
@@ -16,6 +17,13 @@ use crate::table::{Chunk, Table};
 pub(crate) const PREFETCH_BATCH: usize = 12;
 /// The first stage is this many batches ahead of execution.
 const LEAD: usize = 4;
+
+/// A command or a query.
+pub(crate) trait Lookup {
+    fn slot(&self) -> usize;
+    /// Its key, if it is cheap enough for the lookup to dominate.
+    fn key(&self) -> Option<&[u8]>;
+}
 
 /// The key hashes of the batches under way. It holds no references, because the tables change in between.
 #[derive(Default)]
@@ -33,18 +41,24 @@ impl Prefetcher {
         }
     }
 
+    /// Takes all of `lookups` through all stages. They must be few enough to stay in the cache.
+    pub(crate) fn all(&mut self, groups: &[Table], lookups: &[impl Lookup]) {
+        let steps = lookups.len().div_ceil(PREFETCH_BATCH) + LEAD - 1;
+        (0..steps).for_each(|step| self.advance(step, groups, lookups));
+    }
+
     /// Starts the batch `first`, and takes each of the three before it one stage further.
-    fn advance(&mut self, first: usize, groups: &[Table], entries: &[ApplyEntry<'_>]) {
+    fn advance(&mut self, first: usize, groups: &[Table], entries: &[impl Lookup]) {
         let behind = |by: usize| {
             let batch = first.checked_sub(by)?;
             Some((batch % LEAD, entries.chunks(PREFETCH_BATCH).nth(batch)?))
         };
         if let Some((_, batch)) = behind(0) {
-            batch.iter().for_each(|entry| prefetch(&groups[entry.slot as usize]));
+            batch.iter().for_each(|entry| prefetch(&groups[entry.slot()]));
         }
         if let Some((at, batch)) = behind(1) {
             for (hash, entry) in self.hashes[at].iter_mut().zip(batch) {
-                *hash = key_of(entry.payload).map(hash_of);
+                *hash = entry.key().map(hash_of);
                 hash.inspect(|hash| prefetch(chunk_of(groups, entry, *hash)));
             }
         }
@@ -61,7 +75,7 @@ impl Prefetcher {
         &'a self,
         at: usize,
         groups: &'a [Table],
-        batch: &'a [ApplyEntry<'_>],
+        batch: &'a [impl Lookup],
     ) -> impl Iterator<Item = &'a Record> {
         let first = |(hash, entry): (&Option<u64>, _)| {
             chunk_of(groups, entry, (*hash)?).iter_hash(bucket_hash(order((*hash)?))).next()
@@ -70,16 +84,34 @@ impl Prefetcher {
     }
 }
 
-fn chunk_of<'a>(groups: &'a [Table], entry: &ApplyEntry<'_>, hash: u64) -> &'a Chunk {
-    groups[entry.slot as usize].chunk_with(hash)
+fn chunk_of<'a>(groups: &'a [Table], entry: &impl Lookup, hash: u64) -> &'a Chunk {
+    groups[entry.slot()].chunk_with(hash)
 }
 
-/// The command's key, if the command is cheap enough for the lookup to dominate.
-fn key_of(payload: &[u8]) -> Option<&[u8]> {
-    match AnyCommandView::decode_timed(payload).ok()?.1 {
-        AnyCommandView::Basic(CommandView::Set { key, .. } | CommandView::Increment { key, .. })
-        | AnyCommandView::SetFor { key, .. }
-        | AnyCommandView::Expire { key, .. } => Some(key),
-        _ => None,
+impl Lookup for ApplyEntry<'_> {
+    fn slot(&self) -> usize {
+        self.slot as usize
+    }
+
+    fn key(&self) -> Option<&[u8]> {
+        match AnyCommandView::decode_timed(self.payload).ok()?.1 {
+            AnyCommandView::Basic(CommandView::Set { key, .. } | CommandView::Increment { key, .. })
+            | AnyCommandView::SetFor { key, .. }
+            | AnyCommandView::Expire { key, .. } => Some(key),
+            _ => None,
+        }
+    }
+}
+
+impl Lookup for (u32, &[u8]) {
+    fn slot(&self) -> usize {
+        self.0 as usize
+    }
+
+    fn key(&self) -> Option<&[u8]> {
+        match AnyQueryView::decode(self.1) {
+            Ok(AnyQueryView::Basic(QueryView::Get { key })) => Some(key),
+            _ => None,
+        }
     }
 }

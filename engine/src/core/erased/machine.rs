@@ -58,6 +58,9 @@ macro_rules! forward_plain_methods {
         fn query_cost(&self, request: &[u8]) -> u64 {
             self.0.query_cost(request)
         }
+        fn prefetch_queries(&self, reads: &mut [(u32, &[u8])]) {
+            self.0.prefetch_queries(reads)
+        }
         fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
             self.0.query(slot, request, reply)
         }

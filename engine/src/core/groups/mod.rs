@@ -201,6 +201,12 @@ impl Groups {
         }
     }
 
+    /// The groups that [`Groups::pop_reads`] would return, in order.
+    #[inline]
+    pub(crate) fn queued_reads(&self) -> impl Iterator<Item = u32> {
+        self.reads.iter().copied()
+    }
+
     #[inline]
     pub(crate) fn pop_reads(&mut self) -> Option<u32> {
         let slot = self.reads.pop_front()?;

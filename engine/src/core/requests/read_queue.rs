@@ -211,6 +211,13 @@ impl ReadQueues {
         Some(head)
     }
 
+    /// The requests that [`ReadQueues::pop_ready`] would dequeue, in order.
+    pub(super) fn ready(&self, slot: usize, applied: LogIndex) -> impl Iterator<Item = &[u8]> {
+        let at = |at: u32| (at != NIL).then(|| &self.slab[at as usize]);
+        let reads = std::iter::successors(at(self.queues[slot].head), move |read| at(read.next));
+        reads.take_while(move |read| read.index <= applied.0).map(|read| &read.request[..])
+    }
+
     /// After a loss of leadership: removes the unconfirmed reads, and passes each to `gone`. Confirmed reads stay, because their
     /// index is committed. The exception is reads that wait for a time entry, which may be replaced.
     pub(super) fn cut_unconfirmed(&mut self, slot: usize, mut gone: impl FnMut(PortId, u64, usize)) {

@@ -101,6 +101,12 @@ impl Requests {
         groups.queue_reads(slot);
     }
 
+    /// The requests of a group's ready reads.
+    #[inline]
+    pub(crate) fn ready_reads(&self, slot: u32, applied: LogIndex) -> impl Iterator<Item = &[u8]> {
+        self.reads.ready(slot as usize, applied)
+    }
+
     /// Dequeues a group's next ready read. Pass the handle to [`Requests::finish_read`] or [`Requests::take_read`].
     #[inline]
     pub(crate) fn pop_ready_read(&mut self, slot: u32, applied: LogIndex) -> Option<(u32, &PendingRead)> {

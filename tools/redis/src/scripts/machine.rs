@@ -103,6 +103,11 @@ impl StateMachine for Machine {
         if ScriptRequest::is_script(request) { SCRIPT_COST_BYTES } else { self.kv.query_cost(request) }
     }
 
+    fn prefetch_queries(&self, reads: &mut [(u32, &[u8])]) {
+        reads.iter_mut().for_each(|(_, request)| *request = Allowance::split(request).1);
+        self.kv.prefetch_queries(reads);
+    }
+
     fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
         self.query_at(0, slot, request, reply);
     }

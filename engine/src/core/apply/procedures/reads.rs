@@ -6,7 +6,11 @@ use crate::api::{StateMachine, clear_replies};
 use crate::core::host::Host;
 use crate::core::machine::panic_guard::PanicGuard;
 use crate::core::machine::procedures::time::{read_after_time, time_to_read};
+use crate::core::parts::Parts;
 use crate::core::scratch::Scratch;
+
+/// The most reads that are prefetched together. Their records must fit in the processor's cache.
+const PREFETCHED_MAX: usize = 128;
 
 /// Answers the reads whose round is confirmed and whose index is applied, up to the turn's budget.
 pub(super) fn serve_reads<D: Disk, M: StateMachine>(
@@ -16,7 +20,12 @@ pub(super) fn serve_reads<D: Disk, M: StateMachine>(
     scratch: &mut Scratch,
 ) {
     let mut budget = host.parts.settings.apply_bytes_per_turn.max(1);
-    while budget > 0 {
+    let mut prefetched_groups = 0;
+    while budget > 0 && host.parts.groups.queued_reads().next().is_some() {
+        if prefetched_groups == 0 {
+            prefetched_groups = prefetch_reads(&host.parts, machine, guard);
+        }
+        prefetched_groups -= 1;
         let Some(slot) = host.parts.groups.pop_reads() else { break };
         serve_reads_of(host, machine, guard, scratch, slot, &mut budget);
         if budget == 0 {
@@ -24,6 +33,26 @@ pub(super) fn serve_reads<D: Disk, M: StateMachine>(
             host.parts.groups.queue_reads(slot);
         }
     }
+}
+
+/// Shows the machine the next ready reads. Returns the number of queued groups that it has looked at.
+fn prefetch_reads<D: Disk, M: StateMachine>(parts: &Parts<D>, machine: &M, guard: &PanicGuard<M>) -> usize {
+    let (mut reads, mut count, mut groups) = ([(0, &[][..]); PREFETCHED_MAX], 0, 0);
+    for slot in parts.groups.queued_reads() {
+        let ready = parts.requests.ready_reads(slot, parts.groups[slot].applied);
+        for (place, request) in reads[count..].iter_mut().zip(ready) {
+            (*place, count) = ((slot, request), count + 1);
+        }
+        groups += 1;
+        if count == PREFETCHED_MAX {
+            break;
+        }
+    }
+    if count > 1 {
+        // A read that makes the machine panic fails when it is answered.
+        let _ = guard.call_read_only(|| machine.prefetch_queries(&mut reads[..count]));
+    }
+    groups
 }
 
 fn serve_reads_of<D: Disk, M: StateMachine>(
