@@ -176,7 +176,10 @@ pub enum Error {
         actual: LogIndex,
     },
     /// A prospective voter is too far behind; nothing was appended.
-    #[error("node {node} is {lag} entries behind (limit: {limit}): let it catch up as a learner first")]
+    #[error(
+        "node {node} is {lag} entries behind (limit: {limit}) or is not keeping up: check that it runs and has room, \
+         and let it catch up as a learner first"
+    )]
     LearnerBehind {
         /// The node.
         node: NodeId,

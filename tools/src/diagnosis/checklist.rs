@@ -222,7 +222,11 @@ fn snapshots(cluster: &Cluster) -> Point {
         None if storage.snapshots == 0 => (Warn, "automatic, but none was taken yet".to_owned()),
         None => (
             Pass,
-            format!("automatic; {} with {}", count(storage.snapshots, "file"), Bytes(storage.snapshot_bytes)),
+            format!(
+                "automatic; {} with {}",
+                count(storage.snapshots, "snapshot"),
+                Bytes(storage.snapshot_bytes)
+            ),
         ),
     });
     let next = format!(

@@ -159,8 +159,11 @@ fn backpressure(out: &mut Exposition, reading: &Reading) {
         "Writes that waited to be appended because this node's log, or a majority, was behind.",
     )
     .value(total(|core| core.proposals_delayed));
-    out.counter("proposals_shed_total", "Writes that were refused because they would have waited too long.")
-        .value(total(|core| core.proposals_shed));
+    out.counter(
+        "proposals_shed_total",
+        "Attempts to write that were refused because they would have waited too long.",
+    )
+    .value(total(|core| core.proposals_shed));
     out.counter(
         "reads_given_up_total",
         "Linearizable reads that this node abandoned because their group made no progress.",
@@ -227,7 +230,7 @@ fn storage(out: &mut Exposition, report: &Report, reading: &Reading) {
         .value(sum(reading, |core| core.log_write_bytes));
     out.gauge("disk_failing", "Whether the disk lost data again after a repair.")
         .value(u8::from(storage.disk_failing));
-    out.gauge("snapshots", "Snapshot files.").value(storage.snapshots);
+    out.gauge("snapshots", "Snapshots on disk; several may share a file.").value(storage.snapshots);
     out.gauge("snapshot_bytes", "Space that snapshots use.").value(storage.snapshot_bytes);
     out.counter("snapshots_written_total", "Snapshots taken.")
         .value(sum(reading, |core| core.snapshots_written));
