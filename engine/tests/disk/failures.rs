@@ -72,6 +72,17 @@ fn leader_with_full_store_hands_over_and_stays_in_quorum() {
 }
 
 #[test]
+fn leader_with_full_store_hands_over_even_to_a_node_that_wants_no_leaders() {
+    let mut cluster = started(on_disk(3));
+    [1, 3].into_iter().for_each(|node| _ = cluster.ask(node, |_, _| Event::Drain(true)));
+    cluster.run_for(ms(50));
+    cluster.store(2).is_full = true;
+    cluster.begin_put(2, 1, 99);
+    cluster.run_until(ms(5_000), |cluster| matches!(cluster.leading(1), Some(1 | 3)));
+    assert_eq!(cluster.count(1, 99), Ok(1));
+}
+
+#[test]
 fn failed_sync_is_not_retried_and_log_is_not_compacted() {
     let mut cluster = started(Setup { groups: 2, ..on_disk(1) });
     cluster.run_for(ms(50));

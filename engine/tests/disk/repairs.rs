@@ -79,6 +79,20 @@ fn snapshot_on_full_disk_does_not_stop_group() {
 }
 
 #[test]
+fn group_that_waits_for_room_gives_up_the_file_that_it_has_sent() {
+    let (mut cluster, _) = with_member_behind(with_short_logs(3));
+    cluster.start(3);
+    cluster.run_until(ms(5_000), |cluster| cluster.core(2).snapshot_counters().written == 1);
+    cluster.store(2).is_full = true;
+    cluster.begin_put(2, 1, 99);
+    cluster.run_until(ms(5_000), |cluster| cluster.core(2).status().snapshot_bytes == 0);
+    assert_eq!(has_fault(&mut cluster, 2, 1), Some(DiskFault::Full));
+    (cluster.store(2).is_full, cluster.store(2).can_recover) = (false, true);
+    cluster.run_for(ms(1_000));
+    cluster.converge(1);
+}
+
+#[test]
 fn load_on_full_disk_is_retried_from_file() {
     let (mut cluster, _) = with_member_behind(with_short_logs(3));
     cluster.start_alone(3);

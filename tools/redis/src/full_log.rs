@@ -1,42 +1,51 @@
-//! Backpressure from a full log.
+//! Backpressure from a full log, or from a store that is too full to go on with a group.
 //!
 //! Clients can write faster than snapshots free the log. Such a shortage passes by itself, so requests wait it out instead of failing. A
 //! log that has accepted no write for a whole `park_ms` needs an operator: from then on requests fail at once, and hold up no reads.
+//! A group that has stopped for lack of space gets the same time to resume, or to find a leader with more room.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use logdrive::api::Error;
+use logdrive::api::{DiskFault, Error};
 use logdrive_shard::{GroupId, Moment};
 
-/// What one core's frontend knows about a shortage of log space.
+use crate::pipeline::RetryReason;
+
+/// What one core's frontend knows about a shortage of space.
 #[derive(Debug, Default)]
 pub(crate) struct FullLog {
-    /// The first refusal after the last successful write.
+    /// The log's first refusal after the last successful write.
     since: Option<Moment>,
     /// The first and the latest refusal of each group. One group's core or quorum can stay full while others accept writes.
     groups: BTreeMap<GroupId, (Moment, Moment)>,
-    used: u64,
-    budget: u64,
+    latest: Option<(Moment, Error)>,
 }
 
 impl FullLog {
-    /// Records a refusal. Returns whether the request should wait for space.
-    pub(crate) fn on_refusal(
-        &mut self,
-        now: Moment,
-        group: GroupId,
-        limit: Duration,
-        space: (u64, u64),
-    ) -> bool {
-        (self.used, self.budget) = space;
+    /// Records an error if it reports a lack of space. Returns whether the request should wait.
+    pub(crate) fn on_refusal(&mut self, now: Moment, group: GroupId, limit: Duration, error: Error) -> bool {
+        let since = match error {
+            Error::OutOfSpace { .. } => *self.since.get_or_insert(now),
+            Error::ApplyFailed(failure) if failure.disk_fault() == Some(DiskFault::Full) => now,
+            _ => return false,
+        };
+        self.latest = Some((now, error));
         let (first, latest) = self.groups.entry(group).or_insert((now, now));
         if now > latest.after(limit) {
             // That shortage may have ended unseen.
             *first = now;
         }
         *latest = now;
-        now < (*first).min(*self.since.get_or_insert(now)).after(limit)
+        now < (*first).min(since).after(limit)
+    }
+
+    /// Why a write finds no leader. Leaders leave a core that is short of space, so that is the cause if it was short within `limit`.
+    pub(crate) fn reason_for_no_leader(&self, now: Moment, limit: Duration) -> RetryReason {
+        match self.latest {
+            Some((at, _)) if now < at.after(limit) => RetryReason::LogFull,
+            _ => RetryReason::NoLeader,
+        }
     }
 
     pub(crate) fn on_write(&mut self, group: GroupId) {
@@ -46,6 +55,6 @@ impl FullLog {
 
     /// The latest refusal.
     pub(crate) fn error(&self) -> Error {
-        Error::OutOfSpace { used: self.used, budget: self.budget }
+        self.latest.map_or(Error::OutOfSpace { used: 0, budget: 0 }, |(_, error)| error)
     }
 }

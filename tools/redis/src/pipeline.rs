@@ -48,7 +48,7 @@ pub(crate) enum RetryReason {
     NoLeader,
     /// The engine is over a limit.
     Busy,
-    /// The log is full, here or on the members that a quorum needs.
+    /// The log is full, here or on the members that a quorum needs, or the store is.
     LogFull,
     /// A split has given the key to another group.
     Split,

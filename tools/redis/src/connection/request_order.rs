@@ -173,8 +173,11 @@ impl Connection {
             }
             _ if parks && (context.is_parking_full() || self.has_hung_up) => {
                 context.counters().parked_rejected.add(u64::from(context.is_parking_full()));
-                let reason =
-                    if self.waits_for_space(queue) { RetryReason::LogFull } else { RetryReason::NoLeader };
+                let reason = match kind {
+                    _ if self.waits_for_space(queue) => RetryReason::LogFull,
+                    RequestKind::Write => context.full_log.reason_for_no_leader(now, context.limits.park()),
+                    _ => RetryReason::NoLeader,
+                };
                 return self.error(context, refusal(context, reason));
             }
             _ => {}
@@ -252,7 +255,8 @@ impl Connection {
                         self.on_returned(queue, seq, RetryReason::Split, now.after(SPLIT_RETRY))
                     }
                     Err(Error::Busy { why: Busy::Transferring, .. }) => {
-                        self.on_returned(queue, seq, RetryReason::NoLeader, now.after(LEADER_RETRY));
+                        let reason = context.full_log.reason_for_no_leader(now, context.limits.park());
+                        self.on_returned(queue, seq, reason, now.after(LEADER_RETRY));
                     }
                     // The other members may elect a leader, which will repair this replica.
                     Err(Error::GroupCorrupt) => {
@@ -266,9 +270,7 @@ impl Connection {
                         let pause = retry_after.clamp(BUSY_RETRY_MIN, BUSY_RETRY_MAX);
                         self.on_returned(queue, seq, RetryReason::Busy, now.after(pause));
                     }
-                    Err(Error::OutOfSpace { used, budget })
-                        if context.full_log.on_refusal(now, group, context.limits.park(), (used, budget)) =>
-                    {
+                    Err(error) if context.full_log.on_refusal(now, group, context.limits.park(), error) => {
                         self.on_returned(queue, seq, RetryReason::LogFull, now.after(BUSY_RETRY_MAX));
                     }
                     _ => self.finish(context, now, seq, result, reply),

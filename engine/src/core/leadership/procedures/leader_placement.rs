@@ -108,42 +108,45 @@ pub(in crate::core) fn balance_when_due<D: Disk, M: StateMachine>(
 /// The preferred node or, if this node must give up the group, any node that could take over at once.
 fn choose_successor<D: Disk>(host: &Host<D>, slot: u32) -> Option<NodeId> {
     let group = &host.rafts[slot as usize];
-    let nobody_wants = !host.parts.peers.iter().any(Link::takes_leaders);
-    // If the group would otherwise stand still, a successor that is full, draining or has declined is better than none.
-    let anybody_will_do = host.parts.eligibility.is_handing_over() || group.holds_up_followers();
-    if group.transferring().is_some() || (nobody_wants && !anybody_will_do) {
+    if group.transferring().is_some() {
         return None;
     }
-    let has_declined =
-        |node: NodeId| host.parts.balancer.has_declined(host.parts.now, slot, node, DECLINED_URGENT);
-    let must_go = host.parts.sheds_leaders()
-        || host.parts.repairs.is_damaged(slot)
-        || is_stuck(&host.parts.groups, &host.parts.hindrances, slot);
-    if must_go {
-        let best = best_successor(&host.parts, &host.rafts, Slot(slot), has_declined);
-        let anybody = || {
-            let able = group.membership().members().filter(|node| group.peer_caught_up(*node));
-            able.min_by_key(|node| has_declined(*node))
-        };
-        best.or_else(|| anybody_will_do.then(anybody).flatten())
-    } else if seeks_successor(&host.rafts, &host.parts.groups, &host.parts.stops, host.parts.me, slot) {
-        let able = |node: &NodeId| {
-            is_ready(
-                &host.parts.peers,
-                &host.parts.balancer,
-                host.parts.now,
-                slot,
-                *node,
-                host.config.election_base,
-            ) && host.parts.peers.takes_leadership(slot, *node)
-                && group.peer_caught_up(*node)
-        };
-        group.membership().members().find(|node| able(node) && host.parts.stops.may_ask(slot, *node))
-    } else if host.parts.settings.balance_leaders {
-        ready_preferred_leader(&host.parts, &host.rafts, slot)
+    let parts = &host.parts;
+    let must_go = parts.sheds_leaders()
+        || parts.repairs.is_damaged(slot)
+        || is_stuck(&parts.groups, &parts.hindrances, slot);
+    let successor = must_go.then(|| urgent_successor(host, slot)).flatten();
+    if seeks_successor(&host.rafts, &parts.groups, &parts.stops, parts.me, slot) {
+        successor.or_else(|| successor_of_stopped(host, slot))
+    } else if !must_go && parts.settings.balance_leaders {
+        ready_preferred_leader(parts, &host.rafts, slot)
     } else {
-        None
+        successor
     }
+}
+
+fn urgent_successor<D: Disk>(host: &Host<D>, slot: u32) -> Option<NodeId> {
+    let (parts, group) = (&host.parts, &host.rafts[slot as usize]);
+    let has_declined = |node: NodeId| parts.balancer.has_declined(parts.now, slot, node, DECLINED_URGENT);
+    let is_wanted = parts.peers.iter().any(Link::takes_leaders);
+    let best = is_wanted.then(|| best_successor(parts, &host.rafts, Slot(slot), has_declined)).flatten();
+    // If the group would otherwise stand still, a successor that is full, draining or has declined is better than none.
+    if best.is_some() || !(parts.eligibility.is_handing_over() || group.holds_up_followers()) {
+        return best;
+    }
+    let able = group.membership().members().filter(|node| group.peer_caught_up(*node));
+    able.min_by_key(|node| has_declined(*node))
+}
+
+/// A stopped leader serves nothing. So a voter that is full or draining will do if there is no other: it still serves reads.
+fn successor_of_stopped<D: Disk>(host: &Host<D>, slot: u32) -> Option<NodeId> {
+    let (parts, group) = (&host.parts, &host.rafts[slot as usize]);
+    let able = group.membership().members().filter(|node| {
+        is_ready(&parts.peers, &parts.balancer, parts.now, slot, *node, host.config.election_base)
+            && group.peer_caught_up(*node)
+            && parts.stops.may_ask(slot, *node)
+    });
+    able.min_by_key(|node| !parts.peers.takes_leadership(slot, *node))
 }
 
 fn begin_transfer<D: Disk>(host: &mut Host<D>, slot: u32, to: NodeId) {

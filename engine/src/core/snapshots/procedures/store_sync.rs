@@ -12,7 +12,9 @@ use super::retention::retained_for_transfers;
 use crate::api::{Error, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::backpressure::update_backpressure;
-use crate::core::apply::disk::procedures::damage::{is_covered_by_sync, note_store_run, stop_on_disk};
+use crate::core::apply::disk::procedures::damage::{
+    is_covered_by_sync, note_store_run, resumes_from_store, stop_on_disk,
+};
 use crate::core::apply::disk::worker::failure::Failure;
 use crate::core::apply::disk::worker::job::Work;
 use crate::core::base::slot::SlotFlags;
@@ -68,7 +70,7 @@ pub(in crate::core) fn poll_store_work<D: Disk, M: StateMachine>(
     snapshots: &mut Snapshots<D, M>,
 ) {
     poll_exports(&parts.settings, backend, snapshots);
-    sweep_files(parts, rafts, config, snapshots);
+    sweep_files(parts, rafts, config, backend, snapshots);
     let stored = &mut snapshots.stored;
     if stored.syncing.is_some() || stored.sync_due.take_if(|due| *due <= parts.now).is_none() {
         return;
@@ -151,6 +153,7 @@ fn sweep_files<D: Disk, M: StateMachine>(
     parts: &Parts<D>,
     rafts: &[Group],
     config: &ShardConfig,
+    backend: &Backend,
     snapshots: &mut Snapshots<D, M>,
 ) {
     if snapshots.stored.files.is_empty() || parts.now < snapshots.stored.next_sweep {
@@ -159,7 +162,7 @@ fn sweep_files<D: Disk, M: StateMachine>(
     snapshots.stored.next_sweep = parts.now.after(heartbeats(config, ASK_AFTER));
     let mut files = std::mem::take(&mut snapshots.stored.files);
     files.retain(|&slot, _| {
-        needs_files(rafts, &parts.groups, &parts.hindrances, snapshots, slot)
+        needs_files(rafts, &parts.groups, &parts.hindrances, backend, snapshots, slot)
             || !delete_files(&parts.groups, &parts.log, snapshots, slot)
     });
     assert!(
@@ -174,11 +177,12 @@ fn needs_files<D: Disk, M: StateMachine>(
     rafts: &[Group],
     groups: &Groups,
     hindrances: &Hindrances,
+    backend: &Backend,
     snapshots: &Snapshots<D, M>,
     slot: u32,
 ) -> bool {
-    // The file of a failed restore is the only copy of the state on this node.
-    groups[slot].flags.has(SlotFlags::STOPPED)
+    // The file of a failed restore is the only copy of the state on this node. Any other may take the room that the group waits for.
+    (groups[slot].flags.has(SlotFlags::STOPPED) && !resumes_from_store(backend, slot))
         || hindrances.is_restoring(slot)
         || snapshots.stored.exports.contains_key(&slot)
         || snapshots.uses_slot(slot)

@@ -1,5 +1,8 @@
 //! Request order, redirects, and requests that wait for a leader.
 
+use logdrive::api::{ApplyFailure, DiskFault};
+use logdrive_shard::LogIndex;
+
 use super::*;
 
 #[test]
@@ -369,6 +372,42 @@ fn writes_wait_for_log_space_and_fail_fast_if_log_stays_full() {
         assert_eq!(fixture.received(key), format!("-OUTOFSPACE {FULL}\r\n"));
         assert_eq!(fixture.ask(key, "SET {foo}other 1"), "+OK\r\n");
     }
+}
+
+#[test]
+fn reads_wait_while_a_group_with_a_full_store_finds_another_leader() {
+    let message = format!("in its store: {}", DiskFault::Full);
+    let failure = ApplyFailure { group: group_of("foo"), index: LogIndex(7), message };
+    let stopped = Error::ApplyFailed(Box::leak(Box::new(failure)));
+    let (mut fixture, key) = fixture();
+    fixture.send(key, "GET foo\r\n");
+    fixture.fail(0, stopped);
+    assert_eq!(fixture.received(key), "");
+    fixture.lead(group_of("foo"), NodeId(2));
+    fixture.pass(100);
+    assert!(fixture.received(key).starts_with("-MOVED "));
+
+    fixture.lead(group_of("foo"), NodeId(1));
+    fixture.send(key, "GET foo\r\n");
+    for _ in 0..110 {
+        (0..fixture.asked().len()).for_each(|_| fixture.fail(0, stopped));
+        fixture.pass(50);
+    }
+    assert!(fixture.received(key).starts_with("-OUTOFSPACE the store's disk is full"));
+}
+
+#[test]
+fn writes_that_wait_for_leaders_to_leave_a_full_log_name_the_log() {
+    let (mut fixture, key) = fixture();
+    fixture.send(key, "SET foo 1\r\n");
+    fixture.pass(1_000);
+    fixture.fail(0, Error::OutOfSpace { used: 9, budget: 10 });
+    for _ in 0..900 {
+        let transferring = Error::Busy { why: Busy::Transferring, retry_after: Duration::ZERO };
+        (0..fixture.asked().len()).for_each(|_| fixture.fail(0, transferring));
+        fixture.pass(5);
+    }
+    assert!(fixture.received(key).starts_with("-OUTOFSPACE the log "));
 }
 
 #[test]

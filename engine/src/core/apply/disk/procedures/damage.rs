@@ -66,6 +66,11 @@ pub(in crate::core) fn await_recovery(backend: &mut Backend, slot: u32, file: Op
     faults.failed_in = faults.run;
 }
 
+/// Whether a stopped group only waits for the store to take writes again.
+pub(in crate::core) fn resumes_from_store(backend: &Backend, slot: u32) -> bool {
+    faults_of(backend).is_some_and(|faults| matches!(faults.waiting.get(&slot), Some(None)))
+}
+
 /// Opens a group in the present run of the store, and has the next sync cover it.
 pub(super) fn reopen<D: Disk, M: StateMachine>(
     groups: &mut Groups,
