@@ -239,6 +239,26 @@ fn member_is_added_only_if_it_has_room() {
     assert_eq!(cluster.settle_group(10), [1, 2, 3, 4]);
 }
 
+#[test]
+fn new_member_keeps_its_room_until_it_has_caught_up() {
+    let mut cluster = cluster(0);
+    snapshot(&mut cluster, 1, 10);
+    (1..=3).for_each(|node| _ = limit(&mut cluster, node, 0));
+    limit(&mut cluster, 4, BYTES * 3 / 2);
+    cluster.lose_snapshots();
+    let change = |cluster: &mut Cluster, group, step| {
+        let (leader, change) = (cluster.leading(group).unwrap(), &MembershipChange::of(&[step]));
+        let token =
+            cluster.ask(leader, |port, token| Event::Change { port, token, slot: by_id(group), change });
+        cluster.wait(leader, token).result.map(drop)
+    };
+    let add = MemberStep::AddLearner(NodeId(4));
+    assert_eq!(change(&mut cluster, 10, add), Ok(()));
+    assert!(matches!(change(&mut cluster, 20, add), Err(Error::Busy { why: Busy::Room, .. })));
+    assert_eq!(change(&mut cluster, 10, MemberStep::Remove(NodeId(4))), Ok(()));
+    assert_eq!(change(&mut cluster, 20, add), Ok(()));
+}
+
 /// Node 3 has three entries and this much room. It has missed one that adds nothing, and `count` that each add `BYTES`.
 fn behind_in_log(count: u64, room: u64) -> (Cluster, Arc<AtomicU64>) {
     let mut cluster = cluster(1_000);

@@ -161,13 +161,15 @@ struct Pending {
     ends_at: Moment,
 }
 
-/// A membership change that waits until the nodes that it adds have room.
+/// A membership change that waits until the nodes that it adds have room, and keeps that room for them.
 struct Addition {
     from: (PortId, u64),
     group: GroupId,
     change: MembershipChange,
     nodes: Vec<NodeId>,
     ends_at: Moment,
+    /// From then on, `nodes` are those that have not caught up.
+    is_appended: bool,
 }
 
 struct Progress {

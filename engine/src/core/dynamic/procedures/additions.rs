@@ -1,4 +1,5 @@
 //! Membership changes that clients request. One that adds members waits until those have room for the group, as a move does.
+//! The leader then renews their leases until they have caught up, because only then does their data take that room.
 
 use logdrive_shard::{MemberStep, MembershipChange, NodeId};
 use logdrive_wal::Disk;
@@ -10,6 +11,7 @@ use crate::core::dynamic::Addition;
 use crate::core::host::Host;
 use crate::core::lifecycle::procedures::hosting::hosted_slot;
 use crate::core::lifecycle::procedures::membership_change::{admit_change, append_change};
+use crate::core::peers::procedures::pulses::hears;
 use crate::core::requests::procedures::refusals::refuse;
 use crate::core::states::States;
 use crate::ids::{PortId, Slot};
@@ -40,7 +42,14 @@ pub(in crate::core) fn on_change<D: Disk, M: StateMachine>(
     // Answers from before this request may be outdated.
     host.dynamic.inquiries.remove(&group);
     let ends_at = after_elections(&host.config, now, WAIT_ELECTIONS);
-    host.dynamic.additions.push(Addition { from, group, change: change.clone(), nodes, ends_at });
+    host.dynamic.additions.push(Addition {
+        from,
+        group,
+        change: change.clone(),
+        nodes,
+        ends_at,
+        is_appended: false,
+    });
     poll_dynamic_soon(&mut host.dynamic, now);
 }
 
@@ -58,22 +67,45 @@ fn added_nodes<D: Disk>(host: &Host<D>, slot: u32, change: &MembershipChange) ->
 
 pub(super) fn poll_additions<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
     let mut additions = std::mem::take(&mut host.dynamic.additions);
-    additions.retain(|addition| match poll_addition(host, states, addition) {
-        Ok(is_appended) => !is_appended,
-        Err(Error::Busy { why: Busy::Room, .. }) if host.parts.now < addition.ends_at => true,
-        Err(error) => {
-            fail(host, addition.from, error);
-            false
+    additions.retain_mut(|addition| {
+        if addition.is_appended {
+            return renew_leases(host, states, addition);
         }
+        match poll_addition(host, states, addition) {
+            Ok(is_appended) => addition.is_appended = is_appended,
+            Err(Error::Busy { why: Busy::Room, .. }) if host.parts.now < addition.ends_at => {}
+            Err(error) => {
+                fail(host, addition.from, error);
+                return false;
+            }
+        }
+        true
     });
     host.dynamic.additions = additions;
+}
+
+/// Returns whether a new member is still catching up, with this node as its leader.
+fn renew_leases<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    Addition { group, nodes, .. }: &mut Addition,
+) -> bool {
+    let Some(slot) = hosted_slot(&host.parts.groups, *group) else { return false };
+    let raft = &host.rafts[slot as usize];
+    nodes.retain(|&node| {
+        raft.peer_lags().any(|(peer, lag)| peer == node && lag > 0)
+            && hears(&host.parts.peers, host.parts.now, node)
+    });
+    let renewed =
+        secure_room(host, &states.machine, &states.backend, &mut states.snapshots, slot, nodes, false);
+    !nodes.is_empty() && !matches!(renewed, Err(Error::NoRoomForGroup { .. }))
 }
 
 /// Returns whether the change is appended. A node that does not answer protects itself when it catches up.
 fn poll_addition<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
     states: &mut States<D, M>,
-    Addition { from, group, change, nodes, ends_at }: &Addition,
+    Addition { from, group, change, nodes, ends_at, .. }: &Addition,
 ) -> Result<bool, Error> {
     let slot = hosted_slot(&host.parts.groups, *group).ok_or(Error::NoSuchGroup)?;
     admit_change(host, &states.backend, &mut states.snapshots, Slot(slot))?;
