@@ -32,6 +32,7 @@ pub(crate) struct Peers {
     next_connection: u32,
     /// When the next pulses are due; `NEVER` while no link is up.
     next_pulse: Moment,
+    was_late_by: Duration,
     /// Quiet links all pulse in the same turn, the first one after this time.
     next_quiet_pulse: Moment,
     /// Nodes with a link that woke up, until the runtime collects them.
@@ -52,6 +53,7 @@ impl Peers {
             last_pulse: 0,
             next_connection: 1,
             next_pulse: Moment::NEVER,
+            was_late_by: Duration::ZERO,
             next_quiet_pulse: Moment(0),
             woken: Vec::new(),
             any_full: false,
@@ -159,9 +161,14 @@ impl Peers {
     pub(crate) fn poll_pulse(&mut self, now: Moment, interval: Duration) -> bool {
         let is_due = now >= self.next_pulse;
         if is_due {
-            self.next_pulse = now.after(interval);
+            (self.was_late_by, self.next_pulse) = (now.since(self.next_pulse), now.after(interval));
         }
         is_due
+    }
+
+    /// How late the latest round of pulses was, or the next one is.
+    pub(super) fn lateness(&self, now: Moment) -> Duration {
+        self.was_late_by.max(now.since(self.next_pulse))
     }
 
     /// Makes the pulses due now if they are due `within` that time. Returns whether they are.

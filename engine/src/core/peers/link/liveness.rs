@@ -6,11 +6,14 @@ use logdrive_shard::{Moment, Support};
 
 use super::{Link, PULSES, SentPulse};
 use crate::core::peers::round_trips::RoundTrip;
+use crate::ids::CoreId;
 use crate::mutant;
 use crate::wire::{ClockState, FrameView, Grant, Pulse, VERSION_WITH_CLOCK_STATE, VERSION_WITH_WAIVER};
 
 /// How many pulses are remembered per timeout, unless traffic calls for more.
 const PULSES_PER_TIMEOUT: u32 = 16;
+/// For this many timeouts after an echo that came in good time, a late one is put down to load.
+const TIMELY_TIMEOUTS: u32 = 10;
 
 /// What a core reports about itself in a pulse.
 #[derive(Clone, Copy, Debug, Default)]
@@ -80,6 +83,37 @@ impl Link {
         self.contact = alive;
         self.contact_losses += u64::from(!alive);
         Some(alive)
+    }
+
+    /// Says in the log why contact was lost. This core had just been `late` for its pulses by that much.
+    #[cold]
+    pub(crate) fn report_lost_contact(&self, now: Moment, core: CoreId, healthy: bool, late: Duration) {
+        let (timeout, silent) = (self.limits.timeout, now.since(self.noticed_at.max(self.heard_at)));
+        let why = match () {
+            () if !healthy => "this core's disk has stalled",
+            // A node that stops is the common case, and no fault.
+            () if !self.peer_healthy => {
+                let (core, peer, peer_core) = (core.0, self.node().0, self.core().0);
+                return tracing::info!(
+                    core,
+                    peer,
+                    peer_core,
+                    "lost contact: the peer is stopping, or its disk has stalled"
+                );
+            }
+            () if late >= timeout => "this core did not run. Check for a lack of CPU or memory",
+            () if silent >= timeout => "the peer is silent. Check that node and the network",
+            () => "the peer answers too late. Check the load of both nodes and of the network",
+        };
+        tracing::warn!(
+            core = core.0,
+            peer = self.node().0,
+            peer_core = self.core().0,
+            silent_ms = silent.as_millis(),
+            unanswered_ms = now.since(self.echoed_sent_at).as_millis(),
+            own_delay_ms = late.as_millis(),
+            "lost contact: {why}"
+        );
     }
 
     pub(crate) fn in_contact(&self) -> bool {
@@ -170,6 +204,9 @@ impl Link {
         let seen = self.pulses.iter().filter(|sent| sent.seq != 0 && sent.seq <= pulse.echo);
         if let Some(sent) = seen.max_by_key(|sent| sent.seq) {
             self.echoed_sent_at = self.echoed_sent_at.max(sent.at);
+            if now.since(sent.at) < self.limits.timeout * 3 / 4 {
+                self.timely_at = now;
+            }
             self.window.on_arrived(sent.bytes);
         }
         first
@@ -186,7 +223,7 @@ impl Link {
     /// Starts to echo the pulses received so far. Each echo is a promise that runs from `now`, which was read after they arrived.
     pub(super) fn promise(&mut self, now: Moment) {
         if self.received_seq > self.seen {
-            self.seen = self.received_seq;
+            (self.seen, self.noticed_at) = (self.received_seq, now);
             self.promised_until = self.promised_until.max(now.after(self.limits.promise));
             if self.peer_needs_promises && !mutant::CLOSED_ENDS_PROMISE.on() {
                 self.needed_until = self.promised_until;
@@ -226,8 +263,13 @@ impl Link {
 
     /// Whether the peer is healthy, and both ends have heard each other recently.
     pub(super) fn is_alive(&self, now: Moment) -> bool {
-        let recent = |at: Moment| at != Moment(0) && now.since(at) < self.limits.timeout + self.grace(now);
-        self.up && self.peer_healthy && recent(self.heard_at) && recent(self.echoed_sent_at)
+        let within = |at: Moment, limit| at != Moment(0) && now.since(at) < limit + self.grace(now);
+        // An echo waits for both loops, whose pauses add up. But a path that is always this slow cannot carry an election.
+        let timeouts = if within(self.timely_at, self.limits.timeout * TIMELY_TIMEOUTS) { 2 } else { 1 };
+        self.up
+            && self.peer_healthy
+            && within(self.noticed_at.max(self.heard_at), self.limits.timeout)
+            && within(self.echoed_sent_at, self.limits.timeout * timeouts)
     }
 
     /// Whether the link is up and the peer, healthy or not, has not gone silent.

@@ -171,6 +171,8 @@ pub(crate) struct Link {
     /// The peer should be answered in this turn.
     wants_answer: bool,
     heard_at: Moment,
+    /// The first reading of the clock after that. `heard_at` is the one before, which is old if this core's last turn was long.
+    noticed_at: Moment,
     peer_healthy: bool,
     /// Its log is nearly full.
     pub(super) peer_full: bool,
@@ -181,6 +183,8 @@ pub(crate) struct Link {
     pub(super) peer_behind: bool,
     /// When the latest of our pulses that the peer has echoed was sent.
     echoed_sent_at: Moment,
+    /// When an echo last came in good time.
+    timely_at: Moment,
     /// For monitoring only.
     round_trips: RoundTrips,
     contact_losses: u64,
@@ -245,12 +249,14 @@ impl Link {
             wants_echo: false,
             wants_answer: false,
             heard_at: Moment(0),
+            noticed_at: Moment(0),
             peer_healthy: false,
             peer_full: false,
             peer_shortage: None,
             peer_drained: false,
             peer_behind: false,
             echoed_sent_at: Moment(0),
+            timely_at: Moment(0),
             round_trips: RoundTrips::default(),
             contact_losses: 0,
             sends_echo_delay: false,
@@ -321,8 +327,8 @@ impl Link {
         self.peer_shortage = None;
         self.peer_drained = false;
         self.peer_behind = false;
-        self.heard_at = Moment(0);
-        self.echoed_sent_at = Moment(0);
+        (self.heard_at, self.noticed_at) = (Moment(0), Moment(0));
+        (self.echoed_sent_at, self.timely_at) = (Moment(0), Moment(0));
         self.window = Window::new(self.limits.inflight_bytes_max, self.limits.timeout);
         self.short_grant = None;
         self.received_since_pulse = 0;

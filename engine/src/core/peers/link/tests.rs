@@ -74,7 +74,7 @@ fn silent_deaf_or_unhealthy_peer_loses_contact() {
     // The peer's pulses arrive but ours do not, so its echo grows stale.
     let mut deaf = Pair::new();
     deaf.pulse(0, true, 1);
-    for _ in 0..9 {
+    for _ in 0..19 {
         deaf.pulse(1, true, 100);
         assert!(deaf.is_alive(0));
         let seq = deaf.ends[0].pulse_seq + 1;

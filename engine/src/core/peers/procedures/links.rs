@@ -156,6 +156,9 @@ pub(super) fn update_contact<D: Disk>(host: &mut Host<D>, at: usize) {
     let node = host.parts.peers[at].node();
     if alive {
         host.parts.balancer.on_contact(host.parts.now, node);
+    } else {
+        let Parts { peers, now, core_id, .. } = &host.parts;
+        peers[at].report_lost_contact(*now, *core_id, healthy, peers.lateness(*now));
     }
     let slots = host.parts.peers[at].take_slots();
     for &slot in &slots {
