@@ -8,6 +8,7 @@ use logdrive::wire::VERSION_MAX;
 use logdrive_shard::{MemberStep, MembershipChange, Moment, NodeId, SessionOp};
 use logdrive_testkit::simulated::groups::move_to;
 use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms};
+use logdrive_wal::{Fault, FaultKind, OpKind};
 
 const LARGE: usize = 60_000;
 /// This group gets small writes, and the others large ones.
@@ -149,6 +150,39 @@ fn slow_disks_cause_no_election_and_no_long_wait() {
 #[test]
 fn slow_links_cause_no_election_and_no_long_wait() {
     Load::everywhere(slow_links(), 200).degrades_gently(100, ms(200));
+}
+
+#[test]
+fn pauses_that_add_up_to_more_than_the_timeout_cost_no_contact() {
+    let mut load = Load::everywhere(setup(), 0);
+    for (from, to) in [(1, 2), (2, 1)].repeat(4) {
+        load.cluster.hold(from, to);
+        load.run(ms(750));
+        load.cluster.unhold(from, to);
+    }
+    assert_eq!(load.contact_losses(), 0);
+    load.cluster.hold(1, 2);
+    load.run(ms(2_200));
+    assert_eq!(load.contact_losses(), 2, "both ends notice a link that works one way only");
+}
+
+#[test]
+fn former_leader_waits_for_the_outcome_while_the_next_one_is_slow() {
+    let mut setup = setup();
+    setup.settings.disk_stall = ms(10_000);
+    let mut cluster = start(setup);
+    // Node 2 leads. Only node 3 stores the entry in time, and no disk takes the next leader's first entry for a while.
+    cluster.run_for(ms(100));
+    let slow = |on| Fault { times: u32::MAX, ..Fault::next(on, FaultKind::Delay(2_500 * MS)) };
+    cluster.node(2).platter.inject(slow(OpKind::Write));
+    cluster.disconnect(1, 2);
+    let token = cluster.propose(2, QUIET, b"in doubt");
+    cluster.transfer(2, QUIET, 3);
+    cluster.run_until(ms(1_000), |cluster| cluster.core(3).is_leader(Cluster::slot(QUIET)));
+    cluster.node(1).platter.inject(slow(OpKind::Write));
+    cluster.run_for(ms(1_500));
+    assert!(cluster.answer(2, token).is_none());
+    assert!(cluster.wait(2, token).result.is_ok());
 }
 
 #[test]

@@ -303,6 +303,7 @@ impl Group {
                 env.sink.snapshot_unneeded(node);
             }
         }
+        let committed = self.commit;
         if advanced {
             progress.matched = index;
             progress.next = progress.next.max(index.next());
@@ -312,8 +313,10 @@ impl Group {
         if !self.progress(peer).is_some_and(has_everything) {
             self.send_appends(env, peer);
         }
-        if self.flags.has(Flags::TRANSFER) {
-            self.maybe_order_campaign(env, peer);
+        if self.flags.has(Flags::TRANSFER)
+            && (self.commit > committed || self.transferring() == Some(self.id(peer)))
+        {
+            self.maybe_order_campaign(env);
         }
         if self.flags.has(Flags::COMMIT_FLUSHED) && !self.commit_sent.contains(peer) && index >= self.commit {
             self.send_heartbeat(env, peer);
@@ -419,6 +422,9 @@ impl Group {
         self.durable = last;
         if last > self.commit {
             self.maybe_commit(env);
+            if self.flags.has(Flags::TRANSFER) && self.commit == self.tail.last {
+                self.maybe_order_campaign(env);
+            }
             if self.flags.has(Flags::SLOW_PATH) {
                 self.advance_membership(env);
             }

@@ -32,7 +32,7 @@ impl Group {
         self.arm_retry(env);
         self.deadline = self.deadline.min(until);
         self.send_appends(env, peer);
-        self.maybe_order_campaign(env, peer);
+        self.maybe_order_campaign(env);
         Ok(())
     }
 
@@ -120,12 +120,16 @@ impl Group {
         }
     }
 
-    /// Orders the target to campaign if it is `peer` and has the whole log.
-    pub(crate) fn maybe_order_campaign<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize) {
-        let is_target = self.cold.leader.transfer.as_ref().is_some_and(|transfer| transfer.peer == peer);
+    /// Orders the target to campaign once it has the whole log. For half of the transfer's time, that log must be committed too: after
+    /// stepping down, this node may not learn in time what became of its proposals.
+    #[cold]
+    pub(crate) fn maybe_order_campaign<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+        let Some(&Transfer { peer, until, .. }) = self.cold.leader.transfer.as_deref() else { return };
         let is_equal = self.progress(peer).is_some_and(|progress| progress.matched == self.tail.last);
+        let is_settled =
+            self.commit == self.tail.last || until.since(env.now) <= env.config.election_base / 2;
         let route = self.route(peer);
-        if is_target && is_equal && route != Route::NONE {
+        if is_equal && is_settled && route != Route::NONE {
             self.cold.leader.lease.give_up();
             env.sink.timeout_now(route, TimeoutNow { term: self.term });
         }
@@ -144,7 +148,7 @@ impl Group {
             }
             self.finish_transfer(env, TransferEnd::TimedOut);
         } else {
-            self.maybe_order_campaign(env, transfer.peer);
+            self.maybe_order_campaign(env);
             self.deadline = self.deadline.min(transfer.until);
         }
     }
@@ -236,6 +240,27 @@ mod tests {
         assert_eq!(led.outputs.orders, [Route(2)]);
         led.wait_for_deadline();
         assert_eq!(led.outputs.orders, [Route(2), Route(2)], "the first may have been lost");
+    }
+
+    #[test]
+    fn order_to_campaign_waits_a_while_for_the_log_to_be_committed() {
+        for has_disk in [true, false] {
+            let mut led = LeaderOfThree::of_three();
+            led.propose().expect("it leads");
+            led.flush();
+            led.matched(2, 2);
+            let began = led.now;
+            assert_eq!(to(&mut led, 2), Ok(()));
+            assert!(led.outputs.orders.is_empty(), "only the target has entry 2");
+            if has_disk {
+                led.durable(2);
+            }
+            while led.outputs.orders.is_empty() {
+                led.wait_for_deadline();
+            }
+            assert_eq!(led.now == began, has_disk);
+            assert!(led.group.transferring().is_some());
+        }
     }
 
     #[test]

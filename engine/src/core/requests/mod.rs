@@ -36,8 +36,8 @@ pub(crate) struct Requests {
     proposals: ProposalQueues,
     /// Groups with proposals from a lost leadership.
     in_doubt: BTreeSet<u32>,
-    /// When to give up on each of those groups' proposals.
-    doubt_deadlines: VecDeque<(Moment, u32)>,
+    /// When to give up on each of those groups' proposals, and how often that may be put off.
+    doubt_deadlines: VecDeque<(Moment, u32, u8)>,
     reads: ReadQueues,
     lease_reads: LeaseReads,
     local_reads: LocalReads,

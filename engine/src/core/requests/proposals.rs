@@ -16,6 +16,8 @@ use crate::ids::PortId;
 
 /// How long proposals stay in doubt: longer than a leader transfer takes, and shorter than clients wait.
 const DOUBT_TIMEOUT: Duration = Duration::from_secs(1);
+/// They get up to this many more timeouts while the group has a leader, which may only be slow to commit them.
+const DOUBT_EXTENSIONS: u8 = 3;
 
 impl Requests {
     /// Queues a proposal. It counts as a request, but its bytes are not yet among those on their way to the log.
@@ -143,22 +145,28 @@ impl Requests {
         self.fail_changes(slot, commit);
         let has_uncommitted = self.proposals.last(&groups[slot]).is_some_and(|last| last.index > commit.0);
         if has_uncommitted && self.in_doubt.insert(slot) {
-            self.doubt_deadlines.push_back((now.after(DOUBT_TIMEOUT), slot));
+            self.doubt_deadlines.push_back((now.after(DOUBT_TIMEOUT), slot, DOUBT_EXTENSIONS));
         }
         self.fail_unconfirmed_reads(slot, leader);
     }
 
     /// Aborts the proposals in doubt whose outcome did not become known in time.
     pub(crate) fn expire_doubts(&mut self, groups: &mut Groups, raft: &[Group], now: Moment) {
-        while let Some(&(_, slot)) = self.doubt_deadlines.front().filter(|first| first.0 <= now) {
+        while let Some(&(_, slot, extensions)) = self.doubt_deadlines.front().filter(|first| first.0 <= now) {
             self.doubt_deadlines.pop_front();
             let group = &raft[slot as usize];
             // Committed entries are answered when they are applied, and a leader soon commits its whole log.
             let known = if group.is_leader() { group.last_index() } else { group.commit() };
-            self.abort_proposals_from(&mut groups[slot], known.next());
+            if extensions == 0 || !group.leader().is_some() {
+                self.abort_proposals_from(&mut groups[slot], known.next());
+            }
             let first = self.proposals.first(&groups[slot]);
             if first.is_some_and(|first| !group.is_leader() || first.term < group.term()) {
-                self.doubt_deadlines.push_back((now.after(DOUBT_TIMEOUT), slot));
+                self.doubt_deadlines.push_back((
+                    now.after(DOUBT_TIMEOUT),
+                    slot,
+                    extensions.saturating_sub(1),
+                ));
             } else {
                 self.in_doubt.remove(&slot);
             }
