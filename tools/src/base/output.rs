@@ -7,6 +7,8 @@ use serde::Serialize;
 
 use crate::base::failure::{Exit, Failure};
 
+pub(crate) use logdrive_config::printable;
+
 /// Prints a result on standard output.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
@@ -27,13 +29,6 @@ pub(crate) fn say(line: impl Display) {
 pub(crate) fn note(line: impl Display) {
     // As in `say`.
     let _ = writeln!(std::io::stderr().lock(), "{line}");
-}
-
-/// Escapes control characters, so that untrusted text cannot forge a line or control a terminal.
-pub(crate) fn printable(text: &str) -> String {
-    text.chars()
-        .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
-        .collect()
 }
 
 /// Pads each column to its widest field. A row's last field is ignored, so it can hold a long message.

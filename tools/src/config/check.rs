@@ -1,79 +1,33 @@
-//! Collects the problems of a file. Each table adds its own checks to [`Check`].
+//! Collects the problems of a node's file. Each table adds its own checks to [`Check`].
 
-use std::ops::Range;
+use std::ops::{Deref, DerefMut, Range};
 
-use toml::Spanned;
+use logdrive_config::Problem;
 
-use super::{Problem, Source};
-use crate::base::units::Bytes;
-
-/// A validation in progress, with the problems found so far.
+/// A validation in progress, with what it knows about the node.
 pub(super) struct Check<'a> {
-    pub(super) source: &'a Source,
-    pub(super) problems: Vec<Problem>,
+    pub(super) file: logdrive_config::Check<'a>,
     /// A node has run in the data directory.
     pub(super) has_data: bool,
 }
 
 impl Check<'_> {
-    /// Records an error.
-    pub(super) fn refuse(&mut self, span: Range<usize>, reason: impl Into<String>) -> &mut Problem {
-        self.problems.push(Problem::error(self.source, span, reason));
-        self.problems.last_mut().expect("one was pushed")
-    }
-
-    /// Records a warning.
-    pub(super) fn warn(&mut self, span: Range<usize>, reason: impl Into<String>) -> &mut Problem {
-        self.problems.push(Problem::warning(self.source, span, reason));
-        self.problems.last_mut().expect("one was pushed")
-    }
-
     /// Records a mistake that earlier releases accepted. A node with existing data must still start, so it only gets a warning.
     pub(super) fn refuse_new_node(&mut self, span: Range<usize>, reason: impl Into<String>) -> &mut Problem {
         if self.has_data { self.warn(span, reason) } else { self.refuse(span, reason) }
     }
+}
 
-    /// Stores the configured number in `field`, or records an error if it is outside `min ..= max`.
-    pub(super) fn number<T, F>(
-        &mut self,
-        key: &str,
-        value: &Option<Spanned<T>>,
-        min: u64,
-        max: u64,
-        field: &mut F,
-    ) where
-        T: Copy + Into<u64>,
-        F: TryFrom<u64>,
-    {
-        let Some(value) = value else { return };
-        let number: u64 = (*value.get_ref()).into();
-        match F::try_from(number) {
-            Ok(fits) if (min..=max).contains(&number) => *field = fits,
-            _ => {
-                self.refuse(value.span(), format!("`{key}` is {number}; it must be from {min} to {max}"));
-            }
-        }
+impl<'a> Deref for Check<'a> {
+    type Target = logdrive_config::Check<'a>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.file
     }
+}
 
-    /// Like [`Check::number`], for a size in bytes.
-    pub(super) fn size<F>(
-        &mut self,
-        key: &str,
-        value: &Option<Spanned<Bytes>>,
-        min: u64,
-        max: u64,
-        field: &mut F,
-    ) where
-        F: TryFrom<u64>,
-    {
-        let Some(value) = value else { return };
-        let bytes = *value.get_ref();
-        match F::try_from(bytes.0) {
-            Ok(fits) if (min..=max).contains(&bytes.0) => *field = fits,
-            _ => {
-                let reason = format!("`{key}` is {bytes}; it must be from {} to {}", Bytes(min), Bytes(max));
-                self.refuse(value.span(), reason);
-            }
-        }
+impl DerefMut for Check<'_> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.file
     }
 }

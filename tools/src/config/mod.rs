@@ -1,25 +1,17 @@
 //! Reads and validates a node's `node.toml` before anything starts.
 //!
 //! [`load`] reads the file, and [`node`] converts it into engine settings. All problems are collected with their locations, so
-//! that the user can fix them in one pass.
+//! that the user can fix them in one pass. The engine's own tables are in the crate `logdrive-config`, which the benchmark shares.
 
 mod check;
 mod clients;
 mod file;
-mod internal;
 mod monitoring;
 mod node;
-mod numbers;
-mod problem;
 #[cfg(test)]
 mod reference_tests;
 mod security;
-mod settings;
-mod snapshots;
 mod store;
-mod text;
-
-pub(crate) use settings::{DISK_STALL_MS, SEGMENTS_MIN};
 
 use std::io::Read;
 use std::ops::Range;
@@ -34,9 +26,9 @@ use crate::base::failure::{Exit, Failure};
 use crate::base::output::note;
 use crate::base::units::Bytes;
 
+pub(crate) use logdrive_config::{DISK_STALL_MS, Invalid, Problem, SEGMENTS_MIN, Source};
 pub(crate) use monitoring::Monitoring;
 pub(crate) use node::GROUPS_MAX;
-pub(crate) use problem::{Invalid, Problem, Source};
 pub(crate) use security::{SecuritySettings, TlsFiles};
 pub(crate) use store::{StoreEngine, StoreSettings};
 
@@ -120,7 +112,8 @@ pub(crate) fn load_from(
 ) -> Result<(NodeConfig, Vec<Problem>), LoadError> {
     let name = path.display().to_string();
     let bytes = bytes.map_err(|error| LoadError::Unreadable { name: name.clone(), error })?;
-    let text = text::decode(&name, &bytes).map_err(|problem| LoadError::Invalid(problem.into()))?;
+    let text =
+        logdrive_config::decode(&name, &bytes).map_err(|problem| LoadError::Invalid(problem.into()))?;
     let base = path.parent().unwrap_or(Path::new(""));
     parse(&name, text, base).map_err(LoadError::Invalid)
 }
@@ -141,7 +134,7 @@ pub(crate) fn read(path: &Path) -> std::io::Result<Vec<u8>> {
 /// Validates a file's text. A relative data directory is resolved against `base`.
 pub(crate) fn parse(name: &str, text: String, base: &Path) -> Result<(NodeConfig, Vec<Problem>), Invalid> {
     let source = Source::new(name, text);
-    let file: file::File = numbers::deserialize(&source)?;
+    let file: file::File = logdrive_config::deserialize(&source)?;
     node::check(&source, &file, base)
 }
 
@@ -163,5 +156,38 @@ pub(crate) fn load_for_command(path: &Path) -> Result<NodeConfig, Failure> {
 pub(crate) fn warn(warnings: Vec<Problem>) {
     for warning in warnings {
         note(format_args!("{:?}", Report::new(warning)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::time::Duration;
+
+    #[test]
+    fn quoted_numbers_and_units_are_parsed() {
+        let text = r#"
+            cluster = "7"
+            node = "1"
+            directory = "1"
+            nodes = [{ id = "1", peers = "localhost:1", clients = "localhost:2", zone = "2" }]
+            timing = { heartbeat_ms = "30ms", election_base_ms = "1.5 s" }
+            log = { budget_bytes = "1.5 GiB", scrub_interval_s = "2h" }
+            snapshots = { slice_interval_us = "0.1ms" }
+            clients = { output_bytes_max = "2 mib", park_ms = "1 min", connections_max = " 12 " }
+        "#;
+        let (config, _) = crate::config::parse("node.toml", text.to_owned(), Path::new("")).unwrap();
+        let (core, clients) = (&config.engine.core, &config.frontend.limits);
+        assert_eq!((config.engine.cluster, config.engine.dir.as_path()), (7, Path::new("1")));
+        assert_eq!(
+            [core.shard.heartbeat_interval, core.shard.election_base],
+            [30, 1_500].map(Duration::from_millis)
+        );
+        assert_eq!((config.log_budget_bytes, core.wal.scrub_interval_s), (3 << 29, 7_200));
+        assert_eq!(core.snapshots.slice_interval, Duration::from_micros(100));
+        assert_eq!(
+            (clients.output_bytes_max, clients.park_ms, clients.connections_max),
+            (2 << 20, 60_000, 12)
+        );
     }
 }

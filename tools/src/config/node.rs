@@ -30,7 +30,7 @@ pub(super) fn check(
     base: &Path,
 ) -> Result<(NodeConfig, Vec<Problem>), Invalid> {
     let has_data = base.join(file.directory.get_ref()).join("identity").exists();
-    let mut check = Check { source, problems: Vec::new(), has_data };
+    let mut check = Check { file: logdrive_config::Check { source, problems: Vec::new() }, has_data };
     let mut core = CoreSettings::default();
     let (mut cluster, mut node, mut groups, mut cores, mut spin_us) = (0_u64, 0_u32, 1024_u64, 1_u16, 0_u64);
     check.number("cluster", &Some(file.cluster.clone()), 1, i64::MAX as u64, &mut cluster);
@@ -52,10 +52,10 @@ pub(super) fn check(
     let security = check.security(&file.security, base);
     let dir = base.join(file.directory.get_ref());
     let store = check.store(&file.store, &dir);
-    check.internal_keys(file);
+    check.internal_keys(&file.log, &file.snapshots, &file.limits);
     let log_budget_bytes = check.log(&file.log, cores, &mut core);
 
-    let (errors, warnings): (Vec<_>, Vec<_>) = check.problems.into_iter().partition(Problem::is_error);
+    let (errors, warnings): (Vec<_>, Vec<_>) = check.file.problems.into_iter().partition(Problem::is_error);
     let (Some(listen), Some(clients), true) = (peers, clients, errors.is_empty()) else {
         return Err(Invalid { name: source.name().to_owned(), problems: errors });
     };

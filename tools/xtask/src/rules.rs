@@ -27,8 +27,8 @@ pub const RULES: Rules<'static> = Rules {
         < logdrive-api
         < logdrive-kv
         < logdrive
-        < logdrive-catalog logdrive-store logdrive-tls logdrive-sim logdrive-bench logdrive-testkit
-        < logdrive-redis logdrive-testkit-processes
+        < logdrive-catalog logdrive-config logdrive-store logdrive-tls logdrive-sim logdrive-testkit
+        < logdrive-bench logdrive-redis logdrive-testkit-processes
         < logdrive-tools",
     layers: LAYERS,
     cycles: CYCLES,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::Args;
 use super::ports::Ports;
 use crate::base::failure::{Exit, Failure};
-use crate::config::StoreEngine;
+use crate::config::{StoreEngine, load_for_command};
 
 /// A peer port is the client port plus this offset, if that port is free.
 const PEER_PORT_OFFSET: u16 = 10_000;
@@ -131,12 +131,20 @@ impl Layout {
                     .then_some(Store { engine: args.store, memory_bytes: STORE_MEMORY_BYTES }),
                 clients: Clients { memory_bytes_max: memory },
             };
-            let text = toml::to_string(&file)
+            let mut file = toml::Table::try_from(file)
                 .map_err(|error| Failure::with_help(Exit::Failed, error.to_string(), ""))?;
+            args.set.iter().for_each(|setting| setting.insert_into(&mut file));
             node.config = self.dir.join(format!("node-{}.toml", node.id));
-            write(&node.config, &text)?;
+            write(&node.config, &file.to_string())?;
         }
-        Ok(())
+        if args.set.iter().any(|setting| setting.name() == "groups") {
+            return Err(Failure::with_help(Exit::Refused, "--set cannot change `groups`", "use --groups"));
+        }
+        // One report of a bad setting is enough.
+        self.nodes
+            .iter()
+            .take(args.set.len().min(1))
+            .try_for_each(|node| load_for_command(&node.config).map(drop))
     }
 }
 

@@ -59,6 +59,9 @@ pub(crate) struct Args {
     /// How long a log write may take before its node loses leadership; 1000 by default. Raise it on a slow disk.
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(DISK_STALL_MS))]
     disk_stall_ms: Option<u64>,
+    /// Set any other key of each node's node.toml, as in --set snapshots.at_once=8. May be repeated.
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<logdrive_config::Setting>,
     /// Restart a node when it dies, instead of only reporting it.
     #[arg(long)]
     restart: bool,

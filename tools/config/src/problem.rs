@@ -6,29 +6,27 @@ use std::sync::Arc;
 
 use miette::{Diagnostic, LabeledSpan, NamedSource, Severity, SourceCode};
 
-use crate::base::output::printable;
-
 /// The text of a configuration file, shared by all problems found in it.
 #[derive(Clone, Debug)]
-pub(crate) struct Source {
+pub struct Source {
     name: String,
     text: Arc<NamedSource<String>>,
 }
 
 impl Source {
     /// A file's name as the user gave it, and its text.
-    pub(crate) fn new(name: &str, text: String) -> Source {
+    pub fn new(name: &str, text: String) -> Source {
         let text = Arc::new(NamedSource::new(name, text).with_language("TOML"));
         Source { name: name.to_owned(), text }
     }
 
     /// The text.
-    pub(crate) fn text(&self) -> &str {
+    pub fn text(&self) -> &str {
         self.text.inner()
     }
 
     /// The file's name as the user gave it.
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         &self.name
     }
 
@@ -46,7 +44,7 @@ impl Source {
 
 /// An error or a warning in a configuration file.
 #[derive(Debug)]
-pub(crate) struct Problem {
+pub struct Problem {
     source: Source,
     span: Range<usize>,
     reason: String,
@@ -56,7 +54,7 @@ pub(crate) struct Problem {
 
 impl Problem {
     /// An invalid value.
-    pub(crate) fn error(source: &Source, span: Range<usize>, reason: impl Into<String>) -> Problem {
+    pub fn error(source: &Source, span: Range<usize>, reason: impl Into<String>) -> Problem {
         Problem {
             source: source.clone(),
             span,
@@ -67,27 +65,33 @@ impl Problem {
     }
 
     /// A value that works but is probably a mistake.
-    pub(crate) fn warning(source: &Source, span: Range<usize>, reason: impl Into<String>) -> Problem {
+    pub fn warning(source: &Source, span: Range<usize>, reason: impl Into<String>) -> Problem {
         Problem { severity: Severity::Warning, ..Problem::error(source, span, reason) }
     }
 
     /// An error from the TOML library, on one line.
-    pub(super) fn from_toml(source: &Source, error: &toml::de::Error) -> Problem {
+    pub(crate) fn from_toml(source: &Source, error: &toml::de::Error) -> Problem {
         Problem::error(source, error.span().unwrap_or(0..0), error.message().trim().replace('\n', ", "))
     }
 
     /// Attaches advice on how to fix the problem.
-    pub(super) fn with_help(self, help: impl Into<String>) -> Problem {
+    pub(crate) fn with_help(self, help: impl Into<String>) -> Problem {
         Problem { help: help.into(), ..self }
     }
 
     /// Attaches advice on how to fix the problem.
-    pub(crate) fn set_help(&mut self, help: impl Into<String>) {
+    pub fn set_help(&mut self, help: impl Into<String>) {
         self.help = help.into();
     }
 
+    /// The line where it begins, counted from 1, and the reason with any advice.
+    pub(crate) fn line_and_text(&self) -> (usize, String) {
+        let help = if self.help.is_empty() { String::new() } else { format!("; {}", self.help) };
+        (self.source.place(self.span.start).0, printable(&self.reason) + &help)
+    }
+
     /// Whether the node must not start.
-    pub(crate) fn is_error(&self) -> bool {
+    pub fn is_error(&self) -> bool {
         self.severity == Severity::Error
     }
 }
@@ -122,11 +126,11 @@ impl Diagnostic for Problem {
 
 /// All problems in a file. They are printed together so that the user can fix them in one pass.
 #[derive(Debug)]
-pub(crate) struct Invalid {
+pub struct Invalid {
     /// The file's name.
-    pub(crate) name: String,
+    pub name: String,
     /// At least one.
-    pub(crate) problems: Vec<Problem>,
+    pub problems: Vec<Problem>,
 }
 
 impl From<Problem> for Invalid {
@@ -148,6 +152,13 @@ impl Diagnostic for Invalid {
     fn related<'a>(&'a self) -> Option<Box<dyn Iterator<Item = &'a dyn Diagnostic> + 'a>> {
         Some(Box::new(self.problems.iter().map(|problem| problem as &dyn Diagnostic)))
     }
+}
+
+/// Escapes control characters, so that untrusted text cannot forge a line or control a terminal.
+pub fn printable(text: &str) -> String {
+    text.chars()
+        .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
+        .collect()
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use logdrive::snapshot::Compression;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::check::Check;
-use crate::base::units::Bytes;
+use crate::check::Check;
+use crate::units::Bytes;
 
 const MIB: u64 = 1 << 20;
 /// A larger value is assumed to be a typo.
@@ -18,7 +18,7 @@ const ENTRIES_MAX: u64 = 1 << 40;
 /// `[snapshots]`
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Snapshots {
+pub struct Snapshots {
     pub(crate) every_entries: Option<Spanned<u64>>,
     pub(crate) every_bytes: Option<Spanned<Bytes>>,
     pub(crate) keep_trailing_entries: Option<Spanned<u64>>,
@@ -39,7 +39,7 @@ pub(crate) struct Snapshots {
 
 impl Check<'_> {
     /// `[snapshots]`. Setting `every_entries` or `every_bytes` to 0 disables that trigger.
-    pub(super) fn snapshots(&mut self, written: &Snapshots, core: &mut CoreSettings, cores: u16) {
+    pub fn snapshots(&mut self, written: &Snapshots, core: &mut CoreSettings, cores: u16) {
         let settings = &mut core.snapshots;
         let (entries, trailing) = (&mut settings.every_entries, &mut settings.keep_trailing_entries);
         self.number("snapshots.every_entries", &written.every_entries, 0, ENTRIES_MAX, entries);

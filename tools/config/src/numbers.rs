@@ -8,11 +8,12 @@ use std::ops::Range;
 use serde::de::DeserializeOwned;
 use toml::de::{DeTable, DeValue, Deserializer};
 
-use super::{Problem, Source, text};
-use crate::base::units::{Bytes, duration_in};
+use crate::problem::{Problem, Source};
+use crate::text;
+use crate::units::{Bytes, duration_in};
 
 /// Reads a file into its tables.
-pub(super) fn deserialize<T: DeserializeOwned>(source: &Source) -> Result<T, Problem> {
+pub fn deserialize<T: DeserializeOwned>(source: &Source) -> Result<T, Problem> {
     let parsed = DeTable::parse(source.text()).map_err(|error| text::syntax_problem(source, &error))?;
     let mut converted: Vec<(Range<usize>, String)> = Vec::new();
     // Each round replaces one string, so the loop terminates.
@@ -67,38 +68,5 @@ fn convert(key: &str, written: &str) -> Result<u64, String> {
     match key.rsplit_once('_') {
         Some((name, unit @ ("us" | "ms" | "s"))) if !name.ends_with("_per") => duration_in(unit, written),
         _ => Err(format!("`{key}` is {written:?}, but it must be an integer without separators or a unit")),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::path::Path;
-    use std::time::Duration;
-
-    #[test]
-    fn quoted_numbers_and_units_are_parsed() {
-        let text = r#"
-            cluster = "7"
-            node = "1"
-            directory = "1"
-            nodes = [{ id = "1", peers = "localhost:1", clients = "localhost:2", zone = "2" }]
-            timing = { heartbeat_ms = "30ms", election_base_ms = "1.5 s" }
-            log = { budget_bytes = "1.5 GiB", scrub_interval_s = "2h" }
-            snapshots = { slice_interval_us = "0.1ms" }
-            clients = { output_bytes_max = "2 mib", park_ms = "1 min", connections_max = " 12 " }
-        "#;
-        let (config, _) = crate::config::parse("node.toml", text.to_owned(), Path::new("")).unwrap();
-        let (core, clients) = (&config.engine.core, &config.frontend.limits);
-        assert_eq!((config.engine.cluster, config.engine.dir.as_path()), (7, Path::new("1")));
-        assert_eq!(
-            [core.shard.heartbeat_interval, core.shard.election_base],
-            [30, 1_500].map(Duration::from_millis)
-        );
-        assert_eq!((config.log_budget_bytes, core.wal.scrub_interval_s), (3 << 29, 7_200));
-        assert_eq!(core.snapshots.slice_interval, Duration::from_micros(100));
-        assert_eq!(
-            (clients.output_bytes_max, clients.park_ms, clients.connections_max),
-            (2 << 20, 60_000, 12)
-        );
     }
 }

@@ -2,13 +2,13 @@
 
 use toml::Spanned;
 
-use super::check::Check;
-use super::file::File;
+use crate::check::Check;
+use crate::snapshots::Snapshots;
+use crate::tables::{Limits, Log};
 
 impl Check<'_> {
     /// Notes each internal key that the file sets.
-    pub(super) fn internal_keys(&mut self, file: &File) {
-        let File { log, snapshots, limits, .. } = file;
+    pub fn internal_keys(&mut self, log: &Log, snapshots: &Snapshots, limits: &Limits) {
         self.internal("log.reclaim_patience_ms", &log.reclaim_patience_ms);
         self.internal("log.rewrite_bytes", &log.rewrite_bytes);
         self.internal("snapshots.slice_bytes", &snapshots.slice_bytes);

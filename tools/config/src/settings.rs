@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use logdrive::api::CoreSettings;
 
-use super::check::Check;
-use super::file::{Limits, Log, Timing};
-use crate::base::units::Bytes;
+use crate::check::Check;
+use crate::tables::{Limits, Log, Timing};
+use crate::units::Bytes;
 
 /// A frame holds at most 16 MiB, and the payload must leave room for the rest of the frame.
 const PAYLOAD_BYTES_MAX: u64 = 8 << 20;
 /// The minimum that covers the active segments, the preallocated ones and the reserve for votes.
-pub(crate) const SEGMENTS_MIN: u64 = 5;
+pub const SEGMENTS_MIN: u64 = 5;
 /// The range of `timing.disk_stall_ms`. Below it, ordinary writes would count as stalls.
-pub(crate) const DISK_STALL_MS: RangeInclusive<u64> = 100..=600_000;
+pub const DISK_STALL_MS: RangeInclusive<u64> = 100..=600_000;
 const MIB: u64 = 1 << 20;
 /// A larger value is assumed to be a typo.
 const BYTES_MAX: u64 = 1 << 40;
@@ -22,7 +22,7 @@ const COUNT_MAX: u64 = 1 << 24;
 
 impl Check<'_> {
     /// `[timing]`
-    pub(super) fn timing(&mut self, timing: &Timing, core: &mut CoreSettings) {
+    pub fn timing(&mut self, timing: &Timing, core: &mut CoreSettings) {
         let shard = &mut core.shard;
         timing.preset.unwrap_or_default().apply_to(shard);
         let millis = |duration: Duration| duration.as_millis() as u64;
@@ -69,7 +69,7 @@ impl Check<'_> {
     }
 
     /// `[limits]`
-    pub(super) fn limits(&mut self, limits: &Limits, core: &mut CoreSettings) {
+    pub fn limits(&mut self, limits: &Limits, core: &mut CoreSettings) {
         let shard = &mut core.shard;
         let narrow = u64::from(u32::MAX);
         self.size(
@@ -105,7 +105,7 @@ impl Check<'_> {
     }
 
     /// `[log]`. Returns the configured budget for the whole node, or 0 if unset. The engine's setting is per core.
-    pub(super) fn log(&mut self, log: &Log, cores: u16, core: &mut CoreSettings) -> u64 {
+    pub fn log(&mut self, log: &Log, cores: u16, core: &mut CoreSettings) -> u64 {
         let wal = &mut core.wal;
         wal.payload_bytes_max = core.payload_bytes_max;
         self.size("log.segment_bytes", &log.segment_bytes, MIB, 4096 * MIB, &mut wal.segment_bytes);

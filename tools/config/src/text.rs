@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 
-use super::{Problem, Source};
+use crate::problem::{Problem, Source};
 
 const CURLY_QUOTES: [char; 8] = ['“', '”', '„', '‘', '’', '‚', '«', '»'];
 
 /// Accepts UTF-8 with or without a byte-order mark. For any other encoding, the error names it.
-pub(super) fn decode(name: &str, bytes: &[u8]) -> Result<String, Problem> {
+pub fn decode(name: &str, bytes: &[u8]) -> Result<String, Problem> {
     let wide = match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Some("UTF-32"),
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Some("UTF-16"),
@@ -34,7 +34,7 @@ pub(super) fn decode(name: &str, bytes: &[u8]) -> Result<String, Problem> {
 }
 
 /// Reports a syntax error with its likely cause, falling back to the parser's message.
-pub(super) fn syntax_problem(source: &Source, error: &toml::de::Error) -> Problem {
+pub(crate) fn syntax_problem(source: &Source, error: &toml::de::Error) -> Problem {
     let text = source.text();
     let at = text.floor_char_boundary(error.span().map_or(0, |span| span.start));
     let start = text[..at].rfind('\n').map_or(0, |end| end + 1);
@@ -48,7 +48,7 @@ pub(super) fn syntax_problem(source: &Source, error: &toml::de::Error) -> Proble
 }
 
 /// Reports the TOML library's error, with a hint if a key or table is misplaced or has the wrong form.
-pub(super) fn shape_problem(source: &Source, error: &toml::de::Error) -> Problem {
+pub(crate) fn shape_problem(source: &Source, error: &toml::de::Error) -> Problem {
     let (text, message) = (source.text(), error.message());
     let unknown = message.strip_prefix("unknown field `").and_then(|rest| rest.split('`').next());
     let help = if text.lines().any(|line| without_comment(line).trim() == "[nodes]") {

@@ -1,0 +1,151 @@
+//! Sizes and times with units.
+
+use std::fmt;
+
+use serde::de::{Deserialize, Deserializer, Error, Visitor};
+
+/// A number of bytes: `1048576`, `"1 MiB"`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Bytes(pub u64);
+
+const UNITS: [(&str, u32); 5] = [("B", 0), ("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
+
+/// Units of time, in microseconds.
+const TIME_UNITS: [(&[&str], u64); 6] = [
+    (&["us", "µs", "μs"], 1),
+    (&["ms", "msec"], 1_000),
+    (&["s", "sec", "second", "seconds"], 1_000_000),
+    (&["m", "min", "minute", "minutes"], 60_000_000),
+    (&["h", "hour", "hours"], 3_600_000_000),
+    (&["d", "day", "days"], 86_400_000_000),
+];
+
+/// A decimal number, `digits / scale`, and the unit that follows it.
+struct Quantity<'a> {
+    digits: u128,
+    scale: u128,
+    unit: &'a str,
+}
+
+impl<'a> Quantity<'a> {
+    /// `expected` says what the text should have been.
+    fn parse(text: &'a str, expected: &str) -> Result<Quantity<'a>, String> {
+        if text.contains(',') {
+            return Err(format!(
+                "the comma in `{text}` is ambiguous: write decimals with a point, and thousands without a separator"
+            ));
+        }
+        let text = text.trim();
+        let (number, unit) =
+            text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let digits = format!("{whole}{fraction}").parse::<u64>().ok();
+        match digits.zip(10_u64.checked_pow(fraction.len() as u32)) {
+            // Without a unit, "1.000" is more likely a thousand than one.
+            Some((digits, scale)) if scale == 1 || !unit.is_empty() => {
+                Ok(Quantity { digits: digits.into(), scale: scale.into(), unit: unit.trim() })
+            }
+            _ => Err(format!("`{text}` is not {expected}")),
+        }
+    }
+}
+
+impl Bytes {
+    /// Fractions of a byte are dropped.
+    pub fn parse(text: &str) -> Result<Bytes, String> {
+        let expected = "a size: write a number and B, KiB, MiB, GiB or TiB, as in \"1.5 GiB\"";
+        let Quantity { digits, scale, unit } = Quantity::parse(text, expected)?;
+        let unit = if unit.is_empty() { "B" } else { unit };
+        let Some(&(_, shift)) = UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit)) else {
+            return Err(format!("`{unit}` is not a unit: use B, KiB, MiB, GiB or TiB (powers of 1024)"));
+        };
+        if shift == 0 && scale > 1 {
+            return Err(format!("`{text}` is not a whole number of bytes"));
+        }
+        u64::try_from((digits << shift) / scale).map(Bytes).map_err(|_| format!("`{text}` is too large"))
+    }
+}
+
+/// A time such as `1.5 s`, as a whole number of the `wanted` unit.
+pub(crate) fn duration_in(wanted: &str, text: &str) -> Result<u64, String> {
+    let micros = |unit: &str| match TIME_UNITS
+        .iter()
+        .find(|(names, _)| names.contains(&unit.to_ascii_lowercase().as_str()))
+    {
+        Some((_, micros)) => Ok(u128::from(*micros)),
+        None => Err(format!("`{unit}` is not a unit of time: use us, ms, s, min, h or d")),
+    };
+    let Quantity { digits, scale, unit } =
+        Quantity::parse(text, "a time: write a number and a unit, as in \"30ms\"")?;
+    let (dividend, divisor) = (digits * micros(unit)?, scale * micros(wanted)?);
+    if !dividend.is_multiple_of(divisor) {
+        return Err(format!("`{text}` is not a whole number of {wanted}"));
+    }
+    u64::try_from(dividend / divisor).map_err(|_| format!("`{text}` is too large"))
+}
+
+impl fmt::Display for Bytes {
+    /// Uses the largest unit that gives a value of at least 1, with one decimal if needed.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shift_of = |shift: u32| self.0 >> shift > 0;
+        let (name, shift) = UNITS.iter().rev().find(|(_, shift)| shift_of(*shift)).unwrap_or(&UNITS[0]);
+        let unit = 1u64 << shift;
+        if self.0.is_multiple_of(unit) {
+            write!(f, "{} {name}", self.0 >> shift)
+        } else {
+            write!(f, "{:.1} {name}", self.0 as f64 / unit as f64)
+        }
+    }
+}
+
+struct BytesVisitor;
+
+impl Visitor<'_> for BytesVisitor {
+    type Value = Bytes;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a size: a number of bytes, or a string such as \"64 MiB\"")
+    }
+
+    fn visit_i64<E: Error>(self, bytes: i64) -> Result<Bytes, E> {
+        u64::try_from(bytes).map(Bytes).map_err(|_| E::custom(format!("a size of {bytes} bytes is negative")))
+    }
+
+    fn visit_u64<E: Error>(self, bytes: u64) -> Result<Bytes, E> {
+        Ok(Bytes(bytes))
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<Bytes, E> {
+        Bytes::parse(text).map_err(E::custom)
+    }
+}
+
+impl<'de> Deserialize<'de> for Bytes {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
+        deserializer.deserialize_any(BytesVisitor)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_are_read_and_written() {
+        for (text, bytes, shown) in [
+            ("0", 0, "0 B"),
+            ("4096", 4096, "4 KiB"),
+            ("64 MiB", 64 << 20, "64 MiB"),
+            ("1TiB", 1 << 40, "1 TiB"),
+            ("1.5 GiB", 3 << 29, "1.5 GiB"),
+            (" 1500 B ", 1500, "1.5 KiB"),
+        ] {
+            let read = Bytes::parse(text).expect(text);
+            assert_eq!(read, Bytes(bytes), "{text}");
+            assert_eq!(read.to_string(), shown);
+        }
+        for bad in ["", "MiB", "-1", "1,5 GiB", "1.5", "1.000 B", "1.2.3 GiB", "64 MB", "99999999 TiB"] {
+            assert!(Bytes::parse(bad).is_err(), "{bad}");
+        }
+    }
+}
