@@ -23,13 +23,14 @@ pub(crate) fn write_time(writer: &mut Writer<'_>, micros: u64) {
 /// The Redis version that the commands emulate. Clients use it to decide what to send.
 pub(crate) const REDIS_VERSION: &str = "7.0.15";
 
-const NAMES: [&str; 10] = [
+const NAMES: [&str; 11] = [
     "server",
     "clients",
     "memory",
     "persistence",
     "stats",
     "replication",
+    "cpu",
     "cluster",
     "keyspace",
     "security",
@@ -109,6 +110,9 @@ struct Totals {
     held_back: u64,
     appends_refused: u64,
     reads_given_up: u64,
+    elections_won: u64,
+    log_writes: u64,
+    log_written: u64,
     log_used: u64,
     log_budget: u64,
     out_of_space: bool,
@@ -141,6 +145,9 @@ impl Totals {
             held_back: totals.held_back + health.held_back,
             appends_refused: totals.appends_refused + health.appends_refused,
             reads_given_up: totals.reads_given_up + health.reads_given_up,
+            elections_won: totals.elections_won + health.elections_won,
+            log_writes: totals.log_writes + core.log_writes,
+            log_written: totals.log_written + core.log_write_bytes,
             log_used: totals.log_used + core.log_used_bytes,
             log_budget: totals.log_budget + core.log_budget_bytes,
             out_of_space: totals.out_of_space || core.log_out_of_space,
@@ -231,12 +238,22 @@ fn fields<B: Backend>(
             ("master_replid", me.id.clone()),
             ("master_repl_offset", totals.applied.to_string()),
         ],
+        "cpu" => cpu_fields().unwrap_or_default(),
         "cluster" => vec![("cluster_enabled", "1".to_owned())],
         "keyspace" if keys > 0 => vec![("db0", format!("keys={keys},expires=0,avg_ttl=0"))],
         "security" => shared.security.report().fields(),
         "logdrive" => logdrive_fields(context, status, totals),
         _ => Vec::new(),
     }
+}
+
+/// The process's CPU time in seconds. proc_pid_stat(5) has it in hundredths.
+fn cpu_fields() -> Option<Vec<(&'static str, String)>> {
+    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(11);
+    let mut seconds = || Some(format!("{:.6}", fields.next()?.parse::<f64>().ok()? / 100.0));
+    let (user, system) = (seconds()?, seconds()?);
+    Some(vec![("used_cpu_sys", system), ("used_cpu_user", user)])
 }
 
 fn logdrive_fields<B: Backend>(
@@ -260,6 +277,9 @@ fn logdrive_fields<B: Backend>(
         ("proposals", totals.proposals.to_string()),
         ("reads", totals.reads.to_string()),
         ("lease_reads", totals.lease_reads.to_string()),
+        ("elections_won", totals.elections_won.to_string()),
+        ("log_writes", totals.log_writes.to_string()),
+        ("log_written_bytes", totals.log_written.to_string()),
         ("log_used_bytes", totals.log_used.to_string()),
         ("log_budget_bytes", totals.log_budget.to_string()),
         ("log_out_of_space", u8::from(totals.out_of_space).to_string()),

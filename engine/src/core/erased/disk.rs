@@ -1,7 +1,8 @@
 //! A disk whose type is not part of the core's.
 
 use std::any::{Any, TypeId};
-use std::fmt;
+use std::os::fd::OwnedFd;
+use std::{fmt, io};
 
 use logdrive_wal::{Buffer, Buggify, Completion, Disk, DiskError, FileId, Op, Point, RingDisk, Token};
 
@@ -14,12 +15,28 @@ pub struct ErasedDisk {
     disk: Box<dyn AnyDisk>,
     /// Hot paths ask for injected faults, which a real disk must answer without a call.
     is_real: bool,
+    /// That of a ring inside the disk.
+    event_fd: Option<io::Result<OwnedFd>>,
 }
 
 impl ErasedDisk {
     /// Wraps `disk`.
     pub fn new<D: Disk + 'static>(disk: D) -> ErasedDisk {
-        ErasedDisk { disk: Box::new(disk), is_real: TypeId::of::<D>() == TypeId::of::<RingDisk>() }
+        ErasedDisk {
+            disk: Box::new(disk),
+            is_real: TypeId::of::<D>() == TypeId::of::<RingDisk>(),
+            event_fd: None,
+        }
+    }
+
+    /// The disk that `wrap` puts around a ring.
+    pub(crate) fn around(ring: RingDisk, wrap: &dyn Fn(RingDisk) -> ErasedDisk) -> ErasedDisk {
+        ErasedDisk { event_fd: Some(ring.clone_event_fd()), ..wrap(ring) }
+    }
+
+    /// The descriptor that signals completions, if this is a ring or has one inside.
+    pub(crate) fn take_event_fd(&mut self) -> Option<io::Result<OwnedFd>> {
+        self.event_fd.take().or_else(|| Some(self.downcast_mut::<RingDisk>()?.clone_event_fd()))
     }
 
     /// The wrapped disk, if it is a `D`.

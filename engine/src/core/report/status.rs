@@ -322,6 +322,7 @@ pub(super) fn health_without_groups<D: Disk, M: StateMachine>(
         reads_given_up: counters.reads_given_up,
         lease_reads: counters.lease_reads,
         proposals_delayed: parts.requests.waiting.delayed,
+        elections_won: parts.elections.counts().won,
         proposals_shed: parts.requests.waiting.refused,
         log_held_by: log_held_by(parts, rafts, snapshots, is_log_refusing(&parts.log, &parts.settings)),
         making_way: parts.eligibility.is_out_of_room(),

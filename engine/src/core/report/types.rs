@@ -74,6 +74,8 @@ pub struct CoreHealth {
     pub proposals_delayed: u64,
     /// Proposals that were refused because they would have waited too long.
     pub proposals_shed: u64,
+    /// Elections that its groups have won.
+    pub elections_won: u64,
     /// What fills a nearly full log, with the remedy.
     pub log_held_by: Option<String>,
     /// The log accepts no entries. Leaders move to nodes with room, and return after this log has had room for a while.

@@ -108,7 +108,11 @@ impl Engine {
         machine: impl Fn(CoreId) -> M + Send + Sync + 'static,
         services: Vec<Box<Service>>,
     ) -> Result<Engine, StartError> {
-        Engine::start_with_options(settings, machine, StartOptions { tls, services, glommio: true })
+        Engine::start_with_options(
+            settings,
+            machine,
+            StartOptions { tls, services, ..StartOptions::default() },
+        )
     }
 
     /// As [`Engine::start`], with options. A program that does not use glommio should turn it off there.
@@ -129,7 +133,11 @@ impl Engine {
         machine: impl DiskMachine,
         services: Vec<Box<Service>>,
     ) -> Result<Engine, StartError> {
-        Engine::start_on_disk_with_options(settings, machine, StartOptions { tls, services, glommio: true })
+        Engine::start_on_disk_with_options(
+            settings,
+            machine,
+            StartOptions { tls, services, ..StartOptions::default() },
+        )
     }
 
     /// As [`Engine::start_on_disk`], with options.
@@ -144,7 +152,7 @@ impl Engine {
     fn start_erased(
         settings: NodeSettings,
         machine: NodeMachine,
-        StartOptions { tls, services, glommio }: StartOptions,
+        StartOptions { tls, services, glommio, wrap_log_disk }: StartOptions,
     ) -> Result<Engine, StartError> {
         check(&settings)?;
         check_memlock(&settings, glommio)?;
@@ -185,6 +193,7 @@ impl Engine {
                 dirs,
                 services: services.clone(),
                 glommio,
+                wrap_log_disk: wrap_log_disk.clone(),
                 listener: listener.take(),
                 opened: starting.opened_sender.clone(),
                 go,

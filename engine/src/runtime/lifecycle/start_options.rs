@@ -3,6 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
+use logdrive_wal::RingDisk;
+
+use crate::core::ErasedDisk;
 use crate::runtime::client::core_client::Service;
 use crate::runtime::net::tls::PeerTls;
 
@@ -16,11 +19,17 @@ pub struct StartOptions {
     /// Whether each core's thread has a glommio executor; true by default. Without one, a core saves three rings, a thread and their
     /// locked memory, and the node needs no watchdog and sends no signals. Any use of glommio on a core then aborts the process.
     pub glommio: bool,
+    /// Puts a disk of the program's around each log's, as the benchmark does to slow it down. That disk must signal its completions
+    /// through the ring's eventfd.
+    #[doc(hidden)]
+    pub wrap_log_disk: Option<WrapDisk>,
 }
+
+pub(crate) type WrapDisk = Arc<dyn Fn(RingDisk) -> ErasedDisk + Send + Sync>;
 
 impl Default for StartOptions {
     fn default() -> StartOptions {
-        StartOptions { tls: None, services: Vec::new(), glommio: true }
+        StartOptions { tls: None, services: Vec::new(), glommio: true, wrap_log_disk: None }
     }
 }
 

@@ -55,6 +55,7 @@ pub(crate) struct CoreStart {
     pub(crate) services: Arc<Vec<Box<Service>>>,
     /// Whether the loop runs inside a glommio executor.
     pub(crate) glommio: bool,
+    pub(crate) wrap_log_disk: Option<super::start_options::WrapDisk>,
     /// Core 0 accepts for all.
     pub(crate) listener: Option<std::net::TcpListener>,
     /// Reports, once, whether the core opened.
@@ -84,16 +85,30 @@ pub(crate) fn run(start: CoreStart, machine: Machine) {
 }
 
 fn open_and_run(start: CoreStart, machine: Machine) {
-    let CoreStart { node, authenticator, id, options, dirs, services, glommio, listener, opened, go } = start;
+    let CoreStart {
+        node,
+        authenticator,
+        id,
+        options,
+        dirs,
+        services,
+        glommio,
+        wrap_log_disk,
+        listener,
+        opened,
+        go,
+    } = start;
 
     let pool = if let Machine::OnDisk(pool) = &machine { Some(pool.clone()) } else { None };
     let open = || -> Result<(Option<LocalExecutor>, Rc<Executor>, ErasedCore), StartError> {
         let (host, executor) = (host(&node, id, glommio, &dirs.log)?, executor(&node, id)?);
         let durable_writes = node.settings.runtime.durable_writes;
-        let open = |dir, options| {
-            RingDisk::open(dir, options).map(ErasedDisk::new).map_err(|error| StartError::ring(id.0, error))
-        };
+        let open = |dir, options| RingDisk::open(dir, options).map_err(|error| StartError::ring(id.0, error));
         let log = open(&dirs.log, RingOptions { durable_writes, ..RingOptions::default() })?;
+        let log = match &wrap_log_disk {
+            Some(wrap) => ErasedDisk::around(log, &**wrap),
+            None => ErasedDisk::new(log),
+        };
         // Occasional large files need no registered buffers. Probing the disk is pointless too: files are
         // synced as a whole, and nothing waits for a single chunk.
         let (durable_writes, background) = (DurableWrites::Dsync, true);
@@ -104,7 +119,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
             background,
             ..RingOptions::default()
         };
-        let disks = Disks { log, snapshots: open(&dirs.snapshots, snapshot_ring)? };
+        let disks = Disks { log, snapshots: ErasedDisk::new(open(&dirs.snapshots, snapshot_ring)?) };
         let progress = &mut |done, total| (node.settings.hooks.on_progress)(id, done, total);
         let core = match machine {
             // The factory is called again if the state machine panics.
@@ -330,7 +345,7 @@ async fn deadlines(task: Rc<CoreTask>) {
 async fn completions(task: Rc<CoreTask>, lifecycle: Rc<Lifecycle>, of_snapshots: bool) {
     let event_fd = task.with_core(|core| {
         let disk = if of_snapshots { core.snapshot_disk() } else { core.wal().disk() };
-        disk.downcast_mut::<RingDisk>().expect("the runtime opens only real disks").clone_event_fd()
+        disk.take_event_fd().expect("the runtime opens only real disks, and asks once")
     });
     let Some(event_fd) = event_fd else { return };
     let error = match event_fd {
