@@ -4,9 +4,8 @@ import { execFile, execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import fs from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
-import { pathToFileURL } from "node:url";
 import { promisify } from "node:util";
-import { chromium } from "playwright-core";
+import { openReport } from "./browser.mjs";
 import { freePorts } from "./ports.mjs";
 
 const [program, logdrive, executablePath] = process.argv.slice(2);
@@ -69,8 +68,9 @@ async function redisWithLoginAndStall() {
 
 async function frontend() {
   const load = "--rate 300 --reads 50% --read-policy local --seconds 3 --warmup 0";
-  await bench(`run --on dev --timing wan --groups 6 ${load} --no-probe --json dev.json --logdrive`, logdrive);
-  const { totals } = result("dev.json").points[0].runs[0];
+  await bench(`run --on dev --timing wan --groups 6 --set snapshots.every_entries=20 ${load} --no-probe --json dev.json --logdrive`, logdrive);
+  const { totals, nodes } = result("dev.json").points[0].runs[0];
+  assert(nodes.length === 3 && nodes.some(node => node.snapshots_total > 0), "the setting reaches the nodes");
   assert(totals.verified > 100 && totals.wrong === 0 && totals.unanswered === 0);
   const extras = "--extras on --nodes 1 --groups 6 --clients 8 --seconds 2 --warmup 0.5";
   const { stdout, stderr } = await bench(`run ${extras} --no-probe --json extras.json --logdrive`, logdrive);
@@ -78,39 +78,51 @@ async function frontend() {
   assert.doesNotMatch(stderr, /INFO/, "the nodes' logs stay out of the report");
 }
 
+async function clusterWithTls() {
+  const ports = await freePorts(4);
+  const nodes = [1, 2].map(id => `[[nodes]]\nid = ${id}\nclients = "127.0.0.1:${ports[id - 1]}"\npeers = "127.0.0.1:${ports[id + 1]}"\n`);
+  const settings = 'cluster = 7\ngroups = 4\ntiming.preset = "wan"\ntiming.disk_stall_ms = 60000\nlog.segment_bytes = "4 MiB"\n';
+  const write = (id, more) => fs.writeFileSync(`tls/${id}.toml`, `${settings}node = ${id}\ndirectory = "${id}"\n${more}${nodes.join("")}`);
+  fs.rmSync("tls", { recursive: true, force: true });
+  fs.mkdirSync("tls");
+  write(1, "");
+  execFileSync(logdrive, ["cert", "--config", "1.toml"], { cwd: "tls", stdio: "ignore" });
+  const servers = [1, 2].map(id => {
+    write(id, `[security]\ntls = "require"\nca = "certs/ca.pem"\ncertificate = "certs/node-${id}.pem"\nkey = "certs/node-${id}.key"\n`);
+    return spawn(logdrive, ["serve", "--bootstrap", "--config", `tls/${id}.toml`], { stdio: ["ignore", "pipe", "ignore"] });
+  });
+  try {
+    await Promise.all(servers.map(server => printed(server.stdout, "ready")));
+    const [on, ca] = [`127.0.0.1:${ports[0]}`, "--ca tls/certs/ca.pem"];
+    const isReady = () => promisify(execFile)(logdrive, `status --addr ${on} ${ca}`.split(" ")).then(() => true, () => false);
+    for (let tries = 0; !(await isReady()); tries++) await sleep(200, assert(tries < 600, "no leaders"));
+    await assert.rejects(bench(`run --on ${on}`), /--ca/);
+    await assert.rejects(bench(`run --on rediss://${on}`), /no TLS with .* --ca/);
+    await bench(`run --on ${on} ${ca} --ycsb d --key-count 20 --value 8..100k --clients 8 --seconds 2 --warmup 0 --json tls.json`);
+    const { nodes, totals } = result("tls.json").points[0].runs[0];
+    assert(totals.verified > 0 && totals.wrong === 0 && totals.refused.unknown === 0, JSON.stringify(totals));
+    assert(nodes.length === 2 && nodes.every(node => node.cpus > 0 && node.resident_bytes > 0 && node.log_bytes_per_s !== null), JSON.stringify(nodes));
+  } finally {
+    for (const server of servers) server.kill("SIGKILL");
+  }
+}
+
 async function reportInBrowser() {
   const name = "<img src=x>&{{title}}";
   fs.copyFileSync("open.json", `${name}.json`);
   await bench("report --html report.html --json all.json failover.json dev.json", `${name}.json`);
-  const browser = await chromium.launch({ executablePath });
-  try {
-    const page = await browser.newPage({ offline: true });
-    const unexpected = [];
-    page.on("console", message => unexpected.push(message.text()));
-    page.on("request", request => request.isNavigationRequest() || unexpected.push(request.url()));
-    await page.goto(pathToFileURL("report.html").href);
+  await openReport(executablePath, "report.html", async page => {
     assert.equal(await page.innerText("h1"), result("all.json").verdict);
     assert((await page.innerText("table")).includes(name));
     assert((await page.innerText("#machine")).includes(result("all.json").environment.kernel));
-    const counts = { img: 0, "#load circle.p99": 3, "#time svg": 3, "#runs circle.run": 6, "#runs rect.noise": 6 };
+    const counts = { img: 0, "#load circle.p99": 3, "#time svg": 6, "#runs circle.run": 6, "#runs rect.noise": 6 };
     for (const [selector, count] of Object.entries(counts)) assert.equal(await page.locator(selector).count(), count, selector);
     for (const mark of ["snapshot", "election"]) assert(await page.locator(`#time rect.${mark}`).first().isVisible(), mark);
-    const clipped = await page.$$eval("svg circle, svg text", shapes =>
-      shapes.filter(shape => {
-        const [inner, outer] = [shape, shape.ownerSVGElement].map(element => element.getBoundingClientRect());
-        return inner.left < outer.left || inner.right > outer.right || inner.top < outer.top || inner.bottom > outer.bottom;
-      }).map(shape => shape.outerHTML));
-    assert.deepEqual([...clipped, ...unexpected], []);
-    await page.screenshot({ path: "report.png", fullPage: true });
-    await page.setViewportSize({ width: 390, height: 800 });
-    assert(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), "wider than a phone");
-  } finally {
-    await browser.close();
-  }
+  });
 }
 
 await redisWithLoginAndStall();
 const failover = "failover --fault kill --groups 6 --rate 300 --seconds 1 --json failover.json -- --snapshot-every 50 --segment-mib 4";
-await Promise.all([frontend(), bench(failover)]);
+await Promise.all([frontend(), clusterWithTls(), bench(failover)]);
 await reportInBrowser();
 console.log("the harness and its report work");

@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
-use rustix::process::{Pid, Signal};
+use anyhow::{Context, Result, anyhow};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -19,9 +19,50 @@ const POLL: Duration = Duration::from_millis(10);
 /// A child that ignores its stop signal for this long is killed.
 const STOP_MAX: Duration = Duration::from_secs(30);
 
+/// A process on this machine or another.
+pub(crate) trait Process {
+    fn write_line(&mut self, line: &str) -> std::io::Result<()>;
+    fn close_input(&mut self);
+    /// With `to_group`, also signals the processes that it started.
+    fn signal(&mut self, signal: Signal, to_group: bool);
+    fn is_running(&mut self) -> bool;
+
+    /// How far its [`clock::shared_nanos`] is ahead of ours.
+    fn clock_offset(&self) -> i64 {
+        0
+    }
+
+    /// Why it cannot be reached, if its host was lost.
+    fn loss(&self) -> Option<String> {
+        None
+    }
+}
+
+impl Process for std::process::Child {
+    fn write_line(&mut self, line: &str) -> std::io::Result<()> {
+        writeln!(self.stdin.as_mut().ok_or(std::io::ErrorKind::BrokenPipe)?, "{line}")
+    }
+
+    fn close_input(&mut self) {
+        self.stdin = None;
+    }
+
+    fn signal(&mut self, signal: Signal, to_group: bool) {
+        // Once it has been reaped, its id may belong to another process.
+        if self.is_running() {
+            let kill = if to_group { kill_process_group } else { kill_process };
+            let _ = kill(Pid::from_child(self), signal);
+        }
+    }
+
+    fn is_running(&mut self) -> bool {
+        matches!(self.try_wait(), Ok(None))
+    }
+}
+
 pub(crate) struct Child {
     name: String,
-    process: std::process::Child,
+    process: Box<dyn Process>,
     stop: Signal,
     lines: Receiver<String>,
 }
@@ -31,35 +72,51 @@ pub(crate) fn this_program() -> PathBuf {
     std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into())
 }
 
+/// Starts a command with piped input and output; call this from the main thread. It gets `stop` when this process dies. Ctrl-C
+/// does not reach it, so it can still report its results.
+pub(crate) fn spawn_piped(command: &mut Command, stop: Signal) -> Result<std::process::Child> {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
+    let prepare = move || {
+        signals::unblock()?;
+        Ok(rustix::process::set_parent_process_death_signal(Some(stop))?)
+    };
+    // SAFETY: the closure makes only async-signal-safe calls and does not allocate.
+    unsafe { command.pre_exec(prepare) };
+    let program = Path::new(command.get_program()).display().to_string();
+    command.spawn().with_context(|| format!("cannot start {program}"))
+}
+
 impl Child {
-    /// Starts a command; call this from the main thread. The child gets `stop` when it is dropped or this process dies. Ctrl-C
-    /// does not reach it, so it can still report its results.
+    /// As [`spawn_piped`]. The child also gets `stop` when it is dropped.
     pub(crate) fn spawn(name: &str, command: &mut Command, stop: Signal) -> Result<Child> {
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
-        let prepare = move || {
-            signals::unblock()?;
-            Ok(rustix::process::set_parent_process_death_signal(Some(stop))?)
-        };
-        // SAFETY: the closure makes only async-signal-safe calls and does not allocate.
-        unsafe { command.pre_exec(prepare) };
-        let program = Path::new(command.get_program()).display().to_string();
-        let mut process = command.spawn().with_context(|| format!("cannot start {program}"))?;
+        let mut process = spawn_piped(command, stop)?;
         let output = BufReader::new(process.stdout.take().context("the child has no output")?);
         let (sender, lines) = sync_channel(LINES_MAX);
         std::thread::spawn(move || {
             output.lines().map_while(Result::ok).for_each(|line| _ = sender.send(line))
         });
-        Ok(Child { name: name.to_owned(), process, stop, lines })
+        Ok(Child::new(name, Box::new(process), stop, lines))
+    }
+
+    pub(crate) fn new(name: &str, process: Box<dyn Process>, stop: Signal, lines: Receiver<String>) -> Child {
+        Child { name: name.to_owned(), process, stop, lines }
     }
 
     pub(crate) fn send(&mut self, message: &impl Serialize) -> Result<()> {
-        let line = serde_json::to_string(message)?;
-        let input = self.process.stdin.as_mut().context("the child's input is closed")?;
-        writeln!(input, "{line}").with_context(|| format!("{} ended unexpectedly", self.name))
+        self.process.write_line(&serde_json::to_string(message)?).map_err(|_| self.ended())
+    }
+
+    fn ended(&self) -> anyhow::Error {
+        anyhow!(self.process.loss().unwrap_or_else(|| format!("{} ended unexpectedly", self.name)))
     }
 
     pub(crate) fn close_input(&mut self) {
-        self.process.stdin = None;
+        self.process.close_input();
+    }
+
+    /// How far its [`clock::shared_nanos`] is ahead of ours.
+    pub(crate) fn clock_offset(&self) -> i64 {
+        self.process.clock_offset()
     }
 
     /// Discards all further output.
@@ -72,7 +129,7 @@ impl Child {
         match self.lines.recv_timeout(wait) {
             Ok(line) => Ok(Some(line)),
             Err(RecvTimeoutError::Timeout) => Ok(None),
-            Err(RecvTimeoutError::Disconnected) => bail!("{} ended unexpectedly", self.name),
+            Err(RecvTimeoutError::Disconnected) => Err(self.ended()),
         }
     }
 
@@ -86,24 +143,19 @@ impl Child {
     }
 
     pub(crate) fn signal(&mut self, signal: Signal) {
-        // Once it has been reaped, its id may belong to another process.
-        if matches!(self.process.try_wait(), Ok(None)) {
-            let _ = rustix::process::kill_process(Pid::from_child(&self.process), signal);
-        }
+        self.process.signal(signal, false);
     }
 
     /// Signals the child and the processes that it started.
     pub(crate) fn signal_group(&mut self, signal: Signal) {
-        if matches!(self.process.try_wait(), Ok(None)) {
-            let _ = rustix::process::kill_process_group(Pid::from_child(&self.process), signal);
-        }
+        self.process.signal(signal, true);
     }
 
     /// Returns whether the child exited in time.
     pub(crate) fn wait(&mut self, timeout: Duration) -> bool {
         self.ignore_output();
         let start = clock::now_nanos();
-        while matches!(self.process.try_wait(), Ok(None)) {
+        while self.process.is_running() {
             if clock::since(start) > timeout {
                 return false;
             }
@@ -117,8 +169,8 @@ impl Drop for Child {
     fn drop(&mut self) {
         self.signal(self.stop);
         if !self.wait(STOP_MAX) {
-            let _ = self.process.kill();
-            let _ = self.process.wait();
+            self.signal(Signal::KILL);
+            self.wait(STOP_MAX);
         }
     }
 }

@@ -43,6 +43,12 @@ impl DataDir {
         }
     }
 
+    /// A temporary directory inside `parent`.
+    pub(crate) fn within(parent: &Path) -> Result<DataDir> {
+        let parent = parent.canonicalize().with_context(|| format!("cannot use {}", parent.display()))?;
+        DataDir::temporary(&[parent])
+    }
+
     fn given(path: &Path) -> Result<DataDir> {
         fs::create_dir_all(path)
             .with_context(|| format!("cannot create the directory {}", path.display()))?;

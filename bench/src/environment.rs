@@ -90,7 +90,7 @@ impl Environment {
             commit: env!("LOGDRIVE_BUILT_COMMIT").to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             build: if cfg!(debug_assertions) { "debug" } else { "release" }.to_owned(),
-            command_line: std::env::args_os().map(|word| redact(&word.to_string_lossy())).collect(),
+            command_line: command_line(),
             started_unix_seconds: crate::clock::unix_seconds(),
         }
     }
@@ -145,6 +145,10 @@ impl Environment {
         }
         warnings
     }
+}
+
+pub(crate) fn command_line() -> Vec<String> {
+    std::env::args_os().map(|word| redact(&word.to_string_lossy())).collect()
 }
 
 fn unknown() -> String {
@@ -204,6 +208,13 @@ pub(crate) fn disk_use_bytes(directory: &Path) -> u64 {
         Err(_) => 0,
     };
     entries.filter_map(Result::ok).map(bytes).sum()
+}
+
+/// The size of a directory's file system.
+pub(crate) fn total_bytes(directory: &Path) -> Result<u64> {
+    let space =
+        rustix::fs::statvfs(directory).with_context(|| format!("cannot examine {}", directory.display()))?;
+    Ok(space.f_blocks.saturating_mul(space.f_frsize))
 }
 
 /// RLIMIT_MEMLOCK, or `None` if it is unlimited or this process is exempt.

@@ -14,6 +14,7 @@ mod disk_probe;
 mod environment;
 mod failover;
 mod format;
+mod hosts;
 mod latency;
 mod load;
 mod machine;
@@ -24,6 +25,7 @@ mod report;
 mod results;
 mod run;
 mod signals;
+mod slow_disk;
 mod snapshot;
 mod space;
 mod stats;
@@ -50,8 +52,11 @@ pub fn main() -> ExitCode {
     // The allocator of the `logdrive` binary, so that the figures apply to real nodes.
     logdrive_support::allocator::tune();
     logdrive::runtime::abort_on_panics();
+    // Nodes in processes of their own are killed and cut off on purpose, and would warn about that.
+    let level =
+        if std::env::args_os().nth(1).is_some_and(|command| command == "node") { "error" } else { "warn" };
     tracing_subscriber::fmt()
-        .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn")))
+        .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(level)))
         .with_ansi(false)
         .with_writer(|| terminal::StderrLog)
         .init();
@@ -59,6 +64,7 @@ pub fn main() -> ExitCode {
         terminal::error(&format!("logdrive-bench: {error:#}"));
         if error.is::<report::CheckFailed>() { CHECK_FAILED } else { 1 }
     });
+    hosts::disconnect();
     directory::remove_temporary();
     ExitCode::from(signals::exit_code().filter(|_| code != CHECK_FAILED).unwrap_or(code))
 }
@@ -68,7 +74,7 @@ fn execute() -> Result<u8> {
     let variants = cli::sweep::expand(cli::resolve_alias(std::env::args_os().collect()))?;
     signals::install()?;
     let check_passed = match &Cli::parse_from(&variants[0].arguments).command {
-        Command::Run(_) => run::run(&mut variants.into_iter().filter_map(plan).collect::<Vec<_>>()),
+        Command::Run(_) => run::run(&mut variants.into_iter().filter_map(plan).collect::<Result<Vec<_>>>()?),
         Command::Compare(arguments) => {
             let is_worse = compare::run(arguments)? == stats::Verdict::Worse;
             return Ok(if is_worse && arguments.fail_if_worse { WORSE } else { 0 });
@@ -84,12 +90,18 @@ fn execute() -> Result<u8> {
         Command::Disk(arguments) => disk_probe::run(arguments).map(|()| true),
         Command::Generator => load::generator::run().map(|()| true),
         Command::Worker(arguments) => run::worker::run(arguments).map(|()| true),
-        Command::Node(arguments) => failover::node::run(arguments).map(|()| true),
+        Command::Node(arguments) => run::process::node::run(arguments).map(|()| true),
+        Command::Agent { remove_program } => hosts::agent::run(*remove_program).map(|()| true),
     }?;
     Ok(if check_passed { 0 } else { CHECK_FAILED })
 }
 
-fn plan(variant: cli::sweep::Variant) -> Option<run::PointPlan> {
+fn plan(variant: cli::sweep::Variant) -> Option<Result<run::PointPlan>> {
     let Command::Run(arguments) = Cli::parse_from(&variant.arguments).command else { return None };
-    Some(run::PointPlan { arguments: *arguments, choices: variant.choices })
+    let words = variant.arguments.iter().skip(2).map(|word| word.to_string_lossy().into_owned());
+    Some(
+        arguments
+            .resolve(words.collect())
+            .map(|arguments| run::PointPlan { arguments, choices: variant.choices }),
+    )
 }

@@ -2,12 +2,16 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use clap::ValueEnum;
 use logdrive::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
+use logdrive::core::ErasedDisk;
 use logdrive::kv::{Command, Condition, DigestMachine, KvMachine, Query};
 use logdrive::runtime::{Engine, NodeSettings, Service, StartError, StartOptions};
 use logdrive_shard::GroupId;
+
+use crate::slow_disk::SlowDisk;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -57,7 +61,21 @@ pub(crate) fn start(
     applied: Arc<AtomicU64>,
     services: Vec<Box<Service>>,
 ) -> Result<Engine, StartError> {
+    start_slowed(settings, kind, applied, services, Duration::ZERO)
+}
+
+/// As [`start`], with a delay for each durable write of the logs.
+pub(crate) fn start_slowed(
+    settings: NodeSettings,
+    kind: MachineKind,
+    applied: Arc<AtomicU64>,
+    services: Vec<Box<Service>>,
+    delay: Duration,
+) -> Result<Engine, StartError> {
     let mut options = StartOptions::default();
+    if !delay.is_zero() {
+        options.wrap_log_disk = Some(Arc::new(move |ring| ErasedDisk::new(SlowDisk::new(ring, delay))));
+    }
     (options.services, options.glommio) = (services, false);
     Engine::start_with_options(settings, move |_| CountingMachine::new(kind, Arc::clone(&applied)), options)
 }

@@ -56,7 +56,7 @@ impl LogReport {
 }
 
 /// The raw disk's figures for one write size and queue depth.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, serde::Deserialize)]
 pub(crate) struct ProbeReport {
     pub(crate) write_bytes: u64,
     pub(crate) in_flight: u32,

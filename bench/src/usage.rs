@@ -86,6 +86,57 @@ impl Usage {
     }
 }
 
+/// The machine's busy and total CPU time, in ticks.
+pub(crate) fn machine_ticks() -> Option<(f64, f64)> {
+    let MachineTicks { busy, idle, steal } = parse_stat(&std::fs::read_to_string("/proc/stat").ok()?)?;
+    Some(((busy + steal) as f64, (busy + idle + steal) as f64))
+}
+
+/// The CPU seconds of this process's threads whose name is `prefix` and a number, in the order of their ids.
+pub(crate) fn thread_seconds(prefix: &str) -> Vec<f64> {
+    let seconds = |task: std::fs::DirEntry| {
+        let name = std::fs::read_to_string(task.path().join("comm")).ok()?;
+        name.trim_end().strip_prefix(prefix)?.parse::<u16>().ok()?;
+        let stat = std::fs::read_to_string(task.path().join("stat")).ok()?;
+        let ticks = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2).flat_map(str::parse::<f64>);
+        Some(ticks.sum::<f64>() / ticks_per_second())
+    };
+    std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(seconds).collect()
+}
+
+/// The bytes that were written to the block device under a directory, by anyone.
+pub(crate) fn device_written_bytes(directory: &std::path::Path) -> Option<f64> {
+    let device = rustix::fs::stat(directory).ok()?.st_dev;
+    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    let stat = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
+    Some(stat.split_ascii_whitespace().nth(6)?.parse::<f64>().ok()? * 512.0)
+}
+
+/// The counters of a network interface.
+#[derive(Clone, Copy, Debug, Serialize, serde::Deserialize)]
+pub(crate) struct Traffic {
+    pub(crate) received_bytes: f64,
+    pub(crate) sent_bytes: f64,
+    /// What it carries in each direction, if it says.
+    pub(crate) bytes_per_s_max: Option<f64>,
+}
+
+/// The traffic of each network interface except loopback, by name.
+pub(crate) fn traffic() -> std::collections::BTreeMap<String, Traffic> {
+    let interface = |line: &str| {
+        let (name, counts) = line.trim_start().split_once(':').filter(|(name, _)| *name != "lo")?;
+        let counts: Vec<f64> = counts.split_ascii_whitespace().flat_map(str::parse).collect();
+        let megabits = std::fs::read_to_string(format!("/sys/class/net/{name}/speed")).ok();
+        let megabits = megabits.and_then(|text| text.trim().parse::<f64>().ok()).filter(|speed| *speed > 0.0);
+        let (received_bytes, sent_bytes) = (*counts.first()?, *counts.get(8)?);
+        Some((
+            name.to_owned(),
+            Traffic { received_bytes, sent_bytes, bytes_per_s_max: megabits.map(|m| m * 125_000.0) },
+        ))
+    };
+    std::fs::read_to_string("/proc/net/dev").unwrap_or_default().lines().filter_map(interface).collect()
+}
+
 fn ticks_per_second() -> f64 {
     // SAFETY: sysconf takes no pointers.
     let ticks = unsafe { libc::sysconf(libc::_SC_CLK_TCK) };

@@ -4,6 +4,8 @@
 mod benchmarks;
 mod common;
 mod frontend;
+mod hosts;
 mod load;
 mod run;
 mod studies;
+mod workloads;

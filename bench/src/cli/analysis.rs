@@ -51,6 +51,8 @@ pub(crate) enum TuningGoal {
     Latency,
     /// The most requests per second.
     Throughput,
+    /// The snapshot settings with the most requests per second (at a fixed --rate, the lowest p99) within --restart and --disk.
+    Snapshots,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -61,6 +63,19 @@ pub(crate) struct TuneArgs {
     /// A latency limit that the settings must meet, such as p99=5ms.
     #[arg(long, value_parser = units::limit)]
     pub(crate) limit: Option<LatencyLimit>,
+    /// With --for snapshots: the size of all values on one node (default: as --key-count and --value give it).
+    #[arg(long, value_name = "SIZE", value_parser = units::large_size)]
+    pub(crate) state: Option<u64>,
+    /// With --for snapshots: the longest that a node may take to restart after a crash.
+    #[arg(long, value_name = "TIME", value_parser = positive_seconds)]
+    pub(crate) restart: Option<f64>,
+    /// With --for snapshots: the most disk space that a node may use.
+    #[arg(long, value_name = "SIZE", value_parser = units::large_size)]
+    pub(crate) disk: Option<u64>,
+    /// With --for snapshots: try these values of a key of node.toml, as in snapshots.at_once=1,2,8, instead of the tuner's own
+    /// candidates. May be repeated; all combinations are tried.
+    #[arg(long, value_name = "KEY=VALUE,...")]
+    pub(crate) set: Vec<logdrive_config::Setting>,
     /// Put the result into this node.toml, with the evidence as comments; the rest of the file is kept.
     #[arg(long, value_name = "FILE")]
     pub(crate) write: Option<PathBuf>,

@@ -1,7 +1,9 @@
 //! The command line.
 
 mod analysis;
+mod hosts;
 mod run;
+mod settings;
 pub(crate) mod sweep;
 mod units;
 
@@ -16,6 +18,7 @@ use crate::output::OutputArgs;
 use crate::results::ReportArgs;
 
 pub(crate) use self::analysis::{ChildArgs, CompareArgs, FailoverArgs, FailoverFault, TuneArgs, TuningGoal};
+pub(crate) use self::hosts::{HostArgs, HostName};
 pub(crate) use self::run::{ClusterArgs, LoadArgs, RunArgs, Switch};
 
 /// Benchmarks for logdrive: a whole cluster, or the log, snapshots and disk in isolation.
@@ -35,7 +38,7 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Put a cluster under load: in this process, a running one, or Redis.
+    /// Put a cluster under load: in this process, on your servers, a running one, or Redis.
     ///
     /// By default three nodes run in this process, with real TCP on loopback and durable logs, and each client waits for its
     /// answer (a closed loop). --rate sends on a schedule instead, and --limit searches for the highest rate under a latency
@@ -76,9 +79,15 @@ pub(crate) enum Command {
     /// One side of a comparison, started by `compare` and `tune`.
     #[command(hide = true)]
     Worker(ChildArgs),
-    /// A node, started by `failover`.
+    /// A node in a process of its own.
     #[command(hide = true)]
     Node(ChildArgs),
+    /// Starts nodes and generators on a host of `--hosts` or `--load-hosts`.
+    #[command(hide = true)]
+    Agent {
+        #[arg(long)]
+        remove_program: bool,
+    },
 }
 
 /// Settings of the log.

@@ -5,13 +5,15 @@ use std::path::PathBuf;
 use anyhow::{Result, anyhow};
 use clap::{Args, Parser, ValueEnum, value_parser};
 use logdrive::api::TimingPreset;
+use logdrive_config::Setting;
 
 use super::LogArgs;
+use super::hosts::HostArgs;
 use super::units::{self, VALUE_BYTES, count, positive_seconds, seconds, size};
 use crate::latency::LatencyLimit;
 use crate::load::{
     Arrivals, CLOSED_LOOP_CLIENTS, DATA_BYTES_MAX, KeyDistribution, OPEN_LOOP_CLIENTS, ReadMode, Sizes,
-    Workload,
+    Workload, WriteKind, Ycsb,
 };
 use crate::machine::{KEYS_PER_GROUP, MachineKind};
 use crate::output::ReportOutputArgs;
@@ -28,6 +30,13 @@ pub(crate) struct RunArgs {
     /// Seconds under load before the measurement (default: 3; with --limit, 1).
     #[arg(long, value_parser = seconds)]
     pub(crate) warmup: Option<f64>,
+    /// Before the warm-up, keep up the load until snapshots and reclaiming are steady, for at most this long (default: 60s
+    /// with the default load, cluster and warm-up; otherwise 0).
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    pub(crate) settle: Option<f64>,
+    /// Watch the nodes' disk use; then kill node 1 and time its restart. Implies --on processes.
+    #[arg(long)]
+    pub(crate) restart: bool,
     /// Runs per point; the report shows medians and spread.
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=1000))]
     pub(crate) repeat: u32,
@@ -58,12 +67,23 @@ pub(crate) struct RunArgs {
     pub(crate) load: LoadArgs,
     #[command(flatten, next_help_heading = "Cluster")]
     pub(crate) cluster: ClusterArgs,
+    #[command(flatten, next_help_heading = "Several machines")]
+    pub(crate) hosts: HostArgs,
+    /// What all this was parsed from, for child processes.
+    #[arg(skip)]
+    pub(crate) words: Vec<String>,
 }
 
 #[derive(Args, Clone, Debug, PartialEq)]
 pub(crate) struct LoadArgs {
     #[arg(long, default_value = "process", value_name = "TARGET", help = ON_HELP)]
     pub(crate) on: String,
+    /// Use TLS, and trust the authorities in this PEM file (with rediss://, by default those of the system).
+    #[arg(long, value_name = "FILE")]
+    pub(crate) ca: Option<PathBuf>,
+    /// A workload of YCSB. It sets the defaults of --reads, --keys, --writes and the value's size.
+    #[arg(long, value_enum, ignore_case = true)]
+    pub(crate) ycsb: Option<Ycsb>,
     /// Open loop: requests per second, sent on schedule whether or not earlier ones were answered.
     #[arg(long, value_parser = count::<u64>(1..=100_000_000))]
     pub(crate) rate: Option<u64>,
@@ -79,15 +99,21 @@ pub(crate) struct LoadArgs {
     /// Maximum number of runs in a search.
     #[arg(long, default_value_t = 16, value_parser = value_parser!(u32).range(1..=100), requires = "limit")]
     pub(crate) steps: u32,
-    /// Percentage of requests that are reads.
-    #[arg(long, default_value = "0%", value_parser = units::share)]
-    pub(crate) reads: f64,
+    /// Percentage of requests that are reads (default: 0%).
+    #[arg(long, value_parser = units::share)]
+    pub(crate) reads: Option<f64>,
+    /// What the other requests do (default: update).
+    #[arg(long, value_enum)]
+    pub(crate) writes: Option<WriteKind>,
+    /// Write every key before the run, as a load with reads does anyway.
+    #[arg(long)]
+    pub(crate) preload: bool,
     /// How reads are answered.
     #[arg(long, value_enum, default_value_t = ReadMode::Linearizable)]
     pub(crate) read_policy: ReadMode,
-    /// Distribution of the keys.
-    #[arg(long, value_enum, default_value_t = KeyDistribution::Uniform)]
-    pub(crate) keys: KeyDistribution,
+    /// Distribution of the keys (default: uniform).
+    #[arg(long, value_enum)]
+    pub(crate) keys: Option<KeyDistribution>,
     /// Distinct keys (default: 64 per group; fewer if their values would exceed 256 MiB).
     #[arg(long, value_parser = count::<u64>(1..=1_000_000_000))]
     pub(crate) key_count: Option<u64>,
@@ -96,9 +122,11 @@ pub(crate) struct LoadArgs {
     pub(crate) value: Option<Sizes>,
     /// The same as --value with one size.
     #[arg(long, default_value_t = 128, value_parser = size(VALUE_BYTES))]
+    #[arg(default_value_if("ycsb", clap::builder::ArgPredicate::IsPresent, "1000"))]
     pub(crate) payload: u32,
-    /// Generator processes that share the load; their results are merged (default: 1; a closed loop in this process needs none).
-    #[arg(long, value_parser = value_parser!(u32).range(1..=64))]
+    /// Generator processes that share the load; their results are merged (default: 1, or on other hosts one for each core of a node;
+    /// a closed loop of uniform keys in this process needs none).
+    #[arg(long, value_parser = value_parser!(u32).range(1..=i64::from(GENERATORS_MAX)))]
     pub(crate) generators: Option<u32>,
     /// First CPU to pin the generators to (default: the one after the pinned nodes, if there are enough).
     #[arg(long, value_name = "CPU", value_parser = value_parser!(u16).range(0..=959))]
@@ -108,19 +136,23 @@ pub(crate) struct LoadArgs {
     pub(crate) connections: u32,
 }
 
-const ON_HELP: &str = "What to load: `process` (nodes in this process), `core` (their cores in one thread, without \
-    executors or sockets), `dev` (a `logdrive dev` started for the run), HOST:PORT (a running cluster) \
-    or redis://[USER:PASSWORD@]HOST[:PORT][/DB]";
+const ON_HELP: &str = "What to load: `process` (nodes in this process), `processes` (one for each node), `core` (their \
+    cores in one thread, without executors or sockets), `dev` (a `logdrive dev` started for the run), HOST:PORT (a running \
+    cluster) or redis[s]://[USER:PASSWORD@]HOST[:PORT][/DB]";
+const GENERATORS_MAX: u32 = 64;
 
 #[derive(Args, Clone, Debug, PartialEq)]
 pub(crate) struct ClusterArgs {
-    /// Number of nodes.
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=7))]
+    /// Number of nodes; with --hosts, by default all of them.
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=9))]
     pub(crate) nodes: u32,
+    /// Replicas of each group (default: one on every node).
+    #[arg(long, value_parser = value_parser!(u32).range(1..=9))]
+    pub(crate) replicas: Option<u32>,
     /// Executor threads per node.
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..=256))]
     pub(crate) cores_per_node: u16,
-    /// Raft groups, each replicated on every node.
+    /// Raft groups.
     #[arg(long, default_value_t = 1024, value_parser = count::<u64>(1..=1_000_000))]
     pub(crate) groups: u64,
     /// State machine of the groups (default: digest; with reads, kv).
@@ -141,8 +173,23 @@ pub(crate) struct ClusterArgs {
     /// Round-trip time added between the nodes, such as 200ms.
     #[arg(long, default_value = "0", value_parser = units::delay)]
     pub(crate) rtt: f64,
+    /// Time added to each durable write of every log, such as 5ms.
+    #[arg(long, default_value = "0", value_name = "TIME", value_parser = units::delay)]
+    pub(crate) slow_disk: f64,
+    /// Time added to each durable write of the last node, which then leads no group.
+    #[arg(long, default_value = "0", value_name = "TIME", value_parser = units::delay)]
+    pub(crate) slow_follower: f64,
+    /// Set a key of node.toml, as in --set snapshots.at_once=1,2,8. May be repeated, and overrides the other options.
+    #[arg(long, value_name = "KEY=VALUE")]
+    pub(crate) set: Vec<Setting>,
     #[command(flatten)]
     pub(crate) log: LogArgs,
+    /// The first CPU of the first pinned node.
+    #[arg(skip)]
+    pub(crate) pin_from: usize,
+    /// Each node has a host of its own.
+    #[arg(skip)]
+    pub(crate) has_hosts: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -166,7 +213,37 @@ impl RunArgs {
             anyhow!("{reason} (see `logdrive-bench run --help`; only `run` itself takes lists)")
         })?;
         arguments.cluster.log.check()?;
-        Ok(arguments)
+        arguments.resolve(options.to_vec())
+    }
+
+    /// Whether the benchmark's own nodes get the load, with executors and sockets.
+    pub(crate) fn has_own_nodes(&self) -> bool {
+        matches!(self.load.on.as_str(), "process" | "processes")
+    }
+
+    /// Whether neither the load nor the cluster was changed.
+    pub(crate) fn is_default(&self) -> bool {
+        RunArgs::from_options(&[])
+            .is_ok_and(|defaults| self.load == defaults.load && self.cluster == defaults.cluster)
+    }
+
+    pub(crate) fn settle_seconds(&self) -> f64 {
+        let is_automatic =
+            self.is_default() && self.warmup.is_none() && self.start_at.is_none() && !self.soak;
+        self.settle.unwrap_or(if is_automatic { 60.0 } else { 0.0 })
+    }
+
+    /// The hosts of the generators; none stands for this machine.
+    pub(crate) fn load_hosts(&self) -> &[super::hosts::HostName] {
+        if self.hosts.load_hosts.is_empty() { self.node_hosts() } else { &self.hosts.load_hosts }
+    }
+
+    pub(crate) fn node_hosts(&self) -> &[super::hosts::HostName] {
+        self.hosts.hosts.get(..self.cluster.nodes as usize).unwrap_or_default()
+    }
+
+    pub(crate) fn reads(&self) -> f64 {
+        self.load.reads.or(self.load.ycsb.map(Ycsb::reads)).unwrap_or(0.0)
     }
 
     pub(crate) fn seconds(&self) -> f64 {
@@ -179,7 +256,10 @@ impl RunArgs {
     }
 
     pub(crate) fn generators(&self) -> u32 {
-        self.load.generators.unwrap_or(1)
+        let hosts = self.load_hosts().len() as u32;
+        self.load
+            .generators
+            .unwrap_or((hosts * u32::from(self.cluster.cores_per_node)).clamp(1, GENERATORS_MAX))
     }
 
     pub(crate) fn value(&self) -> Sizes {
@@ -187,11 +267,7 @@ impl RunArgs {
     }
 
     pub(crate) fn machine(&self) -> MachineKind {
-        self.cluster.machine.unwrap_or(if self.load.reads > 0.0 {
-            MachineKind::Kv
-        } else {
-            MachineKind::Digest
-        })
+        self.cluster.machine.unwrap_or(if self.reads() > 0.0 { MachineKind::Kv } else { MachineKind::Digest })
     }
 
     /// The load that these arguments ask for.
@@ -201,14 +277,15 @@ impl RunArgs {
         let is_open = load.rate.is_some() || load.limit.is_some();
         let clients = if is_open { OPEN_LOOP_CLIENTS.min(fitting as u32) } else { CLOSED_LOOP_CLIENTS };
         // In this process every group gets a key, even if that exceeds the size bound.
-        let least = if load.on == "process" { groups } else { 1 };
+        let least = if self.has_own_nodes() { groups } else { 1 };
         Workload {
             rate: load.rate.map(|rate| rate as f64),
             arrivals: load.arrivals,
             clients: load.clients.unwrap_or(clients),
-            reads: load.reads,
+            reads: self.reads(),
+            writes: load.writes.or(load.ycsb.map(Ycsb::writes)).unwrap_or_default(),
             read_policy: load.read_policy,
-            keys: load.keys,
+            keys: load.keys.or(load.ycsb.map(Ycsb::keys)).unwrap_or(KeyDistribution::Uniform),
             key_count: load.key_count.unwrap_or((groups * KEYS_PER_GROUP).min(fitting).max(least)),
             value,
             seed: self.seed,
@@ -224,7 +301,14 @@ impl ClusterArgs {
         self.nodes * u32::from(self.cores_per_node)
     }
 
+    /// The executors that share a machine.
+    pub(crate) fn cores_per_machine(&self) -> u32 {
+        if self.has_hosts { self.cores_per_node.into() } else { self.cores() }
+    }
+
+    /// Call it on a node's machine.
     pub(crate) fn is_pinned(&self) -> bool {
-        self.pin != Switch::Off && self.cores() as usize <= crate::environment::cores()
+        self.pin != Switch::Off
+            && self.pin_from + self.cores_per_machine() as usize <= crate::environment::cores()
     }
 }

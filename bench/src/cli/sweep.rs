@@ -7,8 +7,9 @@ use anyhow::{Result, bail};
 use crate::load::endpoint::redact;
 
 const POINTS_MAX: usize = 256;
-/// A comma in these is part of a path.
-const PATHS: [&str; 4] = ["--dir", "--json", "--html", "--logdrive"];
+/// A comma in these is part of the value.
+const WHOLE: [&str; 9] =
+    ["--dir", "--json", "--html", "--logdrive", "--ca", "--hosts", "--load-hosts", "--hosts-dir", "--ssh"];
 
 /// One combination of the lists' items.
 #[derive(Clone, Debug, Default)]
@@ -31,10 +32,11 @@ pub(crate) fn expand(arguments: Vec<OsString>) -> Result<Vec<Variant>> {
         let (option, list) =
             text.split_once('=').filter(|_| text.starts_with("--")).unwrap_or((previous, text));
         previous = text;
-        if !option.starts_with("--") || PATHS.contains(&option) || !list.contains(',') {
+        if !option.starts_with("--") || WHOLE.contains(&option) || !list.contains(',') {
             variants.iter_mut().for_each(|variant| variant.arguments.push(argument.clone()));
             continue;
         }
+        let (name, list) = list.split_once('=').filter(|_| option == "--set").unwrap_or((&option[2..], list));
         let items = items(option, list)?;
         if variants.len() * items.len() > POINTS_MAX {
             bail!("the lists make more than {POINTS_MAX} combinations: shorten them");
@@ -43,7 +45,7 @@ pub(crate) fn expand(arguments: Vec<OsString>) -> Result<Vec<Variant>> {
         let choose = |variant: &Variant, item: &str| {
             let mut variant = variant.clone();
             variant.arguments.push(format!("{prefix}{item}").into());
-            variant.choices.push(format!("{}={}", &option[2..], redact(item)));
+            variant.choices.push(format!("{name}={}", redact(item)));
             variant
         };
         variants =
@@ -77,6 +79,9 @@ mod tests {
         assert_eq!(variants.len(), 4);
         assert_eq!(variants[1].arguments, ["b", "run", "--groups=1", "--json", "a,b", "--limit", "p50=2ms"]);
         assert_eq!(variants[2].choices, ["groups=2", "limit=p99=1ms"]);
+        let variants = expanded("b run --hosts a,b --set log.a=1,2 --set=b=3").unwrap();
+        assert_eq!(variants[1].arguments, ["b", "run", "--hosts", "a,b", "--set", "log.a=2", "--set=b=3"]);
+        assert_eq!((variants.len(), &variants[1].choices[..]), (2, &["log.a=2".to_owned()][..]));
         assert_eq!(expanded("b snapshot --keys 1,2").unwrap().len(), 1);
     }
 

@@ -22,7 +22,7 @@ fn split(text: &str) -> Option<(f64, String)> {
 fn scaled(text: &str, base: f64, suffixes: &[&str]) -> Option<f64> {
     let (number, unit) = split(text)?;
     let prefix = suffixes.iter().find_map(|suffix| unit.strip_suffix(suffix)).unwrap_or(&unit);
-    let power = ["", "k", "m", "g"].iter().position(|known| *known == prefix)?;
+    let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == prefix)?;
     let value = number * base.powi(power as i32);
     (power > 0 || value.fract() == 0.0).then_some(value.round())
 }
@@ -54,6 +54,12 @@ pub(crate) fn size(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u32, S
         let value = scaled(text, 1024.0, &["ib", "b"]).ok_or("expected a size such as 128, 256k or 2m")?;
         within(value, &range, format::bytes)
     }
+}
+
+/// A size of state or of a disk.
+pub(crate) fn large_size(text: &str) -> Result<u64, String> {
+    let value = scaled(text, 1024.0, &["ib", "b"]).ok_or("expected a size such as 500MiB or 50GiB")?;
+    within(value, &(1 << 16..=1 << 50), format::bytes)
 }
 
 /// `128` or `100..4k`.

@@ -46,7 +46,7 @@ fn compare_binaries(arguments: &CompareArgs, mode: LaunchMode) -> Result<Verdict
     let figure =
         arguments.figure.unwrap_or(if workload.rate.is_some() { Figure::P99 } else { Figure::Throughput });
     let directory = DataDir::prepare(arguments.output.data.dir.as_deref())?;
-    let mut results = Results::new("compare", crate::run::environment(&directory)?);
+    let mut results = crate::run::describe_machines("compare", &parsed[0], Some(&directory))?;
     warnings.into_iter().for_each(|warning| results.warn(warning));
     results.title = format!("{}; rounds of {} s", workload.describe(), arguments.round);
     let mut progress = ProgressDisplay::new(2 * arguments.pairs);

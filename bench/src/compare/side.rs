@@ -70,7 +70,8 @@ pub(crate) struct Side {
 
 /// Parses options for `run` and refuses those that make no sense when another command decides the rounds.
 pub(crate) fn parse_options(options: &[String]) -> Result<RunArgs> {
-    const FOREIGN: [&str; 11] = [
+    const FOREIGN: [&str; 12] = [
+        "--restart",
         "--seconds",
         "--minutes",
         "--warmup",

@@ -1,6 +1,5 @@
 //! `failover`: injects a fault into a node under load and times the recovery of each group that it led.
 
-pub(crate) mod node;
 mod trial;
 
 use anyhow::{Result, bail, ensure};
@@ -60,13 +59,12 @@ impl Prediction {
 /// `logdrive-bench failover`.
 pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
     arguments.output.check()?;
-    let (options, parsed) = run_options(arguments)?;
+    let parsed = run_options(arguments)?;
     let (cluster, workload) = (&parsed.cluster, parsed.workload());
     let warnings = target::validate(&parsed)?;
-    let mut timing = Config::default();
-    cluster.timing.apply_to(&mut timing);
+    let timing = parsed.engine_keys()?.core.shard;
     let directory = DataDir::prepare(arguments.output.data.dir.as_deref())?;
-    let mut results = Results::new("failover", crate::run::environment(&directory)?);
+    let mut results = crate::run::describe_machines("failover", &parsed, Some(&directory))?;
     warnings.into_iter().for_each(|warning| results.warn(warning));
     let nodes = describe_cluster(cluster);
     results.title = format!("{nodes}, {} timing; {}", cli::timing_name(cluster.timing), workload.describe());
@@ -79,7 +77,7 @@ pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
         reports.push(FaultReport { fault: name.clone(), predicted, groups: Vec::new() });
         for _ in 0..arguments.repeat {
             directory.clear()?;
-            let mut trial = FaultTrial::start(&parsed, &options, directory.path(), fault, arguments.seconds)?;
+            let mut trial = FaultTrial::start(&parsed, directory.path(), fault, arguments.seconds)?;
             let run = trial.run(&timing, &mut progress)?;
             signals::check()?;
             progress.finish_step();
@@ -121,8 +119,8 @@ pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
     results.deliver_after(outcome, &arguments.output)
 }
 
-/// The options of `run` that describe the cluster and the load, as words and parsed.
-fn run_options(arguments: &FailoverArgs) -> Result<(Vec<String>, RunArgs)> {
+/// The options of `run` that describe the cluster and the load.
+fn run_options(arguments: &FailoverArgs) -> Result<RunArgs> {
     let own = format!(
         "--groups={} --rate={} --timing={}",
         arguments.groups,
@@ -132,14 +130,15 @@ fn run_options(arguments: &FailoverArgs) -> Result<(Vec<String>, RunArgs)> {
     let options = [cli::words(&own), arguments.options.clone()].concat();
     let parsed = parse_options(&options)?;
     let cluster = &parsed.cluster;
-    ensure!(parsed.load.on == "process", "failover starts its own nodes: leave out --on");
+    ensure!(parsed.has_own_nodes(), "failover starts its own nodes: leave out --on");
     ensure!(cluster.nodes >= 3, "a cluster needs at least 3 --nodes to survive the loss of one");
+    ensure!(cluster.replicas.is_none(), "failover keeps a replica on every node: leave out --replicas");
     ensure!(
         cluster.groups >= cluster.nodes.into(),
         "every node must lead a group: use --groups {} or more",
         cluster.nodes
     );
-    Ok((options, parsed))
+    Ok(parsed)
 }
 
 fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config) {

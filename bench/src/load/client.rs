@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io::Write;
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use rustix::event::{PollFd, Timespec};
@@ -13,6 +14,7 @@ use super::recorder::RunTotals;
 use super::request::{LoadRequest, Operation};
 use super::resp::{self, RespValue};
 use super::routes::Routes;
+use super::tls;
 use crate::clock;
 use crate::format::value_name;
 use crate::payload::{Payloads, SEQUENCE_BYTES};
@@ -33,6 +35,7 @@ pub(super) struct ClusterClient<'a> {
     job: &'a GeneratorJob,
     routes: Routes,
     setup: Vec<Vec<String>>,
+    tls: Option<Arc<rustls::ClientConfig>>,
     /// `job.connections` entries per node, opened on demand.
     connections: Vec<Option<PipelinedConnection>>,
     /// Refused requests, by the time of their next attempt. They count as outstanding, which bounds the queue.
@@ -62,6 +65,7 @@ impl<'a> ClusterClient<'a> {
             job,
             routes,
             setup,
+            tls: job.endpoint.authorities.as_deref().map(tls::config).transpose()?,
             connections: Vec::new(),
             retries: VecDeque::new(),
             withheld: None,
@@ -88,8 +92,10 @@ impl<'a> ClusterClient<'a> {
     fn open(&mut self, place: usize, now: u64) -> Result<()> {
         self.connections.resize_with(self.routes.nodes.len() * self.job.connections, || None);
         if self.connections[place].is_none() {
-            let opened =
-                PipelinedConnection::open(self.routes.nodes[place / self.job.connections], &self.setup, now);
+            let node = place / self.job.connections;
+            let session =
+                self.tls.as_ref().map(|config| tls::session(config, &self.routes.hosts[node])).transpose()?;
+            let opened = PipelinedConnection::open(self.routes.nodes[node], session, &self.setup, now);
             self.connections[place] = Some(opened.context("cannot open a socket (lower --connections?)")?);
         }
         Ok(())
@@ -176,6 +182,7 @@ impl<'a> ClusterClient<'a> {
             return Ok(());
         }
         let (mut rest, mut refused) = (&connection.input[..], Vec::new());
+        let mut modified = Vec::new();
         while let Some(reply) = resp::take(&mut rest)? {
             match (connection.waiting.pop_front().and_then(|(_, request)| request), reply) {
                 (None, RespValue::Error(error)) => return Err(refusal(&self.routes.nodes[node], error)),
@@ -185,12 +192,21 @@ impl<'a> ClusterClient<'a> {
                 }
                 (Some(request), reply) => {
                     count_reply(&mut self.totals, self.job, &request, &reply);
-                    self.outstanding -= 1;
-                    done.push(request);
+                    if let Operation::ReadToModify { bytes } = request.kind {
+                        modified.push(LoadRequest {
+                            kind: Operation::Write { bytes },
+                            redirects: 0,
+                            ..request
+                        });
+                    } else {
+                        self.outstanding -= 1;
+                        done.push(request);
+                    }
                 }
             }
         }
         connection.input.drain(..connection.input.len() - rest.len());
+        modified.into_iter().try_for_each(|request| self.send(request, None, now))?;
         refused.into_iter().try_for_each(|(request, error)| self.on_refusal(request, node, &error, now))
     }
 

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use rustix::event::{PollFd, PollFlags};
+use rustls::ClientConnection;
 use socket2::{Domain, Socket, Type};
 
 use super::request::LoadRequest;
@@ -12,6 +13,7 @@ use super::resp;
 
 pub(super) struct PipelinedConnection {
     stream: TcpStream,
+    tls: Option<ClientConnection>,
     output: Vec<u8>,
     /// Bytes of `output` already written to the socket.
     written: usize,
@@ -28,6 +30,7 @@ impl PipelinedConnection {
     /// Begins to connect. A node that is down must not hold up the requests for the others.
     pub(super) fn open(
         address: SocketAddr,
+        tls: Option<ClientConnection>,
         setup: &[Vec<String>],
         now: u64,
     ) -> io::Result<PipelinedConnection> {
@@ -37,6 +40,7 @@ impl PipelinedConnection {
         let _ = socket.connect(&address.into());
         let mut connection = PipelinedConnection {
             stream: socket.into(),
+            tls,
             output: Vec::new(),
             written: 0,
             dropped: 0,
@@ -67,10 +71,18 @@ impl PipelinedConnection {
 
     /// Writes as much as the socket takes.
     pub(super) fn flush(&mut self) -> io::Result<()> {
-        if self.output.is_empty() {
-            return Ok(());
+        match &mut self.tls {
+            None if self.output.is_empty() => return Ok(()),
+            None => {
+                self.written += unless_blocked(self.stream.write(&self.output[self.written..]))?.unwrap_or(0)
+            }
+            Some(tls) => loop {
+                self.written += tls.writer().write(&self.output[self.written..])?;
+                if !tls.wants_write() || unless_blocked(tls.write_tls(&mut self.stream))?.is_none() {
+                    break;
+                }
+            },
         }
-        self.written += unless_blocked(self.stream.write(&self.output[self.written..]))?.unwrap_or(0);
         if self.written >= self.output.len() / 2 {
             self.output.drain(..self.written);
             self.dropped += std::mem::take(&mut self.written) as u64;
@@ -80,20 +92,26 @@ impl PipelinedConnection {
 
     /// Appends what has arrived to `input`.
     pub(super) fn fill(&mut self, scratch: &mut [u8], now: u64) -> io::Result<()> {
-        match unless_blocked(self.stream.read(scratch))? {
-            Some(0) => return Err(ErrorKind::UnexpectedEof.into()),
-            Some(read) => {
-                self.input.extend_from_slice(&scratch[..read]);
-                self.silent_since = now;
-            }
-            None => {}
+        let Some(read) = unless_blocked(self.stream.read(scratch))? else { return Ok(()) };
+        if read == 0 {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+        self.silent_since = now;
+        let mut records = &scratch[..read];
+        let Some(tls) = &mut self.tls else {
+            self.input.extend_from_slice(records);
+            return Ok(());
+        };
+        while !records.is_empty() && tls.read_tls(&mut records)? > 0 {
+            tls.process_new_packets().map_err(io::Error::other)?;
+            unless_blocked(tls.reader().read_to_end(&mut self.input))?;
         }
         Ok(())
     }
 
     pub(super) fn interest(&self) -> PollFd<'_> {
-        let flags = if self.output.is_empty() { PollFlags::IN } else { PollFlags::IN | PollFlags::OUT };
-        PollFd::new(&self.stream, flags)
+        let has_output = self.tls.as_ref().map_or(!self.output.is_empty(), |tls| tls.wants_write());
+        PollFd::new(&self.stream, if has_output { PollFlags::IN | PollFlags::OUT } else { PollFlags::IN })
     }
 }
 
@@ -115,7 +133,7 @@ mod tests {
     fn withdrawn_requests_never_reach_server() {
         const REQUESTS: u64 = 64;
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut connection = PipelinedConnection::open(listener.local_addr().unwrap(), &[], 0).unwrap();
+        let mut connection = PipelinedConnection::open(listener.local_addr().unwrap(), None, &[], 0).unwrap();
         let mut server = listener.accept().unwrap().0;
         let (words, mut command) = ([vec![b'x'; 1 << 20]], Vec::new());
         resp::put_command(&mut command, &words);

@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -9,12 +10,15 @@ use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
 use super::resp::{self, RespValue};
+use super::tls;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const REPLY_BYTES_MAX: usize = 256 << 20;
 const REDIS_PORT: u16 = 6379;
 /// Holds the password if the address has none, as for redis-cli.
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
+const SYSTEM_AUTHORITIES: [&str; 2] =
+    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Endpoint {
@@ -22,6 +26,8 @@ pub(crate) struct Endpoint {
     pub(crate) address: String,
     /// The commands that every connection begins with. They may hold a password.
     pub(crate) setup: Vec<Vec<String>>,
+    /// With TLS, the trusted authorities as PEM.
+    pub(super) authorities: Option<String>,
 }
 
 /// Removes the logins from an address or a list of them.
@@ -34,14 +40,16 @@ pub(crate) fn redact(text: &str) -> String {
 }
 
 impl Endpoint {
-    /// Parses `host:port` or `redis://[user:password@]host[:port][/database]`.
-    pub(crate) fn parse(text: &str) -> Result<Endpoint> {
-        let expected = "--on takes process, core, dev, HOST:PORT or redis://[USER:PASSWORD@]HOST[:PORT][/DB]";
+    /// Without TLS or a login.
+    pub(crate) fn plain(address: String) -> Endpoint {
+        Endpoint { address, setup: Vec::new(), authorities: None }
+    }
+
+    /// Parses `host:port` or `redis[s]://[user:password@]host[:port][/database]`. `ca` is the file of `--ca`.
+    pub(crate) fn parse(text: &str, ca: Option<&Path>) -> Result<Endpoint> {
+        let expected = "--on takes process, processes, core, dev, HOST:PORT or redis[s]://[USER:PASSWORD@]HOST[:PORT][/DB]";
         let rest = match text.split_once("://") {
-            Some(("redis", rest)) => rest,
-            Some(("rediss", _)) => {
-                bail!("--on: the load generator does not support TLS; use a plaintext port")
-            }
+            Some(("redis" | "rediss", rest)) => rest,
             None if text.contains(':') && !text.contains('@') => text,
             _ => bail!(expected),
         };
@@ -66,12 +74,17 @@ impl Endpoint {
         if !matches!(database, "" | "0") {
             setup.push(vec!["SELECT".to_owned(), database.to_owned()]);
         }
-        Ok(Endpoint { address: format!("{host}:{port}"), setup })
+        let authorities =
+            (ca.is_some() || text.starts_with("rediss://")).then(|| read_authorities(ca)).transpose()?;
+        Ok(Endpoint { address: format!("{host}:{port}"), setup, authorities })
     }
 
-    /// The same login at another node.
-    pub(crate) fn at(&self, address: SocketAddr) -> Endpoint {
-        Endpoint { address: address.to_string(), setup: self.setup.clone() }
+    pub(super) fn host(&self) -> &str {
+        self.address.rsplit_once(':').map_or("", |(host, _)| host)
+    }
+
+    pub(crate) fn has_tls(&self) -> bool {
+        self.authorities.is_some()
     }
 
     /// Connects and logs in.
@@ -81,10 +94,21 @@ impl Endpoint {
         for address in name.to_socket_addrs().with_context(|| format!("cannot resolve {name}"))? {
             connected = connected.or_else(|_| TcpStream::connect_timeout(&address, TIMEOUT));
         }
-        let stream =
+        let mut stream =
             connected.with_context(|| format!("cannot connect to {name} (is a server running there?)"))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
-        let mut connection = BlockingConnection { address: stream.peer_addr()?, stream, input: Vec::new() };
+        let address = stream.peer_addr()?;
+        let stream: Box<dyn Stream> = match &self.authorities {
+            None => Box::new(stream),
+            Some(authorities) => {
+                let mut session = tls::session(&tls::config(authorities)?, self.host())?;
+                session.complete_io(&mut stream).with_context(|| {
+                    format!("no TLS with {name} (does it use TLS, with a certificate for this name from an authority in --ca?)")
+                })?;
+                Box::new(rustls::StreamOwned::new(session, stream))
+            }
+        };
+        let mut connection = BlockingConnection { address, stream, input: Vec::new() };
         for command in &self.setup {
             let words: Vec<&str> = command.iter().map(String::as_str).collect();
             match connection.call(&words)? {
@@ -100,23 +124,37 @@ impl Endpoint {
     }
 }
 
+fn read_authorities(ca: Option<&Path>) -> Result<String> {
+    let path = ca.or(SYSTEM_AUTHORITIES.iter().map(Path::new).find(|path| path.exists()));
+    let path = path.context("this system has no list of authorities: name a file with --ca")?;
+    let read = || {
+        let text = String::from_utf8_lossy(&std::fs::read(path)?).trim_start_matches('\u{feff}').to_owned();
+        tls::config(&text).map(|_| text)
+    };
+    read().with_context(|| format!("--ca {}", path.display()))
+}
+
 /// An error reply that ends the run.
 pub(crate) fn refusal(address: &dyn std::fmt::Display, error: &[u8]) -> anyhow::Error {
     let is_login = [&b"NOAUTH"[..], b"WRONGPASS", b"NOPERM"].iter().any(|code| error.starts_with(code));
     let remedy = if is_login {
         " (log in with --on redis://USER:PASSWORD@HOST:PORT)"
     } else if error.windows(3).any(|word| word == b"TLS") {
-        " (the load generator does not support TLS; use a plaintext port)"
+        " (name the cluster's authority with --ca)"
     } else {
         ""
     };
     anyhow!("{address} answered: {}{remedy}", String::from_utf8_lossy(error))
 }
 
+trait Stream: Read + Write + Send {}
+
+impl<S: Read + Write + Send> Stream for S {}
+
 /// A blocking connection.
 pub(crate) struct BlockingConnection {
     pub(crate) address: SocketAddr,
-    stream: TcpStream,
+    stream: Box<dyn Stream>,
     input: Vec<u8>,
 }
 
@@ -135,7 +173,7 @@ impl BlockingConnection {
             // Growing reads keep a long reply from being parsed over and over.
             buffer.resize(self.input.len().max(16 << 10), 0);
             let read = self.stream.read(&mut buffer)?;
-            ensure!(read > 0, "the connection was closed: name a client port without TLS");
+            ensure!(read > 0, "the connection was closed: name a client port, with --ca if it has TLS");
             ensure!(self.input.len() < REPLY_BYTES_MAX, "the reply is too large");
             self.input.extend_from_slice(&buffer[..read]);
         }
@@ -157,12 +195,12 @@ mod tests {
 
     #[test]
     fn addresses_and_logins_are_parsed() {
-        let endpoint = Endpoint::parse("redis://me:p%2Cw@x@[::1]/3").unwrap();
+        let endpoint = Endpoint::parse("redis://me:p%2Cw@x@[::1]/3", None).unwrap();
         assert_eq!(endpoint.address, "[::1]:6379");
         assert_eq!(endpoint.setup, [vec!["AUTH", "me", "p,w@x"], vec!["SELECT", "3"]]);
-        assert_eq!(Endpoint::parse("redis://:pw@localhost:1").unwrap().setup, [["AUTH", "pw"]]);
+        assert_eq!(Endpoint::parse("redis://:pw@localhost:1", None).unwrap().setup, [["AUTH", "pw"]]);
         for bad in ["localhost", "http://localhost", "redis://", "localhost:port", "me:pw@localhost:1"] {
-            assert!(Endpoint::parse(bad).is_err(), "{bad}");
+            assert!(Endpoint::parse(bad, None).is_err(), "{bad}");
         }
     }
 

@@ -14,7 +14,8 @@ use super::client::ClusterClient;
 use super::job::GeneratorJob;
 use super::recorder::{LoadEvent, Recorder, RunWindow};
 use super::request::{LoadRequest, Operation};
-use super::{DATA_BYTES_MAX, Sampler, Workload};
+use super::requests::RequestMix;
+use super::{DATA_BYTES_MAX, Workload};
 use crate::{child, clock};
 
 /// Requests started before the generator looks for replies again.
@@ -49,10 +50,10 @@ pub(crate) fn run() -> Result<()> {
 
 fn generate(job: &GeneratorJob, emit: impl Fn(LoadEvent) + 'static) -> Result<()> {
     claim_cpu(job)?;
-    let (mut client, mut sampler) = (ClusterClient::connect(job)?, Sampler::new(&job.workload));
+    let (mut client, mut mix) = (ClusterClient::connect(job)?, RequestMix::new(job));
     if job.preload {
-        let mut writes =
-            (0..job.workload.key_count).map(|key| (Operation::Write { bytes: sampler.value_bytes() }, key));
+        let mut writes = (0..job.workload.key_count)
+            .map(|key| (Operation::Write { bytes: mix.sampler.value_bytes() }, key));
         let is_loaded = complete_all(&mut client, job, &mut writes)?;
         ensure!(
             is_loaded,
@@ -69,14 +70,21 @@ fn generate(job: &GeneratorJob, emit: impl Fn(LoadEvent) + 'static) -> Result<()
     let mut generator = Generator {
         workload: job.workload,
         client,
-        sampler,
+        mix,
         recorder: Recorder::new(window, emit),
-        next_nanos: job.workload.rate.map_or(0.0, |rate| job.phase * 1e9 / rate),
+        next_nanos: job
+            .workload
+            .rate
+            .map_or(0.0, |rate| f64::from(job.number) / f64::from(job.generators) * 1e9 / rate),
         unblocked_at: 0,
         written: VecDeque::new(),
     };
+    let cpu_before = clock::thread_cpu_nanos();
     generator.run()?;
-    let Generator { mut client, mut recorder, written, .. } = generator;
+    let Generator { mut client, mut recorder, written, mix, .. } = generator;
+    let elapsed = clock::shared_nanos().saturating_sub(window.start).max(1);
+    client.totals.generator_busy = (clock::thread_cpu_nanos() - cpu_before) as f64 / elapsed as f64;
+    client.totals.keys_end = mix.keys_end();
     if job.verifies() {
         complete_all(&mut client, job, &mut written.into_iter().map(|key| (Operation::Verify, key)))?;
     }
@@ -84,13 +92,9 @@ fn generate(job: &GeneratorJob, emit: impl Fn(LoadEvent) + 'static) -> Result<()
     Ok(())
 }
 
-/// Deletes all keys that a job may have written. Returns false if the server stopped answering.
-pub(crate) fn delete_keys(job: &GeneratorJob) -> Result<bool> {
-    complete_all(
-        &mut ClusterClient::connect(job)?,
-        job,
-        &mut (0..job.workload.key_count).map(|key| (Operation::Delete, key)),
-    )
+/// Deletes a job's keys below `end`. Returns false if the server stopped answering.
+pub(crate) fn delete_keys(job: &GeneratorJob, end: u64) -> Result<bool> {
+    complete_all(&mut ClusterClient::connect(job)?, job, &mut (0..end).map(|key| (Operation::Delete, key)))
 }
 
 /// Pins this thread and reduces its wake-up latency. It keeps its priority: a higher one would starve nodes on the same CPUs.
@@ -151,7 +155,7 @@ fn complete_all(
 struct Generator<'a> {
     workload: Workload,
     client: ClusterClient<'a>,
-    sampler: Sampler,
+    mix: RequestMix,
     recorder: Recorder,
     /// When the next request is due, counted from the window's start.
     next_nanos: f64,
@@ -205,15 +209,10 @@ impl Generator<'_> {
             if due > now || self.is_blocked() {
                 return Ok(Some(due));
             }
-            let sampler = &mut self.sampler;
-            let kind = if sampler.is_read() {
-                Operation::Read
-            } else {
-                Operation::Write { bytes: sampler.value_bytes() }
-            };
-            self.client.start(kind, sampler.key(), due, now)?;
+            let (kind, key) = self.mix.next();
+            self.client.start(kind, key, due, now)?;
             if let Some(rate) = self.workload.rate {
-                self.next_nanos += sampler.gap_nanos(rate);
+                self.next_nanos += self.mix.sampler.gap_nanos(rate);
                 self.recorder
                     .at(now)
                     .lateness
@@ -228,6 +227,7 @@ impl Generator<'_> {
         let (is_open, is_inside) = (self.workload.rate.is_some(), now < self.recorder.window.end);
         let slice = self.recorder.at(now);
         for request in done.drain(..) {
+            self.mix.on_done(&request);
             slice.completed += u64::from(is_inside);
             slice.record(now - request.due, request.kind == Operation::Read);
             if is_open {

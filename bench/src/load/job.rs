@@ -2,8 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Workload;
 use super::endpoint::Endpoint;
+use super::{KEY_PREFIX, Workload};
+use crate::cli::RunArgs;
+
+const TIMEOUT_NANOS: u64 = 15_000_000_000;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct GeneratorJob {
@@ -13,8 +16,9 @@ pub(crate) struct GeneratorJob {
     /// The key prefix.
     pub(crate) prefix: String,
     pub(crate) workload: Workload,
-    /// Delays the first request by this fraction of the interval, so that several generators interleave.
-    pub(crate) phase: f64,
+    /// This generator's number, from 0, and how many share the load. They interleave their requests.
+    pub(crate) number: u32,
+    pub(crate) generators: u32,
     /// Connections per node.
     pub(crate) connections: usize,
     /// A connection that stays silent for this long is replaced.
@@ -25,6 +29,22 @@ pub(crate) struct GeneratorJob {
 }
 
 impl GeneratorJob {
+    /// The job of a single generator that loads a server.
+    pub(crate) fn new(arguments: &RunArgs, endpoint: Endpoint) -> GeneratorJob {
+        GeneratorJob {
+            endpoint,
+            groups: None,
+            prefix: KEY_PREFIX.to_owned(),
+            workload: arguments.workload(),
+            number: 0,
+            generators: 1,
+            connections: arguments.load.connections as usize,
+            timeout_nanos: TIMEOUT_NANOS,
+            preload: false,
+            cpu: arguments.load.generator_cpu.map(usize::from),
+        }
+    }
+
     /// Whether values are read back. Behind a gateway, the nodes are compared with each other instead.
     pub(super) fn verifies(&self) -> bool {
         self.groups.is_none()

@@ -9,8 +9,10 @@ pub(crate) mod generator;
 pub(crate) mod job;
 pub(crate) mod recorder;
 mod request;
+mod requests;
 pub(crate) mod resp;
 pub(crate) mod routes;
+mod tls;
 
 use std::time::Duration;
 
@@ -44,7 +46,61 @@ pub(crate) enum Arrivals {
 #[serde(rename_all = "lowercase")]
 pub(crate) enum KeyDistribution {
     Uniform,
+    /// The lowest numbers are the hottest, so they are in different groups.
     Zipf,
+    /// Zipf, with the hot keys scattered at random.
+    Scrambled,
+    /// Zipf, with the newest keys the hottest.
+    Latest,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum WriteKind {
+    /// Write an existing key.
+    #[default]
+    Update,
+    /// Write a new key.
+    Insert,
+    /// Read a key and then write it; the two count as one request.
+    ReadModifyWrite,
+}
+
+/// The core workloads of Cooper and others, "Benchmarking Cloud Serving Systems with YCSB". E is left out: it needs range scans.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Ycsb {
+    /// Half reads, half updates.
+    A,
+    /// 95 % reads, 5 % updates.
+    B,
+    /// Only reads.
+    C,
+    /// 95 % reads of the latest keys, 5 % inserts.
+    D,
+    /// Half reads, half read-modify-writes.
+    F,
+}
+
+impl Ycsb {
+    pub(crate) fn reads(self) -> f64 {
+        match self {
+            Ycsb::A | Ycsb::F => 0.5,
+            Ycsb::B | Ycsb::D => 0.95,
+            Ycsb::C => 1.0,
+        }
+    }
+
+    pub(crate) fn writes(self) -> WriteKind {
+        match self {
+            Ycsb::A | Ycsb::B | Ycsb::C => WriteKind::Update,
+            Ycsb::D => WriteKind::Insert,
+            Ycsb::F => WriteKind::ReadModifyWrite,
+        }
+    }
+
+    pub(crate) fn keys(self) -> KeyDistribution {
+        if self == Ycsb::D { KeyDistribution::Latest } else { KeyDistribution::Scrambled }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
@@ -52,9 +108,9 @@ pub(crate) enum KeyDistribution {
 pub(crate) enum ReadMode {
     /// By the leader, after a majority confirms its leadership. On Redis: by the master.
     Linearizable,
-    /// By the leader under its lease (`--on process` only).
+    /// By the leader under its lease (the benchmark's own nodes only).
     Lease,
-    /// By any node, after it has asked the leader (`--on process` only).
+    /// By any node, after it has asked the leader (the benchmark's own nodes only).
     Follower,
     /// By any node, possibly stale (READONLY).
     Local,
@@ -91,6 +147,8 @@ pub(crate) struct Workload {
     /// Requests in flight: the exact number in a closed loop, the maximum in an open one.
     pub(crate) clients: u32,
     pub(crate) reads: f64,
+    #[serde(default)]
+    pub(crate) writes: WriteKind,
     pub(crate) read_policy: ReadMode,
     pub(crate) keys: KeyDistribution,
     pub(crate) key_count: u64,
@@ -127,6 +185,9 @@ impl Workload {
         if self.reads > 0.0 {
             text += &format!(", {:.0} % {} reads", self.reads * 100.0, value_name(&self.read_policy));
         }
+        if self.writes != WriteKind::Update {
+            text += &format!(", {}s", value_name(&self.writes));
+        }
         text + &format!(", {} {} keys", count(self.key_count as f64), value_name(&self.keys))
     }
 }
@@ -142,7 +203,7 @@ impl Sampler {
     pub(crate) fn new(workload: &Workload) -> Sampler {
         let zipf = Zipf::new(workload.key_count as f64, ZIPF_EXPONENT)
             .ok()
-            .filter(|_| workload.keys == KeyDistribution::Zipf);
+            .filter(|_| workload.keys != KeyDistribution::Uniform);
         Sampler { workload: *workload, random: SmallRng::seed_from_u64(workload.seed), zipf }
     }
 
@@ -150,10 +211,15 @@ impl Sampler {
         self.workload.reads > 0.0 && self.random.random::<f64>() < self.workload.reads
     }
 
+    /// With [`KeyDistribution::Latest`], the number of keys that are newer.
     pub(crate) fn key(&mut self) -> u64 {
-        match self.zipf {
-            Some(zipf) => self.random.sample(zipf) as u64 - 1,
-            None => self.below(self.workload.key_count),
+        let Some(zipf) = self.zipf else { return self.below(self.workload.key_count) };
+        let rank = self.random.sample(zipf) as u64 - 1;
+        match self.workload.keys {
+            KeyDistribution::Scrambled => {
+                logdrive_shard::Random::new(rank).next_u64() % self.workload.key_count
+            }
+            _ => rank,
         }
     }
 

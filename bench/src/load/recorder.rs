@@ -25,6 +25,13 @@ impl RunWindow {
         RunWindow { start, begin, end: begin + (workload.seconds * 1e9) as u64 }
     }
 
+    /// The same window later, or on a clock that is ahead.
+    pub(crate) fn shifted(self, nanos: i64) -> RunWindow {
+        let [start, begin, end] =
+            [self.start, self.begin, self.end].map(|at| at.saturating_add_signed(nanos));
+        RunWindow { start, begin, end }
+    }
+
     /// The second of the measurement that a moment falls in; negative during the warm-up.
     pub(crate) fn second(&self, at: u64) -> i64 {
         (at.min(self.end - 1) as i64 - self.begin as i64).div_euclid(SECOND_NANOS)
@@ -109,11 +116,17 @@ pub(crate) struct RunTotals {
     pub(crate) verified: u64,
     /// Those that were missing or belonged to another key.
     pub(crate) wrong: u64,
+    /// The share of its time that the busiest generator spent on a CPU.
+    pub(crate) generator_busy: f64,
+    /// The generators wrote only keys with lower numbers.
+    pub(crate) keys_end: u64,
 }
 
 impl RunTotals {
     pub(crate) fn add(&mut self, other: &RunTotals) {
         self.seconds = self.seconds.max(other.seconds);
+        self.generator_busy = self.generator_busy.max(other.generator_busy);
+        self.keys_end = self.keys_end.max(other.keys_end);
         for (sum, part) in [
             (&mut self.acknowledged, other.acknowledged),
             (&mut self.refused.busy, other.refused.busy),

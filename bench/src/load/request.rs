@@ -6,6 +6,10 @@ pub(super) enum Operation {
         bytes: u32,
     },
     Read,
+    /// A read that is followed by a write of this size.
+    ReadToModify {
+        bytes: u32,
+    },
     /// A read from the leader of a key whose write was acknowledged.
     Verify,
     Delete,

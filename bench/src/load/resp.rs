@@ -7,7 +7,8 @@ use anyhow::{Context, Result, bail, ensure};
 const LINE_BYTES_MAX: usize = 64 << 10;
 const LENGTH_MAX: i64 = 64 << 20;
 const DEPTH_MAX: u32 = 8;
-const NOT_RESP: &str = "the server does not speak the Redis protocol: name a client port without TLS";
+const NOT_RESP: &str =
+    "the server does not speak the Redis protocol: name a client port, with --ca if it has TLS";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum RespValue<'a> {

@@ -12,6 +12,8 @@ const NODES_MAX: usize = 2048;
 
 pub(crate) struct Routes {
     pub(crate) nodes: Vec<SocketAddr>,
+    /// The name of each, for TLS.
+    pub(super) hosts: Vec<String>,
     pub(super) is_cluster: bool,
     /// The number of groups behind a gateway, whose slots are its groups.
     groups: Option<u64>,
@@ -25,7 +27,14 @@ impl Routes {
     pub(crate) fn discover(endpoint: &Endpoint, groups: Option<u64>) -> Result<Routes> {
         let mut connection = endpoint.connect()?;
         let (nodes, slots) = (vec![connection.address], vec![vec![0]; groups.unwrap_or(HASH_SLOTS) as usize]);
-        let mut routes = Routes { nodes, is_cluster: false, groups, slots, names: Vec::new() };
+        let mut routes = Routes {
+            nodes,
+            hosts: vec![endpoint.host().to_owned()],
+            is_cluster: false,
+            groups,
+            slots,
+            names: Vec::new(),
+        };
         match connection.call(&["CLUSTER", "SLOTS"])? {
             RespValue::Array(ranges) => {
                 routes.is_cluster = true;
@@ -77,6 +86,7 @@ impl Routes {
         let node = self.nodes.iter().position(|known| *known == address).unwrap_or(self.nodes.len());
         if node == self.nodes.len() {
             self.nodes.push(address);
+            self.hosts.push(if host.is_empty() { self.hosts[0].clone() } else { host.to_owned() });
         }
         self.names.push((host.to_owned(), port, node));
         Ok(node)
@@ -109,6 +119,13 @@ impl Routes {
         if self.slots[slot][0] == failed {
             self.set_leader(slot, (failed + 1) % self.nodes.len());
         }
+    }
+
+    /// The same login at one of the nodes.
+    pub(crate) fn endpoint(&self, node: usize, first: &Endpoint) -> Endpoint {
+        let (host, port) = (self.hosts[node].trim_matches(['[', ']']), self.nodes[node].port());
+        let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        Endpoint { address, ..first.clone() }
     }
 
     /// The nodes that lead at least one slot.

@@ -1,5 +1,7 @@
 //! The charts of the HTML report, as inline SVG. Colours and fonts are in the page's style sheet.
 
+pub(super) mod rates;
+
 use super::{Figure, Point, Run};
 use crate::format::{count, escape, micros};
 use crate::stats;

@@ -1,6 +1,7 @@
 //! The HTML report: one file without scripts or external resources.
 
-use super::{Figure, Results, chart, text};
+use super::chart::rates;
+use super::{Figure, Results, chart, scaling, text};
 use crate::format::escape;
 use crate::report::environment_rows;
 
@@ -16,7 +17,12 @@ pub(super) fn page(results: &Results) -> String {
         "title" => escape(&results.title),
         "verdict" => escape(&results.verdict),
         "warnings" => elements("li", &results.warnings),
-        "tables" => table(&results.table) + &table(&text::points_table(&results.points)),
+        "tables" => text::tables(results).iter().map(|rows| table(rows)).collect(),
+        "scaling" => scaling::find(&results.points).iter().map(rates::scaling).collect(),
+        "trade" => {
+            let limit = |name| results.fields.get("limits")?[name].as_f64();
+            rates::trade(&results.points, ["restart_seconds", "disk_bytes"].map(limit))
+        }
         "load" => chart::latency_against_load(&results.points),
         "timelines" => timelines(results),
         "runs" => chart::runs(&results.points, Figure::Throughput) + &chart::runs(&results.points, latency),
@@ -51,7 +57,8 @@ fn timelines(results: &Results) -> String {
             continue;
         };
         let (open, name) = (if index < OPEN_TIMELINES { " open" } else { "" }, escape(point.name()));
-        html += &format!("<details{open}><summary>{name}</summary>{}</details>", chart::timeline(run));
+        let charts = rates::throughput_over_time(run) + &chart::timeline(run);
+        html += &format!("<details{open}><summary>{name}</summary>{charts}</details>");
     }
     if html.is_empty() { "<p>This result has no per-second figures.</p>".to_owned() } else { html }
 }

@@ -8,6 +8,8 @@ mod figure;
 mod file;
 mod html;
 mod merge;
+mod nodes;
+mod scaling;
 mod text;
 
 use anyhow::Result;
@@ -25,6 +27,7 @@ use crate::{signals, stats, terminal};
 
 pub(crate) use self::figure::Figure;
 pub(crate) use self::file::{ReportArgs, load, report};
+pub(crate) use self::nodes::NodeFigures;
 
 /// A run is void if the generator's p99 lateness exceeds this share of the p99 latency.
 const LATENESS_SHARE_MAX: f64 = 0.1;
@@ -113,6 +116,9 @@ pub(crate) struct Run {
     /// The length of the timeline's periods: 1, except in very long runs.
     pub(crate) period_seconds: u32,
     pub(crate) timeline: Vec<Period>,
+    pub(crate) nodes: Vec<NodeFigures>,
+    /// With `--restart`: from starting node 1 again after a kill until it had recovered its state.
+    pub(crate) restart_seconds: Option<f64>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -121,7 +127,7 @@ pub(crate) struct Period {
     pub(crate) completed: u64,
     pub(crate) latency: Distribution,
     pub(crate) snapshots: u64,
-    /// Changes of leadership that the nodes saw.
+    /// Elections that were won.
     pub(crate) elections: u64,
 }
 
@@ -130,13 +136,28 @@ impl Run {
     pub(crate) fn judged(mut self) -> Run {
         let seconds = self.totals.seconds;
         self.per_s = if seconds > 0.0 { self.completed as f64 / seconds } else { 0.0 };
-        self.void =
-            self.lateness.as_ref().is_some_and(|late| late.us.p99 > LATENESS_SHARE_MAX * self.latency.us.p99);
         // Poisson arrivals fall short by a few standard deviations without any overload.
         let due = self.offered_per_s.unwrap_or(0.0) * seconds;
         let is_behind = (self.completed as f64) < SUSTAINED_SHARE_MIN * due - 3.0 * due.sqrt();
-        self.overloaded = is_behind || self.totals.unanswered > 0;
+        let p99 = |times: &Option<Distribution>| times.as_ref().map_or(0.0, |times| times.us.p99);
+        let is_late = p99(&self.lateness) > LATENESS_SHARE_MAX * self.latency.us.p99;
+        // A run that falls behind is the generator's fault only if requests waited longer for it than for the system.
+        let is_generator_slow =
+            is_late && p99(&self.lateness) > p99(&self.service) && self.totals.generator_busy > 0.9;
+        self.overloaded = (is_behind || self.totals.unanswered > 0) && !is_generator_slow;
+        self.void = is_late && !self.overloaded;
         self
+    }
+
+    pub(crate) fn elections(&self) -> u64 {
+        self.timeline.iter().fold(0, |sum, period| sum.saturating_add(period.elections))
+    }
+
+    /// The requests per second of each whole period.
+    fn rates(&self) -> Vec<f64> {
+        let length = f64::from(self.period_seconds.max(1));
+        let whole = self.timeline.iter().take((self.totals.seconds / length) as usize);
+        whole.map(|period| period.completed as f64 / length).collect()
     }
 
     pub(crate) fn line(&self) -> String {
@@ -172,6 +193,13 @@ impl Point {
     /// The figure of interest: latency at a fixed rate, otherwise throughput.
     pub(crate) fn figure(&self) -> Figure {
         if self.runs.iter().any(|run| run.offered_per_s.is_some()) { Figure::P99 } else { Figure::Throughput }
+    }
+
+    /// The longest restart in seconds and the most disk space in bytes, if those were measured.
+    pub(crate) fn recovery(&self) -> Option<[f64; 2]> {
+        let restart = self.runs.iter().filter_map(|run| run.restart_seconds).reduce(f64::max)?;
+        let nodes = self.runs.iter().flat_map(|run| &run.nodes);
+        Some([restart, nodes.filter_map(|node| node.disk_peak_bytes).max()? as f64])
     }
 
     /// The index of the run that is closest to the median.
@@ -309,6 +337,40 @@ mod tests {
         assert!(fast.void && !slow.void);
         let point = Point { runs: vec![slow, fast.clone(), fast], ..Point::default() };
         assert_eq!((point.is_void(), point.median(Figure::P99), point.typical()), (true, 1000.0, 1));
+    }
+
+    #[test]
+    fn overloaded_point_is_not_void_and_counts_as_the_highest_throughput() {
+        let (sustained, overloaded) = (run(1000.0, 0.0, 10_000), run(1000.0, 500.0, 13_200));
+        let overloaded = Run { offered_per_s: Some(2000.0), ..overloaded }.judged();
+        assert!(overloaded.overloaded && !overloaded.void);
+        let totals = RunTotals { generator_busy: 0.99, ..overloaded.totals };
+        let of_generator = Run { totals, ..overloaded.clone() }.judged();
+        assert!(of_generator.void && !of_generator.overloaded);
+        let mut results = Results::new("run", Environment::without_disk());
+        for (label, run) in [("rate=1k", sustained), ("rate=2k", overloaded)] {
+            results.add(Point { label: label.to_owned(), runs: vec![run], ..Point::default() });
+        }
+        results.conclude();
+        assert!(
+            results.verdict.starts_with("rate=2k completed the most, 1,320/s, but was overloaded"),
+            "{}",
+            results.verdict
+        );
+    }
+
+    #[test]
+    fn report_shows_elections_and_a_swinging_rate() {
+        let period = |(completed, elections)| Period { completed, elections, ..Period::default() };
+        let timeline = [(21_000, 300), (71_000, 75)].map(period).to_vec();
+        let totals = RunTotals { seconds: 2.0, ..RunTotals::default() };
+        let run = Run { completed: 92_000, period_seconds: 1, timeline, totals, ..Run::default() }.judged();
+        let mut results = Results::new("run", Environment::without_disk());
+        results.add(Point { runs: vec![run], ..Point::default() });
+        results.conclude();
+        let (text, html) = (text::page(&results), html::page(&results));
+        assert!(text.contains("elections     375") && text.contains("from 21,000 to 71,000"), "{text}");
+        assert!(html.contains("second 2: 71,000/s") && html.contains("375 elections"), "{html}");
     }
 
     #[test]

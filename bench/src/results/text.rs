@@ -1,6 +1,6 @@
 //! Results in words: the verdict, the table of points and the page for the terminal.
 
-use super::{Figure, Point, Results, Run, SearchSummary};
+use super::{Figure, Point, Results, Run, SearchSummary, nodes, scaling};
 use crate::format::{bytes, count, micros};
 use crate::latency::{Distribution, Percentile};
 use crate::report::{self, latency_row};
@@ -8,6 +8,8 @@ use crate::stats;
 use crate::terminal::{self, sparkline, wrap};
 
 const SPARKLINE_COLUMNS: usize = 56;
+/// Warn if the rates of single seconds differ by more than this share of the mean.
+const SWING_SHARE_MAX: f64 = 0.2;
 
 impl Results {
     /// Sets the verdict of a `run` and adds its notes and warnings.
@@ -41,6 +43,7 @@ impl Results {
         if runs().any(|run| run.offered_per_s.is_none() && is_silent(run)) {
             self.warn("the system stalled: no request completed for at least one whole second".to_owned());
         }
+        self.warn_of_disturbances();
         if open < all {
             self.note(
                 "closed loop: each client waits for its answer, so a stall affects one request per client, \
@@ -68,6 +71,30 @@ impl Results {
                  ended",
                 count(unanswered)
             ));
+        }
+    }
+
+    fn warn_of_disturbances(&mut self) {
+        // A failover disturbs its runs on purpose.
+        let points = self.points.iter().filter(|point| !point.extra && self.benchmark != "failover");
+        let runs = points.flat_map(|point| point.runs.iter().map(move |run| (point, run)));
+        let elections = runs.clone().fold(0.0, |sum, (_, run)| sum + run.elections() as f64);
+        let swings =
+            runs.filter(|(_, run)| run.offered_per_s.is_none() || run.overloaded).map(|(point, run)| {
+                let (low, high) = stats::range(&run.rates());
+                ((high - low) / run.per_s.max(1.0), low, high, point.label.clone())
+            });
+        let widest = swings.filter(|swing| swing.0 > SWING_SHARE_MAX).max_by(|a, b| a.0.total_cmp(&b.0));
+        if let Some((_, low, high, label)) = widest {
+            let of = if label.is_empty() { label } else { format!(" of {label}") };
+            self.warn(format!(
+                "the rate{of} was not steady: it ranged from {} to {} per second",
+                count(low),
+                count(high)
+            ));
+        }
+        if elections > 0.0 {
+            self.warn(format!("{} elections took place during the measurement", count(elections)));
         }
     }
 }
@@ -118,11 +145,31 @@ fn point_verdict(point: &Point) -> String {
 }
 
 fn sweep_verdict(points: &[&Point]) -> String {
+    let most = points.iter().max_by_key(|point| point.median(Figure::Throughput) as u64);
+    match most.and_then(|point| Some((point, flaw(point)?))) {
+        Some((point, flaw)) => format!(
+            "{} completed the most, {}/s, but was {flaw}. Of the other points: {}",
+            point.name(),
+            count(point.median(Figure::Throughput)),
+            valid_verdict(points)
+        ),
+        None => valid_verdict(points),
+    }
+}
+
+fn flaw(point: &Point) -> Option<&'static str> {
+    [(point.is_overloaded(), "overloaded"), (point.is_void(), "void")]
+        .into_iter()
+        .find(|flaw| flaw.0)
+        .map(|flaw| flaw.1)
+}
+
+fn valid_verdict(points: &[&Point]) -> String {
     let valid = || points.iter().filter(|point| !point.is_void() && !point.is_overloaded());
     let fastest = valid().max_by_key(|point| point.median(Figure::Throughput) as u64);
     let quickest = valid().min_by_key(|point| point.median(Figure::P99) as u64);
     let Some((fastest, quickest)) = fastest.zip(quickest) else {
-        return "Every point is void or overloaded.".to_owned();
+        return "all are void or overloaded too.".to_owned();
     };
     let offered = |point: &Point| point.runs.first().and_then(|run| run.offered_per_s);
     if offered(quickest).is_some() && offered(quickest) == offered(fastest) && quickest.label != fastest.label
@@ -137,7 +184,7 @@ fn sweep_verdict(points: &[&Point]) -> String {
 }
 
 /// A row for each point under a row of column names. Columns without any value are left out.
-pub(super) fn points_table(points: &[Point]) -> Vec<Vec<String>> {
+fn points_table(points: &[Point]) -> Vec<Vec<String>> {
     let header = [
         "",
         "requests/s",
@@ -148,6 +195,9 @@ pub(super) fn points_table(points: &[Point]) -> Vec<Vec<String>> {
         "late p99",
         "cpu/request",
         "memory",
+        "restart",
+        "disk",
+        "elections",
         "runs",
         "spread",
         "",
@@ -167,9 +217,8 @@ pub(super) fn points_table(points: &[Point]) -> Vec<Vec<String>> {
             if values.is_empty() || !is_sweep { String::new() } else { show(stats::median(values)) }
         };
         let values = point.values(point.figure());
-        let flag = [(point.is_void(), "void"), (point.is_overloaded(), "overloaded")]
-            .into_iter()
-            .find(|flag| flag.0);
+        let (elections, recovery) =
+            (point.runs.iter().map(Run::elections).fold(0, u64::saturating_add), point.recovery());
         rows.push(vec![
             point.name().to_owned(),
             count(point.median(Figure::Throughput)),
@@ -180,9 +229,12 @@ pub(super) fn points_table(points: &[Point]) -> Vec<Vec<String>> {
             p99(|run| &run.lateness),
             cost(|run| run.cpu_us_per_request, |cpu| format!("{cpu:.1} us")),
             cost(|run| Some(run.resident_bytes? as f64), bytes),
+            recovery.map_or(String::new(), |[restart, _]| micros(restart * 1e6)),
+            recovery.map_or(String::new(), |[_, disk]| bytes(disk)),
+            if elections > 0 { count(elections as f64) } else { String::new() },
             if point.runs.len() > 1 { values.len().to_string() } else { String::new() },
             if values.len() > 1 { format!("{:.0} %", 100.0 * stats::spread(&values)) } else { String::new() },
-            flag.map_or("", |flag| flag.1).to_owned(),
+            flaw(point).unwrap_or_default().to_owned(),
         ]);
     }
     for column in (1..header.len()).rev() {
@@ -213,6 +265,15 @@ pub(super) fn facts(results: &Results) -> Vec<(&str, String)> {
             let (line, top) = (sparkline(&p99s, SPARKLINE_COLUMNS), stats::range(&p99s).1);
             rows.push(("p99 by second", format!("{line}  up to {}", micros(top))));
         }
+        let rates = run.rates();
+        if rates.len() > 1 {
+            let (line, top) = (sparkline(&rates, SPARKLINE_COLUMNS), stats::range(&rates).1);
+            rows.push(("rate", format!("{line}  up to {}/s", count(top))));
+        }
+        rows.push(("elections", count(run.elections() as f64)));
+        rows.extend(
+            nodes::bottleneck(&run.nodes, run.totals.generator_busy).map(|text| ("ran out first", text)),
+        );
         let refused = run.totals.refused;
         let [busy, moved, unknown, full] =
             [refused.busy, refused.not_leader, refused.unknown, refused.out_of_space]
@@ -226,12 +287,22 @@ pub(super) fn facts(results: &Results) -> Vec<(&str, String)> {
     rows
 }
 
+/// The command's own table, the points, any scaling, and the nodes of a single point's typical run.
+pub(super) fn tables(results: &Results) -> Vec<Vec<Vec<String>>> {
+    let mut tables = vec![results.table.clone(), points_table(&results.points)];
+    tables.extend(scaling::find(&results.points).iter().map(scaling::Scaling::table));
+    if let [point] = results.main_points()[..] {
+        tables.extend(point.runs.get(point.typical()).map(|run| nodes::table(&run.nodes)));
+    }
+    tables.retain(|rows| !rows.is_empty());
+    tables
+}
+
 pub(super) fn page(results: &Results) -> String {
     let blocks = [
         wrap("", &format!("logdrive-bench {}: {}", results.benchmark, results.title)),
         wrap("", &results.verdict),
-        terminal::table(&results.table),
-        terminal::table(&points_table(&results.points)),
+        tables(results).iter().map(|rows| terminal::table(rows)).collect::<Vec<_>>().join("\n"),
         report::labelled(&facts(results)),
         report::footer(&results.environment, &results.notes, &results.warnings),
     ];

@@ -11,6 +11,7 @@ use crate::load::recorder::{LoadEvent, RunWindow};
 #[derive(Debug)]
 pub(super) struct Assignment {
     pub(super) workload: Workload,
+    pub(super) clients_by_node: Vec<u32>,
     pub(super) window: RunWindow,
     /// Set to end the run early.
     pub(super) stop: AtomicBool,

@@ -1,23 +1,22 @@
 //! The data check after a run: all nodes must have applied the same entries, including every acknowledged one.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use futures_lite::future::block_on;
 use logdrive::core::GroupStatus;
-use logdrive::runtime::Engine;
 use logdrive_shard::GroupId;
 
+use super::members::{FinalState, Members};
 use super::node::BenchNode;
-use super::nodes::in_parallel;
+use super::placement::Placement;
 use crate::clock;
 use crate::format::{count, plural};
 use crate::load::recorder::RunTotals;
 use crate::report::CheckReport;
 
 /// How long followers may take to apply the last commits after the load ends.
-pub(crate) const CATCH_UP_MAX: Duration = Duration::from_secs(30);
+const CATCH_UP_MAX: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(5);
 /// The maximum number of differing groups listed in the message.
 const NAMED_MAX: usize = 5;
@@ -37,44 +36,55 @@ impl WriteCounts {
     }
 }
 
-/// A group's applied index and state digest on one node.
-type FinalState = (u64, u64);
-
-/// Waits for the followers, then compares the nodes with each other and with the clients' counts.
-pub(super) fn check(nodes: &[BenchNode], groups: u64, write_counts: WriteCounts) -> Result<CheckReport> {
-    let start = clock::now_nanos();
-    let found = wait_for_followers(nodes, write_counts.acknowledged);
-    let mut pending: Vec<GroupId> = (1..=groups).map(GroupId).collect();
-    let differences = loop {
-        // A new leader's empty entry may still be replicating while the nodes are queried, so groups that differ are queried
-        // again. The digest covers only client entries.
-        let differences =
-            differences(&pending, &in_parallel(nodes.iter(), |node| final_states(&node.engine, &pending))?);
-        if differences.is_empty() || clock::since(start) > CATCH_UP_MAX {
-            break differences;
+/// Waits for the followers, then compares the nodes from number `first_node` on with each other and with the clients' counts. Also
+/// returns a group that differs.
+pub(super) fn check(
+    members: &mut dyn Members,
+    first_node: usize,
+    placement: Placement,
+    write_counts: WriteCounts,
+) -> Result<(CheckReport, Option<GroupId>)> {
+    let (start, groups) = (clock::now_nanos(), placement.groups);
+    let (mut pending, mut before): (Vec<GroupId>, _) = ((1..=groups).map(GroupId).collect(), None);
+    loop {
+        let mut counts: Vec<Option<u64>> = members.samples()?.iter().map(|node| node.applied).collect();
+        if placement.is_partial() {
+            let all = counts.iter().copied().sum::<Option<u64>>().filter(|_| first_node == 1);
+            counts = vec![all.map(|all| all / u64::from(placement.replicas)); placement.replicas as usize];
         }
-        pending = differences.iter().map(|d| d.group).collect();
+        // Require the same counts twice: an entry with an unknown outcome may still be in flight.
+        let is_quiet = before.replace(counts.clone()).as_ref() == Some(&counts);
+        let is_late = clock::since(start) > CATCH_UP_MAX;
+        if is_late || is_quiet && judge(&counts, first_node, groups, &[], write_counts).ok {
+            // A new leader's empty entry may still be replicating while the nodes are queried, so groups that differ are queried
+            // again. The digest covers only client entries.
+            let differences = differences(&pending, &members.final_states(&pending)?);
+            pending = differences.iter().map(|difference| difference.group).collect();
+            if is_late || pending.is_empty() {
+                return Ok((
+                    judge(&counts, first_node, groups, &differences, write_counts),
+                    pending.first().copied(),
+                ));
+            }
+        }
         std::thread::sleep(POLL);
-    };
-    let mut report = judge(&found, 1, groups, &differences, write_counts);
-    if let Some(first) = differences.first() {
-        report.message.push_str(&describe(nodes, first.group));
     }
-    Ok(report)
 }
 
 /// A group that differs between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Difference {
+struct Difference {
     group: GroupId,
     in_index: bool,
     in_digest: bool,
 }
 
 /// `ends[node][n]` is the final state of `groups[n]` on that node.
-pub(crate) fn differences(groups: &[GroupId], ends: &[Vec<FinalState>]) -> Vec<Difference> {
-    let differs =
-        |n: usize, of: fn(&FinalState) -> u64| ends.iter().any(|node| of(&node[n]) != of(&ends[0][n]));
+fn differences(groups: &[GroupId], ends: &[Vec<FinalState>]) -> Vec<Difference> {
+    let differs = |n: usize, of: fn((u64, u64)) -> u64| {
+        let mut values = ends.iter().filter_map(|node| node.get(n).copied().flatten()).map(of);
+        values.next().is_some_and(|first| values.any(|value| value != first))
+    };
     groups
         .iter()
         .enumerate()
@@ -88,7 +98,7 @@ pub(crate) fn differences(groups: &[GroupId], ends: &[Vec<FinalState>]) -> Vec<D
 }
 
 /// A group's status on every node, to help diagnose a failed check.
-fn describe(nodes: &[BenchNode], group: GroupId) -> String {
+pub(super) fn describe(nodes: &[BenchNode], group: GroupId) -> String {
     let mut text = format!("; group {group}:");
     for (node, BenchNode { engine, .. }) in nodes.iter().enumerate() {
         let status = engine.group(group).and_then(|group| block_on(group.status()));
@@ -104,39 +114,9 @@ fn describe(nodes: &[BenchNode], group: GroupId) -> String {
     text
 }
 
-/// Returns each node's count of applied entries once all agree, or after a timeout.
-fn wait_for_followers(nodes: &[BenchNode], acknowledged: u64) -> Vec<Option<u64>> {
-    let start = clock::now_nanos();
-    let mut quiet_since = None;
-    loop {
-        let count = |node: &BenchNode| {
-            (node.sum(|core| core.snapshots_installed) == 0).then(|| node.applied.load(Ordering::Acquire))
-        };
-        let found: Vec<Option<u64>> = nodes.iter().map(count).collect();
-        let most = found.iter().flatten().fold(acknowledged, |most, &entries| most.max(entries));
-        let same = found.iter().flatten().all(|&entries| entries == most);
-        // Require the same counts twice: an entry with an unknown outcome may still be in flight.
-        if same && quiet_since.as_ref() == Some(&found) || clock::since(start) > CATCH_UP_MAX {
-            return found;
-        }
-        quiet_since = Some(found);
-        std::thread::sleep(POLL);
-    }
-}
-
-pub(crate) fn final_states(engine: &Engine, groups: &[GroupId]) -> Result<Vec<FinalState>> {
-    let end = |&id: &GroupId| {
-        let group = engine.group(id).with_context(|| format!("cannot look up group {id}"))?;
-        let digest =
-            block_on(group.digest()).with_context(|| format!("cannot get the digest of group {id}"))?;
-        Ok((digest.applied.0, digest.digest))
-    };
-    groups.iter().map(end).collect()
-}
-
 /// `counts` holds the number of entries that each node applied, starting with `first_node`. A node that caught up by snapshot
 /// has no count and is checked by its digests alone.
-pub(crate) fn judge(
+fn judge(
     counts: &[Option<u64>],
     first_node: usize,
     groups: u64,
@@ -176,7 +156,7 @@ pub(crate) fn judge(
     name("the digest of their state", |d| d.in_digest);
     let ok = faults.is_empty();
     let message = if ok && found.is_empty() {
-        "all nodes have equal indexes and digests; each caught up by snapshot, so entries were not counted"
+        "all nodes have equal indexes and digests; entries were not counted, because a node restarted, failed or caught up by snapshot"
             .to_owned()
     } else if ok {
         let unknown = match write_counts.unknown {
@@ -233,7 +213,8 @@ mod tests {
     #[test]
     fn check_reports_diverged_groups() {
         let groups = [GroupId(1), GroupId(2)];
-        let ends = [vec![(5, 50), (6, 60)], vec![(5, 50), (6, 60)], vec![(5, 50), (6, 61)]];
+        let ends = [[Some((5, 50)), Some((6, 60))], [None, Some((6, 60))], [Some((5, 50)), Some((6, 61))]]
+            .map(Vec::from);
         assert!(differences(&groups, &ends[..2]).is_empty());
         let found = differences(&groups, &ends);
         assert_eq!(found, [Difference { group: GroupId(2), in_index: false, in_digest: true }]);

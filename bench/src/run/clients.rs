@@ -1,4 +1,5 @@
-//! The closed-loop clients of one core: each has one request in flight, to a group that its node leads.
+//! The closed-loop clients of one core: each has one request in flight, to a group that its node leads. So they can only draw
+//! keys uniformly, and each node gets clients in proportion to its leaders.
 //!
 //! They run on the node's executor and use the same batched API as the Redis frontend, so every figure includes their cost.
 
@@ -16,7 +17,7 @@ use logdrive_shard::GroupId;
 use super::assignment::{Assignment, AssignmentSlot};
 use crate::clock;
 use crate::load::recorder::{LoadEvent, Recorder, RunTotals};
-use crate::load::{KeyDistribution, Sampler, Workload};
+use crate::load::{Sampler, Workload};
 use crate::machine::{MachineKind, Requests};
 use crate::payload::Payloads;
 
@@ -28,16 +29,9 @@ const REFRESH_NANOS: u64 = 5_000_000;
 const REPICK_NANOS: u64 = 1_000_000;
 /// Answer batches handled before yielding, so that reads that complete immediately cannot starve the node.
 const BATCHES_MAX: usize = 2;
-/// Attempts to draw a key whose group this node leads.
-const DRAWS_MAX: usize = 256;
 
 /// Runs this core's share of each assignment until the node stops.
-pub(super) async fn serve(
-    core: CoreClient,
-    nodes: u32,
-    machine: MachineKind,
-    assignments: Arc<AssignmentSlot>,
-) {
+pub(super) async fn serve(core: CoreClient, machine: MachineKind, assignments: Arc<AssignmentSlot>) {
     core.opt_out_of_glommio();
     let cores = u32::from(core.cores());
     let number = (core.node().0 - 1) * cores + u32::from(core.core().0);
@@ -47,8 +41,14 @@ pub(super) async fn serve(
             core.sleep(TICK).await;
             continue;
         };
-        let (workload, events) =
-            (assignment.workload.share(number, nodes * cores), assignment.events.clone());
+        let Assignment { workload, clients_by_node, events, .. } = &*assignment;
+        let (clients, events) = (clients_by_node[core.node().0 as usize - 1], events.clone());
+        let of_node = Workload {
+            clients,
+            seed: workload.seed.wrapping_add((core.node().0 - 1).into()) << 16,
+            ..*workload
+        };
+        let workload = of_node.share(core.core().0.into(), cores);
         let driver = ClientPool {
             core: &core,
             port: core.open_port(),
@@ -60,9 +60,6 @@ pub(super) async fn serve(
             led: Vec::new(),
             led_epoch: u64::MAX,
             led_refreshed: 0,
-            keys_per_group: (workload.keys == KeyDistribution::Uniform
-                && workload.key_count.is_multiple_of(core.groups()))
-            .then(|| workload.key_count / core.groups()),
             sampler: Sampler::new(&workload),
             payloads: Payloads::new(workload.seed, number as u16, workload.value.max as usize),
             requests: Requests::new(machine),
@@ -93,8 +90,6 @@ struct ClientPool<'a> {
     led: Vec<GroupId>,
     led_epoch: u64,
     led_refreshed: u64,
-    /// Set if all groups are equally likely, so that one can be drawn from `led` directly.
-    keys_per_group: Option<u64>,
     sampler: Sampler,
     payloads: Payloads,
     requests: Requests,
@@ -216,12 +211,8 @@ impl ClientPool<'_> {
                 .collect();
             (self.led_epoch, self.led_refreshed) = (epoch, now);
         }
-        match self.keys_per_group {
-            _ if self.led.is_empty() => None,
-            Some(keys) => {
-                Some((self.led[self.sampler.below(self.led.len() as u64) as usize], self.sampler.below(keys)))
-            }
-            None => (0..DRAWS_MAX).map(|_| self.any_key()).find(|(group, _)| is_led(*group)),
-        }
+        let group = *self.led.get(self.sampler.below(self.led.len().max(1) as u64) as usize)?;
+        let keys = (self.workload.key_count - (group.0 - 1)).div_ceil(core.groups());
+        Some((group, self.sampler.below(keys)))
     }
 }

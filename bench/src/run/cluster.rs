@@ -12,17 +12,20 @@ use logdrive_shard::GroupId;
 
 use super::check::{self, WriteCounts};
 use super::details::Details;
-use super::measure::{EventCounts, RunObserver, measure};
-use super::node::{LogPlan, NodeLauncher};
+use super::measure::{RunObserver, measure};
+use super::members::Members;
+use super::node::{BenchNode, LogPlan, NodeLauncher};
 use super::node_stats::NodeStats;
 use super::nodes::{LogCounts, NodeSet};
+use super::placement::Placement;
+use super::sample::NodeSample;
 use super::soak::MinuteLog;
 use super::sources::{self, Sources};
 use crate::cli::RunArgs;
 use crate::clock;
-use crate::load::Workload;
 use crate::load::job::GeneratorJob;
 use crate::load::recorder::Slice;
+use crate::load::{KeyDistribution, Workload, WriteKind};
 use crate::progress::ProgressDisplay;
 use crate::report::{CheckReport, LogReport};
 use crate::results::Run;
@@ -52,16 +55,21 @@ impl<'a> InProcessCluster<'a> {
         directory: &'a Path,
         progress: &ProgressDisplay,
     ) -> Result<InProcessCluster<'a>> {
-        let log = LogPlan::new(&arguments.cluster, directory)?;
+        let log = LogPlan::new(arguments, directory)?;
         let start = clock::now_nanos();
-        let nodes =
-            NodeSet::start(&NodeLauncher { arguments, directory, log, gateways: Default::default() })?;
+        let nodes = NodeSet::start(&NodeLauncher {
+            arguments,
+            directory,
+            log,
+            gateways: Default::default(),
+            is_restart: false,
+        })?;
         let prepare_seconds = clock::since(start).as_secs_f64();
-        let uneven_leaders = nodes.wait_for_leaders(arguments.cluster.groups, progress)?;
+        let uneven_leaders = nodes.wait_until_ready(Placement::of(&arguments.cluster), progress)?;
         let election_seconds = clock::since(start).as_secs_f64() - prepare_seconds;
         let job = sources::gateway_job(arguments, nodes.members[0].gateways[0]);
         let mut write_counts = WriteCounts::default();
-        write_counts.add(&sources::preload(&job, progress)?);
+        write_counts.add(&sources::preload(&job, arguments, progress)?);
         let ends_when_full = false;
         Ok(InProcessCluster {
             arguments,
@@ -82,31 +90,42 @@ impl<'a> InProcessCluster<'a> {
         workload: Workload,
         progress: &mut ProgressDisplay,
     ) -> Result<(Run, Details)> {
-        let load = &self.arguments.load;
-        if workload.rate.is_some() || load.limit.is_some() || load.generators.is_some() {
-            return self.measure_through_gateway(workload, progress);
-        }
-        let (run, mut details) =
-            self.observe(Sources::clients(&self.nodes.assignments, workload, self.arguments)?, progress)?;
+        let (run, mut details) = self.observe(self.sources(workload)?, progress)?;
         self.write_counts.add(&run.totals);
-        details.notes.push(
-            "clients run on the nodes' executors and share their CPU time; each sends to groups that its \
-             own node leads",
-        );
+        if self.needs_generators(workload) {
+            details.facts.push(("generators", sources::placement(&self.job, self.arguments)));
+            details.notes.push(sources::GATEWAY_NOTE);
+        } else {
+            details.notes.push(
+                "clients run on the nodes' executors and share their CPU time; each sends to groups that its \
+                 own node leads",
+            );
+        }
         Ok((run, details))
     }
 
-    fn measure_through_gateway(
-        &mut self,
-        workload: Workload,
-        progress: &mut ProgressDisplay,
-    ) -> Result<(Run, Details)> {
-        let (run, mut details) =
-            self.observe(Sources::generators(&self.job, workload, self.arguments)?, progress)?;
-        self.write_counts.add(&run.totals);
-        details.facts.push(("generators", sources::placement(&self.job, self.arguments)));
-        details.notes.push("generators reach the nodes through a minimal Redis-protocol gateway; --on dev has the real Redis frontend");
-        Ok((run, details))
+    /// Clients on the executors cannot follow a key to another node, so they would even out any load.
+    fn needs_generators(&self, workload: Workload) -> bool {
+        let (load, is_uniform) = (&self.arguments.load, workload.keys == KeyDistribution::Uniform);
+        let is_plain = is_uniform && workload.writes == WriteKind::Update && workload.rate.is_none();
+        !is_plain
+            || load.limit.is_some()
+            || load.generators.is_some()
+            || Placement::of(&self.arguments.cluster).is_partial()
+    }
+
+    fn sources(&self, workload: Workload) -> Result<Sources> {
+        if self.needs_generators(workload) {
+            return Sources::generators(&self.job, workload, self.arguments);
+        }
+        let needs_no_leader = workload.reads == 1.0 && !workload.read_policy.needs_leader();
+        let with_keys =
+            |node: &BenchNode| node.led().filter(|group| group.0 <= workload.key_count).count() as u64;
+        let mut weights: Vec<u64> = self.nodes.members.iter().map(with_keys).collect();
+        if needs_no_leader || weights.iter().all(|weight| *weight == 0) {
+            weights.fill(1);
+        }
+        Sources::clients(&self.nodes.assignments, &weights, workload, self.arguments)
     }
 
     /// Measures a closed loop while every node takes one snapshot after another.
@@ -115,7 +134,7 @@ impl<'a> InProcessCluster<'a> {
         workload: Workload,
         progress: &mut ProgressDisplay,
     ) -> Result<Run> {
-        let sources = Sources::clients(&self.nodes.assignments, workload, self.arguments)?;
+        let sources = self.sources(workload)?;
         let (done, groups) = (&AtomicBool::new(false), self.arguments.cluster.groups);
         let (run, _) = std::thread::scope(|scope| {
             for node in &self.nodes.members {
@@ -182,7 +201,9 @@ impl<'a> InProcessCluster<'a> {
     }
 
     pub(super) fn finish(self) -> Result<CheckReport> {
-        let check = check::check(&self.nodes.members, self.arguments.cluster.groups, self.write_counts)?;
+        let placement = Placement::of(&self.arguments.cluster);
+        let (mut check, differing) = check::check(&mut &self.nodes, 1, placement, self.write_counts)?;
+        check.message.extend(differing.map(|group| check::describe(&self.nodes.members, group)));
         self.nodes.stop()?;
         Ok(check)
     }
@@ -230,10 +251,8 @@ struct ClusterObserver<'a> {
 }
 
 impl RunObserver for ClusterObserver<'_> {
-    fn counters(&mut self) -> Result<EventCounts> {
-        let nodes = &self.cluster.nodes;
-        let elections = nodes.members.iter().map(|node| node.engine.leadership_epoch()).sum();
-        Ok(EventCounts { snapshots: nodes.snapshot_counts().written, elections })
+    fn samples(&mut self) -> Result<Vec<NodeSample>> {
+        Members::samples(&mut &self.cluster.nodes)
     }
 
     fn on_tick(&mut self, seconds: f64) -> Result<ControlFlow<()>> {

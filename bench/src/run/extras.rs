@@ -19,8 +19,7 @@ const WARMUP: f64 = 0.5;
 const FRONTEND: &str = "frontend";
 
 pub(super) fn are_wanted(arguments: &RunArgs) -> Result<bool> {
-    let (defaults, load) = (RunArgs::from_options(&[])?, &arguments.load);
-    let is_default = *load == defaults.load && arguments.cluster == defaults.cluster && !arguments.soak;
+    let (load, is_default) = (&arguments.load, arguments.is_default() && !arguments.soak);
     let are_possible = load.on == "process" && load.rate.is_none() && load.limit.is_none();
     anyhow::ensure!(
         are_possible || arguments.extras != Switch::On,

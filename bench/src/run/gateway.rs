@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
@@ -17,6 +17,7 @@ use logdrive::api::{Completions, Error};
 use logdrive::runtime::{AsyncSocket, CoreClient, Port};
 use logdrive_shard::{GroupId, NodeId};
 
+use super::placement::Placement;
 use crate::load::resp::{self, RespValue, put_bulk, put_line};
 use crate::load::{KEY_PREFIX, ReadMode};
 use crate::machine::{self, MachineKind, Requests};
@@ -33,12 +34,14 @@ pub(crate) type GatewayAddresses = Arc<OnceLock<Vec<Vec<SocketAddr>>>>;
 /// Reports this core's address through `bound`, then accepts connections until the node stops.
 pub(super) async fn serve(
     core: CoreClient,
+    address: IpAddr,
     machine: MachineKind,
+    placement: Placement,
     directory: GatewayAddresses,
     bound: Sender<(u16, SocketAddr)>,
 ) {
     core.opt_out_of_glommio();
-    let listening = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+    let listening = TcpListener::bind((address, 0))
         .and_then(|listener| Ok((listener.local_addr()?, core.socket(listener))));
     let (address, listener) = match listening {
         Ok(listening) => listening,
@@ -52,6 +55,7 @@ pub(super) async fn serve(
                 stream,
                 core: core.clone(),
                 port: core.open_port(),
+                placement,
                 directory: Arc::clone(&directory),
                 requests: Requests::new(machine),
                 policy: ReadMode::Linearizable,
@@ -81,6 +85,7 @@ struct GatewayConnection {
     stream: AsyncSocket,
     core: CoreClient,
     port: Port,
+    placement: Placement,
     directory: GatewayAddresses,
     requests: Requests,
     policy: ReadMode,
@@ -175,6 +180,7 @@ impl GatewayConnection {
 
     fn refusal(&self, group: GroupId, error: Error) -> String {
         match error {
+            _ if !self.placement.holds(self.core.node(), group) => "CLUSTERDOWN".to_owned(),
             Error::NotLeader { leader } => {
                 match self.address(leader, group).filter(|_| self.core.hears(leader)) {
                     Some(address) => format!("MOVED {} {address}", group.0 - 1),
@@ -202,13 +208,15 @@ impl GatewayConnection {
             let group = GroupId(slot + 1);
             let leader = self.core.leader_of(group);
             nodes.sort_by_key(|node| *node != leader);
-            let members: Vec<SocketAddr> =
-                nodes.iter().filter_map(|&node| self.address(node, group)).collect();
-            put_line(&mut out, format_args!("*{}\r\n:{slot}\r\n:{slot}", 2 + members.len()));
-            // An empty host means the host that the client connected to.
-            members
+            let members: Vec<SocketAddr> = nodes
                 .iter()
-                .for_each(|member| put_line(&mut out, format_args!("*2\r\n+\r\n:{}", member.port())));
+                .filter(|&&node| self.placement.holds(node, group))
+                .filter_map(|&node| self.address(node, group))
+                .collect();
+            put_line(&mut out, format_args!("*{}\r\n:{slot}\r\n:{slot}", 2 + members.len()));
+            members.iter().for_each(|member| {
+                put_line(&mut out, format_args!("*2\r\n+{}\r\n:{}", member.ip(), member.port()))
+            });
         }
         out
     }

@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 
 use anyhow::{Result, bail, ensure};
 
+use super::sample::NodeSample;
 use super::sources::Sources;
 use crate::latency::Latencies;
 use crate::load::recorder::{LoadEvent, RunTotals, RunWindow, Slice};
@@ -17,16 +18,10 @@ const PERIODS_MAX: f64 = 1800.0;
 /// How long the sources may take to finish after the load ends.
 const DRAIN_SECONDS_MAX: u64 = 60;
 
-/// Cumulative counters of the system under load.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct EventCounts {
-    pub(crate) snapshots: u64,
-    pub(crate) elections: u64,
-}
-
 /// Watches the system during a run.
 pub(crate) trait RunObserver {
-    fn counters(&mut self) -> Result<EventCounts>;
+    /// Of the same nodes each time.
+    fn samples(&mut self) -> Result<Vec<NodeSample>>;
 
     /// Called every few milliseconds with the seconds measured so far, negative in the warm-up. `Break` ends the run.
     fn on_tick(&mut self, _seconds: f64) -> Result<ControlFlow<()>> {
@@ -55,7 +50,9 @@ pub(crate) fn measure(
         pending: BTreeMap::new(),
         whole: Slice::default(),
         period: Slice::default(),
-        samples: Vec::new(),
+        events: Vec::new(),
+        first: Vec::new(),
+        last: Vec::new(),
         run: Run { started_unix_ms, period_seconds, offered_per_s: sources.workload.rate, ..Run::default() },
     };
     let (mut running, mut ended_at, mut totals) = (sources.count, None, RunTotals::default());
@@ -71,7 +68,7 @@ pub(crate) fn measure(
             sources.stop();
             ended_at = Some(now);
             collector.observer.on_end();
-            collector.samples.push(collector.observer.counters()?);
+            collector.sample()?;
         }
         for event in sources.poll()? {
             match event {
@@ -96,8 +93,11 @@ struct Collector<'a> {
     pending: BTreeMap<i64, (usize, Slice)>,
     whole: Slice,
     period: Slice,
-    /// Taken at the start of each period, and at the end.
-    samples: Vec<EventCounts>,
+    /// The snapshots and elections so far, at the start of each period and at the end.
+    events: Vec<(u64, u64)>,
+    first: Vec<NodeSample>,
+    /// The latest, but with the highest disk use.
+    last: Vec<NodeSample>,
     run: Run,
 }
 
@@ -105,10 +105,26 @@ impl Collector<'_> {
     fn watch(&mut self, now: u64) -> Result<ControlFlow<()>> {
         let RunWindow { start, begin, end } = self.window;
         self.progress.advance(now.saturating_sub(start) as f64 / (end - start) as f64);
-        while self.samples.len() as i64 * i64::from(self.run.period_seconds) <= self.window.second(now) {
-            self.samples.push(self.observer.counters()?);
+        while self.events.len() as i64 * i64::from(self.run.period_seconds) <= self.window.second(now) {
+            self.sample()?;
         }
         self.observer.on_tick((now as i64 - begin as i64) as f64 / 1e9)
+    }
+
+    fn sample(&mut self) -> Result<()> {
+        let mut nodes = self.observer.samples()?;
+        self.events.push((
+            nodes.iter().map(|node| node.snapshots).sum(),
+            nodes.iter().map(|node| node.elections).sum(),
+        ));
+        for (node, before) in nodes.iter_mut().zip(&self.last) {
+            node.disk_use_bytes = node.disk_use_bytes.max(before.disk_use_bytes);
+        }
+        if self.first.is_empty() {
+            self.first.clone_from(&nodes);
+        }
+        self.last = nodes;
+        Ok(())
     }
 
     fn on_slice(&mut self, slice: &Slice, sources: usize) {
@@ -147,10 +163,11 @@ impl Collector<'_> {
         // Sources that were stopped may have ended in different seconds.
         std::mem::take(&mut self.pending).values().for_each(|(_, slice)| self.on_second(slice));
         self.close_period();
-        for (period, samples) in self.run.timeline.iter_mut().zip(self.samples.windows(2)) {
-            period.snapshots = samples[1].snapshots.saturating_sub(samples[0].snapshots);
-            period.elections = samples[1].elections.saturating_sub(samples[0].elections);
+        for (period, events) in self.run.timeline.iter_mut().zip(self.events.windows(2)) {
+            period.snapshots = events[1].0.saturating_sub(events[0].0);
+            period.elections = events[1].1.saturating_sub(events[0].1);
         }
+        self.run.nodes = self.last.iter().zip(&self.first).map(|(last, first)| last.since(first)).collect();
         let Slice { completed, latency, reads, service, lateness, .. } = self.whole;
         let [reads, service, lateness] =
             [reads, service, lateness].map(|times| times.as_ref().map(Latencies::encode));

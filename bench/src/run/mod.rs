@@ -1,6 +1,7 @@
 //! `run`: a load on a target, for every point of a sweep and every repetition.
 //!
-//! A [`target`] is a [`cluster`] in this process, its bare [`cores`], or a [`server`]. [`sources`] of load are the [`clients`] on
+//! A [`target`] is a [`cluster`] in this process, its bare [`cores`], a node per [`process`] here or on other hosts, or a [`server`].
+//! [`sources`] of load are the [`clients`] on
 //! the executors or generator processes, and [`measure`] turns what they report into a run.
 
 mod assignment;
@@ -12,13 +13,18 @@ pub(crate) mod details;
 mod extras;
 mod gateway;
 pub(crate) mod measure;
-pub(crate) mod network;
-pub(crate) mod node;
+pub(crate) mod members;
+mod network;
+mod node;
 mod node_binary;
 mod node_stats;
-pub(crate) mod nodes;
+mod nodes;
+mod placement;
+pub(crate) mod process;
+pub(crate) mod sample;
 mod search;
 mod server;
+mod server_watch;
 mod soak;
 pub(crate) mod sources;
 pub(crate) mod target;
@@ -29,17 +35,18 @@ use serde_json::{Value, json};
 
 use self::details::Details;
 use self::search::RateSearch;
-use self::target::Target;
+use self::target::{Kind, Target};
 use crate::cli::RunArgs;
 use crate::directory::DataDir;
 use crate::environment::Environment;
+use crate::format::bytes;
 use crate::latency::LatencyLimit;
 use crate::load::{CLOSED_LOOP_CLIENTS, Workload};
 use crate::machine::MachineKind;
 use crate::progress::ProgressDisplay;
 use crate::report::{self, CheckReport};
 use crate::results::{Figure, Point, Results, Run, SearchSummary};
-use crate::{clock, disk_probe, signals};
+use crate::{clock, disk_probe, hosts, signals};
 
 /// The options of one point.
 pub(crate) struct PointPlan {
@@ -50,13 +57,66 @@ pub(crate) struct PointPlan {
 
 impl PointPlan {
     fn is_local(&self) -> bool {
-        matches!(self.arguments.load.on.as_str(), "process" | "core" | "dev")
+        matches!(self.arguments.load.on.as_str(), "process" | "processes" | "core" | "dev")
+            && !self.arguments.cluster.has_hosts
     }
 }
 
 /// Describes the machine. Opening the disk also probes its durable write method, once and before any node starts.
 pub(crate) fn environment(directory: &DataDir) -> Result<Environment> {
     Ok(Environment::collect(directory.path(), &disk_probe::brief(directory.path(), false)?.1))
+}
+
+/// Begins a command's results with the machines of its nodes. Without `--hosts`, that is this one, with `directory` if it is used.
+pub(crate) fn describe_machines(
+    command: &str,
+    arguments: &RunArgs,
+    directory: Option<&DataDir>,
+) -> Result<Results> {
+    let hosts = host_reports(arguments, false)?;
+    let Some(first) = hosts.first() else {
+        return Ok(Results::new(command, directory.map_or(Ok(Environment::without_disk()), environment)?));
+    };
+    let mut results = Results::new(command, first.environment.clone());
+    results.warnings.clear();
+    for hosts::HostReport { name, environment: e, .. } in &hosts {
+        let (memory, model) =
+            (bytes(e.memory_bytes as f64), e.disk_model.as_ref().map(|model| format!(" {model}")));
+        let disk = format!("{} on {}{}", e.file_system, e.disk, model.unwrap_or_default());
+        results.fact(
+            "host",
+            format!("{name}: {} x {}, {memory}, {disk}, Linux {}", e.cores, e.cpu_model, e.kernel),
+        );
+        for warning in e.warnings() {
+            let is_everywhere = hosts.iter().all(|host| host.environment.warnings().contains(&warning));
+            results.warn(if is_everywhere { warning } else { format!("{name}: {warning}") });
+        }
+    }
+    results.note(&format!("the environment is that of {}; the JSON has every host's", first.name));
+    results.fields.insert("hosts".to_owned(), json!(hosts));
+    Ok(results)
+}
+
+fn host_reports(arguments: &RunArgs, probes_disks: bool) -> Result<Vec<hosts::HostReport>> {
+    let hosts = hosts::connect(arguments.node_hosts(), &arguments.hosts)?;
+    hosts.iter().filter_map(|host| host.report(probes_disks).transpose()).collect()
+}
+
+/// Adds the raw speed of the disk of this machine or of each host.
+fn probe_disks(results: &mut Results, arguments: &RunArgs, directory: Option<&DataDir>) -> Result<()> {
+    let hosts = host_reports(arguments, true)?;
+    for host in &hosts {
+        results.fact("raw disk", host.name.clone());
+        report::probe_rows(&host.disk_probe).into_iter().for_each(|(_, text)| results.fact("", text));
+    }
+    if !hosts.is_empty() {
+        results.fields.insert("hosts".to_owned(), json!(hosts));
+    } else if let Some(directory) = directory {
+        let (probes, _) = disk_probe::brief(directory.path(), true)?;
+        report::probe_rows(&probes).into_iter().for_each(|(label, text)| results.fact(label, text));
+        results.fields.insert("disk_probe".to_owned(), json!(probes));
+    }
+    Ok(())
 }
 
 /// `logdrive-bench run`. Returns false if a data check failed.
@@ -73,13 +133,21 @@ pub(crate) fn run(plans: &mut [PointPlan]) -> Result<bool> {
         first.start_at.is_none() || plans.len() == 1 && first.repeat == 1 && first.load.limit.is_none(),
         "--start-at aligns one run: leave out lists, --repeat and --limit"
     );
+    ensure!(
+        !first.cluster.has_hosts || first.output.data.dir.is_none(),
+        "--dir is on this machine, which runs no node: use --hosts-dir"
+    );
     let warnings = plans.iter().map(|plan| target::validate(&plan.arguments)).collect::<Result<Vec<_>>>()?;
     // A generator's machine needs neither a disk nor io_uring.
     let is_local = plans.iter().any(PointPlan::is_local);
     let directory = is_local.then(|| DataDir::prepare(first.output.data.dir.as_deref())).transpose()?;
     let name = if plans.iter().all(|plan| plan.arguments.load.on == "core") { "core" } else { "run" };
-    let mut results =
-        Results::new(name, directory.as_ref().map_or(Ok(Environment::without_disk()), environment)?);
+    let widest = plans
+        .iter()
+        .map(|plan| &plan.arguments)
+        .max_by_key(|arguments| arguments.cluster.nodes)
+        .unwrap_or(first);
+    let mut results = describe_machines(name, widest, directory.as_ref())?;
     warnings.into_iter().flatten().for_each(|warning| results.warn(warning));
     let has_extras = plans.len() == 1 && extras::are_wanted(first)?;
     let steps_of = |a: &RunArgs| a.repeat as usize * a.load.limit.map_or(1, |_| a.load.steps as usize);
@@ -100,11 +168,8 @@ pub(crate) fn run(plans: &mut [PointPlan]) -> Result<bool> {
     }
     let (mut results, check_passed) = sweep.conclude(plans);
     let wants_probe = !first.no_probe && outcome.is_ok() && !signals::interrupted();
-    let probed =
-        directory.as_ref().filter(|_| wants_probe).map(|directory| disk_probe::brief(directory.path(), true));
-    let probes = probed.iter().flatten().flat_map(|(probes, _)| probes.clone()).collect::<Vec<_>>();
-    report::probe_rows(&probes).into_iter().for_each(|(label, text)| results.fact(label, text));
-    results.fields.insert("disk_probe".to_owned(), json!(probes));
+    results.fields.insert("disk_probe".to_owned(), json!([]));
+    let probed = wants_probe.then(|| probe_disks(&mut results, widest, directory.as_ref()));
     let wants_frontend = has_extras && check_passed && outcome.is_ok() && !signals::interrupted();
     match directory.as_ref().filter(|_| wants_frontend) {
         Some(directory) => extras::deliver_with_frontend(first, directory.path(), &mut results)?,
@@ -117,12 +182,16 @@ pub(crate) fn run(plans: &mut [PointPlan]) -> Result<bool> {
 fn align(plans: &mut [PointPlan]) -> Result<()> {
     let varies_cluster = plans.iter().any(|plan| plan.arguments.cluster != plans[0].arguments.cluster);
     ensure!(
-        !varies_cluster || plans.iter().any(PointPlan::is_local),
+        !varies_cluster || plans.iter().any(|plan| plan.is_local() || plan.arguments.cluster.has_hosts),
         "a running server keeps its own settings: they cannot be swept"
     );
-    if plans.iter().any(|plan| plan.arguments.load.reads > 0.0) {
-        for plan in plans.iter_mut().filter(|plan| plan.arguments.load.on == "process") {
-            plan.arguments.cluster.machine.get_or_insert(MachineKind::Kv);
+    if plans.iter().any(|plan| plan.arguments.reads() > 0.0) {
+        for plan in plans
+            .iter_mut()
+            .filter(|plan| plan.arguments.has_own_nodes() && plan.arguments.cluster.machine.is_none())
+        {
+            plan.arguments.cluster.machine = Some(MachineKind::Kv);
+            plan.arguments.words.push("--machine=kv".to_owned());
         }
     }
     Ok(())
@@ -156,15 +225,16 @@ impl Sweep<'_> {
         self.directory.map_or(Ok(()), DataDir::clear)?;
         let path = self.directory.map_or("".as_ref(), DataDir::path);
         let mut target = Target::start(arguments, path, &self.progress)?;
+        self.settle(&mut target, arguments)?;
         if let Some(limit) = arguments.load.limit {
             self.search(&mut target, plan, limit)?;
         } else {
-            if let Target::Process(cluster) = &mut target {
+            if let Kind::Process(cluster) = &mut target.0 {
                 cluster.ends_when_full = arguments.cluster.log.segments.is_some() && !arguments.soak;
             }
             self.measure(&mut target, &plan.choices, arguments.workload())?;
         }
-        if let Target::Process(cluster) = &mut target
+        if let Kind::Process(cluster) = &mut target.0
             && self.has_extras
             && is_last
             && !signals::interrupted()
@@ -177,8 +247,34 @@ impl Sweep<'_> {
         Ok(())
     }
 
+    fn settle(&mut self, target: &mut Target<'_>, arguments: &RunArgs) -> Result<()> {
+        let seconds_max = arguments.settle_seconds();
+        if seconds_max == 0.0 {
+            return Ok(());
+        }
+        if self.is_single {
+            self.progress.say(&format!(
+                "loading until snapshots are steady, for at most {seconds_max} s; --settle 0 skips this"
+            ));
+        }
+        match target.settle(arguments.workload(), seconds_max, &self.progress)? {
+            Some(seconds) if self.is_single => {
+                self.results.fact("settled", format!("after {seconds:.0} s of load"))
+            }
+            Some(_) => {}
+            None => self.results.warn(format!(
+                "snapshots and reclaiming were not steady after {seconds_max} s: raise --settle"
+            )),
+        }
+        Ok(())
+    }
+
     fn measure(&mut self, target: &mut Target<'_>, choices: &[String], workload: Workload) -> Result<Run> {
-        let (run, details) = target.measure(workload, &mut self.progress)?;
+        let (run, details) = target.measure_last(workload, &mut self.progress)?;
+        let is_ours = run.nodes.iter().any(|node| node.groups.is_some());
+        if is_ours && workload.reads < 1.0 && run.nodes.iter().all(|node| node.snapshots == 0) {
+            self.results.note("no snapshot was taken while a run was measured, though a node takes them in the long run: see --settle");
+        }
         self.progress.finish_step();
         let is_load =
             |choice: &&str| choice.starts_with(if workload.rate.is_some() { "rate=" } else { "clients=" });

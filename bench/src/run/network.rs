@@ -17,9 +17,10 @@ const CHUNK_BYTES: usize = 64 << 10;
 const CHUNKS_MAX: usize = 8192;
 const NO_NODE: usize = usize::MAX;
 
+/// The connections that one node dials.
 pub(crate) struct Network {
-    /// `routes[a][b]` is where the node with index `a` reaches the one with index `b`.
-    pub(crate) routes: Vec<Vec<SocketAddr>>,
+    /// Where this node reaches each node.
+    pub(crate) routes: Vec<SocketAddr>,
     relays: Vec<SocketAddr>,
     state: Arc<RelayState>,
 }
@@ -32,32 +33,30 @@ struct RelayState {
 
 impl Network {
     /// Without a round-trip time (in seconds) or the need to partition, nodes connect directly.
-    pub(crate) fn new(nodes: &[SocketAddr], rtt: f64, can_partition: bool) -> Result<Network> {
+    pub(crate) fn new(from: usize, nodes: &[SocketAddr], rtt: f64, can_partition: bool) -> Result<Network> {
         let delay = Duration::from_secs_f64(rtt / 2.0);
         let state = Arc::new(RelayState {
             delay,
             isolated: AtomicUsize::new(NO_NODE),
             closed: AtomicBool::new(false),
         });
-        let mut network = Network { routes: vec![nodes.to_vec(); nodes.len()], relays: Vec::new(), state };
+        let mut network = Network { routes: nodes.to_vec(), relays: Vec::new(), state };
         if delay.is_zero() && !can_partition {
             return Ok(network);
         }
-        for from in 0..nodes.len() {
-            for (to, &target) in nodes.iter().enumerate().filter(|(to, _)| *to != from) {
-                let listener =
-                    TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("cannot listen on loopback")?;
-                network.routes[from][to] = listener.local_addr()?;
-                network.relays.push(listener.local_addr()?);
-                let state = Arc::clone(&network.state);
-                thread::spawn(move || {
-                    let callers = listener.incoming().map_while(io::Result::ok);
-                    for caller in callers.take_while(|_| !state.closed.load(Ordering::Acquire)) {
-                        // If the target is down, the caller sees its connection close.
-                        let _ = relay(caller, target, [from, to], &state);
-                    }
-                });
-            }
+        for (to, &target) in nodes.iter().enumerate().filter(|(to, _)| *to != from) {
+            let listener =
+                TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("cannot listen on loopback")?;
+            network.routes[to] = listener.local_addr()?;
+            network.relays.push(listener.local_addr()?);
+            let state = Arc::clone(&network.state);
+            thread::spawn(move || {
+                let callers = listener.incoming().map_while(io::Result::ok);
+                for caller in callers.take_while(|_| !state.closed.load(Ordering::Acquire)) {
+                    // If the target is down, the caller sees its connection close.
+                    let _ = relay(caller, target, [from, to], &state);
+                }
+            });
         }
         Ok(network)
     }

@@ -1,24 +1,29 @@
 //! One node of the benchmark's own cluster: its settings, its log's size and its start.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-use logdrive::runtime::{Engine, Hooks, NodeSettings, PeerAddress, Service};
-use logdrive_shard::NodeId;
+use anyhow::{Context, Result, ensure};
+use futures_lite::future::{block_on, poll_once};
+use logdrive::api::Error;
+use logdrive::core::CoreStatus;
+use logdrive::runtime::{Engine, Hooks, NodeSettings, PeerAddress, Scope, Service};
+use logdrive_shard::{GroupId, MemberStep, MembershipChange, NodeId};
 
 use super::gateway::{self, GatewayAddresses};
-use crate::cli::{ClusterArgs, RunArgs};
-use crate::machine::{self, COMMAND_BYTES};
-use crate::{directory, environment, space, terminal};
+use super::members::FinalState;
+use super::placement::Placement;
+use super::sample::NodeSample;
+use crate::cli::RunArgs;
+use crate::{clock, directory, environment, machine, space, terminal, usage};
 
-/// The default budget of a log, however long the run is.
-const BUDGET_BYTES: u64 = 2 << 30;
-/// Segments that are zeroed before the start; as on any node, the others follow in the background until recycling begins.
-const SEGMENTS_AHEAD: u32 = 1;
+/// As on a real node, the default budget of its logs is this part of the file system, up to a cap.
+const BUDGET_DIVISOR: u64 = 10;
+const BUDGET_BYTES_MAX: u64 = 64 << 30;
+const SAMPLE_MAX: Duration = Duration::from_secs(120);
 /// A fully prepared log counts as full when this much is left: a fast disk can write that much before the next check.
 const SPACE_LEFT_BYTES: u64 = 96 << 20;
 /// There is no point in transferring leadership when the whole cluster stops.
@@ -35,15 +40,21 @@ pub(crate) struct LogPlan {
 
 impl LogPlan {
     /// Fails if the logs do not fit on the disk.
-    pub(crate) fn new(cluster: &ClusterArgs, directory: &Path) -> Result<LogPlan> {
-        let (segment_bytes, logs) = (cluster.log.segment_mib << 20, u64::from(cluster.cores()));
+    pub(crate) fn new(arguments: &RunArgs, directory: &Path) -> Result<LogPlan> {
+        let (cluster, keys) = (&arguments.cluster, arguments.engine_keys()?);
+        let (wal, logs) = (&keys.core.wal, u64::from(cluster.cores_per_machine()));
+        let of_node = (environment::total_bytes(directory)? / BUDGET_DIVISOR).min(BUDGET_BYTES_MAX);
         // A comparison has two clusters, and snapshots need room as well.
-        let budget = BUDGET_BYTES.min(environment::free_bytes(directory)? / 4 / logs);
-        let segments =
-            cluster.log.segments.unwrap_or((budget / segment_bytes) as u32).max(space::SEGMENTS_MIN);
-        space::check(directory, u64::from(segments) * segment_bytes * logs, "--segments or --segment-mib")?;
-        let prepared = if cluster.log.segments.is_some() { segments } else { SEGMENTS_AHEAD };
-        Ok(LogPlan { segments, prepared, segment_bytes })
+        let fitting =
+            (of_node / u64::from(cluster.cores_per_node)).min(environment::free_bytes(directory)? / 4 / logs);
+        let segments = match cluster.log.segments {
+            _ if keys.has_budget => (wal.budget_bytes / wal.segment_bytes) as u32,
+            given => given.unwrap_or((fitting / wal.segment_bytes) as u32).max(space::SEGMENTS_MIN),
+        };
+        let options = if keys.has_budget { "log.budget_bytes" } else { "--segments or --segment-mib" };
+        space::check(directory, u64::from(segments) * wal.segment_bytes * logs, options)?;
+        let prepared = if cluster.log.segments.is_some() { segments } else { wal.segments_ahead };
+        Ok(LogPlan { segments, prepared, segment_bytes: wal.segment_bytes })
     }
 
     /// The highest usage, in whole segments, that leaves room for votes and for followers to catch up.
@@ -60,19 +71,24 @@ pub(crate) struct NodeLauncher<'a> {
     pub(crate) directory: &'a Path,
     pub(crate) log: LogPlan,
     pub(crate) gateways: GatewayAddresses,
+    /// The node has run in this directory before.
+    pub(crate) is_restart: bool,
 }
 
 pub(crate) struct BenchNode {
     pub(crate) engine: Engine,
-    /// The number of client entries that its state machines have applied.
-    pub(crate) applied: Arc<AtomicU64>,
+    id: NodeId,
+    placement: Placement,
+    writes_in_flight: u32,
+    /// The number of client entries that its state machines have applied, unless it has restarted.
+    applied: Option<Arc<AtomicU64>>,
     /// By core.
     pub(crate) gateways: Vec<SocketAddr>,
 }
 
-/// A socket for a node's peers, on an unused port.
-pub(crate) fn listen() -> Result<TcpListener> {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("cannot listen on loopback")
+/// A socket for a node's peers.
+pub(crate) fn listen(address: SocketAddr) -> Result<TcpListener> {
+    TcpListener::bind(address).with_context(|| format!("cannot listen on {}", address.ip()))
 }
 
 impl NodeLauncher<'_> {
@@ -84,26 +100,33 @@ impl NodeLauncher<'_> {
         peers: &[SocketAddr],
         service: Box<Service>,
     ) -> Result<BenchNode> {
-        let mut settings = self.settings(index, peers);
+        let (cluster, mut settings) = (&self.arguments.cluster, self.settings(index, peers)?);
+        let (id, address, placement) = (settings.node, peers[index].ip(), Placement::of(cluster));
         settings.listener = Some(Arc::new(listener));
         let (kind, directory) = (self.arguments.machine(), Arc::clone(&self.gateways));
         let (bound, addresses) = std::sync::mpsc::channel();
-        let gateway: Box<Service> =
-            Box::new(move |core| Box::pin(gateway::serve(core, kind, Arc::clone(&directory), bound.clone())));
+        let gateway: Box<Service> = Box::new(move |core| {
+            Box::pin(gateway::serve(core, address, kind, placement, Arc::clone(&directory), bound.clone()))
+        });
         let applied = Arc::default();
-        let engine = machine::start(settings, kind, Arc::clone(&applied), vec![gateway, service])
+        let delay = cluster.slow_disk + if id.0 > placement.leading { cluster.slow_follower } else { 0.0 };
+        let (services, delay) = (vec![gateway, service], Duration::from_secs_f64(delay));
+        let engine = machine::start_slowed(settings, kind, Arc::clone(&applied), services, delay)
             .with_context(|| format!("node {} did not start", index + 1))?;
         let gateways = (0..self.arguments.cluster.cores_per_node).map(|_| addresses.recv_timeout(LISTEN_MAX));
         let mut gateways = gateways.collect::<Result<Vec<_>, _>>().context("a gateway did not start")?;
         gateways.sort_unstable_by_key(|(core, _)| *core);
         Ok(BenchNode {
             engine,
-            applied,
+            id,
+            placement,
+            writes_in_flight: cluster.log.writes_in_flight,
+            applied: (!self.is_restart).then_some(applied),
             gateways: gateways.into_iter().map(|(_, address)| address).collect(),
         })
     }
 
-    fn settings(&self, index: usize, peers: &[SocketAddr]) -> NodeSettings {
+    fn settings(&self, index: usize, peers: &[SocketAddr]) -> Result<NodeSettings> {
         let (arguments, cluster) = (self.arguments, &self.arguments.cluster);
         let address = |(id, peer): (u32, &SocketAddr)| PeerAddress {
             node: NodeId(id),
@@ -115,21 +138,16 @@ impl NodeLauncher<'_> {
         let mut settings =
             NodeSettings::new(arguments.seed | 1, node, path, peers[index], nodes, cluster.groups);
         settings.cores = cluster.cores_per_node;
-        settings.bootstrap = true;
-        settings.pin_from = cluster.is_pinned().then_some(index * usize::from(cluster.cores_per_node));
+        settings.bootstrap = !self.is_restart;
+        let before = if cluster.has_hosts { 0 } else { index * usize::from(cluster.cores_per_node) };
+        settings.pin_from = cluster.is_pinned().then_some(cluster.pin_from + before);
         settings.spin_us = if cluster.is_pinned() { cluster.spin_us } else { 0 };
-        let core = &mut settings.core;
-        cluster.timing.apply_to(&mut core.shard);
-        core.payload_bytes_max = core.payload_bytes_max.max(arguments.value().max + COMMAND_BYTES);
-        core.wal.writes_in_flight = cluster.log.writes_in_flight;
-        core.wal.batch_bytes_max = cluster.log.batch_bytes;
-        core.wal.batch_bytes_min = cluster.log.batch_bytes_min;
-        core.wal.segment_bytes = self.log.segment_bytes;
-        core.wal.segments_ahead = self.log.prepared;
-        core.wal.budget_bytes = u64::from(self.log.segments) * self.log.segment_bytes;
-        core.snapshots.every_entries = cluster.snapshot_every;
-        if cluster.snapshot_every == 0 {
-            core.snapshots.every_bytes = 0;
+        let keys = arguments.engine_keys()?;
+        (settings.core, settings.runtime.durable_writes) = (keys.core, keys.durable_writes);
+        settings.core.wal.segments_ahead = self.log.prepared;
+        settings.core.wal.budget_bytes = u64::from(self.log.segments) * self.log.segment_bytes;
+        if cluster.slow_follower > 0.0 {
+            settings.core.priorities = (1..cluster.nodes).map(|id| (NodeId(id), 1)).collect();
         }
         settings.runtime.hand_over_max = HAND_OVER_MAX;
         settings.hooks = Hooks {
@@ -140,14 +158,72 @@ impl NodeLauncher<'_> {
             }),
             ..Hooks::default()
         };
-        settings
+        Ok(settings)
     }
 }
 
 impl BenchNode {
-    /// Sums a counter over the node's cores.
-    pub(crate) fn sum(&self, counter: fn(&logdrive::core::CoreStatus) -> u64) -> u64 {
-        self.engine.status().iter().map(counter).sum()
+    /// The counters of the node itself, and its machine's CPU time.
+    pub(crate) fn sample(&self) -> Result<NodeSample> {
+        let (cores, id) = (self.engine.meter().measure(Scope::Cores, SAMPLE_MAX).cores, self.id);
+        ensure!(cores.len() == self.gateways.len(), "a core of node {id} does not answer");
+        let statuses = self.engine.status();
+        let sum = |of: fn(&CoreStatus) -> u64| statuses.iter().map(of).sum::<u64>();
+        let write_seconds: f64 =
+            cores.iter().map(|core| core.metrics.durable_writes.sum_nanos as f64 / 1e9).sum();
+        let core_seconds = usage::thread_seconds(&format!("logdrive-{id}-"));
+        let applied = self.applied.as_ref().filter(|_| sum(|core| core.snapshots_installed) == 0);
+        Ok(NodeSample {
+            name: format!("node {id}"),
+            at: clock::now_nanos() as f64 / 1e9,
+            groups: Some(
+                self.placement.groups * u64::from(self.placement.replicas) / u64::from(self.placement.nodes),
+            ),
+            leaders: Some(sum(|core| core.leaders.into())),
+            requests: sum(|core| core.proposals + core.reads),
+            applied: applied.map(|applied| applied.load(Ordering::Acquire)),
+            elections: cores.iter().map(|core| core.metrics.elections.won).sum(),
+            snapshots: sum(|core| core.snapshots_written),
+            snapshot_bytes: Some(sum(|core| core.snapshot_bytes)),
+            log_writes: Some(sum(|core| core.log_writes) as f64),
+            log_bytes: Some(sum(|core| core.log_write_bytes) as f64),
+            log_used_bytes: Some(sum(|core| core.log_used_bytes)),
+            log_busy_seconds: Some(write_seconds / cores.len() as f64 / f64::from(self.writes_in_flight)),
+            cpu_seconds: Some(core_seconds.iter().sum()),
+            core_seconds,
+            machine_ticks: usage::machine_ticks(),
+            ..NodeSample::default()
+        })
+    }
+
+    pub(crate) fn led(&self) -> impl Iterator<Item = GroupId> {
+        (1..=self.placement.groups).map(GroupId).filter(|&group| self.engine.leader_of(group) == self.id)
+    }
+
+    /// Groups are founded on all nodes. This removes the surplus members of those that it leads, and returns how many had none.
+    pub(crate) fn trim(&self) -> u64 {
+        let begin = |group: GroupId| {
+            let surplus =
+                (1..=self.placement.nodes).map(NodeId).filter(|&node| !self.placement.holds(node, group));
+            let change = MembershipChange::of(&surplus.map(MemberStep::Remove).collect::<Vec<_>>());
+            let mut change = Box::pin(self.engine.group(group).ok()?.change_membership(change));
+            // The first poll sends the request.
+            Some((block_on(poll_once(&mut change)), change))
+        };
+        let changes: Vec<_> = self.led().filter_map(begin).collect();
+        let outcomes =
+            changes.into_iter().map(|(outcome, change)| outcome.unwrap_or_else(|| block_on(change)));
+        outcomes.filter(|outcome| matches!(outcome, Err(Error::BadChange(_)))).count() as u64
+    }
+
+    pub(crate) fn final_states(&self, groups: &[GroupId]) -> Result<Vec<FinalState>> {
+        let end = |id: GroupId| {
+            let group = self.engine.group(id).with_context(|| format!("cannot look up group {id}"))?;
+            let digest =
+                block_on(group.digest()).with_context(|| format!("cannot get the digest of group {id}"))?;
+            Ok((digest.applied.0, digest.digest))
+        };
+        groups.iter().map(|&id| self.placement.holds(self.id, id).then(|| end(id)).transpose()).collect()
     }
 }
 

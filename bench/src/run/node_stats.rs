@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::details::Details;
+use super::details::{Details, settings_fields};
 use super::nodes::SnapshotCounts;
 use super::soak::MinuteReport;
 use crate::cli::RunArgs;
@@ -16,8 +16,6 @@ use crate::usage::CpuUse;
 
 /// Warn if more than this fraction of requests is refused.
 const REFUSED_SHARE_MAX: f64 = 0.01;
-/// Warn if the per-second rates vary by more than this fraction of the mean.
-const SPREAD_SHARE_MAX: f64 = 0.2;
 
 pub(super) struct NodeStats<'a> {
     pub(super) arguments: &'a RunArgs,
@@ -56,24 +54,8 @@ impl NodeStats<'_> {
     }
 
     fn fields(&self) -> Value {
-        let (cluster, workload) = (&self.arguments.cluster, &self.workload);
         json!({
-            "settings": {
-                "nodes": cluster.nodes,
-                "cores_per_node": cluster.cores_per_node,
-                "groups": cluster.groups,
-                "payload_bytes": workload.value.min.midpoint(workload.value.max),
-                "clients": workload.clients,
-                "seconds": workload.seconds,
-                "warmup_seconds": workload.warmup,
-                "seed": workload.seed,
-                "machine": self.arguments.machine(),
-                "snapshot_every": cluster.snapshot_every,
-                "pinned": cluster.is_pinned(),
-                "spin_us": cluster.spin_us,
-                "batch_bytes_max": cluster.log.batch_bytes,
-                "batch_bytes_min": cluster.log.batch_bytes_min,
-            },
+            "settings": settings_fields(self.arguments, &self.workload),
             "committed_each_second": self.per_second,
             "cpu_seconds_per_million": self.cpu_seconds_per_million(),
             "cpu": self.cpu,
@@ -137,16 +119,6 @@ impl NodeStats<'_> {
                 count(refused)
             ));
         }
-        if let Some((low, high)) = self.slowest_and_fastest_second()
-            && high - low > SPREAD_SHARE_MAX * run.per_s
-            && workload.rate.is_none()
-        {
-            warnings.push(format!(
-                "the rate was not steady: it ranged from {} to {} per second",
-                count(low),
-                count(high)
-            ));
-        }
         warnings
     }
 }
@@ -186,6 +158,6 @@ mod tests {
     fn outgrown_log_warning_suggests_rerun_options() {
         let all = details(true, vec![300_000, 700_000]).warnings.join("\n");
         // 5 of 13 seconds took 48 segments.
-        assert!(all.contains("--segments 137") && all.contains("not steady"), "{all}");
+        assert!(all.contains("--segments 137"), "{all}");
     }
 }

@@ -1,30 +1,26 @@
 //! Starts, queries and stops the nodes in this process.
 
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use logdrive::core::CoreStatus;
 use logdrive::runtime::Service;
+use logdrive_shard::GroupId;
 
 use super::assignment::AssignmentSlot;
 use super::clients;
+use super::members::{self, FinalState, Members};
 use super::network::Network;
 use super::node::{self, BenchNode, NodeLauncher};
-use crate::format::{count, plural};
+use super::placement::Placement;
+use super::sample::NodeSample;
 use crate::progress::ProgressDisplay;
-use crate::{clock, signals};
-
-/// The timeout for electing and balancing leaders: a fixed part, plus a part per group.
-const ELECTIONS_MAX: Duration = Duration::from_secs(60);
-const ELECTION_PER_GROUP_MAX: Duration = Duration::from_millis(2);
-const POLL: Duration = Duration::from_millis(20);
 
 pub(super) struct NodeSet {
     pub(super) members: Vec<BenchNode>,
     pub(super) assignments: Arc<AssignmentSlot>,
-    _network: Network,
+    _networks: Vec<Network>,
 }
 
 /// Counters summed over all logs.
@@ -57,58 +53,32 @@ pub(super) fn in_parallel<T: Send, R: Send>(
     })
 }
 
-/// Waits until every group has a leader and leaders are balanced. `led` returns each node's leader count. Returns a warning if
-/// they stay unbalanced.
-pub(crate) fn wait_for_leaders(
-    groups: u64,
-    progress: &ProgressDisplay,
-    led: &mut dyn FnMut() -> Result<Vec<u64>>,
-) -> Result<Option<String>> {
-    let start = clock::now_nanos();
-    let timeout = ELECTIONS_MAX + ELECTION_PER_GROUP_MAX * u32::try_from(groups).unwrap_or(u32::MAX);
-    loop {
-        let led = led()?;
-        let all: u64 = led.iter().sum();
-        if all == groups && led.iter().all(|&leaders| leaders >= groups / led.len() as u64) {
-            return Ok(None);
-        }
-        let text = led.iter().map(|&leaders| count(leaders as f64)).collect::<Vec<_>>().join(" + ");
-        progress.status(&format!("electing leaders: {text} of {}", count(groups as f64)));
-        if clock::since(start) > timeout {
-            ensure!(
-                all >= groups,
-                "after {} s only {} have a leader ({text})",
-                timeout.as_secs(),
-                plural(all, "group")
-            );
-            return Ok(Some(format!("leaders are not spread evenly ({text}), so the load is uneven too")));
-        }
-        signals::check()?;
-        std::thread::sleep(POLL);
-    }
-}
-
 impl NodeSet {
     pub(super) fn start(launcher: &NodeLauncher<'_>) -> Result<NodeSet> {
         let (cluster, machine) = (&launcher.arguments.cluster, launcher.arguments.machine());
-        let listeners = (0..cluster.nodes).map(|_| node::listen()).collect::<Result<Vec<_>>>()?;
+        let listeners = (0..cluster.nodes)
+            .map(|_| node::listen((Ipv4Addr::LOCALHOST, 0).into()))
+            .collect::<Result<Vec<_>>>()?;
         let addresses = listeners.iter().map(TcpListener::local_addr).collect::<Result<Vec<_>, _>>()?;
-        let network = Network::new(&addresses, cluster.rtt, false)?;
+        let networks = (0..addresses.len()).map(|from| Network::new(from, &addresses, cluster.rtt, false));
+        let networks = networks.collect::<Result<Vec<_>>>()?;
         let assignments = Arc::default();
         let members = in_parallel(listeners.into_iter().enumerate(), |(index, listener)| {
-            let (assignments, nodes) = (Arc::clone(&assignments), cluster.nodes);
-            let clients: Box<Service> = Box::new(move |core| {
-                Box::pin(clients::serve(core, nodes, machine, Arc::clone(&assignments)))
-            });
-            launcher.start(index, listener, &network.routes[index], clients)
+            let assignments = Arc::clone(&assignments);
+            let clients: Box<Service> =
+                Box::new(move |core| Box::pin(clients::serve(core, machine, Arc::clone(&assignments))));
+            launcher.start(index, listener, &networks[index].routes, clients)
         })?;
         launcher.gateways.get_or_init(|| members.iter().map(|node| node.gateways.clone()).collect());
-        Ok(NodeSet { members, assignments, _network: network })
+        Ok(NodeSet { members, assignments, _networks: networks })
     }
 
-    pub(super) fn wait_for_leaders(&self, groups: u64, progress: &ProgressDisplay) -> Result<Option<String>> {
-        let mut led = || Ok(self.members.iter().map(|node| node.sum(|core| core.leaders.into())).collect());
-        wait_for_leaders(groups, progress, &mut led).map_err(|error| {
+    pub(super) fn wait_until_ready(
+        &self,
+        placement: Placement,
+        progress: &ProgressDisplay,
+    ) -> Result<Option<String>> {
+        members::wait_until_ready(&mut &*self, placement, progress).map_err(|error| {
             let refusals =
                 self.members.iter().flat_map(|node| node.engine.peers()).filter_map(|peer| peer.refused);
             refusals.fold(error, anyhow::Error::context)
@@ -150,5 +120,19 @@ impl NodeSet {
             node.engine.shutdown().context("a node did not stop cleanly")
         })
         .map(drop)
+    }
+}
+
+impl Members for &NodeSet {
+    fn samples(&mut self) -> Result<Vec<NodeSample>> {
+        self.members.iter().map(BenchNode::sample).collect()
+    }
+
+    fn trim(&mut self) -> Result<Vec<u64>> {
+        in_parallel(self.members.iter(), |node| Ok(node.trim()))
+    }
+
+    fn final_states(&mut self, groups: &[GroupId]) -> Result<Vec<Vec<FinalState>>> {
+        in_parallel(self.members.iter(), |node| node.final_states(groups))
     }
 }

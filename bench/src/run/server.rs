@@ -3,8 +3,6 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -12,7 +10,9 @@ use logdrive_shard::Random;
 use rustix::process::Signal;
 
 use super::details::{Details, describe_cluster};
-use super::measure::{EventCounts, RunObserver, measure};
+use super::measure::{RunObserver, measure};
+use super::sample::NodeSample;
+use super::server_watch::{ServerWatch, field};
 use super::sources::{self, Sources};
 use crate::child::Child;
 use crate::cli::RunArgs;
@@ -33,27 +33,19 @@ const NOT_DURABLE: &str = "NOT durable when acknowledged";
 const DELETED_KEYS_MAX: u64 = 10_000_000;
 const START_MAX: Duration = Duration::from_secs(180);
 const LOG_TAIL_LINES: usize = 20;
-/// The interval between polls of a node's counters.
 const POLL: Duration = Duration::from_millis(250);
 
 pub(super) struct Server<'a> {
     arguments: &'a RunArgs,
     pub(super) description: String,
     job: GeneratorJob,
-    events: Arc<ServerCounters>,
+    watch: ServerWatch,
     totals: RunTotals,
     /// Changes with every run, so that each gets a different key sequence.
     seed_offset: u64,
     dev: Option<Child>,
     /// Where `dev` logs; shown only after a failure.
     dev_log: Option<PathBuf>,
-}
-
-/// Events that the nodes have reported since polling began.
-#[derive(Default)]
-struct ServerCounters {
-    snapshots: AtomicU64,
-    elections: AtomicU64,
 }
 
 impl<'a> Server<'a> {
@@ -65,22 +57,16 @@ impl<'a> Server<'a> {
     ) -> Result<Server<'a>> {
         let routes = Routes::discover(&endpoint, None)?;
         let (software, leaders) = (identify(&mut endpoint.connect()?)?, routes.leaders());
-        let events = Arc::default();
-        for &node in &leaders {
-            let (endpoint, events) = (endpoint.at(routes.nodes[node]), Arc::downgrade(&events));
-            let section = if software.starts_with("logdrive") { "logdrive" } else { "persistence" };
-            std::thread::spawn(move || {
-                while watch(&endpoint, section, &events).is_err() && events.strong_count() > 0 {
-                    std::thread::sleep(POLL);
-                }
-            });
-        }
-        let description =
-            format!("{software} at {}, {}", endpoint.address, plural(leaders.len() as u64, "leading node"));
+        let watch = ServerWatch::start(&endpoint, &routes)?;
+        let (nodes, tls) =
+            (plural(leaders.len() as u64, "leading node"), if endpoint.has_tls() { " with TLS" } else { "" });
+        let description = format!("{software} at {}{tls}, {nodes}", endpoint.address);
         // A unique prefix keeps this run from verifying or deleting another run's keys.
         let id = Random::new(clock::shared_nanos() ^ clock::unix_millis()).next_u64() as u32;
-        let job =
-            GeneratorJob { prefix: format!("{KEY_PREFIX}{id:08x}:"), ..sources::job(arguments, endpoint) };
+        let job = GeneratorJob {
+            prefix: format!("{KEY_PREFIX}{id:08x}:"),
+            ..GeneratorJob::new(arguments, endpoint)
+        };
         if dev.is_none() {
             let Workload { key_count, value, .. } = job.workload;
             let (keys, size) = (
@@ -95,13 +81,13 @@ impl<'a> Server<'a> {
             arguments,
             description,
             job,
-            events,
+            watch,
             totals: RunTotals::default(),
             seed_offset,
             dev,
             dev_log: None,
         };
-        server.totals = sources::preload(&server.job, progress)?;
+        server.totals = sources::preload(&server.job, arguments, progress)?;
         Ok(server)
     }
 
@@ -120,11 +106,11 @@ impl<'a> Server<'a> {
             format!("--cores={}", cluster.cores_per_node),
             format!("--timing={}", crate::cli::timing_name(cluster.timing)),
         ]);
+        command.args(cluster.set.iter().map(|setting| format!("--set={setting}")));
         let mut dev = Child::spawn("`logdrive dev`", &mut command, Signal::TERM)?;
         let address = wait_until_ready(&dev).inspect_err(|_| show_log_tail(&log))?;
         dev.ignore_output();
-        let mut server =
-            Server::connect(arguments, Endpoint { address, setup: Vec::new() }, Some(dev), progress)?;
+        let mut server = Server::connect(arguments, Endpoint::plain(address), Some(dev), progress)?;
         server.description = format!("{} dev, {}", program.display(), describe_cluster(cluster));
         server.dev_log = Some(log);
         Ok(server)
@@ -137,16 +123,18 @@ impl<'a> Server<'a> {
     ) -> Result<(Run, Details)> {
         let workload = Workload { seed: workload.seed.wrapping_add(self.seed_offset), ..workload };
         self.seed_offset += 1 << 32;
-        let run = measure(Sources::generators(&self.job, workload, self.arguments)?, self, progress)
+        let mut run = measure(Sources::generators(&self.job, workload, self.arguments)?, self, progress)
             .inspect_err(|_| self.dev_log.iter().for_each(|log| show_log_tail(log)))?;
         self.totals.add(&run.totals);
+        let cpus = run.nodes.iter().map(|node| node.cpus).sum::<Option<f64>>();
+        run.cpu_us_per_request = cpus.filter(|_| run.per_s > 0.0).map(|cpus| cpus * 1e6 / run.per_s);
         let mut details = Details::default();
         details.facts.push(("generators", sources::placement(&self.job, self.arguments)));
         details
             .notes
             .push("requests are SET and GET, pipelined; redirects and retries count towards their latency");
         if self.dev.is_none() {
-            details.notes.push("the environment is the generator's, not the server's");
+            details.notes.push("the environment is this machine's; the table of the nodes is from their INFO, and includes other clients");
         }
         if self.description.contains(NOT_DURABLE) {
             details.warnings.push("this Redis answers before a write is on disk; logdrive answers once it is durable on a majority".to_owned());
@@ -171,8 +159,9 @@ impl<'a> Server<'a> {
 
 impl Drop for Server<'_> {
     fn drop(&mut self) {
-        let is_feasible = self.job.workload.key_count <= DELETED_KEYS_MAX.max(4 * self.totals.acknowledged);
-        if self.dev.is_none() && !(is_feasible && generator::delete_keys(&self.job).unwrap_or(false)) {
+        let end = self.job.workload.key_count.max(self.totals.keys_end);
+        let is_feasible = end <= DELETED_KEYS_MAX.max(4 * self.totals.acknowledged);
+        if self.dev.is_none() && !(is_feasible && generator::delete_keys(&self.job, end).unwrap_or(false)) {
             terminal::note(&format!(
                 "warning: keys {}* are left on the server; delete them yourself",
                 self.job.prefix
@@ -182,12 +171,8 @@ impl Drop for Server<'_> {
 }
 
 impl RunObserver for Server<'_> {
-    fn counters(&mut self) -> Result<EventCounts> {
-        let ServerCounters { snapshots, elections } = &*self.events;
-        Ok(EventCounts {
-            snapshots: snapshots.load(Ordering::Relaxed),
-            elections: elections.load(Ordering::Relaxed),
-        })
+    fn samples(&mut self) -> Result<Vec<NodeSample>> {
+        Ok(self.watch.samples())
     }
 }
 
@@ -212,10 +197,6 @@ fn show_log_tail(log: &Path) {
     text.lines().skip(text.lines().count().saturating_sub(LOG_TAIL_LINES)).for_each(terminal::note);
 }
 
-fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
-    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
-}
-
 /// The server's name and version and, for Redis, whether acknowledged writes are durable.
 fn identify(connection: &mut BlockingConnection) -> Result<String> {
     let info = connection.text(&["INFO", "server"])?;
@@ -234,25 +215,4 @@ fn identify(connection: &mut BlockingConnection) -> Result<String> {
         _ => NOT_DURABLE,
     };
     Ok(format!("{software} ({durability})"))
-}
-
-/// Adds the increase in one node's counters to `events`, until `events` is dropped.
-fn watch(endpoint: &Endpoint, section: &str, events: &Weak<ServerCounters>) -> Result<()> {
-    let (mut connection, mut last) = (endpoint.connect()?, None);
-    loop {
-        let info = connection.text(&["INFO", section])? + "\n" + &connection.text(&["CLUSTER", "INFO"])?;
-        let number =
-            |name| field(&info, name).and_then(|value| value.parse::<u32>().ok()).map_or(0, u64::from);
-        let snapshots = number("snapshots_written") + number("rdb_saves") + number("aof_rewrites");
-        let now = EventCounts { snapshots, elections: number("cluster_current_epoch") };
-        let before = last.replace(now).unwrap_or(now);
-        match events.upgrade() {
-            Some(events) => {
-                events.snapshots.fetch_add(now.snapshots.saturating_sub(before.snapshots), Ordering::Relaxed);
-                events.elections.fetch_add(now.elections.saturating_sub(before.elections), Ordering::Relaxed);
-            }
-            None => return Ok(()),
-        }
-        std::thread::sleep(POLL);
-    }
 }

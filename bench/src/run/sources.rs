@@ -1,27 +1,26 @@
 //! The active load sources: clients on the executors, or generator processes.
 
 use std::net::SocketAddr;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use rustix::process::Signal;
 
 use super::assignment::{Assignment, AssignmentSlot};
-use crate::child::{self, Child};
+use crate::child::Child;
 use crate::cli::RunArgs;
+use crate::hosts::{self, Host};
 use crate::load::endpoint::Endpoint;
 use crate::load::job::GeneratorJob;
 use crate::load::recorder::{LoadEvent, RunTotals, RunWindow};
-use crate::load::{KEY_PREFIX, Workload};
+use crate::load::{Workload, WriteKind};
 use crate::progress::ProgressDisplay;
 use crate::{clock, environment, signals};
 
 const POLL: Duration = Duration::from_millis(10);
-const TIMEOUT_NANOS: u64 = 15_000_000_000;
+pub(super) const GATEWAY_NOTE: &str = "generators reach the nodes through a minimal Redis-protocol gateway; --on dev has the real Redis frontend";
 
 pub(crate) struct Sources {
     pub(super) workload: Workload,
@@ -32,56 +31,48 @@ pub(crate) struct Sources {
     generators: Vec<Child>,
 }
 
-/// The job of generators that load a server.
-pub(super) fn job(arguments: &RunArgs, endpoint: Endpoint) -> GeneratorJob {
-    GeneratorJob {
-        endpoint,
-        groups: None,
-        prefix: KEY_PREFIX.to_owned(),
-        workload: arguments.workload(),
-        phase: 0.0,
-        connections: arguments.load.connections as usize,
-        timeout_nanos: TIMEOUT_NANOS,
-        preload: false,
-        cpu: arguments.load.generator_cpu.map(usize::from),
-    }
-}
-
 /// The job of generators that load the benchmark's own nodes.
 pub(crate) fn gateway_job(arguments: &RunArgs, gateway: SocketAddr) -> GeneratorJob {
     let (cluster, job) =
-        (&arguments.cluster, job(arguments, Endpoint { address: gateway.to_string(), setup: Vec::new() }));
-    let has_room =
-        cluster.is_pinned() && (cluster.cores() + arguments.generators()) as usize <= environment::cores();
-    GeneratorJob {
-        groups: Some(cluster.groups),
-        cpu: job.cpu.or(has_room.then_some(cluster.cores() as usize)),
-        ..job
-    }
+        (&arguments.cluster, GeneratorJob::new(arguments, Endpoint::plain(gateway.to_string())));
+    let first_free = cluster.pin_from + cluster.cores() as usize;
+    let has_room = !cluster.has_hosts
+        && cluster.is_pinned()
+        && first_free + arguments.generators() as usize <= environment::cores();
+    GeneratorJob { groups: Some(cluster.groups), cpu: job.cpu.or(has_room.then_some(first_free)), ..job }
 }
 
 /// Where the generators run, in words.
 pub(super) fn placement(job: &GeneratorJob, arguments: &RunArgs) -> String {
     let pinned = job.cpu.map_or("not pinned".to_owned(), |cpu| format!("pinned starting at CPU {cpu}"));
+    let hosts: Vec<&str> = arguments.load_hosts().iter().map(|host| host.name.as_str()).collect();
+    let on = if hosts.is_empty() { String::new() } else { format!(" on {}", hosts.join(", ")) };
     format!(
-        "{}, {pinned}; each is a process with {} connections per node",
+        "{}{on}, {pinned}; each is a process with {} connections per node",
         arguments.generators(),
         job.connections
     )
 }
 
 /// Writes every key once if the workload reads, so that its reads find values.
-pub(crate) fn preload(job: &GeneratorJob, progress: &ProgressDisplay) -> Result<RunTotals> {
-    if job.workload.reads == 0.0 {
+pub(crate) fn preload(
+    job: &GeneratorJob,
+    arguments: &RunArgs,
+    progress: &ProgressDisplay,
+) -> Result<RunTotals> {
+    if job.workload.reads == 0.0
+        && job.workload.writes != WriteKind::ReadModifyWrite
+        && !arguments.load.preload
+    {
         return Ok(RunTotals::default());
     }
     progress.status("loading the keys");
-    Ok(start_generator(&GeneratorJob { preload: true, ..job.clone() })?.1)
+    let hosts = hosts::connect(arguments.load_hosts(), &arguments.hosts)?;
+    Ok(start_generator(&hosts[0], &GeneratorJob { preload: true, ..job.clone() })?.1)
 }
 
-fn start_generator(job: &GeneratorJob) -> Result<(Child, RunTotals)> {
-    let mut generator =
-        Child::spawn("a load generator", Command::new(child::this_program()).arg("generator"), Signal::KILL)?;
+fn start_generator(host: &Host, job: &GeneratorJob) -> Result<(Child, RunTotals)> {
+    let mut generator = host.spawn("a load generator", vec!["generator".to_owned()])?;
     generator.send(job)?;
     // The generator has its own timeouts.
     loop {
@@ -101,15 +92,29 @@ fn wait_for_start(arguments: &RunArgs) -> Result<()> {
     Ok(())
 }
 
+fn divide(clients: u32, weights: &[u64]) -> Vec<u32> {
+    let all = weights.iter().sum::<u64>().max(1);
+    let up_to = |node: usize| (u64::from(clients) * weights[..node].iter().sum::<u64>()).div_ceil(all) as u32;
+    (0..weights.len()).map(|node| up_to(node + 1) - up_to(node)).collect()
+}
+
 impl Sources {
+    /// `weights` says how the clients are divided among the nodes.
     pub(super) fn clients(
         assignments: &AssignmentSlot,
+        weights: &[u64],
         workload: Workload,
         arguments: &RunArgs,
     ) -> Result<Sources> {
         wait_for_start(arguments)?;
         let ((events, receiver), window) = (channel(), RunWindow::soon(&workload));
-        let assignment = Arc::new(Assignment { workload, window, stop: false.into(), events });
+        let assignment = Arc::new(Assignment {
+            workload,
+            clients_by_node: divide(workload.clients, weights),
+            window,
+            stop: false.into(),
+            events,
+        });
         assignments.issue(Arc::clone(&assignment));
         let count = arguments.cluster.cores() as usize;
         Ok(Sources { workload, window, count, clients: Some((assignment, receiver)), generators: Vec::new() })
@@ -117,17 +122,23 @@ impl Sources {
 
     pub(crate) fn generators(job: &GeneratorJob, workload: Workload, arguments: &RunArgs) -> Result<Sources> {
         let count = arguments.generators().min(workload.clients);
-        let share = |number: u32| GeneratorJob {
-            workload: workload.share(number, count),
-            phase: f64::from(number) / f64::from(count),
-            cpu: job.cpu.map(|first| first + number as usize),
-            ..job.clone()
+        let hosts = hosts::connect(arguments.load_hosts(), &arguments.hosts)?;
+        let start = |number: u32| {
+            let (host, before) = (&hosts[number as usize % hosts.len()], number as usize / hosts.len());
+            let (workload, cpu) = (workload.share(number, count), job.cpu.map(|first| first + before));
+            Ok(start_generator(
+                host,
+                &GeneratorJob { workload, number, generators: count, cpu, ..job.clone() },
+            )?
+            .0)
         };
-        let mut generators =
-            (0..count).map(|number| Ok(start_generator(&share(number))?.0)).collect::<Result<Vec<_>>>()?;
+        let mut generators = (0..count).map(start).collect::<Result<Vec<_>>>()?;
         wait_for_start(arguments)?;
-        let window = RunWindow::soon(&workload);
-        generators.iter_mut().try_for_each(|generator| generator.send(&window))?;
+        let on_the_way = hosts.iter().map(Host::round_trip).max().unwrap_or(0);
+        let window = RunWindow::soon(&workload).shifted(2 * on_the_way as i64);
+        for generator in &mut generators {
+            generator.send(&window.shifted(generator.clock_offset()))?;
+        }
         Ok(Sources { workload, window, count: generators.len(), clients: None, generators })
     }
 
@@ -150,5 +161,17 @@ impl Sources {
     pub(super) fn stop(&mut self) {
         self.clients.iter().for_each(|(assignment, _)| assignment.stop.store(true, Ordering::Relaxed));
         self.generators.iter_mut().for_each(Child::close_input);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_clients_go_to_nodes_that_lead() {
+        assert_eq!(divide(1024, &[0, 1, 0]), [0, 1024, 0]);
+        assert_eq!(divide(1024, &[342, 341, 341]), [342, 341, 341]);
+        assert_eq!(divide(1, &[2, 1, 1]), [1, 0, 0]);
     }
 }

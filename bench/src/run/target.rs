@@ -8,54 +8,73 @@ use super::cluster::InProcessCluster;
 use super::cores::{self, Cores};
 use super::details::{Details, describe_cluster};
 use super::node_binary;
+use super::placement::Placement;
+use super::process::cluster::ProcessCluster;
 use super::server::Server;
 use crate::cli::{ClusterArgs, RunArgs, Switch};
-use crate::environment;
 use crate::format::{bytes, plural};
+use crate::hosts::HostReport;
 use crate::load::endpoint::Endpoint;
 use crate::load::{ReadMode, Workload};
 use crate::machine::COMMAND_BYTES;
 use crate::progress::ProgressDisplay;
 use crate::report::CheckReport;
 use crate::results::Run;
+use crate::{clock, environment, hosts, signals};
 
 /// Memory that an executor registers with io_uring: the log's buffers and the executor's own.
 const LOCKED_BYTES_PER_CORE: u64 = 4 << 20;
+/// While a cluster settles, it is examined this often.
+const SETTLE_ROUND_SECONDS: f64 = 2.0;
 
-pub(super) enum Target<'a> {
+pub(crate) struct Target<'a>(pub(super) Kind<'a>);
+
+pub(super) enum Kind<'a> {
+    Processes(Box<ProcessCluster<'a>>),
     Process(Box<InProcessCluster<'a>>),
     Cores(Box<Cores<'a>>),
     Server(Box<Server<'a>>),
 }
 
 impl<'a> Target<'a> {
-    pub(super) fn start(
+    pub(crate) fn start(
         arguments: &'a RunArgs,
         directory: &'a Path,
         progress: &ProgressDisplay,
     ) -> Result<Target<'a>> {
         progress.status("starting");
-        Ok(match arguments.load.on.as_str() {
-            "process" => Target::Process(Box::new(InProcessCluster::start(arguments, directory, progress)?)),
-            "core" => Target::Cores(Box::new(Cores::start(arguments, directory, progress)?)),
+        Ok(Target(match arguments.load.on.as_str() {
+            "processes" => Kind::Processes(Box::new(ProcessCluster::start(arguments, directory, progress)?)),
+            "process" => Kind::Process(Box::new(InProcessCluster::start(arguments, directory, progress)?)),
+            "core" => Kind::Cores(Box::new(Cores::start(arguments, directory, progress)?)),
             "dev" => {
                 let program = node_binary::find(arguments)?;
-                Target::Server(Box::new(Server::start_dev(arguments, &program, directory, progress)?))
+                Kind::Server(Box::new(Server::start_dev(arguments, &program, directory, progress)?))
             }
-            address => Target::Server(Box::new(Server::connect(
+            address => Kind::Server(Box::new(Server::connect(
                 arguments,
-                Endpoint::parse(address)?,
+                Endpoint::parse(address, arguments.load.ca.as_deref())?,
                 None,
                 progress,
             )?)),
-        })
+        }))
     }
 
-    pub(super) fn describe(&self) -> String {
-        match self {
-            Target::Process(cluster) => describe_cluster(&cluster.arguments.cluster),
-            Target::Cores(cores) => format!("{}, in one thread", describe_cluster(&cores.arguments.cluster)),
-            Target::Server(server) => server.description.clone(),
+    pub(crate) fn describe(&self) -> String {
+        match &self.0 {
+            Kind::Processes(cluster) => {
+                let hosts: Vec<&str> =
+                    cluster.arguments.node_hosts().iter().map(|host| host.name.as_str()).collect();
+                let place = if hosts.is_empty() {
+                    "in a process each".to_owned()
+                } else {
+                    format!("on {}", hosts.join(", "))
+                };
+                format!("{}, {place}", describe_cluster(&cluster.arguments.cluster))
+            }
+            Kind::Process(cluster) => describe_cluster(&cluster.arguments.cluster),
+            Kind::Cores(cores) => format!("{}, in one thread", describe_cluster(&cores.arguments.cluster)),
+            Kind::Server(server) => server.description.clone(),
         }
     }
 
@@ -64,19 +83,72 @@ impl<'a> Target<'a> {
         workload: Workload,
         progress: &mut ProgressDisplay,
     ) -> Result<(Run, Details)> {
-        match self {
-            Target::Process(cluster) => cluster.measure(workload, progress),
-            Target::Cores(cores) => cores.measure(workload, progress),
-            Target::Server(server) => server.measure(workload, progress),
+        match &mut self.0 {
+            Kind::Processes(cluster) => cluster.measure(workload, progress),
+            Kind::Process(cluster) => cluster.measure(workload, progress),
+            Kind::Cores(cores) => cores.measure(workload, progress),
+            Kind::Server(server) => server.measure(workload, progress),
         }
     }
 
+    /// Keeps up the load until each group has taken a snapshot, on average, and the logs have stopped growing. Returns how many
+    /// seconds that took, unless `seconds_max` were too few.
+    pub(crate) fn settle(
+        &mut self,
+        workload: Workload,
+        seconds_max: f64,
+        progress: &ProgressDisplay,
+    ) -> Result<Option<f64>> {
+        let (start, mut first, mut log_bytes_max) = (clock::now_nanos(), Vec::new(), 0);
+        let round = Workload { warmup: 0.0, seconds: SETTLE_ROUND_SECONDS.min(seconds_max), ..workload };
+        while clock::since(start).as_secs_f64() < seconds_max {
+            let nodes = self.measure(round, &mut ProgressDisplay::silent())?.0.nodes;
+            signals::check()?;
+            if first.is_empty() {
+                first =
+                    nodes.iter().map(|node| node.snapshots_total.saturating_sub(node.snapshots)).collect();
+            }
+            let shares = nodes.iter().zip(&first).filter_map(|(node, first)| {
+                Some(node.snapshots_total.saturating_sub(*first) as f64 / node.groups?.max(1) as f64)
+            });
+            let share = shares.reduce(f64::min).unwrap_or(0.0);
+            let log_bytes = nodes.iter().filter_map(|node| node.log_used_bytes).sum();
+            if share >= 1.0 && log_bytes <= log_bytes_max {
+                return Ok(Some(clock::since(start).as_secs_f64()));
+            }
+            log_bytes_max = log_bytes_max.max(log_bytes);
+            progress.status(&format!(
+                "settling: {share:.1} snapshots per group, logs of {}",
+                bytes(log_bytes as f64)
+            ));
+        }
+        Ok(None)
+    }
+
+    /// Measures a run. With `--restart`, it then kills a node and times its restart; no other run may follow.
+    pub(crate) fn measure_last(
+        &mut self,
+        workload: Workload,
+        progress: &mut ProgressDisplay,
+    ) -> Result<(Run, Details)> {
+        let (mut run, details) = self.measure(workload, progress)?;
+        if let Kind::Processes(cluster) = &mut self.0
+            && cluster.arguments.restart
+            && !signals::interrupted()
+        {
+            progress.status("restarting node 1");
+            run.restart_seconds = Some(cluster.restart()?);
+        }
+        Ok((run, details))
+    }
+
     /// Checks the data of all runs and stops what was started.
-    pub(super) fn finish(self) -> Result<CheckReport> {
-        match self {
-            Target::Process(cluster) => cluster.finish(),
-            Target::Cores(mut cores) => cores.check(),
-            Target::Server(server) => server.check(),
+    pub(crate) fn finish(self) -> Result<CheckReport> {
+        match self.0 {
+            Kind::Processes(cluster) => cluster.finish(),
+            Kind::Process(cluster) => cluster.finish(),
+            Kind::Cores(mut cores) => cores.check(),
+            Kind::Server(server) => server.check(),
         }
     }
 }
@@ -85,8 +157,22 @@ impl<'a> Target<'a> {
 pub(crate) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
     let (load, cluster) = (&arguments.load, &arguments.cluster);
     cluster.log.check()?;
+    let is_remote = !matches!(load.on.as_str(), "process" | "processes" | "core" | "dev");
+    ensure!(
+        arguments.hosts.load_hosts.is_empty() || cluster.has_hosts || is_remote,
+        "--load-hosts cannot reach nodes on this machine's loopback: add --hosts, or --on HOST:PORT"
+    );
+    ensure!(load.ca.is_none() || is_remote, "--ca is for a running server: add --on HOST:PORT");
+    ensure!(
+        !arguments.soak || load.on == "process",
+        "--soak watches the nodes in this process: leave out --soak, or --on and --hosts"
+    );
+    ensure!(
+        !arguments.restart || load.on == "processes" && load.limit.is_none(),
+        "--restart needs the benchmark's own nodes, and no --limit"
+    );
     match load.on.as_str() {
-        "process" => return validate_process(arguments),
+        "process" | "processes" => return validate_process(arguments),
         "core" => return cores::validate(arguments).map(|()| Vec::new()),
         _ => {}
     }
@@ -94,44 +180,78 @@ pub(crate) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
         matches!(load.read_policy, ReadMode::Linearizable | ReadMode::Local),
         "the Redis protocol offers only --read-policy linearizable and local; the others need --on process"
     );
-    ensure!(!arguments.soak, "--soak watches the nodes in this process: leave out --soak or --on");
     let mut effective = RunArgs::from_options(&[])?.cluster;
     let warning = if load.on == "dev" {
         node_binary::find(arguments)?;
-        let ClusterArgs { nodes, cores_per_node, groups, timing, .. } = *cluster;
-        effective = ClusterArgs { nodes, cores_per_node, groups, timing, ..effective };
-        "--on dev ignores all cluster options except --nodes, --cores-per-node, --groups and --timing"
+        let ClusterArgs { nodes, cores_per_node, groups, timing, set, .. } = cluster.clone();
+        effective = ClusterArgs { nodes, cores_per_node, groups, timing, set, ..effective };
+        "--on dev ignores all cluster options except --nodes, --cores-per-node, --groups, --timing and --set"
     } else {
-        Endpoint::parse(&load.on)?;
+        Endpoint::parse(&load.on, load.ca.as_deref())?;
         "cluster options do not apply to a running server, which keeps its own settings"
     };
     Ok((effective != *cluster).then(|| warning.to_owned()).into_iter().collect())
 }
 
 fn validate_process(arguments: &RunArgs) -> Result<Vec<String>> {
-    let (cluster, cpus) = (&arguments.cluster, environment::cores());
-    let cores = cluster.cores();
+    let cluster = &arguments.cluster;
     ensure!(
-        cluster.pin != Switch::On || cluster.is_pinned(),
-        "--pin on needs {cores} CPUs, but this machine has {cpus}"
+        cluster.slow_follower == 0.0 || cluster.nodes >= 2 && !Placement::of(cluster).is_partial(),
+        "--slow-follower needs at least 2 --nodes, each with a replica of every group"
     );
     let least = (u64::from(arguments.value().max + COMMAND_BYTES) * 2).div_ceil(1 << 20);
     ensure!(
         cluster.log.segment_mib >= least,
         "a segment must hold two values: use --segment-mib {least} or more"
     );
-    let mut timing = logdrive_shard::Config::default();
-    cluster.timing.apply_to(&mut timing);
+    let keys = arguments.engine_keys()?;
+    let timing = &keys.core.shard;
     ensure!(
         cluster.rtt < timing.election_base.as_secs_f64(),
         "--rtt is longer than the election timeout of {:?}: lower it, or choose a slower --timing",
         timing.election_base
     );
-    let mut warnings = resource_warnings(cores, cpus, environment::memlock_bytes());
+    let mut warnings = if cluster.set.is_empty() { Vec::new() } else { keys.warnings };
+    if cluster.has_hosts {
+        return Ok([warnings, host_warnings(arguments)?].concat());
+    }
+    let (cores, cpus) = (cluster.cores(), environment::cores());
+    ensure!(
+        cluster.pin != Switch::On || cluster.is_pinned(),
+        "--pin on needs {} CPUs, but this machine has {cpus}",
+        cluster.pin_from + cores as usize
+    );
+    warnings.extend(resource_warnings(cores, cpus, environment::memlock_bytes()));
     if cluster.spin_us > 0 && !cluster.is_pinned() {
         warnings.push(format!(
             "--spin-us has no effect: only pinned executors spin, which requires --pin on and {cores} CPUs"
         ));
+    }
+    Ok(warnings)
+}
+
+/// Reaches the hosts, so that a wrong one is noticed before anything is measured.
+fn host_warnings(arguments: &RunArgs) -> Result<Vec<String>> {
+    let (cluster, options, mut warnings) = (&arguments.cluster, &arguments.hosts, Vec::new());
+    let mut hosts = hosts::connect(&[arguments.node_hosts(), &options.load_hosts].concat(), options)?;
+    hosts.truncate(cluster.nodes as usize);
+    for HostReport { name, environment, .. } in
+        hosts.iter().filter_map(|host| host.report(false).transpose()).collect::<Result<Vec<_>>>()?
+    {
+        let needed = cluster.pin_from + usize::from(cluster.cores_per_node);
+        ensure!(
+            cluster.pin != Switch::On || needed <= environment.cores,
+            "--pin on needs {needed} CPUs, but {name} has {}",
+            environment.cores
+        );
+        let lacking =
+            resource_warnings(cluster.cores_per_node.into(), environment.cores, environment.memlock_bytes);
+        warnings.extend(lacking.into_iter().map(|warning| format!("{name}: {warning}")));
+    }
+    if hosts::any_share_a_machine(&hosts) {
+        warnings.push(
+            "some hosts are the same machine: their nodes are not pinned, and compete for it".to_owned(),
+        );
     }
     Ok(warnings)
 }

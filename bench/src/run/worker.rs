@@ -39,10 +39,11 @@ fn serve(child: &ChildArgs) -> Result<WorkerReply> {
     let (arguments, mut progress) = (RunArgs::from_options(&child.options)?, ProgressDisplay::silent());
     target::validate(&arguments)?;
     let directory = DataDir::prepare(Some(&child.dir))?;
-    let build = super::environment(&directory)?.describe_build();
+    let build = super::describe_machines("", &arguments, Some(&directory))?.environment.describe_build();
     let mut target = Target::start(&arguments, directory.path(), &progress)?;
     to_parent(&WorkerReply::Ready { target: target.describe(), build })?;
     let workload = arguments.workload();
+    target.settle(workload, arguments.settle.unwrap_or(0.0), &progress)?;
     while let Some(RoundRequest { warmup, seconds, clients }) = from_parent()? {
         let workload = Workload { warmup, seconds, clients: clients.unwrap_or(workload.clients), ..workload };
         to_parent(&WorkerReply::Measured(Box::new(target.measure(workload, &mut progress)?.0)))?;

@@ -1,5 +1,7 @@
 //! The settings that `tune` tries.
 
+use logdrive_config::Setting;
+
 use crate::cli::TuningGoal;
 
 /// A key of `node.toml` and the option of `run` that has the same effect.
@@ -62,6 +64,15 @@ impl CandidateSettings {
             return "defaults".to_owned();
         }
         self.0.iter().map(|(knob, value)| format!("{}={value}", knob.key)).collect::<Vec<_>>().join(" ")
+    }
+
+    pub(super) fn to_settings(&self) -> Vec<Setting> {
+        let setting = |(knob, value): &(Knob, i64)| Setting {
+            table: knob.table.map(str::to_owned),
+            key: knob.key.to_owned(),
+            value: value.to_string(),
+        };
+        self.0.iter().map(setting).collect()
     }
 
     /// Unlike `run`, a node is not pinned by default.

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use logdrive_config::Setting;
 use toml_edit::{DocumentMut, Item, Value};
 
 use super::candidates::{CORES, CandidateSettings, KNOBS, Knob, PIN};
@@ -54,29 +55,33 @@ impl NodeToml {
 
     /// The tunable keys that the file sets and the candidate does not.
     pub(super) fn other_keys(&self, candidate: &CandidateSettings) -> Vec<&'static str> {
-        let is_set = |knob: &Knob| {
-            let table = knob.table.map_or(Some(self.document.as_item()), |table| self.document.get(table));
-            table.is_some_and(|table| table.get(knob.key).is_some())
-        };
+        let is_set = |knob: &Knob| self.has(&CandidateSettings(vec![(*knob, 0)]).to_settings()[0]);
         let is_other = |knob: &Knob| *knob != CORES && candidate.0.iter().all(|(set, _)| set != knob);
         KNOBS.into_iter().filter(is_other).filter(is_set).map(|knob| knob.key).collect()
     }
 
-    pub(super) fn write(mut self, candidate: &CandidateSettings, evidence: &[String]) -> Result<()> {
-        for &(knob, number) in &candidate.0 {
+    pub(super) fn has(&self, setting: &Setting) -> bool {
+        let table =
+            setting.table.as_ref().map_or(Some(self.document.as_item()), |table| self.document.get(table));
+        table.is_some_and(|table| table.get(&setting.key).is_some())
+    }
+
+    pub(super) fn write(mut self, settings: &[Setting], evidence: &[String]) -> Result<()> {
+        for setting in settings {
             // Keep the operator's choice of CPUs.
-            if knob == PIN && self.document.contains_key(PIN.key) {
+            if setting.key == PIN.key && self.has(setting) {
                 continue;
             }
-            let table = match knob.table {
+            let table = match &setting.table {
                 Some(table) => self.document[table].or_insert(toml_edit::table()),
                 None => self.document.as_item_mut(),
             };
-            let mut value = Value::from(number);
-            if let Some(old) = table.get(knob.key).and_then(Item::as_value) {
+            ensure!(table.is_table_like(), "--write {}: cannot set {}", self.path.display(), setting.name());
+            let mut value: Value = setting.to_value().to_string().parse()?;
+            if let Some(old) = table.get(&setting.key).and_then(Item::as_value) {
                 *value.decor_mut() = old.decor().clone();
             }
-            table[knob.key] = Item::Value(value);
+            table[&setting.key] = Item::Value(value);
         }
         let wrapped: String = evidence.iter().map(|line| terminal::wrap(MARK, line)).collect();
         let mut text: String =
@@ -108,7 +113,7 @@ mod tests {
         for evidence in ["first", "second\nnode = 7"] {
             let file = NodeToml::read(&link).unwrap();
             assert_eq!(file.other_keys(&candidate), ["batch_bytes"]);
-            file.write(&candidate, &[evidence.to_owned()]).unwrap();
+            file.write(&candidate.to_settings(), &[evidence.to_owned()]).unwrap();
         }
         assert_eq!(
             std::fs::read_to_string(&path).unwrap(),

@@ -4,26 +4,26 @@ mod candidates;
 mod clusters;
 mod file;
 mod selection;
+mod setup;
+mod snapshots;
 
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 use serde_json::json;
 
-use self::candidates::{CORES, CandidateSettings, KNOBS};
+use self::candidates::{CORES, CandidateSettings, KNOBS, Knob};
 use self::clusters::Clusters;
 use self::file::NodeToml;
 use self::selection::{CandidateResult, Disqualification, Selection};
+use self::setup::prepare;
 use crate::cli::{TuneArgs, TuningGoal};
 use crate::compare::side::parse_options;
-use crate::directory::DataDir;
 use crate::format::{plural, value_name};
 use crate::progress::ProgressDisplay;
 use crate::results::{Figure, Results};
 use crate::run::details::describe_cluster;
-use crate::run::target;
-use crate::{clock, environment, signals, stats};
+use crate::{clock, signals, stats};
 
 /// The budget is divided into rounds: this many per screening and for the confirmation, including startup time.
 const SCREENING_ROUNDS: f64 = 22.0;
@@ -37,23 +37,20 @@ pub(crate) fn run(arguments: &TuneArgs) -> Result<()> {
     arguments.output.check()?;
     let file = arguments.write.as_deref().map(NodeToml::read).transpose()?;
     let options = baseline_options(arguments, file.as_ref())?;
+    if arguments.goal == TuningGoal::Snapshots {
+        return snapshots::run(arguments, options, file.as_ref());
+    }
+    ensure!(
+        arguments.state.or(arguments.disk).is_none()
+            && arguments.restart.is_none()
+            && arguments.set.is_empty(),
+        "--state, --restart, --disk and --set need --for snapshots"
+    );
     let baseline = parse_options(&options)?;
     let (workload, cluster) = (baseline.workload(), &baseline.cluster);
-    let directory = DataDir::prepare(arguments.output.data.dir.as_deref())?;
-    if let Some(data) =
-        file.as_ref().and_then(NodeToml::data_directory).filter(|_| arguments.output.data.dir.is_none())
-    {
-        let is_same_disk = device(&data) == device(directory.path());
-        ensure!(
-            is_same_disk,
-            "{} is on another file system: name an empty directory there with --dir",
-            data.display()
-        );
-    }
-    let mut results = Results::new("tune", crate::run::environment(&directory)?);
-    target::validate(&baseline)?.into_iter().for_each(|warning| results.warn(warning));
+    let (directory, mut results) = prepare(arguments, &baseline, file.as_ref())?;
     let figure = match arguments.goal {
-        TuningGoal::Throughput => Figure::Throughput,
+        TuningGoal::Throughput | TuningGoal::Snapshots => Figure::Throughput,
         TuningGoal::Latency => arguments.limit.map_or(Figure::P99, |limit| Figure::Latency(limit.percentile)),
     };
     let rounds = SCREENING_ROUNDS * f64::from(arguments.candidates) + CONFIRMATION_ROUNDS;
@@ -66,7 +63,7 @@ pub(crate) fn run(arguments: &TuneArgs) -> Result<()> {
     let may_change_cores = cluster.cores_per_node == 1 && !file.as_ref().is_some_and(NodeToml::has_data);
     let candidates = CandidateSettings::list(
         arguments.goal,
-        environment::cores() / cluster.cores() as usize,
+        results.environment.cores / cluster.cores_per_machine() as usize,
         may_change_cores,
     );
     let mut selection = Selection::new(figure, clock::shared_nanos());
@@ -104,16 +101,22 @@ pub(crate) fn run(arguments: &TuneArgs) -> Result<()> {
 /// The baseline's options: the key-value machine, the file's groups and cores, then the user's options.
 fn baseline_options(arguments: &TuneArgs, file: Option<&NodeToml>) -> Result<Vec<String>> {
     let is_given = |name| arguments.options.iter().any(|option| option.split('=').next() == Some(name));
-    if let Some(knob) = KNOBS.iter().find(|knob| **knob != CORES && is_given(knob.option)) {
+    let parsed = parse_options(&arguments.options)?;
+    let is_set = |knob: &Knob| {
+        is_given(knob.option) || parsed.cluster.set.iter().any(|setting| setting.key == knob.key)
+    };
+    if let Some(knob) =
+        KNOBS.iter().find(|knob| **knob != CORES && is_set(knob) && arguments.goal != TuningGoal::Snapshots)
+    {
         bail!("tune chooses {} itself; test a value of your own with `compare --new-options`", knob.option);
     }
-    let load = parse_options(&arguments.options)?.load;
+    let load = &parsed.load;
     ensure!(
-        load.on == "process",
-        "tune starts its own nodes: leave out --on, and run it on a node's machine"
+        parsed.has_own_nodes(),
+        "tune starts its own nodes: leave out --on, and run it on a node's machine or with --hosts"
     );
     ensure!(
-        load.rate.is_none() || arguments.goal == TuningGoal::Latency,
+        load.rate.is_none() || arguments.goal != TuningGoal::Throughput,
         "a fixed --rate leaves no throughput to tune"
     );
     let mut options = vec!["--machine=kv".to_owned()];
@@ -124,10 +127,6 @@ fn baseline_options(arguments: &TuneArgs, file: Option<&NodeToml>) -> Result<Vec
         options.push(format!("--clients={LATENCY_CLIENTS}"));
     }
     Ok([options, arguments.options.clone()].concat())
-}
-
-fn device(path: &Path) -> Option<u64> {
-    path.ancestors().find_map(|path| path.metadata().ok()).map(|metadata| metadata.dev())
 }
 
 fn conclude(results: &mut Results, selection: &Selection, is_complete: bool) {
@@ -202,7 +201,7 @@ fn tabulate(results: &mut Results, selection: &Selection) {
         results.warn("the --budget was too short to try and confirm every candidate".to_owned());
     }
     results.note("the screening only picks a candidate; it is recommended if fresh runs put its whole 99 % interval beyond 5 %");
-    results.note("all nodes share this machine and disk; cores and pinning are tried only if each node can have its own CPUs");
+    results.note("cores and pinning are tried only if each node can have its own CPUs");
     results.explain_runs();
 }
 
@@ -236,7 +235,7 @@ fn write(path: &Path, selection: &Selection, results: &mut Results) -> Result<()
             path.display()
         ));
     }
-    file.write(&settings, &evidence)?;
+    file.write(&settings.to_settings(), &evidence)?;
     let what = if settings.0.is_empty() {
         "the evidence; no setting was changed"
     } else {

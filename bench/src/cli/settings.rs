@@ -1,0 +1,130 @@
+//! `--set`, and the options that stand for keys of `node.toml`.
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use logdrive_config::{EngineKeys, Setting};
+
+use super::run::{RunArgs, Switch};
+use crate::machine::COMMAND_BYTES;
+
+/// The tables that the benchmark's own nodes have.
+const ENGINE_TABLES: [&str; 4] = ["timing", "log", "snapshots", "limits"];
+const NODES_MAX: usize = 9;
+
+impl RunArgs {
+    /// Completes the options that were parsed from `words` with what follows from `--hosts` and `--set`.
+    pub(crate) fn resolve(mut self, words: Vec<String>) -> Result<RunArgs> {
+        let hosts = self.hosts.hosts.len();
+        if hosts > 0 {
+            ensure!(
+                self.has_own_nodes(),
+                "--hosts starts nodes of its own: leave out --on, or use --load-hosts"
+            );
+            ensure!(hosts <= NODES_MAX, "--hosts takes at most {NODES_MAX} servers");
+            if !words.iter().any(|word| word.split('=').next() == Some("--nodes")) {
+                self.cluster.nodes = hosts as u32;
+            }
+            ensure!(
+                self.cluster.nodes as usize <= hosts,
+                "--nodes {} needs as many --hosts",
+                self.cluster.nodes
+            );
+            self.cluster.has_hosts = true;
+        }
+        if self.load.on == "process" && (hosts > 0 || self.restart) {
+            self.load.on = "processes".to_owned();
+        }
+        self.words = words;
+        for setting in std::mem::take(&mut self.cluster.set) {
+            if !self.set_option(&setting).with_context(|| format!("--set {setting}"))? {
+                self.cluster.set.push(setting);
+            }
+        }
+        if self.has_own_nodes() && !self.cluster.set.is_empty() {
+            let (core, cluster) = (self.engine_keys()?.core, &mut self.cluster);
+            (cluster.log.writes_in_flight, cluster.snapshot_every) =
+                (core.wal.writes_in_flight, core.snapshots.every_entries);
+            (cluster.log.batch_bytes, cluster.log.batch_bytes_min) =
+                (core.wal.batch_bytes_max, core.wal.batch_bytes_min);
+        }
+        Ok(self)
+    }
+
+    /// Returns whether the key is one that an option stands for alone.
+    fn set_option(&mut self, setting: &Setting) -> Result<bool> {
+        let (has_own_nodes, cluster) = (self.has_own_nodes(), &mut self.cluster);
+        let number = |least: u64, most: u64| {
+            let number = setting.value.parse().ok().filter(|number| (least..=most).contains(number));
+            number.with_context(|| format!("it must be from {least} to {most}"))
+        };
+        match setting.name().as_str() {
+            "groups" => cluster.groups = number(1, 1_000_000)?,
+            "cores" => cluster.cores_per_node = number(1, 256)? as u16,
+            "timing.preset" => {
+                cluster.timing = super::run::timing(&setting.value).map_err(|reason| anyhow!(reason))?
+            }
+            _ if !has_own_nodes => return Ok(false),
+            "spin_us" => cluster.spin_us = number(0, 1_000_000)?,
+            "pin_from" => (cluster.pin, cluster.pin_from) = (Switch::On, number(0, 959)? as usize),
+            _ => match setting.table.as_deref() {
+                Some(table) if ENGINE_TABLES.contains(&table) => return Ok(false),
+                Some("clients" | "store" | "security") => {
+                    bail!("only the Redis node has this table: add --on dev")
+                }
+                _ => bail!("node.toml has no such key; see docs/configuration.md"),
+            },
+        }
+        Ok(true)
+    }
+
+    /// The engine's settings, checked as a node would check them.
+    pub(crate) fn engine_keys(&self) -> Result<EngineKeys> {
+        let (cluster, log) = (&self.cluster, &self.cluster.log);
+        let payload =
+            logdrive::api::CoreSettings::default().payload_bytes_max.max(self.value().max + COMMAND_BYTES);
+        let options = [
+            format!("timing.preset={}", super::timing_name(cluster.timing)),
+            format!("limits.payload_bytes={payload}"),
+            format!("log.writes_in_flight={}", log.writes_in_flight),
+            format!("log.batch_bytes={}", log.batch_bytes),
+            format!("log.batch_bytes_min={}", log.batch_bytes_min),
+            format!("log.segment_bytes={}", log.segment_mib << 20),
+            format!("snapshots.every_entries={}", cluster.snapshot_every),
+        ];
+        let is_set = |name: &str| cluster.set.iter().any(|setting| setting.name() == name);
+        let no_bytes = (cluster.snapshot_every == 0 && !is_set("snapshots.every_entries"))
+            .then_some("snapshots.every_bytes=0");
+        let options = options.iter().map(String::as_str).chain(no_bytes).map(str::parse);
+        let settings =
+            options.chain(cluster.set.iter().cloned().map(Ok)).collect::<Result<Vec<Setting>, _>>();
+        settings
+            .and_then(|settings| EngineKeys::new(&settings, cluster.cores_per_node))
+            .map_err(|reason| anyhow!(reason))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::words;
+
+    #[test]
+    fn keys_override_options_and_unknown_ones_are_refused() {
+        let parse = |line| RunArgs::from_options(&words(line));
+        let run =
+            parse("--writes-in-flight 2 --set log.writes_in_flight=8 --set cores=3 --set snapshots.kept=0")
+                .unwrap();
+        assert_eq!((run.cluster.log.writes_in_flight, run.cluster.cores_per_node), (8, 3));
+        assert_eq!(run.engine_keys().unwrap().core.snapshots.files.snapshots_kept, 0);
+        assert_eq!(parse("--on dev --set store.engine=disk").unwrap().cluster.set.len(), 1);
+        for (line, reason) in [
+            ("--set store.engine=disk", "add --on dev"),
+            ("--set core=2", "no such key"),
+            ("--set snapshots.at_once=0", "it must be from 1 to 64"),
+            ("--hosts a,b --nodes 3", "needs as many --hosts"),
+            ("--hosts=-oProxyCommand", "expected a name"),
+        ] {
+            let error = format!("{:#}", parse(line).unwrap_err());
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+}

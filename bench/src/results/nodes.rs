@@ -1,0 +1,127 @@
+//! What each node did during a run, and which resource ran out first.
+
+use serde::{Deserialize, Serialize};
+
+use crate::format::{bytes, count};
+
+/// A resource that is in use for this share of the time limits the throughput.
+const SATURATED_SHARE: f64 = 0.85;
+
+/// What its source cannot tell is `None`. Shares are from 0 to 1.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct NodeFigures {
+    pub(crate) name: String,
+    pub(crate) groups: Option<u64>,
+    pub(crate) leaders: Option<u64>,
+    pub(crate) requests_per_s: Option<f64>,
+    /// Those that it won.
+    pub(crate) elections: u64,
+    /// Written during the run, and since the node started.
+    pub(crate) snapshots: u64,
+    pub(crate) snapshots_total: u64,
+    pub(crate) snapshot_bytes: Option<u64>,
+    pub(crate) log_writes_per_s: Option<f64>,
+    pub(crate) log_bytes_per_s: Option<f64>,
+    pub(crate) log_used_bytes: Option<u64>,
+    /// The share of the allowed writes that was in flight.
+    pub(crate) log_busy: Option<f64>,
+    /// CPU seconds per second.
+    pub(crate) cpus: Option<f64>,
+    pub(crate) busiest_core: Option<f64>,
+    pub(crate) machine_busy: Option<f64>,
+    /// All writes to its block device.
+    pub(crate) disk_bytes_per_s: Option<f64>,
+    /// On its machine's busiest interface.
+    pub(crate) sent_bytes_per_s: Option<f64>,
+    pub(crate) received_bytes_per_s: Option<f64>,
+    pub(crate) network_busy: Option<f64>,
+    pub(crate) resident_bytes: Option<u64>,
+    /// The most that its directory took, with `--restart`.
+    pub(crate) disk_peak_bytes: Option<u64>,
+}
+
+type Row = (&'static str, fn(&NodeFigures) -> Option<f64>, fn(f64) -> String);
+
+fn percent(share: f64) -> String {
+    format!("{:.0} %", 100.0 * share)
+}
+
+/// A column for each node, and a row for each figure that is known.
+pub(super) fn table(nodes: &[NodeFigures]) -> Vec<Vec<String>> {
+    let rate = |value| bytes(value) + "/s";
+    let rows: [Row; 18] = [
+        ("leaders", |node| Some(node.leaders? as f64), count),
+        ("requests/s", |node| node.requests_per_s, count),
+        ("elections won", |node| Some(node.elections as f64), count),
+        ("CPUs in use", |node| node.cpus, |cpus| format!("{cpus:.2}")),
+        ("busiest core", |node| node.busiest_core, percent),
+        ("machine busy", |node| node.machine_busy, percent),
+        ("memory", |node| Some(node.resident_bytes? as f64), bytes),
+        ("log writes/s", |node| node.log_writes_per_s, count),
+        ("log written", |node| node.log_bytes_per_s, rate),
+        ("log busy", |node| node.log_busy, percent),
+        ("log size", |node| Some(node.log_used_bytes? as f64), bytes),
+        ("snapshots taken", |node| Some(node.snapshots as f64), count),
+        ("snapshots' size", |node| Some(node.snapshot_bytes? as f64), bytes),
+        ("disk written", |node| node.disk_bytes_per_s, rate),
+        ("disk use, peak", |node| Some(node.disk_peak_bytes? as f64), bytes),
+        ("network sent", |node| node.sent_bytes_per_s, rate),
+        ("network received", |node| node.received_bytes_per_s, rate),
+        ("network busy", |node| node.network_busy, percent),
+    ];
+    if nodes.is_empty() {
+        return Vec::new();
+    }
+    let header = std::iter::once(String::new()).chain(nodes.iter().map(|node| node.name.clone())).collect();
+    let row = |(label, of, show): Row| {
+        let cells = nodes.iter().map(|node| of(node).map_or(String::new(), show));
+        nodes
+            .iter()
+            .any(|node| of(node).is_some())
+            .then(|| std::iter::once(label.to_owned()).chain(cells).collect())
+    };
+    std::iter::once(header).chain(rows.into_iter().filter_map(row)).collect()
+}
+
+/// The busiest resource in words, if the nodes tell enough.
+pub(super) fn bottleneck(nodes: &[NodeFigures], generator_busy: f64) -> Option<String> {
+    let mut resources = vec![(generator_busy, "a generator".to_owned())];
+    for node in nodes.iter().filter(|node| node.log_busy.is_some()) {
+        let shares = [
+            (node.machine_busy, "the CPUs"),
+            (node.busiest_core, "a core"),
+            (node.log_busy, "the log's disk"),
+            (node.network_busy, "the network"),
+        ];
+        resources.extend(
+            shares.iter().filter_map(|(share, what)| Some(((*share)?, format!("{what} of {}", node.name)))),
+        );
+    }
+    let (share, what) =
+        resources.iter().max_by(|a, b| a.0.total_cmp(&b.0)).filter(|_| resources.len() > 1)?;
+    Some(match *share >= SATURATED_SHARE {
+        true => format!("{what} ({})", percent(share.min(1.0))),
+        false => format!("nothing; busiest: {what} ({})", percent(*share)),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bottleneck_is_the_busiest_resource_if_it_is_saturated() {
+        let node = |name: &str, log| NodeFigures {
+            name: name.to_owned(),
+            log_busy: Some(log),
+            busiest_core: Some(0.5),
+            ..NodeFigures::default()
+        };
+        let of = |log, generator| bottleneck(&[node("a", 0.1), node("b", log)], generator).unwrap();
+        assert_eq!(of(0.9, 0.2), "the log's disk of b (90 %)");
+        assert_eq!(of(0.9, 0.97), "a generator (97 %)");
+        assert_eq!(of(0.6, 0.2), "nothing; busiest: the log's disk of b (60 %)");
+        assert_eq!(bottleneck(&[NodeFigures::default()], 0.1), None);
+    }
+}

@@ -1,0 +1,87 @@
+//! A node's counters at one moment, and the figures between two such moments.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::results::NodeFigures;
+use crate::usage::Traffic;
+
+/// What a source cannot tell is `None` or empty.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct NodeSample {
+    pub(crate) name: String,
+    /// Seconds on a clock that is the same for all samples of the node.
+    pub(crate) at: f64,
+    pub(crate) groups: Option<u64>,
+    pub(crate) leaders: Option<u64>,
+    /// Proposals and reads that it took from clients.
+    pub(crate) requests: u64,
+    /// The clients' entries that it applied, unless it got some by snapshot or before a restart.
+    pub(crate) applied: Option<u64>,
+    pub(crate) elections: u64,
+    pub(crate) snapshots: u64,
+    pub(crate) snapshot_bytes: Option<u64>,
+    pub(crate) log_writes: Option<f64>,
+    pub(crate) log_bytes: Option<f64>,
+    pub(crate) log_used_bytes: Option<u64>,
+    /// The time that durable writes took, divided by the number that may be in flight.
+    pub(crate) log_busy_seconds: Option<f64>,
+    pub(crate) cpu_seconds: Option<f64>,
+    /// The CPU time of each executor.
+    pub(crate) core_seconds: Vec<f64>,
+    /// The machine's busy and total CPU time.
+    pub(crate) machine_ticks: Option<(f64, f64)>,
+    pub(crate) device_bytes: Option<f64>,
+    pub(crate) traffic: BTreeMap<String, Traffic>,
+    pub(crate) resident_bytes: Option<u64>,
+    pub(crate) disk_use_bytes: Option<u64>,
+}
+
+impl NodeSample {
+    /// The figures from `before` until this sample.
+    pub(super) fn since(&self, before: &NodeSample) -> NodeFigures {
+        let seconds = self.at - before.at;
+        // A counter goes back if its node restarts.
+        let per_s = |now: f64, then: f64| (seconds > 0.0 && now >= then).then(|| (now - then) / seconds);
+        let rate = |of: fn(&NodeSample) -> Option<f64>| per_s(of(self)?, of(before)?);
+        let cores =
+            self.core_seconds.iter().zip(&before.core_seconds).filter_map(|(now, then)| per_s(*now, *then));
+        // The sum of all interfaces would count bonds and bridges twice.
+        let interfaces = self.traffic.iter().filter_map(|(name, now)| {
+            let then = before.traffic.get(name)?;
+            Some((
+                per_s(now.sent_bytes, then.sent_bytes)?,
+                per_s(now.received_bytes, then.received_bytes)?,
+                now,
+            ))
+        });
+        let network = interfaces.max_by_key(|(sent, received, _)| (sent + received) as u64);
+        NodeFigures {
+            name: self.name.clone(),
+            leaders: self.leaders,
+            requests_per_s: rate(|node| Some(node.requests as f64)),
+            elections: self.elections.saturating_sub(before.elections),
+            snapshots: self.snapshots.saturating_sub(before.snapshots),
+            snapshot_bytes: self.snapshot_bytes,
+            log_writes_per_s: rate(|node| node.log_writes),
+            log_bytes_per_s: rate(|node| node.log_bytes),
+            log_used_bytes: self.log_used_bytes,
+            log_busy: rate(|node| node.log_busy_seconds),
+            cpus: rate(|node| node.cpu_seconds),
+            busiest_core: cores.reduce(f64::max),
+            machine_busy: rate(|node| Some(node.machine_ticks?.0))
+                .zip(rate(|node| Some(node.machine_ticks?.1)).filter(|all| *all > 0.0))
+                .map(|(busy, all)| busy / all),
+            disk_bytes_per_s: rate(|node| node.device_bytes),
+            sent_bytes_per_s: network.map(|(sent, ..)| sent),
+            received_bytes_per_s: network.map(|(_, received, _)| received),
+            network_busy: network
+                .and_then(|(sent, received, link)| Some(sent.max(received) / link.bytes_per_s_max?)),
+            resident_bytes: self.resident_bytes,
+            disk_peak_bytes: self.disk_use_bytes,
+            groups: self.groups,
+            snapshots_total: self.snapshots,
+        }
+    }
+}
