@@ -27,10 +27,13 @@ fn of_nodes(run: &Value, figure: &str) -> Vec<f64> {
 fn single_group_gets_all_clients() {
     // Each client's first write outlasts the run.
     let workspace = Workspace::new();
-    let options =
-        "--groups 1 --clients 30 --slow-disk 400ms --timing wan --warmup 0 --seconds 0.3 --json r.json";
-    workspace.run(&format!("run {SMALL} {options}"), 0);
-    assert_eq!(workspace.json("r.json")["check"]["acknowledged"], 30);
+    let measure = |seconds| {
+        let timing = format!("--slow-disk {}s --timing wan --warmup 0 --seconds {seconds}", seconds + 0.1);
+        let text = workspace.run(&format!("run {SMALL} --groups 1 --clients 30 {timing} --json r.json"), 0);
+        (workspace.json("r.json"), text)
+    };
+    let (json, _) = lengthen_until(0.3, measure, |json| json["check"]["acknowledged"] != 0);
+    assert_eq!(json["check"]["acknowledged"], 30);
 }
 
 #[test]
