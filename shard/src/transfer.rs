@@ -126,10 +126,11 @@ impl Group {
     pub(crate) fn maybe_order_campaign<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let Some(&Transfer { peer, until, .. }) = self.cold.leader.transfer.as_deref() else { return };
         let is_equal = self.progress(peer).is_some_and(|progress| progress.matched == self.tail.last);
-        let is_settled =
-            self.commit == self.tail.last || until.since(env.now) <= env.config.election_base / 2;
+        let patience = until.since(env.now).saturating_sub(env.config.election_base / 2);
         let route = self.route(peer);
-        if is_equal && is_settled && route != Route::NONE {
+        if is_equal && self.commit < self.tail.last && !patience.is_zero() {
+            self.deadline = self.deadline.min(env.now.after(patience));
+        } else if is_equal && route != Route::NONE {
             self.cold.leader.lease.give_up();
             env.sink.timeout_now(route, TimeoutNow { term: self.term });
         }
@@ -205,6 +206,8 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use crate::testing::{LeaderOfThree, SingleVoter};
     use crate::{Config, NodeId, Refused, Route, TransferEnd};
 
@@ -258,7 +261,8 @@ mod tests {
             while led.outputs.orders.is_empty() {
                 led.wait_for_deadline();
             }
-            assert_eq!(led.now == began, has_disk);
+            let waited = if has_disk { Duration::ZERO } else { Config::default().election_base / 2 };
+            assert_eq!(led.now.since(began), waited);
             assert!(led.group.transferring().is_some());
         }
     }
