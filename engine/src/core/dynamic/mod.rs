@@ -168,8 +168,8 @@ struct Addition {
     change: MembershipChange,
     nodes: Vec<NodeId>,
     ends_at: Moment,
-    /// From then on, `nodes` are those that have not caught up.
-    is_appended: bool,
+    /// The change's entry. From then on, `nodes` are those that have not caught up, and `ends_at` limits their silence.
+    appended: Option<LogIndex>,
 }
 
 struct Progress {

@@ -1,9 +1,10 @@
 //! Membership changes that clients request. One that adds members waits until those have room for the group, as a move does.
 //! The leader then renews their leases until they have caught up, because only then does their data take that room.
 
-use logdrive_shard::{MemberStep, MembershipChange, NodeId};
+use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId};
 use logdrive_wal::Disk;
 
+use super::claims::is_splitting;
 use super::room::secure_room;
 use super::schedule::{after_elections, poll_dynamic_soon};
 use crate::api::{Busy, Error, StateMachine};
@@ -48,7 +49,7 @@ pub(in crate::core) fn on_change<D: Disk, M: StateMachine>(
         change: change.clone(),
         nodes,
         ends_at,
-        is_appended: false,
+        appended: None,
     });
     poll_dynamic_soon(&mut host.dynamic, now);
 }
@@ -68,11 +69,11 @@ fn added_nodes<D: Disk>(host: &Host<D>, slot: u32, change: &MembershipChange) ->
 pub(super) fn poll_additions<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
     let mut additions = std::mem::take(&mut host.dynamic.additions);
     additions.retain_mut(|addition| {
-        if addition.is_appended {
-            return renew_leases(host, states, addition);
+        if let Some(index) = addition.appended {
+            return renew_leases(host, states, addition, index);
         }
         match poll_addition(host, states, addition) {
-            Ok(is_appended) => addition.is_appended = is_appended,
+            Ok(appended) => addition.appended = appended,
             Err(Error::Busy { why: Busy::Room, .. }) if host.parts.now < addition.ends_at => {}
             Err(error) => {
                 fail(host, addition.from, error);
@@ -84,37 +85,42 @@ pub(super) fn poll_additions<D: Disk, M: StateMachine>(host: &mut Host<D>, state
     host.dynamic.additions = additions;
 }
 
-/// Returns whether a new member is still catching up, with this node as its leader.
+/// Returns whether a new member is still catching up to `index`, with this node as its leader. A split takes the group's lease over.
 fn renew_leases<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
     states: &mut States<D, M>,
-    Addition { group, nodes, .. }: &mut Addition,
+    Addition { group, nodes, ends_at, .. }: &mut Addition,
+    index: LogIndex,
 ) -> bool {
     let Some(slot) = hosted_slot(&host.parts.groups, *group) else { return false };
-    let raft = &host.rafts[slot as usize];
-    nodes.retain(|&node| {
-        raft.peer_lags().any(|(peer, lag)| peer == node && lag > 0)
-            && hears(&host.parts.peers, host.parts.now, node)
-    });
+    let (raft, now) = (&host.rafts[slot as usize], host.parts.now);
+    let lag_max = raft.commit().0.saturating_sub(index.0);
+    nodes.retain(|&node| raft.peer_lags().any(|(peer, lag)| peer == node && lag > lag_max));
+    if nodes.iter().any(|&node| hears(&host.parts.peers, now, node)) {
+        *ends_at = after_elections(&host.config, now, WAIT_ELECTIONS);
+    }
+    if nodes.is_empty() || now >= *ends_at || is_splitting(raft) {
+        return false;
+    }
     let renewed =
         secure_room(host, &states.machine, &states.backend, &mut states.snapshots, slot, nodes, false);
-    !nodes.is_empty() && !matches!(renewed, Err(Error::NoRoomForGroup { .. }))
+    !matches!(renewed, Err(Error::NoRoomForGroup { .. }))
 }
 
-/// Returns whether the change is appended. A node that does not answer protects itself when it catches up.
+/// Returns the index of the change once it is appended. A node that does not answer protects itself when it catches up.
 fn poll_addition<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
     states: &mut States<D, M>,
     Addition { from, group, change, nodes, ends_at, .. }: &Addition,
-) -> Result<bool, Error> {
+) -> Result<Option<LogIndex>, Error> {
     let slot = hosted_slot(&host.parts.groups, *group).ok_or(Error::NoSuchGroup)?;
     admit_change(host, &states.backend, &mut states.snapshots, Slot(slot))?;
     let has_room =
         secure_room(host, &states.machine, &states.backend, &mut states.snapshots, slot, nodes, false)?;
     if !has_room && host.parts.now < *ends_at {
-        return Ok(false);
+        return Ok(None);
     }
-    append_change(host, *from, slot, change).map(|()| true)
+    append_change(host, *from, slot, change).map(|()| Some(host.rafts[slot as usize].last_index()))
 }
 
 fn fail<D: Disk>(host: &mut Host<D>, from: (PortId, u64), error: Error) {

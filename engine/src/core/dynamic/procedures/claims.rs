@@ -76,6 +76,10 @@ pub(in crate::core) fn set_turn_taken(dynamic: &Dynamic, is_taken: bool) -> bool
     std::mem::replace(&mut dynamic.registry.room.lock().is_turn_taken, is_taken)
 }
 
+pub(super) fn is_splitting(raft: &Group) -> bool {
+    raft.membership().intent().and_then(Intent::split).is_some()
+}
+
 /// Ends the leases that have run out, and asks for the snapshots that are owed.
 pub(super) fn poll_claims<D: Disk, M: StateMachine>(
     parts: &Parts<D>,
@@ -86,12 +90,13 @@ pub(super) fn poll_claims<D: Disk, M: StateMachine>(
     if dynamic.claims.is_empty() {
         return;
     }
-    let is_splitting = |group: GroupId| {
+    // A leader takes a new member for caught up while its store still loads the snapshot.
+    let is_in_use = |group: GroupId| {
         hosted_slot(&parts.groups, group)
-            .is_some_and(|slot| rafts[slot as usize].membership().intent().and_then(Intent::split).is_some())
+            .is_some_and(|slot| is_splitting(&rafts[slot as usize]) || parts.hindrances.is_restoring(slot))
     };
     let leases = dynamic.claims.leases.iter();
-    let ended = leases.filter(|(group, lease)| lease.1 <= parts.now && !is_splitting(**group));
+    let ended = leases.filter(|(group, lease)| lease.1 <= parts.now && !is_in_use(**group));
     for group in ended.map(|(group, _)| *group).collect::<Vec<_>>() {
         dynamic.claims.release(group);
     }
