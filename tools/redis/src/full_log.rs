@@ -40,10 +40,11 @@ impl FullLog {
         now < (*first).min(since).after(limit)
     }
 
-    /// Why a write finds no leader. Leaders leave a core that is short of space, so that is the cause if it was short within `limit`.
+    /// Why a write finds no leader. Leaders leave a core that is short of space, so that is the cause if it refused one within `limit`, and
+    /// has accepted none since.
     pub(crate) fn reason_for_no_leader(&self, now: Moment, limit: Duration) -> RetryReason {
         match self.latest {
-            Some((at, _)) if now < at.after(limit) => RetryReason::LogFull,
+            Some((at, _)) if self.since.is_some() && now < at.after(limit) => RetryReason::LogFull,
             _ => RetryReason::NoLeader,
         }
     }
