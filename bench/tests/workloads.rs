@@ -45,6 +45,12 @@ fn zipf_loads_the_leader_of_the_hot_key_most() {
 }
 
 #[test]
+fn points_of_a_sweep_get_their_load_from_the_same_kind_of_client() {
+    let (json, _) = run("--nodes 1 --keys uniform,zipf --clients 8", 100.0);
+    assert!(runs(&json).all(|run| number(run, "/totals/generator_busy") > 0.0));
+}
+
+#[test]
 fn ycsb_workloads_have_their_shares_of_writes() {
     let (json, text) = run("--nodes 1 --ycsb a,b,c,d,F --key-count 200 --clients 8", 1_000.0);
     for (run, share) in runs(&json).zip([0.5, 0.05, 0.0, 0.05, 0.5]) {

@@ -228,8 +228,10 @@ impl RunArgs {
     }
 
     pub(crate) fn settle_seconds(&self) -> f64 {
+        let sets_snapshots = self.cluster.set.iter().any(|key| key.table.as_deref() == Some("snapshots"));
+        let is_timed = self.warmup.is_some() || self.start_at.is_some() || self.load.limit.is_some();
         let is_automatic =
-            self.is_default() && self.warmup.is_none() && self.start_at.is_none() && !self.soak;
+            (self.is_default() || self.cluster.has_hosts || sets_snapshots) && !is_timed && !self.soak;
         self.settle.unwrap_or(if is_automatic { 60.0 } else { 0.0 })
     }
 

@@ -34,6 +34,8 @@ pub(crate) const OPEN_LOOP_CLIENTS: u32 = 65_536;
 pub(crate) const DATA_BYTES_MAX: u64 = 256 << 20;
 /// As in YCSB.
 const ZIPF_EXPONENT: f64 = 0.99;
+/// YCSB draws from this many ranks, however few the keys are that it hashes them to.
+const SCRAMBLED_RANKS: f64 = 1e10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -201,9 +203,11 @@ pub(crate) struct Sampler {
 
 impl Sampler {
     pub(crate) fn new(workload: &Workload) -> Sampler {
-        let zipf = Zipf::new(workload.key_count as f64, ZIPF_EXPONENT)
-            .ok()
-            .filter(|_| workload.keys != KeyDistribution::Uniform);
+        let is_scrambled = workload.keys == KeyDistribution::Scrambled;
+        let zipf =
+            Zipf::new(if is_scrambled { SCRAMBLED_RANKS } else { workload.key_count as f64 }, ZIPF_EXPONENT)
+                .ok()
+                .filter(|_| workload.keys != KeyDistribution::Uniform);
         Sampler { workload: *workload, random: SmallRng::seed_from_u64(workload.seed), zipf }
     }
 
@@ -266,6 +270,13 @@ mod tests {
         let mut sampler = Sampler::new(&workload("--key-count 10"));
         assert!((share_of(|| sampler.key() == 9) - 0.1).abs() < 0.01);
         assert_eq!(sampler.gap_nanos(1000.0), 1e6);
+    }
+
+    #[test]
+    fn hottest_key_of_ycsb_gets_one_request_in_26() {
+        let mut sampler = Sampler::new(&workload("--ycsb a"));
+        let hottest = logdrive_shard::Random::new(0).next_u64() % sampler.workload.key_count;
+        assert!((share_of(|| sampler.key() == hottest) - 0.038).abs() < 0.008);
     }
 
     #[test]

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::Run;
 use crate::format::{count, micros};
 use crate::latency::Percentile;
 use crate::stats::Interval;
@@ -17,15 +16,6 @@ pub(crate) enum Figure {
 impl Figure {
     pub(crate) const P50: Figure = Figure::Latency(Percentile::P50);
     pub(crate) const P99: Figure = Figure::Latency(Percentile::P99);
-
-    pub(crate) fn of(self, run: &Run) -> f64 {
-        match self {
-            Figure::Throughput => run.per_s,
-            // If nothing completed, the latency is at least the run's length.
-            Figure::Latency(_) if run.latency.us.max == 0.0 && run.completed == 0 => run.totals.seconds * 1e6,
-            Figure::Latency(percentile) => percentile.of(&run.latency.us),
-        }
-    }
 
     pub(crate) fn show(self, value: f64) -> String {
         if self == Figure::Throughput { format!("{}/s", count(value)) } else { micros(value) }

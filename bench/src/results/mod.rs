@@ -9,6 +9,7 @@ mod file;
 mod html;
 mod merge;
 mod nodes;
+mod point;
 mod scaling;
 mod text;
 
@@ -17,22 +18,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::environment::Environment;
-use crate::format::{count, micros};
-use crate::latency::Distribution;
-use crate::load::Workload;
-use crate::load::recorder::RunTotals;
 use crate::output::ReportOutputArgs;
 use crate::report::{CheckFailed, FORMAT, write_file, write_json};
-use crate::{signals, stats, terminal};
+use crate::{signals, terminal};
 
 pub(crate) use self::figure::Figure;
 pub(crate) use self::file::{ReportArgs, load, report};
 pub(crate) use self::nodes::NodeFigures;
-
-/// A run is void if the generator's p99 lateness exceeds this share of the p99 latency.
-const LATENESS_SHARE_MAX: f64 = 0.1;
-/// An open loop that completes less than this share of its rate is overloaded.
-const SUSTAINED_SHARE_MIN: f64 = 0.95;
+pub(crate) use self::point::{Period, Point, Run};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Results {
@@ -76,138 +69,6 @@ pub(crate) struct SearchSummary {
     /// No valid run failed just above the rate, so the system may sustain more.
     #[serde(default)]
     pub(crate) is_lower_bound: bool,
-}
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Point {
-    pub(crate) label: String,
-    /// Points of one series differ only in rate or clients.
-    pub(crate) series: String,
-    /// The system under load, in words.
-    pub(crate) target: String,
-    /// A short round in addition to the main measurement.
-    pub(crate) extra: bool,
-    pub(crate) workload: Option<Workload>,
-    pub(crate) runs: Vec<Run>,
-}
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Run {
-    pub(crate) started_unix_ms: u64,
-    pub(crate) completed: u64,
-    pub(crate) per_s: f64,
-    /// The rate of an open loop.
-    pub(crate) offered_per_s: Option<f64>,
-    pub(crate) void: bool,
-    pub(crate) overloaded: bool,
-    /// From the intended start.
-    pub(crate) latency: Distribution,
-    pub(crate) reads: Option<Distribution>,
-    /// From the actual start.
-    pub(crate) service: Option<Distribution>,
-    pub(crate) lateness: Option<Distribution>,
-    pub(crate) totals: RunTotals,
-    /// The CPU time per request of the nodes and their clients, if they ran in this process.
-    pub(crate) cpu_us_per_request: Option<f64>,
-    /// That process's memory at the end of the run.
-    pub(crate) resident_bytes: Option<u64>,
-    /// The length of the timeline's periods: 1, except in very long runs.
-    pub(crate) period_seconds: u32,
-    pub(crate) timeline: Vec<Period>,
-    pub(crate) nodes: Vec<NodeFigures>,
-    /// With `--restart`: from starting node 1 again after a kill until it had recovered its state.
-    pub(crate) restart_seconds: Option<f64>,
-}
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Period {
-    pub(crate) completed: u64,
-    pub(crate) latency: Distribution,
-    pub(crate) snapshots: u64,
-    /// Elections that were won.
-    pub(crate) elections: u64,
-}
-
-impl Run {
-    /// Derives the rate and the flags from the counts.
-    pub(crate) fn judged(mut self) -> Run {
-        let seconds = self.totals.seconds;
-        self.per_s = if seconds > 0.0 { self.completed as f64 / seconds } else { 0.0 };
-        // Poisson arrivals fall short by a few standard deviations without any overload.
-        let due = self.offered_per_s.unwrap_or(0.0) * seconds;
-        let is_behind = (self.completed as f64) < SUSTAINED_SHARE_MIN * due - 3.0 * due.sqrt();
-        let p99 = |times: &Option<Distribution>| times.as_ref().map_or(0.0, |times| times.us.p99);
-        let is_late = p99(&self.lateness) > LATENESS_SHARE_MAX * self.latency.us.p99;
-        // A run that falls behind is the generator's fault only if requests waited longer for it than for the system.
-        let is_generator_slow =
-            is_late && p99(&self.lateness) > p99(&self.service) && self.totals.generator_busy > 0.9;
-        self.overloaded = (is_behind || self.totals.unanswered > 0) && !is_generator_slow;
-        self.void = is_late && !self.overloaded;
-        self
-    }
-
-    pub(crate) fn elections(&self) -> u64 {
-        self.timeline.iter().fold(0, |sum, period| sum.saturating_add(period.elections))
-    }
-
-    /// The requests per second of each whole period.
-    fn rates(&self) -> Vec<f64> {
-        let length = f64::from(self.period_seconds.max(1));
-        let whole = self.timeline.iter().take((self.totals.seconds / length) as usize);
-        whole.map(|period| period.completed as f64 / length).collect()
-    }
-
-    pub(crate) fn line(&self) -> String {
-        let flag =
-            [(self.void, " (void)"), (self.overloaded, " (overloaded)")].into_iter().find(|flag| flag.0);
-        let (p50, p99) = (micros(self.latency.us.p50), micros(self.latency.us.p99));
-        format!("{}/s, p50 {p50}, p99 {p99}{}", count(self.per_s), flag.map_or("", |flag| flag.1))
-    }
-}
-
-impl Point {
-    pub(crate) fn name(&self) -> &str {
-        if self.label.is_empty() { "run" } else { &self.label }
-    }
-
-    /// Whether most runs are void. Single void runs are not dropped: they tend to be the fast ones, so the rest would be biased.
-    pub(crate) fn is_void(&self) -> bool {
-        self.runs.iter().filter(|run| run.void).count() * 2 > self.runs.len()
-    }
-
-    pub(crate) fn is_overloaded(&self) -> bool {
-        self.runs.iter().filter(|run| run.overloaded).count() * 2 > self.runs.len()
-    }
-
-    pub(crate) fn values(&self, figure: Figure) -> Vec<f64> {
-        self.runs.iter().map(|run| figure.of(run)).collect()
-    }
-
-    pub(crate) fn median(&self, figure: Figure) -> f64 {
-        stats::median(self.values(figure))
-    }
-
-    /// The figure of interest: latency at a fixed rate, otherwise throughput.
-    pub(crate) fn figure(&self) -> Figure {
-        if self.runs.iter().any(|run| run.offered_per_s.is_some()) { Figure::P99 } else { Figure::Throughput }
-    }
-
-    /// The longest restart in seconds and the most disk space in bytes, if those were measured.
-    pub(crate) fn recovery(&self) -> Option<[f64; 2]> {
-        let restart = self.runs.iter().filter_map(|run| run.restart_seconds).reduce(f64::max)?;
-        let nodes = self.runs.iter().flat_map(|run| &run.nodes);
-        Some([restart, nodes.filter_map(|node| node.disk_peak_bytes).max()? as f64])
-    }
-
-    /// The index of the run that is closest to the median.
-    pub(crate) fn typical(&self) -> usize {
-        let (figure, median) = (self.figure(), self.median(self.figure()));
-        let distance = |run: &Run| (figure.of(run) - median).abs() as u64;
-        (0..self.runs.len()).min_by_key(|&index| distance(&self.runs[index])).unwrap_or(0)
-    }
 }
 
 impl Results {
@@ -320,6 +181,8 @@ impl Results {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::latency::Distribution;
+    use crate::load::recorder::RunTotals;
 
     fn run(p99: f64, lateness: f64, completed: u64) -> Run {
         let at = |p99| Distribution {

@@ -86,20 +86,27 @@ pub(super) fn table(nodes: &[NodeFigures]) -> Vec<Vec<String>> {
 
 /// The busiest resource in words, if the nodes tell enough.
 pub(super) fn bottleneck(nodes: &[NodeFigures], generator_busy: f64) -> Option<String> {
-    let mut resources = vec![(generator_busy, "a generator".to_owned())];
+    let mut resources = vec![(false, generator_busy, "a generator".to_owned())];
     for node in nodes.iter().filter(|node| node.log_busy.is_some()) {
         let shares = [
             (node.machine_busy, "the CPUs"),
             (node.busiest_core, "a core"),
-            (node.log_busy, "the log's disk"),
             (node.network_busy, "the network"),
         ];
+        let named =
+            |(share, what): &(Option<f64>, _)| Some((false, (*share)?, format!("{what} of {}", node.name)));
+        resources.extend(shares.iter().filter_map(named));
+        let write =
+            node.log_bytes_per_s.zip(node.log_writes_per_s).map(|(all, writes)| all / writes.max(1.0));
+        let write = write.map_or(String::new(), |write| format!(", with writes of {}", bytes(write)));
         resources.extend(
-            shares.iter().filter_map(|(share, what)| Some(((*share)?, format!("{what} of {}", node.name)))),
+            node.log_busy.map(|share| (true, share, format!("the log's disk of {}{write}", node.name))),
         );
     }
-    let (share, what) =
-        resources.iter().max_by(|a, b| a.0.total_cmp(&b.0)).filter(|_| resources.len() > 1)?;
+    // A log with all writes in flight still gets faster as they grow, so any other saturated resource comes first.
+    let rank = |(is_log, share, _): &(bool, f64, _)| share + f64::from(!is_log && *share >= SATURATED_SHARE);
+    let (_, share, what) =
+        resources.iter().max_by(|a, b| rank(a).total_cmp(&rank(b))).filter(|_| resources.len() > 1)?;
     Some(match *share >= SATURATED_SHARE {
         true => format!("{what} ({})", percent(share.min(1.0))),
         false => format!("nothing; busiest: {what} ({})", percent(*share)),
@@ -120,7 +127,7 @@ mod tests {
         };
         let of = |log, generator| bottleneck(&[node("a", 0.1), node("b", log)], generator).unwrap();
         assert_eq!(of(0.9, 0.2), "the log's disk of b (90 %)");
-        assert_eq!(of(0.9, 0.97), "a generator (97 %)");
+        assert_eq!(of(0.99, 0.9), "a generator (90 %)");
         assert_eq!(of(0.6, 0.2), "nothing; busiest: the log's disk of b (60 %)");
         assert_eq!(bottleneck(&[NodeFigures::default()], 0.1), None);
     }

@@ -23,9 +23,9 @@ use super::soak::MinuteLog;
 use super::sources::{self, Sources};
 use crate::cli::RunArgs;
 use crate::clock;
+use crate::load::Workload;
 use crate::load::job::GeneratorJob;
 use crate::load::recorder::Slice;
-use crate::load::{KeyDistribution, Workload, WriteKind};
 use crate::progress::ProgressDisplay;
 use crate::report::{CheckReport, LogReport};
 use crate::results::Run;
@@ -92,7 +92,7 @@ impl<'a> InProcessCluster<'a> {
     ) -> Result<(Run, Details)> {
         let (run, mut details) = self.observe(self.sources(workload)?, progress)?;
         self.write_counts.add(&run.totals);
-        if self.needs_generators(workload) {
+        if sources::needs_generators(self.arguments, workload) {
             details.facts.push(("generators", sources::placement(&self.job, self.arguments)));
             details.notes.push(sources::GATEWAY_NOTE);
         } else {
@@ -104,18 +104,8 @@ impl<'a> InProcessCluster<'a> {
         Ok((run, details))
     }
 
-    /// Clients on the executors cannot follow a key to another node, so they would even out any load.
-    fn needs_generators(&self, workload: Workload) -> bool {
-        let (load, is_uniform) = (&self.arguments.load, workload.keys == KeyDistribution::Uniform);
-        let is_plain = is_uniform && workload.writes == WriteKind::Update && workload.rate.is_none();
-        !is_plain
-            || load.limit.is_some()
-            || load.generators.is_some()
-            || Placement::of(&self.arguments.cluster).is_partial()
-    }
-
     fn sources(&self, workload: Workload) -> Result<Sources> {
-        if self.needs_generators(workload) {
+        if sources::needs_generators(self.arguments, workload) {
             return Sources::generators(&self.job, workload, self.arguments);
         }
         let needs_no_leader = workload.reads == 1.0 && !workload.read_policy.needs_leader();

@@ -185,6 +185,16 @@ fn align(plans: &mut [PointPlan]) -> Result<()> {
         !varies_cluster || plans.iter().any(|plan| plan.is_local() || plan.arguments.cluster.has_hosts),
         "a running server keeps its own settings: they cannot be swept"
     );
+    let needs_generators = plans.iter().any(|PointPlan { arguments, .. }| {
+        arguments.load.on == "process" && sources::needs_generators(arguments, arguments.workload())
+    });
+    let settle = plans.iter().map(|plan| plan.arguments.settle_seconds()).fold(f64::MAX, f64::min);
+    for PointPlan { arguments, .. } in plans.iter_mut() {
+        arguments.settle.get_or_insert(settle);
+        if needs_generators && arguments.load.on == "process" {
+            arguments.load.generators = Some(arguments.generators());
+        }
+    }
     if plans.iter().any(|plan| plan.arguments.reads() > 0.0) {
         for plan in plans
             .iter_mut()
@@ -257,7 +267,7 @@ impl Sweep<'_> {
                 "loading until snapshots are steady, for at most {seconds_max} s; --settle 0 skips this"
             ));
         }
-        match target.settle(arguments.workload(), seconds_max, &self.progress)? {
+        match target.settle(arguments.workload(), 1, seconds_max, &self.progress)? {
             Some(seconds) if self.is_single => {
                 self.results.fact("settled", format!("after {seconds:.0} s of load"))
             }

@@ -31,7 +31,7 @@ const HAND_OVER_MAX: Duration = Duration::from_millis(1);
 const LISTEN_MAX: Duration = Duration::from_secs(30);
 
 /// The size of each log.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) struct LogPlan {
     pub(super) segments: u32,
     pub(super) prepared: u32,

@@ -15,6 +15,15 @@ const POLL: Duration = Duration::from_millis(100);
 /// The latest sample of each node.
 pub(super) struct ServerWatch(Vec<Arc<Mutex<NodeSample>>>);
 
+#[derive(Clone, Copy, PartialEq)]
+enum Server {
+    Logdrive,
+    /// Redis counts elections for the whole cluster, in its epoch, so only one node is asked.
+    Redis {
+        counts_elections: bool,
+    },
+}
+
 pub(super) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
@@ -36,11 +45,14 @@ impl ServerWatch {
             let id = field(&server, "run_id").unwrap_or(&endpoint.address).to_owned();
             if !known.contains(&id) {
                 known.push(id);
-                let is_logdrive = field(&server, "logdrive_version").is_some();
-                let latest = Arc::new(Mutex::new(sample(&mut connection, &endpoint, is_logdrive)?));
+                let kind = match field(&server, "logdrive_version") {
+                    Some(_) => Server::Logdrive,
+                    None => Server::Redis { counts_elections: nodes.is_empty() },
+                };
+                let latest = Arc::new(Mutex::new(sample(&mut connection, &endpoint, kind)?));
                 let shared = Arc::downgrade(&latest);
                 std::thread::spawn(move || {
-                    while poll(&endpoint, is_logdrive, &shared).is_err() && shared.strong_count() > 0 {
+                    while poll(&endpoint, kind, &shared).is_err() && shared.strong_count() > 0 {
                         std::thread::sleep(POLL);
                     }
                 });
@@ -56,10 +68,10 @@ impl ServerWatch {
 }
 
 /// Returns once `latest` is dropped.
-fn poll(endpoint: &Endpoint, is_logdrive: bool, latest: &Weak<Mutex<NodeSample>>) -> Result<()> {
+fn poll(endpoint: &Endpoint, kind: Server, latest: &Weak<Mutex<NodeSample>>) -> Result<()> {
     let mut connection = endpoint.connect()?;
     while let Some(latest) = latest.upgrade() {
-        let sample = sample(&mut connection, endpoint, is_logdrive)?;
+        let sample = sample(&mut connection, endpoint, kind)?;
         *latest.lock().unwrap_or_else(PoisonError::into_inner) = sample;
         drop(latest);
         std::thread::sleep(POLL);
@@ -67,11 +79,14 @@ fn poll(endpoint: &Endpoint, is_logdrive: bool, latest: &Weak<Mutex<NodeSample>>
     Ok(())
 }
 
-fn sample(connection: &mut BlockingConnection, endpoint: &Endpoint, is_logdrive: bool) -> Result<NodeSample> {
+fn sample(connection: &mut BlockingConnection, endpoint: &Endpoint, kind: Server) -> Result<NodeSample> {
     // The keyspace is left out, because logdrive would ask every group for it. Older versions of Redis take one section only.
-    let mut info =
-        connection.text(if is_logdrive { &["INFO", "cpu", "memory", "logdrive"] } else { &["INFO"] })?;
-    if field(&info, "elections_won").is_none() {
+    let mut info = connection.text(if kind == Server::Logdrive {
+        &["INFO", "cpu", "memory", "logdrive"]
+    } else {
+        &["INFO"]
+    })?;
+    if kind == (Server::Redis { counts_elections: true }) {
         info += &connection.text(&["CLUSTER", "INFO"])?;
     }
     // The bound keeps sums from overflowing, whatever a server says.

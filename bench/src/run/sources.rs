@@ -9,13 +9,14 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 
 use super::assignment::{Assignment, AssignmentSlot};
+use super::placement::Placement;
 use crate::child::Child;
 use crate::cli::RunArgs;
 use crate::hosts::{self, Host};
 use crate::load::endpoint::Endpoint;
 use crate::load::job::GeneratorJob;
 use crate::load::recorder::{LoadEvent, RunTotals, RunWindow};
-use crate::load::{Workload, WriteKind};
+use crate::load::{KeyDistribution, Workload, WriteKind};
 use crate::progress::ProgressDisplay;
 use crate::{clock, environment, signals};
 
@@ -162,6 +163,16 @@ impl Sources {
         self.clients.iter().for_each(|(assignment, _)| assignment.stop.store(true, Ordering::Relaxed));
         self.generators.iter_mut().for_each(Child::close_input);
     }
+}
+
+/// Clients on the executors cannot follow a key to another node, so they would even out any load.
+pub(super) fn needs_generators(arguments: &RunArgs, workload: Workload) -> bool {
+    let (load, is_uniform) = (&arguments.load, workload.keys == KeyDistribution::Uniform);
+    let is_plain = is_uniform && workload.writes == WriteKind::Update && workload.rate.is_none();
+    !is_plain
+        || load.limit.is_some()
+        || load.generators.is_some()
+        || Placement::of(&arguments.cluster).is_partial()
 }
 
 #[cfg(test)]

@@ -91,15 +91,16 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Keeps up the load until each group has taken a snapshot, on average, and the logs have stopped growing. Returns how many
+    /// Keeps up the load until each group has taken this many snapshots, on average, and the logs have stopped growing. Returns how many
     /// seconds that took, unless `seconds_max` were too few.
     pub(crate) fn settle(
         &mut self,
         workload: Workload,
+        snapshots: u32,
         seconds_max: f64,
         progress: &ProgressDisplay,
     ) -> Result<Option<f64>> {
-        let (start, mut first, mut log_bytes_max) = (clock::now_nanos(), Vec::new(), 0);
+        let (start, mut first, mut growth) = (clock::now_nanos(), Vec::new(), LogGrowth::default());
         let round = Workload { warmup: 0.0, seconds: SETTLE_ROUND_SECONDS.min(seconds_max), ..workload };
         while clock::since(start).as_secs_f64() < seconds_max {
             let nodes = self.measure(round, &mut ProgressDisplay::silent())?.0.nodes;
@@ -113,10 +114,10 @@ impl<'a> Target<'a> {
             });
             let share = shares.reduce(f64::min).unwrap_or(0.0);
             let log_bytes = nodes.iter().filter_map(|node| node.log_used_bytes).sum();
-            if share >= 1.0 && log_bytes <= log_bytes_max {
-                return Ok(Some(clock::since(start).as_secs_f64()));
+            let seconds = clock::since(start).as_secs_f64();
+            if growth.has_ended(seconds, log_bytes) && share >= f64::from(snapshots) {
+                return Ok(Some(seconds));
             }
-            log_bytes_max = log_bytes_max.max(log_bytes);
             progress.status(&format!(
                 "settling: {share:.1} snapshots per group, logs of {}",
                 bytes(log_bytes as f64)
@@ -281,9 +282,33 @@ fn resource_warnings(cores: u32, cpus: usize, memlock_bytes: Option<u64>) -> Vec
     warnings
 }
 
+/// When the logs last grew, and to what size.
+#[derive(Default)]
+struct LogGrowth {
+    seconds: f64,
+    bytes: u64,
+}
+
+impl LogGrowth {
+    /// Logs grow by whole segments, so one flat round proves nothing. They must have stayed within 5 % for the last quarter of the time.
+    fn has_ended(&mut self, seconds: f64, bytes: u64) -> bool {
+        if bytes > self.bytes + self.bytes / 20 {
+            *self = LogGrowth { seconds, bytes };
+        }
+        self.seconds <= seconds * 0.75
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn log_that_grows_in_steps_is_not_steady_between_them() {
+        let mut growth = LogGrowth::default();
+        let sizes = [(20.0, 500), (22.0, 500), (24.0, 600), (30.0, 610), (32.0, 610)];
+        assert_eq!(sizes.map(|(at, bytes)| growth.has_ended(at, bytes)), [false, false, false, false, true]);
+    }
 
     #[test]
     fn low_cpu_count_and_locked_memory_trigger_warnings() {

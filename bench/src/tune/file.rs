@@ -60,6 +60,16 @@ impl NodeToml {
         KNOBS.into_iter().filter(is_other).filter(is_set).map(|knob| knob.key).collect()
     }
 
+    /// The file's keys for snapshots and the log that are not among these settings.
+    pub(super) fn other_snapshot_keys(&self, settings: &[Setting]) -> Vec<String> {
+        let keys = |table: &'static str| {
+            let keys = self.document.get(table).and_then(|item| item.as_table_like());
+            keys.into_iter().flat_map(|keys| keys.iter()).map(move |(key, _)| format!("{table}.{key}"))
+        };
+        let is_other = |name: &String| settings.iter().all(|setting| setting.name() != *name);
+        keys("snapshots").chain(keys("log")).filter(is_other).collect()
+    }
+
     pub(super) fn has(&self, setting: &Setting) -> bool {
         let table =
             setting.table.as_ref().map_or(Some(self.document.as_item()), |table| self.document.get(table));
@@ -113,6 +123,7 @@ mod tests {
         for evidence in ["first", "second\nnode = 7"] {
             let file = NodeToml::read(&link).unwrap();
             assert_eq!(file.other_keys(&candidate), ["batch_bytes"]);
+            assert_eq!(file.other_snapshot_keys(&candidate.to_settings()), ["log.batch_bytes"]);
             file.write(&candidate.to_settings(), &[evidence.to_owned()]).unwrap();
         }
         assert_eq!(

@@ -1,7 +1,7 @@
 //! `tune --for snapshots`: what each setting costs in speed, and what it buys in restart time and disk space.
 //!
 //! Each candidate gets a new cluster with the user's size of state. The load runs until snapshots and reclaiming are steady, and is
-//! then measured for about as long again. At the end a node is killed and restarted.
+//! then measured for one more round of snapshots. At the end a node is killed and restarted.
 
 use anyhow::{Result, bail, ensure};
 use logdrive_config::Setting;
@@ -142,8 +142,10 @@ impl Trials<'_> {
         self.directory.clear()?;
         let mut target = Target::start(&arguments, self.directory.path(), &self.progress)?;
         let (workload, seconds) = (arguments.workload(), (left() - ends_with).max(1.0));
-        let settled = target.settle(workload, seconds * SETTLE_SHARE, &self.progress)?;
-        let cycle = settled.unwrap_or(f64::MAX).max(MEASURED_SECONDS_MIN).min(seconds * (0.9 - SETTLE_SHARE));
+        let snapshots = arguments.engine_keys()?.core.files.snapshots_kept + 1;
+        let settled = target.settle(workload, snapshots, seconds * SETTLE_SHARE, &self.progress)?;
+        let cycle = settled.map_or(f64::MAX, |settled| settled / f64::from(snapshots));
+        let cycle = cycle.max(MEASURED_SECONDS_MIN).min(seconds * (0.9 - SETTLE_SHARE));
         let workload = Workload {
             warmup: cycle.min(10.0) / 10.0,
             seconds: self.arguments.round.unwrap_or(cycle),
@@ -233,11 +235,21 @@ pub(super) fn run(arguments: &TuneArgs, mut options: Vec<String>, file: Option<&
     if results.points.is_empty() {
         return outcome;
     }
-    conclude(&mut results, &goal, recommended, &unsteady);
+    conclude(&mut results, &goal, recommended, &unsteady, outcome.is_ok());
     if let (Some(path), Ok(())) = (&arguments.write, &outcome) {
         let evidence = [results.verdict.clone(), format!("Tuned {}.", results.title)];
-        outcome = NodeToml::read(path)
-            .and_then(|file| file.write(recommended.map_or(&[], |settings| settings), &evidence));
+        let settings = recommended.map_or(&[][..], |settings| settings);
+        outcome = NodeToml::read(path).and_then(|file| {
+            let measured = [settings, &baseline.cluster.set].concat();
+            let others = file.other_snapshot_keys(&measured).join(", ");
+            if !others.is_empty() {
+                let path = path.display();
+                results.warn(format!(
+                    "{path} also sets {others}; remove these keys to match the measured settings"
+                ));
+            }
+            file.write(settings, &evidence)
+        });
         let what = if recommended.is_some() {
             "the settings; restart the node"
         } else {
@@ -248,7 +260,13 @@ pub(super) fn run(arguments: &TuneArgs, mut options: Vec<String>, file: Option<&
     results.deliver_after(outcome, &arguments.output)
 }
 
-fn conclude(results: &mut Results, goal: &Goal<'_>, recommended: Option<&Candidate>, unsteady: &[String]) {
+fn conclude(
+    results: &mut Results,
+    goal: &Goal<'_>,
+    recommended: Option<&Candidate>,
+    unsteady: &[String],
+    is_complete: bool,
+) {
     let figures = |point: &Point| {
         let [restart, disk] = point.recovery().unwrap_or_default();
         let speed = goal.figure.show(point.median(goal.figure));
@@ -263,6 +281,7 @@ fn conclude(results: &mut Results, goal: &Goal<'_>, recommended: Option<&Candida
             figures(best),
             figures(defaults)
         ),
+        (None, _) if !is_complete => "Cannot tell: tuning ended before a setting was confirmed.".to_owned(),
         (None, Some(miss)) => format!("No setting was confirmed within the limits. The defaults {miss}."),
         (None, None) if unsteady.contains(&defaults.label) => format!(
             "Cannot tell: the defaults were not steady, and would take longer to restart and more disk. So far they had {}.",

@@ -65,7 +65,7 @@ const LAYERS: &[(&str, &str)] = &[
 const CYCLES: &[(&str, &str)] = &[
     ("bench/src/cli", "analysis mod run"),
     ("bench/src/compare", "files mod"),
-    ("bench/src/results", "chart figure html mod text"),
+    ("bench/src/results", "html mod text"),
     ("bench/src/wal", "alone compare mod"),
     ("engine/catalog/src/agent", "executor indexer mod stalls"),
     ("engine/kv/src", "pack pack/pages pack/part pack/parts"),

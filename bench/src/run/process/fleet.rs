@@ -10,7 +10,7 @@ use logdrive_shard::GroupId;
 use rustix::process::Signal;
 use serde::de::DeserializeOwned;
 
-use super::node::{NodeRequest, NodeSetup, Status};
+use super::node::{NodePlan, NodeRequest, NodeSetup, Status};
 use super::recovery::Milestone;
 use crate::child::Child;
 use crate::cli::RunArgs;
@@ -70,8 +70,12 @@ impl Fleet {
             fleet.commands.push((host.clone(), command));
         }
         for (index, host) in hosts.iter().cycle().take(count).enumerate() {
-            let node =
-                fleet.spawn(NodeSetup { index, address: (host.address()?, 0).into(), can_partition })?;
+            let node = fleet.spawn(NodeSetup {
+                index,
+                address: (host.address()?, 0).into(),
+                can_partition,
+                log: None,
+            })?;
             fleet.nodes.push(node);
         }
         fleet.peers = (0..count).map(|index| fleet.await_start(index)).collect::<Result<_>>()?;
@@ -112,9 +116,11 @@ impl Fleet {
 
     /// Kills node 1, and returns the seconds that it takes to start again.
     pub(super) fn restart(&mut self) -> Result<f64> {
+        let log = self.ask::<NodePlan>(0..1, &NodeRequest::Plan)?.pop().map(|plan| plan.log);
         self.nodes[0].signal(Signal::KILL);
         ensure!(self.nodes[0].wait(ANSWER_MAX), "node 1 did not end when it was killed");
-        self.nodes[0] = self.spawn(NodeSetup { index: 0, address: self.peers[0], can_partition: false })?;
+        self.nodes[0] =
+            self.spawn(NodeSetup { index: 0, address: self.peers[0], can_partition: false, log })?;
         self.await_start::<SocketAddr>(0)?;
         let start = clock::now_nanos();
         self.nodes[0].send(&self.peers)?;

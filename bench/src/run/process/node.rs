@@ -26,6 +26,8 @@ pub(super) struct NodeSetup {
     /// With a port, if it restarts.
     pub(super) address: SocketAddr,
     pub(super) can_partition: bool,
+    /// If it restarts. Its own log has taken some of the free space by then.
+    pub(super) log: Option<LogPlan>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -55,6 +57,7 @@ pub(super) type Status = (NodeSample, Vec<Milestone>);
 pub(super) struct NodePlan {
     pub(super) is_pinned: bool,
     pub(super) log_budget_bytes: u64,
+    pub(super) log: LogPlan,
 }
 
 fn answer(message: impl Serialize) -> Result<()> {
@@ -68,8 +71,8 @@ pub(crate) fn run(child: &ChildArgs) -> Result<()> {
 
 fn serve(child: &ChildArgs) -> Result<()> {
     let (arguments, directory) = (&RunArgs::from_options(&child.options)?, &child.dir);
-    let NodeSetup { index, address, can_partition } = from_parent()?.context("no setup was sent")?;
-    let (log, is_restart) = (LogPlan::new(arguments, directory)?, address.port() != 0);
+    let NodeSetup { index, address, can_partition, log } = from_parent()?.context("no setup was sent")?;
+    let (is_restart, log) = (log.is_some(), log.map_or_else(|| LogPlan::new(arguments, directory), Ok)?);
     let launcher = NodeLauncher { arguments, directory, log, gateways: Arc::default(), is_restart };
     let listener = listen(address)?;
     answer(listener.local_addr()?)?;
@@ -88,7 +91,7 @@ fn serve(child: &ChildArgs) -> Result<()> {
             NodeRequest::Status => answer((sample(&node, &launcher, index)?, watch.take()))?,
             NodeRequest::Plan => {
                 let log_budget_bytes = node.engine.status().iter().map(|core| core.log_budget_bytes).sum();
-                answer(NodePlan { is_pinned: arguments.cluster.is_pinned(), log_budget_bytes })?;
+                answer(NodePlan { is_pinned: arguments.cluster.is_pinned(), log_budget_bytes, log })?;
             }
             NodeRequest::Watch(groups) => {
                 watch.begin(groups);
