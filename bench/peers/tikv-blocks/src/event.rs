@@ -1,0 +1,23 @@
+//! What a store thread receives and reports.
+
+use crossbeam_channel::Sender;
+use peer_common::{Clients, Digest};
+
+use crate::network::Messages;
+use crate::writer::WriteTask;
+
+pub(crate) enum Event {
+    Messages(Messages),
+    /// Tasks come back in the order of their submission.
+    Persisted(Box<WriteTask>),
+    Start(Box<Clients>),
+    /// Asks for the groups' digests, and has leaders announce their commit index.
+    Inspect(Sender<Vec<Digest>>),
+}
+
+pub(crate) enum Notice {
+    /// The node leads all the groups that it should.
+    Leading,
+    /// All its clients have had their last answer.
+    Finished(Box<Clients>),
+}
