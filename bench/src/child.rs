@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
@@ -108,6 +108,15 @@ impl Child {
 
     fn ended(&self) -> anyhow::Error {
         anyhow!(self.process.loss().unwrap_or_else(|| format!("{} ended unexpectedly", self.name)))
+    }
+
+    pub(crate) fn id(&self) -> u32 {
+        self.process.id()
+    }
+
+    /// `None` while the child runs.
+    pub(crate) fn status(&mut self) -> Option<ExitStatus> {
+        self.process.try_wait().ok().flatten()
     }
 
     pub(crate) fn close_input(&mut self) {

@@ -127,6 +127,13 @@ pub(crate) fn brief(directory: &Path, measure: bool) -> Result<(Vec<ProbeReport>
     Ok((probes, log_disk))
 }
 
+/// Describes the machine and the directory's disk, for a benchmark that opens no log itself.
+pub(crate) fn environment(directory: &DataDir) -> Result<Environment> {
+    let (_, log_disk) = open(directory.path())?;
+    directory.clear()?;
+    Ok(Environment::collect(directory.path(), &log_disk))
+}
+
 fn open(directory: &Path) -> Result<(RingDisk, LogDisk)> {
     std::fs::create_dir_all(directory)
         .with_context(|| format!("cannot create the directory {}", directory.display()))?;

@@ -20,6 +20,8 @@ mod load;
 mod machine;
 mod output;
 mod payload;
+mod process;
+mod programs;
 mod progress;
 mod report;
 mod results;
@@ -29,9 +31,11 @@ mod slow_disk;
 mod snapshot;
 mod space;
 mod stats;
+mod study;
 mod terminal;
 mod tune;
 mod usage;
+mod versus;
 mod wal;
 
 use std::process::ExitCode;
@@ -82,6 +86,8 @@ fn execute() -> Result<u8> {
         Command::Tune(arguments) => tune::run(arguments).map(|()| true),
         Command::Report(arguments) => results::report(arguments).map(|()| true),
         Command::Failover(arguments) => failover::run(arguments).map(|()| true),
+        Command::Versus(arguments) => versus::run(arguments).map(|()| true),
+        Command::Study(arguments) => study::run(arguments).map(|()| true),
         Command::Wal(arguments) => wal::run(arguments),
         Command::WalSweep(arguments) => wal::run_sweep(arguments),
         Command::WalSoak(arguments) => wal::run_soak(arguments),

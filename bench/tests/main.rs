@@ -9,3 +9,4 @@ mod load;
 mod run;
 mod studies;
 mod workloads;
+mod versus;

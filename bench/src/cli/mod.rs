@@ -5,7 +5,7 @@ mod hosts;
 mod run;
 mod settings;
 pub(crate) mod sweep;
-mod units;
+pub(crate) mod units;
 
 use std::ffi::OsString;
 
@@ -57,10 +57,14 @@ pub(crate) enum Command {
     Report(ReportArgs),
     /// Kill, pause, partition or drain a node under load, and time the recovery of each group that it led.
     Failover(FailoverArgs),
+    /// Build and run raft-rs, openraft, etcd and Redis in turn with logdrive, and draw throughput against p99.
+    Versus(crate::versus::VersusArgs),
+    /// Measure `logdrive` processes: idle, with many cores, restarting, on a busy disk, beside large values.
+    Study(crate::study::StudyArgs),
     /// Compare the log with the raw disk (the same writes without a log) and with raft-engine.
     ///
     /// The three take turns for several rounds under each load shape, and the report shows medians. An append has one entry and
-    /// counts once it is durable. raft-engine is built separately; see bench/raft-engine-peer.
+    /// counts once it is durable. raft-engine is built separately; see bench/peers.
     #[command(alias = "wal-alone")]
     Wal(WalArgs),
     /// Find the best batch size and number of writes in flight for the log on this disk.

@@ -1,6 +1,6 @@
 //! Runs raft-engine, TiKV's log, under the same load in a child process.
 //!
-//! The program is built outside the workspace (see bench/raft-engine-peer). If it is missing, the report says how to build it.
+//! The program is built outside the workspace (see bench/peers). If it is missing, the report says how to build it.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -9,11 +9,10 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use anyhow::{Context, Result, bail};
 
 use super::driver::LoadShape;
+use crate::programs::PEERS_SOURCE;
 
 /// Name of the program.
 const PROGRAM: &str = "logdrive-bench-raft-engine";
-/// Its source directory in the tree that this benchmark was built from.
-const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/raft-engine-peer");
 /// Thread counts to try in batched mode, where each thread writes its share of the appends as one batch. The fastest is used.
 const THREADS: [u32; 4] = [1, 2, 4, 16];
 /// The maximum thread count when each append in flight has its own thread.
@@ -38,14 +37,14 @@ pub(super) struct RaftEngine {
 /// Looks for the program next to this one, then in its own target directory.
 pub(super) fn find() -> Option<PathBuf> {
     let beside = std::env::current_exe().ok().and_then(|path| Some(path.parent()?.join(PROGRAM)));
-    let built = Path::new(SOURCE).join("target/release").join(PROGRAM);
+    let built = Path::new(PEERS_SOURCE).join("target/release").join(PROGRAM);
     [beside, Some(built)].into_iter().flatten().find(|path| path.is_file())
 }
 
 /// Explains how to build the program.
 pub(super) fn advice() -> String {
     format!(
-        "raft-engine was skipped; build it with: cargo build --release --manifest-path {SOURCE}/Cargo.toml"
+        "raft-engine was skipped; build it with: cargo build --release --manifest-path {PEERS_SOURCE}/Cargo.toml"
     )
 }
 

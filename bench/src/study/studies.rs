@@ -1,0 +1,272 @@
+//! The studies. Each adds its findings to the [`Lab`].
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::cluster::{Cluster, leaders, links};
+use super::options::{Study, StudyArgs};
+use crate::format::{bytes, count, micros, plural};
+use crate::load::resp::RespValue;
+use crate::process::{Process, connect, run_load, sleep, wait_for};
+use crate::stats::median;
+use crate::{child, clock, terminal};
+
+/// Each core zeroes a segment when it starts.
+const SMALL_SEGMENTS: &str = "[log]\nsegment_bytes = '4 MiB'";
+/// Between the writes of a light load.
+const WRITE_INTERVAL_NANOS: u64 = 5_000_000;
+const DISK_WRITERS: usize = 8;
+
+#[derive(Debug, Serialize)]
+pub(super) struct Finding {
+    pub(super) measurement: String,
+    pub(super) result: String,
+    figures: Value,
+}
+
+pub(super) struct Lab<'a> {
+    pub(super) arguments: &'a StudyArgs,
+    pub(super) logdrive: Option<PathBuf>,
+    pub(super) directory: &'a Path,
+    pub(super) findings: Vec<Finding>,
+}
+
+impl Lab<'_> {
+    pub(super) fn run(&mut self, study: Study) -> Result<()> {
+        // Many cores and many connections need more files than the usual soft limit. The nodes inherit this one.
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
+            .context("cannot raise the limit on open files")?;
+        let cores = |default: &[u16]| {
+            if self.arguments.cores.is_empty() { default.to_vec() } else { self.arguments.cores.clone() }
+        };
+        match study {
+            Study::Cores => cores(&[1, 8, 32, 64]).into_iter().try_for_each(|cores| self.idle(cores)),
+            Study::LightLoad => self.light_load(),
+            Study::Restart => cores(&[1, 2]).into_iter().try_for_each(|cores| self.restart(cores)),
+            Study::BusyDisk => self.busy_disk(),
+            Study::BesideLarge => self.beside_large(),
+            // Many more groups elect no leaders in time under callgrind.
+            Study::Instructions => [64, 1024].into_iter().try_for_each(|groups| self.instructions(groups)),
+        }
+    }
+
+    fn idle(&mut self, cores: u16) -> Result<()> {
+        let mut cluster = self.cluster(&format!("cores = {cores}\n{SMALL_SEGMENTS}"), &[None, None, None])?;
+        let percent = self.percent_of_core(&mut cluster, || sleep(Duration::from_millis(100)))?;
+        let (links, memory) = (links(cluster.port)?.iter().sum::<u64>(), cluster.resident_bytes()?);
+        self.found(
+            format!("an idle node of three, {}", plural(cores.into(), "core")),
+            format!("{links} links; {}; {percent:.2} % of a core", bytes(memory)),
+            json!({ "links": links, "resident_bytes": memory, "percent_of_core": percent }),
+        );
+        Ok(())
+    }
+
+    fn light_load(&mut self) -> Result<()> {
+        let mut cluster = self.cluster("", &[None])?;
+        let (mut writer, mut idle) = (connect(cluster.port)?, Vec::new());
+        for connections in [0, self.arguments.connections] {
+            for _ in 0..connections {
+                let mut connection =
+                    connect(cluster.port).context("cannot open enough connections: lower --connections")?;
+                ensure!(
+                    connection.text(&["PING"])? == "PONG",
+                    "the node refused a connection: lower --connections"
+                );
+                idle.push(connection);
+            }
+            let percent = self.percent_of_core(&mut cluster, || {
+                ensure!(writer.text(&["SET", "key", "value"])? == "OK", "the node refused a SET");
+                sleep(Duration::from_nanos(WRITE_INTERVAL_NANOS - clock::now_nanos() % WRITE_INTERVAL_NANOS))
+            })?;
+            let measurement =
+                format!("one node, 200 SET/s, {}", plural(connections.into(), "idle connection"));
+            self.found(
+                measurement,
+                format!("{percent:.2} % of a core"),
+                json!({ "percent_of_core": percent }),
+            );
+        }
+        Ok(())
+    }
+
+    fn restart(&mut self, cores: u16) -> Result<()> {
+        let mut cluster = self.cluster(&format!("cores = {cores}"), &[None])?;
+        let (port, mut fill) = (cluster.port, Command::new("redis-benchmark"));
+        fill.args(
+            format!("-q -t set -d 184 -r 2000000000 -n {} -c 16 -P 256 -p {port}", self.arguments.keys)
+                .split(' '),
+        );
+        Process::start("redis-benchmark", &mut fill, cluster.directory.path(), Signal::KILL)?
+            .succeed(&mut cluster.nodes)?;
+        let size = || match connect(port)?.call(&["DBSIZE"])? {
+            RespValue::Integer(keys) => Ok(keys),
+            other => bail!("the node answered DBSIZE with {other:?}"),
+        };
+        let (keys, mut rounds) = (size()?, Vec::new());
+        for _ in 0..self.arguments.rounds {
+            cluster.nodes.clear();
+            let start = clock::now_nanos();
+            cluster.start_node(1, &[])?;
+            wait_for("the node to have all its keys", &mut cluster.nodes, || Ok(size()? >= keys))?;
+            rounds.push(clock::since(start).as_secs_f64());
+        }
+        let measurement =
+            format!("restart with {} keys, {}", count(keys as f64), plural(cores.into(), "core"));
+        let seconds = median(rounds);
+        self.found(measurement, format!("{seconds:.1} s"), json!({ "keys": keys, "seconds": seconds }));
+        Ok(())
+    }
+
+    fn busy_disk(&mut self) -> Result<()> {
+        let rounds = (0..self.arguments.rounds)
+            .map(|_| Ok((self.p50_with_busy_disk(1)?, self.p50_with_busy_disk(2)?)));
+        let (leads, follows) = rounds.collect::<Result<(Vec<f64>, Vec<f64>)>>()?;
+        let (leads, follows) = (median(leads), median(follows));
+        self.found(
+            "one client, one node's disk saturated".to_owned(),
+            format!("p50 {} if it leads, {} if it follows", micros(leads), micros(follows)),
+            json!({ "leading_p50_us": leads, "following_p50_us": follows }),
+        );
+        Ok(())
+    }
+
+    /// Node 1 leads the only group. Node `busy` shares its disk with writers that saturate it; the others' files are in memory.
+    fn p50_with_busy_disk(&self, busy: u32) -> Result<f64> {
+        let memory = tempfile::Builder::new()
+            .prefix("logdrive-bench.")
+            .tempdir_in("/dev/shm")
+            .context("cannot write in /dev/shm")?;
+        let places = [1, 2, 3].map(|id| (id != busy).then(|| memory.path().join(id.to_string())));
+        let mut cluster =
+            self.cluster(&format!("groups = 1\n{SMALL_SEGMENTS}\n[timing]\ndisk_stall_ms = 60000"), &places)?;
+        let mut transfer = Command::new(self.logdrive()?);
+        transfer
+            .args(format!("group transfer all --to 1 --wait --addr 127.0.0.1:{}", cluster.port).split(' '));
+        Process::start("logdrive group transfer", &mut transfer, cluster.directory.path(), Signal::KILL)?
+            .succeed(&mut cluster.nodes)?;
+        for writer in 0..DISK_WRITERS {
+            let script = format!(
+                "while dd if=/dev/zero of=busy-{writer} bs=4M count=8 oflag=direct conv=notrunc; do :; done"
+            );
+            let name = format!("disk writer {writer}");
+            cluster.nodes.push(Process::serve(
+                &name,
+                Command::new("sh").args(["-c", &script]),
+                cluster.directory.path(),
+            )?);
+        }
+        let (p50, _) = self.one_client(&mut cluster)?;
+        ensure!(
+            leaders(cluster.port)? == [1],
+            "the leader changed during the measurement: repeat it on an idle machine"
+        );
+        Ok(p50)
+    }
+
+    /// The large values overload the disk. They go to 32 of the 1,024 groups.
+    fn beside_large(&mut self) -> Result<()> {
+        let mut cluster = self.cluster("", &[None, None, None])?;
+        let mut large = Command::new(child::this_program());
+        let options = "--value 1000k --clients 256 --key-count 32 --no-probe --minutes 600 --dir large";
+        large.args(format!("run --on 127.0.0.1:{} {options}", cluster.port).split(' '));
+        cluster
+            .nodes
+            .insert(0, Process::serve("the load of large values", &mut large, cluster.directory.path())?);
+        // The first round is a warm-up.
+        self.one_client(&mut cluster)?;
+        let (p50, p99) = (0..self.arguments.rounds)
+            .map(|_| self.one_client(&mut cluster))
+            .collect::<Result<(Vec<f64>, Vec<f64>)>>()?;
+        let (p50, p99) = (median(p50), median(p99));
+        self.found(
+            "one client beside 256 that write 1 MB values".to_owned(),
+            format!("p50 {}; p99 {}", micros(p50), micros(p99)),
+            json!({ "p50_us": p50, "p99_us": p99 }),
+        );
+        Ok(())
+    }
+
+    /// The difference between a short and a long run leaves out the start.
+    fn instructions(&mut self, groups: u32) -> Result<()> {
+        let measure = |seconds: u32| -> Result<(f64, f64)> {
+            let directory = tempfile::tempdir_in(self.directory)?;
+            let (directory, mut command) = (directory.path(), Command::new("valgrind"));
+            command
+                .args(["--tool=callgrind", "--vgdb=no", "--callgrind-out-file=counts"])
+                .arg(child::this_program());
+            let options = "--clients 512 --segments 4 --warmup 0 --dir data --json result.json";
+            command.args(format!("core --groups {groups} --seconds {seconds} {options}").split(' '));
+            let process = Process::start("valgrind", &mut command, directory, Signal::KILL)?;
+            let result = process.result(Some(&directory.join("result.json")), seconds.into(), &mut [])?;
+            let counts =
+                std::fs::read_to_string(directory.join("counts")).context("callgrind wrote no counts")?;
+            let total = counts.lines().find_map(|line| line.strip_prefix("summary: ")?.trim().parse().ok());
+            Ok((total.context("callgrind wrote no summary")?, number(&result, "/check/acknowledged")?))
+        };
+        let ((short, few), (long, many)) = (measure(1)?, measure(9)?);
+        ensure!(
+            many > few,
+            "the longer run committed no more than the shorter: repeat it on an idle machine"
+        );
+        let instructions = (long - short) / (many - few);
+        self.found(
+            format!("{} under callgrind", plural(groups.into(), "group")),
+            format!("{} instructions per entry", count(instructions)),
+            json!({ "instructions_per_entry": instructions }),
+        );
+        Ok(())
+    }
+
+    fn logdrive(&self) -> Result<&Path> {
+        self.logdrive
+            .as_deref()
+            .context("there is no program `logdrive`: run `cargo build --release`, or use --logdrive")
+    }
+
+    fn cluster(&self, settings: &str, places: &[Option<PathBuf>]) -> Result<Cluster> {
+        let cluster = Cluster::start(self.logdrive()?, self.directory, settings, places)?;
+        sleep(Duration::from_secs_f64(self.arguments.idle_seconds))?;
+        Ok(cluster)
+    }
+
+    /// The first node's CPU time while `work` is repeated.
+    fn percent_of_core(&self, cluster: &mut Cluster, mut work: impl FnMut() -> Result<()>) -> Result<f64> {
+        let (start, before) = (clock::now_nanos(), cluster.cpu_seconds()?);
+        while clock::since(start).as_secs_f64() < self.arguments.idle_seconds {
+            work()?;
+        }
+        cluster.nodes.iter_mut().try_for_each(Process::ensure_running)?;
+        Ok(100.0 * (cluster.cpu_seconds()? - before) / clock::since(start).as_secs_f64())
+    }
+
+    /// The p50 and p99 of a client that writes a few keys.
+    fn one_client(&self, cluster: &mut Cluster) -> Result<(f64, f64)> {
+        let seconds = self.arguments.seconds;
+        let options = format!(
+            "--on 127.0.0.1:{} --clients 1 --key-count 4 --warmup 1 --seconds {seconds}",
+            cluster.port
+        );
+        let result = run_load(&options, None, cluster.directory.path(), seconds, &mut cluster.nodes)?;
+        Ok((number(&result, "/latency_us/p50")?, number(&result, "/latency_us/p99")?))
+    }
+
+    fn found(&mut self, measurement: String, result: String, figures: Value) {
+        terminal::note(&format!("{measurement}: {result}"));
+        self.findings.push(Finding { measurement, result, figures });
+    }
+}
+
+fn number(result: &Value, field: &str) -> Result<f64> {
+    result
+        .pointer(field)
+        .and_then(Value::as_f64)
+        .with_context(|| format!("the result of `run` has no {field}"))
+}

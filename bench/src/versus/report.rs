@@ -1,0 +1,154 @@
+//! The report of `versus`, as text and as HTML.
+
+use anyhow::Result;
+
+use super::chart;
+use super::options::VersusArgs;
+use super::results::{Results, Row};
+use crate::format::{bytes, count, escape, micros, plural};
+use crate::report::{environment_rows, footer, write_file, write_json};
+use crate::{signals, stats, terminal};
+
+const TEMPLATE: &str = include_str!("report.html");
+const NOTES: [&str; 5] = [
+    "a write counts once it is durable on two of three nodes and applied; Redis and Valkey are one server that syncs each write, \
+     and the I/O limit has neither Raft nor a state machine",
+    "all nodes and clients share this machine's CPUs and one disk; each client waits for its answer (a closed loop)",
+    "figures are medians of the rounds, and spread is the range of their rates over the median; a difference within the spread may be noise",
+    "ratio is logdrive's rate over the row's: the library's for libraries, and the server's for servers",
+    "logdrive runs with its default settings on a new log; docs/rivals.md describes the rivals and their tuning",
+];
+
+type Table = Vec<Vec<String>>;
+
+/// Prints the report and writes the requested files. A failure of one does not keep the others from being written.
+pub(super) fn deliver(results: &Results, arguments: &VersusArgs) -> Result<()> {
+    let mut json = serde_json::to_value(results)?;
+    (json["losses"], json["interrupted"]) = (losses(results).into(), signals::interrupted().into());
+    let svg = chart::draw(results, &title(results));
+    let outcomes = [
+        arguments.output.data.json.as_ref().map(|path| write_json(&json, path)),
+        arguments.output.html.as_ref().map(|path| write_file(path, html(results, &svg).as_bytes())),
+        arguments.svg.as_ref().map(|path| write_file(path, svg.as_bytes())),
+        Some(terminal::print(&text(results))),
+    ];
+    outcomes.into_iter().flatten().collect()
+}
+
+fn title(results: &Results) -> String {
+    let (conditions, machine) = (results.conditions, &results.environment);
+    format!(
+        "{}, values of {}; {} s after {} s of warm-up; everything on {} x {}",
+        plural(conditions.groups, "group"),
+        bytes(conditions.value_bytes.into()),
+        conditions.seconds,
+        conditions.warmup_seconds,
+        machine.cores,
+        machine.cpu_model
+    )
+}
+
+fn verdict(results: &Results) -> String {
+    let compared = results.rows.iter().filter(|row| results.ours(row).is_some()).count();
+    format!(
+        "logdrive loses {} of {} on throughput or p99",
+        losses(results).len(),
+        plural(compared as u64, "comparison")
+    )
+}
+
+/// A sentence for each row that beats logdrive in throughput or p99.
+fn losses(results: &Results) -> Vec<String> {
+    let loss = |row: &Row| {
+        let (ours, theirs) = (results.ours(row)?, row.median());
+        let rate = (theirs.committed_per_s > ours.committed_per_s).then(|| {
+            format!("{}/s against {}/s", count(theirs.committed_per_s), count(ours.committed_per_s))
+        });
+        let latency = (theirs.p99_us < ours.p99_us)
+            .then(|| format!("p99 {} against {}", micros(theirs.p99_us), micros(ours.p99_us)));
+        let figures: Vec<String> = [rate, latency].into_iter().flatten().collect();
+        let (winner, loser, load) =
+            (row.system.name(), row.system.counterpart().name(), plural(row.clients.into(), "client"));
+        (!figures.is_empty()).then(|| format!("{winner} beats {loser} with {load}: {}", figures.join("; ")))
+    };
+    results.rows.iter().filter_map(loss).collect()
+}
+
+fn figures(results: &Results) -> Table {
+    let cells = |row: &Row| {
+        let median = row.median();
+        let rates: Vec<f64> = row.rounds.iter().map(|round| round.committed_per_s).collect();
+        let ratio = results
+            .ours(row)
+            .map(|ours| ours.committed_per_s / median.committed_per_s)
+            .filter(|ratio| ratio.is_finite());
+        vec![
+            row.system.name().to_owned(),
+            count(row.clients.into()),
+            count(median.committed_per_s),
+            if rates.len() > 1 { format!("{:.0} %", 100.0 * stats::spread(&rates)) } else { "-".to_owned() },
+            micros(median.p50_us),
+            micros(median.p99_us),
+            ratio.map(|ratio| format!("{ratio:.2} x")).unwrap_or_default(),
+        ]
+    };
+    let head = ["system", "clients", "writes/s", "spread", "p50", "p99", "ratio"];
+    std::iter::once(head.map(String::from).to_vec()).chain(results.rows.iter().map(cells)).collect()
+}
+
+/// Empty if nothing was tuned.
+fn tuning(results: &Results) -> Table {
+    let mut rows: Vec<&Row> = results.rows.iter().filter(|row| !row.tuning.is_empty()).collect();
+    rows.sort_by_key(|row| (row.system, row.clients));
+    let cells = |row: &Row| {
+        let rates: Vec<f64> = row.tuning.iter().map(|attempt| attempt.committed_per_s).collect();
+        let name = format!("{} {}", row.system.name(), row.settings).trim_end().to_owned();
+        vec![name, count(row.clients.into()), count(rates[0]), count(stats::range(&rates).1)]
+    };
+    let head = ["settings that tuning chose", "clients", "untuned/s", "tuned/s"].map(String::from).to_vec();
+    (!rows.is_empty()).then_some(head).into_iter().chain(rows.into_iter().map(cells)).collect()
+}
+
+fn text(results: &Results) -> String {
+    let losses: String = losses(results).iter().map(|loss| terminal::wrap("  - ", loss)).collect();
+    let parts = [
+        terminal::wrap("", &format!("logdrive-bench versus: {}", title(results))),
+        terminal::table(&figures(results)),
+        terminal::wrap("", &verdict(results)) + &losses,
+        terminal::table(&tuning(results)),
+        footer(&results.environment, &NOTES.map(String::from), &results.warnings),
+    ];
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("\n")
+}
+
+fn html(results: &Results, chart: &str) -> String {
+    let tagged = |tag: &str, texts: &[String]| -> String {
+        texts.iter().map(|text| format!("<{tag}>{}</{tag}>", escape(text))).collect()
+    };
+    let rows = |table: Table| -> String {
+        let row = |(index, cells): (usize, &Vec<String>)| {
+            format!("<tr>{}</tr>", tagged(if index == 0 { "th" } else { "td" }, cells))
+        };
+        table.iter().enumerate().map(row).collect()
+    };
+    let machine =
+        environment_rows(&results.environment).into_iter().map(|(label, text)| format!("{label}: {text}"));
+    let slots = [
+        ("verdict", escape(&verdict(results))),
+        ("warnings", tagged("li", &results.warnings)),
+        ("chart", chart.to_owned()),
+        ("figures", rows(figures(results))),
+        ("losses", tagged("li", &losses(results))),
+        ("tuning", rows(tuning(results))),
+        ("machine", tagged("li", &machine.collect::<Vec<_>>())),
+        ("notes", tagged("li", &NOTES.map(String::from))),
+    ];
+    // One pass, so that text from a result is never taken for a slot.
+    let fill = |part: &str| {
+        let filled = slots
+            .iter()
+            .find_map(|(name, text)| Some(text.clone() + part.strip_prefix(name)?.strip_prefix("}}")?));
+        filled.unwrap_or_else(|| part.to_owned())
+    };
+    TEMPLATE.split("{{").map(fill).collect()
+}
