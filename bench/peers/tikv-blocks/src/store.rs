@@ -36,6 +36,7 @@ pub(crate) struct Store {
     frames: Frames,
     writer: Writer,
     task: Box<WriteTask>,
+    #[expect(clippy::vec_box, reason = "tasks travel in events, which stay small")]
     spare_tasks: Vec<Box<WriteTask>>,
     clients: Option<Box<Clients>>,
     /// The clients that have not had their last answer.
