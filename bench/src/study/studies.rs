@@ -52,8 +52,9 @@ impl Lab<'_> {
             Study::Restart => cores(&[1, 2]).into_iter().try_for_each(|cores| self.restart(cores)),
             Study::BusyDisk => self.busy_disk(),
             Study::BesideLarge => self.beside_large(),
-            // Many more groups elect no leaders in time under callgrind.
-            Study::Instructions => [64, 1024].into_iter().try_for_each(|groups| self.instructions(groups)),
+            Study::Instructions => {
+                self.arguments.groups.iter().try_for_each(|&groups| self.instructions(groups))
+            }
         }
     }
 
@@ -205,7 +206,9 @@ impl Lab<'_> {
             let options = "--clients 512 --segments 4 --warmup 0 --dir data --json result.json";
             command.args(format!("core --groups {groups} --seconds {seconds} {options}").split(' '));
             let process = Process::start("valgrind", &mut command, directory, Signal::KILL)?;
-            let result = process.result(Some(&directory.join("result.json")), seconds.into(), &mut [])?;
+            let result = process.result(Some(&directory.join("result.json")), seconds.into(), &mut []);
+            let result = result
+                .context("no result under callgrind, which needs a release build and an idle machine")?;
             let counts =
                 std::fs::read_to_string(directory.join("counts")).context("callgrind wrote no counts")?;
             let total = counts.lines().find_map(|line| line.strip_prefix("summary: ")?.trim().parse().ok());

@@ -87,8 +87,8 @@ pub(super) fn draw(results: &Results, subtitle: &str) -> String {
     }
     let loads: BTreeSet<u32> = results.rows.iter().map(|row| row.clients).collect();
     let loads: Vec<String> = loads.into_iter().map(|clients| count(clients.into())).collect();
-    let caption =
-        format!("Lower right is better. Each line joins these numbers of clients: {}.", loads.join("; "));
+    let lead = if loads.len() == 1 { "Clients" } else { "Clients along each line" };
+    let caption = format!("Lower right is better. {lead}: {}.", loads.join("; "));
     svg + &text("middle", (WIDTH / 2.0, HEIGHT - 12.0), &caption) + "</svg>\n"
 }
 
