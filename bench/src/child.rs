@@ -27,6 +27,16 @@ pub(crate) trait Process {
     fn signal(&mut self, signal: Signal, to_group: bool);
     fn is_running(&mut self) -> bool;
 
+    /// Its id, if it is on this machine.
+    fn local_id(&self) -> Option<u32> {
+        None
+    }
+
+    /// How it has ended, if it was on this machine.
+    fn status(&mut self) -> Option<ExitStatus> {
+        None
+    }
+
     /// How far its [`clock::shared_nanos`] is ahead of ours.
     fn clock_offset(&self) -> i64 {
         0
@@ -57,6 +67,14 @@ impl Process for std::process::Child {
 
     fn is_running(&mut self) -> bool {
         matches!(self.try_wait(), Ok(None))
+    }
+
+    fn local_id(&self) -> Option<u32> {
+        Some(self.id())
+    }
+
+    fn status(&mut self) -> Option<ExitStatus> {
+        self.try_wait().ok().flatten()
     }
 }
 
@@ -110,13 +128,14 @@ impl Child {
         anyhow!(self.process.loss().unwrap_or_else(|| format!("{} ended unexpectedly", self.name)))
     }
 
+    /// 0 on another machine.
     pub(crate) fn id(&self) -> u32 {
-        self.process.id()
+        self.process.local_id().unwrap_or(0)
     }
 
     /// `None` while the child runs.
     pub(crate) fn status(&mut self) -> Option<ExitStatus> {
-        self.process.try_wait().ok().flatten()
+        self.process.status()
     }
 
     pub(crate) fn close_input(&mut self) {

@@ -170,7 +170,7 @@ pub(crate) fn sleep(duration: Duration) -> Result<()> {
 
 /// Connects to a server on loopback that speaks the Redis protocol.
 pub(crate) fn connect(port: u16) -> Result<BlockingConnection> {
-    Endpoint { address: format!("127.0.0.1:{port}"), setup: Vec::new() }.connect()
+    Endpoint::plain(format!("127.0.0.1:{port}")).connect()
 }
 
 /// Ports on loopback that are free now.

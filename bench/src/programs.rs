@@ -1,4 +1,6 @@
-//! Finds or builds the programs that `versus` and `study` run.
+//! Finds or builds the other programs that benchmarks run.
+//!
+//! The benchmark does not link `logdrive`'s Redis frontend, so that it compiles sooner from a fresh clone.
 
 use std::env;
 use std::os::unix::fs::PermissionsExt;
@@ -8,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
+use serde_json::Value;
 
 use crate::child::{self, Child};
 use crate::{signals, terminal};
@@ -30,20 +33,40 @@ pub(crate) fn is_executable(path: &Path) -> bool {
 }
 
 /// The `logdrive` binary: the given one, or else the one next to this program, or else the first on PATH.
-///
-/// Under `cargo run --release`, it is built first, because an existing one may be from older sources.
-pub(crate) fn logdrive(given: Option<&Path>) -> Result<Option<PathBuf>> {
+pub(crate) fn find_logdrive(given: Option<&Path>) -> Result<PathBuf> {
     if let Some(path) = given {
         ensure!(is_executable(path), "--logdrive {}: there is no such program", path.display());
-        return Ok(Some(path.canonicalize()?));
+        return Ok(path.canonicalize()?);
     }
-    let beside = child::this_program().with_file_name("logdrive");
-    let is_cargo_run = env::var_os("CARGO_MANIFEST_DIR").is_some_and(|directory| directory == PACKAGE_SOURCE);
-    let target = beside.parent().filter(|profile| profile.ends_with("release")).and_then(Path::parent);
-    if let Some(target) = target.filter(|_| is_cargo_run) {
-        build(&Path::new(PACKAGE_SOURCE).with_file_name("Cargo.toml"), target, "--bin=logdrive")?;
+    let beside = Some(child::this_program().with_file_name("logdrive")).filter(|path| is_executable(path));
+    beside
+        .or_else(|| installed("logdrive"))
+        .context("no logdrive binary; run `cargo build --release` or use --logdrive")
+}
+
+/// Whether `cargo run` started this program. An existing `logdrive` may then be from older sources.
+pub(crate) fn is_cargo_run() -> bool {
+    env::var_os("CARGO").is_some()
+        && env::var_os("CARGO_MANIFEST_DIR").is_some_and(|path| path == PACKAGE_SOURCE)
+}
+
+/// Builds `logdrive` with this program's profile and target directory, and returns its path.
+pub(crate) fn build_logdrive() -> Result<PathBuf> {
+    let program = child::this_program();
+    let output =
+        program.parent().and_then(|directory| directory.parent().zip(directory.file_name()?.to_str()));
+    let (target, profile) = output.context("this program is not in a Cargo target directory")?;
+    let profile = if profile == "debug" { "dev" } else { profile };
+    build(&Path::new(PACKAGE_SOURCE).with_file_name("Cargo.toml"), target, profile, "--bin=logdrive")
+}
+
+/// As [`find_logdrive`], but builds it under `cargo run`. Only a given one must exist.
+pub(crate) fn logdrive(given: Option<&Path>) -> Result<Option<PathBuf>> {
+    match given {
+        Some(_) => find_logdrive(given).map(Some),
+        None if is_cargo_run() && !cfg!(debug_assertions) => build_logdrive().map(Some),
+        None => Ok(find_logdrive(None).ok()),
     }
-    Ok(Some(beside).filter(|path| is_executable(path)).or_else(|| installed("logdrive")))
 }
 
 /// Builds the rivals, and returns the directory that holds their programs.
@@ -53,16 +76,18 @@ pub(crate) fn build_peers() -> Result<PathBuf> {
     let remedy =
         "run `cargo build --release` in bench/peers of a checkout, and name its target/release with --peers";
     ensure!(manifest.is_file(), "the rivals' sources are not in {PEERS_SOURCE}: {remedy}");
-    build(&manifest, &target, "--workspace")
+    terminal::note("building the rivals; the first time takes several minutes");
+    build(&manifest, &target, "release", "--workspace")
         .with_context(|| format!("cannot build the rivals ({remedy})"))?;
     Ok(target.join("release"))
 }
 
-fn build(manifest: &Path, target: &Path, selection: &str) -> Result<()> {
-    terminal::note(&format!("building {}; the first time takes several minutes", manifest.display()));
+/// Returns the last program that Cargo reports.
+fn build(manifest: &Path, target: &Path, profile: &str, selection: &str) -> Result<PathBuf> {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    command.args(["build", "--release", "--locked", selection]);
+    command.args(["build", "--profile", profile, "--locked", selection]);
     command.arg("--manifest-path").arg(manifest).arg("--target-dir").arg(target);
+    command.arg("--message-format=json-render-diagnostics");
     // Build scripts watch the variables that `cargo run` sets; passing them on would force needless rebuilds.
     let is_from_cargo = |name: &String| {
         ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"].iter().any(|prefix| name.starts_with(prefix))
@@ -71,10 +96,15 @@ fn build(manifest: &Path, target: &Path, selection: &str) -> Result<()> {
         command.env_remove(name);
     }
     let mut cargo = Child::spawn("cargo", &mut command, Signal::TERM)?;
-    while !cargo.wait(Duration::from_millis(50)) {
+    let mut built = None;
+    // Polling fails when Cargo exits.
+    while let Ok(line) = cargo.poll_line(Duration::from_millis(50)) {
         // The compilers are in Cargo's process group.
         signals::check().inspect_err(|_| cargo.signal_group(Signal::TERM))?;
+        let message: Value = line.and_then(|line| serde_json::from_str(&line).ok()).unwrap_or_default();
+        built = message["executable"].as_str().map(PathBuf::from).or(built);
     }
-    ensure!(cargo.status().is_some_and(|status| status.success()), "Cargo failed on {}", manifest.display());
-    Ok(())
+    let has_succeeded =
+        cargo.wait(Duration::from_secs(5)) && cargo.status().is_some_and(|status| status.success());
+    built.filter(|_| has_succeeded).with_context(|| format!("Cargo failed on {}", manifest.display()))
 }

@@ -74,7 +74,7 @@ fn run_keeps_released_fields_and_reports_snapshots_and_frontend() {
     assert!(parts.map(|part| text.find(part).expect(&text)).is_sorted(), "{text}");
     assert!(!text.contains("a node's log line"), "{text}");
     let build = workspace.read("cargo-arguments");
-    assert!(build.contains("--bin logdrive") && build.ends_with("package=\n"), "{build}");
+    assert!(build.contains("--bin=logdrive") && build.ends_with("package=\n"), "{build}");
     assert_has_fields(&serde_json::from_str(RELEASED_RESULT).unwrap(), &json);
 }
 

@@ -8,5 +8,5 @@ mod hosts;
 mod load;
 mod run;
 mod studies;
-mod workloads;
 mod versus;
+mod workloads;

@@ -154,7 +154,9 @@ fn rivals_are_built_from_the_lock_file() {
     let text = workspace.run_with("versus --systems openraft --dir data", &[("CARGO", cargo)], 1);
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/peers/Cargo.toml");
     assert!(
-        text.contains(&format!("cargo build --release --locked --workspace --manifest-path {manifest}")),
+        text.contains(&format!(
+            "cargo build --profile release --locked --workspace --manifest-path {manifest}"
+        )),
         "{text}"
     );
     assert!(text.contains("cannot build the rivals"), "{text}");

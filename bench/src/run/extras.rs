@@ -5,14 +5,13 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 
 use super::cluster::InProcessCluster;
-use super::node_binary;
 use super::server::Server;
 use crate::cli::{RunArgs, Switch};
 use crate::load::Workload;
 use crate::progress::ProgressDisplay;
 use crate::report;
 use crate::results::{Point, Results, Run};
-use crate::{signals, terminal};
+use crate::{programs, signals, terminal};
 
 const SECONDS: f64 = 2.0;
 const WARMUP: f64 = 0.5;
@@ -47,16 +46,16 @@ pub(super) fn deliver_with_frontend(
     directory: &Path,
     results: &mut Results,
 ) -> Result<()> {
-    let Some(cargo) = node_binary::cargo(arguments) else {
-        add_frontend(arguments, node_binary::find(arguments), directory, results);
+    if arguments.no_build || arguments.logdrive.is_some() || !programs::is_cargo_run() {
+        add_frontend(arguments, programs::find_logdrive(arguments.logdrive.as_deref()), directory, results);
         return results.deliver(&arguments.output);
-    };
+    }
     let (printed, known) = (results.print(), results.warnings.clone());
     terminal::note("");
     terminal::note(
         "building logdrive for one more round, through its frontend; Ctrl-C or --no-build skips it",
     );
-    let line = add_frontend(arguments, node_binary::build(cargo), directory, results);
+    let line = add_frontend(arguments, programs::build_logdrive(), directory, results);
     let warnings = results.warnings.iter().filter(|warning| !known.contains(warning));
     let mut text = format!("\n{}", report::labelled(&[(FRONTEND, line)]));
     text.extend(warnings.map(|warning| terminal::wrap("warning: ", warning)));

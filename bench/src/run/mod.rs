@@ -16,7 +16,6 @@ pub(crate) mod measure;
 pub(crate) mod members;
 mod network;
 mod node;
-mod node_binary;
 mod node_stats;
 mod nodes;
 mod placement;

@@ -7,7 +7,6 @@ use anyhow::{Result, ensure};
 use super::cluster::InProcessCluster;
 use super::cores::{self, Cores};
 use super::details::{Details, describe_cluster};
-use super::node_binary;
 use super::placement::Placement;
 use super::process::cluster::ProcessCluster;
 use super::server::Server;
@@ -20,7 +19,7 @@ use crate::machine::COMMAND_BYTES;
 use crate::progress::ProgressDisplay;
 use crate::report::CheckReport;
 use crate::results::Run;
-use crate::{clock, environment, hosts, signals};
+use crate::{clock, environment, hosts, programs, signals};
 
 /// Memory that an executor registers with io_uring: the log's buffers and the executor's own.
 const LOCKED_BYTES_PER_CORE: u64 = 4 << 20;
@@ -48,7 +47,7 @@ impl<'a> Target<'a> {
             "process" => Kind::Process(Box::new(InProcessCluster::start(arguments, directory, progress)?)),
             "core" => Kind::Cores(Box::new(Cores::start(arguments, directory, progress)?)),
             "dev" => {
-                let program = node_binary::find(arguments)?;
+                let program = programs::find_logdrive(arguments.logdrive.as_deref())?;
                 Kind::Server(Box::new(Server::start_dev(arguments, &program, directory, progress)?))
             }
             address => Kind::Server(Box::new(Server::connect(
@@ -183,7 +182,7 @@ pub(crate) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
     );
     let mut effective = RunArgs::from_options(&[])?.cluster;
     let warning = if load.on == "dev" {
-        node_binary::find(arguments)?;
+        programs::find_logdrive(arguments.logdrive.as_deref())?;
         let ClusterArgs { nodes, cores_per_node, groups, timing, set, .. } = cluster.clone();
         effective = ClusterArgs { nodes, cores_per_node, groups, timing, set, ..effective };
         "--on dev ignores all cluster options except --nodes, --cores-per-node, --groups, --timing and --set"

@@ -43,7 +43,7 @@ fn serve(child: &ChildArgs) -> Result<WorkerReply> {
     let mut target = Target::start(&arguments, directory.path(), &progress)?;
     to_parent(&WorkerReply::Ready { target: target.describe(), build })?;
     let workload = arguments.workload();
-    target.settle(workload, arguments.settle.unwrap_or(0.0), &progress)?;
+    target.settle(workload, 1, arguments.settle.unwrap_or(0.0), &progress)?;
     while let Some(RoundRequest { warmup, seconds, clients }) = from_parent()? {
         let workload = Workload { warmup, seconds, clients: clients.unwrap_or(workload.clients), ..workload };
         to_parent(&WorkerReply::Measured(Box::new(target.measure(workload, &mut progress)?.0)))?;

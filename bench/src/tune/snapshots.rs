@@ -142,7 +142,7 @@ impl Trials<'_> {
         self.directory.clear()?;
         let mut target = Target::start(&arguments, self.directory.path(), &self.progress)?;
         let (workload, seconds) = (arguments.workload(), (left() - ends_with).max(1.0));
-        let snapshots = arguments.engine_keys()?.core.files.snapshots_kept + 1;
+        let snapshots = arguments.engine_keys()?.core.snapshots.files.snapshots_kept + 1;
         let settled = target.settle(workload, snapshots, seconds * SETTLE_SHARE, &self.progress)?;
         let cycle = settled.map_or(f64::MAX, |settled| settled / f64::from(snapshots));
         let cycle = cycle.max(MEASURED_SECONDS_MIN).min(seconds * (0.9 - SETTLE_SHARE));
