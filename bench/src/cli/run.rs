@@ -30,8 +30,8 @@ pub(crate) struct RunArgs {
     /// Seconds under load before the measurement (default: 3; with --limit, 1).
     #[arg(long, value_parser = seconds)]
     pub(crate) warmup: Option<f64>,
-    /// Before the warm-up, keep up the load until snapshots and reclaiming are steady, for at most this long (default: 60s
-    /// with the default load, cluster and warm-up; otherwise 0).
+    /// Before the warm-up, keep up the load until snapshots and reclaiming are steady, for at most this long (default: 2m
+    /// for the default load and cluster, with --hosts or with --set snapshots.KEY, unless --warmup or --limit is given).
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) settle: Option<f64>,
     /// Watch the nodes' disk use; then kill node 1 and time its restart. Implies --on processes.
@@ -232,7 +232,7 @@ impl RunArgs {
         let is_timed = self.warmup.is_some() || self.start_at.is_some() || self.load.limit.is_some();
         let is_automatic =
             (self.is_default() || self.cluster.has_hosts || sets_snapshots) && !is_timed && !self.soak;
-        self.settle.unwrap_or(if is_automatic { 60.0 } else { 0.0 })
+        self.settle.unwrap_or(if is_automatic { 120.0 } else { 0.0 })
     }
 
     /// The hosts of the generators; none stands for this machine.

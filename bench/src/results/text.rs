@@ -1,7 +1,7 @@
 //! Results in words: the verdict, the table of points and the page for the terminal.
 
 use super::{Figure, Point, Results, Run, SearchSummary, nodes, scaling};
-use crate::format::{bytes, count, micros};
+use crate::format::{bytes, count, micros, plural};
 use crate::latency::{Distribution, Percentile};
 use crate::report::{self, latency_row};
 use crate::stats;
@@ -94,7 +94,7 @@ impl Results {
             ));
         }
         if elections > 0.0 {
-            self.warn(format!("{} elections took place during the measurement", count(elections)));
+            self.warn(format!("{} took place during the measurement", plural(elections as u64, "election")));
         }
     }
 }

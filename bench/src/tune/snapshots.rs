@@ -24,6 +24,8 @@ const CANDIDATES_MAX: usize = 64;
 /// The part of a trial's time that it may take to settle.
 const SETTLE_SHARE: f64 = 0.6;
 const MEASURED_SECONDS_MIN: f64 = 10.0;
+/// A wider spread of the defaults' runs gets a warning.
+const NOISE_MAX: f64 = 0.2;
 const EVERY_ENTRIES_MIN: u64 = 10;
 const DEFAULTS: &str = "defaults";
 
@@ -310,6 +312,18 @@ fn conclude(
             unsteady.join("; ")
         ));
     }
+    if recommended.into_iter().flatten().any(|setting| setting.to_string() == "snapshots.kept=0") {
+        results.warn(
+            "snapshots.kept=0 leaves no older snapshot to fall back on if the newest is damaged".to_owned(),
+        );
+    }
+    let noise = stats::spread(&results.points[0].values(goal.figure));
+    if noise > NOISE_MAX {
+        let (figure, percent) = (goal.figure, 100.0 * noise);
+        results.warn(format!(
+            "the defaults' own runs varied by {percent:.0} %, so smaller differences in {figure} may be noise"
+        ));
+    }
     results.warn_if_busy();
     results.note("restart: from starting a killed node until its state is recovered; disk: the most that a node's directory took");
     results.note("a setting is recommended if two clusters kept the limits with it, and the defaults missed one or were more than 5 % slower in every run");
@@ -340,6 +354,17 @@ mod tests {
         assert_eq!((list.len(), name(&list[0])), (5, "defaults".to_owned()));
         assert_eq!(name(&list[4]), "snapshots.at_once=8 snapshots.compression=lz4");
         assert_eq!(name(&candidates(&arguments(""), 1_000).unwrap()[1]), "snapshots.every_entries=2000");
+    }
+
+    #[test]
+    fn recommendation_warns_of_noise_and_of_keeping_no_older_snapshot() {
+        let runs = [200.0, 300.0].map(|per_s| Run { per_s, ..Run::default() }).to_vec();
+        let mut results = Results::new("tune", crate::environment::Environment::without_disk());
+        results.add(Point { runs, ..Point::default() });
+        let goal = Goal { arguments: &arguments(""), figure: Figure::Throughput };
+        conclude(&mut results, &goal, Some(&vec!["snapshots.kept=0".parse().unwrap()]), &[], true);
+        let warnings = results.warnings.join("\n");
+        assert!(warnings.contains("no older snapshot") && warnings.contains("varied by 40 %"), "{warnings}");
     }
 
     #[test]
