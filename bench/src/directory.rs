@@ -106,7 +106,7 @@ impl DataDir {
             }
         }
         bail!(
-            "cannot create a temporary directory on a real disk ({}): name one with --dir",
+            "cannot create a temporary directory on a real disk ({}): name one with --dir, or for --hosts with --hosts-dir",
             reasons.join("; ")
         )
     }

@@ -109,6 +109,7 @@ impl Link {
 
     /// Renews the agent's lease, and gives up on a silent host.
     fn watch(&self) {
+        let mut is_announced = false;
         loop {
             std::thread::sleep(PING_INTERVAL);
             let state = lock(&self.state);
@@ -126,6 +127,11 @@ impl Link {
                 return lock(&self.shell).signal(Signal::KILL, true);
             } else if has_started {
                 self.ping();
+            } else if silence > SILENCE_MAX && !std::mem::replace(&mut is_announced, true) {
+                let (name, limit) = (&self.name, START_MAX.as_secs());
+                crate::terminal::note(&format!(
+                    "waiting for {name} to log in and take the program, for at most {limit} s"
+                ));
             }
         }
     }

@@ -89,7 +89,7 @@ pub(super) fn bottleneck(nodes: &[NodeFigures], generator_busy: f64) -> Option<S
     let mut resources = vec![(false, generator_busy, "a generator".to_owned())];
     for node in nodes.iter().filter(|node| node.log_busy.is_some()) {
         let shares = [
-            (node.machine_busy, "the CPUs"),
+            (node.machine_busy, "the CPUs on the machine"),
             (node.busiest_core, "a core"),
             (node.network_busy, "the network"),
         ];

@@ -164,6 +164,14 @@ pub(crate) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
     );
     ensure!(load.ca.is_none() || is_remote, "--ca is for a running server: add --on HOST:PORT");
     ensure!(
+        !is_remote || cluster.set.is_empty(),
+        "a running server keeps its own settings: leave out --set, or use --on dev"
+    );
+    ensure!(
+        !(is_remote || load.on == "dev") || cluster.slow_disk + cluster.slow_follower == 0.0,
+        "--slow-disk and --slow-follower need the benchmark's own nodes: leave out --on"
+    );
+    ensure!(
         !arguments.soak || load.on == "process",
         "--soak watches the nodes in this process: leave out --soak, or --on and --hosts"
     );
@@ -307,6 +315,15 @@ mod tests {
         let mut growth = LogGrowth::default();
         let sizes = [(20.0, 500), (22.0, 500), (24.0, 600), (30.0, 610), (32.0, 610)];
         assert_eq!(sizes.map(|(at, bytes)| growth.has_ended(at, bytes)), [false, false, false, false, true]);
+    }
+
+    #[test]
+    fn running_server_refuses_settings_and_slowness() {
+        for option in ["--set=snapshots.at_once=1", "--slow-disk=5ms", "--slow-follower=5ms"] {
+            let arguments = RunArgs::from_options(&["--on=127.0.0.1:1".to_owned(), option.to_owned()]);
+            let error = arguments.and_then(|arguments| validate(&arguments)).unwrap_err().to_string();
+            assert!(error.contains("leave out"), "{error}");
+        }
     }
 
     #[test]

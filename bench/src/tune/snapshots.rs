@@ -232,7 +232,9 @@ pub(super) fn run(arguments: &TuneArgs, mut options: Vec<String>, file: Option<&
         confirmed.push(best);
     }
     let recommended = chosen(&trials).filter(|best| outcome.is_ok() && confirmed.contains(best));
-    let Trials { mut results, unsteady, progress, .. } = trials;
+    let Trials { mut results, mut unsteady, progress, .. } = trials;
+    unsteady.sort();
+    unsteady.dedup();
     drop(progress);
     if results.points.is_empty() {
         return outcome;
@@ -244,7 +246,7 @@ pub(super) fn run(arguments: &TuneArgs, mut options: Vec<String>, file: Option<&
         outcome = NodeToml::read(path).and_then(|file| {
             let measured = [settings, &baseline.cluster.set].concat();
             let others = file.other_snapshot_keys(&measured).join(", ");
-            if !others.is_empty() {
+            if recommended.is_some() && !others.is_empty() {
                 let path = path.display();
                 results.warn(format!(
                     "{path} also sets {others}; remove these keys to match the measured settings"
@@ -308,7 +310,7 @@ fn conclude(
     results.fields.extend(fields.map(|(name, value)| (name.to_owned(), value)));
     if !unsteady.is_empty() {
         results.warn(format!(
-            "not steady in time, so restart and disk would still grow: {}. Raise --budget, or try fewer settings",
+            "not steady within their shares of the budget, so restart and disk would still grow: {}. Raise --budget, or try fewer settings",
             unsteady.join("; ")
         ));
     }
