@@ -189,7 +189,9 @@ fn align(plans: &mut [PointPlan]) -> Result<()> {
     });
     let settle = plans.iter().map(|plan| plan.arguments.settle_seconds()).fold(f64::MAX, f64::min);
     for PointPlan { arguments, .. } in plans.iter_mut() {
-        arguments.settle.get_or_insert(settle);
+        if arguments.settle_seconds() > settle {
+            arguments.settle.get_or_insert(settle);
+        }
         if needs_generators && arguments.load.on == "process" {
             arguments.load.generators = Some(arguments.generators());
         }
