@@ -42,6 +42,8 @@ pub(super) fn settings(random: &mut Random) -> SnapshotSettings {
 /// Time for an idle core to snapshot all its groups, and for a node to send them all. Much slower settings
 /// would miss the convergence deadline.
 const TIMELY: Nanos = 3 * SECOND;
+/// The most slices for that. A node without peers or clients gets no input meanwhile, so many more would look like a livelock.
+const SLICES_MAX: u64 = 6_000;
 
 /// Raises the rate limits until snapshots of this size are written and sent within `TIMELY`.
 pub(super) fn ensure_minimum_rates(settings: &mut SnapshotSettings, plan: &Plan, filler_bytes: u32) {
@@ -49,7 +51,7 @@ pub(super) fn ensure_minimum_rates(settings: &mut SnapshotSettings, plan: &Plan,
     let node_bytes = group_bytes * u64::from(plan.groups_expected());
     let interval = settings.slice_interval.as_nanos() as Nanos;
     let core_bytes = group_bytes * u64::from(plan.groups_expected().div_ceil(plan.cores.max(1)));
-    let slice_bytes = core_bytes / (TIMELY / interval.max(1)).max(1);
+    let slice_bytes = core_bytes / (TIMELY / interval.max(1)).clamp(1, SLICES_MAX);
     settings.slice_bytes = settings.slice_bytes.max(u32::try_from(slice_bytes).unwrap_or(u32::MAX));
     if settings.transfer_bytes_per_s > 0 {
         let rate = node_bytes / (TIMELY / SECOND);
