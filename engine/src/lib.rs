@@ -32,6 +32,7 @@
 //! - [`snapshot`]: snapshot files.
 //! - [`node`]: the data directory (identity, group placement, known peers) and the rules for admitting peers.
 //! - `mesh`: requests between the cores of one node; also deterministic.
+//! - [`maintenance`]: backups, restores, and recovery from a lost majority.
 //! - [`runtime`]: executors, sockets, timers, startup and shutdown; the embedding API.
 //! - [`kv`]: the key-value state machine, which the engine itself does not use. It needs the default feature `kv`.
 //!
@@ -48,6 +49,7 @@ mod bounded;
 pub mod core;
 mod event;
 mod ids;
+pub mod maintenance;
 pub mod mesh;
 mod mutant;
 pub mod node;

@@ -1,5 +1,6 @@
 //! Operations on a whole group that a configuration records, so that any later leader can finish them.
 
+use crate::group::NUMBER_MAX;
 use crate::{GroupId, LogIndex, NodeId};
 
 /// The maximum length of a split's argument.
@@ -11,6 +12,7 @@ const MOVE: u8 = 1;
 const REMOVE: u8 = 2;
 const RESERVE: u8 = 3;
 const SPLIT: u8 = 4;
+const REFOUND: u8 = 5;
 
 /// An operation in progress. The group only stores it; the caller carries it out. See [`crate::Group::declare`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -36,8 +38,16 @@ pub enum Intent {
         child: GroupId,
         /// Tells the state machine where to split.
         argument: Vec<u8>,
-        /// The index of the preceding [`Intent::Reserve`].
+        /// The index of the preceding [`Intent::Reserve`]. With 0, the child has its state already, and its part is dropped.
         reserved_at: LogIndex,
+    },
+    /// The group was recovered or restored. Its state at this entry becomes a snapshot at `index`, from which a new log begins. See
+    /// [`crate::Group::fence`].
+    Refound {
+        /// The index of that snapshot. It has the term of this entry.
+        index: LogIndex,
+        /// The voters that the group then moves to, ascending.
+        voters: Vec<NodeId>,
     },
 }
 
@@ -53,7 +63,7 @@ impl Intent {
             Intent::Reserve { child, argument } | Intent::Split { child, argument, .. } => {
                 Some((*child, argument))
             }
-            Intent::Move { .. } | Intent::Remove => None,
+            Intent::Move { .. } | Intent::Remove | Intent::Refound { .. } => None,
         }
     }
 
@@ -62,6 +72,10 @@ impl Intent {
         match self {
             Intent::Move { voters } => {
                 [MOVE].into_iter().chain(voters.iter().flat_map(|node| node.0.to_le_bytes())).collect()
+            }
+            Intent::Refound { index, voters } => {
+                let ids = voters.iter().flat_map(|node| node.0.to_le_bytes());
+                [REFOUND].into_iter().chain(index.0.to_le_bytes()).chain(ids).collect()
             }
             Intent::Remove => vec![REMOVE],
             Intent::Reserve { child, argument } => {
@@ -79,11 +93,15 @@ impl Intent {
             bytes.split_first_chunk().map(|(number, rest)| (u64::from_le_bytes(*number), rest))
         }
         let argument = |bytes: &[u8]| (bytes.len() <= SPLIT_ARGUMENT_BYTES_MAX).then(|| bytes.to_vec());
+        let voters = |bytes: &[u8]| {
+            let (ids, rest) = bytes.as_chunks();
+            rest.is_empty().then(|| ids.iter().map(|id| NodeId(u32::from_le_bytes(*id))).collect())
+        };
         match bytes.split_first()? {
-            (&MOVE, rest) => {
-                let (ids, rest) = rest.as_chunks();
-                let voters: Vec<_> = ids.iter().map(|id| NodeId(u32::from_le_bytes(*id))).collect();
-                rest.is_empty().then_some(Intent::Move { voters })
+            (&MOVE, rest) => Some(Intent::Move { voters: voters(rest)? }),
+            (&REFOUND, rest) => {
+                let (index, rest) = number(rest).filter(|(index, _)| *index <= NUMBER_MAX)?;
+                Some(Intent::Refound { index: LogIndex(index), voters: voters(rest)? })
             }
             (&REMOVE, []) => Some(Intent::Remove),
             (&RESERVE, rest) => {
@@ -111,6 +129,7 @@ impl std::fmt::Display for Intent {
                 write!(f, "moving to")?;
                 voters.iter().try_for_each(|node| write!(f, " {node}"))
             }
+            Intent::Refound { index, .. } => write!(f, "starting a new log at index {index}"),
             Intent::Remove => write!(f, "being removed"),
             Intent::Reserve { child, .. } => write!(f, "reserving group {child}"),
             Intent::Split { child, .. } => write!(f, "splitting off group {child}"),
@@ -130,6 +149,10 @@ mod tests {
         let (child, reserved_at) = (GroupId(9), LogIndex(5));
         for (intent, prefix) in [
             (Intent::Move { voters: vec![NodeId(2)] }, &[3, 5, 0, 1, 2, 0, 0, 0][..]),
+            (
+                Intent::Refound { index: LogIndex(6), voters: vec![NodeId(2)] },
+                &[3, 13, 0, 5, 6, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0],
+            ),
             (Intent::Remove, &[3, 1, 0, 2]),
             (Intent::Reserve { child, argument: vec![7] }, &[3, 10, 0, 3, 9, 0, 0, 0, 0, 0, 0, 0, 7]),
             (
@@ -149,6 +172,7 @@ mod tests {
             Intent::Move { voters: vec![NodeId(2), NodeId(5)] },
             Intent::Remove,
             Intent::Reserve { child, argument: Vec::new() },
+            Intent::Refound { index: LogIndex(1 << 40), voters: vec![NodeId(1)] },
             Intent::Split { child, argument, reserved_at: LogIndex(4) },
         ] {
             let membership = plain.with_intent(Some(intent));

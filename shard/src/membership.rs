@@ -421,7 +421,7 @@ impl Membership {
         }
         let membership = Membership::decode(rest).ok().filter(|membership| !membership.is_joint())?;
         let intent = Intent::decode(intent)?;
-        if let Intent::Move { voters } = &intent
+        if let Intent::Move { voters } | Intent::Refound { voters, .. } = &intent
             && Membership::founding(voters).ok()?.voters() != voters
         {
             return None;

@@ -72,6 +72,8 @@ pub use self::base::options::{CoreOptions, Disks, GroupSetup};
 pub use self::base::registry::GroupRegistry;
 pub(crate) use self::base::registry::Registration;
 pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
+#[doc(hidden)]
+pub use self::calls::maintenance::maintenance_core;
 pub use self::erased::{ErasedCore, ErasedDisk, ErasedMachine};
 pub(crate) use self::feeds::{ChangeBatch, FeedRequest};
 #[doc(hidden)]

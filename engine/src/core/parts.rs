@@ -28,6 +28,7 @@ use crate::wire::replicas::word;
 pub(super) struct Parts<D: Disk> {
     pub(super) me: NodeId,
     pub(super) core_id: CoreId,
+    pub(super) cluster: u64,
     pub(super) boot: u64,
     /// The feature level that every node of the cluster supports.
     pub(super) level: u16,
@@ -97,6 +98,7 @@ impl<D: Disk> Parts<D> {
         Parts {
             me: options.node,
             core_id: options.core,
+            cluster: options.cluster,
             boot: options.boot,
             level: 1,
             now,

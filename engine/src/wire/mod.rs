@@ -11,6 +11,7 @@
 //! - `handshake`: the exchange before the first frame. `boots`: detecting restored backups.
 //! - `gossip`: the feature level and node list, sent after a `Hello` and between frames.
 //! - `requests`: client requests that one node forwards to another.
+//! - `maintenance`: the questions of a backup or a recovery.
 
 mod appends;
 #[doc(hidden)]
@@ -23,6 +24,7 @@ pub(crate) mod gossip;
 pub(crate) mod groups;
 #[doc(hidden)]
 pub mod handshake;
+pub(crate) mod maintenance;
 mod payloads;
 mod records;
 mod reject;

@@ -39,7 +39,7 @@ pub const RULES: Rules<'static> = Rules {
 const LAYERS: &[(&str, &str)] = &[
     (
         "engine/src",
-        "bounded ids mutant panics < api < snapshot < wire < event node < mesh < core < runtime < lib",
+        "bounded ids mutant panics < api < snapshot < wire < event node < mesh < core < maintenance < runtime < lib",
     ),
     (
         "engine/src/core",

@@ -16,7 +16,7 @@ use crate::ids::{CoreId, GROUP_ID_MAX};
 #[derive(Debug)]
 pub struct GroupRegistry {
     pub(crate) cores: u16,
-    configured: u64,
+    pub(in crate::core) configured: u64,
     stripes: Vec<Stripe>,
     pub(in crate::core) room: NodeRoom,
     /// The nodes that have left the cluster for good, as of the latest request to remove a group.

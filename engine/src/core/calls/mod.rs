@@ -3,4 +3,5 @@
 mod groups;
 mod links;
 mod machine;
+pub(super) mod maintenance;
 mod snapshots;

@@ -78,6 +78,11 @@ impl Dynamic {
         self.registry.cores
     }
 
+    /// The number of configured groups on this node.
+    pub(super) fn configured_groups(&self) -> u64 {
+        self.registry.configured
+    }
+
     #[inline]
     pub(super) fn next_poll(&self) -> Moment {
         self.next_poll

@@ -25,7 +25,7 @@ use crate::runtime::executor::reply::{ReplySender, reply};
 use crate::runtime::executor::{AsyncSocket, GlommioUse, clock};
 use crate::runtime::shared::events::GroupEvents;
 use crate::runtime::shared::inbox::InboxItem;
-use crate::runtime::shared::requests::{index_reply, node_reply, operate, transfer};
+use crate::runtime::shared::requests::{index_reply, maintain, node_reply, operate, transfer};
 use crate::runtime::task::context::TaskContext;
 use crate::runtime::task::core_task::LocalCore;
 use crate::runtime::task::port::Port;
@@ -213,6 +213,12 @@ impl CoreClient {
     /// Creates, removes, moves or splits a group.
     pub async fn operate(&self, group: GroupId, operation: GroupOperation) -> Result<(), Error> {
         operate(self.base().node.clone(), group, operation).await
+    }
+
+    /// Carries out a request of a [`Transport`](crate::maintenance::Transport) on this node, and returns its reply. Such requests can
+    /// read all data and remove nodes, so take them only from administrators. An invalid one fails with `QueryFailed`.
+    pub async fn maintain(&self, request: Vec<u8>) -> Result<Vec<u8>, Error> {
+        maintain(&self.base().node, request).await
     }
 
     /// As [`Engine::events`](crate::runtime::Engine::events).

@@ -7,9 +7,11 @@
 //! | `core_client` | the whole node, for a service on a core's executor |
 //! | `changes` | change feeds |
 //! | `meter` | measurements for monitoring |
+//! | `transport` | every node, for a backup or a recovery |
 
 pub(super) mod changes;
 pub(super) mod core_client;
 pub(super) mod group;
 pub(super) mod group_client;
 pub(super) mod meter;
+pub(super) mod transport;

@@ -13,8 +13,11 @@ use crate::runtime::base::status::LedGroups;
 use crate::runtime::executor::reply::{ReplySender, reply};
 use crate::runtime::executor::sleep;
 use crate::runtime::identity::authenticator::Authenticator;
-use crate::runtime::shared::inbox::InboxItem;
+use crate::runtime::shared::inbox::{InboxItem, Outcome};
 use crate::runtime::shared::node::Node;
+use crate::runtime::task::core_task::CoreTask;
+use crate::wire::maintenance::common::Exclude;
+use crate::wire::maintenance::{LEVEL_WITH_MAINTENANCE, Request, encode};
 
 /// How many times, and at what interval, to check whether the local groups have dropped a node.
 const CHECKS_MAX: u32 = 20;
@@ -79,6 +82,43 @@ async fn try_remove(node: &Node, authenticator: &Authenticator, gone: NodeId) ->
     authenticator.identity.remove_node(gone).await?;
     tracing::info!(peer = gone.0, "a node was removed");
     spread(node);
+    Ok(())
+}
+
+/// Passes a request of a backup or a recovery to the core, unless it removes nodes.
+pub(crate) fn maintain(
+    task: &CoreTask,
+    authenticator: &Arc<Authenticator>,
+    request: &[u8],
+    reply: ReplySender<Vec<Outcome>>,
+) {
+    let exclusion = Request::read(request).and_then(Request::question::<Exclude>);
+    let Some(Exclude { nodes }) = exclusion.filter(|_| task.level.get() >= LEVEL_WITH_MAINTENANCE) else {
+        return task.maintain(request, reply);
+    };
+    let (node, authenticator) = (task.base.node.clone(), authenticator.clone());
+    task.base.executor.spawn(async move {
+        let excluded = exclude(&node, &authenticator, nodes).await.map_err(|error| error.to_string());
+        reply.send(vec![Ok(encode(&excluded))]);
+    });
+}
+
+/// Removes nodes that are still members of groups. When it returns, no core has a link to them.
+async fn exclude(node: &Node, authenticator: &Authenticator, lost: Vec<u32>) -> Result<(), RemoveNodeError> {
+    if lost.contains(&node.settings.node.0) {
+        return Err(RemoveNodeError::Itself { node: node.settings.node });
+    }
+    for gone in lost.into_iter().map(NodeId).filter(|gone| !node.known_nodes.is_removed(*gone)) {
+        authenticator.identity.remove_node(gone).await?;
+        tracing::warn!(peer = gone.0, "a lost node was removed by force");
+    }
+    node.registry.set_removed_nodes(node.known_nodes.removed());
+    spread(node);
+    for inbox in &node.inboxes {
+        let (sender, waiting) = reply();
+        inbox.put(InboxItem::Ping(sender)).map_err(|_| RemoveNodeError::Stopped)?;
+        waiting.await.ok_or(RemoveNodeError::Stopped)?;
+    }
     Ok(())
 }
 

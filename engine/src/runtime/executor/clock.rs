@@ -13,7 +13,7 @@ pub(crate) fn now() -> Moment {
 }
 
 /// Wall-clock time in milliseconds since 1970 (`CLOCK_REALTIME`). It may be wrong or jump, so only
-/// [`Core::set_clock`](crate::core::Core::set_clock) uses it.
+/// [`Core::set_clock`](crate::core::Core::set_clock) and the coordinators of maintenance use it.
 pub(crate) fn time() -> u64 {
     let time = clock_gettime(ClockId::Realtime);
     u64::try_from(time.tv_sec).unwrap_or(0) * 1_000 + time.tv_nsec as u64 / 1_000_000

@@ -17,6 +17,7 @@ use super::watchdog::Watchdog;
 use crate::api::{CorrectTimeError, DiskMachine, Error, StateMachine};
 use crate::core::{CoreOptions, CoreStatus, CrashMarker, DiskStore, ErasedMachine, Fatal};
 use crate::ids::{CoreId, PeerAddress};
+use crate::maintenance::Transport;
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use crate::runtime::base::settings::{ANSWER_MAX, NodeSettings};
 use crate::runtime::base::start_error::StartError;
@@ -25,6 +26,7 @@ use crate::runtime::client::core_client::Service;
 use crate::runtime::client::group::Group;
 use crate::runtime::client::group_client::GroupClient;
 use crate::runtime::client::meter::Meter;
+use crate::runtime::client::transport::Forwarding;
 use crate::runtime::executor::clock;
 use crate::runtime::executor::reply::{ReplyReceiver, ReplySender, reply};
 use crate::runtime::identity::authenticator::Authenticator;
@@ -240,6 +242,11 @@ impl Engine {
     /// Returns a client that takes requests to a group's leader, whether or not this node has a replica.
     pub fn client(&self, group: GroupId) -> GroupClient {
         GroupClient::new(self.node.clone(), group)
+    }
+
+    /// Returns the way to all nodes that the functions of [`crate::maintenance`] need. It blocks; do not use it on an executor's thread.
+    pub fn transport(&self) -> impl Transport + Send + use<> {
+        Forwarding(self.node.clone())
     }
 
     /// Returns a handle for reading this node's metrics from any thread.

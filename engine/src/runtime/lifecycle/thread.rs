@@ -490,6 +490,7 @@ fn take_item(
         InboxItem::DiskJobs(jobs) => task.complete_disk_jobs(jobs),
         InboxItem::GroupCounters(slot, reply) => reply.send(task.with_group(slot, Core::group_counters)),
         InboxItem::Operate { group, operation, reply } => task.operate(group, operation, reply),
+        InboxItem::Maintain(request, reply) => node_admin::maintain(task, authenticator, &request, reply),
         InboxItem::Accepted { socket, greeting, permit } if greeting.forwards_requests() => {
             router.adopt(socket, greeting, permit)
         }

@@ -9,7 +9,7 @@ use super::pending::{Outcome, Pending};
 use crate::api::Completions;
 use crate::mesh::{Kind, SessionKind};
 use crate::runtime::shared::node::Node;
-use crate::runtime::shared::requests::{operate, transfer};
+use crate::runtime::shared::requests::{maintain, operate, transfer};
 use crate::runtime::task::core_task::CoreTask;
 use crate::runtime::task::port::Port;
 use crate::wire::requests::Action;
@@ -41,6 +41,9 @@ impl Local {
                 return operate(self.node.clone(), group, operation)
                     .await
                     .map(|()| (LogIndex(0), Vec::new()));
+            }
+            Action::Maintain { .. } => {
+                return maintain(&self.node, payload.to_vec()).await.map(|reply| (LogIndex(0), reply));
             }
             Action::Transfer { to } => {
                 // A repeated transfer finds its target leading.

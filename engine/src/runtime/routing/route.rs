@@ -118,6 +118,7 @@ impl Route {
             Action::Operate { operation: GroupOperation::Create { .. } } => {
                 return Some(view.me).filter(is_new);
             }
+            Action::Maintain { node } => return Some(node).filter(is_new),
             Action::Read { policy: ReadPolicy::Follower | ReadPolicy::Local { .. } } => replica,
             _ => NodeId::NONE,
         };
@@ -137,6 +138,9 @@ impl Route {
     pub(super) fn on_failure(&mut self, node: NodeId, error: Error) -> Result<(), Error> {
         self.is_in_flight = false;
         match error {
+            _ if error != Error::Unavailable && matches!(self.action, Action::Maintain { .. }) => {
+                return Err(error);
+            }
             _ if error.retry() == Retry::OnlyIfIdempotent => {
                 self.is_in_doubt = true;
                 if matches!(self.action, Action::Propose | Action::Transfer { to: NodeId::NONE }) {

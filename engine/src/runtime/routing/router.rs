@@ -134,7 +134,7 @@ impl Router {
 
     /// Refuses a write that this node cannot take. An attempt that the deadline interrupted would make the call `Indeterminate`.
     fn check_local(&self, group: GroupId, action: &Action) -> Result<(), Error> {
-        if matches!(action, Action::Read { .. } | Action::Operate { .. }) {
+        if matches!(action, Action::Read { .. } | Action::Operate { .. } | Action::Maintain { .. }) {
             return Ok(());
         }
         let location = self.task.base.location(group).ok_or(Error::NoSuchGroup)?;

@@ -123,6 +123,8 @@ pub(crate) enum InboxItem {
     GroupCounters(Slot, ReplySender<Result<GroupCounters, Error>>),
     /// An operation on a whole group.
     Operate { group: GroupId, operation: GroupOperation, reply: ReplySender<Vec<Outcome>> },
+    /// A request of a backup or a recovery.
+    Maintain(Vec<u8>, ReplySender<Vec<Outcome>>),
     /// A peer connection for this core, accepted by core 0, with its greeting.
     Accepted { socket: Detached, greeting: Box<Greeting>, permit: Permit },
     /// Hand over leadership. Answered on completion or timeout.

@@ -7,6 +7,7 @@ use logdrive_shard::{GroupId, LogIndex, NodeId};
 use super::inbox::{InboxItem, Outcome};
 use super::node::Node;
 use crate::api::{Error, GroupOperation};
+use crate::core::maintenance_core;
 use crate::runtime::executor::reply::{ReplyReceiver, reply};
 
 /// Creates, removes, moves or splits a group.
@@ -24,6 +25,14 @@ pub(crate) async fn operate(node: Arc<Node>, group: GroupId, operation: GroupOpe
     let (sender, waiting) = reply();
     node.inbox(core).put(InboxItem::Operate { group, operation, reply: sender })?;
     waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped)).map(drop)
+}
+
+/// Takes a request of a backup or a recovery to the core that it names.
+pub(crate) async fn maintain(node: &Node, request: Vec<u8>) -> Outcome {
+    let core = maintenance_core(&request).filter(|core| core.0 < node.settings.cores);
+    let (sender, waiting) = reply();
+    node.inbox(core.ok_or(Error::QueryFailed)?).put(InboxItem::Maintain(request, sender))?;
+    waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))
 }
 
 /// Transfers a group's leadership to `to`, or to the best candidate if `to` is `NONE`. Returns the new leader.

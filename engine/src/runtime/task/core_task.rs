@@ -465,6 +465,13 @@ impl CoreTask {
         self.base.turn.notify();
     }
 
+    /// Submits a request of a backup or a recovery.
+    pub(crate) fn maintain(&self, request: &[u8], reply: ReplySender<Vec<Outcome>>) {
+        let (port, token) = (self.embedded_port.get(), self.batches.borrow_mut().begin(1, reply));
+        self.with_core(|core| core.maintain(self.now(), port, token, request));
+        self.base.turn.notify();
+    }
+
     /// Requests a snapshot.
     pub(crate) fn snapshot_one(&self, slot: Slot, reply: ReplySender<Vec<Outcome>>) {
         let (port, token) = (self.embedded_port.get(), self.batches.borrow_mut().begin(1, reply));

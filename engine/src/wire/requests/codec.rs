@@ -101,6 +101,7 @@ variants!(Action {
     6 CloseSession { session },
     7 Operate { operation },
     8 Transfer { to },
+    9 Maintain { node },
 });
 
 variants!(ReadPolicy {

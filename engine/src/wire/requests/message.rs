@@ -18,6 +18,7 @@ pub(crate) enum Action {
     CloseSession { session: u64 },
     Operate { operation: GroupOperation },
     Transfer { to: NodeId },
+    Maintain { node: NodeId },
 }
 
 /// A message, without the payload or reply that fills the rest of its body.

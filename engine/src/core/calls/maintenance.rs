@@ -1,0 +1,76 @@
+//! The call through which the coordinator of a backup or a recovery questions a core.
+
+use logdrive_shard::{LogIndex, Moment};
+use logdrive_wal::Disk;
+
+use crate::api::{Error, StateMachine};
+use crate::core::host::Host;
+use crate::core::state::Core;
+use crate::ids::{CoreId, PortId};
+use crate::wire::maintenance::common::{Describe, Description};
+use crate::wire::maintenance::{LEVEL_WITH_MAINTENANCE, Question, Request, encode};
+
+/// The answer to a request that cannot be read.
+const UNREADABLE: Error = Error::QueryFailed;
+
+/// The core that a request of a [`Transport`](crate::maintenance::Transport) is for.
+#[doc(hidden)]
+pub fn maintenance_core(request: &[u8]) -> Option<CoreId> {
+    Request::read(request).map(|request| request.core)
+}
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Takes a request of a [`Transport`](crate::maintenance::Transport). It is answered on `port`, at once or later. As after an
+    /// event, a turn must follow.
+    #[doc(hidden)]
+    #[inline(never)]
+    pub fn maintain(&mut self, now: Moment, port: PortId, token: u64, request: &[u8]) {
+        self.host.parts.advance_clock(now);
+        let outcome = match Request::read(request) {
+            _ if self.host.parts.level < LEVEL_WITH_MAINTENANCE => {
+                Err(Error::NeedsLevel { level: LEVEL_WITH_MAINTENANCE })
+            }
+            Some(request) => self.answer_maintenance((port, token), request),
+            None => Err(UNREADABLE),
+        };
+        match outcome {
+            Ok(Some(reply)) => self.host.parts.requests.answer_now(port, token, LogIndex(0), &reply),
+            Ok(None) => {}
+            Err(error) => self.host.parts.requests.refuse(port, token, error),
+        }
+    }
+
+    /// `None` if a procedure has taken the request, and answers it later.
+    fn answer_maintenance(
+        &mut self,
+        _from: (PortId, u64),
+        request: Request<'_>,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        let Core { host, .. } = self;
+        match request.kind {
+            Describe::KIND => at_once(request, |Describe| describe(host)),
+            _ => Err(UNREADABLE),
+        }
+    }
+}
+
+fn at_once<Q: Question>(
+    request: Request<'_>,
+    answer: impl FnOnce(Q) -> Q::Answer,
+) -> Result<Option<Vec<u8>>, Error> {
+    Ok(Some(encode(&answer(request.question().ok_or(UNREADABLE)?))))
+}
+
+fn describe<D: Disk>(host: &Host<D>) -> Description {
+    let links = host.parts.peers.iter().filter(|link| link.in_contact());
+    Description {
+        cluster: host.parts.cluster,
+        node: host.parts.me.0,
+        boot: host.parts.boot,
+        cores: host.dynamic.cores(),
+        groups: host.dynamic.configured_groups(),
+        election_base_ms: host.config.election_base.as_millis() as u64,
+        election_spread_ms: host.config.election_spread.as_millis() as u64,
+        in_contact: links.map(|link| link.node().0).collect(),
+    }
+}

@@ -1,0 +1,43 @@
+//! Typed questions over a [`Transport`].
+
+use std::time::Duration;
+
+use logdrive_shard::NodeId;
+
+use super::transport::{Transport, TransportError};
+use crate::ids::CoreId;
+use crate::wire::maintenance::common::{Describe, Description};
+use crate::wire::maintenance::{Question, decode};
+
+/// How long a core may take to answer an ordinary question.
+pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+
+/// A core of a node.
+pub(super) type Place = (NodeId, CoreId);
+
+/// Asks all questions at once. The answers are in the same order.
+pub(super) fn ask<Q: Question>(
+    transport: &mut dyn Transport,
+    questions: &[(Place, Q)],
+    patience: Duration,
+) -> Vec<Result<Q::Answer, TransportError>> {
+    let requests = questions.iter().map(|((node, core), question)| (*node, question.for_core(*core)));
+    let replies = transport.exchange(requests.collect(), patience);
+    let answer = |reply: Vec<u8>| decode(&reply).ok_or_else(|| "its reply is from another version".into());
+    replies.into_iter().map(|reply| reply.and_then(answer)).collect()
+}
+
+/// Asks each node to describe itself. One that has another id counts as not answering.
+pub(super) fn describe(
+    transport: &mut dyn Transport,
+    nodes: &[NodeId],
+    patience: Duration,
+) -> Vec<(NodeId, Result<Description, TransportError>)> {
+    let questions: Vec<_> = nodes.iter().map(|node| ((*node, CoreId(0)), Describe)).collect();
+    let check = |node: NodeId, found: Description| match found.node == node.0 {
+        true => Ok(found),
+        false => Err(format!("node {} answers at its address", found.node).into()),
+    };
+    let answers = nodes.iter().zip(ask(transport, &questions, patience));
+    answers.map(|(&node, answer)| (node, answer.and_then(|found| check(node, found)))).collect()
+}

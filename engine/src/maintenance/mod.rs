@@ -1,0 +1,10 @@
+//! Backups, restores, and the way back from a lost majority. `docs/backup.md` is the manual.
+//!
+//! A coordinator is a blocking function that questions the nodes through a [`Transport`], such as
+//! [`Engine::transport`](crate::runtime::Engine::transport). It reads no clock of its own, so the simulator runs it too.
+
+mod ask;
+mod jump;
+mod transport;
+
+pub use self::transport::{Transport, TransportError};
