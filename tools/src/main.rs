@@ -58,6 +58,8 @@ enum Command {
     /// Upgrade the cluster once all nodes run this version, rebuild its catalog, or correct its time.
     #[command(subcommand)]
     Cluster(upgrade::Command),
+    /// Back up a running cluster into a directory, or list, verify and prune the backups there.
+    Backup(Backup),
     /// Copy the keys of a running Redis into the cluster.
     #[cfg(feature = "import")]
     Import(admin::import::Args),
@@ -80,6 +82,18 @@ enum Command {
     /// Not in this build: it lacks the feature `sim`.
     #[cfg(not(feature = "sim"))]
     Sim(left_out::Args),
+}
+
+/// `backup DIR` talks to a cluster, and the subcommands only to the directory.
+#[derive(Debug, clap::Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    arg_required_else_help = true
+)]
+struct Backup {
+    #[command(subcommand)]
+    command: Option<offline::backup::Command>,
 }
 
 fn main() -> ExitCode {
@@ -112,6 +126,8 @@ fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Node(command) => node::run(command),
         Command::Rebalance(args) => placement::rebalance::run(args),
         Command::Cluster(command) => upgrade::run(command),
+        Command::Backup(Backup { command: Some(command), .. }) => offline::backup::run(command),
+        Command::Backup(_) => Err(Failure::with_help(Exit::Refused, "a subcommand is missing", "see --help")),
         #[cfg(feature = "import")]
         Command::Import(args) => admin::import::run(args),
         #[cfg(not(feature = "import"))]

@@ -3,6 +3,7 @@
 //! A coordinator is a blocking function that questions the nodes through a [`Transport`], such as
 //! [`Engine::transport`](crate::runtime::Engine::transport). It reads no clock of its own, so the simulator runs it too.
 
+pub mod archive;
 mod ask;
 mod jump;
 mod transport;

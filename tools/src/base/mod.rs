@@ -1,5 +1,6 @@
 //! What all commands share. It imports nothing else from this package.
 
+pub(crate) mod backups;
 pub(crate) mod failure;
 pub(crate) mod groups;
 pub(crate) mod logging;

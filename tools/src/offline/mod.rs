@@ -1,6 +1,7 @@
 //! The commands that need no running node.
 
 pub(crate) mod account;
+pub(crate) mod backup;
 pub(crate) mod cert;
 #[cfg(feature = "sim")]
 pub(crate) mod simulate;

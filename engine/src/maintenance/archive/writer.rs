@@ -1,0 +1,356 @@
+//! Adding a backup to a directory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{DirBuilder, File};
+use std::io::{BufWriter, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use logdrive_shard::{GroupId, LogEnd, Term};
+
+use super::check::{check_piece, check_snapshot};
+use super::directory::{
+    Lock, TEMPORARY, all_series, manifest_numbers, manifest_path, names_in, remove, series_path, sync, touch,
+    witness_name,
+};
+use super::entries::{encode_head, encode_header};
+use super::error::{ArchiveError, failed};
+use super::manifest::{BackupInfo, GroupBackup, Manifest};
+use super::piece::{GroupKey, Owner, Piece, best_chain, check_chain};
+use crate::snapshot::offline::Depth;
+use crate::wire::EntryKind;
+
+/// Finished files get their names in batches of this many files or bytes. A killed backup copies at most one batch again.
+const BATCH_FILES_MAX: usize = 1024;
+const BATCH_BYTES_MAX: u64 = 64 << 20;
+/// A larger batch syncs the whole file system once. That also waits for the writes of other programs.
+const SYNCS_MAX: usize = 64;
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// The cluster that a backup is taken of.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Source {
+    /// Its id.
+    pub cluster: u64,
+    /// The ids of its nodes' data directories. They tell it from an earlier cluster with the same id, whose files it must not share.
+    pub incarnations: Vec<u64>,
+    /// Its feature level.
+    pub level: u16,
+    /// Its number of configured groups.
+    pub configured_groups: u64,
+}
+
+/// Writes one backup. If it is dropped before [`Writer::finish`], the next one reuses the finished files.
+pub struct Writer {
+    dir: PathBuf,
+    /// The folder of the data files.
+    folder: PathBuf,
+    source: Source,
+    series: u64,
+    is_durable: bool,
+    pieces: BTreeMap<Owner, Vec<Piece>>,
+    /// The pieces that this writer has written or read in full.
+    intact: BTreeSet<(Owner, Piece)>,
+    /// Finished files that still have their temporary names, with the names that they will get.
+    batch: Vec<(PathBuf, String)>,
+    batch_bytes: u64,
+    files_begun: u64,
+    groups: BTreeMap<GroupId, GroupBackup>,
+    _lock: Lock,
+}
+
+impl Writer {
+    /// Creates the directory if needed, locks it, and removes half-written files.
+    pub fn open(dir: &Path, source: Source) -> Result<Writer, ArchiveError> {
+        // A backup holds all the data, so other users get no access.
+        let create =
+            |dir| DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed("create", dir));
+        create(dir)?;
+        let lock = Lock::for_writing(dir)?;
+        touch(&dir.join("read.lock"))?;
+        let series = choose_series(dir, &source)?;
+        let folder = series_path(dir, source.cluster, series);
+        create(&folder)?;
+        for incarnation in &source.incarnations {
+            touch(&folder.join(witness_name(*incarnation)))?;
+        }
+        Ok(Writer {
+            dir: dir.to_owned(),
+            pieces: find_pieces(&folder)?,
+            folder,
+            source,
+            series,
+            is_durable: true,
+            intact: BTreeSet::new(),
+            batch: Vec::new(),
+            batch_bytes: 0,
+            files_begun: 0,
+            groups: BTreeMap::new(),
+            _lock: lock,
+        })
+    }
+
+    /// Never syncs. For simulations.
+    #[must_use]
+    pub fn without_syncs(mut self) -> Writer {
+        self.is_durable = false;
+        self
+    }
+
+    /// The chain of stored pieces that comes closest to `cut`; empty if there is none. It reads them, and leaves out damaged ones.
+    ///
+    /// Unless the chain ends at `cut`, the caller must confirm that the group's history contains its last entry.
+    pub fn held(&mut self, key: &GroupKey, cut: LogEnd) -> Vec<Piece> {
+        let owner = key.owner();
+        let Some(pieces) = self.pieces.get_mut(&owner) else { return Vec::new() };
+        loop {
+            let chain = best_chain(key, pieces, cut);
+            let mut unread = chain.iter().filter(|piece| self.intact.insert((owner, **piece)));
+            let damaged = unread.find(|piece| {
+                let path = self.folder.join(piece.name(owner));
+                let checked = check_piece(&path, key.group, **piece);
+                checked.inspect_err(|flaw| tracing::warn!(?path, %flaw, "cannot reuse a file")).is_err()
+            });
+            let Some(damaged) = damaged else { return chain };
+            self.intact.remove(&(owner, *damaged));
+            pieces.retain(|piece| piece != damaged);
+        }
+    }
+
+    /// Begins a snapshot. Any number of files may be open at once.
+    pub fn begin_snapshot(&mut self, key: &GroupKey) -> Result<SnapshotFile, ArchiveError> {
+        Ok(SnapshotFile(self.begin(key)?))
+    }
+
+    /// Verifies the snapshot in full and keeps it. [`ArchiveError::BadFile`] means that its source sent damaged bytes.
+    pub fn end_snapshot(&mut self, SnapshotFile(mut output): SnapshotFile) -> Result<Piece, ArchiveError> {
+        output.flush()?;
+        let end = check_snapshot(&output.path, output.owner.group, Depth::All);
+        let end = end.map_err(|flaw| flaw.at(&output.path))?;
+        self.keep(output, None, end)
+    }
+
+    /// Begins a run of the entries that follow `after`, which is zero at the start of a log.
+    pub fn begin_entries(&mut self, key: &GroupKey, after: LogEnd) -> Result<EntriesFile, ArchiveError> {
+        let mut output = self.begin(key)?;
+        output.write(&encode_header(key.group, after))?;
+        Ok(EntriesFile { output, after, end: after })
+    }
+
+    /// Keeps the run, which must have at least one entry.
+    pub fn end_entries(&mut self, file: EntriesFile) -> Result<Piece, ArchiveError> {
+        let EntriesFile { mut output, after, end } = file;
+        if after == end {
+            return Err(ArchiveError::BadPieces { group: output.owner.group, what: "a run has no entries" });
+        }
+        output.flush()?;
+        self.keep(output, Some(after), end)
+    }
+
+    /// Puts a group into the backup, in place of an earlier one with its id. The last piece ends at the cut.
+    pub fn add_group(&mut self, key: GroupKey, pieces: Vec<Piece>) -> Result<(), ArchiveError> {
+        let bad = |what| ArchiveError::BadPieces { group: key.group, what };
+        check_chain(&key, &pieces).map_err(bad)?;
+        if !pieces.iter().all(|piece| self.intact.contains(&(key.owner(), *piece))) {
+            return Err(bad("a piece is not in the directory"));
+        }
+        self.groups.insert(key.group, GroupBackup { key, pieces });
+        Ok(())
+    }
+
+    /// Forgets the groups that were added, in order to start over with another cut. Their files stay available.
+    pub fn clear_groups(&mut self) {
+        self.groups.clear();
+    }
+
+    /// Makes all files durable, and then writes the manifest. `unix_ms` is the time of the cut.
+    pub fn finish(mut self, unix_ms: u64) -> Result<BackupInfo, ArchiveError> {
+        let Source { cluster, level, configured_groups, .. } = self.source;
+        let groups = std::mem::take(&mut self.groups).into_values().collect();
+        let manifest = Manifest { cluster, series: self.series, unix_ms, level, configured_groups, groups };
+        manifest.check().map_err(|(group, what)| ArchiveError::BadPieces { group, what })?;
+        self.name_batch()?;
+        self.sync(&self.folder)?;
+        self.sync(&self.dir)?;
+
+        let number = manifest_numbers(&self.dir)?.last().map_or(1, |last| last + 1);
+        let (path, bytes) = (manifest_path(&self.dir, number), manifest.encode());
+        let (_, info) = Manifest::decode(&bytes, number).map_err(|flaw| flaw.at(&path))?;
+        let temporary = self.dir.join(format!("manifest{TEMPORARY}"));
+        std::fs::write(&temporary, bytes).map_err(failed("write", &temporary))?;
+        self.sync(&temporary)?;
+        std::fs::rename(&temporary, &path).map_err(failed("rename", &temporary))?;
+        self.sync(&self.dir)?;
+        // The directory itself may be new. Its parent need not be readable.
+        let _ = self.sync(&self.dir.join(".."));
+        Ok(info)
+    }
+
+    fn begin(&mut self, key: &GroupKey) -> Result<Output, ArchiveError> {
+        self.files_begun += 1;
+        let path = self.folder.join(format!("{}{TEMPORARY}", self.files_begun));
+        let file =
+            BufWriter::with_capacity(BUFFER_BYTES, File::create(&path).map_err(failed("create", &path))?);
+        Ok(Output { owner: key.owner(), path, file, bytes: 0, crc: 0, is_kept: false })
+    }
+
+    fn keep(
+        &mut self,
+        mut output: Output,
+        after: Option<LogEnd>,
+        end: LogEnd,
+    ) -> Result<Piece, ArchiveError> {
+        let (owner, piece) = (output.owner, Piece { after, end, bytes: output.bytes, crc: output.crc });
+        if self.intact.insert((owner, piece)) {
+            output.is_kept = true;
+            self.pieces.entry(owner).or_default().push(piece);
+            self.batch.push((output.path.clone(), piece.name(owner)));
+            self.batch_bytes += piece.bytes;
+        }
+        if self.batch.len() >= BATCH_FILES_MAX || self.batch_bytes >= BATCH_BYTES_MAX {
+            self.name_batch()?;
+        }
+        Ok(piece)
+    }
+
+    fn name_batch(&mut self) -> Result<(), ArchiveError> {
+        let batch = std::mem::take(&mut self.batch);
+        self.batch_bytes = 0;
+        let named = self.sync_batch(&batch).and_then(|()| {
+            batch.iter().try_for_each(|(path, name)| {
+                std::fs::rename(path, self.folder.join(name)).map_err(failed("rename", path))
+            })
+        });
+        if named.is_err() {
+            // A failed sync is never retried, so no manifest may rely on these files.
+            self.intact.clear();
+            self.groups.clear();
+        }
+        named
+    }
+
+    fn sync_batch(&self, batch: &[(PathBuf, String)]) -> Result<(), ArchiveError> {
+        if batch.len() <= SYNCS_MAX || !self.is_durable {
+            return batch.iter().try_for_each(|(path, _)| self.sync(path));
+        }
+        let synced = File::open(&self.folder).and_then(|folder| Ok(rustix::fs::syncfs(folder)?));
+        synced.map_err(failed("sync", &self.folder))
+    }
+
+    fn sync(&self, path: &Path) -> Result<(), ArchiveError> {
+        if self.is_durable { sync(path) } else { Ok(()) }
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        if let Err(error) = self.name_batch() {
+            tracing::warn!(%error, "the next backup will copy some files again");
+        }
+    }
+}
+
+/// The series that has seen one of the source's nodes, or else a new one.
+fn choose_series(dir: &Path, source: &Source) -> Result<u64, ArchiveError> {
+    let is_ours = |&(cluster, series): &(u64, u64)| {
+        let knows = |node: &u64| series_path(dir, cluster, series).join(witness_name(*node)).exists();
+        cluster == source.cluster && source.incarnations.iter().any(knows)
+    };
+    let found = all_series(dir)?.into_iter().find(is_ours).map(|(_, series)| series);
+    Ok(found.or(source.incarnations.iter().copied().min()).unwrap_or(0))
+}
+
+/// Lists the finished files, and removes the others.
+fn find_pieces(folder: &Path) -> Result<BTreeMap<Owner, Vec<Piece>>, ArchiveError> {
+    let mut pieces: BTreeMap<Owner, Vec<Piece>> = BTreeMap::new();
+    for name in names_in(folder)? {
+        let path = folder.join(&name);
+        if name.ends_with(TEMPORARY) {
+            remove(&path)?;
+        } else if let Some((owner, piece)) =
+            path.metadata().ok().and_then(|file| Piece::parse(&name, file.len()))
+        {
+            pieces.entry(owner).or_default().push(piece);
+        }
+    }
+    Ok(pieces)
+}
+
+/// A file under its temporary name. Dropping it removes it.
+struct Output {
+    owner: Owner,
+    path: PathBuf,
+    file: BufWriter<File>,
+    bytes: u64,
+    crc: u32,
+    is_kept: bool,
+}
+
+impl Output {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), ArchiveError> {
+        self.file.write_all(bytes).map_err(failed("write", &self.path))?;
+        self.bytes += bytes.len() as u64;
+        self.crc = crc32c::crc32c_append(self.crc, bytes);
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), ArchiveError> {
+        self.file.flush().map_err(failed("write", &self.path))
+    }
+}
+
+impl Drop for Output {
+    fn drop(&mut self) {
+        if !self.is_kept {
+            // The next backup removes it otherwise.
+            let _ = std::fs::remove_file(&self.path);
+        }
+    }
+}
+
+/// A snapshot that is being written. Dropping it discards it.
+pub struct SnapshotFile(Output);
+
+impl SnapshotFile {
+    /// Appends bytes of a snapshot file: first the header, then the chunks in order.
+    pub fn write(&mut self, bytes: &[u8]) -> Result<(), ArchiveError> {
+        self.0.write(bytes)
+    }
+
+    /// The number of bytes so far.
+    pub fn bytes(&self) -> u64 {
+        self.0.bytes
+    }
+}
+
+/// A run of entries that is being written. Dropping it discards it.
+pub struct EntriesFile {
+    output: Output,
+    after: LogEnd,
+    end: LogEnd,
+}
+
+impl EntriesFile {
+    /// Appends the next entry.
+    pub fn push(&mut self, kind: EntryKind, term: Term, payload: &[u8]) -> Result<(), ArchiveError> {
+        let bad = |what| ArchiveError::BadPieces { group: self.output.owner.group, what };
+        if term < self.end.term.max(Term(1)) {
+            return Err(bad("the terms of its entries are out of order"));
+        }
+        let len = u32::try_from(payload.len()).map_err(|_| bad("an entry is too long"))?;
+        self.output.write(&encode_head(kind, term, len))?;
+        self.output.write(payload)?;
+        self.end = LogEnd { index: self.end.index.next(), term };
+        Ok(())
+    }
+
+    /// The last entry so far, or the one that the run follows.
+    pub fn end(&self) -> LogEnd {
+        self.end
+    }
+
+    /// The number of bytes so far.
+    pub fn bytes(&self) -> u64 {
+        self.output.bytes
+    }
+}

@@ -1,0 +1,160 @@
+//! `logdrive backup list`, `verify` and `prune`: the commands on a backup directory that need no cluster.
+
+use std::num::NonZeroUsize;
+use std::path::PathBuf;
+
+use logdrive::maintenance::archive::{self, ArchiveError, BackupInfo, BadFile};
+use serde_json::{Value, json};
+
+use crate::base::backups::{self, Progress};
+use crate::base::failure::{Exit, Failure};
+use crate::base::output::{self, count, listed};
+use crate::base::units::Bytes;
+
+/// Subcommands of `backup`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// Show the backups in a directory. Reads only their manifests.
+    List(Args),
+    /// Check every byte of the backups. Exits with 5 and names each bad file and the backups that need it.
+    Verify {
+        #[command(flatten)]
+        args: Args,
+        /// Check only the backup with this number.
+        #[arg(long, value_name = "NUMBER")]
+        backup: Option<u64>,
+    },
+    /// Remove old backups, and the files that only they need. First verifies the backups that it keeps.
+    Prune {
+        #[command(flatten)]
+        args: Args,
+        /// Keep the newest N backups of each cluster.
+        #[arg(long, value_name = "N")]
+        keep: NonZeroUsize,
+    },
+}
+
+/// Arguments of all subcommands.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The backup directory.
+    dir: PathBuf,
+    /// Print JSON instead of text.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs a subcommand.
+pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
+    match command {
+        Command::List(args) => list(args),
+        Command::Verify { args, backup } => verify(args, *backup),
+        Command::Prune { args, keep } => prune(args, *keep),
+    }
+}
+
+fn list(args: &Args) -> Result<Exit, Failure> {
+    let listing = archive::list(&args.dir).map_err(backups::failure)?;
+    let (found, bad_files) = (&listing.backups, &listing.bad_files);
+    if args.json {
+        print_json(&json!({ "backups": backups_json(found), "bad_files": bad_files_json(bad_files) }))?;
+    } else if found.is_empty() && bad_files.is_empty() {
+        output::print(&format!("{} has no complete backup\n", args.dir.display()))?;
+    } else {
+        output::print(&(table(found) + &describe_bad_files(bad_files)))?;
+    }
+    Ok(exit_for(bad_files))
+}
+
+fn verify(args: &Args, number: Option<u64>) -> Result<Exit, Failure> {
+    let mut progress = Progress::new();
+    let verified =
+        archive::verify(&args.dir, number, &mut |done, total| progress.show("verified", done, total));
+    let verified = verified.map_err(backups::failure)?;
+    let bad_files = &verified.bad_files;
+    let mut spoiled: Vec<u64> = bad_files.iter().flat_map(|bad| bad.spoils.iter().copied()).collect();
+    spoiled.sort_unstable();
+    spoiled.dedup();
+    if args.json {
+        print_json(&json!({
+            "sound": bad_files.is_empty(),
+            "intact": backups_json(&verified.intact),
+            "spoiled": spoiled,
+            "bad_files": bad_files_json(bad_files),
+            "files": verified.files,
+            "bytes": verified.bytes,
+        }))?;
+    } else {
+        output::print(&format!(
+            "{}checked {} ({}): {} intact, {} damaged\n",
+            describe_bad_files(bad_files),
+            count(verified.files, "file"),
+            Bytes(verified.bytes),
+            count(verified.intact.len() as u64, "backup"),
+            spoiled.len(),
+        ))?;
+    }
+    Ok(exit_for(bad_files))
+}
+
+fn prune(args: &Args, keep: NonZeroUsize) -> Result<Exit, Failure> {
+    let mut progress = Progress::new();
+    let pruned = archive::prune(&args.dir, keep, &mut |done, total| progress.show("verified", done, total));
+    let pruned = pruned.map_err(|error| match error {
+        ArchiveError::BadFile { .. } => Failure::with_help(
+            Exit::Unhealthy,
+            error.to_string(),
+            "nothing was removed. Take a new backup, and delete the manifests of those that `logdrive backup verify` reports",
+        ),
+        error => backups::failure(error),
+    })?;
+    if args.json {
+        let (kept, removed) = (backups_json(&pruned.kept), backups_json(&pruned.removed));
+        print_json(
+            &json!({ "kept": kept, "removed": removed, "files": pruned.files, "bytes": pruned.bytes }),
+        )?;
+    } else {
+        output::print(&format!(
+            "removed {} and {} ({}); kept {}\n",
+            count(pruned.removed.len() as u64, "backup"),
+            count(pruned.files, "file"),
+            Bytes(pruned.bytes),
+            count(pruned.kept.len() as u64, "backup"),
+        ))?;
+    }
+    Ok(Exit::Done)
+}
+
+fn exit_for(bad_files: &[BadFile]) -> Exit {
+    if bad_files.is_empty() { Exit::Done } else { Exit::Unhealthy }
+}
+
+fn table(found: &[BackupInfo]) -> String {
+    let row = |backup: &BackupInfo| {
+        let (time, size) = (backups::utc(backup.unix_ms), Bytes(backup.bytes).to_string());
+        vec![backup.number.to_string(), time, backup.cluster.to_string(), backup.groups.to_string(), size]
+    };
+    let head = ["backup", "taken", "cluster", "groups", "size"].map(str::to_owned).to_vec();
+    output::align(&std::iter::once(head).chain(found.iter().map(row)).collect::<Vec<_>>())
+}
+
+fn describe_bad_files(bad_files: &[BadFile]) -> String {
+    let line = |BadFile { path, flaw, spoils, .. }: &BadFile| {
+        let noun = if spoils.len() == 1 { "backup" } else { "backups" };
+        format!("DAMAGED: {}: {flaw}; {noun} {} cannot be restored\n", path.display(), listed(spoils))
+    };
+    bad_files.iter().map(line).collect()
+}
+
+fn backups_json(found: &[BackupInfo]) -> Value {
+    found.iter().map(backups::to_json).collect()
+}
+
+fn bad_files_json(bad_files: &[BadFile]) -> Value {
+    let one = |BadFile { path, flaw, spoils, .. }: &BadFile| json!({ "file": path.display().to_string(), "what": flaw.to_string(), "spoils": spoils });
+    bad_files.iter().map(one).collect()
+}
+
+fn print_json(value: &Value) -> Result<(), Failure> {
+    output::print(&output::to_json(value)?)
+}
