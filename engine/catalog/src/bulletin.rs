@@ -1,6 +1,6 @@
 //! What each node tells all others. A bulletin describes the present, so missing one does no harm.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use logdrive::core::GroupStatus;
@@ -123,6 +123,9 @@ pub struct Overview {
     /// By group: why its creation, move, split or removal makes no progress. At most 64 are listed.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub stalls: BTreeMap<u64, String>,
+    /// The groups that a recovery has found without a replica.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub lost: BTreeSet<u64>,
 }
 
 /// A node and its share of the groups.

@@ -1,6 +1,6 @@
 //! The entries of the catalog's log, and their replies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -51,6 +51,22 @@ pub struct Request {
     pub replicas: Option<u8>,
     /// How many moves, and how many splits, may run at once from now on.
     pub moves_max: Option<u16>,
+    /// Groups that have no replica left after a recovery. Nodes stop routing to them. From feature level 6 on.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub lost_groups: BTreeSet<u64>,
+    /// Nodes that a recovery has removed. Moves to them are called off. From feature level 6 on.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub lost_nodes: BTreeSet<u32>,
+}
+
+impl Request {
+    /// Whether it belongs to a recovery, which older builds would apply differently.
+    pub(crate) fn is_of_recovery(&self) -> bool {
+        let reclaims = self.changes.iter().any(|change| matches!(change, Change::Reclaim { .. }));
+        reclaims || !self.lost_groups.is_empty() || !self.lost_nodes.is_empty()
+    }
 }
 
 /// What the catalog's leader has learned from the nodes.

@@ -12,8 +12,10 @@ use crate::bulletin::Overview;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Directory {
-    /// The group that begins at each slot. Entries are only ever added.
+    /// The group that begins at each slot. Entries are only ever added, unless their group is lost.
     pub first_slots: BTreeMap<u16, u64>,
+    /// The groups that a recovery has found without a replica. Others have their slots.
+    pub lost: BTreeSet<u64>,
     /// The groups in `first_slots` that no leader has reported yet. Their leader may not know of the split, and would send a client back
     /// to the parent. So hold their requests instead of redirecting them.
     pub unreported: BTreeSet<u64>,
@@ -39,9 +41,20 @@ impl Directory {
         self.first_slots.range(..=slot).next_back().map(|(_, group)| *group)
     }
 
+    /// Stops routing to these groups, for good.
+    pub(crate) fn learn_losses(&mut self, lost: &BTreeSet<u64>) {
+        if !lost.is_subset(&self.lost) {
+            self.lost.extend(lost);
+            // The first group is a configured one, and so is never lost.
+            self.first_slots.retain(|slot, group| *slot == 0 || !lost.contains(group));
+            self.unreported.retain(|group| !lost.contains(group));
+            self.dynamic_groups.retain(|group| !lost.contains(group));
+        }
+    }
+
     /// Notes that `child` was split off at slot `at`. `leads` says whether this node leads a group.
     pub(crate) fn learn_split(&mut self, now: Moment, at: u16, child: u64, leads: impl Fn(u64) -> bool) {
-        if at >= SLOTS || self.first_slots.contains_key(&at) {
+        if at >= SLOTS || self.first_slots.contains_key(&at) || self.lost.contains(&child) {
             return;
         }
         let last_led = self

@@ -21,6 +21,10 @@ pub enum Change {
     Move { group: u64, voters: Vec<u32> },
     /// Removes a group that has no slots.
     Remove { group: u64 },
+    /// Gives the slots from the end of this group's up to `end` to a new, empty group. They belonged to its upper neighbour `lost`,
+    /// which has no replica left. `next` was split off at `end`. From feature level 6 on.
+    #[doc(hidden)]
+    Reclaim { group: u64, lost: u64, end: u16, next: Option<u64> },
 }
 
 impl Change {
@@ -28,9 +32,10 @@ impl Change {
     pub fn group(&self) -> Option<u64> {
         match *self {
             Change::Create { .. } => None,
-            Change::Split { group, .. } | Change::Move { group, .. } | Change::Remove { group } => {
-                Some(group)
-            }
+            Change::Split { group, .. }
+            | Change::Move { group, .. }
+            | Change::Remove { group }
+            | Change::Reclaim { group, .. } => Some(group),
         }
     }
 }
@@ -78,7 +83,7 @@ impl Operation {
     pub(crate) fn shows_in(&self, groups: &BTreeMap<u64, GroupRecord>) -> bool {
         let has_new_group = self.new_group.is_some_and(|group| groups.contains_key(&group));
         match &self.change {
-            Change::Create { .. } => has_new_group,
+            Change::Create { .. } | Change::Reclaim { .. } => has_new_group,
             Change::Split { group, at } => {
                 has_new_group && groups.get(group).is_some_and(|parent| parent.slots.end <= *at)
             }
@@ -123,6 +128,14 @@ impl fmt::Display for Operation {
                 write!(f, "move group {group} from nodes {:?} to {voters:?}", self.before.voters)
             }
             Change::Remove { group } => write!(f, "remove group {group}"),
+            Change::Reclaim { end, .. } => {
+                write!(
+                    f,
+                    "give the lost slots {}-{} to group {new}",
+                    self.before.slots.end,
+                    end.saturating_sub(1)
+                )
+            }
         }?;
         match &self.phase {
             Phase::Queued => write!(f, ": queued"),

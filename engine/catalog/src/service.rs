@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use logdrive::api::{Completions, Error, GroupEvent, GroupOperation, ReadPolicy};
 use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
+use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive::runtime::{CoreClient, GroupEvents, Port, Service};
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 
@@ -89,6 +90,11 @@ impl CatalogService {
 
     /// Proposes a command, and returns the [`Reply`](crate::Reply) in JSON. Fails with `NotLeader` unless this node leads the catalog.
     pub async fn submit(&self, client: &CoreClient, command: &Command) -> Result<Vec<u8>, Error> {
+        if matches!(command, Command::Request(request) if request.is_of_recovery())
+            && client.level() < LEVEL_WITH_LIMITS
+        {
+            return Err(Error::NeedsLevel { level: LEVEL_WITH_LIMITS });
+        }
         let group = self.led_group(client)?;
         ask(client, |port| port.propose(0, group, &command.encode())).await
     }

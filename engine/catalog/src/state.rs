@@ -43,6 +43,9 @@ pub struct Catalog {
     requests: BTreeMap<u64, (u64, Range<u64>)>,
     /// A late report must not bring these back.
     removed: BTreeSet<u64>,
+    /// The removed groups that a recovery has found without a replica. They may have had slots.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) lost: BTreeSet<u64>,
     /// Set by the first update at feature level 6.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) queues_splits: bool,
@@ -185,6 +188,7 @@ impl Catalog {
         for (node, draining) in request.draining {
             self.nodes.get_mut(&node).ok_or(Refusal::NoSuchNode { node })?.draining = draining;
         }
+        self.forget(&request.lost_groups, &request.lost_nodes);
         let mut busy = BTreeMap::new();
         for operation in self.under_way() {
             busy.extend(
@@ -207,6 +211,26 @@ impl Catalog {
         Ok(self)
     }
 
+    /// Drops the groups that a recovery has given up, and ends the operations that need them or the lost nodes.
+    fn forget(&mut self, groups: &BTreeSet<u64>, nodes: &BTreeSet<u32>) {
+        for &group in groups.range(..CATALOG_GROUPS.start) {
+            self.groups.remove(&group);
+            self.removed.insert(group);
+            self.lost.insert(group);
+            self.last_group = self.last_group.max(group);
+        }
+        for operation in self.operations.iter_mut().filter(|operation| !operation.has_ended()) {
+            let mut needed = operation.change.group().into_iter().chain(operation.new_group);
+            if let Some(group) = needed.find(|group| groups.contains(group)) {
+                operation.phase = Phase::Failed(format!("group {group} was lost"));
+            } else if let Change::Create { voters } | Change::Move { voters, .. } = &operation.change
+                && let Some(node) = voters.iter().find(|node| nodes.contains(node))
+            {
+                operation.cancel(&format!("node {node} was lost"));
+            }
+        }
+    }
+
     fn begin(&mut self, mut change: Change) -> Result<(), Refusal> {
         let before = match change.group() {
             Some(group) => self.groups.get(&group).ok_or(Refusal::NoSuchGroup { group })?.clone(),
@@ -227,10 +251,17 @@ impl Catalog {
             Change::Remove { group } if is_catalog || !slots.is_empty() => {
                 return Err(Refusal::Needed { group });
             }
-            Change::Split { .. } | Change::Remove { .. } => {}
+            Change::Reclaim { lost, .. } if !self.lost.contains(&lost) => {
+                return Err(Refusal::Needed { group: lost });
+            }
+            Change::Reclaim { end, .. } if Split::new(slots.start..end, slots.end).is_none() => {
+                return Err(Refusal::Malformed);
+            }
+            Change::Split { .. } | Change::Remove { .. } | Change::Reclaim { .. } => {}
         }
-        let new_group = matches!(change, Change::Create { .. } | Change::Split { .. })
-            .then_some(self.last_group.saturating_add(1));
+        let new_group =
+            matches!(change, Change::Create { .. } | Change::Split { .. } | Change::Reclaim { .. })
+                .then_some(self.last_group.saturating_add(1));
         if new_group >= Some(CATALOG_GROUPS.start) {
             return Err(Refusal::OutOfIds);
         }

@@ -18,6 +18,7 @@ pub const SLOTS: u16 = 16_384;
 pub const OWNERSHIP_QUERY: &[u8] = &[1, 44, 0];
 
 const SPLIT_VERSION: u8 = 1;
+const RECLAIM_VERSION: u8 = 2;
 
 /// The slot of a key.
 #[inline]
@@ -37,6 +38,8 @@ pub struct Split {
     first: u16,
     at: u16,
     end: u16,
+    /// For [`Split::reclaim`]: the lost group, and the group that begins at `end` or 0.
+    reclaimed: Option<(u32, u32)>,
 }
 
 impl Split {
@@ -46,26 +49,50 @@ impl Split {
             first: slots.start,
             at,
             end: slots.end,
+            reclaimed: None,
         })
     }
 
-    /// A version byte, then the first slot, the child's first slot and the end, each a little-endian u16.
+    /// Gives an empty child the slots from the end of the parent's up to `end`, which belonged to `lost` and to groups that were split
+    /// from it. The parent keeps its `slots`, and `lost` must be its upper neighbour. `next` begins at `end`. It needs feature level 6.
+    #[doc(hidden)]
+    pub fn reclaim(slots: Range<u16>, lost: GroupId, end: u16, next: Option<GroupId>) -> Option<Split> {
+        let lost = u32::try_from(lost.0).ok().filter(|lost| *lost != 0)?;
+        let next = u32::try_from(next.map_or(0, |next| next.0)).ok()?;
+        Some(Split { reclaimed: Some((lost, next)), ..Split::new(slots.start..end, slots.end)? })
+    }
+
+    /// A version byte, then the first slot, the child's first slot and the end, each a little-endian u16. Version 2
+    /// takes over the slots of a lost group, and adds its id and that of the group at the end, each a u32.
     pub fn encode(self) -> Vec<u8> {
-        [SPLIT_VERSION]
+        let groups = self.reclaimed.into_iter().flat_map(|(lost, next)| [lost, next]);
+        [if self.reclaimed.is_some() { RECLAIM_VERSION } else { SPLIT_VERSION }]
             .into_iter()
             .chain([self.first, self.at, self.end].into_iter().flat_map(u16::to_le_bytes))
+            .chain(groups.flat_map(u32::to_le_bytes))
             .collect()
     }
 
     /// Reads an argument, if it is valid.
     pub fn decode(argument: &[u8]) -> Option<Split> {
-        let &[SPLIT_VERSION, a, b, c, d, e, f] = argument else { return None };
-        Split::new(u16::from_le_bytes([a, b])..u16::from_le_bytes([e, f]), u16::from_le_bytes([c, d]))
+        let (&[version, a, b, c, d, e, f], rest) = argument.split_first_chunk()?;
+        let [first, at, end] = [[a, b], [c, d], [e, f]].map(u16::from_le_bytes);
+        let group = |id: &[u8; 4]| GroupId(u32::from_le_bytes(*id).into());
+        match (version, rest.as_chunks()) {
+            (SPLIT_VERSION, ([], [])) => Split::new(first..end, at),
+            (RECLAIM_VERSION, ([lost, next], [])) => {
+                Split::reclaim(first..at, group(lost), end, Some(group(next)))
+            }
+            _ => None,
+        }
     }
 
     /// Whether a group still has the slots that this split divides. A repeated split does not fit.
     pub fn fits(self, parent: Option<Ownership>) -> bool {
-        parent.is_none_or(|parent| parent.slots() == (self.first..self.end))
+        match self.reclaimed {
+            Some((next, _)) => parent == Some(Ownership { first: self.first, end: self.at, next }),
+            None => parent.is_none_or(|parent| parent.slots() == (self.first..self.end)),
+        }
     }
 
     /// Whether a key goes to the child.
@@ -75,10 +102,11 @@ impl Split {
 
     /// What the parent and the child own afterwards.
     pub fn halves(self, parent: Option<Ownership>, child: GroupId) -> (Ownership, Ownership) {
+        let next = self.reclaimed.map_or(parent.map_or(0, |parent| parent.next), |(_, next)| next);
         (
             // The engine refuses ids that need more than 31 bits.
             Ownership { first: self.first, end: self.at, next: child.0 as u32 },
-            Ownership { first: self.at, end: self.end, next: parent.map_or(0, |parent| parent.next) },
+            Ownership { first: self.at, end: self.end, next },
         )
     }
 }

@@ -116,7 +116,7 @@ impl<B: Backend> Frontend<B> {
         if context
             .backend
             .directory()
-            .is_some_and(|directory| context.topology.slots_mut().refine(&directory.first_slots))
+            .is_some_and(|directory| context.topology.slots_mut().refine(&directory))
         {
             context.reply_cache = ReplyCache::new(&context.topology);
             for entry in self.connections.iter_mut().flatten() {

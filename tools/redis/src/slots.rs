@@ -1,10 +1,10 @@
 //! Which group owns each hash slot.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use logdrive::kv::slots::initial_slots;
 pub(crate) use logdrive::kv::slots::slot_of;
+use logdrive_catalog::Directory;
 use logdrive_shard::GroupId;
 
 /// Slots of a cluster, whatever the number of its groups.
@@ -32,9 +32,11 @@ impl SlotMap {
         })
     }
 
-    /// Adopts a list of all first slots if it has more than this map. Returns whether it does.
-    pub(crate) fn refine(&mut self, first_slots: &BTreeMap<u16, u64>) -> bool {
-        if first_slots.len() <= self.starts.len() {
+    /// Adopts a list of all first slots if it has more than this map, or if a recovery has replaced groups. Returns whether it does.
+    pub(crate) fn refine(&mut self, directory: &Directory) -> bool {
+        let first_slots = &directory.first_slots;
+        let has_lost = || self.starts.iter().any(|(_, group)| directory.lost.contains(&group.0));
+        if first_slots.len() <= self.starts.len() && (directory.lost.is_empty() || !has_lost()) {
             return false;
         }
         self.starts = first_slots.iter().map(|(slot, group)| (u32::from(*slot), GroupId(*group))).collect();

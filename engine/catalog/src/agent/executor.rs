@@ -98,6 +98,11 @@ impl Agent {
                 let argument = Split::new(operation.before.slots.clone(), *at)?.encode();
                 (Job::Run(id), GroupOperation::Split { child: GroupId(operation.new_group?), argument })
             }
+            Change::Reclaim { lost, end, next, .. } if led?.next != operation.new_group => {
+                let slots = operation.before.slots.clone();
+                let argument = Split::reclaim(slots, GroupId(*lost), *end, next.map(GroupId))?.encode();
+                (Job::Run(id), GroupOperation::Split { child: GroupId(operation.new_group?), argument })
+            }
             _ => return None,
         };
         Some((job, group, step))
@@ -109,7 +114,9 @@ fn has_begun(operation: &Operation, underway: Option<&Underway>) -> bool {
         (Change::Move { voters, .. }, Some(Underway::Move { voters: declared })) => {
             voters == declared && operation.phase == Phase::Running
         }
-        (Change::Split { .. }, Some(Underway::Split { child })) => operation.new_group == Some(*child),
+        (Change::Split { .. } | Change::Reclaim { .. }, Some(Underway::Split { child })) => {
+            operation.new_group == Some(*child)
+        }
         _ => false,
     }
 }

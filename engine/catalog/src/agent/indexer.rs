@@ -126,6 +126,7 @@ impl Agent {
         overview.running =
             catalog.under_way().filter(|operation| operation.phase != Phase::Queued).cloned().collect();
         overview.queued = (catalog.under_way().count() - overview.running.len()) as u64;
+        overview.lost.clone_from(&catalog.lost);
         overview
     }
 }

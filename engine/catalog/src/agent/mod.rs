@@ -307,6 +307,7 @@ impl Agent {
         let mut directory = std::mem::take(&mut self.directory);
         let (reports, me) = (self.reports(), self.options.node);
         let (term, overview) = self.overview(&reports).unzip();
+        overview.iter().for_each(|overview| directory.learn_losses(&overview.lost));
         let dynamic = self.options.groups + 1..CATALOG_GROUPS.start;
         let reported =
             reports.range(dynamic.clone()).map(|(group, (_, report))| (group, &report.record.slots));
@@ -315,7 +316,8 @@ impl Agent {
             known.clone().filter(|(_, slots)| !slots.is_empty()).map(|(group, slots)| (slots.start, *group));
         let neighbours =
             reports.values().filter_map(|(_, report)| Some((report.record.slots.end, report.next?)));
-        for (at, child) in beginnings.chain(neighbours).collect::<BTreeMap<_, _>>() {
+        let living = beginnings.chain(neighbours).filter(|(_, group)| !directory.lost.contains(group));
+        for (at, child) in living.collect::<BTreeMap<_, _>>() {
             directory.learn_split(now, at, child, |parent| self.own.leads.contains_key(&parent));
         }
         directory.unreported.retain(|child| !reports.contains_key(child));
