@@ -4,8 +4,10 @@
 //! `logdrive group` follows that redirect.
 
 mod catalog;
+mod maintain;
 mod nodes;
 mod replicas;
+mod slots;
 mod time;
 mod upgrade;
 
@@ -20,6 +22,7 @@ use logdrive_shard::{
 use serde::Serialize;
 
 use self::catalog::CatalogRequest;
+use self::maintain::MaintainRequest;
 use self::nodes::NodeRequest;
 use crate::observer::Observer;
 use crate::resp::request::{Arguments, decimal};
@@ -33,6 +36,8 @@ pub(crate) enum AdminRequest {
     List,
     /// `GROUP REPLICAS`
     Replicas,
+    /// `GROUP SLOTS`
+    Slots,
     /// `GROUP SHOW group`
     Show(GroupId),
     /// `GROUP TRANSFER group [node]`: waits for the transfer to finish. Without a node, picks the best candidate.
@@ -56,6 +61,8 @@ pub(crate) enum AdminRequest {
     Upgrade(Vec<NodeId>),
     /// `CLUSTER CORRECT-TIME [FORWARD]`
     CorrectTime(bool),
+    /// `MAINTAIN milliseconds request...`, whose reply is binary.
+    Maintain(MaintainRequest),
 }
 
 /// JSON, or the text of an error.
@@ -78,6 +85,7 @@ pub(crate) fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, Str
         (b"report", _, 2) => Ok(AdminRequest::Report),
         (b"group", b"list", 3) => Ok(AdminRequest::List),
         (b"group", b"replicas", 3) => Ok(AdminRequest::Replicas),
+        (b"group", b"slots", 3) => Ok(AdminRequest::Slots),
         (b"group", b"show", 4) => group().map(AdminRequest::Show),
         (b"group", b"transfer", 4) => group().map(|group| AdminRequest::Transfer(group, NodeId::NONE)),
         (b"group", b"transfer", 5) if word(4) == b"cancel" => group().map(AdminRequest::CancelTransfer),
@@ -90,6 +98,7 @@ pub(crate) fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, Str
         {
             group().and_then(|group| Ok(AdminRequest::Change(group, change(sub, arguments, node)?)))
         }
+        (b"maintain", _, _) => maintain::parse(arguments).map(AdminRequest::Maintain),
         (b"catalog", sub, _) => catalog::parse(sub, arguments).map(AdminRequest::Catalog),
         (b"cluster", b"correct-time", _) => time::parse(arguments).map(AdminRequest::CorrectTime),
         (b"cluster", b"upgrade", _) => upgrade::parse(arguments).map(AdminRequest::Upgrade),
@@ -165,6 +174,7 @@ pub(crate) async fn perform(
             Ok(json(&GroupList { node: client.node().0, groups }))
         }
         AdminRequest::Replicas => Ok(json(&replicas::list(client).await)),
+        AdminRequest::Slots => Ok(json(&slots::list(client, placement).await)),
         AdminRequest::Show(group) => {
             let status = client.group_status(group).await.map_err(|error| refusal(client, error))?;
             let stopped = client.apply_failure(group).await.map_err(|error| refusal(client, error))?;
@@ -206,6 +216,7 @@ pub(crate) async fn perform(
             Ok(json(&Changed { group: group.0, index: index.0 }))
         }
         AdminRequest::Catalog(request) => catalog::perform(client, placement, request).await,
+        AdminRequest::Maintain(request) => Ok(maintain::perform(client, request).await),
         AdminRequest::Node(request) => nodes::perform(client, request).await,
         AdminRequest::CorrectTime(may_advance) => time::perform(client, may_advance).await,
         AdminRequest::Upgrade(without) => upgrade::perform(client, &without).await,

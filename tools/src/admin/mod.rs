@@ -14,4 +14,5 @@ pub(crate) mod node;
 pub(crate) mod placement;
 pub(crate) mod status;
 mod time;
+pub(crate) mod transport;
 pub(crate) mod upgrade;

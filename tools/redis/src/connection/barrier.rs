@@ -7,6 +7,7 @@ use logdrive_shard::{GroupId, LogIndex};
 
 use crate::admin::{AdminRequest, AdminResult};
 use crate::backend::Backend;
+use crate::budget::{Need, REPLY_COPIES};
 use crate::connection::Connection;
 use crate::context::CoreContext;
 use crate::info::{self, NodeStatus, Sections};
@@ -15,6 +16,9 @@ use crate::pipeline::{Pending, RequestKind, RequestState, Seq};
 /// A read of whatever this node has applied.
 pub(crate) const LOCAL: ReadPolicy =
     ReadPolicy::Local { min_index: LogIndex(0), max_wait: std::time::Duration::ZERO };
+
+/// The largest reply to LOGDRIVE MAINTAIN, on a node with memory to spare.
+const MAINTAIN_BYTES_MAX: u64 = 256 << 20;
 
 /// What a barrier is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +84,11 @@ impl Connection {
             BarrierKind::Login => self.start_login(context, seq),
             BarrierKind::Status => self.want_status(context, seq),
             BarrierKind::Admin => {
-                let request = self.admin_request.take().expect("the barrier was made with its request");
+                let mut request = self.admin_request.take().expect("the barrier was made with its request");
+                if let AdminRequest::Maintain(request) = &mut request {
+                    let need = Need { bytes_wanted: REPLY_COPIES * MAINTAIN_BYTES_MAX, ..Need::default() };
+                    request.reply_bytes_max = context.budget.amount(need) / REPLY_COPIES;
+                }
                 self.outstanding += 1;
                 context.admin_wanted.push((self.key, seq, request));
             }

@@ -242,6 +242,30 @@ impl Connection {
         answers.iter().map(parse).collect()
     }
 
+    /// Sends `LOGDRIVE MAINTAIN`. The node waits for `patience`, and this call for `timeout`.
+    pub(crate) fn maintain(
+        &mut self,
+        requests: &[&[u8]],
+        patience: Duration,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, RequestError> {
+        self.inner.set_read_timeout(Some(timeout))?;
+        let mut command = redis::cmd("LOGDRIVE");
+        command.arg("MAINTAIN").arg(patience.as_millis() as u64);
+        for request in requests {
+            command.arg(*request);
+        }
+        match command.query(&mut self.inner)? {
+            redis::Value::BulkString(records) => Ok(records),
+            _ => Err(RequestError::BadReply("not a string".to_owned())),
+        }
+    }
+
+    /// Whether the node answers on this connection within `timeout`.
+    pub(crate) fn is_alive(&mut self, timeout: Duration) -> bool {
+        self.inner.set_read_timeout(Some(timeout)).is_ok() && redis::cmd("PING").exec(&mut self.inner).is_ok()
+    }
+
     /// All nodes of the cluster, in the order of the answer.
     pub(crate) fn nodes(&mut self) -> Result<Vec<KnownNode>, RequestError> {
         let text: String = redis::cmd("CLUSTER").arg("NODES").query(&mut self.inner)?;

@@ -1,0 +1,74 @@
+//! LOGDRIVE MAINTAIN: carries the requests of a backup or a recovery to the engine. It needs no quorum.
+//!
+//! `LOGDRIVE MAINTAIN milliseconds request...` starts all requests at once, and waits at most that long. The reply is one string with a
+//! record for each request, in order: a byte that is 1 for a reply and 0 for the text of an error, the length (4 bytes, little-endian),
+//! and the bytes.
+
+use std::time::Duration;
+
+use futures_lite::FutureExt as _;
+use futures_lite::future::poll_once;
+use logdrive::api::Error;
+use logdrive::runtime::CoreClient;
+
+use crate::resp::request::{Arguments, decimal};
+
+const PATIENCE_MAX_MS: u64 = 3_600_000;
+
+const TOO_LARGE: &str =
+    "the replies do not fit into the memory that the node has for clients (clients.memory_bytes_max)";
+
+/// Requests that run at the same time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct MaintainRequest {
+    patience: Duration,
+    requests: Vec<Vec<u8>>,
+    /// Replies beyond this total are dropped. The connection sets it from the budget.
+    pub(crate) reply_bytes_max: u64,
+}
+
+pub(super) fn parse(arguments: Arguments<'_>) -> Result<MaintainRequest, String> {
+    let mut words = arguments.from(2);
+    let patience_ms = words.next().and_then(decimal).and_then(|ms| u64::try_from(ms).ok());
+    let patience_ms = patience_ms.ok_or("ERR use MAINTAIN milliseconds request...")?;
+    Ok(MaintainRequest {
+        patience: Duration::from_millis(patience_ms.min(PATIENCE_MAX_MS)),
+        requests: words.map(<[u8]>::to_vec).collect(),
+        reply_bytes_max: 0,
+    })
+}
+
+pub(super) async fn perform(client: &CoreClient, request: MaintainRequest) -> Vec<u8> {
+    let deadline_nanos = client.now_nanos() + request.patience.as_nanos() as u64;
+    let mut started = Vec::with_capacity(request.requests.len());
+    for request in request.requests {
+        let mut call = Box::pin(client.maintain(request));
+        started.push((poll_once(&mut call).await, call));
+    }
+    let mut records = Vec::new();
+    for (outcome, call) in started {
+        let timeout = async {
+            client.sleep(Duration::from_nanos(deadline_nanos.saturating_sub(client.now_nanos()))).await;
+            Err(Error::Timeout)
+        };
+        let outcome = match outcome {
+            Some(outcome) => outcome,
+            None => call.or(timeout).await,
+        };
+        match outcome {
+            Ok(reply) if (records.len() + reply.len()) as u64 <= request.reply_bytes_max => {
+                put(&mut records, true, &reply);
+            }
+            Ok(_) => put(&mut records, false, TOO_LARGE.as_bytes()),
+            Err(error) => put(&mut records, false, error.to_string().as_bytes()),
+        }
+    }
+    records
+}
+
+fn put(records: &mut Vec<u8>, is_reply: bool, bytes: &[u8]) {
+    records.reserve(5 + bytes.len());
+    records.push(is_reply.into());
+    records.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
+    records.extend_from_slice(bytes);
+}

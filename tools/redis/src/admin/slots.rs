@@ -1,0 +1,54 @@
+//! `LOGDRIVE GROUP SLOTS`: the hash slots of this node's replicas, as far as they have applied their logs. It needs no leader.
+
+use std::collections::BTreeMap;
+
+use logdrive::api::Completions;
+use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
+use logdrive::runtime::CoreClient;
+use logdrive_catalog::{CATALOG_GROUPS, CatalogService};
+use logdrive_shard::GroupId;
+use serde::Serialize;
+
+use crate::connection::barrier::LOCAL;
+
+#[derive(Default, Serialize)]
+pub(super) struct Slots {
+    /// The number of configured groups.
+    groups: u64,
+    /// The replicas that were part of a split: the first slot, the end, and the group that begins there or 0.
+    split: BTreeMap<u64, (u16, u16, u64)>,
+    /// The replicas that cannot be read at present.
+    unreadable: Vec<u64>,
+    /// The groups that this node has heard of and that were created or split off, with their first slots.
+    heard_of: BTreeMap<u64, Option<u16>>,
+}
+
+pub(super) async fn list(client: &CoreClient, catalog: Option<&CatalogService>) -> Slots {
+    let mut slots = Slots { groups: client.groups(), ..Slots::default() };
+    let groups = client.group_list().await;
+    let groups: Vec<GroupId> =
+        groups.iter().map(|group| group.id).filter(|group| !CATALOG_GROUPS.contains(&group.0)).collect();
+    let (port, mut answers) = (client.open_port(), Completions::default());
+    for batch in groups.chunks(256) {
+        batch.iter().for_each(|group| port.read(group.0, *group, LOCAL, OWNERSHIP_QUERY));
+        let mut awaited = batch.len();
+        while awaited > 0 {
+            port.answers(&mut answers).await;
+            for (answer, reply) in answers.iter() {
+                awaited -= 1;
+                if answer.result.is_err() {
+                    slots.unreadable.push(answer.token);
+                } else if let Some(own) = Ownership::decode(reply) {
+                    let next = own.next().map_or(0, |next| next.0);
+                    slots.split.insert(answer.token, (own.slots().start, own.slots().end, next));
+                }
+            }
+        }
+    }
+    if let Some(directory) = catalog.map(CatalogService::directory) {
+        slots.heard_of.extend(directory.dynamic_groups.iter().map(|group| (*group, None)));
+        let split_off = directory.first_slots.iter().filter(|(_, group)| **group > slots.groups);
+        slots.heard_of.extend(split_off.map(|(slot, group)| (*group, Some(*slot))));
+    }
+    slots
+}
