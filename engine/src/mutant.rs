@@ -161,3 +161,11 @@ pub(crate) const DISCARD_COMMITS: Mutant = Mutant("discard_commits");
 pub(crate) const BUNDLE_OUTLIVES_REPLICA: Mutant = Mutant("bundle_outlives_replica");
 /// The snapshots of a group that left a node are never deleted.
 pub(crate) const SNAPSHOTS_OUTLIVE_REPLICA: Mutant = Mutant("snapshots_outlive_replica");
+/// Leaders report their logs for a backup's cut, and go on appending.
+pub(crate) const CUT_WITHOUT_HOLD: Mutant = Mutant("cut_without_hold");
+/// A cut counts although a hold ended before its release.
+pub(crate) const EXPIRED_HOLD_COUNTS: Mutant = Mutant("expired_hold_counts");
+/// A cut trusts the report of a leader that may have been deposed.
+pub(crate) const CUT_UNCONFIRMED: Mutant = Mutant("cut_unconfirmed");
+/// A backup continues an earlier one from its index, whatever the term of that entry is.
+pub(crate) const BACKUP_BY_INDEX: Mutant = Mutant("backup_by_index");

@@ -24,6 +24,12 @@ impl Group {
         Ok(self.cold.leader.reads.collecting)
     }
 
+    /// Whether a quorum has confirmed a round. The caller checks that this member has led since [`Group::read_index`] returned it.
+    #[doc(hidden)]
+    pub fn has_confirmed_round(&self, round: u64) -> bool {
+        round + u64::from(self.flags.has(Flags::ROUND_OPEN)) <= self.cold.leader.reads.open_round()
+    }
+
     /// Handles the reply to a [`Heartbeat`].
     pub fn on_heartbeat_reply<S: Sink>(
         &mut self,

@@ -23,6 +23,7 @@
 //! | assembly | `host`, `states`, `scratch` | the half that takes part in consensus, and the half that holds the applied state |
 //! | | `parts`, `sink` | the owners that a Raft step can reach; where the step's output goes |
 //! | owners | `apply`, `snapshots`, `recovery`, `feeds` | memory or disk; snapshots in progress; replaying the log; change feeds |
+//! | | `backup` | the cut of a backup, and its reads of the log |
 //! | | `leadership`, `lifecycle`, `dynamic` | leader placement; invitations and retirements; work on whole groups |
 //! | | `machine` | sessions, clocks, panics, stopped groups |
 //! | | `requests` | admission, waiting requests, answers |
@@ -36,6 +37,7 @@
 //! Clocks, sockets, entropy and threads. Consensus is in `logdrive-shard`, and the log's format in `logdrive-wal`.
 
 mod apply;
+mod backup;
 mod base;
 mod calls;
 mod dynamic;

@@ -13,6 +13,7 @@ use super::apply::disk::worker::record::Record;
 use super::apply::disk::worker::store::DiskStore;
 use super::apply::procedures::crashes::stop_after_crashes;
 use super::apply::procedures::panics::rebuild_states;
+use super::backup::Backups;
 use super::base::errors::OpenError;
 use super::base::options::{CoreOptions, Disks};
 use super::dynamic::Dynamic;
@@ -166,6 +167,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             guard,
             snapshots,
             feeds: Feeds::default(),
+            backups: Backups::default(),
         };
         let mut core = Core { host, states, scratch: Scratch::default(), machine_has_work: false };
         core.host.parts.counters.applied = applied;

@@ -3,6 +3,7 @@
 use logdrive_wal::Disk;
 
 use super::apply::Backend;
+use super::backup::Backups;
 use super::feeds::Feeds;
 use super::machine::panic_guard::PanicGuard;
 use super::machine::sessions::Sessions;
@@ -12,6 +13,7 @@ use crate::api::StateMachine;
 /// The applied state of a core's groups, its snapshots and its change feeds. No step of a group can reach it.
 pub(super) struct States<D: Disk, M: StateMachine> {
     pub(super) feeds: Feeds,
+    pub(super) backups: Backups,
     /// If the state is on disk, this only answers the questions that need no job.
     pub(super) machine: M,
     pub(super) backend: Backend,

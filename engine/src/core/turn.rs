@@ -7,6 +7,7 @@ use super::apply::disk::procedures::loans::next_disk_work;
 use super::apply::procedures::crashes::retry_crashed_when_due;
 use super::apply::procedures::dispatch::{apply_and_serve, dispatch_jobs, watch_restart_memory};
 use super::apply::procedures::shortage::watch_shortage;
+use super::backup::procedures::cut::{expire_hold, poll_confirmation};
 use super::base::errors::Fatal;
 use super::base::slot::SlotFlags;
 use super::dynamic::procedures::poll::poll_dynamic;
@@ -28,6 +29,7 @@ use super::requests::procedures::propose::propose_waiting;
 use super::requests::procedures::read::{decide_echoed_reads, decide_lease_reads};
 use super::requests::procedures::read_timeout::{expire_stalled_reads, next_read_timeout};
 use super::scratch::Scratch;
+use super::snapshots::procedures::pins::{check_pins_when_due, next_pin_check};
 use super::snapshots::procedures::poll::{next_snapshot_work, poll_snapshots};
 use super::state::Core;
 use super::states::States;
@@ -53,6 +55,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         resume_drained(host);
         propose_waiting(host, states, scratch);
         flush_groups(host, scratch);
+        poll_confirmation(host, &mut states.backups);
         report_log_full(&mut host.parts, &host.rafts, &host.promises, &host.clocks);
         host.parts.log.submit(&host.parts.groups, host.parts.now);
         let backlog_bytes = host.parts.log.wal().backlog_bytes();
@@ -108,7 +111,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     #[inline]
-    fn deadlines(&self) -> [(&'static str, Moment); 22] {
+    fn deadlines(&self) -> [(&'static str, Moment); 23] {
         let Core { host, states, .. } = self;
         let at = |nanos: Option<u64>| nanos.map_or(Moment::NEVER, Moment);
         [
@@ -142,6 +145,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 "an expiry in the state machine",
                 next_expiry_scan(&host.clocks, &states.machine, host.parts.now),
             ),
+            ("a backup", states.backups.next_deadline().min(next_pin_check(&states.snapshots))),
             ("groups that are ahead in time", host.clocks.next_group_check.unwrap_or(Moment::NEVER)),
         ]
     }
@@ -204,6 +208,8 @@ fn expire_deadlines<D: Disk, M: StateMachine>(
     slots.clear();
     scratch.slots = slots;
     send_commit_notices(host);
+    expire_hold(host, &mut states.backups);
+    check_pins_when_due(host, states);
     pulse_when_due(host);
     balance_when_due(host, states, scratch);
     retry_crashed_when_due(&mut host.parts, &host.rafts, &mut states.guard);

@@ -44,7 +44,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "engine/src/core",
         "base
-        < apply dynamic feeds groups leadership lifecycle log machine peers recovery requests snapshots
+        < apply backup dynamic feeds groups leadership lifecycle log machine peers recovery requests snapshots
         < parts sink scratch host states
         < procedures step
         < state < calls erased handle mod open report turn",

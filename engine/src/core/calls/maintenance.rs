@@ -4,6 +4,7 @@ use logdrive_shard::{LogIndex, Moment};
 use logdrive_wal::Disk;
 
 use crate::api::{Error, StateMachine};
+use crate::core::backup::procedures::questions::on_backup_question;
 use crate::core::host::Host;
 use crate::core::state::Core;
 use crate::ids::{CoreId, PortId};
@@ -43,12 +44,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// `None` if a procedure has taken the request, and answers it later.
     fn answer_maintenance(
         &mut self,
-        _from: (PortId, u64),
+        from: (PortId, u64),
         request: Request<'_>,
     ) -> Result<Option<Vec<u8>>, Error> {
-        let Core { host, .. } = self;
+        let Core { host, states, .. } = self;
         match request.kind {
             Describe::KIND => at_once(request, |Describe| describe(host)),
+            16..48 => on_backup_question(host, states, from, request).ok_or(UNREADABLE),
             _ => Err(UNREADABLE),
         }
     }

@@ -28,7 +28,7 @@ pub(crate) enum FinishedRead {
     Cold { want: ColdRange, entries: u64, result: Result<(), ReadError> },
     /// For a peer that is repairing its log.
     ForPeer(ReadDone),
-    /// For a change feed. The token is the id of its request.
+    /// For a change feed or a backup. The token is the id of its request.
     ForFeed(ReadDone),
 }
 
@@ -169,7 +169,7 @@ impl<D: Disk> Log<D> {
         self.cache.get(&hot.window, index)
     }
 
-    /// Starts reading `first..=last` for a change feed.
+    /// Starts reading `first..=last` for a change feed or a backup.
     pub(crate) fn read_for_feed(&mut self, id: u64, slot: u32, first: u64, last: u64, bytes_max: u32) {
         self.wal.read(FIRST_FEED_TOKEN + id, self.streams[slot as usize], first, last, bytes_max);
         // This turn may have submitted already, so ask for another.

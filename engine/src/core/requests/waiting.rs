@@ -1,4 +1,4 @@
-//! Proposals that wait to be appended, because the log or the links to a quorum are behind.
+//! Proposals that wait to be appended, because the log or the links to a quorum are behind, or a backup takes its cut.
 //!
 //! Here they delay nobody else, and can still be refused. Each group has its own line, and the groups take turns. The queue takes as
 //! much as it has lately passed on in [`WAIT`], and refuses the rest at once. Only what can delay a proposal counts against it.
@@ -97,6 +97,8 @@ pub(crate) struct Waiting {
     drained: u64,
     /// The log holds up the queue, rather than a link.
     pub(crate) waits_for_log: bool,
+    /// No proposal is appended, whatever the log and the links can take.
+    is_held: bool,
     /// Another turn could append some.
     is_due: bool,
     /// When the last client that was refused is expected back.
@@ -116,6 +118,21 @@ impl Waiting {
             self.admitted += cost(payload_bytes);
         }
         is_free
+    }
+
+    /// Makes all proposals wait until [`Waiting::release`].
+    pub(crate) fn hold(&mut self) {
+        (self.is_held, self.free) = (true, 0);
+    }
+
+    /// Ends a hold. Returns false if there was none.
+    pub(crate) fn release(&mut self) -> bool {
+        std::mem::take(&mut self.is_held)
+    }
+
+    #[inline]
+    pub(crate) fn is_held(&self) -> bool {
+        self.is_held
     }
 
     #[inline]
@@ -143,7 +160,7 @@ impl Waiting {
             Obstacles { links: false, .. } => self.survey.blocked,
             Obstacles { links: true, .. } => 0,
         };
-        self.bytes.saturating_sub(passed) > rate.bytes_in(WAIT)
+        (!self.is_held && self.bytes.saturating_sub(passed) > rate.bytes_in(WAIT))
             || self.bytes + self.bytes_of(slot) > bytes_max
     }
 
@@ -200,7 +217,7 @@ impl Waiting {
     /// Begins the next turn's count, in which the log and the links can take `free` bytes.
     #[inline]
     pub(crate) fn end_turn(&mut self, now: Moment, free: u64, log_takes_more: bool, survey: Survey) {
-        let load = if self.is_empty() { Load::Idle } else { Load::Saturated };
+        let load = if self.is_empty() || self.is_held { Load::Idle } else { Load::Saturated };
         self.rate.update(now, std::mem::take(&mut self.drained), load);
         if !self.is_empty() {
             self.used_at = now;
@@ -208,8 +225,9 @@ impl Waiting {
         self.waits_for_log &= !self.is_empty();
         self.is_due = survey.has_small_ready
             || (!self.is_empty() && log_takes_more && (self.waits_for_log || self.admitted > 0));
+        self.is_due &= !self.is_held;
         self.survey = survey;
-        self.free = if self.is_empty() { free } else { 0 };
+        self.free = if self.is_empty() && !self.is_held { free } else { 0 };
         (self.admitted, self.admitted_small) = (0, 0);
     }
 

@@ -10,6 +10,7 @@ pub(super) mod disk_plan;
 mod group;
 mod jobs;
 pub(super) mod load;
+mod pins;
 pub(super) mod procedures;
 mod schedule;
 pub(super) mod status;
@@ -24,6 +25,7 @@ use logdrive_wal::{Disk, Ticket};
 use self::disk_plan::DiskPlan;
 use self::group::GroupSnapshots;
 use self::jobs::{Incoming, Install, Slices, Writing};
+use self::pins::Pins;
 use self::schedule::{FailureBackoff, OVERLAPPING_MAX, check_shift};
 use self::status::SnapshotCounters;
 use self::stored::StoreWork;
@@ -57,6 +59,8 @@ pub(super) struct Snapshots<D: Disk, M: StateMachine> {
     transfer_events: Vec<StoreEvent>,
     /// The snapshots being sent or received.
     transfers: Transfers,
+    /// What is kept for backups.
+    pins: Pins,
     /// Unused unless the machine is on disk.
     stored: StoreWork,
     /// Lives that have ended. Their files are deleted once the ticket that records the end is durable.
@@ -133,6 +137,7 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
             events: Vec::new(),
             transfer_events: Vec::new(),
             transfers: Transfers::new(settings.snapshots.transfer_bytes_per_s),
+            pins: Pins::default(),
             stored: StoreWork::default(),
             next_reclaim: Moment(0),
             shrinkage_check: (Moment(0), 0),
@@ -147,6 +152,7 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
         put(&mut self.groups, slot, GroupSnapshots::default());
         self.transfers.refused.retain(|(of, _), _| *of != slot);
         self.transfers.retentions.retain(|retention| retention.slot != slot);
+        self.pins.logs.retain(|(of, _), _| *of != slot);
     }
 
     /// Whether any work in progress refers to a slot.

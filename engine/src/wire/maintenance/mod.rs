@@ -3,6 +3,7 @@
 //! A request is its version (1 byte), kind (1) and core (2, little-endian), followed by the question as an rkyv archive. The reply is
 //! an archive of the answer. Whatever carries them treats them as opaque bytes, and checks them.
 
+pub(crate) mod backup;
 mod codec;
 pub(crate) mod common;
 

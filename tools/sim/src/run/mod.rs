@@ -8,6 +8,7 @@ mod liveness;
 pub(crate) mod minimise;
 pub mod multi_run;
 pub(crate) mod single;
+mod transport;
 
 pub use self::single::{guard, outcome, run, run_observed, run_traced};
 pub use crate::report::outcome::Outcome;

@@ -4,6 +4,7 @@ pub(crate) mod clients;
 pub(crate) mod commands;
 pub(crate) mod group_operator;
 pub(crate) mod history;
+pub(crate) mod maintenance;
 pub(crate) mod mesh;
 pub(crate) mod operators;
 pub(crate) mod ops;

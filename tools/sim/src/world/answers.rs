@@ -12,6 +12,7 @@ use crate::counts::Tally;
 use crate::trace::TraceEvent;
 use crate::workload::commands::UNTRACKED_TOKEN;
 use crate::workload::group_operator::is_operation;
+use crate::workload::maintenance::is_maintenance;
 use crate::workload::operators::is_change;
 
 /// Delivers a turn's answers to local ports, and puts traffic for other cores into the lanes.
@@ -44,6 +45,10 @@ pub(super) fn take_answers(world: &mut World, at: CoreAt) -> CheckResult {
 
 fn deliver_to_embedder(world: &mut World, at: CoreAt, answers: &Completions) -> CheckResult {
     for (completion, reply) in answers.iter().filter(|(completion, _)| completion.token != UNTRACKED_TOKEN) {
+        if is_maintenance(completion.token) {
+            world.maintenance.add(completion.token, completion.result.map(|_| reply.to_vec()));
+            continue;
+        }
         if is_operation(completion.token) {
             world.group_operations().operation_answered(at, completion.token, completion.result.map(drop))?;
             continue;

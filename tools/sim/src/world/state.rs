@@ -30,6 +30,7 @@ use crate::trace::Trace;
 use crate::workload::clients::{Clients, Requests};
 use crate::workload::group_operator::{GroupOperations, GroupOperator};
 use crate::workload::history::RequestHistory;
+use crate::workload::maintenance::MaintenanceReplies;
 use crate::workload::mesh::{Lanes, SimMesh};
 use crate::workload::operators::{Changes, Operators};
 use crate::workload::user::UserRun;
@@ -48,6 +49,7 @@ pub struct World {
     pub(crate) history: RequestHistory,
     pub(crate) operators: Operators,
     pub(crate) group_operator: GroupOperator,
+    pub(crate) maintenance: MaintenanceReplies,
     pub(crate) faults: ActiveFaults,
     pub(crate) damage: DamageTracker,
     pub(crate) fatal: FatalEntries,
@@ -102,6 +104,7 @@ impl World {
             history: RequestHistory::default(),
             operators: Operators::default(),
             group_operator: GroupOperator::new(seed),
+            maintenance: MaintenanceReplies::default(),
             faults: ActiveFaults::new(seed, fault_schedule::faults(&plan, &shape)),
             damage: DamageTracker::default(),
             fatal: FatalEntries::default(),

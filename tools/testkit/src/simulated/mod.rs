@@ -10,6 +10,7 @@ mod on_disk;
 mod setup;
 pub mod store;
 mod test_core;
+pub mod transport;
 mod turns;
 
 use std::cell::Cell;

@@ -8,6 +8,7 @@ use super::catch_up::{is_paced, send_paced_entries};
 use super::repair::{on_fetch_read, poll_damage};
 use crate::api::StateMachine;
 use crate::core::apply::procedures::changes::on_feed_read;
+use crate::core::backup::procedures::entries::on_log_read;
 use crate::core::base::errors::Fatal;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
@@ -79,7 +80,9 @@ fn finish_cold_reads<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut 
         let (want, entries, result) = match read {
             FinishedRead::Cold { want, entries, result } => (want, entries, result),
             FinishedRead::ForFeed(done) => {
-                on_feed_read(&mut host.parts, &host.rafts, states, done);
+                if let Some(done) = on_log_read(host, states, done) {
+                    on_feed_read(&mut host.parts, &host.rafts, states, done);
+                }
                 continue;
             }
             FinishedRead::ForPeer(done) => {

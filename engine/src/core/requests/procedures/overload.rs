@@ -36,7 +36,7 @@ pub(super) fn admit_or_hold<D: Disk, M: StateMachine>(
     };
     let (bytes, queued) = (payload.len() as u64, parts.requests.waiting.bytes_of(slot.0));
     let is_small = is_small(group, queued + bytes);
-    if queued == 0 && may_pass(parts, group, is_small, admitted(parts)) {
+    if queued == 0 && !parts.requests.waiting.is_held() && may_pass(parts, group, is_small, admitted(parts)) {
         charge(parts, is_small, cost(payload.len()));
         return true;
     }

@@ -90,6 +90,9 @@ pub(in crate::core) fn propose_waiting<D: Disk, M: StateMachine>(
         return;
     }
     expire_waiting(&mut host.parts);
+    if host.parts.requests.waiting.is_held() {
+        return;
+    }
     for next in [next_small::<D>, next_in_turn::<D>] {
         let mut position = 0;
         while let Some(proposal) = next(host, &mut position) {
@@ -99,6 +102,7 @@ pub(in crate::core) fn propose_waiting<D: Disk, M: StateMachine>(
 }
 
 /// Proposes all that waits for a group, whatever flow control says. Call it before anything that can end the group's writes here.
+/// That ends a backup's hold early, and so voids its cut.
 pub(in crate::core) fn flush_waiting<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
     states: &mut States<D, M>,
@@ -106,6 +110,7 @@ pub(in crate::core) fn flush_waiting<D: Disk, M: StateMachine>(
     slot: u32,
 ) {
     let Some(position) = host.parts.requests.waiting.position_of(slot) else { return };
+    host.parts.requests.waiting.release();
     while host.parts.requests.waiting.bytes_of(slot) > 0
         && let Some(proposal) = host.parts.requests.take_waiting(position)
     {
@@ -119,6 +124,7 @@ pub(in crate::core) fn flush_all_waiting<D: Disk, M: StateMachine>(
     states: &mut States<D, M>,
     scratch: &mut Scratch,
 ) {
+    host.parts.requests.waiting.release();
     while let Some(proposal) = host.parts.requests.take_waiting(0) {
         propose_taken(host, states, scratch, proposal);
     }

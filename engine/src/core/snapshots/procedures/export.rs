@@ -1,4 +1,4 @@
-//! Writing a snapshot of a machine on disk for a peer. The stream goes to an ordinary file, so its transfer is checked and resumed like
+//! Writing a snapshot of a machine on disk for a peer or a backup. The stream goes to an ordinary file, so its transfer is checked and resumed like
 //! any other, and the store's view is held no longer than the local disk needs.
 
 use logdrive_shard::Group;
@@ -19,7 +19,7 @@ use crate::core::snapshots::stored::Export;
 use crate::core::states::States;
 use crate::snapshot::SnapshotMeta;
 
-/// Begins an export if there is capacity. The queue of transfers asks again otherwise.
+/// Begins an export if there is capacity. The caller asks again otherwise.
 pub(super) fn want_export<D: Disk, M: StateMachine>(
     host: &Host<D>,
     machine: &M,
@@ -43,7 +43,6 @@ pub(super) fn want_export<D: Disk, M: StateMachine>(
     let exports = &mut snapshots.stored.exports;
     if exports.len() < host.parts.settings.snapshots.at_once.max(1) as usize
         && snapshots.failures.pause_until <= host.parts.now
-        && host.rafts[slot as usize].is_leader()
     {
         exports.entry(slot).or_insert(Export::Wanted);
         backend.on_disk().wake(slot);

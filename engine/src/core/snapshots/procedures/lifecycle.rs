@@ -3,6 +3,7 @@
 use logdrive_shard::{LogIndex, Membership, Start};
 use logdrive_wal::Disk;
 
+use super::bases::close_bases;
 use super::cancel::{abandon_installs, abandon_write};
 use super::compaction::cut_skipped_damage;
 use super::outgoing::abort_transfers;
@@ -101,6 +102,7 @@ pub(in crate::core) fn abandon_all_states<D: Disk, M: StateMachine>(
     }
     // The rebuild needs the store's read capacity. The transfers restart soon.
     abort_transfers(host, snapshots);
+    close_bases(&mut host.parts.requests, snapshots, |_, _| true);
     for slot in 0..host.rafts.len() as u32 {
         abandon_installs(snapshots, slot);
         let state = &mut snapshots.groups[slot as usize];

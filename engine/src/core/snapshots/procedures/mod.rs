@@ -20,9 +20,11 @@
 //! | `repair_and_refusal` | members that request a snapshot, or refuse one |
 //! | `relay` | a follower sends on behalf of a busy leader |
 //! | `receive`, `answers` | the receiver's end |
+//! | `bases`, `pins` | for a backup: reading a file; keeping the log after it |
 //! | `store_sync`, `export`, `restore` | for a machine on disk: syncs in place of snapshots; from the store to a file, and back |
 
 mod answers;
+pub(in crate::core) mod bases;
 pub(in crate::core) mod cancel;
 mod compaction;
 pub(in crate::core) mod disk_space;
@@ -32,6 +34,7 @@ pub(in crate::core) mod lifecycle;
 mod load_room;
 mod outgoing;
 pub(in crate::core) mod overdraft;
+pub(in crate::core) mod pins;
 pub(in crate::core) mod poll;
 pub(in crate::core) mod queries;
 pub(in crate::core) mod queue;

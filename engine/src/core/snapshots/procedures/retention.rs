@@ -58,7 +58,7 @@ pub(super) fn renew_retentions<D: Disk, M: StateMachine>(
     snapshots.transfers.retentions = retentions;
 }
 
-/// The index after which entries must be kept for receivers of snapshots. `is_asked`: the log has asked for old entries.
+/// The index after which entries must be kept for receivers of snapshots, and for backups. `is_asked`: the log has asked for old entries.
 pub(super) fn retained_for_transfers<D: Disk, M: StateMachine>(
     parts: &Parts<D>,
     rafts: &[Group],
@@ -84,6 +84,7 @@ pub(super) fn retained_for_transfers<D: Disk, M: StateMachine>(
     let relayed = relayed.map(|(_, waiting)| waiting.wanted.at_least);
     held.chain(sent)
         .chain(relayed)
+        .chain(snapshots.pins.retained_after(slot, parts.log.generation(slot)))
         .chain(retained_on_disk(parts, rafts, config, backend, snapshots, slot, is_asked))
         .min()
         .unwrap_or(LogIndex(u64::MAX))

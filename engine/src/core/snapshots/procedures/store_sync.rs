@@ -186,6 +186,7 @@ fn needs_files<D: Disk, M: StateMachine>(
         || hindrances.is_restoring(slot)
         || snapshots.stored.exports.contains_key(&slot)
         || snapshots.uses_slot(slot)
+        || snapshots.pins.needs_file(slot)
         || refused_transfers(rafts, snapshots, slot).next().is_some()
 }
 

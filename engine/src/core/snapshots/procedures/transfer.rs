@@ -18,6 +18,7 @@
 use logdrive_shard::{Config as ShardConfig, Group, Moment, NodeId};
 use logdrive_wal::Disk;
 
+use super::bases::{on_base_chunk, on_base_failed};
 use super::queries::refused_transfers;
 use super::receive::{
     next_of_reception, on_reception_durable, on_reception_failed, on_reception_writable, poll_receiving,
@@ -61,8 +62,13 @@ pub(super) fn poll_transfers<D: Disk, M: StateMachine>(
     }
     for event in std::mem::take(&mut snapshots.transfer_events) {
         match event {
-            StoreEvent::Chunk { read, number, bytes } => on_chunk_read(snapshots, read, number, bytes),
+            StoreEvent::Chunk { read, number, bytes } => {
+                if let Some(bytes) = on_base_chunk(&mut host.parts.requests, snapshots, read, number, bytes) {
+                    on_chunk_read(snapshots, read, number, bytes);
+                }
+            }
             StoreEvent::ReadFailed { read, ref failure, .. } => {
+                on_base_failed(&mut host.parts, backend, snapshots, read, failure);
                 on_send_failed(host, backend, snapshots, read, failure)
             }
             StoreEvent::Writable { write } => on_reception_writable(&host.parts.settings, snapshots, write),

@@ -1,0 +1,59 @@
+//! A core's part in a backup. `docs/design.md` describes the cut.
+//!
+//! [`Backups`] owns the cut in progress and the reads of the log. The files and entries that a backup keeps belong to the snapshots
+//! (`snapshots/pins.rs`), and the proposals that wait during a hold to the requests.
+
+pub(super) mod procedures;
+
+use std::collections::BTreeMap;
+
+use logdrive_shard::{GroupId, LogIndex, Moment, Term};
+
+use crate::ids::PortId;
+use crate::wire::maintenance::backup::ReadLog;
+
+#[derive(Default)]
+pub(super) struct Backups {
+    hold: Option<ActiveHold>,
+    confirmation: Option<Confirmation>,
+    /// The reads of the log in flight, by token.
+    reads: BTreeMap<u64, ((PortId, u64), ReadLog)>,
+}
+
+impl Backups {
+    /// When a hold or a confirmation runs out.
+    #[inline]
+    pub(super) fn next_deadline(&self) -> Moment {
+        let hold = self.hold.as_ref().map_or(Moment::NEVER, |hold| hold.until);
+        self.confirmation.as_ref().map_or(hold, |confirmation| confirmation.until.min(hold))
+    }
+}
+
+struct ActiveHold {
+    /// The backup and its attempt.
+    id: (u64, u32),
+    since: Moment,
+    until: Moment,
+    /// The replicas when it began, by ascending slot.
+    marks: Vec<Mark>,
+}
+
+/// What must not change about a replica during a hold, and where its log ended.
+#[derive(Clone, Copy)]
+struct Mark {
+    slot: u32,
+    group: GroupId,
+    is_blank: bool,
+    /// If it leads: its term, and the index of its configuration.
+    leads: Option<(Term, LogIndex)>,
+    last: LogIndex,
+}
+
+/// A release that waits for its leaders.
+struct Confirmation {
+    from: (PortId, u64),
+    held_micros: u64,
+    until: Moment,
+    /// Each with the round of heartbeats that it waits for.
+    pending: Vec<(Mark, u64)>,
+}
