@@ -169,3 +169,11 @@ pub(crate) const EXPIRED_HOLD_COUNTS: Mutant = Mutant("expired_hold_counts");
 pub(crate) const CUT_UNCONFIRMED: Mutant = Mutant("cut_unconfirmed");
 /// A backup continues an earlier one from its index, whatever the term of that entry is.
 pub(crate) const BACKUP_BY_INDEX: Mutant = Mutant("backup_by_index");
+/// The first snapshot of a recovered or restored group keeps the old sessions.
+pub(crate) const REFOUNDING_KEEPS_SESSIONS: Mutant = Mutant("refounding_keeps_sessions");
+/// Recovery continues from the log with the newest last entry, even if it lacks what another survivor has committed.
+pub(crate) const RECOVERS_FROM_NEWEST: Mutant = Mutant("recovers_from_newest");
+/// Recovery leaves a parent that missed a split with the data of its child.
+pub(crate) const RECOVERS_UNCUT: Mutant = Mutant("recovers_uncut");
+/// Recovery fences only the survivor that it continues from.
+pub(crate) const FENCES_ONE: Mutant = Mutant("fences_one");

@@ -185,6 +185,7 @@ mod progress;
 mod quorum;
 mod random;
 mod read_index;
+mod refound;
 mod replication;
 mod role;
 mod sessions;

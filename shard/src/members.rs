@@ -97,7 +97,7 @@ impl Group {
         !self.flags.has(Flags::SLOW_PATH) || (self.cold.members.is_settled() && !self.membership().is_joint())
     }
 
-    fn membership_appended(&mut self, index: LogIndex, membership: Membership) {
+    pub(crate) fn membership_appended(&mut self, index: LogIndex, membership: Membership) {
         let kept = &mut self.cold.members.kept;
         assert!(kept.last().is_none_or(|newest| newest.0 < index), "configurations come in order");
         if kept.len() == KEPT_MAX {
@@ -190,7 +190,7 @@ impl Group {
     }
 
     /// Applies a new current configuration and reports it.
-    fn members_changed<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+    pub(crate) fn members_changed<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if self.is_leader() {
             for peer in 0..self.peers() {
                 let is_removed = !self.membership().contains(self.id(peer));

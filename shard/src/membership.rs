@@ -336,6 +336,24 @@ impl Membership {
         self
     }
 
+    /// A configuration with one voter, and replica numbers of the caller's choice, which are below `next`.
+    ///
+    /// # Errors
+    /// [`InvalidMembership`].
+    #[doc(hidden)]
+    pub fn of_replicas(
+        voter: (NodeId, ReplicaNumber),
+        learners: &[(NodeId, ReplicaNumber)],
+        next: ReplicaNumber,
+    ) -> Result<Membership, InvalidMembership> {
+        let nodes = learners.iter().map(|learner| learner.0).collect();
+        let mut membership =
+            Membership::new(Members { voters: vec![voter.0], learners: nodes, ..Members::default() })?;
+        let later = std::iter::once(&voter).chain(learners).filter(|known| known.1 != ReplicaNumber::FIRST);
+        (membership.numbers, membership.next_number) = (later.copied().collect(), next);
+        Membership::decode(&membership.encode())
+    }
+
     /// Ensures that members added later get numbers above `number`.
     pub(crate) fn numbered_above(mut self, number: ReplicaNumber) -> Membership {
         self.next_number = self.next_number.max(ReplicaNumber(number.0.saturating_add(1)));

@@ -337,7 +337,7 @@ impl Group {
     }
 
     /// Starts a new epoch, so that late completions of old writes do not mark new entries durable.
-    fn replace_log(&mut self, snapshot: &SnapshotMeta, leader_term: Term) {
+    pub(crate) fn replace_log(&mut self, snapshot: &SnapshotMeta, leader_term: Term) {
         assert!(
             snapshot.index >= self.commit,
             "a snapshot at {} replaces a log committed to {}",

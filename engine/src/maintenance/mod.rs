@@ -6,6 +6,10 @@
 pub mod archive;
 mod ask;
 mod jump;
+mod recover;
 mod transport;
 
+pub use self::recover::{
+    GroupRecovery, RecoverError, RecoverOptions, RecoveryPlan, SplitArgument, plan_recovery, recover,
+};
 pub use self::transport::{Transport, TransportError};

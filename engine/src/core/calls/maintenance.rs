@@ -5,10 +5,12 @@ use logdrive_wal::Disk;
 
 use crate::api::{Error, StateMachine};
 use crate::core::backup::procedures::questions::on_backup_question;
+use crate::core::dynamic::procedures::refound::{discard, fence, probe, refound, survey};
 use crate::core::host::Host;
 use crate::core::state::Core;
 use crate::ids::{CoreId, PortId};
 use crate::wire::maintenance::common::{Describe, Description};
+use crate::wire::maintenance::recovery::{Discard, Fence, Probe, Refound, Survey};
 use crate::wire::maintenance::{LEVEL_WITH_MAINTENANCE, Question, Request, encode};
 
 /// The answer to a request that cannot be read.
@@ -51,6 +53,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         match request.kind {
             Describe::KIND => at_once(request, |Describe| describe(host)),
             16..48 => on_backup_question(host, states, from, request).ok_or(UNREADABLE),
+            Survey::KIND => at_once(request, |question| survey(host, question)),
+            Probe::KIND => at_once(request, |question| probe(host, &states.machine, question)),
+            Fence::KIND => at_once(request, |question| fence(host, states, question)),
+            Refound::KIND => at_once(request, |question| refound(host, question)),
+            Discard::KIND => at_once(request, |question| discard(host, question)),
             _ => Err(UNREADABLE),
         }
     }

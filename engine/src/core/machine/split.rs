@@ -60,7 +60,7 @@ pub(crate) fn apply_split<M: StateMachine>(
     index: LogIndex,
     membership: &Membership,
 ) -> Result<Option<Seed>, String> {
-    let Some(Intent::Split { child, argument, .. }) = membership.intent() else { return Ok(None) };
+    let Some(Intent::Split { child, argument, reserved_at }) = membership.intent() else { return Ok(None) };
     let parent_bytes = machine.state_bytes(slot);
     let state = match machine.split_in_memory(slot, *child, argument) {
         Some(loading) => SeedState::Built(Box::new(loading)),
@@ -70,6 +70,9 @@ pub(crate) fn apply_split<M: StateMachine>(
                 .ok_or_else(|| format!("it cannot split off group {child}"))?,
         ),
     };
+    if *reserved_at == LogIndex(0) {
+        return Ok(None);
+    }
     let sessions = if mutant::SPLIT_DROPS_SESSIONS.on() { Vec::new() } else { sessions.encoded(slot) };
     Ok(Some(Seed {
         index,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use logdrive_shard::{GroupId, LogIndex, Membership, Moment};
+use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment};
 
 use super::group::TailEntry;
 use super::leftovers::Leftovers;
@@ -132,9 +132,13 @@ impl<M: StateMachine> Applier<M> {
     }
 
     fn apply_config(&mut self, ids: &[GroupId], slot: u32, index: LogIndex, bytes: &[u8]) {
-        // Any configuration after a split finishes it.
-        self.seeds.entry(slot).and_modify(|seed| seed.state = SeedState::Unneeded);
-        let Ok(membership) = Membership::decode(bytes) else { return self.leftovers.forget(slot) };
+        let membership = Membership::decode(bytes);
+        let intent = membership.as_ref().ok().and_then(Membership::intent);
+        // Any configuration after a split finishes it, unless it was forced.
+        if !matches!(intent, Some(Intent::Refound { .. } | Intent::Split { reserved_at: LogIndex(0), .. })) {
+            self.seeds.entry(slot).and_modify(|seed| seed.state = SeedState::Unneeded);
+        }
+        let Ok(membership) = membership else { return self.leftovers.forget(slot) };
         self.leftovers.on_configuration(slot, ids[slot as usize], index, &membership);
         if membership.intent().is_none() {
             return;

@@ -108,7 +108,8 @@ async fn exclude(node: &Node, authenticator: &Authenticator, lost: Vec<u32>) -> 
     if lost.contains(&node.settings.node.0) {
         return Err(RemoveNodeError::Itself { node: node.settings.node });
     }
-    for gone in lost.into_iter().map(NodeId).filter(|gone| !node.known_nodes.is_removed(*gone)) {
+    let known = node.known_nodes.ids();
+    for gone in lost.into_iter().map(NodeId).filter(|gone| known.contains(gone)) {
         authenticator.identity.remove_node(gone).await?;
         tracing::warn!(peer = gone.0, "a lost node was removed by force");
     }

@@ -6,8 +6,9 @@
 pub(crate) mod backup;
 mod codec;
 pub(crate) mod common;
+pub(crate) mod recovery;
 
-pub(crate) use self::codec::{Question, Request, decode, encode, questions};
+pub(crate) use self::codec::{Question, Request, decode, encode};
 
 /// The first feature level at which nodes take these requests.
 pub(crate) const LEVEL_WITH_MAINTENANCE: u16 = 6;

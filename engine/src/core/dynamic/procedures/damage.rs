@@ -82,7 +82,8 @@ pub(in crate::core) fn write_losses<D: Disk>(
     state: HardState,
 ) {
     let (id, lost) = (groups.id(slot), state.lost);
-    if lost.state || !rafts[slot as usize].membership().is_empty() {
+    let raft = &rafts[slot as usize];
+    if lost.state || !(raft.membership().is_empty() || raft.is_being_refounded()) {
         tracing::error!(
             group = id.0,
             %lost,

@@ -91,6 +91,9 @@ pub(super) fn child_of(
     let intent = membership.intent()?;
     let (child, argument) = intent.split()?;
     let index = if let Intent::Split { reserved_at, .. } = intent { *reserved_at } else { index };
+    if index == LogIndex(0) {
+        return None;
+    }
     let group = groups.id(slot);
     let root = root_of(groups, slot);
     let parent = Some(Parent { group, root, index, argument_crc: crc32c::crc32c(argument) });
@@ -107,6 +110,10 @@ pub(in crate::core) fn is_child_at_risk<D: Disk, M: StateMachine>(
     index: LogIndex,
     applied: &Membership,
 ) -> bool {
+    if rafts[slot as usize].is_being_refounded() {
+        // The child cannot commit before it is recovered itself, for which it needs its seed.
+        return dynamic.seeds.keys().any(|(parent, _)| *parent == parts.groups.id(slot));
+    }
     let split = child_of(&parts.groups, slot, index, applied)
         .filter(|_| matches!(applied.intent(), Some(Intent::Split { .. })));
     // Waiting for the closing entry could deadlock: a full log has room for it only after a snapshot.

@@ -24,6 +24,7 @@ use super::applied::on_move_called_off;
 use super::discard::discard_unborn;
 use super::identity::child_of;
 use super::inquiry::inquire;
+use super::refound::advance_refounding;
 use super::room::secure_room;
 use super::slots::slot_for;
 use crate::api::{Error, StateMachine};
@@ -68,6 +69,10 @@ pub(super) fn poll_intents<D: Disk, M: StateMachine>(host: &mut Host<D>, states:
     for slot in host.dynamic.intents.clone() {
         resume_snapshot_after_split(&mut states.snapshots, slot);
         let raft = &host.rafts[slot as usize];
+        if raft.is_being_refounded() {
+            advance_refounding(host, states, slot);
+            continue;
+        }
         if raft.membership_index() > raft.commit() || !(raft.is_leader() || raft.is_being_removed()) {
             continue;
         }

@@ -14,6 +14,7 @@
 //! | `seeds` | giving the child of a split its state |
 //! | `search` | finding the group of a replica whose peers are gone |
 //! | `damage` | starting a group whose disk lost data |
+//! | `refound` | starting a new history after a recovery or a restore |
 //! | `observe` | events and per-group counters |
 
 pub(in crate::core) mod additions;
@@ -28,6 +29,7 @@ pub(in crate::core) mod messages;
 pub(in crate::core) mod observe;
 pub(in crate::core) mod operations;
 pub(in crate::core) mod poll;
+pub(in crate::core) mod refound;
 pub(in crate::core) mod room;
 pub(in crate::core) mod schedule;
 pub(in crate::core) mod search;

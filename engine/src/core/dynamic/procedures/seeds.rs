@@ -110,7 +110,9 @@ fn advance_seed<D: Disk, M: StateMachine>(
     }
     // Once the split has ended, the child's leader can send a snapshot instead.
     let parent = host.parts.groups.slot_of(parent);
-    let has_ended = parent.is_none_or(|slot| host.rafts[slot as usize].committed_membership().0 > seed.index);
+    let has_ended = parent
+        .map(|slot| &host.rafts[slot as usize])
+        .is_none_or(|raft| raft.committed_membership().0 > seed.index && !raft.is_being_refounded());
     if has_ended && seed.attempts == SEED_ATTEMPTS {
         states.machine.forget(slot);
         return false;

@@ -49,7 +49,12 @@ pub(in crate::core) fn on_members_heard<D: Disk, M: StateMachine>(
     if term > Term(0) && !host.parts.peers[at].number(slot).is_some() {
         on_removed_node_term(host, at, slot, term, &committed.1);
     }
-    if committed.1.retires(me, host.parts.groups.replica(slot).number) {
+    // A recovery may have continued from a replica that an earlier configuration had removed.
+    let (number, own) =
+        (host.parts.groups.replica(slot).number, host.rafts[slot as usize].committed_membership());
+    let is_revived = host.rafts[slot as usize].is_being_refounded()
+        || (committed.0 < own.0 && own.1.number_of(me) == number && !committed.1.is_removal());
+    if committed.1.retires(me, number) && !is_revived {
         on_removal_reported(host, slot, committed);
     } else if committed.0 > host.rafts[slot as usize].membership_index() {
         for node in committed.1.members().filter(|&node| node != me) {
@@ -85,7 +90,7 @@ fn on_removed_node_term<D: Disk>(
 }
 
 /// Creates an empty replica with this number.
-fn create_replica<D: Disk, M: StateMachine>(
+pub(in crate::core) fn create_replica<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
     states: &mut States<D, M>,
     slot: u32,

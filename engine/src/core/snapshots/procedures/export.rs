@@ -6,6 +6,7 @@ use logdrive_wal::Disk;
 
 use super::cancel::{abandon_writing, discard_stream, end_export};
 use super::queue::on_snapshot_failed;
+use super::refound::renumbered;
 use crate::api::{CoreSettings, SnapshotStream, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::damage::note_damage;
@@ -104,11 +105,8 @@ pub(in crate::core) fn on_frozen<D: Disk, M: StateMachine>(
         return discard_stream(&mut states.backend, Some(stream));
     };
     let index = meta.index;
-    let write = match states
-        .snapshots
-        .store
-        .begin_write(SnapshotMeta { sessions, ..meta }, states.machine.state_bytes(slot))
-    {
+    let meta = renumbered(&rafts[slot as usize], SnapshotMeta { sessions, ..meta });
+    let write = match states.snapshots.store.begin_write(meta, states.machine.state_bytes(slot)) {
         Ok(write) => write,
         Err(error) => {
             discard_stream(&mut states.backend, Some(stream));

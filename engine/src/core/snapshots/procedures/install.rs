@@ -369,7 +369,7 @@ pub(super) fn would_install<D: Disk>(
 }
 
 /// Applies the group's decision to the log and the cache.
-fn move_log<D: Disk, M: StateMachine>(
+pub(super) fn move_log<D: Disk, M: StateMachine>(
     parts: &mut Parts<D>,
     rafts: &[Group],
     snapshots: &mut Snapshots<D, M>,
@@ -410,7 +410,7 @@ fn refill<D: Disk, M: StateMachine>(
     );
 }
 
-fn swap_state<D: Disk, M: StateMachine>(
+pub(super) fn swap_state<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
     states: &mut States<D, M>,
     slot: u32,

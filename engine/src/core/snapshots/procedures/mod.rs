@@ -39,6 +39,7 @@ pub(in crate::core) mod poll;
 pub(in crate::core) mod queries;
 pub(in crate::core) mod queue;
 pub(in crate::core) mod receive;
+pub(in crate::core) mod refound;
 pub(in crate::core) mod relay;
 mod repair_and_refusal;
 pub(in crate::core) mod restore;

@@ -8,6 +8,7 @@ use logdrive_wal::Disk;
 use super::compaction::compact_log;
 use super::disk_space::next_file_bytes;
 use super::queue::{answer_waiters, on_snapshot_failed, sync_store_by, want_snapshot};
+use super::refound::renumbered;
 use crate::api::{Error, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::backpressure::update_backpressure;
@@ -87,6 +88,7 @@ pub(super) fn begin_snapshot<D: Disk, M: StateMachine>(
         membership: state.membership.encode(),
         sessions: states.sessions.encoded(slot),
     };
+    let meta = renumbered(&host.rafts[at], meta);
     let (state_bytes, file_bytes) = (
         states.machine.state_bytes(slot),
         next_file_bytes(&host.parts.groups, &states.machine, &states.guard, &mut states.snapshots, slot),

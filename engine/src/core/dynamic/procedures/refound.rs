@@ -1,0 +1,175 @@
+//! A core's part in a recovery or a restore. `shard/src/refound.rs` has the steps, and `maintenance/recover/` the coordinator.
+
+use logdrive_shard::{GroupId, LogEnd, LogIndex, Membership, ReplicaNumber, Term};
+use logdrive_wal::Disk;
+
+use super::damage::give_up_untouched_log;
+use super::discard::discard_unborn;
+use crate::api::StateMachine;
+use crate::core::base::replica::LocalReplica;
+use crate::core::base::slot::SlotFlags;
+use crate::core::host::Host;
+use crate::core::lifecycle::procedures::hosting::hosted_slot;
+use crate::core::lifecycle::procedures::replicas::create_replica;
+use crate::core::log::record::{RECORD_BYTES, decode_origin, decode_state};
+use crate::core::requests::procedures::append::append_if;
+use crate::core::snapshots::procedures::refound::restart_from_snapshot;
+use crate::core::states::States;
+use crate::core::step::end_step;
+use crate::ids::Slot;
+use crate::wire::EntryKind;
+use crate::wire::groups::GroupOrigin;
+use crate::wire::maintenance::recovery::{
+    Discard, Fence, Fenced, Position, Probe, Refound, ReplicaReport, SURVEYED_MAX, Survey, Surveyed,
+};
+
+pub(in crate::core) fn survey<D: Disk>(host: &Host<D>, Survey { from }: Survey) -> Surveyed {
+    let table = host.parts.groups.table();
+    let with_slot = table.sorted().iter().map(|(group, _)| *group).filter(|group| group.0 >= from);
+    let buried = table.tombstones().range(GroupId(from)..).map(|(group, _)| *group);
+    let buried = buried.filter(|group| report_tombstone(host, *group).is_some());
+    let mut groups: Vec<GroupId> = with_slot.take(SURVEYED_MAX).chain(buried.take(SURVEYED_MAX)).collect();
+    groups.sort_unstable();
+    let report = |&group: &GroupId| match table.slot_of(group) {
+        Some(slot) => Some(report_slot(host, slot)),
+        None => report_tombstone(host, group),
+    };
+    let replicas = groups.iter().filter_map(report).take(SURVEYED_MAX).collect();
+    Surveyed { boot: host.parts.boot, durable: host.parts.log.wal().durable().0, replicas }
+}
+
+fn report_replica(group: GroupId, origin: Option<&GroupOrigin>, replica: &LocalReplica) -> ReplicaReport {
+    let mut report = ReplicaReport {
+        group: group.0,
+        number: replica.number.0,
+        lowest: replica.lowest.0,
+        retired_by: replica.retired_by.as_ref().map(|by| (by.0.0, by.1.encode())),
+        is_durable: true,
+        ..ReplicaReport::default()
+    };
+    origin.inspect(|origin| origin.encode(&mut report.origin));
+    report
+}
+
+fn report_tombstone<D: Disk>(host: &Host<D>, group: GroupId) -> Option<ReplicaReport> {
+    let (origin, state) = decode_origin(&host.parts.groups.table().tombstones().get(&group)?.state)?;
+    let (state, _, replica) = decode_state(state)?;
+    Some(ReplicaReport { term: state.term.0, ..report_replica(group, Some(&origin), &replica) })
+}
+
+fn report_slot<D: Disk>(host: &Host<D>, slot: u32) -> ReplicaReport {
+    let (parts, raft) = (&host.parts, &host.rafts[slot as usize]);
+    let numbers = |end: LogEnd| (end.term.0, end.index.0);
+    let is_unapplied = parts.groups[slot].applied < raft.last_index();
+    let hindrance = match parts.stops.failure(slot) {
+        Some(failure) => Some(failure.to_string()),
+        None if parts.hindrances.is_store_damaged(slot) => Some("its store is damaged".into()),
+        None if parts.repairs.is_damaged(slot) && is_unapplied => {
+            Some("it cannot read entries of its log; restart the node, which cuts the log there".into())
+        }
+        None => parts.hindrances.snapshot_failure(slot).filter(|_| raft.is_being_refounded()).map(Into::into),
+    };
+    ReplicaReport {
+        term: raft.term().0,
+        terms: raft.terms_from_commit().into_iter().map(numbers).collect(),
+        floor: raft.lost().log.map(numbers),
+        membership: if raft.membership().is_empty() { Vec::new() } else { raft.membership().encode() },
+        committed_membership: raft.committed_membership().0.0,
+        is_durable: raft.durable() == raft.last_index()
+            && !parts.groups[slot].flags.has(SlotFlags::UNWRITTEN),
+        is_loading: parts.hindrances.is_restoring(slot),
+        hindrance,
+        ..report_replica(parts.groups.id(slot), parts.groups.table().origin(slot), parts.groups.replica(slot))
+    }
+}
+
+pub(in crate::core) fn probe<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    machine: &M,
+    Probe { groups }: Probe,
+) -> Vec<Position> {
+    let append = |group: u64| {
+        let slot = Slot(hosted_slot(&host.parts.groups, GroupId(group))?);
+        let admit = |host: &mut Host<D>, slot: Slot, _| match host.parts.groups[slot.0]
+            .flags
+            .has(SlotFlags::UNWRITTEN)
+        {
+            true => Err(host.parts.log.out_of_space()),
+            false => host.parts.log.admit_into_headroom(RECORD_BYTES),
+        };
+        let (index, term) = append_if(host, machine, slot, (EntryKind::Empty, &[]), admit).ok()?;
+        Some(Position { group, term: term.0, index: index.0 })
+    };
+    groups.into_iter().filter_map(append).collect()
+}
+
+/// The replica that a position is for, and the position as a floor.
+fn replica_at<D: Disk>(host: &Host<D>, Position { group, term, index }: Position) -> Option<(u32, LogEnd)> {
+    let groups = &host.parts.groups;
+    let slot = groups.slot_of(GroupId(group)).filter(|slot| groups.replica(*slot).number.is_some())?;
+    Some((slot, LogEnd { term: Term(term), index: LogIndex(index) }))
+}
+
+pub(in crate::core) fn fence<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    Fence { floors, create }: Fence,
+) -> Fenced {
+    for (group, number) in create {
+        if let Some(slot) = host.parts.groups.slot_of(GroupId(group))
+            && !host.parts.groups.table().is_dynamic(slot)
+            && !host.parts.groups.replica(slot).number.is_some()
+            && host.parts.groups.replica(slot).lowest.0 <= number
+        {
+            create_replica(host, states, slot, ReplicaNumber(number));
+        }
+    }
+    for position in floors {
+        if let Some((slot, floor)) = replica_at(host, position)
+            && give_up_untouched_log(&mut host.parts, &host.rafts, &mut host.dynamic, slot)
+        {
+            host.step(slot, |group, env| group.fence(env, floor));
+            end_step(host, slot);
+        }
+    }
+    Fenced { boot: host.parts.boot, written: host.parts.log.wal().last_ticket().0 }
+}
+
+pub(in crate::core) fn refound<D: Disk>(host: &mut Host<D>, Refound { groups }: Refound) {
+    for (position, entries) in groups {
+        let Some((slot, floor)) = replica_at(host, position) else { continue };
+        let Ok(entries) = entries.iter().map(|entry| Membership::decode(entry)).collect() else { continue };
+        let last = host.rafts[slot as usize].last_index();
+        if host.step(slot, |group, env| group.force(env, floor, entries)) {
+            tracing::warn!(
+                group = position.group,
+                %last,
+                index = position.index,
+                "recovering the group by force from this node's log; writes that only lost nodes had are gone"
+            );
+        }
+        end_step(host, slot);
+    }
+}
+
+pub(in crate::core) fn discard<D: Disk>(host: &mut Host<D>, Discard { groups }: Discard) {
+    for group in groups.into_iter().map(GroupId) {
+        let slot = hosted_slot(&host.parts.groups, group);
+        if let Some(origin) = slot.and_then(|slot| host.parts.groups.table().origin(slot)).cloned() {
+            discard_unborn(host, group, &origin);
+        }
+    }
+}
+
+/// Takes the next step for a group whose log ends with `Intent::Refound`.
+pub(super) fn advance_refounding<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    slot: u32,
+) {
+    host.step(slot, |group, env| group.commit_refounding(env));
+    end_step(host, slot);
+    if host.parts.groups[slot].applied == host.rafts[slot as usize].last_index() {
+        restart_from_snapshot(host, states, slot);
+    }
+}

@@ -1,0 +1,66 @@
+//! The snapshot from which a recovered or restored group starts its new log.
+//!
+//! It is written like any other, but under the index that the group's last entry names, and without sessions. The state in memory is
+//! already what it holds. A machine on disk loads it back, which moves the store's record to the new index.
+
+use logdrive_shard::Group;
+use logdrive_wal::Disk;
+
+use super::export::want_export;
+use super::install::{can_move_log, move_log, swap_state};
+use super::queue::want_snapshot;
+use super::restore::begin_restore;
+use crate::api::StateMachine;
+use crate::core::base::slot::SlotFlags;
+use crate::core::host::Host;
+use crate::core::states::States;
+use crate::core::step::end_step;
+use crate::mutant;
+use crate::snapshot::SnapshotMeta;
+
+/// Turns the snapshot of a log that ends with `Intent::Refound` into the first of the new log. Any other stays as it is.
+pub(super) fn renumbered(raft: &Group, meta: SnapshotMeta) -> SnapshotMeta {
+    let Some(new) = raft.refounded_at().filter(|_| meta.index == raft.last_index()) else { return meta };
+    SnapshotMeta {
+        index: new.index,
+        term: new.term,
+        membership_index: new.membership_index,
+        membership: new.membership.encode(),
+        sessions: if mutant::REFOUNDING_KEEPS_SESSIONS.on() { meta.sessions } else { Vec::new() },
+        ..meta
+    }
+}
+
+/// Asks for that snapshot, and restarts the log once it is durable. The whole log has been applied.
+pub(in crate::core) fn restart_from_snapshot<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    slot: u32,
+) {
+    let Some(meta) = host.rafts[slot as usize].refounded_at() else { return };
+    let is_stopped = host.parts.groups[slot].flags.has(SlotFlags::STOPPED);
+    if states.snapshots.groups[slot as usize].is_busy || is_stopped {
+        return;
+    }
+    let (group, life) = (host.parts.groups.id(slot), host.parts.log.generation(slot).number());
+    let newest = states.snapshots.store.newest(group, life).ok().flatten();
+    let Some(header) = newest.filter(|header| header.index == meta.index).cloned() else {
+        return match states.backend.restarts_from_snapshots() {
+            true => want_snapshot(&mut states.snapshots, slot, false),
+            false => want_export(host, &states.machine, &mut states.backend, &mut states.snapshots, slot),
+        };
+    };
+    if !can_move_log(&host.parts.groups, &mut host.parts.log, slot) {
+        return;
+    }
+    let last = host.rafts[slot as usize].last_index();
+    let decision = host.step(slot, |group, env| group.end_refounding(env, &meta));
+    move_log(&mut host.parts, &host.rafts, &mut states.snapshots, slot, meta.index, last, decision);
+    tracing::info!(%group, index = %meta.index, "the group starts a new log");
+    swap_state(host, states, slot, header.file_bytes(), meta, None);
+    if states.backend.loads_by_jobs() {
+        let States { machine, backend, snapshots, .. } = states;
+        begin_restore(&mut host.parts, &host.rafts, machine, backend, snapshots, slot, header);
+    }
+    end_step(host, slot);
+}

@@ -1,0 +1,345 @@
+//! Deciding from a census how each group continues. Nothing here talks to a node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logdrive_shard::{
+    GroupId, Intent, LogEnd, LogIndex, MEMBERS_MAX, Membership, NodeId, ReplicaNumber, VOTERS_MAX,
+};
+
+use super::survey::{Census, GroupKey, Survivor, parent_of};
+use super::types::{GroupRecovery, RecoverError, RecoverOptions, RecoveryPlan};
+use crate::mutant;
+use crate::wire::groups::Parent;
+
+/// New replicas get numbers this far above those that the survivors report, and so above any in a tombstone that was not reported.
+const NUMBERS_SKIPPED: u32 = 1 << 10;
+
+/// A group that continues from one survivor.
+#[derive(Debug)]
+pub(super) struct Choice<'a> {
+    pub(super) key: &'a GroupKey,
+    pub(super) chosen: &'a Survivor,
+    pub(super) survivors: &'a [Survivor],
+    /// The number of the chosen replica, which a group that starts again as empty may not have yet.
+    pub(super) number: ReplicaNumber,
+    /// The children and arguments of the splits that its log lacks, oldest first.
+    cuts: Vec<(GroupId, Vec<u8>)>,
+    membership: Membership,
+    voters: Vec<NodeId>,
+}
+
+impl Choice<'_> {
+    /// The configurations to force into the chosen log, so that it starts again at `index`.
+    pub(super) fn entries(&self, index: LogIndex) -> Vec<Vec<u8>> {
+        let cut = |(child, argument): &(GroupId, Vec<u8>)| Intent::Split {
+            child: *child,
+            argument: argument.clone(),
+            reserved_at: LogIndex(0),
+        };
+        let intents =
+            self.cuts.iter().map(cut).chain([Intent::Refound { index, voters: self.voters.clone() }]);
+        intents.map(|intent| self.membership.with_intent(Some(intent)).encode()).collect()
+    }
+
+    fn describe(&self) -> GroupRecovery {
+        GroupRecovery {
+            group: self.key.0,
+            node: self.chosen.node(),
+            last: self.chosen.last().index,
+            commit: known_commit(self.survivors).index,
+            voters: self.voters.clone(),
+            cuts: self.cuts.iter().map(|cut| cut.0).collect(),
+            from_parent: None,
+        }
+    }
+}
+
+/// What to do about the groups that commit nothing.
+#[derive(Debug, Default)]
+pub(super) struct Decision<'a> {
+    pub(super) choices: Vec<Choice<'a>>,
+    /// Dynamic groups whose empty replicas are removed.
+    pub(super) discards: Vec<&'a GroupKey>,
+    pub(super) plan: RecoveryPlan,
+}
+
+/// `healthy` has the groups that have committed an entry, and `nodes` the survivors.
+pub(super) fn decide<'a>(
+    census: &'a Census,
+    healthy: &BTreeSet<GroupKey>,
+    nodes: &[NodeId],
+    options: &RecoverOptions,
+) -> Result<Decision<'a>, RecoverError> {
+    let families = Families::new(census);
+    let mut decision = Decision::default();
+    let mut stateless = Vec::new();
+    for (key, survivors) in &census.groups {
+        if healthy.contains(key) || is_removed(survivors) {
+            continue;
+        }
+        let chosen = choose(key.0, survivors)?;
+        let is_configured = key.1.is_empty();
+        if chosen.is_none() && is_configured {
+            decision.plan.without_survivor.push(key.0);
+        }
+        let empty = (is_configured && options.discard_lost_groups).then(|| place_empty(key.0, survivors));
+        match chosen.or(empty) {
+            Some(chosen) => {
+                let cuts = families.missed_splits(key.0, chosen, options)?;
+                decision.choices.push(continue_from(key, chosen, survivors, cuts, nodes));
+            }
+            None if !is_configured => stateless.push((key, &survivors[..])),
+            None => {}
+        }
+    }
+    decision.plan.groups = decision.choices.iter().map(Choice::describe).collect();
+    for (key, survivors) in stateless {
+        decide_stateless(&mut decision, census, key, survivors, options);
+    }
+    decision.plan.may_overlap = families.possible_overlaps(&decision.choices);
+    decision.plan.groups.sort_by_key(|planned| planned.group);
+    decision.plan.without_survivor.sort_unstable();
+    decision.plan.survivors = nodes.to_vec();
+    decision.plan.healthy = healthy.iter().map(|key| key.0).collect();
+    Ok(decision)
+}
+
+/// Whether the group's removal was committed. A creation or split that was called off leaves a removal at index 1.
+pub(super) fn is_removed(survivors: &[Survivor]) -> bool {
+    survivors
+        .iter()
+        .filter_map(|survivor| survivor.retired_by.as_ref())
+        .any(|by| by.1.is_removal() && by.0.0 > 1)
+}
+
+fn known_commit(survivors: &[Survivor]) -> LogEnd {
+    survivors.iter().map(Survivor::commit).max_by_key(|commit| commit.index).unwrap_or_default()
+}
+
+/// The newest log among those that hold everything that a survivor knows to be committed. A newer one that does not was overwritten by
+/// the lost nodes. `None` if no survivor has any state.
+fn choose(group: GroupId, survivors: &[Survivor]) -> Result<Option<&Survivor>, RecoverError> {
+    let candidates = || survivors.iter().filter(|survivor| survivor.has_state());
+    let commit = known_commit(survivors);
+    let rank = |survivor: &&Survivor| {
+        let reach = if survivor.holds(commit) { commit.index } else { survivor.commit().index };
+        let reach = if mutant::RECOVERS_FROM_NEWEST.on() { LogIndex(0) } else { reach };
+        // Equal logs take turns, so that no node has to send all snapshots.
+        let turn = (group.0 + u64::from(survivor.node().0)) % survivors.len() as u64;
+        let is_voter = survivor.membership.is_voter(survivor.node());
+        (survivor.report.hindrance.is_none(), reach, survivor.last(), is_voter, turn)
+    };
+    match candidates().max_by_key(rank) {
+        Some(Survivor { place, report, .. }) if let Some(why) = &report.hindrance => {
+            Err(RecoverError::Hindered { group, node: place.0, why: why.clone() })
+        }
+        best => Ok(best),
+    }
+}
+
+/// The node on which a configured group starts again as empty. Every node has a slot for it.
+fn place_empty(group: GroupId, survivors: &[Survivor]) -> &Survivor {
+    let member = survivors.iter().find(|survivor| survivor.number().is_some());
+    member.unwrap_or(&survivors[group.0 as usize % survivors.len()])
+}
+
+/// Makes `chosen` the only voter. The other surviving members are learners until they have its snapshot, and keep their own state
+/// until then.
+fn continue_from<'a>(
+    key: &'a GroupKey,
+    chosen: &'a Survivor,
+    survivors: &'a [Survivor],
+    cuts: Vec<(GroupId, Vec<u8>)>,
+    nodes: &[NodeId],
+) -> Choice<'a> {
+    let known = |survivor: &Survivor| {
+        let unlisted = survivor.membership.lowest_number(NodeId::NONE).0;
+        [survivor.report.number, survivor.report.lowest, unlisted]
+            .into_iter()
+            .filter(|number| *number < 1 << 30)
+    };
+    let mut next = survivors.iter().flat_map(known).max().unwrap_or(0) + NUMBERS_SKIPPED;
+    let mut number_or_new = |number: Option<ReplicaNumber>| {
+        number.filter(|number| number.is_some()).unwrap_or_else(|| {
+            next += 1;
+            ReplicaNumber(next - 1)
+        })
+    };
+    let me = (chosen.node(), number_or_new(Some(chosen.number())));
+    let (mut learners, mut voters) = (Vec::new(), vec![me.0]);
+    for &node in nodes.iter().filter(|node| **node != me.0) {
+        let own = survivors.iter().find(|survivor| survivor.node() == node && survivor.number().is_some());
+        // A replica that hears of such a configuration would retire.
+        let is_retired = |own: &Survivor| {
+            let retired_by = survivors.iter().filter_map(|survivor| Some(&survivor.retired_by.as_ref()?.1));
+            let mut known = survivors.iter().map(|survivor| &survivor.membership).chain(retired_by);
+            known.any(|membership| membership.retires(node, own.number()))
+        };
+        let own = own.filter(|own| !is_retired(own));
+        let is_voter =
+            chosen.membership.is_voter(node) || own.is_some_and(|own| own.membership.is_voter(node));
+        if (own.is_some() || chosen.membership.contains(node)) && learners.len() + 1 < MEMBERS_MAX {
+            learners.push((node, number_or_new(own.map(Survivor::number))));
+            voters.extend((is_voter && voters.len() < VOTERS_MAX).then_some(node));
+        }
+    }
+    voters.sort_unstable();
+    let membership = Membership::of_replicas(me, &learners, ReplicaNumber(next))
+        .expect("the nodes are distinct, few enough, and numbered below the next number");
+    Choice { key, chosen, survivors, number: me.1, cuts, membership, voters }
+}
+
+/// Decides about a dynamic group of which the survivors have only empty replicas and tombstones.
+fn decide_stateless<'a>(
+    decision: &mut Decision<'a>,
+    census: &Census,
+    key: &'a GroupKey,
+    survivors: &[Survivor],
+    options: &RecoverOptions,
+) {
+    let has_replica = survivors.iter().any(|survivor| survivor.number().is_some());
+    let retired_by = || survivors.iter().filter_map(|survivor| Some(&survivor.retired_by.as_ref()?.1));
+    let has_left =
+        retired_by().any(|by| !by.is_removal() && options.lost.iter().any(|node| by.contains(*node)));
+    if !has_replica && !has_left {
+        return;
+    }
+    let parent = parent_of(key);
+    let splits = |survivor: &Survivor| {
+        survivor.membership.intent().and_then(Intent::split).is_some_and(|split| split.0 == key.0)
+    };
+    let recovered = parent.and_then(|parent| {
+        let at = decision.choices.binary_search_by_key(&parent.group, |choice| choice.key.0).ok()?;
+        Some((parent, &decision.choices[at]))
+    });
+    let is_lost = match recovered {
+        Some((_, choice)) if choice.cuts.iter().any(|cut| cut.0 == key.0) => true,
+        Some((parent, choice)) if !has_cut(choice.chosen, parent.index, |_| None) => {
+            decision.plan.unborn.push(key.0);
+            return decision.discards.push(key);
+        }
+        Some((parent, choice))
+            if splits(choice.chosen) && choice.chosen.membership.is_voter(choice.chosen.node()) =>
+        {
+            let planned =
+                GroupRecovery { group: key.0, from_parent: Some(parent.group), ..choice.describe() };
+            return decision.plan.groups.push(GroupRecovery { cuts: Vec::new(), ..planned });
+        }
+        Some(_) => true,
+        // A parent that commits will finish its split, or call it off.
+        None => !parent.is_some_and(|parent| replicas_of(census, parent.group).any(splits)),
+    };
+    let was_called_off = retired_by().any(Membership::is_removal);
+    if is_lost && !was_called_off {
+        decision.plan.without_survivor.push(key.0);
+    }
+    if has_replica && (was_called_off || (is_lost && options.discard_lost_groups)) {
+        decision.discards.push(key);
+    }
+}
+
+fn replicas_of(census: &Census, group: GroupId) -> impl Iterator<Item = &Survivor> {
+    let from = census.groups.range((group, Vec::new())..);
+    from.take_while(move |(key, _)| key.0 == group).flat_map(|(_, survivors)| survivors)
+}
+
+/// Whether a parent's log has the split that was reserved at `reserved`. `reserved_for` gives that index for another child.
+fn has_cut(
+    parent: &Survivor,
+    reserved: LogIndex,
+    reserved_for: impl Fn(GroupId) -> Option<LogIndex>,
+) -> bool {
+    let latest = match parent.membership.intent() {
+        // An earlier recovery was interrupted between its cuts.
+        Some(Intent::Split { child, reserved_at: LogIndex(0), .. }) => reserved_for(*child),
+        Some(Intent::Split { reserved_at, .. }) => Some(*reserved_at),
+        _ => None,
+    };
+    parent.report.committed_membership > reserved.0 || latest >= Some(reserved)
+}
+
+/// Which groups were split off which.
+struct Families<'a> {
+    census: &'a Census,
+    /// By parent, oldest first.
+    children: BTreeMap<GroupId, Vec<(Parent, &'a GroupKey)>>,
+}
+
+impl<'a> Families<'a> {
+    fn new(census: &'a Census) -> Families<'a> {
+        let mut children = BTreeMap::<_, Vec<_>>::new();
+        for (parent, key) in census.groups.keys().filter_map(|key| Some((parent_of(key)?, key))) {
+            children.entry(parent.group).or_default().push((parent, key));
+        }
+        children.values_mut().for_each(|children| children.sort_by_key(|child| child.0.index));
+        Families { census, children }
+    }
+
+    fn children_of(&self, group: GroupId) -> &[(Parent, &'a GroupKey)] {
+        self.children.get(&group).map_or(&[], Vec::as_slice)
+    }
+
+    /// Whether any of a child's data lives on, or was removed on purpose. Otherwise a parent's older copy is better than none.
+    fn has_outlived_parent(&self, child: &'a GroupKey) -> bool {
+        let (mut open, mut seen) = (vec![child], BTreeSet::new());
+        while let Some(key) = open.pop() {
+            let survivors = &self.census.groups[key];
+            if survivors.iter().any(Survivor::has_state) || is_removed(survivors) {
+                return true;
+            }
+            open.extend(self.children_of(key.0).iter().map(|child| child.1).filter(|key| seen.insert(*key)));
+        }
+        false
+    }
+
+    fn missed_splits(
+        &self,
+        group: GroupId,
+        chosen: &Survivor,
+        options: &RecoverOptions,
+    ) -> Result<Vec<(GroupId, Vec<u8>)>, RecoverError> {
+        let children = self.children_of(group);
+        let reserved_for =
+            |id: GroupId| children.iter().find(|child| child.1.0 == id).map(|child| child.0.index);
+        let is_missed = |(parent, child): &&(Parent, &'a GroupKey)| {
+            !has_cut(chosen, parent.index, reserved_for) && self.has_outlived_parent(child)
+        };
+        let argument = |(parent, key): &(Parent, &GroupKey)| {
+            let (child, crc) = (key.0, parent.argument_crc);
+            let is_right = |argument: &Vec<u8>| crc32c::crc32c(argument) == crc;
+            let declared =
+                replicas_of(self.census, group).filter_map(|known| known.membership.intent()?.split());
+            let declared =
+                declared.filter(|split| split.0 == child).map(|split| split.1.to_vec()).find(is_right);
+            let argument = declared.or_else(|| (options.split_argument)(group, child, crc).filter(is_right));
+            argument.map(|argument| (child, argument)).ok_or(RecoverError::UnknownSplit {
+                parent: group,
+                child,
+                crc,
+            })
+        };
+        children.iter().filter(is_missed).filter(|_| !mutant::RECOVERS_UNCUT.on()).map(argument).collect()
+    }
+
+    fn possible_overlaps(&self, choices: &[Choice<'_>]) -> Vec<(GroupId, GroupId)> {
+        let untraced =
+            self.children.iter().filter(|(parent, _)| replicas_of(self.census, **parent).next().is_none());
+        let orphans =
+            untraced.flat_map(|(_, children)| children).filter(|child| self.has_outlived_parent(child.1));
+        let mut pairs = Vec::new();
+        for (parent, orphan) in orphans {
+            // A child's log continues its parent's indexes.
+            let may_predate = |choice: &&Choice<'_>| {
+                parent_of(choice.key).map_or(choice.key.0, |own| own.root) == parent.root
+                    && choice.chosen.commit().index < parent.index
+            };
+            pairs.extend(choices.iter().filter(may_predate).map(|choice| (choice.key.0, orphan.0)));
+        }
+        pairs.sort_unstable();
+        pairs
+    }
+}
+
+#[cfg(test)]
+#[path = "decide_tests.rs"]
+mod tests;

@@ -1,0 +1,121 @@
+//! The choice of a survivor, and of the splits that it missed.
+
+use super::*;
+use crate::ids::CoreId;
+use crate::wire::groups::GroupOrigin;
+use crate::wire::maintenance::recovery::ReplicaReport;
+
+const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
+const PARENT: GroupId = GroupId(1);
+const CHILD: GroupId = GroupId(100);
+const RESERVED_AT: LogIndex = LogIndex(20);
+
+fn five_voters() -> Membership {
+    Membership::founding(&[1, 2, 3, 4, 5].map(NodeId)).unwrap()
+}
+
+/// `terms`: the commit index and the ends of the later terms, each as (term, index).
+fn survivor(node: u32, terms: &[(u64, u64)], intent: Option<Intent>) -> Survivor {
+    let membership = five_voters().with_intent(intent).encode();
+    let report =
+        ReplicaReport { number: 1, lowest: 1, terms: terms.to_vec(), membership, ..Default::default() };
+    Survivor::new((NodeId(node), CoreId(0)), report)
+}
+
+fn child_key(child: GroupId, parent: GroupId, index: LogIndex) -> GroupKey {
+    let parent = Some(Parent { group: parent, root: PARENT, index, argument_crc: crc32c::crc32c(b"m") });
+    let mut origin = Vec::new();
+    GroupOrigin { founders: five_voters().voters().to_vec(), parent }.encode(&mut origin);
+    (child, origin)
+}
+
+fn plan(
+    groups: Vec<(GroupKey, Vec<Survivor>)>,
+    options: &RecoverOptions,
+) -> Result<RecoveryPlan, RecoverError> {
+    let census = Census { groups: groups.into_iter().collect(), ..Census::default() };
+    decide(&census, &BTreeSet::new(), &NODES, options).map(|decision| decision.plan)
+}
+
+fn plan_one(survivors: Vec<Survivor>) -> GroupRecovery {
+    plan(vec![((PARENT, Vec::new()), survivors)], &RecoverOptions::new(&[])).unwrap().groups.remove(0)
+}
+
+fn plan_split(
+    parent: Survivor,
+    child: Survivor,
+    options: &RecoverOptions,
+) -> Result<RecoveryPlan, RecoverError> {
+    plan(
+        vec![((PARENT, Vec::new()), vec![parent]), (child_key(CHILD, PARENT, RESERVED_AT), vec![child])],
+        options,
+    )
+}
+
+#[test]
+fn applied_entry_beats_a_newer_uncommitted_one() {
+    let planned = plan_one(vec![survivor(1, &[(2, 2)], None), survivor(2, &[(1, 1), (3, 2)], None)]);
+    assert_eq!((planned.node, planned.voters), (NodeId(1), NODES.to_vec()));
+}
+
+#[test]
+fn uncommitted_tail_is_kept() {
+    let planned = plan_one(vec![survivor(1, &[(2, 5)], None), survivor(2, &[(1, 1), (2, 9)], None)]);
+    assert_eq!((planned.node, planned.commit, planned.last), (NodeId(2), LogIndex(5), LogIndex(9)));
+}
+
+#[test]
+fn hindered_survivor_is_passed_over_and_the_plan_shows_the_loss() {
+    let mut best = survivor(1, &[(2, 9)], None);
+    best.report.hindrance = Some("its store is damaged".into());
+    let planned = plan_one(vec![best.clone(), survivor(2, &[(2, 5)], None)]);
+    assert_eq!((planned.node, planned.commit, planned.last), (NodeId(2), LogIndex(9), LogIndex(5)));
+    let alone = plan(vec![((PARENT, Vec::new()), vec![best])], &RecoverOptions::new(&[]));
+    assert!(matches!(alone, Err(RecoverError::Hindered { node: NodeId(1), .. })));
+}
+
+#[test]
+fn parent_that_missed_a_split_needs_its_argument() {
+    let (parent, child) = (survivor(1, &[(2, 10)], None), survivor(2, &[(2, 30)], None));
+    let mut options = RecoverOptions::new(&[]);
+    options.split_argument = Box::new(|_, _, _| Some(b"x".to_vec()));
+    let wrong = plan_split(parent.clone(), child.clone(), &options);
+    assert!(matches!(wrong, Err(RecoverError::UnknownSplit { parent: PARENT, child: CHILD, .. })));
+    options.split_argument = Box::new(|_, _, _| Some(b"m".to_vec()));
+    assert_eq!(plan_split(parent, child, &options).unwrap().groups[0].cuts, [CHILD]);
+}
+
+#[test]
+fn reservation_supplies_the_argument() {
+    let parent = survivor(1, &[(2, 20)], Some(Intent::Reserve { child: CHILD, argument: b"m".to_vec() }));
+    let planned = plan_split(parent, survivor(2, &[(2, 30)], None), &RecoverOptions::new(&[])).unwrap();
+    assert_eq!(planned.groups[0].cuts, [CHILD]);
+}
+
+#[test]
+fn empty_child_depends_on_how_far_its_parent_got() {
+    let with = |parent| plan_split(parent, survivor(1, &[(0, 0)], None), &RecoverOptions::new(&[])).unwrap();
+    assert_eq!(with(survivor(1, &[(2, 10)], None)).unborn, [CHILD]);
+    let split = Intent::Split { child: CHILD, argument: b"m".to_vec(), reserved_at: RESERVED_AT };
+    assert_eq!(with(survivor(1, &[(2, 20), (2, 21)], Some(split))).groups[1].from_parent, Some(PARENT));
+    let mut past = survivor(1, &[(2, 40)], None);
+    past.report.committed_membership = 25;
+    assert_eq!(with(past).without_survivor, [CHILD]);
+}
+
+#[test]
+fn group_without_state_starts_empty_only_on_request() {
+    let groups = || vec![((PARENT, Vec::new()), vec![survivor(1, &[(0, 0)], None)])];
+    let mut options = RecoverOptions::new(&[]);
+    let planned = plan(groups(), &options).unwrap();
+    assert_eq!((planned.without_survivor, planned.groups), (vec![PARENT], Vec::new()));
+    options.discard_lost_groups = true;
+    assert_eq!(plan(groups(), &options).unwrap().groups[0].last, LogIndex(0));
+}
+
+#[test]
+fn grandchild_of_an_untraced_group_is_reported() {
+    let orphan = (child_key(GroupId(101), CHILD, LogIndex(50)), vec![survivor(2, &[(2, 60)], None)]);
+    let groups = vec![((PARENT, Vec::new()), vec![survivor(1, &[(2, 10)], None)]), orphan];
+    assert_eq!(plan(groups, &RecoverOptions::new(&[])).unwrap().may_overlap, [(PARENT, GroupId(101))]);
+}
