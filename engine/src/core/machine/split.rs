@@ -61,6 +61,11 @@ pub(crate) fn apply_split<M: StateMachine>(
     membership: &Membership,
 ) -> Result<Option<Seed>, String> {
     let Some(Intent::Split { child, argument, reserved_at }) = membership.intent() else { return Ok(None) };
+    let is_forced = *reserved_at == LogIndex(0);
+    if is_forced && !machine.accepts_split(slot, argument) {
+        // An interrupted recovery has made this cut, or the group has none of that data.
+        return Ok(None);
+    }
     let parent_bytes = machine.state_bytes(slot);
     let state = match machine.split_in_memory(slot, *child, argument) {
         Some(loading) => SeedState::Built(Box::new(loading)),
@@ -70,7 +75,7 @@ pub(crate) fn apply_split<M: StateMachine>(
                 .ok_or_else(|| format!("it cannot split off group {child}"))?,
         ),
     };
-    if *reserved_at == LogIndex(0) {
+    if is_forced {
         return Ok(None);
     }
     let sessions = if mutant::SPLIT_DROPS_SESSIONS.on() { Vec::new() } else { sessions.encoded(slot) };

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logdrive_shard::{
-    GroupId, Intent, LogEnd, LogIndex, MEMBERS_MAX, Membership, NodeId, ReplicaNumber, VOTERS_MAX,
+    GroupId, Intent, LogEnd, LogIndex, MEMBERS_MAX, Membership, NodeId, ReplicaNumber,
+    SPLIT_ARGUMENT_BYTES_MAX, VOTERS_MAX,
 };
 
 use super::survey::{Census, GroupKey, Survivor, parent_of};
@@ -47,6 +48,7 @@ impl Choice<'_> {
             node: self.chosen.node(),
             last: self.chosen.last().index,
             commit: known_commit(self.survivors).index,
+            old_voters: self.chosen.membership.voters().to_vec(),
             voters: self.voters.clone(),
             cuts: self.cuts.iter().map(|cut| cut.0).collect(),
             from_parent: None,
@@ -85,7 +87,7 @@ pub(super) fn decide<'a>(
         let empty = (is_configured && options.discard_lost_groups).then(|| place_empty(key.0, survivors));
         match chosen.or(empty) {
             Some(chosen) => {
-                let cuts = families.missed_splits(key.0, chosen, options)?;
+                let cuts = families.missed_splits(key, chosen, options, &mut decision.plan.may_overlap)?;
                 decision.choices.push(continue_from(key, chosen, survivors, cuts, nodes));
             }
             None if !is_configured => stateless.push((key, &survivors[..])),
@@ -96,7 +98,6 @@ pub(super) fn decide<'a>(
     for (key, survivors) in stateless {
         decide_stateless(&mut decision, census, key, survivors, options);
     }
-    decision.plan.may_overlap = families.possible_overlaps(&decision.choices);
     decision.plan.groups.sort_by_key(|planned| planned.group);
     decision.plan.without_survivor.sort_unstable();
     decision.plan.survivors = nodes.to_vec();
@@ -214,7 +215,7 @@ fn decide_stateless<'a>(
     });
     let is_lost = match recovered {
         Some((_, choice)) if choice.cuts.iter().any(|cut| cut.0 == key.0) => true,
-        Some((parent, choice)) if !has_cut(choice.chosen, parent.index, |_| None) => {
+        Some((parent, choice)) if !has_cut(choice.chosen, parent.index) => {
             decision.plan.unborn.push(key.0);
             return decision.discards.push(key);
         }
@@ -243,19 +244,10 @@ fn replicas_of(census: &Census, group: GroupId) -> impl Iterator<Item = &Survivo
     from.take_while(move |(key, _)| key.0 == group).flat_map(|(_, survivors)| survivors)
 }
 
-/// Whether a parent's log has the split that was reserved at `reserved`. `reserved_for` gives that index for another child.
-fn has_cut(
-    parent: &Survivor,
-    reserved: LogIndex,
-    reserved_for: impl Fn(GroupId) -> Option<LogIndex>,
-) -> bool {
-    let latest = match parent.membership.intent() {
-        // An earlier recovery was interrupted between its cuts.
-        Some(Intent::Split { child, reserved_at: LogIndex(0), .. }) => reserved_for(*child),
-        Some(Intent::Split { reserved_at, .. }) => Some(*reserved_at),
-        _ => None,
-    };
-    parent.report.committed_membership > reserved.0 || latest >= Some(reserved)
+/// Whether a parent's log has the split that was reserved at `reserved`.
+fn has_cut(parent: &Survivor, reserved: LogIndex) -> bool {
+    parent.report.committed_membership > reserved.0
+        || matches!(parent.membership.intent(), Some(Intent::Split { reserved_at, .. }) if *reserved_at >= reserved)
 }
 
 /// Which groups were split off which.
@@ -263,6 +255,8 @@ struct Families<'a> {
     census: &'a Census,
     /// By parent, oldest first.
     children: BTreeMap<GroupId, Vec<(Parent, &'a GroupKey)>>,
+    /// The living groups whose parent has left no trace on any survivor.
+    orphans: Vec<(Parent, &'a GroupKey)>,
 }
 
 impl<'a> Families<'a> {
@@ -272,7 +266,12 @@ impl<'a> Families<'a> {
             children.entry(parent.group).or_default().push((parent, key));
         }
         children.values_mut().for_each(|children| children.sort_by_key(|child| child.0.index));
-        Families { census, children }
+        let families = Families { census, children, orphans: Vec::new() };
+        let untraced =
+            families.children.iter().filter(|(parent, _)| replicas_of(census, **parent).next().is_none());
+        let orphans =
+            untraced.flat_map(|(_, children)| children).filter(|child| families.has_outlived_parent(child.1));
+        Families { orphans: orphans.copied().collect(), ..families }
     }
 
     fn children_of(&self, group: GroupId) -> &[(Parent, &'a GroupKey)] {
@@ -292,51 +291,48 @@ impl<'a> Families<'a> {
         false
     }
 
+    /// The cuts that a survivor lacks, oldest first.
     fn missed_splits(
         &self,
-        group: GroupId,
+        key: &GroupKey,
         chosen: &Survivor,
         options: &RecoverOptions,
+        may_overlap: &mut Vec<(GroupId, GroupId)>,
     ) -> Result<Vec<(GroupId, Vec<u8>)>, RecoverError> {
-        let children = self.children_of(group);
-        let reserved_for =
-            |id: GroupId| children.iter().find(|child| child.1.0 == id).map(|child| child.0.index);
-        let is_missed = |(parent, child): &&(Parent, &'a GroupKey)| {
-            !has_cut(chosen, parent.index, reserved_for) && self.has_outlived_parent(child)
+        let (group, mut cuts) = (key.0, Vec::new());
+        let ask = |child, crc| {
+            (options.split_argument)(group, child, crc)
+                .filter(|argument| argument.len() <= SPLIT_ARGUMENT_BYTES_MAX)
         };
-        let argument = |(parent, key): &(Parent, &GroupKey)| {
+        for &(parent, key) in self.children_of(group) {
+            if has_cut(chosen, parent.index) || !self.has_outlived_parent(key) || mutant::RECOVERS_UNCUT.on()
+            {
+                continue;
+            }
             let (child, crc) = (key.0, parent.argument_crc);
-            let is_right = |argument: &Vec<u8>| crc32c::crc32c(argument) == crc;
             let declared =
                 replicas_of(self.census, group).filter_map(|known| known.membership.intent()?.split());
-            let declared =
-                declared.filter(|split| split.0 == child).map(|split| split.1.to_vec()).find(is_right);
-            let argument = declared.or_else(|| (options.split_argument)(group, child, crc).filter(is_right));
-            argument.map(|argument| (child, argument)).ok_or(RecoverError::UnknownSplit {
-                parent: group,
+            let mut declared = declared.filter(|split| split.0 == child && crc32c::crc32c(split.1) == crc);
+            let argument = declared.next().map(|split| split.1.to_vec()).or_else(|| ask(child, crc));
+            cuts.push((
+                parent.index,
                 child,
-                crc,
-            })
-        };
-        children.iter().filter(is_missed).filter(|_| !mutant::RECOVERS_UNCUT.on()).map(argument).collect()
-    }
-
-    fn possible_overlaps(&self, choices: &[Choice<'_>]) -> Vec<(GroupId, GroupId)> {
-        let untraced =
-            self.children.iter().filter(|(parent, _)| replicas_of(self.census, **parent).next().is_none());
-        let orphans =
-            untraced.flat_map(|(_, children)| children).filter(|child| self.has_outlived_parent(child.1));
-        let mut pairs = Vec::new();
-        for (parent, orphan) in orphans {
-            // A child's log continues its parent's indexes.
-            let may_predate = |choice: &&Choice<'_>| {
-                parent_of(choice.key).map_or(choice.key.0, |own| own.root) == parent.root
-                    && choice.chosen.commit().index < parent.index
-            };
-            pairs.extend(choices.iter().filter(may_predate).map(|choice| (choice.key.0, orphan.0)));
+                argument.ok_or(RecoverError::UnknownSplit { parent: group, child, crc })?,
+            ));
         }
-        pairs.sort_unstable();
-        pairs
+        let root = parent_of(key).map_or(group, |own| own.root);
+        // A child's log continues its parent's indexes, so a survivor that is past the orphan's split is past all earlier ones.
+        let may_predate = |orphan: &&(Parent, &GroupKey)| {
+            orphan.0.root == root && chosen.commit().index < orphan.0.index && orphan.1 != key
+        };
+        for (parent, orphan) in self.orphans.iter().filter(may_predate) {
+            match ask(orphan.0, parent.argument_crc) {
+                Some(argument) => cuts.push((parent.index, orphan.0, argument)),
+                None => may_overlap.push((group, orphan.0)),
+            }
+        }
+        cuts.sort_unstable();
+        Ok(cuts.into_iter().map(|(_, child, argument)| (child, argument)).collect())
     }
 }
 

@@ -78,7 +78,6 @@ fn hindered_survivor_is_passed_over_and_the_plan_shows_the_loss() {
 fn parent_that_missed_a_split_needs_its_argument() {
     let (parent, child) = (survivor(1, &[(2, 10)], None), survivor(2, &[(2, 30)], None));
     let mut options = RecoverOptions::new(&[]);
-    options.split_argument = Box::new(|_, _, _| Some(b"x".to_vec()));
     let wrong = plan_split(parent.clone(), child.clone(), &options);
     assert!(matches!(wrong, Err(RecoverError::UnknownSplit { parent: PARENT, child: CHILD, .. })));
     options.split_argument = Box::new(|_, _, _| Some(b"m".to_vec()));

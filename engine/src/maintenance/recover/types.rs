@@ -18,7 +18,8 @@ pub struct RecoverOptions {
     /// Gives up the groups that have no survivor. A configured group starts again as empty, and a dynamic one is removed.
     pub discard_lost_groups: bool,
     /// A parent whose survivor missed a split has to be cut again. The engine keeps only a checksum of the argument, so it asks here.
-    /// Without an answer, the recovery fails before it changes anything.
+    /// Without an answer, there is no plan. It also asks about relatives whose parent has left no trace: see
+    /// [`RecoveryPlan::may_overlap`]. A cut that `accepts_split` refuses is skipped.
     pub split_argument: SplitArgument,
     /// How long the chosen survivor may fail to apply its log or to write its snapshot; 30 s by default.
     pub patience: Duration,
@@ -63,8 +64,8 @@ pub struct RecoveryPlan {
     pub without_survivor: Vec<GroupId>,
     /// The children of splits that the parent's survivor has not reached. Their splits are called off, and the parents keep the data.
     pub unborn: Vec<GroupId>,
-    /// Pairs of a recovered group and a relative whose parent left no trace. If the first missed that parent's split, both now have
-    /// the same data, which only the program can tell.
+    /// Pairs of a recovered group and a relative whose parent left no trace, and for which no argument was given. If the first missed
+    /// that parent's split, both have the same data, which only the program can tell.
     pub may_overlap: Vec<(GroupId, GroupId)>,
 }
 
@@ -81,6 +82,8 @@ pub struct GroupRecovery {
     /// The highest index that a survivor knows to be committed. Entries after it are kept, although they may never have been
     /// acknowledged. It is beyond `last` only if a better survivor cannot be used.
     pub commit: LogIndex,
+    /// The voters according to that log.
+    pub old_voters: Vec<NodeId>,
     /// The voters once the other survivors have its snapshot.
     pub voters: Vec<NodeId>,
     /// The children whose splits that log lacks. Their data is cut out of it.
@@ -135,7 +138,7 @@ pub enum RecoverError {
         /// What that node reports.
         why: String,
     },
-    /// [`RecoverOptions::split_argument`] gave no argument with the right checksum.
+    /// [`RecoverOptions::split_argument`] gave no argument.
     #[error(
         "the survivor of group {parent} missed the split of group {child}, and would hold that group's data too: supply the split's \
          argument, whose CRC-32C is {crc:#010x}"

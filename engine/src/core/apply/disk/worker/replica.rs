@@ -149,7 +149,9 @@ impl Replica {
                 }
                 EntryKind::Config => {
                     // A configuration is alone in its batch.
-                    if let Some(Intent::Split { child, argument, .. }) = Membership::decode(payload)?.intent()
+                    if let Some(Intent::Split { child, argument, reserved_at }) =
+                        Membership::decode(payload)?.intent()
+                        && (reserved_at.0 > 0 || machine.accepts_split(&self.handle, argument))
                     {
                         machine.split(&mut self.handle, *child, argument)?;
                     }
