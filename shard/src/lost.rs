@@ -119,6 +119,20 @@ impl Group {
         self.cold.is_distrustful = true;
     }
 
+    /// Keeps this member from campaigning until a leader has confirmed or replaced its log. Entries up to `term` do not count as that.
+    /// Call it before the first step, if the member may have forgotten anything.
+    #[doc(hidden)]
+    pub fn await_leader<S: Sink>(&mut self, env: &mut Env<'_, S>, term: Term) {
+        let (mut lost, term) = (self.lost(), self.term.max(term));
+        if lost.log.is_some_and(|floor| floor.term >= term && floor.index > self.tail.last) {
+            return;
+        }
+        lost.log = Some(LogEnd { term, index: LogIndex(u64::MAX) });
+        self.cold.recovering = Recovering::new(lost).into();
+        self.flags.set(Flags::LOST);
+        self.save(env);
+    }
+
     fn distrusts_configuration(&self) -> bool {
         self.cold.is_distrustful && self.lost().log.is_some()
     }

@@ -230,7 +230,7 @@ pub enum Error {
     /// appended. The error clears once the group has a leader. It may persist if a majority of the copies
     /// are damaged.
     #[error(
-        "the group's log is damaged on this node and it has no leader; nothing was appended. Check the \
+        "the group's log is damaged on this node or awaits a recovery, and it has no leader; nothing was appended. Check the \
          group's status on every node: if a majority of the copies are damaged, see docs/failures.md"
     )]
     GroupCorrupt,

@@ -11,7 +11,7 @@ use super::files::{Files, Format};
 use super::level::{LEVEL_MAX, LEVEL_MIN};
 use super::log_ends::LogEnds;
 use super::saved_nodes::{WITH_HINTS, WITH_REMOVED};
-use super::{NodeError, PeersMemory, Placement, Roster, SavedNodes};
+use super::{NodeError, PeersMemory, Placement, Roster, SavedNodes, copy};
 
 /// Version 2 adds boot names and version 3 adds the feature level. Level 1 is written as version 2, so a
 /// level-1 build can open a directory at that level only.
@@ -134,6 +134,29 @@ impl<D: Disk> NodeDirectory<D> {
         // Reserve space for the rest of this start and for the next one.
         [&NODES, &PEERS, &ENDS].into_iter().for_each(|format| files.keep_spare(format));
         Ok(NodeDirectory { files, identity, level, placement, saved_nodes, peers, ends })
+    }
+
+    /// Adopts the directory as one of the copies called `name`, unless that has happened before. Without a name, it finishes an
+    /// adoption that was interrupted. Returns whether the groups await their recovery. Call it before any handshake.
+    pub(crate) fn adopt_copy(&mut self, name: Option<&str>) -> Result<bool, NodeError> {
+        let wanted = name.map(|name| copy::incarnation(name, self.identity.node));
+        if let Some(incarnation) = wanted.filter(|wanted| *wanted != self.identity.incarnation) {
+            // All copies are started with this build, and older ones would not hold the groups back.
+            self.raise_level(LEVEL_MAX)?;
+            copy::begin(&mut self.files, incarnation)?;
+        }
+        let Some(incarnation) = copy::read(&mut self.files)? else { return Ok(false) };
+        if incarnation != self.identity.incarnation {
+            self.save_peers(&PeersMemory::default())?;
+            self.identity.incarnation = incarnation;
+            write_identity(&mut self.files, &self.identity, self.level)?;
+        }
+        Ok(true)
+    }
+
+    /// Durably records that the groups of an adopted copy are recovered.
+    pub(crate) fn end_copy(&mut self) -> Result<(), NodeError> {
+        copy::end(&mut self.files)
     }
 
     /// The level of the cluster, as far as this node knows: see [`LEVEL_MAX`].

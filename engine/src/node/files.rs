@@ -160,6 +160,15 @@ impl<D: Disk> Files<D> {
         Ok(())
     }
 
+    /// Durably removes a file, if it exists.
+    pub(super) fn remove(&mut self, format: &Format) -> Result<(), NodeError> {
+        if self.lengths(format)?.0.is_some() {
+            self.run(Op::Unlink { name: format.name.to_owned() })?;
+            self.has_durable_names = false;
+        }
+        self.sync_names()
+    }
+
     fn sync_names(&mut self) -> Result<(), NodeError> {
         if !self.has_durable_names {
             self.run(Op::SyncDir)?;

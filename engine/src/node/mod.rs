@@ -9,6 +9,7 @@
 //! nodes       the founders; nodes added or removed since; address hints for other nodes
 //! peers       for each peer: incarnation, boot counter and name, durable ends of its logs
 //! ends        where the logs ended at the start of each recent boot
+//! copy        only from a start from copies until their recovery: the new incarnation
 //! applying    the entries being applied, and those that killed the process (`core/machine/crash_marker.rs`; not managed here)
 //! core-N/     the log of core N (not managed by this module)
 //! ```
@@ -24,6 +25,7 @@
 //! | `identity` | 3 | 1a3a87b, at level 2 | the feature level |
 //! | `nodes` | 2 | 1a3a87b, at level 2 | address versions and hints |
 //! | `nodes` | 3 | 766872d, at level 3 | removed nodes; from level 5, more than 64 added ones |
+//! | `copy` | 1 | not released yet, at level 6 | |
 //! | `applying` | 1 | e4f0a67, at any level; older builds ignore it, and it may be deleted while the node is down | |
 //!
 //! The feature level (`level.rs`) selects the versions to write, so a node can roll back to its previous
@@ -44,6 +46,7 @@
 //! Deliberately absent: clocks and entropy. The incarnation and the boot name are arguments.
 
 mod admission;
+mod copy;
 mod directory;
 mod error;
 mod files;

@@ -84,7 +84,7 @@ pub enum Reject {
     #[error(
         "node {node} is in boot {found}, but was already seen in boot {remembered}: its data directory is \
          an older copy (a restored backup?) and may have lost votes and acknowledged entries. Restore its \
-         latest directory, or replace it with a new member with a new id"
+         latest directory, or replace it with a new member with a new id. If all nodes are copies, see docs/backup.md"
     )]
     OlderBoot {
         /// The affected node.
@@ -99,7 +99,7 @@ pub enum Reject {
     #[error(
         "boot {boot} of node {node} was known as {remembered}, but is now {found}: its data directory is \
          an older copy (a restored backup?) and may have lost votes and acknowledged entries. Restore its \
-         latest directory, or replace it with a new member with a new id"
+         latest directory, or replace it with a new member with a new id. If all nodes are copies, see docs/backup.md"
     )]
     OtherBoot {
         /// The affected node.
@@ -115,7 +115,8 @@ pub enum Reject {
     #[error(
         "node {node} had data directory {remembered:#x} and now has {found:#x}: the old one was wiped or \
          swapped, along with its votes and acknowledged entries. Restore the old directory, or replace \
-         the node with a new member with a new id"
+         the node with a new member with a new id. In a cluster that is started from copies, give every node the \
+         same `--from-copies` name"
     )]
     OtherIncarnation {
         /// The affected node.
@@ -129,7 +130,8 @@ pub enum Reject {
     #[error(
         "the log of core {core} of node {node} ended at {found} after a restart, but was durable up to \
          {acknowledged}: it has lost acknowledged entries (a restored backup, or a disk that ignores \
-         flushes). Restore the node's latest directory, or replace it with a new member with a new id"
+         flushes). Restore the node's latest directory, or replace it with a new member with a new id. If all nodes \
+         are copies, see docs/backup.md"
     )]
     LostData {
         /// The affected node.

@@ -43,6 +43,7 @@ pub(crate) struct NodeStatus {
     pub(crate) cores: Vec<(CoreStatus, CoreHealth)>,
     pub(crate) peers: Vec<PeerStatus>,
     pub(crate) uptime_s: u64,
+    pub(crate) awaits_recovery: bool,
     /// Memory in use, bytes.
     pub(crate) memory_bytes: u64,
     /// Resident bytes, including memory that the allocator retains.
@@ -346,6 +347,7 @@ struct StatusJson<'a> {
     level: u16,
     /// The highest level that this version supports.
     level_max: u16,
+    awaits_recovery: bool,
     warnings: Vec<String>,
     security: crate::security::Report,
 }
@@ -381,6 +383,7 @@ pub(crate) fn status_json<B: Backend>(context: &CoreContext<B>, status: &NodeSta
         runtime: status.runtime,
         level: status.level,
         level_max: LEVEL_MAX,
+        awaits_recovery: status.awaits_recovery,
         warnings: context.shared.observer.as_ref().map(|observer| observer.warnings()).unwrap_or_default(),
     };
     serde_json::to_vec(&json).expect("numbers and strings always serialize")

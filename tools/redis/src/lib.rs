@@ -79,7 +79,7 @@ use logdrive_shard::NodeId;
 pub use observer::{ClientMeter, ClientStats, Observer};
 pub use scripts::{Machine, StoreGroup, StoreMachine};
 #[doc(hidden)]
-pub use start::start_engine;
+pub use start::{start_engine, start_engine_with_options};
 
 use crate::security::Security;
 use backend::Topology;

@@ -390,6 +390,7 @@ impl Server {
                 resident_bytes: memory::resident_bytes(),
                 runtime: server.client.counters(),
                 level: server.client.level(),
+                awaits_recovery: server.client.awaits_recovery(),
             };
             let mut state = server.state.borrow_mut();
             for (key, seq) in wanted {

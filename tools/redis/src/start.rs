@@ -19,7 +19,17 @@ pub fn start_engine(
     services: Vec<Box<Service>>,
 ) -> Result<Engine, StartError> {
     let mut options = StartOptions::default();
-    (options.tls, options.services, options.glommio) = (Some(tls), services, false);
+    (options.tls, options.services) = (Some(tls), services);
+    start_engine_with_options(settings, store, options)
+}
+
+/// As [`start_engine`], with options. It turns glommio off.
+pub fn start_engine_with_options(
+    settings: NodeSettings,
+    store: Option<Arc<KvStore>>,
+    mut options: StartOptions,
+) -> Result<Engine, StartError> {
+    options.glommio = false;
     match store {
         Some(store) => Engine::start_on_disk_with_options(settings, StoreMachine::new(store), options),
         None => Engine::start_with_options(settings, |_| WithCatalog::new(Machine::new()), options),

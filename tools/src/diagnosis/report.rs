@@ -23,6 +23,8 @@ pub(crate) struct Report {
     pub(crate) cores_silent: u16,
     pub(crate) draining: bool,
     pub(crate) serves_metrics: bool,
+    /// The node was started from a copy of its directory, and the cluster is not recovered yet.
+    pub(crate) awaits_recovery: bool,
     pub(crate) clients_listen: Option<std::net::SocketAddr>,
     /// The settings that should be the same on every node, by key.
     pub(crate) settings: BTreeMap<String, String>,

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 
 use logdrive::core::{CoreId, Fatal};
 use logdrive::node::NodeError;
-use logdrive::runtime::{Hooks, StartError};
+use logdrive::runtime::{Hooks, StartError, StartOptions};
 use logdrive_catalog::CatalogService;
 use logdrive_redis::{FrontDoorError, ServiceOptions, memory};
 
@@ -64,6 +64,12 @@ pub(crate) struct Args {
     /// or add it with `logdrive group`.
     #[arg(long, conflicts_with = "bootstrap")]
     join: bool,
+    /// Start from a copy of the data directory, such as a volume snapshot, together with copies of the other nodes.
+    ///
+    /// Give all nodes the same NAME, and one that the cluster has not had before, such as the date. They serve nothing until you run
+    /// `logdrive recover`, and never again connect to nodes that knew the originals. A later start with the same NAME is an ordinary one.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["bootstrap", "join", "check"], value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    from_copies: Option<String>,
     /// Validate the configuration and exit.
     #[arg(long, conflicts_with_all = ["bootstrap", "join"])]
     check: bool,
@@ -118,7 +124,9 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let frontend = logdrive_redis::service_with_options(config.frontend, options);
     let services = vec![frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
     let prefaulter = prefault::Prefaulter::start(cores, memory_bytes_max);
-    let engine = logdrive_redis::start_engine(config.engine, tls, store, services);
+    let mut options = StartOptions::default();
+    (options.tls, options.services, options.from_copies) = (Some(tls), services, args.from_copies.clone());
+    let engine = logdrive_redis::start_engine_with_options(config.engine, store, options);
     drop(prefaulter);
     let engine = engine.map_err(|error| start_failure(&error))?;
     engine.set_state_room(room);

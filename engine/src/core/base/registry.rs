@@ -1,6 +1,7 @@
 //! Which core of a node has each dynamic group.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock};
 
 use logdrive_shard::{GroupId, NodeId};
@@ -21,6 +22,8 @@ pub struct GroupRegistry {
     pub(in crate::core) room: NodeRoom,
     /// The nodes that have left the cluster for good, as of the latest request to remove a group.
     removed_nodes: RwLock<Vec<NodeId>>,
+    /// The node was started from a copy of its directory, and the cluster is not recovered yet.
+    awaits_recovery: AtomicBool,
 }
 
 /// Every request looks its group up, so the cores must not all meet at one lock.
@@ -47,6 +50,7 @@ impl GroupRegistry {
             stripes: (0..STRIPES).map(|_| Stripe::default()).collect(),
             room: NodeRoom::default(),
             removed_nodes: RwLock::default(),
+            awaits_recovery: AtomicBool::new(false),
         }
     }
 
@@ -56,6 +60,14 @@ impl GroupRegistry {
 
     pub(crate) fn is_removed(&self, node: NodeId) -> bool {
         self.removed_nodes.read().unwrap_or_else(PoisonError::into_inner).contains(&node)
+    }
+
+    pub(crate) fn set_awaits_recovery(&self, awaits: bool) {
+        self.awaits_recovery.store(awaits, Ordering::Release);
+    }
+
+    pub(crate) fn awaits_recovery(&self) -> bool {
+        self.awaits_recovery.load(Ordering::Acquire)
     }
 
     pub(crate) fn set_state_room(&self, gauge: impl Fn() -> StateRoom + Send + 'static) {

@@ -7,6 +7,7 @@ use logdrive_wal::Disk;
 
 use crate::api::{Error, GroupCounters, GroupEvent, GroupOperation, StateMachine, StateRoom};
 use crate::core::base::registry::GroupRegistry;
+use crate::core::dynamic::procedures::copies::begin_copy;
 use crate::core::dynamic::procedures::damage::has_unknown_losses;
 use crate::core::dynamic::procedures::inquiry::set_removed_nodes;
 use crate::core::dynamic::procedures::observe::{group_counters, take_group_events};
@@ -31,6 +32,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Names the nodes that have left the cluster for good. It holds for all cores that share this one's registry.
     pub fn set_removed_nodes(&self, nodes: Vec<NodeId>) {
         set_removed_nodes(&self.host.dynamic, nodes);
+    }
+
+    /// Keeps all groups from electing leaders until a recovery has ended, because the disks are an outdated copy. Call it after
+    /// [`Core::set_registry`] and before any event, at every start until then.
+    #[doc(hidden)]
+    pub fn await_recovery(&mut self) {
+        begin_copy(&mut self.host);
     }
 
     /// Takes the events since the last call. The first call starts recording them, so call it after every turn from then on. Leaders

@@ -215,6 +215,11 @@ impl CoreClient {
         operate(self.base().node.clone(), group, operation).await
     }
 
+    /// Whether the node was started [from a copy](crate::runtime::StartOptions::from_copies), and the cluster is not recovered yet.
+    pub fn awaits_recovery(&self) -> bool {
+        self.base().node.registry.awaits_recovery()
+    }
+
     /// Carries out a request of a [`Transport`](crate::maintenance::Transport) on this node, and returns its reply. Such requests can
     /// read all data and remove nodes, so take them only from administrators. An invalid one fails with `QueryFailed`.
     pub async fn maintain(&self, request: Vec<u8>) -> Result<Vec<u8>, Error> {

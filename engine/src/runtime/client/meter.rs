@@ -35,12 +35,15 @@ pub struct Reading {
     pub counters: RuntimeCounters,
     /// The cluster's level.
     pub level: u16,
+    /// See [`CoreClient::awaits_recovery`](crate::runtime::CoreClient::awaits_recovery).
+    pub awaits_recovery: bool,
 }
 
 impl Reading {
     pub(crate) fn new(node: &Node, cores: Vec<CoreReading>) -> Reading {
         Reading {
             cores,
+            awaits_recovery: node.registry.awaits_recovery(),
             nodes: node.known_nodes.nodes().to_vec(),
             peers: node.peer_status(),
             dial_errors: node

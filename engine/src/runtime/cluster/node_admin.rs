@@ -17,6 +17,7 @@ use crate::runtime::shared::inbox::{InboxItem, Outcome};
 use crate::runtime::shared::node::Node;
 use crate::runtime::task::core_task::CoreTask;
 use crate::wire::maintenance::common::Exclude;
+use crate::wire::maintenance::copies::EndCopy;
 use crate::wire::maintenance::{LEVEL_WITH_MAINTENANCE, Request, encode};
 
 /// How many times, and at what interval, to check whether the local groups have dropped a node.
@@ -85,13 +86,21 @@ async fn try_remove(node: &Node, authenticator: &Authenticator, gone: NodeId) ->
     Ok(())
 }
 
-/// Passes a request of a backup or a recovery to the core, unless it removes nodes.
+/// Passes a request of a backup or a recovery to the core, unless it changes the data directory.
 pub(crate) fn maintain(
     task: &CoreTask,
     authenticator: &Arc<Authenticator>,
     request: &[u8],
     reply: ReplySender<Vec<Outcome>>,
 ) {
+    if task.base.node.registry.awaits_recovery() && Request::read(request).and_then(Request::question::<EndCopy>).is_some() {
+        let (node, authenticator) = (task.base.node.clone(), authenticator.clone());
+        return task.base.executor.spawn(async move {
+            let ended = authenticator.identity.end_copy().await;
+            node.registry.set_awaits_recovery(ended.is_err());
+            reply.send(vec![Ok(encode(&ended))]);
+        });
+    }
     let exclusion = Request::read(request).and_then(Request::question::<Exclude>);
     let Some(Exclude { nodes }) = exclusion.filter(|_| task.level.get() >= LEVEL_WITH_MAINTENANCE) else {
         return task.maintain(request, reply);

@@ -69,6 +69,7 @@ pub(super) enum WriterRequest {
     RemoveNode(NodeId, ReplySender<Result<(), RemoveNodeError>>),
     /// Saves a peer's gossip, and replies whether that succeeded.
     Learn(NodeId, Gossip, ReplySender<bool>),
+    EndCopy(ReplySender<Result<(), NodeError>>),
     Stop,
 }
 
@@ -110,15 +111,17 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often non-urgent changes are saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-type OpenedDirectory = Result<(Identity, Placement, SavedNodes), StartError>;
+/// The flag says whether the directory is a copy that awaits its recovery.
+type OpenedDirectory = Result<(Identity, Placement, SavedNodes, bool), StartError>;
 
 pub(super) fn run_writer(
     settings: &NodeSettings,
+    from_copies: Option<&str>,
     (peers, known): (&SharedPeers, &ClusterState),
     opened: &Sender<OpenedDirectory>,
     requests: &Receiver<WriterRequest>,
 ) {
-    let (_lock, mut directory) = match open_directory(settings) {
+    let (_lock, mut directory, is_copy) = match open_directory(settings, from_copies) {
         Ok(open) => open,
         Err(error) => {
             let _ = opened.send(Err(error));
@@ -127,7 +130,7 @@ pub(super) fn run_writer(
     };
     *peers.lock() = directory.peers().clone();
     known.refresh(&directory);
-    let found = (directory.identity(), directory.placement().clone(), directory.saved_nodes().clone());
+    let found = (directory.identity(), directory.placement().clone(), directory.saved_nodes().clone(), is_copy);
     if opened.send(Ok(found)).is_err() {
         return;
     }
@@ -155,6 +158,7 @@ pub(super) fn run_writer(
         match request {
             Ok(WriterRequest::Save(reply)) => reply.send(saved),
             Ok(WriterRequest::BeginLogs(ends, reply)) => reply.send(directory.begin_logs(&ends)),
+            Ok(WriterRequest::EndCopy(reply)) => reply.send(directory.end_copy()),
             Ok(WriterRequest::AddNode(node, reply)) => {
                 let added = add_node(&mut directory, node);
                 known.refresh(&directory);
@@ -223,7 +227,7 @@ pub(super) fn merge_gossip(saved_nodes: &mut SavedNodes, by: NodeId, gossip: &Go
     learned > 0 || saved_nodes.version() != before
 }
 
-fn open_directory(settings: &NodeSettings) -> Result<(DirectoryLock, NodeDirectory<RingDisk>), StartError> {
+fn open_directory(settings: &NodeSettings, from_copies: Option<&str>) -> Result<(DirectoryLock, NodeDirectory<RingDisk>, bool), StartError> {
     let lock = DirectoryLock::acquire(&settings.dir, LOCK_TIMEOUT)?;
     let occupied = has_subdirectories(&settings.dir)?;
     // Occasional small writes justify neither registered buffers nor probing the disk.
@@ -245,7 +249,15 @@ fn open_directory(settings: &NodeSettings) -> Result<(DirectoryLock, NodeDirecto
         boot_name: BootName(random(1).max(1)),
         occupied,
     };
-    Ok((lock, NodeDirectory::open(disk, &start)?))
+    let mut directory = NodeDirectory::open(disk, &start)?;
+    let is_copy = directory.adopt_copy(from_copies)?;
+    if is_copy {
+        tracing::warn!(
+            "this node was started from a copy of its directory, and serves nothing until the cluster is recovered: start the \
+             other copies under the same name, then run `logdrive recover`"
+        );
+    }
+    Ok((lock, directory, is_copy))
 }
 
 /// An unpredictable number, derived from the standard library's system randomness.

@@ -155,6 +155,14 @@ impl NodeIdentity {
         Ok(())
     }
 
+    /// Durably records that the groups of a copied directory are recovered.
+    pub(crate) async fn end_copy(&self) -> Result<(), String> {
+        let (sender, saved) = reply();
+        // If the writer has stopped, there is no reply.
+        let _ = self.requests.send(WriterRequest::EndCopy(sender));
+        saved.await.ok_or("the node is stopping")?.map_err(|error| error.to_string())
+    }
+
     /// Checks a peer's greeting and returns the negotiated frame version.
     ///
     /// An unknown node is accepted if its node list is at least as new as ours. Only members receive the

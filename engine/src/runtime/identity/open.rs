@@ -31,17 +31,19 @@ pub(crate) struct OpenedNode {
     pub(crate) dirs: Vec<Disks<PathBuf>>,
     pub(crate) known_nodes: Arc<KnownNodes>,
     pub(crate) level: Arc<AtomicU16>,
+    /// The directory is a copy that awaits its recovery.
+    pub(crate) is_copy: bool,
 }
 
 /// Locks and opens the data directory, creating it on a first start, and increments the boot counter. Blocks.
-pub(crate) fn open(settings: &NodeSettings) -> Result<OpenedNode, StartError> {
+pub(crate) fn open(settings: &NodeSettings, from_copies: Option<String>) -> Result<OpenedNode, StartError> {
     let (peers, known) = (Arc::new(SharedPeers::default()), Arc::new(ClusterState::default()));
     let (requests, inbox) = channel();
     let (sender, opened) = channel();
     let (thread_settings, thread_peers, thread_known) = (settings.clone(), peers.clone(), known.clone());
     let thread = std::thread::Builder::new()
         .name(format!("logdrive-{}-keeper", settings.node))
-        .spawn(move || run_writer(&thread_settings, (&thread_peers, &thread_known), &sender, &inbox))
+        .spawn(move || run_writer(&thread_settings, from_copies.as_deref(), (&thread_peers, &thread_known), &sender, &inbox))
         .map_err(|error| StartError::Directory { dir: settings.dir.clone(), error })?;
     let writer = DirectoryWriter { requests: requests.clone(), thread: Some(thread) };
     // The thread answers once, or it panicked.
@@ -49,7 +51,7 @@ pub(crate) fn open(settings: &NodeSettings) -> Result<OpenedNode, StartError> {
         let error = io::Error::other("the thread that opens the directory panicked");
         return Err(StartError::Directory { dir: settings.dir.clone(), error });
     };
-    let (identity, placement, saved_nodes) = opened?;
+    let (identity, placement, saved_nodes, is_copy) = opened?;
     let dirs = core_dirs(settings, &identity)?;
     let locations = Locations::new(&placement);
     let groups = groups(&placement, &saved_nodes.roster.founders, &settings.core);
@@ -58,7 +60,7 @@ pub(crate) fn open(settings: &NodeSettings) -> Result<OpenedNode, StartError> {
     let (cores, names) = (settings.cores, OnceLock::new());
     let memory =
         NodeIdentity { identity, names, cores, known_nodes: known_nodes.clone(), peers, known, requests };
-    Ok(OpenedNode { identity, memory, writer, locations, groups, dirs, known_nodes, level })
+    Ok(OpenedNode { identity, memory, writer, locations, groups, dirs, known_nodes, level, is_copy })
 }
 
 /// Computes each core's groups. Every group has a slot on every node, so any node

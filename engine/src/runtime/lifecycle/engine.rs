@@ -154,14 +154,14 @@ impl Engine {
     fn start_erased(
         settings: NodeSettings,
         machine: NodeMachine,
-        StartOptions { tls, services, glommio, wrap_log_disk }: StartOptions,
+        StartOptions { tls, services, glommio, from_copies, wrap_log_disk }: StartOptions,
     ) -> Result<Engine, StartError> {
         check(&settings)?;
         check_memlock(&settings, glommio)?;
         // Check for io_uring before touching the directory, and before glommio panics over it.
         logdrive_wal::RingDisk::check_available().map_err(|error| StartError::ring(0, error))?;
-        let OpenedNode { identity, memory, writer, locations, mut groups, dirs, known_nodes, level } =
-            open(&settings)?;
+        let OpenedNode { identity, memory, writer, locations, mut groups, dirs, known_nodes, level, is_copy } =
+            open(&settings, from_copies)?;
         let listener = listen(&settings)?;
         let address =
             listener.local_addr().map_err(|error| StartError::Listen { address: settings.listen, error })?;
@@ -170,6 +170,7 @@ impl Engine {
             is_preferred[(group.id.0 - 1) as usize] = group.preferred_leader == settings.node;
         }
         let node = Arc::new(Node::new(settings, locations, &is_preferred, known_nodes, level));
+        node.registry.set_awaits_recovery(is_copy);
         let authenticator = Arc::new(Authenticator::new(memory, tls));
         let services = Arc::new(services);
         let mut listener = Some(listener);

@@ -19,6 +19,12 @@ pub struct StartOptions {
     /// Whether each core's thread has a glommio executor; true by default. Without one, a core saves three rings, a thread and their
     /// locked memory, and the node needs no watchdog and sends no signals. Any use of glommio on a core then aborts the process.
     pub glommio: bool,
+    /// Set this to start a cluster from copies of its nodes' directories that were taken at different times, such as volume snapshots.
+    /// Give every node the same name, and one that this cluster has not had before. A later start with that name is an ordinary one.
+    ///
+    /// The node no longer connects to nodes that knew the original, and takes the highest feature level. No group elects a leader until
+    /// a [recovery](crate::maintenance) has ended, even if the node restarts without this option.
+    pub from_copies: Option<String>,
     /// Puts a disk of the program's around each log's, as the benchmark does to slow it down. That disk must signal its completions
     /// through the ring's eventfd.
     #[doc(hidden)]
@@ -29,7 +35,7 @@ pub(crate) type WrapDisk = Arc<dyn Fn(RingDisk) -> ErasedDisk + Send + Sync>;
 
 impl Default for StartOptions {
     fn default() -> StartOptions {
-        StartOptions { tls: None, services: Vec::new(), glommio: true, wrap_log_disk: None }
+        StartOptions { tls: None, services: Vec::new(), glommio: true, from_copies: None, wrap_log_disk: None }
     }
 }
 

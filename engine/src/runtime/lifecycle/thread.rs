@@ -164,6 +164,9 @@ fn open_and_run(start: CoreStart, machine: Machine) {
     if sent.is_err() || go.recv().is_err() {
         return;
     }
+    if node.registry.awaits_recovery() {
+        core.await_recovery();
+    }
     let watched = node.clone();
     let _registration = glommio.then(|| watched.executor_threads[usize::from(id.0)].begin(executor.rouser()));
     watched.inbox(id).awake_by(clock::now());

@@ -358,6 +358,7 @@ fn status() -> NodeStatus {
     let runtime = RuntimeCounters { executors_roused: 3, ..RuntimeCounters::default() };
     let cores = vec![(core, health); 2];
     NodeStatus {
+        awaits_recovery: false,
         level: 2,
         cores,
         peers: vec![peer],

@@ -36,6 +36,9 @@ pub(crate) struct NodeReport {
     /// The highest level that the node's version supports.
     #[serde(default)]
     pub(crate) level_max: u16,
+    /// The node was started from a copy of its directory, and the cluster is not recovered yet.
+    #[serde(default)]
+    pub(crate) awaits_recovery: bool,
     /// Problems that the node has detected, each with its remedy.
     #[serde(default)]
     pub(crate) warnings: Vec<String>,

@@ -15,11 +15,13 @@
 //! | `search` | finding the group of a replica whose peers are gone |
 //! | `damage` | starting a group whose disk lost data |
 //! | `refound` | starting a new history after a recovery or a restore |
+//! | `copies` | holding back the groups of a node that was started from a copy |
 //! | `observe` | events and per-group counters |
 
 pub(in crate::core) mod additions;
 pub(in crate::core) mod applied;
 pub(in crate::core) mod claims;
+pub(in crate::core) mod copies;
 pub(in crate::core) mod damage;
 pub(in crate::core) mod discard;
 pub(in crate::core) mod identity;

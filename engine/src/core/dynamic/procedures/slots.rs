@@ -12,6 +12,7 @@ use std::sync::Arc;
 use logdrive_shard::{Group, GroupId, HardState, LogIndex, LogState, NodeId, ReplicaNumber, Setup};
 use logdrive_wal::Disk;
 
+use super::copies::maybe_hold_back;
 use super::identity::is_home;
 use super::schedule::{on_replica_changed, poll_dynamic_soon};
 use super::sharing::{share_with_founders, share_with_members, unshare_everywhere};
@@ -191,6 +192,7 @@ fn start_slot<D: Disk, M: StateMachine>(
 ) {
     start_group(host, states, slot, found, &host.config.clone()).expect("an empty log need not be moved");
     enable_replica_numbers(host, slot);
+    maybe_hold_back(host, slot);
 }
 
 pub(super) fn poll_bindings<D: Disk>(parts: &Parts<D>, dynamic: &mut Dynamic) {
