@@ -20,7 +20,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use logdrive_support::allocator;
 
-use admin::{client, dev, doctor, group, node, placement, status, upgrade};
+use admin::{client, dev, doctor, group, node, placement, recover, status, upgrade};
 use base::failure::{self, EXIT_CODES, Exit, Failure};
 use base::output;
 use offline::{account, cert, snapshot, wal};
@@ -60,6 +60,11 @@ enum Command {
     Cluster(upgrade::Command),
     /// Back up a running cluster into a directory, or list, verify and prune the backups there.
     Backup(Backup),
+    /// Bring back the groups that have lost their majority for good, or start a cluster from copies of its directories.
+    ///
+    /// Prints a plan, and asks before it changes anything. Each such group continues from its best survivor, so writes that only the
+    /// lost nodes had are gone. If it is interrupted, repeat it. Exits with 5 if it is refused, or if some hash slots stay down.
+    Recover(recover::Args),
     /// Copy the keys of a running Redis into the cluster.
     #[cfg(feature = "import")]
     Import(admin::import::Args),
@@ -125,6 +130,7 @@ fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Group(command) => group::run(command),
         Command::Node(command) => node::run(command),
         Command::Rebalance(args) => placement::rebalance::run(args),
+        Command::Recover(args) => recover::run(args),
         Command::Cluster(command) => upgrade::run(command),
         Command::Backup(Backup { command: Some(command), .. }) => offline::backup::run(command),
         Command::Backup(_) => Err(Failure::with_help(Exit::Refused, "a subcommand is missing", "see --help")),

@@ -287,7 +287,21 @@ impl Catalog {
         Ok(())
     }
 
+    /// Remembers the number of replicas before a recovery shrinks the groups, so that the next plan restores it. Only a recovery
+    /// removes a node that still votes. `queues_splits` stands for feature level 6.
+    fn keep_replicas(&mut self, nodes: &BTreeMap<u32, Option<NodeRecord>>) {
+        let is_removed = |node: &u32| matches!(nodes.get(node), Some(None));
+        let shrinks = |group: &GroupRecord| group.voters.iter().any(is_removed);
+        if self.queues_splits
+            && nodes.values().any(Option::is_none)
+            && self.data_groups().any(|(_, group)| shrinks(group))
+        {
+            self.replicas = Some(self.replicas());
+        }
+    }
+
     fn update(&mut self, update: Update) {
+        self.keep_replicas(&update.nodes);
         for (node, record) in update.nodes {
             if let Some(NodeRecord { address, zone, .. }) = record {
                 let known = self.nodes.entry(node).or_default();

@@ -19,6 +19,7 @@ pub const OWNERSHIP_QUERY: &[u8] = &[1, 44, 0];
 
 const SPLIT_VERSION: u8 = 1;
 const RECLAIM_VERSION: u8 = 2;
+const CUT_VERSION: u8 = 3;
 
 /// The slot of a key.
 #[inline]
@@ -38,8 +39,18 @@ pub struct Split {
     first: u16,
     at: u16,
     end: u16,
-    /// For [`Split::reclaim`]: the lost group, and the group that begins at `end` or 0.
-    reclaimed: Option<(u32, u32)>,
+    kind: Kind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Divide,
+    /// `next` begins at the end, or is 0.
+    Reclaim {
+        lost: u32,
+        next: u32,
+    },
+    Cut,
 }
 
 impl Split {
@@ -49,7 +60,7 @@ impl Split {
             first: slots.start,
             at,
             end: slots.end,
-            reclaimed: None,
+            kind: Kind::Divide,
         })
     }
 
@@ -59,17 +70,29 @@ impl Split {
     pub fn reclaim(slots: Range<u16>, lost: GroupId, end: u16, next: Option<GroupId>) -> Option<Split> {
         let lost = u32::try_from(lost.0).ok().filter(|lost| *lost != 0)?;
         let next = u32::try_from(next.map_or(0, |next| next.0)).ok()?;
-        Some(Split { reclaimed: Some((lost, next)), ..Split::new(slots.start..end, slots.end)? })
+        Some(Split { kind: Kind::Reclaim { lost, next }, ..Split::new(slots.start..end, slots.end)? })
+    }
+
+    /// Ends the group that begins at `first` where the child begins, whatever other splits it has missed. A recovery uses it for a
+    /// child that exists already. It needs feature level 6.
+    #[doc(hidden)]
+    pub fn cut(first: u16, at: u16) -> Option<Split> {
+        Some(Split { kind: Kind::Cut, ..Split::new(first..SLOTS, at)? })
     }
 
     /// A version byte, then the first slot, the child's first slot and the end, each a little-endian u16. Version 2
-    /// takes over the slots of a lost group, and adds its id and that of the group at the end, each a u32.
+    /// takes over the slots of a lost group, and adds its id and that of the group at the end, each a u32. Version 3 is a
+    /// recovery's cut, whose end is always 16,384.
     pub fn encode(self) -> Vec<u8> {
-        let groups = self.reclaimed.into_iter().flat_map(|(lost, next)| [lost, next]);
-        [if self.reclaimed.is_some() { RECLAIM_VERSION } else { SPLIT_VERSION }]
+        let (version, groups) = match self.kind {
+            Kind::Divide => (SPLIT_VERSION, None),
+            Kind::Reclaim { lost, next } => (RECLAIM_VERSION, Some([lost, next])),
+            Kind::Cut => (CUT_VERSION, None),
+        };
+        [version]
             .into_iter()
             .chain([self.first, self.at, self.end].into_iter().flat_map(u16::to_le_bytes))
-            .chain(groups.flat_map(u32::to_le_bytes))
+            .chain(groups.into_iter().flatten().flat_map(u32::to_le_bytes))
             .collect()
     }
 
@@ -83,15 +106,19 @@ impl Split {
             (RECLAIM_VERSION, ([lost, next], [])) => {
                 Split::reclaim(first..at, group(lost), end, Some(group(next)))
             }
+            (CUT_VERSION, ([], [])) if end == SLOTS => Split::cut(first, at),
             _ => None,
         }
     }
 
     /// Whether a group still has the slots that this split divides. A repeated split does not fit.
     pub fn fits(self, parent: Option<Ownership>) -> bool {
-        match self.reclaimed {
-            Some((next, _)) => parent == Some(Ownership { first: self.first, end: self.at, next }),
-            None => parent.is_none_or(|parent| parent.slots() == (self.first..self.end)),
+        match self.kind {
+            Kind::Divide => parent.is_none_or(|parent| parent.slots() == (self.first..self.end)),
+            Kind::Reclaim { lost, .. } => {
+                parent == Some(Ownership { first: self.first, end: self.at, next: lost })
+            }
+            Kind::Cut => parent.is_none_or(|parent| parent.first == self.first && self.at <= parent.end),
         }
     }
 
@@ -102,7 +129,10 @@ impl Split {
 
     /// What the parent and the child own afterwards.
     pub fn halves(self, parent: Option<Ownership>, child: GroupId) -> (Ownership, Ownership) {
-        let next = self.reclaimed.map_or(parent.map_or(0, |parent| parent.next), |(_, next)| next);
+        let next = match self.kind {
+            Kind::Reclaim { next, .. } => next,
+            Kind::Divide | Kind::Cut => parent.map_or(0, |parent| parent.next),
+        };
         (
             // The engine refuses ids that need more than 31 bits.
             Ownership { first: self.first, end: self.at, next: child.0 as u32 },

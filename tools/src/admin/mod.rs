@@ -12,6 +12,7 @@ pub(crate) mod group;
 pub(crate) mod import;
 pub(crate) mod node;
 pub(crate) mod placement;
+pub(crate) mod recover;
 pub(crate) mod status;
 mod time;
 pub(crate) mod transport;

@@ -2,13 +2,49 @@
 
 use super::Severity::{Critical, Note, Warning};
 use super::{Cluster, Finding, Rule, named, timing};
-use crate::base::output::count;
+use crate::base::output::{count, listed};
 use crate::diagnosis::report::{RefusedVotes, Report};
 
-pub(super) const RULES: &[Rule] = &[no_leader, stopped, elections, lag, drained];
+pub(super) const RULES: &[Rule] = &[awaits_recovery, no_leader, stopped, elections, lag, drained];
 
 /// More entries than even a busy node has in flight.
 const LAG_ENTRIES_MAX: u64 = 100_000;
+
+fn awaits_recovery(cluster: &Cluster) -> Option<Finding> {
+    let evidence =
+        cluster.by_node(|report| report.awaits_recovery.then_some("was started with --from-copies"));
+    let next = format!(
+        "Start the other copies under the same name, then run {}. Name any node without a copy with --lost.",
+        cluster.command("recover")
+    );
+    Critical.finding(
+        "awaits_recovery",
+        "The cluster was started from copies, and is not recovered yet",
+        evidence,
+        next,
+    )
+}
+
+/// The way out for groups without a leader, if waiting or starting nodes may not be enough.
+fn recovery_advice(cluster: &Cluster) -> String {
+    let is_heard = |node| cluster.links().any(|(_, peer)| peer.node == node && peer.in_contact);
+    let silent = cluster.nodes.iter().filter(|node| node.report().is_none() && !is_heard(node.node));
+    let silent: Vec<u32> = silent.map(|node| node.node).collect();
+    if !silent.is_empty() {
+        let command = cluster.command(format_args!("recover --lost {}", listed(&silent)));
+        format!(
+            " If {} will never return, {command} continues without them, and may lose writes.",
+            named(&silent)
+        )
+    } else if cluster.reports().count() == cluster.nodes.len() {
+        format!(
+            " If they stay without a leader although all nodes run, {} shows a way back.",
+            cluster.command("recover --dry-run")
+        )
+    } else {
+        String::new()
+    }
+}
 
 fn no_leader(cluster: &Cluster) -> Option<Finding> {
     let leaderless = Some(cluster.groups_without_leader()).filter(|groups| *groups > 0)?;
@@ -28,7 +64,9 @@ fn no_leader(cluster: &Cluster) -> Option<Finding> {
     let group =
         cluster.reports().filter_map(|report| Some((report.groups.first_leaderless?, report.node))).max();
     let (group, node) = group.unwrap_or((1, 1));
-    let advice = if timing::impossible(cluster).is_some() {
+    let advice = if cluster.reports().any(|report| report.awaits_recovery) {
+        "Recover the copies first."
+    } else if timing::impossible(cluster).is_some() {
         "Correct the timing first."
     } else if cluster.reports().all(|report| missing_majority(report).is_some()) {
         "Reconnect a majority of the voters; they will elect leaders automatically."
@@ -36,8 +74,9 @@ fn no_leader(cluster: &Cluster) -> Option<Finding> {
         "An election takes a few seconds: check again."
     };
     let next = format!(
-        "{advice} {} shows the history of one group.",
-        cluster.command(format_args!("group show {group} --node {node}"))
+        "{advice} {} shows the history of one group.{}",
+        cluster.command(format_args!("group show {group} --node {node}")),
+        recovery_advice(cluster)
     );
     Critical.finding(
         "no_leader",

@@ -109,12 +109,13 @@ fn slow(cluster: &Cluster) -> Option<Finding> {
 fn damaged(cluster: &Cluster) -> Option<Finding> {
     let damage = |report: &Report| match report.groups.damaged.saturating_sub(report.storage.store_damaged) {
         _ if report.storage.disk_failing => Some("its log was damaged again after a repair".to_owned()),
+        _ if report.awaits_recovery => None,
         0 => None,
         groups => Some(format!("lost entries of {} are not repaired yet", count(groups, "group"))),
     };
     let first = cluster.reports().find(|report| damage(report).is_some())?.node;
     let next = format!(
-        "Lost entries are fetched from the other nodes: check again in a minute. If the damage persists or returns, add \
+        "Lost entries are fetched from each group's leader: check again in a minute. If the damage persists or returns, add \
          a node with a healthy disk (`logdrive node add`), then run {}.",
         cluster.command(format_args!("group replace all {first} NEW --wait 3600"))
     );

@@ -125,7 +125,8 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let services = vec![frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
     let prefaulter = prefault::Prefaulter::start(cores, memory_bytes_max);
     let mut options = StartOptions::default();
-    (options.tls, options.services, options.from_copies) = (Some(tls), services, args.from_copies.clone());
+    options.tls = Some(tls);
+    (options.services, options.from_copies) = (services, args.from_copies.clone());
     let engine = logdrive_redis::start_engine_with_options(config.engine, store, options);
     drop(prefaulter);
     let engine = engine.map_err(|error| start_failure(&error))?;

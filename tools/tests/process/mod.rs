@@ -28,6 +28,7 @@ mod mounted;
 mod on_disk;
 mod placement;
 mod placement_trouble;
+mod recovery;
 mod refusals;
 mod relay;
 mod removals;

@@ -13,7 +13,7 @@ use super::load::{Acknowledged, StopGuard, check_cluster, check_node, under_load
 use super::members::{join_another, wait_for_voters};
 
 /// The smallest store, and short logs.
-const ON_DISK: &str = "[store]\nengine = \"disk\"\nmemory_bytes = \"4 MiB\"\nreserve_bytes = 0\n\
+pub(crate) const ON_DISK: &str = "[store]\nengine = \"disk\"\nmemory_bytes = \"4 MiB\"\nreserve_bytes = 0\n\
     [log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"16 MiB\"\n\
     [limits]\npayload_bytes = \"128 KiB\"\ncache_bytes = \"1 MiB\"\n\
     [snapshots]\nevery_entries = 60\nkeep_trailing_entries = 5\n";

@@ -5,14 +5,14 @@ use logdrive_wal::Disk;
 
 use crate::api::{Error, StateMachine};
 use crate::core::backup::procedures::questions::on_backup_question;
-use crate::core::dynamic::procedures::refound::{discard, fence, probe, refound, survey};
 use crate::core::dynamic::procedures::copies::end_copy;
+use crate::core::dynamic::procedures::refound::{discard, fence, probe, refound, survey};
 use crate::core::host::Host;
 use crate::core::state::Core;
 use crate::ids::{CoreId, PortId};
 use crate::wire::maintenance::common::{Describe, Description};
-use crate::wire::maintenance::recovery::{Discard, Fence, Probe, Refound, Survey};
 use crate::wire::maintenance::copies::EndCopy;
+use crate::wire::maintenance::recovery::{Discard, Fence, Probe, Refound, Survey};
 use crate::wire::maintenance::{LEVEL_WITH_MAINTENANCE, Question, Request, encode};
 
 /// The answer to a request that cannot be read.

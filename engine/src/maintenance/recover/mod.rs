@@ -25,6 +25,7 @@ use super::jump::jump;
 use super::transport::Transport;
 use crate::ids::CoreId;
 use crate::mutant;
+use crate::wire::maintenance::copies::EndCopy;
 use crate::wire::maintenance::recovery::{Discard, Fence, Position, Probe, Refound};
 
 /// The longest election timeouts that may pass without any group's first commit, before the rest count as stuck.
@@ -96,6 +97,7 @@ pub fn recover(
         run.refound(&decision.choices, &floors)?;
         done.add_groups(decision);
     }
+    run.end_copies()?;
     Ok(done.into_plan(run))
 }
 
@@ -166,6 +168,14 @@ impl<'a> Run<'a> {
         self.nodes.iter().try_for_each(|&node| {
             let excluded = self.transport.exclude(node, &self.options.lost, PATIENCE);
             excluded.map_err(|error| RecoverError::Unreachable { node, error })
+        })
+    }
+
+    /// Tells the nodes that were started from copies to hold no more replicas back.
+    fn end_copies(&mut self) -> Result<(), RecoverError> {
+        let questions: Vec<_> = self.nodes.iter().map(|node| ((*node, CoreId(0)), EndCopy)).collect();
+        self.nodes.iter().zip(ask_all(self.transport, &questions)?).try_for_each(|(&node, ended)| {
+            ended.map_err(|error| RecoverError::Unreachable { node, error: error.into() })
         })
     }
 

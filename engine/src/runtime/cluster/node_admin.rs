@@ -93,7 +93,9 @@ pub(crate) fn maintain(
     request: &[u8],
     reply: ReplySender<Vec<Outcome>>,
 ) {
-    if task.base.node.registry.awaits_recovery() && Request::read(request).and_then(Request::question::<EndCopy>).is_some() {
+    if task.base.node.registry.awaits_recovery()
+        && Request::read(request).and_then(Request::question::<EndCopy>).is_some()
+    {
         let (node, authenticator) = (task.base.node.clone(), authenticator.clone());
         return task.base.executor.spawn(async move {
             let ended = authenticator.identity.end_copy().await;

@@ -130,7 +130,8 @@ pub(super) fn run_writer(
     };
     *peers.lock() = directory.peers().clone();
     known.refresh(&directory);
-    let found = (directory.identity(), directory.placement().clone(), directory.saved_nodes().clone(), is_copy);
+    let found =
+        (directory.identity(), directory.placement().clone(), directory.saved_nodes().clone(), is_copy);
     if opened.send(Ok(found)).is_err() {
         return;
     }
@@ -227,7 +228,10 @@ pub(super) fn merge_gossip(saved_nodes: &mut SavedNodes, by: NodeId, gossip: &Go
     learned > 0 || saved_nodes.version() != before
 }
 
-fn open_directory(settings: &NodeSettings, from_copies: Option<&str>) -> Result<(DirectoryLock, NodeDirectory<RingDisk>, bool), StartError> {
+fn open_directory(
+    settings: &NodeSettings,
+    from_copies: Option<&str>,
+) -> Result<(DirectoryLock, NodeDirectory<RingDisk>, bool), StartError> {
     let lock = DirectoryLock::acquire(&settings.dir, LOCK_TIMEOUT)?;
     let occupied = has_subdirectories(&settings.dir)?;
     // Occasional small writes justify neither registered buffers nor probing the disk.

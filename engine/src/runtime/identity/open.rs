@@ -43,7 +43,15 @@ pub(crate) fn open(settings: &NodeSettings, from_copies: Option<String>) -> Resu
     let (thread_settings, thread_peers, thread_known) = (settings.clone(), peers.clone(), known.clone());
     let thread = std::thread::Builder::new()
         .name(format!("logdrive-{}-keeper", settings.node))
-        .spawn(move || run_writer(&thread_settings, from_copies.as_deref(), (&thread_peers, &thread_known), &sender, &inbox))
+        .spawn(move || {
+            run_writer(
+                &thread_settings,
+                from_copies.as_deref(),
+                (&thread_peers, &thread_known),
+                &sender,
+                &inbox,
+            )
+        })
         .map_err(|error| StartError::Directory { dir: settings.dir.clone(), error })?;
     let writer = DirectoryWriter { requests: requests.clone(), thread: Some(thread) };
     // The thread answers once, or it panicked.

@@ -35,7 +35,13 @@ pub(crate) type WrapDisk = Arc<dyn Fn(RingDisk) -> ErasedDisk + Send + Sync>;
 
 impl Default for StartOptions {
     fn default() -> StartOptions {
-        StartOptions { tls: None, services: Vec::new(), glommio: true, from_copies: None, wrap_log_disk: None }
+        StartOptions {
+            tls: None,
+            services: Vec::new(),
+            glommio: true,
+            from_copies: None,
+            wrap_log_disk: None,
+        }
     }
 }
 

@@ -6,8 +6,8 @@
 pub(crate) mod backup;
 mod codec;
 pub(crate) mod common;
-pub(crate) mod recovery;
 pub(crate) mod copies;
+pub(crate) mod recovery;
 
 pub(crate) use self::codec::{Question, Request, decode, encode};
 

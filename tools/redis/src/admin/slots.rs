@@ -1,15 +1,16 @@
 //! `LOGDRIVE GROUP SLOTS`: the hash slots of this node's replicas, as far as they have applied their logs. It needs no leader.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use logdrive::api::Completions;
+use logdrive::api::{Completions, ReadPolicy};
 use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
 use logdrive::runtime::CoreClient;
 use logdrive_catalog::{CATALOG_GROUPS, CatalogService};
-use logdrive_shard::GroupId;
+use logdrive_shard::{GroupId, LogIndex};
 use serde::Serialize;
 
-use crate::connection::barrier::LOCAL;
+const LOCAL: ReadPolicy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
 
 #[derive(Default, Serialize)]
 pub(super) struct Slots {
@@ -17,8 +18,8 @@ pub(super) struct Slots {
     groups: u64,
     /// The replicas that were part of a split: the first slot, the end, and the group that begins there or 0.
     split: BTreeMap<u64, (u16, u16, u64)>,
-    /// The replicas that cannot be read at present.
-    unreadable: Vec<u64>,
+    /// All replicas, with the last index that each has applied; 0 if it cannot be read at present.
+    applied: BTreeMap<u64, u64>,
     /// The groups that this node has heard of and that were created or split off, with their first slots.
     heard_of: BTreeMap<u64, Option<u16>>,
 }
@@ -26,8 +27,9 @@ pub(super) struct Slots {
 pub(super) async fn list(client: &CoreClient, catalog: Option<&CatalogService>) -> Slots {
     let mut slots = Slots { groups: client.groups(), ..Slots::default() };
     let groups = client.group_list().await;
+    slots.applied = groups.iter().map(|group| (group.id.0, group.applied.0)).collect();
     let groups: Vec<GroupId> =
-        groups.iter().map(|group| group.id).filter(|group| !CATALOG_GROUPS.contains(&group.0)).collect();
+        slots.applied.range(..CATALOG_GROUPS.start).map(|(group, _)| GroupId(*group)).collect();
     let (port, mut answers) = (client.open_port(), Completions::default());
     for batch in groups.chunks(256) {
         batch.iter().for_each(|group| port.read(group.0, *group, LOCAL, OWNERSHIP_QUERY));
@@ -37,7 +39,7 @@ pub(super) async fn list(client: &CoreClient, catalog: Option<&CatalogService>) 
             for (answer, reply) in answers.iter() {
                 awaited -= 1;
                 if answer.result.is_err() {
-                    slots.unreadable.push(answer.token);
+                    slots.applied.insert(answer.token, 0);
                 } else if let Some(own) = Ownership::decode(reply) {
                     let next = own.next().map_or(0, |next| next.0);
                     slots.split.insert(answer.token, (own.slots().start, own.slots().end, next));

@@ -1,6 +1,6 @@
 //! `logdrive node remove`: removes a node, provided that it is not a member of any group.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use logdrive::node::LEVEL_WITH_REMOVALS;
@@ -58,8 +58,6 @@ pub(super) fn remove(node: u32, common: &CommonArgs) -> Result<Exit, Failure> {
     // The node may be down, and its consent is not needed.
     let (itself, others): (Vec<_>, Vec<_>) =
         cluster.nodes().iter().cloned().partition(|known| known.node == node);
-    let addresses = |nodes: Vec<KnownNode>| nodes.into_iter().map(|known| known.address).collect::<Vec<_>>();
-    let (itself, others) = (addresses(itself), addresses(others));
     check_groups(&mut cluster, node, &groups, (&itself, &others))?;
     if has_catalog && !placement::has_leader(&mut cluster) {
         let what = format!("the catalog has no leader, and may need node {node}");
@@ -69,7 +67,7 @@ pub(super) fn remove(node: u32, common: &CommonArgs) -> Result<Exit, Failure> {
     let request = ["NODE", "REMOVE", &node.to_string()].map(str::to_owned);
     let mut removed = Removed { node, forgotten_by: BTreeSet::new(), errors: Vec::new() };
     let mut refused = None;
-    for address in others {
+    for KnownNode { address, .. } in others {
         match cluster.ask::<RemovedFrom>(&address, &request) {
             Ok(from) => _ = removed.forgotten_by.insert(from.node),
             // This node never knew the removed one. It learns about the removal from the others.
@@ -95,7 +93,8 @@ struct Memberships {
     with_member: BTreeSet<u64>,
     /// Groups whose leader was not found.
     unknown: BTreeSet<u64>,
-    silent: Vec<String>,
+    /// The errors of the nodes that did not answer.
+    silent: BTreeMap<u32, String>,
 }
 
 /// Checks that the node is not a member of any group. Waits for elections in progress.
@@ -103,12 +102,12 @@ fn check_groups(
     cluster: &mut ClusterClient,
     node: u32,
     groups: &BTreeSet<u64>,
-    (itself, others): (&[String], &[String]),
+    (itself, others): (&[KnownNode], &[KnownNode]),
 ) -> Result<(), Failure> {
     let deadline = Deadline::after(ELECTION_WAIT);
     loop {
         let mut memberships =
-            Memberships { with_member: BTreeSet::new(), unknown: groups.clone(), silent: Vec::new() };
+            Memberships { with_member: BTreeSet::new(), unknown: groups.clone(), silent: BTreeMap::new() };
         memberships.ask(cluster, node, others);
         if !memberships.unknown.is_empty() {
             // The node may be down, so contact it only if it might lead the remaining groups.
@@ -127,15 +126,15 @@ fn check_groups(
 }
 
 impl Memberships {
-    fn ask(&mut self, cluster: &mut ClusterClient, node: u32, addresses: &[String]) {
+    fn ask(&mut self, cluster: &mut ClusterClient, node: u32, nodes: &[KnownNode]) {
         let request = ["NODE", "GROUPS", &node.to_string()].map(str::to_owned);
-        for address in addresses {
+        for KnownNode { node: asked, address } in nodes {
             match cluster.ask::<GroupsReply>(address, &request) {
                 Ok(GroupsReply { led, with_member }) => {
                     led.iter().for_each(|group| _ = self.unknown.remove(group));
                     self.with_member.extend(with_member);
                 }
-                Err(error) => self.silent.push(format!("{address}: {error}")),
+                Err(error) => _ = self.silent.insert(*asked, format!("{address}: {error}")),
             }
         }
     }
@@ -151,8 +150,14 @@ impl Memberships {
         let unknown = name_groups(&self.unknown);
         let what = format!("no reachable node leads {unknown}, so node {node} may still be a member");
         let help = match self.silent.is_empty() {
-            true => "try again when all groups have leaders".to_owned(),
-            false => format!("unreachable: {}", self.silent.join("; ")),
+            true => {
+                "try again when all groups have leaders; if they elect none, run `logdrive doctor`".to_owned()
+            }
+            false => format!(
+                "start the nodes that are down. If they are gone for good, run `logdrive recover --lost {}`. Unreachable: {}",
+                output::listed(&self.silent.keys().collect::<Vec<_>>()),
+                self.silent.values().cloned().collect::<Vec<_>>().join("; ")
+            ),
         };
         Err(Failure::with_help(Exit::Unhealthy, what, help))
     }

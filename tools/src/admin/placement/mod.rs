@@ -1,6 +1,7 @@
 //! The commands that work through the catalog: `rebalance`, and those of `group`, `node` and `cluster` that place groups.
 
 pub(crate) mod groups;
+pub(crate) mod losses;
 pub(crate) mod nodes;
 pub(crate) mod rebalance;
 

@@ -94,6 +94,7 @@ impl Measured<'_> {
             report.settings.insert(format!("client address of node {}", node.node), node.client.clone());
         }
         report.level = self.reading.level;
+        report.awaits_recovery = self.reading.awaits_recovery;
         report.draining = self.cores().any(|core| core.draining);
         report.groups = self.groups(report.groups.total);
         report.peers = self.reading.peers.iter().map(|peer| self.peer(peer, report.timing)).collect();

@@ -115,7 +115,8 @@ impl Node {
         self.spawn_as(shell, &["--bootstrap"]);
     }
 
-    fn spawn_with(&mut self, arguments: &[&str]) {
+    /// Starts the process with more arguments for `serve`.
+    pub fn spawn_with(&mut self, arguments: &[&str]) {
         self.spawn_as(Command::new(program()), arguments);
     }
 

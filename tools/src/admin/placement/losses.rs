@@ -1,0 +1,132 @@
+//! The catalog's part of `logdrive recover`.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+
+use logdrive_catalog::{Catalog, Change, Operation, Overview, Phase, Refusal, Reply};
+use serde_json::{Value, json};
+
+use super::{CatalogClient, POLL_INTERVAL, admin_failure, interrupted, refused};
+use crate::admin::args::CommonArgs;
+use crate::admin::cluster::{AdminError, Deadline, words};
+use crate::base::failure::{Exit, Failure};
+
+/// How long the catalog may be without a leader. The nodes are busy with snapshots after a recovery.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// What the catalog has to learn.
+#[derive(Debug, Default)]
+pub(crate) struct Losses {
+    pub(crate) groups: BTreeSet<u64>,
+    pub(crate) nodes: BTreeSet<u32>,
+    /// The number of voters that groups should have, if it has forgotten that.
+    pub(crate) replicas: Option<u8>,
+}
+
+/// The catalog after a recovery. Its index may lack slots, so nothing here waits for them.
+pub(crate) struct RecoveredCatalog {
+    client: CatalogClient,
+    /// The operations that give lost slots to new groups.
+    reclaims: Vec<Operation>,
+}
+
+impl RecoveredCatalog {
+    /// Reads the catalog. One that `is_lost` is replaced first.
+    pub(crate) fn open(common: &CommonArgs, is_lost: bool) -> Result<RecoveredCatalog, Failure> {
+        let mut cluster = common.cluster()?;
+        if is_lost {
+            match cluster.ask_leader::<Value>(&words(&["CATALOG", "REBUILD"], &[]), Deadline::after(PATIENCE))
+            {
+                // Nodes that have never heard of a catalog found one by themselves.
+                Err(failed) if failed.refusal().code != "HASCATALOG" => return Err(admin_failure(&failed)),
+                _ => {}
+            }
+        }
+        let mut client = CatalogClient {
+            cluster,
+            patience: PATIENCE,
+            catalog: Catalog::default(),
+            overview: Overview::default(),
+        };
+        client.try_refresh().map_err(|failed| stopped(&failed))?;
+        Ok(RecoveredCatalog { client, reclaims: Vec::new() })
+    }
+
+    /// Waits a moment, and reads the catalog again. Fails if lost slots could not be given to a new group.
+    pub(crate) fn pause(&mut self) -> Result<(), Failure> {
+        std::thread::sleep(POLL_INTERVAL * (1 + self.client.catalog.groups.len() as u32 / 512));
+        self.client.try_refresh().map_err(|failed| stopped(&failed))?;
+        for operation in &mut self.reclaims {
+            operation.phase = self.client.catalog.phase_of(operation);
+            if let Phase::Failed(_) = operation.phase {
+                return Err(Failure::with_help(Exit::Failed, operation.to_string(), "repeat this command"));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn groups(&self) -> Vec<u64> {
+        self.client.catalog.data_groups().map(|(group, _)| group).collect()
+    }
+
+    pub(crate) fn replicas(&self) -> u8 {
+        self.client.catalog.replicas()
+    }
+
+    pub(crate) fn has_slots(&self, group: u64, slots: &Range<u16>) -> bool {
+        self.client.catalog.groups.get(&group).is_some_and(|record| record.slots == *slots)
+    }
+
+    /// Whether the group has these slots, and is part of no operation.
+    pub(crate) fn is_idle(&self, group: u64, slots: &Range<u16>) -> bool {
+        let is_part =
+            |operation: &Operation| [operation.change.group(), operation.new_group].contains(&Some(group));
+        self.has_slots(group, slots) && !self.client.catalog.under_way().any(is_part)
+    }
+
+    /// Whether a group whose log ended at `last` has reported its final voters since.
+    pub(crate) fn has_settled(&self, group: u64, last: u64, lost: &[u32]) -> bool {
+        let record = self.client.catalog.groups.get(&group);
+        record.is_none_or(|record| {
+            record.version.1 > last && !record.voters.iter().any(|node| lost.contains(node))
+        })
+    }
+
+    /// Submits the changes, and the losses that the catalog does not know. Returns true if nothing was left to say.
+    pub(crate) fn tell(&mut self, losses: &mut Losses, changes: Vec<Change>) -> Result<bool, Failure> {
+        let CatalogClient { catalog, overview, .. } = &self.client;
+        let mut request = self.client.request()?;
+        request.lost_groups = &losses.groups - &overview.lost;
+        (request.lost_nodes, request.replicas, request.changes) =
+            (losses.nodes.clone(), losses.replicas, changes);
+        if request.lost_groups.is_empty()
+            && request.lost_nodes.is_empty()
+            && request.replicas.is_none()
+            && request.changes.is_empty()
+        {
+            return Ok(catalog.nodes.keys().copied().collect::<BTreeSet<_>>()
+                == self.client.cluster.nodes().iter().map(|known| known.node).collect());
+        }
+        match self
+            .client
+            .ask::<Reply>(&["CATALOG", "SUBMIT", &json!(request).to_string()])
+            .map_err(|failed| stopped(&failed))?
+        {
+            Ok(started) => {
+                self.reclaims.extend(started);
+                (losses.nodes, losses.replicas) = (BTreeSet::new(), None);
+            }
+            Err(Refusal::Outdated { .. } | Refusal::InProgress { .. }) => {}
+            Err(refusal) => return Err(refused(&refusal)),
+        }
+        Ok(false)
+    }
+}
+
+fn stopped(failed: &AdminError) -> Failure {
+    interrupted(
+        failed,
+        "the groups are recovered, but its map may be outdated until `logdrive recover` is repeated",
+    )
+}

@@ -1,0 +1,265 @@
+//! The plan of a recovery as an operator reads it: the library's, with hash slots.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::ops::Range;
+
+use logdrive::maintenance::{GroupRecovery, RecoveryPlan};
+use logdrive_catalog::CATALOG_GROUPS;
+use logdrive_shard::{GroupId, NodeId};
+use serde::Serialize;
+
+use super::slots::Survey;
+use crate::base::output::{align, count, listed};
+
+/// The most rows of a table. The JSON has all.
+const SHOWN_MAX: usize = 20;
+
+/// What a recovery would do, or has done.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Plan {
+    pub(super) lost: Vec<u32>,
+    pub(super) survivors: Vec<u32>,
+    /// The groups that can still commit, apart from the catalog.
+    untouched: Vec<u64>,
+    pub(super) groups: Vec<Recovered>,
+    pub(super) without_survivor: Vec<Unrecoverable>,
+    /// The children of splits that are called off.
+    unborn: Vec<u64>,
+    pub(super) catalog: CatalogFate,
+}
+
+/// See [`GroupRecovery`].
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Recovered {
+    pub(super) group: u64,
+    slots: Option<Range<u16>>,
+    node: u32,
+    pub(super) last: u64,
+    commit: u64,
+    pub(super) old_voters: Vec<u32>,
+    voters: Vec<u32>,
+    cuts: Vec<u64>,
+    from_parent: Option<u64>,
+}
+
+/// A group of which nothing is left.
+#[derive(Debug, Serialize)]
+pub(super) struct Unrecoverable {
+    pub(super) group: u64,
+    /// With those of its lost children. `None` if it had none, or if a parent's older copy covers them.
+    pub(super) slots: Option<Range<u16>>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum CatalogFate {
+    #[default]
+    Untouched,
+    Recovered,
+    Rebuilt,
+}
+
+/// The groups that have state, each with the node that it continues from unless it is left alone.
+pub(super) fn living(plan: &RecoveryPlan) -> BTreeMap<u64, Option<u32>> {
+    let recovered = plan.groups.iter().filter(|planned| !starts_empty(plan, planned));
+    let recovered = recovered.map(|planned| (planned.group.0, Some(planned.node.0)));
+    plan.healthy.iter().map(|group| (group.0, None)).chain(recovered).collect()
+}
+
+fn starts_empty(plan: &RecoveryPlan, planned: &GroupRecovery) -> bool {
+    plan.without_survivor.binary_search(&planned.group).is_ok()
+}
+
+impl Plan {
+    pub(super) fn new(lost: &[u32], plan: &RecoveryPlan, survey: &Survey) -> Plan {
+        let living = living(plan);
+        let map = survey.map(&living);
+        let nodes = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
+        let is_data = |group: &u64| !CATALOG_GROUPS.contains(group);
+        let ids = |groups: &[GroupId]| groups.iter().map(|group| group.0).filter(is_data).collect::<Vec<_>>();
+        let recovered = |planned: &GroupRecovery| Recovered {
+            group: planned.group.0,
+            slots: map.owners.get(&planned.group.0).cloned(),
+            node: planned.node.0,
+            last: planned.last.0,
+            commit: planned.commit.0,
+            old_voters: nodes(&planned.old_voters),
+            voters: nodes(&planned.voters),
+            cuts: ids(&planned.cuts),
+            from_parent: planned.from_parent.map(|parent| parent.0),
+        };
+        let unborn = ids(&plan.unborn);
+        let gone = survey
+            .mentioned()
+            .into_iter()
+            .filter(|group| !living.contains_key(group) && !unborn.contains(group));
+        let mut gone: BTreeMap<_, _> = gone
+            .chain(ids(&plan.without_survivor))
+            .map(|group| (group, map.owners.get(&group).cloned()))
+            .collect();
+        gone.extend(map.gaps.iter().map(|gap| (gap.group, Some(gap.slots.clone()))));
+        let catalog = match living.range(CATALOG_GROUPS).next_back() {
+            Some((_, None)) => CatalogFate::Untouched,
+            Some(_) => CatalogFate::Recovered,
+            None => CatalogFate::Rebuilt,
+        };
+        let kept =
+            plan.groups.iter().filter(|planned| is_data(&planned.group.0) && !starts_empty(plan, planned));
+        Plan {
+            lost: lost.to_vec(),
+            survivors: nodes(&plan.survivors),
+            untouched: ids(&plan.healthy),
+            groups: kept.map(recovered).collect(),
+            without_survivor: gone.into_iter().map(|(group, slots)| Unrecoverable { group, slots }).collect(),
+            unborn,
+            catalog,
+        }
+    }
+
+    /// The number of hash slots that no survivor has.
+    pub(super) fn lost_slots(&self) -> u64 {
+        self.without_survivor
+            .iter()
+            .filter_map(|gone| gone.slots.as_ref())
+            .map(|slots| slots.len() as u64)
+            .sum()
+    }
+
+    pub(super) fn text(&self, empties_slots: bool) -> String {
+        let mut text = format!("surviving nodes: {}\n", listed(&self.survivors));
+        if !self.lost.is_empty() {
+            let _ = writeln!(text, "lost nodes, to be removed for good: {}", listed(&self.lost));
+        }
+        let _ = writeln!(text, "groups that can still commit, and are not touched: {}", self.untouched.len());
+        let _ = writeln!(text, "groups that continue from one survivor: {}", self.groups.len());
+        let _ = writeln!(text, "groups without a survivor: {}", self.without_survivor.len());
+        text += match self.catalog {
+            CatalogFate::Untouched => "the catalog is not touched\n",
+            CatalogFate::Recovered => "the catalog continues from a survivor\n",
+            CatalogFate::Rebuilt => "the catalog has no survivor, and is rebuilt from the groups\n",
+        };
+        if !self.groups.is_empty() {
+            let _ = write!(text, "\n{}", self.groups_text());
+        }
+        if !self.unborn.is_empty() {
+            let _ = writeln!(
+                text,
+                "\nthe splits for these groups are called off, and their parents keep the keys: {}",
+                listed(&self.unborn)
+            );
+        }
+        if !self.without_survivor.is_empty() {
+            let _ = write!(text, "\n{}", self.losses_text(empties_slots));
+        }
+        if !self.lost.is_empty() {
+            text += "\nMake sure that the lost nodes stay off. The survivors will refuse them, but cannot stop them from serving their \
+                     own clients.\n";
+        }
+        text
+    }
+
+    fn groups_text(&self) -> String {
+        let mut groups: Vec<_> = self.groups.iter().collect();
+        groups.sort_by_key(|group| {
+            group.cuts.is_empty() && group.from_parent.is_none() && group.commit <= group.last
+        });
+        let head = ["group", "slots", "survivor", "voters", "may be lost"];
+        let mut text = table(&head, groups.iter().map(|group| group.row()));
+        if groups.len() > SHOWN_MAX {
+            let mut alike = BTreeMap::<_, u64>::new();
+            for group in groups {
+                *alike.entry((group.node, &group.old_voters, &group.voters)).or_default() += 1;
+            }
+            let row = |((node, old, new), groups): ((u32, &Vec<u32>, &Vec<u32>), u64)| {
+                vec![
+                    groups.to_string(),
+                    format!("node {node}"),
+                    format!("{} -> {}", listed(old), listed(new)),
+                ]
+            };
+            let _ =
+                write!(text, "\n{}", table(&["groups", "survivor", "voters"], alike.into_iter().map(row)));
+        }
+        text + "\nLater writes are lost even if they were acknowledged. Writes in the survivor's log are kept even if they were not.\n"
+    }
+
+    fn losses_text(&self, empties_slots: bool) -> String {
+        let mut gone: Vec<_> = self.without_survivor.iter().collect();
+        gone.sort_by_key(|gone| gone.slots.is_none());
+        let row = |gone: &&Unrecoverable| {
+            let fate = match (&gone.slots, empties_slots) {
+                (None, _) => "is dropped; any slots go with the group below it",
+                (Some(_), true) => "ALL KEYS ARE LOST; the slots become empty",
+                (Some(_), false) => "ALL KEYS ARE LOST; the slots stay down",
+            };
+            vec![gone.group.to_string(), slots_text(gone.slots.as_ref()), fate.to_owned()]
+        };
+        let mut text = table(&["group", "slots", "without a survivor"], gone.iter().map(row));
+        if self.lost_slots() > 0 && !empties_slots {
+            let _ = writeln!(
+                text,
+                "\nTo serve these {} again, without their keys, add --empty-lost-slots.",
+                count(self.lost_slots(), "slot")
+            );
+        }
+        text
+    }
+}
+
+impl Recovered {
+    fn row(&self) -> Vec<String> {
+        let mut loss = match self.from_parent {
+            Some(parent) => format!("writes after its split from group {parent}"),
+            None => format!("writes after entry {}", self.last),
+        };
+        if self.commit > self.last {
+            let _ = write!(loss, "; certainly those up to entry {}", self.commit);
+        }
+        if !self.cuts.is_empty() {
+            let _ =
+                write!(loss, "; it missed the split of group {}, which keeps its slots", listed(&self.cuts));
+        }
+        let voters = format!("{} -> {}", listed(&self.old_voters), listed(&self.voters));
+        vec![
+            self.group.to_string(),
+            slots_text(self.slots.as_ref()),
+            format!("node {}", self.node),
+            voters,
+            loss,
+        ]
+    }
+}
+
+fn slots_text(slots: Option<&Range<u16>>) -> String {
+    slots.map_or_else(|| "-".to_owned(), |slots| format!("{}-{}", slots.start, slots.end - 1))
+}
+
+fn table(head: &[&str], rows: impl ExactSizeIterator<Item = Vec<String>>) -> String {
+    let more = rows.len().saturating_sub(SHOWN_MAX);
+    let mut shown = vec![head.iter().map(|name| (*name).to_owned()).collect()];
+    shown.extend(rows.take(SHOWN_MAX));
+    shown.extend((more > 0).then(|| vec![format!("and {more} more; --json lists all groups")]));
+    align(&shown)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plan_for_many_groups_fits_a_screen_and_shows_the_unusual_ones() {
+        let group = |group| Recovered {
+            group,
+            node: 1 + group as u32 % 2,
+            cuts: if group == 9_000 { vec![10_001] } else { Vec::new() },
+            ..Recovered::default()
+        };
+        let text = Plan { groups: (1..=10_000).map(group).collect(), ..Plan::default() }.text(false);
+        assert!(text.lines().count() < 40, "{text}");
+        assert!(
+            text.contains("missed the split of group 10001") && text.contains("5000    node 2"),
+            "{text}"
+        );
+    }
+}

@@ -1,0 +1,178 @@
+//! Which hash slots the survivors hold, and which belong to groups without a survivor.
+//!
+//! A group's first slot never changes, so any replica can tell it. Its end depends on the splits that a replica has applied.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use logdrive::kv::slots::{SLOTS, Split, initial_slots};
+use logdrive_shard::GroupId;
+use serde::{Deserialize, Serialize};
+
+/// A node's answer to `GROUP SLOTS`.
+#[derive(Clone, Debug, Default, Deserialize)]
+pub(super) struct NodeSlots {
+    /// The number of configured groups.
+    groups: u64,
+    /// The replicas that were part of a split: the first slot, the end, and the group that begins there or 0.
+    split: BTreeMap<u64, (u16, u16, u64)>,
+    /// All replicas, with the last index that each has applied.
+    applied: BTreeMap<u64, u64>,
+    /// The dynamic groups in the node's routing table, with their first slots.
+    heard_of: BTreeMap<u64, Option<u16>>,
+}
+
+/// The answers of all survivors.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Survey {
+    nodes: BTreeMap<u32, NodeSlots>,
+    configured: u64,
+    /// Of the groups that were split off.
+    first_slots: BTreeMap<u64, u16>,
+}
+
+/// Hash slots between two groups, which none of them holds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(super) struct Gap {
+    pub(super) slots: Range<u16>,
+    /// The lost group that began there.
+    pub(super) group: u64,
+    /// The group that ends there.
+    #[serde(skip)]
+    pub(super) below: u64,
+    /// The group that was split off at the gap's end.
+    #[serde(skip)]
+    pub(super) above: Option<u64>,
+}
+
+/// The slots of the groups, without overlaps.
+#[derive(Debug, Default)]
+pub(super) struct SlotMap {
+    pub(super) owners: BTreeMap<u64, Range<u16>>,
+    pub(super) gaps: Vec<Gap>,
+    /// Pairs of groups whose replicas claim the same slots. `owners` gives them to the second, as a cut would.
+    pub(super) overlaps: Vec<(u64, u64)>,
+}
+
+impl Survey {
+    pub(super) fn new(nodes: BTreeMap<u32, NodeSlots>) -> Survey {
+        let configured = nodes.values().map(|node| node.groups).max().unwrap_or(0);
+        let heard = nodes.values().flat_map(|node| &node.heard_of);
+        let heard = heard.filter_map(|(group, first)| Some((*group, (*first)?)));
+        let held = nodes.values().flat_map(|node| &node.split);
+        let held = held.flat_map(|(&group, &(first, end, next))| [(group, first), (next, end)]);
+        let first_slots = heard.chain(held).filter(|(group, _)| *group > configured).collect();
+        Survey { nodes, configured, first_slots }
+    }
+
+    pub(super) fn is_configured(&self, group: u64) -> bool {
+        (1..=self.configured).contains(&group)
+    }
+
+    pub(super) fn first_slot(&self, group: u64) -> Option<u16> {
+        match self.is_configured(group) {
+            true => Some(initial_slots(GroupId(group), self.configured).start),
+            false => self.first_slots.get(&group).copied(),
+        }
+    }
+
+    /// The dynamic groups that a survivor routes to, or passes keys on to.
+    pub(super) fn mentioned(&self) -> BTreeSet<u64> {
+        let heard = self.nodes.values().flat_map(|node| node.heard_of.keys());
+        heard.chain(self.first_slots.keys()).copied().collect()
+    }
+
+    /// The groups of which a survivor has a replica, if only an empty one.
+    pub(super) fn replicated(&self) -> BTreeSet<u64> {
+        self.nodes.values().flat_map(|node| node.applied.keys()).copied().collect()
+    }
+
+    /// The argument that takes a child's slots out of a parent that missed the split. `crc` is that of the original argument.
+    pub(super) fn cut(&self, parent: u64, child: u64, crc: u32) -> Option<Vec<u8>> {
+        let first = self.first_slot(parent)?;
+        let at = self.first_slot(child).or_else(|| split_slot(first, crc))?;
+        Some(Split::cut(first, at)?.encode())
+    }
+
+    /// The map of the configured groups and the `living` ones. Each of those comes with the node that it continues from, unless the
+    /// replica that has applied most counts.
+    pub(super) fn map(&self, living: &BTreeMap<u64, Option<u32>>) -> SlotMap {
+        let groups = (1..=self.configured).chain(living.keys().copied());
+        let by_slot: BTreeMap<u16, u64> =
+            groups.filter_map(|group| Some((self.first_slot(group)?, group))).collect();
+        let mut map = SlotMap::default();
+        for (&first, &group) in &by_slot {
+            let above = by_slot.range(first + 1..).next().map(|(slot, group)| (*slot, *group));
+            let limit = above.map_or(SLOTS, |above| above.0);
+            let (end, next) =
+                living.get(&group).and_then(|node| self.end(group, *node)).unwrap_or((limit, 0));
+            map.owners.insert(group, first..end.min(limit));
+            let above = above.map(|above| above.1);
+            if end < limit {
+                let above = above.filter(|above| !self.is_configured(*above));
+                map.gaps.push(Gap { slots: end..limit, group: next, below: group, above });
+            } else if end > limit {
+                map.overlaps.extend(above.map(|above| (group, above)));
+            }
+        }
+        map
+    }
+
+    /// Where a group ends, and the group that begins there or 0. `None` if it has no state yet.
+    fn end(&self, group: u64, node: Option<u32>) -> Option<(u16, u64)> {
+        let most_applied = || self.nodes.values().max_by_key(|node| node.applied.get(&group));
+        let node = node.and_then(|node| self.nodes.get(&node)).or_else(most_applied)?;
+        let is_whole =
+            self.is_configured(group) && node.applied.get(&group).is_some_and(|applied| *applied > 0);
+        let whole = is_whole.then(|| (initial_slots(GroupId(group), self.configured).end, 0));
+        node.split.get(&group).map(|&(_, end, next)| (end, next)).or(whole)
+    }
+}
+
+/// The slot at which a group that begins at `first` was split, from the checksum of the split's argument. That has only two unknown
+/// numbers, and a CRC is linear, so each can be tried by itself.
+fn split_slot(first: u16, crc: u32) -> Option<u16> {
+    let argument = Split::new(first..SLOTS, first + 1)?.encode();
+    let crc_of =
+        |at: u16, end: u16| crc32c::crc32c(&[&argument[..3], &at.to_le_bytes(), &end.to_le_bytes()].concat());
+    let ends: BTreeMap<u32, u16> = (first..=SLOTS).map(|end| (crc_of(0, end) ^ crc_of(0, 0), end)).collect();
+    (first + 1..SLOTS).find(|at| ends.get(&(crc ^ crc_of(*at, 0))).is_some_and(|end| at < end))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node of a cluster with two configured groups.
+    fn node(split: &[(u64, (u16, u16, u64))]) -> NodeSlots {
+        let applied = split.iter().map(|(group, _)| (*group, 9)).chain([(1, 9), (2, 9)]).collect();
+        NodeSlots { groups: 2, split: split.iter().copied().collect(), applied, heard_of: BTreeMap::new() }
+    }
+
+    #[test]
+    fn slots_between_living_groups_are_a_gap() {
+        let survey = Survey::new([(1, node(&[(1, (0, 100, 3)), (5, (200, 300, 4))]))].into());
+        let map = survey.map(&[(1, None), (2, None), (5, None)].into());
+        let gap = |slots, group, below, above| Gap { slots, group, below, above };
+        assert_eq!(map.gaps, [gap(100..200, 3, 1, Some(5)), gap(300..8192, 4, 5, None)]);
+        assert_eq!(survey.mentioned(), [3, 4, 5].into());
+    }
+
+    #[test]
+    fn parent_that_missed_a_split_overlaps_until_it_is_cut() {
+        let survey = Survey::new([(1, node(&[])), (2, node(&[(3, (100, 8192, 0))]))].into());
+        let map = survey.map(&[(1, Some(1)), (2, None), (3, Some(2))].into());
+        assert_eq!((map.overlaps, &map.owners[&1]), (vec![(1, 3)], &(0..100)));
+        assert_eq!(survey.cut(1, 3, 0), Split::cut(0, 100).map(Split::encode));
+        assert_eq!(survey.cut(2, 3, 0), None);
+    }
+
+    #[test]
+    fn split_slot_is_found_from_the_checksum() {
+        let crc = crc32c::crc32c(&Split::new(8192..12_000, 9001).unwrap().encode());
+        assert_eq!(
+            Survey::new([(1, node(&[]))].into()).cut(2, 7, crc),
+            Split::cut(8192, 9001).map(Split::encode)
+        );
+    }
+}

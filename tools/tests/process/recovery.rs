@@ -1,0 +1,243 @@
+//! `logdrive recover`: nodes are destroyed, or all are replaced by copies of different ages.
+
+use std::path::Path;
+use std::process::Command;
+
+use logdrive_testkit_base::wait::{retry, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, Shape, logdrive, text};
+use redis::Commands;
+use serde_json::{Value, json};
+
+use super::admin::{DONE, REFUSED, UNWELL, wait_for_json};
+use super::on_disk::ON_DISK;
+use super::placement::{done, expect, key_in, restart, wait_until_whole, words};
+
+/// One key in each of these equal parts of the slots.
+const PARTS: usize = 16;
+
+fn start(nodes: u32, groups: u64, more: &'static str) -> Cluster {
+    Cluster::start(Shape { nodes, groups, more, ..Shape::default() })
+}
+
+fn write(cluster: &Cluster, value: &str) {
+    let mut client = cluster.client();
+    (0..PARTS).for_each(|n| client.set(key_in(n, PARTS), value).unwrap());
+}
+
+/// The first letter of each key's value, or a dot.
+fn read(cluster: &Cluster) -> String {
+    let mut client = cluster.client();
+    let letter = |value: Option<String>| value.map_or('.', |value| value.chars().next().unwrap());
+    (0..PARTS).map(|n| letter(client.get(key_in(n, PARTS)).unwrap())).collect()
+}
+
+/// Waits until all replicas have applied the same.
+fn settle(cluster: &Cluster) {
+    done(cluster, "group digest all");
+}
+
+fn destroy(cluster: &mut Cluster, nodes: &[usize]) {
+    for &at in nodes {
+        cluster.nodes[at].kill();
+        std::fs::remove_dir_all(&cluster.nodes[at].dir).unwrap();
+    }
+}
+
+/// Runs a confirmed recovery once the survivors agree about who is there, and returns its JSON. No other failure is repeated.
+#[track_caller]
+fn recover(cluster: &Cluster, options: &str, code: i32) -> Value {
+    let line = format!(
+        "recover --yes --json --wait 60 --timeout-ms 60000 --addr {} {options}",
+        cluster.nodes[0].clients
+    );
+    let output = retry("the survivors to agree", || {
+        let output = logdrive(&words(line.trim_end()));
+        let said = text(&output.stderr);
+        if said.contains("reaches it") || said.contains("has no contact") { Err(said) } else { Ok(output) }
+    });
+    assert_eq!(output.status.code(), Some(code), "{}{}", text(&output.stdout), text(&output.stderr));
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+/// One field of each item of a list.
+fn each(list: &Value, field: &str) -> Value {
+    list.as_array().unwrap().iter().map(|item| item[field].clone()).collect()
+}
+
+/// The first slot, the end and the group of each range in the catalog.
+fn catalog_map(cluster: &Cluster) -> Vec<(u64, u64, u64)> {
+    let show = |node: &Node| {
+        redis::cmd("LOGDRIVE").arg("CATALOG").arg("SHOW").query::<String>(&mut node.connect()?).ok()
+    };
+    let shown: Value =
+        serde_json::from_str(&wait_for("the catalog", || cluster.nodes.iter().find_map(show))).unwrap();
+    let range = |(group, record): (&String, &Value)| {
+        let slot = |name: &str| record["slots"][name].as_u64().unwrap();
+        (slot("start"), slot("end"), group.parse().unwrap())
+    };
+    let mut map: Vec<_> =
+        shown[0]["groups"].as_object().unwrap().iter().map(range).filter(|range| range.1 > 0).collect();
+    map.sort_unstable();
+    map
+}
+
+fn join(cluster: &mut Cluster) {
+    let at = cluster.add_node();
+    let Node { id, peers, clients, .. } = &cluster.nodes[at];
+    done(cluster, &format!("node add {id} --peers {peers} --clients {clients}"));
+    cluster.nodes[at].spawn_to_join();
+    cluster.nodes[at].wait_ready();
+}
+
+fn two_of_three_are_lost(more: &'static str) {
+    let mut cluster = start(3, 4, more);
+    write(&cluster, "a");
+    done(&cluster, "group split 2");
+    settle(&cluster);
+    expect(&cluster, "recover --lost 2,3 --yes", UNWELL, "node 2 is named as lost, but");
+    cluster.nodes[1].kill();
+    destroy(&mut cluster, &[2]);
+    expect(&cluster, "recover --lost 2 --yes", UNWELL, "node 3 does not answer");
+    expect(&cluster, "doctor", UNWELL, "recover --lost 2,3 --addr");
+    let plan = expect(&cluster, "recover --lost 2,3", REFUSED, "nothing was changed\n  help: to carry out");
+    println!("{plan}");
+    assert!(plan.contains("6144-8191    node 1    1,2,3 -> 1  writes after entry"), "{plan}");
+    assert_eq!(cluster.nodes[0].count("leaders"), Some(0));
+
+    let report = recover(&cluster, "--lost 2,3", DONE);
+    assert_eq!(each(&report["done"]["groups"], "group"), json!([1, 2, 3, 4, 5]));
+    assert_eq!(report["done"]["catalog"], "recovered");
+    assert_eq!(read(&cluster), "a".repeat(PARTS));
+    write(&cluster, "b");
+    assert_eq!(recover(&cluster, "--lost 2,3", DONE)["done"]["groups"], json!([]));
+
+    cluster.nodes[1].spawn(false);
+    wait_for("the refusal of node 2", || cluster.nodes[1].stderr().contains("was removed").then_some(()));
+    cluster.nodes[1].kill();
+    (0..2).for_each(|_| join(&mut cluster));
+    wait_for_json(&cluster, &["rebalance"], |plan| plan["replicas"] == json!({ "1": 5, "4": 5, "5": 5 }));
+    wait_until_whole(&cluster, 3);
+    settle(&cluster);
+    cluster.nodes[0].kill();
+    assert_eq!(read(&cluster), "b".repeat(PARTS));
+}
+
+#[test]
+fn survivor_of_three_serves_all_keys_in_memory() {
+    two_of_three_are_lost("");
+}
+
+#[test]
+fn survivor_of_three_serves_all_keys_on_disk() {
+    two_of_three_are_lost(ON_DISK);
+}
+
+/// Groups 1 and 6 keep a majority, 2 has two survivors of five, and 3 has one of three. Groups 4, 5 and the catalog have none.
+fn three_of_five_are_lost(more: &'static str) {
+    let mut cluster = start(5, 4, more);
+    write(&cluster, "a");
+    (0..2).for_each(|_| _ = done(&cluster, "group split 1"));
+    for line in ["--catalog --to 3,4,5", "1,6 --to 1,2,3", "3 --to 2,4,5", "4,5 --to 3,4,5"] {
+        done(&cluster, &format!("group move {line}"));
+    }
+    settle(&cluster);
+    destroy(&mut cluster, &[2, 3, 4]);
+    println!(
+        "{}",
+        expect(&cluster, "recover --lost 3,4,5 --dry-run", DONE, "To serve these 6144 slots again")
+    );
+
+    let report = recover(&cluster, "--lost 3,4,5", UNWELL);
+    assert_eq!(report["done"]["untouched"], json!([1, 6]));
+    assert_eq!(each(&report["done"]["groups"], "voters"), json!([[1, 2], [2]]));
+    assert_eq!(each(&report["done"]["without_survivor"], "group"), json!([4, 5]));
+    assert_eq!((&report["done"]["catalog"], &report["slots_down"]), (&json!("rebuilt"), &json!(6144)));
+    assert_eq!(cluster.client().get(key_in(8, PARTS)).ok(), Some("a".to_owned()));
+
+    recover(&cluster, "--empty-lost-slots", DONE);
+    let firsts: Vec<_> = catalog_map(&cluster).iter().map(|range| (range.0 / 1024, range.1 / 1024)).collect();
+    assert_eq!(firsts, [(0, 1), (1, 2), (2, 4), (4, 8), (8, 12), (12, 16)]);
+    assert_eq!(read(&cluster), "aa..aaaaaaaa....");
+    write(&cluster, "b");
+    join(&mut cluster);
+    wait_for_json(&cluster, &words("rebalance --replicas 3"), |plan| {
+        plan["replicas"] == json!({ "1": 6, "2": 6, "6": 6 })
+    });
+    wait_until_whole(&cluster, 3);
+    [0, 1, 5].iter().for_each(|at| cluster.nodes[*at].kill());
+    restart(&mut cluster, &[0, 1, 5]);
+    assert_eq!(read(&cluster), "b".repeat(PARTS));
+    expect(&cluster, "doctor", DONE, "No problems found");
+}
+
+#[test]
+fn survivors_of_five_serve_their_keys_in_memory() {
+    three_of_five_are_lost("");
+}
+
+#[test]
+fn survivors_of_five_serve_their_keys_on_disk() {
+    three_of_five_are_lost(ON_DISK);
+}
+
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
+}
+
+/// Copies a node's directory as a power failure would leave it.
+fn take_copy(cluster: &mut Cluster, at: usize) {
+    let node = &mut cluster.nodes[at];
+    node.kill();
+    copy(&node.dir, &node.dir.with_extension("copy"));
+    restart(cluster, &[at]);
+    done(cluster, "node list");
+}
+
+/// The only copy of group 1 is from before its split, and the only one of the child from afterwards.
+fn copies_of_different_ages(more: &'static str) {
+    let mut cluster = start(3, 2, more);
+    write(&cluster, "a");
+    settle(&cluster);
+    take_copy(&mut cluster, 0);
+    done(&cluster, "group split 1");
+    done(&cluster, "group move 1 --to 1");
+    write(&cluster, "b");
+    settle(&cluster);
+    take_copy(&mut cluster, 1);
+    take_copy(&mut cluster, 2);
+    write(&cluster, "c");
+    destroy(&mut cluster, &[0, 1, 2]);
+    for node in &mut cluster.nodes {
+        std::fs::rename(node.dir.with_extension("copy"), &node.dir).unwrap();
+        node.spawn_with(&["--from-copies", "monday"]);
+    }
+    cluster.nodes.iter_mut().for_each(Node::wait_ready);
+    // A restart without the option does not end the wait.
+    cluster.nodes[1].kill();
+    restart(&mut cluster, &[1]);
+    expect(&cluster, "doctor", UNWELL, "started from copies, and is not recovered yet");
+
+    let report = recover(&cluster, "", DONE);
+    assert_eq!(report["done"]["untouched"], json!([]), "no group elects a leader by itself");
+    assert_eq!(each(&report["done"]["groups"], "cuts"), json!([[3], [], []]));
+    assert_eq!(catalog_map(&cluster), [(0, 4096, 1), (4096, 8192, 3), (8192, 16384, 2)]);
+    assert_eq!(read(&cluster), "aaaabbbbbbbbbbbb");
+    write(&cluster, "d");
+    done(&cluster, "rebalance");
+    settle(&cluster);
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes.iter_mut().for_each(|node| node.spawn_with(&["--from-copies", "monday"]));
+    cluster.nodes.iter_mut().for_each(Node::wait_ready);
+    assert_eq!(read(&cluster), "d".repeat(PARTS));
+    expect(&cluster, "doctor", DONE, "No problems found");
+}
+
+#[test]
+fn cluster_starts_from_copies_in_memory() {
+    copies_of_different_ages("");
+}
+
+#[test]
+fn cluster_starts_from_copies_on_disk() {
+    copies_of_different_ages(ON_DISK);
+}
