@@ -30,7 +30,9 @@ fn recovery_advice(cluster: &Cluster) -> String {
     let is_heard = |node| cluster.links().any(|(_, peer)| peer.node == node && peer.in_contact);
     let silent = cluster.nodes.iter().filter(|node| node.report().is_none() && !is_heard(node.node));
     let silent: Vec<u32> = silent.map(|node| node.node).collect();
-    if !silent.is_empty() {
+    if cluster.reports().any(|report| report.awaits_recovery) {
+        String::new()
+    } else if !silent.is_empty() {
         let command = cluster.command(format_args!("recover --lost {}", listed(&silent)));
         format!(
             " If {} will never return, {command} continues without them, and may lose writes.",

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use logdrive_catalog::{Catalog, Change, Operation, Overview, Phase, Refusal, Reply};
+use logdrive_catalog::{Catalog, Change, GroupRecord, Operation, Overview, Phase, Refusal, Reply};
 use serde_json::{Value, json};
 
 use super::{CatalogClient, POLL_INTERVAL, admin_failure, interrupted, refused};
@@ -75,7 +75,7 @@ impl RecoveredCatalog {
     }
 
     pub(crate) fn has_slots(&self, group: u64, slots: &Range<u16>) -> bool {
-        self.client.catalog.groups.get(&group).is_some_and(|record| record.slots == *slots)
+        self.record(group).is_some_and(|record| record.slots == *slots)
     }
 
     /// Whether the group has these slots, and is part of no operation.
@@ -85,12 +85,8 @@ impl RecoveredCatalog {
         self.has_slots(group, slots) && !self.client.catalog.under_way().any(is_part)
     }
 
-    /// Whether a group whose log ended at `last` has reported its final voters since.
-    pub(crate) fn has_settled(&self, group: u64, last: u64, lost: &[u32]) -> bool {
-        let record = self.client.catalog.groups.get(&group);
-        record.is_none_or(|record| {
-            record.version.1 > last && !record.voters.iter().any(|node| lost.contains(node))
-        })
+    pub(crate) fn record(&self, group: u64) -> Option<&GroupRecord> {
+        self.client.catalog.groups.get(&group)
     }
 
     /// Submits the changes, and the losses that the catalog does not know. Returns true if nothing was left to say.

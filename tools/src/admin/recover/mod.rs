@@ -182,8 +182,9 @@ fn mend_catalog(
             next: gap.above,
         };
         let changes = gaps.iter().filter(is_ready).map(reclaim).collect();
-        let uncopied =
-            done.groups.iter().find(|group| !catalog.has_settled(group.group, group.last, &done.lost));
+        let uncopied = done.groups.iter().find(|group| {
+            catalog.record(group.group).is_some_and(|record| !group.has_settled(record, &now, &done.lost))
+        });
         let obstacle = if let Some((lower, upper)) = map.overlaps.first() {
             Some(format!("group {lower} has slots of group {upper}"))
         } else if let Some(group) = uncopied.map(|group| group.group).or(unlisted.map(|(group, _)| *group)) {

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::ops::Range;
 
 use logdrive::maintenance::{GroupRecovery, RecoveryPlan};
-use logdrive_catalog::CATALOG_GROUPS;
+use logdrive_catalog::{CATALOG_GROUPS, GroupRecord};
 use logdrive_shard::{GroupId, NodeId};
 use serde::Serialize;
 
@@ -35,7 +35,7 @@ pub(super) struct Recovered {
     pub(super) group: u64,
     slots: Option<Range<u16>>,
     node: u32,
-    pub(super) last: u64,
+    last: u64,
     commit: u64,
     pub(super) old_voters: Vec<u32>,
     voters: Vec<u32>,
@@ -208,6 +208,15 @@ impl Plan {
 }
 
 impl Recovered {
+    /// Whether the other survivors have joined the group, and the catalog's `record` says so. It changes only if the voters differ.
+    pub(super) fn has_settled(&self, record: &GroupRecord, survey: &Survey, lost: &[u32]) -> bool {
+        let old_end = self.last.max(self.commit);
+        match record.voters == self.voters {
+            true => self.voters.iter().all(|node| survey.applied(*node, self.group) > old_end),
+            false => record.version.1 > old_end && !record.voters.iter().any(|node| lost.contains(node)),
+        }
+    }
+
     fn row(&self) -> Vec<String> {
         let mut loss = match self.from_parent {
             Some(parent) => format!("writes after its split from group {parent}"),

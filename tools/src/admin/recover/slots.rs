@@ -87,6 +87,11 @@ impl Survey {
         self.nodes.values().flat_map(|node| node.applied.keys()).copied().collect()
     }
 
+    /// The last index of a group that a node has applied.
+    pub(super) fn applied(&self, node: u32, group: u64) -> u64 {
+        self.nodes.get(&node).and_then(|node| node.applied.get(&group)).copied().unwrap_or(0)
+    }
+
     /// The argument that takes a child's slots out of a parent that missed the split. `crc` is that of the original argument.
     pub(super) fn cut(&self, parent: u64, child: u64, crc: u32) -> Option<Vec<u8>> {
         let first = self.first_slot(parent)?;
