@@ -167,8 +167,6 @@ pub(crate) const CUT_WITHOUT_HOLD: Mutant = Mutant("cut_without_hold");
 pub(crate) const EXPIRED_HOLD_COUNTS: Mutant = Mutant("expired_hold_counts");
 /// A cut trusts the report of a leader that may have been deposed.
 pub(crate) const CUT_UNCONFIRMED: Mutant = Mutant("cut_unconfirmed");
-/// A backup continues an earlier one from its index, whatever the term of that entry is.
-pub(crate) const BACKUP_BY_INDEX: Mutant = Mutant("backup_by_index");
 /// The first snapshot of a recovered or restored group keeps the old sessions.
 pub(crate) const REFOUNDING_KEEPS_SESSIONS: Mutant = Mutant("refounding_keeps_sessions");
 /// Recovery continues from the log with the newest last entry, even if it lacks what another survivor has committed.

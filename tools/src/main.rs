@@ -99,6 +99,8 @@ enum Command {
 struct Backup {
     #[command(subcommand)]
     command: Option<offline::backup::Command>,
+    #[command(flatten)]
+    args: admin::backup::Args,
 }
 
 fn main() -> ExitCode {
@@ -133,7 +135,7 @@ fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Recover(args) => recover::run(args),
         Command::Cluster(command) => upgrade::run(command),
         Command::Backup(Backup { command: Some(command), .. }) => offline::backup::run(command),
-        Command::Backup(_) => Err(Failure::with_help(Exit::Refused, "a subcommand is missing", "see --help")),
+        Command::Backup(Backup { args, .. }) => admin::backup::run(args),
         #[cfg(feature = "import")]
         Command::Import(args) => admin::import::run(args),
         #[cfg(not(feature = "import"))]

@@ -5,10 +5,14 @@
 
 pub mod archive;
 mod ask;
+mod backup;
 mod jump;
 mod recover;
 mod transport;
 
+pub use self::backup::{
+    BackupError, BackupOptions, BackupProgress, BackupReport, MissingGroup, Obstacle, backup,
+};
 pub use self::recover::{
     GroupRecovery, RecoverError, RecoverOptions, RecoveryPlan, SplitArgument, plan_recovery, recover,
 };

@@ -3,6 +3,7 @@
 //! `client` talks to one node, `cluster` finds the node that can serve a request, and `args` has the shared options.
 
 mod args;
+pub(crate) mod backup;
 pub(crate) mod client;
 mod cluster;
 pub(crate) mod dev;

@@ -60,9 +60,13 @@ impl Progress {
     }
 
     pub(crate) fn show(&mut self, verb: &str, done: u64, total: u64) {
+        self.say(format_args!("{verb} {} of {}", Bytes(done), Bytes(total)));
+    }
+
+    pub(crate) fn say(&mut self, line: impl std::fmt::Display) {
         if self.shown_at.elapsed() >= PROGRESS_INTERVAL {
             self.shown_at = Instant::now();
-            note(format_args!("{verb} {} of {}", Bytes(done), Bytes(total)));
+            note(line);
         }
     }
 }

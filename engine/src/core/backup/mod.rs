@@ -14,6 +14,8 @@ use crate::wire::maintenance::backup::ReadLog;
 
 #[derive(Default)]
 pub(super) struct Backups {
+    /// The id of the node's data directory. It tells this cluster from an earlier one with the same id.
+    pub(super) incarnation: u64,
     hold: Option<ActiveHold>,
     confirmation: Option<Confirmation>,
     /// The reads of the log in flight, by token.

@@ -45,6 +45,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
+    /// Sets the id of the node's data directory, for backups.
+    pub(crate) fn set_incarnation(&mut self, incarnation: u64) {
+        self.states.backups.incarnation = incarnation;
+    }
+
     /// `None` if a procedure has taken the request, and answers it later.
     fn answer_maintenance(
         &mut self,

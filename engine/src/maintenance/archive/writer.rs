@@ -158,9 +158,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Forgets the groups that were added, in order to start over with another cut. Their files stay available.
-    pub fn clear_groups(&mut self) {
-        self.groups.clear();
+    /// Makes the finished files available to the next backup, even if this process is killed.
+    pub fn checkpoint(&mut self) -> Result<(), ArchiveError> {
+        self.name_batch()
     }
 
     /// Makes all files durable, and then writes the manifest. `unix_ms` is the time of the cut.

@@ -53,6 +53,10 @@ impl NodeIdentity {
         let _ = self.names.set(names);
     }
 
+    pub(crate) fn incarnation(&self) -> u64 {
+        self.identity.incarnation
+    }
+
     fn names(&self, core: CoreId) -> &BootNames {
         let names = self.names.get().and_then(|names| names.get(usize::from(core.0)));
         names.unwrap_or(&self.identity.names)

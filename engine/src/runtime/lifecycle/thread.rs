@@ -158,6 +158,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         }
     };
     core.set_registry(node.registry.clone());
+    core.set_incarnation(authenticator.identity.incarnation());
     core.share_disk_claims(node.disk_claims.clone());
     let sent = opened.send(Ok(LogEnd { core: id, end: core.log().durable_end() }));
     drop(opened);

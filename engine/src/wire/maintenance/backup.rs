@@ -37,6 +37,9 @@ pub(crate) struct Survey;
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug)]
 pub(crate) struct Census {
+    /// The id of the node's data directory; 0 for a core without a runtime.
+    pub(crate) incarnation: u64,
+    pub(crate) level: u16,
     pub(crate) replicas: Vec<Replica>,
     pub(crate) departures: Vec<Departure>,
 }
@@ -89,10 +92,10 @@ pub(crate) struct Release {
 pub(crate) enum Released {
     /// The hold lasted from its request to its release.
     Held { micros: u64 },
-    /// It ended early, or is not known.
-    Expired,
+    /// It ended early, after at most this time; or it is not known.
+    Expired { micros: Option<u64> },
     /// These groups came, went, or changed their leader or members during the hold; or their leaders could not confirm.
-    Unsettled { groups: Vec<u64> },
+    Unsettled { groups: Vec<u64>, micros: u64 },
 }
 
 /// Opens a snapshot that the log continues, and keeps that log. The answer is the file's header, or `None` if the log begins with the

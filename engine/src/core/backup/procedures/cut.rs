@@ -45,19 +45,19 @@ pub(super) fn on_release<D: Disk>(
     release: &Release,
 ) -> Option<Released> {
     let Some(hold) = backups.hold.take_if(|hold| hold.id == (release.backup, release.attempt)) else {
-        return Some(Released::Expired);
+        return Some(Released::Expired { micros: None });
     };
+    let micros = host.parts.now.since(hold.since).as_micros() as u64;
     let was_held = host.parts.requests.waiting.release();
     if !was_held && !mutant::CUT_WITHOUT_HOLD.on() && !mutant::EXPIRED_HOLD_COUNTS.on() {
-        return Some(Released::Expired);
+        return Some(Released::Expired { micros: Some(micros) });
     }
-    let micros = host.parts.now.since(hold.since).as_micros() as u64;
     if !release.confirms || mutant::CUT_UNCONFIRMED.on() {
         return Some(Released::Held { micros });
     }
     let groups = changed_groups(&hold.marks, &marks(host));
     if !groups.is_empty() {
-        return Some(Released::Unsettled { groups });
+        return Some(Released::Unsettled { groups, micros });
     }
     let superseded: BTreeSet<u64> = release.superseded.iter().copied().collect();
     let leaders = hold.marks.into_iter().filter(|mark| mark.leads.is_some());
@@ -116,7 +116,7 @@ fn decide<D: Disk>(host: &Host<D>, confirmation: &mut Confirmation) -> Option<Re
         true => {
             confirmation.pending.is_empty().then_some(Released::Held { micros: confirmation.held_micros })
         }
-        false => Some(Released::Unsettled { groups }),
+        false => Some(Released::Unsettled { groups, micros: confirmation.held_micros }),
     }
 }
 

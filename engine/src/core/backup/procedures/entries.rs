@@ -11,7 +11,6 @@ use crate::core::snapshots::procedures::bases::close_bases;
 use crate::core::snapshots::procedures::pins::{advance_pin, pin_log, take_lease};
 use crate::core::states::States;
 use crate::ids::PortId;
-use crate::mutant;
 use crate::wire::EntryKind;
 use crate::wire::maintenance::backup::{LOG_BATCH_BYTES, LogEntry, ReadLog, Refusal};
 use crate::wire::maintenance::encode;
@@ -84,7 +83,7 @@ fn continuing_slot<D: Disk>(host: &Host<D>, read: &ReadLog) -> Result<u32, Refus
     let slot = find_replica(&host.rafts, &host.parts.groups, read.group, &read.origin)?;
     let raft = &host.rafts[slot as usize];
     match raft.term_at(LogIndex(read.after)) {
-        Some(term) if term == Term(read.after_term) || mutant::BACKUP_BY_INDEX.on() => Ok(slot),
+        Some(term) if term == Term(read.after_term) => Ok(slot),
         _ if read.after > raft.commit().0 => Err(Refusal::Wait),
         _ => Err(Refusal::Gone),
     }

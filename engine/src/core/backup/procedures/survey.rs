@@ -12,14 +12,19 @@ use crate::core::log::record::{decode_origin, decode_state};
 use crate::wire::groups::GroupOrigin;
 use crate::wire::maintenance::backup::{Census, Departure, Refusal, Replica};
 
-pub(super) fn survey<D: Disk>(host: &Host<D>) -> Census {
+pub(super) fn survey<D: Disk>(host: &Host<D>, incarnation: u64) -> Census {
     let (groups, table) = (&host.parts.groups, host.parts.groups.table());
     let vacant = table.dynamic().filter(|(slot, _)| groups.is_vacant(*slot));
     let vacant = vacant.filter_map(|(slot, id)| departure(id, table.origin(slot)?, groups.replica(slot)));
     let buried = table.tombstones().iter().filter_map(|(id, tombstone)| {
         departure(*id, &decode_origin(&tombstone.state)?.0, &decode_state(&tombstone.state)?.2)
     });
-    Census { replicas: replicas(host), departures: vacant.chain(buried).collect() }
+    Census {
+        incarnation,
+        level: host.parts.level,
+        replicas: replicas(host),
+        departures: vacant.chain(buried).collect(),
+    }
 }
 
 pub(super) fn replicas<D: Disk>(host: &Host<D>) -> Vec<Replica> {

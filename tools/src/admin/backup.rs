@@ -1,0 +1,113 @@
+//! `logdrive backup DIR`: takes a backup of a running cluster.
+
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use logdrive::maintenance::{BackupError, BackupOptions, BackupProgress, BackupReport, backup};
+use logdrive_shard::GroupId;
+use serde_json::json;
+
+use crate::admin::args::CommonArgs;
+use crate::admin::transport::ClientPorts;
+use crate::base::backups::{self, Progress};
+use crate::base::failure::{Exit, Failure};
+use crate::base::os;
+use crate::base::output::{self, count, listed, note};
+use crate::base::units::Bytes;
+
+/// Arguments of `backup` without a subcommand.
+#[derive(Debug, clap::Args)]
+#[group(id = "take")]
+pub(crate) struct Args {
+    /// The backup directory. Only what it lacks is copied, so repeat the command after an interruption.
+    #[arg(required = true)]
+    dir: Option<PathBuf>,
+    /// Copy at most this much per second, from all nodes together. 0 means no limit.
+    #[arg(long, value_name = "SIZE", default_value = "128MiB", value_parser = Bytes::parse)]
+    rate: Bytes,
+    /// Keep trying for this long while a group has no leader, or is in the middle of a split.
+    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
+    wait: u64,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Runs the command.
+pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
+    let dir = args.dir.as_ref().expect("the directory is required without a subcommand");
+    let mut options = BackupOptions::default();
+    options.bytes_per_s = args.rate.0;
+    options.patience = Duration::from_secs(args.wait);
+    options.expected_groups = dynamic_groups(&args.common)?;
+    let mut transport = ClientPorts::open(&args.common)?;
+    let (began, mut progress) = (os::now(), Progress::new());
+    let mut show = |&BackupProgress { groups, groups_copied, bytes_copied, setback, .. }: &BackupProgress| {
+        match setback {
+            Some(setback) => progress.say(format_args!("waiting: {setback}")),
+            None => progress
+                .say(format_args!("copied {groups_copied} of {groups} groups ({})", Bytes(bytes_copied))),
+        }
+        ControlFlow::Continue(())
+    };
+    match backup(&mut transport, dir, &options, &mut show) {
+        Ok(report) => print(&report, os::now().duration_since(began), args.common.json).map(|()| Exit::Done),
+        Err(error) => {
+            if let (BackupError::Incomplete { missing, .. }, true) = (&error, args.common.json) {
+                let groups = missing
+                    .iter()
+                    .map(|one| json!({ "group": one.group.0, "why": one.obstacle.to_string() }));
+                output::print(&output::to_json(&json!({ "missing": groups.collect::<Vec<_>>() }))?)?;
+            }
+            Err(failure(error))
+        }
+    }
+}
+
+/// The created and split groups that the catalog lists.
+fn dynamic_groups(common: &CommonArgs) -> Result<Vec<GroupId>, Failure> {
+    let mut cluster = common.cluster()?;
+    let overview = std::iter::once(common.addr.clone())
+        .chain(cluster.addresses())
+        .find_map(|address| cluster.status(&address).ok()?.placement);
+    Ok(overview.into_iter().flat_map(|overview| overview.dynamic_groups.into_keys()).map(GroupId).collect())
+}
+
+fn print(report: &BackupReport, time: Duration, as_json: bool) -> Result<(), Failure> {
+    let silent: Vec<u32> = report.silent_nodes.iter().map(|node| node.0).collect();
+    let pause_ms = report.longest_pause.as_micros() as f64 / 1000.0;
+    if as_json {
+        let mut all = backups::to_json(&report.info);
+        all["bytes_copied"] = json!(report.bytes_copied);
+        all["seconds"] = json!(time.as_secs_f64());
+        all["pauses"] = json!(report.pauses);
+        all["longest_pause_ms"] = json!(pause_ms);
+        all["silent_nodes"] = json!(silent);
+        return output::print(&output::to_json(&all)?);
+    }
+    if !silent.is_empty() {
+        let noun = if silent.len() == 1 { "node" } else { "nodes" };
+        note(format_args!("{noun} {} did not answer; the other nodes had every group", listed(&silent)));
+    }
+    output::print(&format!(
+        "backup {} is complete: {}, {}; copied {} in {:.1} s; writes paused for {pause_ms:.1} ms\n",
+        report.info.number,
+        count(report.info.groups, "group"),
+        Bytes(report.info.bytes),
+        Bytes(report.bytes_copied),
+        time.as_secs_f64(),
+    ))
+}
+
+fn failure(error: BackupError) -> Failure {
+    let (exit, help) = match error {
+        BackupError::Archive(error) => return backups::failure(error),
+        BackupError::Incomplete { .. } | BackupError::TooFewNodes { .. } => (
+            Exit::Unhealthy,
+            "`logdrive doctor` shows what is wrong. Then repeat this command: it keeps what it has copied",
+        ),
+        BackupError::TooSlow { .. } => (Exit::Failed, "repeat this command with a higher --rate"),
+        _ => (Exit::Failed, ""),
+    };
+    Failure::with_help(exit, error.to_string(), help)
+}
