@@ -516,7 +516,7 @@ const COMMANDS: &[Command] = &[
         "logdrive",
         -2,
         "server",
-        "STATUS: this node's counters as JSON; DIGEST group: a digest of its local state; GROUP, NODE: see `logdrive group`",
+        "STATUS: this node's counters as JSON; DIGEST group: a digest of its local state; GROUP, NODE: see `logdrive group`; MAINTAIN: for `logdrive backup` and `recover`",
     ),
 ];
 

@@ -169,7 +169,9 @@ impl ClusterStatus {
     /// Nodes that lost data on disk, with the number of groups not yet repaired.
     fn damages(&self) -> impl Iterator<Item = (u32, u64)> {
         let reports = self.nodes.iter().filter_map(|node| node.report.as_ref());
-        let damages = reports.map(|report| (report.node, report.sum(|core| core.damaged)));
+        let damages = reports
+            .filter(|report| !report.awaits_recovery)
+            .map(|report| (report.node, report.sum(|core| core.damaged)));
         damages.filter(|(_, damaged)| *damaged > 0)
     }
 
@@ -318,6 +320,15 @@ impl ClusterStatus {
                     "node {node} does not hear the leaders of {groups} groups yet: do not stop another node"
                 );
             }
+        }
+        for report in
+            self.nodes.iter().filter_map(|node| node.report.as_ref()).filter(|report| report.awaits_recovery)
+        {
+            let _ = writeln!(
+                text,
+                "node {} was started from a copy, and waits for `logdrive recover`",
+                report.node
+            );
         }
         for (node, damaged) in self.damages() {
             let _ = writeln!(

@@ -25,7 +25,7 @@ fn one_node(more: &'static str) -> Shape {
 }
 
 /// Finds the file under `dir` that contains `needle`, and the offset.
-fn find(dir: &std::path::Path, needle: &[u8]) -> (PathBuf, u64) {
+pub(super) fn find(dir: &std::path::Path, needle: &[u8]) -> (PathBuf, u64) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let found = if path.is_dir() {

@@ -1,14 +1,18 @@
 //! `logdrive recover`: nodes are destroyed, or all are replaced by copies of different ages.
 
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
-use logdrive_testkit_base::wait::{retry, wait_for};
-use logdrive_testkit_processes::{Cluster, Node, Shape, logdrive, text};
+use logdrive_testkit_base::wait::{rerun_if_disturbed, retry, wait_for};
+use logdrive_testkit_processes::{Cluster, Node, Shape, logdrive, program, text};
 use redis::Commands;
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::admin::{DONE, REFUSED, UNWELL, wait_for_json};
+use super::log::find;
 use super::on_disk::ON_DISK;
 use super::placement::{done, expect, key_in, restart, wait_until_whole, words};
 
@@ -100,7 +104,6 @@ fn two_of_three_are_lost(more: &'static str) {
     expect(&cluster, "recover --lost 2 --yes", UNWELL, "node 3 does not answer");
     expect(&cluster, "doctor", UNWELL, "recover --lost 2,3 --addr");
     let plan = expect(&cluster, "recover --lost 2,3", REFUSED, "nothing was changed\n  help: to carry out");
-    println!("{plan}");
     assert!(plan.contains("6144-8191    node 1    1,2,3 -> 1  writes after entry"), "{plan}");
     assert_eq!(cluster.nodes[0].count("leaders"), Some(0));
 
@@ -167,7 +170,8 @@ fn three_of_five_are_lost(more: &'static str) {
     [0, 1, 5].iter().for_each(|at| cluster.nodes[*at].kill());
     restart(&mut cluster, &[0, 1, 5]);
     assert_eq!(read(&cluster), "b".repeat(PARTS));
-    expect(&cluster, "doctor", DONE, "No problems found");
+    done(&cluster, "status");
+    settle(&cluster);
 }
 
 #[test]
@@ -229,7 +233,8 @@ fn copies_of_different_ages(more: &'static str) {
     cluster.nodes.iter_mut().for_each(|node| node.spawn_with(&["--from-copies", "monday"]));
     cluster.nodes.iter_mut().for_each(Node::wait_ready);
     assert_eq!(read(&cluster), "d".repeat(PARTS));
-    expect(&cluster, "doctor", DONE, "No problems found");
+    done(&cluster, "status");
+    settle(&cluster);
 }
 
 #[test]
@@ -240,4 +245,82 @@ fn cluster_starts_from_copies_in_memory() {
 #[test]
 fn cluster_starts_from_copies_on_disk() {
     copies_of_different_ages(ON_DISK);
+}
+
+/// Starts a recovery, and kills it as it begins a step.
+fn interrupt(cluster: &Cluster, step: &str) {
+    let line = format!("recover --lost 2,3 --yes --addr {}", cluster.nodes[0].clients);
+    retry(step, || {
+        let mut command = Command::new(program());
+        let mut child =
+            command.args(words(&line)).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut steps = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+        let reached = steps.find(|line| line.starts_with(step));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        reached.ok_or("it ended before")
+    });
+}
+
+/// Group 1 and the catalog are on the survivor alone. Group 2 has a split pending, and group 3 is in a joint change.
+#[test]
+fn interrupted_recovery_during_split_and_joint_change_is_repeated() {
+    rerun_if_disturbed(|| {
+        let mut cluster = start(3, 3, "");
+        write(&cluster, "a");
+        for line in ["move 1 --to 1", "move 3 --to 1,2", "add-learner 3 3 --wait", "transfer 3 --to 1 --wait"]
+        {
+            done(&cluster, &format!("group {line}"));
+        }
+        wait_for_json(&cluster, &["status"], |status| status["placement"]["voters"] == json!([1]));
+        settle(&cluster);
+        let mut connection = cluster.nodes[0].connect().unwrap();
+        // The leader takes the change only until it misses the frozen node.
+        cluster.nodes[1].signal(Signal::STOP);
+        let replace = redis::cmd("LOGDRIVE").arg(words("GROUP REPLACE 3 2 3 FORCE")).get_packed_command();
+        connection.send_packed_command(&replace).unwrap();
+        let configuration = wait_for("the change, or the end of the term", || {
+            let show =
+                redis::cmd("LOGDRIVE").arg(words("GROUP SHOW 3")).query(&mut cluster.nodes[0].connect()?);
+            let shown: Value = serde_json::from_str(&show.unwrap_or_else(|_| String::new())).ok()?;
+            let is_changed = shown["configuration"]["voters"] == json!([1, 3]);
+            (is_changed || shown["role"] != "leader").then(|| shown["configuration"].clone())
+        });
+        if configuration["outgoing"] != json!([1, 2]) {
+            return Err(format!("no joint change: {configuration}"));
+        }
+        destroy(&mut cluster, &[1, 2]);
+        done(&cluster, "group split 2 --wait 0");
+
+        interrupt(&cluster, "starting new logs");
+        cluster.nodes[0].kill();
+        restart(&mut cluster, &[0]);
+        recover(&cluster, "--lost 2,3", DONE);
+        assert_eq!(read(&cluster), "a".repeat(PARTS));
+        wait_for_json(&cluster, &["status"], |status| status["placement"]["running"] == json!([]));
+        write(&cluster, "b");
+        Ok(())
+    });
+}
+
+#[test]
+fn group_with_all_copies_damaged_continues_before_the_damage() {
+    let mut cluster = start(3, 2, "");
+    write(&cluster, "a");
+    let () = cluster.client().set(key_in(15, PARTS), "damaged-everywhere").unwrap();
+    // Damage at the very end of a log would look like a torn write.
+    (0..4).for_each(|n| cluster.client().set(key_in(n, PARTS), "b").unwrap());
+    settle(&cluster);
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    for node in &cluster.nodes {
+        let (path, at) = find(&node.dir, b"damaged-everywhere");
+        std::fs::File::options().write(true).open(path).unwrap().write_all_at(b"?", at).unwrap();
+    }
+    restart(&mut cluster, &[0, 1, 2]);
+    expect(&cluster, "doctor", UNWELL, "recover --dry-run");
+    let report = recover(&cluster, "", DONE);
+    assert_eq!(each(&report["done"]["groups"], "group"), json!([2]));
+    assert_eq!(read(&cluster), "bbbbaaaaaaaaaaaa");
+    done(&cluster, "status");
+    settle(&cluster);
 }

@@ -345,7 +345,7 @@ fn address_keys(Node { clients, peers, .. }: &Node) -> String {
 }
 
 /// The `logdrive` binary. Cargo names it; a test program that is run directly finds it in the folder above its own.
-fn program() -> PathBuf {
+pub fn program() -> PathBuf {
     let beside = || std::env::current_exe().unwrap().with_file_name("../logdrive");
     std::env::var_os("CARGO_BIN_EXE_logdrive").map_or_else(beside, PathBuf::from)
 }
