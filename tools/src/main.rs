@@ -65,6 +65,10 @@ enum Command {
     /// Prints a plan, and asks before it changes anything. Each such group continues from its best survivor, so writes that only the
     /// lost nodes had are gone. If it is interrupted, repeat it. Exits with 5 if it is refused, or if some hash slots stay down.
     Recover(recover::Args),
+    /// Create a node of a new cluster from a backup. Run it on each node, and then `serve`.
+    ///
+    /// It needs no running cluster, and never overwrites data. If it is interrupted, run it again.
+    Restore(server::restore::Args),
     /// Copy the keys of a running Redis into the cluster.
     #[cfg(feature = "import")]
     Import(admin::import::Args),
@@ -136,6 +140,7 @@ fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Cluster(command) => upgrade::run(command),
         Command::Backup(Backup { command: Some(command), .. }) => offline::backup::run(command),
         Command::Backup(Backup { args, .. }) => admin::backup::run(args),
+        Command::Restore(args) => server::restore(args),
         #[cfg(feature = "import")]
         Command::Import(args) => admin::import::run(args),
         #[cfg(not(feature = "import"))]

@@ -21,6 +21,9 @@ pub enum Command {
     Stop,
     /// Proposed by the catalog's leader.
     Update(Update),
+    /// The last entry of a restored catalog: pass it as [`RestoreOptions::system_entry`](logdrive::runtime::RestoreOptions::system_entry).
+    /// The catalog forgets the old nodes and their operations, and indexes the groups again.
+    Restored,
 }
 
 impl Command {

@@ -109,6 +109,7 @@ impl Catalog {
                 self.operations.iter_mut().for_each(|operation| operation.cancel("an operator stopped it"))
             }
             Command::Update(update) => self.update(update),
+            Command::Restored => self.forget_cluster(),
         }
         self.advance();
         Ok(started)
@@ -229,6 +230,18 @@ impl Catalog {
                 operation.cancel(&format!("node {node} was lost"));
             }
         }
+    }
+
+    /// Keeps what does not depend on the nodes. The leaders report the groups again, with their new voters.
+    fn forget_cluster(&mut self) {
+        self.revision += 1;
+        self.nodes.clear();
+        self.groups.clear();
+        self.requests.clear();
+        (self.is_pinned, self.replicas) = (false, None);
+        // The slots of a lost group need an owner in the new cluster too.
+        self.operations
+            .retain(|operation| !operation.has_ended() && matches!(operation.change, Change::Reclaim { .. }));
     }
 
     fn begin(&mut self, mut change: Change) -> Result<(), Refusal> {

@@ -81,6 +81,7 @@ pub(crate) use self::feeds::{ChangeBatch, FeedRequest};
 #[doc(hidden)]
 pub use self::groups::timers::TimerWheel;
 pub use self::leadership::elections::{ElectionCause, ElectionCounts, VOTE_REFUSALS};
+pub(crate) use self::log::restored::{RestoredLog, RestoredReplica};
 pub use self::machine::clocks::LEVEL_WITH_TIME;
 pub use self::machine::crash_marker::CrashMarker;
 pub(crate) use self::peers::demand::is_standing;

@@ -17,7 +17,7 @@ const INDEXES_MIN: u64 = 1 << 40;
 const TERMS_MIN: u64 = 1 << 20;
 
 /// The position of the first snapshot of a new history. `index` and `term` are the highest that are known of the old one.
-pub(super) fn jump(index: LogIndex, term: Term, unix_ms: u64) -> LogEnd {
+pub(crate) fn jump(index: LogIndex, term: Term, unix_ms: u64) -> LogEnd {
     let elapsed_s = (unix_ms / 1000).saturating_sub(EPOCH_S).min(ELAPSED_MAX_S);
     LogEnd {
         term: Term(term.0.saturating_add(TERMS_MIN).max(elapsed_s * TERMS_PER_S)),

@@ -2,6 +2,8 @@
 //!
 //! A coordinator is a blocking function that questions the nodes through a [`Transport`], such as
 //! [`Engine::transport`](crate::runtime::Engine::transport). It reads no clock of its own, so the simulator runs it too.
+//!
+//! A restore needs no running cluster, but a node's settings: see [`runtime::restore`](crate::runtime::restore()).
 
 pub mod archive;
 mod ask;
@@ -13,6 +15,7 @@ mod transport;
 pub use self::backup::{
     BackupError, BackupOptions, BackupProgress, BackupReport, MissingGroup, Obstacle, backup,
 };
+pub(crate) use self::jump::jump;
 pub use self::recover::{
     GroupRecovery, RecoverError, RecoverOptions, RecoveryPlan, SplitArgument, plan_recovery, recover,
 };

@@ -10,6 +10,7 @@ use crate::wire::{BootName, BootNames};
 use super::files::{Files, Format};
 use super::level::{LEVEL_MAX, LEVEL_MIN};
 use super::log_ends::LogEnds;
+use super::restore_mark::read_fingerprint;
 use super::saved_nodes::{WITH_HINTS, WITH_REMOVED};
 use super::{NodeError, PeersMemory, Placement, Roster, SavedNodes, copy};
 
@@ -47,6 +48,8 @@ const PEERS: Format =
 /// Written from the second start onwards. Older builds ignore it.
 const ENDS: Format =
     Format { name: "ends", temporary: "ends.new", magic: *b"LDE\x1a", version: 1, oldest: 1, room: ROOM };
+/// The files that an interrupted bootstrap may have left.
+pub(super) const FIRST_FILES: [&Format; 5] = [&IDENTITY, &PLACEMENT, &NODES, &PEERS, &ENDS];
 /// Enough for 64 cores, nine nodes and 32 boots. Larger files need free space when they are written.
 const ROOM: u64 = 64 << 10;
 /// The first version of `identity` and `peers` with boot names.
@@ -102,6 +105,7 @@ pub struct NodeDirectory<D: Disk> {
     saved_nodes: SavedNodes,
     peers: PeersMemory,
     ends: LogEnds,
+    restore: Option<u64>,
 }
 
 impl<D: Disk> NodeDirectory<D> {
@@ -111,6 +115,7 @@ impl<D: Disk> NodeDirectory<D> {
         assert!(start.boot_name.is_some(), "boot name 0 is reserved for unnamed boots");
         let mut files = Files::new(disk);
         let mut names = files.list()?;
+        let restore = read_fingerprint(&mut files, &names)?;
         if !names.iter().any(|name| name == IDENTITY.name) {
             bootstrap(&mut files, start, &names)?;
             names = files.list()?;
@@ -133,7 +138,7 @@ impl<D: Disk> NodeDirectory<D> {
         write_identity(&mut files, &identity, level)?;
         // Reserve space for the rest of this start and for the next one.
         [&NODES, &PEERS, &ENDS].into_iter().for_each(|format| files.keep_spare(format));
-        Ok(NodeDirectory { files, identity, level, placement, saved_nodes, peers, ends })
+        Ok(NodeDirectory { files, identity, level, placement, saved_nodes, peers, ends, restore })
     }
 
     /// Adopts the directory as one of the copies called `name`, unless that has happened before. Without a name, it finishes an
@@ -184,6 +189,11 @@ impl<D: Disk> NodeDirectory<D> {
         self.ends.begin(self.identity.names.newest(), ends);
         self.files.write(&ENDS, &self.ends.encode())?;
         Ok((0..ends.len()).map(|core| self.ends.of_core(core as u16, self.identity.names)).collect())
+    }
+
+    /// The fingerprint of the restore that created the directory, if one did.
+    pub(crate) fn restore(&self) -> Option<u64> {
+        self.restore
     }
 
     /// The core of every group.
@@ -240,9 +250,8 @@ impl<D: Disk> NodeDirectory<D> {
 
 /// Initialises an empty directory. The identity is written last; without it, the other files are ignored.
 fn bootstrap<D: Disk>(files: &mut Files<D>, start: &Start<'_>, names: &[String]) -> Result<(), NodeError> {
-    // Files that an interrupted bootstrap may have left.
-    let ours = [&IDENTITY, &PLACEMENT, &NODES, &PEERS, &ENDS];
-    let is_ours = |name: &String| ours.iter().any(|format| *name == format.name || *name == format.temporary);
+    let is_ours =
+        |name: &String| FIRST_FILES.iter().any(|format| *name == format.name || *name == format.temporary);
     let other = names.iter().find(|name| !is_ours(name)).cloned();
     if let Some(found) = other.or_else(|| start.occupied.then(|| "a core's log".to_owned())) {
         return Err(NodeError::NotANode { dir: files.root(), found });
@@ -250,15 +259,32 @@ fn bootstrap<D: Disk>(files: &mut Files<D>, start: &Start<'_>, names: &[String])
     if !start.bootstrap {
         return Err(NodeError::NotBootstrapped { dir: files.root() });
     }
-    files.write(&PLACEMENT, &Placement::round_robin(start.groups, start.cores).encode())?;
     // A node with peers learns the level from them: a founder may start late, in a cluster that includes
     // older builds.
     let level = if start.founders == [start.node] { LEVEL_MAX } else { LEVEL_MIN };
+    write_first_files(files, start, level)
+}
+
+/// Writes the files of a new directory, the identity last.
+pub(super) fn write_first_files<D: Disk>(
+    files: &mut Files<D>,
+    start: &Start<'_>,
+    level: u16,
+) -> Result<(), NodeError> {
+    files.write(&PLACEMENT, &Placement::round_robin(start.groups, start.cores).encode())?;
     write_nodes(files, &SavedNodes::founded_by(start.founders), level)?;
     files.write(&PEERS, &PeersMemory::default().encode())?;
     let Start { cluster, node, incarnation, .. } = *start;
     let names = BootNames::default();
     write_identity(files, &Identity { cluster, node, incarnation, boot: 0, names }, level)
+}
+
+/// Whether the directory was created for these settings, and its node has never started.
+pub(super) fn is_unused<D: Disk>(files: &mut Files<D>, start: &Start<'_>) -> bool {
+    let Ok((identity, _)) = read_identity(files) else { return false };
+    identity.boot == 0
+        && check_identity(files, start, &identity).is_ok()
+        && read_placement(files, start).is_ok()
 }
 
 /// The identity and the level.

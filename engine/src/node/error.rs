@@ -42,6 +42,20 @@ pub enum NodeError {
         /// The first thing found.
         found: String,
     },
+    /// A restore into the directory was interrupted, or failed.
+    #[error("the restore into {dir} has not finished: repeat it, or empty the directory")]
+    RestoreUnfinished {
+        /// The directory.
+        dir: String,
+    },
+    /// A restore found data in the directory.
+    #[error("{dir} contains {found}, and a restore never overwrites data: choose an empty directory")]
+    NotEmpty {
+        /// The directory.
+        dir: String,
+        /// The first thing found.
+        found: String,
+    },
     /// The directory belongs to another cluster.
     #[error(
         "{dir} belongs to cluster {found}, but this node is configured for cluster {expected}: correct \

@@ -11,6 +11,7 @@
 //! ends        where the logs ended at the start of each recent boot
 //! copy        only from a start from copies until their recovery: the new incarnation
 //! applying    the entries being applied, and those that killed the process (`core/machine/crash_marker.rs`; not managed here)
+//! restored    the fingerprint of the restore that created the directory; named `restoring` until that has finished
 //! core-N/     the log of core N (not managed by this module)
 //! ```
 //!
@@ -27,6 +28,7 @@
 //! | `nodes` | 3 | 766872d, at level 3 | removed nodes; from level 5, more than 64 added ones |
 //! | `copy` | 1 | not released yet, at level 6 | |
 //! | `applying` | 1 | e4f0a67, at any level; older builds ignore it, and it may be deleted while the node is down | |
+//! | `restoring`, `restored` | 1 | the commit that added `restore_mark.rs`, at level 6 | |
 //!
 //! The feature level (`level.rs`) selects the versions to write, so a node can roll back to its previous
 //! build until the cluster is upgraded.
@@ -55,6 +57,8 @@ mod lock;
 mod log_ends;
 mod peers;
 mod placement;
+mod restore_mark;
+mod restoring;
 mod saved_nodes;
 
 pub use crate::wire::gossip::LEVEL_WITH_REMOVALS;
@@ -73,6 +77,7 @@ pub use lock::{DirectoryLock, has_subdirectories};
 pub use peers::{PeerMemory, PeersMemory, Remember};
 #[doc(hidden)]
 pub use placement::Placement;
+pub(crate) use restoring::Restoring;
 pub(crate) use saved_nodes::is_address;
 #[doc(hidden)]
 pub use saved_nodes::{ADDED_MAX, Roster, SavedNodes, added_max};

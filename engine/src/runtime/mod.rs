@@ -30,6 +30,7 @@ mod executor;
 mod identity;
 mod lifecycle;
 mod net;
+mod restore;
 mod routing;
 mod shared;
 mod task;
@@ -52,5 +53,6 @@ pub use lifecycle::start_options::StartOptions;
 #[doc(hidden)]
 pub use net::throttle::LogThrottle;
 pub use net::tls::{ByteStream, PeerTls, TLS_FIRST_BYTE, TlsHandshake, TlsMode, TlsSession};
+pub use restore::{RestoreError, RestoreOptions, Restored, restore};
 pub use shared::events::GroupEvents;
 pub use task::port::Port;

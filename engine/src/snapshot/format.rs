@@ -104,6 +104,11 @@ impl SnapshotHeader {
         FileKey { group: self.group, life: self.life, index: self.index, id: self.id }
     }
 
+    /// The name of the complete file.
+    pub(crate) fn file_name(&self) -> String {
+        self.key().name()
+    }
+
     /// Encodes the header.
     pub fn encode(&self) -> Vec<u8> {
         let mut to = Vec::with_capacity(HEADER_BYTES);

@@ -7,6 +7,7 @@
 //!
 //! ```text
 //! Introduction  level (u16), flags (u16), list version (u64), peer address, client address
+//!               on a restored node: the fingerprint of its restore (u64)
 //! Gossip        level (u16), count (u16), and per node: id (u32), version (u32), peer address, client address
 //!               at level 3 and above: count (u16), and per removed node: id (u32)
 //!               at level 5 and above: length (u32) and bytes of the sender's bulletin; 0 for none
@@ -44,6 +45,28 @@ const FLAG_NEW: u16 = 2;
 const FLAG_ECHO_DELAY: u16 = 4;
 /// See [`Introduction::forwards_requests`].
 const FLAG_REQUESTS: u16 = 0x100;
+/// See [`Lineage`].
+const FLAG_FOUNDED: u16 = 0x200;
+const FLAG_RESTORED: u16 = 0x400;
+
+/// How the sender's data directory was created.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Lineage {
+    /// Empty, to join a cluster. Older builds always say so.
+    #[default]
+    Joined,
+    /// By a bootstrap.
+    Founded,
+    /// By the restore with this fingerprint.
+    Restored(u64),
+}
+
+impl Lineage {
+    /// Whether two nodes began with different data, though their logs may have the same indexes and terms.
+    pub(crate) fn conflicts_with(self, other: Lineage) -> bool {
+        self != other && self != Lineage::Joined && other != Lineage::Joined
+    }
+}
 
 /// Information about the sender that follows its `Hello`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,6 +88,7 @@ pub(crate) struct Introduction {
     pub(crate) peer: String,
     /// The sender's client address.
     pub(crate) client: String,
+    pub(crate) lineage: Lineage,
 }
 
 /// A node in a list that nodes exchange.
@@ -93,9 +117,15 @@ pub(crate) struct Gossip {
 impl Introduction {
     /// Appends it to `message`, an encoded `Hello`.
     pub(crate) fn append_to(&self, message: &mut Vec<u8>) {
+        let (lineage, fingerprint) = match self.lineage {
+            Lineage::Joined => (0, Vec::new()),
+            Lineage::Founded => (FLAG_FOUNDED, Vec::new()),
+            Lineage::Restored(fingerprint) => (FLAG_RESTORED, fingerprint.to_le_bytes().to_vec()),
+        };
         message.put_u16(self.level);
         message.put_u16(
-            (u16::from(self.is_announcement) * FLAG_ANNOUNCEMENT)
+            lineage
+                | (u16::from(self.is_announcement) * FLAG_ANNOUNCEMENT)
                 | (u16::from(self.forwards_requests) * FLAG_REQUESTS)
                 | (u16::from(self.is_new) * FLAG_NEW)
                 | (u16::from(self.wants_echo_delay) * FLAG_ECHO_DELAY),
@@ -103,10 +133,11 @@ impl Introduction {
         message.put_u64(self.list_version);
         let both = self.peer.len() + self.client.len();
         let fits = [&self.peer, &self.client].iter().all(|text| text.len() <= INTRODUCED_BYTES_MAX)
-            && message.len() + 4 + both <= HANDSHAKE_HEADER_LEN + SMALL_BODY_MAX;
+            && message.len() + 4 + both + fingerprint.len() <= HANDSHAKE_HEADER_LEN + SMALL_BODY_MAX;
         for text in [&self.peer, &self.client] {
             put_text(message, if fits { text } else { "" });
         }
+        message.extend(fingerprint);
         seal_message(message, 0);
         debug_assert!(
             message.len() <= HANDSHAKE_HEADER_LEN + SMALL_BODY_MAX,
@@ -128,6 +159,11 @@ impl Introduction {
             list_version: body.u64()?,
             peer: text(&mut body)?,
             client: text(&mut body)?,
+            lineage: match flags & (FLAG_FOUNDED | FLAG_RESTORED) {
+                0 => Lineage::Joined,
+                FLAG_FOUNDED => Lineage::Founded,
+                _ => Lineage::Restored(body.u64()?),
+            },
         })
     }
 }

@@ -44,9 +44,10 @@ proptest! {
     fn introduction_round_trips_and_old_peers_skip_it(
         level in any::<u16>(), is_announcement in any::<bool>(), is_new in any::<bool>(), list_version in any::<u64>(),
         wants_echo_delay in any::<bool>(),
+        lineage in prop_oneof![Just(Lineage::Joined), Just(Lineage::Founded), any::<u64>().prop_map(Lineage::Restored)],
         peer in "[a-z.]{0,250}:17001", client in "[a-z.]{0,250}:7001",
     ) {
-        let introduction = Introduction { level, is_announcement, forwards_requests: is_announcement && is_new, is_new, wants_echo_delay, list_version, peer, client };
+        let introduction = Introduction { level, is_announcement, forwards_requests: is_announcement && is_new, is_new, wants_echo_delay, list_version, peer, client, lineage };
         let bytes = introduced(&introduction);
         prop_assert!(bytes.len() <= HELLO_BYTES_MAX);
         prop_assert_eq!(Handshake::decode(&bytes), Ok(Handshake::Hello(a_hello())));

@@ -170,6 +170,15 @@ pub enum Reject {
         /// Who it claims to be.
         node: NodeId,
     },
+    /// The nodes were not created by the same restore.
+    #[error(
+        "node {node} and its peer have the same cluster id, but do not come from the same restore: restore all \
+         nodes from one backup, with the same node list and number of replicas, and bootstrap none of them"
+    )]
+    OtherRestore {
+        /// The refused node.
+        node: NodeId,
+    },
     /// A reason added by a later version.
     #[error("refused with reason code {code}, which this version does not know: see the other node's log")]
     Unknown {
@@ -201,6 +210,7 @@ pub(super) fn put_reject(out: &mut Vec<u8>, reject: Reject) {
         Reject::TlsRequired => (14, 0, 0, 0, 0),
         Reject::TlsOff => (15, 0, 0, 0, 0),
         Reject::WrongCertificate { node } => (16, node.0, 0, 0, 0),
+        Reject::OtherRestore { node } => (18, node.0, 0, 0, 0),
         Reject::Unknown { code } => (code, 0, 0, 0, 0),
     };
     out.put_u16(code);
@@ -241,6 +251,7 @@ pub(super) fn reject(body: &mut Reader<'_>) -> Option<Reject> {
         14 => Reject::TlsRequired,
         15 => Reject::TlsOff,
         16 => Reject::WrongCertificate { node },
+        18 => Reject::OtherRestore { node },
         code => Reject::Unknown { code },
     })
 }

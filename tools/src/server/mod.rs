@@ -3,6 +3,7 @@
 mod monitor;
 mod prefault;
 mod resident;
+pub(crate) mod restore;
 mod room;
 mod security;
 mod store;
@@ -145,6 +146,14 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     engine.shutdown().map_err(|fatal| Failure::with_help(Exit::Failed, fatal.to_string(), ""))?;
     say(format_args!("stopped node={node}"));
     Ok(Exit::Done)
+}
+
+/// Creates a node's data directory from a backup, with the log that `serve` would give it.
+pub(crate) fn restore(args: &restore::Args) -> Result<Exit, Failure> {
+    let mut config = config::load_for_command(&args.config)?;
+    set_budget(&mut config);
+    os::raise_open_files();
+    restore::run(args, &config, start_failure)
 }
 
 /// The callbacks through which the engine reports to this process.

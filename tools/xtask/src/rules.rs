@@ -51,7 +51,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "engine/src/runtime",
-        "executor < base < net < identity < shared < task < cluster < routing < client < lifecycle < mod",
+        "executor < base < net < identity < shared < task < cluster < routing < client < lifecycle < restore < mod",
     ),
     ("tools/src", "base < config diagnosis left_out < admin offline server < lib main"),
     (

@@ -12,6 +12,7 @@ pub(super) mod promise;
 pub(super) mod read;
 pub(super) mod record;
 pub(super) mod repair;
+pub(super) mod restored;
 pub(super) mod space;
 mod spare_payloads;
 mod streams;

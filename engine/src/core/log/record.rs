@@ -105,8 +105,13 @@ pub(crate) fn encode_state(state: HardState, creation_id: u32, replica: &LocalRe
 
 /// The state blob of the group in `slot`, with its origin if it is dynamic.
 pub(crate) fn state_of(groups: &Groups, slot: u32, state: HardState, replica: &LocalReplica) -> StateBlob {
-    let mut blob = encode_state(state, groups[slot].creation_id, replica);
-    if let Some(origin) = groups.table().origin(slot) {
+    with_origin(encode_state(state, groups[slot].creation_id, replica), groups.table().origin(slot))
+}
+
+/// Puts the origin of a dynamic group before its state blob.
+#[inline]
+pub(super) fn with_origin(mut blob: StateBlob, origin: Option<&GroupOrigin>) -> StateBlob {
+    if let Some(origin) = origin {
         let mut prefix = vec![4];
         origin.encode(&mut prefix);
         blob.bytes.copy_within(..blob.len, prefix.len());

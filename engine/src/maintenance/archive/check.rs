@@ -1,7 +1,5 @@
 //! Verifying one data file.
 
-use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::path::Path;
 
 use logdrive_shard::{GroupId, LogEnd};
@@ -9,9 +7,8 @@ use logdrive_shard::{GroupId, LogEnd};
 use super::entries::EntriesReader;
 use super::error::Flaw;
 use super::piece::{NUMBER_MAX, Piece};
+use super::state::StateReader;
 use crate::snapshot::offline::{Depth, examine};
-
-const BUFFER_BYTES: u64 = 1 << 20;
 
 /// Reads the whole file, and compares it with what the manifest or its name says.
 pub(super) fn check_piece(path: &Path, group: GroupId, piece: Piece) -> Result<(), Flaw> {
@@ -20,19 +17,8 @@ pub(super) fn check_piece(path: &Path, group: GroupId, piece: Piece) -> Result<(
         while entries.advance()?.is_some() {}
         return Ok(());
     }
-    let file = File::open(path)?;
-    let found = file.metadata()?.len();
-    if found != piece.bytes {
-        return Err(Flaw::Length { expected: piece.bytes, found });
-    }
-    let found = checksum(BufReader::with_capacity(found.min(BUFFER_BYTES) as usize, file))?;
-    if found != piece.crc {
-        return Err(Flaw::Checksum { expected: piece.crc, found });
-    }
-    // The writer has checked the chunks of these very bytes.
-    if check_snapshot(path, group, Depth::Header)? != piece.end {
-        return Err(Flaw::malformed("its header does not match its name"));
-    }
+    let mut state = StateReader::open(path, group, piece)?;
+    while state.advance()? {}
     Ok(())
 }
 
@@ -49,17 +35,4 @@ pub(super) fn check_snapshot(path: &Path, group: GroupId, depth: Depth) -> Resul
     });
     let header = header.ok_or_else(|| Flaw::malformed(format_args!("it is no snapshot of group {group}")))?;
     Ok(LogEnd { index: header.index, term: header.term })
-}
-
-fn checksum(mut file: impl BufRead) -> std::io::Result<u32> {
-    let mut crc = 0;
-    loop {
-        let bytes = file.fill_buf()?;
-        let len = bytes.len();
-        if len == 0 {
-            return Ok(crc);
-        }
-        crc = crc32c::crc32c_append(crc, bytes);
-        file.consume(len);
-    }
 }

@@ -13,6 +13,7 @@
 //! |---|---|
 //! | `piece` | the names of the data files, and how they form a group's chain |
 //! | `entries` | the encoding of a run of entries |
+//! | `state` | reading a snapshot |
 //! | `manifest` | the description of one backup |
 //! | `directory` | paths, locks and syncs |
 //! | `check` | verifying one data file |
@@ -31,6 +32,7 @@ mod error;
 mod manifest;
 mod piece;
 mod reader;
+mod state;
 #[cfg(test)]
 mod tests;
 mod upkeep;

@@ -8,6 +8,7 @@ use super::entries::EntriesReader;
 use super::error::ArchiveError;
 use super::manifest::{BackupInfo, GroupBackup, Manifest};
 use super::piece::{GroupKey, Piece};
+use super::state::StateReader;
 
 /// An open backup. The directory cannot be pruned meanwhile.
 pub struct Reader {
@@ -63,6 +64,12 @@ impl Reader {
     pub fn check(&self, key: &GroupKey, piece: &Piece) -> Result<(), ArchiveError> {
         let path = self.path(key, piece);
         check_piece(&path, key.group, *piece).map_err(|flaw| flaw.at(&path))
+    }
+
+    /// Opens a snapshot.
+    pub(crate) fn snapshot(&self, key: &GroupKey, base: &Piece) -> Result<StateReader, ArchiveError> {
+        let path = self.path(key, base);
+        StateReader::open(&path, key.group, *base).map_err(|flaw| flaw.at(&path))
     }
 
     /// Opens a run of entries.

@@ -7,7 +7,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -49,6 +49,8 @@ impl SharedPeers {
 pub(super) struct ClusterState {
     pub(super) level: Arc<AtomicU16>,
     saved_nodes: Mutex<SavedNodes>,
+    /// The fingerprint of the restore that created the directory, if one did.
+    pub(super) restore: OnceLock<u64>,
 }
 
 impl ClusterState {
@@ -130,6 +132,7 @@ pub(super) fn run_writer(
     };
     *peers.lock() = directory.peers().clone();
     known.refresh(&directory);
+    directory.restore().inspect(|fingerprint| _ = known.restore.set(*fingerprint));
     let found =
         (directory.identity(), directory.placement().clone(), directory.saved_nodes().clone(), is_copy);
     if opened.send(Ok(found)).is_err() {

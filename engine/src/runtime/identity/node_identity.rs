@@ -12,7 +12,7 @@ use crate::ids::{CoreId, PeerAddress};
 use crate::node::{Identity, LEVEL_MAX, Own, Remember, judge, versions_at};
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError};
 use crate::runtime::executor::reply::reply;
-use crate::wire::gossip::{Gossip, GossipNode, Greeting, Introduction};
+use crate::wire::gossip::{Gossip, GossipNode, Greeting, Introduction, Lineage};
 use crate::wire::{BootNames, Hello, Reject};
 
 /// This node's identity and its records of other nodes, shared by the handshakes of all cores.
@@ -94,6 +94,15 @@ impl NodeIdentity {
             list_version,
             peer,
             client,
+            lineage: self.lineage(),
+        }
+    }
+
+    fn lineage(&self) -> Lineage {
+        match self.known.restore.get() {
+            Some(fingerprint) => Lineage::Restored(*fingerprint),
+            None if self.known.saved_nodes().roster.founders.is_empty() => Lineage::Joined,
+            None => Lineage::Founded,
         }
     }
 
@@ -180,6 +189,10 @@ impl NodeIdentity {
         let Greeting { hello, introduction } = greeting;
         if hello.cluster == self.identity.cluster && self.known_nodes.is_removed(hello.node) {
             return Err(Reject::Removed { node: hello.node });
+        }
+        let lineage = introduction.as_ref().map_or(Lineage::Joined, |introduction| introduction.lineage);
+        if hello.cluster == self.identity.cluster && self.lineage().conflicts_with(lineage) {
+            return Err(Reject::OtherRestore { node: hello.node });
         }
         let mut members = self.known_nodes.ids();
         let own_list = self.known.saved_nodes().version().max(1);

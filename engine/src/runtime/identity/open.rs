@@ -87,15 +87,17 @@ fn groups(placement: &Placement, founders: &[NodeId], settings: &CoreSettings) -
     (0..placement.cores()).map(of_core).collect()
 }
 
+/// The directories of a core within a data directory.
+pub(crate) fn dirs_of_core(dir: &Path, core: u16) -> Disks<PathBuf> {
+    Disks { log: dir.join(format!("core-{core}")), snapshots: dir.join(format!("snapshots-{core}")) }
+}
+
 /// Returns each core's directories. Log directories are created only on the first start, so that a missing
 /// log is noticed. Missing snapshots are noticed when a log needs them.
 fn core_dirs(settings: &NodeSettings, identity: &Identity) -> Result<Vec<Disks<PathBuf>>, StartError> {
     let failed = |dir: &Path, error| StartError::Directory { dir: dir.to_owned(), error };
-    let of_core = |core| Disks {
-        log: settings.dir.join(format!("core-{core}")),
-        snapshots: settings.dir.join(format!("snapshots-{core}")),
-    };
-    let dirs: Vec<Disks<PathBuf>> = (0..settings.cores).map(of_core).collect();
+    let dirs: Vec<Disks<PathBuf>> =
+        (0..settings.cores).map(|core| dirs_of_core(&settings.dir, core)).collect();
     for Disks { log, snapshots } in &dirs {
         if !log.is_dir() && identity.boot > 1 {
             let gone = "this log is missing. Restore the node's data, or rejoin as a new member with a new id. If \

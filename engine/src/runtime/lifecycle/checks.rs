@@ -11,7 +11,7 @@ use crate::runtime::base::start_error::{SettingsError, StartError};
 /// The maximum number of configured groups: as many as one handshake can list for a core.
 pub const GROUPS_MAX: u64 = crate::wire::handshake::HELLO_GROUPS_MAX as u64;
 
-pub(super) fn check(settings: &NodeSettings) -> Result<(), SettingsError> {
+pub(crate) fn check(settings: &NodeSettings) -> Result<(), SettingsError> {
     if settings.node == NodeId::NONE || settings.nodes.iter().any(|n| n.node == NodeId::NONE) {
         return Err(SettingsError::NodeZero);
     }

@@ -1,0 +1,175 @@
+//! Creating a node's data directory from a backup.
+//!
+//! A restore only writes files, and knows nothing of the state machine. Each voter gets its group's snapshot and entries, and a last entry
+//! that refounds the group. At its first start, the node applies them as after any restart, and begins a new log from the result.
+
+mod error;
+mod group;
+mod layout;
+
+use std::path::Path;
+use std::time::Duration;
+
+use logdrive_shard::GroupId;
+use logdrive_wal::{DurableWrites, RingDisk, RingOptions};
+
+pub use self::error::RestoreError;
+use self::error::cannot_write;
+use self::group::{CoreWriter, NewGroup};
+use self::layout::Layout;
+use super::base::settings::NodeSettings;
+use super::base::start_error::{SettingsError, StartError};
+use super::executor::clock;
+use super::identity::directory_writer::random;
+use super::identity::open::dirs_of_core;
+use super::lifecycle::checks::check;
+use crate::api::is_system_group;
+use crate::core::{RestoredLog, RestoredReplica};
+use crate::ids::CoreId;
+use crate::maintenance::archive::{BackupInfo, GroupBackup, Reader};
+use crate::node::{DirectoryLock, Restoring, Start};
+use crate::wire::BootName;
+use crate::wire::groups::GroupOrigin;
+
+/// How long to wait for a restore that was just killed to let go of the directory.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// A log's record of an entry is at most this many times as long as the entry is in a backup.
+const RECORD_GROWTH_MAX: u64 = 6;
+
+/// What to restore. All nodes of the new cluster need the same options.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RestoreOptions {
+    /// The number of the backup. Default: the newest.
+    pub backup: Option<u64>,
+    /// The number of voters of each group. Default: all nodes, as in a bootstrap.
+    pub replicas: Option<usize>,
+    /// A payload that each [system group](crate::api::SYSTEM_GROUPS) applies last. With the catalog, pass its encoded `Command::Restored`.
+    pub system_entry: Option<Vec<u8>>,
+}
+
+/// A finished restore.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Restored {
+    /// The backup.
+    pub backup: BackupInfo,
+    /// The number of groups that this node has, without system groups.
+    pub groups: u64,
+    /// The size of this node's groups in the backup.
+    pub bytes: u64,
+    /// Nothing was written, because an earlier call had finished the same restore.
+    pub was_done: bool,
+}
+
+/// Creates the data directory of one node of a **new** cluster from a backup in `backups`. Call it for each of [`NodeSettings::nodes`], and
+/// then start them without `bootstrap`. It blocks, and calls `progress` with the bytes done and the total.
+///
+/// The settings need a cluster id that was never used, and the backup's number of configured groups. Nodes, cores and addresses are free.
+/// The state machine must read the old one's snapshots and entries; one on disk starts with an empty store.
+///
+/// It verifies the whole backup, including the groups of other nodes. After an interruption, call it again.
+///
+/// # Errors
+/// [`RestoreError`]. A directory with other data is refused, and left as it is.
+pub fn restore(
+    settings: &NodeSettings,
+    backups: &Path,
+    options: &RestoreOptions,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<Restored, RestoreError> {
+    check(settings).map_err(StartError::from)?;
+    let reader = Reader::open(backups, options.backup)?;
+    let layout = Layout::new(settings, reader.info(), options.replicas)?;
+    let groups = reader.groups().iter().map(|group| new_group(&layout, options, group));
+    let (own, others): (Vec<_>, Vec<_>) = groups.partition(|group| group.members.contains(settings.node));
+    let mut restored = Restored {
+        backup: reader.info().clone(),
+        groups: own.iter().filter(|group| !is_system_group(group.replica.group)).count() as u64,
+        bytes: own.iter().flat_map(|group| &group.backup.pieces).map(|piece| piece.bytes).sum(),
+        was_done: false,
+    };
+
+    RingDisk::check_available().map_err(|error| StartError::ring(0, error))?;
+    let _lock = DirectoryLock::acquire(&settings.dir, LOCK_TIMEOUT)?;
+    let (start, entry) = (first_start(settings), options.system_entry.as_deref().unwrap_or_default());
+    let disk = open_disk(&settings.dir, 0)?;
+    let Some(directory) = Restoring::begin(&settings.dir, disk, &start, layout.fingerprint(entry))? else {
+        restored.was_done = true;
+        return Ok(restored);
+    };
+    let mut done = 0;
+    let mut copied = |bytes| {
+        done += bytes;
+        progress(done, restored.backup.bytes);
+    };
+    for GroupBackup { key, pieces } in others.iter().map(|group| group.backup) {
+        pieces.iter().try_for_each(|piece| reader.check(key, piece).map(|()| copied(piece.bytes)))?;
+    }
+    for core in (0..settings.cores).map(CoreId) {
+        let is_here =
+            |group: &&NewGroup<'_>| layout.core(group.replica.group, group.replica.origin.as_ref()) == core;
+        write_core(settings, &reader, core, &own.iter().filter(is_here).collect::<Vec<_>>(), &mut copied)?;
+    }
+    directory.finish(&start)?;
+    Ok(restored)
+}
+
+fn new_group<'b>(layout: &Layout, options: &'b RestoreOptions, backup: &'b GroupBackup) -> NewGroup<'b> {
+    let group: GroupId = backup.key.group;
+    let members = layout.members(group);
+    let origin =
+        backup.key.decode_origin().map(|old| GroupOrigin { founders: members.voters().to_vec(), ..old });
+    NewGroup {
+        backup,
+        replica: RestoredReplica { group, origin },
+        members,
+        start: layout.new_start(backup),
+        last_payload: options.system_entry.as_deref().filter(|_| is_system_group(group)),
+    }
+}
+
+/// A restored node has no founders. Otherwise the nodes that do not have a group would start it empty.
+fn first_start(settings: &NodeSettings) -> Start<'static> {
+    Start {
+        cluster: settings.cluster,
+        node: settings.node,
+        cores: settings.cores,
+        groups: settings.groups,
+        bootstrap: true,
+        founders: &[],
+        incarnation: random(0) | 1,
+        boot_name: BootName::NONE,
+        occupied: false,
+    }
+}
+
+fn open_disk(dir: &Path, core: u16) -> Result<RingDisk, StartError> {
+    let options = RingOptions { buffers: 0, durable_writes: DurableWrites::Dsync, ..RingOptions::default() };
+    RingDisk::open(dir, options).map_err(|error| StartError::ring(core, error))
+}
+
+fn write_core(
+    settings: &NodeSettings,
+    reader: &Reader,
+    core: CoreId,
+    groups: &[&NewGroup<'_>],
+    copied: &mut dyn FnMut(u64),
+) -> Result<(), RestoreError> {
+    let dirs = dirs_of_core(&settings.dir, core.0);
+    for dir in [&dirs.log, &dirs.snapshots] {
+        std::fs::create_dir(dir).map_err(|error| cannot_write(dir, error))?;
+    }
+    let checked = settings.core.clone().checked();
+    let mut options = checked.map_err(|error| StartError::from(SettingsError::from(error)))?.wal;
+    // The entries may exceed the node's budget. Its log then shrinks once the groups have taken their first snapshots.
+    let runs = groups.iter().flat_map(|group| &group.backup.pieces).filter(|piece| piece.after.is_some());
+    let needed = runs.map(|run| run.bytes).sum::<u64>().saturating_mul(2 * RECORD_GROWTH_MAX);
+    options.budget_bytes = options.budget_bytes.max(needed.saturating_add(16 * options.segment_bytes));
+    let log =
+        RestoredLog::create(open_disk(&dirs.log, core.0)?, options, settings.cluster, || clock::now().0);
+    let log = log.map_err(|error| cannot_write(&dirs.log, error))?;
+    let mut writer = CoreWriter { me: settings.node, reader, dirs, log };
+    groups.iter().try_for_each(|group| writer.write(group, copied))?;
+    writer.log.close().map_err(|error| cannot_write(&writer.dirs.log, error))
+}

@@ -1,0 +1,77 @@
+//! `logdrive restore`: creates the data directory of one node of a new cluster from a backup.
+
+use std::path::PathBuf;
+
+use logdrive::runtime::{RestoreError, RestoreOptions, StartError, restore};
+use serde_json::json;
+
+use crate::base::backups::{self, Progress};
+use crate::base::failure::{Exit, Failure};
+use crate::base::output::{count, say};
+use crate::base::units::Bytes;
+use crate::config::NodeConfig;
+
+/// Arguments of `restore`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The backup directory. It is only read.
+    dir: PathBuf,
+    /// The new node's configuration file. It needs an unused cluster id, and `groups` as in the backup.
+    #[arg(long, value_name = "FILE")]
+    pub(super) config: PathBuf,
+    /// Restore the backup with this number [default: the newest].
+    #[arg(long, value_name = "NUMBER")]
+    backup: Option<u64>,
+    /// Give each group this many voters [default: all nodes of the configuration].
+    #[arg(long, value_name = "N")]
+    replicas: Option<usize>,
+    /// Print JSON instead of text.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn run(
+    args: &Args,
+    config: &NodeConfig,
+    start_failure: fn(&StartError) -> Failure,
+) -> Result<Exit, Failure> {
+    let mut options = RestoreOptions::default();
+    (options.backup, options.replicas) = (args.backup, args.replicas);
+    options.system_entry = Some(logdrive_catalog::Command::Restored.encode());
+    let (settings, mut progress) = (&config.engine, Progress::new());
+    let restored =
+        restore(settings, &args.dir, &options, &mut |done, total| progress.show("read", done, total));
+    let restored = restored.map_err(|error| match error {
+        RestoreError::Archive(error) => backups::failure(error),
+        RestoreError::Node(error) => start_failure(&error),
+        RestoreError::Write { .. } => Failure::with_help(Exit::Failed, error.to_string(), ""),
+        _ => Failure::with_help(Exit::Refused, error.to_string(), ""),
+    })?;
+    let (backup, node, cluster) = (&restored.backup, settings.node, settings.cluster);
+    if args.json {
+        say(format_args!(
+            "{:#}",
+            json!({
+                "backup": backups::to_json(backup),
+                "cluster": cluster,
+                "node": node.0,
+                "groups": restored.groups,
+                "bytes": restored.bytes,
+                "was_done": restored.was_done,
+            })
+        ));
+        return Ok(Exit::Done);
+    }
+    say(format_args!(
+        "node {node} of cluster {cluster} {} restored from backup {} of cluster {}, taken {}: {}, {}\n\
+         restore the other nodes from the same backup, and start this one with `logdrive serve --config {}`",
+        if restored.was_done { "was already" } else { "is" },
+        backup.number,
+        backup.cluster,
+        backups::utc(backup.unix_ms),
+        count(restored.groups, "group"),
+        Bytes(restored.bytes),
+        args.config.display(),
+    ));
+    Ok(Exit::Done)
+}
