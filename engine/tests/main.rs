@@ -69,6 +69,7 @@ mod engine_silence;
 mod engine_snapshots;
 mod engine_stopped;
 mod mesh;
+mod restore;
 mod snapshot_files;
 
 use logdrive_testkit_base::heap;

@@ -8,6 +8,10 @@ pub const SPLIT_ARGUMENT_BYTES_MAX: usize = 256;
 /// The most bytes that an intent adds to an encoded configuration.
 pub const INTENT_BYTES_MAX: usize = 3 + 17 + SPLIT_ARGUMENT_BYTES_MAX;
 
+/// The `reserved_at` of a split in a restored log. No real reservation has this index, because it follows a leader's no-op.
+#[doc(hidden)]
+pub const RESTORED_SPLIT: LogIndex = LogIndex(1);
+
 const MOVE: u8 = 1;
 const REMOVE: u8 = 2;
 const RESERVE: u8 = 3;
@@ -38,7 +42,8 @@ pub enum Intent {
         child: GroupId,
         /// Tells the state machine where to split.
         argument: Vec<u8>,
-        /// The index of the preceding [`Intent::Reserve`]. With 0, the child has its state already, and its part is dropped.
+        /// The index of the preceding [`Intent::Reserve`]. With 0 or 1, the child has its state already, and its part is dropped.
+        /// A recovery writes 0, and the state machine may refuse that cut. A restore writes 1 for a split that did happen.
         reserved_at: LogIndex,
     },
     /// The group was recovered or restored. Its state at this entry becomes a snapshot at `index`, from which a new log begins. See

@@ -207,6 +207,8 @@ pub use confchange::{BadChange, MemberStep, MembershipChange, Transition};
 pub use config::{Config, HardState, LogEnd, LogState, Lost, Setup};
 pub use group::Group;
 pub use history::{HISTORY_MAX, HistoryEntry, HistoryEvent, StepDown, TransferEnd, VoteRefusal};
+#[doc(hidden)]
+pub use intent::RESTORED_SPLIT;
 pub use intent::{INTENT_BYTES_MAX, Intent, SPLIT_ARGUMENT_BYTES_MAX};
 pub use lease::LeaseRefused;
 pub use membership::{

@@ -151,6 +151,9 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
 /// Creates a node's data directory from a backup, with the log that `serve` would give it.
 pub(crate) fn restore(args: &restore::Args) -> Result<Exit, Failure> {
     let mut config = config::load_for_command(&args.config)?;
+    // A restore founds a cluster, as a bootstrap does.
+    config.engine.bootstrap = true;
+    Reloader::new(&config)?.check_exposure(&config)?;
     set_budget(&mut config);
     os::raise_open_files();
     restore::run(args, &config, start_failure)

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment, Term};
+use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment, RESTORED_SPLIT, Term};
 
 use super::sessions::{Sessions, command_of};
 use crate::api::StateMachine;
@@ -61,8 +61,7 @@ pub(crate) fn apply_split<M: StateMachine>(
     membership: &Membership,
 ) -> Result<Option<Seed>, String> {
     let Some(Intent::Split { child, argument, reserved_at }) = membership.intent() else { return Ok(None) };
-    let is_forced = *reserved_at == LogIndex(0);
-    if is_forced && !machine.accepts_split(slot, argument) {
+    if *reserved_at == LogIndex(0) && !machine.accepts_split(slot, argument) {
         // An interrupted recovery has made this cut, or the group has none of that data.
         return Ok(None);
     }
@@ -75,7 +74,7 @@ pub(crate) fn apply_split<M: StateMachine>(
                 .ok_or_else(|| format!("it cannot split off group {child}"))?,
         ),
     };
-    if is_forced {
+    if *reserved_at <= RESTORED_SPLIT {
         return Ok(None);
     }
     let sessions = if mutant::SPLIT_DROPS_SESSIONS.on() { Vec::new() } else { sessions.encoded(slot) };

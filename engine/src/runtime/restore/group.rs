@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Write;
 use std::path::PathBuf;
 
-use logdrive_shard::{HardState, Intent, LogEnd, LogIndex, Lost, Membership, NodeId};
+use logdrive_shard::{HardState, Intent, LogEnd, LogIndex, Lost, Membership, NodeId, RESTORED_SPLIT};
 use logdrive_wal::{AppendError, RingDisk};
 
 use super::error::{RestoreError, cannot_write};
@@ -117,7 +117,7 @@ fn new_configuration(entry: &Entry<'_>, members: &Membership) -> Option<Vec<u8>>
     let old = (entry.kind == EntryKind::Config).then(|| Membership::decode(entry.payload).ok()).flatten();
     let intent = match old.as_ref().and_then(Membership::intent) {
         Some(Intent::Split { child, argument, .. }) => {
-            Some(Intent::Split { child: *child, argument: argument.clone(), reserved_at: LogIndex(0) })
+            Some(Intent::Split { child: *child, argument: argument.clone(), reserved_at: RESTORED_SPLIT })
         }
         _ if entry.position.index == LogIndex(1) && (old.is_some() || entry.kind == EntryKind::Empty) => None,
         _ => return None,

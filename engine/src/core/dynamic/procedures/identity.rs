@@ -1,6 +1,6 @@
 //! What this core knows about the id of a group, or of the child of a split.
 
-use logdrive_shard::{Group, GroupId, Intent, LogIndex, Membership, Term};
+use logdrive_shard::{Group, GroupId, Intent, LogIndex, Membership, RESTORED_SPLIT, Term};
 use logdrive_wal::Disk;
 
 use crate::api::StateMachine;
@@ -91,7 +91,7 @@ pub(super) fn child_of(
     let intent = membership.intent()?;
     let (child, argument) = intent.split()?;
     let index = if let Intent::Split { reserved_at, .. } = intent { *reserved_at } else { index };
-    if index == LogIndex(0) {
+    if index <= RESTORED_SPLIT {
         return None;
     }
     let group = groups.id(slot);
