@@ -3,6 +3,7 @@
 
 mod blocked_core;
 mod compatibility;
+mod core_backups;
 mod core_basics;
 mod core_bundles;
 mod core_clock_steps;

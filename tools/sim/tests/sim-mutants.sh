@@ -29,6 +29,8 @@ option_for() {
         echo --on-disk
     elif [ "$1" = change_during_split ] || names | sed -n '/^group_forgotten$/,/^snapshots_outlive_replica$/p' | grep -qx "$1"; then
         echo --dynamic-groups
+    elif names | sed -n '/^cut_without_hold$/,/^cut_unconfirmed$/p' | grep -qx "$1"; then
+        echo --backups
     fi
 }
 

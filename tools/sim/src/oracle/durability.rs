@@ -11,6 +11,7 @@ use logdrive_shard::{AppendOutcome, GroupId, LogIndex, Membership, NodeId, Role,
 use logdrive_wal::offline::{Record, RecordKind};
 use logdrive_wal::{DurableLog, Untrue};
 
+use super::backup_cuts;
 use super::config_changes;
 use super::crash;
 use super::durable_core::{DurableCore, sees};
@@ -24,7 +25,7 @@ use crate::check::{ChangedSlot, CheckResult, Violation, ensure};
 use crate::cluster::node::CoreAt;
 use crate::cluster::state::NO_GROUP;
 use crate::machine::simulated::Applied;
-use crate::world::state::{Observer, World};
+use crate::world::state::{Observer, TakenBackup, World};
 
 /// Checks what nodes claim against what their disks hold.
 #[derive(Default)]
@@ -462,6 +463,10 @@ impl Observer for Durability {
             )
         })
         .map_err(|broken| broken.in_group(group).on_node(what.node))
+    }
+
+    fn backed_up(&mut self, _: &World, backup: &TakenBackup) -> CheckResult {
+        backup_cuts::check_entries(&self.groups, backup)
     }
 
     fn finished(&mut self, world: &World) -> CheckResult {

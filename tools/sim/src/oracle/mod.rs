@@ -4,6 +4,7 @@
 //! `config_changes` and `crash`.
 
 mod availability;
+mod backup_cuts;
 mod bounds;
 mod commands;
 mod config_changes;
@@ -68,6 +69,9 @@ pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
         Box::<LeaderTransfers>::default(),
         Box::<SpaceRefusals>::default(),
     ];
+    if plan.has_backups() {
+        all.push(Box::<backup_cuts::BackupCuts>::default());
+    }
     if plan.has_dynamic_groups() {
         all.push(Box::new(group_lifecycle::GroupLifecycle));
     } else if plan.machine == MachineKind::Kv {

@@ -155,6 +155,9 @@ const DYNAMIC_GROUPS: &str = "--dynamic-groups";
 /// The override of runs whose machine is on disk.
 const ON_DISK: &str = "--on-disk";
 
+/// The override of runs that take backups.
+const BACKUPS: &str = "--backups";
+
 impl Plan {
     /// The run of a profile and a seed.
     pub fn new(profile: Profile, seed: u64) -> Plan {
@@ -205,6 +208,17 @@ impl Plan {
         let mut plan = Plan::with_dynamic_groups(profile, seed);
         plan.overrides.push(ON_DISK.to_owned());
         plan
+    }
+
+    /// The same run at the highest feature level, with backups during the faults and afterwards.
+    #[must_use]
+    pub fn with_backups(mut self) -> Plan {
+        self.overrides.push(BACKUPS.to_owned());
+        self
+    }
+
+    pub(crate) fn has_backups(&self) -> bool {
+        self.overrides.iter().any(|option| option == BACKUPS)
     }
 
     /// Whether the state machine is on disk.

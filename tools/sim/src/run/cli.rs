@@ -95,6 +95,9 @@ pub struct Options {
     /// Use a state machine on disk. Implies `--dynamic-groups`.
     #[arg(long, conflicts_with = "machine")]
     pub on_disk: bool,
+    /// Also take backups, into a temporary directory. With `--all-profiles`, every fourth round does.
+    #[arg(long)]
+    pub backups: bool,
 }
 
 impl Options {
@@ -102,11 +105,12 @@ impl Options {
     pub fn plan(&self, seed: u64) -> Plan {
         let round = seed / Profile::ALL.len() as u64;
         let is_its_turn = self.args.all_profiles && self.args.machine.is_none() && round % 3 == 2;
-        match self.dynamic_groups || is_its_turn {
+        let plan = match self.dynamic_groups || is_its_turn {
             _ if self.on_disk => self.args.plan_from(Plan::on_disk, seed),
             true => self.args.plan_from(Plan::with_dynamic_groups, seed),
             false => self.args.plan(seed),
-        }
+        };
+        if self.backups || (self.args.all_profiles && round % 4 == 3) { plan.with_backups() } else { plan }
     }
 
     /// Runs the command. Returns true if every run passed.

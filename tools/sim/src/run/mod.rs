@@ -1,5 +1,6 @@
 //! Drives worlds: the event loop, the phases of a run, ranges of seeds, shrinking and the command.
 
+mod backups;
 pub mod cli;
 mod control;
 mod event_loop;

@@ -5,6 +5,7 @@ use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Once;
 
+use super::backups::Backups;
 use super::event_loop::{run_until, start_world};
 use super::heal::{heal_a_quorum, heal_the_rest};
 use super::liveness::{await_cleanup, load_then_settle, orphan_a_group, time_returns};
@@ -94,11 +95,13 @@ pub(crate) fn run_world(mut world: World, observers: Vec<Box<dyn Observer>>) -> 
 /// Injects faults, heals a quorum, then heals all nodes.
 fn phases(world: &mut World) -> CheckResult {
     start_world(world)?;
+    let backups = Backups::during_faults(world)?;
     run_until(world, world.plan().faults_end())?;
     heal_a_quorum(world)?;
     load_then_settle(world)?;
     heal_the_rest(world)?;
     load_then_settle(world)?;
+    backups.map_or(Ok(()), |backups| backups.after_healing(world))?;
     time_returns(world)?;
     orphan_a_group(world)?;
     await_cleanup(world)?;

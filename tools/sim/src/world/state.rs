@@ -3,9 +3,12 @@
 use std::rc::Rc;
 
 use logdrive::api::Completions;
+use logdrive::maintenance::archive::Reader;
 use logdrive::wire::FrameView;
+use logdrive_shard::GroupId;
 
 use crate::check::{ChangedSlot, CheckResult};
+use crate::clock::Nanos;
 use crate::cluster::active_faults::ActiveFaults;
 use crate::cluster::buggify::RunBuggify;
 use crate::cluster::damage_tracker::DamageTracker;
@@ -197,6 +200,16 @@ impl World {
     }
 }
 
+/// A backup, as the checks see it.
+#[doc(hidden)]
+pub struct TakenBackup {
+    pub(crate) reader: Reader,
+    pub(crate) began: Nanos,
+    /// The groups that existed when it began, and those that were removed when it ended.
+    pub(crate) expected: Vec<GroupId>,
+    pub(crate) removed: Vec<GroupId>,
+}
+
 /// A check. Each hook sees the whole world (cores, disks, network and client history) at the time of its
 /// event. Hooks must not draw random numbers or modify the world.
 #[allow(unused_variables)]
@@ -262,6 +275,12 @@ pub trait Observer {
 
     /// Something happened on a core's disk, in the turn that just ended.
     fn disk(&mut self, world: &World, core: CoreAt, event: &DiskEvent) -> CheckResult {
+        Ok(())
+    }
+
+    /// A backup is complete.
+    #[doc(hidden)]
+    fn backed_up(&mut self, world: &World, backup: &TakenBackup) -> CheckResult {
         Ok(())
     }
 

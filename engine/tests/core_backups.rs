@@ -1,0 +1,273 @@
+//! Backups of the test cluster: the cut, what is copied, and the directory that results.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::time::Duration;
+
+use logdrive::api::{DiskSettings, GroupOperation};
+use logdrive::core::Event;
+use logdrive::maintenance::archive::{self, Reader};
+use logdrive::maintenance::{BackupError, BackupOptions, BackupReport, Obstacle, Transport, backup};
+use logdrive::node::LEVEL_WITH_LIMITS;
+use logdrive_shard::{GroupId, LogIndex, NodeId};
+use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, ms};
+use tempfile::tempdir;
+
+/// The kinds of requests.
+const HOLD: u8 = 17;
+const RELEASE: u8 = 18;
+const READS: std::ops::RangeInclusive<u8> = 19..=21;
+
+fn setup(nodes: u32, groups: u64) -> Setup {
+    let mut setup = Setup { groups, level: LEVEL_WITH_LIMITS, ..dynamic(nodes) };
+    setup.settings.snapshots.keep_trailing_entries = 0;
+    setup.settings.snapshots.files.chunk_bytes = 4096;
+    setup
+}
+
+fn started(setup: Setup) -> Cluster {
+    let mut cluster = Cluster::new(setup);
+    (1..=cluster.setup.groups).for_each(|group| cluster.put(group, 1));
+    cluster.run_for(ms(2_000));
+    cluster
+}
+
+fn options() -> BackupOptions {
+    let mut options = BackupOptions::default();
+    (options.patience, options.skips_syncs) = (ms(3_000), true);
+    options
+}
+
+fn take_with(
+    transport: &mut dyn Transport,
+    dir: &Path,
+    options: &BackupOptions,
+) -> Result<BackupReport, BackupError> {
+    backup(transport, dir, options, &mut |_| ControlFlow::Continue(()))
+}
+
+#[track_caller]
+fn take(cluster: &mut Cluster, dir: &Path) -> BackupReport {
+    take_with(&mut cluster.transport(), dir, &options()).unwrap()
+}
+
+/// The last index of each group in the newest backup.
+fn cuts(dir: &Path) -> BTreeMap<u64, LogIndex> {
+    let reader = Reader::open(dir, None).unwrap();
+    reader.groups().iter().map(|group| (group.key.group.0, group.cut().index)).collect()
+}
+
+fn missing(result: Result<BackupReport, BackupError>) -> Vec<(u64, Obstacle)> {
+    let Err(BackupError::Incomplete { missing, .. }) = result else { panic!("{result:?}") };
+    missing.into_iter().map(|one| (one.group.0, one.obstacle)).collect()
+}
+
+/// Writes 40 KB to each group.
+fn fill(cluster: &mut Cluster) {
+    for group in 1..=cluster.setup.groups {
+        (0..5).for_each(|_| _ = cluster.write(group, &[b'x'; 8_000]).result.unwrap());
+    }
+}
+
+fn compact(cluster: &mut Cluster, group: u64) {
+    cluster.run_for(ms(200));
+    for node in cluster.hosts(group) {
+        let token = cluster.ask(node, |port, token| Event::Snapshot { port, token, slot: by_id(group) });
+        cluster.wait(node, token).result.unwrap();
+    }
+    cluster.run_for(ms(200));
+}
+
+/// Between the holds of nodes 1 and 3, a client writes on node 1, and on node 3 if that is acknowledged within `delay`.
+fn assert_dependent_writes_keep_their_order(delay: Duration) {
+    let (mut cluster, dir) = (started(setup(3, 3)), tempdir().unwrap());
+    let [first, second] =
+        [1, 3].map(|node| (1..=3).find(|group| cluster.leading(*group) == Some(node)).unwrap());
+    let (has_begun, written) = (Cell::new(false), Cell::new(None));
+    let mut transport = cluster.transport();
+    transport.intercept = Box::new(|cluster, node, kind| {
+        if (node, kind) == (3, HOLD) && !has_begun.replace(true) {
+            let token = cluster.begin_put(1, first, 1);
+            cluster.run_for(delay);
+            if let Some(answer) = cluster.answer(1, token) {
+                written.set(Some((answer.result.unwrap(), cluster.write(second, b"later").result.unwrap())));
+            }
+        }
+        true
+    });
+    take_with(&mut transport, dir.path(), &options()).unwrap();
+    let cuts = cuts(dir.path());
+    assert!(
+        written.get().is_none_or(|(a, b)| a <= cuts[&first] || b > cuts[&second]),
+        "{written:?}, {cuts:?}"
+    );
+}
+
+#[test]
+fn write_during_the_cut_waits() {
+    assert_dependent_writes_keep_their_order(ms(20));
+}
+
+#[test]
+fn cut_with_expired_hold_is_repeated() {
+    assert_dependent_writes_keep_their_order(ms(900));
+}
+
+#[test]
+fn deposed_leader_gives_no_cut() {
+    let (mut cluster, dir) = (started(setup(3, 1)), tempdir().unwrap());
+    let old = cluster.leader(1);
+    let (new, third) = (old % 3 + 1, (old + 1) % 3 + 1);
+    cluster.hold(new, old);
+    cluster.hold(third, old);
+    cluster.transfer(old, 1, new);
+    cluster.run_until(ms(100), |cluster| cluster.leading(1) == Some(new));
+    cluster.put(1, 1);
+    assert_eq!(cluster.replica_status(old, 1).unwrap().raft.leader, NodeId(old));
+    let mut transport = cluster.transport();
+    transport.unreachable.insert(new);
+    assert_eq!(missing(take_with(&mut transport, dir.path(), &options())), [(1, Obstacle::NoLeader)]);
+}
+
+#[test]
+fn writes_continue_when_the_coordinator_dies_during_the_cut() {
+    let (mut cluster, dir) = (started(setup(3, 1)), tempdir().unwrap());
+    let mut transport = cluster.transport();
+    transport.intercept = Box::new(|_, _, kind| kind != RELEASE);
+    let mut options = options();
+    options.patience = Duration::ZERO;
+    assert!(matches!(take_with(&mut transport, dir.path(), &options), Err(BackupError::NoCut { .. })));
+    drop(transport);
+    let began = cluster.now;
+    cluster.put(1, 1);
+    assert!((100 * MS..300 * MS).contains(&(cluster.now - began)), "{} ms", (cluster.now - began) / MS);
+}
+
+#[test]
+fn second_backup_copies_only_new_entries_and_spares_the_leader() {
+    let (mut cluster, dir) = (started(setup(3, 1)), tempdir().unwrap());
+    fill(&mut cluster);
+    compact(&mut cluster, 1);
+    let leader = cluster.leader(1);
+    let mut transport = cluster.transport();
+    transport.intercept = Box::new(|_, node, kind| {
+        assert!(node != leader || !READS.contains(&kind), "request {kind} went to the leader");
+        true
+    });
+    let first = take_with(&mut transport, dir.path(), &options()).unwrap();
+    drop(transport);
+    let index = cluster.write(1, b"new").result.unwrap();
+    let second = take(&mut cluster, dir.path());
+    assert!(first.bytes_copied > 4_096 && second.bytes_copied < 200, "{first:?}, {second:?}");
+    assert_eq!((cuts(dir.path())[&1], second.pauses), (index, 1));
+}
+
+#[test]
+fn interrupted_backup_resumes_within_the_rate_limit() {
+    let (mut cluster, dir) = (started(setup(3, 8)), tempdir().unwrap());
+    fill(&mut cluster);
+    let (mut options, began) = (options(), cluster.now);
+    options.bytes_per_s = 100_000;
+    let cancelled = backup(&mut cluster.transport(), dir.path(), &options, &mut |progress| {
+        if progress.groups_copied < 6 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    assert!(matches!(cancelled, Err(BackupError::Cancelled)), "{cancelled:?}");
+    assert!((2_000 * MS..2_500 * MS).contains(&(cluster.now - began)), "{} ms", (cluster.now - began) / MS);
+    assert!(archive::list(dir.path()).unwrap().backups.is_empty());
+    let resumed = take(&mut cluster, dir.path());
+    assert!(resumed.bytes_copied < 90_000 && resumed.info.bytes > 320_000, "{resumed:?}");
+}
+
+#[test]
+fn entries_stay_for_a_slow_backup_only_within_its_bound() {
+    for (retained_bytes_max, succeeds) in [(u64::MAX, true), (1_000, false)] {
+        let (mut cluster, dir) = (started(Setup { keeps: 1, ..setup(3, 1) }), tempdir().unwrap());
+        let mut transport = cluster.transport();
+        transport.intercept = Box::new(|cluster, _, kind| {
+            if kind == *READS.end() {
+                fill(cluster);
+                compact(cluster, 1);
+            }
+            true
+        });
+        let mut options = options();
+        options.retained_bytes_max = retained_bytes_max;
+        let result = take_with(&mut transport, dir.path(), &options);
+        let is_too_slow = matches!(result, Err(BackupError::TooSlow { group: GroupId(1) }));
+        assert_eq!((result.is_ok(), is_too_slow), (succeeds, !succeeds), "{result:?}");
+    }
+}
+
+#[test]
+fn incomplete_backup_names_the_groups() {
+    let (mut cluster, dir) = (started(setup(5, 1)), tempdir().unwrap());
+    for (group, node, voters) in [(10, 3, &[3, 4, 5][..]), (11, 1, &[1]), (12, 5, &[5])] {
+        cluster.operate(node, group, create(voters)).unwrap();
+    }
+    cluster.must_operate(11, move_to(&[4]));
+    cluster.settle_group(11);
+    cluster.kill(4);
+    cluster.kill(5);
+    let mut options = options();
+    options.expected_groups.push(GroupId(12));
+    let result = take_with(&mut cluster.transport(), dir.path(), &options);
+    assert_eq!(
+        result.unwrap_err().to_string(),
+        "the backup would be incomplete: group 10: no leader answers; groups 11, 12: no replica answers; nodes 4, 5 do not answer"
+    );
+    assert!(archive::list(dir.path()).unwrap().backups.is_empty());
+}
+
+#[test]
+fn backup_follows_splits_and_removals_without_one_node() {
+    for on_disk in [None, Some(DiskSettings::default())] {
+        let (mut cluster, dir) = (Cluster::with_group(Setup { on_disk, ..setup(3, 1) }), tempdir().unwrap());
+        cluster.operate(1, 20, create(&[1, 2, 3])).unwrap();
+        compact(&mut cluster, 10);
+        let has_changed = Cell::new(false);
+        let mut transport = cluster.transport();
+        transport.intercept = Box::new(|cluster, _, kind| {
+            if kind == HOLD && !has_changed.replace(true) {
+                cluster.must_operate(10, split(11, 5));
+                cluster.must_operate(20, GroupOperation::Remove);
+                cluster.kill(3);
+            }
+            true
+        });
+        let report = take_with(&mut transport, dir.path(), &options()).unwrap();
+        assert_eq!(report.silent_nodes, [NodeId(3)]);
+        assert!(cuts(dir.path()).into_keys().eq([1, 10, 11]));
+    }
+}
+
+#[test]
+fn prune_keeps_the_newest_intact_and_verify_finds_damage() {
+    let (mut cluster, dir) = (started(setup(3, 2)), tempdir().unwrap());
+    let dir = dir.path();
+    for _ in 0..3 {
+        fill(&mut cluster);
+        compact(&mut cluster, 1);
+        take(&mut cluster, dir);
+    }
+    let pruned = archive::prune(dir, NonZeroUsize::new(2).unwrap(), &mut |_, _| {}).unwrap();
+    assert_eq!((pruned.removed.len(), pruned.files), (1, 1));
+    let verify = || archive::verify(dir, None, &mut |_, _| {}).unwrap();
+    assert_eq!(verify().intact, pruned.kept);
+
+    // Both backups need the first run of group 2.
+    let reader = Reader::open(dir, None).unwrap();
+    let path = reader.path(&reader.groups()[1].key, &reader.groups()[1].pieces[0]);
+    drop(reader);
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[20_000] ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+    let bad_files: Vec<_> = verify().bad_files.into_iter().map(|bad| (bad.path, bad.spoils)).collect();
+    assert_eq!(bad_files, [(path, vec![2, 3])]);
+    assert!(archive::prune(dir, NonZeroUsize::MIN, &mut |_, _| {}).is_err());
+    let repaired = take(&mut cluster, dir);
+    assert_eq!(verify().intact, [repaired.info]);
+}

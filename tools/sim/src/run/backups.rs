@@ -1,0 +1,166 @@
+//! Takes backups into one directory: one after another during the faults, and one more of the healed cluster.
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use logdrive::maintenance::archive::{GroupBackup, Reader};
+use logdrive::maintenance::{BackupError, BackupOptions, Transport, TransportError, backup};
+use logdrive_shard::{Moment, NodeId, Random};
+use tempfile::TempDir;
+
+use super::event_loop::run_until;
+use super::transport::WorldTransport;
+use crate::check::{CheckResult, Violation, ensure};
+use crate::clock::{MILLISECOND, Nanos, SECOND};
+use crate::cluster::directory::Stage;
+use crate::counts::Tally;
+use crate::random::{RandomPurpose, chance, stream};
+use crate::world::state::{TakenBackup, World};
+
+pub(super) struct Backups {
+    dir: TempDir,
+    random: Random,
+}
+
+impl Backups {
+    /// Takes backups until the faults end. `None` if the plan has none.
+    pub(super) fn during_faults(world: &mut World) -> Result<Option<Backups>, Box<Violation>> {
+        if !world.plan().has_backups() {
+            return Ok(None);
+        }
+        let dir = tempfile::tempdir()
+            .map_err(|error| Violation::new("backups have a directory", error.to_string()))?;
+        let mut backups =
+            Backups { dir, random: stream(world.plan().seed, RandomPurpose::Clients, u64::MAX) };
+        let end = world.plan().faults_end();
+        loop {
+            run_until(world, end.min(world.now() + backups.random.below(200 * MILLISECOND)))?;
+            if world.now() >= end {
+                return Ok(Some(backups));
+            }
+            let random = &mut backups.random;
+            let mut options = BackupOptions::default();
+            options.patience = Duration::from_nanos(random.below(SECOND));
+            options.bytes_per_s = if chance(random, 4) { 256 << 10 } else { 0 };
+            options.retained_bytes_max = if chance(random, 4) { 4 << 10 } else { u64::MAX };
+            let dies_at = if chance(random, 8) { world.now() + random.below(100 * MILLISECOND) } else { end };
+            if backups.take(world, options, dies_at.min(end))?.is_err() {
+                world.reached.tally("backups failed");
+            }
+        }
+    }
+
+    /// Takes a backup that must succeed, unless a node is gone for good or two groups have one id.
+    pub(super) fn after_healing(mut self, world: &mut World) -> CheckResult {
+        let mut options = BackupOptions::default();
+        options.patience = Duration::from_nanos(world.setup.longest_heal());
+        let directory = &world.cluster.directory;
+        let is_excused = world.cluster.nodes.iter().any(|node| node.has_lost_data || !node.is_up)
+            || directory.ids().any(|group| directory[group].is_contested);
+        if is_excused {
+            options.patience = Duration::ZERO;
+        }
+        let taken = self.take(world, options, world.now() + 4 * world.setup.longest_heal())?;
+        ensure(is_excused || taken.is_ok(), "a healed cluster can be backed up", || format!("{taken:?}"))
+    }
+
+    /// Takes one backup, and shows it to the checks.
+    fn take(
+        &mut self,
+        world: &mut World,
+        mut options: BackupOptions,
+        dies_at: Nanos,
+    ) -> Result<Result<(), BackupError>, Box<Violation>> {
+        let (began, faults_end) = (world.now(), world.plan().faults_end());
+        options.skips_syncs = true;
+        // As an operator would, whose groups may have fewer voters than the configured ones.
+        options.expected_groups = world.cluster.directory.live().to_vec();
+        let mut inner = WorldTransport::new(world, Random::new(self.random.next_u64()));
+        inner.faulty_until = faults_end;
+        let mut transport =
+            Coordinator { inner, random: &mut self.random, dies_at, dead_for: Duration::ZERO };
+        let taken = backup(&mut transport, self.dir.path(), &options, &mut |_| ControlFlow::Continue(()));
+        let has_silent_nodes = taken.as_ref().is_ok_and(|report| !report.silent_nodes.is_empty());
+        transport.inner.finish()?;
+        let unreadable = |error: &dyn std::error::Error| {
+            Violation::new("a backup can be stored and read", error.to_string())
+        };
+        let report = match taken {
+            Ok(report) => report,
+            Err(BackupError::Archive(error)) => return Err(unreadable(&error)),
+            Err(error) => {
+                world.trace.note(world.now(), NodeId::NONE, format!("no backup: {error}"));
+                return Ok(Err(error));
+            }
+        };
+        world.trace.note(world.now(), NodeId::NONE, format!("backup {} is complete", report.info.number));
+        world.reached.tally(if began < faults_end { "backups taken during faults" } else { "backups taken" });
+        world.reached.tally_by("backups without some nodes", has_silent_nodes.into());
+        world.reached.tally_by("backups: cuts repeated", u64::from(report.pauses - 1));
+        let reader =
+            Reader::open(self.dir.path(), Some(report.info.number)).map_err(|error| unreadable(&error))?;
+        let has_base = |group: &&GroupBackup| group.pieces.iter().any(|piece| piece.after.is_none());
+        world.reached.tally_by(
+            "backups: groups with a snapshot",
+            reader.groups().iter().filter(has_base).count() as u64,
+        );
+        let directory = &world.cluster.directory;
+        let removed = directory.ids().filter(|group| directory[*group].stage == Stage::Removed).collect();
+        let taken = TakenBackup { reader, began, expected: options.expected_groups, removed };
+        world.notify(|observer, world| observer.backed_up(world, &taken)).map(Ok)
+    }
+}
+
+/// A coordinator whose process is sometimes frozen between two requests, and is killed in the end.
+struct Coordinator<'w, 'r> {
+    inner: WorldTransport<'w>,
+    random: &'r mut Random,
+    /// From then on it reaches no node, and the world does not wait for it.
+    dies_at: Nanos,
+    dead_for: Duration,
+}
+
+impl Coordinator<'_, '_> {
+    fn time_left(&self) -> Duration {
+        Moment(self.dies_at).since(self.inner.now())
+    }
+}
+
+impl Transport for Coordinator<'_, '_> {
+    fn nodes(&mut self) -> Result<Vec<NodeId>, TransportError> {
+        self.inner.nodes()
+    }
+
+    fn exchange(
+        &mut self,
+        mut requests: Vec<(NodeId, Vec<u8>)>,
+        patience: Duration,
+    ) -> Vec<Result<Vec<u8>, TransportError>> {
+        if self.time_left().is_zero() {
+            return requests.iter().map(|_| Err("the coordinator is dead".into())).collect();
+        }
+        if self.inner.now().0 >= self.inner.faulty_until || !chance(self.random, 24) {
+            return self.inner.exchange(requests, patience.min(self.time_left()));
+        }
+        let rest = requests.split_off(requests.len() / 2);
+        let mut replies = self.inner.exchange(requests, patience.min(self.time_left()));
+        let frozen = Duration::from_nanos(self.random.below(500 * MILLISECOND));
+        self.sleep(frozen);
+        replies.extend(self.exchange(rest, patience));
+        replies
+    }
+
+    fn sleep(&mut self, time: Duration) {
+        let alive = time.min(self.time_left());
+        self.inner.sleep(alive);
+        self.dead_for += time - alive;
+    }
+
+    fn now(&self) -> Moment {
+        self.inner.now().after(self.dead_for)
+    }
+
+    fn unix_ms(&self) -> u64 {
+        self.inner.unix_ms()
+    }
+}
