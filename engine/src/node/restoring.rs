@@ -35,7 +35,9 @@ impl<D: Disk> Restoring<D> {
             }
         }
         let is_repeated = names.iter().any(|name| name == RESTORING.name);
-        names.retain(|name| ![RESTORING.name, RESTORING.temporary, "LOCK", "lost+found"].contains(&name.as_str()));
+        names.retain(|name| {
+            ![RESTORING.name, RESTORING.temporary, "LOCK", "lost+found"].contains(&name.as_str())
+        });
         if let Some(found) = names.iter().find(|name| !is_repeated || !is_written_by_restore(name)) {
             return Err(NodeError::NotEmpty { dir: files.root(), found: found.clone() });
         }

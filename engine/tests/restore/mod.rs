@@ -2,3 +2,5 @@
 
 mod by_hand;
 mod common;
+mod fixture;
+mod live;

@@ -5,6 +5,7 @@
 mod accounts;
 mod admin;
 mod all_keys;
+mod backup_page;
 mod catchup;
 mod config;
 mod config_files;
@@ -33,6 +34,7 @@ mod refusals;
 mod relay;
 mod removals;
 mod replicas;
+mod restore;
 mod room;
 mod secured;
 mod sleepers;

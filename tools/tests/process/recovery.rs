@@ -69,7 +69,7 @@ fn each(list: &Value, field: &str) -> Value {
 }
 
 /// The first slot, the end and the group of each range in the catalog.
-fn catalog_map(cluster: &Cluster) -> Vec<(u64, u64, u64)> {
+pub(super) fn catalog_map(cluster: &Cluster) -> Vec<(u64, u64, u64)> {
     let show = |node: &Node| {
         redis::cmd("LOGDRIVE").arg("CATALOG").arg("SHOW").query::<String>(&mut node.connect()?).ok()
     };

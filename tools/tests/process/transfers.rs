@@ -18,7 +18,7 @@ const SLOW: &str = "[snapshots]\nevery_entries = 0\nevery_bytes = 0\nkeep_traili
 const AGAIN_MAX: u64 = 3 * MIB;
 
 /// A poorly compressible value that differs for each key.
-fn value(n: u64) -> Vec<u8> {
+pub(super) fn value(n: u64) -> Vec<u8> {
     let mut state = n;
     let word = || {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

@@ -1,1 +1,110 @@
-//! Tests of the backup directory.
+//! Sharing, damage and pruning, on runs of entries. The tests of restores cover snapshots.
+
+use std::num::NonZeroUsize;
+use std::path::{Path, PathBuf};
+
+use logdrive_shard::{GroupId, LogEnd, LogIndex, Term};
+
+use super::*;
+use crate::wire::EntryKind;
+
+const KEY: GroupKey = GroupKey { group: GroupId(1), origin: Vec::new() };
+
+fn open(dir: &Path, incarnation: u64) -> Result<Writer, ArchiveError> {
+    let source = Source { cluster: 7, incarnations: vec![incarnation], level: 6, configured_groups: 1 };
+    Writer::open(dir, source).map(Writer::without_syncs)
+}
+
+/// Backs up a log of `last` entries. Returns how many of them the directory lacked.
+fn take(dir: &Path, incarnation: u64, last: u64) -> u64 {
+    let mut writer = open(dir, incarnation).unwrap();
+    let mut pieces = writer.held(&KEY, LogEnd { index: LogIndex(last), term: Term(1) });
+    let after = pieces.last().map_or_else(LogEnd::default, |piece| piece.end);
+    if after.index.0 < last {
+        let mut run = writer.begin_entries(&KEY, after).unwrap();
+        (after.index.0..last).for_each(|n| run.push(EntryKind::Payload, Term(1), &[n as u8]).unwrap());
+        pieces.push(writer.end_entries(run).unwrap());
+    }
+    writer.add_group(KEY, pieces).unwrap();
+    writer.finish(0).unwrap();
+    last - after.index.0
+}
+
+fn last_file(dir: &Path, number: u64) -> PathBuf {
+    let reader = Reader::open(dir, Some(number)).unwrap();
+    reader.path(&KEY, reader.groups()[0].pieces.last().unwrap())
+}
+
+fn intact(dir: &Path) -> Vec<u64> {
+    verify(dir, None, &mut |_, _| ()).unwrap().intact.iter().map(|backup| backup.number).collect()
+}
+
+fn keep_one(dir: &Path) -> Result<Pruned, ArchiveError> {
+    prune(dir, NonZeroUsize::MIN, &mut |_, _| ())
+}
+
+#[test]
+fn backups_share_files_only_within_one_history() {
+    let dir = tempfile::tempdir().unwrap();
+    let copied =
+        [(1, 3), (1, 5), (1, 5), (2, 5)].map(|(incarnation, last)| take(dir.path(), incarnation, last));
+    assert_eq!(copied, [3, 2, 0, 5], "a wiped cluster with the same id has other entries");
+    assert_eq!(intact(dir.path()), [1, 2, 3, 4]);
+}
+
+#[test]
+fn every_changed_or_missing_byte_is_found() {
+    let dir = tempfile::tempdir().unwrap();
+    take(dir.path(), 1, 2);
+    take(dir.path(), 1, 4);
+    for path in [last_file(dir.path(), 2), dir.path().join("backup-000002.manifest")] {
+        let bytes = std::fs::read(&path).unwrap();
+        for at in 0..bytes.len() {
+            let mut changed = bytes.clone();
+            changed[at] ^= 1 << (at % 8);
+            for damaged in [&changed, &bytes[..at]] {
+                std::fs::write(&path, damaged).unwrap();
+                assert_eq!(intact(dir.path()), [1], "byte {at} of {}", path.display());
+            }
+        }
+        std::fs::write(&path, bytes).unwrap();
+    }
+}
+
+#[test]
+fn next_backup_does_not_build_on_a_damaged_file() {
+    let dir = tempfile::tempdir().unwrap();
+    take(dir.path(), 1, 2);
+    std::fs::write(last_file(dir.path(), 1), "damaged").unwrap();
+    assert_eq!(take(dir.path(), 1, 3), 3);
+    assert_eq!(intact(dir.path()), [2]);
+}
+
+#[test]
+fn prune_keeps_shared_files_and_refuses_to_keep_only_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    for (incarnation, last) in [(1, 2), (2, 2), (2, 4)] {
+        take(dir.path(), incarnation, last);
+    }
+    let path = last_file(dir.path(), 3);
+    let bytes = std::fs::read(&path).unwrap();
+    std::fs::remove_file(&path).unwrap();
+    assert!(matches!(keep_one(dir.path()), Err(ArchiveError::BadFile { flaw: Flaw::Missing, .. })));
+    assert_eq!(intact(dir.path()), [1, 2]);
+    std::fs::write(&path, bytes).unwrap();
+    let pruned = keep_one(dir.path()).unwrap();
+    assert_eq!((pruned.removed.len(), pruned.files), (2, 1));
+    assert_eq!(intact(dir.path()), [3]);
+}
+
+#[test]
+fn prune_and_second_writer_are_locked_out() {
+    let dir = tempfile::tempdir().unwrap();
+    take(dir.path(), 1, 1);
+    let reader = Reader::open(dir.path(), None).unwrap();
+    assert!(matches!(keep_one(dir.path()), Err(ArchiveError::Locked { .. })));
+    drop(reader);
+    let _writer = open(dir.path(), 1).unwrap();
+    assert!(matches!(open(dir.path(), 1), Err(ArchiveError::Locked { .. })));
+    assert!(matches!(keep_one(dir.path()), Err(ArchiveError::Locked { .. })));
+}

@@ -121,9 +121,14 @@ impl Node {
     }
 
     fn spawn_as(&mut self, mut command: Command, arguments: &[&str]) {
+        command.arg("serve").arg("--config").arg(&self.config).args(arguments);
+        self.spawn_command(command);
+    }
+
+    /// Starts a command that becomes this node's `logdrive serve`.
+    pub fn spawn_command(&mut self, mut command: Command) {
         assert!(self.process.is_none(), "node {} runs already", self.id);
         let stderr = File::options().create(true).append(true).open(&self.stderr).unwrap();
-        command.arg("serve").arg("--config").arg(&self.config).args(arguments);
         command.env("NO_COLOR", "1").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(stderr);
         let mut child = command.spawn().unwrap();
         let stdout = BufReader::new(child.stdout.take().unwrap());
