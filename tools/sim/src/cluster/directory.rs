@@ -121,7 +121,7 @@ impl Directory {
     }
 
     /// Returns whether the stage is new.
-    pub(super) fn advance(&mut self, group: GroupId, stage: Stage) -> bool {
+    pub(crate) fn advance(&mut self, group: GroupId, stage: Stage) -> bool {
         if self[group].stage >= stage {
             return false;
         }

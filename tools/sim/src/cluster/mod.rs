@@ -9,6 +9,7 @@ pub(crate) mod coverage;
 pub(crate) mod crashes;
 pub(crate) mod damage_tracker;
 pub(crate) mod directory;
+pub(crate) mod disaster;
 pub mod disk;
 pub(crate) mod fatal_entry;
 pub(crate) mod frame_filter;

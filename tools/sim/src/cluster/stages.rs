@@ -15,12 +15,17 @@ pub(crate) fn note_cuts(cluster: &mut Cluster, reached: &mut Counts) -> CheckRes
     for cut in cluster.directory.cuts.take() {
         let GroupRecord { cut: known, parent, .. } = cluster.directory[cut.child];
         let parent = parent.expect("only the ids of splits are given to `split`");
-        ensure(known.is_none_or(|known| known == cut), "a child is cut off at one position", || {
-            format!("{known:?}, and now {cut:?}")
-        })
+        // A recovery cuts a parent again where its log ends, and may commit a split that was called off.
+        let is_forced = cluster.disaster.has_struck();
+        ensure(
+            is_forced || known.is_none_or(|known| known == cut),
+            "a child is cut off at one position",
+            || format!("{known:?}, and now {cut:?}"),
+        )
         .map_err(|broken| broken.in_group(parent))?;
         if known.is_none() {
-            cluster.directory[cut.child].keys = cut.key..cluster.directory[parent].owned().end;
+            cluster.directory[cut.child].keys =
+                cut.key..cluster.directory[parent].owned().end.max(cut.key + 1);
             cluster.directory[cut.child].cut = Some(cut);
             cluster.directory[parent].children.push(cut);
             cluster.directory.advance(cut.child, Stage::CutOff);

@@ -6,6 +6,7 @@ use logdrive::wire::Address;
 use logdrive_shard::{GroupId, LogIndex, NodeId, Random, Role, Term};
 
 use super::directory::Directory;
+use super::disaster::Disaster;
 use super::node::{CoreAt, CoreState, SimCore, SimNode};
 use super::timeline::{Timeline, WorldEvent};
 use crate::check::{ChangedSlot, CheckResult, ensure};
@@ -34,6 +35,7 @@ pub(crate) struct Cluster {
     pub(crate) cores: Vec<CoreState>,
     pub(crate) nodes: Vec<SimNode>,
     pub(crate) directory: Directory,
+    pub(crate) disaster: Disaster,
     pub(crate) random: RandomStreams,
     configured_groups: u32,
     /// Where each configured group lives: `node * groups + group - 1`.
@@ -53,6 +55,7 @@ impl Cluster {
             cores: Vec::new(),
             nodes: Vec::new(),
             directory: Directory::new(plan.groups),
+            disaster: Disaster::default(),
             random: RandomStreams {
                 schedule: stream(plan.seed, RandomPurpose::Schedule, 0),
                 lifecycle: stream(plan.seed, RandomPurpose::Lives, 0),

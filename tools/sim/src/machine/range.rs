@@ -7,6 +7,9 @@ use logdrive_shard::GroupId;
 /// The keys of a group that has no parent.
 pub(crate) const KEYS: usize = 16;
 
+/// A read, with room for an attempt number, whose reply has a bit for each key that the group owns.
+pub(crate) const OWNED_KEYS_QUERY: [u8; 9] = [KEYS as u8; 9];
+
 const SET: u8 = 0;
 
 const INCREMENT: u8 = 1;
@@ -69,9 +72,11 @@ impl GroupState for KeyRange {
     }
 
     fn query(&self, request: &[u8], reply: &mut Vec<u8>) {
-        match self.0[usize::from(request[0])] {
-            Key::Value(value) => Reply::Value(value.to_string().as_bytes()).encode(reply),
-            _ => Reply::Nil.encode(reply),
+        let owned = || self.0.iter().rev().fold(0_u16, |bits, key| bits << 1 | u16::from(key.is_owned()));
+        match self.0.get(usize::from(request[0])) {
+            Some(Key::Value(value)) => Reply::Value(value.to_string().as_bytes()).encode(reply),
+            Some(_) => Reply::Nil.encode(reply),
+            None => reply.extend_from_slice(&owned().to_le_bytes()),
         }
     }
 
@@ -116,7 +121,7 @@ impl GroupState for KeyRange {
     }
 
     fn entry_moved(&self, payload: &[u8]) -> Option<GroupId> {
-        if let Key::MovedTo(group) = self.0[usize::from(payload[0])] { Some(group) } else { None }
+        if let Key::MovedTo(group) = *self.0.get(usize::from(payload[0]))? { Some(group) } else { None }
     }
 
     fn query_moved(&self, request: &[u8]) -> Option<GroupId> {

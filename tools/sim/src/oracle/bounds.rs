@@ -38,6 +38,10 @@ impl Observer for Bounds {
         "bounds"
     }
 
+    fn outlasts_recovery(&self) -> bool {
+        true
+    }
+
     fn turned(&mut self, world: &World, core: CoreAt, _changed: &[ChangedSlot]) -> CheckResult {
         self.turns += 1;
         if !self.turns.is_multiple_of(ONE_IN) {

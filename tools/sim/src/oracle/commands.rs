@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use logdrive::api::Error;
-use logdrive_shard::{GroupId, LogIndex};
+use logdrive_shard::{GroupId, LogIndex, Term};
 
-use crate::check::{CheckResult, Violation, ensure};
+use crate::check::{ChangedSlot, CheckResult, Violation, ensure};
 use crate::cluster::node::CoreAt;
 use crate::cluster::stores::replica_counter;
 use crate::machine::simulated::{Applied, next_digest};
@@ -20,6 +20,10 @@ struct Sequence {
     applied: Vec<(LogIndex, u64, u32)>,
     /// The highest counter that a client has been shown.
     floor: u64,
+    /// The term of each committed entry, in runs with a recovery.
+    terms: BTreeMap<LogIndex, Term>,
+    /// The index up to which the latest recovery kept the committed log.
+    kept: LogIndex,
 }
 
 /// What the check knows about an operation.
@@ -49,13 +53,13 @@ fn sequence_of<'a>(
     if let Some((parent, cut)) = record.parent.zip(record.cut).filter(|_| !groups.contains_key(&group)) {
         let applied =
             sequence_of(groups, world, parent).applied.iter().take(cut.place as usize).copied().collect();
-        groups.insert(group, Sequence { applied, floor: 0 });
+        groups.insert(group, Sequence { applied, ..Sequence::default() });
     }
     groups.entry(group).or_default()
 }
 
 impl Commands {
-    fn fits(&mut self, world: &World, applied: &Applied) -> CheckResult {
+    fn fits(&mut self, world: &World, core: CoreAt, applied: &Applied) -> CheckResult {
         let Applied { group, place, index, attempt, crc, .. } = *applied;
         let Some(attempt) =
             attempt.filter(|&attempt| (attempt as usize) < world.client_history().attempts.len())
@@ -66,6 +70,12 @@ impl Commands {
             ));
         };
         let sequence = sequence_of(&mut self.groups, world, group);
+        let refounding = world.cluster.disaster.refoundings.get(&group);
+        let forced = refounding.filter(|refounding| sequence.kept < index && index < refounding.restart);
+        if forced.is_some_and(|forced| forced.at != core) {
+            // The rest of the old history, which the new one's snapshot will replace.
+            return Ok(());
+        }
         if let Some(known) = sequence.applied.get(place as usize) {
             return ensure(*known == (index, attempt, crc), "all nodes apply the same commands", || {
                 format!("position {place}: first applied {:?}, now {:?}", known, (index, attempt, crc))
@@ -89,10 +99,12 @@ impl Commands {
         let refused = world.client_history().attempts[attempt as usize]
             .answer
             .is_some_and(|answer| answer.is_err_and(|error| error != Error::Indeterminate));
-        ensure(!refused, "a refused command is not applied", || format!("attempt {attempt}"))?;
         let number = world.client_history().attempts[attempt as usize].op;
         let known = &mut self.ops[number as usize];
-        ensure(known.place.is_none(), "a command is executed once", || {
+        ensure(!refused || forced.is_some(), "a refused command is not applied", || {
+            format!("attempt {attempt}")
+        })?;
+        ensure(known.place.is_none() || forced.is_some(), "a command is executed once", || {
             format!("attempt {attempt} of operation {number}, already applied at position {:?}", known.place)
         })?;
         known.place = Some(place);
@@ -175,6 +187,46 @@ impl Observer for Commands {
         "commands"
     }
 
+    fn outlasts_recovery(&self) -> bool {
+        true
+    }
+
+    fn turned(&mut self, world: &World, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
+        let Some(core) = world.core(at).filter(|_| world.plan().has_recovery()) else { return Ok(()) };
+        for &ChangedSlot { slot, now, .. } in changed.iter().filter(|it| it.now.commit > it.before.commit) {
+            let terms = &mut sequence_of(&mut self.groups, world, now.id).terms;
+            let new = (0..=now.commit.0).rev().map(LogIndex).take_while(|index| !terms.contains_key(index));
+            let new: Vec<_> = new.map_while(|index| Some((index, core.term_at(slot, index)?))).collect();
+            terms.extend(new);
+        }
+        Ok(())
+    }
+
+    /// The sequence continues where the survivor's log leaves it.
+    fn refounded(&mut self, world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
+        let (Some(core), ChangedSlot { slot, before, now }) = (world.core(at), *changed) else {
+            return Ok(());
+        };
+        for cut in &world.cluster.directory[now.id].children {
+            sequence_of(&mut self.groups, world, cut.child);
+        }
+        let sequence = sequence_of(&mut self.groups, world, now.id);
+        let held = sequence
+            .terms
+            .range(..now.last)
+            .rfind(|(index, term)| core.term_at(slot, **index) == Some(**term));
+        let kept = held.map_or(before.commit, |held| before.commit.max(*held.0));
+        sequence.terms.split_off(&kept.next());
+        let count = sequence.applied.partition_point(|applied| applied.0 <= kept);
+        sequence.applied.truncate(count);
+        (sequence.kept, sequence.floor) = (kept, sequence.floor.min(count as u64));
+        let ops = self.ops.iter_mut().zip(&world.client_history().ops);
+        for (known, _) in ops.filter(|(_, op)| world.group_of_attempt(op.attempt) == now.id) {
+            known.floor = known.floor.min(count as u64);
+        }
+        Ok(())
+    }
+
     fn asked(&mut self, world: &World, attempt: u64) -> CheckResult {
         let number = world.client_history().attempts[attempt as usize].op as usize;
         if self.ops.len() <= number {
@@ -194,7 +246,7 @@ impl Observer for Commands {
         if world.has_lost_data(world.node_of(core)) {
             return Ok(());
         }
-        self.fits(world, applied)
+        self.fits(world, core, applied)
             .map_err(|broken| broken.in_group(applied.group).on_node(world.node_id(core)))
     }
 

@@ -78,7 +78,7 @@ fn check_answer(world: &World, group: GroupId, attempt: u64, reply: &[u8]) -> Ch
             describe,
         ),
         Some(Err(Error::UnknownSession { .. })) => ensure(
-            !world.clients.is_in_known_session(&world.history, attempt),
+            world.clients.session_opened_at(&world.history, attempt).is_none(),
             "sessions continue in both halves",
             describe,
         ),

@@ -24,6 +24,7 @@ mod lost_votes;
 mod pre_votes;
 mod promises;
 mod raft;
+mod recovery;
 pub(crate) mod remains;
 mod replicas;
 mod snapshot_answers;
@@ -76,6 +77,9 @@ pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
         all.push(Box::new(group_lifecycle::GroupLifecycle));
     } else if plan.machine == MachineKind::Kv {
         all.push(Box::<group_time::GroupTime>::default());
+    }
+    if plan.has_recovery() {
+        all.push(Box::<recovery::Recovery>::default());
     }
     all
 }

@@ -40,6 +40,10 @@ impl Observer for Terms {
         "terms"
     }
 
+    fn outlasts_recovery(&self) -> bool {
+        true
+    }
+
     fn turned(&mut self, world: &World, core: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
         let panics = world.core(core).map_or(0, |core| core.panics());
         for ChangedSlot { before, now, .. } in changed {

@@ -158,6 +158,9 @@ const ON_DISK: &str = "--on-disk";
 /// The override of runs that take backups.
 const BACKUPS: &str = "--backups";
 
+/// The override of runs that lose nodes for good, and recover.
+const RECOVER: &str = "--recover";
+
 impl Plan {
     /// The run of a profile and a seed.
     pub fn new(profile: Profile, seed: u64) -> Plan {
@@ -219,6 +222,17 @@ impl Plan {
 
     pub(crate) fn has_backups(&self) -> bool {
         self.overrides.iter().any(|option| option == BACKUPS)
+    }
+
+    /// The same run, in which most nodes are destroyed when the faults end, and the rest are recovered.
+    #[must_use]
+    pub fn with_recovery(mut self) -> Plan {
+        self.overrides.push(RECOVER.to_owned());
+        self
+    }
+
+    pub(crate) fn has_recovery(&self) -> bool {
+        self.overrides.iter().any(|option| option == RECOVER)
     }
 
     /// Whether the state machine is on disk.

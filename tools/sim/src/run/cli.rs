@@ -98,6 +98,9 @@ pub struct Options {
     /// Also take backups, into a temporary directory. With `--all-profiles`, every fourth round does.
     #[arg(long)]
     pub backups: bool,
+    /// Destroy most nodes when the faults end, and recover from the rest under further faults.
+    #[arg(long, conflicts_with = "backups")]
+    pub recover: bool,
 }
 
 impl Options {
@@ -110,6 +113,9 @@ impl Options {
             true => self.args.plan_from(Plan::with_dynamic_groups, seed),
             false => self.args.plan(seed),
         };
+        if self.recover {
+            return plan.with_recovery();
+        }
         if self.backups || (self.args.all_profiles && round % 4 == 3) { plan.with_backups() } else { plan }
     }
 

@@ -8,6 +8,7 @@ mod heal;
 mod liveness;
 pub(crate) mod minimise;
 pub mod multi_run;
+mod recovery;
 pub(crate) mod single;
 mod transport;
 

@@ -88,6 +88,7 @@ pub(crate) fn run_world(mut world: World, observers: Vec<Box<dyn Observer>>) -> 
     for observer in observers {
         world.observe(observer);
     }
+    let phases = if world.plan().has_recovery() { super::recovery::phases } else { phases };
     let verdict = guard(&mut world, phases);
     outcome(world, verdict)
 }

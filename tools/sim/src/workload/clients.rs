@@ -251,11 +251,9 @@ impl Clients {
             .filter(|client| client.waits_for == Some(attempt))
     }
 
-    /// Whether an attempt belongs to a session that its group must know. No run is long enough for a session to expire.
-    pub(crate) fn is_in_known_session(&self, history: &RequestHistory, attempt: u64) -> bool {
-        self.client_waiting_for(history, attempt)
-            .and_then(|client| client.session.as_ref()?.opened_at)
-            .is_some()
+    /// The index that opened an attempt's session, if its group must know it. No run is long enough for a session to expire.
+    pub(crate) fn session_opened_at(&self, history: &RequestHistory, attempt: u64) -> Option<LogIndex> {
+        self.client_waiting_for(history, attempt)?.session.as_ref()?.opened_at
     }
 
     fn on_client_answer(

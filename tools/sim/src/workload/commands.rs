@@ -51,7 +51,13 @@ pub(crate) fn raise_level(
     set_level(now, cluster, operators, node, LEVEL_WITH_REPLICAS);
 }
 
-fn set_level(now: Nanos, cluster: &mut Cluster, operators: &mut Operators, node: usize, level: u16) {
+pub(crate) fn set_level(
+    now: Nanos,
+    cluster: &mut Cluster,
+    operators: &mut Operators,
+    node: usize,
+    level: u16,
+) {
     if level <= cluster.nodes[node].level {
         return;
     }

@@ -219,6 +219,9 @@ fn open_core(world: &mut World, at: CoreAt) -> Result<Result<(), OpenError>, Box
         Err(error) => return Ok(Err(error)),
     };
     core.set_registry(Arc::clone(&node.registry));
+    if world.cluster.disaster.informed.contains(&state.node) {
+        core.set_removed_nodes(world.cluster.disaster.lost.clone());
+    }
     core.set_level(node.level);
     core.set_node_count(world.setup.plan.nodes as usize);
     state.read_clock = now;

@@ -129,6 +129,11 @@ impl World {
         self.observers.push(observer);
     }
 
+    /// Ends the other checks.
+    pub(crate) fn keep_observers(&mut self, keep: impl Fn(&dyn Observer) -> bool) {
+        self.observers.retain(|observer| keep(observer.as_ref()));
+    }
+
     /// Whether a check wants to see disk events.
     pub(crate) fn watches_disks(&self) -> bool {
         self.watch_disks
@@ -220,6 +225,16 @@ pub trait Observer {
     /// Whether to call [`Observer::disk`], which slows the run.
     fn wants_disk(&self) -> bool {
         false
+    }
+
+    /// Whether the check goes on once a majority of the nodes is lost. Most expect Raft's promises, which a recovery breaks.
+    fn outlasts_recovery(&self) -> bool {
+        false
+    }
+
+    /// A recovery has committed a replica's whole log by force, in the turn that just ended.
+    fn refounded(&mut self, world: &World, core: CoreAt, changed: &ChangedSlot) -> CheckResult {
+        Ok(())
     }
 
     /// A fault is injected.

@@ -13,6 +13,7 @@ use super::stop::{log_failed, maybe_crash_at, maybe_crash_in_snapshot, maybe_die
 use crate::check::{CheckResult, Violation};
 use crate::clock::{MICROSECOND, Nanos};
 use crate::cluster::coverage::trace_leaders;
+use crate::cluster::disaster::note_refoundings;
 use crate::cluster::leases::check_leases;
 use crate::cluster::node::CoreAt;
 use crate::cluster::stages::{note_cuts, note_stages};
@@ -87,6 +88,10 @@ fn show_turn(world: &mut World, at: CoreAt) -> CheckResult {
     };
     let has_new_slots = world.cluster.update_slots(&world.setup, at);
     let changed = world.cluster.find_changes(at, has_new_slots, world.fatal.has_struck());
+    for slot in note_refoundings(&mut world.cluster, at, &changed) {
+        let verdict = world.notify(|observer, world| observer.refounded(world, at, &slot));
+        verdict.map_err(|broken| broken.in_group(slot.now.id).on_node(world.node_id(at)))?;
+    }
     note_cuts(&mut world.cluster, &mut world.reached)?;
     note_stages(&world.setup, &mut world.cluster, &mut world.reached, at, &changed);
     let early = changed.iter().filter(|it| it.now.applied > it.before.applied.max(it.now.durable));
