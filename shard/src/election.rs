@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::group::NUMBER_MAX;
 use crate::progress::Progress;
 use crate::quorum::PeerSet;
 use crate::role::{Candidate, Flags, Follower, Leader, PreCandidate, RoleState};
 use crate::sink::places;
 use crate::spill::INLINE_PEERS;
+use crate::types::NUMBER_MAX;
 use crate::{
     Config, Env, Group, HistoryEvent, Moment, NodeId, Role, Route, Sink, StepDown, Term, VoteRefusal,
     VoteReply, VoteRequest, mutant,

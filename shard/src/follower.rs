@@ -1,8 +1,8 @@
 //! The follower's side: handling the leader's appends and heartbeats.
 
-use crate::group::NUMBER_MAX;
 use crate::mutant;
 use crate::role::{Flags, Follower, RoleState};
+use crate::types::NUMBER_MAX;
 use crate::{
     Accepted, Append, AppendOutcome, AppendReply, Env, Group, Heartbeat, HeartbeatReply, LogIndex,
     Membership, Moment, NodeId, Route, Sink, Term,

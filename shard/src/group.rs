@@ -17,9 +17,6 @@ use crate::{
     ReplicaNumber, Report, Role, Route, Setup, Sink, Term, mutant,
 };
 
-/// Larger terms and indexes from peers are rejected, so that arithmetic cannot overflow.
-pub(crate) const NUMBER_MAX: u64 = 1 << 62;
-
 /// One member of one Raft group.
 ///
 /// It takes four cache lines plus a boxed cold part. With three members, the hot path touches three of the

@@ -1,6 +1,6 @@
 //! Operations on a whole group that a configuration records, so that any later leader can finish them.
 
-use crate::group::NUMBER_MAX;
+use crate::types::NUMBER_MAX;
 use crate::{GroupId, LogIndex, NodeId};
 
 /// The maximum length of a split's argument.

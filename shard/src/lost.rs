@@ -94,10 +94,10 @@
 //! Source for the problem, and for never treating damage as a crash: Alagappan et al., "Protocol-Aware
 //! Recovery for Consensus-Based Storage" (FAST 2018).
 
-use crate::group::NUMBER_MAX;
 use crate::quorum::PeerSet;
 use crate::role::{Flags, RoleState};
 use crate::state::recovering::Recovering;
+use crate::types::NUMBER_MAX;
 use crate::{
     Env, Group, LogEnd, LogIndex, Lost, Moment, NodeId, Route, Sink, Term, TermQuery, TermReport,
     VoteRequest, mutant,

@@ -10,9 +10,9 @@
 //! The member then wins an ordinary election. The others are behind the start of its log, so its snapshot replaces whatever they have.
 //! After a crash, the entry says what is left to do, or [`Start::join`](crate::Start::join) finds the snapshot ahead of the log.
 
-use crate::group::NUMBER_MAX;
 use crate::role::Flags;
 use crate::state::recovering::Recovering;
+use crate::types::NUMBER_MAX;
 use crate::{Env, Group, Intent, LogEnd, Lost, Membership, Sink, SnapshotDecision, SnapshotMeta};
 
 impl Group {

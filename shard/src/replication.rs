@@ -1,13 +1,13 @@
 //! The leader's side of log replication: proposals, appends, acknowledgements, commit (Raft paper, 5.3 and
 //! 5.4).
 
-use crate::group::NUMBER_MAX;
 use crate::inflights::APPEND_ENTRIES_MAX;
 use crate::progress::{Progress, State};
 use crate::quorum::{PeerSet, SELF, reached_by_quorum};
 use crate::role::{Flags, RoleState};
 use crate::sink::places;
 use crate::spill::INLINE_PEERS;
+use crate::types::NUMBER_MAX;
 use crate::{
     Append, AppendOutcome, AppendReply, Env, Fit, Group, LogIndex, NodeId, Proposed, Refused, Route, Sink,
     Term, VOTERS_MAX, mutant,

@@ -36,10 +36,10 @@
 //! A snapshot must carry the last configuration **applied** at its index. A member that has not applied one
 //! takes no snapshot.
 
-use crate::group::NUMBER_MAX;
 use crate::history::HistoryEvent;
 use crate::progress::State;
 use crate::role::RoleState;
+use crate::types::NUMBER_MAX;
 use crate::{
     Append, AppendOutcome, AppendReply, Env, Group, LogIndex, Membership, NodeId, Route, Sink,
     SnapshotWanted, Term, mutant,

@@ -67,6 +67,9 @@ impl ReplicaNumber {
     }
 }
 
+/// Larger terms and indexes from peers are rejected, so that arithmetic cannot overflow.
+pub(crate) const NUMBER_MAX: u64 = 1 << 62;
+
 impl LogIndex {
     /// The index after this one.
     pub fn next(self) -> LogIndex {

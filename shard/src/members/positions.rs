@@ -4,13 +4,13 @@
 //! Last come **guests**: nodes that have a route but, as far as this node knows, are not members. A lagging
 //! node may see the leader or a candidate as a guest, and must still process its messages.
 
-use crate::group::NUMBER_MAX;
 use crate::joint::JointConfig;
 use crate::progress::Progress;
 use crate::quorum::{PEERS_MAX, PeerSet, SELF};
 use crate::role::RoleState;
 use crate::spill::INLINE_PEERS;
 use crate::state::position_map::PositionMap;
+use crate::types::NUMBER_MAX;
 use crate::{Env, Group, LogIndex, NodeId, ReplicaNumber, Route, Sink, Term, mutant};
 
 impl Group {

@@ -25,7 +25,9 @@ names() {
 
 # The option of the runs that reach a mutant.
 option_for() {
-    if names | sed -n '/^record_apart$/,/^wiped_early$/p' | grep -qx "$1"; then
+    if names | sed -n '/^refounding_keeps_sessions$/,/^fences_one$/p' | grep -qx "$1"; then
+        echo --dynamic-groups --recover
+    elif names | sed -n '/^record_apart$/,/^wiped_early$/p' | grep -qx "$1"; then
         echo --on-disk
     elif [ "$1" = change_during_split ] || names | sed -n '/^group_forgotten$/,/^snapshots_outlive_replica$/p' | grep -qx "$1"; then
         echo --dynamic-groups

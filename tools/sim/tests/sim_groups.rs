@@ -44,6 +44,19 @@ fn on_disk_groups_are_created_split_and_removed_under_faults() {
 }
 
 #[test]
+fn lost_majorities_are_recovered_under_faults() {
+    let paths = [
+        "groups recovered",
+        "groups without a survivor",
+        "recoveries interrupted",
+        "splits repeated by a recovery",
+    ];
+    for new in [Plan::with_dynamic_groups, Plan::on_disk] {
+        cover(0..20, |seed| Plan { ticks: 2_000, ..plan(new, seed).with_recovery() }, &paths);
+    }
+}
+
+#[test]
 fn the_printed_command_repeats_the_run() {
     for plan in [plan(Plan::with_dynamic_groups, 1), plan(Plan::on_disk, 1)] {
         let again = options(&plan.command()).plan(plan.seed);

@@ -76,7 +76,7 @@ pub(super) fn decide<'a>(
     let mut decision = Decision::default();
     let mut stateless = Vec::new();
     for (key, survivors) in &census.groups {
-        if healthy.contains(key) || is_removed(survivors) {
+        if healthy.contains(key) || is_removed(survivors) || has_lost_its_id(census, healthy, key) {
             continue;
         }
         let chosen = choose(key.0, survivors)?;
@@ -88,7 +88,10 @@ pub(super) fn decide<'a>(
         match chosen.or(empty) {
             Some(chosen) => {
                 let cuts = families.missed_splits(key, chosen, options, &mut decision.plan.may_overlap)?;
-                decision.choices.push(continue_from(key, chosen, survivors, cuts, nodes));
+                let taken: Vec<_> =
+                    rivals(census, key).flat_map(|rival| rival.1).map(Survivor::node).collect();
+                let free: Vec<_> = nodes.iter().copied().filter(|node| !taken.contains(node)).collect();
+                decision.choices.push(continue_from(key, chosen, survivors, cuts, &free));
             }
             None if !is_configured => stateless.push((key, &survivors[..])),
             None => {}
@@ -111,6 +114,24 @@ pub(super) fn is_removed(survivors: &[Survivor]) -> bool {
         .iter()
         .filter_map(|survivor| survivor.retired_by.as_ref())
         .any(|by| by.1.is_removal() && by.0.0 > 1)
+}
+
+/// The groups with the same id and another origin.
+fn rivals<'a>(
+    census: &'a Census,
+    key: &'a GroupKey,
+) -> impl Iterator<Item = (&'a GroupKey, &'a Vec<Survivor>)> {
+    with_id(census, key.0).filter(move |rival| rival.0 != key)
+}
+
+/// Of the creations that raced for an id, only the one that got furthest may live.
+fn has_lost_its_id(census: &Census, healthy: &BTreeSet<GroupKey>, key: &GroupKey) -> bool {
+    let rank = |key: &GroupKey| {
+        let survivors = &census.groups[key];
+        let last = survivors.iter().filter(|survivor| survivor.has_state()).map(Survivor::last).max();
+        (healthy.contains(key) || is_removed(survivors), known_commit(survivors).index, last)
+    };
+    rivals(census, key).any(|(rival, _)| (rank(rival), rival) > (rank(key), key))
 }
 
 fn known_commit(survivors: &[Survivor]) -> LogEnd {
@@ -219,6 +240,15 @@ fn decide_stateless<'a>(
             decision.plan.unborn.push(key.0);
             return decision.discards.push(key);
         }
+        // The lost nodes may have called this split off and given its keys to a later child, so it must not be born.
+        Some((parent, choice))
+            if splits(choice.chosen)
+                && !choice.cuts.is_empty()
+                && choice.chosen.report.committed_membership <= parent.index.0 =>
+        {
+            decision.plan.without_survivor.push(key.0);
+            return decision.discards.push(key);
+        }
         Some((parent, choice))
             if splits(choice.chosen) && choice.chosen.membership.is_voter(choice.chosen.node()) =>
         {
@@ -239,9 +269,12 @@ fn decide_stateless<'a>(
     }
 }
 
+fn with_id(census: &Census, group: GroupId) -> impl Iterator<Item = (&GroupKey, &Vec<Survivor>)> {
+    census.groups.range((group, Vec::new())..).take_while(move |(key, _)| key.0 == group)
+}
+
 fn replicas_of(census: &Census, group: GroupId) -> impl Iterator<Item = &Survivor> {
-    let from = census.groups.range((group, Vec::new())..);
-    from.take_while(move |(key, _)| key.0 == group).flat_map(|(_, survivors)| survivors)
+    with_id(census, group).flat_map(|(_, survivors)| survivors)
 }
 
 /// Whether a parent's log has the split that was reserved at `reserved`.

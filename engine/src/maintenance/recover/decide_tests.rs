@@ -103,6 +103,28 @@ fn empty_child_depends_on_how_far_its_parent_got() {
 }
 
 #[test]
+fn uncommitted_split_yields_to_a_later_child() {
+    let split = Intent::Split { child: CHILD, argument: b"m".to_vec(), reserved_at: RESERVED_AT };
+    let groups = vec![
+        ((PARENT, Vec::new()), vec![survivor(1, &[(2, 20), (2, 21)], Some(split))]),
+        (child_key(CHILD, PARENT, RESERVED_AT), vec![survivor(1, &[(0, 0)], None)]),
+        (child_key(GroupId(101), PARENT, LogIndex(30)), vec![survivor(2, &[(2, 40)], None)]),
+    ];
+    let mut options = RecoverOptions::new(&[]);
+    options.split_argument = Box::new(|_, _, _| Some(b"m".to_vec()));
+    let planned = plan(groups, &options).unwrap();
+    assert_eq!((planned.without_survivor, &planned.groups[0].cuts), (vec![CHILD], &vec![GroupId(101)]));
+}
+
+#[test]
+fn only_one_of_two_rival_creations_is_recovered() {
+    let rival = |origin, node, terms| ((CHILD, vec![origin]), vec![survivor(node, terms, None)]);
+    let groups = vec![rival(1, 1, &[(1, 4)][..]), rival(2, 2, &[(0, 0), (1, 1)][..])];
+    let planned = plan(groups, &RecoverOptions::new(&[])).unwrap().groups;
+    assert_eq!((planned.len(), &planned[0].voters), (1, &vec![NodeId(1)]));
+}
+
+#[test]
 fn group_without_state_starts_empty_only_on_request() {
     let groups = || vec![((PARENT, Vec::new()), vec![survivor(1, &[(0, 0)], None)])];
     let mut options = RecoverOptions::new(&[]);

@@ -266,7 +266,8 @@ impl Observer for Commands {
             })
             .map_err(|broken| broken.in_group(op.group))?;
         }
-        for (group, sequence) in &self.groups {
+        for (group, sequence) in self.groups.iter().filter(|it| !world.cluster.directory[*it.0].is_contested)
+        {
             let crcs = sequence.applied.iter().map(|applied| applied.2);
             let expected = (sequence.applied.len() as u64, crcs.fold(0, next_digest));
             let Some(leader) = world.leader_of(*group) else { continue };

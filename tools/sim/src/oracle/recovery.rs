@@ -37,7 +37,8 @@ impl Recovery {
         if end.1 == Some(raft.term) && is_fenced {
             return Ok(());
         }
-        let before = self.ends.insert((group, at), end).filter(|_| was_fenced);
+        // An empty child may still get its first state from its parent. Every other log continues that one.
+        let before = self.ends.insert((group, at), end).filter(|before| was_fenced && before.0 > LogIndex(0));
         ensure(before.is_none_or(|before| before.0 >= end.0), "a fenced log does not grow", || {
             format!("{end:?} after {before:?}")
         })

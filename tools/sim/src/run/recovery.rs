@@ -290,6 +290,10 @@ fn check_owners(world: &mut World, has_losses: bool) -> CheckResult {
         if record.is_removal_requested || (record.cut.is_some() && !is_held(world, group)) {
             incomplete.insert(root);
         }
+        let replicas = (0..world.nodes()).filter_map(|node| world.replica(node, group));
+        let leaders = replicas.filter(|(core, slot)| core.is_leader(*slot)).count();
+        ensure(leaders <= 1, "one group lives under an id", String::new)
+            .map_err(|broken| broken.in_group(group))?;
         let Some(keys) = owned_keys(world, group)? else { continue };
         let taken = owners.entry(root).or_default();
         ensure(*taken & keys == 0, "no key has two owners", || format!("{keys:#018b} and {taken:#018b}"))
