@@ -11,6 +11,7 @@ use crate::check::ChangedSlot;
 /// It is empty until nodes are destroyed.
 #[derive(Debug, Default)]
 pub(crate) struct Disaster {
+    pub(crate) has_struck: bool,
     pub(crate) lost: Vec<NodeId>,
     /// The nodes that have removed the lost ones, from 0.
     pub(crate) informed: BTreeSet<usize>,
@@ -28,19 +29,13 @@ pub(crate) struct Refounding {
     pub(crate) restart: LogIndex,
 }
 
-impl Disaster {
-    pub(crate) fn has_struck(&self) -> bool {
-        !self.lost.is_empty()
-    }
-}
-
 /// Enters the refoundings that a turn has committed, and returns their slots.
 pub(crate) fn note_refoundings(
     cluster: &mut Cluster,
     at: CoreAt,
     changed: &[ChangedSlot],
 ) -> Vec<ChangedSlot> {
-    let Some(live) = cluster.cores[at.0].live.as_ref().filter(|_| cluster.disaster.has_struck()) else {
+    let Some(live) = cluster.cores[at.0].live.as_ref().filter(|_| cluster.disaster.has_struck) else {
         return Vec::new();
     };
     let is_new = |changed: &&ChangedSlot| {

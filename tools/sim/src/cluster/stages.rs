@@ -16,7 +16,7 @@ pub(crate) fn note_cuts(cluster: &mut Cluster, reached: &mut Counts) -> CheckRes
         let GroupRecord { cut: known, parent, .. } = cluster.directory[cut.child];
         let parent = parent.expect("only the ids of splits are given to `split`");
         // A recovery cuts a parent again where its log ends, and may commit a split that was called off.
-        let is_forced = cluster.disaster.has_struck();
+        let is_forced = cluster.disaster.has_struck;
         ensure(
             is_forced || known.is_none_or(|known| known == cut),
             "a child is cut off at one position",

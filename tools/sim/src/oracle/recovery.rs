@@ -66,7 +66,7 @@ impl Observer for Recovery {
             ensure(first == at, "one leader per term", || format!("term {}", now.term))
                 .map_err(|broken| broken.in_group(now.id))?;
         }
-        let Some(core) = world.core(at).filter(|_| world.cluster.disaster.has_struck()) else {
+        let Some(core) = world.core(at).filter(|_| world.cluster.disaster.has_struck) else {
             return Ok(());
         };
         changed.iter().try_for_each(|changed| {

@@ -82,6 +82,7 @@ fn destroy_nodes(world: &mut World, random: &mut Random) -> CheckResult {
     let is_fit = |node: &usize| !world.has_lost_data(*node);
     nodes.retain(is_fit);
     nodes.extend((0..world.nodes()).find(is_fit).filter(|_| nodes.is_empty()));
+    world.cluster.disaster.has_struck = true;
     world.keep_observers(|observer| observer.outlasts_recovery());
     for node in (0..world.nodes()).filter(|node| !nodes.contains(node)) {
         give_up(world, node)?;
