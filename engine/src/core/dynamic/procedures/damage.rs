@@ -88,7 +88,7 @@ pub(in crate::core) fn write_losses<D: Disk>(
             group = id.0,
             %lost,
             "the disk lost data that this node had acknowledged for the group. Until the other members have restored it, this \
-             node neither leads the group nor votes for a candidate that lacks it. Check the disk"
+             node neither leads the group nor votes for a candidate that lacks it. Check the disk, unless a recovery is under way"
         );
     }
     log.write_losses(groups, slot, state);
