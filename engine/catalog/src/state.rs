@@ -302,10 +302,10 @@ impl Catalog {
 
     /// Remembers the number of replicas before a recovery shrinks the groups, so that the next plan restores it. Only a recovery
     /// removes a node that still votes. `queues_splits` stands for feature level 6.
-    fn keep_replicas(&mut self, nodes: &BTreeMap<u32, Option<NodeRecord>>) {
+    fn keep_replicas(&mut self, Update { nodes, queues_splits, .. }: &Update) {
         let is_removed = |node: &u32| matches!(nodes.get(node), Some(None));
         let shrinks = |group: &GroupRecord| group.voters.iter().any(is_removed);
-        if self.queues_splits
+        if (self.queues_splits || *queues_splits)
             && nodes.values().any(Option::is_none)
             && self.data_groups().any(|(_, group)| shrinks(group))
         {
@@ -314,7 +314,7 @@ impl Catalog {
     }
 
     fn update(&mut self, update: Update) {
-        self.keep_replicas(&update.nodes);
+        self.keep_replicas(&update);
         for (node, record) in update.nodes {
             if let Some(NodeRecord { address, zone, .. }) = record {
                 let known = self.nodes.entry(node).or_default();

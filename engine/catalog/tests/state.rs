@@ -129,3 +129,14 @@ fn splits_queue_only_after_level_6_update() {
         assert_eq!(String::from_utf8_lossy(&catalog.encode()).contains("queues_splits"), running == 4);
     }
 }
+
+#[test]
+fn forced_removal_keeps_the_number_of_replicas_from_level_6() {
+    for (is_level_6, replicas) in [(false, 1), (true, 3)] {
+        let mut catalog = catalog(3, 0, 2);
+        let update = serde_json::json!({ "nodes": { "2": null, "3": null }, "queues_splits": is_level_6 });
+        catalog.execute(Command::Update(serde_json::from_value(update).unwrap())).unwrap();
+        catalog.groups.values_mut().for_each(|group| group.voters = vec![1]);
+        assert_eq!(catalog.replicas(), replicas);
+    }
+}

@@ -132,3 +132,12 @@ fn key_slots_match_redis_cluster_spec() {
     assert_eq!(slot_of(b"foo{bar}{zap}"), slot_of(b"bar"));
     assert_eq!(slot_of(b"foo{bar"), crc16(b"foo{bar") & 0x3FFF);
 }
+
+#[test]
+fn cut_fits_a_parent_with_any_end_that_reaches_it() {
+    let cut = Split::decode(&Split::cut(10, 50).unwrap().encode()).unwrap();
+    let parent = |first, end| Some(Ownership { first, end, next: 7 });
+    assert!(cut.fits(None) && cut.fits(parent(10, 90)) && cut.fits(parent(10, 50)));
+    assert!(!cut.fits(parent(10, 49)) && !cut.fits(parent(0, 90)));
+    assert_eq!(cut.halves(parent(10, 90), GroupId(8)).0, Ownership { first: 10, end: 50, next: 8 });
+}

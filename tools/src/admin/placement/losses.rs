@@ -16,7 +16,7 @@ use crate::base::failure::{Exit, Failure};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What the catalog has to learn.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Losses {
     pub(crate) groups: BTreeSet<u64>,
     pub(crate) nodes: BTreeSet<u32>,
@@ -78,11 +78,11 @@ impl RecoveredCatalog {
         self.record(group).is_some_and(|record| record.slots == *slots)
     }
 
-    /// Whether the group has these slots, and is part of no operation.
-    pub(crate) fn is_idle(&self, group: u64, slots: &Range<u16>) -> bool {
+    /// Whether the group is part of no operation.
+    pub(crate) fn is_idle(&self, group: u64) -> bool {
         let is_part =
             |operation: &Operation| [operation.change.group(), operation.new_group].contains(&Some(group));
-        self.has_slots(group, slots) && !self.client.catalog.under_way().any(is_part)
+        !self.client.catalog.under_way().any(is_part)
     }
 
     pub(crate) fn record(&self, group: u64) -> Option<&GroupRecord> {
@@ -91,24 +91,18 @@ impl RecoveredCatalog {
 
     /// Submits the changes, and the losses that the catalog does not know. Returns true if nothing was left to say.
     pub(crate) fn tell(&mut self, losses: &mut Losses, changes: Vec<Change>) -> Result<bool, Failure> {
-        let CatalogClient { catalog, overview, .. } = &self.client;
-        let mut request = self.client.request()?;
+        let CatalogClient { cluster, catalog, overview, .. } = &self.client;
+        let empty = self.client.request()?;
+        let mut request = empty.clone();
         request.lost_groups = &losses.groups - &overview.lost;
         (request.lost_nodes, request.replicas, request.changes) =
             (losses.nodes.clone(), losses.replicas, changes);
-        if request.lost_groups.is_empty()
-            && request.lost_nodes.is_empty()
-            && request.replicas.is_none()
-            && request.changes.is_empty()
-        {
-            return Ok(catalog.nodes.keys().copied().collect::<BTreeSet<_>>()
-                == self.client.cluster.nodes().iter().map(|known| known.node).collect());
+        if request == empty {
+            let nodes: BTreeSet<u32> = cluster.nodes().iter().map(|known| known.node).collect();
+            return Ok(catalog.nodes.keys().eq(&nodes));
         }
-        match self
-            .client
-            .ask::<Reply>(&["CATALOG", "SUBMIT", &json!(request).to_string()])
-            .map_err(|failed| stopped(&failed))?
-        {
+        let reply = self.client.ask::<Reply>(&["CATALOG", "SUBMIT", &json!(request).to_string()]);
+        match reply.map_err(|failed| stopped(&failed))? {
             Ok(started) => {
                 self.reclaims.extend(started);
                 (losses.nodes, losses.replicas) = (BTreeSet::new(), None);

@@ -1,33 +1,32 @@
 //! `logdrive recover`: the way back from a lost majority.
 //!
 //! The library recovers the groups. This adds what only a key-value node knows: the hash slots in the plan (`plan.rs`), the cuts for
-//! missed splits (`slots.rs`), and afterwards the catalog's map. Every step depends only on the present state, so it can be repeated.
+//! missed splits (`slots.rs`), and afterwards the catalog's map (`mend.rs`).
+//! Every step depends only on the present state, so it can be repeated.
 
+mod mend;
 mod plan;
 mod slots;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::rc::Rc;
-use std::time::Duration;
 
-use logdrive::maintenance::{RecoverError, RecoverOptions, RecoveryPlan, plan_recovery, recover};
+use logdrive::maintenance::{RecoverError, RecoverOptions, plan_recovery, recover};
 use logdrive::node::LEVEL_WITH_LIMITS;
-use logdrive_catalog::{CATALOG_GROUPS, Change};
 use logdrive_shard::NodeId;
 use serde_json::json;
 
-use self::plan::{CatalogFate, Plan};
-use self::slots::{Gap, Survey};
+use self::mend::{Outcome, REPEAT, mend_catalog};
+use self::plan::Plan;
+use self::slots::Survey;
 use crate::admin::args::{CommonArgs, node_number};
-use crate::admin::cluster::{ClusterClient, Deadline, words};
-use crate::admin::placement::losses::{Losses, RecoveredCatalog};
+use crate::admin::cluster::ClusterClient;
 use crate::admin::transport::ClientPorts;
 use crate::base::failure::{Exit, Failure};
 use crate::base::output::{self, count, printable, to_json};
 
 const UNCHANGED: &str = "nothing was changed";
-const REPEAT: &str = "the recovery is not finished: repeat this command, and it continues";
 
 /// Arguments of `recover`.
 #[derive(Debug, clap::Args)]
@@ -57,7 +56,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let lost = Vec::from_iter(BTreeSet::from_iter(args.lost.iter().copied()));
     let mut cluster = args.common.cluster()?;
     check_level(&mut cluster, &args.common.addr)?;
-    let before = Rc::new(survey(&mut cluster, &lost, UNCHANGED)?);
+    let before = Rc::new(Survey::take(&mut cluster, &lost).map_err(|error| failure(&error, UNCHANGED))?);
     let mut options = RecoverOptions::new(&lost.iter().copied().map(NodeId).collect::<Vec<_>>());
     options.discard_lost_groups = args.empty_lost_slots;
     let slots = before.clone();
@@ -84,9 +83,15 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     }
 
     let recovered = recover(&mut transport, &options, &planned).map_err(|error| failure(&error, REPEAT))?;
-    let done = Plan::new(&lost, &recovered, &survey(&mut cluster, &lost, REPEAT)?);
+    let after = Survey::take(&mut cluster, &lost).map_err(|error| failure(&error, REPEAT))?;
+    let done = Plan::new(&lost, &recovered, &after);
     output::note("waiting for the other survivors and the catalog");
-    let replicas = mend_catalog(args, &mut cluster, &recovered, &done)?;
+    let replicas = mend_catalog(
+        &args.common,
+        &mut cluster,
+        &Outcome { recovered: &recovered, done: &done, empties_slots: args.empty_lost_slots },
+        args.wait,
+    )?;
     let down = if args.empty_lost_slots { 0 } else { done.lost_slots() };
     output::print(&match json {
         true => to_json(&json!({ "plan": plan, "done": done, "slots_down": down }))?,
@@ -107,19 +112,6 @@ fn check_level(cluster: &mut ClusterClient, address: &str) -> Result<(), Failure
     }
 }
 
-/// Asks every node that is not lost for its slots.
-fn survey(cluster: &mut ClusterClient, lost: &[u32], help: &str) -> Result<Survey, Failure> {
-    let mut nodes = BTreeMap::new();
-    for known in cluster.nodes().to_vec().into_iter().filter(|known| !lost.contains(&known.node)) {
-        let slots = cluster.ask(&known.address, &words(&["GROUP", "SLOTS"], &[])).map_err(|error| {
-            let error = format!("{}: {error}", known.address).into();
-            failure(&RecoverError::Unreachable { node: NodeId(known.node), error }, help)
-        })?;
-        nodes.insert(known.node, slots);
-    }
-    Ok(Survey::new(nodes))
-}
-
 /// Asks on the terminal, if there is one. `plan` is shown first.
 fn confirm(plan: Option<&String>) -> bool {
     if !std::io::stdin().is_terminal() {
@@ -131,82 +123,6 @@ fn confirm(plan: Option<&String>) -> bool {
     ));
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).is_ok() && answer.trim() == "yes"
-}
-
-/// Drops the lost groups from the catalog, gives their slots to new ones if that is wanted, and waits until it lists what the groups
-/// hold. Returns the number of replicas that groups should have.
-fn mend_catalog(
-    args: &Args,
-    cluster: &mut ClusterClient,
-    recovered: &RecoveryPlan,
-    done: &Plan,
-) -> Result<u8, Failure> {
-    let deadline = Deadline::after(Duration::from_secs(args.wait.into()));
-    let mut catalog = RecoveredCatalog::open(&args.common, done.catalog == CatalogFate::Rebuilt)?;
-    let given_up: BTreeSet<u64> = recovered.without_survivor.iter().map(|group| group.0).collect();
-    let stays_down = |group: &u64| !args.empty_lost_slots && given_up.contains(group);
-    // A new catalog knows only the shrunken groups.
-    let replicas = done.groups.iter().map(|group| group.old_voters.len() as u8).max();
-    let mut losses = Losses {
-        nodes: done.lost.iter().copied().collect(),
-        replicas: replicas.filter(|replicas| *replicas > 0 && done.catalog == CatalogFate::Rebuilt),
-        ..Losses::default()
-    };
-    loop {
-        // A group has replicas before anything mentions it, so the catalog is read first.
-        let listed = catalog.groups();
-        let now = survey(cluster, &done.lost, REPEAT)?;
-        let mut living = now.replicated();
-        living.retain(|group| !stays_down(group));
-        let map = now.map(&living.iter().map(|group| (*group, None)).collect());
-        let is_gone = |group: &u64| {
-            !living.contains(group) && !now.is_configured(*group) && *group < CATALOG_GROUPS.start
-        };
-        // Slots that stay down must not be routed to the group below them.
-        let is_kept = |group: &u64| !args.empty_lost_slots && map.gaps.iter().any(|gap| gap.group == *group);
-        losses.groups = listed
-            .into_iter()
-            .chain(now.mentioned())
-            .filter(|group| is_gone(group) && !is_kept(group))
-            .collect();
-        let gaps = if args.empty_lost_slots { &map.gaps[..] } else { &[] };
-        let unlisted =
-            map.owners.iter().find(|(group, slots)| !stays_down(group) && !catalog.has_slots(**group, slots));
-        let is_ready = |gap: &&Gap| {
-            losses.groups.contains(&gap.group) && catalog.is_idle(gap.below, &map.owners[&gap.below])
-        };
-        let reclaim = |gap: &Gap| Change::Reclaim {
-            group: gap.below,
-            lost: gap.group,
-            end: gap.slots.end,
-            next: gap.above,
-        };
-        let changes = gaps.iter().filter(is_ready).map(reclaim).collect();
-        let uncopied = done.groups.iter().find(|group| {
-            catalog.record(group.group).is_some_and(|record| !group.has_settled(record, &now, &done.lost))
-        });
-        let obstacle = if let Some((lower, upper)) = map.overlaps.first() {
-            Some(format!("group {lower} has slots of group {upper}"))
-        } else if let Some(group) = uncopied.map(|group| group.group).or(unlisted.map(|(group, _)| *group)) {
-            Some(format!("group {group} is still being copied, or the catalog does not list it yet"))
-        } else {
-            gaps.first().map(|gap| format!("the slots of group {} have no new group yet", gap.group))
-        };
-        let was_told = catalog.tell(&mut losses, changes)?;
-        match obstacle
-            .or_else(|| (!was_told).then(|| "the catalog still lists lost groups or nodes".to_owned()))
-        {
-            None => return Ok(catalog.replicas()),
-            Some(what) if deadline.is_over() => {
-                return Err(Failure::with_help(
-                    Exit::TimedOut,
-                    format!("the groups are recovered, but {what}"),
-                    REPEAT,
-                ));
-            }
-            Some(_) => catalog.pause()?,
-        }
-    }
 }
 
 fn conclusion(done: &Plan, down: u64, replicas: u8) -> String {

@@ -60,11 +60,23 @@ pub(super) enum CatalogFate {
     Rebuilt,
 }
 
-/// The groups that have state, each with the node that it continues from unless it is left alone.
-pub(super) fn living(plan: &RecoveryPlan) -> BTreeMap<u64, Option<u32>> {
+/// The groups that have state, each with the node that it continues from unless it is left alone. The survey adds new children.
+fn living(plan: &RecoveryPlan, survey: &Survey) -> BTreeMap<u64, Option<u32>> {
+    let is_given_up = |group: &u64| {
+        [&plan.without_survivor, &plan.unborn]
+            .iter()
+            .any(|groups| groups.binary_search(&GroupId(*group)).is_ok())
+    };
+    let others = survey.replicated.iter().copied().filter(|group| !is_given_up(group));
     let recovered = plan.groups.iter().filter(|planned| !starts_empty(plan, planned));
     let recovered = recovered.map(|planned| (planned.group.0, Some(planned.node.0)));
-    plan.healthy.iter().map(|group| (group.0, None)).chain(recovered).collect()
+    plan.healthy
+        .iter()
+        .map(|group| group.0)
+        .chain(others)
+        .map(|group| (group, None))
+        .chain(recovered)
+        .collect()
 }
 
 fn starts_empty(plan: &RecoveryPlan, planned: &GroupRecovery) -> bool {
@@ -73,7 +85,7 @@ fn starts_empty(plan: &RecoveryPlan, planned: &GroupRecovery) -> bool {
 
 impl Plan {
     pub(super) fn new(lost: &[u32], plan: &RecoveryPlan, survey: &Survey) -> Plan {
-        let living = living(plan);
+        let living = living(plan, survey);
         let map = survey.map(&living);
         let nodes = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
         let is_data = |group: &u64| !CATALOG_GROUPS.contains(group);

@@ -6,12 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use logdrive::kv::slots::{SLOTS, Split, initial_slots};
-use logdrive_shard::GroupId;
-use serde::{Deserialize, Serialize};
+use logdrive::maintenance::RecoverError;
+use logdrive_shard::{GroupId, NodeId};
+use serde::Deserialize;
+
+use crate::admin::client::KnownNode;
+use crate::admin::cluster::{ClusterClient, words};
 
 /// A node's answer to `GROUP SLOTS`.
 #[derive(Clone, Debug, Default, Deserialize)]
-pub(super) struct NodeSlots {
+struct NodeSlots {
     /// The number of configured groups.
     groups: u64,
     /// The replicas that were part of a split: the first slot, the end, and the group that begins there or 0.
@@ -29,19 +33,19 @@ pub(super) struct Survey {
     configured: u64,
     /// Of the groups that were split off.
     first_slots: BTreeMap<u64, u16>,
+    /// The groups of which a survivor has a replica, if only an empty one. That includes all configured groups.
+    pub(super) replicated: BTreeSet<u64>,
 }
 
 /// Hash slots between two groups, which none of them holds.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Gap {
     pub(super) slots: Range<u16>,
     /// The lost group that began there.
     pub(super) group: u64,
     /// The group that ends there.
-    #[serde(skip)]
     pub(super) below: u64,
     /// The group that was split off at the gap's end.
-    #[serde(skip)]
     pub(super) above: Option<u64>,
 }
 
@@ -55,14 +59,35 @@ pub(super) struct SlotMap {
 }
 
 impl Survey {
-    pub(super) fn new(nodes: BTreeMap<u32, NodeSlots>) -> Survey {
+    /// Asks every node that is not lost, twice. A group has replicas before anything mentions it. So one that is mentioned the first
+    /// time and has no replica either time is lost, whatever splits and moves meanwhile.
+    pub(super) fn take(cluster: &mut ClusterClient, lost: &[u32]) -> Result<Survey, RecoverError> {
+        let survivors: Vec<_> =
+            cluster.nodes().iter().filter(|known| !lost.contains(&known.node)).cloned().collect();
+        let mut ask = |KnownNode { node, address }: &KnownNode| match cluster
+            .ask(address, &words(&["GROUP", "SLOTS"], &[]))
+        {
+            Ok(slots) => Ok((*node, slots)),
+            Err(error) => Err(RecoverError::Unreachable {
+                node: NodeId(*node),
+                error: format!("{address}: {error}").into(),
+            }),
+        };
+        let mut once = || survivors.iter().map(&mut ask).collect::<Result<_, _>>().map(Survey::new);
+        let mut survey = once()?;
+        survey.replicated.extend(once()?.replicated);
+        Ok(survey)
+    }
+
+    fn new(nodes: BTreeMap<u32, NodeSlots>) -> Survey {
         let configured = nodes.values().map(|node| node.groups).max().unwrap_or(0);
         let heard = nodes.values().flat_map(|node| &node.heard_of);
         let heard = heard.filter_map(|(group, first)| Some((*group, (*first)?)));
         let held = nodes.values().flat_map(|node| &node.split);
         let held = held.flat_map(|(&group, &(first, end, next))| [(group, first), (next, end)]);
         let first_slots = heard.chain(held).filter(|(group, _)| *group > configured).collect();
-        Survey { nodes, configured, first_slots }
+        let replicated = nodes.values().flat_map(|node| node.applied.keys()).copied().collect();
+        Survey { nodes, configured, first_slots, replicated }
     }
 
     pub(super) fn is_configured(&self, group: u64) -> bool {
@@ -80,11 +105,6 @@ impl Survey {
     pub(super) fn mentioned(&self) -> BTreeSet<u64> {
         let heard = self.nodes.values().flat_map(|node| node.heard_of.keys());
         heard.chain(self.first_slots.keys()).copied().collect()
-    }
-
-    /// The groups of which a survivor has a replica, if only an empty one.
-    pub(super) fn replicated(&self) -> BTreeSet<u64> {
-        self.nodes.values().flat_map(|node| node.applied.keys()).copied().collect()
     }
 
     /// The last index of a group that a node has applied.

@@ -1,0 +1,123 @@
+//! Bringing the catalog's map in line with the recovered groups.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use logdrive::maintenance::RecoveryPlan;
+use logdrive_catalog::Change;
+use logdrive_shard::GroupId;
+
+use super::plan::{CatalogFate, Plan};
+use super::slots::{Gap, Survey};
+use crate::admin::args::CommonArgs;
+use crate::admin::cluster::{ClusterClient, Deadline};
+use crate::admin::placement::losses::{Losses, RecoveredCatalog};
+use crate::base::failure::{Exit, Failure};
+use crate::base::output::printable;
+
+pub(super) const REPEAT: &str = "the recovery is not finished: repeat this command, and it continues";
+
+/// What the library's recovery has left.
+pub(super) struct Outcome<'a> {
+    pub(super) recovered: &'a RecoveryPlan,
+    pub(super) done: &'a Plan,
+    /// Slots without a survivor go to new, empty groups.
+    pub(super) empties_slots: bool,
+}
+
+/// How the catalog differs from the groups.
+struct Difference {
+    /// The dynamic groups that nodes must stop routing to.
+    lost: BTreeSet<u64>,
+    /// The lost slots that can go to new groups now.
+    changes: Vec<Change>,
+    /// What is still to be waited for.
+    obstacle: Option<String>,
+}
+
+/// Drops the lost groups from the catalog, gives their slots to new ones if that is wanted, and waits until it lists what the groups
+/// hold. Returns the number of replicas that groups should have.
+pub(super) fn mend_catalog(
+    common: &CommonArgs,
+    cluster: &mut ClusterClient,
+    outcome: &Outcome<'_>,
+    wait_s: u32,
+) -> Result<u8, Failure> {
+    let (done, deadline) = (outcome.done, Deadline::after(Duration::from_secs(wait_s.into())));
+    let is_rebuilt = done.catalog == CatalogFate::Rebuilt;
+    let mut catalog = RecoveredCatalog::open(common, is_rebuilt)?;
+    // A new catalog knows only the shrunken groups.
+    let replicas = done.groups.iter().map(|group| group.old_voters.len() as u8).max();
+    let mut losses = Losses {
+        groups: BTreeSet::new(),
+        nodes: done.lost.iter().copied().collect(),
+        replicas: replicas.filter(|replicas| *replicas > 0 && is_rebuilt),
+    };
+    loop {
+        // The catalog mentions groups too, so it was read first.
+        let survey = Survey::take(cluster, &done.lost)
+            .map_err(|error| Failure::with_help(Exit::Unhealthy, printable(&error.to_string()), REPEAT))?;
+        let Difference { lost, changes, obstacle } = outcome.compare(&catalog, &survey);
+        losses.groups = lost;
+        let knows_all = catalog.tell(&mut losses, changes)?;
+        let untold = || (!knows_all).then(|| "the catalog still lists lost groups or nodes".to_owned());
+        let Some(what) = obstacle.or_else(untold) else { return Ok(catalog.replicas()) };
+        if deadline.is_over() {
+            return Err(Failure::with_help(
+                Exit::TimedOut,
+                format!("the groups are recovered, but {what}"),
+                REPEAT,
+            ));
+        }
+        catalog.pause()?;
+    }
+}
+
+impl Outcome<'_> {
+    fn stays_down(&self, group: u64) -> bool {
+        !self.empties_slots && self.recovered.without_survivor.binary_search(&GroupId(group)).is_ok()
+    }
+
+    fn compare(&self, catalog: &RecoveredCatalog, survey: &Survey) -> Difference {
+        let mut living = survey.replicated.clone();
+        living.extend(self.recovered.healthy.iter().map(|group| group.0));
+        living.extend(self.done.groups.iter().map(|group| group.group));
+        living.retain(|group| !self.stays_down(*group));
+        let map = survey.map(&living.iter().map(|group| (*group, None)).collect());
+        let mut lost = survey.mentioned();
+        lost.extend(catalog.groups());
+        lost.retain(|group| !living.contains(group) && !survey.is_configured(*group));
+        let mut gaps = map.gaps;
+        if !self.empties_slots {
+            // Slots that stay down must not be routed to the group below them.
+            gaps.drain(..).for_each(|gap| _ = lost.remove(&gap.group));
+        }
+        let unlisted = map
+            .owners
+            .iter()
+            .find(|(group, slots)| !self.stays_down(**group) && !catalog.has_slots(**group, slots));
+        let uncopied = self.done.groups.iter().find(|group| {
+            catalog
+                .record(group.group)
+                .is_some_and(|record| !group.has_settled(record, survey, &self.done.lost))
+        });
+        // Until the catalog lists all groups, it could give out the id of one.
+        let is_ready =
+            |gap: &&Gap| unlisted.is_none() && lost.contains(&gap.group) && catalog.is_idle(gap.below);
+        let reclaim = |gap: &Gap| Change::Reclaim {
+            group: gap.below,
+            lost: gap.group,
+            end: gap.slots.end,
+            next: gap.above,
+        };
+        let changes = gaps.iter().filter(is_ready).map(reclaim).collect();
+        let obstacle = if let Some((lower, upper)) = map.overlaps.first() {
+            Some(format!("group {lower} has slots of group {upper}"))
+        } else if let Some(group) = uncopied.map(|group| group.group).or(unlisted.map(|(group, _)| *group)) {
+            Some(format!("group {group} is still being copied, or the catalog does not list it yet"))
+        } else {
+            gaps.first().map(|gap| format!("the slots of group {} have no new group yet", gap.group))
+        };
+        Difference { lost, changes, obstacle }
+    }
+}
