@@ -223,6 +223,32 @@ fn incomplete_backup_names_the_groups() {
 }
 
 #[test]
+fn group_that_ended_on_a_removed_node_is_not_missed() {
+    let (mut cluster, dir) = (started(setup(4, 1)), tempdir().unwrap());
+    cluster.operate(1, 10, create(&[1])).unwrap();
+    cluster.must_operate(10, move_to(&[4]));
+    cluster.settle_group(10);
+    cluster.kill(4);
+    let mut transport = cluster.transport();
+    transport.removed.insert(4);
+    assert_eq!(take_with(&mut transport, dir.path(), &options()).unwrap().info.groups, 1);
+}
+
+#[test]
+fn silent_source_is_given_up_for_all_groups_at_once() {
+    let (mut cluster, dir) = (started(setup(3, 64)), tempdir().unwrap());
+    let lost = Cell::new(0);
+    let mut transport = cluster.transport();
+    transport.intercept = Box::new(|_, node, kind| {
+        let is_lost = node == 2 && READS.contains(&kind);
+        lost.set(lost.get() + u32::from(is_lost));
+        !is_lost
+    });
+    assert_eq!(take_with(&mut transport, dir.path(), &options()).unwrap().info.groups, 64);
+    assert!((1..=16).contains(&lost.get()), "{lost:?}");
+}
+
+#[test]
 fn backup_follows_splits_and_removals_without_one_node() {
     for on_disk in [None, Some(DiskSettings::default())] {
         let (mut cluster, dir) = (Cluster::with_group(Setup { on_disk, ..setup(3, 1) }), tempdir().unwrap());

@@ -18,8 +18,11 @@ use crate::wire::maintenance::backup::{BASES_MAX, Finish, Renew};
 const ACTIVE_MAX: usize = 128;
 /// The most bytes that one round asks of a node. A node with little memory for clients can still send them.
 const NODE_BYTES_MAX: u64 = 8 << 20;
-/// A round asks for at most what the rate limit allows in a second divided by this.
-const ROUNDS_PER_S: u64 = 20;
+/// A round asks for what the rate limit allows in twice the last round trip, within these bounds. Small rounds delay clients less.
+const ROUND_MIN: Duration = Duration::from_millis(4);
+const ROUND_MAX: Duration = Duration::from_millis(100);
+/// After this many rounds in a row without a reply from a node, no job reads there until the next survey.
+const SILENT_ROUNDS_MAX: u32 = 2;
 /// The bounds of the pause after a round in which every job had to wait. It doubles each time.
 const IDLE_MIN: Duration = Duration::from_millis(1);
 const IDLE_MAX: Duration = Duration::from_millis(50);
@@ -43,6 +46,8 @@ pub(super) struct Copier<'a> {
     is_final: bool,
     leases: BTreeMap<Place, Lease>,
     bytes_copied: u64,
+    round_trip: Duration,
+    silent_rounds: BTreeMap<NodeId, u32>,
     renew_at: Moment,
     checkpoint_at: Moment,
 }
@@ -76,6 +81,8 @@ impl<'a> Copier<'a> {
             is_final: false,
             leases: BTreeMap::new(),
             bytes_copied: 0,
+            round_trip: Duration::ZERO,
+            silent_rounds: BTreeMap::new(),
             renew_at: now,
             checkpoint_at: now.after(CHECKPOINT_INTERVAL),
         }
@@ -202,25 +209,52 @@ impl<'a> Copier<'a> {
             self.active.push_back(group);
         }
         let (requests, askers) = self.plan_round();
+        let began = transport.now();
         let mut replies = transport.exchange(requests, PATIENCE).into_iter();
         let (now, mut has_advanced) = (transport.now(), false);
+        self.round_trip = now.since(began);
+        let mut has_replied: BTreeMap<NodeId, bool> = BTreeMap::new();
         for (group, place, count) in askers {
             let replies: Vec<_> = replies.by_ref().take(count).collect();
+            *has_replied.entry(place.0).or_default() |= replies.iter().any(Result::is_ok);
             self.bytes_copied += replies.iter().flatten().map(|reply| reply.len() as u64).sum::<u64>();
             let job = self.jobs.get_mut(&group).expect("an active group has a job");
             let lease = self.leases.entry(place).or_default();
             if job.on_replies(&mut self.writer, replies.into_iter(), (now, lease.served_at))? {
                 (lease.served_at, has_advanced) = (now, true);
+            } else if job.is_preparing {
+                lease.served_at = now;
             }
             note_source(&mut self.leases, group, Some(place), job.source());
-            if job.is_done() || job.source().is_none() {
-                self.unfinished.remove(&group);
+        }
+        for (node, has_replied) in has_replied {
+            let rounds = self.silent_rounds.entry(node).or_default();
+            *rounds = if has_replied { 0 } else { *rounds + 1 };
+            if *rounds >= SILENT_ROUNDS_MAX {
+                self.leave_node(node)?;
             }
         }
-        self.active.retain(|group| !self.jobs[group].is_done() && self.jobs[group].source().is_some());
+        self.active.retain(|group| {
+            let has_ended = self.jobs[group].is_done() || self.jobs[group].source().is_none();
+            if has_ended {
+                self.unfinished.remove(group);
+            }
+            !has_ended
+        });
         // Each job comes first in turn, in case the budget does not reach the last ones.
         self.active.rotate_left(self.active.len().min(1));
         Ok(has_advanced)
+    }
+
+    /// Spares each other job its own wait for a silent node.
+    fn leave_node(&mut self, node: NodeId) -> Result<(), BackupError> {
+        self.silent_rounds.remove(&node);
+        self.leases.retain(|place, _| place.0 != node);
+        for (group, job) in self.jobs.iter_mut().filter(|(_, job)| !job.is_done()) {
+            job.leave_node(&mut self.writer, node)?;
+            note_source(&mut self.leases, *group, None, job.source());
+        }
+        Ok(())
     }
 
     /// The requests of a round, and for each job that takes part its source and its number of requests.
@@ -232,7 +266,9 @@ impl<'a> Copier<'a> {
         jobs().filter(|(job, _)| job.has_base()).for_each(|(_, place)| *bases.entry(place).or_default() += 1);
         let mut budget = match self.options.bytes_per_s {
             0 => u64::MAX,
-            rate => rate.div_ceil(ROUNDS_PER_S),
+            rate => (rate / 1000)
+                .saturating_mul((2 * self.round_trip).clamp(ROUND_MIN, ROUND_MAX).as_millis() as u64)
+                .max(1),
         };
         let mut node_budgets: BTreeMap<NodeId, u64> = BTreeMap::new();
         let (mut requests, mut askers) = (Vec::new(), Vec::new());

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logdrive_shard::{LogEnd, LogIndex, Moment, Term};
+use logdrive_shard::{LogEnd, LogIndex, Moment, NodeId, Term};
 
 use super::api::{BackupError, Obstacle};
 use super::roll::Present;
@@ -43,6 +43,8 @@ pub(super) struct Job {
     pub(super) obstacle: Option<Obstacle>,
     /// The replicas whose logs do not continue the chain.
     compacted: Vec<Place>,
+    /// Its last reply said that the snapshot is being written.
+    pub(super) is_preparing: bool,
     waits_since: Option<Moment>,
     errors: u32,
     bases: u32,
@@ -88,6 +90,7 @@ impl Job {
             sources: Vec::new(),
             obstacle: None,
             compacted: Vec::new(),
+            is_preparing: false,
             waits_since: None,
             errors: 0,
             bases: 0,
@@ -162,6 +165,7 @@ impl Job {
             (self.errors, self.waits_since) = (0, None);
             Ok(())
         });
+        self.is_preparing = matches!(taken, Err(Setback::Refused(Refusal::Preparing)));
         let cause = match taken {
             Ok(()) => return Ok(true),
             Err(Setback::Archive(ArchiveError::BadFile { flaw, .. })) => {
@@ -266,6 +270,15 @@ impl Job {
         {
             self.pieces.push(writer.end_entries(run)?);
         }
+        Ok(())
+    }
+
+    /// Reads no replica on this node.
+    pub(super) fn leave_node(&mut self, writer: &mut Writer, node: NodeId) -> Result<(), BackupError> {
+        if self.source().is_some_and(|place| place.0 == node) {
+            return self.leave_source(writer, "it does not answer".to_owned());
+        }
+        self.sources.retain(|place| place.0 != node);
         Ok(())
     }
 

@@ -36,6 +36,8 @@ use super::transport::Transport;
 /// The bounds of the pause after a setback. It doubles each time.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// An attempt that copies this much has made progress, so its time does not count against the patience.
+const PROGRESS_BYTES: u64 = 1 << 20;
 
 /// Adds a backup of the cluster to `dir`, which is created if needed. Blocks until the backup is durable.
 ///
@@ -81,6 +83,7 @@ fn take(
     let (mut is_prepared, mut backoff) = (false, BACKOFF_MIN);
     let mut first_setback: Option<Moment> = None;
     loop {
+        let (began, bytes_before) = (transport.now(), copier.bytes_copied());
         let outcome = match call_roll(&nodes, &nodes.replicas, options) {
             Err(setback) => Err(setback),
             Ok(groups) if !is_prepared => copier.copy(transport, groups, false).map(|()| None),
@@ -94,6 +97,9 @@ fn take(
             Ok(None) => (is_prepared, backoff, first_setback) = (true, BACKOFF_MIN, None),
             Err(error) if error.may_pass() => {
                 let now = transport.now();
+                if copier.bytes_copied() - bytes_before >= PROGRESS_BYTES {
+                    first_setback = first_setback.map(|first| first.after(now.since(began)));
+                }
                 if now.since(*first_setback.get_or_insert(now)) >= options.patience {
                     return Err(error);
                 }

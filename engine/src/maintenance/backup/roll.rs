@@ -41,6 +41,8 @@ pub(super) fn call_roll(
     options: &BackupOptions,
 ) -> Result<Vec<Present>, BackupError> {
     let silent_nodes = nodes.silent_in(replicas);
+    let expected: BTreeSet<GroupId> =
+        options.expected_groups.iter().copied().filter(|_| !silent_nodes.is_empty()).collect();
     let all = collect_traces(nodes, replicas);
     let mut present: BTreeMap<GroupId, (Present, Membership)> = BTreeMap::new();
     let mut missing = BTreeMap::new();
@@ -48,6 +50,7 @@ pub(super) fn call_roll(
         let obstacle = match traces.led(key) {
             Some(found) => present.insert(key.group, found).map(|_| Obstacle::Ambiguous),
             None if traces.is_removed() || traces.is_unborn(key, &silent_nodes) => None,
+            None if traces.is_abandoned(&silent_nodes) && !expected.contains(&key.group) => None,
             None if traces.replicas.is_empty() => Some(Obstacle::NoReplica),
             None => Some(Obstacle::NoLeader),
         };
@@ -63,7 +66,7 @@ pub(super) fn call_roll(
         missing.extend((!is_settled).then_some((*group, Obstacle::Busy)));
     }
     let known: BTreeSet<GroupId> = all.keys().map(|key| key.group).collect();
-    let expected = options.expected_groups.iter().copied().filter(|_| !silent_nodes.is_empty());
+
     let required = (1..=nodes.configured_groups).map(GroupId).chain(expected);
     missing.extend(required.filter(|group| !known.contains(group)).map(|group| (group, Obstacle::NoReplica)));
     if !missing.is_empty() {
@@ -128,6 +131,15 @@ impl Traces<'_> {
             Some(departure.index) == latest
                 && Membership::decode(&departure.membership).is_ok_and(|last| last.is_removal())
         })
+    }
+
+    /// Whether it moved to nodes that have since left the cluster, and no other has it. Its tombstones or its data left with them.
+    fn is_abandoned(&self, silent_nodes: &[NodeId]) -> bool {
+        let latest = self.departures.iter().max_by_key(|departure| departure.index);
+        let last = latest.and_then(|departure| Membership::decode(&departure.membership).ok());
+        !self.has_lived
+            && self.replicas.is_empty()
+            && last.is_some_and(|last| last.members().all(|node| !silent_nodes.contains(&node)))
     }
 
     /// Whether a majority of the founders has never had an entry.

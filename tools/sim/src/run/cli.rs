@@ -116,7 +116,9 @@ impl Options {
         if self.recover {
             return plan.with_recovery();
         }
-        if self.backups || (self.args.all_profiles && round % 4 == 3) { plan.with_backups() } else { plan }
+        // A thousand groups would write too many files.
+        let has_backups = self.args.all_profiles && round % 4 == 3 && plan.groups < 100;
+        if self.backups || has_backups { plan.with_backups() } else { plan }
     }
 
     /// Runs the command. Returns true if every run passed.
