@@ -31,6 +31,7 @@ mod core_metrics;
 mod core_overload;
 mod core_priorities;
 mod core_random;
+mod core_recovery;
 mod core_relief;
 mod core_replicas;
 mod core_room;

@@ -321,6 +321,8 @@ pub trait StateMachine: 'static {
     /// Whether `argument` describes a valid split of the group. Only the leader asks. Entries may be applied after that, and
     /// `split` must succeed whatever they did, with a state that the child can load.
     /// Refuse a split that was already made: its caller may repeat it after the group has moved away from the child.
+    ///
+    /// A forced recovery that repeats a missed split asks too, when it applies that cut, and skips a cut that is refused.
     fn accepts_split(&self, _slot: u32, _argument: &[u8]) -> bool {
         true
     }

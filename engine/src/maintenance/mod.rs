@@ -17,6 +17,7 @@ pub use self::backup::{
 };
 pub(crate) use self::jump::jump;
 pub use self::recover::{
-    GroupRecovery, RecoverError, RecoverOptions, RecoveryPlan, SplitArgument, plan_recovery, recover,
+    GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan, SplitArgument, plan_recovery,
+    recover,
 };
 pub use self::transport::{Transport, TransportError};

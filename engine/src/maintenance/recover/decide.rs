@@ -1,14 +1,14 @@
 //! Deciding from a census how each group continues. Nothing here talks to a node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use logdrive_shard::{
-    GroupId, Intent, LogEnd, LogIndex, MEMBERS_MAX, Membership, NodeId, ReplicaNumber,
-    SPLIT_ARGUMENT_BYTES_MAX, VOTERS_MAX,
+    GroupId, Intent, LogEnd, LogIndex, MEMBERS_MAX, Membership, NodeId, ReplicaNumber, VOTERS_MAX,
 };
 
-use super::survey::{Census, GroupKey, Survivor, parent_of};
-use super::types::{GroupRecovery, RecoverError, RecoverOptions, RecoveryPlan};
+use super::families::{Families, has_cut};
+use super::survey::{Census, GroupKey, Survivor, is_removed, parent_of};
+use super::types::{GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan};
 use crate::mutant;
 use crate::wire::groups::Parent;
 
@@ -47,7 +47,11 @@ impl Choice<'_> {
             group: self.key.0,
             node: self.chosen.node(),
             last: self.chosen.last().index,
-            commit: known_commit(self.survivors).index,
+            commit: self
+                .survivors
+                .iter()
+                .filter_map(|survivor| survivor.given_up)
+                .fold(known_commit(self.survivors).index, Ord::max),
             old_voters: self.chosen.membership.voters().to_vec(),
             voters: self.voters.clone(),
             cuts: self.cuts.iter().map(|cut| cut.0).collect(),
@@ -79,7 +83,11 @@ pub(super) fn decide<'a>(
         if healthy.contains(key) || is_removed(survivors) || has_lost_its_id(census, healthy, key) {
             continue;
         }
-        let chosen = choose(key.0, survivors)?;
+        let chosen = choose(key.0, survivors);
+        if let Some((node, Some(why))) = chosen.map(|best| (best.node(), best.report.hindrance.clone())) {
+            decision.plan.hindered.push(HinderedGroup { group: key.0, node, why });
+            continue;
+        }
         let is_configured = key.1.is_empty();
         if chosen.is_none() && is_configured {
             decision.plan.without_survivor.push(key.0);
@@ -108,20 +116,12 @@ pub(super) fn decide<'a>(
     Ok(decision)
 }
 
-/// Whether the group's removal was committed. A creation or split that was called off leaves a removal at index 1.
-pub(super) fn is_removed(survivors: &[Survivor]) -> bool {
-    survivors
-        .iter()
-        .filter_map(|survivor| survivor.retired_by.as_ref())
-        .any(|by| by.1.is_removal() && by.0.0 > 1)
-}
-
 /// The groups with the same id and another origin.
 fn rivals<'a>(
     census: &'a Census,
     key: &'a GroupKey,
 ) -> impl Iterator<Item = (&'a GroupKey, &'a Vec<Survivor>)> {
-    with_id(census, key.0).filter(move |rival| rival.0 != key)
+    census.with_id(key.0).filter(move |rival| rival.0 != key)
 }
 
 /// Of the creations that raced for an id, only the one that got furthest may live.
@@ -139,9 +139,8 @@ fn known_commit(survivors: &[Survivor]) -> LogEnd {
 }
 
 /// The newest log among those that hold everything that a survivor knows to be committed. A newer one that does not was overwritten by
-/// the lost nodes. `None` if no survivor has any state.
-fn choose(group: GroupId, survivors: &[Survivor]) -> Result<Option<&Survivor>, RecoverError> {
-    let candidates = || survivors.iter().filter(|survivor| survivor.has_state());
+/// the lost nodes. A hindered copy yields only to an equal one. `None` if no survivor has any state.
+fn choose(group: GroupId, survivors: &[Survivor]) -> Option<&Survivor> {
     let commit = known_commit(survivors);
     let rank = |survivor: &&Survivor| {
         let reach = if survivor.holds(commit) { commit.index } else { survivor.commit().index };
@@ -149,14 +148,9 @@ fn choose(group: GroupId, survivors: &[Survivor]) -> Result<Option<&Survivor>, R
         // Equal logs take turns, so that no node has to send all snapshots.
         let turn = (group.0 + u64::from(survivor.node().0)) % survivors.len() as u64;
         let is_voter = survivor.membership.is_voter(survivor.node());
-        (survivor.report.hindrance.is_none(), reach, survivor.last(), is_voter, turn)
+        (reach, survivor.last(), survivor.report.hindrance.is_none(), is_voter, turn)
     };
-    match candidates().max_by_key(rank) {
-        Some(Survivor { place, report, .. }) if let Some(why) = &report.hindrance => {
-            Err(RecoverError::Hindered { group, node: place.0, why: why.clone() })
-        }
-        best => Ok(best),
-    }
+    survivors.iter().filter(|survivor| survivor.has_state()).max_by_key(rank)
 }
 
 /// The node on which a configured group starts again as empty. Every node has a slot for it.
@@ -223,10 +217,12 @@ fn decide_stateless<'a>(
     let retired_by = || survivors.iter().filter_map(|survivor| Some(&survivor.retired_by.as_ref()?.1));
     let has_left =
         retired_by().any(|by| !by.is_removal() && options.lost.iter().any(|node| by.contains(*node)));
-    if !has_replica && !has_left {
+    let parent = parent_of(key);
+    let is_hindered =
+        |parent: Parent| decision.plan.hindered.iter().any(|hindered| hindered.group == parent.group);
+    if (!has_replica && !has_left) || parent.is_some_and(is_hindered) {
         return;
     }
-    let parent = parent_of(key);
     let splits = |survivor: &Survivor| {
         survivor.membership.intent().and_then(Intent::split).is_some_and(|split| split.0 == key.0)
     };
@@ -258,7 +254,7 @@ fn decide_stateless<'a>(
         }
         Some(_) => true,
         // A parent that commits will finish its split, or call it off.
-        None => !parent.is_some_and(|parent| replicas_of(census, parent.group).any(splits)),
+        None => !parent.is_some_and(|parent| census.replicas_of(parent.group).any(splits)),
     };
     let was_called_off = retired_by().any(Membership::is_removal);
     if is_lost && !was_called_off {
@@ -266,106 +262,6 @@ fn decide_stateless<'a>(
     }
     if has_replica && (was_called_off || (is_lost && options.discard_lost_groups)) {
         decision.discards.push(key);
-    }
-}
-
-fn with_id(census: &Census, group: GroupId) -> impl Iterator<Item = (&GroupKey, &Vec<Survivor>)> {
-    census.groups.range((group, Vec::new())..).take_while(move |(key, _)| key.0 == group)
-}
-
-fn replicas_of(census: &Census, group: GroupId) -> impl Iterator<Item = &Survivor> {
-    with_id(census, group).flat_map(|(_, survivors)| survivors)
-}
-
-/// Whether a parent's log has the split that was reserved at `reserved`.
-fn has_cut(parent: &Survivor, reserved: LogIndex) -> bool {
-    parent.report.committed_membership > reserved.0
-        || matches!(parent.membership.intent(), Some(Intent::Split { reserved_at, .. }) if *reserved_at >= reserved)
-}
-
-/// Which groups were split off which.
-struct Families<'a> {
-    census: &'a Census,
-    /// By parent, oldest first.
-    children: BTreeMap<GroupId, Vec<(Parent, &'a GroupKey)>>,
-    /// The living groups whose parent has left no trace on any survivor.
-    orphans: Vec<(Parent, &'a GroupKey)>,
-}
-
-impl<'a> Families<'a> {
-    fn new(census: &'a Census) -> Families<'a> {
-        let mut children = BTreeMap::<_, Vec<_>>::new();
-        for (parent, key) in census.groups.keys().filter_map(|key| Some((parent_of(key)?, key))) {
-            children.entry(parent.group).or_default().push((parent, key));
-        }
-        children.values_mut().for_each(|children| children.sort_by_key(|child| child.0.index));
-        let families = Families { census, children, orphans: Vec::new() };
-        let untraced =
-            families.children.iter().filter(|(parent, _)| replicas_of(census, **parent).next().is_none());
-        let orphans =
-            untraced.flat_map(|(_, children)| children).filter(|child| families.has_outlived_parent(child.1));
-        Families { orphans: orphans.copied().collect(), ..families }
-    }
-
-    fn children_of(&self, group: GroupId) -> &[(Parent, &'a GroupKey)] {
-        self.children.get(&group).map_or(&[], Vec::as_slice)
-    }
-
-    /// Whether any of a child's data lives on, or was removed on purpose. Otherwise a parent's older copy is better than none.
-    fn has_outlived_parent(&self, child: &'a GroupKey) -> bool {
-        let (mut open, mut seen) = (vec![child], BTreeSet::new());
-        while let Some(key) = open.pop() {
-            let survivors = &self.census.groups[key];
-            if survivors.iter().any(Survivor::has_state) || is_removed(survivors) {
-                return true;
-            }
-            open.extend(self.children_of(key.0).iter().map(|child| child.1).filter(|key| seen.insert(*key)));
-        }
-        false
-    }
-
-    /// The cuts that a survivor lacks, oldest first.
-    fn missed_splits(
-        &self,
-        key: &GroupKey,
-        chosen: &Survivor,
-        options: &RecoverOptions,
-        may_overlap: &mut Vec<(GroupId, GroupId)>,
-    ) -> Result<Vec<(GroupId, Vec<u8>)>, RecoverError> {
-        let (group, mut cuts) = (key.0, Vec::new());
-        let ask = |child, crc| {
-            (options.split_argument)(group, child, crc)
-                .filter(|argument| argument.len() <= SPLIT_ARGUMENT_BYTES_MAX)
-        };
-        for &(parent, key) in self.children_of(group) {
-            if has_cut(chosen, parent.index) || !self.has_outlived_parent(key) || mutant::RECOVERS_UNCUT.on()
-            {
-                continue;
-            }
-            let (child, crc) = (key.0, parent.argument_crc);
-            let declared =
-                replicas_of(self.census, group).filter_map(|known| known.membership.intent()?.split());
-            let mut declared = declared.filter(|split| split.0 == child && crc32c::crc32c(split.1) == crc);
-            let argument = declared.next().map(|split| split.1.to_vec()).or_else(|| ask(child, crc));
-            cuts.push((
-                parent.index,
-                child,
-                argument.ok_or(RecoverError::UnknownSplit { parent: group, child, crc })?,
-            ));
-        }
-        let root = parent_of(key).map_or(group, |own| own.root);
-        // A child's log continues its parent's indexes, so a survivor that is past the orphan's split is past all earlier ones.
-        let may_predate = |orphan: &&(Parent, &GroupKey)| {
-            orphan.0.root == root && chosen.commit().index < orphan.0.index && orphan.1 != key
-        };
-        for (parent, orphan) in self.orphans.iter().filter(may_predate) {
-            match ask(orphan.0, parent.argument_crc) {
-                Some(argument) => cuts.push((parent.index, orphan.0, argument)),
-                None => may_overlap.push((group, orphan.0)),
-            }
-        }
-        cuts.sort_unstable();
-        Ok(cuts.into_iter().map(|(_, child, argument)| (child, argument)).collect())
     }
 }
 

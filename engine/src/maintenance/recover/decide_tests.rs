@@ -33,7 +33,8 @@ fn plan(
     groups: Vec<(GroupKey, Vec<Survivor>)>,
     options: &RecoverOptions,
 ) -> Result<RecoveryPlan, RecoverError> {
-    let census = Census { groups: groups.into_iter().collect(), ..Census::default() };
+    let mut census = Census { groups: groups.into_iter().collect(), ..Census::default() };
+    census.give_up(|key| options.give_up.contains(&key.0));
     decide(&census, &BTreeSet::new(), &NODES, options).map(|decision| decision.plan)
 }
 
@@ -65,13 +66,30 @@ fn uncommitted_tail_is_kept() {
 }
 
 #[test]
-fn hindered_survivor_is_passed_over_and_the_plan_shows_the_loss() {
+fn hindered_survivor_yields_only_to_an_equal_one_or_on_request() {
     let mut best = survivor(1, &[(2, 9)], None);
     best.report.hindrance = Some("its store is damaged".into());
-    let planned = plan_one(vec![best.clone(), survivor(2, &[(2, 5)], None)]);
+    assert_eq!(plan_one(vec![best.clone(), survivor(2, &[(2, 9)], None)]).node, NodeId(2));
+    let groups = || vec![((PARENT, Vec::new()), vec![best.clone(), survivor(2, &[(2, 5)], None)])];
+    let mut options = RecoverOptions::new(&[]);
+    let planned = plan(groups(), &options).unwrap();
+    assert_eq!((planned.hindered[0].node, planned.groups), (NodeId(1), Vec::new()));
+    options.give_up = vec![PARENT];
+    let planned = plan(groups(), &options).unwrap().groups.remove(0);
     assert_eq!((planned.node, planned.commit, planned.last), (NodeId(2), LogIndex(9), LogIndex(5)));
-    let alone = plan(vec![((PARENT, Vec::new()), vec![best])], &RecoverOptions::new(&[]));
-    assert!(matches!(alone, Err(RecoverError::Hindered { node: NodeId(1), .. })));
+}
+
+#[test]
+fn parent_keeps_a_lost_childs_keys_up_to_its_living_descendant() {
+    let grandchild = GroupId(101);
+    let groups = vec![
+        ((PARENT, Vec::new()), vec![survivor(1, &[(2, 10)], None)]),
+        (child_key(CHILD, PARENT, RESERVED_AT), vec![survivor(2, &[(0, 0)], None)]),
+        (child_key(grandchild, CHILD, LogIndex(30)), vec![survivor(2, &[(2, 40)], None)]),
+    ];
+    let mut options = RecoverOptions::new(&[]);
+    options.split_argument = Box::new(|_, _, _| Some(b"m".to_vec()));
+    assert_eq!(plan(groups, &options).unwrap().groups[0].cuts, [grandchild]);
 }
 
 #[test]

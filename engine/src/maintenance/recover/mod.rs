@@ -9,24 +9,27 @@
 //! nothing: after an interruption, the next run finds each group in one of these steps.
 
 mod decide;
+mod families;
 mod survey;
 mod types;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use logdrive_shard::{LogEnd, LogIndex, NodeId, Term};
+use logdrive_shard::{GroupId, LogEnd, LogIndex, NodeId, Random, Term};
 
-use self::decide::{Choice, Decision, decide, is_removed};
-use self::survey::{Census, GroupKey, Survivor, ask_all, parent_of, take_census};
-pub use self::types::{GroupRecovery, RecoverError, RecoverOptions, RecoveryPlan, SplitArgument};
+use self::decide::{Choice, Decision, decide};
+use self::survey::{Census, GroupKey, Survivor, ask_all, is_removed, parent_of, take_census};
+pub use self::types::{
+    GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan, SplitArgument,
+};
 use super::ask::{PATIENCE, Place, describe};
 use super::jump::jump;
 use super::transport::Transport;
 use crate::ids::CoreId;
 use crate::mutant;
 use crate::wire::maintenance::copies::EndCopy;
-use crate::wire::maintenance::recovery::{Discard, Fence, Position, Probe, Refound};
+use crate::wire::maintenance::recovery::{Abandon, Discard, Fence, Position, Probe, Refound};
 
 /// The longest election timeouts that may pass without any group's first commit, before the rest count as stuck.
 const ELECTIONS_AWAITED: u32 = 4;
@@ -36,12 +39,16 @@ const POLLS_PER_ELECTION: u32 = 10;
 const LOST_PATIENCE: Duration = Duration::from_secs(2);
 /// The most times that groups are fenced in one run.
 const ROUNDS_MAX: u32 = 6;
+/// Two recoveries from the same logs start up to this far apart, so that they do not take each other's sessions.
+const SPREAD_INDEXES: u64 = 1 << 44;
+/// How often a long wait is reported.
+const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Finds out what [`recover`] would do. It changes no data, but appends an empty entry to each group that has a leader. It takes four
 /// election timeouts if any group is stuck.
 ///
 /// # Errors
-/// [`RecoverError`], if a lost node answers, another one does not, or a group cannot be recovered yet.
+/// [`RecoverError`], if a lost node answers, or another one does not.
 pub fn plan_recovery(
     transport: &mut dyn Transport,
     options: &RecoverOptions,
@@ -66,32 +73,35 @@ pub fn recover(
 ) -> Result<RecoveryPlan, RecoverError> {
     let mut run = Run::begin(transport, options)?;
     run.exclude_lost()?;
-    let mut allowed: BTreeSet<_> = plan.groups.iter().map(|planned| planned.group).collect();
+    let own_log = |planned: &GroupRecovery| planned.from_parent.map_or(planned.last, |_| LogIndex(0));
+    let mut allowed = plan.groups.iter().map(|planned| (planned.group, own_log(planned))).collect();
     let mut done = Done::default();
     for round in 0.. {
         let census = run.await_commits()?;
         let decision = decide(&census, &run.healthy, &run.nodes, options)?;
         done.add_losses(&decision.plan);
-        let Some(first) = decision.choices.first() else {
+        let given_up: Vec<_> = census.given_up().collect();
+        let open =
+            given_up.iter().map(|copy| copy.1).chain(decision.choices.iter().map(|choice| choice.key.0));
+        let Some(group) = open.clone().next() else {
             run.discard(&census, &decision)?;
+            done.0.hindered = decision.plan.hindered;
             break;
         };
         if round == ROUNDS_MAX {
-            return Err(RecoverError::Stuck { group: first.key.0, count: decision.choices.len() });
+            return Err(RecoverError::Stuck { group, count: open.count() });
         }
-        for Choice { key, .. } in &decision.choices {
-            if !allowed.contains(&key.0)
-                && !parent_of(key).is_some_and(|parent| allowed.contains(&parent.group))
-            {
-                return Err(RecoverError::PlanOutdated { group: key.0 });
-            }
-            allowed.insert(key.0);
+        check_planned(&decision, &mut allowed)?;
+        if !given_up.is_empty() {
+            run.abandon(given_up)?;
+            continue;
         }
         let (floors, census) = run.fence(&decision)?;
         let mut decision = decide(&census, &run.healthy, &run.nodes, options)?;
         decision
             .choices
             .retain(|choice| floors.get(choice.key).is_some_and(|floor| is_fenced(choice, *floor)));
+        check_planned(&decision, &mut allowed)?;
         // Once a parent has its new log, nothing says that it never made these splits.
         run.discard(&census, &decision)?;
         run.refound(&decision.choices, &floors)?;
@@ -99,6 +109,22 @@ pub fn recover(
     }
     run.end_copies()?;
     Ok(done.into_plan(run))
+}
+
+/// Fails if a group would lose more than the operator has accepted. `allowed` has the least end of each log, and gains new children.
+fn check_planned(
+    decision: &Decision<'_>,
+    allowed: &mut BTreeMap<GroupId, LogIndex>,
+) -> Result<(), RecoverError> {
+    for Choice { key, chosen, .. } in &decision.choices {
+        if parent_of(key).is_some_and(|parent| allowed.contains_key(&parent.group)) {
+            allowed.entry(key.0).or_default();
+        }
+        if allowed.get(&key.0).is_none_or(|last| chosen.last().index < *last) {
+            return Err(RecoverError::PlanOutdated { group: key.0 });
+        }
+    }
+    Ok(())
 }
 
 /// Whether no survivor can change its log any more.
@@ -179,15 +205,23 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// Waits until every group with a survivor has committed an entry, or none has for a while. Refoundings are waited for.
+    fn census(&mut self) -> Result<Census, RecoverError> {
+        let mut census = take_census(self.transport, &self.cores)?;
+        census.give_up(|key| self.options.give_up.contains(&key.0) && !self.healthy.contains(key));
+        Ok(census)
+    }
+
+    /// Waits until every group with a survivor has committed an entry, or none has for a while. Refoundings and loads are waited for,
+    /// unless they are hindered for longer than the patience.
     fn await_commits(&mut self) -> Result<Census, RecoverError> {
         (self.options.on_step)("waiting for each group to commit an entry");
         let mut probes = BTreeMap::<(Place, u64), Position>::new();
-        let (mut progress_at, mut unhindered_at) = (self.transport.now(), self.transport.now());
+        let began = self.transport.now();
+        let (mut progress_at, mut unhindered_at, mut reported_at) = (began, began, began);
         loop {
-            let (census, now) = (take_census(self.transport, &self.cores)?, self.transport.now());
-            let (mut open, mut hindered) = (BTreeMap::<Place, Vec<u64>>::new(), None);
-            let mut is_waiting = false;
+            let (census, now) = (self.census()?, self.transport.now());
+            let mut open = BTreeMap::<Place, Vec<u64>>::new();
+            let (mut is_waiting, mut busy) = (false, Vec::new());
             for (key, survivors) in &census.groups {
                 let probe_of = |survivor: &Survivor| {
                     probes.get(&(survivor.place, key.0.0)).filter(|probe| probe.term == survivor.report.term)
@@ -204,24 +238,27 @@ impl<'a> Run<'a> {
                 for survivor in survivors.iter().filter(|survivor| survivor.number().is_some()) {
                     is_waiting = true;
                     if survivor.refounds_at().is_some() || survivor.report.is_loading {
-                        progress_at = now;
-                        hindered = hindered.or(survivor
-                            .report
-                            .hindrance
-                            .as_ref()
-                            .map(|why| (key.0, survivor.node(), why)));
+                        busy.push((key.0, survivor));
                     }
                     if probe_of(survivor).is_none() {
                         open.entry(survivor.place).or_default().push(key.0.0);
                     }
                 }
             }
-            match hindered {
-                Some((group, node, why)) if now.since(unhindered_at) >= self.options.patience => {
-                    return Err(RecoverError::Hindered { group, node, why: why.clone() });
+            if busy.is_empty() || busy.iter().any(|(_, survivor)| survivor.report.hindrance.is_none()) {
+                unhindered_at = now;
+            }
+            if let Some((group, survivor)) =
+                busy.first().filter(|_| now.since(unhindered_at) < self.options.patience)
+            {
+                progress_at = now;
+                if now.since(reported_at) >= REPORT_INTERVAL {
+                    let (count, node) = (busy.len(), survivor.node());
+                    (self.options.on_step)(&format!(
+                        "replicas that still apply their logs, or write or load a snapshot: {count}, such as group {group} on node {node}"
+                    ));
+                    reported_at = now;
                 }
-                Some(_) => {}
-                None => unhindered_at = now,
             }
             if !is_waiting || now.since(progress_at) >= self.election * ELECTIONS_AWAITED {
                 return Ok(census);
@@ -235,22 +272,30 @@ impl<'a> Run<'a> {
         }
     }
 
+    fn abandon(&mut self, copies: Vec<(Place, GroupId)>) -> Result<(), RecoverError> {
+        (self.options.on_step)("deleting the copies that are given up");
+        let mut orders = BTreeMap::<Place, Abandon>::new();
+        for (place, group) in copies {
+            orders.entry(place).or_default().groups.push(group.0);
+        }
+        ask_all(self.transport, &orders.into_iter().collect::<Vec<_>>()).map(drop)
+    }
+
     /// Fences the groups of a decision. Returns their floors, and a census in which every fence is durable.
     fn fence(
         &mut self,
         decision: &Decision<'_>,
     ) -> Result<(BTreeMap<GroupKey, LogEnd>, Census), RecoverError> {
         (self.options.on_step)(&format!("stopping the survivors of {} groups", decision.choices.len()));
+        let unix_ms = self.transport.unix_ms();
+        let spread = Random::new(unix_ms).next_u64() % SPREAD_INDEXES;
         let (mut floors, mut fences) = (BTreeMap::new(), BTreeMap::<Place, Fence>::new());
         for choice in &decision.choices {
             let survivors = choice.survivors.iter();
-            let index = survivors
-                .clone()
-                .map(|survivor| survivor.refounds_at().unwrap_or(survivor.last().index))
-                .max();
+            let index = survivors.clone().map(Survivor::highest_index).max();
             let term = survivors.map(|survivor| Term(survivor.report.term)).max();
-            let floor =
-                jump(index.unwrap_or(LogIndex(0)), term.unwrap_or_default(), self.transport.unix_ms());
+            let floor = jump(index.unwrap_or_default(), term.unwrap_or_default(), unix_ms);
+            let floor = LogEnd { index: floor.index.plus(spread), ..floor };
             for survivor in to_fence(choice) {
                 let fence = fences.entry(survivor.place).or_default();
                 fence.floors.push(position(choice, floor));
@@ -264,7 +309,7 @@ impl<'a> Run<'a> {
         let written = ask_all(self.transport, &questions)?;
         let give_up = self.transport.now().after(PATIENCE);
         loop {
-            let census = take_census(self.transport, &self.cores)?;
+            let census = self.census()?;
             let slow = questions.iter().zip(&written).find(|((place, _), written)| {
                 census
                     .logs
@@ -336,7 +381,8 @@ impl Done {
         fn once<T: Ord>(items: Vec<T>) -> Vec<T> {
             BTreeSet::from_iter(items).into_iter().collect()
         }
-        let RecoveryPlan { mut groups, without_survivor, unborn, may_overlap, .. } = self.0;
+        let RecoveryPlan { mut groups, hindered, without_survivor, unborn, may_overlap, .. } = self.0;
+        groups.retain(|done| hindered.iter().all(|hindered| hindered.group != done.group));
         groups.sort_by_key(|done| done.group);
         groups.dedup_by_key(|done| done.group);
         let is_untouched = |group: &_| groups.binary_search_by_key(group, |done| done.group).is_err();
@@ -344,6 +390,7 @@ impl Done {
             healthy: run.healthy.iter().map(|key| key.0).filter(is_untouched).collect(),
             survivors: run.nodes,
             groups,
+            hindered,
             without_survivor: once(without_survivor),
             unborn: once(unborn),
             may_overlap: once(may_overlap),

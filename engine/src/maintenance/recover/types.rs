@@ -17,11 +17,13 @@ pub struct RecoverOptions {
     pub lost: Vec<NodeId>,
     /// Gives up the groups that have no survivor. A configured group starts again as empty, and a dynamic one is removed.
     pub discard_lost_groups: bool,
+    /// Groups of [`RecoveryPlan::hindered`] whose hindered copies are deleted. They continue from an older copy, or have no survivor.
+    pub give_up: Vec<GroupId>,
     /// A parent whose survivor missed a split has to be cut again. The engine keeps only a checksum of the argument, so it asks here.
-    /// Without an answer, there is no plan. It also asks about relatives whose parent has left no trace: see
-    /// [`RecoveryPlan::may_overlap`]. A cut that `accepts_split` refuses is skipped.
+    /// Without an answer, there is no plan. If the child has no survivor, it first asks about the child's living descendants, so that the
+    /// parent can keep the rest; see also [`RecoveryPlan::may_overlap`]. A cut that `accepts_split` refuses is skipped.
     pub split_argument: SplitArgument,
-    /// How long the chosen survivor may fail to apply its log or to write its snapshot; 30 s by default.
+    /// How long the chosen survivor may fail to apply its log or to write its snapshot before it counts as hindered; 30 s by default.
     pub patience: Duration,
     /// Is told each step as it begins, in words.
     pub on_step: Box<dyn Fn(&str)>,
@@ -33,6 +35,7 @@ impl RecoverOptions {
         RecoverOptions {
             lost: lost.to_vec(),
             discard_lost_groups: false,
+            give_up: Vec::new(),
             split_argument: Box::new(|_, _, _| None),
             patience: Duration::from_secs(30),
             on_step: Box::new(|_| ()),
@@ -45,6 +48,7 @@ impl fmt::Debug for RecoverOptions {
         f.debug_struct("RecoverOptions")
             .field("lost", &self.lost)
             .field("discard_lost_groups", &self.discard_lost_groups)
+            .field("give_up", &self.give_up)
             .finish_non_exhaustive()
     }
 }
@@ -59,6 +63,8 @@ pub struct RecoveryPlan {
     pub healthy: Vec<GroupId>,
     /// The groups that continue from one survivor.
     pub groups: Vec<GroupRecovery>,
+    /// The groups that stay down, because their best survivor cannot use its log.
+    pub hindered: Vec<HinderedGroup>,
     /// The groups of which no survivor has any state, and that [`RecoverOptions::discard_lost_groups`] gives up. A dynamic group
     /// that no survivor has ever heard of is missing here.
     pub without_survivor: Vec<GroupId>,
@@ -67,6 +73,18 @@ pub struct RecoveryPlan {
     /// Pairs of a recovered group and a relative whose parent left no trace, and for which no argument was given. If the first missed
     /// that parent's split, both have the same data, which only the program can tell.
     pub may_overlap: Vec<(GroupId, GroupId)>,
+}
+
+/// A group whose best copy cannot continue. Fix the cause and recover again, or see [`RecoverOptions::give_up`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HinderedGroup {
+    /// The group.
+    pub group: GroupId,
+    /// The node with that copy.
+    pub node: NodeId,
+    /// What the node reports.
+    pub why: String,
 }
 
 /// How one group continues.
@@ -80,7 +98,7 @@ pub struct GroupRecovery {
     /// The end of that log; 0 for a group that starts again as empty. Any later write is lost, even if it was acknowledged.
     pub last: LogIndex,
     /// The highest index that a survivor knows to be committed. Entries after it are kept, although they may never have been
-    /// acknowledged. It is beyond `last` only if a better survivor cannot be used.
+    /// acknowledged. It is beyond `last` only if a better copy is given up.
     pub commit: LogIndex,
     /// The voters according to that log.
     pub old_voters: Vec<NodeId>,
@@ -128,16 +146,6 @@ pub enum RecoverError {
         /// The other.
         other: NodeId,
     },
-    /// The only survivors of a group cannot use their logs.
-    #[error("group {group} cannot continue from node {node}: {why}. Fix that, and try again")]
-    Hindered {
-        /// The group.
-        group: GroupId,
-        /// Its best survivor.
-        node: NodeId,
-        /// What that node reports.
-        why: String,
-    },
     /// [`RecoverOptions::split_argument`] gave no argument.
     #[error(
         "the survivor of group {parent} missed the split of group {child}, and would hold that group's data too: supply the split's \
@@ -151,8 +159,8 @@ pub enum RecoverError {
         /// The checksum of the argument.
         crc: u32,
     },
-    /// A group that the plan left alone needs a recovery now.
-    #[error("group {group} was not in the plan, and commits nothing now: make a new plan")]
+    /// A group that the plan left alone needs a recovery now, or would lose more than planned.
+    #[error("group {group} has changed since the plan was made: make a new plan")]
     PlanOutdated {
         /// The group.
         group: GroupId,

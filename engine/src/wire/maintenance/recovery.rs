@@ -10,6 +10,7 @@ questions! {
     50 Fence -> Fenced,
     51 Refound -> (),
     52 Discard -> (),
+    53 Abandon -> (),
 }
 
 /// The most replicas in one answer to a [`Survey`].
@@ -95,5 +96,11 @@ pub(crate) struct Refound {
 /// Removes these dynamic groups from the core, if its replicas of them are empty.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
 pub(crate) struct Discard {
+    pub(crate) groups: Vec<u64>,
+}
+
+/// Empties the core's replicas of these groups, if they report a hindrance. One with work in progress is skipped.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
+pub(crate) struct Abandon {
     pub(crate) groups: Vec<u64>,
 }

@@ -23,8 +23,6 @@ pub(crate) struct Disaster {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Refounding {
     pub(crate) at: CoreAt,
-    /// The index of the entry that says so.
-    pub(crate) entry: LogIndex,
     /// Where the new log starts.
     pub(crate) restart: LogIndex,
 }
@@ -39,9 +37,9 @@ pub(crate) fn note_refoundings(
         return Vec::new();
     };
     let is_new = |changed: &&ChangedSlot| {
-        let (membership, entry) = live.core.committed_membership(changed.slot);
+        let (membership, _) = live.core.committed_membership(changed.slot);
         let Some(&Intent::Refound { index: restart, .. }) = membership.intent() else { return false };
-        let known = cluster.disaster.refoundings.insert(changed.now.id, Refounding { at, entry, restart });
+        let known = cluster.disaster.refoundings.insert(changed.now.id, Refounding { at, restart });
         known.is_none_or(|known| (known.at, known.restart) != (at, restart))
     };
     changed.iter().filter(is_new).copied().collect()

@@ -39,8 +39,8 @@ pub(super) fn phases(world: &mut World) -> CheckResult {
     let mut random = stream(world.plan().seed, RandomPurpose::Heal, 1);
     start_world(world)?;
     destroy_nodes(world, &mut random)?;
-    let held: Vec<_> = world.cluster.directory.ids().filter(|group| is_held(world, *group)).collect();
-    let has_losses = recover_until_done(world, &mut random)?;
+    let mut held = Vec::new();
+    let has_losses = recover_until_done(world, &mut random, &mut held)?;
     for group in world.cluster.directory.ids().collect::<Vec<_>>() {
         let record = &world.cluster.directory[group];
         if is_held(world, group) || !world.cluster.is_dynamic(group) {
@@ -109,28 +109,34 @@ fn is_held(world: &World, group: GroupId) -> bool {
 }
 
 /// Repeats the recovery as an operator would, until a plan finds nothing to do. Returns whether any group was given up.
-fn recover_until_done(world: &mut World, random: &mut Random) -> Result<bool, Box<Violation>> {
+/// `held` gets the groups with a survivor at the first plan: until then, replicas that were removed earlier still retire.
+fn recover_until_done(
+    world: &mut World,
+    random: &mut Random,
+    held: &mut Vec<GroupId>,
+) -> Result<bool, Box<Violation>> {
     let disturbed = random.below(DISTURBED_MAX + 1);
     let (mut has_losses, mut last) = (false, None);
     for attempt in 0..=disturbed + CALM_MAX {
         run_for(world, 2 * world.setup.election_base())?;
-        let result = attempt_recovery(world, Random::new(random.next_u64()), attempt < disturbed)?;
+        let result = attempt_recovery(world, Random::new(random.next_u64()), attempt < disturbed, held)?;
         world.trace.note(world.timeline.now(), NodeId::NONE, format!("the recovery ends: {result:?}"));
         match &result {
-            Ok((plan, _)) if attempt >= disturbed && plan.groups.is_empty() => {
+            Ok((plan, _)) if attempt >= disturbed && plan.groups.is_empty() && plan.hindered.is_empty() => {
                 return Ok(has_losses || !plan.without_survivor.is_empty());
             }
             Ok((plan, done)) => {
                 has_losses |= !plan.without_survivor.is_empty() || !done.without_survivor.is_empty();
                 count(world, done);
+                // The advice for the hindrances that outlast faults is a restart.
+                for hindered in &done.hindered {
+                    world.reached.tally("groups with a hindered survivor");
+                    stop_node(world, hindered.node.0 as usize - 1, Stop::Clean)?;
+                }
             }
-            Err(error) => {
+            Err(_) => {
                 has_losses = true;
                 world.reached.tally("recoveries interrupted");
-                // The advice for a hindered survivor is to restart it.
-                if let RecoverError::Hindered { node, .. } = error {
-                    stop_node(world, node.0 as usize - 1, Stop::Clean)?;
-                }
             }
         }
         last = Some(result);
@@ -159,6 +165,7 @@ fn attempt_recovery(
     world: &mut World,
     mut random: Random,
     is_disturbed: bool,
+    held: &mut Vec<GroupId>,
 ) -> Result<Attempt, Box<Violation>> {
     // A survivor whose disks keep it from starting has been given up meanwhile.
     let lost: Vec<_> =
@@ -173,6 +180,9 @@ fn attempt_recovery(
         world.faults().iter().filter(|fault| is_disturbed && is_transient(&fault.what)).cloned().collect();
     let mut transport = WorldTransport::new(world, Random::new(random.next_u64()));
     let plan = plan_recovery(&mut transport, &options);
+    if plan.is_ok() && held.is_empty() {
+        held.extend(transport.world.cluster.directory.ids().filter(|group| is_held(transport.world, *group)));
+    }
     let mut disturbed = Disturbed { transport, faults, hot: Rc::clone(&hot), random, verdict: Ok(()) };
     options.on_step = Box::new(move |_| hot.set(EXCHANGES_PER_STEP));
     let result = plan.and_then(|plan| recover(&mut disturbed, &options, &plan).map(|done| (plan, done)));
@@ -184,10 +194,10 @@ fn split_arguments(world: &World) -> BTreeMap<(GroupId, GroupId), Vec<u8>> {
     let directory = &world.cluster.directory;
     let mut arguments = BTreeMap::new();
     for descendant in directory.ids() {
-        let mut child = &directory[descendant];
-        while let Some((parent, cut)) = child.parent.zip(child.cut) {
-            arguments.insert((parent, descendant), vec![cut.key as u8]);
-            child = &directory[parent];
+        let Some(cut) = directory[descendant].cut else { continue };
+        for ancestor in std::iter::successors(directory[descendant].parent, |group| directory[*group].parent)
+        {
+            arguments.insert((ancestor, descendant), vec![cut.key as u8]);
         }
     }
     arguments

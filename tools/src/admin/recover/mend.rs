@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logdrive::maintenance::RecoveryPlan;
-use logdrive_catalog::Change;
+use logdrive_catalog::{CATALOG_GROUPS, Change};
 use logdrive_shard::GroupId;
 
 use super::plan::{CatalogFate, Plan};
@@ -45,6 +45,10 @@ pub(super) fn mend_catalog(
 ) -> Result<u8, Failure> {
     let (done, deadline) = (outcome.done, Deadline::after(Duration::from_secs(wait_s.into())));
     let is_rebuilt = done.catalog == CatalogFate::Rebuilt;
+    if done.hindered.iter().any(|hindered| CATALOG_GROUPS.contains(&hindered.group)) {
+        let what = "the other groups are recovered, but the catalog's best copy is unusable";
+        return Err(Failure::with_help(Exit::Unhealthy, what, done.hindered_text()));
+    }
     let mut catalog = RecoveredCatalog::open(common, is_rebuilt)?;
     // A new catalog knows only the shrunken groups.
     let replicas = done.groups.iter().map(|group| group.old_voters.len() as u8).max();
@@ -78,6 +82,10 @@ impl Outcome<'_> {
         !self.empties_slots && self.recovered.without_survivor.binary_search(&GroupId(group)).is_ok()
     }
 
+    fn is_hindered(&self, group: u64) -> bool {
+        self.done.hindered.iter().any(|hindered| hindered.group == group)
+    }
+
     fn compare(&self, catalog: &RecoveredCatalog, survey: &Survey) -> Difference {
         let mut living = survey.replicated.clone();
         living.extend(self.recovered.healthy.iter().map(|group| group.0));
@@ -88,14 +96,12 @@ impl Outcome<'_> {
         lost.extend(catalog.groups());
         lost.retain(|group| !living.contains(group) && !survey.is_configured(*group));
         let mut gaps = map.gaps;
-        if !self.empties_slots {
-            // Slots that stay down must not be routed to the group below them.
-            gaps.drain(..).for_each(|gap| _ = lost.remove(&gap.group));
-        }
-        let unlisted = map
-            .owners
-            .iter()
-            .find(|(group, slots)| !self.stays_down(**group) && !catalog.has_slots(**group, slots));
+        // Slots that stay down must not be routed to the group below them.
+        let stays_down = |gap: &mut Gap| !self.empties_slots || self.is_hindered(gap.below);
+        gaps.extract_if(.., stays_down).for_each(|gap| _ = lost.remove(&gap.group));
+        let unlisted = map.owners.iter().find(|(group, slots)| {
+            !self.stays_down(**group) && !self.is_hindered(**group) && !catalog.has_slots(**group, slots)
+        });
         let uncopied = self.done.groups.iter().find(|group| {
             catalog
                 .record(group.group)
@@ -111,7 +117,9 @@ impl Outcome<'_> {
             next: gap.above,
         };
         let changes = gaps.iter().filter(is_ready).map(reclaim).collect();
-        let obstacle = if let Some((lower, upper)) = map.overlaps.first() {
+        let obstacle = if let Some((lower, upper)) =
+            map.overlaps.iter().find(|(lower, _)| !self.is_hindered(*lower))
+        {
             Some(format!("group {lower} has slots of group {upper}"))
         } else if let Some(group) = uncopied.map(|group| group.group).or(unlisted.map(|(group, _)| *group)) {
             Some(format!("group {group} is still being copied, or the catalog does not list it yet"))

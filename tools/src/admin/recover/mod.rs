@@ -14,7 +14,7 @@ use std::rc::Rc;
 
 use logdrive::maintenance::{RecoverError, RecoverOptions, plan_recovery, recover};
 use logdrive::node::LEVEL_WITH_LIMITS;
-use logdrive_shard::NodeId;
+use logdrive_shard::{GroupId, NodeId};
 use serde_json::json;
 
 use self::mend::{Outcome, REPEAT, mend_catalog};
@@ -39,6 +39,9 @@ pub(crate) struct Args {
     /// Serve the hash slots that have no survivor again, without their keys. Otherwise they stay down.
     #[arg(long)]
     empty_lost_slots: bool,
+    /// Delete the copies of these groups that the plan lists as unusable. Each continues from an older copy, or has no survivor.
+    #[arg(long, value_name = "GROUP,...", value_delimiter = ',')]
+    give_up: Vec<u64>,
     /// Print the plan, and change nothing.
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
@@ -59,6 +62,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let before = Rc::new(Survey::take(&mut cluster, &lost).map_err(|error| failure(&error, UNCHANGED))?);
     let mut options = RecoverOptions::new(&lost.iter().copied().map(NodeId).collect::<Vec<_>>());
     options.discard_lost_groups = args.empty_lost_slots;
+    options.give_up = args.give_up.iter().copied().map(GroupId).collect();
     let slots = before.clone();
     options.split_argument = Box::new(move |parent, child, crc| slots.cut(parent.0, child.0, crc));
     options.on_step = Box::new(|step| output::note(step));
@@ -97,7 +101,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         true => to_json(&json!({ "plan": plan, "done": done, "slots_down": down }))?,
         false => conclusion(&done, down, replicas),
     })?;
-    Ok(if down == 0 { Exit::Done } else { Exit::Unhealthy })
+    Ok(if down == 0 && done.hindered.is_empty() { Exit::Done } else { Exit::Unhealthy })
 }
 
 fn check_level(cluster: &mut ClusterClient, address: &str) -> Result<(), Failure> {
@@ -134,6 +138,9 @@ fn conclusion(done: &Plan, down: u64, replicas: u8) -> String {
         );
     } else if done.lost_slots() > 0 {
         text += &format!("{} are empty now\n", count(done.lost_slots(), "slot"));
+    }
+    if !done.hindered.is_empty() {
+        text += &format!("\n{}\n", done.hindered_text());
     }
     let missing = usize::from(replicas).saturating_sub(done.survivors.len()) as u64;
     if missing > 0 {

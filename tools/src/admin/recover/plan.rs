@@ -10,7 +10,7 @@ use logdrive_shard::{GroupId, NodeId};
 use serde::Serialize;
 
 use super::slots::Survey;
-use crate::base::output::{align, count, listed};
+use crate::base::output::{align, count, listed, printable};
 
 /// The most rows of a table. The JSON has all.
 const SHOWN_MAX: usize = 20;
@@ -23,6 +23,7 @@ pub(super) struct Plan {
     /// The groups that can still commit, apart from the catalog.
     untouched: Vec<u64>,
     pub(super) groups: Vec<Recovered>,
+    pub(super) hindered: Vec<Hindered>,
     pub(super) without_survivor: Vec<Unrecoverable>,
     /// The children of splits that are called off.
     unborn: Vec<u64>,
@@ -41,6 +42,14 @@ pub(super) struct Recovered {
     voters: Vec<u32>,
     cuts: Vec<u64>,
     from_parent: Option<u64>,
+}
+
+/// See [`logdrive::maintenance::HinderedGroup`].
+#[derive(Debug, Serialize)]
+pub(super) struct Hindered {
+    pub(super) group: u64,
+    node: u32,
+    why: String,
 }
 
 /// A group of which nothing is left.
@@ -123,6 +132,11 @@ impl Plan {
             survivors: nodes(&plan.survivors),
             untouched: ids(&plan.healthy),
             groups: kept.map(recovered).collect(),
+            hindered: plan
+                .hindered
+                .iter()
+                .map(|it| Hindered { group: it.group.0, node: it.node.0, why: it.why.clone() })
+                .collect(),
             without_survivor: gone.into_iter().map(|(group, slots)| Unrecoverable { group, slots }).collect(),
             unborn,
             catalog,
@@ -153,6 +167,9 @@ impl Plan {
         };
         if !self.groups.is_empty() {
             let _ = write!(text, "\n{}", self.groups_text());
+        }
+        if !self.hindered.is_empty() {
+            let _ = write!(text, "\n{}", self.hindered_text());
         }
         if !self.unborn.is_empty() {
             let _ = writeln!(
@@ -194,6 +211,14 @@ impl Plan {
                 write!(text, "\n{}", table(&["groups", "survivor", "voters"], alike.into_iter().map(row)));
         }
         text + "\nLater writes are lost even if they were acknowledged. Writes in the survivor's log are kept even if they were not.\n"
+    }
+
+    pub(super) fn hindered_text(&self) -> String {
+        let row = |it: &Hindered| vec![it.group.to_string(), format!("node {}", it.node), printable(&it.why)];
+        table(
+            &["group", "best copy", "stays down, because that copy is unusable"],
+            self.hindered.iter().map(row),
+        ) + "\nFix the cause and repeat this command. To delete such a copy instead, add --give-up GROUP.\n"
     }
 
     fn losses_text(&self, empties_slots: bool) -> String {

@@ -11,6 +11,7 @@ use crate::core::base::slot::SlotFlags;
 use crate::core::host::Host;
 use crate::core::lifecycle::procedures::hosting::hosted_slot;
 use crate::core::lifecycle::procedures::replicas::create_replica;
+use crate::core::lifecycle::procedures::retire::empty_replica;
 use crate::core::log::record::{RECORD_BYTES, decode_origin, decode_state};
 use crate::core::requests::procedures::append::append_if;
 use crate::core::snapshots::procedures::refound::restart_from_snapshot;
@@ -20,7 +21,7 @@ use crate::ids::Slot;
 use crate::wire::EntryKind;
 use crate::wire::groups::GroupOrigin;
 use crate::wire::maintenance::recovery::{
-    Discard, Fence, Fenced, Position, Probe, Refound, ReplicaReport, SURVEYED_MAX, Survey, Surveyed,
+    Abandon, Discard, Fence, Fenced, Position, Probe, Refound, ReplicaReport, SURVEYED_MAX, Survey, Surveyed,
 };
 
 pub(in crate::core) fn survey<D: Disk>(host: &Host<D>, Survey { from }: Survey) -> Surveyed {
@@ -60,15 +61,6 @@ fn report_tombstone<D: Disk>(host: &Host<D>, group: GroupId) -> Option<ReplicaRe
 fn report_slot<D: Disk>(host: &Host<D>, slot: u32) -> ReplicaReport {
     let (parts, raft) = (&host.parts, &host.rafts[slot as usize]);
     let numbers = |end: LogEnd| (end.term.0, end.index.0);
-    let is_unapplied = parts.groups[slot].applied < raft.last_index();
-    let hindrance = match parts.stops.failure(slot) {
-        Some(failure) => Some(failure.to_string()),
-        None if parts.hindrances.is_store_damaged(slot) => Some("its store is damaged".into()),
-        None if parts.repairs.is_damaged(slot) && is_unapplied => {
-            Some("it cannot read entries of its log; restart the node, which cuts the log there".into())
-        }
-        None => parts.hindrances.snapshot_failure(slot).filter(|_| raft.is_being_refounded()).map(Into::into),
-    };
     ReplicaReport {
         term: raft.term().0,
         terms: raft.terms_from_commit().into_iter().map(numbers).collect(),
@@ -78,8 +70,22 @@ fn report_slot<D: Disk>(host: &Host<D>, slot: u32) -> ReplicaReport {
         is_durable: raft.durable() == raft.last_index()
             && !parts.groups[slot].flags.has(SlotFlags::UNWRITTEN),
         is_loading: parts.hindrances.is_restoring(slot),
-        hindrance,
+        hindrance: hindrance(host, slot),
         ..report_replica(parts.groups.id(slot), parts.groups.table().origin(slot), parts.groups.replica(slot))
+    }
+}
+
+/// Why a replica cannot apply its log, or write the snapshot of its refounding.
+fn hindrance<D: Disk>(host: &Host<D>, slot: u32) -> Option<String> {
+    let (parts, raft) = (&host.parts, &host.rafts[slot as usize]);
+    let is_unapplied = parts.groups[slot].applied < raft.last_index();
+    match parts.stops.failure(slot) {
+        Some(failure) => Some(failure.to_string()),
+        None if parts.hindrances.is_store_damaged(slot) => Some("its store is damaged".into()),
+        None if parts.repairs.is_damaged(slot) && is_unapplied => {
+            Some("it cannot read entries of its log; restart the node, which cuts the log there".into())
+        }
+        None => parts.hindrances.snapshot_failure(slot).filter(|_| raft.is_being_refounded()).map(Into::into),
     }
 }
 
@@ -157,6 +163,21 @@ pub(in crate::core) fn discard<D: Disk>(host: &mut Host<D>, Discard { groups }: 
         let slot = hosted_slot(&host.parts.groups, group);
         if let Some(origin) = slot.and_then(|slot| host.parts.groups.table().origin(slot)).cloned() {
             discard_unborn(host, group, &origin);
+        }
+    }
+}
+
+pub(in crate::core) fn abandon<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    Abandon { groups }: Abandon,
+) {
+    for group in groups {
+        if let Some(slot) = hosted_slot(&host.parts.groups, GroupId(group))
+            && let Some(why) = hindrance(host, slot)
+            && empty_replica(host, states, slot)
+        {
+            tracing::warn!(group, why, "a recovery gives up this node's copy of the group");
         }
     }
 }

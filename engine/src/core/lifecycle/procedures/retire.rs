@@ -178,6 +178,25 @@ fn retire<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M
     true
 }
 
+/// Discards the log and state of a replica that stays a member. Returns false if it has work in progress, or the log has no room.
+pub(in crate::core) fn empty_replica<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    slot: u32,
+) -> bool {
+    let (group, flags) = (&host.rafts[slot as usize], host.parts.groups[slot].flags);
+    let is_idle = !group.is_leader()
+        && group.durable() == group.last_index()
+        && BUSY.iter().chain(&[SlotFlags::APPLY, SlotFlags::READING_TO_APPLY]).all(|flag| !flags.has(*flag));
+    let (state, replica) =
+        (state_without_log(&host.rafts, slot as usize), host.parts.groups.replica(slot).clone());
+    let is_emptied = is_idle && reset_group(host, states, slot, state, replica);
+    if is_emptied {
+        announce(&mut host.parts, &host.rafts, &host.dynamic, slot);
+    }
+    is_emptied
+}
+
 /// The hard state to keep when the log is discarded: term, vote, and the log's end as a floor.
 fn state_without_log(rafts: &[Group], at: usize) -> HardState {
     let group = &rafts[at];

@@ -1,0 +1,110 @@
+//! The splits that a parent's survivor has missed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logdrive_shard::{GroupId, Intent, LogIndex, SPLIT_ARGUMENT_BYTES_MAX};
+
+use super::survey::{Census, GroupKey, Survivor, is_removed, parent_of};
+use super::types::{RecoverError, RecoverOptions};
+use crate::mutant;
+use crate::wire::groups::Parent;
+
+/// Whether a parent's log has the split that was reserved at `reserved`.
+pub(super) fn has_cut(parent: &Survivor, reserved: LogIndex) -> bool {
+    parent.report.committed_membership > reserved.0
+        || matches!(parent.membership.intent(), Some(Intent::Split { reserved_at, .. }) if *reserved_at >= reserved)
+}
+
+/// Which groups were split off which.
+pub(super) struct Families<'a> {
+    census: &'a Census,
+    /// By parent, oldest first.
+    children: BTreeMap<GroupId, Vec<(Parent, &'a GroupKey)>>,
+    /// The living groups whose parent has left no trace on any survivor.
+    orphans: Vec<(Parent, &'a GroupKey)>,
+}
+
+impl<'a> Families<'a> {
+    pub(super) fn new(census: &'a Census) -> Families<'a> {
+        let mut children = BTreeMap::<_, Vec<_>>::new();
+        for (parent, key) in census.groups.keys().filter_map(|key| Some((parent_of(key)?, key))) {
+            children.entry(parent.group).or_default().push((parent, key));
+        }
+        children.values_mut().for_each(|children| children.sort_by_key(|child| child.0.index));
+        let families = Families { census, children, orphans: Vec::new() };
+        let untraced =
+            families.children.iter().filter(|(parent, _)| census.replicas_of(**parent).next().is_none());
+        let orphans = untraced.flat_map(|(_, children)| children).flat_map(|child| families.heirs(*child));
+        Families { orphans: orphans.collect(), ..families }
+    }
+
+    fn children_of(&self, group: GroupId) -> &[(Parent, &'a GroupKey)] {
+        self.children.get(&group).map_or(&[], Vec::as_slice)
+    }
+
+    /// The child itself if its data lives on or was removed on purpose, or else its nearest descendants of which that is true. For the
+    /// rest, a parent's older copy is better than none.
+    fn heirs(&self, child: (Parent, &'a GroupKey)) -> Vec<(Parent, &'a GroupKey)> {
+        let (mut open, mut seen, mut heirs) = (vec![child], BTreeSet::new(), Vec::new());
+        while let Some(next @ (_, key)) = open.pop() {
+            let survivors = &self.census.groups[key];
+            match survivors.iter().any(Survivor::has_state) || is_removed(survivors) {
+                true => heirs.push(next),
+                false => open.extend(self.children_of(key.0).iter().filter(|child| seen.insert(child.1))),
+            }
+        }
+        heirs
+    }
+
+    /// The cuts that a survivor lacks, oldest first.
+    pub(super) fn missed_splits(
+        &self,
+        key: &GroupKey,
+        chosen: &Survivor,
+        options: &RecoverOptions,
+        may_overlap: &mut Vec<(GroupId, GroupId)>,
+    ) -> Result<Vec<(GroupId, Vec<u8>)>, RecoverError> {
+        let (group, mut cuts) = (key.0, Vec::new());
+        let ask = |child, crc| {
+            (options.split_argument)(group, child, crc)
+                .filter(|argument| argument.len() <= SPLIT_ARGUMENT_BYTES_MAX)
+        };
+        for &(parent, key) in self.children_of(group) {
+            if has_cut(chosen, parent.index) || mutant::RECOVERS_UNCUT.on() {
+                continue;
+            }
+            let heir_cut = |(split, heir): (Parent, &GroupKey)| {
+                (heir != key).then(|| Some((split.index, heir.0, ask(heir.0, split.argument_crc)?)))?
+            };
+            if let Some(narrower) =
+                self.heirs((parent, key)).into_iter().map(heir_cut).collect::<Option<Vec<_>>>()
+            {
+                cuts.extend(narrower);
+                continue;
+            }
+            let (child, crc) = (key.0, parent.argument_crc);
+            let declared =
+                self.census.replicas_of(group).filter_map(|known| known.membership.intent()?.split());
+            let mut declared = declared.filter(|split| split.0 == child && crc32c::crc32c(split.1) == crc);
+            let argument = declared.next().map(|split| split.1.to_vec()).or_else(|| ask(child, crc));
+            cuts.push((
+                parent.index,
+                child,
+                argument.ok_or(RecoverError::UnknownSplit { parent: group, child, crc })?,
+            ));
+        }
+        let root = parent_of(key).map_or(group, |own| own.root);
+        // A child's log continues its parent's indexes, so a survivor that is past the orphan's split is past all earlier ones.
+        let may_predate = |orphan: &&(Parent, &GroupKey)| {
+            orphan.0.root == root && chosen.commit().index < orphan.0.index && orphan.1 != key
+        };
+        for (parent, orphan) in self.orphans.iter().filter(may_predate) {
+            match ask(orphan.0, parent.argument_crc) {
+                Some(argument) => cuts.push((parent.index, orphan.0, argument)),
+                None => may_overlap.push((group, orphan.0)),
+            }
+        }
+        cuts.sort_unstable();
+        Ok(cuts.into_iter().map(|(_, child, argument)| (child, argument)).collect())
+    }
+}
