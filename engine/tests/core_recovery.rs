@@ -36,7 +36,13 @@ fn outcome(done: &RecoveryPlan) -> (Vec<u64>, Vec<u64>) {
 fn on_disk(nodes: u32) -> Cluster {
     let mut settings = DiskSettings::default();
     settings.scrub_interval = ms(500);
-    let setup = Setup { groups: 2, level: LEVEL_WITH_LIMITS, on_disk: Some(settings), ..dynamic(nodes) };
+    let setup = Setup {
+        founders: nodes,
+        groups: 2,
+        level: LEVEL_WITH_LIMITS,
+        on_disk: Some(settings),
+        ..dynamic(nodes)
+    };
     let mut cluster = Cluster::new(setup);
     let voters: Vec<u32> = (1..=nodes).collect();
     cluster.elect();
@@ -105,8 +111,11 @@ fn entry_that_fails_once_it_is_committed_by_force_can_be_given_up() {
     let leader = cluster.leader(1);
     let mut lost: Vec<u32> = (1..=5).filter(|node| *node != leader).collect();
     let other = lost.pop().unwrap();
-    lost.iter().chain([&other]).for_each(|node| cluster.kill(*node));
+    lost.iter().chain([&other]).for_each(|node| cluster.hold(leader, *node));
     cluster.propose(leader, 1, BAD);
+    cluster.run_for(ms(10));
+    lost.iter().chain([&other]).for_each(|node| cluster.kill(*node));
+    cluster.unhold(leader, other);
     cluster.run_for(ms(5_000));
     cluster.start(other);
     cluster.run_for(ms(1_000));
