@@ -141,11 +141,17 @@ impl<D: Disk> NodeDirectory<D> {
         Ok(NodeDirectory { files, identity, level, placement, saved_nodes, peers, ends, restore })
     }
 
-    /// Adopts the directory as one of the copies called `name`, unless that has happened before. Without a name, it finishes an
+    /// Adopts the directory as one of the copies called `name`, unless the cluster has had that name. Without a name, it finishes an
     /// adoption that was interrupted. Returns whether the groups await their recovery. Call it before any handshake.
     pub(crate) fn adopt_copy(&mut self, name: Option<&str>) -> Result<bool, NodeError> {
-        let wanted = name.map(|name| copy::incarnation(name, self.identity.node));
-        if let Some(incarnation) = wanted.filter(|wanted| *wanted != self.identity.incarnation) {
+        // A node that joined afterwards has an incarnation of its own, but knows the copies.
+        let is_new = |name: &&str| {
+            let mut known =
+                self.peers.incarnations().chain([(self.identity.node, self.identity.incarnation)]);
+            !known.any(|(node, incarnation)| incarnation == copy::incarnation(name, node))
+        };
+        if let Some(incarnation) = name.filter(is_new).map(|name| copy::incarnation(name, self.identity.node))
+        {
             // All copies are started with this build, and older ones would not hold the groups back.
             self.raise_level(LEVEL_MAX)?;
             copy::begin(&mut self.files, incarnation)?;

@@ -388,3 +388,27 @@ fn old_directory_takes_founders_from_configuration() {
     let node = NodeDirectory::open(platter.open().unwrap(), &others).unwrap();
     assert_eq!(node.saved_nodes().roster.founders, START.founders);
 }
+
+#[test]
+fn copy_is_adopted_once_and_awaits_its_recovery_across_restarts() {
+    let reopen = |node: NodeDirectory<SimDisk>| {
+        NodeDirectory::open(node.into_disk().platter().open().unwrap(), &AGAIN).unwrap()
+    };
+    let mut node = NodeDirectory::open(bootstrapped().open().unwrap(), &AGAIN).unwrap();
+    assert!(!node.adopt_copy(None).unwrap() && node.adopt_copy(Some("monday")).unwrap());
+    let mut node = reopen(node);
+    assert!(node.adopt_copy(None).unwrap());
+    node.end_copy().unwrap();
+    let mut node = reopen(node);
+    assert!(!node.adopt_copy(Some("monday")).unwrap() && node.adopt_copy(Some("tuesday")).unwrap());
+}
+
+#[test]
+fn node_that_joined_the_copies_ignores_their_name() {
+    let mut node = NodeDirectory::open(empty(), &START).unwrap();
+    let mut peers = PeersMemory::default();
+    let _ = peers.remember(&Hello { incarnation: copy::incarnation("monday", NodeId(1)), ..hello(1) });
+    node.save_peers(&peers).unwrap();
+    assert!(!node.adopt_copy(Some("monday")).unwrap());
+    assert_eq!((node.identity().incarnation, node.peers()), (START.incarnation, &peers));
+}

@@ -65,6 +65,10 @@ impl PeersMemory {
         self.peers.is_empty()
     }
 
+    pub(super) fn incarnations(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        self.peers.iter().map(|(node, peer)| (*node, peer.incarnation))
+    }
+
     /// The record of a node.
     pub fn of(&self, node: NodeId) -> Option<&PeerMemory> {
         self.peers.get(&node)

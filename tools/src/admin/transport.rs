@@ -12,7 +12,7 @@ use crate::admin::cluster::Deadline;
 use crate::base::failure::Failure;
 use crate::base::os;
 
-/// The limits of one command. A node runs the requests of a command at the same time, and its commands one after the other.
+/// The limits of one command. A node runs several requests of a command at a time, and its commands one after the other.
 const BATCH_REQUESTS_MAX: usize = 4_096;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// How long the node's own report of a timeout may take to arrive.

@@ -69,12 +69,16 @@ fn operators_log_in_and_missing_rights_are_reported() {
             &AS_ROOT.replace("root", "app"),
             "'logdrive|group' command: it needs the admin right",
         ),
+        (5, "recover --dry-run", &AS_ROOT.replace("root", "app"), "it needs the admin right"),
+        (0, "recover --dry-run", AS_ROOT, "surviving nodes: 1"),
         (0, "status", &AS_ROOT.replace("root", "app"), "leader"),
         (0, "group list", AS_ROOT, "leader"),
     ] {
         secured.expect(code, &format!("{command} {address} {options}"), expected);
     }
     let mut app = secured.log_in(0, "app", PASSWORD).unwrap();
+    let maintain = redis::cmd("LOGDRIVE").arg("MAINTAIN").arg(1000).arg("request").exec(&mut app);
+    assert_eq!(maintain.unwrap_err().code(), Some("NOPERM"));
     let mut script = redis::cmd("EVAL");
     script.arg("redis.log(redis.LOG_WARNING, ARGV[1])").arg(0).arg("a\nforged\x1b[2J");
     wait_for("the script", || script.exec(&mut app).ok());

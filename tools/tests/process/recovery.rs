@@ -145,12 +145,11 @@ fn three_of_five_are_lost(more: &'static str) {
     }
     settle(&cluster);
     destroy(&mut cluster, &[2, 3, 4]);
-    println!(
-        "{}",
-        expect(&cluster, "recover --lost 3,4,5 --dry-run", DONE, "To serve these 6144 slots again")
-    );
+    // An election that a stall has delayed would look like a lost majority.
+    (0..2).for_each(|n| cluster.client().set(key_in(n, PARTS), "a").unwrap());
 
     let report = recover(&cluster, "--lost 3,4,5", UNWELL);
+    assert_eq!(report["plan"]["without_survivor"][1]["slots"], json!({ "start": 2048, "end": 4096 }));
     assert_eq!(report["done"]["untouched"], json!([1, 6]));
     assert_eq!(each(&report["done"]["groups"], "voters"), json!([[1, 2], [2]]));
     assert_eq!(each(&report["done"]["without_survivor"], "group"), json!([4, 5]));

@@ -80,6 +80,23 @@ fn levels(cluster: &Cluster) -> (u64, Vec<u64>) {
 }
 
 #[test]
+fn survivor_of_a_released_cluster_is_upgraded_and_recovered() {
+    let mut cluster = released();
+    start(&mut cluster, &[0]);
+    let (code, said) = say(&cluster, &["recover", "--lost", "2,3", "--yes"]);
+    assert!(code == REFUSED && said.contains("cluster upgrade --without"), "{said}");
+    // `cluster upgrade` sends this, and then waits in vain for a catalog.
+    let mut upgrade = redis::cmd("LOGDRIVE");
+    upgrade
+        .arg(&["CLUSTER", "UPGRADE", "WITHOUT", "2", "3"])
+        .exec(&mut cluster.nodes[0].connect().unwrap())
+        .unwrap();
+    let (code, said) = say(&cluster, &["recover", "--lost", "2,3", "--yes"]);
+    assert!(code == DONE && said.contains("every group has 3 replicas"), "{said}");
+    check(&cluster);
+}
+
+#[test]
 fn released_directories_upgrade_with_all_keys() {
     let mut cluster = released();
     start(&mut cluster, &[0, 1, 2]);

@@ -10,7 +10,7 @@ use logdrive::maintenance::RecoverError;
 use logdrive_shard::{GroupId, NodeId};
 use serde::Deserialize;
 
-use crate::admin::client::KnownNode;
+use crate::admin::client::{KnownNode, RequestError};
 use crate::admin::cluster::{ClusterClient, words};
 
 /// A node's answer to `GROUP SLOTS`.
@@ -68,6 +68,10 @@ impl Survey {
             .ask(address, &words(&["GROUP", "SLOTS"], &[]))
         {
             Ok(slots) => Ok((*node, slots)),
+            // The node runs, so it must not be named as lost.
+            Err(error @ (RequestError::Refused(_) | RequestError::Denied(_))) => {
+                Err(RecoverError::NoNodes(format!("{address}: {error}").into()))
+            }
             Err(error) => Err(RecoverError::Unreachable {
                 node: NodeId(*node),
                 error: format!("{address}: {error}").into(),
