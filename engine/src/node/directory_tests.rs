@@ -392,7 +392,8 @@ fn old_directory_takes_founders_from_configuration() {
 #[test]
 fn copy_is_adopted_once_and_awaits_its_recovery_across_restarts() {
     let reopen = |node: NodeDirectory<SimDisk>| {
-        NodeDirectory::open(node.into_disk().platter().open().unwrap(), &AGAIN).unwrap()
+        let platter = node.into_disk().platter();
+        NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap()
     };
     let mut node = NodeDirectory::open(bootstrapped().open().unwrap(), &AGAIN).unwrap();
     assert!(!node.adopt_copy(None).unwrap() && node.adopt_copy(Some("monday")).unwrap());

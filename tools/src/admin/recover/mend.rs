@@ -19,6 +19,7 @@ pub(super) const REPEAT: &str = "the recovery is not finished: repeat this comma
 
 /// What the library's recovery has left.
 pub(super) struct Outcome<'a> {
+    pub(super) plan: &'a Plan,
     pub(super) recovered: &'a RecoveryPlan,
     pub(super) done: &'a Plan,
     /// Slots without a survivor go to new, empty groups.
@@ -50,12 +51,13 @@ pub(super) fn mend_catalog(
         return Err(Failure::with_help(Exit::Unhealthy, what, done.hindered_text()));
     }
     let mut catalog = RecoveredCatalog::open(common, is_rebuilt)?;
-    // A new catalog knows only the shrunken groups.
+    // A new catalog knows only the shrunken groups. Nodes that never heard of the old one may have founded it by now.
+    let is_new = is_rebuilt || outcome.plan.catalog == CatalogFate::Rebuilt;
     let replicas = done.groups.iter().map(|group| group.old_voters.len() as u8).max();
     let mut losses = Losses {
         groups: BTreeSet::new(),
         nodes: done.lost.iter().copied().collect(),
-        replicas: replicas.filter(|replicas| *replicas > 0 && is_rebuilt),
+        replicas: replicas.filter(|replicas| *replicas > 0 && is_new),
     };
     loop {
         // The catalog mentions groups too, so it was read first.

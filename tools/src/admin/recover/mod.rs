@@ -93,7 +93,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let replicas = mend_catalog(
         &args.common,
         &mut cluster,
-        &Outcome { recovered: &recovered, done: &done, empties_slots: args.empty_lost_slots },
+        &Outcome { plan: &plan, recovered: &recovered, done: &done, empties_slots: args.empty_lost_slots },
         args.wait,
     )?;
     let down = if args.empty_lost_slots { 0 } else { done.lost_slots() };
