@@ -25,6 +25,25 @@ fn request(catalog: &Catalog, token: u64, changes: &[Change]) -> Command {
 }
 
 #[test]
+fn restored_catalog_forgets_nodes_and_operations_but_not_ids() {
+    let update = br#"LDCATOP1{"update":{"last_group":9,"nodes":{"1":{"address":"a:1","weight":100,"draining":false}}}}"#;
+    let create = |catalog: &mut Catalog| {
+        let mut request = catalog.request(1);
+        request.changes.push(Change::Create { voters: vec![1] });
+        request.weights.insert(1, 7);
+        catalog.execute(Command::Request(request)).unwrap()[0].new_group
+    };
+    let mut catalog = Catalog::default();
+    catalog.apply(update);
+    assert_eq!(create(&mut catalog), Some(10));
+    catalog.apply(b"LDCATOP1\"restored\"");
+    assert!(catalog.nodes.is_empty() && catalog.operations.is_empty());
+    catalog.apply(update);
+    assert_eq!(catalog.nodes[&1].weight, 100);
+    assert_eq!(create(&mut catalog), Some(11));
+}
+
+#[test]
 fn concurrent_requests_have_one_winner_whose_retry_succeeds() {
     let mut catalog = catalog(3, 0, 2);
     let split = [Change::Split { group: 1, at: 5 }];

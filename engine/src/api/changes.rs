@@ -49,7 +49,7 @@ impl Change {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangesError {
-    /// The entry is not in this replica's log.
+    /// The entry is not in this replica's log. After a recovery or a restore, this also answers a position of another history.
     #[error(
         "entry {wanted} is not in this replica's log, which begins at {first}: read the state, and resume after that read's index"
     )]

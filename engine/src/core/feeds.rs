@@ -53,10 +53,16 @@ impl Feeds {
         self.parked.remove(&(group, id))
     }
 
-    /// Takes a parked request for an index up to `last`.
-    pub(super) fn pop_due(&mut self, group: GroupId, last: LogIndex) -> Option<(u64, FeedRequest)> {
-        let mut due =
-            self.parked.extract_if((group, 0)..=(group, u64::MAX), |_, request| request.from <= last);
+    /// Takes a parked request for an index up to `last`, or beyond `horizon`.
+    pub(super) fn pop_due(
+        &mut self,
+        group: GroupId,
+        last: LogIndex,
+        horizon: LogIndex,
+    ) -> Option<(u64, FeedRequest)> {
+        let mut due = self.parked.extract_if((group, 0)..=(group, u64::MAX), |_, request| {
+            request.from <= last || request.from > horizon
+        });
         due.next().map(|((_, id), request)| (id, request))
     }
 

@@ -1,8 +1,10 @@
 //! Where a group's log continues after a recovery or a restore.
 //!
 //! Sessions and feed positions are indexes, so the new history must use none that an earlier one could have reached. That includes
-//! histories of which nothing is left, such as an earlier restore of the same backup. So the new position follows the time of day, at a
+//! histories of which nothing is left, such as an earlier recovery on nodes that were then lost. So the new position follows the time of day, at a
 //! rate that no group can match. It stays below 2^53 until 2090, and so survives JSON.
+//!
+//! A restore passes the backup's time, on which all its nodes agree, and adds an offset that follows from the new cluster's id.
 
 use logdrive_shard::{LogEnd, LogIndex, Term};
 
@@ -30,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_restore_starts_beyond_the_earlier_ones_history() {
+    fn later_recovery_starts_beyond_the_earlier_ones_history() {
         let in_2027 = (EPOCH_S + 400 * 86_400) * 1000;
         let first = jump(LogIndex(100), Term(3), in_2027);
         let second = jump(LogIndex(100), Term(3), in_2027 + 60_000);

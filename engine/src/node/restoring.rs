@@ -39,7 +39,9 @@ impl<D: Disk> Restoring<D> {
             ![RESTORING.name, RESTORING.temporary, "LOCK", "lost+found"].contains(&name.as_str())
         });
         if let Some(found) = names.iter().find(|name| !is_repeated || !is_written_by_restore(name)) {
-            return Err(NodeError::NotEmpty { dir: files.root(), found: found.clone() });
+            let is_node = !is_repeated && names.iter().any(|name| name == "identity");
+            let found = if is_node { "a node's data" } else { found };
+            return Err(NodeError::NotEmpty { dir: files.root(), found: found.to_owned() });
         }
         for path in names.iter().map(|name| dir.join(name)) {
             let removed =

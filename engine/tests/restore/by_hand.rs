@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use futures_lite::future::block_on;
-use logdrive::api::{Error, ReadPolicy};
+use futures_lite::future::{block_on, poll_once};
+use logdrive::api::{ChangesError, Error, ReadPolicy};
 use logdrive::maintenance::archive::{ArchiveError, GroupKey, Reader, Source, Writer};
 use logdrive::node::{LEVEL_MAX, NodeError};
 use logdrive::runtime::{RestoreError, StartError};
@@ -14,6 +14,7 @@ use logdrive_testkit::threads::CLUSTER;
 use logdrive_testkit_base::wait::eventually;
 
 use super::common::{Machines, add, count, new_cluster, options, restore_all, restore_node};
+use crate::engine_client::later;
 
 type Log = Vec<(EntryKind, Vec<u8>)>;
 
@@ -82,6 +83,33 @@ fn split_is_repeated_although_the_machine_would_now_refuse_it() {
     assert_eq!(count(&cluster, 1, b'a'), (1, 1));
     let moved = block_on(cluster.group(1, 1).read(ReadPolicy::Linearizable, b"#z".to_vec()));
     assert!(matches!(moved, Err(Error::Moved { group }) if group == child), "{moved:?}");
+}
+
+#[test]
+fn two_restores_of_one_backup_refuse_each_others_sessions_and_feed_positions() {
+    let backups = temp_dir();
+    write_backup(backups.path(), &[log(b"a")]);
+    let start = |id| {
+        let mut cluster = new_cluster(1, 1, 1);
+        cluster.settings(1).cluster = CLUSTER + id;
+        restore_all(&cluster, backups.path(), &options(None, None));
+        Machines::InMemory.restart(&mut cluster);
+        cluster
+    };
+    // Each order has the position on another side of the log. The feed may arrive before the jump, or after it.
+    for (one, other) in [(1, 2), (2, 1)] {
+        let one = start(one);
+        let mut session = block_on(one.group(1, 1).client().open_session_by(later())).unwrap();
+        let other = start(other);
+        let group = other.group(1, 1);
+        for mut feed in [(); 2].map(|()| group.changes(LogIndex(session.id()))) {
+            let change = eventually("an answer", || block_on(poll_once(feed.recv())));
+            assert!(matches!(change, Err(ChangesError::Compacted { .. })), "{change:?}");
+        }
+        let call = session.next_call().unwrap();
+        let reply = block_on(group.client().propose_in_session_by(call, b"#a".to_vec(), later()));
+        assert!(matches!(reply, Err(Error::UnknownSession { .. })), "{reply:?}");
+    }
 }
 
 #[test]

@@ -18,6 +18,8 @@ pub(super) struct StoreWork {
     /// By slot: the applied index and the bytes of log that the sync in flight covers.
     pub(super) syncing: Option<BTreeMap<u32, (LogIndex, u64)>>,
     pub(super) exports: BTreeMap<u32, Export>,
+    /// Groups that wait for their turn to export the first snapshot of a new log.
+    pub(super) refoundings: BTreeSet<u32>,
     pub(super) restores: BTreeMap<u32, Restore>,
     /// How many of the restores have a file open.
     pub(super) restores_reading: usize,

@@ -18,6 +18,10 @@ use crate::wire::EntryKind;
 const BATCH_ENTRIES_MAX: u64 = 1024;
 /// A batch ends with the entry that reaches this size.
 const BATCH_BYTES: u32 = 256 << 10;
+/// Only a recovery or a restore takes a log this far.
+const JUMPED_INDEX_MIN: u64 = 1 << 40;
+/// No replica lags this far behind a feed of its own history.
+const AHEAD_MAX: u64 = 1 << 32;
 
 /// Asks for a feed's next batch, and returns the request's id.
 pub(in crate::core) fn request_changes<D: Disk, M: StateMachine>(
@@ -40,7 +44,8 @@ pub(in crate::core) fn wake_feeds<D: Disk, M: StateMachine>(
     slot: u32,
     last: LogIndex,
 ) {
-    while let Some((id, request)) = states.feeds.pop_due(parts.groups.id(slot), last) {
+    let horizon = horizon(&rafts[slot as usize]);
+    while let Some((id, request)) = states.feeds.pop_due(parts.groups.id(slot), last, horizon) {
         read_changes(parts, rafts, states, slot, last, id, request);
     }
 }
@@ -106,8 +111,18 @@ fn feed_slot(rafts: &[Group], groups: &Groups, request: &FeedRequest) -> Result<
             ChangesError::NoReplica
         });
     };
-    let first = rafts[slot as usize].first_index();
-    if request.from < first { Err(ChangesError::Compacted { wanted: request.from, first }) } else { Ok(slot) }
+    let (first, wanted) = (rafts[slot as usize].first_index(), request.from);
+    let is_in_reach = (first..=horizon(&rafts[slot as usize])).contains(&wanted);
+    if is_in_reach { Ok(slot) } else { Err(ChangesError::Compacted { wanted, first }) }
+}
+
+/// The last position that a feed may wait for. Later ones are of another history, such as another restore of the same backup. A replica
+/// that is fenced is about to jump, and cannot tell.
+fn horizon(raft: &Group) -> LogIndex {
+    match raft.last_index().0 >= JUMPED_INDEX_MIN && raft.lost().log.is_none() {
+        true => raft.last_index().plus(AHEAD_MAX),
+        false => LogIndex(u64::MAX),
+    }
 }
 
 fn read_changes<D: Disk, M: StateMachine>(

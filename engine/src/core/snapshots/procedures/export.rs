@@ -50,6 +50,44 @@ pub(super) fn want_export<D: Disk, M: StateMachine>(
     }
 }
 
+/// Like [`want_export`] for a group that is being refounded, which also waits for the next free capacity. Thousands of groups may do so at
+/// once, and they ask again only rarely.
+pub(super) fn queue_export<D: Disk, M: StateMachine>(
+    host: &Host<D>,
+    machine: &M,
+    backend: &mut Backend,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+) {
+    want_export(host, machine, backend, snapshots, slot);
+    let stored = &mut snapshots.stored;
+    if stored.exports.contains_key(&slot) {
+        stored.refoundings.remove(&slot);
+    } else if stored.exports.len() >= host.parts.settings.snapshots.at_once.max(1) as usize {
+        stored.refoundings.insert(slot);
+    }
+}
+
+/// Gives free capacity to the groups that [`queue_export`] has left waiting.
+pub(super) fn begin_queued_exports<D: Disk, M: StateMachine>(
+    parts: &Parts<D>,
+    rafts: &[Group],
+    backend: &mut Backend,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    let stored = &mut snapshots.stored;
+    while stored.exports.len() < parts.settings.snapshots.at_once.max(1) as usize
+        && snapshots.failures.pause_until <= parts.now
+        && let Some(slot) = stored.refoundings.pop_first()
+    {
+        let raft = &rafts[slot as usize];
+        if raft.is_being_refounded() && parts.groups[slot].applied == raft.last_index() {
+            stored.exports.entry(slot).or_insert(Export::Wanted);
+            backend.on_disk().wake(slot);
+        }
+    }
+}
+
 /// Whether the group's next job should freeze it. The group has no job in flight.
 pub(in crate::core) fn begin_freeze<D: Disk, M: StateMachine>(
     host: &Host<D>,

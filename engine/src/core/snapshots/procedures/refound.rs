@@ -6,7 +6,7 @@
 use logdrive_shard::Group;
 use logdrive_wal::Disk;
 
-use super::export::want_export;
+use super::export::queue_export;
 use super::install::{can_move_log, move_log, swap_state};
 use super::queue::want_snapshot;
 use super::restore::begin_restore;
@@ -45,10 +45,10 @@ pub(in crate::core) fn restart_from_snapshot<D: Disk, M: StateMachine>(
     let (group, life) = (host.parts.groups.id(slot), host.parts.log.generation(slot).number());
     let newest = states.snapshots.store.newest(group, life).ok().flatten();
     let Some(header) = newest.filter(|header| header.index == meta.index).cloned() else {
-        return match states.backend.restarts_from_snapshots() {
-            true => want_snapshot(&mut states.snapshots, slot, false),
-            false => want_export(host, &states.machine, &mut states.backend, &mut states.snapshots, slot),
-        };
+        if states.backend.restarts_from_snapshots() {
+            return want_snapshot(&mut states.snapshots, slot, false);
+        }
+        return queue_export(host, &states.machine, &mut states.backend, &mut states.snapshots, slot);
     };
     if !can_move_log(&host.parts.groups, &mut host.parts.log, slot) {
         return;

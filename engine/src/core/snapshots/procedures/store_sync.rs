@@ -4,7 +4,7 @@ use logdrive_shard::{Config as ShardConfig, Group, LogIndex};
 use logdrive_wal::Disk;
 
 use super::compaction::{compact_log, cut_log, cut_skipped_damage};
-use super::export::poll_exports;
+use super::export::{begin_queued_exports, poll_exports};
 use super::queries::{ASK_AFTER, heartbeats, refused_transfers};
 use super::queue::answer_waiters;
 use super::restore::begin_restore;
@@ -70,6 +70,7 @@ pub(in crate::core) fn poll_store_work<D: Disk, M: StateMachine>(
     snapshots: &mut Snapshots<D, M>,
 ) {
     poll_exports(&parts.settings, backend, snapshots);
+    begin_queued_exports(parts, rafts, backend, snapshots);
     sweep_files(parts, rafts, config, backend, snapshots);
     let stored = &mut snapshots.stored;
     if stored.syncing.is_some() || stored.sync_due.take_if(|due| *due <= parts.now).is_none() {
