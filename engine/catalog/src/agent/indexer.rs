@@ -34,7 +34,8 @@ impl Agent {
         let followed =
             reports.get(&1).map(|(_, first)| first).filter(|first| first.is_settled && !catalog.is_pinned);
         // After a recovery, group 1 may list removed nodes until it is moved.
-        let followed = followed.filter(|first| first.record.voters.iter().all(|node| self.nodes.contains_key(node)));
+        let followed =
+            followed.filter(|first| first.record.voters.iter().all(|node| self.nodes.contains_key(node)));
         let misplaced = followed.filter(|first| first.record.voters != own.record.voters || !own.is_settled);
         let target = misplaced.map(|first| node_ids(&first.record.voters));
         let is_indexed = update == Update::default();
