@@ -223,7 +223,7 @@ fn incomplete_backup_names_the_groups() {
 }
 
 #[test]
-fn group_that_ended_on_a_removed_node_is_not_missed() {
+fn group_that_ended_on_a_removed_node_is_missed_only_if_expected() {
     let (mut cluster, dir) = (started(setup(4, 1)), tempdir().unwrap());
     cluster.operate(1, 10, create(&[1])).unwrap();
     cluster.must_operate(10, move_to(&[4]));
@@ -232,6 +232,10 @@ fn group_that_ended_on_a_removed_node_is_not_missed() {
     let mut transport = cluster.transport();
     transport.removed.insert(4);
     assert_eq!(take_with(&mut transport, dir.path(), &options()).unwrap().info.groups, 1);
+    let mut options = options();
+    options.expected_groups = vec![GroupId(10), GroupId(11)];
+    let absent = [10, 11].map(|group| (group, Obstacle::NoReplica));
+    assert_eq!(missing(take_with(&mut transport, dir.path(), &options)), absent);
 }
 
 #[test]

@@ -167,7 +167,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             guard,
             snapshots,
             feeds: Feeds::default(),
-            backups: Backups::default(),
+            backups: Backups::new(options.seed),
         };
         let mut core = Core { host, states, scratch: Scratch::default(), machine_has_work: false };
         core.host.parts.counters.applied = applied;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logdrive_shard::{Moment, NodeId};
+use logdrive_shard::{GroupId, Moment, NodeId};
 
 use crate::ids::CoreId;
 use crate::wire::maintenance::common::Exclude;
@@ -15,6 +15,11 @@ pub type TransportError = Box<dyn std::error::Error + Send + Sync>;
 pub trait Transport {
     /// The nodes of the cluster, without the removed ones.
     fn nodes(&mut self) -> Result<Vec<NodeId>, TransportError>;
+
+    /// The dynamic groups that a directory outside the engine lists now, such as the catalog. A backup fails unless it has them all.
+    fn listed_groups(&mut self) -> Vec<GroupId> {
+        Vec::new()
+    }
 
     /// Sends all requests at once, each to [`CoreClient::maintain`](crate::runtime::CoreClient::maintain) on its node, and returns the
     /// replies in the same order. A request fails if it has no reply after `patience`. None is sent twice.

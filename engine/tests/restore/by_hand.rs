@@ -29,6 +29,7 @@ fn write_backup(dir: &Path, logs: &[Log]) {
     let source = Source {
         cluster: CLUSTER,
         incarnations: vec![1],
+        runs: vec![1],
         level: LEVEL_MAX,
         configured_groups: logs.len() as u64,
     };

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use logdrive::maintenance::{BackupError, BackupOptions, BackupProgress, BackupReport, backup};
-use logdrive_shard::GroupId;
 use serde_json::json;
 
 use crate::admin::args::CommonArgs;
@@ -39,7 +38,6 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut options = BackupOptions::default();
     options.bytes_per_s = args.rate.0;
     options.patience = Duration::from_secs(args.wait);
-    options.expected_groups = dynamic_groups(&args.common)?;
     let mut transport = ClientPorts::open(&args.common)?;
     let (began, mut progress) = (os::now(), Progress::new());
     let mut show = |&BackupProgress { groups, groups_copied, bytes_copied, setback, .. }: &BackupProgress| {
@@ -62,15 +60,6 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
             Err(failure(error))
         }
     }
-}
-
-/// The created and split groups that the catalog lists.
-fn dynamic_groups(common: &CommonArgs) -> Result<Vec<GroupId>, Failure> {
-    let mut cluster = common.cluster()?;
-    let overview = std::iter::once(common.addr.clone())
-        .chain(cluster.addresses())
-        .find_map(|address| cluster.status(&address).ok()?.placement);
-    Ok(overview.into_iter().flat_map(|overview| overview.dynamic_groups.into_keys()).map(GroupId).collect())
 }
 
 fn print(report: &BackupReport, time: Duration, as_json: bool) -> Result<(), Failure> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use logdrive::maintenance::{Transport, TransportError};
-use logdrive_shard::{Moment, NodeId};
+use logdrive_shard::{GroupId, Moment, NodeId};
 
 use crate::admin::args::CommonArgs;
 use crate::admin::client::{Connection, RequestError};
@@ -69,6 +69,17 @@ impl Transport for ClientPorts {
         }
         ids.sort_unstable();
         Ok(ids)
+    }
+
+    /// The catalog's groups, except lost ones that had no slots.
+    fn listed_groups(&mut self) -> Vec<GroupId> {
+        let mut ports: Vec<&Port> = self.ports.values().collect();
+        ports.sort_by_key(|port| (port.connection.is_none(), port.address != self.first));
+        let ask = |port: &&Port| Connection::open(&port.address, self.timeout).ok()?.status().ok()?.placement;
+        let Some(overview) = ports.iter().find_map(ask) else { return Vec::new() };
+        let groups = overview.dynamic_groups.iter();
+        let needed = groups.filter(|(group, slots)| !(slots.is_empty() && overview.lost.contains(group)));
+        needed.map(|(group, _)| GroupId(*group)).collect()
     }
 
     fn exchange(&mut self, requests: Vec<(NodeId, Vec<u8>)>, patience: Duration) -> Vec<Outcome> {

@@ -33,6 +33,7 @@ pub(crate) fn to_json(backup: &BackupInfo) -> Value {
         "taken": utc(backup.unix_ms),
         "unix_ms": backup.unix_ms,
         "cluster": backup.cluster,
+        "history": format!("{:x}", backup.history),
         "level": backup.level,
         "configured_groups": backup.configured_groups,
         "groups": backup.groups,

@@ -132,7 +132,13 @@ fn exit_for(bad_files: &[BadFile]) -> Exit {
 fn table(found: &[BackupInfo]) -> String {
     let row = |backup: &BackupInfo| {
         let (time, size) = (backups::utc(backup.unix_ms), Bytes(backup.bytes).to_string());
-        vec![backup.number.to_string(), time, backup.cluster.to_string(), backup.groups.to_string(), size]
+        let is_namesake =
+            |other: &BackupInfo| other.cluster == backup.cluster && other.history != backup.history;
+        let cluster = match found.iter().any(is_namesake) {
+            true => format!("{} (history {:x})", backup.cluster, backup.history),
+            false => backup.cluster.to_string(),
+        };
+        vec![backup.number.to_string(), time, cluster, backup.groups.to_string(), size]
     };
     let head = ["backup", "taken", "cluster", "groups", "size"].map(str::to_owned).to_vec();
     output::align(&std::iter::once(head).chain(found.iter().map(row)).collect::<Vec<_>>())

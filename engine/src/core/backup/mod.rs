@@ -7,7 +7,7 @@ pub(super) mod procedures;
 
 use std::collections::BTreeMap;
 
-use logdrive_shard::{GroupId, LogIndex, Moment, Term};
+use logdrive_shard::{GroupId, LogIndex, Moment, Random, Term};
 
 use crate::ids::PortId;
 use crate::wire::maintenance::backup::ReadLog;
@@ -16,6 +16,8 @@ use crate::wire::maintenance::backup::ReadLog;
 pub(super) struct Backups {
     /// The id of the node's data directory. It tells this cluster from an earlier one with the same id.
     pub(super) incarnation: u64,
+    /// Differs with each start. While a core runs, its cluster cannot have gone back to an earlier state.
+    run: u64,
     hold: Option<ActiveHold>,
     confirmation: Option<Confirmation>,
     /// The reads of the log in flight, by token.
@@ -23,6 +25,10 @@ pub(super) struct Backups {
 }
 
 impl Backups {
+    pub(super) fn new(seed: u64) -> Backups {
+        Backups { run: Random::new(!seed).next_u64(), ..Backups::default() }
+    }
+
     /// When a hold or a confirmation runs out.
     #[inline]
     pub(super) fn next_deadline(&self) -> Moment {

@@ -1,6 +1,7 @@
 //! The files and entries that a core keeps for backups.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use logdrive_shard::{GroupId, LogIndex, Moment};
 
@@ -35,6 +36,7 @@ impl Pins {
 
 pub(super) struct Lease {
     pub(super) heard: Moment,
+    pub(super) lasts: Duration,
     /// The coordinator's own limit on the entries that stay only for it.
     pub(super) bytes_max: u64,
 }

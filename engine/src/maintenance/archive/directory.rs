@@ -55,6 +55,11 @@ pub(super) fn witness_name(incarnation: u64) -> String {
     format!("{incarnation:x}.node")
 }
 
+/// The empty file that ties a node's process to a series.
+pub(super) fn run_name(run: u64) -> String {
+    format!("{run:x}.run")
+}
+
 /// The names in a directory, sorted.
 pub(super) fn names_in(dir: &Path) -> Result<Vec<String>, ArchiveError> {
     let mut names = Vec::new();

@@ -42,7 +42,7 @@ pub enum ArchiveError {
         number: u64,
     },
     /// The directory has backups of several clusters, and none was chosen.
-    #[error("{} has backups of several clusters; list them and choose one by its number", dir.display())]
+    #[error("{} has backups of several clusters, or of one that was created again; list them and choose one by its number", dir.display())]
     SeveralClusters {
         /// The directory.
         dir: PathBuf,

@@ -18,6 +18,8 @@ pub struct BackupInfo {
     pub number: u64,
     /// The id of the cluster that it was taken of.
     pub cluster: u64,
+    /// Tells that cluster from others that were created with the same id.
+    pub history: u64,
     /// The time of its cut, in milliseconds since 1970.
     pub unix_ms: u64,
     /// The cluster's feature level.
@@ -52,6 +54,7 @@ impl GroupBackup {
 pub(super) struct Manifest {
     pub(super) cluster: u64,
     pub(super) series: u64,
+    pub(super) history: u64,
     pub(super) unix_ms: u64,
     pub(super) level: u16,
     pub(super) configured_groups: u64,
@@ -63,6 +66,8 @@ pub(super) struct Manifest {
 struct Json {
     cluster: u64,
     series: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    history: Option<String>,
     unix_ms: u64,
     level: u16,
     configured_groups: u64,
@@ -85,7 +90,8 @@ impl Manifest {
         };
         let Manifest { cluster, unix_ms, level, configured_groups, .. } = *self;
         let (series, groups) = (format!("{:x}", self.series), self.groups.iter().map(group).collect());
-        let json = Json { cluster, series, unix_ms, level, configured_groups, groups };
+        let history = (self.history != self.series).then(|| format!("{:x}", self.history));
+        let json = Json { cluster, series, history, unix_ms, level, configured_groups, groups };
         let body = serde_json::to_string(&json).expect("numbers and strings can be encoded") + "\n";
         (first_line(crc32c::crc32c(body.as_bytes())) + &body).into_bytes()
     }
@@ -99,13 +105,27 @@ impl Manifest {
         let json: Json = serde_json::from_slice(body).map_err(Flaw::malformed)?;
         let Json { cluster, unix_ms, level, configured_groups, .. } = json;
         let series = u64::from_str_radix(&json.series, 16).map_err(Flaw::malformed)?;
+        let history = json
+            .history
+            .map_or(Ok(series), |text| u64::from_str_radix(&text, 16))
+            .map_err(Flaw::malformed)?;
         let groups = json.groups.into_iter().map(decode_group).collect::<Result<_, _>>()?;
-        let manifest = Manifest { cluster, series, unix_ms, level, configured_groups, groups };
+        let manifest = Manifest { cluster, series, history, unix_ms, level, configured_groups, groups };
         manifest.check().map_err(|(group, what)| Flaw::malformed(format_args!("group {group}: {what}")))?;
         let pieces = manifest.groups.iter().flat_map(|group| &group.pieces);
         let bytes = pieces.fold(0_u64, |sum, piece| sum.saturating_add(piece.bytes));
         let groups = manifest.groups.len() as u64;
-        let info = BackupInfo { number, cluster, unix_ms, level, configured_groups, groups, bytes, checksum };
+        let info = BackupInfo {
+            number,
+            cluster,
+            history,
+            unix_ms,
+            level,
+            configured_groups,
+            groups,
+            bytes,
+            checksum,
+        };
         Ok((manifest, info))
     }
 

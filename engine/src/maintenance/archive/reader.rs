@@ -32,7 +32,7 @@ impl Reader {
         let (manifest, info) = Manifest::read(&path, chosen).map_err(|flaw| flaw.at(&path))?;
         let is_foreign = |other: &u64| {
             Manifest::read(&manifest_path(dir, *other), *other)
-                .is_ok_and(|(_, other)| other.cluster != info.cluster)
+                .is_ok_and(|(_, other)| (other.cluster, other.history) != (info.cluster, info.history))
         };
         if number.is_none() && numbers.iter().any(is_foreign) {
             return Err(ArchiveError::SeveralClusters { dir: dir.to_owned() });

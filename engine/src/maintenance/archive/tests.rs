@@ -10,14 +10,16 @@ use crate::wire::EntryKind;
 
 const KEY: GroupKey = GroupKey { group: GroupId(1), origin: Vec::new() };
 
-fn open(dir: &Path, incarnation: u64) -> Result<Writer, ArchiveError> {
-    let source = Source { cluster: 7, incarnations: vec![incarnation], level: 6, configured_groups: 1 };
+/// The last digit of `run` is the id of the data directory.
+fn open(dir: &Path, run: u64) -> Result<Writer, ArchiveError> {
+    let source =
+        Source { cluster: 7, incarnations: vec![run % 10], runs: vec![run], level: 6, configured_groups: 1 };
     Writer::open(dir, source).map(Writer::without_syncs)
 }
 
 /// Backs up a log of `last` entries. Returns how many of them the directory lacked.
-fn take(dir: &Path, incarnation: u64, last: u64) -> u64 {
-    let mut writer = open(dir, incarnation).unwrap();
+fn take(dir: &Path, run: u64, last: u64) -> u64 {
+    let mut writer = open(dir, run).unwrap();
     let mut pieces = writer.held(&KEY, LogEnd { index: LogIndex(last), term: Term(1) });
     let after = pieces.last().map_or_else(LogEnd::default, |piece| piece.end);
     if after.index.0 < last {
@@ -53,6 +55,36 @@ fn backups_share_files_only_within_one_history() {
 }
 
 #[test]
+fn files_are_not_shared_once_all_nodes_have_restarted() {
+    let dir = tempfile::tempdir().unwrap();
+    assert_eq!([1, 11].map(|run| take(dir.path(), run, 3)), [3, 3], "they may have gone back to copies");
+    assert_eq!(Reader::open(dir.path(), None).unwrap().info().number, 2);
+}
+
+#[test]
+fn cluster_that_was_created_again_does_not_displace_the_old_backups() {
+    let dir = tempfile::tempdir().unwrap();
+    for run in [1, 2, 12] {
+        take(dir.path(), run, 2);
+    }
+    keep_one(dir.path()).unwrap();
+    assert_eq!(intact(dir.path()), [1, 3]);
+    assert!(matches!(Reader::open(dir.path(), None), Err(ArchiveError::SeveralClusters { .. })));
+}
+
+#[test]
+fn prune_spares_the_files_of_an_interrupted_backup() {
+    let dir = tempfile::tempdir().unwrap();
+    take(dir.path(), 1, 2);
+    take(dir.path(), 1, 4);
+    std::fs::remove_file(dir.path().join("backup-000002.manifest")).unwrap();
+    let first = std::fs::File::open(dir.path().join("backup-000001.manifest")).unwrap();
+    first.set_modified(std::time::UNIX_EPOCH).unwrap();
+    keep_one(dir.path()).unwrap();
+    assert_eq!(take(dir.path(), 1, 4), 0);
+}
+
+#[test]
 fn every_changed_or_missing_byte_is_found() {
     let dir = tempfile::tempdir().unwrap();
     take(dir.path(), 1, 2);
@@ -83,7 +115,7 @@ fn next_backup_does_not_build_on_a_damaged_file() {
 #[test]
 fn prune_keeps_shared_files_and_refuses_to_keep_only_damage() {
     let dir = tempfile::tempdir().unwrap();
-    for (incarnation, last) in [(1, 2), (2, 2), (2, 4)] {
+    for (incarnation, last) in [(1, 2), (11, 2), (11, 4)] {
         take(dir.path(), incarnation, last);
     }
     let path = last_file(dir.path(), 3);

@@ -101,7 +101,8 @@ pub fn verify(
     Ok(check_backups(dir, &numbers, progress).0)
 }
 
-/// Keeps the newest `keep` backups of each cluster. Removes the others, and every file that no remaining backup needs.
+/// Keeps the newest `keep` backups of each cluster; one that was created again with the same id counts as another. Removes the others,
+/// and every file that no remaining backup needs, except those that an interrupted backup has finished since the newest one.
 /// It first verifies the backups that it keeps, and calls `progress` as [`verify`] does. If it is interrupted, every backup that is
 /// still listed is complete.
 ///
@@ -118,7 +119,9 @@ pub fn prune(
     let _lock = Lock::for_pruning(dir)?;
     let Listing { backups, bad_files } = list(dir)?;
     let is_kept = |backup: &BackupInfo| {
-        let is_newer = |other: &&BackupInfo| other.cluster == backup.cluster && other.number > backup.number;
+        let is_newer = |other: &&BackupInfo| {
+            (other.cluster, other.history) == (backup.cluster, backup.history) && other.number > backup.number
+        };
         backups.iter().filter(is_newer).count() < keep.get()
     };
     let (kept, removed): (Vec<_>, Vec<_>) = backups.iter().cloned().partition(is_kept);
@@ -130,13 +133,15 @@ pub fn prune(
     removed.iter().try_for_each(|backup| remove(&manifest_path(dir, backup.number)))?;
     // No manifest may return after a crash once its files are gone.
     sync(dir)?;
+    let written = |path: &Path| path.metadata().and_then(|file| file.modified()).ok();
+    let newest = numbers.last().and_then(|number| written(&manifest_path(dir, *number)));
     let mut pruned = Pruned { kept, removed, files: 0, bytes: 0 };
     for (cluster, series) in all_series(dir)? {
         let folder = series_path(dir, cluster, series);
         for name in names_in(&folder)? {
             let path = folder.join(&name);
-            let is_ours = name.ends_with(TEMPORARY) || Piece::parse(&name, 0).is_some();
-            if is_ours && !needed.contains_key(&path) {
+            let is_old = Piece::parse(&name, 0).is_some() && written(&path) <= newest;
+            if (name.ends_with(TEMPORARY) || is_old) && !needed.contains_key(&path) {
                 pruned.bytes += path.metadata().map_or(0, |file| file.len());
                 pruned.files += 1;
                 remove(&path)?;

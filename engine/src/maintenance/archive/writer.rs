@@ -10,8 +10,8 @@ use logdrive_shard::{GroupId, LogEnd, Term};
 
 use super::check::{check_piece, check_snapshot};
 use super::directory::{
-    Lock, TEMPORARY, all_series, manifest_numbers, manifest_path, names_in, remove, series_path, sync, touch,
-    witness_name,
+    Lock, TEMPORARY, all_series, manifest_numbers, manifest_path, names_in, remove, run_name, series_path,
+    sync, touch, witness_name,
 };
 use super::entries::{encode_head, encode_header};
 use super::error::{ArchiveError, failed};
@@ -32,8 +32,11 @@ const BUFFER_BYTES: usize = 64 << 10;
 pub struct Source {
     /// Its id.
     pub cluster: u64,
-    /// The ids of its nodes' data directories. They tell it from an earlier cluster with the same id, whose files it must not share.
+    /// The ids of its nodes' data directories. They tell it from an earlier cluster with the same id.
     pub incarnations: Vec<u64>,
+    /// The ids of its nodes' processes. If all are new, the nodes may have gone back to copies of their directories. They would repeat
+    /// indexes and terms with other data, so no earlier file is reused.
+    pub runs: Vec<u64>,
     /// Its feature level.
     pub level: u16,
     /// Its number of configured groups.
@@ -47,6 +50,7 @@ pub struct Writer {
     folder: PathBuf,
     source: Source,
     series: u64,
+    history: u64,
     is_durable: bool,
     pieces: BTreeMap<Owner, Vec<Piece>>,
     /// The pieces that this writer has written or read in full.
@@ -69,8 +73,12 @@ impl Writer {
         let lock = Lock::for_writing(dir)?;
         touch(&dir.join("read.lock"))?;
         let series = choose_series(dir, &source)?;
+        let history = find_history(dir, &source)?.unwrap_or(series);
         let folder = series_path(dir, source.cluster, series);
         create(&folder)?;
+        for run in &source.runs {
+            touch(&folder.join(run_name(*run)))?;
+        }
         for incarnation in &source.incarnations {
             touch(&folder.join(witness_name(*incarnation)))?;
         }
@@ -80,6 +88,7 @@ impl Writer {
             folder,
             source,
             series,
+            history,
             is_durable: true,
             intact: BTreeSet::new(),
             batch: Vec::new(),
@@ -167,7 +176,15 @@ impl Writer {
     pub fn finish(mut self, unix_ms: u64) -> Result<BackupInfo, ArchiveError> {
         let Source { cluster, level, configured_groups, .. } = self.source;
         let groups = std::mem::take(&mut self.groups).into_values().collect();
-        let manifest = Manifest { cluster, series: self.series, unix_ms, level, configured_groups, groups };
+        let manifest = Manifest {
+            cluster,
+            series: self.series,
+            history: self.history,
+            unix_ms,
+            level,
+            configured_groups,
+            groups,
+        };
         manifest.check().map_err(|(group, what)| ArchiveError::BadPieces { group, what })?;
         self.name_batch()?;
         self.sync(&self.folder)?;
@@ -250,14 +267,30 @@ impl Drop for Writer {
     }
 }
 
-/// The series that has seen one of the source's nodes, or else a new one.
+/// The series that has seen one of the source's processes, or else a new one.
 fn choose_series(dir: &Path, source: &Source) -> Result<u64, ArchiveError> {
     let is_ours = |&(cluster, series): &(u64, u64)| {
+        let knows = |run: &u64| series_path(dir, cluster, series).join(run_name(*run)).exists();
+        cluster == source.cluster && source.runs.iter().any(knows)
+    };
+    let found = all_series(dir)?.into_iter().find(is_ours).map(|(_, series)| series);
+    Ok(found.or(source.runs.iter().copied().min()).unwrap_or(0))
+}
+
+/// The history of the newest backup whose series has seen one of the source's data directories.
+fn find_history(dir: &Path, source: &Source) -> Result<Option<u64>, ArchiveError> {
+    let read =
+        |number| Manifest::read(&manifest_path(dir, number), number).ok().map(|(manifest, _)| manifest);
+    let is_ours = |&Manifest { cluster, series, .. }: &Manifest| {
         let knows = |node: &u64| series_path(dir, cluster, series).join(witness_name(*node)).exists();
         cluster == source.cluster && source.incarnations.iter().any(knows)
     };
-    let found = all_series(dir)?.into_iter().find(is_ours).map(|(_, series)| series);
-    Ok(found.or(source.incarnations.iter().copied().min()).unwrap_or(0))
+    Ok(manifest_numbers(dir)?
+        .into_iter()
+        .rev()
+        .filter_map(read)
+        .find(is_ours)
+        .map(|manifest| manifest.history))
 }
 
 /// Lists the finished files, and removes the others.

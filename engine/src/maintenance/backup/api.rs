@@ -20,9 +20,9 @@ pub struct BackupOptions {
     pub patience: Duration,
     /// The most bytes of entries that a core keeps only for this backup. It never keeps more than a quarter of its log, the default.
     pub retained_bytes_max: u64,
-    /// The dynamic groups that the caller knows of. Only a group's members know it, so without this list a group is overlooked if all
-    /// of them are silent. That needs as many silent nodes as the group has voters. The backup fails anyway if as many are silent as
-    /// any group that it finds has voters.
+    /// Dynamic groups that the backup must have, unless it finds their removal. Only a group's members know it, so one that is not
+    /// listed here is overlooked if all of them are lost or silent. The backup fails anyway if as many nodes are silent as any group
+    /// that it finds has voters.
     pub expected_groups: Vec<GroupId>,
     /// For simulations.
     #[doc(hidden)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use logdrive_shard::NodeId;
+use logdrive_shard::{GroupId, NodeId};
 
 use super::api::BackupError;
 use crate::ids::CoreId;
@@ -27,10 +27,13 @@ pub(super) struct Nodes {
     pub(super) replicas: Replicas,
     pub(super) departures: Vec<Departure>,
     pub(super) configured_groups: u64,
+    /// See [`Transport::listed_groups`].
+    pub(super) listed_groups: Vec<GroupId>,
     ids: Vec<NodeId>,
     cluster: Option<u64>,
     level: u16,
     incarnations: Vec<u64>,
+    runs: Vec<u64>,
 }
 
 impl Nodes {
@@ -58,6 +61,7 @@ impl Nodes {
         Source {
             cluster: self.cluster.unwrap_or_default(),
             incarnations: self.incarnations.clone(),
+            runs: self.runs.clone(),
             level: self.level,
             configured_groups: self.configured_groups,
         }
@@ -73,6 +77,7 @@ impl Nodes {
     }
 
     fn fill(&mut self, transport: &mut dyn Transport) {
+        self.listed_groups = transport.listed_groups();
         let mut questions = Vec::new();
         for (node, answer) in describe(transport, &self.ids, PATIENCE) {
             match answer {
@@ -89,6 +94,7 @@ impl Nodes {
                 Ok(census) => {
                     self.level = self.level.max(census.level);
                     self.incarnations.push(census.incarnation);
+                    self.runs.extend((place.1 == CoreId(0)).then_some(census.run));
                     self.departures.extend(census.departures);
                     self.replicas.insert(*place, census.replicas);
                 }

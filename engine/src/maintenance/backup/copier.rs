@@ -12,7 +12,7 @@ use super::roll::Present;
 use crate::maintenance::archive::{ArchiveError, BackupInfo, Writer};
 use crate::maintenance::ask::{PATIENCE, Place, ask};
 use crate::maintenance::transport::Transport;
-use crate::wire::maintenance::backup::{BASES_MAX, Finish, Renew};
+use crate::wire::maintenance::backup::{BASES_MAX, Finish, LEASE, Renew};
 
 /// The most jobs that run at once, each with an open file. As many again may run because their entries are urgent.
 const ACTIVE_MAX: usize = 128;
@@ -28,6 +28,10 @@ const IDLE_MIN: Duration = Duration::from_millis(1);
 const IDLE_MAX: Duration = Duration::from_millis(50);
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 const RENEW_PATIENCE: Duration = Duration::from_secs(1);
+/// A core that has missed a renewal gets the next one after this time, so that a silent one does not slow every round.
+const RENEW_RETRY: Duration = Duration::from_secs(5);
+/// No lease is renewed while a group's files are verified and synced. So leases last as long as that takes on a disk this slow.
+const SLOW_DISK_BYTES_PER_S: u64 = 10 << 20;
 /// How often the finished files are made durable, so that a killed backup keeps them.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -57,6 +61,7 @@ pub(super) struct Copier<'a> {
 struct Lease {
     /// When it last brought a job forward.
     served_at: Moment,
+    skipped_until: Moment,
     /// The groups that are no longer read there.
     dropped: BTreeSet<u64>,
 }
@@ -249,7 +254,7 @@ impl<'a> Copier<'a> {
     /// Spares each other job its own wait for a silent node.
     fn leave_node(&mut self, node: NodeId) -> Result<(), BackupError> {
         self.silent_rounds.remove(&node);
-        self.leases.retain(|place, _| place.0 != node);
+
         for (group, job) in self.jobs.iter_mut().filter(|(_, job)| !job.is_done()) {
             job.leave_node(&mut self.writer, node)?;
             note_source(&mut self.leases, *group, None, job.source());
@@ -295,20 +300,27 @@ impl<'a> Copier<'a> {
     /// Also restarts the jobs whose entries a core cannot keep much longer.
     fn renew(&mut self, transport: &mut dyn Transport) {
         let (backup, retained_bytes_max) = (self.backup, self.options.retained_bytes_max);
+        let largest_bytes = self.jobs.values().map(Job::bytes).max().unwrap_or(0);
+        let (now, lease_s) = (transport.now(), LEASE.as_secs() + largest_bytes / SLOW_DISK_BYTES_PER_S);
         let renew = |lease: &Lease| Renew {
             backup,
+            lease_s,
             retained_bytes_max,
             dropped: lease.dropped.iter().copied().collect(),
         };
-        let questions: Vec<_> = self.leases.iter().map(|(place, lease)| (*place, renew(lease))).collect();
+        let questions: Vec<_> = self
+            .leases
+            .iter()
+            .filter(|(_, lease)| lease.skipped_until <= now)
+            .map(|(place, lease)| (*place, renew(lease)))
+            .collect();
         let answers = ask(transport, &questions, RENEW_PATIENCE);
         self.renew_at = transport.now().after(RENEW_INTERVAL);
         // Once every job has reached its goal, the cut comes next. Under load, draining alone would never end.
         let drains = !self.is_final && !self.unfinished.is_empty();
         for ((place, _), answer) in questions.iter().zip(answers) {
-            // A silent core is asked again only when a job reads there, so that it does not slow every round.
             let Ok(urgent) = answer else {
-                self.leases.remove(place);
+                self.leases.entry(*place).or_default().skipped_until = self.renew_at.after(RENEW_RETRY);
                 continue;
             };
             self.leases.entry(*place).or_default().dropped.clear();

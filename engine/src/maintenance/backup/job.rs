@@ -118,6 +118,14 @@ impl Job {
         }
     }
 
+    /// The size of its files, once the snapshot that it copies is complete.
+    pub(super) fn bytes(&self) -> u64 {
+        match &self.stage {
+            Stage::Base { header, .. } => header.file_bytes(),
+            _ => self.pieces.iter().map(|piece| piece.bytes).sum(),
+        }
+    }
+
     pub(super) fn is_done(&self) -> bool {
         matches!(self.stage, Stage::Log { run: None, is_confirmed: true }) && self.end().index.0 >= self.goal
     }

@@ -98,7 +98,8 @@ fn take(
             Err(error) if error.may_pass() => {
                 let now = transport.now();
                 if copier.bytes_copied() - bytes_before >= PROGRESS_BYTES {
-                    first_setback = first_setback.map(|first| first.after(now.since(began)));
+                    first_setback =
+                        first_setback.filter(|_| is_prepared).map(|first| first.after(now.since(began)));
                 }
                 if now.since(*first_setback.get_or_insert(now)) >= options.patience {
                     return Err(error);

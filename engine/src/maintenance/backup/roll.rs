@@ -41,15 +41,15 @@ pub(super) fn call_roll(
     options: &BackupOptions,
 ) -> Result<Vec<Present>, BackupError> {
     let silent_nodes = nodes.silent_in(replicas);
-    let expected: BTreeSet<GroupId> =
-        options.expected_groups.iter().copied().filter(|_| !silent_nodes.is_empty()).collect();
+    let expected: BTreeSet<GroupId> = options.expected_groups.iter().copied().collect();
     let all = collect_traces(nodes, replicas);
     let mut present: BTreeMap<GroupId, (Present, Membership)> = BTreeMap::new();
     let mut missing = BTreeMap::new();
     for (key, traces) in &all {
         let obstacle = match traces.led(key) {
             Some(found) => present.insert(key.group, found).map(|_| Obstacle::Ambiguous),
-            None if traces.is_removed() || traces.is_unborn(key, &silent_nodes) => None,
+            None if traces.is_removed() => None,
+            None if traces.is_unborn(key, &silent_nodes) && !expected.contains(&key.group) => None,
             None if traces.is_abandoned(&silent_nodes) && !expected.contains(&key.group) => None,
             None if traces.replicas.is_empty() => Some(Obstacle::NoReplica),
             None => Some(Obstacle::NoLeader),
@@ -69,6 +69,9 @@ pub(super) fn call_roll(
 
     let required = (1..=nodes.configured_groups).map(GroupId).chain(expected);
     missing.extend(required.filter(|group| !known.contains(group)).map(|group| (group, Obstacle::NoReplica)));
+    for group in nodes.listed_groups.iter().filter(|group| !present.contains_key(group)) {
+        missing.entry(*group).or_insert(Obstacle::NoReplica);
+    }
     if !missing.is_empty() {
         let missing = missing.into_iter().map(|(group, obstacle)| MissingGroup { group, obstacle }).collect();
         return Err(BackupError::Incomplete { missing, silent_nodes });

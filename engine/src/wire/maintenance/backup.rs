@@ -22,6 +22,8 @@ questions! {
 
 /// How long a core keeps files and entries for a silent coordinator.
 pub(crate) const LEASE: Duration = Duration::from_secs(30);
+/// The longest lease that a coordinator may ask for.
+pub(crate) const LEASE_MAX: Duration = Duration::from_secs(3600);
 /// The longest hold. It is below the time after which a waiting proposal is refused.
 pub(crate) const HOLD_MAX: Duration = Duration::from_millis(750);
 /// The most snapshots that one backup has open on a core.
@@ -39,6 +41,8 @@ pub(crate) struct Survey;
 pub(crate) struct Census {
     /// The id of the node's data directory; 0 for a core without a runtime.
     pub(crate) incarnation: u64,
+    /// A random number that the core drew when it started.
+    pub(crate) run: u64,
     pub(crate) level: u16,
     pub(crate) replicas: Vec<Replica>,
     pub(crate) departures: Vec<Departure>,
@@ -151,6 +155,8 @@ pub(crate) enum Refusal {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug)]
 pub(crate) struct Renew {
     pub(crate) backup: u64,
+    /// How long the lease lasts after each request, from now on.
+    pub(crate) lease_s: u64,
     /// The most bytes of entries to keep only for this backup. The core may allow fewer.
     pub(crate) retained_bytes_max: u64,
     /// Groups that the backup no longer reads here.

@@ -14,8 +14,11 @@ use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, Nanos, SECOND};
 use crate::cluster::directory::Stage;
 use crate::counts::Tally;
-use crate::random::{RandomPurpose, chance, stream};
+use crate::random::{RandomPurpose, chance, stream, within};
 use crate::world::state::{TakenBackup, World};
+
+/// The second byte of the request that begins a cut.
+const HOLD_KIND: u8 = 17;
 
 pub(super) struct Backups {
     dir: TempDir,
@@ -139,12 +142,15 @@ impl Transport for Coordinator<'_, '_> {
         if self.time_left().is_zero() {
             return requests.iter().map(|_| Err("the coordinator is dead".into())).collect();
         }
-        if self.inner.now().0 >= self.inner.faulty_until || !chance(self.random, 24) {
+        let is_hold = requests.first().is_some_and(|(_, request)| request[1] == HOLD_KIND);
+        if self.inner.now().0 >= self.inner.faulty_until || !chance(self.random, if is_hold { 2 } else { 64 })
+        {
             return self.inner.exchange(requests, patience.min(self.time_left()));
         }
         let rest = requests.split_off(requests.len() / 2);
         let mut replies = self.inner.exchange(requests, patience.min(self.time_left()));
-        let frozen = Duration::from_nanos(self.random.below(500 * MILLISECOND));
+        let longest = if chance(self.random, 3) { 500 } else { 100 } * MILLISECOND;
+        let frozen = Duration::from_nanos(within(self.random, 0..longest));
         self.sleep(frozen);
         replies.extend(self.exchange(rest, patience));
         replies

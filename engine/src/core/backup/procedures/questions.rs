@@ -25,7 +25,7 @@ pub(in crate::core) fn on_backup_question<D: Disk, M: StateMachine>(
     request: Request<'_>,
 ) -> Option<Option<Vec<u8>>> {
     match request.kind {
-        Survey::KIND => answer(request, |Survey| Some(survey(host, states.backups.incarnation))),
+        Survey::KIND => answer(request, |Survey| Some(survey(host, &states.backups))),
         Hold::KIND => answer(request, |hold: Hold| Some(on_hold(host, &mut states.backups, &hold))),
         Release::KIND => answer(request, |end: Release| on_release(host, &mut states.backups, from, &end)),
         OpenBase::KIND => answer(request, |open: OpenBase| Some(on_open_base(host, states, &open))),

@@ -3,6 +3,7 @@
 use logdrive_shard::{Group, GroupId, LogIndex, Lost};
 use logdrive_wal::Disk;
 
+use crate::core::backup::Backups;
 use crate::core::base::replica::LocalReplica;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
@@ -12,7 +13,7 @@ use crate::core::log::record::{decode_origin, decode_state};
 use crate::wire::groups::GroupOrigin;
 use crate::wire::maintenance::backup::{Census, Departure, Refusal, Replica};
 
-pub(super) fn survey<D: Disk>(host: &Host<D>, incarnation: u64) -> Census {
+pub(super) fn survey<D: Disk>(host: &Host<D>, backups: &Backups) -> Census {
     let (groups, table) = (&host.parts.groups, host.parts.groups.table());
     let vacant = table.dynamic().filter(|(slot, _)| groups.is_vacant(*slot));
     let vacant = vacant.filter_map(|(slot, id)| departure(id, table.origin(slot)?, groups.replica(slot)));
@@ -20,7 +21,8 @@ pub(super) fn survey<D: Disk>(host: &Host<D>, incarnation: u64) -> Census {
         departure(*id, &decode_origin(&tombstone.state)?.0, &decode_state(&tombstone.state)?.2)
     });
     Census {
-        incarnation,
+        incarnation: backups.incarnation,
+        run: backups.run,
         level: host.parts.level,
         replicas: replicas(host),
         departures: vacant.chain(buried).collect(),

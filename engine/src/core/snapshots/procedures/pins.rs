@@ -18,7 +18,7 @@ use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::pins::{Lease, LogPin};
 use crate::core::states::States;
-use crate::wire::maintenance::backup::{LEASE, Refusal, Renew};
+use crate::wire::maintenance::backup::{LEASE, LEASE_MAX, Refusal, Renew};
 
 /// The most backups at once. One may be what a killed coordinator has left.
 const LEASES_MAX: usize = 2;
@@ -42,7 +42,7 @@ pub(in crate::core) fn take_lease<D: Disk, M: StateMachine>(
         end_lease(host, states, *silent.ok_or(Refusal::Wait)?.0);
     }
     let pins = &mut states.snapshots.pins;
-    pins.leases.entry(backup).or_insert(Lease { heard: now, bytes_max: u64::MAX }).heard = now;
+    pins.leases.entry(backup).or_insert(Lease { heard: now, lasts: LEASE, bytes_max: u64::MAX }).heard = now;
     pins.next_check.get_or_insert(now.after(CHECK_INTERVAL));
     Ok(())
 }
@@ -71,7 +71,10 @@ pub(in crate::core) fn on_renew<D: Disk, M: StateMachine>(
         return Vec::new();
     }
     let leases = &mut states.snapshots.pins.leases;
-    leases.entry(renew.backup).and_modify(|lease| lease.bytes_max = renew.retained_bytes_max);
+    leases.entry(renew.backup).and_modify(|lease| {
+        lease.bytes_max = renew.retained_bytes_max;
+        lease.lasts = Duration::from_secs(renew.lease_s).min(LEASE_MAX);
+    });
     close_bases(&mut host.parts.requests, &mut states.snapshots, |backup, group| {
         backup == renew.backup && renew.dropped.contains(&group.0)
     });
@@ -132,9 +135,10 @@ pub(in crate::core) fn check_pins_when_due<D: Disk, M: StateMachine>(
 fn check_pins<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
     let (now, core, pins) = (host.parts.now, host.parts.core_id.0, &mut states.snapshots.pins);
     pins.next_check = Some(now.after(CHECK_INTERVAL));
-    let leases: Vec<(u64, Moment)> = pins.leases.iter().map(|(id, lease)| (*id, lease.heard)).collect();
-    for (backup, heard) in leases {
-        if now.since(heard) >= LEASE {
+    let leases: Vec<(u64, Moment)> =
+        pins.leases.iter().map(|(id, lease)| (*id, lease.heard.after(lease.lasts))).collect();
+    for (backup, end) in leases {
+        if now >= end {
             tracing::warn!(core, "a backup has gone silent; discarding what was kept for it");
             end_lease(host, states, backup);
             continue;
