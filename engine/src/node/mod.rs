@@ -28,7 +28,7 @@
 //! | `nodes` | 3 | 766872d, at level 3 | removed nodes; from level 5, more than 64 added ones |
 //! | `copy` | 1 | not released yet, at level 6 | |
 //! | `applying` | 1 | e4f0a67, at any level; older builds ignore it, and it may be deleted while the node is down | |
-//! | `restoring`, `restored` | 1 | the commit that added `restore_mark.rs`, at level 6 | |
+//! | `restoring`, `restored` | 1 | 4adfc710, at level 6 | |
 //!
 //! The feature level (`level.rs`) selects the versions to write, so a node can roll back to its previous
 //! build until the cluster is upgraded.

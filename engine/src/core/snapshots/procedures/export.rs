@@ -5,8 +5,8 @@ use logdrive_shard::Group;
 use logdrive_wal::Disk;
 
 use super::cancel::{abandon_writing, discard_stream, end_export};
+use super::queries::renumbered;
 use super::queue::on_snapshot_failed;
-use super::refound::renumbered;
 use crate::api::{CoreSettings, SnapshotStream, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::damage::note_damage;

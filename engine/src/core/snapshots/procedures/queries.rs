@@ -13,6 +13,8 @@ use crate::core::snapshots::jobs::Writing;
 use crate::core::snapshots::status::{SnapshotCounters, SnapshotStatus, TransferStatus, TransferStep};
 use crate::core::snapshots::transfers::Outgoing;
 use crate::ids::Slot;
+use crate::mutant;
+use crate::snapshot::SnapshotMeta;
 
 // The following times are in heartbeat intervals.
 /// A reception that is silent for this long may be displaced by another.
@@ -177,4 +179,17 @@ pub(in crate::core) fn next_store_work<D: Disk, M: StateMachine>(snapshots: &Sna
 #[inline]
 pub(super) fn heartbeats(config: &ShardConfig, count: u32) -> std::time::Duration {
     config.heartbeat_interval * count
+}
+
+/// Turns the snapshot of a log that ends with `Intent::Refound` into the first of the new log. Any other stays as it is.
+pub(super) fn renumbered(raft: &Group, meta: SnapshotMeta) -> SnapshotMeta {
+    let Some(new) = raft.refounded_at().filter(|_| meta.index == raft.last_index()) else { return meta };
+    SnapshotMeta {
+        index: new.index,
+        term: new.term,
+        membership_index: new.membership_index,
+        membership: new.membership.encode(),
+        sessions: if mutant::REFOUNDING_KEEPS_SESSIONS.on() { meta.sessions } else { Vec::new() },
+        ..meta
+    }
 }

@@ -3,7 +3,6 @@
 //! It is written like any other, but under the index that the group's last entry names, and without sessions. The state in memory is
 //! already what it holds. A machine on disk loads it back, which moves the store's record to the new index.
 
-use logdrive_shard::Group;
 use logdrive_wal::Disk;
 
 use super::export::queue_export;
@@ -15,23 +14,8 @@ use crate::core::base::slot::SlotFlags;
 use crate::core::host::Host;
 use crate::core::states::States;
 use crate::core::step::end_step;
-use crate::mutant;
-use crate::snapshot::SnapshotMeta;
 
-/// Turns the snapshot of a log that ends with `Intent::Refound` into the first of the new log. Any other stays as it is.
-pub(super) fn renumbered(raft: &Group, meta: SnapshotMeta) -> SnapshotMeta {
-    let Some(new) = raft.refounded_at().filter(|_| meta.index == raft.last_index()) else { return meta };
-    SnapshotMeta {
-        index: new.index,
-        term: new.term,
-        membership_index: new.membership_index,
-        membership: new.membership.encode(),
-        sessions: if mutant::REFOUNDING_KEEPS_SESSIONS.on() { meta.sessions } else { Vec::new() },
-        ..meta
-    }
-}
-
-/// Asks for that snapshot, and restarts the log once it is durable. The whole log has been applied.
+/// Asks for the snapshot, and restarts the log once it is durable. The whole log has been applied.
 pub(in crate::core) fn restart_from_snapshot<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
     states: &mut States<D, M>,

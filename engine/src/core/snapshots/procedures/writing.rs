@@ -7,8 +7,8 @@ use logdrive_wal::Disk;
 
 use super::compaction::compact_log;
 use super::disk_space::next_file_bytes;
+use super::queries::renumbered;
 use super::queue::{answer_waiters, on_snapshot_failed, sync_store_by, want_snapshot};
-use super::refound::renumbered;
 use crate::api::{Error, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::backpressure::update_backpressure;
