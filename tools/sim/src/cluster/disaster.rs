@@ -2,11 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logdrive_shard::{GroupId, Intent, LogIndex, NodeId};
+use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use super::node::CoreAt;
-use super::state::Cluster;
-use crate::check::ChangedSlot;
 
 /// It is empty until nodes are destroyed.
 #[derive(Debug, Default)]
@@ -25,22 +23,4 @@ pub(crate) struct Refounding {
     pub(crate) at: CoreAt,
     /// Where the new log starts.
     pub(crate) restart: LogIndex,
-}
-
-/// Enters the refoundings that a turn has committed, and returns their slots.
-pub(crate) fn note_refoundings(
-    cluster: &mut Cluster,
-    at: CoreAt,
-    changed: &[ChangedSlot],
-) -> Vec<ChangedSlot> {
-    let Some(live) = cluster.cores[at.0].live.as_ref().filter(|_| cluster.disaster.has_struck) else {
-        return Vec::new();
-    };
-    let is_new = |changed: &&ChangedSlot| {
-        let (membership, _) = live.core.committed_membership(changed.slot);
-        let Some(&Intent::Refound { index: restart, .. }) = membership.intent() else { return false };
-        let known = cluster.disaster.refoundings.insert(changed.now.id, Refounding { at, restart });
-        known.is_none_or(|known| (known.at, known.restart) != (at, restart))
-    };
-    changed.iter().filter(is_new).copied().collect()
 }

@@ -1,9 +1,10 @@
 //! Enters what cores have committed and applied in the directory of groups.
 
 use logdrive::api::GroupEvent;
-use logdrive_shard::Term;
+use logdrive_shard::{Intent, Term};
 
 use super::directory::{GroupRecord, Stage};
+use super::disaster::Refounding;
 use super::node::CoreAt;
 use super::state::Cluster;
 use crate::check::{ChangedSlot, CheckResult, ensure};
@@ -65,4 +66,22 @@ pub(crate) fn note_stages(
     }
     reached.tally_by("groups established", established);
     reached.tally_by("groups removed", removed);
+}
+
+/// Enters the refoundings that a turn has committed, and returns their slots.
+pub(crate) fn note_refoundings(
+    cluster: &mut Cluster,
+    at: CoreAt,
+    changed: &[ChangedSlot],
+) -> Vec<ChangedSlot> {
+    let Some(live) = cluster.cores[at.0].live.as_ref().filter(|_| cluster.disaster.has_struck) else {
+        return Vec::new();
+    };
+    let is_new = |changed: &&ChangedSlot| {
+        let (membership, _) = live.core.committed_membership(changed.slot);
+        let Some(&Intent::Refound { index: restart, .. }) = membership.intent() else { return false };
+        let known = cluster.disaster.refoundings.insert(changed.now.id, Refounding { at, restart });
+        known.is_none_or(|known| (known.at, known.restart) != (at, restart))
+    };
+    changed.iter().filter(is_new).copied().collect()
 }

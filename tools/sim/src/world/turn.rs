@@ -13,10 +13,9 @@ use super::stop::{log_failed, maybe_crash_at, maybe_crash_in_snapshot, maybe_die
 use crate::check::{CheckResult, Violation};
 use crate::clock::{MICROSECOND, Nanos};
 use crate::cluster::coverage::trace_leaders;
-use crate::cluster::disaster::note_refoundings;
 use crate::cluster::leases::check_leases;
 use crate::cluster::node::CoreAt;
-use crate::cluster::stages::{note_cuts, note_stages};
+use crate::cluster::stages::{note_cuts, note_refoundings, note_stages};
 use crate::cluster::state::Cluster;
 use crate::cluster::stores::take_jobs;
 use crate::cluster::tracing::trace_changes;
