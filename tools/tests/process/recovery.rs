@@ -160,6 +160,8 @@ fn three_of_five_are_lost(more: &'static str) {
     let firsts: Vec<_> = catalog_map(&cluster).iter().map(|range| (range.0 / 1024, range.1 / 1024)).collect();
     assert_eq!(firsts, [(0, 1), (1, 2), (2, 4), (4, 8), (8, 12), (12, 16)]);
     assert_eq!(read(&cluster), "aa..aaaaaaaa....");
+    // The survivors keep tombstones of group 5, which a backup must not wait for.
+    done(&cluster, &format!("backup {}", cluster.nodes[0].dir.with_file_name("backups").display()));
     write(&cluster, "b");
     join(&mut cluster);
     wait_for_json(&cluster, &words("rebalance --replicas 3"), |plan| {
