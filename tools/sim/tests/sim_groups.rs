@@ -79,6 +79,8 @@ fn seeds_with_rare_sequences_run_clean() {
         plan(Plan::with_dynamic_groups, 58), // Every node first sees in its replay that a split was called off.
         plan(Plan::on_disk, 44), // A parent and its child both need a snapshot, and there is capacity for one.
         plan(Plan::on_disk, 400), // A learner syncs its store during a split.
+        // Unreadable entries of one survivor fill the log, so that a recovered group cannot commit.
+        Plan { ticks: 2_000, ..Plan::on_disk(Profile::Default, 3270).with_recovery() },
         // A replica of a removed group cannot read an entry that it has yet to apply.
         Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Disk, 58) },
         // A start keeps a stream scattered past a complete rewrite, and the next rewrite is cut short.

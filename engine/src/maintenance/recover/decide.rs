@@ -84,7 +84,12 @@ pub(super) fn decide<'a>(
             continue;
         }
         let chosen = choose(key.0, survivors);
-        if let Some((node, Some(why))) = chosen.map(|best| (best.node(), best.report.hindrance.clone())) {
+        // A leader still has its majority, so force would not help.
+        let leader =
+            survivors.iter().find(|survivor| survivor.report.leads && survivor.report.hindrance.is_some());
+        if let Some((node, Some(why))) =
+            leader.or(chosen).map(|best| (best.node(), best.report.hindrance.clone()))
+        {
             decision.plan.hindered.push(HinderedGroup { group: key.0, node, why });
             continue;
         }

@@ -50,6 +50,7 @@ pub(crate) struct ReplicaReport {
     /// The index and bytes of the configuration that retired the last replica.
     pub(crate) retired_by: Option<(u64, Vec<u8>)>,
     pub(crate) term: u64,
+    pub(crate) leads: bool,
     /// As `Group::terms_from_commit`: terms with their last indexes. The first is at the commit index, and the last ends the log.
     pub(crate) terms: Vec<(u64, u64)>,
     /// The end of the log before the disk lost a part of it, if that is known.

@@ -63,6 +63,7 @@ fn report_slot<D: Disk>(host: &Host<D>, slot: u32) -> ReplicaReport {
     let numbers = |end: LogEnd| (end.term.0, end.index.0);
     ReplicaReport {
         term: raft.term().0,
+        leads: raft.is_leader(),
         terms: raft.terms_from_commit().into_iter().map(numbers).collect(),
         floor: raft.lost().log.map(numbers),
         membership: if raft.membership().is_empty() { Vec::new() } else { raft.membership().encode() },
@@ -75,15 +76,19 @@ fn report_slot<D: Disk>(host: &Host<D>, slot: u32) -> ReplicaReport {
     }
 }
 
-/// Why a replica cannot apply its log, or write the snapshot of its refounding.
+/// Why a replica cannot apply its log, lead, or finish its refounding.
 fn hindrance<D: Disk>(host: &Host<D>, slot: u32) -> Option<String> {
     let (parts, raft) = (&host.parts, &host.rafts[slot as usize]);
+    let needs_room = raft.is_leader() || raft.is_being_refounded();
     let is_unapplied = parts.groups[slot].applied < raft.last_index();
     match parts.stops.failure(slot) {
         Some(failure) => Some(failure.to_string()),
         None if parts.hindrances.is_store_damaged(slot) => Some("its store is damaged".into()),
         None if parts.repairs.is_damaged(slot) && is_unapplied => {
             Some("it cannot read entries of its log; restart the node, which cuts the log there".into())
+        }
+        None if needs_room && parts.log.admit_into_headroom(RECORD_BYTES).is_err() => {
+            Some("the node's log is full; free disk space, or see to the group that holds the log".into())
         }
         None => parts.hindrances.snapshot_failure(slot).filter(|_| raft.is_being_refounded()).map(Into::into),
     }
