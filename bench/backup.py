@@ -56,7 +56,7 @@ def measure(args, work):
     program, address = args.programs / "logdrive", f"127.0.0.1:{args.port}"
 
     def backup(name, *options):
-        return json.loads(output_of([program, "backup", work / name, "--addr", address, "--json", *options]))
+        return json.loads(output_of([program, "backup", args.to / name, "--addr", address, "--json", *options]))
 
     def latency(meanwhile):
         """The p99 in ms of writes at a fixed rate, while `meanwhile` is called again and again."""
@@ -70,19 +70,26 @@ def measure(args, work):
 
     def copy_all():
         pauses.append(backup("loaded", *(["--rate", args.copy_rate] if args.copy_rate else []))["longest_pause_ms"])
-        shutil.rmtree(work / "loaded")
+        shutil.rmtree(args.to / "loaded")
 
     wait_for("leaders", lambda: subprocess.run([program, "status", "--addr", address], capture_output=True).returncode == 0)
     fill(args.port, args.mib)
     disk = disk_speed(work / "probe", args.mib)
     print(f"{args.groups} groups, {args.mib} MiB in {args.store}; the disk writes {disk:.0f} MiB/s")
+    logs = backup("logs", "--rate", "0")
+    shutil.rmtree(args.to / "logs")
+    speed = logs["bytes"] / MIB / logs["seconds"]
+    print(f"backup without a rate limit, right after the writes: {speed:.0f} MiB/s ({speed / disk:.0%})")
+    output_of([program, "group", "snapshot", "all", "--addr", address, "--timeout-ms", "300000"])
     full = backup("backup", "--rate", "0")
     speed = full["bytes"] / MIB / full["seconds"]
-    print(f"backup without a rate limit: {speed:.0f} MiB/s ({speed / disk:.0%}); pause {full['longest_pause_ms']:.1f} ms")
+    print(f"backup without a rate limit, after snapshots: {speed:.0f} MiB/s ({speed / disk:.0%}); pause {full['longest_pause_ms']:.1f} ms")
     again = backup("backup")
     print(f"second backup: {again['bytes_copied']} bytes in {again['seconds']:.1f} s; pause {again['longest_pause_ms']:.1f} ms")
     pauses = []
-    usual, copying = latency(lambda: time.sleep(0.1)), latency(copy_all)
+    # The first round may still meet the snapshots that the fill has caused.
+    before, copying, after = (latency(meanwhile) for meanwhile in (lambda: time.sleep(0.1), copy_all, lambda: time.sleep(0.1)))
+    usual = min(before, after)
     print(f"p99 at {args.rate} writes/s: {usual:.2f} ms, and {copying:.2f} ms during backups ({copying / usual:.1f} times)")
     print(f"longest pause in {len(pauses)} backups under that load: {max(pauses):.1f} ms")
     return disk
@@ -94,7 +101,7 @@ def restore(args, work, disk):
         f"[[nodes]]\nid = 1\nclients = '127.0.0.1:{args.port}'\npeers = '127.0.0.1:{args.port + 1}'\n"
     )
     program, began = args.programs / "logdrive", time.monotonic()
-    mib = json.loads(output_of([program, "restore", "backup", "--config", "new.toml", "--json"], cwd=work))["bytes"] / MIB
+    mib = json.loads(output_of([program, "restore", args.to / "backup", "--config", "new.toml", "--json"], cwd=work))["bytes"] / MIB
     speed = mib / (time.monotonic() - began)
     with subprocess.Popen([program, "serve", "--config", "new.toml"], cwd=work, stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL) as node:
         try:
@@ -115,10 +122,11 @@ def main():
     parser.add_argument("--rate", default="2k", help="writes per second while the latency is measured")
     parser.add_argument("--copy-rate", help="rate limit of the backups meanwhile, instead of the default")
     parser.add_argument("--seconds", type=int, default=15, help="length of each measurement of the latency")
+    parser.add_argument("--to", default=".", help="where the backups go")
     parser.add_argument("--port", type=int, default=7401, help="first client port")
     args = parser.parse_args()
-    with tempfile.TemporaryDirectory(dir=".") as directory:
-        work = pathlib.Path(directory).resolve()
+    with tempfile.TemporaryDirectory(dir=".") as directory, tempfile.TemporaryDirectory(dir=args.to) as backups:
+        work, args.to = pathlib.Path(directory).resolve(), pathlib.Path(backups).resolve()
         options = f"dev --dir old --groups {args.groups} --store {args.store} --port {args.port} --disk-stall-ms 60000"
         with subprocess.Popen([args.programs / "logdrive", *options.split()], cwd=work, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as dev:
             try:

@@ -26,6 +26,8 @@ const BATCH_BYTES_MAX: u64 = 64 << 20;
 /// A larger batch syncs the whole file system once. That also waits for the writes of other programs.
 const SYNCS_MAX: usize = 64;
 const BUFFER_BYTES: usize = 64 << 10;
+/// The disk begins to write a file in pieces of this size, while the next ones are fetched.
+const WRITE_BACK_BYTES: u64 = 8 << 20;
 
 /// The cluster that a backup is taken of.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -220,6 +222,9 @@ impl Writer {
         let (owner, piece) = (output.owner, Piece { after, end, bytes: output.bytes, crc: output.crc });
         if self.intact.insert((owner, piece)) {
             output.is_kept = true;
+            if self.is_durable && piece.bytes >= BUFFER_BYTES as u64 {
+                output.begin_write_back();
+            }
             self.pieces.entry(owner).or_default().push(piece);
             self.batch.push((output.path.clone(), piece.name(owner)));
             self.batch_bytes += piece.bytes;
@@ -322,9 +327,18 @@ struct Output {
 impl Output {
     fn write(&mut self, bytes: &[u8]) -> Result<(), ArchiveError> {
         self.file.write_all(bytes).map_err(failed("write", &self.path))?;
+        if (self.bytes + bytes.len() as u64) / WRITE_BACK_BYTES > self.bytes / WRITE_BACK_BYTES {
+            self.begin_write_back();
+        }
         self.bytes += bytes.len() as u64;
         self.crc = crc32c::crc32c_append(self.crc, bytes);
         Ok(())
+    }
+
+    /// Leaves little to do for the sync, which would otherwise hold up the copy and everything else on that disk.
+    fn begin_write_back(&self) {
+        // It is only a hint.
+        let _ = rustix::fs::fadvise(self.file.get_ref(), 0, None, rustix::fs::Advice::DontNeed);
     }
 
     fn flush(&mut self) -> Result<(), ArchiveError> {
