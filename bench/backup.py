@@ -11,16 +11,18 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
+from typing import Any
 
 sys.dont_write_bytecode = True
-from local_cluster import output_of, wait_for
+from local_cluster import output_of, wait_for  # noqa: E402
 
 VALUE_BYTES = 4096
 BATCH_KEYS = 256
 MIB = 1 << 20
 
 
-def fill(port, mib):
+def fill(port: int, mib: int) -> None:
     """Writes values that do not compress."""
     links = {}
     for first in range(0, mib * MIB // VALUE_BYTES, BATCH_KEYS):
@@ -40,7 +42,7 @@ def fill(port, mib):
                     waiting.setdefault(int(reply.split(b":")[-1]) if reply.startswith(b"-MOVED") else to, []).append(key)
 
 
-def disk_speed(path, mib):
+def disk_speed(path: pathlib.Path, mib: int) -> float:
     """MiB/s of writing one file and syncing it."""
     block, began = os.urandom(MIB), time.monotonic()
     with open(path, "wb", buffering=0) as file:
@@ -52,13 +54,13 @@ def disk_speed(path, mib):
     return speed
 
 
-def measure(args, work):
+def measure(args: argparse.Namespace, work: pathlib.Path) -> float:
     program, address = args.programs / "logdrive", f"127.0.0.1:{args.port}"
 
-    def backup(name, *options):
+    def backup(name: str, *options: str) -> Any:
         return json.loads(output_of([program, "backup", args.to / name, "--addr", address, "--json", *options]))
 
-    def latency(meanwhile):
+    def latency(meanwhile: Callable[[], None]) -> float:
         """The p99 in ms of writes at a fixed rate, while `meanwhile` is called again and again."""
         options = f"run --on {address} --rate {args.rate} --seconds {args.seconds} --warmup 1 --no-probe --json load.json"
         command = [args.programs / "logdrive-bench", *options.split()]
@@ -66,9 +68,9 @@ def measure(args, work):
             while load.poll() is None:
                 meanwhile()
         assert load.returncode == 0, f"`logdrive-bench {options}` exited with {load.returncode}"
-        return json.loads((work / "load.json").read_text())["latency_us"]["p99"] / 1000
+        return float(json.loads((work / "load.json").read_text())["latency_us"]["p99"]) / 1000
 
-    def copy_all():
+    def copy_all() -> None:
         pauses.append(backup("loaded", *(["--rate", args.copy_rate] if args.copy_rate else []))["longest_pause_ms"])
         shutil.rmtree(args.to / "loaded")
 
@@ -86,7 +88,7 @@ def measure(args, work):
     print(f"backup without a rate limit, after snapshots: {speed:.0f} MiB/s ({speed / disk:.0%}); pause {full['longest_pause_ms']:.1f} ms")
     again = backup("backup")
     print(f"second backup: {again['bytes_copied']} bytes in {again['seconds']:.1f} s; pause {again['longest_pause_ms']:.1f} ms")
-    pauses = []
+    pauses: list[float] = []
     # The first round may still meet the snapshots that the fill has caused.
     before, copying, after = (latency(meanwhile) for meanwhile in (lambda: time.sleep(0.1), copy_all, lambda: time.sleep(0.1)))
     usual = min(before, after)
@@ -95,7 +97,7 @@ def measure(args, work):
     return disk
 
 
-def restore(args, work, disk):
+def restore(args: argparse.Namespace, work: pathlib.Path, disk: float) -> None:
     (work / "new.toml").write_text(
         f"cluster = 2\nnode = 1\ndirectory = 'new'\ngroups = {args.groups}\n[store]\nengine = '{args.store}'\n"
         f"[[nodes]]\nid = 1\nclients = '127.0.0.1:{args.port}'\npeers = '127.0.0.1:{args.port + 1}'\n"
@@ -113,7 +115,7 @@ def restore(args, work, disk):
     print(f"restore of one node: {speed:.0f} MiB/s ({speed / disk:.0%}); all groups have a leader after {total:.1f} s")
 
 
-def main():
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("programs", type=lambda path: pathlib.Path(path).resolve(), help="the directory with logdrive and logdrive-bench")
     parser.add_argument("--groups", type=int, default=1024, help="groups of the cluster")
