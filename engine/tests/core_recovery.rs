@@ -133,6 +133,21 @@ fn entry_that_fails_once_it_is_committed_by_force_can_be_given_up() {
 }
 
 #[test]
+fn full_snapshot_disk_is_reported_for_every_group_and_is_no_damage() {
+    let mut cluster = Cluster::new(Setup { groups: 12, level: LEVEL_WITH_LIMITS, ..Setup::default() });
+    cluster.elect();
+    cluster.settle();
+    lose(&mut cluster, &[2, 3]);
+    cluster.node(1).snapshots.set_capacity(0);
+    let done = run(&mut cluster, &options(&[2, 3]));
+    assert_eq!(outcome(&done), (vec![], (1..=12).collect()));
+    assert!(done.hindered.iter().all(|group| group.why.contains("free some space")), "{done:?}");
+    assert_eq!(cluster.core(1).status().damaged, 0);
+    cluster.node(1).snapshots.set_capacity(1 << 30);
+    assert_eq!(run(&mut cluster, &options(&[2, 3])).healthy.len(), 12);
+}
+
+#[test]
 fn second_recovery_starts_beyond_a_first_that_only_left_its_fence() {
     let mut cluster =
         Cluster::new(Setup { nodes: 5, groups: 1, level: LEVEL_WITH_LIMITS, ..Setup::default() });

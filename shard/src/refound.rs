@@ -15,6 +15,9 @@ use crate::state::recovering::Recovering;
 use crate::types::NUMBER_MAX;
 use crate::{Env, Group, Intent, LogEnd, Lost, Membership, Sink, SnapshotDecision, SnapshotMeta};
 
+/// No damage takes this many entries from a log.
+const FENCE_DISTANCE_MIN: u64 = 1 << 39;
+
 impl Group {
     /// Fences this member. Returns false if it has reached the floor's term in another way, or the floor is out of range.
     #[doc(hidden)]
@@ -39,6 +42,13 @@ impl Group {
     #[doc(hidden)]
     pub fn is_fenced_at(&self, floor: LogEnd) -> bool {
         self.term == floor.term && self.lost().log == Some(floor)
+    }
+
+    /// Whether its floor is a fence, and not the end of entries that its disk has lost. A fence is far beyond any log.
+    #[doc(hidden)]
+    pub fn is_fenced(&self) -> bool {
+        let fences = self.tail.last.0 + FENCE_DISTANCE_MIN..u64::MAX;
+        self.tail.last.0 > 0 && self.lost().log.is_some_and(|floor| fences.contains(&floor.index.0))
     }
 
     /// The terms of the log from the commit index on, each with the last index that has it.

@@ -68,6 +68,8 @@ fn no_leader(cluster: &Cluster) -> Option<Finding> {
     let (group, node) = group.unwrap_or((1, 1));
     let advice = if cluster.reports().any(|report| report.awaits_recovery) {
         "Recover the copies first."
+    } else if has_removed_voters(cluster) {
+        "Voters were removed by a recovery that has not finished: repeat `logdrive recover`."
     } else if timing::impossible(cluster).is_some() {
         "Correct the timing first."
     } else if cluster.reports().all(|report| missing_majority(report).is_some()) {
@@ -86,6 +88,13 @@ fn no_leader(cluster: &Cluster) -> Option<Finding> {
         evidence,
         next,
     )
+}
+
+/// Only a recovery removes a node that is still a voter.
+fn has_removed_voters(cluster: &Cluster) -> bool {
+    let mut voters =
+        cluster.reports().flat_map(|report| &report.groups.voter_sets).flat_map(|set| &set.voters);
+    voters.any(|voter| cluster.nodes.iter().all(|node| node.node != *voter))
 }
 
 /// Explains why a node cannot win an election, if it reaches too few voters.

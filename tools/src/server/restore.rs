@@ -64,6 +64,7 @@ pub(super) fn run(
     }
     say(format_args!(
         "node {node} of cluster {cluster} {} restored from backup {} of cluster {}, taken {}: {}, {}\n\
+         before it serves, it writes new snapshots of about that size, so keep that much free besides the reserve\n\
          restore the other nodes from the same backup, and start this one with `logdrive serve --config {}`",
         if restored.was_done { "was already" } else { "is" },
         backup.number,

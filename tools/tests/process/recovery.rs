@@ -57,7 +57,11 @@ fn recover(cluster: &Cluster, options: &str, code: i32) -> Value {
     let output = retry("the survivors to agree", || {
         let output = logdrive(&words(line.trim_end()));
         let said = text(&output.stderr);
-        if said.contains("reaches it") || said.contains("has no contact") { Err(said) } else { Ok(output) }
+        if said.contains("reports that it runs") || said.contains("has no contact") {
+            Err(said)
+        } else {
+            Ok(output)
+        }
     });
     assert_eq!(output.status.code(), Some(code), "{}{}", text(&output.stdout), text(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()

@@ -364,7 +364,7 @@ pub(super) fn count_roles<D: Disk>(
         }
         status.leaderless += u32::from(!heard.contains(&group.leader()));
         status.damaged += u32::from(
-            (group.lost().is_any() && !group.membership().is_empty())
+            (group.lost().is_any() && !group.membership().is_empty() && !group.is_fenced())
                 || parts.repairs.is_damaged(slot)
                 || parts.hindrances.is_store_damaged(slot),
         );

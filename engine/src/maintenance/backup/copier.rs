@@ -145,6 +145,7 @@ impl<'a> Copier<'a> {
                 self.renew(transport);
             }
             if transport.now() >= self.checkpoint_at {
+                self.jobs.values_mut().try_for_each(|job| job.end_long_run(&mut self.writer))?;
                 self.writer.checkpoint()?;
                 self.checkpoint_at = transport.now().after(CHECKPOINT_INTERVAL);
             }

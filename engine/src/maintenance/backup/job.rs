@@ -18,6 +18,8 @@ use crate::wire::maintenance::{Question, decode};
 
 /// A run of entries ends at this size, so that an interrupted backup keeps it.
 const RUN_BYTES_MAX: u64 = 64 << 20;
+/// A shorter one is not worth a file of its own at a checkpoint.
+const RUN_BYTES_MIN: u64 = 1 << 20;
 /// A stored chain is given up for a new snapshot once its entries exceed twice its snapshot by this much. It bounds a restore's replay.
 const CHAIN_SLACK_BYTES: u64 = 64 << 20;
 /// How often a group may start again because its entries were discarded before they were copied.
@@ -279,6 +281,12 @@ impl Job {
             self.pieces.push(writer.end_entries(run)?);
         }
         Ok(())
+    }
+
+    pub(super) fn end_long_run(&mut self, writer: &mut Writer) -> Result<(), ArchiveError> {
+        let is_long =
+            matches!(&self.stage, Stage::Log { run: Some(run), .. } if run.bytes() >= RUN_BYTES_MIN);
+        if is_long { self.end_run(writer) } else { Ok(()) }
     }
 
     /// Reads no replica on this node.

@@ -190,7 +190,9 @@ impl<'a> Run<'a> {
     }
 
     fn exclude_lost(&mut self) -> Result<(), RecoverError> {
-        (self.options.on_step)("removing the lost nodes");
+        if !self.options.lost.is_empty() {
+            (self.options.on_step)("removing the lost nodes");
+        }
         self.nodes.iter().try_for_each(|&node| {
             let excluded = self.transport.exclude(node, &self.options.lost, PATIENCE);
             excluded.map_err(|error| RecoverError::Unreachable { node, error })
@@ -212,14 +214,15 @@ impl<'a> Run<'a> {
     }
 
     /// Waits until every group with a survivor has committed an entry, or none has for a while. Refoundings and loads are waited for,
-    /// unless they are hindered for longer than the patience.
+    /// unless one is hindered and none finishes within the patience.
     fn await_commits(&mut self) -> Result<Census, RecoverError> {
         (self.options.on_step)("waiting for each group to commit an entry");
         let mut probes = BTreeMap::<(Place, u64), Position>::new();
         let began = self.transport.now();
         let (mut progress_at, mut unhindered_at, mut reported_at) = (began, began, began);
+        let mut busy_before = 0;
         loop {
-            let (census, now) = (self.census()?, self.transport.now());
+            let (mut census, now) = (self.census()?, self.transport.now());
             let mut open = BTreeMap::<Place, Vec<u64>>::new();
             let (mut is_waiting, mut busy) = (false, Vec::new());
             for (key, survivors) in &census.groups {
@@ -237,7 +240,7 @@ impl<'a> Run<'a> {
                 }
                 for survivor in survivors.iter().filter(|survivor| survivor.number().is_some()) {
                     is_waiting = true;
-                    if survivor.refounds_at().is_some() || survivor.report.is_loading {
+                    if survivor.is_busy() {
                         busy.push((key.0, survivor));
                     }
                     if probe_of(survivor).is_none() {
@@ -245,22 +248,30 @@ impl<'a> Run<'a> {
                     }
                 }
             }
-            if busy.is_empty() || busy.iter().any(|(_, survivor)| survivor.report.hindrance.is_none()) {
+            // A failed snapshot pauses the others on its core, so those may wait without a hindrance of their own.
+            let why = busy.iter().find_map(|(_, survivor)| survivor.report.hindrance.clone());
+            if why.is_none() || std::mem::replace(&mut busy_before, busy.len()) != busy.len() {
                 unhindered_at = now;
             }
-            if let Some((group, survivor)) =
-                busy.first().filter(|_| now.since(unhindered_at) < self.options.patience)
-            {
+            let is_patient = now.since(unhindered_at) < self.options.patience;
+            if let Some((group, survivor)) = busy.first().filter(|_| is_patient) {
                 progress_at = now;
                 if now.since(reported_at) >= REPORT_INTERVAL {
                     let (count, node) = (busy.len(), survivor.node());
+                    let cause =
+                        why.as_ref().map_or_else(String::new, |why| format!(". One of them fails: {why}"));
                     (self.options.on_step)(&format!(
-                        "replicas that still apply their logs, or write or load a snapshot: {count}, such as group {group} on node {node}"
+                        "replicas that still apply their logs, or write or load a snapshot: {count}, such as group {group} on node {node}{cause}"
                     ));
                     reported_at = now;
                 }
             }
             if !is_waiting || now.since(progress_at) >= self.election * ELECTIONS_AWAITED {
+                let unfinished = census.groups.values_mut().flatten().filter(|survivor| survivor.is_busy());
+                for survivor in unfinished.filter(|survivor| survivor.report.hindrance.is_none()) {
+                    survivor.report.hindrance =
+                        why.as_ref().map(|why| format!("it waits for another group: {why}"));
+                }
                 return Ok(census);
             }
             let questions: Vec<_> =

@@ -60,6 +60,11 @@ impl Survivor {
         entry.index <= self.commit().index || run.is_some_and(|run| run.0 == entry.term.0)
     }
 
+    /// Whether it is on its way to a new state, which may take long.
+    pub(super) fn is_busy(&self) -> bool {
+        self.refounds_at().is_some() || self.report.is_loading
+    }
+
     /// The highest index that it knows any history to have used. Its floor may be the start of an earlier recovery.
     pub(super) fn highest_index(&self) -> LogIndex {
         let floor = self.report.floor.map(|floor| floor.1).filter(|index| *index < u64::MAX);

@@ -122,7 +122,7 @@ pub enum RecoverError {
     NoSurvivors,
     /// A node that was named as lost is running.
     #[error(
-        "node {node} is named as lost, but node {heard_by} reaches it: leave it out, or stop it for good and try again"
+        "node {node} is named as lost, but node {heard_by} reports that it runs: leave it out, or stop it for good and try again"
     )]
     StillAnswers {
         /// The node.

@@ -1,7 +1,7 @@
 //! Writing one group of a backup into a core's directories.
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 
 use logdrive_shard::{HardState, Intent, LogEnd, LogIndex, Lost, Membership, NodeId, RESTORED_SPLIT};
@@ -48,6 +48,10 @@ impl CoreWriter<'_> {
         let failed = |error| match error {
             AppendError::PayloadTooLarge { bytes, limit } => {
                 RestoreError::EntryTooLarge { group: replica.group, bytes, limit }
+            }
+            // The log's budget was raised to fit, so its figures would only confuse.
+            AppendError::OutOfSpace { .. } => {
+                RestoreError::Write { path: log_dir.clone(), error: ErrorKind::StorageFull.into() }
             }
             error => cannot_write(log_dir, error),
         };

@@ -59,13 +59,18 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let lost = Vec::from_iter(BTreeSet::from_iter(args.lost.iter().copied()));
     let mut cluster = args.common.cluster()?;
     check_level(&mut cluster, &args.common.addr)?;
+    for node in lost.iter().filter(|node| cluster.nodes().iter().all(|known| known.node != **node)) {
+        output::note(format_args!(
+            "node {node} is not in the cluster: it was removed already, or never existed"
+        ));
+    }
     let before = Rc::new(Survey::take(&mut cluster, &lost).map_err(|error| failure(&error, UNCHANGED))?);
     let mut options = RecoverOptions::new(&lost.iter().copied().map(NodeId).collect::<Vec<_>>());
     options.discard_lost_groups = args.empty_lost_slots;
     options.give_up = args.give_up.iter().copied().map(GroupId).collect();
     let slots = before.clone();
     options.split_argument = Box::new(move |parent, child, crc| slots.cut(parent.0, child.0, crc));
-    options.on_step = Box::new(|step| output::note(step));
+    options.on_step = Box::new(|step| output::note(printable(step)));
 
     let mut transport = ClientPorts::open(&args.common)?;
     let planned = plan_recovery(&mut transport, &options).map_err(|error| failure(&error, UNCHANGED))?;
@@ -89,7 +94,9 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let recovered = recover(&mut transport, &options, &planned).map_err(|error| failure(&error, REPEAT))?;
     let after = Survey::take(&mut cluster, &lost).map_err(|error| failure(&error, REPEAT))?;
     let done = Plan::new(&lost, &recovered, &after);
-    output::note("waiting for the other survivors and the catalog");
+    output::note(
+        "the recovered groups serve again; waiting until the other survivors have them, and the catalog lists them",
+    );
     let replicas = mend_catalog(
         &args.common,
         &mut cluster,
@@ -130,6 +137,9 @@ fn confirm(plan: Option<&String>) -> bool {
 }
 
 fn conclusion(done: &Plan, down: u64, replicas: u8) -> String {
+    if done.lost.is_empty() && done.groups.is_empty() && done.hindered.is_empty() && done.lost_slots() == 0 {
+        return "\nthere was nothing to recover\n".to_owned();
+    }
     let mut text = format!("\nrecovered {}\n", count(done.groups.len() as u64, "group"));
     if down > 0 {
         text += &format!(

@@ -60,7 +60,7 @@ pub(in crate::core) fn not_leader<D: Disk>(parts: &Parts<D>, rafts: &[Group], sl
             return error;
         }
         let group = &rafts[slot as usize];
-        if group.lost().is_any() && !group.membership().is_empty() {
+        if group.lost().is_any() && !group.membership().is_empty() && !group.is_fenced() {
             return Error::GroupCorrupt;
         }
     }
