@@ -149,6 +149,10 @@ pub trait DiskMachine: Send + Sync + 'static {
     fn is_commit_due(&self, _group: &Self::Group) -> bool {
         false
     }
+    /// See [`StateMachine::feeds_replies`](super::StateMachine::feeds_replies). Runs on a core.
+    fn feeds_replies(&self) -> bool {
+        false
+    }
     /// Whether an entry may cost far more than its length. One `apply` gets only a few of those. Runs on a core.
     fn is_costly(&self, _payload: &[u8]) -> bool {
         false

@@ -1,6 +1,7 @@
 //! The contract between logdrive and a state machine. Programs use these items as `logdrive::api`.
 //!
-//! - [`StateMachine`] keeps its state in memory, and [`PerGroup`] builds one from the state of a single small group.
+//! - Start with [`GroupState`]: the state of one group in memory, in four methods. [`PerGroup`] makes a machine of it.
+//! - [`StateMachine`] keeps the state of all groups of a core in memory.
 //! - [`DiskMachine`] keeps its state on disk, and [`stream_checkpoint`] turns a store's files into a snapshot.
 //! - [`GroupClock`] is the time of a group whose state depends on it.
 //!
@@ -17,6 +18,7 @@ mod per_group;
 pub mod prefetch;
 mod shortage;
 mod snapshot;
+mod stamp;
 
 pub use checkpoint::{CheckpointLoader, stream_checkpoint};
 pub use clock::GroupClock;
@@ -27,6 +29,9 @@ pub use machine::{COSTLY_PER_CALL_MAX, clear_replies};
 pub use per_group::{GroupState, PerGroup};
 pub use shortage::Shortage;
 pub use snapshot::{BadSnapshot, BytesLoading, BytesView, exactly};
+pub use stamp::{Stamp, split_time};
+#[doc(hidden)]
+pub use stamp::{is_time_entry, write_time};
 
 /// The first feature level whose entries carry limits on the work and memory that applying them takes.
 #[doc(hidden)]

@@ -1,11 +1,11 @@
 //! The replicated state machine that an embedding program implements.
 
-use logdrive_shard::{GroupId, LogIndex};
+use logdrive_shard::{GroupId, LogIndex, Term};
 
 use super::{BadSnapshot, Shortage};
 use crate::prefetch::prefetch_allocation;
 
-/// One committed entry.
+/// One committed entry. [`Replies::term`] has its term.
 #[derive(Clone, Copy, Debug)]
 pub struct ApplyEntry<'a> {
     /// The group's dense slot on this core, from [`StateMachine::open`] or [`StateMachine::add_group`].
@@ -25,6 +25,8 @@ pub struct Replies {
     ends: Vec<usize>,
     /// Work charged in addition to the replies.
     work_bytes: u64,
+    /// The position of the first entry of each run with one term.
+    terms: Vec<(usize, Term)>,
 }
 
 impl Replies {
@@ -38,6 +40,28 @@ impl Replies {
     pub fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         write(&mut self.bytes);
         self.ends.push(self.bytes.len());
+    }
+
+    /// The term of the entry that gets the next reply. Like its index, it is the same on every replica.
+    #[inline]
+    pub fn term(&self) -> Term {
+        self.term_at(self.len())
+    }
+
+    /// The term of entry `n`; 0 if none was set.
+    #[inline]
+    pub fn term_at(&self, n: usize) -> Term {
+        let runs = self.terms.partition_point(|run| run.0 <= n);
+        runs.checked_sub(1).map_or(Term(0), |run| self.terms[run].1)
+    }
+
+    /// Sets the term of the entries from `n` on, in ascending order of `n`. The engine does this, and so may a test, or a machine
+    /// that passes entries on to another.
+    #[inline]
+    pub fn set_term(&mut self, n: usize, term: Term) {
+        if self.terms.last().is_none_or(|run| run.1 != term) {
+            self.terms.push((n, term));
+        }
     }
 
     /// Accounts for bytes copied or built in addition to the payload and the reply, so that the turn ends
@@ -93,6 +117,7 @@ impl Replies {
     pub fn clear(&mut self) {
         clear_replies(&mut self.bytes);
         self.ends.clear();
+        self.terms.clear();
         self.work_bytes = 0;
     }
 }
@@ -231,8 +256,8 @@ pub trait StateMachine: 'static {
     /// Replaces the group's state with the fully loaded one. On error, the group keeps its current state.
     fn finish_load(&mut self, slot: u32, loading: Self::Loading) -> Result<(), BadSnapshot>;
 
-    /// The offset in a payload where the leader writes the timestamp (8 bytes, little-endian). Such payloads
-    /// are refused below feature level 2.
+    /// The offset in a payload where the leader writes the timestamp (8 bytes, little-endian). With the payload's length, the leader
+    /// appends it, and [`split_time`](super::split_time) takes it off again. Such payloads are refused below feature level 2.
     fn time_at(&self, _payload: &[u8]) -> Option<usize> {
         None
     }
@@ -267,6 +292,11 @@ pub trait StateMachine: 'static {
     /// Does a few tens of microseconds of background work, such as freeing memory. Returns true if more
     /// remains. Called at the end of each turn.
     fn tidy(&mut self) -> bool {
+        false
+    }
+
+    /// Whether change feeds deliver each write with its reply. The engine then keeps the replies as long as their entries.
+    fn feeds_replies(&self) -> bool {
         false
     }
 

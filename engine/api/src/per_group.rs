@@ -1,11 +1,26 @@
 //! Builds a state machine from the state of one small group.
 
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
 use logdrive_shard::GroupId;
 
-use super::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, Replies, StateMachine};
+use super::stamp::{CORRECTION_ENTRY, TIME_ENTRY, advance_clock, is_time_entry, load_clock, save_clock};
+use super::{
+    ApplyEntry, BadSnapshot, BytesLoading, BytesView, GroupClock, Replies, Stamp, StateMachine, split_time,
+};
 
 /// The state of one group, small enough (a few kilobytes) to copy for every snapshot or digest. [`PerGroup`]
 /// turns it into a [`StateMachine`].
+///
+/// It needs `apply`, `query`, `save` and `load`. The rest is optional:
+///
+/// | part | items |
+/// |---|---|
+/// | terms | `advance` |
+/// | time | `USES_TIME`, `advance`, `next_expiry` |
+/// | splits | `SPLITS`, `accepts_split`, `split`, `entry_moved`, `query_moved` |
+/// | replies in change feeds | `FEEDS_REPLIES` |
 pub trait GroupState: Default + 'static {
     /// The expected maximum output of [`save`](GroupState::save). A larger state is still saved and loaded, because its entries were
     /// acknowledged, but its snapshots log a warning. To bound the state, have `apply` refuse to grow it.
@@ -13,6 +28,13 @@ pub trait GroupState: Default + 'static {
 
     /// Whether the state implements `split`, `entry_moved` and `query_moved`.
     const SPLITS: bool = false;
+
+    /// Whether entries carry the time for [`advance`](GroupState::advance). Payloads need no room for it. Switch it on with all
+    /// nodes stopped, and never off again.
+    const USES_TIME: bool = false;
+
+    /// See [`StateMachine::feeds_replies`].
+    const FEEDS_REPLIES: bool = false;
 
     /// Applies an entry and appends the reply. The result must depend only on the entries.
     fn apply(&mut self, entry: &ApplyEntry<'_>, reply: &mut Vec<u8>);
@@ -24,6 +46,15 @@ pub trait GroupState: Default + 'static {
     /// Restores a saved state. The bytes are untrusted, so validate them; [`exactly`](super::exactly) helps
     /// with fixed sizes.
     fn load(bytes: &[u8]) -> Result<Self, BadSnapshot>;
+
+    /// Called before each `apply`, with the entry's term and time. Keep what `apply` needs of them, and drop what has expired.
+    fn advance(&mut self, _stamp: Stamp) {}
+
+    /// The earliest time at which `advance` would drop something. From then on, it is called without an `apply` before any
+    /// linearizable read, and within about a second otherwise.
+    fn next_expiry(&self) -> Option<u64> {
+        None
+    }
 
     /// See [`StateMachine::state_bytes`]. The default ignores memory on the heap.
     fn state_bytes(&self) -> u64 {
@@ -55,6 +86,9 @@ pub trait GroupState: Default + 'static {
 #[derive(Clone, Debug, Default)]
 pub struct PerGroup<S> {
     groups: Vec<S>,
+    /// By slot, if the states use the time: the clock, and the time of day of the next expiry.
+    times: Vec<(GroupClock, Option<u64>)>,
+    expiries: BTreeSet<(u64, u32)>,
     /// The size of the last state that was reported as too large. The next warning comes at twice that.
     warned_bytes: usize,
 }
@@ -68,9 +102,36 @@ impl<S> PerGroup<S> {
 
 impl<S: GroupState> PerGroup<S> {
     fn saved(&self, slot: u32) -> Vec<u8> {
+        self.saved_with_clock_of(slot, &self.groups[slot as usize])
+    }
+
+    fn saved_with_clock_of(&self, slot: u32, state: &S) -> Vec<u8> {
         let mut bytes = Vec::new();
-        self.groups[slot as usize].save(&mut bytes);
+        state.save(&mut bytes);
+        if S::USES_TIME {
+            save_clock(self.clock(slot), &mut bytes);
+        }
         bytes
+    }
+
+    fn clock(&self, slot: u32) -> GroupClock {
+        self.times.get(slot as usize).map(|time| time.0).unwrap_or_default()
+    }
+
+    /// Stores a group's clock and its next expiry, after its state has changed.
+    fn note_time(&mut self, slot: u32, clock: GroupClock) {
+        if !S::USES_TIME {
+            return;
+        }
+        // An expiry that `advance` has passed and kept would otherwise be due for ever.
+        let expiry = self.groups[slot as usize].next_expiry().filter(|expiry| *expiry > clock.now());
+        let expiry = expiry.map(|expiry| clock.time_of_day_at(expiry));
+        self.times.resize(self.groups.len(), Default::default());
+        let (_, before) = std::mem::replace(&mut self.times[slot as usize], (clock, expiry));
+        if before != expiry {
+            before.map(|before| self.expiries.remove(&(before, slot)));
+            self.expiries.extend(expiry.map(|expiry| (expiry, slot)));
+        }
     }
 }
 
@@ -79,18 +140,29 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
     type Loading = BytesLoading;
 
     fn open(&mut self, groups: &[GroupId]) {
-        self.groups.clear();
+        *self = PerGroup::default();
         self.groups.resize_with(groups.len(), S::default);
     }
 
     fn forget(&mut self, slot: u32) {
         self.groups[slot as usize] = S::default();
+        self.note_time(slot, GroupClock::default());
     }
 
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
         for entry in entries {
+            let mut clock = if S::USES_TIME { self.clock(entry.slot) } else { GroupClock::default() };
+            let command =
+                if S::USES_TIME { advance_clock(&mut clock, entry.payload) } else { Some(entry.payload) };
             let group = &mut self.groups[entry.slot as usize];
-            replies.push_with(|reply| group.apply(entry, reply));
+            group.advance(Stamp::new(replies.term(), clock.now()));
+            match command {
+                Some(payload) => {
+                    replies.push_with(|reply| group.apply(&ApplyEntry { payload, ..*entry }, reply))
+                }
+                None => replies.push(&[]),
+            }
+            self.note_time(entry.slot, clock);
         }
     }
 
@@ -134,8 +206,42 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
     }
 
     fn finish_load(&mut self, slot: u32, loading: BytesLoading) -> Result<(), BadSnapshot> {
-        self.groups[slot as usize] = S::load(loading.bytes())?;
+        let saved = loading.bytes();
+        let (state, clock) = if S::USES_TIME { load_clock(saved) } else { (saved, GroupClock::default()) };
+        self.groups[slot as usize] = S::load(state)?;
+        self.note_time(slot, clock);
         Ok(())
+    }
+
+    fn time_at(&self, payload: &[u8]) -> Option<usize> {
+        S::USES_TIME.then_some(payload.len())
+    }
+
+    fn time_entry(&self) -> &[u8] {
+        if S::USES_TIME { TIME_ENTRY } else { &[] }
+    }
+
+    fn correction_entry(&self) -> &[u8] {
+        if S::USES_TIME { CORRECTION_ENTRY } else { &[] }
+    }
+
+    fn applied_time(&self, slot: u32) -> u64 {
+        self.clock(slot).time_of_day()
+    }
+
+    fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
+        self.query(slot, request, reply);
+        S::USES_TIME
+            && self.times.get(slot as usize).and_then(|time| time.1).is_some_and(|expiry| expiry <= time)
+    }
+
+    fn next_end(&self, behind: Option<(u64, u32)>) -> Option<(u64, u32)> {
+        let after = (behind.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        if S::USES_TIME { self.expiries.range(after).next().copied() } else { None }
+    }
+
+    fn feeds_replies(&self) -> bool {
+        S::FEEDS_REPLIES
     }
 
     fn state_bytes(&self, slot: u32) -> u64 {
@@ -159,13 +265,18 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
     }
 
     fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
-        let mut bytes = Vec::new();
-        self.groups[slot as usize].split(child, argument)?.save(&mut bytes);
-        Some(bytes)
+        let part = self.groups[slot as usize].split(child, argument)?;
+        self.note_time(slot, self.clock(slot));
+        Some(self.saved_with_clock_of(slot, &part))
     }
 
     fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
-        self.groups[slot as usize].entry_moved(payload)
+        match split_time(payload) {
+            (command, Some(_)) if S::USES_TIME && is_time_entry(command) => None,
+            (command, _) => {
+                self.groups[slot as usize].entry_moved(if S::USES_TIME { command } else { payload })
+            }
+        }
     }
 
     fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {

@@ -88,6 +88,9 @@ macro_rules! forward_plain_methods {
         fn next_end(&self, behind: Option<(u64, u32)>) -> Option<(u64, u32)> {
             self.0.next_end(behind)
         }
+        fn feeds_replies(&self) -> bool {
+            self.0.feeds_replies()
+        }
         fn tidy(&mut self) -> bool {
             self.0.tidy()
         }

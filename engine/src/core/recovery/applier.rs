@@ -117,6 +117,7 @@ impl<M: StateMachine> Applier<M> {
             EntryKind::Empty => return,
         };
         self.bytes.extend_from_slice(payload);
+        self.replies.set_term(self.entries.len(), entry.term);
         self.entries.push((slot, index, self.bytes.len()));
         self.costly += u32::from(self.machine.costly().is_some_and(|is_costly| is_costly(payload)));
         let is_full = self.bytes.len() + self.entries.len() * ENTRY_BYTES >= CALL_BYTES;

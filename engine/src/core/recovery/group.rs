@@ -22,7 +22,7 @@ use crate::wire::groups::GroupOrigin;
 pub(crate) struct TailEntry {
     pub(crate) kind: EntryKind,
     pub(crate) payload: Box<[u8]>,
-    term: Term,
+    pub(crate) term: Term,
 }
 
 /// What recovery knows about a group so far.

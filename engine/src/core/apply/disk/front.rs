@@ -97,6 +97,9 @@ impl StateMachine for DiskFront {
         let after = (behind.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
         self.known.borrow().expiries.range(after).next().copied()
     }
+    fn feeds_replies(&self) -> bool {
+        self.store.machine().feeds_replies()
+    }
     fn may_grow(&self, payload: &[u8]) -> bool {
         self.store.machine().may_grow(payload)
     }

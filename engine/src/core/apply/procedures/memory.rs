@@ -127,6 +127,8 @@ fn apply_ranges<D: Disk, M: StateMachine>(
                 }
                 EntryKind::Empty => continue,
             };
+            let term = host.rafts[slot as usize].term_at(LogIndex(index)).unwrap_or_default();
+            scratch.replies.set_term(entries.len(), term);
             entries.push(ApplyEntry { slot, group, index: LogIndex(index), payload });
         }
     }

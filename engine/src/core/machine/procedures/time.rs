@@ -13,6 +13,7 @@
 //!
 //! The clock is an input: `Core::set_clock`. `clock_steps.rs` handles one that jumps.
 
+use logdrive_api::write_time;
 use logdrive_shard::{Group, LogIndex, Moment, NodeId};
 use logdrive_wal::Disk;
 
@@ -57,14 +58,14 @@ pub(in crate::core) fn propose_with_time<D: Disk, M: StateMachine>(
     port: PortId,
     token: u64,
     slot: Slot,
-    (kind, entry): (EntryKind, &mut [u8]),
+    (kind, entry): (EntryKind, &mut Vec<u8>),
     place: usize,
 ) {
     // A non-leader refuses the proposal anyway.
     let leads = host.rafts.get(slot.0 as usize).is_some_and(|group| group.is_leader());
     match if leads { time_to_write(&host.parts, &host.rafts, &host.clocks, slot.0) } else { Ok(0) } {
         Ok(time) => {
-            entry[place..place + 8].copy_from_slice(&time.to_le_bytes());
+            write_time(entry, place, time);
             propose_or_refuse(host, states, port, token, slot, (kind, entry));
         }
         Err(error) => refuse(&mut host.parts.requests, &mut host.parts.counters, port, token, error),
@@ -111,7 +112,7 @@ pub(super) fn append_stamped<D: Disk, M: StateMachine>(
     time: u64,
 ) -> Result<(LogIndex, u64), Error> {
     let place = machine.time_at(&entry).expect("a time entry has a field for the time");
-    entry[place..place + 8].copy_from_slice(&time.to_le_bytes());
+    write_time(&mut entry, place, time);
     let (index, term) =
         append_if(host, machine, Slot(slot), (EntryKind::Payload, &entry), |host, slot, bytes| {
             admit_for_reads(&host.parts, &host.rafts, slot, bytes)

@@ -196,7 +196,10 @@ fn entry_task<D: Disk, M: StateMachine>(
             }
         }
     }
-    batch.term = host.rafts[slot as usize].term_at(last).expect("unapplied entries are in the log");
+    for (n, index) in (first.0..=last.0).enumerate() {
+        let term = host.rafts[slot as usize].term_at(LogIndex(index));
+        batch.payloads.set_term(n, term.expect("unapplied entries are in the log"));
+    }
     batch.founding = (first == LogIndex(1)).then(|| applied_membership_bytes(&states.snapshots, slot));
     Some(Task::Apply(batch))
 }

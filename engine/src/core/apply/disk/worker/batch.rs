@@ -1,6 +1,6 @@
 //! The entries that a job applies, and what it reports of its group.
 
-use logdrive_shard::{LogIndex, Term};
+use logdrive_shard::LogIndex;
 
 use crate::api::{Error, Replies};
 use crate::core::machine::crash_marker::Care;
@@ -10,9 +10,8 @@ use crate::wire::EntryKind;
 #[derive(Default)]
 pub(crate) struct Batch {
     pub(crate) kinds: Vec<EntryKind>,
+    /// With their terms.
     pub(crate) payloads: Replies,
-    /// The term of the last entry.
-    pub(crate) term: Term,
     /// Their approximate size in the log.
     pub(crate) bytes: u64,
     /// With a group's first entry: the configuration before it, empty if unknown.

@@ -160,6 +160,7 @@ impl Replica {
                 }
                 EntryKind::Empty => None,
             };
+            batch.replies.set_term(entries.len(), batch.payloads.term_at(n));
             entries.extend(command.map(|payload| ApplyEntry { slot, group: id.group, index, payload }));
         }
         let mut replies = std::mem::take(&mut batch.replies);
@@ -187,7 +188,11 @@ impl Replica {
             batch.results.extend(entries.iter().map(|entry| (entry.index.0, Ok(entry.index))));
             batch.replies = replies;
         }
-        records.push(id.head(applied.plus(batch.kinds.len() as u64), batch.term, self.sessions.changes));
+        records.push(id.head(
+            applied.plus(batch.kinds.len() as u64),
+            batch.payloads.term(),
+            self.sessions.changes,
+        ));
         Ok(records)
     }
 

@@ -188,6 +188,9 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     fn shortage(&self) -> Option<crate::api::Shortage> {
         self.0.shortage()
     }
+    fn feeds_replies(&self) -> bool {
+        self.0.feeds_replies()
+    }
     fn is_costly(&self, payload: &[u8]) -> bool {
         self.0.is_costly(payload)
     }
