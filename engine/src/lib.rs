@@ -3,12 +3,13 @@
 //!
 //! # Embedding the engine
 //!
-//! Implement [`api::StateMachine`] (or use [`kv::KvMachine`]), fill in [`runtime::NodeSettings`], and call
+//! Implement [`api::GroupState`] or [`api::StateMachine`] (or use [`kv::KvMachine`]), fill in [`runtime::NodeSettings`], and call
 //! [`runtime::Engine::start`]. Then, from any thread and under any async runtime:
 //!
 //! 1. [`runtime::Engine::client`] returns a client of a group. [`runtime::GroupClient::propose_by`] takes a
 //!    payload to the leader and returns its index and the state machine's reply.
-//!    [`runtime::GroupClient::read_by`] queries the state machine under an [`api::ReadPolicy`].
+//!    [`runtime::GroupClient::read_by`] queries the state machine under an [`api::ReadPolicy`], and an [`api::Pipeline`] keeps
+//!    many writes in order.
 //! 2. [`runtime::Engine::group`] returns a handle to this node's replica. [`runtime::Group::changes`] follows
 //!    its writes. [`runtime::Group::propose`] makes a single attempt, and [`api::Error::retry`] says whether
 //!    and where to retry.

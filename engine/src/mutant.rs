@@ -175,3 +175,11 @@ pub(crate) const RECOVERS_FROM_NEWEST: Mutant = Mutant("recovers_from_newest");
 pub(crate) const RECOVERS_UNCUT: Mutant = Mutant("recovers_uncut");
 /// Recovery fences only the survivor that it continues from.
 pub(crate) const FENCES_ONE: Mutant = Mutant("fences_one");
+/// A write that is bound to a term is appended in any.
+pub(crate) const FENCE_IGNORED: Mutant = Mutant("fence_ignored");
+/// A leader is reported as ready before it has applied the entries of earlier terms.
+pub(crate) const READY_WHEN_ELECTED: Mutant = Mutant("ready_when_elected");
+/// A replica's staleness counts from when its leader's confirmation arrived.
+pub(crate) const AGE_FROM_CONFIRMATION: Mutant = Mutant("age_from_confirmation");
+/// After loading a state, a replica takes all earlier entries for executed.
+pub(crate) const FEED_GUESSES: Mutant = Mutant("feed_guesses");

@@ -73,6 +73,12 @@ pub enum Refused {
         /// Its index.
         index: LogIndex,
     },
+    /// The change would break a [pledged](crate::Group::pledge_lease) lease.
+    #[error("the leader has pledged a lease: retry when that has ended")]
+    Pledged {
+        /// Its end.
+        until: crate::Moment,
+    },
     /// A new leader does not yet know whether its predecessor's change is committed. Retry shortly.
     #[error("the leader has not committed an entry of its term yet: try again")]
     NotCommittedInTerm,

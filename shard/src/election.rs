@@ -92,6 +92,10 @@ impl Group {
     }
 
     pub(crate) fn request_votes<S: Sink>(&mut self, env: &mut Env<'_, S>, pre_vote: bool, transfer: bool) {
+        if env.now < self.pledged_until() {
+            // A request would release its former followers from their promises.
+            return;
+        }
         let term = if pre_vote { Term(self.term.0 + 1) } else { self.term };
         let (last_index, last_term) = (self.tail.last, self.tail.run_term);
         // Earlier requests failed, perhaps because this node was removed without being notified. Ask every

@@ -303,6 +303,13 @@ impl Group {
         self.tail.term_at(&self.cold.older_runs, index)
     }
 
+    /// The index of the first entry of the log's last term. On a leader, that is its no-op.
+    #[doc(hidden)]
+    #[inline]
+    pub fn last_term_start(&self) -> LogIndex {
+        self.tail.run_first
+    }
+
     /// The state to persist. Its commit index is capped at the durable index, so it never points past the
     /// recovered log.
     pub fn hard_state(&self) -> HardState {

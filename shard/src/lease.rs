@@ -47,12 +47,18 @@
 //!
 //! `now` must be read after the read arrives, from a clock that keeps running while the process is paused.
 //! Otherwise a lease that expired during a pause could serve a later read.
+//!
+//! # Pledges
+//!
+//! The argument lets a leader end its lease early. [`Group::pledge_lease`] gives that up: until the end that it returns, this member
+//! orders no campaign, requests no vote and grants none, even after stepping down. It also keeps its voters, and begins no split or
+//! removal. So its followers stay bound.
 
 use std::time::Duration;
 
 use crate::quorum::PeerSet;
 use crate::role::Flags;
-use crate::{Config, Env, Group, LogIndex, Moment, NodeId, Sink, mutant};
+use crate::{Config, Env, Group, Intent, LogIndex, Membership, Moment, NodeId, Refused, Sink, mutant};
 
 /// Why a lease read was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -79,19 +85,70 @@ impl Group {
         if !self.is_leader() {
             return Err(LeaseRefused::NotLeader { leader: self.leader });
         }
-        if !self.may_rely_on_support() {
-            return Err(LeaseRefused::NoLease);
-        }
-        let mut supporters = PeerSet::EMPTY;
-        for peer in 0..self.peers() {
-            if self.supports_now(env, peer) {
-                supporters.insert(peer);
-            }
-        }
-        if !self.is_quorum(supporters) {
+        if !self.may_rely_on_support() || !self.is_supported_at(env, env.now) {
             return Err(LeaseRefused::NoLease);
         }
         Ok(self.commit)
+    }
+
+    /// Returns the end of the lease, and makes it binding. Transfers and changes of the voters wait for it, and no lease is pledged
+    /// while they do. It sends and writes nothing.
+    ///
+    /// # Errors
+    /// [`LeaseRefused`].
+    pub fn pledge_lease<S: Sink>(&mut self, env: &mut Env<'_, S>) -> Result<Moment, LeaseRefused> {
+        self.lease_read(env)?;
+        if env.now < self.cold.leader.lease.paused_until
+            || self.membership().intent().is_some_and(Intent::is_exclusive)
+        {
+            return Err(LeaseRefused::NoLease);
+        }
+        let mut ends: Vec<Moment> = (0..self.peers()).map(|peer| self.support_end(env, peer)).collect();
+        // A sole voter needs no support.
+        ends.push(env.now.after(env.config.lease_of(env.config.election_base)));
+        ends.retain(|end| *end > env.now && self.is_supported_at(env, Moment(end.0 - 1)));
+        let end = ends.into_iter().max().ok_or(LeaseRefused::NoLease)?;
+        if !mutant::PLEDGE_BROKEN.on() {
+            self.cold.may_vote_from = self.cold.may_vote_from.max(end);
+            self.cold.leader.lease.pledged_until = self.pledged_until().max(end);
+        }
+        Ok(end)
+    }
+
+    pub(crate) fn pledged_until(&self) -> Moment {
+        self.cold.leader.lease.pledged_until
+    }
+
+    /// Refuses a configuration that would break a pledge. It can then follow as soon as that has ended.
+    pub(crate) fn respect_pledge<S: Sink>(
+        &mut self,
+        env: &Env<'_, S>,
+        next: &Membership,
+    ) -> Result<(), Refused> {
+        let (until, lease) = (self.pledged_until(), &mut self.cold.leader.lease);
+        if until == Moment(0) {
+            return Ok(());
+        }
+        let is_breach = |voters: &[NodeId]| {
+            next.voters() != voters || next.is_joint() || next.intent().is_some_and(Intent::is_exclusive)
+        };
+        lease.paused_until = Moment(0);
+        if env.now < until && is_breach(self.membership().voters()) {
+            self.cold.leader.lease.paused_until = until.after(env.config.election_base);
+            return Err(Refused::Pledged { until });
+        }
+        Ok(())
+    }
+
+    /// Whether the promises of a quorum cover this leader at `time`.
+    fn is_supported_at<S: Sink>(&self, env: &mut Env<'_, S>, time: Moment) -> bool {
+        let mut supporters = PeerSet::EMPTY;
+        for peer in 0..self.peers() {
+            if time < self.support_end(env, peer) {
+                supporters.insert(peer);
+            }
+        }
+        self.is_quorum(supporters)
     }
 
     /// Whether this leader's commit index is current, and no voter can elect another without withdrawing its support.
@@ -110,12 +167,11 @@ impl Group {
         confirmed != 0 && (epoch == confirmed || mutant::LEASE_IGNORES_WITHDRAWAL.on())
     }
 
-    /// Whether the peer's promise currently covers this leader.
-    fn supports_now<S: Sink>(&self, env: &mut Env<'_, S>, peer: usize) -> bool {
-        env.sink.support(self.route(peer)).is_some_and(|support| {
-            let lasts = env.config.lease_of(support.promised);
-            self.follows_under(peer, support.epoch) && env.now < support.sent_at.after(lasts)
-        })
+    /// When the peer's promise stops covering this leader.
+    fn support_end<S: Sink>(&self, env: &mut Env<'_, S>, peer: usize) -> Moment {
+        let support =
+            env.sink.support(self.route(peer)).filter(|support| self.follows_under(peer, support.epoch));
+        support.map_or(Moment(0), |support| support.sent_at.after(env.config.lease_of(support.promised)))
     }
 
     /// Records the support epochs under which replies to the new round will count.

@@ -220,8 +220,9 @@ pub use message::{
 };
 pub use random::Random;
 pub use sessions::{
-    Admitted, SESSION_HEADER_MAX, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, SessionEntry,
-    SessionFormatError, SessionKey, SessionOp, SessionRefused, SessionTable,
+    Admitted, CONSUMER_NAME_BYTES_MAX, CONSUMERS_MAX, Consumer, ORDERED_FIRST, SESSION_HEADER_MAX,
+    SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, SessionEntry, SessionFormatError, SessionKey,
+    SessionOp, SessionRefused, SessionTable,
 };
 pub use sink::{Env, Fit, Sink, SnapshotWanted, Support};
 pub use snapshot::{SNAPSHOT_SILENCE_INTERVALS, SnapshotDecision, SnapshotMeta, SnapshotStatus};

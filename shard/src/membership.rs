@@ -36,6 +36,8 @@ const VERSION_NUMBERED: u8 = 2;
 /// With an intent.
 const VERSION: u8 = 3;
 const AUTO_LEAVE: u8 = 1;
+/// From feature level 6 on.
+const PREFERS_LEADER: u8 = 2;
 /// Replica numbers stay below this, so that incrementing cannot overflow.
 const NUMBER_LIMIT: u32 = 1 << 31;
 
@@ -54,6 +56,8 @@ pub struct Membership {
     next_number: ReplicaNumber,
     /// Only a numbered configuration that is not joint has one.
     intent: Option<Box<Intent>>,
+    /// A member or `NONE`. Only a numbered configuration has one.
+    preferred: NodeId,
 }
 
 /// The unvalidated lists from which a [`Membership`] is built, in any order.
@@ -223,6 +227,15 @@ impl Membership {
         Membership { intent: intent.map(Box::new), ..self.with_numbers() }
     }
 
+    /// The member that should lead while it is a voter; `NONE` if none was chosen. It lasts until that member is removed.
+    pub fn preferred_leader(&self) -> NodeId {
+        self.preferred
+    }
+
+    pub(crate) fn preferring(&self, preferred: NodeId) -> Membership {
+        Membership { preferred, ..self.with_numbers() }
+    }
+
     /// Whether this configuration ends the group.
     pub fn is_removal(&self) -> bool {
         matches!(self.intent(), Some(Intent::Remove))
@@ -333,6 +346,7 @@ impl Membership {
             }
         }
         (self.numbers, self.next_number) = (numbers.into(), next);
+        self.preferred = if self.contains(before.preferred) { before.preferred } else { NodeId::NONE };
         self
     }
 
@@ -366,7 +380,8 @@ impl Membership {
     ///
     /// The version, the flags and the counts of voters, outgoing voters, learners and future learners take
     /// one byte each. The ids follow in that order. Version 2 adds the next replica number, then the number
-    /// of each of [`Membership::members`]. Ids and numbers are 32 bits, little-endian.
+    /// of each of [`Membership::members`]. Ids and numbers are 32 bits, little-endian. Flag 1 is `auto_leave`. With flag 2, the
+    /// id of the preferred leader comes last.
     ///
     /// An intent adds a prefix to version 2: the byte 3, the length of the intent (16 bits), and the intent (`intent.rs`).
     /// Commit 8cc5c81 first wrote it.
@@ -379,12 +394,19 @@ impl Membership {
             bytes.extend((intent.len() as u16).to_le_bytes());
             bytes.extend(intent);
         }
-        bytes.extend([version, if self.auto_leave { AUTO_LEAVE } else { 0 }]);
+        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        bytes.extend([
+            version,
+            flag(self.auto_leave, AUTO_LEAVE) | flag(self.preferred.is_some(), PREFERS_LEADER),
+        ]);
         bytes.extend(lists.map(|list| list.len() as u8));
         bytes.extend(lists.into_iter().flatten().flat_map(|node| node.0.to_le_bytes()));
         if self.is_numbered() {
             bytes.extend(self.next_number.0.to_le_bytes());
             bytes.extend(self.members().flat_map(|node| self.number_of(node).0.to_le_bytes()));
+        }
+        if self.preferred.is_some() {
+            bytes.extend(self.preferred.0.to_le_bytes());
         }
         bytes
     }
@@ -405,7 +427,14 @@ impl Membership {
         let (head, mut ids) = bytes.split_at_checked(HEAD_BYTES).ok_or(garbage)?;
         let counts = [head[2], head[3], head[4], head[5]].map(usize::from);
         let listed = 4 * counts.iter().sum::<usize>();
-        if head[1] & !AUTO_LEAVE != 0 || ids.len() < listed || (ids.len() > listed && !is_numbered) {
+        let prefers = is_numbered && head[1] & PREFERS_LEADER != 0;
+        let mut preferred = NodeId::NONE;
+        if prefers {
+            let (rest, id) = ids.split_last_chunk().ok_or(garbage)?;
+            (ids, preferred) = (rest, NodeId(u32::from_le_bytes(*id)));
+        }
+        let flags = if prefers { AUTO_LEAVE | PREFERS_LEADER } else { AUTO_LEAVE };
+        if head[1] & !flags != 0 || ids.len() < listed || (ids.len() > listed && !is_numbered) {
             return Err(garbage);
         }
         let mut take = |count: usize| {
@@ -414,12 +443,22 @@ impl Membership {
             list.chunks_exact(4).map(|id| NodeId(u32::from_le_bytes([id[0], id[1], id[2], id[3]]))).collect()
         };
         let [voters, outgoing, learners, learners_next] = counts.map(&mut take);
-        let auto_leave = head[1] == AUTO_LEAVE;
+        let auto_leave = head[1] & AUTO_LEAVE != 0;
         let [outgoing, learners, learners_next] =
             [outgoing, learners, learners_next].map(Lazy::<Vec<_>>::from);
-        let mut membership =
-            Membership { voters, outgoing, learners, learners_next, auto_leave, ..Membership::default() };
+        let mut membership = Membership {
+            voters,
+            outgoing,
+            learners,
+            learners_next,
+            auto_leave,
+            preferred,
+            ..Membership::default()
+        };
         membership.check()?;
+        if prefers && !membership.contains(preferred) {
+            return Err(garbage);
+        }
         if is_numbered {
             membership.take_numbers(ids).ok_or(garbage)?;
         }
@@ -480,6 +519,9 @@ impl std::fmt::Display for Membership {
             if !nodes.is_empty() {
                 write!(f, ", {name} {}", list(nodes))?;
             }
+        }
+        if self.preferred.is_some() {
+            write!(f, ", prefers {} as leader", self.preferred)?;
         }
         if let Some(intent) = self.intent() {
             write!(f, ", {intent}")?;

@@ -87,3 +87,7 @@ pub(crate) const SENDER_UNPLACED: Mutant = Mutant("sender_unplaced");
 pub(crate) const CHANGE_DURING_SPLIT: Mutant = Mutant("change_during_split");
 /// A leader applies its no-op and configurations before they are durable in its own log.
 pub(crate) const APPLIES_ALL_EARLY: Mutant = Mutant("applies_all_early");
+/// A leader ends a lease early although the program was told its end.
+pub(crate) const PLEDGE_BROKEN: Mutant = Mutant("pledge_broken");
+/// A command of an ordered session executes before its predecessor.
+pub(crate) const ORDER_IGNORED: Mutant = Mutant("order_ignored");

@@ -32,7 +32,8 @@ impl Group {
         if !self.is_leader() {
             return Err(Refused::NotLeader { leader: self.leader });
         }
-        if let Some(to) = self.transferring() {
+        // A transfer that waits for a pledged lease holds up nothing yet.
+        if let Some(to) = self.transferring().filter(|_| env.now >= self.pledged_until()) {
             return Err(Refused::Transferring { to });
         }
         self.check_uncommitted(env.config, count)?;

@@ -21,6 +21,12 @@
 //! | [`SessionEntry::encode_pooled`] | The session that holds the most loses its largest reply. No session ends. |
 //! | [`SessionEntry::encode`] | The least recently used sessions are evicted. |
 //!
+//! # Ordered sessions
+//!
+//! A session that numbers its commands from [`ORDERED_FIRST`] is ordered. Such a command executes only if its predecessor has executed
+//! in this group, or the client has the predecessor's answer. The halves of a split share the numbering, and each sees gaps: only the
+//! client can vouch for a command that ran in the other half.
+//!
 //! # Order of calls
 //!
 //! Call [`SessionTable::admit`] for each entry, in log order. On [`Admitted::Execute`], execute the command
@@ -30,6 +36,7 @@
 use std::collections::BTreeMap;
 
 mod codec;
+mod consumers;
 mod pool;
 #[cfg(test)]
 mod pool_tests;
@@ -37,12 +44,15 @@ mod pool_tests;
 mod tests;
 
 pub use codec::{SESSION_HEADER_MAX, SessionEntry, SessionFormatError, SessionOp};
+pub use consumers::{CONSUMER_NAME_BYTES_MAX, CONSUMERS_MAX, Consumer};
 use pool::{Reply, ReplyPool};
 
 /// The maximum number of sessions in one group.
 pub const SESSIONS_MAX: usize = 1024;
 /// How many sequence numbers a client may use, starting at its lowest unanswered one.
 pub const SESSION_WINDOW: u64 = 64;
+/// The first sequence number of an ordered session. Its entries must be [pooled](SessionEntry::encode_pooled).
+pub const ORDERED_FIRST: u64 = 1 << 63;
 /// The maximum bytes of stored replies across all sessions of one group.
 pub const SESSION_REPLY_BYTES_MAX: u64 = 1 << 20;
 /// The overhead charged for each stored reply.
@@ -76,6 +86,12 @@ pub enum SessionRefused {
         /// The length of the reply.
         bytes: u64,
     },
+    /// The session is ordered, and the command before this one has not executed.
+    #[error("the previous command of the ordered session has not executed")]
+    OutOfOrder,
+    /// The group has [`CONSUMERS_MAX`] other consumers.
+    #[error("the group has {CONSUMERS_MAX} consumers already")]
+    TooManyConsumers,
     /// The entry cannot be decoded.
     #[error("invalid session entry: {0}")]
     Malformed(SessionFormatError),
@@ -88,7 +104,7 @@ pub enum Admitted<'t, 'e> {
     Opened(u64),
     /// The session was closed.
     Closed,
-    /// The session was kept alive.
+    /// The session was kept alive, or a consumer was entered.
     KeptAlive,
     /// A new command. Execute it, then call [`SessionTable::executed`] with this key.
     Execute {
@@ -162,6 +178,8 @@ pub struct SessionTable {
     /// The total cost of the replies that are not in the pool.
     bytes: u64,
     pool: ReplyPool,
+    /// By name.
+    consumers: Vec<Consumer>,
 }
 
 impl SessionTable {
@@ -185,6 +203,17 @@ impl SessionTable {
         self.bytes + self.pool.bytes()
     }
 
+    /// The named consumers of the group's change feed.
+    pub fn consumers(&self) -> &[Consumer] {
+        &self.consumers
+    }
+
+    /// A table with the same consumers, and nothing else.
+    #[doc(hidden)]
+    pub fn only_consumers(&self) -> SessionTable {
+        SessionTable { consumers: self.consumers.clone(), ..SessionTable::default() }
+    }
+
     /// Processes the entry at `index`.
     pub fn admit<'t, 'e>(&'t mut self, index: u64, entry: &'e [u8]) -> Admitted<'t, 'e> {
         self.admit_with_id(index, index, entry)
@@ -192,6 +221,14 @@ impl SessionTable {
 
     /// Like [`SessionTable::admit`], but a session that the entry opens gets the number `id`, which no earlier one may have had.
     pub fn admit_with_id<'t, 'e>(&'t mut self, index: u64, id: u64, entry: &'e [u8]) -> Admitted<'t, 'e> {
+        if let Some(consumer) = Consumer::decode(entry) {
+            let is_entered = consumer.enter(&mut self.consumers);
+            return if is_entered {
+                Admitted::KeptAlive
+            } else {
+                Admitted::Refused(SessionRefused::TooManyConsumers)
+            };
+        }
         let is_pooled = codec::is_pooled(entry);
         let entry = match SessionEntry::decode(entry) {
             Ok(entry) => entry,
@@ -250,6 +287,10 @@ impl SessionTable {
         }
         if session.kept.contains_key(&sequence) || self.pool.get(id, sequence).is_some() {
             return self.duplicate(id, sequence);
+        }
+        let is_ordered = is_pooled && sequence >= ORDERED_FIRST && !crate::mutant::ORDER_IGNORED.on();
+        if is_ordered && sequence > from && self.pool.get(id, sequence - 1).is_none() {
+            return Admitted::Refused(SessionRefused::OutOfOrder);
         }
         if is_pooled {
             self.pool.insert(key, Reply::Awaited);

@@ -9,7 +9,7 @@ use crate::{
 impl Group {
     /// Transfers leadership to `to` once it has caught up, or gives up after one election timeout. Meanwhile
     /// proposals are refused and reads continue. [`Sink::transfer_ended`] reports the outcome. Repeating the
-    /// call with the same target does nothing.
+    /// call with the same target does nothing. All this begins only when a [pledged](Group::pledge_lease) lease has ended.
     ///
     /// # Errors
     /// [`Refused::NotLeader`], [`Refused::BadTransferee`], or [`Refused::Transferring`] to another node.
@@ -25,7 +25,7 @@ impl Group {
             Some(to) => return Err(Refused::Transferring { to }),
             None => {}
         }
-        let until = env.now.after(env.config.election_base);
+        let until = env.now.max(self.pledged_until()).after(env.config.election_base);
         self.cold.leader.transfer = Some(Box::new(Transfer { peer, to, until, commit: self.commit }));
         self.flags.set(Flags::TRANSFER);
         self.note(env, HistoryEvent::TransferBegan { to });
@@ -125,6 +125,10 @@ impl Group {
     #[cold]
     pub(crate) fn maybe_order_campaign<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let Some(&Transfer { peer, until, .. }) = self.cold.leader.transfer.as_deref() else { return };
+        if env.now < self.pledged_until() {
+            self.deadline = self.deadline.min(self.pledged_until());
+            return;
+        }
         let is_equal = self.progress(peer).is_some_and(|progress| progress.matched == self.tail.last);
         let patience = until.since(env.now).saturating_sub(env.config.election_base / 2);
         let route = self.route(peer);

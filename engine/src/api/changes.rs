@@ -1,6 +1,6 @@
 //! The items and errors of a change feed.
 
-use logdrive_shard::{GroupId, LogIndex};
+use logdrive_shard::{GroupId, LogIndex, Term};
 
 use super::SessionCall;
 
@@ -13,14 +13,20 @@ pub enum Change {
     Write {
         /// The index of its entry.
         index: LogIndex,
-        /// The bytes that the state machine received, including any timestamp.
+        /// The term of its entry.
+        term: Term,
+        /// As proposed, with the timestamp filled in if it has a field for one.
         payload: Vec<u8>,
+        /// The timestamp, if the leader has appended one instead.
+        time: Option<u64>,
+        /// Set if the machine [asks for that](super::StateMachine::feeds_replies), unless the write is unconfirmed.
+        reply: Option<Vec<u8>>,
         /// Set for a session command.
         call: Option<SessionCall>,
-        /// Whether this replica knows that the payload was executed.
+        /// Whether this replica knows that the payload was executed. From feature level 6 on, it always does.
         ///
         /// The log also holds payloads that were not: repeated or refused session commands, and writes to data that a split had
-        /// moved. A feed leaves them out. But a replica that has restarted or received a snapshot does not remember which of its
+        /// moved. A feed leaves them out. But below that level, a replica that has restarted does not remember which of its
         /// older entries they were, so it delivers every entry that could be one, unconfirmed.
         is_confirmed: bool,
     },
@@ -34,13 +40,20 @@ pub enum Change {
         /// The argument of the split.
         argument: Vec<u8>,
     },
+    /// The feed has delivered all that its replica has applied, and every write that was acknowledged before the feed began. Only a feed
+    /// [with marks](crate::runtime::Changes::with_marks) has these.
+    #[non_exhaustive]
+    CaughtUp {
+        /// The index before the feed's position.
+        index: LogIndex,
+    },
 }
 
 impl Change {
     /// The index of its entry. It is the same on every replica.
     pub fn index(&self) -> LogIndex {
         match self {
-            Change::Write { index, .. } | Change::Split { index, .. } => *index,
+            Change::Write { index, .. } | Change::Split { index, .. } | Change::CaughtUp { index } => *index,
         }
     }
 }
@@ -49,7 +62,7 @@ impl Change {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangesError {
-    /// The entry is not in this replica's log. After a recovery or a restore, this also answers a position of another history.
+    /// The entry is not in this replica's log, or what became of it is no longer known. After a recovery or a restore, this also answers a position of another history.
     #[error(
         "entry {wanted} is not in this replica's log, which begins at {first}: read the state, and resume after that read's index"
     )]

@@ -1,9 +1,11 @@
 //! Answers, singly and in batches.
 
+use std::time::Duration;
+
 use logdrive_api::clear_replies;
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 
-use super::Error;
+use super::{Error, Session};
 
 /// The result of a proposal or read through a [`GroupClient`](crate::runtime::GroupClient).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +19,15 @@ pub struct Answer {
     pub index: LogIndex,
     /// The reply of the state machine.
     pub reply: Vec<u8>,
+    /// For a [bounded](super::ReadPolicy::Bounded) read, how old the state may have been. Otherwise zero.
+    pub age: Duration,
+}
+
+impl Answer {
+    /// The session, if this answers [`Request::open_session`](super::Request::open_session).
+    pub fn session(&self) -> Option<Session> {
+        self.reply[..].try_into().ok().map(u64::from_le_bytes).map(Session::new)
+    }
 }
 
 /// The answer to one request.

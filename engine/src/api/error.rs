@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logdrive_shard::{BadChange, GroupId, LogIndex, NodeId};
+use logdrive_shard::{BadChange, GroupId, LogIndex, NodeId, Term};
 
 use super::DiskFault;
 
@@ -46,7 +46,7 @@ pub enum Busy {
     /// The entry needs a timestamp, and a majority has not reported its clocks yet.
     Clocks,
     /// The previous configuration change is uncommitted, or a new leader does not know yet whether it
-    /// committed.
+    /// committed. Or the change waits for the end of a [`Lease`](crate::runtime::Lease).
     ChangePending,
     /// The group is being moved.
     Moving,
@@ -58,6 +58,8 @@ pub enum Busy {
     ApplyQueue,
     /// Other splits and moves have taken a node's spare memory or disk space.
     Room,
+    /// The leader can give no lease yet, or a change of the group waits for the last one to end.
+    Lease,
 }
 
 /// Starts the message of a failure on disk, which need not be a panic.
@@ -398,6 +400,30 @@ pub enum Error {
         /// The id.
         group: GroupId,
     },
+    /// The write was bound to a term that is over; nothing was appended.
+    #[error("term {term} is over, and the group is in term {current}; nothing was appended")]
+    TermEnded {
+        /// Named by the request.
+        term: Term,
+        /// The latest term that the node knows.
+        current: Term,
+    },
+    /// A replica cannot confirm that its state is as recent as a bounded read demands.
+    #[error("the replica is cut off from its leader or behind: read on another one, or allow an older state")]
+    TooStale,
+    /// The previous command of an ordered session has not executed, so this one did not. A [`Pipeline`](super::Pipeline) sends it again.
+    #[error("the previous command of the ordered session has not executed; nothing was executed")]
+    OutOfOrder,
+    /// An earlier command of a [`Pipeline`](super::Pipeline) has failed. This one never runs.
+    #[error("an earlier command of the pipeline has failed, so this one never ran: open a new pipeline")]
+    PredecessorFailed,
+    /// A consumer of a change feed was not entered.
+    #[error(
+        "a group holds its log for at most {} consumers, with names of 1 to {} bytes: release one, or choose another name",
+        logdrive_shard::CONSUMERS_MAX,
+        logdrive_shard::CONSUMER_NAME_BYTES_MAX
+    )]
+    BadConsumer,
 }
 
 impl Error {
@@ -406,11 +432,12 @@ impl Error {
         match *self {
             Error::NotLeader { leader } | Error::TransferElsewhere { leader, .. } => Retry::At(leader),
             Error::Busy { retry_after, .. } => Retry::After(retry_after),
-            Error::CommitLagging { .. } => Retry::After(Duration::from_millis(5)),
+            Error::CommitLagging { .. } | Error::OutOfOrder => Retry::After(Duration::from_millis(5)),
             Error::LearnerBehind { .. }
             | Error::LearnerUnknown { .. }
             | Error::NoQuorum
             | Error::Unavailable
+            | Error::TooStale
             | Error::NobodyToTakeOver
             | Error::NodeUnreachable { .. }
             | Error::TransferTimedOut { .. } => Retry::After(Duration::from_millis(100)),
@@ -445,6 +472,9 @@ impl Error {
             | Error::SplitCancelled { .. }
             | Error::GroupContested { .. }
             | Error::MoveSuperseded
+            | Error::TermEnded { .. }
+            | Error::PredecessorFailed
+            | Error::BadConsumer
             | Error::Stopped => Retry::Never,
         }
     }

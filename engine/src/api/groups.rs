@@ -1,6 +1,6 @@
 //! Requests, events and counters that concern whole groups.
 
-use logdrive_shard::{GroupId, LogIndex, Membership, NodeId};
+use logdrive_shard::{GroupId, LogIndex, Membership, NodeId, Term};
 
 /// The highest group ids are for groups that hold the cluster's own metadata, such as its catalog. Lists, surveys, and the counts of groups,
 /// elections and installed snapshots leave them out. They do not keep a node from being removed.
@@ -35,6 +35,11 @@ pub enum GroupOperation {
         /// For [`StateMachine::split`](super::StateMachine::split).
         argument: Vec<u8>,
     },
+    /// See [`GroupClient::prefer_leader_by`](crate::runtime::GroupClient::prefer_leader_by).
+    PreferLeader {
+        /// A voter, or `NONE` to leave the choice to the engine again.
+        node: NodeId,
+    },
 }
 
 /// A change that this node has seen. The events of one group arrive in order.
@@ -53,7 +58,7 @@ pub enum GroupEvent {
         /// The whole group was removed, rather than just this member.
         is_removed: bool,
     },
-    /// The known leader changed.
+    /// The known leader changed. [`GroupEvent::LeaderInTerm`] also has the term.
     Leader {
         /// The group.
         group: GroupId,
@@ -72,6 +77,27 @@ pub enum GroupEvent {
     },
     /// The consumer was too slow, and events were dropped here. Read the current state again.
     Lagged,
+    /// This replica has a new leader or none, or the same leader in a new term.
+    #[non_exhaustive]
+    LeaderInTerm {
+        /// The group.
+        group: GroupId,
+        /// `NONE` if unknown.
+        leader: NodeId,
+        /// The replica's term.
+        term: Term,
+    },
+    /// This node leads the group, and has applied all entries of earlier terms. That holds until the group's next `LeaderInTerm` or
+    /// `Dropped`. Events take time to arrive, so bind what depends on it to the term or to a [`Lease`](crate::runtime::Lease).
+    #[non_exhaustive]
+    LeaderReady {
+        /// The group.
+        group: GroupId,
+        /// The term.
+        term: Term,
+        /// The applied index.
+        index: LogIndex,
+    },
 }
 
 /// A group's load on this node. The totals start at an arbitrary point, so compare two readings.

@@ -4,6 +4,8 @@ mod changes;
 mod completion;
 mod error;
 mod groups;
+mod pipeline;
+mod request;
 mod session;
 mod settings;
 pub(crate) mod snapshot_files;
@@ -21,6 +23,11 @@ pub use logdrive_api::{
     StateMachine, VIEWS_PER_GROUP_MAX, exactly, split_time, stream_checkpoint,
 };
 pub(crate) use logdrive_api::{COSTLY_PER_CALL_MAX, clear_replies};
+pub use logdrive_shard::Consumer;
+pub use pipeline::{Pipeline, Pipelined};
+pub(crate) use request::Action;
+pub use request::{CallError, CallOutcome, Caller, Request};
+pub(crate) use session::Special;
 pub use session::{Session, SessionCall};
 pub(crate) use settings::EVERY_ENTRIES_DEFAULT;
 pub use settings::{CoreSettings, LimitError, PAYLOAD_BYTES_MAX, ReadPolicy, SnapshotSettings, TimingPreset};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use logdrive_shard::SESSION_WINDOW;
+use logdrive_shard::{LogIndex, SESSION_WINDOW, Term};
 
 /// Identifies one command of a session. Retry with the same value until the command is answered; it executes
 /// only once.
@@ -14,6 +14,39 @@ pub struct SessionCall {
     pub sequence: u64,
     /// The client has the answers for all lower sequence numbers, so the group may discard those replies.
     pub answered_below: u64,
+}
+
+/// A request that travels as a command of a session that no group can have. The enums that carry requests between cores and nodes are
+/// public and closed, so they get no variants for these.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Special {
+    /// The command is a plain proposal, for the leader of this term.
+    InTerm(Term),
+    /// The command is the name of a feed's consumer.
+    Hold { position: LogIndex, bytes_max: u64 },
+}
+
+const IN_TERM: u64 = u64::MAX - 0x7e52;
+const HOLD: u64 = u64::MAX - 0x401d;
+
+impl Special {
+    pub(crate) fn of(SessionCall { session, sequence, answered_below }: SessionCall) -> Option<Special> {
+        match session {
+            IN_TERM => Some(Special::InTerm(Term(sequence))),
+            HOLD => Some(Special::Hold { position: LogIndex(sequence), bytes_max: answered_below }),
+            _ => None,
+        }
+    }
+}
+
+impl From<Special> for SessionCall {
+    fn from(special: Special) -> SessionCall {
+        let (session, sequence, answered_below) = match special {
+            Special::InTerm(term) => (IN_TERM, term.0, 0),
+            Special::Hold { position, bytes_max } => (HOLD, position.0, bytes_max),
+        };
+        SessionCall { session, sequence, answered_below }
+    }
 }
 
 /// The client side of a session with one group. It numbers the commands and tracks which are answered.

@@ -29,6 +29,34 @@ pub enum ReadPolicy {
         /// How long to wait for it before failing with [`crate::api::Error::CommitLagging`].
         max_wait: Duration,
     },
+    /// Reads from this node's state, whatever its role, if that has every write that was acknowledged more than `max_age` before the
+    /// read began. The replica asks its leader only when its last confirmation is getting too old. One that gets none within an election
+    /// timeout fails with [`crate::api::Error::TooStale`]. It assumes only that this node's clock runs at nearly the right rate.
+    Bounded {
+        /// How old the state may be.
+        max_age: Duration,
+    },
+}
+
+impl ReadPolicy {
+    /// On a [`Port`](crate::runtime::Port), the reply to a bounded read ends with the age of the state. This separates the two, and gives
+    /// zero for other policies.
+    pub fn split_age(self, reply: &[u8]) -> (&[u8], Duration) {
+        match (self, reply.split_last_chunk()) {
+            (ReadPolicy::Bounded { .. }, Some((reply, age))) => {
+                (reply, Duration::from_nanos(u64::from_le_bytes(*age)))
+            }
+            _ => (reply, Duration::ZERO),
+        }
+    }
+
+    /// The inverse of [`ReadPolicy::split_age`].
+    #[inline]
+    pub(crate) fn append_age(age: Option<Duration>, reply: &mut Vec<u8>) {
+        if let Some(age) = age {
+            reply.extend_from_slice(&u64::try_from(age.as_nanos()).unwrap_or(u64::MAX).to_le_bytes());
+        }
+    }
 }
 
 /// Presets for the election timeout and heartbeat interval.

@@ -13,13 +13,16 @@ use crate::core::base::generation::Generation;
 const READS_MAX: usize = 4;
 
 /// The changes in a range of entries, and the index after that range.
-pub(crate) type ChangeBatch = Result<(Vec<Change>, LogIndex), ChangesError>;
+pub type ChangeBatch = Result<(Vec<Change>, LogIndex), ChangesError>;
 
 /// A feed's request for its next batch.
-pub(crate) struct FeedRequest {
-    pub(crate) group: GroupId,
-    pub(crate) from: LogIndex,
-    pub(crate) reply: Box<dyn FnOnce(ChangeBatch) + Send + Sync>,
+pub struct FeedRequest {
+    /// The group.
+    pub group: GroupId,
+    /// The first index.
+    pub from: LogIndex,
+    /// Gets the batch.
+    pub reply: Box<dyn FnOnce(ChangeBatch) + Send + Sync>,
 }
 
 /// The log that a read was started on: its slot and generation.

@@ -30,6 +30,8 @@ impl<D: Disk> Host<D> {
         if let Some(before) = self.rafts.get(slot as usize).filter(|before| before.leader().is_some()) {
             self.parts.peers.withdraw_support(before.leader());
         }
+        self.parts.terms.forget(slot);
+        self.parts.requests.freshness.forget(slot);
         put(&mut self.rafts, slot, group);
     }
 

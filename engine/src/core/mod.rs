@@ -77,10 +77,12 @@ pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
 #[doc(hidden)]
 pub use self::calls::maintenance::maintenance_core;
 pub use self::erased::{ErasedCore, ErasedDisk, ErasedMachine};
-pub(crate) use self::feeds::{ChangeBatch, FeedRequest};
+#[doc(hidden)]
+pub use self::feeds::{ChangeBatch, FeedRequest};
 #[doc(hidden)]
 pub use self::groups::timers::TimerWheel;
 pub use self::leadership::elections::{ElectionCause, ElectionCounts, VOTE_REFUSALS};
+pub use self::leadership::procedures::pledges::PledgedLease;
 pub(crate) use self::log::restored::{RestoredLog, RestoredReplica};
 pub use self::machine::clocks::LEVEL_WITH_TIME;
 pub use self::machine::crash_marker::CrashMarker;

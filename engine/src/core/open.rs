@@ -110,6 +110,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             &mut core.host,
             &mut core.states.machine,
             &mut core.states.backend,
+            &mut core.states.sessions,
             &mut core.states.snapshots,
             &records,
         );

@@ -12,6 +12,7 @@ use super::leadership::balancer::Balancer;
 use super::leadership::elections::Elections;
 use super::leadership::eligibility::Eligibility;
 use super::leadership::hindrances::Hindrances;
+use super::leadership::terms::Terms;
 use super::lifecycle::invitations::Invitations;
 use super::log::Log;
 use super::log::awaiting_durable::{DeferredBody, LocalNotice};
@@ -50,6 +51,7 @@ pub(super) struct Parts<D: Disk> {
     pub(super) balancer: Balancer,
     pub(super) eligibility: Eligibility,
     pub(super) elections: Elections,
+    pub(super) terms: Terms,
     pub(super) invitations: Invitations,
     pub(super) stops: Stops,
     pub(super) hindrances: Hindrances,
@@ -115,6 +117,7 @@ impl<D: Disk> Parts<D> {
             balancer: Balancer::new(&options.groups),
             eligibility: Eligibility::new(settings.shard.election_base),
             elections: Elections::new(slots),
+            terms: Terms::default(),
             invitations: Invitations::default(),
             stops: Stops::default(),
             hindrances: Hindrances::default(),

@@ -204,7 +204,7 @@ impl<D: Disk> Sink for StepSink<'_, D> {
     }
 
     fn reads_confirmed(&mut self, round: u64, index: LogIndex) {
-        self.parts.requests.confirm_reads(&mut self.parts.groups, self.slot, round, index);
+        self.parts.requests.confirm_reads(&mut self.parts.groups, self.parts.now, self.slot, round, index);
     }
 
     fn leadership_lost(&mut self, _new_term: Term) {
@@ -236,6 +236,7 @@ impl<D: Disk> Sink for StepSink<'_, D> {
         }
         let away = parts.sheds_leaders() || parts.repairs.is_damaged(self.slot);
         parts.groups.queue_leader_change(self.slot);
+        parts.terms.touch(self.slot);
         parts.peers.announce_leader(self.slot, parts.groups.replica(self.slot).number, role == Role::Leader);
         let flags = parts.groups[self.slot].flags;
         let preferred = parts.balancer.preferred(self.slot);

@@ -14,6 +14,7 @@ use super::dynamic::procedures::poll::poll_dynamic;
 use super::groups::procedures::prefetch::{prefetch_leader, prefetch_slot};
 use super::host::Host;
 use super::leadership::procedures::leader_placement::balance_when_due;
+use super::leadership::procedures::pledges::report_terms;
 use super::lifecycle::procedures::announce::invite_when_due;
 use super::lifecycle::procedures::hosting::known_leader;
 use super::lifecycle::procedures::retire::retire_when_due;
@@ -62,7 +63,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         host.parts.log.buggify_cache(&mut host.parts.groups);
         apply_and_serve(host, states, scratch);
         self.machine_has_work = states.machine.tidy();
-        host.parts.requests.expire_local_reads(&host.parts.groups, host.parts.now);
+        host.parts.requests.expire_local_reads(&mut host.parts.groups, host.parts.now);
         host.parts.requests.expire_doubts(&mut host.parts.groups, &host.rafts, host.parts.now);
         expire_stalled_reads(&mut host.parts, &mut host.rafts, &host.config);
         watch_shortage(host, &mut states.machine, &states.backend, &states.guard, &mut states.snapshots);
@@ -74,6 +75,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             // Work after the submit caused new writes: for example, a single voter won its election.
             host.parts.log.submit_again(host.parts.now);
         }
+        report_terms(host);
         plan_admission(&mut host.parts, &host.rafts);
         renew_grants(&mut host.parts, &host.promises, &host.clocks);
         Ok(())

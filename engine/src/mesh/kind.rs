@@ -2,7 +2,7 @@
 
 use logdrive_shard::SessionOp;
 
-use crate::api::{ReadPolicy, SessionCall};
+use crate::api::{Action, ReadPolicy, SessionCall, Special};
 use crate::event::Event;
 use crate::ids::{PortId, Slot};
 
@@ -18,6 +18,24 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// `None` for an action that no port takes.
+    pub(crate) fn of(action: &Action) -> Option<Kind> {
+        let kind = match *action {
+            Action::Propose => return Some(Kind::Propose),
+            Action::Read { policy } => return Some(Kind::Read(policy)),
+            Action::ProposeInTerm { term } => SessionKind::Command(Special::InTerm(term).into()),
+            Action::OpenSession => SessionKind::Open,
+            Action::Command { call } => SessionKind::Command(call),
+            Action::KeepSession { session } => SessionKind::KeepAlive(session),
+            Action::CloseSession { session } => SessionKind::Close(session),
+            Action::Change { .. }
+            | Action::Operate { .. }
+            | Action::Transfer { .. }
+            | Action::Maintain { .. } => return None,
+        };
+        Some(Kind::Session(kind))
+    }
+
     /// Builds the event for the core that hosts the group.
     pub fn event(self, port: PortId, token: u64, slot: Slot, bytes: &[u8]) -> Event<'_> {
         match self {

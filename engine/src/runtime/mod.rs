@@ -44,7 +44,8 @@ pub use base::status::{CoreReading, LedGroups, PeerStatus, RuntimeCounters, Scop
 pub use client::changes::Changes;
 pub use client::core_client::{CoreClient, Service};
 pub use client::group::Group;
-pub use client::group_client::GroupClient;
+pub use client::group_client::{GroupCall, GroupClient};
+pub use client::lease::Lease;
 pub use client::meter::{Meter, Reading};
 pub use executor::AsyncSocket;
 pub use lifecycle::checks::GROUPS_MAX;
@@ -54,5 +55,7 @@ pub use lifecycle::start_options::StartOptions;
 pub use net::throttle::LogThrottle;
 pub use net::tls::{ByteStream, PeerTls, TLS_FIRST_BYTE, TlsHandshake, TlsMode, TlsSession};
 pub use restore::{RestoreError, RestoreOptions, Restored, restore};
+#[doc(hidden)]
+pub use routing::{Route, Step, View};
 pub use shared::events::GroupEvents;
 pub use task::port::Port;

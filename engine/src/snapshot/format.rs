@@ -302,3 +302,20 @@ pub(super) fn open<'c>(
     }
     Ok(&chunk[CHUNK_HEAD..CHUNK_HEAD + payload as usize])
 }
+
+/// Begins a session table that is followed by the outcomes of entries. A table begins with its version, which is never this.
+const WITH_OUTCOMES: [u8; 8] = [0x80, 0, 0, 0, 0, 0, 0, 0];
+
+/// Prepares an encoded session table for the outcomes that the caller appends.
+pub(crate) fn with_outcomes(table: &[u8]) -> Vec<u8> {
+    [&WITH_OUTCOMES, &(table.len() as u64).to_le_bytes(), table].concat()
+}
+
+/// Separates a session table from the outcomes that follow it, if any do.
+pub(crate) fn split_outcomes(sessions: &[u8]) -> (&[u8], Option<&[u8]>) {
+    let split = sessions
+        .strip_prefix(&WITH_OUTCOMES)
+        .and_then(<[u8]>::split_first_chunk)
+        .and_then(|(length, rest)| rest.split_at_checked(usize::try_from(u64::from_le_bytes(*length)).ok()?));
+    split.map_or((sessions, None), |(table, outcomes)| (table, Some(outcomes)))
+}

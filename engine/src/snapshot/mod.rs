@@ -95,6 +95,7 @@ pub use self::error::{
 };
 #[doc(hidden)]
 pub use self::format::{HEADER_BYTES, SnapshotHeader};
+pub(crate) use self::format::{split_outcomes, with_outcomes};
 #[doc(hidden)]
 pub use self::names::SnapshotId;
 #[doc(hidden)]

@@ -204,10 +204,11 @@ impl Examined {
         if let Err(kind) = content.decoder.finish(header) {
             return self.damaged(0, kind);
         }
-        match SessionTable::decode(&content.sessions) {
+        let (table, _) = super::format::split_outcomes(&content.sessions);
+        match SessionTable::decode(table) {
             Ok(table) => self.sessions = Some(table.len() as u64),
             // An engine without sessions writes none.
-            Err(_) if content.sessions.is_empty() => self.sessions = Some(0),
+            Err(_) if table.is_empty() => self.sessions = Some(0),
             Err(error) => self.damaged(HEADER_BYTES as u64, DamageKind::Sessions(error)),
         }
     }

@@ -37,6 +37,7 @@ impl Group {
         if !change.even_if_behind {
             self.check_new_voters(env, &next)?;
         }
+        self.respect_pledge(env, &next)?;
         Ok(self.append_membership(env, next))
     }
 
@@ -69,7 +70,33 @@ impl Group {
         let next = Membership::new(members).map(|next| next.numbered_after(&before).with_intent(intent));
         // Followers would drop an entry with an invalid intent.
         let next = next.and_then(|next| Membership::decode(&next.encode()));
-        Ok(self.append_membership(env, next.map_err(|invalid| Refused::BadChange(invalid.into()))?))
+        let next = next.map_err(|invalid| Refused::BadChange(invalid.into()))?;
+        self.respect_pledge(env, &next)?;
+        Ok(self.append_membership(env, next))
+    }
+
+    /// Appends a configuration that only sets its [preferred leader](Membership::preferred_leader), or clears it with `NONE`. Every node
+    /// in the cluster must understand that.
+    ///
+    /// # Errors
+    /// [`Refused`]: nothing was appended.
+    pub fn declare_preferred<S: Sink>(
+        &mut self,
+        env: &mut Env<'_, S>,
+        node: NodeId,
+    ) -> Result<Proposed, Refused> {
+        self.check_may_change(None)?;
+        let (before, kind) = (self.membership(), self.membership().kind(node));
+        if before.intent().is_some() {
+            return Err(Refused::ChangePending { index: self.membership_index() });
+        }
+        if before.is_joint() {
+            return Err(Refused::BadChange(BadChange::Joint));
+        }
+        if node.is_some() && kind != MemberKind::Voter {
+            return Err(Refused::BadChange(BadChange::WrongKind { node, kind }));
+        }
+        Ok(self.append_membership(env, before.preferring(node)))
     }
 
     /// Checks that this member may append a configuration now.

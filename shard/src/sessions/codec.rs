@@ -7,26 +7,33 @@
 //!                       3 keep alive  session (8)
 //!                       4 command     session (8)  number (8)  answered below (8)  the command
 //!                       5 command     the same, but its reply goes to the pool
+//! or      version (1, = 1)  op (1, = 6)  6 bytes of zero  position (8)  bytes (8)  the name of a consumer
 //!
-//! table   version (1, = 1 or 2)  7 bytes of zero  time ms (8)  sessions (8)
+//! table   version (1, = 1 to 3)  7 bytes of zero  time ms (8)  sessions (8)
 //!         per session   id (8)  used at (8)  used ms (8)  answered below (8)  replies (8)
 //!         per reply     number (8)  index (8)  length (8)  bytes
-//!         then, in version 2:  commands in the pool (8)
+//!         then, from version 2:  commands in the pool (8)
 //!         per command   session (8)  number (8)  index (8)  length (8)  bytes
+//!         then, in version 3:  consumers (8)
+//!         per consumer  position (8)  bytes (8)  length (8)  name
 //! ```
 //!
-//! The top bit of a length in the pool marks a reply that was dropped, and no bytes follow. A table whose pool is empty has version 1.
-//! Operation 5 and version 2 begin at feature level 6, and were first written by 63a291d.
+//! The top bit of a length in the pool marks a reply that was dropped, and no bytes follow. A table has the lowest version that holds it.
+//! Operations 5 and 6 and versions 2 and 3 begin at feature level 6.
 
 use std::collections::BTreeMap;
 
 use super::pool::{Reply, ReplyPool};
-use super::{Kept, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, Session, SessionKey, SessionTable};
+use super::{
+    Consumer, Kept, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, Session, SessionKey, SessionTable,
+};
 
 const VERSION: u8 = 1;
 const VERSION_WITH_POOL: u8 = 2;
+const VERSION_WITH_CONSUMERS: u8 = 3;
 const COMMAND: u8 = 4;
 const POOLED_COMMAND: u8 = 5;
+const CONSUMER: u8 = 6;
 const DROPPED: u64 = 1 << 63;
 /// The maximum size of the header before an entry's command.
 pub const SESSION_HEADER_MAX: usize = 48;
@@ -147,6 +154,25 @@ pub(super) fn is_pooled(entry: &[u8]) -> bool {
     entry.get(1) == Some(&POOLED_COMMAND)
 }
 
+impl Consumer {
+    /// Appends the entry that enters this consumer in a table, or takes it out if its `bytes_max` is 0.
+    #[doc(hidden)]
+    pub fn encode(&self, to: &mut Vec<u8>) {
+        to.extend_from_slice(&[VERSION, CONSUMER, 0, 0, 0, 0, 0, 0]);
+        to.extend_from_slice([self.position.0, self.bytes_max].map(u64::to_le_bytes).as_flattened());
+        to.extend_from_slice(self.name.as_bytes());
+    }
+
+    /// `None` for any other entry.
+    #[doc(hidden)]
+    pub fn decode(entry: &[u8]) -> Option<Consumer> {
+        let mut reader = Reader::new(entry);
+        reader.head(VERSION).ok().filter(|head| head.1 == CONSUMER)?;
+        let (position, bytes_max) = (reader.u64().ok()?, reader.u64().ok()?);
+        Consumer::new(reader.rest, crate::LogIndex(position), bytes_max)
+    }
+}
+
 impl<'e> SessionEntry<'e> {
     /// Appends the bytes to `to`, in the form that every release reads. A command's reply may evict sessions.
     pub fn encode(&self, to: &mut Vec<u8>) {
@@ -205,7 +231,12 @@ impl SessionTable {
     pub fn encode(&self, to: &mut Vec<u8>) {
         let pooled = self.pool.commands().count() as u64;
         let mut put = |number: u64| to.extend_from_slice(&number.to_le_bytes());
-        put(u64::from(if pooled > 0 { VERSION_WITH_POOL } else { VERSION }));
+        let version = match (pooled, self.consumers.len()) {
+            (0, 0) => VERSION,
+            (_, 0) => VERSION_WITH_POOL,
+            _ => VERSION_WITH_CONSUMERS,
+        };
+        put(version.into());
         put(self.now_millis);
         put(self.sessions.len() as u64);
         for (&id, session) in &self.sessions {
@@ -222,7 +253,7 @@ impl SessionTable {
                 to.extend_from_slice(reply);
             }
         }
-        if pooled > 0 {
+        if version >= VERSION_WITH_POOL {
             to.extend_from_slice(&pooled.to_le_bytes());
         }
         for (key, reply) in self.pool.commands() {
@@ -236,6 +267,15 @@ impl SessionTable {
             );
             to.extend_from_slice(bytes);
         }
+        if version == VERSION_WITH_CONSUMERS {
+            to.extend_from_slice(&(self.consumers.len() as u64).to_le_bytes());
+        }
+        for Consumer { name, position, bytes_max } in &self.consumers {
+            to.extend_from_slice(
+                [position.0, *bytes_max, name.len() as u64].map(u64::to_le_bytes).as_flattened(),
+            );
+            to.extend_from_slice(name.as_bytes());
+        }
     }
 
     /// Decodes a table.
@@ -244,7 +284,7 @@ impl SessionTable {
     /// If the bytes are not a valid table.
     pub fn decode(bytes: &[u8]) -> Result<SessionTable, SessionFormatError> {
         let mut reader = Reader::new(bytes);
-        let (version, _) = reader.head(VERSION_WITH_POOL)?;
+        let (version, _) = reader.head(VERSION_WITH_CONSUMERS)?;
         let mut table = SessionTable { now_millis: reader.u64()?, ..SessionTable::default() };
         for _ in 0..reader.u64()? {
             let id = reader.u64()?;
@@ -266,8 +306,15 @@ impl SessionTable {
                 return Err(SessionFormatError::Contradiction { session: id });
             }
         }
-        if version == VERSION_WITH_POOL {
+        if version >= VERSION_WITH_POOL {
             table.pool = table.decode_pool(&mut reader)?;
+        }
+        for _ in 0..if version == VERSION_WITH_CONSUMERS { reader.u64()? } else { 0 } {
+            let (position, bytes_max, len) = (reader.u64()?, reader.u64()?, reader.u64()?);
+            let consumer = Consumer::new(reader.take(len)?, crate::LogIndex(position), bytes_max);
+            if !consumer.is_some_and(|consumer| consumer.enter(&mut table.consumers)) {
+                return Err(reader.error());
+            }
         }
         reader.end()?;
         Ok(table)

@@ -1,5 +1,6 @@
 //! What a leader's lease rests on: see `lease.rs`.
 
+use crate::Moment;
 use crate::lazy::Empty;
 use crate::spill::{INLINE_PEERS, Spill};
 
@@ -12,6 +13,10 @@ pub(crate) struct Lease {
     first_round: u64,
     /// This leader has ordered a campaign, which disables leases for the rest of the term.
     pub(crate) off: bool,
+    /// The latest end that the caller was promised, in this term or an earlier one.
+    pub(crate) pledged_until: Moment,
+    /// No more is promised before this time, because a configuration waits for `pledged_until`.
+    pub(crate) paused_until: Moment,
 }
 
 /// The support epochs of one peer.
@@ -29,6 +34,8 @@ impl Empty for Lease {
         more: Spill::EMPTY,
         first_round: 0,
         off: false,
+        pledged_until: Moment(0),
+        paused_until: Moment(0),
     };
 }
 

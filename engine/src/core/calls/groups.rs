@@ -14,6 +14,7 @@ use crate::core::dynamic::procedures::observe::{group_counters, take_group_event
 use crate::core::dynamic::procedures::operations::operate;
 use crate::core::dynamic::procedures::room::set_state_room;
 use crate::core::dynamic::procedures::slots::set_registry;
+use crate::core::leadership::procedures::pledges::{PledgedLease, take_lease};
 use crate::core::lifecycle::procedures::hosting::resolve;
 use crate::core::lifecycle::procedures::numbers::set_level;
 use crate::core::requests::procedures::propose::flush_waiting;
@@ -41,8 +42,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         begin_copy(&mut self.host);
     }
 
-    /// Takes the events since the last call. The first call starts recording them, so call it after every turn from then on. Leaders
-    /// are reported by [`Core::leadership_changes`] instead.
+    /// Takes the events since the last call. The first call starts recording them, so call it after every turn from then on. [`GroupEvent::Leader`]
+    /// is reported by [`Core::leadership_changes`] instead.
     #[inline]
     pub fn take_group_events(&mut self) -> Vec<GroupEvent> {
         take_group_events(&mut self.host.dynamic)
@@ -103,6 +104,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Fails as a proposal would if this node does not lead the group.
     pub(crate) fn check_leader(&self, slot: Slot) -> Result<(), Error> {
         check_leader(&self.host.parts, &self.host.rafts, slot)
+    }
+
+    /// See `Group::lease`. Without a lease, this asks for one and fails with [`Busy::Lease`](crate::api::Busy::Lease). As after an event, a
+    /// turn must follow.
+    pub fn take_lease(&mut self, now: Moment, slot: Slot) -> Result<PledgedLease, Error> {
+        self.host.parts.advance_clock(now);
+        let slot = self.resolve(slot).ok_or(Error::NoSuchGroup)?;
+        take_lease(&mut self.host, slot.0)
     }
 
     /// Whether this member would serve a read under its lease at `now`. For observers; it changes nothing.

@@ -1,6 +1,6 @@
 //! The calls that concern the state machine: its jobs on disk, its time, its failures and its change feeds.
 
-use logdrive_shard::{GroupId, Moment};
+use logdrive_shard::{Consumer, GroupId, LogIndex, Moment};
 use logdrive_wal::Disk;
 
 use crate::api::{ApplyFailure, ClockStatus, CorrectTimeError, Error, StateMachine};
@@ -12,6 +12,7 @@ use crate::core::apply::procedures::changes::request_changes;
 use crate::core::base::digest::GroupDigest;
 use crate::core::feeds::FeedRequest;
 use crate::core::machine::procedures::clock_steps::{clock_status, correct_time};
+use crate::core::requests::procedures::read::is_fresh_since;
 use crate::core::state::Core;
 use crate::ids::Slot;
 
@@ -51,14 +52,35 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Asks for a feed's next batch, and returns the request's id. As after an event, a turn must follow.
-    pub(crate) fn request_changes(&mut self, request: FeedRequest) -> u64 {
+    #[doc(hidden)]
+    pub fn request_changes(&mut self, request: FeedRequest) -> u64 {
         request_changes(&mut self.host.parts, &self.host.rafts, &mut self.states, request)
     }
 
     /// Drops a request that waits for new entries. Returns false if it is being served. Only applying an entry ends that wait, so ask
     /// again now and then to learn of a removal, a failure or a snapshot.
-    pub(crate) fn withdraw_changes(&mut self, group: GroupId, id: u64) -> bool {
+    #[doc(hidden)]
+    pub fn withdraw_changes(&mut self, group: GroupId, id: u64) -> bool {
         self.states.feeds.unpark(group, id).is_some()
+    }
+
+    /// Whether `position` is past all that this replica has applied, and past every write that was acknowledged before `since`. It may
+    /// have to ask the leader, so a turn must follow.
+    pub(crate) fn is_caught_up(
+        &mut self,
+        now: Moment,
+        group: GroupId,
+        position: LogIndex,
+        since: Moment,
+    ) -> bool {
+        self.host.parts.advance_clock(now);
+        let Some(slot) = self.host.parts.groups.slot_of(group) else { return false };
+        position > self.host.parts.groups[slot].applied && is_fresh_since(&mut self.host, slot, since)
+    }
+
+    /// The consumers that hold a group's log, as far as this replica has applied.
+    pub fn consumers(&self, slot: Slot) -> &[Consumer] {
+        self.states.sessions.consumers(slot.0)
     }
 
     /// Sets the number of nodes in the cluster, of which a majority decides between clocks that disagree. The default is the number

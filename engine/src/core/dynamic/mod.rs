@@ -102,7 +102,7 @@ impl Dynamic {
         self.untouched.contains_key(&slot)
     }
 
-    fn emit(&mut self, event: impl FnOnce() -> GroupEvent) {
+    pub(super) fn emit(&mut self, event: impl FnOnce() -> GroupEvent) {
         if let Some(events) = &mut self.events {
             events.push(event());
         }

@@ -114,9 +114,11 @@ impl Balancer {
         self.preferred[slot as usize]
     }
 
-    /// Changes the preferred leader, unless the group was set up without one. Returns whether it changed.
-    pub(crate) fn prefer(&mut self, slot: u32, node: NodeId) -> bool {
-        self.prefers[slot as usize] && std::mem::replace(&mut self.preferred[slot as usize], node) != node
+    /// Prefers the leader that was `chosen` for a group, or else the one whose turn it is, unless the group was set up without one.
+    /// Returns it if it has changed.
+    pub(crate) fn prefer(&mut self, slot: u32, chosen: Option<NodeId>, in_turn: NodeId) -> Option<NodeId> {
+        let node = chosen.unwrap_or(if self.prefers[slot as usize] { in_turn } else { NodeId::NONE });
+        (std::mem::replace(&mut self.preferred[slot as usize], node) != node).then_some(node)
     }
 
     pub(crate) fn clear_preferred(&mut self, slot: u32) {

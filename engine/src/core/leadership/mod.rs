@@ -5,3 +5,4 @@ pub(super) mod elections;
 pub(super) mod eligibility;
 pub(super) mod hindrances;
 pub(super) mod procedures;
+pub(super) mod terms;

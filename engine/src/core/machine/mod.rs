@@ -2,11 +2,11 @@
 
 pub(super) mod clocks;
 pub(super) mod crash_marker;
+pub(crate) mod outcomes;
 mod own_clock;
 pub(super) mod panic_guard;
 pub(super) mod procedures;
 pub(super) mod sessions;
-mod skipped;
 pub(super) mod split;
 pub(super) mod stops;
 pub(super) mod suspects;

@@ -4,13 +4,15 @@
 //! command that must be executed joins the call like any other entry. After the call, the other entries are answered and the replies are saved.
 
 use logdrive_shard::{
-    Admitted, GroupId, LogIndex, Moment, Random, SESSION_REPLY_BYTES_MAX, SessionEntry, SessionKey,
+    Admitted, Consumer, GroupId, LogIndex, Moment, Random, SESSION_REPLY_BYTES_MAX, SessionEntry, SessionKey,
     SessionOp, SessionRefused, SessionTable,
 };
 
-use super::skipped::SkippedEntries;
+use super::outcomes::{GroupOutcomes, Outcomes};
 use crate::api::Error;
 use crate::core::base::slot::put;
+use crate::mutant;
+use crate::snapshot::{split_outcomes, with_outcomes};
 use crate::wire::EntryKind;
 
 /// The part of an entry that is meant for the machine.
@@ -23,6 +25,33 @@ pub(crate) fn command_of(kind: EntryKind, payload: &[u8]) -> Option<&[u8]> {
             _ => None,
         },
         EntryKind::Empty | EntryKind::Config => None,
+    }
+}
+
+/// What a snapshot holds besides the state.
+#[derive(Debug, Default)]
+pub(crate) struct SavedSessions {
+    /// `None` if the group never had a session.
+    table: Option<SessionTable>,
+    outcomes: Option<GroupOutcomes>,
+}
+
+impl SavedSessions {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<SavedSessions, String> {
+        let (table, encoded) = split_outcomes(bytes);
+        let table = (!table.is_empty())
+            .then(|| SessionTable::decode(table))
+            .transpose()
+            .map_err(|error| error.to_string())?;
+        let mut outcomes = GroupOutcomes::default();
+        let is_known =
+            encoded.map(|bytes| outcomes.extend(bytes).ok_or("invalid outcomes of entries")).transpose()?;
+        Ok(SavedSessions { table, outcomes: is_known.map(|()| outcomes) })
+    }
+
+    /// What a core keeps of a group in a store.
+    pub(crate) fn of_store(table: Option<&SessionTable>, outcomes: Option<GroupOutcomes>) -> SavedSessions {
+        SavedSessions { table: table.map(SessionTable::only_consumers), outcomes }
     }
 }
 
@@ -93,7 +122,7 @@ pub(crate) struct Sessions {
     done: usize,
     replies: Vec<u8>,
     /// Kept for change feeds, by whoever applies entries on the core.
-    pub(crate) skipped: SkippedEntries,
+    pub(crate) outcomes: Outcomes,
 }
 
 impl Sessions {
@@ -107,18 +136,15 @@ impl Sessions {
 
     /// Drops the sessions of all groups.
     pub(crate) fn clear(&mut self) {
-        *self = Sessions {
-            id_offsets: std::mem::take(&mut self.id_offsets),
-            skipped: std::mem::take(&mut self.skipped),
-            ..Sessions::new(self.groups.len())
-        };
+        *self =
+            Sessions { id_offsets: std::mem::take(&mut self.id_offsets), ..Sessions::new(self.groups.len()) };
     }
 
     pub(crate) fn add_slot(&mut self, slot: u32, group: GroupId) {
         // Indexes are below 2^62, so the sum cannot overflow.
         put(&mut self.id_offsets, slot, (1 << 62) + (Random::new(group.0).next_u64() >> 1));
         put(&mut self.groups, slot, None);
-        self.skipped.reset(slot);
+        self.outcomes.replace(slot, GroupOutcomes::default());
     }
 
     /// Adds an entry to the batch that fails without reaching a session or the state machine, so that it is answered in order.
@@ -134,11 +160,19 @@ impl Sessions {
     /// Drops the sessions of a group that is reset.
     pub(crate) fn forget(&mut self, slot: u32) {
         self.groups[slot as usize] = None;
-        self.skipped.reset(slot);
+        self.outcomes.replace(slot, GroupOutcomes::default());
     }
 
-    /// Replaces a group's sessions with those from a snapshot.
-    pub(crate) fn install(&mut self, slot: u32, table: Option<SessionTable>) {
+    /// Replaces a group's sessions with those of its state at `index`.
+    pub(crate) fn install(
+        &mut self,
+        slot: u32,
+        index: LogIndex,
+        SavedSessions { table, outcomes }: SavedSessions,
+    ) {
+        let outcomes = outcomes.unwrap_or(GroupOutcomes::after(index.0));
+        self.outcomes
+            .replace(slot, if mutant::FEED_GUESSES.on() { GroupOutcomes::default() } else { outcomes });
         self.groups[slot as usize] =
             table.map(|table| Box::new(GroupSessions { table, ..GroupSessions::default() }));
     }
@@ -150,6 +184,31 @@ impl Sessions {
             group.table.encode(&mut bytes);
         }
         bytes
+    }
+
+    /// [`Sessions::encoded`], followed by the outcomes of the entries after `index`. Only feature level 6 reads this.
+    pub(crate) fn encoded_with_outcomes(&self, slot: u32, index: LogIndex) -> Vec<u8> {
+        let mut bytes = with_outcomes(&self.encoded(slot));
+        self.outcomes.encode(slot, index.0, &mut bytes);
+        bytes
+    }
+
+    /// A group's table, if it has one.
+    pub(crate) fn table(&self, slot: u32) -> Option<&SessionTable> {
+        self.groups.get(slot as usize)?.as_ref().map(|group| &group.table)
+    }
+
+    /// The consumers that hold a group's log.
+    pub(crate) fn consumers(&self, slot: u32) -> &[Consumer] {
+        self.table(slot).map_or(&[], SessionTable::consumers)
+    }
+
+    /// Notes an entry that did not reach the state machine, if a feed could take it for a write.
+    #[cold]
+    pub(crate) fn note_skipped(&mut self, slot: u32, index: u64, (kind, payload): (EntryKind, &[u8])) {
+        if command_of(kind, payload).is_some() {
+            self.outcomes.note(slot, index, None);
+        }
     }
 
     fn group(&mut self, slot: u32) -> &mut GroupSessions {
@@ -260,22 +319,16 @@ impl Sessions {
     /// A digest of a group's sessions, equal on nodes that applied the same entries. It is 0 if no session entry was ever applied,
     /// although a leader creates a table as soon as a session is requested.
     pub(crate) fn digest(&self, slot: u32) -> u64 {
-        let table = self.groups[slot as usize].as_ref().map(|group| &group.table);
-        table.filter(|table| table.now_millis() > 0 || !table.is_empty()).map_or(0, |table| table.digest())
+        self.table(slot).filter(|table| **table != SessionTable::default()).map_or(0, SessionTable::digest)
     }
 
-    /// The time and the length of a group's table, if it has one.
-    pub(crate) fn extent(&self, slot: u32) -> Option<(u64, usize)> {
-        self.groups[slot as usize].as_ref().map(|group| (group.table.now_millis(), group.table.len()))
-    }
-
-    /// Follows the [extent](Sessions::extent) of a table that is with a machine on disk.
-    pub(crate) fn mirror(&mut self, slot: u32, now: Moment, (time, len): (u64, usize)) {
-        let group = self.group(slot);
+    /// Follows the time, the length and the consumers of a table that is with a machine on disk.
+    pub(crate) fn mirror(&mut self, slot: u32, now: Moment, table: &SessionTable) {
+        let (group, time) = (self.group(slot), table.now_millis());
         if group.time(now) < time {
             group.base = Some((time, now));
         }
-        (group.table, group.mirrored_len) = (SessionTable::default(), len);
+        (group.table, group.mirrored_len) = (table.only_consumers(), table.len());
     }
 
     /// Sessions open in a group.
@@ -292,6 +345,8 @@ fn error(refused: SessionRefused) -> Error {
         SessionRefused::ReplyDropped { bytes } => {
             Error::ReplyTooLarge { bytes, limit: SESSION_REPLY_BYTES_MAX }
         }
+        SessionRefused::OutOfOrder => Error::OutOfOrder,
+        SessionRefused::TooManyConsumers => Error::BadConsumer,
         _ => Error::SessionFormat,
     }
 }

@@ -101,7 +101,7 @@ impl<M: StateMachine> Applier<M> {
             match self.suspects.marker.during(Some(Entries::one(ids[slot as usize], index)), self.care, moved)
             {
                 Ok(None) => {}
-                Ok(Some(_)) => return self.sessions.skipped.insert(slot, index),
+                Ok(Some(_)) => return self.sessions.outcomes.note(slot, index, None),
                 Err(message) => return self.fail(message),
             }
         }
@@ -110,7 +110,7 @@ impl<M: StateMachine> Applier<M> {
             EntryKind::Session => {
                 match self.sessions.admit(slot, index, &entry.payload, self.entries.len(), self.now) {
                     Some(command) => command,
-                    None => return self.sessions.skipped.insert(slot, index),
+                    None => return self.sessions.note_skipped(slot, index, (entry.kind, &entry.payload)),
                 }
             }
             EntryKind::Config => return self.apply_config(ids, slot, LogIndex(index), &entry.payload),
@@ -222,6 +222,9 @@ impl<M: StateMachine> Applier<M> {
             }
             while self.sessions.next_before(entries.len()).is_some() {}
             self.sessions.end_batch();
+        }
+        if self.machine.feeds_replies() {
+            self.sessions.outcomes.note_replies(entries, &self.replies);
         }
         self.applied += entries.len() as u64;
         self.replies.clear();

@@ -1,7 +1,8 @@
-//! Waiting reads that need no confirmation round. Lease reads are decided once per turn, with a clock reading taken after they arrived.
-//! Local reads wait for an index to be applied.
+//! Waiting reads that need no confirmation round. Lease reads and bounded reads are decided once per turn, with a clock reading
+//! taken after they arrived. Local reads wait for an index to be applied, and a bounded read may wait among them for its index, too.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use logdrive_shard::{LogIndex, Moment};
 
@@ -13,6 +14,8 @@ pub(crate) struct LeaseRead {
     pub(crate) port: PortId,
     pub(crate) token: u64,
     pub(crate) slot: u32,
+    /// Set for a bounded read.
+    pub(crate) max_age: Option<Duration>,
     /// Where its request lies in [`LeaseReads::bytes`].
     request: (usize, usize),
 }
@@ -25,10 +28,17 @@ pub(crate) struct LeaseReads {
 }
 
 impl LeaseReads {
-    pub(crate) fn push(&mut self, port: PortId, token: u64, slot: u32, request: &[u8]) {
+    pub(crate) fn push(
+        &mut self,
+        port: PortId,
+        token: u64,
+        slot: u32,
+        max_age: Option<Duration>,
+        request: &[u8],
+    ) {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(request);
-        self.reads.push(LeaseRead { port, token, slot, request: (start, self.bytes.len()) });
+        self.reads.push(LeaseRead { port, token, slot, max_age, request: (start, self.bytes.len()) });
     }
 
     #[inline]
@@ -54,11 +64,16 @@ pub(crate) struct LocalRead {
     pub(crate) port: PortId,
     pub(crate) token: u64,
     pub(crate) request: Vec<u8>,
+    /// Set for a bounded read.
+    pub(crate) age: Option<Duration>,
     until: Moment,
 }
 
 /// Slot, index, and a running number.
 type Key = (u32, u64, u64);
+
+/// A read that waits for a round has its number plus this as its index. No log gets that far.
+pub(super) const UNCONFIRMED: u64 = 1 << 63;
 
 /// The local reads that wait. Bounded like all requests.
 #[derive(Debug, Default)]
@@ -74,14 +89,25 @@ impl LocalReads {
         &mut self,
         slot: u32,
         index: LogIndex,
-        until: Moment,
+        (until, age): (Moment, Option<Duration>),
         (port, token): (PortId, u64),
         request: &[u8],
     ) {
         let key = (slot, index.0, self.next);
         self.next += 1;
         self.by_time.insert((until, key));
-        self.waiting.insert(key, LocalRead { port, token, request: request.to_vec(), until });
+        self.waiting.insert(key, LocalRead { port, token, request: request.to_vec(), age, until });
+    }
+
+    /// Gives `index` to the reads that wait for a round up to `round`.
+    pub(super) fn confirm(&mut self, slot: u32, round: u64, index: LogIndex) {
+        let rounds = (slot, UNCONFIRMED, 0)..=(slot, UNCONFIRMED + round, u64::MAX);
+        let confirmed: Vec<_> = self.waiting.extract_if(rounds, |_, read| read.age.is_some()).collect();
+        for (key, read) in confirmed {
+            self.by_time.remove(&(read.until, key));
+            self.by_time.insert((read.until, (slot, index.0, key.2)));
+            self.waiting.insert((slot, index.0, key.2), read);
+        }
     }
 
     /// Whether any wait for `slot`.
@@ -127,7 +153,7 @@ mod tests {
         let mut reads = LocalReads::default();
         for (slot, index, until) in [(1, 5, 30), (1, 3, 20), (2, 1, 10), (1, 3, 40)] {
             let token = u64::from(slot) * 100 + index * 10 + until;
-            reads.push(slot, LogIndex(index), Moment(until), (PortId(0), token), b"x");
+            reads.push(slot, LogIndex(index), (Moment(until), None), (PortId(0), token), b"x");
         }
         assert_eq!(reads.next_deadline(), Moment(10));
         assert!(reads.pop_ready(1, LogIndex(2)).is_none());

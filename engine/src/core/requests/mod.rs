@@ -4,6 +4,7 @@
 
 mod admin;
 mod admission;
+mod freshness;
 mod lease_and_local_reads;
 mod ports;
 pub(super) mod procedures;
@@ -19,6 +20,7 @@ use std::collections::{BTreeSet, VecDeque};
 use logdrive_shard::{LogIndex, Moment, NodeId};
 
 use self::admission::Admission;
+use self::freshness::Freshness;
 use self::lease_and_local_reads::{LeaseReads, LocalReads};
 use self::ports::Ports;
 use self::proposal_queue::ProposalQueues;
@@ -41,6 +43,7 @@ pub(crate) struct Requests {
     reads: ReadQueues,
     lease_reads: LeaseReads,
     local_reads: LocalReads,
+    pub(super) freshness: Freshness,
     /// Groups whose reads are checked for progress, oldest first. Each is here at most once.
     watched: VecDeque<ReadWatch>,
     changes: Vec<PendingChange>,
@@ -88,6 +91,7 @@ impl Requests {
             reads: ReadQueues::new(slots),
             lease_reads: LeaseReads::default(),
             local_reads: LocalReads::default(),
+            freshness: Freshness::default(),
             watched: VecDeque::new(),
             changes: Vec::new(),
             transfers: Vec::new(),

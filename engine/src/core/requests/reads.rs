@@ -96,7 +96,18 @@ impl Requests {
 
     /// Confirms the rounds up to `round`. Their reads now wait for `index` to be applied.
     #[inline]
-    pub(crate) fn confirm_reads(&mut self, groups: &mut Groups, slot: u32, round: u64, index: LogIndex) {
+    pub(crate) fn confirm_reads(
+        &mut self,
+        groups: &mut Groups,
+        now: Moment,
+        slot: u32,
+        round: u64,
+        index: LogIndex,
+    ) {
+        if !self.freshness.is_empty() {
+            self.freshness.on_confirmed(slot, round, index, groups[slot].applied, now);
+            self.local_reads.confirm(slot, round, index);
+        }
         self.reads.confirm(slot as usize, round, index);
         groups.queue_reads(slot);
     }
@@ -140,8 +151,14 @@ impl Requests {
 
     /// Holds a read until the turn has read the clock.
     #[inline]
-    pub(crate) fn await_clock(&mut self, slot: u32, (port, token): (PortId, u64), request: &[u8]) {
-        self.lease_reads.push(port, token, slot, request);
+    pub(crate) fn await_clock(
+        &mut self,
+        slot: u32,
+        (port, token): (PortId, u64),
+        max_age: Option<Duration>,
+        request: &[u8],
+    ) {
+        self.lease_reads.push(port, token, slot, max_age, request);
     }
 
     /// Takes the reads that waited for the clock, if there are any.
@@ -156,17 +173,17 @@ impl Requests {
         self.lease_reads = reads;
     }
 
-    /// Queues a local read until `index` is applied or the deadline `until` passes.
+    /// Queues a local read until `index` is applied or the deadline `until` passes. A bounded read has its `age`.
     pub(crate) fn await_local(
         &mut self,
         groups: &mut Groups,
-        until: Moment,
+        (until, age): (Moment, Option<Duration>),
         slot: u32,
         from: (PortId, u64),
         index: LogIndex,
         request: &[u8],
     ) {
-        self.local_reads.push(slot, index, until, from, request);
+        self.local_reads.push(slot, index, (until, age), from, request);
         groups[slot].flags.set(SlotFlags::HAS_READS);
     }
 
@@ -177,10 +194,13 @@ impl Requests {
     }
 
     /// Fails the local reads whose deadline has passed.
-    pub(crate) fn expire_local_reads(&mut self, groups: &Groups, now: Moment) {
+    pub(crate) fn expire_local_reads(&mut self, groups: &mut Groups, now: Moment) {
         while let Some((slot, want, read)) = self.local_reads.pop_expired(now) {
-            let error = Error::CommitLagging { have: groups[slot].applied, want };
+            let error = read
+                .age
+                .map_or(Error::CommitLagging { have: groups[slot].applied, want }, |_| Error::TooStale);
             self.admission.finish((read.port, read.token), read.request.len(), Err(error), &[]);
+            self.update_has_reads(groups, slot);
         }
     }
 

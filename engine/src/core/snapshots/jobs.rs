@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use logdrive_shard::{LogIndex, Moment, NodeId, SessionTable, Term};
+use logdrive_shard::{LogIndex, Moment, NodeId, Term};
 
 use crate::core::base::generation::Generation;
+use crate::core::machine::sessions::SavedSessions;
 use crate::snapshot::{ReadId, Share, SnapshotHeader, SnapshotId, WriteId};
 
 /// A snapshot that is being written.
@@ -65,7 +66,7 @@ pub(super) struct Install<L> {
     pub(super) header: SnapshotHeader,
     pub(super) read: ReadId,
     pub(super) loading: L,
-    pub(super) sessions: Option<SessionTable>,
+    pub(super) sessions: SavedSessions,
     /// Bytes from the file. The state machine has taken those before `from`.
     pub(super) rest: Vec<u8>,
     pub(super) from: usize,

@@ -6,13 +6,13 @@
 
 use std::collections::VecDeque;
 
-use logdrive_shard::{GroupId, Membership, Moment, SessionTable, SnapshotMeta};
+use logdrive_shard::{GroupId, Membership, Moment, SnapshotMeta};
 use logdrive_wal::Disk;
 
 use super::Snapshots;
 use crate::api::{CoreSettings, StateMachine};
 use crate::core::groups::table::find_slot;
-use crate::core::machine::sessions::Sessions;
+use crate::core::machine::sessions::{SavedSessions, Sessions};
 use crate::snapshot::{BeginError, ReadId, ReadPart, SnapshotHeader, SnapshotStore, StoreEvent};
 
 /// The life that a loaded snapshot belongs to, and its metadata.
@@ -28,7 +28,7 @@ struct Load<L> {
     header: SnapshotHeader,
     meta: SnapshotMeta,
     loading: L,
-    sessions: Option<SessionTable>,
+    sessions: SavedSessions,
 }
 
 /// Which snapshots may be loaded.
@@ -154,7 +154,14 @@ impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
             match self.store.begin_read(header.id) {
                 Ok(read) => {
                     let loading = self.machine.begin_load(slot);
-                    self.loads.push(Load { slot, read, header, meta, loading, sessions: None });
+                    self.loads.push(Load {
+                        slot,
+                        read,
+                        header,
+                        meta,
+                        loading,
+                        sessions: SavedSessions::default(),
+                    });
                 }
                 // Other reads will end soon.
                 Err(BeginError::TooMany { .. }) => return self.queue.push_front(of),
@@ -174,7 +181,9 @@ impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
                 Ok(None) | Err(_) => return,
             };
             let taken = match part {
-                ReadPart::Sessions(bytes) => decode_sessions(&bytes).map(|sessions| load.sessions = sessions),
+                ReadPart::Sessions(bytes) => {
+                    SavedSessions::decode(&bytes).map(|sessions| load.sessions = sessions)
+                }
                 ReadPart::State(bytes) => {
                     self.bytes += bytes.len() as u64;
                     self.machine.load_part(&mut load.loading, &bytes).map_err(|error| error.to_string())
@@ -193,7 +202,7 @@ impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
         if let Err(error) = self.machine.finish_load(slot, loading) {
             return self.refuse(slot, &header, &error);
         }
-        self.sessions.install(slot, sessions);
+        self.sessions.install(slot, meta.index, sessions);
         // Lives are counted in 16 bits. No version of this software writes a larger one.
         let life = u16::try_from(header.life).unwrap_or(u16::MAX);
         self.loaded[slot as usize] = Some((life, meta));
@@ -216,13 +225,5 @@ impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
         // The log must not be compacted for it.
         self.store.mark_unloadable(header, why.to_string());
         self.queue.push_front((slot, header.group, header.life));
-    }
-}
-
-/// The sessions of a snapshot; none if the group never had any.
-pub(crate) fn decode_sessions(bytes: &[u8]) -> Result<Option<SessionTable>, String> {
-    match bytes {
-        [] => Ok(None),
-        bytes => SessionTable::decode(bytes).map(Some).map_err(|error| error.to_string()),
     }
 }

@@ -4,18 +4,21 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Instant;
 
-use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId};
+use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId, Term};
 
 use super::changes::Changes;
 use super::group_client::GroupClient;
-use crate::api::{Answer, ApplyFailure, Error, GroupCounters, ReadPolicy, Session, SessionCall};
+use super::lease::Lease;
+use crate::api::{
+    Answer, ApplyFailure, Consumer, Error, GroupCounters, ReadPolicy, Session, SessionCall, Special,
+};
 use crate::core::{GroupDigest, GroupStatus};
 use crate::ids::GroupLocation;
 use crate::mesh::SessionKind;
 use crate::runtime::executor::reply::{ReplyReceiver, reply};
 use crate::runtime::shared::inbox::{InboxItem, Outcome, SessionRequest};
 use crate::runtime::shared::node::Node;
-use crate::runtime::shared::requests::{index_reply, node_reply};
+use crate::runtime::shared::requests::{change_members, index_reply, node_reply};
 
 /// A handle to one group, usable from any thread and any async runtime. It is cheap to clone.
 ///
@@ -73,6 +76,32 @@ impl Group {
     pub fn propose(&self, payload: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, Error>> + Send + use<> {
         let batch = self.propose_batch(vec![payload]);
         async move { batch.await.pop().unwrap_or(Err(Error::Stopped)) }
+    }
+
+    /// Like [`Group::propose`], but appends the payload only while this node leads in `term`. In a later term it fails with `TermEnded`.
+    pub fn propose_in_term(
+        &self,
+        term: Term,
+        payload: Vec<u8>,
+    ) -> impl Future<Output = Result<Vec<u8>, Error>> + Send + use<> {
+        self.propose_in_session(Special::InTerm(term).into(), payload)
+    }
+
+    /// Takes a lease on the group, of most of an election timeout. Take another before it ends: that costs no message.
+    ///
+    /// A lease is binding. A transfer, a change of the voters, a split or a removal waits for its end, and no new one is given meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// - `NotLeader`: this node is not the leader.
+    /// - `Busy`: one of those changes is in progress, or no quorum has confirmed the leader within an election timeout.
+    pub fn lease(&self) -> impl Future<Output = Result<Lease, Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::Lease(group.location.slot, sender))?;
+            Ok(Lease { pledged: waiting.await.ok_or(Error::Stopped)??, node: group.node })
+        }
     }
 
     /// Proposes several payloads and returns one result for each. They are appended in order but succeed
@@ -153,16 +182,30 @@ impl Group {
         async move {
             let (sender, waiting): (_, ReplyReceiver<Vec<Outcome>>) = reply();
             group.put(InboxItem::Read { slot: group.location.slot, policy, request, reply: sender })?;
-            waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))
+            let mut reply =
+                waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))?;
+            reply.truncate(policy.split_age(&reply).0.len());
+            Ok(reply)
         }
     }
 
     /// The group's committed changes from index `from` on, in order, as this replica applies them. Any replica will do.
     ///
     /// The feed reads the log one batch at a time, as it is polled. It delays neither writes nor compaction:
-    /// [`SnapshotSettings::keep_trailing_entries`](crate::api::SnapshotSettings::keep_trailing_entries) sets how far it may lag.
+    /// [`SnapshotSettings::keep_trailing_entries`](crate::api::SnapshotSettings::keep_trailing_entries) sets how far it may lag, unless
+    /// its consumer [holds the log](GroupClient::hold_changes_by).
     pub fn changes(&self, from: LogIndex) -> Changes {
         Changes::new(self.node.clone(), self.id, from)
+    }
+
+    /// The consumers that hold the group's log, with their positions, as far as this replica has applied.
+    pub fn consumers(&self) -> impl Future<Output = Result<Vec<Consumer>, Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::Consumers(group.location.slot, sender))?;
+            waiting.await.ok_or(Error::Stopped)?
+        }
     }
 
     /// The group's state on this node.
@@ -246,11 +289,7 @@ impl Group {
         change: MembershipChange,
     ) -> impl Future<Output = Result<LogIndex, Error>> + Send + use<> {
         let group = self.clone();
-        async move {
-            let (sender, waiting) = reply();
-            group.put(InboxItem::Change { slot: group.location.slot, change, reply: sender })?;
-            index_reply(waiting).await
-        }
+        async move { change_members(&group.node, group.id, change).await }
     }
 
     /// Transfers leadership to the best voter and returns the new leader. It looks for a reachable voter that

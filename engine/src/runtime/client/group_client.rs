@@ -1,17 +1,26 @@
 //! A client of one group, wherever in the cluster it lives.
 
+use std::collections::VecDeque;
 use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
-use logdrive_shard::{GroupId, NodeId};
+use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId, Term};
 
-use crate::api::{Answer, Error, GroupOperation, PAYLOAD_BYTES_MAX, ReadPolicy, Session, SessionCall};
+use crate::api::{
+    Action, Answer, CallError, Caller, Error, GroupOperation, PAYLOAD_BYTES_MAX, Pipeline, ReadPolicy,
+    Request, Session, SessionCall,
+};
 use crate::runtime::executor::clock;
-use crate::runtime::executor::reply::reply;
+use crate::runtime::executor::reply::{ReplyReceiver, reply};
 use crate::runtime::shared::inbox::{Call, InboxItem};
 use crate::runtime::shared::node::Node;
-use crate::wire::requests::Action;
+
+/// The most writes of one batch that are in flight, and their size.
+const BATCH_CALLS_MAX: usize = 256;
+const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// A client that finds a group's leader, forwards requests to it, and retries until a deadline. It works on any node, with or
 /// without a replica, from any thread and any async runtime. It is cheap to create and to clone.
@@ -20,6 +29,8 @@ use crate::wire::requests::Action;
 /// withdraws its request, unless that is already on its way to the leader.
 ///
 /// # Errors
+///
+/// A [`CallError`] also names the group, and says whether the request has run. [`Caller::call`] returns one for any request.
 ///
 /// Besides the final errors of the leader, such as `PayloadTooLarge`:
 ///
@@ -65,10 +76,50 @@ impl GroupClient {
         payload: Vec<u8>,
         deadline: Instant,
     ) -> impl Future<Output = Result<Answer, Error>> + Send + use<> {
-        self.clone().call(Action::Propose, payload, deadline)
+        self.clone().plain_call(Action::Propose, payload, deadline)
     }
 
-    /// Queries the state machine. `Follower` and `Local` reads use this node's replica if it can serve them.
+    /// Proposes a payload that only the leader of `term` appends. See [`Request::write_in_term`].
+    pub fn propose_in_term_by(
+        &self,
+        term: Term,
+        payload: Vec<u8>,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Answer, CallError>> + Send + use<> {
+        self.clone().call_by(Request::write_in_term(term, payload), deadline)
+    }
+
+    /// Proposes any number of payloads, many at a time, and returns one result for each. They succeed independently and in any order; a
+    /// [pipeline](GroupClient::open_pipeline) keeps it.
+    pub fn propose_batch_by(
+        &self,
+        payloads: Vec<Vec<u8>>,
+        deadline: Instant,
+    ) -> impl Future<Output = Vec<Result<Answer, CallError>>> + Send + use<> {
+        let client = self.clone();
+        async move {
+            let (mut results, mut calls, mut bytes) = (Vec::new(), VecDeque::<(usize, GroupCall)>::new(), 0);
+            for payload in payloads {
+                bytes += payload.len();
+                while (calls.len() == BATCH_CALLS_MAX || bytes > BATCH_BYTES_MAX)
+                    && let Some((len, call)) = calls.pop_front()
+                {
+                    results.push(call.await);
+                    bytes -= len;
+                }
+                calls.push_back((
+                    payload.len(),
+                    client.start(Request::write(payload), clock::moment_of(deadline)),
+                ));
+            }
+            for (_, call) in calls {
+                results.push(call.await);
+            }
+            results
+        }
+    }
+
+    /// Queries the state machine. `Follower`, `Bounded` and `Local` reads use this node's replica if it can serve them.
     ///
     /// It follows splits, except for a `Local` read with a `min_index`: that index means nothing in another group.
     pub fn read_by(
@@ -77,7 +128,7 @@ impl GroupClient {
         request: Vec<u8>,
         deadline: Instant,
     ) -> impl Future<Output = Result<Answer, Error>> + Send + use<> {
-        self.clone().call(Action::Read { policy }, request, deadline)
+        self.clone().plain_call(Action::Read { policy }, request, deadline)
     }
 
     /// Opens a session. A lost answer leaves an unused session behind, which expires.
@@ -85,11 +136,16 @@ impl GroupClient {
         &self,
         deadline: Instant,
     ) -> impl Future<Output = Result<Session, Error>> + Send + use<> {
-        let opened = self.clone().call(Action::OpenSession, Vec::new(), deadline);
-        async move {
-            let id = opened.await?.reply.try_into().map_err(|_| Error::SessionFormat)?;
-            Ok(Session::new(u64::from_le_bytes(id)))
-        }
+        let opened = self.clone().plain_call(Action::OpenSession, Vec::new(), deadline);
+        async move { opened.await?.session().ok_or(Error::SessionFormat) }
+    }
+
+    /// Opens an ordered session. Each command is retried for `patience` once all earlier ones have ended.
+    pub fn open_pipeline(
+        &self,
+        patience: Duration,
+    ) -> impl Future<Output = Result<Pipeline<GroupClient>, CallError>> + Send + use<> {
+        Pipeline::open(self.clone(), patience)
     }
 
     /// Proposes a session command, and returns the index and reply of its only execution. It retries through the loss of a leader.
@@ -103,7 +159,7 @@ impl GroupClient {
         payload: Vec<u8>,
         deadline: Instant,
     ) -> impl Future<Output = Result<Answer, Error>> + Send + use<> {
-        self.clone().call(Action::Command { call }, payload, deadline)
+        self.clone().plain_call(Action::Command { call }, payload, deadline)
     }
 
     /// Keeps a session from expiring.
@@ -112,7 +168,7 @@ impl GroupClient {
         session: u64,
         deadline: Instant,
     ) -> impl Future<Output = Result<(), Error>> + Send + use<> {
-        let kept = self.clone().call(Action::KeepSession { session }, Vec::new(), deadline);
+        let kept = self.clone().plain_call(Action::KeepSession { session }, Vec::new(), deadline);
         async move { kept.await.map(drop) }
     }
 
@@ -122,7 +178,7 @@ impl GroupClient {
         session: u64,
         deadline: Instant,
     ) -> impl Future<Output = Result<(), Error>> + Send + use<> {
-        let closed = self.clone().call(Action::CloseSession { session }, Vec::new(), deadline);
+        let closed = self.clone().plain_call(Action::CloseSession { session }, Vec::new(), deadline);
         async move {
             match closed.await {
                 Ok(_) | Err(Error::UnknownSession { .. }) => Ok(()),
@@ -137,7 +193,7 @@ impl GroupClient {
         operation: GroupOperation,
         deadline: Instant,
     ) -> impl Future<Output = Result<(), Error>> + Send + use<> {
-        let done = self.clone().call(Action::Operate { operation }, Vec::new(), deadline);
+        let done = self.clone().plain_call(Action::Operate { operation }, Vec::new(), deadline);
         async move { done.await.map(drop) }
     }
 
@@ -148,25 +204,109 @@ impl GroupClient {
         to: NodeId,
         deadline: Instant,
     ) -> impl Future<Output = Result<NodeId, Error>> + Send + use<> {
-        let done = self.clone().call(Action::Transfer { to }, Vec::new(), deadline);
+        let done = self.clone().plain_call(Action::Transfer { to }, Vec::new(), deadline);
         async move {
             let leader = done.await?.reply.try_into().map_err(|_| Error::Indeterminate)?;
             Ok(NodeId(u32::from_le_bytes(leader)))
         }
     }
 
-    async fn call(self, action: Action, payload: Vec<u8>, deadline: Instant) -> Result<Answer, Error> {
-        let GroupClient { node, group, members } = self;
-        let call = Call { group, members, action, payload, deadline: clock::moment_of(deadline) };
+    /// Has `node` lead the group whenever it can, or leaves the choice to the engine again if it is `NONE`. The group's configuration
+    /// keeps the choice until that node stops being a member. Leadership moves there shortly afterwards, and returns after a failover
+    /// or a transfer.
+    pub fn prefer_leader_by(
+        &self,
+        node: NodeId,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<(), CallError>> + Send + use<> {
+        let done = self.clone().call_by(Request::operate(GroupOperation::PreferLeader { node }), deadline);
+        async move { done.await.map(drop) }
+    }
+
+    /// Changes the members at the leader. See [`Group::change_membership`](crate::runtime::Group::change_membership) and
+    /// [`Request::change_members`].
+    pub fn change_membership_by(
+        &self,
+        change: MembershipChange,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<LogIndex, CallError>> + Send + use<> {
+        let done = self.clone().call_by(Request::change_members(change), deadline);
+        async move { Ok(done.await?.index) }
+    }
+
+    /// Keeps the log for a change feed's consumer. See [`Request::hold_changes`].
+    pub fn hold_changes_by(
+        &self,
+        name: &str,
+        position: LogIndex,
+        bytes_max: u64,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<(), CallError>> + Send + use<> {
+        let done = self.clone().call_by(Request::hold_changes(name, position, bytes_max), deadline);
+        async move { done.await.map(drop) }
+    }
+
+    /// Ends a consumer's hold.
+    pub fn release_changes_by(
+        &self,
+        name: &str,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<(), CallError>> + Send + use<> {
+        self.hold_changes_by(name, LogIndex(0), 0, deadline)
+    }
+
+    async fn plain_call(self, action: Action, payload: Vec<u8>, deadline: Instant) -> Result<Answer, Error> {
+        self.call_by(Request { action, payload }, deadline).await.map_err(|failure| failure.error)
+    }
+
+    async fn call_by(self, request: Request, deadline: Instant) -> Result<Answer, CallError> {
+        self.start(request, clock::moment_of(deadline)).await
+    }
+
+    fn start(&self, Request { action, payload }: Request, deadline: Moment) -> GroupCall {
+        let GroupClient { ref node, group, ref members } = *self;
+        let call = Call { group, members: members.clone(), action, payload, deadline };
         let (bytes, limit) = (call.bytes(), u64::from(PAYLOAD_BYTES_MAX));
-        if bytes > limit {
-            return Err(Error::PayloadTooLarge { bytes, limit });
-        }
-        let core = node.core_for(group);
         let (sender, waiting) = reply();
-        node.inbox(core).put(InboxItem::Call(Box::new(call), sender))?;
-        // A call that has begun always answers, even when its core stops.
-        waiting.await.unwrap_or(Err(Error::Stopped))
+        let sent = match bytes > limit {
+            true => Err(Error::PayloadTooLarge { bytes, limit }),
+            false => node.inbox(node.core_for(group)).put(InboxItem::Call(Box::new(call), sender)),
+        };
+        GroupCall { waiting, unanswered: CallError::new(group, sent.err().unwrap_or(Error::Stopped)) }
+    }
+}
+
+impl Caller for GroupClient {
+    type Call = GroupCall;
+
+    fn call(&self, request: Request, patience: Duration) -> GroupCall {
+        self.start(request, clock::now().after(patience))
+    }
+
+    fn for_group(&self, group: GroupId) -> GroupClient {
+        GroupClient::for_group(self, group)
+    }
+}
+
+/// A call of a [`GroupClient`] that is in progress.
+#[must_use = "dropping a call withdraws it"]
+pub struct GroupCall {
+    waiting: ReplyReceiver<Result<Answer, CallError>>,
+    /// The result if it never began. A call that has begun always answers, even when its core stops.
+    unanswered: CallError,
+}
+
+impl Future for GroupCall {
+    type Output = Result<Answer, CallError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.waiting).poll(context).map(|result| result.unwrap_or(Err(self.unanswered)))
+    }
+}
+
+impl fmt::Debug for GroupCall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("GroupCall").field(&self.unanswered.group).finish()
     }
 }
 

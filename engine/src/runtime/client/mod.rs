@@ -6,6 +6,7 @@
 //! | `group_client` | a group's leader on any node, from any thread |
 //! | `core_client` | the whole node, for a service on a core's executor |
 //! | `changes` | change feeds |
+//! | `lease` | leases that a program relies on |
 //! | `meter` | measurements for monitoring |
 //! | `transport` | every node, for a backup or a recovery |
 
@@ -13,5 +14,6 @@ pub(super) mod changes;
 pub(super) mod core_client;
 pub(super) mod group;
 pub(super) mod group_client;
+pub(super) mod lease;
 pub(super) mod meter;
 pub(super) mod transport;

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use logdrive_shard::{GroupId, Moment, NodeId};
 
-use crate::api::Error;
+use crate::api::{Action, Error};
 use crate::maintenance::{Transport, TransportError};
 use crate::runtime::executor::clock;
 use crate::runtime::executor::reply::reply;
 use crate::runtime::shared::inbox::{Call, InboxItem};
 use crate::runtime::shared::node::Node;
 use crate::wire::maintenance::LEVEL_WITH_MAINTENANCE;
-use crate::wire::requests::Action;
 
 /// Reaches the other nodes over the connections for forwarded requests.
 pub(crate) struct Forwarding(pub(crate) Arc<Node>);
@@ -47,7 +46,9 @@ impl Transport for Forwarding {
         };
         let sent: Vec<_> = requests.into_iter().map(send).collect();
         // A call that has begun always answers, even when its core stops.
-        sent.into_iter().map(|waiting| Ok(waiting?.wait().ok_or(Error::Stopped)??.reply)).collect()
+        sent.into_iter()
+            .map(|waiting| Ok(waiting?.wait().ok_or(Error::Stopped)?.map_err(|failure| failure.error)?.reply))
+            .collect()
     }
 
     fn sleep(&mut self, time: Duration) {

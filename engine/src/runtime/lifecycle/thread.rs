@@ -23,7 +23,7 @@ use crate::runtime::base::settings::print_before_exit;
 use crate::runtime::base::start_error::StartError;
 use crate::runtime::base::status::LedGroups;
 use crate::runtime::client::core_client::{CoreClient, GlommioClaim, Service};
-use crate::runtime::client::{changes, meter};
+use crate::runtime::client::{changes, lease, meter};
 use crate::runtime::cluster::dial::{dial, dial_on_demand};
 use crate::runtime::cluster::{accept, gossip, node_admin, upgrade};
 use crate::runtime::executor::notify::{Notify, yield_once};
@@ -472,9 +472,13 @@ fn take_item(
         InboxItem::Measure(scope, reply) => {
             task.base.executor.spawn(meter::answer(task.clone(), scope, reply))
         }
-        InboxItem::Changes { group, from, reply } => {
-            task.base.executor.spawn(changes::fetch(task.clone(), group, from, reply))
+        InboxItem::Changes { group, from, mark_since, reply } => {
+            task.base.executor.spawn(changes::fetch(task.clone(), group, from, mark_since, reply))
         }
+        InboxItem::Consumers(slot, reply) => {
+            reply.send(task.with_group(slot, |core, slot| core.consumers(slot).to_vec()))
+        }
+        InboxItem::Lease(slot, reply) => task.base.executor.spawn(lease::take(task.clone(), slot, reply)),
         InboxItem::Ping(reply) => reply.send(()),
         InboxItem::Status(reply) => {
             if let Some(status) = task.with_core(|core| (core.status(), core.health())) {

@@ -9,7 +9,7 @@ use logdrive_shard::NodeId;
 
 use super::channel::{Ended, Outbox, PULSE_INTERVAL, read_from};
 use super::local::Local;
-use crate::api::Error;
+use crate::api::{Action, Error};
 use crate::runtime::cluster::handshake::{admit_peer, send_greeting};
 use crate::runtime::executor::{clock, sleep};
 use crate::runtime::identity::authenticator::{Authenticator, Permit};
@@ -19,7 +19,7 @@ use crate::runtime::shared::node::count;
 use crate::runtime::task::core_task::CoreTask;
 use crate::wire::Reject;
 use crate::wire::gossip::Greeting;
-use crate::wire::requests::{Action, Message};
+use crate::wire::requests::Message;
 
 /// The most requests of one connection that execute at once. The cores limit their bytes.
 const EXECUTING_MAX: u32 = 16_384;

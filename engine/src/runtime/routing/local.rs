@@ -6,13 +6,12 @@ use std::sync::Arc;
 use logdrive_shard::{GroupId, LogIndex};
 
 use super::pending::{Outcome, Pending};
-use crate::api::Completions;
-use crate::mesh::{Kind, SessionKind};
+use crate::api::{Action, Completions};
+use crate::mesh::Kind;
 use crate::runtime::shared::node::Node;
-use crate::runtime::shared::requests::{maintain, operate, transfer};
+use crate::runtime::shared::requests::{change_members, maintain, operate, transfer};
 use crate::runtime::task::core_task::CoreTask;
 use crate::runtime::task::port::Port;
-use crate::wire::requests::Action;
 
 pub(super) struct Local {
     node: Arc<Node>,
@@ -30,29 +29,25 @@ impl Local {
 
     /// Makes one attempt.
     pub(super) async fn execute(&self, group: GroupId, action: Action, payload: &[u8]) -> Outcome {
-        let kind = match action {
-            Action::Propose => Kind::Propose,
-            Action::Read { policy } => Kind::Read(policy),
-            Action::OpenSession => Kind::Session(SessionKind::Open),
-            Action::Command { call } => Kind::Session(SessionKind::Command(call)),
-            Action::KeepSession { session } => Kind::Session(SessionKind::KeepAlive(session)),
-            Action::CloseSession { session } => Kind::Session(SessionKind::Close(session)),
-            Action::Operate { operation } => {
-                return operate(self.node.clone(), group, operation)
-                    .await
-                    .map(|()| (LogIndex(0), Vec::new()));
+        if let Some(kind) = Kind::of(&action) {
+            return self.pending.ask(|token| self.port.ask(token, group, kind, payload)).await;
+        }
+        let reply = match action {
+            Action::Change { change } => {
+                return Ok((change_members(&self.node, group, change).await?, Vec::new()));
             }
-            Action::Maintain { .. } => {
-                return maintain(&self.node, payload.to_vec()).await.map(|reply| (LogIndex(0), reply));
+            Action::Operate { operation } => {
+                operate(self.node.clone(), group, operation).await.map(|()| Vec::new())?
             }
             Action::Transfer { to } => {
                 // A repeated transfer finds its target leading.
                 let is_done = to == self.node.settings.node && self.node.leader_of(group) == to;
                 let leader = if is_done { to } else { transfer(&self.node, group, to).await? };
-                return Ok((LogIndex(0), leader.0.to_le_bytes().to_vec()));
+                leader.0.to_le_bytes().to_vec()
             }
+            _ => maintain(&self.node, payload.to_vec()).await?,
         };
-        self.pending.ask(|token| self.port.ask(token, group, kind, payload)).await
+        Ok((LogIndex(0), reply))
     }
 
     async fn deliver(self: Rc<Local>) {

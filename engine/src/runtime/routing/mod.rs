@@ -19,4 +19,5 @@ mod pending;
 mod route;
 mod router;
 
+pub use route::{Route, Step, View};
 pub(crate) use router::Router;

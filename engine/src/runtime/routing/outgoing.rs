@@ -12,7 +12,7 @@ use logdrive_shard::{GroupId, Moment};
 
 use super::channel::{Ended, Outbox, PULSE_INTERVAL, QUEUE_FULL, read_from};
 use super::pending::{Outcome, Pending};
-use crate::api::Error;
+use crate::api::{Action, Error};
 use crate::ids::CoreId;
 use crate::node::LEVEL_WITH_FORWARDING;
 use crate::runtime::cluster::handshake::{admit_peer, durable_end};
@@ -27,7 +27,7 @@ use crate::runtime::shared::peer::Peer;
 use crate::runtime::task::core_task::CoreTask;
 use crate::wire::Handshake;
 use crate::wire::gossip::Introduction;
-use crate::wire::requests::{Action, Message, VERSION_WITH_REQUESTS};
+use crate::wire::requests::{Message, VERSION_WITH_REQUESTS};
 
 /// How long calls wait for a dial before they try other nodes. The dial continues.
 const DIAL_PATIENCE: Duration = Duration::from_millis(100);

@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use logdrive_shard::{GroupId, NodeId};
+use logdrive_shard::{GroupId, LogIndex, NodeId};
 
-use crate::api::{Error, GroupOperation, ReadPolicy, Retry};
+use crate::api::{Action, Answer, CallError, CallOutcome, Error, GroupOperation, ReadPolicy, Request, Retry};
+use crate::mesh::Kind;
 use crate::node::LEVEL_WITH_FORWARDING;
-use crate::wire::requests::Action;
 
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
@@ -21,25 +21,32 @@ const DENIALS_NEEDED: u32 = 2;
 const HOPS_MAX: u32 = 1024;
 
 /// What this node currently knows about a group.
-pub(super) struct View {
-    pub(super) me: NodeId,
-    pub(super) has_slot: bool,
+pub struct View {
+    /// This node.
+    pub me: NodeId,
+    /// It may have a replica.
+    pub has_slot: bool,
     /// The leader according to this node's replica, or `NONE`.
-    pub(super) leader: NodeId,
+    pub leader: NodeId,
     /// The node that served the last call, or `NONE`.
-    pub(super) last_served: NodeId,
+    pub last_served: NodeId,
 }
 
+/// What a call does next.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub enum Step {
+    /// Make an attempt on this node.
     Ask(NodeId),
+    /// Wait.
     Pause(Duration),
+    /// Give up.
     Fail(Error),
 }
 
 /// The search of one call.
-pub(super) struct Route {
-    pub(super) group: GroupId,
+pub struct Route {
+    /// The group to ask.
+    pub group: GroupId,
     pub(super) action: Action,
     /// Nodes that probably have a replica.
     members: Vec<NodeId>,
@@ -85,8 +92,18 @@ impl Route {
         }
     }
 
+    /// The route of a request whose group's members are unknown.
+    pub fn of(group: GroupId, request: &Request) -> Route {
+        Route::new(group, request.action.clone(), Vec::new())
+    }
+
+    /// What an attempt asks of a port; `None` if no port takes it.
+    pub fn kind(&self) -> Option<Kind> {
+        Kind::of(&self.action)
+    }
+
     /// The next step. `nodes` lists the whole cluster.
-    pub(super) fn next(&mut self, view: &View, nodes: impl FnOnce() -> Vec<NodeId>) -> Step {
+    pub fn next(&mut self, view: &View, nodes: impl FnOnce() -> Vec<NodeId>) -> Step {
         if self.round.pause.is_none()
             && let Some(node) = self.choose(view, nodes)
         {
@@ -119,7 +136,9 @@ impl Route {
                 return Some(view.me).filter(is_new);
             }
             Action::Maintain { node } => return Some(node).filter(is_new),
-            Action::Read { policy: ReadPolicy::Follower | ReadPolicy::Local { .. } } => replica,
+            Action::Read {
+                policy: ReadPolicy::Follower | ReadPolicy::Local { .. } | ReadPolicy::Bounded { .. },
+            } => replica,
             _ => NodeId::NONE,
         };
         let likely = [self.hint, first, view.leader, replica, view.last_served];
@@ -130,12 +149,12 @@ impl Route {
     }
 
     /// Call this when the request leaves for the chosen node.
-    pub(super) fn on_sent(&mut self) {
+    pub fn on_sent(&mut self) {
         self.is_in_flight = true;
     }
 
     /// Takes the failure of an attempt. Returns an error if that ends the call.
-    pub(super) fn on_failure(&mut self, node: NodeId, error: Error) -> Result<(), Error> {
+    pub fn on_failure(&mut self, node: NodeId, error: Error) -> Result<(), Error> {
         self.is_in_flight = false;
         match error {
             _ if error != Error::Unavailable && matches!(self.action, Action::Maintain { .. }) => {
@@ -143,7 +162,13 @@ impl Route {
             }
             _ if error.retry() == Retry::OnlyIfIdempotent => {
                 self.is_in_doubt = true;
-                if matches!(self.action, Action::Propose | Action::Transfer { to: NodeId::NONE }) {
+                if matches!(
+                    self.action,
+                    Action::Propose
+                        | Action::ProposeInTerm { .. }
+                        | Action::Change { .. }
+                        | Action::Transfer { to: NodeId::NONE }
+                ) {
                     return Err(Error::Indeterminate);
                 }
             }
@@ -161,7 +186,9 @@ impl Route {
                 return Err(self.unless_in_doubt(error));
             }
             // Another member may serve, and a new cluster gets its level only when its founders meet.
-            Error::NeedsLevel { .. } | Error::GroupCorrupt | Error::ApplyFailed(_) => self.reason = error,
+            Error::NeedsLevel { .. } | Error::GroupCorrupt | Error::ApplyFailed(_) | Error::TooStale => {
+                self.reason = error
+            }
             Error::ReplicaFailed { .. } => self.reason = Error::ReplicaFailed { node },
             Error::Moved { group } if self.follows_splits() => {
                 (self.group, self.round) = (group, Round::default());
@@ -182,8 +209,30 @@ impl Route {
     }
 
     /// The result of a call whose time is up.
-    pub(super) fn on_deadline(&self) -> Error {
+    pub fn on_deadline(&self) -> Error {
         self.unless_in_doubt(self.reason)
+    }
+
+    /// The result of a call that `node` has served.
+    pub fn answer(&self, node: NodeId, index: LogIndex, mut reply: Vec<u8>) -> Answer {
+        let (kept, age) = match self.action {
+            Action::Read { policy } => policy.split_age(&reply),
+            _ => (&reply[..], Duration::ZERO),
+        };
+        reply.truncate(kept.len());
+        Answer { group: self.group, node, index, reply, age }
+    }
+
+    /// The result of a call that has ended with `error`.
+    pub fn failure(&self, error: Error) -> CallError {
+        let outcome = match error {
+            // A session that has ended cannot tell what an earlier attempt did.
+            Error::UnknownSession { .. } | Error::SessionSequence { .. } if self.is_in_doubt => {
+                CallOutcome::Unknown
+            }
+            _ => error.outcome(),
+        };
+        CallError { group: self.group, error, outcome }
     }
 
     /// An error that says that nothing was appended must hold for every attempt.
@@ -201,7 +250,7 @@ impl Route {
 
     fn follows_splits(&self) -> bool {
         let names_index = matches!(self.action, Action::Read { policy: ReadPolicy::Local { min_index, .. } } if min_index.0 > 0);
-        self.hops < HOPS_MAX && !names_index
+        self.hops < HOPS_MAX && !names_index && !matches!(self.action, Action::ProposeInTerm { .. })
     }
 }
 

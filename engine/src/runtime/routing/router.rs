@@ -14,7 +14,8 @@ use super::local::Local;
 use super::outgoing::Outgoing;
 use super::pending::Outcome;
 use super::route::{Route, Step, View};
-use crate::api::{Answer, Error};
+use crate::api::{Action, Answer, CallError, Error};
+use crate::node::LEVEL_WITH_LIMITS;
 use crate::runtime::executor::reply::ReplySender;
 use crate::runtime::executor::{clock, sleep};
 use crate::runtime::identity::authenticator::{Authenticator, Permit};
@@ -22,7 +23,6 @@ use crate::runtime::net::connection::Detached;
 use crate::runtime::shared::inbox::Call;
 use crate::runtime::task::core_task::CoreTask;
 use crate::wire::gossip::Greeting;
-use crate::wire::requests::Action;
 
 /// The most groups whose last server a core remembers.
 const REMEMBERED_MAX: usize = 1 << 16;
@@ -46,7 +46,7 @@ struct Running {
     route: Route,
     payload: Vec<u8>,
     deadline: Moment,
-    reply: Option<ReplySender<Result<Answer, Error>>>,
+    reply: Option<ReplySender<Result<Answer, CallError>>>,
 }
 
 impl Router {
@@ -64,7 +64,7 @@ impl Router {
     }
 
     /// Starts a call.
-    pub(crate) fn start(self: &Rc<Router>, call: Call, reply: ReplySender<Result<Answer, Error>>) {
+    pub(crate) fn start(self: &Rc<Router>, call: Call, reply: ReplySender<Result<Answer, CallError>>) {
         let (router, bytes) = (self.clone(), call.bytes());
         let Call { group, members, action, payload, deadline } = call;
         let mut call =
@@ -102,7 +102,7 @@ impl Router {
                         if node != view.leader && node != view.last_served {
                             self.remember(group, node);
                         }
-                        return Ok(Answer { group, node, index, reply });
+                        return Ok(call.route.answer(node, index, reply));
                     }
                     Err(error) => call.route.on_failure(node, error)?,
                 },
@@ -122,6 +122,9 @@ impl Router {
             self.check_local(group, &action)?;
             call.route.on_sent();
             return self.local().execute(group, action, &call.payload).await;
+        }
+        if action.is_new() && self.task.level.get() < LEVEL_WITH_LIMITS {
+            return Err(Error::NeedsLevel { level: LEVEL_WITH_LIMITS });
         }
         let outgoing = self.outgoing(node).ok_or(Error::NoSuchGroup)?;
         outgoing.ready().await?;
@@ -188,7 +191,7 @@ impl Running {
 
     fn finish(&mut self, result: Result<Answer, Error>) {
         if let Some(reply) = self.reply.take() {
-            reply.send(result);
+            reply.send(result.map_err(|error| self.route.failure(error)));
         }
     }
 }

@@ -10,10 +10,11 @@ use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId};
 
 use super::peer::Peer;
 use crate::api::{
-    Answer, ApplyFailure, Busy, CorrectTimeError, Error, GroupCounters, GroupOperation, ReadPolicy,
+    Action, Answer, ApplyFailure, Busy, CallError, Consumer, CorrectTimeError, Error, GroupCounters,
+    GroupOperation, ReadPolicy,
 };
 use crate::core::{
-    ChangeBatch, CoreHealth, CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary,
+    ChangeBatch, CoreHealth, CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary, PledgedLease,
 };
 use crate::ids::{CoreId, PeerAddress, Slot};
 use crate::mesh::{Lanes, SessionKind};
@@ -23,7 +24,6 @@ use crate::runtime::executor::reply::ReplySender;
 use crate::runtime::identity::authenticator::Permit;
 use crate::runtime::net::connection::Detached;
 use crate::wire::gossip::Greeting;
-use crate::wire::requests::Action;
 
 /// The reply of a state machine, or why there is none.
 pub(crate) type Outcome = Result<Vec<u8>, Error>;
@@ -66,7 +66,7 @@ impl From<SessionKind> for SessionRequest {
 /// A message to a core from any thread.
 pub(crate) enum InboxItem {
     /// A request to take to whichever node can serve it.
-    Call(Box<Call>, ReplySender<Result<Answer, Error>>),
+    Call(Box<Call>, ReplySender<Result<Answer, CallError>>),
     /// Proposals to one group, answered together.
     Propose { slot: Slot, payloads: Vec<Vec<u8>>, reply: ReplySender<Vec<Outcome>> },
     /// An operation on a session of one group.
@@ -117,8 +117,12 @@ pub(crate) enum InboxItem {
     ApplyFailure(Slot, ReplySender<Result<Option<&'static ApplyFailure>, Error>>),
     /// Digest of a group's state.
     GroupDigest(Slot, ReplySender<Result<GroupDigest, Error>>),
-    /// The next batch of a change feed.
-    Changes { group: GroupId, from: LogIndex, reply: ReplySender<ChangeBatch> },
+    /// The next batch of a change feed. With `mark_since`, the feed's start, that may be a mark.
+    Changes { group: GroupId, from: LogIndex, mark_since: Option<Moment>, reply: ReplySender<ChangeBatch> },
+    /// The consumers that hold a group's log.
+    Consumers(Slot, ReplySender<Result<Vec<Consumer>, Error>>),
+    /// A lease for the program.
+    Lease(Slot, ReplySender<Result<PledgedLease, Error>>),
     /// A group's counters.
     GroupCounters(Slot, ReplySender<Result<GroupCounters, Error>>),
     /// An operation on a whole group.

@@ -237,6 +237,11 @@ impl Node {
         }
     }
 
+    /// Whether any core has stopped.
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.cores_running.load(Ordering::Acquire) < self.settings.cores
+    }
+
     /// The last core to stop ends the event streams.
     pub(crate) fn on_core_stopped(&self) {
         if self.cores_running.fetch_sub(1, Ordering::AcqRel) == 1 {

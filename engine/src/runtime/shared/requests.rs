@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use logdrive_shard::{GroupId, LogIndex, NodeId};
+use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId};
 
 use super::inbox::{InboxItem, Outcome};
 use super::node::Node;
@@ -41,6 +41,18 @@ pub(crate) async fn transfer(node: &Node, group: GroupId, to: NodeId) -> Result<
     let (sender, waiting) = reply();
     node.inbox(location.core).put(InboxItem::Transfer { slot: location.slot, to, reply: sender })?;
     node_reply(waiting).await
+}
+
+/// Changes a group's members, and returns the index of the final configuration.
+pub(crate) async fn change_members(
+    node: &Node,
+    group: GroupId,
+    change: MembershipChange,
+) -> Result<LogIndex, Error> {
+    let location = node.hosted(group)?;
+    let (sender, waiting) = reply();
+    node.inbox(location.core).put(InboxItem::Change { slot: location.slot, change, reply: sender })?;
+    index_reply(waiting).await
 }
 
 /// Waits for the index of a requested configuration or snapshot.

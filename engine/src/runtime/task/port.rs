@@ -5,11 +5,11 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use logdrive_shard::GroupId;
+use logdrive_shard::{GroupId, Term};
 
 use super::core_task::LocalCore;
 use super::port_state::PortState;
-use crate::api::{Completions, Error, ReadPolicy, SessionCall};
+use crate::api::{Completions, Error, ReadPolicy, SessionCall, Special};
 use crate::ids::GroupLocation;
 use crate::mesh::{Kind, SessionKind};
 
@@ -41,6 +41,11 @@ impl Port {
         self.ask(token, group, Kind::Propose, payload);
     }
 
+    /// Queues a proposal that is appended only while this node leads in `term`.
+    pub fn propose_in_term(&self, token: u64, group: GroupId, term: Term, payload: &[u8]) {
+        self.propose_in_session(token, group, Special::InTerm(term).into(), payload);
+    }
+
     /// Queues a request to open a session, whose commands execute exactly once. The reply is the session id
     /// (8 bytes, little-endian) for [`crate::api::Session::new`].
     pub fn open_session(&self, token: u64, group: GroupId) {
@@ -63,7 +68,7 @@ impl Port {
         self.ask(token, group, Kind::Session(SessionKind::Close(session)), &[]);
     }
 
-    /// Queues a read.
+    /// Queues a read. Pass the reply to a bounded one to [`ReadPolicy::split_age`].
     pub fn read(&self, token: u64, group: GroupId, policy: ReadPolicy, request: &[u8]) {
         self.ask(token, group, Kind::Read(policy), request);
     }

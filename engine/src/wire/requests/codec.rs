@@ -1,14 +1,16 @@
 //! The codes and fields of forwarded requests and their answers. A code is never reused, and a new one needs a new frame version.
 //!
 //! An enum is its code (u16) followed by its fields, in the order listed here. Integers are little-endian, times are nanoseconds,
-//! and a list begins with its length (u32).
+//! a list begins with its length (u32), and an option with a byte of 0 or 1.
 
 use std::time::Duration;
 
-use logdrive_shard::{BadChange, GroupId, LogIndex, MemberKind, Moment, NodeId};
+use logdrive_shard::{
+    BadChange, GroupId, LogIndex, MemberKind, MemberStep, MembershipChange, Moment, NodeId, Term, Transition,
+};
 
-use super::message::{Action, Message, REPLY_BYTES_MAX};
-use crate::api::{Busy, Error, GroupOperation, ReadPolicy, Retry, SessionCall, Shortage};
+use super::message::{Message, REPLY_BYTES_MAX};
+use crate::api::{Action, Busy, Error, GroupOperation, ReadPolicy, Retry, SessionCall, Shortage};
 use crate::wire::bytes::Reader;
 use crate::wire::handshake::{
     HANDSHAKE_HEADER_LEN, HandshakeError, is_handshake, malformed, open_message, seal_message, start_message,
@@ -102,6 +104,8 @@ variants!(Action {
     7 Operate { operation },
     8 Transfer { to },
     9 Maintain { node },
+    10 ProposeInTerm { term },
+    11 Change { change },
 });
 
 variants!(ReadPolicy {
@@ -109,6 +113,7 @@ variants!(ReadPolicy {
     2 LeaderLease,
     3 Follower,
     4 Local { min_index, max_wait },
+    5 Bounded { max_age },
 });
 
 variants!(GroupOperation {
@@ -116,6 +121,21 @@ variants!(GroupOperation {
     2 Remove,
     3 Move { voters },
     4 Split { child, argument },
+    5 PreferLeader { node },
+});
+
+variants!(MemberStep {
+    1 AddLearner(node),
+    2 AddVoter(node),
+    3 Promote(node),
+    4 Demote(node),
+    5 Remove(node),
+});
+
+variants!(Transition {
+    1 Auto,
+    2 Joint,
+    3 JointUntilLeft,
 });
 
 variants!(Error {
@@ -159,6 +179,10 @@ variants!(Error {
     37 ReplicaFailed { node },
     38 ReplyTooLarge { bytes, limit },
     39 NoRoom { node, shortage },
+    40 TermEnded { term, current },
+    41 TooStale,
+    42 OutOfOrder,
+    43 BadConsumer,
 } else summary);
 
 /// Replaces an error whose details make sense only on the node that had it. The receiver knows which node that is.
@@ -244,6 +268,8 @@ fields!(GroupId: 0);
 fields!(NodeId: 0);
 fields!(LogIndex: 0);
 fields!(Moment: 0);
+fields!(Term: 0);
+fields!(MembershipChange: expected, steps, transition, even_if_behind);
 fields!(SessionCall: session, sequence, answered_below);
 
 impl Field for usize {
@@ -253,6 +279,27 @@ impl Field for usize {
 
     fn get(from: &mut Reader<'_>) -> Option<usize> {
         from.u32()?.try_into().ok()
+    }
+}
+
+impl Field for bool {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.push((*self).into());
+    }
+
+    fn get(from: &mut Reader<'_>) -> Option<bool> {
+        u8::get(from)?.try_into().ok()
+    }
+}
+
+impl<T: Field> Field for Option<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.is_some().put(out);
+        self.iter().for_each(|value| value.put(out));
+    }
+
+    fn get(from: &mut Reader<'_>) -> Option<Option<T>> {
+        if bool::get(from)? { T::get(from).map(Some) } else { Some(None) }
     }
 }
 

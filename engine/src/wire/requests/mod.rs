@@ -17,7 +17,7 @@ mod message;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::message::{Action, Message, REPLY_BYTES_MAX};
+pub(crate) use self::message::{Message, REPLY_BYTES_MAX};
 
 /// The first frame version whose builds take forwarded requests.
 pub(crate) const VERSION_WITH_REQUESTS: u16 = 6;

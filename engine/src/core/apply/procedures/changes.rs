@@ -1,5 +1,6 @@
 //! Serving change feeds from the log. A feed gets only entries that this node has applied.
 
+use logdrive_api::{is_time_entry, split_time};
 use logdrive_shard::{Group, Intent, LogIndex, Membership, SessionEntry, SessionOp};
 use logdrive_wal::{Disk, ReadDone};
 
@@ -10,9 +11,10 @@ use crate::core::feeds::FeedRequest;
 use crate::core::groups::Groups;
 use crate::core::lifecycle::procedures::hosting::is_hosted;
 use crate::core::log::record::note_kind;
-use crate::core::machine::sessions::Sessions;
+use crate::core::machine::outcomes::{Outcome, Outcomes};
 use crate::core::parts::Parts;
 use crate::core::states::States;
+use crate::node::LEVEL_WITH_LIMITS;
 use crate::wire::EntryKind;
 
 const BATCH_ENTRIES_MAX: u64 = 1024;
@@ -62,9 +64,13 @@ pub(in crate::core) fn on_feed_read<D: Disk, M: StateMachine>(
         .is_ok_and(|slot| source == (slot, parts.log.generation(slot)));
     match result {
         _ if !is_current => serve_feed(parts, rafts, states, id, request),
+        // A state that is rebuilt has gone back, and its outcomes with it.
+        Ok(entries) if request.from.plus(entries.len() as u64) > parts.groups[source.0].applied.next() => {
+            serve_feed(parts, rafts, states, id, request)
+        }
         Ok(entries) => {
             let entries = entries.iter().map(|(header, payload)| (note_kind(header.note), &payload[..]));
-            answer_feed(&states.machine, &states.sessions, source.0, request, entries);
+            answer_feed(Source::new(parts, rafts, states, source.0), request, entries);
         }
         Err(error) => {
             tracing::warn!(group = %request.group, %error, "reading the log for a change feed failed");
@@ -140,7 +146,7 @@ fn read_changes<D: Disk, M: StateMachine>(
     let (first, last) = (request.from.0, applied.0.min(request.from.0 + BATCH_ENTRIES_MAX - 1));
     let cached = |index| parts.log.cached(&parts.groups[slot], index);
     if cached(first).is_some() {
-        answer_feed(&states.machine, &states.sessions, slot, request, (first..=last).map_while(cached));
+        answer_feed(Source::new(parts, rafts, states, slot), request, (first..=last).map_while(cached));
     } else if states.feeds.may_read() {
         parts.log.read_for_feed(id, slot, first, last, BATCH_BYTES);
         states.feeds.begin_read(id, (slot, parts.log.generation(slot)), request);
@@ -150,15 +156,24 @@ fn read_changes<D: Disk, M: StateMachine>(
 }
 
 fn answer_feed<'e, M: StateMachine>(
-    machine: &M,
-    sessions: &Sessions,
-    slot: u32,
+    source: Source<'_, M>,
     request: FeedRequest,
     entries: impl Iterator<Item = (EntryKind, &'e [u8])>,
 ) {
     let (mut changes, mut next, mut bytes) = (Vec::new(), request.from, 0);
     for (kind, payload) in entries {
-        changes.extend(change_of(machine, sessions, slot, next, kind, payload));
+        match source.change_of(next, kind, payload) {
+            Ok(change) => {
+                bytes += if let Some(Change::Write { reply: Some(reply), .. }) = &change {
+                    reply.len()
+                } else {
+                    0
+                };
+                changes.extend(change);
+            }
+            Err(error) if next == request.from => return (request.reply)(Err(error)),
+            Err(_) => break,
+        }
         (next, bytes) = (next.next(), bytes + payload.len());
         if bytes >= BATCH_BYTES as usize {
             break;
@@ -167,33 +182,72 @@ fn answer_feed<'e, M: StateMachine>(
     (request.reply)(Ok((changes, next)));
 }
 
-fn change_of<M: StateMachine>(
-    machine: &M,
-    sessions: &Sessions,
+/// What turns a replica's entries into changes.
+struct Source<'a, M> {
+    machine: &'a M,
+    outcomes: &'a Outcomes,
+    raft: &'a Group,
     slot: u32,
-    index: LogIndex,
-    kind: EntryKind,
-    bytes: &[u8],
-) -> Option<Change> {
-    let (payload, call) = match kind {
-        EntryKind::Empty => return None,
-        EntryKind::Payload => (bytes, None),
-        EntryKind::Session => match SessionEntry::decode(bytes).ok()?.op {
-            SessionOp::Command { session, sequence, answered_below, command } => {
-                (command, Some(SessionCall { session, sequence, answered_below }))
-            }
-            _ => return None,
-        },
-        EntryKind::Config => {
-            let membership = Membership::decode(bytes).ok()?;
-            let Intent::Split { child, argument, .. } = membership.intent()? else { return None };
-            return Some(Change::Split { index, child: *child, argument: argument.clone() });
+    is_exact: bool,
+}
+
+impl<'a, M: StateMachine> Source<'a, M> {
+    fn new<D: Disk>(
+        parts: &Parts<D>,
+        rafts: &'a [Group],
+        states: &'a States<D, M>,
+        slot: u32,
+    ) -> Source<'a, M> {
+        let (machine, outcomes, raft) = (&states.machine, &states.sessions.outcomes, &rafts[slot as usize]);
+        Source { machine, outcomes, raft, slot, is_exact: parts.level >= LEVEL_WITH_LIMITS }
+    }
+
+    fn change_of(
+        &self,
+        index: LogIndex,
+        kind: EntryKind,
+        bytes: &[u8],
+    ) -> Result<Option<Change>, ChangesError> {
+        match kind {
+            EntryKind::Empty => Ok(None),
+            EntryKind::Payload => self.write_of(index, bytes, None),
+            EntryKind::Session => match SessionEntry::decode(bytes).map(|entry| entry.op) {
+                Ok(SessionOp::Command { session, sequence, answered_below, command }) => {
+                    self.write_of(index, command, Some(SessionCall { session, sequence, answered_below }))
+                }
+                _ => Ok(None),
+            },
+            EntryKind::Config => Ok(Membership::decode(bytes).ok().and_then(|membership| {
+                let Intent::Split { child, argument, .. } = membership.intent()? else { return None };
+                Some(Change::Split { index, child: *child, argument: argument.clone() })
+            })),
         }
-    };
-    let is_confirmed = match sessions.skipped.get(slot, index.0) {
-        Some(true) => return None,
-        Some(false) => true,
-        None => call.is_none() && !machine.has_split(),
-    };
-    Some(Change::Write { index, payload: payload.to_vec(), call, is_confirmed })
+    }
+
+    fn write_of(
+        &self,
+        index: LogIndex,
+        payload: &[u8],
+        call: Option<SessionCall>,
+    ) -> Result<Option<Change>, ChangesError> {
+        let Source { machine, outcomes, raft, slot, is_exact } = *self;
+        let (payload, time) = match split_time(payload) {
+            (command, Some(time)) if machine.time_at(command) == Some(command.len()) => (command, Some(time)),
+            _ => (payload, None),
+        };
+        let (has_executed, reply) = match outcomes.get(slot, index.0) {
+            _ if time.is_some() && is_time_entry(payload) => return Ok(None),
+            Outcome::Skipped => return Ok(None),
+            Outcome::Executed(reply) => (true, reply.filter(|_| machine.feeds_replies())),
+            Outcome::Unknown => (call.is_none() && !machine.has_split(), None),
+        };
+        let is_confirmed = has_executed && reply.is_some() == machine.feeds_replies();
+        if is_exact && !is_confirmed {
+            let first = index.max(LogIndex(outcomes.known_after(slot))).next();
+            return Err(ChangesError::Compacted { wanted: index, first });
+        }
+        let (term, payload, reply) =
+            (raft.term_at(index).unwrap_or_default(), payload.to_vec(), reply.map(<[u8]>::to_vec));
+        Ok(Some(Change::Write { index, term, payload, time, reply, call, is_confirmed }))
+    }
 }

@@ -108,7 +108,7 @@ fn apply_ranges<D: Disk, M: StateMachine>(
                         break 'batch;
                     }
                 }
-                states.sessions.skipped.insert(slot, index);
+                states.sessions.outcomes.note(slot, index, None);
                 continue;
             }
             let payload = match kind {
@@ -116,7 +116,7 @@ fn apply_ranges<D: Disk, M: StateMachine>(
                 EntryKind::Session => {
                     let command = states.sessions.admit(slot, index, payload, entries.len(), parts.now);
                     let Some(command) = command else {
-                        states.sessions.skipped.insert(slot, index);
+                        states.sessions.note_skipped(slot, index, (kind, payload));
                         continue;
                     };
                     command
@@ -142,6 +142,9 @@ fn apply_ranges<D: Disk, M: StateMachine>(
         on_panic(host, states, panicked, ranges.drain(..).map(|range| (range.slot, range.last)));
         scratch.ranges = ranges;
         return false;
+    }
+    if states.machine.feeds_replies() {
+        states.sessions.outcomes.note_replies(&entries, replies);
     }
     let cost = replies.cost();
     *budget = budget.saturating_sub(cost);

@@ -29,6 +29,9 @@ pub(in crate::core) fn end_range<D: Disk, M: StateMachine>(
     let commit = rafts[slot as usize].commit();
     assert!(last <= commit.0, "slot {slot}: applied {last}, but the commit index is {commit}");
     parts.groups[slot].applied = LogIndex(last);
+    if first <= rafts[slot as usize].last_term_start().0 {
+        parts.terms.touch(slot);
+    }
     count_applied(parts, rafts, snapshots, slot, first, last, bytes);
     if let Some(counters) = dynamic.counters(slot) {
         let entries = last - first + 1;

@@ -2,7 +2,7 @@
 
 use logdrive_wal::Disk;
 
-use crate::api::{StateMachine, clear_replies};
+use crate::api::{ReadPolicy, StateMachine, clear_replies};
 use crate::core::host::Host;
 use crate::core::machine::panic_guard::PanicGuard;
 use crate::core::machine::procedures::time::{read_after_time, time_to_read};
@@ -82,6 +82,7 @@ fn serve_reads_of<D: Disk, M: StateMachine>(
         let reply = &mut scratch.reply;
         let answered = guard.query(machine, (slot, now), &read.request, reply);
         *budget = budget.saturating_sub(reply.len() as u64 + machine.query_cost(&read.request));
+        ReadPolicy::append_age(read.age.filter(|_| answered.is_ok()), reply);
         let from = (read.port, read.token);
         host.parts.requests.finish(from, read.request.len(), answered.map(|_| applied), reply);
     }

@@ -56,6 +56,19 @@ pub(super) fn declare<D: Disk>(
     appended.map(|appended| appended.first).map_err(refused_change)
 }
 
+/// Appends a configuration that prefers another leader, and returns its index.
+pub(super) fn declare_preferred<D: Disk>(
+    host: &mut Host<D>,
+    slot: u32,
+    node: NodeId,
+) -> Result<LogIndex, Error> {
+    admit_intent(&host.parts.groups, &host.parts.log, slot)?;
+    let appended = host.step(slot, |group, env| group.declare_preferred(env, node));
+    end_step(host, slot);
+    host.parts.groups.queue_flush(slot);
+    appended.map(|appended| appended.first).map_err(refused_change)
+}
+
 /// These entries may use the headroom and exceed the group's limit, because they lead to space being freed.
 fn admit_intent<D: Disk>(groups: &Groups, log: &Log<D>, slot: u32) -> Result<(), Error> {
     if groups[slot].flags.has(SlotFlags::UNWRITTEN) {

@@ -1,4 +1,4 @@
-//! A client's request to create, remove, move or split a group.
+//! A client's request to create, remove, move or split a group, or to prefer a leader for it.
 //!
 //! A request checks that the operation is possible, starts it, and then only watches. The operation finishes without it: founders
 //! tell each other of a new group (`sharing.rs`), and leaders carry out intents (`intents.rs`). A repeated request finds the
@@ -10,7 +10,7 @@ use logdrive_wal::Disk;
 use super::discard::{discard_unborn_everywhere, remove_if_left_behind};
 use super::identity::{has_committed_removal, root_of};
 use super::inquiry::inquire;
-use super::intents::declare;
+use super::intents::{declare, declare_preferred};
 use super::room::secure_room;
 use super::schedule::{after_elections, poll_dynamic_soon};
 use crate::api::{Busy, Error, GroupOperation, StateMachine};
@@ -28,6 +28,7 @@ use crate::core::requests::procedures::refusals::{not_leader, refuse, stopped_er
 use crate::core::states::States;
 use crate::ids::PortId;
 use crate::mutant;
+use crate::node::LEVEL_WITH_LIMITS;
 use crate::wire::groups::{GroupOrigin, Stage};
 
 /// The most requests that wait on one core.
@@ -101,6 +102,10 @@ fn admit_operation<D: Disk, M: StateMachine>(
             })
         }
         GroupOperation::Split { child, .. } => check_dynamic(dynamic, machine, *child),
+        GroupOperation::PreferLeader { .. } if parts.level < LEVEL_WITH_LIMITS => {
+            Err(Error::NeedsLevel { level: LEVEL_WITH_LIMITS })
+        }
+        GroupOperation::PreferLeader { .. } => Ok(()),
     }
 }
 
@@ -125,6 +130,7 @@ pub(super) fn poll_operations<D: Disk, M: StateMachine>(host: &mut Host<D>, stat
             GroupOperation::Split { child, argument } => {
                 poll_split(host, states, *group, *child, argument, progress)
             }
+            GroupOperation::PreferLeader { node } => poll_preference(host, *group, *node, progress),
         };
         let waits =
             host.parts.now < progress.stalls_at.min(*ends_at) && !host.parts.eligibility.is_handing_over();
@@ -264,6 +270,27 @@ fn poll_move<D: Disk, M: StateMachine>(
     if may_host(host, states, slot, &added)? {
         progress.started = Some(declare(host, slot, intent)?);
     }
+    Ok(false)
+}
+
+fn poll_preference<D: Disk>(
+    host: &mut Host<D>,
+    group: GroupId,
+    node: NodeId,
+    progress: &mut Progress,
+) -> Result<bool, Error> {
+    let slot = hosted_slot(&host.parts.groups, group).ok_or(Error::NoSuchGroup)?;
+    let raft = &host.rafts[slot as usize];
+    match progress.started {
+        Some(started) if raft.commit() < started => return Ok(false),
+        Some(_) if raft.committed_membership().1.preferred_leader() == node => return Ok(true),
+        Some(_) => return Err(Error::Indeterminate),
+        None => check_may_start(&host.parts, &host.rafts, slot)?,
+    }
+    if raft.membership().intent().is_some() {
+        return Err(busy(Busy::Moving));
+    }
+    progress.started = Some(declare_preferred(host, slot, node)?);
     Ok(false)
 }
 

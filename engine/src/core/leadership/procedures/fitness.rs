@@ -38,7 +38,12 @@ pub(super) fn is_misplaced<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32
     rafts[slot as usize].is_leader() && (elsewhere || unfit || parts.sheds_leaders())
 }
 
-/// Chooses the preferred leader round-robin among the voters with the highest priority, as when the groups were founded.
+/// The voter that a group's configuration prefers as its leader, if any.
+pub(super) fn chosen_leader(group: &Group) -> Option<NodeId> {
+    Some(group.membership().preferred_leader()).filter(|node| group.membership().voters().contains(node))
+}
+
+/// Prefers the chosen leader. Without one, it goes round-robin among the voters with the highest priority, as when the groups were founded.
 pub(in crate::core) fn update_preferred_leader<D: Disk>(
     parts: &mut Parts<D>,
     rafts: &mut [Group],
@@ -54,10 +59,9 @@ pub(in crate::core) fn update_preferred_leader<D: Disk>(
     }
     let voters = parts.settings.most_wanted(membership.voters());
     let turn = parts.groups.id(slot).0.wrapping_sub(1) % voters.len() as u64;
-    let preferred = voters[turn as usize];
-    if !parts.balancer.prefer(slot, preferred) {
+    let Some(preferred) = parts.balancer.prefer(slot, chosen_leader(group), voters[turn as usize]) else {
         return;
-    }
+    };
     group.prefer(preferred);
     maybe_misplaced(parts, rafts, slot);
 }

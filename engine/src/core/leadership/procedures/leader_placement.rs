@@ -8,7 +8,7 @@ use std::time::Duration;
 use logdrive_shard::{Group, Moment, NodeId};
 use logdrive_wal::Disk;
 
-use super::fitness::{is_misplaced, is_stuck, queue_all_leaders, seeks_successor};
+use super::fitness::{chosen_leader, is_misplaced, is_stuck, queue_all_leaders, seeks_successor};
 use crate::api::StateMachine;
 use crate::core::host::Host;
 use crate::core::leadership::balancer::{Balancer, DECLINED_MAX, DECLINED_URGENT};
@@ -118,7 +118,7 @@ fn choose_successor<D: Disk>(host: &Host<D>, slot: u32) -> Option<NodeId> {
     let successor = must_go.then(|| urgent_successor(host, slot)).flatten();
     if seeks_successor(&host.rafts, &parts.groups, &parts.stops, parts.me, slot) {
         successor.or_else(|| successor_of_stopped(host, slot))
-    } else if !must_go && parts.settings.balance_leaders {
+    } else if !must_go && (parts.settings.balance_leaders || chosen_leader(group).is_some()) {
         ready_preferred_leader(parts, &host.rafts, slot)
     } else {
         successor

@@ -63,7 +63,6 @@ pub(in crate::core) fn start_group<D: Disk, M: StateMachine>(
         hard_state.lost.log = hard_state.lost.log.or(Some(floor_after_legacy_removal(hard_state.term)));
     }
     host.parts.groups[slot].applied = applied;
-    states.sessions.skipped.forget_until(slot, start.applied.0);
     let setup = Setup {
         fresh: replayed.fresh,
         preferred_leader: host.parts.balancer.preferred(slot),

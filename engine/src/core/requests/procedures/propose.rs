@@ -1,18 +1,20 @@
 //! Turning a client's proposal or session call into an entry.
 
-use logdrive_shard::SessionOp;
+use logdrive_shard::{Consumer, ORDERED_FIRST, SessionOp};
 use logdrive_wal::Disk;
 
 use super::append::propose_or_refuse;
 use super::overload::{admit_or_hold, expire_waiting, next_in_turn, next_small};
-use super::refusals::refuse;
-use crate::api::{Error, StateMachine};
+use super::refusals::{not_leader, refuse};
+use crate::api::{Error, SessionCall, Special, StateMachine};
 use crate::core::host::Host;
 use crate::core::machine::procedures::time::propose_with_time;
 use crate::core::requests::waiting::WaitingProposal;
 use crate::core::scratch::Scratch;
 use crate::core::states::States;
 use crate::ids::{PortId, Slot};
+use crate::mutant;
+use crate::node::LEVEL_WITH_LIMITS;
 use crate::wire::EntryKind;
 
 /// The largest entry buffer that is kept for reuse.
@@ -36,6 +38,18 @@ pub(in crate::core) fn on_propose<D: Disk, M: StateMachine>(
     {
         return;
     }
+    propose_payload(host, states, scratch, (port, token), slot, payload);
+}
+
+#[inline(always)]
+fn propose_payload<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+    (port, token): (PortId, u64),
+    slot: Slot,
+    payload: &[u8],
+) {
     let Some(place) = states.machine.time_at(payload) else {
         return propose_or_refuse(host, states, port, token, slot, (EntryKind::Payload, payload));
     };
@@ -158,10 +172,64 @@ fn propose_in_session<D: Disk, M: StateMachine>(
     slot: Slot,
     op: SessionOp<'_>,
 ) {
+    let is_pooled = host.parts.level >= LEVEL_WITH_LIMITS;
+    if let SessionOp::Command { session, sequence, answered_below, command } = op {
+        let refusal = match Special::of(SessionCall { session, sequence, answered_below }) {
+            Some(special) => {
+                propose_special(host, states, scratch, (port, token), slot, (special, command)).err()
+            }
+            None if sequence >= ORDERED_FIRST && !is_pooled => {
+                Some(Error::NeedsLevel { level: LEVEL_WITH_LIMITS })
+            }
+            None => return propose_session_entry(host, states, scratch, (port, token), slot, op),
+        };
+        return refusal.into_iter().for_each(|error| {
+            refuse(&mut host.parts.requests, &mut host.parts.counters, port, token, error)
+        });
+    }
+    propose_session_entry(host, states, scratch, (port, token), slot, op);
+}
+
+/// Proposes a write that is bound to a term, or the hold of a feed's consumer.
+fn propose_special<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+    (port, token): (PortId, u64),
+    slot: Slot,
+    (special, command): (Special, &[u8]),
+) -> Result<(), Error> {
+    let current = host.rafts.get(slot.0 as usize).ok_or(Error::NoSuchGroup)?.term();
+    match special {
+        Special::InTerm(term) if term == current || mutant::FENCE_IGNORED.on() => {
+            propose_payload(host, states, scratch, (port, token), slot, command)
+        }
+        Special::InTerm(term) if term < current => return Err(Error::TermEnded { term, current }),
+        Special::InTerm(_) => return Err(not_leader(&host.parts, &host.rafts, slot.0)),
+        Special::Hold { .. } if host.parts.level < LEVEL_WITH_LIMITS => {
+            return Err(Error::NeedsLevel { level: LEVEL_WITH_LIMITS });
+        }
+        Special::Hold { position, bytes_max } => {
+            let mut entry = Vec::new();
+            Consumer::new(command, position, bytes_max).ok_or(Error::BadConsumer)?.encode(&mut entry);
+            propose_or_refuse(host, states, port, token, slot, (EntryKind::Session, &entry));
+        }
+    }
+    Ok(())
+}
+
+fn propose_session_entry<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    states: &mut States<D, M>,
+    scratch: &mut Scratch,
+    (port, token): (PortId, u64),
+    slot: Slot,
+    op: SessionOp<'_>,
+) {
     let mut entry = std::mem::take(&mut scratch.entry);
     if (slot.0 as usize) < host.rafts.len() {
         let expiry = u64::try_from(host.parts.settings.session_expiry.as_millis()).unwrap_or(u64::MAX);
-        let is_pooled = host.parts.level >= crate::node::LEVEL_WITH_LIMITS;
+        let is_pooled = host.parts.level >= LEVEL_WITH_LIMITS;
         states.sessions.encode(slot.0, host.parts.now, expiry, op, is_pooled, &mut entry);
     }
     let place = match op {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logdrive_shard::LogIndex;
+use logdrive_shard::{LogIndex, Moment};
 use logdrive_wal::Disk;
 
 use super::refusals::{not_leader, refuse};
@@ -13,6 +13,7 @@ use crate::core::base::slot::SlotFlags;
 use crate::core::host::Host;
 use crate::core::parts::Parts;
 use crate::core::peers::procedures::pulses::pulse_all;
+use crate::core::requests::lease_and_local_reads::UNCONFIRMED;
 use crate::core::requests::read_queue::Echo;
 use crate::core::scratch::Scratch;
 use crate::core::states::States;
@@ -63,7 +64,9 @@ fn admit_read<D: Disk, M: StateMachine>(
     if let ReadPolicy::Local { min_index, max_wait } = read.policy {
         return read_local(host, states, scratch, read, min_index, max_wait);
     }
-    let forwards = read.policy == ReadPolicy::Follower;
+    let max_age = if let ReadPolicy::Bounded { max_age } = read.policy { Some(max_age) } else { None };
+    let forwards =
+        read.policy == ReadPolicy::Follower || (max_age.is_some() && host.rafts[at as usize].is_member());
     let is_stopped = host.parts.groups[at].flags.has(SlotFlags::STOPPED);
     if (!host.rafts[at as usize].is_leader() && !forwards) || is_stopped {
         return Err(not_leader(&host.parts, &host.rafts, at));
@@ -72,11 +75,11 @@ fn admit_read<D: Disk, M: StateMachine>(
     if host.parts.requests.reads_waiting(at) >= host.parts.settings.group_reads_max {
         return Err(busy(Busy::GroupReads));
     }
-    if read.policy == ReadPolicy::LeaderLease {
+    if read.policy == ReadPolicy::LeaderLease || max_age.is_some() {
         // Decide after the turn has read the clock: the lease may have expired while this process was paused.
         host.parts.requests.begin(read.port, read.request.len());
         host.parts.counters.reads += 1;
-        host.parts.requests.await_clock(at, (read.port, read.token), read.request);
+        host.parts.requests.await_clock(at, (read.port, read.token), max_age, read.request);
         if mutant::LEASE_BY_OLD_CLOCK.on() {
             decide_lease_reads(host);
         }
@@ -111,7 +114,11 @@ fn await_confirmation<D: Disk>(
 }
 
 /// Has the turn start the group's next round, or ask its leader for one if it `forwards`.
-fn ask_for_round<D: Disk>(host: &mut Host<D>, slot: u32, forwards: bool) -> Result<u64, Error> {
+pub(in crate::core) fn ask_for_round<D: Disk>(
+    host: &mut Host<D>,
+    slot: u32,
+    forwards: bool,
+) -> Result<u64, Error> {
     let round =
         host.step(slot, |group, env| if forwards { group.forward_read(env) } else { group.read_index(env) });
     end_step(host, slot);
@@ -142,12 +149,14 @@ pub(in crate::core) fn decide_echoed_reads<D: Disk>(host: &mut Host<D>) {
 /// Serves the reads that arrived before the turn read the clock under a lease, or else has them confirmed like any others.
 pub(in crate::core) fn decide_lease_reads<D: Disk>(host: &mut Host<D>) {
     let Some(reads) = host.parts.requests.take_lease_reads() else { return };
-    if host.parts.peers.use_leases() {
-        pulse_all(&mut host.parts, &host.promises, &host.clocks);
-    }
     let now = host.parts.now;
     for (read, request) in reads.iter() {
         let (slot, from) = (read.slot, (read.port, read.token));
+        if let Some(max_age) = read.max_age {
+            decide_bounded_read(host, slot, from, max_age, request);
+            continue;
+        }
+        begin_using_leases(host);
         let leased = host.step(slot, |group, env| group.lease_read(env));
         end_step(host, slot);
         if let Ok(index) = leased {
@@ -158,6 +167,62 @@ pub(in crate::core) fn decide_lease_reads<D: Disk>(host: &mut Host<D>) {
         }
     }
     host.parts.requests.recycle_lease_reads(reads);
+}
+
+/// Stops waiving the peers' promises, and tells them at once.
+#[inline]
+pub(in crate::core) fn begin_using_leases<D: Disk>(host: &mut Host<D>) {
+    if host.parts.peers.use_leases() {
+        pulse_all(&mut host.parts, &host.promises, &host.clocks);
+    }
+}
+
+/// Serves a read from a state that is recent enough, or else after the next confirmation. From half the age on it asks ahead, so that
+/// a steady reader never waits.
+#[cold]
+fn decide_bounded_read<D: Disk>(
+    host: &mut Host<D>,
+    slot: u32,
+    from: (PortId, u64),
+    max_age: Duration,
+    request: &[u8],
+) {
+    let (now, freshness) = (host.parts.now, &host.parts.requests.freshness);
+    // This node's clock may run slow.
+    let slowest = 1_000_u32.saturating_sub(host.config.clock_drift_permille.into()).max(1);
+    let age_of = |at: Moment| now.since(at).saturating_mul(1_000) / slowest;
+    let fresh =
+        freshness.latest(slot, host.parts.groups[slot].applied).filter(|fresh| age_of(fresh.at) <= max_age);
+    let (index, age) = if let Some(fresh) = fresh {
+        if age_of(freshness.asked_at(slot).unwrap_or(fresh.at)) > max_age / 2 {
+            ask_for_freshness(host, slot);
+        }
+        (fresh.index, age_of(fresh.at))
+    } else if let Some(round) = ask_for_freshness(host, slot) {
+        (LogIndex(UNCONFIRMED + round), Duration::ZERO)
+    } else {
+        return host.parts.requests.finish(from, request.len(), Err(Error::TooStale), &[]);
+    };
+    let until = now.after(host.config.election_base);
+    host.parts.requests.await_local(&mut host.parts.groups, (until, Some(age)), slot, from, index, request);
+    host.parts.groups.queue_reads(slot);
+}
+
+/// Whether a replica has applied every write that was acknowledged before `since`. If it cannot tell, it asks its leader.
+pub(in crate::core) fn is_fresh_since<D: Disk>(host: &mut Host<D>, slot: u32, since: Moment) -> bool {
+    let fresh = host.parts.requests.freshness.latest(slot, host.parts.groups[slot].applied);
+    let is_fresh = fresh.is_some_and(|fresh| fresh.at >= since);
+    if !is_fresh {
+        ask_for_freshness(host, slot);
+    }
+    is_fresh
+}
+
+/// Returns the round that will confirm a replica's state; `None` without a leader.
+fn ask_for_freshness<D: Disk>(host: &mut Host<D>, slot: u32) -> Option<u64> {
+    let round = ask_for_round(host, slot, true).ok()?;
+    host.parts.requests.freshness.on_asked(slot, round, host.parts.now);
+    Some(round)
 }
 
 fn read_local<D: Disk, M: StateMachine>(
@@ -178,7 +243,14 @@ fn read_local<D: Disk, M: StateMachine>(
         host.parts.requests.begin(read.port, read.request.len());
         let (until, slot) = (host.parts.now.after(max_wait), read.slot.0);
         let from = (read.port, read.token);
-        host.parts.requests.await_local(&mut host.parts.groups, until, slot, from, min_index, read.request);
+        host.parts.requests.await_local(
+            &mut host.parts.groups,
+            (until, None),
+            slot,
+            from,
+            min_index,
+            read.request,
+        );
         host.parts.counters.reads += 1;
         return Ok(());
     }

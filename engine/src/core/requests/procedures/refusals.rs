@@ -18,7 +18,9 @@ pub(in crate::core) fn refused_change(refused: Refused) -> Error {
         Refused::NotLeader { leader } => Error::NotLeader { leader },
         Refused::Transferring { .. } => busy(Busy::Transferring),
         Refused::MembershipMismatch { expected, actual } => Error::MembershipMismatch { expected, actual },
-        Refused::ChangePending { .. } | Refused::NotCommittedInTerm => busy(Busy::ChangePending),
+        Refused::ChangePending { .. } | Refused::NotCommittedInTerm | Refused::Pledged { .. } => {
+            busy(Busy::ChangePending)
+        }
         Refused::LearnerBehind { node, lag, limit } => Error::LearnerBehind { node, lag, limit },
         Refused::LearnerUnknown { node } => Error::LearnerUnknown { node },
         Refused::NoQuorum => Error::NoQuorum,

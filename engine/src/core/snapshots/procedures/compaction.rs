@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use logdrive_shard::{Group, LogIndex};
+use logdrive_shard::{Consumer, Group, LogIndex};
 use logdrive_wal::Disk;
 
-use super::queries::unreadable;
+use super::queries::{bytes_after, unreadable};
 use super::retention::retained_for_transfers;
 use crate::api::StateMachine;
 use crate::core::apply::Backend;
@@ -19,6 +19,9 @@ use crate::ids::Slot;
 
 /// How often to retry a compaction that the log had no room to record.
 pub(super) const COMPACTION_RETRY: Duration = Duration::from_millis(100);
+
+/// The consumers of one group may hold the space for entries divided by this.
+const HELD_DIVISOR: u64 = 4;
 
 /// At a start: discards the damaged entries that the group does without, so that they are not reported as awaiting repair.
 pub(super) fn cut_skipped_damage<D: Disk, M: StateMachine>(
@@ -63,6 +66,27 @@ pub(super) fn compact_log<D: Disk, M: StateMachine>(
     cut_log(host, sessions, snapshots, slot, upto, trailing);
 }
 
+/// The index after which a group's entries stay for change feeds, once all that it has applied is in a snapshot.
+pub(super) fn kept_for_feeds<D: Disk>(host: &Host<D>, sessions: &Sessions, slot: u32) -> LogIndex {
+    let trailing =
+        host.parts.groups[slot].applied.0.saturating_sub(host.parts.settings.snapshots.keep_trailing_entries);
+    held_for_consumers(host, sessions, slot).min(LogIndex(trailing))
+}
+
+/// The index after which a group's consumers hold its log. One that is beyond its bound holds nothing, and neither does any when the
+/// log is nearly full.
+fn held_for_consumers<D: Disk>(host: &Host<D>, sessions: &Sessions, slot: u32) -> LogIndex {
+    let (log, first) = (&host.parts.log, host.rafts[slot as usize].first_index());
+    let holds = |consumer: &Consumer| {
+        // A position before the log may be that in a parent.
+        let after = LogIndex(consumer.position.max(first).0 - 1);
+        let bytes_max = consumer.bytes_max.min(log.wal().entry_bytes_max() / HELD_DIVISOR);
+        (log.has_ample_room() && bytes_after(&host.parts.groups, log, slot, after) <= bytes_max)
+            .then_some(after)
+    };
+    sessions.consumers(slot).iter().filter_map(holds).min().unwrap_or(LogIndex(u64::MAX))
+}
+
 /// Discards the entries up to `trailing` before `upto`, which a durable snapshot covers.
 pub(super) fn cut_log<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
@@ -73,7 +97,10 @@ pub(super) fn cut_log<D: Disk, M: StateMachine>(
     trailing: u64,
 ) {
     let at = slot as usize;
-    let Some(index) = host.rafts[at].compactable(upto, trailing) else {
+    let (raft, held) = (&host.rafts[at], held_for_consumers(host, sessions, slot));
+    let first = raft.first_index();
+    let Some(index) = raft.compactable(upto, trailing).and_then(|index| raft.compactable(index.min(held), 0))
+    else {
         if trailing == 0 {
             cut_skipped_entries(
                 &host.rafts,
@@ -100,7 +127,13 @@ pub(super) fn cut_log<D: Disk, M: StateMachine>(
         return;
     }
     host.rafts[at].compacted(index);
-    sessions.skipped.forget_until(slot, index.0);
+    sessions.outcomes.forget_until(slot, index.0);
+    for Consumer { name, .. } in
+        sessions.consumers(slot).iter().filter(|it| (first..=index).contains(&it.position))
+    {
+        let group = host.parts.groups.id(slot);
+        tracing::warn!(%group, consumer = ?name, "a feed's consumer is too far behind; discarding entries that it has not read");
+    }
     host.parts.log.release_cached(&mut host.parts.groups[slot], index.next());
     snapshots.counters.logs_cut += 1;
 }

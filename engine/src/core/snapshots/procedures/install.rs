@@ -6,7 +6,7 @@
 
 use logdrive_shard::{
     Append, AppendReply, Env, Fit, Group, HardState, Heartbeat, HeartbeatReply, LogIndex, Membership, Moment,
-    NodeId, Role, Route, SessionTable, Sink, SnapshotDecision, Term, TimeoutNow, VoteReply, VoteRequest,
+    NodeId, Role, Route, Sink, SnapshotDecision, Term, TimeoutNow, VoteReply, VoteRequest,
 };
 use logdrive_wal::Disk;
 
@@ -24,13 +24,13 @@ use crate::core::groups::Groups;
 use crate::core::host::Host;
 use crate::core::leadership::hindrances::Hindrances;
 use crate::core::log::Log;
+use crate::core::machine::sessions::SavedSessions;
 use crate::core::parts::Parts;
 use crate::core::peers::Peers;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::jobs::{
     Incoming, Install, InstallRefusal, Origin, REFUSE_MAX, REFUSE_MIN, SliceProgress,
 };
-use crate::core::snapshots::load::decode_sessions;
 use crate::core::states::States;
 use crate::core::step::end_step;
 use crate::ids::Slot;
@@ -183,7 +183,7 @@ fn begin_install<D: Disk, M: StateMachine>(
                 header,
                 read,
                 loading,
-                sessions: None,
+                sessions: SavedSessions::default(),
                 rest: Vec::new(),
                 from: 0,
                 is_stuck: false,
@@ -227,7 +227,7 @@ pub(super) fn load_next<D: Disk, M: StateMachine>(
             install.loaded_bytes += bytes.len() as u64;
             (install.rest, install.from) = (bytes, 0);
         }
-        Ok(Some(ReadPart::Sessions(bytes))) => match decode_sessions(&bytes) {
+        Ok(Some(ReadPart::Sessions(bytes))) => match SavedSessions::decode(&bytes) {
             Ok(sessions) => install.sessions = sessions,
             Err(error) => {
                 reject_install(parts, snapshots, at, &error);
@@ -348,7 +348,7 @@ pub(in crate::core) fn seed_log<D: Disk, M: StateMachine>(
     }
     let decision = host.step(slot, |group, env| group.seed(env, base));
     move_log(&mut host.parts, &host.rafts, &mut states.snapshots, slot, base.index, LogIndex(0), decision);
-    swap_state(host, states, slot, 0, base.clone(), None);
+    swap_state(host, states, slot, 0, base.clone(), SavedSessions::default());
     end_step(host, slot);
     true
 }
@@ -392,7 +392,7 @@ fn refill<D: Disk, M: StateMachine>(
     slot: u32,
     header: SnapshotHeader,
     meta: logdrive_shard::SnapshotMeta,
-    sessions: Option<SessionTable>,
+    sessions: SavedSessions,
 ) {
     tracing::info!(group = %host.parts.groups.id(slot), index = %meta.index, "refilling the group from a peer's snapshot");
     states.snapshots.counters.installed +=
@@ -416,12 +416,12 @@ pub(super) fn swap_state<D: Disk, M: StateMachine>(
     slot: u32,
     file_bytes: u64,
     meta: logdrive_shard::SnapshotMeta,
-    sessions: Option<SessionTable>,
+    sessions: SavedSessions,
 ) {
     let at = slot as usize;
-    states.sessions.install(slot, sessions);
+    states.sessions.install(slot, meta.index, sessions);
     host.parts.groups[slot].applied = meta.index;
-    states.sessions.skipped.forget_until(slot, meta.index.0);
+    host.parts.terms.touch(slot);
     host.parts.requests.on_snapshot_installed(&mut host.parts.groups, slot, meta.index);
     host.parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
     host.rafts[at].on_applied(meta.index);

@@ -41,7 +41,7 @@ pub(in crate::core) fn restart_from_snapshot<D: Disk, M: StateMachine>(
     let decision = host.step(slot, |group, env| group.end_refounding(env, &meta));
     move_log(&mut host.parts, &host.rafts, &mut states.snapshots, slot, meta.index, last, decision);
     tracing::info!(%group, index = %meta.index, "the group starts a new log");
-    swap_state(host, states, slot, header.file_bytes(), meta, None);
+    swap_state(host, states, slot, header.file_bytes(), meta, Default::default());
     if states.backend.loads_by_jobs() {
         let States { machine, backend, snapshots, .. } = states;
         begin_restore(&mut host.parts, &host.rafts, machine, backend, snapshots, slot, header);

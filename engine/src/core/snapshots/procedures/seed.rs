@@ -8,11 +8,11 @@ use super::queries::is_seed;
 use super::queue::on_snapshot_failed;
 use crate::api::{BadSnapshot, CoreSettings, StateMachine};
 use crate::core::host::Host;
+use crate::core::machine::sessions::SavedSessions;
 use crate::core::machine::split::{SEED_TERM, Seed};
 use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::jobs::Writing;
-use crate::core::snapshots::load::decode_sessions;
 use crate::core::states::States;
 use crate::snapshot::{SnapshotId, SnapshotMeta};
 
@@ -107,7 +107,11 @@ pub(in crate::core) fn adopt_seed<D: Disk, M: StateMachine>(
     if !seed_log(host, states, slot, &base_of(seed)) {
         return false;
     }
-    states.sessions.install(slot, decode_sessions(&seed.sessions).expect("this core has encoded them"));
+    states.sessions.install(
+        slot,
+        seed.index,
+        SavedSessions::decode(&seed.sessions).expect("this core has encoded them"),
+    );
     states.snapshots.groups[slot as usize].file_bytes = file_bytes;
     states.snapshots.counters.installed += 1;
     true

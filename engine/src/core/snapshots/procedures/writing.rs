@@ -5,7 +5,7 @@ use std::time::Duration;
 use logdrive_shard::{Group, Moment};
 use logdrive_wal::Disk;
 
-use super::compaction::compact_log;
+use super::compaction::{compact_log, kept_for_feeds};
 use super::disk_space::next_file_bytes;
 use super::queries::renumbered;
 use super::queue::{answer_waiters, on_snapshot_failed, sync_store_by, want_snapshot};
@@ -86,7 +86,10 @@ pub(super) fn begin_snapshot<D: Disk, M: StateMachine>(
         term,
         membership_index: state.membership_index,
         membership: state.membership.encode(),
-        sessions: states.sessions.encoded(slot),
+        sessions: match host.parts.level >= LEVEL_WITH_LIMITS {
+            true => states.sessions.encoded_with_outcomes(slot, kept_for_feeds(host, &states.sessions, slot)),
+            false => states.sessions.encoded(slot),
+        },
     };
     let meta = renumbered(&host.rafts[at], meta);
     let (state_bytes, file_bytes) = (

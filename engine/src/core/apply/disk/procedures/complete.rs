@@ -231,8 +231,8 @@ fn note_summary(
 ) {
     backend.group(slot).needs_tidying = summary.needs_tidying && !groups[slot].flags.has(SlotFlags::STOPPED);
     backend.on_disk().front.update(slot, summary);
-    if let Some(extent) = summary.sessions {
-        sessions.mirror(slot, now, extent);
+    if let Some(table) = backend.group(slot).replica.as_ref().and_then(|replica| replica.session_table()) {
+        sessions.mirror(slot, now, table);
     }
 }
 
@@ -243,10 +243,10 @@ fn on_batch_applied<D: Disk, M: StateMachine>(
     before: LogIndex,
     batch: &Batch,
 ) {
+    for (index, reply) in batch.outcomes(states.machine.feeds_replies()) {
+        states.sessions.outcomes.note(slot, index, reply);
+    }
     for (n, &(index, result)) in batch.results.iter().enumerate() {
-        if result != Ok(LogIndex(index)) {
-            states.sessions.skipped.insert(slot, index);
-        }
         host.parts.requests.answer_proposal(
             &mut host.parts.groups,
             &host.rafts,

@@ -28,6 +28,7 @@ use crate::core::snapshots::procedures::restore::next_restore_task;
 use crate::core::snapshots::procedures::store_sync::poll_store_work;
 use crate::core::states::States;
 use crate::mutant;
+use crate::node::LEVEL_WITH_LIMITS;
 use crate::wire::EntryKind;
 
 /// A job takes no more entries once it has this many bytes.
@@ -162,6 +163,8 @@ fn entry_task<D: Disk, M: StateMachine>(
     let mut batch = states.backend.on_disk().spare_batches.pop().unwrap_or_default();
     let (care, last) = states.guard.suspects.care(host.parts.groups.id(slot), first.0);
     batch.care = care;
+    batch.outcomes_after =
+        (host.parts.level >= LEVEL_WITH_LIMITS).then(|| states.sessions.outcomes.known_after(slot));
     copy_entries(
         &host.parts.groups,
         &host.parts.log,

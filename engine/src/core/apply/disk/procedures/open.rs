@@ -12,13 +12,14 @@ use crate::api::StateMachine;
 use crate::core::apply::Backend;
 use crate::core::apply::disk::front::DiskFront;
 use crate::core::apply::disk::worker::record::{Identity, Owner, Record};
-use crate::core::apply::disk::worker::replica::wipe;
+use crate::core::apply::disk::worker::replica::{saved_for_feeds, wipe};
 use crate::core::apply::disk::worker::store::{DiskStore, attempt};
 use crate::core::apply::disk::{DiskGroup, Faults, OnDisk};
 use crate::core::base::errors::OpenError;
 use crate::core::base::options::CoreOptions;
 use crate::core::groups::Groups;
 use crate::core::host::Host;
+use crate::core::machine::sessions::Sessions;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::procedures::store_sync::start_from_store;
 use crate::mutant;
@@ -101,13 +102,29 @@ pub(in crate::core) fn start_all_on_disk<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
     machine: &mut M,
     backend: &mut Backend,
+    sessions: &mut Sessions,
     snapshots: &mut Snapshots<D, M>,
     records: &BTreeMap<GroupId, Record>,
 ) {
     for slot in 0..host.rafts.len() as u32 {
         backend.add_slot(slot);
         if !host.parts.groups.table().is_free(slot) {
-            start_on_disk(host, machine, backend, snapshots, slot, records.get(&host.parts.groups.id(slot)));
+            let (group, applied) = (host.parts.groups.id(slot), host.parts.groups[slot].applied);
+            let id = Identity {
+                owner: backend.on_disk().owner,
+                group,
+                life: host.parts.log.generation(slot).life,
+            };
+            let record = records.get(&group);
+            let is_current = |record: &&Record| {
+                record.life == id.life && record.base.as_ref().is_some_and(|base| base.index == applied)
+            };
+            sessions.install(
+                slot,
+                applied,
+                record.filter(is_current).map(|record| saved_for_feeds(id, record)).unwrap_or_default(),
+            );
+            start_on_disk(host, machine, backend, snapshots, slot, record);
         }
     }
     wipe_buried(&host.parts.groups, backend, records);

@@ -3,7 +3,7 @@
 use logdrive_shard::{Group, LogIndex};
 use logdrive_wal::Disk;
 
-use crate::api::{Busy, Error, StateMachine};
+use crate::api::{Busy, Error, ReadPolicy, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::worker::job::{Read, ReadKind};
 use crate::core::base::digest::GroupDigest;
@@ -69,7 +69,7 @@ pub(in crate::core) fn queue_ready_reads<D: Disk, M: StateMachine>(
                 (read.port, read.token),
                 read.request,
                 now,
-                ReadKind::Local,
+                ReadKind::Local { age: read.age },
             );
         }
         parts.requests.update_has_reads(&mut parts.groups, slot);
@@ -89,7 +89,15 @@ pub(in crate::core) fn read_local_on_disk<D: Disk, M: StateMachine>(
     host.parts.requests.begin(from.0, request.len());
     host.parts.counters.reads += 1;
     let time = time_to_read(&host.rafts, &host.clocks, machine, host.parts.me, host.parts.now, slot);
-    queue_disk_read(&mut host.parts, backend, slot, from, request.to_vec(), time, ReadKind::Local);
+    queue_disk_read(
+        &mut host.parts,
+        backend,
+        slot,
+        from,
+        request.to_vec(),
+        time,
+        ReadKind::Local { age: None },
+    );
     Ok(())
 }
 
@@ -126,9 +134,11 @@ pub(super) fn answer_disk_read<D: Disk, M: StateMachine>(
     machine: &M,
     slot: u32,
     applied: LogIndex,
-    read: Read,
+    mut read: Read,
 ) {
-    if read.result == Ok(true) && read.kind != ReadKind::Local {
+    if let ReadKind::Local { age } = read.kind {
+        ReadPolicy::append_age(age.filter(|_| read.result.is_ok()), &mut read.reply);
+    } else if read.result == Ok(true) {
         repeat_after_time(
             host,
             machine,

@@ -18,12 +18,25 @@ pub(crate) struct Batch {
     pub(crate) founding: Option<Vec<u8>>,
     /// Unless this is `Shared`, they share no commit.
     pub(crate) care: Care,
+    /// If the feature level has outcomes in the store: those up to this index are no longer needed.
+    pub(crate) outcomes_after: Option<u64>,
     pub(crate) executed: u64,
     pub(crate) results: Vec<(u64, Result<LogIndex, Error>)>,
     pub(crate) replies: Replies,
 }
 
 impl Batch {
+    /// The entries that a change feed cannot tell from the log: those that did not execute and, if wanted, the others with their replies.
+    #[inline]
+    pub(crate) fn outcomes(&self, with_replies: bool) -> impl Iterator<Item = (u64, Option<&[u8]>)> {
+        self.results.iter().enumerate().filter_map(move |(n, &(index, result))| {
+            match result == Ok(LogIndex(index)) {
+                true => with_replies.then(|| (index, Some(self.replies.get(n)))),
+                false => Some((index, None)),
+            }
+        })
+    }
+
     /// The size of its allocations.
     pub(crate) fn capacity_bytes(&self) -> usize {
         let per_entry =
@@ -49,6 +62,4 @@ pub(crate) struct Summary {
     pub(crate) next_expiry: Option<u64>,
     pub(crate) applied_time: u64,
     pub(crate) needs_tidying: bool,
-    /// The time of the session table, and its length.
-    pub(crate) sessions: Option<(u64, usize)>,
 }

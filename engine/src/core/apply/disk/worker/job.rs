@@ -1,6 +1,7 @@
 //! The work that a core hands to its workers. A job comes back with its results in it.
 
 use std::fmt;
+use std::time::Duration;
 
 use logdrive_shard::{GroupId, LogIndex, SnapshotMeta};
 
@@ -113,7 +114,10 @@ pub(crate) struct Read {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadKind {
-    Local,
+    /// A bounded read has the age of the state.
+    Local {
+        age: Option<Duration>,
+    },
     Linearizable,
     /// It has waited for a time entry.
     Repeated,

@@ -3,6 +3,7 @@
 pub(in crate::core) mod batch;
 pub(in crate::core) mod failure;
 pub(in crate::core) mod job;
+mod outcome_journal;
 pub(in crate::core) mod record;
 pub(in crate::core) mod replica;
 mod session_journal;

@@ -13,6 +13,10 @@ const HEAD: u8 = 0;
 const CONFIGURATION: u8 = 1;
 /// The session table. Its changes are in the parts after it.
 pub(super) const SESSIONS: u8 = 2;
+/// The index after which the store has all outcomes.
+pub(super) const OUTCOMES_AFTER: u8 = 254;
+/// The outcomes of one commit. Its last index follows in the key.
+const OUTCOMES: u8 = 255;
 pub(super) const DAMAGED: &str =
     "one of the engine's records is damaged: restore the store, or empty it if other nodes have its groups";
 
@@ -41,6 +45,8 @@ pub(crate) struct Record {
     pub(super) index: LogIndex,
     pub(super) session_changes: u8,
     pub(super) parts: BTreeMap<u8, Vec<u8>>,
+    /// By the last index of their commit.
+    pub(super) outcomes: BTreeMap<u64, Vec<u8>>,
 }
 
 impl Owner {
@@ -52,17 +58,25 @@ impl Owner {
     ) -> DiskResult<BTreeMap<GroupId, Record>> {
         let mut prefix = self.core.0.to_be_bytes().to_vec();
         prefix.extend(group.into_iter().flat_map(|group| group.0.to_be_bytes()));
-        let mut groups = BTreeMap::<_, BTreeMap<_, _>>::new();
+        let mut groups = BTreeMap::<_, (BTreeMap<_, _>, BTreeMap<_, _>)>::new();
         for (key, value) in store.machine().records(&prefix)? {
-            let [_, _, id @ .., part] = <[u8; 11]>::try_from(key).map_err(|_| DAMAGED)?;
-            groups.entry(GroupId(u64::from_be_bytes(id))).or_default().insert(part, value);
+            let (&[_, _, id @ .., part], index) = key.split_first_chunk::<11>().ok_or(DAMAGED)?;
+            let (parts, outcomes) = groups.entry(GroupId(u64::from_be_bytes(id))).or_default();
+            match (part, index) {
+                (OUTCOMES, _) => {
+                    outcomes.insert(u64::from_be_bytes(index.try_into().map_err(|_| DAMAGED)?), value)
+                }
+                (_, []) => parts.insert(part, value),
+                _ => return Err(DAMAGED.into()),
+            };
         }
-        let decode =
-            |(group, parts)| Ok((group, self.decode(parts).map_err(|why| format!("group {group}: {why}"))?));
+        let decode = |(group, (parts, outcomes))| {
+            Ok((group, self.decode(parts, outcomes).map_err(|why| format!("group {group}: {why}"))?))
+        };
         groups.into_iter().map(decode).collect()
     }
 
-    fn decode(self, parts: BTreeMap<u8, Vec<u8>>) -> DiskResult<Record> {
+    fn decode(self, parts: BTreeMap<u8, Vec<u8>>, outcomes: BTreeMap<u64, Vec<u8>>) -> DiskResult<Record> {
         let mut head = &parts.get(&HEAD).ok_or(DAMAGED)?[..];
         let [version] = take_numbers(&mut head)?;
         if version != VERSION {
@@ -83,13 +97,17 @@ impl Owner {
         };
         let (life, session_changes) =
             u16::try_from(life).ok().zip(u8::try_from(changes).ok()).ok_or(DAMAGED)?;
-        Ok(Record { life, base, index, session_changes, parts })
+        Ok(Record { life, base, index, session_changes, parts, outcomes })
     }
 }
 
 impl Identity {
     pub(super) fn key(self, part: u8) -> Vec<u8> {
         [&self.owner.core.0.to_be_bytes()[..], &self.group.0.to_be_bytes(), &[part]].concat()
+    }
+
+    pub(super) fn outcomes_key(self, index: u64) -> Vec<u8> {
+        [&self.key(OUTCOMES)[..], &index.to_be_bytes()].concat()
     }
 
     pub(super) fn head(self, index: LogIndex, term: Term, session_changes: u8) -> RecordWrite {

@@ -1,14 +1,15 @@
 //! One group in the store, and the order of the calls that keep its data and its record in step.
 
-use logdrive_shard::{Intent, LogIndex, Membership, Moment, SnapshotMeta};
+use logdrive_shard::{Intent, LogIndex, Membership, Moment, SessionTable, SnapshotMeta};
 
 use super::batch::{Batch, Summary};
 use super::failure::{Failure, Remainder};
+use super::outcome_journal::OutcomeJournal;
 use super::record::{Identity, Record, SESSIONS};
 use super::session_journal::SessionJournal;
 use super::store::{DiskStore, Handle};
 use crate::api::{ApplyEntry, DiskFault, DiskResult, Error, RecordWrite, Replies};
-use crate::core::machine::sessions::command_of;
+use crate::core::machine::sessions::{SavedSessions, command_of};
 use crate::mutant;
 use crate::wire::EntryKind;
 
@@ -20,12 +21,23 @@ pub(crate) struct Replica {
     id: Identity,
     pub(super) handle: Handle,
     pub(super) sessions: SessionJournal,
+    outcomes: OutcomeJournal,
     /// Bytes of a snapshot that the machine has not used yet.
     unused: Vec<u8>,
 }
 
 fn read_record(store: &DiskStore, id: Identity) -> DiskResult<Option<Record>> {
     Ok(id.owner.read(store, Some(id.group))?.remove(&id.group))
+}
+
+/// What a starting core must know of a group before its first job: the consumers that hold its log, and the outcomes for their feeds.
+/// That job reports any damage.
+pub(crate) fn saved_for_feeds(id: Identity, record: &Record) -> SavedSessions {
+    let sessions = SessionJournal::read(id, record).ok();
+    SavedSessions::of_store(
+        sessions.as_ref().and_then(|sessions| sessions.live.table(0)),
+        OutcomeJournal::read(record),
+    )
 }
 
 /// Deletes whatever the store has of a group. The record says so first, and goes last.
@@ -36,16 +48,21 @@ pub(crate) fn wipe(store: &DiskStore, id: Identity) -> DiskResult<()> {
     store.sync()?;
     store.machine().destroy(id.group)?;
     store.sync()?;
-    store
-        .machine()
-        .commit(&mut [], &record.parts.keys().map(|part| (id.key(*part), None)).collect::<Vec<_>>())
+    let keys = record
+        .parts
+        .keys()
+        .map(|part| id.key(*part))
+        .chain(record.outcomes.keys().map(|last| id.outcomes_key(*last)));
+    store.machine().commit(&mut [], &keys.map(|key| (key, None)).collect::<Vec<_>>())
 }
 
 impl Replica {
     /// Opens a group that the core has applied up to `applied`.
     pub(super) fn open(store: &DiskStore, id: Identity, applied: LogIndex) -> DiskResult<Box<Replica>> {
+        let mut outcomes = OutcomeJournal::default();
         let sessions = match read_record(store, id)? {
             Some(record) if applied.0 > 0 && (record.life, record.index) == (id.life, applied) => {
+                outcomes = OutcomeJournal::of(&record);
                 SessionJournal::read(id, &record)?
             }
             Some(record) if applied.0 == 0 && (record.life != id.life || record.base.is_none()) => {
@@ -64,7 +81,13 @@ impl Replica {
                 return Err(Failure { remainder, ..Failure::new(DiskFault::Damaged, why) }.into());
             }
         };
-        Ok(Box::new(Replica { id, handle: store.machine().open(id.group)?, sessions, unused: Vec::new() }))
+        Ok(Box::new(Replica {
+            id,
+            handle: store.machine().open(id.group)?,
+            sessions,
+            outcomes,
+            unused: Vec::new(),
+        }))
     }
 
     /// Empties a group, to be loaded or forked. Its data counts as incomplete until [`Replica::seal`].
@@ -75,7 +98,13 @@ impl Replica {
         }
         store.sync()?;
         let (handle, sessions) = (store.machine().open(id.group)?, SessionJournal::new(id, &[])?);
-        Ok(Box::new(Replica { id, handle, sessions, unused: Vec::new() }))
+        Ok(Box::new(Replica {
+            id,
+            handle,
+            sessions,
+            outcomes: OutcomeJournal::default(),
+            unused: Vec::new(),
+        }))
     }
 
     pub(super) fn load(&mut self, store: &DiskStore, bytes: &[u8]) -> DiskResult<()> {
@@ -188,6 +217,7 @@ impl Replica {
             batch.results.extend(entries.iter().map(|entry| (entry.index.0, Ok(entry.index))));
             batch.replies = replies;
         }
+        self.outcomes.save(id, applied, batch, machine.feeds_replies(), &mut records);
         records.push(id.head(
             applied.plus(batch.kinds.len() as u64),
             batch.payloads.term(),
@@ -216,13 +246,16 @@ impl Replica {
         sessions.end_batch();
     }
 
+    pub(crate) fn session_table(&self) -> Option<&SessionTable> {
+        self.sessions.live.table(0)
+    }
+
     pub(super) fn summary(&self, store: &DiskStore) -> Summary {
         Summary {
             state_bytes: store.machine().state_bytes(&self.handle),
             next_expiry: store.machine().next_expiry(&self.handle),
             applied_time: store.machine().applied_time(&self.handle),
             needs_tidying: store.machine().needs_tidying(&self.handle),
-            sessions: self.sessions.live.extent(0),
         }
     }
 }

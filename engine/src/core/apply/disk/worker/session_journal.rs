@@ -1,12 +1,11 @@
 //! A group's sessions in the store: a table, and the changes since. A table can reach a megabyte, too much for every commit.
 
-use logdrive_shard::{Moment, SESSION_HEADER_MAX};
+use logdrive_shard::{Consumer, LogIndex, Moment, SESSION_HEADER_MAX};
 
 use super::record::{DAMAGED, Identity, Record, SESSIONS, take_numbers};
 use crate::api::{DiskResult, RecordWrite};
 use crate::core::base::generation::Generation;
-use crate::core::machine::sessions::Sessions;
-use crate::core::snapshots::load::decode_sessions;
+use crate::core::machine::sessions::{SavedSessions, Sessions};
 
 const CHANGES_MAX: u8 = 64;
 
@@ -24,7 +23,7 @@ impl SessionJournal {
         if id.life >= Generation::FIRST_DYNAMIC.life {
             live.add_slot(0, id.group);
         }
-        live.install(0, decode_sessions(table)?);
+        live.install(0, LogIndex(0), SavedSessions::decode(table)?);
         Ok(SessionJournal { live, changes: 0, room: table.len() })
     }
 
@@ -66,7 +65,8 @@ impl SessionJournal {
         let mut value = Vec::new();
         for (index, entry, reply) in entries {
             value.extend(index.to_le_bytes());
-            for bytes in [&entry[..entry.len().min(SESSION_HEADER_MAX)], reply] {
+            let kept = if Consumer::decode(entry).is_some() { entry.len() } else { SESSION_HEADER_MAX };
+            for bytes in [&entry[..entry.len().min(kept)], reply] {
                 value.extend((bytes.len() as u64).to_le_bytes());
                 value.extend_from_slice(bytes);
             }

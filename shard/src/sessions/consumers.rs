@@ -1,0 +1,42 @@
+//! The named consumers of a group's change feed. They are kept with the sessions, so that every member and every snapshot has them.
+
+use crate::LogIndex;
+
+/// The maximum number of consumers of one group.
+pub const CONSUMERS_MAX: usize = 16;
+/// The maximum length of a consumer's name.
+pub const CONSUMER_NAME_BYTES_MAX: usize = 64;
+
+/// A consumer for which a group's replicas keep their logs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Consumer {
+    /// Its name.
+    pub name: String,
+    /// The first entry that it still needs.
+    pub position: LogIndex,
+    /// Nothing is kept for it while the entries from `position` on are larger than this.
+    pub bytes_max: u64,
+}
+
+impl Consumer {
+    /// `None` unless the name is UTF-8 of 1 to [`CONSUMER_NAME_BYTES_MAX`] bytes.
+    #[doc(hidden)]
+    pub fn new(name: &[u8], position: LogIndex, bytes_max: u64) -> Option<Consumer> {
+        let name =
+            str::from_utf8(name).ok().filter(|name| (1..=CONSUMER_NAME_BYTES_MAX).contains(&name.len()))?;
+        Some(Consumer { name: name.to_owned(), position, bytes_max })
+    }
+
+    /// Enters it in a list that is sorted by name, or takes it out if it keeps nothing. Returns false if the list is full.
+    pub(super) fn enter(self, list: &mut Vec<Consumer>) -> bool {
+        match list.binary_search_by(|known| known.name.cmp(&self.name)) {
+            Ok(at) if self.bytes_max == 0 => drop(list.remove(at)),
+            Ok(at) => list[at] = self,
+            Err(_) if self.bytes_max == 0 => {}
+            Err(_) if list.len() == CONSUMERS_MAX => return false,
+            Err(at) => list.insert(at, self),
+        }
+        true
+    }
+}
