@@ -31,6 +31,21 @@ pub enum DiskFault {
     Damaged,
 }
 
+impl DiskFault {
+    /// An error that counts as this fault, and shows the store's own message.
+    pub fn because(self, cause: impl std::fmt::Display) -> Box<dyn std::error::Error + Send + Sync> {
+        Box::new(ExplainedFault { fault: self, cause: cause.to_string() })
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}")]
+struct ExplainedFault {
+    #[source]
+    fault: DiskFault,
+    cause: String,
+}
+
 /// A deterministic state machine whose state lives in a store on disk: **one for all groups of a node**.
 ///
 /// Pass it to `Engine::start_on_disk`. `docs/state-machines.md` is the manual, and `examples/range_store.rs` is a complete program.

@@ -1,6 +1,7 @@
 //! The contract between logdrive and a state machine. Programs use these items as `logdrive::api`.
 //!
 //! - Start with [`GroupState`]: the state of one group in memory, in four methods. [`PerGroup`] makes a machine of it.
+//! - [`GroupStore`] is the state of one group on disk, in five methods. [`PerGroupStore`] makes a machine of it.
 //! - [`StateMachine`] keeps the state of all groups of a core in memory.
 //! - [`DiskMachine`] keeps its state on disk, and [`stream_checkpoint`] turns a store's files into a snapshot.
 //! - [`GroupClock`] is the time of a group whose state depends on it.
@@ -12,6 +13,7 @@
 mod checkpoint;
 mod clock;
 mod disk;
+mod group_store;
 mod machine;
 mod per_group;
 #[doc(hidden)]
@@ -23,6 +25,7 @@ mod stamp;
 pub use checkpoint::{CheckpointLoader, stream_checkpoint};
 pub use clock::GroupClock;
 pub use disk::{DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
+pub use group_store::{GroupStore, PerGroupStore};
 pub use machine::{ApplyEntry, Replies, StateMachine, VIEWS_PER_GROUP_MAX};
 #[doc(hidden)]
 pub use machine::{COSTLY_PER_CALL_MAX, clear_replies};
