@@ -4,6 +4,7 @@ mod basics;
 mod checkpoints;
 mod crashes;
 mod failures;
+mod per_group;
 mod repairs;
 mod sessions;
 pub(crate) mod threads;

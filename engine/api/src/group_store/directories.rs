@@ -75,23 +75,17 @@ impl Directories {
     }
 
     pub(super) fn remove(&self, group: GroupId) -> io::Result<()> {
-        if self.has(group)? {
-            let (dir, scratch) = (self.of(group), self.scratch_name()?);
-            fs::rename(&dir, &scratch.0).map_err(at(&dir))?;
-            self.mark_dirty();
-            // The rename must be durable before the first file goes.
-            for parent in [self.root.join("groups"), self.root.join("scratch")] {
-                File::open(&parent).and_then(|parent| parent.sync_all()).map_err(at(&parent))?;
-            }
-        }
-        Ok(())
+        let Some(_old) = self.move_out(group)? else { return Ok(()) };
+        // The rename must be durable before the first file goes.
+        let dir = self.root.join("groups");
+        File::open(&dir).and_then(|dir| dir.sync_all()).map_err(at(&dir))
     }
 
-    /// Makes a closed store durable, and puts it in the place of the group's. A crash in between leaves the group without one.
+    /// Makes a closed store durable, and puts it in the place of the group's empty one. A crash in between leaves the group without one.
     pub(super) fn replace(&self, group: GroupId, store: Scratch) -> DiskResult<()> {
         self.mark_dirty();
         self.sync()?;
-        self.remove(group)?;
+        let _old = self.move_out(group)?;
         fs::rename(&store.0, self.of(group)).map_err(at(&store.0))?;
         self.mark_dirty();
         Ok(())
@@ -110,6 +104,16 @@ impl Directories {
             *failure = rustix::fs::syncfs(root).err().map(describe);
         }
         failure.clone().map_or(Ok(()), |why| Err(DiskFault::WriteFailed.because(why)))
+    }
+
+    fn move_out(&self, group: GroupId) -> io::Result<Option<Scratch>> {
+        if !self.has(group)? {
+            return Ok(None);
+        }
+        let (dir, scratch) = (self.of(group), self.scratch_name()?);
+        fs::rename(&dir, &scratch.0).map_err(at(&dir))?;
+        self.mark_dirty();
+        Ok(Some(scratch))
     }
 
     fn scratch_name(&self) -> io::Result<Scratch> {

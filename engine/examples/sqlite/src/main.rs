@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use futures_lite::future::block_on;
 use logdrive::api::{DiskResult, Error, GroupOperation, PerGroupStore, ReadPolicy};
-use logdrive::maintenance::backup;
+use logdrive::maintenance::{BackupError, backup};
 use logdrive::runtime::{Engine, NodeSettings, PeerAddress, restore};
 use logdrive::{GroupId, LogIndex, NodeId};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -101,6 +101,7 @@ fn serve(engine: &Engine, options: &Options, mut request: Request) {
                 Some(Error::Indeterminate) => 504,
                 Some(Error::NoSuchGroup) => 404,
                 Some(_) => 503,
+                None if error.is::<BackupError>() => 503,
                 None => 400,
             };
             (status, json!({ "error": error.to_string() }).to_string().into())
