@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use logdrive::api::Error;
+use logdrive::api::{Change, Error};
+use logdrive::core::{Event, FeedRequest};
 use logdrive::node::LEVEL_WITH_LIMITS;
-use logdrive_shard::{LogIndex, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SessionOp};
+use logdrive_shard::{GroupId, LogIndex, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SessionOp};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
 fn command(session: u64, sequence: u64, command: &[u8]) -> SessionOp<'_> {
@@ -242,4 +243,32 @@ fn excess_replies_end_other_sessions_only_below_level_6() {
         assert_eq!(times_applied(&mut cluster, &large), [11; 3]);
         assert!(digests(&mut cluster).windows(2).all(|pair| pair[0] == pair[1]));
     }
+}
+
+/// Which writes a feed confirms after a restart, of a command that was sent twice before the last snapshot.
+fn confirmed_after_restart(level: u16) -> Vec<bool> {
+    let mut cluster = Cluster::new(Setup { nodes: 1, groups: 1, level, ..Setup::default() });
+    cluster.elect();
+    let session = cluster.open_session(1);
+    for _ in 0..2 {
+        let op = SessionOp::Command { session, sequence: 1, answered_below: 1, command: b"once" };
+        let token = cluster.session(1, 1, op);
+        cluster.wait(1, token).result.unwrap();
+    }
+    let token = cluster.ask(1, |port, token| Event::Snapshot { port, token, slot: Cluster::slot(1) });
+    cluster.wait(1, token).result.unwrap();
+    cluster.power_cycle();
+    cluster.elect();
+    let (sender, batches) = std::sync::mpsc::channel();
+    let reply = Box::new(move |batch| sender.send(batch).unwrap());
+    cluster.core(1).request_changes(FeedRequest { group: GroupId(1), from: LogIndex(1), reply });
+    cluster.wake(1);
+    cluster.run_for(ms(100));
+    let (changes, _) = batches.try_recv().unwrap().unwrap();
+    changes.iter().map(|change| matches!(change, Change::Write { is_confirmed: true, .. })).collect()
+}
+
+#[test]
+fn a_feed_knows_of_duplicates_before_a_snapshot_from_level_6() {
+    assert_eq!([5, 6].map(confirmed_after_restart), [vec![false, false], vec![true]]);
 }

@@ -2,8 +2,8 @@
 
 use futures_lite::StreamExt;
 use futures_lite::future::{block_on, poll_once};
-use logdrive::api::{Change, ChangesError, DiskSettings, GroupOperation, PerGroup, ReadPolicy};
-use logdrive::runtime::{Changes, Engine, GroupClient};
+use logdrive::api::{Change, ChangesError, DiskSettings, Error, GroupOperation, PerGroup, ReadPolicy};
+use logdrive::runtime::{Changes, Engine, Group, GroupClient};
 use logdrive::{GroupId, LogIndex, NodeId};
 use logdrive_testkit::simulated::counting_machine::Counters;
 use logdrive_testkit::simulated::store::SimStore;
@@ -12,6 +12,8 @@ use logdrive_testkit_base::wait::eventually;
 
 use crate::engine_client::{create, later, operate};
 use crate::engine_groups::{range::Range, restart_all};
+use crate::engine_pipelines::with_ledger;
+use crate::ledger::{Ledger, row};
 
 /// A write's index and payload, and whether it is confirmed.
 type Write = (LogIndex, Vec<u8>, bool);
@@ -95,7 +97,7 @@ fn compacted_feed_reports_first_index_and_resumes_after_read() {
 }
 
 #[test]
-fn session_commands_before_restart_snapshot_are_unconfirmed() {
+fn a_feed_leaves_out_duplicates_after_a_restart() {
     let mut cluster = Cluster::start(1, 1, 1);
     let (client, payload) = (cluster.engine(1).client(GroupId(1)), set("key", "value"));
     let mut session = block_on(client.open_session_by(later())).unwrap();
@@ -112,9 +114,94 @@ fn session_commands_before_restart_snapshot_are_unconfirmed() {
     let last = write(&client, payload.clone());
     cluster.crash(1);
     cluster.start_node(1);
-    let seen = writes(&mut cluster.group(1, 1).changes(LogIndex(1)), 5);
-    assert_eq!(seen.iter().map(|write| write.2).collect::<Vec<_>>(), [false, false, true, true, true]);
-    assert_eq!(seen[4], last);
+    let seen = writes(&mut cluster.group(1, 1).changes(LogIndex(1)), 4);
+    assert!(seen.iter().all(|write| write.2) && seen[3] == last, "{seen:?}");
+}
+
+#[test]
+fn every_replica_feeds_the_same_writes_and_replies_after_a_split_and_a_restart() {
+    let (mut cluster, client) = with_ledger(3);
+    let mut session = block_on(client.open_session_by(later())).unwrap();
+    let mut expected = Vec::new();
+    for n in 0..20 {
+        if n == 10 {
+            operate(&client, GroupOperation::Split { child: GroupId(11), argument: vec![5] });
+        }
+        let (call, payload) = (session.next_call().unwrap(), row([1, 9][n as usize % 2], n));
+        let [answer, _] =
+            [(); 2].map(|()| block_on(client.propose_in_session_by(call, payload.clone(), later())).unwrap());
+        expected.extend((answer.group == client.id()).then_some((answer.index, payload, Some(answer.reply))));
+    }
+    for node in cluster.ids() {
+        let group = cluster.group(node, 10);
+        eventually("a snapshot of it all", || {
+            block_on(group.snapshot()).ok().filter(|index| *index >= expected[14].0)
+        });
+    }
+    restart_all::<PerGroup<Ledger>>(&mut cluster);
+    for node in cluster.ids() {
+        let (mut feed, mut seen) = (cluster.group(node, 10).changes(LogIndex(1)).with_marks(), Vec::new());
+        loop {
+            match next(&mut feed).unwrap() {
+                Change::Write { index, payload, reply, is_confirmed: true, time: Some(_), .. } => {
+                    seen.push((index, payload, reply))
+                }
+                Change::Split { .. } => assert_eq!(seen.len(), 10),
+                Change::CaughtUp { .. } => break,
+                other => panic!("{other:?}"),
+            }
+        }
+        assert_eq!(seen, expected);
+    }
+}
+
+#[test]
+fn a_mark_follows_each_run_of_changes() {
+    let cluster = Cluster::start(1, 1, 1);
+    let (group, mut index) = (cluster.group(1, 1), LogIndex(0));
+    let mut feed = group.changes(LogIndex(0)).with_marks();
+    for _ in 0..3 {
+        assert!(matches!(next(&mut feed), Ok(Change::CaughtUp { index: mark, .. }) if mark >= index));
+        assert_eq!(block_on(poll_once(feed.recv())), None);
+        index = write(&group.client(), set("key", "value")).0;
+        assert_eq!(writes(&mut feed, 1)[0].0, index);
+    }
+}
+
+#[test]
+fn a_consumer_holds_the_log_up_to_its_bound() {
+    let mut cluster = Cluster::new(1, 1, 1);
+    cluster.settings(1).core.snapshots.keep_trailing_entries = 0;
+    let mut cluster = cluster.run();
+    let fill = |group: &Group, count| -> Vec<_> {
+        let written = (0..count).map(|_| write(&group.client(), set("key", &"v".repeat(1000)))).collect();
+        block_on(group.snapshot()).unwrap();
+        written
+    };
+    let is_cut_at =
+        |group: &Group, index| eventually("the log is cut", || next(&mut group.changes(index)).err());
+    let group = cluster.group(1, 1);
+    let hold = |group: &Group, name: &str, position| {
+        block_on(group.client().hold_changes_by(name, position, 100_000, later()))
+    };
+    assert_eq!(hold(&group, "", LogIndex(1)).unwrap_err().error, Error::BadConsumer);
+    hold(&group, "mirror", LogIndex(1)).unwrap();
+    let mut written = fill(&group, 20);
+    hold(&group, "mirror", written[10].0).unwrap();
+    written.extend(fill(&group, 20));
+    cluster.crash(1);
+    cluster.start_node(1);
+
+    let group = cluster.group(1, 1);
+    written.extend(fill(&group, 20));
+    let consumers = block_on(group.consumers()).unwrap();
+    assert!(matches!(&consumers[..], [only] if only.name == "mirror" && only.position == written[10].0));
+    is_cut_at(&group, written[9].0);
+    assert_eq!(writes(&mut group.changes(written[10].0), 50), written[10..]);
+    fill(&group, 60);
+    is_cut_at(&group, written[10].0);
+    block_on(group.client().release_changes_by("mirror", later())).unwrap();
+    assert_eq!(block_on(group.consumers()).unwrap(), []);
 }
 
 #[test]
@@ -161,5 +248,8 @@ fn on_disk_feed_omits_duplicates_and_resumes_after_restart() {
 
     let (group, _engine) = start();
     let last = write(&group.client(), b"#d".to_vec());
-    assert_eq!(writes(&mut group.changes(feed.position()), 2), [(unread.0, unread.1, false), last]);
+    assert_eq!(writes(&mut group.changes(feed.position()), 2), [unread, last]);
+    let mut feed = group.changes(LogIndex(1));
+    assert!(matches!(next(&mut feed), Ok(Change::Write { reply, .. }) if reply == Some(first.reply)));
+    assert_eq!(writes(&mut feed, 1)[0].1, b"#b");
 }

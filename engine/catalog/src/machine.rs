@@ -43,6 +43,7 @@ impl<M> WithCatalog<M> {
 }
 
 /// The inner machine gets the catalog's slot too, as a group that stays empty.
+#[deny(clippy::missing_trait_methods)]
 impl<M: StateMachine> StateMachine for WithCatalog<M> {
     type View = Hosted<BytesView, M::View>;
     type Loading = Hosted<BytesLoading, M::Loading>;
@@ -74,6 +75,10 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
             entries = &entries[at + 1..];
         }
         self.inner.apply(entries, replies);
+    }
+
+    fn feeds_replies(&self) -> bool {
+        self.inner.feeds_replies()
     }
 
     fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {

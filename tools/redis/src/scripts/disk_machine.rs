@@ -213,6 +213,10 @@ impl DiskMachine for StoreMachine {
         self.store.discard_damage(group, is_replaced)
     }
 
+    fn feeds_replies(&self) -> bool {
+        self.store.feeds_replies()
+    }
+
     fn is_costly(&self, payload: &[u8]) -> bool {
         self.store.is_costly(payload)
     }

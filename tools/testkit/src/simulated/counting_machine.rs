@@ -1,7 +1,7 @@
 //! A machine on disk, over any ordered store, that notices an entry that is applied twice or left out.
 //!
 //! `#` and a key count a write of that key; as a query they read the count. `T`, a timestamp and a duration in tenths of a second take a
-//! lock; the query `T` says whether it is held.
+//! lock; the query `T` says whether it is held. The write `term` replies with its term.
 
 use std::collections::BTreeMap;
 
@@ -123,9 +123,14 @@ impl<B: Backend> DiskMachine for Counters<B> {
             }
             self.0.check(payload)?;
             let copies = if payload.ends_with(LOUD) { 140_000 } else { 1 };
-            replies.push(&group.get(row).to_le_bytes().repeat(copies));
+            let number = if payload == b"term" { replies.term().0 } else { group.get(row) };
+            replies.push(&number.to_le_bytes().repeat(copies));
         }
         Ok(())
+    }
+
+    fn feeds_replies(&self) -> bool {
+        true
     }
 
     fn is_commit_due(&self, _group: &Rows) -> bool {
