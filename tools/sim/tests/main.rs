@@ -17,3 +17,4 @@ mod sim_stories;
 mod sim_time;
 mod sim_traps;
 mod sim_user;
+mod sim_user_splits;

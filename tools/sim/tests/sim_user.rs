@@ -68,7 +68,7 @@ fn sums<const BUG: u8>() -> Simulation<PerGroup<Sum<BUG>>> {
 }
 
 #[track_caller]
-fn caught<M: StateMachine>(simulation: &Simulation<M>, assertion: &str) -> Failure {
+pub(crate) fn caught<M: StateMachine>(simulation: &Simulation<M>, assertion: &str) -> Failure {
     let failure = simulation.run_seeds(0..50).unwrap_err();
     assert_eq!(failure.violation.assertion, assertion, "{failure}");
     assert!(failure.to_string().ends_with(&format!("simulation.run({})", failure.seed)));

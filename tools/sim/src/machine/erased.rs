@@ -84,6 +84,10 @@ impl<M: StateMachine> StateMachine for Erased<M> {
         self.0.tidy()
     }
 
+    fn feeds_replies(&self) -> bool {
+        self.0.feeds_replies()
+    }
+
     fn state_bytes(&self, slot: u32) -> u64 {
         self.0.state_bytes(slot)
     }
@@ -92,12 +96,20 @@ impl<M: StateMachine> StateMachine for Erased<M> {
         self.0.add_group(slot, group);
     }
 
+    fn has_split(&self) -> bool {
+        self.0.has_split()
+    }
+
     fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
         self.0.accepts_split(slot, argument)
     }
 
     fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
         self.0.split(slot, child, argument)
+    }
+
+    fn split_in_memory(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Opaque> {
+        Some(Box::new(self.0.split_in_memory(slot, child, argument)?))
     }
 
     fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {

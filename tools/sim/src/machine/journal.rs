@@ -10,17 +10,17 @@ use logdrive::api::{
     ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream,
 };
 use logdrive::core::DiskStore;
-use logdrive_shard::{GroupId, LogIndex};
+use logdrive_shard::{GroupId, LogIndex, Term};
 
 use super::bug::Bug;
 use super::effects::{Cut, Step, Steps};
-use super::simulated::{Applied, CommandCounter, inner_entries, inner_part};
+use super::simulated::{Applied, CommandCounter, apply_inner, inner_command, inner_entries, inner_part};
 
 /// A call that may change a store. A group has one handle at a time, so the group names it.
 #[derive(Clone)]
 pub(crate) enum Call {
     Open(GroupId),
-    Apply { group: GroupId, slot: u32, entries: Vec<(LogIndex, Vec<u8>)> },
+    Apply { group: GroupId, slot: u32, entries: Vec<(LogIndex, Term, Vec<u8>)> },
     Commit(Vec<GroupId>, Vec<RecordWrite>),
     Sync,
     Load(GroupId, Vec<u8>),
@@ -41,6 +41,8 @@ pub(crate) struct Journal {
     pub(crate) bug: Bug,
     pub(crate) sync_interval: Duration,
     pub(crate) trailing_log_bytes: u64,
+    /// Change feeds get the replies, whatever the machine says.
+    pub(crate) feeds_replies: bool,
     /// These three wait for the checks.
     pub(crate) applied: Vec<Applied>,
     pub(crate) cuts: Vec<Cut>,
@@ -93,11 +95,13 @@ impl<D: DiskMachine> Journaled<D> {
                 self.destroy(*group)?;
             }
             (&Call::Apply { group, slot, ref entries }, [handle]) => {
+                let mut replies = Replies::default();
+                entries.iter().enumerate().for_each(|(n, entry)| replies.set_term(n, entry.1));
                 let entries: Vec<_> = entries
                     .iter()
-                    .map(|(index, payload)| ApplyEntry { slot, group, index: *index, payload })
+                    .map(|(index, _, payload)| ApplyEntry { slot, group, index: *index, payload })
                     .collect();
-                self.apply(handle, &entries, &mut Replies::default())?;
+                self.apply(handle, &entries, &mut replies)?;
             }
             (Call::Commit(_, records), used) => {
                 self.commit(&mut used.iter_mut().collect::<Vec<_>>(), records)?
@@ -119,7 +123,9 @@ impl<D: DiskMachine> Journaled<D> {
     }
 
     fn record_cut(&self, parent: &Handle<D::Group>, child: GroupId, argument: &[u8]) {
-        lock(&self.journal).cuts.push(Cut { child, key: argument[0].into(), place: parent.counter.count });
+        let (mut journal, place) = (lock(&self.journal), parent.counter.count);
+        journal.cuts.push(Cut::new(child, argument, place));
+        journal.steps.push((parent.id, place, Step::Split(child, argument.to_vec())));
     }
 }
 
@@ -148,14 +154,23 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
             group.counter.count += 1;
             return Err("a bug of the state machine".into());
         }
-        let payloads = entries.iter().map(|entry| (entry.index, entry.payload.to_vec())).collect();
+        let term = |n: usize| replies.term_at(replies.len() + n);
+        let payloads = entries
+            .iter()
+            .enumerate()
+            .map(|(n, entry)| (entry.index, term(n), entry.payload.to_vec()))
+            .collect();
         journal.calls.push(Call::Apply { group: group.id, slot: entries[0].slot, entries: payloads });
         journal.applied.extend(entries.iter().map(|entry| group.counter.count_up(entry)));
-        let (commands, mut inner_replies) = (inner_entries(entries), Replies::default());
-        for (place, command) in (first..).zip(&commands) {
-            journal.steps.push((group.id, place, Step::Command(command.index, command.payload.to_vec())));
+        let commands = inner_entries(entries);
+        for (n, command) in commands.iter().enumerate() {
+            let step = Step::Command(command.index, term(n), command.payload.to_vec());
+            journal.steps.push((group.id, first + n as u64, step));
         }
-        self.machine.apply(&mut group.inner, &commands, &mut inner_replies)?;
+        let (result, inner_replies) = apply_inner(&commands, replies, |commands, replies| {
+            self.machine.apply(&mut group.inner, commands, replies)
+        });
+        result.transpose()?;
         for (place, reply) in (first..).zip((0..inner_replies.len()).map(|n| inner_replies.get(n))) {
             journal.steps.push((group.id, place, Step::Reply(reply.to_vec())));
             replies.push(&[&(place + 1).to_le_bytes(), reply].concat());
@@ -171,8 +186,9 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         for group in groups {
             let digest = (!group.is_loading).then(|| self.machine.digest(&group.inner)).transpose()?;
             journal.groups.insert(group.id, (group.counter, digest));
-            if let Some((place, digest)) = group.counter.count.checked_sub(1).zip(digest) {
-                journal.steps.push((group.id, place, Step::Digest(digest)));
+            // A child is empty until it is forked.
+            if let Some(digest) = digest.filter(|_| group.counter.count > 0) {
+                journal.steps.push((group.id, group.counter.count, Step::Digest(digest)));
             }
         }
         Ok(())
@@ -239,6 +255,10 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         self.machine.time_at(payload)
     }
 
+    fn feeds_replies(&self) -> bool {
+        lock(&self.journal).feeds_replies || self.machine.feeds_replies()
+    }
+
     fn supports_splits(&self) -> bool {
         self.machine.supports_splits()
     }
@@ -261,7 +281,7 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
     }
 
     fn entry_moved(&self, group: &Self::Group, payload: &[u8]) -> Option<GroupId> {
-        self.machine.entry_moved(&group.inner, inner_part(payload)?)
+        self.machine.entry_moved(&group.inner, inner_command(payload)?)
     }
 
     fn query_moved(&self, group: &Self::Group, request: &[u8]) -> Option<GroupId> {

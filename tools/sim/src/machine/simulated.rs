@@ -83,6 +83,33 @@ pub(super) fn inner_part(bytes: &[u8]) -> Option<&[u8]> {
     bytes.get(8..)
 }
 
+/// A command that the inner machine never sees. The simulator writes it to a user's group whose keys it does not know.
+pub(crate) const PROBE: &[u8] = b"\xf5logdrive-sim: probe";
+
+/// The inner machine's part of a payload, if it has one.
+pub(super) fn inner_command(payload: &[u8]) -> Option<&[u8]> {
+    inner_part(payload).filter(|command| *command != PROBE)
+}
+
+/// Passes the commands that are no probes to `apply`, and returns a reply for each command. `outer` has their terms.
+pub(super) fn apply_inner<T>(
+    commands: &[ApplyEntry<'_>],
+    outer: &Replies,
+    apply: impl FnOnce(&[ApplyEntry<'_>], &mut Replies) -> T,
+) -> (Option<T>, Replies) {
+    let (mut passed, mut inner, mut all) = (Vec::new(), Replies::default(), Replies::default());
+    for (n, command) in commands.iter().enumerate().filter(|(_, command)| command.payload != PROBE) {
+        inner.set_term(passed.len(), outer.term_at(outer.len() + n));
+        passed.push(*command);
+    }
+    let result = (!passed.is_empty()).then(|| apply(&passed, &mut inner));
+    let mut replies = (0..inner.len()).map(|n| inner.get(n));
+    let reply_to =
+        |command: &ApplyEntry<'_>| if command.payload == PROBE { Some(&[][..]) } else { replies.next() };
+    commands.iter().map_while(reply_to).for_each(|reply| all.push(reply));
+    (result, all)
+}
+
 /// The entries as the inner machine gets them.
 pub(super) fn inner_entries<'a>(entries: &[ApplyEntry<'a>]) -> Vec<ApplyEntry<'a>> {
     entries
@@ -95,6 +122,7 @@ pub(super) fn inner_entries<'a>(entries: &[ApplyEntry<'a>]) -> Vec<ApplyEntry<'a
 pub struct Machine {
     applied: AppliedLog,
     groups: Vec<CommandCounter>,
+    ids: Vec<GroupId>,
     inner: Option<AnyMachine>,
     /// Empty unless the inner machine is the key-value one.
     correction_entry: Vec<u8>,
@@ -104,8 +132,7 @@ pub struct Machine {
     steps: Option<StepLog>,
     /// Bytes that follow the counter in snapshots.
     filler_bytes: u32,
-    /// Scratch buffer for the inner machine's replies.
-    replies: Replies,
+    feeds_replies: bool,
     program: Program,
     /// The machine has panicked and must not be used again.
     is_broken: bool,
@@ -117,16 +144,17 @@ impl Machine {
         let inner = (kind == MachineKind::Kv).then(|| erase(KvMachine::new()));
         let correction_entry =
             inner.as_ref().map_or_else(Vec::new, |inner| [&FROM_ENGINE, inner.correction_entry()].concat());
-        let (groups, replies, program) = (Vec::new(), Replies::default(), Rc::default());
+        let (groups, program) = (Vec::new(), Rc::default());
         Machine {
             applied,
             groups,
+            ids: Vec::new(),
             inner,
             correction_entry,
             cuts: None,
             steps: None,
             filler_bytes,
-            replies,
+            feeds_replies: false,
             program,
             is_broken: false,
         }
@@ -145,8 +173,13 @@ impl Machine {
     }
 
     /// Holds a user's machine, and records what it does into `steps`.
-    pub(crate) fn with_user(self, inner: AnyMachine, steps: &StepLog) -> Machine {
-        Machine { inner: Some(inner), steps: Some(Rc::clone(steps)), ..self }
+    pub(crate) fn with_user(self, inner: AnyMachine, steps: &StepLog, cuts: Option<CutLog>) -> Machine {
+        Machine { inner: Some(inner), steps: Some(Rc::clone(steps)), cuts, ..self }
+    }
+
+    /// Whether change feeds get the replies, whatever the inner machine says.
+    pub(crate) fn feeding_replies(self, feeds_replies: bool) -> Machine {
+        Machine { feeds_replies, ..self }
     }
 
     /// The machine of a core whose state is in a store.
@@ -167,6 +200,16 @@ impl Machine {
     /// A group's command count.
     pub fn count(&self, slot: u32) -> u64 {
         self.groups[slot as usize].count
+    }
+
+    /// Records a split for the checks.
+    fn record_cut(&self, slot: u32, child: GroupId, argument: &[u8]) -> Option<()> {
+        let (parent, place) = (self.ids[slot as usize], self.count(slot));
+        self.cuts.as_ref()?.borrow_mut().push(Cut::new(child, argument, place));
+        if let Some(steps) = &self.steps {
+            steps.borrow_mut().push((parent, place, Step::Split(child, argument.to_vec())));
+        }
+        Some(())
     }
 
     /// The inner machine's part of a read. Except for the key-value machine's, it follows an attempt number, so that it can be empty.
@@ -224,6 +267,7 @@ impl StateMachine for Machine {
 
     fn open(&mut self, groups: &[GroupId]) {
         self.groups = vec![CommandCounter::default(); groups.len()];
+        self.ids = groups.to_vec();
         if let Some(inner) = &mut self.inner {
             inner.open(groups);
         }
@@ -260,24 +304,25 @@ impl StateMachine for Machine {
             return counts.iter().for_each(|count| replies.push(&count.to_le_bytes()));
         };
         let commands = inner_entries(entries);
-        let record = |n: usize, step: &dyn Fn() -> Step| {
+        let record = |n: usize, place: u64, step: &dyn Fn() -> Step| {
             if let Some(steps) = &self.steps {
-                steps.borrow_mut().push((entries[n].group, counts[n] - 1, step()));
+                steps.borrow_mut().push((entries[n].group, place, step()));
             }
         };
         for (n, command) in commands.iter().enumerate() {
-            record(n, &|| Step::Command(command.index, command.payload.to_vec()));
+            let term = replies.term_at(replies.len() + n);
+            record(n, counts[n] - 1, &|| Step::Command(command.index, term, command.payload.to_vec()));
         }
-        self.replies.clear();
-        inner.apply(&commands, &mut self.replies);
-        for (n, (entry, count)) in entries.iter().zip(&counts).enumerate() {
+        let (_, answers) =
+            apply_inner(&commands, replies, |commands, replies| inner.apply(commands, replies));
+        for (n, (entry, &count)) in entries.iter().zip(&counts).enumerate() {
             replies.push_with(|bytes| {
                 bytes.extend_from_slice(&count.to_le_bytes());
-                bytes.extend_from_slice(self.replies.get(n));
+                bytes.extend_from_slice(answers.get(n));
             });
-            record(n, &|| Step::Reply(self.replies.get(n).to_vec()));
-            if *count == self.groups[entry.slot as usize].count {
-                record(n, &|| Step::Digest(inner.digest(entry.slot)));
+            record(n, count - 1, &|| Step::Reply(answers.get(n).to_vec()));
+            if count == self.groups[entry.slot as usize].count {
+                record(n, count, &|| Step::Digest(inner.digest(entry.slot)));
             }
         }
     }
@@ -294,7 +339,7 @@ impl StateMachine for Machine {
 
     fn time_at(&self, payload: &[u8]) -> Option<usize> {
         // Skip the attempt number.
-        self.inner.as_ref()?.time_at(payload.get(8..)?).map(|at| at + 8)
+        self.inner.as_ref()?.time_at(inner_command(payload)?).map(|at| at + 8)
     }
 
     fn correction_entry(&self) -> &[u8] {
@@ -395,6 +440,10 @@ impl StateMachine for Machine {
         Ok(())
     }
 
+    fn feeds_replies(&self) -> bool {
+        self.feeds_replies || self.inner.as_ref().is_some_and(|inner| inner.feeds_replies())
+    }
+
     fn state_bytes(&self, slot: u32) -> u64 {
         HEADER as u64
             + u64::from(self.filler_bytes)
@@ -408,6 +457,8 @@ impl StateMachine for Machine {
     fn add_group(&mut self, slot: u32, group: GroupId) {
         // A reused slot keeps its counter, so the checks notice if the engine has not called `forget`.
         self.groups.resize(self.groups.len().max(slot as usize + 1), CommandCounter::default());
+        self.ids.resize(self.groups.len(), group);
+        self.ids[slot as usize] = group;
         if let Some(inner) = &mut self.inner {
             inner.add_group(slot, group);
         }
@@ -417,6 +468,11 @@ impl StateMachine for Machine {
         self.cuts.is_some()
     }
 
+    fn has_split(&self) -> bool {
+        let user = self.inner.as_ref().filter(|_| self.steps.is_some());
+        self.supports_splits() && user.is_none_or(|user| user.has_split())
+    }
+
     fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
         self.inner.as_ref().is_some_and(|inner| inner.accepts_split(slot, argument))
     }
@@ -424,15 +480,23 @@ impl StateMachine for Machine {
     /// The child continues the counter and digest of its parent.
     fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
         let CommandCounter { count, digest } = self.groups[slot as usize];
-        self.cuts.as_ref()?.borrow_mut().push(Cut { child, key: argument[0].into(), place: count });
+        self.record_cut(slot, child, argument)?;
         let mut state = [count.to_le_bytes(), digest.to_le_bytes()].concat();
         fill(digest, 0..self.filler_bytes, &mut state);
         state.extend(self.inner.as_mut()?.split(slot, child, argument)?);
         Some(state)
     }
 
+    fn split_in_memory(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Loading> {
+        let inner =
+            self.inner.as_mut().filter(|_| self.steps.is_some())?.split_in_memory(slot, child, argument)?;
+        self.record_cut(slot, child, argument)?;
+        let counter = self.groups[slot as usize].to_bytes().to_vec();
+        Some(Loading { counter, filler: self.filler_bytes, inner: Some(inner) })
+    }
+
     fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
-        self.inner.as_ref()?.entry_moved(slot, payload.get(8..)?)
+        self.inner.as_ref()?.entry_moved(slot, inner_command(payload)?)
     }
 
     fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {

@@ -233,11 +233,10 @@ impl Observer for Commands {
             self.ops.resize(number + 1, TrackedOp::default());
             let group = world.client_history().ops[number].group;
             self.ops[number].floor = self.groups.get(&group).map_or(0, |sequence| sequence.floor);
-        } else if let Some(cut) = world.cluster.directory[world.group_of_attempt(attempt)].cut
-            && world.client_history().ops[number].group != cut.child
-        {
+        } else if world.client_history().ops[number].group != world.group_of_attempt(attempt) {
             // The operation has followed its key to a child, which lacks the parent's later commands.
-            self.ops[number].floor = self.ops[number].floor.min(cut.place);
+            let cut = world.cluster.directory[world.group_of_attempt(attempt)].cut;
+            self.ops[number].floor = self.ops[number].floor.min(cut.map_or(0, |cut| cut.place));
         }
         Ok(())
     }

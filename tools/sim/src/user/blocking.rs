@@ -1,5 +1,7 @@
 //! A machine on disk behind the interface of one in memory, for the sequential replay.
 
+use std::collections::BTreeMap;
+
 use logdrive::api::{
     ApplyEntry, BadSnapshot, DiskMachine, DiskResult, Replies, SnapshotStream, StateMachine,
 };
@@ -8,9 +10,11 @@ use logdrive_shard::GroupId;
 /// What the invariants of a [`DiskMachine`] get. It commits each command at once, and panics if the machine returns an error.
 pub struct Blocking<D: DiskMachine> {
     /// By slot.
-    groups: Vec<(GroupId, D::Group)>,
+    groups: BTreeMap<u32, (GroupId, D::Group)>,
     machine: D,
 }
+
+const KNOWN: &str = "the replay names only slots that it has added";
 
 fn must<T>(method: &str, result: DiskResult<T>) -> T {
     result.unwrap_or_else(|error| panic!("`{method}` failed: {error}"))
@@ -18,7 +22,7 @@ fn must<T>(method: &str, result: DiskResult<T>) -> T {
 
 impl<D: DiskMachine> Blocking<D> {
     pub(super) fn new(machine: D) -> Blocking<D> {
-        Blocking { groups: Vec::new(), machine }
+        Blocking { groups: BTreeMap::new(), machine }
     }
 
     /// The machine.
@@ -28,7 +32,7 @@ impl<D: DiskMachine> Blocking<D> {
 
     /// The handle of the group in a slot.
     pub fn group(&self, slot: u32) -> &D::Group {
-        &self.groups[slot as usize].1
+        &self.groups[&slot].1
     }
 }
 
@@ -37,19 +41,22 @@ impl<D: DiskMachine> StateMachine for Blocking<D> {
     type Loading = Vec<Vec<u8>>;
 
     fn open(&mut self, groups: &[GroupId]) {
-        self.groups = groups.iter().map(|&group| (group, must("open", self.machine.open(group)))).collect();
+        (0..).zip(groups).for_each(|(slot, group)| self.add_group(slot, *group));
     }
 
     fn forget(&mut self, slot: u32) {
-        let (group, _) = self.groups.remove(slot as usize);
+        let (group, _) = self.groups.remove(&slot).expect(KNOWN);
         must("destroy", self.machine.destroy(group));
-        self.groups.insert(slot as usize, (group, must("open", self.machine.open(group))));
+        self.add_group(slot, group);
     }
 
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
         for entry in entries {
-            let group = &mut self.groups[entry.slot as usize].1;
-            must("apply", self.machine.apply(group, &[*entry], replies));
+            let group = &mut self.groups.get_mut(&entry.slot).expect(KNOWN).1;
+            let mut own = Replies::default();
+            own.set_term(0, replies.term());
+            must("apply", self.machine.apply(group, &[*entry], &mut own));
+            (0..own.len()).for_each(|n| replies.push(own.get(n)));
             must("commit", self.machine.commit(&mut [group], &[]));
         }
     }
@@ -83,7 +90,7 @@ impl<D: DiskMachine> StateMachine for Blocking<D> {
 
     fn finish_load(&mut self, slot: u32, parts: Vec<Vec<u8>>) -> Result<(), BadSnapshot> {
         self.forget(slot);
-        let (group, mut bytes, mut used) = (&mut self.groups[slot as usize].1, Vec::new(), 0);
+        let (group, mut bytes, mut used) = (&mut self.groups.get_mut(&slot).expect(KNOWN).1, Vec::new(), 0);
         for part in parts {
             bytes.extend(part);
             while used < bytes.len()
@@ -99,5 +106,47 @@ impl<D: DiskMachine> StateMachine for Blocking<D> {
         must("finish_load", self.machine.finish_load(group));
         must("commit", self.machine.commit(&mut [group], &[]));
         Ok(())
+    }
+
+    fn feeds_replies(&self) -> bool {
+        self.machine.feeds_replies()
+    }
+
+    fn supports_dynamic_groups(&self) -> bool {
+        true
+    }
+
+    fn add_group(&mut self, slot: u32, group: GroupId) {
+        self.groups.insert(slot, (group, must("open", self.machine.open(group))));
+    }
+
+    fn supports_splits(&self) -> bool {
+        self.machine.supports_splits()
+    }
+
+    fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
+        self.machine.accepts_split(self.group(slot), argument)
+    }
+
+    fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
+        let (parent, mut forked) =
+            (&mut self.groups.get_mut(&slot).expect(KNOWN).1, must("open", self.machine.open(child)));
+        must("fork", self.machine.fork(parent, &mut forked, argument));
+        must("commit", self.machine.commit(&mut [&mut forked], &[]));
+        must("split", self.machine.split(parent, child, argument));
+        must("commit", self.machine.commit(&mut [parent], &[]));
+        let pieces = must("snapshot", self.machine.snapshot(&forked));
+        let bytes = pieces.flat_map(|piece| must("snapshot", piece)).collect();
+        drop(forked);
+        must("destroy", self.machine.destroy(child));
+        Some(bytes)
+    }
+
+    fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
+        self.machine.entry_moved(self.group(slot), payload)
+    }
+
+    fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
+        self.machine.query_moved(self.group(slot), request)
     }
 }

@@ -1,15 +1,16 @@
 //! Checks a user's machine against a sequential replay of the committed log. `oracle/commands.rs` has shown that each answer names the
 //! right position in that log, so matching the replay there makes the history linearizable.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use logdrive::api::{ApplyEntry, Error, Replies, StateMachine};
-use logdrive_shard::{GroupId, LogIndex, Random};
+use logdrive_shard::{GroupId, LogIndex, Random, Term};
 
-use crate::check::{CheckResult, Violation, ensure};
+use crate::check::{ChangedSlot, CheckResult, Violation, ensure};
 use crate::cluster::node::CoreAt;
 use crate::machine::effects::{Step, StepLog};
-use crate::machine::simulated::Applied;
+use crate::machine::simulated::{Applied, PROBE};
 use crate::plan::inputs::Plan;
 use crate::random::{RandomPurpose, chance, stream};
 use crate::workload::ops::counter_of;
@@ -19,7 +20,16 @@ const SNAPSHOTS: &str = "a snapshot restores the state";
 
 const REPLICAS: &str = "replicas match a sequential replay";
 
-/// One command in this many is applied while a snapshot is written.
+const DETERMINISM: &str = "the machine is deterministic";
+
+const SPLITS: &str = "a split gives two states";
+
+const MOVED: &str = "`Moved` leads to the group that has the data";
+
+/// How many of the last commands before a split are used to test `entry_moved`.
+const OFFERED_COMMANDS: usize = 64;
+
+/// One command or split in this many is applied while a snapshot is written.
 const SNAPSHOT_ONE_IN: u64 = 4;
 
 /// A view that needs more calls makes no progress.
@@ -37,26 +47,107 @@ struct Effect {
 
 struct Command {
     index: LogIndex,
+    term: Term,
     payload: Vec<u8>,
-    effect: Effect,
 }
 
 impl Command {
-    fn expect(&self, assertion: &'static str, reply: Option<&[u8]>, digest: Option<u64>) -> CheckResult {
-        let (index, expected) = (self.index, &self.effect);
-        let what = match (reply, digest) {
-            (Some(reply), _) if reply != expected.reply => {
-                format!("the reply {} instead of {}", show(reply), show(&expected.reply))
+    fn apply(
+        &self,
+        machine: &mut impl StateMachine,
+        slot: u32,
+        group: GroupId,
+    ) -> Result<Effect, Box<Violation>> {
+        let (Command { index, term, payload }, mut replies) = (self, Replies::default());
+        replies.set_term(0, *term);
+        match payload == PROBE {
+            true => replies.push(&[]),
+            false => machine.apply(&[ApplyEntry { slot, group, index: *index, payload }], &mut replies),
+        }
+        ensure(replies.len() == 1, "each command gets one reply", || {
+            format!("{} got {}", show(payload), replies.len())
+        })?;
+        Ok(Effect { reply: replies.get(0).to_vec(), digest: machine.digest(slot) })
+    }
+
+    fn expect_reply(&self, assertion: &'static str, reply: &[u8], expected: &[u8]) -> CheckResult {
+        ensure(reply == expected, assertion, || {
+            format!("{self} gave the reply {} instead of {}", show(reply), show(expected))
+        })
+    }
+}
+
+impl std::fmt::Display for Command {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "command {} at index {}", show(&self.payload), self.index)
+    }
+}
+
+struct Split {
+    /// The number of commands before it.
+    place: usize,
+    child: GroupId,
+    child_slot: u32,
+    argument: Vec<u8>,
+}
+
+impl Split {
+    /// Returns the digests of both halves. `in_memory` prefers `split_in_memory`.
+    fn apply(
+        &self,
+        machine: &mut impl StateMachine,
+        slot: u32,
+        in_memory: bool,
+    ) -> Result<[u64; 2], Box<Violation>> {
+        let Split { child, child_slot, ref argument, .. } = *self;
+        let broken = |why: &dyn std::fmt::Display| Violation::new(SPLITS, format!("{self}: {why}"));
+        let loading = match in_memory.then(|| machine.split_in_memory(slot, child, argument)).flatten() {
+            Some(loading) => {
+                machine.add_group(child_slot, child);
+                loading
             }
-            (_, Some(digest)) if digest != expected.digest => {
-                format!("the digest {digest:#x} instead of {:#x}", expected.digest)
+            None => {
+                let bytes =
+                    machine.split(slot, child, argument).ok_or_else(|| broken(&"`split` returned `None`"))?;
+                machine.add_group(child_slot, child);
+                let mut loading = machine.begin_load(child_slot);
+                machine.load_part(&mut loading, &bytes).map_err(|error| broken(&error))?;
+                loading
             }
-            _ => return Ok(()),
         };
-        Err(Violation::new(
-            assertion,
-            format!("command {} at index {index} gave {what}", show(&self.payload)),
-        ))
+        machine.finish_load(child_slot, loading).map_err(|error| broken(&error))?;
+        Ok([slot, child_slot].map(|slot| machine.digest(slot)))
+    }
+}
+
+impl std::fmt::Display for Split {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the split at {} into group {}", show(&self.argument), self.child)
+    }
+}
+
+/// What a group has applied.
+#[derive(Default)]
+struct GroupLog {
+    slot: u32,
+    /// A child begins with its parent's commands before the split.
+    commands: Vec<Rc<(Command, Effect)>>,
+    inherited: usize,
+    splits: Vec<Split>,
+    /// The digests that splits gave it, each with the number of commands before.
+    split_digests: Vec<(usize, u64)>,
+}
+
+impl GroupLog {
+    fn expect_digest(&self, commands: usize, digest: u64) -> CheckResult {
+        let last = commands.checked_sub(1).and_then(|place| self.commands.get(place));
+        let Some((command, effect)) = last.map(|last| &**last) else { return Ok(()) };
+        let after_splits = self.split_digests.iter().filter(|it| it.0 == commands).map(|it| it.1);
+        let own = (commands > self.inherited).then_some(effect.digest);
+        let expected: Vec<u64> = own.into_iter().chain(after_splits).collect();
+        ensure(expected.contains(&digest), REPLICAS, || {
+            format!("after {command}, the digest is {digest:#x} instead of {expected:#x?}")
+        })
     }
 }
 
@@ -65,10 +156,9 @@ pub(super) struct Replay<M> {
     invariants: Vec<Invariant<M>>,
     steps: StepLog,
     random: Random,
-    /// The commands of each group, by slot.
-    logs: Vec<Vec<Command>>,
+    logs: BTreeMap<GroupId, GroupLog>,
     reference: M,
-    /// Gets the same commands as the reference, and nothing else.
+    /// Gets the same commands and splits as the reference, and nothing else.
     twin: M,
     /// Keeps loading snapshots of the reference.
     restored: M,
@@ -79,27 +169,9 @@ fn show(bytes: &[u8]) -> String {
     format!("\"{}\"{more}", bytes[..bytes.len().min(SHOWN_BYTES_MAX)].escape_ascii())
 }
 
-fn slot_of(group: GroupId) -> u32 {
-    group.0 as u32 - 1
-}
-
 fn open<M: StateMachine>(mut machine: M, plan: &Plan) -> M {
     machine.open(&(1..=plan.groups.into()).map(GroupId).collect::<Vec<_>>());
     machine
-}
-
-fn apply(
-    machine: &mut impl StateMachine,
-    group: GroupId,
-    index: LogIndex,
-    payload: &[u8],
-) -> Result<Effect, Box<Violation>> {
-    let (slot, mut replies) = (slot_of(group), Replies::default());
-    machine.apply(&[ApplyEntry { slot, group, index, payload }], &mut replies);
-    ensure(replies.len() == 1, "each command gets one reply", || {
-        format!("{} got {}", show(payload), replies.len())
-    })?;
-    Ok(Effect { reply: replies.get(0).to_vec(), digest: machine.digest(slot) })
 }
 
 impl<M: StateMachine> Replay<M> {
@@ -110,50 +182,144 @@ impl<M: StateMachine> Replay<M> {
         steps: StepLog,
     ) -> Replay<M> {
         let [reference, twin, restored] = [(); 3].map(|()| open(new_machine(), plan));
+        let log = |slot: u32| (GroupId(u64::from(slot) + 1), GroupLog { slot, ..GroupLog::default() });
         Replay {
             new_machine,
             invariants,
             steps,
             random: stream(plan.seed, RandomPurpose::Clients, 3),
-            logs: (0..plan.groups).map(|_| Vec::new()).collect(),
+            logs: (0..plan.groups).map(log).collect(),
             reference,
             twin,
             restored,
         }
     }
 
-    fn check_step(&mut self, group: GroupId, place: u64, step: Step) -> CheckResult {
-        match (step, self.logs[slot_of(group) as usize].get(place as usize)) {
-            (Step::Command(index, payload), None) => self.append(group, index, payload),
-            (Step::Reply(reply), Some(command)) => command.expect(REPLICAS, Some(&reply), None),
-            (Step::Digest(digest), Some(command)) => command.expect(REPLICAS, None, Some(digest)),
+    fn check_steps(&mut self, world: &World, at: CoreAt) -> CheckResult {
+        self.steps.take().into_iter().try_for_each(|(group, place, step)| {
+            self.check_step(group, place as usize, step)
+                .map_err(|broken| broken.in_group(group).on_node(world.node_id(at)))
+        })
+    }
+
+    fn check_step(&mut self, group: GroupId, place: usize, step: Step) -> CheckResult {
+        let Some(log) = self.logs.get(&group) else { return Ok(()) };
+        match (step, log.commands.get(place).map(|known| &**known)) {
+            (Step::Command(index, term, payload), None) => {
+                self.append(group, Command { index, term, payload })
+            }
+            (Step::Command(index, term, _), Some((command, _))) => {
+                ensure((index, term) == (command.index, command.term), REPLICAS, || {
+                    format!(
+                        "index {index} of term {term} takes the place of {command} of term {}",
+                        command.term
+                    )
+                })
+            }
+            (Step::Reply(reply), Some((command, effect))) => {
+                command.expect_reply(REPLICAS, &reply, &effect.reply)
+            }
+            (Step::Digest(digest), _) => log.expect_digest(place, digest),
+            (Step::Split(child, argument), None) if !self.logs.contains_key(&child) => {
+                self.split(group, Split { place, child, child_slot: self.logs.len() as u32, argument })
+            }
             _ => Ok(()),
         }
     }
 
-    fn append(&mut self, group: GroupId, index: LogIndex, payload: Vec<u8>) -> CheckResult {
-        let slot = slot_of(group);
-        let frozen = chance(&mut self.random, SNAPSHOT_ONE_IN)
-            .then(|| (self.reference.digest(slot), self.reference.freeze(slot)));
-        let command = Command { index, effect: apply(&mut self.reference, group, index, &payload)?, payload };
+    fn log_mut(&mut self, group: GroupId) -> &mut GroupLog {
+        self.logs.get_mut(&group).expect("`check_step` has found it")
+    }
+
+    fn append(&mut self, group: GroupId, command: Command) -> CheckResult {
+        let slot = self.logs[&group].slot;
+        if let Some(owner) = self.moved(slot, &command.payload) {
+            return Err(Violation::new(
+                REPLICAS,
+                format!("a replica applied {command}, which belongs to group {owner}"),
+            ));
+        }
+        let frozen = self.maybe_freeze(slot);
+        let effect = command.apply(&mut self.reference, slot, group)?;
         let repeat = |machine: &mut M, assertion| {
-            let Effect { reply, digest } = apply(machine, group, index, &command.payload)?;
-            command.expect(assertion, Some(&reply), Some(digest))
+            let Effect { reply, digest } = command.apply(machine, slot, group)?;
+            command.expect_reply(assertion, &reply, &effect.reply)?;
+            ensure(digest == effect.digest, assertion, || {
+                format!("{command} gave the digest {digest:#x} instead of {:#x}", effect.digest)
+            })
         };
-        repeat(&mut self.twin, "the machine is deterministic")?;
+        repeat(&mut self.twin, DETERMINISM)?;
         if let Some((digest, view)) = frozen {
             self.restore(slot, view, digest)
-                .map_err(|why| Violation::new(SNAPSHOTS, format!("before index {index}: {why}")))?;
+                .and_then(|()| self.compare_owners(group))
+                .map_err(|why| Violation::new(SNAPSHOTS, format!("before {command}: {why}")))?;
         }
         repeat(&mut self.restored, SNAPSHOTS)?;
-        self.invariants.iter().try_for_each(|check| check(&self.reference, slot)).map_err(|why| {
-            Violation::new(
-                "the invariant holds",
-                format!("{why}, after command {} at index {index}", show(&command.payload)),
-            )
-        })?;
-        self.logs[slot as usize].push(command);
+        self.check_invariants(slot, &command)?;
+        self.log_mut(group).commands.push(Rc::new((command, effect)));
         Ok(())
+    }
+
+    fn split(&mut self, group: GroupId, split: Split) -> CheckResult {
+        let slot = self.logs[&group].slot;
+        let frozen = self.maybe_freeze(slot);
+        let digests = split.apply(&mut self.reference, slot, false)?;
+        let repeat = |machine: &mut M, in_memory, assertion| {
+            let again = split.apply(machine, slot, in_memory)?;
+            ensure(again == digests, assertion, || {
+                format!("{split} gave the digests {again:x?} instead of {digests:x?}")
+            })
+        };
+        repeat(&mut self.twin, false, DETERMINISM)?;
+        if let Some((digest, view)) = frozen {
+            self.restore(slot, view, digest)
+                .map_err(|why| Violation::new(SNAPSHOTS, format!("before {split}: {why}")))?;
+        }
+        repeat(&mut self.restored, true, "a split has one result, also after a snapshot and in memory")?;
+        [slot, split.child_slot].into_iter().try_for_each(|slot| self.check_invariants(slot, &split))?;
+        let commands = self.logs[&group].commands.clone();
+        for (command, _) in commands.iter().rev().take(OFFERED_COMMANDS).map(|known| &**known) {
+            let [parent, child] = [slot, split.child_slot].map(|slot| self.moved(slot, &command.payload));
+            ensure(parent != Some(split.child) || child.is_none(), MOVED, || {
+                format!("after {split}, neither half takes {}", show(&command.payload))
+            })?;
+        }
+        let (inherited, split_digests) = (split.place, vec![(split.place, digests[1])]);
+        let child =
+            GroupLog { slot: split.child_slot, commands, inherited, splits: Vec::new(), split_digests };
+        self.logs.insert(split.child, child);
+        self.log_mut(group).split_digests.push((split.place, digests[0]));
+        self.log_mut(group).splits.push(split);
+        Ok(())
+    }
+
+    fn moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
+        let may_move = payload != PROBE && self.reference.supports_splits();
+        may_move.then(|| self.reference.entry_moved(slot, payload)).flatten()
+    }
+
+    /// Checks that the restored machine remembers the splits of a group.
+    fn compare_owners(&self, group: GroupId) -> Result<(), String> {
+        let GroupLog { slot, commands, splits, .. } = &self.logs[&group];
+        let earlier = &commands[..splits.last().map_or(0, |split| split.place)];
+        let mut payloads = earlier.iter().rev().take(OFFERED_COMMANDS).map(|known| &known.0.payload[..]);
+        let is_forgotten = |payload: &&[u8]| {
+            self.moved(*slot, payload)
+                .is_some_and(|owner| self.restored.entry_moved(*slot, payload) != Some(owner))
+        };
+        payloads
+            .find(is_forgotten)
+            .map_or(Ok(()), |payload| Err(format!("it forgets where {} has moved", show(payload))))
+    }
+
+    fn check_invariants(&self, slot: u32, cause: &dyn std::fmt::Display) -> CheckResult {
+        let checked = self.invariants.iter().try_for_each(|check| check(&self.reference, slot));
+        checked.map_err(|why| Violation::new("the invariant holds", format!("{why}, after {cause}")))
+    }
+
+    fn maybe_freeze(&mut self, slot: u32) -> Option<(u64, M::View)> {
+        chance(&mut self.random, SNAPSHOT_ONE_IN)
+            .then(|| (self.reference.digest(slot), self.reference.freeze(slot)))
     }
 
     /// Writes a view of the reference and loads it, both in parts of random sizes.
@@ -181,36 +347,42 @@ impl<M: StateMachine> Replay<M> {
         }
     }
 
-    /// Replays a group's log once more, and repeats each read at the position that its answer names.
+    /// Replays a group's log once more, and repeats each read at the position that its answer names. Where splits share that
+    /// position, any of its states may explain the read.
     fn check_reads(&self, world: &World, machine: &mut M, group: GroupId) -> CheckResult {
-        let ops = world
-            .client_history()
-            .ops
-            .iter()
-            .zip(world.clients.user().into_iter().flat_map(|user| &user.requests));
-        let mut reads: Vec<_> = ops
-            .filter(|(op, _)| op.group == group && !op.kind.is_write() && matches!(op.answer, Some(Ok(_))))
-            .filter_map(|(op, request)| {
-                Some((counter_of(&op.reply)? as usize, request.as_ref()?, &op.reply[8..]))
-            })
-            .collect();
-        reads.sort_unstable();
-        let mut applied = 0;
-        for (commands, request, reply) in reads {
-            for command in &self.logs[slot_of(group) as usize][applied..commands] {
-                apply(machine, group, command.index, &command.payload)?;
+        let requests = world.clients.user().into_iter().flat_map(|user| &user.requests);
+        let mut reads: BTreeMap<usize, Vec<(&[u8], &[u8])>> = BTreeMap::new();
+        for (op, request) in world.client_history().ops.iter().zip(requests) {
+            let is_served = op.group == group && !op.kind.is_write() && matches!(op.answer, Some(Ok(_)));
+            if let (true, Some(commands), Some(request)) = (is_served, counter_of(&op.reply), request) {
+                reads.entry(commands as usize).or_default().push((request, &op.reply[8..]));
             }
-            applied = commands;
-            let mut expected = Vec::new();
-            machine.query(slot_of(group), request, &mut expected);
-            ensure(reply == expected, "reads match a sequential replay", || {
-                format!(
-                    "after {commands} commands, query {} gave {} instead of {}",
+        }
+        let log = &self.logs[&group];
+        let query = |machine: &M, request: &[u8]| {
+            let mut reply = Vec::new();
+            let has_moved = machine.supports_splits() && machine.query_moved(log.slot, request).is_some();
+            (!has_moved).then(|| machine.query(log.slot, request, &mut reply)).map(|()| reply)
+        };
+        for place in log.inherited..=log.commands.len() {
+            let mut open = reads.remove(&place).unwrap_or_default();
+            open.retain(|(request, reply)| query(machine, request).as_deref() != Some(reply));
+            for split in log.splits.iter().filter(|split| split.place == place) {
+                split.apply(machine, log.slot, false)?;
+                open.retain(|(request, reply)| query(machine, request).as_deref() != Some(reply));
+            }
+            if let Some((request, reply)) = open.first() {
+                let expected = query(machine, request).map_or("`Moved`".to_owned(), |reply| show(&reply));
+                let what = format!(
+                    "after {place} commands, query {} gave {} instead of {expected}",
                     show(request),
-                    show(reply),
-                    show(&expected)
-                )
-            })?;
+                    show(reply)
+                );
+                return Err(Violation::new("reads match a sequential replay", what));
+            }
+            if let Some(known) = log.commands.get(place) {
+                known.0.apply(machine, log.slot, group)?;
+            }
         }
         Ok(())
     }
@@ -221,40 +393,54 @@ impl<M: StateMachine> Observer for Replay<M> {
         "replay"
     }
 
+    fn opened(&mut self, world: &World, at: CoreAt) -> CheckResult {
+        let can_split = self.reference.supports_splits() && self.reference.supports_dynamic_groups();
+        ensure(can_split || !world.plan().has_dynamic_groups(), "the machine supports splits", || {
+            "set `GroupState::SPLITS`, or implement `supports_splits` and `supports_dynamic_groups`"
+                .to_owned()
+        })?;
+        self.check_steps(world, at)
+    }
+
+    fn turned(&mut self, world: &World, at: CoreAt, _: &[ChangedSlot]) -> CheckResult {
+        self.check_steps(world, at)
+    }
+
     fn applied(&mut self, world: &World, at: CoreAt, _: &Applied) -> CheckResult {
-        self.steps.take().into_iter().try_for_each(|(group, place, step)| {
-            self.check_step(group, place, step)
-                .map_err(|broken| broken.in_group(group).on_node(world.node_id(at)))
-        })
+        self.check_steps(world, at)
     }
 
     fn answered(&mut self, world: &World, attempt: u64, reply: &[u8]) -> CheckResult {
-        let (op, what) =
-            (world.client_history().op_of(attempt), world.client_history().attempts[attempt as usize]);
+        let (what, group) =
+            (world.client_history().attempts[attempt as usize], world.group_of_attempt(attempt));
+        self.check_steps(world, world.home(what.node.0 as usize - 1, group).0)?;
+        let request = world.clients.user().and_then(|user| user.requests[what.op as usize].as_deref());
+        let request = || show(request.unwrap_or_default());
         let checked = match what.answer {
             Some(Err(error @ (Error::QueryFailed | Error::PayloadTooLarge { .. }))) => {
-                let request =
-                    world.clients.user().and_then(|user| user.requests[what.op as usize].as_deref());
-                Err(Violation::new(
-                    "each request can be served",
-                    format!("{}: {error}", show(request.unwrap_or_default())),
-                ))
+                Err(Violation::new("each request can be served", format!("{}: {error}", request())))
             }
-            Some(Ok(_)) if op.kind.is_write() => {
-                let log = &self.logs[slot_of(op.group) as usize];
-                let command = counter_of(reply).and_then(|count| log.get(count.checked_sub(1)? as usize));
-                command.map_or(Ok(()), |command| {
-                    command.expect("answers match a sequential replay", reply.get(8..), None)
+            Some(Err(Error::Moved { group: owner })) => {
+                ensure(owner != group && self.logs.contains_key(&owner), MOVED, || {
+                    format!("{} is sent to group {owner}", request())
+                })
+            }
+            Some(Ok(_)) if world.client_history().op_of(attempt).kind.is_write() => {
+                let place = counter_of(reply).and_then(|count| count.checked_sub(1));
+                let known = place.and_then(|place| self.logs.get(&group)?.commands.get(place as usize));
+                known.map_or(Ok(()), |known| {
+                    known.0.expect_reply("answers match a sequential replay", &reply[8..], &known.1.reply)
                 })
             }
             _ => Ok(()),
         };
-        checked.map_err(|broken| broken.in_group(op.group).on_node(what.node))
+        checked.map_err(|broken| broken.in_group(group).on_node(what.node))
     }
 
+    /// Each group is replayed to its end before the next, and a parent has a lower id than its children.
     fn finished(&mut self, world: &World) -> CheckResult {
         let mut machine = open((self.new_machine)(), world.plan());
-        world.groups().try_for_each(|group| {
+        self.logs.keys().try_for_each(|&group| {
             self.check_reads(world, &mut machine, group).map_err(|broken| broken.in_group(group))
         })
     }

@@ -22,7 +22,7 @@ use crate::report::text::evidence;
 use crate::run::minimise::minimise;
 use crate::run::single::run_world;
 use crate::trace::Trace;
-use crate::workload::user::{Generator, UserRun};
+use crate::workload::user::{Generators, UserRun};
 use crate::world::state::World;
 
 /// Runs your state machine in a simulated cluster, under crashes, power losses, partitions, failing disks and membership changes.
@@ -45,8 +45,7 @@ use crate::world::state::World;
 pub struct Simulation<M> {
     machine: Rc<dyn Fn() -> M>,
     store: Option<StoreFactory>,
-    commands: Generator,
-    queries: Option<Generator>,
+    generators: Generators,
     invariants: Vec<Invariant<M>>,
     groups: u32,
     ticks: u64,
@@ -80,8 +79,7 @@ impl<M: StateMachine> Simulation<M> {
         Simulation {
             machine,
             store: None,
-            commands,
-            queries: None,
+            generators: Generators { commands, queries: None, splits: None },
             invariants: Vec::new(),
             groups: 3,
             ticks: 3_000,
@@ -90,11 +88,22 @@ impl<M: StateMachine> Simulation<M> {
 
     /// Draws the requests of reads. Without this, the machine gets no queries.
     pub fn queries(mut self, queries: impl Fn(&mut Random) -> Vec<u8> + 'static) -> Self {
-        self.queries = Some(Rc::new(queries));
+        self.generators.queries = Some(Rc::new(queries));
         self
     }
 
-    /// Adds a check of the group in a slot. It runs after each command of the replay.
+    /// Draws the arguments of splits. An operator then splits and moves groups during the faults.
+    ///
+    /// It offers each argument to a random group, so `accepts_split` must refuse those that do not fit. Commands and queries start at a
+    /// configured group, and follow `Moved`.
+    pub fn splits(mut self, splits: impl Fn(&mut Random) -> Vec<u8> + 'static) -> Self {
+        self.generators.splits = Some(Rc::new(splits));
+        self
+    }
+
+    /// Adds a check of the group in a slot. It runs after each command of the replay, and for both halves of a split.
+    ///
+    /// The machine has all groups, in consecutive slots from 0: first the configured ones, then the children.
     pub fn invariant(mut self, check: impl Fn(&M, u32) -> Result<(), String> + 'static) -> Self {
         self.invariants.push(Rc::new(check));
         self
@@ -139,7 +148,8 @@ impl<M: StateMachine> Simulation<M> {
         let profile = [Default, Disk, Network, Membership, Disk, Swarm, Default][(seed % 7) as usize];
         let nodes = if profile == Membership { 5 } else { 3 + (seed % 2) as u32 };
         let (groups, ticks, machine) = (self.groups, self.ticks, MachineKind::Register);
-        Plan { nodes, cores: 1, groups, clients: 6, ticks, machine, ..Plan::new(profile, seed) }
+        let new = if self.generators.splits.is_some() { Plan::with_dynamic_groups } else { Plan::new };
+        Plan { nodes, cores: 1, groups, clients: 6, ticks, machine, ..new(profile, seed) }
     }
 
     fn run_plan(&self, plan: &Plan) -> Outcome {
@@ -148,8 +158,7 @@ impl<M: StateMachine> Simulation<M> {
             plan.seed,
             Rc::new(move || erase(machine())),
             Rc::clone(&steps),
-            Rc::clone(&self.commands),
-            self.queries.clone(),
+            self.generators.clone(),
         );
         let trace = Trace::new(plan.groups as usize, None);
         let mut world = World::with_machine(plan.clone(), shape(plan), trace, self.store.clone(), Some(user));

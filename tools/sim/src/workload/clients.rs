@@ -47,7 +47,7 @@ struct ClientSession {
 
 /// A client: one operation at a time.
 #[derive(Default)]
-struct SimClient {
+struct BackgroundClient {
     /// The attempt it waits for.
     waits_for: Option<u64>,
     /// When that attempt times out.
@@ -57,11 +57,13 @@ struct SimClient {
     session: Option<ClientSession>,
     /// Commands go through sessions.
     has_sessions: bool,
+    /// A user's operation whose data has moved, and the group to repeat it in.
+    moved: Option<(u64, GroupId)>,
 }
 
 /// The background clients.
 pub(crate) struct Clients {
-    all: Vec<SimClient>,
+    all: Vec<BackgroundClient>,
     are_running: bool,
     random: Random,
     user: Option<UserRun>,
@@ -80,7 +82,7 @@ impl Clients {
     pub(crate) fn start(&mut self, setup: &Setup, timeline: &mut Timeline) {
         for client in 0..setup.plan.clients {
             let has_sessions = client % 3 == 2;
-            self.all.push(SimClient { has_sessions, ..SimClient::default() });
+            self.all.push(BackgroundClient { has_sessions, ..BackgroundClient::default() });
             let pause = self.random.below(100 * MILLISECOND);
             self.act_later(timeline, client as usize, pause);
         }
@@ -126,9 +128,11 @@ impl Clients {
         at: usize,
     ) -> Option<(GroupId, usize)> {
         self.all[at].session.take_if(|session| cluster.directory[session.group].stage == Stage::Removed);
-        let group = match &self.all[at].session {
-            Some(session) => session.group,
-            None => {
+        let group = match (self.all[at].moved, &self.all[at].session) {
+            (Some((_, group)), _) => group,
+            (None, Some(session)) => session.group,
+            _ if self.user.is_some() => GroupId(1 + self.random.below(setup.plan.groups.into())),
+            _ => {
                 let live = cluster.directory.live();
                 live[self.random.below(live.len() as u64) as usize]
             }
@@ -245,7 +249,7 @@ impl Clients {
         }
     }
 
-    fn client_waiting_for(&self, history: &RequestHistory, attempt: u64) -> Option<&SimClient> {
+    fn client_waiting_for(&self, history: &RequestHistory, attempt: u64) -> Option<&BackgroundClient> {
         self.all
             .get(history.client_history().op_of(attempt).client as usize)
             .filter(|client| client.waits_for == Some(attempt))
@@ -285,6 +289,9 @@ impl Clients {
                     session.session.answered(call);
                 }
                 session.failures = 0;
+                if self.user.is_some() {
+                    session.group = cluster.directory[session.group].root;
+                }
             }
             (ClientOpKind::InSession, Err(Error::Moved { group }), Some(session)) => {
                 session.group = group;
@@ -296,6 +303,9 @@ impl Clients {
                 if is_lost || session.failures > SESSION_FAILURES_MAX {
                     client.session = None;
                 }
+            }
+            (_, Err(Error::Moved { group }), _) if self.user.is_some() => {
+                client.moved = Some((history.client_history().attempts[token as usize].op, group));
             }
             _ => {}
         }
@@ -340,11 +350,12 @@ impl Requests<'_> {
     pub(crate) fn begin_op(&mut self, kind: ClientOpKind, group: GroupId, client: u32) -> u64 {
         let number = self.history.client_history().ops.len() as u64;
         if let Some(user) = &mut self.clients.user {
-            user.draw(kind);
+            user.draw(kind, client);
         }
         let random = &mut self.clients.random;
         let has_keys = (self.setup.plan.machine == MachineKind::Kv || self.setup.shape.is_dynamic)
-            && kind != ClientOpKind::OpenSession;
+            && kind != ClientOpKind::OpenSession
+            && self.clients.user.is_none();
         let key = has_keys.then(|| {
             let keys = match self.setup.shape.is_dynamic {
                 // The client's map of keys may be out of date.
@@ -379,7 +390,27 @@ impl Requests<'_> {
         number
     }
 
+    /// Begins an operation. If the machine is a user's, this is its command or query.
+    pub(crate) fn begin_op_with(
+        &mut self,
+        kind: ClientOpKind,
+        group: GroupId,
+        client: u32,
+        request: Option<Vec<u8>>,
+    ) -> u64 {
+        let op = self.begin_op(kind, group, client);
+        if let Some(user) = &mut self.clients.user {
+            user.requests[op as usize] = request;
+        }
+        op
+    }
+
     pub(crate) fn next_op(&mut self, at: usize, group: GroupId) -> (u64, Option<SessionCall>) {
+        if let Some(((op, _), user)) = self.clients.all[at].moved.take().zip(self.clients.user.as_ref()) {
+            let (kind, request) =
+                (self.history.client_history().ops[op as usize].kind, user.requests[op as usize].clone());
+            return (self.begin_op_with(kind, group, at as u32, request), None);
+        }
         let draw = self.clients.random.below(20);
         let client = at as u32;
         if let Some(session) = &mut self.clients.all[at].session {

@@ -5,6 +5,7 @@ use logdrive::api::{Error, GroupOperation};
 use logdrive_shard::{GroupId, NodeId, Random};
 
 use super::history::RequestHistory;
+use super::user::Generator;
 use crate::check::{CheckResult, ensure};
 use crate::clock::{MILLISECOND, Nanos};
 use crate::cluster::active_faults::ActiveFaults;
@@ -33,11 +34,13 @@ const GROUPS_MAX: usize = 6;
 pub(crate) struct GroupOperator {
     random: Random,
     requests: Vec<(GroupId, GroupOperation)>,
+    /// Draws the arguments of splits if the machine is a user's. The operator then creates and removes no groups.
+    user_splits: Option<Generator>,
 }
 
 impl GroupOperator {
-    pub(crate) fn new(seed: u64) -> GroupOperator {
-        GroupOperator { random: stream(seed, RandomPurpose::Clients, 1), requests: Vec::new() }
+    pub(crate) fn new(seed: u64, user_splits: Option<Generator>) -> GroupOperator {
+        GroupOperator { random: stream(seed, RandomPurpose::Clients, 1), requests: Vec::new(), user_splits }
     }
 
     pub(crate) fn random(&mut self) -> &mut Random {
@@ -81,14 +84,16 @@ impl GroupOperations<'_> {
         let (live, requests) = (self.cluster.directory.live(), self.group_operator.requests.len());
         let group = live[self.group_operator.below(live.len())];
         let is_crowded = live.len() >= self.setup.plan.groups as usize + GROUPS_MAX;
+        let is_user = self.group_operator.user_splits.is_some();
         match self.group_operator.below(16) {
             0..3 if requests > 0 => {
                 let request = self.group_operator.below(requests);
                 self.send_request(request);
             }
+            0..12 if is_user && !is_crowded => self.request_split(group),
             0..5 if !is_crowded => self.request_creation(),
             5..10 if !is_crowded => self.request_split(group),
-            0..12 if self.cluster.is_dynamic(group) => {
+            0..12 if !is_user && self.cluster.is_dynamic(group) => {
                 self.cluster.directory[group].is_removal_requested = true;
                 self.request(group, GroupOperation::Remove);
             }
@@ -114,10 +119,13 @@ impl GroupOperations<'_> {
 
     fn request_split(&mut self, group: GroupId) {
         let owned = self.cluster.directory[group].owned();
-        let key = (owned.start as usize + self.group_operator.below(owned.len())) as u8;
+        let argument = match &self.group_operator.user_splits {
+            Some(draw) => draw(&mut self.group_operator.random),
+            None => vec![(owned.start as usize + self.group_operator.below(owned.len())) as u8],
+        };
         let child = self.cluster.directory.add(Some(group));
         self.cluster.add_founders(Vec::new());
-        self.request(group, GroupOperation::Split { child, argument: vec![key] });
+        self.request(group, GroupOperation::Split { child, argument });
     }
 
     fn choose_voters(&mut self) -> Vec<NodeId> {

@@ -4,19 +4,28 @@ use std::rc::Rc;
 
 use logdrive_shard::Random;
 
+use super::mesh::ANONYMOUS_CLIENT;
 use super::ops::ClientOpKind;
 use crate::machine::effects::StepLog;
 use crate::machine::erased::AnyMachine;
+use crate::machine::simulated::PROBE;
 use crate::random::{RandomPurpose, stream};
 
 pub(crate) type Generator = Rc<dyn Fn(&mut Random) -> Vec<u8>>;
+
+/// What draws a user's requests.
+#[derive(Clone)]
+pub(crate) struct Generators {
+    pub(crate) commands: Generator,
+    pub(crate) queries: Option<Generator>,
+    pub(crate) splits: Option<Generator>,
+}
 
 /// The user's part of a world.
 pub(crate) struct UserRun {
     pub(crate) machine: Rc<dyn Fn() -> AnyMachine>,
     pub(crate) steps: StepLog,
-    commands: Generator,
-    queries: Option<Generator>,
+    pub(crate) generators: Generators,
     random: Random,
     /// By operation number.
     pub(crate) requests: Vec<Option<Vec<u8>>>,
@@ -27,19 +36,22 @@ impl UserRun {
         seed: u64,
         machine: Rc<dyn Fn() -> AnyMachine>,
         steps: StepLog,
-        commands: Generator,
-        queries: Option<Generator>,
+        generators: Generators,
     ) -> UserRun {
         let random = stream(seed, RandomPurpose::Clients, 2);
-        UserRun { machine, steps, commands, queries, random, requests: Vec::new() }
+        UserRun { machine, steps, generators, random, requests: Vec::new() }
     }
 
-    /// Draws the command or query of the next operation.
-    pub(crate) fn draw(&mut self, kind: ClientOpKind) {
+    /// Draws the command or query of the next operation. After a split, only a client that follows `Moved` can find their group, so
+    /// the simulator's own operations get none.
+    pub(crate) fn draw(&mut self, kind: ClientOpKind, client: u32) {
+        if client == ANONYMOUS_CLIENT && self.generators.splits.is_some() {
+            return self.requests.push(kind.is_write().then(|| PROBE.to_vec()));
+        }
         let generator = match kind {
             ClientOpKind::OpenSession => None,
-            _ if kind.is_write() => Some(&self.commands),
-            _ => self.queries.as_ref(),
+            _ if kind.is_write() => Some(&self.generators.commands),
+            _ => self.generators.queries.as_ref(),
         };
         self.requests.push(generator.map(|draw| draw(&mut self.random)));
     }

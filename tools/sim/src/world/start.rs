@@ -173,7 +173,7 @@ fn machine_factory(
     Box::new(move || {
         let machine = Machine::new(kind, filler_bytes, Rc::clone(&applied)).of(&program);
         match (&user, &cuts) {
-            (Some((make, steps)), _) => machine.with_user(make(), steps),
+            (Some((make, steps)), _) => machine.with_user(make(), steps, cuts.clone()),
             (_, Some(cuts)) => machine.with_ranges(cuts),
             _ => machine,
         }

@@ -98,6 +98,7 @@ impl World {
         user: Option<UserRun>,
     ) -> World {
         let seed = plan.seed;
+        let user_splits = user.as_ref().and_then(|user| user.generators.splits.clone());
         World {
             timeline: Timeline::new(START, stream(seed, RandomPurpose::Schedule, 1)),
             cluster: Cluster::new(&plan, store),
@@ -106,7 +107,7 @@ impl World {
             clients: Clients::new(seed, user),
             history: RequestHistory::default(),
             operators: Operators::default(),
-            group_operator: GroupOperator::new(seed),
+            group_operator: GroupOperator::new(seed, user_splits),
             maintenance: MaintenanceReplies::default(),
             faults: ActiveFaults::new(seed, fault_schedule::faults(&plan, &shape)),
             damage: DamageTracker::default(),
