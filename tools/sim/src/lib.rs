@@ -20,7 +20,7 @@
 //! | `check`, `plan` | violations; a run's inputs, parameters and faults, as data |
 //! | `trace`, `machine` | the record of a run; the state machines, in memory and on disk |
 //! | `cluster` | nodes, disks, network, clocks and the faults in effect |
-//! | `workload` | clients, their connections and history, and the operators |
+//! | `workload` | clients, their connections and history, programs and the operators |
 //! | `world` | all parts together, and what the checks must see: requests, frames, turns, starts and stops |
 //! | `faults`, `oracle` | the effects of faults and traps; the checks, which only read the world |
 //! | `report` | outcomes and totals, as text and JSON |
@@ -68,6 +68,8 @@ pub use self::paths::{
 #[doc(inline)]
 pub use self::report::{outcome::Outcome, summary::Summary};
 pub use self::user::{Blocking, Failure, Simulation};
+pub use self::workload::programs::client::{SimClient, SimFuture};
+pub use self::workload::programs::task::ClientResult;
 
 #[doc(hidden)]
 #[deprecated(note = "renamed to `fault_schedule`")]

@@ -25,7 +25,9 @@ names() {
 
 # The option of the runs that reach a mutant.
 option_for() {
-    if names | sed -n '/^refounding_keeps_sessions$/,/^fences_one$/p' | grep -qx "$1"; then
+    if [[ $1 =~ ^(fence_ignored|ready_when_elected|age_from_confirmation|feed_guesses|order_ignored|pledge_broken)$ ]]; then
+        echo --dynamic-groups --programs
+    elif names | sed -n '/^refounding_keeps_sessions$/,/^fences_one$/p' | grep -qx "$1"; then
         echo --dynamic-groups --recover
     elif names | sed -n '/^record_apart$/,/^wiped_early$/p' | grep -qx "$1"; then
         echo --on-disk

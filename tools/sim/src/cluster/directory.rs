@@ -103,6 +103,10 @@ impl Directory {
         (1..=self.records.len() as u64).map(GroupId)
     }
 
+    pub(crate) fn contains(&self, group: GroupId) -> bool {
+        (1..=self.records.len() as u64).contains(&group.0)
+    }
+
     pub(crate) fn live(&self) -> &[GroupId] {
         &self.live
     }

@@ -36,6 +36,13 @@ pub(crate) fn note_cuts(cluster: &mut Cluster, reached: &mut Counts) -> CheckRes
     Ok(())
 }
 
+/// Takes a core's events, if the run needs them. The first call makes the core keep them.
+pub(crate) fn take_events(setup: &Setup, cluster: &mut Cluster, at: CoreAt) -> Vec<GroupEvent> {
+    let live =
+        cluster.cores[at.0].live.as_mut().filter(|_| setup.shape.is_dynamic || setup.shape.has_programs);
+    live.map_or_else(Vec::new, |live| live.core.take_group_events())
+}
+
 /// Enters what a core's groups have committed.
 pub(crate) fn note_stages(
     setup: &Setup,
@@ -43,6 +50,7 @@ pub(crate) fn note_stages(
     reached: &mut Counts,
     at: CoreAt,
     changed: &[ChangedSlot],
+    events: &[GroupEvent],
 ) {
     let Some(live) = cluster.cores[at.0].live.as_mut().filter(|_| setup.shape.is_dynamic) else { return };
     let (core, directory) = (&mut live.core, &mut cluster.directory);
@@ -59,9 +67,9 @@ pub(crate) fn note_stages(
         }
     }
     // The next configuration may be appended in the turn that commits one.
-    for event in core.take_group_events() {
+    for event in events {
         if let GroupEvent::Members { group, index, membership } = event {
-            removed += u64::from(directory.on_committed(group, index, &membership));
+            removed += u64::from(directory.on_committed(*group, *index, membership));
         }
     }
     reached.tally_by("groups established", established);

@@ -86,7 +86,7 @@ pub(crate) fn empty_registry(setup: &Setup) -> Arc<GroupRegistry> {
 fn choose_level(setup: &Setup, timeline: &mut Timeline, cluster: &mut Cluster, has_user: bool) {
     let mut random = level_stream(setup.plan.seed);
     match random.below(6) {
-        _ if setup.shape.is_dynamic || has_user || setup.plan.has_backups() => {
+        _ if setup.shape.is_dynamic || has_user || setup.plan.has_backups() || setup.plan.has_programs() => {
             cluster.nodes.iter_mut().for_each(|node| node.level = LEVEL_MAX)
         }
         // Heavy runs need this level, which lets streams be moved in parts.

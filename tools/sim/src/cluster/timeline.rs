@@ -32,6 +32,8 @@ pub(crate) enum WorldEvent {
     ContinueFault { active: u32 },
     /// The operator requests an operation on a group.
     Operate,
+    /// Something is due for a program.
+    Program { id: u64 },
 }
 
 /// The time, and the events ordered by time, with random tie-breaking.

@@ -31,6 +31,7 @@ struct Sequence {
 struct TrackedOp {
     /// The highest counter returned before the operation began.
     floor: u64,
+    was_asked: bool,
     /// Its place in the group's sequence, once some node applied it.
     place: Option<u64>,
 }
@@ -229,11 +230,12 @@ impl Observer for Commands {
 
     fn asked(&mut self, world: &World, attempt: u64) -> CheckResult {
         let number = world.client_history().attempts[attempt as usize].op as usize;
-        if self.ops.len() <= number {
-            self.ops.resize(number + 1, TrackedOp::default());
+        self.ops.resize(self.ops.len().max(number + 1), TrackedOp::default());
+        if !std::mem::replace(&mut self.ops[number].was_asked, true) {
             let group = world.client_history().ops[number].group;
             self.ops[number].floor = self.groups.get(&group).map_or(0, |sequence| sequence.floor);
-        } else if world.client_history().ops[number].group != world.group_of_attempt(attempt) {
+        }
+        if world.client_history().ops[number].group != world.group_of_attempt(attempt) {
             // The operation has followed its key to a child, which lacks the parent's later commands.
             let cut = world.cluster.directory[world.group_of_attempt(attempt)].cut;
             self.ops[number].floor = self.ops[number].floor.min(cut.map_or(0, |cut| cut.place));

@@ -6,6 +6,7 @@
 mod availability;
 mod backup_cuts;
 mod bounds;
+mod calls;
 mod commands;
 mod config_changes;
 pub(crate) mod convergence;
@@ -14,10 +15,12 @@ mod durability;
 mod durable_core;
 mod durable_groups;
 mod durable_member;
+mod feeds;
 mod group_isolation;
 mod group_lifecycle;
 mod group_time;
 mod leader_transfers;
+mod leadership;
 mod linearizability;
 mod log_agreement;
 mod lost_votes;
@@ -29,6 +32,7 @@ pub(crate) mod remains;
 mod replicas;
 mod snapshot_answers;
 mod space_refusals;
+mod staleness;
 mod terms;
 mod unreadable;
 
@@ -73,6 +77,10 @@ pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
     if plan.has_backups() {
         all.push(Box::<backup_cuts::BackupCuts>::default());
     }
+    if plan.has_programs() {
+        all.extend(for_programs());
+        all.push(Box::<feeds::Feeds>::default());
+    }
     if plan.has_dynamic_groups() {
         all.push(Box::new(group_lifecycle::GroupLifecycle));
     } else if plan.machine == MachineKind::Kv {
@@ -82,6 +90,15 @@ pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
         all.push(Box::<recovery::Recovery>::default());
     }
     all
+}
+
+/// The checks of what programs are told.
+pub(crate) fn for_programs() -> [Box<dyn Observer>; 3] {
+    [
+        Box::<calls::Calls>::default(),
+        Box::<leadership::Leadership>::default(),
+        Box::<staleness::Staleness>::default(),
+    ]
 }
 
 #[doc(hidden)]

@@ -158,6 +158,9 @@ const ON_DISK: &str = "--on-disk";
 /// The override of runs that take backups.
 const BACKUPS: &str = "--backups";
 
+/// The override of runs with the built-in programs.
+const PROGRAMS: &str = "--programs";
+
 /// The override of runs that lose nodes for good, and recover.
 const RECOVER: &str = "--recover";
 
@@ -222,6 +225,17 @@ impl Plan {
 
     pub(crate) fn has_backups(&self) -> bool {
         self.overrides.iter().any(|option| option == BACKUPS)
+    }
+
+    /// The same run at the highest feature level, with programs that use pipelines, fenced writes, leases, bounded reads and feeds.
+    #[must_use]
+    pub fn with_programs(mut self) -> Plan {
+        self.overrides.push(PROGRAMS.to_owned());
+        self
+    }
+
+    pub(crate) fn has_programs(&self) -> bool {
+        self.overrides.iter().any(|option| option == PROGRAMS)
     }
 
     /// The same run, in which most nodes are destroyed when the faults end, and the rest are recovered.

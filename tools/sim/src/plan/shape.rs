@@ -87,6 +87,10 @@ pub struct Shape {
     pub(crate) is_heavy: bool,
     /// Groups are created, moved, split and removed.
     pub(crate) is_dynamic: bool,
+    /// The built-in programs run.
+    pub(crate) has_programs: bool,
+    /// The built-in machine has its replies delivered by change feeds.
+    pub(crate) feeds_replies: bool,
     /// Groups may have one or two voters, so no node may lose data or stay down.
     pub(crate) has_small_groups: bool,
     /// Streams with more bytes than this are moved in parts.
@@ -156,6 +160,8 @@ impl Shape {
             snapshots,
             is_heavy: plan.is_heavy(),
             is_dynamic: plan.has_dynamic_groups(),
+            has_programs: plan.has_programs(),
+            feeds_replies: plan.has_programs() && chance(&mut stream(plan.seed, RandomPurpose::Shape, 20), 2),
             has_small_groups: false,
             rewrite_bytes: logdrive_wal::Options::default().rewrite_bytes_max,
             snapshot_disk_bytes: DISK_BYTES,

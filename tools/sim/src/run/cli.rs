@@ -101,6 +101,9 @@ pub struct Options {
     /// Destroy most nodes when the faults end, and recover from the rest under further faults.
     #[arg(long, conflicts_with = "backups")]
     pub recover: bool,
+    /// Also run programs with pipelines, fenced writes, leases, bounded reads and feeds. With `--all-profiles`, every fifth round does.
+    #[arg(long, conflicts_with = "recover")]
+    pub programs: bool,
 }
 
 impl Options {
@@ -116,6 +119,8 @@ impl Options {
         if self.recover {
             return plan.with_recovery();
         }
+        let has_programs = self.programs || (self.args.all_profiles && round % 5 == 4);
+        let plan = if has_programs { plan.with_programs() } else { plan };
         // A thousand groups would write too many files.
         let has_backups = self.args.all_profiles && round % 4 == 3 && plan.groups < 100;
         if self.backups || has_backups { plan.with_backups() } else { plan }

@@ -8,6 +8,7 @@ use crate::cluster::timeline::WorldEvent;
 use crate::faults::apply::{apply_listed_fault, continue_fault, end_fault};
 use crate::workload::commands::raise_level;
 use crate::world::frames::arrive;
+use crate::world::programs::on_program_event;
 use crate::world::requests::client_acts;
 use crate::world::start::{start_if_due, start_node};
 use crate::world::state::World;
@@ -24,6 +25,7 @@ pub(super) fn start_world(world: &mut World) -> CheckResult {
         start_node(world, node)?;
     }
     world.clients.start(&world.setup, &mut world.timeline);
+    world.programs.resume(&world.setup.plan, &mut world.timeline);
     if world.setup.shape.is_dynamic {
         world.group_operator.start(&world.setup, &mut world.timeline, &world.faults);
     }
@@ -100,6 +102,7 @@ fn dispatch(world: &mut World, event: WorldEvent) -> CheckResult {
             world.group_operations().operate();
             Ok(())
         }
+        WorldEvent::Program { id } => on_program_event(world, id),
         WorldEvent::BeginFault { fault } => apply_listed_fault(world, fault as usize),
         WorldEvent::EndFault { active } => end_fault(world, active as usize),
         WorldEvent::ContinueFault { active } => continue_fault(world, active as usize),

@@ -18,6 +18,8 @@ use crate::plan::inputs::MachineKind;
 use crate::random::chance;
 use crate::workload::commands::correct_time;
 use crate::workload::ops::ClientOpKind;
+use crate::workload::programs::state::Runner;
+use crate::world::programs::{poll_programs, start_program};
 use crate::world::requests::ask_somewhere;
 use crate::world::start::start_node;
 use crate::world::state::World;
@@ -112,12 +114,14 @@ fn write_at_leader(world: &mut World, group: GroupId) -> Result<Option<u64>, Box
 /// Runs the workload without faults for a while, then requires convergence.
 pub(super) fn load_then_settle(world: &mut World) -> CheckResult {
     world.clients.resume(&mut world.timeline);
+    world.programs.resume(&world.setup.plan, &mut world.timeline);
     run_for(world, 2 * world.setup.election_base() + if world.setup.shape.is_dynamic { 0 } else { SECOND })?;
     let limit = world.setup.longest_heal();
     if world.setup.shape.is_heavy {
         catch_up_under_load(world, limit)?;
     }
     world.clients.stop();
+    world.programs.stop();
     settle(world, limit)?;
     every_group_takes_a_write(world, limit)?;
     settle(world, limit)?;
@@ -231,6 +235,30 @@ fn check_times(world: &mut World, limit: Nanos) -> CheckResult {
             format!("a write has the time {time}, and the true time is within {true_times:?}")
         })
         .map_err(|broken| broken.in_group(group))?;
+    }
+    Ok(())
+}
+
+/// Runs the programs that check the healed cluster, unless a group has lost its quorum for good.
+pub(super) fn run_final_checks(world: &mut World) -> CheckResult {
+    let limit = world.setup.longest_heal();
+    for logic in std::mem::take(&mut world.programs.finally) {
+        if !world.cluster.groups().eq(groups_with_quorum(world.timeline.now(), &world.cluster)) {
+            world.reached.tally("final checks skipped");
+            continue;
+        }
+        let (runner, end) = (world.programs.runners.len(), world.timeline.now() + 10 * limit);
+        world.programs.runners.push(Runner { logic, task: None, life: 0, is_final: true });
+        start_program(world, runner, GroupId(1));
+        poll_programs(world)?;
+        while world.programs.runners[runner].task.is_some() {
+            ensure(world.timeline.now() < end, "the final check ends", || {
+                format!("it still runs after {} s", 10 * limit / SECOND)
+            })?;
+            run_for(world, POLL_INTERVAL)?;
+        }
+        world.programs.stop();
+        settle(world, limit)?;
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::sync::Once;
 use super::backups::Backups;
 use super::event_loop::{run_until, start_world};
 use super::heal::{heal_a_quorum, heal_the_rest};
-use super::liveness::{await_cleanup, load_then_settle, orphan_a_group, time_returns};
+use super::liveness::{await_cleanup, load_then_settle, orphan_a_group, run_final_checks, time_returns};
 use crate::check::{CheckResult, Violation};
 use crate::cluster::coverage::{collect_counters, count_disk_faults};
 use crate::oracle;
@@ -106,6 +106,7 @@ fn phases(world: &mut World) -> CheckResult {
     time_returns(world)?;
     orphan_a_group(world)?;
     await_cleanup(world)?;
+    run_final_checks(world)?;
     world.notify(|observer, world| observer.finished(world))
 }
 

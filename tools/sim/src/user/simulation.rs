@@ -22,6 +22,9 @@ use crate::report::text::evidence;
 use crate::run::minimise::minimise;
 use crate::run::single::run_world;
 use crate::trace::Trace;
+use crate::workload::programs::client::SimClient;
+use crate::workload::programs::state::UserPrograms;
+use crate::workload::programs::task::{ClientResult, logic};
 use crate::workload::user::{Generators, UserRun};
 use crate::world::state::World;
 
@@ -46,6 +49,7 @@ pub struct Simulation<M> {
     machine: Rc<dyn Fn() -> M>,
     store: Option<StoreFactory>,
     generators: Generators,
+    programs: UserPrograms,
     invariants: Vec<Invariant<M>>,
     groups: u32,
     ticks: u64,
@@ -80,6 +84,7 @@ impl<M: StateMachine> Simulation<M> {
             machine,
             store: None,
             generators: Generators { commands, queries: None, splits: None },
+            programs: UserPrograms::default(),
             invariants: Vec::new(),
             groups: 3,
             ticks: 3_000,
@@ -98,6 +103,43 @@ impl<M: StateMachine> Simulation<M> {
     /// configured group, and follow `Moved`.
     pub fn splits(mut self, splits: impl Fn(&mut Random) -> Vec<u8> + 'static) -> Self {
         self.generators.splits = Some(Rc::new(splits));
+        self
+    }
+
+    /// Adds client logic, such as a transaction coordinator. An error is a violation, so handle the calls that fail.
+    ///
+    /// Three clients run it, each again and again. Half of these runs are dropped at a random time, as if their process had died, and
+    /// requests that they have sent may still arrive. The logic may write, read, and use sessions and pipelines. It must take its time
+    /// and randomness from the [`SimClient`]. State that it captures outlives a seed, which then may not repeat.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use logdrive::api::{Caller, Request};
+    /// # fn add(simulation: logdrive_sim::Simulation<logdrive::kv::KvMachine>, command: &'static [u8]) {
+    /// let simulation = simulation.client(move |client| async move {
+    ///     match client.call(Request::write(command.to_vec()), Duration::from_secs(1)).await {
+    ///         Ok(answer) if answer.reply.is_empty() => Err("the reply is empty".into()),
+    ///         _ => Ok(()),
+    ///     }
+    /// });
+    /// # }
+    /// ```
+    pub fn client<F: Future<Output = ClientResult> + 'static>(
+        mut self,
+        run: impl Fn(SimClient) -> F + 'static,
+    ) -> Self {
+        self.programs.clients.push(logic(run));
+        self
+    }
+
+    /// Adds a check that runs once and alone, when the cluster has healed and all other clients are gone. An error is a violation.
+    ///
+    /// It is skipped in the rare runs whose faults leave a group without a quorum for good.
+    pub fn finally<F: Future<Output = ClientResult> + 'static>(
+        mut self,
+        check: impl Fn(SimClient) -> F + 'static,
+    ) -> Self {
+        self.programs.finally.push(logic(check));
         self
     }
 
@@ -159,11 +201,12 @@ impl<M: StateMachine> Simulation<M> {
             Rc::new(move || erase(machine())),
             Rc::clone(&steps),
             self.generators.clone(),
+            self.programs.clone(),
         );
         let trace = Trace::new(plan.groups as usize, None);
         let mut world = World::with_machine(plan.clone(), shape(plan), trace, self.store.clone(), Some(user));
         world.observe(Box::new(Replay::new(Rc::clone(&self.machine), self.invariants.clone(), plan, steps)));
-        run_world(world, oracle::all(plan))
+        run_world(world, oracle::all(plan).into_iter().chain(oracle::for_programs()).collect())
     }
 }
 

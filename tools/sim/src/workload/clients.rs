@@ -1,6 +1,8 @@
 //! The client workload: plain commands, session commands that are retried until answered, and all kinds of
 //! read.
 
+use std::ops::Range;
+
 use logdrive::api::{Error, Session, SessionCall};
 use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, Expiry, Query};
 use logdrive_shard::{GroupId, LogIndex, Random};
@@ -348,6 +350,17 @@ pub(crate) struct Requests<'a> {
 
 impl Requests<'_> {
     pub(crate) fn begin_op(&mut self, kind: ClientOpKind, group: GroupId, client: u32) -> u64 {
+        self.begin_op_on(kind, group, client, None)
+    }
+
+    /// Begins an operation. If groups split, it is on one of `keys`, or else on one that the group has had.
+    pub(crate) fn begin_op_on(
+        &mut self,
+        kind: ClientOpKind,
+        group: GroupId,
+        client: u32,
+        keys: Option<Range<u32>>,
+    ) -> u64 {
         let number = self.history.client_history().ops.len() as u64;
         if let Some(user) = &mut self.clients.user {
             user.draw(kind, client);
@@ -357,11 +370,12 @@ impl Requests<'_> {
             && kind != ClientOpKind::OpenSession
             && self.clients.user.is_none();
         let key = has_keys.then(|| {
-            let keys = match self.setup.shape.is_dynamic {
+            let keys = match (self.setup.shape.is_dynamic, keys) {
+                (true, Some(keys)) => keys,
                 // The client's map of keys may be out of date.
-                true if chance(random, 3) => self.cluster.directory[group].keys.clone(),
-                true => self.cluster.directory[group].owned(),
-                false => 0..KEYS as u32,
+                (true, None) if chance(random, 3) => self.cluster.directory[group].keys.clone(),
+                (true, None) => self.cluster.directory[group].owned(),
+                (false, _) => 0..KEYS as u32,
             };
             let key = keys.start + random.below(keys.len() as u64) as u32;
             let action = match random.below(6) {

@@ -104,6 +104,12 @@ impl GroupOperations<'_> {
         }
     }
 
+    /// Prefers any node as a group's leader, or none.
+    pub(crate) fn prefer_leader(&mut self, group: GroupId) {
+        let node = NodeId(self.group_operator.below(self.cluster.nodes.len() + 1) as u32);
+        self.request(group, GroupOperation::PreferLeader { node });
+    }
+
     fn request_creation(&mut self) {
         let (group, voters) = (self.cluster.directory.add(None), self.choose_voters());
         self.cluster.add_founders(voters.clone());
@@ -188,6 +194,7 @@ impl GroupOperations<'_> {
             (_, Err(Error::GroupExists { group, .. } | Error::GroupContested { group })) => {
                 ("operations: refused", self.cluster.directory[group].is_contested)
             }
+            (GroupOperation::PreferLeader { .. }, Ok(())) => ("operations: leaders preferred", true),
             (_, Err(Error::Indeterminate)) => ("operations: indeterminate", true),
             _ => ("operations: refused", true),
         };

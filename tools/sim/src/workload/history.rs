@@ -31,7 +31,10 @@ impl RequestHistory {
     pub(crate) fn add_attempt(&mut self, op: u64, group: GroupId, node: NodeId) -> u64 {
         let attempt = self.client_history.attempts.len() as u64;
         self.client_history.attempts.push(Attempt { op, node, answer: None, door: None, told: false });
-        self.client_history.ops[op as usize].attempt = attempt;
+        let op = &mut self.client_history.ops[op as usize];
+        op.attempt = attempt;
+        // The new attempt may have an effect, whatever became of the last.
+        op.answer.take_if(|answer| answer.is_err());
         self.attempt_groups.push(group);
         attempt
     }

@@ -8,4 +8,5 @@ pub(crate) mod maintenance;
 pub(crate) mod mesh;
 pub(crate) mod operators;
 pub(crate) mod ops;
+pub(crate) mod programs;
 pub(crate) mod user;

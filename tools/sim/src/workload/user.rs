@@ -6,6 +6,7 @@ use logdrive_shard::Random;
 
 use super::mesh::ANONYMOUS_CLIENT;
 use super::ops::ClientOpKind;
+use super::programs::state::UserPrograms;
 use crate::machine::effects::StepLog;
 use crate::machine::erased::AnyMachine;
 use crate::machine::simulated::PROBE;
@@ -26,6 +27,7 @@ pub(crate) struct UserRun {
     pub(crate) machine: Rc<dyn Fn() -> AnyMachine>,
     pub(crate) steps: StepLog,
     pub(crate) generators: Generators,
+    pub(crate) programs: UserPrograms,
     random: Random,
     /// By operation number.
     pub(crate) requests: Vec<Option<Vec<u8>>>,
@@ -37,9 +39,10 @@ impl UserRun {
         machine: Rc<dyn Fn() -> AnyMachine>,
         steps: StepLog,
         generators: Generators,
+        programs: UserPrograms,
     ) -> UserRun {
         let random = stream(seed, RandomPurpose::Clients, 2);
-        UserRun { machine, steps, generators, random, requests: Vec::new() }
+        UserRun { machine, steps, generators, programs, random, requests: Vec::new() }
     }
 
     /// Draws the command or query of the next operation. After a split, only a client that follows `Moved` can find their group, so

@@ -104,7 +104,9 @@ fn deliver_refusals(world: &mut World, at: CoreAt) -> CheckResult {
 
 /// Records and checks the answer of the group's core. It may still have to cross the mesh.
 fn core_answers(world: &mut World, token: u64, result: Result<LogIndex, Error>, reply: &[u8]) -> CheckResult {
-    let first = world.history.add_answer(token, (world.timeline.now(), world.trace.number()), result, reply);
+    let own_reply = world.programs.call_of(token).map_or(reply, |call| call.split_age(reply).0);
+    let first =
+        world.history.add_answer(token, (world.timeline.now(), world.trace.number()), result, own_reply);
     let node = world.history.client_history().attempts[token as usize].node;
     let (kind, group) =
         (world.history.client_history().op_of(token).kind, world.history.group_of_attempt(token));
@@ -117,5 +119,9 @@ fn core_answers(world: &mut World, token: u64, result: Result<LogIndex, Error>, 
         Err(Error::Moved { .. }) => "requests for keys that moved",
         Err(_) => "requests refused",
     });
+    if let Some(call) = world.programs.call_of(token) {
+        world.reached.tally(call.path(result));
+        world.programs.on_result(&mut world.timeline, token, result.map(|index| (index, reply.to_vec())));
+    }
     world.notify(|observer, world| observer.answered(world, token, reply))
 }

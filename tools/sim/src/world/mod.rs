@@ -2,8 +2,11 @@
 //! frames, turns, starts and stops.
 
 mod answers;
+mod calls;
 pub(crate) mod frames;
 mod jobs;
+mod local_calls;
+pub(crate) mod programs;
 pub(crate) mod requests;
 mod show;
 pub(crate) mod start;

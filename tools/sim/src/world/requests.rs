@@ -58,18 +58,8 @@ fn send_attempt(
     call: Option<SessionCall>,
     door: Option<u32>,
 ) -> Result<u64, Box<Violation>> {
-    let token = world.history.add_attempt(op, group, node);
-    let ClientOp { kind, key, .. } = world.history.client_history().ops[op as usize];
-    let (at, slot) = world.cluster.request_target(node.0 as usize - 1, group);
-    world.trace.record(
-        world.timeline.now(),
-        node,
-        Some(group),
-        TraceEvent::Asks { attempt: token, kind: kind_name(kind) },
-    );
-    world.notify(|observer, world| observer.asked(world, token))?;
-    let has_time = world.cluster.nodes[node.0 as usize - 1].level >= LEVEL_WITH_TIME;
-    let payload = world.clients.payload(&world.setup, &world.history, token, kind, key, has_time);
+    let token = begin_attempt(world, op, group, node)?;
+    let (kind, payload) = (world.history.client_history().op_of(token).kind, payload_of(world, token));
     let kind = match (kind, call) {
         (ClientOpKind::InSession, Some(call)) => Kind::Session(SessionKind::Command(call)),
         (ClientOpKind::OpenSession, _) => Kind::Session(SessionKind::Open),
@@ -81,12 +71,43 @@ fn send_attempt(
             Kind::Read(ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO })
         }
     };
-    if let Some(door) = door {
-        world.lanes().ask_at(door, token, (at, slot), kind, &payload);
-    } else if let Some(port) = world.cluster.cores[at.0].live.as_ref().map(|live| live.port) {
-        world.cluster.input(world.timeline.now(), at, kind.event(port, token, slot, &payload));
-    }
+    hand_over(world, token, door, kind, &payload);
     Ok(token)
+}
+
+/// Enters an attempt in the history, and returns its number.
+pub(super) fn begin_attempt(
+    world: &mut World,
+    op: u64,
+    group: GroupId,
+    node: NodeId,
+) -> Result<u64, Box<Violation>> {
+    let attempt = world.history.add_attempt(op, group, node);
+    let kind = kind_name(world.history.client_history().ops[op as usize].kind);
+    world.trace.record(world.timeline.now(), node, Some(group), TraceEvent::Asks { attempt, kind });
+    world.notify(|observer, world| observer.asked(world, attempt))?;
+    Ok(attempt)
+}
+
+/// The payload of an attempt's command, or the request of its read.
+pub(super) fn payload_of(world: &mut World, attempt: u64) -> Vec<u8> {
+    let history = world.history.client_history();
+    let (&ClientOp { kind, key, .. }, node) =
+        (history.op_of(attempt), history.attempts[attempt as usize].node);
+    let has_time = world.cluster.nodes[node.0 as usize - 1].level >= LEVEL_WITH_TIME;
+    world.clients.payload(&world.setup, &world.history, attempt, kind, key, has_time)
+}
+
+/// Passes an attempt to its node, through a connection if it has one.
+pub(super) fn hand_over(world: &mut World, attempt: u64, door: Option<u32>, kind: Kind, payload: &[u8]) {
+    let node = world.history.client_history().attempts[attempt as usize].node;
+    let (at, slot) =
+        world.cluster.request_target(node.0 as usize - 1, world.history.group_of_attempt(attempt));
+    if let Some(door) = door {
+        world.lanes().ask_at(door, attempt, (at, slot), kind, payload);
+    } else if let Some(port) = world.cluster.cores[at.0].live.as_ref().map(|live| live.port) {
+        world.cluster.input(world.timeline.now(), at, kind.event(port, attempt, slot, payload));
+    }
 }
 
 /// Lets a client send its next request, unless it is still waiting for an answer.

@@ -22,11 +22,12 @@ use crate::cluster::coverage::{
 use crate::cluster::crashes::{clear_read_corruption, take_startup_crash};
 use crate::cluster::disk::{DiskEvents, WatchedDisk};
 use crate::cluster::node::{CLUSTER, CoreAt, Jobs, RunningCore, SimCore};
-use crate::cluster::stages::{note_cuts, note_stages};
+use crate::cluster::stages::{note_cuts, note_stages, take_events};
 use crate::cluster::startup::empty_registry;
 use crate::cluster::state::Cluster;
 use crate::cluster::stores::open_store;
 use crate::counts::Tally;
+use crate::machine::journal::lock;
 use crate::machine::simulated::{AppliedLog, Machine};
 use crate::plan::fault::Stop;
 use crate::plan::setup::Setup;
@@ -72,6 +73,7 @@ pub(crate) fn start_node(world: &mut World, node: usize) -> CheckResult {
     let startup_crash = take_startup_crash(&mut world.cluster, node);
     world.mesh.begin_boot(&world.cluster, node);
     world.fatal.open_marker(&world.cluster, node);
+    lock(&world.cluster.nodes[node].journal).feeds_replies = world.setup.shape.feeds_replies;
     open_store(&mut world.cluster, &world.fatal, node)?;
     world.cluster.nodes[node].registry = empty_registry(&world.setup);
     for at in world.cluster.nodes[node].cores.clone() {
@@ -166,12 +168,14 @@ fn machine_factory(
     at: CoreAt,
     applied: &AppliedLog,
 ) -> Box<dyn FnMut() -> Machine> {
-    let (kind, filler_bytes) = (setup.plan.machine, setup.shape.filler_bytes);
+    let (kind, filler_bytes, feeds_replies) =
+        (setup.plan.machine, setup.shape.filler_bytes, setup.shape.feeds_replies);
     let (program, applied) = (Rc::clone(&cluster.nodes[cluster.node_of(at)].program), Rc::clone(applied));
     let cuts = setup.shape.is_dynamic.then(|| Rc::clone(&cluster.directory.cuts));
     let user = clients.user().map(|user| (Rc::clone(&user.machine), Rc::clone(&user.steps)));
     Box::new(move || {
-        let machine = Machine::new(kind, filler_bytes, Rc::clone(&applied)).of(&program);
+        let machine =
+            Machine::new(kind, filler_bytes, Rc::clone(&applied)).of(&program).feeding_replies(feeds_replies);
         match (&user, &cuts) {
             (Some((make, steps)), _) => machine.with_user(make(), steps, cuts.clone()),
             (_, Some(cuts)) => machine.with_ranges(cuts),
@@ -276,7 +280,8 @@ fn run_core(
     state.turn_at = world.timeline.now();
     state.turns_without_input = 0;
     world.cluster.update_slots(&world.setup, at);
-    note_stages(&world.setup, &mut world.cluster, &mut world.reached, at, &[]);
+    let events = take_events(&world.setup, &mut world.cluster, at);
+    note_stages(&world.setup, &mut world.cluster, &mut world.reached, at, &[], &events);
     note_cuts(&mut world.cluster, &mut world.reached)?;
     show_disk(world, at)?;
     for applied in &replayed {

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use logdrive::api::Completions;
+use logdrive::api::{Completions, GroupEvent};
 use logdrive::maintenance::archive::Reader;
 use logdrive::wire::FrameView;
 use logdrive_shard::GroupId;
@@ -36,6 +36,8 @@ use crate::workload::history::RequestHistory;
 use crate::workload::maintenance::MaintenanceReplies;
 use crate::workload::mesh::{Lanes, SimMesh};
 use crate::workload::operators::{Changes, Operators};
+use crate::workload::programs::local::FeedBatch;
+use crate::workload::programs::state::Programs;
 use crate::workload::user::UserRun;
 
 /// Everything that is simulated, in one thread and on one clock.
@@ -49,6 +51,7 @@ pub struct World {
     pub(crate) network: Network,
     pub(crate) mesh: SimMesh,
     pub(crate) clients: Clients,
+    pub(crate) programs: Programs,
     pub(crate) history: RequestHistory,
     pub(crate) operators: Operators,
     pub(crate) group_operator: GroupOperator,
@@ -104,6 +107,10 @@ impl World {
             cluster: Cluster::new(&plan, store),
             network: Network::new(&plan),
             mesh: SimMesh::new(&plan),
+            programs: Programs::new(
+                &plan,
+                user.as_ref().map(|user| user.programs.clone()).unwrap_or_default(),
+            ),
             clients: Clients::new(seed, user),
             history: RequestHistory::default(),
             operators: Operators::default(),
@@ -291,6 +298,17 @@ pub trait Observer {
 
     /// Something happened on a core's disk, in the turn that just ended.
     fn disk(&mut self, world: &World, core: CoreAt, event: &DiskEvent) -> CheckResult {
+        Ok(())
+    }
+
+    /// A core reported an event, in the turn that just ended. Only runs with programs call this.
+    fn reported(&mut self, world: &World, core: CoreAt, event: &GroupEvent) -> CheckResult {
+        Ok(())
+    }
+
+    /// A change feed has received a batch.
+    #[doc(hidden)]
+    fn fed(&mut self, world: &World, batch: &FeedBatch) -> CheckResult {
         Ok(())
     }
 

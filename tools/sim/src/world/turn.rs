@@ -6,6 +6,7 @@ use logdrive_shard::Moment;
 use super::answers::take_answers;
 use super::frames::send_frames;
 use super::jobs::advance_jobs;
+use super::local_calls::{show_batches, show_events};
 use super::requests::race_with_intents;
 use super::show::{show_applied, show_disk};
 use super::state::World;
@@ -15,7 +16,7 @@ use crate::clock::{MICROSECOND, Nanos};
 use crate::cluster::coverage::trace_leaders;
 use crate::cluster::leases::check_leases;
 use crate::cluster::node::CoreAt;
-use crate::cluster::stages::{note_cuts, note_refoundings, note_stages};
+use crate::cluster::stages::{note_cuts, note_refoundings, note_stages, take_events};
 use crate::cluster::state::Cluster;
 use crate::cluster::stores::take_jobs;
 use crate::cluster::tracing::trace_changes;
@@ -92,7 +93,8 @@ fn show_turn(world: &mut World, at: CoreAt) -> CheckResult {
         verdict.map_err(|broken| broken.in_group(slot.now.id).on_node(world.node_id(at)))?;
     }
     note_cuts(&mut world.cluster, &mut world.reached)?;
-    note_stages(&world.setup, &mut world.cluster, &mut world.reached, at, &changed);
+    let events = take_events(&world.setup, &mut world.cluster, at);
+    note_stages(&world.setup, &mut world.cluster, &mut world.reached, at, &changed, &events);
     let early = changed.iter().filter(|it| it.now.applied > it.before.applied.max(it.now.durable));
     world.reached.tally_by("applies ahead of the log", early.count() as u64);
     for applied in &applied {
@@ -105,6 +107,10 @@ fn show_turn(world: &mut World, at: CoreAt) -> CheckResult {
         check_leases(&world.setup, world.timeline.now(), &mut world.cluster, at, &changed)?;
         world.changes().orders_for_new_leaders(at, &changed);
         race_with_intents(world, at, &changed)?;
+    }
+    if world.setup.shape.has_programs {
+        show_events(world, at, &events)?;
+        show_batches(world)?;
     }
     trace_leaders(&mut world.cluster, &mut world.reached, at);
     Ok(())

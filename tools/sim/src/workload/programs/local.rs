@@ -1,0 +1,57 @@
+//! What built-in programs have asked of their own nodes: leases and batches of change feeds.
+
+use std::sync::{Arc, Mutex};
+
+use logdrive::api::{Change, ChangesError};
+use logdrive_shard::{GroupId, LogIndex, Moment, Term};
+
+use crate::clock::Nanos;
+use crate::cluster::node::{CoreAt, SimNode};
+
+/// A lease that a core has handed out.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HeldLease {
+    pub(crate) group: GroupId,
+    /// The holder, from 0, and its boot.
+    pub(crate) node: usize,
+    pub(crate) boot: u64,
+    pub(crate) term: Term,
+    pub(crate) index: LogIndex,
+    /// On the holder's clock.
+    pub(crate) end: Moment,
+}
+
+impl HeldLease {
+    /// Whether its holder still relies on it.
+    pub(crate) fn runs(&self, now: Nanos, holder: &SimNode) -> bool {
+        holder.is_up && holder.boot == self.boot && Moment(holder.clock.shows(now)) < self.end
+    }
+}
+
+/// A feed's request, and its answer.
+#[doc(hidden)]
+pub struct FeedBatch {
+    pub(crate) at: CoreAt,
+    pub(crate) group: GroupId,
+    pub(crate) from: LogIndex,
+    /// The changes, and the index after them.
+    pub(crate) result: Result<(Vec<Change>, LogIndex), ChangesError>,
+}
+
+/// A feed's request that may still wait for its entry.
+pub(crate) struct OpenFeed {
+    pub(crate) at: CoreAt,
+    pub(crate) boot: u64,
+    pub(crate) group: GroupId,
+    pub(crate) id: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct LocalCalls {
+    /// Those that may still run.
+    pub(crate) leases: Vec<HeldLease>,
+    /// Oldest first.
+    pub(crate) feeds: Vec<OpenFeed>,
+    /// The batches that wait for the checks.
+    pub(crate) batches: Arc<Mutex<Vec<FeedBatch>>>,
+}

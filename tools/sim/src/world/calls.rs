@@ -1,0 +1,196 @@
+//! Carries out the calls of programs. The production [`Route`] chooses the nodes and decides when a call ends.
+
+use logdrive::api::{Error, ReadPolicy};
+use logdrive::mesh::{Kind, SessionKind};
+use logdrive::runtime::{Route, Step, View};
+use logdrive_shard::{GroupId, NodeId};
+
+use super::requests::{begin_attempt, hand_over, payload_of};
+use super::state::World;
+use crate::check::{CheckResult, Violation, ensure};
+use crate::clock::Nanos;
+use crate::counts::Tally;
+use crate::random::chance;
+use crate::workload::mesh::ANONYMOUS_CLIENT;
+use crate::workload::ops::ClientOpKind;
+use crate::workload::programs::builtin::Piped;
+use crate::workload::programs::client::{CallResult, NewCall};
+use crate::workload::programs::state::{AttemptResult, Call, Due};
+
+/// One connection in this many breaks before the answer.
+const BREAKS_ONE_IN: u64 = 100;
+
+pub(super) fn begin_call(world: &mut World, new: NewCall) -> CheckResult {
+    let NewCall { group, node, request, patience, promise } = new;
+    let route = Route::of(group, &request);
+    let Some(kind) = route.kind() else {
+        return Err(Violation::new("client logic only writes and reads", format!("{request:?}")));
+    };
+    ensure(world.cluster.directory.contains(group), "client logic calls groups that exist", || {
+        format!("group {group}")
+    })?;
+    let kind = match kind {
+        // The clocks of this run break leases.
+        Kind::Read(ReadPolicy::LeaderLease) if !world.setup.shape.leases_hold => {
+            Kind::Read(ReadPolicy::Linearizable)
+        }
+        kind => kind,
+    };
+    let mut call = Call { route, kind, request, node, op: None, promise: Some(promise), outcome: None };
+    call.op = call.request.is_command().then(|| command_op(world, &call));
+    let number = world.programs.calls.len();
+    world.programs.calls.push(call);
+    world.programs.schedule(&mut world.timeline, patience, Due::Deadline { call: number });
+    take_step(world, number);
+    Ok(())
+}
+
+/// The operation of a command. It is new unless a session repeats the command.
+fn command_op(world: &mut World, call: &Call) -> u64 {
+    let (group, payload) = (call.route.group, call.request.payload());
+    let record = &world.cluster.directory[group];
+    let key = match (call.kind, call.op_kind()) {
+        (Kind::Session(SessionKind::Command(named)), ClientOpKind::InSession) => {
+            Some((record.root, named.session, named.sequence, payload.to_vec()))
+        }
+        _ => None,
+    };
+    if let Some(op) = key.as_ref().and_then(|key| world.programs.session_ops.get(key)) {
+        return *op;
+    }
+    let piped = Piped::decode(payload).filter(|_| world.plan().has_programs());
+    let op = match piped {
+        Some(Piped { pipeline, .. }) => {
+            let keys = world.programs.pipeline_keys.entry(pipeline).or_insert(record.owned()).clone();
+            world.requests().begin_op_on(call.op_kind(), group, ANONYMOUS_CLIENT, Some(keys))
+        }
+        None => {
+            world.requests().begin_op_with(call.op_kind(), group, ANONYMOUS_CLIENT, Some(payload.to_vec()))
+        }
+    };
+    world.programs.session_ops.extend(key.map(|key| (key, op)));
+    op
+}
+
+pub(super) fn take_step(world: &mut World, number: usize) {
+    let (programs, cluster) = (&mut world.programs, &world.cluster);
+    let call = &mut programs.calls[number];
+    if call.promise.as_ref().is_none_or(|promise| !promise.is_awaited()) {
+        return;
+    }
+    let (group, me) = (call.route.group, cluster.nodes[call.node].id);
+    let view = View {
+        me,
+        has_slot: cluster.replica(call.node, group).is_some(),
+        leader: cluster.leader_seen_by(me, group),
+        last_served: programs.last_served.get(&(call.node, group)).copied().unwrap_or(NodeId::NONE),
+    };
+    let (delay, due) = match call.route.next(&view, || cluster.nodes.iter().map(|node| node.id).collect()) {
+        Step::Ask(node) => {
+            let state = &cluster.nodes[node.0 as usize - 1];
+            // A paused process is suspected only after a while.
+            let is_reached =
+                state.responds(world.timeline.now()) || (state.is_up && chance(&mut programs.random, 3));
+            if is_reached {
+                call.route.on_sent();
+                (programs.latency(), Due::Request { call: number, group, node, boot: state.boot })
+            } else {
+                (0, Due::Result { call: number, node, result: Err(Error::Unavailable) })
+            }
+        }
+        Step::Pause(pause) => (pause.as_nanos() as Nanos, Due::Step { call: number }),
+        Step::Fail(error) => return fail(world, number, error),
+    };
+    programs.schedule(&mut world.timeline, delay, due);
+}
+
+/// Hands a request to its node, even if the call has ended meanwhile.
+pub(super) fn on_request(
+    world: &mut World,
+    call: usize,
+    group: GroupId,
+    node: NodeId,
+    boot: u64,
+) -> CheckResult {
+    let at = node.0 as usize - 1;
+    let lost = Due::Result { call, node, result: Err(Error::Indeterminate) };
+    if call < world.programs.first_live_call || !world.is_up(at) || world.boot(at) != boot {
+        world.programs.schedule(&mut world.timeline, 0, lost);
+        return Ok(());
+    }
+    let known = &world.programs.calls[call];
+    let (kind, op, op_kind, payload) =
+        (known.kind, known.op, known.op_kind(), known.request.payload().to_vec());
+    let is_for_machine = op_kind != ClientOpKind::OpenSession;
+    let op = op.unwrap_or_else(|| match world.plan().has_programs() && world.programs.is_final() {
+        // Another key may have gone to a group that was removed.
+        true => {
+            let keys = world.cluster.directory[group].owned();
+            world.requests().begin_op_on(op_kind, group, ANONYMOUS_CLIENT, Some(keys))
+        }
+        false => world.requests().begin_op_with(
+            op_kind,
+            group,
+            ANONYMOUS_CLIENT,
+            is_for_machine.then(|| payload.clone()),
+        ),
+    });
+    let door = world.mesh.connect_client(&mut world.cluster, ANONYMOUS_CLIENT, at);
+    world.programs.attempts.insert(world.client_history().attempts.len() as u64, call);
+    let attempt = begin_attempt(world, op, group, node)?;
+    let payload = if is_for_machine { payload_of(world, attempt) } else { payload };
+    hand_over(world, attempt, door, kind, &payload);
+    if !world.programs.is_final() && chance(&mut world.programs.random, BREAKS_ONE_IN) {
+        world.programs.schedule(&mut world.timeline, 0, lost);
+    } else {
+        world.programs.unanswered.insert(attempt, node);
+    }
+    Ok(())
+}
+
+pub(super) fn on_result(world: &mut World, number: usize, node: NodeId, result: AttemptResult) {
+    // A small log is full now and then, which a final check need not expect.
+    let result = match result {
+        Err(Error::OutOfSpace { .. }) if world.programs.is_final() => Err(Error::Unavailable),
+        result => result,
+    };
+    let call = &mut world.programs.calls[number];
+    if call.promise.is_none() {
+        return;
+    }
+    match result {
+        Ok((index, mut reply)) => {
+            if call.op_kind() != ClientOpKind::OpenSession {
+                // The simulator's counter is no part of the machine's reply.
+                reply.drain(..8);
+            }
+            world.programs.last_served.insert((call.node, call.route.group), node);
+            let answer = call.route.answer(node, index, reply);
+            end_call(call, Ok(answer));
+        }
+        Err(error) => match call.route.on_failure(node, error) {
+            Ok(()) => take_step(world, number),
+            Err(error) => fail(world, number, error),
+        },
+    }
+}
+
+pub(super) fn on_deadline(world: &mut World, call: usize) {
+    let error = world.programs.calls[call].route.on_deadline();
+    fail(world, call, error);
+}
+
+fn fail(world: &mut World, call: usize, error: Error) {
+    let call = &mut world.programs.calls[call];
+    if call.promise.is_some() {
+        world.reached.tally("calls failed");
+        end_call(call, Err(call.route.failure(error)));
+    }
+}
+
+fn end_call(call: &mut Call, result: CallResult) {
+    call.outcome = result.as_ref().err().map(|failure| failure.outcome);
+    if let Some(promise) = call.promise.take() {
+        promise.keep(result);
+    }
+}

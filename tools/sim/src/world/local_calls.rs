@@ -1,0 +1,104 @@
+//! What a program asks of its own node, and no `Caller` offers: leases, change feeds and events.
+
+use std::sync::Arc;
+
+use logdrive::api::GroupEvent;
+use logdrive::core::FeedRequest;
+use logdrive_shard::{GroupId, LogIndex, Moment};
+
+use super::state::World;
+use crate::check::CheckResult;
+use crate::cluster::node::CoreAt;
+use crate::counts::Tally;
+use crate::machine::journal::lock;
+use crate::random::chance;
+use crate::workload::programs::local::{FeedBatch, HeldLease, OpenFeed};
+
+/// Older requests of feeds are withdrawn.
+const OPEN_FEEDS_MAX: usize = 16;
+
+/// Takes a lease, reads a feed or sets a preferred leader.
+pub(super) fn call_locally(world: &mut World, group: GroupId) -> CheckResult {
+    let any = world.programs.random.below(world.nodes() as u64) as usize;
+    match world.programs.random.below(40) {
+        0 => world.group_operations().prefer_leader(group),
+        1..3 => take_lease(world, any, group),
+        3..10 => take_lease(world, world.leader_of(group).unwrap_or(any), group),
+        _ => read_feed(world, any, group),
+    }
+    show_batches(world)
+}
+
+/// Whether a core can be called now.
+fn runs(world: &World, at: CoreAt) -> bool {
+    world.cluster.stalled_until(at) <= world.now() && !world.has_lost_data(world.node_of(at))
+}
+
+fn take_lease(world: &mut World, node: usize, group: GroupId) {
+    let Some((at, slot)) = world.cluster.live_home(node, group).filter(|home| runs(world, home.0)) else {
+        return;
+    };
+    let (shown, boot) = (Moment(world.node_time(node)), world.boot(node));
+    let state = &mut world.cluster.cores[at.0];
+    let Some(live) = &mut state.live else { return };
+    state.read_clock = shown;
+    let taken = live.core.take_lease(shown, slot);
+    world.cluster.wake(world.timeline.now(), at);
+    let Ok(lease) = taken else { return };
+    world.reached.tally("leases taken");
+    let nodes = &world.cluster.nodes;
+    let leases = &mut world.programs.local.leases;
+    leases.retain(|held| held.runs(world.timeline.now(), &nodes[held.node]));
+    leases.push(HeldLease { group, node, boot, term: lease.term, index: lease.index, end: lease.end });
+}
+
+/// Asks for a batch from any position, mostly a recent one.
+fn read_feed(world: &mut World, node: usize, group: GroupId) {
+    if world.programs.local.feeds.len() >= OPEN_FEEDS_MAX {
+        let OpenFeed { at, boot, group, id } = world.programs.local.feeds.remove(0);
+        let is_same_boot = boot == world.boot(world.node_of(at));
+        if let Some(live) = world.cluster.cores[at.0].live.as_mut().filter(|_| is_same_boot) {
+            live.core.withdraw_changes(group, id);
+        }
+    }
+    let Some((at, slot)) = world.cluster.live_home(node, group).filter(|home| runs(world, home.0)) else {
+        return;
+    };
+    let boot = world.boot(node);
+    let Some(live) = &mut world.cluster.cores[at.0].live else { return };
+    let (random, end) = (&mut world.programs.random, live.core.applied(slot).0 + 2);
+    let reach = if chance(random, 4) { end } else { end.min(2 << random.below(6)) };
+    let from = LogIndex(end - random.below(reach));
+    let batches = Arc::clone(&world.programs.local.batches);
+    let reply = Box::new(move |result| lock(&batches).push(FeedBatch { at, group, from, result }));
+    let id = live.core.request_changes(FeedRequest { group, from, reply });
+    world.programs.local.feeds.push(OpenFeed { at, boot, group, id });
+    world.cluster.wake(world.timeline.now(), at);
+}
+
+/// Shows the batches that feeds have received to the checks.
+pub(super) fn show_batches(world: &mut World) -> CheckResult {
+    let batches = std::mem::take(&mut *lock(&world.programs.local.batches));
+    for batch in batches {
+        match &batch.result {
+            Ok((changes, _)) => world.reached.tally_by("feeds: changes", changes.len() as u64),
+            Err(_) => world.reached.tally("feeds: errors"),
+        }
+        let verdict = world.notify(|observer, world| observer.fed(world, &batch));
+        verdict.map_err(|broken| broken.in_group(batch.group).on_node(world.node_id(batch.at)))?;
+    }
+    Ok(())
+}
+
+/// Shows a turn's events to the programs and the checks.
+pub(super) fn show_events(world: &mut World, at: CoreAt, events: &[GroupEvent]) -> CheckResult {
+    for event in events {
+        if let GroupEvent::LeaderReady { group, term, .. } = *event {
+            world.reached.tally("leaders ready");
+            world.programs.ledger.borrow_mut().terms.insert(group, term);
+        }
+        let verdict = world.notify(|observer, world| observer.reported(world, at, event));
+        verdict.map_err(|broken| broken.on_node(world.node_id(at)))?;
+    }
+    Ok(())
+}
