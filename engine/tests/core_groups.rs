@@ -452,7 +452,8 @@ fn events_and_counters_track_replica_lifecycle() {
     assert_eq!(cluster.core(4).take_group_events(), []);
     cluster.must_operate(10, move_to(&[1, 2, 3, 4]));
     cluster.settle_group(10);
-    let events = cluster.core(4).take_group_events();
+    let mut events = cluster.core(4).take_group_events();
+    events.retain(|event| !matches!(event, GroupEvent::LeaderInTerm { .. }));
     let [added, GroupEvent::Members { membership: first, .. }, GroupEvent::Members { membership: last, .. }] =
         &events[..]
     else {

@@ -25,7 +25,8 @@ fn transfer(cluster: &mut Cluster, from: u32, to: u32) -> u64 {
 #[track_caller]
 fn waits_for_the_lease(begin: impl FnOnce(&mut Cluster), is_done: impl Fn(&Cluster) -> bool) {
     let mut cluster = with_group();
-    cluster.run_until(ms(1_000), |cluster| try_lease(cluster, 1).is_ok());
+    assert!(try_lease(&mut cluster, 1).is_err(), "its followers have promised nothing yet");
+    cluster.run_for(ms(100));
     let mut end = try_lease(&mut cluster, 1).unwrap().end;
     assert!(end > Moment(cluster.now).after(ms(100)));
     assert_eq!(try_lease(&mut cluster, 2), Err(Error::NotLeader { leader: NodeId(1) }));
@@ -62,20 +63,20 @@ fn an_election_waits_for_the_lease() {
 
 #[test]
 fn a_move_waits_for_the_lease() {
-    waits_for_the_lease(|cluster| drop(cluster.begin(1, 10, move_to(&[2, 3, 4]))), has_another_leader);
+    waits_for_the_lease(|cluster| _ = cluster.begin(1, 10, move_to(&[2, 3, 4])), has_another_leader);
 }
 
 #[test]
 fn a_split_waits_for_the_lease() {
     waits_for_the_lease(
-        |cluster| drop(cluster.begin(1, 10, split(11, 5))),
+        |cluster| _ = cluster.begin(1, 10, split(11, 5)),
         |cluster| !cluster.hosts(11).is_empty(),
     );
 }
 
 #[test]
 fn a_removal_waits_for_the_lease() {
-    let begin = |cluster: &mut Cluster| drop(cluster.begin(1, 10, GroupOperation::Remove));
+    let begin = |cluster: &mut Cluster| _ = cluster.begin(1, 10, GroupOperation::Remove);
     waits_for_the_lease(begin, |cluster| cluster.hosts(10).len() < 3);
 }
 

@@ -200,8 +200,31 @@ fn a_consumer_holds_the_log_up_to_its_bound() {
     assert_eq!(writes(&mut group.changes(written[10].0), 50), written[10..]);
     fill(&group, 60);
     is_cut_at(&group, written[10].0);
+    is_cut_at(&group, fill(&group, 2)[0].0);
     block_on(group.client().release_changes_by("mirror", later())).unwrap();
     assert_eq!(block_on(group.consumers()).unwrap(), []);
+}
+
+#[test]
+fn a_child_holds_its_log_for_the_consumers_of_its_parent() {
+    let mut cluster = Cluster::new(1, 1, 1);
+    cluster.settings(1).core.snapshots.keep_trailing_entries = 0;
+    let machine = Counters(SimStore::default(), DiskSettings::default());
+    let on_disk = Engine::start_on_disk(cluster.settings(1).clone(), None, machine, Vec::new());
+    let mut other = Cluster::new(1, 1, 1);
+    other.settings(1).core.snapshots.keep_trailing_entries = 0;
+    restart_all::<PerGroup<Ledger>>(&mut other);
+    cluster.engines[0] = Some(on_disk.unwrap());
+    for cluster in [cluster, other] {
+        let parent = create(&cluster, 1, &[1]);
+        block_on(parent.hold_changes_by("mirror", LogIndex(1), 1 << 20, later())).unwrap();
+        operate(&parent, GroupOperation::Split { child: GroupId(11), argument: vec![5] });
+        let child = cluster.group(1, 11);
+        let written: Vec<_> = (0..9).map(|_| write(&child.client(), b"#abcd".to_vec())).collect();
+        block_on(child.snapshot()).unwrap();
+        let position = block_on(child.consumers()).unwrap()[0].position;
+        assert_eq!(writes(&mut child.changes(position), 9), written);
+    }
 }
 
 #[test]

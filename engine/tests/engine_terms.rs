@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_lite::future::block_on;
-use logdrive::api::{CallOutcome, DiskSettings, Error, GroupEvent, PerGroup, ReadPolicy};
+use logdrive::api::{CallOutcome, DiskSettings, Error, GroupEvent, PerGroup, ReadPolicy, StateMachine};
 use logdrive::runtime::Engine;
 use logdrive::shard::{MemberStep, MembershipChange, Term};
 use logdrive::{GroupId, NodeId};
@@ -53,10 +53,12 @@ fn a_machine_on_disk_sees_terms() {
 #[test]
 fn a_state_expires_its_data_without_a_write() {
     let (_cluster, client) = with_ledger(1);
-    for key in [1, BRIEF] {
-        block_on(client.propose_by(row(key, 0), later())).unwrap();
+    // The second imitates the engine's own entry, and the last is due at once.
+    let imitation = PerGroup::<Ledger>::default().time_entry().to_vec();
+    for payload in [row(BRIEF, 50), imitation, row(BRIEF, 0)] {
+        block_on(client.propose_by(payload, later())).unwrap();
     }
-    eventually("the row expires", || (rows(&client, 1).len() == 1).then_some(()));
+    eventually("the rows expire", || (rows(&client, 1).len() == 1).then_some(()));
 }
 
 #[test]

@@ -7,9 +7,8 @@ use logdrive::runtime::GroupClient;
 
 use crate::engine_client::later;
 
-/// Rows with this key expire a moment after they were written.
+/// Rows with this key expire as many milliseconds after their write as their value says.
 pub(crate) const BRIEF: u8 = 0;
-const BRIEF_MS: u64 = 50;
 
 /// A key, a value, and the term and time of their entry.
 pub(crate) type Row = (u8, u32, u64, u64);
@@ -38,7 +37,7 @@ impl GroupState for Ledger {
     const FEEDS_REPLIES: bool = true;
 
     fn apply(&mut self, entry: &ApplyEntry<'_>, reply: &mut Vec<u8>) {
-        let value = u32::from_le_bytes(entry.payload[1..].try_into().unwrap());
+        let value = u32::from_le_bytes(entry.payload[1..5].try_into().unwrap());
         self.rows.push((entry.payload[0], value, self.stamp.term.0, self.stamp.time));
         reply.extend(self.rows.len().to_string().bytes());
     }
@@ -58,11 +57,11 @@ impl GroupState for Ledger {
 
     fn advance(&mut self, stamp: Stamp) {
         self.stamp = stamp;
-        self.rows.retain(|row| row.0 != BRIEF || stamp.time < row.3 + BRIEF_MS);
+        self.rows.retain(|row| row.0 != BRIEF || stamp.time < row.3 + u64::from(row.1));
     }
 
     fn next_expiry(&self) -> Option<u64> {
-        self.rows.iter().find(|row| row.0 == BRIEF).map(|row| row.3 + BRIEF_MS)
+        self.rows.iter().filter(|row| row.0 == BRIEF).map(|row| row.3 + u64::from(row.1)).min()
     }
 
     fn split(&mut self, child: GroupId, argument: &[u8]) -> Option<Ledger> {

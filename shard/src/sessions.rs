@@ -214,6 +214,14 @@ impl SessionTable {
         SessionTable { consumers: self.consumers.clone(), ..SessionTable::default() }
     }
 
+    /// The table of a split's child, whose log begins at `first`.
+    #[doc(hidden)]
+    pub fn for_child(&self, first: crate::LogIndex) -> SessionTable {
+        let mut table = self.clone();
+        table.consumers.iter_mut().for_each(|consumer| consumer.position = first);
+        table
+    }
+
     /// Processes the entry at `index`.
     pub fn admit<'t, 'e>(&'t mut self, index: u64, entry: &'e [u8]) -> Admitted<'t, 'e> {
         self.admit_with_id(index, index, entry)

@@ -476,6 +476,12 @@ impl<D: Disk> Wal<D> {
         self.index.stream(stream).bytes
     }
 
+    /// How much the log has grown since an entry, in all streams; 0 if it is not in the log.
+    #[doc(hidden)]
+    pub fn bytes_since(&self, stream: StreamSlot, index: u64) -> u64 {
+        self.index.stream(stream).lsn(index).map_or(0, |lsn| self.durable_end.0.saturating_sub(lsn.0))
+    }
+
     /// The index up to which a stream is compacted, or 0.
     pub fn compacted(&self, stream: StreamSlot) -> u64 {
         self.index.stream(stream).compacted

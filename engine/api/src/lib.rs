@@ -34,7 +34,7 @@ pub use shortage::Shortage;
 pub use snapshot::{BadSnapshot, BytesLoading, BytesView, exactly};
 pub use stamp::{Stamp, split_time};
 #[doc(hidden)]
-pub use stamp::{is_time_entry, write_time};
+pub use stamp::{is_time_entry, write_own_time, write_time};
 
 /// The first feature level whose entries carry limits on the work and memory that applying them takes.
 #[doc(hidden)]

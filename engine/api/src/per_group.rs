@@ -5,10 +5,8 @@ use std::ops::Bound;
 
 use logdrive_shard::GroupId;
 
-use super::stamp::{CORRECTION_ENTRY, TIME_ENTRY, advance_clock, is_time_entry, load_clock, save_clock};
-use super::{
-    ApplyEntry, BadSnapshot, BytesLoading, BytesView, GroupClock, Replies, Stamp, StateMachine, split_time,
-};
+use super::stamp::{CORRECTION_ENTRY, TIME_ENTRY, advance_clock, command_of, load_clock, save_clock};
+use super::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, GroupClock, Replies, Stamp, StateMachine};
 
 /// The state of one group, small enough (a few kilobytes) to copy for every snapshot or digest. [`PerGroup`]
 /// turns it into a [`StateMachine`].
@@ -118,14 +116,15 @@ impl<S: GroupState> PerGroup<S> {
         self.times.get(slot as usize).map(|time| time.0).unwrap_or_default()
     }
 
-    /// Stores a group's clock and its next expiry, after its state has changed.
-    fn note_time(&mut self, slot: u32, clock: GroupClock) {
+    /// Stores a group's clock and its next expiry, after its state has changed. `has_only_advanced` if `advance` was the last to see it.
+    fn note_time(&mut self, slot: u32, clock: GroupClock, has_only_advanced: bool) {
         if !S::USES_TIME {
             return;
         }
         // An expiry that `advance` has passed and kept would otherwise be due for ever.
-        let expiry = self.groups[slot as usize].next_expiry().filter(|expiry| *expiry > clock.now());
-        let expiry = expiry.map(|expiry| clock.time_of_day_at(expiry));
+        let expiry = self.groups[slot as usize].next_expiry();
+        let expiry = expiry.filter(|expiry| *expiry > clock.now() || !has_only_advanced);
+        let expiry = expiry.map(|expiry| clock.time_of_day_at(expiry.max(clock.now().saturating_add(1))));
         self.times.resize(self.groups.len(), Default::default());
         let (_, before) = std::mem::replace(&mut self.times[slot as usize], (clock, expiry));
         if before != expiry {
@@ -146,7 +145,7 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
 
     fn forget(&mut self, slot: u32) {
         self.groups[slot as usize] = S::default();
-        self.note_time(slot, GroupClock::default());
+        self.note_time(slot, GroupClock::default(), false);
     }
 
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
@@ -162,7 +161,7 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
                 }
                 None => replies.push(&[]),
             }
-            self.note_time(entry.slot, clock);
+            self.note_time(entry.slot, clock, command.is_none());
         }
     }
 
@@ -209,7 +208,7 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
         let saved = loading.bytes();
         let (state, clock) = if S::USES_TIME { load_clock(saved) } else { (saved, GroupClock::default()) };
         self.groups[slot as usize] = S::load(state)?;
-        self.note_time(slot, clock);
+        self.note_time(slot, clock, false);
         Ok(())
     }
 
@@ -266,17 +265,12 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
 
     fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
         let part = self.groups[slot as usize].split(child, argument)?;
-        self.note_time(slot, self.clock(slot));
+        self.note_time(slot, self.clock(slot), false);
         Some(self.saved_with_clock_of(slot, &part))
     }
 
     fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
-        match split_time(payload) {
-            (command, Some(_)) if S::USES_TIME && is_time_entry(command) => None,
-            (command, _) => {
-                self.groups[slot as usize].entry_moved(if S::USES_TIME { command } else { payload })
-            }
-        }
+        self.groups[slot as usize].entry_moved(if S::USES_TIME { command_of(payload)? } else { payload })
     }
 
     fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {

@@ -6,6 +6,8 @@ use super::GroupClock;
 
 /// Follows an appended timestamp. Entries and snapshots from before a machine used the time lack it.
 const TIME_MARK: [u8; 8] = *b"\xf5ldtime\x01";
+/// The same in the engine's own entries, which no command can therefore imitate.
+const OWN_MARK: [u8; 8] = *b"\xf5ldtime\x02";
 /// The payloads of the engine's own entries in a machine that keeps a clock for its groups.
 pub(crate) const TIME_ENTRY: &[u8] = b"\xf5logdrive: time";
 pub(crate) const CORRECTION_ENTRY: &[u8] = b"\xf5logdrive: correct the time";
@@ -31,7 +33,8 @@ impl Stamp {
 /// [`StateMachine::time_at`](super::StateMachine::time_at).
 #[inline]
 pub fn split_time(payload: &[u8]) -> (&[u8], Option<u64>) {
-    match payload.strip_suffix(&TIME_MARK).and_then(<[u8]>::split_last_chunk) {
+    let marked = payload.strip_suffix(&TIME_MARK).or_else(|| payload.strip_suffix(&OWN_MARK));
+    match marked.and_then(<[u8]>::split_last_chunk) {
         Some((command, time)) => (command, Some(u64::from_le_bytes(*time))),
         None => (payload, None),
     }
@@ -47,16 +50,32 @@ pub fn write_time(entry: &mut Vec<u8>, place: usize, time: u64) {
     }
 }
 
-/// Whether a command, without its timestamp, only concerns the time.
-pub fn is_time_entry(command: &[u8]) -> bool {
-    command == TIME_ENTRY || command == CORRECTION_ENTRY
+/// [`write_time`] for an entry of the engine.
+pub fn write_own_time(entry: &mut Vec<u8>, place: usize, time: u64) {
+    let is_appended = place == entry.len();
+    write_time(entry, place, time);
+    if is_appended {
+        entry[place + 8..].copy_from_slice(&OWN_MARK);
+    }
+}
+
+/// Whether a payload with an appended timestamp is the engine's, and only concerns the time.
+pub fn is_time_entry(payload: &[u8]) -> bool {
+    payload.ends_with(&OWN_MARK)
+}
+
+/// A payload's command, unless it only concerns the time.
+pub(crate) fn command_of(payload: &[u8]) -> Option<&[u8]> {
+    (!is_time_entry(payload)).then(|| split_time(payload).0)
 }
 
 /// Advances a clock to an entry's timestamp, and returns the entry's command if it has one.
 pub(crate) fn advance_clock<'a>(clock: &mut GroupClock, payload: &'a [u8]) -> Option<&'a [u8]> {
-    let (command, Some(time)) = split_time(payload) else { return Some(payload) };
-    *clock = if command == CORRECTION_ENTRY { clock.corrected(time) } else { clock.advanced(time) };
-    (!is_time_entry(command)).then_some(command)
+    if let (command, Some(time)) = split_time(payload) {
+        let is_correction = command == CORRECTION_ENTRY && is_time_entry(payload);
+        *clock = if is_correction { clock.corrected(time) } else { clock.advanced(time) };
+    }
+    command_of(payload)
 }
 
 /// Appends a clock to a saved state.

@@ -33,7 +33,7 @@ impl Command {
     }
 
     pub(crate) fn decode(payload: &[u8]) -> Option<Command> {
-        serde_json::from_slice(payload.strip_prefix(PREFIX)?).ok()
+        serde_json::from_slice(logdrive::api::split_time(payload).0.strip_prefix(PREFIX)?).ok()
     }
 }
 

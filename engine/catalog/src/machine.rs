@@ -144,7 +144,10 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
     }
 
     fn time_at(&self, payload: &[u8]) -> Option<usize> {
-        self.inner.time_at(payload).filter(|_| payload.first_chunk() != Some(PREFIX))
+        // An appended time does no harm, and the inner machine's payloads may begin in any way.
+        self.inner
+            .time_at(payload)
+            .filter(|place| *place == payload.len() || payload.first_chunk() != Some(PREFIX))
     }
 
     fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId, Term};
+use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId, ORDERED_FIRST, Term};
 
 use super::session::Special;
 use super::{Answer, Error, GroupOperation, ReadPolicy, SessionCall};
@@ -127,6 +127,9 @@ pub(crate) enum Action {
 impl Action {
     /// Whether a build of feature level 5 would not understand it.
     pub(crate) fn is_new(&self) -> bool {
+        if let Action::Command { call } = *self {
+            return call.sequence >= ORDERED_FIRST || Special::of(call).is_some();
+        }
         matches!(
             self,
             Action::ProposeInTerm { .. }
@@ -153,7 +156,11 @@ impl Error {
     /// What this error says about the one attempt that it answers. A [`CallError`] covers all attempts of a call.
     pub fn outcome(&self) -> CallOutcome {
         match self {
-            Error::Indeterminate | Error::Timeout => CallOutcome::Unknown,
+            Error::Indeterminate
+            | Error::Timeout
+            | Error::MoveSuperseded
+            | Error::SplitCancelled { .. }
+            | Error::GroupContested { .. } => CallOutcome::Unknown,
             Error::ReplyTooLarge { .. } => CallOutcome::Ran,
             _ => CallOutcome::NeverRan,
         }
@@ -180,5 +187,19 @@ impl CallError {
     /// The failure of a single attempt.
     pub fn new(group: GroupId, error: Error) -> CallError {
         CallError { group, error, outcome: error.outcome() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_only_looks_like_a_session_command_is_not_for_older_leaders() {
+        let command = |sequence| {
+            Request::in_session(SessionCall { session: 1, sequence, answered_below: 1 }, Vec::new())
+        };
+        let requests = [command(1), command(ORDERED_FIRST), Request::release_changes("mirror")];
+        assert_eq!(requests.map(|request| request.action.is_new()), [false, true, true]);
     }
 }

@@ -12,10 +12,10 @@ use logdrive_shard::GroupId;
 
 use super::contract::GroupStore;
 use super::directories::{Directories, Scratch, lock};
-use crate::stamp::{CORRECTION_ENTRY, TIME_ENTRY, advance_clock, is_time_entry, load_clock, save_clock};
+use crate::stamp::{CORRECTION_ENTRY, TIME_ENTRY, advance_clock, command_of, load_clock, save_clock};
 use crate::{
     ApplyEntry, CheckpointLoader, DiskFault, DiskMachine, DiskResult, DiskSettings, GroupClock, RecordWrite,
-    Replies, SnapshotStream, Stamp, split_time, stream_checkpoint,
+    Replies, SnapshotStream, Stamp, stream_checkpoint,
 };
 
 /// The record of the group's clock. It is shorter than any key of the engine's, and travels in checkpoints.
@@ -379,11 +379,7 @@ impl<S: GroupStore> DiskMachine for PerGroupStore<S> {
     }
 
     fn entry_moved(&self, handle: &Handle<S>, payload: &[u8]) -> Option<GroupId> {
-        let command = match split_time(payload) {
-            (command, Some(_)) if S::USES_TIME && is_time_entry(command) => return None,
-            (command, _) if S::USES_TIME => command,
-            _ => payload,
-        };
+        let command = if S::USES_TIME { command_of(payload)? } else { payload };
         handle.ask(|store| store.entry_moved(command))
     }
 

@@ -87,7 +87,8 @@ fn put((key, value): (Vec<u8>, Vec<u8>)) -> RecordWrite {
 
 fn stamped(command: &[u8], time: u64) -> Vec<u8> {
     let mut payload = command.to_vec();
-    write_time(&mut payload, command.len(), time);
+    let write = if command == crate::stamp::TIME_ENTRY { crate::write_own_time } else { write_time };
+    write(&mut payload, command.len(), time);
     payload
 }
 

@@ -186,6 +186,13 @@ impl Sessions {
         bytes
     }
 
+    /// [`Sessions::encoded`] for the child of a split at `index`.
+    pub(crate) fn encoded_for_child(&self, slot: u32, index: LogIndex) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.table(slot).inspect(|table| table.for_child(index.next()).encode(&mut bytes));
+        bytes
+    }
+
     /// [`Sessions::encoded`], followed by the outcomes of the entries after `index`. Only feature level 6 reads this.
     pub(crate) fn encoded_with_outcomes(&self, slot: u32, index: LogIndex) -> Vec<u8> {
         let mut bytes = with_outcomes(&self.encoded(slot));

@@ -77,7 +77,8 @@ pub(crate) fn apply_split<M: StateMachine>(
     if *reserved_at <= RESTORED_SPLIT {
         return Ok(None);
     }
-    let sessions = if mutant::SPLIT_DROPS_SESSIONS.on() { Vec::new() } else { sessions.encoded(slot) };
+    let sessions =
+        if mutant::SPLIT_DROPS_SESSIONS.on() { Vec::new() } else { sessions.encoded_for_child(slot, index) };
     Ok(Some(Seed {
         index,
         membership: membership.clone(),

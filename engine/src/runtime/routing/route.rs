@@ -230,6 +230,7 @@ impl Route {
             Error::UnknownSession { .. } | Error::SessionSequence { .. } if self.is_in_doubt => {
                 CallOutcome::Unknown
             }
+            _ if self.is_in_doubt && matches!(self.action, Action::Operate { .. }) => CallOutcome::Unknown,
             _ => error.outcome(),
         };
         CallError { group: self.group, error, outcome }

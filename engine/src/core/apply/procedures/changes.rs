@@ -232,11 +232,15 @@ impl<'a, M: StateMachine> Source<'a, M> {
     ) -> Result<Option<Change>, ChangesError> {
         let Source { machine, outcomes, raft, slot, is_exact } = *self;
         let (payload, time) = match split_time(payload) {
-            (command, Some(time)) if machine.time_at(command) == Some(command.len()) => (command, Some(time)),
+            (command, Some(time)) if machine.time_at(command) == Some(command.len()) => {
+                if is_time_entry(payload) {
+                    return Ok(None);
+                }
+                (command, Some(time))
+            }
             _ => (payload, None),
         };
         let (has_executed, reply) = match outcomes.get(slot, index.0) {
-            _ if time.is_some() && is_time_entry(payload) => return Ok(None),
             Outcome::Skipped => return Ok(None),
             Outcome::Executed(reply) => (true, reply.filter(|_| machine.feeds_replies())),
             Outcome::Unknown => (call.is_none() && !machine.has_split(), None),

@@ -13,7 +13,7 @@
 //!
 //! The clock is an input: `Core::set_clock`. `clock_steps.rs` handles one that jumps.
 
-use logdrive_api::write_time;
+use logdrive_api::{write_own_time, write_time};
 use logdrive_shard::{Group, LogIndex, Moment, NodeId};
 use logdrive_wal::Disk;
 
@@ -112,7 +112,7 @@ pub(super) fn append_stamped<D: Disk, M: StateMachine>(
     time: u64,
 ) -> Result<(LogIndex, u64), Error> {
     let place = machine.time_at(&entry).expect("a time entry has a field for the time");
-    write_time(&mut entry, place, time);
+    write_own_time(&mut entry, place, time);
     let (index, term) =
         append_if(host, machine, Slot(slot), (EntryKind::Payload, &entry), |host, slot, bytes| {
             admit_for_reads(&host.parts, &host.rafts, slot, bytes)

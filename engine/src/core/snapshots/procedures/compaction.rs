@@ -73,16 +73,18 @@ pub(super) fn kept_for_feeds<D: Disk>(host: &Host<D>, sessions: &Sessions, slot:
     held_for_consumers(host, sessions, slot).min(LogIndex(trailing))
 }
 
-/// The index after which a group's consumers hold its log. One that is beyond its bound holds nothing, and neither does any when the
+/// The index after which a group's consumers hold its log. One that is beyond its bound or has lost entries holds nothing, and neither does any when the
 /// log is nearly full.
 fn held_for_consumers<D: Disk>(host: &Host<D>, sessions: &Sessions, slot: u32) -> LogIndex {
     let (log, first) = (&host.parts.log, host.rafts[slot as usize].first_index());
     let holds = |consumer: &Consumer| {
-        // A position before the log may be that in a parent.
-        let after = LogIndex(consumer.position.max(first).0 - 1);
+        let position = consumer.position.max(LogIndex(1));
+        let (after, stream) = (LogIndex(position.0 - 1), host.parts.groups[slot].stream);
+        // The first is an estimate from the mean size, and the second includes the entries of other groups.
+        let bytes =
+            bytes_after(&host.parts.groups, log, slot, after).min(log.wal().bytes_since(stream, position.0));
         let bytes_max = consumer.bytes_max.min(log.wal().entry_bytes_max() / HELD_DIVISOR);
-        (log.has_ample_room() && bytes_after(&host.parts.groups, log, slot, after) <= bytes_max)
-            .then_some(after)
+        (position >= first && log.has_ample_room() && bytes <= bytes_max).then_some(after)
     };
     sessions.consumers(slot).iter().filter_map(holds).min().unwrap_or(LogIndex(u64::MAX))
 }

@@ -312,7 +312,7 @@ impl GroupJob {
                 (child.replica, child.run) = (None, run);
                 let mut forked = Replica::create(store, child.id)?;
                 machine.fork(&replica.handle, &mut forked.handle, argument)?;
-                forked.seal(store, base, replica.sessions.live.encoded(0))?;
+                forked.seal(store, base, replica.sessions.live.encoded_for_child(0, base.index))?;
                 child.replica = Some(forked);
             }
             Task::Freeze(frozen) => {
