@@ -8,6 +8,8 @@ use logdrive::api::{
     ApplyEntry, BadSnapshot, DiskMachine, DiskResult, GroupState, PerGroup, RecordWrite, Replies,
     SnapshotStream, Stamp,
 };
+use logdrive::kv::slots::{SLOTS, Split};
+use logdrive::kv::{AnyCommand, AnyQuery, Command, KvMachine, Query};
 use logdrive_sim::{Random, Simulation};
 use serde::{Deserialize, Serialize};
 
@@ -128,6 +130,27 @@ fn a_read_that_ignores_a_split_is_caught() {
 #[test]
 fn a_failed_split_is_caught() {
     caught(&counters::<FAILS>(), "a split gives two states");
+}
+
+/// It has `split_in_memory` and `has_split`.
+#[test]
+fn the_key_value_machine_splits() {
+    let simulation = Simulation::new(KvMachine::new, |random| {
+        let mut command = Vec::new();
+        AnyCommand::Basic(Command::Increment { key: &key(random), by: 1 }).encode(&mut command);
+        command
+    });
+    let simulation = simulation.groups(1).queries(|random| {
+        let mut query = Vec::new();
+        AnyQuery::Basic(Query::Get { key: &key(random) }).encode(&mut query);
+        query
+    });
+    let simulation = simulation.splits(|random| {
+        let parts = 1 << random.below(2);
+        let (width, part) = (SLOTS / parts, random.below(parts.into()) as u16);
+        Split::new(part * width..(part + 1) * width, part * width + width / 2).unwrap().encode()
+    });
+    assert!(simulation.run_seeds(0..4).unwrap().reached.contains_key("groups split"));
 }
 
 type Stored = Counters<CORRECT>;

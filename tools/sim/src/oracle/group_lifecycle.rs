@@ -55,8 +55,12 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
             .cut
             .and_then(|cut| core.slot_of(cut.child))
             .filter(|_| world.cluster.store_factory().is_some());
+        // A damaged log may have lost the origin of that copy.
+        let may_have_lost_copy =
+            world.cluster.store_factory().is_some() && world.disk_lied(world.node_of(at));
         ensure(
             snapshot < cut
+                || may_have_lost_copy
                 || is_stored_learner
                 || copy.is_some_and(|copy| core.snapshot_status(copy).index >= cut),
             "a parent keeps the log that its child needs",

@@ -363,7 +363,7 @@ impl Requests<'_> {
     ) -> u64 {
         let number = self.history.client_history().ops.len() as u64;
         if let Some(user) = &mut self.clients.user {
-            user.draw(kind, client);
+            user.draw(kind, client as usize >= self.clients.all.len());
         }
         let random = &mut self.clients.random;
         let has_keys = (self.setup.plan.machine == MachineKind::Kv || self.setup.shape.is_dynamic)

@@ -4,7 +4,6 @@ use std::rc::Rc;
 
 use logdrive_shard::Random;
 
-use super::mesh::ANONYMOUS_CLIENT;
 use super::ops::ClientOpKind;
 use super::programs::state::UserPrograms;
 use crate::machine::effects::StepLog;
@@ -47,8 +46,8 @@ impl UserRun {
 
     /// Draws the command or query of the next operation. After a split, only a client that follows `Moved` can find their group, so
     /// the simulator's own operations get none.
-    pub(crate) fn draw(&mut self, kind: ClientOpKind, client: u32) {
-        if client == ANONYMOUS_CLIENT && self.generators.splits.is_some() {
+    pub(crate) fn draw(&mut self, kind: ClientOpKind, is_anonymous: bool) {
+        if is_anonymous && self.generators.splits.is_some() {
             return self.requests.push(kind.is_write().then(|| PROBE.to_vec()));
         }
         let generator = match kind {

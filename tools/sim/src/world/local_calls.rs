@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use logdrive::api::GroupEvent;
+use logdrive::api::{ChangesError, GroupEvent};
 use logdrive::core::FeedRequest;
 use logdrive_shard::{GroupId, LogIndex, Moment};
 
@@ -38,7 +38,7 @@ fn take_lease(world: &mut World, node: usize, group: GroupId) {
     let Some((at, slot)) = world.cluster.live_home(node, group).filter(|home| runs(world, home.0)) else {
         return;
     };
-    let (shown, boot) = (Moment(world.node_time(node)), world.boot(node));
+    let shown = Moment(world.node_time(node));
     let state = &mut world.cluster.cores[at.0];
     let Some(live) = &mut state.live else { return };
     state.read_clock = shown;
@@ -49,22 +49,20 @@ fn take_lease(world: &mut World, node: usize, group: GroupId) {
     let nodes = &world.cluster.nodes;
     let leases = &mut world.programs.local.leases;
     leases.retain(|held| held.runs(world.timeline.now(), &nodes[held.node]));
-    leases.push(HeldLease { group, node, boot, term: lease.term, index: lease.index, end: lease.end });
+    leases.push(HeldLease { group, node, term: lease.term, index: lease.index, end: lease.end });
 }
 
 /// Asks for a batch from any position, mostly a recent one.
 fn read_feed(world: &mut World, node: usize, group: GroupId) {
     if world.programs.local.feeds.len() >= OPEN_FEEDS_MAX {
-        let OpenFeed { at, boot, group, id } = world.programs.local.feeds.remove(0);
-        let is_same_boot = boot == world.boot(world.node_of(at));
-        if let Some(live) = world.cluster.cores[at.0].live.as_mut().filter(|_| is_same_boot) {
+        let OpenFeed { at, group, id } = world.programs.local.feeds.remove(0);
+        if let Some(live) = &mut world.cluster.cores[at.0].live {
             live.core.withdraw_changes(group, id);
         }
     }
     let Some((at, slot)) = world.cluster.live_home(node, group).filter(|home| runs(world, home.0)) else {
         return;
     };
-    let boot = world.boot(node);
     let Some(live) = &mut world.cluster.cores[at.0].live else { return };
     let (random, end) = (&mut world.programs.random, live.core.applied(slot).0 + 2);
     let reach = if chance(random, 4) { end } else { end.min(2 << random.below(6)) };
@@ -72,7 +70,7 @@ fn read_feed(world: &mut World, node: usize, group: GroupId) {
     let batches = Arc::clone(&world.programs.local.batches);
     let reply = Box::new(move |result| lock(&batches).push(FeedBatch { at, group, from, result }));
     let id = live.core.request_changes(FeedRequest { group, from, reply });
-    world.programs.local.feeds.push(OpenFeed { at, boot, group, id });
+    world.programs.local.feeds.push(OpenFeed { at, group, id });
     world.cluster.wake(world.timeline.now(), at);
 }
 
@@ -82,12 +80,21 @@ pub(super) fn show_batches(world: &mut World) -> CheckResult {
     for batch in batches {
         match &batch.result {
             Ok((changes, _)) => world.reached.tally_by("feeds: changes", changes.len() as u64),
+            Err(ChangesError::Compacted { .. }) if is_in_log(world, &batch) => {
+                world.reached.tally("feeds: outcomes unknown")
+            }
             Err(_) => world.reached.tally("feeds: errors"),
         }
         let verdict = world.notify(|observer, world| observer.fed(world, &batch));
         verdict.map_err(|broken| broken.in_group(batch.group).on_node(world.node_id(batch.at)))?;
     }
     Ok(())
+}
+
+fn is_in_log(world: &World, batch: &FeedBatch) -> bool {
+    let before = LogIndex(batch.from.0 - 1);
+    let replica = world.replica(world.node_of(batch.at), batch.group);
+    before.0 > 0 && replica.is_some_and(|(core, slot)| core.term_at(slot, before).is_some())
 }
 
 /// Shows a turn's events to the programs and the checks.

@@ -34,7 +34,7 @@ pub(crate) fn stop_node(world: &mut World, node: usize, how: Stop) -> CheckResul
     world.network.node_is_gone(&mut world.timeline, &world.cluster, node, how == Stop::PowerLoss);
     world.mesh.end_boot(&world.cluster, &mut world.reached, node);
     world.clients.abandon_requests_to(&mut world.timeline, &world.cluster, &world.history, node);
-    world.programs.abandon_requests_to(&mut world.timeline, world.cluster.nodes[node].id);
+    world.programs.on_node_stopped(&mut world.timeline, &world.cluster, node);
     clear_read_corruption(&mut world.cluster, node);
     world.notify(|observer, world| observer.stopped(world, node))
 }

@@ -12,9 +12,8 @@ use crate::cluster::node::{CoreAt, SimNode};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HeldLease {
     pub(crate) group: GroupId,
-    /// The holder, from 0, and its boot.
+    /// The holder, from 0.
     pub(crate) node: usize,
-    pub(crate) boot: u64,
     pub(crate) term: Term,
     pub(crate) index: LogIndex,
     /// On the holder's clock.
@@ -24,7 +23,7 @@ pub(crate) struct HeldLease {
 impl HeldLease {
     /// Whether its holder still relies on it.
     pub(crate) fn runs(&self, now: Nanos, holder: &SimNode) -> bool {
-        holder.is_up && holder.boot == self.boot && Moment(holder.clock.shows(now)) < self.end
+        Moment(holder.clock.shows(now)) < self.end
     }
 }
 
@@ -41,14 +40,13 @@ pub struct FeedBatch {
 /// A feed's request that may still wait for its entry.
 pub(crate) struct OpenFeed {
     pub(crate) at: CoreAt,
-    pub(crate) boot: u64,
     pub(crate) group: GroupId,
     pub(crate) id: u64,
 }
 
 #[derive(Default)]
 pub(crate) struct LocalCalls {
-    /// Those that may still run.
+    /// Those that may still run. They end with the process of their holder.
     pub(crate) leases: Vec<HeldLease>,
     /// Oldest first.
     pub(crate) feeds: Vec<OpenFeed>,

@@ -16,6 +16,7 @@ use super::client::{CallResult, Mailbox, Promise};
 use super::local::LocalCalls;
 use super::task::{Logic, Task};
 use crate::clock::{MICROSECOND, MILLISECOND, Nanos};
+use crate::cluster::state::Cluster;
 use crate::cluster::timeline::{Timeline, WorldEvent};
 use crate::plan::inputs::{Plan, START};
 use crate::random::{RandomPurpose, chance, stream};
@@ -279,8 +280,11 @@ impl Programs {
         }
     }
 
-    /// Fails the attempts at a node that has stopped, as a broken connection does.
-    pub(crate) fn abandon_requests_to(&mut self, timeline: &mut Timeline, node: NodeId) {
+    /// Ends the leases and feeds of a node that has stopped, and fails its attempts as a broken connection does.
+    pub(crate) fn on_node_stopped(&mut self, timeline: &mut Timeline, cluster: &Cluster, node: usize) {
+        self.local.leases.retain(|lease| lease.node != node);
+        self.local.feeds.retain(|feed| cluster.node_of(feed.at) != node);
+        let node = cluster.nodes[node].id;
         let lost: Vec<u64> = self.unanswered.iter().filter(|it| *it.1 == node).map(|it| *it.0).collect();
         lost.into_iter().for_each(|attempt| self.on_result(timeline, attempt, Err(Error::Indeterminate)));
     }
