@@ -351,11 +351,11 @@ impl<M: StateMachine> Replay<M> {
     /// position, any of its states may explain the read.
     fn check_reads(&self, world: &World, machine: &mut M, group: GroupId) -> CheckResult {
         let requests = world.clients.user().into_iter().flat_map(|user| &user.requests);
-        let mut reads: BTreeMap<usize, Vec<(&[u8], &[u8])>> = BTreeMap::new();
+        let mut reads: BTreeMap<usize, Vec<_>> = BTreeMap::new();
         for (op, request) in world.client_history().ops.iter().zip(requests) {
             let is_served = op.group == group && !op.kind.is_write() && matches!(op.answer, Some(Ok(_)));
             if let (true, Some(commands), Some(request)) = (is_served, counter_of(&op.reply), request) {
-                reads.entry(commands as usize).or_default().push((request, &op.reply[8..]));
+                reads.entry(commands as usize).or_default().push((&request[..], &op.reply[8..]));
             }
         }
         let log = &self.logs[&group];
