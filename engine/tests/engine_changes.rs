@@ -159,10 +159,10 @@ fn every_replica_feeds_the_same_writes_and_replies_after_a_split_and_a_restart()
 fn a_mark_follows_each_run_of_changes() {
     let cluster = Cluster::start(1, 1, 1);
     let (group, mut index) = (cluster.group(1, 1), LogIndex(0));
-    let mut feed = group.changes(LogIndex(0)).with_marks();
+    let [mut feed, mut ahead] = [0, 1000].map(|from| group.changes(LogIndex(from)).with_marks());
     for _ in 0..3 {
         assert!(matches!(next(&mut feed), Ok(Change::CaughtUp { index: mark, .. }) if mark >= index));
-        assert_eq!(block_on(poll_once(feed.recv())), None);
+        assert_eq!([&mut feed, &mut ahead].map(|feed| block_on(poll_once(feed.recv()))), [None, None]);
         index = write(&group.client(), set("key", "value")).0;
         assert_eq!(writes(&mut feed, 1)[0].0, index);
     }

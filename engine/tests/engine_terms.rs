@@ -101,8 +101,11 @@ fn a_node_without_a_replica_changes_members_and_reads_with_a_bound() {
     let read = || block_on(client.read_by(ReadPolicy::Bounded { max_age }, vec![1], later())).unwrap();
     assert!(read().reply.ends_with(b"]]") || written.is_err());
 
-    let change = MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))]);
-    let index = block_on(client.change_membership_by(change, later())).unwrap();
+    let add = |node| {
+        block_on(client.change_membership_by(MembershipChange::of(&[MemberStep::AddLearner(node)]), later()))
+    };
+    assert_eq!(add(NodeId(9)).unwrap_err().error, Error::NoSuchNode { node: NodeId(9) });
+    let index = add(NodeId(4)).unwrap();
     let learner = eventually("the learner has a replica", || cluster.engine(4).group(client.id()).ok());
     let reply =
         eventually("it serves", || block_on(learner.read(ReadPolicy::Bounded { max_age }, vec![1])).ok());

@@ -154,6 +154,7 @@ impl Drop for Checkpoint {
     }
 }
 
-fn at(path: &Path) -> impl Fn(io::Error) -> String {
-    move |error| format!("checkpoint {}: {error}", path.display())
+/// Keeps the error's kind, by which the engine recognises a full disk.
+fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("checkpoint {}: {error}", path.display()))
 }

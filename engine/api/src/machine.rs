@@ -295,7 +295,8 @@ pub trait StateMachine: 'static {
         false
     }
 
-    /// Whether change feeds deliver each write with its reply. The engine then keeps the replies as long as their entries.
+    /// Whether change feeds deliver each write with its reply. The engine then keeps a group's latest 8 MiB of replies, in memory and in
+    /// each snapshot. No feed can lag by more, so this is for small replies.
     fn feeds_replies(&self) -> bool {
         false
     }

@@ -34,7 +34,7 @@ pub trait GroupState: Default + 'static {
     /// See [`StateMachine::feeds_replies`].
     const FEEDS_REPLIES: bool = false;
 
-    /// Applies an entry and appends the reply. The result must depend only on the entries.
+    /// Applies an entry and appends the reply; the buffer may hold earlier ones. The result must depend only on the entries.
     fn apply(&mut self, entry: &ApplyEntry<'_>, reply: &mut Vec<u8>);
     /// Answers a read; appends the reply.
     fn query(&self, request: &[u8], reply: &mut Vec<u8>);

@@ -64,7 +64,8 @@ impl Change {
 pub enum ChangesError {
     /// The entry is not in this replica's log, or what became of it is no longer known. After a recovery or a restore, this also answers a position of another history.
     #[error(
-        "entry {wanted} is not in this replica's log, which begins at {first}: read the state, and resume after that read's index"
+        "this replica has no change {wanted}, because it keeps entries or their replies only from {first} on: read the state, and resume \
+         after that read's index"
     )]
     Compacted {
         /// The next index of the feed.

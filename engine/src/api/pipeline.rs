@@ -104,6 +104,8 @@ impl<C: Caller> Pipeline<C> {
     }
 
     /// Takes the next command, and sends it at once if it can. Results come in order.
+    ///
+    /// With 65,536 commands unanswered, it fails with `Busy`, which ends the pipeline like any failure.
     pub fn propose(&self, payload: Vec<u8>) -> Pipelined<C> {
         let sequence = lock(&self.shared.commands).push(payload);
         self.shared.drive();

@@ -59,7 +59,7 @@ impl Request {
     }
 
     /// Has every replica keep its log from `position` on for the feed consumer `name`, while that takes at most `bytes_max`. Repeat it
-    /// as the consumer advances. A child of a split begins with its parent's consumers.
+    /// as the consumer advances. A child of a split begins with its parent's consumers. A `bytes_max` of 0 ends the hold.
     pub fn hold_changes(name: &str, position: LogIndex, bytes_max: u64) -> Request {
         Request::in_session(Special::Hold { position, bytes_max }.into(), name.into())
     }

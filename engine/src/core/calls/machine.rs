@@ -64,7 +64,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.states.feeds.unpark(group, id).is_some()
     }
 
-    /// Whether `position` is past all that this replica has applied, and past every write that was acknowledged before `since`. It may
+    /// Whether `position` follows all that this replica has applied, and is past every write that was acknowledged before `since`. It may
     /// have to ask the leader, so a turn must follow.
     pub(crate) fn is_caught_up(
         &mut self,
@@ -75,7 +75,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     ) -> bool {
         self.host.parts.advance_clock(now);
         let Some(slot) = self.host.parts.groups.slot_of(group) else { return false };
-        position > self.host.parts.groups[slot].applied && is_fresh_since(&mut self.host, slot, since)
+        position == self.host.parts.groups[slot].applied.next() && is_fresh_since(&mut self.host, slot, since)
     }
 
     /// The consumers that hold a group's log, as far as this replica has applied.

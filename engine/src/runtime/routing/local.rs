@@ -3,13 +3,13 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use logdrive_shard::{GroupId, LogIndex};
+use logdrive_shard::{GroupId, LogIndex, MemberStep};
 
 use super::pending::{Outcome, Pending};
 use crate::api::{Action, Completions};
 use crate::mesh::Kind;
 use crate::runtime::shared::node::Node;
-use crate::runtime::shared::requests::{change_members, maintain, operate, transfer};
+use crate::runtime::shared::requests::{change_members, check_known, maintain, operate, transfer};
 use crate::runtime::task::core_task::CoreTask;
 use crate::runtime::task::port::Port;
 
@@ -34,6 +34,11 @@ impl Local {
         }
         let reply = match action {
             Action::Change { change } => {
+                let added = change.steps.iter().filter_map(|step| match step {
+                    MemberStep::AddLearner(node) | MemberStep::AddVoter(node) => Some(node),
+                    _ => None,
+                });
+                check_known(&self.node, added)?;
                 return Ok((change_members(&self.node, group, change).await?, Vec::new()));
             }
             Action::Operate { operation } => {

@@ -177,6 +177,13 @@ impl Route {
                 self.meet(node, node);
                 (self.reason, self.round.pause) = (error, Some(retry_after));
             }
+            // The leader's state machine is behind. A local read has chosen how long to wait.
+            Error::CommitLagging { .. }
+                if !matches!(self.action, Action::Read { policy: ReadPolicy::Local { .. } }) =>
+            {
+                self.meet(node, node);
+                (self.reason, self.round.pause) = (error, Some(PAUSE_MAX));
+            }
             Error::NoSuchGroup => {
                 self.members.retain(|member| *member != node);
                 self.round.denied += 1;

@@ -109,3 +109,18 @@ fn older_build_fails_call_only_if_it_leads() {
     let answers = |node, _| if node == 4 { Err(older) } else { not_leader(4) };
     assert_eq!(run(READ, 9, answers), (Err(older), vec![2, 4]));
 }
+
+#[test]
+fn read_waits_for_a_leader_that_is_slow_to_apply() {
+    let lagging = Error::CommitLagging { have: LogIndex(1), want: LogIndex(2) };
+    assert_eq!(run(READ, 9, first_then(lagging, Ok(()))), (Ok(()), vec![2, 2]));
+}
+
+#[test]
+fn refusal_of_an_operation_leaves_an_earlier_attempt_in_doubt() {
+    let mut route =
+        Route::new(GroupId(10), Action::Operate { operation: GroupOperation::Remove }, Vec::new());
+    assert_eq!(route.failure(Error::NoSuchGroup).outcome, CallOutcome::NeverRan);
+    route.on_failure(NodeId(2), Error::Indeterminate).unwrap();
+    assert_eq!(route.failure(Error::NoSuchGroup).outcome, CallOutcome::Unknown);
+}

@@ -10,13 +10,19 @@ use crate::api::{Error, GroupOperation};
 use crate::core::maintenance_core;
 use crate::runtime::executor::reply::{ReplyReceiver, reply};
 
+/// Refuses members that are no nodes of the cluster.
+pub(crate) fn check_known<'a>(
+    node: &Node,
+    mut members: impl Iterator<Item = &'a NodeId>,
+) -> Result<(), Error> {
+    let known = node.known_nodes.ids();
+    members.find(|member| !known.contains(member)).map_or(Ok(()), |&node| Err(Error::NoSuchNode { node }))
+}
+
 /// Creates, removes, moves or splits a group.
 pub(crate) async fn operate(node: Arc<Node>, group: GroupId, operation: GroupOperation) -> Result<(), Error> {
     if let GroupOperation::Create { voters } | GroupOperation::Move { voters } = &operation {
-        let known = node.known_nodes.ids();
-        if let Some(&node) = voters.iter().find(|voter| !known.contains(voter)) {
-            return Err(Error::NoSuchNode { node });
-        }
+        check_known(&node, voters.iter())?;
     }
     if operation == GroupOperation::Remove {
         node.registry.set_removed_nodes(node.known_nodes.removed());

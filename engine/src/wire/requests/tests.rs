@@ -3,7 +3,7 @@ use proptest::prelude::*;
 
 use super::codec::KIND_REQUESTS;
 use super::*;
-use crate::api::{Error, SessionCall};
+use crate::api::{Action, Error, SessionCall};
 use crate::wire::handshake::{HANDSHAKE_HEADER_LEN, HandshakeError, seal_message, start_message};
 
 fn encoded(message: &Message, data: &[u8]) -> Vec<u8> {
@@ -54,7 +54,7 @@ fn error_without_code_still_reports_whether_appended() {
 proptest! {
     #[test]
     fn decoded_body_reencodes_identically(
-        (kind, skipped, code) in prop_oneof![(Just(1u8), Just(24), 0..10u8), (Just(3), Just(8), 0..42u8)],
+        (kind, skipped, code) in prop_oneof![(Just(1u8), Just(24), 0..13u8), (Just(3), Just(8), 0..52u8)],
         rest in prop::collection::vec(prop_oneof![Just(0u16), 1..5u16, any::<u16>()], 0..24),
     ) {
         let mut bytes = Vec::new();
