@@ -44,7 +44,9 @@ pub(in crate::core) fn take_lease<D: Disk>(host: &mut Host<D>, slot: u32) -> Res
     if raft.transferring().is_some() {
         return Err(busy(Busy::Transferring));
     }
-    let (index, is_ready) = (hot.applied, is_ready(raft, hot.applied));
+    // A split can finish before a slow machine has applied its cut. Until then, the state has keys that the child may change.
+    let (index, is_ready) =
+        (hot.applied, is_ready(raft, hot.applied) && hot.applied >= raft.membership_index());
     begin_using_leases(host);
     // This step has no output.
     match is_ready.then(|| host.step(slot, |group, env| group.pledge_lease(env))) {
