@@ -100,6 +100,9 @@ pub(super) fn cut_log<D: Disk, M: StateMachine>(
 ) {
     let at = slot as usize;
     let (raft, held) = (&host.rafts[at], held_for_consumers(host, sessions, slot));
+    // A repair that no peer can serve ends only when the damaged entries are discarded.
+    let damaged = unreadable(&host.parts.groups, &host.parts.log, Slot(slot)).filter(|_| trailing == 0);
+    let held = damaged.map_or(held, |(_, last)| held.max(last));
     let first = raft.first_index();
     let Some(index) = raft.compactable(upto, trailing).and_then(|index| raft.compactable(index.min(held), 0))
     else {
