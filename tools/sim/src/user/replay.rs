@@ -263,6 +263,9 @@ impl<M: StateMachine> Replay<M> {
     fn split(&mut self, group: GroupId, split: Split) -> CheckResult {
         let slot = self.logs[&group].slot;
         let frozen = self.maybe_freeze(slot);
+        let commands = self.logs[&group].commands.clone();
+        let recent = commands.iter().rev().take(OFFERED_COMMANDS).map(|known| &known.0);
+        let owned: Vec<_> = recent.filter(|command| self.moved(slot, &command.payload).is_none()).collect();
         let digests = split.apply(&mut self.reference, slot, false)?;
         let repeat = |machine: &mut M, in_memory, assertion| {
             let again = split.apply(machine, slot, in_memory)?;
@@ -277,8 +280,7 @@ impl<M: StateMachine> Replay<M> {
         }
         repeat(&mut self.restored, true, "a split has one result, also after a snapshot and in memory")?;
         [slot, split.child_slot].into_iter().try_for_each(|slot| self.check_invariants(slot, &split))?;
-        let commands = self.logs[&group].commands.clone();
-        for (command, _) in commands.iter().rev().take(OFFERED_COMMANDS).map(|known| &**known) {
+        for command in owned {
             let [parent, child] = [slot, split.child_slot].map(|slot| self.moved(slot, &command.payload));
             ensure(parent != Some(split.child) || child.is_none(), MOVED, || {
                 format!("after {split}, neither half takes {}", show(&command.payload))
