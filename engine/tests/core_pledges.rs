@@ -1,8 +1,8 @@
 //! Leases that a program holds, and the leader that it prefers, through whole cores.
 
-use logdrive::api::{Error, GroupOperation};
+use logdrive::api::{DiskSettings, Error, GroupOperation};
 use logdrive::core::{Event, PledgedLease};
-use logdrive_shard::{Moment, NodeId};
+use logdrive_shard::{Intent, Moment, NodeId};
 use logdrive_testkit::simulated::groups::{by_id, dynamic, move_to, split};
 use logdrive_testkit::simulated::{Cluster, Setup, ms};
 
@@ -72,6 +72,25 @@ fn a_split_waits_for_the_lease() {
         |cluster| _ = cluster.begin(1, 10, split(11, 5)),
         |cluster| !cluster.hosts(11).is_empty(),
     );
+}
+
+#[test]
+fn no_lease_covers_keys_that_a_slow_machine_has_yet_to_give_away() {
+    let on_disk = Some(DiskSettings::default());
+    let mut cluster = Cluster::with_group(Setup { level: logdrive::node::LEVEL_MAX, on_disk, ..dynamic(3) });
+    cluster.begin(1, 10, split(11, 5));
+    let is_reserved = |intent| matches!(intent, Some(Intent::Split { reserved_at, .. }) if reserved_at.0 > 0);
+    cluster.run_until(ms(5_000), |cluster| is_reserved(cluster.intent(1, 10)));
+    cluster.workers(1).stalled.insert(10);
+    cluster.run_until(ms(5_000), |cluster| cluster.intent(1, 10).is_none());
+    for is_stalled in [true, false] {
+        let has_lease = (0..10).any(|_| {
+            cluster.run_for(ms(20));
+            try_lease(&mut cluster, 1).is_ok()
+        });
+        assert_eq!(has_lease, !is_stalled);
+        cluster.workers(1).stalled.clear();
+    }
 }
 
 #[test]

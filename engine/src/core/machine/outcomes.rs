@@ -126,7 +126,9 @@ impl GroupOutcomes {
 #[derive(Debug, Default)]
 pub(crate) struct Outcomes {
     /// By slot.
-    groups: Vec<GroupOutcomes>,
+    known_after: Vec<u64>,
+    /// The slots that have items.
+    groups: BTreeMap<u32, GroupOutcomes>,
     bytes: u64,
 }
 
@@ -154,18 +156,18 @@ impl Outcomes {
     }
 
     pub(crate) fn get(&self, slot: u32, index: u64) -> Outcome<'_> {
-        let Some(group) = self.groups.get(slot as usize) else { return Outcome::Executed(None) };
-        match group.items.range(..=index).next_back().filter(|(first, item)| item.last(**first) >= index) {
+        let item = self.groups.get(&slot).and_then(|group| group.items.range(..=index).next_back());
+        match item.filter(|(first, item)| item.last(**first) >= index) {
             Some((_, Item::Skipped(_))) => Outcome::Skipped,
             Some((_, Item::Reply(reply))) => Outcome::Executed(Some(reply)),
-            None if index > group.known_after => Outcome::Executed(None),
+            None if index > self.known_after(slot) => Outcome::Executed(None),
             None => Outcome::Unknown,
         }
     }
 
     /// All outcomes after this index are known.
     pub(crate) fn known_after(&self, slot: u32) -> u64 {
-        self.groups.get(slot as usize).map_or(0, |group| group.known_after)
+        self.known_after.get(slot as usize).copied().unwrap_or(0)
     }
 
     /// The entries up to `index` were compacted.
@@ -185,15 +187,19 @@ impl Outcomes {
 
     /// See [`GroupOutcomes::encode`].
     pub(crate) fn encode(&self, slot: u32, index: u64, out: &mut Vec<u8>) {
-        self.groups.get(slot as usize).unwrap_or(&GroupOutcomes::default()).encode(index, out);
+        self.groups.get(&slot).unwrap_or(&GroupOutcomes::after(self.known_after(slot))).encode(index, out);
     }
 
     fn change(&mut self, slot: u32, change: impl FnOnce(&mut GroupOutcomes)) {
-        self.groups.resize_with(self.groups.len().max(slot as usize + 1), GroupOutcomes::default);
-        let group = &mut self.groups[slot as usize];
+        self.known_after.resize(self.known_after.len().max(slot as usize + 1), 0);
+        let known_after = &mut self.known_after[slot as usize];
+        let group = self.groups.entry(slot).or_insert_with(|| GroupOutcomes::after(*known_after));
         self.bytes -= group.bytes;
         change(group);
-        self.bytes += group.bytes;
+        (self.bytes, *known_after) = (self.bytes + group.bytes, group.known_after);
+        if group.is_empty() {
+            self.groups.remove(&slot);
+        }
     }
 }
 
