@@ -40,6 +40,19 @@ fn settle(cluster: &Cluster) {
     done(cluster, "group digest all");
 }
 
+/// Waits until nodes have deleted their replicas of groups that have moved away. Until then, a recovery could continue from those.
+fn await_deletion(cluster: &Cluster, nodes: &[usize], groups: &[u64]) {
+    for &at in nodes {
+        wait_for("old replicas to be deleted", || {
+            let log = cluster.nodes[at].stderr();
+            let deletions = || log.lines().filter(|line| line.contains("discarding its log and state"));
+            let is_deleted =
+                |group| deletions().any(|line| line.split(' ').any(|word| word == format!("group={group}")));
+            groups.iter().all(is_deleted).then_some(())
+        });
+    }
+}
+
 fn destroy(cluster: &mut Cluster, nodes: &[usize]) {
     for &at in nodes {
         cluster.nodes[at].kill();
@@ -148,6 +161,8 @@ fn three_of_five_are_lost(more: &'static str) {
         done(&cluster, &format!("group move {line}"));
     }
     settle(&cluster);
+    await_deletion(&cluster, &[0, 1], &[4, 5, logdrive_catalog::CATALOG_GROUPS.start]);
+    await_deletion(&cluster, &[0], &[3]);
     destroy(&mut cluster, &[2, 3, 4]);
     // An election that a stall has delayed would look like a lost majority.
     (0..2).for_each(|n| cluster.client().set(key_in(n, PARTS), "a").unwrap());
@@ -212,6 +227,7 @@ fn copies_of_different_ages(more: &'static str) {
     done(&cluster, "group move 1 --to 1");
     write(&cluster, "b");
     settle(&cluster);
+    await_deletion(&cluster, &[1, 2], &[1]);
     take_copy(&mut cluster, 1);
     take_copy(&mut cluster, 2);
     write(&cluster, "c");

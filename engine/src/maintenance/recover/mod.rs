@@ -79,6 +79,14 @@ pub fn recover(
     for round in 0.. {
         let census = run.await_commits()?;
         let decision = decide(&census, &run.healthy, &run.nodes, options)?;
+        // A replica that was removed from its group just before the loss may have deleted itself since.
+        let was_kept = |group: &&GroupId| {
+            plan.groups.iter().any(|planned| planned.group == **group && planned.from_parent.is_none())
+                && !plan.without_survivor.contains(group)
+        };
+        if let Some(&group) = decision.plan.without_survivor.iter().find(was_kept) {
+            return Err(RecoverError::PlanOutdated { group });
+        }
         done.add_losses(&decision.plan);
         let given_up: Vec<_> = census.given_up().collect();
         let open =
