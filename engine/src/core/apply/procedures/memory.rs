@@ -96,6 +96,7 @@ fn apply_ranges<D: Disk, M: StateMachine>(
     let mut failure = None;
     'batch: for &ApplyRange { slot, first, last, .. } in &ranges {
         let (hot, group) = (&parts.groups[slot], parts.groups.id(slot));
+        let mut is_in_last_term = false;
         for index in first..=last {
             let entry = parts.log.entry(hot, slot, ReadPurpose::Apply, index);
             let (kind, payload) = entry.expect("the chosen entries are in memory");
@@ -127,8 +128,11 @@ fn apply_ranges<D: Disk, M: StateMachine>(
                 }
                 EntryKind::Empty => continue,
             };
-            let term = host.rafts[slot as usize].term_at(LogIndex(index)).unwrap_or_default();
-            scratch.replies.set_term(entries.len(), term);
+            if !is_in_last_term {
+                let raft = &host.rafts[slot as usize];
+                scratch.replies.set_term(entries.len(), raft.term_at(LogIndex(index)).unwrap_or_default());
+                is_in_last_term = index >= raft.last_term_start().0;
+            }
             entries.push(ApplyEntry { slot, group, index: LogIndex(index), payload });
         }
     }
