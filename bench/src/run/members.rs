@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use logdrive_shard::{GroupId, NodeId};
+use logdrive_shard::GroupId;
 
 use super::placement::Placement;
 use super::sample::NodeSample;
@@ -37,15 +37,12 @@ pub(super) fn wait_until_ready(
 ) -> Result<Option<String>> {
     let (start, groups) = (clock::now_nanos(), placement.groups);
     let timeout = ELECTIONS_MAX + ELECTION_PER_GROUP_MAX * u32::try_from(groups).unwrap_or(u32::MAX);
-    let mut is_placed = !placement.is_partial();
+    let (mut is_placed, balanced) = (!placement.is_partial(), placement.leaders());
     loop {
         is_placed = is_placed || members.trim()?.iter().sum::<u64>() == groups;
         let led: Vec<u64> = members.samples()?.iter().map(|node| node.leaders.unwrap_or(0)).collect();
         let all: u64 = led.iter().sum();
-        if is_placed
-            && all == groups
-            && (1..).zip(&led).all(|(id, led)| *led >= placement.leaders_min(NodeId(id)))
-        {
+        if is_placed && led == balanced {
             return Ok(None);
         }
         let text = led.iter().map(|&leaders| count(leaders as f64)).collect::<Vec<_>>().join(" + ");

@@ -30,10 +30,15 @@ impl Placement {
         (u64::from(node.0 - 1 + self.nodes) - first) % u64::from(self.nodes) < self.replicas.into()
     }
 
-    /// The fewest groups that a node leads once leaders are balanced.
-    pub(super) fn leaders_min(self, node: NodeId) -> u64 {
-        let round = if self.is_partial() { self.replicas.into() } else { 1 };
-        if node.0 > self.leading { 0 } else { self.groups / (round * u64::from(self.leading)) * round }
+    /// How many groups each node leads once no leader is left to move. The engine takes a group's voters in turn.
+    pub(super) fn leaders(self) -> Vec<u64> {
+        let mut leaders = vec![0; self.nodes as usize];
+        for group in 1..=self.groups {
+            let voters: Vec<u32> =
+                (1..=self.leading).filter(|&node| self.holds(NodeId(node), GroupId(group))).collect();
+            leaders[voters[(group - 1) as usize % voters.len()] as usize - 1] += 1;
+        }
+        leaders
     }
 }
 
@@ -47,6 +52,14 @@ mod tests {
         let holds = |node, group| placement.holds(NodeId(node), GroupId(group));
         assert!((1..=30).all(|group| (1..=5).filter(|&node| holds(node, group)).count() == 3));
         assert!((1..=5).all(|node| (1..=30).filter(|&group| holds(node, group)).count() == 18));
-        assert_eq!(placement.leaders_min(NodeId(5)), 6);
+        assert_eq!(placement.leaders(), [6; 5]);
+    }
+
+    #[test]
+    fn every_group_has_an_expected_leader() {
+        let leaders = |groups, leading| Placement { groups, nodes: 3, replicas: 3, leading }.leaders();
+        assert_eq!(leaders(1, 3), [1, 0, 0]);
+        assert_eq!(leaders(8, 3), [3, 3, 2]);
+        assert_eq!(leaders(5, 2), [3, 2, 0]);
     }
 }
