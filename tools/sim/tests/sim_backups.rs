@@ -1,6 +1,7 @@
 //! Runs that take backups.
 
 use logdrive_sim::plan::{Plan, Profile};
+use logdrive_sim::report;
 use logdrive_sim::run::run;
 
 use crate::sim_coverage::cover;
@@ -24,4 +25,11 @@ fn backups_are_consistent_under_faults() {
 fn run_with_backups_repeats() {
     let plan = Plan { ticks: 1_000, ..plan(Plan::with_dynamic_groups, 0) };
     assert_eq!(run(&plan).hash, run(&plan).hash);
+}
+
+#[test]
+fn killed_backup_releases_snapshot_of_removed_group() {
+    let plan = Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Membership, 940_515) };
+    let outcome = run(&plan.with_backups());
+    assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
 }

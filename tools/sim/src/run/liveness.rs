@@ -263,6 +263,9 @@ pub(super) fn run_final_checks(world: &mut World) -> CheckResult {
     Ok(())
 }
 
+/// How long a node keeps a removed group's snapshot for a backup whose coordinator was killed, with a second to delete it.
+const BACKUP_LEASE: Nanos = 31 * SECOND;
+
 /// Waits until all nodes have dropped the groups that left them. In some runs, all nodes first lose power.
 pub(super) fn await_cleanup(world: &mut World) -> CheckResult {
     if !world.setup.shape.is_dynamic {
@@ -273,7 +276,8 @@ pub(super) fn await_cleanup(world: &mut World) -> CheckResult {
         heal_the_rest(world)?;
         settle(world, world.setup.longest_heal())?;
     }
-    let end = world.timeline.now() + world.setup.longest_heal();
+    let kept_for = if world.plan().has_backups() { BACKUP_LEASE } else { 0 };
+    let end = (world.timeline.now() + world.setup.longest_heal()).max(world.plan().faults_end() + kept_for);
     while let Some(broken) = find_remains(world.timeline.now(), &world.cluster, &world.damage) {
         if world.timeline.now() >= end {
             return Err(broken);
