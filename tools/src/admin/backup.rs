@@ -35,6 +35,19 @@ pub(crate) struct Args {
 /// Runs the command.
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let dir = args.dir.as_ref().expect("the directory is required without a subcommand");
+    if let Some(data) =
+        dir.ancestors().find(|dir| dir.join("identity").is_file() && dir.join("placement").is_file())
+    {
+        let what = format!(
+            "{} is a node's data directory, and would take the backup with it if it is lost",
+            data.display()
+        );
+        return Err(Failure::with_help(
+            Exit::Refused,
+            what,
+            "choose a directory outside it, on another disk",
+        ));
+    }
     let mut options = BackupOptions::default();
     options.bytes_per_s = args.rate.0;
     options.patience = Duration::from_secs(args.wait);

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use logdrive_testkit::temp_dir;
 use logdrive_testkit_base::wait::retry;
-use logdrive_testkit_processes::{Cluster, Shape, program, text};
+use logdrive_testkit_processes::{Cluster, Shape, logdrive, program, text};
 use redis::Commands;
 
 use super::admin::{DONE, UNWELL};
@@ -72,6 +72,11 @@ fn commands_of_the_page_run() {
     old.client().set::<_, _, ()>("key", "value").unwrap();
     follow(sections[0], &mut old, backups.path());
     follow(sections[1], &mut old, backups.path());
+    let refused = logdrive(&["backup", old.nodes[0].dir.join("backups").to_str().unwrap()]);
+    assert!(
+        refused.status.code() == Some(2) && text(&refused.stderr).contains("data directory"),
+        "{refused:?}"
+    );
 
     done(&old, "group digest all");
     old.nodes.drain(1..).for_each(|mut node| node.kill());
