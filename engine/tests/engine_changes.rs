@@ -206,6 +206,26 @@ fn a_consumer_holds_the_log_up_to_its_bound() {
 }
 
 #[test]
+fn holds_of_many_groups_end_before_they_fill_the_log() {
+    const GROUPS: u64 = 8;
+    let mut cluster = Cluster::new(1, 1, GROUPS);
+    cluster.settings(1).core.wal.budget_bytes = 24 << 20;
+    let cluster = cluster.run();
+    let groups: Vec<Group> = (1..=GROUPS).map(|group| cluster.group(1, group)).collect();
+    for group in &groups {
+        block_on(group.client().hold_changes_by("mirror", LogIndex(1), u64::MAX, later())).unwrap();
+    }
+    // Each group stays within its own bound of 4 MiB, but together they exceed the budget.
+    let payload = set("key", &"v".repeat(100_000));
+    for group in groups.iter().cycle().take(36 * groups.len()) {
+        eventually("the log has room", || block_on(group.propose(payload.clone())).ok());
+    }
+    let is_cut =
+        |group: &Group| matches!(next(&mut group.changes(LogIndex(1))), Err(ChangesError::Compacted { .. }));
+    assert!(groups.iter().any(is_cut));
+}
+
+#[test]
 fn a_child_holds_its_log_for_the_consumers_of_its_parent() {
     let mut cluster = Cluster::new(1, 1, 1);
     cluster.settings(1).core.snapshots.keep_trailing_entries = 0;

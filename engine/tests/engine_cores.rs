@@ -8,6 +8,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_lite::future::block_on;
 use logdrive::api::{Busy, Completions, Error, ReadPolicy, Retry, Session};
 use logdrive::core::CoreId;
 use logdrive::kv::Reply;
@@ -224,6 +225,41 @@ fn the_mesh_between_two_cores_is_bounded() {
     cluster.try_start(1, vec![run]).unwrap();
     assert_eq!(receive(&done), (8, 12));
     cluster.shutdown(1);
+}
+
+#[test]
+fn writes_through_ports_and_groups_are_fenced_by_term() {
+    let mut cluster = Cluster::start(1, 2, 2);
+    let term = |cluster: &Cluster, group| {
+        eventually("a lease", || block_on(cluster.group(1, group).lease()).ok()).term()
+    };
+    let old = [1, 2].map(|group| term(&cluster, group));
+    cluster.shutdown(1);
+    let (sender, done) = channel();
+    let run = service(move |client| {
+        let sender = sender.clone();
+        async move {
+            let (port, mut answers) = (client.open_port(), Completions::default());
+            for (group, old) in (1..=2).map(GroupId).zip(old) {
+                ask_all(&client, [(0, Request::Propose(group, set("ready", "")))].into()).await;
+                let current = client.group_status(group).await.unwrap().raft.term;
+                for term in [old, current] {
+                    port.propose_in_term(0, group, term, &increment("n"));
+                    port.answers(&mut answers).await;
+                    sender.send((term == current, answers.iter().next().unwrap().0.result)).unwrap();
+                }
+            }
+        }
+    });
+    cluster.try_start(1, vec![run]).unwrap();
+    for _ in 0..8 {
+        let answer = receive(&done);
+        assert!(matches!(answer, (true, Ok(_)) | (false, Err(Error::TermEnded { .. }))), "{answer:?}");
+    }
+    for group in 1..=2 {
+        let reply = block_on(cluster.group(1, group).propose_in_term(term(&cluster, group), increment("n")));
+        assert_eq!(Reply::decode(&reply.unwrap()), Ok(Reply::Integer(3)), "each core wrote once before");
+    }
 }
 
 /// A service asks through its port, from its own core and across the mesh; a command that is repeated is executed once.
