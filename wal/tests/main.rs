@@ -18,6 +18,7 @@ mod kill;
 mod known_bugs;
 mod known_bugs_writes;
 mod log;
+mod long_batches;
 mod losses;
 mod lost_headers;
 mod mend;
