@@ -433,6 +433,26 @@ fn stuck_group_neither_delays_others_nor_gets_them_refused() {
 }
 
 #[test]
+fn backlog_of_large_writes_is_short_only_while_small_ones_meet_it() {
+    let setup = Setup { nodes: 1, disk_latency: 19 * MS..21 * MS, ..setup() };
+    let mut cluster = Cluster::new(setup);
+    cluster.elect();
+    let mut load = Load::new(cluster, 100, &(2..=GROUPS).collect::<Vec<_>>());
+    let backlog_after = |load: &mut Load, millis| {
+        load.run(ms(millis));
+        let usage = load.cluster.core(1).resource_usage();
+        usage.iter().find(|usage| usage.what == "bytes that wait for the log").unwrap().held
+    };
+    let quiet = load.clients.remove(0);
+    let alone = backlog_after(&mut load, 1_000);
+    load.clients.push(quiet);
+    let mixed = backlog_after(&mut load, 1_000);
+    load.clients.pop();
+    let again = backlog_after(&mut load, 3_000);
+    assert!(2 * mixed < alone.min(again), "{alone}, {mixed}, {again}");
+}
+
+#[test]
 fn small_write_that_had_to_wait_still_passes_large_ones() {
     let mut setup = Setup { nodes: 1, groups: 41, ..slow_disks() };
     setup.settings.log_backlog_bytes_max = 256 << 10;

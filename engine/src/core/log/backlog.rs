@@ -48,6 +48,7 @@ impl<D: Disk> Log<D> {
     pub(crate) fn charge(&mut self, is_small: bool, bytes: u64) {
         if self.is_behind() {
             if is_small { &mut self.intake.small } else { &mut self.intake.large }.spend(bytes);
+            self.intake.mix.has_small |= is_small;
         }
     }
 

@@ -3,6 +3,8 @@
 //! Every write waits behind the log's backlog, so that holds only what the disk writes in [`BACKLOG_TIME`]. This core's proposals fill it up to that
 //! *limit*. Other leaders have already appended their entries, so they are granted twice as much, and what drains while a grant is on its way.
 //! Beyond the limit, small writes and this core's large ones each keep a [`Share`], so that nobody starves.
+//!
+//! A log keeps its order, so small writes cannot pass large ones that are in it. While both kinds meet, the limit is therefore lower.
 
 use std::time::Duration;
 
@@ -13,6 +15,11 @@ use crate::core::base::flow::{DrainRate, Load, Share};
 
 /// The time that the backlog may take to drain.
 const BACKLOG_TIME: Duration = Duration::from_millis(10);
+/// The same while small writes wait behind large ones.
+const MIXED_BACKLOG_TIME: Duration = Duration::from_millis(2);
+/// The sizes of writes are judged once per period, and a small one counts for this many periods.
+const MIX_PERIOD: Duration = Duration::from_millis(200);
+const MIXED_PERIODS: u8 = 10;
 /// The lowest limit. The grant of an empty log must exceed what a link may leave unacknowledged.
 const LIMIT_BYTES_MIN: u64 = 4 << 10;
 /// Small writes are taken until the backlog exceeds `log_backlog_bytes_max` by this factor.
@@ -31,6 +38,40 @@ pub(super) struct Intake {
     durable_end: u64,
     pub(super) small: Share,
     pub(super) large: Share,
+    pub(super) mix: Mix,
+}
+
+/// Whether small writes meet a backlog that consists mostly of large ones.
+#[derive(Debug, Default)]
+pub(super) struct Mix {
+    period_end: Moment,
+    /// In this period: all bytes that drained, the bytes of large entries, and whether a small write found the log at its limit.
+    drained: u64,
+    pub(super) large_bytes: u64,
+    pub(super) has_small: bool,
+    periods_left: u8,
+}
+
+impl Mix {
+    fn is_mixed(&self) -> bool {
+        self.periods_left > 0
+    }
+
+    /// Returns whether a period has ended.
+    #[inline]
+    fn update(&mut self, now: Moment, drained: u64) -> bool {
+        self.drained += drained;
+        if now < self.period_end {
+            return false;
+        }
+        let periods_left = match (self.large_bytes > self.drained / 2, self.has_small) {
+            (true, true) => MIXED_PERIODS,
+            (true, false) => self.periods_left.saturating_sub(1),
+            (false, _) => 0,
+        };
+        *self = Mix { period_end: now.after(MIX_PERIOD), periods_left, ..Mix::default() };
+        true
+    }
 }
 
 impl Intake {
@@ -45,6 +86,7 @@ impl Intake {
             durable_end,
             small: Share::default(),
             large: Share::default(),
+            mix: Mix::default(),
         };
         intake.update_limit();
         intake
@@ -65,7 +107,7 @@ impl Intake {
             Some(bytes) if bytes < self.batch_bytes.min(self.limit) => Load::Busy,
             Some(_) => Load::Saturated,
         };
-        if self.rate.update(now, drained, load) {
+        if self.rate.update(now, drained, load) | self.mix.update(now, drained) {
             self.update_limit();
         }
         // An idle log forgives all debts.
@@ -75,7 +117,10 @@ impl Intake {
     }
 
     fn update_limit(&mut self) {
-        let wanted = self.rate.bytes_in(BACKLOG_TIME).max(self.limit_min);
+        let wanted = match self.mix.is_mixed() {
+            true => self.rate.bytes_in(MIXED_BACKLOG_TIME).max(self.batch_bytes),
+            false => self.rate.bytes_in(BACKLOG_TIME).max(self.limit_min),
+        };
         self.limit = wanted.min(self.backlog_max / 2).max(LIMIT_BYTES_MIN);
     }
 }

@@ -7,6 +7,7 @@ use super::awaiting_durable::{Deferred, LocalNotice, PendingWrite};
 use super::record::{entry_note, state_of};
 use super::{EntryMeta, LOG_RETRY, Log, Unwritten};
 use crate::core::base::counters::Counters;
+use crate::core::base::flow::SMALL_BYTES;
 use crate::core::base::slot::{SlotFlags, SlotState};
 use crate::core::groups::Groups;
 use crate::wire::{EntryKind, LARGE_PAYLOAD_BYTES};
@@ -54,6 +55,9 @@ impl<D: Disk> Log<D> {
         debug_assert_eq!(checksum.append_to(0), crc32c::crc32c(entry.1), "the checksum is another payload's");
         if self.cache.is_over() {
             self.cache.evict(groups.states_mut());
+        }
+        if entry.1.len() > SMALL_BYTES as usize {
+            self.intake.mix.large_bytes += entry.1.len() as u64;
         }
         self.append_admitted(&mut groups[slot], slot, meta, entry, Some(checksum));
     }
