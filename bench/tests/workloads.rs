@@ -35,11 +35,7 @@ fn single_group_gets_all_clients() {
     // A busy machine can stall through the whole window. A longer one would need a disk that counts as stalled.
     let json = runs.find(|json| json["check"]["acknowledged"] != 0).expect("a run sends its writes");
     assert_eq!(json["check"]["acknowledged"], 30);
-    assert_eq!(
-        of_nodes(&json["points"][0]["runs"][0], "/leaders"),
-        [1.0, 0.0, 0.0],
-        "the leader is in place before the run"
-    );
+    assert_eq!(of_nodes(&json["points"][0]["runs"][0], "/leaders"), [1.0, 0.0, 0.0], "no leader moves");
 }
 
 #[test]

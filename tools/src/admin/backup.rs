@@ -1,7 +1,7 @@
 //! `logdrive backup DIR`: takes a backup of a running cluster.
 
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use logdrive::maintenance::{BackupError, BackupOptions, BackupProgress, BackupReport, backup};
@@ -35,9 +35,7 @@ pub(crate) struct Args {
 /// Runs the command.
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let dir = args.dir.as_ref().expect("the directory is required without a subcommand");
-    if let Some(data) =
-        dir.ancestors().find(|dir| dir.join("identity").is_file() && dir.join("placement").is_file())
-    {
+    if let Some(data) = data_directory_around(dir) {
         let what = format!(
             "{} is a node's data directory, and would take the backup with it if it is lost",
             data.display()
@@ -73,6 +71,12 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
             Err(failure(error))
         }
     }
+}
+
+fn data_directory_around(dir: &Path) -> Option<PathBuf> {
+    let existing = std::path::absolute(dir).ok()?.ancestors().find_map(|dir| dir.canonicalize().ok())?;
+    let is_data = |dir: &&Path| dir.join("identity").is_file() && dir.join("placement").is_file();
+    existing.ancestors().find(is_data).map(Path::to_owned)
 }
 
 fn print(report: &BackupReport, time: Duration, as_json: bool) -> Result<(), Failure> {
