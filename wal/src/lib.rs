@@ -12,7 +12,7 @@
 //!    [`Ticket`]. [`Wal::read`] starts a read. [`Wal::poll_pressure`] returns streams that pin old segments and
 //!    should be compacted.
 //! 3. [`Wal::submit`] submits batches while fewer than [`Options::writes_in_flight`] are in flight; otherwise
-//!    the open batch keeps growing. If it returns true, poll again at once. Otherwise wait for
+//!    the open batch keeps growing, as one that lingers does. If it returns true, poll again at once. Otherwise wait for
 //!    [`RingDisk::event_fd`], but at most 100 ms while [`Wal::health`] is `OutOfSpace`. During a long turn,
 //!    [`Wal::wants_submit`] says when to submit early.
 //!

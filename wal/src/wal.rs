@@ -3,6 +3,7 @@
 pub(crate) mod batch;
 mod blocking_io;
 mod damage;
+mod long_batch;
 mod marks;
 mod pacing;
 mod reader;
@@ -122,6 +123,7 @@ pub struct Wal<D: Disk> {
     last_write_nanos: Option<u64>,
     last_submit_nanos: u64,
     mean_write_nanos: u64,
+    allows_long_batches: bool,
     recovered: Recovered,
     completions: Vec<Completion>,
     /// Completions of the owner's own operations on the disk.

@@ -41,6 +41,7 @@ fn largest_batch(seed: u64, (bytes, len): (usize, usize), pause_nanos: u64, wait
     }
     let acknowledged = tickets.partition_point(|ticket| *ticket <= wal.durable());
     assert!(!waits || acknowledged == tickets.len(), "all that was admitted is written");
+    assert!(wal.space().used_bytes <= options().budget_bytes - 3 * SEGMENT_BYTES, "the reserve is untouched");
     let platter = wal.into_disk().power_loss();
     assert_recovers(&platter, &model, acknowledged);
     batches(&platter).into_iter().map(|(_, _, bytes)| bytes).max().unwrap()

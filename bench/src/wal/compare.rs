@@ -288,7 +288,8 @@ fn prepare(
     let how = ours.wal.disk().facts().durable_writes;
     let ring = RingOptions {
         buffers: arguments.log.writes_in_flight,
-        buffer_bytes: arguments.log.batch_bytes,
+        // As large as a long batch.
+        buffer_bytes: arguments.log.batch_bytes.max(1 << 20),
         // Use the log's method: a separate probe might choose the other one.
         durable_writes: if how.is_linked() { DurableWrites::Fsync } else { DurableWrites::Dsync },
         ..RingOptions::default()

@@ -17,6 +17,8 @@ pub(crate) struct Batch {
     pub(crate) len: usize,
     /// The size limit in bytes.
     pub(crate) limit: usize,
+    /// A long batch lingers until it has this size. 0 for any other.
+    pub(crate) wanted_len: usize,
     pub(crate) records: u32,
     /// The number of entries and copies, and how many of them are dead.
     pub(crate) entries: u32,
@@ -40,6 +42,7 @@ impl Batch {
             buffer,
             len: BATCH_HEADER_BYTES,
             limit,
+            wanted_len: 0,
             records: 0,
             digest: 0,
             lsn,

@@ -129,6 +129,7 @@ pub(super) fn open<D: Disk>(
         last_write_nanos: None,
         last_submit_nanos: 0,
         mean_write_nanos: 0,
+        allows_long_batches: true,
         write_latency: crate::Histogram::default(),
         recovered: replay.recovered,
         completions: Vec::new(),

@@ -20,11 +20,6 @@ pub(super) const RETRY_NANOS: u64 = 100_000_000;
 const PACKED_BYTES: usize = 4 * BLOCK as usize;
 /// How long a full log lets a smaller batch wait for the copies of reclaim.
 const PACKING_NANOS_MAX: u64 = 50_000_000;
-/// Records of this size share batches of up to this size, while the writes in flight have at least this size.
-const LARGE_RECORD_BYTES: usize = 16 << 10;
-const LONG_BATCH_BYTES: usize = 1 << 20;
-const LOADED_BYTES: u64 = 384 << 10;
-const LONG_BATCHES_PER_SEGMENT_MIN: usize = 16;
 /// Limits on injected batch cuts: the maximum queued batches, and the minimum room left for entries.
 const CUT_BATCHES_MAX: usize = 8;
 const CUT_ROOM_BYTES: u64 = 64 * BLOCK;
@@ -108,16 +103,18 @@ impl<D: Disk> Wal<D> {
             self.closed.push_back(batch);
         }
         let lsn = self.closed.back().map_or(self.next_lsn, Batch::end);
-        let (previous, limit) = (self.previous_batch.replace(lsn), self.batch_limit(payload_bytes));
+        let (previous, long) = (self.previous_batch.replace(lsn), self.long_batch_bytes(payload_bytes));
         // The previous batch's directory is now complete. Store it here, out of reach of damage to that
         // batch.
         let directory = if previous.is_some() { self.directory.finish() } else { &[] };
         let need = BATCH_HEADER_BYTES + directory.len() + payload_bytes + 2 * RECORD_OVERHEAD_MAX;
-        let limit = need.max(limit).min(self.segments.batch_bytes_max());
+        let limit =
+            need.max(long).max(self.options.batch_bytes_max as usize).min(self.segments.batch_bytes_max());
         assert!(need <= limit, "a record of {payload_bytes} bytes was admitted and fits into no segment");
         let buffer = self.disk.buffer(limit);
         let mut batch = Batch::new(buffer, limit, lsn, self.next_ticket);
         (batch.states, batch.replaced) = (self.states, self.replaced);
+        batch.wanted_len = long.saturating_sub(payload_bytes + RECORD_OVERHEAD_MAX);
         let index = previous.map_or(0, |p| lsn.since(p));
         batch.put(
             &RecordHeader { kind: Kind::Directory, stream: 0, index, tag: 0, note: 0 },
@@ -133,30 +130,8 @@ impl<D: Disk> Wal<D> {
         self.next_ticket.0 += 1;
     }
 
-    /// The size of a batch that begins with this payload. While the disk is behind, large records get a *long* batch: an ordinary
-    /// one holds so few of them that each would pay for most of a write.
-    fn batch_limit(&self, payload_bytes: usize) -> usize {
-        let usual = self.options.batch_bytes_max as usize;
-        // A batch that does not fit wastes the rest of its segment, and the reserve allows only for an ordinary one.
-        let long = LONG_BATCH_BYTES.min(self.segments.batch_bytes_max() / LONG_BATCHES_PER_SEGMENT_MIN);
-        let has_room = self.entry_room >= self.segments.segment_bytes;
-        if payload_bytes >= LARGE_RECORD_BYTES && has_room && self.bytes_in_flight >= LOADED_BYTES {
-            usual.max(long)
-        } else {
-            usual
-        }
-    }
-
-    /// Whether the open batch is a long one that can grow, because the disk will still have work after its next completion.
-    #[inline]
-    fn is_filling(&self, open: &Batch) -> bool {
-        open.limit > self.options.batch_bytes_max as usize
-            && self.batches_in_flight >= 2
-            && self.bytes_in_flight >= LOADED_BYTES
-    }
-
     /// Submits batches while fewer than `writes_in_flight` are in flight; otherwise the open batch keeps
-    /// growing. Call it once per turn, after the appends. If it returns true, call [`Wal::poll`] before
+    /// growing, as one that lingers does. Call it once per turn, after the appends. If it returns true, call [`Wal::poll`] before
     /// sleeping, because the disk does not signal a completion twice.
     pub fn submit(&mut self, now_nanos: u64) -> bool {
         if matches!(self.health, Health::Poisoned(_)) {
@@ -241,8 +216,7 @@ impl<D: Disk> Wal<D> {
             && self.batches_in_flight < self.options.writes_in_flight
         {
             let Some(batch) = self.closed.front().or(self.open.as_ref()) else { return };
-            if self.closed.is_empty() && (self.is_filling(batch) || self.worth_waiting(batch.len, now_nanos))
-            {
+            if self.closed.is_empty() && self.worth_waiting(batch, now_nanos) {
                 return;
             }
             let padded = batch.padded();
@@ -265,9 +239,9 @@ impl<D: Disk> Wal<D> {
 
     /// Whether to let a small open batch grow. Its acknowledgement has to wait for earlier writes anyway, or the log cannot
     /// afford its padding.
-    fn worth_waiting(&self, bytes: usize, now_nanos: u64) -> bool {
-        let waited = now_nanos.saturating_sub(self.last_submit_nanos);
-        let is_small = bytes < self.options.batch_bytes_min as usize;
+    fn worth_waiting(&self, open: &Batch, now_nanos: u64) -> bool {
+        let (bytes, waited) = (open.len, now_nanos.saturating_sub(self.last_submit_nanos));
+        let is_small = bytes < self.options.batch_bytes_min as usize || self.is_filling(open);
         (self.batches_in_flight > 0 && is_small && waited < self.mean_write_nanos / 2)
             || (self.awaits_copies() && bytes < PACKED_BYTES && waited < PACKING_NANOS_MAX)
     }

@@ -14,6 +14,8 @@
 mod faults;
 mod model;
 
+use std::panic::AssertUnwindSafe;
+
 use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{
     AppendError, Fault, FaultKind, Health, OpKind, OpenError, Options, SimDisk, SimOptions, SimPlatter,
@@ -444,6 +446,16 @@ fn random_faults_cause_no_silent_loss_no_false_damage_and_no_stuck_log() {
     for seed in seeds {
         let result = std::panic::catch_unwind(|| Run::new(seed, &WEIGHTS).run());
         assert!(result.is_ok(), "replay with LOGDRIVE_SEED={seed}");
+    }
+}
+
+#[test]
+fn random_faults_do_no_harm_among_long_batches() {
+    for seed in 0..sweep(200) {
+        let mut run = Run::new(seed, &WEIGHTS);
+        // Most entries of the bulk stream are then large.
+        (run.options.batch_bytes_max, run.options.writes_in_flight) = (4096, 4);
+        assert!(std::panic::catch_unwind(AssertUnwindSafe(|| run.run())).is_ok(), "seed {seed}");
     }
 }
 

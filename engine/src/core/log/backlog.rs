@@ -17,6 +17,7 @@ impl<D: Disk> Log<D> {
         let wal = &self.wal;
         let is_writing = wal.durable() < wal.last_ticket() && *wal.health() == Health::Running;
         self.intake.update(now, wal.durable_end(), is_writing.then(|| wal.backlog_bytes()));
+        self.wal.allow_long_batches(!self.intake.mix.is_mixed());
     }
 
     pub(crate) fn drain_rate(&self) -> &DrainRate {

@@ -30,6 +30,8 @@ pub(crate) const SMALL_BACKLOG_FACTOR: u64 = 2;
 pub(super) struct Intake {
     pub(super) rate: DrainRate,
     limit: u64,
+    /// The same without regard to the mix.
+    usual_limit: u64,
     /// What the log can submit at once. With that much waiting, the disk is never short of work.
     limit_min: u64,
     pub(super) backlog_max: u64,
@@ -53,7 +55,7 @@ pub(super) struct Mix {
 }
 
 impl Mix {
-    fn is_mixed(&self) -> bool {
+    pub(super) fn is_mixed(&self) -> bool {
         self.periods_left > 0
     }
 
@@ -64,11 +66,8 @@ impl Mix {
         if now < self.period_end {
             return false;
         }
-        let periods_left = match (self.large_bytes > self.drained / 2, self.has_small) {
-            (true, true) => MIXED_PERIODS,
-            (true, false) => self.periods_left.saturating_sub(1),
-            (false, _) => 0,
-        };
+        let is_mixed = self.has_small && self.large_bytes > self.drained / 2;
+        let periods_left = if is_mixed { MIXED_PERIODS } else { self.periods_left.saturating_sub(1) };
         *self = Mix { period_end: now.after(MIX_PERIOD), periods_left, ..Mix::default() };
         true
     }
@@ -80,6 +79,7 @@ impl Intake {
         let mut intake = Intake {
             rate: DrainRate::default(),
             limit: 0,
+            usual_limit: 0,
             limit_min: batch_bytes * u64::from(settings.wal.writes_in_flight),
             backlog_max: settings.log_backlog_bytes_max,
             batch_bytes,
@@ -112,15 +112,14 @@ impl Intake {
         }
         // An idle log forgives all debts.
         let drained = if load == Load::Idle { u64::MAX } else { drained };
-        self.small.earn(drained, self.limit / 4);
+        self.small.earn(drained, self.usual_limit / 4);
         self.large.earn(drained, self.limit / 4);
     }
 
     fn update_limit(&mut self) {
-        let wanted = match self.mix.is_mixed() {
-            true => self.rate.bytes_in(MIXED_BACKLOG_TIME).max(self.batch_bytes),
-            false => self.rate.bytes_in(BACKLOG_TIME).max(self.limit_min),
-        };
-        self.limit = wanted.min(self.backlog_max / 2).max(LIMIT_BYTES_MIN);
+        let within_bounds = |wanted: u64| wanted.min(self.backlog_max / 2).max(LIMIT_BYTES_MIN);
+        let mixed = within_bounds(self.rate.bytes_in(MIXED_BACKLOG_TIME).max(self.batch_bytes));
+        self.usual_limit = within_bounds(self.rate.bytes_in(BACKLOG_TIME).max(self.limit_min));
+        self.limit = if self.mix.is_mixed() { mixed } else { self.usual_limit };
     }
 }
