@@ -151,6 +151,14 @@ pub trait DiskMachine: Send + Sync + 'static {
     fn state_bytes(&self, _group: &Self::Group) -> u64 {
         0
     }
+    /// See [`StateMachine::key_range`](super::StateMachine::key_range).
+    fn key_range(&self, _group: &Self::Group) -> Option<crate::KeyRange> {
+        None
+    }
+    /// See [`StateMachine::split_key`](super::StateMachine::split_key).
+    fn split_key(&self, _group: &Self::Group) -> DiskResult<Option<Vec<u8>>> {
+        Ok(None)
+    }
     /// See [`StateMachine::may_grow`](super::StateMachine::may_grow). Runs on a core.
     fn may_grow(&self, _payload: &[u8]) -> bool {
         false

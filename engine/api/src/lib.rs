@@ -4,6 +4,7 @@
 //! - [`GroupStore`] is the state of one group on disk, in five methods. [`PerGroupStore`] makes a machine of it.
 //! - [`StateMachine`] keeps the state of all groups of a core in memory.
 //! - [`DiskMachine`] keeps its state on disk, and [`stream_checkpoint`] turns a store's files into a snapshot.
+//! - [`KeyRange`] is the keys that a group owns, if its data is ordered.
 //! - [`GroupClock`] is the time of a group whose state depends on it.
 //!
 //! Each trait documents the order of its calls. A state machine that depends only on this crate compiles without the engine.
@@ -14,6 +15,7 @@ mod checkpoint;
 mod clock;
 mod disk;
 mod group_store;
+mod key_range;
 mod machine;
 mod per_group;
 #[doc(hidden)]
@@ -26,6 +28,7 @@ pub use checkpoint::{CheckpointLoader, stream_checkpoint};
 pub use clock::GroupClock;
 pub use disk::{DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
 pub use group_store::{GroupStore, PerGroupStore};
+pub use key_range::KeyRange;
 pub use machine::{ApplyEntry, Replies, StateMachine, VIEWS_PER_GROUP_MAX};
 #[doc(hidden)]
 pub use machine::{COSTLY_PER_CALL_MAX, clear_replies};

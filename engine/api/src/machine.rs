@@ -307,6 +307,16 @@ pub trait StateMachine: 'static {
         0
     }
 
+    /// The keys that a group owns, if the machine divides its data by [key ranges](crate::KeyRange). `logdrive-catalog` routes by them.
+    fn key_range(&self, _slot: u32) -> Option<crate::KeyRange> {
+        None
+    }
+    /// A key that divides the group's data about in half; `None` if there is none. It is asked only of a group that is too large or
+    /// too busy, and need not be the same on every replica.
+    fn split_key(&self, _slot: u32) -> Option<Vec<u8>> {
+        None
+    }
+
     /// Whether a payload may add data. A leader refuses these during a [`Shortage`], and keeps accepting the others. With the default,
     /// nothing is refused until the log is full, and then deletes are refused too.
     fn may_grow(&self, _payload: &[u8]) -> bool {

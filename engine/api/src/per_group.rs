@@ -18,6 +18,7 @@ use super::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, GroupClock, Replie
 /// | terms | `advance` |
 /// | time | `USES_TIME`, `advance`, `next_expiry` |
 /// | splits | `SPLITS`, `accepts_split`, `split`, `entry_moved`, `query_moved` |
+/// | key ranges | `key_range`, `split_key`, `state_bytes` |
 /// | replies in change feeds | `FEEDS_REPLIES` |
 pub trait GroupState: Default + 'static {
     /// The expected maximum output of [`save`](GroupState::save). A larger state is still saved and loaded, because its entries were
@@ -57,6 +58,16 @@ pub trait GroupState: Default + 'static {
     /// See [`StateMachine::state_bytes`]. The default ignores memory on the heap.
     fn state_bytes(&self) -> u64 {
         size_of::<Self>() as u64
+    }
+
+    /// See [`StateMachine::key_range`].
+    fn key_range(&self) -> Option<&crate::KeyRange> {
+        None
+    }
+
+    /// See [`StateMachine::split_key`].
+    fn split_key(&self) -> Option<Vec<u8>> {
+        None
     }
 
     /// See [`StateMachine::accepts_split`].
@@ -245,6 +256,14 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
 
     fn state_bytes(&self, slot: u32) -> u64 {
         self.state(slot).map_or(0, S::state_bytes)
+    }
+
+    fn key_range(&self, slot: u32) -> Option<crate::KeyRange> {
+        self.state(slot)?.key_range().cloned()
+    }
+
+    fn split_key(&self, slot: u32) -> Option<Vec<u8>> {
+        self.state(slot)?.split_key()
     }
 
     fn supports_dynamic_groups(&self) -> bool {

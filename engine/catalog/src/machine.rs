@@ -226,6 +226,14 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
         self.inner.state_bytes(slot)
     }
 
+    fn key_range(&self, slot: u32) -> Option<logdrive::api::KeyRange> {
+        self.inner.key_range(slot).filter(|_| self.catalog(slot).is_none())
+    }
+
+    fn split_key(&self, slot: u32) -> Option<Vec<u8>> {
+        self.inner.split_key(slot)
+    }
+
     fn supports_dynamic_groups(&self) -> bool {
         self.inner.supports_dynamic_groups()
     }

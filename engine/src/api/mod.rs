@@ -19,8 +19,8 @@ pub use groups::{GroupCounters, GroupEvent, GroupOperation, SYSTEM_GROUPS, State
 #[doc(inline)]
 pub use logdrive_api::{
     ApplyEntry, BadSnapshot, BytesLoading, BytesView, CheckpointLoader, DiskFault, DiskMachine, DiskResult,
-    DiskSettings, GroupClock, GroupState, GroupStore, PerGroup, PerGroupStore, RecordWrite, Replies,
-    Shortage, SnapshotStream, Stamp, StateMachine, VIEWS_PER_GROUP_MAX, exactly, split_time,
+    DiskSettings, GroupClock, GroupState, GroupStore, KeyRange, PerGroup, PerGroupStore, RecordWrite,
+    Replies, Shortage, SnapshotStream, Stamp, StateMachine, VIEWS_PER_GROUP_MAX, exactly, split_time,
     stream_checkpoint,
 };
 pub(crate) use logdrive_api::{COSTLY_PER_CALL_MAX, clear_replies};

@@ -341,6 +341,14 @@ impl<S: GroupStore> DiskMachine for PerGroupStore<S> {
         handle.ask(|store| store.state_bytes())
     }
 
+    fn key_range(&self, handle: &Handle<S>) -> Option<crate::KeyRange> {
+        handle.ask(|store| store.key_range().cloned())
+    }
+
+    fn split_key(&self, handle: &Handle<S>) -> DiskResult<Option<Vec<u8>>> {
+        handle.with(|store| store.split_key())?
+    }
+
     fn feeds_replies(&self) -> bool {
         S::FEEDS_REPLIES
     }

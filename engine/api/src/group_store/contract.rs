@@ -16,6 +16,7 @@ use crate::{ApplyEntry, DiskResult, RecordWrite, Stamp};
 /// | time | `USES_TIME` |
 /// | splits | `SPLITS`, `accepts_split`, `become_child`, `split`, `entry_moved`, `query_moved` |
 /// | replies in change feeds | `FEEDS_REPLIES` |
+/// | key ranges | `key_range`, `split_key` |
 /// | reports | `digest`, `state_bytes` |
 ///
 /// # Order of calls
@@ -60,6 +61,16 @@ pub trait GroupStore: Send + 'static {
     /// Roughly the size of the data, or 0 if unknown. Asked after every commit.
     fn state_bytes(&self) -> u64 {
         0
+    }
+
+    /// See [`StateMachine::key_range`](crate::StateMachine::key_range).
+    fn key_range(&self) -> Option<&crate::KeyRange> {
+        None
+    }
+
+    /// See [`StateMachine::split_key`](crate::StateMachine::split_key).
+    fn split_key(&self) -> DiskResult<Option<Vec<u8>>> {
+        Ok(None)
     }
 
     /// See [`StateMachine::accepts_split`](crate::StateMachine::accepts_split).

@@ -70,6 +70,11 @@ impl GroupRegistry {
         self.awaits_recovery.load(Ordering::Acquire)
     }
 
+    /// The room for groups that move here; `u64::MAX` without a gauge.
+    pub(crate) fn lasting_room_bytes(&self) -> u64 {
+        self.room.lock().measure().lasting_bytes
+    }
+
     pub(crate) fn set_state_room(&self, gauge: impl Fn() -> StateRoom + Send + 'static) {
         self.room.lock().gauge = Some(Box::new(gauge));
     }

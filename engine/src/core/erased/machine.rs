@@ -106,6 +106,12 @@ macro_rules! forward_plain_methods {
         fn shortage(&self) -> Option<crate::api::Shortage> {
             self.0.shortage()
         }
+        fn key_range(&self, slot: u32) -> Option<crate::api::KeyRange> {
+            self.0.key_range(slot)
+        }
+        fn split_key(&self, slot: u32) -> Option<Vec<u8>> {
+            self.0.split_key(slot)
+        }
         fn state_bytes(&self, slot: u32) -> u64 {
             self.0.state_bytes(slot)
         }

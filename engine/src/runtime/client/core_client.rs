@@ -200,6 +200,13 @@ impl CoreClient {
         Group::new(self.base().node.clone(), group)?.counters().await
     }
 
+    /// How much more state this node can hold, by the gauge of [`Engine::set_state_room`](crate::runtime::Engine::set_state_room).
+    /// `u64::MAX` without one.
+    #[doc(hidden)]
+    pub fn room_bytes(&self) -> u64 {
+        self.base().node.registry.lasting_room_bytes()
+    }
+
     /// As [`Group::changes`](crate::runtime::Group::changes).
     pub fn changes(&self, group: GroupId, from: LogIndex) -> Changes {
         Changes::new(self.base().node.clone(), group, from)

@@ -186,6 +186,14 @@ impl DiskMachine for StoreMachine {
         self.store.state_bytes(&group.keys)
     }
 
+    fn key_range(&self, group: &StoreGroup) -> Option<logdrive::api::KeyRange> {
+        self.store.key_range(&group.keys)
+    }
+
+    fn split_key(&self, group: &StoreGroup) -> DiskResult<Option<Vec<u8>>> {
+        self.store.split_key(&group.keys)
+    }
+
     fn may_grow(&self, payload: &[u8]) -> bool {
         self.store.may_grow(payload)
     }

@@ -176,6 +176,12 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     fn digest(&self, group: &Handle) -> DiskResult<u64> {
         self.0.digest(shared(group))
     }
+    fn key_range(&self, group: &Handle) -> Option<crate::api::KeyRange> {
+        self.0.key_range(shared(group))
+    }
+    fn split_key(&self, group: &Handle) -> DiskResult<Option<Vec<u8>>> {
+        self.0.split_key(shared(group))
+    }
     fn state_bytes(&self, group: &Handle) -> u64 {
         self.0.state_bytes(shared(group))
     }
