@@ -183,3 +183,29 @@ pub(crate) const READY_WHEN_ELECTED: Mutant = Mutant("ready_when_elected");
 pub(crate) const AGE_FROM_CONFIRMATION: Mutant = Mutant("age_from_confirmation");
 /// After loading a state, a replica takes all earlier entries for executed.
 pub(crate) const FEED_GUESSES: Mutant = Mutant("feed_guesses");
+/// A group that is frozen for a merge still takes writes.
+pub(crate) const FROZEN_WRITES: Mutant = Mutant("frozen_writes");
+/// A group that is frozen for a merge still serves reads (tikv#8034).
+pub(crate) const FROZEN_READS: Mutant = Mutant("frozen_reads");
+/// A frozen group thaws because the other group's merge has not been decided yet (tikv#15242).
+pub(crate) const THAWS_UNDECIDED: Mutant = Mutant("thaws_undecided");
+/// A merge that makes no progress is never called off.
+pub(crate) const MERGE_WAITS_FOR_EVER: Mutant = Mutant("merge_waits_for_ever");
+/// A group absorbs another whose index is higher than its own.
+pub(crate) const MERGE_LOWERS_INDEX: Mutant = Mutant("merge_lowers_index");
+/// The state of a frozen group is taken from a replica that has not applied the freeze (tikv#6460).
+pub(crate) const PACKED_EARLY: Mutant = Mutant("packed_early");
+/// A merge ends before the absorbed group has committed its end.
+pub(crate) const MERGE_ENDS_EARLY: Mutant = Mutant("merge_ends_early");
+/// A restart does not repeat the merges in the log.
+pub(crate) const MERGE_NOT_REPLAYED: Mutant = Mutant("merge_not_replayed");
+/// A merge leaves the sessions of the absorbed group behind.
+pub(crate) const MERGE_DROPS_SESSIONS: Mutant = Mutant("merge_drops_sessions");
+/// The tombstone of an absorbed group names no successor.
+pub(crate) const SUCCESSOR_FORGOTTEN: Mutant = Mutant("successor_forgotten");
+/// An absorbed group is removed although a feed holds its log.
+pub(crate) const MERGE_IGNORES_HOLDS: Mutant = Mutant("merge_ignores_holds");
+/// Recovery revives a group that a survivor has absorbed (tikv#12627).
+pub(crate) const RECOVERS_ABSORBED: Mutant = Mutant("recovers_absorbed");
+/// A backup has an absorbed group beside the one that has its state.
+pub(crate) const BACKS_UP_ABSORBED: Mutant = Mutant("backs_up_absorbed");

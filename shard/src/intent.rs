@@ -17,6 +17,12 @@ const REMOVE: u8 = 2;
 const RESERVE: u8 = 3;
 const SPLIT: u8 = 4;
 const REFOUND: u8 = 5;
+// These begin at feature level 6.
+const PREPARE_MERGE: u8 = 6;
+const COMMIT_MERGE: u8 = 7;
+const ABSORB: u8 = 8;
+const FREEZE: u8 = 9;
+const MERGED: u8 = 10;
 
 /// An operation in progress. The group only stores it; the caller carries it out. See [`crate::Group::declare`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -54,6 +60,45 @@ pub enum Intent {
         /// The voters that the group then moves to, ascending.
         voters: Vec<NodeId>,
     },
+    /// The group asks another to freeze, and copies its state into this log. The merge may still be called off.
+    PrepareMerge {
+        /// The group that is to end.
+        right: GroupId,
+    },
+    /// The log before this entry has the whole state of `right`. Once this is committed, the merge cannot be called off.
+    CommitMerge {
+        /// The group that ends.
+        right: GroupId,
+        /// The index of the [`Intent::PrepareMerge`].
+        prepared_at: LogIndex,
+    },
+    /// The states are merged at this entry. The intent lasts until `right` has committed [`Intent::Merged`].
+    Absorb {
+        /// The group that ends.
+        right: GroupId,
+        /// The index of the [`Intent::PrepareMerge`].
+        prepared_at: LogIndex,
+    },
+    /// The group serves nothing until `left` has absorbed it or called the merge off.
+    Freeze {
+        /// The group that decides.
+        left: GroupId,
+        /// Tells it from another group with the same id.
+        left_creation: u32,
+        /// The index of its [`Intent::PrepareMerge`].
+        prepared_at: LogIndex,
+    },
+    /// Another group has this one's state.
+    Merged {
+        /// That group.
+        left: GroupId,
+        /// The index of its [`Intent::Absorb`].
+        absorbed_at: LogIndex,
+        /// The index of this group's [`Intent::Freeze`].
+        frozen_at: LogIndex,
+        /// The group ends here, as with [`Intent::Remove`]. Until then, it keeps its log for change feeds.
+        is_removal: bool,
+    },
 }
 
 impl Intent {
@@ -68,13 +113,37 @@ impl Intent {
             Intent::Reserve { child, argument } | Intent::Split { child, argument, .. } => {
                 Some((*child, argument))
             }
-            Intent::Move { .. } | Intent::Remove | Intent::Refound { .. } => None,
+            _ => None,
+        }
+    }
+
+    /// The other group, in any phase of a merge.
+    pub fn merge_partner(&self) -> Option<GroupId> {
+        match *self {
+            Intent::PrepareMerge { right }
+            | Intent::CommitMerge { right, .. }
+            | Intent::Absorb { right, .. } => Some(right),
+            Intent::Freeze { left, .. } | Intent::Merged { left, .. } => Some(left),
+            _ => None,
         }
     }
 
     /// One byte for the kind, then the fields, little-endian. The voters or the argument come last and take the remaining bytes.
+    /// Each field of a merge takes 8 bytes.
     pub(crate) fn encode(&self) -> Vec<u8> {
+        let numbers = |kind: u8, numbers: &[u64]| {
+            [kind].into_iter().chain(numbers.iter().flat_map(|number| number.to_le_bytes())).collect()
+        };
         match self {
+            Intent::PrepareMerge { right } => numbers(PREPARE_MERGE, &[right.0]),
+            Intent::CommitMerge { right, prepared_at } => numbers(COMMIT_MERGE, &[right.0, prepared_at.0]),
+            Intent::Absorb { right, prepared_at } => numbers(ABSORB, &[right.0, prepared_at.0]),
+            Intent::Freeze { left, left_creation, prepared_at } => {
+                numbers(FREEZE, &[left.0, (*left_creation).into(), prepared_at.0])
+            }
+            Intent::Merged { left, absorbed_at, frozen_at, is_removal } => {
+                numbers(MERGED, &[left.0, absorbed_at.0, frozen_at.0, (*is_removal).into()])
+            }
             Intent::Move { voters } => {
                 [MOVE].into_iter().chain(voters.iter().flat_map(|node| node.0.to_le_bytes())).collect()
             }
@@ -122,8 +191,33 @@ impl Intent {
                     reserved_at: LogIndex(index),
                 })
             }
-            _ => None,
+            (&kind, rest) => Intent::decode_merge(kind, rest),
         }
+    }
+
+    fn decode_merge(kind: u8, bytes: &[u8]) -> Option<Intent> {
+        let (numbers, []) = bytes.as_chunks() else { return None };
+        let numbers: Vec<u64> = numbers.iter().copied().map(u64::from_le_bytes).collect();
+        let index = |number: u64| (number <= NUMBER_MAX).then_some(LogIndex(number));
+        Some(match (kind, &numbers[..]) {
+            (PREPARE_MERGE, &[right]) => Intent::PrepareMerge { right: GroupId(right) },
+            (COMMIT_MERGE, &[right, at]) => {
+                Intent::CommitMerge { right: GroupId(right), prepared_at: index(at)? }
+            }
+            (ABSORB, &[right, at]) => Intent::Absorb { right: GroupId(right), prepared_at: index(at)? },
+            (FREEZE, &[left, creation, at]) => Intent::Freeze {
+                left: GroupId(left),
+                left_creation: creation.try_into().ok()?,
+                prepared_at: index(at)?,
+            },
+            (MERGED, &[left, absorbed_at, frozen_at, is_removal @ 0..=1]) => Intent::Merged {
+                left: GroupId(left),
+                absorbed_at: index(absorbed_at)?,
+                frozen_at: index(frozen_at)?,
+                is_removal: is_removal == 1,
+            },
+            _ => return None,
+        })
     }
 }
 
@@ -138,6 +232,12 @@ impl std::fmt::Display for Intent {
             Intent::Remove => write!(f, "being removed"),
             Intent::Reserve { child, .. } => write!(f, "reserving group {child}"),
             Intent::Split { child, .. } => write!(f, "splitting off group {child}"),
+            Intent::PrepareMerge { right } => write!(f, "preparing to absorb group {right}"),
+            Intent::CommitMerge { right, .. } | Intent::Absorb { right, .. } => {
+                write!(f, "absorbing group {right}")
+            }
+            Intent::Freeze { left, .. } => write!(f, "frozen for a merge into group {left}"),
+            Intent::Merged { left, .. } => write!(f, "merged into group {left}"),
         }
     }
 }
@@ -159,6 +259,7 @@ mod tests {
                 &[3, 13, 0, 5, 6, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0],
             ),
             (Intent::Remove, &[3, 1, 0, 2]),
+            (Intent::PrepareMerge { right: child }, &[3, 9, 0, 6, 9, 0, 0, 0, 0, 0, 0, 0]),
             (Intent::Reserve { child, argument: vec![7] }, &[3, 10, 0, 3, 9, 0, 0, 0, 0, 0, 0, 0, 7]),
             (
                 Intent::Split { child, argument: vec![7], reserved_at },
@@ -179,6 +280,16 @@ mod tests {
             Intent::Reserve { child, argument: Vec::new() },
             Intent::Refound { index: LogIndex(1 << 40), voters: vec![NodeId(1)] },
             Intent::Split { child, argument, reserved_at: LogIndex(4) },
+            Intent::PrepareMerge { right: child },
+            Intent::CommitMerge { right: child, prepared_at: LogIndex(4) },
+            Intent::Absorb { right: child, prepared_at: LogIndex(4) },
+            Intent::Freeze { left: child, left_creation: u32::MAX, prepared_at: LogIndex(4) },
+            Intent::Merged {
+                left: child,
+                absorbed_at: LogIndex(8),
+                frozen_at: LogIndex(5),
+                is_removal: true,
+            },
         ] {
             let membership = plain.with_intent(Some(intent));
             let bytes = membership.encode();

@@ -51,8 +51,8 @@
 //! # Pledges
 //!
 //! The argument lets a leader end its lease early. [`Group::pledge_lease`] gives that up: until the end that it returns, this member
-//! orders no campaign, requests no vote and grants none, even after stepping down. It also keeps its voters, and begins no split or
-//! removal. So its followers stay bound.
+//! orders no campaign, requests no vote and grants none, even after stepping down. It also keeps its voters, and begins no split,
+//! merge or removal. So its followers stay bound.
 
 use std::time::Duration;
 

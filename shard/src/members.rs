@@ -11,7 +11,7 @@ mod removal;
 use crate::role::Flags;
 use crate::state::members::KEPT_MAX;
 use crate::{
-    Env, Group, LogIndex, MemberKind, Membership, NodeId, ReplicaNumber, Sink, SnapshotMeta, mutant,
+    Env, Group, Intent, LogIndex, MemberKind, Membership, NodeId, ReplicaNumber, Sink, SnapshotMeta, mutant,
 };
 
 impl Group {
@@ -45,6 +45,18 @@ impl Group {
     #[inline]
     pub fn is_being_removed(&self) -> bool {
         self.flags.has(Flags::SLOW_PATH) && self.membership().is_removal()
+    }
+
+    /// The intent that keeps the group from serving requests. It counts from its entry until the next configuration is committed.
+    #[inline]
+    pub fn closed_by(&self) -> Option<&Intent> {
+        if !self.flags.has(Flags::SLOW_PATH) {
+            return None;
+        }
+        [self.membership(), self.committed_membership().1]
+            .into_iter()
+            .find(|known| known.is_closed())?
+            .intent()
     }
 
     /// Whether this replica is a member of the current configuration.
@@ -213,7 +225,7 @@ impl Group {
         let is_plain = members.is_settled()
             && !membership.is_joint()
             && membership.learners().is_empty()
-            && !membership.is_removal()
+            && !membership.is_closed()
             && self.kind_in(membership) == MemberKind::Voter
             && members.departing.is_empty()
             && !self.lacks_numbers()

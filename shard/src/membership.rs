@@ -13,6 +13,7 @@
 //! In a configuration stored without numbers, every member has number 1 and no replica is retired, because
 //! the versions that wrote it let removed members vote. New numbers start at 2.
 
+use crate::GroupId;
 use crate::intent::Intent;
 use crate::lazy::Lazy;
 use crate::{NodeId, ReplicaNumber};
@@ -238,7 +239,17 @@ impl Membership {
 
     /// Whether this configuration ends the group.
     pub fn is_removal(&self) -> bool {
-        matches!(self.intent(), Some(Intent::Remove))
+        matches!(self.intent(), Some(Intent::Remove | Intent::Merged { is_removal: true, .. }))
+    }
+
+    /// The group that has absorbed this one.
+    pub fn merged_into(&self) -> Option<GroupId> {
+        if let Some(Intent::Merged { left, .. }) = self.intent() { Some(*left) } else { None }
+    }
+
+    /// Whether the group serves no requests under this configuration, because it is frozen, merged or removed.
+    pub fn is_closed(&self) -> bool {
+        matches!(self.intent(), Some(Intent::Remove | Intent::Freeze { .. } | Intent::Merged { .. }))
     }
 
     /// Whether decisions need two majorities.

@@ -91,3 +91,5 @@ pub(crate) const APPLIES_ALL_EARLY: Mutant = Mutant("applies_all_early");
 pub(crate) const PLEDGE_BROKEN: Mutant = Mutant("pledge_broken");
 /// A command of an ordered session executes before its predecessor.
 pub(crate) const ORDER_IGNORED: Mutant = Mutant("order_ignored");
+/// A session that one group has forgotten lives on after a merge, because the other still had it.
+pub(crate) const MERGE_REVIVES_SESSION: Mutant = Mutant("merge_revives_session");

@@ -37,6 +37,9 @@ use std::collections::BTreeMap;
 
 mod codec;
 mod consumers;
+mod merge;
+#[cfg(test)]
+mod merge_tests;
 mod pool;
 #[cfg(test)]
 mod pool_tests;
@@ -45,6 +48,8 @@ mod tests;
 
 pub use codec::{SESSION_HEADER_MAX, SessionEntry, SessionFormatError, SessionOp};
 pub use consumers::{CONSUMER_NAME_BYTES_MAX, CONSUMERS_MAX, Consumer};
+use merge::Merges;
+pub use merge::{MERGE_BYTES_MAX, ParcelPiece};
 use pool::{Reply, ReplyPool};
 
 /// The maximum number of sessions in one group.
@@ -104,7 +109,7 @@ pub enum Admitted<'t, 'e> {
     Opened(u64),
     /// The session was closed.
     Closed,
-    /// The session was kept alive, or a consumer was entered.
+    /// The session was kept alive, or a consumer or a piece of a parcel was entered.
     KeptAlive,
     /// A new command. Execute it, then call [`SessionTable::executed`] with this key.
     Execute {
@@ -180,6 +185,7 @@ pub struct SessionTable {
     pool: ReplyPool,
     /// By name.
     consumers: Vec<Consumer>,
+    merges: Merges,
 }
 
 impl SessionTable {
@@ -208,10 +214,11 @@ impl SessionTable {
         &self.consumers
     }
 
-    /// A table with the same consumers, and nothing else.
+    /// A table with the same consumers and absorbed groups, and nothing else.
     #[doc(hidden)]
     pub fn only_consumers(&self) -> SessionTable {
-        SessionTable { consumers: self.consumers.clone(), ..SessionTable::default() }
+        let merges = Merges { absorbed: self.merges.absorbed.clone(), ..Merges::default() };
+        SessionTable { consumers: self.consumers.clone(), merges, ..SessionTable::default() }
     }
 
     /// The table of a split's child, whose log begins at `first`.
@@ -236,6 +243,10 @@ impl SessionTable {
             } else {
                 Admitted::Refused(SessionRefused::TooManyConsumers)
             };
+        }
+        if let Some(piece) = ParcelPiece::decode(entry) {
+            self.add_piece(piece);
+            return Admitted::KeptAlive;
         }
         let is_pooled = codec::is_pooled(entry);
         let entry = match SessionEntry::decode(entry) {
@@ -409,6 +420,9 @@ impl SessionTable {
         let Some(session) = self.sessions.remove(&id) else { return false };
         self.by_use.remove(&session.used_at);
         self.bytes -= session.cost();
+        if self.pool.has_any_from(id, session.answered_below) {
+            self.merges.note_forgotten(id);
+        }
         self.pool.release(index, id, None);
         true
     }

@@ -45,6 +45,13 @@ impl GroupClock {
         GroupClock { now, offset: if timestamp == 0 { offset } else { now - timestamp } }
     }
 
+    /// The clock after a merge with a group that had the clock `right`. It shows the later time of day, so nothing returns that has
+    /// expired in either. The number is what to add to the deadlines of `right`: 0 unless the two were corrected by different amounts.
+    #[must_use]
+    pub fn merged(self, right: GroupClock) -> (GroupClock, i64) {
+        (self.advanced(right.time_of_day()), self.offset.wrapping_sub(right.offset).cast_signed())
+    }
+
     /// What the clock shows at a time of day.
     #[inline]
     pub fn reading_at(self, time_of_day: u64) -> u64 {
@@ -78,5 +85,12 @@ mod tests {
         assert_eq!(corrected.advanced(1_200).now(), 9_200);
         assert_eq!(corrected.corrected(1_200), corrected.advanced(1_200), "it is no longer ahead");
         assert_eq!([corrected.advanced(0), corrected.corrected(0)], [corrected; 2]);
+    }
+
+    #[test]
+    fn merged_clock_shows_the_later_time_of_day() {
+        let (plain, corrected) = (GroupClock::new(2_000, 0), GroupClock::new(9_500, 8_000));
+        assert_eq!(plain.merged(corrected), (plain, -8_000));
+        assert_eq!(corrected.merged(plain), (GroupClock::new(10_000, 8_000), 8_000));
     }
 }

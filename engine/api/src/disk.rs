@@ -246,6 +246,20 @@ pub trait DiskMachine: Send + Sync + 'static {
         None
     }
 
+    /// Whether the machine implements `accepts_merge` and `merge`. Runs on a core.
+    fn supports_merges(&self) -> bool {
+        false
+    }
+    /// See [`StateMachine::accepts_merge`](super::StateMachine::accepts_merge). `state` is the whole stream from `snapshot`.
+    fn accepts_merge(&self, _group: &Self::Group, _right: GroupId, _state: &[u8]) -> bool {
+        false
+    }
+    /// Stages the data of `right` in `group`; see [`StateMachine::merge`](super::StateMachine::merge). Take it from `state`: the store's
+    /// own copy of `right` may be behind or gone.
+    fn merge(&self, _group: &mut Self::Group, _right: GroupId, _state: &[u8]) -> DiskResult<()> {
+        Err("this state machine cannot merge".into())
+    }
+
     /// Reports the feature level after the start and whenever it rises, once per core. A store that has gained a
     /// format writes it only from the level at which no node can go back to an older build. Runs on a core.
     fn set_level(&self, _level: u16) {}

@@ -2,6 +2,7 @@
 
 use logdrive_shard::{GroupId, LogIndex, Term};
 
+use super::snapshot::cannot_merge;
 use super::{BadSnapshot, Shortage};
 use crate::prefetch::prefetch_allocation;
 
@@ -392,5 +393,25 @@ pub trait StateMachine: 'static {
     /// Like [`StateMachine::entry_moved`], for a read. A panic counts as one in `query`.
     fn query_moved(&self, _slot: u32, _request: &[u8]) -> Option<GroupId> {
         None
+    }
+
+    /// Whether the machine implements [`StateMachine::accepts_merge`] and [`StateMachine::merge`].
+    fn supports_merges(&self) -> bool {
+        false
+    }
+
+    /// Whether a group can absorb `right`, whose snapshot is `state`. Refuse a state that does not load, or is no neighbour. Only the
+    /// leader asks. Entries may be applied after that, and `merge` must succeed whatever they did.
+    fn accepts_merge(&self, _slot: u32, _right: GroupId, _state: &[u8]) -> bool {
+        false
+    }
+
+    /// Adds the data of `right` to a group. From then on, the group must serve the requests for that data, and pass on those that
+    /// `right` passed on. If the state uses the time, join the clocks with [`GroupClock::merged`](super::GroupClock::merged).
+    ///
+    /// This is applied like an entry: on every replica, again after a restart, and with the same effect each time. Live views must not
+    /// change. An error or a panic stops the group on this node.
+    fn merge(&mut self, _slot: u32, right: GroupId, _state: &[u8]) -> Result<(), BadSnapshot> {
+        Err(cannot_merge(right))
     }
 }

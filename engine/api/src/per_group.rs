@@ -5,6 +5,7 @@ use std::ops::Bound;
 
 use logdrive_shard::GroupId;
 
+use super::snapshot::cannot_merge;
 use super::stamp::{CORRECTION_ENTRY, TIME_ENTRY, advance_clock, command_of, load_clock, save_clock};
 use super::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, GroupClock, Replies, Stamp, StateMachine};
 
@@ -19,6 +20,7 @@ use super::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, GroupClock, Replie
 /// | time | `USES_TIME`, `advance`, `next_expiry` |
 /// | splits | `SPLITS`, `accepts_split`, `split`, `entry_moved`, `query_moved` |
 /// | key ranges | `key_range`, `split_key`, `state_bytes` |
+/// | merges | `MERGES`, `accepts_merge`, `merge` |
 /// | replies in change feeds | `FEEDS_REPLIES` |
 pub trait GroupState: Default + 'static {
     /// The expected maximum output of [`save`](GroupState::save). A larger state is still saved and loaded, because its entries were
@@ -27,6 +29,9 @@ pub trait GroupState: Default + 'static {
 
     /// Whether the state implements `split`, `entry_moved` and `query_moved`.
     const SPLITS: bool = false;
+
+    /// Whether the state implements `accepts_merge` and `merge`.
+    const MERGES: bool = false;
 
     /// Whether entries carry the time for [`advance`](GroupState::advance). Payloads need no room for it. Switch it on with all
     /// nodes stopped, and never off again.
@@ -89,6 +94,15 @@ pub trait GroupState: Default + 'static {
     fn query_moved(&self, _request: &[u8]) -> Option<GroupId> {
         None
     }
+
+    /// Whether `right` is a neighbour of this state. See [`StateMachine::accepts_merge`].
+    fn accepts_merge(&self, _right: &Self) -> bool {
+        false
+    }
+
+    /// Takes over the data of `right`. See [`StateMachine::merge`]. A state that uses the time adds `shift_ms` to the deadlines of
+    /// `right`, and keeps nothing that has expired in either state.
+    fn merge(&mut self, _right: Self, _shift_ms: i64) {}
 }
 
 /// One [`GroupState`] per group, each starting from its default value.
@@ -121,6 +135,11 @@ impl<S: GroupState> PerGroup<S> {
             save_clock(self.clock(slot), &mut bytes);
         }
         bytes
+    }
+
+    fn loaded(saved: &[u8]) -> Result<(S, GroupClock), BadSnapshot> {
+        let (state, clock) = if S::USES_TIME { load_clock(saved) } else { (saved, GroupClock::default()) };
+        Ok((S::load(state)?, clock))
     }
 
     fn clock(&self, slot: u32) -> GroupClock {
@@ -216,9 +235,8 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
     }
 
     fn finish_load(&mut self, slot: u32, loading: BytesLoading) -> Result<(), BadSnapshot> {
-        let saved = loading.bytes();
-        let (state, clock) = if S::USES_TIME { load_clock(saved) } else { (saved, GroupClock::default()) };
-        self.groups[slot as usize] = S::load(state)?;
+        let (state, clock) = Self::loaded(loading.bytes())?;
+        self.groups[slot as usize] = state;
         self.note_time(slot, clock, false);
         Ok(())
     }
@@ -294,6 +312,25 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
 
     fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
         self.groups[slot as usize].query_moved(request)
+    }
+
+    fn supports_merges(&self) -> bool {
+        S::MERGES
+    }
+
+    fn accepts_merge(&self, slot: u32, _right: GroupId, state: &[u8]) -> bool {
+        Self::loaded(state).is_ok_and(|(right, _)| self.groups[slot as usize].accepts_merge(&right))
+    }
+
+    fn merge(&mut self, slot: u32, right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {
+        if !S::MERGES {
+            return Err(cannot_merge(right));
+        }
+        let (state, clock) = Self::loaded(state)?;
+        let (clock, shift_ms) = self.clock(slot).merged(clock);
+        self.groups[slot as usize].merge(state, shift_ms);
+        self.note_time(slot, clock, false);
+        Ok(())
     }
 }
 

@@ -60,6 +60,14 @@ pub enum BadSnapshot {
     },
 }
 
+pub(crate) fn cannot_merge(right: logdrive_shard::GroupId) -> BadSnapshot {
+    BadSnapshot::Malformed {
+        at: 0,
+        what: "data that this state machine cannot merge, of group",
+        found: right.0,
+    }
+}
+
 /// A [`View`](super::StateMachine::View) that holds the serialised state. It suits groups small enough to
 /// copy in microseconds.
 #[derive(Clone, Debug, Default)]

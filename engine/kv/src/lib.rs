@@ -37,6 +37,7 @@ mod keys;
 mod keyspace;
 mod load;
 mod machine;
+mod merge;
 mod moved;
 mod object;
 mod operations;

@@ -13,6 +13,7 @@ use super::entry;
 use super::expiry_schedule::ExpirySchedule;
 use super::garbage::Garbage;
 use super::load::KvLoading;
+use super::merge::Merge;
 use super::prefetch::{PREFETCH_BATCH, Prefetcher};
 use super::read_context::ReadContext;
 use super::reply::{Failure, Reply};
@@ -166,6 +167,22 @@ impl StateMachine for KvMachine {
 
     fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
         self.ownership(slot)?.query_moved(request)
+    }
+
+    fn supports_merges(&self) -> bool {
+        true
+    }
+
+    fn accepts_merge(&self, slot: u32, _right: GroupId, state: &[u8]) -> bool {
+        let group = &self.groups[slot as usize];
+        Merge::new(group.ownership, group.group_clock(), state).is_ok()
+    }
+
+    fn merge(&mut self, slot: u32, _right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {
+        let group = &mut self.groups[slot as usize];
+        Merge::new(group.ownership, group.group_clock(), state)?.apply_to(group);
+        self.schedule.note(slot, group);
+        Ok(())
     }
 
     fn forget(&mut self, slot: u32) {

@@ -2,7 +2,7 @@
 //!
 //! As in the Redis Cluster specification, a key's slot is the CRC16/XMODEM of the key or of its hash tag, modulo 16,384.
 //!
-//! A split leaves the lower slots with the parent, so a group's first slot never changes. Each group remembers its upper
+//! A split leaves the lower slots with the parent, so a group's first slot never rises. Each group remembers its upper
 //! neighbour. A request that was routed by an outdated map therefore finds its group by following neighbours.
 
 use std::ops::Range;
@@ -164,6 +164,12 @@ impl Ownership {
     /// The group to ask for a key that a split has taken. That group may pass it on again.
     pub fn key_moved(self, key: &[u8]) -> Option<GroupId> {
         self.next().filter(|_| slot_of(key) >= self.end)
+    }
+
+    /// What two groups own after a merge; `None` unless their slots are adjacent.
+    pub fn merged(self, other: Ownership) -> Option<Ownership> {
+        let (lower, upper) = if self.first < other.first { (self, other) } else { (other, self) };
+        (lower.end == upper.first).then_some(Ownership { first: lower.first, ..upper })
     }
 
     /// The first slot (u16), the end (u16) and the next group (u32), little-endian.

@@ -141,3 +141,76 @@ fn cut_fits_a_parent_with_any_end_that_reaches_it() {
     assert!(!cut.fits(parent(10, 49)) && !cut.fits(parent(0, 90)));
     assert_eq!(cut.halves(parent(10, 90), GroupId(8)).0, Ownership { first: 10, end: 50, next: 8 });
 }
+
+/// Applies a command with a timestamp.
+fn apply_at(machine: &mut KvMachine, time: u64, mut payload: Vec<u8>) {
+    let place = machine.time_at(&payload).unwrap();
+    payload[place..place + 8].copy_from_slice(&time.to_le_bytes());
+    apply(machine, &payload);
+}
+
+fn set_for(machine: &mut KvMachine, time: u64, key: &[u8], ms: i64) {
+    let (mut payload, expiry) = (Vec::new(), Expiry::After(ms));
+    AnyCommand::SetFor { key, value: b"v", condition: Condition::Always, get: false, expiry }
+        .encode_timed(&mut payload);
+    apply_at(machine, time, payload);
+}
+
+fn absorb(left: &mut KvMachine, right: &mut KvMachine) -> bool {
+    let view = right.freeze(0);
+    let state = written(right, view);
+    let is_accepted = left.accepts_merge(0, GroupId(9), &state);
+    assert!(!left.accepts_merge(0, GroupId(9), &state[..state.len() - 1]));
+    assert_eq!(left.merge(0, GroupId(9), &state).is_ok(), is_accepted);
+    is_accepted
+}
+
+#[test]
+fn merge_undoes_a_split_of_neighbours_only() {
+    let mut lower = filled();
+    let mut upper = split(&mut lower, 2, 0..SLOTS, 10_000);
+    let before = lower.digest(0);
+    let mut middle = split(&mut lower, 3, 0..10_000, 5_000);
+    assert!(!absorb(&mut lower, &mut upper) && !absorb(&mut lower, &mut filled()));
+    let (view, apart) = (lower.freeze(0), lower.digest(0));
+    assert!(absorb(&mut lower, &mut middle) && !absorb(&mut lower, &mut middle));
+    assert_eq!((lower.digest(0), lower.entry_moved(0, &increment(b"a"))), (before, Some(GroupId(2))));
+    assert_eq!(loaded(&written(&lower, view)).unwrap().digest(0), apart, "a live view does not change");
+    assert!(absorb(&mut upper, &mut lower));
+    assert_eq!((upper.len(0), upper.ownership(0).unwrap().slots()), (3, 0..SLOTS));
+}
+
+#[test]
+fn no_expired_key_returns_after_a_merge() {
+    for is_left_later in [false, true] {
+        let mut left = filled();
+        let mut right = split(&mut left, 2, 0..SLOTS, 5_000);
+        set_for(&mut left, 1_000, b"b", 500);
+        set_for(&mut right, 1_000, b"c", 500);
+        set_for(&mut right, 1_000, b"a", 5_000);
+        let time_entry = left.time_entry().to_vec();
+        apply_at(if is_left_later { &mut left } else { &mut right }, 2_000, time_entry);
+        assert!(absorb(&mut left, &mut right));
+        assert_eq!(KEYS.map(|key| left.get(0, key).is_some()), [false, false, true]);
+        assert_eq!((left.applied_time(0), left.next_end(None)), (2_000, Some((6_000, 0))));
+    }
+}
+
+#[test]
+fn keys_keep_their_deadlines_when_only_one_clock_was_corrected() {
+    for is_left_corrected in [false, true] {
+        let mut left = filled();
+        let mut right = split(&mut left, 2, 0..SLOTS, 5_000);
+        let (time_entry, correction) = (left.time_entry().to_vec(), left.correction_entry().to_vec());
+        let corrected = if is_left_corrected { &mut left } else { &mut right };
+        apply_at(corrected, 900_000, time_entry.clone());
+        apply_at(corrected, 1_000, correction);
+        set_for(&mut left, 1_000, b"b", 500);
+        set_for(&mut right, 1_000, b"c", 700);
+        assert!(absorb(&mut left, &mut right));
+        for (time, alive) in [(1_499, [true, true]), (1_500, [false, true]), (1_700, [false, false])] {
+            apply_at(&mut left, time, time_entry.clone());
+            assert_eq!([b"b", b"c"].map(|key| left.get(0, key).is_some()), alive, "at {time}");
+        }
+    }
+}

@@ -40,6 +40,14 @@ pub enum Change {
         /// The argument of the split.
         argument: Vec<u8>,
     },
+    /// The state of another group was added to this one. That group's feed ends with [`ChangesError::Merged`].
+    #[non_exhaustive]
+    Merge {
+        /// The index of its entry.
+        index: LogIndex,
+        /// The group that was absorbed.
+        right: GroupId,
+    },
     /// The feed has delivered all that its replica has applied, and every write that was acknowledged before the feed began. Only a feed
     /// [with marks](crate::runtime::Changes::with_marks) has these.
     #[non_exhaustive]
@@ -53,7 +61,10 @@ impl Change {
     /// The index of its entry. It is the same on every replica.
     pub fn index(&self) -> LogIndex {
         match self {
-            Change::Write { index, .. } | Change::Split { index, .. } | Change::CaughtUp { index } => *index,
+            Change::Write { index, .. }
+            | Change::Split { index, .. }
+            | Change::Merge { index, .. }
+            | Change::CaughtUp { index } => *index,
         }
     }
 }
@@ -90,4 +101,12 @@ pub enum ChangesError {
     /// The engine has stopped.
     #[error("the engine has stopped")]
     Stopped,
+    /// The feed has delivered all changes of a group that another has absorbed.
+    #[error("the group was merged into group {group}: continue with that group's feed at {position}")]
+    Merged {
+        /// The group that has the data now.
+        group: GroupId,
+        /// Its first index after the merge.
+        position: LogIndex,
+    },
 }

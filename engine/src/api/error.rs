@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use logdrive_shard::{BadChange, GroupId, LogIndex, NodeId, Term};
 
-use super::DiskFault;
+use super::{DiskFault, MergeRefusal};
 
 /// Whether and how to retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +60,8 @@ pub enum Busy {
     Room,
     /// The leader can give no lease yet, or a change of the group waits for the last one to end.
     Lease,
+    /// The group is being merged with another.
+    Merging,
 }
 
 /// Starts the message of a failure on disk, which need not be a panic.
@@ -303,10 +305,10 @@ pub enum Error {
         /// The limit.
         limit: u64,
     },
-    /// A split gave the request's data to another group. Nothing changed; send the request there.
+    /// A split or a merge gave the request's data to another group. Nothing changed; send the request there.
     #[error("the data has moved to group {group}; nothing changed, retry there")]
     Moved {
-        /// The group that took the data. It may have split again since.
+        /// The group that took the data. It may have passed it on since.
         group: GroupId,
     },
     /// The id belongs to a group that was created in another way.
@@ -424,6 +426,12 @@ pub enum Error {
         logdrive_shard::CONSUMER_NAME_BYTES_MAX
     )]
     BadConsumer,
+    /// Two groups were not merged; nothing changed.
+    #[error("cannot merge the groups: {why}; nothing changed")]
+    MergeRefused {
+        /// The reason.
+        why: MergeRefusal,
+    },
 }
 
 impl Error {
@@ -475,6 +483,7 @@ impl Error {
             | Error::TermEnded { .. }
             | Error::PredecessorFailed
             | Error::BadConsumer
+            | Error::MergeRefused { .. }
             | Error::Stopped => Retry::Never,
         }
     }

@@ -40,6 +40,47 @@ pub enum GroupOperation {
         /// A voter, or `NONE` to leave the choice to the engine again.
         node: NodeId,
     },
+    /// See [`Engine::merge_groups`](crate::runtime::Engine::merge_groups).
+    Merge {
+        /// The group to absorb.
+        right: GroupId,
+    },
+}
+
+/// Why two groups were not merged. Both keep their data, and go on serving it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum MergeRefusal {
+    /// The state machine has [refused](super::StateMachine::accepts_merge).
+    #[error("the state machine says that they are not neighbours")]
+    NotNeighbours,
+    /// The state to absorb exceeds [`MERGE_BYTES_MAX`](super::MERGE_BYTES_MAX).
+    #[error("the group to absorb has at least {bytes} bytes, over the limit of {limit}: split it first")]
+    TooLarge {
+        /// Its size, as far as it was measured.
+        bytes: u64,
+        /// The limit.
+        limit: u64,
+    },
+    /// The group to absorb has other voters, or does not exist.
+    #[error("the group to absorb is not on the same voters: move it there first")]
+    OtherVoters,
+    /// The absorbing group's index would have to rise too far.
+    #[error("the log of the group to absorb is {entries} entries ahead: let it absorb the other one instead")]
+    TooFarAhead {
+        /// The distance between the two logs.
+        entries: u64,
+    },
+    /// The group to absorb was split off a configured group that the other does not descend from. Their session ids may collide.
+    #[error(
+        "the group to absorb descends from another configured group, and can only merge within that family"
+    )]
+    OtherRoot,
+    /// The merge was called off, for lack of progress or by another leader.
+    #[error(
+        "the merge was called off: check that both groups have a leader and room in their logs, and retry"
+    )]
+    Stalled,
 }
 
 /// A change that this node has seen. The events of one group arrive in order.
@@ -72,7 +113,7 @@ pub enum GroupEvent {
         group: GroupId,
         /// The index of the configuration.
         index: LogIndex,
-        /// Its [intent](Membership::intent) shows the phase of a move or a split.
+        /// Its [intent](Membership::intent) shows the phase of a move, a split or a merge.
         membership: Membership,
     },
     /// The consumer was too slow, and events were dropped here. Read the current state again.

@@ -15,7 +15,9 @@ pub use changes::{Change, ChangesError};
 pub use completion::{Answer, Completion, Completions};
 pub use error::{ApplyFailure, Busy, Error, Retry};
 pub(crate) use error::{FROM_CRASHES, FROM_STORE};
-pub use groups::{GroupCounters, GroupEvent, GroupOperation, SYSTEM_GROUPS, StateRoom, is_system_group};
+pub use groups::{
+    GroupCounters, GroupEvent, GroupOperation, MergeRefusal, SYSTEM_GROUPS, StateRoom, is_system_group,
+};
 #[doc(inline)]
 pub use logdrive_api::{
     ApplyEntry, BadSnapshot, BytesLoading, BytesView, CheckpointLoader, DiskFault, DiskMachine, DiskResult,
@@ -24,7 +26,7 @@ pub use logdrive_api::{
     stream_checkpoint,
 };
 pub(crate) use logdrive_api::{COSTLY_PER_CALL_MAX, clear_replies};
-pub use logdrive_shard::Consumer;
+pub use logdrive_shard::{Consumer, MERGE_BYTES_MAX};
 pub use pipeline::{Pipeline, Pipelined};
 pub(crate) use request::Action;
 pub use request::{CallError, CallOutcome, Caller, Request};

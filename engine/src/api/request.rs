@@ -135,7 +135,9 @@ impl Action {
             Action::ProposeInTerm { .. }
                 | Action::Change { .. }
                 | Action::Read { policy: ReadPolicy::Bounded { .. } }
-                | Action::Operate { operation: GroupOperation::PreferLeader { .. } }
+                | Action::Operate {
+                    operation: GroupOperation::PreferLeader { .. } | GroupOperation::Merge { .. }
+                }
         )
     }
 }

@@ -19,7 +19,7 @@ use super::base::options::{CoreOptions, Disks};
 use super::dynamic::Dynamic;
 use super::dynamic::procedures::discard::discard_reserved;
 use super::dynamic::procedures::seeds::add_seed;
-use super::dynamic::procedures::slots::init_dynamic_slot;
+use super::dynamic::procedures::slots::{init_dynamic_slot, register_alone};
 use super::feeds::Feeds;
 use super::host::Host;
 use super::lifecycle::procedures::start::start_group;
@@ -180,6 +180,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 start_group(&mut core.host, &mut core.states, slot, group, &earlier)?;
             }
         }
+        register_alone(&mut core.host);
         note_sizes(
             &core.host.parts.groups,
             &core.states.machine,

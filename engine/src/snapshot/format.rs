@@ -17,8 +17,8 @@ const NUMBERS_BYTES: usize = 128;
 pub(super) const MEMBERSHIP_MAX: usize = 1024;
 const _: () =
     assert!(MEMBERSHIP_BYTES_MAX <= MEMBERSHIP_MAX && NUMBERS_BYTES + MEMBERSHIP_MAX <= HEADER_BYTES);
-/// The maximum length of a session table, which is returned in one piece.
-pub(super) const SESSIONS_MAX: u64 = 16 << 20;
+/// The maximum length of a session table, which is returned in one piece. Only one that holds the parcel of a merge exceeds 16 MiB.
+pub(super) const SESSIONS_MAX: u64 = 48 << 20;
 // A full session table must fit, with all its stored replies.
 const _: () = assert!(
     SESSIONS_MAX > 4 * logdrive_shard::SESSION_REPLY_BYTES_MAX + 256 * logdrive_shard::SESSIONS_MAX as u64

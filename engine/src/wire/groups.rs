@@ -16,8 +16,9 @@
 //! | 14, 15 | `Room`: granted, wait | |
 //! | 16, 17 | `Room`: lacks memory, lacks disk space | bytes needed (8), bytes free (8) |
 //! | 18, 19 | `Elsewhere`, `Dial` | core (2) |
+//! | 20 | `Merge` | the other group (8), index of the preparation (8), index of the absorption (8; 0 if called off) |
 //!
-//! Kinds 12 to 17 (since f22f8d2) are sent from feature level 6 on, and for configured groups too. Kinds 18 and 19 need frame version 7.
+//! Kinds 12 to 17 (since f22f8d2) and 20 are sent from feature level 6 on, and for configured groups too. Kinds 18 and 19 need frame version 7.
 //!
 //! An origin is the number of founders (2), their ids (4 each) and the parent (8; 0 for none). A parent is followed by the root (8),
 //! the index (8) and the argument's CRC32C (4).
@@ -148,6 +149,15 @@ pub(crate) enum RoomAnswer {
     },
 }
 
+/// What the other group of a merge has committed. A follower that has seen it on its own node tells its leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct MergeOutcome {
+    pub(crate) partner: GroupId,
+    pub(crate) prepared_at: LogIndex,
+    /// `None` if the merge was called off.
+    pub(crate) absorbed_at: Option<LogIndex>,
+}
+
 /// A message about one dynamic group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum GroupMessage {
@@ -174,6 +184,7 @@ pub(crate) enum GroupMessage {
     Elsewhere(CoreId),
     /// Asks for a link between the sender and this core of the receiver's node. It names no group.
     Dial(CoreId),
+    Merge(MergeOutcome),
 }
 
 impl GroupMessage {
@@ -195,6 +206,7 @@ impl GroupMessage {
             GroupMessage::Room(RoomAnswer::Lacks { .. }) => (16, None),
             GroupMessage::Elsewhere(_) => (18, None),
             GroupMessage::Dial(_) => (19, None),
+            GroupMessage::Merge(_) => (20, None),
         };
         let mut out = Vec::new();
         out.put_u16(kind);
@@ -220,6 +232,11 @@ impl GroupMessage {
                 out.put_u64(*free);
             }
             GroupMessage::Elsewhere(core) | GroupMessage::Dial(core) => out.put_u16(core.0),
+            GroupMessage::Merge(outcome) => {
+                out.put_u64(outcome.partner.0);
+                out.put_u64(outcome.prepared_at.0);
+                out.put_u64(outcome.absorbed_at.unwrap_or_default().0);
+            }
             _ => {}
         }
         if let Some(origin) = origin {
@@ -274,6 +291,12 @@ impl GroupMessage {
             }),
             18 => GroupMessage::Elsewhere(CoreId(from.u16()?)),
             19 => GroupMessage::Dial(CoreId(from.u16()?)),
+            20 => GroupMessage::Merge(MergeOutcome {
+                partner: GroupId(from.u64()?),
+                prepared_at: LogIndex(from.u64()?),
+                absorbed_at: Some(LogIndex(from.u64().filter(|index| *index < NUMBER_LIMIT)?))
+                    .filter(|index| index.0 > 0),
+            }),
             _ => return None,
         };
         (from.left() == 0).then_some((group, message))
@@ -317,6 +340,11 @@ mod tests {
             GroupMessage::Room(RoomAnswer::Lacks { shortage: Shortage::Disk, needed: 7, free: 5 }),
             GroupMessage::Elsewhere(CoreId(3)),
             GroupMessage::Dial(CoreId(300)),
+            GroupMessage::Merge(MergeOutcome {
+                partner: GroupId(4),
+                prepared_at: LogIndex(7),
+                absorbed_at: None,
+            }),
         ] {
             let (bytes, expected) = (message.encode(group), Some((group, message)));
             assert_eq!(GroupMessage::decode(&bytes), expected);

@@ -273,6 +273,22 @@ impl DiskMachine for KvStore {
         group.ownership()?.query_moved(request)
     }
 
+    fn supports_merges(&self) -> bool {
+        true
+    }
+
+    fn accepts_merge(&self, group: &KvGroup, _right: GroupId, state: &[u8]) -> bool {
+        group.lock().group.accepts_merge(state)
+    }
+
+    fn merge(&self, group: &mut KvGroup, _right: GroupId, state: &[u8]) -> DiskResult<()> {
+        let rows = self.rows()?;
+        if rows.tree().space().headroom() == 0 {
+            return Err(rows.tree().out_of_space().into());
+        }
+        self.cache.with(group, |group| group.merge(rows, state))
+    }
+
     fn set_level(&self, level: u16) {
         self.cache.set_level(level);
     }

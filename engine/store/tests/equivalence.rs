@@ -32,6 +32,7 @@ fn step(pair: &mut Pair, random: &mut Random) {
         0 => pair.split(random.below(2) == 0),
         1 => pair.exchange(random.pick(&[61, 4096, 1 << 20])),
         2 if random.below(2) == 0 => pair.level = LEVEL_WITH_LIMITS,
+        3 if random.below(2) == 0 => pair.split_and_merge(),
         2..5 => pair.reopen(),
         5..10 => pair.tidy(),
         10..14 => pair.query(0, &request(Query::Digest)),

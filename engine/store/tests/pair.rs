@@ -230,6 +230,22 @@ impl Pair {
         self.query(0, &request(Query::Digest));
     }
 
+    /// Splits off the upper half, lets time pass in the lower one, and merges them again.
+    pub(crate) fn split_and_merge(&mut self) {
+        let slots = self.stored.ownership().map_or(0..16_384, |own| own.slots());
+        let Some(split) = Split::new(slots.clone(), slots.start.midpoint(slots.end)) else { return };
+        let id = GroupId(self.group.0 + 1);
+        let half = self.memory.split(0, id, &split.encode()).unwrap();
+        self.run(|parent, rows| parent.split(rows, id, split));
+        self.time += 20;
+        self.apply(vec![StoredGroup::TIME_ENTRY.to_vec()]);
+        assert!(self.stored.accepts_merge(&half));
+        self.memory.merge(0, id, &half).unwrap();
+        self.run(|left, rows| left.merge(rows, &half));
+        assert_eq!(self.stored.ownership().map(|own| own.slots()), Some(slots));
+        self.query(0, &request(Query::Digest));
+    }
+
     fn load_memory(&mut self, bytes: &[u8]) {
         let mut loading = self.memory.begin_load(0);
         self.memory.load_part(&mut loading, bytes).unwrap();

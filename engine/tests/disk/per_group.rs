@@ -44,6 +44,7 @@ impl Letters {
 impl GroupStore for Letters {
     const USES_TIME: bool = true;
     const SPLITS: bool = true;
+    const MERGES: bool = true;
 
     fn apply(&mut self, entry: &ApplyEntry<'_>, stamp: Stamp, _reply: &mut Vec<u8>) -> DiskResult<()> {
         assert!(stamp.term.0 > 0 && stamp.time > 0);
@@ -74,6 +75,14 @@ impl GroupStore for Letters {
     fn split(&mut self, child: GroupId, argument: &[u8]) -> DiskResult<()> {
         self.state.letters.retain(|letter| *letter < argument[0]);
         self.state.moved = Some((argument[0], child.0));
+        Ok(())
+    }
+    fn accepts_merge(&self, _right: &Letters) -> bool {
+        self.state.moved.is_some()
+    }
+    fn merge(&mut self, right: &Letters, _shift_ms: i64) -> DiskResult<()> {
+        self.state.letters.extend(&right.state.letters);
+        self.state.moved = right.state.moved;
         Ok(())
     }
     fn entry_moved(&self, payload: &[u8]) -> Option<GroupId> {
@@ -108,7 +117,7 @@ fn deadline() -> Instant {
 }
 
 #[test]
-fn split_group_moves_and_restarts() {
+fn split_group_moves_restarts_and_merges() {
     let dir = tempfile::tempdir().unwrap();
     let listeners = [(); 2].map(|()| Arc::new(TcpListener::bind("127.0.0.1:0").unwrap()));
     let nodes = start(dir.path(), &listeners, true);
@@ -133,4 +142,7 @@ fn split_group_moves_and_restarts() {
     let client = nodes[1].client(PARENT);
     let read = |letter: &str| block_on(client.read_by(ReadPolicy::Linearizable, letter.into(), deadline()));
     assert_eq!(["a", "x"].map(|letter| read(letter).unwrap().reply), [&b"ab"[..], b"xyz"]);
+    block_on(client.operate_by(GroupOperation::Move { voters: vec![NodeId(2)] }, deadline())).unwrap();
+    block_on(client.operate_by(GroupOperation::Merge { right: CHILD }, deadline())).unwrap();
+    assert_eq!(read("x").map(|answer| (answer.group, answer.reply)), Ok((PARENT, b"abxyz".to_vec())));
 }

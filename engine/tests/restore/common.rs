@@ -15,7 +15,7 @@ use crate::engine_client::later;
 
 /// `#` and a key count a write of that key; as a query they read the count.
 #[derive(Default)]
-pub(super) struct Tally {
+pub(crate) struct Tally {
     counts: BTreeMap<u8, u64>,
     /// By first key.
     children: BTreeMap<u8, u64>,
@@ -23,6 +23,7 @@ pub(super) struct Tally {
 
 impl GroupState for Tally {
     const SPLITS: bool = true;
+    const MERGES: bool = true;
 
     fn apply(&mut self, entry: &ApplyEntry<'_>, reply: &mut Vec<u8>) {
         *self.counts.entry(entry.payload[1]).or_default() += 1;
@@ -53,6 +54,15 @@ impl GroupState for Tally {
         Some(upper)
     }
 
+    fn accepts_merge(&self, _right: &Tally) -> bool {
+        self.children.is_empty()
+    }
+
+    fn merge(&mut self, right: Tally, _shift_ms: i64) {
+        self.counts.extend(right.counts);
+        self.children = right.children;
+    }
+
     fn entry_moved(&self, payload: &[u8]) -> Option<GroupId> {
         self.children.range(..=payload[1]).next_back().map(|(_, child)| GroupId(*child))
     }
@@ -63,17 +73,17 @@ impl GroupState for Tally {
 }
 
 /// Where the nodes of a cluster keep their state.
-pub(super) enum Machines {
+pub(crate) enum Machines {
     InMemory,
     OnDisk(BTreeMap<u32, SimStore>),
 }
 
 impl Machines {
-    pub(super) fn new(is_on_disk: bool) -> Machines {
+    pub(crate) fn new(is_on_disk: bool) -> Machines {
         if is_on_disk { Machines::OnDisk(BTreeMap::new()) } else { Machines::InMemory }
     }
 
-    pub(super) fn start(&mut self, settings: &NodeSettings) -> Result<Engine, StartError> {
+    pub(crate) fn start(&mut self, settings: &NodeSettings) -> Result<Engine, StartError> {
         let Machines::OnDisk(stores) = self else {
             return Engine::start(settings.clone(), |_| PerGroup::<Tally>::default(), Vec::new());
         };
@@ -82,7 +92,7 @@ impl Machines {
     }
 
     /// Kills the nodes that run, and starts all.
-    pub(super) fn restart(&mut self, cluster: &mut Cluster) {
+    pub(crate) fn restart(&mut self, cluster: &mut Cluster) {
         cluster.engines.fill_with(|| None);
         for (settings, engine) in cluster.settings.iter_mut().zip(&mut cluster.engines) {
             *engine = Some(self.start(settings).unwrap());
@@ -92,7 +102,7 @@ impl Machines {
 }
 
 /// The settings of a cluster to restore into.
-pub(super) fn new_cluster(nodes: u32, cores: u16, groups: u64) -> Cluster {
+pub(crate) fn new_cluster(nodes: u32, cores: u16, groups: u64) -> Cluster {
     let mut cluster = Cluster::new(nodes, cores, groups);
     for settings in &mut cluster.settings {
         (settings.cluster, settings.bootstrap) = (CLUSTER + 1, false);
@@ -100,13 +110,13 @@ pub(super) fn new_cluster(nodes: u32, cores: u16, groups: u64) -> Cluster {
     cluster
 }
 
-pub(super) fn options(backup: Option<u64>, replicas: Option<usize>) -> RestoreOptions {
+pub(crate) fn options(backup: Option<u64>, replicas: Option<usize>) -> RestoreOptions {
     let mut options = RestoreOptions::default();
     (options.backup, options.replicas) = (backup, replicas);
     options
 }
 
-pub(super) fn restore_node(
+pub(crate) fn restore_node(
     settings: &NodeSettings,
     backups: &Path,
     options: &RestoreOptions,
@@ -114,13 +124,13 @@ pub(super) fn restore_node(
     restore(settings, backups, options, &mut |done, total| assert!(done <= total))
 }
 
-pub(super) fn restore_all(cluster: &Cluster, backups: &Path, options: &RestoreOptions) -> Vec<Restored> {
+pub(crate) fn restore_all(cluster: &Cluster, backups: &Path, options: &RestoreOptions) -> Vec<Restored> {
     cluster.settings.iter().map(|settings| restore_node(settings, backups, options).unwrap()).collect()
 }
 
 /// The group that has a key now, and the key's count.
 #[track_caller]
-pub(super) fn count(cluster: &Cluster, group: u64, key: u8) -> (u64, u64) {
+pub(crate) fn count(cluster: &Cluster, group: u64, key: u8) -> (u64, u64) {
     let (_, engine) = cluster.running().next().unwrap();
     let read = engine.client(GroupId(group)).read_by(ReadPolicy::Linearizable, vec![b'#', key], later());
     let answer = block_on(read).unwrap();
@@ -129,7 +139,7 @@ pub(super) fn count(cluster: &Cluster, group: u64, key: u8) -> (u64, u64) {
 
 /// Counts a key once, whatever elections happen meanwhile. Returns the new count.
 #[track_caller]
-pub(super) fn add(cluster: &Cluster, group: u64, key: u8) -> u64 {
+pub(crate) fn add(cluster: &Cluster, group: u64, key: u8) -> u64 {
     let client = cluster.running().next().unwrap().1.client(GroupId(group));
     let call = block_on(client.open_session_by(later())).unwrap().next_call().unwrap();
     number(&block_on(client.propose_in_session_by(call, vec![b'#', key], later())).unwrap().reply)

@@ -16,7 +16,7 @@ use logdrive_testkit_base::wait::{eventually, patience};
 use super::common::{Machines, add, count, new_cluster, options, restore_all};
 use crate::engine_client::{later, operate};
 
-fn take_backup(cluster: &Cluster, dir: &Path) {
+pub(crate) fn take_backup(cluster: &Cluster, dir: &Path) {
     let mut options = BackupOptions::default();
     options.patience = patience();
     backup(&mut cluster.engine(1).transport(), dir, &options, &mut |_| ControlFlow::Continue(())).unwrap();

@@ -1,6 +1,6 @@
 //! Restores, with real engines and state machines that are not the key-value one.
 
 mod by_hand;
-mod common;
+pub(crate) mod common;
 mod fixture;
-mod live;
+pub(crate) mod live;

@@ -8,21 +8,25 @@
 //!                       4 command     session (8)  number (8)  answered below (8)  the command
 //!                       5 command     the same, but its reply goes to the pool
 //! or      version (1, = 1)  op (1, = 6)  6 bytes of zero  position (8)  bytes (8)  the name of a consumer
+//! or      version (1, = 1)  op (1, = 7)  6 bytes of zero  time ms (8)  offset (8)  a piece of a parcel
 //!
-//! table   version (1, = 1 to 3)  7 bytes of zero  time ms (8)  sessions (8)
+//! table   version (1, = 1 to 4)  7 bytes of zero  time ms (8)  sessions (8)
 //!         per session   id (8)  used at (8)  used ms (8)  answered below (8)  replies (8)
 //!         per reply     number (8)  index (8)  length (8)  bytes
 //!         then, from version 2:  commands in the pool (8)
 //!         per command   session (8)  number (8)  index (8)  length (8)  bytes
-//!         then, in version 3:  consumers (8)
+//!         then, from version 3:  consumers (8)
 //!         per consumer  position (8)  bytes (8)  length (8)  name
+//!         then, in version 4:  length (8)  the parcel so far  length (8)  the filter of forgotten sessions  absorbed groups (8)
+//!         per group     id (8)  index (8)
 //! ```
 //!
 //! The top bit of a length in the pool marks a reply that was dropped, and no bytes follow. A table has the lowest version that holds it.
-//! Operations 5 and 6 and versions 2 and 3 begin at feature level 6.
+//! Operations 5 to 7 and versions 2 to 4 begin at feature level 6.
 
 use std::collections::BTreeMap;
 
+use super::merge::{Merges, ParcelPiece};
 use super::pool::{Reply, ReplyPool};
 use super::{
     Consumer, Kept, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, Session, SessionKey, SessionTable,
@@ -31,9 +35,11 @@ use super::{
 const VERSION: u8 = 1;
 const VERSION_WITH_POOL: u8 = 2;
 const VERSION_WITH_CONSUMERS: u8 = 3;
+const VERSION_WITH_MERGES: u8 = 4;
 const COMMAND: u8 = 4;
 const POOLED_COMMAND: u8 = 5;
 const CONSUMER: u8 = 6;
+const PIECE: u8 = 7;
 const DROPPED: u64 = 1 << 63;
 /// The maximum size of the header before an entry's command.
 pub const SESSION_HEADER_MAX: usize = 48;
@@ -173,6 +179,45 @@ impl Consumer {
     }
 }
 
+impl<'e> ParcelPiece<'e> {
+    /// Appends the entry to `to`.
+    pub fn encode(&self, to: &mut Vec<u8>) {
+        to.extend_from_slice(&[VERSION, PIECE, 0, 0, 0, 0, 0, 0]);
+        to.extend_from_slice([self.time_millis, self.offset].map(u64::to_le_bytes).as_flattened());
+        to.extend_from_slice(self.bytes);
+    }
+
+    /// `None` for any other entry.
+    pub fn decode(entry: &'e [u8]) -> Option<ParcelPiece<'e>> {
+        let mut reader = Reader::new(entry);
+        reader.head(VERSION).ok().filter(|head| head.1 == PIECE)?;
+        Some(ParcelPiece { time_millis: reader.u64().ok()?, offset: reader.u64().ok()?, bytes: reader.rest })
+    }
+}
+
+impl Merges {
+    fn encode(&self, to: &mut Vec<u8>) {
+        for bytes in [&self.parcel, &self.forgotten] {
+            to.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
+            to.extend_from_slice(bytes);
+        }
+        to.extend_from_slice(&(self.absorbed.len() as u64).to_le_bytes());
+        for (index, group) in &self.absorbed {
+            to.extend_from_slice([group.0, index.0].map(u64::to_le_bytes).as_flattened());
+        }
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Merges, SessionFormatError> {
+        let mut bytes = || reader.u64().and_then(|len| reader.take(len)).map(<[u8]>::to_vec);
+        let mut merges = Merges { parcel: bytes()?, forgotten: bytes()?, absorbed: Vec::new() };
+        for _ in 0..reader.u64()? {
+            let (group, index) = (reader.u64()?, reader.u64()?);
+            merges.absorbed.push((crate::LogIndex(index), crate::GroupId(group)));
+        }
+        if merges.is_within_limits() { Ok(merges) } else { Err(reader.error()) }
+    }
+}
+
 impl<'e> SessionEntry<'e> {
     /// Appends the bytes to `to`, in the form that every release reads. A command's reply may evict sessions.
     pub fn encode(&self, to: &mut Vec<u8>) {
@@ -232,6 +277,7 @@ impl SessionTable {
         let pooled = self.pool.commands().count() as u64;
         let mut put = |number: u64| to.extend_from_slice(&number.to_le_bytes());
         let version = match (pooled, self.consumers.len()) {
+            _ if self.merges != Merges::default() => VERSION_WITH_MERGES,
             (0, 0) => VERSION,
             (_, 0) => VERSION_WITH_POOL,
             _ => VERSION_WITH_CONSUMERS,
@@ -267,7 +313,7 @@ impl SessionTable {
             );
             to.extend_from_slice(bytes);
         }
-        if version == VERSION_WITH_CONSUMERS {
+        if version >= VERSION_WITH_CONSUMERS {
             to.extend_from_slice(&(self.consumers.len() as u64).to_le_bytes());
         }
         for Consumer { name, position, bytes_max } in &self.consumers {
@@ -275,6 +321,9 @@ impl SessionTable {
                 [position.0, *bytes_max, name.len() as u64].map(u64::to_le_bytes).as_flattened(),
             );
             to.extend_from_slice(name.as_bytes());
+        }
+        if version == VERSION_WITH_MERGES {
+            self.merges.encode(to);
         }
     }
 
@@ -284,7 +333,7 @@ impl SessionTable {
     /// If the bytes are not a valid table.
     pub fn decode(bytes: &[u8]) -> Result<SessionTable, SessionFormatError> {
         let mut reader = Reader::new(bytes);
-        let (version, _) = reader.head(VERSION_WITH_CONSUMERS)?;
+        let (version, _) = reader.head(VERSION_WITH_MERGES)?;
         let mut table = SessionTable { now_millis: reader.u64()?, ..SessionTable::default() };
         for _ in 0..reader.u64()? {
             let id = reader.u64()?;
@@ -309,12 +358,15 @@ impl SessionTable {
         if version >= VERSION_WITH_POOL {
             table.pool = table.decode_pool(&mut reader)?;
         }
-        for _ in 0..if version == VERSION_WITH_CONSUMERS { reader.u64()? } else { 0 } {
+        for _ in 0..if version >= VERSION_WITH_CONSUMERS { reader.u64()? } else { 0 } {
             let (position, bytes_max, len) = (reader.u64()?, reader.u64()?, reader.u64()?);
             let consumer = Consumer::new(reader.take(len)?, crate::LogIndex(position), bytes_max);
             if !consumer.is_some_and(|consumer| consumer.enter(&mut table.consumers)) {
                 return Err(reader.error());
             }
+        }
+        if version == VERSION_WITH_MERGES {
+            table.merges = Merges::decode(&mut reader)?;
         }
         reader.end()?;
         Ok(table)

@@ -66,6 +66,11 @@ impl ReplyPool {
         self.shares.get(&session)?.commands.get(&sequence)
     }
 
+    /// Whether a session has a command with this sequence number or a higher one.
+    pub(super) fn has_any_from(&self, session: u64, sequence: u64) -> bool {
+        self.shares.get(&session).is_some_and(|share| share.commands.range(sequence..).next().is_some())
+    }
+
     pub(super) fn commands(&self) -> impl Iterator<Item = (SessionKey, &Reply)> {
         self.shares.iter().flat_map(|(&session, share)| {
             let commands = share.commands.iter();
@@ -95,9 +100,14 @@ impl ReplyPool {
         share.bytes += stored.cost();
         self.bytes += stored.cost();
         self.awaited -= 1;
-        while self.bytes > SESSION_REPLY_BYTES_MAX && self.drop_reply().is_some() {}
+        self.trim();
         self.release_up_to(key.index);
         true
+    }
+
+    /// Drops replies until the rest fit.
+    pub(super) fn trim(&mut self) {
+        while self.bytes > SESSION_REPLY_BYTES_MAX && self.drop_reply().is_some() {}
     }
 
     /// Notes that the entry at `index` frees a session's commands below a sequence number, or all of them.

@@ -130,6 +130,19 @@ impl<S: GroupStore> PerGroupStore<S> {
         Ok(copy)
     }
 
+    /// Unpacks the snapshot of another group, and lends its store to `call`.
+    fn with_unpacked<T>(&self, mut state: &[u8], call: impl FnOnce(&S) -> DiskResult<T>) -> DiskResult<T> {
+        let copy = self.directories.scratch()?;
+        let mut loader = CheckpointLoader::new(copy.path().into());
+        while !state.is_empty() {
+            let used = Some(loader.load(state)?).filter(|used| *used > 0);
+            state = &state[used.ok_or("the snapshot of the other group is truncated")?..];
+        }
+        loader.finish()?;
+        let store = (self.opener)(copy.path())?;
+        call(&store)
+    }
+
     /// Makes a checkpoint the store of `handle`. Its records describe another node or group, so they are replaced first.
     fn adopt(
         &self,
@@ -393,6 +406,27 @@ impl<S: GroupStore> DiskMachine for PerGroupStore<S> {
 
     fn query_moved(&self, handle: &Handle<S>, request: &[u8]) -> Option<GroupId> {
         handle.ask(|store| store.query_moved(request))
+    }
+
+    fn supports_merges(&self) -> bool {
+        S::MERGES
+    }
+
+    fn accepts_merge(&self, handle: &Handle<S>, right: GroupId, state: &[u8]) -> bool {
+        let verdict = self.with_unpacked(state, |other| handle.with(|store| store.accepts_merge(other)));
+        verdict.unwrap_or_else(|error| {
+            tracing::warn!(group = %right, %error, "cannot open the checkpoint of a group that is to be merged");
+            false
+        })
+    }
+
+    fn merge(&self, handle: &mut Handle<S>, _right: GroupId, state: &[u8]) -> DiskResult<()> {
+        handle.is_staged = true;
+        self.with_unpacked(state, |other| {
+            let (clock, shift_ms) = handle.clock.merged(clock_in(&other.records()?));
+            handle.clock = clock;
+            handle.with(|store| store.merge(other, shift_ms))?
+        })
     }
 
     fn settings(&self) -> DiskSettings {

@@ -15,6 +15,7 @@ use crate::{ApplyEntry, DiskResult, RecordWrite, Stamp};
 /// |---|---|
 /// | time | `USES_TIME` |
 /// | splits | `SPLITS`, `accepts_split`, `become_child`, `split`, `entry_moved`, `query_moved` |
+/// | merges | `MERGES`, `accepts_merge`, `merge` |
 /// | replies in change feeds | `FEEDS_REPLIES` |
 /// | key ranges | `key_range`, `split_key` |
 /// | reports | `digest`, `state_bytes` |
@@ -38,6 +39,9 @@ pub trait GroupStore: Send + 'static {
 
     /// Whether the store implements `become_child`, `split`, `entry_moved` and `query_moved`.
     const SPLITS: bool = false;
+
+    /// Whether the store implements `accepts_merge` and `merge`.
+    const MERGES: bool = false;
 
     /// See [`StateMachine::feeds_replies`](crate::StateMachine::feeds_replies).
     const FEEDS_REPLIES: bool = false;
@@ -96,5 +100,22 @@ pub trait GroupStore: Send + 'static {
     /// See [`StateMachine::query_moved`](crate::StateMachine::query_moved).
     fn query_moved(&self, _request: &[u8]) -> Option<GroupId> {
         None
+    }
+
+    /// Whether `right`, a checkpoint of another group, is a neighbour. See [`StateMachine::accepts_merge`](crate::StateMachine::accepts_merge).
+    fn accepts_merge(&self, _right: &Self) -> bool
+    where
+        Self: Sized,
+    {
+        false
+    }
+
+    /// Stages the data of `right`, without its records. See [`StateMachine::merge`](crate::StateMachine::merge). A store that uses the
+    /// time adds `shift_ms` to the deadlines of `right`.
+    fn merge(&mut self, _right: &Self, _shift_ms: i64) -> DiskResult<()>
+    where
+        Self: Sized,
+    {
+        Err("this store cannot merge".into())
     }
 }

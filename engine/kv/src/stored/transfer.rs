@@ -1,4 +1,4 @@
-//! Passes over a whole group: digests, snapshots and splits.
+//! Passes over a whole group: digests, snapshots, splits and merges.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,6 +13,7 @@ use super::tidy::delete_range;
 use super::{RowIter, Rows, StoredGroup};
 use crate::expiry::NEVER;
 use crate::load::KvLoading;
+use crate::merge::Merge;
 use crate::object::Value;
 use crate::pack::{page_key, reading_from};
 use crate::record::Record;
@@ -93,6 +94,25 @@ impl StoredGroup {
         // An earlier attempt may have been interrupted.
         delete_range(rows, whole.generations(self.summary.generation..u64::MAX))?;
         self.copy_from(rows, whole, |key| !split.takes(key))
+    }
+
+    /// Whether `state` is the snapshot of a group with adjacent slots.
+    pub fn accepts_merge(&self, state: &[u8]) -> bool {
+        Merge::new(self.ownership(), self.summary.group_clock(), state).is_ok()
+    }
+
+    /// Stages the keys and slots of such a group.
+    pub fn merge(&mut self, rows: &dyn Rows, state: &[u8]) -> DiskResult<()> {
+        let merge = Merge::new(self.ownership(), self.summary.group_clock(), state)?;
+        (self.summary.clock, self.summary.clock_offset) = (merge.clock.now(), merge.clock.offset());
+        self.summary.ownership = Some(merge.ownership);
+        self.summary.is_typed |= merge.is_typed();
+        for record in merge.records() {
+            let name = name_of(rows, record.key());
+            let head = self.row(rows, &self.summary.head_key(&name))?;
+            self.stage_key(rows, Original { name, head, ..Original::default() }, Some(&record))?;
+        }
+        self.update_next_expiry(rows)
     }
 
     fn copy_from(

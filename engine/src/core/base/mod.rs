@@ -1,6 +1,7 @@
 //! Types that several parts of the core share. Nothing here depends on the rest of the core.
 
 pub(super) mod arrears;
+pub(super) mod board;
 pub(super) mod buggify;
 pub(super) mod counters;
 pub(super) mod digest;

@@ -6,8 +6,9 @@ use std::sync::{PoisonError, RwLock};
 
 use logdrive_shard::{GroupId, NodeId};
 
+use super::board::Board;
 use super::room::NodeRoom;
-use crate::api::StateRoom;
+use crate::api::{Error, StateRoom};
 use crate::ids::{CoreId, GROUP_ID_MAX};
 
 /// The dynamic groups of a node, shared by its cores. It is rebuilt from their logs at each start.
@@ -20,6 +21,7 @@ pub struct GroupRegistry {
     pub(in crate::core) configured: u64,
     stripes: Vec<Stripe>,
     pub(in crate::core) room: NodeRoom,
+    pub(in crate::core) board: Board,
     /// The nodes that have left the cluster for good, as of the latest request to remove a group.
     removed_nodes: RwLock<Vec<NodeId>>,
     /// The node was started from a copy of its directory, and the cluster is not recovered yet.
@@ -39,6 +41,7 @@ pub(crate) struct Registration {
     /// The core has a replica, and not just a tombstone.
     pub(crate) is_hosted: bool,
     pub(crate) leader: NodeId,
+    pub(crate) merged_into: Option<GroupId>,
 }
 
 impl GroupRegistry {
@@ -49,6 +52,7 @@ impl GroupRegistry {
             configured,
             stripes: (0..STRIPES).map(|_| Stripe::default()).collect(),
             room: NodeRoom::default(),
+            board: Board::new(cores),
             removed_nodes: RwLock::default(),
             awaits_recovery: AtomicBool::new(false),
         }
@@ -77,6 +81,22 @@ impl GroupRegistry {
 
     pub(crate) fn set_state_room(&self, gauge: impl Fn() -> StateRoom + Send + 'static) {
         self.room.lock().gauge = Some(Box::new(gauge));
+    }
+
+    /// Sets the function that makes a core take a turn because another has work for it.
+    pub(crate) fn set_waker(&self, wake: impl Fn(CoreId) + Send + Sync + 'static) {
+        self.board.set_waker(wake);
+    }
+
+    /// The group that has absorbed this one, if this node has seen that.
+    pub(crate) fn merged_into(&self, group: GroupId) -> Option<GroupId> {
+        self.get(group)?.merged_into.filter(|_| !crate::mutant::SUCCESSOR_FORGOTTEN.on())
+    }
+
+    /// The error for a read or write of a group that has no replica here.
+    #[cold]
+    pub(crate) fn absence(&self, group: GroupId) -> Error {
+        self.merged_into(group).map_or(Error::NoSuchGroup, |group| Error::Moved { group })
     }
 
     /// The core that handles the operations on a dynamic group, whether or not the group exists yet.
@@ -114,8 +134,8 @@ impl GroupRegistry {
     /// Gives an id to `core` for good. Returns false if another core has it.
     pub(crate) fn claim(&self, group: GroupId, core: CoreId) -> bool {
         let mut groups = self.stripe(group).write().unwrap_or_else(PoisonError::into_inner);
-        groups.entry(group).or_insert(Registration { core, is_hosted: false, leader: NodeId::NONE }).core
-            == core
+        let new = Registration { core, is_hosted: false, leader: NodeId::NONE, merged_into: None };
+        groups.entry(group).or_insert(new).core == core
     }
 
     pub(crate) fn update(&self, group: GroupId, change: impl FnOnce(&mut Registration)) {

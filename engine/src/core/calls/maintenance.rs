@@ -6,13 +6,13 @@ use logdrive_wal::Disk;
 use crate::api::{Error, StateMachine};
 use crate::core::backup::procedures::questions::on_backup_question;
 use crate::core::dynamic::procedures::copies::end_copy;
-use crate::core::dynamic::procedures::refound::{abandon, discard, fence, probe, refound, survey};
+use crate::core::dynamic::procedures::refound::{abandon, discard, dissolve, fence, probe, refound, survey};
 use crate::core::host::Host;
 use crate::core::state::Core;
 use crate::ids::{CoreId, PortId};
 use crate::wire::maintenance::common::{Describe, Description};
 use crate::wire::maintenance::copies::EndCopy;
-use crate::wire::maintenance::recovery::{Abandon, Discard, Fence, Probe, Refound, Survey};
+use crate::wire::maintenance::recovery::{Abandon, Discard, Dissolve, Fence, Probe, Refound, Survey};
 use crate::wire::maintenance::{LEVEL_WITH_MAINTENANCE, Question, Request, encode};
 
 /// The answer to a request that cannot be read.
@@ -60,12 +60,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         match request.kind {
             Describe::KIND => at_once(request, |Describe| describe(host)),
             16..48 => on_backup_question(host, states, from, request).ok_or(UNREADABLE),
-            Survey::KIND => at_once(request, |question| survey(host, question)),
+            Survey::KIND => at_once(request, |question| survey(host, &states.sessions, question)),
             Probe::KIND => at_once(request, |question| probe(host, &states.machine, question)),
             Fence::KIND => at_once(request, |question| fence(host, states, question)),
             Refound::KIND => at_once(request, |question| refound(host, question)),
             Abandon::KIND => at_once(request, |question| abandon(host, states, question)),
             Discard::KIND => at_once(request, |question| discard(host, question)),
+            Dissolve::KIND => at_once(request, |question| dissolve(host, question)),
             EndCopy::KIND => at_once(request, |EndCopy| {
                 end_copy(host);
                 Ok(())

@@ -1,4 +1,4 @@
-//! Groups that are created, moved, split and removed at run time. `docs/groups.md` describes the design.
+//! Groups that are created, moved, split, merged and removed at run time. `docs/groups.md` describes the design.
 //!
 //! [`Dynamic`] owns the state, and `procedures` drives it.
 
@@ -6,15 +6,16 @@ pub(super) mod procedures;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId};
+use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId, Term};
 use logdrive_wal::Ticket;
 
 use super::base::registry::GroupRegistry;
 use super::base::room::{Claimed, Need};
 use super::machine::split::Seed;
 use crate::api::{Error, GroupCounters, GroupEvent, GroupOperation};
-use crate::ids::{CoreId, PortId};
+use crate::ids::{CoreId, PortId, Slot};
 use crate::wire::groups::{GroupOrigin, IdStatus, RoomAnswer};
 
 /// Election timeouts from a change of links to the first search. The pause then doubles.
@@ -39,6 +40,9 @@ pub(super) struct Dynamic {
     /// By parent and index of the split.
     seeds: BTreeMap<(GroupId, LogIndex), Seed>,
     claims: Claims,
+    merges: Merges,
+    /// Set by any core that has news for this one on the board.
+    bell: Arc<AtomicBool>,
     search: Search,
     /// Slots whose first state record is not durable yet, with its ticket once the log has accepted it.
     binding: BTreeMap<u32, Option<Ticket>>,
@@ -52,8 +56,11 @@ pub(super) struct Dynamic {
 
 impl Dynamic {
     pub(super) fn new(configured: &[GroupId], has_unknown_losses: bool) -> Dynamic {
+        let registry = Arc::new(GroupRegistry::new(1, configured.iter().max().map_or(0, |last| last.0)));
         Dynamic {
-            registry: Arc::new(GroupRegistry::new(1, configured.iter().max().map_or(0, |last| last.0))),
+            bell: Arc::clone(registry.board.bell(CoreId(0))),
+            registry,
+            merges: Merges::default(),
             has_unknown_losses,
             next_poll: Moment::NEVER,
             rests_until: Moment(0),
@@ -85,7 +92,13 @@ impl Dynamic {
 
     #[inline]
     pub(super) fn next_poll(&self) -> Moment {
-        self.next_poll
+        if self.bell.load(Ordering::Relaxed) { self.next_poll.min(self.rests_until) } else { self.next_poll }
+    }
+
+    /// The error for a read or write whose slot is out of range.
+    #[cold]
+    pub(super) fn absence(&self, slot: Slot) -> Error {
+        slot.id().map_or(Error::NoSuchGroup, |group| self.registry.absence(group))
     }
 
     #[inline]
@@ -122,6 +135,7 @@ impl Dynamic {
             && self.cancelled.is_empty()
             && self.seeds.is_empty()
             && self.claims.is_empty()
+            && self.merges.is_idle()
             && self.binding.is_empty()
             && self.vacant.is_empty()
             && self.untouched.is_empty()
@@ -181,10 +195,45 @@ struct Progress {
     /// Set once the operation may take effect: the index of its first entry, or 0 for a creation.
     started: Option<LogIndex>,
     stalls_at: Moment,
-    /// For a split that this node has seen end: whether the state was cut.
-    was_cut: Option<bool>,
-    /// For a move that this node has called off: why.
+    /// For a split or a merge that this node has seen end: whether it changed the state.
+    took_effect: Option<bool>,
+    /// For a move or a merge that this node has called off: why.
     refusal: Option<Error>,
+}
+
+/// A core's part in merges.
+#[derive(Default)]
+struct Merges {
+    /// The keys of its watches on the board, each with whether this poll has needed it.
+    watches: BTreeMap<(GroupId, GroupId), bool>,
+    /// A group of this core is being watched.
+    is_watched: bool,
+    /// By slot.
+    steps: BTreeMap<u32, MergeStep>,
+}
+
+impl Merges {
+    fn is_idle(&self) -> bool {
+        self.watches.is_empty() && !self.is_watched && self.steps.is_empty()
+    }
+}
+
+/// What a leader keeps about the step of a merge that it is in. The next leader starts that step again.
+struct MergeStep {
+    /// The leader's term, and the index of the step's configuration.
+    id: (Term, LogIndex),
+    /// When the step began, or last made progress.
+    since: Moment,
+    /// Once the state machine has accepted the parcel.
+    delivery: Option<Delivery>,
+}
+
+/// A parcel on its way into the log.
+struct Delivery {
+    parcel: Arc<Vec<u8>>,
+    /// The log must reach this index first.
+    from: LogIndex,
+    appended_bytes: usize,
 }
 
 /// What one core has promised.

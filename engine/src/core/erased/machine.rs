@@ -139,6 +139,15 @@ macro_rules! forward_plain_methods {
         fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
             self.0.query_moved(slot, request)
         }
+        fn supports_merges(&self) -> bool {
+            self.0.supports_merges()
+        }
+        fn accepts_merge(&self, slot: u32, right: GroupId, state: &[u8]) -> bool {
+            self.0.accepts_merge(slot, right, state)
+        }
+        fn merge(&mut self, slot: u32, right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {
+            self.0.merge(slot, right, state)
+        }
     };
 }
 

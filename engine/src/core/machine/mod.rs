@@ -2,6 +2,7 @@
 
 pub(super) mod clocks;
 pub(super) mod crash_marker;
+pub(super) mod merge;
 pub(crate) mod outcomes;
 mod own_clock;
 pub(super) mod panic_guard;

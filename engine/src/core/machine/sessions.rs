@@ -4,8 +4,8 @@
 //! command that must be executed joins the call like any other entry. After the call, the other entries are answered and the replies are saved.
 
 use logdrive_shard::{
-    Admitted, Consumer, GroupId, LogIndex, Moment, Random, SESSION_REPLY_BYTES_MAX, SessionEntry, SessionKey,
-    SessionOp, SessionRefused, SessionTable,
+    Admitted, Consumer, GroupId, LogIndex, Moment, ParcelPiece, Random, SESSION_REPLY_BYTES_MAX,
+    SessionEntry, SessionKey, SessionOp, SessionRefused, SessionTable,
 };
 
 use super::outcomes::{GroupOutcomes, Outcomes};
@@ -236,6 +236,22 @@ impl Sessions {
         entry.clear();
         let stamped = SessionEntry { time_millis, expires_after_millis, op };
         if is_pooled { stamped.encode_pooled(entry) } else { stamped.encode(entry) }
+    }
+
+    /// The entry for a piece of a parcel. Its time keeps the sessions in the parcel from looking old.
+    pub(crate) fn encode_piece(&mut self, slot: u32, now: Moment, offset: u64, bytes: &[u8]) -> Vec<u8> {
+        let mut entry = Vec::new();
+        ParcelPiece { time_millis: self.group(slot).time(now), offset, bytes }.encode(&mut entry);
+        entry
+    }
+
+    pub(crate) fn take_parcel(&mut self, slot: u32) -> Vec<u8> {
+        self.groups[slot as usize].as_mut().map(|group| group.table.take_parcel()).unwrap_or_default()
+    }
+
+    /// Adds the sessions of a group that the entry at `index` absorbs.
+    pub(crate) fn absorb(&mut self, slot: u32, table: SessionTable, right: GroupId, index: LogIndex) {
+        self.group(slot).table.absorb(table, right, index);
     }
 
     /// Adds a session entry to the batch, which has `before` entries for the state machine so far. Returns its command if that must

@@ -337,6 +337,12 @@ impl Peers {
         !self.any_full || self.has_quorum_without(me, group, |link| link.peer_full)
     }
 
+    /// Whether the log of any other member is nearly full.
+    pub(crate) fn has_full_member(&self, group: &Group) -> bool {
+        let mut links = group.membership().members().filter_map(|member| self.link_of_member(group, member));
+        self.any_full && links.any(|at| self.links[at].peer_full)
+    }
+
     /// Whether a group can commit without the voters whose link `is_full`. Voters that are out of contact count against it only if
     /// another voter's link is full: otherwise the problem is not one of room.
     pub(crate) fn has_quorum_without(

@@ -8,6 +8,7 @@ use super::group::TailEntry;
 use super::leftovers::Leftovers;
 use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, Replies, StateMachine};
 use crate::core::machine::crash_marker::{Care, Entries};
+use crate::core::machine::merge::apply_merge;
 use crate::core::machine::sessions::Sessions;
 use crate::core::machine::split::{Seed, SeedState, apply_split, moved_to};
 use crate::core::machine::suspects::Suspects;
@@ -142,13 +143,20 @@ impl<M: StateMachine> Applier<M> {
         let Ok(membership) = membership else { return self.leftovers.forget(slot) };
         self.leftovers.on_configuration(slot, ids[slot as usize], index, &membership);
         if membership.intent().is_none() {
-            return;
+            return drop(self.sessions.take_parcel(slot));
         }
         self.flush(ids);
         if self.panicked.is_some() || crate::mutant::SPLIT_NOT_REPLAYED.on() {
             return;
         }
-        let split = || contained(|| apply_split(&mut self.machine, &self.sessions, slot, index, &membership));
+        let split = || {
+            contained(|| {
+                if !crate::mutant::MERGE_NOT_REPLAYED.on() {
+                    apply_merge(&mut self.machine, &mut self.sessions, slot, index, &membership)?;
+                }
+                apply_split(&mut self.machine, &self.sessions, slot, index, &membership)
+            })
+        };
         let entry = Some(Entries::one(ids[slot as usize], index.0));
         match self.suspects.marker.during(entry, self.care, split).and_then(|split| split) {
             Ok(seed) => self.seeds.extend(seed.map(|seed| (slot, seed))),

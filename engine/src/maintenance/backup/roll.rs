@@ -1,6 +1,6 @@
 //! Deciding from the cores' reports which groups belong in a backup, and whether all of them are there.
 //!
-//! A group that has a leader belongs in it. Any other must be shown to be removed, or never to have committed an entry.
+//! A group that has a leader belongs in it. Any other must be shown to be removed or absorbed, or never to have committed an entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +10,7 @@ use super::api::{BackupError, BackupOptions, MissingGroup, Obstacle};
 use super::census::{Nodes, Replicas};
 use crate::maintenance::archive::GroupKey;
 use crate::maintenance::ask::Place;
+use crate::mutant;
 use crate::wire::maintenance::backup::{Departure, Replica};
 
 /// A follower that lacks more of the committed entries is read only if the leader cannot be.
@@ -47,6 +48,8 @@ pub(super) fn call_roll(
     let mut missing = BTreeMap::new();
     for (key, traces) in &all {
         let obstacle = match traces.led(key) {
+            // The group that has absorbed it committed that before this configuration was appended.
+            Some((_, last)) if last.merged_into().is_some() && !mutant::BACKS_UP_ABSORBED.on() => None,
             Some(found) => present.insert(key.group, found).map(|_| Obstacle::Ambiguous),
             None if traces.is_removed() => None,
             None if traces.is_unborn(key, &silent_nodes) && !expected.contains(&key.group) => None,
@@ -59,6 +62,9 @@ pub(super) fn call_roll(
     for (group, (_, membership)) in &present {
         let is_settled = match membership.intent() {
             None | Some(Intent::Move { .. } | Intent::Reserve { .. }) => true,
+            // A restore calls these merges off. From `Absorb` on, the right group must first know that it has ended.
+            Some(Intent::PrepareMerge { .. } | Intent::CommitMerge { .. } | Intent::Freeze { .. }) => true,
+            Some(Intent::Merged { .. }) if mutant::BACKS_UP_ABSORBED.on() => true,
             // The parent's log gives the child's part away, so the child must be there to have it.
             Some(Intent::Split { child, .. }) => present.contains_key(child),
             Some(_) => false,

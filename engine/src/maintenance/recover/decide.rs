@@ -7,6 +7,7 @@ use logdrive_shard::{
 };
 
 use super::families::{Families, has_cut};
+use super::merges::Merges;
 use super::survey::{Census, GroupKey, Survivor, is_removed, parent_of};
 use super::types::{GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan};
 use crate::mutant;
@@ -66,6 +67,10 @@ pub(super) struct Decision<'a> {
     pub(super) choices: Vec<Choice<'a>>,
     /// Dynamic groups whose empty replicas are removed.
     pub(super) discards: Vec<&'a GroupKey>,
+    /// Groups that others have absorbed, with the configuration that ends each.
+    pub(super) absorbed: Vec<(&'a GroupKey, (LogIndex, Membership))>,
+    /// Groups that must wait for the end of a merge.
+    pub(super) postponed: Vec<GroupId>,
     pub(super) plan: RecoveryPlan,
 }
 
@@ -76,11 +81,31 @@ pub(super) fn decide<'a>(
     nodes: &[NodeId],
     options: &RecoverOptions,
 ) -> Result<Decision<'a>, RecoverError> {
-    let families = Families::new(census);
+    let merges = Merges::new(census, healthy, choose);
+    let families = Families::new(census, &merges);
     let mut decision = Decision::default();
     let mut stateless = Vec::new();
     for (key, survivors) in &census.groups {
-        if healthy.contains(key) || is_removed(survivors) || has_lost_its_id(census, healthy, key) {
+        if merges.is_lost(census, key.0, survivors) {
+            decision.plan.without_survivor.push(key.0);
+        }
+        if is_removed(survivors) || has_lost_its_id(census, healthy, key) {
+            continue;
+        }
+        if let Some(ending) = merges.ending(key.0, survivors) {
+            // A group that has its majority and knows of the merge ends by itself.
+            let knows = survivors.iter().any(|survivor| survivor.membership.merged_into().is_some());
+            let has_replica = survivors.iter().any(|survivor| survivor.number().is_some());
+            decision
+                .absorbed
+                .extend((has_replica && !(knows && healthy.contains(key))).then_some((key, ending)));
+            continue;
+        }
+        if healthy.contains(key) {
+            continue;
+        }
+        if merges.is_undecided(key.0) {
+            decision.postponed.push(key.0);
             continue;
         }
         let chosen = choose(key.0, survivors);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logdrive_shard::{GroupId, Intent, LogIndex, SPLIT_ARGUMENT_BYTES_MAX};
 
+use super::merges::Merges;
 use super::survey::{Census, GroupKey, Survivor, is_removed, parent_of};
 use super::types::{RecoverError, RecoverOptions};
 use crate::mutant;
@@ -18,6 +19,8 @@ pub(super) fn has_cut(parent: &Survivor, reserved: LogIndex) -> bool {
 /// Which groups were split off which.
 pub(super) struct Families<'a> {
     census: &'a Census,
+    /// The groups that have ended in a merge which is lost.
+    lost_merges: BTreeSet<GroupId>,
     /// By parent, oldest first.
     children: BTreeMap<GroupId, Vec<(Parent, &'a GroupKey)>>,
     /// The living groups whose parent has left no trace on any survivor.
@@ -25,13 +28,15 @@ pub(super) struct Families<'a> {
 }
 
 impl<'a> Families<'a> {
-    pub(super) fn new(census: &'a Census) -> Families<'a> {
+    pub(super) fn new(census: &'a Census, merges: &Merges) -> Families<'a> {
         let mut children = BTreeMap::<_, Vec<_>>::new();
         for (parent, key) in census.groups.keys().filter_map(|key| Some((parent_of(key)?, key))) {
             children.entry(parent.group).or_default().push((parent, key));
         }
         children.values_mut().for_each(|children| children.sort_by_key(|child| child.0.index));
-        let families = Families { census, children, orphans: Vec::new() };
+        let lost = census.groups.iter().filter(|(key, survivors)| merges.is_lost(census, key.0, survivors));
+        let lost_merges = lost.map(|(key, _)| key.0).collect();
+        let families = Families { census, lost_merges, children, orphans: Vec::new() };
         let untraced =
             families.children.iter().filter(|(parent, _)| census.replicas_of(**parent).next().is_none());
         let orphans = untraced.flat_map(|(_, children)| children).flat_map(|child| families.heirs(*child));
@@ -48,7 +53,8 @@ impl<'a> Families<'a> {
         let (mut open, mut seen, mut heirs) = (vec![child], BTreeSet::new(), Vec::new());
         while let Some(next @ (_, key)) = open.pop() {
             let survivors = &self.census.groups[key];
-            match survivors.iter().any(Survivor::has_state) || is_removed(survivors) {
+            let is_settled = survivors.iter().any(Survivor::has_state) || is_removed(survivors);
+            match is_settled && !self.lost_merges.contains(&key.0) {
                 true => heirs.push(next),
                 false => open.extend(self.children_of(key.0).iter().filter(|child| seen.insert(child.1))),
             }

@@ -10,6 +10,7 @@
 
 mod decide;
 mod families;
+mod merges;
 mod survey;
 mod types;
 
@@ -29,7 +30,7 @@ use super::transport::Transport;
 use crate::ids::CoreId;
 use crate::mutant;
 use crate::wire::maintenance::copies::EndCopy;
-use crate::wire::maintenance::recovery::{Abandon, Discard, Fence, Position, Probe, Refound};
+use crate::wire::maintenance::recovery::{Abandon, Discard, Dissolve, Fence, Position, Probe, Refound};
 
 /// The longest election timeouts that may pass without any group's first commit, before the rest count as stuck.
 const ELECTIONS_AWAITED: u32 = 4;
@@ -91,7 +92,9 @@ pub fn recover(
         let given_up: Vec<_> = census.given_up().collect();
         let open =
             given_up.iter().map(|copy| copy.1).chain(decision.choices.iter().map(|choice| choice.key.0));
+        let open = open.chain(decision.postponed.iter().copied());
         let Some(group) = open.clone().next() else {
+            run.dissolve(&census, &decision)?;
             run.discard(&census, &decision)?;
             done.0.hindered = decision.plan.hindered;
             break;
@@ -110,7 +113,8 @@ pub fn recover(
             .choices
             .retain(|choice| floors.get(choice.key).is_some_and(|floor| is_fenced(choice, *floor)));
         check_planned(&decision, &mut allowed)?;
-        // Once a parent has its new log, nothing says that it never made these splits.
+        // Once a group has its new log, nothing says that it made these merges, or never made these splits.
+        run.dissolve(&census, &decision)?;
         run.discard(&census, &decision)?;
         run.refound(&decision.choices, &floors)?;
         done.add_groups(decision);
@@ -361,6 +365,33 @@ impl<'a> Run<'a> {
             order.groups.push((position(choice, floor), choice.entries(floor.index)));
         }
         ask_all(self.transport, &orders.into_iter().collect::<Vec<_>>()).map(drop)
+    }
+
+    /// Ends the groups that others have absorbed, and waits until a survivor of each has a durable tombstone.
+    fn dissolve(&mut self, census: &Census, decision: &Decision<'_>) -> Result<(), RecoverError> {
+        let mut orders = BTreeMap::<Place, Dissolve>::new();
+        for (key, (index, last)) in &decision.absorbed {
+            for survivor in &census.groups[*key] {
+                orders.entry(survivor.place).or_default().groups.push((key.0.0, index.0, last.encode()));
+            }
+        }
+        let (orders, give_up) = (Vec::from_iter(orders), self.transport.now().after(PATIENCE));
+        let mut open: Vec<_> = decision.absorbed.iter().map(|absorbed| absorbed.0).collect();
+        while let Some(key) = open.first() {
+            if self.transport.now() >= give_up {
+                return Err(RecoverError::Stuck { group: key.0, count: open.len() });
+            }
+            ask_all(self.transport, &orders)?;
+            self.transport.sleep(self.election / POLLS_PER_ELECTION);
+            let census = self.census()?;
+            let is_buried = |survivor: &Survivor| {
+                survivor.report.is_durable && is_removed(std::slice::from_ref(survivor))
+            };
+            open.retain(|key| {
+                !census.groups.get(*key).is_some_and(|survivors| survivors.iter().any(is_buried))
+            });
+        }
+        Ok(())
     }
 
     fn discard(&mut self, census: &Census, decision: &Decision<'_>) -> Result<(), RecoverError> {

@@ -187,7 +187,7 @@ impl GroupClient {
         }
     }
 
-    /// Creates, removes, moves or splits the group, and repeats the operation until its outcome is known.
+    /// Creates, removes, moves, splits or merges the group, and repeats the operation until its outcome is known.
     pub fn operate_by(
         &self,
         operation: GroupOperation,

@@ -1,4 +1,4 @@
-//! Creating, removing, moving and splitting groups. The cores do the work; this only passes the requests on.
+//! Creating, removing, moving, splitting and merging groups. The cores do the work; this only passes the requests on.
 
 use logdrive_shard::{GroupId, NodeId};
 
@@ -84,6 +84,32 @@ impl Engine {
         argument: &[u8],
     ) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         operate(self.node.clone(), group, GroupOperation::Split { child, argument: argument.to_vec() })
+    }
+
+    /// Has `left` absorb the dynamic group `right`, with its sessions. Call it on the leader of `left`. It needs feature level 6.
+    ///
+    /// The groups must have the same voters, and `right` at most [`MERGE_BYTES_MAX`](crate::api::MERGE_BYTES_MAX) of state. `left` keeps
+    /// serving. `right` answers `Busy` while its state is copied, and `Moved` from then on.
+    ///
+    /// # Errors
+    ///
+    /// - `NotLeader`, `NoSuchGroup`: ask another node.
+    /// - `MergeRefused`: see its [reason](crate::api::MergeRefusal).
+    /// - `BadGroupId`, `GroupRemoved`: `right` is configured, or was removed or merged into another group.
+    /// - `Unsupported`: the state machine cannot merge.
+    /// - `NoRoomForGroup`: a voter has no [room](Engine::set_state_room) for two more copies of `right`.
+    /// - `Busy`: one of the groups takes part in another operation.
+    pub fn merge_groups(
+        &self,
+        left: GroupId,
+        right: GroupId,
+    ) -> impl Future<Output = Result<(), Error>> + Send + use<> {
+        operate(self.node.clone(), left, GroupOperation::Merge { right })
+    }
+
+    /// The group that has absorbed this one, if this node had a replica and has learnt of the merge.
+    pub fn merged_into(&self, group: GroupId) -> Option<GroupId> {
+        self.node.registry.merged_into(group)
     }
 
     /// Tells the engine how much more state this node can hold, in the units of

@@ -158,6 +158,10 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         }
     };
     core.set_registry(node.registry.clone());
+    let waking = Arc::downgrade(&node);
+    // A core that has stopped needs no turn.
+    node.registry
+        .set_waker(move |core| _ = waking.upgrade().map(|node| node.inbox(core).put(InboxItem::Turn)));
     core.set_incarnation(authenticator.identity.incarnation());
     core.share_disk_claims(node.disk_claims.clone());
     let sent = opened.send(Ok(LogEnd { core: id, end: core.log().durable_end() }));
@@ -457,6 +461,7 @@ fn take_item(
             let (node, authenticator) = (task.base.node.clone(), authenticator.clone());
             task.base.executor.spawn(upgrade::upgrade(node, authenticator, without, reply));
         }
+        InboxItem::Turn => task.base.turn.notify(),
         InboxItem::SendGossip => gossip::send_to_all(task, authenticator),
         InboxItem::Drain(draining, reply) => {
             let _ = task.input(Event::Drain(draining));

@@ -115,7 +115,7 @@ impl CoreWriter<'_> {
 
 /// The configuration that takes an entry's place, if any does.
 ///
-/// A split must still cut the group, though its child has its own state. And a log without a snapshot needs members from its first entry
+/// A split must still cut the group, though its child has its own state, and a merge must still add the other's. And a log without a snapshot needs members from its first entry
 /// on, which is a leader's no-op.
 fn new_configuration(entry: &Entry<'_>, members: &Membership) -> Option<Vec<u8>> {
     let old = (entry.kind == EntryKind::Config).then(|| Membership::decode(entry.payload).ok()).flatten();
@@ -123,6 +123,7 @@ fn new_configuration(entry: &Entry<'_>, members: &Membership) -> Option<Vec<u8>>
         Some(Intent::Split { child, argument, .. }) => {
             Some(Intent::Split { child: *child, argument: argument.clone(), reserved_at: RESTORED_SPLIT })
         }
+        Some(merge @ (Intent::PrepareMerge { .. } | Intent::Absorb { .. })) => Some(merge.clone()),
         _ if entry.position.index == LogIndex(1) && (old.is_some() || entry.kind == EntryKind::Empty) => None,
         _ => return None,
     };

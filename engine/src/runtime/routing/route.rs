@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 
-use crate::api::{Action, Answer, CallError, CallOutcome, Error, GroupOperation, ReadPolicy, Request, Retry};
+use crate::api::{
+    Action, Answer, CallError, CallOutcome, Error, GroupOperation, ReadPolicy, Request, Retry, Special,
+};
 use crate::mesh::Kind;
 use crate::node::LEVEL_WITH_FORWARDING;
 
@@ -17,7 +19,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(50);
 const SEARCH_EVERY: u32 = 16;
 /// How many rounds in a row all nodes must deny the group. One is not enough, because the group may move while they are asked.
 const DENIALS_NEEDED: u32 = 2;
-/// How many splits a call follows.
+/// How many splits and merges a call follows.
 const HOPS_MAX: u32 = 1024;
 
 /// What this node currently knows about a group.
@@ -56,6 +58,8 @@ pub struct Route {
     rounds: u32,
     denials: u32,
     hops: u32,
+    /// The group that has sent the call here.
+    came_from: Option<GroupId>,
     /// An attempt has no answer yet.
     is_in_flight: bool,
     /// An earlier attempt may have taken effect.
@@ -86,6 +90,7 @@ impl Route {
             rounds: 0,
             denials: 0,
             hops: 0,
+            came_from: None,
             is_in_flight: false,
             is_in_doubt: false,
             reason: Error::Unavailable,
@@ -113,7 +118,8 @@ impl Route {
             return Step::Ask(node);
         }
         let round = std::mem::take(&mut self.round);
-        self.denials = if round.denied == round.asked.len() { self.denials + 1 } else { 0 };
+        self.denials =
+            if round.denied == round.asked.len() && round.pause.is_none() { self.denials + 1 } else { 0 };
         if self.denials >= DENIALS_NEEDED {
             self.reason = Error::NoSuchGroup;
             // The child of a split may not exist yet.
@@ -198,7 +204,10 @@ impl Route {
             }
             Error::ReplicaFailed { .. } => self.reason = Error::ReplicaFailed { node },
             Error::Moved { group } if self.follows_splits() => {
-                (self.group, self.round) = (group, Round::default());
+                // A replica that has yet to apply a merge sends the call back to the absorbed group.
+                let is_back = self.came_from.replace(self.group) == Some(group) && group != self.group;
+                let pause = is_back.then_some(PAUSE_MIN);
+                (self.group, self.round) = (group, Round { pause, ..Round::default() });
                 self.hops += 1;
                 // The parent's leader is the first to campaign in the child.
                 self.hint = node;
@@ -258,7 +267,12 @@ impl Route {
 
     fn follows_splits(&self) -> bool {
         let names_index = matches!(self.action, Action::Read { policy: ReadPolicy::Local { min_index, .. } } if min_index.0 > 0);
-        self.hops < HOPS_MAX && !names_index && !matches!(self.action, Action::ProposeInTerm { .. })
+        let is_bound = match self.action {
+            Action::Command { call } => Special::of(call).is_some(),
+            Action::ProposeInTerm { .. } => true,
+            _ => self.kind().is_none(),
+        };
+        self.hops < HOPS_MAX && !names_index && !is_bound
     }
 }
 

@@ -15,6 +15,7 @@ use super::outgoing::Outgoing;
 use super::pending::Outcome;
 use super::route::{Route, Step, View};
 use crate::api::{Action, Answer, CallError, Error};
+use crate::mesh::Kind;
 use crate::node::LEVEL_WITH_LIMITS;
 use crate::runtime::executor::reply::ReplySender;
 use crate::runtime::executor::{clock, sleep};
@@ -140,7 +141,15 @@ impl Router {
         if matches!(action, Action::Read { .. } | Action::Operate { .. } | Action::Maintain { .. }) {
             return Ok(());
         }
-        let location = self.task.base.location(group).ok_or(Error::NoSuchGroup)?;
+        let Some(location) = self.task.base.location(group) else {
+            // Only a request for data follows a merge.
+            let registry = &self.task.base.node.registry;
+            return Err(if Kind::of(action).is_some() {
+                registry.absence(group)
+            } else {
+                Error::NoSuchGroup
+            });
+        };
         if location.core != self.task.base.id {
             return Ok(());
         }

@@ -97,6 +97,8 @@ pub(crate) enum InboxItem {
     Upgrade(Vec<NodeId>, ReplySender<Result<u16, UpgradeError>>),
     /// Tell peers that the level or the node list has changed.
     SendGossip,
+    /// Another core has left work for the next turn.
+    Turn,
     /// Move leaders off and keep them off, or let them come back.
     Drain(bool, ReplySender<()>),
     /// Correct the time; forward too, if true.

@@ -9,7 +9,7 @@ use logdrive_shard::{GroupId, Term};
 
 use super::core_task::LocalCore;
 use super::port_state::PortState;
-use crate::api::{Completions, Error, ReadPolicy, SessionCall, Special};
+use crate::api::{Completions, ReadPolicy, SessionCall, Special};
 use crate::ids::GroupLocation;
 use crate::mesh::{Kind, SessionKind};
 
@@ -76,7 +76,7 @@ impl Port {
     pub(crate) fn ask(&self, token: u64, group: GroupId, kind: Kind, bytes: &[u8]) {
         let base = self.core.base();
         let taken = match base.location(group) {
-            None => Err(Error::NoSuchGroup),
+            None => Err(base.node.registry.absence(group)),
             Some(GroupLocation { core, slot }) if core == base.id => {
                 self.core.request(kind.event(self.state.id(), token, slot, bytes))
             }

@@ -11,6 +11,7 @@ questions! {
     51 Refound -> (),
     52 Discard -> (),
     53 Abandon -> (),
+    54 Dissolve -> (),
 }
 
 /// The most replicas in one answer to a [`Survey`].
@@ -65,6 +66,8 @@ pub(crate) struct ReplicaReport {
     pub(crate) is_loading: bool,
     /// Why the replica cannot apply its log, or write a snapshot.
     pub(crate) hindrance: Option<String>,
+    /// The latest groups whose states it has absorbed, each with the index of that entry.
+    pub(crate) absorbed: Vec<(u64, u64)>,
 }
 
 /// Appends an empty entry to each of these groups that the core leads, and answers with the entries' positions.
@@ -104,4 +107,10 @@ pub(crate) struct Discard {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
 pub(crate) struct Abandon {
     pub(crate) groups: Vec<u64>,
+}
+
+/// Ends the core's replicas of groups that others have absorbed. Each comes with the index and bytes of its last configuration.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
+pub(crate) struct Dissolve {
+    pub(crate) groups: Vec<(u64, u64, Vec<u8>)>,
 }

@@ -10,7 +10,9 @@ use logdrive_shard::{
 };
 
 use super::message::{Message, REPLY_BYTES_MAX};
-use crate::api::{Action, Busy, Error, GroupOperation, ReadPolicy, Retry, SessionCall, Shortage};
+use crate::api::{
+    Action, Busy, Error, GroupOperation, MergeRefusal, ReadPolicy, Retry, SessionCall, Shortage,
+};
 use crate::wire::bytes::Reader;
 use crate::wire::handshake::{
     HANDSHAKE_HEADER_LEN, HandshakeError, is_handshake, malformed, open_message, seal_message, start_message,
@@ -122,6 +124,16 @@ variants!(GroupOperation {
     3 Move { voters },
     4 Split { child, argument },
     5 PreferLeader { node },
+    6 Merge { right },
+});
+
+variants!(MergeRefusal {
+    1 NotNeighbours,
+    2 TooLarge { bytes, limit },
+    3 OtherVoters,
+    4 TooFarAhead { entries },
+    5 OtherRoot,
+    6 Stalled,
 });
 
 variants!(MemberStep {
@@ -183,6 +195,7 @@ variants!(Error {
     41 TooStale,
     42 OutOfOrder,
     43 BadConsumer,
+    44 MergeRefused { why },
 } else summary);
 
 /// Replaces an error whose details make sense only on the node that had it. The receiver knows which node that is.
@@ -210,6 +223,7 @@ variants!(Busy {
     14 Removing,
     30 Room,
     15 ApplyQueue,
+    16 Merging,
 } else |_| Busy::Queue);
 
 variants!(Shortage {
@@ -325,7 +339,7 @@ impl<T: Field> Field for Vec<T> {
 }
 
 /// The methods that [`Error::Unsupported`] names. They are sent by position.
-const METHODS: [&str; 3] = ["supports_*", "supports_dynamic_groups", "supports_splits"];
+const METHODS: [&str; 4] = ["supports_*", "supports_dynamic_groups", "supports_splits", "supports_merges"];
 
 impl Field for &'static str {
     fn put(&self, out: &mut Vec<u8>) {

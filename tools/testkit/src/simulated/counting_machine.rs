@@ -80,6 +80,11 @@ impl Rows {
         self.rows.range([b'>', 0]..=[b'>', key]).last().map(|(_, child)| GroupId(*child))
     }
 
+    /// The marker of the latest split, and its child.
+    fn neighbour(&self) -> Option<(Row, GroupId)> {
+        self.rows.range([b'>', 0]..=[b'>', u8::MAX]).next().map(|(row, child)| (*row, GroupId(*child)))
+    }
+
     fn garbage(&self) -> Option<Row> {
         self.rows.keys().copied().find(|row| self.moved(row).is_some())
     }
@@ -270,6 +275,26 @@ impl<B: Backend> DiskMachine for Counters<B> {
 
     fn query_moved(&self, group: &Rows, request: &[u8]) -> Option<GroupId> {
         group.moved(request)
+    }
+
+    fn supports_merges(&self) -> bool {
+        true
+    }
+
+    fn accepts_merge(&self, group: &Rows, right: GroupId, _state: &[u8]) -> bool {
+        group.neighbour().is_none_or(|(_, child)| child == right)
+    }
+
+    fn merge(&self, group: &mut Rows, _right: GroupId, state: &[u8]) -> DiskResult<()> {
+        if let Some((marker, _)) = group.neighbour() {
+            group.rows.remove(&marker);
+            group.staged.insert(marker, None);
+        }
+        for row in state.chunks(ROW_BYTES) {
+            let (name, value) = ([row[0], row[1]], number(&row[2..]));
+            group.set(name, if name[0] == b'>' { value } else { value.max(group.get(name)) });
+        }
+        self.0.check(b"merge")
     }
 
     fn settings(&self) -> DiskSettings {

@@ -23,6 +23,10 @@ pub fn split(child: u64, key: u8) -> GroupOperation {
     GroupOperation::Split { child: GroupId(child), argument: vec![key] }
 }
 
+pub fn merge(right: u64) -> GroupOperation {
+    GroupOperation::Merge { right: GroupId(right) }
+}
+
 pub fn by_id(group: u64) -> Slot {
     Slot::by_id(GroupId(group))
 }

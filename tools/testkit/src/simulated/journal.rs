@@ -32,7 +32,8 @@ pub struct Journal {
     /// Counts towards the size of every state in memory.
     pub extra_bytes: Cell<u64>,
     /// Supports dynamic groups and splits. A payload or query that starts with `#` or `+#` has its key in the next byte. A split at a key
-    /// moves that key and all higher ones, and leaves a marker at index 0: the key, then the child.
+    /// moves that key and all higher ones, and leaves a marker at index 0: the key, then the child. A group absorbs only its latest
+    /// child, or any group if it has none.
     pub is_dynamic: bool,
     /// Supports dynamic groups only.
     pub cannot_split: Cell<bool>,
@@ -118,6 +119,23 @@ impl StateMachine for Journal {
 
     fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
         self.entry_moved(slot, request)
+    }
+
+    fn supports_merges(&self) -> bool {
+        self.supports_splits()
+    }
+
+    fn accepts_merge(&self, slot: u32, right: GroupId, _state: &[u8]) -> bool {
+        let latest = self.entries[slot as usize].first().filter(|entry| entry.0 == 0);
+        latest.is_none_or(|marker| marker.1[1..] == right.0.to_le_bytes())
+    }
+
+    fn merge(&mut self, slot: u32, _right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {
+        let entries = &mut self.entries[slot as usize];
+        entries.retain(|entry| entry.0 > 0);
+        entries.extend(decode(state)?);
+        entries.sort_by_key(|entry| entry.0);
+        Ok(())
     }
 
     fn forget(&mut self, slot: u32) {
@@ -264,20 +282,11 @@ impl StateMachine for Journal {
     fn finish_load(&mut self, slot: u32, loading: BytesLoading) -> Result<(), BadSnapshot> {
         self.loads.0 -= 1;
         let bytes = loading.bytes();
-        let truncated = || BadSnapshot::Truncated { bytes: bytes.len() as u64 };
         if let Some(left) = self.refuses.get().checked_sub(1) {
             self.refuses.set(left);
-            return Err(truncated());
+            return Err(BadSnapshot::Truncated { bytes: bytes.len() as u64 });
         }
-        let (mut entries, mut rest) = (Vec::new(), bytes);
-        while !rest.is_empty() {
-            let (index, after) = rest.split_first_chunk().ok_or_else(truncated)?;
-            let (len, after) = after.split_first_chunk().ok_or_else(truncated)?;
-            let len = u32::from_le_bytes(*len) as usize;
-            let (payload, after) = after.split_at_checked(len).ok_or_else(truncated)?;
-            entries.push((u64::from_le_bytes(*index), payload.to_vec()));
-            rest = after;
-        }
+        let entries = decode(bytes)?;
         self.replaced = std::mem::replace(&mut self.entries[slot as usize], entries).len();
         Ok(())
     }
@@ -295,4 +304,18 @@ fn encode(entries: &[(u64, Vec<u8>)]) -> Vec<u8> {
         bytes.extend_from_slice(payload);
     }
     bytes
+}
+
+fn decode(bytes: &[u8]) -> Result<Vec<(u64, Vec<u8>)>, BadSnapshot> {
+    let truncated = || BadSnapshot::Truncated { bytes: bytes.len() as u64 };
+    let (mut entries, mut rest) = (Vec::new(), bytes);
+    while !rest.is_empty() {
+        let (index, after) = rest.split_first_chunk().ok_or_else(truncated)?;
+        let (len, after) = after.split_first_chunk().ok_or_else(truncated)?;
+        let len = u32::from_le_bytes(*len) as usize;
+        let (payload, after) = after.split_at_checked(len).ok_or_else(truncated)?;
+        entries.push((u64::from_le_bytes(*index), payload.to_vec()));
+        rest = after;
+    }
+    Ok(entries)
 }

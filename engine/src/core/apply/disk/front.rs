@@ -115,4 +115,7 @@ impl StateMachine for DiskFront {
     fn supports_splits(&self) -> bool {
         self.store.machine().supports_splits()
     }
+    fn supports_merges(&self) -> bool {
+        self.store.machine().supports_merges()
+    }
 }

@@ -30,6 +30,7 @@ use self::worker::store::DiskStore;
 use crate::api::DiskSettings;
 use crate::core::base::slot::put;
 use crate::core::leadership::hindrances::Hindrances;
+use crate::core::machine::merge::{Errand, ErrandResult};
 use crate::snapshot::SnapshotHeader;
 
 /// How soon a postponed group is looked at again.
@@ -83,6 +84,14 @@ pub(super) struct DiskGroup {
     verdicts: Vec<(Vec<u8>, Option<bool>)>,
     /// The store has this forked state, and the log does not know yet.
     forked: Option<Box<SnapshotMeta>>,
+    /// For a merge, with the index of the configuration that it belongs to.
+    pub(super) errand: Option<Box<(LogIndex, ErrandState)>>,
+}
+
+pub(super) enum ErrandState {
+    Wanted(Errand),
+    Running,
+    Done(ErrandResult),
 }
 
 impl OnDisk {
@@ -150,6 +159,7 @@ impl OnDisk {
         (group.needs_summary, group.needs_tidying, group.forked) = (false, false, None);
         group.isolated_until = LogIndex(0);
         group.verdicts.clear();
+        group.errand = None;
         self.faults.forget(slot);
         hindrances.clear_damage(slot);
         self.front.update(slot, Summary::default());

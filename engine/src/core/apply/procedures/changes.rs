@@ -6,7 +6,7 @@ use logdrive_wal::{Disk, ReadDone};
 
 use crate::api::{Change, ChangesError, SessionCall, StateMachine};
 use crate::core::base::slot::SlotFlags;
-use crate::core::dynamic::procedures::identity::has_committed_removal;
+use crate::core::dynamic::procedures::identity::{has_committed_removal, retired_by};
 use crate::core::feeds::FeedRequest;
 use crate::core::groups::Groups;
 use crate::core::lifecycle::procedures::hosting::is_hosted;
@@ -111,15 +111,27 @@ fn feed_slot(rafts: &[Group], groups: &Groups, request: &FeedRequest) -> Result<
         false => is_hosted(rafts, groups, *slot),
     };
     let Some(slot) = groups.slot_of(request.group).filter(has_replica) else {
+        retired_by(groups, request.group).map_or(Ok(()), |by| check_not_merged(&by.1, request.from))?;
         return Err(if has_committed_removal(groups, request.group) {
             ChangesError::Removed
         } else {
             ChangesError::NoReplica
         });
     };
+    check_not_merged(rafts[slot as usize].committed_membership().1, request.from)?;
     let (first, wanted) = (rafts[slot as usize].first_index(), request.from);
     let is_in_reach = (first..=horizon(&rafts[slot as usize])).contains(&wanted);
     if is_in_reach { Ok(slot) } else { Err(ChangesError::Compacted { wanted, first }) }
+}
+
+/// Tells a feed where to go on, once it has all that a merged group had.
+fn check_not_merged(last: &Membership, from: LogIndex) -> Result<(), ChangesError> {
+    match last.intent() {
+        Some(&Intent::Merged { left, absorbed_at, frozen_at, .. }) if from >= frozen_at => {
+            Err(ChangesError::Merged { group: left, position: absorbed_at.next() })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// The last position that a feed may wait for. Later ones are of another history, such as another restore of the same backup. A replica
@@ -217,10 +229,15 @@ impl<'a, M: StateMachine> Source<'a, M> {
                 }
                 _ => Ok(None),
             },
-            EntryKind::Config => Ok(Membership::decode(bytes).ok().and_then(|membership| {
-                let Intent::Split { child, argument, .. } = membership.intent()? else { return None };
-                Some(Change::Split { index, child: *child, argument: argument.clone() })
-            })),
+            EntryKind::Config => {
+                Ok(Membership::decode(bytes).ok().and_then(|membership| match membership.intent()? {
+                    Intent::Split { child, argument, .. } => {
+                        Some(Change::Split { index, child: *child, argument: argument.clone() })
+                    }
+                    Intent::Absorb { right, .. } => Some(Change::Merge { index, right: *right }),
+                    _ => None,
+                }))
+            }
         }
     }
 

@@ -13,7 +13,7 @@ use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, Error, StateMachine};
 use crate::core::base::buggify::APPLY_ONE;
 use crate::core::base::slot::SlotFlags;
 use crate::core::dynamic::Dynamic;
-use crate::core::dynamic::procedures::seeds::maybe_split;
+use crate::core::dynamic::procedures::seeds::maybe_reshape;
 use crate::core::groups::Groups;
 use crate::core::host::Host;
 use crate::core::lifecycle::procedures::announce::invite_learners;
@@ -173,7 +173,7 @@ fn apply_ranges<D: Disk, M: StateMachine>(
     end_batch(host, states, scratch, ranges, &configs)
 }
 
-/// Updates the groups of a batch that was applied. Returns false if the state machine failed at a split.
+/// Updates the groups of a batch that was applied. Returns false if the state machine failed at a split or a merge.
 fn end_batch<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
     states: &mut States<D, M>,
@@ -201,7 +201,7 @@ fn end_batch<D: Disk, M: StateMachine>(
         &mut states.guard,
         &mut states.snapshots,
     );
-    configs.iter().all(|(slot, index, bytes)| maybe_split(host, states, *slot, *index, bytes))
+    configs.iter().all(|(slot, index, bytes)| maybe_reshape(host, states, *slot, *index, bytes))
 }
 
 /// Dequeues groups and chooses the entries to apply now. Returns true if it stopped because of costly entries or suspects, and the
@@ -215,7 +215,7 @@ fn choose_ranges<D: Disk, M: StateMachine>(
     ranges: &mut Vec<ApplyRange>,
     budget: &mut u64,
 ) -> (bool, Care) {
-    let may_split = || machine.supports_splits() || dynamic.has_intents();
+    let may_split = || machine.supports_splits() || machine.supports_merges() || dynamic.has_intents();
     let never: fn(&[u8]) -> bool = |_| false;
     let tells_costly = machine.costly().or_else(|| may_split().then_some(never));
     let may_be_early = parts.log.may_be_overtaken();

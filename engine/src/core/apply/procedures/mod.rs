@@ -4,6 +4,7 @@ pub(in crate::core) mod catch_up;
 pub(in crate::core) mod changes;
 pub(in crate::core) mod crashes;
 pub(in crate::core) mod dispatch;
+pub(in crate::core) mod errands;
 mod memory;
 pub(in crate::core) mod panics;
 pub(in crate::core) mod progress;

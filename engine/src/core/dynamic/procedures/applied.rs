@@ -26,7 +26,7 @@ pub(in crate::core) fn on_intent_replaced<D: Disk, M: StateMachine>(
     next: &Membership,
 ) {
     if let (Some(last), None) = (before.intent(), next.intent()) {
-        on_split_ended(&mut host.dynamic, &host.parts.groups, slot, index, last);
+        on_intent_ended(&mut host.dynamic, &host.parts.groups, slot, index, last);
     }
     match (before.intent(), next.intent()) {
         (Some(Intent::Reserve { .. }), None) => {
@@ -57,12 +57,14 @@ pub(in crate::core) fn on_members_applied<D: Disk>(
     dynamic.emit(|| GroupEvent::Members { group, index, membership: membership.clone() });
     if parts.groups.table().is_dynamic(slot) {
         inform_retired(parts, rafts, slot);
+        dynamic.registry.update(group, |known| known.merged_into = membership.merged_into());
     }
     if membership.intent().is_none() {
         end_lease(dynamic, parts.core_id, group);
     }
-    if membership.is_removal() && !mutant::REMOVED_SERVES.on() {
-        // A follower may have accepted them before it received the removal.
+    let serves_on = if membership.is_removal() { mutant::REMOVED_SERVES } else { mutant::FROZEN_READS };
+    if membership.is_closed() && !serves_on.on() {
+        // A follower may have accepted them before it received this configuration.
         parts.requests.fail_all_reads(&mut parts.groups, slot);
     }
     if !dynamic.is_idle() {
@@ -86,15 +88,20 @@ pub(super) fn on_move_called_off(
     }
 }
 
-/// Tells the requests for a split that it has ended. `last` is its last intent, from the entry at `index`.
-fn on_split_ended(dynamic: &mut Dynamic, groups: &Groups, slot: u32, index: LogIndex, last: &Intent) {
+/// Tells the requests for a split or a merge that it has ended. `last` is its last intent, from the entry at `index`.
+fn on_intent_ended(dynamic: &mut Dynamic, groups: &Groups, slot: u32, index: LogIndex, last: &Intent) {
     let group = groups.id(slot);
     for pending in dynamic.operations.iter_mut().filter(|pending| pending.group == group) {
-        if let GroupOperation::Split { child, argument } = &pending.operation
-            && last.split() == Some((*child, argument))
-            && pending.progress.started.is_some_and(|started| started <= index)
-        {
-            pending.progress.was_cut = Some(matches!(last, Intent::Split { .. }));
+        let is_meant = match (&pending.operation, last) {
+            (GroupOperation::Split { child, argument }, _) => last.split() == Some((*child, argument)),
+            (
+                GroupOperation::Merge { right: wanted },
+                Intent::PrepareMerge { right } | Intent::Absorb { right, .. },
+            ) => wanted == right,
+            _ => false,
+        };
+        if is_meant && pending.progress.started.is_some_and(|started| started <= index) {
+            pending.progress.took_effect = Some(matches!(last, Intent::Split { .. } | Intent::Absorb { .. }));
         }
     }
 }

@@ -4,7 +4,7 @@ use logdrive_shard::{Group, GroupId, Intent, LogIndex, Membership, RESTORED_SPLI
 use logdrive_wal::Disk;
 
 use crate::api::StateMachine;
-use crate::core::base::replica::LocalReplica;
+use crate::core::base::replica::{CommittedMembership, LocalReplica};
 use crate::core::dynamic::Dynamic;
 use crate::core::groups::Groups;
 use crate::core::log::Log;
@@ -20,11 +20,16 @@ pub(super) const UNBORN: LogIndex = LogIndex(1);
 
 /// Whether this core's replica ended with the group's removal. A discarded creation does not count: its rival may be alive.
 pub(in crate::core) fn has_committed_removal(groups: &Groups, group: GroupId) -> bool {
+    retired_by(groups, group).is_some_and(|by| by.0 > UNBORN && by.1.is_removal())
+}
+
+/// The configuration that has retired this core's replica.
+pub(in crate::core) fn retired_by(groups: &Groups, group: GroupId) -> Option<Box<CommittedMembership>> {
     let replica = groups
         .slot_of(group)
         .map(|slot| groups.replica(slot).clone())
         .or_else(|| Some(decode_state(&groups.table().tombstones().get(&group)?.state)?.2));
-    replica.and_then(|replica| replica.retired_by).is_some_and(|by| by.0 > UNBORN && by.1.is_removal())
+    replica?.retired_by
 }
 
 /// What this core knows about an id; `None` while its binding is not durable.

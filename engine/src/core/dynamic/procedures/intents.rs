@@ -13,28 +13,26 @@
 //!    keeps its members. So a majority can always derive the seed again from the parent's log.
 //!
 //! Each replica of the parent then takes a snapshot, so that a restart need not cut again.
+//!
+//! A **merge** is in `merge.rs`.
 
-use logdrive_shard::{
-    INTENT_BYTES_MAX, Intent, LogIndex, MEMBERSHIP_BYTES_MAX, MemberStep, Membership, MembershipChange,
-    NodeId,
-};
+use logdrive_shard::{Intent, LogIndex, MemberStep, Membership, MembershipChange, NodeId};
 use logdrive_wal::Disk;
 
 use super::applied::on_move_called_off;
+use super::declare::{admit_intent, declare};
 use super::discard::discard_unborn;
 use super::identity::child_of;
 use super::inquiry::inquire;
+use super::merge::advance_merge;
 use super::refound::advance_refounding;
 use super::room::secure_room;
 use super::slots::slot_for;
 use crate::api::{Error, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::split::accepts_split;
-use crate::core::base::slot::SlotFlags;
-use crate::core::groups::Groups;
 use crate::core::host::Host;
 use crate::core::lifecycle::procedures::numbers::on_removal_reported;
-use crate::core::log::Log;
 use crate::core::requests::procedures::refusals::{refused_change, stopped_error};
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::procedures::queue::resume_snapshot_after_split;
@@ -42,40 +40,6 @@ use crate::core::states::States;
 use crate::core::step::end_step;
 use crate::mutant;
 use crate::wire::groups::{GroupOrigin, Stage};
-
-/// Appends a configuration that sets or clears the intent, and returns its index.
-pub(super) fn declare<D: Disk>(
-    host: &mut Host<D>,
-    slot: u32,
-    intent: Option<Intent>,
-) -> Result<LogIndex, Error> {
-    admit_intent(&host.parts.groups, &host.parts.log, slot)?;
-    let appended = host.step(slot, |group, env| group.declare(env, intent));
-    end_step(host, slot);
-    host.parts.groups.queue_flush(slot);
-    appended.map(|appended| appended.first).map_err(refused_change)
-}
-
-/// Appends a configuration that prefers another leader, and returns its index.
-pub(super) fn declare_preferred<D: Disk>(
-    host: &mut Host<D>,
-    slot: u32,
-    node: NodeId,
-) -> Result<LogIndex, Error> {
-    admit_intent(&host.parts.groups, &host.parts.log, slot)?;
-    let appended = host.step(slot, |group, env| group.declare_preferred(env, node));
-    end_step(host, slot);
-    host.parts.groups.queue_flush(slot);
-    appended.map(|appended| appended.first).map_err(refused_change)
-}
-
-/// These entries may use the headroom and exceed the group's limit, because they lead to space being freed.
-fn admit_intent<D: Disk>(groups: &Groups, log: &Log<D>, slot: u32) -> Result<(), Error> {
-    if groups[slot].flags.has(SlotFlags::UNWRITTEN) {
-        return Err(log.out_of_space());
-    }
-    log.admit_into_headroom((MEMBERSHIP_BYTES_MAX + INTENT_BYTES_MAX) as u64)
-}
 
 pub(super) fn poll_intents<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
     host.dynamic.intents.retain(|&slot| host.rafts[slot as usize].membership().intent().is_some());
@@ -86,7 +50,10 @@ pub(super) fn poll_intents<D: Disk, M: StateMachine>(host: &mut Host<D>, states:
             advance_refounding(host, states, slot);
             continue;
         }
-        if raft.membership_index() > raft.commit() || !(raft.is_leader() || raft.is_being_removed()) {
+        let is_merging = raft.membership().intent().and_then(Intent::merge_partner).is_some();
+        if raft.membership_index() > raft.commit()
+            || !(raft.is_leader() || raft.is_being_removed() || is_merging)
+        {
             continue;
         }
         let (index, membership) = (raft.membership_index(), raft.membership().clone());
@@ -100,10 +67,11 @@ pub(super) fn poll_intents<D: Disk, M: StateMachine>(host: &mut Host<D>, states:
                 membership.voters(),
                 voters,
             ),
-            Some(Intent::Remove) => {
+            _ if membership.is_removal() => {
                 on_removal_reported(host, slot, (index, membership));
                 Ok(())
             }
+            Some(intent) if is_merging => advance_merge(host, states, slot, (index, intent.clone())),
             _ => advance_split(host, states, slot, index, &membership),
         };
         if let Err(error) = advanced {

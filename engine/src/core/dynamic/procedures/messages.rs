@@ -5,6 +5,7 @@ use logdrive_wal::Disk;
 
 use super::discard::discard_unborn;
 use super::inquiry::{on_elsewhere, on_report, on_room_answer, send_report};
+use super::merge::conclude;
 use super::room::send_room_answer;
 use super::sharing::{maybe_share, send_share};
 use super::slots::slot_for;
@@ -28,8 +29,10 @@ pub(in crate::core) fn on_group_message<D: Disk, M: StateMachine>(
     bytes: &[u8],
 ) {
     let is_allowed = |(group, message): &(GroupId, GroupMessage)| {
-        matches!(message, GroupMessage::AskRoom(_) | GroupMessage::Room(_) | GroupMessage::Dial(_))
-            || (host.parts.level >= LEVEL_WITH_GROUPS && host.dynamic.registry.is_dynamic(*group))
+        matches!(
+            message,
+            GroupMessage::AskRoom(_) | GroupMessage::Room(_) | GroupMessage::Dial(_) | GroupMessage::Merge(_)
+        ) || (host.parts.level >= LEVEL_WITH_GROUPS && host.dynamic.registry.is_dynamic(*group))
     };
     let Some((group, message)) = GroupMessage::decode(bytes).filter(is_allowed) else {
         host.parts.counters.ignored += 1;
@@ -45,7 +48,11 @@ pub(in crate::core) fn on_group_message<D: Disk, M: StateMachine>(
         (GroupMessage::Members { wanted, index, term, membership }, Some(slot)) => {
             on_members_heard(host, states, at, slot, (wanted, term), (index, membership))
         }
-        (GroupMessage::Unshare | GroupMessage::Members { .. }, None) => host.parts.counters.ignored += 1,
+        // The follower repeats it until it has had its effect.
+        (GroupMessage::Merge(outcome), Some(slot)) => _ = conclude(host, slot, outcome),
+        (GroupMessage::Unshare | GroupMessage::Members { .. } | GroupMessage::Merge(_), None) => {
+            host.parts.counters.ignored += 1
+        }
         (GroupMessage::Query, _) => send_report(host, states, at, group, None),
         (GroupMessage::Create(origin), _) => send_report(host, states, at, group, Some(&origin)),
         (GroupMessage::Discard(origin), _) => discard_unborn(host, group, &origin),

@@ -1,4 +1,4 @@
-//! The procedures that create, move, split and remove groups.
+//! The procedures that create, move, split, merge and remove groups.
 //!
 //! | file | |
 //! |---|---|
@@ -8,10 +8,12 @@
 //! | `identity`, `inquiry` | what this core knows about an id; asking other nodes |
 //! | `operations` | a client's request, from its checks to its answer |
 //! | `additions` | a client's membership change, which waits for room if it adds members |
-//! | `intents`, `applied` | carrying out what a configuration declares; what follows once it is applied |
+//! | `declare`, `intents`, `applied` | appending an intent; carrying it out; what follows once it is applied |
 //! | `discard` | removing groups that cannot commit their removal |
 //! | `room`, `claims` | making sure that nodes have room for a split or a move; what this core has promised |
 //! | `seeds` | giving the child of a split its state |
+//! | `merge`, `merge_request` | the steps of a merge; a client's request for one |
+//! | `gather`, `watches` | bringing the state of the group to absorb into the other's log; how the two see each other |
 //! | `search` | finding the group of a replica whose peers are gone |
 //! | `damage` | starting a group whose disk lost data |
 //! | `refound` | starting a new history after a recovery or a restore |
@@ -23,10 +25,14 @@ pub(in crate::core) mod applied;
 pub(in crate::core) mod claims;
 pub(in crate::core) mod copies;
 pub(in crate::core) mod damage;
+mod declare;
 pub(in crate::core) mod discard;
+mod gather;
 pub(in crate::core) mod identity;
 pub(in crate::core) mod inquiry;
 mod intents;
+mod merge;
+mod merge_request;
 pub(in crate::core) mod messages;
 pub(in crate::core) mod observe;
 pub(in crate::core) mod operations;
@@ -38,3 +44,4 @@ pub(in crate::core) mod search;
 pub(in crate::core) mod seeds;
 pub(in crate::core) mod sharing;
 pub(in crate::core) mod slots;
+mod watches;

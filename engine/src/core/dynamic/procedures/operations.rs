@@ -1,4 +1,4 @@
-//! A client's request to create, remove, move or split a group, or to prefer a leader for it.
+//! A client's request to create, remove, move, split or merge a group, or to prefer a leader for it.
 //!
 //! A request checks that the operation is possible, starts it, and then only watches. The operation finishes without it: founders
 //! tell each other of a new group (`sharing.rs`), and leaders carry out intents (`intents.rs`). A repeated request finds the
@@ -7,13 +7,14 @@
 use logdrive_shard::{Group, GroupId, Intent, LogIndex, Membership, NodeId, SPLIT_ARGUMENT_BYTES_MAX};
 use logdrive_wal::Disk;
 
+use super::declare::{check_may_start, declare, declare_preferred};
 use super::discard::{discard_unborn_everywhere, remove_if_left_behind};
 use super::identity::{has_committed_removal, root_of};
 use super::inquiry::inquire;
-use super::intents::{declare, declare_preferred};
+use super::merge_request::poll_merge;
 use super::room::secure_room;
-use super::schedule::{after_elections, poll_dynamic_soon};
-use crate::api::{Busy, Error, GroupOperation, StateMachine};
+use super::schedule::{STALL_ELECTIONS, after_elections, poll_dynamic_soon};
+use crate::api::{Busy, Error, GroupOperation, MergeRefusal, StateMachine};
 use crate::core::apply::disk::procedures::split::accepts_split;
 use crate::core::base::errors::busy;
 use crate::core::base::replica::LEVEL_WITH_GROUPS;
@@ -24,7 +25,7 @@ use crate::core::lifecycle::procedures::hosting::hosted_slot;
 use crate::core::parts::Parts;
 use crate::core::peers::Peers;
 use crate::core::peers::procedures::pulses::hears;
-use crate::core::requests::procedures::refusals::{not_leader, refuse, stopped_error};
+use crate::core::requests::procedures::refusals::{refuse, stopped_error};
 use crate::core::states::States;
 use crate::ids::PortId;
 use crate::mutant;
@@ -33,8 +34,6 @@ use crate::wire::groups::{GroupOrigin, Stage};
 
 /// The most requests that wait on one core.
 const OPERATIONS_MAX: usize = 1024;
-/// A request ends after this many election timeouts without a leader or a node that it needs.
-const STALL_ELECTIONS: u32 = 5;
 /// A request ends after this many election timeouts in any case.
 const WAIT_ELECTIONS: u32 = 300;
 
@@ -63,7 +62,7 @@ pub(in crate::core) fn operate<D: Disk, M: StateMachine>(
     host.dynamic.inquiries.remove(&group);
     let progress = Progress {
         started: None,
-        was_cut: None,
+        took_effect: None,
         refusal: None,
         stalls_at: after_elections(&host.config, host.parts.now, STALL_ELECTIONS),
     };
@@ -102,10 +101,19 @@ fn admit_operation<D: Disk, M: StateMachine>(
             })
         }
         GroupOperation::Split { child, .. } => check_dynamic(dynamic, machine, *child),
-        GroupOperation::PreferLeader { .. } if parts.level < LEVEL_WITH_LIMITS => {
+        GroupOperation::PreferLeader { .. } | GroupOperation::Merge { .. }
+            if parts.level < LEVEL_WITH_LIMITS =>
+        {
             Err(Error::NeedsLevel { level: LEVEL_WITH_LIMITS })
         }
         GroupOperation::PreferLeader { .. } => Ok(()),
+        GroupOperation::Merge { .. } if !machine.supports_merges() => {
+            Err(Error::Unsupported { method: "supports_merges" })
+        }
+        GroupOperation::Merge { right } if *right == group => {
+            Err(Error::MergeRefused { why: MergeRefusal::NotNeighbours })
+        }
+        GroupOperation::Merge { right } => check_dynamic(dynamic, machine, *right),
     }
 }
 
@@ -131,6 +139,7 @@ pub(super) fn poll_operations<D: Disk, M: StateMachine>(host: &mut Host<D>, stat
                 poll_split(host, states, *group, *child, argument, progress)
             }
             GroupOperation::PreferLeader { node } => poll_preference(host, *group, *node, progress),
+            GroupOperation::Merge { right } => poll_merge(host, states, (*group, *right), progress),
         };
         let waits =
             host.parts.now < progress.stalls_at.min(*ends_at) && !host.parts.eligibility.is_handing_over();
@@ -232,7 +241,8 @@ fn poll_move<D: Disk, M: StateMachine>(
     let has_arrived = |known: &Membership| {
         known.voters() == voters
             && !known.is_joint()
-            && !matches!(known.intent(), Some(Intent::Move { .. } | Intent::Remove))
+            && !known.is_removal()
+            && !matches!(known.intent(), Some(Intent::Move { .. }))
     };
     let raft = &host.rafts[slot as usize];
     let is_in_contact = |node: NodeId| {
@@ -344,11 +354,11 @@ fn poll_split<D: Disk, M: StateMachine>(
     let root = root_of(&host.parts.groups, slot);
     let mut findings = inquire(host, states, (child, root), &witnesses, None);
     findings.unable.retain(|node| voters.contains(node));
-    if findings.stage(is_ours) == Some(Stage::Established) || progress.was_cut == Some(true) {
+    if findings.stage(is_ours) == Some(Stage::Established) || progress.took_effect == Some(true) {
         return Ok(true);
     }
     match findings.check(child, is_ours) {
-        Err(Error::GroupRemoved { .. }) if progress.was_cut == Some(false) => {
+        Err(Error::GroupRemoved { .. }) if progress.took_effect == Some(false) => {
             return Err(Error::SplitCancelled { child });
         }
         // Only the entry that ends the split tells a discarded child from one that lived and was removed.
@@ -398,17 +408,4 @@ fn witnesses_of_splits(rafts: &[Group], groups: &Groups, peers: &Peers, slot: u3
         nodes.dedup();
     }
     nodes
-}
-
-/// Checks that this node leads the group, and that no operation has to finish first.
-fn check_may_start<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32) -> Result<(), Error> {
-    let raft = &rafts[slot as usize];
-    match raft.membership().intent() {
-        _ if parts.groups.is_vacant(slot) => Err(Error::NoSuchGroup),
-        _ if !raft.is_leader() || parts.eligibility.is_handing_over() => Err(not_leader(parts, rafts, slot)),
-        _ if raft.membership().auto_leave() => Err(busy(Busy::ChangePending)),
-        Some(Intent::Remove) => Err(busy(Busy::Removing)),
-        Some(intent) if intent.is_exclusive() => Err(busy(Busy::Splitting)),
-        _ => Ok(()),
-    }
 }

@@ -1,6 +1,6 @@
 //! A core's part in a recovery or a restore. `shard/src/refound.rs` has the steps, and `maintenance/recover/` the coordinator.
 
-use logdrive_shard::{GroupId, LogEnd, LogIndex, Membership, ReplicaNumber, Term};
+use logdrive_shard::{GroupId, LogEnd, LogIndex, Membership, ReplicaNumber, SessionTable, Term};
 use logdrive_wal::Disk;
 
 use super::damage::give_up_untouched_log;
@@ -10,9 +10,11 @@ use crate::core::base::replica::LocalReplica;
 use crate::core::base::slot::SlotFlags;
 use crate::core::host::Host;
 use crate::core::lifecycle::procedures::hosting::hosted_slot;
+use crate::core::lifecycle::procedures::numbers::on_removal_reported;
 use crate::core::lifecycle::procedures::replicas::create_replica;
 use crate::core::lifecycle::procedures::retire::empty_replica;
 use crate::core::log::record::{RECORD_BYTES, decode_origin, decode_state};
+use crate::core::machine::sessions::Sessions;
 use crate::core::requests::procedures::append::append_if;
 use crate::core::snapshots::procedures::refound::restart_from_snapshot;
 use crate::core::states::States;
@@ -21,10 +23,15 @@ use crate::ids::Slot;
 use crate::wire::EntryKind;
 use crate::wire::groups::GroupOrigin;
 use crate::wire::maintenance::recovery::{
-    Abandon, Discard, Fence, Fenced, Position, Probe, Refound, ReplicaReport, SURVEYED_MAX, Survey, Surveyed,
+    Abandon, Discard, Dissolve, Fence, Fenced, Position, Probe, Refound, ReplicaReport, SURVEYED_MAX, Survey,
+    Surveyed,
 };
 
-pub(in crate::core) fn survey<D: Disk>(host: &Host<D>, Survey { from }: Survey) -> Surveyed {
+pub(in crate::core) fn survey<D: Disk>(
+    host: &Host<D>,
+    sessions: &Sessions,
+    Survey { from }: Survey,
+) -> Surveyed {
     let table = host.parts.groups.table();
     let with_slot = table.sorted().iter().map(|(group, _)| *group).filter(|group| group.0 >= from);
     let buried = table.tombstones().range(GroupId(from)..).map(|(group, _)| *group);
@@ -32,7 +39,7 @@ pub(in crate::core) fn survey<D: Disk>(host: &Host<D>, Survey { from }: Survey) 
     let mut groups: Vec<GroupId> = with_slot.take(SURVEYED_MAX).chain(buried.take(SURVEYED_MAX)).collect();
     groups.sort_unstable();
     let report = |&group: &GroupId| match table.slot_of(group) {
-        Some(slot) => Some(report_slot(host, slot)),
+        Some(slot) => Some(report_slot(host, sessions, slot)),
         None => report_tombstone(host, group),
     };
     let replicas = groups.iter().filter_map(report).take(SURVEYED_MAX).collect();
@@ -58,8 +65,9 @@ fn report_tombstone<D: Disk>(host: &Host<D>, group: GroupId) -> Option<ReplicaRe
     Some(ReplicaReport { term: state.term.0, ..report_replica(group, Some(&origin), &replica) })
 }
 
-fn report_slot<D: Disk>(host: &Host<D>, slot: u32) -> ReplicaReport {
+fn report_slot<D: Disk>(host: &Host<D>, sessions: &Sessions, slot: u32) -> ReplicaReport {
     let (parts, raft) = (&host.parts, &host.rafts[slot as usize]);
+    let absorbed = sessions.table(slot).map_or(&[][..], SessionTable::absorbed);
     let numbers = |end: LogEnd| (end.term.0, end.index.0);
     ReplicaReport {
         term: raft.term().0,
@@ -69,9 +77,11 @@ fn report_slot<D: Disk>(host: &Host<D>, slot: u32) -> ReplicaReport {
         membership: if raft.membership().is_empty() { Vec::new() } else { raft.membership().encode() },
         committed_membership: raft.committed_membership().0.0,
         is_durable: raft.durable() == raft.last_index()
-            && !parts.groups[slot].flags.has(SlotFlags::UNWRITTEN),
+            && !parts.groups[slot].flags.has(SlotFlags::UNWRITTEN)
+            && host.dynamic.vacant.get(&slot).is_none_or(|(_, ticket)| *ticket <= parts.log.wal().durable()),
         is_loading: parts.hindrances.is_restoring(slot),
         hindrance: hindrance(host, slot),
+        absorbed: absorbed.iter().map(|(index, group)| (group.0, index.0)).collect(),
         ..report_replica(parts.groups.id(slot), parts.groups.table().origin(slot), parts.groups.replica(slot))
     }
 }
@@ -168,6 +178,17 @@ pub(in crate::core) fn discard<D: Disk>(host: &mut Host<D>, Discard { groups }: 
         let slot = hosted_slot(&host.parts.groups, group);
         if let Some(origin) = slot.and_then(|slot| host.parts.groups.table().origin(slot)).cloned() {
             discard_unborn(host, group, &origin);
+        }
+    }
+}
+
+pub(in crate::core) fn dissolve<D: Disk>(host: &mut Host<D>, Dissolve { groups }: Dissolve) {
+    for (group, index, last) in groups {
+        let slot = hosted_slot(&host.parts.groups, GroupId(group));
+        if let Some(slot) = slot.filter(|slot| host.parts.groups.table().is_dynamic(*slot))
+            && let Some(last) = Membership::decode(&last).ok().filter(Membership::is_removal)
+        {
+            on_removal_reported(host, slot, (LogIndex(index), last));
         }
     }
 }

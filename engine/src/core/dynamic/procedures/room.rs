@@ -45,7 +45,20 @@ pub(super) fn secure_room<D: Disk, M: StateMachine>(
     nodes: &[NodeId],
     is_split: bool,
 ) -> Result<bool, Error> {
-    let (group, bytes) = (host.parts.groups.id(slot), machine.state_bytes(slot));
+    secure_room_for(host, machine, backend, snapshots, slot, nodes, (machine.state_bytes(slot), is_split))
+}
+
+/// [`secure_room`] for a group that will have `bytes`.
+pub(super) fn secure_room_for<D: Disk, M: StateMachine>(
+    host: &mut Host<D>,
+    machine: &M,
+    backend: &Backend,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+    nodes: &[NodeId],
+    (bytes, is_split): (u64, bool),
+) -> Result<bool, Error> {
+    let group = host.parts.groups.id(slot);
     if host.parts.level < LEVEL_WITH_LIMITS || bytes == 0 {
         return Ok(true);
     }

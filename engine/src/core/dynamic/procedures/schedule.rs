@@ -10,6 +10,8 @@ use crate::core::dynamic::{Dynamic, UntouchedLog};
 use crate::core::groups::Groups;
 use crate::core::log::Log;
 
+/// A request ends after this many election timeouts without a leader or a node that it needs.
+pub(super) const STALL_ELECTIONS: u32 = 5;
 /// How many election timeouts a vacant slot stays: enough for an invitation to arrive.
 const VACANT_ELECTIONS: u32 = 2;
 
@@ -43,7 +45,7 @@ pub(in crate::core) fn note_intent(rafts: &[Group], dynamic: &mut Dynamic, now: 
 }
 
 #[inline]
-pub(super) fn poll_dynamic_soon(dynamic: &mut Dynamic, now: Moment) {
+pub(in crate::core) fn poll_dynamic_soon(dynamic: &mut Dynamic, now: Moment) {
     dynamic.next_poll = dynamic.next_poll.min(now.max(dynamic.rests_until));
 }
 
@@ -78,7 +80,8 @@ pub(in crate::core) fn on_replica_changed<D: Disk>(
     let (group, replica) = (groups.id(slot), groups.replica(slot));
     let is_hosted = replica.number.is_some();
     let is_removed = replica.retired_by.as_ref().is_some_and(|by| by.1.is_removal());
-    dynamic.registry.update(group, |known| known.is_hosted = is_hosted);
+    let merged_into = replica.retired_by.as_ref().and_then(|by| by.1.merged_into());
+    dynamic.registry.update(group, |known| (known.is_hosted, known.merged_into) = (is_hosted, merged_into));
     dynamic.emit(|| {
         if is_hosted { GroupEvent::Added { group } } else { GroupEvent::Dropped { group, is_removed } }
     });

@@ -19,6 +19,7 @@ use crate::core::groups::Groups;
 use crate::core::host::Host;
 use crate::core::leadership::hindrances::Hindrances;
 use crate::core::log::Log;
+use crate::core::machine::merge::apply_merge;
 use crate::core::machine::panic_guard::Panicked;
 use crate::core::machine::split::{Seed, SeedState, apply_split};
 use crate::core::parts::Parts;
@@ -37,10 +38,10 @@ const SEED_ATTEMPTS: u32 = 4;
 /// The most election timeouts that a seed waits for the snapshot of its parent.
 const PARENT_FIRST_ELECTIONS: u32 = 150;
 
-/// Splits the state if the configuration entry that was just applied says so. Returns false if the state machine failed at that,
+/// Splits or merges the state if the configuration entry that was just applied says so. Returns false if the state machine failed at that,
 /// and was replaced.
 #[cold]
-pub(in crate::core) fn maybe_split<D: Disk, M: StateMachine>(
+pub(in crate::core) fn maybe_reshape<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
     states: &mut States<D, M>,
     slot: u32,
@@ -48,9 +49,11 @@ pub(in crate::core) fn maybe_split<D: Disk, M: StateMachine>(
     bytes: &[u8],
 ) -> bool {
     let Ok(membership) = Membership::decode(bytes) else { return true };
-    match contained(|| apply_split(&mut states.machine, &states.sessions, slot, index, &membership))
-        .and_then(|split| split)
-    {
+    let reshape = || {
+        apply_merge(&mut states.machine, &mut states.sessions, slot, index, &membership)?;
+        apply_split(&mut states.machine, &states.sessions, slot, index, &membership)
+    };
+    match contained(reshape).and_then(|split| split) {
         Ok(None) => {}
         Ok(Some(seed)) => add_seed(&host.parts, &host.config, &mut host.dynamic, slot, seed),
         Err(message) => {

@@ -13,7 +13,7 @@ use logdrive_shard::{Group, GroupId, HardState, LogIndex, LogState, NodeId, Repl
 use logdrive_wal::Disk;
 
 use super::copies::maybe_hold_back;
-use super::identity::is_home;
+use super::identity::{is_home, retired_by};
 use super::schedule::{on_replica_changed, poll_dynamic_soon};
 use super::sharing::{share_with_founders, share_with_members, unshare_everywhere};
 use crate::api::{GroupCounters, StateMachine};
@@ -53,10 +53,18 @@ pub(in crate::core) fn set_registry(
         groups.table().dynamic().map(|(slot, group)| (group, !groups.is_vacant(slot))).chain(buried)
     {
         if registry.claim(group, core_id) {
-            registry.update(group, |known| known.is_hosted = is_hosted);
+            let merged_into = retired_by(groups, group).and_then(|by| by.1.merged_into());
+            registry.update(group, |known| (known.is_hosted, known.merged_into) = (is_hosted, merged_into));
         }
     }
+    dynamic.bell = Arc::clone(registry.board.bell(core_id));
     dynamic.registry = registry;
+}
+
+/// The same for the registry that a core has until it gets its node's.
+pub(in crate::core) fn register_alone<D: Disk>(host: &mut Host<D>) {
+    let registry = Arc::clone(&host.dynamic.registry);
+    set_registry(&mut host.dynamic, &host.parts.groups, host.parts.core_id, registry);
 }
 
 /// The slot of the group with this id and origin. A tombstone gets a slot again, and with `may_bind` so does an unknown group.

@@ -1,9 +1,9 @@
 //! Appending an entry on the leader. Every limit is checked before anything changes.
 
-use logdrive_shard::{Group, LogIndex, Term};
+use logdrive_shard::{Consumer, Group, Intent, LogIndex, Term};
 use logdrive_wal::Disk;
 
-use super::refusals::{not_leader, refuse, stopped_error};
+use super::refusals::{closed_error, not_leader, refuse, stopped_error};
 use crate::api::{Busy, Error, StateMachine, is_system_group};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::backpressure::{admit_to_store, is_backlogged};
@@ -76,7 +76,7 @@ pub(in crate::core) fn append_if<D: Disk, M: StateMachine>(
 ) -> Result<(LogIndex, Term), Error> {
     let payload = entry.1;
     let at = slot.0;
-    let group = host.rafts.get(at as usize).ok_or(Error::NoSuchGroup)?;
+    let group = host.rafts.get(at as usize).ok_or_else(|| host.dynamic.absence(slot))?;
     let limit = host.parts.settings.payload_bytes_max;
     if payload.len() > limit as usize {
         return Err(Error::PayloadTooLarge { bytes: payload.len() as u64, limit: u64::from(limit) });
@@ -84,8 +84,8 @@ pub(in crate::core) fn append_if<D: Disk, M: StateMachine>(
     if !group.is_leader() || host.parts.eligibility.is_handing_over() {
         return Err(not_leader(&host.parts, &host.rafts, at));
     }
-    if group.is_being_removed() && !crate::mutant::REMOVED_SERVES.on() {
-        return Err(busy(Busy::Removing));
+    if let Some(intent) = group.closed_by() {
+        admit_when_closed(group, intent, entry)?;
     }
     host.parts.requests.check_limits(payload.len())?;
     if host.parts.log.wal().backlog_bytes()
@@ -104,6 +104,22 @@ pub(in crate::core) fn append_if<D: Disk, M: StateMachine>(
     host.parts.requests.on_appended(&mut host.parts.groups, at, proposed.first);
     host.parts.groups.queue_flush(at);
     Ok((proposed.first, proposed.term))
+}
+
+/// Until its removal, a frozen or merged group takes the entries that change neither its state nor its sessions.
+#[cold]
+fn admit_when_closed(
+    group: &Group,
+    intent: &Intent,
+    (kind, payload): (EntryKind, &[u8]),
+) -> Result<(), Error> {
+    let is_admitted = match kind {
+        _ if group.is_being_removed() => crate::mutant::REMOVED_SERVES.on(),
+        EntryKind::Empty => true,
+        EntryKind::Session if Consumer::decode(payload).is_some() => true,
+        _ => crate::mutant::FROZEN_WRITES.on(),
+    };
+    if is_admitted { Ok(()) } else { Err(closed_error(intent)) }
 }
 
 /// Checks that there is room for a proposal of `bytes`, here and on a quorum.

@@ -199,7 +199,7 @@ fn propose_special<D: Disk, M: StateMachine>(
     slot: Slot,
     (special, command): (Special, &[u8]),
 ) -> Result<(), Error> {
-    let current = host.rafts.get(slot.0 as usize).ok_or(Error::NoSuchGroup)?.term();
+    let current = host.rafts.get(slot.0 as usize).ok_or_else(|| host.dynamic.absence(slot))?.term();
     match special {
         Special::InTerm(term) if term == current || mutant::FENCE_IGNORED.on() => {
             propose_payload(host, states, scratch, (port, token), slot, command)

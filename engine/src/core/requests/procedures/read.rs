@@ -5,7 +5,7 @@ use std::time::Duration;
 use logdrive_shard::{LogIndex, Moment};
 use logdrive_wal::Disk;
 
-use super::refusals::{not_leader, refuse};
+use super::refusals::{closed_error, not_leader, refuse};
 use crate::api::{Busy, Error, ReadPolicy, StateMachine};
 use crate::core::apply::procedures::queries::query_local;
 use crate::core::base::errors::{busy, refusal_error};
@@ -53,10 +53,13 @@ fn admit_read<D: Disk, M: StateMachine>(
 ) -> Result<(), Error> {
     let at = read.slot.0;
     if at as usize >= host.rafts.len() {
-        return Err(Error::NoSuchGroup);
+        return Err(host.dynamic.absence(read.slot));
     }
-    if host.rafts[at as usize].is_being_removed() && !mutant::REMOVED_SERVES.on() {
-        return Err(busy(Busy::Removing));
+    if let Some(intent) = host.rafts[at as usize].closed_by() {
+        let is_removed = host.rafts[at as usize].is_being_removed();
+        if !(if is_removed { mutant::REMOVED_SERVES } else { mutant::FROZEN_READS }).on() {
+            return Err(closed_error(intent));
+        }
     }
     if let Some(counters) = host.dynamic.counters(at) {
         counters.reads += 1;

@@ -1,6 +1,6 @@
 //! Refusing a request, and choosing the error and the leader to refer its client to.
 
-use logdrive_shard::{Group, NodeId, Refused};
+use logdrive_shard::{Group, Intent, NodeId, Refused};
 use logdrive_wal::Disk;
 
 use crate::api::{Busy, Error};
@@ -26,6 +26,16 @@ pub(in crate::core) fn refused_change(refused: Refused) -> Error {
         Refused::NoQuorum => Error::NoQuorum,
         Refused::BadChange(change) => Error::BadChange(change),
         _ => Error::NotLeader { leader: NodeId::NONE },
+    }
+}
+
+/// The error for a request to a group that is [closed](Group::closed_by).
+#[cold]
+pub(in crate::core) fn closed_error(intent: &Intent) -> Error {
+    match *intent {
+        Intent::Merged { left, .. } => Error::Moved { group: left },
+        Intent::Freeze { .. } => busy(Busy::Merging),
+        _ => busy(Busy::Removing),
     }
 }
 

@@ -7,14 +7,16 @@ use super::backpressure::update_backpressure;
 use super::damage::{is_handing_over_for_fault, stop_on_disk};
 use super::faults::{on_job_failed, on_recovery, on_scrubbed};
 use super::requests::answer_disk_read;
-use crate::api::{Busy, Error, StateMachine};
+use crate::api::{Busy, Error, MergeRefusal, StateMachine};
 use crate::core::apply::Backend;
+use crate::core::apply::disk::ErrandState;
 use crate::core::apply::disk::worker::batch::{Batch, Summary};
 use crate::core::apply::disk::worker::job::{DiskJob, GroupJob, Loan, Task, Work};
 use crate::core::apply::procedures::changes::wake_feeds;
 use crate::core::apply::procedures::progress::end_range;
 use crate::core::base::errors::busy;
 use crate::core::base::slot::SlotFlags;
+use crate::core::dynamic::procedures::schedule::poll_dynamic_soon;
 use crate::core::groups::Groups;
 use crate::core::groups::procedures::prefetch::prefetch_slot;
 use crate::core::host::Host;
@@ -152,6 +154,16 @@ fn complete_group_job<D: Disk, M: StateMachine>(
         (Task::Freeze(Some((stream, sessions))), _) => {
             on_frozen(&mut host.parts, &host.rafts, states, slot, stream, sessions)
         }
+        (Task::Errand { index, result, .. }, _) => {
+            if let Some((_, state)) =
+                states.backend.group(slot).errand.as_deref_mut().filter(|known| known.0 == index)
+            {
+                // The store may have lost commits since the errand was asked for.
+                let result = result.filter(|_| is_current && applied >= index);
+                *state = ErrandState::Done(result.unwrap_or(Err(MergeRefusal::Stalled)));
+                poll_dynamic_soon(&mut host.dynamic, host.parts.now);
+            }
+        }
         _ if !is_current => {}
         (Task::Freeze(None), outcome) => on_freeze_failed(
             &mut host.parts,
@@ -259,6 +271,7 @@ fn on_batch_applied<D: Disk, M: StateMachine>(
         note_membership(host, &mut states.snapshots, slot, before.next(), batch.payloads.get(0));
         invite_learners(&mut host.parts, &host.rafts, slot);
         states.backend.group(slot).verdicts.clear();
+        states.backend.group(slot).errand = None;
     }
     host.parts.counters.applied += batch.executed;
     let (first, last) = (before.0 + 1, before.0 + batch.kinds.len() as u64);

@@ -9,9 +9,9 @@ use super::loans::{lend, postpone, takes_heavy_job};
 use super::split::{ChildState, adopt_fork, child_state, fork_task};
 use crate::api::{COSTLY_PER_CALL_MAX, StateMachine};
 use crate::core::apply::Backend;
-use crate::core::apply::disk::LENT_BYTES_MAX;
 use crate::core::apply::disk::worker::batch::Batch;
 use crate::core::apply::disk::worker::job::{GroupJob, Task, Work};
+use crate::core::apply::disk::{ErrandState, LENT_BYTES_MAX};
 use crate::core::apply::procedures::progress::ENTRY_COST_BYTES;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
@@ -134,6 +134,11 @@ fn side_task<D: Disk, M: StateMachine>(
     let group = backend.group(slot);
     if let Some((argument, _)) = group.verdicts.iter().find(|(_, verdict)| verdict.is_none()) {
         return Some(Task::JudgeSplit { argument: argument.clone(), is_accepted: false });
+    }
+    if let Some((index, state @ ErrandState::Wanted(_))) = group.errand.as_deref_mut()
+        && let ErrandState::Wanted(errand) = std::mem::replace(state, ErrandState::Running)
+    {
+        return Some(Task::Errand { index: *index, errand, result: None });
     }
     match group.digests.is_empty() {
         true => std::mem::take(&mut group.needs_tidying).then_some(Task::Tidy),

@@ -12,6 +12,7 @@ use super::replica::{Replica, wipe};
 use super::store::{DiskStore, attempt};
 use crate::api::{DiskResult, Error, RecordWrite, SnapshotStream};
 use crate::core::machine::crash_marker::{Care, Entries};
+use crate::core::machine::merge::{Errand, ErrandResult};
 use crate::ids::PortId;
 use crate::mutant;
 use crate::panics::contained;
@@ -84,6 +85,12 @@ pub(crate) enum Task {
     JudgeSplit {
         argument: Vec<u8>,
         is_accepted: bool,
+    },
+    /// For the merge whose configuration is at `index`.
+    Errand {
+        index: LogIndex,
+        errand: Errand,
+        result: Option<ErrandResult>,
     },
     Fork {
         child: Loan,
@@ -308,6 +315,7 @@ impl GroupJob {
             Task::JudgeSplit { argument, is_accepted } => {
                 *is_accepted = machine.accepts_split(&replica.handle, argument)
             }
+            Task::Errand { errand, result, .. } => *result = Some(replica.run_errand(store, errand)?),
             Task::Fork { child, argument, base } => {
                 (child.replica, child.run) = (None, run);
                 let mut forked = Replica::create(store, child.id)?;

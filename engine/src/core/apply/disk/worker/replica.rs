@@ -8,7 +8,8 @@ use super::outcome_journal::OutcomeJournal;
 use super::record::{Identity, Record, SESSIONS};
 use super::session_journal::SessionJournal;
 use super::store::{DiskStore, Handle};
-use crate::api::{ApplyEntry, DiskFault, DiskResult, Error, RecordWrite, Replies};
+use crate::api::{ApplyEntry, DiskFault, DiskResult, Error, MergeRefusal, RecordWrite, Replies};
+use crate::core::machine::merge::{Errand, ErrandResult, Parcel, settle_parcel};
 use crate::core::machine::sessions::{SavedSessions, command_of};
 use crate::mutant;
 use crate::wire::EntryKind;
@@ -160,6 +161,7 @@ impl Replica {
         let (machine, id) = (store.machine(), self.id);
         let mut configuration =
             batch.founding.as_ref().map(|founding| id.configuration(LogIndex(0), founding));
+        let mut records = Vec::new();
         let (mut entries, mut of_sessions) = (Vec::with_capacity(batch.kinds.len()), Vec::new());
         for (n, &kind) in batch.kinds.iter().enumerate() {
             let (index, payload) = (applied.plus(1 + n as u64), batch.payloads.get(n));
@@ -178,12 +180,7 @@ impl Replica {
                 }
                 EntryKind::Config => {
                     // A configuration is alone in its batch.
-                    if let Some(Intent::Split { child, argument, reserved_at }) =
-                        Membership::decode(payload)?.intent()
-                        && (reserved_at.0 > 0 || machine.accepts_split(&self.handle, argument))
-                    {
-                        machine.split(&mut self.handle, *child, argument)?;
-                    }
+                    records = self.reshape(store, index, Membership::decode(payload)?.intent())?;
                     configuration = Some(id.configuration(index, payload));
                     None
                 }
@@ -200,7 +197,7 @@ impl Replica {
             return Err(format!("`apply` gave {} replies to {} entries", replies.len(), entries.len()).into());
         }
         batch.executed = entries.len() as u64;
-        let mut records = Vec::from_iter(configuration);
+        records.extend(configuration);
         if self.sessions.live.has_unsettled() {
             self.settle(&entries, &replies, |index, result, reply| {
                 batch.results.push((index, result));
@@ -224,6 +221,41 @@ impl Replica {
             self.sessions.changes,
         ));
         Ok(records)
+    }
+
+    /// Stages the split or the merge that the configuration at `index` may ask for. Returns the records that change with it.
+    fn reshape(
+        &mut self,
+        store: &DiskStore,
+        index: LogIndex,
+        intent: Option<&Intent>,
+    ) -> DiskResult<Vec<RecordWrite>> {
+        let machine = store.machine();
+        if let Some(Intent::Split { child, argument, reserved_at }) = intent
+            && (reserved_at.0 > 0 || machine.accepts_split(&self.handle, argument))
+        {
+            machine.split(&mut self.handle, *child, argument)?;
+        }
+        let merge = |right, state: &[u8]| machine.merge(&mut self.handle, right, state);
+        let has_changed = settle_parcel(&mut self.sessions.live, 0, (index, intent), merge)?;
+        Ok(if has_changed { self.sessions.rewrite(self.id) } else { Vec::new() })
+    }
+
+    pub(super) fn run_errand(&self, store: &DiskStore, errand: &Errand) -> DiskResult<ErrandResult> {
+        match errand {
+            Errand::Pack => {
+                let mut stream = store.machine().snapshot(&self.handle)?;
+                let write = |out: &mut Vec<u8>| {
+                    Ok(stream.next().transpose()?.map(|piece| out.extend(piece)).is_none())
+                };
+                Parcel::pack(&self.sessions.live.encoded(0), write)
+            }
+            Errand::Judge { right, parcel } => {
+                let is_accepted =
+                    store.machine().accepts_merge(&self.handle, *right, Parcel::decode(parcel)?.state);
+                Ok(is_accepted.then(Vec::new).ok_or(MergeRefusal::NotNeighbours))
+            }
+        }
     }
 
     /// Merges the machine's replies with the answers of the sessions, in log order.

@@ -1,6 +1,6 @@
 //! A group's sessions in the store: a table, and the changes since. A table can reach a megabyte, too much for every commit.
 
-use logdrive_shard::{Consumer, LogIndex, Moment, SESSION_HEADER_MAX};
+use logdrive_shard::{Consumer, LogIndex, Moment, ParcelPiece, SESSION_HEADER_MAX};
 
 use super::record::{DAMAGED, Identity, Record, SESSIONS, take_numbers};
 use crate::api::{DiskResult, RecordWrite};
@@ -65,7 +65,8 @@ impl SessionJournal {
         let mut value = Vec::new();
         for (index, entry, reply) in entries {
             value.extend(index.to_le_bytes());
-            let kept = if Consumer::decode(entry).is_some() { entry.len() } else { SESSION_HEADER_MAX };
+            let is_all_needed = Consumer::decode(entry).is_some() || ParcelPiece::decode(entry).is_some();
+            let kept = if is_all_needed { entry.len() } else { SESSION_HEADER_MAX };
             for bytes in [&entry[..entry.len().min(kept)], reply] {
                 value.extend((bytes.len() as u64).to_le_bytes());
                 value.extend_from_slice(bytes);
@@ -78,6 +79,14 @@ impl SessionJournal {
             (self.changes, self.room) = (0, value.len());
         }
         (id.key(SESSIONS + self.changes), Some(value))
+    }
+
+    /// The writes that replace the table, and delete all changes. Stale ones may hold the pieces of a parcel.
+    pub(super) fn rewrite(&mut self, id: Identity) -> Vec<RecordWrite> {
+        let table = self.live.encoded(0);
+        (self.changes, self.room) = (0, table.len());
+        let changes = (1..=CHANGES_MAX).map(|change| (id.key(SESSIONS + change), None));
+        changes.chain([(id.key(SESSIONS), Some(table))]).collect()
     }
 }
 

@@ -245,6 +245,15 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     fn query_moved(&self, group: &Handle, request: &[u8]) -> Option<GroupId> {
         self.0.query_moved(shared(group), request)
     }
+    fn supports_merges(&self) -> bool {
+        self.0.supports_merges()
+    }
+    fn accepts_merge(&self, group: &Handle, right: GroupId, state: &[u8]) -> bool {
+        self.0.accepts_merge(shared(group), right, state)
+    }
+    fn merge(&self, group: &mut Handle, right: GroupId, state: &[u8]) -> DiskResult<()> {
+        self.0.merge(exclusive(group), right, state)
+    }
     fn settings(&self) -> DiskSettings {
         self.0.settings()
     }

@@ -1,0 +1,62 @@
+//! Adding the keys of a neighbouring group, in memory or on disk.
+
+use logdrive_api::{BadSnapshot, GroupClock};
+
+use super::expiry::NEVER;
+use super::load::KvLoading;
+use super::record::Record;
+use super::slots::{Ownership, slot_of};
+use super::table::Table;
+
+/// The state of a group that is absorbed, and what the absorbing group becomes.
+pub(crate) struct Merge {
+    right: Table,
+    shift_ms: i64,
+    own: Ownership,
+    pub(crate) ownership: Ownership,
+    pub(crate) clock: GroupClock,
+}
+
+impl Merge {
+    /// Loads the snapshot `state`. It fails unless that has the slots next to `own`.
+    pub(crate) fn new(own: Option<Ownership>, clock: GroupClock, state: &[u8]) -> Result<Merge, BadSnapshot> {
+        let mut loading = KvLoading::new();
+        loading.push(state)?;
+        let right = loading.finish()?;
+        let Some((own, ownership)) = own.and_then(|own| Some((own, own.merged(right.ownership?)?))) else {
+            let found = right.ownership.map_or(0, |other| other.slots().start.into());
+            return Err(BadSnapshot::Malformed { at: 0, what: "slots that are not adjacent, from", found });
+        };
+        let (clock, shift_ms) = clock.merged(right.group_clock());
+        Ok(Merge { right, shift_ms, own, ownership, clock })
+    }
+
+    pub(crate) fn is_typed(&self) -> bool {
+        self.right.is_typed()
+    }
+
+    /// The unexpired keys, with their deadlines on the new clock. A key that was written to the wrong group replaces nothing.
+    pub(crate) fn records(&self) -> impl Iterator<Item = Record> {
+        let wanted = self.right.iter().filter(|record| !self.own.slots().contains(&slot_of(record.key())));
+        let shifted = wanted.cloned().map(|mut record| {
+            if record.end() != NEVER && self.shift_ms != 0 {
+                record.set_expiry(record.end().saturating_add_signed(self.shift_ms).min(NEVER - 1));
+            }
+            record
+        });
+        shifted.filter(|record| record.is_live(self.clock.now()))
+    }
+
+    /// Live views of `table` do not see the new keys.
+    pub(crate) fn apply_to(&self, table: &mut Table) {
+        table.set_clock(self.clock);
+        table.ownership = Some(self.ownership);
+        if self.is_typed() {
+            table.set_typed();
+        }
+        for record in self.records() {
+            table.remove(record.key());
+            table.insert_record(record);
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Where the two groups of a merge see each other on one node, whichever cores they are on.
+//!
+//! A core puts up a [`Watch`], and the core that has the watched group keeps it up to date. Each rings the other's bell when there is
+//! news. What a watch shows was committed, so it may be late but is never wrong.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use logdrive_shard::{GroupId, LogIndex};
+
+use super::replica::CommittedMembership;
+use crate::api::MergeRefusal;
+use crate::ids::CoreId;
+
+/// A group as its replica or tombstone on this node shows it.
+#[derive(Clone, Debug)]
+pub(crate) struct Sighting {
+    pub(crate) creation_id: u32,
+    pub(crate) root: GroupId,
+    pub(crate) committed: CommittedMembership,
+    pub(crate) last: LogIndex,
+    pub(crate) state_bytes: u64,
+}
+
+/// The parcel of a frozen group, or why there is none.
+pub(crate) type Packed = Result<Arc<Vec<u8>>, MergeRefusal>;
+
+/// One group's interest in another.
+pub(crate) struct Watch {
+    pub(crate) watcher: CoreId,
+    /// The core of the watched group, once this node knows it.
+    pub(crate) owner: Option<CoreId>,
+    pub(crate) seen: Option<Sighting>,
+    pub(crate) request: Option<FreezeRequest>,
+}
+
+/// The watcher has committed the preparation of a merge.
+pub(crate) struct FreezeRequest {
+    pub(crate) left: Sighting,
+    /// The watched group has frozen for it once. A watcher that has missed the end of the merge must not freeze it again and again.
+    pub(crate) is_granted: bool,
+    pub(crate) wants_parcel: bool,
+    pub(crate) packed: Option<Packed>,
+}
+
+/// Shared by the cores of a node.
+pub(crate) struct Board {
+    /// By the watched group and the watching one.
+    watches: Mutex<BTreeMap<(GroupId, GroupId), Watch>>,
+    /// By core. Each turn reads its own.
+    bells: Vec<Arc<AtomicBool>>,
+    waker: OnceLock<Box<dyn Fn(CoreId) + Send + Sync>>,
+}
+
+impl Board {
+    pub(crate) fn new(cores: u16) -> Board {
+        let bells = (0..cores.max(1)).map(|_| Arc::default()).collect();
+        Board { watches: Mutex::default(), bells, waker: OnceLock::new() }
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<(GroupId, GroupId), Watch>> {
+        self.watches.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn bell(&self, core: CoreId) -> &Arc<AtomicBool> {
+        &self.bells[usize::from(core.0) % self.bells.len()]
+    }
+
+    pub(crate) fn ring(&self, core: CoreId) {
+        if !self.bell(core).swap(true, Ordering::AcqRel) {
+            self.waker.get().inspect(|wake| wake(core));
+        }
+    }
+
+    /// Sets the function that makes a core take a turn. Without one, it hears its bell in its next turn.
+    pub(crate) fn set_waker(&self, wake: impl Fn(CoreId) + Send + Sync + 'static) {
+        self.waker.get_or_init(|| Box::new(wake));
+    }
+}
+
+impl fmt::Debug for Board {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.lock().keys()).finish()
+    }
+}

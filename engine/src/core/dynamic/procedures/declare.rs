@@ -1,0 +1,62 @@
+//! Appending the configurations that declare an intent or a preferred leader.
+
+use logdrive_shard::{Group, INTENT_BYTES_MAX, Intent, LogIndex, MEMBERSHIP_BYTES_MAX, NodeId};
+use logdrive_wal::Disk;
+
+use crate::api::{Busy, Error};
+use crate::core::base::errors::busy;
+use crate::core::base::slot::SlotFlags;
+use crate::core::groups::Groups;
+use crate::core::host::Host;
+use crate::core::log::Log;
+use crate::core::parts::Parts;
+use crate::core::requests::procedures::refusals::{not_leader, refused_change};
+use crate::core::step::end_step;
+
+/// Appends a configuration that sets or clears the intent, and returns its index.
+pub(super) fn declare<D: Disk>(
+    host: &mut Host<D>,
+    slot: u32,
+    intent: Option<Intent>,
+) -> Result<LogIndex, Error> {
+    admit_intent(&host.parts.groups, &host.parts.log, slot)?;
+    let appended = host.step(slot, |group, env| group.declare(env, intent));
+    end_step(host, slot);
+    host.parts.groups.queue_flush(slot);
+    appended.map(|appended| appended.first).map_err(refused_change)
+}
+
+/// Appends a configuration that prefers another leader, and returns its index.
+pub(super) fn declare_preferred<D: Disk>(
+    host: &mut Host<D>,
+    slot: u32,
+    node: NodeId,
+) -> Result<LogIndex, Error> {
+    admit_intent(&host.parts.groups, &host.parts.log, slot)?;
+    let appended = host.step(slot, |group, env| group.declare_preferred(env, node));
+    end_step(host, slot);
+    host.parts.groups.queue_flush(slot);
+    appended.map(|appended| appended.first).map_err(refused_change)
+}
+
+/// These entries may use the headroom and exceed the group's limit, because they lead to space being freed.
+pub(super) fn admit_intent<D: Disk>(groups: &Groups, log: &Log<D>, slot: u32) -> Result<(), Error> {
+    if groups[slot].flags.has(SlotFlags::UNWRITTEN) {
+        return Err(log.out_of_space());
+    }
+    log.admit_into_headroom((MEMBERSHIP_BYTES_MAX + INTENT_BYTES_MAX) as u64)
+}
+
+/// Checks that this node leads the group, and that no operation has to finish first.
+pub(super) fn check_may_start<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32) -> Result<(), Error> {
+    let raft = &rafts[slot as usize];
+    match raft.membership().intent() {
+        _ if parts.groups.is_vacant(slot) => Err(Error::NoSuchGroup),
+        _ if !raft.is_leader() || parts.eligibility.is_handing_over() => Err(not_leader(parts, rafts, slot)),
+        _ if raft.membership().auto_leave() => Err(busy(Busy::ChangePending)),
+        Some(Intent::Remove) => Err(busy(Busy::Removing)),
+        Some(intent) if intent.merge_partner().is_some() => Err(busy(Busy::Merging)),
+        Some(intent) if intent.is_exclusive() => Err(busy(Busy::Splitting)),
+        _ => Ok(()),
+    }
+}

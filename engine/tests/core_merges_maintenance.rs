@@ -1,0 +1,133 @@
+//! Backups and forced recoveries before, during and after a merge. The groups are those of `core_merges`.
+
+use std::ops::ControlFlow;
+
+use logdrive::api::Error;
+use logdrive::maintenance::archive::Reader;
+use logdrive::maintenance::{BackupOptions, RecoverOptions, RecoveryPlan, backup, plan_recovery, recover};
+use logdrive::wire::{EntryKind, FrameView, VERSION_MAX};
+use logdrive_shard::{GroupId, Intent, Membership, NodeId};
+use logdrive_testkit::simulated::groups::merge;
+use logdrive_testkit::simulated::{Cluster, ms};
+
+use crate::core_merges::{MOVED, assert_apart, assert_merged, halves, reach, settle, setups};
+
+#[test]
+fn backup_at_any_step_has_each_key_in_one_group() {
+    for (group, step) in [(10, "PrepareMerge"), (11, "Freeze"), (10, "Absorb"), (11, "Merged")] {
+        let ([setup, _], dir) = (setups(3), tempfile::tempdir().unwrap());
+        let mut cluster = halves(setup);
+        // This keeps the merge from getting past its preparation during the backup.
+        let is_early = step == "PrepareMerge" || step == "Freeze";
+        cluster.begin(1, 10, merge(11));
+        reach(&mut cluster, 2, group, step);
+        if is_early {
+            cluster.set_delay(2, 1, ms(60));
+            cluster.set_delay(3, 1, ms(60));
+        }
+        let mut options = BackupOptions::default();
+        (options.patience, options.skips_syncs) = (ms(5_000), true);
+        backup(&mut cluster.transport(), dir.path(), &options, &mut |_| ControlFlow::Continue(())).unwrap();
+
+        let reader = Reader::open(dir.path(), None).unwrap();
+        let of = |id| reader.groups().iter().find(|backup| backup.key.group == GroupId(id));
+        let (left, mut has_absorbed) = (of(10).unwrap(), false);
+        for run in left.pieces.iter().filter(|piece| piece.after.is_some()) {
+            let mut entries = reader.entries(&left.key, run).unwrap();
+            while let Some(entry) = entries.next_entry().unwrap() {
+                has_absorbed |= entry.kind == EntryKind::Config
+                    && matches!(
+                        Membership::decode(entry.payload).unwrap().intent(),
+                        Some(Intent::Absorb { .. })
+                    );
+            }
+        }
+        assert_ne!(has_absorbed, of(11).is_some(), "{step}");
+        assert!(has_absorbed || is_early, "{step}");
+    }
+}
+
+/// From now on, node 3 gets no entries of a group.
+fn hide_from_3(cluster: &mut Cluster, group: u64) {
+    let slot = cluster.core(3).slot_of(GroupId(group)).unwrap().0;
+    cluster.tamper = Some(Box::new(move |_, (_, to), frame| {
+        let view = FrameView::parse(&frame, VERSION_MAX).unwrap();
+        let is_hidden = to == 3 && view.appends().any(|(address, ..)| address.slot == slot);
+        if is_hidden { Vec::new() } else { vec![frame] }
+    }));
+}
+
+/// Destroys nodes 1 and 2, and recovers from node 3.
+fn recover_from_3(cluster: &mut Cluster) -> RecoveryPlan {
+    [1, 2].into_iter().for_each(|node| cluster.kill(node));
+    if !cluster.is_up(3) {
+        cluster.start(3);
+    }
+    cluster.run_for(ms(3_000));
+    let options = RecoverOptions::new(&[NodeId(1), NodeId(2)]);
+    let plan = plan_recovery(&mut cluster.transport(), &options).unwrap();
+    recover(&mut cluster.transport(), &options, &plan).unwrap()
+}
+
+#[test]
+fn recovery_before_the_absorbing_entry_keeps_both_groups() {
+    for ((group, step), setup) in [(11, "Freeze"), (10, "CommitMerge")].into_iter().zip(setups(3)) {
+        let mut cluster = halves(setup);
+        cluster.begin(1, 10, merge(11));
+        reach(&mut cluster, 3, group, step);
+        assert_eq!(recover_from_3(&mut cluster).without_survivor, []);
+        assert_apart(&mut cluster);
+        cluster.must_operate(10, merge(11));
+        assert_merged(&mut cluster, 2);
+    }
+}
+
+#[test]
+fn recovery_after_the_absorbing_entry_ends_the_right_group() {
+    for setup in setups(3) {
+        let mut cluster = halves(setup);
+        cluster.begin(1, 10, merge(11));
+        reach(&mut cluster, 3, 10, "Absorb");
+        assert_eq!(recover_from_3(&mut cluster).without_survivor, []);
+        assert_merged(&mut cluster, 2);
+    }
+}
+
+/// Node 3 misses the right group's log, so only its replica of the left group says what has happened.
+#[test]
+fn recovery_ends_a_right_group_whose_survivor_has_missed_the_merge() {
+    for setup in setups(3) {
+        let mut cluster = halves(setup);
+        hide_from_3(&mut cluster, 11);
+        cluster.must_operate(10, merge(11));
+        cluster.put(10, 9);
+        cluster.run_for(ms(100));
+        assert_eq!((cluster.intent(3, 10), cluster.intent(3, 11)), (None, None));
+        recover_from_3(&mut cluster);
+        assert_merged(&mut cluster, 3);
+    }
+}
+
+#[test]
+fn recovery_revives_a_merged_group_whose_state_no_survivor_has_absorbed() {
+    let [setup, _] = setups(3);
+    let mut cluster = halves(setup);
+    hide_from_3(&mut cluster, 10);
+    cluster.must_operate(10, merge(11));
+    reach(&mut cluster, 3, 11, "Merged");
+    assert_eq!(cluster.count(11, 9), Err(MOVED));
+    assert_eq!(recover_from_3(&mut cluster).without_survivor, []);
+    assert_apart(&mut cluster);
+}
+
+#[test]
+fn recovery_reports_a_removed_group_whose_state_no_survivor_has_absorbed() {
+    let [setup, _] = setups(3);
+    let mut cluster = halves(setup);
+    hide_from_3(&mut cluster, 10);
+    cluster.must_operate(10, merge(11));
+    cluster.run_until(ms(10_000), |cluster| cluster.hosts(11).is_empty());
+    assert_eq!(recover_from_3(&mut cluster).without_survivor, [GroupId(11)]);
+    settle(&mut cluster, 10);
+    assert_eq!(cluster.count(10, 9), Err(Error::Moved { group: GroupId(11) }));
+}
