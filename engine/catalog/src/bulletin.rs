@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::operation::{Operation, Outcome};
 use crate::options::Options;
 use crate::record::{GroupRecord, NodeRecord};
+use crate::summary::RangesOverview;
 
 const PREFIX: &[u8] = b"LDCATBU1";
 
@@ -19,9 +20,12 @@ const PREFIX: &[u8] = b"LDCATBU1";
 pub(crate) struct Bulletin {
     pub(crate) zone: Option<String>,
     pub(crate) transfer_bytes_per_s: u64,
+    /// Roughly how much more the node can hold. Only under a policy, and if that is limited.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) room_bytes: Option<u64>,
     /// The newest catalog group that the node has or has heard of.
     pub(crate) catalog: Option<u64>,
-    /// The groups that it leads.
+    /// The groups that it leads. With key ranges, only group 1, the catalog and the groups that are changing.
     pub(crate) leads: BTreeMap<u64, GroupReport>,
     /// By operation of that catalog.
     pub(crate) outcomes: BTreeMap<u64, Outcome>,
@@ -62,6 +66,9 @@ pub struct GroupReport {
     /// What its configuration declares, once that is applied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) underway: Option<Underway>,
+    /// Its machine can merge. Only its own node knows.
+    #[serde(skip)]
+    pub(crate) merges: bool,
 }
 
 /// A change during which a group keeps its voters.
@@ -89,10 +96,15 @@ impl GroupReport {
                 slots: ownership.map_or(initial, Ownership::slots),
                 voters: members.voters().iter().map(|node| node.0).collect(),
                 version: (raft.term.0, raft.membership_index.0),
+                preferred_leader: Some(members.preferred_leader())
+                    .filter(|node| node.is_some())
+                    .map(|node| node.0),
+                ..GroupRecord::default()
             },
             next: ownership.and_then(Ownership::next).map(|group| group.0),
             is_settled: is_applied && members.intent().is_none(),
             underway,
+            merges: options.has_slots,
         })
     }
 }
@@ -110,15 +122,15 @@ pub struct Overview {
     pub is_current: bool,
     /// By id.
     pub nodes: BTreeMap<u32, NodeOverview>,
-    /// The slots of the groups that were created or split off.
+    /// The slots of the groups that were created or split off. Empty with key ranges.
     pub dynamic_groups: BTreeMap<u64, Range<u16>>,
     /// The number of voters that a group should have.
     pub replicas: u8,
-    /// The groups with fewer reachable voters than that.
+    /// The groups with fewer reachable voters than that. Empty with key ranges.
     pub under_replicated: Vec<u64>,
     /// The operations that have begun and not ended.
     pub running: Vec<Operation>,
-    /// The number of moves and splits that wait for their turn.
+    /// The number of moves, splits and merges that wait for their turn.
     pub queued: u64,
     /// By group: why its creation, move, split or removal makes no progress. At most 64 are listed.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -126,6 +138,12 @@ pub struct Overview {
     /// The groups that a recovery has found without a replica.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub lost: BTreeSet<u64>,
+    /// The ranges by size and load. Only with key ranges or a policy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ranges: Option<RangesOverview>,
+    /// When this changes, leaders report all their ranges again.
+    #[serde(skip_serializing_if = "crate::is_zero")]
+    pub(crate) recalls: u64,
 }
 
 /// A node and its share of the groups.

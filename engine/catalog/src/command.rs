@@ -17,9 +17,9 @@ pub(crate) const PREFIX: &[u8; 8] = b"LDCATOP1";
 pub enum Command {
     /// Accepted or refused as a whole.
     Request(Request),
-    /// Drops the queued moves and splits, and calls off the moves that are still copying.
+    /// Drops the queued moves, splits and merges, and calls off the moves that are still copying.
     Stop,
-    /// Proposed by the catalog's leader.
+    /// Proposed by the nodes.
     Update(Update),
     /// The last entry of a restored catalog: pass it as [`RestoreOptions::system_entry`](logdrive::runtime::RestoreOptions::system_entry).
     /// The catalog forgets the old nodes and their operations, and indexes the groups again.
@@ -52,7 +52,7 @@ pub struct Request {
     pub draining: BTreeMap<u32, bool>,
     /// The number of voters that groups should have from now on.
     pub replicas: Option<u8>,
-    /// How many moves, and how many splits, may run at once from now on.
+    /// How many moves, how many splits and how many merges may run at once from now on.
     pub moves_max: Option<u16>,
     /// Groups that have no replica left after a recovery. Nodes stop routing to them. From feature level 6 on.
     #[doc(hidden)]
@@ -65,10 +65,12 @@ pub struct Request {
 }
 
 impl Request {
-    /// Whether it belongs to a recovery, which older builds would apply differently.
-    pub(crate) fn is_of_recovery(&self) -> bool {
-        let reclaims = self.changes.iter().any(|change| matches!(change, Change::Reclaim { .. }));
-        reclaims || !self.lost_groups.is_empty() || !self.lost_nodes.is_empty()
+    /// Whether older builds would apply it differently.
+    pub(crate) fn needs_level_6(&self) -> bool {
+        let is_new = |change: &Change| {
+            matches!(change, Change::Reclaim { .. } | Change::SplitAt { .. } | Change::Merge { .. })
+        };
+        self.changes.iter().any(is_new) || !self.lost_groups.is_empty() || !self.lost_nodes.is_empty()
     }
 }
 
@@ -90,6 +92,25 @@ pub struct Update {
     /// Later splits wait for their turn. From feature level 6 on.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) queues_splits: bool,
+    /// The groups have key ranges. This and the rest begin at feature level 6.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_keys: bool,
+    /// It comes from the leader of its groups. The reply lists those that it has to report again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_report: bool,
+    /// What the policy has decided.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) steps: Vec<Step>,
+}
+
+/// A decision of the policy. It is skipped if its group has changed since, or is part of another operation.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Step {
+    pub(crate) change: Change,
+    pub(crate) version: (u64, u64),
+    /// See [`Operation::leader`].
+    pub(crate) leader: Option<u32>,
+    pub(crate) reason: String,
 }
 
 /// The operations that a command started, or why it changed nothing.
@@ -122,11 +143,17 @@ pub enum Refusal {
     #[error("group {group} cannot be split at slot {at}: choose a slot from {lowest} to {highest}")]
     BadSlot { group: u64, at: u16, lowest: u16, highest: u16 },
     #[error(
-        "group {group} holds hash slots or the catalog, which no other group can take over: move it instead"
+        "group {group} holds hash slots, keys or the catalog: move it, or merge it into its lower neighbour"
     )]
     Needed { group: u64 },
     #[error("no group ids are left: use the existing groups")]
     OutOfIds,
     #[error("not a catalog command of a known version")]
     Malformed,
+    #[error(
+        "group {group} cannot be split at that key: choose one of at most 256 bytes that is in its range, after the first"
+    )]
+    BadKey { group: u64 },
+    #[error("group {upper} does not begin where group {group} ends: only neighbours can be merged")]
+    NotNeighbours { group: u64, upper: u64 },
 }

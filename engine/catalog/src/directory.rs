@@ -1,6 +1,7 @@
 //! What a node knows about where groups are.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use logdrive::kv::slots::SLOTS;
 use logdrive_shard::Moment;
@@ -9,10 +10,12 @@ use crate::bulletin::Overview;
 
 /// A node's routing table. It combines the catalog's overview with what the groups' leaders report, and either is enough. It may be
 /// outdated: a group refuses keys that it has given away.
+///
+/// With key ranges, it has only the catalog and its overview: a [`RangeClient`](crate::RangeClient) routes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Directory {
-    /// The group that begins at each slot. Entries are only ever added, unless their group is lost.
+    /// The group that begins at each slot. An entry stays until its group is merged or lost.
     pub first_slots: BTreeMap<u16, u64>,
     /// The groups that a recovery has found without a replica. Others have their slots.
     pub lost: BTreeSet<u64>,
@@ -52,16 +55,32 @@ impl Directory {
         }
     }
 
-    /// Notes that `child` was split off at slot `at`. `leads` says whether this node leads a group.
+    /// Stops routing to the groups whose slots `owner` has taken. A group that `is_reported` may be newer than that news.
+    pub(crate) fn learn_merges(&mut self, owner: u64, slots: &Range<u16>, is_reported: impl Fn(u64) -> bool) {
+        let is_merged = |_: &u16, group: &mut u64| *group != owner && !is_reported(*group);
+        let inside = slots.start.saturating_add(1).min(slots.end)..slots.end;
+        for (_, group) in Vec::from_iter(self.first_slots.extract_if(inside, is_merged)) {
+            self.forget(group);
+        }
+    }
+
+    fn forget(&mut self, group: u64) {
+        self.unreported.remove(&group);
+        self.dynamic_groups.remove(&group);
+        self.last_led.remove(&group);
+    }
+
+    /// Notes that `child` was split off at slot `at`, in place of any group that began there before a merge. `leads` says whether this
+    /// node leads a group.
     pub(crate) fn learn_split(&mut self, now: Moment, at: u16, child: u64, leads: impl Fn(u64) -> bool) {
-        if at >= SLOTS || self.first_slots.contains_key(&at) || self.lost.contains(&child) {
+        if at >= SLOTS || self.first_slots.get(&at) == Some(&child) || self.lost.contains(&child) {
             return;
         }
         let last_led = self
             .group_of(at)
             .and_then(|parent| if leads(parent) { Some(now) } else { self.last_led.get(&parent).copied() });
         self.last_led.extend(last_led.map(|at| (child, at)));
-        self.first_slots.insert(at, child);
+        self.first_slots.insert(at, child).into_iter().for_each(|merged| self.forget(merged));
         self.unreported.insert(child);
     }
 }

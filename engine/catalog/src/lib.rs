@@ -17,42 +17,72 @@
 //! }
 //! ```
 //!
-//! [`CatalogService::directory`] routes requests, and names the catalog's group. Any read of that group returns the encoded
+//! [`CatalogService::directory`] routes requests, and names the catalog's group. An empty read of that group returns the encoded
 //! [`Catalog`]. To change the cluster, propose a [`Command`] there, perhaps with the moves of a [`plan()`].
+//!
+//! # Key ranges
+//!
+//! For ordered keys instead of hash slots, keep a [`KeyRange`](logdrive::api::KeyRange) in each group's state, start with
+//! [`Options::for_key_ranges`], and send requests through a [`RangeClient`]. With a [`Policy`], ranges of either kind split, merge and move
+//! by themselves. `docs/ranges.md` is the manual.
 //!
 //! # Modules
 //!
-//! - `state`, `operation`, `command`: the replicated state and its entries. `machine` hosts it beside another state machine.
-//! - `bulletin`: what each node tells the others. `directory`: what a node concludes from that.
+//! - `state`, `operation`, `command`, `record`, `keys`: the replicated state and its entries. `index`, `query` and `summary` read it
+//!   without visiting all groups, and `snapshot` and `live` save it.
+//! - `machine`, `disk`: host it beside another state machine, and answer each `probe` of that machine's ranges.
+//! - `bulletin`: what each node tells the others. `directory`: what a node concludes from that. `reporter`: what it tells the catalog.
 //! - `agent`: a node's part in all this, free of I/O. `service` connects it to a running engine.
-//! - `plan`: the moves that spread replicas and leaders evenly.
+//! - `plan`: the planner, on request or under a `policy`.
+//! - `client`: requests by key.
 //!
-//! Deliberately absent: moves or splits of data that nobody asked for, and merges. Node and group ids are plain numbers here, as in
-//! the JSON that `FORMAT.md` describes.
+//! Deliberately absent: transactions across ranges, and moves, splits or merges without a request or a policy. Node and group ids are
+//! plain numbers here, as in the JSON that `FORMAT.md` describes.
 
 mod agent;
 mod bulletin;
+mod client;
 mod command;
 mod directory;
+mod disk;
+mod index;
+mod keys;
+mod live;
 mod machine;
 mod operation;
 mod options;
 mod plan;
+mod policy;
+mod probe;
+mod query;
 mod record;
+mod reporter;
 mod service;
+mod snapshot;
 mod state;
+mod summary;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 pub use agent::{Action, Agent, Peer, Task};
 pub use bulletin::{GroupReport, NodeOverview, Overview};
+pub use client::{KeyClient, RangeClient, Scan, ScanPart};
 pub use command::{Command, Refusal, Reply, Request, Update};
 pub use directory::Directory;
+pub use disk::HostedGroup;
+pub use keys::{Key, Keys};
+use logdrive::LogIndex;
+use logdrive::api::ReadPolicy;
 pub use machine::{Hosted, WithCatalog};
 pub use operation::{Change, Operation, Phase};
 pub use options::Options;
 pub use plan::{Goal, Move, Plan, PlanError, place, plan};
+pub use policy::Policy;
 pub use record::{GroupRecord, NodeRecord};
 pub use service::CatalogService;
 pub use state::Catalog;
+pub use summary::{NodeUsage, RangeOverview, RangesOverview};
 
 /// The feature level at which the catalog is created.
 pub const LEVEL_WITH_CATALOG: u16 = 5;
@@ -60,6 +90,16 @@ pub const LEVEL_WITH_CATALOG: u16 = 5;
 /// The ids of catalog groups. Each rebuild takes the next one, and the highest that exists is in charge.
 pub const CATALOG_GROUPS: std::ops::Range<u64> = logdrive::api::SYSTEM_GROUPS;
 
+const LOCAL: ReadPolicy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
+
 fn to_json(value: &impl serde::Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("numbers and strings always serialize")
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

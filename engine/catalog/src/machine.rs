@@ -8,14 +8,16 @@ use logdrive::api::{
 };
 
 use crate::command::PREFIX;
-use crate::state::Catalog;
+use crate::live::{Live, View};
+use crate::probe::{Probe, Probed};
+use crate::snapshot::Loader;
 
-/// A state machine that holds the catalog's group, and passes all others to `M`.
+/// A state machine that holds the catalog's group, and passes all others to `M`. That may be in memory or on disk.
 #[derive(Debug, Default)]
 pub struct WithCatalog<M> {
-    inner: M,
+    pub(crate) inner: M,
     /// By slot. After a rebuild, a node may have the old catalog too.
-    catalogs: BTreeMap<u32, Catalog>,
+    catalogs: BTreeMap<u32, Live>,
     /// The slots below this one belong to configured groups.
     configured: u32,
 }
@@ -28,6 +30,18 @@ pub enum Hosted<C, I> {
     Catalog(C),
     /// Of another group.
     Inner(I),
+    #[doc(hidden)]
+    Frames(Box<View>),
+    #[doc(hidden)]
+    Loader(Box<Loader>),
+}
+
+const ONLY_OURS: &str = "views and loads return to the machine that made them";
+
+/// An appended time does no harm to an entry of the catalog, and the inner machine's payloads may begin in any way.
+#[inline]
+pub(crate) fn outside_catalog_entry(time_at: Option<usize>, payload: &[u8]) -> Option<usize> {
+    time_at.filter(|place| *place == payload.len() || payload.first_chunk() != Some(PREFIX))
 }
 
 impl<M> WithCatalog<M> {
@@ -37,8 +51,31 @@ impl<M> WithCatalog<M> {
     }
 
     #[inline]
-    fn catalog(&self, slot: u32) -> Option<&Catalog> {
+    fn catalog(&self, slot: u32) -> Option<&Live> {
         if slot < self.configured { None } else { self.catalogs.get(&slot) }
+    }
+}
+
+impl<M: StateMachine> WithCatalog<M> {
+    /// `query` answers the machine's own part of a scan.
+    #[cold]
+    fn probe(
+        &self,
+        slot: u32,
+        probe: Probe<'_>,
+        reply: &mut Vec<u8>,
+        query: impl FnOnce(&[u8], &mut Vec<u8>),
+    ) {
+        Probed { range: self.inner.key_range(slot), merges: false }.write(reply);
+        match probe {
+            Probe::Range | Probe::Locate { .. } => {}
+            Probe::SplitKey => reply.extend(self.inner.split_key(slot).unwrap_or_default()),
+            Probe::Scan { request, .. } => {
+                let mut own = Vec::new();
+                query(request, &mut own);
+                reply.extend(own);
+            }
+        }
     }
 }
 
@@ -56,13 +93,13 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
     fn add_group(&mut self, slot: u32, group: GroupId) {
         self.catalogs.remove(&slot);
         if is_system_group(group) {
-            self.catalogs.insert(slot, Catalog::default());
+            self.catalogs.insert(slot, Live::default());
         }
         self.inner.add_group(slot, group);
     }
 
     fn forget(&mut self, slot: u32) {
-        self.catalogs.entry(slot).and_modify(|catalog| *catalog = Catalog::default());
+        self.catalogs.entry(slot).and_modify(|catalog| *catalog = Live::default());
         self.inner.forget(slot);
     }
 
@@ -71,7 +108,8 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
             && let Some(at) = entries.iter().position(|entry| is_system_group(entry.group))
         {
             self.inner.apply(&entries[..at], replies);
-            replies.push(&self.catalogs.entry(entries[at].slot).or_default().apply(entries[at].payload));
+            replies
+                .push(&self.catalogs.entry(entries[at].slot).or_default().apply(entries[at].payload, drop));
             entries = &entries[at + 1..];
         }
         self.inner.apply(entries, replies);
@@ -82,27 +120,35 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
     }
 
     fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
-        match self.catalog(slot) {
-            Some(catalog) => reply.extend(catalog.encode()),
-            None => self.inner.query(slot, request, reply),
+        match (self.catalog(slot), Probe::decode(request)) {
+            (None, None) => self.inner.query(slot, request, reply),
+            (None, Some(probe)) => {
+                self.probe(slot, probe, reply, |own, out| self.inner.query(slot, own, out))
+            }
+            (Some(catalog), _) => reply.extend(catalog.get().query(request)),
         }
     }
 
     fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
-        let Some(catalog) = self.catalog(slot) else {
-            return self.inner.query_at(time, slot, request, reply);
-        };
-        reply.extend(catalog.encode());
-        false
+        let mut has_expired = false;
+        match (self.catalog(slot), Probe::decode(request)) {
+            (None, None) => return self.inner.query_at(time, slot, request, reply),
+            (None, Some(probe)) => self.probe(slot, probe, reply, |own, out| {
+                has_expired = self.inner.query_at(time, slot, own, out)
+            }),
+            (Some(catalog), _) => reply.extend(catalog.get().query(request)),
+        }
+        has_expired
     }
 
     fn digest(&self, slot: u32) -> u64 {
-        self.catalog(slot).map_or_else(|| self.inner.digest(slot), Catalog::digest)
+        self.catalog(slot).map_or_else(|| self.inner.digest(slot), |catalog| catalog.get().digest())
     }
 
     fn freeze(&mut self, slot: u32) -> Self::View {
         match self.catalog(slot) {
-            Some(catalog) => Hosted::Catalog(BytesView::new(catalog.encode())),
+            Some(catalog) if catalog.get().has_keys => Hosted::Frames(Box::new(catalog.freeze())),
+            Some(catalog) => Hosted::Catalog(BytesView::new(catalog.get().encode())),
             None => Hosted::Inner(self.inner.freeze(slot)),
         }
     }
@@ -111,6 +157,8 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
         match view {
             Hosted::Catalog(view) => view.write(bytes_max, out),
             Hosted::Inner(view) => self.inner.write_view(view, bytes_max, out),
+            Hosted::Frames(view) => view.next().map(|frame| out.extend(frame)).is_none(),
+            Hosted::Loader(_) => unreachable!("{ONLY_OURS}"),
         }
     }
 
@@ -122,32 +170,31 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
 
     fn begin_load(&mut self, slot: u32) -> Self::Loading {
         match self.catalog(slot) {
-            Some(_) => Hosted::Catalog(BytesLoading::new(usize::MAX)),
+            Some(_) => Hosted::Loader(Box::default()),
             None => Hosted::Inner(self.inner.begin_load(slot)),
         }
     }
 
     fn load_part(&mut self, loading: &mut Self::Loading, bytes: &[u8]) -> Result<(), BadSnapshot> {
         match loading {
-            Hosted::Catalog(loading) => loading.push(bytes),
+            Hosted::Loader(loader) => loader.push(bytes, |_, _| {}),
             Hosted::Inner(loading) => self.inner.load_part(loading, bytes),
+            Hosted::Catalog(_) | Hosted::Frames(_) => unreachable!("{ONLY_OURS}"),
         }
     }
 
     fn finish_load(&mut self, slot: u32, loading: Self::Loading) -> Result<(), BadSnapshot> {
         match loading {
-            Hosted::Catalog(loading) => {
-                Catalog::decode(loading.bytes()).map(|catalog| _ = self.catalogs.insert(slot, catalog))
+            Hosted::Loader(loader) => {
+                loader.finish().map(|catalog| _ = self.catalogs.insert(slot, Live::new(catalog)))
             }
             Hosted::Inner(loading) => self.inner.finish_load(slot, loading),
+            Hosted::Catalog(_) | Hosted::Frames(_) => unreachable!("{ONLY_OURS}"),
         }
     }
 
     fn time_at(&self, payload: &[u8]) -> Option<usize> {
-        // An appended time does no harm, and the inner machine's payloads may begin in any way.
-        self.inner
-            .time_at(payload)
-            .filter(|place| *place == payload.len() || payload.first_chunk() != Some(PREFIX))
+        outside_catalog_entry(self.inner.time_at(payload), payload)
     }
 
     fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
@@ -159,7 +206,13 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
     }
 
     fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
-        if self.catalog(slot).is_some() { None } else { self.inner.query_moved(slot, request) }
+        match (self.catalog(slot), Probe::decode(request)) {
+            (None, None) => self.inner.query_moved(slot, request),
+            (None, Some(Probe::Scan { key, .. } | Probe::Locate { key })) => {
+                self.inner.key_range(slot)?.moved(key)
+            }
+            _ => None,
+        }
     }
 
     fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
@@ -191,7 +244,11 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
     }
 
     fn query_cost(&self, request: &[u8]) -> u64 {
-        self.inner.query_cost(request)
+        match Probe::decode(request) {
+            None => self.inner.query_cost(request),
+            Some(Probe::Scan { request, .. }) => self.inner.query_cost(request),
+            Some(_) => 0,
+        }
     }
 
     fn prefetch_queries(&self, reads: &mut [(u32, &[u8])]) {

@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::keys::Key;
 use crate::record::GroupRecord;
 
 /// A change to one group.
@@ -25,6 +26,10 @@ pub enum Change {
     /// which has no replica left. `next` was split off at `end`. From feature level 6 on.
     #[doc(hidden)]
     Reclaim { group: u64, lost: u64, end: u16, next: Option<u64> },
+    /// Gives the keys from `key` on to a new group. From feature level 6 on.
+    SplitAt { group: u64, key: Key },
+    /// Moves the group's upper neighbour to the same nodes, and gives its keys or slots to the group. From feature level 6 on.
+    Merge { group: u64, upper: u64 },
 }
 
 impl Change {
@@ -35,8 +40,16 @@ impl Change {
             Change::Split { group, .. }
             | Change::Move { group, .. }
             | Change::Remove { group }
-            | Change::Reclaim { group, .. } => Some(group),
+            | Change::Reclaim { group, .. }
+            | Change::SplitAt { group, .. }
+            | Change::Merge { group, .. } => Some(group),
         }
+    }
+
+    /// All existing groups that it changes.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = u64> + use<> {
+        let upper = if let Change::Merge { upper, .. } = *self { Some(upper) } else { None };
+        self.group().into_iter().chain(upper)
     }
 }
 
@@ -45,7 +58,7 @@ impl Change {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Phase {
-    /// A move or a split waits for its turn.
+    /// A move, a split or a merge waits for its turn.
     Queued,
     /// The group is carrying it out.
     Running,
@@ -71,12 +84,23 @@ pub struct Operation {
     pub before: GroupRecord,
     /// Its progress.
     pub phase: Phase,
+    /// The voter that is to lead the group after a move.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader: Option<u32>,
+    /// Why the policy began it; `None` if it was requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
 }
 
 impl Operation {
     /// Whether it is done or has failed.
     pub fn has_ended(&self) -> bool {
         matches!(self.phase, Phase::Done | Phase::Failed(_))
+    }
+
+    /// The groups that it changes or creates.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = u64> + use<> {
+        self.change.groups().chain(self.new_group)
     }
 
     /// Whether an index shows its result.
@@ -87,7 +111,14 @@ impl Operation {
             Change::Split { group, at } => {
                 has_new_group && groups.get(group).is_some_and(|parent| parent.slots.end <= *at)
             }
-            Change::Move { group, voters } => groups.get(group).is_some_and(|group| group.voters == *voters),
+            Change::SplitAt { group, key } => {
+                let keys = groups.get(group).and_then(|parent| parent.keys.as_ref());
+                has_new_group && keys.is_some_and(|keys| !keys.contains(key))
+            }
+            Change::Merge { upper, .. } => !groups.contains_key(upper),
+            Change::Move { group, voters } => groups.get(group).is_some_and(|group| {
+                group.voters == *voters && self.leader.is_none_or(|node| group.preferred_leader == Some(node))
+            }),
             Change::Remove { group } => !groups.contains_key(group),
         }
     }
@@ -97,10 +128,14 @@ impl Operation {
     }
 
     pub(crate) fn is_split(&self) -> bool {
-        matches!(self.change, Change::Split { .. })
+        matches!(self.change, Change::Split { .. } | Change::SplitAt { .. })
     }
 
-    /// A running split or removal cannot be called off.
+    pub(crate) fn is_merge(&self) -> bool {
+        matches!(self.change, Change::Merge { .. })
+    }
+
+    /// A running split, merge or removal cannot be called off.
     pub(crate) fn can_be_cancelled(&self) -> bool {
         matches!(
             (&self.phase, &self.change),
@@ -124,6 +159,11 @@ impl fmt::Display for Operation {
         match &self.change {
             Change::Create { voters } => write!(f, "create group {new} on nodes {voters:?}"),
             Change::Split { group, at } => write!(f, "split group {new} off group {group} at slot {at}"),
+            Change::SplitAt { group, key } => write!(f, "split group {new} off group {group} at key {key}"),
+            Change::Merge { group, upper } => write!(f, "merge group {upper} into group {group}"),
+            Change::Move { group, voters } if self.leader.is_some() && *voters == self.before.voters => {
+                write!(f, "let node {} lead group {group}", self.leader.unwrap_or(0))
+            }
             Change::Move { group, voters } => {
                 write!(f, "move group {group} from nodes {:?} to {voters:?}", self.before.voters)
             }

@@ -2,6 +2,8 @@
 
 use logdrive::runtime::NodeSettings;
 
+use crate::policy::Policy;
+
 /// The settings of one node.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -12,10 +14,15 @@ pub struct Options {
     pub groups: u64,
     /// This node's failure domain.
     pub zone: Option<String>,
-    /// Whether the state machine uses [`logdrive::kv::slots`]. Without them, groups can be created, moved and removed, but not split.
+    /// Whether the state machine uses [`logdrive::kv::slots`]. Without slots or keys, groups can be created, moved and removed,
+    /// but not split.
     pub has_slots: bool,
     /// For estimates of how long moves take.
     pub transfer_bytes_per_s: u64,
+    /// Without a policy, data moves only on request.
+    pub policy: Option<Policy>,
+    /// Whether the state machine has [key ranges](logdrive::api::KeyRange).
+    pub(crate) has_keys: bool,
 }
 
 impl Options {
@@ -27,6 +34,14 @@ impl Options {
             zone: None,
             has_slots: true,
             transfer_bytes_per_s: settings.core.snapshots.transfer_bytes_per_s,
+            policy: None,
+            has_keys: false,
         }
+    }
+
+    /// The options for a node with [key ranges](logdrive::api::KeyRange) and no zone. Group 1 starts with all keys. This needs feature
+    /// level 6, which new clusters have.
+    pub fn for_key_ranges(settings: &NodeSettings) -> Options {
+        Options { has_slots: false, has_keys: true, ..Options::new(settings) }
     }
 }

@@ -1,8 +1,11 @@
 //! What the catalog records about each node and group.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
+
+use crate::keys::{Key, Keys};
 
 /// A node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -34,4 +37,71 @@ pub struct GroupRecord {
     pub voters: Vec<u32>,
     /// The leader's term and the index of the configuration. A later report has a higher pair.
     pub version: (u64, u64),
+    /// Its keys, in a cluster of key ranges.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys: Option<Keys>,
+    /// The leader that its configuration names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) preferred_leader: Option<u32>,
+    /// Only under a policy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) usage: Option<Usage>,
+}
+
+/// What a leader has measured.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Usage {
+    pub(crate) leader: u32,
+    pub(crate) bytes: u64,
+    /// Reads and writes per second.
+    pub(crate) load: u64,
+    pub(crate) stage: Stage,
+    /// Only while the range is too large or too busy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) split_key: Option<Key>,
+}
+
+/// What the figures of a range are good for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Stage {
+    /// It has just been split or merged, or has a new leader. Its load is a guess, and the policy leaves it alone.
+    #[default]
+    New,
+    Measured,
+    /// It has been small and cold for long enough to be merged.
+    Quiet,
+}
+
+impl GroupRecord {
+    /// Its keys, or its slots as keys.
+    pub(crate) fn range(&self) -> Option<Cow<'_, Keys>> {
+        self.keys.as_ref().map(Cow::Borrowed).or_else(|| Keys::of_slots(&self.slots).map(Cow::Owned))
+    }
+
+    pub(crate) fn has_range_of(&self, other: &GroupRecord) -> bool {
+        self.slots == other.slots && self.keys == other.keys
+    }
+
+    /// Whether `upper` begins where this range ends.
+    pub(crate) fn adjoins(&self, upper: &GroupRecord) -> bool {
+        self.range().zip(upper.range()).is_some_and(|(own, upper)| own.end.as_ref() == Some(&upper.start))
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.usage.as_ref().map_or(0, |usage| usage.bytes)
+    }
+
+    pub(crate) fn load(&self) -> u64 {
+        self.usage.as_ref().map_or(0, |usage| usage.load)
+    }
+
+    pub(crate) fn stage(&self) -> Stage {
+        self.usage.as_ref().map_or(Stage::New, |usage| usage.stage)
+    }
+
+    /// The node that its load is counted at. A preference counts at once, so that the load is not shifted twice.
+    pub(crate) fn leader(&self) -> Option<u32> {
+        self.preferred_leader.or(self.usage.as_ref().map(|usage| usage.leader))
+    }
 }

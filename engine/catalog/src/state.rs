@@ -1,20 +1,18 @@
 //! The replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::ops::{Bound, Range};
 
-use logdrive::api::BadSnapshot;
 use logdrive::kv::slots::Split;
 use logdrive_shard::VOTERS_MAX;
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Command, Refusal, Reply, Request, Update};
+use crate::command::{Command, Refusal, Reply, Request, Step, Update};
+use crate::index::{Derived, Index};
 use crate::operation::{Change, Operation, Outcome, Phase};
-use crate::record::{GroupRecord, NodeRecord};
+use crate::record::{GroupRecord, NodeRecord, Stage, Usage};
 use crate::{CATALOG_GROUPS, to_json};
 
-const MAGIC: [u8; 4] = *b"LDCA";
-const VERSION: u32 = 1;
 /// How many operations are remembered after they are done, and how many after they have failed.
 const HISTORY_MAX: usize = 64;
 /// How many accepted requests are recognised when they are repeated.
@@ -34,7 +32,7 @@ pub struct Catalog {
     pub operations: Vec<Operation>,
     /// An operator has placed the catalog's group. Until then, it follows the voters of group 1.
     pub is_pinned: bool,
-    replicas: Option<u8>,
+    pub(crate) replicas: Option<u8>,
     moves_max: Option<u16>,
     pub(crate) last_group: u64,
     last_operation: u64,
@@ -49,6 +47,14 @@ pub struct Catalog {
     /// Set by the first update at feature level 6.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) queues_splits: bool,
+    /// The groups have key ranges, so there may be very many.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_keys: bool,
+    /// Rises when the index may have lost reports. The leaders then send theirs again.
+    #[serde(default, skip_serializing_if = "crate::is_zero")]
+    pub(crate) recalls: u64,
+    #[serde(skip)]
+    pub(crate) derived: Derived,
 }
 
 impl Catalog {
@@ -69,9 +75,18 @@ impl Catalog {
 
     /// The number of voters that a group should have: as last requested, or else what most groups have.
     pub fn replicas(&self) -> u8 {
-        let groups_with = |voters: &u8| {
-            self.data_groups().filter(|(_, group)| group.voters.len() == usize::from(*voters)).count()
-        };
+        self.replicas_by(|voters| {
+            self.data_groups().filter(|(_, it)| it.voters.len() == voters).count() as u64
+        })
+    }
+
+    /// The same without a pass over the groups, for a catalog whose groups only commands have changed.
+    pub(crate) fn indexed_replicas(&self) -> u8 {
+        self.replicas_by(|voters| self.index().voter_counts[voters])
+    }
+
+    fn replicas_by(&self, groups_with: impl Fn(usize) -> u64) -> u8 {
+        let groups_with = |voters: &u8| groups_with(usize::from(*voters));
         self.replicas.unwrap_or_else(|| {
             match (1..=VOTERS_MAX as u8).filter(|voters| groups_with(voters) > 0).max_by_key(groups_with) {
                 // Two voters survive no failure, so they are what is left of three.
@@ -90,19 +105,30 @@ impl Catalog {
         }
     }
 
-    /// How many moves may run at once, and how many splits.
+    /// How many moves may run at once, how many splits, and how many merges.
     pub fn moves_max(&self) -> u16 {
         self.moves_max.unwrap_or(MOVES_DEFAULT)
     }
 
     /// Applies an encoded [`Command`], and returns the [`Reply`] in JSON.
     pub fn apply(&mut self, payload: &[u8]) -> Vec<u8> {
-        to_json(&Command::decode(payload).ok_or(Refusal::Malformed).and_then(|command| self.execute(command)))
+        let command = Command::decode(payload);
+        let reported: Option<Vec<u64>> = match &command {
+            Some(Command::Update(update)) if update.is_report => {
+                Some(update.groups.keys().copied().collect())
+            }
+            _ => None,
+        };
+        let reply = command.ok_or(Refusal::Malformed).and_then(|command| self.execute(command));
+        let Some(mut missing) = reported else { return to_json(&reply) };
+        missing.retain(|group| !self.groups.contains_key(group) && !self.removed.contains(group));
+        to_json(&missing)
     }
 
     /// Applies a command. On a copy, this previews its effect.
     pub fn execute(&mut self, command: Command) -> Reply {
         let mut started = Vec::new();
+        self.derived.replaced.clear();
         match command {
             Command::Request(request) => started = self.accept(request)?,
             Command::Stop => {
@@ -115,51 +141,111 @@ impl Catalog {
         Ok(started)
     }
 
-    /// The bytes of a snapshot, which are also the reply to every query.
-    pub fn encode(&self) -> Vec<u8> {
-        let json = to_json(self);
-        [&MAGIC[..], &VERSION.to_le_bytes(), &crc32c::crc32c(&json).to_le_bytes(), &json].concat()
+    pub(crate) fn index(&self) -> &Index {
+        self.derived.index.get_or_init(|| Index::of(&self.groups))
     }
 
-    /// Reads what [`Catalog::encode`] wrote.
-    pub fn decode(bytes: &[u8]) -> Result<Catalog, BadSnapshot> {
-        let (header, json) =
-            bytes.split_first_chunk::<12>().ok_or(BadSnapshot::Truncated { bytes: bytes.len() as u64 })?;
-        let [magic, version, crc] = [0, 1, 2].map(|at| u32::from_le_bytes(header.as_chunks().0[at]));
-        if magic.to_le_bytes() != MAGIC {
-            return Err(BadSnapshot::Malformed { at: 0, what: "the wrong magic", found: magic.into() });
+    /// A copy of all that does not grow with the number of groups.
+    pub(crate) fn without_groups(&self) -> Catalog {
+        Catalog {
+            nodes: self.nodes.clone(),
+            groups: BTreeMap::new(),
+            operations: self.operations.clone(),
+            requests: self.requests.clone(),
+            removed: self.removed.clone(),
+            lost: self.lost.clone(),
+            derived: Derived::default(),
+            ..*self
         }
-        if version != VERSION {
-            return Err(BadSnapshot::Version { found: version, known: VERSION });
-        }
-        if crc != crc32c::crc32c(json) {
-            return Err(BadSnapshot::Digest { expected: crc.into(), found: crc32c::crc32c(json).into() });
-        }
-        serde_json::from_slice(json).map_err(|error| BadSnapshot::Malformed {
-            at: 12,
-            what: "invalid JSON in column",
-            found: error.column() as u64,
-        })
     }
 
-    /// Equal for equal states.
-    pub fn digest(&self) -> u64 {
-        crc32c::crc32c(&to_json(self)).into()
+    /// The only way in which a command changes a group.
+    pub(crate) fn set_group(&mut self, group: u64, record: Option<GroupRecord>) {
+        if self.has_keys {
+            // It grows with the groups, instead of being built in one long turn.
+            self.index();
+        }
+        if let Some(index) = self.derived.index.get_mut() {
+            self.groups.get(&group).iter().for_each(|before| index.count(group, before, false));
+            record.iter().for_each(|record| index.count(group, record, true));
+        }
+        let before = match record {
+            Some(record) => self.groups.insert(group, record),
+            None => self.groups.remove(&group),
+        };
+        self.derived.replaced.push((group, before));
     }
 
     /// Whether a report would change the index.
     pub(crate) fn lacks(&self, group: u64, report: &GroupRecord) -> bool {
-        let is_behind = |known: &GroupRecord| {
-            known.version <= report.version && (known.slots != report.slots || known.voters != report.voters)
+        if report.keys.as_ref().is_some_and(|keys| !keys.contains(&keys.start)) {
+            return false;
+        }
+        let Some(known) = self.groups.get(&group) else {
+            return !self.removed.contains(&group) && !self.is_taken(group, report);
         };
-        !self.removed.contains(&group) && self.groups.get(&group).is_none_or(is_behind)
+        let differs = !known.has_range_of(report)
+            || known.voters != report.voters
+            || known.preferred_leader != report.preferred_leader;
+        known.version <= report.version && (differs || report.usage.is_some())
+    }
+
+    /// Whether another group has the first key of an unknown one. Either that one was merged and its report is late, or it was split off
+    /// without the catalog, and has to wait for its parent's report.
+    fn is_taken(&self, group: u64, report: &GroupRecord) -> bool {
+        let Some(keys) = report.range().filter(|_| self.queues_splits) else { return false };
+        let lower = self.index().last_within(Bound::Included(&keys.start));
+        let lower = lower.and_then(|(_, lower)| self.groups.get(&lower)?.range());
+        lower.is_some_and(|lower| lower.contains(&keys.start)) && self.creator_of(group).is_none()
+    }
+
+    fn creator_of(&self, group: u64) -> Option<&Operation> {
+        self.under_way().find(|operation| operation.new_group == Some(group))
+    }
+
+    /// Enters a report. From feature level 6 on, it drops the groups whose keys the group has gained.
+    fn enter(&mut self, group: u64, mut record: GroupRecord) {
+        let known = self.groups.get(&group);
+        let is_reshaped = known.is_none_or(|known| !known.has_range_of(&record));
+        let mut absorbed = Vec::new();
+        if let Some(keys) = record.range().filter(|_| is_reshaped && self.queues_splits) {
+            let had = known.and_then(GroupRecord::range);
+            let inside = self.index().starts.range::<[u8], _>(keys.bounds());
+            let gained = inside.filter(|(start, _)| had.as_ref().is_none_or(|had| !had.contains(start)));
+            absorbed.extend(gained.map(|(_, other)| *other));
+        }
+        // Until the leader has measured, the old figures stand in. Each half of a split gets half of them.
+        let earlier =
+            known.or_else(|| Some(&self.creator_of(group)?.before)).and_then(|it| it.usage.as_ref());
+        let parts = if is_reshaped && absorbed.is_empty() { 2 } else { 1 };
+        match (&mut record.usage, earlier) {
+            (Some(usage), Some(earlier)) if usage.stage == Stage::New => usage.load = earlier.load / parts,
+            (None, Some(earlier)) if !is_reshaped => record.usage = Some(earlier.clone()),
+            (None, Some(&Usage { leader, bytes, load, .. })) => {
+                record.usage =
+                    Some(Usage { leader, bytes: bytes / parts, load: load / parts, ..Usage::default() })
+            }
+            _ => {}
+        }
+        for upper in absorbed {
+            let is_expected = self.under_way().any(|it| it.change == Change::Merge { group, upper });
+            self.recalls += u64::from(!is_expected);
+            self.set_group(upper, None);
+        }
+        self.set_group(group, Some(record));
     }
 
     fn accept(&mut self, request: Request) -> Reply {
         let (token, revision) = (request.token, request.revision);
         if revision == self.revision {
             let first = self.last_operation + 1;
-            *self = self.clone().with_request(request)?;
+            let (before, lost) = (self.without_groups(), request.lost_groups.clone());
+            if let Err(refusal) = self.take_request(request) {
+                let (groups, derived) = (std::mem::take(&mut self.groups), std::mem::take(&mut self.derived));
+                *self = Catalog { groups, derived, ..before };
+                return Err(refusal);
+            }
+            lost.range(..CATALOG_GROUPS.start).for_each(|group| self.set_group(*group, None));
             self.requests.insert(revision, (token, first..self.last_operation + 1));
             if self.requests.len() > REQUESTS_MAX {
                 self.requests.pop_first();
@@ -173,7 +259,8 @@ impl Catalog {
         Ok(self.operations.iter().filter(|operation| started.contains(&operation.id)).cloned().collect())
     }
 
-    fn with_request(mut self, request: Request) -> Result<Catalog, Refusal> {
+    /// Changes no group, so a refusal is cheap to undo.
+    fn take_request(&mut self, request: Request) -> Result<(), Refusal> {
         if request.moves_max == Some(0) || request.weights.values().any(|weight| *weight == 0) {
             return Err(Refusal::Zero);
         }
@@ -190,39 +277,48 @@ impl Catalog {
             self.nodes.get_mut(&node).ok_or(Refusal::NoSuchNode { node })?.draining = draining;
         }
         self.forget(&request.lost_groups, &request.lost_nodes);
-        let mut busy = BTreeMap::new();
-        for operation in self.under_way() {
-            busy.extend(
-                operation
-                    .change
-                    .group()
-                    .into_iter()
-                    .chain(operation.new_group)
-                    .map(|group| (group, operation.id)),
-            );
-        }
+        let mut busy = self.busy_groups();
         for change in request.changes {
-            if let Some(group) = change.group()
-                && let Some(operation) = busy.insert(group, self.last_operation + 1)
-            {
-                return Err(Refusal::InProgress { group, operation });
+            for group in change.groups() {
+                if let Some(operation) = busy.insert(group, self.last_operation + 1) {
+                    return Err(Refusal::InProgress { group, operation });
+                }
             }
             self.begin(change)?;
         }
-        Ok(self)
+        Ok(())
     }
 
-    /// Drops the groups that a recovery has given up, and ends the operations that need them or the lost nodes.
+    /// The operation that each group is part of.
+    pub(crate) fn busy_groups(&self) -> BTreeMap<u64, u64> {
+        self.under_way().flat_map(|operation| operation.groups().map(|group| (group, operation.id))).collect()
+    }
+
+    /// The policy's steps leave the revision alone, or no operator would get a request through.
+    fn take_steps(&mut self, steps: Vec<Step>) {
+        let mut busy = self.busy_groups();
+        for Step { change, version, leader, reason } in steps {
+            let known = change.group().and_then(|group| self.groups.get(&group));
+            if known.is_some_and(|known| known.version == version)
+                && !change.groups().any(|group| busy.contains_key(&group))
+                && self.begin(change).is_ok()
+                && let Some(operation) = self.operations.last_mut()
+            {
+                (operation.leader, operation.reason) = (leader, Some(reason));
+                busy.extend(operation.groups().map(|group| (group, operation.id)));
+            }
+        }
+    }
+
+    /// Notes the groups that a recovery has given up, and ends the operations that need them or the lost nodes.
     fn forget(&mut self, groups: &BTreeSet<u64>, nodes: &BTreeSet<u32>) {
         for &group in groups.range(..CATALOG_GROUPS.start) {
-            self.groups.remove(&group);
             self.removed.insert(group);
             self.lost.insert(group);
             self.last_group = self.last_group.max(group);
         }
         for operation in self.operations.iter_mut().filter(|operation| !operation.has_ended()) {
-            let mut needed = operation.change.group().into_iter().chain(operation.new_group);
-            if let Some(group) = needed.find(|group| groups.contains(group)) {
+            if let Some(group) = operation.groups().find(|group| groups.contains(group)) {
                 operation.phase = Phase::Failed(format!("group {group} was lost"));
             } else if let Change::Create { voters } | Change::Move { voters, .. } = &operation.change
                 && let Some(node) = voters.iter().find(|node| nodes.contains(node))
@@ -236,7 +332,8 @@ impl Catalog {
     fn forget_cluster(&mut self) {
         self.revision += 1;
         self.nodes.clear();
-        self.groups.clear();
+        Vec::from_iter(self.groups.keys().copied()).into_iter().for_each(|group| self.set_group(group, None));
+        self.recalls += 1;
         self.requests.clear();
         (self.is_pinned, self.replicas) = (false, None);
         // The slots of a lost group need an owner in the new cluster too.
@@ -244,9 +341,16 @@ impl Catalog {
             .retain(|operation| !operation.has_ended() && matches!(operation.change, Change::Reclaim { .. }));
     }
 
+    fn record(&self, group: u64) -> Result<&GroupRecord, Refusal> {
+        self.groups
+            .get(&group)
+            .filter(|_| !self.removed.contains(&group))
+            .ok_or(Refusal::NoSuchGroup { group })
+    }
+
     fn begin(&mut self, mut change: Change) -> Result<(), Refusal> {
         let before = match change.group() {
-            Some(group) => self.groups.get(&group).ok_or(Refusal::NoSuchGroup { group })?.clone(),
+            Some(group) => self.record(group)?.clone(),
             None => GroupRecord::default(),
         };
         let (slots, is_catalog) = (before.slots.clone(), change.group() >= Some(CATALOG_GROUPS.start));
@@ -261,7 +365,7 @@ impl Catalog {
             Change::Split { group, at } if Split::new(slots.clone(), at).is_none() => {
                 return Err(Refusal::BadSlot { group, at, lowest: slots.start + 1, highest: slots.end - 1 });
             }
-            Change::Remove { group } if is_catalog || !slots.is_empty() => {
+            Change::Remove { group } if is_catalog || before.range().is_some() => {
                 return Err(Refusal::Needed { group });
             }
             Change::Reclaim { lost, .. } if !self.lost.contains(&lost) => {
@@ -270,10 +374,18 @@ impl Catalog {
             Change::Reclaim { end, .. } if Split::new(slots.start..end, slots.end).is_none() => {
                 return Err(Refusal::Malformed);
             }
-            Change::Split { .. } | Change::Remove { .. } | Change::Reclaim { .. } => {}
+            Change::SplitAt { group, ref key }
+                if !before.keys.as_ref().is_some_and(|it| it.splits_at(key)) =>
+            {
+                return Err(Refusal::BadKey { group });
+            }
+            Change::Merge { group, upper } if !before.adjoins(self.record(upper)?) => {
+                return Err(Refusal::NotNeighbours { group, upper });
+            }
+            _ => {}
         }
         let new_group =
-            matches!(change, Change::Create { .. } | Change::Split { .. } | Change::Reclaim { .. })
+            (!matches!(change, Change::Move { .. } | Change::Remove { .. } | Change::Merge { .. }))
                 .then_some(self.last_group.saturating_add(1));
         if new_group >= Some(CATALOG_GROUPS.start) {
             return Err(Refusal::OutOfIds);
@@ -281,10 +393,11 @@ impl Catalog {
         self.last_group = new_group.unwrap_or(self.last_group);
         self.last_operation += 1;
         self.is_pinned |= is_catalog;
-        let is_queued = matches!(change, Change::Move { .. })
+        let is_queued = matches!(change, Change::Move { .. } | Change::SplitAt { .. } | Change::Merge { .. })
             || (self.queues_splits && matches!(change, Change::Split { .. }));
         let phase = if is_queued { Phase::Queued } else { Phase::Running };
-        self.operations.push(Operation { id: self.last_operation, change, new_group, before, phase });
+        let id = self.last_operation;
+        self.operations.push(Operation { id, change, new_group, before, phase, leader: None, reason: None });
         Ok(())
     }
 
@@ -303,18 +416,19 @@ impl Catalog {
     /// Remembers the number of replicas before a recovery shrinks the groups, so that the next plan restores it. Only a recovery
     /// removes a node that still votes. `queues_splits` stands for feature level 6.
     fn keep_replicas(&mut self, Update { nodes, queues_splits, .. }: &Update) {
-        let is_removed = |node: &u32| matches!(nodes.get(node), Some(None));
-        let shrinks = |group: &GroupRecord| group.voters.iter().any(is_removed);
+        let votes = |node| self.index().nodes.get(node).is_some_and(|share| !share.bytes.groups.is_empty());
         if (self.queues_splits || *queues_splits)
-            && nodes.values().any(Option::is_none)
-            && self.data_groups().any(|(_, group)| shrinks(group))
+            && nodes.iter().any(|(node, record)| record.is_none() && votes(node))
         {
-            self.replicas = Some(self.replicas());
+            self.replicas = Some(self.indexed_replicas());
+            // The catalog may have been recovered too, from an older state.
+            self.recalls += 1;
         }
     }
 
     fn update(&mut self, update: Update) {
         self.keep_replicas(&update);
+        self.has_keys |= update.has_keys;
         for (node, record) in update.nodes {
             if let Some(NodeRecord { address, zone, .. }) = record {
                 let known = self.nodes.entry(node).or_default();
@@ -325,13 +439,14 @@ impl Catalog {
         }
         for (group, record) in update.groups {
             if self.lacks(group, &record) {
-                self.groups.insert(group, record);
+                self.enter(group, record);
             }
         }
         let indexed = self.groups.range(..CATALOG_GROUPS.start).next_back().map_or(0, |(id, _)| *id);
         self.last_group = self.last_group.max(update.last_group).max(indexed);
         self.queues_splits |= update.queues_splits;
         self.end_indexed_operations();
+        let mut removed = Vec::new();
         for operation in self.operations.iter_mut().filter(|operation| !operation.has_ended()) {
             match (update.outcomes.get(&operation.id), &operation.phase, &operation.change) {
                 (Some(Outcome::Refused(reason)), ..)
@@ -340,8 +455,7 @@ impl Catalog {
                 }
                 (Some(Outcome::Arrived), ..) => operation.phase = Phase::Done,
                 (Some(Outcome::Removed), _, Change::Remove { group }) => {
-                    self.groups.remove(group);
-                    self.removed.insert(*group);
+                    removed.push(*group);
                     operation.phase = Phase::Done;
                 }
                 _ => {}
@@ -353,6 +467,11 @@ impl Catalog {
                 operation.phase = Phase::Failed(reason.clone());
             }
         }
+        for group in removed {
+            self.set_group(group, None);
+            self.removed.insert(group);
+        }
+        self.take_steps(update.steps);
     }
 
     /// A cancellation that comes too late takes the group back, so only the group's leader can tell how it ends.
@@ -364,10 +483,10 @@ impl Catalog {
         }
     }
 
-    /// Starts as many moves and splits as may run, and trims the history.
+    /// Starts as many moves, splits and merges as may run, and trims the history.
     fn advance(&mut self) {
         self.end_indexed_operations();
-        for is_of_kind in [Operation::is_move, Operation::is_split] {
+        for is_of_kind in [Operation::is_move, Operation::is_split, Operation::is_merge] {
             let is_in = |operation: &Operation, phase| is_of_kind(operation) && operation.phase == phase;
             let running = self.operations.iter().filter(|operation| is_in(operation, Phase::Running)).count();
             let room = usize::from(self.moves_max()).saturating_sub(running);

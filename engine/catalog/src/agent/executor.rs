@@ -36,8 +36,8 @@ impl Agent {
         }
         self.own.outcomes.retain(|id, _| running.iter().any(|operation| operation.id == *id));
         let waits = |operation: &Operation| {
-            let report = operation.change.group().and_then(|group| self.own.leads.get(&group));
-            report.is_some_and(|report| !has_begun(operation, report.underway.as_ref()))
+            let mut led = operation.change.groups().filter_map(|group| self.own.leads.get(&group));
+            led.any(|report| !has_begun(operation, report.underway.as_ref()))
         };
         self.own
             .obstacles
@@ -53,7 +53,7 @@ impl Agent {
 
     /// Remembers why a step has to be repeated.
     pub(super) fn note_obstacle(&mut self, job: Job, result: Result<(), Error>) {
-        let (Job::Run(id) | Job::Remove(id) | Job::Cancel(id) | Job::Confirm(id)) = job else { return };
+        let Some(id) = job.operation() else { return };
         let reason = match result {
             Ok(()) | Err(Error::NotLeader { .. } | Error::NoSuchGroup) => {
                 self.own.obstacles.remove(&id);
@@ -94,6 +94,16 @@ impl Agent {
             Change::Move { voters, .. } if led?.record.voters != *voters => {
                 (Job::Run(id), GroupOperation::Move { voters: node_ids(voters) })
             }
+            Change::Move { .. }
+                if operation.leader.is_some() && led?.record.preferred_leader != operation.leader =>
+            {
+                (Job::Prefer(id), GroupOperation::PreferLeader { node: NodeId(operation.leader?) })
+            }
+            Change::Merge { upper, .. } => return self.next_merge_step(operation, group, *upper),
+            Change::SplitAt { key, .. } if led?.record.keys.as_ref()?.contains(key) => (
+                Job::Run(id),
+                GroupOperation::Split { child: GroupId(operation.new_group?), argument: key.to_vec() },
+            ),
             Change::Split { at, .. } if led?.next != operation.new_group => {
                 let argument = Split::new(operation.before.slots.clone(), *at)?.encode();
                 (Job::Run(id), GroupOperation::Split { child: GroupId(operation.new_group?), argument })
@@ -107,6 +117,43 @@ impl Agent {
         };
         Some((job, group, step))
     }
+
+    /// The upper group's leader moves it, and then the lower group's leader merges.
+    fn next_merge_step(
+        &self,
+        operation: &Operation,
+        lower: u64,
+        upper: u64,
+    ) -> Option<(Job, u64, GroupOperation)> {
+        let voters = &operation.before.voters;
+        if self.own.leads.get(&upper).is_some_and(|report| report.record.voters != *voters) {
+            return Some((
+                Job::Gather(operation.id),
+                upper,
+                GroupOperation::Move { voters: node_ids(voters) },
+            ));
+        }
+        self.own.leads.get(&lower).filter(|report| report.next == Some(upper))?;
+        let mut reports = self.nodes.keys().filter_map(|node| self.bulletin(*node)?.leads.get(&upper));
+        let has_arrived = reports.any(|report| report.is_settled && report.record.voters == *voters);
+        let _ = has_arrived;
+        None /*MERGE*/
+    }
+}
+
+impl Job {
+    /// The operation that it is a step of.
+    fn operation(self) -> Option<u64> {
+        match self {
+            Job::Run(id)
+            | Job::Gather(id)
+            | Job::Prefer(id)
+            | Job::Remove(id)
+            | Job::Cancel(id)
+            | Job::Confirm(id) => Some(id),
+            Job::Found | Job::Update | Job::Follow | Job::Retire | Job::Stay(_) => None,
+        }
+    }
 }
 
 fn has_begun(operation: &Operation, underway: Option<&Underway>) -> bool {
@@ -114,9 +161,10 @@ fn has_begun(operation: &Operation, underway: Option<&Underway>) -> bool {
         (Change::Move { voters, .. }, Some(Underway::Move { voters: declared })) => {
             voters == declared && operation.phase == Phase::Running
         }
-        (Change::Split { .. } | Change::Reclaim { .. }, Some(Underway::Split { child })) => {
-            operation.new_group == Some(*child)
-        }
+        (
+            Change::Split { .. } | Change::SplitAt { .. } | Change::Reclaim { .. },
+            Some(Underway::Split { child }),
+        ) => operation.new_group == Some(*child),
         _ => false,
     }
 }
@@ -137,10 +185,8 @@ pub(super) fn outcome(job: Job, result: Result<(), Error>) -> Option<(u64, Outco
                 | Error::Stopped,
             ),
         ) => None,
-        (Job::Run(id) | Job::Remove(id) | Job::Cancel(id) | Job::Confirm(id), Err(error))
-            if error.retry() == Retry::Never =>
-        {
-            Some((id, Outcome::Refused(error.to_string())))
+        (_, Err(error)) if error.retry() == Retry::Never => {
+            Some((job.operation()?, Outcome::Refused(error.to_string())))
         }
         _ => None,
     }

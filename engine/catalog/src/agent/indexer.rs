@@ -28,6 +28,7 @@ impl Agent {
         let reserved = self.options.groups + (group.0 - CATALOG_GROUPS.start) * IDS_PER_CATALOG;
         update.last_group = if catalog.last_group < reserved { reserved } else { 0 };
         update.queues_splits = self.has_limits && !catalog.queues_splits;
+        update.has_keys = self.options.has_keys && !catalog.has_keys;
         let stalls = self.find_stalls(now, catalog, &reports);
         self.end_stalls(now, &stalls, &mut update);
         let own = &self.own.leads[&group.0];
@@ -84,8 +85,9 @@ impl Agent {
         let is_fit = |group: &u64, report: &GroupReport| {
             report.is_settled || (report.underway.is_some() && !catalog.groups.contains_key(group))
         };
+        // The leaders of key ranges report to the index themselves.
         let changed = reports
-            .iter()
+            .range(if self.options.has_keys { CATALOG_GROUPS.start } else { 0 }..)
             .filter(|(group, (_, report))| is_fit(group, report) && catalog.lacks(**group, &report.record));
         update.groups = changed
             .take(self.records_max)
@@ -126,6 +128,12 @@ impl Agent {
                 overview.dynamic_groups.insert(id, group.slots.clone());
             }
         }
+        for (node, usage) in self.ranges.iter().filter(|_| self.options.has_keys).flat_map(|it| &it.nodes) {
+            if let Some(node) = overview.nodes.get_mut(node) {
+                (node.replicas, node.leaders) = (usage.replicas, usage.leaders);
+            }
+        }
+        (overview.ranges, overview.recalls) = (self.ranges.clone(), catalog.recalls);
         overview.running =
             catalog.under_way().filter(|operation| operation.phase != Phase::Queued).cloned().collect();
         overview.queued = (catalog.under_way().count() - overview.running.len()) as u64;

@@ -4,12 +4,16 @@
 //! (`indexer.rs`). Each group's leader carries out the operation on its own group (`executor.rs`), and the catalog ends it when the
 //! index shows the result. All of this depends only on the present state, so a new leader of either kind simply continues.
 //! `stalls.rs` ends what cannot finish.
+//!
+//! Key ranges are too many for that. An agent then hears only of those that are changing, the catalog's leader sees only an excerpt, and
+//! the leaders report to the index themselves (`reporter.rs`).
 
 mod executor;
 mod indexer;
 mod stalls;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use logdrive::api::{Error, GroupOperation};
@@ -21,7 +25,9 @@ use crate::CATALOG_GROUPS;
 use crate::bulletin::{Bulletin, GroupReport, Overview};
 use crate::directory::Directory;
 use crate::options::Options;
+use crate::query::Excerpt;
 use crate::state::Catalog;
+use crate::summary::RangesOverview;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -53,6 +59,10 @@ enum Job {
     Follow,
     Retire,
     Run(u64),
+    /// Brings the upper group of a merge to the nodes of the lower one.
+    Gather(u64),
+    /// Names the leader after a move.
+    Prefer(u64),
     Remove(u64),
     Cancel(u64),
     /// Takes the place of `Cancel` once the group has the voters that the move asked for.
@@ -84,6 +94,8 @@ pub struct Agent {
     published: Option<Bulletin>,
     /// Only while this node leads it.
     catalog: Option<Catalog>,
+    /// The ranges of `catalog`, if it has keys or a policy.
+    ranges: Option<RangesOverview>,
     /// The newest catalog group that had a leader, and its highest term.
     newest_term: (u64, u64),
     /// Nodes that need not confirm that there is no catalog yet.
@@ -119,6 +131,7 @@ impl Agent {
             },
             published: None,
             catalog: None,
+            ranges: None,
             newest_term: (0, 0),
             excused: BTreeSet::new(),
             tasks: BTreeMap::new(),
@@ -189,7 +202,34 @@ impl Agent {
     /// Sets the state of [`Agent::led_catalog`], with the whole log applied.
     pub fn set_catalog(&mut self, catalog: Catalog) {
         self.wake_if(self.catalog.as_ref() != Some(&catalog));
+        self.ranges =
+            (catalog.queues_splits && self.options.policy.is_some()).then(|| catalog.ranges_overview());
         self.catalog = Some(catalog);
+    }
+
+    /// Takes the place of [`Agent::set_catalog`] with key ranges.
+    pub(crate) fn set_excerpt(&mut self, Excerpt { catalog, ranges }: Excerpt) {
+        self.ranges = catalog.has_keys.then_some(ranges);
+        (self.catalog, self.due) = (Some(catalog), Moment(0));
+    }
+
+    /// Whether an update of this agent's is on its way into the log.
+    pub(crate) fn is_updating(&self) -> bool {
+        self.is_in_flight(Job::Update)
+    }
+
+    /// Sets the room that this node has. Small changes are not worth a bulletin.
+    pub(crate) fn set_room(&mut self, bytes: u64) {
+        if self.own.room_bytes.map_or(bytes < u64::MAX, |known| known.abs_diff(bytes) > known / 16) {
+            (self.own.room_bytes, self.due) = (Some(bytes), Moment(0));
+        }
+    }
+
+    /// The nodes that are down, and the room of the others as far as it is limited.
+    pub(crate) fn node_conditions(&self) -> (BTreeSet<u32>, BTreeMap<u32, u64>) {
+        let nodes = self.nodes.keys().copied();
+        let room = nodes.clone().filter_map(|node| Some((node, self.bulletin(node)?.room_bytes?)));
+        (nodes.filter(|node| self.bulletin(*node).is_none()).collect(), room.collect())
     }
 
     /// Lets the first catalog be created without these nodes. The caller knows that they cannot have one.
@@ -311,15 +351,24 @@ impl Agent {
         let dynamic = self.options.groups + 1..CATALOG_GROUPS.start;
         let reported =
             reports.range(dynamic.clone()).map(|(group, (_, report))| (group, &report.record.slots));
-        let known = reported.chain(overview.iter().flat_map(|overview| &overview.dynamic_groups));
+        let listed = overview.iter().flat_map(|overview| &overview.dynamic_groups);
+        // Later sources override earlier ones, and the groups know best.
+        let start =
+            |(group, slots): (&u64, &Range<u16>)| (!slots.is_empty()).then_some((slots.start, *group));
+        let neighbours = (reports.values().filter(|(_, report)| !report.record.slots.is_empty()))
+            .filter_map(|(_, report)| Some((report.record.slots.end, report.next?)));
         let beginnings =
-            known.clone().filter(|(_, slots)| !slots.is_empty()).map(|(group, slots)| (slots.start, *group));
-        let neighbours =
-            reports.values().filter_map(|(_, report)| Some((report.record.slots.end, report.next?)));
-        let living = beginnings.chain(neighbours).filter(|(_, group)| !directory.lost.contains(group));
+            listed.clone().filter_map(start).chain(neighbours).chain(reported.clone().filter_map(start));
+        let living = beginnings.filter(|(_, group)| !directory.lost.contains(group));
         for (at, child) in living.collect::<BTreeMap<_, _>>() {
             directory.learn_split(now, at, child, |parent| self.own.leads.contains_key(&parent));
         }
+        for (group, (_, report)) in
+            reports.iter().filter(|(_, (_, report))| self.has_limits && report.is_settled)
+        {
+            directory.learn_merges(*group, &report.record.slots, |other| reports.contains_key(&other));
+        }
+        let known = reported.chain(listed);
         directory.unreported.retain(|child| !reports.contains_key(child));
         if overview.is_some() {
             // Only the catalog can tell a removed group from one without a leader.

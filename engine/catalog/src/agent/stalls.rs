@@ -86,15 +86,26 @@ impl Agent {
                 self.absent_node(&operation.before.voters, voters)
             }
             (Change::Create { voters }, _) => self.absent_node(voters, voters),
+            (Change::Merge { .. }, _) => self.absent_node(&operation.before.voters, &operation.before.voters),
             _ => None,
         };
         if let Some(node) = absent {
             return Some((format!("node {node} is down"), Some(STALL_MAX)));
         }
-        let Some((leader, _)) = reports.get(&operation.change.group()?) else {
-            return Some(("the group has no leader".to_owned(), Some(STALL_MAX)));
-        };
-        Some((self.bulletin(*leader)?.obstacles.get(&operation.id)?.clone(), Some(REFUSED_MAX)))
+        // The leaders of key ranges speak up only once the operation runs.
+        if self.options.has_keys && operation.phase == Phase::Queued {
+            return None;
+        }
+        let mut obstacle = None;
+        for group in operation.change.groups() {
+            let Some((leader, _)) = reports.get(&group) else {
+                let which =
+                    if operation.is_merge() { format!("group {group}") } else { "the group".to_owned() };
+                return Some((format!("{which} has no leader"), Some(STALL_MAX)));
+            };
+            obstacle = obstacle.or_else(|| self.bulletin(*leader)?.obstacles.get(&operation.id));
+        }
+        Some((obstacle?.clone(), Some(REFUSED_MAX)))
     }
 
     /// Why what a group has begun cannot finish.

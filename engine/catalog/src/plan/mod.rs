@@ -1,25 +1,30 @@
-//! Planning the moves that spread replicas and leaders evenly over nodes and zones.
+//! The planner. Both of its parts are pure functions of the catalog, and place replicas by the rules in `sites`.
+//!
+//! - On request, [`plan`] gives all the moves that spread replicas and leaders evenly by their number (`layout`).
+//! - Under a policy, `round` gives the next few splits, merges and moves by size and load (`draft`, `balance`). `schedule` decides when.
 
+mod balance;
+mod draft;
 mod layout;
+mod round;
+mod schedule;
+#[cfg(test)]
+mod simulation;
+mod sites;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+pub(crate) use self::draft::Situation;
 use self::layout::{Host, Layout};
+pub(crate) use self::round::{Round, round};
+pub(crate) use self::schedule::Schedule;
+use self::sites::Sites;
+pub use self::sites::{Goal, PlanError};
 use crate::CATALOG_GROUPS;
 use crate::record::GroupRecord;
 use crate::state::Catalog;
-
-/// What a plan must take into account besides the catalog.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct Goal {
-    /// The nodes whose replicas must be restored elsewhere.
-    pub down: BTreeSet<u32>,
-    /// Accept that the loss of one zone can cost a group its quorum, if there is no other way.
-    pub allows_zone_majority: bool,
-}
 
 /// The moves that lead to an even cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -47,19 +52,6 @@ pub struct Move {
     pub from: Vec<u32>,
     /// Its voters afterwards.
     pub to: Vec<u32>,
-}
-
-/// Why there is no plan.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-#[allow(missing_docs, reason = "the messages describe the variants")]
-pub enum PlanError {
-    #[error("{replicas} replicas need as many nodes, but only {nodes} are up and not draining")]
-    TooFewNodes { replicas: usize, nodes: usize },
-    #[error(
-        "the {zones} usable zones cannot hold {replicas} replicas with at most {each} in each, so losing one zone could stop a group"
-    )]
-    TooFewZones { replicas: usize, zones: usize, each: usize },
 }
 
 /// Plans the moves after which every group has [`Catalog::replicas`] voters, all on nodes that are up and not draining, with a minority
@@ -95,14 +87,10 @@ pub fn plan(catalog: &Catalog, goal: &Goal) -> Result<Plan, PlanError> {
         to,
     });
     plan.moves = moves.filter(|planned| planned.from != planned.to).collect();
-    let busy: BTreeSet<u64> = catalog
-        .under_way()
-        .flat_map(|operation| [operation.change.group(), operation.new_group])
-        .flatten()
-        .collect();
+    let busy = catalog.busy_groups();
     plan.busy = plan
         .moves
-        .extract_if(.., |planned| busy.contains(&planned.group))
+        .extract_if(.., |planned| busy.contains_key(&planned.group))
         .map(|planned| planned.group)
         .collect();
     plan.moves.sort_by_key(|planned| up(&planned.from));
@@ -120,26 +108,7 @@ pub fn place(catalog: &Catalog, goal: &Goal) -> Result<Vec<u32>, PlanError> {
 }
 
 fn empty_layout(catalog: &Catalog, goal: &Goal, replicas: usize) -> Result<Layout, PlanError> {
-    // A node that was never heard has not told its zone.
-    let told = catalog.nodes.iter().filter(|(id, node)| node.zone.is_some() || !goal.down.contains(id));
-    let has_zones = told.map(|(_, node)| &node.zone).collect::<BTreeSet<_>>().len() > 1;
-    let (mut hosts, mut sizes) = (Vec::new(), BTreeMap::<u32, usize>::new());
-    for (&id, node) in catalog.nodes.iter().filter(|(id, node)| !node.draining && !goal.down.contains(id)) {
-        // A zone is named by its first node. A node without one is a zone of its own.
-        let first = catalog
-            .nodes
-            .iter()
-            .find(|(_, other)| has_zones && node.zone.is_some() && other.zone == node.zone);
-        let zone = first.map_or(id, |(first, _)| *first);
-        *sizes.entry(zone).or_default() += 1;
-        hosts.push(Host::new(id, zone, node.weight));
-    }
-    let fits = |each: &usize| sizes.values().map(|size| size.min(each)).sum::<usize>() >= replicas;
-    let per_zone =
-        (1..=replicas).find(fits).ok_or(PlanError::TooFewNodes { replicas, nodes: hosts.len() })?;
-    let minority = ((replicas - 1) / 2).max(1);
-    if per_zone > minority && !goal.allows_zone_majority {
-        return Err(PlanError::TooFewZones { replicas, zones: sizes.len(), each: minority });
-    }
-    Ok(Layout::new(hosts, replicas, per_zone))
+    let Sites { sites, per_zone } = Sites::of(catalog, goal, replicas)?;
+    let hosts = sites.iter().map(|site| Host::new(site.node, site.zone, site.weight));
+    Ok(Layout::new(hosts.collect(), replicas, per_zone))
 }

@@ -116,7 +116,7 @@ impl DiskMachine for StoreMachine {
         reply: &mut Vec<u8>,
     ) -> DiskResult<bool> {
         if let Some(catalog) = &group.catalog {
-            reply.extend(catalog.encode());
+            reply.extend(catalog.query(request));
             return Ok(false);
         }
         let (allowance, request) = Allowance::split(request);

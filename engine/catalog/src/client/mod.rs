@@ -1,0 +1,354 @@
+//! Requests by key, in a cluster of key ranges.
+
+mod routes;
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use logdrive::api::{Answer, CallError, CallOutcome, Caller, Error, ReadPolicy, Request, Session};
+use logdrive::runtime::GroupClient;
+use logdrive::{GroupId, NodeId};
+use serde::de::DeserializeOwned;
+
+use self::routes::{Route, Routes};
+use crate::command::{Command, Reply};
+use crate::keys::{Key, Keys};
+use crate::probe::{Probe, Probed};
+use crate::query::{Excerpt, Query, RANGES_MAX};
+use crate::service::CatalogService;
+use crate::state::Catalog;
+use crate::summary::RangeOverview;
+use crate::{CATALOG_GROUPS, LOCAL, lock};
+
+/// How long one group is tried before the key is looked up again. It is well above the time of a failover.
+const ATTEMPT_MAX: Duration = Duration::from_secs(5);
+/// How long a look-up may delay a request, which can do without it.
+const LOOK_UP_MAX: Duration = Duration::from_millis(500);
+/// How long the catalog is left alone after it has not answered.
+const LOOK_UP_PAUSE: Duration = Duration::from_secs(5);
+/// How many ranges one look-up brings.
+const LOOKED_UP: usize = 16;
+/// The most idle sessions. Further ones are dropped, and expire.
+const SESSIONS_MAX: usize = 1 << 16;
+
+/// A client that finds the range of a key, remembers it, and follows splits, merges and moves. Get one from
+/// [`CatalogService::client`]. It works from any thread and any async runtime, and its clones share one cache.
+///
+/// The catalog only shortens the way: without it, a request passes from range to range.
+#[derive(Clone, Debug)]
+pub struct RangeClient(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    any: GroupClient,
+    service: CatalogService,
+    routes: Mutex<Routes>,
+    /// Idle sessions, by their group and id.
+    sessions: Mutex<BTreeMap<(u64, u64), Session>>,
+    looks_up_from: Mutex<Instant>,
+}
+
+impl CatalogService {
+    /// A client that routes by key. `any` is this node's client of any group, such as `engine.client(GroupId(1))`. Fails with
+    /// `Unsupported` unless the options are [for key ranges](crate::Options::for_key_ranges).
+    pub fn client(&self, any: GroupClient) -> Result<RangeClient, Error> {
+        if !self.options().has_keys {
+            return Err(Error::Unsupported { method: "key_range" });
+        }
+        let (routes, sessions, looks_up_from) = (Mutex::default(), Mutex::default(), Mutex::new(now()));
+        Ok(RangeClient(Arc::new(Shared { any, service: self.clone(), routes, sessions, looks_up_from })))
+    }
+}
+
+impl RangeClient {
+    /// A client of whichever range has `key`. The machine's `entry_moved` and `query_moved` must find the same key in each request.
+    pub fn for_key<'a>(&'a self, key: &'a [u8]) -> KeyClient<'a> {
+        KeyClient { client: self, key }
+    }
+
+    /// Walks the ranges in order, from the one that has `from`.
+    pub fn scan(&self, from: &[u8]) -> Scan {
+        Scan { client: self.clone(), next: Some(from.into()) }
+    }
+
+    /// Up to 256 ranges as the catalog lists them, from the one that has `from`. For more, go on from the end of the last.
+    pub async fn list_by(&self, from: &[u8], deadline: Instant) -> Result<Vec<RangeOverview>, CallError> {
+        let query = Query::Ranges { key: from.into(), is_before: false, count: RANGES_MAX };
+        self.ask_catalog(Request::read(ReadPolicy::Linearizable, query.encode()), deadline).await
+    }
+
+    /// The catalog without its ranges: its nodes and operations, and the start of a [request](Catalog::request).
+    pub async fn catalog_by(&self, deadline: Instant) -> Result<Catalog, CallError> {
+        let request = Request::read(ReadPolicy::Linearizable, Query::Excerpt.encode());
+        self.ask_catalog(request, deadline).await.map(|excerpt: Excerpt| excerpt.catalog)
+    }
+
+    /// Has the catalog execute a command. Repeating it is safe.
+    pub async fn submit_by(&self, command: &Command, deadline: Instant) -> Result<Reply, CallError> {
+        self.ask_catalog(Request::write(command.encode()), deadline).await
+    }
+
+    async fn ask_catalog<T: DeserializeOwned>(
+        &self,
+        request: Request,
+        deadline: Instant,
+    ) -> Result<T, CallError> {
+        let directory = self.0.service.directory();
+        let group = GroupId(directory.catalog.unwrap_or(CATALOG_GROUPS.start));
+        let voters = directory.overview.iter().flat_map(|overview| &overview.voters);
+        let catalog = self.0.any.for_group(group).via(&Vec::from_iter(voters.copied().map(NodeId)));
+        let answer = catalog.call(request, deadline.saturating_duration_since(now())).await?;
+        serde_json::from_slice(&answer.reply).map_err(|_| CallError::new(group, Error::QueryFailed))
+    }
+
+    /// A group that is safe to ask for `key`. With `below`, it begins before that key.
+    async fn route(&self, key: &[u8], below: Option<&Key>, deadline: Instant) -> Route {
+        if below.is_none()
+            && let Some(route) = lock(&self.0.routes).owner(key)
+        {
+            return route.clone();
+        }
+        let may_look_up =
+            self.0.service.directory().catalog.is_some() && now() >= *lock(&self.0.looks_up_from);
+        if may_look_up {
+            let query = Query::Ranges {
+                key: below.cloned().unwrap_or(key.into()),
+                is_before: below.is_some(),
+                count: LOOKED_UP,
+            };
+            let request = Request::read(LOCAL, query.encode());
+            match self.ask_catalog::<Vec<RangeOverview>>(request, share_of(deadline, LOOK_UP_MAX)).await {
+                Ok(ranges) => {
+                    let mut routes = lock(&self.0.routes);
+                    for RangeOverview { group, keys, voters, .. } in ranges {
+                        let members = voters.into_iter().map(NodeId).collect();
+                        keys.map(|keys| routes.learn(Route { group, keys, members })).unwrap_or_default();
+                    }
+                }
+                Err(_) => *lock(&self.0.looks_up_from) = now() + LOOK_UP_PAUSE,
+            }
+        }
+        lock(&self.0.routes).nearest(below.map_or(Bound::Included(key), |below| Bound::Excluded(below)))
+    }
+
+    fn group(&self, route: &Route) -> GroupClient {
+        self.0.any.for_group(GroupId(route.group)).via(&route.members)
+    }
+
+    /// Notes the range in the reply to a probe, and returns it with the rest of the reply.
+    fn learn<'a>(&self, answer: &'a Answer) -> Option<(Route, &'a [u8])> {
+        let (Probed { range, .. }, rest) = Probed::read(answer.group.0, &answer.reply)?;
+        let route = Route { group: answer.group.0, keys: Keys::of(&range?), members: vec![answer.node] };
+        lock(&self.0.routes).learn(route.clone());
+        Some((route, rest))
+    }
+}
+
+/// The requests for one key. Their errors are those of a [`GroupClient`].
+#[derive(Clone, Copy, Debug)]
+pub struct KeyClient<'a> {
+    client: &'a RangeClient,
+    key: &'a [u8],
+}
+
+impl KeyClient<'_> {
+    /// Proposes a payload, which executes at most once. If its leader fails, or takes more than 5 s, the outcome may be unknown.
+    pub async fn propose_by(self, payload: Vec<u8>, deadline: Instant) -> Result<Answer, CallError> {
+        self.call(&Request::write(payload), deadline, false).await
+    }
+
+    /// Proposes a payload, and retries through the loss of a leader until it has executed exactly once. The client keeps the sessions that
+    /// this takes: one for each concurrent call to a range.
+    pub async fn propose_once_by(self, payload: Vec<u8>, deadline: Instant) -> Result<Answer, CallError> {
+        loop {
+            let (group, mut session) = self.session(deadline).await?;
+            let call = session.next_call().expect("an idle session has no unanswered command");
+            match self.call(&Request::in_session(call, payload.clone()), deadline, true).await {
+                // It has expired, or was opened after the key had left its group.
+                Err(CallError {
+                    error: Error::UnknownSession { .. },
+                    outcome: CallOutcome::NeverRan,
+                    group: asked,
+                    ..
+                }) if now() < deadline => {
+                    if asked.0 != group {
+                        self.locate(deadline).await?;
+                    }
+                }
+                Err(failure) => return Err(failure),
+                Ok(answer) => {
+                    session.answered(call);
+                    let mut sessions = lock(&self.client.0.sessions);
+                    // The oldest groups are the most likely to be gone.
+                    if sessions.len() >= SESSIONS_MAX {
+                        sessions.pop_first();
+                    }
+                    sessions.insert((answer.group.0, session.id()), session);
+                    return Ok(answer);
+                }
+            }
+        }
+    }
+
+    /// Queries the state machine. Indexes of different groups cannot be compared, so a `Local` read should have no `min_index`.
+    pub async fn read_by(
+        self,
+        policy: ReadPolicy,
+        request: Vec<u8>,
+        deadline: Instant,
+    ) -> Result<Answer, CallError> {
+        self.call(&Request::read(policy, request), deadline, true).await
+    }
+
+    /// A client of the group that has the key now, for what the calls above do not cover.
+    pub async fn group_by(self, deadline: Instant) -> Result<GroupClient, CallError> {
+        self.locate(deadline).await.map(|route| self.client.group(&route))
+    }
+
+    async fn session(self, deadline: Instant) -> Result<(u64, Session), CallError> {
+        let route = self.client.route(self.key, None, deadline).await;
+        let idle = lock(&self.client.0.sessions)
+            .extract_if((route.group, 0)..=(route.group, u64::MAX), |_, _| true)
+            .next();
+        if let Some((_, session)) = idle {
+            return Ok((route.group, session));
+        }
+        let answer = self.send(&Request::open_session(), deadline, true).await?.1;
+        let session = answer.session().ok_or(CallError::new(answer.group, Error::SessionFormat))?;
+        Ok((answer.group.0, session))
+    }
+
+    /// Asks the groups themselves which of them has the key.
+    async fn locate(self, deadline: Instant) -> Result<Route, CallError> {
+        let probe = Probe::Locate { key: self.key }.encode();
+        let (asked, answer) =
+            self.send(&Request::read(ReadPolicy::Linearizable, probe), deadline, true).await?;
+        if asked.group != answer.group.0 {
+            lock(&self.client.0.routes).forget(&asked);
+        }
+        self.client.learn(&answer).map(|(route, _)| route).ok_or(no_range(&answer))
+    }
+
+    /// Sends a request, and corrects the cache if it went a longer way.
+    async fn call(
+        self,
+        request: &Request,
+        deadline: Instant,
+        is_repeatable: bool,
+    ) -> Result<Answer, CallError> {
+        let (asked, answer) = self.send(request, deadline, is_repeatable).await?;
+        if asked.group != answer.group.0 || !asked.keys.contains(self.key) {
+            lock(&self.client.0.routes).forget(&asked);
+            let served = Route { group: answer.group.0, members: vec![answer.node], ..asked };
+            let probe = Request::read(ReadPolicy::Linearizable, Probe::Locate { key: self.key }.encode());
+            let patience = share_of(deadline, LOOK_UP_MAX).saturating_duration_since(now());
+            if let Ok(located) = self.client.group(&served).call(probe, patience).await {
+                self.client.learn(&located);
+            }
+        }
+        Ok(answer)
+    }
+
+    /// Tries routes until one leads to the key. Returns that route, and the answer.
+    async fn send(
+        self,
+        request: &Request,
+        deadline: Instant,
+        is_repeatable: bool,
+    ) -> Result<(Route, Answer), CallError> {
+        let (mut below, mut is_in_doubt) = (None, false);
+        loop {
+            let route = self.client.route(self.key, below.as_ref(), deadline).await;
+            let began = now();
+            let patience = deadline.saturating_duration_since(began).min(ATTEMPT_MAX);
+            let mut failure = match self.client.group(&route).call(request.clone(), patience).await {
+                Ok(answer) => return Ok((route, answer)),
+                Err(failure) => failure,
+            };
+            if is_in_doubt && failure.outcome == CallOutcome::NeverRan {
+                failure.outcome = CallOutcome::Unknown;
+            }
+            is_in_doubt |= failure.outcome == CallOutcome::Unknown && request.is_command();
+            let is_gone = failure.error == Error::NoSuchGroup && route.group != 1;
+            let has_timed_out = now().duration_since(began) >= patience.mul_f32(0.9);
+            let may_repeat = is_repeatable || failure.outcome == CallOutcome::NeverRan;
+            if !(is_gone || has_timed_out) || !may_repeat || now() >= deadline {
+                return Err(failure);
+            }
+            lock(&self.client.0.routes).forget(&route);
+            // While a node is down, a group that was merged cannot be told from one without a leader. So its lower neighbour takes turns
+            // with it.
+            below = (is_gone || below.is_none()).then_some(route.keys.start);
+        }
+    }
+}
+
+/// A walk over the ranges in the order of their keys, from [`RangeClient::scan`]. It covers each key exactly once, whatever is split or
+/// merged meanwhile. Each range is read at its own time, so the parts are no snapshot.
+#[derive(Clone, Debug)]
+pub struct Scan {
+    client: RangeClient,
+    next: Option<Key>,
+}
+
+/// One range's part of a [`Scan`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ScanPart {
+    /// The keys that it covers: from the scan's position to the end of the range.
+    pub keys: Keys,
+    /// The machine's reply, and where it came from.
+    pub answer: Answer,
+}
+
+impl Scan {
+    /// Reads the next range; `None` after the last. `request` makes the query for the keys from the given one on. After a merge, that
+    /// key lies inside a range, and the machine must leave out the keys below it. After an error, the scan stays where it was.
+    pub async fn next_by(
+        &mut self,
+        policy: ReadPolicy,
+        request: impl FnOnce(&[u8]) -> Vec<u8>,
+        deadline: Instant,
+    ) -> Result<Option<ScanPart>, CallError> {
+        let Some(key) = self.next.clone() else { return Ok(None) };
+        let probe = Probe::Scan { key: &key, request: &request(&key) }.encode();
+        let mut failure = CallError::new(GroupId(1), Error::Unavailable);
+        // A replica that waits for its state knows no range. Its leader does.
+        for policy in [policy, ReadPolicy::Linearizable] {
+            let read = Request::read(policy, probe.clone());
+            let (asked, mut answer) = self.client.for_key(&key).send(&read, deadline, true).await?;
+            if asked.group != answer.group.0 {
+                lock(&self.client.0.routes).forget(&asked);
+            }
+            if let Some((route, reply)) = self.client.learn(&answer) {
+                answer.reply.drain(..answer.reply.len() - reply.len());
+                self.next.clone_from(&route.keys.end);
+                return Ok(Some(ScanPart { keys: Keys { start: key, end: route.keys.end }, answer }));
+            }
+            failure = no_range(&answer);
+        }
+        Err(failure)
+    }
+
+    /// Goes on from another key: for example from behind the last one of a reply that the machine has cut short.
+    pub fn seek(&mut self, key: &[u8]) {
+        self.next = Some(key.into());
+    }
+}
+
+fn no_range(answer: &Answer) -> CallError {
+    CallError::new(answer.group, Error::Unsupported { method: "key_range" })
+}
+
+/// The end of a step that may take `time`, and at most half of what is left.
+fn share_of(deadline: Instant, time: Duration) -> Instant {
+    let now = now();
+    now + time.min(deadline.saturating_duration_since(now) / 2)
+}
+
+#[allow(clippy::disallowed_methods, reason = "a client's deadlines are real time")]
+fn now() -> Instant {
+    Instant::now()
+}

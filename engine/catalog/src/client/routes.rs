@@ -1,0 +1,99 @@
+//! A client's cache of where ranges are.
+//!
+//! A group's first key never changes, and a group passes on the keys above its end. So any group that begins at or below a key is safe
+//! to ask, however old the entry: it serves the key, names the next group, or is gone.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use logdrive::NodeId;
+
+use crate::keys::{Key, Keys};
+
+/// The most ranges in the cache.
+const ROUTES_MAX: usize = 1 << 17;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Route {
+    pub(super) group: u64,
+    pub(super) keys: Keys,
+    /// Nodes that probably have a replica.
+    pub(super) members: Vec<NodeId>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Routes {
+    by_start: BTreeMap<Key, Route>,
+    /// Where the last eviction was. They go round, so that no part of the keys suffers more than another.
+    hand: Key,
+}
+
+impl Routes {
+    /// The range that had `key` when it was last heard of.
+    pub(super) fn owner(&self, key: &[u8]) -> Option<&Route> {
+        self.last_within(Bound::Included(key)).filter(|route| route.keys.contains(key))
+    }
+
+    /// The last known range that begins within `bound`. Group 1 begins at the lowest key, and is never merged away.
+    pub(super) fn nearest(&self, bound: Bound<&[u8]>) -> Route {
+        let keys = Keys { start: Key::default(), end: Some(Key::default()) };
+        self.last_within(bound).cloned().unwrap_or(Route { group: 1, keys, members: Vec::new() })
+    }
+
+    /// Replaces what is known about these keys.
+    pub(super) fn learn(&mut self, route: Route) {
+        while let Some((start, _)) = self.by_start.range::<[u8], _>(route.keys.bounds()).next() {
+            self.by_start.remove(&start.clone());
+        }
+        if self.by_start.len() >= ROUTES_MAX {
+            let next = self.by_start.range::<Key, _>(&self.hand..).chain(&self.by_start).nth(1);
+            self.hand = next.map(|(start, _)| start.clone()).unwrap_or_default();
+            self.by_start.remove(&self.hand);
+        }
+        self.by_start.insert(route.keys.start.clone(), route);
+    }
+
+    pub(super) fn forget(&mut self, route: &Route) {
+        if self.by_start.get(&route.keys.start).is_some_and(|known| known.group == route.group) {
+            self.by_start.remove(&route.keys.start);
+        }
+    }
+
+    fn last_within(&self, bound: Bound<&[u8]>) -> Option<&Route> {
+        self.by_start.range::<[u8], _>((Bound::Unbounded, bound)).next_back().map(|(_, route)| route)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn route(group: u64, start: &[u8], end: Option<&[u8]>) -> Route {
+        Route { group, keys: Keys { start: start.into(), end: end.map(Key::from) }, members: Vec::new() }
+    }
+
+    #[test]
+    fn merged_range_replaces_its_parts_and_split_one_leaves_a_gap() {
+        let mut routes = Routes::default();
+        let owners =
+            |routes: &Routes| [b"a", b"h", b"u"].map(|key| routes.owner(key).map(|route| route.group));
+        routes.learn(route(3, b"g", Some(b"t")));
+        routes.learn(route(2, b"t", None));
+        assert_eq!(owners(&routes), [None, Some(3), Some(2)]);
+        assert_eq!(routes.nearest(Bound::Excluded(b"g")).group, 1);
+        routes.learn(route(3, b"g", None));
+        assert_eq!(owners(&routes), [None, Some(3), Some(3)]);
+        routes.learn(route(3, b"g", Some(b"m")));
+        assert_eq!(owners(&routes), [None, Some(3), None]);
+        assert_eq!(routes.nearest(Bound::Included(b"u")).group, 3);
+    }
+
+    #[test]
+    fn cache_is_bounded() {
+        let mut routes = Routes::default();
+        for n in 0..ROUTES_MAX as u64 + 100 {
+            routes.learn(route(n + 2, &n.to_be_bytes(), Some(&(n + 1).to_be_bytes())));
+        }
+        assert_eq!(routes.by_start.len(), ROUTES_MAX);
+    }
+}

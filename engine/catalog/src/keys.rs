@@ -1,0 +1,115 @@
+//! Keys and their ranges. A hash slot counts as a key of two bytes, so the index and the planner know only keys.
+
+use std::fmt;
+use std::ops::{Bound, Deref, Range};
+
+use logdrive::api::KeyRange;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// A byte string. It is displayed in quotes, with escapes for all but printable ASCII, and is hexadecimal in JSON.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Key(Box<[u8]>);
+
+impl Key {
+    pub(crate) fn of_slot(slot: u16) -> Key {
+        Key(slot.to_be_bytes().into())
+    }
+
+    pub(crate) fn slot(&self) -> Option<u16> {
+        self.0[..].try_into().ok().map(u16::from_be_bytes)
+    }
+}
+
+impl From<&[u8]> for Key {
+    fn from(bytes: &[u8]) -> Key {
+        Key(bytes.into())
+    }
+}
+
+impl Deref for Key {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl std::borrow::Borrow<[u8]> for Key {
+    fn borrow(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "\"{}\"", self.0.escape_ascii())
+    }
+}
+
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl Serialize for Key {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
+        let hex: String = self.0.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect();
+        serializer.serialize_str(&hex)
+    }
+}
+
+impl<'de> Deserialize<'de> for Key {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Key, D::Error> {
+        let hex = String::deserialize(deserializer)?;
+        let digit = |digit: &u8| char::from(*digit).to_digit(16);
+        let byte = |pair: &[u8]| Some((digit(pair.first()?)? << 4 | digit(pair.get(1)?)?) as u8);
+        let bytes: Option<Box<[u8]>> = hex.as_bytes().chunks(2).map(byte).collect();
+        bytes.map(Key).ok_or_else(|| serde::de::Error::custom("a key must be pairs of hexadecimal digits"))
+    }
+}
+
+/// The keys from `start` up to `end`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[non_exhaustive]
+pub struct Keys {
+    /// The lowest key.
+    pub start: Key,
+    /// The lowest key above the range; `None` for the last range.
+    pub end: Option<Key>,
+}
+
+impl Keys {
+    /// Whether the key is in the range.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        *key >= *self.start && self.end.as_ref().is_none_or(|end| *key < **end)
+    }
+
+    pub(crate) fn of(range: &KeyRange) -> Keys {
+        Keys { start: range.start().into(), end: range.end().map(Key::from) }
+    }
+
+    pub(crate) fn of_slots(slots: &Range<u16>) -> Option<Keys> {
+        (!slots.is_empty())
+            .then(|| Keys { start: Key::of_slot(slots.start), end: Some(Key::of_slot(slots.end)) })
+    }
+
+    /// Whether a split at `key` leaves keys on both sides.
+    pub(crate) fn splits_at(&self, key: &[u8]) -> bool {
+        key.len() <= KeyRange::BOUND_BYTES_MAX && *key != *self.start && self.contains(key)
+    }
+
+    /// For `BTreeMap::range`, which panics at an end before the start.
+    pub(crate) fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
+        let end = self.end.as_ref().map(|end| &**end.max(&self.start));
+        (Bound::Included(&self.start), end.map_or(Bound::Unbounded, Bound::Excluded))
+    }
+}
+
+impl fmt::Display for Keys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}..", self.start)?;
+        self.end.iter().try_for_each(|end| end.fmt(f))
+    }
+}

@@ -1,0 +1,202 @@
+//! Evening out the nodes' load, and then their bytes.
+//!
+//! This ends, because every step shifts less than the difference between two nodes, and so lowers the sum of the squared shares. A step
+//! for the load may undo some of the balance of bytes, but a step for the bytes never calls for another one for the load.
+//! Balancing begins beyond the tolerance and goes on to half of it, so noise does not start it again.
+
+use super::draft::{Draft, Figure, Host, size};
+use crate::index::Ranking;
+use crate::operation::Operation;
+use crate::record::{GroupRecord, Stage};
+
+/// A step shifts at most this part of the difference between two nodes, so that noise does not make it worth undoing.
+const SHIFTED_MAX: f64 = 0.75;
+/// How many of a node's groups are tried for their size, and how many more at random.
+const BEST_MAX: usize = 8;
+const RANDOM_MAX: usize = 32;
+/// How many nodes are tried as the target: the emptiest of all, and as many in the same zone.
+const TARGETS_MAX: usize = 4;
+/// How many nodes are tried as the source in one round, besides those that give something away.
+const SOURCES_MAX: usize = 16;
+/// The most steps for one figure in one round.
+const STEPS_MAX: usize = 8;
+
+/// Returns whether it is still at work, by figure.
+pub(super) fn balance(draft: &mut Draft<'_>) -> [bool; 2] {
+    let is_moving = draft.moves_left == 0 || draft.catalog.under_way().any(Operation::is_move);
+    let tolerated_load = tolerated(draft, Figure::Load).unwrap_or(0.0) / 2.0;
+    [Figure::Load, Figure::Bytes].map(|figure| {
+        let Some(tolerated) = tolerated(draft, figure) else { return false };
+        let (was_at_work, planned) = (draft.situation.is_balancing[figure as usize], draft.steps.len());
+        let tolerated = if was_at_work { tolerated / 2.0 } else { tolerated };
+        Balancer { draft, figure, tolerated, tolerated_load, order: Vec::new() }.run();
+        draft.steps.len() > planned || (was_at_work && (is_moving || draft.moves_left == 0))
+    })
+}
+
+/// The difference between two shares that is left alone. `None` without nodes.
+fn tolerated(draft: &Draft<'_>, figure: Figure) -> Option<f64> {
+    let policy = &draft.situation.policy;
+    let sum = |of: &dyn Fn(&Host) -> f64| draft.hosts.values().map(of).reduce(|a, b| a + b);
+    let mean = sum(&|host| host.total(figure))? / sum(&Host::weight)?;
+    // In a nearly empty or idle cluster, any difference is a large part of the mean.
+    let least = if figure == Figure::Bytes { policy.range_bytes_max / 2 } else { policy.range_load_max / 8 };
+    Some((mean * f64::from(policy.tolerance_percent) / 100.0).max(least as f64))
+}
+
+struct Balancer<'a, 'b> {
+    draft: &'a mut Draft<'b>,
+    figure: Figure,
+    tolerated: f64,
+    tolerated_load: f64,
+    /// The nodes by ascending share.
+    order: Vec<u32>,
+}
+
+impl Balancer<'_, '_> {
+    fn run(&mut self) {
+        let (mut tried, steps_max) = (Vec::new(), self.draft.steps.len() + STEPS_MAX);
+        while self.draft.moves_left > 0 && self.draft.steps.len() < steps_max && tried.len() < SOURCES_MAX {
+            let mut order: Vec<_> =
+                self.draft.hosts.iter().map(|(node, host)| (host.share(self.figure), *node)).collect();
+            order.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
+            let over = order.iter().rev().take_while(|(share, _)| share - order[0].0 > self.tolerated);
+            let over: Vec<u32> = over.map(|(_, node)| *node).filter(|node| !tried.contains(node)).collect();
+            self.order = order.into_iter().map(|(_, node)| node).collect();
+            // The fullest nodes may have nothing to give, so the second half of the attempts goes to any others.
+            let pick =
+                if 2 * tried.len() < SOURCES_MAX { 0 } else { self.random(tried.len() as u64) as usize };
+            let Some(&from) = pick.checked_rem(over.len()).map(|at| &over[at]) else { return };
+            if self.relieve(from).is_none() {
+                tried.push(from);
+            }
+        }
+    }
+
+    /// Plans one step that takes something off a node.
+    fn relieve(&mut self, from: u32) -> Option<()> {
+        let (candidates, targets) = (self.candidates(from)?, self.targets(from));
+        let groups = &self.draft.catalog.groups;
+        let records = candidates.iter().filter_map(|group| Some((*group, groups.get(group)?)));
+        // A new leader costs less than a new replica.
+        let handed_over =
+            records.clone().filter(|_| self.figure == Figure::Load).find_map(|(group, record)| {
+                let able = record.voters.iter().copied().filter(|to| self.helps(from, *to, record.load()));
+                let to = able.min_by(|a, b| self.share(*a).total_cmp(&self.share(*b)))?;
+                Some((group, to, (record.voters.clone(), Some(to))))
+            });
+        let (group, to, (voters, leader)) = handed_over.or_else(|| {
+            // Each move of the catalog's companion would move the catalog too.
+            records.filter(|(group, _)| *group != 1).find_map(|(group, record)| {
+                targets.iter().find_map(|to| Some((group, *to, self.moved(record, from, *to)?)))
+            })
+        })?;
+        let [more, less] = [from, to].map(|node| self.draft.hosts[&node].total(self.figure) as u64);
+        let reason = match self.figure {
+            Figure::Bytes => format!("node {from} holds {}, and node {to} only {}", size(more), size(less)),
+            Figure::Load => format!("node {from} serves {more} requests/s, and node {to} only {less}"),
+        };
+        self.draft.place(group, voters, leader, reason);
+        Some(())
+    }
+
+    /// The voters and the leader of a group once `to` has joined it, if that helps.
+    fn moved(&self, record: &GroupRecord, from: u32, to: u32) -> Option<(Vec<u32>, Option<u32>)> {
+        let amount = if self.figure == Figure::Bytes { record.bytes() } else { record.load() };
+        if record.voters.contains(&to)
+            || !self.helps(from, to, amount)
+            || !self.draft.has_room(to, record.bytes())
+        {
+            return None;
+        }
+        let without = |gone: u32| record.voters.iter().copied().filter(move |node| *node != gone);
+        let fullness =
+            |node: &u32| self.draft.hosts.get(node).map_or(f64::MAX, |host| host.share(Figure::Bytes));
+        let gone = (record.voters.iter().copied())
+            .filter(|gone| {
+                (self.figure == Figure::Load || *gone == from) && self.draft.fits(without(*gone), to)
+            })
+            .max_by(|a, b| fullness(a).total_cmp(&fullness(b)))?;
+        let leader = match self.figure {
+            Figure::Load => Some(to),
+            Figure::Bytes if record.load() == 0 => None,
+            // Other voters would make the engine prefer another leader.
+            Figure::Bytes if record.leader() != Some(from) => record.leader(),
+            Figure::Bytes if self.keeps_load_even(from, to, record.load() as f64) => Some(to),
+            Figure::Bytes => return None,
+        };
+        Some((without(gone).chain([to]).collect(), leader))
+    }
+
+    /// Whether shifting this load narrows the difference between two nodes, or leaves all within the tolerance.
+    fn keeps_load_even(&self, from: u32, to: u32, load: f64) -> bool {
+        let hosts = &self.draft.hosts;
+        let after = |node: u32, host: &Host| {
+            let change = f64::from(i8::from(node == to) - i8::from(node == from)) * load;
+            (host.total(Figure::Load) + change) / host.weight()
+        };
+        after(to, &hosts[&to]) <= after(from, &hosts[&from]) || {
+            let shares = hosts.iter().map(|(node, host)| after(*node, host));
+            shares.clone().fold(0.0, f64::max) - shares.fold(f64::MAX, f64::min) <= self.tolerated_load
+        }
+    }
+
+    fn helps(&self, from: u32, to: u32, amount: u64) -> bool {
+        let hosts = &self.draft.hosts;
+        hosts.contains_key(&to) && amount > 0 && self.gap(from, to) > self.tolerated && {
+            let shifted = amount as f64 * (1.0 / hosts[&from].weight()).midpoint(1.0 / hosts[&to].weight());
+            shifted <= SHIFTED_MAX * self.gap(from, to)
+        }
+    }
+
+    fn targets(&self, from: u32) -> Vec<u32> {
+        let zone = |node: &u32| self.draft.hosts[node].site.zone;
+        let open = self.order.iter().copied().filter(|node| self.draft.has_room(*node, 0));
+        let near = open.clone().filter(|node| zone(node) == zone(&from));
+        open.take(TARGETS_MAX).chain(near.take(TARGETS_MAX)).collect()
+    }
+
+    /// Some groups of a node: those that would about halve its lead over the emptiest node, and others in case those cannot move.
+    fn candidates(&self, from: u32) -> Option<Vec<u64>> {
+        let catalog = self.draft.catalog;
+        let share = catalog.index().nodes.get(&from)?;
+        let Ranking { groups, .. } = if self.figure == Figure::Bytes { &share.bytes } else { &share.load };
+        let ideal =
+            ((self.gap(from, self.order[0]) * self.draft.hosts[&from].weight() / 2.0) as u64, u64::MAX);
+        let best = groups.range(..=ideal).rev().take(BEST_MAX).chain(groups.range(ideal..).take(BEST_MAX));
+        let id = self.random(from.into()) % catalog.last_group.max(1);
+        let (any, record) = catalog.groups.range(id..).next()?;
+        let start = (if self.figure == Figure::Bytes { record.bytes() } else { record.load() }.max(1), *any);
+        let others = groups.range(start..).chain(groups.range((1, 0)..start)).take(RANDOM_MAX);
+        let is_steady = |record: &GroupRecord| {
+            record.usage.as_ref().is_some_and(|usage| usage.stage != Stage::New && usage.split_key.is_none())
+        };
+        // If the largest are about to be split or measured, they will do more than many small ones could now.
+        let awaited = groups.iter().rev().take(BEST_MAX).filter(|(_, group)| {
+            !self.draft.situation.avoided.contains(group) && !catalog.groups.get(group).is_some_and(is_steady)
+        });
+        if awaited.map(|(figure, _)| *figure as f64).sum::<f64>() > ideal.0 as f64 {
+            return None;
+        }
+        let all = best.chain(others).map(|(_, group)| *group);
+        Some(
+            all.filter(|group| {
+                self.draft.is_free(*group) && catalog.groups.get(group).is_some_and(is_steady)
+            })
+            .collect(),
+        )
+    }
+
+    fn random(&self, salt: u64) -> u64 {
+        let mixed = (self.draft.situation.seed ^ salt << 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        (mixed ^ mixed >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32
+    }
+
+    fn share(&self, node: u32) -> f64 {
+        self.draft.hosts[&node].share(self.figure)
+    }
+
+    fn gap(&self, from: u32, to: u32) -> f64 {
+        self.share(from) - self.share(to)
+    }
+}

@@ -1,0 +1,202 @@
+//! The steps of one round so far, and what each node will have once they and the operations under way are done.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::sites::{Goal, Site, Sites};
+use crate::command::Step;
+use crate::keys::Key;
+use crate::operation::{Change, Operation};
+use crate::policy::Policy;
+use crate::record::GroupRecord;
+use crate::state::Catalog;
+
+/// The most steps of each kind in one round. It bounds the size of the entry.
+const STEPS_MAX: usize = 64;
+
+/// All that a round depends on besides the catalog.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Situation {
+    pub(crate) policy: Policy,
+    /// The number of configured groups, which cannot be merged away.
+    pub(crate) configured: u64,
+    /// The nodes that are not heard.
+    pub(crate) down: BTreeSet<u32>,
+    /// Those of them that have been down for `replace_after`.
+    pub(crate) lost: BTreeSet<u32>,
+    /// The bytes that each node has room for, if it is limited.
+    pub(crate) room: BTreeMap<u32, u64>,
+    /// Groups whose last operation has just failed.
+    pub(crate) avoided: BTreeSet<u64>,
+    /// The first group to examine.
+    pub(crate) cursor: u64,
+    /// By [`Figure`]: the last round was still evening it out.
+    pub(crate) is_balancing: [bool; 2],
+    /// Varies the groups that are tried for a move.
+    pub(crate) seed: u64,
+}
+
+/// What nodes are balanced by.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Figure {
+    Load,
+    Bytes,
+}
+
+pub(super) struct Host {
+    pub(super) site: Site,
+    /// By [`Figure`].
+    totals: [f64; 2],
+    room: u64,
+}
+
+impl Host {
+    pub(super) fn total(&self, figure: Figure) -> f64 {
+        self.totals[figure as usize]
+    }
+
+    /// A node of the default weight has 1.
+    pub(super) fn weight(&self) -> f64 {
+        f64::from(self.site.weight.max(1)) / 100.0
+    }
+
+    /// Its total, in proportion to its weight.
+    pub(super) fn share(&self, figure: Figure) -> f64 {
+        self.total(figure) / self.weight()
+    }
+}
+
+pub(super) struct Draft<'a> {
+    pub(super) catalog: &'a Catalog,
+    pub(super) situation: &'a Situation,
+    /// The nodes that may get replicas. Empty if they are too few.
+    pub(super) hosts: BTreeMap<u32, Host>,
+    per_zone: usize,
+    busy: BTreeSet<u64>,
+    /// How many more may begin.
+    pub(super) moves_left: usize,
+    pub(super) splits_left: usize,
+    pub(super) merges_left: usize,
+    pub(super) steps: Vec<Step>,
+}
+
+impl<'a> Draft<'a> {
+    pub(super) fn new(catalog: &'a Catalog, situation: &'a Situation) -> Draft<'a> {
+        let replicas = catalog.indexed_replicas().into();
+        // Where the zones never suffice, the groups do without already.
+        let allows_zone_majority = Sites::of(catalog, &Goal::default(), replicas).is_err();
+        let goal = Goal { down: situation.down.clone(), allows_zone_majority };
+        let Sites { sites, per_zone } =
+            Sites::of(catalog, &goal, replicas).unwrap_or(Sites { sites: Vec::new(), per_zone: 0 });
+        let host = |site: Site| {
+            let share = catalog.index().nodes.get(&site.node);
+            let totals = share.map_or([0; 2], |share| [share.load.total, share.bytes.total]);
+            let room = situation.room.get(&site.node).copied().unwrap_or(u64::MAX);
+            (site.node, Host { site, totals: totals.map(|total| total as f64), room })
+        };
+        let left = |is_of_kind: fn(&Operation) -> bool| {
+            let begun = catalog.under_way().filter(|operation| is_of_kind(operation)).count();
+            usize::from(catalog.moves_max()).saturating_sub(begun).min(STEPS_MAX)
+        };
+        let mut draft = Draft {
+            catalog,
+            situation,
+            hosts: sites.into_iter().map(host).collect(),
+            per_zone,
+            busy: catalog.under_way().flat_map(Operation::groups).collect(),
+            moves_left: left(Operation::is_move),
+            splits_left: left(Operation::is_split),
+            merges_left: left(Operation::is_merge),
+            steps: Vec::new(),
+        };
+        catalog.under_way().for_each(|operation| draft.anticipate(&operation.change, operation.leader));
+        draft
+    }
+
+    pub(super) fn is_free(&self, group: u64) -> bool {
+        !self.busy.contains(&group) && !self.situation.avoided.contains(&group)
+    }
+
+    /// Whether the zones let `node` vote beside `others`.
+    pub(super) fn fits(&self, others: impl Iterator<Item = u32>, node: u32) -> bool {
+        let zone = |node| self.hosts.get(&node).map(|host| host.site.zone);
+        zone(node).is_some() && others.filter(|other| zone(*other) == zone(node)).count() < self.per_zone
+    }
+
+    /// Whether a node can take this many bytes. It keeps the room to split a range, without which it could not pass any on.
+    pub(super) fn has_room(&self, node: u32, bytes: u64) -> bool {
+        let needed = bytes.saturating_add(self.situation.policy.range_bytes_max);
+        self.hosts.get(&node).is_some_and(|host| needed <= host.room)
+    }
+
+    pub(super) fn split(&mut self, group: u64, record: &GroupRecord, key: &Key, reason: String) {
+        let change = match key.slot().filter(|_| record.keys.is_none()) {
+            Some(at) => Change::Split { group, at },
+            None => Change::SplitAt { group, key: key.clone() },
+        };
+        self.splits_left -= 1;
+        self.add(Step { change, version: record.version, leader: None, reason });
+    }
+
+    pub(super) fn merge(&mut self, group: u64, record: &GroupRecord, upper: u64, reason: String) {
+        self.merges_left -= 1;
+        self.add(Step {
+            change: Change::Merge { group, upper },
+            version: record.version,
+            leader: None,
+            reason,
+        });
+    }
+
+    pub(super) fn place(&mut self, group: u64, mut voters: Vec<u32>, leader: Option<u32>, reason: String) {
+        voters.sort_unstable();
+        self.moves_left -= 1;
+        let version = self.catalog.groups[&group].version;
+        self.add(Step { change: Change::Move { group, voters }, version, leader, reason });
+    }
+
+    fn add(&mut self, step: Step) {
+        self.busy.extend(step.change.groups());
+        self.anticipate(&step.change, step.leader);
+        self.steps.push(step);
+    }
+
+    /// Counts a change as done, as far as the index does not show it yet.
+    fn anticipate(&mut self, change: &Change, leader: Option<u32>) {
+        let groups = &self.catalog.groups;
+        let (record, voters, leader) = match change {
+            Change::Move { group, voters } => (groups.get(group), voters, leader),
+            Change::Merge { group, upper } => {
+                let Some(lower) = groups.get(group) else { return };
+                (groups.get(upper), &lower.voters, lower.leader())
+            }
+            _ => return,
+        };
+        let Some(record) = record else { return };
+        for node in record.voters.iter().filter(|node| !voters.contains(node)) {
+            self.shift(Some(*node), Figure::Bytes, -(record.bytes() as f64));
+        }
+        for node in voters.iter().filter(|node| !record.voters.contains(node)) {
+            self.shift(Some(*node), Figure::Bytes, record.bytes() as f64);
+            self.hosts.entry(*node).and_modify(|host| host.room = host.room.saturating_sub(record.bytes()));
+        }
+        self.shift(record.leader(), Figure::Load, -(record.load() as f64));
+        self.shift(leader.or(record.leader()), Figure::Load, record.load() as f64);
+    }
+
+    fn shift(&mut self, node: Option<u32>, figure: Figure, amount: f64) {
+        if let Some(host) = node.and_then(|node| self.hosts.get_mut(&node)) {
+            host.totals[figure as usize] += amount;
+        }
+    }
+}
+
+/// A size for the reason of a step.
+pub(super) fn size(bytes: u64) -> String {
+    let Some(power) = bytes.checked_ilog(1024).filter(|power| *power > 0) else {
+        return format!("{bytes} B");
+    };
+    let unit = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][power as usize - 1];
+    format!("{:.1} {unit}", bytes as f64 / 1024f64.powi(power as i32))
+}

@@ -1,0 +1,88 @@
+//! When the catalog's leader plans a round, and with what knowledge. It keeps nothing that a new leader would miss.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use logdrive_shard::Moment;
+
+use super::draft::Situation;
+use super::round::Round;
+use crate::operation::{Operation, Phase};
+use crate::policy::Policy;
+use crate::state::Catalog;
+
+/// After a failed operation, its groups are left alone for this many intervals.
+const AVOIDED_INTERVALS: u32 = 30;
+const AVOIDED_MAX: usize = 4096;
+
+#[derive(Debug)]
+pub(crate) struct Schedule {
+    situation: Situation,
+    down_since: BTreeMap<u32, Moment>,
+    avoided_until: BTreeMap<u64, Moment>,
+    /// The failed operations in the catalog's history.
+    failed: BTreeSet<u64>,
+    /// Something has changed since the present pass over the groups began.
+    has_news: bool,
+}
+
+impl Schedule {
+    pub(crate) fn new(policy: Policy, configured: u64) -> Schedule {
+        Schedule {
+            situation: Situation { policy, configured, ..Situation::default() },
+            down_since: BTreeMap::new(),
+            avoided_until: BTreeMap::new(),
+            failed: BTreeSet::new(),
+            has_news: true,
+        }
+    }
+
+    /// Takes a new state of the catalog. Its groups do not matter.
+    pub(crate) fn on_catalog(&mut self, now: Moment, catalog: &Catalog) {
+        let until = now.after(self.situation.policy.interval.saturating_mul(AVOIDED_INTERVALS));
+        let failed =
+            catalog.operations.iter().filter(|operation| matches!(operation.phase, Phase::Failed(_)));
+        let new = failed.clone().filter(|operation| !self.failed.contains(&operation.id));
+        self.avoided_until.extend(new.flat_map(Operation::groups).map(|group| (group, until)));
+        while self.avoided_until.len() > AVOIDED_MAX {
+            self.avoided_until.pop_first();
+        }
+        self.failed = failed.map(|operation| operation.id).collect();
+        self.has_news = true;
+    }
+
+    /// The situation for a round, if one is due. In a steady cluster, none is.
+    pub(crate) fn poll(
+        &mut self,
+        now: Moment,
+        down: BTreeSet<u32>,
+        room: BTreeMap<u32, u64>,
+    ) -> Option<&Situation> {
+        let since = |node: &u32| (*node, self.down_since.get(node).copied().unwrap_or(now));
+        self.down_since = down.iter().map(since).collect();
+        let patience: Duration = self.situation.policy.replace_after;
+        let lost =
+            self.down_since.iter().filter(|(_, since)| now.since(**since) >= patience).map(|(node, _)| *node);
+        self.avoided_until.retain(|_, until| *until > now);
+        let avoided = self.avoided_until.keys().copied().collect();
+        let mut next = Situation {
+            down,
+            lost: lost.collect(),
+            room,
+            avoided,
+            policy: self.situation.policy.clone(),
+            ..self.situation
+        };
+        self.has_news |= next != self.situation;
+        let is_due = next.cursor > 0 || std::mem::take(&mut self.has_news);
+        next.seed += u64::from(is_due);
+        self.situation = next;
+        is_due.then_some(&self.situation)
+    }
+
+    /// Takes the result of a round; `None` if it or the proposal of its steps has failed.
+    pub(crate) fn on_round(&mut self, round: Option<&Round>) {
+        let Some(round) = round else { return self.has_news = true };
+        (self.situation.cursor, self.situation.is_balancing) = (round.cursor, round.is_balancing);
+    }
+}

@@ -1,0 +1,67 @@
+//! Reads of the catalog whose cost and reply do not depend on the number of ranges.
+
+use std::ops::Bound;
+
+use serde::{Deserialize, Serialize};
+
+use crate::keys::Key;
+use crate::plan::Situation;
+use crate::state::Catalog;
+use crate::summary::{RangeOverview, RangesOverview};
+use crate::{CATALOG_GROUPS, to_json};
+
+const PREFIX: &[u8] = b"LDCATQU1";
+/// The most ranges in one reply.
+pub(crate) const RANGES_MAX: usize = 256;
+
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Query {
+    /// The last range that begins at or before `key`, or only before it, and those after that range.
+    Ranges { key: Key, is_before: bool, count: usize },
+    /// An [`Excerpt`].
+    Excerpt,
+    /// One [round](crate::plan::Round) of the policy.
+    Plan(Box<Situation>),
+}
+
+/// The catalog without its data groups.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Excerpt {
+    pub(crate) catalog: Catalog,
+    pub(crate) ranges: RangesOverview,
+}
+
+impl Query {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        [PREFIX, &to_json(self)].concat()
+    }
+}
+
+impl Catalog {
+    /// Answers a read of the catalog's group, for a machine that hosts it. The reply to an empty request is [`Catalog::encode`].
+    pub fn query(&self, request: &[u8]) -> Vec<u8> {
+        match request.strip_prefix(PREFIX).and_then(|json| serde_json::from_slice(json).ok()) {
+            Some(Query::Ranges { key, is_before, count }) => {
+                let bound = if is_before { Bound::Excluded(&*key) } else { Bound::Included(&*key) };
+                to_json(&self.ranges_from(bound, count.min(RANGES_MAX)))
+            }
+            Some(Query::Excerpt) => to_json(&self.excerpt()),
+            Some(Query::Plan(situation)) => to_json(&crate::plan::round(self, &situation)),
+            None => self.encode(),
+        }
+    }
+
+    fn ranges_from(&self, bound: Bound<&[u8]>, count: usize) -> Vec<RangeOverview> {
+        let index = self.index();
+        let first = index.last_within(bound).map(|(start, _)| start.clone()).unwrap_or_default();
+        index.starts.range(first..).take(count).filter_map(|(_, group)| self.range_overview(*group)).collect()
+    }
+
+    fn excerpt(&self) -> Excerpt {
+        let mut catalog = self.without_groups();
+        catalog.groups.extend(self.groups.range(CATALOG_GROUPS).map(|(id, record)| (*id, record.clone())));
+        catalog.replicas = Some(self.indexed_replicas());
+        Excerpt { catalog, ranges: self.ranges_overview() }
+    }
+}

@@ -1,0 +1,134 @@
+//! Connects a node's part in the catalog to a running engine, on its first core.
+
+mod calls;
+mod ranges;
+mod runner;
+mod shared;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use logdrive::api::{Error, GroupOperation, ReadPolicy};
+use logdrive::node::LEVEL_WITH_LIMITS;
+use logdrive::runtime::{CoreClient, Service};
+use logdrive_shard::{GroupId, NodeId};
+
+use self::calls::{ask, is_up};
+use self::runner::{round_time, run};
+use self::shared::Shared;
+use crate::command::Command;
+use crate::directory::Directory;
+use crate::options::Options;
+use crate::state::Catalog;
+use crate::{CATALOG_GROUPS, lock};
+
+/// A node's connection to the catalog. It is cheap to clone, and usable from any thread.
+#[derive(Clone, Debug)]
+pub struct CatalogService(Arc<Shared>);
+
+impl CatalogService {
+    /// Does nothing until its [service](CatalogService::service) runs.
+    pub fn new(options: Options) -> CatalogService {
+        CatalogService(Arc::new(Shared::new(options)))
+    }
+
+    pub(crate) fn options(&self) -> &Options {
+        &self.0.options
+    }
+
+    /// The service to start the engine with, on every node. It creates the catalog once the cluster has
+    /// [`LEVEL_WITH_CATALOG`](crate::LEVEL_WITH_CATALOG).
+    pub fn service(&self) -> Box<Service> {
+        let shared = self.0.clone();
+        Box::new(move |client| Box::pin(run(shared.clone(), client)))
+    }
+
+    /// Where groups are. The pointer stays the same while nothing changes.
+    pub fn directory(&self) -> Arc<Directory> {
+        lock(&self.0.directory).clone()
+    }
+
+    /// How often the [directory](CatalogService::directory) has changed. This takes no lock, so it can be checked before each request.
+    /// The other nodes learn of this node's groups only after its own directory shows them.
+    #[inline]
+    pub fn directory_changes(&self) -> u64 {
+        self.0.directory_changes.load(Ordering::Acquire)
+    }
+
+    /// How often the nodes of a cluster with this many groups act on news during an operation, which takes several rounds.
+    pub fn round_time(groups: u64) -> Duration {
+        round_time(groups)
+    }
+
+    /// See [`Agent::excuse`](crate::Agent::excuse).
+    pub fn excuse(&self, nodes: Vec<u32>) {
+        *lock(&self.0.excused) = nodes;
+    }
+
+    /// Reads the whole catalog. Fails with `NotLeader` unless this node leads it.
+    pub async fn read(&self, client: &CoreClient) -> Result<Catalog, Error> {
+        let group = self.led_group(client)?;
+        let bytes = ask(client, |port| port.read(0, group, ReadPolicy::Linearizable, &[])).await?;
+        Catalog::decode(&bytes).map_err(|_| Error::QueryFailed)
+    }
+
+    /// Proposes a command, and returns the [`Reply`](crate::Reply) in JSON. Fails with `NotLeader` unless this node leads the catalog.
+    pub async fn submit(&self, client: &CoreClient, command: &Command) -> Result<Vec<u8>, Error> {
+        if matches!(command, Command::Request(request) if request.needs_level_6())
+            && client.level() < LEVEL_WITH_LIMITS
+        {
+            return Err(Error::NeedsLevel { level: LEVEL_WITH_LIMITS });
+        }
+        let group = self.led_group(client)?;
+        ask(client, |port| port.propose(0, group, &command.encode())).await
+    }
+
+    /// Replaces a lost catalog with an empty one on up to three reachable nodes. It fills itself from the groups. Weights, drains and
+    /// queued moves are gone. If the old catalog regains a majority, it removes itself.
+    ///
+    /// Call it only on a node that hears a majority of the nodes: two sides of a partition must not both rebuild.
+    pub async fn rebuild(&self, client: &CoreClient) -> Result<GroupId, Error> {
+        let up: BTreeSet<NodeId> =
+            client.nodes().iter().map(|known| known.node).filter(|node| is_up(client, *node)).collect();
+        let create = GroupOperation::Create { voters: up.into_iter().take(3).collect() };
+        let mut group = GroupId(self.directory().catalog.unwrap_or(CATALOG_GROUPS.start));
+        loop {
+            // The engine refuses an id after the last one.
+            group.0 += 1;
+            match client.operate(group, create.clone()).await {
+                Err(Error::GroupExists { .. } | Error::GroupRemoved { .. }) => {}
+                result => return result.map(|()| group),
+            }
+        }
+    }
+
+    /// Discards this node's replica of a group that the catalog does not list and that holds no hash slots. The engine does so only if
+    /// all other members have been removed from the cluster. Fails with `NoSuchGroup` if the node has no such replica.
+    pub async fn discard(&self, client: &CoreClient, group: GroupId) -> Result<(), Error> {
+        let directory = self.directory();
+        let is_unlisted = directory
+            .overview
+            .as_ref()
+            .is_some_and(|overview| overview.is_current && !overview.dynamic_groups.contains_key(&group.0));
+        let has_slots = directory.first_slots.values().any(|known| *known == group.0);
+        // The overview lists no key ranges.
+        if !is_unlisted
+            || has_slots
+            || self.0.options.has_keys
+            || !(client.groups() + 1..CATALOG_GROUPS.start).contains(&group.0)
+        {
+            return Err(Error::NoSuchGroup);
+        }
+        client.group_status(group).await?;
+        client.operate(group, GroupOperation::Remove).await
+    }
+
+    fn led_group(&self, client: &CoreClient) -> Result<GroupId, Error> {
+        let directory = self.directory();
+        let leader = NodeId(directory.overview.as_ref().map_or(0, |overview| overview.leader));
+        let is_led_here = |group: &GroupId| leader == client.node() && client.leader_of(*group) == leader;
+        directory.catalog.map(GroupId).filter(is_led_here).ok_or(Error::NotLeader { leader })
+    }
+}

@@ -1,0 +1,174 @@
+//! Runs the [`Reporter`], and on the catalog's leader the policy. It is idle with hash slots and no policy.
+
+use std::time::Duration;
+
+use logdrive::api::{Caller, Error, Request};
+use logdrive::runtime::CoreClient;
+use logdrive_shard::{GroupId, NodeId};
+
+use super::calls::{Results, ask, now, read, sample};
+use crate::agent::Agent;
+use crate::command::{Command, Update};
+use crate::keys::Key;
+use crate::options::Options;
+use crate::plan::{Round, Schedule};
+use crate::probe::{Probe, Probed};
+use crate::query::Query;
+use crate::reporter::{Reporter, Sample};
+use crate::state::Catalog;
+
+/// The most measurements at once.
+const MEASUREMENTS_MAX: usize = 256;
+const REPORT_PATIENCE: Duration = Duration::from_secs(5);
+
+enum Finished {
+    Sample(u64, Option<Sample>),
+    SplitKey(u64, Sample, Option<Key>),
+    Report(Result<Vec<u64>, bool>),
+    Round(Option<Round>),
+}
+
+pub(super) struct Ranges {
+    client: CoreClient,
+    options: Options,
+    pub(super) reporter: Reporter,
+    /// Only while this node leads the catalog, under a policy.
+    schedule: Option<Schedule>,
+    is_planning: bool,
+    measurements: usize,
+    finished: Results<Finished>,
+}
+
+impl Ranges {
+    pub(super) fn new(client: CoreClient, options: Options) -> Ranges {
+        let reporter = Reporter::new(options.node, options.policy.clone());
+        Ranges {
+            client,
+            options,
+            reporter,
+            schedule: None,
+            is_planning: false,
+            measurements: 0,
+            finished: Results::new(),
+        }
+    }
+
+    /// Takes a new state of the catalog that this node leads.
+    pub(super) fn on_catalog(&mut self, catalog: &Catalog) {
+        if let Some(policy) = self.options.policy.as_ref().filter(|_| catalog.queues_splits) {
+            let new = || Schedule::new(policy.clone(), self.options.groups);
+            self.schedule.get_or_insert_with(new).on_catalog(now(&self.client), catalog);
+        }
+    }
+
+    /// Starts the work that is due. Returns whether the next round should follow soon.
+    pub(super) fn poll(&mut self, agent: &mut Agent) -> bool {
+        self.collect();
+        while self.measurements < MEASUREMENTS_MAX
+            && let Some(group) = self.reporter.poll_due(now(&self.client))
+        {
+            self.measurements += 1;
+            self.spawn(async move |client| {
+                Finished::Sample(group, sample(&client, GroupId(group)).await.ok())
+            });
+        }
+        if self.options.policy.is_some() {
+            agent.set_room(self.client.room_bytes());
+        }
+        let is_reporting = self.report(agent);
+        self.plan(agent);
+        is_reporting || self.is_planning || self.measurements > 0
+    }
+
+    fn collect(&mut self) {
+        let now = now(&self.client);
+        for finished in self.finished.take() {
+            let (group, sample, key) = match finished {
+                Finished::Sample(group, Some(sample)) if self.reporter.wants_key(group, sample) => {
+                    if self.options.has_keys {
+                        self.spawn(async move |client| {
+                            Finished::SplitKey(group, sample, split_key(&client, group).await)
+                        });
+                        continue;
+                    }
+                    // Keys are spread evenly over their slots.
+                    let slots = self.reporter.report(group).map(|report| &report.record.slots);
+                    (group, Some(sample), slots.map(|slots| Key::of_slot(slots.start.midpoint(slots.end))))
+                }
+                Finished::Sample(group, sample) => (group, sample, None),
+                Finished::SplitKey(group, sample, key) => (group, Some(sample), key),
+                Finished::Report(reply) => {
+                    self.reporter.on_reply(now, reply);
+                    continue;
+                }
+                Finished::Round(round) => {
+                    self.is_planning = false;
+                    self.schedule.iter_mut().for_each(|schedule| schedule.on_round(round.as_ref()));
+                    continue;
+                }
+            };
+            self.measurements -= 1;
+            self.reporter.on_sample(now, group, sample, key);
+        }
+    }
+
+    /// Returns whether a report is on its way.
+    fn report(&mut self, agent: &Agent) -> bool {
+        let directory = agent.directory();
+        // The overview has ranges once the catalog knows of level 6, and so keeps them from overlapping.
+        let overview = directory.overview.as_ref().filter(|overview| overview.ranges.is_some());
+        let Some((group, overview)) = directory.catalog.zip(overview) else { return false };
+        self.reporter.set_catalog(group, overview.recalls);
+        if let Some(update) = self.reporter.poll_report(now(&self.client)) {
+            let catalog = self.client.client(GroupId(group)).via(&[NodeId(overview.leader)]);
+            let call = catalog.call(Request::write(Command::Update(update).encode()), REPORT_PATIENCE);
+            self.spawn(async move |_| {
+                Finished::Report(match call.await {
+                    Ok(answer) => serde_json::from_slice(&answer.reply).map_err(|_| false),
+                    Err(failure) => Err(matches!(failure.error, Error::PayloadTooLarge { .. })),
+                })
+            });
+        }
+        self.reporter.is_behind()
+    }
+
+    fn plan(&mut self, agent: &Agent) {
+        let Some(group) = agent.led_catalog() else { return self.schedule = None };
+        let Some(schedule) = self.schedule.as_mut().filter(|_| !self.is_planning) else { return };
+        let (down, room) = agent.node_conditions();
+        if let Some(situation) = schedule.poll(now(&self.client), down, room) {
+            let query = Query::Plan(Box::new(situation.clone())).encode();
+            self.is_planning = true;
+            self.spawn(async move |client| Finished::Round(plan(&client, group, &query).await));
+        }
+    }
+
+    fn spawn(&self, work: impl AsyncFnOnce(CoreClient) -> Finished + 'static) {
+        let client = self.client.clone();
+        self.finished.spawn(&self.client, async move { work(client).await });
+    }
+}
+
+/// A key that is too long for a split still divides the data if it is cut short.
+async fn split_key(client: &CoreClient, group: u64) -> Option<Key> {
+    let reply = read(client, GroupId(group), &Probe::SplitKey.encode()).await.ok()?;
+    let (_, key) = Probed::read(group, &reply)?;
+    Some(key[..key.len().min(logdrive::api::KeyRange::BOUND_BYTES_MAX)].into())
+}
+
+/// Has the catalog plan a round, and proposes its steps.
+async fn plan(client: &CoreClient, catalog: GroupId, query: &[u8]) -> Option<Round> {
+    let mut round: Round = serde_json::from_slice(&read(client, catalog, query).await.ok()?).ok()?;
+    while !round.steps.is_empty() {
+        let payload = Command::Update(Update { steps: round.steps.clone(), ..Update::default() }).encode();
+        match ask(client, |port| port.propose(0, catalog, &payload)).await {
+            Ok(_) => break,
+            Err(Error::PayloadTooLarge { .. }) => round.steps.truncate(round.steps.len() / 2),
+            Err(_) => return None,
+        }
+    }
+    for step in &round.steps {
+        tracing::debug!(change = ?step.change, step.reason, "the policy has planned a step");
+    }
+    Some(round)
+}

@@ -1,0 +1,299 @@
+//! The rounds of the service: each tells the [`Agent`] what has changed, and starts its actions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use logdrive::api::{Error, GroupEvent};
+use logdrive::node::LEVEL_WITH_LIMITS;
+use logdrive::runtime::{CoreClient, GroupEvents};
+use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
+
+use super::calls::{Results, ask, inspect, is_up, now, read};
+use super::ranges::Ranges;
+use super::shared::Shared;
+use crate::agent::{Action, Agent, Peer, Task};
+use crate::bulletin::GroupReport;
+use crate::operation::Operation;
+use crate::query::{Excerpt, Query};
+use crate::reporter::Sample;
+use crate::state::Catalog;
+use crate::{CATALOG_GROUPS, LEVEL_WITH_CATALOG, lock};
+
+/// The pause between two rounds. With hash slots, a round with news visits all groups, so each group adds to the pause.
+const PAUSE: Duration = Duration::from_millis(20);
+const PAUSE_PER_GROUP: Duration = Duration::from_micros(30);
+/// For this long after any news, rounds keep their pace. Later ones wait until the core wakes anyway.
+const ALERT_FOR: Duration = Duration::from_secs(3);
+const INSPECTIONS_MAX: usize = 1024;
+
+pub(super) fn round_time(groups: u64) -> Duration {
+    PAUSE + PAUSE_PER_GROUP * groups.min(1 << 14) as u32
+}
+
+/// The end of work that a round has started.
+enum Finished {
+    Task(Task, Result<(), Error>),
+    Inspection(GroupId, Result<Option<(GroupReport, Sample)>, Error>),
+}
+
+struct Runner {
+    shared: Arc<Shared>,
+    client: CoreClient,
+    agent: Agent,
+    ranges: Ranges,
+    events: GroupEvents,
+    bulletins: BTreeMap<NodeId, Arc<[u8]>>,
+    /// Groups whose report may be outdated.
+    changed: BTreeSet<GroupId>,
+    /// Groups that were in the middle of a change, which may end without an event.
+    unsettled: BTreeSet<GroupId>,
+    inspections: BTreeSet<GroupId>,
+    /// With key ranges, the groups of the running operations.
+    operated: BTreeSet<u64>,
+    finished: Results<Finished>,
+    /// The state of the catalog that the agent has.
+    applied: Option<(GroupId, LogIndex)>,
+    /// When work last finished, or a bulletin came.
+    news_at: Moment,
+}
+
+pub(super) async fn run(shared: Arc<Shared>, client: CoreClient) {
+    if client.core().0 != 0 {
+        return;
+    }
+
+    let level = if shared.options.has_keys { LEVEL_WITH_LIMITS } else { LEVEL_WITH_CATALOG };
+    while client.level() < level && !client.is_stopping() {
+        client.sleep_coarse(PAUSE).await;
+    }
+    let mut runner = Runner {
+        agent: Agent::new(shared.options.clone()),
+        ranges: Ranges::new(client.clone(), shared.options.clone()),
+        events: client.events(),
+        bulletins: BTreeMap::new(),
+        changed: BTreeSet::new(),
+        unsettled: BTreeSet::new(),
+        inspections: BTreeSet::new(),
+        operated: BTreeSet::new(),
+        finished: Results::new(),
+        applied: None,
+        news_at: now(&client),
+        shared,
+        client,
+    };
+    runner.survey().await;
+    let mut has_work = false;
+    while !runner.client.is_stopping() {
+        runner.watch_groups().await;
+        let listed =
+            if runner.shared.options.has_keys { 0 } else { runner.agent.directory().dynamic_groups.len() };
+        let pause = round_time(runner.client.groups() + listed as u64);
+        if has_work || now(&runner.client).since(runner.news_at) < ALERT_FOR {
+            runner.client.sleep(pause).await;
+        } else {
+            runner.client.sleep_coarse(pause).await;
+        }
+        runner.collect();
+        runner.watch_nodes();
+        runner.watch_catalog().await;
+        has_work = runner.reports() && runner.ranges.poll(&mut runner.agent);
+        runner.act();
+    }
+}
+
+impl Runner {
+    /// Whether leaders report to the catalog themselves.
+    fn reports(&self) -> bool {
+        let options = &self.shared.options;
+        (options.has_keys || options.policy.is_some()) && self.client.level() >= LEVEL_WITH_LIMITS
+    }
+
+    /// Marks all groups as changed.
+    async fn survey(&mut self) {
+        for group in CATALOG_GROUPS.map(GroupId) {
+            if self.client.core_of(group).is_some() {
+                self.agent.on_group(group);
+            }
+        }
+        let known = (1..=self.client.groups())
+            .chain(CATALOG_GROUPS)
+            .chain(self.agent.directory().dynamic_groups.iter().copied())
+            .chain(self.ranges.reporter.groups());
+        self.changed.extend(known.map(GroupId));
+        self.changed.extend(self.client.group_list().await.iter().map(|group| group.id));
+    }
+
+    async fn watch_groups(&mut self) {
+        while let Some(event) = self.events.try_recv() {
+            match event {
+                GroupEvent::Added { group } => self.agent.on_group(group),
+                GroupEvent::Dropped { group, .. }
+                | GroupEvent::Leader { group, .. }
+                | GroupEvent::Members { group, .. } => _ = self.changed.insert(group),
+                GroupEvent::Lagged => self.survey().await,
+                _ => {}
+            }
+        }
+        // News comes before second looks, and the catalog and the youngest groups come first.
+        let mut repeated = Vec::new();
+        while self.inspections.len() < INSPECTIONS_MAX
+            && let Some(group) = self.changed.pop_last().or_else(|| self.unsettled.pop_first())
+        {
+            self.unsettled.remove(&group);
+            if self.inspections.contains(&group) {
+                repeated.push(group);
+            } else if self.client.leader_of(group) != self.client.node() {
+                self.set_report(group, None);
+            } else {
+                self.inspections.insert(group);
+                let (client, shared) = (self.client.clone(), self.shared.clone());
+                self.finished.spawn(&self.client, async move {
+                    Finished::Inspection(group, inspect(&client, group, &shared.options).await)
+                });
+            }
+        }
+        self.changed.extend(repeated);
+    }
+
+    fn collect(&mut self) {
+        let now = now(&self.client);
+        for finished in self.finished.take() {
+            self.news_at = now;
+            match finished {
+                Finished::Task(task, result) => self.agent.on_done(now, task, result),
+                Finished::Inspection(group, report) => {
+                    self.inspections.remove(&group);
+                    if !matches!(
+                        report,
+                        Ok(None | Some((GroupReport { is_settled: true, .. }, _)))
+                            | Err(Error::NoSuchGroup | Error::Moved { .. })
+                    ) {
+                        self.unsettled.insert(group);
+                    }
+                    self.set_report(group, report.ok().flatten());
+                }
+            }
+        }
+    }
+
+    fn set_report(&mut self, group: GroupId, inspected: Option<(GroupReport, Sample)>) {
+        let (options, is_catalog) = (&self.shared.options, CATALOG_GROUPS.contains(&group.0));
+        let report = inspected.as_ref().map(|(report, _)| report.clone());
+        if (options.has_keys || options.policy.is_some()) && !is_catalog {
+            self.ranges.reporter.set(group.0, inspected);
+        }
+        self.tell_agent(group.0, report);
+    }
+
+    /// Keeps the key ranges that are at rest out of the bulletin.
+    fn tell_agent(&mut self, group: u64, report: Option<GroupReport>) {
+        let is_always_told = !self.shared.options.has_keys || group == 1 || CATALOG_GROUPS.contains(&group);
+        let report =
+            report.filter(|it| is_always_told || it.underway.is_some() || self.operated.contains(&group));
+        self.agent.set_report(now(&self.client), GroupId(group), report);
+    }
+
+    /// Tells the agent of the key ranges whose operations have begun or ended.
+    fn watch_operations(&mut self) {
+        let Some(overview) = &self.agent.directory().overview else { return };
+        let operated =
+            overview.running.iter().flat_map(Operation::groups).filter(|group| *group < CATALOG_GROUPS.start);
+        let before = std::mem::replace(&mut self.operated, operated.collect());
+        for group in &before ^ &self.operated {
+            self.tell_agent(group, self.ranges.reporter.report(group).cloned());
+        }
+    }
+
+    fn watch_nodes(&mut self) {
+        self.agent.set_level(self.client.level());
+        let nodes = self.client.nodes();
+        self.agent.set_nodes(
+            nodes
+                .iter()
+                .map(|known| (known.node.0, Peer::new(&known.client, is_up(&self.client, known.node))))
+                .collect(),
+        );
+        self.agent.excuse(&std::mem::take(&mut *lock(&self.shared.excused)));
+        self.bulletins.retain(|node, _| nodes.iter().any(|known| known.node == *node));
+        for node in nodes.iter().map(|known| known.node).filter(|node| *node != self.client.node()) {
+            if let Some(bulletin) = self.client.bulletin(node)
+                && self
+                    .bulletins
+                    .insert(node, bulletin.clone())
+                    .is_none_or(|before| !Arc::ptr_eq(&before, &bulletin))
+            {
+                self.agent.on_bulletin(node.0, &bulletin);
+                self.news_at = now(&self.client);
+            }
+        }
+    }
+
+    async fn watch_catalog(&mut self) {
+        let Some(group) = self.agent.led_catalog() else {
+            self.applied = None;
+            return;
+        };
+        let has_keys = self.shared.options.has_keys;
+        // Reports may arrive without a pause, so only the first state of a term waits for the end of the log.
+        let is_streaming = self.reports() && self.applied.is_some_and(|(known, _)| known == group);
+        if let Ok(status) = self.client.group_status(group).await
+            && (status.applied == status.raft.last || (is_streaming && !self.agent.is_updating()))
+            && self.applied != Some((group, status.applied))
+            && let Ok(bytes) =
+                read(&self.client, group, &if has_keys { Query::Excerpt.encode() } else { Vec::new() }).await
+        {
+            self.applied = Some((group, status.applied));
+            if has_keys && let Ok(excerpt) = serde_json::from_slice::<Excerpt>(&bytes) {
+                self.ranges.on_catalog(&excerpt.catalog);
+                return self.agent.set_excerpt(excerpt);
+            }
+            match Catalog::decode(&bytes) {
+                Ok(catalog) => {
+                    self.ranges.on_catalog(&catalog);
+                    self.agent.set_catalog(catalog);
+                }
+                Err(error) => {
+                    tracing::error!(%error, "the state machine does not hold the catalog: wrap it in WithCatalog")
+                }
+            }
+        }
+    }
+
+    fn act(&mut self) {
+        let now = now(&self.client);
+        if !self.agent.is_due(now) {
+            return;
+        }
+        let mut actions = self.agent.poll(now);
+        if self.shared.options.has_keys {
+            self.watch_operations();
+            actions.extend(self.agent.poll(now));
+        }
+        let before = lock(&self.shared.directory).clone();
+        if *before != *self.agent.directory() {
+            *lock(&self.shared.directory) = Arc::new(self.agent.directory().clone());
+            self.shared.directory_changes.fetch_add(1, Ordering::Release);
+        }
+        for action in actions {
+            let client = self.client.clone();
+            match action {
+                Action::Publish(bulletin) => {
+                    if let Err(error) = client.publish(&bulletin) {
+                        tracing::warn!(%error, "cannot tell the other nodes which groups this node leads");
+                    }
+                }
+                Action::Propose(task, group, payload) => self.finished.spawn(&self.client, async move {
+                    Finished::Task(
+                        task,
+                        ask(&client, |port| port.propose(0, group, &payload)).await.map(drop),
+                    )
+                }),
+                Action::Operate(task, group, operation) => self.finished.spawn(&self.client, async move {
+                    Finished::Task(task, client.operate(group, operation).await)
+                }),
+            }
+        }
+    }
+}
