@@ -61,6 +61,11 @@ impl KeyRange {
         KeyRange { start: key.to_vec(), next: self.next.replace((key.to_vec(), child)) }
     }
 
+    /// The result for `accepts_merge`: whether `upper` begins where this range ends.
+    pub fn accepts_merge(&self, upper: &KeyRange) -> bool {
+        self.end() == Some(upper.start())
+    }
+
     /// Takes over the keys of the upper neighbour.
     pub fn merge(&mut self, upper: KeyRange) {
         self.next = upper.next;
@@ -119,6 +124,7 @@ mod tests {
             [b"a", b"g", b"h", b"t"].map(|key| middle.accepts_split(key)),
             [false, false, true, false]
         );
+        assert!(first.accepts_merge(&middle) && !first.accepts_merge(&last) && !middle.accepts_merge(&first));
         first.merge(middle);
         assert_eq!((first.moved(b"s"), first.moved(b"t")), (None, Some(GroupId(2))));
     }

@@ -30,6 +30,9 @@ pub struct Directory {
     pub voters: BTreeMap<u64, Vec<u32>>,
     /// When this node last stopped leading a group, or the group that had its slots.
     pub last_led: BTreeMap<u64, Moment>,
+    /// By group: how often this node has seen it take over other groups' slots.
+    #[doc(hidden)]
+    pub merges: BTreeMap<u64, u32>,
     /// The fewest voters of any group with slots.
     pub voters_min: Option<usize>,
     /// The catalog's group, once one is known to exist.
@@ -60,14 +63,19 @@ impl Directory {
         let is_merged = |_: &u16, group: &mut u64| *group != owner && !is_reported(*group);
         let inside = slots.start.saturating_add(1).min(slots.end)..slots.end;
         for (_, group) in Vec::from_iter(self.first_slots.extract_if(inside, is_merged)) {
-            self.forget(group);
+            self.pass_on(group, owner);
         }
     }
 
-    fn forget(&mut self, group: u64) {
-        self.unreported.remove(&group);
-        self.dynamic_groups.remove(&group);
-        self.last_led.remove(&group);
+    /// Notes that `heir` has the slots of `merged`.
+    fn pass_on(&mut self, merged: u64, heir: u64) {
+        self.unreported.remove(&merged);
+        self.dynamic_groups.remove(&merged);
+        self.merges.remove(&merged);
+        let last_led = self.last_led.remove(&merged).max(self.last_led.get(&heir).copied());
+        self.last_led.extend(last_led.map(|at| (heir, at)));
+        let count = self.merges.entry(heir).or_default();
+        *count = count.wrapping_add(1);
     }
 
     /// Notes that `child` was split off at slot `at`, in place of any group that began there before a merge. `leads` says whether this
@@ -80,7 +88,7 @@ impl Directory {
             .group_of(at)
             .and_then(|parent| if leads(parent) { Some(now) } else { self.last_led.get(&parent).copied() });
         self.last_led.extend(last_led.map(|at| (child, at)));
-        self.first_slots.insert(at, child).into_iter().for_each(|merged| self.forget(merged));
+        self.first_slots.insert(at, child).into_iter().for_each(|merged| self.pass_on(merged, child));
         self.unreported.insert(child);
     }
 }

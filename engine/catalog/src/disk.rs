@@ -133,7 +133,8 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
         let Some(probe) = Probe::decode(request) else {
             return self.inner.query_at(time, &group.inner, request, reply);
         };
-        Probed { range: self.inner.key_range(&group.inner), merges: false }.write(reply);
+        Probed { range: self.inner.key_range(&group.inner), merges: self.inner.supports_merges() }
+            .write(reply);
         match probe {
             Probe::Range | Probe::Locate { .. } => {}
             Probe::SplitKey => reply.extend(self.inner.split_key(&group.inner)?.unwrap_or_default()),
@@ -301,6 +302,20 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
 
     fn supports_splits(&self) -> bool {
         self.inner.supports_splits()
+    }
+
+    fn supports_merges(&self) -> bool {
+        self.inner.supports_merges()
+    }
+
+    fn accepts_merge(&self, group: &Self::Group, right: GroupId, state: &[u8]) -> bool {
+        group.catalog.is_none()
+            && !is_system_group(right)
+            && self.inner.accepts_merge(&group.inner, right, state)
+    }
+
+    fn merge(&self, group: &mut Self::Group, right: GroupId, state: &[u8]) -> DiskResult<()> {
+        self.inner.merge(&mut group.inner, right, state)
     }
 
     fn set_level(&self, level: u16) {

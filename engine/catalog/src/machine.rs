@@ -66,7 +66,7 @@ impl<M: StateMachine> WithCatalog<M> {
         reply: &mut Vec<u8>,
         query: impl FnOnce(&[u8], &mut Vec<u8>),
     ) {
-        Probed { range: self.inner.key_range(slot), merges: false }.write(reply);
+        Probed { range: self.inner.key_range(slot), merges: self.inner.supports_merges() }.write(reply);
         match probe {
             Probe::Range | Probe::Locate { .. } => {}
             Probe::SplitKey => reply.extend(self.inner.split_key(slot).unwrap_or_default()),
@@ -297,6 +297,20 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
 
     fn supports_splits(&self) -> bool {
         self.inner.supports_splits()
+    }
+
+    fn supports_merges(&self) -> bool {
+        self.inner.supports_merges()
+    }
+
+    fn accepts_merge(&self, slot: u32, right: GroupId, state: &[u8]) -> bool {
+        self.catalog(slot).is_none()
+            && !is_system_group(right)
+            && self.inner.accepts_merge(slot, right, state)
+    }
+
+    fn merge(&mut self, slot: u32, right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {
+        self.inner.merge(slot, right, state)
     }
 
     fn has_split(&self) -> bool {

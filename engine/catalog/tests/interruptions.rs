@@ -72,6 +72,17 @@ fn interrupted_split_completes() {
 }
 
 #[test]
+fn interrupted_merge_completes() {
+    // The upper group has to move first.
+    at_every_step(|cluster| {
+        let upper = cluster.perform(Change::Split { group: 2, at: 12_000 }).new_group.unwrap();
+        cluster.perform(Change::Move { group: upper, voters: vec![2, 3, 4] });
+        cluster.check();
+        Change::Merge { group: 2, upper }
+    });
+}
+
+#[test]
 fn interrupted_move_completes() {
     // The leader leaves the group.
     at_every_step(|cluster| Change::Move {

@@ -69,6 +69,8 @@ fn a_request_with_one_bad_change_changes_nothing() {
             Change::Split { group: 2, at: 5_461 },
             Refusal::BadSlot { group: 2, at: 5_461, lowest: 5_462, highest: 10_921 },
         ),
+        (Change::Merge { group: 2, upper: 1 }, Refusal::NotNeighbours { group: 2, upper: 1 }),
+        (Change::SplitAt { group: 2, key: b"k"[..].into() }, Refusal::BadKey { group: 2 }),
         (Change::Remove { group: 2 }, Refusal::Needed { group: 2 }),
         (Change::Remove { group: 9 }, Refusal::NoSuchGroup { group: 9 }),
         (Change::Create { voters: vec![1, 2, 1] }, Refusal::BadVoters),
@@ -158,4 +160,22 @@ fn forced_removal_keeps_the_number_of_replicas_from_level_6() {
         catalog.groups.values_mut().for_each(|group| group.voters = vec![1]);
         assert_eq!(catalog.replicas(), replicas);
     }
+}
+
+/// The fixture is the catalog of a cluster of release `5fc7dd0`, after two splits, a creation and a removal. Never regenerate it.
+#[test]
+fn released_catalog_keeps_its_bytes_until_level_6_and_then_merges() {
+    let stored = include_bytes!("fixtures/catalog-5fc7dd0");
+    let mut catalog = Catalog::decode(stored).unwrap();
+    catalog.apply(br#"LDCATOP1{"update":{}}"#);
+    assert_eq!(catalog.encode(), stored, "a node that is rolled back must read it");
+    catalog.apply(br#"LDCATOP1{"update":{"queues_splits":true}}"#);
+    let merge =
+        catalog.execute(request(&catalog, 1, &[Change::Merge { group: 2, upper: 9 }])).unwrap().remove(0);
+    catalog.apply(br#"LDCATOP1{"update":{"groups":{"2":{"slots":{"start":2048,"end":4096},"voters":[1,2,3],"version":[1,99]}}}}"#);
+    assert_eq!((merge.id, catalog.phase_of(&merge)), (5, Phase::Done));
+    assert_eq!(Vec::from_iter(catalog.data_groups().map(|(group, _)| group)), [1, 2, 3, 4, 5, 6, 7, 8, 10]);
+    let split = catalog.execute(request(&catalog, 2, &[Change::Split { group: 2, at: 3_072 }])).unwrap();
+    assert_eq!(split[0].new_group, Some(12));
+    assert_eq!(Catalog::decode(&catalog.encode()), Ok(catalog));
 }

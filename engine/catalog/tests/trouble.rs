@@ -184,3 +184,26 @@ fn splits_take_turns() {
     assert_eq!((cluster.catalog().unwrap().phase_of(&started[1]), cluster.hosts(4)), (Phase::Queued, vec![]));
     assert_eq!(cluster.finish(started[1].id).phase, Phase::Done);
 }
+
+#[test]
+fn node_that_missed_a_merge_and_a_split_at_the_same_slot_learns_the_new_group() {
+    let mut cluster = Cluster::new();
+    cluster.perform(Change::Split { group: 2, at: 9_000 });
+    cluster.check();
+    cluster.cut_power(5);
+    assert_eq!(cluster.perform(Change::Merge { group: 2, upper: 3 }).phase, Phase::Done);
+    cluster.until("the merge to show", |cluster| cluster.directory(1).group_of(9_000) == Some(2));
+    assert_eq!(cluster.perform(Change::Split { group: 2, at: 9_000 }).new_group, Some(4));
+    cluster.start_all();
+    cluster.check();
+    assert_eq!(cluster.directory(5).first_slots, [(0, 1), (8_192, 2), (9_000, 4)].into());
+}
+
+#[test]
+fn configured_group_is_not_merged_away_or_moved_for_it() {
+    let mut cluster = Cluster::new();
+    let phase = cluster.perform(Change::Merge { group: 1, upper: 2 }).phase;
+    assert!(matches!(&phase, Phase::Failed(reason) if reason.starts_with("group 2 cannot be")), "{phase:?}");
+    cluster.check();
+    assert_eq!(cluster.hosts(2), [3, 4, 5]);
+}

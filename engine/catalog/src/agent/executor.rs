@@ -3,7 +3,7 @@
 //! A node may act on an outdated overview, though never on one from an earlier term than it has seen. That is safe: the engine refuses
 //! to repeat a split or to reuse an id, and a late move is an ordinary membership change, which the catalog then indexes.
 
-use logdrive::api::{Busy, Error, GroupOperation, Retry};
+use logdrive::api::{Busy, Error, GroupOperation, MergeRefusal, Retry};
 use logdrive::kv::slots::Split;
 use logdrive_shard::{GroupId, NodeId};
 
@@ -64,6 +64,7 @@ impl Agent {
             }
             Err(Error::Busy { why: Busy::Moving, .. }) => "the group is still moving".to_owned(),
             Err(Error::Busy { why: Busy::Splitting, .. }) => "the group is still splitting".to_owned(),
+            Err(Error::Busy { why: Busy::Merging, .. }) => "the group is still merging".to_owned(),
             Err(Error::Indeterminate) => "a node that it needs does not answer".to_owned(),
             Err(error) => error.to_string(),
         };
@@ -126,6 +127,11 @@ impl Agent {
         upper: u64,
     ) -> Option<(Job, u64, GroupOperation)> {
         let voters = &operation.before.voters;
+        let merge = (Job::Run(operation.id), lower, GroupOperation::Merge { right: GroupId(upper) });
+        if upper <= self.options.groups {
+            // The engine refuses this, so nothing should move first.
+            return self.own.leads.contains_key(&lower).then_some(merge);
+        }
         if self.own.leads.get(&upper).is_some_and(|report| report.record.voters != *voters) {
             return Some((
                 Job::Gather(operation.id),
@@ -136,8 +142,7 @@ impl Agent {
         self.own.leads.get(&lower).filter(|report| report.next == Some(upper))?;
         let mut reports = self.nodes.keys().filter_map(|node| self.bulletin(*node)?.leads.get(&upper));
         let has_arrived = reports.any(|report| report.is_settled && report.record.voters == *voters);
-        let _ = has_arrived;
-        None /*MERGE*/
+        has_arrived.then_some(merge)
     }
 }
 
@@ -181,6 +186,7 @@ pub(super) fn outcome(job: Job, result: Result<(), Error>) -> Option<(u64, Outco
                 Error::NoSuchGroup
                 | Error::NoSuchNode { .. }
                 | Error::MoveSuperseded
+                | Error::MergeRefused { why: MergeRefusal::Stalled }
                 | Error::NeedsLevel { .. }
                 | Error::Stopped,
             ),

@@ -361,6 +361,13 @@ impl Agent {
             listed.clone().filter_map(start).chain(neighbours).chain(reported.clone().filter_map(start));
         let living = beginnings.filter(|(_, group)| !directory.lost.contains(group));
         for (at, child) in living.collect::<BTreeMap<_, _>>() {
+            // The overview may still list a group that a settled neighbour has taken over.
+            let lower = directory.group_of(at).and_then(|lower| reports.get(&lower));
+            let is_taken =
+                lower.is_some_and(|(_, lower)| lower.is_settled && lower.record.slots.contains(&at));
+            if self.has_limits && is_taken && !reports.contains_key(&child) {
+                continue;
+            }
             directory.learn_split(now, at, child, |parent| self.own.leads.contains_key(&parent));
         }
         for (group, (_, report)) in

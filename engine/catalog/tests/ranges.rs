@@ -1,0 +1,209 @@
+//! Key ranges on real engines: routing, scans and the policy, in memory and on disk.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures_lite::future::block_on;
+use logdrive::GroupId;
+use logdrive::api::{PerGroup, ReadPolicy};
+use logdrive::runtime::Engine;
+use logdrive_catalog::*;
+use logdrive_testkit::threads::Cluster;
+use logdrive_testkit_base::wait::{eventually, now, patience};
+
+use crate::ledger::{Ledger, Store};
+
+fn deadline() -> Instant {
+    now() + patience()
+}
+
+/// Four nodes. Group 1 and the catalog begin on the first three.
+struct Nodes {
+    cluster: Cluster,
+    policy: Option<Policy>,
+    /// Empty for machines in memory.
+    stores: Vec<Store>,
+    services: BTreeMap<u32, CatalogService>,
+    /// What has been acknowledged.
+    expected: BTreeMap<String, u64>,
+}
+
+impl Nodes {
+    fn start(is_on_disk: bool, policy: Option<Policy>) -> Nodes {
+        let stores = (0..4).filter(|_| is_on_disk).map(|_| Store::default()).collect();
+        let cluster = Cluster::new(4, 1, 1);
+        let mut nodes =
+            Nodes { cluster, policy, stores, services: BTreeMap::new(), expected: BTreeMap::new() };
+        (1..=4).for_each(|id| nodes.start_node(id));
+        nodes.await_ranges("the first range", |ranges| ranges.len() == 1);
+        eventually("group 1 has three voters", || {
+            let moved = nodes.submit(|request| {
+                (request.replicas, request.changes) =
+                    (Some(3), vec![Change::Move { group: 1, voters: vec![1, 2, 3] }])
+            });
+            (moved.is_ok() || nodes.list()?[0].voters.len() == 3).then_some(())
+        });
+        nodes.await_ranges("the move", |ranges| ranges[0].voters.len() == 3);
+        nodes
+    }
+
+    fn start_node(&mut self, id: u32) {
+        let settings = self.cluster.settings(id);
+        // Nodes that join the catalog need its snapshot.
+        (settings.core.snapshots.every_entries, settings.core.snapshots.keep_trailing_entries) = (8, 1);
+        let mut options = Options::for_key_ranges(settings);
+        options.policy = self.policy.clone();
+        let service = CatalogService::new(options);
+        let (started, services) = (settings.clone(), vec![service.service()]);
+        settings.bootstrap = false;
+        let engine = match self.stores.get(id as usize - 1) {
+            Some(store) => Engine::start_on_disk(started, None, WithCatalog::new(store.clone()), services),
+            None => Engine::start(started, |_| WithCatalog::new(PerGroup::<Ledger>::default()), services),
+        };
+        self.cluster.engines[id as usize - 1] = Some(engine.unwrap());
+        self.services.insert(id, service);
+    }
+
+    /// One with an empty cache.
+    fn client(&self, id: u32) -> RangeClient {
+        self.services[&id].client(self.cluster.engine(id).client(GroupId(1))).unwrap()
+    }
+
+    fn list(&self) -> Option<Vec<RangeOverview>> {
+        block_on(self.client(4).list_by(b"", deadline())).ok()
+    }
+
+    #[track_caller]
+    fn await_ranges(&self, what: &str, holds: impl Fn(&[RangeOverview]) -> bool) -> Vec<RangeOverview> {
+        eventually(what, || self.list().filter(|ranges| !ranges.is_empty() && holds(ranges)))
+    }
+
+    fn submit(&self, edit: impl FnOnce(&mut Request)) -> Reply {
+        let client = self.client(4);
+        let mut request = block_on(client.catalog_by(deadline())).unwrap().request(1);
+        edit(&mut request);
+        eventually("a reply", || {
+            block_on(client.submit_by(&Command::Request(request.clone()), deadline())).ok()
+        })
+    }
+
+    /// Returns the new group, if any.
+    #[track_caller]
+    fn perform(&self, change: Change) -> u64 {
+        let started = self.submit(|request| request.changes.push(change)).unwrap().remove(0);
+        let ended = eventually("the end of the operation", || {
+            let catalog = block_on(self.client(4).catalog_by(deadline())).ok()?;
+            catalog.operations.into_iter().find(|known| known.id == started.id && known.has_ended())
+        });
+        assert_eq!(ended.phase, Phase::Done, "{ended}");
+        ended.new_group.unwrap_or(0)
+    }
+
+    fn split(&self, group: u64, key: &str) -> u64 {
+        self.perform(Change::SplitAt { group, key: key.as_bytes().into() })
+    }
+
+    /// Returns the group that has served it.
+    fn write(&mut self, client: &RangeClient, sign: char, key: &str) -> u64 {
+        let written =
+            client.for_key(key.as_bytes()).propose_once_by(format!("{sign}{key}").into(), deadline());
+        let answer = block_on(written).unwrap();
+        match sign {
+            '+' => *self.expected.entry(key.to_owned()).or_default() += 1,
+            _ => _ = self.expected.remove(key),
+        }
+        answer.group.0
+    }
+
+    #[track_caller]
+    fn assert_scan(&self, client: &RangeClient) {
+        let mut scan = client.scan(b"");
+        let found: Vec<_> = std::iter::from_fn(|| next_part(&mut scan)).flatten().collect();
+        assert_eq!(found, Vec::from_iter(self.expected.clone()));
+    }
+}
+
+fn next_part(scan: &mut Scan) -> Option<Vec<(String, u64)>> {
+    let part = block_on(scan.next_by(ReadPolicy::Linearizable, <[u8]>::to_vec, deadline())).unwrap()?;
+    Some(serde_json::from_slice(&part.answer.reply).unwrap())
+}
+
+fn clients_follow_splits_moves_and_merges(is_on_disk: bool) {
+    let mut nodes = Nodes::start(is_on_disk, None);
+    let (client, stale) = (nodes.client(4), nodes.client(1));
+    let keys = ["a", "h", "p", "x"];
+    assert_eq!(keys.map(|key| nodes.write(&client, '+', key)), [1; 4]);
+    let last = nodes.split(1, "t");
+    let second = nodes.split(1, "g");
+    let third = nodes.split(second, "m");
+    nodes.perform(Change::Move { group: third, voters: vec![2, 3, 4] });
+    for client in [&client, &stale] {
+        assert_eq!(keys.map(|key| nodes.write(client, '+', key)), [1, second, third, last]);
+    }
+
+    // The scan stands at the start of a range that is merged away, and the range after it is split.
+    let mut scan = client.scan(b"");
+    let mut found: Vec<_> = (0..2).flat_map(|_| next_part(&mut scan).unwrap()).collect();
+    nodes.perform(Change::Merge { group: second, upper: third });
+    let fifth = nodes.split(last, "w");
+    found.extend(std::iter::from_fn(|| next_part(&mut scan)).flatten());
+    assert_eq!(found, Vec::from_iter(nodes.expected.clone()));
+
+    // The stale client has missed that the group of "p" is gone, and that another begins where it began.
+    nodes.perform(Change::Merge { group: 1, upper: second });
+    let again = nodes.split(1, "m");
+    assert_eq!(keys.map(|key| nodes.write(&stale, '+', key)), [1, 1, again, fifth]);
+    let refusal = nodes.submit(|request| request.changes.push(Change::Remove { group: again }));
+    assert_eq!(refusal, Err(Refusal::Needed { group: again }));
+
+    // The catalog moves to a node that needs its snapshot, and all nodes restart.
+    nodes.perform(Change::Move { group: CATALOG_GROUPS.start, voters: vec![4] });
+    let listed = nodes.list().unwrap();
+    assert_eq!(Vec::from_iter(listed.iter().map(|range| range.group)), [1, again, last, fifth]);
+    (1..=4).for_each(|id| nodes.cluster.crash(id));
+    (1..=3).for_each(|id| nodes.start_node(id));
+    let without_catalog = nodes.client(2);
+    assert_eq!(nodes.write(&without_catalog, '+', "x"), fifth);
+    nodes.assert_scan(&without_catalog);
+    nodes.start_node(4);
+    assert_eq!(nodes.list().unwrap(), listed);
+    assert_eq!(nodes.split(fifth, "y"), again + 1);
+}
+
+#[test]
+fn clients_follow_ranges_in_memory() {
+    clients_follow_splits_moves_and_merges(false);
+}
+
+#[test]
+fn clients_follow_ranges_on_disk() {
+    clients_follow_splits_moves_and_merges(true);
+}
+
+#[test]
+fn policy_splits_spreads_and_merges_ranges_under_writes() {
+    let mut policy = Policy::default();
+    (policy.range_bytes_max, policy.range_load_max) = (1_000, u64::MAX);
+    (policy.interval, policy.merge_after) = (Duration::from_millis(50), Duration::from_millis(100));
+    let mut nodes = Nodes::start(false, Some(policy));
+    let (client, keys) = (nodes.client(4), Vec::from_iter((0..80).map(|n| format!("{:02}", n * 37 % 80))));
+    keys.iter().for_each(|key| _ = nodes.write(&client, '+', key));
+    let mut written = keys.iter().cycle();
+    eventually("small ranges on all nodes", || {
+        nodes.write(&client, '+', written.next()?);
+        let ranges = nodes.services[&1].directory().overview.clone()?.ranges?;
+        let bytes = Vec::from_iter((1..=4).map(|node| ranges.nodes.get(&node).map_or(0, |node| node.bytes)));
+        let is_even = bytes.iter().max()? - bytes.iter().min()? <= 1_500;
+        (ranges.bytes == 8_000 && ranges.largest[0].bytes <= 1_000 && is_even).then_some(())
+    });
+    nodes.assert_scan(&nodes.client(2));
+    keys[3..].iter().for_each(|key| _ = nodes.write(&client, '-', key));
+    eventually("one range", || {
+        nodes.write(&client, '+', &keys[1]);
+        nodes.list().filter(|ranges| ranges.len() == 1)
+    });
+    nodes.assert_scan(&client);
+    let operations = block_on(client.catalog_by(deadline())).unwrap().operations;
+    let reason = operations.iter().rev().find_map(|operation| operation.reason.clone()).unwrap();
+    assert!(reason.starts_with("together they have only"), "{reason}");
+}
