@@ -183,6 +183,20 @@ impl Fixture {
         self.frontend.follow_splits();
     }
 
+    /// Undoes [`Fixture::split`] at `at`, and lets the frontend know.
+    pub(crate) fn merge(&mut self, at: u16) {
+        let parent = self.frontend.context.topology.slots().group_of(at - 1);
+        let (mut view, mut state) = (self.machine.freeze(GROUPS as u32), Vec::new());
+        while !self.machine.write_view(&mut view, 1 << 20, &mut state) {}
+        self.machine.release(view);
+        self.machine.merge(parent.0 as u32 - 1, CHILD, &state).unwrap();
+        let mut directory = Directory::clone(&self.fake.0.borrow().directory.clone().unwrap());
+        directory.first_slots.remove(&at);
+        directory.merges.insert(parent.0, 1);
+        self.fake.0.borrow_mut().directory = Some(Arc::new(directory));
+        self.frontend.follow_splits();
+    }
+
     /// Simulates a cluster that the first release created and that was never upgraded.
     pub(crate) fn is_old(&mut self) {
         self.fake.0.borrow_mut().is_old = true;

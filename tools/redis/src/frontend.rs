@@ -110,7 +110,7 @@ impl<B: Backend> Frontend<B> {
         }
     }
 
-    /// Adopts the splits in the backend's directory.
+    /// Adopts the splits and merges in the backend's directory.
     pub(crate) fn follow_splits(&mut self) {
         let context = &mut self.context;
         if context

@@ -22,8 +22,8 @@ struct Range {
 pub(crate) struct Handovers {
     /// By the first slot of a group. Empty before the first look.
     ranges: Vec<Range>,
-    /// The leadership epoch and the number of groups at the last look.
-    seen: Option<(u64, usize)>,
+    /// The leadership epoch and the version of the slot map at the last look.
+    seen: Option<(u64, u64)>,
     looked_at: Moment,
 }
 
@@ -35,11 +35,15 @@ impl Handovers {
     /// Notes the changes since the last call.
     pub(crate) fn follow(&mut self, now: Moment, topology: &Topology, backend: &impl Backend) {
         self.looked_at = now;
-        let seen = Some((backend.leadership_epoch(), topology.slots().runs().len()));
-        if std::mem::replace(&mut self.seen, seen) == seen {
+        let seen = Some((backend.leadership_epoch(), topology.slots().version()));
+        let before = std::mem::replace(&mut self.seen, seen);
+        if before == seen {
             return;
         }
         self.ranges.resize(SLOTS as usize, Range::default());
+        if before.is_some_and(|(_, version)| version != topology.slots().version()) {
+            self.follow_merges(now, topology);
+        }
         let mut previous = Range::default();
         for (slots, group) in topology.slots().runs() {
             let range = &mut self.ranges[slots.start as usize];
@@ -52,6 +56,21 @@ impl Handovers {
             let is_here = leader == topology.my_id();
             if leader != NodeId::NONE && range.is_here.replace(is_here) == Some(!is_here) {
                 range.changed_at = Some(now);
+            }
+        }
+    }
+
+    /// Keys that a merge has given to another leader have changed hands too.
+    fn follow_merges(&mut self, now: Moment, topology: &Topology) {
+        for (slots, _) in topology.slots().runs() {
+            let Some((heir, inside)) =
+                self.ranges[slots.start as usize..slots.end as usize].split_first_mut()
+            else {
+                continue;
+            };
+            for merged in inside.iter_mut().filter(|range| range.is_here.is_some()).map(std::mem::take) {
+                let changed_at = if merged.is_here == heir.is_here { merged.changed_at } else { Some(now) };
+                heir.changed_at = heir.changed_at.max(changed_at);
             }
         }
     }

@@ -1,5 +1,6 @@
 //! Which group owns each hash slot.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use logdrive::kv::slots::initial_slots;
@@ -10,7 +11,7 @@ use logdrive_shard::GroupId;
 /// Slots of a cluster, whatever the number of its groups.
 pub(crate) const SLOTS: u32 = logdrive::kv::slots::SLOTS as u32;
 
-/// How the slots are shared out. Configured group `g` of `G` starts with `[(g-1)*16384/G, g*16384/G)`, and splits divide that.
+/// How the slots are shared out. Configured group `g` of `G` starts with `[(g-1)*16384/G, g*16384/G)`, splits divide that, and merges undo them.
 #[derive(Clone, Debug)]
 pub(crate) struct SlotMap {
     configured: u32,
@@ -18,6 +19,10 @@ pub(crate) struct SlotMap {
     starts: Vec<(u32, GroupId)>,
     /// By slot; empty until a group is split.
     owners: Vec<u32>,
+    /// By group: how often it has grown.
+    merges: BTreeMap<u64, u32>,
+    /// How often this map has changed.
+    version: u64,
 }
 
 impl SlotMap {
@@ -29,19 +34,34 @@ impl SlotMap {
             configured: groups as u32,
             starts: starts.collect(),
             owners: Vec::new(),
+            merges: BTreeMap::new(),
+            version: 0,
         })
     }
 
-    /// Adopts a list of all first slots if it has more than this map, or if a recovery has replaced groups. Returns whether it does.
+    /// Adopts a list of all first slots if it differs from this map. Returns whether it does.
     pub(crate) fn refine(&mut self, directory: &Directory) -> bool {
         let first_slots = &directory.first_slots;
-        let has_lost = || self.starts.iter().any(|(_, group)| directory.lost.contains(&group.0));
-        if first_slots.len() <= self.starts.len() && (directory.lost.is_empty() || !has_lost()) {
+        let listed = first_slots.iter().map(|(slot, group)| (u32::from(*slot), GroupId(*group)));
+        if !first_slots.contains_key(&0)
+            || (listed.eq(self.starts.iter().copied()) && self.merges == directory.merges)
+        {
             return false;
         }
+        (self.merges, self.version) = (directory.merges.clone(), self.version + 1);
         self.starts = first_slots.iter().map(|(slot, group)| (u32::from(*slot), GroupId(*group))).collect();
         self.owners = self.runs().flat_map(|(slots, group)| slots.map(move |_| group.0 as u32)).collect();
         true
+    }
+
+    /// Changes with every split and merge.
+    pub(crate) fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// A number that changes when the owner of `slot` grows.
+    pub(crate) fn merges_at(&self, slot: u32) -> u32 {
+        self.merges.get(&self.run_of(slot).1.0).copied().unwrap_or(0)
     }
 
     /// The number of configured groups.

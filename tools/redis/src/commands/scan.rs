@@ -1,12 +1,13 @@
 //! SCAN, KEYS and FLUSHALL. They cover the keys of the groups that this node leads.
 //!
-//! A cursor combines a group's first hash slot with a position in a fixed key order ([`AnyQuery::Scan`]). It has 46 bits, so it
+//! A cursor combines a group's first hash slot with a position in a fixed key order ([`AnyQuery::Scan`]). It has 53 bits, so it
 //! fits every client's number type. A key that exists throughout a scan is returned exactly once, regardless of concurrent
 //! writes. A node also scans groups that it led within the last hour, because a client may have scanned the new leader before it
 //! took over. Keys can then appear twice, which SCAN permits. The same goes for a group that was split off one of those. If
 //! the replica here cannot answer for such a group, its leader is asked.
 //!
 //! The slot map may not show the latest split. So once a group is scanned, it is asked which slots it has.
+//! A merge brings keys from before the position, so the cursor also counts the group's merges, and the group is then scanned again.
 
 use std::time::Duration;
 
@@ -42,6 +43,10 @@ const BATCH_BYTES: u64 = 1 << 20;
 /// How long a node scans a group after it last led it: longer than a client needs to scan all nodes.
 const LED_RECENTLY: Duration = Duration::from_secs(3_600);
 
+/// A cursor has the position, then 14 bits of the slot, then these bits of the count of merges.
+const MERGES_SHIFT: u32 = 46;
+const MERGES_MASK: u32 = 0x7f;
+
 const UNREADABLE: &str = "BUSY a group could not be read, try again later";
 const TOO_MANY_KEYS: &str = "ERR the keys are over the limit of 64 MiB for one reply; use SCAN";
 const PATTERN_TOO_LONG: &str = "ERR the pattern is over the limit of 1024 bytes";
@@ -52,7 +57,12 @@ impl Scan {
             pattern: if pattern == b"*" { Vec::new() } else { pattern.to_vec() },
             count: None,
             type_name: Vec::new(),
-            slot: (cursor >> 32) as u32,
+            slot: if cursor >> MERGES_SHIFT > MERGES_MASK.into() {
+                SLOTS
+            } else {
+                (cursor >> 32) as u32 % SLOTS
+            },
+            merges: (cursor >> MERGES_SHIFT) as u32,
             is_confirming: false,
             from: cursor as u32,
             is_forwarded: false,
@@ -67,6 +77,18 @@ impl Scan {
     fn next_group(&mut self, slots: &SlotMap) {
         (self.slot, self.from, self.is_forwarded, self.is_confirming) =
             (slots.run_of(self.slot).0.end, 0, false, false);
+    }
+
+    /// Starts the group again if it has grown under the scan. Returns whether keys may then be returned twice.
+    fn follow_merge(&mut self, slots: &SlotMap) -> bool {
+        let merges = slots.merges_at(self.slot) & MERGES_MASK;
+        let has_grown = std::mem::replace(&mut self.merges, merges) != merges;
+        let is_inside = slots.run_of(self.slot).0.start != self.slot;
+        let has_begun = self.from > 0 || self.is_confirming;
+        if has_grown || is_inside {
+            (self.slot, self.from, self.is_confirming) = (slots.run_of(self.slot).0.start, 0, false);
+        }
+        is_inside || (has_grown && has_begun)
     }
 
     /// Whether to reply with the keys found so far.
@@ -128,6 +150,9 @@ impl Connection {
         let slots = context.topology.slots();
         let mut is_leaderless = false;
         while scan.slot < SLOTS {
+            if scan.follow_merge(slots) && scan.count.is_none() {
+                return self.fail_coverage(context, UNREADABLE);
+            }
             let (run, group) = slots.run_of(scan.slot);
             match context.owner_of(group) {
                 Owner::Here => break,
@@ -145,8 +170,9 @@ impl Connection {
         }
         if scan.slot >= SLOTS {
             if scan.count.is_some() { self.end_scan(context, seq, 0) } else { self.check_moves(context) }
-        } else if scan.is_enough() {
-            let cursor = u64::from(scan.slot) << 32 | u64::from(scan.from);
+        } else if scan.is_enough() && (scan.slot, scan.from, scan.merges) != (0, 0, 0) {
+            let cursor =
+                u64::from(scan.merges) << MERGES_SHIFT | u64::from(scan.slot) << 32 | u64::from(scan.from);
             self.end_scan(context, seq, cursor);
         } else if is_leaderless {
             self.await_leader(context);
@@ -213,6 +239,15 @@ impl Connection {
         let seq = self.pipeline.first();
         let Some(scan) = &mut self.scanning else { return };
         let slots = context.topology.slots();
+        let before = (scan.slot, scan.merges);
+        scan.follow_merge(slots);
+        if before != (scan.slot, scan.merges) {
+            // The answer may be from before the merge.
+            return match scan.count {
+                Some(_) => self.continue_scan(context, seq),
+                None => self.fail_coverage(context, UNREADABLE),
+            };
+        }
         let (_, group) = slots.run_of(scan.slot);
         scan.batch_size = ReplySize::decode(reply).filter(|_| !scan.is_confirming).unwrap_or_default();
         match (result, Scanned::decode(reply)) {
@@ -224,6 +259,12 @@ impl Connection {
                     }
                     // The client comes back to the end of this group until the map shows the next one.
                     (scan.from, scan.asked) = (u32::MAX, GROUPS_MAX);
+                }
+                // It has absorbed a group that the map still shows, and whose keys would come twice.
+                Some(own)
+                    if scan.count.is_none() && u32::from(own.slots().end) > slots.run_of(scan.slot).0.end =>
+                {
+                    return self.fail_coverage(context, UNREADABLE);
                 }
                 _ => scan.next_group(slots),
             },

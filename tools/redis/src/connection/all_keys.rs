@@ -2,7 +2,7 @@
 //! node answers with an error if that could miss a key:
 //!
 //! - A group has no leader, so that no node covers it. The command first waits for one.
-//! - A group has split, and the slot map does not show its other half yet.
+//! - A group has split or merged, and the slot map does not show that yet.
 //! - A group with keys has just left this node, perhaps for one that the client has asked already. SCAN follows such a group instead.
 //!   For DBSIZE, the same goes for a group that has just come here, because it could be counted twice.
 
@@ -46,8 +46,8 @@ pub(crate) struct Coverage {
     /// When it stops waiting for a leader, and when it looks again.
     deadline: Option<Moment>,
     retry_at: Moment,
-    /// The number of groups in the slot map when it began.
-    mapped: usize,
+    /// The version of the slot map when it began.
+    mapped: u64,
     /// The groups that it has counted, emptied or listed.
     pub(crate) groups: Vec<GroupId>,
     outstanding: u32,
@@ -59,7 +59,7 @@ impl Connection {
     /// Begins a command on all keys, or goes on after it has waited for a leader.
     pub(super) fn cover_keys<B: Backend>(&mut self, context: &mut CoreContext<B>) {
         let (seq, kind, mapped) =
-            (self.pipeline.first(), self.barrier_kind(), context.topology.slots().runs().len());
+            (self.pipeline.first(), self.barrier_kind(), context.topology.slots().version());
         let coverage = self.coverage.get_or_insert_with(|| {
             Box::new(Coverage {
                 phase: Phase::Work,
@@ -197,7 +197,7 @@ impl Connection {
     fn end_phase<B: Backend>(&mut self, context: &mut CoreContext<B>) {
         let (seq, kind) = (self.pipeline.first(), self.barrier_kind());
         let Some(coverage) = &self.coverage else { return };
-        let has_split = kind != BarrierKind::Scan && coverage.mapped != context.topology.slots().runs().len();
+        let has_split = kind != BarrierKind::Scan && coverage.mapped != context.topology.slots().version();
         match (coverage.phase, kind) {
             (Phase::Moves, _) if coverage.has_failed => self.fail_coverage(context, MOVED_AWAY),
             (_, BarrierKind::Flush) if coverage.has_failed || has_split => {

@@ -72,6 +72,8 @@ pub(crate) struct Scan {
     /// The group has no more keys, and was asked for its slots.
     pub(crate) is_confirming: bool,
     pub(crate) from: u32,
+    /// The low bits of the group's count of merges, as of `from`.
+    pub(crate) merges: u32,
     /// The group's leader is asked, because the replica here has failed to answer.
     pub(crate) is_forwarded: bool,
     /// The size of a batch that was larger than its allowance.

@@ -273,6 +273,18 @@ impl DiskMachine for StoreMachine {
         self.store.entry_moved(&group.keys, payload)
     }
 
+    fn supports_merges(&self) -> bool {
+        self.store.supports_merges()
+    }
+
+    fn accepts_merge(&self, group: &StoreGroup, right: GroupId, state: &[u8]) -> bool {
+        group.catalog.is_none() && self.store.accepts_merge(&group.keys, right, state)
+    }
+
+    fn merge(&self, group: &mut StoreGroup, right: GroupId, state: &[u8]) -> DiskResult<()> {
+        self.store.merge(&mut group.keys, right, state)
+    }
+
     fn set_level(&self, level: u16) {
         self.store.set_level(level);
     }

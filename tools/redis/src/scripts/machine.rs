@@ -62,6 +62,18 @@ impl StateMachine for Machine {
         self.kv.split_in_memory(slot, child, argument)
     }
 
+    fn supports_merges(&self) -> bool {
+        self.kv.supports_merges()
+    }
+
+    fn accepts_merge(&self, slot: u32, right: GroupId, state: &[u8]) -> bool {
+        self.kv.accepts_merge(slot, right, state)
+    }
+
+    fn merge(&mut self, slot: u32, right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {
+        self.kv.merge(slot, right, state)
+    }
+
     fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
         self.kv.entry_moved(slot, payload)
     }

@@ -58,6 +58,25 @@ fn scan_covers_groups_led_here_now_or_recently() {
 }
 
 #[test]
+fn scan_misses_no_key_that_a_merge_brings_behind_its_cursor() {
+    let (mut fixture, key) = fixture();
+    let names = (0..).map(|n| format!("key:{n}")).filter(|name| crate::slots::slot_of(name.as_bytes()) < 128);
+    let mut all: Vec<String> = names.take(60).collect();
+    all.iter().for_each(|name| assert_eq!(fixture.ask(key, &format!("SET {name} v")), "+OK\r\n"));
+    fixture.split(64);
+    fixture.reveal_split(64);
+    let (mut cursor, mut found) = scanned(&fixture.ask(key, "SCAN 0 COUNT 15"));
+    assert!((1..1 << 32).contains(&cursor), "it is inside the first group");
+    fixture.merge(64);
+    while cursor > 0 {
+        let (next, keys) = scanned(&fixture.ask(key, &format!("SCAN {cursor} COUNT 15")));
+        (cursor, _) = (next, found.extend(keys));
+    }
+    assert_eq!(std::collections::BTreeSet::from_iter(found), all.drain(..).collect());
+    assert!(fixture.ask(key, "KEYS *").starts_with("*60\r\n"));
+}
+
+#[test]
 fn scan_of_formerly_led_group_checks_with_leader() {
     let (mut fixture, key) = fixture();
     fixture.lead(GroupId(1), NodeId(2));
