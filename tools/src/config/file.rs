@@ -41,6 +41,9 @@ pub(crate) struct File {
     /// Where the keys are kept.
     #[serde(default)]
     pub(crate) store: super::store::StoreTable,
+    /// Automatic splits, merges and moves.
+    #[serde(default)]
+    pub(crate) ranges: super::ranges::RangesTable,
     /// Snapshots.
     #[serde(default)]
     pub(crate) snapshots: Snapshots,

@@ -8,6 +8,7 @@ mod clients;
 mod file;
 mod monitoring;
 mod node;
+mod ranges;
 #[cfg(test)]
 mod reference_tests;
 mod security;
@@ -58,6 +59,8 @@ pub(crate) struct NodeConfig {
     pub(crate) listed: NodeEntries,
     /// Where the keys are kept.
     pub(crate) store: StoreSettings,
+    /// When groups split, merge and move by themselves, if at all.
+    pub(crate) policy: Option<logdrive_catalog::Policy>,
     /// TLS and accounts.
     pub(crate) security: SecuritySettings,
 }

@@ -52,6 +52,7 @@ pub(super) fn check(
     let security = check.security(&file.security, base);
     let dir = base.join(file.directory.get_ref());
     let store = check.store(&file.store, &dir);
+    let policy = check.ranges(&file.ranges);
     check.internal_keys(&file.log, &file.snapshots, &file.limits);
     let log_budget_bytes = check.log(&file.log, cores, &mut core);
 
@@ -90,6 +91,7 @@ pub(super) fn check(
             has_segment_bytes,
             listed,
             store,
+            policy,
             security,
         },
         warnings,

@@ -104,6 +104,20 @@ fn the_readme_has_ten_settings_of_the_reference() {
 }
 
 #[test]
+fn documented_policy_is_the_default_and_is_off_without_its_switch() {
+    let policy =
+        |line: &str| super::parse("node.toml", format!("{line}{MINIMAL}"), Path::new("")).unwrap().0.policy;
+    let keys =
+        documented().into_iter().filter(|(key, ..)| key.starts_with("ranges.") && key != "ranges.automatic");
+    let lines: String =
+        keys.map(|(key, default, _)| format!("{key} = {:?}\n", default.replace(',', ""))).collect();
+    assert_eq!(policy(&format!("{lines}ranges.automatic = true")), Some(Default::default()));
+    assert_eq!(policy(&lines), None);
+    assert!(load(&lines).unwrap().1.contains("unless `ranges.automatic` is true"));
+    assert!(load("ranges.bytes_max = 1").unwrap_err().contains("it must be from 64 KiB"));
+}
+
+#[test]
 fn a_minimum_batch_above_the_maximum_is_refused() {
     assert!(load("log.batch_bytes_min = 65536").unwrap().0.contains("batch_bytes_min: 65536"));
     assert!(load("log.batch_bytes_min = \"1 MiB\"").unwrap_err().contains("log.batch_bytes_min"));

@@ -107,6 +107,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     reloader.spawn(args.config.clone(), config.security.clone())?;
     let mut placement = logdrive_catalog::Options::new(&config.engine);
     placement.zone = config.monitoring.zones.get(&placement.node).cloned();
+    placement.policy = config.policy.clone();
     let catalog = CatalogService::new(placement);
     let monitor = Monitor::start(&config, open_files_wanted, catalog.clone())?;
     let store = store::open(&config)?;

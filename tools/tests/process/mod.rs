@@ -29,6 +29,7 @@ mod mounted;
 mod on_disk;
 mod placement;
 mod placement_trouble;
+mod ranges;
 mod recovery;
 mod refusals;
 mod relay;

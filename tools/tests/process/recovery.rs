@@ -152,6 +152,27 @@ fn survivor_of_three_serves_all_keys_on_disk() {
     two_of_three_are_lost(ON_DISK);
 }
 
+#[test]
+fn survivor_serves_all_keys_after_one_merge_that_it_saw_and_one_that_it_missed() {
+    let mut cluster = start(3, 2, "");
+    write(&cluster, "a");
+    done(&cluster, "group split 1,2");
+    done(&cluster, "group merge 3");
+    await_deletion(&cluster, &[0], &[3]);
+    settle(&cluster);
+    cluster.nodes[0].kill();
+    let merge = format!("group merge 4 --addr {}", cluster.nodes[1].clients);
+    wait_for("the second merge", || {
+        logdrive(&words(&merge));
+        (catalog_map(&cluster).len() == 2).then_some(())
+    });
+    destroy(&mut cluster, &[1, 2]);
+    restart(&mut cluster, &[0]);
+    recover(&cluster, "--lost 2,3", DONE);
+    assert_eq!(catalog_map(&cluster), [(0, 8_192, 1), (8_192, 12_288, 2), (12_288, 16_384, 4)]);
+    assert_eq!(read(&cluster), "a".repeat(PARTS));
+}
+
 /// Groups 1 and 6 keep a majority, 2 has two survivors of five, and 3 has one of three. Groups 4, 5 and the catalog have none.
 fn three_of_five_are_lost(more: &'static str) {
     let mut cluster = start(5, 4, more);

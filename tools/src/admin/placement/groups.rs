@@ -1,7 +1,7 @@
-//! `logdrive group create | split | move | remove`.
+//! `logdrive group create | split | merge | move | remove`.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         args: OperationArgs,
     },
-    /// Split groups in two. Each new group gets the upper hash slots and the same voters. This cannot be undone.
+    /// Split groups in two. Each new group gets the upper hash slots and the same voters.
     ///
     /// A few groups split at a time. A split fails if a voter has no room for a second copy of the group.
     Split {
@@ -48,6 +48,16 @@ pub(crate) enum Command {
         /// The first slot of the new group. Defaults to the middle.
         #[arg(long, value_name = "SLOT")]
         at: Option<u16>,
+        #[command(flatten)]
+        args: OperationArgs,
+    },
+    /// Merge groups into their lower neighbours, which undoes splits. Each first moves to its neighbour's nodes.
+    ///
+    /// A group that is merged away may have at most 16 MiB. Configured groups always stay.
+    Merge {
+        /// The groups that end: `70`, `65-80,90` or `all`.
+        #[arg(value_name = "GROUPS")]
+        groups: Groups,
         #[command(flatten)]
         args: OperationArgs,
     },
@@ -68,7 +78,10 @@ pub(crate) enum Command {
 }
 
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
-    let (Command::Create { args, .. } | Command::Split { args, .. } | Command::Move { args, .. }) = command;
+    let (Command::Create { args, .. }
+    | Command::Split { args, .. }
+    | Command::Merge { args, .. }
+    | Command::Move { args, .. }) = command;
     let mut client = CatalogClient::open(&args.common)?;
     let operations = match command {
         Command::Create { slots, on, .. } => {
@@ -95,6 +108,7 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
             };
             client.perform(groups.into_iter().map(split).collect(), args.wait)?
         }
+        Command::Merge { groups, .. } => client.merge(groups, args.wait)?,
         Command::Move { groups, catalog, to, .. } => {
             client.check_nodes(to)?;
             let own =
@@ -175,7 +189,7 @@ impl CatalogClient {
                 "leave out `--wait 0`",
             ));
         }
-        // Splits cannot be undone, so have the voters checked first.
+        // Have the voters checked before anything is split.
         let mut trial = self.request()?;
         trial.changes.push(Change::Create { voters: voters.clone() });
         self.catalog
@@ -205,6 +219,45 @@ impl CatalogClient {
                 return Ok(operations);
             }
         }
+    }
+
+    /// A group takes part in one merge at a time, so adjacent ones take several rounds. The lowest go first, so that none grows before its turn.
+    fn merge(&mut self, groups: &Groups, wait_s: u32) -> Result<Vec<Operation>, Failure> {
+        let split_off = self.overview.dynamic_groups.iter().filter(|(_, slots)| !slots.is_empty());
+        let mut waiting = groups.among(&split_off.map(|(group, _)| *group).collect()).map_err(|group| {
+            if !self.catalog.groups.contains_key(&group) {
+                return refused(&Refusal::NoSuchGroup { group });
+            }
+            let what = format!(
+                "group {group} is a configured group or has no hash slots, so it cannot be merged away"
+            );
+            Failure::with_help(
+                Exit::Refused,
+                what,
+                "name a group that was split off; `logdrive group list` shows them",
+            )
+        })?;
+        let mut operations = Vec::new();
+        while !waiting.is_empty()
+            && operations.iter().all(|operation: &Operation| operation.phase == Phase::Done)
+        {
+            let with_slots = self.catalog.data_groups().filter(|(_, group)| !group.slots.is_empty());
+            let by_end: BTreeMap<u16, u64> = with_slots.map(|(id, group)| (group.slots.end, id)).collect();
+            let (mut changes, ending) = (Vec::new(), BTreeSet::from_iter(std::mem::take(&mut waiting)));
+            for &upper in &ending {
+                let lower = self.catalog.groups.get(&upper).and_then(|group| by_end.get(&group.slots.start));
+                match *lower.ok_or_else(|| refused(&Refusal::NoSuchGroup { group: upper }))? {
+                    group if ending.contains(&group) => waiting.push(upper),
+                    group => changes.push(Change::Merge { group, upper }),
+                }
+            }
+            if wait_s == 0 && !waiting.is_empty() {
+                let what = "adjacent groups are merged one after the other, which needs waiting";
+                return Err(Failure::with_help(Exit::Refused, what, "leave out `--wait 0`"));
+            }
+            operations.extend(self.perform(changes, wait_s)?);
+        }
+        Ok(operations)
     }
 
     fn busiest(&mut self, count: usize) -> Vec<u64> {

@@ -3,6 +3,7 @@
 pub(crate) mod groups;
 pub(crate) mod losses;
 pub(crate) mod nodes;
+mod ranges;
 pub(crate) mod rebalance;
 
 use std::collections::BTreeMap;
@@ -25,6 +26,8 @@ use crate::diagnosis::placement::stall;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The longest wait for the index to catch up with the groups. It never does for a group without a leader.
 const INDEX_WAIT: Duration = Duration::from_secs(10);
+/// The most changes in one request, about 12 KiB.
+const CHANGES_MAX: usize = 256;
 const ELECTION_WAIT: Duration = Duration::from_secs(8);
 
 pub(crate) const NO_LEADER_HELP: &str = "data is served without it. Start the nodes that are down; if they are lost, run `logdrive cluster rebuild-catalog`";
@@ -112,10 +115,30 @@ impl CatalogClient {
         Ok(self.catalog.request(u64::from_le_bytes(token)))
     }
 
+    /// Many changes go in several requests, each of which names the revision after the one before.
     fn submit(&mut self, request: &Request) -> Result<Vec<Operation>, Failure> {
-        self.ask::<Reply>(&["CATALOG", "SUBMIT", &json!(request).to_string()])
-            .map_err(|failed| interrupted(&failed, "the request may have been accepted"))?
-            .map_err(|refusal| refused(&refusal))
+        let (mut part, mut started) = (request.clone(), Vec::new());
+        let mut changes = std::mem::take(&mut part.changes).into_iter();
+        loop {
+            part.changes.extend(changes.by_ref().take(CHANGES_MAX));
+            let reply = self.ask::<Reply>(&["CATALOG", "SUBMIT", &json!(part).to_string()]);
+            match reply.map_err(|failed| interrupted(&failed, "the request may have been accepted"))? {
+                Ok(operations) => started.extend(operations),
+                Err(refusal) if started.is_empty() => return Err(refused(&refusal)),
+                Err(refusal) => {
+                    let help = format!(
+                        "the first {} operations go on: repeat the command for the rest",
+                        started.len()
+                    );
+                    return Err(Failure::with_help(Exit::Mismatch, refusal.to_string(), help));
+                }
+            }
+            if changes.len() == 0 {
+                return Ok(started);
+            }
+            self.catalog.revision += 1;
+            part = self.request()?;
+        }
     }
 
     /// Starts operations, and waits for them.
@@ -255,7 +278,7 @@ fn admin_failure(failed: &AdminError) -> Failure {
     }
 }
 
-/// A failure after a request was sent. To repeat the command could do its work twice, and a split is permanent.
+/// A failure after a request was sent. To repeat the command could do its work twice.
 fn interrupted(failed: &AdminError, state: &str) -> Failure {
     if !["NOTLEADER", "UNREACHABLE", "INDETERMINATE", "TIMEOUT", "BUSY"]
         .contains(&failed.refusal().code.as_str())

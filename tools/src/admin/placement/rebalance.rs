@@ -23,7 +23,7 @@ const ROUNDS_PER_MOVE: u32 = 6;
 pub(crate) struct Args {
     #[command(flatten)]
     options: PlanOptions,
-    /// Drop the queued moves and splits, and call off the moves that are still copying. A later rebalance continues from there.
+    /// Drop the queued moves, splits and merges, and call off the moves that are still copying. A later rebalance continues from there.
     #[arg(long, conflicts_with_all = ["PlanOptions", "resume"])]
     stop: bool,
     /// Wait for the moves that are under way, and then plan whatever is left.
@@ -73,10 +73,13 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut client = CatalogClient::open(common)?;
     let mut moving = moving(&client);
     if args.stop {
-        let is_queued_split = |operation: &&Operation| {
-            matches!((&operation.change, &operation.phase), (Change::Split { .. }, Phase::Queued))
+        let is_queued = |operation: &&Operation| {
+            matches!(
+                (&operation.change, &operation.phase),
+                (Change::Split { .. } | Change::Merge { .. }, Phase::Queued)
+            )
         };
-        moving.extend(client.catalog.under_way().filter(is_queued_split).cloned());
+        moving.extend(client.catalog.under_way().filter(is_queued).cloned());
         let reply = client.ask::<Reply>(&["CATALOG", "STOP"]).map_err(|failed| admin_failure(&failed))?;
         reply.map_err(|refusal| refused(&refusal))?;
         let stopped = client.follow(moving, *wait, |_| {})?;
@@ -112,7 +115,7 @@ fn rebalance(
     wait_s: u32,
     common: &CommonArgs,
 ) -> Result<Exit, Failure> {
-    if let Some(first) = moving(&client).first() {
+    if let Some(first) = moving(&client).iter().find(|operation| operation.reason.is_none()) {
         let help =
             "wait for them with `logdrive rebalance --resume`, or end them with `logdrive rebalance --stop`";
         return Err(Failure::with_help(
