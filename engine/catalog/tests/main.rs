@@ -4,6 +4,9 @@
 
 mod cluster;
 mod interruptions;
+mod ledger;
 mod plans;
+mod ranges;
 mod state;
 mod trouble;
+mod tutorial;

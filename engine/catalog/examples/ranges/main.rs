@@ -1,0 +1,255 @@
+//! Runs the policy on real processes, and checks the result. The data goes to a temporary directory in the current one.
+//!
+//!     cargo run --release -p logdrive-catalog --example ranges -- wander
+//!     cargo run --release -p logdrive-catalog --example ranges -- many --ranges 100000
+#![allow(clippy::disallowed_methods, reason = "it measures real time")]
+
+mod node;
+mod rows;
+
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use clap::Parser;
+use logdrive_catalog::{Overview, Policy, RangesOverview};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use self::node::{Order, Result, Setup};
+
+#[derive(Parser)]
+enum Args {
+    /// A hot spot wanders over data that grows tenfold and is deleted. Fails unless the ranges follow, and come to rest evenly.
+    Wander {
+        #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(3..=9))]
+        nodes: u32,
+        /// The keys at the peak, each with 1 KiB. They fill a few hundred ranges.
+        #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1_000..))]
+        keys: u64,
+        /// Reads per second, on all nodes together.
+        #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(100..))]
+        rate: u64,
+        /// The policy's interval. All other times are multiples of it.
+        #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u64).range(100..))]
+        interval_ms: u64,
+    },
+    /// Lets one range split until each has one key, scans them, and measures the idle nodes.
+    Many {
+        #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(3..=9))]
+        nodes: u32,
+        #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
+        ranges: u64,
+        /// How many splits, merges and moves run at once.
+        #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..))]
+        moves: u16,
+        #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(100..))]
+        interval_ms: u64,
+        /// Then delete the keys, and wait until the ranges have merged into one.
+        #[arg(long)]
+        merge: bool,
+    },
+    #[command(hide = true)]
+    Node,
+}
+
+struct Cluster {
+    nodes: Vec<(Child, BufReader<ChildStdout>)>,
+    interval: Duration,
+    began: Instant,
+    _dir: tempfile::TempDir,
+}
+
+impl Cluster {
+    fn start(count: u32, policy: Policy, moves: u16) -> Result<Cluster> {
+        let dir = tempfile::Builder::new().prefix("ranges-").tempdir_in(".")?;
+        let path = dir.path().to_owned();
+        let mut cluster =
+            Cluster { nodes: Vec::new(), interval: policy.interval, began: Instant::now(), _dir: dir };
+        for _ in 0..count {
+            let mut command = Command::new(std::env::current_exe()?);
+            let mut child = command.arg("node").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+            let output = BufReader::new(child.stdout.take().ok_or("no output")?);
+            cluster.nodes.push((child, output));
+        }
+        let peers: Vec<String> = serde_json::from_value(cluster.answers(count as usize)?.into())?;
+        cluster.ask(count as usize, |node| Setup {
+            node,
+            peers: peers.clone(),
+            dir: path.join(format!("node-{node}")),
+            policy: policy.clone(),
+        })?;
+        cluster.ask(1, |_| Order::Prepare { moves })?;
+        Ok(cluster)
+    }
+
+    /// Sends a line to each of the first `count` nodes, and waits for their answers.
+    fn ask<T: Serialize>(&mut self, count: usize, line: impl Fn(u32) -> T) -> Result<Vec<Value>> {
+        for ((child, _), node) in self.nodes.iter_mut().zip(1..).take(count) {
+            writeln!(child.stdin.as_mut().ok_or("no input")?, "{}", json!(line(node)))?;
+        }
+        self.answers(count)
+    }
+
+    fn answers(&mut self, count: usize) -> Result<Vec<Value>> {
+        let answer = |(_, output): &mut (Child, BufReader<ChildStdout>)| {
+            Ok(serde_json::from_str(&output.lines().next().ok_or("a node has ended")??)?)
+        };
+        self.nodes.iter_mut().take(count).map(answer).collect()
+    }
+
+    fn order(&mut self, order: Order) -> Result<Vec<Value>> {
+        self.ask(self.nodes.len(), |_| order.clone())
+    }
+
+    /// Waits some intervals. Returns the ranges, and the id of the policy's latest operation.
+    fn after(&mut self, intervals: u32, what: &str) -> Result<(RangesOverview, u64)> {
+        std::thread::sleep(self.interval * intervals);
+        let overview: Option<Overview> = serde_json::from_value(self.ask(1, |_| Order::Overview)?.remove(0))?;
+        let Some(ranges) = overview.and_then(|overview| overview.ranges) else { return self.after(1, what) };
+        let latest = ranges.decisions.first().map_or(0, |operation| operation.id);
+        println!(
+            "{:6.0} s  {what:<10} {:7} ranges {:9} KiB {:7} requests/s {latest:7} operations",
+            self.began.elapsed().as_secs_f64(),
+            ranges.count,
+            ranges.bytes >> 10,
+            ranges.load
+        );
+        Ok((ranges, latest))
+    }
+
+    /// Waits until nothing has begun for 15 intervals. Returns the number of ranges, and the latest operation.
+    fn settle(&mut self, what: &str) -> Result<(u64, u64)> {
+        let mut before = self.after(0, what)?.1;
+        for _ in 0..40 {
+            let (ranges, latest) = self.after(15, what)?;
+            if std::mem::replace(&mut before, latest) == latest {
+                return Ok((ranges.count, latest));
+            }
+        }
+        Err("the ranges do not come to rest".into())
+    }
+
+    /// Checks with the nodes' own counters that they are even, and that they stay at rest meanwhile.
+    fn check_even(&mut self, latest: u64) -> Result<()> {
+        let measured = self.order(Order::Measure { seconds: (self.interval * 15).as_secs() })?;
+        let mut is_even = true;
+        for figure in ["bytes", "load"] {
+            let all =
+                Vec::from_iter(measured.iter().filter_map(|node| node[figure].as_f64().map(f64::round)));
+            let ratio =
+                all.iter().copied().fold(0.0, f64::max) / all.iter().copied().fold(f64::MAX, f64::min);
+            println!("{figure} by node: {all:?}, the largest is {ratio:.2} times the smallest");
+            is_even &= ratio <= 1.2;
+        }
+        check(is_even, "the nodes differ by more than 20 %")?;
+        check(measured.iter().all(|node| node["failed_reads"] == 0), "reads have failed")?;
+        check(self.after(0, "steady")?.1 == latest, "something has moved under a steady load")
+    }
+
+    fn check_keys(&mut self, expected: u64) -> Result<()> {
+        let (began, found) = (Instant::now(), self.ask(1, |_| Order::Scan)?.remove(0));
+        println!(
+            "a scan found {} keys in {} ranges in {:.1?}",
+            found["keys"],
+            found["ranges"],
+            began.elapsed()
+        );
+        check(found["keys"] == expected, "keys are missing, or there are too many")
+    }
+
+    /// By node: the seconds of CPU so far, and the resident MiB.
+    fn usage(&self) -> Result<Vec<(f64, u64)>> {
+        let of = |(child, _): &(Child, _)| {
+            let stat = std::fs::read_to_string(format!("/proc/{}/stat", child.id()))?;
+            let fields: Vec<u64> = stat.split(' ').map(|field| field.parse().unwrap_or(0)).collect();
+            Ok(((fields[13] + fields[14]) as f64 / 100.0, fields[23] >> 8))
+        };
+        self.nodes.iter().map(of).collect()
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        self.nodes.iter_mut().for_each(|(child, _)| _ = child.kill().and_then(|()| child.wait()));
+    }
+}
+
+fn check(holds: bool, otherwise: &str) -> Result<()> {
+    if holds { Ok(()) } else { Err(otherwise.into()) }
+}
+
+fn policy(interval_ms: u64, range_bytes_max: u64, range_load_max: u64) -> Policy {
+    let (mut policy, interval) = (Policy::default(), Duration::from_millis(interval_ms));
+    (policy.interval, policy.merge_after) = (interval, interval * 3);
+    (policy.range_bytes_max, policy.range_load_max) = (range_bytes_max, range_load_max);
+    policy
+}
+
+fn wander(nodes: u32, keys: u64, rate: u64, interval_ms: u64) -> Result<()> {
+    let mut cluster =
+        Cluster::start(nodes, policy(interval_ms, keys * 1024 / 200, rate / u64::from(nodes) / 6), 8)?;
+    let tenth = |number, value_bytes| Order::Write { keys: number..keys, step: 10, value_bytes };
+    let load =
+        |at: u64, per_s| Order::Load { hot: keys * at / 10..keys * at / 10 + keys / 20, all: 0..keys, per_s };
+    cluster.order(tenth(0, 1024))?;
+    let (small, _) = cluster.settle("filled")?;
+    for step in 1..10 {
+        cluster.order(load(step, rate / u64::from(nodes)))?;
+        cluster.order(tenth(step, 1024))?;
+        cluster.after(10, "growing")?;
+    }
+    let (large, latest) = cluster.settle("grown")?;
+    cluster.check_even(latest)?;
+    cluster.check_keys(keys)?;
+    cluster.order(load(0, 0))?;
+    cluster.order(Order::Write { keys: 0..keys, step: 1, value_bytes: 0 })?;
+    let (empty, _) = cluster.settle("deleted")?;
+    cluster.check_keys(0)?;
+    println!("the ranges went from {small} to {large} to {empty}");
+    check(large >= 5 * small && empty == 1, "the ranges did not follow the data")
+}
+
+fn many(nodes: u32, ranges: u64, moves: u16, interval_ms: u64, merge: bool) -> Result<()> {
+    let mut cluster = Cluster::start(nodes, policy(interval_ms, 150, u64::MAX), moves)?;
+    cluster.order(Order::Write { keys: 0..ranges, step: 1, value_bytes: 100 })?;
+    let reach = |cluster: &mut Cluster, count, what| {
+        let (mut latest, mut idle) = (0, 0);
+        loop {
+            let (ranges, id) = cluster.after(1, what)?;
+            idle = if std::mem::replace(&mut latest, id) == id { idle + 1 } else { 0 };
+            if ranges.count == count || idle > 60 {
+                return check(ranges.count == count, "the ranges have stopped changing");
+            }
+        }
+    };
+    reach(&mut cluster, ranges, "splitting")?;
+    cluster.check_keys(ranges)?;
+    let (before, began) = (cluster.after(3, "idle").and_then(|_| cluster.usage())?, Instant::now());
+    cluster.after(3, "idle")?;
+    for (node, (before, (seconds, resident))) in (1..).zip(before.iter().zip(cluster.usage()?)) {
+        let percent = 100.0 * (seconds - before.0) / began.elapsed().as_secs_f64();
+        println!("node {node} is idle with {percent:.1} % of a CPU and {resident} MiB");
+    }
+    if merge {
+        cluster.order(Order::Write { keys: 0..ranges, step: 1, value_bytes: 0 })?;
+        reach(&mut cluster, 1, "merging")?;
+    }
+    Ok(())
+}
+
+fn main() -> Result<()> {
+    match Args::parse() {
+        Args::Wander { nodes, keys, rate, interval_ms } => wander(nodes, keys, rate, interval_ms),
+        Args::Many { nodes, ranges, moves, interval_ms, merge } => {
+            many(nodes, ranges, moves, interval_ms, merge)
+        }
+        Args::Node => {
+            tracing_subscriber::fmt()
+                .with_max_level(tracing::Level::WARN)
+                .with_writer(std::io::stderr)
+                .init();
+            node::run()
+        }
+    }
+}

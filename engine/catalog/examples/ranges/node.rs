@@ -1,0 +1,197 @@
+//! One node's process. It takes orders on its standard input, answers each with a line of JSON, and ends with that input.
+
+use std::net::TcpListener;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use logdrive::api::{CallOutcome, PerGroup, ReadPolicy};
+use logdrive::runtime::{Engine, NodeSettings, PeerAddress};
+use logdrive::{GroupId, NodeId};
+use logdrive_catalog::{CatalogService, Change, Command, Options, Policy, RangeClient, WithCatalog};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use super::rows::Rows;
+
+pub(crate) type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
+
+/// How many requests a node has in flight.
+const CLIENTS: u64 = 64;
+
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Setup {
+    pub(crate) node: u32,
+    pub(crate) peers: Vec<String>,
+    pub(crate) dir: PathBuf,
+    pub(crate) policy: Policy,
+}
+
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) enum Order {
+    /// Leaves the first range on three nodes, and sets how many operations run at once.
+    Prepare { moves: u16 },
+    /// Writes this node's share of every `step`th key.
+    Write { keys: Range<u64>, step: u64, value_bytes: usize },
+    /// From now on, reads this many keys per second: four of five among `hot`, the others among `all`.
+    Load { hot: Range<u64>, all: Range<u64>, per_s: u64 },
+    /// The catalog's view.
+    Overview,
+    /// The bytes on this node, and the requests per second of the ranges that it leads, from the engine's counters.
+    Measure { seconds: u64 },
+    /// Counts the keys and the ranges with a new client.
+    Scan,
+}
+
+struct Node {
+    engine: Engine,
+    catalog: CatalogService,
+    client: RangeClient,
+    id: u32,
+    nodes: u64,
+    load: JoinSet<()>,
+    failed_reads: Arc<AtomicU64>,
+}
+
+fn deadline() -> Instant {
+    Instant::now() + Duration::from_secs(120)
+}
+
+#[tokio::main(worker_threads = 1)]
+pub(crate) async fn run() -> Result<()> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    println!("{}", json!(listener.local_addr()?));
+    let mut lines = std::io::stdin().lines();
+    let Setup { node: id, peers, dir, policy } = serde_json::from_str(&lines.next().ok_or("no setup")??)?;
+    let address = |(peer, node): (&String, u32)| PeerAddress {
+        node: NodeId(node),
+        peer: peer.clone(),
+        client: String::new(),
+    };
+    let nodes = peers.iter().zip(1..).map(address).collect();
+    let mut settings = NodeSettings::new(0x7a26, NodeId(id), dir, listener.local_addr()?, nodes, 1);
+    (settings.listener, settings.bootstrap) = (Some(Arc::new(listener)), true);
+    let mut options = Options::for_key_ranges(&settings);
+    options.policy = Some(policy);
+    let catalog = CatalogService::new(options);
+    let service = catalog.service();
+    let without_glommio = Box::new(move |client: logdrive::runtime::CoreClient| {
+        client.opt_out_of_glommio();
+        service(client)
+    });
+    let engine =
+        Engine::start(settings, |_| WithCatalog::new(PerGroup::<Rows>::default()), vec![without_glommio])?;
+    let client = catalog.client(engine.client(GroupId(1)))?;
+    let (load, failed_reads) = Default::default();
+    let mut node = Node { engine, catalog, client, id, nodes: peers.len() as u64, load, failed_reads };
+    println!("null");
+    for line in lines {
+        println!("{}", node.obey(serde_json::from_str(&line?)?).await?);
+    }
+    Ok(())
+}
+
+impl Node {
+    async fn obey(&mut self, order: Order) -> Result<Value> {
+        match order {
+            Order::Prepare { moves } => self.prepare(moves).await?,
+            Order::Write { keys, step, value_bytes } => self.write(keys, step, value_bytes).await?,
+            Order::Load { hot, all, per_s } => self.set_load(hot, all, per_s),
+            Order::Overview => return Ok(json!(self.catalog.directory().overview)),
+            Order::Measure { seconds } => return self.measure(seconds).await,
+            Order::Scan => return self.scan().await,
+        }
+        Ok(Value::Null)
+    }
+
+    async fn prepare(&self, moves: u16) -> Result<()> {
+        while !self.client.list_by(b"", deadline()).await.is_ok_and(|ranges| ranges.len() == 1) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        let mut request = self.client.catalog_by(deadline()).await?.request(1);
+        (request.replicas, request.moves_max) = (Some(3), Some(moves));
+        request.changes.push(Change::Move { group: 1, voters: vec![1, 2, 3] });
+        self.client.submit_by(&Command::Request(request), deadline()).await??;
+        while self.client.catalog_by(deadline()).await?.under_way().count() > 0 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
+    }
+
+    async fn write(&self, keys: Range<u64>, step: u64, value_bytes: usize) -> Result<()> {
+        let mut writers = JoinSet::new();
+        for writer in 0..CLIENTS {
+            let (client, first) =
+                (self.client.clone(), keys.start + (writer * self.nodes + u64::from(self.id) - 1) * step);
+            let own = (first..keys.end).step_by((CLIENTS * self.nodes * step) as usize);
+            writers.spawn(async move {
+                for key in own.map(u64::to_be_bytes) {
+                    let payload = [&key[..], &vec![7; value_bytes]].concat();
+                    // It does no harm to repeat these writes.
+                    while let Err(failure) =
+                        client.for_key(&key).propose_by(payload.clone(), deadline()).await
+                    {
+                        (failure.outcome == CallOutcome::Unknown).then_some(()).ok_or(failure)?;
+                    }
+                }
+                Result::<()>::Ok(())
+            });
+        }
+        writers.join_all().await.into_iter().collect()
+    }
+
+    fn set_load(&mut self, hot: Range<u64>, all: Range<u64>, per_s: u64) {
+        self.load = JoinSet::new();
+        for reader in (0..CLIENTS).filter(|_| per_s > 0) {
+            let (client, failed, hot, all) =
+                (self.client.clone(), self.failed_reads.clone(), hot.clone(), all.clone());
+            let mut random = u64::from(self.id) * CLIENTS + reader;
+            let mut pace = tokio::time::interval(Duration::from_secs_f64(CLIENTS as f64 / per_s as f64));
+            pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+            self.load.spawn(async move {
+                for turn in reader.. {
+                    pace.tick().await;
+                    random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                    let keys = if turn % 5 == 0 { &all } else { &hot };
+                    let key = (keys.start + (random >> 24) % (keys.end - keys.start)).to_be_bytes();
+                    let read =
+                        client.for_key(&key).read_by(ReadPolicy::Linearizable, key.into(), deadline()).await;
+                    failed.fetch_add(read.is_err().into(), Ordering::Relaxed);
+                }
+            });
+        }
+    }
+
+    async fn measure(&self, seconds: u64) -> Result<Value> {
+        let ((_, before), began) = (self.totals().await, Instant::now());
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        let (bytes, after) = self.totals().await;
+        let load = after.saturating_sub(before) as f64 / began.elapsed().as_secs_f64();
+        Ok(json!({ "bytes": bytes, "load": load, "failed_reads": self.failed_reads.load(Ordering::Relaxed) }))
+    }
+
+    async fn totals(&self) -> (u64, u64) {
+        let (mut bytes, mut requests) = (0, 0);
+        for id in self.engine.dynamic_groups().into_iter().chain([GroupId(1)]) {
+            let Ok(group) = self.engine.group(id) else { continue };
+            let Ok(counters) = group.counters().await else { continue };
+            bytes += counters.state_bytes;
+            requests += if group.leader() == NodeId(self.id) { counters.reads + counters.writes } else { 0 };
+        }
+        (bytes, requests)
+    }
+
+    async fn scan(&self) -> Result<Value> {
+        let (mut keys, mut ranges) = (0, 0);
+        let mut scan = self.catalog.client(self.engine.client(GroupId(1)))?.scan(&[0; 8]);
+        while let Some(part) =
+            scan.next_by(ReadPolicy::Linearizable, |from| [from, &[1]].concat(), deadline()).await?
+        {
+            (keys, ranges) = (keys + u64::from_le_bytes(part.answer.reply[..].try_into()?), ranges + 1);
+        }
+        Ok(json!({ "keys": keys, "ranges": ranges }))
+    }
+}
