@@ -10,6 +10,7 @@ use logdrive::api::{
 };
 use logdrive::core::{ChangeBatch, Event, FeedRequest};
 use logdrive::node::LEVEL_WITH_LIMITS;
+use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_shard::{GroupId, Intent, LogIndex, MemberStep, MembershipChange, Moment, NodeId, SessionOp};
 use logdrive_testkit::simulated::groups::{by_id, create, dynamic, merge, move_to, split};
 use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms};
@@ -81,6 +82,16 @@ pub(crate) fn reach(cluster: &mut Cluster, node: u32, group: u64, step: &str) {
     cluster.run_until(ms(10_000), |cluster| cluster.intent(node, group).is_some_and(is_step));
 }
 
+/// From now on, node 3 gets no entries of a group.
+pub(crate) fn hide_from_3(cluster: &mut Cluster, group: u64) {
+    let slot = cluster.core(3).slot_of(GroupId(group)).unwrap().0;
+    cluster.tamper = Some(Box::new(move |_, (_, to), frame| {
+        let view = FrameView::parse(&frame, VERSION_MAX).unwrap();
+        let is_hidden = to == 3 && view.appends().any(|(address, ..)| address.slot == slot);
+        if is_hidden { Vec::new() } else { vec![frame] }
+    }));
+}
+
 fn refused(why: MergeRefusal) -> Result<(), Error> {
     Err(Error::MergeRefused { why })
 }
@@ -109,6 +120,14 @@ fn snapshot(cluster: &mut Cluster, node: u32) {
 
 fn snapshot_bytes_sent(cluster: &mut Cluster) -> u64 {
     (1..=3).map(|node| cluster.core(node).transfer_counters().bytes_sent).sum()
+}
+
+/// Holds the log of group 11 for a feed.
+fn hold(cluster: &mut Cluster, position: LogIndex) {
+    let request = logdrive::api::Request::hold_changes("index", position, 1 << 20);
+    let kind = logdrive::runtime::Route::of(GroupId(11), &request).kind().unwrap();
+    let call = |port, token| kind.event(port, token, by_id(11), b"index");
+    cluster.at_leader(11, |cluster, node| cluster.ask(node, call)).result.unwrap();
 }
 
 fn command(session: u64, sequence: u64, command: &[u8]) -> SessionOp<'_> {
@@ -388,6 +407,35 @@ fn replica_that_skips_the_merge_with_a_snapshot_discards_the_right_group() {
 }
 
 #[test]
+fn follower_that_learns_of_the_freeze_late_serves_no_waiting_read() {
+    let [memory, on_disk] = setups(3);
+    for (setup, has_snapshot) in [(memory.clone(), false), (memory, true), (on_disk, false)] {
+        let mut cluster = halves(setup);
+        hide_from_3(&mut cluster, 11);
+        cluster.put(11, 8);
+        cluster.put(11, 8);
+        // This keeps the group from being removed.
+        let last = cluster.replica_status(2, 11).unwrap().raft.last;
+        hold(&mut cluster, last);
+        cluster.must_operate(10, merge(11));
+        cluster.put(10, 9);
+        assert_eq!(cluster.intent(3, 11), None);
+        let policies = [ReadPolicy::Follower, ReadPolicy::Bounded { max_age: ms(1) }];
+        let tokens = policies.map(|policy| cluster.begin_count(3, 11, 9, policy));
+        cluster.run_for(ms(5));
+        assert_eq!(tokens.map(|token| cluster.answer(3, token)), [None, None]);
+        if has_snapshot {
+            let token = cluster.ask(2, |port, token| Event::Snapshot { port, token, slot: by_id(11) });
+            cluster.wait(2, token).result.unwrap();
+        } else {
+            cluster.tamper = None;
+        }
+        assert_eq!(tokens.map(|token| cluster.wait(3, token).result), [Err(MOVED); 2]);
+        assert_eq!(snapshot_bytes_sent(&mut cluster) > 0, has_snapshot);
+    }
+}
+
+#[test]
 fn snapshot_in_the_middle_of_a_parcel_keeps_its_pieces() {
     for setup in setups(3) {
         let mut cluster = halves(setup);
@@ -465,12 +513,6 @@ fn read_feed(cluster: &mut Cluster, group: u64, from: LogIndex) -> ChangeBatch {
 fn held_feed_reads_the_right_group_to_its_end_and_continues_in_the_left() {
     for setup in setups(3) {
         let mut cluster = halves(setup);
-        let hold = |cluster: &mut Cluster, position: LogIndex| {
-            let request = logdrive::api::Request::hold_changes("index", position, 1 << 20);
-            let kind = logdrive::runtime::Route::of(GroupId(11), &request).kind().unwrap();
-            let call = |port, token| kind.event(port, token, by_id(11), b"index");
-            cluster.at_leader(11, |cluster, node| cluster.ask(node, call)).result.unwrap()
-        };
         let from = cluster.replica_status(2, 11).unwrap().raft.last.next();
         hold(&mut cluster, from);
         cluster.put(11, 6);

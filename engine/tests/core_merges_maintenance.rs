@@ -5,12 +5,12 @@ use std::ops::ControlFlow;
 use logdrive::api::Error;
 use logdrive::maintenance::archive::Reader;
 use logdrive::maintenance::{BackupOptions, RecoverOptions, RecoveryPlan, backup, plan_recovery, recover};
-use logdrive::wire::{EntryKind, FrameView, VERSION_MAX};
+use logdrive::wire::EntryKind;
 use logdrive_shard::{GroupId, Intent, Membership, NodeId};
-use logdrive_testkit::simulated::groups::merge;
+use logdrive_testkit::simulated::groups::{merge, move_to, split};
 use logdrive_testkit::simulated::{Cluster, ms};
 
-use crate::core_merges::{MOVED, assert_apart, assert_merged, halves, reach, settle, setups};
+use crate::core_merges::{MOVED, assert_apart, assert_merged, halves, hide_from_3, reach, settle, setups};
 
 #[test]
 fn backup_at_any_step_has_each_key_in_one_group() {
@@ -45,16 +45,6 @@ fn backup_at_any_step_has_each_key_in_one_group() {
         assert_ne!(has_absorbed, of(11).is_some(), "{step}");
         assert!(has_absorbed || is_early, "{step}");
     }
-}
-
-/// From now on, node 3 gets no entries of a group.
-fn hide_from_3(cluster: &mut Cluster, group: u64) {
-    let slot = cluster.core(3).slot_of(GroupId(group)).unwrap().0;
-    cluster.tamper = Some(Box::new(move |_, (_, to), frame| {
-        let view = FrameView::parse(&frame, VERSION_MAX).unwrap();
-        let is_hidden = to == 3 && view.appends().any(|(address, ..)| address.slot == slot);
-        if is_hidden { Vec::new() } else { vec![frame] }
-    }));
 }
 
 /// Destroys nodes 1 and 2, and recovers from node 3.
@@ -130,4 +120,20 @@ fn recovery_reports_a_removed_group_whose_state_no_survivor_has_absorbed() {
     assert_eq!(recover_from_3(&mut cluster).without_survivor, [GroupId(11)]);
     settle(&mut cluster, 10);
     assert_eq!(cluster.count(10, 9), Err(Error::Moved { group: GroupId(11) }));
+}
+
+#[test]
+fn recovery_reports_a_merged_group_of_which_only_a_later_child_has_a_part() {
+    let [setup, _] = setups(4);
+    let mut cluster = halves(setup);
+    cluster.kill(3);
+    cluster.must_operate(10, merge(11));
+    cluster.must_operate(10, split(12, 20));
+    cluster.must_operate(12, move_to(&[4]));
+    [1, 2].into_iter().for_each(|node| cluster.kill(node));
+    cluster.start(3);
+    cluster.run_for(ms(3_000));
+    let mut options = RecoverOptions::new(&[NodeId(1), NodeId(2)]);
+    options.split_argument = Box::new(|_, _, _| Some(vec![20]));
+    assert_eq!(plan_recovery(&mut cluster.transport(), &options).unwrap().without_survivor, [GroupId(11)]);
 }

@@ -220,8 +220,20 @@ impl Requests {
 
     /// Fails all linearizable reads of a group that will apply nothing more on this node.
     pub(crate) fn fail_all_reads(&mut self, groups: &mut Groups, slot: u32) {
+        self.fail_queued_reads(groups, slot, Error::NotLeader { leader: NodeId::NONE });
+    }
+
+    /// Fails all waiting reads of a group, under any policy.
+    pub(crate) fn refuse_reads(&mut self, groups: &mut Groups, slot: u32, error: Error) {
+        while let Some(read) = self.local_reads.pop_ready(slot, LogIndex(u64::MAX)) {
+            self.admission.finish((read.port, read.token), read.request.len(), Err(error), &[]);
+        }
+        self.fail_queued_reads(groups, slot, error);
+    }
+
+    fn fail_queued_reads(&mut self, groups: &mut Groups, slot: u32, error: Error) {
         self.reads.cut_all(slot as usize, |port, token, bytes| {
-            self.admission.finish((port, token), bytes, Err(Error::NotLeader { leader: NodeId::NONE }), &[]);
+            self.admission.finish((port, token), bytes, Err(error), &[]);
         });
         self.update_has_reads(groups, slot);
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership};
 
-use super::survey::{Census, GroupKey, Survivor, is_removed};
+use super::survey::{Census, GroupKey, Survivor, is_removed, parent_of};
 use crate::mutant;
 
 /// The merges that the surviving states include.
@@ -72,7 +72,8 @@ impl Merges {
         ))
     }
 
-    /// Whether a group has ended in a merge that no survivor of the absorbing group has reached. Its state is then gone.
+    /// Whether a group has ended in a merge that no survivor of the absorbing group has reached. Its state is then gone, except for what
+    /// a later child of that group has.
     pub(super) fn is_lost(&self, census: &Census, group: GroupId, survivors: &[Survivor]) -> bool {
         let mut endings = survivors.iter().filter_map(|survivor| survivor.retired_by.as_ref()?.1.intent());
         let is_behind = |left: GroupId, absorbed_at: LogIndex| {
@@ -82,7 +83,11 @@ impl Merges {
                     .replicas_of(left)
                     .all(|survivor| survivor.report.committed_membership < absorbed_at.0)
         };
-        !self.absorbed.contains_key(&group)
-            && endings.any(|end| matches!(*end, Intent::Merged { left, absorbed_at, .. } if is_behind(left, absorbed_at)))
+        let Some(&(holder, absorbed_at)) = self.absorbed.get(&group) else {
+            return endings
+                .any(|end| matches!(*end, Intent::Merged { left, absorbed_at, .. } if is_behind(left, absorbed_at)));
+        };
+        let mut parents = census.with_id(holder).filter_map(|(key, _)| parent_of(key));
+        parents.any(|parent| parent.index > absorbed_at && is_behind(parent.group, absorbed_at))
     }
 }

@@ -7,6 +7,7 @@ use crate::core::host::Host;
 use crate::core::machine::panic_guard::PanicGuard;
 use crate::core::machine::procedures::time::{read_after_time, time_to_read};
 use crate::core::parts::Parts;
+use crate::core::requests::procedures::refusals::refuse_reads_if_frozen;
 use crate::core::scratch::Scratch;
 
 /// The most reads that are prefetched together. Their records must fit in the processor's cache.
@@ -63,6 +64,7 @@ fn serve_reads_of<D: Disk, M: StateMachine>(
     slot: u32,
     budget: &mut u64,
 ) {
+    refuse_reads_if_frozen(&mut host.parts, &host.rafts, slot);
     let now = time_to_read(&host.rafts, &host.clocks, machine, host.parts.me, host.parts.now, slot);
     let applied = host.parts.groups[slot].applied;
     while *budget > 0 {

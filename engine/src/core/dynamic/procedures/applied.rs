@@ -62,8 +62,7 @@ pub(in crate::core) fn on_members_applied<D: Disk>(
     if membership.intent().is_none() {
         end_lease(dynamic, parts.core_id, group);
     }
-    let serves_on = if membership.is_removal() { mutant::REMOVED_SERVES } else { mutant::FROZEN_READS };
-    if membership.is_closed() && !serves_on.on() {
+    if membership.intent() == Some(&Intent::Remove) && !mutant::REMOVED_SERVES.on() {
         // A follower may have accepted them before it received this configuration.
         parts.requests.fail_all_reads(&mut parts.groups, slot);
     }

@@ -39,6 +39,18 @@ pub(in crate::core) fn closed_error(intent: &Intent) -> Error {
     }
 }
 
+/// Fails the waiting reads of a frozen or merged group. A follower may have admitted them before it knew, and the other group may have
+/// taken writes since.
+#[inline]
+pub(in crate::core) fn refuse_reads_if_frozen<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], slot: u32) {
+    if let Some(intent) = rafts[slot as usize].closed_by()
+        && intent.merge_partner().is_some()
+        && !crate::mutant::FROZEN_READS.on()
+    {
+        parts.requests.refuse_reads(&mut parts.groups, slot, closed_error(intent));
+    }
+}
+
 /// The error for requests to a stopped group.
 pub(in crate::core) fn stopped_error(stops: &Stops, slot: u32) -> Option<Error> {
     stops.failure(slot).map(Error::ApplyFailed)

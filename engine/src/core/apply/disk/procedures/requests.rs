@@ -16,6 +16,7 @@ use crate::core::machine::clocks::Clocks;
 use crate::core::machine::procedures::time::{repeat_after_time, time_to_read};
 use crate::core::machine::sessions::Sessions;
 use crate::core::parts::Parts;
+use crate::core::requests::procedures::refusals::refuse_reads_if_frozen;
 use crate::ids::{PortId, Slot};
 
 /// The most requests that wait for the digest of one group.
@@ -53,6 +54,7 @@ pub(in crate::core) fn queue_ready_reads<D: Disk, M: StateMachine>(
     backend: &mut Backend,
 ) {
     while let Some(slot) = parts.groups.pop_reads() {
+        refuse_reads_if_frozen(parts, rafts, slot);
         let (now, applied) =
             (time_to_read(rafts, clocks, machine, parts.me, parts.now, slot), parts.groups[slot].applied);
         while let Some((at, _)) = parts.requests.pop_ready_read(slot, applied) {
