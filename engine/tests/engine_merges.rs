@@ -24,7 +24,7 @@ fn merge(cluster: &Cluster, left: u64, right: u64) -> Result<(), Error> {
 }
 
 #[test]
-fn clients_with_old_maps_follow_merges_in_both_directions() {
+fn clients_with_old_maps_follow_merges() {
     let cluster = Cluster::steady(1, 1, 1).run();
     let client = |group| cluster.engine(1).client(GroupId(group));
     for (group, child, slots, at) in [(1, 10, 0..SLOTS, 5_000), (10, 11, 5_000..SLOTS, 10_000)] {
@@ -34,27 +34,32 @@ fn clients_with_old_maps_follow_merges_in_both_directions() {
     // Their slots are 3,300, 7,365 and 15,495.
     let write = |group, key| block_on(client(group).propose_by(increment(key), later())).unwrap().group.0;
     assert_eq!(["b", "c", "a"].map(|key| write(1, key)), [1, 10, 11]);
-    assert_eq!(merge(&cluster, 1, 11), Err(Error::MergeRefused { why: MergeRefusal::NotNeighbours }));
+    for (left, right) in [(1, 11), (11, 10)] {
+        assert_eq!(
+            merge(&cluster, left, right),
+            Err(Error::MergeRefused { why: MergeRefusal::NotNeighbours })
+        );
+    }
     let mut feed =
         cluster.group(1, 1).changes(block_on(cluster.group(1, 1).status()).unwrap().applied.next());
     let mut ended =
-        cluster.group(1, 10).changes(block_on(cluster.group(1, 10).status()).unwrap().applied.next());
+        cluster.group(1, 11).changes(block_on(cluster.group(1, 11).status()).unwrap().applied.next());
 
-    merge(&cluster, 11, 10).unwrap();
-    assert_eq!([write(1, "c"), write(10, "c"), write(10, "a")], [11; 3]);
+    merge(&cluster, 10, 11).unwrap();
+    assert_eq!([write(1, "c"), write(10, "c"), write(11, "a")], [10; 3]);
     let end = block_on(ended.recv());
     assert!(
-        matches!(end, Err(ChangesError::Merged { group: GroupId(11), position: LogIndex(1..) })),
+        matches!(end, Err(ChangesError::Merged { group: GroupId(10), position: LogIndex(1..) })),
         "{end:?}"
     );
-    merge(&cluster, 1, 11).unwrap();
-    assert!(matches!(block_on(feed.recv()), Ok(Change::Merge { right: GroupId(11), .. })));
+    merge(&cluster, 1, 10).unwrap();
+    assert!(matches!(block_on(feed.recv()), Ok(Change::Merge { right: GroupId(10), .. })));
     eventually("the absorbed groups are removed", || {
         cluster.engine(1).dynamic_groups().is_empty().then_some(())
     });
     assert_eq!(
         [10, 11, 1].map(|group| cluster.engine(1).merged_into(GroupId(group))),
-        [11, 1, 0].map(|group| (group > 0).then_some(GroupId(group)))
+        [1, 10, 0].map(|group| (group > 0).then_some(GroupId(group)))
     );
     assert_eq!([write(10, "c"), write(11, "a")], [1; 2]);
     let read = block_on(client(10).read_by(ReadPolicy::Linearizable, get("c"), later())).unwrap();

@@ -402,6 +402,9 @@ pub trait StateMachine: 'static {
 
     /// Whether a group can absorb `right`, whose snapshot is `state`. Refuse a state that does not load, or is no neighbour. Only the
     /// leader asks. Entries may be applied after that, and `merge` must succeed whatever they did.
+    ///
+    /// Accept only a group whose reads `query_moved` already passes on. A replica that lags gets local and bounded reads for that data
+    /// before it has applied the merge.
     fn accepts_merge(&self, _slot: u32, _right: GroupId, _state: &[u8]) -> bool {
         false
     }

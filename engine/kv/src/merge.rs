@@ -1,4 +1,4 @@
-//! Adding the keys of a neighbouring group, in memory or on disk.
+//! Adding the keys of the upper neighbour, in memory or on disk.
 
 use logdrive_api::{BadSnapshot, GroupClock};
 
@@ -18,14 +18,18 @@ pub(crate) struct Merge {
 }
 
 impl Merge {
-    /// Loads the snapshot `state`. It fails unless that has the slots next to `own`.
+    /// Loads the snapshot `state`. It fails unless that has the slots that follow `own`.
     pub(crate) fn new(own: Option<Ownership>, clock: GroupClock, state: &[u8]) -> Result<Merge, BadSnapshot> {
         let mut loading = KvLoading::new();
         loading.push(state)?;
         let right = loading.finish()?;
         let Some((own, ownership)) = own.and_then(|own| Some((own, own.merged(right.ownership?)?))) else {
             let found = right.ownership.map_or(0, |other| other.slots().start.into());
-            return Err(BadSnapshot::Malformed { at: 0, what: "slots that are not adjacent, from", found });
+            return Err(BadSnapshot::Malformed {
+                at: 0,
+                what: "slots that do not follow the group's own, from",
+                found,
+            });
         };
         let (clock, shift_ms) = clock.merged(right.group_clock());
         Ok(Merge { right, shift_ms, own, ownership, clock })

@@ -2,7 +2,7 @@
 //!
 //! As in the Redis Cluster specification, a key's slot is the CRC16/XMODEM of the key or of its hash tag, modulo 16,384.
 //!
-//! A split leaves the lower slots with the parent, so a group's first slot never rises. Each group remembers its upper
+//! A split leaves the lower slots with the parent, so a group's first slot never changes. Each group remembers its upper
 //! neighbour. A request that was routed by an outdated map therefore finds its group by following neighbours.
 
 use std::ops::Range;
@@ -166,10 +166,10 @@ impl Ownership {
         self.next().filter(|_| slot_of(key) >= self.end)
     }
 
-    /// What two groups own after a merge; `None` unless their slots are adjacent.
-    pub fn merged(self, other: Ownership) -> Option<Ownership> {
-        let (lower, upper) = if self.first < other.first { (self, other) } else { (other, self) };
-        (lower.end == upper.first).then_some(Ownership { first: lower.first, ..upper })
+    /// What the group owns once it has absorbed its upper neighbour; `None` for any other group. It cannot pass on the keys of a lower
+    /// one, so a replica that has yet to apply that merge would report them as missing.
+    pub fn merged(self, upper: Ownership) -> Option<Ownership> {
+        (self.next != 0 && self.end == upper.first).then_some(Ownership { first: self.first, ..upper })
     }
 
     /// The first slot (u16), the end (u16) and the next group (u32), little-endian.

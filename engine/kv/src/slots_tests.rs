@@ -176,8 +176,8 @@ fn merge_undoes_a_split_of_neighbours_only() {
     assert!(absorb(&mut lower, &mut middle) && !absorb(&mut lower, &mut middle));
     assert_eq!((lower.digest(0), lower.entry_moved(0, &increment(b"a"))), (before, Some(GroupId(2))));
     assert_eq!(loaded(&written(&lower, view)).unwrap().digest(0), apart, "a live view does not change");
-    assert!(absorb(&mut upper, &mut lower));
-    assert_eq!((upper.len(0), upper.ownership(0).unwrap().slots()), (3, 0..SLOTS));
+    assert!(!absorb(&mut upper, &mut lower) && absorb(&mut lower, &mut upper));
+    assert_eq!((lower.len(0), lower.ownership(0).unwrap().slots()), (3, 0..SLOTS));
 }
 
 #[test]

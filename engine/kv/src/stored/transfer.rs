@@ -96,7 +96,7 @@ impl StoredGroup {
         self.copy_from(rows, whole, |key| !split.takes(key))
     }
 
-    /// Whether `state` is the snapshot of a group with adjacent slots.
+    /// Whether `state` is the snapshot of the upper neighbour.
     pub fn accepts_merge(&self, state: &[u8]) -> bool {
         Merge::new(self.ownership(), self.summary.group_clock(), state).is_ok()
     }
