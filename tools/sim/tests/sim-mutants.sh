@@ -27,6 +27,12 @@ names() {
 option_for() {
     if [[ $1 =~ ^(fence_ignored|ready_when_elected|age_from_confirmation|feed_guesses|order_ignored|pledge_broken)$ ]]; then
         echo --dynamic-groups --programs
+    elif [ "$1" = recovers_absorbed ]; then
+        echo --merges --recover
+    elif [ "$1" = backs_up_absorbed ]; then
+        echo --merges --backups
+    elif names | sed -n '/^frozen_writes$/,/^merge_ignores_holds$/p' | grep -qx "$1"; then
+        echo --merges --on-disk
     elif names | sed -n '/^refounding_keeps_sessions$/,/^fences_one$/p' | grep -qx "$1"; then
         echo --dynamic-groups --recover
     elif names | sed -n '/^record_apart$/,/^wiped_early$/p' | grep -qx "$1"; then

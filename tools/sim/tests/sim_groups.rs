@@ -1,4 +1,4 @@
-//! Runs in which groups are created, moved, split and removed.
+//! Runs in which groups are created, moved, split, merged and removed.
 
 use clap::Parser;
 use logdrive_sim::cli::Options;
@@ -44,6 +44,22 @@ fn on_disk_groups_are_created_split_and_removed_under_faults() {
 }
 
 #[test]
+fn groups_are_merged_under_faults() {
+    let paths = ["operations: merged", "groups merged across cores", "faults at a step of a merge"];
+    let with_merges = |seed: u64| {
+        let plan = Plan {
+            cores: 2,
+            ticks: 2_000,
+            ..plan([Plan::with_dynamic_groups, Plan::on_disk][seed as usize % 2], seed).with_merges()
+        };
+        [|plan| plan, Plan::with_programs, Plan::with_backups, Plan::with_recovery][seed as usize / 2 % 4](
+            plan,
+        )
+    };
+    cover(0..8, with_merges, &paths);
+}
+
+#[test]
 fn lost_majorities_are_recovered_under_faults() {
     let paths = [
         "groups recovered",
@@ -58,7 +74,9 @@ fn lost_majorities_are_recovered_under_faults() {
 
 #[test]
 fn the_printed_command_repeats_the_run() {
-    for plan in [plan(Plan::with_dynamic_groups, 1), plan(Plan::on_disk, 1)] {
+    for plan in
+        [plan(Plan::with_dynamic_groups, 1), plan(Plan::on_disk, 1), plan(Plan::on_disk, 2).with_merges()]
+    {
         let again = options(&plan.command()).plan(plan.seed);
         assert_eq!(again, plan);
         assert_eq!(run(&again).hash, run(&plan).hash);

@@ -4,7 +4,7 @@ use std::ops::{Index, IndexMut, Range};
 
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership, NodeId};
 
-use crate::machine::effects::{Cut, CutLog};
+use crate::machine::effects::{Cut, CutLog, Join};
 use crate::machine::range::KEYS;
 
 /// How far a group has come.
@@ -16,6 +16,8 @@ pub(crate) enum Stage {
     CutOff,
     /// It is configured, or has committed an entry.
     Established,
+    /// It has committed that another group has absorbed it.
+    Merged,
     /// Its removal is committed.
     Removed,
 }
@@ -34,6 +36,20 @@ pub(crate) struct GroupRecord {
     pub(crate) keys: Range<u32>,
     /// The cuts of its own keys, in order.
     pub(crate) children: Vec<Cut>,
+    /// The merges that it has survived, in order.
+    pub(crate) joins: Vec<Join>,
+    /// Its keys after each split and merge, with the number of commands before that.
+    reshaped: Vec<(u64, Range<u32>)>,
+    /// The keys that it has ever passed on, and to whom.
+    forwards: Vec<(Range<u32>, GroupId)>,
+    /// The index of its latest committed freeze.
+    pub(crate) frozen_at: Option<LogIndex>,
+    /// The group that has committed to absorbing it, and the index of that entry.
+    pub(crate) successor: Option<(GroupId, LogIndex)>,
+    /// Set once a replica of that group has applied the entry.
+    pub(crate) joined: Option<Join>,
+    /// A group of another family was asked to absorb it. That ends its keys, so it is never split.
+    pub(crate) is_guest: bool,
     /// Two creations with different voters compete for the id. At most one can win, but it may lack a member for ever. So the group
     /// gets no clients, and need not be available.
     pub(crate) is_contested: bool,
@@ -47,14 +63,24 @@ pub(crate) struct GroupRecord {
 }
 
 impl GroupRecord {
-    /// The child that has a key once this group has applied `commands` commands.
-    pub(crate) fn moved_to(&self, key: u32, commands: u64) -> Option<GroupId> {
-        self.children.iter().find(|cut| cut.key <= key && cut.place <= commands).map(|cut| cut.child)
+    /// The keys that it has once it has applied `commands` commands.
+    pub(crate) fn owned_at(&self, commands: u64) -> Range<u32> {
+        self.reshaped
+            .iter()
+            .rfind(|(place, _)| *place <= commands)
+            .map_or(&self.keys, |(_, keys)| keys)
+            .clone()
     }
 
     /// The keys that it has now.
     pub(crate) fn owned(&self) -> Range<u32> {
-        self.keys.start..self.children.last().map_or(self.keys.end, |cut| cut.key)
+        self.owned_at(u64::MAX)
+    }
+
+    /// Whether a request for a key may be sent on to `group`.
+    pub(crate) fn forwards(&self, key: u32, group: GroupId) -> bool {
+        self.successor.is_some_and(|(left, _)| left == group)
+            || self.forwards.iter().any(|(keys, to)| keys.contains(&key) && *to == group)
     }
 }
 
@@ -90,6 +116,13 @@ impl Directory {
             cut_at: None,
             keys: 0..KEYS as u32,
             children: Vec::new(),
+            joins: Vec::new(),
+            reshaped: Vec::new(),
+            forwards: Vec::new(),
+            frozen_at: None,
+            successor: None,
+            joined: None,
+            is_guest: false,
             is_contested: false,
             is_removal_requested: false,
             removed_at: None,
@@ -111,6 +144,30 @@ impl Directory {
         &self.live
     }
 
+    pub(super) fn on_cut(&mut self, parent: GroupId, cut: Cut) {
+        let owned = self[parent].owned();
+        let given = cut.key..owned.end.max(cut.key + 1);
+        (self[cut.child].keys, self[cut.child].cut) = (given.clone(), Some(cut));
+        if cut.inherits {
+            self[cut.child].forwards = [&self[parent].forwards[..], &[(0..cut.key, parent)]].concat();
+        }
+        self[parent].children.push(cut);
+        self[parent].reshaped.push((cut.place, owned.start..cut.key));
+        self[parent].forwards.push((given, cut.child));
+        self.advance(cut.child, Stage::CutOff);
+    }
+
+    pub(super) fn on_join(&mut self, join: Join) {
+        self[join.right].joined = Some(join);
+        self[join.left].joins.push(join);
+        if !self[join.right].is_guest {
+            let (own, other) = (self[join.left].owned(), self[join.right].owned());
+            self[join.left].reshaped.push((join.place, own.start.min(other.start)..own.end.max(other.end)));
+            let forwards = self[join.right].forwards.clone();
+            self[join.left].forwards.extend(forwards);
+        }
+    }
+
     /// Enters a committed configuration. Returns whether it is news of the group's removal.
     pub(super) fn on_committed(&mut self, group: GroupId, index: LogIndex, membership: &Membership) -> bool {
         if !self[group].voter_sets.iter().any(|voters| voters == membership.voters()) {
@@ -119,6 +176,9 @@ impl Directory {
         match membership.intent() {
             Some(Intent::Remove) => self[group].removed_at = Some(index),
             Some(Intent::Split { child, .. }) => self[*child].cut_at = Some(index),
+            Some(Intent::Freeze { .. }) => self[group].frozen_at = self[group].frozen_at.max(Some(index)),
+            Some(Intent::Absorb { right, .. }) => self[*right].successor = Some((group, index)),
+            Some(Intent::Merged { .. }) => _ = self.advance(group, Stage::Merged),
             _ => {}
         }
         membership.is_removal() && self.advance(group, Stage::Removed)
@@ -132,7 +192,7 @@ impl Directory {
         self[group].stage = stage;
         match stage {
             Stage::Established if !self[group].is_contested => self.live.push(group),
-            Stage::Removed => self.live.retain(|live| *live != group),
+            Stage::Merged | Stage::Removed => self.live.retain(|live| *live != group),
             _ => {}
         }
         true

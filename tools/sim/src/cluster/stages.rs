@@ -9,29 +9,44 @@ use super::node::CoreAt;
 use super::state::Cluster;
 use crate::check::{ChangedSlot, CheckResult, ensure};
 use crate::counts::{Counts, Tally};
+use crate::machine::effects::{Cut, Join, Reshape};
 use crate::plan::setup::Setup;
 
-/// Enters the splits that state machines have applied.
+/// Enters the splits and merges that state machines have applied.
 pub(crate) fn note_cuts(cluster: &mut Cluster, reached: &mut Counts) -> CheckResult {
-    for cut in cluster.directory.cuts.take() {
-        let GroupRecord { cut: known, parent, .. } = cluster.directory[cut.child];
-        let parent = parent.expect("only the ids of splits are given to `split`");
-        // A recovery cuts a parent again where its log ends, and may commit a split that was called off.
-        let is_forced = cluster.disaster.has_struck;
-        ensure(
-            is_forced || known.is_none_or(|known| known == cut),
-            "a child is cut off at one position",
-            || format!("{known:?}, and now {cut:?}"),
-        )
-        .map_err(|broken| broken.in_group(parent))?;
-        if known.is_none() {
-            cluster.directory[cut.child].keys =
-                cut.key..cluster.directory[parent].owned().end.max(cut.key + 1);
-            cluster.directory[cut.child].cut = Some(cut);
-            cluster.directory[parent].children.push(cut);
-            cluster.directory.advance(cut.child, Stage::CutOff);
-            reached.tally("groups split");
-        }
+    cluster.directory.cuts.take().into_iter().try_for_each(|reshape| match reshape {
+        Reshape::Cut(cut) => note_cut(cluster, reached, cut),
+        Reshape::Join(join) => note_join(cluster, reached, join),
+    })
+}
+
+fn note_cut(cluster: &mut Cluster, reached: &mut Counts, cut: Cut) -> CheckResult {
+    let GroupRecord { cut: known, parent, .. } = cluster.directory[cut.child];
+    let parent = parent.expect("only the ids of splits are given to `split`");
+    // A recovery cuts a parent again where its log ends, and may commit a split that was called off.
+    let is_forced = cluster.disaster.has_struck;
+    ensure(is_forced || known.is_none_or(|known| known == cut), "a child is cut off at one position", || {
+        format!("{known:?}, and now {cut:?}")
+    })
+    .map_err(|broken| broken.in_group(parent))?;
+    if known.is_none() {
+        cluster.directory.on_cut(parent, cut);
+        reached.tally("groups split");
+    }
+    Ok(())
+}
+
+fn note_join(cluster: &mut Cluster, reached: &mut Counts, join: Join) -> CheckResult {
+    let known = cluster.directory[join.right].joined;
+    ensure(known.is_none_or(|known| known == join), "a group is absorbed once, at one position", || {
+        format!("{known:?}, and now {join:?}")
+    })
+    .map_err(|broken| broken.in_group(join.left))?;
+    if known.is_none() {
+        cluster.directory.on_join(join);
+        reached.tally("groups merged");
+        let is_apart = |node| cluster.home(node, join.left).0 != cluster.home(node, join.right).0;
+        reached.tally_by("groups merged across cores", (0..cluster.nodes.len()).any(is_apart).into());
     }
     Ok(())
 }

@@ -30,6 +30,8 @@ pub(crate) enum WorldEvent {
     EndFault { active: u32 },
     /// The next step of a multi-step fault.
     ContinueFault { active: u32 },
+    /// A fault of the list strikes again, because a node has taken a step of a merge.
+    RepeatFault { node: u32 },
     /// The operator requests an operation on a group.
     Operate,
     /// Something is due for a program.

@@ -21,7 +21,7 @@ use crate::cluster::node::CoreAt;
 use crate::cluster::state::NO_GROUP;
 use crate::cluster::timeline::WorldEvent;
 use crate::counts::Tally;
-use crate::plan::fault::{Fault, FaultKind, Stop};
+use crate::plan::fault::{Fault, FaultKind, FaultTarget, Stop};
 use crate::trace::TraceEvent;
 use crate::workload::commands::{order_snapshots, order_transfer};
 use crate::world::state::World;
@@ -30,6 +30,49 @@ use crate::world::stop::stop_node;
 pub(crate) fn apply_listed_fault(world: &mut World, at: usize) -> CheckResult {
     let fault = world.faults.listed()[at].clone();
     apply_fault(world, fault)
+}
+
+/// Whether a fault passes without destroying data or changing members.
+pub(crate) fn is_transient(fault: &FaultKind) -> bool {
+    use FaultKind::*;
+    matches!(
+        fault,
+        Crash { .. }
+            | CrashInTurn { .. }
+            | CrashInStart { .. }
+            | Blackout
+            | Pause { .. }
+            | Aside { .. }
+            | Partition { .. }
+            | Cut { .. }
+            | Link { .. }
+            | Clog { .. }
+            | Reset { .. }
+            | ClockStep { .. }
+            | DiskSlow { .. }
+            | DiskFull { .. }
+            | Transfer { .. }
+            | Snapshots { .. }
+    )
+}
+
+/// Applies one of the run's transient faults once more, to `node` if it stops or stalls a process.
+pub(crate) fn repeat_fault(world: &mut World, node: u32) -> CheckResult {
+    let (now, end) = (world.timeline.now(), world.plan().faults_end());
+    let faults: Vec<_> = world.faults.listed().iter().filter(|fault| is_transient(&fault.what)).collect();
+    if faults.is_empty() || now >= end {
+        return Ok(());
+    }
+    let mut fault = faults[world.group_operator.random().below(faults.len() as u64) as usize].clone();
+    if let FaultKind::Crash { whom, .. }
+    | FaultKind::CrashInTurn { whom, .. }
+    | FaultKind::Pause { whom }
+    | FaultKind::Aside { whom, .. } = &mut fault.what
+    {
+        *whom = FaultTarget::Node(node);
+    }
+    world.reached.tally("faults at a step of a merge");
+    apply_fault(world, Fault { at: now, span: fault.span.min(end - now), ..fault })
 }
 
 /// Applies a fault now.

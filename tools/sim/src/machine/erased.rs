@@ -112,6 +112,18 @@ impl<M: StateMachine> StateMachine for Erased<M> {
         Some(Box::new(self.0.split_in_memory(slot, child, argument)?))
     }
 
+    fn supports_merges(&self) -> bool {
+        self.0.supports_merges()
+    }
+
+    fn accepts_merge(&self, slot: u32, right: GroupId, state: &[u8]) -> bool {
+        self.0.accepts_merge(slot, right, state)
+    }
+
+    fn merge(&mut self, slot: u32, right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {
+        self.0.merge(slot, right, state)
+    }
+
     fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
         self.0.entry_moved(slot, payload)
     }

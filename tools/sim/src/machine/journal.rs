@@ -13,8 +13,10 @@ use logdrive::core::DiskStore;
 use logdrive_shard::{GroupId, LogIndex, Term};
 
 use super::bug::Bug;
-use super::effects::{Cut, Step, Steps};
-use super::simulated::{Applied, CommandCounter, apply_inner, inner_command, inner_entries, inner_part};
+use super::effects::{Cut, Reshape, Step, Steps};
+use super::simulated::{
+    Applied, CommandCounter, HEADER, apply_inner, inner_command, inner_entries, inner_part,
+};
 
 /// A call that may change a store. A group has one handle at a time, so the group names it.
 #[derive(Clone)]
@@ -29,6 +31,7 @@ pub(crate) enum Call {
     Tidy(GroupId),
     Fork { parent: GroupId, child: GroupId, argument: Vec<u8> },
     Split { parent: GroupId, child: GroupId, argument: Vec<u8> },
+    Merge { left: GroupId, right: GroupId, state: Vec<u8> },
 }
 
 /// What the simulator knows of a node's store.
@@ -45,7 +48,7 @@ pub(crate) struct Journal {
     pub(crate) feeds_replies: bool,
     /// These three wait for the checks.
     pub(crate) applied: Vec<Applied>,
-    pub(crate) cuts: Vec<Cut>,
+    pub(crate) cuts: Vec<Reshape>,
     pub(crate) steps: Steps,
 }
 
@@ -82,6 +85,7 @@ impl<D: DiskMachine> Journaled<D> {
             | Call::FinishLoad(group)
             | Call::Destroy(group)
             | Call::Tidy(group)
+            | Call::Merge { left: group, .. }
             | Call::Split { parent: group, .. } => vec![*group],
         };
         let mut used: Vec<_> = ids.iter().filter_map(|group| handles.remove(group)).collect();
@@ -112,6 +116,7 @@ impl<D: DiskMachine> Journaled<D> {
             (Call::Tidy(_), [handle]) => self.tidy(handle)?,
             (Call::Fork { argument, .. }, [parent, child]) => self.fork(parent, child, argument)?,
             (Call::Split { child, argument, .. }, [parent]) => self.split(parent, *child, argument)?,
+            (Call::Merge { right, state, .. }, [left]) => self.merge(left, *right, state)?,
             _ => return Err(format!("the engine used a handle of {ids:?} after `destroy`").into()),
         }
         handles.extend(used.into_iter().map(|handle| (handle.id, handle)));
@@ -124,7 +129,7 @@ impl<D: DiskMachine> Journaled<D> {
 
     fn record_cut(&self, parent: &Handle<D::Group>, child: GroupId, argument: &[u8]) {
         let (mut journal, place) = (lock(&self.journal), parent.counter.count);
-        journal.cuts.push(Cut::new(child, argument, place));
+        journal.cuts.push(Reshape::Cut(Cut::new(child, argument, place)));
         journal.steps.push((parent.id, place, Step::Split(child, argument.to_vec())));
     }
 }
@@ -278,6 +283,22 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         self.record(Call::Split { parent: parent.id, child, argument: argument.to_vec() });
         self.record_cut(parent, child, argument);
         self.machine.split(&mut parent.inner, child, argument)
+    }
+
+    fn supports_merges(&self) -> bool {
+        self.machine.supports_merges()
+    }
+
+    fn accepts_merge(&self, group: &Self::Group, right: GroupId, state: &[u8]) -> bool {
+        state.get(HEADER..).is_some_and(|state| self.machine.accepts_merge(&group.inner, right, state))
+    }
+
+    fn merge(&self, group: &mut Self::Group, right: GroupId, state: &[u8]) -> DiskResult<()> {
+        self.record(Call::Merge { left: group.id, right, state: state.to_vec() });
+        let (counter, rest) = state.split_first_chunk().ok_or("the state has no counter")?;
+        let join = group.counter.join((group.id, right), CommandCounter::from_bytes(*counter));
+        lock(&self.journal).cuts.push(Reshape::Join(join));
+        self.machine.merge(&mut group.inner, right, rest)
     }
 
     fn entry_moved(&self, group: &Self::Group, payload: &[u8]) -> Option<GroupId> {

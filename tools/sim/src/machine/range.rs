@@ -1,4 +1,6 @@
-//! A range of integer keys that can be split. It replies like the key-value machine, so one linearizability check serves both.
+//! A range of integer keys that can be split and merged. It replies like the key-value machine, so one linearizability check serves both.
+
+use std::ops::Range;
 
 use logdrive::api::{ApplyEntry, BadSnapshot, GroupState, exactly};
 use logdrive::kv::Reply;
@@ -54,8 +56,16 @@ impl Key {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KeyRange([Key; KEYS]);
 
+impl KeyRange {
+    fn owned(&self) -> Range<usize> {
+        let start = self.0.iter().take_while(|key| !key.is_owned()).count();
+        start..start + self.0.iter().filter(|key| key.is_owned()).count()
+    }
+}
+
 impl GroupState for KeyRange {
     const SPLITS: bool = true;
+    const MERGES: bool = true;
 
     fn apply(&mut self, entry: &ApplyEntry<'_>, reply: &mut Vec<u8>) {
         let [key, kind, operand @ ..] = *entry.payload.first_chunk::<10>().expect("`encode` wrote it");
@@ -104,7 +114,7 @@ impl GroupState for KeyRange {
         })))
     }
 
-    /// The argument is the child's first key. Each half must get a key.
+    /// The argument is the child's first key, and in runs with merges the parent's id. Each half must get a key.
     fn accepts_split(&self, argument: &[u8]) -> bool {
         let first = usize::from(argument[0]);
         first > 0 && self.0[first - 1].is_owned() && self.0[first].is_owned()
@@ -112,12 +122,33 @@ impl GroupState for KeyRange {
 
     fn split(&mut self, child: GroupId, argument: &[u8]) -> Option<KeyRange> {
         let mut upper = KeyRange([Key::Foreign; KEYS]);
+        if let Some(parent) = argument[1..].first_chunk() {
+            // The child may absorb either neighbour, so it passes on all other keys.
+            upper = self.clone();
+            upper.0[..argument[0].into()].fill(Key::MovedTo(GroupId(u64::from_le_bytes(*parent))));
+        }
         for (key, moved) in self.0.iter_mut().zip(&mut upper.0).skip(argument[0].into()) {
             if key.is_owned() {
                 *moved = std::mem::replace(key, Key::MovedTo(child));
             }
         }
         Some(upper)
+    }
+
+    /// A range with all keys is of another family, and may be on another core. A merge takes only its count and its sessions.
+    fn accepts_merge(&self, right: &KeyRange) -> bool {
+        let (own, other) = (self.owned(), right.owned());
+        own.end == other.start || other.end == own.start || other.len() == KEYS
+    }
+
+    fn merge(&mut self, right: KeyRange, _: i64) {
+        if right.owned().len() == KEYS {
+            return;
+        }
+        // Each group knows the way to the keys on its own side.
+        let (own, other) = (self.owned(), right.owned());
+        let side = if other.start > own.start { other.start..KEYS } else { 0..other.end };
+        self.0[side.clone()].copy_from_slice(&right.0[side]);
     }
 
     fn entry_moved(&self, payload: &[u8]) -> Option<GroupId> {

@@ -30,6 +30,10 @@ fn saved(range: &KeyRange) -> Vec<u8> {
     bytes
 }
 
+fn last_copy(snapshot: &[u8]) -> DiskResult<KeyRange> {
+    Ok(KeyRange::load(snapshot.last_chunk::<STATE_BYTES>().ok_or("the snapshot is too short")?)?)
+}
+
 impl DiskMachine for RangeStore {
     type Group = (GroupId, KeyRange);
 
@@ -117,6 +121,19 @@ impl DiskMachine for RangeStore {
 
     fn split(&self, (_, parent): &mut Self::Group, child: GroupId, argument: &[u8]) -> DiskResult<()> {
         parent.split(child, argument);
+        Ok(())
+    }
+
+    fn supports_merges(&self) -> bool {
+        true
+    }
+
+    fn accepts_merge(&self, (_, range): &Self::Group, _: GroupId, state: &[u8]) -> bool {
+        last_copy(state).is_ok_and(|right| range.accepts_merge(&right))
+    }
+
+    fn merge(&self, (_, range): &mut Self::Group, _: GroupId, state: &[u8]) -> DiskResult<()> {
+        range.merge(last_copy(state)?, 0);
         Ok(())
     }
 

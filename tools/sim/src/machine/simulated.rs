@@ -15,7 +15,7 @@ use logdrive::kv::KvMachine;
 use logdrive_shard::{GroupId, LogIndex};
 
 use super::bug::Program;
-use super::effects::{Cut, CutLog, Step, StepLog};
+use super::effects::{Cut, CutLog, Join, Reshape, Step, StepLog};
 use super::erased::{AnyMachine, Opaque, erase};
 use super::range::KeyRange;
 use crate::plan::inputs::MachineKind;
@@ -59,6 +59,14 @@ impl CommandCounter {
         let (place, crc) = (self.count, crc32c::crc32c(payload));
         (self.count, self.digest) = (place + 1, next_digest(self.digest, crc));
         Applied { group, slot, place, index, attempt, crc }
+    }
+
+    /// Takes in the counter of an absorbed group.
+    pub(crate) fn join(&mut self, (left, right): (GroupId, GroupId), other: CommandCounter) -> Join {
+        let join = Join { left, right, place: self.count, taken: (other.count, other.digest) };
+        self.count = join.places().end;
+        self.digest = join.places().map(|_| join.crc()).fold(self.digest, next_digest);
+        join
     }
 
     pub(crate) fn to_bytes(self) -> [u8; HEADER] {
@@ -205,7 +213,7 @@ impl Machine {
     /// Records a split for the checks.
     fn record_cut(&self, slot: u32, child: GroupId, argument: &[u8]) -> Option<()> {
         let (parent, place) = (self.ids[slot as usize], self.count(slot));
-        self.cuts.as_ref()?.borrow_mut().push(Cut::new(child, argument, place));
+        self.cuts.as_ref()?.borrow_mut().push(Reshape::Cut(Cut::new(child, argument, place)));
         if let Some(steps) = &self.steps {
             steps.borrow_mut().push((parent, place, Step::Split(child, argument.to_vec())));
         }
@@ -223,7 +231,7 @@ impl Machine {
 }
 
 /// Size of the counter and digest at the start of a snapshot.
-const HEADER: usize = 16;
+pub(super) const HEADER: usize = 16;
 
 /// Size of the random pool that filler is taken from, at an offset derived from the state.
 const NOISE_BYTES: usize = 1 << 20;
@@ -493,6 +501,31 @@ impl StateMachine for Machine {
         self.record_cut(slot, child, argument)?;
         let counter = self.groups[slot as usize].to_bytes().to_vec();
         Some(Loading { counter, filler: self.filler_bytes, inner: Some(inner) })
+    }
+
+    fn supports_merges(&self) -> bool {
+        self.cuts.is_some() && self.inner.as_ref().is_some_and(|inner| inner.supports_merges())
+    }
+
+    fn accepts_merge(&self, slot: u32, right: GroupId, state: &[u8]) -> bool {
+        let parts = self.inner.as_ref().zip(state.get(HEADER + self.filler_bytes as usize..));
+        parts.is_some_and(|(inner, state)| inner.accepts_merge(slot, right, state))
+    }
+
+    fn merge(&mut self, slot: u32, right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {
+        let (Some(inner), Some(cuts), Some(counter), Some(rest)) = (
+            &mut self.inner,
+            &self.cuts,
+            state.first_chunk(),
+            state.get(HEADER + self.filler_bytes as usize..),
+        ) else {
+            return Err(BadSnapshot::Truncated { bytes: state.len() as u64 });
+        };
+        inner.merge(slot, right, rest)?;
+        let groups = (self.ids[slot as usize], right);
+        let join = self.groups[slot as usize].join(groups, CommandCounter::from_bytes(*counter));
+        cuts.borrow_mut().push(Reshape::Join(join));
+        Ok(())
     }
 
     fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {

@@ -57,7 +57,8 @@ impl BackupCuts {
     }
 }
 
-/// A child is in the backup if its parent has given up the keys, and only if no ancestor still has them.
+/// A child is in the backup if its parent has given up the keys, and only if no ancestor still has them. A merged group is in it
+/// unless its successor has absorbed it.
 fn check_owners(world: &World, cut: &BackupCut) -> CheckResult {
     let directory = &world.cluster.directory;
     // Whether the parent of a group has split it off; `None` if the parent is not in the backup.
@@ -71,9 +72,15 @@ fn check_owners(world: &World, cut: &BackupCut) -> CheckResult {
             true => line.all(|group| is_split_off(group) != Some(false)),
             false => is_split_off(group) != Some(true) || cut.removed.contains(&group),
         };
-        ensure(has_one_owner, "a backup has each key in exactly one group", || {
-            format!("backup {} ends at {:?}; {:?}", cut.number, cut.ends, directory[group])
-        })
+        let is_absorbed = directory[group].successor.and_then(|(left, at)| Some(at <= *cut.ends.get(&left)?));
+        let is_in_both = is_absorbed == Some(true) && cut.ends.contains_key(&group);
+        let is_in_neither =
+            is_absorbed == Some(false) && !cut.ends.contains_key(&group) && is_split_off(group) == Some(true);
+        ensure(
+            has_one_owner && !is_in_both && !is_in_neither,
+            "a backup has each key in exactly one group",
+            || format!("backup {} ends at {:?}; {:?}", cut.number, cut.ends, directory[group]),
+        )
         .map_err(|broken| broken.in_group(group))?;
     }
     Ok(())

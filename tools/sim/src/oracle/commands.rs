@@ -24,6 +24,8 @@ struct Sequence {
     terms: BTreeMap<LogIndex, Term>,
     /// The index up to which the latest recovery kept the committed log.
     kept: LogIndex,
+    /// The number of merges that have their places in `applied`.
+    joins: usize,
 }
 
 /// What the check knows about an operation.
@@ -34,6 +36,8 @@ struct TrackedOp {
     was_asked: bool,
     /// Its place in the group's sequence, once some node applied it.
     place: Option<u64>,
+    /// The group that applied it, and at which index.
+    applied_in: Option<(GroupId, LogIndex)>,
 }
 
 /// Checks applied commands against client answers.
@@ -44,7 +48,7 @@ pub struct Commands {
     ops: Vec<TrackedOp>,
 }
 
-/// The sequence of a group. That of a child begins with its parent's commands before the split.
+/// The sequence of a group. That of a child begins with its parent's commands before the split. A merge takes places too.
 fn sequence_of<'a>(
     groups: &'a mut BTreeMap<GroupId, Sequence>,
     world: &World,
@@ -56,7 +60,21 @@ fn sequence_of<'a>(
             sequence_of(groups, world, parent).applied.iter().take(cut.place as usize).copied().collect();
         groups.insert(group, Sequence { applied, ..Sequence::default() });
     }
-    groups.entry(group).or_default()
+    let sequence = groups.entry(group).or_default();
+    while let Some(join) =
+        record.joins.get(sequence.joins).filter(|join| join.place == sequence.applied.len() as u64)
+    {
+        let index = world.cluster.directory[join.right].successor.map(|(_, index)| index).unwrap_or_default();
+        sequence.applied.extend(join.places().map(|_| (index, u64::MAX, join.crc())));
+        sequence.joins += 1;
+    }
+    sequence
+}
+
+impl Sequence {
+    fn count_and_digest(&self) -> (u64, u64) {
+        (self.applied.len() as u64, self.applied.iter().map(|applied| applied.2).fold(0, next_digest))
+    }
 }
 
 impl Commands {
@@ -108,7 +126,7 @@ impl Commands {
         ensure(known.place.is_none() || forced.is_some(), "a command is executed once", || {
             format!("attempt {attempt} of operation {number}, already applied at position {:?}", known.place)
         })?;
-        known.place = Some(place);
+        (known.place, known.applied_in) = (Some(place), Some((group, index)));
         Ok(())
     }
 
@@ -149,7 +167,11 @@ impl Commands {
                     format!("attempt {attempt}"),
                 ));
             };
-            let applied_at = sequence.applied[place as usize].0;
+            // The successor of a merged group answers for it.
+            let elsewhere = known
+                .applied_in
+                .filter(|it| world.plan().has_merges() && it.0 != world.group_of_attempt(attempt));
+            let applied_at = elsewhere.map_or_else(|| sequence.applied[place as usize].0, |it| it.1);
             ensure(
                 (place + 1, applied_at) == (counter, index),
                 "an answer reports the command's position",
@@ -267,10 +289,21 @@ impl Observer for Commands {
             })
             .map_err(|broken| broken.in_group(op.group))?;
         }
+        for group in world.cluster.directory.ids().filter(|it| !world.cluster.directory[*it].joins.is_empty())
+        {
+            sequence_of(&mut self.groups, world, group);
+        }
         for (group, sequence) in self.groups.iter().filter(|it| !world.cluster.directory[*it.0].is_contested)
         {
-            let crcs = sequence.applied.iter().map(|applied| applied.2);
-            let expected = (sequence.applied.len() as u64, crcs.fold(0, next_digest));
+            let expected = sequence.count_and_digest();
+            if let Some(join) =
+                world.cluster.directory[*group].joined.filter(|_| !world.cluster.disaster.has_struck)
+            {
+                ensure(join.taken == expected, "a merge takes every command of the absorbed group", || {
+                    format!("{join:x?}, and it ran {expected:x?}")
+                })
+                .map_err(|broken| broken.in_group(*group))?;
+            }
             let Some(leader) = world.leader_of(*group) else { continue };
             let (at, slot) = world.home(leader, *group);
             let Some(core) = world.core(at) else { continue };

@@ -65,6 +65,14 @@ impl Observer for Feeds {
                     error.to_string()
                 });
             }
+            Err(error @ ChangesError::Merged { group: left, position }) => {
+                let successor = world.cluster.directory[group].successor;
+                let is_true = successor.is_some_and(|it| (it.0, it.1.next()) == (*left, *position))
+                    && self.executed.range((group, from)..=(group, LogIndex(u64::MAX))).next().is_none();
+                return ensure(is_true, "a feed leaves a merged group at its end", || {
+                    format!("from {from}: {error}")
+                });
+            }
             Err(_) => return Ok(()),
         };
         let directory = &world.cluster.directory;
@@ -72,13 +80,18 @@ impl Observer for Feeds {
             .children
             .iter()
             .filter_map(|cut| Some((directory[cut.child].cut_at?, Some(cut.child))));
+        let absorbed = directory[group].joins.iter().map(|join| join.right);
+        let cuts =
+            cuts.chain(absorbed.filter_map(|right| Some((directory[right].successor?.1, Some(right)))));
         let range = (group, from)..(group, next.max(from));
         let writes = self.executed.range(range).map(|((_, index), _)| (*index, None));
         let mut expected: Vec<_> = cuts.filter(|cut| (from..next).contains(&cut.0)).chain(writes).collect();
         expected.sort_unstable();
         let found = changes.iter().filter_map(|change| match change {
             Change::Write { payload, .. } if is_from_engine(payload) => None,
-            Change::Split { index, child, .. } => Some((*index, Some(*child))),
+            Change::Split { index, child: other, .. } | Change::Merge { index, right: other, .. } => {
+                Some((*index, Some(*other)))
+            }
             change => Some((change.index(), None)),
         });
         let found: Vec<_> = found.collect();

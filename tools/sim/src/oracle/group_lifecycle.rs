@@ -1,5 +1,7 @@
-//! Splits and removals: each key is in exactly one group at any position, a parent keeps what its child needs, and a removed group
-//! serves nothing.
+//! Splits, merges and removals: each key is in exactly one group at any position, a parent keeps what its child needs, and a removed
+//! or absorbed group serves nothing.
+
+use std::collections::BTreeSet;
 
 use logdrive::api::Error;
 use logdrive::wire::FrameView;
@@ -13,9 +15,12 @@ use crate::machine::simulated::Applied;
 use crate::workload::ops::{ClientOpKind, counter_of};
 use crate::world::state::{Observer, World};
 
-/// Checks the creation, splitting and removal of groups.
+/// Checks the creation, splitting, merging and removal of groups.
 #[derive(Default)]
-pub(super) struct GroupLifecycle;
+pub(super) struct GroupLifecycle {
+    /// The attempts that went to a group after another had committed to absorbing it.
+    late: BTreeSet<u64>,
+}
 
 fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
     let Some(core) = world.core(at) else { return Ok(()) };
@@ -28,7 +33,13 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
     ensure(core.replica(slot).0.is_some() || is_empty, "a slot without a replica holds no data", || {
         format!("{now:?}")
     })?;
-    if membership.is_removal() {
+    if let Some(left) = membership.merged_into() {
+        ensure(
+            record.successor.is_some_and(|it| it.0 == left),
+            "a group is merged only once it is absorbed",
+            || format!("at {index}; {record:?}"),
+        )?;
+    } else if membership.is_removal() {
         ensure(record.is_removal_requested, "a group is removed only on request", || format!("at {index}"))?;
     }
     if record.parent.is_some() && now.last > LogIndex(0) {
@@ -70,32 +81,32 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
     Ok(())
 }
 
-fn check_answer(world: &World, group: GroupId, attempt: u64, reply: &[u8]) -> CheckResult {
+fn check_answer(world: &World, group: GroupId, attempt: u64, reply: &[u8], is_late: bool) -> CheckResult {
     let (record, history) = (&world.cluster.directory[group], world.client_history());
     let (op, what) = (history.op_of(attempt), history.attempts[attempt as usize]);
     let Some((key, _)) = op.key else { return Ok(()) };
     let describe = || format!("attempt {attempt} on key {key}: {:?}; {record:?}", what.answer);
     match what.answer {
-        Some(Err(Error::Moved { group })) => ensure(
-            record.moved_to(key, u64::MAX) == Some(group),
-            "`Moved` names the group that took the key",
-            describe,
-        ),
+        Some(Err(Error::Moved { group })) => {
+            ensure(record.forwards(key, group), "`Moved` names the group that took the key", describe)
+        }
         Some(Err(Error::UnknownSession { .. })) => ensure(
             world.clients.session_opened_at(&world.history, attempt).is_none(),
             "sessions continue in both halves",
             describe,
         ),
         Some(Ok(_)) => {
-            let is_late = record.removed_after_ops.is_some_and(|ops| what.op >= ops);
+            let is_late = is_late || record.removed_after_ops.is_some_and(|ops| what.op >= ops);
             ensure(
                 !is_late || op.kind == ClientOpKind::ReadLocal,
                 "a removed group serves nothing",
                 describe,
             )?;
             let before_last = counter_of(reply).and_then(|commands| commands.checked_sub(1));
-            let moved = before_last.and_then(|commands| record.moved_to(key, commands));
-            ensure(moved.is_none(), "a key is served only by the group that has it", describe)
+            // A repeated command is answered with the counter of the group that ran it.
+            let may_be_repeat = op.kind == ClientOpKind::InSession && world.plan().has_merges();
+            let is_owner = before_last.is_none_or(|commands| record.owned_at(commands).contains(&key));
+            ensure(is_owner || may_be_repeat, "a key is served only by the group that has it", describe)
         }
         _ => Ok(()),
     }
@@ -116,12 +127,11 @@ impl Observer for GroupLifecycle {
     fn applied(&mut self, world: &World, at: CoreAt, applied: &Applied) -> CheckResult {
         let record = &world.cluster.directory[applied.group];
         let key = applied.attempt.and_then(|attempt| world.client_history().op_of(attempt).key);
-        let is_owner = key.is_some_and(|(key, _)| {
-            record.keys.contains(&key) && record.moved_to(key, applied.place).is_none()
-        });
+        let is_owner = key.is_some_and(|(key, _)| record.owned_at(applied.place).contains(&key));
         // The replay checks the keys of a user's machine.
         let is_owner = is_owner || world.clients.user().is_some();
-        let is_late = record.removed_at.is_some_and(|removal| applied.index > removal);
+        let is_late = record.removed_at.is_some_and(|removal| applied.index > removal)
+            || record.joined.is_some_and(|join| applied.place >= join.taken.0);
         let describe = || format!("{key:?} at {}; {record:?}", applied.index);
         ensure(is_owner, "a command is applied only by the group that has its key", describe)
             .and_then(|()| ensure(!is_late, "no command follows a removal", describe))
@@ -148,8 +158,16 @@ impl Observer for GroupLifecycle {
         Ok(())
     }
 
+    fn asked(&mut self, world: &World, attempt: u64) -> CheckResult {
+        if world.cluster.directory[world.group_of_attempt(attempt)].successor.is_some() {
+            self.late.insert(attempt);
+        }
+        Ok(())
+    }
+
     fn answered(&mut self, world: &World, attempt: u64, reply: &[u8]) -> CheckResult {
         let group = world.group_of_attempt(attempt);
-        check_answer(world, group, attempt, reply).map_err(|broken| broken.in_group(group))
+        check_answer(world, group, attempt, reply, self.late.remove(&attempt))
+            .map_err(|broken| broken.in_group(group))
     }
 }

@@ -57,6 +57,7 @@ fn check_lease(world: &World, lease: &HeldLease, changed: &ChangedSlot) -> Check
     let mut cuts =
         children.filter(|child| child.parent == Some(lease.group)).filter_map(|child| child.cut_at);
     let end = record.removed_at.or_else(|| cuts.find(|cut| *cut > lease.index));
+    let end = end.or(record.frozen_at.filter(|freeze| *freeze > lease.index));
     ensure(end.is_none(), "no split or removal commits during a lease", || {
         format!("{end:?} during {lease:?}")
     })

@@ -82,7 +82,7 @@ pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
         all.push(Box::<feeds::Feeds>::default());
     }
     if plan.has_dynamic_groups() {
-        all.push(Box::new(group_lifecycle::GroupLifecycle));
+        all.push(Box::new(group_lifecycle::GroupLifecycle::default()));
     } else if plan.machine == MachineKind::Kv {
         all.push(Box::<group_time::GroupTime>::default());
     }

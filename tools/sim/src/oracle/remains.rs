@@ -9,30 +9,45 @@ use crate::cluster::damage_tracker::DamageTracker;
 use crate::cluster::directory::Stage;
 use crate::cluster::state::Cluster;
 use crate::machine::journal::lock;
+use crate::plan::setup::Setup;
 
-pub(crate) fn find_remains(now: Nanos, cluster: &Cluster, damage: &DamageTracker) -> Option<Box<Violation>> {
+pub(crate) fn find_remains(
+    setup: &Setup,
+    now: Nanos,
+    cluster: &Cluster,
+    damage: &DamageTracker,
+) -> Option<Box<Violation>> {
     let mut groups = cluster
         .directory
         .ids()
         .filter(|&group| cluster.is_dynamic(group) && !cluster.directory[group].is_contested);
     groups.find_map(|group| {
-        (0..cluster.nodes.len()).filter(|&node| must_forget(now, cluster, damage, node, group)).find_map(
-            |node| {
+        (0..cluster.nodes.len())
+            .filter(|&node| must_forget(setup, now, cluster, damage, node, group))
+            .find_map(|node| {
                 let what = remains_on(cluster, node, group, damage.disk_lied(node))?;
                 let broken = Violation::new("nothing remains of a group that left a node", what);
                 Some(broken.in_group(group).on_node(cluster.nodes[node].id))
-            },
-        )
+            })
     })
 }
 
 /// Whether a group was removed, was never cut off, or lives on other nodes. A damaged log may have lost the group's origin,
 /// which a node needs to ask about it.
-fn must_forget(now: Nanos, cluster: &Cluster, damage: &DamageTracker, node: usize, group: GroupId) -> bool {
+fn must_forget(
+    setup: &Setup,
+    now: Nanos,
+    cluster: &Cluster,
+    damage: &DamageTracker,
+    node: usize,
+    group: GroupId,
+) -> bool {
     let record = &cluster.directory[group];
     let leader = || cluster.replica(cluster.leader_of(group)?, group);
     let is_gone = match record.stage {
         Stage::Requested => record.parent.is_some(),
+        // A program's hold may keep its log for minutes.
+        Stage::Merged => !setup.shape.has_programs,
         Stage::Removed => true,
         _ => leader().is_some_and(|(core, slot)| !core.membership(slot).0.contains(cluster.nodes[node].id)),
     };

@@ -7,6 +7,7 @@ use logdrive_shard::GroupId;
 
 use crate::check::{CheckResult, ensure};
 use crate::clock::Nanos;
+use crate::machine::effects::Cut;
 use crate::workload::ops::counter_of;
 use crate::world::state::{Observer, World};
 
@@ -43,13 +44,16 @@ impl Staleness {
         let since = asked.saturating_sub(nanos + nanos / DRIFT_ONE_IN + 1);
         let floor = self.acknowledged_before(group, since);
         // A replica that serves a key has missed the split that moved it, and so all of the child's own writes.
-        let record = &world.cluster.directory[group];
-        let child =
-            world.client_history().op_of(attempt).key.and_then(|(key, _)| record.moved_to(key, u64::MAX));
-        let missed_child = child.filter(|child| self.acknowledged_before(*child, since) > 0);
+        let (directory, key) = (&world.cluster.directory, world.client_history().op_of(attempt).key);
+        let takes_key = |cut: &&Cut| key.is_some_and(|(key, _)| directory[cut.child].keys.contains(&key));
+        let cuts = directory[group].children.iter().filter(takes_key).filter(|cut| cut.place >= counter);
+        // The same goes for a merge.
+        let successor = directory[group].joined.map(|join| (join.left, join.place));
+        let mut later = cuts.map(|cut| (cut.child, 0)).chain(successor);
+        let missed_child = later.find(|(group, place)| self.acknowledged_before(*group, since) > *place);
         ensure(counter >= floor && missed_child.is_none(), "a bounded read is no older than it says", || {
             format!(
-                "attempt {attempt} saw {counter} at the age of {age:?}; older are {floor}, and child {missed_child:?}"
+                "attempt {attempt} saw {counter} at the age of {age:?}; older are {floor}, and those of {missed_child:?}"
             )
         })
     }

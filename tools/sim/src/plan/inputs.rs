@@ -161,6 +161,9 @@ const BACKUPS: &str = "--backups";
 /// The override of runs with the built-in programs.
 const PROGRAMS: &str = "--programs";
 
+/// The override of runs that merge groups.
+const MERGES: &str = "--merges";
+
 /// The override of runs that lose nodes for good, and recover.
 const RECOVER: &str = "--recover";
 
@@ -236,6 +239,17 @@ impl Plan {
 
     pub(crate) fn has_programs(&self) -> bool {
         self.overrides.iter().any(|option| option == PROGRAMS)
+    }
+
+    /// The same run with merges, if it has dynamic groups.
+    #[must_use]
+    pub fn with_merges(mut self) -> Plan {
+        self.overrides.push(MERGES.to_owned());
+        self
+    }
+
+    pub(crate) fn has_merges(&self) -> bool {
+        self.overrides.iter().any(|option| option == MERGES)
     }
 
     /// The same run, in which most nodes are destroyed when the faults end, and the rest are recovered.

@@ -108,7 +108,7 @@ impl Backups {
             reader.groups().iter().filter(has_base).count() as u64,
         );
         let directory = &world.cluster.directory;
-        let removed = directory.ids().filter(|group| directory[*group].stage == Stage::Removed).collect();
+        let removed = directory.ids().filter(|group| directory[*group].stage >= Stage::Merged).collect();
         let taken = TakenBackup { reader, began, expected: options.expected_groups, removed };
         world.notify(|observer, world| observer.backed_up(world, &taken)).map(Ok)
     }

@@ -104,6 +104,9 @@ pub struct Options {
     /// Also run programs with pipelines, fenced writes, leases, bounded reads and feeds. With `--all-profiles`, every fifth round does.
     #[arg(long, conflicts_with = "recover")]
     pub programs: bool,
+    /// Also merge groups. Implies `--dynamic-groups`.
+    #[arg(long, conflicts_with = "machine")]
+    pub merges: bool,
 }
 
 impl Options {
@@ -111,11 +114,12 @@ impl Options {
     pub fn plan(&self, seed: u64) -> Plan {
         let round = seed / Profile::ALL.len() as u64;
         let is_its_turn = self.args.all_profiles && self.args.machine.is_none() && round % 3 == 2;
-        let plan = match self.dynamic_groups || is_its_turn {
+        let plan = match self.dynamic_groups || self.merges || is_its_turn {
             _ if self.on_disk => self.args.plan_from(Plan::on_disk, seed),
             true => self.args.plan_from(Plan::with_dynamic_groups, seed),
             false => self.args.plan(seed),
         };
+        let plan = if self.merges { plan.with_merges() } else { plan };
         if self.recover {
             return plan.with_recovery();
         }

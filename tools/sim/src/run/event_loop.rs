@@ -5,7 +5,7 @@ use crate::clock::Nanos;
 use crate::cluster::node::CoreAt;
 use crate::cluster::startup::place_nodes;
 use crate::cluster::timeline::WorldEvent;
-use crate::faults::apply::{apply_listed_fault, continue_fault, end_fault};
+use crate::faults::apply::{apply_listed_fault, continue_fault, end_fault, repeat_fault};
 use crate::workload::commands::raise_level;
 use crate::world::frames::arrive;
 use crate::world::programs::on_program_event;
@@ -104,6 +104,7 @@ fn dispatch(world: &mut World, event: WorldEvent) -> CheckResult {
         }
         WorldEvent::Program { id } => on_program_event(world, id),
         WorldEvent::BeginFault { fault } => apply_listed_fault(world, fault as usize),
+        WorldEvent::RepeatFault { node } => repeat_fault(world, node),
         WorldEvent::EndFault { active } => end_fault(world, active as usize),
         WorldEvent::ContinueFault { active } => continue_fault(world, active as usize),
     }

@@ -76,7 +76,7 @@ pub(super) fn every_group_takes_a_write(world: &mut World, limit: Nanos) -> Chec
         groups_with_quorum(world.timeline.now(), &world.cluster).map(|group| (group, None)).collect();
     loop {
         let mut left = Vec::new();
-        open.retain(|(group, _)| world.cluster.directory[*group].stage != Stage::Removed);
+        open.retain(|(group, _)| world.cluster.directory[*group].stage < Stage::Merged);
         for (group, attempt) in open {
             match attempt.map(|attempt| world.history.answer(attempt)) {
                 Some(Some(Ok(_))) => continue,
@@ -274,7 +274,7 @@ pub(super) fn await_cleanup(world: &mut World) -> CheckResult {
         settle(world, world.setup.longest_heal())?;
     }
     let end = world.timeline.now() + world.setup.longest_heal();
-    while let Some(broken) = find_remains(world.timeline.now(), &world.cluster, &world.damage) {
+    while let Some(broken) = find_remains(&world.setup, world.timeline.now(), &world.cluster, &world.damage) {
         if world.timeline.now() >= end {
             return Err(broken);
         }

@@ -21,9 +21,9 @@ use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, SECOND};
 use crate::cluster::directory::Stage;
 use crate::counts::Tally;
-use crate::faults::apply::apply_fault;
+use crate::faults::apply::{apply_fault, is_transient};
 use crate::machine::range::OWNED_KEYS_QUERY;
-use crate::plan::fault::{Fault, FaultKind, Stop};
+use crate::plan::fault::{Fault, Stop};
 use crate::plan::inputs::START;
 use crate::random::{RandomPurpose, chance, stream};
 use crate::workload::commands::set_level;
@@ -46,7 +46,8 @@ pub(super) fn phases(world: &mut World) -> CheckResult {
         if is_held(world, group) || !world.cluster.is_dynamic(group) {
             continue;
         }
-        let may_be_gone = record.is_removal_requested || record.stage < Stage::Established;
+        let may_be_gone =
+            record.is_removal_requested || record.successor.is_some() || record.stage < Stage::Established;
         ensure(may_be_gone || !held.contains(&group), "a group with a survivor is recovered", String::new)
             .map_err(|broken| broken.in_group(group))?;
         world.cluster.directory.advance(group, Stage::Removed);
@@ -57,7 +58,7 @@ pub(super) fn phases(world: &mut World) -> CheckResult {
         heal(world)?;
         load_then_settle(world)?;
     }
-    check_owners(world, has_losses)?;
+    check_owners(world, has_losses, &held)?;
     world.notify(|observer, world| observer.finished(world))
 }
 
@@ -203,30 +204,6 @@ fn split_arguments(world: &World) -> BTreeMap<(GroupId, GroupId), Vec<u8>> {
     arguments
 }
 
-/// Whether a fault passes without destroying data or changing members.
-fn is_transient(fault: &FaultKind) -> bool {
-    use FaultKind::*;
-    matches!(
-        fault,
-        Crash { .. }
-            | CrashInTurn { .. }
-            | CrashInStart { .. }
-            | Blackout
-            | Pause { .. }
-            | Aside { .. }
-            | Partition { .. }
-            | Cut { .. }
-            | Link { .. }
-            | Clog { .. }
-            | Reset { .. }
-            | ClockStep { .. }
-            | DiskSlow { .. }
-            | DiskFull { .. }
-            | Transfer { .. }
-            | Snapshots { .. }
-    )
-}
-
 /// For this many exchanges after a step has begun, faults are likely.
 const EXCHANGES_PER_STEP: u32 = 3;
 
@@ -292,13 +269,14 @@ impl Transport for Disturbed<'_> {
 }
 
 /// Checks that no key has two owners, and that each has one unless groups were given up or removed.
-fn check_owners(world: &mut World, has_losses: bool) -> CheckResult {
+fn check_owners(world: &mut World, has_losses: bool, held: &[GroupId]) -> CheckResult {
     let mut owners = BTreeMap::<GroupId, u16>::new();
     let mut incomplete = BTreeSet::new();
     for group in world.cluster.directory.ids().filter(|_| world.setup.shape.is_dynamic).collect::<Vec<_>>() {
         let record = &world.cluster.directory[group];
         let root = record.root;
-        if record.is_removal_requested || (record.cut.is_some() && !is_held(world, group)) {
+        let has_merged = record.successor.is_some() && held.contains(&group);
+        if record.is_removal_requested || (record.cut.is_some() && !is_held(world, group) && !has_merged) {
             incomplete.insert(root);
         }
         let replicas = (0..world.nodes()).filter_map(|node| world.replica(node, group));

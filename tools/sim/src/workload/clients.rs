@@ -40,7 +40,7 @@ const LARGE_BYTES: u64 = 8_000;
 struct ClientSession {
     group: GroupId,
     session: Session,
-    /// The index that opened it; `None` once the client has moved to a child that was cut off earlier.
+    /// The index from which its group knows it; `None` once the client has moved to a child that was cut off earlier.
     opened_at: Option<LogIndex>,
     /// The unanswered command and its operation number.
     open: Option<(SessionCall, u64)>,
@@ -129,7 +129,10 @@ impl Clients {
         cluster: &Cluster,
         at: usize,
     ) -> Option<(GroupId, usize)> {
-        self.all[at].session.take_if(|session| cluster.directory[session.group].stage == Stage::Removed);
+        self.all[at].session.take_if(|session| {
+            let record = &cluster.directory[session.group];
+            record.stage == Stage::Removed && record.successor.is_none()
+        });
         let group = match (self.all[at].moved, &self.all[at].session) {
             (Some((_, group)), _) => group,
             (None, Some(session)) => session.group,
@@ -296,8 +299,18 @@ impl Clients {
                 }
             }
             (ClientOpKind::InSession, Err(Error::Moved { group }), Some(session)) => {
+                let (from, to) = (&cluster.directory[session.group], &cluster.directory[group]);
+                let is_inherited =
+                    |opened: &LogIndex| to.parent == Some(session.group) && Some(*opened) <= to.cut_at;
+                session.opened_at = match from.successor.filter(|(left, _)| *left == group) {
+                    Some((_, absorbed_at)) => session.opened_at.map(|_| absorbed_at),
+                    None => session.opened_at.filter(is_inherited),
+                };
                 session.group = group;
-                session.opened_at.take_if(|opened| Some(*opened) > cluster.directory[group].cut_at);
+                if from.root != to.root {
+                    // The key of its command has ended.
+                    session.open = None;
+                }
             }
             (ClientOpKind::InSession, Err(error), Some(session)) => {
                 session.failures += 1;
@@ -372,6 +385,13 @@ impl Requests<'_> {
         let key = has_keys.then(|| {
             let keys = match (self.setup.shape.is_dynamic, keys) {
                 (true, Some(keys)) => keys,
+                // A recovery may have undone a merge.
+                (true, None)
+                    if self.cluster.disaster.has_struck
+                        && !self.cluster.directory[group].joins.is_empty() =>
+                {
+                    self.cluster.directory[group].keys.clone()
+                }
                 // The client's map of keys may be out of date.
                 (true, None) if chance(random, 3) => self.cluster.directory[group].keys.clone(),
                 (true, None) => self.cluster.directory[group].owned(),

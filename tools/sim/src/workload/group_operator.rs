@@ -1,7 +1,7 @@
-//! The operator who creates, moves, splits and removes groups, at random and just before faults. Requests may go to the wrong node,
+//! The operator who creates, moves, splits, merges and removes groups, at random and just before faults. Requests may go to the wrong node,
 //! and are repeated or abandoned whatever their answers were.
 
-use logdrive::api::{Error, GroupOperation};
+use logdrive::api::{Error, GroupOperation, MergeRefusal};
 use logdrive_shard::{GroupId, NodeId, Random};
 
 use super::history::RequestHistory;
@@ -85,6 +85,9 @@ impl GroupOperations<'_> {
         let group = live[self.group_operator.below(live.len())];
         let is_crowded = live.len() >= self.setup.plan.groups as usize + GROUPS_MAX;
         let is_user = self.group_operator.user_splits.is_some();
+        if self.setup.plan.has_merges() && chance(&mut self.group_operator.random, 2) {
+            return self.work_towards_merge(group);
+        }
         match self.group_operator.below(16) {
             0..3 if requests > 0 => {
                 let request = self.group_operator.below(requests);
@@ -123,11 +126,61 @@ impl GroupOperations<'_> {
         self.request(group, GroupOperation::Create { voters });
     }
 
+    /// Merges two groups, mostly neighbours. If they have other voters, or there are none, it prepares for that.
+    fn work_towards_merge(&mut self, group: GroupId) {
+        let (directory, random) = (&self.cluster.directory, &mut self.group_operator.random);
+        // Programs would follow `Moved` with keys that the other family does not have.
+        let (is_careless, takes_guest) =
+            (chance(random, 10), chance(random, 3) && !self.setup.shape.has_programs);
+        let has_family =
+            |group| directory.ids().any(|it| it != group && directory[it].root == directory[group].root);
+        let fits = |&(left, right): &(GroupId, GroupId)| {
+            let (own, other) = (directory[left].owned(), directory[right].owned());
+            let is_next = own.end == other.start || other.end == own.start;
+            match directory[left].root == directory[right].root {
+                true => !takes_guest && (is_next || is_careless),
+                false => takes_guest && !has_family(right),
+            }
+        };
+        let live = directory.live();
+        let pairs = live.iter().flat_map(|left| live.iter().map(move |right| (*left, *right)));
+        let pairs: Vec<_> = pairs.filter(|pair| self.cluster.is_dynamic(pair.1)).filter(fits).collect();
+        let voters = |group| {
+            let (core, slot) = self.cluster.replica(self.cluster.leader_of(group)?, group)?;
+            Some(core.membership(slot).0.voters().to_vec())
+        };
+        let draws = (0..if pairs.is_empty() { 0 } else { 3 })
+            .map(|_| pairs[random.below(pairs.len() as u64) as usize]);
+        let Some((left, right)) = draws.min_by_key(|(left, right)| voters(*left) != voters(*right)) else {
+            let Some(voters) = voters(group).filter(|_| takes_guest) else {
+                return self.request_split(group);
+            };
+            let guest = self.cluster.directory.add(None);
+            self.cluster.add_founders(voters.clone());
+            return self.request(guest, GroupOperation::Create { voters });
+        };
+        match voters(left).filter(|wanted| !is_careless && voters(right).as_ref() != Some(wanted)) {
+            Some(voters) => self.request(right, GroupOperation::Move { voters }),
+            None => {
+                let is_guest = directory[left].root != directory[right].root;
+                self.cluster.directory[right].is_guest |= is_guest;
+                self.request(left, GroupOperation::Merge { right });
+            }
+        }
+    }
+
     fn request_split(&mut self, group: GroupId) {
+        if self.cluster.directory[group].is_guest {
+            return;
+        }
         let owned = self.cluster.directory[group].owned();
         let argument = match &self.group_operator.user_splits {
             Some(draw) => draw(&mut self.group_operator.random),
-            None => vec![(owned.start as usize + self.group_operator.below(owned.len())) as u8],
+            None => {
+                let key = (owned.start as usize + self.group_operator.below(owned.len())) as u8;
+                let parent = group.0.to_le_bytes().into_iter().filter(|_| self.setup.plan.has_merges());
+                [key].into_iter().chain(parent).collect()
+            }
         };
         let child = self.cluster.directory.add(Some(group));
         self.cluster.add_founders(Vec::new());
@@ -184,6 +237,13 @@ impl GroupOperations<'_> {
                 let record = &mut self.cluster.directory[group];
                 record.removed_after_ops.get_or_insert(self.history.client_history().ops.len() as u64);
                 ("operations: removed", record.stage == Stage::Removed)
+            }
+            (GroupOperation::Merge { right }, Ok(())) => (
+                "operations: merged",
+                self.cluster.directory[*right].successor.is_some_and(|it| it.0 == group),
+            ),
+            (_, Err(Error::MergeRefused { why: MergeRefusal::Stalled })) => {
+                ("operations: merges called off", true)
             }
             (GroupOperation::Move { voters }, Ok(())) => {
                 ("operations: moved", self.cluster.directory[group].voter_sets.contains(voters))

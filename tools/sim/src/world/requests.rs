@@ -9,7 +9,9 @@ use logdrive_shard::{GroupId, Intent, LogIndex, NodeId, Role};
 
 use super::state::World;
 use crate::check::{ChangedSlot, CheckResult, Violation};
+use crate::clock::MILLISECOND;
 use crate::cluster::node::CoreAt;
+use crate::cluster::timeline::WorldEvent;
 use crate::random::chance;
 use crate::trace::TraceEvent;
 use crate::workload::commands::UNTRACKED_TOKEN;
@@ -132,7 +134,7 @@ pub(crate) fn client_acts(world: &mut World, at: usize) -> CheckResult {
     Ok(())
 }
 
-/// Sends requests to leaders that have just appended or committed a cut or a removal.
+/// Sends requests to leaders that have just appended or committed a cut, a removal or a step of a merge.
 pub(super) fn race_with_intents(world: &mut World, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
     if !world.setup.shape.is_dynamic {
         return Ok(());
@@ -140,7 +142,8 @@ pub(super) fn race_with_intents(world: &mut World, at: CoreAt, changed: &[Change
     for &ChangedSlot { slot, before, now } in changed.iter().filter(|it| it.now.role == Role::Leader) {
         let Some(live) = &world.cluster.cores[at.0].live else { break };
         let (port, (membership, index)) = (live.port, live.core.membership(slot));
-        if !matches!(membership.intent(), Some(Intent::Split { .. } | Intent::Remove)) {
+        let is_merging = membership.intent().and_then(Intent::merge_partner).is_some();
+        if !is_merging && !matches!(membership.intent(), Some(Intent::Split { .. } | Intent::Remove)) {
             continue;
         }
         if before.commit < index && index <= now.commit && chance(world.group_operator.random(), 8) {
@@ -150,6 +153,11 @@ pub(super) fn race_with_intents(world: &mut World, at: CoreAt, changed: &[Change
         }
         if index <= before.last {
             continue;
+        }
+        if is_merging && chance(world.group_operator.random(), 12) {
+            let (node, delay) =
+                (world.cluster.node_of(at) as u32, world.group_operator.random().below(MILLISECOND));
+            world.timeline.put_after(delay, WorldEvent::RepeatFault { node });
         }
         for kind in [ClientOpKind::Propose, ClientOpKind::Propose, ClientOpKind::ReadLinearizable] {
             if chance(world.group_operator.random(), 2) {
