@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use logdrive::api::Error;
+use logdrive::api::{Error, MergeRefusal};
 use logdrive::maintenance::archive::Reader;
 use logdrive::maintenance::{BackupOptions, RecoverOptions, RecoveryPlan, backup, plan_recovery, recover};
 use logdrive::wire::EntryKind;
@@ -136,4 +136,19 @@ fn recovery_reports_a_merged_group_of_which_only_a_later_child_has_a_part() {
     let mut options = RecoverOptions::new(&[NodeId(1), NodeId(2)]);
     options.split_argument = Box::new(|_, _, _| Some(vec![20]));
     assert_eq!(plan_recovery(&mut cluster.transport(), &options).unwrap().without_survivor, [GroupId(11)]);
+}
+
+#[test]
+fn group_that_alone_has_a_new_history_is_too_far_ahead() {
+    let [setup, _] = setups(3);
+    let mut cluster = halves(setup);
+    cluster.must_operate(10, move_to(&[3]));
+    recover_from_3(&mut cluster);
+    settle(&mut cluster, 11);
+    let result = cluster.operate(3, 10, merge(11));
+    assert!(
+        matches!(result, Err(Error::MergeRefused { why: MergeRefusal::TooFarAhead { .. } })),
+        "{result:?}"
+    );
+    assert_apart(&mut cluster);
 }

@@ -52,7 +52,9 @@ pub enum GroupOperation {
 #[non_exhaustive]
 pub enum MergeRefusal {
     /// The state machine has [refused](super::StateMachine::accepts_merge).
-    #[error("the state machine says that they are not neighbours")]
+    #[error(
+        "the state machine says that the group to absorb is not the neighbour that this one passes requests on to"
+    )]
     NotNeighbours,
     /// The state to absorb exceeds [`MERGE_BYTES_MAX`](super::MERGE_BYTES_MAX).
     #[error("the group to absorb has at least {bytes} bytes, over the limit of {limit}: split it first")]
@@ -66,7 +68,9 @@ pub enum MergeRefusal {
     #[error("the group to absorb is not on the same voters: move it there first")]
     OtherVoters,
     /// The absorbing group's index would have to rise too far.
-    #[error("the log of the group to absorb is {entries} entries ahead: let it absorb the other one instead")]
+    #[error(
+        "the log of the group to absorb is {entries} entries ahead, over the limit of 2^24: keep the groups apart, or swap them if the state machine allows it"
+    )]
     TooFarAhead {
         /// The distance between the two logs.
         entries: u64,
