@@ -18,6 +18,8 @@ const RECORDS_MAX: usize = 128;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// A figure is reported again once it has changed by this part of itself.
 const DRIFT: u64 = 16;
+/// A steady load is averaged over about this many intervals.
+const AVERAGED_MAX: f64 = 32.0;
 
 /// A group's counters.
 #[derive(Clone, Copy, Debug)]
@@ -32,8 +34,8 @@ pub(crate) struct Sample {
 #[derive(Debug)]
 pub(crate) struct Gauge {
     last: Sample,
-    /// Requests per second; `None` before the second sample.
-    load: Option<f64>,
+    /// Requests per second, and the number of intervals that this is the mean of.
+    load: (f64, f64),
     quiet_since: Option<Moment>,
     /// As last reported.
     pub(crate) usage: Usage,
@@ -42,12 +44,12 @@ pub(crate) struct Gauge {
 impl Gauge {
     pub(crate) fn new(leader: u32, sample: Sample) -> Gauge {
         let usage = Usage { leader, bytes: sample.bytes, ..Usage::default() };
-        Gauge { last: sample, load: None, quiet_since: None, usage }
+        Gauge { last: sample, load: (0.0, 0.0), quiet_since: None, usage }
     }
 
     /// Whether the next sample should come with a key to split at.
     pub(crate) fn wants_key(&self, policy: &Policy, sample: Sample) -> bool {
-        policy.wants_split(sample.bytes, self.load_after(sample).round() as u64)
+        policy.wants_split(sample.bytes, self.load_after(sample).0.round() as u64)
     }
 
     /// Takes a sample. Returns whether the usage has changed enough to be reported.
@@ -59,8 +61,8 @@ impl Gauge {
         merges: bool,
     ) -> bool {
         let smoothed = self.load_after(sample);
-        let (bytes, load) = (sample.bytes, smoothed.round() as u64);
-        (self.last, self.load) = (sample, Some(smoothed));
+        let (bytes, load) = (sample.bytes, smoothed.0.round() as u64);
+        (self.last, self.load) = (sample, smoothed);
         let is_quiet = merges && policy.allows_merged(bytes, load);
         self.quiet_since = is_quiet.then(|| self.quiet_since.unwrap_or(sample.at));
         let has_lasted = self.quiet_since.is_some_and(|since| sample.at.since(since) >= policy.merge_after);
@@ -77,11 +79,15 @@ impl Gauge {
         is_news
     }
 
-    /// Each interval counts as much as all those before it.
-    fn load_after(&self, sample: Sample) -> f64 {
+    /// The mean follows a real change at once, and otherwise gets steadier with every interval.
+    fn load_after(&self, sample: Sample) -> (f64, f64) {
+        let (mean, intervals) = self.load;
         let seconds = sample.at.since(self.last.at).as_secs_f64().max(0.001);
-        let rate = sample.requests.saturating_sub(self.last.requests) as f64 / seconds;
-        self.load.map_or(rate, |load| load.midpoint(rate))
+        let (counted, expected) = (sample.requests.saturating_sub(self.last.requests) as f64, mean * seconds);
+        // Requests that arrive at random vary by the root of their number, and bursts add to that.
+        let is_noise = (counted - expected).abs() <= 4.0 * (expected + 1.0).sqrt() + expected / 4.0;
+        let intervals = (intervals + 1.0).min(if is_noise { AVERAGED_MAX } else { 1.0 });
+        (mean + (counted / seconds - mean) / intervals, intervals)
     }
 }
 

@@ -24,24 +24,28 @@ const STEPS_MAX: usize = 8;
 /// Returns whether it is still at work, by figure.
 pub(super) fn balance(draft: &mut Draft<'_>) -> [bool; 2] {
     let is_moving = draft.moves_left == 0 || draft.catalog.under_way().any(Operation::is_move);
-    let tolerated_load = tolerated(draft, Figure::Load).unwrap_or(0.0) / 2.0;
+    let tolerated_load = tolerated(draft, Figure::Load, true).unwrap_or(0.0);
     [Figure::Load, Figure::Bytes].map(|figure| {
-        let Some(tolerated) = tolerated(draft, figure) else { return false };
         let (was_at_work, planned) = (draft.situation.is_balancing[figure as usize], draft.steps.len());
-        let tolerated = if was_at_work { tolerated / 2.0 } else { tolerated };
+        let Some(tolerated) = tolerated(draft, figure, was_at_work) else { return false };
         Balancer { draft, figure, tolerated, tolerated_load, order: Vec::new() }.run();
         draft.steps.len() > planned || (was_at_work && (is_moving || draft.moves_left == 0))
     })
 }
 
 /// The difference between two shares that is left alone. `None` without nodes.
-fn tolerated(draft: &Draft<'_>, figure: Figure) -> Option<f64> {
+fn tolerated(draft: &Draft<'_>, figure: Figure, is_at_work: bool) -> Option<f64> {
     let policy = &draft.situation.policy;
     let sum = |of: &dyn Fn(&Host) -> f64| draft.hosts.values().map(of).reduce(|a, b| a + b);
-    let mean = sum(&|host| host.total(figure))? / sum(&Host::weight)?;
-    // In a nearly empty or idle cluster, any difference is a large part of the mean.
-    let least = if figure == Figure::Bytes { policy.range_bytes_max / 2 } else { policy.range_load_max / 8 };
-    Some((mean * f64::from(policy.tolerance_percent) / 100.0).max(least as f64))
+    let mean = (sum(&|host| host.total(figure))? / sum(&Host::weight)?).max(0.0);
+    // In a nearly empty or idle cluster, any difference is a large part of the mean. And a load that was counted from few requests
+    // is uncertain by about the root of their number.
+    let (least, noise) = match figure {
+        Figure::Bytes => (policy.range_bytes_max / 2, 0.0),
+        Figure::Load => (policy.range_load_max / 8, (mean / policy.interval.as_secs_f64().max(0.001)).sqrt()),
+    };
+    let tolerated = (mean * f64::from(policy.tolerance_percent) / 100.0).max(least as f64);
+    Some(if is_at_work { tolerated / 2.0 } else { tolerated + noise / 2.0 })
 }
 
 struct Balancer<'a, 'b> {

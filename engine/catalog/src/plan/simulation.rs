@@ -86,7 +86,9 @@ struct World {
     down: BTreeSet<u32>,
     /// The most bytes that a node can hold.
     capacity: BTreeMap<u32, u64>,
-    seconds: u64,
+    /// The time of one step. An interval has ten.
+    tick: Duration,
+    ticks: u64,
     random: u64,
     done: Vec<Operation>,
 }
@@ -106,7 +108,8 @@ impl World {
             load: vec![0; CELLS + 1],
             down: BTreeSet::new(),
             capacity: BTreeMap::new(),
-            seconds: 0,
+            tick: Duration::from_secs(1),
+            ticks: 0,
             random: seed,
             done: Vec::new(),
         }
@@ -118,21 +121,20 @@ impl World {
         (0..CELLS).for_each(|cell| self.bytes[cell + 1] = self.bytes[cell] + of(cell));
     }
 
-    /// A hundredth of the keys gets five times the load of all the others.
+    /// A hundredth of the keys gets over four times the load of all the others.
     fn set_hot_spot(&mut self, at: Option<usize>) {
-        let of = |cell| at.map_or(0, |at| if (at..at + CELLS / 100).contains(&cell) { 500 } else { 1 });
+        let of = |cell| at.map_or(0, |at| if (at..at + CELLS / 100).contains(&cell) { 450 } else { 1 });
         (0..CELLS).for_each(|cell| self.load[cell + 1] = self.load[cell] + of(cell));
     }
 
-    /// Runs for a time, and returns the number of operations.
-    fn run(&mut self, seconds: u64) -> usize {
+    /// Returns the number of operations.
+    fn run(&mut self, ticks: u64) -> usize {
         let before = self.done.len();
-        for _ in 0..seconds {
-            self.seconds += 1;
-            let now = Moment(0).after(Duration::from_secs(self.seconds));
-            // Operations take a second or two.
-            let due =
-                running(&self.catalog).into_iter().filter(|it| (it.id + self.seconds).is_multiple_of(2));
+        for _ in 0..ticks {
+            self.ticks += 1;
+            let now = Moment(0).after(self.tick * self.ticks as u32);
+            // Operations take a tick or two.
+            let due = running(&self.catalog).into_iter().filter(|it| (it.id + self.ticks).is_multiple_of(2));
             Vec::from_iter(due).into_iter().for_each(|operation| self.perform(operation));
             self.report(now);
             let room =
@@ -182,14 +184,20 @@ impl World {
         let mut groups = BTreeMap::new();
         for (&group, range) in &mut self.ranges {
             let (cells, leader) = (range.cells(), range.leader(group));
-            self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let noise = 0.8 + 0.4 * (self.random >> 40) as f64 / (1 << 24) as f64;
-            range.requests += (self.load[cells.end] - self.load[cells.start]) as f64 * noise;
+            let mut random = || {
+                self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                (self.random >> 40) as f64 / f64::from(1 << 24)
+            };
+            let (load, tick) = (self.load[cells.end] - self.load[cells.start], self.tick.as_secs_f64());
+            range.requests += match tick < 1.0 {
+                true => (0..load).filter(|_| random() < tick).count() as f64,
+                false => load as f64 * (0.8 + 0.4 * random()),
+            };
             let bytes = self.bytes[cells.end] - self.bytes[cells.start];
             let sample = Sample { at: now, bytes, requests: range.requests as u64 };
             let middle = (cells.len() > 1).then(|| key(cells.start.midpoint(cells.end)));
             let is_news = range.gauge.as_mut().is_none_or(|gauge| {
-                (self.seconds + group).is_multiple_of(10) && gauge.measure(&self.policy, sample, middle, true)
+                (self.ticks + group).is_multiple_of(10) && gauge.measure(&self.policy, sample, middle, true)
             });
             let gauge = range.gauge.get_or_insert_with(|| Gauge::new(leader, sample));
             groups.extend(
@@ -287,6 +295,25 @@ fn ranges_follow_a_wandering_hot_spot_and_data_that_grows_and_is_deleted() {
         assert!(large > 7 * small && shrunk < large / 2, "{small}, {large} and {shrunk} ranges");
         assert_eq!(world.settle(), 1);
         assert!(world.done.iter().all(|operation| operation.reason.is_some()));
+    }
+}
+
+/// Each range gets a dozen requests in an interval, at random.
+#[test]
+fn noise_of_a_light_load_does_not_keep_ranges_moving() {
+    for seed in 0..sweep(20) {
+        let mut world = World::new(4, 0, seed);
+        world.tick = Duration::from_millis(60);
+        (world.policy.interval, world.policy.merge_after) = (world.tick * 10, world.tick * 30);
+        world.policy.range_load_max = 60;
+        world.schedule = Schedule::new(world.policy.clone(), 1);
+        world.set_data(4_000 * MIB);
+        (0..CELLS).for_each(|cell| {
+            world.load[cell + 1] = world.load[cell] + if (1_000..1_400).contains(&cell) { 3 } else { 0 }
+        });
+        world.run(2_000);
+        world.settle();
+        world.assert_even();
     }
 }
 
