@@ -142,9 +142,9 @@ impl Cluster {
             println!("{figure} by node: {all:?}, the largest is {ratio:.2} times the smallest");
             is_even &= ratio <= 1.2;
         }
+        check(self.after(0, "steady")?.1 == latest, "something has moved under a steady load")?;
         check(is_even, "the nodes differ by more than 20 %")?;
-        check(measured.iter().all(|node| node["failed_reads"] == 0), "reads have failed")?;
-        check(self.after(0, "steady")?.1 == latest, "something has moved under a steady load")
+        check(measured.iter().all(|node| node["failed_reads"] == 0), "reads have failed")
     }
 
     fn check_keys(&mut self, expected: u64) -> Result<()> {

@@ -1,5 +1,6 @@
 //! One node's process. It takes orders on its standard input, answers each with a line of JSON, and ends with that input.
 
+use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use logdrive::api::{CallOutcome, PerGroup, ReadPolicy};
+use logdrive::api::{CallOutcome, GroupCounters, PerGroup, ReadPolicy};
 use logdrive::runtime::{Engine, NodeSettings, PeerAddress};
 use logdrive::{GroupId, NodeId};
 use logdrive_catalog::{CatalogService, Change, Command, Options, Policy, RangeClient, WithCatalog};
@@ -166,22 +167,25 @@ impl Node {
     }
 
     async fn measure(&self, seconds: u64) -> Result<Value> {
-        let ((_, before), began) = (self.totals().await, Instant::now());
+        let (before, began) = (self.counters().await, Instant::now());
         tokio::time::sleep(Duration::from_secs(seconds)).await;
-        let (bytes, after) = self.totals().await;
-        let load = after.saturating_sub(before) as f64 / began.elapsed().as_secs_f64();
+        let after = self.counters().await;
+        let led = after.iter().filter(|(group, _)| self.engine.leader_of(**group) == NodeId(self.id));
+        let requests = |counters: &GroupCounters| counters.reads + counters.writes;
+        let served =
+            led.filter_map(|(group, counters)| requests(counters).checked_sub(requests(before.get(group)?)));
+        let load = served.sum::<u64>() as f64 / began.elapsed().as_secs_f64();
+        let bytes: u64 = after.values().map(|counters| counters.state_bytes).sum();
         Ok(json!({ "bytes": bytes, "load": load, "failed_reads": self.failed_reads.load(Ordering::Relaxed) }))
     }
 
-    async fn totals(&self) -> (u64, u64) {
-        let (mut bytes, mut requests) = (0, 0);
+    async fn counters(&self) -> BTreeMap<GroupId, GroupCounters> {
+        let mut all = BTreeMap::new();
         for id in self.engine.dynamic_groups().into_iter().chain([GroupId(1)]) {
             let Ok(group) = self.engine.group(id) else { continue };
-            let Ok(counters) = group.counters().await else { continue };
-            bytes += counters.state_bytes;
-            requests += if group.leader() == NodeId(self.id) { counters.reads + counters.writes } else { 0 };
+            all.extend(group.counters().await.map(|counters| (id, counters)));
         }
-        (bytes, requests)
+        all
     }
 
     async fn scan(&self) -> Result<Value> {
