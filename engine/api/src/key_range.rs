@@ -37,12 +37,16 @@ impl KeyRange {
 
     /// Whether the key is in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
-        *key >= *self.start && self.moved(key).is_none()
+        self.moved(key).is_none()
     }
 
-    /// The result for `entry_moved` and `query_moved`: the group to ask for a key above the range.
+    /// The result for `entry_moved` and `query_moved`: the group to ask for a key outside the range. For a lower key, that is group 1,
+    /// which has the first range. So no route leads to the wrong data, even if the group's id once belonged to another.
     #[inline]
     pub fn moved(&self, key: &[u8]) -> Option<GroupId> {
+        if *key < *self.start {
+            return Some(GroupId(1));
+        }
         self.next.as_ref().filter(|(end, _)| *key >= **end).map(|(_, group)| *group)
     }
 
@@ -124,6 +128,7 @@ mod tests {
             [b"a", b"g", b"h", b"t"].map(|key| middle.accepts_split(key)),
             [false, false, true, false]
         );
+        assert_eq!(last.moved(b"h"), Some(GroupId(1)));
         assert!(first.accepts_merge(&middle) && !first.accepts_merge(&last) && !middle.accepts_merge(&first));
         first.merge(middle);
         assert_eq!((first.moved(b"s"), first.moved(b"t")), (None, Some(GroupId(2))));

@@ -23,6 +23,9 @@ pub(crate) struct Bulletin {
     /// Roughly how much more the node can hold. Only under a policy, and if that is limited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) room_bytes: Option<u64>,
+    /// Its leader priority. Only under a policy.
+    #[serde(skip_serializing_if = "crate::is_zero")]
+    pub(crate) priority: u64,
     /// The newest catalog group that the node has or has heard of.
     pub(crate) catalog: Option<u64>,
     /// The groups that it leads. With key ranges, only group 1, the catalog and the groups that are changing.
@@ -44,6 +47,7 @@ impl Bulletin {
     /// Leaves out what begins at feature level 6.
     pub(crate) fn for_level_5(mut self) -> Bulletin {
         self.obstacles.clear();
+        self.priority = 0;
         self.leads.values_mut().for_each(|report| report.underway = None);
         self.overview.iter_mut().for_each(|overview| overview.stalls.clear());
         self

@@ -156,4 +156,8 @@ pub enum Refusal {
     BadKey { group: u64 },
     #[error("group {upper} does not begin where group {group} ends: only neighbours can be merged")]
     NotNeighbours { group: u64, upper: u64 },
+    #[error(
+        "group {group} has {bytes} bytes, and a merge can take over at most 16 MiB: delete data, or split it first"
+    )]
+    TooLarge { group: u64, bytes: u64 },
 }

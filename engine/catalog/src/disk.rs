@@ -50,6 +50,8 @@ impl Stored {
                 catalog.groups.insert(u64::from_be_bytes(group), serde_json::from_slice(json)?);
             }
         }
+        // No request should have to wait for this.
+        catalog.index();
         Ok(Stored { id, live: Live::new(catalog), loader: Loader::default(), staged: None })
     }
 

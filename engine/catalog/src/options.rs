@@ -23,11 +23,14 @@ pub struct Options {
     pub policy: Option<Policy>,
     /// Whether the state machine has [key ranges](logdrive::api::KeyRange).
     pub(crate) has_keys: bool,
+    /// This node's leader priority.
+    pub(crate) priority: u64,
 }
 
 impl Options {
     /// The options for a node with hash slots and no zone.
     pub fn new(settings: &NodeSettings) -> Options {
+        let priority = settings.core.priorities.iter().find(|(node, _)| *node == settings.node);
         Options {
             node: settings.node.0,
             groups: settings.groups,
@@ -36,6 +39,7 @@ impl Options {
             transfer_bytes_per_s: settings.core.snapshots.transfer_bytes_per_s,
             policy: None,
             has_keys: false,
+            priority: priority.map_or(0, |(_, priority)| (*priority).into()),
         }
     }
 

@@ -41,14 +41,15 @@ impl Query {
 impl Catalog {
     /// Answers a read of the catalog's group, for a machine that hosts it. The reply to an empty request is [`Catalog::encode`].
     pub fn query(&self, request: &[u8]) -> Vec<u8> {
-        match request.strip_prefix(PREFIX).and_then(|json| serde_json::from_slice(json).ok()) {
+        let Some(json) = request.strip_prefix(PREFIX) else { return self.encode() };
+        match serde_json::from_slice(json).ok() {
             Some(Query::Ranges { key, is_before, count }) => {
                 let bound = if is_before { Bound::Excluded(&*key) } else { Bound::Included(&*key) };
                 to_json(&self.ranges_from(bound, count.min(RANGES_MAX)))
             }
             Some(Query::Excerpt) => to_json(&self.excerpt()),
             Some(Query::Plan(situation)) => to_json(&crate::plan::round(self, &situation)),
-            None => self.encode(),
+            None => Vec::new(),
         }
     }
 

@@ -1,6 +1,6 @@
 //! What a node tells the catalog about the ranges that it leads, free of I/O.
 //!
-//! Reports go to the catalog alone, in small batches, and only if something has changed. So a steady cluster sends none.
+//! Reports go to the catalog alone, in small batches, and only if something has changed by more than noise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -68,11 +68,12 @@ impl Gauge {
         let has_lasted = self.quiet_since.is_some_and(|since| sample.at.since(since) >= policy.merge_after);
         let stage = if has_lasted { Stage::Quiet } else { Stage::Measured };
         let split_key = split_key.filter(|_| policy.wants_split(bytes, load));
+        let noise = (smoothed.0 / policy.interval.as_secs_f64().max(0.001) / AVERAGED_MAX).sqrt() as u64;
         let drifts = |old: u64, new: u64, least: u64| old.abs_diff(new) > (old / DRIFT).max(least);
         let is_news = stage != self.usage.stage
             || split_key.is_some() != self.usage.split_key.is_some()
             || drifts(self.usage.bytes, bytes, policy.range_bytes_max / 256)
-            || drifts(self.usage.load, load, 1);
+            || drifts(self.usage.load, load, noise.max(1));
         if is_news {
             self.usage = Usage { leader: self.usage.leader, bytes, load, stage, split_key };
         }

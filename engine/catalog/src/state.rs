@@ -17,6 +17,8 @@ use crate::{CATALOG_GROUPS, to_json};
 const HISTORY_MAX: usize = 64;
 /// How many accepted requests are recognised when they are repeated.
 const REQUESTS_MAX: usize = 64;
+/// The engine's limit on the upper group of a merge. It is repeated here because it decides what an entry does.
+const MERGED_BYTES_MAX: u64 = 16 << 20;
 const MOVES_DEFAULT: u16 = 4;
 
 /// The nodes, groups and operations of a cluster.
@@ -96,7 +98,8 @@ impl Catalog {
         })
     }
 
-    /// The present phase of an operation. Once it has left the history, the index tells how it ended.
+    /// The present phase of an operation. Once it has left the history, the index tells how it ended, so that takes
+    /// the whole catalog, and not the excerpt of [`RangeClient::catalog_by`](crate::RangeClient::catalog_by).
     pub fn phase_of(&self, operation: &Operation) -> Phase {
         match self.operations.binary_search_by_key(&operation.id, |known| known.id) {
             Ok(at) if self.operations[at].change == operation.change => self.operations[at].phase.clone(),
@@ -378,6 +381,9 @@ impl Catalog {
                 if !before.keys.as_ref().is_some_and(|it| it.splits_at(key)) =>
             {
                 return Err(Refusal::BadKey { group });
+            }
+            Change::Merge { upper, .. } if self.record(upper)?.bytes() > MERGED_BYTES_MAX => {
+                return Err(Refusal::TooLarge { group: upper, bytes: self.record(upper)?.bytes() });
             }
             Change::Merge { group, upper } if !before.adjoins(self.record(upper)?) => {
                 return Err(Refusal::NotNeighbours { group, upper });

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
-use logdrive::GroupId;
-use logdrive::api::{PerGroup, ReadPolicy};
+use logdrive::api::{GroupOperation, PerGroup, ReadPolicy};
 use logdrive::runtime::Engine;
+use logdrive::{GroupId, NodeId};
 use logdrive_catalog::*;
 use logdrive_testkit::threads::Cluster;
 use logdrive_testkit_base::wait::{eventually, now, patience};
@@ -168,6 +168,20 @@ fn clients_follow_splits_moves_and_merges(is_on_disk: bool) {
     nodes.start_node(4);
     assert_eq!(nodes.list().unwrap(), listed);
     assert_eq!(nodes.split(fifth, "y"), again + 1);
+
+    // A new catalog takes over, and fills itself from the leaders.
+    let listed = nodes.list().unwrap();
+    let create = GroupOperation::Create { voters: [1, 2, 3].map(NodeId).into() };
+    block_on(
+        nodes.cluster.engine(1).client(GroupId(CATALOG_GROUPS.start + 1)).operate_by(create, deadline()),
+    )
+    .unwrap();
+    eventually("the new catalog", || {
+        nodes.services[&4].directory().catalog.filter(|group| *group > CATALOG_GROUPS.start)
+    });
+    nodes.await_ranges("the same ranges", |ranges| ranges == listed);
+    assert!(nodes.split(1, "c") > 8_000_000);
+    nodes.assert_scan(&nodes.client(3));
 }
 
 #[test]

@@ -207,3 +207,20 @@ fn configured_group_is_not_merged_away_or_moved_for_it() {
     cluster.check();
     assert_eq!(cluster.hosts(2), [3, 4, 5]);
 }
+
+#[test]
+fn merge_fails_once_another_split_has_come_between_its_groups() {
+    let mut cluster = Cluster::new();
+    cluster.perform(Change::Split { group: 2, at: 12_000 });
+    cluster.perform(Change::Move { group: 3, voters: vec![1, 2, 3] });
+    cluster.check();
+    let request = cluster.request(&[Change::Merge { group: 2, upper: 3 }]);
+    let id = cluster.submit(&request)[0].id;
+    let argument = Split::new(8_192..12_000, 9_000).unwrap().encode();
+    cluster.operate(cluster.leader(2).unwrap(), 2, GroupOperation::Split { child: GroupId(50), argument });
+    assert_eq!(
+        cluster.finish(id).phase,
+        Phase::Failed("another split has changed group 2 meanwhile".to_owned())
+    );
+    cluster.check();
+}

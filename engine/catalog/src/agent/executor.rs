@@ -43,6 +43,9 @@ impl Agent {
             .obstacles
             .retain(|id, _| running.iter().any(|operation| operation.id == *id && waits(operation)));
         for operation in &running {
+            if let Some(reason) = self.objection(operation) {
+                self.own.outcomes.entry(operation.id).or_insert(Outcome::Refused(reason));
+            }
             if !self.own.outcomes.contains_key(&operation.id)
                 && let Some((job, group, step)) = self.next_step(operation)
             {
@@ -69,6 +72,26 @@ impl Agent {
             Err(error) => error.to_string(),
         };
         self.own.obstacles.insert(id, reason);
+    }
+
+    /// Why a split or merge of a group that this node leads can never happen. No step would be taken, so the engine would not say so.
+    fn objection(&self, operation: &Operation) -> Option<String> {
+        let (group, before) = (operation.change.group()?, &operation.before);
+        let led = self
+            .own
+            .leads
+            .get(&group)
+            .filter(|led| led.is_settled && led.record.version >= before.version)?;
+        let is_outdated = match &operation.change {
+            Change::SplitAt { key, .. } => {
+                led.next != operation.new_group && !led.record.range()?.contains(key)
+            }
+            Change::Merge { upper, .. } if *upper > self.options.groups => {
+                led.next != Some(*upper) && !led.record.range()?.contains(before.range()?.end.as_ref()?)
+            }
+            _ => false,
+        };
+        is_outdated.then(|| format!("another split has changed group {group} meanwhile"))
     }
 
     /// What this node has to do for an operation, if anything.
@@ -128,7 +151,9 @@ impl Agent {
     ) -> Option<(Job, u64, GroupOperation)> {
         let voters = &operation.before.voters;
         let merge = (Job::Run(operation.id), lower, GroupOperation::Merge { right: GroupId(upper) });
-        if upper <= self.options.groups {
+        if upper <= self.options.groups
+            || self.own.leads.get(&upper).or(self.own.leads.get(&lower)).is_some_and(|led| !led.merges)
+        {
             // The engine refuses this, so nothing should move first.
             return self.own.leads.contains_key(&lower).then_some(merge);
         }

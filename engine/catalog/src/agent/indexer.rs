@@ -16,6 +16,7 @@ use crate::state::Catalog;
 pub(super) const RECORDS_MAX: usize = 128;
 /// Each rebuilt catalog allocates from a new block of ids, because it cannot know all that were given out before.
 const IDS_PER_CATALOG: u64 = 1_000_000;
+const IDS_PER_CATALOG_OF_KEYS: u64 = 8_000_000;
 
 impl Agent {
     pub(super) fn lead_catalog(&mut self, now: Moment) {
@@ -25,7 +26,8 @@ impl Agent {
         };
         let reports = self.reports();
         let mut update = self.missing_from(catalog, &reports);
-        let reserved = self.options.groups + (group.0 - CATALOG_GROUPS.start) * IDS_PER_CATALOG;
+        let ids = if self.options.has_keys { IDS_PER_CATALOG_OF_KEYS } else { IDS_PER_CATALOG };
+        let reserved = self.options.groups + (group.0 - CATALOG_GROUPS.start) * ids;
         update.last_group = if catalog.last_group < reserved { reserved } else { 0 };
         update.queues_splits = self.has_limits && !catalog.queues_splits;
         update.has_keys = self.options.has_keys && !catalog.has_keys;

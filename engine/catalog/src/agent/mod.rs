@@ -25,6 +25,7 @@ use crate::CATALOG_GROUPS;
 use crate::bulletin::{Bulletin, GroupReport, Overview};
 use crate::directory::Directory;
 use crate::options::Options;
+use crate::plan::Conditions;
 use crate::query::Excerpt;
 use crate::state::Catalog;
 use crate::summary::RangesOverview;
@@ -127,6 +128,7 @@ impl Agent {
             own: Bulletin {
                 zone: options.zone.clone(),
                 transfer_bytes_per_s: options.transfer_bytes_per_s,
+                priority: if options.policy.is_some() { options.priority } else { 0 },
                 ..Bulletin::default()
             },
             published: None,
@@ -225,11 +227,17 @@ impl Agent {
         }
     }
 
-    /// The nodes that are down, and the room of the others as far as it is limited.
-    pub(crate) fn node_conditions(&self) -> (BTreeSet<u32>, BTreeMap<u32, u64>) {
-        let nodes = self.nodes.keys().copied();
-        let room = nodes.clone().filter_map(|node| Some((node, self.bulletin(node)?.room_bytes?)));
-        (nodes.filter(|node| self.bulletin(*node).is_none()).collect(), room.collect())
+    pub(crate) fn node_conditions(&self) -> Conditions {
+        let up = self.nodes.keys().filter_map(|node| Some((*node, self.bulletin(*node)?)));
+        let highest = up.clone().map(|(_, bulletin)| bulletin.priority).max();
+        Conditions {
+            down: self.nodes.keys().copied().filter(|node| self.bulletin(*node).is_none()).collect(),
+            room: up.clone().filter_map(|(node, bulletin)| Some((node, bulletin.room_bytes?))).collect(),
+            followers: up
+                .filter(|(_, bulletin)| Some(bulletin.priority) < highest)
+                .map(|(node, _)| node)
+                .collect(),
+        }
     }
 
     /// Lets the first catalog be created without these nodes. The caller knows that they cannot have one.

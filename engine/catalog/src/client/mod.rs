@@ -80,6 +80,7 @@ impl RangeClient {
     }
 
     /// The catalog without its ranges: its nodes and operations, and the start of a [request](Catalog::request).
+    /// It lists the latest 64 operations that are done. For an older one, look at the ranges: [`Catalog::phase_of`] cannot tell from this.
     pub async fn catalog_by(&self, deadline: Instant) -> Result<Catalog, CallError> {
         let request = Request::read(ReadPolicy::Linearizable, Query::Excerpt.encode());
         self.ask_catalog(request, deadline).await.map(|excerpt: Excerpt| excerpt.catalog)
@@ -181,9 +182,9 @@ impl KeyClient<'_> {
                 Ok(answer) => {
                     session.answered(call);
                     let mut sessions = lock(&self.client.0.sessions);
-                    // The oldest groups are the most likely to be gone.
+                    // A merge usually ends the younger group.
                     if sessions.len() >= SESSIONS_MAX {
-                        sessions.pop_first();
+                        sessions.pop_last();
                     }
                     sessions.insert((answer.group.0, session.id()), session);
                     return Ok(answer);
@@ -274,10 +275,12 @@ impl KeyClient<'_> {
             let is_gone = failure.error == Error::NoSuchGroup && route.group != 1;
             let has_timed_out = now().duration_since(began) >= patience.mul_f32(0.9);
             let may_repeat = is_repeatable || failure.outcome == CallOutcome::NeverRan;
+            if is_gone || has_timed_out {
+                lock(&self.client.0.routes).forget(&route);
+            }
             if !(is_gone || has_timed_out) || !may_repeat || now() >= deadline {
                 return Err(failure);
             }
-            lock(&self.client.0.routes).forget(&route);
             // While a node is down, a group that was merged cannot be told from one without a leader. So its lower neighbour takes turns
             // with it.
             below = (is_gone || below.is_none()).then_some(route.keys.start);

@@ -36,7 +36,8 @@ pub(super) fn balance(draft: &mut Draft<'_>) -> [bool; 2] {
 /// The difference between two shares that is left alone. `None` without nodes.
 fn tolerated(draft: &Draft<'_>, figure: Figure, is_at_work: bool) -> Option<f64> {
     let policy = &draft.situation.policy;
-    let sum = |of: &dyn Fn(&Host) -> f64| draft.hosts.values().map(of).reduce(|a, b| a + b);
+    let sum =
+        |of: &dyn Fn(&Host) -> f64| draft.sharing(figure).map(|(_, host)| of(host)).reduce(|a, b| a + b);
     let mean = (sum(&|host| host.total(figure))? / sum(&Host::weight)?).max(0.0);
     // In a nearly empty or idle cluster, any difference is a large part of the mean. And a load that was counted from few requests
     // is uncertain by about the root of their number.
@@ -61,8 +62,11 @@ impl Balancer<'_, '_> {
     fn run(&mut self) {
         let (mut tried, steps_max) = (Vec::new(), self.draft.steps.len() + STEPS_MAX);
         while self.draft.moves_left > 0 && self.draft.steps.len() < steps_max && tried.len() < SOURCES_MAX {
-            let mut order: Vec<_> =
-                self.draft.hosts.iter().map(|(node, host)| (host.share(self.figure), *node)).collect();
+            let mut order: Vec<_> = self
+                .draft
+                .sharing(self.figure)
+                .map(|(node, host)| (host.share(self.figure), *node))
+                .collect();
             order.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
             let over = order.iter().rev().take_while(|(share, _)| share - order[0].0 > self.tolerated);
             let over: Vec<u32> = over.map(|(_, node)| *node).filter(|node| !tried.contains(node)).collect();
@@ -123,10 +127,15 @@ impl Balancer<'_, '_> {
             .max_by(|a, b| fullness(a).total_cmp(&fullness(b)))?;
         let leader = match self.figure {
             Figure::Load => Some(to),
-            Figure::Bytes if record.load() == 0 => None,
+            Figure::Bytes if record.load() == 0 || !self.draft.shares(Figure::Load, record.leader()?) => None,
             // Other voters would make the engine prefer another leader.
             Figure::Bytes if record.leader() != Some(from) => record.leader(),
-            Figure::Bytes if self.keeps_load_even(from, to, record.load() as f64) => Some(to),
+            Figure::Bytes
+                if self.draft.shares(Figure::Load, to)
+                    && self.keeps_load_even(from, to, record.load() as f64) =>
+            {
+                Some(to)
+            }
             Figure::Bytes => return None,
         };
         Some((without(gone).chain([to]).collect(), leader))
@@ -140,17 +149,22 @@ impl Balancer<'_, '_> {
             (host.total(Figure::Load) + change) / host.weight()
         };
         after(to, &hosts[&to]) <= after(from, &hosts[&from]) || {
-            let shares = hosts.iter().map(|(node, host)| after(*node, host));
+            let shares = self.draft.sharing(Figure::Load).map(|(node, host)| after(*node, host));
             shares.clone().fold(0.0, f64::max) - shares.fold(f64::MAX, f64::min) <= self.tolerated_load
         }
     }
 
     fn helps(&self, from: u32, to: u32, amount: u64) -> bool {
         let hosts = &self.draft.hosts;
-        hosts.contains_key(&to) && amount > 0 && self.gap(from, to) > self.tolerated && {
-            let shifted = amount as f64 * (1.0 / hosts[&from].weight()).midpoint(1.0 / hosts[&to].weight());
-            shifted <= SHIFTED_MAX * self.gap(from, to)
-        }
+        hosts.contains_key(&to)
+            && self.draft.shares(self.figure, to)
+            && amount > 0
+            && self.gap(from, to) > self.tolerated
+            && {
+                let shifted =
+                    amount as f64 * (1.0 / hosts[&from].weight()).midpoint(1.0 / hosts[&to].weight());
+                shifted <= SHIFTED_MAX * self.gap(from, to)
+            }
     }
 
     fn targets(&self, from: u32) -> Vec<u32> {

@@ -27,6 +27,10 @@ pub(crate) struct Situation {
     pub(crate) lost: BTreeSet<u32>,
     /// The bytes that each node has room for, if it is limited.
     pub(crate) room: BTreeMap<u32, u64>,
+    /// The nodes whose leader priority is below the highest. They get no load.
+    pub(crate) followers: BTreeSet<u32>,
+    /// Groups that could not be merged away, and are not to be tried yet.
+    pub(crate) unmerged: BTreeSet<u64>,
     /// Groups whose last operation has just failed.
     pub(crate) avoided: BTreeSet<u64>,
     /// The first group to examine.
@@ -112,6 +116,15 @@ impl<'a> Draft<'a> {
         };
         catalog.under_way().for_each(|operation| draft.anticipate(&operation.change, operation.leader));
         draft
+    }
+
+    /// The nodes that share a figure.
+    pub(super) fn sharing(&self, figure: Figure) -> impl Iterator<Item = (&u32, &Host)> + Clone {
+        self.hosts.iter().filter(move |(node, _)| self.shares(figure, **node))
+    }
+
+    pub(super) fn shares(&self, figure: Figure, node: u32) -> bool {
+        figure == Figure::Bytes || !self.situation.followers.contains(&node)
     }
 
     pub(super) fn is_free(&self, group: u64) -> bool {

@@ -19,7 +19,7 @@ use serde::Serialize;
 pub(crate) use self::draft::Situation;
 use self::layout::{Host, Layout};
 pub(crate) use self::round::{Round, round};
-pub(crate) use self::schedule::Schedule;
+pub(crate) use self::schedule::{Conditions, Schedule};
 use self::sites::Sites;
 pub use self::sites::{Goal, PlanError};
 use crate::CATALOG_GROUPS;

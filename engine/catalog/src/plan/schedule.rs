@@ -1,4 +1,4 @@
-//! When the catalog's leader plans a round, and with what knowledge. It keeps nothing that a new leader would miss.
+//! When the catalog's leader plans a round, and with what knowledge. A new leader starts its timers again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use logdrive_shard::Moment;
 
 use super::draft::Situation;
 use super::round::Round;
-use crate::operation::{Operation, Phase};
+use crate::operation::{Change, Operation, Phase};
 use crate::policy::Policy;
 use crate::state::Catalog;
 
@@ -15,11 +15,21 @@ use crate::state::Catalog;
 const AVOIDED_INTERVALS: u32 = 30;
 const AVOIDED_MAX: usize = 4096;
 
+/// What the nodes say about themselves. See [`Situation`].
+#[derive(Debug, Default)]
+pub(crate) struct Conditions {
+    pub(crate) down: BTreeSet<u32>,
+    pub(crate) room: BTreeMap<u32, u64>,
+    pub(crate) followers: BTreeSet<u32>,
+}
+
 #[derive(Debug)]
 pub(crate) struct Schedule {
     situation: Situation,
     down_since: BTreeMap<u32, Moment>,
     avoided_until: BTreeMap<u64, Moment>,
+    /// By upper group: how many merges have failed, and when to try again. Some can never succeed, so each failure doubles the pause.
+    failed_merges: BTreeMap<u64, (u32, Moment)>,
     /// The failed operations in the catalog's history.
     failed: BTreeSet<u64>,
     /// Something has changed since the present pass over the groups began.
@@ -32,6 +42,7 @@ impl Schedule {
             situation: Situation { policy, configured, ..Situation::default() },
             down_since: BTreeMap::new(),
             avoided_until: BTreeMap::new(),
+            failed_merges: BTreeMap::new(),
             failed: BTreeSet::new(),
             has_news: true,
         }
@@ -43,6 +54,16 @@ impl Schedule {
         let failed =
             catalog.operations.iter().filter(|operation| matches!(operation.phase, Phase::Failed(_)));
         let new = failed.clone().filter(|operation| !self.failed.contains(&operation.id));
+        for operation in new.clone() {
+            if let Change::Merge { upper, .. } = operation.change {
+                let (count, retry_at) = self.failed_merges.entry(upper).or_insert((0, now));
+                *count = (*count + 1).min(16);
+                *retry_at = now.after(until.since(now).saturating_mul(1 << *count));
+            }
+        }
+        while self.failed_merges.len() > AVOIDED_MAX {
+            self.failed_merges.pop_first();
+        }
         self.avoided_until.extend(new.flat_map(Operation::groups).map(|group| (group, until)));
         while self.avoided_until.len() > AVOIDED_MAX {
             self.avoided_until.pop_first();
@@ -55,8 +76,7 @@ impl Schedule {
     pub(crate) fn poll(
         &mut self,
         now: Moment,
-        down: BTreeSet<u32>,
-        room: BTreeMap<u32, u64>,
+        Conditions { down, room, followers }: Conditions,
     ) -> Option<&Situation> {
         let since = |node: &u32| (*node, self.down_since.get(node).copied().unwrap_or(now));
         self.down_since = down.iter().map(since).collect();
@@ -65,7 +85,11 @@ impl Schedule {
             self.down_since.iter().filter(|(_, since)| now.since(**since) >= patience).map(|(node, _)| *node);
         self.avoided_until.retain(|_, until| *until > now);
         let avoided = self.avoided_until.keys().copied().collect();
+        let unmerged =
+            self.failed_merges.iter().filter(|(_, (_, retry_at))| *retry_at > now).map(|(group, _)| *group);
         let mut next = Situation {
+            unmerged: unmerged.collect(),
+            followers,
             down,
             lost: lost.collect(),
             room,

@@ -7,10 +7,10 @@ use logdrive_shard::Moment;
 use logdrive_testkit_base::sweep::sweep;
 
 use super::round::EXAMINED_MAX;
-use super::{Round, Schedule, Situation, round};
+use super::{Conditions, Round, Schedule, Situation, round};
 use crate::command::{Command, Update};
 use crate::keys::{Key, Keys};
-use crate::operation::{Change, Operation, Phase};
+use crate::operation::{Change, Operation, Outcome, Phase};
 use crate::policy::Policy;
 use crate::query::Query;
 use crate::record::{GroupRecord, NodeRecord, Stage, Usage};
@@ -84,6 +84,9 @@ struct World {
     bytes: Vec<u64>,
     load: Vec<u64>,
     down: BTreeSet<u32>,
+    followers: BTreeSet<u32>,
+    /// No merge succeeds. This counts the attempts.
+    failed_merges: Option<usize>,
     /// The most bytes that a node can hold.
     capacity: BTreeMap<u32, u64>,
     /// The time of one step. An interval has ten.
@@ -107,6 +110,8 @@ impl World {
             bytes: vec![0; CELLS + 1],
             load: vec![0; CELLS + 1],
             down: BTreeSet::new(),
+            followers: BTreeSet::new(),
+            failed_merges: None,
             capacity: BTreeMap::new(),
             tick: Duration::from_secs(1),
             ticks: 0,
@@ -139,7 +144,14 @@ impl World {
             self.report(now);
             let room =
                 self.capacity.iter().map(|(node, bytes)| (*node, bytes.saturating_sub(self.held(*node))));
-            if let Some(situation) = self.schedule.poll(now, self.down.clone(), room.collect()) {
+            if let Some(situation) = self.schedule.poll(
+                now,
+                Conditions {
+                    down: self.down.clone(),
+                    room: room.collect(),
+                    followers: self.followers.clone(),
+                },
+            ) {
                 let planned = round(&self.catalog, situation);
                 self.schedule.on_round(Some(&planned));
                 if !planned.steps.is_empty() {
@@ -152,6 +164,12 @@ impl World {
     }
 
     fn perform(&mut self, operation: Operation) {
+        if let Some(count) = self.failed_merges.as_mut().filter(|_| operation.is_merge()) {
+            *count += 1;
+            let outcomes = [(operation.id, Outcome::Refused("too far ahead".to_owned()))].into();
+            update(&mut self.catalog, Update { outcomes, ..Update::default() });
+            return self.schedule.on_catalog(Moment(0).after(self.tick * self.ticks as u32), &self.catalog);
+        }
         let absorbed = match operation.change {
             Change::Merge { upper, .. } => self.ranges.remove(&upper),
             _ => None,
@@ -344,6 +362,29 @@ fn policy_follows_weights_drains_and_lost_nodes_but_not_a_restart() {
     world.assert_even();
     assert_eq!(world.held(2), 0);
     assert!(world.done.iter().any(|operation| operation.reason.as_deref() == Some("node 2 is down")));
+}
+
+#[test]
+fn node_of_low_priority_gets_bytes_but_is_never_made_leader() {
+    let mut world = World::new(5, 0, 4);
+    world.followers.insert(5);
+    world.set_data(5_000 * MIB);
+    world.set_hot_spot(Some(100));
+    world.settle();
+    assert!(spread((1..=5).map(|node| world.held(node) as f64)) < 1.2);
+    let chosen: BTreeSet<u32> = world.done.iter().filter_map(|operation| operation.leader).collect();
+    assert_eq!(chosen, [1, 2, 3, 4].into());
+}
+
+#[test]
+fn merge_that_keeps_failing_is_tried_ever_more_rarely() {
+    let mut world = World::new(3, 0, 5);
+    world.set_data(70 * MIB);
+    assert_eq!(world.settle(), 2);
+    world.failed_merges = Some(0);
+    world.set_data(0);
+    world.run(20_000);
+    assert_eq!(world.failed_merges, Some(6));
 }
 
 #[test]

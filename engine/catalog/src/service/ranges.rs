@@ -135,8 +135,7 @@ impl Ranges {
     fn plan(&mut self, agent: &Agent) {
         let Some(group) = agent.led_catalog() else { return self.schedule = None };
         let Some(schedule) = self.schedule.as_mut().filter(|_| !self.is_planning) else { return };
-        let (down, room) = agent.node_conditions();
-        if let Some(situation) = schedule.poll(now(&self.client), down, room) {
+        if let Some(situation) = schedule.poll(now(&self.client), agent.node_conditions()) {
             let query = Query::Plan(Box::new(situation.clone())).encode();
             self.is_planning = true;
             self.spawn(async move |client| Finished::Round(plan(&client, group, &query).await));

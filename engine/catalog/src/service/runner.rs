@@ -27,6 +27,7 @@ const PAUSE_PER_GROUP: Duration = Duration::from_micros(30);
 /// For this long after any news, rounds keep their pace. Later ones wait until the core wakes anyway.
 const ALERT_FOR: Duration = Duration::from_secs(3);
 const INSPECTIONS_MAX: usize = 1024;
+const UNREAD_MAX: u32 = 4;
 
 pub(super) fn round_time(groups: u64) -> Duration {
     PAUSE + PAUSE_PER_GROUP * groups.min(1 << 14) as u32
@@ -55,6 +56,8 @@ struct Runner {
     finished: Results<Finished>,
     /// The state of the catalog that the agent has.
     applied: Option<(GroupId, LogIndex)>,
+    /// The rounds that have not looked for a later one.
+    rounds_unread: u32,
     /// When work last finished, or a bulletin came.
     news_at: Moment,
 }
@@ -79,6 +82,7 @@ pub(super) async fn run(shared: Arc<Shared>, client: CoreClient) {
         operated: BTreeSet::new(),
         finished: Results::new(),
         applied: None,
+        rounds_unread: 0,
         news_at: now(&client),
         shared,
         client,
@@ -238,13 +242,19 @@ impl Runner {
         let has_keys = self.shared.options.has_keys;
         // Reports may arrive without a pause, so only the first state of a term waits for the end of the log.
         let is_streaming = self.reports() && self.applied.is_some_and(|(known, _)| known == group);
+        // With hash slots, a read copies all groups. New figures alone are not worth that in every round.
+        let overview = self.agent.directory().overview.as_ref();
+        let is_calm = overview.is_some_and(|overview| overview.is_current && overview.running.is_empty());
+        if is_streaming && !has_keys && is_calm && self.rounds_unread < UNREAD_MAX {
+            return self.rounds_unread += 1;
+        }
         if let Ok(status) = self.client.group_status(group).await
             && (status.applied == status.raft.last || (is_streaming && !self.agent.is_updating()))
             && self.applied != Some((group, status.applied))
             && let Ok(bytes) =
                 read(&self.client, group, &if has_keys { Query::Excerpt.encode() } else { Vec::new() }).await
         {
-            self.applied = Some((group, status.applied));
+            (self.applied, self.rounds_unread) = (Some((group, status.applied)), 0);
             if has_keys && let Ok(excerpt) = serde_json::from_slice::<Excerpt>(&bytes) {
                 self.ranges.on_catalog(&excerpt.catalog);
                 return self.agent.set_excerpt(excerpt);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use logdrive::api::MERGE_BYTES_MAX;
 use logdrive::kv::slots::SLOTS;
 use logdrive_catalog::{CATALOG_GROUPS, Change, Operation, Phase, Refusal, place};
 use serde::Deserialize;
@@ -237,6 +238,14 @@ impl CatalogClient {
                 "name a group that was split off; `logdrive group list` shows them",
             )
         })?;
+        // The engine would refuse only after the move.
+        if let Some((group, bytes)) = self
+            .sizes()
+            .into_iter()
+            .find(|(group, bytes)| *bytes > MERGE_BYTES_MAX && waiting.contains(group))
+        {
+            return Err(refused(&Refusal::TooLarge { group, bytes }));
+        }
         let mut operations = Vec::new();
         while !waiting.is_empty()
             && operations.iter().all(|operation: &Operation| operation.phase == Phase::Done)
@@ -290,8 +299,20 @@ impl CatalogClient {
         })
     }
 
+    /// The size of each group's largest replica.
+    pub(super) fn sizes(&mut self) -> BTreeMap<u64, u64> {
+        #[derive(Deserialize)]
+        struct Replica {
+            group: u64,
+            state_bytes: u64,
+        }
+        self.highest_by_group("REPLICAS", |all: Vec<Replica>| {
+            all.iter().map(|replica| (replica.group, replica.state_bytes)).collect()
+        })
+    }
+
     /// Sends `GROUP verb` to the nodes that are up, and keeps the highest figure for each group.
-    pub(super) fn highest_by_group<T: serde::de::DeserializeOwned>(
+    fn highest_by_group<T: serde::de::DeserializeOwned>(
         &mut self,
         verb: &str,
         figures: impl Fn(T) -> Vec<(u64, u64)>,

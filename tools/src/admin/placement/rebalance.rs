@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use logdrive_catalog::{CatalogService, Change, Command, Move, Operation, Phase, Plan, Reply, Request, plan};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::{CatalogClient, OperationArgs, admin_failure, exit_of, no_plan, print_operations, refused};
 use crate::admin::args::{CommonArgs, node_number};
@@ -161,11 +161,6 @@ fn prepare(
     request: &Request,
     options: &PlanOptions,
 ) -> Result<(Report, BTreeMap<u64, u64>), Failure> {
-    #[derive(Deserialize)]
-    struct Replica {
-        group: u64,
-        state_bytes: u64,
-    }
     let (mut catalog, mut goal) = (client.catalog.clone(), client.goal());
     catalog.execute(Command::Request(request.clone())).map_err(|refusal| refused(&refusal))?;
     goal.allows_zone_majority = options.allow_zone_majority;
@@ -183,9 +178,7 @@ fn prepare(
     }
     let waves = plan.moves.len().div_ceil(catalog.moves_max().into()) as u32;
     let fixed = CatalogService::round_time(catalog.groups.len() as u64) * ROUNDS_PER_MOVE * waves;
-    let sizes = client.highest_by_group("REPLICAS", |all: Vec<Replica>| {
-        all.iter().map(|replica| (replica.group, replica.state_bytes)).collect()
-    });
+    let sizes = client.sizes();
     let bytes: u64 = plan.moves.iter().map(|planned| bytes_of(planned, &sizes)).sum();
     let rate =
         client.overview.nodes.values().map(|node| node.transfer_bytes_per_s).filter(|rate| *rate > 0).min();

@@ -77,6 +77,22 @@ fn scan_misses_no_key_that_a_merge_brings_behind_its_cursor() {
 }
 
 #[test]
+fn dbsize_does_not_count_keys_that_a_merge_has_just_brought_from_another_node() {
+    let (mut fixture, key) = fixture();
+    fixture.ask(key, "SET foo v");
+    fixture.split(12_170);
+    fixture.lead(crate::fake::CHILD, NodeId(2));
+    fixture.reveal_split(12_170);
+    fixture.ask(key, "DBSIZE");
+    fixture.pass(ROUND.as_millis() as u64 + 1);
+    assert_eq!(fixture.ask(key, "DBSIZE"), ":0\r\n");
+    fixture.merge(12_170);
+    assert!(fixture.ask(key, "DBSIZE").starts_with("-BUSY"));
+    fixture.pass(ROUND.as_millis() as u64 + 1);
+    assert_eq!(fixture.ask(key, "DBSIZE"), ":1\r\n");
+}
+
+#[test]
 fn scan_of_formerly_led_group_checks_with_leader() {
     let (mut fixture, key) = fixture();
     fixture.lead(GroupId(1), NodeId(2));
