@@ -389,6 +389,19 @@ fn left_group_keeps_its_word_until_the_right_has_committed_it() {
 }
 
 #[test]
+fn right_group_keeps_its_state_until_a_replica_has_applied_the_merge() {
+    let [_, on_disk] = setups(3);
+    let mut cluster = halves(on_disk);
+    cluster.begin(1, 10, merge(11));
+    reach(&mut cluster, 1, 10, "CommitMerge");
+    (1..=3).for_each(|node| _ = cluster.workers(node).stalled.insert(10));
+    cluster.run_for(ms(3_000));
+    assert!(matches!(cluster.intent(2, 11), Some(Intent::Freeze { .. })));
+    (1..=3).for_each(|node| cluster.workers(node).stalled.clear());
+    assert_merged(&mut cluster, 2);
+}
+
+#[test]
 fn replica_that_skips_the_merge_with_a_snapshot_discards_the_right_group() {
     for mut setup in setups(3) {
         setup.settings.snapshots.group_log_bytes_max = 32 << 10;

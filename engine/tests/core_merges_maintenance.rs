@@ -3,11 +3,12 @@
 use std::ops::ControlFlow;
 
 use logdrive::api::{Error, MergeRefusal};
+use logdrive::core::Event;
 use logdrive::maintenance::archive::Reader;
 use logdrive::maintenance::{BackupOptions, RecoverOptions, RecoveryPlan, backup, plan_recovery, recover};
 use logdrive::wire::EntryKind;
-use logdrive_shard::{GroupId, Intent, Membership, NodeId};
-use logdrive_testkit::simulated::groups::{merge, move_to, split};
+use logdrive_shard::{GroupId, Intent, Membership, NodeId, SessionOp};
+use logdrive_testkit::simulated::groups::{by_id, merge, move_to, split};
 use logdrive_testkit::simulated::{Cluster, ms};
 
 use crate::core_merges::{MOVED, assert_apart, assert_merged, halves, hide_from_3, reach, settle, setups};
@@ -135,7 +136,12 @@ fn recovery_reports_a_merged_group_of_which_only_a_later_child_has_a_part() {
     cluster.run_for(ms(3_000));
     let mut options = RecoverOptions::new(&[NodeId(1), NodeId(2)]);
     options.split_argument = Box::new(|_, _, _| Some(vec![20]));
-    assert_eq!(plan_recovery(&mut cluster.transport(), &options).unwrap().without_survivor, [GroupId(11)]);
+    let plan = plan_recovery(&mut cluster.transport(), &options).unwrap();
+    assert_eq!(plan.without_survivor, [GroupId(11)]);
+    recover(&mut cluster.transport(), &options, &plan).unwrap();
+    cluster.run_until(ms(10_000), |cluster| cluster.hosts(11).is_empty());
+    let token = cluster.begin_put(3, 11, 9);
+    assert_eq!(cluster.wait(3, token).result, Err(Error::NoSuchGroup), "no group has the key");
 }
 
 #[test]
@@ -151,4 +157,23 @@ fn group_that_alone_has_a_new_history_is_too_far_ahead() {
         "{result:?}"
     );
     assert_apart(&mut cluster);
+}
+
+#[test]
+fn session_that_a_recovery_has_ended_does_not_return_with_a_merge() {
+    let [setup, _] = setups(3);
+    let mut cluster = Cluster::with_group(setup);
+    let session = cluster.in_session(10, SessionOp::Open).unwrap();
+    cluster.must_operate(10, split(11, 5));
+    let command = SessionOp::Command { session, sequence: 1, answered_below: 1, command: b"#\x02" };
+    let run = |cluster: &mut Cluster| {
+        let call = |port, token| Event::Session { port, token, slot: by_id(10), op: command };
+        cluster.at_leader(10, |cluster, node| cluster.ask(node, call)).result
+    };
+    run(&mut cluster).unwrap();
+    cluster.must_operate(11, move_to(&[3]));
+    recover_from_3(&mut cluster);
+    cluster.must_operate(10, merge(11));
+    assert!(matches!(run(&mut cluster), Err(Error::UnknownSession { .. })));
+    assert_eq!(cluster.count(10, 2), Ok(1));
 }

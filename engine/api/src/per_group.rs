@@ -95,7 +95,7 @@ pub trait GroupState: Default + 'static {
         None
     }
 
-    /// Whether `right` is a neighbour of this state. See [`StateMachine::accepts_merge`].
+    /// Whether `right` is a neighbour of this state. With a `key_range`, only the next group gets this far. See [`StateMachine::accepts_merge`].
     fn accepts_merge(&self, _right: &Self) -> bool {
         false
     }
@@ -318,8 +318,10 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
         S::MERGES
     }
 
-    fn accepts_merge(&self, slot: u32, _right: GroupId, state: &[u8]) -> bool {
-        Self::loaded(state).is_ok_and(|(right, _)| self.groups[slot as usize].accepts_merge(&right))
+    fn accepts_merge(&self, slot: u32, right: GroupId, state: &[u8]) -> bool {
+        let own = &self.groups[slot as usize];
+        own.key_range().is_none_or(|range| range.next() == Some(right))
+            && Self::loaded(state).is_ok_and(|(right, _)| own.accepts_merge(&right))
     }
 
     fn merge(&mut self, slot: u32, right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {

@@ -173,9 +173,10 @@ impl StateMachine for KvMachine {
         true
     }
 
-    fn accepts_merge(&self, slot: u32, _right: GroupId, state: &[u8]) -> bool {
+    fn accepts_merge(&self, slot: u32, right: GroupId, state: &[u8]) -> bool {
         let group = &self.groups[slot as usize];
-        Merge::new(group.ownership, group.group_clock(), state).is_ok()
+        group.ownership.and_then(Ownership::next) == Some(right)
+            && Merge::new(group.ownership, group.group_clock(), state).is_ok()
     }
 
     fn merge(&mut self, slot: u32, _right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {

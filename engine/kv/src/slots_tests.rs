@@ -159,9 +159,11 @@ fn set_for(machine: &mut KvMachine, time: u64, key: &[u8], ms: i64) {
 fn absorb(left: &mut KvMachine, right: &mut KvMachine) -> bool {
     let view = right.freeze(0);
     let state = written(right, view);
-    let is_accepted = left.accepts_merge(0, GroupId(9), &state);
-    assert!(!left.accepts_merge(0, GroupId(9), &state[..state.len() - 1]));
-    assert_eq!(left.merge(0, GroupId(9), &state).is_ok(), is_accepted);
+    let next = left.ownership(0).and_then(|own| own.next()).unwrap_or(GroupId(8));
+    let is_accepted = left.accepts_merge(0, next, &state);
+    assert!(!left.accepts_merge(0, next, &state[..state.len() - 1]));
+    assert!(!left.accepts_merge(0, GroupId(9), &state), "a stranger whose slots may fit");
+    assert_eq!(left.merge(0, next, &state).is_ok(), is_accepted);
     is_accepted
 }
 

@@ -277,8 +277,8 @@ impl DiskMachine for KvStore {
         true
     }
 
-    fn accepts_merge(&self, group: &KvGroup, _right: GroupId, state: &[u8]) -> bool {
-        group.lock().group.accepts_merge(state)
+    fn accepts_merge(&self, group: &KvGroup, right: GroupId, state: &[u8]) -> bool {
+        group.lock().group.accepts_merge(right, state)
     }
 
     fn merge(&self, group: &mut KvGroup, _right: GroupId, state: &[u8]) -> DiskResult<()> {

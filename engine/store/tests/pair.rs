@@ -239,7 +239,7 @@ impl Pair {
         self.run(|parent, rows| parent.split(rows, id, split));
         self.time += 20;
         self.apply(vec![StoredGroup::TIME_ENTRY.to_vec()]);
-        assert!(self.stored.accepts_merge(&half));
+        assert!(self.stored.accepts_merge(id, &half) && !self.stored.accepts_merge(GroupId(id.0 + 1), &half));
         self.memory.merge(0, id, &half).unwrap();
         self.run(|left, rows| left.merge(rows, &half));
         assert_eq!(self.stored.ownership().map(|own| own.slots()), Some(slots));

@@ -413,6 +413,9 @@ impl<S: GroupStore> DiskMachine for PerGroupStore<S> {
     }
 
     fn accepts_merge(&self, handle: &Handle<S>, right: GroupId, state: &[u8]) -> bool {
+        if self.key_range(handle).is_some_and(|range| range.next() != Some(right)) {
+            return false;
+        }
         let verdict = self.with_unpacked(state, |other| handle.with(|store| store.accepts_merge(other)));
         verdict.unwrap_or_else(|error| {
             tracing::warn!(group = %right, %error, "cannot open the checkpoint of a group that is to be merged");

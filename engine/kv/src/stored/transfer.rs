@@ -96,9 +96,10 @@ impl StoredGroup {
         self.copy_from(rows, whole, |key| !split.takes(key))
     }
 
-    /// Whether `state` is the snapshot of the upper neighbour.
-    pub fn accepts_merge(&self, state: &[u8]) -> bool {
-        Merge::new(self.ownership(), self.summary.group_clock(), state).is_ok()
+    /// Whether `right`, whose snapshot is `state`, is the upper neighbour.
+    pub fn accepts_merge(&self, right: GroupId, state: &[u8]) -> bool {
+        self.ownership().and_then(|own| own.next()) == Some(right)
+            && Merge::new(self.ownership(), self.summary.group_clock(), state).is_ok()
     }
 
     /// Stages the keys and slots of such a group.

@@ -20,6 +20,8 @@ pub(crate) struct Sighting {
     pub(crate) creation_id: u32,
     pub(crate) root: GroupId,
     pub(crate) committed: CommittedMembership,
+    /// This node has applied that configuration.
+    pub(crate) is_applied: bool,
     pub(crate) last: LogIndex,
     pub(crate) state_bytes: u64,
 }

@@ -46,6 +46,16 @@ impl Parcel<'_> {
         Ok(Ok([&lengths, sessions, &state].concat()))
     }
 
+    /// Packs the same state and consumers again.
+    pub(crate) fn without_sessions(&self) -> ErrandResult {
+        let mut table = Vec::new();
+        self.sessions.only_consumers().encode(&mut table);
+        Parcel::pack(&table, |state| {
+            state.extend_from_slice(self.state);
+            Ok(true)
+        })?
+    }
+
     pub(crate) fn decode(bytes: &[u8]) -> Result<Parcel<'_>, String> {
         let parts = |mut from: Reader<'_>| {
             let (sessions, state) = (usize::try_from(from.u64()?).ok()?, usize::try_from(from.u64()?).ok()?);

@@ -92,9 +92,12 @@ pub(super) fn decide<'a>(
         if is_removed(survivors) || has_lost_its_id(census, healthy, key) {
             continue;
         }
-        if let Some(ending) = merges.ending(key.0, survivors) {
+        if let Some(ending) = merges.ending(census, key.0, survivors) {
             // A group that has its majority and knows of the merge ends by itself.
-            let knows = survivors.iter().any(|survivor| survivor.membership.merged_into().is_some());
+            let knows = survivors.iter().any(|survivor| {
+                let committed = LogIndex(survivor.report.committed_membership);
+                matches!(survivor.membership.intent(), Some(Intent::Merged { frozen_at, .. }) if committed > *frozen_at)
+            });
             let has_replica = survivors.iter().any(|survivor| survivor.number().is_some());
             decision
                 .absorbed

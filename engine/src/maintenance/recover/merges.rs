@@ -12,6 +12,8 @@ use crate::mutant;
 pub(super) struct Merges {
     /// By absorbed group: the group that has its state, and the index from which it does.
     absorbed: BTreeMap<GroupId, (GroupId, LogIndex)>,
+    /// The absorbed groups that only later children of the absorbing one know of.
+    inherited: BTreeSet<GroupId>,
     /// The groups that one with a majority is about to absorb, or to let go.
     undecided: BTreeSet<GroupId>,
 }
@@ -36,15 +38,24 @@ impl Merges {
                 _ => {}
             }
         }
+        let mut heard = Vec::new();
         for (key, survivors) in census.groups.iter().filter(|_| !mutant::RECOVERS_ABSORBED.on()) {
             for &(right, index) in survivors.iter().flat_map(|survivor| &survivor.report.absorbed) {
-                merges.note(GroupId(right), key.0, LogIndex(index));
+                let (right, index) = (GroupId(right), LogIndex(index));
+                match ancestor_at(census, key, index) {
+                    Some(left) => heard.push((right, left, index)),
+                    None => merges.note(right, key.0, index),
+                }
             }
+        }
+        heard.retain(|(right, ..)| !merges.absorbed.contains_key(right));
+        for (right, left, index) in heard {
+            merges.inherited.insert(right);
+            merges.note(right, left, index);
         }
         merges
     }
 
-    /// The children of a group inherit its list. Any of them passes requests on, and the first is usually the one that merged.
     fn note(&mut self, right: GroupId, left: GroupId, index: LogIndex) {
         self.absorbed.entry(right).or_insert((left, index));
     }
@@ -55,7 +66,12 @@ impl Merges {
     }
 
     /// The index and the configuration that end a group, if a survivor has absorbed it.
-    pub(super) fn ending(&self, group: GroupId, survivors: &[Survivor]) -> Option<(LogIndex, Membership)> {
+    pub(super) fn ending(
+        &self,
+        census: &Census,
+        group: GroupId,
+        survivors: &[Survivor],
+    ) -> Option<(LogIndex, Membership)> {
         let &(left, absorbed_at) = self.absorbed.get(&group)?;
         let known = survivors.iter().filter_map(|survivor| survivor.membership.intent());
         let index = survivors.iter().map(Survivor::highest_index).fold(absorbed_at, Ord::max).next();
@@ -66,10 +82,14 @@ impl Merges {
         // Unless the freeze is known, no feed can be told that it has everything.
         let (left, absorbed_at, frozen_at) = end.unwrap_or((left, absorbed_at, index));
         let members = Membership::founding(&[survivors.first()?.node()]).ok()?;
-        Some((
-            index,
-            members.with_intent(Some(Intent::Merged { left, absorbed_at, frozen_at, is_removal: true })),
-        ))
+        // A group without the data would send the requests back.
+        let is_lost = self.is_lost(census, group, survivors);
+        let end = if is_lost {
+            Intent::Remove
+        } else {
+            Intent::Merged { left, absorbed_at, frozen_at, is_removal: true }
+        };
+        Some((index, members.with_intent(Some(end))))
     }
 
     /// Whether a group has ended in a merge that no survivor of the absorbing group has reached. Its state is then gone, except for what
@@ -83,11 +103,22 @@ impl Merges {
                     .replicas_of(left)
                     .all(|survivor| survivor.report.committed_membership < absorbed_at.0)
         };
-        let Some(&(holder, absorbed_at)) = self.absorbed.get(&group) else {
-            return endings
-                .any(|end| matches!(*end, Intent::Merged { left, absorbed_at, .. } if is_behind(left, absorbed_at)));
-        };
-        let mut parents = census.with_id(holder).filter_map(|(key, _)| parent_of(key));
-        parents.any(|parent| parent.index > absorbed_at && is_behind(parent.group, absorbed_at))
+        match self.absorbed.get(&group) {
+            Some(&(left, absorbed_at)) => self.inherited.contains(&group) && is_behind(left, absorbed_at),
+            None => endings
+                .any(|end| matches!(*end, Intent::Merged { left, absorbed_at, .. } if is_behind(left, absorbed_at))),
+        }
     }
+}
+
+/// The ancestor whose log a group had at `index`, if it was split off later. A child inherits the list of absorbed groups, but does not
+/// pass on the requests for all their data.
+fn ancestor_at(census: &Census, key: &GroupKey, index: LogIndex) -> Option<GroupId> {
+    let line = std::iter::successors(parent_of(key), |child| {
+        census
+            .with_id(child.group)
+            .find_map(|(key, _)| parent_of(key))
+            .filter(|parent| parent.index < child.index)
+    });
+    line.take_while(|parent| parent.index > index).last().map(|parent| parent.group)
 }

@@ -27,6 +27,8 @@ const FILL_ENTRIES_MAX: u64 = 1024;
 const PIECE_BYTES_MAX: usize = 128 << 10;
 /// No piece is appended while this much is uncommitted, so that the group's own writes get through.
 const UNCOMMITTED_BYTES_MAX: u32 = 512 << 10;
+/// Only a recovery puts a group this far ahead of another. It has then forgotten the commands of all sessions that they shared.
+const OTHER_HISTORY_LEAD_MIN: u64 = 1 << 38;
 /// The pause between two polls while there is something to append.
 const APPEND_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -92,8 +94,10 @@ fn accept<D: Disk, M: StateMachine>(
         return Ok(None);
     }
     // Each session needs an index of its own in the merged table.
-    let sessions = Parcel::decode(&parcel).map_err(|_| MergeRefusal::Stalled)?.sessions.len();
-    let from = seen.committed.0.max(raft.last_index().plus(sessions as u64));
+    let contents = Parcel::decode(&parcel).map_err(|_| MergeRefusal::Stalled)?;
+    let from = seen.committed.0.max(raft.last_index().plus(contents.sessions.len() as u64));
+    let is_recovered = raft.last_index() > seen.committed.0.plus(OTHER_HISTORY_LEAD_MIN);
+    let parcel = if is_recovered { Arc::new(contents.without_sessions()?) } else { parcel };
     Ok(Some(Delivery { parcel, from, appended_bytes: 0 }))
 }
 

@@ -42,17 +42,16 @@ pub(super) fn advance_merge<D: Disk, M: StateMachine>(
     slot: u32,
     (index, intent): (LogIndex, Intent),
 ) -> Result<(), Error> {
-    let (group, leads) = (host.parts.groups.id(slot), host.rafts[slot as usize].is_leader());
+    let leads = host.rafts[slot as usize].is_leader();
     match intent {
         Intent::PrepareMerge { right } => prepare(host, states, slot, index, right),
         Intent::CommitMerge { right, prepared_at } if leads => {
             declare(host, slot, Some(Intent::Absorb { right, prepared_at })).map(drop)
         }
         Intent::Absorb { right, prepared_at } => {
+            // A plain removal may be that of another group with the same id.
             let has_ended =
-                watch(host, slot, right).is_some_and(|Sighting { committed: (_, last), .. }| {
-                    last.is_removal() || last.merged_into() == Some(group)
-                });
+                watch(host, slot, right).is_some_and(|seen| seen.committed.1.merged_into().is_some());
             let outcome = MergeOutcome { partner: right, prepared_at, absorbed_at: Some(index) };
             if has_ended || mutant::MERGE_ENDS_EARLY.on() { report(host, slot, outcome) } else { Ok(()) }
         }
@@ -89,7 +88,10 @@ pub(super) fn advance_merge<D: Disk, M: StateMachine>(
 fn decision(left: &Sighting, prepared: LogIndex) -> Option<Option<LogIndex>> {
     let (index, membership) = &left.committed;
     match membership.intent() {
-        Some(Intent::Absorb { prepared_at, .. }) if *prepared_at == prepared => Some(Some(*index)),
+        // If no replica can apply it, the right group's own copy stays.
+        Some(Intent::Absorb { prepared_at, .. }) if *prepared_at == prepared => {
+            left.is_applied.then_some(Some(*index))
+        }
         Some(Intent::CommitMerge { prepared_at, .. }) if *prepared_at == prepared => {
             mutant::THAWS_UNDECIDED.on().then_some(None)
         }
@@ -106,8 +108,10 @@ fn prepare<D: Disk, M: StateMachine>(
 ) -> Result<(), Error> {
     let (group, leads) = (host.parts.groups.id(slot), host.rafts[slot as usize].is_leader());
     let Some(left) = sight(host, &states.machine, group) else { return Ok(()) };
-    let seen = watch(host, slot, right);
+    watch(host, slot, right);
     let packed = ask_to_freeze(host, (right, group), left.clone(), leads);
+    // The sighting must be no older than the parcel, which another core may just have delivered.
+    let seen = watch(host, slot, right);
     if !leads {
         return Ok(());
     }
@@ -161,7 +165,11 @@ fn report<D: Disk>(host: &mut Host<D>, slot: u32, outcome: MergeOutcome) -> Resu
 pub(super) fn conclude<D: Disk>(host: &mut Host<D>, slot: u32, outcome: MergeOutcome) -> Result<(), Error> {
     let (raft, about) = (&host.rafts[slot as usize], (outcome.partner, outcome.prepared_at));
     let next = match raft.membership().intent() {
-        Some(&Intent::Absorb { right, prepared_at }) if about == (right, prepared_at) => None,
+        Some(&Intent::Absorb { right, prepared_at })
+            if about == (right, prepared_at) && outcome.absorbed_at.is_some() =>
+        {
+            None
+        }
         Some(&Intent::Freeze { left, prepared_at, .. }) if about == (left, prepared_at) => {
             let frozen_at = raft.membership_index();
             outcome.absorbed_at.map(|absorbed_at| Intent::Merged {

@@ -33,7 +33,14 @@ pub(super) fn sight<D: Disk, M: StateMachine>(
         let (origin, state) = decode_origin(&groups.table().tombstones().get(&group)?.state)?;
         let (_, creation_id, replica) = decode_state(state)?;
         let (root, committed) = (origin.root(group), *replica.retired_by?);
-        return Some(Sighting { creation_id, root, committed, last: LogIndex(0), state_bytes: 0 });
+        return Some(Sighting {
+            creation_id,
+            root,
+            committed,
+            is_applied: true,
+            last: LogIndex(0),
+            state_bytes: 0,
+        });
     };
     let raft = &host.rafts[slot as usize];
     let (index, membership) = raft.committed_membership();
@@ -41,6 +48,7 @@ pub(super) fn sight<D: Disk, M: StateMachine>(
         creation_id: groups[slot].creation_id,
         root: root_of(groups, slot),
         committed: groups.replica(slot).retired_by.as_deref().cloned().unwrap_or((index, membership.clone())),
+        is_applied: groups[slot].applied >= index,
         last: raft.last_index(),
         state_bytes: machine.state_bytes(slot),
     })
@@ -119,7 +127,9 @@ pub(super) fn poll_watches<D: Disk, M: StateMachine>(
     for (&key, watch) in watches.iter_mut().filter(|(_, watch)| watch.owner == Some(core)) {
         host.dynamic.merges.is_watched = true;
         let seen = sight(host, &states.machine, key.0);
-        if seen.as_ref().map(|seen| &seen.committed) != watch.seen.as_ref().map(|seen| &seen.committed) {
+        if seen.as_ref().map(|seen| (&seen.committed, seen.is_applied))
+            != watch.seen.as_ref().map(|seen| (&seen.committed, seen.is_applied))
+        {
             registry.board.ring(watch.watcher);
         }
         watch.seen = seen;
@@ -127,11 +137,13 @@ pub(super) fn poll_watches<D: Disk, M: StateMachine>(
         let wants_parcel = request.wants_parcel && request.packed.is_none();
         requests.push((key, request.left.clone(), request.is_granted, wants_parcel));
     }
-    // Packing takes a while, so the board is not locked meanwhile.
+    // Packing takes a while, so the board is not locked meanwhile, and a poll packs one parcel at most.
     drop(watches);
+    let mut has_packed = false;
     for (key, left, was_granted, wants_parcel) in requests {
         let is_granted = freeze(host, &states.machine, key, &left, was_granted);
-        let packed = if wants_parcel { pack(host, states, key, &left) } else { None };
+        let packed = if wants_parcel && !has_packed { pack(host, states, key, &left) } else { None };
+        has_packed |= packed.is_some();
         let mut watches = registry.board.lock();
         let Some(Watch { watcher, request: Some(request), .. }) = watches.get_mut(&key) else { continue };
         if request.left.committed.0 == left.committed.0 {
