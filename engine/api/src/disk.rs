@@ -151,6 +151,14 @@ pub trait DiskMachine: Send + Sync + 'static {
     fn state_bytes(&self, _group: &Self::Group) -> u64 {
         0
     }
+    /// See [`StateMachine::key_range`](super::StateMachine::key_range).
+    fn key_range(&self, _group: &Self::Group) -> Option<crate::KeyRange> {
+        None
+    }
+    /// See [`StateMachine::split_key`](super::StateMachine::split_key).
+    fn split_key(&self, _group: &Self::Group) -> DiskResult<Option<Vec<u8>>> {
+        Ok(None)
+    }
     /// See [`StateMachine::may_grow`](super::StateMachine::may_grow). Runs on a core.
     fn may_grow(&self, _payload: &[u8]) -> bool {
         false
@@ -236,6 +244,20 @@ pub trait DiskMachine: Send + Sync + 'static {
     /// See [`StateMachine::query_moved`](super::StateMachine::query_moved).
     fn query_moved(&self, _group: &Self::Group, _request: &[u8]) -> Option<GroupId> {
         None
+    }
+
+    /// Whether the machine implements `accepts_merge` and `merge`. Runs on a core.
+    fn supports_merges(&self) -> bool {
+        false
+    }
+    /// See [`StateMachine::accepts_merge`](super::StateMachine::accepts_merge). `state` is the whole stream from `snapshot`.
+    fn accepts_merge(&self, _group: &Self::Group, _right: GroupId, _state: &[u8]) -> bool {
+        false
+    }
+    /// Stages the data of `right` in `group`; see [`StateMachine::merge`](super::StateMachine::merge). Take it from `state`: the store's
+    /// own copy of `right` may be behind or gone.
+    fn merge(&self, _group: &mut Self::Group, _right: GroupId, _state: &[u8]) -> DiskResult<()> {
+        Err("this state machine cannot merge".into())
     }
 
     /// Reports the feature level after the start and whenever it rises, once per core. A store that has gained a

@@ -2,6 +2,7 @@
 
 use logdrive_shard::{GroupId, LogIndex, Term};
 
+use super::snapshot::cannot_merge;
 use super::{BadSnapshot, Shortage};
 use crate::prefetch::prefetch_allocation;
 
@@ -307,6 +308,16 @@ pub trait StateMachine: 'static {
         0
     }
 
+    /// The keys that a group owns, if the machine divides its data by [key ranges](crate::KeyRange). `logdrive-catalog` routes by them.
+    fn key_range(&self, _slot: u32) -> Option<crate::KeyRange> {
+        None
+    }
+    /// A key that divides the group's data about in half; `None` if there is none. It is asked only of a group that is too large or
+    /// too busy, and need not be the same on every replica.
+    fn split_key(&self, _slot: u32) -> Option<Vec<u8>> {
+        None
+    }
+
     /// Whether a payload may add data. A leader refuses these during a [`Shortage`], and keeps accepting the others. With the default,
     /// nothing is refused until the log is full, and then deletes are refused too.
     fn may_grow(&self, _payload: &[u8]) -> bool {
@@ -382,5 +393,28 @@ pub trait StateMachine: 'static {
     /// Like [`StateMachine::entry_moved`], for a read. A panic counts as one in `query`.
     fn query_moved(&self, _slot: u32, _request: &[u8]) -> Option<GroupId> {
         None
+    }
+
+    /// Whether the machine implements [`StateMachine::accepts_merge`] and [`StateMachine::merge`].
+    fn supports_merges(&self) -> bool {
+        false
+    }
+
+    /// Whether a group can absorb `right`, whose snapshot is `state`. Refuse a state that does not load, or is no neighbour. Only the
+    /// leader asks. Entries may be applied after that, and `merge` must succeed whatever they did.
+    ///
+    /// Accept only a group whose reads `query_moved` already passes on. A replica that lags gets local and bounded reads for that data
+    /// before it has applied the merge.
+    fn accepts_merge(&self, _slot: u32, _right: GroupId, _state: &[u8]) -> bool {
+        false
+    }
+
+    /// Adds the data of `right` to a group. From then on, the group must serve the requests for that data, and pass on those that
+    /// `right` passed on. If the state uses the time, join the clocks with [`GroupClock::merged`](super::GroupClock::merged).
+    ///
+    /// This is applied like an entry: on every replica, again after a restart, and with the same effect each time. Live views must not
+    /// change. An error or a panic stops the group on this node.
+    fn merge(&mut self, _slot: u32, right: GroupId, _state: &[u8]) -> Result<(), BadSnapshot> {
+        Err(cannot_merge(right))
     }
 }

@@ -2,6 +2,8 @@
 
 use logdrive::runtime::NodeSettings;
 
+use crate::policy::Policy;
+
 /// The settings of one node.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -12,21 +14,38 @@ pub struct Options {
     pub groups: u64,
     /// This node's failure domain.
     pub zone: Option<String>,
-    /// Whether the state machine uses [`logdrive::kv::slots`]. Without them, groups can be created, moved and removed, but not split.
+    /// Whether the state machine uses [`logdrive::kv::slots`]. Without slots or keys, groups can be created, moved and removed,
+    /// but not split.
     pub has_slots: bool,
     /// For estimates of how long moves take.
     pub transfer_bytes_per_s: u64,
+    /// Without a policy, data moves only on request.
+    pub policy: Option<Policy>,
+    /// Whether the state machine has [key ranges](logdrive::api::KeyRange).
+    pub(crate) has_keys: bool,
+    /// This node's leader priority.
+    pub(crate) priority: u64,
 }
 
 impl Options {
     /// The options for a node with hash slots and no zone.
     pub fn new(settings: &NodeSettings) -> Options {
+        let priority = settings.core.priorities.iter().find(|(node, _)| *node == settings.node);
         Options {
             node: settings.node.0,
             groups: settings.groups,
             zone: None,
             has_slots: true,
             transfer_bytes_per_s: settings.core.snapshots.transfer_bytes_per_s,
+            policy: None,
+            has_keys: false,
+            priority: priority.map_or(0, |(_, priority)| (*priority).into()),
         }
+    }
+
+    /// The options for a node with [key ranges](logdrive::api::KeyRange) and no zone. Group 1 starts with all keys. This needs feature
+    /// level 6, which new clusters have.
+    pub fn for_key_ranges(settings: &NodeSettings) -> Options {
+        Options { has_slots: false, has_keys: true, ..Options::new(settings) }
     }
 }

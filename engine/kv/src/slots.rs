@@ -166,6 +166,12 @@ impl Ownership {
         self.next().filter(|_| slot_of(key) >= self.end)
     }
 
+    /// What the group owns once it has absorbed its upper neighbour; `None` for any other group. It cannot pass on the keys of a lower
+    /// one, so a replica that has yet to apply that merge would report them as missing.
+    pub fn merged(self, upper: Ownership) -> Option<Ownership> {
+        (self.next != 0 && self.end == upper.first).then_some(Ownership { first: self.first, ..upper })
+    }
+
     /// The first slot (u16), the end (u16) and the next group (u32), little-endian.
     pub fn encode(self) -> [u8; 8] {
         (u64::from(self.first) | u64::from(self.end) << 16 | u64::from(self.next) << 32).to_le_bytes()

@@ -3,7 +3,7 @@
 //! A node may act on an outdated overview, though never on one from an earlier term than it has seen. That is safe: the engine refuses
 //! to repeat a split or to reuse an id, and a late move is an ordinary membership change, which the catalog then indexes.
 
-use logdrive::api::{Busy, Error, GroupOperation, Retry};
+use logdrive::api::{Busy, Error, GroupOperation, MergeRefusal, Retry};
 use logdrive::kv::slots::Split;
 use logdrive_shard::{GroupId, NodeId};
 
@@ -36,13 +36,16 @@ impl Agent {
         }
         self.own.outcomes.retain(|id, _| running.iter().any(|operation| operation.id == *id));
         let waits = |operation: &Operation| {
-            let report = operation.change.group().and_then(|group| self.own.leads.get(&group));
-            report.is_some_and(|report| !has_begun(operation, report.underway.as_ref()))
+            let mut led = operation.change.groups().filter_map(|group| self.own.leads.get(&group));
+            led.any(|report| !has_begun(operation, report.underway.as_ref()))
         };
         self.own
             .obstacles
             .retain(|id, _| running.iter().any(|operation| operation.id == *id && waits(operation)));
         for operation in &running {
+            if let Some(reason) = self.objection(operation) {
+                self.own.outcomes.entry(operation.id).or_insert(Outcome::Refused(reason));
+            }
             if !self.own.outcomes.contains_key(&operation.id)
                 && let Some((job, group, step)) = self.next_step(operation)
             {
@@ -53,7 +56,7 @@ impl Agent {
 
     /// Remembers why a step has to be repeated.
     pub(super) fn note_obstacle(&mut self, job: Job, result: Result<(), Error>) {
-        let (Job::Run(id) | Job::Remove(id) | Job::Cancel(id) | Job::Confirm(id)) = job else { return };
+        let Some(id) = job.operation() else { return };
         let reason = match result {
             Ok(()) | Err(Error::NotLeader { .. } | Error::NoSuchGroup) => {
                 self.own.obstacles.remove(&id);
@@ -64,10 +67,31 @@ impl Agent {
             }
             Err(Error::Busy { why: Busy::Moving, .. }) => "the group is still moving".to_owned(),
             Err(Error::Busy { why: Busy::Splitting, .. }) => "the group is still splitting".to_owned(),
+            Err(Error::Busy { why: Busy::Merging, .. }) => "the group is still merging".to_owned(),
             Err(Error::Indeterminate) => "a node that it needs does not answer".to_owned(),
             Err(error) => error.to_string(),
         };
         self.own.obstacles.insert(id, reason);
+    }
+
+    /// Why a split or merge of a group that this node leads can never happen. No step would be taken, so the engine would not say so.
+    fn objection(&self, operation: &Operation) -> Option<String> {
+        let (group, before) = (operation.change.group()?, &operation.before);
+        let led = self
+            .own
+            .leads
+            .get(&group)
+            .filter(|led| led.is_settled && led.record.version >= before.version)?;
+        let is_outdated = match &operation.change {
+            Change::SplitAt { key, .. } => {
+                led.next != operation.new_group && !led.record.range()?.contains(key)
+            }
+            Change::Merge { upper, .. } if *upper > self.options.groups => {
+                led.next != Some(*upper) && !led.record.range()?.contains(before.range()?.end.as_ref()?)
+            }
+            _ => false,
+        };
+        is_outdated.then(|| format!("another split has changed group {group} meanwhile"))
     }
 
     /// What this node has to do for an operation, if anything.
@@ -94,6 +118,16 @@ impl Agent {
             Change::Move { voters, .. } if led?.record.voters != *voters => {
                 (Job::Run(id), GroupOperation::Move { voters: node_ids(voters) })
             }
+            Change::Move { .. }
+                if operation.leader.is_some() && led?.record.preferred_leader != operation.leader =>
+            {
+                (Job::Prefer(id), GroupOperation::PreferLeader { node: NodeId(operation.leader?) })
+            }
+            Change::Merge { upper, .. } => return self.next_merge_step(operation, group, *upper),
+            Change::SplitAt { key, .. } if led?.record.keys.as_ref()?.contains(key) => (
+                Job::Run(id),
+                GroupOperation::Split { child: GroupId(operation.new_group?), argument: key.to_vec() },
+            ),
             Change::Split { at, .. } if led?.next != operation.new_group => {
                 let argument = Split::new(operation.before.slots.clone(), *at)?.encode();
                 (Job::Run(id), GroupOperation::Split { child: GroupId(operation.new_group?), argument })
@@ -107,6 +141,49 @@ impl Agent {
         };
         Some((job, group, step))
     }
+
+    /// The upper group's leader moves it, and then the lower group's leader merges.
+    fn next_merge_step(
+        &self,
+        operation: &Operation,
+        lower: u64,
+        upper: u64,
+    ) -> Option<(Job, u64, GroupOperation)> {
+        let voters = &operation.before.voters;
+        let merge = (Job::Run(operation.id), lower, GroupOperation::Merge { right: GroupId(upper) });
+        if upper <= self.options.groups
+            || self.own.leads.get(&upper).or(self.own.leads.get(&lower)).is_some_and(|led| !led.merges)
+        {
+            // The engine refuses this, so nothing should move first.
+            return self.own.leads.contains_key(&lower).then_some(merge);
+        }
+        if self.own.leads.get(&upper).is_some_and(|report| report.record.voters != *voters) {
+            return Some((
+                Job::Gather(operation.id),
+                upper,
+                GroupOperation::Move { voters: node_ids(voters) },
+            ));
+        }
+        self.own.leads.get(&lower).filter(|report| report.next == Some(upper))?;
+        let mut reports = self.nodes.keys().filter_map(|node| self.bulletin(*node)?.leads.get(&upper));
+        let has_arrived = reports.any(|report| report.is_settled && report.record.voters == *voters);
+        has_arrived.then_some(merge)
+    }
+}
+
+impl Job {
+    /// The operation that it is a step of.
+    fn operation(self) -> Option<u64> {
+        match self {
+            Job::Run(id)
+            | Job::Gather(id)
+            | Job::Prefer(id)
+            | Job::Remove(id)
+            | Job::Cancel(id)
+            | Job::Confirm(id) => Some(id),
+            Job::Found | Job::Update | Job::Follow | Job::Retire | Job::Stay(_) => None,
+        }
+    }
 }
 
 fn has_begun(operation: &Operation, underway: Option<&Underway>) -> bool {
@@ -114,9 +191,10 @@ fn has_begun(operation: &Operation, underway: Option<&Underway>) -> bool {
         (Change::Move { voters, .. }, Some(Underway::Move { voters: declared })) => {
             voters == declared && operation.phase == Phase::Running
         }
-        (Change::Split { .. } | Change::Reclaim { .. }, Some(Underway::Split { child })) => {
-            operation.new_group == Some(*child)
-        }
+        (
+            Change::Split { .. } | Change::SplitAt { .. } | Change::Reclaim { .. },
+            Some(Underway::Split { child }),
+        ) => operation.new_group == Some(*child),
         _ => false,
     }
 }
@@ -133,14 +211,13 @@ pub(super) fn outcome(job: Job, result: Result<(), Error>) -> Option<(u64, Outco
                 Error::NoSuchGroup
                 | Error::NoSuchNode { .. }
                 | Error::MoveSuperseded
+                | Error::MergeRefused { why: MergeRefusal::Stalled }
                 | Error::NeedsLevel { .. }
                 | Error::Stopped,
             ),
         ) => None,
-        (Job::Run(id) | Job::Remove(id) | Job::Cancel(id) | Job::Confirm(id), Err(error))
-            if error.retry() == Retry::Never =>
-        {
-            Some((id, Outcome::Refused(error.to_string())))
+        (_, Err(error)) if error.retry() == Retry::Never => {
+            Some((job.operation()?, Outcome::Refused(error.to_string())))
         }
         _ => None,
     }

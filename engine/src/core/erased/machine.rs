@@ -106,6 +106,12 @@ macro_rules! forward_plain_methods {
         fn shortage(&self) -> Option<crate::api::Shortage> {
             self.0.shortage()
         }
+        fn key_range(&self, slot: u32) -> Option<crate::api::KeyRange> {
+            self.0.key_range(slot)
+        }
+        fn split_key(&self, slot: u32) -> Option<Vec<u8>> {
+            self.0.split_key(slot)
+        }
         fn state_bytes(&self, slot: u32) -> u64 {
             self.0.state_bytes(slot)
         }
@@ -132,6 +138,15 @@ macro_rules! forward_plain_methods {
         }
         fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
             self.0.query_moved(slot, request)
+        }
+        fn supports_merges(&self) -> bool {
+            self.0.supports_merges()
+        }
+        fn accepts_merge(&self, slot: u32, right: GroupId, state: &[u8]) -> bool {
+            self.0.accepts_merge(slot, right, state)
+        }
+        fn merge(&mut self, slot: u32, right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {
+            self.0.merge(slot, right, state)
         }
     };
 }

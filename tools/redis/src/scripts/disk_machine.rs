@@ -116,7 +116,7 @@ impl DiskMachine for StoreMachine {
         reply: &mut Vec<u8>,
     ) -> DiskResult<bool> {
         if let Some(catalog) = &group.catalog {
-            reply.extend(catalog.encode());
+            reply.extend(catalog.query(request));
             return Ok(false);
         }
         let (allowance, request) = Allowance::split(request);
@@ -184,6 +184,14 @@ impl DiskMachine for StoreMachine {
 
     fn state_bytes(&self, group: &StoreGroup) -> u64 {
         self.store.state_bytes(&group.keys)
+    }
+
+    fn key_range(&self, group: &StoreGroup) -> Option<logdrive::api::KeyRange> {
+        self.store.key_range(&group.keys)
+    }
+
+    fn split_key(&self, group: &StoreGroup) -> DiskResult<Option<Vec<u8>>> {
+        self.store.split_key(&group.keys)
     }
 
     fn may_grow(&self, payload: &[u8]) -> bool {
@@ -263,6 +271,18 @@ impl DiskMachine for StoreMachine {
 
     fn entry_moved(&self, group: &StoreGroup, payload: &[u8]) -> Option<GroupId> {
         self.store.entry_moved(&group.keys, payload)
+    }
+
+    fn supports_merges(&self) -> bool {
+        self.store.supports_merges()
+    }
+
+    fn accepts_merge(&self, group: &StoreGroup, right: GroupId, state: &[u8]) -> bool {
+        group.catalog.is_none() && self.store.accepts_merge(&group.keys, right, state)
+    }
+
+    fn merge(&self, group: &mut StoreGroup, right: GroupId, state: &[u8]) -> DiskResult<()> {
+        self.store.merge(&mut group.keys, right, state)
     }
 
     fn set_level(&self, level: u16) {

@@ -1,10 +1,11 @@
-//! `logdrive group create | split | move | remove`.
+//! `logdrive group create | split | merge | move | remove`.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use logdrive::api::MERGE_BYTES_MAX;
 use logdrive::kv::slots::SLOTS;
 use logdrive_catalog::{CATALOG_GROUPS, Change, Operation, Phase, Refusal, place};
 use serde::Deserialize;
@@ -35,7 +36,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         args: OperationArgs,
     },
-    /// Split groups in two. Each new group gets the upper hash slots and the same voters. This cannot be undone.
+    /// Split groups in two. Each new group gets the upper hash slots and the same voters.
     ///
     /// A few groups split at a time. A split fails if a voter has no room for a second copy of the group.
     Split {
@@ -48,6 +49,16 @@ pub(crate) enum Command {
         /// The first slot of the new group. Defaults to the middle.
         #[arg(long, value_name = "SLOT")]
         at: Option<u16>,
+        #[command(flatten)]
+        args: OperationArgs,
+    },
+    /// Merge groups into their lower neighbours, which undoes splits. Each first moves to its neighbour's nodes.
+    ///
+    /// A group that is merged away may have at most 16 MiB. Configured groups always stay.
+    Merge {
+        /// The groups that end: `70`, `65-80,90` or `all`.
+        #[arg(value_name = "GROUPS")]
+        groups: Groups,
         #[command(flatten)]
         args: OperationArgs,
     },
@@ -68,7 +79,10 @@ pub(crate) enum Command {
 }
 
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
-    let (Command::Create { args, .. } | Command::Split { args, .. } | Command::Move { args, .. }) = command;
+    let (Command::Create { args, .. }
+    | Command::Split { args, .. }
+    | Command::Merge { args, .. }
+    | Command::Move { args, .. }) = command;
     let mut client = CatalogClient::open(&args.common)?;
     let operations = match command {
         Command::Create { slots, on, .. } => {
@@ -95,6 +109,7 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
             };
             client.perform(groups.into_iter().map(split).collect(), args.wait)?
         }
+        Command::Merge { groups, .. } => client.merge(groups, args.wait)?,
         Command::Move { groups, catalog, to, .. } => {
             client.check_nodes(to)?;
             let own =
@@ -175,7 +190,7 @@ impl CatalogClient {
                 "leave out `--wait 0`",
             ));
         }
-        // Splits cannot be undone, so have the voters checked first.
+        // Have the voters checked before anything is split.
         let mut trial = self.request()?;
         trial.changes.push(Change::Create { voters: voters.clone() });
         self.catalog
@@ -205,6 +220,53 @@ impl CatalogClient {
                 return Ok(operations);
             }
         }
+    }
+
+    /// A group takes part in one merge at a time, so adjacent ones take several rounds. The lowest go first, so that none grows before its turn.
+    fn merge(&mut self, groups: &Groups, wait_s: u32) -> Result<Vec<Operation>, Failure> {
+        let split_off = self.overview.dynamic_groups.iter().filter(|(_, slots)| !slots.is_empty());
+        let mut waiting = groups.among(&split_off.map(|(group, _)| *group).collect()).map_err(|group| {
+            if !self.catalog.groups.contains_key(&group) {
+                return refused(&Refusal::NoSuchGroup { group });
+            }
+            let what = format!(
+                "group {group} is a configured group or has no hash slots, so it cannot be merged away"
+            );
+            Failure::with_help(
+                Exit::Refused,
+                what,
+                "name a group that was split off; `logdrive group list` shows them",
+            )
+        })?;
+        // The engine would refuse only after the move.
+        if let Some((group, bytes)) = self
+            .sizes()
+            .into_iter()
+            .find(|(group, bytes)| *bytes > MERGE_BYTES_MAX && waiting.contains(group))
+        {
+            return Err(refused(&Refusal::TooLarge { group, bytes }));
+        }
+        let mut operations = Vec::new();
+        while !waiting.is_empty()
+            && operations.iter().all(|operation: &Operation| operation.phase == Phase::Done)
+        {
+            let with_slots = self.catalog.data_groups().filter(|(_, group)| !group.slots.is_empty());
+            let by_end: BTreeMap<u16, u64> = with_slots.map(|(id, group)| (group.slots.end, id)).collect();
+            let (mut changes, ending) = (Vec::new(), BTreeSet::from_iter(std::mem::take(&mut waiting)));
+            for &upper in &ending {
+                let lower = self.catalog.groups.get(&upper).and_then(|group| by_end.get(&group.slots.start));
+                match *lower.ok_or_else(|| refused(&Refusal::NoSuchGroup { group: upper }))? {
+                    group if ending.contains(&group) => waiting.push(upper),
+                    group => changes.push(Change::Merge { group, upper }),
+                }
+            }
+            if wait_s == 0 && !waiting.is_empty() {
+                let what = "adjacent groups are merged one after the other, which needs waiting";
+                return Err(Failure::with_help(Exit::Refused, what, "leave out `--wait 0`"));
+            }
+            operations.extend(self.perform(changes, wait_s)?);
+        }
+        Ok(operations)
     }
 
     fn busiest(&mut self, count: usize) -> Vec<u64> {
@@ -237,8 +299,20 @@ impl CatalogClient {
         })
     }
 
+    /// The size of each group's largest replica.
+    pub(super) fn sizes(&mut self) -> BTreeMap<u64, u64> {
+        #[derive(Deserialize)]
+        struct Replica {
+            group: u64,
+            state_bytes: u64,
+        }
+        self.highest_by_group("REPLICAS", |all: Vec<Replica>| {
+            all.iter().map(|replica| (replica.group, replica.state_bytes)).collect()
+        })
+    }
+
     /// Sends `GROUP verb` to the nodes that are up, and keeps the highest figure for each group.
-    pub(super) fn highest_by_group<T: serde::de::DeserializeOwned>(
+    fn highest_by_group<T: serde::de::DeserializeOwned>(
         &mut self,
         verb: &str,
         figures: impl Fn(T) -> Vec<(u64, u64)>,

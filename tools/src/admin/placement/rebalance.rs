@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use logdrive_catalog::{CatalogService, Change, Command, Move, Operation, Phase, Plan, Reply, Request, plan};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::{CatalogClient, OperationArgs, admin_failure, exit_of, no_plan, print_operations, refused};
 use crate::admin::args::{CommonArgs, node_number};
@@ -23,7 +23,7 @@ const ROUNDS_PER_MOVE: u32 = 6;
 pub(crate) struct Args {
     #[command(flatten)]
     options: PlanOptions,
-    /// Drop the queued moves and splits, and call off the moves that are still copying. A later rebalance continues from there.
+    /// Drop the queued moves, splits and merges, and call off the moves that are still copying. A later rebalance continues from there.
     #[arg(long, conflicts_with_all = ["PlanOptions", "resume"])]
     stop: bool,
     /// Wait for the moves that are under way, and then plan whatever is left.
@@ -73,10 +73,13 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut client = CatalogClient::open(common)?;
     let mut moving = moving(&client);
     if args.stop {
-        let is_queued_split = |operation: &&Operation| {
-            matches!((&operation.change, &operation.phase), (Change::Split { .. }, Phase::Queued))
+        let is_queued = |operation: &&Operation| {
+            matches!(
+                (&operation.change, &operation.phase),
+                (Change::Split { .. } | Change::Merge { .. }, Phase::Queued)
+            )
         };
-        moving.extend(client.catalog.under_way().filter(is_queued_split).cloned());
+        moving.extend(client.catalog.under_way().filter(is_queued).cloned());
         let reply = client.ask::<Reply>(&["CATALOG", "STOP"]).map_err(|failed| admin_failure(&failed))?;
         reply.map_err(|refusal| refused(&refusal))?;
         let stopped = client.follow(moving, *wait, |_| {})?;
@@ -112,7 +115,7 @@ fn rebalance(
     wait_s: u32,
     common: &CommonArgs,
 ) -> Result<Exit, Failure> {
-    if let Some(first) = moving(&client).first() {
+    if let Some(first) = moving(&client).iter().find(|operation| operation.reason.is_none()) {
         let help =
             "wait for them with `logdrive rebalance --resume`, or end them with `logdrive rebalance --stop`";
         return Err(Failure::with_help(
@@ -158,11 +161,6 @@ fn prepare(
     request: &Request,
     options: &PlanOptions,
 ) -> Result<(Report, BTreeMap<u64, u64>), Failure> {
-    #[derive(Deserialize)]
-    struct Replica {
-        group: u64,
-        state_bytes: u64,
-    }
     let (mut catalog, mut goal) = (client.catalog.clone(), client.goal());
     catalog.execute(Command::Request(request.clone())).map_err(|refusal| refused(&refusal))?;
     goal.allows_zone_majority = options.allow_zone_majority;
@@ -180,9 +178,7 @@ fn prepare(
     }
     let waves = plan.moves.len().div_ceil(catalog.moves_max().into()) as u32;
     let fixed = CatalogService::round_time(catalog.groups.len() as u64) * ROUNDS_PER_MOVE * waves;
-    let sizes = client.highest_by_group("REPLICAS", |all: Vec<Replica>| {
-        all.iter().map(|replica| (replica.group, replica.state_bytes)).collect()
-    });
+    let sizes = client.sizes();
     let bytes: u64 = plan.moves.iter().map(|planned| bytes_of(planned, &sizes)).sum();
     let rate =
         client.overview.nodes.values().map(|node| node.transfer_bytes_per_s).filter(|rate| *rate > 0).min();

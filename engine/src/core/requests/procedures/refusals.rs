@@ -1,6 +1,6 @@
 //! Refusing a request, and choosing the error and the leader to refer its client to.
 
-use logdrive_shard::{Group, NodeId, Refused};
+use logdrive_shard::{Group, Intent, NodeId, Refused};
 use logdrive_wal::Disk;
 
 use crate::api::{Busy, Error};
@@ -26,6 +26,28 @@ pub(in crate::core) fn refused_change(refused: Refused) -> Error {
         Refused::NoQuorum => Error::NoQuorum,
         Refused::BadChange(change) => Error::BadChange(change),
         _ => Error::NotLeader { leader: NodeId::NONE },
+    }
+}
+
+/// The error for a request to a group that is [closed](Group::closed_by).
+#[cold]
+pub(in crate::core) fn closed_error(intent: &Intent) -> Error {
+    match *intent {
+        Intent::Merged { left, .. } => Error::Moved { group: left },
+        Intent::Freeze { .. } => busy(Busy::Merging),
+        _ => busy(Busy::Removing),
+    }
+}
+
+/// Fails the waiting reads of a frozen or merged group. A follower may have admitted them before it knew, and the other group may have
+/// taken writes since.
+#[inline]
+pub(in crate::core) fn refuse_reads_if_frozen<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], slot: u32) {
+    if let Some(intent) = rafts[slot as usize].closed_by()
+        && intent.merge_partner().is_some()
+        && !crate::mutant::FROZEN_READS.on()
+    {
+        parts.requests.refuse_reads(&mut parts.groups, slot, closed_error(intent));
     }
 }
 

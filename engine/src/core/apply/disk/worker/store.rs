@@ -176,6 +176,12 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     fn digest(&self, group: &Handle) -> DiskResult<u64> {
         self.0.digest(shared(group))
     }
+    fn key_range(&self, group: &Handle) -> Option<crate::api::KeyRange> {
+        self.0.key_range(shared(group))
+    }
+    fn split_key(&self, group: &Handle) -> DiskResult<Option<Vec<u8>>> {
+        self.0.split_key(shared(group))
+    }
     fn state_bytes(&self, group: &Handle) -> u64 {
         self.0.state_bytes(shared(group))
     }
@@ -238,6 +244,15 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     }
     fn query_moved(&self, group: &Handle, request: &[u8]) -> Option<GroupId> {
         self.0.query_moved(shared(group), request)
+    }
+    fn supports_merges(&self) -> bool {
+        self.0.supports_merges()
+    }
+    fn accepts_merge(&self, group: &Handle, right: GroupId, state: &[u8]) -> bool {
+        self.0.accepts_merge(shared(group), right, state)
+    }
+    fn merge(&self, group: &mut Handle, right: GroupId, state: &[u8]) -> DiskResult<()> {
+        self.0.merge(exclusive(group), right, state)
     }
     fn settings(&self) -> DiskSettings {
         self.0.settings()
