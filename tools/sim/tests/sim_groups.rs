@@ -60,6 +60,20 @@ fn groups_are_merged_under_faults() {
 }
 
 #[test]
+fn seeds_with_rare_merges_run_clean() {
+    for line in [
+        // A configured group is not on the core that its id suggests, and absorbs a group of another core.
+        "logdrive sim --seed 1 --profile disk --ticks 3000 --cores 2 --merges",
+        // A group has given up all the keys that it began with, and outlasts a recovery.
+        "logdrive sim --seed 53 --profile swarm --ticks 3000 --cores 2 --merges --recover",
+    ] {
+        let options = options(line);
+        let outcome = run(&options.plan(line.split(' ').nth(3).unwrap().parse().unwrap()));
+        assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
+    }
+}
+
+#[test]
 fn lost_majorities_are_recovered_under_faults() {
     let paths = [
         "groups recovered",

@@ -390,7 +390,7 @@ impl Requests<'_> {
                     if self.cluster.disaster.has_struck
                         && !self.cluster.directory[group].joins.is_empty() =>
                 {
-                    self.cluster.directory[group].keys.clone()
+                    0..range::KEYS as u32
                 }
                 // The client's map of keys may be out of date.
                 (true, None) if chance(random, 3) => self.cluster.directory[group].keys.clone(),

@@ -13,8 +13,8 @@ use crate::core::base::board::{FreezeRequest, Packed, Sighting, Watch};
 use crate::core::host::Host;
 use crate::core::log::record::{decode_origin, decode_state};
 use crate::core::machine::merge::Errand;
-use crate::core::peers::procedures::demand::configured_core;
 use crate::core::states::States;
+use crate::ids::CoreId;
 use crate::mutant;
 
 /// A group freezes only when the other's log is this close to its own, so that it is not frozen for long.
@@ -71,17 +71,17 @@ pub(super) fn obstacle<D: Disk>(host: &Host<D>, left: &Sighting, right: &Sightin
 /// How `group` looks on this node; `None` until its core has said. The watch lasts for as long as each poll calls this.
 pub(super) fn watch<D: Disk>(host: &mut Host<D>, slot: u32, group: GroupId) -> Option<Sighting> {
     let (registry, watcher) = (&host.dynamic.registry, host.parts.core_id);
-    let owner = match host.parts.groups.slot_of(group) {
-        Some(_) => Some(watcher),
-        None if registry.is_dynamic(group) => registry.get(group).map(|known| known.core),
-        None => Some(configured_core(group, registry.cores)),
-    };
     let key = (group, host.parts.groups.id(slot));
     host.dynamic.merges.watches.insert(key, true);
     let mut watches = registry.board.lock();
     let watch = watches.entry(key).or_insert(Watch { watcher, owner: None, seen: None, request: None });
-    if std::mem::replace(&mut watch.owner, owner) != owner {
-        owner.inspect(|owner| registry.board.ring(*owner));
+    if watch.owner.is_none() {
+        match registry.get(group) {
+            Some(known) => registry.board.ring(*watch.owner.insert(known.core)),
+            None if registry.is_dynamic(group) => {}
+            // A program that drives the cores itself may have put a configured group on any of them.
+            None => (0..registry.cores).for_each(|core| registry.board.ring(CoreId(core))),
+        }
     }
     watch.seen.clone()
 }
@@ -124,7 +124,11 @@ pub(super) fn poll_watches<D: Disk, M: StateMachine>(
     });
     let (mut requests, core) = (Vec::new(), host.parts.core_id);
     host.dynamic.merges.is_watched = false;
-    for (&key, watch) in watches.iter_mut().filter(|(_, watch)| watch.owner == Some(core)) {
+    for (&key, watch) in watches.iter_mut() {
+        watch.owner = watch.owner.or(host.parts.groups.slot_of(key.0).map(|_| core));
+        if watch.owner != Some(core) {
+            continue;
+        }
         host.dynamic.merges.is_watched = true;
         let seen = sight(host, &states.machine, key.0);
         if seen.as_ref().map(|seen| (&seen.committed, seen.is_applied))
