@@ -211,8 +211,9 @@ impl DiskMachine for Store {
         true
     }
 
-    fn accepts_merge(&self, handle: &Handle, _: GroupId, state: &[u8]) -> bool {
-        Ledger::load(state).is_ok_and(|right| handle.ledger.accepts_merge(&right))
+    fn accepts_merge(&self, handle: &Handle, right: GroupId, state: &[u8]) -> bool {
+        handle.ledger.range.next() == Some(right)
+            && Ledger::load(state).is_ok_and(|right| handle.ledger.accepts_merge(&right))
     }
 
     fn merge(&self, handle: &mut Handle, _: GroupId, state: &[u8]) -> DiskResult<()> {

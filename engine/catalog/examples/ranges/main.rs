@@ -199,6 +199,8 @@ fn wander(nodes: u32, keys: u64, rate: u64, interval_ms: u64) -> Result<()> {
         cluster.order(tenth(step, 1024))?;
         cluster.after(10, "growing")?;
     }
+    // The end of the writes changes each range's load by less than its noise, so only the long average shows it.
+    cluster.after(64, "grown")?;
     let (large, latest) = cluster.settle("grown")?;
     cluster.check_even(latest)?;
     cluster.check_keys(keys)?;
