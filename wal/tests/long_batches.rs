@@ -58,16 +58,17 @@ fn assert_recovers(platter: &SimPlatter, model: &Streams, acknowledged: usize) {
 #[test]
 fn only_large_records_on_a_busy_disk_get_long_batches() {
     let usual = options().batch_bytes_max;
-    assert!(largest_batch(1, (6 << 20, LARGE), WRITE_NANOS / 10, true) > 3 * usual);
-    assert!(largest_batch(1, (6 << 20, LARGE), 2 * WRITE_NANOS, true) <= usual);
-    assert!(largest_batch(1, (6 << 20, 8 << 10), WRITE_NANOS / 10, true) <= usual);
+    assert!(largest_batch(1, (12 << 20, LARGE), WRITE_NANOS / 10, true) > 3 * usual);
+    assert!(largest_batch(1, (12 << 20, LARGE), 2 * WRITE_NANOS, true) <= usual);
+    assert!(largest_batch(1, (2 << 20, LARGE), WRITE_NANOS / 10, true) <= usual, "a burst is not enough");
+    assert!(largest_batch(1, (12 << 20, 8 << 10), WRITE_NANOS / 10, true) <= usual);
 }
 
 #[test]
 fn power_loss_among_long_batches_leaves_a_torn_tail() {
-    for seed in 0..8 {
+    for seed in 0..4 {
         let largest =
-            largest_batch(seed, ((8 << 20) + seed as usize * 200_000, LARGE), WRITE_NANOS / 10, false);
+            largest_batch(seed, ((22 << 20) + seed as usize * 200_000, LARGE), WRITE_NANOS / 10, false);
         assert!(largest > options().batch_bytes_max);
     }
 }

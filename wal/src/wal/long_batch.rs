@@ -29,6 +29,7 @@ impl<D: Disk> Wal<D> {
         let is_wanted = self.allows_long_batches
             && payload_bytes >= LARGE_BYTES_MIN.max(usual / RECORDS_MAX)
             && self.is_loaded()
+            && self.pace.is_busy()
             && self.mean_write_nanos < WRITE_NANOS_MAX;
         // A batch that does not fit wastes the rest of its segment, and the reserve allows only for an ordinary one.
         let has_room = self.entry_room >= self.segments.segment_bytes;

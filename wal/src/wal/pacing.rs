@@ -80,7 +80,12 @@ impl Pacing {
 
     /// Whether large batches keep the disk busy, so that zeroing would take its bandwidth from them.
     pub(super) fn is_heavy(&self) -> bool {
-        self.batch_bytes >= HEAVY_BYTES_MIN && self.depth >= HEAVY_DEPTH_MIN
+        self.batch_bytes >= HEAVY_BYTES_MIN && self.is_busy()
+    }
+
+    /// Whether the disk has had work for a good part of the recent time, and not just a burst.
+    pub(super) fn is_busy(&self) -> bool {
+        self.depth >= HEAVY_DEPTH_MIN
     }
 }
 
