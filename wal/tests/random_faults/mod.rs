@@ -84,6 +84,8 @@ struct Run {
     actions: Vec<Action>,
     /// The disk completes fewer operations than this in a busy turn.
     disk_speed: u64,
+    /// The time that they take. With 0, the log never finds its disk busy.
+    disk_nanos: u64,
     damages_disk: bool,
     bad_block: Option<BadBlock>,
 }
@@ -127,6 +129,7 @@ impl Run {
             last_mark: (0, 0),
             actions: weights.iter().flat_map(|(action, weights)| vec![*action; dice.pick(weights)]).collect(),
             disk_speed: dice.pick(&[2, 4, 12]),
+            disk_nanos: 0,
             damages_disk: dice.one_in(2),
             bad_block: None,
             dice,
@@ -259,6 +262,7 @@ impl Run {
         self.now += millis * MILLISECOND + 1;
         wal.submit(self.now);
         wal.disk().run_some(operations);
+        self.now += self.disk_nanos;
         wal.poll(self.now);
         self.model.on_durable(wal.durable(), wal.durable_end());
         if wal.stats().marks > self.last_mark.0 {
@@ -455,6 +459,7 @@ fn random_faults_do_no_harm_among_long_batches() {
         let mut run = Run::new(seed, &WEIGHTS);
         // Most entries of the bulk stream are then large.
         (run.options.batch_bytes_max, run.options.writes_in_flight) = (4096, 4);
+        run.disk_nanos = MILLISECOND;
         assert!(std::panic::catch_unwind(AssertUnwindSafe(|| run.run())).is_ok(), "seed {seed}");
     }
 }
