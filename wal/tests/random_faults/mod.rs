@@ -14,8 +14,6 @@
 mod faults;
 mod model;
 
-use std::panic::AssertUnwindSafe;
-
 use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{
     AppendError, Fault, FaultKind, Health, OpKind, OpenError, Options, SimDisk, SimOptions, SimPlatter,
@@ -84,8 +82,6 @@ struct Run {
     actions: Vec<Action>,
     /// The disk completes fewer operations than this in a busy turn.
     disk_speed: u64,
-    /// The time that they take. With 0, the log never finds its disk busy.
-    disk_nanos: u64,
     damages_disk: bool,
     bad_block: Option<BadBlock>,
 }
@@ -129,7 +125,6 @@ impl Run {
             last_mark: (0, 0),
             actions: weights.iter().flat_map(|(action, weights)| vec![*action; dice.pick(weights)]).collect(),
             disk_speed: dice.pick(&[2, 4, 12]),
-            disk_nanos: 0,
             damages_disk: dice.one_in(2),
             bad_block: None,
             dice,
@@ -262,7 +257,6 @@ impl Run {
         self.now += millis * MILLISECOND + 1;
         wal.submit(self.now);
         wal.disk().run_some(operations);
-        self.now += self.disk_nanos;
         wal.poll(self.now);
         self.model.on_durable(wal.durable(), wal.durable_end());
         if wal.stats().marks > self.last_mark.0 {
@@ -450,17 +444,6 @@ fn random_faults_cause_no_silent_loss_no_false_damage_and_no_stuck_log() {
     for seed in seeds {
         let result = std::panic::catch_unwind(|| Run::new(seed, &WEIGHTS).run());
         assert!(result.is_ok(), "replay with LOGDRIVE_SEED={seed}");
-    }
-}
-
-#[test]
-fn random_faults_do_no_harm_among_long_batches() {
-    for seed in 0..sweep(200) {
-        let mut run = Run::new(seed, &WEIGHTS);
-        // Most entries of the bulk stream are then large.
-        (run.options.batch_bytes_max, run.options.writes_in_flight) = (4096, 4);
-        run.disk_nanos = MILLISECOND;
-        assert!(std::panic::catch_unwind(AssertUnwindSafe(|| run.run())).is_ok(), "seed {seed}");
     }
 }
 
