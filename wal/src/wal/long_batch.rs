@@ -12,6 +12,8 @@ const RECORDS_MAX: usize = 16;
 const FACTOR: usize = 4;
 const BYTES_MAX: usize = 1 << 20;
 const SEGMENT_DIVISOR: usize = 8;
+/// The least bytes in flight. A log that is set up for fewer wants short writes.
+const LOADED_BYTES_MIN: u64 = 384 << 10;
 /// Longer writes take longer. On a disk that is this slow already, they could pass for a stall.
 const WRITE_NANOS_MAX: u64 = 20_000_000;
 
@@ -43,6 +45,6 @@ impl<D: Disk> Wal<D> {
     }
 
     fn is_loaded(&self) -> bool {
-        self.bytes_in_flight >= u64::from(self.options.batch_bytes_max) * 3 / 2
+        self.bytes_in_flight >= LOADED_BYTES_MIN.max(u64::from(self.options.batch_bytes_max) * 3 / 2)
     }
 }
