@@ -12,6 +12,8 @@ const RECORDS_MAX: usize = 16;
 const FACTOR: usize = 4;
 const BYTES_MAX: usize = 1 << 20;
 const SEGMENT_DIVISOR: usize = 8;
+/// The least bytes in flight. A log that is set up for fewer wants short writes.
+const LOADED_BYTES_MIN: u64 = 384 << 10;
 /// Longer writes take longer. On a disk that is this slow already, they could pass for a stall.
 const WRITE_NANOS_MAX: u64 = 20_000_000;
 
@@ -29,6 +31,7 @@ impl<D: Disk> Wal<D> {
         let is_wanted = self.allows_long_batches
             && payload_bytes >= LARGE_BYTES_MIN.max(usual / RECORDS_MAX)
             && self.is_loaded()
+            && self.pace.is_busy()
             && self.mean_write_nanos < WRITE_NANOS_MAX;
         // A batch that does not fit wastes the rest of its segment, and the reserve allows only for an ordinary one.
         let has_room = self.entry_room >= self.segments.segment_bytes;
@@ -42,6 +45,6 @@ impl<D: Disk> Wal<D> {
     }
 
     fn is_loaded(&self) -> bool {
-        self.bytes_in_flight >= u64::from(self.options.batch_bytes_max) * 3 / 2
+        self.bytes_in_flight >= LOADED_BYTES_MIN.max(u64::from(self.options.batch_bytes_max) * 3 / 2)
     }
 }
