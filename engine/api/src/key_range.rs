@@ -18,7 +18,7 @@ pub struct KeyRange {
 
 impl KeyRange {
     /// The longest key at which a range can be split. Other keys may have any length.
-    pub const BOUND_BYTES_MAX: usize = SPLIT_ARGUMENT_BYTES_MAX;
+    pub const BOUND_BYTES_MAX: usize = SPLIT_ARGUMENT_BYTES_MAX - 16;
 
     /// The lowest key.
     pub fn start(&self) -> &[u8] {
@@ -51,18 +51,50 @@ impl KeyRange {
     }
 
     /// The result for `accepts_split`. The argument of a split is the child's first key.
+    ///
+    /// After a recovery, a split may give the keys of a lost neighbour to an empty child. Its argument is 256 arbitrary bytes that sort
+    /// above all keys of this range. So a machine needs no code for it, if it only compares the argument with its keys.
     pub fn accepts_split(&self, key: &[u8]) -> bool {
-        key.len() <= KeyRange::BOUND_BYTES_MAX && *key != *self.start && self.contains(key)
+        (key.len() <= KeyRange::BOUND_BYTES_MAX && *key != *self.start && self.contains(key))
+            || self.reclaimed(key).is_some()
     }
 
     /// The child's range after a split at `key`.
     pub fn upper_part(&self, key: &[u8]) -> KeyRange {
-        KeyRange { start: key.to_vec(), next: self.next.clone() }
+        self.reclaimed(key).unwrap_or_else(|| KeyRange { start: key.to_vec(), next: self.next.clone() })
     }
 
     /// Gives the keys from `key` on to `child`, and returns the child's range.
     pub fn split(&mut self, child: GroupId, key: &[u8]) -> KeyRange {
-        KeyRange { start: key.to_vec(), next: self.next.replace((key.to_vec(), child)) }
+        let upper = self.upper_part(key);
+        self.next = Some((upper.start.clone(), child));
+        upper
+    }
+
+    /// The argument of a split that moves no keys. Its child gets those from `from`, where the parent ends and `lost` began, up to the
+    /// first key of `next`. `None` if there are no such keys, or if no argument sorts above `from`.
+    ///
+    /// It is longer than any bound: `0xff` bytes, the child's end, that key's length (u8), then `lost` and the next group (u32,
+    /// little-endian).
+    #[doc(hidden)]
+    pub fn reclaim_argument(from: &[u8], lost: GroupId, next: Option<(&[u8], GroupId)>) -> Option<Vec<u8>> {
+        if next.is_some_and(|(end, _)| end <= from || end.len() > KeyRange::BOUND_BYTES_MAX) {
+            return None;
+        }
+        let (end, next) = next.unwrap_or((&[], GroupId(0)));
+        let [lost, next] = [u32::try_from(lost.0).ok()?, u32::try_from(next.0).ok()?].map(u32::to_le_bytes);
+        let tail = [end, &[end.len() as u8], &lost, &next].concat();
+        Some([vec![0xff; SPLIT_ARGUMENT_BYTES_MAX - tail.len()], tail].concat()).filter(|it| **it >= *from)
+    }
+
+    /// The child's range, if `argument` reclaims the keys of this range's upper neighbour.
+    fn reclaimed(&self, argument: &[u8]) -> Option<KeyRange> {
+        let (from, lost) = self.next.as_ref().filter(|_| argument.len() == SPLIT_ARGUMENT_BYTES_MAX)?;
+        let (rest, &[len, _, _, _, _, next @ ..]) = argument.split_last_chunk::<9>()?;
+        let end = &rest[rest.len().checked_sub(len.into())?..];
+        let next = (len > 0).then_some((end, GroupId(u32::from_le_bytes(next).into())));
+        (KeyRange::reclaim_argument(from, *lost, next)? == argument)
+            .then(|| KeyRange { start: from.clone(), next: next.map(|(end, group)| (end.to_vec(), group)) })
     }
 
     /// The result for `accepts_merge`: whether `upper` begins where this range ends.
@@ -132,6 +164,26 @@ mod tests {
         assert!(first.accepts_merge(&middle) && !first.accepts_merge(&last) && !middle.accepts_merge(&first));
         first.merge(middle);
         assert_eq!((first.moved(b"s"), first.moved(b"t")), (None, Some(GroupId(2))));
+    }
+
+    #[test]
+    fn lost_neighbour_is_reclaimed_once() {
+        let longest = [b't'; KeyRange::BOUND_BYTES_MAX];
+        for next in [None, Some((&longest[..], GroupId(4)))] {
+            let mut lower = KeyRange::default();
+            lower.split(GroupId(2), b"g");
+            let argument = |lost| KeyRange::reclaim_argument(b"g", GroupId(lost), next).unwrap();
+            assert!(lower.accepts_split(&argument(2)) && !lower.accepts_split(&argument(3)));
+            let child = lower.split(GroupId(5), &argument(2));
+            assert_eq!((child.start(), child.end().zip(child.next())), (&b"g"[..], next));
+            assert_eq!((lower.end(), lower.next()), (Some(&b"g"[..]), Some(GroupId(5))));
+            assert!(!lower.accepts_split(&argument(2)) && !lower.accepts_split(&[0xff; 256]));
+        }
+        assert_eq!(KeyRange::reclaim_argument(b"g", GroupId(2), Some((b"g", GroupId(4)))), None);
+        assert_eq!(
+            KeyRange::reclaim_argument(&[0xff; 8], GroupId(2), Some((&[0xff; 241], GroupId(4)))),
+            None
+        );
     }
 
     #[test]

@@ -68,7 +68,13 @@ impl Request {
     /// Whether older builds would apply it differently.
     pub(crate) fn needs_level_6(&self) -> bool {
         let is_new = |change: &Change| {
-            matches!(change, Change::Reclaim { .. } | Change::SplitAt { .. } | Change::Merge { .. })
+            matches!(
+                change,
+                Change::Reclaim { .. }
+                    | Change::ReclaimKeys { .. }
+                    | Change::SplitAt { .. }
+                    | Change::Merge { .. }
+            )
         };
         self.changes.iter().any(is_new) || !self.lost_groups.is_empty() || !self.lost_nodes.is_empty()
     }
@@ -151,7 +157,7 @@ pub enum Refusal {
     #[error("not a catalog command of a known version")]
     Malformed,
     #[error(
-        "group {group} cannot be split at that key: choose one of at most 256 bytes that is in its range, after the first"
+        "group {group} cannot be split at that key: choose one of at most 240 bytes that is in its range, after the first"
     )]
     BadKey { group: u64 },
     #[error("group {upper} does not begin where group {group} ends: only neighbours can be merged")]

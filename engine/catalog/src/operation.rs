@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use logdrive::GroupId;
+use logdrive::api::KeyRange;
 use serde::{Deserialize, Serialize};
 
-use crate::keys::Key;
+use crate::keys::{Key, Keys};
 use crate::record::GroupRecord;
 
 /// A change to one group.
@@ -30,6 +32,9 @@ pub enum Change {
     SplitAt { group: u64, key: Key },
     /// Moves the group's upper neighbour to the same nodes, and gives its keys or slots to the group. From feature level 6 on.
     Merge { group: u64, upper: u64 },
+    /// The same as `Reclaim` for keys: the group ends at `from`, and `next` is the first key and the id of the range above the lost ones.
+    #[doc(hidden)]
+    ReclaimKeys { group: u64, lost: u64, from: Key, next: Option<(Key, u64)> },
 }
 
 impl Change {
@@ -41,9 +46,17 @@ impl Change {
             | Change::Move { group, .. }
             | Change::Remove { group }
             | Change::Reclaim { group, .. }
+            | Change::ReclaimKeys { group, .. }
             | Change::SplitAt { group, .. }
             | Change::Merge { group, .. } => Some(group),
         }
+    }
+
+    /// The argument of the split that carries out a `ReclaimKeys`, if that is valid.
+    pub(crate) fn reclaim_argument(&self) -> Option<Vec<u8>> {
+        let Change::ReclaimKeys { lost, from, next, .. } = self else { return None };
+        let next = next.as_ref().map(|(end, group)| (&**end, GroupId(*group)));
+        KeyRange::reclaim_argument(from, GroupId(*lost), next)
     }
 
     /// All existing groups that it changes.
@@ -107,7 +120,7 @@ impl Operation {
     pub(crate) fn shows_in(&self, groups: &BTreeMap<u64, GroupRecord>) -> bool {
         let has_new_group = self.new_group.is_some_and(|group| groups.contains_key(&group));
         match &self.change {
-            Change::Create { .. } | Change::Reclaim { .. } => has_new_group,
+            Change::Create { .. } | Change::Reclaim { .. } | Change::ReclaimKeys { .. } => has_new_group,
             Change::Split { group, at } => {
                 has_new_group && groups.get(group).is_some_and(|parent| parent.slots.end <= *at)
             }
@@ -168,6 +181,10 @@ impl fmt::Display for Operation {
                 write!(f, "move group {group} from nodes {:?} to {voters:?}", self.before.voters)
             }
             Change::Remove { group } => write!(f, "remove group {group}"),
+            Change::ReclaimKeys { from, next, .. } => {
+                let keys = Keys { start: from.clone(), end: next.clone().map(|(end, _)| end) };
+                write!(f, "give the lost keys {keys} to group {new}")
+            }
             Change::Reclaim { end, .. } => {
                 write!(
                     f,

@@ -327,6 +327,13 @@ impl Catalog {
                 && let Some(node) = voters.iter().find(|node| nodes.contains(node))
             {
                 operation.cancel(&format!("node {node} was lost"));
+            } else if operation.is_merge()
+                && let Some(node) = operation.before.voters.iter().find(|node| nodes.contains(node))
+            {
+                // Its groups would have to meet on that node. If they have, the index shows the result later.
+                operation.phase = Phase::Failed(format!(
+                    "node {node} was lost; if the groups have begun, they may still merge"
+                ));
             }
         }
     }
@@ -339,9 +346,11 @@ impl Catalog {
         self.recalls += 1;
         self.requests.clear();
         (self.is_pinned, self.replicas) = (false, None);
-        // The slots of a lost group need an owner in the new cluster too.
-        self.operations
-            .retain(|operation| !operation.has_ended() && matches!(operation.change, Change::Reclaim { .. }));
+        // The slots or keys of a lost group need an owner in the new cluster too.
+        self.operations.retain(|operation| {
+            !operation.has_ended()
+                && matches!(operation.change, Change::Reclaim { .. } | Change::ReclaimKeys { .. })
+        });
     }
 
     fn record(&self, group: u64) -> Result<&GroupRecord, Refusal> {
@@ -371,10 +380,18 @@ impl Catalog {
             Change::Remove { group } if is_catalog || before.range().is_some() => {
                 return Err(Refusal::Needed { group });
             }
-            Change::Reclaim { lost, .. } if !self.lost.contains(&lost) => {
+            Change::Reclaim { lost, .. } | Change::ReclaimKeys { lost, .. } if !self.lost.contains(&lost) => {
                 return Err(Refusal::Needed { group: lost });
             }
             Change::Reclaim { end, .. } if Split::new(slots.start..end, slots.end).is_none() => {
+                return Err(Refusal::Malformed);
+            }
+            Change::ReclaimKeys { group, lost, ref from, .. }
+                if before.keys.as_ref().and_then(|keys| keys.end.as_ref()) != Some(from) =>
+            {
+                return Err(Refusal::NotNeighbours { group, upper: lost });
+            }
+            Change::ReclaimKeys { .. } if change.reclaim_argument().is_none() => {
                 return Err(Refusal::Malformed);
             }
             Change::SplitAt { group, ref key }

@@ -65,7 +65,8 @@ impl GroupState for Ledger {
     }
 
     fn split(&mut self, child: GroupId, key: &[u8]) -> Option<Ledger> {
-        Some(Ledger { range: self.range.split(child, key), counters: self.counters.split_off(&text(key)) })
+        let counters = self.counters.extract_if(.., |name, _| name.as_bytes() >= key).collect();
+        Some(Ledger { range: self.range.split(child, key), counters })
     }
 
     fn accepts_merge(&self, right: &Ledger) -> bool {
@@ -189,7 +190,8 @@ impl DiskMachine for Store {
     }
 
     fn fork(&self, parent: &Handle, child: &mut Handle, key: &[u8]) -> DiskResult<()> {
-        let counters = parent.ledger.counters.clone().split_off(&text(key));
+        let mut counters = parent.ledger.counters.clone();
+        counters.retain(|name, _| name.as_bytes() >= key);
         child.ledger = Ledger { range: parent.ledger.range.upper_part(key), counters };
         Ok(())
     }

@@ -5,6 +5,8 @@
 mod cluster;
 mod interruptions;
 mod ledger;
+mod maintenance;
+mod nodes;
 mod plans;
 mod ranges;
 mod state;

@@ -1,132 +1,14 @@
 //! Key ranges on real engines: routing, scans and the policy, in memory and on disk.
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_lite::future::block_on;
-use logdrive::api::{GroupOperation, PerGroup, ReadPolicy};
-use logdrive::runtime::Engine;
+use logdrive::api::GroupOperation;
 use logdrive::{GroupId, NodeId};
 use logdrive_catalog::*;
-use logdrive_testkit::threads::Cluster;
-use logdrive_testkit_base::wait::{eventually, now, patience};
+use logdrive_testkit_base::wait::eventually;
 
-use crate::ledger::{Ledger, Store};
-
-fn deadline() -> Instant {
-    now() + patience()
-}
-
-/// Four nodes. Group 1 and the catalog begin on the first three.
-struct Nodes {
-    cluster: Cluster,
-    policy: Option<Policy>,
-    /// Empty for machines in memory.
-    stores: Vec<Store>,
-    services: BTreeMap<u32, CatalogService>,
-    /// What has been acknowledged.
-    expected: BTreeMap<String, u64>,
-}
-
-impl Nodes {
-    fn start(is_on_disk: bool, policy: Option<Policy>) -> Nodes {
-        let stores = (0..4).filter(|_| is_on_disk).map(|_| Store::default()).collect();
-        let cluster = Cluster::new(4, 1, 1);
-        let mut nodes =
-            Nodes { cluster, policy, stores, services: BTreeMap::new(), expected: BTreeMap::new() };
-        (1..=4).for_each(|id| nodes.start_node(id));
-        nodes.await_ranges("the first range", |ranges| ranges.len() == 1);
-        eventually("group 1 has three voters", || {
-            let moved = nodes.submit(|request| {
-                (request.replicas, request.changes) =
-                    (Some(3), vec![Change::Move { group: 1, voters: vec![1, 2, 3] }])
-            });
-            (moved.is_ok() || nodes.list()?[0].voters.len() == 3).then_some(())
-        });
-        nodes.await_ranges("the move", |ranges| ranges[0].voters.len() == 3);
-        nodes
-    }
-
-    fn start_node(&mut self, id: u32) {
-        let settings = self.cluster.settings(id);
-        // Nodes that join the catalog need its snapshot.
-        (settings.core.snapshots.every_entries, settings.core.snapshots.keep_trailing_entries) = (8, 1);
-        let mut options = Options::for_key_ranges(settings);
-        options.policy = self.policy.clone();
-        let service = CatalogService::new(options);
-        let (started, services) = (settings.clone(), vec![service.service()]);
-        settings.bootstrap = false;
-        let engine = match self.stores.get(id as usize - 1) {
-            Some(store) => Engine::start_on_disk(started, None, WithCatalog::new(store.clone()), services),
-            None => Engine::start(started, |_| WithCatalog::new(PerGroup::<Ledger>::default()), services),
-        };
-        self.cluster.engines[id as usize - 1] = Some(engine.unwrap());
-        self.services.insert(id, service);
-    }
-
-    /// One with an empty cache.
-    fn client(&self, id: u32) -> RangeClient {
-        self.services[&id].client(self.cluster.engine(id).client(GroupId(1))).unwrap()
-    }
-
-    fn list(&self) -> Option<Vec<RangeOverview>> {
-        block_on(self.client(4).list_by(b"", deadline())).ok()
-    }
-
-    #[track_caller]
-    fn await_ranges(&self, what: &str, holds: impl Fn(&[RangeOverview]) -> bool) -> Vec<RangeOverview> {
-        eventually(what, || self.list().filter(|ranges| !ranges.is_empty() && holds(ranges)))
-    }
-
-    fn submit(&self, edit: impl FnOnce(&mut Request)) -> Reply {
-        let client = self.client(4);
-        let mut request = block_on(client.catalog_by(deadline())).unwrap().request(1);
-        edit(&mut request);
-        eventually("a reply", || {
-            block_on(client.submit_by(&Command::Request(request.clone()), deadline())).ok()
-        })
-    }
-
-    /// Returns the new group, if any.
-    #[track_caller]
-    fn perform(&self, change: Change) -> u64 {
-        let started = self.submit(|request| request.changes.push(change)).unwrap().remove(0);
-        let ended = eventually("the end of the operation", || {
-            let catalog = block_on(self.client(4).catalog_by(deadline())).ok()?;
-            catalog.operations.into_iter().find(|known| known.id == started.id && known.has_ended())
-        });
-        assert_eq!(ended.phase, Phase::Done, "{ended}");
-        ended.new_group.unwrap_or(0)
-    }
-
-    fn split(&self, group: u64, key: &str) -> u64 {
-        self.perform(Change::SplitAt { group, key: key.as_bytes().into() })
-    }
-
-    /// Returns the group that has served it.
-    fn write(&mut self, client: &RangeClient, sign: char, key: &str) -> u64 {
-        let written =
-            client.for_key(key.as_bytes()).propose_once_by(format!("{sign}{key}").into(), deadline());
-        let answer = block_on(written).unwrap();
-        match sign {
-            '+' => *self.expected.entry(key.to_owned()).or_default() += 1,
-            _ => _ = self.expected.remove(key),
-        }
-        answer.group.0
-    }
-
-    #[track_caller]
-    fn assert_scan(&self, client: &RangeClient) {
-        let mut scan = client.scan(b"");
-        let found: Vec<_> = std::iter::from_fn(|| next_part(&mut scan)).flatten().collect();
-        assert_eq!(found, Vec::from_iter(self.expected.clone()));
-    }
-}
-
-fn next_part(scan: &mut Scan) -> Option<Vec<(String, u64)>> {
-    let part = block_on(scan.next_by(ReadPolicy::Linearizable, <[u8]>::to_vec, deadline())).unwrap()?;
-    Some(serde_json::from_slice(&part.answer.reply).unwrap())
-}
+use crate::nodes::{Nodes, deadline, next_part};
 
 fn clients_follow_splits_moves_and_merges(is_on_disk: bool) {
     let mut nodes = Nodes::start(is_on_disk, None);

@@ -75,7 +75,7 @@ impl GroupState for Rows {
     }
 
     fn accepts_split(&self, key: &[u8]) -> bool {
-        key.len() == 8 && self.range.accepts_split(key)
+        key.len() >= 8 && self.range.accepts_split(key)
     }
 
     fn split(&mut self, child: GroupId, key: &[u8]) -> Option<Rows> {

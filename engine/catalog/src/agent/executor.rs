@@ -137,6 +137,10 @@ impl Agent {
                 let argument = Split::reclaim(slots, GroupId(*lost), *end, next.map(GroupId))?.encode();
                 (Job::Run(id), GroupOperation::Split { child: GroupId(operation.new_group?), argument })
             }
+            Change::ReclaimKeys { .. } if led?.next != operation.new_group => {
+                let argument = operation.change.reclaim_argument()?;
+                (Job::Run(id), GroupOperation::Split { child: GroupId(operation.new_group?), argument })
+            }
             _ => return None,
         };
         Some((job, group, step))
@@ -192,7 +196,10 @@ fn has_begun(operation: &Operation, underway: Option<&Underway>) -> bool {
             voters == declared && operation.phase == Phase::Running
         }
         (
-            Change::Split { .. } | Change::SplitAt { .. } | Change::Reclaim { .. },
+            Change::Split { .. }
+            | Change::SplitAt { .. }
+            | Change::Reclaim { .. }
+            | Change::ReclaimKeys { .. },
             Some(Underway::Split { child }),
         ) => operation.new_group == Some(*child),
         _ => false,

@@ -1,5 +1,6 @@
 //! Requests by key, in a cluster of key ranges.
 
+mod recovery;
 mod routes;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use logdrive::runtime::GroupClient;
 use logdrive::{GroupId, NodeId};
 use serde::de::DeserializeOwned;
 
+pub use self::recovery::MendError;
 use self::routes::{Route, Routes};
 use crate::command::{Command, Reply};
 use crate::keys::{Key, Keys};

@@ -1,0 +1,329 @@
+//! What a forced recovery needs from key ranges: the keys at which groups were split, and new owners for lost keys.
+//!
+//! A *gap* lies between a range whose upper neighbour is lost and the next range that has survived. That one is in the recovery's plan,
+//! because no split or merge can begin or end a range behind a gap. Each step depends only on the present state, so it can be repeated.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use futures_lite::future::block_on;
+use logdrive::GroupId;
+use logdrive::api::{CallError, Caller, Error, GroupOperation, KeyRange, ReadPolicy, Request};
+use logdrive::maintenance::{RecoverOptions, RecoveryPlan, SplitArgument};
+
+use super::{ATTEMPT_MAX, RangeClient, now};
+use crate::command::{self, Command, Refusal};
+use crate::keys::{Key, Keys};
+use crate::operation::Change;
+use crate::probe::{Probe, Probed};
+use crate::state::Catalog;
+use crate::{CATALOG_GROUPS, LOCAL};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// The most lost groups in one request.
+const LOSSES_MAX: usize = 512;
+
+/// Why [`RangeClient::mend_by`] did not finish. It can be repeated with the same plan.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum MendError {
+    /// The plan has a group that stays down, so its keys are unknown.
+    #[error("group {group} is hindered: fix the cause or give it up, and recover again")]
+    Hindered {
+        /// The first such group.
+        group: GroupId,
+    },
+    /// The deadline has passed.
+    #[error("timed out while waiting for {what}")]
+    TimedOut {
+        /// The step, in words.
+        what: String,
+        /// The error of the last attempt, if it had one.
+        #[source]
+        cause: Option<CallError>,
+    },
+    /// The catalog has refused a change.
+    #[error(transparent)]
+    Refused(Refusal),
+}
+
+impl RangeClient {
+    /// The value for [`RecoverOptions::split_argument`]. It asks the survivors of each child for its first key.
+    pub fn split_argument(&self) -> SplitArgument {
+        let (client, known) = (self.clone(), RefCell::new(BTreeMap::new()));
+        Box::new(move |_, child, _| {
+            if !known.borrow().contains_key(&child) {
+                let (group, range) = client.probe(child, LOCAL).ok()?;
+                // The cut for the group that has absorbed it covers it too. No range accepts the empty key.
+                let key = if group == child { range?.start().to_vec() } else { Vec::new() };
+                known.borrow_mut().insert(child, key);
+            }
+            known.borrow().get(&child).cloned()
+        })
+    }
+
+    /// Brings the catalog in line with a [recovery](logdrive::maintenance::recover), from its options and its result. It replaces a
+    /// catalog that has no survivor. Returns the keys whose data is lost. With [`RecoverOptions::discard_lost_groups`], they are served
+    /// again by new, empty ranges, and otherwise they stay down.
+    ///
+    /// Like the recovery, it blocks the thread and visits all ranges.
+    pub fn mend_by(
+        &self,
+        options: &RecoverOptions,
+        recovered: &RecoveryPlan,
+        deadline: Instant,
+    ) -> Result<Vec<Keys>, MendError> {
+        if let Some(hindered) = recovered.hindered.first() {
+            return Err(MendError::Hindered { group: hindered.group });
+        }
+        let mender = Mender { client: self, recovered, deadline };
+        let replicas = mender.replace_lost_catalog()?;
+        mender.submit(|request| {
+            (request.lost_nodes, request.replicas) =
+                (options.lost.iter().map(|node| node.0).collect(), replicas)
+        })?;
+        let configured = self.0.service.options().groups;
+        mender
+            .give_up(recovered.without_survivor.iter().map(|group| group.0).filter(|id| *id > configured))?;
+
+        let survivors = mender.survivors()?;
+        let (mut lost, mut first) = (Vec::new(), Some(GroupId(1)));
+        if recovered.without_survivor.contains(&GroupId(1)) {
+            // The engine has started it again as empty, or left it down.
+            let above = survivors.iter().find(|(start, _)| !start.is_empty());
+            lost.push(Keys { start: Key::default(), end: above.map(|(start, _)| start.clone()) });
+            first = if options.discard_lost_groups { first } else { above.map(|(_, group)| *group) };
+        }
+        let mut gaps = Vec::new();
+        while let Some(gap) = first.map(|first| mender.next_gap(first, &survivors)).transpose()?.flatten() {
+            first = gap.above;
+            gaps.push(gap);
+        }
+        let highest = survivors.values().max().map_or(0, |group| group.0);
+        for gap in gaps.iter().filter(|_| options.discard_lost_groups) {
+            mender.reclaim(gap, highest)?;
+        }
+        lost.extend(gaps.into_iter().map(|gap| gap.keys));
+        Ok(lost)
+    }
+
+    /// The group that has answered, which differs after a merge, and its range.
+    fn probe(&self, group: GroupId, policy: ReadPolicy) -> Result<(GroupId, Option<KeyRange>), CallError> {
+        let request = Request::read(policy, Probe::Range.encode());
+        let answer = block_on(self.0.any.for_group(group).call(request, ATTEMPT_MAX))?;
+        Ok((answer.group, Probed::read(answer.group.0, &answer.reply).and_then(|(probed, _)| probed.range)))
+    }
+}
+
+/// Keys that no range has.
+struct Gap {
+    keys: Keys,
+    /// The group that began there.
+    lost: GroupId,
+    above: Option<GroupId>,
+}
+
+struct Mender<'a> {
+    client: &'a RangeClient,
+    recovered: &'a RecoveryPlan,
+    deadline: Instant,
+}
+
+impl Mender<'_> {
+    fn living(&self) -> impl Iterator<Item = GroupId> {
+        self.recovered.healthy.iter().copied().chain(self.recovered.groups.iter().map(|group| group.group))
+    }
+
+    /// Returns the number of replicas that groups had, if the catalog is new and cannot know it.
+    fn replace_lost_catalog(&self) -> Result<Option<u8>, MendError> {
+        if self.living().any(|group| CATALOG_GROUPS.contains(&group.0)) {
+            return Ok(None);
+        }
+        let directory = self.client.0.service.directory();
+        // Nodes that have never heard of a catalog found one by themselves.
+        if let Some(mut group) = directory.catalog.filter(|_| directory.overview.is_none()) {
+            let voters = self.recovered.survivors.iter().copied().take(3).collect();
+            let create = Request::operate(GroupOperation::Create { voters });
+            self.retry("a new catalog", || {
+                match block_on(
+                    self.client.0.any.for_group(GroupId(group + 1)).call(create.clone(), ATTEMPT_MAX),
+                ) {
+                    Err(CallError { error: Error::GroupRemoved { .. }, .. }) => group += 1,
+                    Ok(_) | Err(CallError { error: Error::GroupExists { .. }, .. }) => return Ok(Some(())),
+                    Err(failure) => return Err(failure),
+                }
+                Ok(None)
+            })?;
+        }
+        let replicas = self.recovered.groups.iter().map(|group| group.old_voters.len() as u8).max();
+        Ok(replicas.filter(|replicas| *replicas > 0))
+    }
+
+    /// The ranges in the plan, by their first keys.
+    fn survivors(&self) -> Result<BTreeMap<Key, GroupId>, MendError> {
+        let mut survivors = BTreeMap::new();
+        for group in self.living().filter(|group| !CATALOG_GROUPS.contains(&group.0)) {
+            survivors.extend(self.range_of(group)?.map(|range| (range.start().into(), group)));
+        }
+        Ok(survivors)
+    }
+
+    /// Follows the neighbours from `first` to the next gap, and has the catalog drop the groups in it.
+    fn next_gap(&self, first: GroupId, survivors: &BTreeMap<Key, GroupId>) -> Result<Option<Gap>, MendError> {
+        let mut path = vec![first];
+        loop {
+            let group = path.last().copied().unwrap_or(first);
+            let Some(range) = self.range_of(group)? else {
+                // It has just been merged into its lower neighbour.
+                path.pop();
+                self.pause(&format!("the range of group {group}"), None)?;
+                continue;
+            };
+            let Some((end, next)) = range.end().map(Key::from).zip(range.next()) else { return Ok(None) };
+            if !self.is_gone(next)? {
+                path.push(next);
+                continue;
+            }
+            // The catalog lists a parent's new end only once the child exists. So a neighbour that is gone after that, and has not been
+            // merged, is lost.
+            let listed = self.list(range.start())?;
+            if listed.first() == Some(&(group.0, Keys::of(&range))) {
+                let above = survivors.range(end.clone()..).next();
+                let keys = Keys { start: end, end: above.map(|(start, _)| start.clone()) };
+                let inside = self.listed_in(&keys)?;
+                if self.is_gone(next)? && self.range_of(group)?.as_ref() == Some(&range) {
+                    self.give_up(inside.into_iter().chain([next.0]))?;
+                    return Ok(Some(Gap { keys, lost: next, above: above.map(|(_, group)| *group) }));
+                }
+            }
+            self.pause(&format!("the catalog to list group {group}"), None)?;
+        }
+    }
+
+    /// Gives a gap to a new range. `highest` is the highest id among the survivors.
+    fn reclaim(&self, gap: &Gap, highest: u64) -> Result<(), MendError> {
+        let Gap { keys, lost, above } = gap;
+        loop {
+            // The range below the gap may have been split or merged meanwhile.
+            let (catalog, listed) = (self.catalog()?, self.list(&keys.start)?);
+            let nearest = listed.first().filter(|(_, listed)| listed.start <= keys.start);
+            if nearest.is_some_and(|(_, listed)| listed.contains(&keys.start)) {
+                return Ok(());
+            }
+            // Until the catalog lists all groups, it could give out the id of one.
+            if let Some(&(group, _)) = nearest.filter(|(_, listed)| listed.end.as_ref() == Some(&keys.start))
+                && catalog.last_group >= highest
+                && !catalog.busy_groups().contains_key(&group)
+            {
+                let next = keys.end.clone().zip(above.map(|group| group.0));
+                let mut request = catalog.request(token());
+                request.changes.push(Change::ReclaimKeys {
+                    group,
+                    lost: lost.0,
+                    from: keys.start.clone(),
+                    next,
+                });
+                self.send(request)?;
+            }
+            self.pause(&format!("a new range for the keys {keys}"), None)?;
+        }
+    }
+
+    /// `None` if the group has no keys, or no replica.
+    fn range_of(&self, group: GroupId) -> Result<Option<KeyRange>, MendError> {
+        self.retry(&format!("group {group}"), || match self.client.probe(group, ReadPolicy::Linearizable) {
+            Ok((served, range)) => Ok(Some(range.filter(|_| served == group))),
+            Err(CallError { error: Error::NoSuchGroup | Error::GroupRemoved { .. }, .. }) => Ok(Some(None)),
+            Err(failure) => Err(failure),
+        })
+    }
+
+    fn is_gone(&self, group: GroupId) -> Result<bool, MendError> {
+        Ok(self.recovered.without_survivor.binary_search(&group).is_ok() || self.range_of(group)?.is_none())
+    }
+
+    fn catalog(&self) -> Result<Catalog, MendError> {
+        self.retry("the catalog", || block_on(self.client.catalog_by(now() + ATTEMPT_MAX)).map(Some))
+    }
+
+    fn list(&self, from: &[u8]) -> Result<Vec<(u64, Keys)>, MendError> {
+        let ranges =
+            self.retry("the catalog", || block_on(self.client.list_by(from, now() + ATTEMPT_MAX)).map(Some))?;
+        Ok(ranges.into_iter().filter_map(|range| Some((range.group, range.keys?))).collect())
+    }
+
+    /// The groups that begin among `keys`, according to the catalog.
+    fn listed_in(&self, keys: &Keys) -> Result<BTreeSet<u64>, MendError> {
+        let (mut groups, mut from) = (BTreeSet::new(), keys.start.clone());
+        loop {
+            let count = groups.len();
+            for (group, listed) in self.list(&from)?.into_iter().filter(|(_, it)| keys.contains(&it.start)) {
+                groups.insert(group);
+                from = listed.start;
+            }
+            if groups.len() == count {
+                return Ok(groups);
+            }
+        }
+    }
+
+    fn give_up(&self, groups: impl Iterator<Item = u64>) -> Result<(), MendError> {
+        Vec::from_iter(groups)
+            .chunks(LOSSES_MAX)
+            .try_for_each(|groups| self.submit(|request| request.lost_groups.extend(groups)))
+    }
+
+    fn submit(&self, edit: impl Fn(&mut command::Request)) -> Result<(), MendError> {
+        loop {
+            let mut request = self.catalog()?.request(token());
+            edit(&mut request);
+            if self.send(request)? {
+                return Ok(());
+            }
+            self.pause("the catalog to accept a request", None)?;
+        }
+    }
+
+    /// Returns false if another change came first.
+    fn send(&self, request: command::Request) -> Result<bool, MendError> {
+        let command = Command::Request(request);
+        match self.retry("the catalog", || {
+            block_on(self.client.submit_by(&command, now() + ATTEMPT_MAX)).map(Some)
+        })? {
+            Ok(_) => Ok(true),
+            Err(
+                Refusal::Outdated { .. }
+                | Refusal::InProgress { .. }
+                | Refusal::NoSuchGroup { .. }
+                | Refusal::NotNeighbours { .. },
+            ) => Ok(false),
+            Err(refusal) => Err(MendError::Refused(refusal)),
+        }
+    }
+
+    fn retry<T>(
+        &self,
+        what: &str,
+        mut attempt: impl FnMut() -> Result<Option<T>, CallError>,
+    ) -> Result<T, MendError> {
+        loop {
+            match attempt() {
+                Ok(Some(result)) => return Ok(result),
+                other => self.pause(what, other.err())?,
+            }
+        }
+    }
+
+    fn pause(&self, what: &str, cause: Option<CallError>) -> Result<(), MendError> {
+        if now() >= self.deadline {
+            return Err(MendError::TimedOut { what: what.to_owned(), cause });
+        }
+        std::thread::sleep(RETRY_PAUSE);
+        Ok(())
+    }
+}
+
+fn token() -> u64 {
+    std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ())
+}
