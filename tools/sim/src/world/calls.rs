@@ -9,6 +9,7 @@ use super::requests::{begin_attempt, hand_over, payload_of};
 use super::state::World;
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::Nanos;
+use crate::cluster::directory::Stage;
 use crate::counts::Tally;
 use crate::random::chance;
 use crate::workload::mesh::ANONYMOUS_CLIENT;
@@ -61,7 +62,12 @@ fn command_op(world: &mut World, call: &Call) -> u64 {
     let piped = Piped::decode(payload).filter(|_| world.plan().has_programs());
     let op = match piped {
         Some(Piped { pipeline, .. }) => {
-            let keys = world.programs.pipeline_keys.entry(pipeline).or_insert(record.owned()).clone();
+            // A group that was absorbed has passed the session on, or the call that opened it.
+            let directory = &world.cluster.directory;
+            let mut heirs = std::iter::successors(Some(record), |it| Some(&directory[it.successor?.0]));
+            let owned =
+                heirs.find(|it| it.stage < Stage::Merged || it.successor.is_none()).unwrap_or(record).owned();
+            let keys = world.programs.pipeline_keys.entry(pipeline).or_insert(owned).clone();
             world.requests().begin_op_on(call.op_kind(), group, ANONYMOUS_CLIENT, Some(keys))
         }
         None => {
