@@ -92,16 +92,16 @@ pub(crate) fn hide_from_3(cluster: &mut Cluster, group: u64) {
     }));
 }
 
-fn refused(why: MergeRefusal) -> Result<(), Error> {
+pub(crate) fn refused(why: MergeRefusal) -> Result<(), Error> {
     Err(Error::MergeRefused { why })
 }
 
-fn why_busy<T>(result: Result<T, Error>) -> Option<Busy> {
+pub(crate) fn why_busy<T>(result: Result<T, Error>) -> Option<Busy> {
     if let Err(Error::Busy { why, .. }) = result { Some(why) } else { None }
 }
 
 /// Leaves group 11 frozen, until the frames of node 1 are let through again.
-fn freeze(cluster: &mut Cluster) -> u64 {
+pub(crate) fn freeze(cluster: &mut Cluster) -> u64 {
     let token = cluster.begin(1, 10, merge(11));
     reach(cluster, 2, 11, "Freeze");
     [2, 3].into_iter().for_each(|node| cluster.hold(1, node));
@@ -109,7 +109,7 @@ fn freeze(cluster: &mut Cluster) -> u64 {
     token
 }
 
-fn release(cluster: &mut Cluster) {
+pub(crate) fn release(cluster: &mut Cluster) {
     [2, 3].into_iter().for_each(|node| cluster.unhold(1, node));
 }
 
@@ -124,10 +124,21 @@ fn snapshot_bytes_sent(cluster: &mut Cluster) -> u64 {
 
 /// Holds the log of group 11 for a feed.
 fn hold(cluster: &mut Cluster, position: LogIndex) {
-    let request = logdrive::api::Request::hold_changes("index", position, 1 << 20);
-    let kind = logdrive::runtime::Route::of(GroupId(11), &request).kind().unwrap();
-    let call = |port, token| kind.event(port, token, by_id(11), b"index");
-    cluster.at_leader(11, |cluster, node| cluster.ask(node, call)).result.unwrap();
+    try_hold(cluster, 11, "index", position, 1 << 20).unwrap();
+}
+
+pub(crate) fn try_hold(
+    cluster: &mut Cluster,
+    group: u64,
+    name: &str,
+    position: LogIndex,
+    bytes_max: u64,
+) -> Result<(), Error> {
+    let request = logdrive::api::Request::hold_changes(name, position, bytes_max);
+    let kind = logdrive::runtime::Route::of(GroupId(group), &request).kind().unwrap();
+    let node = cluster.leading(group).unwrap();
+    let token = cluster.ask(node, |port, token| kind.event(port, token, by_id(group), name.as_bytes()));
+    cluster.wait(node, token).result.map(drop)
 }
 
 fn command(session: u64, sequence: u64, command: &[u8]) -> SessionOp<'_> {

@@ -145,17 +145,14 @@ fn recovery_reports_a_merged_group_of_which_only_a_later_child_has_a_part() {
 }
 
 #[test]
-fn group_that_alone_has_a_new_history_is_too_far_ahead() {
+fn group_that_alone_has_a_new_history_is_not_absorbed() {
     let [setup, _] = setups(3);
     let mut cluster = halves(setup);
     cluster.must_operate(10, move_to(&[3]));
     recover_from_3(&mut cluster);
     settle(&mut cluster, 11);
     let result = cluster.operate(3, 10, merge(11));
-    assert!(
-        matches!(result, Err(Error::MergeRefused { why: MergeRefusal::TooFarAhead { .. } })),
-        "{result:?}"
-    );
+    assert_eq!(result, Err(Error::MergeRefused { why: MergeRefusal::OtherHistory }));
     assert_apart(&mut cluster);
 }
 

@@ -43,6 +43,7 @@ mod merge_tests;
 mod pool;
 #[cfg(test)]
 mod pool_tests;
+mod sharing;
 #[cfg(test)]
 mod tests;
 
@@ -51,6 +52,7 @@ pub use consumers::{CONSUMER_NAME_BYTES_MAX, CONSUMERS_MAX, Consumer};
 use merge::Merges;
 pub use merge::{MERGE_BYTES_MAX, ParcelPiece};
 use pool::{Reply, ReplyPool};
+use sharing::Sharing;
 
 /// The maximum number of sessions in one group.
 pub const SESSIONS_MAX: usize = 1024;
@@ -97,6 +99,15 @@ pub enum SessionRefused {
     /// The group has [`CONSUMERS_MAX`] other consumers.
     #[error("the group has {CONSUMERS_MAX} consumers already")]
     TooManyConsumers,
+    /// The group is frozen for a merge, so its consumers can only advance.
+    #[error("the group is frozen for a merge")]
+    Frozen,
+    /// The group's consumers have passed to the group that has absorbed it. Here, they can only advance.
+    #[error("the group was merged into group {group}")]
+    Merged {
+        /// That group.
+        group: crate::GroupId,
+    },
     /// The entry cannot be decoded.
     #[error("invalid session entry: {0}")]
     Malformed(SessionFormatError),
@@ -164,6 +175,7 @@ struct Session {
     answered_below: u64,
     /// Its commands that are not in the pool.
     kept: BTreeMap<u64, Kept>,
+    sharing: Sharing,
 }
 
 impl Session {
@@ -225,6 +237,7 @@ impl SessionTable {
     #[doc(hidden)]
     pub fn for_child(&self, first: crate::LogIndex) -> SessionTable {
         let mut table = self.clone();
+        table.share_sessions();
         table.consumers.iter_mut().for_each(|consumer| consumer.position = first);
         table
     }
@@ -237,12 +250,7 @@ impl SessionTable {
     /// Like [`SessionTable::admit`], but a session that the entry opens gets the number `id`, which no earlier one may have had.
     pub fn admit_with_id<'t, 'e>(&'t mut self, index: u64, id: u64, entry: &'e [u8]) -> Admitted<'t, 'e> {
         if let Some(consumer) = Consumer::decode(entry) {
-            let is_entered = consumer.enter(&mut self.consumers);
-            return if is_entered {
-                Admitted::KeptAlive
-            } else {
-                Admitted::Refused(SessionRefused::TooManyConsumers)
-            };
+            return self.admit_consumer(consumer).map_or_else(Admitted::Refused, |()| Admitted::KeptAlive);
         }
         if let Some(piece) = ParcelPiece::decode(entry) {
             self.add_piece(piece);
@@ -257,7 +265,7 @@ impl SessionTable {
         self.expire(index, entry.expires_after_millis);
         match entry.op {
             SessionOp::Open => {
-                self.open(id, index);
+                self.open(id, index, if is_pooled { Sharing::Private } else { Sharing::Untracked });
                 Admitted::Opened(id)
             }
             SessionOp::Close { session } => match self.end(session, index) {
@@ -311,6 +319,7 @@ impl SessionTable {
         if is_ordered && sequence > from && self.pool.get(id, sequence - 1).is_none() {
             return Admitted::Refused(SessionRefused::OutOfOrder);
         }
+        session.sharing.on_command();
         if is_pooled {
             self.pool.insert(key, Reply::Awaited);
         } else {
@@ -389,7 +398,7 @@ impl SessionTable {
         })
     }
 
-    fn open(&mut self, id: u64, index: u64) {
+    fn open(&mut self, id: u64, index: u64, sharing: Sharing) {
         self.end(id, index);
         while self.sessions.len() >= SESSIONS_MAX {
             let Some((_, &oldest)) = self.by_use.first_key_value() else { break };
@@ -400,6 +409,7 @@ impl SessionTable {
             used_millis: self.now_millis,
             answered_below: 1,
             kept: BTreeMap::new(),
+            sharing,
         };
         self.sessions.insert(id, session);
         self.by_use.insert(index, id);
@@ -420,9 +430,7 @@ impl SessionTable {
         let Some(session) = self.sessions.remove(&id) else { return false };
         self.by_use.remove(&session.used_at);
         self.bytes -= session.cost();
-        if self.pool.has_any_from(id, session.answered_below) {
-            self.merges.note_forgotten(id);
-        }
+        self.note_ended(id, &session);
         self.pool.release(index, id, None);
         true
     }

@@ -454,6 +454,7 @@ impl Error {
             | Error::ReplicaFailed { .. }
             | Error::GroupCorrupt
             | Error::ApplyFailed(_)
+            | Error::MergeRefused { why: MergeRefusal::TooFarAhead { .. } }
             | Error::SnapshotFailed => Retry::After(Duration::from_secs(1)),
             Error::Indeterminate | Error::Timeout => Retry::OnlyIfIdempotent,
             Error::PayloadTooLarge { .. }

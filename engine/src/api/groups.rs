@@ -67,14 +67,31 @@ pub enum MergeRefusal {
     /// The group to absorb has other voters, or does not exist.
     #[error("the group to absorb is not on the same voters: move it there first")]
     OtherVoters,
-    /// The absorbing group's index would have to rise too far.
+    /// The absorbing group's index has risen for as long as one attempt may take, and is still too low. The next attempt goes on from there.
     #[error(
-        "the log of the group to absorb is {entries} entries ahead, over the limit of 2^24: keep the groups apart, or swap them if the state machine allows it"
+        "the log of the group to absorb is still {entries} entries ahead: retry, and each attempt comes closer"
     )]
     TooFarAhead {
         /// The distance between the two logs.
         entries: u64,
     },
+    /// A recovery has given only the group to absorb a new history, at an index that the other cannot reach.
+    #[error(
+        "a recovery has put the log of the group to absorb out of reach: keep the groups apart, or swap them if the state machine allows it"
+    )]
+    OtherHistory,
+    /// A voter's state machine does not [support merges](super::StateMachine::supports_merges).
+    #[error("the state machine on node {node} cannot merge: run the same program on all voters")]
+    NodeCannotMerge {
+        /// The voter.
+        node: NodeId,
+    },
+    /// The change feeds of the two groups have too many named consumers for one.
+    #[error(
+        "the groups have more than {} consumers together: release some holds",
+        logdrive_shard::CONSUMERS_MAX
+    )]
+    TooManyConsumers,
     /// The group to absorb was split off a configured group that the other does not descend from. Their session ids may collide.
     #[error(
         "the group to absorb descends from another configured group, and can only merge within that family"

@@ -17,8 +17,10 @@
 //! | 16, 17 | `Room`: lacks memory, lacks disk space | bytes needed (8), bytes free (8) |
 //! | 18, 19 | `Elsewhere`, `Dial` | core (2) |
 //! | 20 | `Merge` | the other group (8), index of the preparation (8), index of the absorption (8; 0 if called off) |
+//! | 21 | `AskRoom`: for a merge | as for 12 |
+//! | 22 | `Room`: cannot merge | |
 //!
-//! Kinds 12 to 17 (since f22f8d2) and 20 are sent from feature level 6 on, and for configured groups too. Kinds 18 and 19 need frame version 7.
+//! Kinds 12 to 17 (since f22f8d2) and 20 to 22 are sent from feature level 6 on, and for configured groups too. Kinds 18 and 19 need frame version 7.
 //!
 //! An origin is the number of founders (2), their ids (4 each) and the parent (8; 0 for none). A parent is followed by the root (8),
 //! the index (8) and the argument's CRC32C (4).
@@ -127,14 +129,27 @@ pub(crate) struct Share {
     pub(crate) origin: GroupOrigin,
 }
 
-/// Asks a node to keep room for a split of a group, or for a new replica of it.
+/// Asks a node to keep room for a split or a merge of a group, or for a new replica of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RoomRequest {
     /// Determines the group's core.
     pub(crate) root: GroupId,
     /// The size of the leader's state.
     pub(crate) bytes: u64,
-    pub(crate) is_split: bool,
+    pub(crate) purpose: RoomPurpose,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RoomPurpose {
+    Replica = 12,
+    Split = 13,
+    Merge = 21,
+}
+
+impl RoomRequest {
+    pub(crate) fn is_split(&self) -> bool {
+        self.purpose == RoomPurpose::Split
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,6 +162,7 @@ pub(crate) enum RoomAnswer {
         needed: u64,
         free: u64,
     },
+    CannotMerge,
 }
 
 /// What the other group of a merge has committed. A follower that has seen it on its own node tells its leader.
@@ -199,11 +215,12 @@ impl GroupMessage {
             GroupMessage::Report(IdStatus::Free) => (7, None),
             GroupMessage::Report(IdStatus::Unable) => (8, None),
             GroupMessage::Report(IdStatus::Used(origin, stage)) => (9 + *stage as u16, Some(origin)),
-            GroupMessage::AskRoom(request) => (12 + u16::from(request.is_split), None),
+            GroupMessage::AskRoom(request) => (request.purpose as u16, None),
             GroupMessage::Room(RoomAnswer::Granted) => (14, None),
             GroupMessage::Room(RoomAnswer::Wait) => (15, None),
             GroupMessage::Room(RoomAnswer::Lacks { shortage: Shortage::Disk, .. }) => (17, None),
             GroupMessage::Room(RoomAnswer::Lacks { .. }) => (16, None),
+            GroupMessage::Room(RoomAnswer::CannotMerge) => (22, None),
             GroupMessage::Elsewhere(_) => (18, None),
             GroupMessage::Dial(_) => (19, None),
             GroupMessage::Merge(_) => (20, None),
@@ -277,10 +294,14 @@ impl GroupMessage {
                 let stage = [Stage::Bound, Stage::Established, Stage::Removed][usize::from(kind - 9)];
                 GroupMessage::Report(IdStatus::Used(GroupOrigin::decode(from)?, stage))
             }
-            12 | 13 => GroupMessage::AskRoom(RoomRequest {
+            12 | 13 | 21 => GroupMessage::AskRoom(RoomRequest {
                 root: GroupId(from.u64()?),
                 bytes: from.u64()?,
-                is_split: kind == 13,
+                purpose: match kind {
+                    12 => RoomPurpose::Replica,
+                    13 => RoomPurpose::Split,
+                    _ => RoomPurpose::Merge,
+                },
             }),
             14 => GroupMessage::Room(RoomAnswer::Granted),
             15 => GroupMessage::Room(RoomAnswer::Wait),
@@ -297,6 +318,7 @@ impl GroupMessage {
                 absorbed_at: Some(LogIndex(from.u64().filter(|index| *index < NUMBER_LIMIT)?))
                     .filter(|index| index.0 > 0),
             }),
+            22 => GroupMessage::Room(RoomAnswer::CannotMerge),
             _ => return None,
         };
         (from.left() == 0).then_some((group, message))
@@ -334,7 +356,13 @@ mod tests {
             GroupMessage::Report(IdStatus::Free),
             GroupMessage::Report(IdStatus::Unable),
             GroupMessage::Report(IdStatus::Used(origin.clone(), Stage::Removed)),
-            GroupMessage::AskRoom(RoomRequest { root: GroupId(2), bytes: 1 << 33, is_split: true }),
+            GroupMessage::AskRoom(RoomRequest {
+                root: GroupId(2),
+                bytes: 1 << 33,
+                purpose: RoomPurpose::Split,
+            }),
+            GroupMessage::AskRoom(RoomRequest { root: GroupId(2), bytes: 0, purpose: RoomPurpose::Merge }),
+            GroupMessage::Room(RoomAnswer::CannotMerge),
             GroupMessage::Room(RoomAnswer::Granted),
             GroupMessage::Room(RoomAnswer::Wait),
             GroupMessage::Room(RoomAnswer::Lacks { shortage: Shortage::Disk, needed: 7, free: 5 }),

@@ -7,6 +7,7 @@
 //!                       3 keep alive  session (8)
 //!                       4 command     session (8)  number (8)  answered below (8)  the command
 //!                       5 command     the same, but its reply goes to the pool
+//!                       8 open        of a session that is tracked through splits and merges
 //! or      version (1, = 1)  op (1, = 6)  6 bytes of zero  position (8)  bytes (8)  the name of a consumer
 //! or      version (1, = 1)  op (1, = 7)  6 bytes of zero  time ms (8)  offset (8)  a piece of a parcel
 //!
@@ -17,29 +18,40 @@
 //!         per command   session (8)  number (8)  index (8)  length (8)  bytes
 //!         then, from version 3:  consumers (8)
 //!         per consumer  position (8)  bytes (8)  length (8)  name
-//!         then, in version 4:  length (8)  the parcel so far  length (8)  the filter of forgotten sessions  absorbed groups (8)
+//!         then, in version 4:
+//!         per session   sharing (8: 0 untracked, 1 private, 2 shared, 3 shared and has run a command since)  shared since ms (8)
+//!         once          length (8)  the parcel so far  closed (8: 0 no, 1 frozen, 2 merged)  merged into (8)
+//!                       the last ended session that was dropped: shared since ms (8)  id (8)
+//!         then          ended sessions (8)
+//!         per session   shared since ms (8)  id (8)  highest number (8)
+//!         then          absorbed groups (8)
 //!         per group     id (8)  index (8)
 //! ```
 //!
 //! The top bit of a length in the pool marks a reply that was dropped, and no bytes follow. A table has the lowest version that holds it.
-//! Operations 5 to 7 and versions 2 to 4 begin at feature level 6.
+//! Operations 5 to 8 and versions 2 to 4 begin at feature level 6.
 
 use std::collections::BTreeMap;
 
+use super::consumers::MERGED_CONSUMERS_MAX;
 use super::merge::{Merges, ParcelPiece};
 use super::pool::{Reply, ReplyPool};
+use super::sharing::Sharing;
 use super::{
-    Consumer, Kept, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, Session, SessionKey, SessionTable,
+    Consumer, Kept, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, Session, SessionKey,
+    SessionRefused, SessionTable,
 };
 
 const VERSION: u8 = 1;
 const VERSION_WITH_POOL: u8 = 2;
 const VERSION_WITH_CONSUMERS: u8 = 3;
 const VERSION_WITH_MERGES: u8 = 4;
+const OPEN: u8 = 1;
 const COMMAND: u8 = 4;
 const POOLED_COMMAND: u8 = 5;
 const CONSUMER: u8 = 6;
 const PIECE: u8 = 7;
+const TRACKED_OPEN: u8 = 8;
 const DROPPED: u64 = 1 << 63;
 /// The maximum size of the header before an entry's command.
 pub const SESSION_HEADER_MAX: usize = 48;
@@ -155,9 +167,9 @@ impl<'b> Reader<'b> {
     }
 }
 
-/// Whether an entry is a command whose reply goes to the pool.
+/// Whether an entry has the form that only [`SessionEntry::encode_pooled`] writes.
 pub(super) fn is_pooled(entry: &[u8]) -> bool {
-    entry.get(1) == Some(&POOLED_COMMAND)
+    matches!(entry.get(1), Some(&(POOLED_COMMAND | TRACKED_OPEN)))
 }
 
 impl Consumer {
@@ -195,21 +207,62 @@ impl<'e> ParcelPiece<'e> {
     }
 }
 
+fn put_numbers(to: &mut Vec<u8>, numbers: &[u64]) {
+    to.extend(numbers.iter().flat_map(|number| number.to_le_bytes()));
+}
+
+impl Sharing {
+    fn numbers(self) -> [u64; 2] {
+        match self {
+            Sharing::Untracked => [0, 0],
+            Sharing::Private => [1, 0],
+            Sharing::Shared { since_millis, has_run } => [2 + u64::from(has_run), since_millis],
+        }
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Sharing, SessionFormatError> {
+        match (reader.u64()?, reader.u64()?) {
+            (0, 0) => Ok(Sharing::Untracked),
+            (1, 0) => Ok(Sharing::Private),
+            (kind @ (2 | 3), since_millis) => Ok(Sharing::Shared { since_millis, has_run: kind == 3 }),
+            _ => Err(reader.error()),
+        }
+    }
+}
+
 impl Merges {
     fn encode(&self, to: &mut Vec<u8>) {
-        for bytes in [&self.parcel, &self.forgotten] {
-            to.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
-            to.extend_from_slice(bytes);
+        put_numbers(to, &[self.parcel.len() as u64]);
+        to.extend_from_slice(&self.parcel);
+        let closed = match self.closed {
+            None => [0, 0],
+            Some(SessionRefused::Merged { group }) => [2, group.0],
+            Some(_) => [1, 0],
+        };
+        put_numbers(to, &closed);
+        put_numbers(to, &[self.ended.dropped.0, self.ended.dropped.1, self.ended.highest.len() as u64]);
+        for (&(since_millis, id), &highest) in &self.ended.highest {
+            put_numbers(to, &[since_millis, id, highest]);
         }
-        to.extend_from_slice(&(self.absorbed.len() as u64).to_le_bytes());
+        put_numbers(to, &[self.absorbed.len() as u64]);
         for (index, group) in &self.absorbed {
-            to.extend_from_slice([group.0, index.0].map(u64::to_le_bytes).as_flattened());
+            put_numbers(to, &[group.0, index.0]);
         }
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Merges, SessionFormatError> {
-        let mut bytes = || reader.u64().and_then(|len| reader.take(len)).map(<[u8]>::to_vec);
-        let mut merges = Merges { parcel: bytes()?, forgotten: bytes()?, absorbed: Vec::new() };
+        let parcel = reader.u64().and_then(|len| reader.take(len))?.to_vec();
+        let closed = match (reader.u64()?, reader.u64()?) {
+            (0, 0) => None,
+            (1, 0) => Some(SessionRefused::Frozen),
+            (2, group) => Some(SessionRefused::Merged { group: crate::GroupId(group) }),
+            _ => return Err(reader.error()),
+        };
+        let mut merges = Merges { parcel, closed, ..Merges::default() };
+        merges.ended.dropped = (reader.u64()?, reader.u64()?);
+        for _ in 0..reader.u64()? {
+            merges.ended.highest.insert((reader.u64()?, reader.u64()?), reader.u64()?);
+        }
         for _ in 0..reader.u64()? {
             let (group, index) = (reader.u64()?, reader.u64()?);
             merges.absorbed.push((crate::LogIndex(index), crate::GroupId(group)));
@@ -221,17 +274,18 @@ impl Merges {
 impl<'e> SessionEntry<'e> {
     /// Appends the bytes to `to`, in the form that every release reads. A command's reply may evict sessions.
     pub fn encode(&self, to: &mut Vec<u8>) {
-        self.encode_as(COMMAND, to);
+        self.encode_as((OPEN, COMMAND), to);
     }
 
-    /// Like [`SessionEntry::encode`], but a command's reply ends no session. Every member must know this form.
+    /// Like [`SessionEntry::encode`], but a command's reply ends no session, and a session that it opens can outlive
+    /// a merge. Every member must know this form.
     pub fn encode_pooled(&self, to: &mut Vec<u8>) {
-        self.encode_as(POOLED_COMMAND, to);
+        self.encode_as((TRACKED_OPEN, POOLED_COMMAND), to);
     }
 
-    fn encode_as(&self, command_op: u8, to: &mut Vec<u8>) {
+    fn encode_as(&self, (open_op, command_op): (u8, u8), to: &mut Vec<u8>) {
         let (op, numbers, command): (u8, [Option<u64>; 3], &[u8]) = match self.op {
-            SessionOp::Open => (1, [None; 3], &[]),
+            SessionOp::Open => (open_op, [None; 3], &[]),
             SessionOp::Close { session } => (2, [Some(session), None, None], &[]),
             SessionOp::KeepAlive { session } => (3, [Some(session), None, None], &[]),
             SessionOp::Command { session, sequence, answered_below, command } => {
@@ -256,7 +310,7 @@ impl<'e> SessionEntry<'e> {
         let (_, op) = reader.head(VERSION)?;
         let (time_millis, expires_after_millis) = (reader.u64()?, reader.u64()?);
         let op = match op {
-            1 => SessionOp::Open,
+            OPEN | TRACKED_OPEN => SessionOp::Open,
             2 => SessionOp::Close { session: reader.u64()? },
             3 => SessionOp::KeepAlive { session: reader.u64()? },
             COMMAND | POOLED_COMMAND => {
@@ -276,8 +330,9 @@ impl SessionTable {
     pub fn encode(&self, to: &mut Vec<u8>) {
         let pooled = self.pool.commands().count() as u64;
         let mut put = |number: u64| to.extend_from_slice(&number.to_le_bytes());
+        let is_tracking = self.sessions.values().any(|session| session.sharing != Sharing::Untracked);
         let version = match (pooled, self.consumers.len()) {
-            _ if self.merges != Merges::default() => VERSION_WITH_MERGES,
+            _ if is_tracking || self.merges != Merges::default() => VERSION_WITH_MERGES,
             (0, 0) => VERSION,
             (_, 0) => VERSION_WITH_POOL,
             _ => VERSION_WITH_CONSUMERS,
@@ -286,7 +341,7 @@ impl SessionTable {
         put(self.now_millis);
         put(self.sessions.len() as u64);
         for (&id, session) in &self.sessions {
-            let Session { used_at, used_millis, answered_below, ref kept } = *session;
+            let Session { used_at, used_millis, answered_below, ref kept, .. } = *session;
             for number in [id, used_at, used_millis, answered_below, kept.len() as u64] {
                 to.extend_from_slice(&number.to_le_bytes());
             }
@@ -323,6 +378,7 @@ impl SessionTable {
             to.extend_from_slice(name.as_bytes());
         }
         if version == VERSION_WITH_MERGES {
+            self.sessions.values().for_each(|session| put_numbers(to, &session.sharing.numbers()));
             self.merges.encode(to);
         }
     }
@@ -338,8 +394,9 @@ impl SessionTable {
         for _ in 0..reader.u64()? {
             let id = reader.u64()?;
             let (used_at, used_millis) = (reader.u64()?, reader.u64()?);
+            let (answered_below, sharing) = (reader.u64()?, Sharing::Untracked);
             let mut session =
-                Session { used_at, used_millis, answered_below: reader.u64()?, kept: BTreeMap::new() };
+                Session { used_at, used_millis, answered_below, kept: BTreeMap::new(), sharing };
             for _ in 0..reader.u64()? {
                 let (sequence, index, len) = (reader.u64()?, reader.u64()?, reader.u64()?);
                 let kept = Kept { index, reply: Some(reader.take(len)?.into()) };
@@ -361,11 +418,14 @@ impl SessionTable {
         for _ in 0..if version >= VERSION_WITH_CONSUMERS { reader.u64()? } else { 0 } {
             let (position, bytes_max, len) = (reader.u64()?, reader.u64()?, reader.u64()?);
             let consumer = Consumer::new(reader.take(len)?, crate::LogIndex(position), bytes_max);
-            if !consumer.is_some_and(|consumer| consumer.enter(&mut table.consumers)) {
+            if !consumer.is_some_and(|consumer| consumer.enter(&mut table.consumers, MERGED_CONSUMERS_MAX)) {
                 return Err(reader.error());
             }
         }
         if version == VERSION_WITH_MERGES {
+            for session in table.sessions.values_mut() {
+                session.sharing = Sharing::decode(&mut reader)?;
+            }
             table.merges = Merges::decode(&mut reader)?;
         }
         reader.end()?;

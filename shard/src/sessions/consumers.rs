@@ -1,9 +1,12 @@
 //! The named consumers of a group's change feed. They are kept with the sessions, so that every member and every snapshot has them.
 
+use super::{SessionRefused, SessionTable};
 use crate::LogIndex;
 
 /// The maximum number of consumers of one group.
 pub const CONSUMERS_MAX: usize = 16;
+/// A merge begins only if the consumers of both groups fit. The absorbing group may take more until it ends, and none is dropped.
+pub(super) const MERGED_CONSUMERS_MAX: usize = 2 * CONSUMERS_MAX;
 /// The maximum length of a consumer's name.
 pub const CONSUMER_NAME_BYTES_MAX: usize = 64;
 
@@ -29,14 +32,40 @@ impl Consumer {
     }
 
     /// Enters it in a list that is sorted by name, or takes it out if it keeps nothing. Returns false if the list is full.
-    pub(super) fn enter(self, list: &mut Vec<Consumer>) -> bool {
+    pub(super) fn enter(self, list: &mut Vec<Consumer>, len_max: usize) -> bool {
         match list.binary_search_by(|known| known.name.cmp(&self.name)) {
             Ok(at) if self.bytes_max == 0 => drop(list.remove(at)),
             Ok(at) => list[at] = self,
             Err(_) if self.bytes_max == 0 => {}
-            Err(_) if list.len() == CONSUMERS_MAX => return false,
+            Err(_) if list.len() >= len_max => return false,
             Err(at) => list.insert(at, self),
         }
         true
+    }
+}
+
+impl SessionTable {
+    /// A merge copies the consumers at the freeze, so no later entry may change more than a position, which is not copied.
+    pub(super) fn admit_consumer(&mut self, consumer: Consumer) -> Result<(), SessionRefused> {
+        let is_advance = |own: &Consumer| (&own.name, own.bytes_max) == (&consumer.name, consumer.bytes_max);
+        if let Some(refused) = self.merges.closed.filter(|_| !self.consumers.iter().any(is_advance)) {
+            return Err(refused);
+        }
+        consumer
+            .enter(&mut self.consumers, CONSUMERS_MAX)
+            .then_some(())
+            .ok_or(SessionRefused::TooManyConsumers)
+    }
+
+    /// Takes over the consumers of an absorbed group, which continue at `position`.
+    pub(super) fn absorb_consumers(&mut self, consumers: Vec<Consumer>, position: LogIndex) {
+        for mut consumer in consumers {
+            consumer.position = position;
+            if let Some(own) = self.consumers.iter().find(|own| own.name == consumer.name) {
+                consumer.position = position.min(own.position);
+                consumer.bytes_max = consumer.bytes_max.max(own.bytes_max);
+            }
+            consumer.enter(&mut self.consumers, MERGED_CONSUMERS_MAX);
+        }
     }
 }

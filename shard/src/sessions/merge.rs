@@ -2,22 +2,19 @@
 //!
 //! The state of a group that is absorbed arrives as a *parcel*, in several entries. It is collected here, so that every member and every
 //! snapshot has what has arrived.
-//!
-//! A session that lives in both halves of a split may end in one of them, which then forgets its commands. If the other half's copy
-//! survived a merge, a retry would execute again. So each table keeps a filter of the sessions that it has forgotten, and a merge ends
-//! the sessions that the other table may have forgotten.
+//! `sharing.rs` says which sessions continue.
 
 use std::collections::BTreeMap;
 
 use super::pool::{Reply, ReplyPool};
-use super::{SESSION_REPLY_BYTES_MAX, SESSIONS_MAX, Session, SessionKey, SessionTable};
-use crate::{GroupId, LogIndex, Random, mutant};
+use super::sharing::{ENDED_MAX, Ended, Sharing};
+use super::{SESSION_REPLY_BYTES_MAX, SESSIONS_MAX, Session, SessionKey, SessionRefused, SessionTable};
+use crate::{GroupId, Intent, LogIndex, mutant};
 
 /// The largest state that a merge carries from one group to the other.
 pub const MERGE_BYTES_MAX: u64 = 16 << 20;
 /// That state, with its sessions.
 const PARCEL_BYTES_MAX: u64 = MERGE_BYTES_MAX + 8 * SESSION_REPLY_BYTES_MAX;
-const FILTER_BYTES: usize = 512;
 const ABSORBED_MAX: usize = 32;
 
 /// An entry with the next bytes of a parcel.
@@ -35,43 +32,27 @@ pub struct ParcelPiece<'e> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Merges {
     pub(super) parcel: Vec<u8>,
-    /// Empty, or a bit for the hash of each session that has ended with commands in the pool.
-    pub(super) forgotten: Vec<u8>,
+    pub(super) ended: Ended,
+    /// The answer to a change of the consumers, once the group is frozen or merged.
+    pub(super) closed: Option<SessionRefused>,
     /// The latest groups whose states are in this one, oldest first.
     pub(super) absorbed: Vec<(LogIndex, GroupId)>,
 }
 
 impl Merges {
-    pub(super) fn note_forgotten(&mut self, session: u64) {
-        let (byte, bit) = filter_bit(session);
-        self.forgotten.resize(FILTER_BYTES, 0);
-        self.forgotten[byte] |= bit;
-    }
-
     pub(super) fn is_within_limits(&self) -> bool {
         self.parcel.len() as u64 <= PARCEL_BYTES_MAX
-            && [0, FILTER_BYTES].contains(&self.forgotten.len())
+            && self.ended.highest.len() <= ENDED_MAX
             && self.absorbed.len() <= ABSORBED_MAX
     }
 
-    fn may_have_forgotten(&self, session: u64) -> bool {
-        let (byte, bit) = filter_bit(session);
-        self.forgotten.get(byte).is_some_and(|byte| byte & bit != 0) && !mutant::MERGE_REVIVES_SESSION.on()
-    }
-
     fn join(&mut self, other: Merges, merged: (LogIndex, GroupId)) {
-        self.forgotten.resize(self.forgotten.len().max(other.forgotten.len()), 0);
-        self.forgotten.iter_mut().zip(other.forgotten).for_each(|(own, other)| *own |= other);
+        self.ended.join(other.ended);
         self.absorbed.extend(other.absorbed.into_iter().chain([merged]));
         self.absorbed.sort_unstable();
         self.absorbed.dedup();
         self.absorbed.drain(..self.absorbed.len().saturating_sub(ABSORBED_MAX));
     }
-}
-
-fn filter_bit(session: u64) -> (usize, u8) {
-    let hash = Random::new(session).next_u64();
-    ((hash >> 3) as usize % FILTER_BYTES, 1 << (hash & 7))
 }
 
 impl SessionTable {
@@ -87,50 +68,110 @@ impl SessionTable {
         std::mem::take(&mut self.merges.parcel)
     }
 
+    /// Applies the intent of a configuration. Returns whether the table may have changed.
+    #[doc(hidden)]
+    pub fn follow(&mut self, intent: Option<&Intent>) -> bool {
+        let closed = match intent {
+            Some(Intent::Freeze { .. }) => Some(SessionRefused::Frozen),
+            Some(&Intent::Merged { left, .. }) => Some(SessionRefused::Merged { group: left }),
+            _ => None,
+        };
+        let has_shared = matches!(intent, Some(Intent::Split { .. })) && self.share_sessions();
+        std::mem::replace(&mut self.merges.closed, closed) != closed || has_shared
+    }
+
+    /// Ends the sessions that other tables may have had. It prepares a merge with a table that has lost its notes on them.
+    #[doc(hidden)]
+    pub fn end_shared_sessions(&mut self) {
+        let shared = self.sessions.iter().filter(|(_, session)| session.sharing != Sharing::Private);
+        for id in shared.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.end(id, 0);
+        }
+    }
+
     /// Takes over the sessions and consumers of `group`, whose state the entry at `index` absorbs. No reply may be awaited. The sessions
     /// of both tables are ranked by indexes below this one, so those that do not fit there end.
     #[doc(hidden)]
     pub fn absorb(&mut self, mut right: SessionTable, group: GroupId, index: LogIndex) {
+        for id in self.endangered_by(&right) {
+            self.end(id, index.0);
+        }
+        for id in right.endangered_by(self) {
+            right.end(id, index.0);
+        }
+        // The later clock counts, so that the times of splits stay comparable among neighbours.
+        let now_millis = self.now_millis.max(right.now_millis);
         let (mut sessions, mut commands) = (BTreeMap::<u64, Session>::new(), BTreeMap::new());
-        for (table, other) in [(&*self, &right), (&right, &*self)] {
-            let survives =
-                |id: &u64| other.sessions.contains_key(id) || !other.merges.may_have_forgotten(*id);
-            for (&id, session) in table.sessions.iter().filter(|(id, _)| survives(id)) {
-                // The two tables have unrelated clocks.
-                let used_millis = self.now_millis.saturating_sub(table.now_millis - session.used_millis);
-                let blank = Session { used_at: 0, used_millis: 0, answered_below: 0, kept: BTreeMap::new() };
-                let merged = sessions.entry(id).or_insert(blank);
+        for table in [&*self, &right] {
+            for (&id, &Session { used_millis, answered_below, sharing, .. }) in &table.sessions {
+                let used_millis = now_millis - (table.now_millis - used_millis);
+                let copy =
+                    Session { used_at: 0, used_millis, answered_below, kept: BTreeMap::new(), sharing };
+                let merged = sessions.entry(id).or_insert(copy);
                 merged.used_millis = merged.used_millis.max(used_millis);
-                merged.answered_below = merged.answered_below.max(session.answered_below);
+                merged.answered_below = merged.answered_below.max(answered_below);
+                merged.sharing = merged.sharing.max(sharing);
             }
             for (key, reply) in table.commands() {
                 commands.entry((key.session, key.sequence)).or_insert((key, reply));
             }
         }
-        let mut by_use: Vec<_> = sessions.iter().map(|(id, session)| (session.used_millis, *id)).collect();
-        by_use.sort_unstable();
-        self.merges.join(std::mem::take(&mut right.merges), (index, group));
-        let excess = by_use.len().saturating_sub((SESSIONS_MAX as u64).min(index.0) as usize);
-        for (_, evicted) in by_use.drain(..excess) {
-            sessions.remove(&evicted);
-            self.merges.note_forgotten(evicted);
-        }
-        self.by_use = (1..).zip(by_use.into_iter().map(|(_, id)| id)).collect();
-        for (&used_at, id) in &self.by_use {
-            sessions.entry(*id).and_modify(|session| session.used_at = used_at);
-        }
-        (self.sessions, self.bytes, self.pool) = (sessions, 0, ReplyPool::default());
+        self.merges.join(right.merges, (index, group));
+        (self.now_millis, self.sessions, self.bytes, self.pool) =
+            (now_millis, sessions, 0, ReplyPool::default());
         for (key, reply) in commands.into_values() {
             if self.sessions.get(&key.session).is_some_and(|session| key.sequence >= session.answered_below) {
                 self.pool.insert(key, reply);
             }
         }
+        self.rank_sessions(index);
         self.pool.trim();
-        for mut consumer in right.consumers {
-            if self.consumers.iter().all(|own| own.name != consumer.name) {
-                consumer.position = index.next();
-                consumer.enter(&mut self.consumers);
+        self.absorb_consumers(right.consumers, index.next());
+    }
+
+    /// Orders the sessions by their last use, and evicts those that do not fit.
+    fn rank_sessions(&mut self, index: LogIndex) {
+        let mut by_use: Vec<_> =
+            self.sessions.iter().map(|(id, session)| (session.used_millis, *id)).collect();
+        by_use.sort_unstable();
+        let excess = by_use.len().saturating_sub((SESSIONS_MAX as u64).min(index.0) as usize);
+        for (_, evicted) in by_use.drain(..excess) {
+            self.end(evicted, index.0);
+        }
+        self.by_use = (1..).zip(by_use.into_iter().map(|(_, id)| id)).collect();
+        for (&used_at, id) in &self.by_use {
+            self.sessions.entry(*id).and_modify(|session| session.used_at = used_at);
+        }
+    }
+
+    /// The sessions that would take a command for new which `other` may have run and forgotten.
+    fn endangered_by(&self, other: &SessionTable) -> Vec<u64> {
+        let is_safe = |id: u64, session: &Session| match session.sharing {
+            _ if other.sessions.contains_key(&id) || mutant::MERGE_REVIVES_SESSION.on() => true,
+            Sharing::Private => true,
+            Sharing::Shared { since_millis, .. } => {
+                let is_known = |n| session.kept.contains_key(&n) || self.pool.get(id, n).is_some();
+                let highest = other.merges.ended.highest((since_millis, id));
+                highest.is_some_and(|highest| (session.answered_below..=highest).all(is_known))
             }
+            Sharing::Untracked => false,
+        };
+        self.sessions.iter().filter(|(id, session)| !is_safe(**id, session)).map(|(id, _)| *id).collect()
+    }
+
+    /// Notes that a split copies all sessions. Returns whether that is news for any.
+    pub(super) fn share_sessions(&mut self) -> bool {
+        let is_news = self.sessions.values().any(|session| session.sharing == Sharing::Private);
+        self.sessions.values_mut().for_each(|session| session.sharing.share(self.now_millis));
+        is_news
+    }
+
+    /// Call it before the session's commands leave the pool.
+    pub(super) fn note_ended(&mut self, id: u64, session: &Session) {
+        if let Sharing::Shared { since_millis, has_run: true } = session.sharing {
+            let known = self.pool.highest(id).max(session.kept.keys().next_back().copied());
+            let highest = known.unwrap_or(0).max(session.answered_below.saturating_sub(1));
+            self.merges.ended.note((since_millis, id), highest);
         }
     }
 

@@ -66,9 +66,9 @@ impl ReplyPool {
         self.shares.get(&session)?.commands.get(&sequence)
     }
 
-    /// Whether a session has a command with this sequence number or a higher one.
-    pub(super) fn has_any_from(&self, session: u64, sequence: u64) -> bool {
-        self.shares.get(&session).is_some_and(|share| share.commands.range(sequence..).next().is_some())
+    /// The highest sequence number of a session's commands.
+    pub(super) fn highest(&self, session: u64) -> Option<u64> {
+        self.shares.get(&session)?.commands.keys().next_back().copied()
     }
 
     pub(super) fn commands(&self) -> impl Iterator<Item = (SessionKey, &Reply)> {

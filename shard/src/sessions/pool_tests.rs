@@ -83,15 +83,16 @@ fn full_windows_of_small_replies_end_no_session() {
 
 #[test]
 fn a_command_executes_once_across_both_forms_of_its_entry() {
-    let mut replica = Replica::with_sessions(1);
-    let unpooled = |sequence| {
-        let op =
-            SessionOp::Command { session: 1, sequence, answered_below: 1, command: &3_u64.to_le_bytes() };
+    let mut replica = Replica::default();
+    let old = |op: SessionOp<'_>| {
         let mut bytes = Vec::new();
         SessionEntry { time_millis: 5, expires_after_millis: 1000, op }.encode(&mut bytes);
         bytes
     };
-    replica.apply(&[unpooled(1), command(1, 1, 1, 3)]);
+    let unpooled = |sequence| {
+        old(SessionOp::Command { session: 1, sequence, answered_below: 1, command: &3_u64.to_le_bytes() })
+    };
+    replica.apply(&[old(SessionOp::Open), unpooled(1), command(1, 1, 1, 3)]);
     assert_eq!(replica.encoded()[0], 1, "every release reads a table without pooled commands");
     replica.apply(&[command(1, 2, 1, 3), unpooled(2)]);
     assert_eq!((replica.executed.len(), replica.retry(1, 1), replica.retry(1, 2)), (2, Ok(3), Ok(3)));

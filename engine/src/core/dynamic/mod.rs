@@ -222,6 +222,7 @@ impl Merges {
 struct MergeStep {
     /// The leader's term, and the index of the step's configuration.
     id: (Term, LogIndex),
+    began: Moment,
     /// When the step began, or last made progress.
     since: Moment,
     /// Once the state machine has accepted the parcel.

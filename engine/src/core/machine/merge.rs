@@ -46,10 +46,11 @@ impl Parcel<'_> {
         Ok(Ok([&lengths, sessions, &state].concat()))
     }
 
-    /// Packs the same state and consumers again.
-    pub(crate) fn without_sessions(&self) -> ErrandResult {
+    /// Packs it again, with only the sessions that no other group has had.
+    pub(crate) fn without_shared_sessions(mut self) -> ErrandResult {
         let mut table = Vec::new();
-        self.sessions.only_consumers().encode(&mut table);
+        self.sessions.end_shared_sessions();
+        self.sessions.encode(&mut table);
         Parcel::pack(&table, |state| {
             state.extend_from_slice(self.state);
             Ok(true)
@@ -73,16 +74,17 @@ impl Parcel<'_> {
     }
 }
 
-/// Applies the configuration at `index` to the parcel that has arrived: it is kept, dropped, or absorbed with `merge`. Returns whether
-/// the sessions have changed.
+/// Applies the configuration at `index` to the sessions, and to the parcel that has arrived: it is kept, dropped, or absorbed with
+/// `merge`. Returns whether the sessions have changed.
 pub(crate) fn settle_parcel<E: From<String>>(
     sessions: &mut Sessions,
     slot: u32,
     (index, intent): (LogIndex, Option<&Intent>),
     merge: impl FnOnce(GroupId, &[u8]) -> Result<(), E>,
 ) -> Result<bool, E> {
+    let has_changed = sessions.follow(slot, intent);
     if matches!(intent, Some(Intent::CommitMerge { .. })) {
-        return Ok(false);
+        return Ok(has_changed);
     }
     let bytes = sessions.take_parcel(slot);
     if let Some(&Intent::Absorb { right, .. }) = intent {
@@ -91,7 +93,7 @@ pub(crate) fn settle_parcel<E: From<String>>(
         let table = if mutant::MERGE_DROPS_SESSIONS.on() { SessionTable::default() } else { parcel.sessions };
         sessions.absorb(slot, table, right, index);
     }
-    Ok(!bytes.is_empty())
+    Ok(has_changed || !bytes.is_empty())
 }
 
 /// [`settle_parcel`] for a machine in memory. An error stops the group.

@@ -4,12 +4,13 @@
 //! command that must be executed joins the call like any other entry. After the call, the other entries are answered and the replies are saved.
 
 use logdrive_shard::{
-    Admitted, Consumer, GroupId, LogIndex, Moment, ParcelPiece, Random, SESSION_REPLY_BYTES_MAX,
+    Admitted, Consumer, GroupId, Intent, LogIndex, Moment, ParcelPiece, Random, SESSION_REPLY_BYTES_MAX,
     SessionEntry, SessionKey, SessionOp, SessionRefused, SessionTable,
 };
 
 use super::outcomes::{GroupOutcomes, Outcomes};
-use crate::api::Error;
+use crate::api::{Busy, Error};
+use crate::core::base::errors::busy;
 use crate::core::base::slot::put;
 use crate::mutant;
 use crate::snapshot::{split_outcomes, with_outcomes};
@@ -249,6 +250,12 @@ impl Sessions {
         self.groups[slot as usize].as_mut().map(|group| group.table.take_parcel()).unwrap_or_default()
     }
 
+    /// Applies the intent of a configuration. Returns whether the sessions may have changed.
+    pub(crate) fn follow(&mut self, slot: u32, intent: Option<&Intent>) -> bool {
+        let is_closed = matches!(intent, Some(Intent::Freeze { .. } | Intent::Merged { .. }));
+        (is_closed || self.table(slot).is_some()) && self.group(slot).table.follow(intent)
+    }
+
     /// Adds the sessions of a group that the entry at `index` absorbs.
     pub(crate) fn absorb(&mut self, slot: u32, table: SessionTable, right: GroupId, index: LogIndex) {
         self.group(slot).table.absorb(table, right, index);
@@ -370,6 +377,8 @@ fn error(refused: SessionRefused) -> Error {
         }
         SessionRefused::OutOfOrder => Error::OutOfOrder,
         SessionRefused::TooManyConsumers => Error::BadConsumer,
+        SessionRefused::Frozen => busy(Busy::Merging),
+        SessionRefused::Merged { group } => Error::Moved { group },
         _ => Error::SessionFormat,
     }
 }

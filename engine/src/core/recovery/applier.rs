@@ -143,6 +143,7 @@ impl<M: StateMachine> Applier<M> {
         let Ok(membership) = membership else { return self.leftovers.forget(slot) };
         self.leftovers.on_configuration(slot, ids[slot as usize], index, &membership);
         if membership.intent().is_none() {
+            self.sessions.follow(slot, None);
             return drop(self.sessions.take_parcel(slot));
         }
         self.flush(ids);

@@ -134,6 +134,9 @@ variants!(MergeRefusal {
     4 TooFarAhead { entries },
     5 OtherRoot,
     6 Stalled,
+    7 OtherHistory,
+    8 NodeCannotMerge { node },
+    9 TooManyConsumers,
 });
 
 variants!(MemberStep {

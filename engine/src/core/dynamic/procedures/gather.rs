@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use logdrive_shard::{GroupId, LogIndex, SESSION_HEADER_MAX};
+use logdrive_shard::{CONSUMERS_MAX, Consumer, GroupId, LogIndex, SESSION_HEADER_MAX};
 use logdrive_wal::Disk;
 
 use super::schedule::after_elections;
-use super::watches::{FREEZE_LEAD_MAX, obstacle};
+use super::watches::{FREEZE_LEAD_MAX, OTHER_HISTORY_LEAD_MIN, obstacle};
 use crate::api::{MergeRefusal, StateMachine};
 use crate::core::apply::procedures::errands::run_errand;
 use crate::core::base::board::{Packed, Sighting};
@@ -22,13 +22,13 @@ use crate::wire::EntryKind;
 
 /// A merge is called off after this many election timeouts without progress.
 const STALL_ELECTIONS: u32 = 4;
+/// One attempt fills for this many election timeouts at most, because the group cannot change its members meanwhile. The entries stay.
+const FILL_ELECTIONS: u32 = 30;
 /// One poll appends at most this many empty entries, and none while this many are not applied.
 const FILL_ENTRIES_MAX: u64 = 1024;
 const PIECE_BYTES_MAX: usize = 128 << 10;
 /// No piece is appended while this much is uncommitted, so that the group's own writes get through.
 const UNCOMMITTED_BYTES_MAX: u32 = 512 << 10;
-/// Only a recovery puts a group this far ahead of another. It has then forgotten the commands of all sessions that they shared.
-const OTHER_HISTORY_LEAD_MIN: u64 = 1 << 38;
 /// The pause between two polls while there is something to append.
 const APPEND_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -63,7 +63,12 @@ pub(super) fn gather<D: Disk, M: StateMachine>(
             None | Some(MergeRefusal::OtherVoters) => {}
             Some(why) => return Err(why),
         }
-        if fill(host, states, slot, seen.last) && seen.last > left.last.plus(FREEZE_LEAD_MAX) {
+        let entries = seen.last.0.saturating_sub(left.last.0);
+        let is_far = entries > FREEZE_LEAD_MAX;
+        if is_far && host.parts.now >= after_elections(&host.config, step.began, FILL_ELECTIONS) {
+            return Err(MergeRefusal::TooFarAhead { entries });
+        }
+        if fill(host, states, slot, seen.last) && is_far {
             step.since = host.parts.now;
         }
         return Ok(false);
@@ -93,11 +98,17 @@ fn accept<D: Disk, M: StateMachine>(
     if run_errand(&host.parts, states, slot, raft.membership_index(), errand).transpose()?.is_none() {
         return Ok(None);
     }
-    // Each session needs an index of its own in the merged table.
     let contents = Parcel::decode(&parcel).map_err(|_| MergeRefusal::Stalled)?;
+    let own = states.sessions.consumers(slot);
+    let is_new = |consumer: &&Consumer| own.iter().all(|own| own.name != consumer.name);
+    if own.len() + contents.sessions.consumers().iter().filter(is_new).count() > CONSUMERS_MAX {
+        return Err(MergeRefusal::TooManyConsumers);
+    }
+    // Each session needs an index of its own in the merged table.
     let from = seen.committed.0.max(raft.last_index().plus(contents.sessions.len() as u64));
+    // A recovery forgets all sessions, and leaves no note of them.
     let is_recovered = raft.last_index() > seen.committed.0.plus(OTHER_HISTORY_LEAD_MIN);
-    let parcel = if is_recovered { Arc::new(contents.without_sessions()?) } else { parcel };
+    let parcel = if is_recovered { Arc::new(contents.without_shared_sessions()?) } else { parcel };
     Ok(Some(Delivery { parcel, from, appended_bytes: 0 }))
 }
 

@@ -137,7 +137,7 @@ fn prepare<D: Disk, M: StateMachine>(
 fn take_step<D: Disk>(host: &mut Host<D>, slot: u32, index: LogIndex) -> MergeStep {
     let id = (host.rafts[slot as usize].term(), index);
     let known = host.dynamic.merges.steps.remove(&slot).filter(|step| step.id == id);
-    known.unwrap_or(MergeStep { id, since: host.parts.now, delivery: None })
+    known.unwrap_or(MergeStep { id, began: host.parts.now, since: host.parts.now, delivery: None })
 }
 
 /// Drops the notes on steps that have ended.

@@ -15,6 +15,7 @@ use crate::core::lifecycle::procedures::hosting::hosted_slot;
 use crate::core::peers::procedures::pulses::hears;
 use crate::core::requests::procedures::refusals::stopped_error;
 use crate::core::states::States;
+use crate::wire::groups::RoomPurpose;
 
 /// Returns whether the merge is complete.
 pub(super) fn poll_merge<D: Disk, M: StateMachine>(
@@ -87,7 +88,15 @@ fn begin_merge<D: Disk, M: StateMachine>(
     // The parcel and the data in it, beside the right group's own copy.
     let bytes = left.state_bytes.saturating_add(2 * seen.state_bytes);
     let States { machine, backend, snapshots, .. } = states;
-    if secure_room_for(host, machine, backend, snapshots, slot, left.committed.1.voters(), (bytes, false))? {
+    if secure_room_for(
+        host,
+        machine,
+        backend,
+        snapshots,
+        slot,
+        left.committed.1.voters(),
+        (bytes, RoomPurpose::Merge),
+    )? {
         progress.started = Some(declare(host, slot, Some(Intent::PrepareMerge { right }))?);
     }
     Ok(false)

@@ -1,4 +1,4 @@
-//! Making sure that nodes have room for a split, a move or a new member.
+//! Making sure that nodes have room for a split, a merge, a move or a new member.
 //!
 //! The leader asks each node that will spend some. A node that has room **leases** it to the group, so that operations that each fit do
 //! not start together if they do not fit together. Nodes are asked in ascending order, one after the other, so no two operations wait for
@@ -14,7 +14,7 @@ use super::claims::CLAIM_BYTES_MAX;
 use super::identity::{is_home, root_of};
 use super::inquiry::ask_for_room;
 use super::schedule::after_elections;
-use crate::api::{Busy, Error, Shortage, StateMachine, StateRoom};
+use crate::api::{Busy, Error, MergeRefusal, Shortage, StateMachine, StateRoom};
 use crate::core::apply::Backend;
 use crate::core::base::errors::busy;
 use crate::core::base::room::{Claimed, Need};
@@ -24,7 +24,7 @@ use crate::core::lifecycle::procedures::hosting::hosted_slot;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::procedures::queries::is_getting_snapshot;
 use crate::node::LEVEL_WITH_LIMITS;
-use crate::wire::groups::{GroupMessage, RoomAnswer, RoomRequest};
+use crate::wire::groups::{GroupMessage, RoomAnswer, RoomPurpose, RoomRequest};
 
 /// A lease ends this many election timeouts after the leader last asked for it.
 const LEASE_ELECTIONS: u32 = 2;
@@ -45,10 +45,11 @@ pub(super) fn secure_room<D: Disk, M: StateMachine>(
     nodes: &[NodeId],
     is_split: bool,
 ) -> Result<bool, Error> {
-    secure_room_for(host, machine, backend, snapshots, slot, nodes, (machine.state_bytes(slot), is_split))
+    let purpose = if is_split { RoomPurpose::Split } else { RoomPurpose::Replica };
+    secure_room_for(host, machine, backend, snapshots, slot, nodes, (machine.state_bytes(slot), purpose))
 }
 
-/// [`secure_room`] for a group that will have `bytes`.
+/// [`secure_room`] for a group that will have `bytes`. For a merge, the nodes also say whether they can do one.
 pub(super) fn secure_room_for<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
     machine: &M,
@@ -56,14 +57,14 @@ pub(super) fn secure_room_for<D: Disk, M: StateMachine>(
     snapshots: &mut Snapshots<D, M>,
     slot: u32,
     nodes: &[NodeId],
-    (bytes, is_split): (u64, bool),
+    (bytes, purpose): (u64, RoomPurpose),
 ) -> Result<bool, Error> {
     let group = host.parts.groups.id(slot);
-    if host.parts.level < LEVEL_WITH_LIMITS || bytes == 0 {
+    if host.parts.level < LEVEL_WITH_LIMITS || (bytes == 0 && purpose != RoomPurpose::Merge) {
         return Ok(true);
     }
     let root = root_of(&host.parts.groups, slot);
-    let request = RoomRequest { root, bytes, is_split };
+    let request = RoomRequest { root, bytes, purpose };
     for &node in nodes {
         let answers = match node == host.parts.me {
             true => vec![Some(answer_room(host, machine, backend, snapshots, group, request))],
@@ -73,6 +74,9 @@ pub(super) fn secure_room_for<D: Disk, M: StateMachine>(
             None => {}
             Some(Some(RoomAnswer::Lacks { shortage, needed, free })) => {
                 return Err(Error::NoRoomForGroup { node, shortage, needed, free });
+            }
+            Some(Some(RoomAnswer::CannotMerge)) => {
+                return Err(Error::MergeRefused { why: MergeRefusal::NodeCannotMerge { node } });
             }
             Some(Some(_)) => return Err(busy(Busy::Room)),
             Some(None) => return Ok(false),
@@ -104,20 +108,23 @@ fn answer_room<D: Disk, M: StateMachine>(
     group: GroupId,
     request: RoomRequest,
 ) -> RoomAnswer {
-    if !is_home(&host.dynamic, &host.parts.groups, host.parts.core_id, request.root) {
-        // The core that the group belongs on was asked too.
+    if request.purpose == RoomPurpose::Merge && !machine.supports_merges() {
+        return RoomAnswer::CannotMerge;
+    }
+    if request.bytes == 0 || !is_home(&host.dynamic, &host.parts.groups, host.parts.core_id, request.root) {
+        // It needs no room, or the core that the group belongs on was asked too.
         return RoomAnswer::Granted;
     }
     let slot = hosted_slot(&host.parts.groups, group);
     let need = need_of(machine, backend, slot, request);
     // What has arrived of a snapshot takes room, but does not count as the group's state yet.
-    let is_arriving = !request.is_split
+    let is_arriving = !request.is_split()
         && slot.is_some_and(|slot| {
             is_getting_snapshot(&host.config, &host.parts.peers, snapshots, host.parts.now, slot)
                 || host.parts.hindrances.is_restoring(slot)
         });
     let (files, until) = (
-        snapshots.free_file_bytes(request.is_split),
+        snapshots.free_file_bytes(request.is_split()),
         after_elections(&host.config, host.parts.now, LEASE_ELECTIONS),
     );
     let state_kind = backend.medium();
@@ -125,7 +132,7 @@ fn answer_room<D: Disk, M: StateMachine>(
     let was_leased = claims.release(group);
     ledger.cores.insert(host.parts.core_id, claims.total);
     let (room, Claimed { leased, owed }) = (ledger.measure(), ledger.claimed());
-    let state = if request.is_split { room.brief_bytes } else { room.lasting_bytes };
+    let state = if request.is_split() { room.brief_bytes } else { room.lasting_bytes };
     let others = match was_leased {
         true => Need::default(),
         false => Need { state: leased.state.saturating_add(owed), files: leased.files },
@@ -151,6 +158,6 @@ fn answer_room<D: Disk, M: StateMachine>(
 fn need_of<M: StateMachine>(machine: &M, backend: &Backend, slot: Option<u32>, request: RoomRequest) -> Need {
     let own = slot.map_or(0, |slot| machine.state_bytes(slot));
     // The child of a split may get nearly everything.
-    let bytes = if request.is_split { request.bytes.max(own) } else { request.bytes.saturating_sub(own) };
-    backend.need(bytes.min(CLAIM_BYTES_MAX), request.is_split)
+    let bytes = if request.is_split() { request.bytes.max(own) } else { request.bytes.saturating_sub(own) };
+    backend.need(bytes.min(CLAIM_BYTES_MAX), request.is_split())
 }

@@ -19,8 +19,8 @@ use crate::mutant;
 
 /// A group freezes only when the other's log is this close to its own, so that it is not frozen for long.
 pub(super) const FREEZE_LEAD_MAX: u64 = 4096;
-/// The most empty entries that one merge appends.
-const LEAD_MAX: u64 = 1 << 24;
+/// Only a recovery puts a group this far ahead of another.
+pub(super) const OTHER_HISTORY_LEAD_MIN: u64 = 1 << 38;
 
 /// The group with this id, if it is on this core.
 pub(super) fn sight<D: Disk, M: StateMachine>(
@@ -64,7 +64,7 @@ pub(super) fn obstacle<D: Disk>(host: &Host<D>, left: &Sighting, right: &Sightin
     } else if right.state_bytes > MERGE_BYTES_MAX {
         Some(MergeRefusal::TooLarge { bytes: right.state_bytes, limit: MERGE_BYTES_MAX })
     } else {
-        (entries > LEAD_MAX).then_some(MergeRefusal::TooFarAhead { entries })
+        (entries > OTHER_HISTORY_LEAD_MIN).then_some(MergeRefusal::OtherHistory)
     }
 }
 
