@@ -49,6 +49,25 @@ fn full_store_resumes_and_reapplies_entries_lost_in_recovery() {
 }
 
 #[test]
+fn stopped_leader_hands_over_to_a_follower_that_resumes_later() {
+    // At the lower level, the follower does not say that it has resumed.
+    for (level, patience) in [(LEVEL_WITH_LIMITS - 1, ms(7_000)), (LEVEL_WITH_LIMITS, ms(1_500))] {
+        let mut cluster = started(Setup { level, ..on_disk(3) });
+        for node in 1..=3 {
+            let mut store = cluster.store(node);
+            (store.is_full, store.can_recover) = (true, true);
+        }
+        let leader = cluster.find_leader(1).unwrap();
+        cluster.begin_put(leader, 1, 99);
+        cluster.run_for(ms(8_500));
+        assert!((1..=3).all(|node| has_fault(&mut cluster, node, 1).is_some()));
+        let follower = cluster.find_leader(1).unwrap() % 3 + 1;
+        cluster.store(follower).is_full = false;
+        cluster.run_until(patience, |cluster| cluster.find_leader(1) == Some(follower));
+    }
+}
+
+#[test]
 fn failed_sync_triggers_recovery_instead_of_retry() {
     let mut cluster = started(on_disk(1));
     let mut client = Client::new(&mut cluster, 1);

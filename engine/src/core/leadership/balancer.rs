@@ -83,7 +83,15 @@ impl Balancer {
     pub(crate) fn add_slot(&mut self, slot: u32, preferred: NodeId) {
         put(&mut self.preferred, slot, preferred);
         put(&mut self.prefers, slot, true);
-        self.declined.retain(|(of, _), _| *of != slot);
+        self.forget_declines(slot);
+    }
+
+    /// Lets a group be offered to any node at once.
+    pub(crate) fn forget_declines(&mut self, slot: u32) {
+        while let Some((&key, _)) = self.declined.range((slot, NodeId::NONE)..(slot + 1, NodeId::NONE)).next()
+        {
+            self.declined.remove(&key);
+        }
     }
 
     /// Starts the backoff after a transfer, whether or not it succeeded.
@@ -102,6 +110,11 @@ impl Balancer {
     pub(crate) fn on_node_connected(&mut self, now: Moment, node: NodeId) {
         self.declined.retain(|(_, to), _| *to != node);
         self.on_contact(now, node);
+    }
+
+    /// A member that had stopped can lead again.
+    pub(crate) fn on_member_resumed(&mut self, slot: u32, node: NodeId) {
+        self.declined.remove(&(slot, node));
     }
 
     /// A node has regained contact. A paused process has missed as much as a restarted one, and does not know it yet.

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use logdrive_shard::NodeId;
-
 use crate::api::ApplyFailure;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
@@ -20,8 +18,6 @@ pub(crate) struct Stops {
 #[derive(Debug)]
 struct Stopped {
     failure: &'static ApplyFailure,
-    /// Voters that were offered leadership since they last connected or resumed.
-    tried: Vec<NodeId>,
     /// Bytes appended to its log since it stopped.
     log_bytes: u64,
 }
@@ -33,7 +29,7 @@ impl Stops {
         let known = self.reasons.get(&slot).copied().filter(|known| **known == failure);
         let failure = known.unwrap_or_else(|| Box::leak(Box::new(failure)));
         self.reasons.insert(slot, failure);
-        self.stopped.insert(slot, Stopped { failure, tried: Vec::new(), log_bytes: 0 });
+        self.stopped.insert(slot, Stopped { failure, log_bytes: 0 });
         groups[slot].flags.set(SlotFlags::STOPPED);
     }
 
@@ -64,23 +60,6 @@ impl Stops {
         self.stopped.len() as u32
     }
 
-    /// Whether this stopped member has yet to offer leadership to `voter`.
-    pub(crate) fn may_ask(&self, slot: u32, voter: NodeId) -> bool {
-        self.stopped.get(&slot).is_some_and(|stopped| !stopped.tried.contains(&voter))
-    }
-
-    pub(crate) fn asked(&mut self, slot: u32, voter: NodeId) {
-        if let Some(stopped) = self.stopped.get_mut(&slot) {
-            stopped.tried.push(voter);
-        }
-    }
-
-    pub(crate) fn ask_again(&mut self, slot: u32, voter: NodeId) {
-        if let Some(stopped) = self.stopped.get_mut(&slot) {
-            stopped.tried.retain(|tried| *tried != voter);
-        }
-    }
-
     /// Whether a stopped member, which stores entries for the others, has room for more.
     pub(crate) fn takes_entries(&self, slot: u32, bytes_max: u64) -> bool {
         self.stopped.get(&slot).is_none_or(|stopped| stopped.log_bytes < bytes_max)
@@ -91,13 +70,5 @@ impl Stops {
         if let Some(stopped) = self.stopped.get_mut(&slot) {
             stopped.log_bytes += bytes;
         }
-    }
-
-    /// A node has connected and may run a different program now, so it may be asked to lead again. Returns the stopped groups.
-    pub(crate) fn on_node_connected(&mut self, node: NodeId) -> Vec<u32> {
-        for stopped in self.stopped.values_mut() {
-            stopped.tried.retain(|tried| *tried != node);
-        }
-        self.stopped.keys().copied().collect()
     }
 }

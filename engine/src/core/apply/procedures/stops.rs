@@ -33,10 +33,11 @@ pub(in crate::core) fn stop_group<D: Disk>(
     // These proposals will never be applied here, so their outcome stays unknown.
     parts.requests.abort_proposals_from(&mut parts.groups[slot], index);
     parts.requests.fail_all_reads(&mut parts.groups, slot);
+    parts.balancer.forget_declines(slot);
     maybe_misplaced(parts, rafts, slot);
 }
 
-/// Lets a stopped group try its entry again, and tells the other members: a leader that is still stopped may have given up on this one.
+/// Lets a stopped group try its entry again, and tells the other members: a leader that is still stopped need not wait to ask this one again.
 pub(in crate::core) fn lift_stop<D: Disk>(parts: &mut Parts<D>, slot: u32) {
     parts.stops.lift_stop(&mut parts.groups, slot);
     for at in (0..parts.peers.len()).filter(|_| parts.level >= LEVEL_WITH_LIMITS) {

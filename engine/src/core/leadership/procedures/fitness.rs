@@ -9,7 +9,6 @@ use crate::core::leadership::balancer::Balancer;
 use crate::core::leadership::hindrances::Hindrances;
 use crate::core::log::promise::Promises;
 use crate::core::machine::clocks::Clocks;
-use crate::core::machine::stops::Stops;
 use crate::core::parts::Parts;
 use crate::core::peers::procedures::pulses::pulse_all;
 
@@ -34,7 +33,7 @@ pub(super) fn is_misplaced<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32
     let elsewhere = preferred.is_some() && preferred != parts.me;
     let unfit = parts.repairs.is_damaged(slot)
         || is_stuck(&parts.groups, &parts.hindrances, slot)
-        || seeks_successor(rafts, &parts.groups, &parts.stops, parts.me, slot);
+        || seeks_successor(parts, rafts, slot);
     rafts[slot as usize].is_leader() && (elsewhere || unfit || parts.sheds_leaders())
 }
 
@@ -81,35 +80,9 @@ pub(in crate::core) fn is_stuck(groups: &Groups, hindrances: &Hindrances, slot: 
         || hindrances.is_store_damaged(slot)
 }
 
-/// Whether this member has stopped, and some voter has not been offered leadership yet.
-pub(super) fn seeks_successor(
-    rafts: &[Group],
-    groups: &Groups,
-    stops: &Stops,
-    me: NodeId,
-    slot: u32,
-) -> bool {
-    groups[slot].flags.has(SlotFlags::STOPPED)
-        && rafts[slot as usize].membership().members().any(|node| {
-            let membership = rafts[slot as usize].membership();
-            node != me && membership.is_voter(node) && stops.may_ask(slot, node)
-        })
-}
-
-pub(in crate::core) fn on_member_resumed<D: Disk>(
-    parts: &mut Parts<D>,
-    rafts: &[Group],
-    link: usize,
-    slot: u32,
-) {
-    parts.stops.ask_again(slot, parts.peers[link].node());
-    maybe_misplaced(parts, rafts, slot);
-}
-
-/// A node has connected, and may run a different program now.
-pub(in crate::core) fn on_node_connected<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], node: NodeId) {
-    parts.balancer.on_node_connected(parts.now, node);
-    for slot in parts.stops.on_node_connected(node) {
-        maybe_misplaced(parts, rafts, slot);
-    }
+/// Whether this member has stopped, and there is another voter.
+pub(super) fn seeks_successor<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32) -> bool {
+    let membership = rafts[slot as usize].membership();
+    parts.groups[slot].flags.has(SlotFlags::STOPPED)
+        && membership.members().any(|node| node != parts.me && membership.is_voter(node))
 }

@@ -116,7 +116,7 @@ fn choose_successor<D: Disk>(host: &Host<D>, slot: u32) -> Option<NodeId> {
         || parts.repairs.is_damaged(slot)
         || is_stuck(&parts.groups, &parts.hindrances, slot);
     let successor = must_go.then(|| urgent_successor(host, slot)).flatten();
-    if seeks_successor(&host.rafts, &parts.groups, &parts.stops, parts.me, slot) {
+    if seeks_successor(parts, &host.rafts, slot) {
         successor.or_else(|| successor_of_stopped(host, slot))
     } else if !must_go && (parts.settings.balance_leaders || chosen_leader(group).is_some()) {
         ready_preferred_leader(parts, &host.rafts, slot)
@@ -138,13 +138,14 @@ fn urgent_successor<D: Disk>(host: &Host<D>, slot: u32) -> Option<NodeId> {
     able.min_by_key(|node| has_declined(*node))
 }
 
-/// A stopped leader serves nothing. So a voter that is full or draining will do if there is no other: it still serves reads.
+/// A stopped leader serves nothing. So a voter that is full or draining will do if there is no other: it still serves reads. One that has
+/// declined is asked again, because it may resume without a word.
 fn successor_of_stopped<D: Disk>(host: &Host<D>, slot: u32) -> Option<NodeId> {
     let (parts, group) = (&host.parts, &host.rafts[slot as usize]);
     let able = group.membership().members().filter(|node| {
         is_ready(&parts.peers, &parts.balancer, parts.now, slot, *node, host.config.election_base)
             && group.peer_caught_up(*node)
-            && parts.stops.may_ask(slot, *node)
+            && !parts.balancer.has_declined(parts.now, slot, *node, DECLINED_URGENT)
     });
     able.min_by_key(|node| !parts.peers.takes_leadership(slot, *node))
 }
@@ -154,7 +155,6 @@ fn begin_transfer<D: Disk>(host: &mut Host<D>, slot: u32, to: NodeId) {
     end_step(host, slot);
     if begun {
         host.parts.balancer.on_transfer_begun(slot, to);
-        host.parts.stops.asked(slot, to);
     }
 }
 

@@ -16,7 +16,7 @@ use logdrive_wal::{AppendError, Disk, EntryHeader, ReadDone};
 use crate::api::StateMachine;
 use crate::core::apply::disk::procedures::faults::on_snapshot_asked;
 use crate::core::host::Host;
-use crate::core::leadership::procedures::fitness::{maybe_misplaced, on_member_resumed, shed_leaders};
+use crate::core::leadership::procedures::fitness::{maybe_misplaced, shed_leaders};
 use crate::core::log::record::{entry_note, note_kind};
 use crate::core::log::repair::PeerFetch;
 use crate::core::parts::{Parts, SnapshotOrder};
@@ -102,7 +102,7 @@ pub(in crate::core) fn on_fetch<D: Disk, M: StateMachine>(
     last: LogIndex,
 ) {
     match (first.0, last.0) {
-        (0, 0) => return on_member_resumed(parts, rafts, link, slot),
+        (0, 0) => return parts.balancer.on_member_resumed(slot, parts.peers[link].node()),
         (0, bytes_max) => return on_snapshot_asked(parts, machine, link, slot, bytes_max),
         _ => {}
     }

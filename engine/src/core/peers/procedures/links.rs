@@ -11,7 +11,6 @@ use crate::core::dynamic::procedures::search::schedule_search;
 use crate::core::dynamic::procedures::sharing::share_dynamic_groups;
 use crate::core::groups::Groups;
 use crate::core::host::Host;
-use crate::core::leadership::procedures::fitness::on_node_connected;
 use crate::core::lifecycle::procedures::announce::announce_replicas;
 use crate::core::lifecycle::procedures::hosting::recheck_leader;
 use crate::core::log::promise::Promises;
@@ -54,7 +53,7 @@ pub(in crate::core) fn on_link_up<D: Disk>(host: &mut Host<D>, hello: &PeerHello
     let at = link.0 as usize;
     host.parts.peers.connect(at, hello.boot, host.parts.now.after(host.config.heartbeat_interval));
     send_pulse(&mut host.parts, &host.promises, &host.clocks, at);
-    on_node_connected(&mut host.parts, &host.rafts, hello.node);
+    host.parts.balancer.on_node_connected(host.parts.now, hello.node);
     for group in &hello.groups {
         let Some(slot) = host.parts.groups.slot_of(group.id) else { continue };
         if host.parts.groups[slot].creation_id != group.history || slot as usize >= configured {
