@@ -6,8 +6,11 @@ use logdrive_shard::{Moment, Random};
 
 /// The most snapshots in progress while the log is half full, including those that only wait for the disk.
 pub(super) const OVERLAPPING_MAX: u32 = 16;
-/// A group's growth is checked at least this many times per `every_entries`.
+/// A group's growth is checked this many times per `every_entries`. Each check misses the cache, so from a threshold of 128 on they
+/// are at least 8 entries apart.
 const CHECKS: u64 = 64;
+const FEWER_CHECKS_FROM: u64 = 128;
+const BETWEEN_CHECKS_MIN: u64 = 8;
 /// The base-2 logarithm of the most entries between two checks.
 const CHECK_SHIFT_MAX: u32 = 10;
 /// The first pause after a failure; it doubles with each one.
@@ -49,7 +52,11 @@ impl FailureBackoff {
 
 /// The base-2 logarithm of the number of entries between two checks of a group's growth.
 pub(super) fn check_shift(every_entries: u64) -> u32 {
-    let between = if every_entries == 0 { u64::MAX } else { every_entries / CHECKS };
+    let between = match every_entries {
+        0 => u64::MAX,
+        1..FEWER_CHECKS_FROM => every_entries / CHECKS,
+        _ => (every_entries / CHECKS).max(BETWEEN_CHECKS_MIN),
+    };
     between.max(1).ilog2().min(CHECK_SHIFT_MAX)
 }
 
@@ -66,8 +73,8 @@ mod tests {
     #[test]
     fn growth_check_interval_scales_with_threshold() {
         assert_eq!(
-            [0, 1, 60, 10_000, u64::MAX].map(check_shift),
-            [CHECK_SHIFT_MAX, 0, 0, 7, CHECK_SHIFT_MAX]
+            [0, 1, 60, 200, 10_000, u64::MAX].map(check_shift),
+            [CHECK_SHIFT_MAX, 0, 0, 3, 7, CHECK_SHIFT_MAX]
         );
     }
 
