@@ -13,12 +13,23 @@ fn options() -> Options {
     Options { segment_bytes: SEGMENT_BYTES, budget_bytes: 6 * SEGMENT_BYTES, ..Options::default() }
 }
 
+fn largest_batch(seed: u64, load: (usize, usize), pause_nanos: u64, waits: bool) -> u32 {
+    largest_batch_after(|_| {}, seed, load, pause_nanos, waits)
+}
+
 /// Appends `bytes` in records of `len`, 128 KiB at a time with `pause_nanos` between, or until the log is full. The power fails at
 /// once, or when all is durable. Checks what is left, and returns the largest batch.
-fn largest_batch(seed: u64, (bytes, len): (usize, usize), pause_nanos: u64, waits: bool) -> u32 {
+fn largest_batch_after(
+    prepare: impl Fn(&mut Wal<SimDisk>),
+    seed: u64,
+    (bytes, len): (usize, usize),
+    pause_nanos: u64,
+    waits: bool,
+) -> u32 {
     let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
     let mut wal = Wal::open(disk, options(), 0, &mut Streams::default()).unwrap();
     wal.disk().set_latency(WRITE_NANOS / 2..WRITE_NANOS * 3 / 2);
+    prepare(&mut wal);
     let (mut model, mut tickets, mut now) = (Streams::default(), Vec::new(), 0);
     let mut turn = |wal: &mut Wal<SimDisk>, nanos| {
         wal.submit(now);
@@ -62,6 +73,23 @@ fn only_large_records_on_a_busy_disk_get_long_batches() {
     assert!(largest_batch(1, (12 << 20, LARGE), 2 * WRITE_NANOS, true) <= usual);
     assert!(largest_batch(1, (2 << 20, LARGE), WRITE_NANOS / 10, true) <= usual, "a burst is not enough");
     assert!(largest_batch(1, (12 << 20, 8 << 10), WRITE_NANOS / 10, true) <= usual);
+}
+
+#[test]
+fn slow_disk_or_owner_forbids_long_batches() {
+    let (usual, load) = (options().batch_bytes_max, (12 << 20, LARGE));
+    let slow = |wal: &mut Wal<SimDisk>| wal.disk().set_latency(30 * WRITE_NANOS..31 * WRITE_NANOS);
+    assert!(largest_batch_after(slow, 1, load, 3 * WRITE_NANOS, true) <= usual);
+    assert!(
+        largest_batch_after(|wal| wal.allow_long_batches(false), 1, load, WRITE_NANOS / 10, true) <= usual
+    );
+}
+
+#[test]
+fn long_batch_fills_although_another_write_could_start() {
+    let steady = |wal: &mut Wal<SimDisk>| wal.disk().set_latency(WRITE_NANOS..WRITE_NANOS + 1);
+    let largest = largest_batch_after(steady, 1, (24 << 20, LARGE), WRITE_NANOS * 3 / 10, true);
+    assert!(largest > options().batch_bytes_max, "{largest}");
 }
 
 #[test]
