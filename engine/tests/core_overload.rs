@@ -14,6 +14,8 @@ const LARGE: usize = 60_000;
 /// This group gets small writes, and the others large ones.
 const QUIET: u64 = 1;
 const GROUPS: u64 = 13;
+/// A write that waits for nothing else takes this long on slow disks.
+const QUICK: Duration = Duration::from_millis(25);
 
 /// Default timing and limits. A write to the disk takes one large value.
 fn setup() -> Setup {
@@ -60,6 +62,8 @@ struct Tally {
     failed: u64,
     /// The longest time to any answer.
     slowest: Duration,
+    /// The time spent in writes that took at most `QUICK`.
+    quick: Duration,
 }
 
 struct Load {
@@ -89,7 +93,9 @@ impl Load {
                 if let Some((node, token, began)) = client.write {
                     let Some(answer) = cluster.node(node).answers.remove(&token) else { continue };
                     client.write = None;
-                    tally.slowest = tally.slowest.max(Duration::from_nanos(cluster.now - began));
+                    let took = Duration::from_nanos(cluster.now - began);
+                    tally.slowest = tally.slowest.max(took);
+                    tally.quick += if took <= QUICK { took } else { Duration::ZERO };
                     match answer.result {
                         Ok(_) => tally.written += 1,
                         Err(Error::Busy { retry_after, .. }) => {
@@ -450,6 +456,31 @@ fn backlog_of_large_writes_is_short_only_while_small_ones_meet_it() {
     load.clients.pop();
     let again = backlog_after(&mut load, 3_000);
     assert!(2 * mixed < alone.min(again), "{alone}, {mixed}, {again}");
+}
+
+#[test]
+fn paced_large_writes_leave_most_of_the_time_to_small_ones() {
+    let run = |percent| {
+        let mut load = Load::everywhere(slow_disks(), 24);
+        (1..=3).for_each(|node| load.cluster.core(node).set_large_write_percent(percent));
+        load.run(ms(600));
+        let proposed = |load: &mut Load| [1, 2, 3].map(|node| load.cluster.core(node).counters().proposals);
+        let before = proposed(&mut load);
+        let [small, large] = load.run(ms(3_000));
+        assert!(small.failed + small.refused + large.failed == 0, "{small:?} {large:?}");
+        let after = proposed(&mut load);
+        assert!((0..3).all(|node| after[node] - before[node] >= large.written / 6), "{before:?} {after:?}");
+        (small.quick, large.written, load)
+    };
+    let (unpaced_quick, unpaced_large, _) = run(100);
+    let (quick, large, mut load) = run(30);
+    assert!(unpaced_quick < ms(300) && quick > ms(1_500), "{unpaced_quick:?} {quick:?}");
+    assert!(large > unpaced_large / 5, "{large} of {unpaced_large}");
+    // Without small writes there are no pauses.
+    load.clients.remove(0);
+    load.run(ms(2_400));
+    let [_, alone] = load.run(ms(600));
+    assert!(5 * alone.written > unpaced_large * 9 / 10, "{alone:?}");
 }
 
 #[test]

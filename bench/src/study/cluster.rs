@@ -84,6 +84,13 @@ pub(super) fn links(port: u16) -> Result<Vec<u64>> {
     numbers(port, &["LOGDRIVE", "STATUS"], "cores", "links_alive")
 }
 
+/// What the node's logs have written since it started.
+pub(super) fn log_written_bytes(port: u16) -> Result<f64> {
+    let info = connect(port)?.text(&["INFO"])?;
+    let number = info.lines().find_map(|line| line.strip_prefix("log_written_bytes:")?.trim().parse().ok());
+    number.context("the reply to INFO has no log_written_bytes")
+}
+
 fn numbers(port: u16, command: &[&str], list: &str, name: &str) -> Result<Vec<u64>> {
     let reply: Value = serde_json::from_str(&connect(port)?.text(command)?).unwrap_or_default();
     let items = reply[list]

@@ -50,7 +50,7 @@ pub(super) enum Study {
     Restart,
     /// Latency of one client while the leader's or a follower's disk is saturated.
     BusyDisk,
-    /// Latency of one client beside 256 that write 1 MB values.
+    /// Latency of 200 SET/s beside 256 clients that write 1 MB values, with and without pauses for those, and alone.
     BesideLarge,
     /// Instructions per entry. Needs valgrind.
     Instructions,

@@ -9,7 +9,7 @@ use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::cluster::{Cluster, leaders, links};
+use super::cluster::{Cluster, leaders, links, log_written_bytes};
 use super::options::{Study, StudyArgs};
 use crate::format::{bytes, count, micros, plural};
 use crate::load::resp::RespValue;
@@ -51,7 +51,9 @@ impl Lab<'_> {
             Study::LightLoad => self.light_load(),
             Study::Restart => cores(&[1, 2]).into_iter().try_for_each(|cores| self.restart(cores)),
             Study::BusyDisk => self.busy_disk(),
-            Study::BesideLarge => self.beside_large(),
+            Study::BesideLarge => {
+                [Some(100), Some(30), None].into_iter().try_for_each(|it| self.beside_large(it))
+            }
             Study::Instructions => {
                 self.arguments.groups.iter().try_for_each(|&groups| self.instructions(groups))
             }
@@ -164,7 +166,7 @@ impl Lab<'_> {
                 cluster.directory.path(),
             )?);
         }
-        let (p50, _) = self.one_client(&mut cluster)?;
+        let (p50, _) = self.small_writes(&mut cluster, "--clients 1")?;
         ensure!(
             leaders(cluster.port)? == [1],
             "the leader changed during the measurement: repeat it on an idle machine"
@@ -172,25 +174,34 @@ impl Lab<'_> {
         Ok(p50)
     }
 
-    /// The large values overload the disk. They go to 32 of the 1,024 groups.
-    fn beside_large(&mut self) -> Result<()> {
-        let mut cluster = self.cluster("", &[None, None, None])?;
-        let mut large = Command::new(child::this_program());
-        let options = "--value 1000k --clients 256 --key-count 32 --no-probe --minutes 600 --dir large";
-        large.args(format!("run --on 127.0.0.1:{} {options}", cluster.port).split(' '));
-        cluster
-            .nodes
-            .insert(0, Process::serve("the load of large values", &mut large, cluster.directory.path())?);
+    /// The large values overload the disk. They go to 32 of the 1,024 groups. The small writes keep a schedule: a client that waits for
+    /// each answer would send most of its writes in the pauses.
+    fn beside_large(&mut self, percent: Option<u8>) -> Result<()> {
+        let settings = percent.map(|percent| format!("[clients]\nlarge_write_percent = {percent}"));
+        let mut cluster = self.cluster(&settings.unwrap_or_default(), &[None, None, None])?;
+        if percent.is_some() {
+            let mut large = Command::new(child::this_program());
+            let options = "--value 1000k --clients 256 --key-count 32 --no-probe --minutes 600 --dir large";
+            large.args(format!("run --on 127.0.0.1:{} {options}", cluster.port).split(' '));
+            let large = Process::serve("the load of large values", &mut large, cluster.directory.path())?;
+            cluster.nodes.insert(0, large);
+        }
+        let small = "--clients 32 --rate 200";
         // The first round is a warm-up.
-        self.one_client(&mut cluster)?;
+        self.small_writes(&mut cluster, small)?;
+        let (before, start) = (log_written_bytes(cluster.port)?, clock::now_nanos());
         let (p50, p99) = (0..self.arguments.rounds)
-            .map(|_| self.one_client(&mut cluster))
+            .map(|_| self.small_writes(&mut cluster, small))
             .collect::<Result<(Vec<f64>, Vec<f64>)>>()?;
+        let rate = (log_written_bytes(cluster.port)? - before) / clock::since(start).as_secs_f64();
         let (p50, p99) = (median(p50), median(p99));
         self.found(
-            "one client beside 256 that write 1 MB values".to_owned(),
-            format!("p50 {}; p99 {}", micros(p50), micros(p99)),
-            json!({ "p50_us": p50, "p99_us": p99 }),
+            match percent {
+                Some(percent) => format!("200 SET/s beside 1 MB values, large_write_percent = {percent}"),
+                None => "200 SET/s alone".to_owned(),
+            },
+            format!("p50 {}; p99 {}; a log writes {}/s", micros(p50), micros(p99), bytes(rate)),
+            json!({ "p50_us": p50, "p99_us": p99, "log_bytes_per_s": rate }),
         );
         Ok(())
     }
@@ -251,12 +262,10 @@ impl Lab<'_> {
     }
 
     /// The p50 and p99 of a client that writes a few keys.
-    fn one_client(&self, cluster: &mut Cluster) -> Result<(f64, f64)> {
+    fn small_writes(&self, cluster: &mut Cluster, load: &str) -> Result<(f64, f64)> {
         let seconds = self.arguments.seconds;
-        let options = format!(
-            "--on 127.0.0.1:{} --clients 1 --key-count 4 --warmup 1 --seconds {seconds}",
-            cluster.port
-        );
+        let options =
+            format!("--on 127.0.0.1:{} {load} --key-count 4 --warmup 1 --seconds {seconds}", cluster.port);
         let result = run_load(&options, None, cluster.directory.path(), seconds, &mut cluster.nodes)?;
         Ok((number(&result, "/latency_us/p50")?, number(&result, "/latency_us/p99")?))
     }

@@ -113,7 +113,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     #[inline]
-    fn deadlines(&self) -> [(&'static str, Moment); 23] {
+    fn deadlines(&self) -> [(&'static str, Moment); 24] {
         let Core { host, states, .. } = self;
         let at = |nanos: Option<u64>| nanos.map_or(Moment::NEVER, Moment);
         [
@@ -121,6 +121,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             ("pulses", host.parts.peers.next_pulse()),
             ("notices", host.parts.groups.next_commit_notice()),
             ("proposals that wait", host.parts.requests.waiting.next_deadline()),
+            ("a pause of large writes", host.parts.log.pause_end()),
             ("proposals in doubt", host.parts.requests.next_doubt_deadline()),
             (
                 "a full log",

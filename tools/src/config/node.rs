@@ -85,6 +85,7 @@ pub(super) fn check(
             frontend,
             resources: file.clients.resources(),
             lease_reads: file.clients.lease_reads,
+            large_write_percent: file.clients.large_write_percent.0,
             replicas,
             monitoring,
             log_budget_bytes,

@@ -54,8 +54,13 @@ fn load(line: &str) -> Result<(String, String), String> {
     security.tls.get_or_insert_default();
     Ok((
         format!(
-            "{:?} {:?} {:?} {:?} {} {security:?}",
-            config.engine, config.frontend, config.resources, config.store, config.lease_reads
+            "{:?} {:?} {:?} {:?} {} {} {security:?}",
+            config.engine,
+            config.frontend,
+            config.resources,
+            config.store,
+            config.lease_reads,
+            config.large_write_percent
         ),
         warnings.iter().map(ToString::to_string).collect(),
     ))

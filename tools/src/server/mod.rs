@@ -128,6 +128,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let prefaulter = prefault::Prefaulter::start(cores, memory_bytes_max);
     let mut options = StartOptions::default();
     options.tls = Some(tls);
+    options.large_write_percent = config.large_write_percent;
     (options.services, options.from_copies) = (services, args.from_copies.clone());
     let engine = logdrive_redis::start_engine_with_options(config.engine, store, options);
     drop(prefaulter);

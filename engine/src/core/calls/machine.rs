@@ -89,6 +89,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.host.clocks.node_count = Some(nodes);
     }
 
+    /// See `StartOptions::large_write_percent`.
+    #[doc(hidden)]
+    pub fn set_large_write_percent(&mut self, percent: u8) {
+        self.host.parts.log.set_large_write_percent(percent);
+    }
+
     /// This core's part of `Engine::correct_time`. Call it on every core of every running
     /// node, after [`Core::set_clock`].
     pub fn correct_time(&mut self, now: Moment, may_advance: bool) -> Result<(), CorrectTimeError> {

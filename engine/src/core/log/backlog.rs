@@ -7,6 +7,7 @@ use logdrive_wal::{Disk, Health};
 
 use super::Log;
 use super::intake::SMALL_BACKLOG_FACTOR;
+use super::pacing::Pacing;
 use crate::core::base::flow::{DrainRate, scale};
 use crate::wire::Grant;
 
@@ -24,33 +25,50 @@ impl<D: Disk> Log<D> {
         &self.intake.rate
     }
 
-    /// The bytes that the backlog may grow by before it reaches its limit.
+    pub(crate) fn set_large_write_percent(&mut self, percent: u8) {
+        self.intake.pacing = Pacing::new(percent);
+    }
+
+    /// When large writes, which pause now, may go on.
+    #[inline]
+    pub(crate) fn pause_end(&self) -> Moment {
+        self.intake.pacing.pause_end().unwrap_or(Moment::NEVER)
+    }
+
+    /// The bytes that may be proposed without a look at their size.
     #[inline]
     pub(crate) fn free_bytes(&self) -> u64 {
-        self.intake.limit().saturating_sub(self.wal.backlog_bytes())
+        let room = self.intake.limit().saturating_sub(self.wal.backlog_bytes());
+        if self.intake.pacing.owes_pause() { 0 } else { room }
     }
 
     /// Whether the backlog has reached its limit. A log that is out of space does not count: it refuses entries anyway.
     #[inline]
     pub(crate) fn is_behind(&self) -> bool {
-        self.free_bytes() == 0 && *self.wal.health() == Health::Running
+        self.wal.backlog_bytes() >= self.intake.limit() && *self.wal.health() == Health::Running
     }
 
     /// Whether the backlog has room for a proposal of this kind.
     pub(crate) fn takes(&self, is_small: bool) -> bool {
         let (share, factor) =
             if is_small { (&self.intake.small, SMALL_BACKLOG_FACTOR) } else { (&self.intake.large, 1) };
-        !self.is_behind()
+        // Until a pause begins, this core keeps its share beside the large entries of other leaders.
+        let pacing = &self.intake.pacing;
+        let (must_share, must_pause) =
+            (!is_small && pacing.owes_pause(), !is_small && pacing.pause_end().is_some());
+        !(self.is_behind() || must_share)
             || (share.left() > 0
+                && !must_pause
                 && self.wal.backlog_bytes() <= self.intake.backlog_max.saturating_mul(factor))
     }
 
-    /// Charges a write to its share, if the backlog has reached its limit.
+    /// Charges a write to its share, if it needs that.
     pub(crate) fn charge(&mut self, is_small: bool, bytes: u64) {
-        if self.is_behind() {
+        let (is_behind, is_paced) = (self.is_behind(), self.intake.pacing.owes_pause());
+        if is_behind || (is_paced && !is_small) {
             if is_small { &mut self.intake.small } else { &mut self.intake.large }.spend(bytes);
-            self.intake.mix.has_small |= is_small;
         }
+        self.intake.mix.has_small |= is_small && (is_behind || is_paced);
     }
 
     /// What a peer that is `round_trip` away may send. It shrinks to nothing as the backlog grows.

@@ -4,12 +4,14 @@
 //! *limit*. Other leaders have already appended their entries, so they are granted twice as much, and what drains while a grant is on its way.
 //! Beyond the limit, small writes and this core's large ones each keep a [`Share`], so that nobody starves.
 //!
-//! A log keeps its order, so small writes cannot pass large ones that are in it. While both kinds meet, the limit is therefore lower.
+//! A log keeps its order, so small writes cannot pass large ones that are in it. While both kinds meet, the limit is therefore lower, and
+//! the large ones may be [paced](super::pacing).
 
 use std::time::Duration;
 
 use logdrive_shard::Moment;
 
+use super::pacing::Pacing;
 use crate::api::CoreSettings;
 use crate::core::base::flow::{DrainRate, Load, Share};
 
@@ -41,15 +43,21 @@ pub(super) struct Intake {
     pub(super) small: Share,
     pub(super) large: Share,
     pub(super) mix: Mix,
+    pub(super) pacing: Pacing,
+    /// Whether a large entry was appended since the last update, and the durable end that covers all earlier ones.
+    has_new_large: bool,
+    large_end: u64,
 }
 
 /// Whether small writes meet a backlog that consists mostly of large ones.
 #[derive(Debug, Default)]
 pub(super) struct Mix {
     period_end: Moment,
-    /// In this period: all bytes that drained, the bytes of large entries, and whether a small write found the log at its limit.
+    /// In this period: all bytes that drained, the bytes of large entries, whether those were paused, and whether a small write found the
+    /// log at its limit.
     drained: u64,
-    pub(super) large_bytes: u64,
+    large_bytes: u64,
+    has_paused: bool,
     pub(super) has_small: bool,
     periods_left: u8,
 }
@@ -66,7 +74,7 @@ impl Mix {
         if now < self.period_end {
             return false;
         }
-        let is_mixed = self.has_small && self.large_bytes > self.drained / 2;
+        let is_mixed = self.has_small && (self.has_paused || self.large_bytes > self.drained / 2);
         let periods_left = if is_mixed { MIXED_PERIODS } else { self.periods_left.saturating_sub(1) };
         *self = Mix { period_end: now.after(MIX_PERIOD), periods_left, ..Mix::default() };
         true
@@ -87,6 +95,9 @@ impl Intake {
             small: Share::default(),
             large: Share::default(),
             mix: Mix::default(),
+            pacing: Pacing::new(100),
+            has_new_large: false,
+            large_end: 0,
         };
         intake.update_limit();
         intake
@@ -95,6 +106,11 @@ impl Intake {
     #[inline]
     pub(super) fn limit(&self) -> u64 {
         self.limit
+    }
+
+    pub(super) fn on_large_entry(&mut self, bytes: u64) {
+        self.mix.large_bytes += bytes;
+        self.has_new_large = true;
     }
 
     /// Measures how fast the log drains. `backlog` is `None` if the log has nothing to write, or cannot write.
@@ -110,10 +126,21 @@ impl Intake {
         if self.rate.update(now, drained, load) | self.mix.update(now, drained) {
             self.update_limit();
         }
+        if self.pacing.is_on() {
+            self.update_pacing(now, backlog);
+        }
         // An idle log forgives all debts.
         let drained = if load == Load::Idle { u64::MAX } else { drained };
         self.small.earn(drained, self.usual_limit / 4);
         self.large.earn(drained, self.limit / 4);
+    }
+
+    fn update_pacing(&mut self, now: Moment, backlog: Option<u64>) {
+        if std::mem::take(&mut self.has_new_large) {
+            self.large_end = self.durable_end + backlog.unwrap_or(0);
+        }
+        self.pacing.update(now, backlog.is_some() && self.durable_end < self.large_end, self.mix.is_mixed());
+        self.mix.has_paused |= self.pacing.owes_pause();
     }
 
     fn update_limit(&mut self) {

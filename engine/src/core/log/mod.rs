@@ -7,6 +7,7 @@ mod backlog;
 pub(super) mod cache;
 pub(super) mod cold_reads;
 pub(super) mod intake;
+mod pacing;
 pub(super) mod procedures;
 pub(super) mod promise;
 pub(super) mod read;

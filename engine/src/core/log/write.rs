@@ -57,7 +57,7 @@ impl<D: Disk> Log<D> {
             self.cache.evict(groups.states_mut());
         }
         if entry.1.len() > SMALL_BYTES as usize {
-            self.intake.mix.large_bytes += entry.1.len() as u64;
+            self.intake.on_large_entry(entry.1.len() as u64);
         }
         self.append_admitted(&mut groups[slot], slot, meta, entry, Some(checksum));
     }

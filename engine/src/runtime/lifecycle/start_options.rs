@@ -25,6 +25,9 @@ pub struct StartOptions {
     /// The node no longer connects to nodes that knew the original, and takes the highest feature level. No group elects a leader until
     /// a [recovery](crate::maintenance) has ended, even if the node restarts without this option.
     pub from_copies: Option<String>,
+    /// While small writes meet entries above 16 KiB that keep a log at its limit, those get at most this percentage of the log's time. In
+    /// the rest, small writes wait for nothing. The default, 100, never pauses large writes; 0 counts as 1. Give all nodes the same value.
+    pub large_write_percent: u8,
     /// Puts a disk of the program's around each log's, as the benchmark does to slow it down. That disk must signal its completions
     /// through the ring's eventfd.
     #[doc(hidden)]
@@ -40,6 +43,7 @@ impl Default for StartOptions {
             services: Vec::new(),
             glommio: true,
             from_copies: None,
+            large_write_percent: 100,
             wrap_log_disk: None,
         }
     }

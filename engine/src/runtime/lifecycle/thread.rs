@@ -55,6 +55,7 @@ pub(crate) struct CoreStart {
     pub(crate) services: Arc<Vec<Box<Service>>>,
     /// Whether the loop runs inside a glommio executor.
     pub(crate) glommio: bool,
+    pub(crate) large_write_percent: u8,
     pub(crate) wrap_log_disk: Option<super::start_options::WrapDisk>,
     /// Core 0 accepts for all.
     pub(crate) listener: Option<std::net::TcpListener>,
@@ -93,6 +94,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         dirs,
         services,
         glommio,
+        large_write_percent,
         wrap_log_disk,
         listener,
         opened,
@@ -140,13 +142,14 @@ fn open_and_run(start: CoreStart, machine: Machine) {
                 progress,
             ),
         };
-        let core = core.map_err(|error| {
+        let mut core = core.map_err(|error| {
             let dir = match &error {
                 OpenError::Snapshots(_) => dirs.snapshots.clone(),
                 _ => dirs.log.clone(),
             };
             StartError::Log { core: id.0, dir, error }
         })?;
+        core.set_large_write_percent(large_write_percent);
         Ok((host, executor, core))
     };
     let (host, executor, mut core) = match open() {
