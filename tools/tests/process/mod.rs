@@ -24,6 +24,7 @@ mod load;
 mod log;
 mod members;
 mod memory;
+mod merges;
 mod metrics;
 mod mounted;
 mod on_disk;

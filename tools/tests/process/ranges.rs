@@ -9,7 +9,7 @@ use super::admin::{DONE, REFUSED, wait_for_json};
 use super::placement::{done, expect, key_in, wait_until_whole};
 
 /// The last node keeps its keys on disk.
-fn start(more: &'static str) -> Cluster {
+pub(super) fn start(more: &'static str) -> Cluster {
     let mut cluster = Cluster::prepare(Shape { groups: 2, more, ..Shape::default() });
     edit(&cluster.nodes[2].config, "[timing]", "[store]\nengine = \"disk\"\n[timing]");
     cluster.nodes.iter_mut().for_each(|node| node.spawn(true));

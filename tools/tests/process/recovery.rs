@@ -53,7 +53,7 @@ fn await_deletion(cluster: &Cluster, nodes: &[usize], groups: &[u64]) {
     }
 }
 
-fn destroy(cluster: &mut Cluster, nodes: &[usize]) {
+pub(super) fn destroy(cluster: &mut Cluster, nodes: &[usize]) {
     for &at in nodes {
         cluster.nodes[at].kill();
         std::fs::remove_dir_all(&cluster.nodes[at].dir).unwrap();
@@ -62,7 +62,7 @@ fn destroy(cluster: &mut Cluster, nodes: &[usize]) {
 
 /// Runs a confirmed recovery once the survivors agree about who is there, and returns its JSON. No other failure is repeated.
 #[track_caller]
-fn recover(cluster: &Cluster, options: &str, code: i32) -> Value {
+pub(super) fn recover(cluster: &Cluster, options: &str, code: i32) -> Value {
     let line = format!(
         "recover --yes --json --wait 60 --timeout-ms 60000 --addr {} {options}",
         cluster.nodes[0].clients

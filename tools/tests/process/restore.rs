@@ -90,7 +90,7 @@ fn succeed(arguments: &[&str]) -> serde_json::Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-fn back_up(address: &str, dir: &Path, rate: &str) {
+pub(super) fn back_up(address: &str, dir: &Path, rate: &str) {
     let dir = dir.to_str().unwrap();
     succeed(&["backup", dir, "--addr", address, "--rate", rate, "--wait", "60", "--timeout-ms", "60000"]);
 }
@@ -102,8 +102,8 @@ pub(super) fn prepare_new(shape: Shape) -> Cluster {
     cluster
 }
 
-fn restore(dir: &Path, shape: Shape, options: &[&str]) -> Cluster {
-    let mut cluster = prepare_new(Shape { groups: GROUPS, ..shape });
+pub(super) fn restore(dir: &Path, shape: Shape, options: &[&str]) -> Cluster {
+    let mut cluster = prepare_new(shape);
     for node in &mut cluster.nodes {
         succeed(
             &[&["restore", dir.to_str().unwrap(), "--config", node.config.to_str().unwrap()], options]
@@ -160,13 +160,19 @@ fn bank_comes_back(store: &'static str, other_store: &'static str) {
     assert_eq!(map.len(), 6);
     drop(old);
 
-    let single =
-        restore(&dir, Shape { nodes: 1, cores: 2, more: store, ..Shape::default() }, &["--backup", "1"]);
+    let single = restore(
+        &dir,
+        Shape { nodes: 1, groups: GROUPS, cores: 2, more: store, ..Shape::default() },
+        &["--backup", "1"],
+    );
     assert!(audit(&single) >= transfers[0]);
     drop(single);
 
-    let mut new =
-        restore(&dir, Shape { nodes: 4, more: other_store, ..Shape::default() }, &["--replicas", "3"]);
+    let mut new = restore(
+        &dir,
+        Shape { nodes: 4, groups: GROUPS, more: other_store, ..Shape::default() },
+        &["--replicas", "3"],
+    );
     assert!(audit(&new) >= transfers[1]);
     assert_eq!(redis::cmd("PEXPIRETIME").arg("lease").query(&mut new.client()), Ok(EXPIRY_MS));
     wait_for("the old map", || (catalog_map(&new) == map).then_some(()));
