@@ -237,6 +237,7 @@ pub(crate) async fn main() -> Result<()> {
     let total: u64 = all_accounts(&client).await?.iter().map(|(_, account)| account.balance).sum();
     println!("100 accounts in {ranges} ranges hold {total}");
     assert_eq!(total, 5_000);
+    println!("\n{}", client.overview_by(deadline()).await?);
 
     for number in 5..100 {
         execute(&client, &name(number), Action::Close).await?;

@@ -1,75 +1,21 @@
 //! Hosting the catalog beside a machine on disk.
-//!
-//! The catalog is in memory, and is stored among the engine's records: one for each group, and one for all the rest. A commit writes only
-//! those that have changed.
-
-use std::collections::BTreeSet;
 
 use logdrive::GroupId;
 use logdrive::api::{
-    ApplyEntry, DiskFault, DiskMachine, DiskResult, DiskSettings, KeyRange, RecordWrite, Replies, Shortage,
+    ApplyEntry, DiskMachine, DiskResult, DiskSettings, KeyRange, RecordWrite, Replies, Shortage,
     SnapshotStream, is_system_group,
 };
 
-use crate::live::Live;
 use crate::machine::{WithCatalog, outside_catalog_entry};
 use crate::probe::{Probe, Probed};
-use crate::snapshot::Loader;
 use crate::state::Catalog;
-use crate::to_json;
-
-/// The engine's keys start with a core, and none has this number.
-const NO_CORE: [u8; 2] = [0xff; 2];
-/// The most records that one commit deletes.
-const DELETED_MAX: usize = 4096;
+use crate::stored::StoredCatalog;
 
 /// The handle of a group in a [`WithCatalog`] on disk.
 #[derive(Debug)]
 pub struct HostedGroup<G> {
     inner: G,
-    catalog: Option<Box<Stored>>,
-}
-
-#[derive(Debug)]
-struct Stored {
-    id: GroupId,
-    live: Live,
-    loader: Loader,
-    /// The groups that have changed since the last commit; `None` if nothing has.
-    staged: Option<BTreeSet<u64>>,
-}
-
-impl Stored {
-    fn read(id: GroupId, records: Vec<(Vec<u8>, Vec<u8>)>) -> Result<Stored, serde_json::Error> {
-        let head = head_key(id);
-        let found = records.iter().find(|(key, _)| *key == head);
-        let mut catalog: Catalog =
-            found.map_or(Ok(Catalog::default()), |(_, json)| serde_json::from_slice(json))?;
-        for (key, json) in &records {
-            if let Some(Ok(group)) = key.strip_prefix(&head[..]).map(<[u8; 8]>::try_from) {
-                catalog.groups.insert(u64::from_be_bytes(group), serde_json::from_slice(json)?);
-            }
-        }
-        // No request should have to wait for this.
-        catalog.index();
-        Ok(Stored { id, live: Live::new(catalog), loader: Loader::default(), staged: None })
-    }
-
-    fn take_staged(&mut self, records: &mut Vec<RecordWrite>) {
-        let Some(groups) = self.staged.take() else { return };
-        let catalog = self.live.get();
-        records.push((head_key(self.id), Some(to_json(&catalog.without_groups()))));
-        records
-            .extend(groups.iter().map(|id| (group_key(self.id, *id), catalog.groups.get(id).map(to_json))));
-    }
-}
-
-fn head_key(catalog: GroupId) -> Vec<u8> {
-    [&NO_CORE[..], &catalog.0.to_be_bytes(), &[1]].concat()
-}
-
-fn group_key(catalog: GroupId, group: u64) -> Vec<u8> {
-    [&head_key(catalog)[..], &group.to_be_bytes()].concat()
+    catalog: Option<Box<StoredCatalog>>,
 }
 
 /// The inner machine gets the catalog's group too, as one that stays empty.
@@ -80,8 +26,7 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
     fn open(&self, id: GroupId) -> DiskResult<Self::Group> {
         let mut group = HostedGroup { inner: self.inner.open(id)?, catalog: None };
         if is_system_group(id) {
-            let stored = Stored::read(id, self.inner.records(&head_key(id))?)
-                .map_err(|error| DiskFault::Damaged.because(format!("a record of the catalog: {error}")))?;
+            let stored = StoredCatalog::open(&self.inner, id, || Ok(Catalog::default()))?;
             group.catalog = Some(Box::new(stored));
         }
         Ok(group)
@@ -96,10 +41,7 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
         let Some(stored) = &mut group.catalog else {
             return self.inner.apply(&mut group.inner, entries, replies);
         };
-        let staged = stored.staged.get_or_insert_default();
-        for entry in entries {
-            replies.push(&stored.live.apply(entry.payload, |group| _ = staged.insert(group)));
-        }
+        stored.apply(entries, replies);
         Ok(())
     }
 
@@ -129,7 +71,7 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
         reply: &mut Vec<u8>,
     ) -> DiskResult<bool> {
         if let Some(stored) = &group.catalog {
-            reply.extend(stored.live.get().query(request));
+            reply.extend(stored.query(request));
             return Ok(false);
         }
         let Some(probe) = Probe::decode(request) else {
@@ -167,41 +109,31 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
 
     fn snapshot(&self, group: &Self::Group) -> DiskResult<SnapshotStream> {
         match &group.catalog {
-            Some(stored) => Ok(Box::new(stored.live.freeze().map(Ok))),
+            Some(stored) => Ok(stored.snapshot()),
             None => self.inner.snapshot(&group.inner),
         }
     }
 
     fn load(&self, group: &mut Self::Group, bytes: &[u8]) -> DiskResult<usize> {
         let Some(stored) = &mut group.catalog else { return self.inner.load(&mut group.inner, bytes) };
-        let (catalog, mut records) = (stored.id, Vec::new());
-        stored
-            .loader
-            .push(bytes, |id, record| records.push((group_key(catalog, id), Some(to_json(record)))))?;
-        self.inner.commit(&mut [], &records).map(|()| bytes.len())
+        stored.load(&self.inner, bytes)
     }
 
     fn finish_load(&self, group: &mut Self::Group) -> DiskResult<()> {
         let Some(stored) = &mut group.catalog else { return self.inner.finish_load(&mut group.inner) };
-        let catalog = std::mem::take(&mut stored.loader).finish()?;
-        // Groups that came in frames are written already.
-        stored.staged = Some(catalog.groups.keys().copied().take_while(|_| !catalog.has_keys).collect());
-        stored.live = Live::new(catalog);
-        Ok(())
+        stored.finish_load()
     }
 
     fn destroy(&self, group: GroupId) -> DiskResult<()> {
         if is_system_group(group) {
-            let records = self.inner.records(&head_key(group))?;
-            let deleted: Vec<RecordWrite> = records.into_iter().map(|(key, _)| (key, None)).collect();
-            deleted.chunks(DELETED_MAX).try_for_each(|records| self.inner.commit(&mut [], records))?;
+            StoredCatalog::destroy(&self.inner, group)?;
         }
         self.inner.destroy(group)
     }
 
     fn digest(&self, group: &Self::Group) -> DiskResult<u64> {
         match &group.catalog {
-            Some(stored) => Ok(stored.live.get().digest()),
+            Some(stored) => Ok(stored.digest()),
             None => self.inner.digest(&group.inner),
         }
     }

@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 use logdrive_shard::VOTERS_MAX;
 
 use crate::CATALOG_GROUPS;
+use crate::journal::Journal;
 use crate::keys::Key;
 use crate::record::GroupRecord;
 
@@ -15,6 +16,8 @@ use crate::record::GroupRecord;
 pub(crate) struct Derived {
     /// Built when first needed.
     pub(crate) index: OnceLock<Index>,
+    /// Begun when the service first asks for changes.
+    pub(crate) journal: OnceLock<Journal>,
     /// The groups that the last command changed, each with its record before that.
     pub(crate) replaced: Vec<(u64, Option<GroupRecord>)>,
 }

@@ -28,10 +28,11 @@
 //!
 //! # Modules
 //!
-//! - `state`, `operation`, `command`, `record`, `keys`: the replicated state and its entries. `index`, `query` and `summary` read it
-//!   without visiting all groups, and `snapshot` and `live` save it.
+//! - `state`, `operation`, `command`, `record`, `keys`: the replicated state and its entries. `index`, `journal`, `query` and `summary`
+//!   read it without visiting all groups, and `table` prints that. `snapshot`, `live` and `stored` save it.
 //! - `machine`, `disk`: host it beside another state machine, and answer each `probe` of that machine's ranges.
-//! - `bulletin`: what each node tells the others. `directory`: what a node concludes from that. `reporter`: what it tells the catalog.
+//! - `bulletin`: what each node tells the others, and `exchange`: how. `directory`: what a node concludes from that. `reporter`: what it
+//!   tells the catalog.
 //! - `agent`: a node's part in all this, free of I/O. `service` connects it to a running engine.
 //! - `plan`: the planner, on request or under a `policy`.
 //! - `client`: requests by key, and the ranges' part in a forced recovery.
@@ -45,7 +46,9 @@ mod client;
 mod command;
 mod directory;
 mod disk;
+mod exchange;
 mod index;
+mod journal;
 mod keys;
 mod live;
 mod machine;
@@ -60,7 +63,9 @@ mod reporter;
 mod service;
 mod snapshot;
 mod state;
+mod stored;
 mod summary;
+mod table;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -82,6 +87,8 @@ pub use policy::Policy;
 pub use record::{GroupRecord, NodeRecord};
 pub use service::CatalogService;
 pub use state::Catalog;
+#[doc(hidden)]
+pub use stored::StoredCatalog;
 pub use summary::{NodeUsage, RangeOverview, RangesOverview};
 
 /// The feature level at which the catalog is created.

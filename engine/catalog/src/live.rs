@@ -41,7 +41,7 @@ impl Live {
     pub(crate) fn freeze(&self) -> View {
         let (catalog, mut views, undo) = (self.get(), lock(&self.views), Arc::default());
         let (ready, next) =
-            if catalog.has_keys { (catalog.first_frame(), Some(0)) } else { (catalog.encode(), None) };
+            if catalog.has_level_6() { (catalog.first_frame(), Some(0)) } else { (catalog.encode(), None) };
         views.retain(|view| view.strong_count() > 0);
         views.extend(next.map(|_| Arc::downgrade(&undo)));
         View { catalog: self.catalog.clone(), undo, ready, next }

@@ -1,6 +1,8 @@
 use super::*;
 use crate::command::{Command, Update};
+use crate::journal::Position;
 use crate::keys::{Key, Keys};
+use crate::query::{Changes, Query};
 
 /// A report of the group that has the keys `start..end`.
 fn report(group: u64, start: u16, end: u16, version: u64) -> Vec<u8> {
@@ -64,4 +66,27 @@ fn late_reports_do_not_undo_a_merge_and_an_early_child_waits() {
     assert_eq!(live.apply(&report(4, 20, 30, 1), drop), b"[]");
     assert_eq!(live.apply(&report(2, 20, 30, 9), drop), b"[2]");
     assert_eq!(groups(), [1, 3, 4]);
+}
+
+#[test]
+fn copy_follows_the_groups_in_bounded_pieces() {
+    let (live, mut copy, mut position) = (ranges(600), BTreeMap::new(), Position::default());
+    let mut follow = || {
+        let mut sizes = Vec::new();
+        loop {
+            let reply = live.get().query(&Query::Changes(position).encode());
+            let Changes { epoch, piece, excerpt } = serde_json::from_slice(&reply).unwrap();
+            position = Position { epoch, number: piece.last };
+            sizes.push(piece.groups.len());
+            copy.extend(piece.groups);
+            if excerpt.is_some() {
+                let copied = copy.iter().filter_map(|(group, record)| Some((group, record.as_ref()?)));
+                assert!(copied.eq(&live.get().groups));
+                return sizes;
+            }
+        }
+    };
+    assert_eq!(follow(), [256, 256, 88]);
+    live.apply(&report(1, 10, 30, 2), drop);
+    assert_eq!((follow(), follow()), (vec![2], vec![0]));
 }

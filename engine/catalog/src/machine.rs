@@ -147,7 +147,7 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
 
     fn freeze(&mut self, slot: u32) -> Self::View {
         match self.catalog(slot) {
-            Some(catalog) if catalog.get().has_keys => Hosted::Frames(Box::new(catalog.freeze())),
+            Some(catalog) if catalog.get().has_level_6() => Hosted::Frames(Box::new(catalog.freeze())),
             Some(catalog) => Hosted::Catalog(BytesView::new(catalog.get().encode())),
             None => Hosted::Inner(self.inner.freeze(slot)),
         }

@@ -1,11 +1,14 @@
 //! Reads of the catalog whose cost and reply do not depend on the number of ranges.
 
 use std::ops::Bound;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
+use crate::journal::{Journal, Piece, Position};
 use crate::keys::Key;
 use crate::plan::Situation;
+use crate::record::GroupRecord;
 use crate::state::Catalog;
 use crate::summary::{RangeOverview, RangesOverview};
 use crate::{CATALOG_GROUPS, to_json};
@@ -21,6 +24,8 @@ pub(crate) enum Query {
     Ranges { key: Key, is_before: bool, count: usize },
     /// An [`Excerpt`].
     Excerpt,
+    /// The [`Changes`] for a copy of the groups. Positions mean something only to the replica that gave them.
+    Changes(Position),
     /// One [round](crate::plan::Round) of the policy.
     Plan(Box<Situation>),
 }
@@ -30,6 +35,16 @@ pub(crate) enum Query {
 pub(crate) struct Excerpt {
     pub(crate) catalog: Catalog,
     pub(crate) ranges: RangesOverview,
+}
+
+/// The next groups for a copy of the catalog.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Changes {
+    /// If this differs from the copy's, the copy begins again.
+    pub(crate) epoch: u64,
+    pub(crate) piece: Piece<GroupRecord>,
+    /// The rest of the catalog. It comes with the last piece.
+    pub(crate) excerpt: Option<Excerpt>,
 }
 
 impl Query {
@@ -48,6 +63,7 @@ impl Catalog {
                 to_json(&self.ranges_from(bound, count.min(RANGES_MAX)))
             }
             Some(Query::Excerpt) => to_json(&self.excerpt()),
+            Some(Query::Changes(position)) => to_json(&self.changes(position)),
             Some(Query::Plan(situation)) => to_json(&crate::plan::round(self, &situation)),
             None => Vec::new(),
         }
@@ -57,6 +73,16 @@ impl Catalog {
         let index = self.index();
         let first = index.last_within(bound).map(|(start, _)| start.clone()).unwrap_or_default();
         index.starts.range(first..).take(count).filter_map(|(_, group)| self.range_overview(*group)).collect()
+    }
+
+    fn changes(&self, position: Position) -> Changes {
+        // A replica's state may be replaced between two queries.
+        static EPOCHS: AtomicU64 = AtomicU64::new(1);
+        let new = || Journal::new(EPOCHS.fetch_add(1, Ordering::Relaxed), self.groups.keys().copied());
+        let journal = self.derived.journal.get_or_init(new);
+        let end = journal.end();
+        let piece = journal.piece(position.within(end.epoch).number, &self.groups);
+        Changes { epoch: end.epoch, excerpt: (piece.last >= end.number).then(|| self.excerpt()), piece }
     }
 
     fn excerpt(&self) -> Excerpt {

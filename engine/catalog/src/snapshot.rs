@@ -1,4 +1,4 @@
-//! The catalog as bytes. A catalog of hash slots is one piece. One of key ranges is a series of small frames, so that it can be written
+//! The catalog as bytes. Below feature level 6, it is one piece. From then on it is a series of small frames, so that it can be written
 //! and loaded in slices.
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ pub(crate) const GROUPS_PER_FRAME: usize = 64;
 impl Catalog {
     /// The bytes of a snapshot, which are also the reply to an empty query.
     pub fn encode(&self) -> Vec<u8> {
-        if !self.has_keys {
+        if !self.has_level_6() {
             let json = to_json(self);
             let crc = crc32c::crc32c(&json);
             return [&MAGIC[..], &WHOLE_VERSION.to_le_bytes(), &crc.to_le_bytes(), &json].concat();
@@ -108,6 +108,10 @@ impl Loader {
         unused.drain(..unused.len() - rest.len());
         self.unused = unused;
         Ok(())
+    }
+
+    pub(crate) fn has_frames(&self) -> bool {
+        self.version == Some(FRAMES_VERSION)
     }
 
     pub(crate) fn finish(self) -> Result<Catalog, BadSnapshot> {

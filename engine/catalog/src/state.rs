@@ -144,6 +144,11 @@ impl Catalog {
         Ok(started)
     }
 
+    /// Whether only builds with feature level 6 will read it.
+    pub(crate) fn has_level_6(&self) -> bool {
+        self.queues_splits || self.has_keys
+    }
+
     pub(crate) fn index(&self) -> &Index {
         self.derived.index.get_or_init(|| Index::of(&self.groups))
     }
@@ -164,7 +169,7 @@ impl Catalog {
 
     /// The only way in which a command changes a group.
     pub(crate) fn set_group(&mut self, group: u64, record: Option<GroupRecord>) {
-        if self.has_keys {
+        if self.has_level_6() {
             // It grows with the groups, instead of being built in one long turn.
             self.index();
         }
@@ -176,6 +181,12 @@ impl Catalog {
             Some(record) => self.groups.insert(group, record),
             None => self.groups.remove(&group),
         };
+        if let Some(journal) = self.derived.journal.get_mut() {
+            journal.note(group);
+            if journal.is_bloated(self.groups.len()) {
+                self.derived.journal.take();
+            }
+        }
         self.derived.replaced.push((group, before));
     }
 

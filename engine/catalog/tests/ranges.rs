@@ -93,6 +93,11 @@ fn policy_splits_spreads_and_merges_ranges_under_writes() {
         (ranges.bytes == 8_000 && ranges.largest[0].bytes <= 1_000 && is_even).then_some(())
     });
     nodes.assert_scan(&nodes.client(2));
+    let shown = block_on(client.overview_by(deadline())).unwrap().to_string();
+    assert!(
+        shown.contains("ranges with 7.8 KiB") && shown.contains(" keys  ") && shown.contains("decisions"),
+        "{shown}"
+    );
     keys[3..].iter().for_each(|key| _ = nodes.write(&client, '-', key));
     eventually("one range", || {
         nodes.write(&client, '+', &keys[1]);

@@ -18,6 +18,9 @@ use serde_json::{Value, json};
 
 use self::node::{Order, Result, Setup};
 
+/// Messages grow with the operations that run at once. A list of 100,000 ranges would take ten times this.
+const MESSAGE_BYTES_MAX: u64 = 1 << 20;
+
 #[derive(Parser)]
 enum Args {
     /// A hot spot wanders over data that grows tenfold and is deleted. Fails unless the ranges follow, and come to rest evenly.
@@ -31,10 +34,10 @@ enum Args {
         #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(100..))]
         rate: u64,
         /// The policy's interval. All other times are multiples of it.
-        #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u64).range(100..))]
+        #[arg(long, default_value_t = 800, value_parser = clap::value_parser!(u64).range(100..))]
         interval_ms: u64,
     },
-    /// Lets one range split until each has one key, scans them, and measures the idle nodes.
+    /// Lets one range split until each has one key, scans them, and measures the idle nodes. Fails if a message is large.
     Many {
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(3..=9))]
         nodes: u32,
@@ -43,7 +46,7 @@ enum Args {
         /// How many splits, merges and moves run at once.
         #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..))]
         moves: u16,
-        #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(100..))]
+        #[arg(long, default_value_t = 3_000, value_parser = clap::value_parser!(u64).range(100..))]
         interval_ms: u64,
         /// Then delete the keys, and wait until the ranges have merged into one.
         #[arg(long)]
@@ -109,13 +112,18 @@ impl Cluster {
         let Some(ranges) = overview.and_then(|overview| overview.ranges) else { return self.after(1, what) };
         let latest = ranges.decisions.first().map_or(0, |operation| operation.id);
         println!(
-            "{:6.0} s  {what:<10} {:7} ranges {:9} KiB {:7} requests/s {latest:7} operations",
+            "{:6.0} s  {what:<10} {:7} ranges {:9} KiB {:7} requests/s {latest:7} operations, messages up to {} KiB",
             self.began.elapsed().as_secs_f64(),
             ranges.count,
             ranges.bytes >> 10,
-            ranges.load
+            ranges.load,
+            self.largest_message()? >> 10
         );
         Ok((ranges, latest))
+    }
+
+    fn largest_message(&mut self) -> Result<u64> {
+        Ok(self.order(Order::LargestMessage)?.iter().filter_map(Value::as_u64).max().unwrap_or(0))
     }
 
     /// Waits until nothing has begun for 15 intervals. Returns the number of ranges, and the latest operation.
@@ -142,7 +150,9 @@ impl Cluster {
             println!("{figure} by node: {all:?}, the largest is {ratio:.2} times the smallest");
             is_even &= ratio <= 1.2;
         }
-        check(self.after(0, "steady")?.1 == latest, "something has moved under a steady load")?;
+        let (ranges, last) = self.after(0, "steady")?;
+        println!("\n{ranges}\n{} operations under a steady load", last - latest);
+        check(last == latest, "something has moved under a steady load")?;
         check(is_even, "the nodes differ by more than 20 %")?;
         check(measured.iter().all(|node| node["failed_reads"] == 0), "reads have failed")
     }
@@ -197,7 +207,7 @@ fn wander(nodes: u32, keys: u64, rate: u64, interval_ms: u64) -> Result<()> {
     for step in 1..10 {
         cluster.order(load(step, rate / u64::from(nodes)))?;
         cluster.order(tenth(step, 1024))?;
-        cluster.after(10, "growing")?;
+        cluster.after(8, "growing")?;
     }
     // The end of the writes changes each range's load by less than its noise, so only the long average shows it.
     cluster.after(64, "grown")?;
@@ -226,6 +236,7 @@ fn many(nodes: u32, ranges: u64, moves: u16, interval_ms: u64, merge: bool) -> R
         }
     };
     reach(&mut cluster, ranges, "splitting")?;
+    println!("{ranges} ranges after {:.0?}", cluster.began.elapsed());
     cluster.check_keys(ranges)?;
     let (before, began) = (cluster.after(3, "idle").and_then(|_| cluster.usage())?, Instant::now());
     cluster.after(3, "idle")?;
@@ -237,7 +248,9 @@ fn many(nodes: u32, ranges: u64, moves: u16, interval_ms: u64, merge: bool) -> R
         cluster.order(Order::Write { keys: 0..ranges, step: 1, value_bytes: 0 })?;
         reach(&mut cluster, 1, "merging")?;
     }
-    Ok(())
+    let largest = cluster.largest_message()?;
+    println!("the largest bulletin, entry or reply of the catalog had {largest} bytes");
+    check(largest <= MESSAGE_BYTES_MAX, "a message has grown with the ranges")
 }
 
 fn main() -> Result<()> {

@@ -41,6 +41,8 @@ pub(crate) enum Order {
     Load { hot: Range<u64>, all: Range<u64>, per_s: u64 },
     /// The catalog's view.
     Overview,
+    /// The size of the largest message of the catalog's service.
+    LargestMessage,
     /// The bytes on this node, and the requests per second of the ranges that it leads, from the engine's counters.
     Measure { seconds: u64 },
     /// Counts the keys and the ranges with a new client.
@@ -102,6 +104,7 @@ impl Node {
             Order::Write { keys, step, value_bytes } => self.write(keys, step, value_bytes).await?,
             Order::Load { hot, all, per_s } => self.set_load(hot, all, per_s),
             Order::Overview => return Ok(json!(self.catalog.directory().overview)),
+            Order::LargestMessage => return Ok(json!(self.catalog.message_bytes_max())),
             Order::Measure { seconds } => return self.measure(seconds).await,
             Order::Scan => return self.scan().await,
         }

@@ -7,6 +7,7 @@ use logdrive::api::{Busy, Error, GroupOperation, MergeRefusal, Retry};
 use logdrive::kv::slots::Split;
 use logdrive_shard::{GroupId, NodeId};
 
+use super::stalls::CATCHING_UP;
 use super::{Agent, Job};
 use crate::CATALOG_GROUPS;
 use crate::bulletin::Underway;
@@ -68,6 +69,7 @@ impl Agent {
             Err(Error::Busy { why: Busy::Moving, .. }) => "the group is still moving".to_owned(),
             Err(Error::Busy { why: Busy::Splitting, .. }) => "the group is still splitting".to_owned(),
             Err(Error::Busy { why: Busy::Merging, .. }) => "the group is still merging".to_owned(),
+            Err(Error::MergeRefused { why: MergeRefusal::TooFarAhead { .. } }) => CATCHING_UP.to_owned(),
             Err(Error::Indeterminate) => "a node that it needs does not answer".to_owned(),
             Err(error) => error.to_string(),
         };

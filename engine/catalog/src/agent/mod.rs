@@ -24,9 +24,11 @@ use logdrive_shard::{GroupId, Moment};
 use crate::CATALOG_GROUPS;
 use crate::bulletin::{Bulletin, GroupReport, Overview};
 use crate::directory::Directory;
+use crate::exchange::{Exchange, Message};
 use crate::options::Options;
 use crate::plan::Conditions;
 use crate::query::Excerpt;
+use crate::record::GroupRecord;
 use crate::state::Catalog;
 use crate::summary::RangesOverview;
 
@@ -93,6 +95,8 @@ pub struct Agent {
     bulletins: BTreeMap<u32, Bulletin>,
     own: Bulletin,
     published: Option<Bulletin>,
+    /// Carries the bulletins from feature level 6 on.
+    exchange: Exchange,
     /// Only while this node leads it.
     catalog: Option<Catalog>,
     /// The ranges of `catalog`, if it has keys or a policy.
@@ -132,6 +136,7 @@ impl Agent {
                 ..Bulletin::default()
             },
             published: None,
+            exchange: Exchange::new(options.node),
             catalog: None,
             ranges: None,
             newest_term: (0, 0),
@@ -157,7 +162,10 @@ impl Agent {
 
     /// Sets the cluster's nodes, this one included.
     pub fn set_nodes(&mut self, nodes: BTreeMap<u32, Peer>) {
-        self.wake_if(self.nodes != nodes);
+        if self.nodes != nodes {
+            self.due = Moment(0);
+            self.exchange.retain(|node| nodes.contains_key(&node));
+        }
         self.bulletins.retain(|node, _| nodes.contains_key(node));
         self.nodes = nodes;
     }
@@ -188,12 +196,16 @@ impl Agent {
 
     /// Takes what another agent has published.
     pub fn on_bulletin(&mut self, node: u32, bytes: &[u8]) {
-        let Some(bulletin) = Bulletin::decode(bytes) else {
+        let (catalog, whole) = if let Some(message) = Message::decode(bytes) {
+            (message.head.catalog, self.exchange.receive(node, message))
+        } else if let Some(bulletin) = Bulletin::decode(bytes) {
+            (bulletin.catalog, Some(bulletin))
+        } else {
             return tracing::warn!(node, "ignoring a bulletin that is not from a catalog of this version");
         };
-        self.on_group(GroupId(bulletin.catalog.unwrap_or(0)));
-        self.bulletins.insert(node, bulletin);
-        self.wake_if(true);
+        self.on_group(GroupId(catalog.unwrap_or(0)));
+        self.wake_if(whole.is_some());
+        self.bulletins.extend(whole.map(|bulletin| (node, bulletin)));
     }
 
     /// The catalog's group, if this node leads it.
@@ -213,6 +225,26 @@ impl Agent {
     pub(crate) fn set_excerpt(&mut self, Excerpt { catalog, ranges }: Excerpt) {
         self.ranges = catalog.has_keys.then_some(ranges);
         (self.catalog, self.due) = (Some(catalog), Moment(0));
+    }
+
+    /// Takes the place of [`Agent::set_catalog`] with hash slots, from feature level 6 on. `changed` has the groups that differ from the
+    /// state that the agent has, or all of them if it `is_whole`.
+    pub(crate) fn patch_catalog(
+        &mut self,
+        Excerpt { mut catalog, ranges }: Excerpt,
+        changed: BTreeMap<u64, Option<GroupRecord>>,
+        is_whole: bool,
+    ) {
+        let before = self.catalog.take().filter(|_| !is_whole).unwrap_or_default();
+        (catalog.groups, catalog.derived) = (before.groups, before.derived);
+        changed.into_iter().for_each(|(group, record)| catalog.set_group(group, record));
+        catalog.derived.replaced.clear();
+        self.ranges = (catalog.queues_splits && self.options.policy.is_some()).then_some(ranges);
+        (self.catalog, self.due) = (Some(catalog), Moment(0));
+    }
+
+    pub(crate) fn has_catalog(&self) -> bool {
+        self.catalog.is_some()
     }
 
     /// Whether an update of this agent's is on its way into the log.
@@ -267,14 +299,26 @@ impl Agent {
 
     /// Whether [`Agent::poll`] has anything to do. In an idle cluster, it has not.
     pub fn is_due(&self, now: Moment) -> bool {
-        self.due <= now
+        self.due <= now || self.exchange.is_due()
     }
 
-    /// Updates the directory, and returns what to do.
+    /// Updates the directory, and returns what to do. `now` also tells this agent from its predecessors, so it must not repeat after a
+    /// restart.
     pub fn poll(&mut self, now: Moment) -> Vec<Action> {
-        if !self.is_due(now) {
-            return Vec::new();
+        if self.due <= now {
+            self.decide(now);
         }
+        let message = self.poll_message();
+        self.actions.extend(message.map(Action::Publish));
+        std::mem::take(&mut self.actions)
+    }
+
+    /// What to publish. Between polls, this only sends and asks for the pieces of bulletins, and so visits few groups.
+    pub(crate) fn poll_message(&mut self) -> Option<Vec<u8>> {
+        self.exchange.poll(|node| self.nodes.get(&node).is_some_and(|peer| peer.is_up))
+    }
+
+    fn decide(&mut self, now: Moment) {
         self.tasks.retain(|_, retry_at| *retry_at > now);
         self.due = self.tasks.values().copied().min().unwrap_or(Moment::NEVER);
         self.maybe_found();
@@ -284,11 +328,12 @@ impl Agent {
         self.end_unowned_moves(now);
         if self.published.as_ref() != Some(&self.own) {
             self.published = Some(self.own.clone());
-            let bytes =
-                if self.has_limits { self.own.encode() } else { self.own.clone().for_level_5().encode() };
-            self.actions.push(Action::Publish(bytes));
+            if self.has_limits {
+                self.exchange.set(now.0, self.own.clone());
+            } else {
+                self.actions.push(Action::Publish(self.own.clone().for_level_5().encode()));
+            }
         }
-        std::mem::take(&mut self.actions)
     }
 
     /// Where groups are, as of the last poll.

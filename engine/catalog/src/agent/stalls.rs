@@ -24,6 +24,9 @@ const SHOWN_MAX: usize = 64;
 const STALL_MAX: Duration = Duration::from_secs(30);
 /// It also ends once its group has put it off for this long.
 const REFUSED_MAX: Duration = Duration::from_secs(600);
+/// An obstacle that goes by itself, but may take long.
+pub(super) const CATCHING_UP: &str = "the lower group's log is catching up with the upper one's";
+const CATCHING_UP_MAX: Duration = Duration::from_secs(3_600);
 
 /// By group.
 pub(super) type Stalls = BTreeMap<u64, Stall>;
@@ -105,7 +108,10 @@ impl Agent {
             };
             obstacle = obstacle.or_else(|| self.bulletin(*leader)?.obstacles.get(&operation.id));
         }
-        Some((obstacle?.clone(), Some(REFUSED_MAX)))
+        // A long merge must not hold up the repair of its groups.
+        let is_whole = self.absent_node(&[], &operation.before.voters).is_none();
+        let patience = if obstacle? == CATCHING_UP && is_whole { CATCHING_UP_MAX } else { REFUSED_MAX };
+        Some((obstacle?.clone(), Some(patience)))
     }
 
     /// Why what a group has begun cannot finish.

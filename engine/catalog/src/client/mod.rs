@@ -21,7 +21,7 @@ use crate::probe::{Probe, Probed};
 use crate::query::{Excerpt, Query, RANGES_MAX};
 use crate::service::CatalogService;
 use crate::state::Catalog;
-use crate::summary::RangeOverview;
+use crate::summary::{RangeOverview, RangesOverview};
 use crate::{CATALOG_GROUPS, LOCAL, lock};
 
 /// How long one group is tried before the key is looked up again. It is well above the time of a failover.
@@ -86,6 +86,12 @@ impl RangeClient {
     pub async fn catalog_by(&self, deadline: Instant) -> Result<Catalog, CallError> {
         let request = Request::read(ReadPolicy::Linearizable, Query::Excerpt.encode());
         self.ask_catalog(request, deadline).await.map(|excerpt: Excerpt| excerpt.catalog)
+    }
+
+    /// The nodes and ranges by size and load, and the policy's latest decisions. Printing it gives the tables of `logdrive status`.
+    pub async fn overview_by(&self, deadline: Instant) -> Result<RangesOverview, CallError> {
+        let request = Request::read(ReadPolicy::Linearizable, Query::Excerpt.encode());
+        self.ask_catalog(request, deadline).await.map(|excerpt: Excerpt| excerpt.ranges)
     }
 
     /// Has the catalog execute a command. Repeating it is safe.

@@ -206,7 +206,7 @@ impl<'a> Draft<'a> {
 }
 
 /// A size for the reason of a step.
-pub(super) fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     let Some(power) = bytes.checked_ilog(1024).filter(|power| *power > 0) else {
         return format!("{bytes} B");
     };

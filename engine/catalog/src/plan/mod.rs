@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 pub(crate) use self::draft::Situation;
+pub(crate) use self::draft::size;
 use self::layout::{Host, Layout};
 pub(crate) use self::round::{Round, round};
 pub(crate) use self::schedule::{Conditions, Schedule};

@@ -57,6 +57,11 @@ impl CatalogService {
         self.0.directory_changes.load(Ordering::Acquire)
     }
 
+    /// The size of the largest bulletin or entry that this node's service has sent, or of the largest reply that it has read from the catalog.
+    pub fn message_bytes_max(&self) -> u64 {
+        self.0.message_bytes_max.load(Ordering::Relaxed)
+    }
+
     /// How often the nodes of a cluster with this many groups act on news during an operation, which takes several rounds.
     pub fn round_time(groups: u64) -> Duration {
         round_time(groups)

@@ -1,5 +1,6 @@
 //! Runs the [`Reporter`], and on the catalog's leader the policy. It is idle with hash slots and no policy.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use logdrive::api::{Caller, Error, Request};
@@ -7,10 +8,10 @@ use logdrive::runtime::CoreClient;
 use logdrive_shard::{GroupId, NodeId};
 
 use super::calls::{Results, ask, now, read, sample};
+use super::shared::Shared;
 use crate::agent::Agent;
 use crate::command::{Command, Update};
 use crate::keys::Key;
-use crate::options::Options;
 use crate::plan::{Round, Schedule};
 use crate::probe::{Probe, Probed};
 use crate::query::Query;
@@ -30,7 +31,7 @@ enum Finished {
 
 pub(super) struct Ranges {
     client: CoreClient,
-    options: Options,
+    shared: Arc<Shared>,
     pub(super) reporter: Reporter,
     /// Only while this node leads the catalog, under a policy.
     schedule: Option<Schedule>,
@@ -40,11 +41,11 @@ pub(super) struct Ranges {
 }
 
 impl Ranges {
-    pub(super) fn new(client: CoreClient, options: Options) -> Ranges {
-        let reporter = Reporter::new(options.node, options.policy.clone());
+    pub(super) fn new(client: CoreClient, shared: Arc<Shared>) -> Ranges {
+        let reporter = Reporter::new(shared.options.node, shared.options.policy.clone());
         Ranges {
             client,
-            options,
+            shared,
             reporter,
             schedule: None,
             is_planning: false,
@@ -55,8 +56,8 @@ impl Ranges {
 
     /// Takes a new state of the catalog that this node leads.
     pub(super) fn on_catalog(&mut self, catalog: &Catalog) {
-        if let Some(policy) = self.options.policy.as_ref().filter(|_| catalog.queues_splits) {
-            let new = || Schedule::new(policy.clone(), self.options.groups);
+        if let Some(policy) = self.shared.options.policy.as_ref().filter(|_| catalog.queues_splits) {
+            let new = || Schedule::new(policy.clone(), self.shared.options.groups);
             self.schedule.get_or_insert_with(new).on_catalog(now(&self.client), catalog);
         }
     }
@@ -72,7 +73,7 @@ impl Ranges {
                 Finished::Sample(group, sample(&client, GroupId(group)).await.ok())
             });
         }
-        if self.options.policy.is_some() {
+        if self.shared.options.policy.is_some() {
             agent.set_room(self.client.room_bytes());
         }
         let is_reporting = self.report(agent);
@@ -85,7 +86,7 @@ impl Ranges {
         for finished in self.finished.take() {
             let (group, sample, key) = match finished {
                 Finished::Sample(group, Some(sample)) if self.reporter.wants_key(group, sample) => {
-                    if self.options.has_keys {
+                    if self.shared.options.has_keys {
                         self.spawn(async move |client| {
                             Finished::SplitKey(group, sample, split_key(&client, group).await)
                         });
@@ -121,7 +122,9 @@ impl Ranges {
         self.reporter.set_catalog(group, overview.recalls);
         if let Some(update) = self.reporter.poll_report(now(&self.client)) {
             let catalog = self.client.client(GroupId(group)).via(&[NodeId(overview.leader)]);
-            let call = catalog.call(Request::write(Command::Update(update).encode()), REPORT_PATIENCE);
+            let payload = Command::Update(update).encode();
+            self.shared.note_message(&payload);
+            let call = catalog.call(Request::write(payload), REPORT_PATIENCE);
             self.spawn(async move |_| {
                 Finished::Report(match call.await {
                     Ok(answer) => serde_json::from_slice(&answer.reply).map_err(|_| false),
@@ -138,7 +141,8 @@ impl Ranges {
         if let Some(situation) = schedule.poll(now(&self.client), agent.node_conditions()) {
             let query = Query::Plan(Box::new(situation.clone())).encode();
             self.is_planning = true;
-            self.spawn(async move |client| Finished::Round(plan(&client, group, &query).await));
+            let shared = self.shared.clone();
+            self.spawn(async move |client| Finished::Round(plan(&client, &shared, group, &query).await));
         }
     }
 
@@ -156,10 +160,11 @@ async fn split_key(client: &CoreClient, group: u64) -> Option<Key> {
 }
 
 /// Has the catalog plan a round, and proposes its steps.
-async fn plan(client: &CoreClient, catalog: GroupId, query: &[u8]) -> Option<Round> {
+async fn plan(client: &CoreClient, shared: &Shared, catalog: GroupId, query: &[u8]) -> Option<Round> {
     let mut round: Round = serde_json::from_slice(&read(client, catalog, query).await.ok()?).ok()?;
     while !round.steps.is_empty() {
         let payload = Command::Update(Update { steps: round.steps.clone(), ..Update::default() }).encode();
+        shared.note_message(&payload);
         match ask(client, |port| port.propose(0, catalog, &payload)).await {
             Ok(_) => break,
             Err(Error::PayloadTooLarge { .. }) => round.steps.truncate(round.steps.len() / 2),

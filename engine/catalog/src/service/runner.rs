@@ -15,8 +15,9 @@ use super::ranges::Ranges;
 use super::shared::Shared;
 use crate::agent::{Action, Agent, Peer, Task};
 use crate::bulletin::GroupReport;
+use crate::journal::Position;
 use crate::operation::Operation;
-use crate::query::{Excerpt, Query};
+use crate::query::{Changes, Excerpt, Query};
 use crate::reporter::Sample;
 use crate::state::Catalog;
 use crate::{CATALOG_GROUPS, LEVEL_WITH_CATALOG, lock};
@@ -56,6 +57,8 @@ struct Runner {
     finished: Results<Finished>,
     /// The state of the catalog that the agent has.
     applied: Option<(GroupId, LogIndex)>,
+    /// With hash slots, how far its groups have come.
+    copied: Position,
     /// The rounds that have not looked for a later one.
     rounds_unread: u32,
     /// When work last finished, or a bulletin came.
@@ -73,7 +76,7 @@ pub(super) async fn run(shared: Arc<Shared>, client: CoreClient) {
     }
     let mut runner = Runner {
         agent: Agent::new(shared.options.clone()),
-        ranges: Ranges::new(client.clone(), shared.options.clone()),
+        ranges: Ranges::new(client.clone(), shared.clone()),
         events: client.events(),
         bulletins: BTreeMap::new(),
         changed: BTreeSet::new(),
@@ -82,6 +85,7 @@ pub(super) async fn run(shared: Arc<Shared>, client: CoreClient) {
         operated: BTreeSet::new(),
         finished: Results::new(),
         applied: None,
+        copied: Position::default(),
         rounds_unread: 0,
         news_at: now(&client),
         shared,
@@ -95,7 +99,7 @@ pub(super) async fn run(shared: Arc<Shared>, client: CoreClient) {
             if runner.shared.options.has_keys { 0 } else { runner.agent.directory().dynamic_groups.len() };
         let pause = round_time(runner.client.groups() + listed as u64);
         if has_work || now(&runner.client).since(runner.news_at) < ALERT_FOR {
-            runner.client.sleep(pause).await;
+            runner.pause(pause).await;
         } else {
             runner.client.sleep_coarse(pause).await;
         }
@@ -112,6 +116,17 @@ impl Runner {
     fn reports(&self) -> bool {
         let options = &self.shared.options;
         (options.has_keys || options.policy.is_some()) && self.client.level() >= LEVEL_WITH_LIMITS
+    }
+
+    /// A bulletin that comes in pieces should not take a long round for each.
+    async fn pause(&mut self, mut time: Duration) {
+        while time >= 2 * PAUSE && self.client.level() >= LEVEL_WITH_LIMITS {
+            self.client.sleep(PAUSE).await;
+            time -= PAUSE;
+            self.watch_bulletins();
+            self.agent.poll_message().iter().for_each(|message| self.publish(message));
+        }
+        self.client.sleep(time).await;
     }
 
     /// Marks all groups as changed.
@@ -221,7 +236,13 @@ impl Runner {
         );
         self.agent.excuse(&std::mem::take(&mut *lock(&self.shared.excused)));
         self.bulletins.retain(|node, _| nodes.iter().any(|known| known.node == *node));
-        for node in nodes.iter().map(|known| known.node).filter(|node| *node != self.client.node()) {
+        self.watch_bulletins();
+    }
+
+    fn watch_bulletins(&mut self) {
+        for node in
+            self.client.nodes().iter().map(|known| known.node).filter(|node| *node != self.client.node())
+        {
             if let Some(bulletin) = self.client.bulletin(node)
                 && self
                     .bulletins
@@ -242,7 +263,7 @@ impl Runner {
         let has_keys = self.shared.options.has_keys;
         // Reports may arrive without a pause, so only the first state of a term waits for the end of the log.
         let is_streaming = self.reports() && self.applied.is_some_and(|(known, _)| known == group);
-        // With hash slots, a read copies all groups. New figures alone are not worth that in every round.
+        // With hash slots, news makes the agent visit all groups. New figures alone are not worth that in every round.
         let overview = self.agent.directory().overview.as_ref();
         let is_calm = overview.is_some_and(|overview| overview.is_current && overview.running.is_empty());
         if is_streaming && !has_keys && is_calm && self.rounds_unread < UNREAD_MAX {
@@ -251,24 +272,53 @@ impl Runner {
         if let Ok(status) = self.client.group_status(group).await
             && (status.applied == status.raft.last || (is_streaming && !self.agent.is_updating()))
             && self.applied != Some((group, status.applied))
-            && let Ok(bytes) =
-                read(&self.client, group, &if has_keys { Query::Excerpt.encode() } else { Vec::new() }).await
+            && self.read_catalog(group).await.is_some()
         {
             (self.applied, self.rounds_unread) = (Some((group, status.applied)), 0);
+        }
+    }
+
+    /// Gives the agent the present state. From feature level 6 on, no read has more than a piece of the groups.
+    async fn read_catalog(&mut self, group: GroupId) -> Option<()> {
+        let has_keys = self.shared.options.has_keys;
+        let mut position = if self.agent.has_catalog() { self.copied } else { Position::default() };
+        let (mut changed, mut is_whole) = (BTreeMap::new(), false);
+        let bytes = loop {
+            let query = match self.client.level() {
+                ..LEVEL_WITH_LIMITS => Vec::new(),
+                _ if has_keys => Query::Excerpt.encode(),
+                _ => Query::Changes(position).encode(),
+            };
+            let bytes = read(&self.client, group, &query).await.ok()?;
+            self.shared.note_message(&bytes);
             if has_keys && let Ok(excerpt) = serde_json::from_slice::<Excerpt>(&bytes) {
                 self.ranges.on_catalog(&excerpt.catalog);
-                return self.agent.set_excerpt(excerpt);
+                self.agent.set_excerpt(excerpt);
+                return Some(());
             }
-            match Catalog::decode(&bytes) {
-                Ok(catalog) => {
-                    self.ranges.on_catalog(&catalog);
-                    self.agent.set_catalog(catalog);
-                }
-                Err(error) => {
-                    tracing::error!(%error, "the state machine does not hold the catalog: wrap it in WithCatalog")
-                }
+            let Ok(Changes { epoch, piece, excerpt }) = serde_json::from_slice(&bytes) else { break bytes };
+            if epoch != position.epoch {
+                (changed, is_whole) = (BTreeMap::new(), true);
+            }
+            position = Position { epoch, number: piece.last };
+            changed.extend(piece.groups);
+            if let Some(excerpt) = excerpt {
+                self.ranges.on_catalog(&excerpt.catalog);
+                self.agent.patch_catalog(excerpt, changed, is_whole);
+                self.copied = position;
+                return Some(());
+            }
+        };
+        match Catalog::decode(&bytes) {
+            Ok(catalog) => {
+                self.ranges.on_catalog(&catalog);
+                self.agent.set_catalog(catalog);
+            }
+            Err(error) => {
+                tracing::error!(%error, "the state machine does not hold the catalog: wrap it in WithCatalog")
             }
         }
+        Some(())
     }
 
     fn act(&mut self) {
@@ -289,21 +339,27 @@ impl Runner {
         for action in actions {
             let client = self.client.clone();
             match action {
-                Action::Publish(bulletin) => {
-                    if let Err(error) = client.publish(&bulletin) {
-                        tracing::warn!(%error, "cannot tell the other nodes which groups this node leads");
-                    }
+                Action::Publish(bulletin) => self.publish(&bulletin),
+                Action::Propose(task, group, payload) => {
+                    self.shared.note_message(&payload);
+                    self.finished.spawn(&self.client, async move {
+                        Finished::Task(
+                            task,
+                            ask(&client, |port| port.propose(0, group, &payload)).await.map(drop),
+                        )
+                    })
                 }
-                Action::Propose(task, group, payload) => self.finished.spawn(&self.client, async move {
-                    Finished::Task(
-                        task,
-                        ask(&client, |port| port.propose(0, group, &payload)).await.map(drop),
-                    )
-                }),
                 Action::Operate(task, group, operation) => self.finished.spawn(&self.client, async move {
                     Finished::Task(task, client.operate(group, operation).await)
                 }),
             }
+        }
+    }
+
+    fn publish(&self, bulletin: &[u8]) {
+        self.shared.note_message(bulletin);
+        if let Err(error) = self.client.publish(bulletin) {
+            tracing::warn!(%error, "cannot tell the other nodes which groups this node leads");
         }
     }
 }

@@ -6,7 +6,7 @@ use logdrive::api::{
     ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream, is_system_group,
 };
 use logdrive::kv::{Command, Condition, Query, Reply};
-use logdrive_catalog::Catalog;
+use logdrive_catalog::{Catalog, StoredCatalog};
 use logdrive_shard::{GroupId, LogIndex};
 use logdrive_store::{KvGroup, KvStore};
 
@@ -14,7 +14,7 @@ use super::runner::Runner;
 use crate::allowance::{Allowance, Workspace};
 use crate::script_request::ScriptRequest;
 
-/// The only key of a system group. Its value is the encoded catalog.
+/// The only key of a system group. Its value is the encoded catalog, until that moves to records at feature level 6.
 const CATALOG_KEY: &[u8] = b"catalog";
 
 thread_local! {
@@ -33,9 +33,7 @@ pub struct StoreGroup {
     id: GroupId,
     keys: KvGroup,
     /// Only in a system group.
-    catalog: Option<Box<Catalog>>,
-    /// The catalog's snapshot, while it is being loaded.
-    loading: Vec<u8>,
+    catalog: Option<Box<StoredCatalog>>,
     /// The memory of large changes that are not committed yet.
     workspace: Option<Workspace>,
 }
@@ -46,20 +44,23 @@ impl StoreMachine {
         StoreMachine { store }
     }
 
-    fn read_catalog(&self, keys: &KvGroup) -> DiskResult<Box<Catalog>> {
+    fn read_catalog(&self, keys: &KvGroup) -> DiskResult<Catalog> {
         let (mut request, mut reply) = (Vec::new(), Vec::new());
         Query::Get { key: CATALOG_KEY }.encode(&mut request);
         self.store.query(keys, &request, &mut reply)?;
         match Reply::decode(&reply)? {
-            Reply::Value(bytes) => Ok(Box::new(Catalog::decode(bytes)?)),
-            _ => Ok(Box::default()),
+            Reply::Value(bytes) => Ok(Catalog::decode(bytes)?),
+            _ => Ok(Catalog::default()),
         }
     }
 
-    fn stage_catalog(&self, group: &mut StoreGroup, value: &[u8]) -> DiskResult<()> {
+    fn stage_catalog(&self, group: &mut StoreGroup) -> DiskResult<()> {
         let mut payload = Vec::new();
-        Command::Set { key: CATALOG_KEY, value, condition: Condition::Always, get: false }
-            .encode(&mut payload);
+        match &group.catalog.as_mut().and_then(|catalog| catalog.take_whole()) {
+            Some(value) => Command::Set { key: CATALOG_KEY, value, condition: Condition::Always, get: false },
+            None => Command::Delete { keys: &[CATALOG_KEY] },
+        }
+        .encode(&mut payload);
         let entry = ApplyEntry { slot: 0, group: group.id, index: LogIndex(0), payload: &payload };
         self.store.apply(&mut group.keys, &[entry], &mut Replies::default())
     }
@@ -72,8 +73,9 @@ impl DiskMachine for StoreMachine {
 
     fn open(&self, id: GroupId) -> DiskResult<StoreGroup> {
         let keys = self.store.open(id)?;
-        let catalog = is_system_group(id).then(|| self.read_catalog(&keys)).transpose()?;
-        Ok(StoreGroup { id, keys, catalog, loading: Vec::new(), workspace: None })
+        let open = || StoredCatalog::open(&*self.store, id, || self.read_catalog(&keys)).map(Box::new);
+        let catalog = is_system_group(id).then(open).transpose()?;
+        Ok(StoreGroup { id, keys, catalog, workspace: None })
     }
 
     fn apply(
@@ -87,12 +89,14 @@ impl DiskMachine for StoreMachine {
                 self.store.apply(&mut group.keys, entries, replies)
             });
         };
-        entries.iter().for_each(|entry| replies.push(&catalog.apply(entry.payload)));
-        let encoded = catalog.encode();
-        self.stage_catalog(group, &encoded)
+        catalog.apply(entries, replies);
+        self.stage_catalog(group)
     }
 
     fn commit(&self, groups: &mut [&mut StoreGroup], records: &[RecordWrite]) -> DiskResult<()> {
+        let mut own = Vec::new();
+        groups.iter_mut().flat_map(|group| &mut group.catalog).for_each(|it| it.take_staged(&mut own));
+        let records = if own.is_empty() { records } else { &[&own, records].concat() };
         let result = self
             .store
             .commit(&mut groups.iter_mut().map(|group| &mut group.keys).collect::<Vec<_>>(), records);
@@ -142,24 +146,22 @@ impl DiskMachine for StoreMachine {
 
     fn snapshot(&self, group: &StoreGroup) -> DiskResult<SnapshotStream> {
         match &group.catalog {
-            Some(catalog) => Ok(Box::new(std::iter::once(Ok(catalog.encode())))),
+            Some(catalog) => Ok(catalog.snapshot()),
             None => self.store.snapshot(&group.keys),
         }
     }
 
     fn load(&self, group: &mut StoreGroup, bytes: &[u8]) -> DiskResult<usize> {
-        if group.catalog.is_none() {
-            return self.store.load(&mut group.keys, bytes);
+        match &mut group.catalog {
+            Some(catalog) => catalog.load(&*self.store, bytes),
+            None => self.store.load(&mut group.keys, bytes),
         }
-        group.loading.extend_from_slice(bytes);
-        Ok(bytes.len())
     }
 
     fn finish_load(&self, group: &mut StoreGroup) -> DiskResult<()> {
         let Some(catalog) = &mut group.catalog else { return self.store.finish_load(&mut group.keys) };
-        let encoded = std::mem::take(&mut group.loading);
-        **catalog = Catalog::decode(&encoded)?;
-        self.stage_catalog(group, &encoded)
+        catalog.finish_load()?;
+        self.stage_catalog(group)
     }
 
     fn digest(&self, group: &StoreGroup) -> DiskResult<u64> {
@@ -179,7 +181,8 @@ impl DiskMachine for StoreMachine {
     }
 
     fn destroy(&self, group: GroupId) -> DiskResult<()> {
-        self.store.destroy(group)
+        self.store.destroy(group)?;
+        if is_system_group(group) { StoredCatalog::destroy(&*self.store, group) } else { Ok(()) }
     }
 
     fn state_bytes(&self, group: &StoreGroup) -> u64 {
@@ -308,13 +311,44 @@ mod tests {
         machine.apply(group, &[entry], &mut Replies::default()).unwrap();
     }
 
-    #[test]
-    fn write_that_loads_much_keeps_its_turn_until_it_is_committed() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut options = Options::new(dir.path());
+    fn machine(dir: &std::path::Path) -> StoreMachine {
+        let mut options = Options::new(dir);
         (options.memory_bytes, options.reserve_bytes) = (Options::MEMORY_BYTES_MIN, Some(0));
         let machine = StoreMachine::new(Arc::new(KvStore::new(options)));
         machine.set_level(logdrive::node::LEVEL_WITH_LIMITS);
+        machine
+    }
+
+    #[test]
+    fn catalog_is_one_value_until_level_6_and_then_a_record_for_each_group() {
+        let (dir, id) = (tempfile::tempdir().unwrap(), GroupId(logdrive_catalog::CATALOG_GROUPS.start));
+        let machine = machine(dir.path());
+        // Returns the groups in the value, and the records that are written.
+        let update = |json: &str| {
+            let (mut group, payload) = (machine.open(id).unwrap(), format!(r#"LDCATOP1{{"update":{json}}}"#));
+            let entry = ApplyEntry { slot: 0, group: id, index: LogIndex(1), payload: payload.as_bytes() };
+            machine.apply(&mut group, &[entry], &mut Replies::default()).unwrap();
+            let mut records = Vec::new();
+            group.catalog.as_mut().unwrap().take_staged(&mut records);
+            machine.commit(&mut [&mut group], &records).unwrap();
+            assert_eq!(machine.digest(&machine.open(id).unwrap()).unwrap(), machine.digest(&group).unwrap());
+            (machine.read_catalog(&group.keys).unwrap().groups.len(), records.len())
+        };
+        let report = |group: u16| {
+            let slots = format!(r#"{{"start":{group},"end":{}}}"#, group + 1);
+            format!(r#"{{"groups":{{"{group}":{{"slots":{slots},"voters":[1],"version":[1,1]}}}}}}"#)
+        };
+        assert_eq!([1, 2, 3].map(|group| update(&report(group))), [(1, 0), (2, 0), (3, 0)]);
+        assert_eq!(update(r#"{"queues_splits":true}"#), (0, 4));
+        assert_eq!(update(&report(4)), (0, 2));
+        machine.destroy(id).unwrap();
+        assert_eq!(machine.digest(&machine.open(id).unwrap()).unwrap(), Catalog::default().digest());
+    }
+
+    #[test]
+    fn write_that_loads_much_keeps_its_turn_until_it_is_committed() {
+        let dir = tempfile::tempdir().unwrap();
+        let machine = machine(dir.path());
         let mut group = machine.open(GroupId(1)).unwrap();
         for _ in 0..12 {
             apply(&machine, &mut group, Operation::RPush, &[b"list", &[7; 500_000]]);

@@ -3,7 +3,6 @@
 pub(crate) mod groups;
 pub(crate) mod losses;
 pub(crate) mod nodes;
-mod ranges;
 pub(crate) mod rebalance;
 
 use std::collections::BTreeMap;

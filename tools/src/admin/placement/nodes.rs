@@ -81,5 +81,5 @@ pub(crate) fn summary(overview: &Overview) -> String {
         let _ =
             writeln!(text, "{}; start their nodes, or run `logdrive rebalance`", under_replicated(overview));
     }
-    text + &overview.ranges.as_ref().map(super::ranges::summary).unwrap_or_default()
+    text + &overview.ranges.as_ref().map(|ranges| format!("\n{ranges}")).unwrap_or_default()
 }
