@@ -144,6 +144,14 @@ impl Directory {
         &self.live
     }
 
+    /// The group that serves a group's calls: itself, or the last that has absorbed it.
+    pub(crate) fn heir(&self, group: GroupId) -> &GroupRecord {
+        match self[group].successor {
+            Some((left, _)) if self[group].stage >= Stage::Merged => self.heir(left),
+            _ => &self[group],
+        }
+    }
+
     pub(super) fn on_cut(&mut self, parent: GroupId, cut: Cut) {
         let owned = self[parent].owned();
         let given = cut.key..owned.end.max(cut.key + 1);
@@ -210,5 +218,21 @@ impl Index<GroupId> for Directory {
 impl IndexMut<GroupId> for Directory {
     fn index_mut(&mut self, group: GroupId) -> &mut GroupRecord {
         &mut self.records[group.0 as usize - 1]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heir_follows_the_merges_that_have_ended() {
+        let mut directory = Directory::new(3);
+        for (left, right) in [(2, 3), (1, 2)] {
+            directory[GroupId(right)].successor = Some((GroupId(left), LogIndex(5)));
+            assert_eq!(directory.heir(GroupId(3)).root, GroupId(right));
+            directory.advance(GroupId(right), Stage::Merged);
+        }
+        assert_eq!(directory.heir(GroupId(3)).root, GroupId(1));
     }
 }

@@ -9,7 +9,6 @@ use super::requests::{begin_attempt, hand_over, payload_of};
 use super::state::World;
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::Nanos;
-use crate::cluster::directory::Stage;
 use crate::counts::Tally;
 use crate::random::chance;
 use crate::workload::mesh::ANONYMOUS_CLIENT;
@@ -63,10 +62,7 @@ fn command_op(world: &mut World, call: &Call) -> u64 {
     let op = match piped {
         Some(Piped { pipeline, .. }) => {
             // A group that was absorbed has passed the session on, or the call that opened it.
-            let directory = &world.cluster.directory;
-            let mut heirs = std::iter::successors(Some(record), |it| Some(&directory[it.successor?.0]));
-            let owned =
-                heirs.find(|it| it.stage < Stage::Merged || it.successor.is_none()).unwrap_or(record).owned();
+            let owned = world.cluster.directory.heir(group).owned();
             let keys = world.programs.pipeline_keys.entry(pipeline).or_insert(owned).clone();
             world.requests().begin_op_on(call.op_kind(), group, ANONYMOUS_CLIENT, Some(keys))
         }
