@@ -7,7 +7,8 @@ use logdrive_testkit::simulated::groups::{by_id, create, merge, split};
 use logdrive_testkit::simulated::{Cluster, Simulated, ms};
 
 use crate::core_merges::{
-    MOVED, assert_apart, assert_merged, freeze, halves, refused, release, setups, try_hold, why_busy,
+    MOVED, assert_apart, assert_merged, freeze, halves, hide_from_3, refused, release, setups, try_hold,
+    why_busy,
 };
 
 #[test]
@@ -139,5 +140,25 @@ fn merge_is_refused_until_the_consumers_of_both_groups_fit() {
         cluster.must_operate(10, merge(11));
         cluster.run_for(ms(100));
         assert_eq!(consumers(&mut cluster, 10).len(), CONSUMERS_MAX);
+    }
+}
+
+#[test]
+fn follower_takes_a_hold_in_one_batch_with_the_thaw() {
+    for setup in setups(3) {
+        let mut cluster = halves(setup);
+        for n in 0..=CONSUMERS_MAX as u64 {
+            try_hold(&mut cluster, 10 + n % 2, &n.to_string(), LogIndex(1), 1 << 20).unwrap();
+        }
+        let merging = freeze(&mut cluster);
+        let frozen_at = cluster.replica_status(2, 11).unwrap().raft.last;
+        cluster.run_until(ms(1_000), |cluster| cluster.replica_status(3, 11).unwrap().applied >= frozen_at);
+        hide_from_3(&mut cluster, 11);
+        release(&mut cluster);
+        cluster.wait(1, merging).result.unwrap_err();
+        cluster.run_until(ms(1_000), |cluster| cluster.intent(2, 11).is_none());
+        try_hold(&mut cluster, 11, "late", LogIndex(1), 1 << 20).unwrap();
+        cluster.tamper = None;
+        assert_apart(&mut cluster);
     }
 }

@@ -5,7 +5,8 @@
 //! ends a copy that does not know all of that.
 //!
 //! The notes are bounded. Those of the sessions that were copied first are dropped first, and the table remembers up to where. That ends only
-//! sessions which are older still, so a long history never harms a young session.
+//! sessions which were copied earlier still, however long the history is. Each group has its own clock for that, and one that is behind
+//! makes its sessions look older. It then costs a session, but never runs a command twice.
 
 use std::collections::BTreeMap;
 

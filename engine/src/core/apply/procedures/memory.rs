@@ -123,6 +123,10 @@ fn apply_ranges<D: Disk, M: StateMachine>(
                     command
                 }
                 EntryKind::Config => {
+                    // Only an intent ends the batch, and the entries after a thaw must find the group open.
+                    if !Membership::encodes_intent(payload) {
+                        states.sessions.follow(slot, None);
+                    }
                     configs.push((slot, LogIndex(index), payload.to_vec()));
                     continue;
                 }
