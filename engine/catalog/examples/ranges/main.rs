@@ -81,6 +81,7 @@ impl Cluster {
             peers: peers.clone(),
             dir: path.join(format!("node-{node}")),
             policy: policy.clone(),
+            moves,
         })?;
         cluster.ask(1, |_| Order::Prepare { moves })?;
         Ok(cluster)

@@ -29,6 +29,7 @@ pub(crate) struct Setup {
     pub(crate) peers: Vec<String>,
     pub(crate) dir: PathBuf,
     pub(crate) policy: Policy,
+    pub(crate) moves: u16,
 }
 
 #[derive(Clone, Deserialize, Serialize)]
@@ -68,7 +69,8 @@ pub(crate) async fn run() -> Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     println!("{}", json!(listener.local_addr()?));
     let mut lines = std::io::stdin().lines();
-    let Setup { node: id, peers, dir, policy } = serde_json::from_str(&lines.next().ok_or("no setup")??)?;
+    let Setup { node: id, peers, dir, policy, moves } =
+        serde_json::from_str(&lines.next().ok_or("no setup")??)?;
     let address = |(peer, node): (&String, u32)| PeerAddress {
         node: NodeId(node),
         peer: peer.clone(),
@@ -77,6 +79,9 @@ pub(crate) async fn run() -> Result<()> {
     let nodes = peers.iter().zip(1..).map(address).collect();
     let mut settings = NodeSettings::new(0x7a26, NodeId(id), dir, listener.local_addr()?, nodes, 1);
     (settings.listener, settings.bootstrap) = (Some(Arc::new(listener)), true);
+    // Each split writes a snapshot of its child, and one of its parent.
+    let snapshots = &mut settings.core.snapshots;
+    (snapshots.at_once, snapshots.files.writes_max) = (moves.into(), 4 * u32::from(moves));
     let mut options = Options::for_key_ranges(&settings);
     options.policy = Some(policy);
     let catalog = CatalogService::new(options);
