@@ -484,6 +484,19 @@ fn paced_large_writes_leave_most_of_the_time_to_small_ones() {
 }
 
 #[test]
+fn five_leaders_pause_together() {
+    let mut cluster = Cluster::new(Setup { nodes: 5, founders: 5, groups: 6, ..slow_disks() });
+    cluster.run_until(ms(20_000), |cluster| {
+        (1..=6).all(|group| cluster.find_leader(group) == Some(group as u32 % 5 + 1))
+    });
+    (1..=5).for_each(|node| cluster.core(node).set_large_write_percent(30));
+    let mut load = Load::new(cluster, 30, &[2, 3, 4, 5, 6]);
+    load.run(ms(600));
+    let [small, large] = load.run(ms(3_000));
+    assert!(small.quick > ms(1_200) && large.written > 50, "{small:?} {large:?}");
+}
+
+#[test]
 fn small_write_that_had_to_wait_still_passes_large_ones() {
     let mut setup = Setup { nodes: 1, groups: 41, ..slow_disks() };
     setup.settings.log_backlog_bytes_max = 256 << 10;

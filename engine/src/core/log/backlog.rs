@@ -29,6 +29,11 @@ impl<D: Disk> Log<D> {
         self.intake.pacing = Pacing::new(percent);
     }
 
+    #[inline]
+    pub(crate) fn owes_pause(&self) -> bool {
+        self.intake.pacing.owes_pause()
+    }
+
     /// When large writes, which pause now, may go on.
     #[inline]
     pub(crate) fn pause_end(&self) -> Moment {
@@ -39,7 +44,7 @@ impl<D: Disk> Log<D> {
     #[inline]
     pub(crate) fn free_bytes(&self) -> u64 {
         let room = self.intake.limit().saturating_sub(self.wal.backlog_bytes());
-        if self.intake.pacing.owes_pause() { 0 } else { room }
+        if self.owes_pause() { 0 } else { room }
     }
 
     /// Whether the backlog has reached its limit. A log that is out of space does not count: it refuses entries anyway.
@@ -64,7 +69,7 @@ impl<D: Disk> Log<D> {
 
     /// Charges a write to its share, if it needs that.
     pub(crate) fn charge(&mut self, is_small: bool, bytes: u64) {
-        let (is_behind, is_paced) = (self.is_behind(), self.intake.pacing.owes_pause());
+        let (is_behind, is_paced) = (self.is_behind(), self.owes_pause());
         if is_behind || (is_paced && !is_small) {
             if is_small { &mut self.intake.small } else { &mut self.intake.large }.spend(bytes);
         }

@@ -132,7 +132,8 @@ impl Intake {
         // An idle log forgives all debts.
         let drained = if load == Load::Idle { u64::MAX } else { drained };
         self.small.earn(drained, self.usual_limit / 4);
-        self.large.earn(drained, self.limit / 4);
+        // A pause can begin only if the shares of all leaders add up to less than what drains.
+        self.large.earn(if self.pacing.owes_pause() { drained / 4 } else { drained }, self.limit / 4);
     }
 
     fn update_pacing(&mut self, now: Moment, backlog: Option<u64>) {

@@ -40,6 +40,7 @@ pub(in crate::core) fn stop_group<D: Disk>(
 /// Lets a stopped group try its entry again, and tells the other members: a leader that is still stopped need not wait to ask this one again.
 pub(in crate::core) fn lift_stop<D: Disk>(parts: &mut Parts<D>, slot: u32) {
     parts.stops.lift_stop(&mut parts.groups, slot);
+    parts.balancer.forget_declines(slot);
     for at in (0..parts.peers.len()).filter(|_| parts.level >= LEVEL_WITH_LIMITS) {
         let link = &parts.peers[at];
         if let Some(remote) = link.remote(slot).filter(|_| link.is_up() && link.has_room()) {

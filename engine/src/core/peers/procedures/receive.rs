@@ -66,13 +66,13 @@ pub(in crate::core) fn on_frame<D: Disk, M: StateMachine>(
     on_replies(host, states, at, &frame);
     on_requests(host, states, scratch, at, &frame);
     on_resignations(host, at, &frame);
-    if host.parts.log.is_behind() {
+    if host.parts.log.is_behind() || host.parts.log.owes_pause() {
         on_appends_while_behind(&mut host.parts, &frame);
     }
     Ok(())
 }
 
-/// Accounts for the appends in a frame that leaves the log at its limit.
+/// Accounts for the appends in a frame that leaves the log at its limit, or arrives while large writes are paced.
 #[cold]
 fn on_appends_while_behind<D: Disk>(parts: &mut Parts<D>, frame: &FrameView<'_>) {
     for (_, message, entries) in frame.appends().filter(|(_, message, _)| message.count > 0) {
@@ -80,7 +80,7 @@ fn on_appends_while_behind<D: Disk>(parts: &mut Parts<D>, frame: &FrameView<'_>)
             parts.log.charge(true, entries.payload_bytes() as u64 + entries.len() as u64 * RECORD_BYTES);
         }
         // The others committed these without this node, and its grants may be holding back those of other groups.
-        if message.commit > message.prev_index {
+        if message.commit > message.prev_index && parts.log.is_behind() {
             parts.eligibility.note_behind(parts.now);
         }
     }
