@@ -91,10 +91,12 @@ pub(super) fn open_store<D: Disk>(
     {
         space_reserve_bytes = space_reserve_bytes.min(settings.wal.budget_bytes);
     }
+    let at_once = snapshots.at_once;
     let files = SnapshotFileSettings {
         id_seed: seed,
         space_reserve_bytes,
-        writes_max: snapshots.files.writes_max.max(snapshots.at_once.saturating_add(OVERLAPPING_MAX)),
+        // The children of splits have `at_once` of their own.
+        writes_max: snapshots.files.writes_max.max(at_once.saturating_mul(2).saturating_add(OVERLAPPING_MAX)),
         reads_max: snapshots.files.reads_max.max(snapshots.loads_at_once),
         ..snapshots.files.clone()
     };
