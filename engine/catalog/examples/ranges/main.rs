@@ -31,7 +31,7 @@ enum Args {
         #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1_000..))]
         keys: u64,
         /// Reads per second, on all nodes together.
-        #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(100..))]
+        #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u64).range(100..))]
         rate: u64,
         /// The policy's interval. All other times are multiples of it.
         #[arg(long, default_value_t = 800, value_parser = clap::value_parser!(u64).range(100..))]
@@ -213,14 +213,15 @@ fn wander(nodes: u32, keys: u64, rate: u64, interval_ms: u64) -> Result<()> {
     // The end of the writes changes each range's load by less than its noise, so only the long average shows it.
     cluster.after(64, "grown")?;
     let (large, latest) = cluster.settle("grown")?;
-    cluster.check_even(latest)?;
+    // The remaining figures are of interest even if this fails.
+    let evenness = cluster.check_even(latest);
     cluster.check_keys(keys)?;
     cluster.order(load(0, 0))?;
     cluster.order(Order::Write { keys: 0..keys, step: 1, value_bytes: 0 })?;
     let (empty, _) = cluster.settle("deleted")?;
     cluster.check_keys(0)?;
     println!("the ranges went from {small} to {large} to {empty}");
-    check(large >= 5 * small && empty == 1, "the ranges did not follow the data")
+    evenness.and(check(large >= 5 * small && empty == 1, "the ranges did not follow the data"))
 }
 
 fn many(nodes: u32, ranges: u64, moves: u16, interval_ms: u64, merge: bool) -> Result<()> {
