@@ -105,9 +105,11 @@ impl Exchange {
     pub(crate) fn receive(&mut self, node: u32, message: Message) -> Option<Bulletin> {
         let Message { head, end, pieces, wants } = message;
         let is_new = !self.peers.contains_key(&node);
+        let others_wait = self.peers.iter().any(|(other, peer)| *other != node && peer.wanted.is_some());
         let peer = self.peers.entry(node).or_default();
         let wanted = wants.get(&self.node).copied();
-        self.is_due |= std::mem::replace(&mut peer.wanted, wanted) != wanted && wanted.is_some();
+        self.is_due |=
+            std::mem::replace(&mut peer.wanted, wanted) != wanted && (wanted.is_some() || others_wait);
 
         let (before, was_whole) = (peer.position, is_new || peer.head.is_some());
         if before.epoch != end.epoch {

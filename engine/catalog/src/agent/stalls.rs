@@ -110,7 +110,11 @@ impl Agent {
         }
         // A long merge must not hold up the repair of its groups.
         let is_whole = self.absent_node(&[], &operation.before.voters).is_none();
-        let patience = if obstacle? == CATCHING_UP && is_whole { CATCHING_UP_MAX } else { REFUSED_MAX };
+        let patience = match obstacle?.as_str() {
+            CATCHING_UP if is_whole => CATCHING_UP_MAX,
+            CATCHING_UP => STALL_MAX,
+            _ => REFUSED_MAX,
+        };
         Some((obstacle?.clone(), Some(patience)))
     }
 

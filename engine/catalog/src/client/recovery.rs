@@ -46,6 +46,15 @@ pub enum MendError {
     /// The catalog has refused a change.
     #[error(transparent)]
     Refused(Refusal),
+    /// Lost keys were being given to new ranges. A repetition no longer lists those that have one.
+    #[error("not all of {} lost key ranges have a new owner yet", .lost.len())]
+    Unfinished {
+        /// All keys whose data is lost.
+        lost: Vec<Keys>,
+        /// Why it stopped.
+        #[source]
+        cause: Box<MendError>,
+    },
 }
 
 impl RangeClient {
@@ -98,14 +107,17 @@ impl RangeClient {
         let mut gaps = Vec::new();
         while let Some(gap) = first.map(|first| mender.next_gap(first, &survivors)).transpose()?.flatten() {
             first = gap.above;
-            gaps.push(gap);
+            // A survivor may name an earlier neighbour where a living range begins. No keys are lost then.
+            gaps.extend(Some(gap).filter(|gap| gap.keys.contains(&gap.keys.start)));
         }
         let highest = survivors.values().max().map_or(0, |group| group.0);
-        for gap in gaps.iter().filter(|_| options.discard_lost_groups) {
-            mender.reclaim(gap, highest)?;
+        lost.extend(gaps.iter().map(|gap| gap.keys.clone()));
+        lost.iter().for_each(|keys| tracing::warn!(%keys, "the data of these keys is lost"));
+        let mut reclaimed = gaps.iter().filter(|_| options.discard_lost_groups);
+        match reclaimed.try_for_each(|gap| mender.reclaim(gap, highest)) {
+            Ok(()) => Ok(lost),
+            Err(cause) => Err(MendError::Unfinished { lost, cause: Box::new(cause) }),
         }
-        lost.extend(gaps.into_iter().map(|gap| gap.keys));
-        Ok(lost)
     }
 
     /// The group that has answered, which differs after a merge, and its range.
