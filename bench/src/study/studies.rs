@@ -52,7 +52,7 @@ impl Lab<'_> {
             Study::Restart => cores(&[1, 2]).into_iter().try_for_each(|cores| self.restart(cores)),
             Study::BusyDisk => self.busy_disk(),
             Study::BesideLarge => {
-                [Some(100), Some(30), None].into_iter().try_for_each(|it| self.beside_large(it))
+                [Some(100), Some(10), None].into_iter().try_for_each(|it| self.beside_large(it))
             }
             Study::Instructions => {
                 self.arguments.groups.iter().try_for_each(|&groups| self.instructions(groups))
