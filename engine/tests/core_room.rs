@@ -8,7 +8,8 @@ use logdrive::core::{Event, TransferStep};
 use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive_shard::{GroupId, Intent, LogIndex, MemberStep, MembershipChange, NodeId};
 use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
-use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms};
+use logdrive_wal::{Fault, FaultKind, OpKind};
 
 /// The size of a group's state.
 const BYTES: u64 = 10_000;
@@ -98,6 +99,28 @@ fn splits_that_only_fit_alone_wait_for_each_parent_snapshot() {
     for (node, token) in requests {
         cluster.wait(node, token).result.unwrap();
     }
+}
+
+#[test]
+fn splits_wait_for_a_voter_that_is_behind_with_their_snapshots() {
+    let mut cluster = cluster(1_000);
+    let parents = Vec::from_iter((1..=40).map(|number| 100 * number));
+    for &group in &parents {
+        cluster.operate(1, group, create(&[1, 2, 3])).unwrap();
+        grow(&mut cluster, group, 100);
+    }
+    let slow = Fault { times: u32::MAX, ..Fault::next(OpKind::Write, FaultKind::Delay(5_000 * MS)) };
+    cluster.node(3).snapshots.inject(slow);
+    let try_split = |cluster: &mut Cluster, group| {
+        let (node, token) = begin(cluster, group, split(group + 1, 5));
+        cluster.wait(node, token).result.map(drop)
+    };
+    let waiting = parents.iter().find_map(|&group| Some((group, try_split(&mut cluster, group).err()?)));
+    let Some((group, Error::Busy { why: Busy::Room, .. })) = waiting else { panic!("{waiting:?}") };
+    assert!(group > 3_000, "{group}");
+    cluster.node(3).snapshots.clear_faults();
+    cluster.run_for(ms(15_000));
+    try_split(&mut cluster, group).unwrap();
 }
 
 #[test]

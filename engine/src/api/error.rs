@@ -56,7 +56,7 @@ pub enum Busy {
     Removing,
     /// Committed entries of this group that wait for a state machine on disk.
     ApplyQueue,
-    /// Other splits and moves have taken a node's spare memory or disk space.
+    /// Other splits and moves have taken a node's spare memory or disk space, or it has yet to write the snapshots of earlier splits.
     Room,
     /// The leader can give no lease yet, or a change of the group waits for the last one to end.
     Lease,

@@ -64,7 +64,8 @@ impl Agent {
                 return;
             }
             Err(Error::Busy { why: Busy::Room, .. }) => {
-                "other splits and moves have taken the spare room".to_owned()
+                "other splits and moves have taken the spare room, or a node is behind with their snapshots"
+                    .to_owned()
             }
             Err(Error::Busy { why: Busy::Moving, .. }) => "the group is still moving".to_owned(),
             Err(Error::Busy { why: Busy::Splitting, .. }) => "the group is still splitting".to_owned(),

@@ -30,6 +30,10 @@ use crate::wire::groups::{GroupMessage, RoomAnswer, RoomPurpose, RoomRequest};
 const LEASE_ELECTIONS: u32 = 2;
 /// The most leases of one core. Further requests wait.
 const LEASES_MAX: usize = 4096;
+/// A split ends once a majority has its child, so the slowest voter would fall ever further behind. Further splits therefore wait while a
+/// core has this many snapshots of children and parents to write, and this many more for each that it may write at once.
+const BACKLOG_MIN: usize = 64;
+const BACKLOG_PER_WRITE: usize = 2;
 
 pub(in crate::core) fn set_state_room(dynamic: &Dynamic, gauge: impl Fn() -> StateRoom + Send + 'static) {
     dynamic.registry.set_state_room(gauge);
@@ -128,6 +132,9 @@ fn answer_room<D: Disk, M: StateMachine>(
         after_elections(&host.config, host.parts.now, LEASE_ELECTIONS),
     );
     let state_kind = backend.medium();
+    let backlog_max = BACKLOG_MIN + BACKLOG_PER_WRITE * host.parts.settings.snapshots.at_once as usize;
+    let is_backlogged = request.purpose == RoomPurpose::Split
+        && host.dynamic.seeds.len() + host.dynamic.claims.debts.len() >= backlog_max;
     let (claims, mut ledger) = (&mut host.dynamic.claims, host.dynamic.registry.room.lock());
     let was_leased = claims.release(group);
     ledger.cores.insert(host.parts.core_id, claims.total);
@@ -143,7 +150,7 @@ fn answer_room<D: Disk, M: StateMachine>(
             .find(|&(_, needed, free, others)| needed > free.saturating_sub(others) && !is_arriving);
     let answer = match lacking {
         Some((shortage, needed, free, 0)) => RoomAnswer::Lacks { shortage, needed, free },
-        None if claims.leases.len() < LEASES_MAX => {
+        None if claims.leases.len() < LEASES_MAX && (was_leased || !is_backlogged) => {
             claims.lease(group, need, until);
             ledger.cores.insert(host.parts.core_id, claims.total);
             RoomAnswer::Granted
