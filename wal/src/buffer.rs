@@ -14,6 +14,8 @@ pub const ALIGNMENT: usize = 4096;
 /// its memory; the kernel holds a separate reference to the pages.
 pub struct Buffer {
     memory: NonNull<u8>,
+    /// How far `memory` is from the start of its allocation.
+    offset: u16,
     capacity: usize,
     registered: Option<u16>,
 }
@@ -25,8 +27,11 @@ impl Buffer {
         let layout = layout(capacity);
         // SAFETY: the layout's size is not zero, `capacity` is at least `ALIGNMENT`.
         let memory = unsafe { alloc_zeroed(layout) };
-        let Some(memory) = NonNull::new(memory) else { handle_alloc_error(layout) };
-        Buffer { memory, capacity, registered: None }
+        let Some(start) = NonNull::new(memory) else { handle_alloc_error(layout) };
+        let offset = start.addr().get().wrapping_neg() % ALIGNMENT;
+        // SAFETY: the allocation has `ALIGNMENT` bytes beyond `capacity`, and the offset is less.
+        let memory = unsafe { start.add(offset) };
+        Buffer { memory, offset: offset as u16, capacity, registered: None }
     }
 
     /// The whole buffer.
@@ -61,14 +66,17 @@ impl Buffer {
     }
 }
 
+/// The allocator is not asked to align: glibc never reuses a freed aligned block for one of the same size, so its heap would grow with
+/// each buffer that is made and dropped.
 fn layout(capacity: usize) -> Layout {
-    Layout::from_size_align(capacity, ALIGNMENT).expect("a buffer is far smaller than the address space")
+    Layout::from_size_align(capacity.saturating_add(ALIGNMENT), 1)
+        .expect("a buffer is far smaller than the address space")
 }
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        // SAFETY: the memory was allocated with this layout in `heap`, the only constructor, and is freed once.
-        unsafe { dealloc(self.memory.as_ptr(), layout(self.capacity)) }
+        // SAFETY: `heap`, the only constructor, allocated with this layout, `offset` before `memory`. It is freed once.
+        unsafe { dealloc(self.memory.sub(self.offset.into()).as_ptr(), layout(self.capacity)) }
     }
 }
 
