@@ -66,6 +66,8 @@ fn seeds_with_rare_merges_run_clean() {
         "logdrive sim --seed 1 --profile disk --ticks 3000 --cores 2 --merges",
         // A group has given up all the keys that it began with, and outlasts a recovery.
         "logdrive sim --seed 53 --profile swarm --ticks 3000 --cores 2 --merges --recover",
+        // A member returns to a group that was absorbed meanwhile, and that a feed still holds.
+        "logdrive sim --seed 8100626 --profile network --ticks 3000 --on-disk --merges --programs",
     ] {
         let options = options(line);
         let outcome = run(&options.plan(line.split(' ').nth(3).unwrap().parse().unwrap()));

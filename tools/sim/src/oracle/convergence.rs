@@ -23,7 +23,12 @@ pub(crate) fn why_unsettled(
     if let Some(node) = down {
         return Some((None, format!("node {} is down", node.id)));
     }
+    // A group that was absorbed stays for as long as a feed holds its log, and its members must agree as well.
+    let lingering = cluster.directory.ids().filter(|&group| {
+        cluster.directory[group].stage == Stage::Merged && participating_members(now, cluster, group).is_ok()
+    });
     let why_unsettled = groups_with_quorum(now, cluster)
+        .chain(lingering)
         .find_map(|group| why_group_unsettled(now, cluster, group).map(|why| (Some(group), why)));
     let why_unsettled = why_unsettled.or_else(|| unfinished_operation(setup, now, cluster));
     let why_unsettled = why_unsettled.or_else(|| waiting_requests(now, cluster).map(|why| (None, why)));
