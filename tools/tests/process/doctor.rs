@@ -156,6 +156,7 @@ fn differing_settings_accounts_and_digests_are_reported_by_node() {
     });
     edit(&cluster.nodes[0].config, &cluster.nodes[2].clients, &relay.address);
     edit(&cluster.nodes[1].config, "[timing]\n", "[timing]\nheartbeat_ms = \"25ms\"\n");
+    edit(&cluster.nodes[2].config, "[timing]\n", "[ranges]\nautomatic = true\n[timing]\n");
     let accounts = cluster.nodes[1].config.with_file_name("accounts.toml");
     let added = logdrive(&[
         "account",
@@ -173,6 +174,7 @@ fn differing_settings_accounts_and_digests_are_reported_by_node() {
     cluster.wait_for_leaders();
     let expected = [
         ("configuration_differs", "timing.heartbeat_ms: 25 on node 2; 30 on nodes 1, 3"),
+        ("configuration_differs", "ranges.automatic: false on nodes 1, 2; true on node 3"),
         ("accounts_differ", "on node 2; none on nodes 1, 3"),
         ("divergence", "0bad"),
     ];

@@ -63,8 +63,22 @@ fn shared_settings(config: &NodeConfig) -> BTreeMap<String, String> {
         ("clients.request_bytes_max", Bytes(clients.request_bytes_max.into()).to_string()),
         ("clients.arguments_max", clients.arguments_max.to_string()),
         ("clients.park_ms", clients.park_ms.to_string()),
+        ("clients.large_write_percent", config.large_write_percent.to_string()),
+        ("ranges.automatic", config.policy.is_some().to_string()),
     ];
-    let mut settings: BTreeMap<_, _> = fixed.map(|(key, value)| (key.to_owned(), value)).into();
+    let ranges = config.policy.iter().flat_map(|policy| {
+        let load_max = if policy.range_load_max == u64::MAX { 0 } else { policy.range_load_max };
+        [
+            ("ranges.bytes_max", Bytes(policy.range_bytes_max).to_string()),
+            ("ranges.load_max", load_max.to_string()),
+            ("ranges.tolerance_percent", policy.tolerance_percent.to_string()),
+            ("ranges.interval_ms", policy.interval.as_millis().to_string()),
+            ("ranges.merge_after_s", policy.merge_after.as_secs().to_string()),
+            ("ranges.replace_after_s", policy.replace_after.as_secs().to_string()),
+        ]
+    });
+    let mut settings =
+        BTreeMap::from_iter(fixed.into_iter().chain(ranges).map(|(key, value)| (key.to_owned(), value)));
     for node in engine.nodes.iter().map(|node| node.node) {
         let priority = core.priorities.iter().find(|(named, _)| *named == node).map_or(0, |named| named.1);
         settings.insert(format!("priority of node {node}"), priority.to_string());
