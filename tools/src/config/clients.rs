@@ -2,6 +2,7 @@
 
 use logdrive_redis::ResourceLimits;
 use serde::Deserialize;
+use toml::Spanned;
 
 /// The fields of [`logdrive_redis::Limits`] and [`ResourceLimits`] in one table. With `#[serde(flatten)]`, errors would lose their position.
 #[derive(Debug, Deserialize)]
@@ -22,20 +23,7 @@ pub(crate) struct Limits {
     park_ms: u64,
     busy_ms: u64,
     pub(super) lease_reads: bool,
-    pub(super) large_write_percent: Percent,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(try_from = "i64")]
-pub(super) struct Percent(pub(super) u8);
-
-impl TryFrom<i64> for Percent {
-    type Error = String;
-
-    fn try_from(number: i64) -> Result<Percent, String> {
-        let percent = u8::try_from(number).ok().filter(|percent| (1..=100).contains(percent));
-        percent.map(Percent).ok_or_else(|| format!("{number} is no percentage from 1 to 100"))
-    }
+    pub(super) large_write_percent: Option<Spanned<u64>>,
 }
 
 impl Default for Limits {
@@ -57,7 +45,7 @@ impl Default for Limits {
             park_ms: limits.park_ms,
             busy_ms: limits.busy_ms,
             lease_reads: false,
-            large_write_percent: Percent(100),
+            large_write_percent: None,
         }
     }
 }

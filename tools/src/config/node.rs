@@ -53,6 +53,14 @@ pub(super) fn check(
     let dir = base.join(file.directory.get_ref());
     let store = check.store(&file.store, &dir);
     let policy = check.ranges(&file.ranges);
+    let mut large_write_percent = 100;
+    check.number(
+        "clients.large_write_percent",
+        &file.clients.large_write_percent,
+        1,
+        100,
+        &mut large_write_percent,
+    );
     check.internal_keys(&file.log, &file.snapshots, &file.limits);
     let log_budget_bytes = check.log(&file.log, cores, &mut core);
 
@@ -85,7 +93,7 @@ pub(super) fn check(
             frontend,
             resources: file.clients.resources(),
             lease_reads: file.clients.lease_reads,
-            large_write_percent: file.clients.large_write_percent.0,
+            large_write_percent,
             replicas,
             monitoring,
             log_budget_bytes,

@@ -37,6 +37,8 @@ fn merge_undoes_splits_and_keeps_keys() {
     done(&cluster, "group split 2,3");
     expect(&cluster, "group merge 2", REFUSED, "group 2 is a configured group or has no hash slots");
     expect(&cluster, "group merge all", DONE, "into group 2: done");
+    expect(&cluster, "group merge all", DONE, "nothing to merge");
+    expect(&cluster, "group merge 3", REFUSED, "may be merged already");
     let status = wait_for_json(&cluster, &["status"], |status| status["groups"] == 2);
     assert_eq!(status["placement"]["ranges"], Value::Null, "no policy, so nothing is measured");
     keys.iter().for_each(|key| assert_eq!(&client.get::<_, String>(key).unwrap(), key));

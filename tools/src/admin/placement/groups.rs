@@ -109,7 +109,13 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
             };
             client.perform(groups.into_iter().map(split).collect(), args.wait)?
         }
-        Command::Merge { groups, .. } => client.merge(groups, args.wait)?,
+        Command::Merge { groups, .. } => {
+            let operations = client.merge(groups, args.wait)?;
+            if operations.is_empty() && !args.common.json {
+                output::print("no group was split off, so there is nothing to merge\n")?;
+            }
+            operations
+        }
         Command::Move { groups, catalog, to, .. } => {
             client.check_nodes(to)?;
             let own =
@@ -227,7 +233,8 @@ impl CatalogClient {
         let split_off = self.overview.dynamic_groups.iter().filter(|(_, slots)| !slots.is_empty());
         let mut waiting = groups.among(&split_off.map(|(group, _)| *group).collect()).map_err(|group| {
             if !self.catalog.groups.contains_key(&group) {
-                return refused(&Refusal::NoSuchGroup { group });
+                let help = "it may be merged already; `logdrive group list` shows the groups";
+                return Failure::with_help(Exit::Refused, format!("the catalog has no group {group}"), help);
             }
             let what = format!(
                 "group {group} is a configured group or has no hash slots, so it cannot be merged away"

@@ -152,7 +152,7 @@ fn set_short<D: Disk, M: StateMachine>(
             core,
             available_bytes,
             wanted_bytes,
-            "the disk has just enough room for snapshots of the present data; delete data or add space"
+            "the disk is short of room for snapshots of the present data; delete data or add space"
         ),
         (true, false) => tracing::info!(core, "the disk has room for more data again"),
         _ => {}
