@@ -1,6 +1,5 @@
 //! The named consumers of a group's change feed. They are kept with the sessions, so that every member and every snapshot has them.
 
-use super::{SessionRefused, SessionTable};
 use crate::LogIndex;
 
 /// The maximum number of consumers of one group.
@@ -41,31 +40,5 @@ impl Consumer {
             Err(at) => list.insert(at, self),
         }
         true
-    }
-}
-
-impl SessionTable {
-    /// A merge copies the consumers at the freeze, so no later entry may change more than a position, which is not copied.
-    pub(super) fn admit_consumer(&mut self, consumer: Consumer) -> Result<(), SessionRefused> {
-        let is_advance = |own: &Consumer| (&own.name, own.bytes_max) == (&consumer.name, consumer.bytes_max);
-        if let Some(refused) = self.merges.closed.filter(|_| !self.consumers.iter().any(is_advance)) {
-            return Err(refused);
-        }
-        consumer
-            .enter(&mut self.consumers, CONSUMERS_MAX)
-            .then_some(())
-            .ok_or(SessionRefused::TooManyConsumers)
-    }
-
-    /// Takes over the consumers of an absorbed group, which continue at `position`.
-    pub(super) fn absorb_consumers(&mut self, consumers: Vec<Consumer>, position: LogIndex) {
-        for mut consumer in consumers {
-            consumer.position = position;
-            if let Some(own) = self.consumers.iter().find(|own| own.name == consumer.name) {
-                consumer.position = position.min(own.position);
-                consumer.bytes_max = consumer.bytes_max.max(own.bytes_max);
-            }
-            consumer.enter(&mut self.consumers, MERGED_CONSUMERS_MAX);
-        }
     }
 }

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use super::consumers::{CONSUMERS_MAX, Consumer, MERGED_CONSUMERS_MAX};
 use super::pool::{Reply, ReplyPool};
 use super::sharing::{ENDED_MAX, Ended, Sharing};
 use super::{SESSION_REPLY_BYTES_MAX, SESSIONS_MAX, Session, SessionKey, SessionRefused, SessionTable};
@@ -16,6 +17,7 @@ pub const MERGE_BYTES_MAX: u64 = 16 << 20;
 /// That state, with its sessions.
 const PARCEL_BYTES_MAX: u64 = MERGE_BYTES_MAX + 8 * SESSION_REPLY_BYTES_MAX;
 const ABSORBED_MAX: usize = 32;
+const _: () = assert!(ENDED_MAX >= SESSIONS_MAX, "the notes for the sessions of one split must fit");
 
 /// An entry with the next bytes of a parcel.
 #[doc(hidden)]
@@ -194,5 +196,29 @@ impl SessionTable {
             })
         });
         outside_pool.chain(self.pool.commands().map(|(key, reply)| (key, reply.clone())))
+    }
+
+    /// A merge copies the consumers at the freeze, so no later entry may change more than a position, which is not copied.
+    pub(super) fn admit_consumer(&mut self, consumer: Consumer) -> Result<(), SessionRefused> {
+        let is_advance = |own: &Consumer| (&own.name, own.bytes_max) == (&consumer.name, consumer.bytes_max);
+        if let Some(refused) = self.merges.closed.filter(|_| !self.consumers.iter().any(is_advance)) {
+            return Err(refused);
+        }
+        consumer
+            .enter(&mut self.consumers, CONSUMERS_MAX)
+            .then_some(())
+            .ok_or(SessionRefused::TooManyConsumers)
+    }
+
+    /// Takes over the consumers of an absorbed group, which continue at `position`.
+    fn absorb_consumers(&mut self, consumers: Vec<Consumer>, position: LogIndex) {
+        for mut consumer in consumers {
+            consumer.position = position;
+            if let Some(own) = self.consumers.iter().find(|own| own.name == consumer.name) {
+                consumer.position = position.min(own.position);
+                consumer.bytes_max = consumer.bytes_max.max(own.bytes_max);
+            }
+            consumer.enter(&mut self.consumers, MERGED_CONSUMERS_MAX);
+        }
     }
 }

@@ -10,10 +10,8 @@
 
 use std::collections::BTreeMap;
 
-use super::SESSIONS_MAX;
-
-/// The sessions of one split always fit.
-pub(super) const ENDED_MAX: usize = SESSIONS_MAX;
+/// The most notes that a table keeps.
+pub(super) const ENDED_MAX: usize = 1024;
 
 /// Whether other tables may have a session too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
