@@ -68,6 +68,8 @@ fn seeds_with_rare_merges_run_clean() {
         "logdrive sim --seed 53 --profile swarm --ticks 3000 --cores 2 --merges --recover",
         // A member returns to a group that was absorbed meanwhile, and that a feed still holds.
         "logdrive sim --seed 8100626 --profile network --ticks 3000 --on-disk --merges --programs",
+        // A group is lost with all its nodes, and its child survives on another.
+        "logdrive sim --seed 8105076 --profile default --ticks 2000 --merges --recover",
     ] {
         let options = options(line);
         let outcome = run(&options.plan(line.split(' ').nth(3).unwrap().parse().unwrap()));

@@ -66,7 +66,7 @@ pub struct RecoveryPlan {
     /// The groups that stay down, because their best survivor cannot use its log.
     pub hindered: Vec<HinderedGroup>,
     /// The groups of which no survivor has any state, and that [`RecoverOptions::discard_lost_groups`] gives up. A dynamic group
-    /// that no survivor has ever heard of is missing here.
+    /// that no survivor has ever heard of, or only as the parent of another, is missing here.
     pub without_survivor: Vec<GroupId>,
     /// The children of splits that the parent's survivor has not reached. Their splits are called off, and the parents keep the data.
     pub unborn: Vec<GroupId>,

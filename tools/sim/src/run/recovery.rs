@@ -276,7 +276,12 @@ fn check_owners(world: &mut World, has_losses: bool, held: &[GroupId]) -> CheckR
         let record = &world.cluster.directory[group];
         let root = record.root;
         let has_merged = record.successor.is_some() && held.contains(&group);
-        if record.is_removal_requested || (record.cut.is_some() && !is_held(world, group) && !has_merged) {
+        // A recovery cannot tell such a group from one that was removed, even if a child of it has survived.
+        let is_unknown = record.cut.is_none() && world.cluster.is_dynamic(group) && !held.contains(&group);
+        if record.is_removal_requested
+            || is_unknown
+            || (record.cut.is_some() && !is_held(world, group) && !has_merged)
+        {
             incomplete.insert(root);
         }
         let replicas = (0..world.nodes()).filter_map(|node| world.replica(node, group));
