@@ -3,6 +3,8 @@
 
 use std::process::{Command, Output};
 
+use logdrive_testkit_base::wait::wait_for;
+
 use crate::redis_common::{Client, Cluster, Reply};
 
 /// Runs one of the programs of the package.
@@ -83,9 +85,13 @@ fn redis_benchmark_runs_in_cluster_mode() {
     assert_eq!(moved, 0, "every request went to the leader of its slot");
     let keys: i64 = cluster
         .ids()
-        .map(|id| match Client::connect(cluster.address(id)).ask(&["DBSIZE"]) {
-            Reply::Integer(keys) => keys,
-            other => panic!("{other:?}"),
+        .map(|id| {
+            wait_for("the count of keys", || match Client::connect(cluster.address(id)).ask(&["DBSIZE"]) {
+                Reply::Integer(keys) => Some(keys),
+                // The leaders reached their places just before the load.
+                Reply::Error(text) if text.contains("groups have just moved") => None,
+                other => panic!("{other:?}"),
+            })
         })
         .sum();
     assert!(keys > 0);
