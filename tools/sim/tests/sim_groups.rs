@@ -70,6 +70,10 @@ fn seeds_with_rare_merges_run_clean() {
         "logdrive sim --seed 8100626 --profile network --ticks 3000 --on-disk --merges --programs",
         // A group is lost with all its nodes, and its child survives on another.
         "logdrive sim --seed 8105076 --profile default --ticks 2000 --merges --recover",
+        // The survivor has the end of a merge in its uncommitted tail, and the lost nodes had it later.
+        "logdrive sim --seed 8111027 --profile swarm --ticks 1200 --merges --recover",
+        // A child has absorbed its parent, and the grandparent is cut again.
+        "logdrive sim --seed 8115121 --profile disk --ticks 1200 --merges --recover",
     ] {
         let options = options(line);
         let outcome = run(&options.plan(line.split(' ').nth(3).unwrap().parse().unwrap()));

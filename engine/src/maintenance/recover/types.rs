@@ -21,7 +21,8 @@ pub struct RecoverOptions {
     pub give_up: Vec<GroupId>,
     /// A parent whose survivor missed a split has to be cut again. The engine keeps only a checksum of the argument, so it asks here.
     /// Without an answer, there is no plan. If the child has no survivor, it first asks about the child's living descendants, so that the
-    /// parent can keep the rest; see also [`RecoveryPlan::may_overlap`]. A cut that `accepts_split` refuses is skipped.
+    /// parent can keep the rest; see also [`RecoveryPlan::may_overlap`]. A cut that `accepts_split` refuses is skipped. If the child may have
+    /// absorbed its lower neighbour since, answer with where it begins now: the argument of its split would leave that data in both groups.
     pub split_argument: SplitArgument,
     /// How long the chosen survivor may fail to apply its log or to write its snapshot before it counts as hindered; 30 s by default.
     pub patience: Duration,

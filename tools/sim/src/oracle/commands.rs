@@ -100,6 +100,13 @@ impl Commands {
                 format!("position {place}: first applied {:?}, now {:?}", known, (index, attempt, crc))
             });
         }
+        // A survivor may have its own entry for a merge that the lost history had at another index. The digests show whether it does.
+        let gap = sequence.applied.len() as u64..place;
+        let mut merges = world.cluster.directory[group].joins.iter().filter(|_| refounding.is_some());
+        if let Some(join) = merges.find(|join| join.places() == gap) {
+            let kept = sequence.kept;
+            sequence.applied.extend(gap.map(|_| (kept, u64::MAX, join.crc())));
+        }
         ensure(sequence.applied.len() as u64 == place, "no entry is skipped", || {
             format!("position {place} is applied after {}", sequence.applied.len())
         })?;

@@ -20,6 +20,7 @@ use super::transport::WorldTransport;
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, SECOND};
 use crate::cluster::directory::Stage;
+use crate::cluster::stores::replica_counter;
 use crate::counts::Tally;
 use crate::faults::apply::{apply_fault, is_transient};
 use crate::machine::range::OWNED_KEYS_QUERY;
@@ -196,9 +197,16 @@ fn split_arguments(world: &World) -> BTreeMap<(GroupId, GroupId), Vec<u8>> {
     let mut arguments = BTreeMap::new();
     for descendant in directory.ids() {
         let Some(cut) = directory[descendant].cut else { continue };
+        // One that has absorbed its lower neighbour begins where that one did.
+        let survivors = (0..world.nodes()).filter(|&node| world.replica(node, descendant).is_some());
+        let homes = survivors.map(|node| world.home(node, descendant));
+        let count = homes.map(|(at, slot)| replica_counter(&world.cluster, at, slot).count).max();
+        let joins = directory[descendant].joins.iter().filter(|join| count >= Some(join.places().end));
+        let absorbed = joins.map(|join| &directory[join.right]).filter(|right| !right.is_guest);
+        let start = absorbed.map(|right| right.owned().start as u8).fold(cut.key as u8, Ord::min);
         for ancestor in std::iter::successors(directory[descendant].parent, |group| directory[*group].parent)
         {
-            arguments.insert((ancestor, descendant), vec![cut.key as u8]);
+            arguments.insert((ancestor, descendant), vec![start]);
         }
     }
     arguments
