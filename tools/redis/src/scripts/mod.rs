@@ -5,13 +5,14 @@
 //! scripts, so differences in clocks or Lua versions cannot make replicas diverge.
 //!
 //! - `vm`, `values`, `json`, `strings`, `pattern`, `clock`, `memory`: a core's Lua interpreter and its limits.
-//! - `calls`: `redis.call`. `machine`: the state machine that runs scripts.
+//! - `calls`: `redis.call`. `log`: `redis.log`. `machine`: the state machine that runs scripts.
 //! - `store`: the script cache. `request`: the messages between the frontend and the state machine.
 
 mod calls;
 mod clock;
 mod disk_machine;
 mod json;
+mod log;
 mod machine;
 mod memory;
 mod pattern;

@@ -16,7 +16,7 @@ use super::calls::{Caller, Calls};
 use super::clock::{Clock, time_is_over};
 use super::memory::{Buffer, Held, SCRIPT_BYTES_MAX, message, out_of_memory};
 use super::store::{self, hex};
-use super::{json, strings, values};
+use super::{json, log, strings, values};
 use crate::resp::reply::Writer;
 use crate::resp::request::Arguments;
 use crate::script_request::{Digest, Outcome, ScriptRequest};
@@ -297,7 +297,7 @@ fn complete(lua: &Lua, redis: &Table) -> Result<()> {
     redis.set(
         "log",
         lua.create_function(|_, (_, text): (Value, LuaString)| {
-            tracing::info!(text = %message(&text.as_bytes()), "message from a script");
+            log::write(&text.as_bytes());
             Ok(())
         })?,
     )?;
