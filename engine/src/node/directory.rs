@@ -1,7 +1,9 @@
 //! Opening and bootstrapping a data directory.
 
+use std::path::Path;
+
 use logdrive_shard::NodeId;
-use logdrive_wal::Disk;
+use logdrive_wal::{Disk, SimDisk};
 
 use crate::wire::bytes::{Put, Reader};
 use crate::wire::gossip::LEVEL_WITH_REMOVALS;
@@ -10,7 +12,7 @@ use crate::wire::{BootName, BootNames};
 use super::files::{Files, Format};
 use super::level::{LEVEL_MAX, LEVEL_MIN};
 use super::log_ends::LogEnds;
-use super::restore_mark::read_fingerprint;
+use super::restore_mark::{RESTORED, read_fingerprint};
 use super::saved_nodes::{WITH_HINTS, WITH_REMOVED};
 use super::{NodeError, PeersMemory, Placement, Roster, SavedNodes, copy};
 
@@ -108,12 +110,34 @@ pub struct NodeDirectory<D: Disk> {
     restore: Option<u64>,
 }
 
+impl NodeDirectory<SimDisk> {
+    /// Opens a copy of `dir` in memory. Returns the identity that a start would have, and the number of logs.
+    pub(crate) fn rehearse(dir: &Path, start: &Start<'_>) -> Result<(Identity, u16), NodeError> {
+        let files = Files::copy_of(dir, &[&FIRST_FILES[..], &[&RESTORED]].concat())?;
+        NodeDirectory::open_files(files, start).map(|opened| (opened.identity, opened.placement.cores()))
+    }
+}
+
 impl<D: Disk> NodeDirectory<D> {
+    /// Bootstraps the directory unless it has an identity, and counts no boot.
+    pub(crate) fn create(disk: D, start: &Start<'_>) -> Result<(), NodeError> {
+        let mut files = Files::new(disk);
+        let names = files.list()?;
+        if names.iter().any(|name| name == IDENTITY.name) {
+            Ok(())
+        } else {
+            bootstrap(&mut files, start, &names)
+        }
+    }
+
     /// Checks or bootstraps the directory, and counts this boot durably.
     pub fn open(disk: D, start: &Start<'_>) -> Result<NodeDirectory<D>, NodeError> {
+        NodeDirectory::open_files(Files::new(disk), start)
+    }
+
+    fn open_files(mut files: Files<D>, start: &Start<'_>) -> Result<NodeDirectory<D>, NodeError> {
         assert!(start.incarnation != 0, "incarnation 0 is reserved for unknown nodes");
         assert!(start.boot_name.is_some(), "boot name 0 is reserved for unnamed boots");
-        let mut files = Files::new(disk);
         let mut names = files.list()?;
         let restore = read_fingerprint(&mut files, &names)?;
         if !names.iter().any(|name| name == IDENTITY.name) {

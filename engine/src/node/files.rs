@@ -15,7 +15,12 @@
 //! spare in place, and the two files then swap names atomically, so the old file becomes the next spare.
 //! Older builds remove the spare and create a new file.
 
-use logdrive_wal::{ALIGNMENT, Buffer, Completion, Disk, DiskError, Done, FileId, Op, OpenMode, Token};
+use std::io::{self, Read};
+use std::path::Path;
+
+use logdrive_wal::{
+    ALIGNMENT, Buffer, Completion, Disk, DiskError, Done, FileId, Op, OpenMode, SimDisk, SimOptions, Token,
+};
 
 use super::NodeError;
 
@@ -47,6 +52,8 @@ impl Format {
 /// A directory of such files.
 pub(super) struct Files<D: Disk> {
     disk: D,
+    /// The directory, for messages.
+    root: String,
     last_token: u64,
     completions: Vec<Completion>,
     /// Whether the directory has been synced. Until then, a power loss could leave the spare under the real
@@ -54,13 +61,42 @@ pub(super) struct Files<D: Disk> {
     has_durable_names: bool,
 }
 
+impl Files<SimDisk> {
+    /// A copy in memory of the files in `dir`, which need not exist. Those without one of these formats' names are left empty.
+    pub(super) fn copy_of(dir: &Path, formats: &[&Format]) -> Result<Files<SimDisk>, NodeError> {
+        let failed = |error| NodeError::Io { doing: "cannot read", dir: dir.to_owned(), error };
+        let disk = SimDisk::new(SimOptions::default());
+        let mut files = Files { root: dir.display().to_string(), ..Files::new(disk) };
+        let entries = match std::fs::read_dir(dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(files),
+            entries => entries.and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failed)?,
+        };
+        for entry in entries.iter().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file())) {
+            // A real disk lists neither such a name nor its own lock.
+            let Some(name) = entry.file_name().into_string().ok().filter(|name| name != "LOCK") else {
+                continue;
+            };
+            let (file, _) = files.open(&name, OpenMode::CreateNew)?;
+            if let Some(format) = formats.iter().find(|format| format.name == name) {
+                let mut bytes = Vec::new();
+                let read = |file: std::fs::File| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes);
+                std::fs::File::open(entry.path()).and_then(read).map_err(failed)?;
+                files.write_open(format, file, 0, &bytes)?;
+                files.disk.platter().truncate(&name, bytes.len() as u64);
+            }
+            files.run(Op::Close { file })?;
+        }
+        Ok(files)
+    }
+}
+
 impl<D: Disk> Files<D> {
     pub(super) fn new(disk: D) -> Files<D> {
-        Files { disk, last_token: 0, completions: Vec::new(), has_durable_names: false }
+        Files { root: disk.root(), disk, last_token: 0, completions: Vec::new(), has_durable_names: false }
     }
 
     pub(super) fn root(&self) -> String {
-        self.disk.root()
+        self.root.clone()
     }
 
     pub(super) fn into_disk(self) -> D {
@@ -245,7 +281,7 @@ impl<D: Disk> Files<D> {
         Ok(())
     }
 
-    fn open(&mut self, name: &'static str, mode: OpenMode) -> Result<(FileId, u64), NodeError> {
+    fn open(&mut self, name: &str, mode: OpenMode) -> Result<(FileId, u64), NodeError> {
         match self.run(Op::Open { name: name.to_owned(), mode })? {
             (Done::Opened { file, len }, _) => Ok((file, len)),
             (other, _) => unreachable!("unexpected result of an open: {other:?}"),
@@ -270,11 +306,11 @@ impl<D: Disk> Files<D> {
     }
 
     fn failed(&self, error: DiskError) -> NodeError {
-        NodeError::Disk { dir: self.disk.root(), error }
+        NodeError::Disk { dir: self.root(), error }
     }
 
     pub(super) fn damaged(&self, format: &Format, what: &'static str) -> NodeError {
-        NodeError::Damaged { dir: self.disk.root(), file: format.name, what }
+        NodeError::Damaged { dir: self.root(), file: format.name, what }
     }
 
     /// Validates the header and returns the version and body.
@@ -295,7 +331,7 @@ impl<D: Disk> Files<D> {
         }
         let found = number(8) as u16;
         if !(format.oldest..=format.version).contains(&found) {
-            let (dir, file, supported) = (self.disk.root(), format.name, format.version);
+            let (dir, file, supported) = (self.root(), format.name, format.version);
             return Err(NodeError::Version { dir, file, found, supported });
         }
         Ok((found, body.to_vec()))

@@ -56,7 +56,7 @@ pub(super) fn open<D: Disk>(
     now_nanos: u64,
     recovery: &mut dyn Recovery,
 ) -> Result<Wal<D>, OpenError> {
-    let budget_bytes = check_options(&mut disk, &options)?;
+    let budget_bytes = check_options(&options, || disk.total_bytes())?;
     let mut listing = list(&mut disk)?;
     let log_id = check_identity(&listing, options.log_id, now_nanos)?;
     let mut replay = Replay::new();
@@ -150,7 +150,15 @@ pub(super) fn open<D: Disk>(
     Ok(wal)
 }
 
-fn check_options<D: Disk>(disk: &mut D, options: &Options) -> Result<u64, OpenError> {
+impl Options {
+    /// Checks the options as opening a log on a file system of this size does. Returns the budget.
+    #[doc(hidden)]
+    pub fn check(&self, file_system_bytes: u64) -> Result<u64, OpenError> {
+        check_options(self, || file_system_bytes)
+    }
+}
+
+fn check_options(options: &Options, total_bytes: impl FnOnce() -> u64) -> Result<u64, OpenError> {
     let fail = |why: String| Err(OpenError::Options { why });
     let Options { segment_bytes, payload_bytes_max, .. } = *options;
     if !segment_bytes.is_multiple_of(BLOCK) || !(4 * BLOCK..=1 << 31).contains(&segment_bytes) {
@@ -174,7 +182,7 @@ fn check_options<D: Disk>(disk: &mut D, options: &Options) -> Result<u64, OpenEr
         );
     }
     let budget = match options.budget_bytes {
-        0 => (disk.total_bytes() / 10).min(BUDGET_BYTES_MAX),
+        0 => (total_bytes() / 10).min(BUDGET_BYTES_MAX),
         bytes => bytes,
     };
     if budget / segment_bytes < SEGMENTS_MIN {

@@ -235,12 +235,41 @@ fn open_directory(
     settings: &NodeSettings,
     from_copies: Option<&str>,
 ) -> Result<(DirectoryLock, NodeDirectory<RingDisk>, bool), StartError> {
+    let (lock, occupied, disk) = lock_directory(settings)?;
+    let mut directory = with_start(settings, occupied, |start| NodeDirectory::open(disk, start))?;
+    let is_copy = directory.adopt_copy(from_copies)?;
+    if is_copy {
+        tracing::warn!(
+            "this node was started from a copy of its directory, and serves nothing until the cluster is recovered: start the \
+             other copies under the same name, then run `logdrive recover`"
+        );
+    }
+    Ok((lock, directory, is_copy))
+}
+
+/// Writes the files of a first start.
+pub(crate) fn create_directory(settings: &NodeSettings) -> Result<(), StartError> {
+    let (_lock, occupied, disk) = lock_directory(settings)?;
+    Ok(with_start(settings, occupied, |start| NodeDirectory::create(disk, start))?)
+}
+
+/// The flag is [`Start::occupied`].
+fn lock_directory(settings: &NodeSettings) -> Result<(DirectoryLock, bool, RingDisk), StartError> {
     let lock = DirectoryLock::acquire(&settings.dir, LOCK_TIMEOUT)?;
     let occupied = has_subdirectories(&settings.dir)?;
     // Occasional small writes justify neither registered buffers nor probing the disk.
     let durable_writes = logdrive_wal::DurableWrites::Dsync;
     let options = RingOptions { buffers: 0, queue_entries: 8, durable_writes, ..RingOptions::default() };
     let disk = RingDisk::open(&settings.dir, options).map_err(|error| StartError::ring(0, error))?;
+    Ok((lock, occupied, disk))
+}
+
+/// Calls `open` with the parameters of a start with these settings.
+pub(crate) fn with_start<T>(
+    settings: &NodeSettings,
+    occupied: bool,
+    open: impl FnOnce(&Start<'_>) -> T,
+) -> T {
     let founders: Vec<NodeId> = match settings.join {
         true => Vec::new(),
         false => settings.nodes.iter().map(|n| n.node).collect(),
@@ -256,15 +285,7 @@ fn open_directory(
         boot_name: BootName(random(1).max(1)),
         occupied,
     };
-    let mut directory = NodeDirectory::open(disk, &start)?;
-    let is_copy = directory.adopt_copy(from_copies)?;
-    if is_copy {
-        tracing::warn!(
-            "this node was started from a copy of its directory, and serves nothing until the cluster is recovered: start the \
-             other copies under the same name, then run `logdrive recover`"
-        );
-    }
-    Ok((lock, directory, is_copy))
+    open(&start)
 }
 
 /// An unpredictable number, derived from the standard library's system randomness.

@@ -99,11 +99,7 @@ fn core_dirs(settings: &NodeSettings, identity: &Identity) -> Result<Vec<Disks<P
     let dirs: Vec<Disks<PathBuf>> =
         (0..settings.cores).map(|core| dirs_of_core(&settings.dir, core)).collect();
     for Disks { log, snapshots } in &dirs {
-        if !log.is_dir() && identity.boot > 1 {
-            let gone = "this log is missing. Restore the node's data, or rejoin as a new member with a new id. If \
-             the node's first start was interrupted, remove the whole data directory";
-            return Err(failed(log, io::Error::new(io::ErrorKind::NotFound, gone)));
-        }
+        check_log_exists(log, identity)?;
         for dir in [log, snapshots].into_iter().filter(|dir| !dir.is_dir()) {
             std::fs::create_dir(dir).map_err(|error| failed(dir, error))?;
         }
@@ -112,4 +108,17 @@ fn core_dirs(settings: &NodeSettings, identity: &Identity) -> Result<Vec<Disks<P
         .and_then(|dir| dir.sync_all())
         .map_err(|error| failed(&settings.dir, error))?;
     Ok(dirs)
+}
+
+/// Refuses a log directory that is missing at any start but the first.
+pub(crate) fn check_log_exists(log: &Path, identity: &Identity) -> Result<(), StartError> {
+    if !log.is_dir() && identity.boot > 1 {
+        let gone = "this log is missing. Restore the node's data, or rejoin as a new member with a new id. If \
+             the node's first start was interrupted, remove the whole data directory";
+        return Err(StartError::Directory {
+            dir: log.to_owned(),
+            error: io::Error::new(io::ErrorKind::NotFound, gone),
+        });
+    }
+    Ok(())
 }

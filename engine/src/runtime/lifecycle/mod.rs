@@ -4,10 +4,12 @@
 //! |---|---|
 //! | `engine`, `group_admin` | the program's handle to the node, and its operations on whole groups |
 //! | `start_options`, `checks` | what a node starts with, and what it checks first |
+//! | `directory` | creating and checking a data directory without starting |
 //! | `thread` | one core's thread: it opens the log, spawns the tasks and dispatches the inbox |
 //! | `watchdog` | waking glommio executors that parked with work to do |
 
 pub(super) mod checks;
+mod directory;
 pub(super) mod engine;
 pub(super) mod group_admin;
 pub(super) mod start_options;
