@@ -23,7 +23,7 @@ use logdrive_support::allocator;
 use admin::{client, dev, doctor, group, node, placement, recover, status, upgrade};
 use base::failure::{self, EXIT_CODES, Exit, Failure};
 use base::output;
-use offline::{account, cert, snapshot, wal};
+use offline::{account, cert, manual, snapshot, wal};
 
 /// Thousands of Raft groups on one shared log per core, behind a Redis Cluster interface.
 #[derive(Debug, Parser)]
@@ -37,6 +37,11 @@ struct Cli {
 enum Command {
     /// Run one node until SIGTERM or Ctrl-C.
     Serve(server::Args),
+    /// Create a node's data directory, once: for a new cluster, or to join an existing one.
+    ///
+    /// Run it on each node, as the user that runs the node. `serve` then never needs --bootstrap or --join. Never run it for a node
+    /// that has lost its data, unless that node has a new number and you pass --join.
+    Init(server::init::Args),
     /// Run a cluster of processes on this machine.
     Dev(dev::Args),
     /// Show the nodes of a running cluster, their groups and their logs.
@@ -85,6 +90,10 @@ enum Command {
     /// Inspect snapshot files (read-only).
     #[command(subcommand)]
     Snapshot(snapshot::Command),
+    /// Print the completion script for a shell.
+    Completions(manual::CompletionsArgs),
+    /// Write the manual pages of all commands into a directory.
+    Man(manual::ManArgs),
     /// Run the production code on a simulated clock, network and disk, injecting faults from a seed.
     #[cfg(feature = "sim")]
     Sim(logdrive_sim::cli::Options),
@@ -112,23 +121,28 @@ fn main() -> ExitCode {
     logdrive_redis::memory::measure_with(allocator::used_bytes);
     logdrive_redis::memory::count_allocations_with(allocator::allocations);
     failure::install_printer();
-    let matches = client::login::add_options(Cli::command()).get_matches();
+    let matches = definition().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if !matches!(cli.command, Command::Sim(_)) {
         // The simulator is exempt: it catches panics and reports them as findings.
         logdrive::runtime::abort_on_panics();
     }
     let result = client::login::configure(&matches).and_then(|()| run(&cli.command));
-    let exit = result.unwrap_or_else(|Failure { exit, report }| {
-        output::note(format_args!("{report:?}"));
-        exit
+    let exit = result.unwrap_or_else(|failure| {
+        output::report(&failure);
+        failure.exit
     });
     exit.into()
+}
+
+fn definition() -> clap::Command {
+    client::login::add_options(Cli::command())
 }
 
 fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
         Command::Serve(args) => server::run(args),
+        Command::Init(args) => server::init(args),
         Command::Dev(args) => dev::run(args),
         Command::Status(args) => status::run(args),
         Command::Doctor(args) => doctor::doctor(args),
@@ -149,6 +163,8 @@ fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Account(args) => account::run(args),
         Command::Wal(command) => wal::run(command),
         Command::Snapshot(command) => snapshot::run(command),
+        Command::Completions(args) => manual::completions(args, definition()),
+        Command::Man(args) => manual::man(args, definition()),
         #[cfg(feature = "sim")]
         Command::Sim(args) => offline::simulate::run(args),
         #[cfg(not(feature = "sim"))]

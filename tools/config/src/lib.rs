@@ -17,7 +17,7 @@ mod text;
 mod units;
 
 pub use check::Check;
-pub use numbers::deserialize;
+pub use numbers::{deserialize, deserialize_with};
 pub use problem::{Invalid, Problem, Source, printable};
 pub use setting::{EngineKeys, Setting};
 pub use settings::{DISK_STALL_MS, SEGMENTS_MIN};

@@ -14,7 +14,16 @@ use crate::units::{Bytes, duration_in};
 
 /// Reads a file into its tables.
 pub fn deserialize<T: DeserializeOwned>(source: &Source) -> Result<T, Problem> {
-    let parsed = DeTable::parse(source.text()).map_err(|error| text::syntax_problem(source, &error))?;
+    deserialize_with(source, |_| Ok(()))
+}
+
+/// Like [`deserialize`], after `rewrite` has changed the parsed document.
+pub fn deserialize_with<T: DeserializeOwned>(
+    source: &Source,
+    rewrite: impl FnOnce(&mut DeTable<'_>) -> Result<(), Problem>,
+) -> Result<T, Problem> {
+    let mut parsed = DeTable::parse(source.text()).map_err(|error| text::syntax_problem(source, &error))?;
+    rewrite(parsed.get_mut())?;
     let mut converted: Vec<(Range<usize>, String)> = Vec::new();
     // Each round replaces one string, so the loop terminates.
     loop {

@@ -108,7 +108,7 @@ impl Check<'_> {
     pub fn log(&mut self, log: &Log, cores: u16, core: &mut CoreSettings) -> u64 {
         let wal = &mut core.wal;
         wal.payload_bytes_max = core.payload_bytes_max;
-        self.size("log.segment_bytes", &log.segment_bytes, MIB, 4096 * MIB, &mut wal.segment_bytes);
+        self.size("log.segment_bytes", &log.segment_bytes, MIB, 2048 * MIB, &mut wal.segment_bytes);
         self.number("log.segments_ahead", &log.segments_ahead, 0, 64, &mut wal.segments_ahead);
         self.number("log.writes_in_flight", &log.writes_in_flight, 1, 64, &mut wal.writes_in_flight);
         let scrub = &mut wal.scrub_bytes_per_s;

@@ -148,8 +148,8 @@ pub enum FrontDoorError {
 }
 
 impl FrontDoorConfig {
-    /// Validates the settings.
-    pub(super) fn check(&self, resources: &ResourceLimits) -> Result<(), FrontDoorError> {
+    /// Validates the settings, as [`service`](crate::service) does before it binds the address.
+    pub fn check(&self, resources: &ResourceLimits) -> Result<(), FrontDoorError> {
         if crate::slots::SlotMap::new(self.groups).is_none() {
             return Err(FrontDoorError::Groups { groups: self.groups });
         }

@@ -18,9 +18,10 @@ use crate::base::output::note;
 const STOP_SIGNALS: [i32; 3] = [SIGTERM, SIGINT, SIGHUP];
 
 /// Handles stop signals on a dedicated thread. The first arrives through the returned channel; a second one terminates the
-/// process immediately.
+/// process immediately. A hang-up stays ignored if it was so at the start, as under `nohup`.
 pub(crate) fn stop_signals() -> io::Result<Receiver<&'static str>> {
-    let mut signals = Signals::new(STOP_SIGNALS)?;
+    let mut signals =
+        Signals::new(STOP_SIGNALS.into_iter().filter(|&signal| signal != SIGHUP || !is_ignored(signal)))?;
     let (sender, receiver) = channel();
     std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut seen = false;
@@ -35,6 +36,15 @@ pub(crate) fn stop_signals() -> io::Result<Receiver<&'static str>> {
         }
     })?;
     Ok(receiver)
+}
+
+fn is_ignored(signal: i32) -> bool {
+    // SAFETY: all zeroes are a valid `sigaction`, and with a null new action the call only fills in the old one (sigaction(2)).
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(signal, std::ptr::null(), &raw mut action) == 0
+            && action.sa_sigaction == libc::SIG_IGN
+    }
 }
 
 fn name_of(signal: i32) -> &'static str {

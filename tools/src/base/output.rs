@@ -4,8 +4,10 @@ use std::fmt::{Display, Write as _};
 use std::io::{ErrorKind, Write};
 
 use serde::Serialize;
+use tracing::Level;
 
 use crate::base::failure::{Exit, Failure};
+use crate::base::logging::{self, Stream};
 
 pub(crate) use logdrive_config::printable;
 
@@ -20,15 +22,28 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
 
 /// Prints and flushes one line on standard output.
 pub(crate) fn say(line: impl Display) {
-    let mut out = std::io::stdout().lock();
-    // Ignore errors: the line is informational, and there is nowhere to report them.
-    let _ = writeln!(out, "{line}").and_then(|()| out.flush());
+    write_line(Stream::Stdout, Level::INFO, &line.to_string());
 }
 
 /// One line on standard error.
 pub(crate) fn note(line: impl Display) {
-    // As in `say`.
-    let _ = writeln!(std::io::stderr().lock(), "{line}");
+    write_line(Stream::Stderr, Level::WARN, &line.to_string());
+}
+
+/// Says on standard error why the process ends.
+pub(crate) fn report(failure: &Failure) {
+    write_line(Stream::Stderr, Level::ERROR, &format!("{:?}", failure.report));
+}
+
+fn write_line(stream: Stream, level: Level, line: &str) {
+    if logging::try_queue(stream, level, line) {
+        return;
+    }
+    // Ignore errors: the line is informational, and there is nowhere to report them.
+    let _ = match stream {
+        Stream::Stdout => writeln!(std::io::stdout(), "{line}").and_then(|()| std::io::stdout().flush()),
+        Stream::Stderr => writeln!(std::io::stderr(), "{line}"),
+    };
 }
 
 /// Pads each column to its widest field. A row's last field is ignored, so it can hold a long message.

@@ -1,14 +1,30 @@
 //! Collects the problems of a node's file. Each table adds its own checks to [`Check`].
 
 use std::ops::{Deref, DerefMut, Range};
+use std::path::Path;
 
 use logdrive_config::Problem;
+
+/// The machine that a file is checked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Machine {
+    /// The node runs here, so the names under `[listen]` are looked up.
+    This,
+    /// The node may run elsewhere, and nothing will bind its addresses.
+    Any,
+}
+
+/// Whether a node was created in a data directory.
+pub(super) fn has_data(dir: &Path) -> bool {
+    dir.join("identity").exists()
+}
 
 /// A validation in progress, with what it knows about the node.
 pub(super) struct Check<'a> {
     pub(super) file: logdrive_config::Check<'a>,
     /// A node has run in the data directory.
     pub(super) has_data: bool,
+    pub(super) machine: Machine,
 }
 
 impl Check<'_> {

@@ -6,6 +6,8 @@ use logdrive_config::{Limits, Log, Snapshots, Timing};
 use serde::Deserialize;
 use toml::Spanned;
 
+use crate::base::logging::Format;
+
 /// The whole file.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -53,6 +55,18 @@ pub(crate) struct File {
     /// Limits of the Redis frontend.
     #[serde(default)]
     pub(crate) clients: super::clients::Limits,
+    /// What the process prints.
+    #[serde(default)]
+    pub(crate) logging: Logging,
+}
+
+/// `[logging]`
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Logging {
+    /// Text or JSON.
+    #[serde(default)]
+    pub(crate) format: Format,
 }
 
 /// `[listen]`

@@ -5,7 +5,9 @@
 
 mod check;
 mod clients;
+mod environment;
 mod file;
+mod listen;
 mod monitoring;
 mod node;
 mod ranges;
@@ -24,9 +26,11 @@ use logdrive_shard::NodeId;
 use miette::Report;
 
 use crate::base::failure::{Exit, Failure};
+use crate::base::logging::Format;
 use crate::base::output::note;
 use crate::base::units::Bytes;
 
+pub(crate) use check::Machine;
 pub(crate) use logdrive_config::{DISK_STALL_MS, Invalid, Problem, SEGMENTS_MIN, Source};
 pub(crate) use monitoring::Monitoring;
 pub(crate) use node::GROUPS_MAX;
@@ -65,6 +69,15 @@ pub(crate) struct NodeConfig {
     pub(crate) policy: Option<logdrive_catalog::Policy>,
     /// TLS and accounts.
     pub(crate) security: SecuritySettings,
+    /// How the node writes its log.
+    pub(crate) logging: Format,
+}
+
+impl NodeConfig {
+    /// Whether the data directory holds a node.
+    pub(crate) fn has_data(&self) -> bool {
+        check::has_data(&self.engine.dir)
+    }
 }
 
 /// The `[[nodes]]` entries, with their source locations.
@@ -105,22 +118,18 @@ pub(crate) enum LoadError {
     Invalid(Invalid),
 }
 
-/// Reads and validates a file. Also returns the warnings, for the caller to print.
-pub(crate) fn load(path: &Path) -> Result<(NodeConfig, Vec<Problem>), LoadError> {
-    load_from(path, read(path))
-}
-
-/// The same, given the result of [`read`].
+/// Validates the result of [`read`]. Also returns the warnings, for the caller to print.
 pub(crate) fn load_from(
     path: &Path,
     bytes: std::io::Result<Vec<u8>>,
+    machine: Machine,
 ) -> Result<(NodeConfig, Vec<Problem>), LoadError> {
     let name = path.display().to_string();
     let bytes = bytes.map_err(|error| LoadError::Unreadable { name: name.clone(), error })?;
     let text =
         logdrive_config::decode(&name, &bytes).map_err(|problem| LoadError::Invalid(problem.into()))?;
     let base = path.parent().unwrap_or(Path::new(""));
-    parse(&name, text, base).map_err(LoadError::Invalid)
+    parse(&name, text, base, machine).map_err(LoadError::Invalid)
 }
 
 /// The bytes of a configuration file.
@@ -137,25 +146,35 @@ pub(crate) fn read(path: &Path) -> std::io::Result<Vec<u8>> {
 }
 
 /// Validates a file's text. A relative data directory is resolved against `base`.
-pub(crate) fn parse(name: &str, text: String, base: &Path) -> Result<(NodeConfig, Vec<Problem>), Invalid> {
+pub(crate) fn parse(
+    name: &str,
+    text: String,
+    base: &Path,
+    machine: Machine,
+) -> Result<(NodeConfig, Vec<Problem>), Invalid> {
     let source = Source::new(name, text);
-    let file: file::File = logdrive_config::deserialize(&source)?;
-    node::check(&source, &file, base)
+    let file: file::File = logdrive_config::deserialize_with(&source, |file| {
+        environment::apply(&source, file, &|name| std::env::var(name))
+    })?;
+    node::check(&source, &file, base, machine)
+}
+
+/// Reads and validates a file. Also returns the warnings, for the caller to print.
+pub(crate) fn load(path: &Path, machine: Machine) -> Result<(NodeConfig, Vec<Problem>), Failure> {
+    load_from(path, read(path), machine).map_err(|error| match error {
+        LoadError::Invalid(invalid) => Failure::new(Exit::Refused, invalid),
+        error @ LoadError::Unreadable { .. } => {
+            let help = "pass an existing file with --config; README.md has an example";
+            Failure::with_help(Exit::Refused, error.to_string(), help)
+        }
+    })
 }
 
 /// Loads a configuration and prints its warnings.
-pub(crate) fn load_for_command(path: &Path) -> Result<NodeConfig, Failure> {
-    match load(path) {
-        Ok((config, warnings)) => {
-            warn(warnings);
-            Ok(config)
-        }
-        Err(LoadError::Invalid(invalid)) => Err(Failure::new(Exit::Refused, invalid)),
-        Err(error @ LoadError::Unreadable { .. }) => {
-            let help = "pass an existing file with --config; README.md has an example";
-            Err(Failure::with_help(Exit::Refused, error.to_string(), help))
-        }
-    }
+pub(crate) fn load_for_command(path: &Path, machine: Machine) -> Result<NodeConfig, Failure> {
+    let (config, warnings) = load(path, machine)?;
+    warn(warnings);
+    Ok(config)
 }
 
 pub(crate) fn warn(warnings: Vec<Problem>) {
@@ -181,7 +200,8 @@ mod tests {
             snapshots = { slice_interval_us = "0.1ms" }
             clients = { output_bytes_max = "2 mib", park_ms = "1 min", connections_max = " 12 " }
         "#;
-        let (config, _) = crate::config::parse("node.toml", text.to_owned(), Path::new("")).unwrap();
+        let (config, _) =
+            crate::config::parse("node.toml", text.to_owned(), Path::new(""), super::Machine::Any).unwrap();
         let (core, clients) = (&config.engine.core, &config.frontend.limits);
         assert_eq!((config.engine.cluster, config.engine.dir.as_path()), (7, Path::new("1")));
         assert_eq!(

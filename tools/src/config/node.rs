@@ -1,7 +1,6 @@
 //! Converts the parsed file into engine settings, and reports each invalid value with its location.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::thread::available_parallelism;
 
@@ -11,10 +10,10 @@ use logdrive_redis::{FrontDoorConfig, ReplicaConfig};
 use logdrive_shard::{NodeId, VOTERS_MAX};
 use toml::Spanned;
 
-use super::check::Check;
+use super::check::{Check, Machine, has_data};
 use super::file::File;
 use super::{Invalid, NodeConfig, NodeEntries, Problem, Source};
-use crate::base::units::{is_loopback, split_address, unreachable_host, url_reason};
+use crate::base::units::{split_address, unreachable_host};
 
 /// The Redis protocol has this many hash slots, and a group owns at least one.
 pub(crate) const GROUPS_MAX: u64 = 16_384;
@@ -28,9 +27,11 @@ pub(super) fn check(
     source: &Source,
     file: &File,
     base: &Path,
+    machine: Machine,
 ) -> Result<(NodeConfig, Vec<Problem>), Invalid> {
-    let has_data = base.join(file.directory.get_ref()).join("identity").exists();
-    let mut check = Check { file: logdrive_config::Check { source, problems: Vec::new() }, has_data };
+    let has_data = has_data(&base.join(file.directory.get_ref()));
+    let mut check =
+        Check { file: logdrive_config::Check { source, problems: Vec::new() }, has_data, machine };
     let mut core = CoreSettings::default();
     let (mut cluster, mut node, mut groups, mut cores, mut spin_us) = (0_u64, 0_u32, 1024_u64, 1_u16, 0_u64);
     check.number("cluster", &Some(file.cluster.clone()), 1, i64::MAX as u64, &mut cluster);
@@ -45,6 +46,10 @@ pub(super) fn check(
     let own = nodes.iter().find(|peer| peer.node.0 == node);
     let (peers, clients) = check.listen(file, own);
     let replicas = check.replicas(file);
+    for other in [("peers", peers), ("clients", clients)] {
+        let listen = replicas.as_ref().map(|door| door.listen);
+        check.distinct(file, other, ("replicas", listen), file.listen.replicas.as_ref());
+    }
     let monitoring = check.monitoring(file, &[peers, clients, replicas.as_ref().map(|door| door.listen)]);
     check.timing(&file.timing, &mut core);
     check.limits(&file.limits, &mut core);
@@ -102,6 +107,7 @@ pub(super) fn check(
             store,
             policy,
             security,
+            logging: file.logging.format,
         },
         warnings,
     ))
@@ -253,77 +259,5 @@ impl Check<'_> {
             node.replicas.as_ref().map(|address| (NodeId(*node.id.get_ref()), address.get_ref().clone()))
         };
         Some(ReplicaConfig { listen, nodes: nodes.iter().filter_map(address).collect() })
-    }
-
-    /// The listen addresses. They default to the advertised ports on loopback.
-    fn listen(&mut self, file: &File, own: Option<&PeerAddress>) -> (Option<SocketAddr>, Option<SocketAddr>) {
-        let peers =
-            self.listen_at(file, "peers", file.listen.peers.as_ref(), own.map(|own| own.peer.as_str()));
-        let clients =
-            self.listen_at(file, "clients", file.listen.clients.as_ref(), own.map(|own| own.client.as_str()));
-        if let (Some(a), Some(b)) = (peers, clients) {
-            let overlap = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
-            if a.port() == b.port() && overlap {
-                let span = file.listen.clients.as_ref().map_or(file.node.span(), Spanned::span);
-                self.refuse(span, format!("peers ({a}) and clients ({b}) need two different ports"));
-            }
-        }
-        (peers, clients)
-    }
-
-    pub(super) fn listen_at(
-        &mut self,
-        file: &File,
-        key: &str,
-        written: Option<&Spanned<String>>,
-        advertised: Option<&str>,
-    ) -> Option<SocketAddr> {
-        if let Some(written) = written {
-            let address: Result<SocketAddr, _> = written.get_ref().parse();
-            return match address {
-                Ok(address) if address.port() != 0 => {
-                    let advertised = advertised.and_then(|text| text.parse::<SocketAddr>().ok());
-                    if let Some(other) =
-                        advertised.filter(|other| other.ip() == address.ip() && *other != address)
-                    {
-                        self.warn(
-                            written.span(),
-                            format!("the node listens on {address}, but [[nodes]] advertises {other}"),
-                        )
-                        .set_help("use the same port, unless one is forwarded to the other");
-                    }
-                    Some(address)
-                }
-                _ => {
-                    let port = written
-                        .get_ref()
-                        .rsplit(':')
-                        .next()
-                        .and_then(|port| port.parse().ok())
-                        .filter(|port| *port > 0)
-                        .unwrap_or(7001_u16);
-                    let reason = url_reason(written.get_ref()).unwrap_or_else(|| {
-                        format!("`{}` is not an IP address and port to listen on", written.get_ref())
-                    });
-                    self.refuse(written.span(), reason)
-                        .set_help(format!("for example \"0.0.0.0:{port}\" or \"127.0.0.1:{port}\""));
-                    None
-                }
-            };
-        }
-        let (host, port) = split_address(advertised?).ok()?;
-        if !is_loopback(host) {
-            let reason = format!(
-                "node {} is advertised as {host}, but `listen.{key}` is not set",
-                file.node.get_ref()
-            );
-            self.refuse(file.node.span(), reason).set_help(format!(
-                "a node listens on loopback by default: set [listen] {key} = \"0.0.0.0:{port}\""
-            ));
-            return None;
-        }
-        let bare = host.trim_start_matches('[').trim_end_matches(']');
-        let ip = bare.parse().unwrap_or(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST));
-        Some(SocketAddr::new(ip, port))
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use super::Machine;
 use super::file::File;
 
 const REFERENCE: &str = include_str!("../../../docs/configuration.md");
@@ -47,20 +48,22 @@ fn accepted(header: &str) -> Vec<String> {
 
 /// The settings that a minimal file with this line gives, and its warnings.
 fn load(line: &str) -> Result<(String, String), String> {
-    let (config, warnings) = super::parse("node.toml", format!("{line}{MINIMAL}"), Path::new(""))
-        .map_err(|invalid| invalid.problems[0].to_string())?;
+    let (config, warnings) =
+        super::parse("node.toml", format!("{line}{MINIMAL}"), Path::new(""), Machine::Any)
+            .map_err(|invalid| invalid.problems[0].to_string())?;
     let mut security = config.security;
     // A missing key means "off".
     security.tls.get_or_insert_default();
     Ok((
         format!(
-            "{:?} {:?} {:?} {:?} {} {} {security:?}",
+            "{:?} {:?} {:?} {:?} {} {} {security:?} {:?}",
             config.engine,
             config.frontend,
             config.resources,
             config.store,
             config.lease_reads,
-            config.large_write_percent
+            config.large_write_percent,
+            config.logging
         ),
         warnings.iter().map(ToString::to_string).collect(),
     ))
@@ -110,8 +113,9 @@ fn the_readme_has_ten_settings_of_the_reference() {
 
 #[test]
 fn documented_policy_is_the_default_and_is_off_without_its_switch() {
-    let policy =
-        |line: &str| super::parse("node.toml", format!("{line}{MINIMAL}"), Path::new("")).unwrap().0.policy;
+    let policy = |line: &str| {
+        super::parse("node.toml", format!("{line}{MINIMAL}"), Path::new(""), Machine::Any).unwrap().0.policy
+    };
     let keys =
         documented().into_iter().filter(|(key, ..)| key.starts_with("ranges.") && key != "ranges.automatic");
     let lines: String =

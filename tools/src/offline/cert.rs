@@ -11,7 +11,7 @@ use crate::base::failure::{Exit, Failure};
 use crate::base::output::say;
 use crate::base::secrets::{self, PRIVATE, PUBLIC, refused};
 use crate::base::units::split_address;
-use crate::config::{self, NodeConfig};
+use crate::config::{self, Machine, NodeConfig};
 
 const DEFAULT_DIRECTORY: &str = "certs";
 /// Records a `--host` in front of the certificate, where PEM allows text.
@@ -41,7 +41,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
-    let config = config::load_for_command(&args.config)?;
+    let config = config::load_for_command(&args.config, Machine::Any)?;
     let (cluster, nodes) = (config.engine.cluster, &config.engine.nodes);
     if let Some(unknown) = args.node.iter().find(|id| nodes.iter().all(|node| node.node.0 != **id)) {
         return Err(refused(

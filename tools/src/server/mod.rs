@@ -1,5 +1,8 @@
 //! `logdrive serve`: runs one node until it receives a stop signal.
 
+mod check;
+mod failures;
+pub(crate) mod init;
 mod monitor;
 mod prefault;
 mod resident;
@@ -13,18 +16,19 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use logdrive::core::{CoreId, Fatal};
-use logdrive::node::NodeError;
-use logdrive::runtime::{Hooks, StartError, StartOptions};
+use logdrive::runtime::{Engine, Hooks, StartOptions};
 use logdrive_catalog::CatalogService;
-use logdrive_redis::{FrontDoorError, ServiceOptions, memory};
+use logdrive_redis::{ServiceOptions, memory};
+use sd_notify::NotifyState;
 
+use self::failures::{frontend_failure, start_failure};
 use self::monitor::Monitor;
 use self::security::Reloader;
 use crate::base::failure::{Exit, Failure};
-use crate::base::os;
-use crate::base::output::{note, say};
+use crate::base::output::{self, note, say};
 use crate::base::units::Bytes;
-use crate::config::{self, NodeConfig, StoreEngine};
+use crate::base::{logging, os};
+use crate::config::{self, Machine, NodeConfig, StoreEngine};
 
 /// The default log budget is a fraction of the file system, with a cap per node.
 const BUDGET_PART: u64 = 10;
@@ -71,38 +75,85 @@ pub(crate) struct Args {
     /// `logdrive recover`, and never again connect to nodes that knew the originals. A later start with the same NAME is an ordinary one.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["bootstrap", "join", "check"], value_parser = clap::builder::NonEmptyStringValueParser::new())]
     from_copies: Option<String>,
-    /// Validate the configuration and exit.
-    #[arg(long, conflicts_with_all = ["bootstrap", "join"])]
+    /// If the data directory is empty, wait for `logdrive init` or `logdrive restore` instead of exiting.
+    ///
+    /// Meanwhile the node is live and not ready. This is for containers, in which a command can be run only while they run.
+    #[arg(long, conflicts_with_all = ["bootstrap", "join", "from_copies"])]
+    wait_for_init: bool,
+    /// Run the checks of a start with these flags, and exit with its code. This changes nothing, and the node may be running.
+    #[arg(long)]
     check: bool,
+    /// With --check: check only the file, as on a machine that will not run the node.
+    #[arg(long, requires = "check")]
+    file_only: bool,
 }
 
 /// Runs a node until SIGTERM or SIGINT.
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
-    let mut config = config::load_for_command(&args.config)?;
-    set_memory(&mut config);
-    store::check(&config)?;
-    if args.check {
-        if let Some(problem) = security::exposure(&Reloader::new(&config)?.security.policy())
-            && !config.security.insecure
-        {
-            note(format_args!("warning: {problem}; --bootstrap refuses this (see docs/security.md)"));
-        }
-        say(format_args!("{}: ok", args.config.display()));
+    let (mut config, warnings) =
+        config::load(&args.config, if args.file_only { Machine::Any } else { Machine::This })?;
+    if !args.check {
+        logging::start_queued(config.logging).map_err(|error| Failure::io("the logging threads", &error))?;
+    }
+    config::warn(warnings);
+    config.frontend.check(&config.resources).map_err(|error| frontend_failure(&error))?;
+    if args.file_only {
+        say(format_args!(
+            "{}: ok\nnot checked: the machine, the data directory and the files under [security]",
+            args.config.display()
+        ));
         return Ok(Exit::Done);
     }
-    crate::base::logging::start_tracing();
-    warn_of_little_memory(&config);
-    config.engine.bootstrap = args.bootstrap;
-    config.engine.join = args.join;
-    set_budget(&mut config);
-    let open_files_wanted = reserve_open_files(&mut config);
-    config.engine.hooks = hooks();
+    if args.wait_for_init && !args.check && !config.has_data() {
+        return init::wait(&config);
+    }
+    (config.engine.bootstrap, config.engine.join) = (args.bootstrap, args.join);
+    if args.check {
+        let reloader = prepare(&mut config)?;
+        if let Some(problem) =
+            security::exposure(&reloader.security.policy()).filter(|_| !config.security.insecure)
+        {
+            note(format_args!(
+                "warning: {problem}; --bootstrap and `logdrive init` refuse this (see docs/security.md)"
+            ));
+        }
+        let options = start_options(&config);
+        return check::run(&args.config, config, &options);
+    }
+    serve(args, config)
+}
+
+/// Completes the settings for this machine, and loads the files under `[security]`. Every way to create, check or start a node does this.
+fn prepare(config: &mut NodeConfig) -> Result<Reloader, Failure> {
+    set_memory(config);
+    store::check(config)?;
+    set_budget(config);
+    let reloader = Reloader::new(config)?;
+    reloader.check_exposure(config)?;
+    Ok(reloader)
+}
+
+/// The engine's options that come from the configuration.
+fn start_options(config: &NodeConfig) -> StartOptions {
+    let mut options = StartOptions::default();
+    options.glommio = false;
+    options.large_write_percent = config.large_write_percent;
+    options
+}
+
+fn serve(args: &Args, mut config: NodeConfig) -> Result<Exit, Failure> {
     let stop = os::stop_signals().map_err(|error| Failure::io("signal handlers", &error))?;
     os::block_stop_signals().map_err(|error| Failure::io("blocking signals", &error))?;
+    let reloader = prepare(&mut config)?;
+    if !config.has_data() {
+        // A first start that is refused leaves no directory behind.
+        Engine::check_directory(&config.engine).map_err(|error| start_failure(&error))?;
+    }
+    warn_of_little_memory(&config);
+    let open_files_wanted = reserve_open_files(&mut config);
+    config.engine.hooks = hooks();
     let memory_bytes_max = config.resources.memory_bytes_max;
     resident::watch(memory_bytes_max).map_err(|error| Failure::io("the memory thread", &error))?;
-    let reloader = Reloader::new(&config)?;
-    reloader.check_exposure(&config)?;
     let (tls, security) = (reloader.tls.clone(), reloader.security.clone());
     reloader.spawn(args.config.clone(), config.security.clone())?;
     let mut placement = logdrive_catalog::Options::new(&config.engine);
@@ -114,7 +165,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let room = room::gauge(&config, store.as_ref());
 
     let (node, groups, cores) = (config.engine.node, config.engine.groups, config.engine.cores);
-    let clients = config.frontend.listen;
+    let (clients, engine_options) = (config.frontend.listen, start_options(&config));
     let mut options = ServiceOptions::default();
     options.replicas = config.replicas;
     options.resources = config.resources;
@@ -126,9 +177,8 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let frontend = logdrive_redis::service_with_options(config.frontend, options);
     let services = vec![frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
     let prefaulter = prefault::Prefaulter::start(cores, memory_bytes_max);
-    let mut options = StartOptions::default();
+    let mut options = engine_options;
     options.tls = Some(tls);
-    options.large_write_percent = config.large_write_percent;
     (options.services, options.from_copies) = (services, args.from_copies.clone());
     let engine = logdrive_redis::start_engine_with_options(config.engine, store, options);
     drop(prefaulter);
@@ -138,21 +188,40 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     config::warn(config.listed.warnings(&engine.removed_nodes()));
     let peers = engine.peer_address();
     let pid = std::process::id();
+    // A script that waits for the next line finds the warnings of the start before it.
+    logging::flush();
     say(format_args!(
         "ready node={node} clients={clients} peers={peers} groups={groups} cores={cores} pid={pid}"
     ));
+    notify(NotifyState::Ready);
     // The signal thread owns the sender and never exits.
     let signal = stop.recv().unwrap_or("the end of the signal thread");
     monitor.stopping();
+    notify(NotifyState::Stopping);
     tracing::info!("{signal}: transferring leadership and stopping");
     engine.shutdown().map_err(|fatal| Failure::with_help(Exit::Failed, fatal.to_string(), ""))?;
     say(format_args!("stopped node={node}"));
     Ok(Exit::Done)
 }
 
+/// Tells systemd, if it started this process and asked for that.
+fn notify(state: NotifyState<'_>) {
+    if let Err(error) = sd_notify::notify(std::slice::from_ref(&state)) {
+        tracing::warn!(%error, %state, "cannot notify the service manager at $NOTIFY_SOCKET");
+    }
+}
+
+/// Creates a node's empty data directory, after the checks of a first start.
+pub(crate) fn init(args: &init::Args) -> Result<Exit, Failure> {
+    let mut config = config::load_for_command(&args.config, Machine::This)?;
+    (config.engine.bootstrap, config.engine.join) = (!args.join, args.join);
+    prepare(&mut config)?;
+    init::run(&config)
+}
+
 /// Creates a node's data directory from a backup, with the log that `serve` would give it.
 pub(crate) fn restore(args: &restore::Args) -> Result<Exit, Failure> {
-    let mut config = config::load_for_command(&args.config)?;
+    let mut config = config::load_for_command(&args.config, Machine::This)?;
     // A restore founds a cluster, as a bootstrap does.
     config.engine.bootstrap = true;
     Reloader::new(&config)?.check_exposure(&config)?;
@@ -179,7 +248,7 @@ fn hooks() -> Hooks {
     };
     let on_fatal = |fatal: &Fatal| {
         let help = "acknowledged writes are safe on disk and on the other nodes";
-        note(format_args!("{:?}", Failure::with_help(Exit::Failed, fatal.to_string(), help).report));
+        output::report(&Failure::with_help(Exit::Failed, fatal.to_string(), help));
         std::process::exit(Exit::Failed as i32);
     };
     Hooks { on_fatal: Arc::new(on_fatal), on_progress: Arc::new(on_progress) }
@@ -290,40 +359,6 @@ fn reserve_open_files(config: &mut NodeConfig) -> u64 {
         );
     }
     wanted
-}
-
-/// The exit code and advice for a frontend that fails to start.
-fn frontend_failure(error: &FrontDoorError) -> Failure {
-    let (exit, help) = match error {
-        FrontDoorError::Listen { .. } => {
-            (Exit::Machine, "stop that process, or set another port under [[nodes]] and [listen]")
-        }
-        _ => (Exit::Refused, "change the configuration"),
-    };
-    Failure::with_help(exit, error.to_string(), help)
-}
-
-/// The exit code and advice for an engine that fails to start.
-fn start_failure(error: &StartError) -> Failure {
-    let (exit, help) = match error {
-        StartError::Settings(_) => (Exit::Refused, "change the configuration"),
-        StartError::IoUring { .. } | StartError::Memlock { .. } | StartError::Executor { .. } => {
-            (Exit::Machine, "docs/deployment.md lists the system requirements")
-        }
-        StartError::Listen { .. } => (
-            Exit::Machine,
-            "stop the process that is using the address, or set another one under [[nodes]] and [listen]",
-        ),
-        StartError::Log { .. } => {
-            (Exit::Directory, "`logdrive wal verify` shows the state of a log without changing it")
-        }
-        StartError::Node(node) if matches!(**node, NodeError::NotBootstrapped { .. }) => (
-            Exit::Directory,
-            "use `logdrive serve --bootstrap` (new cluster) or `--join` (new node), but only for the first start",
-        ),
-        _ => (Exit::Directory, "nothing was changed in the directory"),
-    };
-    Failure::with_help(exit, error.to_string(), help)
 }
 
 #[cfg(test)]

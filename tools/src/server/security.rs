@@ -14,7 +14,7 @@ use logdrive_tls::{Credentials, NodeTls, Part, Timestamp};
 
 use crate::base::failure::{Exit, Failure};
 use crate::base::secrets;
-use crate::config::{self, LoadError, NodeConfig, SecuritySettings, TlsFiles};
+use crate::config::{self, LoadError, Machine, NodeConfig, SecuritySettings, TlsFiles};
 
 /// The time between two reads of the files.
 const POLL: Duration = Duration::from_secs(1);
@@ -67,7 +67,8 @@ impl Inputs {
         let file = config.is_file().then(|| config::read(config));
         let bytes = file.as_ref().and_then(|file| file.as_ref().ok()).cloned();
         let is_known = bytes.is_some() && bytes == *parsed;
-        let error = match file.filter(|_| !is_known).map(|file| config::load_from(config, file)) {
+        let error = match file.filter(|_| !is_known).map(|file| config::load_from(config, file, Machine::Any))
+        {
             Some(Ok((config, _))) => {
                 *parsed = bytes;
                 return Inputs::read(config.security, None);
@@ -114,7 +115,7 @@ impl Reloader {
         let policy = self.security.policy();
         let Some(problem) = exposure(&policy) else { return Ok(()) };
         let remedy = "set tls = \"require\" and accounts under [security], as docs/security.md shows";
-        let is_founding = config.engine.bootstrap && !config.engine.dir.join("identity").exists();
+        let is_founding = config.engine.bootstrap && !config.has_data();
         if is_founding && !config.security.insecure {
             let help = format!("{remedy}; on a trusted network, set insecure = true there instead");
             return Err(Failure::with_help(Exit::Refused, problem, help));

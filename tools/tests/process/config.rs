@@ -31,7 +31,7 @@ fn check(dir: &Path, text: &str) -> Output {
     std::fs::write(&path, text).unwrap();
     Command::new(env!("CARGO_BIN_EXE_logdrive"))
         .current_dir(dir)
-        .args(["serve", "--check", "--config", "node.toml"])
+        .args(["serve", "--check", "--file-only", "--config", "node.toml"])
         .env("NO_COLOR", "1")
         .output()
         .unwrap()

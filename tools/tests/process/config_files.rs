@@ -16,7 +16,7 @@ fn refusal(bytes: impl AsRef<[u8]>) -> Option<String> {
     let dir = temp_dir();
     let path = dir.path().join("node.toml");
     std::fs::write(&path, bytes).unwrap();
-    let output = logdrive(&["serve", "--check", "--config", path.to_str().unwrap()]);
+    let output = logdrive(&["serve", "--check", "--file-only", "--config", path.to_str().unwrap()]);
     assert!(matches!(output.status.code(), Some(0 | 2)), "{output:?}");
     (!output.status.success()).then(|| text(&output.stderr))
 }

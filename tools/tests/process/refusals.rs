@@ -132,7 +132,7 @@ fn refuse_an_unloadable_snapshot() -> Result<(), String> {
     })?;
     assert!(cluster.nodes[0].count("transfers_refused") >= Some(1));
     is_brought_up(&cluster);
-    assert!(cluster.nodes[1].stderr().contains("could not install"));
+    wait_for("the log line", || cluster.nodes[1].stderr().contains("could not install").then_some(()));
     is_replaced(&file);
     Ok(())
 }
@@ -147,8 +147,7 @@ fn snapshot_corrupted_on_sender_is_aborted_and_replaced() {
     add_learner(&mut cluster);
 
     is_brought_up(&cluster);
-    let said = cluster.nodes[0].stderr();
-    assert!(said.contains("cannot send a snapshot"), "{said}");
+    wait_for("the log line", || cluster.nodes[0].stderr().contains("cannot send a snapshot").then_some(()));
     is_replaced(&file);
     // The new snapshot is sent from the start, without reusing chunks of the damaged one.
     let sent = cluster.nodes[0].count("transfer_bytes_sent").unwrap();

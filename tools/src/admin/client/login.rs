@@ -12,7 +12,8 @@ use crate::base::failure::{Exit, Failure};
 use crate::base::secrets::{self, refused};
 
 /// Commands that do not connect to a cluster. All others accept the options.
-const LOCAL_COMMANDS: [&str; 7] = ["serve", "dev", "cert", "account", "wal", "snapshot", "sim"];
+const LOCAL_COMMANDS: [&str; 10] =
+    ["serve", "init", "completions", "man", "dev", "cert", "account", "wal", "snapshot", "sim"];
 
 /// The name of each option, of its value and of its environment variable, and its help.
 const OPTIONS: [[&str; 4]; 3] = [

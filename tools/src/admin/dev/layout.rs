@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::Args;
 use super::ports::Ports;
 use crate::base::failure::{Exit, Failure};
-use crate::config::{StoreEngine, load_for_command};
+use crate::config::{Machine, StoreEngine, load_for_command};
 
 /// A peer port is the client port plus this offset, if that port is free.
 const PEER_PORT_OFFSET: u16 = 10_000;
@@ -144,7 +144,7 @@ impl Layout {
         self.nodes
             .iter()
             .take(args.set.len().min(1))
-            .try_for_each(|node| load_for_command(&node.config).map(drop))
+            .try_for_each(|node| load_for_command(&node.config, Machine::This).map(drop))
     }
 }
 

@@ -8,7 +8,7 @@ use super::Monitor;
 use super::exposition::Exposition;
 use super::window::Counts;
 use crate::base::groups::Groups;
-use crate::base::os;
+use crate::base::{logging, os};
 use crate::diagnosis::report::{Peer, Report};
 
 /// All series, and those of the `wanted` groups.
@@ -62,6 +62,8 @@ fn process(out: &mut Exposition, report: &Report) {
         1,
     );
     out.gauge("uptime_seconds", "Time since the process started.").value(report.uptime_s);
+    out.counter("output_lines_dropped_total", "Lines lost because their reader stalled or was gone.")
+        .value(logging::dropped_lines());
     out.gauge("memory_used_bytes", "Memory in use.").value(host.memory_bytes);
     out.gauge("memory_limit_bytes", "Memory in use at which writes are refused.")
         .value(host.memory_limit_bytes);

@@ -23,7 +23,7 @@ mod window;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -135,15 +135,7 @@ impl Monitor {
         monitor.refresh_host();
         if let Some(address) = config.monitoring.listen {
             let routes = Arc::new(routes::Routes::new(monitor.clone()));
-            let serve = |listener| http::serve(listener, move |target| routes.respond(target));
-            TcpListener::bind(address).and_then(serve).map_err(|error| {
-                let help = "stop the process that is using the address, or set `metrics` to another address";
-                Failure::with_help(
-                    Exit::Machine,
-                    format!("cannot listen for metrics on {address}: {error}"),
-                    help,
-                )
-            })?;
+            serve(address, move |target| routes.respond(target))?;
             tracing::info!("metrics and the status page are at http://{address}/");
         }
         Ok(monitor)
@@ -238,6 +230,30 @@ impl Monitor {
         }
         report
     }
+}
+
+/// Opens the HTTP port of a node that cannot start yet: it is live, and not ready for this reason.
+pub(super) fn answer_probes(config: &NodeConfig, reason: &'static str) -> Result<(), Failure> {
+    let respond = move |target: &str| match target.split('?').next().map(|path| path.trim_end_matches('/')) {
+        Some("/live") => http::Response::text("200 OK", "live"),
+        _ => http::Response::text("503 Service Unavailable", reason),
+    };
+    config.monitoring.listen.map_or(Ok(()), |address| serve(address, respond))
+}
+
+fn serve(
+    address: SocketAddr,
+    respond: impl Fn(&str) -> http::Response + Clone + Send + 'static,
+) -> Result<(), Failure> {
+    let listener = TcpListener::bind(address);
+    listener
+        .and_then(|listener| http::serve(listener, respond))
+        .map_err(|error| listen_failure(address, &error))
+}
+
+pub(super) fn listen_failure(address: SocketAddr, error: &io::Error) -> Failure {
+    let help = "stop the process that is using the address, or set `metrics` to another address";
+    Failure::with_help(Exit::Machine, format!("cannot listen for metrics on {address}: {error}"), help)
 }
 
 impl Observer for Monitor {

@@ -1,0 +1,41 @@
+//! The exit codes and advice for a node that does not start.
+
+use logdrive::node::NodeError;
+use logdrive::runtime::StartError;
+use logdrive_redis::FrontDoorError;
+
+use crate::base::failure::{Exit, Failure};
+
+/// The exit code and advice for a frontend that fails to start.
+pub(super) fn frontend_failure(error: &FrontDoorError) -> Failure {
+    let (exit, help) = match error {
+        FrontDoorError::Listen { .. } => {
+            (Exit::Machine, "stop that process, or set another port under [[nodes]] and [listen]")
+        }
+        _ => (Exit::Refused, "change the configuration"),
+    };
+    Failure::with_help(exit, error.to_string(), help)
+}
+
+/// The exit code and advice for an engine that fails to start.
+pub(super) fn start_failure(error: &StartError) -> Failure {
+    let (exit, help) = match error {
+        StartError::Settings(_) => (Exit::Refused, "change the configuration"),
+        StartError::IoUring { .. } | StartError::Memlock { .. } | StartError::Executor { .. } => {
+            (Exit::Machine, "docs/deployment.md lists the system requirements")
+        }
+        StartError::Listen { .. } => (
+            Exit::Machine,
+            "stop the process that is using the address, or set another one under [[nodes]] and [listen]",
+        ),
+        StartError::Log { .. } => {
+            (Exit::Directory, "`logdrive wal verify` shows the state of a log without changing it")
+        }
+        StartError::Node(node) if matches!(**node, NodeError::NotBootstrapped { .. }) => (
+            Exit::Directory,
+            "only before the first start: run `logdrive init`, or pass --bootstrap; for a new node of an existing cluster, use --join",
+        ),
+        _ => (Exit::Directory, "nothing was changed in the directory"),
+    };
+    Failure::with_help(exit, error.to_string(), help)
+}

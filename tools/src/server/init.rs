@@ -1,0 +1,81 @@
+//! `logdrive init`, and the node that waits for it.
+//!
+//! The permission to found or join a cluster is used up by creating the directory. No flag or variable keeps it, so it is lost with
+//! the disk, and a node that comes back empty cannot begin a second history.
+
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::mpsc::RecvTimeoutError;
+use std::time::Duration;
+
+use logdrive::runtime::Engine;
+
+use super::failures::start_failure;
+use super::{check, monitor};
+use crate::base::failure::{Exit, Failure};
+use crate::base::output::{listed, say};
+use crate::base::{logging, os};
+use crate::config::NodeConfig;
+
+const POLL: Duration = Duration::from_millis(100);
+const WAITING: &str = "waiting: the data directory is empty. For a new cluster, run `logdrive init` on each node. \
+    If this node has lost its data, do not: replace it under a new number, as docs/packages.md shows";
+
+/// Arguments of `init`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The node's configuration file.
+    #[arg(long, value_name = "FILE")]
+    pub(super) config: PathBuf,
+    /// Create a node that joins an existing cluster under a new number, instead of a founder of a new cluster.
+    #[arg(long)]
+    pub(super) join: bool,
+}
+
+pub(super) fn run(config: &NodeConfig) -> Result<Exit, Failure> {
+    let settings = &config.engine;
+    let (dir, node, cluster) = (settings.dir.display(), settings.node, settings.cluster);
+    if config.has_data() {
+        let what = format!("{dir} already holds a node, and was not changed");
+        return Err(Failure::with_help(Exit::Directory, what, "start it with `logdrive serve`"));
+    }
+    Engine::init(settings).map_err(|error| start_failure(&error))?;
+    if settings.join {
+        say(format_args!(
+            "{dir}: node {node} will join cluster {cluster}, once `logdrive node add` or `node replace` names it"
+        ));
+    } else {
+        let founders: Vec<_> = settings.nodes.iter().map(|node| node.node).collect();
+        say(format_args!(
+            "{dir}: node {node} is a founder of cluster {cluster}, which has the nodes {}",
+            listed(&founders)
+        ));
+    }
+    Ok(Exit::Done)
+}
+
+/// Answers the probes until `init` or `restore` has filled the directory, and then runs this command line again.
+pub(super) fn wait(config: &NodeConfig) -> Result<Exit, Failure> {
+    let stop = os::stop_signals().map_err(|error| Failure::io("signal handlers", &error))?;
+    monitor::answer_probes(config, WAITING)?;
+    tracing::warn!(directory = %config.engine.dir.display(), "{WAITING}");
+    loop {
+        let is_filled = config.has_data() && !check::is_locked(&config.engine.dir);
+        if is_filled {
+            tracing::info!("the data directory is ready: starting");
+            logging::flush();
+        }
+        if stop.recv_timeout(if is_filled { Duration::ZERO } else { POLL }) != Err(RecvTimeoutError::Timeout)
+        {
+            return Ok(Exit::Done);
+        }
+        if is_filled {
+            // The configuration may have changed meanwhile, and a replacement's has: it has a new number.
+            let program =
+                std::env::current_exe().map_err(|error| Failure::io("this program's path", &error))?;
+            let error = Command::new(&program).args(std::env::args_os().skip(1)).exec();
+            return Err(Failure::io(program.display(), &error));
+        }
+    }
+}
