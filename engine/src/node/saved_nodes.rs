@@ -1,7 +1,8 @@
 //! The persistent node list: the founders, and the nodes known from sources other than the configuration.
 //!
 //! Nodes gossip their lists and keep the union. A node **added** by an operator has a version that increases
-//! with each new address; the highest version wins.
+//! with each new address; the highest version wins. If it introduces itself with other addresses, its peers record those
+//! under a new version.
 //!
 //! An address **hint** describes a node that was never added but appears in another node's configuration.
 //! Hints only serve to reconnect a member that was down while its group moved to other nodes. They count for
@@ -11,6 +12,7 @@
 //! list cannot bring it back, in whatever order gossip arrives.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use logdrive_shard::{NodeId, VOTERS_MAX};
 
@@ -67,6 +69,12 @@ pub(crate) fn is_address(text: &str) -> bool {
     let is_plain =
         |host: &str| !host.is_empty() && !host.contains(|c: char| c.is_whitespace() || c.is_control());
     text.rsplit_once(':').is_some_and(|(host, port)| is_plain(host) && port.parse::<u16>().is_ok())
+}
+
+/// Whether others could connect to `text`, which rules out what is only good for listening.
+fn is_advertised(text: &str) -> bool {
+    let is_wildcard = |address: SocketAddr| address.ip().is_unspecified() || address.port() == 0;
+    is_address(text) && !text.parse().is_ok_and(is_wildcard)
 }
 
 impl Roster {
@@ -191,6 +199,23 @@ impl SavedNodes {
             }
         }
         all
+    }
+
+    /// What to learn from the addresses that a node gives for itself. They replace those of an added node: the peer address only
+    /// if it `is_confirmed`. That takes two versions, so that it wins over a correction of the client address alone.
+    pub(crate) fn correction(&self, own: PeerAddress, is_confirmed: bool) -> GossipNode {
+        let Some(recorded) = self.roster.added.iter().find(|known| known.node == own.node) else {
+            return GossipNode { address: own, version: 0 };
+        };
+        let mut address = recorded.clone();
+        let mut version = self.version_of(own.node);
+        if is_advertised(&own.client) && own.client != recorded.client {
+            (address.client, version) = (own.client, version.saturating_add(1));
+        }
+        if is_confirmed && own.peer != recorded.peer {
+            (address.peer, version) = (own.peer, version.saturating_add(2));
+        }
+        GossipNode { address, version }
     }
 
     /// Merges what node `by` reports about a node. Returns true if the list changed.
@@ -376,6 +401,21 @@ mod tests {
         }
         assert_eq!((&asleep.roster.added, asleep.version()), (&awake.roster.added, awake.version()));
         assert!(!old.iter().any(|node| awake.learn(LEVEL_MIN, node, NodeId(3))));
+    }
+
+    #[test]
+    fn added_node_corrects_its_addresses() {
+        let mut list = SavedNodes::default();
+        assert!(list.add(address(4, "old")));
+        let wildcard = PeerAddress { client: "0.0.0.0:2".to_owned(), ..address(4, "new") };
+        assert!(!list.learn(LEVEL_MIN, &list.correction(wildcard, false), NodeId(4)));
+        let (partial, whole) =
+            (list.correction(address(4, "new"), false), list.correction(address(4, "new"), true));
+        assert!(list.learn(LEVEL_MIN, &partial, NodeId(4)));
+        assert_eq!(list.roster.added, [PeerAddress { peer: "old:1".to_owned(), ..address(4, "new") }]);
+        assert!(list.learn(LEVEL_MIN, &whole, NodeId(2)) && !list.learn(LEVEL_MIN, &partial, NodeId(3)));
+        assert_eq!(list.roster.added, [address(4, "new")]);
+        assert!(!list.learn(LEVEL_MIN, &list.correction(address(4, "new"), true), NodeId(4)));
     }
 
     #[test]

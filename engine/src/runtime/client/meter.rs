@@ -37,12 +37,19 @@ pub struct Reading {
     pub level: u16,
     /// See [`CoreClient::awaits_recovery`](crate::runtime::CoreClient::awaits_recovery).
     pub awaits_recovery: bool,
+    /// The nodes that were removed from the cluster. This node is among them once a peer has refused it for that reason.
+    pub removed: Vec<NodeId>,
 }
 
 impl Reading {
     pub(crate) fn new(node: &Node, cores: Vec<CoreReading>) -> Reading {
+        let mut removed = node.known_nodes.removed();
+        if node.peers().iter().any(|peer| peer.has_removed_us.load(Ordering::Relaxed)) {
+            removed.push(node.settings.node);
+        }
         Reading {
             cores,
+            removed,
             awaits_recovery: node.registry.awaits_recovery(),
             nodes: node.known_nodes.nodes().to_vec(),
             peers: node.peer_status(),

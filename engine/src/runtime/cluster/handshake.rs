@@ -15,7 +15,7 @@ use crate::runtime::net::connection::Connection;
 use crate::runtime::shared::peer::Peer;
 use crate::runtime::task::core_task::CoreTask;
 use crate::wire::Versions;
-use crate::wire::gossip::{Gossip, GossipNode, Greeting, Introduction};
+use crate::wire::gossip::{Gossip, Greeting, Introduction};
 use crate::wire::handshake::{Handshake, Reject};
 
 /// Sends this node's `Hello` and introduction.
@@ -50,10 +50,12 @@ pub(crate) async fn admit_peer(
     };
     let is_new = authenticator.identity.is_new();
     authenticator.identity.remember(hello).await?;
-    if let Some(Introduction { level, peer, client, is_new: is_also_new, .. }) = introduction {
+    if let Some(Introduction { level, peer, client, is_new: is_also_new, is_announcement, .. }) = introduction
+    {
         let level = if is_new && *is_also_new { &highest_common_level(hello.versions) } else { level };
         let address = PeerAddress { node: hello.node, peer: peer.clone(), client: client.clone() };
-        let nodes = vec![GossipNode { address, version: 0 }];
+        let nodes =
+            vec![authenticator.identity.on_introduction(address, dialled.is_some(), *is_announcement)];
         let introduced = Gossip { level: *level, nodes, ..Gossip::default() };
         gossip::learn(task, authenticator, hello.node, introduced).await?;
     }
@@ -108,6 +110,9 @@ pub(crate) fn report_failure(
     let Some(peer) = peer.filter(|_| refusal) else {
         return tracing::debug!(%from, %error, "connection failed");
     };
+    if matches!(error, HandshakeFailed::RefusedByPeer(Reject::Removed { .. })) {
+        peer.has_removed_us.store(true, Ordering::Relaxed);
+    }
     // Dials and announcements are refused with different messages. Keep one reason in the status, and log it
     // once.
     if !(is_announcement && peer.is_refused()) && peer.refuse(&error.to_string()) {

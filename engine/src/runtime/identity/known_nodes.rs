@@ -166,6 +166,15 @@ impl KnownNodes {
         });
     }
 
+    /// Makes dials to a listed node use this address, until the saved list changes.
+    pub(crate) fn try_peer_address(&self, node: NodeId, address: &str) {
+        self.change(|lists| {
+            if let Some(known) = lists.listed.iter_mut().find(|known| known.node == node) {
+                address.clone_into(&mut known.peer);
+            }
+        });
+    }
+
     /// Merges the saved list, which includes what gossip has brought.
     pub(crate) fn merge(&self, saved_nodes: &SavedNodes) {
         self.change(|lists| lists.merge(saved_nodes));

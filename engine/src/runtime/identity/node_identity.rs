@@ -9,7 +9,7 @@ use logdrive_shard::NodeId;
 use super::directory_writer::{ClusterState, SharedPeers, WriterRequest, merge_gossip};
 use super::known_nodes::KnownNodes;
 use crate::ids::{CoreId, PeerAddress};
-use crate::node::{Identity, LEVEL_MAX, Own, Remember, judge, versions_at};
+use crate::node::{Identity, LEVEL_MAX, Own, Remember, is_address, judge, versions_at};
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError};
 use crate::runtime::executor::reply::reply;
 use crate::wire::gossip::{Gossip, GossipNode, Greeting, Introduction, Lineage};
@@ -126,6 +126,30 @@ impl NodeIdentity {
             nodes: saved_nodes.to_gossip(&configured),
             removed: saved_nodes.removed().iter().copied().collect(),
         }
+    }
+
+    /// Turns the addresses that a peer gives for itself into gossip. An added node may have moved since `node add` recorded it.
+    ///
+    /// Its peers may have to use another route than the one that it knows, so its peer address counts only if we have just reached
+    /// it there, or our configuration agrees. An announcement means that our dials do not arrive: they then try the other address.
+    pub(crate) fn on_introduction(
+        &self,
+        own: PeerAddress,
+        was_dialled: bool,
+        is_announcement: bool,
+    ) -> GossipNode {
+        let configured = self.known_nodes.configured().into_iter().find(|known| known.node == own.node);
+        let is_used = self.known_nodes.peer_address(own.node).is_some_and(|used| used == own.peer);
+        let is_confirmed =
+            is_used && (was_dialled || configured.as_ref().is_some_and(|known| known.peer == own.peer));
+        let saved_nodes = self.known.saved_nodes().clone();
+        let recorded = saved_nodes.roster.added.iter().find(|known| known.node == own.node);
+        if let Some(recorded) =
+            recorded.filter(|_| is_announcement && configured.is_none() && is_address(&own.peer))
+        {
+            self.known_nodes.try_peer_address(own.node, if is_used { &recorded.peer } else { &own.peer });
+        }
+        saved_nodes.correction(own, is_confirmed)
     }
 
     /// Saves a peer's gossip and updates the known nodes. Returns true if anything was new.

@@ -21,6 +21,8 @@ pub(crate) struct Peer {
     dial_error: Mutex<Option<String>>,
     /// The reason in `refused` has not reached the log yet.
     pub(crate) is_refusal_unlogged: AtomicBool,
+    /// It has refused this node as removed, and has not accepted it since.
+    pub(crate) has_removed_us: AtomicBool,
 }
 
 impl Peer {
@@ -34,6 +36,7 @@ impl Peer {
             refused: Mutex::new(None),
             dial_error: Mutex::new(None),
             is_refusal_unlogged: AtomicBool::new(false),
+            has_removed_us: AtomicBool::new(false),
         }
     }
 
@@ -62,6 +65,7 @@ impl Peer {
     /// Records a successful handshake. Returns true if the previous one was refused.
     pub(crate) fn accept(&self) -> bool {
         self.set_dial_error(None);
+        self.has_removed_us.store(false, Ordering::Relaxed);
         self.refused.lock().unwrap_or_else(PoisonError::into_inner).take().is_some()
     }
 
