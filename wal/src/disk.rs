@@ -107,7 +107,7 @@ pub enum Done {
 
 /// How an operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{op} {name}{}: {} (os error {errno})", offset.map(|o| format!(" at {o}")).unwrap_or_default(), std::io::Error::from_raw_os_error(*errno))]
+#[error("{op} {name}{}: {}", offset.map(|o| format!(" at {o}")).unwrap_or_default(), std::io::Error::from_raw_os_error(*errno))]
 pub struct DiskError {
     /// `write`, `sync`, ...
     pub op: &'static str,

@@ -35,6 +35,17 @@ pub(crate) struct Args {
 /// Runs the command.
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let dir = args.dir.as_ref().expect("the directory is required without a subcommand");
+    if let Some(meant) = misspelled_subcommand(dir) {
+        let name = dir.display();
+        let help = format!(
+            "did you mean `logdrive backup {meant} DIR`? For a new directory of that name, write ./{name}"
+        );
+        return Err(Failure::with_help(
+            Exit::Refused,
+            format!("`{name}` is neither a subcommand nor a directory"),
+            help,
+        ));
+    }
     if let Some(data) = data_directory_around(dir) {
         let what = format!(
             "{} is a node's data directory, and would take the backup with it if it is lost",
@@ -71,6 +82,13 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
             Err(failure(error))
         }
     }
+}
+
+/// The subcommand that is at most two typing errors away from a bare name, unless that name exists.
+fn misspelled_subcommand(dir: &Path) -> Option<&'static str> {
+    let name = dir.to_str().filter(|name| !name.contains('/') && !dir.exists())?;
+    let is_close = |word: &&str| strsim::osa_distance(name, word) <= word.len() / 3;
+    ["list", "verify", "prune"].into_iter().find(is_close)
 }
 
 fn data_directory_around(dir: &Path) -> Option<PathBuf> {
@@ -116,4 +134,16 @@ fn failure(error: BackupError) -> Failure {
         _ => (Exit::Failed, ""),
     };
     Failure::with_help(exit, error.to_string(), help)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misspelled_subcommand_is_not_taken_for_a_directory() {
+        let meant =
+            ["verfy", "lsit", "prun", "./verfy", "backups"].map(|name| misspelled_subcommand(name.as_ref()));
+        assert_eq!(meant, [Some("verify"), Some("list"), Some("prune"), None, None]);
+    }
 }

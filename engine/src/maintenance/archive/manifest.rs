@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::Flaw;
 use super::piece::{GroupKey, Piece, VERSION, check_chain};
+use crate::api::is_system_group;
 
 const MAGIC: &str = "logdrive-backup";
 
@@ -26,7 +27,7 @@ pub struct BackupInfo {
     pub level: u16,
     /// The cluster's number of configured groups.
     pub configured_groups: u64,
-    /// The number of groups in it, including dynamic and system groups.
+    /// The number of groups in it, without system groups such as the catalog.
     pub groups: u64,
     /// The size of all files that it needs. Other backups may share them.
     pub bytes: u64,
@@ -114,7 +115,7 @@ impl Manifest {
         manifest.check().map_err(|(group, what)| Flaw::malformed(format_args!("group {group}: {what}")))?;
         let pieces = manifest.groups.iter().flat_map(|group| &group.pieces);
         let bytes = pieces.fold(0_u64, |sum, piece| sum.saturating_add(piece.bytes));
-        let groups = manifest.groups.len() as u64;
+        let groups = manifest.groups.iter().filter(|group| !is_system_group(group.key.group)).count() as u64;
         let info = BackupInfo {
             number,
             cluster,
