@@ -1,6 +1,6 @@
 //! The commands that work on a running cluster. They reach it only through its client ports.
 //!
-//! `client` talks to one node, `cluster` finds the node that can serve a request, and `args` has the shared options.
+//! `client` talks to one node, `cluster` finds the node that can serve a request, `survey` collects the reports of all nodes, and `args` has the shared options.
 
 mod args;
 pub(crate) mod backup;
@@ -15,6 +15,7 @@ pub(crate) mod node;
 pub(crate) mod placement;
 pub(crate) mod recover;
 pub(crate) mod status;
+mod survey;
 mod time;
 pub(crate) mod transport;
 pub(crate) mod upgrade;

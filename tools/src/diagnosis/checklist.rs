@@ -81,16 +81,6 @@ fn each_node(cluster: &Cluster, judge: impl Fn(&Report) -> Line) -> Vec<Line> {
     lines.collect()
 }
 
-/// How many groups have each set of voters.
-fn voter_sets(cluster: &Cluster) -> BTreeMap<&[u32], u64> {
-    let mut sets = BTreeMap::new();
-    for set in cluster.reports().flat_map(|report| &report.groups.voter_sets) {
-        let groups = sets.entry(&set.voters[..]).or_default();
-        *groups = set.groups.max(*groups);
-    }
-    sets
-}
-
 fn health(cluster: &Cluster) -> Point {
     let problems = diagnose(cluster).into_iter().filter_map(|finding| match finding.severity {
         Severity::Critical => Some((Fail, finding.summary)),
@@ -100,7 +90,7 @@ fn health(cluster: &Cluster) -> Point {
     let (nodes, groups) = (cluster.nodes.len(), cluster.groups());
     let counts = format!(
         "{} of {nodes} nodes report, and {} of {groups} groups have a leader",
-        cluster.reports().count(),
+        cluster.reporting(),
         groups - cluster.groups_without_leader()
     );
     Point::new(
@@ -112,7 +102,7 @@ fn health(cluster: &Cluster) -> Point {
 }
 
 fn members(cluster: &Cluster) -> Point {
-    let lines = voter_sets(cluster).into_iter().map(|(voters, groups)| {
+    let lines = cluster.voter_sets().into_iter().map(|(voters, groups)| {
         let size = voters.len() as u64;
         let text = format!(
             "{} with {} ({}), built to survive the loss of {}",
@@ -137,7 +127,7 @@ fn zones(cluster: &Cluster) -> Point {
             .as_ref()
             .map_or((Warn, "no zone is set".to_owned()), |zone| (Pass, format!("in zone {zone}")))
     });
-    for voters in voter_sets(cluster).into_keys() {
+    for voters in cluster.voter_sets().into_keys() {
         // By kind and name.
         let mut domains: BTreeMap<(&str, &str), Vec<u32>> = BTreeMap::new();
         for report in voters.iter().filter_map(|voter| cluster.report_of(*voter)) {

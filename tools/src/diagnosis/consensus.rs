@@ -5,7 +5,8 @@ use super::{Cluster, Finding, Rule, named, timing};
 use crate::base::output::{count, listed};
 use crate::diagnosis::report::{RefusedVotes, Report};
 
-pub(super) const RULES: &[Rule] = &[awaits_recovery, no_leader, stopped, elections, lag, drained];
+pub(super) const RULES: &[Rule] =
+    &[awaits_recovery, no_leader, stopped, leader_unheard, catching_up, elections, lag, drained];
 
 /// More entries than even a busy node has in flight.
 const LAG_ENTRIES_MAX: u64 = 100_000;
@@ -27,8 +28,7 @@ fn awaits_recovery(cluster: &Cluster) -> Option<Finding> {
 
 /// The way out for groups without a leader, if waiting or starting nodes may not be enough.
 fn recovery_advice(cluster: &Cluster) -> String {
-    let is_heard = |node| cluster.links().any(|(_, peer)| peer.node == node && peer.in_contact);
-    let silent = cluster.nodes.iter().filter(|node| node.report().is_none() && !is_heard(node.node));
+    let silent = cluster.nodes.iter().filter(|node| node.view().is_none() && !cluster.is_heard(node.node));
     let silent: Vec<u32> = silent.map(|node| node.node).collect();
     if cluster.reports().any(|report| report.awaits_recovery) {
         String::new()
@@ -92,9 +92,7 @@ fn no_leader(cluster: &Cluster) -> Option<Finding> {
 
 /// Only a recovery removes a node that is still a voter.
 fn has_removed_voters(cluster: &Cluster) -> bool {
-    let mut voters =
-        cluster.reports().flat_map(|report| &report.groups.voter_sets).flat_map(|set| &set.voters);
-    voters.any(|voter| cluster.nodes.iter().all(|node| node.node != *voter))
+    cluster.voter_sets().into_keys().flatten().any(|voter| cluster.removed.contains(voter))
 }
 
 /// Explains why a node cannot win an election, if it reaches too few voters.
@@ -144,7 +142,7 @@ fn refusals(cluster: &Cluster) -> Vec<String> {
 fn stopped(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.by_node(|Report { groups, .. }| {
         (groups.stopped > 0)
-            .then(|| format!("{}: {}", count(groups.stopped, "group"), groups.stopped_at.join("; ")))
+            .then(|| format!("{}: {}", count(groups.stopped, "group"), by_reason(&groups.stopped_at)))
     });
     let next = format!(
         "A full or damaged store resumes by itself when it has room, or a peer has refilled it. After another error of the \
@@ -160,11 +158,57 @@ fn stopped(cluster: &Cluster) -> Option<Finding> {
     )
 }
 
+/// Names each reason once, with its first entry: a full store stops all groups for the same one.
+fn by_reason(failures: &[String]) -> String {
+    let mut reasons: Vec<(&str, &str, u64)> = Vec::new();
+    for failure in failures {
+        let reason = failure.split_once(": ").map_or(failure.as_str(), |(_, reason)| reason);
+        match reasons.iter_mut().find(|known| known.0 == reason) {
+            Some((_, _, others)) => *others += 1,
+            None => reasons.push((reason, failure, 0)),
+        }
+    }
+    let line = |(_, first, others): (&str, &str, u64)| match others {
+        0 => first.to_owned(),
+        _ => format!("{first} (and other groups for the same reason)"),
+    };
+    reasons.into_iter().map(line).collect::<Vec<_>>().join("; ")
+}
+
+/// `no_leader` covers groups that have no leader at all.
+fn leader_unheard(cluster: &Cluster) -> Option<Finding> {
+    let are_all_led = cluster.groups_without_leader() == 0;
+    let evidence = cluster.by_node(|Report { groups, .. }| {
+        (are_all_led && groups.leaderless > 0)
+            .then(|| format!("does not hear the leaders of {}", count(groups.leaderless, "group")))
+    });
+    let next = format!(
+        "Do not stop another node. This is normal for a moment after a start. If it lasts, {} shows that node's view.",
+        cluster.command("group show all --node NODE")
+    );
+    Warning.finding("leader_unheard", "A member does not take part in its groups", evidence, next)
+}
+
+fn catching_up(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.links().filter(|(_, peer)| peer.catching_up > 0).map(|(leader, peer)| {
+        let groups = count(peer.catching_up, "group");
+        format!("node {}: needs snapshots of {groups} that node {} leads", peer.node, leader.node)
+    });
+    let next =
+        format!("Do not stop another node. {} shows the transfers.", cluster.command("group show GROUP"));
+    Warning.finding(
+        "catching_up",
+        "A voter is behind the start of its leader's log",
+        evidence.collect(),
+        next,
+    )
+}
+
 fn elections(cluster: &Cluster) -> Option<Finding> {
     let campaigns =
         cluster.reports().map(|report| report.elections.recent_unplanned).fold(0, u64::saturating_add);
     // One failover costs a campaign or two for each group that the lost node led.
-    if campaigns / 2 <= cluster.groups().max(2) {
+    if campaigns / 2 <= cluster.groups().max(2) || cluster.reports().all(|report| report.elections.is_calm) {
         return None;
     }
     let mut evidence = cluster.by_node(|report| {

@@ -1,4 +1,4 @@
-//! Interprets the nodes' reports: the findings of `logdrive doctor` and the status page, and the checklist of `logdrive check`.
+//! Interprets the nodes' reports: the findings of `logdrive status`, `logdrive doctor` and the status page, and the checklist of `logdrive check`.
 //!
 //! `report` is what a node says about itself. The rules are pure functions of a [`Cluster`], by subject: `timing`, `network`,
 //! `consensus`, `placement`, `resources`, `settings`. Causes come before their symptoms.
@@ -15,15 +15,31 @@ mod settings;
 mod tests;
 mod timing;
 
-use std::fmt::Display;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{Debug, Display, Write as _};
 
 use serde::Serialize;
 
 use self::report::{Peer, Report};
+use crate::base::output::printable;
+pub(crate) use network::is_link_calm;
+pub(crate) use resources::SLOW_WRITE_MS;
+pub(crate) use settings::{CERTIFICATE_REMEDY, expired_certificate};
 pub(crate) use timing::timing_warnings;
 
 /// Lines of evidence in one finding; the rest are counted.
 const EVIDENCE_MAX: usize = 16;
+
+/// The warnings that mean that a copy of the data is missing or cannot be relied on. See [`Finding::is_unhealthy`].
+const DEGRADED: [&str; 7] = [
+    "node_unreachable",
+    "no_contact",
+    "leader_unheard",
+    "catching_up",
+    "under_replicated",
+    "damage_found",
+    "store_damaged",
+];
 
 /// The outcome of requesting a node's report.
 #[derive(Clone, Debug, Serialize)]
@@ -56,9 +72,21 @@ pub(crate) struct Node {
     pub(crate) address: String,
     #[serde(flatten)]
     pub(crate) answer: Answer,
+    /// If it gives no report: the little that its `LOGDRIVE STATUS` says about groups, peers and the log.
+    #[serde(skip)]
+    pub(crate) outline: Option<Box<Report>>,
 }
 
 impl Node {
+    pub(crate) fn new(node: u32, address: String, answer: Answer) -> Node {
+        Node { node, address, answer, outline: None }
+    }
+
+    /// Its report, or else its outline.
+    fn view(&self) -> Option<&Report> {
+        self.report().or(self.outline.as_deref())
+    }
+
     /// The Redis client keeps only the text of TLS errors.
     fn has_expired_certificate(&self) -> bool {
         matches!(&self.answer, Answer::Error(error) if error.contains("certificate has expired"))
@@ -76,6 +104,10 @@ impl Node {
 #[derive(Clone, Debug)]
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
+    /// Nodes that answer although they were removed. What they say about the cluster is out of date.
+    strays: Vec<Node>,
+    /// All that any node knows to be removed.
+    removed: BTreeSet<u32>,
     /// When they were asked, in seconds since 1970.
     unix_time: u64,
     /// What a command needs to log in to them, with a space before each option.
@@ -83,17 +115,64 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn new(mut nodes: Vec<Node>, login_options: &'static str) -> Cluster {
-        nodes.sort_by_key(|node| node.node);
-        Cluster {
-            nodes,
-            login_options,
-            unix_time: std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs()),
+    /// The cluster consists of these nodes, less the removed ones, plus every other voter of a group.
+    pub(crate) fn new(nodes: Vec<Node>, login_options: &'static str) -> Cluster {
+        let removed: BTreeSet<u32> =
+            nodes.iter().filter_map(Node::report).flat_map(|it| it.removed.clone()).collect();
+        let (mut strays, nodes): (Vec<_>, _) =
+            nodes.into_iter().partition(|node| removed.contains(&node.node));
+        strays.retain(|node| node.view().is_some());
+        let unix_time = std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
+        let mut cluster = Cluster { nodes, strays, removed, login_options, unix_time };
+        let voters: BTreeSet<u32> = cluster.voter_sets().into_keys().flatten().copied().collect();
+        for voter in &voters - &cluster.removed {
+            if cluster.nodes.iter().all(|node| node.node != voter) {
+                let why = "it is a voter, but its address is not listed".to_owned();
+                let answer = if cluster.is_heard(voter) { Answer::Unasked(why) } else { Answer::Error(why) };
+                cluster.nodes.push(Node::new(voter, String::new(), answer));
+            }
         }
+        cluster.nodes.sort_by_key(|node| node.node);
+        cluster
     }
 
+    /// The reports, and the outlines of nodes without one.
     pub(crate) fn reports(&self) -> impl Iterator<Item = &Report> {
-        self.nodes.iter().filter_map(Node::report)
+        self.nodes.iter().filter_map(Node::view)
+    }
+
+    /// The number of nodes that gave a whole report.
+    pub(crate) fn reporting(&self) -> usize {
+        self.nodes.iter().filter_map(Node::report).count()
+    }
+
+    /// What the catalog's leader says, at first hand if possible.
+    pub(crate) fn overview(&self) -> Option<&logdrive_catalog::Overview> {
+        let overviews = self.reports().filter_map(|report| Some((report.node, report.placement.as_ref()?)));
+        overviews.min_by_key(|(node, overview)| *node != overview.leader).map(|(_, overview)| overview)
+    }
+
+    /// How many groups have each set of voters. A member that is cut off or was replaced has an old configuration, so only
+    /// the leaders count, if all groups have one that reports.
+    fn voter_sets(&self) -> BTreeMap<&[u32], u64> {
+        let all = || self.reports().flat_map(|report| &report.groups.voter_sets);
+        let are_all_led = all().filter_map(|set| set.led).fold(0, u64::saturating_add) >= self.groups();
+        let mut sets = BTreeMap::new();
+        for set in all() {
+            let groups: &mut u64 = sets.entry(&set.voters[..]).or_default();
+            *groups = if are_all_led {
+                groups.saturating_add(set.led.unwrap_or(0))
+            } else {
+                set.groups.max(*groups)
+            };
+        }
+        sets.retain(|_, groups| *groups > 0);
+        sets
+    }
+
+    /// Whether any node is in contact with this one.
+    fn is_heard(&self, node: u32) -> bool {
+        self.links().any(|(_, peer)| peer.node == node && peer.in_contact)
     }
 
     pub(crate) fn groups(&self) -> u64 {
@@ -120,7 +199,7 @@ impl Cluster {
     /// A command to paste, addressed to a node that answers.
     pub(crate) fn command(&self, words: impl Display) -> String {
         let address =
-            self.nodes.iter().find(|node| node.report().is_some()).map_or("HOST:PORT", |node| &node.address);
+            self.nodes.iter().find(|node| node.view().is_some()).map_or("HOST:PORT", |node| &node.address);
         format!("`logdrive {words} --addr {address}{}`", self.login_options)
     }
 
@@ -168,6 +247,31 @@ pub(crate) struct Finding {
     pub(crate) summary: String,
     pub(crate) evidence: Vec<String>,
     pub(crate) next: String,
+}
+
+impl Finding {
+    /// Whether requests fail, or stopping a node is not safe. `logdrive status` fails on exactly these findings.
+    ///
+    /// Groups that are ahead in time do not count: their remedy may need an upgrade, which waits for `status`.
+    pub(crate) fn is_unhealthy(&self) -> bool {
+        (self.severity == Severity::Critical && self.code != "groups_ahead") || DEGRADED.contains(&self.code)
+    }
+
+    pub(crate) fn text(&self) -> String {
+        section(self.severity, &self.summary, &self.evidence, Some(&self.next))
+    }
+}
+
+/// A finding or a point of the checklist, for a terminal.
+pub(crate) fn section(label: impl Debug, title: &str, evidence: &[String], next: Option<&str>) -> String {
+    let mut text = format!("{}  {}\n", format!("{label:?}").to_uppercase(), printable(title));
+    for line in evidence {
+        let _ = writeln!(text, "  - {}", printable(line));
+    }
+    if let Some(next) = next {
+        let _ = writeln!(text, "  Next: {}", printable(next));
+    }
+    text + "\n"
 }
 
 impl Severity {

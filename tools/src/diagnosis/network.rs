@@ -9,8 +9,19 @@ use crate::base::output::count;
 use crate::diagnosis::clocks::{CLOCK_REMEDY, group_problem, system_clock_problem};
 use crate::diagnosis::report::{Peer, Report};
 
-pub(super) const RULES: &[Rule] =
-    &[down, refused, disconnected, no_contact, unreachable, lossy, clocks, clock_step, groups_ahead, unasked];
+pub(super) const RULES: &[Rule] = &[
+    removed,
+    down,
+    refused,
+    disconnected,
+    no_contact,
+    unreachable,
+    lossy,
+    clocks,
+    clock_step,
+    groups_ahead,
+    unasked,
+];
 
 /// The share of retransmissions at which a link counts as lossy, given enough samples.
 const LOSSY_PERCENT: f64 = 2.0;
@@ -18,13 +29,35 @@ const RETRANSMISSIONS_MIN: u64 = 10;
 /// A restart of the peer costs one or two.
 const CONTACT_LOSSES_MIN: u64 = 4;
 
-/// Whether neither we nor any node has a sign of life from `node`. A refused handshake counts as one until a later dial gets no
-/// answer.
+/// Whether neither we nor any node has a sign of life from `node`. An open connection is none: a frozen process keeps it. A refused
+/// handshake counts as one until a later dial gets no answer.
 fn is_down(cluster: &Cluster, node: &Node) -> bool {
     let is_heard = |peer: &Peer| {
-        peer.node == node.node && (peer.connected || (peer.refused.is_some() && peer.dial_error.is_none()))
+        peer.node == node.node && (peer.in_contact || (peer.refused.is_some() && peer.dial_error.is_none()))
     };
-    matches!(node.answer, Answer::Error(_)) && !cluster.links().any(|(_, peer)| is_heard(peer))
+    matches!(node.answer, Answer::Error(_))
+        && !node.has_expired_certificate()
+        && !cluster.links().any(|(_, peer)| is_heard(peer))
+}
+
+/// Whether a link with these counts of the last few seconds has recovered.
+pub(crate) fn is_link_calm(contact_losses: u64, retransmissions: u64, segments: u64) -> bool {
+    contact_losses == 0 && 100.0 * retransmissions as f64 <= LOSSY_PERCENT / 2.0 * segments as f64
+}
+
+fn removed(cluster: &Cluster) -> Option<Finding> {
+    let evidence =
+        cluster.strays.iter().map(|node| format!("node {} answers at {}", node.node, node.address));
+    let next = format!(
+        "Stop it, and send its clients to another node. {} lists the others.",
+        cluster.command("status")
+    );
+    Critical.finding(
+        "node_removed",
+        "A removed node still runs, and fails its clients",
+        evidence.collect(),
+        next,
+    )
 }
 
 pub(super) fn error_of(node: &Node) -> Option<String> {
@@ -37,6 +70,9 @@ fn is_peer_down(cluster: &Cluster, peer: &Peer) -> bool {
 }
 
 fn no_connection(peer: &Peer) -> String {
+    if peer.connected {
+        return "connected, but silent: the process is frozen, or the network drops its packets".to_owned();
+    }
     format!(
         "no connection to {}{}",
         peer.address,
@@ -50,8 +86,7 @@ fn down(cluster: &Cluster) -> Option<Finding> {
     let mut evidence: Vec<String> = down().filter_map(error_of).collect();
     evidence.extend(cluster.by_link(|_, peer| nodes.contains(&peer.node).then(|| no_connection(peer))));
     let first = *nodes.first()?;
-    let votes =
-        cluster.reports().flat_map(|report| &report.groups.voter_sets).any(|set| set.voters.contains(&first));
+    let votes = cluster.voter_sets().keys().any(|voters| voters.contains(&first));
     let for_good = match votes {
         true => format!(
             "add a new node while a majority runs, then {}",
@@ -128,10 +163,10 @@ fn is_too_far(report: &Report, peer: &Peer) -> bool {
 fn no_contact(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.by_link(|report, peer| {
         let round_trip = peer.round_trip_ms.map_or("not measured yet".to_owned(), time);
-        (peer.connected && !peer.in_contact && !is_too_far(report, peer))
+        (peer.connected && !peer.in_contact && !is_too_far(report, peer) && !is_peer_down(cluster, peer))
             .then(|| format!("no contact; the round trip is {round_trip}"))
     });
-    let next = "Look for a stalled disk (`iostat -x 1`), or a starved or stopping process (`top -H`), on both machines.";
+    let next = "Look for a firewall that drops packets, a stalled disk (`iostat -x 1`), or a starved or stopping process (`top -H`), on both machines.";
     Warning.finding(
         "no_contact",
         "Nodes are connected, but do not confirm heartbeats in time",
@@ -144,13 +179,13 @@ fn lossy(cluster: &Cluster) -> Option<Finding> {
     let mut evidence = cluster.by_link(|_, peer| {
         let (again, sent) = (peer.recent_retransmissions, peer.recent_segments);
         let percent = 100.0 * again as f64 / sent.max(1) as f64;
-        (again >= RETRANSMISSIONS_MIN && percent >= LOSSY_PERCENT).then(|| {
+        (again >= RETRANSMISSIONS_MIN && percent >= LOSSY_PERCENT && !peer.is_calm).then(|| {
             format!("{again} of {sent} TCP segments ({percent:.0} %) were retransmitted in the last minute")
         })
     });
     evidence.extend(cluster.by_link(|report, peer| {
         let losses = peer.recent_contact_losses;
-        (losses >= CONTACT_LOSSES_MIN && !is_too_far(report, peer))
+        (losses >= CONTACT_LOSSES_MIN && !peer.is_calm && !is_too_far(report, peer))
             .then(|| format!("contact was lost {} in the last minute", count(losses, "time")))
     }));
     let next = "Find the loss with `mtr HOST` and `ip -s link`. If there is none, the machines are overloaded: use a slower preset under [timing].";

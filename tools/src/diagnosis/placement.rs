@@ -3,11 +3,13 @@
 use logdrive_catalog::Overview;
 
 use super::Severity::Warning;
-use super::{Cluster, Finding, Rule};
+use super::{Cluster, Finding, Node, Rule, named};
 use crate::base::output::{self, count, listed};
 
 /// The most groups or operations that a summary names.
 pub(crate) const NAMED_MAX: usize = 10;
+/// The fewest voters that survive the loss of one.
+const VOTERS_MIN: usize = 3;
 
 pub(super) const RULES: &[Rule] = &[no_catalog, too_few_replicas, stalled_operations];
 
@@ -30,22 +32,40 @@ fn no_catalog(cluster: &Cluster) -> Option<Finding> {
     Warning.finding("no_catalog", "The catalog has no leader", evidence, next)
 }
 
-/// Reported only if the remaining nodes could hold the replicas.
+/// Reported only if the nodes could hold more replicas. The catalog's goal may itself be too low: unless an operator sets it, it is
+/// what most groups have.
 fn too_few_replicas(cluster: &Cluster) -> Option<Finding> {
-    let overview = cluster.reports().find_map(|report| report.placement.as_ref())?;
-    let usable = overview.nodes.values().filter(|node| node.is_up && !node.record.draining).count();
-    if overview.under_replicated.is_empty() || usable < overview.replicas.into() {
-        return None;
+    let overview = cluster.overview();
+    let is_usable = |node: &&Node| {
+        let is_draining =
+            overview.and_then(|it| it.nodes.get(&node.node)).is_some_and(|it| it.record.draining);
+        !is_draining && (node.view().is_some() || cluster.is_heard(node.node))
+    };
+    let usable = cluster.nodes.iter().filter(is_usable).count();
+    let below_goal = overview.filter(|it| !it.under_replicated.is_empty() && usable >= it.replicas.into());
+    let mut evidence = Vec::from_iter(below_goal.map(under_replicated));
+    for (voters, groups) in cluster.voter_sets() {
+        if voters.len() < VOTERS_MIN && usable >= VOTERS_MIN {
+            evidence.push(format!(
+                "{} only on {}: one lost node stops them",
+                count(groups, "group"),
+                named(voters)
+            ));
+        }
     }
-    let next = format!(
-        "Start the nodes that are down, or restore the replicas elsewhere with {}.",
-        cluster.command("rebalance")
-    );
-    Warning.finding("under_replicated", "Some groups lack replicas", vec![under_replicated(overview)], next)
+    let next = match overview {
+        Some(overview) if usize::from(overview.replicas) >= VOTERS_MIN => format!(
+            "Start the nodes that are down, or restore the replicas elsewhere with {}.",
+            cluster.command("rebalance")
+        ),
+        Some(_) => format!("Run {}.", cluster.command(format_args!("rebalance --replicas {VOTERS_MIN}"))),
+        None => format!("Add voters with {}.", cluster.command("group add-voter all NODE --wait")),
+    };
+    Warning.finding("under_replicated", "Some groups lack replicas", evidence, next)
 }
 
 fn stalled_operations(cluster: &Cluster) -> Option<Finding> {
-    let overview = cluster.reports().find_map(|report| report.placement.as_ref())?;
+    let overview = cluster.overview()?;
     let evidence = overview.stalls.iter().map(|(group, reason)| stall(*group, reason)).collect();
     let next = format!(
         "Remove the cause, or wait: an operation that lacks a node or a leader fails after 30 s. {} calls off moves and queued splits.",

@@ -1,7 +1,7 @@
 //! What a node reports about itself: the answer to `LOGDRIVE REPORT` and `/report.json`.
 //!
 //! Unknown fields are ignored and missing ones take their defaults, so that different versions can read each other. "Recent" means the last
-//! minute.
+//! minute. `is_calm` says that the trouble which those counts show has not occurred in the last few seconds.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +25,8 @@ pub(crate) struct Report {
     pub(crate) serves_metrics: bool,
     /// The node was started from a copy of its directory, and the cluster is not recovered yet.
     pub(crate) awaits_recovery: bool,
+    /// The nodes that it knows to be removed, which may include itself.
+    pub(crate) removed: Vec<u32>,
     pub(crate) clients_listen: Option<std::net::SocketAddr>,
     /// The settings that should be the same on every node, by key.
     pub(crate) settings: BTreeMap<String, String>,
@@ -41,6 +43,20 @@ pub(crate) struct Report {
     pub(crate) host: Host,
     pub(crate) clients: Clients,
     pub(crate) security: logdrive_redis::security::Report,
+}
+
+/// The start of the keys in [`Report::settings`] that hold client addresses. The node's id follows.
+pub(crate) const CLIENT_ADDRESS_OF: &str = "client address of node ";
+
+impl Report {
+    /// The nodes in its own list and in the catalog, with their client addresses.
+    pub(crate) fn known_nodes(&self) -> impl Iterator<Item = (u32, &str)> {
+        let listed = self.settings.iter().filter_map(|(key, address)| {
+            Some((key.strip_prefix(CLIENT_ADDRESS_OF)?.parse().ok()?, address.as_str()))
+        });
+        let in_catalog = self.placement.iter().flat_map(|overview| &overview.nodes);
+        listed.chain(in_catalog.map(|(node, it)| (*node, it.record.address.as_str())))
+    }
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -67,6 +83,8 @@ pub(crate) struct Groups {
 pub(crate) struct VoterSet {
     pub(crate) voters: Vec<u32>,
     pub(crate) groups: u64,
+    /// Those of them that this node leads; `None` from older versions.
+    pub(crate) led: Option<u64>,
 }
 
 /// Another node, as this one sees it.
@@ -85,6 +103,8 @@ pub(crate) struct Peer {
     pub(crate) leading: u64,
     /// Committed entries of the groups led here that it has not confirmed.
     pub(crate) lag: u64,
+    /// The groups led here in which it votes, and waits for a snapshot.
+    pub(crate) catching_up: u64,
     /// The median on the slowest link, which includes load.
     pub(crate) round_trip_ms: Option<f64>,
     /// The minimum over all links, which approximates the network's own latency.
@@ -96,6 +116,7 @@ pub(crate) struct Peer {
     pub(crate) recent_contact_losses: u64,
     pub(crate) recent_segments: u64,
     pub(crate) recent_retransmissions: u64,
+    pub(crate) is_calm: bool,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -105,6 +126,7 @@ pub(crate) struct Elections {
     pub(crate) failovers: u64,
     /// Campaigns not caused by startup, a transfer or an operator.
     pub(crate) recent_unplanned: u64,
+    pub(crate) is_calm: bool,
     /// Only entries whose latest refusal is recent.
     pub(crate) refused_votes: Vec<RefusedVotes>,
 }
@@ -134,6 +156,7 @@ pub(crate) struct Storage {
     pub(crate) write_p99_ms: Option<f64>,
     pub(crate) recent_writes: u64,
     pub(crate) recent_write_p99_ms: Option<f64>,
+    pub(crate) is_calm: bool,
     pub(crate) oldest_write_ms: f64,
     pub(crate) keys_on_disk: bool,
     /// The disk has no room for more data: what is free is needed for compactions or snapshots.
@@ -143,6 +166,10 @@ pub(crate) struct Storage {
     pub(crate) store_damaged_groups: Vec<u64>,
     /// Found since the start.
     pub(crate) store_damaged_files: u64,
+    /// Damaged places found in the log and the snapshots since the start, repaired or not.
+    pub(crate) damage_found: u64,
+    /// Damaged places that the log had at the start, and that no group needed.
+    pub(crate) harmless_damage: u64,
     pub(crate) snapshots_automatic: bool,
     pub(crate) snapshots: u64,
     pub(crate) snapshot_bytes: u64,

@@ -1,16 +1,28 @@
 //! Rules about disks, memory, open files and cores.
 
-use super::Severity::{Critical, Warning};
+use super::Severity::{Critical, Note, Warning};
 use super::{Cluster, Finding, Rule, time};
 use crate::base::output::count;
 use crate::base::units::Bytes;
 use crate::diagnosis::report::Report;
 
-pub(super) const RULES: &[Rule] =
-    &[silent_cores, full, stalled, damaged, store_damaged, filling, slow, snapshots, memory, open_files];
+pub(super) const RULES: &[Rule] = &[
+    silent_cores,
+    full,
+    stalled,
+    damaged,
+    damage_found,
+    old_damage,
+    store_damaged,
+    filling,
+    slow,
+    snapshots,
+    memory,
+    open_files,
+];
 
 /// A disk is slow if its 99th percentile exceeds this, given enough samples.
-pub(super) const SLOW_WRITE_MS: f64 = 100.0;
+pub(crate) const SLOW_WRITE_MS: f64 = 100.0;
 const WRITES_MIN: u64 = 10;
 /// The engine gives up leadership when a write takes this long.
 const STALLED_WRITE_MS: f64 = 1_000.0;
@@ -35,12 +47,13 @@ fn silent_cores(cluster: &Cluster) -> Option<Finding> {
 }
 
 pub(super) fn space(Report { storage, host, .. }: &Report) -> String {
+    let disk =
+        format!(", and {} of {} are free on the disk", Bytes(host.disk_free_bytes), Bytes(host.disk_bytes));
     format!(
-        "the log uses {} of {}, and {} of {} are free on the disk{}",
+        "the log uses {} of {}{}{}",
         Bytes(storage.log_used_bytes),
         Bytes(storage.log_budget_bytes),
-        Bytes(host.disk_free_bytes),
-        Bytes(host.disk_bytes),
+        if host.disk_bytes > 0 { &disk } else { "" },
         storage.log_held_by.as_ref().map_or(String::new(), |why| format!("; {why}"))
     )
 }
@@ -59,7 +72,9 @@ fn full(cluster: &Cluster) -> Option<Finding> {
             }
             (true, true) => Some(format!("free space is below `store.reserve_bytes`: {}", space(report))),
             (true, false) => Some(format!("the free space is needed for snapshots: {}", space(report))),
-            (false, _) => report.storage.out_of_space.then(|| space(report)),
+            (false, _) => report.storage.out_of_space.then(|| {
+                format!("{}; it still leads {}", space(report), count(report.groups.leading, "group"))
+            }),
         });
     // The node's own data always leaves a reserve, so something else has taken that.
     let is_full = |Report { storage, host, .. }: &Report| {
@@ -72,9 +87,10 @@ fn full(cluster: &Cluster) -> Option<Finding> {
 fn filling(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.by_node(|report @ Report { storage, host, .. }| {
         let is_short = storage.log_held_by.is_some()
-            || host.disk_free_bytes
-                < (host.disk_bytes / 20).max(SNAPSHOT_RESERVE_BYTES.min(storage.log_budget_bytes));
-        (is_short && !storage.out_of_space).then(|| space(report))
+            || host.disk_bytes > 0
+                && host.disk_free_bytes
+                    < (host.disk_bytes / 20).max(SNAPSHOT_RESERVE_BYTES.min(storage.log_budget_bytes));
+        (is_short && !storage.out_of_space && !storage.below_reserve).then(|| space(report))
     });
     Warning.finding("disk_filling", "A node is running out of space", evidence, SPACE_REMEDY)
 }
@@ -89,7 +105,9 @@ fn stalled(cluster: &Cluster) -> Option<Finding> {
 
 fn slow(cluster: &Cluster) -> Option<Finding> {
     let p99 = |Report { storage, .. }: &Report| {
-        storage.recent_write_p99_ms.filter(|p99| *p99 > SLOW_WRITE_MS && storage.recent_writes >= WRITES_MIN)
+        storage
+            .recent_write_p99_ms
+            .filter(|p99| *p99 > SLOW_WRITE_MS && storage.recent_writes >= WRITES_MIN && !storage.is_calm)
     };
     let first = cluster.reports().find(|report| p99(report).is_some())?.node;
     let evidence = cluster.by_node(|report| {
@@ -122,6 +140,31 @@ fn damaged(cluster: &Cluster) -> Option<Finding> {
     Critical.finding("disk_damaged", "A disk has lost data", cluster.by_node(damage), next)
 }
 
+fn damage_found(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|Report { storage, .. }| {
+        (storage.damage_found > 0).then(|| {
+            format!(
+                "{} found in its log or snapshots since the start",
+                count(storage.damage_found, "damaged place")
+            )
+        })
+    });
+    let next = format!(
+        "The node's log names the files. Check `dmesg` and `smartctl`, and replace the node unless you trust the disk. To keep \
+         it, wait until the damage is repaired, run {}, and restart the node.",
+        cluster.command("group snapshot all")
+    );
+    Warning.finding("damage_found", "A disk has returned damaged data", evidence, next)
+}
+
+fn old_damage(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|Report { storage, .. }| {
+        (storage.harmless_damage > 0).then(|| count(storage.harmless_damage, "damaged place"))
+    });
+    let next = "It disappears when the log reuses the segment. If it is new to you, check the disk.";
+    Note.finding("old_damage", "A log has damage that no group is affected by", evidence, next)
+}
+
 fn store_damaged(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.by_node(|Report { storage, .. }| {
         match (storage.store_damaged, storage.store_damaged_files) {
@@ -140,7 +183,7 @@ fn store_damaged(cluster: &Cluster) -> Option<Finding> {
     let severity =
         if cluster.reports().any(|report| report.storage.store_damaged > 0) { Critical } else { Warning };
     let next = "A damaged group is refilled from its leader: check again in a minute. That needs a healthy replica, and room for \
-                a snapshot. The node's log names the file. Check the disk, and replace the node if damage returns.";
+                a snapshot. The node's log names the file. Check the disk, and replace the node if damage returns. A restart clears the count.";
     severity.finding("store_damaged", "A store on disk has found damage", evidence, next)
 }
 

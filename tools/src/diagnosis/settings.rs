@@ -3,20 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Severity::{Critical, Note, Warning};
-use super::{Cluster, Finding, Rule, named, network};
+use super::{Cluster, Finding, Node, Rule, named, network};
 use crate::base::output::count;
-use crate::diagnosis::report::Report;
+use crate::diagnosis::report::{CLIENT_ADDRESS_OF, Report};
 
 pub(super) const RULES: &[Rule] =
     &[configuration, accounts, certificates, reload, exposed, addresses, ports, upgrade];
 
 const DAY_S: u64 = 86_400;
 const CERTIFICATE_NOTICE_S: u64 = 14 * DAY_S;
+const CERTIFICATE_SUMMARY: &str = "A certificate needs renewing";
+pub(crate) const CERTIFICATE_REMEDY: &str = "Issue a new certificate (see `logdrive cert --help`) and replace the files. Nodes reload them without a restart.";
 
 /// Lists the nodes by value, or returns `None` if all nodes that have a value agree.
 fn difference(cluster: &Cluster, what: &str, value: impl Fn(&Report) -> Option<String>) -> Option<String> {
     let mut values: BTreeMap<String, Vec<u32>> = BTreeMap::new();
-    for (node, value) in cluster.reports().filter_map(|report| Some((report.node, value(report)?))) {
+    let reports = cluster.nodes.iter().filter_map(Node::report);
+    for (node, value) in reports.filter_map(|report| Some((report.node, value(report)?))) {
         values.entry(value).or_default().push(node);
     }
     let parts: Vec<String> =
@@ -52,10 +55,8 @@ fn addresses(cluster: &Cluster) -> Option<Finding> {
 
 fn ports(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.by_node(|report| {
-        let (listen, advertised) = (
-            report.clients_listen?,
-            report.settings.get(&format!("client address of node {}", report.node))?,
-        );
+        let (listen, advertised) =
+            (report.clients_listen?, report.settings.get(&format!("{CLIENT_ADDRESS_OF}{}", report.node))?);
         (!advertised.ends_with(&format!(":{}", listen.port())))
             .then(|| format!("listens on {listen}, but clients are sent to {advertised}"))
     });
@@ -102,7 +103,12 @@ fn certificates(cluster: &Cluster) -> Option<Finding> {
     } else {
         Warning
     };
-    severity.finding("certificate", "A certificate needs renewing", evidence, "Issue a new one (see `logdrive cert --help`) and replace the files. Nodes reload them without a restart.")
+    severity.finding("certificate", CERTIFICATE_SUMMARY, evidence, CERTIFICATE_REMEDY)
+}
+
+/// The only finding if that is why the first node cannot be asked.
+pub(crate) fn expired_certificate(error: String) -> Option<Finding> {
+    Critical.finding("certificate", CERTIFICATE_SUMMARY, vec![error], CERTIFICATE_REMEDY)
 }
 
 fn reload(cluster: &Cluster) -> Option<Finding> {

@@ -1,4 +1,4 @@
-//! Each rule fires for its own fault and no other. `tests/process/doctor.rs` causes faults in real clusters.
+//! Each rule fires for its own fault and no other. `tests/process/faults.rs` causes faults in real clusters.
 
 use logdrive::api::TimingPreset;
 
@@ -28,7 +28,7 @@ fn report(node: u32) -> Report {
         groups: Groups {
             total: 9,
             leading: 3,
-            voter_sets: vec![VoterSet { voters: vec![1, 2, 3], groups: 9 }],
+            voter_sets: vec![VoterSet { voters: vec![1, 2, 3], groups: 9, led: Some(3) }],
             ..Groups::default()
         },
         peers: (1..=3).filter(|other| *other != node).map(peer).collect(),
@@ -61,12 +61,9 @@ fn report(node: u32) -> Report {
 fn cluster(fault: Fault) -> Cluster {
     let mut reports = [1, 2, 3].map(report);
     fault(&mut reports[0]);
-    let nodes = reports.map(|report| Node {
-        node: report.node,
-        address: "db:7001".to_owned(),
-        answer: Answer::Report(Box::new(report)),
-    });
-    Cluster { nodes: nodes.into(), unix_time: 1_000, login_options: "" }
+    let nodes =
+        reports.map(|report| Node::new(report.node, "db:7001".to_owned(), Answer::Report(Box::new(report))));
+    Cluster { unix_time: 1_000, ..Cluster::new(nodes.into(), "") }
 }
 
 const FINDINGS: &[(&str, Fault, &str)] = &[
@@ -106,6 +103,12 @@ const FINDINGS: &[(&str, Fault, &str)] = &[
     ("group_stopped", |it| it.groups.stopped = 1, "1 group"),
     ("elections", |it| it.elections.recent_unplanned = 90, "90 unplanned campaigns"),
     ("lag", |it| it.peers[0].lag = 5_000_000, "5000000 committed entries"),
+    ("catching_up", |it| it.peers[0].catching_up = 2, "node 2: needs snapshots of 2 groups"),
+    ("leader_unheard", |it| it.groups.leaderless = 2, "leaders of 2 groups"),
+    ("damage_found", |it| it.storage.damage_found = 1, "1 damaged place"),
+    ("old_damage", |it| it.storage.harmless_damage = 1, "1 damaged place"),
+    ("node_down", |it| it.groups.voter_sets[0].voters = vec![1, 2, 4], "group replace all 4 NEW"),
+    ("under_replicated", |it| it.groups.voter_sets[0].voters = vec![1], "3 groups only on node 1"),
     ("drained", |it| it.draining = true, "node drain 1 --undo"),
 ];
 
@@ -116,6 +119,21 @@ fn each_fault_gives_its_finding_and_no_other() {
         let findings = diagnose(&cluster(*fault));
         assert_eq!(findings.iter().map(|finding| finding.code).collect::<Vec<_>>(), [*code]);
         assert!((findings[0].evidence.concat() + &findings[0].next).contains(words), "{words}: {findings:?}");
+    }
+}
+
+#[test]
+fn past_trouble_and_old_configurations_give_no_finding() {
+    let faults: [Fault; 3] = [
+        |it| {
+            (it.peers[0].recent_retransmissions, it.peers[0].recent_contact_losses, it.peers[0].is_calm) =
+                (50, 7, true)
+        },
+        |it| (it.storage.recent_write_p99_ms, it.storage.is_calm) = (Some(250.0), true),
+        |it| it.groups.voter_sets.push(VoterSet { voters: vec![1, 8], groups: 1, led: Some(0) }),
+    ];
+    for fault in faults {
+        assert!(diagnose(&cluster(fault)).is_empty(), "{:?}", diagnose(&cluster(fault)));
     }
 }
 
@@ -146,7 +164,7 @@ fn one_node_missing_leaders_does_not_make_groups_leaderless() {
 
 /// The findings when node 2 gives no report, and its peers see it as `seen`.
 fn without_report(answer: Answer, seen: Peer) -> Vec<(&'static str, Severity)> {
-    let mut cluster = cluster(|report| report.groups.leaderless = 3);
+    let mut cluster = cluster(|_| {});
     cluster.nodes[1].answer = answer;
     for node in &mut cluster.nodes {
         if let Answer::Report(report) = &mut node.answer {
@@ -168,6 +186,8 @@ fn a_missing_report_is_explained_by_its_cause() {
         without_report(error("the node's certificate has expired"), well()),
         [("certificate", Critical)]
     );
+    let frozen = Peer { connected: true, ..Peer::default() };
+    assert_eq!(without_report(error("timed out"), frozen), [("node_down", Critical)]);
     let once_refused =
         Peer { refused: Some("wiped".into()), dial_error: Some("timed out".into()), ..Peer::default() };
     assert_eq!(without_report(error("timed out"), once_refused), [("node_down", Critical)]);
@@ -175,7 +195,7 @@ fn a_missing_report_is_explained_by_its_cause() {
 }
 
 const POINTS: &[(&str, Fault, Outcome)] = &[
-    ("members", |it| it.groups.voter_sets[0].voters.push(4), Outcome::Fail),
+    ("members", |it| it.groups.voter_sets[0].voters.extend([2]), Outcome::Fail),
     ("zones", |it| it.zone = Some("zone-2".to_owned()), Outcome::Fail),
     ("zones", |it| it.host.machine = "2".to_owned(), Outcome::Fail),
     ("zones", |it| it.zone = None, Outcome::Warn),

@@ -49,7 +49,8 @@ impl Timing {
 
     /// Such a timing has no margin on any network. It works while heartbeats happen to interleave well.
     fn has_slow_heartbeat(self) -> bool {
-        self.round_trip_max_ms() <= 0.0
+        // An outline has no timing.
+        self != Timing::default() && self.round_trip_max_ms() <= 0.0
     }
 
     fn fit(self, round_trip_ms: f64) -> Fit {

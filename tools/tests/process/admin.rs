@@ -59,6 +59,15 @@ pub(crate) fn wait_for_json(cluster: &Cluster, words: &[&str], holds: impl Fn(&V
     })
 }
 
+/// Repeats `status` until its JSON satisfies `holds`, whether or not the cluster is healthy.
+#[track_caller]
+pub(crate) fn wait_for_status(cluster: &Cluster, holds: impl Fn(&Value) -> bool) -> Value {
+    retry("the status", || {
+        let output = run(&cluster.nodes[0], &["status", "--json"]);
+        serde_json::from_slice(&output.stdout).ok().filter(&holds).ok_or_else(|| format!("{output:?}"))
+    })
+}
+
 /// Repeats a command until it exits with `code` and prints all of `expected`.
 #[track_caller]
 pub(crate) fn wait_for_output(node: &Node, words: &[&str], code: i32, expected: &[&str]) {

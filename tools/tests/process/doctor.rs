@@ -1,12 +1,11 @@
-//! `logdrive doctor` and `logdrive check` against clusters with real faults.
+//! `logdrive doctor` and `logdrive check` against clusters with wrong settings. `faults.rs` has the other faults.
 
 use std::time::Duration;
 
 use logdrive_testkit_base::wait::{retry, wait_for};
 use logdrive_testkit_processes::{Cluster, Node, Shape, edit, logdrive, text};
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::mounted::Mounted;
 use super::relay::Relay;
 use super::secured::{AS_ROOT, Secured};
 
@@ -25,9 +24,11 @@ pub(crate) fn bootstrap(cluster: &mut Cluster) {
     cluster.nodes.iter_mut().for_each(Node::wait_ready);
 }
 
-fn json(command: &str, node: &Node) -> Value {
-    let output = logdrive(&[command, "--json", "--addr", &node.clients]);
-    let json: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+pub(crate) fn json(command: &str, node: &Node) -> Value {
+    let output = logdrive(&[command, "--json", "--timeout-ms", "1500", "--addr", &node.clients]);
+    // `status` prints none if the node does not answer.
+    let json =
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| json!({ "error": text(&output.stderr) }));
     let is_well = json["healthy"] == true || json["passed"] == true;
     assert_eq!(output.status.code(), Some(if is_well { 0 } else { 5 }));
     json
@@ -37,20 +38,45 @@ fn with_code<'a>(list: &'a Value, code: &str) -> Option<&'a Value> {
     list.as_array()?.iter().find(|item| item["code"] == code)
 }
 
-/// Waits until one run of `doctor` has all these findings, each with its words.
-fn wait_for_findings(node: &Node, expected: &[(&str, &str)]) {
-    wait_for(&format!("the findings {expected:?}"), || {
-        let findings = &json("doctor", node)["findings"];
-        println!("{findings}");
-        let has = |(code, words): &(&str, &str)| {
-            with_code(findings, code).is_some_and(|it| it.to_string().contains(words))
-        };
-        expected.iter().all(has).then_some(())
-    });
+/// Checks that one run of `doctor` has all these findings, each with its words.
+pub(crate) fn has_findings(node: &Node, expected: &[(&str, &str)]) -> Result<(), Value> {
+    let findings = json("doctor", node)["findings"].take();
+    let has = |(code, words): &(&str, &str)| {
+        with_code(&findings, code).is_some_and(|it| it.to_string().contains(words))
+    };
+    if expected.iter().all(has) { Ok(()) } else { Err(findings) }
+}
+
+#[track_caller]
+pub(crate) fn wait_for_findings(node: &Node, expected: &[(&str, &str)]) {
+    retry(&format!("the findings {expected:?}"), || has_findings(node, expected));
+}
+
+/// Whether a finding only describes the test's setup: relays, large groups, old damage, or a machine whose disk is nearly full.
+pub(crate) fn is_of_setup(node: &Node, finding: &Value) -> bool {
+    let space = rustix::fs::statvfs(&node.config).unwrap();
+    match finding["code"].as_str().unwrap() {
+        "addresses_differ" | "not_compared" | "old_damage" => finding["severity"] == "note",
+        "disk_filling" => space.f_bavail < space.f_blocks / 20,
+        _ => false,
+    }
+}
+
+/// Waits until `doctor` finds nothing, and `status` succeeds.
+#[track_caller]
+pub(crate) fn wait_for_no_findings(node: &Node) {
+    for command in ["status", "doctor"] {
+        retry(&format!("{command} to find nothing"), || {
+            let json = json(command, node);
+            let is_well = json["error"].is_null()
+                && json["findings"].as_array().unwrap().iter().all(|finding| is_of_setup(node, finding));
+            is_well.then_some(()).ok_or_else(|| format!("{} {}", json["error"], json["findings"]))
+        });
+    }
 }
 
 /// Lets the nodes reach each other through relays: one for each `(from, to)`.
-fn relay_peers(cluster: &Cluster, delay: Duration) -> Vec<((u32, u32), Relay)> {
+pub(crate) fn relay_peers(cluster: &Cluster, delay: Duration) -> Vec<((u32, u32), Relay)> {
     let pairs = cluster.nodes.iter().flat_map(|from| cluster.nodes.iter().map(move |to| (from, to)));
     let relays = pairs.filter(|(from, to)| from.id != to.id).map(|(from, to)| {
         let relay = Relay::start(&to.peers, delay, |_| {});
@@ -63,7 +89,7 @@ fn relay_peers(cluster: &Cluster, delay: Duration) -> Vec<((u32, u32), Relay)> {
 #[test]
 fn on_a_200_ms_network_log_status_and_doctor_flag_lan_preset() {
     let mut cluster = Cluster::prepare(small("lan"));
-    let _relays = relay_peers(&cluster, Duration::from_millis(100));
+    let relays = relay_peers(&cluster, Duration::from_millis(100));
     bootstrap(&mut cluster);
     let words = "preset \"lan\" allows 90 ms";
     wait_for("the warning in every log", || {
@@ -77,6 +103,8 @@ fn on_a_200_ms_network_log_status_and_doctor_flag_lan_preset() {
         node,
         &[("timing", r#"preset = \"default\""#), ("no_leader", "no contact with nodes 2, 3")],
     );
+    relays.iter().for_each(|(_, relay)| relay.set_delay(Duration::ZERO));
+    wait_for_no_findings(node);
 }
 
 #[test]
@@ -100,11 +128,8 @@ fn on_a_200_ms_network_the_other_presets_work() {
 }
 
 #[test]
-fn a_partition_a_dead_node_and_a_wiped_one_are_told_apart() {
-    let mut cluster = Cluster::prepare(small("default"));
-    let mut relays = relay_peers(&cluster, Duration::ZERO);
-    bootstrap(&mut cluster);
-    cluster.wait_for_leaders();
+fn large_groups_are_not_compared_and_the_checklist_sees_a_failover() {
+    let mut cluster = Cluster::start(small("lan"));
     // A short entry that makes a state too large for a digest.
     let grow = redis::cmd("SETRANGE").arg("large").arg(5 << 20).arg("x").clone();
     wait_for("a write", || grow.exec(&mut cluster.addresses().client()).ok());
@@ -114,11 +139,7 @@ fn a_partition_a_dead_node_and_a_wiped_one_are_told_apart() {
     });
 
     wait_for("leaders on node 3", || cluster.nodes[2].count("leaders").filter(|leaders| *leaders > 0));
-    relays.retain(|((from, to), _)| *from != 3 && *to != 3);
-    wait_for_findings(
-        &cluster.nodes[0],
-        &[("link_down", "node 1 to node 3: no connection"), ("term_drift", "on node 3")],
-    );
+    cluster.nodes[2].kill();
     retry("the checklist after a failover", || {
         let points = json("check", &cluster.nodes[0])["points"].take();
         let expected = [("failover", "pass"), ("health", "fail"), ("members", "pass"), ("zones", "fail")];
@@ -127,27 +148,18 @@ fn a_partition_a_dead_node_and_a_wiped_one_are_told_apart() {
         });
         holds.then_some(()).ok_or(points)
     });
-
+    assert!(json("doctor", &cluster.nodes[2])["error"].is_string());
     cluster.nodes[1].kill();
-    wait_for_findings(
-        &cluster.nodes[0],
-        &[("node_down", "Cannot reach node 2"), ("no_leader", "needs 2 of 3 voters")],
-    );
-    assert!(json("doctor", &cluster.nodes[1])["error"].is_string());
     wait_for("a line in the log", || {
-        cluster.nodes[2].stderr().contains("no contact with a majority").then_some(())
+        cluster.nodes[0].stderr().contains("no contact with a majority").then_some(())
     });
-
-    std::fs::remove_dir_all(&cluster.nodes[1].dir).unwrap();
-    cluster.nodes[1].spawn(true);
-    cluster.nodes[1].wait_ready();
-    wait_for_findings(&cluster.nodes[0], &[("node_refused", "wiped or swapped")]);
 }
 
 /// Replicas cannot be made to diverge, so a relay falsifies the digests that node 3 reports.
 #[test]
 fn differing_settings_accounts_and_digests_are_reported_by_node() {
     let mut cluster = Cluster::prepare(small("lan"));
+    let originals: Vec<_> = cluster.nodes.iter().map(|node| std::fs::read(&node.config).unwrap()).collect();
     let relay = Relay::start(&cluster.nodes[2].clients, Duration::ZERO, |bytes| {
         let key = br#""digest":""#;
         if let Some(at) = bytes.windows(key.len() + 4).position(|window| window.starts_with(key)) {
@@ -185,6 +197,12 @@ fn differing_settings_accounts_and_digests_are_reported_by_node() {
             .1
             .find("Next: Confirm it with `logdrive group digest")
     });
+    for (node, text) in cluster.nodes.iter_mut().zip(originals) {
+        node.kill();
+        std::fs::write(&node.config, text).unwrap();
+        node.spawn(false);
+    }
+    wait_for_no_findings(&cluster.nodes[0]);
 }
 
 #[test]
@@ -201,20 +219,4 @@ fn doctor_logs_in_over_tls_and_reports_checks_it_lacks_rights_for() {
         said.contains("its certificate expires in 2 days") && said.contains("with the admin right"),
         "{said}"
     );
-}
-
-#[test]
-fn full_disk_is_reported() {
-    let mut cluster = Cluster::prepare(Shape { nodes: 1, ..small("lan") });
-    let Some(disk) = Mounted::new(&cluster.nodes[0].dir, 32 << 20) else { return };
-    bootstrap(&mut cluster);
-    disk.fill();
-    let node = &mut cluster.nodes[0];
-    wait_for("a refused write", || {
-        let refusal =
-            redis::cmd("SET").arg("key").arg(vec![0_u8; 500_000]).exec(&mut node.connect()?).err()?;
-        (refusal.code() == Some("OUTOFSPACE")).then_some(())
-    });
-    wait_for_findings(node, &[("disk_full", "its file system is full")]);
-    node.kill();
 }

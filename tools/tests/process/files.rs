@@ -6,6 +6,9 @@ use std::net::TcpStream;
 use logdrive_testkit_base::wait::patience;
 use logdrive_testkit_processes::{Cluster, Node, Shape, final_reply};
 
+use super::admin::{UNWELL, wait_for_output};
+use super::doctor::wait_for_no_findings;
+
 /// A log that opens another segment every few writes.
 const SMALL_SEGMENTS: &str = "[log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"64 MiB\"\n\
     [limits]\npayload_bytes = \"256 KiB\"\n";
@@ -51,11 +54,13 @@ fn clients_cannot_exhaust_file_descriptors_needed_by_log() {
     let refused =
         clients.iter().find(|(_, line)| line.starts_with("-ERR max number of clients reached: the last"));
     assert!(refused.is_some_and(|(_, line)| line.contains("ulimit -n")), "{:?}", clients.last());
+    wait_for_output(&cluster.nodes[0], &["doctor"], UNWELL, &["max number of clients", "raise its limit"]);
     let value = "x".repeat(200_000);
     for n in 0..150 {
         let set = final_reply(|| redis::cmd("SET").arg(n % 8).arg(&value).exec(&mut writer));
         set.unwrap_or_else(|error| panic!("write {n}: {error}: {}", cluster.nodes[0].stderr()));
     }
     drop(clients);
+    wait_for_no_findings(&cluster.nodes[0]);
     cluster.nodes[0].stop();
 }

@@ -9,7 +9,7 @@ use super::admin::{DONE, ask};
 use super::mounted::Mounted;
 
 /// A log that needs no more than a small file system has.
-const SMALL: &str = "[log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"10 MiB\"\n\
+pub(super) const SMALL: &str = "[log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"10 MiB\"\n\
      [limits]\npayload_bytes = \"64 KiB\"\n[snapshots]\nevery_bytes = \"1 MiB\"\n";
 
 /// Writes a range of keys, retrying brief refusals.

@@ -105,12 +105,7 @@ fn a_node_that_lost_its_disk_is_refused_by_its_peers() {
         let said: String = cluster.nodes.iter().map(|node| node.stderr()).collect();
         said.contains("refused by the peer").then_some(())
     });
-    wait_for_output(
-        &cluster.nodes[1],
-        &["status"],
-        UNWELL,
-        &["node 2 has no connection to node 1", "refuse"],
-    );
+    wait_for_output(&cluster.nodes[1], &["status"], UNWELL, &["node 2 to node 1: refused"]);
     // The others continue without it, and it leads no group.
     cluster.wait_for_leaders();
     wait_for("a write", || set(2).ok());
@@ -118,7 +113,7 @@ fn a_node_that_lost_its_disk_is_refused_by_its_peers() {
     assert_eq!(cluster.nodes[0].count("applied"), Some(0));
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(super) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
@@ -161,7 +156,7 @@ fn restored_backup_is_refused_by_peers() {
         &cluster.nodes[1],
         &["status"],
         UNWELL,
-        &["node 2 has no connection to node 1", "restored backup"],
+        &["node 2 to node 1: refused", "restored backup"],
     );
     // The others continue without it, and it leads no group.
     let leaders = |node: usize| cluster.nodes[node].count("leaders");

@@ -6,7 +6,9 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use logdrive_testkit_base::wait::wait_for;
-use logdrive_testkit_processes::{Cluster, RetryingClient, Shape, logdrive, text};
+use logdrive_testkit_processes::{Cluster, RetryingClient, Shape, edit, logdrive, text};
+
+use super::doctor::{wait_for_findings, wait_for_no_findings};
 
 const DIRECTORY: i32 = 3;
 const UNWELL: i32 = 5;
@@ -128,7 +130,7 @@ fn wal_verify_accepts_stopped_node_and_reports_damage() {
     let address = cluster.nodes[0].clients.to_string();
     let status = logdrive(&["status", "--timeout-ms", "60000", "--addr", &address]);
     assert_eq!(status.status.code(), Some(UNWELL), "{}", text(&status.stdout));
-    assert!(text(&status.stdout).contains("has lost data of"), "{}", text(&status.stdout));
+    assert!(text(&status.stdout).contains("lost entries of"), "{}", text(&status.stdout));
     let shown = logdrive(&["group", "show", &group.to_string(), "--node", "1", "--addr", &address]);
     assert!(text(&shown.stdout).contains("lost from its disk: entries"), "{}", text(&shown.stdout));
     // The damaged data is left in place.
@@ -188,7 +190,7 @@ fn exhausted_budget_refuses_writes_and_serves_reads() {
                     logdrive(&["status", "--timeout-ms", "60000", "--addr", &cluster.nodes[0].clients]);
                 // Reclaiming space causes brief refusals, but an exhausted budget persists. An election causes the same exit
                 // code.
-                if status.status.code() == Some(UNWELL) && text(&status.stdout).contains("out of space") {
+                if status.status.code() == Some(UNWELL) && text(&status.stdout).contains("is out of space") {
                     break;
                 }
                 assert!(
@@ -214,7 +216,7 @@ fn exhausted_budget_refuses_writes_and_serves_reads() {
     for n in 0.. {
         let status = logdrive(&["status", "--timeout-ms", "60000", "--addr", &cluster.nodes[0].clients]);
         let said = text(&status.stdout);
-        if status.status.code() == Some(UNWELL) && said.contains("out of space") && said.contains(held) {
+        if status.status.code() == Some(UNWELL) && said.contains("is out of space") && said.contains(held) {
             break;
         }
         assert!(n < 500, "{said}");
@@ -237,4 +239,12 @@ fn exhausted_budget_refuses_writes_and_serves_reads() {
         set.err()
     });
     assert_eq!(refused.and_then(|error| error.code().map(str::to_owned)).as_deref(), Some("OUTOFSPACE"));
+
+    wait_for_findings(&cluster.nodes[0], &[("disk_full", "automatic snapshots are off")]);
+    for node in &mut cluster.nodes {
+        node.stop();
+        edit(&node.config, "8 MiB", "32 MiB");
+        node.spawn(false);
+    }
+    wait_for_no_findings(&cluster.nodes[0]);
 }

@@ -7,6 +7,7 @@ use logdrive_testkit_base::wait::{patience, retry, wait_for};
 use logdrive_testkit_processes::{Cluster, Shape, edit, final_reply};
 use redis::Commands;
 
+use super::doctor::{wait_for_findings, wait_for_no_findings};
 use super::placement::restart;
 
 #[test]
@@ -23,6 +24,7 @@ fn node_out_of_memory_serves_reads_and_recovers_after_deletes() {
         .expect("memory has an end");
     assert_eq!(refused.code(), Some("OOM"), "{refused}");
     assert!(taken > 50, "{taken}");
+    wait_for_findings(&cluster.nodes[0], &[("memory", "in use")]);
     let read: String = redis::cmd("GET").arg(0).query(&mut client).unwrap();
     assert!(read == value);
     for n in 0..taken {
@@ -30,6 +32,7 @@ fn node_out_of_memory_serves_reads_and_recovers_after_deletes() {
         assert_eq!(deleted, 1);
     }
     wait_for("writes go on", || set(&mut client, 0).ok());
+    wait_for_no_findings(&cluster.nodes[0]);
     cluster.nodes[0].stop();
 }
 

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "the helpers of tests fail the test")]
 
 mod accounts;
+mod addresses;
 mod admin;
 mod all_keys;
 mod backup_page;
@@ -14,6 +15,7 @@ mod cores;
 mod crash;
 mod dev;
 mod doctor;
+mod faults;
 mod files;
 mod full_disks;
 mod grown;

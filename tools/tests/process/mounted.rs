@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use logdrive_testkit::temp_dir;
+use logdrive_testkit_base::wait::retry;
+use rustix::ioctl::{Opcode, Setter, ioctl, opcode};
 
 /// A mounted file system, unmounted with this value. Its loop device goes with it.
 pub(crate) struct Mounted {
@@ -46,6 +48,22 @@ impl Mounted {
 
     pub(crate) fn make_room(&self) {
         std::fs::remove_file(self.filler()).unwrap();
+    }
+
+    /// Stops the file system without flushing it: what was not durable is gone, and every further call fails.
+    pub(crate) fn cut_power(&self) {
+        const SHUTDOWN: Opcode = opcode::read::<u32>(b'X', 125);
+        const WITHOUT_FLUSH: u32 = 2;
+        let root = std::fs::File::open(&self.root).unwrap();
+        // SAFETY: EXT4_IOC_SHUTDOWN reads one `u32` of flags.
+        unsafe { ioctl(root, Setter::<SHUTDOWN, u32>::new(WITHOUT_FLUSH)) }.unwrap();
+    }
+
+    /// Mounts it again, once nothing uses it.
+    pub(crate) fn restore_power(&self) {
+        retry("the unmount", || run("umount", &[&self.root]));
+        let image = self.image.path().join("image");
+        retry("the mount", || run("mount", &["-o".as_ref(), "loop".as_ref(), &image, &self.root]));
     }
 
     fn filler(&self) -> PathBuf {

@@ -9,6 +9,7 @@ use rustix::process::Signal;
 
 use super::admin::{REFUSED, UNWELL, wait_for_json, wait_for_output};
 use super::catchup::{logs, wait_for_cuts};
+use super::doctor::wait_for_no_findings;
 use super::load::{Acknowledged, StopGuard, check_cluster, check_node, under_load, wait_for_writes};
 use super::members::{join_another, wait_for_voters};
 
@@ -198,9 +199,14 @@ fn below_the_reserve_writes_are_refused_while_reads_and_deletes_continue() {
     let mut client = cluster.client();
     let error = wait_for("a refusal", || client.set::<_, _, ()>("other", 1).err());
     assert!(error.code() == Some("OUTOFSPACE") && error.to_string().contains("reserve_bytes"), "{error}");
-    wait_for_output(&cluster.nodes[0], &["doctor"], UNWELL, &["store.reserve_bytes"]);
+    for command in ["status", "doctor"] {
+        wait_for_output(&cluster.nodes[0], &[command], UNWELL, &["store.reserve_bytes"]);
+    }
     wait_for_output(&cluster.nodes[0], &["check"], UNWELL, &["on demand"]);
     assert_eq!(client.get("key"), Ok(7));
     client.del::<_, ()>("key").unwrap();
     assert_eq!(client.exists("key"), Ok(false));
+    edit(&cluster.nodes[0].config, "reserve_bytes = \"16384 GiB\"", "reserve_bytes = 0");
+    crash_and_restart(&mut cluster.nodes);
+    wait_for_no_findings(&cluster.nodes[0]);
 }

@@ -60,6 +60,7 @@ fn keys_are_served_without_catalog_and_it_can_be_rebuilt() {
     assert_eq!(done(&cluster, "group split 1")["operations"][0]["new_group"], 1_000_003);
     restart(&mut cluster, &[1, 2]);
     assert_eq!(wait_until_whole(&cluster, 6)["groups"], 5);
+    super::doctor::wait_for_no_findings(&cluster.nodes[0]);
     is_redirected_once(&cluster, &cluster.nodes[1], &key_in(3, 4));
 }
 

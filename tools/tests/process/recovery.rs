@@ -11,7 +11,8 @@ use redis::Commands;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::admin::{DONE, REFUSED, UNWELL, wait_for_json};
+use super::admin::{DONE, REFUSED, UNWELL, wait_for_json, wait_for_status};
+use super::doctor::wait_for_no_findings;
 use super::log::find;
 use super::on_disk::ON_DISK;
 use super::placement::{done, expect, key_in, restart, wait_until_whole, words};
@@ -275,7 +276,7 @@ fn copies_of_different_ages(more: &'static str) {
     cluster.nodes.iter_mut().for_each(|node| node.spawn_with(&["--from-copies", "monday"]));
     cluster.nodes.iter_mut().for_each(Node::wait_ready);
     assert_eq!(read(&cluster), "d".repeat(PARTS));
-    done(&cluster, "status");
+    wait_for_no_findings(&cluster.nodes[0]);
     settle(&cluster);
 }
 
@@ -314,7 +315,7 @@ fn interrupted_recovery_during_split_and_joint_change_is_repeated() {
         {
             done(&cluster, &format!("group {line}"));
         }
-        wait_for_json(&cluster, &["status"], |status| status["placement"]["voters"] == json!([1]));
+        wait_for_status(&cluster, |status| status["placement"]["voters"] == json!([1]));
         settle(&cluster);
         let mut connection = cluster.nodes[0].connect().unwrap();
         // The leader takes the change only until it misses the frozen node.
@@ -339,7 +340,7 @@ fn interrupted_recovery_during_split_and_joint_change_is_repeated() {
         restart(&mut cluster, &[0]);
         recover(&cluster, "--lost 2,3", DONE);
         assert_eq!(read(&cluster), "a".repeat(PARTS));
-        wait_for_json(&cluster, &["status"], |status| status["placement"]["running"] == json!([]));
+        wait_for_status(&cluster, |status| status["placement"]["running"] == json!([]));
         write(&cluster, "b");
         Ok(())
     });
@@ -363,6 +364,10 @@ fn group_with_all_copies_damaged_continues_before_the_damage() {
     let report = recover(&cluster, "", DONE);
     assert_eq!(each(&report["done"]["groups"], "group"), json!([2]));
     assert_eq!(read(&cluster), "bbbbaaaaaaaaaaaa");
-    done(&cluster, "status");
+    expect(&cluster, "status", UNWELL, "A disk has returned damaged data");
+    settle(&cluster);
+    cluster.nodes.iter_mut().for_each(Node::stop);
+    restart(&mut cluster, &[0, 1, 2]);
+    wait_for_no_findings(&cluster.nodes[0]);
     settle(&cluster);
 }

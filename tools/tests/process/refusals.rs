@@ -10,6 +10,7 @@ use logdrive_testkit_processes::{Cluster, Node, Shape, logdrive, text};
 use serde_json::Value;
 
 use super::admin::{DONE, ask};
+use super::doctor::{has_findings, wait_for_findings, wait_for_no_findings};
 use super::members::join_another;
 use super::transfers::{before_install, show, snapshot, write};
 
@@ -123,6 +124,9 @@ fn refuse_an_unloadable_snapshot() -> Result<(), String> {
 
     let why = before_install(&cluster.nodes[1], "the receiver to say why", || failure(&cluster.nodes[1]))?;
     assert!(why.contains("magic"), "{why}");
+    before_install(&cluster.nodes[1], "doctor to say why", || {
+        has_findings(&cluster.nodes[0], &[("snapshots_failing", "magic")]).ok()
+    })?;
     let is_refused = |transfer: &Value| {
         transfer["outgoing"] == true && transfer["peer"] == 2 && transfer["step"] == "refused"
     };
@@ -153,6 +157,10 @@ fn snapshot_corrupted_on_sender_is_aborted_and_replaced() {
     let sent = cluster.nodes[0].count("transfer_bytes_sent").unwrap();
     let whole = snapshot_file(&cluster.nodes[0].dir).metadata().unwrap().len();
     assert!(sent > whole - HEADER_BYTES, "{sent} bytes sent, {whole} in the file");
+    wait_for_findings(&cluster.nodes[1], &[("damage_found", "node 1")]);
+    cluster.nodes[0].stop();
+    cluster.nodes[0].spawn(false);
+    wait_for_no_findings(&cluster.nodes[1]);
 }
 
 #[test]

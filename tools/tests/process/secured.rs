@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 
-use logdrive_testkit_base::wait::{patience, wait_for};
+use logdrive_testkit_base::wait::{patience, retry, wait_for};
 use logdrive_testkit_processes::{Cluster, Node, Shape, edit, text};
 use logdrive_tools::security::Report;
 use redis::{RedisResult, TlsCertificates};
@@ -14,6 +14,8 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::Value;
+
+use super::doctor::is_of_setup;
 
 pub(crate) const PASSWORD: &str = "pass wörd:@/";
 pub(crate) const AS_ROOT: &str = "--ca certs/ca.pem --user root --password-file password";
@@ -63,16 +65,26 @@ impl Secured {
 
     /// Runs `logdrive` in the cluster's directory, checks its exit code, and returns what it printed.
     pub(crate) fn run(&self, code: i32, line: &str) -> String {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_logdrive"));
-        let output = command
-            .args(line.split_whitespace())
-            .current_dir(&self.dir)
-            .env("NO_COLOR", "1")
-            .output()
-            .unwrap();
+        let output = self.output(line);
         let printed = text(&output.stdout) + &text(&output.stderr);
         assert_eq!(output.status.code(), Some(code), "{line}: {printed}");
         printed
+    }
+
+    fn output(&self, line: &str) -> std::process::Output {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_logdrive"));
+        command.args(line.split_whitespace()).current_dir(&self.dir).env("NO_COLOR", "1").output().unwrap()
+    }
+
+    /// Repeats a `doctor` command until it has exactly this finding.
+    #[track_caller]
+    pub(crate) fn wait_for_doctor(&self, line: &str, code: Option<&str>) {
+        retry(line, || {
+            let json: Value = serde_json::from_slice(&self.output(&format!("{line} --json")).stdout).unwrap();
+            let findings = json["findings"].as_array().unwrap().iter();
+            let codes = findings.filter(|it| !is_of_setup(&self.cluster.nodes[0], it)).map(|it| &it["code"]);
+            (json["error"].is_null() && codes.eq(code)).then_some(()).ok_or(json["findings"].clone())
+        });
     }
 
     pub(crate) fn expect(&self, code: i32, line: &str, expected: &str) {

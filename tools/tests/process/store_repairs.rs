@@ -5,6 +5,7 @@ use logdrive_testkit_processes::{Cluster, Node, Shape, edit};
 use redis::Commands;
 
 use super::admin::{UNWELL, wait_for_output};
+use super::doctor::{wait_for_findings, wait_for_no_findings};
 use super::mounted::Mounted;
 use super::on_disk::{shape, start, value};
 
@@ -112,8 +113,10 @@ fn store_on_full_disk_resumes_when_space_returns() {
         (error.code() == Some("OUTOFSPACE")).then_some(error)
     });
     assert!(refusal.to_string().contains("disk is full"), "{refusal}");
+    wait_for_findings(&cluster.nodes[0], &[("group_stopped", "the disk is full")]);
     disk.make_room();
     (written..written + 20).for_each(|n| retry("a write", || client.set(n, value(n))));
+    wait_for_no_findings(&cluster.nodes[0]);
     for _ in 0..2 {
         let mut client = cluster.client();
         assert!((0..written + 20).all(|n| retry("a read", || client.get::<_, Vec<u8>>(n)) == value(n)));
@@ -154,5 +157,10 @@ fn a_flipped_bit_is_reported_and_its_group_is_refilled() {
         wait_for("a refill", || signs.iter().any(|sign| node.stderr().contains(sign)).then_some(()));
     }
     cluster.wait_for_equal_digests();
-    wait_for_output(&cluster.nodes[0], &["doctor"], UNWELL, &["1 damaged file"]);
+    for command in ["status", "doctor"] {
+        wait_for_output(&cluster.nodes[0], &[command], UNWELL, &["1 damaged file"]);
+    }
+    cluster.nodes[..2].iter_mut().for_each(Node::stop);
+    start(&mut cluster.nodes[..2], false);
+    wait_for_no_findings(&cluster.nodes[0]);
 }

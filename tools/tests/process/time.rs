@@ -99,6 +99,7 @@ fn report_and_correct(more: &'static str) {
     check_expiry(node);
     let (_, output) = run(node, "status");
     assert!(output.contains("the cluster's time is 2") && !output.contains("correct-time"), "{output}");
+    super::doctor::wait_for_no_findings(node);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::secured::{PASSWORD, Secured, ask, report, send_login, start_tls, tcp, wait_closed};
+use super::secured::{AS_ROOT, PASSWORD, Secured, ask, report, send_login, start_tls, tcp, wait_closed};
 
 /// Writes numbered keys while `change` runs, and checks that every acknowledged one is there.
 fn under_load(secured: &Secured, scheme: &'static str, change: impl FnOnce()) {
@@ -89,6 +89,17 @@ fn expired_certificate_is_reported_and_renewed_without_restart() {
     let status =
         format!("status --timeout-ms 60000 --addr {} --ca certs/ca.pem", secured.cluster.nodes[1].clients);
     secured.expect(5, &status, "has expired");
+    let doctor = |at: usize| {
+        format!("doctor --timeout-ms 60000 --addr {} {AS_ROOT}", secured.cluster.nodes[at].clients)
+    };
+    let doctors = [0, 1].map(doctor);
+    for doctor in &doctors {
+        let said = secured.run(5, doctor);
+        assert!(
+            said.contains("has expired") && said.contains("logdrive cert") && !said.contains("log in"),
+            "{said}"
+        );
+    }
     secured.expect(2, "serve --check --config node-2.toml", "node-2.pem: the certificate expired on");
     secured.cluster.nodes[0].kill();
     secured.cluster.nodes[0].spawn(false);
@@ -97,10 +108,15 @@ fn expired_certificate_is_reported_and_renewed_without_restart() {
     secured.run(0, "cert --config node-1.toml --node 2");
     secured.wait_for_leaders(&[0, 1]);
     wait_for("the new certificate", || (report(&mut connected).certificate_expires_at > first).then_some(()));
+    secured.wait_for_doctor(&doctors[1], None);
+    let key = secured.read("certs/node-2.key");
     secured.write("certs/node-2.key", secured.read("certs/node-1.key"));
     secured.wait_for_log(1, "node-2.key: the key does not belong to the certificate");
     // This opens a new connection, so the previous certificate is still in use.
     secured.wait_for_report(1, "the failed reload", |it| it.reload_error.is_some());
+    secured.wait_for_doctor(&doctors[0], Some("reload_failed"));
+    secured.write("certs/node-2.key", key);
+    secured.wait_for_doctor(&doctors[0], None);
 }
 
 #[test]

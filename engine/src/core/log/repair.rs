@@ -43,6 +43,8 @@ pub(crate) struct PeerFetch {
 /// The repairs in progress on a core.
 #[derive(Debug)]
 pub(crate) struct Repairs {
+    /// A member lacked some of its data when it started.
+    pub(crate) has_started_with_losses: bool,
     damaged: BTreeMap<u32, Repair>,
     serving: BTreeMap<u64, PeerFetch>,
     next_token: u64,
@@ -53,6 +55,7 @@ pub(crate) struct Repairs {
 impl Repairs {
     pub(crate) fn new() -> Repairs {
         Repairs {
+            has_started_with_losses: false,
             damaged: BTreeMap::new(),
             serving: BTreeMap::new(),
             next_token: FIRST_TOKEN,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use logdrive_shard::{GroupId, Moment, NodeId};
+use logdrive_shard::{Group, GroupId, Moment, NodeId};
 use logdrive_wal::{Disk, Histogram};
 
 use super::status::{count_roles, group_summary, health_without_groups, is_system, status_without_roles};
@@ -36,6 +36,10 @@ pub struct CoreMetrics {
     pub oldest_write: Duration,
     /// What keeps the state on this core from growing.
     pub shortage: Option<crate::api::Shortage>,
+    /// Damaged places found in the log and in snapshot files since the core opened, whether or not they are repaired.
+    pub damage_found: u64,
+    /// Damaged places that the log had when it opened, if no group needed what was there. They stay until their segment is recycled.
+    pub harmless_damage: u64,
 }
 
 /// The votes refused to one candidate for one reason.
@@ -90,6 +94,10 @@ pub struct Survey {
     pub state_bytes: Vec<u64>,
     /// How many of them have each set of voters.
     pub voter_sets: BTreeMap<Vec<NodeId>, u32>,
+    /// The same for the groups led here. A leader's configuration is current, while another member's may be old.
+    pub led_voter_sets: BTreeMap<Vec<NodeId>, u32>,
+    /// By peer in contact: the groups led here in which it is a voter that waits for a snapshot.
+    pub peers_catching_up: BTreeMap<NodeId, u32>,
     /// By peer: committed entries of the groups led here that it has not confirmed.
     pub peer_lags: BTreeMap<NodeId, u64>,
     next_slot: usize,
@@ -126,7 +134,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 segments_retransmitted: 0,
             }
         });
+        let wal = host.parts.log.wal();
+        let at_start = wal.recovered().damage.len() as u64;
+        let harmless_damage = if host.parts.repairs.has_started_with_losses { 0 } else { at_start };
+        let in_log = at_start - harmless_damage + wal.damaged_entries() + wal.stats().scrub_mended;
         CoreMetrics {
+            damage_found: in_log + self.states.snapshots.damaged_files(),
+            harmless_damage,
             elections: host.parts.elections.counts(),
             refused_votes: refused_votes.collect(),
             links: links.collect(),
@@ -172,15 +186,31 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         for at in slots.filter(|&at| host.rafts[at].is_member() && !is_system(&host.parts.groups, at)) {
             survey.groups.push(group_summary(&host.rafts, &host.parts.groups, at, &heard));
             survey.state_bytes.push(states.machine.state_bytes(at as u32));
-            for (peer, lag) in host.rafts[at].peer_lags() {
+            let (raft, voters) = (&host.rafts[at], host.rafts[at].membership().voters());
+            for (peer, lag) in raft.peer_lags() {
                 *survey.peer_lags.entry(peer).or_default() += lag;
+                if heard.contains(&peer) && voters.contains(&peer) && awaits_snapshot(raft, peer, lag) {
+                    *survey.peers_catching_up.entry(peer).or_default() += 1;
+                }
             }
-            let voters = host.rafts[at].membership().voters();
-            match survey.voter_sets.get_mut(voters) {
-                Some(groups) => *groups += 1,
-                None => _ = survey.voter_sets.insert(voters.to_vec(), 1),
+            count_voters(&mut survey.voter_sets, voters);
+            if raft.is_leader() {
+                count_voters(&mut survey.led_voter_sets, voters);
             }
         }
         survey.next_slot < host.rafts.len()
     }
+}
+
+fn count_voters(sets: &mut BTreeMap<Vec<NodeId>, u32>, voters: &[NodeId]) {
+    match sets.get_mut(voters) {
+        Some(groups) => *groups += 1,
+        None => _ = sets.insert(voters.to_vec(), 1),
+    }
+}
+
+/// A report allocates, so it is made only for a peer that has not confirmed the start of the leader's log.
+fn awaits_snapshot(leader: &Group, peer: NodeId, lag: u64) -> bool {
+    leader.commit().0 - lag + 1 < leader.first_index().0
+        && leader.report().peers.iter().any(|it| it.node == peer && it.state == "snapshot")
 }

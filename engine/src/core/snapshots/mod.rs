@@ -114,6 +114,11 @@ pub(super) fn open_store<D: Disk>(
 }
 
 impl<D: Disk, M: StateMachine> Snapshots<D, M> {
+    /// The files that were found damaged since the core opened.
+    pub(super) fn damaged_files(&self) -> u64 {
+        self.store.stats().damaged
+    }
+
     pub(super) fn new(
         store: SnapshotStore<D>,
         slots: usize,

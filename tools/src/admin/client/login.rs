@@ -25,6 +25,9 @@ const OPTIONS: [[&str; 4]; 3] = [
 /// The first login to a node waits for a password hash, and a failed one is delayed.
 const LOGIN_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
+/// What [`explain`] says about an expired certificate.
+pub(super) const EXPIRED: &str = "the node's certificate has expired: renew it";
+
 static LOGIN: OnceLock<Login> = OnceLock::new();
 
 #[derive(Default)]
@@ -140,9 +143,7 @@ pub(crate) fn explain(error: &RedisError) -> Option<String> {
         None if text.contains("UnknownIssuer") || text.contains("BadSignature") => {
             "the node's certificate is not signed by an authority in --ca".to_owned()
         }
-        None if text.contains("certificate expired") => {
-            "the node's certificate has expired: renew it".to_owned()
-        }
+        None if text.contains("certificate expired") => EXPIRED.to_owned(),
         None if text.contains("invalid peer certificate") => text,
         _ => return None,
     })

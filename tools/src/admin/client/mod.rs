@@ -9,6 +9,9 @@ use logdrive::api::ClockStatus;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::diagnosis::CERTIFICATE_REMEDY;
+use crate::diagnosis::report::Report;
+
 /// One node's answer to `LOGDRIVE STATUS`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct NodeReport {
@@ -130,9 +133,17 @@ pub(crate) enum RequestError {
 }
 
 impl RequestError {
+    pub(crate) fn is_expired_certificate(&self) -> bool {
+        matches!(self, RequestError::Denied(reason) if reason == login::EXPIRED)
+    }
+
     /// What to do when the node of `--addr` fails this way.
     pub(crate) fn help(&self) -> &'static str {
         match self {
+            _ if self.is_expired_certificate() => CERTIFICATE_REMEDY,
+            RequestError::Redis(error) if error.to_string().contains("max number of clients") => {
+                "close some of the node's clients or raise its limit, and pass another node with --addr meanwhile"
+            }
             RequestError::Denied(_) => "docs/security.md shows how commands log in",
             _ => "pass the client address of a running node with --addr",
         }
@@ -217,6 +228,14 @@ impl Connection {
         serde_json::from_str(&json).map_err(|error| RequestError::BadReply(format!("{error} in {json:.200}")))
     }
 
+    /// Fetches the node's report; `None` from a node that does not know the command.
+    pub(crate) fn report(&mut self) -> Result<Option<Report>, RequestError> {
+        match self.ask(&["REPORT".to_owned()]) {
+            Err(RequestError::Redis(error)) if error.code() == Some("ERR") => Ok(None),
+            answer => answer.map(Some),
+        }
+    }
+
     /// Sends an admin request. `words` are the arguments after `LOGDRIVE`.
     pub(crate) fn ask<T: DeserializeOwned>(&mut self, words: &[String]) -> Result<T, RequestError> {
         let json: String = redis::cmd("LOGDRIVE").arg(words).query(&mut self.inner).map_err(|error| {
@@ -271,9 +290,15 @@ impl Connection {
 
     /// All nodes of the cluster, in the order of the answer.
     pub(crate) fn nodes(&mut self) -> Result<Vec<KnownNode>, RequestError> {
+        self.own_id_and_nodes().map(|(_, nodes)| nodes)
+    }
+
+    /// The id of the node that answers, and [`Connection::nodes`].
+    pub(crate) fn own_id_and_nodes(&mut self) -> Result<(u32, Vec<KnownNode>), RequestError> {
         let text: String = redis::cmd("CLUSTER").arg("NODES").query(&mut self.inner)?;
         let nodes: Option<Vec<KnownNode>> = text.lines().map(KnownNode::parse).collect();
-        nodes.filter(|all| !all.is_empty()).ok_or(RequestError::BadReply(text))
+        let own = text.lines().find(|line| line.contains(" myself,")).and_then(KnownNode::parse);
+        own.map(|own| own.node).zip(nodes).ok_or(RequestError::BadReply(text))
     }
 }
 

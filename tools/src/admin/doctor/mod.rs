@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::admin::client::login::given_options;
-use crate::admin::client::{Connection, KnownNode, RequestError};
+use crate::admin::survey::{FirstAt, Survey};
 use crate::base::failure::{Exit, Failure};
 use crate::base::output::{self, count, printable};
 use crate::diagnosis::checklist::{self, Outcome};
-use crate::diagnosis::{self, Answer, Cluster, Node, Severity};
+use crate::diagnosis::{self, Cluster, Finding, Severity, section};
 
 /// Leaders also move in a healthy cluster. Findings that a move could explain are checked again after this pause.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
@@ -43,8 +42,7 @@ pub(crate) struct Args {
 
 /// Exits with 5 if there is a critical finding or a warning.
 pub(crate) fn doctor(args: &Args) -> Result<Exit, Failure> {
-    let cluster =
-        args.target.cluster().inspect_err(|failure| args.target.print_failure("healthy", failure))?;
+    let cluster = args.target.cluster("healthy")?;
     let (mut findings, digests) =
         replicas::compare(&cluster, args.target.timeout(), Duration::from_secs(args.digest_seconds.into()));
     findings.extend(diagnosis::diagnose(&cluster));
@@ -56,14 +54,12 @@ pub(crate) fn doctor(args: &Args) -> Result<Exit, Failure> {
         let all = json!({ "healthy": problems == 0, "groups_without_leader": leaderless, "findings": findings, "digests": digests, "nodes": cluster.nodes });
         let _ = writeln!(text, "{all:#}");
     } else {
-        for finding in &findings {
-            section(&mut text, finding.severity, &finding.summary, &finding.evidence, Some(&finding.next));
-        }
+        text.extend(findings.iter().map(Finding::text));
         let _ = writeln!(
             text,
             "{} found. {} of {} nodes report, and {} of {groups} groups have a leader. {}",
             if problems == 0 { "No problems".to_owned() } else { count(problems, "problem") },
-            cluster.reports().count(),
+            cluster.reporting(),
             cluster.nodes.len(),
             groups - leaderless,
             digests.summary(),
@@ -75,7 +71,7 @@ pub(crate) fn doctor(args: &Args) -> Result<Exit, Failure> {
 
 /// Exits with 5 if a point fails.
 pub(crate) fn check(target: &Target) -> Result<Exit, Failure> {
-    let cluster = target.cluster().inspect_err(|failure| target.print_failure("passed", failure))?;
+    let cluster = target.cluster("passed")?;
     let points = checklist::points(&cluster);
     let with = |outcome| points.iter().filter(|point| point.outcome == outcome).count() as u64;
     let (passed, warnings, failed) = (with(Outcome::Pass), with(Outcome::Warn), with(Outcome::Fail));
@@ -88,7 +84,7 @@ pub(crate) fn check(target: &Target) -> Result<Exit, Failure> {
         );
     } else {
         for point in &points {
-            section(&mut text, point.outcome, point.title, &point.evidence, point.next.as_deref());
+            text += &section(point.outcome, point.title, &point.evidence, point.next.as_deref());
         }
         let _ = writeln!(text, "{passed} passed, {}, {failed} failed.", count(warnings, "warning"));
     }
@@ -96,82 +92,48 @@ pub(crate) fn check(target: &Target) -> Result<Exit, Failure> {
     Ok(if failed == 0 { Exit::Done } else { Exit::Unhealthy })
 }
 
-fn section(
-    text: &mut String,
-    label: impl std::fmt::Debug,
-    title: &str,
-    evidence: &[String],
-    next: Option<&str>,
-) {
-    let _ = writeln!(text, "{}  {}", format!("{label:?}").to_uppercase(), printable(title));
-    for line in evidence {
-        let _ = writeln!(text, "  - {}", printable(line));
-    }
-    if let Some(next) = next {
-        let _ = writeln!(text, "  Next: {}", printable(next));
-    }
-    text.push('\n');
-}
-
 impl Target {
     fn timeout(&self) -> Duration {
         Duration::from_millis(self.timeout_ms)
     }
 
-    /// Scripts get JSON even when no node answers.
-    fn print_failure(&self, verdict: &str, failure: &Failure) {
+    /// Scripts get JSON even when no node answers. `verdict` is the field that says whether all is well.
+    fn fail(&self, verdict: &str, failure: Failure, finding: Option<Finding>) -> Failure {
         if self.json {
-            output::say(json!({ verdict: false, "error": failure.report.to_string() }));
+            let findings = Vec::from_iter(finding);
+            output::say(json!({ verdict: false, "error": failure.report.to_string(), "findings": findings }));
         }
+        failure
     }
 
-    fn cluster(&self) -> Result<Cluster, Failure> {
-        crate::base::units::split_address(&self.addr)
-            .map_err(|reason| Failure::with_help(Exit::Refused, printable(&reason), "correct --addr"))?;
-        let unanswered = |error: RequestError| {
-            Failure::with_help(Exit::Unhealthy, printable(&format!("{}: {error}", self.addr)), error.help())
-        };
-        let known = Connection::open(&self.addr, self.timeout()).and_then(|mut first| first.nodes());
-        let mut known = known.map_err(unanswered)?;
-        let first = self.report_at(&self.addr).map_err(unanswered)?;
-        let id = first.as_ref().map(|first| first.cluster.clone());
-        // The given address works from here, through a tunnel for example. The advertised one may not.
-        if let Some(node) = first.and_then(|first| known.iter_mut().find(|known| known.node == first.node)) {
-            node.address.clone_from(&self.addr);
-        }
-        let nodes = diagnosis::in_parallel(known, |known| self.ask(id.as_deref(), known));
-        let mut cluster = Cluster::new(nodes, given_options());
-        if cluster.reports().next().is_none() {
+    fn cluster(&self, verdict: &str) -> Result<Cluster, Failure> {
+        crate::base::units::split_address(&self.addr).map_err(|reason| {
+            self.fail(verdict, Failure::with_help(Exit::Refused, printable(&reason), "correct --addr"), None)
+        })?;
+        let mut survey = Survey::take(&self.addr, FirstAt::Given, self.timeout()).map_err(|error| {
+            let what = printable(&format!("{}: {error}", self.addr));
+            let finding =
+                diagnosis::expired_certificate(what.clone()).filter(|_| error.is_expired_certificate());
+            self.fail(verdict, Failure::with_help(Exit::Unhealthy, what, error.help()), finding)
+        })?;
+        if !survey.replies.values().any(|(_, reply)| matches!(reply, Ok((_, Some(_))))) {
             let help = "the nodes run an older version, or cannot be reached; `logdrive status` works with every version";
-            return Err(Failure::with_help(Exit::Unhealthy, "no node returned a report", help));
+            return Err(self.fail(
+                verdict,
+                Failure::with_help(Exit::Unhealthy, "no node returned a report", help),
+                None,
+            ));
         }
-        if cluster.groups_without_leader() > 0 || cluster.reports().count() < cluster.nodes.len() {
-            std::thread::sleep(RECHECK_DELAY);
-            let nodes = diagnosis::in_parallel(cluster.nodes, |node| match node.answer {
-                Answer::Report(_) => {
-                    self.ask(id.as_deref(), KnownNode { node: node.node, address: node.address })
-                }
-                _ => node,
-            });
-            cluster = Cluster::new(nodes, given_options());
+        let cluster = survey.cluster();
+        let misses_leaders = cluster.reports().any(|report| report.groups.leaderless > 0);
+        if !misses_leaders
+            && cluster.groups_without_leader() == 0
+            && cluster.reporting() == cluster.nodes.len()
+        {
+            return Ok(cluster);
         }
-        Ok(cluster)
-    }
-
-    fn ask(&self, cluster: Option<&str>, KnownNode { node, address }: KnownNode) -> Node {
-        let answer = match self.report_at(&address) {
-            Ok(Some(report)) => Answer::of(cluster, node, report),
-            Ok(None) => Answer::Unasked("it runs an older version".to_owned()),
-            Err(error) => Answer::Error(format!("{address}: {error}")),
-        };
-        Node { node, address, answer }
-    }
-
-    /// `None` from a version without reports.
-    fn report_at(&self, address: &str) -> Result<Option<crate::diagnosis::report::Report>, RequestError> {
-        match Connection::open(address, self.timeout())?.ask(&["REPORT".to_owned()]) {
-            Err(error) if error.to_string().contains("unknown subcommand") => Ok(None),
-            answer => answer.map(Some),
-        }
+        std::thread::sleep(RECHECK_DELAY);
+        survey.repeat();
+        Ok(survey.cluster())
     }
 }

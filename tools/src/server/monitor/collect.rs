@@ -12,8 +12,10 @@ use super::window::Counts;
 use crate::base::units::Bytes;
 use crate::config::{NodeConfig, StoreEngine};
 use crate::diagnosis::report::{
-    Clients, Elections, Groups, Host, Peer, RefusedVotes, Report, Storage, Timing, VoterSet,
+    CLIENT_ADDRESS_OF, Clients, Elections, Groups, Host, Peer, RefusedVotes, Report, Storage, Timing,
+    VoterSet,
 };
+use crate::diagnosis::{SLOW_WRITE_MS, is_link_calm};
 
 /// Older vote refusals are omitted.
 const REFUSAL_AGE_MAX: Duration = Duration::from_secs(60);
@@ -94,6 +96,8 @@ pub(super) struct Measured<'a> {
     pub(super) reading: &'a Reading,
     pub(super) total: Counts,
     pub(super) recent: Counts,
+    /// The growth in the last few seconds.
+    pub(super) latest: Counts,
     pub(super) period: Duration,
     pub(super) connections: u64,
 }
@@ -105,10 +109,11 @@ impl Measured<'_> {
         report.settings.insert("nodes".to_owned(), format!("{nodes:?}"));
         for node in &self.reading.nodes {
             report.settings.insert(format!("peer address of node {}", node.node), node.peer.clone());
-            report.settings.insert(format!("client address of node {}", node.node), node.client.clone());
+            report.settings.insert(format!("{CLIENT_ADDRESS_OF}{}", node.node), node.client.clone());
         }
         report.level = self.reading.level;
         report.awaits_recovery = self.reading.awaits_recovery;
+        report.removed = self.reading.removed.iter().map(|node| node.0).collect();
         report.draining = self.cores().any(|core| core.draining);
         report.groups = self.groups(report.groups.total);
         report.peers = self.reading.peers.iter().map(|peer| self.peer(peer, report.timing)).collect();
@@ -139,10 +144,13 @@ impl Measured<'_> {
 
     fn groups(&self, total: u64) -> Groups {
         let surveys = || self.reading.cores.iter().map(|core| &core.survey);
-        let mut voter_sets: BTreeMap<Vec<u32>, u64> = BTreeMap::new();
-        for (voters, groups) in surveys().flat_map(|survey| &survey.voter_sets) {
-            *voter_sets.entry(voters.iter().map(|voter| voter.0).collect()).or_default() +=
-                u64::from(*groups);
+        let mut voter_sets: BTreeMap<Vec<u32>, (u64, u64)> = BTreeMap::new();
+        for survey in surveys() {
+            for (voters, groups) in &survey.voter_sets {
+                let (all, led) = voter_sets.entry(voters.iter().map(|voter| voter.0).collect()).or_default();
+                *all += u64::from(*groups);
+                *led += survey.led_voter_sets.get(voters).map_or(0, |groups| u64::from(*groups));
+            }
         }
         let mut groups = surveys().flat_map(|survey| &survey.groups);
         Groups {
@@ -157,7 +165,10 @@ impl Measured<'_> {
             stopped_at: self.health().flat_map(|core| core.stopped_at.clone()).collect(),
             commit_lag: self.sum(|core| core.commit_lag),
             apply_lag: self.sum(|core| core.apply_lag),
-            voter_sets: voter_sets.into_iter().map(|(voters, groups)| VoterSet { voters, groups }).collect(),
+            voter_sets: voter_sets
+                .into_iter()
+                .map(|(voters, (groups, led))| VoterSet { voters, groups, led: Some(led) })
+                .collect(),
         }
     }
 
@@ -171,6 +182,8 @@ impl Measured<'_> {
         let round_trips = || links().filter_map(|link| link.round_trip);
         let round_trip_ms = round_trips().map(|trip| trip.median).max().map(millis);
         let recent = self.recent.peers.get(&node.0).copied().unwrap_or_default();
+        let latest = self.latest.peers.get(&node.0).copied().unwrap_or_default();
+        let catching_up = cores.iter().filter_map(|core| core.survey.peers_catching_up.get(&node));
         Peer {
             node: node.0,
             address: self
@@ -195,6 +208,7 @@ impl Measured<'_> {
                 .filter(|group| group.leader == node)
                 .count() as u64,
             lag: cores.iter().filter_map(|core| core.survey.peer_lags.get(&node)).sum(),
+            catching_up: catching_up.map(|groups| u64::from(*groups)).sum(),
             round_trip_ms,
             round_trip_min_ms: recent.round_trip.filter(|_| connected).map(millis),
             timing_margin_ms: round_trip_ms.map(|trip| timing.round_trip_max_ms() - trip),
@@ -204,6 +218,7 @@ impl Measured<'_> {
             recent_contact_losses: recent.contact_losses,
             recent_segments: recent.segments,
             recent_retransmissions: recent.retransmissions,
+            is_calm: is_link_calm(latest.contact_losses, latest.retransmissions, latest.segments),
         }
     }
 
@@ -225,6 +240,7 @@ impl Measured<'_> {
         Elections {
             failovers: cores().map(|core| core.elections.failovers).sum(),
             recent_unplanned: self.recent.unplanned_elections,
+            is_calm: self.latest.unplanned_elections == 0,
             refused_votes: refused_votes.collect(),
         }
     }
@@ -240,6 +256,7 @@ impl Measured<'_> {
             write_p99_ms: p99_ms(&self.total.durable_writes),
             recent_writes: self.recent.durable_writes.count(),
             recent_write_p99_ms: p99_ms(&self.recent.durable_writes),
+            is_calm: p99_ms(&self.latest.durable_writes).is_none_or(|p99| p99 <= SLOW_WRITE_MS),
             oldest_write_ms: self
                 .reading
                 .cores
@@ -257,6 +274,8 @@ impl Measured<'_> {
             store_damaged: self.health().map(|core| u64::from(core.store_damaged)).sum(),
             store_damaged_groups: self.health().flat_map(|core| core.store_damaged_groups.clone()).collect(),
             store_damaged_files: logdrive_redis::disk_space::damaged_files(),
+            damage_found: self.reading.cores.iter().map(|core| core.metrics.damage_found).sum(),
+            harmless_damage: self.reading.cores.iter().map(|core| core.metrics.harmless_damage).sum(),
             snapshots_automatic: configured.snapshots_automatic,
             snapshots: self.sum(|core| core.snapshots),
             snapshot_bytes: self.sum(|core| core.snapshot_bytes),

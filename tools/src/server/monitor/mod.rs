@@ -40,7 +40,7 @@ use crate::diagnosis::report::Report;
 use alarms::Alarms;
 use collect::Measured;
 pub(crate) use http::CONNECTIONS_MAX;
-use window::{Counts, Window};
+use window::{CALM_AFTER, Counts, WINDOW, Window};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Short enough that two surveys fit into the timeout of a scrape.
@@ -84,13 +84,15 @@ enum Phase {
     Starting,
     /// Holds the last time that all cores answered.
     Running(Instant),
+    /// As `Running`, but its peers refuse it because it was removed from the cluster.
+    Removed(Instant),
     Stopping,
 }
 
 impl Phase {
     fn liveness(self, now: Instant) -> Result<(), &'static str> {
         match self {
-            Phase::Running(answered) if now - answered > NOT_LIVE_AFTER => {
+            Phase::Running(answered) | Phase::Removed(answered) if now - answered > NOT_LIVE_AFTER => {
                 Err("a core has not answered for a minute")
             }
             _ => Ok(()),
@@ -102,6 +104,7 @@ impl Phase {
             Phase::Starting => Err("starting: the node is reading its log and snapshots"),
             Phase::Running(answered) if now - answered > NOT_READY_AFTER => Err("a core does not answer"),
             Phase::Running(_) => Ok(()),
+            Phase::Removed(_) => Err("removed: the node is no longer part of the cluster; stop it"),
             Phase::Stopping => Err("stopping: the node is transferring leadership"),
         }
     }
@@ -184,8 +187,9 @@ impl Monitor {
         let mut state = lock(&self.state);
         state.warnings = warnings;
         state.window.push(now, Counts::new(reading, &clients));
-        if let Phase::Running(answered) = &mut state.phase {
-            *answered = now;
+        if let Phase::Running(_) | Phase::Removed(_) = state.phase {
+            state.phase =
+                if report.removed.contains(&report.node) { Phase::Removed(now) } else { Phase::Running(now) };
         }
     }
 
@@ -212,7 +216,8 @@ impl Monitor {
     fn report(&self, reading: &Reading, clients: &ClientStats) -> Report {
         let (now, total) = (os::now(), Counts::new(reading, clients));
         let state = lock(&self.state);
-        let (mut report, (recent, period)) = (state.base.clone(), state.window.growth(now, &total));
+        let (mut report, (recent, period)) = (state.base.clone(), state.window.growth(now, WINDOW, &total));
+        let (latest, _) = state.window.growth(now, CALM_AFTER, &total);
         drop(state);
         let directory = self.catalog.directory();
         report.groups.total += directory.dynamic_groups.len() as u64;
@@ -220,7 +225,8 @@ impl Monitor {
         report.uptime_s = (now - self.started).as_secs();
         report.cores_silent = self.cores - reading.cores.len() as u16;
         report.security = clients.security.clone();
-        Measured { reading, total, recent, period, connections: clients.connections }.fill(&mut report);
+        Measured { reading, total, recent, latest, period, connections: clients.connections }
+            .fill(&mut report);
         for peer in &mut report.peers {
             peer.leading += directory
                 .remote_leaders

@@ -40,7 +40,7 @@ fn gather(monitor: &Monitor, reading: &Reading) -> Vec<u8> {
             },
             None => Answer::Unasked("it has no `metrics` address under [[nodes]]".to_owned()),
         };
-        Node { node, address: known.client.clone(), answer }
+        Node::new(node, known.client.clone(), answer)
     };
     let cluster = Cluster::new(diagnosis::in_parallel(&reading.nodes, ask), "");
     let status = Status {

@@ -8,7 +8,9 @@ use logdrive::runtime::Reading;
 use logdrive_redis::ClientStats;
 use logdrive_wal::Histogram;
 
-const WINDOW: Duration = Duration::from_secs(60);
+pub(super) const WINDOW: Duration = Duration::from_secs(60);
+/// Trouble that has not occurred for this long is over, although the window still counts it.
+pub(super) const CALM_AFTER: Duration = Duration::from_secs(3);
 /// A burst that fills a link for less than this does not make the network look slow.
 const ROUND_TRIP_WINDOW: Duration = Duration::from_secs(10);
 
@@ -82,9 +84,10 @@ impl Window {
         self.0.push_back((now, counts));
     }
 
-    /// The growth from the oldest sample up to `current`, and the time that it took.
-    pub(super) fn growth(&self, now: Instant, current: &Counts) -> (Counts, Duration) {
-        let samples = self.0.iter().map(|(_, counts)| counts);
+    /// The growth up to `current` from the last sample before `span` began, or else the oldest, and the time that it took.
+    pub(super) fn growth(&self, now: Instant, span: Duration, current: &Counts) -> (Counts, Duration) {
+        let first = self.0.iter().rposition(|(at, _)| now - *at >= span).unwrap_or(0);
+        let samples = self.0.range(first..).map(|(_, counts)| counts);
         let mut growth = Counts::default();
         for (before, after) in samples.clone().zip(samples.skip(1).chain([current])) {
             growth.add_growth(before, after);
@@ -95,7 +98,7 @@ impl Window {
             peer.round_trip =
                 latest.chain([current]).filter_map(|counts| counts.peers.get(node)?.round_trip).min();
         }
-        (growth, now - self.0[0].0)
+        (growth, now - self.0[first].0)
     }
 }
 
@@ -114,7 +117,7 @@ mod tests {
         let mut window = Window::new(start);
         window.push(start, counts(1));
         let after = |seconds| {
-            window.growth(start + Duration::from_secs(seconds), &counts(200)).0.peers[&2].round_trip
+            window.growth(start + Duration::from_secs(seconds), WINDOW, &counts(200)).0.peers[&2].round_trip
         };
         assert_eq!([5, 11].map(after), [1, 200].map(|ms| Some(Duration::from_millis(ms))));
     }
@@ -130,8 +133,9 @@ mod tests {
         let mut window = Window::new(start);
         window.push(at(10), counts(50));
         window.push(at(20), counts(0));
-        assert_eq!(window.growth(at(30), &counts(7)).0.peers[&2].retransmissions, 57);
+        assert_eq!(window.growth(at(30), WINDOW, &counts(7)).0.peers[&2].retransmissions, 57);
+        assert_eq!(window.growth(at(30), CALM_AFTER, &counts(7)).0.peers[&2].retransmissions, 7);
         window.push(at(90), counts(7));
-        assert_eq!(window.growth(at(91), &counts(7)).0.peers[&2].retransmissions, 0);
+        assert_eq!(window.growth(at(91), WINDOW, &counts(7)).0.peers[&2].retransmissions, 0);
     }
 }

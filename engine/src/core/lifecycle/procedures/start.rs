@@ -92,6 +92,8 @@ pub(in crate::core) fn start_group<D: Disk, M: StateMachine>(
             .skip_lost_tail(slot, start.log.last)
             .map_err(|error| OpenError::NoRoom { group, error })?;
     }
+    host.parts.repairs.has_started_with_losses |=
+        is_damaged || (hard_state.lost.is_any() && host.rafts[at].is_member());
     if hard_state.lost.is_any() && !is_damaged {
         write_losses(&host.rafts, &mut host.parts.groups, &mut host.parts.log, slot, hard_state);
     } else if hard_state.term > saved && !is_damaged {
