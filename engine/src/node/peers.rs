@@ -65,7 +65,7 @@ impl PeersMemory {
         self.peers.is_empty()
     }
 
-    pub(super) fn incarnations(&self) -> impl Iterator<Item = (NodeId, u64)> {
+    pub(crate) fn incarnations(&self) -> impl Iterator<Item = (NodeId, u64)> {
         self.peers.iter().map(|(node, peer)| (*node, peer.incarnation))
     }
 

@@ -37,6 +37,8 @@ pub(crate) struct Report {
     /// `None` unless it hears the catalog's leader.
     pub(crate) placement: Option<logdrive_catalog::Overview>,
     pub(crate) peers: Vec<Peer>,
+    /// The nodes that it has ever been connected to.
+    pub(crate) met_nodes: Vec<u32>,
     pub(crate) clock: logdrive::api::ClockStatus,
     pub(crate) elections: Elections,
     pub(crate) storage: Storage,

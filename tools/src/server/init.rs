@@ -17,6 +17,7 @@ use crate::base::failure::{Exit, Failure};
 use crate::base::output::{listed, say};
 use crate::base::{logging, os};
 use crate::config::NodeConfig;
+use crate::diagnosis::in_parallel;
 
 const POLL: Duration = Duration::from_millis(100);
 const WAITING: &str = "waiting: the data directory is empty. For a new cluster, run `logdrive init` on each node. \
@@ -40,6 +41,7 @@ pub(super) fn run(config: &NodeConfig) -> Result<Exit, Failure> {
         let what = format!("{dir} already holds a node, and was not changed");
         return Err(Failure::with_help(Exit::Directory, what, "start it with `logdrive serve`"));
     }
+    refuse_used_number(config)?;
     Engine::init(settings).map_err(|error| start_failure(&error))?;
     if settings.join {
         say(format_args!(
@@ -53,6 +55,26 @@ pub(super) fn run(config: &NodeConfig) -> Result<Exit, Failure> {
         ));
     }
     Ok(Exit::Done)
+}
+
+/// Catches the operator who founds again after the loss of some disks, if a node with a `metrics` address remembers this one.
+fn refuse_used_number(config: &NodeConfig) -> Result<(), Failure> {
+    let (node, cluster) = (config.engine.node.0, config.engine.cluster.to_string());
+    let others: Vec<_> = config.monitoring.addresses.iter().filter(|(other, _)| **other != node).collect();
+    let reports = in_parallel(&others, |(_, address)| monitor::fetch_report(address).ok());
+    let witness = reports
+        .into_iter()
+        .flatten()
+        .find(|report| report.cluster == cluster && report.met_nodes.contains(&node));
+    witness.map_or(Ok(()), |witness| {
+        let what = format!(
+            "node {} remembers node {node} of cluster {cluster} with another data directory: an empty one must not take its place",
+            witness.node
+        );
+        let help = "bring the directory back; or give this node a new number, and use `logdrive init --join` and `logdrive node replace`. \
+            If a majority has lost its data, use `logdrive recover`";
+        Err(Failure::with_help(Exit::Directory, what, help))
+    })
 }
 
 /// Answers the probes until `init` or `restore` has filled the directory, and then runs this command line again.

@@ -34,7 +34,10 @@ impl Pods {
         edit(file, "cluster = 7", "cluster = '${env:UNSET_CLUSTER:-7}'");
         let more = "[listen]\nmetrics = 'localhost:${env:PROBES}'\n[security]\ninsecure = '${env:INSECURE:-false}'\n";
         edit(file, "[timing]", &format!("{more}[timing]"));
-        let probes = cluster.nodes.iter().map(|_| format!("127.0.0.1:{}", free_port())).collect();
+        let probes: Vec<_> = cluster.nodes.iter().map(|_| format!("127.0.0.1:{}", free_port())).collect();
+        for (id, address) in (1..).zip(&probes) {
+            edit(file, &format!("id = {id}\n"), &format!("id = {id}\nmetrics = '{address}'\n"));
+        }
         Pods { cluster, probes }
     }
 
@@ -84,6 +87,7 @@ fn two_pods_that_come_back_empty_begin_no_second_history() {
         wait_for("readiness", || get(&pods.probes[pod], "/ready").filter(|(code, _)| *code == 200));
     }
     assert!(pods.exec(0, &["init"], 3).contains("already holds a node"));
+    pods.cluster.nodes[0].wait_for_peers(2);
     pods.cluster.wait_for_leaders();
     redis::cmd("SET").arg("history").arg("first").exec(&mut pods.cluster.client()).unwrap();
 
@@ -102,7 +106,11 @@ fn two_pods_that_come_back_empty_begin_no_second_history() {
     }
     pods.start(0);
     pods.cluster.nodes[0].wait_ready();
-    [1, 2].into_iter().for_each(|pod| pods.assert_waits(pod));
+    for pod in [1, 2] {
+        // Even an operator who repeats the founding is stopped now.
+        assert!(pods.exec(pod, &["init"], 3).contains("node 1 remembers node"));
+        pods.assert_waits(pod);
+    }
     assert_eq!(pods.cluster.nodes[0].count("leaders"), Some(0));
 
     // The volumes turn up again, and the one history goes on.

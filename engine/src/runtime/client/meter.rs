@@ -31,6 +31,8 @@ pub struct Reading {
     pub peers: Vec<PeerStatus>,
     /// Why the last dial failed, for nodes that have not been connected since. Refusals are in `peers`.
     pub dial_errors: Vec<(NodeId, String)>,
+    /// The nodes that this one has ever been connected to, also before a restart. It refuses them with any other data directory.
+    pub met_nodes: Vec<NodeId>,
     /// Connection counters.
     pub counters: RuntimeCounters,
     /// The cluster's level.
@@ -58,6 +60,7 @@ impl Reading {
                 .iter()
                 .filter_map(|peer| Some((peer.node, peer.dial_error()?)))
                 .collect(),
+            met_nodes: node.peer_records.met(),
             counters: node.counters(),
             level: node.level.load(Ordering::Acquire),
         }

@@ -28,7 +28,7 @@ use crate::wire::{BootName, BootNames};
 
 /// The peer records, shared by the cores and the directory writer.
 #[derive(Default)]
-pub(super) struct SharedPeers {
+pub(crate) struct SharedPeers {
     pub(super) memory: Mutex<PeersMemory>,
     /// There is something to save when convenient.
     pub(super) changed: AtomicBool,
@@ -39,6 +39,11 @@ pub(super) struct SharedPeers {
 }
 
 impl SharedPeers {
+    /// The nodes with which this one has ever completed a handshake.
+    pub(crate) fn met(&self) -> Vec<NodeId> {
+        self.lock().incarnations().map(|(node, _)| node).collect()
+    }
+
     pub(super) fn lock(&self) -> MutexGuard<'_, PeersMemory> {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }

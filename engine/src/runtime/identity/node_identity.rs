@@ -22,7 +22,7 @@ pub(crate) struct NodeIdentity {
     pub(super) names: OnceLock<Vec<BootNames>>,
     pub(super) cores: u16,
     pub(super) known_nodes: Arc<KnownNodes>,
-    pub(super) peers: Arc<SharedPeers>,
+    pub(crate) peers: Arc<SharedPeers>,
     pub(super) known: Arc<ClusterState>,
     pub(super) requests: Sender<WriterRequest>,
 }

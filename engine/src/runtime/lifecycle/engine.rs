@@ -169,7 +169,8 @@ impl Engine {
         for group in groups.iter().flatten() {
             is_preferred[(group.id.0 - 1) as usize] = group.preferred_leader == settings.node;
         }
-        let node = Arc::new(Node::new(settings, locations, &is_preferred, known_nodes, level));
+        let node =
+            Arc::new(Node::new(settings, locations, &is_preferred, known_nodes, level, memory.peers.clone()));
         node.registry.set_awaits_recovery(is_copy);
         let authenticator = Arc::new(Authenticator::new(memory, tls));
         let services = Arc::new(services);

@@ -17,6 +17,7 @@ use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::status::{PeerStatus, RuntimeCounters};
 use crate::runtime::executor::clock;
 use crate::runtime::executor::interrupt::ExecutorThread;
+use crate::runtime::identity::directory_writer::SharedPeers;
 use crate::runtime::identity::known_nodes::KnownNodes;
 use crate::runtime::identity::locations::Locations;
 
@@ -92,6 +93,8 @@ pub(crate) struct Node {
     /// All nodes with their addresses.
     pub(crate) known_nodes: Arc<KnownNodes>,
     peers: RwLock<Vec<Arc<Peer>>>,
+    /// What the directory records about them.
+    pub(crate) peer_records: Arc<SharedPeers>,
     /// The feature level stored in the directory.
     pub(crate) level: Arc<AtomicU16>,
     pub(crate) counters: Counters,
@@ -108,6 +111,7 @@ impl Node {
         is_preferred: &[bool],
         known_nodes: Arc<KnownNodes>,
         level: Arc<AtomicU16>,
+        peer_records: Arc<SharedPeers>,
     ) -> Node {
         let runtime = &settings.runtime;
         let inboxes = (0..settings.cores)
@@ -120,6 +124,7 @@ impl Node {
             leaders: (0..locations.len()).map(|_| AtomicU32::new(0)).collect(),
             last_led: LastLed::new(clock::now(), is_preferred),
             locations,
+            peer_records,
             bulletins: Bulletins::default(),
             registry: Arc::new(GroupRegistry::new(settings.cores, settings.groups)),
             disk_claims: Arc::default(),

@@ -112,6 +112,7 @@ impl Measured<'_> {
             report.settings.insert(format!("{CLIENT_ADDRESS_OF}{}", node.node), node.client.clone());
         }
         report.level = self.reading.level;
+        report.met_nodes = self.reading.met_nodes.iter().map(|node| node.0).collect();
         report.awaits_recovery = self.reading.awaits_recovery;
         report.removed = self.reading.removed.iter().map(|node| node.0).collect();
         report.draining = self.cores().any(|core| core.draining);

@@ -40,6 +40,7 @@ use crate::diagnosis::report::Report;
 use alarms::Alarms;
 use collect::Measured;
 pub(crate) use http::CONNECTIONS_MAX;
+pub(super) use page::fetch as fetch_report;
 use window::{CALM_AFTER, Counts, WINDOW, Window};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

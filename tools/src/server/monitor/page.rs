@@ -52,6 +52,7 @@ fn gather(monitor: &Monitor, reading: &Reading) -> Vec<u8> {
     json(&status)
 }
 
-fn fetch(address: &str) -> std::io::Result<Report> {
+/// The report of the node with this HTTP address.
+pub(crate) fn fetch(address: &str) -> std::io::Result<Report> {
     Ok(serde_json::from_slice(&http::get(address, "/report.json", PEER_TIMEOUT)?)?)
 }
