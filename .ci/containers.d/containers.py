@@ -86,7 +86,7 @@ class Container:
 
     def command(self, words: list[str]) -> list[str]:
         program = IMAGE["COPY"].split()[-1]
-        script = f"""mkdir -p root; mount -t tmpfs -o mode=755 tmpfs root; cd root
+        script = """mkdir -p root; mount -t tmpfs -o mode=755 tmpfs root; cd root
             mkdir usr proc; ln -s usr/bin usr/lib usr/lib64 .; mount -t proc proc proc
             mount --bind -o ro /usr usr; mount -t tmpfs -o mode=755 tmpfs usr/local\n"""
         system = {program: (BINARY, True), "/etc/hosts": (HOSTS, True), "/dev/null": (Path("/dev/null"), False)}

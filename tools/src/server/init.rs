@@ -20,7 +20,7 @@ use crate::config::NodeConfig;
 use crate::diagnosis::in_parallel;
 
 const POLL: Duration = Duration::from_millis(100);
-const WAITING: &str = "waiting: the data directory is empty. For a new cluster, run `logdrive init` on each node. \
+const WAITING: &str = "waiting: the data directory holds no node. For a new cluster, run `logdrive init` on each node. \
     If this node has lost its data, do not: replace it under a new number, as docs/packages.md shows";
 
 /// Arguments of `init`.
