@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum, value_parser};
-use logdrive::api::TimingPreset;
+use logdrive_config::Preset;
 
 use super::units::{self, count, positive_seconds};
 use crate::latency::LatencyLimit;
@@ -112,9 +112,9 @@ pub(crate) struct FailoverArgs {
     /// What happens to the node; each fault gets a new cluster.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "kill,pause,partition,drain")]
     pub(crate) fault: Vec<FailoverFault>,
-    /// Raft timing: default, lan, cross-zone or wan.
-    #[arg(long, default_value = "default", value_parser = super::run::timing)]
-    pub(crate) timing: TimingPreset,
+    /// Raft timing: auto, default, lan, cross-zone or wan.
+    #[arg(long, default_value = "default")]
+    pub(crate) timing: Preset,
     /// Raft groups.
     #[arg(long, default_value_t = 1024, value_parser = count::<u64>(1..=100_000))]
     pub(crate) groups: u64,

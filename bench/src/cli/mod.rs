@@ -299,10 +299,6 @@ pub(crate) fn resolve_alias(mut line: Vec<OsString>) -> Vec<OsString> {
     line
 }
 
-pub(crate) fn timing_name(timing: logdrive::api::TimingPreset) -> String {
-    serde_json::json!(timing).as_str().unwrap_or_default().to_owned()
-}
-
 pub(crate) fn words(options: &str) -> Vec<String> {
     options.split_whitespace().map(str::to_owned).collect()
 }

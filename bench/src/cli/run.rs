@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 use clap::{Args, Parser, ValueEnum, value_parser};
-use logdrive::api::TimingPreset;
+use logdrive_config::Preset;
 use logdrive_config::Setting;
 
 use super::LogArgs;
@@ -167,9 +167,9 @@ pub(crate) struct ClusterArgs {
     /// Microseconds that a pinned executor polls before it sleeps.
     #[arg(long, default_value_t = 0, value_parser = count::<u64>(0..=1_000_000))]
     pub(crate) spin_us: u64,
-    /// Raft timing: default, lan, cross-zone or wan.
-    #[arg(long, default_value = "default", value_parser = timing)]
-    pub(crate) timing: TimingPreset,
+    /// Raft timing: auto, default, lan, cross-zone or wan.
+    #[arg(long, default_value = "default")]
+    pub(crate) timing: Preset,
     /// Round-trip time added between the nodes, such as 200ms.
     #[arg(long, default_value = "0", value_parser = units::delay)]
     pub(crate) rtt: f64,
@@ -197,10 +197,6 @@ pub(crate) enum Switch {
     Auto,
     On,
     Off,
-}
-
-pub(super) fn timing(name: &str) -> Result<TimingPreset, String> {
-    serde_json::from_value(name.into()).map_err(|_| "expected default, lan, cross-zone or wan".to_owned())
 }
 
 impl RunArgs {

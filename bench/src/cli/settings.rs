@@ -60,7 +60,7 @@ impl RunArgs {
             "groups" => cluster.groups = number(1, 1_000_000)?,
             "cores" => cluster.cores_per_node = number(1, 256)? as u16,
             "timing.preset" => {
-                cluster.timing = super::run::timing(&setting.value).map_err(|reason| anyhow!(reason))?
+                cluster.timing = setting.value.parse().map_err(|reason: &str| anyhow!(reason))?
             }
             _ if !has_own_nodes => return Ok(false),
             "spin_us" => cluster.spin_us = number(0, 1_000_000)?,
@@ -82,7 +82,7 @@ impl RunArgs {
         let payload =
             logdrive::api::CoreSettings::default().payload_bytes_max.max(self.value().max + COMMAND_BYTES);
         let options = [
-            format!("timing.preset={}", super::timing_name(cluster.timing)),
+            format!("timing.preset={}", cluster.timing),
             format!("limits.payload_bytes={payload}"),
             format!("log.writes_in_flight={}", log.writes_in_flight),
             format!("log.batch_bytes={}", log.batch_bytes),

@@ -2,6 +2,8 @@
 
 mod trial;
 
+use std::time::Duration;
+
 use anyhow::{Result, bail, ensure};
 use logdrive_shard::Config;
 use serde::Serialize;
@@ -62,12 +64,20 @@ pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
     let parsed = run_options(arguments)?;
     let (cluster, workload) = (&parsed.cluster, parsed.workload());
     let warnings = target::validate(&parsed)?;
-    let timing = parsed.engine_keys()?.core.shard;
+    let keys = parsed.engine_keys()?;
+    let (mut timing, mut settling) = (keys.core.shard, Duration::ZERO);
+    if keys.auto_timing {
+        // What the nodes arrive at without loss and pauses, and when.
+        settling = timing.election_base * 3;
+        timing.election_base = (timing.election_base / 5).max(Duration::from_secs_f64(4.0 * cluster.rtt));
+        timing.election_spread = timing.election_base / 2;
+        timing.heartbeat_interval = timing.heartbeat_interval.min(timing.election_base / 5);
+    }
     let directory = DataDir::prepare(arguments.output.data.dir.as_deref())?;
     let mut results = crate::run::describe_machines("failover", &parsed, Some(&directory))?;
     warnings.into_iter().for_each(|warning| results.warn(warning));
     let nodes = describe_cluster(cluster);
-    results.title = format!("{nodes}, {} timing; {}", cli::timing_name(cluster.timing), workload.describe());
+    results.title = format!("{nodes}, {} timing; {}", cluster.timing, workload.describe());
     let (mut reports, mut progress) =
         (Vec::new(), ProgressDisplay::new(arguments.fault.len() * arguments.repeat as usize));
     signals::keep_results();
@@ -78,7 +88,7 @@ pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
         for _ in 0..arguments.repeat {
             directory.clear()?;
             let mut trial = FaultTrial::start(&parsed, directory.path(), fault, arguments.seconds)?;
-            let run = trial.run(&timing, &mut progress)?;
+            let run = trial.run(&timing, settling, &mut progress)?;
             signals::check()?;
             progress.finish_step();
             progress.say(&format!(
@@ -121,12 +131,8 @@ pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
 
 /// The options of `run` that describe the cluster and the load.
 fn run_options(arguments: &FailoverArgs) -> Result<RunArgs> {
-    let own = format!(
-        "--groups={} --rate={} --timing={}",
-        arguments.groups,
-        arguments.rate,
-        cli::timing_name(arguments.timing)
-    );
+    let own =
+        format!("--groups={} --rate={} --timing={}", arguments.groups, arguments.rate, arguments.timing);
     let options = [cli::words(&own), arguments.options.clone()].concat();
     let parsed = parse_options(&options)?;
     let cluster = &parsed.cluster;

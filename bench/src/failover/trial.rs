@@ -75,8 +75,15 @@ impl<'a> FaultTrial<'a> {
         })
     }
 
-    pub(super) fn run(&mut self, timing: &Config, progress: &mut ProgressDisplay) -> Result<Run> {
+    /// The load begins `settling` after the cluster is ready.
+    pub(super) fn run(
+        &mut self,
+        timing: &Config,
+        settling: std::time::Duration,
+        progress: &mut ProgressDisplay,
+    ) -> Result<Run> {
         self.fleet.wait_until_ready(progress)?;
+        std::thread::sleep(settling);
         self.fleet.asked.start = 1;
         let job = sources::gateway_job(self.arguments, self.fleet.gateways[1][0]);
         self.write_counts.add(&sources::preload(&job, self.arguments, progress)?);

@@ -104,7 +104,7 @@ impl<'a> Server<'a> {
             format!("--nodes={}", cluster.nodes),
             format!("--groups={}", cluster.groups),
             format!("--cores={}", cluster.cores_per_node),
-            format!("--timing={}", crate::cli::timing_name(cluster.timing)),
+            format!("--timing={}", cluster.timing),
         ]);
         command.args(cluster.set.iter().map(|setting| format!("--set={setting}")));
         let mut dev = Child::spawn("`logdrive dev`", &mut command, Signal::TERM)?;

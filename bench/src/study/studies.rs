@@ -148,8 +148,12 @@ impl Lab<'_> {
             .tempdir_in("/dev/shm")
             .context("cannot write in /dev/shm")?;
         let places = [1, 2, 3].map(|id| (id != busy).then(|| memory.path().join(id.to_string())));
-        let mut cluster =
-            self.cluster(&format!("groups = 1\n{SMALL_SEGMENTS}\n[timing]\ndisk_stall_ms = 60000"), &places)?;
+        let mut cluster = self.cluster(
+            &format!(
+                "groups = 1\n{SMALL_SEGMENTS}\n[timing]\ndisk_stall_ms = 60000\nbalance_leaders = false"
+            ),
+            &places,
+        )?;
         let mut transfer = Command::new(self.logdrive()?);
         transfer
             .args(format!("group transfer all --to 1 --wait --addr 127.0.0.1:{}", cluster.port).split(' '));

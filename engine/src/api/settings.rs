@@ -122,7 +122,8 @@ pub struct CoreSettings {
     pub commit_delay: Duration,
     /// Sessions expire after being idle this long, measured by the timestamps in the leader's entries.
     pub session_expiry: Duration,
-    /// Move leadership to the preferred node of each group when it is in contact and caught up.
+    /// Move leadership to the preferred node of each group when it is in contact and caught up, and away from a core that is much slower
+    /// than its peers.
     pub balance_leaders: bool,
     /// Each node's priority as a leader; unlisted nodes have priority 0. A member delays its campaign by one
     /// election base for each reachable voter with a higher priority (up to three), so it still leads if they

@@ -12,6 +12,7 @@ use super::leadership::balancer::Balancer;
 use super::leadership::elections::Elections;
 use super::leadership::eligibility::Eligibility;
 use super::leadership::hindrances::Hindrances;
+use super::leadership::slowness::Slowness;
 use super::leadership::terms::Terms;
 use super::lifecycle::invitations::Invitations;
 use super::log::Log;
@@ -50,6 +51,7 @@ pub(super) struct Parts<D: Disk> {
     pub(super) peers: Peers,
     pub(super) balancer: Balancer,
     pub(super) eligibility: Eligibility,
+    pub(super) slowness: Slowness,
     pub(super) elections: Elections,
     pub(super) terms: Terms,
     pub(super) invitations: Invitations,
@@ -113,9 +115,10 @@ impl<D: Disk> Parts<D> {
             requests: Requests::new(slots, &settings),
             log,
             repairs: Repairs::new(),
-            peers: Peers::new(options.node, options.core),
+            peers: Peers::new(options.node, options.core, &settings.shard),
             balancer: Balancer::new(&options.groups),
             eligibility: Eligibility::new(settings.shard.election_base),
+            slowness: Slowness::new(now),
             elections: Elections::new(slots),
             terms: Terms::default(),
             invitations: Invitations::default(),
@@ -146,7 +149,14 @@ impl<D: Disk> Parts<D> {
 
     /// Whether all leaders should move to any node that accepts them.
     pub(super) fn sheds_leaders(&self) -> bool {
-        self.eligibility.sheds_leaders() || self.repairs.is_disk_failing()
+        self.eligibility.sheds_leaders()
+            || self.repairs.is_disk_failing()
+            || self.slowness.verdict().is_some()
+    }
+
+    /// Whether other members should campaign first, because this core's disk has stalled lately or it is slow.
+    pub(super) fn is_unsteady(&self) -> bool {
+        self.eligibility.is_unsteady(self.now) || self.slowness.verdict().is_some()
     }
 
     /// Sends the deferred messages that `durable` covers. Stops at the first local notice and returns it.

@@ -54,7 +54,7 @@ impl<D: Disk> StepSink<'_, D> {
 
 impl<D: Disk> Sink for StepSink<'_, D> {
     fn is_unsteady(&self) -> bool {
-        self.parts.eligibility.is_unsteady(self.parts.now)
+        self.parts.is_unsteady()
     }
 
     #[inline(always)]

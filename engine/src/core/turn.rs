@@ -15,6 +15,7 @@ use super::groups::procedures::prefetch::{prefetch_leader, prefetch_slot};
 use super::host::Host;
 use super::leadership::procedures::leader_placement::balance_when_due;
 use super::leadership::procedures::pledges::report_terms;
+use super::leadership::procedures::slowness::review_speed;
 use super::lifecycle::procedures::announce::invite_when_due;
 use super::lifecycle::procedures::hosting::known_leader;
 use super::lifecycle::procedures::retire::retire_when_due;
@@ -213,7 +214,9 @@ fn expire_deadlines<D: Disk, M: StateMachine>(
     send_commit_notices(host);
     expire_hold(host, &mut states.backups);
     check_pins_when_due(host, states);
-    pulse_when_due(host);
+    if pulse_when_due(host) {
+        review_speed(host);
+    }
     balance_when_due(host, states, scratch);
     retry_crashed_when_due(&mut host.parts, &host.rafts, &mut states.guard);
     if host.dynamic.next_poll() <= host.parts.now {

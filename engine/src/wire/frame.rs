@@ -33,13 +33,13 @@ use super::records::{
     WireHint, WirePulse, WireReadIndex, WireSnapshotAnswer, WireSnapshotOffer, WireSnapshotPart, WireTerm,
     WireTermReport, WireTimeoutNow, WireVoteReply, WireVoteRequest,
 };
-use super::replicas::{ClockState, Credit, ReplicaNews};
+use super::replicas::{ClockState, Credit, ReplicaNews, Vitals};
 use super::snapshots::{
     OFFER_BYTES_MAX, PART_BYTES_MAX, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay,
 };
 use super::version::{
     VERSION_MAX, VERSION_MIN, VERSION_WITH_CLOCK_STATE, VERSION_WITH_CREDIT, VERSION_WITH_NEWS,
-    VERSION_WITH_SHORTAGE,
+    VERSION_WITH_SHORTAGE, VERSION_WITH_VITALS,
 };
 use crate::api::Shortage;
 
@@ -145,6 +145,7 @@ pub struct FrameBuilder {
     /// These join `news` only when the frame is finished, so that they do not count as messages.
     clock_state: ClockState,
     credit: Option<Credit>,
+    vitals: Option<Vitals>,
     body: Body,
     /// The total size of the records in `body` and the payloads in `splices`. Every message asks for the frame's size, and adding
     /// up all arrays is slow.
@@ -470,6 +471,11 @@ impl FrameBuilder {
         self.credit = Some(Credit { wants_echo, ..credit });
     }
 
+    /// Adds the sender's timing and delays to the pulse. Sent only in frame version 7 or later.
+    pub(crate) fn pulse_vitals(&mut self, vitals: Vitals) {
+        self.vitals = Some(vitals);
+    }
+
     /// Adds how long ago the echoed pulse arrived, if the value fits. Use only for peers that request it.
     pub(crate) fn pulse_echo_delay(&mut self, delay: std::time::Duration) {
         let steps = delay.as_micros() as u64 / ECHO_DELAY_STEP_US + 1;
@@ -533,6 +539,9 @@ impl FrameBuilder {
         if let Some(credit) = self.credit.filter(|_| version >= VERSION_WITH_CREDIT) {
             ReplicaNews::Credit(credit).encode(&mut self.news);
         }
+        if let Some(vitals) = self.vitals.filter(|_| version >= VERSION_WITH_VITALS) {
+            ReplicaNews::Vitals(vitals).encode(&mut self.news);
+        }
         self.frame.extend_from_slice(&self.news);
         let archive_offset = self.frame.len();
         let frame = std::mem::take(&mut self.frame);
@@ -552,7 +561,7 @@ impl FrameBuilder {
         self.parts.clear();
         self.news.clear();
         self.clock_state = ClockState::default();
-        self.credit = None;
+        (self.credit, self.vitals) = (None, None);
         self.body.clear();
         self.listed_bytes = 0;
     }

@@ -53,9 +53,10 @@ pub use handshake::{
 };
 pub(crate) use payloads::{LARGE_PAYLOAD_BYTES, PayloadChecksums, SharedPayload, Splice};
 pub(crate) use records::NUMBER_LIMIT;
-pub(crate) use replicas::Grant;
 #[doc(hidden)]
-pub use replicas::{ClockState, Credit, ReplicaNews};
+pub(crate) use replicas::Delays;
+pub(crate) use replicas::Grant;
+pub use replicas::{ClockState, Credit, ReplicaNews, Vitals};
 #[doc(hidden)]
 pub use snapshots::{
     PART_BYTES_MAX, RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay, SnapshotVerdict,

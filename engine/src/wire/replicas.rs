@@ -19,7 +19,7 @@
 //! From version 7 (commit 5ad0fa5), a record of kind 1 with that slot is `Clock`. The number is the generation, and the data is the
 //! system clock's distance (i64) and a byte that is 1 while the sender is starting. A pulse without it has the default state.
 //! One with eight bytes of data is `Credit`. The number is the round trip in microseconds, with the top bit asking for an echo, and the
-//! data is the grant (u32) and its reserve (u32).
+//! data is the grant (u32) and its reserve (u32). One with sixteen is `Vitals`.
 //!
 //! # Addressing
 //!
@@ -45,6 +45,7 @@ const LEADS: u32 = 1 << 31;
 /// A flag in the number of `Credit`.
 const WANTS_ECHO: u32 = 1 << 31;
 const CREDIT_BYTES: usize = 8;
+const VITALS_BYTES: usize = 16;
 
 /// What a pulse says about the sender's clock, besides its time. Only a state other than the default takes space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -87,6 +88,34 @@ impl Credit {
     };
 }
 
+/// A core's mean delays in the last second; `None` if it had nothing to measure.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Delays {
+    pub(crate) cpu: Option<Duration>,
+    pub(crate) disk: Option<Duration>,
+    pub(crate) network: Option<Duration>,
+}
+
+/// What a periodic pulse says about its sender's timing and speed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Vitals {
+    /// The sender wants five pulses within this time; `None` if its timing is fixed.
+    pub(crate) timeout: Option<Duration>,
+    /// Its next pulse follows within this time, unless the link is quiet.
+    pub(crate) interval: Duration,
+    pub(crate) delays: Delays,
+}
+
+/// Microseconds, with all ones for `None`.
+fn to_micros(time: Option<Duration>) -> u32 {
+    time.map_or(u32::MAX, |time| time.as_micros().min((u32::MAX - 1).into()) as u32)
+}
+
+fn from_micros(micros: u32) -> Option<Duration> {
+    (micros != u32::MAX).then(|| Duration::from_micros(micros.into()))
+}
+
 /// An update about a group's replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -125,6 +154,8 @@ pub enum ReplicaNews<'a> {
     Clock(ClockState),
     /// Belongs to the frame's pulse. Sent only in frame version 7 or later.
     Credit(Credit),
+    /// Belongs to the frame's pulse. Sent only in frame version 7 or later.
+    Vitals(Vitals),
 }
 
 impl ReplicaNews<'_> {
@@ -163,6 +194,13 @@ impl ReplicaNews<'_> {
                 out.put_u32(grant.bytes);
                 out.put_u32(grant.reserve);
             }
+            ReplicaNews::Vitals(Vitals { timeout, interval, delays: Delays { cpu, disk, network } }) => {
+                out.put_u32(NO_SLOT);
+                out.put_u32((VITALS_BYTES as u32) << 1 | MEMBERS);
+                [timeout, Some(interval), cpu, disk, network]
+                    .into_iter()
+                    .for_each(|time| out.put_u32(to_micros(time)));
+            }
             ReplicaNews::Group(message) => {
                 out.put_u32(NO_SLOT);
                 out.put_u32((message.len() as u32) << 1 | LIVES);
@@ -192,6 +230,12 @@ fn take<'a>(area: &mut &'a [u8]) -> Option<ReplicaNews<'a>> {
             let grant = Grant { bytes: words.u32()?, reserve: words.u32()? };
             let round_trip = Duration::from_micros((number.0 & !WANTS_ECHO).into());
             Some(ReplicaNews::Credit(Credit { grant, round_trip, wants_echo: number.0 & WANTS_ECHO != 0 }))
+        }
+        _ if slot == NO_SLOT && body.len() == VITALS_BYTES => {
+            let mut words = Reader::new(body);
+            let mut next = || words.u32().map(from_micros);
+            let (interval, delays) = (next()??, Delays { cpu: next()?, disk: next()?, network: next()? });
+            Some(ReplicaNews::Vitals(Vitals { timeout: from_micros(number.0), interval, delays }))
         }
         _ if slot == NO_SLOT => {
             let (distance, &[is_starting @ (0 | 1)]) = body.split_first_chunk()? else { return None };
@@ -257,12 +301,21 @@ mod tests {
                 round_trip: Duration::from_micros(1_500),
                 wants_echo: true,
             }),
+            ReplicaNews::Vitals(Vitals {
+                timeout: Some(Duration::from_millis(200)),
+                interval: Duration::from_millis(40),
+                delays: Delays {
+                    cpu: Some(Duration::ZERO),
+                    disk: None,
+                    network: Some(Duration::from_micros(7)),
+                },
+            }),
         ];
         let mut area = Vec::new();
         news.iter().for_each(|news| news.encode(&mut area));
         assert!(is_sound(&area));
         assert_eq!(records(&area).collect::<Vec<_>>(), news);
-        let whole = [0, 12, 12 + 12 + 16 + 3, area.len() - 41, area.len() - 20, area.len()];
+        let whole = [0, 12, 12 + 12 + 16 + 3, area.len() - 69, area.len() - 48, area.len() - 28, area.len()];
         for len in 0..=area.len() {
             assert_eq!(is_sound(&area[..len]), whole.contains(&len), "{len} bytes");
         }

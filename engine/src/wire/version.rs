@@ -40,3 +40,5 @@ pub(crate) const VERSION_WITH_CLOCK_STATE: u16 = 7;
 pub(crate) const VERSION_WITH_WAIVER: u16 = 7;
 /// The first version in which a pulse grants bytes.
 pub(crate) const VERSION_WITH_CREDIT: u16 = 7;
+/// The first version in which pulses report their sender's timing and delays.
+pub(crate) const VERSION_WITH_VITALS: u16 = 7;

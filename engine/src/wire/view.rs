@@ -20,7 +20,7 @@ use super::records::{
     PULSE_WAIVES_PROMISES,
 };
 use super::replicas;
-use super::replicas::{ClockState, Credit, ReplicaNews};
+use super::replicas::{ClockState, Credit, ReplicaNews, Vitals};
 use super::snapshots::{
     RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay, SnapshotVerdict,
 };
@@ -200,6 +200,12 @@ impl<'a> FrameView<'a> {
     pub(crate) fn pulse_credit(&self) -> Credit {
         let credit = |news| if let ReplicaNews::Credit(credit) = news { Some(credit) } else { None };
         self.replica_news().find_map(credit).unwrap_or(Credit::UNLIMITED)
+    }
+
+    /// The timing and delays of the pulse's sender, if it reports them.
+    pub(crate) fn pulse_vitals(&self) -> Option<Vitals> {
+        self.replica_news()
+            .find_map(|news| if let ReplicaNews::Vitals(vitals) = news { Some(vitals) } else { None })
     }
 
     /// How long the sender held the pulse that it echoes, if it says so.

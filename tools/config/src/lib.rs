@@ -8,6 +8,7 @@
 mod check;
 mod internal;
 mod numbers;
+mod preset;
 mod problem;
 mod setting;
 mod settings;
@@ -18,6 +19,7 @@ mod units;
 
 pub use check::Check;
 pub use numbers::{deserialize, deserialize_with};
+pub use preset::Preset;
 pub use problem::{Invalid, Problem, Source, printable};
 pub use setting::{EngineKeys, Setting};
 pub use settings::{DISK_STALL_MS, SEGMENTS_MIN};

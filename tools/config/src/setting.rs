@@ -96,6 +96,8 @@ pub struct EngineKeys {
     pub core: CoreSettings,
     /// Whether the log's budget was set. A node's default depends on its file system.
     pub has_budget: bool,
+    /// Whether the timeouts are derived from measurements.
+    pub auto_timing: bool,
     /// How writes are made durable.
     pub durable_writes: logdrive_wal::DurableWrites,
     /// About values that work but are probably mistakes.
@@ -132,6 +134,7 @@ impl EngineKeys {
         Ok(EngineKeys {
             core,
             has_budget,
+            auto_timing: tables.timing.is_auto(),
             durable_writes,
             warnings: check.problems.iter().map(describe).collect(),
         })

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use logdrive::api::CoreSettings;
+use logdrive::api::{CoreSettings, TimingPreset};
 
 use crate::check::Check;
 use crate::tables::{Limits, Log, Timing};
@@ -24,7 +24,7 @@ impl Check<'_> {
     /// `[timing]`
     pub fn timing(&mut self, timing: &Timing, core: &mut CoreSettings) {
         let shard = &mut core.shard;
-        timing.preset.unwrap_or_default().apply_to(shard);
+        TimingPreset::from(timing.preset).apply_to(shard);
         let millis = |duration: Duration| duration.as_millis() as u64;
         let (mut base, mut spread) = (millis(shard.election_base), millis(shard.election_spread));
         let mut heartbeat = millis(shard.heartbeat_interval);
@@ -40,6 +40,7 @@ impl Check<'_> {
         let (mut stall, (min, max)) = (millis(core.disk_stall), DISK_STALL_MS.into_inner());
         self.number("timing.disk_stall_ms", &timing.disk_stall_ms, min, max, &mut stall);
         core.disk_stall = Duration::from_millis(stall);
+        core.balance_leaders = timing.balance_leaders.unwrap_or(core.balance_leaders);
     }
 
     /// Checks the three intervals against each other. The presets are consistent, so any conflict involves a key in the file.
@@ -60,7 +61,11 @@ impl Check<'_> {
                     .set_help("two or three lost heartbeats may cause an election");
             }
         }
-        if let Some(written) = &timing.election_spread_ms
+        if let Some(written) = timing.election_spread_ms.as_ref().filter(|_| timing.is_auto()) {
+            let reason =
+                "with preset = \"auto\", the election spread is half of the current timeout".to_owned();
+            self.warn(written.span(), reason).set_help("delete this key: it has no effect");
+        } else if let Some(written) = &timing.election_spread_ms
             && spread * 4 < base
         {
             let reason = format!("an election spread of {spread} ms is small for a base of {base} ms");

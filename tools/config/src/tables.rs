@@ -1,21 +1,30 @@
 //! The schema of `[timing]`, `[log]` and `[limits]`.
 
-use logdrive::api::TimingPreset;
 use serde::Deserialize;
 use toml::Spanned;
 
+use crate::preset::Preset;
 use crate::units::Bytes;
 
 /// `[timing]`
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Timing {
-    pub(crate) preset: Option<TimingPreset>,
+    #[serde(default)]
+    pub(crate) preset: Preset,
     pub(crate) election_base_ms: Option<Spanned<u64>>,
     pub(crate) election_spread_ms: Option<Spanned<u64>>,
     pub(crate) heartbeat_ms: Option<Spanned<u64>>,
     pub(crate) clock_drift_permille: Option<Spanned<u64>>,
     pub(crate) disk_stall_ms: Option<Spanned<u64>>,
+    pub(crate) balance_leaders: Option<bool>,
+}
+
+impl Timing {
+    /// Whether the node derives its timeouts from what it measures.
+    pub fn is_auto(&self) -> bool {
+        self.preset == Preset::Auto
+    }
 }
 
 /// `[log]`

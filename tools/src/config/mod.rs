@@ -53,6 +53,7 @@ pub(crate) struct NodeConfig {
     pub(crate) lease_reads: bool,
     /// The part of a log's time that large writes get beside small ones.
     pub(crate) large_write_percent: u8,
+    pub(crate) auto_timing: bool,
     /// The addresses for replica reads, if this node has one.
     pub(crate) replicas: Option<ReplicaConfig>,
     /// The HTTP port and the zones.

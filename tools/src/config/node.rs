@@ -99,6 +99,7 @@ pub(super) fn check(
             resources: file.clients.resources(),
             lease_reads: file.clients.lease_reads,
             large_write_percent,
+            auto_timing: file.timing.is_auto(),
             replicas,
             monitoring,
             log_budget_bytes,

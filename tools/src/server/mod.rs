@@ -138,6 +138,7 @@ fn start_options(config: &NodeConfig) -> StartOptions {
     let mut options = StartOptions::default();
     options.glommio = false;
     options.large_write_percent = config.large_write_percent;
+    options.auto_timing = config.auto_timing;
     options
 }
 

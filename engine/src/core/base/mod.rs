@@ -8,6 +8,7 @@ pub(super) mod digest;
 pub(super) mod errors;
 pub(super) mod flow;
 pub(super) mod generation;
+pub(super) mod mean;
 pub(super) mod options;
 pub(super) mod registry;
 pub(super) mod replica;

@@ -9,6 +9,7 @@ use crate::api::StateMachine;
 use crate::core::peers::demand::WantedLink;
 use crate::core::peers::link::LinkDemand;
 use crate::core::peers::procedures::links::{hello, links_with_frames, set_link_version, take_frames};
+use crate::core::peers::timing::HALF_LIFE;
 use crate::core::state::Core;
 use crate::ids::{CoreId, LinkId};
 use crate::wire::{PeerHello, Splice};
@@ -54,7 +55,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// that call this whenever they wake fall into step with their peers, and so wake less often. If the round trip is half to
     /// a whole interval, they pulse once per round trip instead.
     pub(crate) fn pulse_early(&mut self, now: Moment) -> bool {
-        self.host.parts.peers.expedite_pulse(now, self.host.config.heartbeat_interval / 2)
+        self.host.parts.peers.expedite_pulse(now)
     }
 
     /// Appends the next frame for a link to `out`. Returns false if there is none. Call it until then: the turn's frame may be
@@ -117,8 +118,20 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.host.parts.peers.demand.pop_dial()
     }
 
-    /// How much longer than usual a link's peer may be silent.
+    /// How much longer than the configured election base a link's peer may be silent.
     pub(crate) fn link_grace(&self, link: LinkId) -> Duration {
-        self.host.parts.peers[link.0 as usize].grace(self.host.parts.now)
+        let (parts, link) = (&self.host.parts, &self.host.parts.peers[link.0 as usize]);
+        link.grace(parts.now) + link.timeout().saturating_sub(parts.settings.shard.election_base)
+    }
+
+    /// The shortest election base that this core may come to use.
+    pub(crate) fn shortest_timeout(&self) -> Duration {
+        self.host.parts.peers.timing.shortest()
+    }
+
+    /// See `StartOptions::auto_timing`. Call it before any link is up. Half of a delay is forgotten in `half_life`, or in three minutes.
+    #[doc(hidden)]
+    pub fn set_auto_timing(&mut self, half_life: Option<Duration>) {
+        self.host.parts.peers.timing.make_automatic(half_life.unwrap_or(HALF_LIFE));
     }
 }

@@ -93,9 +93,9 @@ impl Eligibility {
         self.behind_until = now.after(CAUGHT_UP_AFTER);
     }
 
-    /// Whether this core should get no further leaders for now.
+    /// Whether this core is catching up.
     pub(crate) fn is_behind(&self, now: Moment) -> bool {
-        now < self.behind_until || self.is_unsteady(now)
+        now < self.behind_until
     }
 
     /// Whether the disk is stalled, or was recently.
@@ -170,18 +170,27 @@ impl Eligibility {
 
 /// How long leaders stay away after one kind of failure.
 #[derive(Debug)]
-struct Cooldown {
+pub(super) struct Cooldown {
     length: Duration,
     /// When the latest cooldown ended, or will end.
     ends: Moment,
 }
 
 impl Cooldown {
-    fn new() -> Cooldown {
+    pub(super) fn new() -> Cooldown {
         Cooldown { length: COOLDOWN_MIN, ends: Moment::NEVER }
     }
 
-    fn on_failure(&mut self, now: Moment) {
+    /// Starts the cooldown again, because the failure lasts.
+    pub(super) fn restart(&mut self, now: Moment) {
+        self.ends = now.after(self.length);
+    }
+
+    pub(super) fn is_over(&self, now: Moment) -> bool {
+        now >= self.ends
+    }
+
+    pub(super) fn on_failure(&mut self, now: Moment) {
         if self.ends == Moment::NEVER || now >= self.ends.after(self.length * 2) {
             self.length = COOLDOWN_MIN;
         } else if now >= self.ends {

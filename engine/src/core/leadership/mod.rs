@@ -5,4 +5,5 @@ pub(super) mod elections;
 pub(super) mod eligibility;
 pub(super) mod hindrances;
 pub(super) mod procedures;
+pub(super) mod slowness;
 pub(super) mod terms;

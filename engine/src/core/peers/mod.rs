@@ -5,6 +5,7 @@ pub(super) mod link;
 pub(super) mod procedures;
 pub(super) mod round_trips;
 mod slot_set;
+pub(super) mod timing;
 
 use std::ops::{Index, IndexMut};
 use std::time::Duration;
@@ -16,6 +17,7 @@ use logdrive_shard::{
 use self::demand::Demand;
 use self::link::quiet::QUIET_INTERVAL;
 use self::link::{Link, LinkLimits};
+use self::timing::{Measured, Timing};
 use crate::api::{CoreSettings, Shortage};
 use crate::ids::{CoreId, LinkId};
 use crate::mutant;
@@ -26,6 +28,7 @@ use crate::wire::{FrameView, PeerHello};
 pub(crate) struct Peers {
     links: Vec<Link>,
     pub(crate) demand: Demand,
+    pub(crate) timing: Timing,
     /// The number of the latest pulse. All links share the numbering, so a pulse with a higher number is sent later, on any of them.
     last_pulse: u64,
     /// The number of the next connection, on any link. It is odd, because a link counts one further when its connection ends.
@@ -46,10 +49,11 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    pub(crate) fn new(me: NodeId, core: CoreId) -> Peers {
+    pub(crate) fn new(me: NodeId, core: CoreId, config: &ShardConfig) -> Peers {
         Peers {
             links: Vec::new(),
             demand: Demand::new(me, core),
+            timing: Timing::new(config),
             last_pulse: 0,
             next_connection: 1,
             next_pulse: Moment::NEVER,
@@ -94,9 +98,9 @@ impl Peers {
             return Some(link);
         }
         let limits = LinkLimits {
-            timeout: config.election_base,
+            timeout: self.timing.timeout_for(None),
             promise: match config.clock_drift_permille {
-                0..1_000 => config.election_base,
+                0..1_000 => self.timing.promise_max(),
                 _ => Duration::ZERO,
             },
             outbox_bytes_max: settings.outbox_bytes_max,
@@ -110,6 +114,7 @@ impl Peers {
     /// Begins a connection. If it is the only one, periodic pulses start at `first_pulse`.
     pub(crate) fn connect(&mut self, at: usize, boot: u64, first_pulse: Moment) {
         self.links[at].begin(boot);
+        self.links[at].set_timing(self.timing.timeout_for(None), self.timing.promise_max());
         // The number is part of the peer's support epochs, and a node that lost its data may come back with a group on another core.
         if !mutant::EPOCHS_PER_LINK.on() {
             self.links[at].connection = self.next_connection;
@@ -156,35 +161,44 @@ impl Peers {
         self.next_pulse
     }
 
-    /// Whether pulses are due. If so, schedules the next ones.
-    #[inline]
-    pub(crate) fn poll_pulse(&mut self, now: Moment, interval: Duration) -> bool {
-        let is_due = now >= self.next_pulse;
-        if is_due {
-            (self.was_late_by, self.next_pulse) = (now.since(self.next_pulse), now.after(interval));
+    /// Begins a round of pulses that is due: adapts the timing to what the links have measured, and schedules the next round.
+    pub(crate) fn begin_round(&mut self, now: Moment, config: &mut ShardConfig) {
+        self.was_late_by = now.since(self.next_pulse);
+        let unless_outage = |delay| if delay > self.timing.delay_max() { Duration::ZERO } else { delay };
+        let mut worst = Measured { round_trip: Duration::ZERO, delay: unless_outage(self.was_late_by) };
+        for link in self.links.iter_mut().filter(|link| link.up) {
+            let Measured { round_trip, delay } = link.take_measured();
+            worst.round_trip = worst.round_trip.max(round_trip);
+            worst.delay = worst.delay.max(unless_outage(delay));
         }
-        is_due
+        let asked = self.links.iter().filter_map(|link| link.peer_vitals()?.timeout).min();
+        self.timing.adapt(now, worst, asked, config);
+        for link in &mut self.links {
+            let interval = link.peer_vitals().map(|vitals| vitals.interval);
+            link.set_timing(self.timing.timeout_for(interval), self.timing.promise_max());
+        }
+        self.next_pulse = now.after(self.timing.interval());
     }
 
     /// How late the latest round of pulses was, or the next one is.
-    pub(super) fn lateness(&self, now: Moment) -> Duration {
+    pub(crate) fn lateness(&self, now: Moment) -> Duration {
         self.was_late_by.max(now.since(self.next_pulse))
     }
 
-    /// Makes the pulses due now if they are due `within` that time. Returns whether they are.
-    pub(crate) fn expedite_pulse(&mut self, now: Moment, within: Duration) -> bool {
-        let is_near = self.next_pulse <= now.after(within);
+    /// Makes the pulses due if they are within half an interval. Returns whether they are.
+    pub(crate) fn expedite_pulse(&mut self, now: Moment) -> bool {
+        let is_near = self.next_pulse <= now.after(self.timing.interval() / 2);
         if is_near {
-            self.next_pulse = now;
+            self.next_pulse = self.next_pulse.min(now);
         }
         is_near
     }
 
     /// Whether the pulses that are due include the quiet links.
-    pub(crate) fn poll_quiet_pulse(&mut self, now: Moment, interval: Duration) -> bool {
+    pub(crate) fn poll_quiet_pulse(&mut self, now: Moment) -> bool {
         let is_due = now >= self.next_quiet_pulse;
         if is_due {
-            self.next_quiet_pulse = now.after(QUIET_INTERVAL.saturating_sub(interval));
+            self.next_quiet_pulse = now.after(QUIET_INTERVAL.saturating_sub(self.timing.interval()));
         }
         is_due
     }

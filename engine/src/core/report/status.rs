@@ -326,6 +326,8 @@ pub(super) fn health_without_groups<D: Disk, M: StateMachine>(
         proposals_shed: parts.requests.waiting.refused,
         log_held_by: log_held_by(parts, rafts, snapshots, is_log_refusing(&parts.log, &parts.settings)),
         making_way: parts.eligibility.is_out_of_room(),
+        election_base_ms: parts.peers.timing.in_use().as_millis() as u64,
+        slow: parts.slowness.verdict(),
         stopped: parts.stops.count(),
         stopped_at: parts.stops.failures().take(STOPPED_LISTED_MAX).map(ToString::to_string).collect(),
         snapshots_failing: snapshots_failing(rafts, &parts.groups, &parts.hindrances, snapshots, parts.now),

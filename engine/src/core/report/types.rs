@@ -3,6 +3,7 @@
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use crate::api::ClockStatus;
+use crate::core::leadership::slowness::Slow;
 use crate::core::snapshots::status::{SnapshotStatus, TransferStatus};
 
 /// Counts of a core, for status, metrics and benchmarks. See also [`CoreHealth`].
@@ -92,6 +93,10 @@ pub struct CoreHealth {
     pub store_damaged: u32,
     /// The first eight of them.
     pub store_damaged_groups: Vec<u64>,
+    /// The election base in use. Only automatic timing changes it.
+    pub election_base_ms: u64,
+    /// This core is much slower than its peers, and leaves its groups to them.
+    pub slow: Option<Slow>,
 }
 
 /// The figures of a group that are cheap enough to list for many groups.

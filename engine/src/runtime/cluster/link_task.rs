@@ -142,7 +142,8 @@ fn remember_end(task: &CoreTask, authenticator: &Authenticator, link: &Link, hel
 async fn run_link(task: &CoreTask, authenticator: &Authenticator, link: &Link) -> LinkEnd {
     let run = futures_lite::future::or(read_link(task, authenticator, link), write_link(task, link));
     let election_base = task.base.node.settings.core.shard.election_base;
-    shorten_timeout(std::os::fd::AsFd::as_fd(&link.connection.socket), election_base);
+    let shortest = task.with_core(|core| core.shortest_timeout()).unwrap_or(election_base);
+    shorten_timeout(std::os::fd::AsFd::as_fd(&link.connection.socket), shortest);
     let silence = election_base.max(SILENCE_MIN);
     futures_lite::future::or(run, watch_silence(task, link, silence)).await
 }

@@ -154,7 +154,7 @@ impl Engine {
     fn start_erased(
         settings: NodeSettings,
         machine: NodeMachine,
-        StartOptions { tls, services, glommio, from_copies, large_write_percent, wrap_log_disk }: StartOptions,
+        StartOptions { tls, services, glommio, from_copies, large_write_percent, auto_timing, wrap_log_disk }: StartOptions,
     ) -> Result<Engine, StartError> {
         check(&settings)?;
         check_memlock(&settings, glommio)?;
@@ -198,6 +198,7 @@ impl Engine {
                 services: services.clone(),
                 glommio,
                 large_write_percent,
+                auto_timing,
                 wrap_log_disk: wrap_log_disk.clone(),
                 listener: listener.take(),
                 opened: starting.opened_sender.clone(),

@@ -28,6 +28,9 @@ pub struct StartOptions {
     /// While small writes meet entries above 16 KiB that keep a log at its limit, those get at most this percentage of the log's time. In
     /// the rest, small writes wait for nothing. The default, 100, never pauses large writes; 0 counts as 1. Give all nodes the same value.
     pub large_write_percent: u8,
+    /// Derives each core's election timeout from the round trips, loss and pauses that it measures. It starts at the configured
+    /// `election_base`, and stays between a fifth of that and ten times it. Nodes with and without this option can share a cluster.
+    pub auto_timing: bool,
     /// Puts a disk of the program's around each log's, as the benchmark does to slow it down. That disk must signal its completions
     /// through the ring's eventfd.
     #[doc(hidden)]
@@ -44,6 +47,7 @@ impl Default for StartOptions {
             glommio: true,
             from_copies: None,
             large_write_percent: 100,
+            auto_timing: false,
             wrap_log_disk: None,
         }
     }

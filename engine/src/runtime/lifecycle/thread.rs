@@ -56,6 +56,7 @@ pub(crate) struct CoreStart {
     /// Whether the loop runs inside a glommio executor.
     pub(crate) glommio: bool,
     pub(crate) large_write_percent: u8,
+    pub(crate) auto_timing: bool,
     pub(crate) wrap_log_disk: Option<super::start_options::WrapDisk>,
     /// Core 0 accepts for all.
     pub(crate) listener: Option<std::net::TcpListener>,
@@ -95,6 +96,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         services,
         glommio,
         large_write_percent,
+        auto_timing,
         wrap_log_disk,
         listener,
         opened,
@@ -150,6 +152,9 @@ fn open_and_run(start: CoreStart, machine: Machine) {
             StartError::Log { core: id.0, dir, error }
         })?;
         core.set_large_write_percent(large_write_percent);
+        if auto_timing {
+            core.set_auto_timing(None);
+        }
         Ok((host, executor, core))
     };
     let (host, executor, mut core) = match open() {

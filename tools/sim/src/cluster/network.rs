@@ -211,6 +211,7 @@ impl Network {
                 format!("to core {} of node {}", hello.core.0, hello.node),
             ));
         };
+        live.core.send_echo_delays(link);
         if live.connections.len() <= usize::from(link.0) {
             live.connections.resize(usize::from(link.0) + 1, usize::MAX);
         }

@@ -159,6 +159,7 @@ fn must_go(world: &World, from: CoreAt, group: GroupId) -> bool {
     let unfit = core.group_status(slot);
     !core.membership(slot).0.is_voter(world.node_id(from))
         || core.health().making_way
+        || core.health().slow.is_some()
         || status.draining
         || status.disk_failing
         || unfit.snapshot.failure.is_some()

@@ -164,6 +164,9 @@ const PROGRAMS: &str = "--programs";
 /// The override of runs that merge groups.
 const MERGES: &str = "--merges";
 
+/// The override of runs whose nodes derive their timeouts.
+const AUTO_TIMING: &str = "--auto-timing";
+
 /// The override of runs that lose nodes for good, and recover.
 const RECOVER: &str = "--recover";
 
@@ -250,6 +253,17 @@ impl Plan {
 
     pub(crate) fn has_merges(&self) -> bool {
         self.overrides.iter().any(|option| option == MERGES)
+    }
+
+    /// The same run, in which most nodes derive their timeouts from what they measure.
+    #[must_use]
+    pub fn with_auto_timing(mut self) -> Plan {
+        self.overrides.push(AUTO_TIMING.to_owned());
+        self
+    }
+
+    pub(crate) fn has_auto_timing(&self) -> bool {
+        self.overrides.iter().any(|option| option == AUTO_TIMING)
     }
 
     /// The same run, in which most nodes are destroyed when the faults end, and the rest are recovered.

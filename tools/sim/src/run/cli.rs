@@ -107,6 +107,9 @@ pub struct Options {
     /// Also merge groups. Implies `--dynamic-groups`.
     #[arg(long, conflicts_with = "machine")]
     pub merges: bool,
+    /// Let most nodes derive their timeouts. With `--all-profiles`, every seventh round does.
+    #[arg(long)]
+    pub auto_timing: bool,
 }
 
 impl Options {
@@ -120,6 +123,8 @@ impl Options {
             false => self.args.plan(seed),
         };
         let plan = if self.merges { plan.with_merges() } else { plan };
+        let has_auto_timing = self.auto_timing || (self.args.all_profiles && round % 7 == 6);
+        let plan = if has_auto_timing { plan.with_auto_timing() } else { plan };
         if self.recover {
             return plan.with_recovery();
         }

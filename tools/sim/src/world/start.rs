@@ -227,6 +227,12 @@ fn open_core(world: &mut World, at: CoreAt) -> Result<Result<(), OpenError>, Box
         core.set_removed_nodes(world.cluster.disaster.lost.clone());
     }
     core.set_level(node.level);
+    // One start in four has fixed timing. The others forget delays quickly, so that timeouts rise and fall many times in a run.
+    if world.setup.plan.has_auto_timing()
+        && !(u64::from(node.id.0) + node.boot + world.setup.plan.seed).is_multiple_of(4)
+    {
+        core.set_auto_timing(Some(world.setup.settings.shard.election_base / 2));
+    }
     core.set_node_count(world.setup.plan.nodes as usize);
     state.read_clock = now;
     core.set_clock(

@@ -184,7 +184,7 @@ struct Clients {
 
 #[derive(Serialize)]
 struct Timing {
-    preset: logdrive::api::TimingPreset,
+    preset: logdrive_config::Preset,
     disk_stall_ms: Option<u64>,
 }
 

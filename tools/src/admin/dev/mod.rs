@@ -9,8 +9,6 @@ use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-use logdrive::api::TimingPreset;
-
 use crate::admin::client::NodeReport;
 use crate::base::failure::{Exit, Failure};
 use crate::base::os;
@@ -53,9 +51,9 @@ pub(crate) struct Args {
     /// Where the nodes keep their keys. On disk, the data may be larger than memory.
     #[arg(long, value_enum, default_value_t)]
     store: StoreEngine,
-    /// Raft timing: default, lan, cross-zone or wan.
-    #[arg(long, default_value = "default", value_parser = timing_preset)]
-    timing: TimingPreset,
+    /// Raft timing: auto, default, lan, cross-zone or wan.
+    #[arg(long, default_value = "default")]
+    timing: logdrive_config::Preset,
     /// How long a log write may take before its node loses leadership; 1000 by default. Raise it on a slow disk.
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(DISK_STALL_MS))]
     disk_stall_ms: Option<u64>,
@@ -65,10 +63,6 @@ pub(crate) struct Args {
     /// Restart a node when it dies, instead of only reporting it.
     #[arg(long)]
     restart: bool,
-}
-
-fn timing_preset(name: &str) -> Result<TimingPreset, String> {
-    serde_json::from_value(name.into()).map_err(|_| "expected default, lan, cross-zone or wan".to_owned())
 }
 
 /// What the supervisor waits for.

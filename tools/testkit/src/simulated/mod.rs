@@ -236,7 +236,8 @@ impl Cluster {
     pub fn start_alone(&mut self, node: u32) {
         let (options, refuses) = (self.core_options(node), self.setup.refuses);
         let (is_dynamic, on_disk) = (self.setup.is_dynamic, self.setup.on_disk.clone());
-        let (latency, level) = (self.setup.disk_latency.clone(), self.setup.level);
+        let (latency, level, auto_timing) =
+            (self.setup.disk_latency.clone(), self.setup.level, self.setup.auto_timing);
         let (now, panics_at, keeps) = (self.now, self.setup.panics_at, self.setup.keeps);
         let this = self.node(node);
         let disks = this.open_disks();
@@ -259,6 +260,9 @@ impl Cluster {
         };
         let mut core = core.unwrap_or_else(|error| panic!("node {node} does not open: {error}"));
         core.set_level(level);
+        if auto_timing {
+            core.set_auto_timing(None);
+        }
         core.log_disk().advance(now);
         core.log_disk().set_latency(latency.clone());
         core.snapshots_disk().advance(now);

@@ -26,6 +26,9 @@ impl Cluster {
             self.core(to).handle(now, Event::LinkUp { hello: &hello }).expect("only frames are refused");
             let (link, version) = (self.link(to, from), self.setup.frame_version);
             self.core(to).set_link_version(link, version);
+            if self.setup.measures_round_trips {
+                self.core(to).send_echo_delays(link);
+            }
             if self.setup.has_quiet_links {
                 self.core(to).allow_quiet(link, false);
             }

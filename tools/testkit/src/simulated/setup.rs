@@ -41,6 +41,9 @@ pub struct Setup {
     pub link_bytes_per_s: Option<u64>,
     /// The delay of frames, unless [`Cluster::set_delay`](super::Cluster::set_delay) says otherwise.
     pub link_delay: Duration,
+    /// Pulses carry echo delays, as between real nodes.
+    pub measures_round_trips: bool,
+    pub auto_timing: bool,
 }
 
 impl Default for Setup {
@@ -73,6 +76,8 @@ impl Default for Setup {
             frame_version: VERSION_MAX,
             link_bytes_per_s: None,
             link_delay: Duration::from_micros(200),
+            measures_round_trips: false,
+            auto_timing: false,
         }
     }
 }

@@ -84,6 +84,19 @@ impl Cluster {
         }
     }
 
+    /// Runs `during` while some nodes get no CPU. Their frames wait in their sockets.
+    pub fn pause(&mut self, nodes: &[u32], during: impl FnOnce(&mut Cluster)) {
+        let held = self.held.clone();
+        self.held.extend(self.running().into_iter().flat_map(|from| nodes.iter().map(move |&to| (from, to))));
+        let cores: Vec<_> = nodes.iter().map(|&node| self.node(node).core.take()).collect();
+        during(self);
+        self.held = held;
+        for (&node, core) in nodes.iter().zip(cores) {
+            self.node(node).core = core;
+            self.wake(node);
+        }
+    }
+
     /// Gives a node an immediate turn.
     pub fn wake(&mut self, node: u32) {
         self.node(node).dirty = true;

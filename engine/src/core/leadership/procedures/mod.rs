@@ -4,3 +4,4 @@ pub(in crate::core) mod fitness;
 pub(in crate::core) mod leader_placement;
 pub(in crate::core) mod leader_transfer;
 pub(in crate::core) mod pledges;
+pub(in crate::core) mod slowness;

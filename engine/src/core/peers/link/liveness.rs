@@ -55,6 +55,9 @@ impl Link {
         self.peer_shortage = frame.pulse_shortage();
         self.reported_time = frame.pulse_time();
         self.clock_state = frame.pulse_clock_state();
+        if let Some(vitals) = frame.pulse_vitals() {
+            self.delays.on_vitals(vitals);
+        }
         // A quiet peer may hold an echo for longer than it can report.
         if frame.pulse_echo_delay().is_some() || self.grace(now).is_zero() {
             self.time_echo(now, pulse.echo, frame.pulse_echo_delay(), heartbeat);
@@ -172,7 +175,8 @@ impl Link {
         let has_more = self.bytes_at_pulse >= latest.bytes + self.pulse_bytes();
         if latest.seq == 0 || is_later || has_more {
             self.latest = (self.latest + 1) % PULSES;
-            self.pulses[self.latest] = SentPulse { seq: self.pulse_seq, at: now, bytes: self.bytes_at_pulse };
+            let (bytes, is_queued) = (self.bytes_at_pulse, self.window.may_queue(queued));
+            self.pulses[self.latest] = SentPulse { seq, at: now, bytes, is_queued };
         }
     }
 
@@ -185,13 +189,13 @@ impl Link {
     /// Handles the peer's pulse. Returns whether it is the first, which must be answered at once.
     pub(super) fn on_pulse(&mut self, now: Moment, pulse: Pulse) -> bool {
         let first = self.received_seq == 0;
-        // A pulse that was overtaken must not bring back its epoch, which would then count with the later echo.
+        // A pulse that was overtaken must not bring back its epoch or its promise, which would then count with the later echo.
         if pulse.seq >= self.received_seq || mutant::OVERTAKEN_PULSE_COUNTS.on() {
             self.received_seq = self.received_seq.max(pulse.seq);
             self.peer_epoch = pulse.support_epoch;
             self.echoed = self.echoed.max(pulse.echo.min(self.pulse_seq));
+            self.peer_promise = Duration::from_millis(u64::from(pulse.promise_ms));
         }
-        self.peer_promise = Duration::from_millis(u64::from(pulse.promise_ms));
         self.is_promised |= pulse.echo > self.waived_seq;
         self.heard_at = now;
         // The first echo decides about contact, which an unhealthy peer does not get.
@@ -215,7 +219,9 @@ impl Link {
     /// Measures the round trip of the pulse that the peer echoes.
     pub(super) fn time_echo(&mut self, now: Moment, echo: u64, delay: Option<Duration>, heartbeat: Duration) {
         if let Some(sent) = self.pulses.iter().find(|sent| sent.seq == echo && echo != 0) {
-            self.round_trips.on_echo(now, sent.at, delay, heartbeat);
+            if let Some(took) = self.round_trips.on_echo(now, sent.at, delay, heartbeat) {
+                self.delays.on_round_trip(took, sent.is_queued);
+            }
             self.window.on_round_trip(now.since(sent.at).saturating_sub(delay.unwrap_or_default()));
         }
     }
@@ -223,11 +229,17 @@ impl Link {
     /// Starts to echo the pulses received so far. Each echo is a promise that runs from `now`, which was read after they arrived.
     pub(super) fn promise(&mut self, now: Moment) {
         if self.received_seq > self.seen {
+            let is_punctual = self.seen > 0 && self.grace(self.noticed_at).is_zero();
+            self.delays.on_pulse(is_punctual.then(|| now.since(self.noticed_at)));
             (self.seen, self.noticed_at) = (self.received_seq, now);
-            self.promised_until = self.promised_until.max(now.after(self.limits.promise));
-            if self.peer_needs_promises && !mutant::CLOSED_ENDS_PROMISE.on() {
-                self.needed_until = self.promised_until;
-            }
+            self.extend_promise();
+        }
+    }
+
+    pub(super) fn extend_promise(&mut self) {
+        self.promised_until = self.promised_until.max(self.noticed_at.after(self.limits.promise));
+        if self.peer_needs_promises && !mutant::CLOSED_ENDS_PROMISE.on() {
+            self.needed_until = self.promised_until;
         }
     }
 

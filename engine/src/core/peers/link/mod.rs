@@ -1,9 +1,10 @@
 //! A link to a peer core: its connection, the frames being built for it, and flow control.
 //!
-//! `flow` and `window` decide what may be sent, `liveness` has the pulses, `echoes` the reads that wait for them, `quiet` the rules
+//! `flow` and `window` decide what may be sent, `liveness` has the pulses, `delays` how late they are, `echoes` the reads that wait for them, `quiet` the rules
 //! for unused links, and `replicas` what is known about the peer's replicas.
 
 mod backlog;
+mod delays;
 mod echoes;
 mod flow;
 mod groups;
@@ -18,6 +19,7 @@ use std::time::Duration;
 use logdrive_shard::{Moment, NodeId, ReplicaNumber};
 
 use self::backlog::Backlog;
+use self::delays::Delays;
 use self::window::Window;
 use super::round_trips::RoundTrips;
 use super::slot_set::SlotSet;
@@ -73,6 +75,8 @@ struct SentPulse {
     at: Moment,
     /// Bytes sent on the link up to this pulse.
     bytes: u64,
+    /// Enough of them were still on their way to delay it.
+    is_queued: bool,
 }
 
 /// Bounds of a link.
@@ -185,8 +189,8 @@ pub(crate) struct Link {
     echoed_sent_at: Moment,
     /// When an echo last came in good time.
     timely_at: Moment,
-    /// For monitoring only.
     round_trips: RoundTrips,
+    delays: Delays,
     contact_losses: u64,
     sends_echo_delay: bool,
 
@@ -258,6 +262,7 @@ impl Link {
             echoed_sent_at: Moment(0),
             timely_at: Moment(0),
             round_trips: RoundTrips::default(),
+            delays: Delays::default(),
             contact_losses: 0,
             sends_echo_delay: false,
             window: Window::new(limits.inflight_bytes_max, limits.timeout),
@@ -291,6 +296,7 @@ impl Link {
         self.up = false;
         self.contact_losses += u64::from(self.contact);
         self.sends_echo_delay = false;
+        self.delays = Delays::default();
         self.contact = false;
         self.connection = self.connection.wrapping_add(1);
         self.builder.clear();

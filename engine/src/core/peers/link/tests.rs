@@ -193,3 +193,30 @@ fn reopened_link_to_unhealthy_core_is_not_awaited() {
     assert_eq!(pair.ends[1].update_contact(Moment(pair.now), true), None);
     assert!(!pair.ends[1].is_parked() && !pair.ends[1].in_contact());
 }
+
+#[test]
+fn longer_promise_covers_the_echo_that_was_already_sent() {
+    let (mut pair, second) = (Pair::new(), Duration::from_secs(1));
+    pair.ends[1].set_timing(second, second / 5);
+    pair.pulse(0, true, 1);
+    let heard = Moment(pair.now);
+    assert_eq!(pair.ends[1].promised(), heard.after(second / 5));
+    pair.ends[1].set_timing(second, second);
+    assert_eq!(pair.ends[1].promised(), heard.after(second));
+    pair.ends[1].set_timing(second, second / 5);
+    pair.pulse(0, true, 1);
+    assert_eq!(pair.ends[1].promised(), heard.after(second), "a promise is never taken back");
+}
+
+#[test]
+fn overtaken_pulse_does_not_lengthen_the_promise() {
+    let mut pair = Pair::new();
+    pair.pulse(0, true, 1);
+    for (seq, promise_ms) in [(2, 200), (1, 1_000)] {
+        let (healthy, full, drained) = (true, false, false);
+        let pulse =
+            Pulse { seq, echo: 1, healthy, full, drained, support_epoch: 1, promise_ms, durable_end: 0 };
+        pair.ends[0].on_pulse(Moment(pair.now), pulse);
+    }
+    assert_eq!(pair.ends[0].support().map(|support| support.promised), Some(Duration::from_millis(200)));
+}

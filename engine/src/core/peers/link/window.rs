@@ -114,6 +114,15 @@ impl Window {
         self.update();
     }
 
+    pub(super) fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
+    }
+
+    /// Whether so much is on its way that it may queue on the path.
+    pub(super) fn may_queue(&self, queued: u64) -> bool {
+        (self.sent.all + queued).saturating_sub(self.arrived.all) >= BYTES_MIN / 2
+    }
+
     fn update(&mut self) {
         self.path = self.path.max(BYTES_MIN).min(self.bytes_max);
         (self.bytes, self.frame_payload_max) = match self.is_paced {

@@ -4,7 +4,7 @@ use logdrive_shard::{Env, Group, NodeId, Route};
 use logdrive_wal::Disk;
 
 use super::demand::on_link_lost;
-use super::pulses::{is_healthy, send_pulse};
+use super::pulses::{is_healthy, send_pulse, send_vitals};
 use super::quiet_links::{finish_idle_frame, maybe_become_idle};
 use crate::api::StateMachine;
 use crate::core::dynamic::procedures::search::schedule_search;
@@ -167,11 +167,12 @@ pub(super) fn update_contact<D: Disk>(host: &mut Host<D>, at: usize) {
     host.parts.peers[at].restore_slots(slots);
 }
 
-/// Sends the periodic pulses, and updates the contact state of all links.
-pub(in crate::core) fn pulse_when_due<D: Disk>(host: &mut Host<D>) {
-    if !host.parts.peers.poll_pulse(host.parts.now, host.config.heartbeat_interval) {
-        return;
+/// Sends the periodic pulses, and updates the contact state of all links. Returns whether they were due.
+pub(in crate::core) fn pulse_when_due<D: Disk>(host: &mut Host<D>) -> bool {
+    if host.parts.now < host.parts.peers.next_pulse() {
+        return false;
     }
+    host.parts.peers.begin_round(host.parts.now, &mut host.config);
     host.promises.persist(&mut host.parts.log, host.parts.now);
     let is_stalled = !is_healthy(&host.parts.log, &host.parts.settings, host.parts.now);
     host.parts.eligibility.watch_disk(
@@ -180,17 +181,19 @@ pub(in crate::core) fn pulse_when_due<D: Disk>(host: &mut Host<D>) {
         is_stalled,
         host.parts.settings.disk_stall,
     );
-    let includes_quiet = host.parts.peers.poll_quiet_pulse(host.parts.now, host.config.heartbeat_interval);
+    let includes_quiet = host.parts.peers.poll_quiet_pulse(host.parts.now);
     for at in 0..host.parts.peers.len() {
         if host.parts.peers[at].is_up() {
             host.parts.peers[at].forget_reads();
             maybe_become_idle(&host.rafts, &host.parts.groups, &mut host.parts.peers, host.parts.now, at);
             if includes_quiet || !host.parts.peers[at].is_quiet() {
                 send_pulse(&mut host.parts, &host.promises, &host.clocks, at);
+                send_vitals(&mut host.parts, at);
             }
             update_contact(host, at);
         }
     }
+    true
 }
 
 /// Resumes the groups that waited for a full link, for as long as it has room.

@@ -12,6 +12,7 @@ use crate::core::machine::clocks::Clocks;
 use crate::core::parts::Parts;
 use crate::core::peers::Peers;
 use crate::core::peers::link::liveness::PulseStatus;
+use crate::wire::Vitals;
 
 /// Whether this node is about to stop and no longer leads anything. It then reports itself unhealthy, so that no peer transfers
 /// a leader back.
@@ -30,13 +31,14 @@ pub(super) fn send_pulse<D: Disk>(parts: &mut Parts<D>, promises: &Promises, clo
     let healthy = is_healthy(&parts.log, &parts.settings, parts.now)
         && !has_handed_over(&parts.balancer, &parts.eligibility);
     let (full, durable_end) = (parts.log.is_full(), parts.log.wal().durable_end());
-    let promise = promises.reported();
+    let promise = promises.reported().min(parts.peers.timing.promise_max());
     let (grant, is_grant_short) =
         (parts.log.grant(parts.peers[link].peer_round_trip()), parts.log.is_behind());
     let drained = parts.sheds_leaders();
     let news = PulseStatus { healthy, full, drained, durable_end, promise, grant, is_grant_short };
     // While promises from before its start may last, this core could not campaign.
-    let is_behind = promises.may_be_bound(parts.now) || parts.eligibility.is_behind(parts.now);
+    let is_behind =
+        promises.may_be_bound(parts.now) || parts.eligibility.is_behind(parts.now) || parts.is_unsteady();
     parts.peers.last_pulse += 1;
     let seq = parts.peers.last_pulse;
     parts.peers[link].pulse(parts.now, seq, news);
@@ -48,6 +50,12 @@ pub(super) fn send_pulse<D: Disk>(parts: &mut Parts<D>, promises: &Promises, clo
     let (time, clock_state) = clocks.reported(parts.now);
     parts.peers[link].frame().pulse_time(time);
     parts.peers[link].frame().pulse_clock_state(clock_state);
+}
+
+/// Adds this core's timing and delays to the pulse. Only the periodic pulses have them.
+pub(super) fn send_vitals<D: Disk>(parts: &mut Parts<D>, link: usize) {
+    let (timeout, interval) = (parts.peers.timing.announced(), parts.peers.timing.interval());
+    parts.peers[link].frame().pulse_vitals(Vitals { timeout, interval, delays: parts.slowness.delays() });
 }
 
 /// Sends a pulse on every link now, to announce a change.

@@ -425,7 +425,7 @@ fn on_replica_news<D: Disk, M: StateMachine>(
             on_peer_idle(&mut host.parts, &host.promises, &host.clocks, at, is_idle)
         }
         // These are read with their pulse.
-        ReplicaNews::Clock(_) | ReplicaNews::Credit(_) => {}
+        ReplicaNews::Clock(_) | ReplicaNews::Credit(_) | ReplicaNews::Vitals(_) => {}
         ReplicaNews::Group(message) => on_group_message(host, states, at, message),
         ReplicaNews::Lives { slot, .. } | ReplicaNews::Members { slot, .. }
             if !host.parts.peers[at].shares(slot) || host.parts.groups.table().is_dynamic(slot) =>

@@ -1,0 +1,147 @@
+//! Automatic timing: timeouts that follow the network, and leases that stay safe while they change.
+
+use logdrive::api::{ReadPolicy, TimingPreset};
+use logdrive::core::Slot;
+use logdrive_shard::{Moment, Random};
+use logdrive_testkit::simulated::{Cluster, Setup, ms};
+use logdrive_testkit_base::sweep::sweep;
+
+/// The default preset is the scale: timeouts start at 1 s. Node 2 should lead group 1.
+fn setup(groups: u64) -> Setup {
+    let mut setup = Setup { groups, measures_round_trips: true, auto_timing: true, ..Setup::default() };
+    TimingPreset::Default.apply_to(&mut setup.settings.shard);
+    setup
+}
+
+fn settled(setup: Setup) -> Cluster {
+    let mut cluster = Cluster::new(setup);
+    cluster.run_for(ms(4_000));
+    cluster
+}
+
+fn timeouts(cluster: &mut Cluster) -> [u64; 3] {
+    [1, 2, 3].map(|node| cluster.core(node).health().election_base_ms)
+}
+
+fn elections(cluster: &mut Cluster) -> u64 {
+    (1..=3).map(|node| cluster.core(node).health().elections_won).sum()
+}
+
+fn set_round_trip(cluster: &mut Cluster, millis: u64) {
+    for (from, to) in [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)] {
+        cluster.set_delay(from, to, ms(millis) / 2);
+    }
+}
+
+fn take_lease(cluster: &mut Cluster) {
+    let token = cluster.read(2, 1, ReadPolicy::LeaderLease);
+    cluster.wait(2, token).result.unwrap();
+}
+
+#[test]
+fn silent_leader_with_leases_is_replaced_within_400_ms_on_a_fast_network() {
+    let mut cluster = settled(setup(48));
+    assert_eq!(timeouts(&mut cluster), [200; 3]);
+    take_lease(&mut cluster);
+    cluster.vanish(2);
+    cluster.run_until(ms(400), |cluster| (1..=48).all(|group| cluster.find_leader(group).is_some()));
+}
+
+#[test]
+fn timeouts_follow_the_round_trip_up_and_down() {
+    let mut cluster = settled(setup(3));
+    set_round_trip(&mut cluster, 600);
+    cluster.run_for(ms(15_000));
+    assert!(timeouts(&mut cluster).iter().all(|timeout| (2_400..3_000).contains(timeout)));
+    let before = elections(&mut cluster);
+    for group in 1..=3 {
+        cluster.write(group, b"far").result.unwrap();
+        cluster.run_for(ms(5_000));
+    }
+    set_round_trip(&mut cluster, 1);
+    cluster.run_until(ms(900_000), |cluster| timeouts(cluster) == [200; 3]);
+    assert_eq!(elections(&mut cluster), before, "lowering a timeout deposes nobody");
+}
+
+#[test]
+fn short_pauses_teach_a_timeout_that_survives_longer_ones() {
+    let mut cluster = settled(setup(3));
+    let before = elections(&mut cluster);
+    for pause in [120, 300, 600] {
+        cluster.pause(&[2], |cluster| cluster.run_for(ms(pause)));
+        cluster.run_for(ms(20_000));
+    }
+    assert_eq!(elections(&mut cluster), before);
+    assert!(timeouts(&mut cluster).iter().all(|timeout| (800..1_200).contains(timeout)));
+}
+
+#[test]
+fn outage_does_not_raise_the_timeout() {
+    let mut cluster = settled(setup(3));
+    cluster.pause(&[2], |cluster| cluster.run_for(ms(3_000)));
+    cluster.run_for(ms(3_000));
+    assert_eq!(timeouts(&mut cluster), [200; 3]);
+}
+
+#[test]
+fn node_with_fixed_timing_pulses_as_fast_as_its_peers_need() {
+    let mut cluster = settled(setup(3));
+    cluster.kill(2);
+    cluster.setup.auto_timing = false;
+    cluster.start(2);
+    cluster.run_for(ms(5_000));
+    assert_eq!((timeouts(&mut cluster), cluster.leader(1)), ([200, 1_000, 200], 2));
+    cluster.vanish(2);
+    cluster.run_until(ms(400), |cluster| cluster.find_leader(1).is_some());
+}
+
+#[test]
+fn older_build_keeps_the_configured_timeout() {
+    let mut cluster = settled(Setup { frame_version: 6, ..setup(3) });
+    let before = elections(&mut cluster);
+    cluster.pause(&[2], |cluster| cluster.run_for(ms(700)));
+    cluster.run_for(ms(2_000));
+    assert_eq!(elections(&mut cluster), before);
+}
+
+/// The leader hears its followers, but they no longer hear it. Their own pauses raise their timeouts meanwhile, and they restart.
+#[test]
+fn no_leader_is_elected_during_a_lease_while_timeouts_change() {
+    let mut longest_lease = 0;
+    for seed in 0..sweep(200) {
+        let mut random = Random::new(seed);
+        let mut cluster = Cluster::new(Setup { seed, ..setup(1) });
+        // The timeouts fall between 1.5 and 2.5 s.
+        cluster.run_for(ms(1_200 + random.below(2_000)));
+        take_lease(&mut cluster);
+        if random.below(2) == 0 {
+            // The leader's own timeout caps its lease.
+            cluster.pause(&[2], |cluster| cluster.run_for(ms(150)));
+        }
+        cluster.run_for(ms(50));
+        [1, 3].into_iter().for_each(|follower| cluster.hold(2, follower));
+        for follower in [1, 3] {
+            let pause = random.below(130);
+            cluster.pause(&[follower], |cluster| cluster.run_for(ms(pause)));
+        }
+        let restarts = random.below(2) == 0;
+        for elapsed in 0..6_000 {
+            if restarts && elapsed == 20 {
+                [1, 3].into_iter().for_each(|follower| cluster.vanish(follower));
+                [1, 3].into_iter().for_each(|follower| cluster.start_alone(follower));
+                cluster.connect(1, 3);
+            }
+            cluster.run_for(ms(1));
+            let now = Moment(cluster.now);
+            let is_replaced = [1, 3].into_iter().any(|node| cluster.core(node).is_leader(Slot(0)));
+            let has_lease = cluster.core(2).holds_lease(now, Slot(0));
+            longest_lease = longest_lease.max(if has_lease { elapsed } else { 0 });
+            assert!(!(has_lease && is_replaced), "seed {seed}, after {elapsed} ms");
+            if is_replaced {
+                break;
+            }
+        }
+        assert_ne!(cluster.leader(1), 2, "seed {seed}");
+    }
+    assert!(longest_lease > 200, "leases lasted {longest_lease} ms at most");
+}
