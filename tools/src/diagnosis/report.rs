@@ -22,6 +22,8 @@ pub(crate) struct Report {
     /// Cores that did not answer. All counts leave them out.
     pub(crate) cores_silent: u16,
     pub(crate) draining: bool,
+    /// Why a core is much slower than its peers, while it is.
+    pub(crate) slow: Option<String>,
     pub(crate) serves_metrics: bool,
     /// The node was started from a copy of its directory, and the cluster is not recovered yet.
     pub(crate) awaits_recovery: bool,
@@ -207,12 +209,13 @@ pub(crate) struct Clients {
     pub(crate) recent_read_p99_ms: Option<f64>,
 }
 
-/// The timeouts that a node is configured with.
+/// The timeouts that a node uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct Timing {
-    pub(super) election_base_ms: u64,
-    pub(super) heartbeat_ms: u64,
+    pub(crate) election_base_ms: u64,
+    pub(crate) heartbeat_ms: u64,
+    pub(crate) is_auto: bool,
 }
 
 impl Timing {
@@ -220,6 +223,15 @@ impl Timing {
         Timing {
             election_base_ms: config.election_base.as_millis() as u64,
             heartbeat_ms: config.heartbeat_interval.as_millis() as u64,
+            is_auto: false,
+        }
+    }
+
+    /// Follows an automatic timeout.
+    pub(crate) fn update(&mut self, election_base_ms: u64) {
+        if self.is_auto {
+            (self.election_base_ms, self.heartbeat_ms) =
+                (election_base_ms, self.heartbeat_ms.min(election_base_ms / 5));
         }
     }
 }

@@ -16,6 +16,7 @@ pub(super) const RULES: &[Rule] = &[
     store_damaged,
     filling,
     slow,
+    slow_node,
     snapshots,
     memory,
     open_files,
@@ -122,6 +123,18 @@ fn slow(cluster: &Cluster) -> Option<Finding> {
         cluster.command(format_args!("node drain {first}"))
     );
     Warning.finding("disk_slow", "A disk is slow", evidence, next)
+}
+
+fn slow_node(cluster: &Cluster) -> Option<Finding> {
+    let next = "Look at the machine with `top`, `iostat -x 1` and `ip -s link`, and check its CPU and disk quotas. Leaders return by \
+                themselves once it has kept up for a while.";
+    let evidence = cluster.by_node(|report| report.slow.clone());
+    Warning.finding(
+        "node_slow",
+        "A node is much slower than its peers, and has given them its leaders",
+        evidence,
+        next,
+    )
 }
 
 fn damaged(cluster: &Cluster) -> Option<Finding> {

@@ -85,6 +85,7 @@ const FINDINGS: &[(&str, Fault, &str)] = &[
     ("disk_full", |it| it.storage.out_of_space = true, "80 GiB of 100 GiB are free"),
     ("disk_filling", |it| it.host.disk_free_bytes = 1 << 30, "1 GiB of 100 GiB"),
     ("disk_slow", |it| it.storage.recent_write_p99_ms = Some(250.0), "node drain 1 --addr db:7001"),
+    ("node_slow", |it| it.slow = Some("a write takes long".to_owned()), "node 1: a write takes long"),
     ("disk_stalled", |it| it.storage.oldest_write_ms = 12_000.0, "12 s"),
     ("store_damaged", |it| it.storage.store_damaged = 2, "2 damaged groups"),
     ("disk_damaged", |it| it.groups.damaged = 2, "2 groups"),

@@ -55,6 +55,7 @@ impl Timing {
 
     fn fit(self, round_trip_ms: f64) -> Fit {
         match self.round_trip_max_ms() {
+            _ if self.is_auto => Fit::Good,
             max if self.has_slow_heartbeat() && round_trip_ms < max + self.heartbeat_ms as f64 => {
                 Fit::SlowHeartbeat
             }
@@ -69,6 +70,7 @@ impl fmt::Display for Timing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match PRESETS.iter().find(|(preset, _)| Timing::of_preset(*preset) == *self) {
             Some((_, name)) => write!(f, "preset \"{name}\""),
+            None if self.is_auto => write!(f, "the automatic timeout of {} ms", self.election_base_ms),
             None => write!(
                 f,
                 "election_base_ms = {} with heartbeat_ms = {}",

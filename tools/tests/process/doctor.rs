@@ -109,8 +109,14 @@ fn on_a_200_ms_network_log_status_and_doctor_flag_lan_preset() {
 
 #[test]
 fn on_a_200_ms_network_the_other_presets_work() {
-    for (preset, outcome) in [("cross-zone", "warn"), ("default", "pass"), ("wan", "pass")] {
+    let works = |preset, outcome| {
         let mut cluster = Cluster::prepare(small(preset));
+        if preset == "auto" {
+            // No leader could be elected if the timeout stayed there.
+            cluster.nodes.iter().for_each(|node| {
+                edit(&node.config, "[timing]\n", "[timing]\nelection_base_ms = 150\nheartbeat_ms = 30\n")
+            });
+        }
         let _relays = relay_peers(&cluster, Duration::from_millis(100));
         bootstrap(&mut cluster);
         cluster.wait_for_leaders();
@@ -124,7 +130,14 @@ fn on_a_200_ms_network_the_other_presets_work() {
                 && with_code(&check["points"], "timing")?["outcome"] == outcome)
                 .then_some(())
         });
-    }
+    };
+    std::thread::scope(|threads| {
+        for (preset, outcome) in
+            [("cross-zone", "warn"), ("default", "pass"), ("wan", "pass"), ("auto", "pass")]
+        {
+            threads.spawn(move || works(preset, outcome));
+        }
+    });
 }
 
 #[test]

@@ -11,7 +11,9 @@ use logdrive_testkit_processes::{Cluster, Node, Shape, edit};
 use redis::Commands;
 use rustix::process::Signal;
 
-use super::doctor::{bootstrap, has_findings, json, relay_peers, wait_for_findings, wait_for_no_findings};
+use super::doctor::{
+    bootstrap, has_findings, json, relay_peers, small, wait_for_findings, wait_for_no_findings,
+};
 use super::full_disks::SMALL;
 use super::identity::copy;
 use super::log::find;
@@ -135,6 +137,20 @@ const PROCESSES: &[Fault] = &[
         ..FAULT
     },
 ];
+
+const STARVED: &[Fault] = &[Fault {
+    name: "starved CPU",
+    begin: |lab| {
+        wait_for("leaders on node 3", || lab.node(3).count("leaders").filter(|leaders| *leaders > 0));
+        let [first, _, third] = &lab.cluster.nodes[..] else { unreachable!() };
+        third.starve(|| {
+            wait_for_findings(first, &[("node_slow", "node 3: its turns begin late")]);
+            wait_for("no leaders on node 3", || third.count("leaders").filter(|leaders| *leaders == 0));
+        });
+    },
+    asked: &[],
+    ..FAULT
+}];
 
 const DIRECTORIES: &[Fault] = &[
     Fault {
@@ -324,6 +340,11 @@ impl Lab {
         })
     }
 
+    /// Its timeouts outlast a starved node's pauses.
+    fn patient() -> Option<Lab> {
+        Some(Lab { cluster: Cluster::prepare(small("wan")), relays: Vec::new(), disk: None })
+    }
+
     fn with_relays() -> Option<Lab> {
         Lab::plain(SMALL).map(|lab| Lab { relays: relay_peers(&lab.cluster, Duration::ZERO), ..lab })
     }
@@ -434,6 +455,7 @@ fn faults_of_processes_and_disks_are_named_while_they_last() {
         (|| Lab::plain(SMALL), &[PROCESSES]),
         (|| Lab::plain(SMALL), &[FLIPPED_BIT, DIRECTORIES]),
         (Lab::with_disk, &[DISKS]),
+        (Lab::patient, &[STARVED]),
     ]);
 }
 

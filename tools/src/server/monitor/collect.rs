@@ -32,7 +32,7 @@ pub(super) fn configured(config: &NodeConfig, open_files_wanted: u64) -> Report 
         serves_metrics: config.monitoring.listen.is_some(),
         clients_listen: Some(config.frontend.listen),
         settings: shared_settings(config),
-        timing: Timing::of(&engine.core.shard),
+        timing: Timing { is_auto: config.auto_timing, ..Timing::of(&engine.core.shard) },
         groups: Groups { total: engine.groups, ..Groups::default() },
         storage: Storage {
             keys_on_disk: config.store.engine == StoreEngine::Disk,
@@ -116,6 +116,16 @@ impl Measured<'_> {
         report.awaits_recovery = self.reading.awaits_recovery;
         report.removed = self.reading.removed.iter().map(|node| node.0).collect();
         report.draining = self.cores().any(|core| core.draining);
+        report.slow = self
+            .health()
+            .filter_map(|core| core.slow)
+            .find(|slow| !slow.is_recovering)
+            .map(|slow| slow.to_string());
+        self.health()
+            .map(|core| core.election_base_ms)
+            .max()
+            .into_iter()
+            .for_each(|base| report.timing.update(base));
         report.groups = self.groups(report.groups.total);
         report.peers = self.reading.peers.iter().map(|peer| self.peer(peer, report.timing)).collect();
         report.clock = self.health().map(|core| core.clock).fold(ClockStatus::default(), ClockStatus::merge);

@@ -124,6 +124,13 @@ fn groups(out: &mut Exposition, report: &Report, reading: &Reading) {
         .value(report.storage.store_damaged_files);
     out.gauge("groups_stopped", "Groups whose state machine failed at an entry.").value(groups.stopped);
     out.gauge("draining", "Whether the node is drained of leaders.").value(u8::from(report.draining));
+    out.gauge(
+        "slow_cores",
+        "Cores that lead nothing because they are, or lately were, much slower than their peers.",
+    )
+    .value(reading.cores.iter().filter(|core| core.survey.health.slow.is_some()).count() as u64);
+    out.gauge("election_timeout_seconds", "The election base in use; the highest of the cores.")
+        .value(seconds(report.timing.election_base_ms as f64));
     out.gauge("commit_lag_entries", "Entries of groups led here that are not committed.")
         .value(groups.commit_lag);
     out.gauge("apply_lag_entries", "Committed entries that are not applied here.").value(groups.apply_lag);

@@ -9,8 +9,9 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Condvar, Mutex};
+use std::time::Duration;
 
 use logdrive::node::LEVEL_MAX;
 use logdrive_testkit::temp_dir;
@@ -159,6 +160,22 @@ impl Node {
 
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.process.as_ref().unwrap().child.0), signal).unwrap();
+    }
+
+    /// Runs `during` while the process gets a fifth of the time, as under a CPU quota.
+    pub fn starve(&self, during: impl FnOnce()) {
+        let pid = Pid::from_child(&self.process.as_ref().unwrap().child.0);
+        std::thread::scope(|threads| {
+            let (_lasts, ended) = channel::<()>();
+            threads.spawn(move || {
+                while ended.recv_timeout(Duration::from_millis(100)) == Err(RecvTimeoutError::Timeout) {
+                    kill_process(pid, Signal::STOP).unwrap();
+                    std::thread::sleep(Duration::from_millis(400));
+                    kill_process(pid, Signal::CONT).unwrap();
+                }
+            });
+            during();
+        });
     }
 
     /// The most memory that the process has had, as the kernel counts it, without the pages of the binary.
