@@ -6,7 +6,9 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use indicatif::ProgressBar;
 use logdrive_shard::Random;
-use logdrive_wal::{Buffer, Completion, Disk, Done, FileId, Op, OpenMode, RingDisk, RingOptions, Token};
+use logdrive_wal::{
+    Buffer, Completion, Disk, DiskBackend, Done, FileId, Op, OpenMode, RingDisk, RingOptions, Token,
+};
 use serde::Serialize;
 
 use crate::cli::DiskArgs;
@@ -88,7 +90,7 @@ pub(crate) fn run(arguments: &DiskArgs) -> Result<()> {
             bytes(file_bytes as f64)
         );
     }
-    let (mut disk, log_disk) = open(directory.path())?;
+    let (mut disk, log_disk) = open(directory.path(), DiskBackend::Auto)?;
     let environment = Environment::collect(directory.path(), &log_disk);
     let combinations: Vec<(u32, u32)> =
         SIZES.iter().flat_map(|&size| DEPTHS.iter().map(move |&depth| (size, depth))).collect();
@@ -115,7 +117,7 @@ pub(crate) fn run(arguments: &DiskArgs) -> Result<()> {
 /// Returns the disk's properties and, if `measure` is set, a short measurement to show next to a benchmark's result.
 pub(crate) fn brief(directory: &Path, measure: bool) -> Result<(Vec<ProbeReport>, LogDisk)> {
     let path = directory.join("probe");
-    let (mut disk, log_disk) = open(&path)?;
+    let (mut disk, log_disk) = open(&path, DiskBackend::Auto)?;
     let mut probes = Vec::new();
     if measure {
         let bar = progress::spinner("disk");
@@ -129,15 +131,23 @@ pub(crate) fn brief(directory: &Path, measure: bool) -> Result<(Vec<ProbeReport>
 
 /// Describes the machine and the directory's disk, for a benchmark that opens no log itself.
 pub(crate) fn environment(directory: &DataDir) -> Result<Environment> {
-    let (_, log_disk) = open(directory.path())?;
+    let (_, log_disk) = open(directory.path(), DiskBackend::Auto)?;
     directory.clear()?;
     Ok(Environment::collect(directory.path(), &log_disk))
 }
 
-fn open(directory: &Path) -> Result<(RingDisk, LogDisk)> {
+/// The properties of a directory's disk with this back end.
+pub(crate) fn describe(directory: &Path, backend: DiskBackend) -> Result<LogDisk> {
+    let path = directory.join("probe");
+    let (_, log_disk) = open(&path, backend)?;
+    std::fs::remove_dir_all(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+    Ok(log_disk)
+}
+
+fn open(directory: &Path, backend: DiskBackend) -> Result<(RingDisk, LogDisk)> {
     std::fs::create_dir_all(directory)
         .with_context(|| format!("cannot create the directory {}", directory.display()))?;
-    let disk = RingDisk::open(directory, RingOptions::default())
+    let disk = RingDisk::open_with(directory, RingOptions::default(), backend)
         .with_context(|| format!("cannot open the disk under {}", directory.display()))?;
     let facts = disk.facts();
     let log_disk = LogDisk { o_direct: facts.direct, durable: facts.durable, description: disk.describe() };
@@ -302,7 +312,7 @@ mod tests {
     #[test]
     fn probe_reports_each_size_and_depth() {
         let directory = tempfile::tempdir().unwrap();
-        let (mut disk, _) = open(directory.path()).unwrap();
+        let (mut disk, _) = open(directory.path(), DiskBackend::Auto).unwrap();
         let bar = ProgressBar::hidden();
         let reports = probe(&mut disk, &[(4096, 1), (16384, 4)], 4 << 20, 0.1, &bar).unwrap();
         assert_eq!(reports.len(), 2);

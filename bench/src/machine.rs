@@ -61,18 +61,18 @@ pub(crate) fn start(
     applied: Arc<AtomicU64>,
     services: Vec<Box<Service>>,
 ) -> Result<Engine, StartError> {
-    start_slowed(settings, kind, applied, services, Duration::ZERO)
+    start_slowed(settings, kind, applied, services, Duration::ZERO, StartOptions::default())
 }
 
-/// As [`start`], with a delay for each durable write of the logs.
+/// As [`start`], with options, and a delay for each durable write of the logs.
 pub(crate) fn start_slowed(
     settings: NodeSettings,
     kind: MachineKind,
     applied: Arc<AtomicU64>,
     services: Vec<Box<Service>>,
     delay: Duration,
+    mut options: StartOptions,
 ) -> Result<Engine, StartError> {
-    let mut options = StartOptions::default();
     if !delay.is_zero() {
         options.wrap_log_disk = Some(Arc::new(move |ring| ErasedDisk::new(SlowDisk::new(ring, delay))));
     }

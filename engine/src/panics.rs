@@ -2,10 +2,18 @@
 
 use std::any::Any;
 use std::cell::Cell;
+use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Panic messages are truncated to this length.
 const MESSAGE_BYTES_MAX: usize = 512;
+
+/// How glommio panics on a thread without its executor, by default and with its feature `native-tls`.
+const GLOMMIO_PANICS: [&str; 2] =
+    ["cannot access a scoped thread local variable", "this thread doesn't have a LocalExecutor"];
+/// What we say instead.
+pub(crate) const NO_GLOMMIO: &str = "a scoped thread-local variable is not set, as when glommio is used on a thread without it. A core \
+    has glommio only with `StartOptions::glommio` and io_uring; set `StartOptions::disk_backend` to `IoUring` to refuse a start without";
 
 thread_local! {
     /// Set while this thread runs state machine code whose panics are caught.
@@ -26,6 +34,7 @@ pub(crate) fn message_of(payload: &(dyn Any + Send)) -> &str {
     let text = payload.downcast_ref::<&str>().copied();
     let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
     let text = text.unwrap_or("a panic without a message");
+    let text = if GLOMMIO_PANICS.iter().any(|start| text.starts_with(start)) { NO_GLOMMIO } else { text };
     &text[..text.floor_char_boundary(MESSAGE_BYTES_MAX)]
 }
 
@@ -38,6 +47,10 @@ pub fn abort_on_panics() {
     let before = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         before(info);
+        if message_of(info.payload()) == NO_GLOMMIO {
+            // If stderr fails, there is nobody to tell.
+            let _ = writeln!(std::io::stderr(), "logdrive: {NO_GLOMMIO}");
+        }
         if !IS_CONTAINED.get() {
             std::process::abort();
         }

@@ -97,13 +97,13 @@ fn node_without_glommio_pins_its_thread_and_looks_up_names() {
     for id in 1..=2 {
         let mut settings = cluster.settings(id).clone();
         settings.nodes.iter_mut().for_each(|node| node.peer = node.peer.replace("127.0.0.1", "localhost"));
-        // A container may not have the first CPU.
-        let may_pin = allowed_cpus().starts_with('0');
-        settings.pin_from = may_pin.then_some(0);
+        // A container may not have CPU 0.
+        let first = allowed_cpus().split([',', '-']).next().unwrap().to_owned();
+        settings.pin_from = Some(0);
         let (mut options, report) = (StartOptions::default(), report.clone());
         options.glommio = false;
         options.services.push(Box::new(move |_| {
-            report.send(!may_pin || allowed_cpus() == "0").unwrap();
+            report.send(allowed_cpus() == first).unwrap();
             Box::pin(async {})
         }));
         let engine = Engine::start_with_options(settings, |_| KvMachine::new(), options).unwrap();

@@ -1,6 +1,6 @@
 //! The log's disk interface: a flat directory of files with asynchronous operations.
 //!
-//! Two implementations, io_uring and the simulated disk, pass the same conformance suite.
+//! The real disk, on io_uring or on threads, and the simulated one pass the same conformance suite.
 
 use crate::buffer::Buffer;
 use crate::buggify::Buggify;

@@ -85,7 +85,7 @@
 //! | `format`, `crc`, `crc_combine` | the on-disk format; see FORMAT.md |
 //! | `ids`, `index` | the names of streams; the position of each entry, in about four bytes |
 //! | `disk`, `buffer` | the [`Disk`] trait and aligned memory |
-//! | `ring` | [`RingDisk`]: io_uring, O_DIRECT, registered buffers and files |
+//! | `ring` | [`RingDisk`]: O_DIRECT through io_uring, or through threads |
 //! | `sim` | [`SimDisk`]: an in-memory disk with fault injection |
 //! | [`offline`] | read-only inspection of a closed log |
 //! | `histogram` | write latencies |
@@ -93,7 +93,7 @@
 //!
 //! # What is deliberately absent
 //!
-//! Raft (`tag` and `note` are opaque), an entry cache, threads, clocks, callbacks, retries of failed syncs, and
+//! Raft (`tag` and `note` are opaque), an entry cache, clocks, callbacks, retries of failed syncs, and
 //! any way to open a damaged log without learning what is missing.
 
 mod buffer;
@@ -127,7 +127,7 @@ pub use crc::crc32c_append;
 pub use crc_combine::CrcCombiner;
 pub use disk::{Completion, Disk, DiskError, Done, FileId, Op, OpenMode, Token};
 pub use histogram::Histogram;
-pub use ring::{DiskFacts, DurableChoice, DurableWrites, RingDisk, RingError, RingOptions};
+pub use ring::{DiskBackend, DiskFacts, DurableChoice, DurableWrites, RingDisk, RingError, RingOptions};
 pub use sim::{
     DurableLog, Fault, FaultKind, OpKind, SimDisk, SimOptions, SimPlatter, Untrue, list_faults, minimise,
 };

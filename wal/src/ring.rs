@@ -1,16 +1,26 @@
-//! The io_uring disk: one directory and one ring, with completions signalled on an eventfd.
+//! The real disk: one directory, with completions signalled on an eventfd. A ring performs its operations, or else worker threads.
 //!
-//! A ring belongs to the thread that built it (`SINGLE_ISSUER`) and is not `Send`. Reads, writes, syncs,
-//! allocations, opens, renames and unlinks go through the ring. Closing a file and listing the directory are
-//! direct calls.
+//! A disk belongs to the thread that opened it (`SINGLE_ISSUER`) and is not `Send`. Only listing the directory, exchanging names and
+//! asking for the free space are direct calls.
+//!
+//! | module | job |
+//! |---|---|
+//! | `backend` | the choice between io_uring and threads |
+//! | `setup`, `entry`, `turn`, `container` | io_uring: building a ring, its entries and its completions, and why it was refused |
+//! | `threads`, `job` | the workers, and their system calls |
+//! | `files`, `lock` | open files, and the directory's lock |
+//! | `probe`, `memo` | the faster way to make writes durable |
 
+mod backend;
 mod container;
 mod entry;
 mod files;
+mod job;
 mod lock;
 mod memo;
 mod probe;
 mod setup;
+mod threads;
 mod turn;
 
 pub(crate) use self::lock::LOCK_FILE;
@@ -20,10 +30,13 @@ use std::ffi::CString;
 use std::fs::File;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use io_uring::IoUring;
 
+pub use self::backend::DiskBackend;
 pub use self::setup::{DiskFacts, DurableChoice, DurableWrites, RingError, RingOptions};
+use self::threads::Workers;
 use crate::buffer::{Buffer, Spares};
 use crate::disk::{Completion, Disk, DiskError, FileId, Op, OpenMode, Token};
 
@@ -31,6 +44,7 @@ use crate::disk::{Completion, Disk, DiskError, FileId, Op, OpenMode, Token};
 enum Kind {
     Free,
     Open(OpenMode),
+    Close,
     Write,
     Read,
     /// With its length in bytes.
@@ -46,6 +60,7 @@ impl Kind {
         match self {
             Kind::Free => "nothing",
             Kind::Open(_) => "open",
+            Kind::Close => "close",
             Kind::Write => "write",
             Kind::Read => "read",
             Kind::Allocate(_) => "allocate",
@@ -55,6 +70,21 @@ impl Kind {
             Kind::SyncDir => "sync directory",
         }
     }
+
+    /// Whether it may report, and so consume, the error of a write-back.
+    fn changes_file(self) -> bool {
+        matches!(self, Kind::Write | Kind::Allocate(_) | Kind::Sync)
+    }
+}
+
+/// The flags of open(2).
+fn open_flags(mode: OpenMode, is_direct: bool) -> i32 {
+    let access = match mode {
+        OpenMode::CreateNew => libc::O_RDWR | libc::O_CREAT | libc::O_EXCL,
+        OpenMode::ReadWrite => libc::O_RDWR,
+        OpenMode::ReadOnly => libc::O_RDONLY,
+    };
+    access | libc::O_CLOEXEC | libc::O_NOFOLLOW | if is_direct { libc::O_DIRECT } else { 0 }
 }
 
 /// An operation in flight. It owns all memory that the kernel may access for it.
@@ -69,12 +99,14 @@ struct Slot {
     half: Option<i32>,
     buffer: Option<Buffer>,
     names: Option<Box<(CString, CString)>>,
+    /// The file that is being closed. It no longer has an id.
+    closing: Option<Arc<File>>,
     /// The number of resubmissions.
     repeats: u32,
 }
 
 struct OpenFile {
-    file: File,
+    file: Arc<File>,
     name: String,
     /// Without direct I/O: a write or sync of this file is in flight, and others must wait.
     busy: bool,
@@ -83,21 +115,26 @@ struct OpenFile {
 
 impl OpenFile {
     fn new(file: File, name: String) -> OpenFile {
-        OpenFile { file, name, busy: false, held: VecDeque::new() }
+        OpenFile { file: Arc::new(file), name, busy: false, held: VecDeque::new() }
     }
 }
 
-/// A directory accessed through io_uring.
+/// What performs the operations.
+enum Driver {
+    Ring(Box<IoUring>),
+    Threads(Workers),
+}
+
+/// A directory accessed through io_uring, or through threads where that is refused: see [`DiskBackend`].
 pub struct RingDisk {
-    /// Taken out only when a drop cannot wait for the kernel.
-    ring: IoUring,
+    driver: Driver,
     slots: Vec<Slot>,
     free: Vec<u32>,
     /// Slots that found no room in the submission queue.
     waiting: VecDeque<u32>,
     /// Operations that completed without reaching the kernel.
     ready: VecDeque<Completion>,
-    /// In the submission queue or in the kernel.
+    /// In the submission queue, in the kernel or with the workers.
     in_flight: u32,
     files: Vec<Option<OpenFile>>,
     /// Files below this id are registered with the ring. The others cost one file reference per operation.
@@ -116,8 +153,13 @@ pub struct RingDisk {
 }
 
 impl RingDisk {
-    /// Locks an existing directory and opens it with its own ring. This blocks, so call it only at startup.
+    /// Locks an existing directory and opens it with [`DiskBackend::Auto`]. This blocks, so call it only at startup.
     pub fn open(root: &Path, options: RingOptions) -> Result<RingDisk, RingError> {
+        RingDisk::open_with(root, options, DiskBackend::Auto)
+    }
+
+    /// As [`RingDisk::open`], with this back end. Worker threads may run on the CPUs that the calling thread has now.
+    pub fn open_with(root: &Path, options: RingOptions, backend: DiskBackend) -> Result<RingDisk, RingError> {
         let io = |op: &'static str| move |source| RingError::Io { op, path: root.to_owned(), source };
         let directory = File::open(root).map_err(io("open"))?;
         let lock = lock::lock(root, options.lock_wait_ms)?;
@@ -129,22 +171,36 @@ impl RingDisk {
         if !durable {
             tracing::warn!(path = %root.display(), file_system, "this file system is in memory: nothing here is durable");
         }
-        let built = setup::build_ring(&options)?;
-        let ring = built.ring;
-        let pool = setup::register_buffers(&ring, &options);
-        let registered_files = setup::register_files(&ring, &lock).map_err(io("register the lock of"))?;
-        let event = setup::event_fd(&ring).map_err(io("make an eventfd for"))?;
+        let event = setup::event_fd().map_err(io("make an eventfd for"))?;
+        let built = match (backend != DiskBackend::Threads).then(|| setup::build_ring(&options)) {
+            Some(Err(refusal)) => backend.fall_back(refusal).map(|_| None)?,
+            built => built.transpose()?,
+        };
+        let (driver, pool, registered_files, deferred) = match built {
+            Some(setup::Built { ring, deferred }) => {
+                let pool = setup::register_buffers(&ring, &options);
+                let files = setup::register_files(&ring, &lock).map_err(io("register the lock of"))?;
+                ring.submitter()
+                    .register_eventfd(event.as_raw_fd())
+                    .map_err(io("register an eventfd for"))?;
+                (Driver::Ring(Box::new(ring)), pool, files, deferred)
+            }
+            None => {
+                let workers = Workers::start(&directory, &event, direct, &options);
+                (Driver::Threads(workers.map_err(io("start a thread for"))?), Vec::new(), 0, false)
+            }
+        };
         let facts = DiskFacts {
             file_system,
             direct,
             durable,
             registered_buffers: pool.len() as u32,
             buffer_bytes: options.buffer_bytes,
-            deferred: built.deferred,
+            deferred,
             durable_writes: DurableChoice::Unprobed,
         };
         let mut disk = RingDisk {
-            ring,
+            driver,
             slots: Vec::new(),
             free: Vec::new(),
             waiting: VecDeque::new(),
@@ -168,7 +224,7 @@ impl RingDisk {
     }
 
     /// An eventfd that becomes readable when completions are waiting; read it to reset it. Completions that
-    /// [`Disk::poll`] collects itself do not signal it.
+    /// [`Disk::poll`] collects itself need not signal it.
     pub fn event_fd(&self) -> RawFd {
         self.event.as_raw_fd()
     }
@@ -176,6 +232,14 @@ impl RingDisk {
     /// A duplicate of [`RingDisk::event_fd`].
     pub fn clone_event_fd(&self) -> std::io::Result<OwnedFd> {
         self.event.try_clone().map(OwnedFd::from)
+    }
+
+    /// The back end in use; never [`DiskBackend::Auto`].
+    pub fn backend(&self) -> DiskBackend {
+        match self.driver {
+            Driver::Ring(_) => DiskBackend::IoUring,
+            Driver::Threads(_) => DiskBackend::Threads,
+        }
     }
 
     /// The detected properties of the disk.
@@ -186,6 +250,13 @@ impl RingDisk {
     /// The number of submitted operations not yet collected. A write and its linked sync count as one.
     pub fn in_flight(&self) -> u32 {
         (self.slots.len() - self.free.len()) as u32
+    }
+
+    fn ring(&mut self) -> &mut IoUring {
+        match &mut self.driver {
+            Driver::Ring(ring) => ring,
+            Driver::Threads(_) => unreachable!("workers have no ring"),
+        }
     }
 
     fn name_of(&self, file: FileId) -> String {
@@ -211,6 +282,7 @@ impl RingDisk {
             half: None,
             buffer: None,
             names: None,
+            closing: None,
             repeats: 0,
         };
         match self.free.pop() {
@@ -230,7 +302,7 @@ impl RingDisk {
     fn start(&mut self, index: u32) {
         let Slot { kind, file, .. } = self.slots[index as usize];
         if !self.facts.direct
-            && matches!(kind, Kind::Write | Kind::Allocate(_) | Kind::Sync)
+            && kind.changes_file()
             && let Some(Some(open)) = self.files.get_mut(file.0 as usize)
         {
             if open.busy {
@@ -254,7 +326,9 @@ impl RingDisk {
 
     /// Queues a slot's operation after those already waiting.
     fn queue(&mut self, index: u32) {
-        if !self.waiting.is_empty() || !self.push(index) {
+        if let Driver::Threads(_) = self.driver {
+            self.push_job(index);
+        } else if !self.waiting.is_empty() || !self.push(index) {
             self.waiting.push_back(index);
         }
     }
@@ -275,12 +349,12 @@ impl RingDisk {
                 // SAFETY: the slot owns the buffer and names that the entry points to, and is untouched until
                 // the completion is collected. Descriptors stay open until `Close`, which the caller issues
                 // only with nothing in flight.
-                (unsafe { self.ring.submission().push(&entry) }.is_ok(), 1)
+                (unsafe { self.ring().submission().push(&entry) }.is_ok(), 1)
             }
             Some(sync) => {
                 // SAFETY: as above; the sync refers only to the file. Both are queued or neither, so the link
                 // stays intact.
-                (unsafe { self.ring.submission().push_multiple(&[entry, sync]) }.is_ok(), 2)
+                (unsafe { self.ring().submission().push_multiple(&[entry, sync]) }.is_ok(), 2)
             }
         };
         if pushed {
@@ -318,10 +392,7 @@ impl Disk for RingDisk {
             Op::Open { name, mode } => self.submit_names(Kind::Open(mode), token, name, String::new()),
             Op::Rename { from, to } => self.submit_names(Kind::Rename, token, from, to),
             Op::Unlink { name } => self.submit_names(Kind::Unlink, token, name, String::new()),
-            Op::Close { file } => {
-                let result = self.close(file);
-                self.ready.push_back(Completion { token, result, buffer: None });
-            }
+            Op::Close { file } => self.submit_close(token, file),
             Op::List => {
                 let result = self.list();
                 self.ready.push_back(Completion { token, result, buffer: None });
@@ -398,16 +469,22 @@ impl Disk for RingDisk {
 
     fn describe(&self) -> String {
         let facts = &self.facts;
+        let driver = match self.driver {
+            Driver::Ring(_) => format!(
+                "io_uring{} with {} registered buffers of {} KiB",
+                if facts.deferred { " (DEFER_TASKRUN)" } else { "" },
+                facts.registered_buffers,
+                facts.buffer_bytes >> 10,
+            ),
+            Driver::Threads(_) => "threads".to_owned(),
+        };
         format!(
-            "{} at {}: {}{}, {}, io_uring{} with {} registered buffers of {} KiB",
+            "{} at {}: {}{}, {}, {driver}",
             facts.file_system,
             self.root.display(),
             if facts.durable { "" } else { "NOT DURABLE (a file system in memory), " },
             facts.durable_writes,
             if facts.direct { "O_DIRECT" } else { "buffered (no O_DIRECT here)" },
-            if facts.deferred { " (DEFER_TASKRUN)" } else { "" },
-            facts.registered_buffers,
-            facts.buffer_bytes >> 10,
         )
     }
 
@@ -441,8 +518,12 @@ impl Drop for RingDisk {
         // The kernel may still write to the buffers of operations in flight, so wait before freeing them.
         let mut ended = Vec::new();
         while self.in_flight > 0 && self.broken.is_none() {
-            self.enter(1);
-            self.reap(&mut ended);
+            if let Driver::Threads(_) = self.driver {
+                self.turn_of_threads(true, &mut ended);
+            } else {
+                self.enter(1);
+                self.reap(&mut ended);
+            }
         }
         if self.broken.is_some() {
             return;

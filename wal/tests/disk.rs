@@ -1,9 +1,10 @@
-//! One suite that every disk passes: the ring on a real directory, and the simulated one.
+//! One suite that every disk passes: the ring and the threads on a real directory, and the simulated one.
 #![allow(clippy::unwrap_used)]
 
+use logdrive_testkit_base::seccomp;
 use logdrive_wal::{
-    ALIGNMENT, Completion, Disk, DiskError, Done, DurableChoice, DurableWrites, FileId, Op, OpenMode,
-    RingDisk, RingOptions, SimDisk, SimOptions, SimPlatter, Token,
+    ALIGNMENT, Completion, Disk, DiskBackend, DiskError, Done, DurableChoice, DurableWrites, FileId, Op,
+    OpenMode, RingDisk, RingOptions, SimDisk, SimOptions, SimPlatter, Token,
 };
 
 /// Makes disks of one directory: a first one, and after it is gone another one.
@@ -27,6 +28,22 @@ impl Factory for Ring {
             Err(logdrive_wal::RingError::Locked { pid, .. }) => pid == Some(std::process::id()),
             _ => false,
         }
+    }
+}
+
+/// The same disk where a seccomp filter refuses io_uring. The filter stays on the test's thread.
+struct Threads(Ring);
+
+impl Factory for Threads {
+    type Disk = RingDisk;
+    fn open(&self) -> RingDisk {
+        seccomp::refuse(&seccomp::IO_URING, libc::EPERM).unwrap();
+        let disk = self.0.open();
+        assert_eq!(disk.backend(), DiskBackend::Threads);
+        disk
+    }
+    fn is_refused(&self) -> bool {
+        self.0.is_refused()
     }
 }
 
@@ -353,6 +370,18 @@ macro_rules! suite {
         }
         mod on_a_file_system_in_memory {
             $(#[test] fn $test() { super::$test(&super::memory_ring()) })*
+        }
+        mod on_threads_with_dsync_writes {
+            $(#[test] fn $test() { super::$test(&super::Threads(super::dsync_ring())) })*
+        }
+        mod on_two_threads_with_fdatasync {
+            $(#[test] fn $test() { super::$test(&super::Threads(super::linked_ring())) })*
+        }
+        mod on_background_threads {
+            $(#[test] fn $test() { super::$test(&super::Threads(super::bare_ring())) })*
+        }
+        mod on_threads_in_memory {
+            $(#[test] fn $test() { super::$test(&super::Threads(super::memory_ring())) })*
         }
         mod on_the_simulated_disk {
             $(#[test] fn $test() { super::$test(&super::sim()) })*

@@ -38,4 +38,5 @@ mod space;
 mod spares;
 mod stalls;
 mod steady;
+mod threads;
 mod unreadable;

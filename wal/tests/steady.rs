@@ -3,7 +3,7 @@
 
 use crate::common::{Streams, header};
 use logdrive_testkit_base::heap;
-use logdrive_wal::{Disk, Options, RingDisk, RingOptions, StreamId, Wal};
+use logdrive_wal::{Disk, DiskBackend, Options, RingDisk, RingOptions, StreamId, Wal};
 
 #[global_allocator]
 static ALLOCATOR: heap::Counting = heap::Counting;
@@ -42,8 +42,13 @@ fn wait(event: i32) {
 
 #[test]
 fn steady_state_append_allocates_nothing_per_record() {
+    check_allocations(DiskBackend::Auto);
+    check_allocations(DiskBackend::Threads);
+}
+
+fn check_allocations(backend: DiskBackend) {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let disk = RingDisk::open(directory.path(), RingOptions::default()).unwrap();
+    let disk = RingDisk::open_with(directory.path(), RingOptions::default(), backend).unwrap();
     println!("{}", disk.describe());
     let options = Options { segment_bytes: 4 << 20, budget_bytes: 256 << 20, ..Options::default() };
     let mut wal = Wal::open(disk, options, 0, &mut Streams::default()).unwrap();

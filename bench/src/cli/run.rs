@@ -6,6 +6,7 @@ use anyhow::{Result, anyhow};
 use clap::{Args, Parser, ValueEnum, value_parser};
 use logdrive_config::Preset;
 use logdrive_config::Setting;
+use logdrive_wal::DiskBackend;
 
 use super::LogArgs;
 use super::hosts::HostArgs;
@@ -167,6 +168,9 @@ pub(crate) struct ClusterArgs {
     /// Microseconds that a pinned executor polls before it sleeps.
     #[arg(long, default_value_t = 0, value_parser = count::<u64>(0..=1_000_000))]
     pub(crate) spin_us: u64,
+    /// What does the disk I/O: io_uring, threads, or auto (io_uring unless it is refused).
+    #[arg(long, default_value = "auto", value_name = "NAME", value_parser = disk_backend)]
+    pub(crate) disk_backend: DiskBackend,
     /// Raft timing: auto, default, lan, cross-zone or wan.
     #[arg(long, default_value = "default")]
     pub(crate) timing: Preset,
@@ -197,6 +201,12 @@ pub(crate) enum Switch {
     Auto,
     On,
     Off,
+}
+
+pub(super) fn disk_backend(name: &str) -> Result<DiskBackend, String> {
+    let all = [DiskBackend::Auto, DiskBackend::IoUring, DiskBackend::Threads];
+    let found = all.into_iter().find(|backend| backend.to_string() == name);
+    found.ok_or_else(|| "expected auto, io_uring or threads".to_owned())
 }
 
 impl RunArgs {

@@ -62,6 +62,10 @@ impl RunArgs {
             "timing.preset" => {
                 cluster.timing = setting.value.parse().map_err(|reason: &str| anyhow!(reason))?
             }
+            "disk_backend" => {
+                cluster.disk_backend =
+                    super::run::disk_backend(&setting.value).map_err(|reason| anyhow!(reason))?
+            }
             _ if !has_own_nodes => return Ok(false),
             "spin_us" => cluster.spin_us = number(0, 1_000_000)?,
             "pin_from" => (cluster.pin, cluster.pin_from) = (Switch::On, number(0, 959)? as usize),

@@ -173,11 +173,13 @@ impl<'a> Cores<'a> {
                 buffer_bytes: cluster.log.batch_bytes,
                 ..RingOptions::default()
             };
-            let log = RingDisk::open(&path, ring).context("cannot open a log's disk")?;
+            let log =
+                RingDisk::open_with(&path, ring, cluster.disk_backend).context("cannot open a log's disk")?;
             let path = directory.join(format!("snapshots-{}", node + 1));
             std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
             let ring = RingOptions { buffers: 0, background: true, ..RingOptions::default() };
-            let snapshots = RingDisk::open(&path, ring).context("cannot open the snapshot directory")?;
+            let snapshots = RingDisk::open_with(&path, ring, cluster.disk_backend)
+                .context("cannot open the snapshot directory")?;
             let options = CoreOptions {
                 node: NodeId(node + 1),
                 core: CoreId(0),

@@ -27,6 +27,8 @@ pub(crate) fn describe_cluster(cluster: &ClusterArgs) -> String {
     for (delay, what) in [(cluster.slow_disk, "disks"), (cluster.slow_follower, "a follower")] {
         parts.extend((delay > 0.0).then(|| format!("{what} slowed by {}", micros(delay * 1e6))));
     }
+    let is_chosen = cluster.disk_backend != logdrive_wal::DiskBackend::Auto;
+    parts.extend(is_chosen.then(|| format!("disk I/O on {}", cluster.disk_backend)));
     parts.extend(cluster.set.iter().map(ToString::to_string));
     parts.join(", ")
 }
@@ -38,6 +40,7 @@ pub(super) fn settings_fields(arguments: &RunArgs, workload: &Workload) -> Value
         "nodes": cluster.nodes,
         "cores_per_node": cluster.cores_per_node,
         "groups": cluster.groups,
+        "disk_backend": cluster.disk_backend.to_string(),
         "payload_bytes": workload.value.min.midpoint(workload.value.max),
         "clients": workload.clients,
         "seconds": workload.seconds,

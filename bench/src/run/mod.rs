@@ -62,8 +62,8 @@ impl PointPlan {
 }
 
 /// Describes the machine. Opening the disk also probes its durable write method, once and before any node starts.
-pub(crate) fn environment(directory: &DataDir) -> Result<Environment> {
-    Ok(Environment::collect(directory.path(), &disk_probe::brief(directory.path(), false)?.1))
+fn environment(directory: &DataDir, backend: logdrive_wal::DiskBackend) -> Result<Environment> {
+    Ok(Environment::collect(directory.path(), &disk_probe::describe(directory.path(), backend)?))
 }
 
 /// Begins a command's results with the machines of its nodes. Without `--hosts`, that is this one, with `directory` if it is used.
@@ -74,7 +74,8 @@ pub(crate) fn describe_machines(
 ) -> Result<Results> {
     let hosts = host_reports(arguments, false)?;
     let Some(first) = hosts.first() else {
-        return Ok(Results::new(command, directory.map_or(Ok(Environment::without_disk()), environment)?));
+        let environment = directory.map(|directory| environment(directory, arguments.cluster.disk_backend));
+        return Ok(Results::new(command, environment.transpose()?.unwrap_or_else(Environment::without_disk)));
     };
     let mut results = Results::new(command, first.environment.clone());
     results.warnings.clear();

@@ -111,8 +111,18 @@ impl NodeLauncher<'_> {
         let applied = Arc::default();
         let delay = cluster.slow_disk + if id.0 > placement.leading { cluster.slow_follower } else { 0.0 };
         let (services, delay) = (vec![gateway, service], Duration::from_secs_f64(delay));
-        let engine = machine::start_slowed(settings, kind, Arc::clone(&applied), services, delay)
-            .with_context(|| format!("node {} did not start", index + 1))?;
+        let mut options = logdrive::runtime::StartOptions::default();
+        options.disk_backend = cluster.disk_backend;
+        options.auto_timing = self.arguments.engine_keys()?.auto_timing;
+        let engine = machine::start_slowed(
+            settings,
+            kind,
+            Arc::clone(&applied),
+            services,
+            delay,
+            cluster.disk_backend,
+        )
+        .with_context(|| format!("node {} did not start", index + 1))?;
         let gateways = (0..self.arguments.cluster.cores_per_node).map(|_| addresses.recv_timeout(LISTEN_MAX));
         let mut gateways = gateways.collect::<Result<Vec<_>, _>>().context("a gateway did not start")?;
         gateways.sort_unstable_by_key(|(core, _)| *core);

@@ -106,6 +106,10 @@ impl<'a> Server<'a> {
             format!("--cores={}", cluster.cores_per_node),
             format!("--timing={}", cluster.timing),
         ]);
+        // Older builds do not have the key.
+        if cluster.disk_backend != logdrive_wal::DiskBackend::Auto {
+            command.arg(format!("--set=disk_backend={}", cluster.disk_backend));
+        }
         command.args(cluster.set.iter().map(|setting| format!("--set={setting}")));
         let mut dev = Child::spawn("`logdrive dev`", &mut command, Signal::TERM)?;
         let address = wait_until_ready(&dev).inspect_err(|_| show_log_tail(&log))?;

@@ -50,6 +50,7 @@ pub use client::meter::{Meter, Reading};
 pub use executor::AsyncSocket;
 pub use lifecycle::checks::GROUPS_MAX;
 pub use lifecycle::engine::Engine;
+pub use lifecycle::pinning::pinned_cpus;
 pub use lifecycle::start_options::StartOptions;
 #[doc(hidden)]
 pub use net::throttle::LogThrottle;

@@ -51,6 +51,7 @@ pub(crate) struct NodeStatus {
     pub(crate) runtime: RuntimeCounters,
     /// The feature level, as this node knows it.
     pub(crate) level: u16,
+    pub(crate) disk_backend: logdrive::wal::DiskBackend,
 }
 
 /// A set of INFO's sections.
@@ -347,6 +348,8 @@ struct StatusJson<'a> {
     level: u16,
     /// The highest level that this version supports.
     level_max: u16,
+    /// `io_uring` or `threads`.
+    disk_backend: String,
     awaits_recovery: bool,
     warnings: Vec<String>,
     security: crate::security::Report,
@@ -383,6 +386,7 @@ pub(crate) fn status_json<B: Backend>(context: &CoreContext<B>, status: &NodeSta
         runtime: status.runtime,
         level: status.level,
         level_max: LEVEL_MAX,
+        disk_backend: status.disk_backend.to_string(),
         awaits_recovery: status.awaits_recovery,
         warnings: context.shared.observer.as_ref().map(|observer| observer.warnings()).unwrap_or_default(),
     };

@@ -390,6 +390,7 @@ impl Server {
                 resident_bytes: memory::resident_bytes(),
                 runtime: server.client.counters(),
                 level: server.client.level(),
+                disk_backend: server.client.disk_backend(),
                 awaits_recovery: server.client.awaits_recovery(),
             };
             let mut state = server.state.borrow_mut();

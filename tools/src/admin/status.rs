@@ -137,6 +137,7 @@ impl ClusterStatus {
         };
         let reports = self.nodes.iter().flat_map(|node| &node.report);
         text += &clocks::summary(reports.map(NodeReport::clock)).unwrap_or_default();
+        text += &self.without_io_uring();
         if let Some(overview) = &self.placement {
             text += &crate::admin::placement::nodes::summary(overview);
         } else if self.nodes.iter().flat_map(|node| &node.report).any(|report| report.has_catalog) {
@@ -144,6 +145,16 @@ impl ClusterStatus {
                 "the catalog has no leader: data is served without it, but groups cannot be moved or split\n";
         }
         text + &self.backpressure() + &self.problems()
+    }
+
+    /// Those nodes are as safe as others, so they do not affect the exit code.
+    fn without_io_uring(&self) -> String {
+        let reports = self.nodes.iter().flat_map(|node| &node.report);
+        let on_threads = reports.filter(|report| report.disk_backend.as_deref() == Some("threads"));
+        match on_threads.map(|report| report.node.to_string()).collect::<Vec<_>>().join(", ") {
+            nodes if nodes.is_empty() => nodes,
+            nodes => format!("nodes without io_uring, whose disk I/O costs more CPU: {nodes}\n"),
+        }
     }
 
     /// One line for each node that has met backpressure. These are totals since startup, so they do not affect the exit code.

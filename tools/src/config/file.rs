@@ -26,6 +26,9 @@ pub(crate) struct File {
     pub(crate) pin_from: Option<Spanned<u16>>,
     /// Microseconds of spinning before an idle core parks.
     pub(crate) spin_us: Option<Spanned<u64>>,
+    /// What does the disk I/O.
+    #[serde(default)]
+    pub(crate) disk_backend: DiskBackend,
     /// Where this node listens.
     #[serde(default)]
     pub(crate) listen: Listen,
@@ -67,6 +70,26 @@ pub(crate) struct Logging {
     /// Text or JSON.
     #[serde(default)]
     pub(crate) format: Format,
+}
+
+/// `disk_backend`
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum DiskBackend {
+    #[default]
+    Auto,
+    IoUring,
+    Threads,
+}
+
+impl From<DiskBackend> for logdrive_wal::DiskBackend {
+    fn from(written: DiskBackend) -> logdrive_wal::DiskBackend {
+        match written {
+            DiskBackend::Auto => logdrive_wal::DiskBackend::Auto,
+            DiskBackend::IoUring => logdrive_wal::DiskBackend::IoUring,
+            DiskBackend::Threads => logdrive_wal::DiskBackend::Threads,
+        }
+    }
 }
 
 /// `[listen]`

@@ -54,6 +54,8 @@ pub(crate) struct NodeConfig {
     /// The part of a log's time that large writes get beside small ones.
     pub(crate) large_write_percent: u8,
     pub(crate) auto_timing: bool,
+    /// What does the disk I/O.
+    pub(crate) disk_backend: logdrive_wal::DiskBackend,
     /// The addresses for replica reads, if this node has one.
     pub(crate) replicas: Option<ReplicaConfig>,
     /// The HTTP port and the zones.

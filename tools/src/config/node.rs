@@ -100,6 +100,7 @@ pub(super) fn check(
             lease_reads: file.clients.lease_reads,
             large_write_percent,
             auto_timing: file.timing.is_auto(),
+            disk_backend: file.disk_backend.into(),
             replicas,
             monitoring,
             log_budget_bytes,
@@ -145,15 +146,10 @@ impl Check<'_> {
         }
         let cpus = available_parallelism().map_or(1, |cpus| cpus.get());
         if let Some(pin_from) = &file.pin_from {
-            let end = usize::from(*pin_from.get_ref()) + usize::from(cores);
-            if end > cpus {
-                let reason = format!(
-                    "cannot pin cores to CPUs {} to {}: this machine has {cpus} CPUs",
-                    *pin_from.get_ref(),
-                    end - 1
+            if let Err(error) = logdrive::runtime::pinned_cpus(usize::from(*pin_from.get_ref()), cores) {
+                self.refuse(pin_from.span(), error.to_string()).set_help(
+                    "0 means the first allowed CPU; omit `pin_from` if nodes share CPUs, or lower `cores`",
                 );
-                self.refuse(pin_from.span(), reason)
-                    .set_help("omit `pin_from` if nodes share CPUs, or lower `cores`");
             }
         } else if let Some(configured) = &file.cores
             && usize::from(cores) > cpus

@@ -56,14 +56,15 @@ fn load(line: &str) -> Result<(String, String), String> {
     security.tls.get_or_insert_default();
     Ok((
         format!(
-            "{:?} {:?} {:?} {:?} {} {} {security:?} {:?}",
+            "{:?} {:?} {:?} {:?} {} {} {security:?} {:?} {}",
             config.engine,
             config.frontend,
             config.resources,
             config.store,
             config.lease_reads,
             config.large_write_percent,
-            config.logging
+            config.logging,
+            config.disk_backend
         ),
         warnings.iter().map(ToString::to_string).collect(),
     ))

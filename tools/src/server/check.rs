@@ -26,7 +26,7 @@ pub(super) fn run(path: &Path, mut config: NodeConfig, options: &StartOptions) -
     config.engine.bootstrap |= assumes_first_start;
     let is_running = is_locked(&dir);
     check_addresses(&config, is_running)?;
-    let _ = options;
+    Engine::check(&config.engine, options).map_err(|error| start_failure(&error))?;
     Engine::check_directory(&config.engine).map_err(|error| start_failure(&error))?;
     say(format_args!("{}: ok", path.display()));
     if assumes_first_start {

@@ -21,9 +21,10 @@ pub(super) fn frontend_failure(error: &FrontDoorError) -> Failure {
 pub(super) fn start_failure(error: &StartError) -> Failure {
     let (exit, help) = match error {
         StartError::Settings(_) => (Exit::Refused, "change the configuration"),
-        StartError::IoUring { .. } | StartError::Memlock { .. } | StartError::Executor { .. } => {
-            (Exit::Machine, "docs/deployment.md lists the system requirements")
+        StartError::IoUring { .. } | StartError::Memlock { .. } => {
+            (Exit::Machine, "with disk_backend = \"auto\", the node runs without io_uring")
         }
+        StartError::Executor { .. } => (Exit::Machine, "docs/deployment.md lists the system requirements"),
         StartError::Listen { .. } => (
             Exit::Machine,
             "stop the process that is using the address, or set another one under [[nodes]] and [listen]",

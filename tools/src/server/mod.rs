@@ -137,6 +137,7 @@ fn prepare(config: &mut NodeConfig) -> Result<Reloader, Failure> {
 fn start_options(config: &NodeConfig) -> StartOptions {
     let mut options = StartOptions::default();
     options.glommio = false;
+    options.disk_backend = config.disk_backend;
     options.large_write_percent = config.large_write_percent;
     options.auto_timing = config.auto_timing;
     options

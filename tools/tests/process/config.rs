@@ -53,7 +53,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "groups = 64",
         "pin_from = 60000",
-        "node.toml:4:12: cannot pin cores to CPUs 60000 to 60000: this machine has",
+        "node.toml:4:12: cannot pin 1 cores starting at CPU 60000: this process may use",
     ),
     ("groups = 64", "spin_us = 1000000", "node.toml:4:11: `spin_us` is 1000000; it must be from 0 to 10000"),
     ("id = 2", "id = 1", "node.toml:12:6: node 1 is listed twice"),

@@ -1,7 +1,4 @@
-//! Configuration files as people type and save them, and machines that lack io_uring.
-
-use std::os::unix::process::CommandExt;
-use std::process::Command;
+//! Configuration files as people type and save them.
 
 use logdrive_testkit::temp_dir;
 use logdrive_testkit_processes::{Cluster, Shape, edit, logdrive, text};
@@ -94,45 +91,5 @@ fn existing_node_only_warns_about_config_refused_for_new_node() {
     node.wait_ready();
     for warning in ["starts with `~`", "`spin_us` has no effect", "means every interface"] {
         assert!(node.stderr().contains(warning), "{}", node.stderr());
-    }
-}
-
-/// Makes io_uring_setup fail in this process, as the default profile of a container does.
-fn block_io_uring(errno: i32) -> std::io::Result<()> {
-    let step = |code: u32, jf, k| libc::sock_filter { code: code as u16, jt: 0, jf, k };
-    let mut filter = [
-        step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
-        step(libc::BPF_JMP | libc::BPF_JEQ, 1, libc::SYS_io_uring_setup as u32),
-        step(libc::BPF_RET, 0, libc::SECCOMP_RET_ERRNO | errno as u32),
-        step(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
-    ];
-    let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
-    // SAFETY: `program` and the filter that it points to outlive the calls, which copy them.
-    let is_set = unsafe {
-        libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_u64, 0_u64, 0_u64, 0_u64) == 0
-            && libc::prctl(libc::PR_SET_SECCOMP, u64::from(libc::SECCOMP_MODE_FILTER), &raw const program)
-                == 0
-    };
-    if is_set { Ok(()) } else { Err(std::io::Error::last_os_error()) }
-}
-
-#[test]
-fn blocked_io_uring_is_reported() {
-    let cluster = Cluster::prepare(Shape { nodes: 1, ..small("lan") });
-    for (name, errno) in [("Podman", libc::ENOSYS), ("Docker", libc::EPERM)] {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_logdrive"));
-        command
-            .args(["serve", "--bootstrap", "--config"])
-            .arg(&cluster.nodes[0].config)
-            .env("container", name.to_lowercase());
-        // SAFETY: between fork and exec the closure makes two system calls, and neither allocates nor takes a lock.
-        let output = unsafe { command.pre_exec(move || block_io_uring(errno)) }.output().unwrap();
-        assert_eq!(output.status.code(), Some(4), "{output:?}");
-        assert!(
-            text(&output.stderr)
-                .contains(&format!("runs in {name}, whose default seccomp profile blocks io_uring")),
-            "{output:?}"
-        );
-        assert!(!cluster.nodes[0].dir.exists());
     }
 }

@@ -16,10 +16,12 @@ fn entries(node: &Node, folder: &str) -> impl Iterator<Item = PathBuf> {
     read_dir(node.proc_path(folder)).unwrap().flatten().map(|entry| entry.path())
 }
 
-/// Without the kernel's workers for io_uring, which come and go.
+/// Without the workers for disk I/O, the kernel's or our own, whose number follows the load.
 fn threads(node: &Node) -> impl Iterator<Item = PathBuf> {
-    entries(node, "task")
-        .filter(|task| read_to_string(task.join("comm")).is_ok_and(|name| !name.starts_with("iou-")))
+    entries(node, "task").filter(|task| {
+        read_to_string(task.join("comm"))
+            .is_ok_and(|name| !name.starts_with("iou-") && name.trim() != "logdrive-disk")
+    })
 }
 
 /// The first number after `name`, which must begin a line.

@@ -54,3 +54,4 @@ mod time;
 mod tls;
 mod transfers;
 mod upgrade;
+mod without_io_uring;

@@ -5,13 +5,13 @@ use std::os::fd::AsRawFd;
 use io_uring::{opcode, squeue, types};
 
 use super::{Kind, RingDisk};
-use crate::disk::{FileId, OpenMode};
+use crate::disk::FileId;
 
 /// Set in the user data of an fdatasync that is linked to its slot's write.
 pub(super) const LINKED_SYNC: u64 = 1 << 32;
 
 /// The lowest best-effort priority; see ioprio_set(2).
-const BACKGROUND_PRIORITY: u16 = 2 << 13 | 7;
+pub(super) const BACKGROUND_PRIORITY: u16 = 2 << 13 | 7;
 
 /// A file as the ring knows it.
 enum Target {
@@ -37,23 +37,16 @@ impl RingDisk {
             _ => None,
         };
         let directory = types::Fd(self.directory.as_raw_fd());
-        let direct = if self.facts.direct { libc::O_DIRECT } else { 0 };
         let priority = if self.background { BACKGROUND_PRIORITY } else { 0 };
         let slot = &mut self.slots[index as usize];
         let names = slot.names.as_deref();
         let entry = match slot.kind {
             Kind::Free => return None,
-            Kind::Open(mode) => {
-                let flags = match mode {
-                    OpenMode::CreateNew => libc::O_RDWR | libc::O_CREAT | libc::O_EXCL,
-                    OpenMode::ReadWrite => libc::O_RDWR,
-                    OpenMode::ReadOnly => libc::O_RDONLY,
-                };
-                opcode::OpenAt::new(directory, names?.0.as_ptr())
-                    .flags(flags | direct | libc::O_CLOEXEC | libc::O_NOFOLLOW)
-                    .mode(0o600)
-                    .build()
-            }
+            Kind::Open(mode) => opcode::OpenAt::new(directory, names?.0.as_ptr())
+                .flags(super::open_flags(mode, self.facts.direct))
+                .mode(0o600)
+                .build(),
+            Kind::Close => opcode::Close::new(types::Fd(slot.closing.as_ref()?.as_raw_fd())).build(),
             Kind::Write => {
                 let linked = self.facts.durable_writes.is_linked();
                 let flags = if slot.durable && !linked { libc::RWF_DSYNC } else { 0 };
@@ -103,9 +96,11 @@ impl RingDisk {
             Kind::Unlink => opcode::UnlinkAt::new(directory, names?.0.as_ptr()).build(),
             Kind::SyncDir => opcode::Fsync::new(directory).build(),
         };
-        // An operation that could not start is handed to a kernel worker, which may block.
-        let is_started_elsewhere =
-            slot.repeats > 0 || self.background && matches!(slot.kind, Kind::Read | Kind::Write);
+        // An operation that could not start is handed to a kernel worker, which may block. So is a close: the last one of a removed
+        // file frees its blocks.
+        let is_started_elsewhere = slot.repeats > 0
+            || slot.kind == Kind::Close
+            || self.background && matches!(slot.kind, Kind::Read | Kind::Write);
         let flags = if is_started_elsewhere { squeue::Flags::ASYNC } else { squeue::Flags::empty() };
         Some(entry.flags(flags).user_data(u64::from(index)))
     }

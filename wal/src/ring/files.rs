@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 
-use super::{LOCK_FILE, OpenFile, RingDisk};
-use crate::disk::{DiskError, Done, FileId};
+use super::{Kind, LOCK_FILE, OpenFile, RingDisk};
+use crate::disk::{DiskError, Done, FileId, Token};
 
 impl RingDisk {
     pub(super) fn opened(&mut self, opened: File, name: String) -> Result<Done, DiskError> {
@@ -25,23 +25,32 @@ impl RingDisk {
         };
         if (index as u32) < self.registered_files {
             let fds = [opened.as_raw_fd()];
-            self.ring.submitter().register_files_update(index as u32, &fds).map_err(|e| fail(e, &name))?;
+            self.ring().submitter().register_files_update(index as u32, &fds).map_err(|e| fail(e, &name))?;
         }
         self.files[index] = Some(OpenFile::new(opened, name));
         Ok(Done::Opened { file: FileId(index as u32), len })
     }
 
-    pub(super) fn close(&mut self, file: FileId) -> Result<Done, DiskError> {
-        let missing =
-            || DiskError { op: "close", name: format!("file {}", file.0), offset: None, errno: libc::EBADF };
-        let open = self.files.get_mut(file.0 as usize).and_then(Option::take).ok_or_else(missing)?;
+    pub(super) fn submit_close(&mut self, token: Token, file: FileId) {
+        let Some(open) = self.forget(file) else {
+            return self.fail_now(token, "close", self.name_of(file), libc::EBADF, None);
+        };
+        let index = self.slot(Kind::Close, token);
+        self.slots[index as usize].closing = Some(open.file);
+        self.queue(index);
+        // These never started, and now fail.
+        open.held.into_iter().for_each(|held| self.queue(held));
+    }
+
+    /// Frees a file's id.
+    pub(super) fn forget(&mut self, file: FileId) -> Option<OpenFile> {
+        let open = self.files.get_mut(file.0 as usize)?.take()?;
         if file.0 < self.registered_files {
             // If this fails the kernel keeps a reference to a file that is not used again; nothing depends on
             // it.
-            let _ = self.ring.submitter().register_files_update(file.0, &[-1]);
+            let _ = self.ring().submitter().register_files_update(file.0, &[-1]);
         }
-        drop(open);
-        Ok(Done::Ok)
+        Some(open)
     }
 
     pub(super) fn list(&self) -> Result<Done, DiskError> {

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::setup::{DurableChoice, DurableWrites, open_probe};
-use super::{OpenFile, RingDisk, memo};
+use super::{RingDisk, memo};
 use crate::buffer::ALIGNMENT;
 use crate::disk::{Completion, Disk, DiskError, Done, FileId, Op, Token};
 
@@ -57,12 +57,7 @@ impl RingDisk {
         let Ok(Done::Opened { file, .. }) = self.opened(scratch, "probe".to_owned()) else { return None };
         let measured = self.measure(file);
         // The file has no name: it is gone with its descriptor.
-        let closed: Option<OpenFile> = self.files.get_mut(file.0 as usize).and_then(Option::take);
-        drop(closed);
-        if file.0 < self.registered_files {
-            // As in `close`: if this fails the kernel keeps a reference to a file that is not used again.
-            let _ = self.ring.submitter().register_files_update(file.0, &[-1]);
-        }
+        drop(self.forget(file));
         measured.ok()
     }
 

@@ -4,11 +4,12 @@ use std::ffi::CStr;
 use std::fs::File;
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::{AsRawFd, FromRawFd, RawFd};
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use io_uring::IoUring;
 
+use super::backend::check_ring;
 use super::container::seccomp_hint;
 use crate::buffer::{ALIGNMENT, Buffer};
 
@@ -22,7 +23,8 @@ pub struct RingOptions {
     pub buffers: u32,
     /// Bytes of each registered buffer.
     pub buffer_bytes: u32,
-    /// Length of the submission queue, a power of two. Operations beyond it wait in memory.
+    /// Length of the submission queue, a power of two. Operations beyond it wait in memory. Without io_uring, a quarter of it run at
+    /// once, and at most 32.
     pub queue_entries: u32,
     /// How long to retry the lock of the directory: the kernel may need a moment to end the operations of a
     /// process that was just killed, and holds the lock until then.
@@ -191,12 +193,13 @@ pub(super) fn build_ring(options: &RingOptions) -> Result<Built, RingError> {
         .setup_cqsize(entries * 4)
         .build(entries);
     match best {
-        Ok(ring) => return Ok(Built { ring, deferred: true }),
+        Ok(ring) => return check_ring(&ring).map(|()| Built { ring, deferred: true }),
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {}
         Err(error) => return Err(setup_error(error)),
     }
     match IoUring::builder().setup_clamp().setup_cqsize(entries * 4).build(entries) {
         Ok(ring) => {
+            check_ring(&ring)?;
             tracing::warn!(
                 "this kernel is older than 6.1: the ring runs without DEFER_TASKRUN, writes cost more CPU"
             );
@@ -206,20 +209,7 @@ pub(super) fn build_ring(options: &RingOptions) -> Result<Built, RingError> {
     }
 }
 
-impl super::RingDisk {
-    /// Checks that this process may use io_uring, without touching a directory.
-    pub fn check_available() -> Result<(), RingError> {
-        match IoUring::new(1) {
-            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM | libc::EACCES)) => {
-                Err(setup_error(error))
-            }
-            // Limits are reported when the real ring meets them.
-            _ => Ok(()),
-        }
-    }
-}
-
-fn setup_error(source: io::Error) -> RingError {
+pub(super) fn setup_error(source: io::Error) -> RingError {
     match source.raw_os_error() {
         Some(libc::ENOSYS) => match seccomp_hint() {
             Some(hint) => RingError::Forbidden { hint, source },
@@ -394,16 +384,8 @@ pub(super) fn file_system(root: &File) -> (&'static str, bool) {
     }
 }
 
-/// An event counter for completions, registered with the ring.
-pub(super) fn event_fd(ring: &IoUring) -> io::Result<File> {
+/// An event counter for completions.
+pub(super) fn event_fd() -> io::Result<File> {
     // Blocking on purpose: a read of it through another ring must wait, and a non-blocking file answers EAGAIN there.
-    // SAFETY: eventfd takes no pointers.
-    let fd: RawFd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the descriptor was just made and belongs to nobody else.
-    let file = unsafe { File::from_raw_fd(fd) };
-    ring.submitter().register_eventfd(fd)?;
-    Ok(file)
+    Ok(rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC)?.into())
 }

@@ -9,9 +9,13 @@ use crate::{Done, OpenError, Options, Recovery, StreamId, Wal};
 const BLOCK: usize = crate::buffer::ALIGNMENT;
 
 fn disk() -> (tempfile::TempDir, RingDisk) {
+    disk_with(DiskBackend::IoUring)
+}
+
+fn disk_with(backend: DiskBackend) -> (tempfile::TempDir, RingDisk) {
     let directory = tempfile::tempdir().unwrap();
     let options = RingOptions { durable_writes: DurableWrites::Dsync, ..RingOptions::default() };
-    let disk = RingDisk::open(directory.path(), options).unwrap();
+    let disk = RingDisk::open_with(directory.path(), options, backend).unwrap();
     (directory, disk)
 }
 
@@ -57,10 +61,10 @@ fn unstarted_or_partial_operations_are_resubmitted() {
 }
 
 /// Replaces the ring's descriptor with another file, so that every io_uring_enter fails.
-fn break_ring(disk: &RingDisk) {
+fn break_ring(disk: &mut RingDisk) {
     let null = OwnedFd::from(File::open("/dev/null").unwrap());
     // SAFETY: both descriptors are open, and the ring still owns and closes its own.
-    assert!(unsafe { libc::dup2(null.as_raw_fd(), disk.ring.as_raw_fd()) } >= 0);
+    assert!(unsafe { libc::dup2(null.as_raw_fd(), disk.ring().as_raw_fd()) } >= 0);
 }
 
 #[test]
@@ -69,7 +73,7 @@ fn broken_ring_fails_pending_operations() {
     let file = create(&mut disk, "file");
     write(&mut disk, 1, file);
     write(&mut disk, 2, file);
-    break_ring(&disk);
+    break_ring(&mut disk);
     let mut ended = Vec::new();
     disk.wait(&mut ended);
     write(&mut disk, 3, file);
@@ -80,8 +84,8 @@ fn broken_ring_fails_pending_operations() {
 
 #[test]
 fn open_does_not_hang_on_broken_ring() {
-    let (_directory, disk) = disk();
-    break_ring(&disk);
+    let (_directory, mut disk) = disk();
+    break_ring(&mut disk);
     let opened = Wal::open(disk, Options { budget_bytes: 1 << 30, ..Options::default() }, 0, &mut Nothing);
     assert!(matches!(opened.err(), Some(OpenError::Disk(_))));
 }
@@ -89,12 +93,22 @@ fn open_does_not_hang_on_broken_ring() {
 /// The kernel reports a failed write-back only once, to the next sync of the file.
 #[test]
 fn buffered_file_has_one_write_in_flight() {
-    let (_directory, mut disk) = disk();
+    check_one_write_in_flight(DiskBackend::IoUring);
+    check_one_write_in_flight(DiskBackend::Threads);
+}
+
+fn check_one_write_in_flight(backend: DiskBackend) {
+    let (_directory, mut disk) = disk_with(backend);
     let (one, other) = (create(&mut disk, "one"), create(&mut disk, "other"));
     disk.facts.direct = false;
     for (token, file) in [(1, one), (2, one), (3, one), (4, other)] {
         write(&mut disk, token, file);
     }
+    assert_eq!(disk.in_flight, 2);
+    // The end of a read must not let the next write start.
+    let read = disk.slot(Kind::Read, Token(6));
+    disk.slots[read as usize].file = one;
+    disk.complete(read, 0);
     assert_eq!(disk.in_flight, 2);
     disk.submit(Token(5), Op::Sync { file: one });
     let mut ended = Vec::new();

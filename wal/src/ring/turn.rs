@@ -1,11 +1,12 @@
 //! Enters the kernel and handles the results: completions, resubmissions and a broken ring.
 
 use std::fs::File;
-use std::os::fd::FromRawFd;
+use std::os::fd::{FromRawFd, IntoRawFd};
+use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 
 use super::entry::LINKED_SYNC;
-use super::{Kind, RingDisk};
+use super::{Driver, Kind, RingDisk};
 use crate::disk::{Completion, DiskError, Done};
 
 /// The maximum rounds in one poll while the kernel keeps reporting completions.
@@ -18,10 +19,11 @@ const REPEATS_MAX: u32 = 1000;
 impl RingDisk {
     /// Submits the queue and collects completions in one system call.
     pub(super) fn enter(&mut self, wait_for: u32) {
-        let queued = self.ring.submission().len() as u32;
+        let queued = self.ring().submission().len() as u32;
         // SAFETY: the arguments are those of io_uring_enter without a signal mask; no memory is passed.
-        let result =
-            unsafe { self.ring.submitter().enter::<libc::sigset_t>(queued, wait_for, ENTER_GETEVENTS, None) };
+        let result = unsafe {
+            self.ring().submitter().enter::<libc::sigset_t>(queued, wait_for, ENTER_GETEVENTS, None)
+        };
         let Err(error) = result else { return };
         match error.raw_os_error() {
             Some(libc::EINTR) | Some(libc::EAGAIN) | Some(libc::EBUSY) => {}
@@ -50,10 +52,13 @@ impl RingDisk {
 
     /// Whether the kernel holds completions back until it is entered.
     fn taskrun(&mut self) -> bool {
-        self.facts.deferred && self.ring.submission().taskrun()
+        self.facts.deferred && self.ring().submission().taskrun()
     }
 
     pub(super) fn turn(&mut self, wait: bool, out: &mut Vec<Completion>) {
+        if let Driver::Threads(_) = self.driver {
+            return self.turn_of_threads(wait, out);
+        }
         let before = out.len();
         out.extend(self.ready.drain(..));
         for _ in 0..ROUNDS_MAX {
@@ -65,27 +70,27 @@ impl RingDisk {
             }
             out.extend(self.ready.drain(..));
             let must_wait =
-                wait && out.len() == before && self.in_flight > 0 && self.ring.completion().is_empty();
-            let queued = !self.ring.submission().is_empty();
+                wait && out.len() == before && self.in_flight > 0 && self.ring().completion().is_empty();
+            let queued = !self.ring().submission().is_empty();
             if self.broken.is_none() && (queued || must_wait || self.taskrun()) {
                 // Completions that this call collects need no wakeup.
-                self.ring.completion().disable_eventfd();
+                self.ring().completion().disable_eventfd();
                 self.enter(u32::from(must_wait));
                 self.reap(out);
-                self.ring.completion().enable_eventfd();
+                self.ring().completion().enable_eventfd();
                 // The kernel checks the flag after posting a completion, and we check for completions after
                 // setting it.
                 fence(Ordering::SeqCst);
             } else {
                 self.reap(out);
             }
-            let more = self.taskrun() || !self.ring.completion().is_empty() || !self.waiting.is_empty();
+            let more = self.taskrun() || !self.ring().completion().is_empty() || !self.waiting.is_empty();
             let starved = wait && out.len() == before && self.in_flight > 0 && self.broken.is_none();
             if !more && !starved {
                 break;
             }
         }
-        if self.broken.is_none() && !self.ring.submission().is_empty() {
+        if self.broken.is_none() && !self.ring().submission().is_empty() {
             // Submit the operations that the last completions unblocked. They wake the owner when they
             // finish.
             self.enter(0);
@@ -95,7 +100,7 @@ impl RingDisk {
 
     pub(super) fn reap(&mut self, out: &mut Vec<Completion>) {
         while self.broken.is_none() {
-            let Some(entry) = self.ring.completion().next() else { break };
+            let Some(entry) = self.ring().completion().next() else { break };
             self.in_flight -= 1;
             out.extend(self.take(entry.user_data(), entry.result()));
         }
@@ -105,13 +110,14 @@ impl RingDisk {
     pub(super) fn take(&mut self, user_data: u64, result: i32) -> Option<Completion> {
         let index = user_data as u32;
         let result = self.join(user_data, result)?;
-        if self.repeats(index, result) {
-            return None;
+        if let Some(file) = self.slots[index as usize].closing.take().and_then(Arc::into_inner) {
+            // Even a close that fails releases the descriptor, unless no kernel worker could start it.
+            if result != -libc::ECANCELED {
+                let _ = file.into_raw_fd();
+            }
+            return Some(self.complete(index, 0));
         }
-        let file = self.slots[index as usize].file;
-        let completion = self.complete(index, result);
-        self.start_held(file);
-        Some(completion)
+        (!self.repeats(index, result)).then(|| self.complete(index, result))
     }
 
     /// Resubmits an operation after EAGAIN or EINTR. Older kernels leave that to the program.
@@ -142,7 +148,8 @@ impl RingDisk {
         Some(if whole && synced < 0 { synced } else { written })
     }
 
-    fn complete(&mut self, index: u32, result: i32) -> Completion {
+    /// Frees a slot, and starts the operation that waited for its file.
+    pub(super) fn complete(&mut self, index: u32, result: i32) -> Completion {
         let slot = &mut self.slots[index as usize];
         let (kind, token, file, offset) = (slot.kind, slot.token, slot.file, slot.offset);
         let buffer = slot.buffer.take();
@@ -170,6 +177,9 @@ impl RingDisk {
                 _ => Ok(Done::Ok),
             }
         };
+        if kind.changes_file() {
+            self.start_held(file);
+        }
         Completion { token, result, buffer }
     }
 }

@@ -33,8 +33,8 @@ pub struct NodeSettings {
     pub groups: u64,
     /// The number of cores, each with its own executor.
     pub cores: u16,
-    /// Pins executors to consecutive CPUs starting at this one. `None` leaves them unpinned, for nodes that
-    /// share CPUs.
+    /// Pins executors to the allowed CPUs from this one on: see [`pinned_cpus`](crate::runtime::pinned_cpus). `None` leaves them
+    /// unpinned, for nodes that share CPUs.
     pub pin_from: Option<usize>,
     /// How long to spin before parking, in microseconds. Only pinned executors spin.
     pub spin_us: u64,

@@ -18,7 +18,7 @@ pub enum StartError {
     /// The settings are invalid.
     #[error("invalid settings: {0}")]
     Settings(#[from] SettingsError),
-    /// The limit on locked memory is too low for the executors.
+    /// The limit on locked memory is too low for io_uring, and the options forbid threads.
     #[error(
         "the limit on locked memory (RLIMIT_MEMLOCK) is {limit} bytes, but this node needs {needed}: \
          raise it with `ulimit -l {}`, LimitMEMLOCK= in the systemd unit, or --ulimit memlock= in a \
@@ -49,7 +49,13 @@ pub enum StartError {
         /// The cause.
         error: io::Error,
     },
-    /// The kernel has no io_uring, or does not let this process use it.
+    /// A service used glommio on a node that runs without io_uring.
+    #[error(
+        "a service uses glommio, which needs io_uring, but this node runs without it. Allow io_uring (the log says why it was refused, \
+         unless `disk_backend` is `Threads`), or use `CoreClient::spawn`, `sleep` and `socket` instead"
+    )]
+    NeedsGlommio,
+    /// The kernel has no io_uring, or does not let this process use it, and the options forbid threads.
     #[error("core {core}: {error}")]
     IoUring {
         /// Which core.
@@ -150,14 +156,17 @@ pub enum SettingsError {
     /// A limit in the core settings is unusable.
     #[error(transparent)]
     Limit(#[from] LimitError),
-    /// Pinning to CPUs that do not exist.
-    #[error("cannot pin {cores} cores starting at CPU {first}: this machine has {cpus} CPUs")]
+    /// Too few of the CPUs that this process may use are numbered `first` or higher.
+    #[error(
+        "cannot pin {cores} cores starting at CPU {first}: this process may use {cpus} CPUs, and too few of them have that number or a \
+         higher one"
+    )]
     Pinning {
         /// First CPU.
         first: usize,
         /// Cores of the node.
         cores: u16,
-        /// CPUs online.
+        /// The number of CPUs in the affinity mask.
         cpus: usize,
     },
 }

@@ -353,6 +353,11 @@ impl CoreClient {
         self.base().node.counters()
     }
 
+    /// See [`Engine::disk_backend`](crate::runtime::Engine::disk_backend). With `Threads`, a service must not use glommio.
+    pub fn disk_backend(&self) -> logdrive_wal::DiskBackend {
+        self.base().node.disk_backend()
+    }
+
     /// The number of this node's links that are up without TLS.
     #[doc(hidden)]
     pub fn plain_links(&self) -> u64 {

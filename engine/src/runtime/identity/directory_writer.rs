@@ -1,6 +1,6 @@
 //! The thread that locks and writes the data directory.
 //!
-//! Writing the directory's files blocks and uses a ring that belongs to one thread. All cores share the peer records in memory. The
+//! Writing the directory's files blocks and uses a disk that belongs to one thread. All cores share the peer records in memory. The
 //! writer saves them on request, and once a second if they have changed.
 
 use std::hash::{BuildHasher, RandomState};
@@ -12,7 +12,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use logdrive_shard::NodeId;
-use logdrive_wal::{RingDisk, RingOptions};
+use logdrive_wal::{DiskBackend, RingDisk, RingOptions};
 
 use crate::ids::PeerAddress;
 use crate::node::{
@@ -262,10 +262,11 @@ pub(crate) fn create_directory(settings: &NodeSettings) -> Result<(), StartError
 fn lock_directory(settings: &NodeSettings) -> Result<(DirectoryLock, bool, RingDisk), StartError> {
     let lock = DirectoryLock::acquire(&settings.dir, LOCK_TIMEOUT)?;
     let occupied = has_subdirectories(&settings.dir)?;
-    // Occasional small writes justify neither registered buffers nor probing the disk.
+    // Occasional small writes justify neither a ring nor probing the disk.
     let durable_writes = logdrive_wal::DurableWrites::Dsync;
     let options = RingOptions { buffers: 0, queue_entries: 8, durable_writes, ..RingOptions::default() };
-    let disk = RingDisk::open(&settings.dir, options).map_err(|error| StartError::ring(0, error))?;
+    let disk = RingDisk::open_with(&settings.dir, options, DiskBackend::Threads)
+        .map_err(|error| StartError::ring(0, error))?;
     Ok((lock, occupied, disk))
 }
 

@@ -1,15 +1,35 @@
-//! What a node checks and claims before it starts: its settings, locked memory and its address.
+//! What a node checks and claims before it starts: its settings, io_uring, locked memory and its address.
 
 use std::net::TcpListener;
 use std::time::Duration;
 
 use logdrive_shard::{NodeId, VOTERS_MAX};
+use logdrive_wal::{DiskBackend, RingDisk};
 
+use super::pinning::pinned_cpus;
+use super::start_options::StartOptions;
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::{SettingsError, StartError};
 
 /// The maximum number of configured groups: as many as one handshake can list for a core.
 pub const GROUPS_MAX: u64 = crate::wire::handshake::HELLO_GROUPS_MAX as u64;
+
+/// Everything that can refuse a start before the directory is touched. Returns the back end for the node's disks, which is still `Auto`
+/// if io_uring seems to work: a ring may yet find no locked memory.
+pub(super) fn check_machine(
+    settings: &NodeSettings,
+    options: &StartOptions,
+) -> Result<DiskBackend, StartError> {
+    check(settings)?;
+    if options.disk_backend == DiskBackend::Threads {
+        return Ok(DiskBackend::Threads);
+    }
+    let available = RingDisk::check_available().map_err(|error| StartError::ring(0, error));
+    match available.and_then(|()| check_memlock(settings, options.glommio)) {
+        Ok(()) => Ok(options.disk_backend),
+        Err(refusal) => options.disk_backend.fall_back(refusal),
+    }
+}
 
 pub(crate) fn check(settings: &NodeSettings) -> Result<(), SettingsError> {
     if settings.node == NodeId::NONE || settings.nodes.iter().any(|n| n.node == NodeId::NONE) {
@@ -37,10 +57,7 @@ pub(crate) fn check(settings: &NodeSettings) -> Result<(), SettingsError> {
     }
     settings.core.clone().checked()?;
     if let Some(first) = settings.pin_from {
-        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        if first + usize::from(settings.cores) > cpus {
-            return Err(SettingsError::Pinning { first, cores: settings.cores, cpus });
-        }
+        pinned_cpus(first, settings.cores)?;
     }
     Ok(())
 }
@@ -48,7 +65,7 @@ pub(crate) fn check(settings: &NodeSettings) -> Result<(), SettingsError> {
 /// Rings cannot be created below this limit.
 const MEMLOCK_MIN: u64 = 512 << 10;
 
-pub(super) fn check_memlock(settings: &NodeSettings, glommio: bool) -> Result<(), StartError> {
+fn check_memlock(settings: &NodeSettings, glommio: bool) -> Result<(), StartError> {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
     let Some(limit) = limit else { return Ok(()) };
     // A glommio executor registers its memory with three rings; the log's ring registers buffers of its own.

@@ -5,6 +5,7 @@ use std::path::Path;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use super::engine::Engine;
+use super::start_options::StartOptions;
 use crate::node::{NodeDirectory, NodeError, has_subdirectories};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
@@ -21,6 +22,12 @@ impl Engine {
         super::checks::check(&settings)?;
         Engine::check_directory(&settings)?;
         create_directory(&settings)
+    }
+
+    /// Returns the error with which a start would refuse these settings and options on this machine: its CPUs, io_uring and locked
+    /// memory. It touches neither the directory nor the address.
+    pub fn check(settings: &NodeSettings, options: &StartOptions) -> Result<(), StartError> {
+        super::checks::check_machine(settings, options).map(drop)
     }
 
     /// Returns the error with which a start would refuse the data directory, or the settings of the logs in it. It changes and locks

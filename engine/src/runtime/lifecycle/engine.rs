@@ -9,11 +9,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use logdrive_shard::{GroupId, NodeId};
+use logdrive_wal::DiskBackend;
 
-use super::checks::{check, check_memlock, listen};
+use super::checks::{check_machine, listen};
+use super::pinning::pinned_cpus;
 use super::start_options::StartOptions;
 use super::thread::{self, CoreStart, LogEnd};
 use super::watchdog::Watchdog;
+use super::without_glommio::GlommioGuard;
 use crate::api::{CorrectTimeError, DiskMachine, Error, StateMachine};
 use crate::core::{CoreOptions, CoreStatus, CrashMarker, DiskStore, ErasedMachine, Fatal};
 use crate::ids::{CoreId, PeerAddress};
@@ -154,12 +157,23 @@ impl Engine {
     fn start_erased(
         settings: NodeSettings,
         machine: NodeMachine,
-        StartOptions { tls, services, glommio, from_copies, large_write_percent, auto_timing, wrap_log_disk }: StartOptions,
+        options: StartOptions,
     ) -> Result<Engine, StartError> {
-        check(&settings)?;
-        check_memlock(&settings, glommio)?;
-        // Check for io_uring before touching the directory, and before glommio panics over it.
-        logdrive_wal::RingDisk::check_available().map_err(|error| StartError::ring(0, error))?;
+        let backend = check_machine(&settings, &options)?;
+        let StartOptions {
+            tls,
+            mut services,
+            glommio,
+            from_copies,
+            large_write_percent,
+            auto_timing,
+            wrap_log_disk,
+            disk_backend: _,
+        } = options;
+        let lacks_glommio = glommio && backend == DiskBackend::Threads;
+        let guard = lacks_glommio.then(|| GlommioGuard::around(&mut services));
+        let glommio = glommio && !lacks_glommio;
+        let cpus = settings.pin_from.map(|first| pinned_cpus(first, settings.cores)).transpose()?;
         let OpenedNode { identity, memory, writer, locations, mut groups, dirs, known_nodes, level, is_copy } =
             open(&settings, from_copies)?;
         let listener = listen(&settings)?;
@@ -197,6 +211,8 @@ impl Engine {
                 dirs,
                 services: services.clone(),
                 glommio,
+                backend,
+                cpu: cpus.as_ref().map(|cpus| cpus[usize::from(core)]),
                 large_write_percent,
                 auto_timing,
                 wrap_log_disk: wrap_log_disk.clone(),
@@ -215,6 +231,11 @@ impl Engine {
         let threads = starting.go();
         let engine = Engine { node, address, threads, workers, _writer: writer, _watchdog: watchdog };
         engine.await_turns();
+        if let Some(guard) = guard {
+            // A core may have answered just before it first ran its services.
+            engine.await_turns();
+            guard.end_start()?;
+        }
         Ok(engine)
     }
 
@@ -256,6 +277,11 @@ impl Engine {
     /// Returns a handle for reading this node's metrics from any thread.
     pub fn meter(&self) -> Meter {
         Meter { node: self.node.clone() }
+    }
+
+    /// What does this node's disk I/O; never [`DiskBackend::Auto`]. It is `Threads` if any core has fallen back to them.
+    pub fn disk_backend(&self) -> DiskBackend {
+        self.node.disk_backend()
     }
 
     /// Where peers reach this node.

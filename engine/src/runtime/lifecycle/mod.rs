@@ -5,6 +5,8 @@
 //! | `engine`, `group_admin` | the program's handle to the node, and its operations on whole groups |
 //! | `start_options`, `checks` | what a node starts with, and what it checks first |
 //! | `directory` | creating and checking a data directory without starting |
+//! | `pinning` | which CPUs the cores run on |
+//! | `without_glommio` | refusing a start whose services need glommio, where there is no io_uring |
 //! | `thread` | one core's thread: it opens the log, spawns the tasks and dispatches the inbox |
 //! | `watchdog` | waking glommio executors that parked with work to do |
 
@@ -12,6 +14,8 @@ pub(super) mod checks;
 mod directory;
 pub(super) mod engine;
 pub(super) mod group_admin;
+pub(super) mod pinning;
 pub(super) mod start_options;
 pub(super) mod thread;
 pub(super) mod watchdog;
+mod without_glommio;

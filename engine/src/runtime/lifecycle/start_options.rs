@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use logdrive_wal::RingDisk;
+use logdrive_wal::{DiskBackend, RingDisk};
 
 use crate::core::ErasedDisk;
 use crate::runtime::client::core_client::Service;
@@ -18,7 +18,13 @@ pub struct StartOptions {
     pub services: Vec<Box<Service>>,
     /// Whether each core's thread has a glommio executor; true by default. Without one, a core saves three rings, a thread and their
     /// locked memory, and the node needs no watchdog and sends no signals. Any use of glommio on a core then aborts the process.
+    ///
+    /// glommio needs io_uring, so a node that runs without io_uring has none. If a service then uses glommio as it starts, the node fails
+    /// with [`StartError::NeedsGlommio`](crate::runtime::StartError::NeedsGlommio); any later use aborts.
     pub glommio: bool,
+    /// What does the disk I/O. By default that is io_uring, or threads where it is refused. A program that needs glommio should set
+    /// [`DiskBackend::IoUring`], so that it does not start without.
+    pub disk_backend: DiskBackend,
     /// Set this to start a cluster from copies of its nodes' directories that were taken at different times, such as volume snapshots.
     /// Give every node the same name, and one that this cluster has not had before. A later start with that name is an ordinary one.
     ///
@@ -45,6 +51,7 @@ impl Default for StartOptions {
             tls: None,
             services: Vec::new(),
             glommio: true,
+            disk_backend: DiskBackend::Auto,
             from_copies: None,
             large_write_percent: 100,
             auto_timing: false,
@@ -55,6 +62,9 @@ impl Default for StartOptions {
 
 impl fmt::Debug for StartOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StartOptions").field("glommio", &self.glommio).finish_non_exhaustive()
+        f.debug_struct("StartOptions")
+            .field("glommio", &self.glommio)
+            .field("disk_backend", &self.disk_backend)
+            .finish_non_exhaustive()
     }
 }

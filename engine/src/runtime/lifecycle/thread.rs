@@ -6,13 +6,15 @@ use std::os::fd::OwnedFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::Duration;
 
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement};
-use logdrive_wal::{DurableWrites, RingDisk, RingOptions};
+use logdrive_wal::{DiskBackend, DurableWrites, RingDisk, RingError, RingOptions};
+use rustix::process::{Resource, getrlimit};
 
-use super::watchdog;
+use super::{pinning, watchdog};
 use crate::api::CorrectTimeError;
 use crate::core::{
     Core, CoreOptions, CrashMarker, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, Fatal, OpenError,
@@ -55,6 +57,9 @@ pub(crate) struct CoreStart {
     pub(crate) services: Arc<Vec<Box<Service>>>,
     /// Whether the loop runs inside a glommio executor.
     pub(crate) glommio: bool,
+    pub(crate) backend: DiskBackend,
+    /// The CPU to pin the thread to.
+    pub(crate) cpu: Option<usize>,
     pub(crate) large_write_percent: u8,
     pub(crate) auto_timing: bool,
     pub(crate) wrap_log_disk: Option<super::start_options::WrapDisk>,
@@ -95,6 +100,8 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         dirs,
         services,
         glommio,
+        backend,
+        cpu,
         large_write_percent,
         auto_timing,
         wrap_log_disk,
@@ -105,25 +112,28 @@ fn open_and_run(start: CoreStart, machine: Machine) {
 
     let pool = if let Machine::OnDisk(pool) = &machine { Some(pool.clone()) } else { None };
     let open = || -> Result<(Option<LocalExecutor>, Rc<Executor>, ErasedCore), StartError> {
-        let (host, executor) = (host(&node, id, glommio, &dirs.log)?, executor(&node, id)?);
-        let durable_writes = node.settings.runtime.durable_writes;
-        let open = |dir, options| RingDisk::open(dir, options).map_err(|error| StartError::ring(id.0, error));
-        let log = open(&dirs.log, RingOptions { durable_writes, ..RingOptions::default() })?;
+        let failed = |error| StartError::Executor { core: id.0, error };
+        let pin = || cpu.map_or(Ok(()), pinning::pin_to).map_err(failed);
+        let (host, backend) = match glommio.then(|| glommio_executor(&node, id, cpu)).transpose() {
+            // The user's other processes count against the limit too.
+            Err(source) if source.kind() == io::ErrorKind::OutOfMemory => {
+                let limit = getrlimit(Resource::Memlock).current.unwrap_or(u64::MAX);
+                (None, backend.fall_back(StartError::ring(id.0, RingError::LockedMemory { limit, source }))?)
+            }
+            host => (host.map_err(failed)?, backend),
+        };
+        // A ring's buffers should be near the core's CPU, but worker threads must not inherit it.
+        let pins_first = backend != DiskBackend::Threads;
+        pins_first.then(pin).transpose()?;
+        let Disks { log, snapshots } =
+            open_disks(&node, &dirs, backend).map_err(|error| StartError::ring(id.0, error))?;
+        (!pins_first).then(pin).transpose()?;
+        let executor = executor(&node, id)?;
         let log = match &wrap_log_disk {
             Some(wrap) => ErasedDisk::around(log, &**wrap),
             None => ErasedDisk::new(log),
         };
-        // Occasional large files need no registered buffers. Probing the disk is pointless too: files are
-        // synced as a whole, and nothing waits for a single chunk.
-        let (durable_writes, background) = (DurableWrites::Dsync, true);
-        let snapshot_ring = RingOptions {
-            buffers: 0,
-            queue_entries: 64,
-            durable_writes,
-            background,
-            ..RingOptions::default()
-        };
-        let disks = Disks { log, snapshots: ErasedDisk::new(open(&dirs.snapshots, snapshot_ring)?) };
+        let disks = Disks { log, snapshots: ErasedDisk::new(snapshots) };
         let progress = &mut |done, total| (node.settings.hooks.on_progress)(id, done, total);
         let core = match machine {
             // The factory is called again if the state machine panics.
@@ -180,7 +190,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
     if node.registry.awaits_recovery() {
         core.await_recovery();
     }
-    let watched = node.clone();
+    let (watched, glommio) = (node.clone(), host.is_some());
     let _registration = glommio.then(|| watched.executor_threads[usize::from(id.0)].begin(executor.rouser()));
     watched.inbox(id).awake_by(clock::now());
     let owned = executor.clone();
@@ -201,52 +211,38 @@ fn executor(node: &Node, id: CoreId) -> Result<Rc<Executor>, StartError> {
         .map_err(|error| StartError::Executor { core: id.0, error })
 }
 
-/// Pins this thread if the settings say so, and creates its glommio executor if it has one.
-fn host(
+/// Opens the disks of a core's log and snapshots.
+fn open_disks(
     node: &Node,
-    id: CoreId,
-    glommio: bool,
-    log_dir: &std::path::Path,
-) -> Result<Option<LocalExecutor>, StartError> {
-    if glommio {
-        return glommio_executor(node, id, log_dir).map(Some);
+    dirs: &Disks<std::path::PathBuf>,
+    backend: DiskBackend,
+) -> Result<Disks<RingDisk>, RingError> {
+    let durable_writes = node.settings.runtime.durable_writes;
+    let log =
+        RingDisk::open_with(&dirs.log, RingOptions { durable_writes, ..RingOptions::default() }, backend)?;
+    // Occasional large files need no registered buffers. Probing the disk is pointless too: files are
+    // synced as a whole, and nothing waits for a single chunk.
+    let (durable_writes, background) = (DurableWrites::Dsync, true);
+    let options =
+        RingOptions { buffers: 0, queue_entries: 64, durable_writes, background, ..RingOptions::default() };
+    let snapshots = RingDisk::open_with(&dirs.snapshots, options, backend)?;
+    if [&log, &snapshots].iter().any(|disk| disk.backend() == DiskBackend::Threads) {
+        node.uses_disk_threads.store(true, Ordering::Relaxed);
     }
-    if let Some(first) = node.settings.pin_from {
-        pin_to(first + usize::from(id.0)).map_err(|error| StartError::Executor { core: id.0, error })?;
-    }
-    Ok(None)
+    Ok(Disks { log, snapshots })
 }
 
-fn pin_to(cpu: usize) -> io::Result<()> {
-    let word_bits = libc::c_ulong::BITS as usize;
-    let mut mask: Vec<libc::c_ulong> =
-        vec![0; (cpu / word_bits + 1).max(libc::CPU_SETSIZE as usize / word_bits)];
-    mask[cpu / word_bits] = 1 << (cpu % word_bits);
-    // SAFETY: a CPU set is an array of such words, and the call reads only the given size (sched_setaffinity(2)).
-    match unsafe { libc::sched_setaffinity(0, size_of_val(&mask[..]), mask.as_ptr().cast()) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
-}
-
-fn glommio_executor(node: &Node, id: CoreId, log_dir: &std::path::Path) -> Result<LocalExecutor, StartError> {
+/// Creates this thread's glommio executor, which pins it.
+fn glommio_executor(node: &Node, id: CoreId, cpu: Option<usize>) -> io::Result<LocalExecutor> {
     let settings = &node.settings;
-    let placement = match settings.pin_from {
-        Some(first) => Placement::Fixed(first + usize::from(id.0)),
-        None => Placement::Unbound,
-    };
-    let made = LocalExecutorBuilder::new(placement)
+    let made = LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, Placement::Fixed))
         .name(&format!("logdrive-{}-{}", settings.node, id.0))
         .io_memory(settings.runtime.io_memory_bytes)
         .preempt_timer(settings.runtime.preempt_timer)
         .spin_before_park(Duration::from_micros(settings.spin_us))
         .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
         .make();
-    made.map_err(|error| match RingDisk::open(log_dir, RingOptions::default()) {
-        // The log's ring gives a more helpful error.
-        Err(ring) => StartError::ring(id.0, ring),
-        Ok(_) => StartError::Executor { core: id.0, error: io::Error::from(error) },
-    })
+    Ok(made?)
 }
 
 /// A core's shutdown state: its running services and any stop request.

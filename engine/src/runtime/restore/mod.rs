@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use logdrive_shard::GroupId;
-use logdrive_wal::{DurableWrites, RingDisk, RingOptions};
+use logdrive_wal::{DiskBackend, DurableWrites, RingDisk, RingOptions};
 
 pub use self::error::RestoreError;
 use self::error::cannot_write;
@@ -90,7 +90,6 @@ pub fn restore(
         was_done: false,
     };
 
-    RingDisk::check_available().map_err(|error| StartError::ring(0, error))?;
     let _lock = DirectoryLock::acquire(&settings.dir, LOCK_TIMEOUT)?;
     let (start, entry) = (first_start(settings), options.system_entry.as_deref().unwrap_or_default());
     let disk = open_disk(&settings.dir, 0)?;
@@ -144,9 +143,10 @@ fn first_start(settings: &NodeSettings) -> Start<'static> {
     }
 }
 
+/// Threads work everywhere, and are as fast for a few large writes.
 fn open_disk(dir: &Path, core: u16) -> Result<RingDisk, StartError> {
     let options = RingOptions { buffers: 0, durable_writes: DurableWrites::Dsync, ..RingOptions::default() };
-    RingDisk::open(dir, options).map_err(|error| StartError::ring(core, error))
+    RingDisk::open_with(dir, options, DiskBackend::Threads).map_err(|error| StartError::ring(core, error))
 }
 
 fn write_core(

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use logdrive_shard::{GroupId, Moment, NodeId};
+use logdrive_wal::DiskBackend;
 
 use super::bulletins::Bulletins;
 use super::events::Subscribers;
@@ -98,6 +99,8 @@ pub(crate) struct Node {
     /// The feature level stored in the directory.
     pub(crate) level: Arc<AtomicU16>,
     pub(crate) counters: Counters,
+    /// A core does its disk I/O without io_uring.
+    pub(crate) uses_disk_threads: AtomicBool,
     /// Set when services should stop.
     stopping: AtomicBool,
     fatal: Mutex<Option<Fatal>>,
@@ -128,6 +131,7 @@ impl Node {
             bulletins: Bulletins::default(),
             registry: Arc::new(GroupRegistry::new(settings.cores, settings.groups)),
             disk_claims: Arc::default(),
+            uses_disk_threads: AtomicBool::new(false),
             subscribers: Subscribers::new(),
             cores_running: AtomicU16::new(settings.cores),
             leadership_epoch: AtomicU64::new(0),
@@ -141,6 +145,14 @@ impl Node {
             stopping: AtomicBool::new(false),
             fatal: Mutex::new(None),
             settings,
+        }
+    }
+
+    pub(crate) fn disk_backend(&self) -> DiskBackend {
+        if self.uses_disk_threads.load(Ordering::Relaxed) {
+            DiskBackend::Threads
+        } else {
+            DiskBackend::IoUring
         }
     }
 

@@ -360,6 +360,7 @@ fn status() -> NodeStatus {
     NodeStatus {
         awaits_recovery: false,
         level: 2,
+        disk_backend: logdrive::wal::DiskBackend::IoUring,
         cores,
         peers: vec![peer],
         uptime_s: 90_000,

@@ -39,6 +39,9 @@ pub(crate) struct NodeReport {
     /// The highest level that the node's version supports.
     #[serde(default)]
     pub(crate) level_max: u16,
+    /// `io_uring` or `threads`. Older versions do not say, and use io_uring.
+    #[serde(default)]
+    pub(crate) disk_backend: Option<String>,
     /// The node was started from a copy of its directory, and the cluster is not recovered yet.
     #[serde(default)]
     pub(crate) awaits_recovery: bool,

@@ -6,5 +6,6 @@ pub mod child;
 mod exhaustive;
 pub mod heap;
 pub mod ports;
+pub mod seccomp;
 pub mod sweep;
 pub mod wait;
