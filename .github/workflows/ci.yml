@@ -20,7 +20,7 @@ jobs:
     container:
       # .ci/run installs Debian's packages. The version is the rust-version of Cargo.toml.
       image: rust:1.95-trixie
-      # Docker's default seccomp profile blocks io_uring, and its registered buffers count as locked memory.
+      # The tests cover io_uring too, which Docker's default seccomp profile blocks. Its registered buffers count as locked memory.
       # --init reaps the servers that tests kill.
       options: --init --security-opt seccomp=unconfined --ulimit memlock=-1:-1
     steps:

@@ -21,7 +21,7 @@ fn status(node: &Node, options: &[&str]) -> String {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_in_kills_snapshots_and_a_restore() {
+fn acknowledged_writes_survive_kills_snapshots_and_a_restore() {
     without_io_uring(|| {
         let shape = Shape { groups: 4, more: SNAPSHOTS, ..Shape::default() };
         let mut cluster = Cluster::start(shape.clone());
@@ -33,7 +33,7 @@ fn nothing_acknowledged_is_lost_in_kills_snapshots_and_a_restore() {
         let written = under_load(&mut cluster, |cluster, acknowledged| {
             wait_for_writes(acknowledged);
             cluster.nodes[2].kill();
-            let taken = || cluster.nodes[0].count("snapshots_taken");
+            let taken = || cluster.nodes[0].count("snapshots_written");
             let before = taken().unwrap();
             wait_for("snapshots", || taken().filter(|now| *now >= before + 4 * shape.groups));
             cluster.nodes[2].spawn(false);
