@@ -7,6 +7,7 @@ mod addresses;
 mod admin;
 mod all_keys;
 mod backup_page;
+mod blocking;
 mod catchup;
 mod checks;
 mod config;

@@ -14,7 +14,13 @@ use super::restore::{back_up, restore};
 
 const NOTICE: &str = "running without io_uring";
 /// A node that was down needs snapshots.
-const SNAPSHOTS: &str = "[snapshots]\nevery_entries = 20\nkeep_trailing_entries = 1\n";
+pub(super) const SNAPSHOTS: &str = "[snapshots]\nevery_entries = 20\nkeep_trailing_entries = 1\n";
+
+/// Waits until a counter has grown by `more`.
+pub(super) fn wait_for_more(node: &Node, counter: &str, more: u64) {
+    let before = wait_for(counter, || node.count(counter));
+    wait_for(counter, || node.count(counter).filter(|now| *now >= before + more));
+}
 
 fn status(node: &Node, options: &[&str]) -> String {
     text(&logdrive(&[&["status", "--timeout-ms", "60000", "--addr", &node.clients], options].concat()).stdout)
@@ -33,9 +39,7 @@ fn acknowledged_writes_survive_kills_snapshots_and_a_restore() {
         let written = under_load(&mut cluster, |cluster, acknowledged| {
             wait_for_writes(acknowledged);
             cluster.nodes[2].kill();
-            let taken = || cluster.nodes[0].count("snapshots_written");
-            let before = taken().unwrap();
-            wait_for("snapshots", || taken().filter(|now| *now >= before + 4 * shape.groups));
+            wait_for_more(&cluster.nodes[0], "snapshots_written", 4 * shape.groups);
             cluster.nodes[2].spawn(false);
             cluster.nodes[2].wait_ready();
             wait_for("an installed snapshot", || {
