@@ -114,15 +114,8 @@ impl NodeLauncher<'_> {
         let mut options = logdrive::runtime::StartOptions::default();
         options.disk_backend = cluster.disk_backend;
         options.auto_timing = self.arguments.engine_keys()?.auto_timing;
-        let engine = machine::start_slowed(
-            settings,
-            kind,
-            Arc::clone(&applied),
-            services,
-            delay,
-            cluster.disk_backend,
-        )
-        .with_context(|| format!("node {} did not start", index + 1))?;
+        let engine = machine::start_slowed(settings, kind, Arc::clone(&applied), services, delay, options)
+            .with_context(|| format!("node {} did not start", index + 1))?;
         let gateways = (0..self.arguments.cluster.cores_per_node).map(|_| addresses.recv_timeout(LISTEN_MAX));
         let mut gateways = gateways.collect::<Result<Vec<_>, _>>().context("a gateway did not start")?;
         gateways.sort_unstable_by_key(|(core, _)| *core);

@@ -30,6 +30,7 @@ fn is_harmless(call: &str) -> bool {
         "read" | "write" | "close" => {
             file.contains("<socket:") || file.contains("<anon_inode:") || is_counter(file)
         }
+        "ppoll" => arguments.contains("{tv_sec=0, tv_nsec=0}"),
         "openat" => is_counter(arguments),
         _ => false,
     }
@@ -68,7 +69,7 @@ impl Trace {
             calls.partition(|(_, call)| is_harmless(call.trim_start()));
         assert!(self.cores.len() >= 2 && !harmless.is_empty(), "the cores were not traced: {:?}", self.cores);
         blocking.truncate(40);
-        assert!(blocking.is_empty(), "{}: {blocking:#?}", self.file.display());
+        assert!(blocking.is_empty(), "{}: {blocking:?}", self.file.display());
     }
 }
 
