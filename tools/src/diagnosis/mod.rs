@@ -105,7 +105,7 @@ impl Node {
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     /// Nodes that answer although they were removed. What they say about the cluster is out of date.
-    strays: Vec<Node>,
+    pub(crate) strays: Vec<Node>,
     /// All that any node knows to be removed.
     removed: BTreeSet<u32>,
     /// When they were asked, in seconds since 1970.
@@ -185,7 +185,7 @@ impl Cluster {
         let seen =
             |node| self.links().filter(|(_, peer)| peer.node == node).map(|(_, peer)| peer.leading).max();
         let leading =
-            |node: &Node| node.report().map(|report| report.groups.leading).or_else(|| seen(node.node));
+            |node: &Node| node.view().map(|report| report.groups.leading).or_else(|| seen(node.node));
         let led = self.nodes.iter().filter_map(leading).fold(0, u64::saturating_add);
         let missed = self.reports().map(|report| report.groups.leaderless).max().unwrap_or(0);
         let unclaimed = self.groups().saturating_sub(led);

@@ -197,6 +197,8 @@ pub(crate) struct Host {
     pub(crate) memory_bytes: u64,
     pub(crate) memory_limit_bytes: u64,
     pub(crate) resident_bytes: u64,
+    /// How long standard error has taken no message.
+    pub(crate) output_stalled_s: u64,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]

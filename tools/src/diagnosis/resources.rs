@@ -20,6 +20,7 @@ pub(super) const RULES: &[Rule] = &[
     snapshots,
     memory,
     open_files,
+    output_stalled,
 ];
 
 /// A disk is slow if its 99th percentile exceeds this, given enough samples.
@@ -27,6 +28,7 @@ pub(crate) const SLOW_WRITE_MS: f64 = 100.0;
 const WRITES_MIN: u64 = 10;
 /// The engine gives up leadership when a write takes this long.
 const STALLED_WRITE_MS: f64 = 1_000.0;
+const STALLED_OUTPUT_S: u64 = 2;
 /// With less free space than this, or than the log's budget, the engine takes no snapshots.
 const SNAPSHOT_RESERVE_BYTES: u64 = 64 << 20;
 
@@ -242,4 +244,13 @@ fn open_files(cluster: &Cluster) -> Option<Finding> {
             .then(|| format!("{} of {} are open", host.open_files, host.open_files_limit))
     });
     Warning.finding("open_files", "A node is running out of file descriptors", evidence, OPEN_FILES_REMEDY)
+}
+
+fn output_stalled(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|Report { host, .. }| {
+        (host.output_stalled_s >= STALLED_OUTPUT_S)
+            .then(|| format!("could not write to standard error for {} s", host.output_stalled_s))
+    });
+    let next = "Check the program that reads the node's output, or the space for its file. If the reader is gone, restart the node.";
+    Warning.finding("output_stalled", "A node's messages are held up or lost", evidence, next)
 }

@@ -110,6 +110,7 @@ const FINDINGS: &[(&str, Fault, &str)] = &[
     ("old_damage", |it| it.storage.harmless_damage = 1, "1 damaged place"),
     ("node_down", |it| it.groups.voter_sets[0].voters = vec![1, 2, 4], "group replace all 4 NEW"),
     ("under_replicated", |it| it.groups.voter_sets[0].voters = vec![1], "3 groups only on node 1"),
+    ("output_stalled", |it| it.host.output_stalled_s = 9, "for 9 s"),
     ("drained", |it| it.draining = true, "node drain 1 --undo"),
 ];
 
@@ -196,7 +197,6 @@ fn a_missing_report_is_explained_by_its_cause() {
 }
 
 const POINTS: &[(&str, Fault, Outcome)] = &[
-    ("members", |it| it.groups.voter_sets[0].voters.extend([2]), Outcome::Fail),
     ("zones", |it| it.zone = Some("zone-2".to_owned()), Outcome::Fail),
     ("zones", |it| it.host.machine = "2".to_owned(), Outcome::Fail),
     ("zones", |it| it.zone = None, Outcome::Warn),
@@ -219,6 +219,8 @@ fn each_shortcoming_fails_only_its_own_check() {
     for point in points(&cluster(|_| {})) {
         assert!(point.outcome == Outcome::Pass && !point.evidence.is_empty(), "{point:?}");
     }
+    let even = points(&cluster(|it| it.groups.voter_sets[0].voters.push(4)));
+    assert_eq!((even[1].code, even[1].outcome), ("members", Outcome::Fail));
     for (code, fault, outcome) in POINTS {
         let open = points(&cluster(*fault))
             .into_iter()

@@ -314,6 +314,11 @@ const MEMBERS: &[Fault] = &[
                 Some(get(&http, "/ready")).filter(|it| it.0 == 503 && it.1.contains("removed"))
             });
             assert_eq!(get(&http, "/live").0, 200);
+            let page = get(&http, "/status.json").1;
+            assert!(
+                page.contains("node_removed") && page.contains(r#""report":{"cluster":"7","node":3"#),
+                "{page}"
+            );
         },
         asked: &[3],
         findings: &[("node_removed", "node 3 answers")],

@@ -68,7 +68,11 @@ fn node_serves_and_stops_while_its_output_stalls_or_is_closed() {
     let (mut child, reader) = start_stalled(node);
     set(node);
     log_from_script(node, 1, b"kept for later");
-    assert!(BufReader::new(reader).lines().any(|line| line.unwrap().contains("kept for later")));
+    super::doctor::wait_for_findings(node, &[("output_stalled", "node 1")]);
+    let mut lines = BufReader::new(reader).lines();
+    assert!(lines.any(|line| line.unwrap().contains("kept for later")));
+    super::doctor::wait_for_no_findings(node);
+    drop(lines);
     // The reader is gone now.
     wait_for("a dropped line", || {
         log_from_script(node, 1, b"lost");

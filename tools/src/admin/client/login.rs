@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use clap::{Arg, ArgMatches, value_parser};
 use logdrive_redis::security::DEFAULT_USER;
-use redis::{Client, Connection, RedisError, RedisResult, TlsCertificates};
+use redis::{
+    Client, Connection, IntoConnectionInfo, RedisConnectionInfo, RedisError, RedisResult, TlsCertificates,
+};
 
 use crate::base::failure::{Exit, Failure};
 use crate::base::secrets::{self, refused};
@@ -91,9 +93,13 @@ pub(crate) fn given_options() -> &'static str {
 /// Connects to one node and logs in. `timeout` bounds each later answer too.
 pub(crate) fn connect(address: &str, timeout: Duration) -> RedisResult<Connection> {
     let login = LOGIN.get_or_init(Login::default);
+    let scheme = if login.tls.is_some() { "rediss" } else { "redis" };
+    // The library ignores the reply to its own greeting, which is where a node says why it turns a client away.
+    let settings = RedisConnectionInfo::default().set_skip_set_lib_name();
+    let info = format!("{scheme}://{address}").into_connection_info()?.set_redis_settings(settings);
     let client = match &login.tls {
-        Some(tls) => Client::build_with_tls(format!("rediss://{address}"), tls.clone())?,
-        None => Client::open(format!("redis://{address}"))?,
+        Some(tls) => Client::build_with_tls(info, tls.clone())?,
+        None => Client::open(info)?,
     };
     let mut connection = client.get_connection_with_timeout(timeout)?;
     connection.set_write_timeout(Some(timeout))?;

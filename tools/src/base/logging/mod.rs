@@ -86,6 +86,11 @@ pub(crate) fn dropped_lines() -> u64 {
     STDERR.dropped() + STDOUT.dropped()
 }
 
+/// How long standard error has taken no line; zero if it took the last one.
+pub(crate) fn stalled_for() -> Duration {
+    STDERR.stalled_for()
+}
+
 /// Queues text that is not an event. Returns false if the queues are not in use.
 pub(super) fn try_queue(stream: Stream, level: Level, text: &str) -> bool {
     let line = match FORMAT.get() {

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{Condvar, Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
@@ -28,12 +28,14 @@ pub(super) struct Queue {
 struct Waiting {
     lines: VecDeque<Vec<u8>>,
     bytes: usize,
+    /// When the first write since the last successful one began.
+    unwritten_since: Option<Instant>,
 }
 
 impl Queue {
     pub(super) const fn new() -> Queue {
         Queue {
-            waiting: Mutex::new(Waiting { lines: VecDeque::new(), bytes: 0 }),
+            waiting: Mutex::new(Waiting { lines: VecDeque::new(), bytes: 0, unwritten_since: None }),
             wake: Condvar::new(),
             pushed: AtomicU64::new(0),
             done: AtomicU64::new(0),
@@ -41,7 +43,16 @@ impl Queue {
         }
     }
 
+    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn stalled_for(&self) -> Duration {
+        self.waiting().unwritten_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
     /// Starts the thread that writes to `file`. `gap` makes the line that stands for a number of dropped ones.
+    #[allow(clippy::disallowed_methods, reason = "a reader stalls in real time")]
     pub(super) fn start(
         &'static self,
         name: &str,
@@ -52,12 +63,15 @@ impl Queue {
             let mut reported = 0;
             loop {
                 let (line, dropped) = self.pop();
+                self.waiting().unwritten_since.get_or_insert_with(Instant::now);
                 if dropped > reported && write_all(file.as_fd(), gap(dropped - reported).as_bytes()).is_ok() {
                     reported = dropped;
                 }
                 // One write for each line keeps it whole in a pipe that other processes share.
                 if write_all(file.as_fd(), &line).is_err() {
                     self.dropped.fetch_add(1, SeqCst);
+                } else {
+                    self.waiting().unwritten_since = None;
                 }
                 self.done.fetch_add(1, SeqCst);
             }
@@ -67,7 +81,7 @@ impl Queue {
 
     /// Adds a line with its line feed.
     pub(super) fn push(&self, line: Vec<u8>) {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting();
         waiting.bytes += line.len();
         while waiting.bytes > QUEUE_BYTES_MAX
             && let Some(oldest) = waiting.lines.pop_front()
@@ -84,7 +98,7 @@ impl Queue {
 
     /// The next line, and the number of all that were dropped before it.
     fn pop(&self) -> (Vec<u8>, u64) {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting();
         loop {
             if let Some(line) = waiting.lines.pop_front() {
                 waiting.bytes -= line.len();

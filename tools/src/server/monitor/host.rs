@@ -21,6 +21,7 @@ pub(super) fn refresh(host: &mut Host, directory: &Path) {
     }
     host.open_files = open_files().unwrap_or(host.open_files);
     host.open_files_limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    host.output_stalled_s = crate::base::logging::stalled_for().as_secs();
     host.memory_bytes = memory::used_bytes();
     host.resident_bytes = memory::resident_bytes();
 }

@@ -19,7 +19,7 @@ struct Status<'a> {
     node: u32,
     groups_without_leader: u64,
     findings: Vec<Finding>,
-    nodes: &'a [Node],
+    nodes: Vec<&'a Node>,
 }
 
 /// `None` while the engine starts.
@@ -43,11 +43,13 @@ fn gather(monitor: &Monitor, reading: &Reading) -> Vec<u8> {
         Node::new(node, known.client.clone(), answer)
     };
     let cluster = Cluster::new(diagnosis::in_parallel(&reading.nodes, ask), "");
+    // The page needs this node's report, even if it was removed.
+    let nodes: Vec<&Node> = cluster.nodes.iter().chain(&cluster.strays).collect();
     let status = Status {
         node: own.node,
         groups_without_leader: cluster.groups_without_leader(),
         findings: diagnosis::diagnose(&cluster),
-        nodes: &cluster.nodes,
+        nodes,
     };
     json(&status)
 }
