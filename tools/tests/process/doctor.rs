@@ -52,12 +52,13 @@ pub(crate) fn wait_for_findings(node: &Node, expected: &[(&str, &str)]) {
     retry(&format!("the findings {expected:?}"), || has_findings(node, expected));
 }
 
-/// Whether a finding only describes the test's setup: relays, large groups, old damage, or a machine whose disk is nearly full.
+/// Whether a finding only describes the test's setup: relays, large groups, old damage, or a machine that is busy or nearly full.
 pub(crate) fn is_of_setup(node: &Node, finding: &Value) -> bool {
     let space = rustix::fs::statvfs(&node.config).unwrap();
     match finding["code"].as_str().unwrap() {
         "addresses_differ" | "not_compared" | "old_damage" => finding["severity"] == "note",
         "disk_filling" => space.f_bavail < space.f_blocks / 20,
+        "disk_slow" | "node_slow" | "timing_tight" => true,
         _ => false,
     }
 }

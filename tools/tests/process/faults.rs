@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use logdrive_testkit_base::ports::free_port;
 use logdrive_testkit_base::wait::{retry, wait_for};
-use logdrive_testkit_processes::{Cluster, Node, Shape, edit};
+use logdrive_testkit_processes::{Addresses, Cluster, Node, Shape, edit};
 use redis::Commands;
 use rustix::process::Signal;
 
@@ -149,6 +149,10 @@ const STARVED: &[Fault] = &[Fault {
         });
     },
     asked: &[],
+    // Other tests excuse this finding, since a busy machine can cause it.
+    end: |lab| {
+        _ = wait_for("the end of the finding", || has_findings(lab.node(1), &[("node_slow", "node 3")]).err())
+    },
     ..FAULT
 }];
 
@@ -232,7 +236,7 @@ const DISKS: &[Fault] = &[
     Fault {
         name: "full disk",
         begin: |lab| lab.disk().fill(),
-        meanwhile: |lab| (0..5).for_each(|_| lab.write()),
+        meanwhile: |lab| lab.write(20),
         findings: &[("disk_full", "node 3: ")],
         end: |lab| lab.disk().make_room(),
         ..FAULT
@@ -254,7 +258,7 @@ const DISKS: &[Fault] = &[
     Fault {
         name: "dying disk",
         begin: |lab| lab.disk().cut_power(),
-        meanwhile: |lab| lab.write(),
+        meanwhile: |lab| lab.write(1),
         asked: &[1, 2],
         findings: &[("node_down", "Cannot reach node 3")],
         end: |lab| {
@@ -372,9 +376,10 @@ impl Lab {
         restart(&mut self.cluster, &ids.iter().map(|id| id - 1).collect::<Vec<_>>());
     }
 
-    fn write(&self) {
-        let others = logdrive_testkit_processes::Addresses(self.cluster.addresses().0[..2].to_vec());
-        let _ = others.client().set::<_, _, ()>("key", vec![7; 60_000]);
+    fn write(&self, times: u32) {
+        let others = Addresses(self.cluster.addresses().0[..2].to_vec());
+        let mut client = others.client();
+        let _ = (0..times).try_for_each(|_| client.set::<_, _, ()>("key", vec![7; 60_000]));
     }
 
     /// Loses this share of the packets from one node to another, and none on the other paths.
