@@ -20,7 +20,7 @@ const PREFIX: &[u8] = b"LDCATBU1";
 pub(crate) struct Bulletin {
     pub(crate) zone: Option<String>,
     pub(crate) transfer_bytes_per_s: u64,
-    /// Roughly how much more the node can hold. Only under a policy, and if that is limited.
+    /// Roughly how much more the node can hold. Only if the catalog plans by itself, and that is limited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) room_bytes: Option<u64>,
     /// Its leader priority. Only under a policy.

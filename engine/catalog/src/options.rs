@@ -1,8 +1,13 @@
 //! The settings of one node.
 
+use std::time::Duration;
+
 use logdrive::runtime::NodeSettings;
 
 use crate::policy::Policy;
+
+/// How long a policy waits for a node that is down, unless [`Options::replace_after`] is set.
+const POLICY_PATIENCE: Duration = Duration::from_secs(600);
 
 /// The settings of one node.
 #[derive(Clone, Debug, Default)]
@@ -19,8 +24,11 @@ pub struct Options {
     pub has_slots: bool,
     /// For estimates of how long moves take.
     pub transfer_bytes_per_s: u64,
-    /// Without a policy, data moves only on request.
+    /// Without a policy, groups split, merge and spread only on request.
     pub policy: Option<Policy>,
+    /// How long a node must have been down before its replicas are restored elsewhere. `None` means never, or 10 minutes under a
+    /// policy. Give all nodes the same value. It needs feature level 6.
+    pub replace_after: Option<Duration>,
     /// Whether the state machine has [key ranges](logdrive::api::KeyRange).
     pub(crate) has_keys: bool,
     /// This node's leader priority.
@@ -38,6 +46,7 @@ impl Options {
             has_slots: true,
             transfer_bytes_per_s: settings.core.snapshots.transfer_bytes_per_s,
             policy: None,
+            replace_after: None,
             has_keys: false,
             priority: priority.map_or(0, |(_, priority)| (*priority).into()),
         }
@@ -47,5 +56,10 @@ impl Options {
     /// level 6, which new clusters have.
     pub fn for_key_ranges(settings: &NodeSettings) -> Options {
         Options { has_slots: false, has_keys: true, ..Options::new(settings) }
+    }
+
+    /// How long a node may be down. `None` if the catalog does nothing by itself.
+    pub(crate) fn patience(&self) -> Option<Duration> {
+        self.replace_after.or(self.policy.as_ref().map(|_| POLICY_PATIENCE))
     }
 }

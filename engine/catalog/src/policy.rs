@@ -21,8 +21,6 @@ pub struct Policy {
     pub interval: Duration,
     /// How long a range must have been small and cold before it is merged. Default: 5 minutes.
     pub merge_after: Duration,
-    /// How long a node must have been down before its replicas are restored elsewhere. Default: 10 minutes.
-    pub replace_after: Duration,
 }
 
 impl Default for Policy {
@@ -33,7 +31,6 @@ impl Default for Policy {
             tolerance_percent: 10,
             interval: Duration::from_secs(10),
             merge_after: Duration::from_secs(300),
-            replace_after: Duration::from_secs(600),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A cluster of key ranges on real engines, in memory or on disk.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
 use logdrive::GroupId;
@@ -21,6 +21,8 @@ pub(crate) fn deadline() -> Instant {
 pub(crate) struct Nodes {
     pub(crate) cluster: Cluster,
     policy: Option<Policy>,
+    /// For the nodes that start from now on.
+    pub(crate) replace_after: Option<Duration>,
     /// Empty for machines in memory.
     stores: Vec<Store>,
     pub(crate) services: BTreeMap<u32, CatalogService>,
@@ -46,8 +48,14 @@ impl Nodes {
     /// Starts the nodes of any cluster.
     pub(crate) fn run(cluster: Cluster, is_on_disk: bool, policy: Option<Policy>) -> Nodes {
         let stores = cluster.ids().filter(|_| is_on_disk).map(|_| Store::default()).collect();
-        let mut nodes =
-            Nodes { cluster, policy, stores, services: BTreeMap::new(), expected: BTreeMap::new() };
+        let mut nodes = Nodes {
+            cluster,
+            policy,
+            replace_after: None,
+            stores,
+            services: BTreeMap::new(),
+            expected: BTreeMap::new(),
+        };
         nodes.cluster.ids().for_each(|id| nodes.start_node(id));
         nodes
     }
@@ -57,7 +65,7 @@ impl Nodes {
         // Nodes that join the catalog need its snapshot.
         (settings.core.snapshots.every_entries, settings.core.snapshots.keep_trailing_entries) = (8, 1);
         let mut options = Options::for_key_ranges(settings);
-        options.policy = self.policy.clone();
+        (options.policy, options.replace_after) = (self.policy.clone(), self.replace_after);
         let service = CatalogService::new(options);
         let (started, services) = (settings.clone(), vec![service.service()]);
         settings.bootstrap = false;

@@ -108,3 +108,24 @@ fn policy_splits_spreads_and_merges_ranges_under_writes() {
     let reason = operations.iter().rev().find_map(|operation| operation.reason.clone()).unwrap();
     assert!(reason.starts_with("together they have only"), "{reason}");
 }
+
+#[test]
+fn ranges_survive_other_cores_and_leave_a_dead_node() {
+    for is_on_disk in [false, true] {
+        let mut nodes = Nodes::start(is_on_disk, None);
+        let client = nodes.client(4);
+        let upper = nodes.split(1, "m");
+        ["a", "x"].into_iter().for_each(|key| _ = nodes.write(&client, '+', key));
+        nodes.replace_after = Some(Duration::from_secs(1));
+        (1..=4).for_each(|id| nodes.cluster.crash(id));
+        for id in [1, 2, 4] {
+            nodes.cluster.settings(id).cores = 3;
+            nodes.start_node(id);
+        }
+        nodes.await_ranges("the restored replicas", |ranges| {
+            ranges.iter().all(|range| range.voters == [1, 2, 4])
+        });
+        assert_eq!(nodes.write(&nodes.client(4), '+', "x"), upper);
+        nodes.assert_scan(&nodes.client(1));
+    }
+}

@@ -26,4 +26,4 @@ pub use settings::{DISK_STALL_MS, SEGMENTS_MIN};
 pub use snapshots::Snapshots;
 pub use tables::{DurableWrites, Limits, Log, Timing};
 pub use text::decode;
-pub use units::Bytes;
+pub use units::{Bytes, duration_in};

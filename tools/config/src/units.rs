@@ -67,7 +67,7 @@ impl Bytes {
 }
 
 /// A time such as `1.5 s`, as a whole number of the `wanted` unit.
-pub(crate) fn duration_in(wanted: &str, text: &str) -> Result<u64, String> {
+pub fn duration_in(wanted: &str, text: &str) -> Result<u64, String> {
     let micros = |unit: &str| match TIME_UNITS
         .iter()
         .find(|(names, _)| names.contains(&unit.to_ascii_lowercase().as_str()))

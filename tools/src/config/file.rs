@@ -46,6 +46,9 @@ pub(crate) struct File {
     /// Where the keys are kept.
     #[serde(default)]
     pub(crate) store: super::store::StoreTable,
+    /// What happens to the replicas of a dead node.
+    #[serde(default)]
+    pub(crate) placement: super::placement::PlacementTable,
     /// Automatic splits, merges and moves.
     #[serde(default)]
     pub(crate) ranges: super::ranges::RangesTable,

@@ -10,6 +10,7 @@ mod file;
 mod listen;
 mod monitoring;
 mod node;
+mod placement;
 mod ranges;
 #[cfg(test)]
 mod reference_tests;
@@ -70,6 +71,8 @@ pub(crate) struct NodeConfig {
     pub(crate) store: StoreSettings,
     /// When groups split, merge and move by themselves, if at all.
     pub(crate) policy: Option<logdrive_catalog::Policy>,
+    /// How long a node may be down before its replicas are restored elsewhere.
+    pub(crate) replace_after: Option<std::time::Duration>,
     /// TLS and accounts.
     pub(crate) security: SecuritySettings,
     /// How the node writes its log.

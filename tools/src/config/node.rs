@@ -58,6 +58,7 @@ pub(super) fn check(
     let dir = base.join(file.directory.get_ref());
     let store = check.store(&file.store, &dir);
     let policy = check.ranges(&file.ranges);
+    let replace_after = check.placement(&file.placement);
     let mut large_write_percent = 100;
     check.number(
         "clients.large_write_percent",
@@ -108,6 +109,7 @@ pub(super) fn check(
             listed,
             store,
             policy,
+            replace_after,
             security,
             logging: file.logging.format,
         },

@@ -22,21 +22,13 @@ pub(crate) struct RangesTable {
     tolerance_percent: Option<Spanned<u64>>,
     interval_ms: Option<Spanned<u64>>,
     merge_after_s: Option<Spanned<u64>>,
-    replace_after_s: Option<Spanned<u64>>,
 }
 
 impl Check<'_> {
     /// `None` unless the policy is switched on.
     pub(super) fn ranges(&mut self, table: &RangesTable) -> Option<Policy> {
-        let RangesTable {
-            automatic,
-            bytes_max,
-            load_max,
-            tolerance_percent,
-            interval_ms,
-            merge_after_s,
-            replace_after_s,
-        } = table;
+        let RangesTable { automatic, bytes_max, load_max, tolerance_percent, interval_ms, merge_after_s } =
+            table;
         let mut policy = Policy::default();
         self.size("ranges.bytes_max", bytes_max, 64 << 10, 1 << 40, &mut policy.range_bytes_max);
         self.number("ranges.load_max", load_max, 0, 1_000_000_000, &mut policy.range_load_max);
@@ -45,16 +37,12 @@ impl Check<'_> {
         }
         self.number("ranges.tolerance_percent", tolerance_percent, 2, 100, &mut policy.tolerance_percent);
         let mut interval = policy.interval.as_millis() as u64;
-        let (mut merge_after, mut replace_after) =
-            (policy.merge_after.as_secs(), policy.replace_after.as_secs());
+        let mut merge_after = policy.merge_after.as_secs();
         self.number("ranges.interval_ms", interval_ms, 100, 3_600_000, &mut interval);
         self.number("ranges.merge_after_s", merge_after_s, 0, 365 * DAY_S, &mut merge_after);
-        self.number("ranges.replace_after_s", replace_after_s, 10, 365 * DAY_S, &mut replace_after);
         policy.interval = Duration::from_millis(interval);
-        (policy.merge_after, policy.replace_after) =
-            (Duration::from_secs(merge_after), Duration::from_secs(replace_after));
-        let numbers =
-            [load_max, tolerance_percent, interval_ms, merge_after_s, replace_after_s].into_iter().flatten();
+        policy.merge_after = Duration::from_secs(merge_after);
+        let numbers = [load_max, tolerance_percent, interval_ms, merge_after_s].into_iter().flatten();
         for span in
             bytes_max.iter().map(Spanned::span).chain(numbers.map(Spanned::span)).filter(|_| !automatic)
         {

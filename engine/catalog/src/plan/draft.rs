@@ -19,6 +19,8 @@ const STEPS_MAX: usize = 64;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Situation {
     pub(crate) policy: Policy,
+    /// There is no policy: `policy` is the default, and only the voters on lost nodes are replaced.
+    pub(crate) only_replaces: bool,
     /// The number of configured groups, which cannot be merged away.
     pub(crate) configured: u64,
     /// The nodes that are not heard.
@@ -52,6 +54,7 @@ pub(super) struct Host {
     pub(super) site: Site,
     /// By [`Figure`].
     totals: [f64; 2],
+    pub(super) replicas: i64,
     room: u64,
 }
 
@@ -97,7 +100,8 @@ impl<'a> Draft<'a> {
             let share = catalog.index().nodes.get(&site.node);
             let totals = share.map_or([0; 2], |share| [share.load.total, share.bytes.total]);
             let room = situation.room.get(&site.node).copied().unwrap_or(u64::MAX);
-            (site.node, Host { site, totals: totals.map(|total| total as f64), room })
+            let replicas = share.map_or(0, |share| share.bytes.groups.len() as i64);
+            (site.node, Host { site, totals: totals.map(|total| total as f64), replicas, room })
         };
         let left = |is_of_kind: fn(&Operation) -> bool| {
             let begun = catalog.under_way().filter(|operation| is_of_kind(operation)).count();
@@ -189,10 +193,13 @@ impl<'a> Draft<'a> {
         let Some(record) = record else { return };
         for node in record.voters.iter().filter(|node| !voters.contains(node)) {
             self.shift(Some(*node), Figure::Bytes, -(record.bytes() as f64));
+            self.hosts.entry(*node).and_modify(|host| host.replicas -= 1);
         }
         for node in voters.iter().filter(|node| !record.voters.contains(node)) {
             self.shift(Some(*node), Figure::Bytes, record.bytes() as f64);
-            self.hosts.entry(*node).and_modify(|host| host.room = host.room.saturating_sub(record.bytes()));
+            if let Some(host) = self.hosts.get_mut(node) {
+                (host.replicas, host.room) = (host.replicas + 1, host.room.saturating_sub(record.bytes()));
+            }
         }
         self.shift(record.leader(), Figure::Load, -(record.load() as f64));
         self.shift(leader.or(record.leader()), Figure::Load, record.load() as f64);

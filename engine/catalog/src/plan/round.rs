@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::balance::balance;
-use super::draft::{Draft, Figure, Situation, size};
+use super::draft::{Draft, Figure, Host, Situation, size};
 use crate::CATALOG_GROUPS;
 use crate::command::Step;
 use crate::record::{GroupRecord, Stage};
@@ -23,37 +23,74 @@ pub(crate) struct Round {
     pub(crate) cursor: u64,
     /// For the next round.
     pub(crate) is_balancing: [bool; 2],
+    /// Many nodes are missing at once, so none was given up.
+    pub(crate) is_outage: bool,
 }
 
 pub(crate) fn round(catalog: &Catalog, situation: &Situation) -> Round {
+    let is_outage = is_outage(catalog, situation);
+    let situation =
+        &Situation { lost: if is_outage { [].into() } else { situation.lost.clone() }, ..situation.clone() };
     let mut draft = Draft::new(catalog, situation);
-    let replicas = catalog.indexed_replicas().into();
+    // Unless an operator has placed it, the catalog's own group follows group 1.
+    if let Some((&group, record)) = catalog.groups.range(CATALOG_GROUPS).next_back()
+        && catalog.is_pinned
+        && draft.is_free(group)
+    {
+        restore(&mut draft, group, record, None);
+    }
+    if situation.only_replaces && situation.lost.is_empty() {
+        return Round { is_outage, ..Round::default() };
+    }
+    let replicas = (!situation.only_replaces).then(|| catalog.indexed_replicas().into());
     let mut groups = catalog.groups.range(situation.cursor.min(CATALOG_GROUPS.start)..CATALOG_GROUPS.start);
     for (&group, record) in groups.by_ref().take(EXAMINED_MAX) {
-        if draft.is_free(group) {
-            restore(&mut draft, group, record, replicas)
-                .or_else(|| split(&mut draft, group, record))
-                .or_else(|| merge(&mut draft, group, record));
+        if draft.is_free(group)
+            && restore(&mut draft, group, record, replicas).is_none()
+            && !situation.only_replaces
+        {
+            split(&mut draft, group, record).or_else(|| merge(&mut draft, group, record));
         }
     }
     // While a node restarts, the others lead its groups, and would only have to give them back.
-    let is_balancing = if situation.down == situation.lost { balance(&mut draft) } else { [false; 2] };
-    Round { steps: draft.steps, is_balancing, cursor: groups.next().map_or(0, |(group, _)| *group) }
+    let balances = !situation.only_replaces && situation.down == situation.lost;
+    let is_balancing = if balances { balance(&mut draft) } else { [false; 2] };
+    Round {
+        steps: draft.steps,
+        is_balancing,
+        is_outage,
+        cursor: groups.next().map_or(0, |(group, _)| *group),
+    }
 }
 
-/// Replaces the voters that are lost, draining or too many in their zone, and adds those that are missing.
-fn restore(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, replicas: usize) -> Option<()> {
+/// Whether several nodes are missing, and at least a third of all. That is more likely a failed switch or zone than so many dead machines,
+/// and their data would overload the rest. A node that is down without replicas is not missed.
+fn is_outage(catalog: &Catalog, Situation { down, .. }: &Situation) -> bool {
+    let has_replicas =
+        |node: &&u32| catalog.index().nodes.get(node).is_some_and(|share| !share.bytes.groups.is_empty());
+    let missing = down.iter().filter(has_replicas).count();
+    let up = catalog.nodes.keys().filter(|node| !down.contains(node)).count();
+    missing > 1 && 2 * missing >= up
+}
+
+/// Replaces the voters that are lost. Given the wanted number of `replicas`, it also replaces those that are draining or too many in their
+/// zone, and adds those that are missing. The group must have its quorum, and every voter is up afterwards.
+fn restore(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, replicas: Option<usize>) -> Option<()> {
     let (Situation { down, lost, .. }, before) = (draft.situation, &record.voters);
-    let fits = |at: usize| draft.fits(before[..at].iter().copied(), before[at]);
+    let stays = |at: usize| match replicas {
+        Some(_) => draft.fits(before[..at].iter().copied(), before[at]),
+        None => !lost.contains(&before[at]),
+    };
+    let replicas = replicas.unwrap_or(0).max(before.len());
     let absent = before.iter().filter(|node| down.contains(node));
     if draft.moves_left == 0
-        || (before.len() >= replicas && (0..before.len()).all(fits))
+        || (before.len() == replicas && (0..before.len()).all(stays))
         || absent.clone().any(|node| !lost.contains(node))
         || 2 * absent.count() >= before.len()
     {
         return None;
     }
-    let mut voters: Vec<u32> = (0..before.len()).filter(|at| fits(*at)).map(|at| before[at]).collect();
+    let mut voters: Vec<u32> = (0..before.len()).filter(|at| stays(*at)).map(|at| before[at]).collect();
     let reason = match before.iter().find(|node| !voters.contains(node)) {
         Some(node) if lost.contains(node) => format!("node {node} is down"),
         Some(node) if draft.hosts.contains_key(node) => {
@@ -62,13 +99,18 @@ fn restore(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, replicas: us
         Some(node) => format!("node {node} is draining or was removed"),
         None => format!("it has {} of {replicas} voters", before.len()),
     };
-    while voters.len() < replicas.max(before.len()) {
+    while voters.len() < replicas {
         let able = draft.hosts.iter().filter(|(node, _)| {
             !voters.contains(node)
                 && draft.fits(voters.iter().copied(), **node)
                 && draft.has_room(**node, record.bytes())
         });
-        voters.push(*able.min_by(|a, b| a.1.share(Figure::Bytes).total_cmp(&b.1.share(Figure::Bytes)))?.0);
+        // Sizes are measured only under a policy.
+        let by_bytes = |a: &Host, b: &Host| a.share(Figure::Bytes).total_cmp(&b.share(Figure::Bytes));
+        let by_count = |a: &Host, b: &Host| {
+            (a.replicas as f64 / a.weight()).total_cmp(&(b.replicas as f64 / b.weight()))
+        };
+        voters.push(*able.min_by(|a, b| by_bytes(a.1, b.1).then(by_count(a.1, b.1)))?.0);
     }
     draft.place(group, voters, None, reason);
     Some(())

@@ -26,7 +26,10 @@ pub(crate) struct Conditions {
 #[derive(Debug)]
 pub(crate) struct Schedule {
     situation: Situation,
+    replace_after: Duration,
     down_since: BTreeMap<u32, Moment>,
+    /// The last round found many nodes missing. No node's time runs meanwhile, so that they may return one by one.
+    is_outage: bool,
     avoided_until: BTreeMap<u64, Moment>,
     /// By upper group: how many merges have failed, and when to try again. Some can never succeed, so each failure doubles the pause.
     failed_merges: BTreeMap<u64, (u32, Moment)>,
@@ -37,9 +40,12 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    pub(crate) fn new(policy: Policy, configured: u64) -> Schedule {
+    pub(crate) fn new(policy: Option<Policy>, replace_after: Duration, configured: u64) -> Schedule {
+        let (only_replaces, policy) = (policy.is_none(), policy.unwrap_or_default());
         Schedule {
-            situation: Situation { policy, configured, ..Situation::default() },
+            situation: Situation { policy, only_replaces, configured, ..Situation::default() },
+            replace_after,
+            is_outage: false,
             down_since: BTreeMap::new(),
             avoided_until: BTreeMap::new(),
             failed_merges: BTreeMap::new(),
@@ -78,9 +84,12 @@ impl Schedule {
         now: Moment,
         Conditions { down, room, followers }: Conditions,
     ) -> Option<&Situation> {
+        if self.is_outage {
+            self.down_since.clear();
+        }
         let since = |node: &u32| (*node, self.down_since.get(node).copied().unwrap_or(now));
         self.down_since = down.iter().map(since).collect();
-        let patience: Duration = self.situation.policy.replace_after;
+        let patience = self.replace_after;
         let lost =
             self.down_since.iter().filter(|(_, since)| now.since(**since) >= patience).map(|(node, _)| *node);
         self.avoided_until.retain(|_, until| *until > now);
@@ -107,6 +116,10 @@ impl Schedule {
     /// Takes the result of a round; `None` if it or the proposal of its steps has failed.
     pub(crate) fn on_round(&mut self, round: Option<&Round>) {
         let Some(round) = round else { return self.has_news = true };
+        if round.is_outage && !self.is_outage {
+            tracing::warn!(down = ?self.situation.down, "too many nodes are missing: their replicas stay where they are");
+        }
+        self.is_outage = round.is_outage;
         (self.situation.cursor, self.situation.is_balancing) = (round.cursor, round.is_balancing);
     }
 }

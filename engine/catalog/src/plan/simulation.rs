@@ -20,6 +20,7 @@ use crate::state::Catalog;
 /// The data is this many equal parts that cannot be split.
 const CELLS: usize = 8192;
 const MIB: u64 = 1 << 20;
+const REPLACE_AFTER: Duration = Duration::from_secs(600);
 
 fn key(cell: usize) -> Key {
     if cell == 0 { Key::default() } else { (cell as u32).to_be_bytes()[..].into() }
@@ -104,7 +105,7 @@ impl World {
             GroupRecord { keys: Some(Keys::default()), voters: vec![1, 2, 3], ..GroupRecord::default() };
         World {
             catalog: catalog(nodes, zones, 4),
-            schedule: Schedule::new(policy.clone(), 1),
+            schedule: Schedule::new(Some(policy.clone()), REPLACE_AFTER, 1),
             policy,
             ranges: [(1, Range { record, requests: 0.0, gauge: None })].into(),
             bytes: vec![0; CELLS + 1],
@@ -324,7 +325,7 @@ fn noise_of_a_light_load_does_not_keep_ranges_moving() {
         world.tick = Duration::from_millis(60);
         (world.policy.interval, world.policy.merge_after) = (world.tick * 10, world.tick * 30);
         world.policy.range_load_max = 60;
-        world.schedule = Schedule::new(world.policy.clone(), 1);
+        world.schedule = Schedule::new(Some(world.policy.clone()), REPLACE_AFTER, 1);
         world.set_data(4_000 * MIB);
         (0..CELLS).for_each(|cell| {
             world.load[cell + 1] = world.load[cell] + if (1_000..1_400).contains(&cell) { 3 } else { 0 }
@@ -424,7 +425,7 @@ fn rounds_stay_small_with_a_million_ranges() {
         let began = std::time::Instant::now();
         let reply = catalog.query(&Query::Plan(Box::new(situation.clone())).encode());
         times.push(began.elapsed());
-        let Round { steps, cursor, is_balancing } = serde_json::from_slice(&reply).unwrap();
+        let Round { steps, cursor, is_balancing, .. } = serde_json::from_slice(&reply).unwrap();
         (situation.cursor, situation.is_balancing, situation.seed) =
             (cursor, is_balancing, situation.seed + 1);
         idle_rounds = if steps.is_empty() { idle_rounds + 1 } else { 0 };

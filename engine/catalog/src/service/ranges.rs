@@ -1,4 +1,5 @@
-//! Runs the [`Reporter`], and on the catalog's leader the policy. It is idle with hash slots and no policy.
+//! Runs the [`Reporter`], and on the catalog's leader the rounds of the planner. It is idle with hash slots, unless there is a
+//! policy or lost nodes are replaced.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +34,7 @@ pub(super) struct Ranges {
     client: CoreClient,
     shared: Arc<Shared>,
     pub(super) reporter: Reporter,
-    /// Only while this node leads the catalog, under a policy.
+    /// Only while this node leads the catalog, and plans by itself.
     schedule: Option<Schedule>,
     is_planning: bool,
     measurements: usize,
@@ -56,8 +57,9 @@ impl Ranges {
 
     /// Takes a new state of the catalog that this node leads.
     pub(super) fn on_catalog(&mut self, catalog: &Catalog) {
-        if let Some(policy) = self.shared.options.policy.as_ref().filter(|_| catalog.queues_splits) {
-            let new = || Schedule::new(policy.clone(), self.shared.options.groups);
+        let options = &self.shared.options;
+        if let Some(patience) = options.patience().filter(|_| catalog.queues_splits) {
+            let new = || Schedule::new(options.policy.clone(), patience, options.groups);
             self.schedule.get_or_insert_with(new).on_catalog(now(&self.client), catalog);
         }
     }
@@ -73,7 +75,7 @@ impl Ranges {
                 Finished::Sample(group, sample(&client, GroupId(group)).await.ok())
             });
         }
-        if self.shared.options.policy.is_some() {
+        if self.shared.options.patience().is_some() {
             agent.set_room(self.client.room_bytes());
         }
         let is_reporting = self.report(agent);
@@ -172,7 +174,10 @@ async fn plan(client: &CoreClient, shared: &Shared, catalog: GroupId, query: &[u
         }
     }
     for step in &round.steps {
-        tracing::debug!(change = ?step.change, step.reason, "the policy has planned a step");
+        match shared.options.policy {
+            Some(_) => tracing::debug!(change = ?step.change, step.reason, "the policy has planned a step"),
+            None => tracing::info!(change = ?step.change, step.reason, "restoring a replica elsewhere"),
+        }
     }
     Some(round)
 }

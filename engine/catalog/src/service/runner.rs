@@ -106,7 +106,8 @@ pub(super) async fn run(shared: Arc<Shared>, client: CoreClient) {
         runner.collect();
         runner.watch_nodes();
         runner.watch_catalog().await;
-        has_work = runner.reports() && runner.ranges.poll(&mut runner.agent);
+        let plans = runner.shared.options.patience().is_some() && runner.client.level() >= LEVEL_WITH_LIMITS;
+        has_work = (runner.reports() || plans) && runner.ranges.poll(&mut runner.agent);
         runner.act();
     }
 }

@@ -66,6 +66,10 @@ fn shared_settings(config: &NodeConfig) -> BTreeMap<String, String> {
         ("clients.arguments_max", clients.arguments_max.to_string()),
         ("clients.park_ms", clients.park_ms.to_string()),
         ("clients.large_write_percent", config.large_write_percent.to_string()),
+        (
+            "placement.replace_after",
+            config.replace_after.map_or("none".to_owned(), |time| format!("{} s", time.as_secs())),
+        ),
         ("ranges.automatic", config.policy.is_some().to_string()),
     ];
     let ranges = config.policy.iter().flat_map(|policy| {
@@ -76,7 +80,6 @@ fn shared_settings(config: &NodeConfig) -> BTreeMap<String, String> {
             ("ranges.tolerance_percent", policy.tolerance_percent.to_string()),
             ("ranges.interval_ms", policy.interval.as_millis().to_string()),
             ("ranges.merge_after_s", policy.merge_after.as_secs().to_string()),
-            ("ranges.replace_after_s", policy.replace_after.as_secs().to_string()),
         ]
     });
     let mut settings =
