@@ -28,7 +28,9 @@ pub enum AddNodeError {
         node: NodeId,
     },
     /// One of the addresses is another node's.
-    #[error("node {owner} already uses one of these addresses: give node {node} its own")]
+    #[error(
+        "node {owner} already uses one of these addresses: give node {node} its own, or stop node {owner} to replace it"
+    )]
     Taken {
         /// The node to be added.
         node: NodeId,

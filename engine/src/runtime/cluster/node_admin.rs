@@ -1,6 +1,7 @@
 //! Adding and removing nodes at run time.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use logdrive_shard::NodeId;
@@ -45,7 +46,12 @@ async fn try_add(
     if !id.is_some() || !is_address(&address.peer) || !has_clients {
         return Err(AddNodeError::Invalid { node: id });
     }
-    if let Some(owner) = node.known_nodes.owner_of(&address) {
+    // The addresses of a node that is down are free for its replacement. Handshakes name the node, so the two cannot be confused.
+    let is_up = |owner: &NodeId| {
+        *owner == node.settings.node
+            || node.peer(*owner).is_some_and(|peer| peer.links.load(Ordering::Relaxed) > 0)
+    };
+    if let Some(owner) = node.known_nodes.owners_of(&address).into_iter().find(is_up) {
         return Err(AddNodeError::Taken { node: id, owner });
     }
     authenticator.identity.add_node(address.clone()).await?;

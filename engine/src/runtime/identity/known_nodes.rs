@@ -125,8 +125,8 @@ impl KnownNodes {
         self.read().removed.iter().copied().collect()
     }
 
-    /// Another node that uses either of these addresses.
-    pub(crate) fn owner_of(&self, address: &PeerAddress) -> Option<NodeId> {
+    /// The other nodes that use either of these addresses.
+    pub(crate) fn owners_of(&self, address: &PeerAddress) -> Vec<NodeId> {
         let lists = self.read();
         let wanted = [normalized(&address.peer), normalized(&address.client)];
         let has = |known: &&PeerAddress| {
@@ -134,7 +134,7 @@ impl KnownNodes {
             known.node != address.node && addresses.into_iter().any(|text| wanted.contains(&normalized(text)))
         };
         let hints = lists.hints.iter().map(|hint| &hint.address);
-        lists.listed.iter().chain(hints).find(has).map(|known| known.node)
+        lists.listed.iter().chain(hints).filter(has).map(|known| known.node).collect()
     }
 
     /// A node's peer address.
@@ -267,13 +267,13 @@ mod tests {
         };
         let known_nodes =
             KnownNodes::new(&[at(1, "127.0.0.1:1", ""), at(2, "db.example:1", "db.example:2")], &saved_nodes);
-        assert_eq!(known_nodes.owner_of(&at(3, "new:1", "DB.example:1")), Some(NodeId(2)));
-        assert_eq!(known_nodes.owner_of(&at(3, "localhost:1", "new:2")), Some(NodeId(1)));
-        assert_eq!(known_nodes.owner_of(&at(3, "new:1", "")), None);
-        assert_eq!(known_nodes.owner_of(&at(2, "db.example:2", "db.example:1")), None, "its own");
+        assert_eq!(known_nodes.owners_of(&at(3, "new:1", "DB.example:1")), [NodeId(2)]);
+        assert_eq!(known_nodes.owners_of(&at(3, "localhost:1", "new:2")), [NodeId(1)]);
+        assert_eq!(known_nodes.owners_of(&at(3, "new:1", "")), []);
+        assert_eq!(known_nodes.owners_of(&at(2, "db.example:2", "db.example:1")), [], "its own");
         assert!(saved_nodes.remove(NodeId(2)));
         known_nodes.merge(&saved_nodes);
-        assert_eq!(known_nodes.owner_of(&at(3, "db.example:1", "db.example:2")), None);
+        assert_eq!(known_nodes.owners_of(&at(3, "db.example:1", "db.example:2")), []);
     }
 
     #[test]

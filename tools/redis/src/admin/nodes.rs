@@ -19,11 +19,12 @@ pub(crate) enum NodeRequest {
     Remove(NodeId),
     /// `NODE GROUPS node`: the groups that are led here, and those of them that have the node as a member.
     Groups(NodeId),
+    /// `NODE ADDRESSES node`
+    Addresses(NodeId),
 }
 
 /// The usage text for an invalid request.
-pub(crate) const USAGE: &str =
-    "NODE DRAIN [UNDO] | NODE ADD node peers clients | NODE REMOVE node | NODE GROUPS node";
+pub(crate) const USAGE: &str = "NODE DRAIN [UNDO] | NODE ADD node peers clients | NODE REMOVE node | NODE GROUPS node | NODE ADDRESSES node";
 
 /// Parses a NODE subcommand, or returns `None` if it is unknown. `node` parses the node id at a given position.
 pub(crate) fn parse(
@@ -40,6 +41,7 @@ pub(crate) fn parse(
         }
         (b"remove", 4) => node(3).map(NodeRequest::Remove),
         (b"groups", 4) => node(3).map(NodeRequest::Groups),
+        (b"addresses", 4) => node(3).map(NodeRequest::Addresses),
         _ => return None,
     })
 }
@@ -67,6 +69,12 @@ struct Groups {
     node: u32,
     led: Vec<u64>,
     with_member: Vec<u64>,
+}
+
+#[derive(Serialize)]
+struct Addresses<'a> {
+    peers: &'a str,
+    clients: &'a str,
 }
 
 #[derive(Serialize)]
@@ -98,6 +106,10 @@ pub(crate) async fn perform(client: &CoreClient, request: NodeRequest) -> AdminR
             wait_for_frontends(client).await;
             Ok(json(&Removed { node: me, removed: node.0 }))
         }
+        NodeRequest::Addresses(node) => match client.nodes().iter().find(|known| known.node == node) {
+            Some(known) => Ok(json(&Addresses { peers: &known.peer, clients: &known.client })),
+            None => Err(refusal("NONODE", format!("there is no node {node}"))),
+        },
         NodeRequest::Groups(node) => {
             let groups = client.led_groups(node).await;
             let ids = |groups: Vec<GroupId>| groups.into_iter().map(|group| group.0).collect();

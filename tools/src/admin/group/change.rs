@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::show::{Configuration, GroupDetails, leader_view};
+use crate::admin::client::Refusal;
 use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
 
 /// The desired end state.
@@ -141,6 +142,30 @@ pub(super) fn reach(
     }
 }
 
+/// Gives `new` the place of `old` in these groups, as a voter or as a learner. It catches up in all of them at once.
+pub(crate) fn replace_member(
+    cluster: &mut ClusterClient,
+    groups: &[u64],
+    (old, new): (u32, u32),
+    deadline: Deadline,
+) -> Result<(), AdminError> {
+    let mut goals = Vec::new();
+    for &group in groups {
+        let Configuration { voters, outgoing, .. } = leader_view(cluster, group, deadline)?.configuration;
+        if voters.contains(&old) && voters.contains(&new) {
+            let message =
+                format!("nodes {old} and {new} both vote in group {group}, which would lose a replica");
+            let refusal = Refusal { code: "BOTHVOTE".to_owned(), message, ..Refusal::default() };
+            return Err(AdminError::Refused(Box::new(refusal)));
+        }
+        let votes = voters.contains(&old) || outgoing.contains(&old);
+        goals.push((group, if votes { Goal::Replaced(old, new) } else { Goal::Gone(old) }));
+    }
+    let options = ChangeOptions { expected: None, force: false, waits: false, deadline };
+    groups.iter().try_for_each(|group| reach(cluster, *group, Goal::Learner(new), options).map(drop))?;
+    goals.into_iter().try_for_each(|(group, goal)| reach(cluster, group, goal, options).map(drop))
+}
+
 /// Adds the partial result to the error: a node that was added as a learner remains one until it is removed.
 fn with_partial_result(failed: AdminError, group: u64, now: &Configuration, goal: Goal) -> AdminError {
     let Some(node) = goal.added().filter(|node| now.learners.contains(node)) else {
@@ -169,7 +194,7 @@ fn ask(
 
 fn timed_out(shown: &GroupDetails, why: &str) -> AdminError {
     let message = format!("group {}: {why}", shown.group);
-    let refusal = crate::admin::client::Refusal { code: "TIMEOUT".to_owned(), message, ..Default::default() };
+    let refusal = Refusal { code: "TIMEOUT".to_owned(), message, ..Default::default() };
     AdminError::Refused(Box::new(refusal))
 }
 

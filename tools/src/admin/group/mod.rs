@@ -16,6 +16,7 @@ use crate::base::failure::{Exit, Failure};
 use crate::base::groups::Groups;
 use crate::base::output;
 use crate::base::output::to_json;
+pub(crate) use change::replace_member;
 use change::{ChangeOptions, Goal};
 use show::Configuration;
 

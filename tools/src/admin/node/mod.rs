@@ -1,11 +1,12 @@
 //! `logdrive node`: operations on a whole node.
 
+mod add;
 mod remove;
-
-use std::collections::BTreeSet;
+mod replace;
 
 use serde::{Deserialize, Serialize};
 
+use self::add::address;
 use crate::admin::args::{CommonArgs, Wait, node_number};
 use crate::admin::client::RequestError;
 use crate::admin::cluster::words;
@@ -13,7 +14,6 @@ use crate::admin::placement;
 use crate::base::failure::{Exit, Failure};
 use crate::base::output;
 use crate::base::output::to_json;
-use crate::base::units::split_address;
 
 /// `logdrive node ...`
 #[derive(Debug, clap::Subcommand)]
@@ -57,7 +57,7 @@ pub(crate) enum Command {
     ///
     /// Start the node with `logdrive serve --join` and a configuration that lists all nodes, including itself. Unreachable nodes
     /// learn about it from the others later. Adding a node again changes its addresses. Exits with 2 if an address belongs to
-    /// another node, or if the id cannot be used. The node's leader priority is
+    /// another node that is connected, or if the id cannot be used. The node's leader priority is
     /// 0 until every node has restarted with a configuration that sets it: priorities are read at startup and are not replicated.
     Add {
         /// The new node's id, which must never have been used in this cluster.
@@ -72,6 +72,11 @@ pub(crate) enum Command {
         #[command(flatten)]
         common: CommonArgs,
     },
+    /// Replace a node with a new one, which takes over its replicas and, by default, its addresses.
+    ///
+    /// Start the new node with an empty directory and `logdrive serve --join`, before or after this command. The command registers it,
+    /// waits for it, swaps it for the old node in every group, and removes the old one. After an interruption, run it again.
+    Replace(replace::Args),
     /// Remove a node permanently. It is no longer listed or allowed to connect, and its id cannot be reused.
     ///
     /// The node may be down. Exits with 2 and changes nothing if it is still a member of a group. Unreachable nodes learn about
@@ -83,25 +88,6 @@ pub(crate) enum Command {
         #[command(flatten)]
         common: CommonArgs,
     },
-}
-
-/// Validates an address and returns it unchanged.
-fn address(text: &str) -> Result<String, String> {
-    split_address(text).map(|_| text.to_owned())
-}
-
-#[derive(Debug, Serialize)]
-struct Added {
-    node: u32,
-    /// Nodes that know it now.
-    known_to: BTreeSet<u32>,
-    /// Nodes that do not, and why.
-    errors: Vec<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct AddedTo {
-    node: u32,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -122,56 +108,10 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
             placement::rebalance::drain(*node, wait.seconds_or(0), common)
         }
         Command::Drain { node, undo, wait, common, .. } => drain(*node, *undo, wait, common),
-        Command::Add { node, peers, clients, common } => add(*node, peers, clients, common),
+        Command::Add { node, peers, clients, common } => add::add(*node, peers, clients, common),
         Command::Remove { node, common } => remove::remove(*node, common),
+        Command::Replace(args) => replace::run(args),
     }
-}
-
-fn add(node: u32, peers: &str, clients: &str, common: &CommonArgs) -> Result<Exit, Failure> {
-    if peers == clients {
-        let what = format!("node {node} cannot use {peers} for both peers and clients");
-        return Err(Failure::with_help(
-            Exit::Refused,
-            what,
-            "give it two addresses, as in its configuration",
-        ));
-    }
-    let mut cluster = common.cluster()?;
-    let request = ["NODE", "ADD", &node.to_string(), peers, clients].map(str::to_owned);
-    let mut added = Added { node, known_to: BTreeSet::new(), errors: Vec::new() };
-    for address in cluster.addresses() {
-        match cluster.ask::<AddedTo>(&address, &request) {
-            Ok(to) => _ = added.known_to.insert(to.node),
-            // The other nodes would refuse it too.
-            Err(RequestError::Refused(refusal)) if refusal.code == "BADNODE" && added.known_to.is_empty() => {
-                return Err(Failure::with_help(
-                    Exit::Refused,
-                    refusal.message,
-                    "`logdrive status` lists the nodes",
-                ));
-            }
-            // The new node may not be running yet, and it knows its own address anyway.
-            Err(_) if address == clients => {}
-            Err(error) => added.errors.push(format!("{address}: {error}")),
-        }
-    }
-    output::print(&if common.json { to_json(&added)? } else { added.text() })?;
-    Ok(if added.errors.is_empty() { Exit::Done } else { Exit::Unhealthy })
-}
-
-impl Added {
-    fn text(&self) -> String {
-        let mut text = format!("node {} is known to {}\n", self.node, name_nodes(&self.known_to));
-        for error in &self.errors {
-            text += &format!("not notified: {error}\n");
-        }
-        text
-    }
-}
-
-fn name_nodes(nodes: &BTreeSet<u32>) -> String {
-    let names: Vec<String> = nodes.iter().map(u32::to_string).collect();
-    if names.is_empty() { "no node".to_owned() } else { format!("node {}", names.join(", ")) }
 }
 
 fn drain(node: u32, undo: bool, wait: &Wait, common: &CommonArgs) -> Result<Exit, Failure> {

@@ -7,9 +7,9 @@ use logdrive::node::LEVEL_WITH_REMOVALS;
 use logdrive_catalog::CATALOG_GROUPS;
 use serde::{Deserialize, Serialize};
 
-use super::name_nodes;
+use super::add::name_nodes;
 use crate::admin::args::CommonArgs;
-use crate::admin::client::{KnownNode, RequestError};
+use crate::admin::client::{KnownNode, NodeReport, RequestError};
 use crate::admin::cluster::{ClusterClient, Deadline};
 use crate::admin::placement;
 use crate::base::failure::{Exit, Failure};
@@ -22,7 +22,7 @@ const ELECTION_WAIT: Duration = Duration::from_secs(10);
 const NAMED_MAX: usize = 5;
 
 #[derive(Debug, Serialize)]
-struct Removed {
+pub(super) struct Removed {
     node: u32,
     /// Nodes that have forgotten it.
     forgotten_by: BTreeSet<u32>,
@@ -43,26 +43,33 @@ struct GroupsReply {
 }
 
 pub(super) fn remove(node: u32, common: &CommonArgs) -> Result<Exit, Failure> {
-    let mut cluster = common.cluster()?;
-    let (groups, level, has_catalog) = match cluster.status(&common.addr) {
-        Ok(status) => (status.group_ids(), status.level.max(1), status.has_catalog),
-        Err(error) => {
-            return Err(Failure::with_help(Exit::Unhealthy, format!("{}: {error}", common.addr), ""));
-        }
-    };
+    let removed = try_remove(node, common)?;
+    output::print(&if common.json { to_json(&removed)? } else { removed.text() })?;
+    Ok(removed.exit())
+}
+
+fn status(cluster: &mut ClusterClient, common: &CommonArgs) -> Result<NodeReport, Failure> {
+    let status = cluster.status(&common.addr);
+    status.map_err(|error| Failure::with_help(Exit::Unhealthy, format!("{}: {error}", common.addr), ""))
+}
+
+/// Fails if the cluster cannot remove nodes yet.
+pub(super) fn check_level(cluster: &mut ClusterClient, common: &CommonArgs) -> Result<(), Failure> {
+    let level = status(cluster, common)?.level.max(1);
     if level < LEVEL_WITH_REMOVALS {
         let what =
             format!("the cluster is at level {level}: removing nodes requires level {LEVEL_WITH_REMOVALS}");
         return Err(Failure::with_help(Exit::Refused, what, "`logdrive cluster upgrade` raises the level"));
     }
+    Ok(())
+}
+
+pub(super) fn try_remove(node: u32, common: &CommonArgs) -> Result<Removed, Failure> {
+    let mut cluster = common.cluster()?;
+    check_level(&mut cluster, common)?;
     // The node may be down, and its consent is not needed.
-    let (itself, others): (Vec<_>, Vec<_>) =
-        cluster.nodes().iter().cloned().partition(|known| known.node == node);
-    check_groups(&mut cluster, node, &groups, (&itself, &others))?;
-    if has_catalog && !placement::has_leader(&mut cluster) {
-        let what = format!("the catalog has no leader, and may need node {node}");
-        return Err(Failure::with_help(Exit::Unhealthy, what, placement::NO_LEADER_HELP));
-    }
+    let others: Vec<_> = cluster.nodes().iter().filter(|known| known.node != node).cloned().collect();
+    check_groups(&mut cluster, node, common)?;
 
     let request = ["NODE", "REMOVE", &node.to_string()].map(str::to_owned);
     let mut removed = Removed { node, forgotten_by: BTreeSet::new(), errors: Vec::new() };
@@ -84,54 +91,69 @@ pub(super) fn remove(node: u32, common: &CommonArgs) -> Result<Exit, Failure> {
     if let Some(refusal) = refused.filter(|_| removed.forgotten_by.is_empty()) {
         return Err(Failure::with_help(Exit::Refused, refusal.message, "`logdrive status` lists the nodes"));
     }
-    output::print(&if common.json { to_json(&removed)? } else { removed.text() })?;
-    Ok(if removed.errors.is_empty() { Exit::Done } else { Exit::Unhealthy })
+    Ok(removed)
 }
 
 /// A node's memberships, as reported by the group leaders.
-struct Memberships {
-    with_member: BTreeSet<u64>,
+pub(super) struct Memberships {
+    pub(super) with_member: BTreeSet<u64>,
     /// Groups whose leader was not found.
     unknown: BTreeSet<u64>,
+    /// There is a catalog, but its leader was not found.
+    lacks_catalog: bool,
     /// The errors of the nodes that did not answer.
     silent: BTreeMap<u32, String>,
 }
 
 /// Checks that the node is not a member of any group. Waits for elections in progress.
-fn check_groups(
-    cluster: &mut ClusterClient,
-    node: u32,
-    groups: &BTreeSet<u64>,
-    (itself, others): (&[KnownNode], &[KnownNode]),
-) -> Result<(), Failure> {
+fn check_groups(cluster: &mut ClusterClient, node: u32, common: &CommonArgs) -> Result<(), Failure> {
     let deadline = Deadline::after(ELECTION_WAIT);
     loop {
-        let mut memberships =
-            Memberships { with_member: BTreeSet::new(), unknown: groups.clone(), silent: BTreeMap::new() };
-        memberships.ask(cluster, node, others);
-        if !memberships.unknown.is_empty() {
-            // The node may be down, so contact it only if it might lead the remaining groups.
-            memberships.ask(cluster, node, itself);
-        }
+        let mut memberships = Memberships::of(cluster, node, common)?;
         // The catalog may be on its way after group 1.
         let has_only_catalog =
             memberships.with_member.first().is_some_and(|group| CATALOG_GROUPS.contains(group));
         if !has_only_catalog {
             memberships.with_member.retain(|group| !CATALOG_GROUPS.contains(group));
         }
-        if (memberships.unknown.is_empty() && !has_only_catalog) || !deadline.pause() {
+        if (memberships.is_complete() && !has_only_catalog) || !deadline.pause() {
             return memberships.verdict(node);
         }
     }
 }
 
 impl Memberships {
+    pub(super) fn of(
+        cluster: &mut ClusterClient,
+        node: u32,
+        common: &CommonArgs,
+    ) -> Result<Memberships, Failure> {
+        let status = status(cluster, common)?;
+        let (unknown, lacks_catalog) = (status.group_ids(), status.has_catalog);
+        let (itself, others): (Vec<_>, Vec<_>) =
+            cluster.nodes().iter().cloned().partition(|known| known.node == node);
+        let mut memberships =
+            Memberships { with_member: BTreeSet::new(), unknown, lacks_catalog, silent: BTreeMap::new() };
+        memberships.ask(cluster, node, &others);
+        if !memberships.is_complete() {
+            // The node may be down, so contact it only if it might lead the remaining groups.
+            memberships.ask(cluster, node, &itself);
+        }
+        Ok(memberships)
+    }
+
+    /// Whether every group's leader has answered, the catalog's included.
+    pub(super) fn is_complete(&self) -> bool {
+        self.unknown.is_empty() && !self.lacks_catalog
+    }
+
     fn ask(&mut self, cluster: &mut ClusterClient, node: u32, nodes: &[KnownNode]) {
         let request = ["NODE", "GROUPS", &node.to_string()].map(str::to_owned);
         for KnownNode { node: asked, address } in nodes {
             match cluster.ask::<GroupsReply>(address, &request) {
                 Ok(GroupsReply { led, with_member }) => {
                     led.iter().for_each(|group| _ = self.unknown.remove(group));
+                    self.lacks_catalog &= !led.iter().any(|group| CATALOG_GROUPS.contains(group));
                     self.with_member.extend(with_member);
                 }
                 Err(error) => _ = self.silent.insert(*asked, format!("{address}: {error}")),
@@ -139,13 +161,17 @@ impl Memberships {
         }
     }
 
-    fn verdict(&self, node: u32) -> Result<(), Failure> {
+    pub(super) fn verdict(&self, node: u32) -> Result<(), Failure> {
         if !self.with_member.is_empty() {
             let what = format!("node {node} is still a member of {}", name_groups(&self.with_member));
             return Err(still_needed(what, node));
         }
-        if self.unknown.is_empty() {
+        if self.is_complete() {
             return Ok(());
+        }
+        if self.unknown.is_empty() {
+            let what = format!("the catalog has no leader, and may need node {node}");
+            return Err(Failure::with_help(Exit::Unhealthy, what, placement::NO_LEADER_HELP));
         }
         let unknown = name_groups(&self.unknown);
         let what = format!("no reachable node leads {unknown}, so node {node} may still be a member");
@@ -185,7 +211,11 @@ fn name_groups(groups: &BTreeSet<u64>) -> String {
 }
 
 impl Removed {
-    fn text(&self) -> String {
+    pub(super) fn exit(&self) -> Exit {
+        if self.errors.is_empty() { Exit::Done } else { Exit::Unhealthy }
+    }
+
+    pub(super) fn text(&self) -> String {
         let mut text =
             format!("node {} was removed; confirmed by {}\n", self.node, name_nodes(&self.forgotten_by));
         for error in &self.errors {

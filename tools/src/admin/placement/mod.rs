@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use logdrive::kv::slots::SLOTS;
 use logdrive_catalog::{
-    Catalog, Change, Goal, Operation, Overview, Phase, PlanError, Refusal, Reply, Request,
+    CATALOG_GROUPS, Catalog, Change, Goal, Operation, Overview, Phase, PlanError, Refusal, Reply, Request,
 };
 use serde_json::{Value, json};
 
@@ -246,6 +246,25 @@ pub(crate) fn let_catalog_follow(cluster: &mut ClusterClient, voters: &[u32]) {
     while cluster.ask_leader(&words(&["CATALOG", "SHOW"], &[]), deadline).is_ok_and(is_behind)
         && deadline.pause()
     {}
+}
+
+/// Swaps one voter of the catalog's own group, if an operator has placed it. Otherwise it follows group 1.
+pub(crate) fn replace_in_catalog(
+    old: u32,
+    new: u32,
+    deadline: Deadline,
+    common: &CommonArgs,
+) -> Result<(), Failure> {
+    let mut client = CatalogClient::open(common)?;
+    let catalog = &client.catalog;
+    let own = catalog.groups.range(CATALOG_GROUPS).next_back().filter(|_| catalog.is_pinned);
+    let Some((&group, record)) = own.filter(|(_, own)| own.voters.contains(&old)) else { return Ok(()) };
+    if catalog.under_way().any(|operation| operation.change.group() == Some(group)) {
+        return Ok(());
+    }
+    let voters = record.voters.iter().map(|node| if *node == old { new } else { *node }).collect();
+    let wait_s = u32::try_from(deadline.left().as_secs()).unwrap_or(u32::MAX);
+    client.perform(vec![Change::Move { group, voters }], wait_s).map(drop)
 }
 
 fn exit_of(operations: &[Operation], wait_s: u32) -> Exit {
