@@ -151,6 +151,8 @@ fn backup_of_running_node_is_refused_on_every_restart() {
     std::fs::remove_dir_all(&dir).unwrap();
     copy(&backup, &dir);
     for start in 1..=3 {
+        // New logs for other cores do not hide the loss either.
+        cluster.settings(3).cores = [2, 2, 1][start - 1];
         cluster.start_node(3);
         for other in [1, 2] {
             let reason = eventually("the refusal is visible", || {
@@ -192,9 +194,6 @@ fn the_directory_of_another_cluster_or_node_or_shape_is_refused() {
     cluster.settings(1).node.0 = 2;
     cluster.settings(1).nodes[0].node.0 = 2;
     assert!(matches!(refusal(&mut cluster, 1), NodeError::OtherNode { .. }));
-    *cluster.settings(1) = good.clone();
-    cluster.settings(1).cores = 2;
-    assert!(matches!(refusal(&mut cluster, 1), NodeError::CoresChanged { .. }));
     *cluster.settings(1) = good.clone();
     cluster.settings(1).groups = 5;
     assert!(matches!(refusal(&mut cluster, 1), NodeError::GroupsChanged { .. }));

@@ -131,6 +131,8 @@ pub use ring::{DiskBackend, DiskFacts, DurableChoice, DurableWrites, RingDisk, R
 pub use sim::{
     DurableLog, Fault, FaultKind, OpKind, SimDisk, SimOptions, SimPlatter, Untrue, list_faults, minimise,
 };
+#[doc(hidden)]
+pub use wal::replay;
 pub use wal::{
     AppendError, Damage, DamageKind, EntryHeader, Health, LostEntries, OpenError, Options, ReadDone,
     ReadError, Recovered, Recovery, Space, Stats, StreamId, StreamSlot, Ticket, Wal,

@@ -22,6 +22,7 @@ use self::marks::Marks;
 use self::pacing::Pacing;
 use self::reader::Reader;
 use self::reclaim::{LastRewrite, Reclaim};
+pub use self::recovery::replay;
 pub(crate) use self::recovery::verify_log;
 use self::space::Segments;
 pub use self::types::{

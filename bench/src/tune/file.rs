@@ -46,13 +46,6 @@ impl NodeToml {
         Some(std::path::absolute(&self.path).ok()?.parent()?.join(self.document.get("directory")?.as_str()?))
     }
 
-    /// A node's cores cannot change once it has data.
-    pub(super) fn has_data(&self) -> bool {
-        self.data_directory()
-            .and_then(|path| path.read_dir().ok())
-            .is_some_and(|mut entries| entries.next().is_some())
-    }
-
     /// The tunable keys that the file sets and the candidate does not.
     pub(super) fn other_keys(&self, candidate: &CandidateSettings) -> Vec<&'static str> {
         let is_set = |knob: &Knob| self.has(&CandidateSettings(vec![(*knob, 0)]).to_settings()[0]);

@@ -60,7 +60,7 @@ pub(crate) fn run(arguments: &TuneArgs) -> Result<()> {
     let load = if is_adaptive { workload.describe_requests() } else { workload.describe() };
     let (goal, nodes) = (value_name(&arguments.goal), describe_cluster(cluster));
     results.title = format!("for {goal}{under}; {nodes}; {load}; rounds of {round_seconds:.1} s");
-    let may_change_cores = cluster.cores_per_node == 1 && !file.as_ref().is_some_and(NodeToml::has_data);
+    let may_change_cores = cluster.cores_per_node == 1;
     let candidates = CandidateSettings::list(
         arguments.goal,
         results.environment.cores / cluster.cores_per_machine() as usize,

@@ -83,7 +83,7 @@ pub trait DiskMachine: Send + Sync + 'static {
     /// The handle of one group: its staged changes, and whatever the machine caches about it.
     type Group: Send + 'static;
 
-    /// The engine's committed records whose keys start with `prefix`, as keys and values in any order.
+    /// The engine's committed records whose keys start with `prefix`, as keys and values in any order. The prefix may be empty.
     fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>>;
     /// Opens a group at its committed state. An unknown group is empty.
     fn open(&self, group: GroupId) -> DiskResult<Self::Group>;

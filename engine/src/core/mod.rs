@@ -84,6 +84,7 @@ pub use self::groups::timers::TimerWheel;
 pub use self::leadership::elections::{ElectionCause, ElectionCounts, VOTE_REFUSALS};
 pub use self::leadership::procedures::pledges::PledgedLease;
 pub use self::leadership::slowness::{Slow, SlowResource};
+pub(crate) use self::log::contents::{CopyError, LogContents};
 pub(crate) use self::log::restored::{RestoredLog, RestoredReplica};
 pub use self::machine::clocks::LEVEL_WITH_TIME;
 pub use self::machine::crash_marker::CrashMarker;

@@ -58,10 +58,7 @@ pub fn judge(own: &Own<'_>, memory: &PeersMemory, hello: &Hello) -> Result<Accep
             theirs_max: hello.versions.max,
         });
     };
-    let mut remembered = memory.remembered(hello.node, hello.core);
-    if memory.cores_changed(hello) {
-        remembered.durable_end = 0;
-    }
+    let remembered = memory.remembered(hello.node, hello.core);
     let found = Reported {
         incarnation: hello.incarnation,
         boot: hello.boot,
@@ -401,11 +398,15 @@ mod tests {
     }
 
     #[test]
-    fn changed_core_count_resets_remembered_log_ends() {
+    fn changed_core_count_does_not_hide_lost_data() {
         let mut memory = memory();
-        let more = Hello { cores: 4, durable_end: 10, ..hello_of(8) };
-        assert!(judge(&own(), &memory, &more).is_ok());
-        assert_eq!(memory.remember(&more), Remember::Now);
-        assert_eq!(memory.remembered(NodeId(2), CoreId(1)).durable_end, 10);
+        let more = |core, old_end| {
+            let names = names(70, 8).with_end(old_end);
+            Hello { core: CoreId(core), cores: 4, names, durable_end: 20_000, ..hello_of(8) }
+        };
+        assert!(judge(&own(), &memory, &more(3, 20_000)).is_ok());
+        assert_eq!(memory.remember(&more(3, 20_000)), Remember::Now);
+        assert!(judge(&own(), &memory, &more(1, 9_000)).is_ok());
+        assert!(matches!(judge(&own(), &memory, &more(1, 8_999)), Err(Reject::LostData { .. })));
     }
 }

@@ -10,7 +10,7 @@ use crate::wire::gossip::LEVEL_WITH_REMOVALS;
 use crate::wire::{BootName, BootNames};
 
 use super::files::{Files, Format};
-use super::level::{LEVEL_MAX, LEVEL_MIN};
+use super::level::{LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_LIMITS};
 use super::log_ends::LogEnds;
 use super::restore_mark::{RESTORED, read_fingerprint};
 use super::saved_nodes::{WITH_HINTS, WITH_REMOVED};
@@ -26,12 +26,12 @@ const IDENTITY: Format = Format {
     oldest: 1,
     room: 4 << 10,
 };
-/// Written once.
+/// Version 2 is written when the number of cores changes, and adds the base of the logs' ends.
 const PLACEMENT: Format = Format {
     name: "placement",
     temporary: "placement.new",
     magic: *b"LDP\x1a",
-    version: 1,
+    version: WITH_BASE,
     oldest: 1,
     room: 0,
 };
@@ -58,6 +58,8 @@ const ROOM: u64 = 64 << 10;
 const WITH_NAMES: u16 = 2;
 /// The first version of `identity` that stores the level.
 const WITH_LEVEL: u16 = 3;
+/// The first version of `placement` that begins with the base of the logs' ends.
+const WITH_BASE: u16 = 2;
 
 /// The identity stored in a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,6 +106,7 @@ pub struct NodeDirectory<D: Disk> {
     identity: Identity,
     level: u16,
     placement: Placement,
+    log_base: u64,
     saved_nodes: SavedNodes,
     peers: PeersMemory,
     ends: LogEnds,
@@ -130,7 +133,8 @@ impl<D: Disk> NodeDirectory<D> {
         }
     }
 
-    /// Checks or bootstraps the directory, and counts this boot durably.
+    /// Checks or bootstraps the directory, and counts this boot durably. From feature level 6 on, its placement may have another
+    /// number of cores than `start`.
     pub fn open(disk: D, start: &Start<'_>) -> Result<NodeDirectory<D>, NodeError> {
         NodeDirectory::open_files(Files::new(disk), start)
     }
@@ -146,7 +150,11 @@ impl<D: Disk> NodeDirectory<D> {
         }
         let (mut identity, level) = read_identity(&mut files)?;
         check_identity(&files, start, &identity)?;
-        let placement = read_placement(&mut files, start)?;
+        let (placement, log_base) = read_placement(&mut files, start)?;
+        if placement.cores() != start.cores && level < LEVEL_WITH_LIMITS {
+            let (dir, found, expected) = (files.root(), placement.cores(), start.cores);
+            return Err(NodeError::CoresChanged { dir, found, expected });
+        }
         let saved_nodes = read_nodes(&mut files, start, &names)?;
         let (version, peers) = files.read(&PEERS)?;
         let peers = PeersMemory::decode(&peers, version >= WITH_NAMES)
@@ -162,7 +170,7 @@ impl<D: Disk> NodeDirectory<D> {
         write_identity(&mut files, &identity, level)?;
         // Reserve space for the rest of this start and for the next one.
         [&NODES, &PEERS, &ENDS].into_iter().for_each(|format| files.keep_spare(format));
-        Ok(NodeDirectory { files, identity, level, placement, saved_nodes, peers, ends, restore })
+        Ok(NodeDirectory { files, identity, level, placement, log_base, saved_nodes, peers, ends, restore })
     }
 
     /// Adopts the directory as one of the copies called `name`, unless the cluster has had that name. Without a name, it finishes an
@@ -219,6 +227,26 @@ impl<D: Disk> NodeDirectory<D> {
         self.ends.begin(self.identity.names.newest(), ends);
         self.files.write(&ENDS, &self.ends.encode())?;
         Ok((0..ends.len()).map(|core| self.ends.of_core(core as u16, self.identity.names)).collect())
+    }
+
+    /// [`NodeDirectory::begin_logs`] for logs that this boot will replace, given their own ends. Returns the base for their successors.
+    pub(crate) fn begin_old_logs(&mut self, ends: impl Iterator<Item = u64>) -> Result<u64, NodeError> {
+        let ends: Vec<u64> = ends.map(|end| self.log_base + end).collect();
+        self.begin_logs(&ends)?;
+        Ok(ends.into_iter().max().unwrap_or(self.log_base))
+    }
+
+    /// Durably deals the groups out to another number of cores.
+    pub(crate) fn set_cores(&mut self, cores: u16, log_base: u64) -> Result<(), NodeError> {
+        let placement = Placement::round_robin(self.placement.groups(), cores);
+        self.files.write(&PLACEMENT, &[&log_base.to_le_bytes()[..], &placement.encode()].concat())?;
+        (self.placement, self.log_base) = (placement, log_base);
+        Ok(())
+    }
+
+    /// What each core adds to the end of its log when it tells peers. It is the highest end before the number of cores last changed.
+    pub(crate) fn log_base(&self) -> u64 {
+        self.log_base
     }
 
     /// The fingerprint of the restore that created the directory, if one did.
@@ -301,7 +329,7 @@ pub(super) fn write_first_files<D: Disk>(
     start: &Start<'_>,
     level: u16,
 ) -> Result<(), NodeError> {
-    files.write(&PLACEMENT, &Placement::round_robin(start.groups, start.cores).encode())?;
+    files.write(&PLACEMENT.of_version(1), &Placement::round_robin(start.groups, start.cores).encode())?;
     write_nodes(files, &SavedNodes::founded_by(start.founders), level)?;
     files.write(&PEERS, &PeersMemory::default().encode())?;
     let Start { cluster, node, incarnation, .. } = *start;
@@ -314,7 +342,7 @@ pub(super) fn is_unused<D: Disk>(files: &mut Files<D>, start: &Start<'_>) -> boo
     let Ok((identity, _)) = read_identity(files) else { return false };
     identity.boot == 0
         && check_identity(files, start, &identity).is_ok()
-        && read_placement(files, start).is_ok()
+        && read_placement(files, start).is_ok_and(|(placement, _)| placement.cores() == start.cores)
 }
 
 /// The identity and the level.
@@ -358,17 +386,17 @@ fn check_identity<D: Disk>(files: &Files<D>, start: &Start<'_>, found: &Identity
     Ok(())
 }
 
-fn read_placement<D: Disk>(files: &mut Files<D>, start: &Start<'_>) -> Result<Placement, NodeError> {
-    let (_, body) = files.read(&PLACEMENT)?;
-    let placement = Placement::decode(&body).ok_or_else(|| files.damaged(&PLACEMENT, "contradictory"))?;
+/// The placement, and the base of the logs' ends.
+fn read_placement<D: Disk>(files: &mut Files<D>, start: &Start<'_>) -> Result<(Placement, u64), NodeError> {
+    let (version, body) = files.read(&PLACEMENT)?;
+    let parts = if version >= WITH_BASE { body.split_first_chunk() } else { Some((&[0; 8], &body[..])) };
+    let found = parts.and_then(|(base, rest)| Some((Placement::decode(rest)?, u64::from_le_bytes(*base))));
+    let (placement, log_base) = found.ok_or_else(|| files.damaged(&PLACEMENT, "contradictory"))?;
     let dir = files.root();
-    if placement.cores() != start.cores {
-        return Err(NodeError::CoresChanged { dir, found: placement.cores(), expected: start.cores });
-    }
     if placement.groups() != start.groups {
         return Err(NodeError::GroupsChanged { dir, found: placement.groups(), expected: start.groups });
     }
-    Ok(placement)
+    Ok((placement, log_base))
 }
 
 /// Reads the node list, creating the file if the directory predates it.

@@ -82,10 +82,10 @@ pub enum NodeError {
         /// The configured one.
         expected: NodeId,
     },
-    /// The number of cores changed.
+    /// The number of cores changed, below feature level 6.
     #[error(
-        "{dir} was created for {found} cores and cannot be opened with {expected}: each core has its own \
-         log. Set cores = {found}, or rejoin as a new member with a new directory"
+        "{dir} was created for {found} cores and cannot be opened with {expected}: changing that needs feature \
+         level 6. Set cores = {found}, upgrade the cluster, and then try again"
     )]
     CoresChanged {
         /// The directory.

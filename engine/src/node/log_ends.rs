@@ -19,8 +19,11 @@ struct BootEnds {
 pub(super) struct LogEnds(Vec<BootEnds>);
 
 impl LogEnds {
-    /// Records the log ends at the start of a boot.
+    /// Records the log ends at the start of a boot. A boot that changes the number of cores does so twice, and the old logs' ends stay.
     pub(super) fn begin(&mut self, name: BootName, ends: &[u64]) {
+        if let Some(began) = self.0.first_mut().filter(|began| began.name == name) {
+            return began.ends.extend(ends.iter().skip(began.ends.len()));
+        }
         self.0.insert(0, BootEnds { name, ends: ends.to_vec() });
         self.0.truncate(BOOT_NAMES_MAX);
     }

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! identity    cluster, node, incarnation (directory id), boot counter, recent boot names, feature level
-//! placement   the core of every group
+//! placement   the core of every group; what the cores add to the log ends that they report
 //! nodes       the founders; nodes added or removed since; address hints for other nodes
 //! peers       for each peer: incarnation, boot counter and name, durable ends of its logs
 //! ends        where the logs ended at the start of each recent boot
@@ -13,6 +13,7 @@
 //! applying    the entries being applied, and those that killed the process (`core/machine/crash_marker.rs`; not managed here)
 //! restored    the fingerprint of the restore that created the directory; named `restoring` until that has finished
 //! core-N/     the log of core N (not managed by this module)
+//! resize-N/   the logs and snapshots of N new cores, while their number changes (`runtime/resize/`)
 //! ```
 //!
 //! This build reads every version of these files:
@@ -27,6 +28,7 @@
 //! | `nodes` | 2 | 1a3a87b, at level 2 | address versions and hints |
 //! | `nodes` | 3 | 766872d, at level 3 | removed nodes; from level 5, more than 64 added ones |
 //! | `copy` | 1 | not released yet, at level 6 | |
+//! | `placement` | 2 | not released yet, at level 6, when the number of cores changes | the base of the log ends (8 bytes), in front |
 //! | `applying` | 1 | e4f0a67, at any level; older builds ignore it, and it may be deleted while the node is down | |
 //! | `restoring`, `restored` | 1 | 4adfc710, at level 6 | |
 //!

@@ -83,11 +83,6 @@ impl PeersMemory {
         Remembered { incarnation, boot, name, durable_end_boot, durable_end }
     }
 
-    /// Whether the sender's number of cores has changed since it was last seen.
-    pub(super) fn cores_changed(&self, hello: &Hello) -> bool {
-        self.peers.get(&hello.node).is_some_and(|peer| peer.ends.len() != usize::from(hello.cores))
-    }
-
     /// Whether the node already has a record or there is room for one.
     pub(crate) fn has_room_for(&self, node: NodeId) -> bool {
         self.peers.len() < PEERS_MAX || self.peers.contains_key(&node)
@@ -103,11 +98,8 @@ impl PeersMemory {
             (peer.incarnation, peer.boot, peer.name) = met;
             change = Remember::Now;
         }
-        if peer.ends.len() != usize::from(hello.cores) {
-            // A different number of cores means different logs, so the old ends no longer apply.
-            peer.ends.clear();
-            peer.ends.resize(hello.cores.into(), DurableEnd::default());
-        }
+        // With another number of cores, each reports more than any did before.
+        peer.ends.resize(hello.cores.into(), DurableEnd::default());
         change.max(self.remember_end(hello.node, hello.core, hello.boot, hello.durable_end))
     }
 

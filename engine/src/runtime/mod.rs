@@ -17,6 +17,7 @@
 //! | `shared` | the state that all threads share, and each core's inbox |
 //! | `identity` | the data directory, the known nodes, and who may connect |
 //! | `net` | one connection: TCP, TLS and buffers |
+//! | `resize` | changing the number of cores of a data directory |
 //! | `base` | settings, errors and status reports |
 //! | `executor` | one thread's tasks, timers and sockets |
 //!
@@ -30,6 +31,7 @@ mod executor;
 mod identity;
 mod lifecycle;
 mod net;
+mod resize;
 mod restore;
 mod routing;
 mod shared;
@@ -38,6 +40,7 @@ mod task;
 pub use crate::ids::PeerAddress;
 pub use crate::panics::abort_on_panics;
 pub use base::admin_error::{AddNodeError, BlockingNode, RemoveNodeError, UpgradeError};
+pub use base::cores_error::CoresError;
 pub use base::settings::{ANSWER_MAX, EXIT_FATAL, Hooks, NodeSettings, RuntimeSettings};
 pub use base::start_error::{SettingsError, StartError};
 pub use base::status::{CoreReading, LedGroups, PeerStatus, RuntimeCounters, Scope};

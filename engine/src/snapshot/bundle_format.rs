@@ -18,7 +18,7 @@ pub(super) const MEMBER_BYTES_MAX: u64 = 128 << 10;
 const MAGIC: [u8; 8] = *b"LDBNDL\r\n";
 /// The length of the index's fixed fields, and of each entry.
 const ENTRY_BYTES: usize = 32;
-const MEMBERS_MAX: usize = INDEX_BYTES / ENTRY_BYTES - 1;
+pub(super) const MEMBERS_MAX: usize = INDEX_BYTES / ENTRY_BYTES - 1;
 
 /// A snapshot in a bundle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -56,6 +56,7 @@
 //! | `bundle_format`, `bundle_job`, `bundles` | a bundle's layout, the stages of writing one, and which of their bytes are in use |
 //! | `reception`, `active_read` | the chunks received so far, and the state of a read |
 //! | `pace`, `time_share` | limits on bytes per second and on CPU time |
+//! | `deal` | giving snapshots to other cores' directories |
 //! | `offline` | read-only inspection and verification |
 //!
 //! # What is deliberately absent
@@ -67,6 +68,7 @@ mod bundle_format;
 mod bundle_job;
 mod bundles;
 mod content;
+pub(crate) mod deal;
 mod error;
 mod format;
 mod io;

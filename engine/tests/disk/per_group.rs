@@ -93,7 +93,7 @@ impl GroupStore for Letters {
     }
 }
 
-/// Nodes 1 and 2, with as many cores as their id.
+/// Nodes 1 and 2, with as many cores as their id. After a restart, they have four and three.
 fn start(dir: &Path, listeners: &[Arc<TcpListener>; 2], bootstrap: bool) -> [Engine; 2] {
     let address = |id: u16| listeners[usize::from(id) - 1].local_addr().unwrap();
     let peer = |id| PeerAddress {
@@ -105,7 +105,7 @@ fn start(dir: &Path, listeners: &[Arc<TcpListener>; 2], bootstrap: bool) -> [Eng
         let log = dir.join(format!("log-{id}"));
         let mut settings = NodeSettings::new(1, peer(id).node, log, address(id), vec![peer(1), peer(2)], 2);
         settings.listener = Some(Arc::clone(&listeners[usize::from(id) - 1]));
-        (settings.bootstrap, settings.cores) = (bootstrap, id);
+        (settings.bootstrap, settings.cores) = (bootstrap, if bootstrap { id } else { 5 - id });
         (settings.core.wal.segment_bytes, settings.core.wal.budget_bytes) = (4 << 20, 64 << 20);
         let machine = PerGroupStore::new(dir.join(format!("stores-{id}")), Letters::open);
         Engine::start_on_disk(settings, None, machine, Vec::new()).unwrap()

@@ -36,6 +36,8 @@ pub(super) fn start_failure(error: &StartError) -> Failure {
             Exit::Directory,
             "only before the first start: run `logdrive init`, or pass --bootstrap; for a new node of an existing cluster, use --join",
         ),
+        StartError::Cores { .. } => (Exit::Directory, "docs/operations.md describes the change"),
+        StartError::CoresUnfinished { .. } => (Exit::Failed, "docs/operations.md describes the change"),
         _ => (Exit::Directory, "nothing was changed in the directory"),
     };
     Failure::with_help(exit, error.to_string(), help)

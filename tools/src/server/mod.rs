@@ -161,6 +161,7 @@ fn serve(args: &Args, mut config: NodeConfig) -> Result<Exit, Failure> {
     let mut placement = logdrive_catalog::Options::new(&config.engine);
     placement.zone = config.monitoring.zones.get(&placement.node).cloned();
     placement.policy = config.policy.clone();
+    placement.replace_after = config.replace_after;
     let catalog = CatalogService::new(placement);
     let monitor = Monitor::start(&config, open_files_wanted, catalog.clone())?;
     let store = store::open(&config)?;
@@ -279,8 +280,12 @@ fn set_budget(config: &mut NodeConfig) {
     let wal = &mut config.engine.core.wal;
     wal.budget_bytes = budget / u64::from(config.engine.cores);
     if !config.has_segment_bytes {
-        // The live data of an existing segment must fit into a new one.
-        let known = largest_segment(&config.engine.dir).min(wal.segment_bytes);
+        // The live data of an existing segment must fit into a new one. Another number of cores begins new logs.
+        let (cores, has) = (config.engine.cores, |name: String| config.engine.dir.join(name).exists());
+        let keeps_logs = has(format!("core-{}", cores - 1))
+            && !has(format!("core-{cores}"))
+            && !has(format!("resize-{cores}"));
+        let known = if keeps_logs { largest_segment(&config.engine.dir).min(wal.segment_bytes) } else { 0 };
         wal.segment_bytes = fitting_segment(wal).max(known);
     }
 }

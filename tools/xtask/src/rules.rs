@@ -51,7 +51,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "engine/src/runtime",
-        "executor < base < net < identity < shared < task < cluster < routing < client < lifecycle < restore < mod",
+        "executor < base < net resize < identity < shared < task < cluster < routing < client < lifecycle < restore < mod",
     ),
     ("tools/src", "base < config diagnosis left_out < admin offline server < lib main"),
     (
@@ -85,7 +85,6 @@ const CYCLES: &[(&str, &str)] = &[
     ("tools/src/admin/doctor", "mod replicas"),
     ("tools/src/admin/group", "change digest mod show"),
     ("tools/src/admin/import", "mod target"),
-    ("tools/src/admin/node", "mod remove"),
     ("tools/src/config", "mod node"),
     ("tools/src/diagnosis", "consensus mod network placement resources settings timing"),
     ("tools/src/offline/snapshot", "inspect mod verify"),

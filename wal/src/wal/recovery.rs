@@ -312,20 +312,34 @@ fn check_identity(listing: &Listing, wanted: u64, now_nanos: u64) -> Result<u64,
 /// Damaged entries, or those that may be lost: stream, first and last index.
 pub(crate) type Missing = Vec<(u64, u64, u64)>;
 
+/// Replays a log as [`Wal::open`] would, but changes nothing. Returns its end, and whether no entry is missing. It blocks, and the files
+/// stay open until the disk is dropped.
+#[doc(hidden)]
+pub fn replay<D: Disk>(disk: &mut D, recovery: &mut dyn Recovery) -> Result<(u64, bool), OpenError> {
+    let mut replay = Replay::new();
+    replay_all(disk, &mut replay, recovery)?;
+    Ok((replay.chain.lsn.0, replay.records.missing().is_empty()))
+}
+
+fn replay_all<D: Disk>(
+    disk: &mut D,
+    replay: &mut Replay,
+    recovery: &mut dyn Recovery,
+) -> Result<(), OpenError> {
+    let listing = list(disk)?;
+    check_identity(&listing, 0, 0)?;
+    replay.follow(disk, &listing.segments, &listing.marks, recovery)?;
+    replay.records.finish(recovery);
+    Ok(())
+}
+
 /// Runs the read-only part of opening: replays the whole log and checks its end.
 pub(crate) fn verify_log<D: Disk>(
     disk: &mut D,
     recovery: &mut dyn Recovery,
 ) -> (Recovered, Missing, Option<OpenError>) {
     let mut replay = Replay::new();
-    let mut run = || {
-        let listing = list(disk)?;
-        check_identity(&listing, 0, 0)?;
-        replay.follow(disk, &listing.segments, &listing.marks, recovery)?;
-        replay.records.finish(recovery);
-        Ok(())
-    };
-    let outcome = run();
+    let outcome = replay_all(disk, &mut replay, recovery);
     let missing = replay.records.missing();
     (replay.recovered, missing, outcome.err())
 }

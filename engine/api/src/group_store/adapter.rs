@@ -207,6 +207,10 @@ impl<S: GroupStore> DiskMachine for PerGroupStore<S> {
                 .filter(|(key, _)| key.starts_with(prefix))
                 .collect());
         }
+        if prefix.is_empty() {
+            // The number of cores is changing, and the keys with it.
+            return self.scan();
+        }
         // Each core asks once.
         let mut found = lock(&self.found);
         let all = found.take().map_or_else(|| self.scan(), Ok)?;

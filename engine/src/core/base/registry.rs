@@ -10,6 +10,7 @@ use super::board::Board;
 use super::room::NodeRoom;
 use crate::api::{Error, StateRoom};
 use crate::ids::{CoreId, GROUP_ID_MAX};
+use crate::node::Placement;
 
 /// The dynamic groups of a node, shared by its cores. It is rebuilt from their logs at each start.
 ///
@@ -109,7 +110,12 @@ impl GroupRegistry {
         GroupRegistry::home_among(root, self.cores)
     }
 
-    /// The same on any node with this many cores.
+    /// The core of a configured or created group, and of all that is split from it.
+    pub(crate) fn home_in(placement: &Placement, root: GroupId) -> CoreId {
+        placement.core_of(root).unwrap_or_else(|| GroupRegistry::home_among(root, placement.cores()))
+    }
+
+    /// [`GroupRegistry::home`] on any node with this many cores.
     pub(crate) fn home_among(root: GroupId, cores: u16) -> CoreId {
         // Preferred leaders rotate with the id, so a plain remainder could put all of a node's leaders on one core.
         CoreId(((root.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) % u64::from(cores.max(1))) as u16)

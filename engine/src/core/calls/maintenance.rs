@@ -50,6 +50,16 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.states.backups.incarnation = incarnation;
     }
 
+    /// Sets what [`Core::reported_end`] counts from. Call it before the first link.
+    pub(crate) fn set_log_base(&mut self, base: u64) {
+        self.host.parts.log.base = base;
+    }
+
+    /// The log's durable end, as peers are told.
+    pub(crate) fn reported_end(&self) -> u64 {
+        self.host.parts.log.reported_end()
+    }
+
     /// `None` if a procedure has taken the request, and answers it later.
     fn answer_maintenance(
         &mut self,

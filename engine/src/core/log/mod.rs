@@ -6,6 +6,7 @@ pub(super) mod awaiting_durable;
 mod backlog;
 pub(super) mod cache;
 pub(super) mod cold_reads;
+pub(super) mod contents;
 pub(super) mod intake;
 mod pacing;
 pub(super) mod procedures;
@@ -56,6 +57,8 @@ pub(crate) struct Log<D: Disk> {
     retry_at: Moment,
     /// The log has completed something that the next turn must collect.
     has_completions: bool,
+    /// See [`Log::reported_end`].
+    pub(super) base: u64,
 }
 
 /// A write that Raft cannot do without, and that the log refused for lack of space.
@@ -102,6 +105,7 @@ impl<D: Disk> Log<D> {
             unwritten: Vec::new(),
             retry_at: Moment::NEVER,
             has_completions: false,
+            base: 0,
         }
     }
 
@@ -109,6 +113,11 @@ impl<D: Disk> Log<D> {
     #[inline]
     pub(crate) fn wal(&self) -> &Wal<D> {
         &self.wal
+    }
+
+    /// The durable end that peers remember. It never goes back, although a change of the number of cores begins new logs.
+    pub(crate) fn reported_end(&self) -> u64 {
+        self.base + self.wal.durable_end()
     }
 
     /// The write-ahead log, for the program that drives the core.

@@ -44,6 +44,13 @@ impl RecordedPromise {
         true
     }
 
+    /// The duration in a record. One of unknown format counts as the longest, so that it is not dropped.
+    pub(super) fn duration_in(state: &[u8]) -> Duration {
+        let mut recorded = RecordedPromise::default();
+        recorded.read(state);
+        recorded.lasts.unwrap_or(Duration::MAX)
+    }
+
     /// The newest state may be lost.
     pub(crate) fn doubt(&mut self) {
         self.in_doubt = true;

@@ -1,4 +1,4 @@
-//! Writing the log of a core that has never run, for a restore.
+//! Writing the log of a core that has never run, for a restore or a new number of cores.
 
 use logdrive_shard::{GroupId, HardState, LogEnd, LogIndex};
 use logdrive_wal::{
@@ -93,7 +93,11 @@ impl<D: Disk> RestoredLog<D> {
         self.wal.close((self.now_nanos)())
     }
 
-    fn write(
+    pub(super) fn stream(&mut self, id: StreamId) -> StreamSlot {
+        self.wal.stream(id)
+    }
+
+    pub(super) fn write(
         &mut self,
         write: impl Fn(&mut Wal<D>) -> Result<Ticket, AppendError>,
     ) -> Result<(), AppendError> {

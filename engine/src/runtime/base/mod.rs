@@ -1,6 +1,8 @@
 //! The public settings, errors and status reports. They are plain data.
 
 pub(super) mod admin_error;
+pub(super) mod cores_error;
+pub(super) mod dirs;
 pub(super) mod settings;
 pub(super) mod start_error;
 pub(super) mod status;

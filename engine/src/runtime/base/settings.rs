@@ -31,7 +31,8 @@ pub struct NodeSettings {
     pub nodes: Vec<PeerAddress>,
     /// The number of configured groups. Their ids are `1 ..= groups`; higher ids are for dynamic groups.
     pub groups: u64,
-    /// The number of cores, each with its own executor.
+    /// The number of cores, each with its own executor. From feature level 6 on, a start with another number deals the groups out
+    /// anew, which takes a copy of the logs.
     pub cores: u16,
     /// Pins executors to the allowed CPUs from this one on: see [`pinned_cpus`](crate::runtime::pinned_cpus). `None` leaves them
     /// unpinned, for nodes that share CPUs.

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use logdrive_shard::NodeId;
 use logdrive_wal::RingError;
 
+use super::cores_error::CoresError;
 use crate::api::LimitError;
 use crate::core::OpenError;
 use crate::node::NodeError;
@@ -83,6 +84,34 @@ pub enum StartError {
         dir: PathBuf,
         /// The cause.
         error: OpenError,
+    },
+    /// The number of cores could not be changed. The node still starts with the old one.
+    #[error(
+        "cannot change {} from {found} to {wanted} cores: {error}. The data is unchanged, and the node still starts with \
+         cores = {found}", dir.display()
+    )]
+    Cores {
+        /// The data directory.
+        dir: PathBuf,
+        /// Its number of cores.
+        found: u16,
+        /// The configured number.
+        wanted: u16,
+        /// The cause.
+        error: Box<CoresError>,
+    },
+    /// A change of the number of cores failed in its last steps. The next start continues it.
+    #[error(
+        "the change of {} to {cores} cores is not finished: {error}. Nothing is lost: remove the cause, and start the node \
+         again", dir.display()
+    )]
+    CoresUnfinished {
+        /// The data directory.
+        dir: PathBuf,
+        /// The new number.
+        cores: u16,
+        /// The cause.
+        error: Box<CoresError>,
     },
     /// The peer address could not be bound.
     #[error("cannot listen for peers on {address}: {error}")]

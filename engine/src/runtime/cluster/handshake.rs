@@ -69,7 +69,7 @@ fn highest_common_level(theirs: Versions) -> u16 {
 
 /// The durable end of this core's log.
 pub(crate) fn durable_end(task: &CoreTask) -> u64 {
-    task.with_core(|core| core.wal().durable_end()).unwrap_or(0)
+    task.with_core(|core| core.reported_end()).unwrap_or(0)
 }
 
 pub(crate) fn our_groups(task: &CoreTask) -> Result<crate::wire::PeerHello, HandshakeFailed> {
@@ -103,6 +103,13 @@ pub(crate) fn report_failure(
     is_announcement: bool,
 ) {
     let refusal = match error {
+        // A connected peer may still dial a core that is gone, or the node that had this address before.
+        HandshakeFailed::Refused(Reject::NoSuchCore { .. } | Reject::WrongNode { .. })
+        | HandshakeFailed::RefusedByPeer(Reject::NoSuchCore { .. })
+            if peer.is_some_and(|peer| peer.links.load(Ordering::Relaxed) > 0) =>
+        {
+            false
+        }
         HandshakeFailed::Refused(_) | HandshakeFailed::RefusedByPeer(_) => true,
         HandshakeFailed::Io(error) => error.kind() == io::ErrorKind::InvalidData,
         _ => false,

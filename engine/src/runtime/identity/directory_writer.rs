@@ -14,6 +14,7 @@ use std::time::Duration;
 use logdrive_shard::NodeId;
 use logdrive_wal::{DiskBackend, RingDisk, RingOptions};
 
+use crate::core::DiskStore;
 use crate::ids::PeerAddress;
 use crate::node::{
     DirectoryLock, Identity, NodeDirectory, NodeError, PeersMemory, Placement, SavedNodes, Start, added_max,
@@ -23,6 +24,7 @@ use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
 use crate::runtime::executor::reply::{ReplySender, reply};
+use crate::runtime::resize::resize;
 use crate::wire::gossip::{Gossip, REMOVED_MAX};
 use crate::wire::{BootName, BootNames};
 
@@ -53,6 +55,7 @@ impl SharedPeers {
 #[derive(Default)]
 pub(super) struct ClusterState {
     pub(super) level: Arc<AtomicU16>,
+    pub(super) log_base: AtomicU64,
     saved_nodes: Mutex<SavedNodes>,
     /// The fingerprint of the restore that created the directory, if one did.
     pub(super) restore: OnceLock<u64>,
@@ -65,6 +68,7 @@ impl ClusterState {
 
     fn refresh(&self, directory: &NodeDirectory<RingDisk>) {
         self.level.store(directory.level(), Ordering::Release);
+        self.log_base.store(directory.log_base(), Ordering::Release);
         *self.saved_nodes() = directory.saved_nodes().clone();
     }
 }
@@ -123,12 +127,12 @@ type OpenedDirectory = Result<(Identity, Placement, SavedNodes, bool), StartErro
 
 pub(super) fn run_writer(
     settings: &NodeSettings,
-    from_copies: Option<&str>,
+    (from_copies, store): (Option<&str>, Option<DiskStore>),
     (peers, known): (&SharedPeers, &ClusterState),
     opened: &Sender<OpenedDirectory>,
     requests: &Receiver<WriterRequest>,
 ) {
-    let (_lock, mut directory, is_copy) = match open_directory(settings, from_copies) {
+    let (_lock, mut directory, is_copy) = match open_directory(settings, from_copies, store) {
         Ok(open) => open,
         Err(error) => {
             let _ = opened.send(Err(error));
@@ -239,9 +243,16 @@ pub(super) fn merge_gossip(saved_nodes: &mut SavedNodes, by: NodeId, gossip: &Go
 fn open_directory(
     settings: &NodeSettings,
     from_copies: Option<&str>,
+    store: Option<DiskStore>,
 ) -> Result<(DirectoryLock, NodeDirectory<RingDisk>, bool), StartError> {
     let (lock, occupied, disk) = lock_directory(settings)?;
     let mut directory = with_start(settings, occupied, |start| NodeDirectory::open(disk, start))?;
+    let options = RingOptions {
+        buffers: 0,
+        durable_writes: logdrive_wal::DurableWrites::Dsync,
+        ..RingOptions::default()
+    };
+    resize(settings, &mut directory, store.as_ref(), &|dir| RingDisk::open(dir, options.clone()))?;
     let is_copy = directory.adopt_copy(from_copies)?;
     if is_copy {
         tracing::warn!(

@@ -57,6 +57,11 @@ impl NodeIdentity {
         self.identity.incarnation
     }
 
+    /// See [`crate::node::NodeDirectory::log_base`].
+    pub(crate) fn log_base(&self) -> u64 {
+        self.known.log_base.load(Ordering::Acquire)
+    }
+
     fn names(&self, core: CoreId) -> &BootNames {
         let names = self.names.get().and_then(|names| names.get(usize::from(core.0)));
         names.unwrap_or(&self.identity.names)

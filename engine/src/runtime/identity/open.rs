@@ -13,9 +13,10 @@ use super::known_nodes::KnownNodes;
 use super::locations::Locations;
 use super::node_identity::NodeIdentity;
 use crate::api::CoreSettings;
-use crate::core::{Disks, GroupSetup};
+use crate::core::{DiskStore, Disks, GroupSetup};
 use crate::ids::CoreId;
 use crate::node::{Identity, Placement};
+use crate::runtime::base::dirs::dirs_of_core;
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
 
@@ -35,8 +36,13 @@ pub(crate) struct OpenedNode {
     pub(crate) is_copy: bool,
 }
 
-/// Locks and opens the data directory, creating it on a first start, and increments the boot counter. Blocks.
-pub(crate) fn open(settings: &NodeSettings, from_copies: Option<String>) -> Result<OpenedNode, StartError> {
+/// Locks and opens the data directory, creating it on a first start, increments the boot counter, and gives it the configured
+/// number of cores. Blocks.
+pub(crate) fn open(
+    settings: &NodeSettings,
+    from_copies: Option<String>,
+    store: Option<DiskStore>,
+) -> Result<OpenedNode, StartError> {
     let (peers, known) = (Arc::new(SharedPeers::default()), Arc::new(ClusterState::default()));
     let (requests, inbox) = channel();
     let (sender, opened) = channel();
@@ -46,7 +52,7 @@ pub(crate) fn open(settings: &NodeSettings, from_copies: Option<String>) -> Resu
         .spawn(move || {
             run_writer(
                 &thread_settings,
-                from_copies.as_deref(),
+                (from_copies.as_deref(), store),
                 (&thread_peers, &thread_known),
                 &sender,
                 &inbox,
@@ -85,11 +91,6 @@ fn groups(placement: &Placement, founders: &[NodeId], settings: &CoreSettings) -
         setups.collect()
     };
     (0..placement.cores()).map(of_core).collect()
-}
-
-/// The directories of a core within a data directory.
-pub(crate) fn dirs_of_core(dir: &Path, core: u16) -> Disks<PathBuf> {
-    Disks { log: dir.join(format!("core-{core}")), snapshots: dir.join(format!("snapshots-{core}")) }
 }
 
 /// Returns each core's directories. Log directories are created only on the first start, so that a missing

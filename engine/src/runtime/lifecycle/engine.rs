@@ -65,6 +65,13 @@ enum NodeMachine {
 }
 
 impl NodeMachine {
+    fn store(&self) -> Option<DiskStore> {
+        match self {
+            NodeMachine::InMemory(_) => None,
+            NodeMachine::OnDisk(store) => Some(store.clone()),
+        }
+    }
+
     fn for_core(
         &self,
         node: &Arc<Node>,
@@ -175,7 +182,7 @@ impl Engine {
         let glommio = glommio && !lacks_glommio;
         let cpus = settings.pin_from.map(|first| pinned_cpus(first, settings.cores)).transpose()?;
         let OpenedNode { identity, memory, writer, locations, mut groups, dirs, known_nodes, level, is_copy } =
-            open(&settings, from_copies)?;
+            open(&settings, from_copies, machine.store())?;
         let listener = listen(&settings)?;
         let address =
             listener.local_addr().map_err(|error| StartError::Listen { address: settings.listen, error })?;

@@ -182,7 +182,8 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         .set_waker(move |core| _ = waking.upgrade().map(|node| node.inbox(core).put(InboxItem::Turn)));
     core.set_incarnation(authenticator.identity.incarnation());
     core.share_disk_claims(node.disk_claims.clone());
-    let sent = opened.send(Ok(LogEnd { core: id, end: core.log().durable_end() }));
+    core.set_log_base(authenticator.identity.log_base());
+    let sent = opened.send(Ok(LogEnd { core: id, end: core.reported_end() }));
     drop(opened);
     if sent.is_err() || go.recv().is_err() {
         return;

@@ -71,10 +71,7 @@ impl Layout {
     }
 
     pub(super) fn core(&self, group: GroupId, origin: Option<&GroupOrigin>) -> CoreId {
-        let root = origin.map_or(group, |origin| origin.root(group));
-        self.placement
-            .core_of(root)
-            .unwrap_or_else(|| GroupRegistry::home_among(root, self.placement.cores()))
+        GroupRegistry::home_in(&self.placement, origin.map_or(group, |origin| origin.root(group)))
     }
 
     /// Where the group's new log begins. It follows the backup's time, because the nodes' clocks differ.

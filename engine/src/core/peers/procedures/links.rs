@@ -129,6 +129,13 @@ fn end_connection<D: Disk>(host: &mut Host<D>, link: LinkId) -> Option<NodeId> {
         }
         host.step(slot, |group, env| group.on_route(env, node, Route::NONE));
         end_step(host, slot);
+        // After a power loss, the node may be back with the group on another core before this connection times out.
+        if let Some(other) = host.parts.peers.link_to(slot, node) {
+            let in_contact = host.parts.peers[other].in_contact();
+            update_route(host, other, slot);
+            host.step(slot, |group, env| group.on_contact(env, node, in_contact));
+            end_step(host, slot);
+        }
         recheck_leader(&host.rafts, &mut host.parts.groups, slot);
     }
     Some(node)

@@ -30,7 +30,7 @@ pub(super) fn is_healthy<D: Disk>(log: &Log<D>, settings: &CoreSettings, now: Mo
 pub(super) fn send_pulse<D: Disk>(parts: &mut Parts<D>, promises: &Promises, clocks: &Clocks, link: usize) {
     let healthy = is_healthy(&parts.log, &parts.settings, parts.now)
         && !has_handed_over(&parts.balancer, &parts.eligibility);
-    let (full, durable_end) = (parts.log.is_full(), parts.log.wal().durable_end());
+    let (full, durable_end) = (parts.log.is_full(), parts.log.reported_end());
     let promise = promises.reported().min(parts.peers.timing.promise_max());
     let (grant, is_grant_short) =
         (parts.log.grant(parts.peers[link].peer_round_trip()), parts.log.is_behind());

@@ -5,6 +5,7 @@ pub(in crate::core) mod failure;
 pub(in crate::core) mod job;
 mod outcome_journal;
 pub(in crate::core) mod record;
+mod rehome;
 pub(in crate::core) mod replica;
 mod session_journal;
 pub(in crate::core) mod store;

@@ -58,8 +58,12 @@ impl Owner {
     ) -> DiskResult<BTreeMap<GroupId, Record>> {
         let mut prefix = self.core.0.to_be_bytes().to_vec();
         prefix.extend(group.into_iter().flat_map(|group| group.0.to_be_bytes()));
+        self.decode_all(store.machine().records(&prefix)?)
+    }
+
+    pub(super) fn decode_all(self, rows: Vec<(Vec<u8>, Vec<u8>)>) -> DiskResult<BTreeMap<GroupId, Record>> {
         let mut groups = BTreeMap::<_, (BTreeMap<_, _>, BTreeMap<_, _>)>::new();
-        for (key, value) in store.machine().records(&prefix)? {
+        for (key, value) in rows {
             let (&[_, _, id @ .., part], index) = key.split_first_chunk::<11>().ok_or(DAMAGED)?;
             let (parts, outcomes) = groups.entry(GroupId(u64::from_be_bytes(id))).or_default();
             match (part, index) {

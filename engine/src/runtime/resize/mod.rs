@@ -1,0 +1,237 @@
+//! Changing a node's number of cores, at its start and before any core runs. docs/design.md has the cases.
+//!
+//! 1. Read the old logs, snapshots and records, and refuse if anything stands in the way.
+//! 2. Write the logs and snapshots of all N new cores into `resize-N/`, and read the logs back. The old ones stay as they are.
+//! 3. Replace the file `placement`. **This decides the change.**
+//! 4. Put the new directories in place of the old, give the store's records to their new cores, and remove `resize-N/`.
+//!
+//! So a start that finds `resize-N/` repeats step 4 if the placement has N cores, and otherwise removes it.
+
+#[cfg(test)]
+mod simulated;
+#[cfg(test)]
+mod tests;
+mod volume;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use logdrive_shard::GroupId;
+use logdrive_wal::{Disk, Options, RingDisk, RingError};
+
+use self::volume::{FileSystem, Volume};
+use super::base::cores_error::CoresError;
+use super::base::dirs::{core_of_dir, cores_of_staging, dirs_of_core, staging_dir};
+use super::base::settings::NodeSettings;
+use super::base::start_error::{SettingsError, StartError};
+use super::executor::clock;
+use crate::core::{CopyError, DiskStore, GroupRegistry, LogContents, RestoredLog};
+use crate::ids::CoreId;
+use crate::node::{NodeDirectory, Placement};
+use crate::snapshot::deal::Verified;
+
+/// The segments that a new log's budget has beyond its records.
+const SEGMENTS_SPARE: u64 = 16;
+
+/// Finishes or undoes an interrupted change, and then gives the directory the number of cores in `settings`. Blocks.
+pub(crate) fn resize(
+    settings: &NodeSettings,
+    directory: &mut NodeDirectory<RingDisk>,
+    store: Option<&DiskStore>,
+    open: &dyn Fn(&Path) -> Result<RingDisk, RingError>,
+) -> Result<(), StartError> {
+    Resize { settings, store, volume: &FileSystem(open) }.run(directory)
+}
+
+struct Resize<'a, V> {
+    settings: &'a NodeSettings,
+    store: Option<&'a DiskStore>,
+    volume: &'a V,
+}
+
+/// What the old cores have, and where it goes.
+struct Plan {
+    /// By old core.
+    logs: Vec<LogContents>,
+    snapshots: Vec<Verified>,
+    /// Invariant: it has every group of the logs, the snapshots and the store.
+    homes: BTreeMap<GroupId, CoreId>,
+    /// By new core: about what its log takes, and the most that it can.
+    bytes: Vec<(u64, u64)>,
+}
+
+impl<V: Volume> Resize<'_, V> {
+    fn run<D: Disk>(&self, directory: &mut NodeDirectory<D>) -> Result<(), StartError> {
+        let (dir, found, wanted) = (&self.settings.dir, directory.placement().cores(), self.settings.cores);
+        let refused = |error| StartError::Cores { dir: dir.clone(), found, wanted, error: Box::new(error) };
+        let unfinished = |cores| {
+            move |error| StartError::CoresUnfinished { dir: dir.clone(), cores, error: Box::new(error) }
+        };
+        let names = self.volume.list(dir).map_err(refused)?;
+        for cores in names.iter().filter_map(|name| cores_of_staging(name)) {
+            match cores == found {
+                true => self.finish(cores).map_err(unfinished(cores))?,
+                false => self.remove_staging(cores).map_err(refused)?,
+            }
+        }
+        if found == wanted {
+            return Ok(());
+        }
+        tracing::info!(from = found, to = wanted, "changing the number of cores: copying the logs");
+        let options = self.settings.core.clone().checked().map_err(SettingsError::from)?.wal;
+        let plan = self.plan(found).map_err(refused)?;
+        // Peers compare these with what the old logs had reported. The new logs would hide that the directory is an old copy.
+        let ends = directory.begin_old_logs(plan.logs.iter().map(|log| log.end))?;
+        if let Err(error) = self.stage(&plan, &options) {
+            // The next start removes whatever stays.
+            let _ = self.remove_staging(wanted);
+            return Err(refused(error));
+        }
+        let decided = directory.set_cores(wanted, ends).map_err(CoresError::Node);
+        decided.and_then(|()| self.finish(wanted)).map_err(unfinished(wanted))?;
+        tracing::info!(cores = wanted, groups = plan.homes.len(), "changed the number of cores");
+        Ok(())
+    }
+
+    fn staging(&self, cores: u16) -> PathBuf {
+        staging_dir(&self.settings.dir, cores)
+    }
+
+    fn remove_staging(&self, cores: u16) -> Result<(), CoresError> {
+        self.volume.remove(&self.staging(cores))?;
+        self.volume.sync(&self.settings.dir)
+    }
+
+    fn read_log(&self, dir: PathBuf) -> Result<LogContents, CoresError> {
+        LogContents::read(&mut self.volume.open(&dir)?).map_err(|error| CoresError::Log { dir, error })
+    }
+
+    fn plan(&self, found: u16) -> Result<Plan, CoresError> {
+        let NodeSettings { dir, cores, groups, cluster, node, .. } = self.settings;
+        for name in self.volume.list(dir)?.iter().filter(|name| core_of_dir(name).is_some()) {
+            self.volume.check_replaceable(&dir.join(name))?;
+        }
+        let placement = Placement::round_robin(*groups, *cores);
+        let configured =
+            (1..=*groups).map(GroupId).map(|group| (group, GroupRegistry::home_in(&placement, group)));
+        let (homes, bytes) = (configured.collect(), vec![(0, 0); usize::from(*cores)]);
+        let mut plan = Plan { logs: Vec::new(), snapshots: Vec::new(), homes, bytes };
+        let mut logged = BTreeSet::new();
+        for dirs in (0..found).map(|core| dirs_of_core(dir, core)) {
+            let log = self.read_log(dirs.log.clone())?;
+            if log.has_losses {
+                return Err(CoresError::Damaged { path: dirs.log });
+            }
+            for (group, contents) in log.groups() {
+                let root = contents.root.filter(|_| logged.insert(group));
+                let home =
+                    GroupRegistry::home_in(&placement, root.ok_or(CoresError::UnknownOrigin { group })?);
+                plan.homes.insert(group, home);
+                let (bytes, bytes_max) = &mut plan.bytes[usize::from(home.0)];
+                (*bytes, *bytes_max) = (*bytes + contents.bytes, *bytes_max + contents.bytes_max);
+            }
+            plan.logs.push(log);
+            plan.snapshots.extend(self.volume.snapshots(&dirs.snapshots)?);
+        }
+        let recorded = self.store.map(|store| store.recorded_groups(*cluster, *node)).transpose();
+        let recorded = recorded.map_err(|why| CoresError::Store { why })?.unwrap_or_default();
+        let mut with_data = plan.snapshots.iter().flat_map(Verified::groups).chain(recorded);
+        match with_data.find(|group| !plan.homes.contains_key(group)) {
+            Some(group) => Err(CoresError::UnknownOrigin { group }),
+            None => Ok(plan),
+        }
+    }
+
+    /// Returns the options of each new log, if they all fit on the disk.
+    fn check_space(&self, plan: &Plan, options: &Options) -> Result<Vec<Options>, CoresError> {
+        let dir = dirs_of_core(&self.settings.dir, 0).log;
+        let mut disk = self.volume.open(&dir)?;
+        // What the new cores would refuse must fail now.
+        options.check(disk.total_bytes()).map_err(|error| CoresError::Log { dir, error })?;
+        let segment = options.segment_bytes;
+        let of_log =
+            |(bytes, _): &(u64, u64)| (bytes / segment + 1 + u64::from(options.segments_ahead)) * segment;
+        let of_snapshots: u64 = plan.snapshots.iter().map(Verified::copied_bytes).sum();
+        let (needed_bytes, free_bytes) =
+            (plan.bytes.iter().map(of_log).sum::<u64>() + of_snapshots, disk.free_bytes());
+        if needed_bytes > free_bytes {
+            return Err(CoresError::NoSpace { needed_bytes, free_bytes });
+        }
+        // A core may get more than its budget, and then shrinks its log once it runs.
+        let raised = |(_, bytes_max): &(u64, u64)| 4 * bytes_max + SEGMENTS_SPARE * segment;
+        Ok(plan
+            .bytes
+            .iter()
+            .map(|bytes| Options { budget_bytes: raised(bytes), ..options.clone() })
+            .collect())
+    }
+
+    /// Durably writes the directories of the new cores.
+    fn stage(&self, plan: &Plan, options: &Options) -> Result<(), CoresError> {
+        let (volume, staging) = (self.volume, self.staging(self.settings.cores));
+        let options = self.check_space(plan, options)?;
+        let new = |core: usize| dirs_of_core(&staging, core as u16);
+        // A group that appears only now is noticed by comparing the two readings of its log.
+        let home = |group| plan.homes.get(&group).map_or(0, |core| usize::from(core.0));
+        volume.create(&staging)?;
+        let mut logs = Vec::new();
+        for (dirs, options) in (0..).map(new).zip(options) {
+            volume.create(&dirs.log)?;
+            volume.create(&dirs.snapshots)?;
+            let log = RestoredLog::create(volume.open(&dirs.log)?, options, self.settings.cluster, || {
+                clock::now().0
+            });
+            logs.push(log.map_err(|error| CoresError::Log { dir: dirs.log, error })?);
+        }
+        for (core, old) in (0..).zip(&plan.logs) {
+            let dir = dirs_of_core(&self.settings.dir, core).log;
+            let mut copied = old.copy(&mut volume.open(&dir)?, &mut logs, &home);
+            if core == 0 {
+                copied = copied.and_then(|()| LogContents::copy_promise(&plan.logs, &mut logs));
+            }
+            copied.map_err(|error| match error {
+                CopyError::Read(error) => CoresError::Log { dir, error },
+                CopyError::Unsteady => CoresError::Damaged { path: dir },
+                CopyError::Write(core, error) => CoresError::Write { dir: new(core).log, error },
+            })?;
+        }
+        volume.deal_out(&plan.snapshots, &|group| new(home(group)).snapshots)?;
+        for (core, log) in logs.into_iter().enumerate() {
+            let dirs = new(core);
+            log.close().map_err(|error| CoresError::Log { dir: dirs.log.clone(), error: error.into() })?;
+            if !self.read_log(dirs.log.clone())?.is_copy_of(&plan.logs, &|group| home(group) == core) {
+                return Err(CoresError::Damaged { path: dirs.log });
+            }
+            volume.sync(&dirs.snapshots)?;
+        }
+        volume.sync(&staging)?;
+        volume.sync(&self.settings.dir)
+    }
+
+    /// Carries out a change that is decided. It can be repeated from any point.
+    fn finish(&self, cores: u16) -> Result<(), CoresError> {
+        let (volume, dir, staging) = (self.volume, &self.settings.dir, self.staging(cores));
+        // A name that has left the staging directory is in its place.
+        let staged = volume.list(&staging)?;
+        for name in volume.list(dir)? {
+            if staged.contains(&name) || core_of_dir(&name).is_some_and(|core| core >= cores) {
+                volume.remove(&dir.join(name))?;
+            }
+        }
+        volume.sync(dir)?;
+        staged.iter().try_for_each(|name| volume.rename(&staging.join(name), &dir.join(name)))?;
+        volume.sync(dir)?;
+        volume.sync(&staging)?;
+        if let Some(store) = self.store {
+            let (placement, mut homes) =
+                (Placement::round_robin(self.settings.groups, cores), BTreeMap::new());
+            for core in 0..cores {
+                let groups = self.read_log(dirs_of_core(dir, core).log)?.groups();
+                homes.extend(groups.into_keys().map(|group| (group, CoreId(core))));
+            }
+            let home = |group| placement.core_of(group).or_else(|| homes.get(&group).copied());
+            store.rehome(&home).map_err(|why| CoresError::Store { why })?;
+        }
+        self.remove_staging(cores)
+    }
+}
