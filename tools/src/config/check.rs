@@ -8,7 +8,7 @@ use logdrive_config::Problem;
 /// The machine that a file is checked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Machine {
-    /// The node runs here, so the names under `[listen]` are looked up.
+    /// The node runs here, so its CPUs are checked, and the names under `[listen]` are looked up.
     This,
     /// The node may run elsewhere, and nothing will bind its addresses.
     Any,

@@ -146,6 +146,9 @@ impl Check<'_> {
             )
             .set_help("set `pin_from`, or delete `spin_us`");
         }
+        if self.machine == Machine::Any {
+            return;
+        }
         let cpus = available_parallelism().map_or(1, |cpus| cpus.get());
         if let Some(pin_from) = &file.pin_from {
             if let Err(error) = logdrive::runtime::pinned_cpus(usize::from(*pin_from.get_ref()), cores) {

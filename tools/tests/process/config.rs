@@ -26,12 +26,18 @@ peers = "127.0.0.1:17003"
 clients = "127.0.0.1:7003"
 "#;
 
+/// Leaves the machine out of it: another process may have the ports.
 fn check(dir: &Path, text: &str) -> Output {
+    check_with(dir, text, &["--file-only"])
+}
+
+fn check_with(dir: &Path, text: &str, flags: &[&str]) -> Output {
     let path = dir.join("node.toml");
     std::fs::write(&path, text).unwrap();
     Command::new(env!("CARGO_BIN_EXE_logdrive"))
         .current_dir(dir)
-        .args(["serve", "--check", "--file-only", "--config", "node.toml"])
+        .args(["serve", "--check", "--config", "node.toml"])
+        .args(flags)
         .env("NO_COLOR", "1")
         .output()
         .unwrap()
@@ -158,7 +164,7 @@ fn bad_files_are_refused_with_location_and_reason() {
     let dir = temp_dir();
     for (from, to, expected) in REFUSED {
         assert!(GOOD.contains(from), "{from} is not in the good file");
-        let output = check(dir.path(), &GOOD.replacen(from, to, 1));
+        let output = check_with(dir.path(), &GOOD.replacen(from, to, 1), &[]);
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(2), "{to}: {stderr}");
         assert!(stderr.contains(expected), "{to}: expected {expected}, got {stderr}");
@@ -182,6 +188,7 @@ fn a_good_file_is_accepted() {
                scrub_bytes_per_s = 0\nscrub_interval_s = 60\nbatch_bytes = \"64 KiB\"\nsegment_bytes = \"8 MiB\"\n";
     for good in [
         GOOD.to_owned(),
+        format!("pin_from = 60000\nlisten.peers = 'elsewhere.invalid:17001'\n{GOOD}"),
         GOOD.replace("id = 2", "id = 2\npriority = 255"),
         format!("{GOOD}\n[log]\nbudget_bytes = \"1 GiB\"\n{log}"),
     ] {
