@@ -1,9 +1,9 @@
 //! What followers skip when their leader's process ends, and what they must still wait for.
 
 use logdrive::api::{ReadPolicy, TimingPreset};
-use logdrive::core::{Event, Slot};
+use logdrive::core::{CoreId, Event, Slot};
 use logdrive_shard::{Moment, Term};
-use logdrive_testkit::simulated::{Cluster, MS, Setup, ms};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, ms, payload};
 
 const SLOT: Slot = Slot(0);
 
@@ -143,4 +143,20 @@ fn one_broken_connection_deposes_no_leader() {
         cluster.run_for(ms(3_000));
         assert_eq!((cluster.leader(1), terms(&mut cluster)), (2, before), "broken for {broken_ms} ms");
     }
+}
+
+/// Node 3 has lost power, and is back with the group on another core before its old connection has timed out.
+#[test]
+fn late_end_of_an_old_link_leaves_the_route_to_the_new_core() {
+    let mut cluster = settled(Cluster::new(setup(1)));
+    let (now, mut hello) = (Moment(cluster.now), cluster.core(3).hello());
+    hello.core = CoreId(1);
+    cluster.core(2).handle(now, Event::LinkUp { hello: &hello }).unwrap();
+    cluster.connect(2, 3);
+    let link = cluster.core(2).link_of(hello.node, hello.core).unwrap();
+    cluster.core(2).handle(now, Event::LinkDown { link }).unwrap();
+    cluster.run_for(ms(300));
+    cluster.kill(1);
+    let token = cluster.propose(2, 1, &payload(1));
+    cluster.wait(2, token).result.unwrap();
 }

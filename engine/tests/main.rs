@@ -74,6 +74,7 @@ mod engine_merges;
 mod engine_nodes;
 mod engine_pause;
 mod engine_pipelines;
+mod engine_resize;
 mod engine_roused;
 mod engine_scale;
 mod engine_services;

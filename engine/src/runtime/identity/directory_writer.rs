@@ -247,12 +247,7 @@ fn open_directory(
 ) -> Result<(DirectoryLock, NodeDirectory<RingDisk>, bool), StartError> {
     let (lock, occupied, disk) = lock_directory(settings)?;
     let mut directory = with_start(settings, occupied, |start| NodeDirectory::open(disk, start))?;
-    let options = RingOptions {
-        buffers: 0,
-        durable_writes: logdrive_wal::DurableWrites::Dsync,
-        ..RingOptions::default()
-    };
-    resize(settings, &mut directory, store.as_ref(), &|dir| RingDisk::open(dir, options.clone()))?;
+    resize(settings, &mut directory, store.as_ref())?;
     let is_copy = directory.adopt_copy(from_copies)?;
     if is_copy {
         tracing::warn!(

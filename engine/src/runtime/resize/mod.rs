@@ -14,10 +14,10 @@ mod tests;
 mod volume;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use logdrive_shard::GroupId;
-use logdrive_wal::{Disk, Options, RingDisk, RingError};
+use logdrive_wal::{Disk, Options, RingDisk};
 
 use self::volume::{FileSystem, Volume};
 use super::base::cores_error::CoresError;
@@ -38,9 +38,8 @@ pub(crate) fn resize(
     settings: &NodeSettings,
     directory: &mut NodeDirectory<RingDisk>,
     store: Option<&DiskStore>,
-    open: &dyn Fn(&Path) -> Result<RingDisk, RingError>,
 ) -> Result<(), StartError> {
-    Resize { settings, store, volume: &FileSystem(open) }.run(directory)
+    Resize { settings, store, volume: &FileSystem }.run(directory)
 }
 
 struct Resize<'a, V> {

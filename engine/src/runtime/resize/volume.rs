@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use logdrive_shard::GroupId;
-use logdrive_wal::{Disk, RingDisk, RingError};
+use logdrive_wal::{Disk, DiskBackend, DurableWrites, RingDisk, RingOptions};
 
 use crate::runtime::base::cores_error::CoresError;
 use crate::snapshot::deal::{DealError, Verified, deal_out};
@@ -31,8 +31,8 @@ pub(super) trait Volume {
     fn deal_out(&self, files: &[Verified], home: &dyn Fn(GroupId) -> PathBuf) -> Result<(), CoresError>;
 }
 
-/// The real one. It opens disks with this function.
-pub(super) struct FileSystem<'a>(pub(super) &'a dyn Fn(&Path) -> Result<RingDisk, RingError>);
+/// The real one.
+pub(super) struct FileSystem;
 
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> CoresError {
     move |error| CoresError::Io { path: path.to_owned(), error }
@@ -45,13 +45,16 @@ fn not_dealt(error: DealError) -> CoresError {
     }
 }
 
-impl Volume for FileSystem<'_> {
+impl Volume for FileSystem {
     type Disk = RingDisk;
 
     fn open(&self, dir: &Path) -> Result<RingDisk, CoresError> {
         // A log that is missing must not pass for an empty one.
         dir.metadata().map_err(failed(dir))?;
-        self.0(dir).map_err(CoresError::Disk)
+        // Threads work wherever the node does, and need no locked memory.
+        let options =
+            RingOptions { buffers: 0, durable_writes: DurableWrites::Dsync, ..RingOptions::default() };
+        RingDisk::open_with(dir, options, DiskBackend::Threads).map_err(CoresError::Disk)
     }
 
     fn list(&self, dir: &Path) -> Result<Vec<String>, CoresError> {

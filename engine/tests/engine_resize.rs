@@ -1,0 +1,69 @@
+//! Real nodes that crash in the middle of a split or a merge, and restart with other numbers of cores.
+
+use futures_lite::future::{block_on, or};
+use logdrive::api::{Error, GroupOperation, MergeRefusal};
+use logdrive_shard::{GroupId, NodeId};
+use logdrive_testkit::simulated::groups::{merge, split};
+use logdrive_testkit::threads::Cluster;
+use logdrive_testkit_base::wait::eventually;
+
+use crate::engine_client::{later, operate};
+use crate::restore::common::{Machines, add, count};
+
+/// Crashes all nodes once the group's log has grown by `entries`, changes their cores, and repeats the operation.
+fn interrupt(
+    cluster: &mut Cluster,
+    machines: &mut Machines,
+    group: u64,
+    operation: &GroupOperation,
+    entries: u64,
+) {
+    let client = cluster.engine(1).client(GroupId(group));
+    let replica = eventually("the replica", || cluster.engine(1).group(GroupId(group)).ok());
+    let until = block_on(replica.status()).unwrap().raft.last.plus(entries);
+    let grown = async { while replica.status().await.unwrap().raft.last < until {} };
+    block_on(or(async { _ = client.operate_by(operation.clone(), later()).await }, grown));
+    cluster.settings.iter_mut().for_each(|node| node.cores = node.cores % 3 + 1);
+    machines.restart(cluster);
+    let client = cluster.engine(1).client(GroupId(group));
+    let ended =
+        eventually("the operation's end", || match block_on(client.operate_by(operation.clone(), later())) {
+            Err(Error::MergeRefused { why: MergeRefusal::Stalled } | Error::Indeterminate) => None,
+            result => Some(result),
+        });
+    assert_eq!(ended, Ok(()), "{operation:?} after {entries} entries");
+}
+
+fn operations_continue_on_other_cores(is_on_disk: bool) {
+    let (mut cluster, mut machines) = (Cluster::new(3, 1, 1), Machines::new(is_on_disk));
+    cluster.settings(2).cores = 2;
+    machines.restart(&mut cluster);
+    add(&cluster, 1, b'a');
+    // A merge stops before its freeze or with its parcel, and a split after its reservation or its cut.
+    for (left, entries) in [(10, [1, 1]), (20, [3, 2])] {
+        let (right, child) = (left + 1, left + 2);
+        for (group, key) in [(left, b'a'), (right, b'z')] {
+            let voters = cluster.ids().map(NodeId).collect();
+            operate(&cluster.engine(1).client(GroupId(group)), GroupOperation::Create { voters });
+            add(&cluster, group, key);
+        }
+        interrupt(&mut cluster, &mut machines, left, &merge(right), entries[0]);
+        assert_eq!([b'a', b'z'].map(|key| count(&cluster, left, key)), [(left, 1); 2]);
+        interrupt(&mut cluster, &mut machines, left, &split(child, b'm'), entries[1]);
+        assert_eq!([b'a', b'z'].map(|key| count(&cluster, left, key)), [(left, 1), (child, 1)]);
+    }
+    eventually("the first merge's tombstone", || {
+        cluster.running().find(|(_, engine)| engine.merged_into(GroupId(11)) == Some(GroupId(10))).map(drop)
+    });
+    assert_eq!(count(&cluster, 1, b'a'), (1, 1));
+}
+
+#[test]
+fn operations_in_memory_continue_on_other_cores() {
+    operations_continue_on_other_cores(false);
+}
+
+#[test]
+fn operations_on_disk_continue_on_other_cores() {
+    operations_continue_on_other_cores(true);
+}
