@@ -6,7 +6,8 @@
 //! | module | job |
 //! |---|---|
 //! | `backend` | the choice between io_uring and threads |
-//! | `setup`, `entry`, `turn`, `container` | io_uring: building a ring, its entries and its completions, and why it was refused |
+//! | `kind`, `turn` | the operations; handing them over and collecting their results |
+//! | `setup`, `entry`, `container` | io_uring: building a ring, its entries, and why it was refused |
 //! | `threads`, `job` | the workers, and their system calls |
 //! | `files`, `lock` | open files, and the directory's lock |
 //! | `probe`, `memo` | the faster way to make writes durable |
@@ -16,6 +17,7 @@ mod container;
 mod entry;
 mod files;
 mod job;
+mod kind;
 mod lock;
 mod memo;
 mod probe;
@@ -35,57 +37,11 @@ use std::sync::Arc;
 use io_uring::IoUring;
 
 pub use self::backend::DiskBackend;
+use self::kind::Kind;
 pub use self::setup::{DiskFacts, DurableChoice, DurableWrites, RingError, RingOptions};
 use self::threads::Workers;
 use crate::buffer::{Buffer, Spares};
-use crate::disk::{Completion, Disk, DiskError, FileId, Op, OpenMode, Token};
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    Free,
-    Open(OpenMode),
-    Close,
-    Write,
-    Read,
-    /// With its length in bytes.
-    Allocate(u64),
-    Sync,
-    Rename,
-    Unlink,
-    SyncDir,
-}
-
-impl Kind {
-    fn name(self) -> &'static str {
-        match self {
-            Kind::Free => "nothing",
-            Kind::Open(_) => "open",
-            Kind::Close => "close",
-            Kind::Write => "write",
-            Kind::Read => "read",
-            Kind::Allocate(_) => "allocate",
-            Kind::Sync => "sync",
-            Kind::Rename => "rename",
-            Kind::Unlink => "unlink",
-            Kind::SyncDir => "sync directory",
-        }
-    }
-
-    /// Whether it may report, and so consume, the error of a write-back.
-    fn changes_file(self) -> bool {
-        matches!(self, Kind::Write | Kind::Allocate(_) | Kind::Sync)
-    }
-}
-
-/// The flags of open(2).
-fn open_flags(mode: OpenMode, is_direct: bool) -> i32 {
-    let access = match mode {
-        OpenMode::CreateNew => libc::O_RDWR | libc::O_CREAT | libc::O_EXCL,
-        OpenMode::ReadWrite => libc::O_RDWR,
-        OpenMode::ReadOnly => libc::O_RDONLY,
-    };
-    access | libc::O_CLOEXEC | libc::O_NOFOLLOW | if is_direct { libc::O_DIRECT } else { 0 }
-}
+use crate::disk::{Completion, Disk, DiskError, FileId, Op, Token};
 
 /// An operation in flight. It owns all memory that the kernel may access for it.
 struct Slot {
@@ -221,6 +177,11 @@ impl RingDisk {
         disk.facts.durable_writes = disk.choose_durable_writes(options.durable_writes);
         tracing::info!(path = %root.display(), how = %disk.facts.durable_writes, "durable writes");
         Ok(disk)
+    }
+
+    /// Checks that this process may use io_uring, without touching a directory.
+    pub fn check_available() -> Result<(), RingError> {
+        setup::check_available()
     }
 
     /// An eventfd that becomes readable when completions are waiting; read it to reset it. Completions that

@@ -91,7 +91,6 @@ const CYCLES: &[(&str, &str)] = &[
     ("tools/src/offline/wal", "dump mod survey verify"),
     ("tools/src/server/monitor", "metrics mod page routes"),
     ("tools/testkit/src/simulated", "mod store"),
-    ("wal/src", "ring ring/lock ring/setup"),
     ("wal/src", "sim sim/handle sim/perform"),
     (
         "wal/src",

@@ -1,15 +1,9 @@
 //! Chooses between io_uring and threads.
 
 use std::fmt;
-use std::io;
 use std::sync::Once;
 
-use io_uring::{IoUring, Probe, opcode};
-
-use super::RingDisk;
-use super::setup::{RingError, setup_error};
-
-/// What performs the operations of a [`RingDisk`]. The files and the guarantees are the same, so a directory may change between them.
+/// What performs the operations of a [`RingDisk`](crate::RingDisk). The files and the guarantees are the same, so a directory may change between them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DiskBackend {
@@ -49,34 +43,4 @@ impl fmt::Display for DiskBackend {
             DiskBackend::Threads => "threads",
         })
     }
-}
-
-impl RingDisk {
-    /// Checks that this process may use io_uring, without touching a directory.
-    pub fn check_available() -> Result<(), RingError> {
-        let ring = match IoUring::new(1) {
-            Ok(ring) => ring,
-            // This says nothing about io_uring, and is reported when a file cannot be opened.
-            Err(error) if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) => {
-                return Ok(());
-            }
-            Err(error) => return Err(setup_error(error)),
-        };
-        check_ring(&ring)
-    }
-}
-
-/// A filter may allow only the first of io_uring's three calls, and an old kernel has rings without all our operations.
-pub(super) fn check_ring(ring: &IoUring) -> Result<(), RingError> {
-    let mut probe = Probe::new();
-    match ring.submitter().register_probe(&mut probe) {
-        Err(error) if error.raw_os_error() != Some(libc::EINVAL) => return Err(setup_error(error)),
-        // This is the newest operation that we use.
-        _ if !probe.is_supported(opcode::UnlinkAt::CODE) => {
-            return Err(RingError::Missing { source: io::Error::from_raw_os_error(libc::EOPNOTSUPP) });
-        }
-        _ => {}
-    }
-    // SAFETY: nothing is submitted, and no memory is passed.
-    unsafe { ring.submitter().enter::<libc::sigset_t>(0, 0, 0, None) }.map(drop).map_err(setup_error)
 }

@@ -4,14 +4,12 @@ use std::os::fd::AsRawFd;
 
 use io_uring::{opcode, squeue, types};
 
-use super::{Kind, RingDisk};
+use super::RingDisk;
+use super::kind::{BACKGROUND_PRIORITY, Kind, open_flags};
 use crate::disk::FileId;
 
 /// Set in the user data of an fdatasync that is linked to its slot's write.
 pub(super) const LINKED_SYNC: u64 = 1 << 32;
-
-/// The lowest best-effort priority; see ioprio_set(2).
-pub(super) const BACKGROUND_PRIORITY: u16 = 2 << 13 | 7;
 
 /// A file as the ring knows it.
 enum Target {
@@ -43,7 +41,7 @@ impl RingDisk {
         let entry = match slot.kind {
             Kind::Free => return None,
             Kind::Open(mode) => opcode::OpenAt::new(directory, names?.0.as_ptr())
-                .flags(super::open_flags(mode, self.facts.direct))
+                .flags(open_flags(mode, self.facts.direct))
                 .mode(0o600)
                 .build(),
             Kind::Close => opcode::Close::new(types::Fd(slot.closing.as_ref()?.as_raw_fd())).build(),

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::fs::{self, AtFlags, FallocateFlags, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags, Result, pread, pwrite, pwritev2, retry_on_intr};
 
-use super::Kind;
+use super::kind::{Kind, open_flags};
 use crate::buffer::{ALIGNMENT, Buffer};
 
 /// An operation, and everything that it touches. A file that is closed meanwhile keeps its descriptor until the job ends.
@@ -63,7 +63,7 @@ impl Job {
             Kind::Write => return directory.write(file?, bytes?, self.offset, self.durability),
             Kind::Read => return directory.read(file?, bytes?, self.offset),
             Kind::Open(mode) => {
-                let flags = OFlags::from_bits_retain(super::open_flags(mode, directory.is_direct) as u32);
+                let flags = OFlags::from_bits_retain(open_flags(mode, directory.is_direct) as u32);
                 let opened = retry_on_intr(|| fs::openat(root, &names?.0, flags, Mode::RUSR | Mode::WUSR));
                 return opened.map(IntoRawFd::into_raw_fd);
             }

@@ -7,9 +7,8 @@ use std::mem::MaybeUninit;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-use io_uring::IoUring;
+use io_uring::{IoUring, Probe, opcode};
 
-use super::backend::check_ring;
 use super::container::seccomp_hint;
 use crate::buffer::{ALIGNMENT, Buffer};
 
@@ -209,7 +208,35 @@ pub(super) fn build_ring(options: &RingOptions) -> Result<Built, RingError> {
     }
 }
 
-pub(super) fn setup_error(source: io::Error) -> RingError {
+/// Checks that this process may use io_uring, without touching a directory.
+pub(super) fn check_available() -> Result<(), RingError> {
+    let ring = match IoUring::new(1) {
+        Ok(ring) => ring,
+        // This says nothing about io_uring, and is reported when a file cannot be opened.
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) => {
+            return Ok(());
+        }
+        Err(error) => return Err(setup_error(error)),
+    };
+    check_ring(&ring)
+}
+
+/// A filter may allow only the first of io_uring's three calls, and an old kernel has rings without all our operations.
+fn check_ring(ring: &IoUring) -> Result<(), RingError> {
+    let mut probe = Probe::new();
+    match ring.submitter().register_probe(&mut probe) {
+        Err(error) if error.raw_os_error() != Some(libc::EINVAL) => return Err(setup_error(error)),
+        // This is the newest operation that we use.
+        _ if !probe.is_supported(opcode::UnlinkAt::CODE) => {
+            return Err(RingError::Missing { source: io::Error::from_raw_os_error(libc::EOPNOTSUPP) });
+        }
+        _ => {}
+    }
+    // SAFETY: nothing is submitted, and no memory is passed.
+    unsafe { ring.submitter().enter::<libc::sigset_t>(0, 0, 0, None) }.map(drop).map_err(setup_error)
+}
+
+fn setup_error(source: io::Error) -> RingError {
     match source.raw_os_error() {
         Some(libc::ENOSYS) => match seccomp_hint() {
             Some(hint) => RingError::Forbidden { hint, source },

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use super::*;
-use crate::{Done, OpenError, Options, Recovery, StreamId, Wal};
+use crate::{Done, OpenError, OpenMode, Options, Recovery, StreamId, Wal};
 
 const BLOCK: usize = crate::buffer::ALIGNMENT;
 

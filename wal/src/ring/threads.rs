@@ -13,10 +13,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle, Thread};
 
-use super::entry::BACKGROUND_PRIORITY;
-use super::job::{Directory, Durability, Job};
-use super::{Driver, Kind, RingDisk, RingOptions};
-use crate::disk::Completion;
+use super::job::{Directory, Job};
+use super::kind::BACKGROUND_PRIORITY;
+use super::setup::RingOptions;
 
 /// The most workers of a disk. A small queue gets fewer.
 const WORKERS_MAX: u32 = 32;
@@ -79,7 +78,12 @@ impl Workers {
         Ok(Workers { shared, fresh: Vec::new(), collected: Vec::new() })
     }
 
-    fn hand_over(&mut self) {
+    /// Queues a job until the next hand-over.
+    pub(super) fn push(&mut self, job: Job) {
+        self.fresh.push(job);
+    }
+
+    pub(super) fn hand_over(&mut self) {
         if self.fresh.is_empty() {
             return;
         }
@@ -91,7 +95,7 @@ impl Workers {
     }
 
     /// The finished jobs. With `wait` there is at least one, so one must be in flight.
-    fn collect(&mut self, wait: bool) -> Vec<Job> {
+    pub(super) fn collect(&mut self, wait: bool) -> Vec<Job> {
         let mut jobs = std::mem::take(&mut self.collected);
         while jobs.is_empty() && (wait || self.shared.has_done.load(Ordering::SeqCst)) {
             let mut state = self.shared.state();
@@ -104,6 +108,11 @@ impl Workers {
             }
         }
         jobs
+    }
+
+    /// Takes back the emptied result of `collect`.
+    pub(super) fn reuse(&mut self, jobs: Vec<Job>) {
+        self.collected = jobs;
     }
 }
 
@@ -186,56 +195,5 @@ impl Shared {
         waiter.inspect(Thread::unpark);
         // This fails only if the counter would overflow.
         let _ = rustix::io::write(&self.event, &1_u64.to_ne_bytes());
-    }
-}
-
-impl RingDisk {
-    fn workers(&mut self) -> &mut Workers {
-        match &mut self.driver {
-            Driver::Threads(workers) => workers,
-            Driver::Ring(_) => unreachable!("a ring has no workers"),
-        }
-    }
-
-    /// Queues a slot's operation for the next poll. The job borrows the slot's memory until it is collected.
-    pub(super) fn push_job(&mut self, index: u32) {
-        let slot = &mut self.slots[index as usize];
-        let open = self.files.get(slot.file.0 as usize).and_then(Option::as_ref);
-        let job = Job {
-            slot: index,
-            kind: slot.kind,
-            file: slot.closing.take().or_else(|| Some(open?.file.clone())),
-            offset: slot.offset,
-            len: slot.len,
-            durability: match (slot.durable, self.facts.durable_writes.is_linked()) {
-                (false, _) => Durability::None,
-                (true, false) => Durability::Dsync,
-                (true, true) => Durability::Fdatasync,
-            },
-            buffer: slot.buffer.take(),
-            names: slot.names.take(),
-            result: 0,
-        };
-        self.workers().fresh.push(job);
-        self.in_flight += 1;
-    }
-
-    /// Hands over the queued jobs and collects the finished ones.
-    pub(super) fn turn_of_threads(&mut self, wait: bool, out: &mut Vec<Completion>) {
-        self.workers().hand_over();
-        let wait = wait && self.in_flight > 0 && self.ready.is_empty();
-        let mut jobs = self.workers().collect(wait);
-        for job in jobs.drain(..) {
-            self.in_flight -= 1;
-            let slot = &mut self.slots[job.slot as usize];
-            debug_assert!(slot.kind != Kind::Free, "a job ends once");
-            (slot.buffer, slot.names) = (job.buffer, job.names);
-            out.push(self.complete(job.slot, job.result));
-        }
-        let workers = self.workers();
-        workers.collected = jobs;
-        // These waited for their file.
-        workers.hand_over();
-        out.extend(self.ready.drain(..));
     }
 }

@@ -1,4 +1,4 @@
-//! Enters the kernel and handles the results: completions, resubmissions and a broken ring.
+//! Hands operations to the kernel or the workers, and handles the results: completions, resubmissions and a broken ring.
 
 use std::fs::File;
 use std::os::fd::{FromRawFd, IntoRawFd};
@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 
 use super::entry::LINKED_SYNC;
+use super::job::{Durability, Job};
+use super::threads::Workers;
 use super::{Driver, Kind, RingDisk};
 use crate::disk::{Completion, DiskError, Done};
 
@@ -181,5 +183,57 @@ impl RingDisk {
             self.start_held(file);
         }
         Completion { token, result, buffer }
+    }
+}
+
+/// The same for threads.
+impl RingDisk {
+    fn workers(&mut self) -> &mut Workers {
+        match &mut self.driver {
+            Driver::Threads(workers) => workers,
+            Driver::Ring(_) => unreachable!("a ring has no workers"),
+        }
+    }
+
+    /// Queues a slot's operation for the next poll. The job borrows the slot's memory until it is collected.
+    pub(super) fn push_job(&mut self, index: u32) {
+        let slot = &mut self.slots[index as usize];
+        let open = self.files.get(slot.file.0 as usize).and_then(Option::as_ref);
+        let job = Job {
+            slot: index,
+            kind: slot.kind,
+            file: slot.closing.take().or_else(|| Some(open?.file.clone())),
+            offset: slot.offset,
+            len: slot.len,
+            durability: match (slot.durable, self.facts.durable_writes.is_linked()) {
+                (false, _) => Durability::None,
+                (true, false) => Durability::Dsync,
+                (true, true) => Durability::Fdatasync,
+            },
+            buffer: slot.buffer.take(),
+            names: slot.names.take(),
+            result: 0,
+        };
+        self.workers().push(job);
+        self.in_flight += 1;
+    }
+
+    /// Hands over the queued jobs and collects the finished ones.
+    pub(super) fn turn_of_threads(&mut self, wait: bool, out: &mut Vec<Completion>) {
+        self.workers().hand_over();
+        let wait = wait && self.in_flight > 0 && self.ready.is_empty();
+        let mut jobs = self.workers().collect(wait);
+        for job in jobs.drain(..) {
+            self.in_flight -= 1;
+            let slot = &mut self.slots[job.slot as usize];
+            debug_assert!(slot.kind != Kind::Free, "a job ends once");
+            (slot.buffer, slot.names) = (job.buffer, job.names);
+            out.push(self.complete(job.slot, job.result));
+        }
+        let workers = self.workers();
+        workers.reuse(jobs);
+        // These waited for their file.
+        workers.hand_over();
+        out.extend(self.ready.drain(..));
     }
 }
