@@ -2,8 +2,9 @@
 
 use logdrive::api::{ReadPolicy, TimingPreset};
 use logdrive::core::Slot;
+use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_shard::{Moment, Random};
-use logdrive_testkit::simulated::{Cluster, Setup, ms};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, ms};
 use logdrive_testkit_base::sweep::sweep;
 
 /// The default preset is the scale: timeouts start at 1 s. Node 2 should lead group 1.
@@ -73,6 +74,33 @@ fn short_pauses_teach_a_timeout_that_survives_longer_ones() {
     }
     assert_eq!(elections(&mut cluster), before);
     assert!(timeouts(&mut cluster).iter().all(|timeout| (800..1_200).contains(timeout)));
+}
+
+#[test]
+fn elections_and_transfers_succeed_when_all_disks_are_slow() {
+    let mut cluster = settled(Setup { disk_latency: 150 * MS..200 * MS, ..setup(3) });
+    for _ in 0..10 {
+        cluster.write(1, b"slowly").result.unwrap();
+        cluster.run_for(ms(300));
+    }
+    assert!(timeouts(&mut cluster).iter().all(|timeout| *timeout >= 600));
+    let token = cluster.transfer(2, 1, 3);
+    cluster.wait(2, token).result.unwrap();
+    cluster.vanish(3);
+    cluster.run_until(ms(4_000), |cluster| (1..=3).all(|group| cluster.find_leader(group).is_some()));
+}
+
+#[test]
+fn short_timeout_does_not_hurry_a_read_that_waits_for_its_leader() {
+    let mut cluster = settled(setup(1));
+    cluster.tamper = Some(Box::new(|_, _, frame| {
+        let is_lost = FrameView::parse(&frame, VERSION_MAX).unwrap().read_index_replies().next().is_some();
+        if is_lost { Vec::new() } else { vec![frame] }
+    }));
+    let token = cluster.read(1, 1, ReadPolicy::Follower);
+    cluster.run_for(ms(5_000));
+    cluster.tamper = None;
+    cluster.wait(1, token).result.unwrap();
 }
 
 #[test]

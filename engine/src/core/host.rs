@@ -15,7 +15,11 @@ use super::sink::StepSink;
 pub(super) struct Host<D: Disk> {
     /// By slot: the Raft state of each group.
     pub(super) rafts: Vec<Group>,
+    /// The measure of the engine's own patience. Automatic timing may raise its election base, but never lowers it: disks and consumers
+    /// are no faster on a fast network.
     pub(super) config: ShardConfig,
+    /// What steps of groups get. It has the timeouts in use.
+    pub(super) raft_config: ShardConfig,
     pub(super) random: Random,
     pub(super) parts: Parts<D>,
     pub(super) promises: Promises,
@@ -46,6 +50,6 @@ impl<D: Disk> Host<D> {
         self.parts.effects = StepEffects { commit: group.commit(), ..StepEffects::default() };
         let now = self.parts.now;
         let mut sink = StepSink { parts: &mut self.parts, slot };
-        input(group, &mut Env { now, config: &self.config, random: &mut self.random, sink: &mut sink })
+        input(group, &mut Env { now, config: &self.raft_config, random: &mut self.random, sink: &mut sink })
     }
 }

@@ -153,6 +153,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let snapshots = Snapshots::new(store, replayed.len(), options.seed, &settings);
         let host = Host {
             rafts: Vec::with_capacity(replayed.len()),
+            raft_config: config.clone(),
             config,
             random: Random::new(options.seed),
             dynamic: Dynamic::new(groups.table().configured(), has_unknown_losses),

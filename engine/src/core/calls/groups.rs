@@ -119,7 +119,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub fn holds_lease(&mut self, now: Moment, slot: Slot) -> bool {
         let group = &mut self.host.rafts[slot.0 as usize];
         let mut sink = StepSink { parts: &mut self.host.parts, slot: slot.0 };
-        let mut env = Env { now, config: &self.host.config, random: &mut self.host.random, sink: &mut sink };
+        let mut env =
+            Env { now, config: &self.host.raft_config, random: &mut self.host.random, sink: &mut sink };
         group.lease_read(&mut env).is_ok()
     }
 

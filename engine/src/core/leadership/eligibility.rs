@@ -57,8 +57,8 @@ impl Eligibility {
             full_grace: FULL_GRACE_MAX.min(election_timeout.saturating_mul(2)),
             out_of_room: false,
             room_changed_at: Moment::NEVER,
-            after_full_log: Cooldown::new(),
-            after_stall: Cooldown::new(),
+            after_full_log: Cooldown::new(COOLDOWN_MAX),
+            after_stall: Cooldown::new(COOLDOWN_MAX),
             behind_until: Moment(0),
             steady_from: Moment(0),
         }
@@ -93,9 +93,9 @@ impl Eligibility {
         self.behind_until = now.after(CAUGHT_UP_AFTER);
     }
 
-    /// Whether this core is catching up.
+    /// Whether this core should get no further leaders for now.
     pub(crate) fn is_behind(&self, now: Moment) -> bool {
-        now < self.behind_until
+        now < self.behind_until || self.is_unsteady(now)
     }
 
     /// Whether the disk is stalled, or was recently.
@@ -172,13 +172,14 @@ impl Eligibility {
 #[derive(Debug)]
 pub(super) struct Cooldown {
     length: Duration,
+    length_max: Duration,
     /// When the latest cooldown ended, or will end.
     ends: Moment,
 }
 
 impl Cooldown {
-    pub(super) fn new() -> Cooldown {
-        Cooldown { length: COOLDOWN_MIN, ends: Moment::NEVER }
+    pub(super) fn new(length_max: Duration) -> Cooldown {
+        Cooldown { length: COOLDOWN_MIN, length_max, ends: Moment::NEVER }
     }
 
     /// Starts the cooldown again, because the failure lasts.
@@ -194,7 +195,7 @@ impl Cooldown {
         if self.ends == Moment::NEVER || now >= self.ends.after(self.length * 2) {
             self.length = COOLDOWN_MIN;
         } else if now >= self.ends {
-            self.length = (self.length * 2).min(COOLDOWN_MAX);
+            self.length = (self.length * 2).min(self.length_max);
         }
     }
 }

@@ -19,6 +19,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 const FACTOR: u32 = 4;
 /// A slow review adds 2 to the score and any other subtracts 1, so trouble in over a third of them adds up.
 const SCORE_MAX: u8 = 10;
+/// Hardly a limit: a core that its leaders' load makes slow must not take them back again and again.
+const COOLDOWN_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 /// What can make a core slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
@@ -109,7 +111,7 @@ impl Slowness {
             delays: Delays::default(),
             score: 0,
             verdict: None,
-            cooldown: Cooldown::new(),
+            cooldown: Cooldown::new(COOLDOWN_MAX),
             witnesses: Vec::with_capacity(8),
         }
     }
@@ -139,7 +141,12 @@ impl Slowness {
         // One witness for each node: its best link, since a bad network affects all of them.
         self.witnesses
             .sort_unstable_by_key(|witness| (witness.node, witness.link_delay.unwrap_or(Duration::MAX)));
-        self.witnesses.dedup_by_key(|witness| witness.node);
+        self.witnesses.dedup_by(|other, kept| {
+            let is_same = other.node == kept.node;
+            // An idle core measures no writes.
+            kept.delays.disk = kept.delays.disk.or(other.delays.disk.filter(|_| is_same));
+            is_same
+        });
         // A commit waits for the fastest links that make a majority with this node.
         let links = nth_shortest(&mut self.witnesses, |witness| witness.link_delay, 0);
         let network = links.map(|delay| delay.saturating_sub(cpu.unwrap_or_default()));

@@ -162,7 +162,12 @@ impl Peers {
     }
 
     /// Begins a round of pulses that is due: adapts the timing to what the links have measured, and schedules the next round.
-    pub(crate) fn begin_round(&mut self, now: Moment, config: &mut ShardConfig) {
+    pub(crate) fn begin_round(
+        &mut self,
+        now: Moment,
+        write_time: Option<Duration>,
+        config: &mut ShardConfig,
+    ) {
         self.was_late_by = now.since(self.next_pulse);
         let unless_outage = |delay| if delay > self.timing.delay_max() { Duration::ZERO } else { delay };
         let mut worst = Measured { round_trip: Duration::ZERO, delay: unless_outage(self.was_late_by) };
@@ -171,6 +176,8 @@ impl Peers {
             worst.round_trip = worst.round_trip.max(round_trip);
             worst.delay = worst.delay.max(unless_outage(delay));
         }
+        // A vote takes a round trip and durable writes.
+        worst.round_trip += unless_outage(write_time.unwrap_or_default());
         let asked = self.links.iter().filter_map(|link| link.peer_vitals()?.timeout).min();
         self.timing.adapt(now, worst, asked, config);
         for link in &mut self.links {

@@ -27,7 +27,7 @@ const INTERVAL_MIN: Duration = Duration::from_millis(2);
 /// What a core has measured since its last round of pulses.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Measured {
-    /// The round trip of the longest link, without queues.
+    /// The round trip of the longest link, without queues, and the mean time of a write.
     pub(crate) round_trip: Duration,
     /// The most that a pulse or its echo was late, through loss, queues, or a pause at either end.
     pub(crate) delay: Duration,

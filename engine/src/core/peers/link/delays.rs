@@ -7,11 +7,15 @@ use crate::core::base::mean::Mean;
 use crate::core::peers::timing::Measured;
 use crate::wire::Vitals;
 
+/// A connection is new for this many of the peer's periodic pulses.
+const SETTLING_PULSES: u64 = 10;
+
 /// One connection's measurements.
 #[derive(Debug, Default)]
 pub(super) struct Delays {
     /// What the peer last reported; `None` from an older build.
     vitals: Option<Vitals>,
+    reports: u64,
     /// The longest interval that the peer has reported since its last pulse was noticed.
     gap_allowed: Duration,
     /// Since the last round of pulses.
@@ -24,6 +28,7 @@ pub(super) struct Delays {
 
 impl Delays {
     pub(super) fn on_vitals(&mut self, vitals: Vitals) {
+        self.reports += 1;
         (self.vitals, self.gap_allowed) = (Some(vitals), self.gap_allowed.max(vitals.interval));
     }
 
@@ -49,13 +54,15 @@ impl Link {
         self.delays.vitals.as_ref()
     }
 
-    /// What was measured since the last call. A peer that is catching up or slow leads nothing, so its delays do not count.
+    /// What was measured since the last call. Delays do not count while the connection is new, since a peer that has just started
+    /// has long turns, or while the peer wants no leaders.
     pub(crate) fn take_measured(&mut self) -> Measured {
         let overdue = std::mem::take(&mut self.delays.longest_overdue);
         let longest = std::mem::take(&mut self.delays.longest_round_trip);
         let Some(round_trip) = self.round_trips.shortest() else { return Measured::default() };
         let delay = overdue.max(longest.saturating_sub(round_trip));
-        Measured { round_trip, delay: if self.peer_behind { Duration::ZERO } else { delay } }
+        let counts = self.delays.reports >= SETTLING_PULSES && !self.peer_drained;
+        Measured { round_trip, delay: if counts { delay } else { Duration::ZERO } }
     }
 
     /// What loss and pauses have added to a round trip, on average, in the `period` since the last call.

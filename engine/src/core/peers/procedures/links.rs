@@ -51,7 +51,7 @@ pub(in crate::core) fn on_link_up<D: Disk>(host: &mut Host<D>, hello: &PeerHello
     }
     schedule_search(&host.rafts, &host.config, &mut host.dynamic, &host.parts.groups, host.parts.now);
     let at = link.0 as usize;
-    host.parts.peers.connect(at, hello.boot, host.parts.now.after(host.config.heartbeat_interval));
+    host.parts.peers.connect(at, hello.boot, host.parts.now.after(host.parts.peers.timing.interval()));
     send_pulse(&mut host.parts, &host.promises, &host.clocks, at);
     host.parts.balancer.on_node_connected(host.parts.now, hello.node);
     for group in &hello.groups {
@@ -179,7 +179,8 @@ pub(in crate::core) fn pulse_when_due<D: Disk>(host: &mut Host<D>) -> bool {
     if host.parts.now < host.parts.peers.next_pulse() {
         return false;
     }
-    host.parts.peers.begin_round(host.parts.now, &mut host.config);
+    host.parts.peers.begin_round(host.parts.now, host.parts.slowness.delays().disk, &mut host.raft_config);
+    host.config.election_base = host.raft_config.election_base.max(host.parts.settings.shard.election_base);
     host.promises.persist(&mut host.parts.log, host.parts.now);
     let is_stalled = !is_healthy(&host.parts.log, &host.parts.settings, host.parts.now);
     host.parts.eligibility.watch_disk(

@@ -37,8 +37,7 @@ pub(super) fn send_pulse<D: Disk>(parts: &mut Parts<D>, promises: &Promises, clo
     let drained = parts.sheds_leaders();
     let news = PulseStatus { healthy, full, drained, durable_end, promise, grant, is_grant_short };
     // While promises from before its start may last, this core could not campaign.
-    let is_behind =
-        promises.may_be_bound(parts.now) || parts.eligibility.is_behind(parts.now) || parts.is_unsteady();
+    let is_behind = promises.may_be_bound(parts.now) || parts.eligibility.is_behind(parts.now);
     parts.peers.last_pulse += 1;
     let seq = parts.peers.last_pulse;
     parts.peers[link].pulse(parts.now, seq, news);

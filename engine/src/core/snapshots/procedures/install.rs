@@ -364,7 +364,7 @@ pub(super) fn would_install<D: Disk>(
     let mut copy: Group = host.rafts[slot as usize].clone();
     let mut random = host.random.clone();
     let sink = &mut TrialSink { peers: &host.parts.peers, slot };
-    let mut env = Env { now: host.parts.now, config: &host.config, random: &mut random, sink };
+    let mut env = Env { now: host.parts.now, config: &host.raft_config, random: &mut random, sink };
     copy.on_snapshot(&mut env, from, leader_term, meta).installs()
 }
 
