@@ -200,6 +200,8 @@ def kubernetes() -> None:
     def new_pod(name: str) -> Container:
         fields = {"metadata.name": name, "metadata.namespace": "default"}
         variables = {each["name"]: each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]] for each in spec["env"]}
+        # The one variable that the manifest lacks. Replacing a node takes time for each group.
+        variables["LOGDRIVE_GROUPS"] = "16"
         mounts = {
             each["mountPath"]: (config if each["name"] == "config" else new_volume(f"{name}.{each['name']}", user), each.get("readOnly", False))
             for each in spec["volumeMounts"]

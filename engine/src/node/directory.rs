@@ -150,7 +150,12 @@ impl<D: Disk> NodeDirectory<D> {
         }
         let (mut identity, level) = read_identity(&mut files)?;
         check_identity(&files, start, &identity)?;
-        let (placement, log_base) = read_placement(&mut files, start)?;
+        let (mut placement, log_base) = read_placement(&mut files, start)?;
+        if placement.cores() != start.cores && identity.boot == 0 && !start.occupied {
+            // It was created and never started, so there are no logs to convert.
+            placement = Placement::round_robin(start.groups, start.cores);
+            files.write(&PLACEMENT.of_version(1), &placement.encode())?;
+        }
         if placement.cores() != start.cores && level < LEVEL_WITH_LIMITS {
             let (dir, found, expected) = (files.root(), placement.cores(), start.cores);
             return Err(NodeError::CoresChanged { dir, found, expected });

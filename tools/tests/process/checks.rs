@@ -89,7 +89,12 @@ fn check_and_start_refuse_alike() {
     assert_eq!(serve(node, &["--check", "--file-only"]).0, 0);
     edit(&node.config, &elsewhere, &listen("clients", &format!("localhost:{port}")));
 
-    node.spawn(true);
+    // Until the first start, there are no logs that would tie the node to its cores.
+    edit(&node.config, "cores = 1", "cores = 2");
+    assert!(logdrive(&["init", "--config", node.config.to_str().unwrap()]).status.success());
+    edit(&node.config, "cores = 2", "cores = 1");
+    assert_eq!(serve(node, &["--check"]).0, 0);
+    node.spawn(false);
     node.wait_ready();
     assert!(node.connect().is_some(), "it listens at the name");
     let (code, said) = serve(node, &["--check"]);
