@@ -41,8 +41,6 @@ spec:
   replicas: 3
   # One pod that waits for `logdrive init` must not keep the others from starting.
   podManagementPolicy: Parallel
-  # A ready node may still be catching up. A rolling update gives it this long before it stops the next.
-  minReadySeconds: 30
   selector:
     matchLabels: { app.kubernetes.io/name: logdrive }
   template:
@@ -90,6 +88,8 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet: { path: /ready, port: metrics }
+            # A ready node may still be catching up. Updates and evictions leave it this long before they stop the next.
+            initialDelaySeconds: 30
             periodSeconds: 2
             timeoutSeconds: 2
           # The node takes its memory limit from this one. A limit on CPU would pause its core.

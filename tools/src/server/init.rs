@@ -14,7 +14,7 @@ use logdrive::runtime::Engine;
 use super::failures::start_failure;
 use super::{check, monitor};
 use crate::base::failure::{Exit, Failure};
-use crate::base::output::{listed, say};
+use crate::base::output::{listed, note, say};
 use crate::base::{logging, os};
 use crate::config::NodeConfig;
 use crate::diagnosis::in_parallel;
@@ -41,7 +41,7 @@ pub(super) fn run(config: &NodeConfig) -> Result<Exit, Failure> {
         let what = format!("{dir} already holds a node, and was not changed");
         return Err(Failure::with_help(Exit::Directory, what, "start it with `logdrive serve`"));
     }
-    refuse_used_number(config)?;
+    ask_other_nodes(config)?;
     Engine::init(settings).map_err(|error| start_failure(&error))?;
     if settings.join {
         say(format_args!(
@@ -57,24 +57,53 @@ pub(super) fn run(config: &NodeConfig) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Catches the operator who founds again after the loss of some disks, if a node with a `metrics` address remembers this one.
-fn refuse_used_number(config: &NodeConfig) -> Result<(), Failure> {
+/// Catches the operator who founds again after the loss of some disks, if a survivor answers at its `metrics` address.
+fn ask_other_nodes(config: &NodeConfig) -> Result<(), Failure> {
     let (node, cluster) = (config.engine.node.0, config.engine.cluster.to_string());
-    let others: Vec<_> = config.monitoring.addresses.iter().filter(|(other, _)| **other != node).collect();
-    let reports = in_parallel(&others, |(_, address)| monitor::fetch_report(address).ok());
-    let witness = reports
-        .into_iter()
-        .flatten()
-        .find(|report| report.cluster == cluster && report.met_nodes.contains(&node));
-    witness.map_or(Ok(()), |witness| {
-        let what = format!(
-            "node {} remembers node {node} of cluster {cluster} with another data directory: an empty one must not take its place",
-            witness.node
-        );
-        let help = "bring the directory back; or give this node a new number, and use `logdrive init --join` and `logdrive node replace`. \
-            If a majority has lost its data, use `logdrive recover`";
-        Err(Failure::with_help(Exit::Directory, what, help))
-    })
+    let ids: Vec<u32> = config.engine.nodes.iter().map(|listed| listed.node.0).collect();
+    let ask = |other: &u32| {
+        let report =
+            config.monitoring.addresses.get(other).and_then(|address| monitor::fetch_report(address).ok());
+        report.filter(|report| report.cluster == cluster).ok_or(*other)
+    };
+    let mut silent = Vec::new();
+    for answer in in_parallel(ids.iter().filter(|other| **other != node), ask) {
+        let Ok(witness) = answer.map_err(|other| silent.push(other)) else { continue };
+        // A fellow founder lists this node, and has met only other founders.
+        let is_founding = witness.peers.iter().any(|peer| peer.node == node)
+            && witness.met_nodes.iter().all(|met| ids.contains(met));
+        let (what, help) = if witness.met_nodes.contains(&node) {
+            (
+                format!(
+                    "remembers node {node} with another data directory, and an empty one must not take its place"
+                ),
+                "bring the directory back; or give this node a new number, and use `logdrive init --join` and `logdrive node replace`",
+            )
+        } else if !config.engine.join && !is_founding {
+            (
+                format!(
+                    "runs in a cluster that the nodes {} did not found, so this would begin a second one",
+                    listed(&ids)
+                ),
+                "pass --join to create a node for the existing cluster",
+            )
+        } else {
+            continue;
+        };
+        let help = format!("{help}. If a majority has lost its data, use `logdrive recover` first");
+        return Err(Failure::with_help(
+            Exit::Directory,
+            format!("node {} of cluster {cluster} {what}", witness.node),
+            help,
+        ));
+    }
+    if !silent.is_empty() && !config.engine.join {
+        note(format_args!(
+            "not checked: whether the nodes {} know an earlier cluster {cluster}; they do not run yet, or have no `metrics` address",
+            listed(&silent)
+        ));
+    }
+    Ok(())
 }
 
 /// Answers the probes until `init` or `restore` has filled the directory, and then runs this command line again.

@@ -108,9 +108,16 @@ fn two_pods_that_come_back_empty_begin_no_second_history() {
     pods.cluster.nodes[0].wait_ready();
     for pod in [1, 2] {
         // Even an operator who repeats the founding is stopped now.
-        assert!(pods.exec(pod, &["init"], 3).contains("node 1 remembers node"));
+        assert!(pods.exec(pod, &["init"], 3).contains("node 1 of cluster 7 remembers node"));
         pods.assert_waits(pod);
     }
+    // So is one who gives them new numbers and forgets --join.
+    let file = &pods.cluster.nodes[0].config;
+    let original = fs::read(file).unwrap();
+    edit(file, "id = 2\n", "id = 4\n");
+    edit(file, "id = 3\n", "id = 5\n");
+    assert!(pods.exec(1, &["init"], 3).contains("would begin a second one"));
+    fs::write(file, original).unwrap();
     assert_eq!(pods.cluster.nodes[0].count("leaders"), Some(0));
 
     // The volumes turn up again, and the one history goes on.
