@@ -80,6 +80,6 @@ pub use peers::{PeerMemory, PeersMemory, Remember};
 #[doc(hidden)]
 pub use placement::Placement;
 pub(crate) use restoring::Restoring;
-pub(crate) use saved_nodes::is_address;
 #[doc(hidden)]
 pub use saved_nodes::{ADDED_MAX, Roster, SavedNodes, added_max};
+pub(crate) use saved_nodes::{is_address, may_replace};

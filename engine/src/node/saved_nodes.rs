@@ -1,7 +1,7 @@
 //! The persistent node list: the founders, and the nodes known from sources other than the configuration.
 //!
 //! Nodes gossip their lists and keep the union. A node **added** by an operator has a version that increases
-//! with each new address; the highest version wins. If it introduces itself with other addresses, its peers record those
+//! with each new address; the highest version wins. If it has moved and introduces itself with new addresses, its peers record those
 //! under a new version.
 //!
 //! An address **hint** describes a node that was never added but appears in another node's configuration.
@@ -71,10 +71,14 @@ pub(crate) fn is_address(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, port)| is_plain(host) && port.parse::<u16>().is_ok())
 }
 
-/// Whether others could connect to `text`, which rules out what is only good for listening.
-fn is_advertised(text: &str) -> bool {
+/// Whether `new` is another address that serves those who used `old`. A wildcard does not, and loopback only replaces loopback.
+pub(crate) fn may_replace(old: &str, new: &str) -> bool {
     let is_wildcard = |address: SocketAddr| address.ip().is_unspecified() || address.port() == 0;
-    is_address(text) && !text.parse().is_ok_and(is_wildcard)
+    let is_local = |text: &str| {
+        text.starts_with("localhost:")
+            || text.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
+    };
+    new != old && is_address(new) && !new.parse().is_ok_and(is_wildcard) && (is_local(old) || !is_local(new))
 }
 
 impl Roster {
@@ -201,21 +205,17 @@ impl SavedNodes {
         all
     }
 
-    /// What to learn from the addresses that a node gives for itself. They replace those of an added node: the peer address only
-    /// if it `is_confirmed`. That takes two versions, so that it wins over a correction of the client address alone.
+    /// What to learn from the addresses that a node gives for itself. An added node has moved if its peer address is new and
+    /// `is_confirmed`. Otherwise the operator's addresses stay, which may be those of a proxy.
     pub(crate) fn correction(&self, own: PeerAddress, is_confirmed: bool) -> GossipNode {
-        let Some(recorded) = self.roster.added.iter().find(|known| known.node == own.node) else {
-            return GossipNode { address: own, version: 0 };
-        };
-        let mut address = recorded.clone();
-        let mut version = self.version_of(own.node);
-        if is_advertised(&own.client) && own.client != recorded.client {
-            (address.client, version) = (own.client, version.saturating_add(1));
+        let recorded = self.roster.added.iter().find(|known| known.node == own.node);
+        let has_moved = |old: &&PeerAddress| is_confirmed && may_replace(&old.peer, &own.peer);
+        let Some(old) = recorded.filter(has_moved) else { return GossipNode { address: own, version: 0 } };
+        let client = if may_replace(&old.client, &own.client) { own.client } else { old.client.clone() };
+        GossipNode {
+            version: self.version_of(own.node).saturating_add(1),
+            address: PeerAddress { client, ..own },
         }
-        if is_confirmed && own.peer != recorded.peer {
-            (address.peer, version) = (own.peer, version.saturating_add(2));
-        }
-        GossipNode { address, version }
     }
 
     /// Merges what node `by` reports about a node. Returns true if the list changed.
@@ -404,18 +404,21 @@ mod tests {
     }
 
     #[test]
-    fn added_node_corrects_its_addresses() {
-        let mut list = SavedNodes::default();
-        assert!(list.add(address(4, "old")));
-        let wildcard = PeerAddress { client: "0.0.0.0:2".to_owned(), ..address(4, "new") };
-        assert!(!list.learn(LEVEL_MIN, &list.correction(wildcard, false), NodeId(4)));
-        let (partial, whole) =
-            (list.correction(address(4, "new"), false), list.correction(address(4, "new"), true));
-        assert!(list.learn(LEVEL_MIN, &partial, NodeId(4)));
-        assert_eq!(list.roster.added, [PeerAddress { peer: "old:1".to_owned(), ..address(4, "new") }]);
-        assert!(list.learn(LEVEL_MIN, &whole, NodeId(2)) && !list.learn(LEVEL_MIN, &partial, NodeId(3)));
-        assert_eq!(list.roster.added, [address(4, "new")]);
-        assert!(!list.learn(LEVEL_MIN, &list.correction(address(4, "new"), true), NodeId(4)));
+    fn added_node_corrects_its_addresses_only_when_it_has_moved() {
+        let after = |peer: &str, client: &str, is_confirmed| {
+            let mut list = SavedNodes::default();
+            assert!(list.add(address(4, "old")));
+            let own = PeerAddress { node: NodeId(4), peer: peer.to_owned(), client: client.to_owned() };
+            list.learn(LEVEL_MIN, &list.correction(own, is_confirmed), NodeId(4));
+            format!("{} {} {}", list.roster.added[0].peer, list.roster.added[0].client, list.version())
+        };
+        assert_eq!(after("new:1", "new:2", true), "new:1 new:2 2");
+        for client in ["", "0.0.0.0:2", "127.0.0.1:2", "localhost:2"] {
+            assert_eq!(after("new:1", client, true), "new:1 old:2 2");
+        }
+        for (peer, is_confirmed) in [("new:1", false), ("old:1", true), ("[::1]:1", true)] {
+            assert_eq!(after(peer, "private:2", is_confirmed), "old:1 old:2 1");
+        }
     }
 
     #[test]

@@ -252,7 +252,8 @@ pub(crate) struct Finding {
 impl Finding {
     /// Whether requests fail, or stopping a node is not safe. `logdrive status` fails on exactly these findings.
     ///
-    /// Groups that are ahead in time do not count: their remedy may need an upgrade, which waits for `status`.
+    /// Groups that are ahead in time do not count: their remedy may need an upgrade, which waits for `status`. Nor does `lag`, which
+    /// every large move causes on its learner; a voter that is behind its leader's whole log is `catching_up`.
     pub(crate) fn is_unhealthy(&self) -> bool {
         (self.severity == Severity::Critical && self.code != "groups_ahead") || DEGRADED.contains(&self.code)
     }

@@ -89,8 +89,8 @@ fn down(cluster: &Cluster) -> Option<Finding> {
     let votes = cluster.voter_sets().keys().any(|voters| voters.contains(&first));
     let for_good = match votes {
         true => format!(
-            "add a new node while a majority runs, then {}",
-            cluster.command(format_args!("group replace all {first} NEW --wait 3600"))
+            "start a new node with `serve --join` while a majority runs, and run {}",
+            cluster.command(format_args!("node replace {first} NEW"))
         ),
         false => format!("run {}", cluster.command(format_args!("node remove {first}"))),
     };
@@ -130,8 +130,8 @@ fn unasked(cluster: &Cluster) -> Option<Finding> {
 fn refused(cluster: &Cluster) -> Option<Finding> {
     let next = format!(
         "Fix the reported cause, and the nodes will reconnect automatically. Only if the node has lost its data, give it \
-         a new id: `logdrive node add`, then {}.",
-        cluster.command("group replace all OLD NEW --wait 3600")
+         a new id, start it with `serve --join`, and run {}.",
+        cluster.command("node replace OLD NEW")
     );
     Critical.finding(
         "node_refused",

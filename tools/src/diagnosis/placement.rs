@@ -33,7 +33,7 @@ fn no_catalog(cluster: &Cluster) -> Option<Finding> {
 }
 
 /// Reported only if the nodes could hold more replicas. The catalog's goal may itself be too low: unless an operator sets it, it is
-/// what most groups have.
+/// what most groups have. So a single voter is reported whatever the goal.
 fn too_few_replicas(cluster: &Cluster) -> Option<Finding> {
     let overview = cluster.overview();
     let is_usable = |node: &&Node| {
@@ -45,7 +45,7 @@ fn too_few_replicas(cluster: &Cluster) -> Option<Finding> {
     let below_goal = overview.filter(|it| !it.under_replicated.is_empty() && usable >= it.replicas.into());
     let mut evidence = Vec::from_iter(below_goal.map(under_replicated));
     for (voters, groups) in cluster.voter_sets() {
-        if voters.len() < VOTERS_MIN && usable >= VOTERS_MIN {
+        if voters.len() == 1 && usable >= VOTERS_MIN {
             evidence.push(format!(
                 "{} only on {}: one lost node stops them",
                 count(groups, "group"),
@@ -54,7 +54,7 @@ fn too_few_replicas(cluster: &Cluster) -> Option<Finding> {
         }
     }
     let next = match overview {
-        Some(overview) if usize::from(overview.replicas) >= VOTERS_MIN => format!(
+        Some(overview) if overview.replicas > 1 => format!(
             "Start the nodes that are down, or restore the replicas elsewhere with {}.",
             cluster.command("rebalance")
         ),

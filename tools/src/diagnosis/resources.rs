@@ -148,9 +148,9 @@ fn damaged(cluster: &Cluster) -> Option<Finding> {
     };
     let first = cluster.reports().find(|report| damage(report).is_some())?.node;
     let next = format!(
-        "Lost entries are fetched from each group's leader: check again in a minute. If the damage persists or returns, add \
-         a node with a healthy disk (`logdrive node add`), then run {}.",
-        cluster.command(format_args!("group replace all {first} NEW --wait 3600"))
+        "Lost entries are fetched from each group's leader: check again in a minute. If the damage persists or returns, start \
+         a new node on a healthy disk with `serve --join`, and run {}.",
+        cluster.command(format_args!("node replace {first} NEW"))
     );
     Critical.finding("disk_damaged", "A disk has lost data", cluster.by_node(damage), next)
 }

@@ -108,7 +108,7 @@ const FINDINGS: &[(&str, Fault, &str)] = &[
     ("leader_unheard", |it| it.groups.leaderless = 2, "leaders of 2 groups"),
     ("damage_found", |it| it.storage.damage_found = 1, "1 damaged place"),
     ("old_damage", |it| it.storage.harmless_damage = 1, "1 damaged place"),
-    ("node_down", |it| it.groups.voter_sets[0].voters = vec![1, 2, 4], "group replace all 4 NEW"),
+    ("node_down", |it| it.groups.voter_sets[0].voters = vec![1, 2, 4], "node replace 4 NEW"),
     ("under_replicated", |it| it.groups.voter_sets[0].voters = vec![1], "3 groups only on node 1"),
     ("output_stalled", |it| it.host.output_stalled_s = 9, "for 9 s"),
     ("drained", |it| it.draining = true, "node drain 1 --undo"),
@@ -126,7 +126,8 @@ fn each_fault_gives_its_finding_and_no_other() {
 
 #[test]
 fn past_trouble_and_old_configurations_give_no_finding() {
-    let faults: [Fault; 3] = [
+    let faults: [Fault; 4] = [
+        |it| it.groups.voter_sets[0].voters = vec![1, 2],
         |it| {
             (it.peers[0].recent_retransmissions, it.peers[0].recent_contact_losses, it.peers[0].is_calm) =
                 (50, 7, true)

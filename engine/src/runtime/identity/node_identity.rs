@@ -9,7 +9,7 @@ use logdrive_shard::NodeId;
 use super::directory_writer::{ClusterState, SharedPeers, WriterRequest, merge_gossip};
 use super::known_nodes::KnownNodes;
 use crate::ids::{CoreId, PeerAddress};
-use crate::node::{Identity, LEVEL_MAX, Own, Remember, is_address, judge, versions_at};
+use crate::node::{Identity, LEVEL_MAX, Own, Remember, judge, may_replace, versions_at};
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError};
 use crate::runtime::executor::reply::reply;
 use crate::wire::gossip::{Gossip, GossipNode, Greeting, Introduction, Lineage};
@@ -150,7 +150,7 @@ impl NodeIdentity {
         let saved_nodes = self.known.saved_nodes().clone();
         let recorded = saved_nodes.roster.added.iter().find(|known| known.node == own.node);
         if let Some(recorded) =
-            recorded.filter(|_| is_announcement && configured.is_none() && is_address(&own.peer))
+            recorded.filter(|it| is_announcement && configured.is_none() && may_replace(&it.peer, &own.peer))
         {
             self.known_nodes.try_peer_address(own.node, if is_used { &recorded.peer } else { &own.peer });
         }

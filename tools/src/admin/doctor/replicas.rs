@@ -136,7 +136,7 @@ pub(super) fn compare(
         let next = format!(
             "Confirm it with {}. Stop the node that disagrees with the majority, keep its directory for a bug report, and replace it: {}.",
             cluster.command(format_args!("group digest {group}")),
-            cluster.command("group replace all OLD NEW --wait 3600")
+            cluster.command("node replace OLD NEW")
         );
         Critical.finding("divergence", "Replicas hold different data for the same committed entries", differences.values().cloned().collect(), next)
     });
