@@ -76,7 +76,8 @@ impl Trace {
 /// One node has its keys in memory, and knows its peers by name. The other has them on disk, and uses no io_uring.
 #[test]
 fn cores_make_no_call_that_waits_for_a_disk_or_a_name_service() {
-    let mut cluster = Cluster::start(Shape { groups: 4, cores: 2, more: SNAPSHOTS, ..Shape::default() });
+    let mut cluster =
+        Cluster::start(Shape { groups: 4, cores: 2, timing: "default", more: SNAPSHOTS, nodes: 3 });
     let scratch = temp_dir();
     for peer in &cluster.nodes[1..] {
         edit(&cluster.nodes[0].config, &peer.peers, &peer.peers.replace("127.0.0.1", "localhost"));
