@@ -177,9 +177,9 @@ impl Engine {
             wrap_log_disk,
             disk_backend: _,
         } = options;
-        let lacks_glommio = glommio && backend == DiskBackend::Threads;
-        let guard = lacks_glommio.then(|| GlommioGuard::around(&mut services));
-        let glommio = glommio && !lacks_glommio;
+        // With `Auto`, a core may yet find no locked memory for glommio.
+        let guard = (glommio && backend != DiskBackend::IoUring).then(|| GlommioGuard::around(&mut services));
+        let glommio = glommio && backend != DiskBackend::Threads;
         let cpus = settings.pin_from.map(|first| pinned_cpus(first, settings.cores)).transpose()?;
         let OpenedNode { identity, memory, writer, locations, mut groups, dirs, known_nodes, level, is_copy } =
             open(&settings, from_copies, machine.store())?;

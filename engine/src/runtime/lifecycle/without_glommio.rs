@@ -2,7 +2,7 @@
 //!
 //! Services that need no glommio rarely say so, and they must keep working. So they all run, and glommio's panic shows which one needs it.
 
-use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, OnceLock};
 
 use futures_lite::FutureExt;
@@ -19,16 +19,19 @@ impl GlommioGuard {
     /// Watches these services.
     pub(super) fn around(services: &mut Vec<Box<Service>>) -> GlommioGuard {
         let guard = GlommioGuard::default();
-        *services = services.drain(..).map(|service| guard.clone().watch(service.into())).collect();
+        *services = services.drain(..).map(|service| guard.clone().watch(service)).collect();
         guard
     }
 
-    fn watch(self, service: Arc<Service>) -> Box<Service> {
+    fn watch(self, service: Box<Service>) -> Box<Service> {
         Box::new(move |client| {
-            let (guard, service) = (self.clone(), service.clone());
+            let (guard, made) = (self.clone(), catch_unwind(AssertUnwindSafe(|| service(client))));
             Box::pin(async move {
-                let run = AssertUnwindSafe(async move { service(client).await });
-                let Err(panic) = run.catch_unwind().await else { return };
+                let ended = match made {
+                    Ok(future) => AssertUnwindSafe(future).catch_unwind().await,
+                    Err(panic) => Err(panic),
+                };
+                let Err(panic) = ended else { return };
                 if message_of(panic.as_ref()) != NO_GLOMMIO || !*guard.0.get_or_init(|| true) {
                     resume_unwind(panic);
                 }
