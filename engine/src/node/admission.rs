@@ -404,6 +404,11 @@ mod tests {
             let names = names(70, 8).with_end(old_end);
             Hello { core: CoreId(core), cores: 4, names, durable_end: 20_000, ..hello_of(8) }
         };
+        // On the link of any core, however often the number has changed since.
+        let change = |boot, cores, ends| crate::wire::CoresChange { boot, cores, ends };
+        let lost = [change(8, 2, 8_999), change(9, 4, 80_000), change(10, 2, 90_000)];
+        assert!(matches!(memory.check_old_logs(NodeId(2), &lost), Err(Reject::LostData { .. })));
+        assert_eq!(memory.check_old_logs(NodeId(2), &[change(7, 2, 1), change(8, 2, 9_000)]), Ok(()));
         assert!(judge(&own(), &memory, &more(3, 20_000)).is_ok());
         assert_eq!(memory.remember(&more(3, 20_000)), Remember::Now);
         assert!(judge(&own(), &memory, &more(1, 9_000)).is_ok());

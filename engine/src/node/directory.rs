@@ -7,7 +7,7 @@ use logdrive_wal::{Disk, SimDisk};
 
 use crate::wire::bytes::{Put, Reader};
 use crate::wire::gossip::LEVEL_WITH_REMOVALS;
-use crate::wire::{BootName, BootNames};
+use crate::wire::{BootName, BootNames, CoresChange};
 
 use super::files::{Files, Format};
 use super::level::{LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_LIMITS};
@@ -100,13 +100,20 @@ pub struct Start<'a> {
     pub occupied: bool,
 }
 
+/// What changes of the number of cores have left.
+#[derive(Clone, Default)]
+struct CoresHistory {
+    log_base: u64,
+    changes: Vec<CoresChange>,
+}
+
 /// An open data directory. Its methods block on the disk, so do not call them on a core's executor.
 pub struct NodeDirectory<D: Disk> {
     files: Files<D>,
     identity: Identity,
     level: u16,
     placement: Placement,
-    log_base: u64,
+    history: CoresHistory,
     saved_nodes: SavedNodes,
     peers: PeersMemory,
     ends: LogEnds,
@@ -150,7 +157,7 @@ impl<D: Disk> NodeDirectory<D> {
         }
         let (mut identity, level) = read_identity(&mut files)?;
         check_identity(&files, start, &identity)?;
-        let (mut placement, log_base) = read_placement(&mut files, start)?;
+        let (mut placement, history) = read_placement(&mut files, start)?;
         if placement.cores() != start.cores && identity.boot == 0 && !start.occupied {
             // It was created and never started, so there are no logs to convert.
             placement = Placement::round_robin(start.groups, start.cores);
@@ -175,7 +182,7 @@ impl<D: Disk> NodeDirectory<D> {
         write_identity(&mut files, &identity, level)?;
         // Reserve space for the rest of this start and for the next one.
         [&NODES, &PEERS, &ENDS].into_iter().for_each(|format| files.keep_spare(format));
-        Ok(NodeDirectory { files, identity, level, placement, log_base, saved_nodes, peers, ends, restore })
+        Ok(NodeDirectory { files, identity, level, placement, history, saved_nodes, peers, ends, restore })
     }
 
     /// Adopts the directory as one of the copies called `name`, unless the cluster has had that name. Without a name, it finishes an
@@ -234,24 +241,35 @@ impl<D: Disk> NodeDirectory<D> {
         Ok((0..ends.len()).map(|core| self.ends.of_core(core as u16, self.identity.names)).collect())
     }
 
-    /// [`NodeDirectory::begin_logs`] for logs that this boot will replace, given their own ends. Returns the base for their successors.
-    pub(crate) fn begin_old_logs(&mut self, ends: impl Iterator<Item = u64>) -> Result<u64, NodeError> {
-        let ends: Vec<u64> = ends.map(|end| self.log_base + end).collect();
-        self.begin_logs(&ends)?;
-        Ok(ends.into_iter().max().unwrap_or(self.log_base))
+    /// [`NodeDirectory::begin_logs`] for logs that this boot will replace, given their own ends. Returns the ends that peers know.
+    pub(crate) fn begin_old_logs(&mut self, ends: impl Iterator<Item = u64>) -> Result<Vec<u64>, NodeError> {
+        let ends: Vec<u64> = ends.map(|end| self.history.log_base + end).collect();
+        self.begin_logs(&ends).map(|_| ends)
     }
 
-    /// Durably deals the groups out to another number of cores.
-    pub(crate) fn set_cores(&mut self, cores: u16, log_base: u64) -> Result<(), NodeError> {
+    /// Durably deals the groups out to another number of cores. `old_ends` is from [`NodeDirectory::begin_old_logs`].
+    pub(crate) fn set_cores(&mut self, cores: u16, old_ends: &[u64]) -> Result<(), NodeError> {
         let placement = Placement::round_robin(self.placement.groups(), cores);
-        self.files.write(&PLACEMENT, &[&log_base.to_le_bytes()[..], &placement.encode()].concat())?;
-        (self.placement, self.log_base) = (placement, log_base);
+        let mut history = self.history.clone();
+        history.log_base = old_ends.iter().copied().fold(history.log_base, u64::max);
+        let ends = old_ends.iter().copied().fold(0, u64::saturating_add);
+        history.changes.push(CoresChange { boot: self.identity.boot, cores: self.placement.cores(), ends });
+        history.changes.drain(..history.changes.len().saturating_sub(CoresChange::KEPT));
+        let mut body = history.log_base.to_le_bytes().to_vec();
+        CoresChange::encode_all(&history.changes, &mut body);
+        self.files.write(&PLACEMENT, &[body, placement.encode()].concat())?;
+        (self.placement, self.history) = (placement, history);
         Ok(())
     }
 
     /// What each core adds to the end of its log when it tells peers. It is the highest end before the number of cores last changed.
     pub(crate) fn log_base(&self) -> u64 {
-        self.log_base
+        self.history.log_base
+    }
+
+    /// The latest changes of the number of cores, oldest first.
+    pub(crate) fn cores_changes(&self) -> &[CoresChange] {
+        &self.history.changes
     }
 
     /// The fingerprint of the restore that created the directory, if one did.
@@ -391,17 +409,25 @@ fn check_identity<D: Disk>(files: &Files<D>, start: &Start<'_>, found: &Identity
     Ok(())
 }
 
-/// The placement, and the base of the logs' ends.
-fn read_placement<D: Disk>(files: &mut Files<D>, start: &Start<'_>) -> Result<(Placement, u64), NodeError> {
+fn read_placement<D: Disk>(
+    files: &mut Files<D>,
+    start: &Start<'_>,
+) -> Result<(Placement, CoresHistory), NodeError> {
     let (version, body) = files.read(&PLACEMENT)?;
-    let parts = if version >= WITH_BASE { body.split_first_chunk() } else { Some((&[0; 8], &body[..])) };
-    let found = parts.and_then(|(base, rest)| Some((Placement::decode(rest)?, u64::from_le_bytes(*base))));
-    let (placement, log_base) = found.ok_or_else(|| files.damaged(&PLACEMENT, "contradictory"))?;
+    let decode = |mut body: Reader<'_>| {
+        let history = match version >= WITH_BASE {
+            true => CoresHistory { log_base: body.u64()?, changes: CoresChange::decode_all(&mut body)? },
+            false => CoresHistory::default(),
+        };
+        Some((Placement::decode(body.bytes(body.left())?)?, history))
+    };
+    let (placement, history) =
+        decode(Reader::new(&body)).ok_or_else(|| files.damaged(&PLACEMENT, "contradictory"))?;
     let dir = files.root();
     if placement.groups() != start.groups {
         return Err(NodeError::GroupsChanged { dir, found: placement.groups(), expected: start.groups });
     }
-    Ok((placement, log_base))
+    Ok((placement, history))
 }
 
 /// Reads the node list, creating the file if the directory predates it.

@@ -17,7 +17,7 @@ use logdrive_shard::NodeId;
 
 use crate::ids::CoreId;
 use crate::wire::bytes::{Put, Reader};
-use crate::wire::{BootName, Hello, Remembered};
+use crate::wire::{BootName, CoresChange, Hello, Reject, Remembered};
 
 /// The maximum number of peer records, far above any cluster's size.
 const PEERS_MAX: usize = 4096;
@@ -81,6 +81,19 @@ impl PeersMemory {
             peer.ends.get(usize::from(core.0)).copied().unwrap_or_default();
         let PeerMemory { incarnation, boot, name, .. } = *peer;
         Remembered { incarnation, boot, name, durable_end_boot, durable_end }
+    }
+
+    /// Refuses a node that has changed its number of cores since it was last seen, if its old logs were together shorter than it had
+    /// reported. Its groups have changed cores, so a check of the link's own core proves too little.
+    pub(crate) fn check_old_logs(&self, node: NodeId, changes: &[CoresChange]) -> Result<(), Reject> {
+        let Some(peer) = self.peers.get(&node) else { return Ok(()) };
+        let acknowledged = peer.ends.iter().map(|known| known.end).fold(0, u64::saturating_add);
+        let mut unseen =
+            changes.iter().filter(|it| it.boot > peer.boot && usize::from(it.cores) == peer.ends.len());
+        match unseen.find(|change| change.ends < acknowledged) {
+            Some(change) => Err(Reject::LostData { node, core: 0, acknowledged, found: change.ends }),
+            None => Ok(()),
+        }
     }
 
     /// Whether the node already has a record or there is room for one.

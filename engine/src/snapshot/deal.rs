@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use logdrive_shard::GroupId;
+use logdrive_shard::{GroupId, LogIndex};
 
 use super::bundle_format::{BUNDLE_BYTES_MAX, INDEX_BYTES, Index, MEMBERS_MAX, Member, second_index_at};
 use super::names::{FileKey, bundle_name};
@@ -64,10 +64,13 @@ impl Verified {
         if intact < snapshots { Err(DealError::Damaged(path)) } else { Ok(Verified { path, contents }) }
     }
 
-    pub(crate) fn groups(&self) -> Vec<GroupId> {
+    /// The group and the index of each snapshot.
+    pub(crate) fn positions(&self) -> Vec<(GroupId, LogIndex)> {
         match &self.contents {
-            Contents::File(key) => vec![key.group],
-            Contents::Bundle(index) => index.members.iter().map(|member| member.key.group).collect(),
+            Contents::File(key) => vec![(key.group, key.index)],
+            Contents::Bundle(index) => {
+                index.members.iter().map(|member| (member.key.group, member.key.index)).collect()
+            }
         }
     }
 

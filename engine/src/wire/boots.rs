@@ -116,6 +116,36 @@ impl BootNames {
     }
 }
 
+/// A start that changed a node's number of cores. Its old logs have no links of their own any more, so every link speaks for all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CoresChange {
+    pub(crate) boot: u64,
+    /// The old number.
+    pub(crate) cores: u16,
+    /// The sum of the old logs' ends. A list would not fit into a `Hello`.
+    pub(crate) ends: u64,
+}
+
+impl CoresChange {
+    /// How many a node keeps.
+    pub(crate) const KEPT: usize = 4;
+
+    pub(crate) fn encode_all(changes: &[CoresChange], out: &mut Vec<u8>) {
+        out.put_u16(changes.len() as u16);
+        for change in changes {
+            out.put_u64(change.boot);
+            out.put_u16(change.cores);
+            out.put_u64(change.ends);
+        }
+    }
+
+    pub(crate) fn decode_all(body: &mut Reader<'_>) -> Option<Vec<CoresChange>> {
+        (0..body.u16()?)
+            .map(|_| Some(CoresChange { boot: body.u64()?, cores: body.u16()?, ends: body.u64()? }))
+            .collect()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -19,6 +19,7 @@ use logdrive_shard::NodeId;
 
 use crate::ids::PeerAddress;
 
+use super::boots::CoresChange;
 use super::bytes::{Put, Reader};
 use super::handshake::{
     HANDSHAKE_HEADER_LEN, HandshakeError, Hello, KIND_GOSSIP, SMALL_BODY_MAX, is_handshake, malformed,
@@ -48,6 +49,7 @@ const FLAG_REQUESTS: u16 = 0x100;
 /// See [`Lineage`].
 const FLAG_FOUNDED: u16 = 0x200;
 const FLAG_RESTORED: u16 = 0x400;
+const FLAG_CORES_CHANGED: u16 = 2048;
 
 /// How the sender's data directory was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -89,6 +91,8 @@ pub(crate) struct Introduction {
     /// The sender's client address.
     pub(crate) client: String,
     pub(crate) lineage: Lineage,
+    /// The latest changes of its number of cores, oldest first.
+    pub(crate) cores_changes: Vec<CoresChange>,
 }
 
 /// A node in a list that nodes exchange.
@@ -117,14 +121,18 @@ pub(crate) struct Gossip {
 impl Introduction {
     /// Appends it to `message`, an encoded `Hello`.
     pub(crate) fn append_to(&self, message: &mut Vec<u8>) {
-        let (lineage, fingerprint) = match self.lineage {
+        let (lineage, mut tail) = match self.lineage {
             Lineage::Joined => (0, Vec::new()),
             Lineage::Founded => (FLAG_FOUNDED, Vec::new()),
             Lineage::Restored(fingerprint) => (FLAG_RESTORED, fingerprint.to_le_bytes().to_vec()),
         };
+        if !self.cores_changes.is_empty() {
+            CoresChange::encode_all(&self.cores_changes, &mut tail);
+        }
         message.put_u16(self.level);
         message.put_u16(
             lineage
+                | (u16::from(!self.cores_changes.is_empty()) * FLAG_CORES_CHANGED)
                 | (u16::from(self.is_announcement) * FLAG_ANNOUNCEMENT)
                 | (u16::from(self.forwards_requests) * FLAG_REQUESTS)
                 | (u16::from(self.is_new) * FLAG_NEW)
@@ -133,11 +141,11 @@ impl Introduction {
         message.put_u64(self.list_version);
         let both = self.peer.len() + self.client.len();
         let fits = [&self.peer, &self.client].iter().all(|text| text.len() <= INTRODUCED_BYTES_MAX)
-            && message.len() + 4 + both + fingerprint.len() <= HANDSHAKE_HEADER_LEN + SMALL_BODY_MAX;
+            && message.len() + 4 + both + tail.len() <= HANDSHAKE_HEADER_LEN + SMALL_BODY_MAX;
         for text in [&self.peer, &self.client] {
             put_text(message, if fits { text } else { "" });
         }
-        message.extend(fingerprint);
+        message.extend(tail);
         seal_message(message, 0);
         debug_assert!(
             message.len() <= HANDSHAKE_HEADER_LEN + SMALL_BODY_MAX,
@@ -163,6 +171,10 @@ impl Introduction {
                 0 => Lineage::Joined,
                 FLAG_FOUNDED => Lineage::Founded,
                 _ => Lineage::Restored(body.u64()?),
+            },
+            cores_changes: match flags & FLAG_CORES_CHANGED {
+                0 => Vec::new(),
+                _ => CoresChange::decode_all(&mut body)?,
             },
         })
     }

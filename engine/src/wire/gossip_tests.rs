@@ -47,7 +47,8 @@ proptest! {
         lineage in prop_oneof![Just(Lineage::Joined), Just(Lineage::Founded), any::<u64>().prop_map(Lineage::Restored)],
         peer in "[a-z.]{0,250}:17001", client in "[a-z.]{0,250}:7001",
     ) {
-        let introduction = Introduction { level, is_announcement, forwards_requests: is_announcement && is_new, is_new, wants_echo_delay, list_version, peer, client, lineage };
+        let cores_changes = vec![crate::wire::CoresChange { boot: 3, cores: 2, ends: 9 }; usize::from(level % 5)];
+        let introduction = Introduction { cores_changes, level, is_announcement, forwards_requests: is_announcement && is_new, is_new, wants_echo_delay, list_version, peer, client, lineage };
         let bytes = introduced(&introduction);
         prop_assert!(bytes.len() <= HELLO_BYTES_MAX);
         prop_assert_eq!(Handshake::decode(&bytes), Ok(Handshake::Hello(a_hello())));

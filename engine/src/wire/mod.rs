@@ -41,6 +41,7 @@ pub use version::{VERSION_MAX, VERSION_MIN};
 
 #[doc(hidden)]
 pub use appends::{AppendReplies, Appends, Entries};
+pub(crate) use boots::CoresChange;
 #[doc(hidden)]
 pub use boots::{BOOT_NAMES_MAX, BootName, BootNames};
 pub(crate) use frame::{APPEND_BYTES_MAX, FRAME_MESSAGES_BYTES, FRAME_RESERVE_BYTES};

@@ -8,6 +8,7 @@ use super::balance::balance;
 use super::draft::{Draft, Figure, Host, Situation, size};
 use crate::CATALOG_GROUPS;
 use crate::command::Step;
+use crate::operation::{Change, Phase};
 use crate::record::{GroupRecord, Stage};
 use crate::state::Catalog;
 
@@ -110,7 +111,15 @@ fn restore(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, replicas: Op
         let by_count = |a: &Host, b: &Host| {
             (a.replicas as f64 / a.weight()).total_cmp(&(b.replicas as f64 / b.weight()))
         };
-        voters.push(*able.min_by(|a, b| by_bytes(a.1, b.1).then(by_count(a.1, b.1)))?.0);
+        // A node that has refused the group, perhaps for lack of room, comes last.
+        let failures = |node: &u32| {
+            let failed = draft.catalog.operations.iter().filter(|it| matches!(it.phase, Phase::Failed(_)));
+            failed.filter(|it| matches!(&it.change, Change::Move { group: of, voters } if *of == group && voters.contains(node))).count()
+        };
+        let best = able.min_by(|a, b| {
+            failures(a.0).cmp(&failures(b.0)).then(by_bytes(a.1, b.1)).then(by_count(a.1, b.1))
+        });
+        voters.push(*best?.0);
     }
     draft.place(group, voters, None, reason);
     Some(())

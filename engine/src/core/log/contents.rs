@@ -28,6 +28,8 @@ pub(crate) struct LogContents {
 pub(crate) struct GroupContents {
     /// The group that determines its core. `None` for a dynamic group whose origin is lost.
     pub(crate) root: Option<GroupId>,
+    /// Where its latest log is compacted, if it is, and if the log can still be read from before there. The copy cannot.
+    pub(crate) needs_state_at: Option<u64>,
     /// About what the copy takes.
     pub(crate) bytes: u64,
     /// The most that it can take.
@@ -48,6 +50,7 @@ pub(crate) enum CopyError {
 struct Stream {
     state: Option<Vec<u8>>,
     compacted: u64,
+    has_compacted_entries: bool,
     /// The first and the last entry that count.
     live: Option<(u64, u64)>,
     /// The number of entries that were read, including replaced ones, and the size of their records.
@@ -115,6 +118,7 @@ impl LogContents {
                 false => decode_origin(state).map(|(origin, _)| origin.root(id)),
             };
             group.root = root.or(group.root);
+            group.needs_state_at = stream.has_compacted_entries.then_some(stream.compacted);
             // The log keeps a second copy of each state.
             let fixed = 2 * state.len() as u64 + 3 * RECORD_BYTES;
             let live = stream.live.map_or(0, |(first, last)| last - first + 1);
@@ -194,6 +198,7 @@ impl Recovery for LogContents {
     fn compacted(&mut self, stream: StreamId, index: u64) {
         let stream = self.streams.entry(stream).or_default();
         stream.compacted = stream.compacted.max(index);
+        stream.has_compacted_entries |= stream.live.is_some_and(|(first, _)| first <= index);
         stream.live =
             stream.live.filter(|(_, last)| *last > index).map(|(first, last)| (first.max(index + 1), last));
     }

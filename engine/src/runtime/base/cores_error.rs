@@ -40,6 +40,12 @@ pub enum CoresError {
         /// The group.
         group: GroupId,
     },
+    /// A group's log is compacted, but neither a snapshot nor the store has its state.
+    #[error("the snapshot of group {group} is missing: let the node take or fetch a new one first")]
+    MissingState {
+        /// The group.
+        group: GroupId,
+    },
     /// A core's directory is not part of the data directory's file system.
     #[error("{} is a link or a mount point: move its files into the data directory first", path.display())]
     Elsewhere {

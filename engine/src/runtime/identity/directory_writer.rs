@@ -26,7 +26,7 @@ use crate::runtime::base::start_error::StartError;
 use crate::runtime::executor::reply::{ReplySender, reply};
 use crate::runtime::resize::resize;
 use crate::wire::gossip::{Gossip, REMOVED_MAX};
-use crate::wire::{BootName, BootNames};
+use crate::wire::{BootName, BootNames, CoresChange};
 
 /// The peer records, shared by the cores and the directory writer.
 #[derive(Default)]
@@ -56,6 +56,7 @@ impl SharedPeers {
 pub(super) struct ClusterState {
     pub(super) level: Arc<AtomicU16>,
     pub(super) log_base: AtomicU64,
+    pub(super) cores_changes: OnceLock<Vec<CoresChange>>,
     saved_nodes: Mutex<SavedNodes>,
     /// The fingerprint of the restore that created the directory, if one did.
     pub(super) restore: OnceLock<u64>,
@@ -68,6 +69,7 @@ impl ClusterState {
 
     fn refresh(&self, directory: &NodeDirectory<RingDisk>) {
         self.level.store(directory.level(), Ordering::Release);
+        self.cores_changes.get_or_init(|| directory.cores_changes().to_vec());
         self.log_base.store(directory.log_base(), Ordering::Release);
         *self.saved_nodes() = directory.saved_nodes().clone();
     }

@@ -100,6 +100,7 @@ impl NodeIdentity {
             peer,
             client,
             lineage: self.lineage(),
+            cores_changes: self.known.cores_changes.get().cloned().unwrap_or_default(),
         }
     }
 
@@ -241,6 +242,7 @@ impl NodeIdentity {
         };
         let peers = self.peers.lock();
         judge(&own, &peers, hello)?;
+        peers.check_old_logs(hello.node, introduction.as_ref().map_or(&[], |it| &it.cores_changes))?;
         if !peers.has_room_for(hello.node) {
             return Err(Reject::UnknownNode { node: hello.node });
         }

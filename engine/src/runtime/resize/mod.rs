@@ -25,7 +25,7 @@ use super::base::dirs::{core_of_dir, cores_of_staging, dirs_of_core, staging_dir
 use super::base::settings::NodeSettings;
 use super::base::start_error::{SettingsError, StartError};
 use super::executor::clock;
-use crate::core::{CopyError, DiskStore, GroupRegistry, LogContents, RestoredLog};
+use crate::core::{CopyError, DiskStore, GroupRegistry, LogContents, OpenError, RestoredLog};
 use crate::ids::CoreId;
 use crate::node::{NodeDirectory, Placement};
 use crate::snapshot::deal::Verified;
@@ -73,6 +73,15 @@ impl<V: Volume> Resize<'_, V> {
                 false => self.remove_staging(cores).map_err(refused)?,
             }
         }
+        // The store may have been away during a change, or have been put back from before it.
+        if !directory.cores_changes().is_empty() {
+            self.rehome_records(found).map_err(|error| match error {
+                CoresError::Store { why } => {
+                    StartError::Log { core: 0, dir: dir.clone(), error: OpenError::Store { why } }
+                }
+                error => StartError::Directory { dir: dir.clone(), error: std::io::Error::other(error) },
+            })?;
+        }
         if found == wanted {
             return Ok(());
         }
@@ -86,7 +95,7 @@ impl<V: Volume> Resize<'_, V> {
             let _ = self.remove_staging(wanted);
             return Err(refused(error));
         }
-        let decided = directory.set_cores(wanted, ends).map_err(CoresError::Node);
+        let decided = directory.set_cores(wanted, &ends).map_err(CoresError::Node);
         decided.and_then(|()| self.finish(wanted)).map_err(unfinished(wanted))?;
         tracing::info!(cores = wanted, groups = plan.homes.len(), "changed the number of cores");
         Ok(())
@@ -115,7 +124,7 @@ impl<V: Volume> Resize<'_, V> {
             (1..=*groups).map(GroupId).map(|group| (group, GroupRegistry::home_in(&placement, group)));
         let (homes, bytes) = (configured.collect(), vec![(0, 0); usize::from(*cores)]);
         let mut plan = Plan { logs: Vec::new(), snapshots: Vec::new(), homes, bytes };
-        let mut logged = BTreeSet::new();
+        let (mut logged, mut compacted) = (BTreeSet::new(), BTreeMap::new());
         for dirs in (0..found).map(|core| dirs_of_core(dir, core)) {
             let log = self.read_log(dirs.log.clone())?;
             if log.has_losses {
@@ -126,6 +135,7 @@ impl<V: Volume> Resize<'_, V> {
                 let home =
                     GroupRegistry::home_in(&placement, root.ok_or(CoresError::UnknownOrigin { group })?);
                 plan.homes.insert(group, home);
+                compacted.extend(contents.needs_state_at.map(|index| (group, index)));
                 let (bytes, bytes_max) = &mut plan.bytes[usize::from(home.0)];
                 (*bytes, *bytes_max) = (*bytes + contents.bytes, *bytes_max + contents.bytes_max);
             }
@@ -134,7 +144,17 @@ impl<V: Volume> Resize<'_, V> {
         }
         let recorded = self.store.map(|store| store.recorded_groups(*cluster, *node)).transpose();
         let recorded = recorded.map_err(|why| CoresError::Store { why })?.unwrap_or_default();
-        let mut with_data = plan.snapshots.iter().flat_map(Verified::groups).chain(recorded);
+        for (group, index) in plan.snapshots.iter().flat_map(Verified::positions) {
+            if compacted.get(&group).is_some_and(|needed| index.0 >= *needed) {
+                compacted.remove(&group);
+            }
+        }
+        recorded.iter().for_each(|group| _ = compacted.remove(group));
+        if let Some((group, _)) = compacted.pop_first() {
+            return Err(CoresError::MissingState { group });
+        }
+        let mut with_data =
+            plan.snapshots.iter().flat_map(Verified::positions).map(|(group, _)| group).chain(recorded);
         match with_data.find(|group| !plan.homes.contains_key(group)) {
             Some(group) => Err(CoresError::UnknownOrigin { group }),
             None => Ok(plan),
@@ -221,16 +241,23 @@ impl<V: Volume> Resize<'_, V> {
         staged.iter().try_for_each(|name| volume.rename(&staging.join(name), &dir.join(name)))?;
         volume.sync(dir)?;
         volume.sync(&staging)?;
-        if let Some(store) = self.store {
-            let (placement, mut homes) =
-                (Placement::round_robin(self.settings.groups, cores), BTreeMap::new());
+        self.rehome_records(cores)?;
+        self.remove_staging(cores)
+    }
+
+    /// Gives each record of the store to the core that has its group.
+    fn rehome_records(&self, cores: u16) -> Result<(), CoresError> {
+        let Some(store) = self.store else { return Ok(()) };
+        let NodeSettings { dir, groups, cluster, node, .. } = self.settings;
+        let recorded = store.recorded_groups(*cluster, *node).map_err(|why| CoresError::Store { why })?;
+        let (placement, mut homes) = (Placement::round_robin(*groups, cores), BTreeMap::new());
+        if recorded.iter().any(|group| placement.core_of(*group).is_none()) {
             for core in 0..cores {
                 let groups = self.read_log(dirs_of_core(dir, core).log)?.groups();
                 homes.extend(groups.into_keys().map(|group| (group, CoreId(core))));
             }
-            let home = |group| placement.core_of(group).or_else(|| homes.get(&group).copied());
-            store.rehome(&home).map_err(|why| CoresError::Store { why })?;
         }
-        self.remove_staging(cores)
+        let home = |group| placement.core_of(group).or_else(|| homes.get(&group).copied());
+        store.rehome(&home).map_err(|why| CoresError::Store { why })
     }
 }

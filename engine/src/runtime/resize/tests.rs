@@ -342,3 +342,22 @@ fn damage_is_refused_until_it_is_repaired() {
     wal.close(1).unwrap();
     node.check(2);
 }
+
+#[test]
+fn store_from_before_a_change_is_brought_up_to_date() {
+    let node = Node::new(1, 1);
+    let old = node.store.records(&[]).unwrap();
+    node.check(3);
+    let new = node.store.records(&[]).unwrap().into_iter().map(|(key, _)| (key, None));
+    let rows = Vec::from_iter(new.chain(old.into_iter().map(|(key, value)| (key, Some(value)))));
+    node.store.commit(&mut [], &rows).unwrap();
+    node.check(3);
+}
+
+#[test]
+fn compacted_entries_are_not_dropped_without_their_state() {
+    let node = Node::new(1, 1);
+    let rows = Vec::from_iter(node.store.records(&[]).unwrap().into_iter().map(|(key, _)| (key, None)));
+    node.store.commit(&mut [], &rows).unwrap();
+    assert!(matches!(node.refusal(&settings(2)), CoresError::MissingState { .. }));
+}

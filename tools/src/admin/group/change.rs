@@ -19,6 +19,8 @@ pub(super) enum Goal {
     Gone(u32),
     /// The first node is not a member, and the second is a voter.
     Replaced(u32, u32),
+    /// The same with an unchanged number of voters, even if the catalog moves the group meanwhile.
+    Swapped(u32, u32),
 }
 
 /// Options for a membership change.
@@ -68,6 +70,13 @@ impl Goal {
             Goal::Voter(node) | Goal::Promoted(node) => one("PROMOTE", node),
             Goal::Gone(node) if !voter(node) && !learner(node) => ChangeAction::Done,
             Goal::Gone(node) => one("REMOVE", node),
+            Goal::Swapped(old, new) => match (voter(old), voter(new), learner(new)) {
+                (true, false, _) => Goal::Replaced(old, new).next_action(now),
+                // Another node has taken the old one's place.
+                (false, false, true) => one("REMOVE", new),
+                // If both vote, the caller finds the old node again.
+                _ => ChangeAction::Done,
+            },
             Goal::Replaced(old, new) => match (voter(old) || learner(old), voter(new), learner(new)) {
                 (false, true, _) => ChangeAction::Done,
                 (true, true, _) => one("REMOVE", old),
@@ -89,7 +98,7 @@ impl Goal {
             Goal::Learner(node) | Goal::Voter(node) | Goal::Promoted(node) | Goal::Replaced(_, node) => {
                 Some(node)
             }
-            Goal::Gone(_) => None,
+            Goal::Gone(_) | Goal::Swapped(..) => None,
         }
     }
 }
@@ -159,7 +168,7 @@ pub(crate) fn replace_member(
             return Err(AdminError::Refused(Box::new(refusal)));
         }
         let votes = voters.contains(&old) || outgoing.contains(&old);
-        goals.push((group, if votes { Goal::Replaced(old, new) } else { Goal::Gone(old) }));
+        goals.push((group, if votes { Goal::Swapped(old, new) } else { Goal::Gone(old) }));
     }
     let options = ChangeOptions { expected: None, force: false, waits: false, deadline };
     groups.iter().try_for_each(|group| reach(cluster, *group, Goal::Learner(new), options).map(drop))?;
@@ -251,5 +260,8 @@ mod tests {
         assert_eq!(Goal::Replaced(3, 4).next_action(&learning), ask("REPLACE", &[3, 4]));
         assert_eq!(Goal::Replaced(3, 4).next_action(&four), ask("REMOVE", &[3]));
         assert_eq!(Goal::Replaced(3, 4).next_action(&replaced), ChangeAction::Done);
+        assert_eq!(Goal::Swapped(3, 4).next_action(&learning), ask("REPLACE", &[3, 4]));
+        assert_eq!(Goal::Swapped(3, 4).next_action(&configuration(&[2, 3, 4], &[])), ChangeAction::Done);
+        assert_eq!(Goal::Swapped(3, 4).next_action(&configuration(&[1, 2, 5], &[4])), ask("REMOVE", &[4]));
     }
 }

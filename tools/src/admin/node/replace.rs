@@ -140,6 +140,9 @@ fn swap(cluster: &mut ClusterClient, args: &Args, deadline: Deadline) -> Result<
         if memberships.with_member.is_empty() && memberships.is_complete() {
             return Ok(changed);
         }
+        if !groups.is_empty() {
+            output::note(format_args!("moving {} to node {new}", count(groups.len() as u64, "replica")));
+        }
         group::replace_member(cluster, &groups, (old, new), deadline)
             .map_err(|failed| not_swapped(&failed))?;
         if groups.is_empty() && !memberships.with_member.is_empty() {
@@ -154,7 +157,11 @@ fn swap(cluster: &mut ClusterClient, args: &Args, deadline: Deadline) -> Result<
 
 fn not_swapped(failed: &AdminError) -> Failure {
     match failed.refusal().code.as_str() {
-        "BOTHVOTE" => Failure::with_help(Exit::Refused, failed.to_string(), "choose a new node"),
+        "BOTHVOTE" => Failure::with_help(
+            Exit::Refused,
+            failed.to_string(),
+            "move the group off the old node with `logdrive group move`, or choose a new node",
+        ),
         _ => Failure::with_help(failed.exit(), failed.to_string(), REPEAT),
     }
 }
