@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Link, LinkLimits};
 use crate::core::base::mean::Mean;
-use crate::core::peers::timing::Measured;
 use crate::wire::Vitals;
 
 /// A connection is new for this many of the peer's periodic pulses.
@@ -47,47 +45,24 @@ impl Delays {
             self.round_trips.add(took);
         }
     }
-}
 
-impl Link {
-    pub(crate) fn peer_vitals(&self) -> Option<&Vitals> {
-        self.delays.vitals.as_ref()
+    pub(super) fn vitals(&self) -> Option<&Vitals> {
+        self.vitals.as_ref()
     }
 
-    /// What was measured since the last call. Delays do not count while the connection is new, since a peer that has just started
-    /// has long turns, or while the peer wants no leaders.
-    pub(crate) fn take_measured(&mut self) -> Measured {
-        let overdue = std::mem::take(&mut self.delays.longest_overdue);
-        let longest = std::mem::take(&mut self.delays.longest_round_trip);
-        let Some(round_trip) = self.round_trips.shortest() else { return Measured::default() };
-        let delay = overdue.max(longest.saturating_sub(round_trip));
-        let counts = self.delays.reports >= SETTLING_PULSES && !self.peer_drained;
-        Measured { round_trip, delay: if counts { delay } else { Duration::ZERO } }
+    /// The most that a pulse or echo was late since the last call, on a path with this `round_trip`. Nothing counts while the connection
+    /// is new, because a peer that has just started has long turns.
+    pub(super) fn take_longest(&mut self, round_trip: Duration) -> Duration {
+        let echo = std::mem::take(&mut self.longest_round_trip).saturating_sub(round_trip);
+        let longest = echo.max(std::mem::take(&mut self.longest_overdue));
+        if self.reports >= SETTLING_PULSES { longest } else { Duration::ZERO }
     }
 
-    /// What loss and pauses have added to a round trip, on average, in the `period` since the last call.
-    pub(crate) fn take_mean_delay(&mut self, period: Duration) -> Option<Duration> {
-        let (mean, overdue) = (self.delays.round_trips.take(), std::mem::take(&mut self.delays.overdue));
-        let pulses = (period.as_micros() / self.peer_vitals()?.interval.as_micros().max(1)).max(1);
-        let longer = mean.unwrap_or_default().saturating_sub(self.round_trips.shortest()?);
+    /// What loss and pauses have added to the `round_trip`, on average, in the `period` since the last call.
+    pub(super) fn take_mean(&mut self, period: Duration, round_trip: Option<Duration>) -> Option<Duration> {
+        let (mean, overdue) = (self.round_trips.take(), std::mem::take(&mut self.overdue));
+        let pulses = (period.as_micros() / self.vitals?.interval.as_micros().max(1)).max(1);
+        let longer = mean.unwrap_or_default().saturating_sub(round_trip?);
         Some(longer + overdue / u32::try_from(pulses).unwrap_or(u32::MAX))
-    }
-
-    pub(crate) fn timeout(&self) -> Duration {
-        self.limits.timeout
-    }
-
-    /// Changes the timeout, and shortens or lengthens the promise. A pulse announces the new length for what it has echoed before, too.
-    pub(crate) fn set_timing(&mut self, timeout: Duration, promise: Duration) {
-        if self.limits.promise.is_zero() {
-            self.limits.timeout = timeout;
-        } else {
-            let is_longer = promise > self.limits.promise;
-            self.limits = LinkLimits { timeout, promise, ..self.limits };
-            if is_longer && self.seen > 0 {
-                self.extend_promise();
-            }
-        }
-        self.window.set_timeout(timeout);
     }
 }

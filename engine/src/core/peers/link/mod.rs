@@ -1,7 +1,7 @@
 //! A link to a peer core: its connection, the frames being built for it, and flow control.
 //!
-//! `flow` and `window` decide what may be sent, `liveness` has the pulses, `delays` how late they are, `echoes` the reads that wait for them, `quiet` the rules
-//! for unused links, and `replicas` what is known about the peer's replicas.
+//! `flow` and `window` decide what may be sent, `liveness` has the pulses, `delays` how late they are, `timeouts` what follows from
+//! that, `echoes` the reads that wait for them, `quiet` the rules for unused links, and `replicas` what is known about the peer's replicas.
 
 mod backlog;
 mod delays;
@@ -11,6 +11,7 @@ mod groups;
 pub(crate) mod liveness;
 pub(crate) mod quiet;
 mod replicas;
+mod timeouts;
 mod window;
 
 use std::collections::VecDeque;
