@@ -82,7 +82,7 @@ impl Stream {
     }
 
     /// What a copy must agree in.
-    fn outline(&self) -> (Option<&[u8]>, u64, Option<(u64, u64)>) {
+    fn outline(&self) -> impl PartialEq + '_ {
         (self.state.as_deref(), self.compacted, self.live)
     }
 }
