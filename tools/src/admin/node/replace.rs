@@ -144,7 +144,7 @@ fn swap(cluster: &mut ClusterClient, args: &Args, deadline: Deadline) -> Result<
             output::note(format_args!("moving {} to node {new}", count(groups.len() as u64, "replica")));
         }
         group::replace_member(cluster, &groups, (old, new), deadline)
-            .map_err(|failed| not_swapped(&failed))?;
+            .map_err(|failed| not_swapped(&failed, old))?;
         if groups.is_empty() && !memberships.with_member.is_empty() {
             placement::replace_in_catalog(old, new, deadline, &args.common)?;
         }
@@ -155,12 +155,12 @@ fn swap(cluster: &mut ClusterClient, args: &Args, deadline: Deadline) -> Result<
     }
 }
 
-fn not_swapped(failed: &AdminError) -> Failure {
+fn not_swapped(failed: &AdminError, old: u32) -> Failure {
     match failed.refusal().code.as_str() {
         "BOTHVOTE" => Failure::with_help(
             Exit::Refused,
             failed.to_string(),
-            "move the group off the old node with `logdrive group move`, or choose a new node",
+            format!("run `logdrive node drain {old} --replicas --wait 3600`, and then {REPEAT}"),
         ),
         _ => Failure::with_help(failed.exit(), failed.to_string(), REPEAT),
     }
