@@ -59,7 +59,7 @@ pub(crate) fn shape_problem(source: &Source, error: &toml::de::Error) -> Problem
     ) {
         "this key belongs at the top of the file, before the first [table]"
     } else if message.ends_with("expected a string") {
-        "write it in quotes; an address needs host and port, as in \"127.0.0.1:7001\""
+        "write it in quotes; a duration needs a unit, and an address needs host and port, as in \"127.0.0.1:7001\""
     } else {
         ""
     };

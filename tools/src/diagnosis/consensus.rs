@@ -6,8 +6,11 @@ use crate::base::output::{count, listed};
 use crate::diagnosis::report::{RefusedVotes, Report};
 
 pub(super) const RULES: &[Rule] =
-    &[awaits_recovery, no_leader, stopped, leader_unheard, catching_up, elections, lag, drained];
+    &[awaits_recovery, no_leader, stopped, leader_unheard, catching_up, elections, lag, backlog, drained];
 
+/// A backlog has this many entries, and the writes of this many seconds.
+const BACKLOG_ENTRIES_MIN: u64 = 1_000;
+const BACKLOG_SECONDS: f64 = 2.0;
 /// More entries than even a busy node has in flight.
 const LAG_ENTRIES_MAX: u64 = 100_000;
 
@@ -233,6 +236,23 @@ fn lag(cluster: &Cluster) -> Option<Finding> {
     }));
     let next = "This is normal after a restart. If the number does not fall, check the node's disk (`iostat -x 1`) and CPU (`top -H`).";
     Warning.finding("lag", "A node is far behind", evidence, next)
+}
+
+/// A busy node is always a little behind in applying, so the limit grows with the rate of writes.
+fn backlog(cluster: &Cluster) -> Option<Finding> {
+    let writes_per_s: f64 = cluster.reports().map(|report| report.clients.recent_writes_per_s).sum();
+    let limit = BACKLOG_ENTRIES_MIN + (writes_per_s * BACKLOG_SECONDS) as u64;
+    let evidence = cluster.by_node(|Report { groups, .. }| {
+        (groups.apply_lag > limit && groups.stopped == 0)
+            .then(|| format!("{} committed entries are not applied", groups.apply_lag))
+    });
+    let next = "Wait while the number falls, as after a restart or a change of `store.engine`. If it does not, check the node's log, disk and memory.";
+    Warning.finding(
+        "apply_backlog",
+        "A node has a backlog of entries, and may answer with -BUSY",
+        evidence,
+        next,
+    )
 }
 
 fn drained(cluster: &Cluster) -> Option<Finding> {

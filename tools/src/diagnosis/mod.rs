@@ -31,7 +31,8 @@ pub(crate) use timing::timing_warnings;
 const EVIDENCE_MAX: usize = 16;
 
 /// The warnings that mean that a copy of the data is missing or cannot be relied on. See [`Finding::is_unhealthy`].
-const DEGRADED: [&str; 7] = [
+const DEGRADED: [&str; 8] = [
+    "apply_backlog",
     "node_unreachable",
     "no_contact",
     "leader_unheard",
@@ -40,6 +41,8 @@ const DEGRADED: [&str; 7] = [
     "damage_found",
     "store_damaged",
 ];
+
+const AT_ITS_ADDRESS: &str = "answers at its address";
 
 /// The outcome of requesting a node's report.
 #[derive(Clone, Debug, Serialize)]
@@ -57,9 +60,9 @@ impl Answer {
     pub(crate) fn of(cluster: Option<&str>, node: u32, report: Report) -> Answer {
         match report.node {
             _ if cluster.is_some_and(|ours| ours != report.cluster) => {
-                Answer::Error(format!("a node of cluster {} answers at its address", report.cluster))
+                Answer::Error(format!("a node of cluster {} {AT_ITS_ADDRESS}", report.cluster))
             }
-            other if other != node => Answer::Error(format!("node {other} answers at its address")),
+            other if other != node => Answer::Error(format!("node {other} {AT_ITS_ADDRESS}")),
             _ => Answer::Report(Box::new(report)),
         }
     }
@@ -85,6 +88,11 @@ impl Node {
     /// Its report, or else its outline.
     fn view(&self) -> Option<&Report> {
         self.report().or(self.outline.as_deref())
+    }
+
+    /// Whether another node answers at its address.
+    fn is_displaced(&self) -> bool {
+        matches!(&self.answer, Answer::Error(error) if error.ends_with(AT_ITS_ADDRESS))
     }
 
     /// The Redis client keeps only the text of TLS errors.

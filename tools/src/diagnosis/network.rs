@@ -30,10 +30,11 @@ const RETRANSMISSIONS_MIN: u64 = 10;
 const CONTACT_LOSSES_MIN: u64 = 4;
 
 /// Whether neither we nor any node has a sign of life from `node`. An open connection is none: a frozen process keeps it. A refused
-/// handshake counts as one until a later dial gets no answer.
+/// handshake counts as one until a later dial gets no answer, unless another node has its address.
 fn is_down(cluster: &Cluster, node: &Node) -> bool {
     let is_heard = |peer: &Peer| {
-        peer.node == node.node && (peer.in_contact || (peer.refused.is_some() && peer.dial_error.is_none()))
+        let is_refused = peer.refused.is_some() && peer.dial_error.is_none() && !node.is_displaced();
+        peer.node == node.node && (peer.in_contact || is_refused)
     };
     matches!(node.answer, Answer::Error(_))
         && !node.has_expired_certificate()
@@ -151,7 +152,7 @@ fn disconnected(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.by_link(|report, peer| {
         (!peer.connected && !is_explained(report, peer)).then(|| no_connection(peer))
     });
-    let next = "Test the address from the first node's machine with `nc -vz HOST PORT`. Check that the other node is running, then \
+    let next = "Test the address from the first node's machine with `nc -vz HOST PORT`. Check that the other node is running and gets CPU time, then \
      check the firewall and `peers` under [listen] and [[nodes]].";
     Critical.finding("link_down", "Nodes cannot connect to each other", evidence, next)
 }
@@ -188,7 +189,7 @@ fn lossy(cluster: &Cluster) -> Option<Finding> {
         (losses >= CONTACT_LOSSES_MIN && !peer.is_calm && !is_too_far(report, peer))
             .then(|| format!("contact was lost {} in the last minute", count(losses, "time")))
     }));
-    let next = "Find the loss with `mtr HOST` and `ip -s link`. If there is none, the machines are overloaded: use a slower preset under [timing].";
+    let next = "Find the loss with `mtr HOST` and `ip -s link`. If there is none, a machine is overloaded (`top -H`): relieve it, or raise `election_base_ms` under [timing].";
     Warning.finding("lossy_link", "Links lose packets or keep breaking", evidence, next)
 }
 

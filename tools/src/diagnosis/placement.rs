@@ -55,7 +55,7 @@ fn too_few_replicas(cluster: &Cluster) -> Option<Finding> {
     }
     let next = match overview {
         Some(overview) if overview.replicas > 1 => format!(
-            "Start the nodes that are down, or restore the replicas elsewhere with {}.",
+            "Start the nodes that are down, or restore the replicas on a spare node with {}.",
             cluster.command("rebalance")
         ),
         Some(_) => format!("Run {}.", cluster.command(format_args!("rebalance --replicas {VOTERS_MIN}"))),

@@ -104,6 +104,7 @@ const FINDINGS: &[(&str, Fault, &str)] = &[
     ("group_stopped", |it| it.groups.stopped = 1, "1 group"),
     ("elections", |it| it.elections.recent_unplanned = 90, "90 unplanned campaigns"),
     ("lag", |it| it.peers[0].lag = 5_000_000, "5000000 committed entries"),
+    ("apply_backlog", |it| it.groups.apply_lag = 5_000, "5000 committed entries"),
     ("catching_up", |it| it.peers[0].catching_up = 2, "node 2: needs snapshots of 2 groups"),
     ("leader_unheard", |it| it.groups.leaderless = 2, "leaders of 2 groups"),
     ("damage_found", |it| it.storage.damage_found = 1, "1 damaged place"),

@@ -34,7 +34,7 @@ pub(super) fn start_failure(error: &StartError) -> Failure {
         }
         StartError::Node(node) if matches!(**node, NodeError::NotBootstrapped { .. }) => (
             Exit::Directory,
-            "only before the first start: run `logdrive init`, or pass --bootstrap; for a new node of an existing cluster, use --join",
+            "only before the first start: run `logdrive init`, or pass --bootstrap; for an existing cluster, use --join with a number that no node has had",
         ),
         StartError::Cores { .. } => (Exit::Directory, "docs/operations.md describes the change"),
         StartError::CoresUnfinished { .. } => (Exit::Failed, "docs/operations.md describes the change"),

@@ -1,10 +1,11 @@
 //! A wiped node is replaced by one command, and a dead one by none.
 
 use logdrive_testkit_base::wait::wait_for;
-use logdrive_testkit_processes::{Cluster, Node, Shape, edit};
+use logdrive_testkit_processes::{Cluster, Node, Shape, edit, logdrive, text};
 use serde_json::{Value, json};
 
 use super::admin::{REFUSED, TIMED_OUT, UNWELL, wait_for_groups, wait_for_output};
+use super::doctor::wait_for_findings;
 use super::load::{check_cluster, under_load, wait_for_writes};
 use super::placement::{done, expect, grow, start_in_zones, wait_until_whole};
 
@@ -50,6 +51,9 @@ fn wiped_node_is_replaced_at_its_address() {
         wipe(&mut cluster.nodes[1], 5);
         cluster.nodes[1].spawn_to_join();
         cluster.nodes[1].wait_ready();
+        let at_newcomer = logdrive(&["node", "replace", "2", "5", "--addr", &cluster.nodes[1].clients]);
+        assert!(text(&at_newcomer.stderr).contains("node 5 itself"), "{at_newcomer:?}");
+        wait_for_findings(&cluster.nodes[0], &[("node_down", "node replace 2 NEW")]);
         done(cluster, "node replace 2 5");
     });
     wait_for_groups(&cluster, "all", |group| *voters(group) == json!([1, 4, 5]));

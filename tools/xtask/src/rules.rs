@@ -63,7 +63,7 @@ const LAYERS: &[(&str, &str)] = &[
 
 /// Each is one module whose files import from its top file, which in turn uses them.
 const CYCLES: &[(&str, &str)] = &[
-    ("bench/src/cli", "analysis mod run"),
+    ("bench/src/cli", "mod run"),
     ("bench/src/compare", "files mod"),
     ("bench/src/results", "html mod text"),
     ("bench/src/wal", "alone compare mod"),

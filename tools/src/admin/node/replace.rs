@@ -63,6 +63,10 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     }
     let deadline = Deadline::after(Duration::from_secs(args.wait.into()));
     let mut cluster = common.cluster()?;
+    if is_newcomer(&mut cluster, args) {
+        let what = format!("{} is node {new} itself, which the cluster has not admitted yet", common.addr);
+        return Err(Failure::with_help(Exit::Refused, what, "pass the --addr of another node"));
+    }
     check_level(&mut cluster, common)?;
     let clients = introduce(&mut cluster, args)?;
     let mut cluster = common.cluster()?;
@@ -73,6 +77,12 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let text = format!("node {new} has replaced node {old} in {groups}\n{}", replaced.removed.text());
     output::print(&if common.json { to_json(&replaced)? } else { text })?;
     Ok(replaced.removed.exit())
+}
+
+/// Whether the node at `--addr` is the new one, and has not learned the cluster's feature level.
+fn is_newcomer(cluster: &mut ClusterClient, Args { new, common, .. }: &Args) -> bool {
+    let asked = cluster.ask::<Responder>(&common.addr, &words(&["NODE", "GROUPS"], &[(*new).into()]));
+    asked.is_ok_and(|asked| asked.node == *new) && check_level(cluster, common).is_err()
 }
 
 /// Registers the new node, unless it is known and no addresses were given. Returns its client address.
