@@ -55,9 +55,8 @@ pub use handshake::{
 pub(crate) use payloads::{LARGE_PAYLOAD_BYTES, PayloadChecksums, SharedPayload, Splice};
 pub(crate) use records::NUMBER_LIMIT;
 #[doc(hidden)]
-pub(crate) use replicas::Delays;
-pub(crate) use replicas::Grant;
 pub use replicas::{ClockState, Credit, ReplicaNews, Vitals};
+pub(crate) use replicas::{Delays, Grant};
 #[doc(hidden)]
 pub use snapshots::{
     PART_BYTES_MAX, RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay, SnapshotVerdict,
