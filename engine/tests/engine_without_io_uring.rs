@@ -8,6 +8,7 @@ use logdrive::runtime::{Engine, Service, StartError, StartOptions};
 use logdrive::wal::DiskBackend;
 use logdrive_testkit::threads::{Cluster, single_node};
 use logdrive_testkit_base::seccomp::{IO_URING, without, without_io_uring};
+use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
 
 #[test]
 fn nodes_start_on_threads_and_share_files_with_io_uring() {
@@ -59,4 +60,24 @@ fn start_fails_if_the_options_or_a_service_need_io_uring() {
         options.services.push(Box::new(|_| Box::pin(glommio::timer::sleep(Duration::from_secs(1)))));
     });
     assert!(matches!(on_glommio, StartError::NeedsGlommio), "{on_glommio}");
+}
+
+/// On one CPU, the thread that starts the engine preempts the core as soon as that answers.
+#[test]
+fn start_returns_after_each_service_has_run() {
+    let mut one_cpu = CpuSet::new();
+    one_cpu.set(sched_getcpu());
+    sched_setaffinity(None, &one_cpu).unwrap();
+    for _ in 0..10 {
+        let (parent, (report, reports)) = (logdrive_testkit::temp_dir(), channel());
+        let mut options = StartOptions::default();
+        options.services.push(Box::new(move |_| {
+            let report = report.clone();
+            Box::pin(async move { report.send(()).unwrap() })
+        }));
+        let config = single_node(&parent.path().join("node"), 1);
+        let _engine =
+            without_io_uring(|| Engine::start_with_options(config, |_| KvMachine::new(), options)).unwrap();
+        assert_eq!(reports.try_recv(), Ok(()));
+    }
 }

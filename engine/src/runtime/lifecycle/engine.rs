@@ -238,11 +238,7 @@ impl Engine {
         let threads = starting.go();
         let engine = Engine { node, address, threads, workers, _writer: writer, _watchdog: watchdog };
         engine.await_turns();
-        if let Some(guard) = guard {
-            // A core may have answered just before it first ran its services.
-            engine.await_turns();
-            guard.end_start()?;
-        }
+        guard.map(GlommioGuard::end_start).transpose()?;
         Ok(engine)
     }
 

@@ -275,7 +275,6 @@ impl Lifecycle {
         for of_snapshots in [false, true] {
             executor.spawn(completions(task.clone(), self.clone(), of_snapshots));
         }
-        executor.spawn(inbox(task.clone(), authenticator.clone(), self.clone()));
         // Another core may have learned of a higher level while this one opened.
         gossip::send_to_all(&task, &authenticator);
         accept::start(&task, &authenticator, listener);
@@ -294,6 +293,8 @@ impl Lifecycle {
                 lifecycle.service_ended.notify();
             });
         }
+        // Last, so that a core which answers has run each service until it first waits. The start relies on that.
+        executor.spawn(inbox(task.clone(), authenticator.clone(), self.clone()));
         task.base.turn.notify();
         let stop = loop {
             self.stop_requested.notified().await;
