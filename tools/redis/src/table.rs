@@ -225,6 +225,10 @@ impl Command {
         Command { level: LEVEL_WITH_TYPES, ..self }
     }
 
+    pub(crate) const fn needs_level(self, level: u16) -> Command {
+        Command { level, ..self }
+    }
+
     pub(crate) const fn since(self, since: &'static str) -> Command {
         Command { since, ..self }
     }

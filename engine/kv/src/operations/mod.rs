@@ -168,6 +168,11 @@ impl Operation {
         !matches!(self.handler(), Handler::Read(_))
     }
 
+    /// The feature level from which all nodes know it.
+    pub const fn level(self) -> u16 {
+        if self as u8 <= Operation::ZInterCard as u8 { 3 } else { logdrive_api::LEVEL_WITH_LIMITS }
+    }
+
     /// Whether its cost may far exceed the size of its arguments.
     pub(super) fn is_long(self) -> bool {
         matches!(self.handler(), Handler::LongWrite(_) | Handler::Take(_))

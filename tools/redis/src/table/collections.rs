@@ -30,7 +30,7 @@ fn describe(operation: Operation) -> Command {
     let command = Command::new(Id::Call(operation), name, operation.arity(), group, summary)
         .flags(flags, categories)
         .since(since)
-        .needs_types();
+        .needs_level(operation.level());
     match operation {
         Operation::SInterCard
         | Operation::LMPop
