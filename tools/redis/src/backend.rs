@@ -8,7 +8,16 @@ use logdrive::runtime::PeerAddress;
 use logdrive_catalog::Directory;
 use logdrive_shard::{GroupId, NodeId};
 
+use crate::resp::shape::ReplyShape;
 use crate::slots::SlotMap;
+
+/// The request of a command that a script has called.
+pub(crate) struct Captured {
+    pub(crate) is_write: bool,
+    /// The encoded command or query.
+    pub(crate) body: Vec<u8>,
+    pub(crate) shape: ReplyShape,
+}
 
 /// The engine as one core's frontend sees it. Every request completes exactly once, identified by its token.
 pub(crate) trait Backend {
@@ -37,6 +46,11 @@ pub(crate) trait Backend {
     }
     /// The level of the cluster.
     fn level(&self) -> u16;
+
+    /// In a script, the place where a command leaves its request instead of submitting it.
+    fn capture(&mut self) -> Option<&mut Option<Captured>> {
+        None
+    }
     /// Changes whenever a leader changes.
     fn leadership_epoch(&self) -> u64;
     /// Proposes a command.

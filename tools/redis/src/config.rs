@@ -88,7 +88,7 @@ impl Limits {
     }
 }
 
-/// The frontend's limits on memory and files, per core unless stated otherwise. Start from [`ResourceLimits::default`].
+/// The frontend's limits on memory, files and scripts, per core unless stated otherwise. Start from [`ResourceLimits::default`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ResourceLimits {
@@ -101,6 +101,8 @@ pub struct ResourceLimits {
     pub unread_bytes_max: u64,
     /// The same limit for all clients together. Of those that read nothing, the one with the largest backlog is disconnected.
     pub unread_bytes_sum_max: u64,
+    /// The work that one script may do, in Lua instructions. Library functions and commands count as many instructions as they are worth.
+    pub script_work_max: u64,
 }
 
 impl Default for ResourceLimits {
@@ -110,6 +112,7 @@ impl Default for ResourceLimits {
             files_reserved: 64,
             unread_bytes_max: 256 << 20,
             unread_bytes_sum_max: 1 << 30,
+            script_work_max: 4_000_000,
         }
     }
 }
@@ -164,6 +167,7 @@ impl FrontDoorConfig {
             ("output_bytes_max", u64::from(limits.output_bytes_max), 1),
             ("unread_bytes_max", resources.unread_bytes_max, 1),
             ("unread_bytes_sum_max", resources.unread_bytes_sum_max, 1),
+            ("script_work_max", resources.script_work_max, 10_000),
             // The longest command every client sends: HELLO 3 AUTH user password SETNAME name.
             ("arguments_max", u64::from(limits.arguments_max), 16),
             ("request_bytes_max", u64::from(limits.request_bytes_max), 64 * 1024),

@@ -13,19 +13,26 @@ pub(crate) type Digest = [u8; 20];
 const TAG: u8 = 0xe5;
 
 /// Where keys and arguments begin.
-pub(crate) const TEXTS_AT: usize = 2 + 20 + 4 + 2 + 2 + 4;
+pub(crate) const TEXTS_AT: usize = 2 + 20 + 4 + 8 + 2 + 2 + 2 + 4;
 
 const READ_ONLY: u8 = 1;
 const RESP3: u8 = 2;
 const OUT_OF_MEMORY: u8 = 4;
+const MAY_WRITE: u8 = 8;
 
 /// A script and its arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ScriptRequest<'a> {
     pub(crate) digest: Digest,
     pub(crate) is_read_only: bool,
+    /// Whether the account has the right to write, which a read-only script may ask.
+    pub(crate) may_write: bool,
     pub(crate) refuses_growth: bool,
     pub(crate) memory_bytes_max: u32,
+    /// See [`ResourceLimits::script_work_max`](crate::ResourceLimits::script_work_max).
+    pub(crate) work_max: u64,
+    /// The cluster's feature level.
+    pub(crate) level: u16,
     /// The protocol of the reply.
     pub(crate) protocol: Protocol,
     /// The group's inclusive slot range. A script without declared keys may use any one of these slots.
@@ -39,10 +46,13 @@ impl<'a> ScriptRequest<'a> {
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         let flags = flag(self.is_read_only, READ_ONLY)
             | flag(self.protocol == Protocol::Resp3, RESP3)
+            | flag(self.may_write, MAY_WRITE)
             | flag(self.refuses_growth, OUT_OF_MEMORY);
         out.extend_from_slice(&[TAG, flags]);
         out.extend_from_slice(&self.digest);
         out.extend_from_slice(&self.memory_bytes_max.to_le_bytes());
+        out.extend_from_slice(&self.work_max.to_le_bytes());
+        out.extend_from_slice(&self.level.to_le_bytes());
         out.extend_from_slice(&self.slots.0.to_le_bytes());
         out.extend_from_slice(&self.slots.1.to_le_bytes());
         out.extend_from_slice(&(self.keys.len() as u32).to_le_bytes());
@@ -57,6 +67,8 @@ impl<'a> ScriptRequest<'a> {
         let ([TAG, flags], rest) = bytes.split_first_chunk()? else { return None };
         let (digest, rest) = rest.split_first_chunk()?;
         let (memory_bytes_max, rest) = rest.split_first_chunk()?;
+        let (work_max, rest) = rest.split_first_chunk()?;
+        let (level, rest) = rest.split_first_chunk()?;
         let (first, rest) = rest.split_first_chunk()?;
         let (last, rest) = rest.split_first_chunk()?;
         let (keys, mut rest) = rest.split_first_chunk()?;
@@ -70,8 +82,11 @@ impl<'a> ScriptRequest<'a> {
         Some(ScriptRequest {
             digest: *digest,
             is_read_only: flags & READ_ONLY != 0,
+            may_write: flags & MAY_WRITE != 0,
             refuses_growth: flags & OUT_OF_MEMORY != 0,
             memory_bytes_max: u32::from_le_bytes(*memory_bytes_max),
+            work_max: u64::from_le_bytes(*work_max),
+            level: u16::from_le_bytes(*level),
             protocol: if flags & RESP3 != 0 { Protocol::Resp3 } else { Protocol::Resp2 },
             slots: (u16::from_le_bytes(*first), u16::from_le_bytes(*last)),
             keys: texts,
@@ -101,24 +116,36 @@ impl<'a> ScriptRequest<'a> {
 }
 
 /// The result of running a script.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Outcome {
     /// The entry to propose; empty if nothing changed.
     pub(crate) payload: Vec<u8>,
+    /// The encoded messages to publish once the entry has taken effect.
+    pub(crate) publications: Vec<u8>,
     /// The reply, as the client gets it.
     pub(crate) reply: Vec<u8>,
+    /// The work that it took. It is not encoded.
+    pub(crate) work: u64,
 }
 
 impl Outcome {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&(self.payload.len() as u32).to_le_bytes());
-        out.extend_from_slice(&self.payload);
+        for part in [&self.payload, &self.publications] {
+            out.extend_from_slice(&(part.len() as u32).to_le_bytes());
+            out.extend_from_slice(part);
+        }
         out.extend_from_slice(&self.reply);
     }
 
-    /// Payload and reply.
-    pub(crate) fn decode(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-        let (len, rest) = bytes.split_first_chunk()?;
-        rest.split_at_checked(u32::from_le_bytes(*len) as usize)
+    /// Payload, publications and reply.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
+        let (payload, rest) = split_part(bytes)?;
+        let (publications, reply) = split_part(rest)?;
+        Some((payload, publications, reply))
     }
+}
+
+fn split_part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (len, rest) = bytes.split_first_chunk()?;
+    rest.split_at_checked(u32::from_le_bytes(*len) as usize)
 }

@@ -22,6 +22,7 @@ pub(crate) struct Limits {
     parked_bytes_max: u64,
     park_ms: u64,
     busy_ms: u64,
+    script_work_max: u64,
     pub(super) lease_reads: bool,
     pub(super) large_write_percent: Option<Spanned<u64>>,
 }
@@ -44,6 +45,7 @@ impl Default for Limits {
             parked_bytes_max: limits.parked_bytes_max,
             park_ms: limits.park_ms,
             busy_ms: limits.busy_ms,
+            script_work_max: resources.script_work_max,
             lease_reads: false,
             large_write_percent: None,
         }
@@ -72,6 +74,7 @@ impl Limits {
         resources.files_reserved = self.files_reserved;
         resources.unread_bytes_max = self.unread_bytes_max;
         resources.unread_bytes_sum_max = self.unread_bytes_sum_max;
+        resources.script_work_max = self.script_work_max;
         resources
     }
 }

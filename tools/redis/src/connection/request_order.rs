@@ -17,7 +17,7 @@ use logdrive::api::{Busy, Error};
 use logdrive::kv::{AnyCommand, AnyQuery, Command, Query};
 use logdrive_shard::{GroupId, LogIndex, Moment};
 
-use crate::backend::Backend;
+use crate::backend::{Backend, Captured};
 use crate::connection::errors::{error_text, moved, refusal};
 use crate::connection::{Closing, Connection, Presence};
 use crate::context::{BlockedQueue, CoreContext, Owner};
@@ -133,6 +133,17 @@ impl Connection {
         operation: EngineRequest<'_>,
         shape: ReplyShape,
     ) {
+        if let Some(captured) = context.backend.capture() {
+            let mut body = Vec::new();
+            match operation {
+                EngineRequest::Write(command) => command.encode_timed(&mut body),
+                EngineRequest::Read(query) => query.encode(&mut body),
+                EngineRequest::Script { .. } => {}
+            }
+            *captured =
+                Some(Captured { is_write: matches!(operation, EngineRequest::Write(_)), body, shape });
+            return;
+        }
         if self.transaction.is_some() {
             return self.add_to_transaction(context, slot, operation, shape);
         }

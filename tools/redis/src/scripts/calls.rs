@@ -4,20 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logdrive::api::ReadPolicy;
-use logdrive::kv::{AnyCommand, AnyQuery, Draft, Growth, Operation, Query, Reply, with_reply_limit};
-use logdrive::node::LEVEL_WITH_TYPES;
+use logdrive::kv::{AnyQuery, Draft, Growth, Query, Reply, with_reply_limit};
 use logdrive::runtime::PeerAddress;
-use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
+use logdrive_shard::{GroupId, Moment, NodeId};
 use mlua::{Lua, Result};
 
 use super::clock::{Clock, time_is_over};
+use super::log_form::log_form;
 use super::memory::{Held, free_bytes, out_of_memory};
-use crate::backend::{Backend, Topology};
+use crate::backend::{Backend, Captured, Topology};
 use crate::config::Limits;
 use crate::connection::Connection;
 use crate::context::{CoreContext, NodeContext};
 use crate::info::write_time;
-use crate::pipeline::Seq;
 use crate::resp::reply::{Protocol, Writer};
 use crate::resp::request::Arguments;
 use crate::slots::slot_of;
@@ -30,16 +29,11 @@ const REPLY_COPIES: usize = 3;
 
 const ME: NodeId = NodeId(1);
 
-/// A backend that captures the single request submitted to it.
+/// A backend that captures the request of each command.
 #[derive(Default)]
 struct CapturingBackend {
-    captured: Option<CapturedRequest>,
-}
-
-struct CapturedRequest {
-    token: u64,
-    is_write: bool,
-    body: Vec<u8>,
+    level: u16,
+    captured: Option<Captured>,
 }
 
 impl Backend for CapturingBackend {
@@ -56,20 +50,20 @@ impl Backend for CapturingBackend {
     }
 
     fn level(&self) -> u16 {
-        LEVEL_WITH_TYPES
+        self.level
     }
 
     fn leadership_epoch(&self) -> u64 {
         0
     }
 
-    fn propose(&mut self, token: u64, _group: GroupId, payload: &[u8]) {
-        self.captured = Some(CapturedRequest { token, is_write: true, body: payload.to_vec() });
+    fn capture(&mut self) -> Option<&mut Option<Captured>> {
+        Some(&mut self.captured)
     }
 
-    fn read(&mut self, token: u64, _group: GroupId, _policy: ReadPolicy, request: &[u8]) {
-        self.captured = Some(CapturedRequest { token, is_write: false, body: request.to_vec() });
-    }
+    fn propose(&mut self, _token: u64, _group: GroupId, _payload: &[u8]) {}
+
+    fn read(&mut self, _token: u64, _group: GroupId, _policy: ReadPolicy, _request: &[u8]) {}
 }
 
 /// A synchronous frontend, reused across scripts.
@@ -111,9 +105,10 @@ impl Caller {
         }
     }
 
-    /// Whether the node is out of memory: commands that may need more are refused.
-    pub(super) fn set_out_of_memory(&mut self, is_out: bool) {
-        self.context.memory_bytes = if is_out { 2 } else { 0 };
+    /// Adopts the state of the node, so that the same commands are refused as there.
+    pub(super) fn prepare(&mut self, level: u16, is_out_of_memory: bool) {
+        self.context.backend.level = level;
+        self.context.memory_bytes = if is_out_of_memory { 2 } else { 0 };
     }
 }
 
@@ -154,7 +149,7 @@ impl Calls<'_, '_> {
         copies.add(ARGUMENT_COPIES * arguments.from(0).map(<[u8]>::len).sum::<usize>())?;
         let Caller { context, connection } = &mut *self.caller;
         connection.execute(context, Moment(0), arguments);
-        let Some(CapturedRequest { token, is_write, body }) = context.backend.captured.take() else {
+        let Some(Captured { is_write, body, shape }) = context.backend.captured.take() else {
             return Ok(std::mem::take(connection.output.buffer()));
         };
         let growth = if is_write { Growth::of(&body) } else { Growth::default() };
@@ -164,8 +159,8 @@ impl Calls<'_, '_> {
             true => self.draft.command(&keys, &body, &mut reply),
             false => self.draft.query(&keys, &body, &mut reply),
         });
-        connection.on_answer(context, Moment(0), token as Seq, Ok(LogIndex(0)), &reply);
-        let converted = std::mem::take(connection.output.buffer());
+        let mut converted = Vec::new();
+        shape.write(&mut Writer::new(&mut converted, Protocol::Resp2), &reply);
         drop(copies);
         let step = if is_write { log_form(command.id, &keys, body, &reply) } else { None };
         // Each step ends up in the draft and in the entry, too.
@@ -200,25 +195,4 @@ fn bytes_in(draft: &mut Draft<'_>, key: &[u8]) -> usize {
     AnyQuery::Memory { key }.encode(&mut request);
     draft.query(&[key], &request, &mut reply);
     if let Ok(Reply::Integer(bytes)) = Reply::decode(&reply) { bytes as usize } else { 0 }
-}
-
-/// The log form of an executed command, rewritten so that it has the same effect whenever it is applied.
-fn log_form(id: Id, keys: &[&[u8]], body: Vec<u8>, reply: &[u8]) -> Option<Vec<u8>> {
-    let reply = Reply::decode(reply).ok()?;
-    if matches!(reply, Reply::Failed(_)) {
-        return None;
-    }
-    if id != Id::Call(Operation::SPop) {
-        return Some(body);
-    }
-    // Log the members that were chosen, instead of choosing again.
-    let popped: Vec<&[u8]> = match reply {
-        Reply::Value(member) => vec![member],
-        Reply::Values(members) => members.flatten().collect(),
-        _ => Vec::new(),
-    };
-    let arguments: Vec<&[u8]> = keys.iter().copied().chain(popped.iter().copied()).collect();
-    let mut payload = Vec::new();
-    AnyCommand::Call { operation: Operation::SRem, arguments: &arguments }.encode_timed(&mut payload);
-    (!popped.is_empty()).then_some(payload)
 }

@@ -13,6 +13,7 @@ mod clock;
 mod disk_machine;
 mod json;
 mod log;
+mod log_form;
 mod machine;
 mod memory;
 mod pattern;
@@ -85,7 +86,10 @@ impl Connection {
         let request = ScriptRequest {
             digest,
             is_read_only: is_read_only || !self.access.has(Right::Write),
+            may_write: self.access.has(Right::Write),
             refuses_growth,
+            work_max: context.resources.script_work_max,
+            level: context.backend.level(),
             memory_bytes_max: context
                 .budget
                 .per_core()
@@ -130,7 +134,7 @@ impl Connection {
         let Some(mut script) = self.script.take() else { return };
         let pending = self.pipeline.expect(seq);
         if pending.shape == ReplyShape::Script {
-            let Some((payload, told)) = Outcome::decode(reply) else {
+            let Some((payload, _publications, told)) = Outcome::decode(reply) else {
                 // The state machine does not support scripts.
                 return self.answer(context, seq, true, |writer| {
                     writer.error("ERR this node does not support scripts")

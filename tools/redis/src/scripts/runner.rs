@@ -20,7 +20,7 @@ impl Runner {
                 Ok(made) => *vm = Some(made),
                 Err(error) => {
                     let told = format!("-ERR scripts cannot run here: {error}\r\n").into_bytes();
-                    Outcome { payload: Vec::new(), reply: told }.encode(reply);
+                    Outcome { reply: told, ..Outcome::default() }.encode(reply);
                     return false;
                 }
             }

@@ -94,7 +94,7 @@ impl Vm {
         self.clock.start();
         // This fails only for a state that mlua did not create.
         let _ = self.lua.set_memory_limit(request.memory_bytes_max as usize);
-        self.caller.set_out_of_memory(request.refuses_growth);
+        self.caller.prepare(request.level, request.refuses_growth);
         let slot = request.keys.first().map(|key| crate::slots::slot_of(key));
         let calls = Calls {
             caller: &mut self.caller,
@@ -130,7 +130,7 @@ impl Vm {
                 Writer::new(&mut reply, request.protocol).error(error_text(&error, request));
             }
         }
-        (Outcome { payload, reply }, saw_expired)
+        (Outcome { payload, reply, ..Outcome::default() }, saw_expired)
     }
 
     /// Frees what a large script has left behind, which Lua would do only during later ones. Returns false if too much remains.

@@ -20,7 +20,10 @@ fn run_within(vm: &mut Vm, memory_bytes_max: usize, script: &str) -> String {
     let request = ScriptRequest {
         digest: store::add(script.as_bytes()),
         is_read_only: false,
+        may_write: true,
         refuses_growth: false,
+        work_max: 4_000_000,
+        level: logdrive::node::LEVEL_WITH_LIMITS,
         memory_bytes_max: memory_bytes_max as u32,
         protocol: Protocol::Resp2,
         slots: (0, u16::MAX),
