@@ -52,6 +52,8 @@ const SET_MANY_IF_ABSENT: u8 = 11;
 const INCREMENT_DECIMAL: u8 = 12;
 const CLEAR: u8 = 13;
 const TIME: u8 = 14;
+/// From feature level 6 on.
+const WATCH: u8 = 180;
 
 /// In version 3, every other number is an [`Operation`].
 const TRANSACTION: u8 = 0;
@@ -147,10 +149,19 @@ pub enum AnyCommand<'a> {
     /// Otherwise replies `Values` with each step's encoded reply. Replies beyond the first 32 MiB become
     /// failures, although their commands take effect. Needs feature level 3.
     Transaction {
-        /// Keys, and the version that each must have: see [`AnyQuery::Versions`](super::AnyQuery::Versions).
+        /// Keys, and the version that each must have: see [`AnyCommand::Watch`] and
+        /// [`AnyQuery::Versions`](super::AnyQuery::Versions).
         watched: &'a [(&'a [u8], u64)],
-        /// Encoded commands and queries, none of them a transaction or [`AnyCommand::Clear`].
+        /// Encoded commands and queries, none of them a transaction, [`AnyCommand::Clear`] or [`AnyCommand::Watch`].
         steps: &'a [&'a [u8]],
+    },
+    /// WATCH. Replies with a little-endian u64 for each key: a version that a transaction accepts until the key is next written or
+    /// expires, even if it then gets its old value back. Needs feature level 6.
+    ///
+    /// A group remembers the last 65,536 keys that were watched, each for at least ten minutes. It treats others as changed.
+    Watch {
+        /// Keys.
+        keys: &'a [&'a [u8]],
     },
 }
 
@@ -215,6 +226,7 @@ impl AnyCommand<'_> {
             }
             AnyCommand::IncrementDecimal { key, by } => begin(out, INCREMENT_DECIMAL, 0, &[key, by]),
             AnyCommand::Clear => begin(out, CLEAR, 0, &[]),
+            AnyCommand::Watch { keys } => begin(out, WATCH, 0, keys),
             AnyCommand::Call { operation, arguments } => begin(out, operation as u8, 0, arguments),
             AnyCommand::Transaction { watched, steps } => {
                 let mut pairs = Vec::new();
@@ -282,6 +294,9 @@ pub enum AnyCommandView<'a> {
     },
     /// Only advances or corrects the group's clock.
     Time,
+    Watch {
+        keys: Strings<'a>,
+    },
 }
 
 impl<'a> AnyCommandView<'a> {
@@ -365,6 +380,7 @@ impl<'a> AnyCommandView<'a> {
                 let [key, by] = strings.exactly()?;
                 AnyCommandView::IncrementDecimal { key, by }
             }
+            WATCH => AnyCommandView::Watch { keys: strings.checked()?.0 },
             CLEAR | TIME => {
                 let [] = strings.exactly()?;
                 if operation == CLEAR { AnyCommandView::Clear } else { AnyCommandView::Time }

@@ -121,7 +121,7 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
                     }
                 }
             }
-            AnyCommandView::Clear | AnyCommandView::Time => {}
+            AnyCommandView::Clear | AnyCommandView::Time | AnyCommandView::Watch { .. } => {}
         }
         Ok(())
     }

@@ -1,5 +1,7 @@
 //! Speculative execution of commands.
 
+mod transaction;
+
 use super::answer::answer;
 use super::codec::AnyCommandView;
 use super::digest::mix;
@@ -55,7 +57,9 @@ impl<'a> Draft<'a> {
     pub fn command(&mut self, keys: &[&[u8]], payload: &[u8], reply: &mut Vec<u8>) {
         self.take(keys);
         match AnyCommandView::decode(payload) {
-            Err(_) | Ok(AnyCommandView::Clear) => Reply::Failed(Failure::Malformed).encode(reply),
+            Err(_) | Ok(AnyCommandView::Clear | AnyCommandView::Watch { .. }) => {
+                Reply::Failed(Failure::Malformed).encode(reply)
+            }
             Ok(command) => self.run(reply, |copy, reply| copy.execute(command, reply)),
         }
     }

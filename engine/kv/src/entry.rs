@@ -14,6 +14,7 @@ use super::record::Record;
 use super::reply::{Failure, Reply, VALUES_BYTES_MAX, begin_values};
 use super::slots::slot_of;
 use super::table::Table;
+use super::watches::Watches;
 
 /// The encoding overhead per item of a reply.
 const REPLY_OVERHEAD_BYTES: usize = 8;
@@ -26,6 +27,10 @@ impl Keyspace for Table {
 
     fn table(&self) -> &Table {
         self
+    }
+
+    fn watches(&self) -> &Watches {
+        &self.watches
     }
 
     fn size(&mut self, key: &[u8]) -> Result<Size, Infallible> {
@@ -80,7 +85,14 @@ pub(super) fn transact<K: Keyspace>(
     for (key, version) in watched {
         // A key in the other half of a split may have changed there.
         let is_elsewhere = keys.table().ownership.is_some_and(|own| !own.slots().contains(&slot_of(key)));
-        if is_elsewhere || keys.version(key)?.to_le_bytes() != version {
+        let is_unchanged = match version.try_into() {
+            Ok(version) if !is_elsewhere => {
+                let content = keys.version(key)?;
+                keys.watches().is_unchanged(key, content, u64::from_le_bytes(version))
+            }
+            _ => false,
+        };
+        if !is_unchanged {
             Reply::Nil.encode(reply);
             return Ok(());
         }

@@ -3,13 +3,16 @@
 use super::basic::{CommandView, Condition};
 use super::codec::{AnyCommandView, is_correction};
 use super::decimal::{DECIMAL_BYTES_MAX, Decimal, Digits, decimal, integer};
-use super::encoding::Pairs;
+use super::digest::mix;
+use super::encoding::{Pairs, Strings};
 use super::entry::transact;
 use super::expiry::{ExpireIf, Expiry, NEVER};
 use super::operations;
 use super::record::KEY_BYTES_MAX;
 use super::reply::{Failure, Reply};
+use super::slots::Ownership;
 use super::table::{Change, LiveValue, Table};
+use super::watches::MARKS_MAX;
 
 impl Table {
     /// Advances the clock to the timestamp of an entry, or corrects it if that is the entry's purpose.
@@ -61,9 +64,26 @@ impl Table {
                 let Ok(()) = transact(self, watched, steps, reply);
                 return;
             }
+            AnyCommandView::Watch { keys } => return self.watch(keys, reply),
             AnyCommandView::Clear | AnyCommandView::Time => Reply::Ok,
         };
         answer.encode(reply);
+    }
+
+    fn watch(&mut self, keys: Strings<'_>, reply: &mut Vec<u8>) {
+        let (count, clock) = (keys.clone().count(), self.clock());
+        if count > MARKS_MAX {
+            return Reply::Failed(Failure::EntryTooLarge).encode(reply);
+        }
+        // Marks move between groups, whose entries may have the same index.
+        let stamp = mix(self.index() ^ mix(clock ^ self.ownership.map_or(0, Ownership::digest)));
+        self.watches.drop_aged(count, clock);
+        let mut versions = Vec::with_capacity(count * size_of::<u64>());
+        for key in keys {
+            let is_present = self.record(key).is_some();
+            versions.extend(self.watches.watch(key, is_present, stamp, clock).to_le_bytes());
+        }
+        Reply::Value(&versions).encode(reply);
     }
 
     fn set(

@@ -79,6 +79,7 @@ fn adds(command: &AnyCommandView<'_>) -> bool {
         | AnyCommandView::Expire { .. }
         | AnyCommandView::GetExpire { .. }
         | AnyCommandView::GetDelete { .. }
+        | AnyCommandView::Watch { .. }
         | AnyCommandView::Clear
         | AnyCommandView::Time => false,
         _ => true,

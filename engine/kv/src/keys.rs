@@ -43,6 +43,7 @@ pub(super) fn of_command<'a, E>(command: AnyCommandView<'a>, visit: Visit<'_, 'a
             pairs.try_for_each(|(key, _)| visit(key, Need::Presence))
         }
         AnyCommandView::Call { operation, arguments } => of_call(operation, arguments, visit),
+        AnyCommandView::Watch { mut keys } => keys.try_for_each(|key| visit(key, Need::Presence)),
         AnyCommandView::Transaction { .. } | AnyCommandView::Clear | AnyCommandView::Time => Ok(()),
     }
 }

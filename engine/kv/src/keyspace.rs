@@ -5,6 +5,7 @@ use super::codec::{AnyCommandView, allowance};
 use super::query::AnyQueryView;
 use super::record::{Content, Record};
 use super::table::Table;
+use super::watches::Watches;
 
 /// The keys of a group. Each call names what it needs, so a store holds the values of one step at a time.
 pub(super) trait Keyspace {
@@ -12,6 +13,7 @@ pub(super) trait Keyspace {
 
     /// The group's state, with or without its keys.
     fn table(&self) -> &Table;
+    fn watches(&self) -> &Watches;
     fn size(&mut self, key: &[u8]) -> Result<Size, Self::Error>;
     /// Passes `look` a table that has the key if it is a collection.
     fn with_collection<R>(&mut self, key: &[u8], look: impl FnOnce(&Table) -> R) -> Result<R, Self::Error>;
@@ -32,7 +34,9 @@ impl<'a> Step<'a> {
     /// `None` if a transaction cannot contain it. That includes the queries that replicas answer differently.
     pub(super) fn decode(step: &'a [u8]) -> Option<Step<'a>> {
         match AnyCommandView::decode(step) {
-            Ok(AnyCommandView::Clear | AnyCommandView::Transaction { .. }) => None,
+            Ok(AnyCommandView::Clear | AnyCommandView::Transaction { .. } | AnyCommandView::Watch { .. }) => {
+                None
+            }
             Ok(command) => allowance(step).is_none().then_some(Step::Command(command)),
             Err(_) => match AnyQueryView::decode(step).ok()? {
                 AnyQueryView::Memory { .. }

@@ -56,6 +56,7 @@ pub mod stored;
 mod table;
 mod undo;
 mod view;
+mod watches;
 
 pub use basic::{Command, Condition, Query};
 #[doc(hidden)]

@@ -12,8 +12,9 @@ use super::slots::Ownership;
 use super::table::Table;
 use super::view::{
     CLOCK_BYTES, END_OF_RECORDS, HAS_EXPIRY, HEADER_BYTES, IS_OBJECT, MAGIC, TRAILER_BYTES, VERSION,
-    VERSION_CORRECTED, VERSION_SPLIT, VERSION_UNTIMED,
+    VERSION_CORRECTED, VERSION_SPLIT, VERSION_UNTIMED, VERSION_WATCHED,
 };
+use super::watches::{MARKS_MAX, Mark, Watches};
 
 /// The maximum size of a key plus value, equal to the log's payload limit.
 const RECORD_BYTES_MAX: u64 = 1 << 28;
@@ -25,6 +26,8 @@ const PENDING_STEP_BYTES: usize = 512;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Expect {
     Header,
+    /// This many more marks, and then another header.
+    Marks(u64),
     Clock,
     /// This many more records.
     Records(u64),
@@ -51,6 +54,8 @@ pub struct KvLoading {
     digest: u64,
     /// From the header of version 5; otherwise 0.
     clock_offset: u64,
+    /// Kept out of the table until the end, where adding the keys would remove them.
+    watches: Watches,
     /// Order and key of the last record.
     last: Option<(u32, Vec<u8>)>,
     /// The collection whose items are being read.
@@ -75,14 +80,16 @@ impl KvLoading {
             pending: Vec::new(),
             digest: 0,
             clock_offset: 0,
+            watches: Watches::default(),
             last: None,
             object: None,
         }
     }
 
     /// A load that needs no bytes.
-    pub(super) fn complete(table: Table) -> KvLoading {
-        KvLoading { expect: Expect::End, table, ..KvLoading::new() }
+    pub(super) fn complete(mut table: Table) -> KvLoading {
+        let watches = std::mem::take(&mut table.watches);
+        KvLoading { expect: Expect::End, table, watches, ..KvLoading::new() }
     }
 
     /// Consumes the next bytes.
@@ -114,7 +121,8 @@ impl KvLoading {
     }
 
     /// The table, if it is complete.
-    pub(super) fn finish(self) -> Result<Table, BadSnapshot> {
+    pub(super) fn finish(mut self) -> Result<Table, BadSnapshot> {
+        self.table.watches = self.watches;
         match self.expect {
             Expect::End => Ok(self.table),
             _ => Err(BadSnapshot::Truncated { bytes: self.at + self.pending.len() as u64 }),
@@ -143,6 +151,11 @@ impl KvLoading {
                 Some((header, rest)) => self.read_header(header).map(|()| Some(rest)),
                 None => Ok(None),
             },
+            Expect::Marks(left) => Ok(bytes.split_first_chunk().map(|(mark, rest)| {
+                self.watches.insert(Mark::decode(mark));
+                self.expect = if left > 1 { Expect::Marks(left - 1) } else { Expect::Header };
+                rest
+            })),
             Expect::Clock => Ok(bytes.split_first_chunk::<CLOCK_BYTES>().map(|(clock, rest)| {
                 let clock = GroupClock::new(u64::from_le_bytes(*clock), self.clock_offset);
                 self.table.set_clock(clock);
@@ -170,8 +183,8 @@ impl KvLoading {
         if magic != u32::from_le_bytes(MAGIC) {
             return Err(BadSnapshot::Malformed { at: 0, what: "the wrong magic", found: u64::from(magic) });
         }
-        if !(VERSION_UNTIMED..=VERSION_CORRECTED).contains(&version) {
-            return Err(BadSnapshot::Version { found: version, known: VERSION_CORRECTED });
+        if !(VERSION_UNTIMED..=VERSION_WATCHED).contains(&version) {
+            return Err(BadSnapshot::Version { found: version, known: VERSION_WATCHED });
         }
         let keys = u64::from(u32_at(header, 12)) << 32 | u64::from(u32_at(header, 8));
         if version == VERSION_CORRECTED {
@@ -179,6 +192,13 @@ impl KvLoading {
             let invalid =
                 BadSnapshot::Malformed { at: self.at, what: "an invalid clock offset", found: keys };
             return if self.at == 0 && keys > 0 { Ok(()) } else { Err(invalid) };
+        }
+        if version == VERSION_WATCHED {
+            self.expect = Expect::Marks(keys);
+            let invalid =
+                BadSnapshot::Malformed { at: self.at, what: "an invalid number of marks", found: keys };
+            let is_valid = self.watches.is_empty() && (1..=MARKS_MAX as u64).contains(&keys);
+            return if is_valid { Ok(()) } else { Err(invalid) };
         }
         if version == VERSION_SPLIT {
             let is_first = self.table.ownership.is_none();
@@ -303,6 +323,7 @@ impl KvLoading {
     fn read_trailer(&mut self, trailer: &[u8; TRAILER_BYTES]) -> Result<(), BadSnapshot> {
         let expected = u64::from_le_bytes(*trailer);
         self.digest = self.digest.wrapping_add(self.table.ownership.map_or(0, Ownership::digest));
+        self.digest = self.digest.wrapping_add(self.watches.digest());
         if self.digest != expected {
             return Err(BadSnapshot::Digest { expected, found: self.digest });
         }

@@ -90,6 +90,7 @@ impl KvMachine {
             let mut empty = Table::default();
             empty.set_clock(self.groups[slot as usize].group_clock());
             empty.ownership = self.ownership(slot);
+            empty.watches = std::mem::take(&mut self.groups[slot as usize].watches);
             self.replace(slot, empty);
         }
         let group = &mut self.groups[slot as usize];

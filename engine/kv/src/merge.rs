@@ -7,6 +7,7 @@ use super::load::KvLoading;
 use super::record::Record;
 use super::slots::{Ownership, slot_of};
 use super::table::Table;
+use super::watches::Watches;
 
 /// The state of a group that is absorbed, and what the absorbing group becomes.
 pub(crate) struct Merge {
@@ -51,6 +52,13 @@ impl Merge {
         shifted.filter(|record| record.is_live(self.clock.now()))
     }
 
+    /// Adds the marks of the absorbed keys to those of the group's own.
+    pub(crate) fn merge_watches(&self, watches: &mut Watches) {
+        let own = self.own.slots();
+        watches.retain(|slot| own.contains(&slot));
+        watches.adopt(&self.right.watches, |slot| !own.contains(&slot), self.clock.now());
+    }
+
     /// Live views of `table` do not see the new keys.
     pub(crate) fn apply_to(&self, table: &mut Table) {
         table.set_clock(self.clock);
@@ -58,9 +66,13 @@ impl Merge {
         if self.is_typed() {
             table.set_typed();
         }
+        // Moving a key does not change it.
+        let mut watches = std::mem::take(&mut table.watches);
         for record in self.records() {
             table.remove(record.key());
             table.insert_record(record);
         }
+        self.merge_watches(&mut watches);
+        table.watches = watches;
     }
 }

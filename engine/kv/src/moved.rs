@@ -38,7 +38,9 @@ fn command_key(command: AnyCommandView<'_>) -> Option<&[u8]> {
         | AnyCommandView::Append { key, .. }
         | AnyCommandView::SetRange { key, .. }
         | AnyCommandView::IncrementDecimal { key, .. } => Some(key),
-        AnyCommandView::Basic(CommandView::Delete { mut keys }) => keys.next(),
+        AnyCommandView::Basic(CommandView::Delete { mut keys }) | AnyCommandView::Watch { mut keys } => {
+            keys.next()
+        }
         AnyCommandView::Basic(CommandView::SetMany { mut pairs })
         | AnyCommandView::SetManyIfAbsent { mut pairs } => Some(pairs.next()?.0),
         AnyCommandView::Call { operation, arguments } => call_key(operation, arguments),

@@ -56,7 +56,7 @@ pub enum AnyQuery<'a> {
         key: &'a [u8],
     },
     /// The key versions that a transaction watches. Replies with a u64 for each key, or 0 if it does not
-    /// exist.
+    /// exist. Unlike those of [`AnyCommand::Watch`](super::AnyCommand::Watch), they miss a key that is changed and changed back.
     Versions {
         /// Keys.
         keys: &'a [&'a [u8]],

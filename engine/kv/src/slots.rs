@@ -124,7 +124,11 @@ impl Split {
 
     /// Whether a key goes to the child.
     pub fn takes(self, key: &[u8]) -> bool {
-        slot_of(key) >= self.at
+        self.takes_slot(slot_of(key))
+    }
+
+    pub(crate) fn takes_slot(self, slot: u16) -> bool {
+        slot >= self.at
     }
 
     /// What the parent and the child own afterwards.

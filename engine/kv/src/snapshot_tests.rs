@@ -294,9 +294,9 @@ fn reordered_or_duplicate_records_are_rejected() {
         assert!(matches!(error, BadSnapshot::Malformed { at, .. } if at == (HEADER_BYTES + record) as u64));
     }
     let mut newer = bytes.clone();
-    newer[4] = 6;
+    newer[4] = 7;
     let error = load(&mut machine(), 0, &newer, 5).unwrap_err();
-    assert_eq!(error, BadSnapshot::Version { found: 6, known: 5 });
+    assert_eq!(error, BadSnapshot::Version { found: 7, known: 6 });
     let error = load(&mut machine(), 0, &bytes[..bytes.len() - 1], 100).unwrap_err();
     assert_eq!(error, BadSnapshot::Truncated { bytes: bytes.len() as u64 - 1 });
     let longer = [&bytes[..], &[0]].concat();

@@ -12,6 +12,7 @@ use super::expiry::NEVER;
 use super::order::{address, bucket_hash, hash_of, order};
 use super::record::{Content, RECORD_HEADER_BYTES, Record};
 use super::slots::Ownership;
+use super::watches::Watches;
 
 /// The average number of keys per chunk that triggers a split. A split moves one chunk's keys, so smaller
 /// chunks give shorter but more frequent pauses. At 128, a million keys need 8,000 chunks with 256 KiB of
@@ -116,6 +117,8 @@ pub(super) struct Table {
     copied: u64,
     /// `None` unless the group was part of a split.
     pub(super) ownership: Option<Ownership>,
+    /// Invariant: whatever writes a key, or removes one that has not expired, tells these.
+    pub(super) watches: Watches,
 }
 
 impl Table {
@@ -137,7 +140,7 @@ impl Table {
     pub(super) fn state_bytes(&self) -> u64 {
         let kept: u64 = self.views.iter().map(|view| view.borrow().saved_bytes()).sum();
         let ends = self.ends.len() as u64 * EXPIRY_OVERHEAD_BYTES;
-        self.bytes + self.len as u64 * KEY_OVERHEAD_BYTES + ends + kept
+        self.bytes + self.len as u64 * KEY_OVERHEAD_BYTES + ends + kept + self.watches.memory_bytes()
     }
 
     /// Returns and resets the bytes that commands copied or built in addition to their own payloads.
@@ -308,6 +311,10 @@ impl Table {
         }
         self.bytes = self.bytes + record.len() as u64 - bytes;
         let end_now = record.end();
+        // GETEX with PERSIST does not change a key that has no expiry.
+        if !matches!((change, end), (Change::Expire(NEVER), NEVER)) {
+            self.watches.on_change(hash);
+        }
         if end_now != end {
             self.ends.remove(&(end, hash));
             if end_now != NEVER {
@@ -342,6 +349,9 @@ impl Table {
         };
         let (record, _) = found.remove();
         let was_there = record.is_live(self.clock);
+        if was_there {
+            self.watches.on_change(hash);
+        }
         self.on_removed(hash, record);
         was_there
     }
@@ -375,6 +385,7 @@ impl Table {
     }
 
     fn insert(&mut self, hash: u64, place: usize, record: Record) {
+        self.watches.on_change(hash);
         self.len += 1;
         self.bytes += record.len() as u64;
         if record.end() != NEVER {
@@ -519,6 +530,7 @@ impl Table {
         self.iter()
             .map(Record::digest)
             .chain(self.ownership.map(Ownership::digest))
+            .chain([self.watches.digest()])
             .fold(clock_digest(self.group_clock()), u64::wrapping_add)
     }
 

@@ -45,6 +45,15 @@
 //! state     in version 2, 3 or 4, with its own header
 //! ```
 //!
+//! Version 6 (feature level 6) is written for a group with [watched keys](super::watches). It comes after the headers of versions 5 and
+//! 4, if there are any. The digest covers the marks:
+//!
+//! ```text
+//! header    magic "LDKV", version (u32), number of marks (u64): 1 to 65,536
+//! marks     the clock at the last WATCH (u64), the key's XXH3 hash (u64), stamp (u64), slot (u16); ascending by the first two
+//! state     in version 1, 2 or 3, with its own header
+//! ```
+//!
 //! Other integers are little-endian, and times are milliseconds since 1970. A key's order is bits 25 to 56 of
 //! its XXH3 hash, reversed. It is the same on every machine, so equal states give equal bytes.
 
@@ -61,6 +70,7 @@ use super::record::{Content, ObjectDigest, RECORD_HEADER_BYTES, Record};
 use super::slots::Ownership;
 use super::table::{AHEAD, Overlay, Table};
 use super::undo::Undo;
+use super::watches::Watches;
 
 pub(super) const MAGIC: [u8; 4] = *b"LDKV";
 pub(super) const VERSION_UNTIMED: u32 = 1;
@@ -68,6 +78,7 @@ pub(super) const VERSION_TIMED: u32 = 2;
 pub(super) const VERSION: u32 = 3;
 pub(super) const VERSION_SPLIT: u32 = 4;
 pub(super) const VERSION_CORRECTED: u32 = 5;
+pub(super) const VERSION_WATCHED: u32 = 6;
 pub(super) const HEADER_BYTES: usize = 16;
 pub(super) const CLOCK_BYTES: usize = 8;
 /// The key length bit that marks an expiring key.
@@ -90,7 +101,7 @@ const VISIT_COST_BYTES: usize = 16;
 /// A point-in-time view of one group of a [`KvMachine`](super::KvMachine).
 ///
 /// Equal states serialise to equal bytes on every machine. A part exceeds the requested size only if a single
-/// key and value do. It may be empty if many keys were added after the freeze.
+/// key and value do, or the marks of watched keys. It may be empty if many keys were added after the freeze.
 pub struct KvView {
     pub(super) slot: u32,
     pub(super) overlay: Rc<RefCell<Overlay>>,
@@ -128,6 +139,8 @@ impl KvView {
                 out.extend_from_slice(&VERSION_SPLIT.to_le_bytes());
                 out.extend_from_slice(&ownership.encode());
             }
+            let watches = std::mem::take(&mut overlay.watches);
+            put_watches(&watches, out);
             let version = match (overlay.is_typed, overlay.is_timed) {
                 (true, _) => VERSION,
                 (false, true) => VERSION_TIMED,
@@ -140,6 +153,7 @@ impl KvView {
                 out.extend_from_slice(&overlay.clock.now().to_le_bytes());
                 self.digest = clock_digest(overlay.clock);
             }
+            self.digest = self.digest.wrapping_add(watches.digest());
         }
         let mut looked = 0;
         if !self.put_unfinished(start + bytes_max, out) {
@@ -264,6 +278,16 @@ pub(super) fn put_head(record: &Record, out: &mut Vec<u8>) {
             out.extend_from_slice(&object.changed.to_le_bytes());
             out.extend_from_slice(&(object.value.pack().len() as u64).to_le_bytes());
         }
+    }
+}
+
+/// Appends the header and the marks of version 6, if there are any.
+pub(super) fn put_watches(watches: &Watches, out: &mut Vec<u8>) {
+    if !watches.is_empty() {
+        out.extend(
+            [&MAGIC[..], &VERSION_WATCHED.to_le_bytes(), &(watches.len() as u64).to_le_bytes()].concat(),
+        );
+        watches.iter().for_each(|mark| out.extend(mark.encode()));
     }
 }
 

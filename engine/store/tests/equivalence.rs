@@ -21,6 +21,9 @@ proptest! {
         let keys: Vec<_> = Scanned::decode(&all).unwrap().keys.flatten().collect();
         pair.apply(vec![encode(Command::Delete { keys: &keys })]);
         pair.tidy();
+        // A WATCH drops the marks that are old.
+        pair.time += 3_600_000;
+        pair.apply(vec![encode(AnyCommand::Watch { keys: &[] })]);
         prop_assert_eq!((pair.rows.rows.borrow().len(), pair.stored.bytes()), (1, 0), "only the summary is left");
     }
 }

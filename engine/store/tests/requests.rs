@@ -138,6 +138,7 @@ impl Random {
                 encode(AnyCommand::Transaction { watched: &[(key, 0)][..self.below(2)], steps })
             }
             17..=22 => self.call(growing, false),
+            23 => encode(AnyCommand::Watch { keys: &[key, &self.key(initial)] }),
             _ => self.call(any, false),
         }
     }

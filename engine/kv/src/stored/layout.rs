@@ -34,6 +34,8 @@ const LONG_KEY_BYTES: u8 = u8::MAX;
 
 /// The flag of a summary that has a clock offset.
 const IS_CORRECTED: u8 = 4;
+/// The flag of a summary whose group has marks.
+const HAS_MARKS: u8 = 8;
 
 const KIND_MASK: u8 = 0x0f;
 const HAS_EXPIRY: u8 = 0x10;
@@ -81,6 +83,7 @@ pub(super) struct Summary {
     pub(super) is_typed: bool,
     /// Earlier generations or dropped trees may still have rows.
     pub(super) has_garbage: bool,
+    pub(super) has_marks: bool,
     pub(super) ownership: Option<Ownership>,
 }
 
@@ -97,6 +100,7 @@ impl Summary {
             expired_from: NEVER,
             is_typed: false,
             has_garbage: false,
+            has_marks: false,
             ownership: None,
         }
     }
@@ -123,6 +127,7 @@ impl Summary {
             group,
             is_typed: flags & 1 != 0,
             has_garbage: flags & 2 != 0,
+            has_marks: flags & HAS_MARKS != 0,
             generation: take_number(&mut rest)?,
             clock: take_number(&mut rest)?,
             keys: take_number(&mut rest)?,
@@ -140,6 +145,7 @@ impl Summary {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut row = Vec::with_capacity(size_of::<Summary>());
         row.push(u8::from(self.is_typed) | u8::from(self.has_garbage) << 1);
+        row[0] |= if self.has_marks { HAS_MARKS } else { 0 };
         for number in
             [self.generation, self.clock, self.keys, self.bytes, self.next_expiry, self.expired_from]
         {
@@ -193,6 +199,11 @@ impl Summary {
 
     pub(super) fn expiry_key(&self, time: u64, name: &[u8]) -> Vec<u8> {
         self.row_key(EXPIRIES, &time.to_be_bytes(), name)
+    }
+
+    /// The rows of the marks from this hash on. They outlast FLUSHALL, so they are in a generation that is never reached.
+    pub(super) fn marks_from(&self, hash: u64) -> Range<Vec<u8>> {
+        Summary { generation: u64::MAX, ..*self }.section(HEADS, &hash.to_be_bytes())
     }
 
     /// The rows of a section whose suffix is at least `from`.

@@ -31,8 +31,10 @@ use super::codec::{self, AnyCommandView};
 use super::entry;
 use super::expiry::NEVER;
 use super::load::KvLoading;
+use super::pack::Damaged;
 use super::reply::{Failure, Reply};
 use super::slots::Ownership;
+use super::watches::{Mark, Watches};
 
 /// Keys and values in ascending order of the keys.
 pub type RowIter = Box<dyn Iterator<Item = DiskResult<(Vec<u8>, Vec<u8>)>> + Send>;
@@ -62,6 +64,8 @@ pub struct StoredGroup {
     /// The names of the chains that were used since then.
     unconverted: BTreeSet<Vec<u8>>,
     vacancies: Vacancies,
+    /// All marks are kept in memory, so that a write needs no row to find its key's.
+    watches: Watches,
     loading: Option<Box<KvLoading>>,
     /// Where tidying resumes, so that it does not step over its own tombstones again.
     expired_cursor: Vec<u8>,
@@ -98,9 +102,16 @@ impl StoredGroup {
         super::growth::may_grow(payload)
     }
 
-    /// Opens a group, which reads one row. An unknown group is empty.
+    /// Opens a group, which reads one row, and one for each watched key. An unknown group is empty.
     pub fn open(rows: &dyn Rows, group: GroupId) -> DiskResult<StoredGroup> {
-        let summary = Summary::read(rows, group)?;
+        let (summary, mut watches) = (Summary::read(rows, group)?, Watches::stored());
+        if summary.has_marks {
+            for row in rows.range(summary.marks_from(0))? {
+                let mark = row?.1.try_into().map_err(|_| Damaged("a mark has the wrong size"))?;
+                watches.insert(Mark::decode(&mark));
+            }
+            watches.take_unsaved().for_each(drop);
+        }
         Ok(StoredGroup {
             summary,
             saved: summary,
@@ -109,6 +120,7 @@ impl StoredGroup {
             writes_trees: false,
             unconverted: BTreeSet::new(),
             vacancies: Vacancies::default(),
+            watches,
             loading: None,
             expired_cursor: Vec::new(),
             garbage_cursor: Vec::new(),
@@ -154,6 +166,10 @@ impl StoredGroup {
     /// Moves the staged rows to `out`.
     pub fn take_staged(&mut self, out: &mut Vec<RecordWrite>) {
         out.extend(std::mem::take(&mut self.staged));
+        for (hash, mark) in self.watches.take_unsaved() {
+            out.push((self.summary.marks_from(hash).start, mark.map(Mark::encode)));
+        }
+        self.summary.has_marks = !self.watches.is_empty();
         if std::mem::replace(&mut self.saved, self.summary) != self.summary {
             out.push((Summary::key(self.summary.group), Some(self.summary.encode())));
         }

@@ -58,6 +58,7 @@ impl StoredGroup {
     ) -> DiskResult<R> {
         let (mut empty, seed) = (self.summary.empty_table(), self.next_seed());
         empty.begin(self.index, false);
+        empty.watches = self.watches.frozen();
         let mut set = WorkingSet::new(self, rows);
         keys.iter()
             .try_for_each(|key| if set.is_full() { Ok(()) } else { set.fetch_for_draft(key).map(drop) })?;

@@ -62,6 +62,7 @@ impl StoredGroup {
     /// Deletes all rows of a group that is not open. Repeat it if it is interrupted.
     pub fn destroy(rows: &dyn Rows, group: GroupId) -> DiskResult<()> {
         delete_range(rows, Summary::new(group).generations(0..u64::MAX))?;
+        delete_range(rows, Summary::new(group).marks_from(0))?;
         rows.write(vec![(Summary::key(group), None)])
     }
 

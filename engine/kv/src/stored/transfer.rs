@@ -19,7 +19,8 @@ use crate::pack::{page_key, reading_from};
 use crate::record::Record;
 use crate::slots::Split;
 use crate::view::{
-    END_OF_RECORDS, MAGIC, VERSION, VERSION_SPLIT, VERSION_TIMED, VERSION_UNTIMED, put_clock_offset, put_head,
+    END_OF_RECORDS, MAGIC, VERSION, VERSION_SPLIT, VERSION_TIMED, VERSION_UNTIMED, put_clock_offset,
+    put_head, put_watches,
 };
 
 /// Snapshots and copies proceed in pieces of about this size.
@@ -28,12 +29,15 @@ const PIECE_BYTES: usize = 128 << 10;
 impl StoredGroup {
     /// The digest that a [`KvMachine`](crate::KvMachine) has in the same state. Reads the whole group.
     pub fn digest(&self, rows: &dyn Rows) -> DiskResult<u64> {
-        let (mut records, mut digest) =
-            (Records::new(rows, self.summary)?, self.summary.empty_table().digest());
+        let (mut records, mut digest) = (Records::new(rows, self.summary)?, self.digest_without_keys());
         while let Some(same_order) = records.next_order()? {
             digest = same_order.iter().map(Record::digest).fold(digest, u64::wrapping_add);
         }
         Ok(digest)
+    }
+
+    fn digest_without_keys(&self) -> u64 {
+        self.summary.empty_table().digest().wrapping_add(self.watches.digest())
     }
 
     /// The group as it is now, in the snapshot format of a [`KvMachine`](crate::KvMachine).
@@ -49,12 +53,13 @@ impl StoredGroup {
         if let Some(ownership) = summary.ownership {
             header.extend([&MAGIC[..], &VERSION_SPLIT.to_le_bytes(), &ownership.encode()].concat());
         }
+        put_watches(&self.watches, &mut header);
         header.extend([&MAGIC[..], &version.to_le_bytes(), &summary.keys.to_le_bytes()].concat());
         if is_timed {
             header.extend(summary.clock.to_le_bytes());
         }
         let records = Some(Records::new(rows, summary)?);
-        let mut body = SnapshotBody { records, is_timed, digest: summary.empty_table().digest() };
+        let mut body = SnapshotBody { records, is_timed, digest: self.digest_without_keys() };
         Ok(Box::new(
             std::iter::once(Ok(header)).chain(std::iter::from_fn(move || body.next_piece().transpose())),
         ))
@@ -76,13 +81,15 @@ impl StoredGroup {
 
     /// Checks that the snapshot was complete.
     pub fn finish_load(&mut self) -> DiskResult<()> {
-        self.loading.take().ok_or(BadSnapshot::Truncated { bytes: 0 })?.finish()?;
+        let table = self.loading.take().ok_or(BadSnapshot::Truncated { bytes: 0 })?.finish()?;
+        table.watches.iter().for_each(|mark| self.watches.insert(mark));
         Ok(())
     }
 
     /// Copies the upper half of a split into the empty `child`. It writes the keys and stages the rest.
     pub fn fork(&self, rows: &dyn Rows, child: &mut StoredGroup, split: Split) -> DiskResult<()> {
         child.summary.ownership = Some(split.halves(self.ownership(), child.summary.group).1);
+        child.watches.adopt(&self.watches, |slot| split.takes_slot(slot), self.summary.clock);
         child.copy_from(rows, self.summary, |key| split.takes(key))
     }
 
@@ -91,6 +98,7 @@ impl StoredGroup {
         let whole = self.summary;
         self.begin_generation();
         self.summary.ownership = Some(split.halves(whole.ownership, child).0);
+        self.watches.retain(|slot| !split.takes_slot(slot));
         // An earlier attempt may have been interrupted.
         delete_range(rows, whole.generations(self.summary.generation..u64::MAX))?;
         self.copy_from(rows, whole, |key| !split.takes(key))
@@ -108,6 +116,7 @@ impl StoredGroup {
         (self.summary.clock, self.summary.clock_offset) = (merge.clock.now(), merge.clock.offset());
         self.summary.ownership = Some(merge.ownership);
         self.summary.is_typed |= merge.is_typed();
+        merge.merge_watches(&mut self.watches);
         for record in merge.records() {
             let name = name_of(rows, record.key());
             let head = self.row(rows, &self.summary.head_key(&name))?;

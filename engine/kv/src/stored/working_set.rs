@@ -19,6 +19,7 @@ use crate::record::Record;
 use crate::reply::{Failure, VALUES_BYTES_MAX};
 use crate::reply_limit::{limit, note_oversized};
 use crate::table::{Change, Table};
+use crate::watches::Watches;
 use crate::{AnyCommandView, AnyQueryView, Operation, QueryView, Reply};
 
 /// A working set that has read this much is staged before the next command.
@@ -247,6 +248,10 @@ impl Keyspace for WorkingSet<'_> {
         &self.table
     }
 
+    fn watches(&self) -> &Watches {
+        &self.group.watches
+    }
+
     fn size(&mut self, key: &[u8]) -> DiskResult<Size> {
         if self.originals.contains_key(key) {
             return Ok(Size::of(self.table.record(key)));
@@ -286,7 +291,13 @@ impl Keyspace for WorkingSet<'_> {
             }
             DiskResult::Ok(())
         })?;
-        self.run(|table| table.execute(command, reply))
+        // The table has the marks only meanwhile, because it takes the reading of a key for a change.
+        self.table.watches = std::mem::take(&mut self.group.watches);
+        self.group.watches = self.run(|table| {
+            table.execute(command, reply);
+            std::mem::take(&mut table.watches)
+        })?;
+        Ok(())
     }
 
     fn query(&mut self, query: AnyQueryView<'_>, seed: u64, reply: &mut Vec<u8>) -> DiskResult<()> {

@@ -43,6 +43,7 @@ impl Table {
         let (result, is_changed) = edit(&mut object.value)?;
         if is_changed {
             object.changed = self.index;
+            self.watches.on_change(hash);
         }
         let is_empty = object.value.is_empty();
         // Removing data takes time too.

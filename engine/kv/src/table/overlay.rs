@@ -9,6 +9,7 @@ use crate::record::Record;
 use crate::saved::SavedRecords;
 use crate::slots::Ownership;
 use crate::undo::Undo;
+use crate::watches::Watches;
 
 /// The maximum number of passes over one chunk.
 const PARTS_PER_CHUNK_MAX: u64 = 16;
@@ -35,6 +36,8 @@ pub(crate) struct Overlay {
     pub(crate) is_typed: bool,
     pub(crate) is_timed: bool,
     pub(crate) ownership: Option<Ownership>,
+    /// The marks at the freeze, until they are written.
+    pub(crate) watches: Watches,
     /// All keys of a lower order are written.
     pub(crate) next: u64,
     saved: SavedRecords,
@@ -55,6 +58,7 @@ impl Overlay {
             is_typed: table.is_typed(),
             is_timed: table.is_typed() || table.is_timed(),
             ownership: table.ownership,
+            watches: table.watches.frozen(),
             next: 0,
             saved: SavedRecords::new(keys),
             undo: Undo::default(),

@@ -27,6 +27,8 @@ impl Table {
                 self.on_removed(hash_of(record.key()), record);
             }
         }
+        half.watches.adopt(&self.watches, |slot| split.takes_slot(slot), self.clock);
+        self.watches.retain(|slot| !split.takes_slot(slot));
         half
     }
 }
