@@ -7,6 +7,7 @@ mod process;
 mod redis_answers;
 mod redis_cluster;
 mod redis_common;
+mod redis_differential;
 mod redis_expiry;
 mod redis_held;
 mod redis_server;

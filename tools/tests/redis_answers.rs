@@ -31,7 +31,7 @@ fn words(line: &str) -> Vec<String> {
 }
 
 /// A reply as it is written in the files.
-fn show(reply: &Reply, is_sorted: bool) -> String {
+pub(crate) fn show(reply: &Reply, is_sorted: bool) -> String {
     let all = |replies: &[Reply]| replies.iter().map(|reply| show(reply, is_sorted)).collect::<Vec<_>>();
     let joined = |mut parts: Vec<String>, is_sorted: bool| {
         if is_sorted {

@@ -36,4 +36,9 @@ impl Redis {
         eventually("Redis serves its slots", || (client.ask(&["GET", "a"]) == Reply::Nil).then_some(()));
         Some(redis)
     }
+
+    /// Later versions differ in texts and details.
+    pub(crate) fn is_7_0(&self) -> bool {
+        Client::connect(self.address).ask(&["INFO", "server"]).text().contains("redis_version:7.0.")
+    }
 }

@@ -272,6 +272,8 @@ impl Reply {
 pub struct Client {
     reader: BufReader<TcpStream>,
     writer: TcpStream,
+    /// The first byte of each null that was received, since [`Reply::Nil`] does not tell them apart.
+    pub nulls: String,
 }
 
 impl Client {
@@ -285,7 +287,7 @@ impl Client {
         let writer = TcpStream::connect(address).ok()?;
         writer.set_nodelay(true).unwrap();
         writer.set_read_timeout(Some(patience())).unwrap();
-        Some(Client { reader: BufReader::new(writer.try_clone().unwrap()), writer })
+        Some(Client { reader: BufReader::new(writer.try_clone().unwrap()), writer, nulls: String::new() })
     }
 
     pub fn socket(&self) -> &TcpStream {
@@ -339,8 +341,10 @@ impl Client {
             "-" => Reply::Error(text.to_owned()),
             ":" => Reply::Integer(len()),
             "," => Reply::Double(text.to_owned()),
-            "_" => Reply::Nil,
-            "$" | "*" if len() < 0 => Reply::Nil,
+            "_" | "$" | "*" if kind == "_" || len() < 0 => {
+                self.nulls.push_str(kind);
+                Reply::Nil
+            }
             "$" => Reply::Bulk(self.bytes(len() as usize)?),
             "=" => Reply::Verbatim(String::from_utf8(self.bytes(len() as usize)?.split_off(4)).unwrap()),
             "*" => Reply::Array((0..len()).map(|_| self.try_receive()).collect::<Option<_>>()?),
