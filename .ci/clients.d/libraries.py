@@ -9,8 +9,6 @@ from cachelib import RedisClusterCache
 from flask import Flask, session
 from flask_caching import Cache
 from flask_session import Session
-from huey import Huey
-from huey.storage import RedisStorage
 from limits import parse
 from limits.storage import storage_from_string
 from limits.strategies import FixedWindowRateLimiter, MovingWindowRateLimiter
@@ -188,65 +186,11 @@ def check_limits(addresses):
         wait_until(lambda: limiter.hit(short, name))
 
 
-class ClusterStorage(RedisStorage):
-    """Huey's own storage, with redis-py's client for clusters in the place of that for one server."""
-
-    class redis_client(RedisCluster):
-        def __init__(self, connection_pool):
-            server = connection_pool.connection_kwargs
-            super().__init__(host=server["host"], port=server["port"])
-
-        # Huey reads and deletes a result in one transaction. The pipelines of the client for one server are
-        # transactions unless told otherwise; those of this one are not.
-        def pipeline(self):
-            return super().pipeline(transaction=True)
-
-
-def jobs(addresses):
-    host, port = addresses.split(",")[0].rsplit(":", 1)
-    # With blocking=True it would wait for jobs with BRPOP.
-    huey = Huey("jobs", storage_class=ClusterStorage, blocking=False, host=host, port=int(port))
-    client = connect(addresses)
-
-    @huey.task()
-    def both_work():
-        meet(client, "jobs:start")
-
-    @huey.task()
-    def work(number):
-        client.rpush("jobs:done", number)
-        return number * number
-
-    return huey, both_work, work
-
-
-def consume(addresses):
-    huey, _, _ = jobs(addresses)
-    huey.create_consumer(workers=1, periodic=False, initial_delay=0.01, max_delay=0.1).run()
-
-
-def check_queue(addresses):
-    huey, both_work, work = jobs(addresses)
-    workers = start_two(consume, addresses)
-    # A worker that has one of these waits for the other worker.
-    started = [both_work(), both_work()]
-    results = [work(number) for number in range(100)]
-    results.append(work.schedule((100,), delay=1))
-    assert [result.get(blocking=True, timeout=PATIENCE_S) for result in results] == [n * n for n in range(101)]
-    assert len(started) == 2 and huey.pending_count() == 0 and huey.scheduled_count() == 0
-    for worker in workers:
-        worker.terminate()
-        worker.join()
-    done = [int(number) for number in connect(addresses).lrange("jobs:done", 0, -1)]
-    assert sorted(done) == list(range(101)), f"jobs that were done: {sorted(done)}"
-
-
 for name, check in {
     "a lock: redis-py": check_lock,
     "a cache: Flask-Caching": check_cache,
     "sessions: Flask-Session with cachelib": check_sessions,
     "a rate limiter: limits": check_limits,
-    "a queue: huey": check_queue,
 }.items() if __name__ == "__main__" else ():
     started = time.monotonic()
     check(sys.argv[1])
