@@ -57,6 +57,7 @@ mod table;
 mod undo;
 mod view;
 mod watches;
+mod written;
 
 pub use basic::{Command, Condition, Query};
 #[doc(hidden)]
@@ -88,6 +89,8 @@ pub use reply::{Failure, Reply, Scanned, Values};
 #[doc(hidden)]
 pub use reply_limit::{Oversized, with_reply_limit};
 pub use view::KvView;
+#[doc(hidden)]
+pub use written::Written;
 
 #[cfg(test)]
 mod snapshot_tests;

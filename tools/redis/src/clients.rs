@@ -24,6 +24,8 @@ pub(crate) struct Client {
     /// The number of its last command, plus one.
     command: AtomicU32,
     is_killed: AtomicBool,
+    /// Its place in the waiting room while it is blocked, and otherwise 0.
+    ticket: AtomicU64,
 }
 
 /// All clients of a node.
@@ -50,6 +52,7 @@ impl Clients {
             seen_at: AtomicU64::new(now.0),
             command: AtomicU32::new(0),
             is_killed: AtomicBool::new(false),
+            ticket: AtomicU64::new(0),
         });
         lock(&self.connected).insert(id, client.clone());
         client
@@ -66,6 +69,10 @@ impl Clients {
     /// Tells the cores to look for clients that were killed.
     pub(crate) fn announce_kills(&self) {
         self.kills.fetch_add(1, Ordering::Release);
+    }
+
+    pub(crate) fn find(&self, id: u64) -> Option<Arc<Client>> {
+        lock(&self.connected).get(&id).cloned()
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Client>> {
@@ -121,6 +128,14 @@ impl Client {
         self.is_killed.load(Ordering::Acquire)
     }
 
+    pub(crate) fn set_ticket(&self, ticket: u64) {
+        self.ticket.store(ticket, Ordering::Relaxed);
+    }
+
+    pub(crate) fn ticket(&self) -> u64 {
+        self.ticket.load(Ordering::Relaxed)
+    }
+
     /// A line of CLIENT LIST.
     pub(crate) fn write(&self, now: Moment, out: &mut String) {
         let (from, to) = lock(&self.addresses).clone();
@@ -130,10 +145,11 @@ impl Client {
         let command =
             (self.command.load(Ordering::Relaxed) as usize).checked_sub(1).and_then(|n| table::ALL.get(n));
         let command = command.map_or("NULL", |command| command.name);
+        let flags = if self.ticket() == 0 { "N" } else { "b" };
         // Writing to a string does not fail.
         let _ = writeln!(
             out,
-            "id={} addr={from} laddr={to} name={name} age={} idle={} flags=N db=0 cmd={command} user={}",
+            "id={} addr={from} laddr={to} name={name} age={} idle={} flags={flags} db=0 cmd={command} user={}",
             self.id,
             age.as_secs(),
             idle.as_secs(),

@@ -1,6 +1,7 @@
 //! Dispatches commands, and implements those that concern the connection or the server.
 
 pub(super) mod auth;
+mod blocking;
 pub(super) mod clients;
 pub(super) mod collections;
 pub(super) mod describe;
@@ -110,6 +111,7 @@ impl Connection {
             }
             Id::GetRange => self.get_range(context, now, arguments),
             Id::Call(operation) => self.call(context, now, command, operation, arguments),
+            Id::Blocking(operation) => self.blocking_pop(context, now, command, operation, arguments),
             Id::HMSet => self.call(context, now, command, Operation::HSet, arguments),
             Id::Time => {
                 #[allow(clippy::disallowed_methods, reason = "the client asks for it")]
@@ -325,6 +327,8 @@ impl Connection {
             (b"list", _) => self.error(context, SYNTAX),
             (b"info", 2) => self.list_clients(context, now, true),
             (b"kill", 3..) => self.kill_clients(context, arguments),
+            (b"unblock", 3 | 4) => self.unblock_client(context, arguments),
+            (b"unblock", _) => self.wrong_sub_arity(context, "client", &sub),
             (b"setname", 3) => {
                 let name = arguments.get(2);
                 if !name.iter().all(u8::is_ascii_graphic) {

@@ -10,6 +10,7 @@ pub(super) mod in_progress;
 pub(super) mod output;
 pub(super) mod request_order;
 mod reroute;
+pub(super) mod waiting;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +24,7 @@ use self::deferred::NO_MEMORY;
 use self::in_progress::{Scan, Script, Transaction, Watched};
 use self::output::Output;
 use self::request_order::{OrderedQueue, QUEUES};
+use self::waiting::Waiting;
 use crate::admin::AdminRequest;
 use crate::backend::Backend;
 use crate::budget::SMALL_BYTES;
@@ -99,6 +101,8 @@ pub(crate) struct Connection {
     pub(crate) pipeline: Pipeline,
     pub(crate) queues: Box<[OrderedQueue; QUEUES]>,
     pub(crate) barrier: Option<Barrier>,
+    /// Its blocking command. Later requests wait for it.
+    pub(crate) waiting: Option<Box<Waiting>>,
     /// The request of an admin barrier.
     pub(crate) admin_request: Option<AdminRequest>,
     /// The state of a SCAN or KEYS barrier.
@@ -150,6 +154,7 @@ impl Connection {
             pipeline: Pipeline::default(),
             queues: Box::new([OrderedQueue::default(); QUEUES]),
             barrier: None,
+            waiting: None,
             admin_request: None,
             scanning: None,
             coverage: None,
@@ -176,6 +181,7 @@ impl Connection {
         self.closing == Closing::Open
             && self.probe_deadline.is_none()
             && self.barrier.is_none()
+            && self.waiting.is_none()
             && !self.watched.awaits_versions()
             && self.script.is_none()
             && self.pipeline.len() < limits.pipeline_requests_max as usize
@@ -288,6 +294,9 @@ impl Connection {
         executed: bool,
         write: impl FnOnce(&mut Writer<'_>),
     ) {
+        if self.pipeline.expect(seq).shape == ReplyShape::Wait {
+            self.end_wait(context);
+        }
         let is_first = seq == self.pipeline.first();
         let pending = self.pipeline.expect(seq);
         pending.state = RequestState::Done(executed);
@@ -326,6 +335,7 @@ impl Connection {
                     }
                 }
                 (RequestKind::Barrier, RequestState::Held) => self.start_barrier(context),
+                (_, RequestState::Waiting) => return self.on_wait_in_turn(context),
                 _ => break,
             }
         }
@@ -335,6 +345,7 @@ impl Connection {
     pub(crate) fn abandon<B: Backend>(&mut self, context: &mut CoreContext<B>) {
         self.closing = Closing::Gone;
         self.probe_deadline = None;
+        self.abandon_wait(context);
         self.drop_held(context);
         self.pipeline = Pipeline::default();
         self.barrier = None;

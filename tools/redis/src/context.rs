@@ -12,6 +12,8 @@ use logdrive_shard::{GroupId, Moment};
 
 use crate::admin::AdminRequest;
 use crate::backend::{Backend, Topology};
+use crate::blocking::room::Room;
+use crate::blocking::waits::Waits;
 use crate::budget::{Budget, NodeBudget};
 use crate::clients::Clients;
 use crate::cluster::ReplyCache;
@@ -43,6 +45,7 @@ pub(crate) struct NodeContext {
     pub(crate) security: Arc<Security>,
     pub(crate) clients: Clients,
     pub(crate) slow: SlowLog,
+    pub(crate) room: Arc<Room>,
     pub(crate) observer: Option<Arc<dyn Observer>>,
     pub(crate) catalog: Option<CatalogService>,
     pub(crate) cores: Arc<[Counters]>,
@@ -59,6 +62,7 @@ impl NodeContext {
             security: Arc::default(),
             clients: Clients::default(),
             slow: SlowLog::default(),
+            room: Arc::new(Room::new(cores)),
             observer: None,
             catalog: None,
             cores: (0..cores).map(|_| Counters::default()).collect(),
@@ -134,6 +138,7 @@ pub(crate) struct CoreContext<B> {
     /// The key and client id of each connection whose command on all keys waits for a leader.
     pub(crate) leaderless: Vec<(u32, u64)>,
     pub(crate) handovers: Handovers,
+    pub(crate) waits: Waits,
     /// The time of the last tick.
     pub(crate) now: Moment,
     /// The process's memory usage. Updated only if there is a limit.
@@ -194,6 +199,7 @@ impl<B: Backend> CoreContext<B> {
             blocked: Vec::new(),
             leaderless: Vec::new(),
             handovers: Handovers::default(),
+            waits: Waits::default(),
             now: Moment(0),
             memory_bytes: 0,
             output_bytes: 0,

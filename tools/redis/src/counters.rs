@@ -40,6 +40,10 @@ pub(crate) struct Counters {
     pub(crate) moved: Counter,
     /// Requests currently waiting for a leader, a busy engine or earlier requests.
     pub(crate) held: Counter,
+    /// Clients that wait for keys now.
+    pub(crate) blocked: Counter,
+    /// Blocking commands whose clients disconnected while the pop was being committed.
+    pub(crate) pops_undelivered: Counter,
     /// Requests that waited for a leader or a busy engine.
     pub(crate) parked: Counter,
     /// Requests refused because too many are parked already.

@@ -85,6 +85,10 @@ impl Backend for FakeBackend {
         self.0.borrow().used_bytes
     }
 
+    fn can_wait(&self) -> bool {
+        true
+    }
+
     fn level(&self) -> u16 {
         if self.0.borrow().is_old { 1 } else { LEVEL_MAX }
     }
@@ -111,6 +115,8 @@ impl Backend for FakeBackend {
 pub(crate) struct Fixture {
     pub(crate) frontend: Frontend<FakeBackend>,
     fake: FakeBackend,
+    /// A second core, which shares the state machine.
+    other_core: Option<(Frontend<FakeBackend>, FakeBackend)>,
     machine: Machine,
     applied: u64,
     pub(crate) now: Moment,
@@ -143,6 +149,7 @@ impl Fixture {
         let mut fixture = Fixture {
             frontend: Frontend::new(context),
             fake,
+            other_core: None,
             machine,
             applied: 0,
             now: Moment(0),
@@ -151,6 +158,43 @@ impl Fixture {
         };
         (1..=GROUPS).for_each(|group| fixture.lead(GroupId(group), ME));
         fixture
+    }
+
+    /// A node with two cores. All calls concern one of them; see [`Fixture::switch_core`].
+    pub(crate) fn on_two_cores() -> Fixture {
+        let shared = Arc::new(NodeContext::new(2));
+        let [mut first, second] = [0, 1].map(|core| {
+            let mut fixture = Fixture::new(Limits::default());
+            let (fake, topology) = (fixture.fake.clone(), fixture.frontend.context.topology.clone());
+            let context = CoreContext::new(fake, topology, Limits::default(), 4_096, shared.clone(), core);
+            fixture.frontend = Frontend::new(context);
+            fixture
+        });
+        first.other_core = Some((second.frontend, second.fake));
+        first
+    }
+
+    pub(crate) fn switch_core(&mut self) {
+        let (frontend, fake) = self.other_core.as_mut().unwrap();
+        std::mem::swap(frontend, &mut self.frontend);
+        std::mem::swap(fake, &mut self.fake);
+    }
+
+    /// Replaces a configured group's state with a snapshot from another node.
+    pub(crate) fn install(&mut self, group: GroupId, source: &mut Fixture) {
+        let slot = group.0 as u32 - 1;
+        let (mut view, mut state) = (source.machine.freeze(slot), Vec::new());
+        while !source.machine.write_view(&mut view, 1 << 20, &mut state) {}
+        let mut loading = self.machine.begin_load(slot);
+        self.machine.load_part(&mut loading, &state).unwrap();
+        self.machine.finish_load(slot, loading).unwrap();
+    }
+
+    /// The engine executes its `n`th request, a query. Returns the token and the reply, for the test to deliver.
+    pub(crate) fn run_query(&mut self, n: usize) -> (u64, Vec<u8>) {
+        let (asked, mut reply) = (self.fake.0.borrow_mut().asked.remove(n), Vec::new());
+        self.machine.query_at(self.time(), asked.group.0 as u32 - 1, &asked.bytes, &mut reply);
+        (asked.token, reply)
     }
 
     pub(crate) fn lead(&mut self, group: GroupId, leader: NodeId) {
@@ -238,6 +282,7 @@ impl Fixture {
     /// What the server does before it sends replies.
     pub(crate) fn resume(&mut self) {
         let presence = |key| self.presence.get(&key).copied().unwrap_or(Presence::Connected);
+        self.frontend.serve_waiters(self.now);
         self.frontend.serve_line(self.now, presence);
         let mut touched = Vec::new();
         self.frontend.take_touched(&mut touched);

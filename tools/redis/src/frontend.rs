@@ -3,6 +3,7 @@
 
 mod admission;
 mod memory;
+mod waiters;
 
 use logdrive::api::{Completions, Error};
 use logdrive_shard::{LogIndex, Moment};
@@ -12,6 +13,7 @@ use crate::backend::Backend;
 use crate::budget::SMALL_BYTES;
 use crate::cluster::ReplyCache;
 use crate::connection::deferred::NO_MEMORY;
+use crate::connection::waiting::FENCE;
 use crate::connection::{Closing, Connection, Presence};
 use crate::context::{BlockedQueue, CoreContext};
 use crate::info::NodeStatus;
@@ -172,7 +174,10 @@ impl<B: Backend> Frontend<B> {
         result: Result<LogIndex, Error>,
         reply: &[u8],
     ) {
-        let (key, seq) = ((token >> 32) as u32, token as Seq);
+        let (key, seq) = (((token & !FENCE) >> 32) as u32, token as Seq);
+        if token & FENCE != 0 {
+            return result.map_or((), |_| self.on_fence(key, seq));
+        }
         let entry = self.connections[key as usize].as_deref_mut();
         let entry = entry.expect("a connection outlives its engine requests");
         entry.connection.on_answer(&mut self.context, now, seq, result, reply);
@@ -221,10 +226,11 @@ impl<B: Backend> Frontend<B> {
         self.kill_clients();
         self.follow_policy(now);
         self.expire_pending(now);
+        self.review_waiters(now);
         for BlockedQueue { key, client, queue } in std::mem::take(&mut self.context.blocked) {
             let Some(entry) = self.connections[key as usize].as_deref_mut() else { continue };
             let (connection, queue) = (&mut entry.connection, usize::from(queue));
-            if connection.client != client || connection.closing == Closing::Gone {
+            if connection.client != client || matches!(connection.closing, Closing::Now | Closing::Gone) {
                 continue;
             }
             if connection.has_waited(&self.context, now, queue)
@@ -294,6 +300,7 @@ impl<B: Backend> Frontend<B> {
             || !self.slow_readers.is_empty()
             || !self.probed.is_empty()
             || has_kills
+            || self.waiters_need_review()
             || self.is_memory_tight()
             || self.admission_needs_ticks()
     }
@@ -307,7 +314,7 @@ impl<B: Backend> Frontend<B> {
         for key in 0..self.connections.len() as u32 {
             let Some(entry) = self.connections[key as usize].as_deref_mut() else { continue };
             if entry.connection.info.is_killed() && entry.connection.closing == Closing::Open {
-                entry.connection.closing = Closing::Now;
+                entry.connection.close_killed();
                 self.touch(key);
             }
         }
@@ -339,10 +346,13 @@ impl<B: Backend> Frontend<B> {
         self.count_memory(key);
     }
 
-    /// Processes paused input if the client is still connected.
-    pub(crate) fn resume(&mut self, now: Moment, key: u32, presence: impl FnOnce() -> Presence) {
+    /// Goes on with a blocking command and with paused input, if the client is still connected.
+    pub(crate) fn resume(&mut self, now: Moment, key: u32, presence: impl Fn() -> Presence) {
         let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
         let connection = &mut entry.connection;
+        if connection.waiting.is_some() {
+            connection.drive_wait(&mut self.context, now, &presence);
+        }
         let has_waited = (entry.consumed < entry.buffered.len() || connection.deferred > 0)
             && connection.needs_presence_check(now);
         if has_waited && !connection.is_present(&mut self.context, now, presence) {

@@ -211,7 +211,8 @@ fn fields<B: Backend>(
                 "maxclients",
                 (u64::from(context.limits.connections_max) * shared.cores.len() as u64).to_string(),
             ),
-            ("blocked_clients", "0".to_owned()),
+            ("blocked_clients", shared.sum(|c| &c.blocked).to_string()),
+            ("undelivered_pops", shared.sum(|c| &c.pops_undelivered).to_string()),
         ],
         "memory" => vec![
             ("used_memory", status.memory_bytes.to_string()),

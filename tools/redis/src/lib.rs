@@ -12,6 +12,7 @@
 //!   replies of `cluster`.
 //! - `admin`: the LOGDRIVE commands that operators use to manage groups, nodes and the feature level.
 //! - `observer`: the interface to the node's monitoring.
+//! - `blocking`: the clients that wait for keys, and how the state machines wake them.
 //! - `pipeline`: one client's unanswered requests.
 //! - `table`: the name, arity, flags and keys of each command. `slots` maps keys to groups.
 //! - `resp`: the request parser and the reply encoder.
@@ -38,6 +39,7 @@
 mod admin;
 mod allowance;
 mod backend;
+mod blocking;
 mod budget;
 mod clients;
 mod cluster;

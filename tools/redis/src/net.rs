@@ -8,6 +8,7 @@ mod port_backend;
 mod socket;
 mod ticks;
 mod tls;
+mod waiters;
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -61,6 +62,8 @@ struct Socket {
     is_full: bool,
     /// The task waits for input.
     is_reading: bool,
+    /// The task waits for a hang-up instead, because the connection has a blocking command.
+    is_watching: bool,
     /// When the last input came.
     heard_at: Moment,
 }
@@ -83,6 +86,11 @@ impl Socket {
             Some(tls) if tls.is_closed() => Poll::Ready(Ok(0)),
             _ => self.stream.poll_recv(context, input),
         }
+    }
+
+    /// If not, a hang-up wakes the task.
+    fn has_hung_up(&self, context: &Context<'_>) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.is_closed()) || self.stream.poll_hang_up(context).is_ready()
     }
 }
 
@@ -122,6 +130,9 @@ struct ServerState {
     answers_waker: Option<Waker>,
     /// The tick task, while it rests.
     tick_waker: Option<Waker>,
+    /// The task for blocking commands while it sleeps, and when it wakes by itself.
+    waiters_waker: Option<Waker>,
+    waiters_alarm: Moment,
 }
 
 /// Drives one core's [`Frontend`] with sockets and timers.
@@ -163,6 +174,8 @@ impl Server {
                 accept_wakers: [None, None],
                 answers_waker: None,
                 tick_waker: None,
+                waiters_waker: None,
+                waiters_alarm: Moment::NEVER,
             }),
         });
         server.client.spawn(server.clone().take_answers(port));
@@ -170,6 +183,7 @@ impl Server {
             server.client.spawn(server.clone().accept(server.client.socket(listener), to_replica));
         }
         server.client.spawn(server.clone().tick_until_stopped());
+        server.client.spawn(server.clone().serve_waiters());
         server.client.stopping().await;
         server.drain().await;
     }
@@ -181,6 +195,7 @@ impl Server {
     /// Stops accepting, and closes each connection once its requests are answered. Leadership has already moved, so most clients
     /// just get redirects.
     async fn drain(self: &Rc<Self>) {
+        self.state.borrow_mut().frontend.stop_waiters();
         for stopping in [Stopping::WhenQuiet, Stopping::WhenIdle] {
             self.state.borrow_mut().stopping = stopping;
             if stopping == Stopping::WhenIdle {
@@ -285,6 +300,7 @@ impl Server {
             waker: None,
             is_full: false,
             is_reading: false,
+            is_watching: false,
             heard_at,
         });
         self.client.spawn(self.clone().serve_connection(key));
@@ -437,6 +453,12 @@ impl ServerState {
                 }
             }
             socket.is_reading = self.frontend.wants_input(key);
+            socket.is_watching = self.frontend.awaits_hang_up(key);
+            if socket.is_watching && socket.has_hung_up(context) {
+                self.frontend.on_end_of_input(key);
+                self.flush(now());
+                continue;
+            }
             if socket.is_reading {
                 let room = if socket.tls.is_some() && self.frontend.is_pending(key) {
                     PENDING_READ_BYTES
@@ -500,6 +522,7 @@ impl ServerState {
             self.flush_connection(now, key);
         }
         self.touched = touched;
+        self.maybe_wake_waiters();
         if let Some(waker) = self.tick_waker.take_if(|_| self.frontend.needs_ticks()) {
             waker.wake();
         }
@@ -525,7 +548,8 @@ impl ServerState {
             self.frontend.on_end_of_input(key);
             socket.is_full = true;
         }
-        let resumes = !socket.is_reading && self.frontend.wants_input(key);
+        let resumes = !socket.is_reading
+            && (self.frontend.wants_input(key) || !socket.is_watching && self.frontend.awaits_hang_up(key));
         if (socket.is_full || resumes || self.frontend.is_finished(key))
             && let Some(waker) = socket.waker.take()
         {
@@ -546,7 +570,11 @@ impl ServerState {
     fn wake_all(&mut self) {
         let sockets = self.sockets.iter_mut().flatten().filter_map(|socket| socket.waker.take());
         let accepting = self.accept_wakers.iter_mut().filter_map(Option::take);
-        sockets.chain(accepting).chain(self.answers_waker.take()).for_each(Waker::wake);
+        sockets
+            .chain(accepting)
+            .chain(self.answers_waker.take())
+            .chain(self.waiters_waker.take())
+            .for_each(Waker::wake);
     }
 }
 

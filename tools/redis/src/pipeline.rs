@@ -69,6 +69,8 @@ pub(crate) enum RequestState {
     Tentative,
     /// Returned without being appended; waiting for the queue's other in-flight requests.
     Returned,
+    /// A blocking command between two requests to the engine.
+    Waiting,
     /// Completed; `true` if the engine may have executed it.
     Done(bool),
 }

@@ -1,5 +1,6 @@
 //! The commands, as `COMMAND` describes them. Names, arities, flags, key positions and categories are those of Redis 7.0.
 
+mod blocking;
 mod collections;
 
 use std::sync::LazyLock;
@@ -44,6 +45,8 @@ pub(crate) enum Id {
     Ttl(Unit),
     /// An operation on a collection.
     Call(Operation),
+    /// The blocking form of a pop.
+    Blocking(Operation),
     HMSet,
     Time,
     SlowLog,
@@ -525,8 +528,9 @@ const COMMANDS: &[Command] = &[
 ];
 
 /// All commands.
-pub(crate) static ALL: LazyLock<Vec<Command>> =
-    LazyLock::new(|| COMMANDS.iter().copied().chain(collections::commands()).collect());
+pub(crate) static ALL: LazyLock<Vec<Command>> = LazyLock::new(|| {
+    COMMANDS.iter().chain(blocking::COMMANDS).copied().chain(collections::commands()).collect()
+});
 
 /// The number of buckets in [`INDEX`]. Up to twenty names share a first letter, but few also share the last.
 const BUCKETS: usize = 256;

@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_lite::{AsyncRead, AsyncWrite, FutureExt};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown, SocketFlags};
 use socket2::{Domain, SockRef, Socket, Type};
@@ -55,6 +56,15 @@ impl AsyncSocket {
         };
         self.with_readiness(|socket| socket.is_drained = is_drained && !socket.reads_short);
         read
+    }
+
+    /// Waits until the peer has closed its sending side or reset the connection, even if there is unread input. This counts as
+    /// waiting to receive.
+    pub fn poll_hang_up(&self, context: &Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_io(context, Direction::Read, || {
+            let events = poll(&mut [PollFd::new(self, PollFlags::RDHUP)], Some(&Timespec::default()))?;
+            if events > 0 { Ok(()) } else { Err(Errno::AGAIN) }
+        })
     }
 
     /// Sends a prefix of `bytes` and returns its length.

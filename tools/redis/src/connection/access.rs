@@ -172,7 +172,7 @@ fn needed_rights(command: &Command, arguments: Arguments<'_>) -> &'static [Right
         Id::Auth | Id::Hello | Id::Quit | Id::Ping | Id::Echo | Id::Select | Id::Time | Id::Wait => &[],
         Id::Multi | Id::Exec | Id::Discard | Id::Unwatch | Id::ReadOnly | Id::ReadWrite => &[],
         Id::Command | Id::Info | Id::Cluster => &[],
-        Id::Client if !sub_is(&["list", "kill"]) => &[],
+        Id::Client if !sub_is(&["list", "kill", "unblock"]) => &[],
         Id::Config if sub_is(&["get"]) => &[],
         Id::Acl if sub_is(&["whoami", "cat", "help"]) => &[],
         Id::Logdrive if sub_is(&["status", "report"]) => &[],

@@ -102,7 +102,7 @@ impl Default for OrderedQueue {
 
 impl OrderedQueue {
     /// The index of a group's queue.
-    fn of(group: GroupId) -> usize {
+    pub(super) fn of(group: GroupId) -> usize {
         group.0 as usize % QUEUES
     }
 
@@ -492,6 +492,11 @@ impl Connection {
     ) {
         match result {
             Ok(_) => {
+                if self.pipeline.expect(seq).shape == ReplyShape::Wait
+                    && self.on_wait_reply(context, now, reply)
+                {
+                    return;
+                }
                 self.note_latency(context, now, seq);
                 let pending = self.pipeline.expect(seq);
                 if pending.kind == RequestKind::Write {

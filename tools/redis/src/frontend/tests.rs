@@ -1,5 +1,6 @@
 //! Tests of the frontend's ordering, parking, limits and errors, against a fake engine.
 
+mod blocking;
 mod growth;
 mod limits;
 mod memory;

@@ -87,6 +87,10 @@ impl Backend for PortBackend {
         Some(crate::memory::measure())
     }
 
+    fn can_wait(&self) -> bool {
+        true
+    }
+
     fn level(&self) -> u16 {
         self.client.level()
     }

@@ -38,6 +38,10 @@ pub(crate) enum ReplyShape {
     Popped,
     /// The same with scores.
     PoppedScored,
+    /// A key, a member and its score, or a null array.
+    KeyAndScored,
+    /// A step of a blocking command.
+    Wait,
     /// A cursor and a batch of results.
     Scan,
     /// The same with scores.
@@ -89,6 +93,7 @@ impl ReplyShape {
             (ReplyShape::ListOrNone | ReplyShape::Popped | ReplyShape::PoppedScored, Reply::Nil) => {
                 writer.null_array()
             }
+            (ReplyShape::KeyAndScored, Reply::Nil) => writer.null_array(),
             (ReplyShape::Score, Reply::Value(score)) => writer.double(double(score)),
             (_, Reply::Values(values)) => self.write_values(writer, values),
             (_, reply) => write_plain(writer, reply),
@@ -125,6 +130,7 @@ impl ReplyShape {
             match self {
                 ReplyShape::Integers => writer.integer(decimal(value).unwrap_or_default()),
                 ReplyShape::RankScored if !is_second => writer.integer(decimal(value).unwrap_or_default()),
+                ReplyShape::KeyAndScored if n == 2 => writer.double(double(value)),
                 ReplyShape::Scores => writer.double(double(value)),
                 ReplyShape::ScanScored if is_second => writer.bulk(double_text(double(value))),
                 ReplyShape::Scored

@@ -12,6 +12,7 @@ use logdrive_store::{KvGroup, KvStore};
 
 use super::runner::Runner;
 use crate::allowance::{Allowance, Workspace};
+use crate::blocking::probe::{Probe, Reporter};
 use crate::script_request::ScriptRequest;
 
 /// The only key of a system group. Its value is the encoded catalog, until that moves to records at feature level 6.
@@ -26,6 +27,7 @@ thread_local! {
 /// the catalog.
 pub struct StoreMachine {
     store: Arc<KvStore>,
+    reporter: Reporter,
 }
 
 /// The handle of one group of a [`StoreMachine`].
@@ -41,7 +43,7 @@ pub struct StoreGroup {
 impl StoreMachine {
     /// A machine on this store.
     pub fn new(store: Arc<KvStore>) -> StoreMachine {
-        StoreMachine { store }
+        StoreMachine { store, reporter: Reporter::default() }
     }
 
     fn read_catalog(&self, keys: &KvGroup) -> DiskResult<Catalog> {
@@ -85,6 +87,8 @@ impl DiskMachine for StoreMachine {
         replies: &mut Replies,
     ) -> DiskResult<()> {
         let Some(catalog) = &mut group.catalog else {
+            // A probe that this causes runs after the entries, since it needs the group.
+            self.reporter.on_applied(entries);
             return Workspace::for_writes(&mut group.workspace, || {
                 self.store.apply(&mut group.keys, entries, replies)
             });
@@ -124,6 +128,11 @@ impl DiskMachine for StoreMachine {
             return Ok(false);
         }
         let (allowance, request) = Allowance::split(request);
+        if let Some(probe) = Probe::decode(request) {
+            let query =
+                |request: &[u8], reply: &mut _| self.store.query_at(time, &group.keys, request, reply);
+            return self.reporter.answer(probe, reply, query);
+        }
         let script = ScriptRequest::decode(request);
         let bytes = Workspace::bytes_of(request, self.store.state_bytes(&group.keys))
             + script.as_ref().map_or(0, |script| u64::from(script.memory_bytes_max));
@@ -141,7 +150,10 @@ impl DiskMachine for StoreMachine {
     }
 
     fn query_moved(&self, group: &StoreGroup, request: &[u8]) -> Option<GroupId> {
-        ScriptRequest::query_moved(group.keys.ownership()?, Allowance::split(request).1)
+        ScriptRequest::query_moved(
+            group.keys.ownership()?,
+            Probe::first_query_of(Allowance::split(request).1),
+        )
     }
 
     fn snapshot(&self, group: &StoreGroup) -> DiskResult<SnapshotStream> {
@@ -159,6 +171,7 @@ impl DiskMachine for StoreMachine {
     }
 
     fn finish_load(&self, group: &mut StoreGroup) -> DiskResult<()> {
+        self.reporter.on_replaced(group.id);
         let Some(catalog) = &mut group.catalog else { return self.store.finish_load(&mut group.keys) };
         catalog.finish_load()?;
         self.stage_catalog(group)
@@ -285,6 +298,7 @@ impl DiskMachine for StoreMachine {
     }
 
     fn merge(&self, group: &mut StoreGroup, right: GroupId, state: &[u8]) -> DiskResult<()> {
+        self.reporter.on_replaced(group.id);
         self.store.merge(&mut group.keys, right, state)
     }
 

@@ -1,11 +1,14 @@
 //! The key-value machine with scripts.
 
+use std::convert::Infallible;
+
 use logdrive::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
 use logdrive::kv::{KvLoading, KvMachine, KvView};
 use logdrive_shard::GroupId;
 
 use super::runner::Runner;
 use crate::allowance::Allowance;
+use crate::blocking::probe::{Probe, Reporter};
 use crate::script_request::ScriptRequest;
 
 /// A script's cost against the core's per-turn budget. It can take as long as processing this many bytes.
@@ -17,12 +20,19 @@ const SCRIPT_COST_BYTES: u64 = 2 << 20;
 pub struct Machine {
     kv: KvMachine,
     runner: Runner,
+    reporter: Reporter,
+    /// By slot.
+    groups: Vec<GroupId>,
 }
 
 impl Machine {
     /// Creates a machine without groups.
     pub fn new() -> Machine {
         Machine::default()
+    }
+
+    fn on_replaced(&self, slot: u32) {
+        self.groups.get(slot as usize).inspect(|group| self.reporter.on_replaced(**group));
     }
 }
 
@@ -31,6 +41,7 @@ impl StateMachine for Machine {
     type Loading = KvLoading;
 
     fn open(&mut self, groups: &[GroupId]) {
+        self.groups = groups.to_vec();
         self.kv.open(groups);
     }
 
@@ -39,6 +50,8 @@ impl StateMachine for Machine {
     }
 
     fn add_group(&mut self, slot: u32, group: GroupId) {
+        self.groups.resize(self.groups.len().max(slot as usize + 1), group);
+        self.groups[slot as usize] = group;
         self.kv.add_group(slot, group);
     }
 
@@ -71,6 +84,7 @@ impl StateMachine for Machine {
     }
 
     fn merge(&mut self, slot: u32, right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {
+        self.on_replaced(slot);
         self.kv.merge(slot, right, state)
     }
 
@@ -79,7 +93,10 @@ impl StateMachine for Machine {
     }
 
     fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
-        ScriptRequest::query_moved(self.kv.ownership(slot)?, Allowance::split(request).1)
+        ScriptRequest::query_moved(
+            self.kv.ownership(slot)?,
+            Probe::first_query_of(Allowance::split(request).1),
+        )
     }
 
     fn forget(&mut self, slot: u32) {
@@ -88,6 +105,7 @@ impl StateMachine for Machine {
 
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
         self.kv.apply(entries, replies);
+        self.reporter.on_applied(entries);
     }
 
     fn built_bytes_max(&self, payload: &[u8], state_bytes: u64) -> u64 {
@@ -112,6 +130,9 @@ impl StateMachine for Machine {
 
     fn query_cost(&self, request: &[u8]) -> u64 {
         let (_, request) = Allowance::split(request);
+        if let Some(probe) = Probe::decode(request) {
+            return probe.cost();
+        }
         if ScriptRequest::is_script(request) { SCRIPT_COST_BYTES } else { self.kv.query_cost(request) }
     }
 
@@ -149,6 +170,7 @@ impl StateMachine for Machine {
     }
 
     fn finish_load(&mut self, slot: u32, loading: KvLoading) -> Result<(), BadSnapshot> {
+        self.on_replaced(slot);
         self.kv.finish_load(slot, loading)
     }
 
@@ -170,6 +192,11 @@ impl StateMachine for Machine {
 
     fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
         let (allowance, request) = Allowance::split(request);
+        if let Some(probe) = Probe::decode(request) {
+            let query = |request: &[u8], reply: &mut _| Ok(self.kv.query_at(time, slot, request, reply));
+            let Ok(saw_expired) = self.reporter.answer::<Infallible>(probe, reply, query);
+            return saw_expired;
+        }
         Allowance::enforce(allowance, reply, |reply| match ScriptRequest::decode(request) {
             Some(mut script) => {
                 script.restrict_to(self.kv.ownership(slot));
