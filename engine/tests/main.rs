@@ -71,6 +71,7 @@ mod engine_identity;
 mod engine_level;
 mod engine_lookups;
 mod engine_merges;
+mod engine_messages;
 mod engine_nodes;
 mod engine_pause;
 mod engine_pipelines;

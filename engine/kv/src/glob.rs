@@ -5,7 +5,7 @@ pub const PATTERN_BYTES_MAX: usize = 1_024;
 
 /// Whether `text` matches `pattern`. `*` matches any bytes, `?` one byte, and `[a-z]` or `[^a-z]` one byte of
 /// a class; `\` escapes the next byte. This follows Redis 7, even for unterminated classes.
-pub(super) fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
+pub fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
     // The backtracking point: the pattern after the last star, and the text if that star consumes one more
     // byte. Earlier stars never need to consume more.
     let mut retry: Option<(&[u8], &[u8])> = None;

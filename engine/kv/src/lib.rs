@@ -75,6 +75,8 @@ pub use encoding::{Pairs, Strings};
 pub use expiry::{ExpireIf, Expiry};
 pub use glob::PATTERN_BYTES_MAX;
 #[doc(hidden)]
+pub use glob::matches as glob_matches;
+#[doc(hidden)]
 pub use growth::Growth;
 pub use load::KvLoading;
 pub use machine::KvMachine;

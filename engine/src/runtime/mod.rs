@@ -62,4 +62,5 @@ pub use restore::{RestoreError, RestoreOptions, Restored, restore};
 #[doc(hidden)]
 pub use routing::{Route, Step, View};
 pub use shared::events::GroupEvents;
+pub use task::mail::MessageListener;
 pub use task::port::Port;

@@ -28,6 +28,7 @@ use crate::runtime::shared::inbox::InboxItem;
 use crate::runtime::shared::requests::{index_reply, maintain, node_reply, operate, transfer};
 use crate::runtime::task::context::TaskContext;
 use crate::runtime::task::core_task::LocalCore;
+use crate::runtime::task::mail::MessageListener;
 use crate::runtime::task::port::Port;
 use crate::wire::gossip::BULLETIN_BYTES_MAX;
 
@@ -385,6 +386,31 @@ impl CoreClient {
     #[doc(hidden)]
     pub fn bulletin(&self, node: NodeId) -> Option<Arc<[u8]>> {
         self.base().node.bulletins.get(node)
+    }
+
+    /// Sends a message to the [handler](CoreClient::on_message) of `topic` on another node. It never waits, and uses no log or quorum.
+    ///
+    /// A message arrives at most once, and those from one core to one node arrive in order. `Ok` means only that it is queued: it is
+    /// lost if the node cannot be reached, or if the connection breaks.
+    ///
+    /// Fails with `Busy` if the queue for that node is full, with `NoSuchNode` for this node or an unknown one, with `PayloadTooLarge`
+    /// above 64 MiB, and with `NeedsLevel` below feature level 6.
+    pub fn send_message(&self, to: NodeId, topic: u32, payload: &[u8]) -> Result<(), Error> {
+        self.base().mail.send(&self.base().node, to, topic, payload)
+    }
+
+    /// Calls `handler` with the sender and payload of each message of `topic` that arrives on this core, until the result is dropped.
+    /// It replaces an earlier handler, and must not block. Topics from 2^31 on are reserved for logdrive's own services.
+    ///
+    /// A message arrives on any one core, and is discarded if that has no handler. So a service listens on every core.
+    pub fn on_message(&self, topic: u32, handler: impl Fn(NodeId, &[u8]) + 'static) -> MessageListener {
+        self.base().mail.listen(topic, Rc::new(handler))
+    }
+
+    /// How many messages between services this node has dropped because of a full queue or a failed connection. Those that were lost
+    /// after it had written them are not counted.
+    pub fn messages_dropped(&self) -> u64 {
+        self.base().node.counters.messages_dropped.load(Ordering::Relaxed)
     }
 
     /// Sleeps (so that users need not depend on the runtime's timers).

@@ -1,4 +1,4 @@
-//! Serves the requests that another node forwards.
+//! Serves the requests that another node forwards, and delivers the messages of its services.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -16,6 +16,7 @@ use crate::runtime::identity::authenticator::{Authenticator, Permit};
 use crate::runtime::identity::handshake_io::{HandshakeFailed, within};
 use crate::runtime::net::connection::{Connection, Detached};
 use crate::runtime::shared::node::count;
+use crate::runtime::shared::peer::MessageOrder;
 use crate::runtime::task::core_task::CoreTask;
 use crate::wire::Reject;
 use crate::wire::gossip::Greeting;
@@ -31,6 +32,9 @@ struct Incoming {
     local: Rc<Local>,
     outbox: Outbox,
     executing: Cell<u32>,
+    peer: NodeId,
+    /// `None` if the peer is not known.
+    order: Option<MessageOrder>,
 }
 
 /// Completes the handshake, and serves the connection until it ends.
@@ -45,19 +49,27 @@ pub(super) async fn serve(
     let handshake = async {
         let connection = socket.attach(&node.settings.runtime)?;
         admit_peer(&task, &authenticator, &connection, &greeting, None).await?;
+        // Before the greeting, without which the peer sends nothing.
+        let order = node.peer(peer).map(|peer| peer.on_connection(greeting.hello.core));
         send_greeting(&task, &authenticator, &connection, (peer, greeting.hello.core), false).await?;
-        Ok(connection)
+        Ok((connection, order))
     };
-    let connection = match within(node.settings.runtime.handshake_timeout, handshake).await {
-        Ok(connection) => connection,
+    let (connection, order) = match within(node.settings.runtime.handshake_timeout, handshake).await {
+        Ok(admitted) => admitted,
         Err(error) => {
             count(&node.counters.handshakes_failed);
             return tracing::debug!(peer = peer.0, %error, "refused a connection for forwarded requests");
         }
     };
     drop(permit);
-    let incoming =
-        Rc::new(Incoming { task: task.clone(), local, outbox: Outbox::default(), executing: Cell::new(0) });
+    let incoming = Rc::new(Incoming {
+        task: task.clone(),
+        local,
+        outbox: Outbox::default(),
+        executing: Cell::new(0),
+        peer,
+        order,
+    });
     let Err(error) = incoming
         .pulse(&authenticator, &connection, peer)
         .or(read_from(&connection, async |message, payload| incoming.take(message, payload).await))
@@ -97,6 +109,12 @@ impl Incoming {
     }
 
     async fn take(self: &Rc<Incoming>, message: Message, payload: &[u8]) -> Result<(), HandshakeFailed> {
+        if let (Message::Service { topic }, Some(order)) = (&message, &self.order) {
+            if !order.unless_overtaken(|| self.task.base.mail.deliver(self.peer, *topic, payload)) {
+                count(&self.task.base.node.counters.messages_dropped);
+            }
+            return Ok(());
+        }
         let Message::Request { id, expires, group, action } = message else {
             return Err(HandshakeFailed::Unexpected);
         };

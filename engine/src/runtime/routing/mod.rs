@@ -8,10 +8,12 @@
 //! | `router` | running a core's calls within their deadlines and limits |
 //! | `local` | executing a request on this node |
 //! | `outgoing`, `incoming` | the two ends of a connection for forwarded requests |
+//! | `courier` | sending the messages of services over such a connection |
 //! | `channel` | sending and receiving its messages |
 //! | `pending` | matching answers with requests |
 
 mod channel;
+mod courier;
 mod incoming;
 mod local;
 mod outgoing;

@@ -32,7 +32,7 @@ use crate::wire::requests::{Message, VERSION_WITH_REQUESTS};
 /// How long calls wait for a dial before they try other nodes. The dial continues.
 const DIAL_PATIENCE: Duration = Duration::from_millis(100);
 /// An unused connection closes after this time.
-const IDLE_MAX: Duration = Duration::from_secs(30);
+pub(super) const IDLE_MAX: Duration = Duration::from_secs(30);
 /// After this much silence no request is sent, because its outcome would probably stay unknown.
 const SUSPECT_AFTER: Duration = Duration::from_millis(300);
 /// The shortest silence that ends a connection. A longer election timeout replaces it.
@@ -135,7 +135,8 @@ impl Outgoing {
 
     async fn run(self: Rc<Outgoing>) {
         let runtime = &self.task.base.node.settings.runtime;
-        let (error, pause) = match within(runtime.handshake_timeout, self.connect()).await {
+        let dial = connect(&self.task, &self.authenticator, &self.peer, self.failures.get());
+        let (error, pause) = match within(runtime.handshake_timeout, dial).await {
             Ok((connection, VERSION_WITH_REQUESTS..)) => {
                 self.failures.set(0);
                 let Err(error) = read_from(&connection, async |message, reply| self.take(message, reply))
@@ -162,37 +163,12 @@ impl Outgoing {
         self.is_retired.set(true);
     }
 
-    /// Returns the connection and its frame version.
-    async fn connect(&self) -> Result<(Connection, u16), HandshakeFailed> {
-        let (task, authenticator, to) = (&self.task, &self.authenticator, self.peer.node);
-        let runtime = &task.base.node.settings.runtime;
-        let name = task.base.node.known_nodes.peer_address(to).unwrap_or_default();
-        let addresses = look_up(&self.peer.addresses, name, DIAL_PATIENCE).await?;
-        let address = addresses[self.failures.get() % addresses.len()];
-        let mut connection =
-            Connection::new(executor::connect(address, runtime.connect_timeout).await?, runtime)?;
-        authenticator.secure_dialled(&mut connection, to).await?;
-
-        // Any core will do. This choice spreads the load, and between equal nodes it is usually the core that has the group.
-        let core = CoreId(task.base.id.0 % self.peer.cores.load(Ordering::Relaxed).max(1));
-        let mut hello = Vec::new();
-        Handshake::Hello(authenticator.identity.hello(task.base.id, durable_end(task), to, core))
-            .encode(&mut hello);
-        // An older build sees only the announcement, and answers with its versions.
-        Introduction { forwards_requests: true, ..authenticator.identity.introduction(true) }
-            .append_to(&mut hello);
-        connection.write_all(hello).await?;
-        let greeting = receive_greeting(&connection).await?;
-        let version = admit_peer(task, authenticator, &connection, &greeting, Some((to, core))).await?;
-        Ok((connection, version))
-    }
-
     fn take(&self, message: Message, reply: &[u8]) -> Result<(), HandshakeFailed> {
         match message {
             Message::Answer { id, index } => self.pending.answer(id, Ok((index, reply.to_vec()))),
             Message::Failure { id, error } => self.pending.answer(id, Err(error)),
             Message::Pulse { now } => self.set_state(State::Up { theirs: now, ours: clock::now() }),
-            Message::Request { .. } => return Err(HandshakeFailed::Unexpected),
+            Message::Request { .. } | Message::Service { .. } => return Err(HandshakeFailed::Unexpected),
         }
         Ok(())
     }
@@ -221,4 +197,34 @@ impl Outgoing {
         self.state.set(state);
         self.state_changed.open();
     }
+}
+
+/// Dials a peer after `failures` failed dials in a row. Returns the connection and its frame version.
+pub(super) async fn connect(
+    task: &Rc<CoreTask>,
+    authenticator: &Arc<Authenticator>,
+    peer: &Peer,
+    failures: usize,
+) -> Result<(Connection, u16), HandshakeFailed> {
+    let to = peer.node;
+    let runtime = &task.base.node.settings.runtime;
+    let name = task.base.node.known_nodes.peer_address(to).unwrap_or_default();
+    let addresses = look_up(&peer.addresses, name, DIAL_PATIENCE).await?;
+    let address = addresses[failures % addresses.len()];
+    let mut connection =
+        Connection::new(executor::connect(address, runtime.connect_timeout).await?, runtime)?;
+    authenticator.secure_dialled(&mut connection, to).await?;
+
+    // Any core will do. This choice spreads the load, and between equal nodes it is usually the core that has the group.
+    let core = CoreId(task.base.id.0 % peer.cores.load(Ordering::Relaxed).max(1));
+    let mut hello = Vec::new();
+    Handshake::Hello(authenticator.identity.hello(task.base.id, durable_end(task), to, core))
+        .encode(&mut hello);
+    // An older build sees only the announcement, and answers with its versions.
+    Introduction { forwards_requests: true, ..authenticator.identity.introduction(true) }
+        .append_to(&mut hello);
+    connection.write_all(hello).await?;
+    let greeting = receive_greeting(&connection).await?;
+    let version = admit_peer(task, authenticator, &connection, &greeting, Some((to, core))).await?;
+    Ok((connection, version))
 }

@@ -9,11 +9,11 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, Moment, NodeId};
 
 use super::channel::QUEUE_FULL;
-use super::incoming;
 use super::local::Local;
 use super::outgoing::Outgoing;
 use super::pending::Outcome;
 use super::route::{Route, Step, View};
+use super::{courier, incoming};
 use crate::api::{Action, Answer, CallError, Error};
 use crate::mesh::Kind;
 use crate::node::LEVEL_WITH_LIMITS;
@@ -53,6 +53,7 @@ struct Running {
 impl Router {
     pub(crate) fn new(task: Rc<CoreTask>, authenticator: Arc<Authenticator>) -> Rc<Router> {
         let runtime = &task.base.node.settings.runtime;
+        task.base.executor.spawn(courier::dispatch(task.clone(), authenticator.clone()));
         Rc::new(Router {
             running: Budget::new(runtime.queue_requests_max, runtime.queue_bytes_max),
             paused: Budget::new(runtime.queue_requests_max / 2, runtime.queue_bytes_max / 2),

@@ -65,6 +65,7 @@ pub(crate) struct Counters {
     pub(crate) writes_blocked: AtomicU64,
     pub(crate) reads_paused: AtomicU64,
     pub(crate) executors_roused: AtomicU64,
+    pub(crate) messages_dropped: AtomicU64,
 }
 
 /// Increments a counter. Counters synchronise nothing, so relaxed ordering is enough.

@@ -1,11 +1,13 @@
 //! The connection state of another node, shared by all cores.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use logdrive_shard::NodeId;
 
+use crate::ids::CoreId;
 use crate::runtime::base::status::PeerStatus;
 use crate::runtime::net::resolve::AddressCache;
 
@@ -23,6 +25,30 @@ pub(crate) struct Peer {
     pub(crate) is_refusal_unlogged: AtomicBool,
     /// It has refused this node as removed, and has not accepted it since.
     pub(crate) has_removed_us: AtomicBool,
+    /// How many connections for requests or messages it has opened.
+    connections: AtomicU64,
+    /// For each of its cores, the newest of those that has brought a message.
+    newest_with_messages: Mutex<BTreeMap<CoreId, Arc<Mutex<u64>>>>,
+}
+
+/// Keeps the messages of a peer's core in order. A connection that it has given up may still have unread messages.
+pub(crate) struct MessageOrder {
+    connection: u64,
+    newest: Arc<Mutex<u64>>,
+}
+
+impl MessageOrder {
+    /// Runs `deliver` unless a newer connection has brought a message. Returns whether it ran.
+    pub(crate) fn unless_overtaken(&self, deliver: impl FnOnce()) -> bool {
+        // The lock is held throughout, since the two connections may end on different cores.
+        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_in_order = *newest <= self.connection;
+        if is_in_order {
+            *newest = self.connection;
+            deliver();
+        }
+        is_in_order
+    }
 }
 
 impl Peer {
@@ -37,7 +63,16 @@ impl Peer {
             dial_error: Mutex::new(None),
             is_refusal_unlogged: AtomicBool::new(false),
             has_removed_us: AtomicBool::new(false),
+            connections: AtomicU64::new(0),
+            newest_with_messages: Mutex::default(),
         }
+    }
+
+    /// Records that one of its cores has opened a connection for requests or messages.
+    pub(crate) fn on_connection(&self, core: CoreId) -> MessageOrder {
+        let mut cores = self.newest_with_messages.lock().unwrap_or_else(PoisonError::into_inner);
+        let connection = self.connections.fetch_add(1, Ordering::Relaxed);
+        MessageOrder { connection, newest: cores.entry(core).or_default().clone() }
     }
 
     /// Records the number of cores and the highest version in a handshake. Returns true if either changed.
@@ -85,5 +120,18 @@ impl Peer {
             links: self.links.load(Ordering::Relaxed),
             refused: self.refused.lock().unwrap_or_else(PoisonError::into_inner).clone(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_connection_delivers_until_a_newer_one_of_its_core_has() {
+        let peer = Peer::new(NodeId(2));
+        let [old, new, other] = [0, 0, 1].map(|core| peer.on_connection(CoreId(core)));
+        let delivered = [&other, &old, &new, &old, &new].map(|order| order.unless_overtaken(|| ()));
+        assert_eq!(delivered, [true, true, true, false, true]);
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use logdrive_shard::{GroupId, NodeId};
 
 use super::buffer_use::BufferUse;
+use super::mail::Mail;
 use super::own_groups::OwnGroups;
 use super::port_state::PortState;
 use crate::ids::{CoreId, GroupLocation, Slot};
@@ -28,6 +29,7 @@ pub(crate) struct TaskContext {
     pub(crate) stopping: Gate,
     /// For periodic checks. These timers never wake the core: they expire when it wakes for its own.
     pub(crate) coarse_timers: Timers,
+    pub(crate) mail: Mail,
     pub(super) buffer_use: BufferUse,
     pub(super) own_groups: OwnGroups,
 }

@@ -15,6 +15,7 @@ use super::buffer_use::BufferUse;
 use super::campaign::Campaigns;
 use super::context::TaskContext;
 use super::embedded::Batches;
+use super::mail::Mail;
 use super::own_groups::OwnGroups;
 use crate::api::{Completions, Error, GroupEvent, GroupOperation, ReadPolicy};
 use crate::core::{Core, DiskJob, ErasedCore, Event, ProposalBatch};
@@ -129,6 +130,7 @@ impl CoreTask {
                 mesh: RefCell::new(mesh),
                 stopping: Gate::default(),
                 coarse_timers: Timers::default(),
+                mail: Mail::default(),
                 buffer_use: BufferUse::default(),
                 own_groups: OwnGroups::default(),
             },

@@ -7,6 +7,7 @@
 //! | `buffer_use` | when to free the buffers of the mesh and the ports |
 //! | `port`, `port_state` | requests and answers of a service on the same executor |
 //! | `embedded` | answers to requests from other threads |
+//! | `mail` | messages between the services of nodes |
 //! | `campaign` | campaigns whose callers wait for the result |
 
 mod buffer_use;
@@ -14,6 +15,7 @@ pub(super) mod campaign;
 pub(super) mod context;
 pub(super) mod core_task;
 pub(super) mod embedded;
+pub(super) mod mail;
 mod own_groups;
 pub(super) mod port;
 pub(super) mod port_state;

@@ -94,6 +94,7 @@ variants!(Message {
     2 Answer { id, index },
     3 Failure { id, error },
     4 Pulse { now },
+    5 Service { topic },
 });
 
 variants!(Action {

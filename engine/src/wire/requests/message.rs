@@ -14,4 +14,5 @@ pub(crate) enum Message {
     Answer { id: u64, index: LogIndex },
     Failure { id: u64, error: Error },
     Pulse { now: Moment },
+    Service { topic: u32 },
 }

@@ -5,6 +5,7 @@
 //!
 //! ```text
 //! from the dialler   1 Request  id, expiry on the acceptor's clock, group, action, payload
+//!                    5 Service  topic, payload; from frame version 7, and not answered
 //! from the acceptor  2 Answer   id, index, reply
 //!                    3 Failure  id, error
 //!                    4 Pulse    the acceptor's monotonic clock; sent first, and then every 100 ms
@@ -21,3 +22,5 @@ pub(crate) use self::message::{Message, REPLY_BYTES_MAX};
 
 /// The first frame version whose builds take forwarded requests.
 pub(crate) const VERSION_WITH_REQUESTS: u16 = 6;
+/// The first frame version whose builds take messages between services.
+pub(crate) const VERSION_WITH_MESSAGES: u16 = 7;

@@ -27,6 +27,13 @@ fn a_request_has_the_documented_layout() {
 }
 
 #[test]
+fn a_service_message_has_the_documented_layout() {
+    let bytes = encoded(&Message::Service { topic: 7 }, b"x");
+    assert_eq!(bytes[HANDSHAKE_HEADER_LEN..], [5, 0, 7, 0, 0, 0, b'x']);
+    assert_eq!(Message::decode(&bytes), Ok((Message::Service { topic: 7 }, &b"x"[..])));
+}
+
+#[test]
 fn a_partial_message_is_awaited_and_a_damaged_one_is_refused() {
     let bytes = encoded(&request(), b"payload");
     for at in 0..bytes.len() {
