@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use logdrive_shard::Moment;
 
+use crate::resp::request::is;
 use crate::security::DEFAULT_USER;
 use crate::table;
 
@@ -26,6 +27,8 @@ pub(crate) struct Client {
     is_killed: AtomicBool,
     /// Its place in the waiting room while it is blocked, and otherwise 0.
     ticket: AtomicU64,
+    /// The number of its channels, shard channels and patterns.
+    subscriptions: [AtomicU32; 3],
 }
 
 /// All clients of a node.
@@ -34,6 +37,11 @@ pub(crate) struct Clients {
     connected: Mutex<BTreeMap<u64, Arc<Client>>>,
     /// Incremented when clients are marked for disconnection.
     kills: AtomicU64,
+}
+
+/// Reads a client type: `pubsub` or `normal`.
+pub(crate) fn is_pubsub_type(name: &[u8]) -> Option<bool> {
+    (is(name, "pubsub") || is(name, "normal")).then(|| is(name, "pubsub"))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -53,6 +61,7 @@ impl Clients {
             command: AtomicU32::new(0),
             is_killed: AtomicBool::new(false),
             ticket: AtomicU64::new(0),
+            subscriptions: Default::default(),
         });
         lock(&self.connected).insert(id, client.clone());
         client
@@ -119,6 +128,17 @@ impl Client {
         self.command.store(number as u32 + 1, Ordering::Relaxed);
     }
 
+    pub(crate) fn set_subscriptions(&self, counts: [u32; 3]) {
+        self.subscriptions
+            .iter()
+            .zip(counts)
+            .for_each(|(shown, count)| shown.store(count, Ordering::Relaxed));
+    }
+
+    pub(crate) fn is_subscribed(&self) -> bool {
+        self.subscriptions.iter().any(|count| count.load(Ordering::Relaxed) > 0)
+    }
+
     /// Marks it for disconnection. [`Clients::announce_kills`] must follow.
     pub(crate) fn kill(&self) {
         self.is_killed.store(true, Ordering::Release);
@@ -145,11 +165,17 @@ impl Client {
         let command =
             (self.command.load(Ordering::Relaxed) as usize).checked_sub(1).and_then(|n| table::ALL.get(n));
         let command = command.map_or("NULL", |command| command.name);
-        let flags = if self.ticket() == 0 { "N" } else { "b" };
+        let [channels, shards, patterns] = self.subscriptions.each_ref().map(|it| it.load(Ordering::Relaxed));
+        let flags = match (self.is_subscribed(), self.ticket() != 0) {
+            (false, false) => "N",
+            (false, true) => "b",
+            (true, false) => "P",
+            (true, true) => "Pb",
+        };
         // Writing to a string does not fail.
         let _ = writeln!(
             out,
-            "id={} addr={from} laddr={to} name={name} age={} idle={} flags={flags} db=0 cmd={command} user={}",
+            "id={} addr={from} laddr={to} name={name} age={} idle={} flags={flags} db=0 sub={channels} psub={patterns} ssub={shards} cmd={command} user={}",
             self.id,
             age.as_secs(),
             idle.as_secs(),

@@ -6,6 +6,7 @@ pub(super) mod clients;
 pub(super) mod collections;
 pub(super) mod describe;
 pub(super) mod expiry;
+mod pubsub;
 pub(super) mod scan;
 pub(super) mod slowlog;
 mod strings;
@@ -18,6 +19,7 @@ use logdrive_shard::{GroupId, Moment};
 
 use crate::admin;
 use crate::backend::Backend;
+use crate::clients::is_pubsub_type;
 use crate::connection::barrier::BarrierKind;
 use crate::connection::request_order::EngineRequest;
 use crate::connection::{Closing, Connection};
@@ -58,6 +60,9 @@ impl Connection {
             return self.wrong_arity(context, command.name);
         }
         if self.access.rights != Some(Rights::ALL) && !self.authorize(context, command, arguments) {
+            return;
+        }
+        if self.is_in_subscribed_mode() && self.refuses_as_subscriber(context, command, arguments) {
             return;
         }
         let is_elsewhere = |key| {
@@ -159,7 +164,13 @@ impl Connection {
             Id::Scan => self.scan(context, arguments),
             Id::Keys => self.keys(context, arguments.get(1)),
             Id::Flush => self.flush(context, arguments),
+            Id::Subscribe(kind) => self.change_subscriptions(context, now, (true, kind), arguments),
+            Id::Unsubscribe(kind) => self.change_subscriptions(context, now, (false, kind), arguments),
+            Id::Publish(is_shard) => self.publish_command(context, now, is_shard, arguments),
+            Id::PubSub => self.pubsub_command(context, arguments),
+            Id::Reset => self.reset_command(context, now),
             Id::Ping => match arguments.len() {
+                1 | 2 if self.is_in_subscribed_mode() => self.ping_as_subscriber(context, arguments),
                 1 => self.reply(context, |writer| writer.simple("PONG")),
                 2 => self.reply(context, |writer| writer.bulk(arguments.get(1))),
                 _ => self.wrong_arity(context, "ping"),
@@ -320,12 +331,13 @@ impl Connection {
                 );
                 self.name = name;
             }
-            (b"list", 2) => self.list_clients(context, now, false),
-            (b"list", 4) if is(arguments.get(2), "type") && is(arguments.get(3), "normal") => {
-                self.list_clients(context, now, false);
-            }
+            (b"list", 2) => self.list_clients(context, now, |_| true),
+            (b"list", 4) if is(arguments.get(2), "type") => match is_pubsub_type(arguments.get(3)) {
+                Some(wanted) => self.list_clients(context, now, |client| client.is_subscribed() == wanted),
+                None => self.error(context, SYNTAX),
+            },
             (b"list", _) => self.error(context, SYNTAX),
-            (b"info", 2) => self.list_clients(context, now, true),
+            (b"info", 2) => self.describe_client(context, now),
             (b"kill", 3..) => self.kill_clients(context, arguments),
             (b"unblock", 3 | 4) => self.unblock_client(context, arguments),
             (b"unblock", _) => self.wrong_sub_arity(context, "client", &sub),

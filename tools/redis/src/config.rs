@@ -103,6 +103,8 @@ pub struct ResourceLimits {
     pub unread_bytes_sum_max: u64,
     /// The work that one script may do, in Lua instructions. Library functions and commands count as many instructions as they are worth.
     pub script_work_max: u64,
+    /// Unsent bytes beyond which a subscriber is disconnected instead of getting another message.
+    pub subscriber_bytes_max: u64,
 }
 
 impl Default for ResourceLimits {
@@ -113,6 +115,7 @@ impl Default for ResourceLimits {
             unread_bytes_max: 256 << 20,
             unread_bytes_sum_max: 1 << 30,
             script_work_max: 4_000_000,
+            subscriber_bytes_max: 32 << 20,
         }
     }
 }
@@ -168,6 +171,7 @@ impl FrontDoorConfig {
             ("unread_bytes_max", resources.unread_bytes_max, 1),
             ("unread_bytes_sum_max", resources.unread_bytes_sum_max, 1),
             ("script_work_max", resources.script_work_max, 10_000),
+            ("subscriber_bytes_max", resources.subscriber_bytes_max, 64 * 1024),
             // The longest command every client sends: HELLO 3 AUTH user password SETNAME name.
             ("arguments_max", u64::from(limits.arguments_max), 16),
             ("request_bytes_max", u64::from(limits.request_bytes_max), 64 * 1024),

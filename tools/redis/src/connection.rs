@@ -8,8 +8,10 @@ pub(super) mod errors;
 mod growth;
 pub(super) mod in_progress;
 pub(super) mod output;
+mod publisher;
 pub(super) mod request_order;
 mod reroute;
+mod subscriber;
 pub(super) mod waiting;
 
 use std::sync::Arc;
@@ -32,6 +34,7 @@ use crate::clients::Client;
 use crate::config::Limits;
 use crate::context::CoreContext;
 use crate::pipeline::{Pending, Pipeline, RequestKind, RequestState, Seq};
+use crate::pubsub::Subscriber;
 use crate::resp::reply::{Protocol, Writer};
 use crate::resp::shape::ReplyShape;
 
@@ -132,6 +135,7 @@ pub(crate) struct Connection {
     pub(super) transaction: Option<Box<Transaction>>,
     pub(super) watched: Watched,
     pub(super) script: Option<Box<Script>>,
+    pub(crate) subscriber: Subscriber,
 }
 
 impl Connection {
@@ -172,6 +176,7 @@ impl Connection {
             transaction: None,
             watched: Watched::default(),
             script: None,
+            subscriber: Subscriber::default(),
         }
     }
 
@@ -182,6 +187,7 @@ impl Connection {
             && self.probe_deadline.is_none()
             && self.barrier.is_none()
             && self.waiting.is_none()
+            && !self.subscriber.is_paused
             && !self.watched.awaits_versions()
             && self.script.is_none()
             && self.pipeline.len() < limits.pipeline_requests_max as usize
@@ -197,6 +203,7 @@ impl Connection {
         let own = self.output.memory_bytes()
             + self.pipeline.memory_bytes()
             + self.answered_bytes
+            + self.subscriber.memory_bytes()
             + 2 * self.name.len();
         own + self.script.as_ref().map_or(0, |script| script.memory_bytes())
             + self.scanning.as_ref().map_or(0, |scan| scan.memory_bytes())
@@ -336,6 +343,9 @@ impl Connection {
                 }
                 (RequestKind::Barrier, RequestState::Held) => self.start_barrier(context),
                 (_, RequestState::Waiting) => return self.on_wait_in_turn(context),
+                (RequestKind::Publish { has_reply }, RequestState::Held) => {
+                    self.start_publishing(context, has_reply)
+                }
                 _ => break,
             }
         }
@@ -347,6 +357,7 @@ impl Connection {
         self.probe_deadline = None;
         self.abandon_wait(context);
         self.drop_held(context);
+        self.abandon_subscriptions(context);
         self.pipeline = Pipeline::default();
         self.barrier = None;
         (self.scanning, self.coverage) = (None, None);

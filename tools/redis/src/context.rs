@@ -24,6 +24,7 @@ use crate::handovers::Handovers;
 use crate::memory_charge::ChargeTotal;
 use crate::observer::Observer;
 use crate::pipeline::Seq;
+use crate::pubsub::{Hub, LocalChannels};
 use crate::resp::request::RequestLimits;
 use crate::security::{Attempt, Policy, Security};
 use crate::slow_log::SlowLog;
@@ -44,6 +45,7 @@ pub(crate) struct NodeContext {
     pub(crate) lease_reads: bool,
     pub(crate) security: Arc<Security>,
     pub(crate) clients: Clients,
+    pub(crate) hub: Hub,
     pub(crate) slow: SlowLog,
     pub(crate) room: Arc<Room>,
     pub(crate) observer: Option<Arc<dyn Observer>>,
@@ -61,6 +63,7 @@ impl NodeContext {
             lease_reads: false,
             security: Arc::default(),
             clients: Clients::default(),
+            hub: Hub::new(cores),
             slow: SlowLog::default(),
             room: Arc::new(Room::new(cores)),
             observer: None,
@@ -139,6 +142,7 @@ pub(crate) struct CoreContext<B> {
     pub(crate) leaderless: Vec<(u32, u64)>,
     pub(crate) handovers: Handovers,
     pub(crate) waits: Waits,
+    pub(crate) channels: LocalChannels,
     /// The time of the last tick.
     pub(crate) now: Moment,
     /// The process's memory usage. Updated only if there is a limit.
@@ -200,6 +204,7 @@ impl<B: Backend> CoreContext<B> {
             leaderless: Vec::new(),
             handovers: Handovers::default(),
             waits: Waits::default(),
+            channels: LocalChannels::new(core),
             now: Moment(0),
             memory_bytes: 0,
             output_bytes: 0,
@@ -232,6 +237,10 @@ impl<B: Backend> CoreContext<B> {
             Some(position) if self.backend.hears(leader) => Owner::There(position),
             _ => Owner::Unknown,
         }
+    }
+
+    pub(crate) fn owner_of_slot(&self, slot: u16) -> Owner {
+        self.owner_of(self.topology.slots().group_of(slot))
     }
 
     /// Whether this node leads a group.

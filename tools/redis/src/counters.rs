@@ -64,6 +64,12 @@ pub(crate) struct Counters {
     pub(crate) memory_waits: Counter,
     /// Clients disconnected for not reading their replies.
     pub(crate) unread: Counter,
+    /// Those of them that were subscribers and got a message.
+    pub(crate) slow_subscribers: Counter,
+    /// Connections that have subscriptions now.
+    pub(crate) subscribers: Counter,
+    /// Messages that this core's clients have published.
+    pub(crate) published: Counter,
     /// The latencies of completed requests.
     pub(crate) write_latencies: Latencies,
     pub(crate) read_latencies: Latencies,

@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use logdrive::api::{ApplyEntry, Busy, Error, ReadPolicy, Replies, StateMachine};
@@ -57,6 +58,8 @@ struct FakeState {
     bytes_max: u64,
     came_when_full: BTreeSet<u64>,
     directory: Option<Arc<Directory>>,
+    /// The publications for other nodes.
+    sent: Vec<(NodeId, Vec<u8>)>,
 }
 
 /// The fake engine.
@@ -95,6 +98,10 @@ impl Backend for FakeBackend {
 
     fn leadership_epoch(&self) -> u64 {
         self.0.borrow().epoch
+    }
+
+    fn send_publication(&mut self, to: NodeId, publication: &[u8]) {
+        self.0.borrow_mut().sent.push((to, publication.to_vec()));
     }
 
     fn propose(&mut self, token: u64, group: GroupId, payload: &[u8]) {
@@ -295,6 +302,7 @@ impl Fixture {
     pub(crate) fn received(&mut self, key: u32) -> String {
         let mut text = String::new();
         self.resume();
+        self.deliver();
         while !self.frontend.output(key).is_empty() {
             let output = self.frontend.output(key);
             text.push_str(&String::from_utf8_lossy(output));
@@ -308,6 +316,25 @@ impl Fixture {
         self.send(key, format!("{line}\r\n"));
         self.answer_all();
         self.received(key)
+    }
+
+    /// Runs slices of publish and subscribe until there is nothing left to do. Returns their number.
+    pub(crate) fn deliver(&mut self) -> usize {
+        let (shared, context) = (self.frontend.context.shared.clone(), Context::from_waker(Waker::noop()));
+        let mut slices = 0;
+        while shared.hub.inbox(0).poll(&context).is_ready() {
+            if self.frontend.deliver(self.now) {
+                shared.hub.inbox(0).signal();
+            }
+            self.resume();
+            slices += 1;
+        }
+        slices
+    }
+
+    /// The publications for other nodes since the last call.
+    pub(crate) fn take_sent(&mut self) -> Vec<(NodeId, Vec<u8>)> {
+        std::mem::take(&mut self.fake.0.borrow_mut().sent)
     }
 
     /// The outstanding engine requests.

@@ -2,6 +2,7 @@
 //! produces engine requests and reply bytes.
 
 mod admission;
+mod delivery;
 mod memory;
 mod waiters;
 
@@ -18,6 +19,7 @@ use crate::connection::{Closing, Connection, Presence};
 use crate::context::{BlockedQueue, CoreContext};
 use crate::info::NodeStatus;
 use crate::pipeline::Seq;
+use crate::pubsub::Deliveries;
 use crate::resp::request::{Parsed, Parser, TooLarge};
 
 /// How much consumed input may accumulate before the input buffer is compacted.
@@ -51,6 +53,7 @@ pub(crate) struct Frontend<B> {
     /// The last value of [`Clients::kills`](crate::clients::Clients::kills) that was handled.
     kills: u64,
     swept_at: Moment,
+    deliveries: Deliveries,
 }
 
 impl<B: Backend> Frontend<B> {
@@ -65,6 +68,7 @@ impl<B: Backend> Frontend<B> {
             probed: Vec::new(),
             kills: 0,
             swept_at: Moment(0),
+            deliveries: Deliveries::default(),
         }
     }
 
@@ -121,6 +125,7 @@ impl<B: Backend> Frontend<B> {
             .is_some_and(|directory| context.topology.slots_mut().refine(&directory))
         {
             context.reply_cache = ReplyCache::new(&context.topology);
+            self.deliveries.reviewed_epoch = None;
             for entry in self.connections.iter_mut().flatten() {
                 entry.connection.on_split(context.topology.slots());
             }
@@ -254,6 +259,7 @@ impl<B: Backend> Frontend<B> {
         for key in std::mem::take(&mut self.slow_readers) {
             self.check_stalled_output(now, key, || has_input(key));
         }
+        self.tick_deliveries(&presence);
         self.sweep(now);
         for key in std::mem::take(&mut self.probed) {
             self.resolve_hang_up(now, key, presence(key));
@@ -290,6 +296,7 @@ impl<B: Backend> Frontend<B> {
     pub(crate) fn is_waiting(&self) -> bool {
         !self.context.blocked.is_empty()
             || !self.context.leaderless.is_empty()
+            || !self.context.channels.parked.is_empty()
             || self.context.budget.has_waiters()
     }
 
@@ -302,6 +309,7 @@ impl<B: Backend> Frontend<B> {
             || has_kills
             || self.waiters_need_review()
             || self.is_memory_tight()
+            || self.deliveries_need_ticks()
             || self.admission_needs_ticks()
     }
 

@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use crate::backend::Backend;
 use crate::context::CoreContext;
+use crate::pubsub::Kind;
 use crate::resp::reply::Writer;
 
 /// TIME: seconds, and microseconds within the second.
@@ -191,6 +192,7 @@ fn fields<B: Backend>(
 ) -> Vec<(&'static str, String)> {
     let shared = &context.shared;
     let me = &context.topology.nodes()[context.topology.me()];
+    let topics = |kind| shared.hub.table().count(kind).to_string();
     match section {
         "server" => vec![
             ("redis_version", REDIS_VERSION.to_owned()),
@@ -213,6 +215,7 @@ fn fields<B: Backend>(
             ),
             ("blocked_clients", shared.sum(|c| &c.blocked).to_string()),
             ("undelivered_pops", shared.sum(|c| &c.pops_undelivered).to_string()),
+            ("pubsub_clients", shared.sum(|c| &c.subscribers).to_string()),
         ],
         "memory" => vec![
             ("used_memory", status.memory_bytes.to_string()),
@@ -234,6 +237,15 @@ fn fields<B: Backend>(
             ("total_commands_processed", shared.sum(|c| &c.commands).to_string()),
             ("rejected_connections", shared.sum(|c| &c.connections_rejected).to_string()),
             ("client_output_buffer_limit_disconnections", shared.sum(|c| &c.unread).to_string()),
+            ("pubsub_channels", topics(Kind::Channel)),
+            ("pubsub_patterns", topics(Kind::Pattern)),
+            ("pubsubshard_channels", topics(Kind::Shard)),
+            ("pubsub_messages_published", shared.sum(|c| &c.published).to_string()),
+            (
+                "pubsub_messages_dropped",
+                (shared.hub.dropped() + context.backend.messages_dropped()).to_string(),
+            ),
+            ("pubsub_slow_disconnections", shared.sum(|c| &c.slow_subscribers).to_string()),
         ],
         "replication" => vec![
             ("role", "master".to_owned()),

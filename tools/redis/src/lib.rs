@@ -14,7 +14,8 @@
 //! - `observer`: the interface to the node's monitoring.
 //! - `blocking`: the clients that wait for keys, and how the state machines wake them.
 //! - `pipeline`: one client's unanswered requests.
-//! - `table`: the name, arity, flags and keys of each command. `slots` maps keys to groups.
+//! - `table`: the name, arity, flags and keys of each command.
+//! - `pubsub`: the subscriptions of a node and of each core, and the messages on their way. `slots` maps keys to groups.
 //! - `resp`: the request parser and the reply encoder.
 //! - `budget`, `allowance`: the node's memory for clients, and how a reply is kept within it.
 //! - [`security`]: accounts and logins.
@@ -60,6 +61,7 @@ mod memory_charge;
 mod net;
 mod observer;
 mod pipeline;
+mod pubsub;
 mod resp;
 mod script_request;
 mod scripts;

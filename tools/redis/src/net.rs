@@ -3,6 +3,7 @@
 //! Each connection has a task that reads. One task per core collects engine completions and writes the replies directly, without
 //! waking the connection tasks. A connection's own task writes only after its socket buffer was full.
 
+mod deliveries;
 pub(super) mod listen;
 mod port_backend;
 mod socket;
@@ -128,6 +129,7 @@ struct ServerState {
     /// The accept tasks for the client address and the replica address.
     accept_wakers: [Option<Waker>; 2],
     answers_waker: Option<Waker>,
+    deliveries_waker: Option<Waker>,
     /// The tick task, while it rests.
     tick_waker: Option<Waker>,
     /// The task for blocking commands while it sleeps, and when it wakes by itself.
@@ -173,12 +175,14 @@ impl Server {
                 nodes_epoch: 0,
                 accept_wakers: [None, None],
                 answers_waker: None,
+                deliveries_waker: None,
                 tick_waker: None,
                 waiters_waker: None,
                 waiters_alarm: Moment::NEVER,
             }),
         });
         server.client.spawn(server.clone().take_answers(port));
+        server.client.spawn(server.clone().deliver_messages());
         for (listener, to_replica) in listeners.into_iter().zip([false, true]) {
             server.client.spawn(server.clone().accept(server.client.socket(listener), to_replica));
         }
@@ -574,6 +578,7 @@ impl ServerState {
             .chain(accepting)
             .chain(self.answers_waker.take())
             .chain(self.waiters_waker.take())
+            .chain(self.deliveries_waker.take())
             .for_each(Waker::wake);
     }
 }

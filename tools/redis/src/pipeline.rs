@@ -39,6 +39,8 @@ pub(crate) enum RequestKind {
     Read,
     /// A read from this node's state, after READONLY.
     StaleRead,
+    /// Messages that are published once all earlier requests are answered.
+    Publish { has_reply: bool },
 }
 
 /// Why the engine returned a request without appending it.

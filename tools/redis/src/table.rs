@@ -7,8 +7,9 @@ use std::sync::LazyLock;
 
 use logdrive::core::LEVEL_WITH_TIME;
 use logdrive::kv::Operation;
-use logdrive::node::{LEVEL_MIN, LEVEL_WITH_TYPES};
+use logdrive::node::{LEVEL_MIN, LEVEL_WITH_LIMITS, LEVEL_WITH_TYPES};
 
+use crate::pubsub::Kind;
 use crate::resp::request::{Arguments, decimal};
 
 /// Where a command's keys are, and what it does with them.
@@ -73,6 +74,12 @@ pub(crate) enum Id {
     Flush,
     DbSize,
     Wait,
+    Subscribe(Kind),
+    Unsubscribe(Kind),
+    /// Whether it is SPUBLISH.
+    Publish(bool),
+    PubSub,
+    Reset,
     Ping,
     Echo,
     Hello,
@@ -176,7 +183,7 @@ impl Command {
 
     /// Whether a script may call it.
     pub(crate) fn is_for_scripts(&self) -> bool {
-        self.has_keys() && !self.flags.contains(&"noscript")
+        self.has_keys() && !self.flags.contains(&"noscript") && !matches!(self.id, Id::Publish(_))
     }
 
     /// Whether it takes keys.
@@ -293,6 +300,19 @@ const fn transaction(
         .flags(&["noscript", "loading", "stale", "fast", "allow_busy"], &["@fast", "@transaction"])
         .since(since)
         .needs_types()
+}
+
+const NOT_KEY: &[&str] = &["not_key"];
+
+const fn subscription(id: Id, name: &'static str, arity: i64, summary: &'static str) -> Command {
+    Command::new(id, name, arity, "pubsub", summary)
+        .flags(&["pubsub", "noscript", "loading", "stale"], &["@pubsub", "@slow"])
+        .since("2.0.0")
+        .needs_level(LEVEL_WITH_LIMITS)
+}
+
+const fn publish(id: Id, name: &'static str, summary: &'static str) -> Command {
+    subscription(id, name, 3, summary).flags(&["pubsub", "loading", "stale", "fast"], &["@pubsub", "@fast"])
 }
 
 const fn flush(name: &'static str) -> Command {
@@ -473,6 +493,37 @@ const COMMANDS: &[Command] = &[
     .flags(&["noscript"], &["@slow", "@connection"])
     .tips(&["request_policy:all_shards", "response_policy:agg_min"])
     .since("3.0.0"),
+    subscription(Id::Subscribe(Kind::Channel), "subscribe", -2, "Listen to channels"),
+    subscription(Id::Unsubscribe(Kind::Channel), "unsubscribe", -1, "Stop listening to channels"),
+    subscription(
+        Id::Subscribe(Kind::Pattern),
+        "psubscribe",
+        -2,
+        "Listen to the channels that match patterns",
+    ),
+    subscription(Id::Unsubscribe(Kind::Pattern), "punsubscribe", -1, "Stop listening to patterns"),
+    subscription(Id::Subscribe(Kind::Shard), "ssubscribe", -2, "Listen to shard channels")
+        .keys(1, -1, 1, NOT_KEY)
+        .since("7.0.0"),
+    subscription(Id::Unsubscribe(Kind::Shard), "sunsubscribe", -1, "Stop listening to shard channels")
+        .keys(1, -1, 1, NOT_KEY)
+        .since("7.0.0"),
+    publish(Id::Publish(false), "publish", "Send a message to a channel's subscribers on all nodes"),
+    publish(Id::Publish(true), "spublish", "Send a message to a shard channel's subscribers")
+        .keys(1, 1, 1, NOT_KEY)
+        .since("7.0.0"),
+    Command::new(
+        Id::PubSub,
+        "pubsub",
+        -2,
+        "pubsub",
+        "CHANNELS, NUMSUB, NUMPAT, SHARDCHANNELS and SHARDNUMSUB: this node's subscriptions",
+    )
+    .since("2.8.0")
+    .needs_level(LEVEL_WITH_LIMITS),
+    Command::new(Id::Reset, "reset", 1, "connection", "Return the connection to its initial state")
+        .flags(FIRST_CONTACT, FAST_CONNECTION)
+        .since("6.2.0"),
     Command::new(Id::Ping, "ping", -1, "connection", "Ping the server")
         .flags(&["fast"], FAST_CONNECTION)
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),

@@ -16,6 +16,7 @@ pub(crate) struct Limits {
     output_bytes_max: u32,
     unread_bytes_max: u64,
     unread_bytes_sum_max: u64,
+    subscriber_bytes_max: u64,
     arguments_max: u32,
     request_bytes_max: u32,
     parked_requests_max: u32,
@@ -39,6 +40,7 @@ impl Default for Limits {
             output_bytes_max: limits.output_bytes_max,
             unread_bytes_max: resources.unread_bytes_max,
             unread_bytes_sum_max: resources.unread_bytes_sum_max,
+            subscriber_bytes_max: resources.subscriber_bytes_max,
             arguments_max: limits.arguments_max,
             request_bytes_max: limits.request_bytes_max,
             parked_requests_max: limits.parked_requests_max,
@@ -75,6 +77,7 @@ impl Limits {
         resources.unread_bytes_max = self.unread_bytes_max;
         resources.unread_bytes_sum_max = self.unread_bytes_sum_max;
         resources.script_work_max = self.script_work_max;
+        resources.subscriber_bytes_max = self.subscriber_bytes_max;
         resources
     }
 }

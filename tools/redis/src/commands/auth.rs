@@ -208,7 +208,7 @@ fn write_user(writer: &mut Writer<'_>, account: &Account) {
         writer.bulk(field);
         write_list(writer, items.iter());
     }
-    for (field, value) in [("commands", rules(account).as_str()), ("keys", "~*"), ("channels", "")] {
+    for (field, value) in [("commands", rules(account).as_str()), ("keys", "~*"), ("channels", "&*")] {
         writer.bulk(field);
         writer.bulk(value);
     }

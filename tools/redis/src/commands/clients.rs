@@ -3,7 +3,7 @@
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;
-use crate::clients::Client;
+use crate::clients::{Client, is_pubsub_type};
 use crate::commands::SYNTAX;
 use crate::connection::{Closing, Connection};
 use crate::context::CoreContext;
@@ -16,6 +16,7 @@ struct Filter {
     from: Option<String>,
     to: Option<String>,
     user: Option<String>,
+    is_subscribed: Option<bool>,
     /// Spare the calling client.
     skips_me: bool,
 }
@@ -36,7 +37,7 @@ impl Filter {
                 b"user" => filter.user = text(value),
                 b"laddr" => filter.to = text(value),
                 b"skipme" if is(value, "yes") || is(value, "no") => filter.skips_me = is(value, "yes"),
-                b"type" if is(value, "normal") => {}
+                b"type" => filter.is_subscribed = Some(is_pubsub_type(value).ok_or(SYNTAX)?),
                 _ => return Err(SYNTAX),
             }
         }
@@ -49,23 +50,29 @@ impl Filter {
             && self.from.as_ref().is_none_or(|wanted| *wanted == from)
             && self.to.as_ref().is_none_or(|wanted| *wanted == to)
             && self.user.as_ref().is_none_or(|wanted| client.is_user(wanted))
+            && self.is_subscribed.is_none_or(|wanted| wanted == client.is_subscribed())
             && !(self.skips_me && client.id == me)
     }
 }
 
 impl Connection {
-    /// CLIENT LIST and INFO.
+    /// CLIENT LIST.
     pub(crate) fn list_clients<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
         now: Moment,
-        only_me: bool,
+        is_listed: impl Fn(&Client) -> bool,
     ) {
         let mut text = String::new();
-        match only_me {
-            true => self.info.write(now, &mut text),
-            false => context.shared.clients.all().iter().for_each(|client| client.write(now, &mut text)),
-        }
+        let all = context.shared.clients.all();
+        all.iter().filter(|client| is_listed(client)).for_each(|client| client.write(now, &mut text));
+        self.reply(context, |writer| writer.verbatim(text.as_bytes()));
+    }
+
+    /// CLIENT INFO.
+    pub(crate) fn describe_client<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment) {
+        let mut text = String::new();
+        self.info.write(now, &mut text);
         self.reply(context, |writer| writer.verbatim(text.as_bytes()));
     }
 

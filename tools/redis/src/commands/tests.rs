@@ -187,7 +187,7 @@ fn unknown_command_errors_match_redis() {
         ("FOO", "-ERR unknown command 'FOO', with args beginning with: ~"),
         ("FOO a b c", "-ERR unknown command 'FOO', with args beginning with: 'a' 'b' 'c' ~"),
         ("client|id", "-ERR unknown command 'client|id', with args beginning with: ~"),
-        ("SUBSCRIBE a", "-ERR unknown command 'SUBSCRIBE', with args beginning with: 'a' ~"),
+        ("MONITOR a", "-ERR unknown command 'MONITOR', with args beginning with: 'a' ~"),
         ("FOO \"a\\r\\nb\"", "-ERR unknown command 'FOO', with args beginning with: 'a  b' ~"),
         (
             &format!("FOO {long} b c"),

@@ -56,8 +56,10 @@ impl Connection {
                 self.watched = Watched::default();
                 self.ok(context);
             }
-            (Id::Quit, _) | (_, false) => return false,
-            (_, true) if command.has_keys() && command.id != Id::Memory => return false,
+            (Id::Quit | Id::Reset, _) | (_, false) => return false,
+            (_, true) if command.has_keys() && command.id != Id::Memory && command.group != "pubsub" => {
+                return false;
+            }
             (_, true) => {
                 self.error(context, format!("ERR '{}' is not allowed in a transaction", command.name))
             }

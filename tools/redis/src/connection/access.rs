@@ -93,6 +93,15 @@ impl Connection {
         }
     }
 
+    /// Forgets the login. A client that had none gets no new allowance of bytes.
+    pub(super) fn log_out<B>(&mut self, context: &mut CoreContext<B>, now: Moment) {
+        if self.access.user.take().is_some() {
+            self.access.pending_bytes = 0;
+        }
+        self.info.set_user(DEFAULT_USER);
+        self.review_access(context, now);
+    }
+
     /// Whether the command may run. If not, this has sent the error reply.
     pub(crate) fn authorize<B: Backend>(
         &mut self,
@@ -103,7 +112,7 @@ impl Connection {
         let Some(rights) = self.access.rights else {
             let is_login = matches!(command.id, Id::Auth | Id::Hello)
                 && !self.access.lacks_tls(&context.admission.policy);
-            let may_run = is_login || command.id == Id::Quit;
+            let may_run = is_login || matches!(command.id, Id::Quit | Id::Reset);
             if !may_run {
                 self.refuse_pending(context);
             }
@@ -165,6 +174,9 @@ fn needed_rights(command: &Command, arguments: Arguments<'_>) -> &'static [Right
     match command.id {
         Id::Flush => &[Right::Write, Right::Admin],
         _ if command.is_write() => &[Right::Write],
+        Id::Publish(_) => &[Right::Write],
+        Id::Subscribe(_) | Id::PubSub => &[Right::Read],
+        Id::Unsubscribe(_) | Id::Reset => &[],
         // This includes EVAL: without the write right a script runs read-only.
         _ if command.has_keys() => &[Right::Read],
         Id::Scan | Id::Keys | Id::DbSize => &[Right::Read],

@@ -41,6 +41,8 @@ pub(crate) enum BarrierKind {
     Flush,
     /// AUTH, and HELLO with a password.
     Login,
+    /// A change of subscriptions, or RESET; it is in [`Connection::subscriber`].
+    Subscriptions,
 }
 
 /// A request that runs alone on its connection.
@@ -82,6 +84,7 @@ impl Connection {
                 self.answer(context, seq, true, |writer| writer.integer(others));
             }
             BarrierKind::Login => self.start_login(context, seq),
+            BarrierKind::Subscriptions => self.start_change(context),
             BarrierKind::Status => self.want_status(context, seq),
             BarrierKind::Admin => {
                 let mut request = self.admin_request.take().expect("the barrier was made with its request");

@@ -108,14 +108,14 @@ impl<B: Backend> Frontend<B> {
         }
     }
 
-    fn limit_reached(&self) -> &'static str {
+    pub(super) fn limit_reached(&self) -> &'static str {
         match self.context.output_bytes > self.context.resources.unread_bytes_sum_max {
             true => "clients.unread_bytes_sum_max",
             false => "clients.memory_bytes_max",
         }
     }
 
-    fn disconnect(&mut self, key: u32, setting: &'static str) {
+    pub(super) fn disconnect(&mut self, key: u32, setting: &'static str) {
         let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
         let (client, bytes) = (entry.connection.client, entry.counted);
         tracing::warn!(
@@ -143,8 +143,9 @@ impl ConnectionEntry {
     /// Whether it holds memory, and has long been waiting for its client rather than for the node.
     fn is_hoarding(&self, now: Moment) -> bool {
         let connection = &self.connection;
-        let holds =
-            !connection.output.bytes().is_empty() || connection.is_idle() && self.counted > IDLE_BYTES_MAX;
+        // Subscriptions have a limit of their own, and waiting is a subscriber's job.
+        let bytes = self.counted.saturating_sub(connection.subscriber.memory_bytes() as u64);
+        let holds = !connection.output.bytes().is_empty() || connection.is_idle() && bytes > IDLE_BYTES_MAX;
         holds && !connection.is_finished() && now >= connection.active_at.after(INACTIVE_MAX)
     }
 }

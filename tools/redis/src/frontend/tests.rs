@@ -6,6 +6,7 @@ mod limits;
 mod memory;
 mod ordering;
 mod properties;
+mod pubsub;
 mod splits;
 
 use std::time::Duration;

@@ -10,6 +10,7 @@ use logdrive_catalog::{CatalogService, Directory};
 use logdrive_shard::{GroupId, Moment, NodeId};
 
 use crate::backend::Backend;
+use crate::pubsub::PEER_TOPIC;
 
 /// The [`Backend`] for this core's real engine.
 pub(crate) struct PortBackend {
@@ -97,6 +98,15 @@ impl Backend for PortBackend {
 
     fn leadership_epoch(&self) -> u64 {
         self.client.leadership_epoch() + self.epoch
+    }
+
+    fn send_publication(&mut self, to: NodeId, publication: &[u8]) {
+        // The engine counts what a full queue refuses, and a node that is gone has no subscribers.
+        let _ = self.client.send_message(to, PEER_TOPIC, publication);
+    }
+
+    fn messages_dropped(&self) -> u64 {
+        self.client.messages_dropped()
     }
 
     fn propose(&mut self, token: u64, group: GroupId, payload: &[u8]) {

@@ -110,6 +110,12 @@ impl<'a> Writer<'a> {
         }
     }
 
+    /// The head of a push message; an array in RESP2.
+    pub(crate) fn push(&mut self, len: usize) {
+        let kind = if self.protocol == Protocol::Resp3 { b'>' } else { b'*' };
+        self.number(kind, len as i64);
+    }
+
     /// The head of a set; an array in RESP2.
     pub(crate) fn set(&mut self, len: usize) {
         let kind = if self.protocol == Protocol::Resp3 { b'~' } else { b'*' };

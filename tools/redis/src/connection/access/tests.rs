@@ -69,7 +69,8 @@ fn login_that_switches_tracking_client_to_resp2_sends_no_push() {
 #[test]
 fn no_command_runs_before_the_login() {
     let mut fixture = secured();
-    for command in table::ALL.iter().filter(|command| !matches!(command.id, Id::Auth | Id::Quit)) {
+    for command in table::ALL.iter().filter(|command| !matches!(command.id, Id::Auth | Id::Quit | Id::Reset))
+    {
         let key = fixture.connect();
         check(&mut fixture, key, &[(&example(command), "-NOAUTH")]);
     }
@@ -137,6 +138,26 @@ fn rights_hold_in_transactions_and_scripts() {
         writer,
         &[("EXEC", "-EXECABORT"), ("EVAL \"return redis.call('get', KEYS[1])\" 1 k", "old")],
     );
+}
+
+#[test]
+fn subscribing_needs_the_read_right_and_publishing_the_write_right() {
+    let mut fixture = secured();
+    let [reader, writer, admin] = ["read", "write", "admin"].map(|user| log_in(&mut fixture, user));
+    for line in ["SUBSCRIBE a", "PSUBSCRIBE *", "SSUBSCRIBE a", "PUBSUB CHANNELS"] {
+        check(&mut fixture, admin, &[(line, "it needs the read right")]);
+    }
+    let refused = "it needs the write right";
+    check(
+        &mut fixture,
+        reader,
+        &[("PUBLISH a 1", refused), ("SPUBLISH a 1", refused), ("SUBSCRIBE a", ":1")],
+    );
+    set_policy(&mut fixture, |_, accounts| {
+        accounts.get_mut("read").unwrap().rights = vec![Right::Admin].into()
+    });
+    check(&mut fixture, writer, &[("PUBLISH a secret", ":1"), ("RESET\r\nPUBLISH a 1", "+RESET\r\n-NOAUTH")]);
+    assert!(fixture.received(reader).is_empty() && fixture.frontend.is_finished(reader));
 }
 
 #[test]
