@@ -57,4 +57,5 @@ mod time;
 mod tls;
 mod transfers;
 mod upgrade;
+mod waiting;
 mod without_io_uring;
