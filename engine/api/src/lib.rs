@@ -31,7 +31,7 @@ pub use group_store::{GroupStore, PerGroupStore};
 pub use key_range::KeyRange;
 pub use machine::{ApplyEntry, Replies, StateMachine, VIEWS_PER_GROUP_MAX};
 #[doc(hidden)]
-pub use machine::{COSTLY_PER_CALL_MAX, clear_replies};
+pub use machine::{COSTLY_PER_CALL_MAX, Plan, Task, clear_replies};
 pub use per_group::{GroupState, PerGroup};
 pub use shortage::Shortage;
 pub use snapshot::{BadSnapshot, BytesLoading, BytesView, exactly};

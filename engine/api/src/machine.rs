@@ -139,6 +139,21 @@ pub fn clear_replies(bytes: &mut Vec<u8>) {
 /// means fewer but longer calls.
 pub const COSTLY_PER_CALL_MAX: u32 = 4;
 
+/// Work that a helper thread does for a state machine. It appends the reply if it answers a read.
+#[doc(hidden)]
+pub type Task = Box<dyn FnOnce(&mut Vec<u8>) + Send>;
+
+/// How a costly entry or read is carried out.
+#[doc(hidden)]
+pub enum Plan {
+    /// On the core. This many bytes count towards the turn's budget.
+    Now(u64),
+    /// Not in this state. Only if the caller can wait.
+    Later,
+    /// On a helper thread, while the core serves other groups.
+    Aside(Task),
+}
+
 /// The maximum number of live views per group. A new view may be requested while another is being written.
 pub const VIEWS_PER_GROUP_MAX: usize = 4;
 
@@ -226,6 +241,19 @@ pub trait StateMachine: 'static {
     /// Roughly how many bytes a read examines in addition to its reply. They count towards the turn's budget.
     fn query_cost(&self, _request: &[u8]) -> u64 {
         0
+    }
+    /// Called before a [costly](StateMachine::costly) entry is applied. The engine `can_wait` if earlier entries of the group are not
+    /// applied yet, and then takes [`Plan::Later`] but no task. A task prepares the entry's result; the group applies nothing until it has
+    /// ended, and then this is called again. The entry may also be applied without a plan, or never, and must have the same effect.
+    #[doc(hidden)]
+    fn plan_entry(&self, _entry: &ApplyEntry<'_>, _can_wait: bool) -> Plan {
+        Plan::Now(0)
+    }
+    /// Called before a read with a [cost](StateMachine::query_cost) is answered. A task answers it from the present state, in place of
+    /// [`StateMachine::query_at`]. If the engine `can_wait`, [`Plan::Later`] stands for that method's returning true.
+    #[doc(hidden)]
+    fn plan_query(&self, _time: u64, _slot: u32, _request: &[u8], _can_wait: bool) -> Plan {
+        Plan::Now(0)
     }
     /// A hint that these reads, each with its group's slot, are about to be answered. A machine can prefetch what they will touch, so
     /// that their cache misses overlap. They are not validated, and some may never be answered. The slice is a scratch copy.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use logdrive::GroupId;
 use logdrive::api::{
-    ApplyEntry, BadSnapshot, BytesLoading, BytesView, Replies, StateMachine, is_system_group,
+    ApplyEntry, BadSnapshot, BytesLoading, BytesView, Plan, Replies, StateMachine, is_system_group,
 };
 
 use crate::command::PREFIX;
@@ -248,6 +248,17 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
             None => self.inner.query_cost(request),
             Some(Probe::Scan { request, .. }) => self.inner.query_cost(request),
             Some(_) => 0,
+        }
+    }
+
+    fn plan_entry(&self, entry: &ApplyEntry<'_>, can_wait: bool) -> Plan {
+        if is_system_group(entry.group) { Plan::Now(0) } else { self.inner.plan_entry(entry, can_wait) }
+    }
+
+    fn plan_query(&self, time: u64, slot: u32, request: &[u8], can_wait: bool) -> Plan {
+        match (self.catalog(slot), Probe::decode(request)) {
+            (None, None) => self.inner.plan_query(time, slot, request, can_wait),
+            _ => Plan::Now(0),
         }
     }
 

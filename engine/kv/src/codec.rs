@@ -399,11 +399,15 @@ pub(super) fn is_correction(payload: &[u8]) -> bool {
     matches!(payload, [TIMED, TIME, FLAG_CORRECTION, ..])
 }
 
-/// Whether a command answers with, copies or builds a value that may be far longer than the command.
+/// A longer operation may have thousands of arguments to look up.
+pub(super) const SHORT_BYTES_MAX: usize = 16 << 10;
+
+/// Whether a command may take far longer than copying it.
 pub(super) fn is_costly(payload: &[u8]) -> bool {
     match payload {
         [UNTIMED | TIMED, SET | SET_FOR, flags, ..] => flags & FLAG_GET != 0,
         [TIMED, EXPIRE | GET_EXPIRE | GET_DELETE | APPEND | SET_RANGE, ..] => true,
+        [TYPED | LIMITED, ..] if payload.len() > SHORT_BYTES_MAX => true,
         [TYPED | LIMITED, operation, ..] => Operation::numbered(*operation).is_none_or(Operation::is_long),
         _ => false,
     }

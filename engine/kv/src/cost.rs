@@ -22,13 +22,20 @@ use super::reply::Failure;
 /// It suffices for the largest ZUNIONSTORE.
 pub const ENTRY_MEMORY_BYTES_MAX: u64 = (KEYS_BYTES_MAX + 2 * OBJECT_BYTES_MAX) as u64;
 
+/// The most bytes of strings that are copied for an entry to run [off its core](super::aside).
+pub(super) const COPIED_BYTES_MAX: u64 = 64 << 20;
+
 /// The most work of a limited entry, in bytes of collections that are searched from end to end.
 const WORK_MAX: u64 = 1 << 30;
 /// One command has limits of its own, and leaves the others this much.
 const COMMAND_WORK_MAX: u64 = WORK_MAX / 4 * 3;
+/// An entry that reads more strings than [`COPIED_BYTES_MAX`] runs on its core, and may do only this much.
+const CORE_WORK_MAX: u64 = 64 << 20;
+/// A search of a list usually ends early, so it counts as this many times less than the list, unless it runs on the core.
+const SEARCH_RATIO: u64 = 64;
 /// A scan stops after about this much.
 const SCAN_WORK_MAX: u64 = 16 << 20;
-/// The work per byte of a collection whose items are looked up in another.
+/// The work per byte of a collection that is merged with another.
 const ITEM_WORK: u64 = 4;
 /// Copying this many bytes of a string is one unit of work.
 const STRING_BYTES_PER_WORK: u64 = 4;
@@ -45,13 +52,23 @@ pub(super) fn check<K: Keyspace>(
     command: AnyCommandView<'_>,
     allowance: u64,
 ) -> Result<Result<(), Failure>, K::Error> {
-    let mut cost = Cost { keys, bounds: BTreeMap::new(), work: 0, built: 0, examined: 0, searched: 0 };
+    let mut cost = Cost {
+        keys,
+        bounds: BTreeMap::new(),
+        work: 0,
+        built: 0,
+        examined: 0,
+        searched: 0,
+        skipped: 0,
+        strings: 0,
+    };
     cost.command(command)?;
     let memory = cost.built + cost.examined.max(cost.searched);
     // Work on one collection needs no allowance, as for an entry without limits. A full node must be able to trim it.
     let edited = cost.bounds.values().map(|bound| bound.edited).max().unwrap_or(0);
+    let stalls = cost.strings > COPIED_BYTES_MAX && cost.work + cost.skipped > CORE_WORK_MAX;
     Ok(match () {
-        _ if cost.work > WORK_MAX || memory > ENTRY_MEMORY_BYTES_MAX => Err(Failure::EntryTooLarge),
+        _ if stalls || cost.work > WORK_MAX || memory > ENTRY_MEMORY_BYTES_MAX => Err(Failure::EntryTooLarge),
         _ if cost.built - edited + cost.examined > allowance => Err(Failure::NoRoom),
         _ => Ok(()),
     })
@@ -66,6 +83,10 @@ struct Cost<'k, 'a, K> {
     /// The most bytes that one command holds besides: to combine collections, and to search one.
     examined: u64,
     searched: u64,
+    /// The work of searches that is not counted in `work`.
+    skipped: u64,
+    /// The size of the strings that are read, each counted once.
+    strings: u64,
 }
 
 /// A key after the steps so far, whichever of them succeed.
@@ -130,6 +151,7 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
     fn read(&mut self, key: &'a [u8]) -> Result<&mut Bound, K::Error> {
         let is_wanted = self.work <= WORK_MAX && !self.bounds.contains_key(key);
         let size = if is_wanted { self.keys.size(key)? } else { Size::default() };
+        self.strings += size.string;
         let bound = self.bounds.entry(key).or_insert(Bound { size, ..Bound::default() });
         self.work += bound.size.string / STRING_BYTES_PER_WORK;
         Ok(bound)
@@ -191,7 +213,8 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
                 self.work += (bytes * pattern).min(SCAN_WORK_MAX);
             }
             (LPos | LRem | LInsert, [(_, bytes)]) => {
-                self.work += bytes;
+                self.work += bytes / SEARCH_RATIO;
+                self.skipped += bytes;
                 self.searched = self.searched.max(*bytes);
             }
             _ if operation.is_long_read() => _ = self.examine(&named),
@@ -203,11 +226,11 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
         Ok(())
     }
 
-    /// Charges for looking up each item of these collections in the others. Returns their total size.
+    /// Charges for merging these collections. Returns their total size.
     fn examine(&mut self, collections: &[(&[u8], u64)]) -> u64 {
         let bytes = collections.iter().map(|(_, bytes)| bytes).sum::<u64>();
-        let others = collections.len().max(2) as u64 - 1;
-        self.work += bytes.saturating_mul(ITEM_WORK * others).min(COMMAND_WORK_MAX);
+        let levels = u64::from(collections.len().max(2).ilog2());
+        self.work += bytes.saturating_mul(ITEM_WORK * levels).min(COMMAND_WORK_MAX);
         self.examined = self.examined.max(bytes);
         bytes
     }

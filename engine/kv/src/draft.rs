@@ -2,9 +2,13 @@
 
 mod transaction;
 
+use std::collections::BTreeSet;
+
 use super::answer::answer;
 use super::codec::AnyCommandView;
 use super::digest::mix;
+use super::effort::{self, DRAFTED_NANOS_MAX};
+use super::keyspace::Step;
 use super::pack::unless_read_fails;
 use super::read_context::ReadContext;
 use super::record::Record;
@@ -25,6 +29,8 @@ pub struct Draft<'a> {
     copy: Table,
     /// The keys accessed, with their original versions.
     watched: Vec<(Vec<u8>, u64)>,
+    known: BTreeSet<Vec<u8>>,
+    work: u64,
     saw_expired: bool,
     has_failed: bool,
     /// The seed for random choices. It changes with each query.
@@ -42,6 +48,8 @@ impl<'a> Draft<'a> {
             fetch: None,
             copy,
             watched: Vec::new(),
+            known: BTreeSet::new(),
+            work: 0,
             saw_expired: false,
             has_failed: false,
             seed: mix(seed),
@@ -60,7 +68,7 @@ impl<'a> Draft<'a> {
             Err(_) | Ok(AnyCommandView::Clear | AnyCommandView::Watch { .. }) => {
                 Reply::Failed(Failure::Malformed).encode(reply)
             }
-            Ok(command) => self.run(reply, |copy, reply| copy.execute(command, reply)),
+            Ok(command) => self.run(payload, reply, |copy, reply| copy.execute(command, reply)),
         }
     }
 
@@ -69,13 +77,24 @@ impl<'a> Draft<'a> {
         self.take(keys);
         self.seed = self.seed.wrapping_add(1);
         let seed = self.seed;
-        self.run(reply, |copy, reply| answer(&ReadContext::new(copy, 0, seed), request, reply));
+        self.run(request, reply, |copy, reply| answer(&ReadContext::new(copy, 0, seed), request, reply));
     }
 
     /// If the store fails, its error replaces whatever the draft is used for. Until then, every call fails.
-    fn run(&mut self, reply: &mut Vec<u8>, call: impl FnOnce(&mut Table, &mut Vec<u8>)) {
+    fn run(&mut self, request: &[u8], reply: &mut Vec<u8>, call: impl FnOnce(&mut Table, &mut Vec<u8>)) {
         let start = reply.len();
-        self.has_failed = self.has_failed || unless_read_fails(|| call(&mut self.copy, reply)).is_none();
+        let checked = || {
+            let nanos = match AnyCommandView::decode(request) {
+                Ok(command) => effort::of_command(&self.copy, command),
+                Err(_) => Step::decode(request).map_or(0, |step| effort::of_step(&self.copy, step)),
+            };
+            if nanos > DRAFTED_NANOS_MAX {
+                return Reply::Failed(Failure::TooLongForScript).encode(reply);
+            }
+            self.work += nanos;
+            call(&mut self.copy, reply);
+        };
+        self.has_failed = self.has_failed || unless_read_fails(checked).is_none();
         if self.has_failed {
             reply.truncate(start);
             Reply::Failed(Failure::Malformed).encode(reply);
@@ -92,6 +111,21 @@ impl<'a> Draft<'a> {
         self.watched.iter().map(|(key, version)| (&key[..], *version))
     }
 
+    /// Whether a key has been accessed.
+    pub fn has(&self, key: &[u8]) -> bool {
+        self.known.contains(key)
+    }
+
+    /// Roughly how many nanoseconds the commands and queries so far can have taken. It depends on them and on the data only.
+    pub fn work(&self) -> u64 {
+        self.work
+    }
+
+    /// Says whether the entry that the draft leads to is [limited](super::limit_entry), as is assumed. One that is not refuses more.
+    pub fn set_limited(&mut self, is_limited: bool) {
+        self.copy.begin(self.copy.index(), is_limited);
+    }
+
     /// Whether an accessed key expired between the group's clock and the draft's time.
     pub fn saw_expired(&self) -> bool {
         self.saw_expired
@@ -99,9 +133,10 @@ impl<'a> Draft<'a> {
 
     fn take(&mut self, keys: &[&[u8]]) {
         for key in keys {
-            if self.watched.iter().any(|(known, _)| known == key) {
+            if self.has(key) {
                 continue;
             }
+            self.known.insert(key.to_vec());
             let fetched = self.fetch.and_then(|fetch| fetch(key));
             let record = fetched.as_ref().or_else(|| self.group.record(key));
             self.watched.push((key.to_vec(), record.map_or(0, Record::version)));

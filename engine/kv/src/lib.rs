@@ -19,12 +19,14 @@
 //! Deliberately absent: routing keys to groups, and the client protocol. Both belong to the frontend.
 
 mod answer;
+mod aside;
 mod basic;
 mod codec;
 mod cost;
 mod decimal;
 mod digest;
 mod draft;
+mod effort;
 mod encoding;
 mod entry;
 mod execute;

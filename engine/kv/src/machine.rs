@@ -3,10 +3,11 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use logdrive_api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
+use logdrive_api::{ApplyEntry, BadSnapshot, Plan, Replies, StateMachine};
 use logdrive_shard::{GroupId, LogIndex};
 
 use super::answer::answer;
+use super::aside::{Rehearsals, plan_query};
 use super::codec::{AnyCommandView, CORRECTION_ENTRY, TIME_ENTRY, allowance, is_costly, time_at};
 use super::draft::Draft;
 use super::entry;
@@ -33,6 +34,7 @@ pub struct KvMachine {
     groups: Vec<Table>,
     schedule: ExpirySchedule,
     garbage: Garbage,
+    rehearsals: Rehearsals,
     /// A read counter that seeds random choices.
     reads: Cell<u64>,
     /// Some group here has been part of a split.
@@ -95,6 +97,7 @@ impl KvMachine {
         }
         let group = &mut self.groups[slot as usize];
         match allowance {
+            _ if self.rehearsals.finish(slot, group, reply) => {}
             None => group.execute(command, reply),
             Some(_) => {
                 let Ok(()) = entry::execute(group, command, allowance, reply);
@@ -105,6 +108,7 @@ impl KvMachine {
 
     /// Replaces a group's state. Existing views keep the old one.
     fn replace(&mut self, slot: u32, table: Table) {
+        self.rehearsals.forget(slot);
         self.has_split |= table.ownership.is_some();
         let before = std::mem::replace(&mut self.groups[slot as usize], table);
         self.schedule.note(slot, &self.groups[slot as usize]);
@@ -120,6 +124,7 @@ impl StateMachine for KvMachine {
 
     fn open(&mut self, groups: &[GroupId]) {
         self.groups.clear();
+        self.rehearsals = Rehearsals::default();
         self.groups.resize_with(groups.len(), Table::default);
         self.schedule = ExpirySchedule::new(groups.len());
     }
@@ -221,6 +226,16 @@ impl StateMachine for KvMachine {
         super::query::cost(request)
     }
 
+    fn plan_entry(&self, entry: &ApplyEntry<'_>, can_wait: bool) -> Plan {
+        self.rehearsals.plan(&self.groups[entry.slot as usize], entry, can_wait)
+    }
+
+    fn plan_query(&self, time: u64, slot: u32, request: &[u8], can_wait: bool) -> Plan {
+        let Some(group) = self.groups.get(slot as usize) else { return Plan::Now(0) };
+        self.reads.set(self.reads.get().wrapping_add(1));
+        plan_query(group, (time, self.reads.get()), request, can_wait)
+    }
+
     fn prefetch_queries(&self, reads: &mut [(u32, &[u8])]) {
         Prefetcher::default().all(&self.groups, reads);
     }
@@ -288,7 +303,7 @@ impl StateMachine for KvMachine {
         let none = Table::default();
         let group = self.groups.get(slot as usize).unwrap_or(&none);
         self.reads.set(self.reads.get().wrapping_add(1));
-        let context = ReadContext::new(group, time, self.reads.get());
+        let context = ReadContext::plain(group, time, self.reads.get());
         answer(&context, request, reply);
         context.saw_expired()
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::order::order_of;
-use super::pack::{Item, Items, PART_BYTES_MAX, Pack, Place};
+use super::pack::{Item, Items, PART_BYTES_MAX, Pack, PackBuilder, Place};
 
 /// The collection types, numbered as in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub(super) struct NamedItems(pub(super) Pack);
 const SPARSE: usize = 64;
 
 /// The length of the order prefix.
-const ORDER_BYTES: usize = 4;
+pub(super) const ORDER_BYTES: usize = 4;
 
 impl NamedItems {
     pub(super) fn len(&self) -> usize {
@@ -44,12 +44,15 @@ impl NamedItems {
     }
 
     fn search(&self, name: &[u8]) -> ([u8; ORDER_BYTES], Place, bool) {
-        let order = order_of(name).to_be_bytes();
-        let (place, is_there) = self.0.search(|other| {
-            let (head, tail) = other.split_at(ORDER_BYTES);
-            head.cmp(&order).then_with(|| tail.cmp(name))
-        });
-        (order, place, is_there)
+        let order = order_of(name);
+        let (place, is_there) =
+            self.0.search(|other| number_of(other).cmp(&order).then_with(|| other[ORDER_BYTES..].cmp(name)));
+        (order.to_be_bytes(), place, is_there)
+    }
+
+    /// The value of a name that has its order as a prefix.
+    pub(super) fn find(&self, packed: &[u8]) -> Option<&[u8]> {
+        self.get(&packed[ORDER_BYTES..])
     }
 
     pub(super) fn get(&self, name: &[u8]) -> Option<&[u8]> {
@@ -107,12 +110,13 @@ impl NamedItems {
             return;
         }
         let mut gone = positions.iter().copied().peekable();
-        let all = std::mem::take(&mut self.0);
-        for (position, item) in all.iter().enumerate() {
+        let mut rest = PackBuilder::default();
+        for (position, item) in self.0.iter().enumerate() {
             if gone.next_if_eq(&position).is_none() {
-                self.0.push_back([item.name, &[]], item.value);
+                rest.push([item.name, &[]], item.value);
             }
         }
+        self.0 = rest.finish();
     }
 
     /// The items from `order` onwards, each with its order.
@@ -136,7 +140,7 @@ fn is_sparse(count: usize, pack: &Pack) -> bool {
     count < pack.len() / SPARSE || count < pack.bytes() / PART_BYTES_MAX
 }
 
-fn number_of(packed: &[u8]) -> u32 {
+pub(super) fn number_of(packed: &[u8]) -> u32 {
     u32::from_be_bytes(*packed.first_chunk().expect("names begin with their number"))
 }
 
@@ -158,14 +162,14 @@ pub(super) struct Sorted {
 pub(super) const SCORE_BYTES: usize = 8;
 
 /// Encodes a score so that byte order matches numeric order.
-fn pack_score(score: f64) -> [u8; SCORE_BYTES] {
+pub(super) fn pack_score(score: f64) -> [u8; SCORE_BYTES] {
     // Normalise negative zero.
     let bits = (score + 0.0).to_bits();
     let flipped = if bits >> 63 == 1 { !bits } else { bits | 1 << 63 };
     flipped.to_be_bytes()
 }
 
-fn unpack_score(bytes: &[u8]) -> f64 {
+pub(super) fn unpack_score(bytes: &[u8]) -> f64 {
     let flipped = u64::from_be_bytes(*bytes.first_chunk().expect("scores have eight bytes"));
     f64::from_bits(if flipped >> 63 == 1 { flipped & !(1 << 63) } else { !flipped })
 }
@@ -178,6 +182,11 @@ impl Sorted {
     /// The packed size of all members and scores.
     pub(super) fn bytes(&self) -> usize {
         self.scores.bytes()
+    }
+
+    /// The members by name, each with its packed score.
+    pub(super) fn members(&self) -> &NamedItems {
+        &self.members
     }
 
     /// The members at these positions in scan order.
@@ -227,15 +236,16 @@ impl Sorted {
             });
         } else {
             // With many removals, rebuilding in one pass is faster.
-            let all = std::mem::take(&mut members.0);
-            for item in all.iter() {
+            let mut rest = PackBuilder::default();
+            for item in members.0.iter() {
                 let place = (item.value, &item.name[ORDER_BYTES..]);
                 let is_gone =
                     place >= first.name.split_at(SCORE_BYTES) && place <= last.name.split_at(SCORE_BYTES);
                 if !is_gone {
-                    members.0.push_back([item.name, &[]], item.value);
+                    rest.push([item.name, &[]], item.value);
                 }
             }
+            members.0 = rest.finish();
         }
         self.scores.remove_range(positions);
     }
@@ -318,10 +328,11 @@ impl Value {
                 let mut items: Vec<_> =
                     items.map(|(score, member)| (order_of(member), member, score)).collect();
                 items.sort_unstable();
-                let mut members = NamedItems::default();
+                let mut members = PackBuilder::default();
                 for (order, member, score) in items {
-                    members.0.push_back([&order.to_be_bytes(), member], score);
+                    members.push([&order.to_be_bytes(), member], score);
                 }
+                let members = NamedItems(members.finish());
                 Value::Sorted(Box::new(Sorted { scores: pack, members }))
             }
         }

@@ -13,6 +13,9 @@
 //!
 //! The parts of a collection on disk are [`pages`], which are read as commands reach them.
 
+mod builder;
+mod counted;
+mod equal;
 mod pages;
 mod part;
 mod parts;
@@ -20,8 +23,9 @@ mod source;
 
 use std::cmp::Ordering;
 use std::ops::Range;
-use std::rc::Rc;
+use std::sync::Arc;
 
+pub(super) use self::builder::PackBuilder;
 pub(super) use self::pages::{Root, page_key};
 use self::part::Part;
 use self::parts::Parts;
@@ -112,9 +116,9 @@ impl Pack {
     /// For each piece, its position in an earlier clone if it is known to be unchanged since. The positions ascend.
     pub(super) fn shared_with(&self, earlier: &Pack) -> Vec<Option<usize>> {
         let mut candidates = earlier.parts.iter().enumerate();
-        let origin = |part: &Part| match Rc::strong_count(&part.items) {
+        let origin = |part: &Part| match Arc::strong_count(&part.items) {
             1 => None,
-            _ => candidates.find(|(_, old)| Rc::ptr_eq(&old.items, &part.items)).map(|(at, _)| at),
+            _ => candidates.find(|(_, old)| Arc::ptr_eq(&old.items, &part.items)).map(|(at, _)| at),
         };
         self.parts.iter().map(origin).collect()
     }
@@ -223,7 +227,7 @@ impl Pack {
                 let part = if at == 0 { part } else { part + 1 };
                 let mut items = Vec::new();
                 splice(&mut items, 0, 0, &pieces);
-                return self.parts.insert(part, Part { items: Rc::new(items), count: 1 });
+                return self.parts.insert(part, Part { items: Arc::new(items), count: 1 });
             }
             _ => (part, at),
         };
@@ -306,7 +310,7 @@ impl Pack {
                 (at, nth) = (next, nth + 1);
             }
             // Blocks of one size can take each other's place. Halves that grew step by step would leave sparse pages of each size.
-            let half = |items| Rc::new(copy_with_capacity(items, PART_BYTES_MAX));
+            let half = |items| Arc::new(copy_with_capacity(items, PART_BYTES_MAX));
             let behind = Part { items: half(&part.items[at..]), count: part.count - nth };
             *part = Part { items: half(&part.items[..at]), count: nth };
             behind
@@ -330,6 +334,10 @@ impl Pack {
             _ if fits(len(index + 1)) => index,
             _ => return,
         };
+        self.merge_with_next(first);
+    }
+
+    fn merge_with_next(&mut self, first: usize) {
         let behind = self.parts[first + 1].clone();
         self.parts.remove(first + 1);
         self.parts.update(first, |part| {
@@ -341,11 +349,11 @@ impl Pack {
 
 /// A part's items for writing. A copy has the size of the original, whose block the next copy can then reuse.
 #[inline]
-fn unshared(items: &mut Rc<Vec<u8>>) -> &mut Vec<u8> {
-    if Rc::strong_count(items) > 1 {
-        *items = Rc::new(copy_with_capacity(items, items.capacity().min(PART_BYTES_MAX)));
+fn unshared(items: &mut Arc<Vec<u8>>) -> &mut Vec<u8> {
+    if Arc::strong_count(items) > 1 {
+        *items = Arc::new(copy_with_capacity(items, items.capacity().min(PART_BYTES_MAX)));
     }
-    Rc::make_mut(items)
+    Arc::make_mut(items)
 }
 
 fn copy_with_capacity(items: &[u8], capacity: usize) -> Vec<u8> {
@@ -370,6 +378,7 @@ pub(super) struct Items<'a> {
 impl<'a> Iterator for Items<'a> {
     type Item = Item<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<Item<'a>> {
         if self.rest.is_empty() {
             self.rest = &self.pack.parts.get(self.part + 1)?.items;
@@ -382,6 +391,7 @@ impl<'a> Iterator for Items<'a> {
 }
 
 /// The first packed item and its encoded length.
+#[inline]
 fn read(bytes: &[u8]) -> (Item<'_>, usize) {
     let (name_len, value_len, start) = match *bytes {
         [name @ ..0x80, value @ ..0x80, ..] => (usize::from(name), usize::from(value), 2),
@@ -437,7 +447,13 @@ pub(super) fn unpack(bytes: &[u8]) -> Unpacked<'_> {
     }
 }
 
+/// The packed size of an item.
+pub(super) fn packed_len(name_len: usize, value_len: usize) -> usize {
+    header(name_len, value_len).1 + name_len + value_len
+}
+
 /// Encodes an item's lengths.
+#[inline]
 fn header(name_len: usize, value_len: usize) -> ([u8; 8], usize) {
     let (mut header, mut at) = ([0; 8], 0);
     for mut left in [name_len, value_len] {

@@ -121,18 +121,22 @@ impl AnyQuery<'_> {
 /// microsecond or more.
 const LOOKUP_COST_BYTES: u64 = 1 << 10;
 
-/// The charge for a read that may examine whole collections, regardless of its reply.
-const LONG_READ_COST_BYTES: u64 = 256 << 10;
+/// A request has a key or member to look up for every few bytes. Each of its bytes counts as this many.
+const REQUEST_COST_FACTOR: u64 = 8;
 
-/// See [`StateMachine::query_cost`](logdrive_api::StateMachine::query_cost).
+/// A read by key or member that is no longer than this has no charge.
+const FREE_BYTES_MAX: usize = 256;
+
+/// See [`StateMachine::query_cost`](logdrive_api::StateMachine::query_cost). Reads with a cost are [planned](super::aside), which adds more.
 pub(super) fn cost(request: &[u8]) -> u64 {
+    let lookups = if request.len() > FREE_BYTES_MAX { request.len() as u64 * REQUEST_COST_FACTOR } else { 0 };
     if !matches!(request.get(1), Some(&(SCAN | CALL))) {
-        return 0;
+        return lookups;
     }
     match AnyQueryView::decode(request) {
         Ok(AnyQueryView::Scan { looks, .. }) => u64::from(looks) * LOOKUP_COST_BYTES,
-        Ok(AnyQueryView::Call { operation, .. }) if operation.is_long_read() => LONG_READ_COST_BYTES,
-        _ => 0,
+        Ok(AnyQueryView::Call { operation, .. }) if !operation.is_lookup() => lookups + LOOKUP_COST_BYTES,
+        _ => lookups,
     }
 }
 

@@ -16,13 +16,21 @@ pub(super) struct ReadContext<'a> {
     saw_expired: Cell<bool>,
     /// The random generator's state.
     pub(super) random: Cell<u64>,
+    /// The read is part of an entry that is not limited, so it keeps the limits and the reply of the releases.
+    pub(super) is_released: bool,
 }
 
 impl<'a> ReadContext<'a> {
     /// `seed` is for commands that answer with a random choice.
     pub(super) fn new(group: &'a Table, time: u64, seed: u64) -> ReadContext<'a> {
         let time = group.group_clock().advanced(time).now();
-        ReadContext { group, time, saw_expired: Cell::new(false), random: Cell::new(mix(seed ^ time)) }
+        let (saw_expired, random) = (Cell::new(false), Cell::new(mix(seed ^ time)));
+        ReadContext { group, time, saw_expired, random, is_released: !group.is_limited() }
+    }
+
+    /// For a read that is not part of an entry.
+    pub(super) fn plain(group: &'a Table, time: u64, seed: u64) -> ReadContext<'a> {
+        ReadContext { is_released: false, ..ReadContext::new(group, time, seed) }
     }
 
     pub(super) fn saw_expired(&self) -> bool {

@@ -1,6 +1,6 @@
 //! A key with its value.
 
-use std::rc::Rc;
+use std::sync::Arc;
 
 use logdrive_api::prefetch::prefetch_bytes;
 use logdrive_wal::crc32c_append;
@@ -54,7 +54,7 @@ enum Body {
     /// The key, the optional expiry time, and the string.
     String(Box<[u8]>),
     /// Copied on write.
-    Object(Rc<Object>),
+    Object(Arc<Object>),
 }
 
 /// Half a cache line, so reading a record costs at most one miss.
@@ -100,7 +100,7 @@ impl Record {
 
     pub(super) fn with_object(object: Object, epoch: u32, order: u32) -> Record {
         let key_len = key_len(&object.key, object.end);
-        Record { key_len, len: 0, epoch, order, body: Body::Object(Rc::new(object)) }
+        Record { key_len, len: 0, epoch, order, body: Body::Object(Arc::new(object)) }
     }
 
     fn has_expiry(&self) -> bool {
@@ -126,7 +126,7 @@ impl Record {
     }
 
     /// The collection, unless this is a string.
-    pub(super) fn object(&self) -> Option<&Rc<Object>> {
+    pub(super) fn object(&self) -> Option<&Arc<Object>> {
         match &self.body {
             Body::String(_) => None,
             Body::Object(object) => Some(object),
@@ -137,7 +137,7 @@ impl Record {
     pub(super) fn object_mut(&mut self) -> Option<&mut Object> {
         match &mut self.body {
             Body::String(_) => None,
-            Body::Object(object) => Some(Rc::make_mut(object)),
+            Body::Object(object) => Some(Arc::make_mut(object)),
         }
     }
 
@@ -209,7 +209,7 @@ impl Record {
             }
             Body::String(_) => {}
             Body::Object(object) => {
-                Rc::make_mut(object).end = end;
+                Arc::make_mut(object).end = end;
                 self.key_len = key_len as u32 | if end == NEVER { 0 } else { HAS_EXPIRY };
             }
         }

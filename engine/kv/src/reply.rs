@@ -137,10 +137,15 @@ pub enum Failure {
         "OOM the command, transaction or script may need more memory (clients.memory_bytes_max) or disk space than the nodes can spare; nothing was written: delete keys, or use fewer or smaller ones"
     )]
     NoRoom,
+    /// A script's command would hold up its core. Only a draft answers this.
+    #[error(
+        "ERR the command would take too long for a script; send it by itself, or in a transaction without scripts"
+    )]
+    TooLongForScript,
 }
 
 /// Indexed by failure code minus 1.
-const FAILURES: [Failure; 35] = [
+const FAILURES: [Failure; 36] = [
     Failure::NotAnInteger,
     Failure::Overflow,
     Failure::Malformed,
@@ -176,6 +181,7 @@ const FAILURES: [Failure; 35] = [
     Failure::KeysTooLarge,
     Failure::EntryTooLarge,
     Failure::NoRoom,
+    Failure::TooLongForScript,
 ];
 
 /// The result of a command or query.
@@ -296,6 +302,11 @@ pub(super) fn put_values<V: AsRef<[u8]>>(out: &mut Vec<u8>, mut values: impl Ite
         out.extend_from_slice(value);
     }
     out[count_at..count_at + 4].copy_from_slice(&count.to_le_bytes());
+}
+
+/// Whether an encoded reply is a [`Reply::Values`], without a look at them.
+pub(super) fn is_values(reply: &[u8]) -> bool {
+    reply.first() == Some(&VALUES)
 }
 
 /// Begins a [`Reply::Values`]. Each of the `count` values must follow as a length (u32) and its bytes.

@@ -181,6 +181,11 @@ impl Table {
         self.copied += if self.is_long { bytes as u64 } else { 0 };
     }
 
+    /// Adds work that counts like copying `bytes`.
+    pub(super) fn add_copied(&mut self, bytes: u64) {
+        self.copied += bytes;
+    }
+
     /// The index of the entry being applied.
     pub(super) fn index(&self) -> u64 {
         self.index

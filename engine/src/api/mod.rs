@@ -26,6 +26,8 @@ pub use logdrive_api::{
     stream_checkpoint,
 };
 pub(crate) use logdrive_api::{COSTLY_PER_CALL_MAX, clear_replies};
+#[doc(hidden)]
+pub use logdrive_api::{Plan, Task};
 pub use logdrive_shard::{Consumer, MERGE_BYTES_MAX};
 pub use pipeline::{Pipeline, Pipelined};
 pub(crate) use request::Action;

@@ -66,7 +66,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.machine_has_work = states.machine.tidy();
         host.parts.requests.expire_local_reads(&mut host.parts.groups, host.parts.now);
         host.parts.requests.expire_doubts(&mut host.parts.groups, &host.rafts, host.parts.now);
-        expire_stalled_reads(&mut host.parts, &mut host.rafts, &host.config);
+        expire_stalled_reads(&mut host.parts, &mut host.rafts, &host.config, |slot| {
+            states.backend.is_helping(slot)
+        });
         watch_shortage(host, &mut states.machine, &states.backend, &states.guard, &mut states.snapshots);
         watch_restart_memory(host, &states.machine, &states.backend, &states.guard, &mut states.snapshots);
         poll_snapshots(host, states);
@@ -114,7 +116,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     #[inline]
-    fn deadlines(&self) -> [(&'static str, Moment); 24] {
+    fn deadlines(&self) -> [(&'static str, Moment); 25] {
         let Core { host, states, .. } = self;
         let at = |nanos: Option<u64>| nanos.map_or(Moment::NEVER, Moment);
         [
@@ -144,6 +146,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 "the machine on disk",
                 next_disk_work(&host.parts.hindrances, &states.backend, &states.snapshots, host.parts.now),
             ),
+            ("helper threads", states.backend.next_helper_poll()),
             ("snapshots", next_snapshot_work(&host.parts, &host.config, &states.snapshots)),
             (
                 "an expiry in the state machine",

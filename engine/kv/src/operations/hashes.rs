@@ -6,7 +6,7 @@ use crate::read_context::{ReadContext, draw};
 use crate::reply::{Failure, Reply, put_values};
 use crate::table::Table;
 
-use super::options::{SampleOptions, Scan, check_room, choose, is, number};
+use super::options::{SampleOptions, Scan, check_room, is, number};
 use super::outcome::{Outcome, reply_integer, reply_value, reply_values};
 
 /// The hash stored at a key, if any.
@@ -143,16 +143,10 @@ pub(super) fn random(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut
         [count, option] if is(option, "withvalues") => (count, true),
         _ => return Err(Failure::Syntax),
     };
-    let wanted = SampleOptions::read(count, hash.map_or(0, NamedItems::len))?;
-    let Some(hash) = hash else { return reply_values(reply, std::iter::empty()) };
-    let picked = match wanted {
-        SampleOptions::Different(count) => hash.pick(&choose(&context.random, count, hash.len())),
-        SampleOptions::Any(count) => {
-            (0..count).filter_map(|_| hash.at(draw(&context.random, hash.len()))).collect()
-        }
-    };
+    let wanted = SampleOptions::read(context, count, hash.map_or(0, NamedItems::len))?;
+    let picked = hash.into_iter().flat_map(|hash| wanted.pick(&context.random, hash));
     let parts = if with_values { 2 } else { 1 };
-    reply_values(reply, picked.iter().flat_map(|(field, value)| [*field, *value].into_iter().take(parts)))
+    reply_values(reply, picked.flat_map(|(field, value)| [field, value].into_iter().take(parts)))
 }
 
 pub(super) fn scan(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {

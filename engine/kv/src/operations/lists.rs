@@ -1,8 +1,5 @@
 //! List operations, except for pops.
 
-use std::collections::VecDeque;
-use std::ops::Range;
-
 use crate::object::{Kind, Value, elements};
 use crate::pack::Pack;
 use crate::read_context::ReadContext;
@@ -136,57 +133,12 @@ pub(super) fn insert(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>
 pub(super) fn remove(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let [key, wanted, element] = *arguments else { return Err(Failure::Syntax) };
     let wanted = number(wanted)?;
-    let first = usize::try_from(wanted).ok().filter(|count| *count > 0).unwrap_or(usize::MAX);
+    let count_max = usize::try_from(wanted.unsigned_abs()).ok().filter(|count| *count > 0);
     let removed = group.edit(key, Kind::List, |value| {
-        let list = list_mut(value)?;
-        let (mut matches, mut last) = (0, VecDeque::new());
-        let equal = elements(list, 0).enumerate().filter(|(_, other)| *other == element);
-        for (position, _) in equal.take(first) {
-            matches += 1;
-            last.truncate(REBUILT_FROM - 1);
-            last.push_front(position);
-        }
-        let count = match usize::try_from(wanted.unsigned_abs()) {
-            Ok(0) | Err(_) => matches,
-            Ok(count) => count.min(matches),
-        };
-        if count > 0 && count == list.len() {
-            *list = Pack::default();
-        } else if count > REBUILT_FROM {
-            *list = without(std::mem::take(list), element, matches - count..matches);
-        } else {
-            // Remove from the end, so that the remaining positions stay valid.
-            last.iter().take(count).for_each(|position| list.remove(list.place(*position)));
-        }
-        Ok((count, count > 0))
+        let removed = list_mut(value)?.remove_equal(element, count_max.unwrap_or(usize::MAX), wanted < 0);
+        Ok((removed, removed > 0))
     })?;
     reply_integer(reply, removed)
-}
-
-/// A list is rebuilt when one operation removes more elements than this.
-const REBUILT_FROM: usize = 64;
-/// A rebuild frees the old list in steps of about this many bytes, so that the two never exist side by side.
-const REBUILD_STEP_BYTES: usize = 64 << 10;
-
-/// The list without these occurrences of an element, counted from 0.
-fn without(mut list: Pack, unwanted: &[u8], occurrences: Range<usize>) -> Pack {
-    let (mut rest, mut seen) = (Pack::default(), 0);
-    while !list.is_empty() {
-        let (mut taken, mut bytes) = (0, 0);
-        for element in elements(&list, 0) {
-            let is_equal = element == unwanted;
-            if !(is_equal && occurrences.contains(&seen)) {
-                rest.push_back([&[], &[]], element);
-            }
-            seen += usize::from(is_equal);
-            (taken, bytes) = (taken + 1, bytes + element.len() + 1);
-            if bytes >= REBUILD_STEP_BYTES {
-                break;
-            }
-        }
-        list.remove_range(0..taken);
-    }
-    rest
 }
 
 pub(super) fn trim(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
@@ -227,32 +179,23 @@ pub(super) fn positions(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &
         }
     }
     let list = list(context, arguments[0])?;
-    let len = list.map_or(0, Pack::len);
     let wanted = match count {
         None => 1,
         Some(0) => usize::MAX,
         Some(count) => count,
     };
     let skipped = rank.unsigned_abs() as usize - 1;
-    let matching = |from: usize, looks: usize| {
-        let looked = list.into_iter().flat_map(move |list| elements(list, from)).take(looks);
-        let equal = looked.enumerate().filter(|(_, element)| *element == arguments[1]);
-        equal.map(move |(position, _)| from + position)
-    };
-    let found = if rank > 0 {
-        matching(0, looks).skip(skipped).take(wanted)
-    } else {
-        let from = len.saturating_sub(looks);
-        let end = matching(from, usize::MAX).count().saturating_sub(skipped);
-        matching(from, usize::MAX).skip(end.saturating_sub(wanted)).take(wanted.min(end))
-    };
+    let forward = list.filter(|_| rank > 0).into_iter().flat_map(|list| {
+        let equal = elements(list, 0).take(looks).enumerate().filter(|(_, element)| *element == arguments[1]);
+        equal.map(|(position, _)| position)
+    });
+    let backward =
+        list.filter(|_| rank < 0).into_iter().flat_map(|list| list.positions_from_end(arguments[1], looks));
+    let found = forward.chain(backward).skip(skipped).take(wanted);
     let mut positions = Vec::new();
     for position in found {
         positions.push(position);
         check_workspace(size_of_val(&positions[..]), usize::MAX)?;
-    }
-    if rank < 0 {
-        positions.reverse();
     }
     match count {
         None => {

@@ -10,6 +10,7 @@ use super::read_context::ReadContext;
 use super::reply::{Failure, Reply};
 use super::table::Table;
 
+mod combining;
 mod hashes;
 mod limits;
 mod lists;
@@ -21,10 +22,14 @@ mod sorted;
 mod sorted_algebra;
 mod sorted_ranges;
 
+pub(super) use combining::SEARCHED_FROM;
 pub(super) use limits::KEYS_BYTES_MAX;
 pub use limits::OBJECT_BYTES_MAX;
 use outcome::Outcome;
-pub(super) use sorted_ranges::range_size;
+pub(super) use sorted_ranges::{range_len, range_size};
+
+/// Looking an argument up takes far longer than copying it, so it counts as this many bytes towards the turn's budget.
+const ARGUMENT_COST_BYTES: u64 = 64;
 
 /// How an operation is carried out.
 #[derive(Clone, Copy)]
@@ -206,6 +211,14 @@ impl Operation {
         )
     }
 
+    /// Whether it only looks up or changes the items that its arguments name.
+    pub(super) fn is_lookup(self) -> bool {
+        use Operation::*;
+        matches!(self.handler(), Handler::Write(_)) && self != LTrim
+            || matches!(self, HGet | HMGet | HLen | HExists | HStrLen | SIsMember | SMIsMember | SCard | LLen)
+            || matches!(self, LIndex | ZScore | ZMScore | ZCard | ZRank | ZRevRank | ZCount | ZLexCount)
+    }
+
     /// Whether it accepts this number of arguments, counting from the key.
     fn takes(self, arguments: usize) -> bool {
         let (len, arity) = (arguments as i64 + 1, self.arity());
@@ -216,6 +229,7 @@ impl Operation {
 /// Carries out an operation and appends its reply.
 pub(super) fn execute(group: &mut Table, operation: Operation, arguments: &[&[u8]], reply: &mut Vec<u8>) {
     let start = reply.len();
+    group.add_copied(arguments.len() as u64 * ARGUMENT_COST_BYTES);
     let outcome = match operation.handler() {
         _ if !operation.takes(arguments.len()) => Err(Failure::Malformed),
         Handler::Read(read) => read(&ReadContext::new(group, 0, group.index()), arguments, reply),

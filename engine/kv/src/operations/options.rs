@@ -6,9 +6,9 @@ use std::ops::Range;
 
 use crate::decimal::integer;
 use crate::glob::{PATTERN_BYTES_MAX, matches};
-use crate::object::Value;
-use crate::read_context::draw;
-use crate::reply::{Failure, check_workspace};
+use crate::object::{NamedItems, Value};
+use crate::read_context::{ReadContext, draw};
+use crate::reply::{Failure, VALUES_BYTES_MAX, check_workspace};
 
 use super::limits::OBJECT_BYTES_MAX;
 
@@ -22,8 +22,9 @@ const SCAN_COUNT_MAX: usize = 10_000;
 const MATCH_STEPS_PER_ITEM: usize = 1 << 10;
 const STEPS_MAX: usize = 1 << 26;
 
-/// The maximum size of a random sample with repetition.
-const REPEATED_MAX: usize = 1 << 17;
+/// The maximum size of a random sample with repetition: a larger one fits in no reply. An entry that is not limited allows less.
+const REPEATED_MAX: usize = VALUES_BYTES_MAX / size_of::<u32>();
+const RELEASED_REPEATED_MAX: usize = 1 << 17;
 
 /// The maximum overhead per item.
 const ITEM_OVERHEAD_BYTES: usize = 16;
@@ -153,7 +154,7 @@ pub(super) enum SampleOptions {
 
 impl SampleOptions {
     /// Reads the count for a collection of `len` items.
-    pub(super) fn read(text: &[u8], len: usize) -> Result<SampleOptions, Failure> {
+    pub(super) fn read(context: &ReadContext<'_>, text: &[u8], len: usize) -> Result<SampleOptions, Failure> {
         /// What picking an item takes: its position in a tree, and references to it.
         const PICKED_BYTES: usize = 32;
         Ok(match number(text)? {
@@ -161,11 +162,25 @@ impl SampleOptions {
                 let bytes = len.min(count as usize) * PICKED_BYTES;
                 check_workspace(bytes, bytes).map(|()| SampleOptions::Different(count as usize))?
             }
-            count => match count.unsigned_abs() as usize {
-                ..=REPEATED_MAX => SampleOptions::Any(count.unsigned_abs() as usize),
-                _ => return Err(Failure::ReplyTooLarge),
-            },
+            count => {
+                let count_max = if context.is_released { RELEASED_REPEATED_MAX } else { REPEATED_MAX };
+                let count = usize::try_from(count.unsigned_abs()).ok().filter(|count| *count <= count_max);
+                SampleOptions::Any(count.ok_or(Failure::ReplyTooLarge)?)
+            }
         })
+    }
+
+    /// The sample's names and values.
+    pub(super) fn pick<'a>(
+        self,
+        random: &Cell<u64>,
+        items: &'a NamedItems,
+    ) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+        let (different, repeated) = match self {
+            SampleOptions::Different(count) => (items.pick(&choose(random, count, items.len())), 0),
+            SampleOptions::Any(count) => (Vec::new(), count),
+        };
+        different.into_iter().chain((0..repeated).filter_map(move |_| items.at(draw(random, items.len()))))
     }
 }
 

@@ -3,12 +3,14 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
-use crate::object::{Kind, NamedItems, Value};
+use crate::object::{Kind, NamedItems, ORDER_BYTES, Value};
+use crate::pack::PackBuilder;
 use crate::read_context::{ReadContext, draw};
 use crate::reply::{Failure, check_workspace};
 use crate::table::Table;
 
-use super::limits::{KEYS_BYTES_MAX, LOOKUPS_MAX, OBJECT_BYTES_MAX};
+use super::combining::{Algebra, check_size, combine};
+use super::limits::OBJECT_BYTES_MAX;
 use super::options::{SampleOptions, Scan, check_room, choose, count, counted_keys, is};
 use super::outcome::{Outcome, reply_integer, reply_value, reply_values};
 
@@ -98,17 +100,11 @@ pub(super) fn random(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut
             let member = set.and_then(|set| set.at(draw(&context.random, set.len())));
             return reply_value(reply, member.map(|(member, _)| member));
         }
-        [wanted] => SampleOptions::read(wanted, set.map_or(0, NamedItems::len))?,
+        [wanted] => SampleOptions::read(context, wanted, set.map_or(0, NamedItems::len))?,
         _ => return Err(Failure::Syntax),
     };
-    let Some(set) = set else { return reply_values(reply, std::iter::empty()) };
-    let picked = match wanted {
-        SampleOptions::Different(count) => set.pick(&choose(&context.random, count, set.len())),
-        SampleOptions::Any(count) => {
-            (0..count).filter_map(|_| set.at(draw(&context.random, set.len()))).collect()
-        }
-    };
-    reply_values(reply, picked.iter().map(|(member, _)| *member))
+    let picked = set.into_iter().flat_map(|set| wanted.pick(&context.random, set));
+    reply_values(reply, picked.map(|(member, _)| member))
 }
 
 pub(super) fn move_member(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
@@ -128,77 +124,42 @@ pub(super) fn move_member(group: &mut Table, arguments: &[&[u8]], reply: &mut Ve
     reply_integer(reply, usize::from(is_there))
 }
 
-/// How to combine sets.
-#[derive(Clone, Copy)]
-enum Algebra {
-    Intersection,
-    Union,
-    Difference,
-}
-
-/// Calls `take` for each member of the result until it asks to stop. Returns the number of bytes examined.
-fn combine<'a>(
+/// The sets to combine, and their total size.
+fn sources<'a>(
     context: &ReadContext<'a>,
-    algebra: Algebra,
     keys: &[&[u8]],
-    mut take: impl FnMut(&'a [u8]) -> Result<bool, Failure>,
-) -> Result<usize, Failure> {
+) -> Result<(Vec<Option<&'a NamedItems>>, usize), Failure> {
     // A repeated key has no effect, unless it is subtracted from itself.
     let mut known = BTreeSet::new();
     let distinct = keys.iter().take(1).chain(keys.iter().skip(1).filter(|key| known.insert(**key)));
     let sets: Vec<Option<&NamedItems>> = distinct.map(|key| set(context, key)).collect::<Result<_, _>>()?;
-    let bytes = sets.iter().flatten().map(|set| set.0.bytes()).fold(0, usize::saturating_add);
-    let members: usize = sets.iter().flatten().map(|set| set.len()).sum();
-    if bytes > KEYS_BYTES_MAX || members.saturating_mul(sets.len() - 1) > LOOKUPS_MAX {
-        return Err(Failure::KeysTooLarge);
-    }
-    let (walked, others) = match algebra {
-        Algebra::Union => {
-            for (n, set) in sets.iter().enumerate() {
-                for name in names(*set) {
-                    let is_known = sets[..n].iter().flatten().any(|earlier| earlier.contains(name));
-                    if !is_known && !take(name)? {
-                        return Ok(bytes);
-                    }
-                }
-            }
-            return Ok(bytes);
-        }
-        Algebra::Difference => (sets[0], sets[1..].to_vec()),
-        // Iterate over the smallest set.
-        Algebra::Intersection => {
-            let shortest = sets.iter().min_by_key(|set| set.map_or(0, NamedItems::len));
-            (shortest.copied().flatten(), sets)
-        }
-    };
-    let is_wanted = matches!(algebra, Algebra::Intersection);
-    for name in names(walked) {
-        let mut is_there = others.iter().map(|set| set.is_some_and(|set| set.contains(name)));
-        let fits = if is_wanted { is_there.all(|is| is) } else { !is_there.any(|is| is) };
-        if fits && !take(name)? {
-            break;
-        }
-    }
-    Ok(bytes)
+    let bytes = check_size(context, sets.len(), sets.iter().flatten().map(|set| (set.len(), set.0.bytes())))?;
+    Ok((sets, bytes))
 }
 
 fn tell(context: &ReadContext<'_>, algebra: Algebra, keys: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let mut members = Vec::new();
-    combine(context, algebra, keys, |member| {
-        members.push(member);
+    combine(algebra, &sources(context, keys)?.0, |name, holders| {
+        members.push((holders[0].0, &name[ORDER_BYTES..]));
         check_workspace(size_of_val(&members[..]), usize::MAX).map(|()| true)
     })?;
-    reply_values(reply, members.into_iter())
+    if context.is_released {
+        // The releases list a union set by set.
+        members.sort_by_key(|(source, _)| *source);
+    }
+    reply_values(reply, members.into_iter().map(|(_, member)| member))
 }
 
 fn store(group: &mut Table, algebra: Algebra, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let (destination, keys) = arguments.split_first().ok_or(Failure::Syntax)?;
-    let mut result = NamedItems::default();
-    let looked = combine(&ReadContext::new(group, 0, 0), algebra, keys, |member| {
-        result.set(member, &[]);
-        if result.0.bytes() > OBJECT_BYTES_MAX { Err(Failure::KeyFull) } else { Ok(true) }
+    let (sets, looked) = sources(&ReadContext::new(group, 0, 0), keys)?;
+    let mut result = PackBuilder::default();
+    combine(algebra, &sets, |name, _| {
+        result.push([name, &[]], &[]);
+        if result.bytes() > OBJECT_BYTES_MAX { Err(Failure::KeyFull) } else { Ok(true) }
     })?;
     group.charge(looked);
+    let result = NamedItems(result.finish());
     let len = result.len();
     group.put(destination, Value::Set(result));
     reply_integer(reply, len)
@@ -240,7 +201,7 @@ pub(super) fn intersection_len(
         _ => return Err(Failure::Syntax),
     };
     let mut len = 0;
-    combine(context, Algebra::Intersection, keys, |_| {
+    combine(Algebra::Intersection, &sources(context, keys)?.0, |_, _| {
         len += 1;
         Ok(len != limit)
     })?;

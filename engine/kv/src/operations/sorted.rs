@@ -206,12 +206,15 @@ pub(super) fn random(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut
         [count, option] if is(option, "withscores") => (count, true),
         _ => return Err(Failure::Syntax),
     };
-    let picked: Vec<(&[u8], f64)> = match (SampleOptions::read(count, len)?, sorted) {
-        (_, None) => Vec::new(),
-        (SampleOptions::Different(count), Some(sorted)) => sorted.pick(&choose(&context.random, count, len)),
-        (SampleOptions::Any(count), Some(_)) => (0..count).filter_map(|_| one()).collect(),
-    };
-    reply_members(reply, picked.into_iter(), with_scores)
+    match (SampleOptions::read(context, count, len)?, sorted) {
+        (_, None) => reply_members(reply, std::iter::empty(), with_scores),
+        (SampleOptions::Different(count), Some(sorted)) => {
+            reply_members(reply, sorted.pick(&choose(&context.random, count, len)).into_iter(), with_scores)
+        }
+        (SampleOptions::Any(count), Some(_)) => {
+            reply_members(reply, (0..count).filter_map(|_| one()), with_scores)
+        }
+    }
 }
 
 pub(super) fn scan(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {

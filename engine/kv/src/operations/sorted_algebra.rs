@@ -1,65 +1,19 @@
 //! Unions, intersections and differences of sorted sets. Sets take part as if each member had the score 1.
 
-use crate::object::{NamedItems, Sorted, Value};
+use crate::object::{Kind, NamedItems, ORDER_BYTES, SCORE_BYTES, Value, pack_score, unpack_score};
+use crate::pack::{PackBuilder, packed_len};
 use crate::read_context::ReadContext;
 use crate::reply::{Failure, check_workspace};
 use crate::table::Table;
 
-use super::limits::{KEYS_BYTES_MAX, LOOKUPS_MAX, OBJECT_BYTES_MAX};
+use super::combining::{Algebra, check_size, combine};
+use super::limits::OBJECT_BYTES_MAX;
 use super::options::{count, counted_keys, is, score as read_score};
 use super::outcome::{Outcome, reply_integer};
 use super::sorted::reply_members;
 
-/// An input collection.
-#[derive(Clone, Copy)]
-enum Operand<'a> {
-    Nothing,
-    Set(&'a NamedItems),
-    Sorted(&'a Sorted),
-}
-
-impl<'a> Operand<'a> {
-    fn of(context: &ReadContext<'a>, key: &[u8]) -> Result<Operand<'a>, Failure> {
-        match context.value(key)? {
-            None => Ok(Operand::Nothing),
-            Some(Value::Set(set)) => Ok(Operand::Set(set)),
-            Some(Value::Sorted(sorted)) => Ok(Operand::Sorted(sorted)),
-            Some(_) => Err(Failure::WrongType),
-        }
-    }
-
-    fn len(self) -> usize {
-        match self {
-            Operand::Nothing => 0,
-            Operand::Set(set) => set.len(),
-            Operand::Sorted(sorted) => sorted.len(),
-        }
-    }
-
-    fn bytes(self) -> usize {
-        match self {
-            Operand::Nothing => 0,
-            Operand::Set(set) => set.0.bytes(),
-            Operand::Sorted(sorted) => sorted.bytes(),
-        }
-    }
-
-    fn score(self, member: &[u8]) -> Option<f64> {
-        match self {
-            Operand::Nothing => None,
-            Operand::Set(set) => set.contains(member).then_some(1.0),
-            Operand::Sorted(sorted) => sorted.score(member),
-        }
-    }
-
-    fn iter(self) -> Box<dyn Iterator<Item = (&'a [u8], f64)> + 'a> {
-        match self {
-            Operand::Nothing => Box::new(std::iter::empty()),
-            Operand::Set(set) => Box::new(set.iter().map(|(member, _)| (member, 1.0))),
-            Operand::Sorted(sorted) => Box::new(sorted.iter_from(0)),
-        }
-    }
-}
+/// A member after its packed score, so that it sorts as in a sorted set.
+type Ranked<'a> = (u64, &'a [u8]);
 
 /// How to combine a member's scores.
 #[derive(Clone, Copy)]
@@ -80,16 +34,13 @@ impl Aggregate {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Algebra {
-    Union,
-    Intersection,
-    Difference,
-}
-
 /// The parsed arguments of a union, intersection or difference.
 struct AlgebraOptions<'a> {
-    sources: Vec<(Operand<'a>, f64)>,
+    algebra: Algebra,
+    sources: Vec<Option<&'a NamedItems>>,
+    weights: Vec<f64>,
+    /// The total size of the sources.
+    bytes: usize,
     aggregate: Aggregate,
     with_scores: bool,
 }
@@ -101,14 +52,22 @@ impl<'a> AlgebraOptions<'a> {
         arguments: &[&[u8]],
     ) -> Result<AlgebraOptions<'a>, Failure> {
         let (keys, mut options) = counted_keys(arguments)?;
-        let sources = keys.iter().map(|key| Ok((Operand::of(context, key)?, 1.0)));
-        let sources = sources.collect::<Result<Vec<_>, Failure>>()?;
-        let bytes = sources.iter().map(|(source, _)| source.bytes()).fold(0, usize::saturating_add);
-        let members: usize = sources.iter().map(|(source, _)| source.len()).sum();
-        if bytes > KEYS_BYTES_MAX || members.saturating_mul(sources.len() - 1) > LOOKUPS_MAX {
-            return Err(Failure::KeysTooLarge);
-        }
-        let mut wanted = AlgebraOptions { sources, aggregate: Aggregate::Sum, with_scores: false };
+        let values = keys.iter().map(|key| match context.value(key)? {
+            None => Ok(None),
+            Some(value @ Value::Set(set)) => Ok(Some((set, value.pack().bytes()))),
+            Some(Value::Sorted(sorted)) => Ok(Some((sorted.members(), sorted.bytes()))),
+            Some(_) => Err(Failure::WrongType),
+        });
+        let values = values.collect::<Result<Vec<_>, Failure>>()?;
+        let sizes = values.iter().flatten().map(|(members, bytes)| (members.len(), *bytes));
+        let mut wanted = AlgebraOptions {
+            algebra,
+            bytes: check_size(context, keys.len(), sizes)?,
+            sources: values.iter().map(|value| value.map(|(members, _)| members)).collect(),
+            weights: vec![1.0; keys.len()],
+            aggregate: Aggregate::Sum,
+            with_scores: false,
+        };
         while let [option, rest @ ..] = options {
             options = match option.to_ascii_uppercase().as_slice() {
                 b"WITHSCORES" => {
@@ -117,7 +76,7 @@ impl<'a> AlgebraOptions<'a> {
                 }
                 b"WEIGHTS" if algebra != Algebra::Difference => {
                     let (weights, rest) = rest.split_at_checked(keys.len()).ok_or(Failure::Syntax)?;
-                    for ((_, weight), text) in wanted.sources.iter_mut().zip(weights) {
+                    for (weight, text) in wanted.weights.iter_mut().zip(weights) {
                         *weight = read_score(text).ok_or(Failure::NotAWeight)?;
                     }
                     rest
@@ -138,84 +97,63 @@ impl<'a> AlgebraOptions<'a> {
         Ok(wanted)
     }
 
-    fn result(&self, algebra: Algebra) -> Result<Sorted, Failure> {
-        let (mut result, all) =
-            (Sorted::default(), self.sources.iter().map(|(source, _)| source.bytes()).sum::<usize>());
-        self.combine(algebra, |member, score| {
-            result.set(member, score);
-            if result.bytes() > OBJECT_BYTES_MAX {
+    /// Passes `take` each member of the result in the order of a set, by its packed name and score, until it returns false.
+    fn combine(&self, mut take: impl FnMut(&'a [u8], [u8; SCORE_BYTES]) -> Result<bool, Failure>) -> Outcome {
+        let weighted = |&(source, packed): &(usize, &[u8])| {
+            let score = if packed.is_empty() { 1.0 } else { unpack_score(packed) };
+            // Infinity times zero is NaN, which counts as zero.
+            Some(score * self.weights[source]).filter(|score| !score.is_nan()).unwrap_or(0.0)
+        };
+        let mut bytes = 0;
+        combine(self.algebra, &self.sources, |name, holders| {
+            bytes += packed_len(name.len() - ORDER_BYTES + SCORE_BYTES, 0);
+            if bytes > OBJECT_BYTES_MAX {
                 return Err(Failure::KeyFull);
             }
-            // It holds each member twice. The members of a set gain a score, which can double them.
-            check_workspace(2 * result.bytes(), 4 * all)
-        })?;
-        Ok(result)
+            let score = holders.iter().map(weighted).reduce(|a, b| self.aggregate.of(a, b));
+            take(name, pack_score(score.unwrap_or_default()))
+        })
     }
 
-    /// Passes `add` each member of the result.
-    fn combine(&self, algebra: Algebra, mut add: impl FnMut(&[u8], f64) -> Outcome) -> Outcome {
-        // Infinity times zero is NaN, which counts as zero.
-        let weighted =
-            |score: f64, weight: f64| Some(score * weight).filter(|score| !score.is_nan()).unwrap_or(0.0);
-        let (first, others) = self.sources.split_first().ok_or(Failure::NoKeys)?;
-        match algebra {
-            Algebra::Difference => {
-                for (member, score) in first.0.iter() {
-                    if others.iter().all(|(other, _)| other.score(member).is_none()) {
-                        add(member, score)?;
-                    }
-                }
-            }
-            Algebra::Intersection => {
-                let shortest =
-                    self.sources.iter().map(|(source, _)| *source).min_by_key(|source| source.len());
-                for (member, _) in shortest.into_iter().flat_map(Operand::iter) {
-                    let scores = self
-                        .sources
-                        .iter()
-                        .map(|(source, weight)| source.score(member).map(|score| weighted(score, *weight)));
-                    let sum = scores.reduce(|a, b| Some(self.aggregate.of(a?, b?))).flatten();
-                    if let Some(sum) = sum {
-                        add(member, sum)?;
-                    }
-                }
-            }
-            Algebra::Union => {
-                for (n, (source, _)) in self.sources.iter().enumerate() {
-                    for (member, _) in source.iter() {
-                        if self.sources[..n].iter().any(|(earlier, _)| earlier.score(member).is_some()) {
-                            continue;
-                        }
-                        let scores = self.sources.iter().filter_map(|(source, weight)| {
-                            source.score(member).map(|score| weighted(score, *weight))
-                        });
-                        if let Some(sum) = scores.reduce(|a, b| self.aggregate.of(a, b)) {
-                            add(member, sum)?;
-                        }
-                    }
-                }
-            }
-        }
-        Ok(())
+    /// The result in the order of its scores. `note` sees each member before, and returns the memory that it has taken so far.
+    fn ranked(&self, mut note: impl FnMut(&[u8], &[u8]) -> usize) -> Result<Vec<Ranked<'a>>, Failure> {
+        let mut ranked = Vec::new();
+        let members: usize = self.sources.iter().flatten().map(|source| source.len()).sum();
+        // The members of a set gain a score, which can double them.
+        let workspace_max = members * size_of::<Ranked<'_>>() + 4 * self.bytes;
+        self.combine(|name, score| {
+            ranked.push((u64::from_be_bytes(score), &name[ORDER_BYTES..]));
+            check_workspace(size_of_val(&ranked[..]) + note(name, &score), workspace_max).map(|()| true)
+        })?;
+        ranked.sort_unstable();
+        Ok(ranked)
     }
 }
 
 fn tell(context: &ReadContext<'_>, algebra: Algebra, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let wanted = AlgebraOptions::read(context, algebra, arguments)?;
-    reply_members(reply, wanted.result(algebra)?.iter_from(0), wanted.with_scores)
+    let members = wanted.ranked(|_, _| 0)?.into_iter();
+    reply_members(
+        reply,
+        members.map(|(score, member)| (member, unpack_score(&score.to_be_bytes()))),
+        wanted.with_scores,
+    )
 }
 
 fn store(group: &mut Table, algebra: Algebra, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let context = ReadContext::new(group, 0, 0);
-    let wanted = AlgebraOptions::read(&context, algebra, &arguments[1..])?;
+    let wanted = AlgebraOptions::read(&ReadContext::new(group, 0, 0), algebra, &arguments[1..])?;
     if wanted.with_scores {
         return Err(Failure::Syntax);
     }
-    let result = wanted.result(algebra)?;
-    let looked = wanted.sources.iter().map(|(source, _)| source.bytes()).sum();
+    let (mut members, mut scores) = (PackBuilder::default(), PackBuilder::default());
+    let ranked = wanted.ranked(|name, score| {
+        members.push([name, &[]], score);
+        2 * members.bytes()
+    })?;
+    let (len, looked) = (ranked.len(), wanted.bytes);
+    ranked.into_iter().for_each(|(score, member)| scores.push([&score.to_be_bytes(), member], &[]));
     group.charge(looked);
-    let len = result.len();
-    group.put(arguments[0], Value::Sorted(Box::new(result)));
+    group.put(arguments[0], Value::from_packs(Kind::Sorted, scores.finish(), Some(members.finish())));
     reply_integer(reply, len)
 }
 
@@ -255,6 +193,11 @@ pub(super) fn intersection_len(
         [word, limit] if is(word, "limit") => count(limit).map_err(|_| Failure::NegativeLimit)?,
         _ => return Err(Failure::Syntax),
     };
-    let len = wanted.result(Algebra::Intersection)?.len();
+    let mut len = 0;
+    // The releases fail if the whole intersection is too large, whatever the limit.
+    wanted.combine(|_, _| {
+        len += 1;
+        Ok(len != limit || context.is_released)
+    })?;
     reply_integer(reply, if limit == 0 { len } else { len.min(limit) })
 }

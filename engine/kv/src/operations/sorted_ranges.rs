@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use crate::object::{Kind, Sorted, Value};
+use crate::object::{Kind, Sorted, Value, pack_score};
+use crate::pack::PackBuilder;
 use crate::read_context::ReadContext;
 use crate::reply::Failure;
 use crate::table::Table;
@@ -117,8 +118,7 @@ impl<'a> Bounds<'a> {
     /// A limited entry goes through such a set from its start instead, so that all replicas agree.
     fn agreed(self, sorted: Option<&Sorted>, is_limited: bool) -> Bounds<'a> {
         let (Bounds::Names(low, high), Some(sorted), true) = (self, sorted, is_limited) else { return self };
-        let score_at = |position| sorted.iter_from(position).next().map(|(_, score)| score);
-        if score_at(0) == score_at(sorted.len().saturating_sub(1)) {
+        if has_one_score(sorted) {
             return self;
         }
         let names = || sorted.iter_from(0).map(|(name, _)| name);
@@ -247,15 +247,40 @@ pub(super) fn store(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>)
     if wanted.with_scores {
         return Err(Failure::Syntax);
     }
-    let mut result = Sorted::default();
     let source = sorted(&ReadContext::new(group, 0, 0), arguments[1])?;
     wanted.ends = wanted.ends.agreed(source, group.is_limited());
-    for (member, score) in wanted.members(source) {
-        result.set(member, score);
+    let (range, mut scores) = (wanted.positions(source), PackBuilder::default());
+    for (member, score) in
+        source.into_iter().flat_map(|source| source.iter_from(range.start)).take(range.len())
+    {
+        scores.push([&pack_score(score), member], &[]);
     }
-    let len = result.len();
-    group.put(arguments[0], Value::Sorted(Box::new(result)));
-    reply_integer(reply, len)
+    group.put(arguments[0], Value::from_pack(Kind::Sorted, scores.finish()));
+    reply_integer(reply, range.len())
+}
+
+/// How many members a command on a range goes through. `arguments` follow the key of `source`.
+pub(crate) fn range_len(source: &Sorted, name: &str, arguments: &[&[u8]]) -> usize {
+    let by = match name {
+        _ if name.ends_with("score") => RangeKind::Score,
+        _ if name.ends_with("lex") => RangeKind::Name,
+        _ => RangeKind::Position,
+    };
+    let kind = (!matches!(name, "zrange" | "zrangestore")).then_some((by, name.starts_with("zrev")));
+    match RangeOptions::read(arguments, kind) {
+        Ok(RangeOptions { ends: Bounds::Names(..), .. })
+            if matches!(name, "zrangestore" | "zremrangebylex") && !has_one_score(source) =>
+        {
+            source.len()
+        }
+        Ok(wanted) => wanted.positions(Some(source)).len(),
+        Err(_) => 0,
+    }
+}
+
+fn has_one_score(sorted: &Sorted) -> bool {
+    let score_at = |position| sorted.iter_from(position).next().map(|(_, score)| score);
+    score_at(0) == score_at(sorted.len().saturating_sub(1))
 }
 
 /// The number of members that a ZRANGESTORE would take, and the size of their names. `None` if finding that out would take long.

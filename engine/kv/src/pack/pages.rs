@@ -3,9 +3,8 @@
 //! A link counts the parts and items below it, and knows how their first name begins. Finding an item by name or by position therefore
 //! reads one page per level, and a change rewrites only those. Branches split when they are full, and go when they are empty.
 
-use std::cell::OnceCell;
 use std::ops::Range;
-use std::rc::Rc;
+use std::sync::{Arc, OnceLock};
 
 use logdrive_api::RecordWrite;
 
@@ -58,7 +57,7 @@ struct Link {
     parts: usize,
     items: usize,
     name: Box<[u8]>,
-    page: OnceCell<Rc<Page>>,
+    page: OnceLock<Arc<Page>>,
 }
 
 #[derive(Clone, Debug)]
@@ -233,7 +232,7 @@ fn items_of(links: &[Link]) -> usize {
 
 impl Link {
     fn new(page: Page) -> Link {
-        let (name, page) = (Box::default(), OnceCell::from(Rc::new(page)));
+        let (name, page) = (Box::default(), OnceLock::from(Arc::new(page)));
         let mut link = Link { id: 0, height: 0, is_changed: true, parts: 0, items: 0, name, page };
         link.recount();
         link
@@ -241,7 +240,7 @@ impl Link {
 
     /// Describes the page again after it has changed.
     fn recount(&mut self) {
-        let name = match self.page.get().map(Rc::as_ref) {
+        let name = match self.page.get().map(Arc::as_ref) {
             Some(Page::Part(part)) => {
                 (self.parts, self.items) = (1, part.count as usize);
                 part.first_name()
@@ -270,7 +269,7 @@ impl Link {
                     (Page::Branch(links), counts)
                 }
             };
-            (counts == (self.parts, self.items)).then(|| Rc::new(page))
+            (counts == (self.parts, self.items)).then(|| Arc::new(page))
         };
         self.page.get_or_init(|| read_page(&page_key(&location.prefix, self.id), decode))
     }
@@ -278,7 +277,7 @@ impl Link {
     fn page_mut(&mut self, location: &Location) -> &mut Page {
         self.page(location);
         self.is_changed = true;
-        Rc::make_mut(self.page.get_mut().expect("it has just been read"))
+        Arc::make_mut(self.page.get_mut().expect("it has just been read"))
     }
 
     /// The links below it. Reads nothing if it leads to a part.
@@ -344,7 +343,7 @@ fn decode_links(mut row: &[u8], height: u8) -> Option<Vec<Link>> {
         let (len, rest) = rest.split_first()?;
         let (name, rest) = rest.split_at_checked(usize::from(*len))?;
         let [parts, items] = [parts, items].map(|count| u32::from_be_bytes(*count) as usize);
-        let (id, name, page) = (u64::from_be_bytes(*id), name.into(), OnceCell::new());
+        let (id, name, page) = (u64::from_be_bytes(*id), name.into(), OnceLock::new());
         links.push(Link { id, height, is_changed: false, parts, items, name, page });
         row = rest;
     }

@@ -1,13 +1,13 @@
 //! One part of a pack.
 
-use std::rc::Rc;
+use std::sync::Arc;
 
 use super::{Unpacked, read, unpack};
 
 /// Some items, back to back.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Part {
-    pub(super) items: Rc<Vec<u8>>,
+    pub(super) items: Arc<Vec<u8>>,
     pub(super) count: u32,
 }
 
@@ -22,7 +22,7 @@ impl Part {
             }
             count += 1;
         }
-        Some(Part { items: Rc::new(items), count })
+        Some(Part { items: Arc::new(items), count })
     }
 
     pub(super) fn first_name(&self) -> &[u8] {

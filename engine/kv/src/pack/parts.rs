@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use logdrive_api::RecordWrite;
 
 use super::Pack;
+use super::counted::{BLOCK_PARTS, Counted};
 use super::pages::{Pages, Root};
 use super::part::Part;
 
@@ -12,6 +13,8 @@ use super::part::Part;
 #[derive(Clone, Debug)]
 pub(super) enum Parts {
     Flat(VecDeque<Part>),
+    /// What a flat sequence becomes when it grows long.
+    Counted(Box<Counted>),
     /// Each is read from the store when it is first used.
     Paged(Box<Pages>),
 }
@@ -27,6 +30,7 @@ impl Parts {
     pub(super) fn len(&self) -> usize {
         match self {
             Parts::Flat(parts) => parts.len(),
+            Parts::Counted(counted) => counted.parts().len(),
             Parts::Paged(pages) => pages.len(),
         }
     }
@@ -35,6 +39,7 @@ impl Parts {
     pub(super) fn get(&self, index: usize) -> Option<&Part> {
         match self {
             Parts::Flat(parts) => parts.get(index),
+            Parts::Counted(counted) => counted.parts().get(index),
             Parts::Paged(pages) => pages.get(index),
         }
     }
@@ -48,13 +53,20 @@ impl Parts {
     pub(super) fn update<R>(&mut self, index: usize, change: impl FnOnce(&mut Part) -> R) -> R {
         match self {
             Parts::Flat(parts) => change(&mut parts[index]),
+            Parts::Counted(counted) => counted.update(index, change),
             Parts::Paged(pages) => pages.update(index, change),
         }
     }
 
     pub(super) fn insert(&mut self, index: usize, part: Part) {
+        if let Parts::Flat(parts) = self
+            && parts.len() >= 2 * BLOCK_PARTS
+        {
+            *self = Parts::Counted(Box::new(Counted::new(std::mem::take(parts))));
+        }
         match self {
             Parts::Flat(parts) => parts.insert(index, part),
+            Parts::Counted(counted) => counted.insert(index, part),
             Parts::Paged(pages) => pages.insert(index, part),
         }
     }
@@ -62,6 +74,7 @@ impl Parts {
     pub(super) fn remove(&mut self, index: usize) {
         match self {
             Parts::Flat(parts) => drop(parts.remove(index)),
+            Parts::Counted(counted) => counted.remove(index),
             Parts::Paged(pages) => pages.remove(index),
         }
     }
@@ -71,6 +84,7 @@ impl Parts {
     pub(super) fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> usize {
         match self {
             Parts::Flat(parts) => parts.partition_point(|part| is_before(part.first_name())),
+            Parts::Counted(counted) => counted.parts().partition_point(|part| is_before(part.first_name())),
             Parts::Paged(pages) => pages.partition_point(&is_before),
         }
     }
@@ -81,6 +95,7 @@ impl Parts {
         match self {
             Parts::Flat(parts) if index <= parts.len() / 2 => parts.range(..index).map(count).sum(),
             Parts::Flat(parts) => len - parts.range(index..).map(count).sum::<usize>(),
+            Parts::Counted(counted) => counted.items_before(index),
             Parts::Paged(pages) => pages.items_before(index),
         }
     }
@@ -104,6 +119,7 @@ impl Parts {
                 }
                 (index, position - end)
             }
+            Parts::Counted(counted) => counted.locate(position, len),
             Parts::Paged(pages) => pages.locate(position),
         }
     }
@@ -134,7 +150,9 @@ impl Pack {
 
     /// A copy that needs no store.
     pub(crate) fn loaded(&self) -> Pack {
-        Pack { parts: Parts::Flat(self.parts.iter().cloned().collect()), ..*self }
+        let mut parts = Parts::default();
+        self.parts.iter().enumerate().for_each(|(index, part)| parts.insert(index, part.clone()));
+        Pack { parts, ..*self }
     }
 
     /// Passes `stage` the rows that have changed since the pack was opened. Any other pack becomes a new tree whose ids begin at
@@ -142,9 +160,7 @@ impl Pack {
     pub(crate) fn store(&self, prefix: &[u8], first_id: u64, stage: &mut dyn FnMut(RecordWrite)) -> Root {
         match &self.parts {
             Parts::Paged(pages) => pages.store(prefix, self.bytes as u64, stage),
-            Parts::Flat(parts) => {
-                Pages::build(parts.iter(), first_id).store(prefix, self.bytes as u64, stage)
-            }
+            parts => Pages::build(parts.iter(), first_id).store(prefix, self.bytes as u64, stage),
         }
     }
 }

@@ -37,6 +37,8 @@ impl StoredGroup {
             Ok(query) => {
                 let seed = self.next_seed();
                 let mut set = WorkingSet::new(self, rows);
+                // A plain read has the rules of a limited entry.
+                set.table.begin(0, true);
                 return set.answer(query, (time, seed), reply).inspect(|_| set.release());
             }
             Err(_) => {

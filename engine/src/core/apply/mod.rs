@@ -5,9 +5,13 @@
 //! submit their jobs through [`Backend::on_disk`].
 
 pub(super) mod disk;
+mod helpers;
 pub(super) mod procedures;
 
+use logdrive_shard::Moment;
+
 use self::disk::{DiskGroup, OnDisk};
+use self::helpers::Helpers;
 use super::base::room::Need;
 use crate::api::Shortage;
 
@@ -18,11 +22,23 @@ const SMALL_BYTES: u64 = 1 << 20;
 pub(super) struct Backend {
     /// `None` if it is in memory.
     disk: Option<Box<OnDisk>>,
+    /// The long entries and reads of a state in memory.
+    helpers: Helpers,
 }
 
 impl Backend {
     pub(super) fn new(disk: Option<OnDisk>) -> Backend {
-        Backend { disk: disk.map(Box::new) }
+        Backend { disk: disk.map(Box::new), helpers: Helpers::default() }
+    }
+
+    /// When to look at the helper threads again.
+    pub(super) fn next_helper_poll(&self) -> Moment {
+        self.helpers.next_poll()
+    }
+
+    /// Whether a group waits for a helper thread.
+    pub(super) fn is_helping(&self, slot: u32) -> bool {
+        self.helpers.has_entry(slot) || self.helpers.has_read(slot)
     }
 
     /// Whether a restart builds the state from snapshot files. Otherwise a sync of the store takes the place of a snapshot, and files

@@ -58,6 +58,12 @@ macro_rules! forward_plain_methods {
         fn query_cost(&self, request: &[u8]) -> u64 {
             self.0.query_cost(request)
         }
+        fn plan_entry(&self, entry: &ApplyEntry<'_>, can_wait: bool) -> crate::api::Plan {
+            self.0.plan_entry(entry, can_wait)
+        }
+        fn plan_query(&self, time: u64, slot: u32, request: &[u8], can_wait: bool) -> crate::api::Plan {
+            self.0.plan_query(time, slot, request, can_wait)
+        }
         fn prefetch_queries(&self, reads: &mut [(u32, &[u8])]) {
             self.0.prefetch_queries(reads)
         }

@@ -2,8 +2,8 @@
 
 use std::convert::Infallible;
 
-use logdrive::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
-use logdrive::kv::{KvLoading, KvMachine, KvView};
+use logdrive::api::{ApplyEntry, BadSnapshot, Plan, Replies, StateMachine};
+use logdrive::kv::{KvLoading, KvMachine, KvView, with_reply_limit};
 use logdrive_shard::GroupId;
 
 use super::runner::Runner;
@@ -134,6 +134,21 @@ impl StateMachine for Machine {
             return probe.cost();
         }
         if ScriptRequest::is_script(request) { SCRIPT_COST_BYTES } else { self.kv.query_cost(request) }
+    }
+
+    fn plan_entry(&self, entry: &ApplyEntry<'_>, can_wait: bool) -> Plan {
+        self.kv.plan_entry(entry, can_wait)
+    }
+
+    fn plan_query(&self, time: u64, slot: u32, request: &[u8], can_wait: bool) -> Plan {
+        let (allowance, request) = Allowance::split(request);
+        let bytes_max = allowance.map_or(usize::MAX, |allowance| allowance.reply_bytes as usize);
+        match with_reply_limit(bytes_max, || self.kv.plan_query(time, slot, request, can_wait)).0 {
+            Plan::Aside(task) => {
+                Plan::Aside(Box::new(move |reply| Allowance::enforce(allowance, reply, task)))
+            }
+            plan => plan,
+        }
     }
 
     fn prefetch_queries(&self, reads: &mut [(u32, &[u8])]) {

@@ -2,6 +2,7 @@
 
 use logdrive_wal::Disk;
 
+use super::aside::poll_helpers;
 use super::catch_up::settle_arrears;
 use super::memory::apply_committed;
 use super::reads::serve_reads;
@@ -27,9 +28,10 @@ pub(in crate::core) fn apply_and_serve<D: Disk, M: StateMachine>(
         queue_committed(&mut host.parts, &host.rafts, &mut states.backend, &states.snapshots);
         queue_ready_reads(&mut host.parts, &host.rafts, &host.clocks, &states.machine, &mut states.backend);
     } else {
+        poll_helpers(&mut host.parts, &mut states.backend.helpers);
         apply_committed(host, states, scratch);
         settle_arrears(&mut host.parts, &host.dynamic);
-        serve_reads(host, &states.machine, &states.guard, scratch);
+        serve_reads(host, states, scratch);
     }
 }
 

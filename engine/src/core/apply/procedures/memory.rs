@@ -9,7 +9,8 @@ use logdrive_wal::Disk;
 use super::changes::wake_feeds;
 use super::panics::{finish_rebuilds, on_panic};
 use super::progress::{ENTRY_COST_BYTES, end_range};
-use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, Error, StateMachine};
+use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, Error, Plan, StateMachine};
+use crate::core::apply::helpers::Helpers;
 use crate::core::base::buggify::APPLY_ONE;
 use crate::core::base::slot::SlotFlags;
 use crate::core::dynamic::Dynamic;
@@ -31,6 +32,9 @@ use crate::core::states::States;
 use crate::mutant;
 use crate::prefetch::{AHEAD, prefetch};
 use crate::wire::EntryKind;
+
+/// A machine that has costly entries gets about this much in one call, so that its charges can end the turn in time.
+const CALL_BYTES: u64 = 256 << 10;
 
 /// Applies entries up to the turn's budget. The rest waits for the next turn.
 pub(super) fn apply_committed<D: Disk, M: StateMachine>(
@@ -60,8 +64,7 @@ fn apply_some<D: Disk, M: StateMachine>(
         &mut host.parts,
         &host.rafts,
         &host.dynamic,
-        &states.machine,
-        &states.guard,
+        (&states.machine, &states.guard, &mut states.backend.helpers),
         &mut ranges,
         budget,
     );
@@ -214,8 +217,7 @@ fn choose_ranges<D: Disk, M: StateMachine>(
     parts: &mut Parts<D>,
     rafts: &[Group],
     dynamic: &Dynamic,
-    machine: &M,
-    guard: &PanicGuard<M>,
+    (machine, guard, helpers): (&M, &PanicGuard<M>, &mut Helpers),
     ranges: &mut Vec<ApplyRange>,
     budget: &mut u64,
 ) -> (bool, Care) {
@@ -223,10 +225,11 @@ fn choose_ranges<D: Disk, M: StateMachine>(
     let never: fn(&[u8]) -> bool = |_| false;
     let tells_costly = machine.costly().or_else(|| may_split().then_some(never));
     let may_be_early = parts.log.may_be_overtaken();
-    let mut costly = 0;
+    let floor = if machine.costly().is_some() { budget.saturating_sub(CALL_BYTES) } else { 0 };
+    let (mut costly, mut is_cut) = (0, false);
     // A group that is queued again is not visited twice.
     for n in 0..parts.groups.apply_queue_len() {
-        if *budget == 0 || costly >= COSTLY_PER_CALL_MAX {
+        if *budget <= floor || costly >= COSTLY_PER_CALL_MAX {
             break;
         }
         prefetch_apply_queue(parts, rafts, n == 0);
@@ -237,6 +240,11 @@ fn choose_ranges<D: Disk, M: StateMachine>(
             return (true, Care::Shared);
         }
         parts.groups.begin_apply();
+        if helpers.has_entry(slot) {
+            parts.groups.end_apply(slot, false);
+            continue;
+        }
+        let (id, now) = (parts.groups.id(slot), parts.now);
         let hot = &mut parts.groups[slot];
         let group = &rafts[slot as usize];
         let mut limit = apply_limit(group, may_be_early).0;
@@ -245,16 +253,39 @@ fn choose_ranges<D: Disk, M: StateMachine>(
         }
         let (mut next, mut bytes) = (first, 0);
         let mut is_cold = false;
-        while next <= limit.min(last) && *budget > 0 && costly < COSTLY_PER_CALL_MAX {
+        while next <= limit.min(last) && *budget > floor && costly < COSTLY_PER_CALL_MAX {
+            let mut plan = Plan::Now(0);
             let len = match tells_costly {
                 None => parts.log.entry_len(hot, slot, next),
                 Some(is_costly) => {
                     parts.log.entry(hot, slot, ReadPurpose::Apply, next).map(|(kind, payload)| {
-                        costly += weight(is_costly, kind, payload);
+                        let weight = weight(is_costly, kind, payload);
+                        // An entry that may have killed the process runs where the crash marker covers it.
+                        if weight > 0
+                            && care == Care::Shared
+                            && let Some(payload) = command_of(kind, payload)
+                        {
+                            let entry = ApplyEntry { slot, group: id, index: LogIndex(next), payload };
+                            let ask = || machine.plan_entry(&entry, next > first);
+                            plan = guard.call_read_only(ask).unwrap_or(Plan::Now(0));
+                        }
+                        costly += weight;
                         payload.len() as u64
                     })
                 }
             };
+            match plan {
+                Plan::Now(cost) => *budget = budget.saturating_sub(cost),
+                Plan::Aside(task) if next == first => {
+                    helpers.add(now, slot, None, task);
+                    break;
+                }
+                Plan::Later | Plan::Aside(_) if next > first => {
+                    is_cut = true;
+                    break;
+                }
+                Plan::Later | Plan::Aside(_) => {}
+            }
             let Some(len) = len else {
                 is_cold = true;
                 break;
@@ -271,12 +302,12 @@ fn choose_ranges<D: Disk, M: StateMachine>(
             // These entries are applied after they are read back. Other groups do not wait.
             parts.log.read_for_apply(hot, slot, next, limit);
         }
-        parts.groups.end_apply(slot, next <= limit && (next > first || !is_cold));
+        parts.groups.end_apply(slot, next <= limit && (next > first || !is_cold) && !helpers.has_entry(slot));
         if care != Care::Shared && next > first {
             return (true, care);
         }
     }
-    (costly >= COSTLY_PER_CALL_MAX, Care::Shared)
+    (is_cut || costly >= COSTLY_PER_CALL_MAX || *budget <= floor, Care::Shared)
 }
 
 /// The last entry that a group may apply now. If that is not the commit index, the group is queued again by its next durable write.

@@ -1,5 +1,6 @@
 //! Applying entries and answering reads, and what follows when the state machine fails or runs short.
 
+mod aside;
 pub(in crate::core) mod catch_up;
 pub(in crate::core) mod changes;
 pub(in crate::core) mod crashes;

@@ -2,13 +2,15 @@
 
 use logdrive_wal::Disk;
 
-use crate::api::{ReadPolicy, StateMachine, clear_replies};
+use crate::api::{Plan, ReadPolicy, StateMachine, clear_replies};
+use crate::core::apply::helpers::LongRead;
 use crate::core::host::Host;
 use crate::core::machine::panic_guard::PanicGuard;
 use crate::core::machine::procedures::time::{read_after_time, time_to_read};
 use crate::core::parts::Parts;
 use crate::core::requests::procedures::refusals::refuse_reads_if_frozen;
 use crate::core::scratch::Scratch;
+use crate::core::states::States;
 
 /// The most reads that are prefetched together. Their records must fit in the processor's cache.
 const PREFETCHED_MAX: usize = 128;
@@ -16,19 +18,18 @@ const PREFETCHED_MAX: usize = 128;
 /// Answers the reads whose round is confirmed and whose index is applied, up to the turn's budget.
 pub(super) fn serve_reads<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
-    machine: &M,
-    guard: &PanicGuard<M>,
+    states: &mut States<D, M>,
     scratch: &mut Scratch,
 ) {
     let mut budget = host.parts.settings.apply_bytes_per_turn.max(1);
     let mut prefetched_groups = 0;
     while budget > 0 && host.parts.groups.queued_reads().next().is_some() {
         if prefetched_groups == 0 {
-            prefetched_groups = prefetch_reads(&host.parts, machine, guard);
+            prefetched_groups = prefetch_reads(&host.parts, &states.machine, &states.guard);
         }
         prefetched_groups -= 1;
         let Some(slot) = host.parts.groups.pop_reads() else { break };
-        serve_reads_of(host, machine, guard, scratch, slot, &mut budget);
+        serve_reads_of(host, states, scratch, slot, &mut budget);
         if budget == 0 {
             // There may be more, for the next turn.
             host.parts.groups.queue_reads(slot);
@@ -56,38 +57,78 @@ fn prefetch_reads<D: Disk, M: StateMachine>(parts: &Parts<D>, machine: &M, guard
     groups
 }
 
+/// While a helper thread answers one read of a group, its other reads wait.
 fn serve_reads_of<D: Disk, M: StateMachine>(
     host: &mut Host<D>,
-    machine: &M,
-    guard: &PanicGuard<M>,
+    States { machine, guard, backend, .. }: &mut States<D, M>,
     scratch: &mut Scratch,
     slot: u32,
     budget: &mut u64,
 ) {
     refuse_reads_if_frozen(&mut host.parts, &host.rafts, slot);
+    let (machine, helpers) = (&*machine, &mut backend.helpers);
     let now = time_to_read(&host.rafts, &host.clocks, machine, host.parts.me, host.parts.now, slot);
     let applied = host.parts.groups[slot].applied;
-    while *budget > 0 {
+    while *budget > 0 && !helpers.has_read(slot) {
         let Some((at, read)) = host.parts.requests.pop_ready_read(slot, applied) else { break };
         let time = if read.time > 0 { read.time } else { now };
         let reply = &mut scratch.reply;
-        let answered = guard.query(machine, (slot, time), &read.request, reply);
+        let answered = match plan(machine, guard, (slot, time), &read.request, true, budget) {
+            Plan::Now(_) => guard.query(machine, (slot, time), &read.request, reply),
+            Plan::Later => Ok(true),
+            Plan::Aside(task) => {
+                let read = host.parts.requests.take_read(at);
+                let (from, request_bytes) = ((read.port, read.token), read.request.len());
+                let read = LongRead { from, request_bytes, applied, age: None };
+                helpers.add(host.parts.now, slot, Some(read), task);
+                break;
+            }
+        };
         if answered == Ok(true) {
             read_after_time(host, machine, slot, at, time);
             continue;
         }
-        *budget = budget.saturating_sub(reply.len() as u64 + machine.query_cost(&read.request));
+        *budget = budget.saturating_sub(reply.len() as u64);
         host.parts.requests.finish_read(at, answered.map(|_| applied), reply);
     }
-    while *budget > 0 {
+    while *budget > 0 && !helpers.has_read(slot) {
         let Some(read) = host.parts.requests.pop_ready_local_read(slot, applied) else { break };
+        let (from, request_bytes) = ((read.port, read.token), read.request.len());
+        if let Plan::Aside(task) = plan(machine, guard, (slot, now), &read.request, false, budget) {
+            let read = LongRead { from, request_bytes, applied, age: read.age };
+            helpers.add(host.parts.now, slot, Some(read), task);
+            break;
+        }
         let reply = &mut scratch.reply;
         let answered = guard.query(machine, (slot, now), &read.request, reply);
-        *budget = budget.saturating_sub(reply.len() as u64 + machine.query_cost(&read.request));
+        *budget = budget.saturating_sub(reply.len() as u64);
         ReadPolicy::append_age(read.age.filter(|_| answered.is_ok()), reply);
-        let from = (read.port, read.token);
-        host.parts.requests.finish(from, read.request.len(), answered.map(|_| applied), reply);
+        host.parts.requests.finish(from, request_bytes, answered.map(|_| applied), reply);
     }
     clear_replies(&mut scratch.reply);
     host.parts.requests.update_has_reads(&mut host.parts.groups, slot);
+}
+
+/// Asks the machine how to answer a read, and takes its cost from the budget.
+#[inline]
+fn plan<M: StateMachine>(
+    machine: &M,
+    guard: &PanicGuard<M>,
+    (slot, time): (u32, u64),
+    request: &[u8],
+    can_wait: bool,
+    budget: &mut u64,
+) -> Plan {
+    let cost = machine.query_cost(request);
+    if cost == 0 {
+        return Plan::Now(0);
+    }
+    let ask = || match machine.query_moved(slot, request) {
+        None => machine.plan_query(time, slot, request, can_wait),
+        Some(_) => Plan::Now(0),
+    };
+    // A read that makes the machine panic fails when it is answered.
+    let plan = guard.call_read_only(ask).unwrap_or(Plan::Now(0));
+    *budget = budget.saturating_sub(cost).saturating_sub(if let Plan::Now(more) = plan { more } else { 0 });
+    plan
 }

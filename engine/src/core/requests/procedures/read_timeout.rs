@@ -31,18 +31,22 @@ pub(in crate::core) fn next_read_timeout(config: &ShardConfig, requests: &Reques
     requests.oldest_watch().map_or(Moment::NEVER, |since| since.after(read_timeout(config)))
 }
 
-/// Checks the groups that are due, and fails their stalled reads.
+/// Checks the groups that are due, and fails their stalled reads. Reads that only wait their turn behind long work are not stalled.
 pub(in crate::core) fn expire_stalled_reads<D: Disk>(
     parts: &mut Parts<D>,
     rafts: &mut [Group],
     config: &ShardConfig,
+    is_working: impl Fn(u32) -> bool,
 ) {
     let timeout = read_timeout(config);
     // A group that is watched again is not visited twice.
     for _ in 0..parts.requests.watch_count() {
         let watch = parts.requests.pop_watch(&mut parts.groups, parts.now, timeout);
         let Some((slot, stalled_since)) = watch else { return };
-        if let Some(since) = stalled_since {
+        let is_next = || parts.requests.ready_reads(slot, parts.groups[slot].applied).next().is_some();
+        if let Some(since) =
+            stalled_since.filter(|_| !is_working(slot) && !(parts.groups.has_reads() && is_next()))
+        {
             fail_stalled_reads(parts, rafts, slot, since);
         }
         if parts.requests.reads_waiting(slot) > 0 {

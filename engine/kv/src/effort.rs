@@ -1,0 +1,317 @@
+//! How long a request takes at most, in nanoseconds of an optimised build. The `costs` example compares this with the time it does take.
+//!
+//! It decides where a request runs and when a turn ends, never what an entry does. So unlike the [cost](super::cost), it may change.
+
+use std::convert::Infallible;
+
+use super::codec::AnyCommandView;
+use super::decimal::integer;
+use super::encoding::Strings;
+use super::keys::{self, Need};
+use super::keyspace::{Size, Step};
+use super::object::{Value, elements};
+use super::operations::{Operation, SEARCHED_FROM, range_len};
+use super::query::AnyQueryView;
+use super::record::{KEY_BYTES_MAX, Record};
+use super::reply_limit::limit;
+use super::table::Table;
+
+/// A longer request runs [off the core](super::aside).
+pub(super) const CORE_NANOS_MAX: u64 = 10_000_000;
+/// A [draft](super::Draft) cannot leave the core, so it refuses a longer command.
+pub(super) const DRAFTED_NANOS_MAX: u64 = 60_000_000;
+
+/// Finding a key, or an item of a collection that does not fit in the processor's cache.
+const LOOKUP: u64 = 500;
+/// The same in a collection of up to [`CACHED_BYTES`].
+const CACHED_LOOKUP: u64 = 200;
+const CACHED_BYTES: u64 = 1 << 20;
+/// For each item: passing it, copying it to a reply or a pack, one level of a merge, and sorting it.
+const PASS: u64 = 4;
+const COPY: u64 = 20;
+const MERGE: u64 = 15;
+const SORT: u64 = 100;
+/// The bytes that are copied in a nanosecond.
+const BYTES_PER_NANO: u64 = 2;
+
+/// A search of a list is tried on this many elements, since most end early.
+const TRIED_ELEMENTS: usize = 1_024;
+/// The most items that a scan examines, and the most steps that its patterns take for each.
+const SCANNED_MAX: u64 = 10_000;
+const MATCH_STEPS: u64 = 1 << 10;
+
+/// The effort of a command, which may be a transaction.
+pub(super) fn of_command(group: &Table, command: AnyCommandView<'_>) -> u64 {
+    let AnyCommandView::Transaction { watched, steps } = command else {
+        return of_step(group, Step::Command(command));
+    };
+    let mut effort = Effort::new(group);
+    watched.for_each(|(key, _)| effort.key(key, Need::String));
+    for bytes in steps {
+        Step::decode(bytes).into_iter().for_each(|step| effort.step(step));
+        effort.added.bytes += bytes.len() as u64;
+    }
+    effort.nanos
+}
+
+pub(super) fn of_step(group: &Table, step: Step<'_>) -> u64 {
+    let mut effort = Effort::new(group);
+    effort.step(step);
+    effort.nanos
+}
+
+/// The size of a collection or a string.
+#[derive(Clone, Copy, Default)]
+struct Shape {
+    items: u64,
+    bytes: u64,
+}
+
+impl Shape {
+    fn plus(self, other: Shape) -> Shape {
+        Shape { items: self.items.saturating_add(other.items), bytes: self.bytes.saturating_add(other.bytes) }
+    }
+
+    fn max(self, other: Shape) -> Shape {
+        Shape { items: self.items.max(other.items), bytes: self.bytes.max(other.bytes) }
+    }
+
+    /// Up to `count` items of average size.
+    fn part(self, count: u64) -> Shape {
+        let items = count.min(self.items);
+        Shape { items, bytes: (self.bytes / self.items.max(1)).saturating_mul(items) }
+    }
+
+    fn nanos(self, per_item: u64) -> u64 {
+        self.items.saturating_mul(per_item).saturating_add(self.bytes / BYTES_PER_NANO)
+    }
+
+    fn lookup(self) -> u64 {
+        if self.bytes > CACHED_BYTES { LOOKUP } else { CACHED_LOOKUP }
+    }
+}
+
+/// The steps of one request. Which keys the earlier ones have changed is not tracked: any key may have grown by what they did.
+struct Effort<'a> {
+    group: &'a Table,
+    nanos: u64,
+    /// What earlier steps have added from their arguments.
+    added: Shape,
+    /// The largest value that an earlier step has made from others.
+    built: Shape,
+    /// An earlier step may have changed something.
+    has_written: bool,
+}
+
+impl<'a> Effort<'a> {
+    fn new(group: &'a Table) -> Effort<'a> {
+        Effort { group, nanos: 0, added: Shape::default(), built: Shape::default(), has_written: false }
+    }
+
+    fn spend(&mut self, nanos: u64) {
+        self.nanos = self.nanos.saturating_add(nanos);
+    }
+
+    fn value(&self, key: &[u8]) -> Option<&'a Value> {
+        Some(&self.group.record(key)?.object()?.value)
+    }
+
+    fn shape(&self, key: &[u8]) -> Shape {
+        let record = self.group.record(key);
+        let items = record.and_then(Record::object).map_or(0, |object| object.value.pack().len() as u64);
+        let Size { string, collection } = Size::of(record);
+        Shape { items, bytes: string + collection }.max(self.built).plus(self.added)
+    }
+
+    fn step(&mut self, step: Step<'_>) {
+        let is_read = step.is_read();
+        let mut visit = |key, need| {
+            self.key(key, need);
+            Ok::<(), Infallible>(())
+        };
+        match step {
+            Step::Command(AnyCommandView::Call { operation, arguments })
+            | Step::Query(AnyQueryView::Call { operation, arguments }) => self.call(operation, arguments),
+            Step::Command(AnyCommandView::SetRange { key, offset, .. }) => {
+                self.key(key, Need::Value);
+                let padded = Shape { items: 0, bytes: offset.min(KEY_BYTES_MAX as u64) };
+                self.spend(padded.nanos(0));
+                self.built = self.built.max(padded);
+            }
+            Step::Command(command) => _ = keys::of_command(command, &mut visit),
+            Step::Query(query) => _ = keys::of_query(query, &mut visit),
+        }
+        self.has_written |= !is_read;
+    }
+
+    /// A use of a key that may copy or hash its string.
+    fn key(&mut self, key: &[u8], need: Need) {
+        let bytes = match need {
+            Need::Replace | Need::Presence => 0,
+            _ => Size::of(self.group.record(key)).string.max(self.built.bytes.min(KEY_BYTES_MAX as u64)),
+        };
+        self.spend(CACHED_LOOKUP + bytes.min(limit() as u64) / BYTES_PER_NANO);
+    }
+
+    fn call(&mut self, operation: Operation, strings: Strings<'_>) {
+        let mut shapes = Vec::new();
+        let Ok(()) = keys::of_call(operation, strings.clone(), &mut |key, _| {
+            shapes.push(self.shape(key));
+            Ok::<(), Infallible>(())
+        });
+        let (arguments, first): (Vec<_>, _) =
+            (strings.collect(), shapes.first().copied().unwrap_or_default());
+        let count = arguments.len() as u64;
+        let each = match operation {
+            Operation::RPush | Operation::RPushX => 2 * COPY,
+            Operation::ZAdd | Operation::ZRem => 2 * first.lookup(),
+            _ => first.lookup(),
+        };
+        self.spend(count * each);
+        if !operation.is_lookup() && !shapes.is_empty() {
+            let nanos = self.beyond_lookups(operation, &arguments, &shapes);
+            self.spend(nanos);
+        }
+        self.added.items += if operation.is_write() { count } else { 0 };
+    }
+
+    /// What an operation takes beyond looking up its arguments. `shapes` has one for each key.
+    fn beyond_lookups(&mut self, operation: Operation, arguments: &[&[u8]], shapes: &[Shape]) -> u64 {
+        use Operation::*;
+        let (first, largest) =
+            (shapes[0], shapes.iter().fold(Shape::default(), |most, shape| most.max(*shape)));
+        let number = |at: usize| arguments.get(at).and_then(|text| integer(text));
+        let last = arguments[1..].last().and_then(|text| integer(text)).map_or(1, i64::unsigned_abs);
+        // A read stops when its reply is full, and each item takes four bytes there.
+        let replied = |shape: Shape| shape.nanos(2 * COPY).min((limit() as u64).saturating_mul(COPY / 2));
+        match operation {
+            HGetAll | HKeys | HVals | SMembers => replied(first),
+            LRange => replied(first.part(span(number(1), number(2), first.items))),
+            // Whole parts are dropped.
+            LTrim => first.part(first.items - span(number(1), number(2), first.items)).bytes / 16,
+            LPos | LRem | LInsert if self.ends_early(operation, arguments) => TRIED_ELEMENTS as u64 * PASS,
+            // It may list every position.
+            LPos if arguments.iter().skip(2).any(|word| word.eq_ignore_ascii_case(b"count")) => {
+                first.nanos(3 * COPY)
+            }
+            LPos | LInsert => first.nanos(PASS),
+            LRem => first.nanos(3 * PASS),
+            // The first element to move is paid for by the reply. A transaction can drop its replies.
+            LMove | RPopLPush => {
+                u64::from(self.has_written) * first.bytes.min(KEY_BYTES_MAX as u64) / BYTES_PER_NANO
+            }
+            LPop | RPop | LMPop => largest.part(last).nanos(COPY),
+            SPop => first.part(last).nanos(LOOKUP),
+            ZPopMin | ZPopMax | ZMPop => removal(largest, last),
+            HRandField | SRandMember | ZRandMember => {
+                let count = number(1).map_or(1, |count| {
+                    if count < 0 { count.unsigned_abs() } else { first.items.min(count as u64) }
+                });
+                count.min(limit() as u64 / 4).saturating_mul(first.lookup() + first.part(1).nanos(0))
+            }
+            HScan | SScan | ZScan => {
+                let count = arguments.iter().skip(2).filter_map(|text| integer(text)).max().unwrap_or(0);
+                let scanned = first.part(count.unsigned_abs().clamp(10, SCANNED_MAX));
+                let pattern = arguments.iter().skip(2).map(|text| text.len() as u64).max().unwrap_or(0);
+                scanned.nanos(2 * COPY)
+                    + scanned
+                        .bytes
+                        .saturating_mul(pattern)
+                        .min(scanned.items * MATCH_STEPS + scanned.bytes * MERGE)
+            }
+            ZRange | ZRevRange | ZRangeByScore | ZRevRangeByScore | ZRangeByLex | ZRevRangeByLex => {
+                replied(first.part(self.range(operation, arguments)))
+            }
+            ZRemRangeByRank | ZRemRangeByScore | ZRemRangeByLex => {
+                removal(first, self.range(operation, arguments))
+            }
+            ZRangeStore => {
+                let result = largest.part(self.range(operation, &arguments[1..]));
+                self.built = self.built.max(result);
+                result.nanos(SORT)
+            }
+            SInter | SInterCard | SInterStore | ZInter | ZInterCard | ZInterStore | SUnion | SUnionStore
+            | ZUnion | ZUnionStore | SDiff | SDiffStore | ZDiff | ZDiffStore => {
+                self.combine(operation, &shapes[usize::from(operation.is_store())..])
+            }
+            // Any other may go through all that its keys hold, and leave that in one of them.
+            _ => {
+                self.built = if operation.is_write() && shapes.len() > 1 {
+                    self.built.max(largest)
+                } else {
+                    self.built
+                };
+                shapes.iter().fold(Shape::default(), |sum, shape| sum.plus(*shape)).nanos(COPY)
+            }
+        }
+    }
+
+    fn combine(&mut self, operation: Operation, sources: &[Shape]) -> u64 {
+        let name = operation.name();
+        let all = sources.iter().fold(Shape::default(), |sum, shape| sum.plus(*shape));
+        let result = match &name[1..5] {
+            "inte" => sources.iter().copied().min_by_key(|shape| shape.items).unwrap_or_default(),
+            "diff" => sources.first().copied().unwrap_or_default(),
+            _ => all,
+        };
+        let levels = u64::from(sources.len().max(1).ilog2()) + 1;
+        let read = |source: &Shape| match source.items / SEARCHED_FROM as u64 > result.items {
+            true => result.nanos(source.lookup()),
+            false => source.nanos(MERGE * levels),
+        };
+        if operation.is_store() {
+            self.built = self.built.max(result);
+        }
+        let built = result.nanos(if name.starts_with('z') { SORT + COPY } else { COPY });
+        sources.iter().map(read).fold(built, u64::saturating_add)
+    }
+
+    /// The members that a command on a range goes through. `arguments` begin with the sorted set.
+    fn range(&self, operation: Operation, arguments: &[&[u8]]) -> u64 {
+        let there = match arguments.first().and_then(|key| self.value(key)) {
+            Some(Value::Sorted(sorted)) => {
+                // A new member with another score makes a write go through a range of names from the start.
+                let may_walk = self.added.items > 0
+                    && matches!(operation, Operation::ZRemRangeByLex | Operation::ZRangeStore);
+                if may_walk { sorted.len() } else { range_len(sorted, operation.name(), &arguments[1..]) }
+            }
+            _ => 0,
+        };
+        (there as u64).max(self.built.items).saturating_add(self.added.items)
+    }
+
+    /// Whether a search of a list finds all that it wants near the end at which it starts.
+    fn ends_early(&self, operation: Operation, arguments: &[&[u8]]) -> bool {
+        let Some(Value::List(list)) = self.value(arguments[0]).filter(|_| !self.has_written) else {
+            return false;
+        };
+        let (element, wanted) = match (operation, &arguments[1..]) {
+            (Operation::LRem, [count, element]) => (element, integer(count)),
+            (Operation::LInsert, [_, element, _]) | (Operation::LPos, [element]) => (element, Some(1)),
+            (Operation::LPos, [element, option, rank]) if option.eq_ignore_ascii_case(b"rank") => {
+                (element, integer(rank))
+            }
+            _ => return false,
+        };
+        let Some(wanted) = wanted.filter(|wanted| *wanted != 0) else { return false };
+        let nth = usize::try_from(wanted.unsigned_abs() - 1).unwrap_or(usize::MAX);
+        match wanted < 0 {
+            true => list.positions_from_end(element, TRIED_ELEMENTS).nth(nth).is_some(),
+            false => {
+                elements(list, 0).take(TRIED_ELEMENTS).filter(|other| other == element).nth(nth).is_some()
+            }
+        }
+    }
+}
+
+/// The number of positions from `start` to `stop` in a list of `len`.
+fn span(start: Option<i64>, stop: Option<i64>, len: u64) -> u64 {
+    let len = i64::try_from(len).unwrap_or(i64::MAX);
+    let position = |index: Option<i64>| index.map_or(0, |index| if index < 0 { index + len } else { index });
+    position(stop).min(len - 1).saturating_sub(position(start).max(0)).saturating_add(1).max(0) as u64
+}
+
+/// Members leave a sorted set one by one or, if they are many, by a copy of the others.
+fn removal(sorted: Shape, count: u64) -> u64 {
+    sorted.part(count).nanos(4 * sorted.lookup()).min(sorted.nanos(3 * COPY))
+}
