@@ -20,6 +20,7 @@ mod core_failures;
 mod core_full;
 mod core_groups;
 mod core_groups_random;
+mod core_helpers;
 mod core_installs;
 mod core_joint;
 mod core_large_payloads;

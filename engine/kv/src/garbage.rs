@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use super::record::Record;
 use super::saved::SavedRecords;
 use super::table::{Chunk, Expiries, Overlay, Table};
 
@@ -21,11 +22,20 @@ pub(super) struct Garbage {
     chunks: Vec<Chunk>,
     ends: Vec<Expiries>,
     saved: Vec<SavedRecords>,
+    /// Large collections that were deleted.
+    records: Vec<Record>,
 }
 
 impl Garbage {
     pub(super) fn is_empty(&self) -> bool {
-        self.chunks.is_empty() && self.ends.is_empty() && self.saved.is_empty()
+        self.chunks.is_empty() && self.ends.is_empty() && self.saved.is_empty() && self.records.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn add_records(&mut self, records: Option<Vec<Record>>) {
+        if let Some(records) = records.filter(|records| !records.is_empty()) {
+            self.records.extend(records);
+        }
     }
 
     pub(super) fn add_table(&mut self, table: Table) {
@@ -52,7 +62,9 @@ impl Garbage {
     pub(super) fn sweep(&mut self) {
         let mut freed = 0;
         while freed < RECORDS_PER_SWEEP {
-            if let Some(chunk) = self.chunks.pop() {
+            if let Some(record) = self.records.pop() {
+                freed += 1 + record.len() / BYTES_PER_RECORD;
+            } else if let Some(chunk) = self.chunks.pop() {
                 let large: usize = chunk.iter().map(|record| record.len() / BYTES_PER_RECORD).sum();
                 freed += chunk.len() + large + 1;
             } else if let Some(ends) = self.ends.last_mut() {

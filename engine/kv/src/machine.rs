@@ -96,6 +96,7 @@ impl KvMachine {
             self.replace(slot, empty);
         }
         let group = &mut self.groups[slot as usize];
+        group.discarded = Some(Vec::new());
         match allowance {
             _ if self.rehearsals.finish(slot, group, reply) => {}
             None => group.execute(command, reply),
@@ -103,6 +104,7 @@ impl KvMachine {
                 let Ok(()) = entry::execute(group, command, allowance, reply);
             }
         }
+        self.garbage.add_records(group.discarded.take());
         self.schedule.note(slot, group);
     }
 

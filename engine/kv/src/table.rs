@@ -35,6 +35,9 @@ pub(super) const SCAN_BYTES_MAX: usize = 1 << 20;
 /// How many pattern-matching steps cost as much as examining one short key.
 pub(super) const MATCH_STEPS_PER_ITEM: usize = 1 << 10;
 
+/// A larger collection has so many parts that freeing it counts as work.
+const LARGE_BYTES: usize = 256 << 10;
+
 /// Past this value, epochs restart from 0 once no view is live.
 const EPOCHS_MAX: u32 = u32::MAX / 2;
 
@@ -115,6 +118,8 @@ pub(super) struct Table {
     ends: Expiries,
     /// The work accumulated for `take_copied`.
     copied: u64,
+    /// If present, it takes the large values that are removed, for the caller to free bit by bit.
+    pub(super) discarded: Option<Vec<Record>>,
     /// `None` unless the group was part of a split.
     pub(super) ownership: Option<Ownership>,
     /// Invariant: whatever writes a key, or removes one that has not expired, tells these.
@@ -225,7 +230,7 @@ impl Table {
         self.ends.first().is_some_and(|first| first.0 <= self.clock)
     }
 
-    /// Frees up to `keys_max` expired keys and returns the count.
+    /// Frees about `keys_max` expired keys and returns the count. A large one counts as several.
     pub(super) fn sweep(&mut self, keys_max: usize) -> usize {
         let mut swept = 0;
         while swept < keys_max && self.has_expired() {
@@ -238,6 +243,7 @@ impl Table {
                 .find_entry(bucket_hash(order(hash)), |record| !record.is_live(clock))
             {
                 let (record, _) = found.remove();
+                swept += record.len() / LARGE_BYTES;
                 self.on_removed(hash, record);
             }
         }
@@ -368,8 +374,13 @@ impl Table {
         if record.end() != NEVER {
             self.ends.remove(&(record.end(), hash));
         }
-        if !self.views.is_empty() {
+        if !self.views.is_empty() && seen(&self.views, &record) {
             save(&self.views, record);
+        } else if let Some(discarded) = &mut self.discarded
+            && record.len() > LARGE_BYTES
+            && record.object().is_some()
+        {
+            discarded.push(record);
         }
     }
 

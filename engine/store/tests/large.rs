@@ -54,7 +54,9 @@ const POINT_COMMANDS: &str = "hget h member-5000, hset h member-5000 v, hset h n
     smove s other member-78, lindex l 5000, lset l 5000 v, lrange l 5000 5009, lpush l v, rpush l v, lpop l, rpop l 3, \
     lmove l l left right, ltrim l 1 -1, lpush l w, lrem l 1 w, zscore z member-5000, zrank z member-5000, zadd z 33 new, \
     zincrby z 9 member-9, zrem z member-77, zpopmin z, zpopmax z, zrange z 5000 5009, zcount z 10 90, \
-    zrangebyscore z 50 90 limit 0 10, zremrangebyrank z 3000 3001";
+    zrangebyscore z 50 90 limit 0 10, zremrangebyrank z 3000 3001, rpush l w, lpos l w rank -1, lrem l -1 w, \
+    lpos l none rank -1 maxlen 9, sinter s other, sdiff other s, zinter 2 z other, sintercard 2 s s limit 3, \
+    zintercard 2 z s limit 3, srandmember s -2";
 
 #[test]
 fn point_commands_touch_few_bytes_at_any_size() {

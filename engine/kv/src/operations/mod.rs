@@ -267,4 +267,6 @@ fn end(outcome: Outcome, start: usize, reply: &mut Vec<u8>) {
 }
 
 #[cfg(test)]
+mod long_tests;
+#[cfg(test)]
 mod tests;

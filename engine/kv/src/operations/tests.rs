@@ -9,19 +9,19 @@ use super::*;
 use crate::{AnyCommand, AnyQuery, KvMachine, KvView};
 
 /// A machine with one group, and the entry that it applied last.
-struct One {
-    machine: KvMachine,
-    index: u64,
+pub(super) struct One {
+    pub(super) machine: KvMachine,
+    pub(super) index: u64,
 }
 
 impl One {
-    fn new() -> One {
+    pub(super) fn new() -> One {
         let mut machine = KvMachine::new();
         machine.open(&[GroupId(1)]);
         One { machine, index: 0 }
     }
 
-    fn apply(&mut self, command: AnyCommand<'_>) -> Vec<u8> {
+    pub(super) fn apply(&mut self, command: AnyCommand<'_>) -> Vec<u8> {
         let mut payload = Vec::new();
         command.encode_timed(&mut payload);
         self.index += 1;
@@ -32,14 +32,14 @@ impl One {
     }
 
     /// Runs a command line.
-    fn call(&mut self, line: &str) -> Vec<u8> {
+    pub(super) fn call(&mut self, line: &str) -> Vec<u8> {
         let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let operation = Operation::ALL.iter().find(|known| known.name().as_bytes() == words[0]).unwrap();
         self.apply(AnyCommand::Call { operation: *operation, arguments: &words[1..] })
     }
 
     /// Runs a command line and formats the reply.
-    fn tell(&mut self, line: &str) -> String {
+    pub(super) fn tell(&mut self, line: &str) -> String {
         told(&self.call(line))
     }
 
@@ -48,7 +48,7 @@ impl One {
         self.write(view, 1 << 20)
     }
 
-    fn write(&mut self, mut view: KvView, bytes_max: usize) -> Vec<u8> {
+    pub(super) fn write(&mut self, mut view: KvView, bytes_max: usize) -> Vec<u8> {
         let mut bytes = Vec::new();
         while !self.machine.write_view(&mut view, bytes_max, &mut bytes) {}
         self.machine.release(view);
@@ -66,7 +66,7 @@ impl One {
     }
 }
 
-fn told(reply: &[u8]) -> String {
+pub(super) fn told(reply: &[u8]) -> String {
     let text = |value: &[u8]| String::from_utf8_lossy(value).into_owned();
     match Reply::decode(reply).unwrap() {
         Reply::Ok => "ok".to_owned(),
@@ -80,7 +80,7 @@ fn told(reply: &[u8]) -> String {
     }
 }
 
-fn line() -> impl Strategy<Value = String> {
+pub(super) fn line() -> impl Strategy<Value = String> {
     let key = || (0..5_u8).prop_map(|n| format!("k{n}"));
     let word = || prop_oneof![8 => "[a-c]{1,2}", 1 => "[a-z]{900,1500}"];
     let score = || {

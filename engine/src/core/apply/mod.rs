@@ -93,7 +93,7 @@ impl Backend {
 
     /// Whether any work in progress refers to a slot.
     pub(super) fn uses_slot(&self, slot: u32) -> bool {
-        self.disk.as_ref().is_some_and(|disk| disk.uses_slot(slot))
+        self.disk.as_ref().is_some_and(|disk| disk.uses_slot(slot)) || self.is_helping(slot)
     }
 
     /// The machine on disk, for the procedures that only a core with one runs.

@@ -1,11 +1,17 @@
 //! The state machine of the cluster.
 
 use std::cell::Cell;
+use std::sync::{Arc, Mutex};
 
-use logdrive::api::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, Replies, Shortage, StateMachine};
+use logdrive::api::{
+    ApplyEntry, BadSnapshot, BytesLoading, BytesView, Plan, Replies, Shortage, StateMachine,
+};
 use logdrive::core::{DiskFront, ErasedMachine};
 use logdrive::kv::{AnyCommandView, KvMachine};
 use logdrive_shard::GroupId;
+
+/// The payload or query that takes a helper thread.
+const LONG_WORK: &[u8] = b"long work";
 
 /// A state machine that records all entries, or only the most recent ones.
 pub struct Journal {
@@ -38,12 +44,24 @@ pub struct Journal {
     /// Supports dynamic groups only.
     pub cannot_split: Cell<bool>,
     pub front: Option<DiskFront>,
+    /// The task of the payload or query `long work` waits for this lock.
+    pub gate: Arc<Mutex<()>>,
+    /// The last entry that got a task.
+    pub planned: Cell<u64>,
 }
 
 impl Journal {
     /// Wraps the stand-in of a machine on disk, so that the tests find a journal in every core.
     pub fn around(front: DiskFront) -> ErasedMachine {
         ErasedMachine::new(Journal { front: Some(front), is_dynamic: true, ..Journal::default() })
+    }
+
+    fn long_work(&self) -> Plan {
+        let gate = self.gate.clone();
+        Plan::Aside(Box::new(move |reply| {
+            drop(gate.lock());
+            reply.extend_from_slice(b"done");
+        }))
     }
 }
 
@@ -65,6 +83,8 @@ impl Default for Journal {
             is_dynamic: false,
             cannot_split: Cell::new(false),
             front: None,
+            gate: Arc::default(),
+            planned: Cell::new(0),
         }
     }
 }
@@ -169,8 +189,24 @@ impl StateMachine for Journal {
         Some(|payload| {
             let kv = KvMachine::new();
             let is_command = kv.time_at(payload).is_some() && AnyCommandView::decode(payload).is_ok();
-            is_command && kv.costly().is_some_and(|is_costly| is_costly(payload))
+            is_command && kv.costly().is_some_and(|is_costly| is_costly(payload)) || payload == LONG_WORK
         })
+    }
+
+    fn plan_entry(&self, entry: &ApplyEntry<'_>, can_wait: bool) -> Plan {
+        match entry.payload {
+            LONG_WORK if can_wait => Plan::Later,
+            LONG_WORK if self.planned.replace(entry.index.0) != entry.index.0 => self.long_work(),
+            _ => Plan::Now(0),
+        }
+    }
+
+    fn query_cost(&self, request: &[u8]) -> u64 {
+        u64::from(request == LONG_WORK)
+    }
+
+    fn plan_query(&self, _time: u64, _slot: u32, _request: &[u8], _can_wait: bool) -> Plan {
+        self.long_work()
     }
 
     /// Ignores `request`, and replies with the number of payloads applied and the last one.
