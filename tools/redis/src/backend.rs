@@ -59,10 +59,6 @@ pub(crate) trait Backend {
     fn leadership_epoch(&self) -> u64;
     /// Sends an encoded publication to another node, if that is possible without waiting.
     fn send_publication(&mut self, _to: NodeId, _publication: &[u8]) {}
-    /// How many messages between nodes this node has dropped.
-    fn messages_dropped(&self) -> u64 {
-        0
-    }
     /// Proposes a command.
     fn propose(&mut self, token: u64, group: GroupId, payload: &[u8]);
     /// Submits a query.

@@ -241,10 +241,7 @@ fn fields<B: Backend>(
             ("pubsub_patterns", topics(Kind::Pattern)),
             ("pubsubshard_channels", topics(Kind::Shard)),
             ("pubsub_messages_published", shared.sum(|c| &c.published).to_string()),
-            (
-                "pubsub_messages_dropped",
-                (shared.hub.dropped() + context.backend.messages_dropped()).to_string(),
-            ),
+            ("pubsub_messages_dropped", shared.hub.dropped().to_string()),
             ("pubsub_slow_disconnections", shared.sum(|c| &c.slow_subscribers).to_string()),
         ],
         "replication" => vec![

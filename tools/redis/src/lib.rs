@@ -174,6 +174,7 @@ pub fn service_with_options(
         observer.attach(ClientMeter {
             cores: Arc::downgrade(&shared.cores),
             security: Arc::downgrade(&shared.security),
+            hub: Arc::downgrade(&shared.hub),
         });
     }
     let replicas: Arc<[(NodeId, String)]> = replicas.into();

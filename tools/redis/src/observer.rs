@@ -7,6 +7,7 @@ use logdrive::runtime::Reading;
 use logdrive_wal::Histogram;
 
 use crate::counters::{Counters, Latencies, sum};
+use crate::pubsub::Hub;
 use crate::security::Security;
 
 /// A node's monitoring, as the frontend sees it. The cores call it, so it must not block.
@@ -24,6 +25,7 @@ pub trait Observer: Debug + Send + Sync {
 pub struct ClientMeter {
     pub(crate) cores: Weak<[Counters]>,
     pub(crate) security: Weak<Security>,
+    pub(crate) hub: Weak<Hub>,
 }
 
 /// The frontend's counters, totalled over all cores.
@@ -50,6 +52,14 @@ pub struct ClientStats {
     pub writes: Histogram,
     /// Latencies of completed reads.
     pub reads: Histogram,
+    /// Connections with subscriptions.
+    pub subscribers: u64,
+    /// Subscribers disconnected for not reading their messages.
+    pub slow_subscribers: u64,
+    /// Messages that clients have published.
+    pub messages_published: u64,
+    /// Copies of messages dropped for a full queue or an unreachable node.
+    pub messages_dropped: u64,
     /// TLS and logins.
     pub security: crate::security::Report,
 }
@@ -75,6 +85,10 @@ impl ClientMeter {
             ],
             writes: Latencies::sum(&cores, |core| &core.write_latencies),
             reads: Latencies::sum(&cores, |core| &core.read_latencies),
+            subscribers: sum(&cores, |core| &core.subscribers),
+            slow_subscribers: sum(&cores, |core| &core.slow_subscribers),
+            messages_published: sum(&cores, |core| &core.published),
+            messages_dropped: self.hub.upgrade()?.dropped(),
             security: security.report(),
         })
     }

@@ -36,6 +36,7 @@ mod on_disk;
 mod placement;
 mod placement_trouble;
 mod pods;
+mod pubsub;
 mod ranges;
 mod recovery;
 mod refusals;

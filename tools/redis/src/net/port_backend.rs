@@ -105,10 +105,6 @@ impl Backend for PortBackend {
         let _ = self.client.send_message(to, PEER_TOPIC, publication);
     }
 
-    fn messages_dropped(&self) -> u64 {
-        self.client.messages_dropped()
-    }
-
     fn propose(&mut self, token: u64, group: GroupId, payload: &[u8]) {
         self.port.propose(token, group, payload);
     }

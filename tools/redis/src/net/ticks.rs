@@ -72,6 +72,7 @@ impl Server {
         let context = &mut state.frontend.context;
         context.measure_memory_with(|_| Some(crate::memory::recent_bytes()));
         context.follow_time(now);
+        context.shared.hub.set_dropped_between_nodes(self.client.messages_dropped());
         let (reported, plain_links) = (&self.security.counters.plain_peer_links, self.client.plain_links());
         // A store at every tick would take the cache line from all other cores.
         if reported.load(Ordering::Relaxed) != plain_links {

@@ -22,6 +22,8 @@ pub(crate) struct Hub {
     inboxes: Vec<Inbox>,
     /// Messages that found an inbox full, or were invalid.
     dropped: AtomicU64,
+    /// The engine's count, as of the last tick.
+    dropped_between_nodes: AtomicU64,
 }
 
 /// Some cores, each with a number that is not 0.
@@ -42,7 +44,12 @@ pub(crate) struct Table {
 impl Hub {
     pub(crate) fn new(cores: u16) -> Hub {
         let inboxes = (0..cores).map(|_| Inbox::default()).collect();
-        Hub { table: RwLock::default(), inboxes, dropped: AtomicU64::new(0) }
+        Hub {
+            table: RwLock::default(),
+            inboxes,
+            dropped: AtomicU64::new(0),
+            dropped_between_nodes: AtomicU64::new(0),
+        }
     }
 
     pub(crate) fn table(&self) -> RwLockReadGuard<'_, Table> {
@@ -63,7 +70,14 @@ impl Hub {
     }
 
     pub(crate) fn dropped(&self) -> u64 {
-        self.dropped.load(Ordering::Relaxed)
+        self.dropped.load(Ordering::Relaxed) + self.dropped_between_nodes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_dropped_between_nodes(&self, count: u64) {
+        // A write at every tick would take the cache line from all other cores.
+        if count > self.dropped_between_nodes.load(Ordering::Relaxed) {
+            self.dropped_between_nodes.fetch_max(count, Ordering::Relaxed);
+        }
     }
 
     /// Passes a message to the cores that have its channel, or any pattern. Those match their own patterns.

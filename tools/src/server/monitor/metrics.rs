@@ -93,6 +93,16 @@ fn clients(out: &mut Exposition, stats: &ClientStats) {
         .value(stats.connections_accepted);
     let refused = [("limit", stats.connections_rejected), ("security", stats.security.connections_refused)];
     out.counter("connections_refused_total", "Client connections refused.").by("reason", refused);
+    out.gauge("subscribers", "Connections with subscriptions.").value(stats.subscribers);
+    out.counter("subscribers_disconnected_total", "Subscribers disconnected for not reading their messages.")
+        .value(stats.slow_subscribers);
+    out.counter("messages_published_total", "Messages that clients have published.")
+        .value(stats.messages_published);
+    out.counter(
+        "messages_dropped_total",
+        "Copies of messages dropped for a full queue or an unreachable node.",
+    )
+    .value(stats.messages_dropped);
 }
 
 fn security(out: &mut Exposition, report: &Report) {
