@@ -87,8 +87,8 @@ pub(super) fn transact<K: Keyspace>(
         let is_elsewhere = keys.table().ownership.is_some_and(|own| !own.slots().contains(&slot_of(key)));
         let is_unchanged = match version.try_into() {
             Ok(version) if !is_elsewhere => {
-                let content = keys.version(key)?;
-                keys.watches().is_unchanged(key, content, u64::from_le_bytes(version))
+                let (version, content) = (u64::from_le_bytes(version), keys.version(key)?);
+                version == content || keys.watches().is_unchanged(key, content != 0, version)
             }
             _ => false,
         };

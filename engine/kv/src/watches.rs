@@ -115,10 +115,9 @@ impl Watches {
         self.marks.iter().flat_map(|marks| &marks.by_age).filter_map(|(_, hash)| self.find(*hash))
     }
 
-    /// Whether a key is as it was when it had `version`, which is from [`Watches::watch`] or is a version of its content. `content` is
-    /// the latter as of now: 0 if the key does not exist.
-    pub(super) fn is_unchanged(&self, key: &[u8], content: u64, version: u64) -> bool {
-        version == content || self.find(hash_of(key)).is_some_and(|it| it.version(content != 0) == version)
+    /// Whether a key has not changed since [`Watches::watch`] returned `version`.
+    pub(super) fn is_unchanged(&self, key: &[u8], is_present: bool, version: u64) -> bool {
+        self.find(hash_of(key)).is_some_and(|mark| mark.version(is_present) == version)
     }
 
     /// Marks a key and returns its version. `stamp` must differ from that of any earlier mark of the key.

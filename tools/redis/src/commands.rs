@@ -40,6 +40,7 @@ const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemo
 const OUT_OF_DISK: &str =
     "OUTOFSPACE the disk has less than store.reserve_bytes free: delete keys or add space";
 const NO_TRACKING: &str = "ERR CLIENT TRACKING needs RESP3, and supports neither BCAST nor REDIRECT";
+const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
 pub(super) const SYNTAX: &str = "ERR syntax error";
 pub(super) const BAD_NAME: &str = "ERR Client names cannot contain spaces, newlines or special characters.";
 
@@ -133,7 +134,9 @@ impl Connection {
                 self.eval(context, now, (is_digest, is_read_only), arguments)
             }
             Id::Script => self.script_command(context, arguments),
-            Id::Multi | Id::Exec | Id::Discard | Id::Watch | Id::Unwatch => {}
+            Id::Multi | Id::Exec | Id::Discard | Id::Watch => {}
+            // In a transaction, whose EXEC has ended the watch already.
+            Id::Unwatch => self.ok(context),
             Id::Type => {
                 let key = arguments.get(1);
                 let request = EngineRequest::Read(AnyQuery::Type { key });
@@ -269,7 +272,7 @@ impl Connection {
     }
 
     pub(super) fn cross_slot<B: Backend>(&mut self, context: &mut CoreContext<B>) {
-        self.error(context, "CROSSSLOT Keys in request don't hash to the same slot");
+        self.error(context, CROSS_SLOT);
     }
 
     fn select<B: Backend>(&mut self, context: &mut CoreContext<B>, database: &[u8]) {

@@ -23,7 +23,7 @@ use self::access::Access;
 use self::all_keys::Coverage;
 use self::barrier::Barrier;
 use self::deferred::NO_MEMORY;
-use self::in_progress::{Scan, Script, Transaction, Watched};
+use self::in_progress::{Execution, Scan, Script, Stage, Transaction, Watched};
 use self::output::Output;
 use self::request_order::{OrderedQueue, QUEUES};
 use self::waiting::Waiting;
@@ -134,6 +134,9 @@ pub(crate) struct Connection {
     /// The transaction opened by MULTI.
     pub(super) transaction: Option<Box<Transaction>>,
     pub(super) watched: Watched,
+    pub(crate) execution: Option<Box<Execution>>,
+    /// Takes the replies meanwhile; see [`Connection::capture`].
+    captured: Option<Vec<u8>>,
     pub(super) script: Option<Box<Script>>,
     pub(crate) subscriber: Subscriber,
 }
@@ -175,6 +178,8 @@ impl Connection {
             output: Output::new(limits.output_bytes_max),
             transaction: None,
             watched: Watched::default(),
+            execution: None,
+            captured: None,
             script: None,
             subscriber: Subscriber::default(),
         }
@@ -190,6 +195,7 @@ impl Connection {
             && !self.subscriber.is_paused
             && !self.watched.awaits_versions()
             && self.script.is_none()
+            && self.execution.is_none()
             && self.pipeline.len() < limits.pipeline_requests_max as usize
             && self.pipeline.bytes() < u64::from(limits.pipeline_bytes_max)
             && !self.output.is_full(self.reply_bytes_expected())
@@ -208,6 +214,7 @@ impl Connection {
         own + self.script.as_ref().map_or(0, |script| script.memory_bytes())
             + self.scanning.as_ref().map_or(0, |scan| scan.memory_bytes())
             + self.transaction.as_ref().map_or(0, |transaction| transaction.memory_bytes())
+            + self.execution.as_ref().map_or(0, |execution| execution.memory_bytes())
             + self.watched.memory_bytes()
     }
 
@@ -251,7 +258,7 @@ impl Connection {
 
     /// Whether every request is answered and every reply is sent.
     pub(crate) fn is_idle(&self) -> bool {
-        self.pipeline.is_empty() && self.output.bytes().is_empty()
+        self.pipeline.is_empty() && self.output.bytes().is_empty() && self.execution.is_none()
     }
 
     pub(crate) fn token(&self, seq: Seq) -> u64 {
@@ -275,7 +282,9 @@ impl Connection {
                 Writer::new(out, self.protocol).error(NO_MEMORY);
             }
         };
-        if self.pipeline.is_empty() {
+        if let Some(captured) = &mut self.captured {
+            write_within_room(captured);
+        } else if self.pipeline.is_empty() {
             write_within_room(self.output.buffer());
         } else {
             let mut pending = Pending::plain(RequestKind::Plain, self.protocol);
@@ -287,10 +296,26 @@ impl Connection {
     }
 
     pub(crate) fn error<B: Backend>(&mut self, context: &mut CoreContext<B>, text: impl AsRef<[u8]>) {
-        if let Some(transaction) = &mut self.transaction {
+        if let Some(transaction) = self.transaction.as_mut().filter(|_| self.captured.is_none()) {
             transaction.fail();
         }
         self.reply(context, |writer| writer.error(text));
+    }
+
+    /// Returns what `run` replies at once, instead of sending it. An error then does not fail the open transaction.
+    pub(crate) fn capture(&mut self, run: impl FnOnce(&mut Connection)) -> Vec<u8> {
+        self.captured = Some(Vec::new());
+        run(self);
+        self.captured.take().unwrap_or_default()
+    }
+
+    /// Sends the reply of the [`Execution`], which is the only request.
+    pub(crate) fn end_execution(&mut self, mut reply: Vec<u8>) {
+        self.execution = None;
+        if self.has_tracked && self.protocol == Protocol::Resp3 {
+            reply.extend_from_slice(INVALIDATE_ALL);
+        }
+        self.output.append(&mut reply);
     }
 
     /// Completes a pending request. The reply is queued if earlier requests are pending.
@@ -312,6 +337,9 @@ impl Connection {
             ReplyShape::Watch => self.watched.end_version_lookup(),
             ReplyShape::Script | ReplyShape::ScriptWrites => self.script = None,
             _ => {}
+        }
+        if let Some(execution) = self.execution.as_mut().filter(|it| it.stage != Stage::Turn) {
+            return write(&mut Writer::new(&mut execution.answer, pending.protocol));
         }
         let out = if is_first {
             self.output.buffer()
@@ -360,7 +388,7 @@ impl Connection {
         self.abandon_subscriptions(context);
         self.pipeline = Pipeline::default();
         self.barrier = None;
-        (self.scanning, self.coverage) = (None, None);
+        (self.scanning, self.coverage, self.execution) = (None, None, None);
         (self.values_awaited, self.answered_bytes, self.deferred) = (0, 0, 0);
         (self.transaction, self.watched, self.name) = (None, Watched::default(), Vec::new());
         if std::mem::take(&mut self.is_in_line) {

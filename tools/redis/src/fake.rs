@@ -50,8 +50,8 @@ struct FakeState {
     /// When this node stopped leading each group.
     led: BTreeMap<GroupId, Moment>,
     now: Moment,
-    /// The first release is level 1.
-    is_old: bool,
+    /// The feature level, unless it is the highest.
+    level: Option<u16>,
     /// The size of the keys, once that stands for the memory in use.
     used_bytes: Option<u64>,
     /// The limit on that, and the proposals that came while it was exceeded.
@@ -93,7 +93,7 @@ impl Backend for FakeBackend {
     }
 
     fn level(&self) -> u16 {
-        if self.0.borrow().is_old { 1 } else { LEVEL_MAX }
+        self.0.borrow().level.unwrap_or(LEVEL_MAX)
     }
 
     fn leadership_epoch(&self) -> u64 {
@@ -250,7 +250,11 @@ impl Fixture {
 
     /// Simulates a cluster that the first release created and that was never upgraded.
     pub(crate) fn is_old(&mut self) {
-        self.fake.0.borrow_mut().is_old = true;
+        self.set_level(1);
+    }
+
+    pub(crate) fn set_level(&mut self, level: u16) {
+        self.fake.0.borrow_mut().level = Some(level);
     }
 
     /// Sets a memory limit, which keys count against from here on.

@@ -361,7 +361,9 @@ impl<B: Backend> Frontend<B> {
         if connection.waiting.is_some() {
             connection.drive_wait(&mut self.context, now, &presence);
         }
-        let has_waited = (entry.consumed < entry.buffered.len() || connection.deferred > 0)
+        let has_waited = (entry.consumed < entry.buffered.len()
+            || connection.deferred > 0
+            || connection.execution.is_some())
             && connection.needs_presence_check(now);
         if has_waited && !connection.is_present(&mut self.context, now, presence) {
             self.probed.push(key);
@@ -502,6 +504,9 @@ impl ConnectionEntry {
     fn process_buffered<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment) {
         if self.connection.deferred > 0 {
             self.connection.resume_deferred(context, now);
+        }
+        if self.connection.execution.is_some() {
+            self.connection.continue_execution(context, now);
         }
         if self.consumed == self.buffered.len() || !self.connection.accepts(context) {
             return;

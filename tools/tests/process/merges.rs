@@ -42,12 +42,16 @@ fn merge_all(cluster: &Cluster) -> impl FnOnce() + Send + use<> {
     move || wait_for("the merges", || logdrive(&words(&line)).status.success().then_some(()))
 }
 
-fn connect(cluster: &Cluster) -> Vec<Connection> {
+pub(super) fn connect(cluster: &Cluster) -> Vec<Connection> {
     cluster.nodes.iter().map(|node| node.connect().unwrap()).collect()
 }
 
 /// Repeats `step` on each node in turn until `stop`. A node that does not lead answers with an error.
-fn on_each_node(mut connections: Vec<Connection>, stop: &AtomicBool, mut step: impl FnMut(&mut Connection)) {
+pub(super) fn on_each_node(
+    mut connections: Vec<Connection>,
+    stop: &AtomicBool,
+    mut step: impl FnMut(&mut Connection),
+) {
     while !stop.load(Ordering::Relaxed) {
         connections.iter_mut().for_each(&mut step);
         std::thread::sleep(Duration::from_millis(5));

@@ -56,6 +56,7 @@ mod stop;
 mod store_repairs;
 mod time;
 mod tls;
+mod transactions;
 mod transfers;
 mod upgrade;
 mod waiting;

@@ -1,7 +1,12 @@
 //! MULTI, EXEC and WATCH.
 //!
-//! Commands are queued in encoded form and take effect as one log entry. WATCH records each key's version, and that entry
-//! compares the versions. A change is therefore detected whichever client made it and whichever node leads by then.
+//! Commands on keys are queued as encoded steps, and take effect as one log entry. WATCH records each key's version, and that entry
+//! compares the versions. A change is therefore detected whichever client made it and whichever node leads by then. From feature level 6,
+//! WATCH is an entry too, so that its versions also show a change that was undone.
+//!
+//! A transaction that has only such steps is an ordinary write. `execution` carries out the others.
+
+mod execution;
 
 use logdrive::kv::{AnyCommand, AnyQuery, Failure, Growth, Reply};
 use logdrive::node::LEVEL_WITH_LIMITS;
@@ -12,13 +17,14 @@ use crate::budget::SMALL_BYTES;
 use crate::connection::Connection;
 use crate::connection::deferred::NO_MEMORY;
 use crate::connection::errors::moved;
-use crate::connection::in_progress::Watched;
+use crate::connection::in_progress::{Call, Execution, Queued, Transaction, Watched};
 use crate::connection::request_order::EngineRequest;
 use crate::context::{CoreContext, Owner};
 use crate::memory_charge::Charge;
 use crate::resp::request::Arguments;
 use crate::resp::shape::ReplyShape;
-use crate::slots::common_slot;
+use crate::security::Right;
+use crate::slots::{common_slot, slot_of};
 use crate::table::{Command, Id};
 
 /// How far a transaction may pad strings below the feature level at which its entry has limits.
@@ -27,14 +33,43 @@ const PADDING_BYTES_MAX: u64 = 256 << 20;
 /// The approximate overhead of a queued command or a watched key.
 const KEPT_BYTES: usize = 64;
 
+/// How a command takes part in a transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// It is a step of the entry.
+    Step,
+    /// It runs on a draft, along with the steps.
+    Script,
+    /// It uses no keys, and runs after the commit.
+    Later,
+    /// It reads keys in a way that no step can. It also runs after the commit, so no write may follow it.
+    Survey,
+}
+
+impl Role {
+    /// `None` if a transaction cannot contain the command.
+    fn of(command: &Command) -> Option<Role> {
+        Some(match command.id {
+            Id::Eval(..) => Role::Script,
+            Id::DbSize | Id::Keys | Id::Scan | Id::Memory => Role::Survey,
+            Id::Ping | Id::Echo | Id::Time | Id::Select | Id::Unwatch | Id::Wait => Role::Later,
+            Id::Client | Id::ReadOnly | Id::ReadWrite | Id::Script | Id::Acl => Role::Later,
+            Id::Info | Id::Config | Id::Command | Id::Cluster | Id::SlowLog => Role::Later,
+            Id::Publish(_) | Id::PubSub => Role::Later,
+            Id::Subscribe(_) | Id::Unsubscribe(_) => return None,
+            _ if command.has_keys() => Role::Step,
+            _ => return None,
+        })
+    }
+}
+
 impl Connection {
-    /// Handles the transaction commands, and refuses commands that a transaction cannot contain. Returns whether the request was
-    /// handled.
+    /// Handles the transaction commands, and queues others in an open transaction. Returns whether the request was handled.
     pub(crate) fn take_for_transaction<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
         now: Moment,
-        command: &Command,
+        command: &'static Command,
         arguments: Arguments<'_>,
     ) -> bool {
         match (command.id, self.transaction.is_some()) {
@@ -42,7 +77,11 @@ impl Connection {
                 self.ok(context);
                 self.transaction = Some(Box::default());
             }
-            (Id::Multi, true) => self.error(context, "ERR MULTI calls can not be nested"),
+            // Unlike other errors, these two leave the transaction as it is.
+            (Id::Multi, true) => self.reply(context, |out| out.error("ERR MULTI calls can not be nested")),
+            (Id::Watch, true) => {
+                self.reply(context, |out| out.error("ERR WATCH inside MULTI is not allowed"))
+            }
             (Id::Exec, true) => self.exec(context, now),
             (Id::Exec, false) => self.error(context, "ERR EXEC without MULTI"),
             (Id::Discard, true) => {
@@ -50,87 +89,131 @@ impl Connection {
                 self.ok(context);
             }
             (Id::Discard, false) => self.error(context, "ERR DISCARD without MULTI"),
-            (Id::Watch, true) => self.error(context, "ERR WATCH inside MULTI is not allowed"),
             (Id::Watch, false) => self.watch(context, now, arguments),
             (Id::Unwatch, false) => {
                 self.watched = Watched::default();
                 self.ok(context);
             }
             (Id::Quit | Id::Reset, _) | (_, false) => return false,
-            (_, true) if command.has_keys() && command.id != Id::Memory && command.group != "pubsub" => {
-                return false;
-            }
-            (_, true) => {
-                self.error(context, format!("ERR '{}' is not allowed in a transaction", command.name))
-            }
+            (_, true) => match self.queue(context, now, command, arguments) {
+                Ok(()) => self.reply(context, |writer| writer.simple("QUEUED")),
+                Err(text) => self.error(context, text),
+            },
         }
         true
     }
 
-    /// Queues a command in the open transaction.
-    pub(crate) fn add_to_transaction<B: Backend>(
+    /// Adds a command to the open transaction. An error here makes EXEC fail.
+    fn queue<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
-        slot: u16,
-        operation: EngineRequest<'_>,
-        shape: ReplyShape,
-    ) {
-        if let Owner::There(leader) = context.owner_of(context.topology.slots().group_of(slot)) {
-            let text = moved(context, slot, leader);
-            return self.error(context, text);
+        now: Moment,
+        command: &'static Command,
+        arguments: Arguments<'_>,
+    ) -> Result<(), String> {
+        let name = command.name;
+        let role =
+            Role::of(command).ok_or_else(|| format!("ERR '{name}' is not allowed in a transaction"))?;
+        let key = command.first_key(arguments);
+        if key.is_some() {
+            let slot = common_slot(command.keys_of(arguments)).ok_or(super::CROSS_SLOT)?;
+            if let Owner::There(leader) = context.owner_of(context.topology.slots().group_of(slot)) {
+                return Err(moved(context, slot, leader));
+            }
         }
+        let Some(transaction) = self.transaction.as_mut().filter(|it| !it.has_failed) else { return Ok(()) };
+        let may_write = command.is_write() || matches!(command.id, Id::Eval(_, false));
+        if let Some(survey) = transaction.survey.filter(|_| may_write) {
+            return Err(format!(
+                "ERR '{name}' may write, so it must come before '{survey}' in a transaction"
+            ));
+        }
+        transaction.survey = transaction.survey.or((role == Role::Survey).then_some(name));
+        let queued = match role {
+            Role::Step => self.prepare(context, now, command, arguments),
+            _ => Queued::Call(Call::new(command, arguments)),
+        };
+        let Some(transaction) = &mut self.transaction else { return Ok(()) };
+        keep(context, &mut transaction.charge, queued.bytes() + KEPT_BYTES)?;
+        transaction.queued.push_back(queued);
+        if let Some(key) = key {
+            let first = transaction.key.get_or_insert_with(|| key.to_vec());
+            transaction.crosses_slots |= slot_of(first) != slot_of(key);
+        }
+        Ok(())
+    }
+
+    /// Turns a command of the open transaction into a step, or into its reply if it needs none. That is usually an error in its
+    /// arguments, which Redis would find only when it executes the command.
+    fn prepare<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        command: &'static Command,
+        arguments: Arguments<'_>,
+    ) -> Queued {
+        let reply = self.capture(|connection| connection.dispatch(context, now, command, arguments));
+        self.script = None;
+        self.transaction.as_mut().and_then(|it| it.prepared.take()).unwrap_or(Queued::Reply(reply))
+    }
+
+    /// Takes the request of the command that is being prepared.
+    pub(crate) fn add_to_transaction(&mut self, operation: EngineRequest<'_>, shape: ReplyShape) {
         let Some(transaction) = &mut self.transaction else { return };
-        if transaction.has_failed {
-            return self.reply(context, |writer| writer.simple("QUEUED"));
-        }
         let mut step = Vec::new();
         match operation {
             EngineRequest::Write(command) => command.encode_timed(&mut step),
             EngineRequest::Read(query) => query.encode(&mut step),
-            EngineRequest::Script { .. } => return,
+            EngineRequest::Script { request, .. } => step.extend_from_slice(request),
         }
-        if let Err(text) = keep(context, &mut transaction.charge, step.len() + KEPT_BYTES) {
-            return self.error(context, text);
-        }
-        transaction.crosses_slots |= transaction.slot.is_some_and(|before| before != slot);
-        transaction.slot = Some(slot);
-        transaction.steps.push(step);
-        transaction.shapes.push(shape);
-        self.reply(context, |writer| writer.simple("QUEUED"));
+        transaction.prepared = Some(Queued::Step(step, shape));
     }
 
     fn exec<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment) {
+        self.prepare_scripts(context, now);
         let (transaction, watched) = (self.transaction.take(), std::mem::take(&mut self.watched));
         let Some(transaction) = transaction else { return };
         if transaction.has_failed {
             return self.error(context, "EXECABORT Transaction discarded because of previous errors.");
         }
-        let slot = match transaction.slot {
-            None if watched.keys.is_empty() => return self.reply(context, |writer| writer.array(0)),
+        let slot = match &transaction.key {
+            Some(key) => slot_of(key),
+            None if watched.keys.is_empty() => self.slot_led_here(context),
             None => watched.slot,
-            Some(slot) => slot,
         };
         let group_of = |slot| context.topology.slots().group_of(slot);
         let watches_others = !watched.keys.is_empty() && group_of(watched.slot) != group_of(slot);
         if transaction.crosses_slots || watches_others {
             return self.cross_slot(context);
         }
-        let padding = transaction.steps.iter().map(|step| Growth::of(step).padding_bytes);
-        if context.backend.level() < LEVEL_WITH_LIMITS && padding.sum::<u64>() > PADDING_BYTES_MAX {
+        let padding = || transaction.steps().map(|(step, _)| Growth::of(step).padding_bytes).sum::<u64>();
+        if context.backend.level() < LEVEL_WITH_LIMITS && padding() > PADDING_BYTES_MAX {
             return self.error(context, Failure::EntryTooLarge.to_string());
         }
-        let steps: Vec<&[u8]> = transaction.steps.iter().map(Vec::as_slice).collect();
-        let watched: Vec<(&[u8], u64)> =
-            watched.keys.iter().map(|(key, version)| (&key[..], *version)).collect();
-        let command = AnyCommand::Transaction { watched: &watched, steps: &steps };
-        self.submit_with(
-            context,
-            now,
-            slot,
-            EngineRequest::Write(command),
-            ReplyShape::Transaction,
-            transaction.shapes,
-        );
+        let is_plain =
+            |queued: &Queued| matches!(queued, Queued::Step(_, shape) if *shape != ReplyShape::Script);
+        if transaction.queued.is_empty() && watched.keys.is_empty() {
+            self.reply(context, |writer| writer.array(0));
+        } else if transaction.queued.iter().all(is_plain) {
+            self.submit_steps(context, now, slot, (&transaction, &watched), ReplyShape::Transaction);
+        } else {
+            self.execution = Some(Box::new(Execution::new(*transaction, watched, slot)));
+            self.continue_execution(context, now);
+        }
+    }
+
+    /// Proposes the entry of a transaction without scripts.
+    fn submit_steps<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        slot: u16,
+        (transaction, watched): (&Transaction, &Watched),
+        shape: ReplyShape,
+    ) {
+        let (steps, shapes): (Vec<&[u8]>, _) = transaction.steps().unzip();
+        let command = AnyCommand::Transaction { watched: &watched.versions(), steps: &steps };
+        self.submit_with(context, now, slot, EngineRequest::Write(command), shape, shapes);
     }
 
     fn watch<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment, arguments: Arguments<'_>) {
@@ -147,13 +230,13 @@ impl Connection {
         }
         self.watched.slot = slot;
         self.watched.asked = keys.iter().map(|key| key.to_vec()).collect();
-        self.submit_as(
-            context,
-            now,
-            slot,
-            EngineRequest::Read(AnyQuery::Versions { keys: &keys }),
-            ReplyShape::Watch,
-        );
+        // An account that only reads must not be able to push out the marks of those that write.
+        let request = if context.backend.level() >= LEVEL_WITH_LIMITS && self.access.has(Right::Write) {
+            EngineRequest::Write(AnyCommand::Watch { keys: &keys })
+        } else {
+            EngineRequest::Read(AnyQuery::Versions { keys: &keys })
+        };
+        self.submit_as(context, now, slot, request, ReplyShape::Watch);
         let is_refused =
             self.pipeline.newest_first().next().is_none_or(|(_, last)| last.shape != ReplyShape::Watch);
         if is_refused {
@@ -196,37 +279,4 @@ fn keep<B: Backend>(
 }
 
 #[cfg(test)]
-mod tests {
-    use crate::config::Limits;
-    use crate::fake::Fixture;
-
-    #[test]
-    fn queued_transactions_are_bounded_per_client_and_globally() {
-        let mut fixture = Fixture::new(Limits { request_bytes_max: 1_000, ..Limits::default() });
-        fixture.frontend.context.resources.unread_bytes_sum_max = 1_500;
-        let (one, other) = (fixture.connect(), fixture.connect());
-        let fill = |fixture: &mut Fixture, key: u32, line: &str| {
-            (0..50).map(|_| fixture.ask(key, line)).find(|reply| reply.starts_with('-')).unwrap_or_default()
-        };
-        fixture.ask(one, "MULTI");
-        let refused = fill(&mut fixture, one, "SET {a}k v");
-        assert!(refused.contains("clients.request_bytes_max"), "{refused}");
-        assert_eq!(
-            fixture.frontend.context.collected.bytes(),
-            0,
-            "nothing is kept of what will not be executed"
-        );
-        assert_eq!(fixture.ask(one, "SET {a}k v"), "+QUEUED\r\n");
-        assert!(fixture.ask(one, "EXEC").starts_with("-EXECABORT"));
-
-        let refused = fill(&mut fixture, one, "WATCH {a}k");
-        assert!(refused.contains("clients.request_bytes_max"), "{refused}");
-        assert!(fixture.frontend.context.collected.bytes() > 900, "the others are watched still");
-        fixture.ask(other, "MULTI");
-        let refused = fill(&mut fixture, other, "SET {a}k v");
-        assert!(refused.starts_with("-BUSY"), "{refused}");
-        fixture.ask(one, "UNWATCH");
-        fixture.frontend.close(other);
-        assert_eq!(fixture.frontend.context.collected.bytes(), 0);
-    }
-}
+mod tests;

@@ -1,22 +1,27 @@
 //! What a connection keeps for a command that takes several steps. `commands` and `scripts` carry the steps out.
 
+use std::collections::VecDeque;
 use std::rc::Rc;
 
 use crate::allowance::ReplySize;
 use crate::memory_charge::Charge;
 use crate::resp::reply::Protocol;
+use crate::resp::request::Arguments;
 use crate::resp::shape::ReplyShape;
 use crate::security::User;
+use crate::table::Command;
 
 /// The commands queued since MULTI.
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
-    /// Encoded commands and queries.
-    pub(crate) steps: Vec<Vec<u8>>,
-    /// The shape of each command's reply.
-    pub(crate) shapes: Vec<ReplyShape>,
+    pub(crate) queued: VecDeque<Queued>,
+    /// The step of the command that is being queued.
+    pub(crate) prepared: Option<Queued>,
     pub(crate) charge: Option<Charge>,
-    pub(crate) slot: Option<u16>,
+    /// The first key.
+    pub(crate) key: Option<Vec<u8>>,
+    /// The name of a queued command that no write may follow.
+    pub(crate) survey: Option<&'static str>,
     pub(crate) crosses_slots: bool,
     /// A command could not be queued, so none will be executed.
     pub(crate) has_failed: bool,
@@ -27,9 +32,99 @@ impl Transaction {
         self.charge.as_ref().map_or(0, Charge::bytes) as usize
     }
 
+    /// The steps, each with the shape of its reply.
+    pub(crate) fn steps(&self) -> impl Iterator<Item = (&[u8], ReplyShape)> {
+        self.queued.iter().filter_map(|queued| match queued {
+            Queued::Step(step, shape) => Some((&step[..], *shape)),
+            Queued::Reply(_) | Queued::Call(_) => None,
+        })
+    }
+
     /// Marks the transaction as failed and discards its commands.
     pub(crate) fn fail(&mut self) {
         *self = Transaction { has_failed: true, ..Transaction::default() };
+    }
+}
+
+/// A command of a transaction.
+#[derive(Debug)]
+pub(crate) enum Queued {
+    /// An encoded command, query or script, and the shape of its reply.
+    Step(Vec<u8>, ReplyShape),
+    /// A reply that is known already.
+    Reply(Vec<u8>),
+    /// A command that is dispatched later.
+    Call(Call),
+}
+
+impl Queued {
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Queued::Step(bytes, _) | Queued::Reply(bytes) => bytes.len(),
+            Queued::Call(call) => call.data.len() + size_of_val(&call.spans[..]),
+        }
+    }
+}
+
+/// A command with a copy of its arguments.
+#[derive(Debug)]
+pub(crate) struct Call {
+    pub(crate) command: &'static Command,
+    data: Vec<u8>,
+    spans: Vec<(u32, u32)>,
+}
+
+impl Call {
+    pub(crate) fn new(command: &'static Command, arguments: Arguments<'_>) -> Call {
+        let mut data = Vec::with_capacity(arguments.from(0).map(<[u8]>::len).sum());
+        let copy = |argument: &[u8]| {
+            data.extend_from_slice(argument);
+            ((data.len() - argument.len()) as u32, data.len() as u32)
+        };
+        let spans = arguments.from(0).map(copy).collect();
+        Call { command, data, spans }
+    }
+
+    pub(crate) fn arguments(&self) -> Arguments<'_> {
+        Arguments::new(&self.data, &self.spans)
+    }
+}
+
+/// An EXEC that takes more than one request to the engine. It blocks its connection's next request.
+#[derive(Debug)]
+pub(crate) struct Execution {
+    /// What is left to do.
+    pub(crate) transaction: Transaction,
+    pub(crate) watched: Watched,
+    pub(crate) slot: u16,
+    pub(crate) stage: Stage,
+    /// The answer to its last request.
+    pub(crate) answer: Vec<u8>,
+    /// EXEC's reply so far.
+    pub(crate) reply: Vec<u8>,
+    /// The size of the steps' replies.
+    pub(crate) steps_bytes: usize,
+}
+
+/// What an [`Execution`] waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// The connection's earlier requests. Any answer after those is its own.
+    Turn,
+    Commit,
+    /// The commands that run after the commit.
+    Calls,
+}
+
+impl Execution {
+    pub(crate) fn new(transaction: Transaction, watched: Watched, slot: u16) -> Execution {
+        let (answer, reply) = (Vec::new(), Vec::new());
+        Execution { transaction, watched, slot, stage: Stage::Turn, answer, reply, steps_bytes: 0 }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let queued = self.transaction.memory_bytes() + self.watched.memory_bytes();
+        queued + self.steps_bytes + self.answer.capacity() + self.reply.capacity()
     }
 }
 
@@ -46,6 +141,10 @@ pub(crate) struct Watched {
 impl Watched {
     pub(crate) fn memory_bytes(&self) -> usize {
         self.charge.as_ref().map_or(0, Charge::bytes) as usize
+    }
+
+    pub(crate) fn versions(&self) -> Vec<(&[u8], u64)> {
+        self.keys.iter().map(|(key, version)| (&key[..], *version)).collect()
     }
 
     /// Whether a version lookup is outstanding. Later requests wait for it.

@@ -56,6 +56,8 @@ pub(crate) enum ReplyShape {
     RankScored,
     /// The replies to the commands of a transaction; see [`write_all`].
     Transaction,
+    /// The same, left in the state machine's encoding, to be mixed with other replies.
+    Steps,
     /// The versions of watched keys.
     Watch,
     /// The result of running a script.
@@ -72,6 +74,7 @@ impl ReplyShape {
             writer.reserve(reply.len() + reply.len() / 16);
         }
         let reply = match Reply::decode(reply) {
+            Ok(Reply::Values(_) | Reply::Nil) if self == ReplyShape::Steps => return writer.encoded(reply),
             Ok(reply) => reply,
             Err(error) => return writer.error(format!("ERR the state machine's reply is {error}")),
         };

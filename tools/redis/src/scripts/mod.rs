@@ -6,6 +6,7 @@
 //!
 //! - `vm`, `values`, `json`, `strings`, `pattern`, `clock`, `memory`: a core's Lua interpreter and its limits.
 //! - `calls`: `redis.call`. `log`: `redis.log`. `machine`: the state machine that runs scripts.
+//! - `transaction`: MULTI with scripts.
 //! - `store`: the script cache. `request`: the messages between the frontend and the state machine.
 
 mod calls;
@@ -20,6 +21,7 @@ mod pattern;
 mod runner;
 mod store;
 mod strings;
+mod transaction;
 mod values;
 mod vm;
 
@@ -52,10 +54,6 @@ impl Connection {
         (is_digest, is_read_only): (bool, bool),
         arguments: Arguments<'_>,
     ) {
-        if self.transaction.is_some() {
-            return self
-                .error(context, "ERR scripts are not allowed in a transaction: a script is already atomic");
-        }
         let rest = arguments.len() - 3;
         let keys = match decimal(arguments.get(2)) {
             None => return self.error(context, NOT_AN_INTEGER),
@@ -117,7 +115,7 @@ impl Connection {
     }
 
     /// A script without keys may run anywhere.
-    fn slot_led_here<B: Backend>(&self, context: &CoreContext<B>) -> u16 {
+    pub(crate) fn slot_led_here<B: Backend>(&self, context: &CoreContext<B>) -> u16 {
         let led = context.topology.slots().runs().find(|(_, group)| context.leads(*group));
         led.map_or(0, |(slots, _)| slots.start as u16)
     }
