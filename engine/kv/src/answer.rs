@@ -94,5 +94,6 @@ pub(super) fn type_name(kind: Option<Kind>) -> &'static [u8] {
         Some(Kind::Set) => b"set",
         Some(Kind::List) => b"list",
         Some(Kind::Sorted) => b"zset",
+        Some(Kind::Stream) => b"stream",
     }
 }

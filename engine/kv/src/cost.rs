@@ -37,6 +37,8 @@ const SEARCH_RATIO: u64 = 64;
 const SCAN_WORK_MAX: u64 = 16 << 20;
 /// The work per byte of a collection that is merged with another.
 const ITEM_WORK: u64 = 4;
+/// The work of finding or changing one item of a stream.
+const LOOKUP_WORK: u64 = 1 << 10;
 /// Copying this many bytes of a string is one unit of work.
 const STRING_BYTES_PER_WORK: u64 = 4;
 
@@ -184,6 +186,10 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
         keys::of_call(operation, arguments.clone(), &mut |key, _| {
             self.read(key).map(|bound| named.push((key, bound.size.collection)))
         })?;
+        if operation.is_on_streams() {
+            self.use_streams(operation, &arguments.collect::<Vec<_>>(), &named);
+            return Ok(());
+        }
         // A sorted set holds each member twice.
         let copies = if operation.name().starts_with('z') { 2 } else { 1 };
         if let (ZRangeStore, [_, (source, bytes)]) = (operation, &mut named[..])
@@ -224,6 +230,24 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
             self.edit(operation, &arguments, &named, copies);
         }
         Ok(())
+    }
+
+    /// Charges for an operation on streams.
+    fn use_streams(&mut self, operation: Operation, arguments: &[&[u8]], named: &[(&'a [u8], u64)]) {
+        let largest = named.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
+        let effort = operation.stream_effort(arguments, largest);
+        // Each further stream may have one entry more than the limit of a delivery.
+        self.work += (effort.lookups + 8 * named.len() as u64) * LOOKUP_WORK + effort.scanned;
+        let added =
+            effort.added + arguments.iter().map(|text| text.len() as u64 + ITEM_OVERHEAD_BYTES).sum::<u64>();
+        let touched = effort.lookups * PART_BYTES + effort.scanned + effort.dropped / DELETION_RATIO;
+        for (key, bytes) in named.iter().filter(|_| operation.is_write()) {
+            let bound = self.bounds.entry(key).or_default();
+            let built = bound.rewrite(touched, *bytes) + effort.added.min(*bytes * 8);
+            bound.size.collection = (bytes + added + PART_BYTES).min(OBJECT_BYTES_MAX as u64);
+            (bound.edited, bound.is_changed) = (bound.edited + built, true);
+            self.built += built;
+        }
     }
 
     /// Charges for merging these collections. Returns their total size.

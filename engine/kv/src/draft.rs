@@ -106,6 +106,11 @@ impl<'a> Draft<'a> {
         self.copy.group_clock().time_of_day()
     }
 
+    /// An encoded command that has run here, in a form that has the same effect when it is applied later.
+    pub fn pinned(&self, payload: Vec<u8>) -> Vec<u8> {
+        super::stream_calls::pin(&payload, self.copy.group_clock()).unwrap_or(payload)
+    }
+
     /// The keys accessed, with their original versions.
     pub fn watched(&self) -> impl Iterator<Item = (&[u8], u64)> {
         self.watched.iter().map(|(key, version)| (&key[..], *version))

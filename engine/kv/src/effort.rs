@@ -234,6 +234,15 @@ impl<'a> Effort<'a> {
             | ZUnion | ZUnionStore | SDiff | SDiffStore | ZDiff | ZDiffStore => {
                 self.combine(operation, &shapes[usize::from(operation.is_store())..])
             }
+            _ if operation.is_on_streams() => {
+                let (returned, passed) = operation.stream_walk(self.group, arguments);
+                let effort = operation.stream_effort(arguments, largest.bytes);
+                // An entry is four tokens, and two more for each field.
+                let returned = largest.part(returned.saturating_add(self.added.items));
+                let returned = Shape { items: returned.items * 4 + returned.bytes / 16, ..returned };
+                let passed = if effort.scanned > 0 { (passed + self.added.items) * COPY } else { 0 };
+                effort.lookups * largest.lookup() + replied(returned) + passed + effort.dropped / 16
+            }
             // Any other may go through all that its keys hold, and leave that in one of them.
             _ => {
                 self.built = if operation.is_write() && shapes.len() > 1 {

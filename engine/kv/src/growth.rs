@@ -74,7 +74,9 @@ pub(super) fn may_grow(payload: &[u8]) -> bool {
 
 fn adds(command: &AnyCommandView<'_>) -> bool {
     match command {
-        AnyCommandView::Call { operation, .. } => operation.is_write() && !removes(*operation),
+        AnyCommandView::Call { operation, arguments } => {
+            operation.is_write() && !removes(*operation) && !operation.drains_stream(arguments.clone())
+        }
         AnyCommandView::Basic(CommandView::Delete { .. })
         | AnyCommandView::Expire { .. }
         | AnyCommandView::GetExpire { .. }

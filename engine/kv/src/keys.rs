@@ -3,7 +3,7 @@
 use super::decimal::integer;
 use super::{AnyCommandView, AnyQueryView, CommandView, Condition, Operation, QueryView, Strings};
 
-/// How much of a key a request needs. Only [`Need::Replace`] and [`Need::Value`] allow it to change a key that exists.
+/// How much of a key a request needs. Only [`Need::Replace`], [`Need::Stream`] and [`Need::Value`] allow it to change a key that exists.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
     /// Nothing, because the command replaces or deletes it in any case.
@@ -14,6 +14,8 @@ pub(super) enum Need {
     String,
     /// The value if it is a collection.
     Collection,
+    /// The value if it is a stream. The command may create it.
+    Stream,
     Value,
 }
 
@@ -75,6 +77,11 @@ pub(super) fn of_call<'a, E>(
     // would look absent.
     let (leading, is_counted) = match operation {
         SInter | SUnion | SDiff | SInterStore | SUnionStore | SDiffStore => (usize::MAX, false),
+        XAdd | XLen | XRange | XRevRange | XDel | XTrim | XRead | XSetId | XGroup | XReadGroup | XAck
+        | XPending | XClaim | XAutoClaim | XInfo | XPeek | XAt => {
+            let keys = operation.stream_keys(arguments.clone());
+            return arguments.take(keys.end).skip(keys.start).try_for_each(|key| visit(key, Need::Stream));
+        }
         SMove | LMove | RPopLPush | ZRangeStore => (2, false),
         SInterCard | LMPop | ZMPop | ZUnion | ZInter | ZDiff | ZInterCard => (0, true),
         ZUnionStore | ZInterStore | ZDiffStore => (1, true),

@@ -2,7 +2,7 @@
 //!
 //! - [`Command`], [`Query`] and [`Reply`] are the writes, reads and results, with their encodings. A client
 //!   such as the Redis frontend encodes a command, proposes it to the key's group and decodes the reply.
-//!   [`Operation`] covers hashes, sets, lists and sorted sets.
+//!   [`Operation`] covers hashes, sets, lists, sorted sets and streams. [`Tokens`] reads the nested replies of streams.
 //! - [`KvMachine`] is the [`StateMachine`](logdrive_api::StateMachine) that holds the keys of all groups on one
 //!   core. [`KvView`] is a frozen group, and [`KvLoading`] is one being loaded from a snapshot.
 //! - [`slots`] has the hash slots by which groups split.
@@ -41,6 +41,7 @@ mod load;
 mod machine;
 mod merge;
 mod moved;
+mod nested;
 mod object;
 mod operations;
 mod order;
@@ -55,6 +56,8 @@ mod saved;
 pub mod slots;
 #[doc(hidden)]
 pub mod stored;
+mod stream;
+mod stream_calls;
 mod table;
 mod undo;
 mod view;
@@ -82,6 +85,9 @@ pub use glob::matches as glob_matches;
 pub use growth::Growth;
 pub use load::KvLoading;
 pub use machine::KvMachine;
+pub use nested::{Token, Tokens};
+#[doc(hidden)]
+pub use operations::streams::shared::DELIVERY_BYTES_MAX;
 pub use operations::{OBJECT_BYTES_MAX, Operation};
 #[doc(hidden)]
 pub use pack::with_load_limit;

@@ -263,8 +263,7 @@ impl KvLoading {
     fn begin_object(&mut self, key: &[u8], end: u64, kind: u32, numbers: &[u8]) -> Result<(), BadSnapshot> {
         let number = |at: usize| u64::from_le_bytes(*numbers[at..].first_chunk().expect("there are two"));
         let malformed = |what, found| Err(BadSnapshot::Malformed { at: self.at, what, found });
-        let kinds = [Kind::Hash, Kind::Set, Kind::List, Kind::Sorted];
-        let Some(kind) = kinds.into_iter().find(|known| *known as u32 == kind) else {
+        let Some(kind) = Kind::numbered(kind) else {
             return malformed("a key of unknown type", u64::from(kind));
         };
         let items = number(8);

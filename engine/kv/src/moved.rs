@@ -64,6 +64,10 @@ fn query_key(request: &[u8]) -> Option<&[u8]> {
 
 fn call_key(operation: Operation, mut arguments: Strings<'_>) -> Option<&[u8]> {
     use Operation::{LMPop, SInterCard, ZDiff, ZInter, ZInterCard, ZMPop, ZUnion};
+    if operation.is_on_streams() {
+        let at = operation.stream_keys(arguments.clone()).next()?;
+        return arguments.nth(at);
+    }
     if matches!(operation, SInterCard | LMPop | ZMPop | ZUnion | ZInter | ZDiff | ZInterCard) {
         // Any group can reject a wrong key count.
         let count = super::decimal::integer(arguments.next()?)?;

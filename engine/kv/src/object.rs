@@ -1,9 +1,10 @@
-//! Collection values: hashes, sets, lists and sorted sets.
+//! Collection values: hashes, sets, lists, sorted sets and streams.
 
 use std::collections::BTreeSet;
 
 use super::order::order_of;
 use super::pack::{Item, Items, PART_BYTES_MAX, Pack, PackBuilder, Place};
+use super::stream::Stream;
 
 /// The collection types, numbered as in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,15 +13,23 @@ pub(super) enum Kind {
     Set = 2,
     List = 3,
     Sorted = 4,
+    Stream = 5,
 }
 
 impl Kind {
+    /// The kind with this number.
+    pub(super) fn numbered(number: u32) -> Option<Kind> {
+        let all = [Kind::Hash, Kind::Set, Kind::List, Kind::Sorted, Kind::Stream];
+        all.into_iter().find(|kind| *kind as u32 == number)
+    }
+
     /// The length of the prefix that every packed name has.
     pub(super) fn name_bytes_min(self) -> usize {
         match self {
             Kind::Hash | Kind::Set => ORDER_BYTES,
             Kind::List => 0,
             Kind::Sorted => SCORE_BYTES,
+            Kind::Stream => 1,
         }
     }
 }
@@ -305,6 +314,7 @@ pub(super) enum Value {
     /// Elements are values without names.
     List(Pack),
     Sorted(Box<Sorted>),
+    Stream(Stream),
 }
 
 impl Value {
@@ -314,6 +324,7 @@ impl Value {
             Kind::Set => Value::Set(NamedItems::default()),
             Kind::List => Value::List(Pack::default()),
             Kind::Sorted => Value::Sorted(Box::default()),
+            Kind::Stream => Value::Stream(Stream::default()),
         }
     }
 
@@ -323,6 +334,7 @@ impl Value {
             Kind::Hash => Value::Hash(NamedItems(pack)),
             Kind::Set => Value::Set(NamedItems(pack)),
             Kind::List => Value::List(pack),
+            Kind::Stream => Value::Stream(Stream(pack)),
             Kind::Sorted => {
                 let items = pack.iter().map(|item| item.name.split_at(SCORE_BYTES));
                 let mut items: Vec<_> =
@@ -358,6 +370,7 @@ impl Value {
             Value::Set(_) => Kind::Set,
             Value::List(_) => Kind::List,
             Value::Sorted(_) => Kind::Sorted,
+            Value::Stream(_) => Kind::Stream,
         }
     }
 
@@ -365,7 +378,7 @@ impl Value {
     pub(super) fn pack(&self) -> &Pack {
         match self {
             Value::Hash(named) | Value::Set(named) => &named.0,
-            Value::List(pack) => pack,
+            Value::List(pack) | Value::Stream(Stream(pack)) => pack,
             Value::Sorted(sorted) => &sorted.scores,
         }
     }
@@ -390,6 +403,7 @@ impl Value {
                 is_named && number_of(item.name) == order_of(&item.name[ORDER_BYTES..]) && follows(pack)
             }
             Value::List(_) => item.name.is_empty(),
+            Value::Stream(Stream(pack)) => Stream::accepts(item, pack.is_empty()) && follows(pack),
             Value::Sorted(sorted) => {
                 item.name.len() >= SCORE_BYTES
                     && pack_score(unpack_score(item.name)) == item.name[..SCORE_BYTES]
@@ -397,12 +411,15 @@ impl Value {
                     && follows(&sorted.scores)
             }
         };
-        let has_value = matches!(self, Value::Hash(_) | Value::List(_));
+        let has_value = matches!(self, Value::Hash(_) | Value::List(_) | Value::Stream(_));
         if !is_good || (!has_value && !item.value.is_empty()) {
             return false;
         }
         match self {
-            Value::Hash(NamedItems(pack)) | Value::Set(NamedItems(pack)) | Value::List(pack) => {
+            Value::Hash(NamedItems(pack))
+            | Value::Set(NamedItems(pack))
+            | Value::List(pack)
+            | Value::Stream(Stream(pack)) => {
                 pack.push_back([item.name, &[]], item.value);
                 true
             }

@@ -1,6 +1,6 @@
 //! A sequence of items, packed into copy-on-write parts.
 //!
-//! Hashes, sets, lists and sorted sets are built on it. An item is two byte strings, a name and a value:
+//! Hashes, sets, lists, sorted sets and streams are built on it. An item is two byte strings, a name and a value:
 //!
 //! ```text
 //! name length (varint), value length (varint), name, value
@@ -20,6 +20,7 @@ mod pages;
 mod part;
 mod parts;
 mod source;
+mod walks;
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -31,6 +32,7 @@ use self::part::Part;
 use self::parts::Parts;
 pub use self::source::with_load_limit;
 pub(super) use self::source::{Damaged, reading_from, unless_read_fails};
+pub(super) use self::walks::put_item;
 
 /// A part that grows beyond this is split, unless it is a single item.
 pub(super) const PART_BYTES_MAX: usize = 2 << 10;

@@ -142,10 +142,132 @@ pub enum Failure {
         "ERR the command would take too long for a script; send it by itself, or in a transaction without scripts"
     )]
     TooLongForScript,
+    /// A nested reply would take too long to build.
+    #[error("ERR the reply would have more than 2097152 elements; ask for fewer with COUNT")]
+    TooManyElements,
+    /// A command names more ids or streams than it may.
+    #[error("ERR a command may name at most 10000 IDs or streams; send several commands")]
+    TooManyIds,
+    /// The name of a new group or consumer is over the limit.
+    #[error("ERR the name of a consumer group or a consumer may have at most 1024 bytes")]
+    NameTooLong,
+    /// XADD would leave too little of [`OBJECT_BYTES_MAX`](super::OBJECT_BYTES_MAX) for pending entries.
+    #[error(
+        "ERR the stream would hold more than 60 MiB; remove entries with XTRIM, or pending ones with XACK"
+    )]
+    StreamFull,
+    /// An invalid stream id.
+    #[error("ERR Invalid stream ID specified as stream command argument")]
+    NotAnId,
+    /// An interval that begins after the highest id.
+    #[error("ERR invalid start ID for the interval")]
+    IntervalStart,
+    /// An interval that ends before the lowest id.
+    #[error("ERR invalid end ID for the interval")]
+    IntervalEnd,
+    /// XADD without a field, or without a value for its last one.
+    #[error("ERR wrong number of arguments for 'xadd' command")]
+    FieldWithoutValue,
+    /// XADD with the id 0-0.
+    #[error("ERR The ID specified in XADD must be greater than 0-0")]
+    IdIsZero,
+    /// XADD with an id that is not above the last.
+    #[error("ERR The ID specified in XADD is equal or smaller than the target stream top item")]
+    IdTooLow,
+    /// XADD after the highest id.
+    #[error("ERR The stream has exhausted the last possible ID, unable to add more items")]
+    IdsExhausted,
+    /// Trimming with a negative MAXLEN.
+    #[error("ERR The MAXLEN argument must be >= 0.")]
+    NegativeTrimLength,
+    /// Trimming with a negative LIMIT.
+    #[error("ERR The LIMIT argument must be >= 0.")]
+    NegativeTrimLimit,
+    /// Trimming with two thresholds.
+    #[error("ERR syntax error, MAXLEN and MINID options at the same time are not compatible")]
+    LengthAndId,
+    /// Trimming with nothing but a LIMIT.
+    #[error("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy")]
+    LimitWithoutThreshold,
+    /// XTRIM without MAXLEN or MINID.
+    #[error("ERR syntax error, XTRIM must be called with a trimming strategy")]
+    NoThreshold,
+    /// Trimming with LIMIT, but without `~`.
+    #[error("ERR syntax error, LIMIT cannot be used without the special ~ option")]
+    LimitOfExactTrim,
+    /// XSETID with a negative ENTRIESADDED.
+    #[error("ERR entries_added must be positive")]
+    NegativeEntriesAdded,
+    /// XSETID with an ENTRIESADDED below the length.
+    #[error("ERR The entries_added specified in XSETID is smaller than the target stream length")]
+    EntriesAddedTooLow,
+    /// XSETID with an id below its MAXDELETEDID.
+    #[error("ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id")]
+    IdBelowDeleted,
+    /// XSETID with an id below that of an entry.
+    #[error("ERR The ID specified in XSETID is smaller than the target stream top item")]
+    IdBelowTop,
+    /// A BLOCK that is not an integer.
+    #[error("ERR timeout is not an integer or out of range")]
+    BlockNotAnInteger,
+    /// A negative BLOCK.
+    #[error("ERR timeout is negative")]
+    NegativeBlock,
+    /// A read with more keys than ids, or fewer.
+    #[error("ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.")]
+    UnbalancedStreams,
+    /// XREAD with GROUP.
+    #[error("ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.")]
+    GroupInRead,
+    /// XREAD with NOACK.
+    #[error("ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.")]
+    NoAckInRead,
+    /// XREAD with the id `>`.
+    #[error(
+        "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option."
+    )]
+    UndeliveredInRead,
+    /// XREADGROUP without GROUP.
+    #[error("ERR Missing GROUP option for XREADGROUP")]
+    NoGroupOption,
+    /// XREADGROUP with the id `$`.
+    #[error(
+        "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set."
+    )]
+    LastIdInGroup,
+    /// XGROUP on a key that does not exist.
+    #[error(
+        "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically."
+    )]
+    NoStream,
+    /// XGROUP CREATE with a name that is taken.
+    #[error("BUSYGROUP Consumer Group name already exists")]
+    GroupExists,
+    /// XGROUP with an ENTRIESREAD below -1.
+    #[error("ERR value for ENTRIESREAD must be positive or -1")]
+    NegativeEntriesRead,
+    /// XCLAIM with a minimum idle time that is not an integer.
+    #[error("ERR Invalid min-idle-time argument for XCLAIM")]
+    ClaimMinIdle,
+    /// XCLAIM with an IDLE that is not an integer.
+    #[error("ERR Invalid IDLE option argument for XCLAIM")]
+    ClaimIdle,
+    /// XCLAIM with a TIME that is not an integer.
+    #[error("ERR Invalid TIME option argument for XCLAIM")]
+    ClaimTime,
+    /// XCLAIM with a RETRYCOUNT that is not an integer.
+    #[error("ERR Invalid RETRYCOUNT option argument for XCLAIM")]
+    ClaimRetryCount,
+    /// XAUTOCLAIM with a minimum idle time that is not an integer.
+    #[error("ERR Invalid min-idle-time argument for XAUTOCLAIM")]
+    AutoClaimMinIdle,
+    /// XAUTOCLAIM with a COUNT that is not a positive integer.
+    #[error("ERR COUNT must be > 0")]
+    AutoClaimCount,
 }
 
 /// Indexed by failure code minus 1.
-const FAILURES: [Failure; 36] = [
+const FAILURES: &[Failure] = &[
     Failure::NotAnInteger,
     Failure::Overflow,
     Failure::Malformed,
@@ -182,6 +304,44 @@ const FAILURES: [Failure; 36] = [
     Failure::EntryTooLarge,
     Failure::NoRoom,
     Failure::TooLongForScript,
+    Failure::TooManyElements,
+    Failure::TooManyIds,
+    Failure::NameTooLong,
+    Failure::StreamFull,
+    Failure::NotAnId,
+    Failure::IntervalStart,
+    Failure::IntervalEnd,
+    Failure::FieldWithoutValue,
+    Failure::IdIsZero,
+    Failure::IdTooLow,
+    Failure::IdsExhausted,
+    Failure::NegativeTrimLength,
+    Failure::NegativeTrimLimit,
+    Failure::LengthAndId,
+    Failure::LimitWithoutThreshold,
+    Failure::NoThreshold,
+    Failure::LimitOfExactTrim,
+    Failure::NegativeEntriesAdded,
+    Failure::EntriesAddedTooLow,
+    Failure::IdBelowDeleted,
+    Failure::IdBelowTop,
+    Failure::BlockNotAnInteger,
+    Failure::NegativeBlock,
+    Failure::UnbalancedStreams,
+    Failure::GroupInRead,
+    Failure::NoAckInRead,
+    Failure::UndeliveredInRead,
+    Failure::NoGroupOption,
+    Failure::LastIdInGroup,
+    Failure::NoStream,
+    Failure::GroupExists,
+    Failure::NegativeEntriesRead,
+    Failure::ClaimMinIdle,
+    Failure::ClaimIdle,
+    Failure::ClaimTime,
+    Failure::ClaimRetryCount,
+    Failure::AutoClaimMinIdle,
+    Failure::AutoClaimCount,
 ];
 
 /// The result of a command or query.
@@ -307,6 +467,11 @@ pub(super) fn put_values<V: AsRef<[u8]>>(out: &mut Vec<u8>, mut values: impl Ite
 /// Whether an encoded reply is a [`Reply::Values`], without a look at them.
 pub(super) fn is_values(reply: &[u8]) -> bool {
     reply.first() == Some(&VALUES)
+}
+
+/// Begins a [`Reply::Value`], whose bytes follow.
+pub(super) fn begin_value(out: &mut Vec<u8>) {
+    out.push(VALUE);
 }
 
 /// Begins a [`Reply::Values`]. Each of the `count` values must follow as a length (u32) and its bytes.

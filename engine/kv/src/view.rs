@@ -22,13 +22,14 @@
 //! extends version 2 with a second record type, marked by bit 30 of the key length:
 //!
 //! ```text
-//! object    key length (u32), kind (u32: 1 hash, 2 set, 3 list, 4 sorted set), optional expiry time, key,
+//! object    key length (u32), kind (u32: 1 hash, 2 set, 3 list, 4 sorted set, 5 stream), optional expiry time, key,
 //!           index of the last entry that changed it (u64), number of items (u64), items as in `pack.rs`
 //! ```
 //!
 //! In a hash or set, an item's name is its order (u32, big-endian) followed by the field or member. In a
 //! sorted set, it is the score, as eight bytes that sort numerically, followed by the member. These items are
-//! sorted by name. List items have empty names and keep their list order.
+//! sorted by name. List items have empty names and keep their list order. Streams exist from feature
+//! level 6, and `stream.rs` describes their items.
 //!
 //! Version 4 (feature level 5) is written for a group that was part of a split. The digest covers its slots:
 //!

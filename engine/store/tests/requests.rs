@@ -22,7 +22,7 @@ pub(crate) fn set(key: &[u8], value: &[u8], expiry: Expiry) -> Vec<u8> {
     encode(AnyCommand::SetFor { key, value, condition: Condition::Always, get: false, expiry })
 }
 
-/// The arguments of an operation: `k` is a key, `m` a member, `n` a small number, and what follows `*` is repeated.
+/// The arguments of an operation: `k` is a key, `m` a member, `n` a small number, `i` a stream id, `?` a star, and what follows `*` is repeated.
 fn template(operation: Operation) -> &'static str {
     match operation.name() {
         "hset" | "hmset" => "k * m m",
@@ -42,6 +42,21 @@ fn template(operation: Operation) -> &'static str {
         "lmpop" => "2 k k LEFT",
         "zmpop" => "2 k k MIN",
         "zrangestore" => "k k n n",
+        "xadd" => "k MAXLEN n ? m m * m m",
+        "xrange" => "k i +",
+        "xrevrange" => "k i - COUNT n",
+        "xdel" => "k * i",
+        "xtrim" => "k MINID ~ i",
+        "xread" => "COUNT n STREAMS k k i i",
+        "xsetid" => "k i",
+        "xgroup" => "CREATE k g i MKSTREAM",
+        "xreadgroup" => "GROUP g m COUNT n STREAMS k k > >",
+        "xack" => "k g * i",
+        "xpending" => "k g IDLE n - + n",
+        "xclaim" => "k g m n i i i FORCE",
+        "xautoclaim" => "k g m n i",
+        "xinfo" => "STREAM k FULL",
+        "xpeek" => "k g",
         name if name.contains("lex") => "k - +",
         _ => match operation.arity() {
             2 => "k",
@@ -67,7 +82,7 @@ impl Random {
 
     /// Usually one of the keys for the type with this initial.
     pub(crate) fn key(&mut self, initial: u8) -> Vec<u8> {
-        let initial = if self.below(6) == 0 { self.pick(b"hslzt") } else { initial };
+        let initial = if self.below(6) == 0 { self.pick(b"hslztx") } else { initial };
         vec![initial; self.pick(&[0, 1, 1, 1, 254, 254, 255, 255])]
     }
 
@@ -88,6 +103,8 @@ impl Random {
                 "k" => self.key(initial),
                 "m" => self.member(),
                 "n" => (self.below(30) as i64 - 8).to_string().into_bytes(),
+                "i" => self.below(600).to_string().into_bytes(),
+                "?" => b"*".to_vec(),
                 word => word.into(),
             });
         }
@@ -114,8 +131,14 @@ impl Random {
             self.pick(&[Expiry::Never, Expiry::Keep, Expiry::After(2), Expiry::After(40), Expiry::At(100)]);
         let condition = self.pick(&[Condition::Always, Condition::IfAbsent, Condition::IfPresent]);
         let (get, pairs) = (self.below(3) == 0, &[(key, value), (other, &[][..])]);
-        let (any, initial) = (self.pick(Operation::ALL), self.pick(b"hslzt"));
-        let growing = self.pick(&[Operation::HSet, Operation::SAdd, Operation::RPush, Operation::ZAdd]);
+        let (any, initial) = (self.pick(Operation::ALL), self.pick(b"hslztx"));
+        let growing = self.pick(&[
+            Operation::HSet,
+            Operation::SAdd,
+            Operation::RPush,
+            Operation::ZAdd,
+            Operation::XAdd,
+        ]);
         match self.below(40) {
             0 => encode(Command::Set { key, value, condition, get }),
             1 => encode(AnyCommand::SetFor { key, value, condition, get, expiry }),
@@ -145,7 +168,7 @@ impl Random {
 
     /// A query that all replicas answer alike.
     pub(crate) fn query(&mut self) -> Vec<u8> {
-        let (operation, initial) = (self.pick(Operation::ALL), self.pick(b"hslzt"));
+        let (operation, initial) = (self.pick(Operation::ALL), self.pick(b"hslztx"));
         let (key, other) = (&self.key(initial)[..], &self.key(b't')[..]);
         match self.below(14) {
             0 => request(Query::Get { key }),

@@ -6,8 +6,8 @@ use std::sync::{Condvar, Mutex, PoisonError};
 
 use logdrive::api::DiskResult;
 use logdrive::kv::{
-    AnyCommandView, AnyQueryView, CommandView, KEY_BYTES_MAX, OBJECT_BYTES_MAX, Operation, QueryView,
-    Strings, with_load_limit, with_reply_limit,
+    AnyCommandView, AnyQueryView, CommandView, DELIVERY_BYTES_MAX, KEY_BYTES_MAX, OBJECT_BYTES_MAX,
+    Operation, QueryView, Strings, with_load_limit, with_reply_limit,
 };
 
 use super::resp::request::decimal;
@@ -159,6 +159,15 @@ fn call_bytes_max(operation: Operation, arguments: Strings<'_>, element_bytes_ma
         LPop | RPop | SPop | ZPopMin | ZPopMax | LMPop | ZMPop => {
             arguments.skip(1).last().and_then(decimal).map_or(1, i64::unsigned_abs)
         }
+        XReadGroup | XAutoClaim => {
+            let streams = operation.stream_keys(arguments).len() as u64;
+            streams + (DELIVERY_BYTES_MAX as u64).div_ceil(element_bytes_max.max(1))
+        }
+        XClaim => arguments.skip(4).filter(|id| id.first().is_some_and(u8::is_ascii_digit)).count() as u64,
+        XRange | XRevRange if arguments.clone().count() > 3 => {
+            arguments.last().and_then(decimal).map_or(0, i64::unsigned_abs)
+        }
+        XLen | XPeek => 0,
         LMove | RPopLPush | HGet | LIndex => 1,
         HMGet => arguments.skip(1).count() as u64,
         HLen | HExists | HStrLen | SIsMember | SMIsMember | SCard | SInterCard | LLen | ZScore | ZMScore

@@ -9,6 +9,7 @@ pub(super) mod expiry;
 mod pubsub;
 pub(super) mod scan;
 pub(super) mod slowlog;
+mod streams;
 mod strings;
 pub(super) mod transaction;
 
@@ -63,6 +64,9 @@ impl Connection {
         if self.access.rights != Some(Rights::ALL) && !self.authorize(context, command, arguments) {
             return;
         }
+        if !self.check_stream_subcommand(context, command, arguments) {
+            return;
+        }
         if self.is_in_subscribed_mode() && self.refuses_as_subscriber(context, command, arguments) {
             return;
         }
@@ -71,6 +75,7 @@ impl Connection {
         };
         if context.refuses_growth()
             && command.needs_memory()
+            && !command.drains(arguments)
             && !command.first_key(arguments).is_some_and(is_elsewhere)
         {
             if context.refuses_for_disk() {

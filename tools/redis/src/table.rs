@@ -2,6 +2,7 @@
 
 mod blocking;
 mod collections;
+mod streams;
 
 use std::sync::LazyLock;
 
@@ -205,7 +206,21 @@ impl Command {
             let count = if at < len { decimal(arguments.get(at)).unwrap_or(0).max(0) as usize } else { 0 };
             at + 1..(at + 1).saturating_add(count).min(len)
         });
-        listed.chain(counted).map(move |at| arguments.get(at))
+        let streams = self.stream_list().map_or(0..0, |operation| operation.stream_keys(arguments.from(1)));
+        listed.chain(counted).chain(streams.map(|at| at + 1)).map(move |at| arguments.get(at))
+    }
+
+    /// Its operation, if its keys follow the word STREAMS.
+    pub(crate) fn stream_list(&self) -> Option<Operation> {
+        match self.id {
+            Id::Call(operation @ (Operation::XRead | Operation::XReadGroup)) => Some(operation),
+            _ => None,
+        }
+    }
+
+    /// Whether these arguments make it a command that a full node accepts, whatever its flags say.
+    pub(crate) fn drains(&self, arguments: Arguments<'_>) -> bool {
+        matches!(self.id, Id::Call(operation) if operation.drains_stream(arguments.from(1)))
     }
 
     /// Whether it may need more memory.

@@ -1,4 +1,4 @@
-//! The names, numbers and handlers of the operations on hashes, sets, lists and sorted sets.
+//! The names, numbers and handlers of the operations on hashes, sets, lists, sorted sets and streams.
 //!
 //! An operation takes the same arguments as in Redis, starting with the key. Its number is stored in the log,
 //! so it is never reused and its behaviour never changes, bugs included. A fix gets a new number.
@@ -21,6 +21,7 @@ mod sets;
 mod sorted;
 mod sorted_algebra;
 mod sorted_ranges;
+pub(super) mod streams;
 
 pub(super) use combining::SEARCHED_FROM;
 pub(super) use limits::KEYS_BYTES_MAX;
@@ -44,10 +45,10 @@ pub(super) enum Handler {
 
 macro_rules! operations {
     ($($number:literal $variant:ident $name:literal $arity:literal $act:ident($handler:path) $usage:literal;)*) => {
-        /// An operation on a hash, a set, a list or a sorted set, with the semantics of the Redis command of the same name.
+        /// An operation on a hash, a set, a list, a sorted set or a stream, with the semantics of the Redis command of the same name.
         ///
         /// Replies match those of Redis, except that a score is a little-endian `f64`. Lists of pairs are
-        /// flattened.
+        /// flattened, except for streams, which have [nested replies](Operation::has_nested_reply).
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[non_exhaustive]
         #[repr(u8)]
@@ -165,6 +166,24 @@ operations! {
     89 ZInterStore "zinterstore" -4 LongWrite(sorted_algebra::store_intersection) "ZINTERSTORE destination numkeys key... [WEIGHTS weight...] [AGGREGATE SUM | MIN | MAX]";
     90 ZDiffStore "zdiffstore" -4 LongWrite(sorted_algebra::store_difference) "ZDIFFSTORE destination numkeys key...";
     91 ZInterCard "zintercard" -3 Read(sorted_algebra::intersection_len) "ZINTERCARD numkeys key... [LIMIT limit]";
+
+    100 XAdd "xadd" -5 Write(streams::entries::add) "XADD key [NOMKSTREAM] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] * | id field value...";
+    101 XLen "xlen" 2 Read(streams::entries::len) "XLEN key";
+    102 XRange "xrange" -4 Read(streams::entries::range) "XRANGE key start end [COUNT count]";
+    103 XRevRange "xrevrange" -4 Read(streams::entries::range_from_end) "XREVRANGE key end start [COUNT count]";
+    104 XDel "xdel" -3 Write(streams::entries::delete) "XDEL key id...";
+    105 XTrim "xtrim" -4 Take(streams::entries::trim) "XTRIM key MAXLEN | MINID [= | ~] threshold [LIMIT count]";
+    106 XRead "xread" -4 Read(streams::reading::read) "XREAD [COUNT count] STREAMS key... id...";
+    107 XSetId "xsetid" -3 Write(streams::entries::set_id) "XSETID key id [ENTRIESADDED count] [MAXDELETEDID id]";
+    108 XGroup "xgroup" -2 Take(streams::groups::manage) "XGROUP CREATE | SETID | DESTROY | CREATECONSUMER | DELCONSUMER key group ...";
+    109 XReadGroup "xreadgroup" -7 Take(streams::reading::read_group) "XREADGROUP GROUP group consumer [COUNT count] [NOACK] STREAMS key... id...";
+    110 XAck "xack" -4 Write(streams::groups::acknowledge) "XACK key group id...";
+    111 XPending "xpending" -3 Read(streams::info::pending) "XPENDING key group [[IDLE millis] start end count [consumer]]";
+    112 XClaim "xclaim" -6 Take(streams::claims::claim) "XCLAIM key group consumer min-idle id... [IDLE millis] [TIME millis] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID id]";
+    113 XAutoClaim "xautoclaim" -6 Take(streams::claims::claim_idle) "XAUTOCLAIM key group consumer min-idle start [COUNT count] [JUSTID]";
+    114 XInfo "xinfo" -2 Read(streams::info::describe) "XINFO STREAM key [FULL [COUNT count]] | GROUPS key | CONSUMERS key group";
+    115 XPeek "xpeek" -2 Read(streams::reading::peek) "XPEEK key [group] (internal: what a waiting read depends on)";
+    116 XAt "xat" -4 Take(streams::pinned::repeat) "XAT key clock command argument... (internal: XADD, XCLAIM or XAUTOCLAIM at a fixed time)";
 }
 
 impl Operation {

@@ -279,8 +279,10 @@ impl<'a> Head<'a> {
 
     pub(super) fn decode(name: &'a [u8], row: &'a [u8]) -> Result<Head<'a>, Damaged> {
         let (flags, mut rest) = row.split_first().ok_or(Damaged("the row of a key is empty"))?;
-        let kinds = [None, Some(Kind::Hash), Some(Kind::Set), Some(Kind::List), Some(Kind::Sorted)];
-        let kind = *kinds.get(usize::from(flags & KIND_MASK)).ok_or(Damaged("a key has an unknown type"))?;
+        let kind = match flags & KIND_MASK {
+            0 => None,
+            number => Some(Kind::numbered(number.into()).ok_or(Damaged("a key has an unknown type"))?),
+        };
         let mut field = |flag, default| if flags & flag != 0 { take_number(&mut rest) } else { Ok(default) };
         let (end, changed) = (field(HAS_EXPIRY, NEVER)?, field(KIND_MASK, 0)?);
         let (first_part, part_bytes) = (field(HAS_PARTS, 0)?, field(HAS_PARTS, 0)?);

@@ -11,7 +11,7 @@ use super::{Rows, StoredGroup};
 use crate::answer::{answer_query, version_at};
 use crate::keys::{self, Need};
 use crate::keyspace::{Keyspace, Size};
-use crate::object::{Object, Value};
+use crate::object::{Kind, Object, Value};
 use crate::operations::KEYS_BYTES_MAX;
 use crate::pack::reading_from;
 use crate::read_context::ReadContext;
@@ -80,13 +80,14 @@ impl<'a> WorkingSet<'a> {
             let head = Head::decode(&original.name, row)?;
             let is_live = head.end > self.table.clock();
             let is_wanted = match (need, head.kind) {
-                (Need::Value, _) | (Need::String, None) => true,
+                (Need::Value, _) | (Need::String, None) | (Need::Stream, Some(Kind::Stream)) => true,
                 // A command fails once its collections are too large, whatever the others hold.
                 (Need::Collection, Some(_)) => self.source_bytes <= KEYS_BYTES_MAX as u64,
                 _ => false,
             };
             // A tree stays, so that the next step finds the pages that this one reads.
-            let stays = matches!(need, Need::Value | Need::Replace) || is_wanted && !head.trees.is_empty();
+            let stays = matches!(need, Need::Value | Need::Replace)
+                || is_wanted && (need == Need::Stream || !head.trees.is_empty());
             let is_borrowed = is_live && !stays;
             match head.kind {
                 _ if !is_live => {}

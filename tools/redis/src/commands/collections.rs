@@ -75,6 +75,7 @@ fn shape_of(operation: Operation, arguments: Arguments<'_>) -> ReplyShape {
             with_scores(4)
         }
         Operation::ZUnion | Operation::ZInter | Operation::ZDiff => with_scores(behind_keys()),
+        _ if operation.has_nested_reply() => ReplyShape::Nested,
         _ => ReplyShape::Plain,
     }
 }

@@ -44,7 +44,11 @@ fn write_info(writer: &mut Writer<'_>, command: &Command) {
     writer.bulk(command.name);
     writer.integer(command.arity);
     let has_counted = command.keys.is_some_and(|keys| keys.counted_at.is_some());
-    write_names(writer, &[command.flags, if has_counted { &["movablekeys"] } else { &[] }].concat());
+    let has_streams = command.stream_list().is_some();
+    write_names(
+        writer,
+        &[command.flags, if has_counted || has_streams { &["movablekeys"] } else { &[] }].concat(),
+    );
     let (first, last, step) = command.keys.map_or((0, 0, 0), |keys| (keys.first, keys.last, keys.step));
     for position in [first, last, step] {
         writer.integer(position);
@@ -53,16 +57,27 @@ fn write_info(writer: &mut Writer<'_>, command: &Command) {
     writer.set(command.tips.len());
     command.tips.iter().for_each(|tip| writer.bulk(tip));
     let specs = command.keys.map_or(0, |keys| usize::from(keys.first > 0) + usize::from(has_counted));
-    writer.set(specs);
+    writer.set(specs + usize::from(has_streams));
     if let Some(keys) = command.keys {
         if keys.first > 0 {
             // In a key spec, the last key is relative to the first.
             let range = [("lastkey", keys.last.min(0)), ("keystep", keys.step), ("limit", 0)];
-            write_key_spec(writer, keys.access, keys.first, "range", range);
+            write_key_spec(writer, keys.access, Start::Index(keys.first), "range", range);
         }
         if let Some(at) = keys.counted_at {
             let count = [("keynumidx", 0), ("firstkey", 1), ("keystep", 1)];
-            write_key_spec(writer, keys.access, at as i64, "keynum", count);
+            write_key_spec(writer, keys.access, Start::Index(at as i64), "keynum", count);
+        }
+        if has_streams {
+            // The first half of what follows. XREADGROUP's group and consumer might be called STREAMS.
+            let start = Start::Keyword("STREAMS", if command.is_write() { 4 } else { 1 });
+            write_key_spec(
+                writer,
+                keys.access,
+                start,
+                "range",
+                [("lastkey", -1), ("keystep", 1), ("limit", 2)],
+            );
         }
     }
     // Subcommands.
@@ -74,19 +89,41 @@ fn write_names(writer: &mut Writer<'_>, names: &[&str]) {
     names.iter().for_each(|name| writer.simple(name));
 }
 
+/// Where a command's keys start.
+enum Start {
+    Index(i64),
+    /// After a word, which is searched for from this argument on.
+    Keyword(&'static str, i64),
+}
+
 /// Writes a key spec: the argument at which the keys start, and whether a range or a count delimits them.
-fn write_key_spec(writer: &mut Writer<'_>, access: &[&str], from: i64, way: &str, numbers: [(&str, i64); 3]) {
+fn write_key_spec(
+    writer: &mut Writer<'_>,
+    access: &[&str],
+    start: Start,
+    way: &str,
+    numbers: [(&str, i64); 3],
+) {
     writer.map(3);
     writer.bulk("flags");
     write_names(writer, access);
     writer.bulk("begin_search");
     writer.map(2);
     writer.bulk("type");
-    writer.bulk("index");
-    writer.bulk("spec");
-    writer.map(1);
-    writer.bulk("index");
-    writer.integer(from);
+    match start {
+        Start::Index(index) => {
+            ["index", "spec"].iter().for_each(|text| writer.bulk(text));
+            writer.map(1);
+            writer.bulk("index");
+            writer.integer(index);
+        }
+        Start::Keyword(word, from) => {
+            ["keyword", "spec"].iter().for_each(|text| writer.bulk(text));
+            writer.map(2);
+            ["keyword", word, "startfrom"].iter().for_each(|text| writer.bulk(text));
+            writer.integer(from);
+        }
+    }
     writer.bulk("find_keys");
     writer.map(2);
     writer.bulk("type");

@@ -1,6 +1,6 @@
 //! Converts state machine replies to RESP. Many commands differ only in this conversion.
 
-use logdrive::kv::{Reply, Values};
+use logdrive::kv::{Reply, Token, Tokens, Values};
 
 use crate::budget::SMALL_BYTES;
 use crate::resp::reply::{Protocol, Writer, double_text};
@@ -54,6 +54,8 @@ pub(crate) enum ReplyShape {
     ScoredFlat,
     /// An index, and a score.
     RankScored,
+    /// A value that holds [`Tokens`], or a null array if there is no result.
+    Nested,
     /// The replies to the commands of a transaction; see [`write_all`].
     Transaction,
     /// The same, left in the state machine's encoding, to be mixed with other replies.
@@ -97,6 +99,10 @@ impl ReplyShape {
                 writer.null_array()
             }
             (ReplyShape::KeyAndScored, Reply::Nil) => writer.null_array(),
+            (ReplyShape::Nested, Reply::Nil) => writer.null_array(),
+            (ReplyShape::Nested, Reply::Value(tokens)) => {
+                Tokens::new(tokens).for_each(|token| write_token(writer, token))
+            }
             (ReplyShape::Score, Reply::Value(score)) => writer.double(double(score)),
             (_, Reply::Values(values)) => self.write_values(writer, values),
             (_, reply) => write_plain(writer, reply),
@@ -167,6 +173,20 @@ pub(crate) fn write_all(writer: &mut Writer<'_>, shapes: &[ReplyShape], reply: &
 /// Decodes a score from the state machine.
 fn double(bytes: &[u8]) -> f64 {
     bytes.try_into().map_or(f64::NAN, f64::from_le_bytes)
+}
+
+fn write_token(writer: &mut Writer<'_>, token: Token<'_>) {
+    match (token, writer.protocol()) {
+        (Token::Array(len), _) | (Token::Keyed(len), Protocol::Resp2) => writer.array(len as usize),
+        (Token::Map(len) | Token::Keyed(len), _) => writer.map(len as usize),
+        (Token::Pair, Protocol::Resp2) => writer.array(2),
+        (Token::Pair, Protocol::Resp3) => {}
+        (Token::Text(text), _) => writer.bulk(text),
+        (Token::Error(text), _) => writer.error(text),
+        (Token::Integer(number), _) => writer.integer(number),
+        (Token::NilArray, _) => writer.null_array(),
+        _ => writer.null(),
+    }
 }
 
 fn write_plain(writer: &mut Writer<'_>, reply: Reply<'_>) {

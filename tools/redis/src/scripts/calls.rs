@@ -162,7 +162,7 @@ impl Calls<'_, '_> {
         let mut converted = Vec::new();
         shape.write(&mut Writer::new(&mut converted, Protocol::Resp2), &reply);
         drop(copies);
-        let step = if is_write { log_form(command.id, &keys, body, &reply) } else { None };
+        let step = if is_write { log_form(command.id, &keys, self.draft.pinned(body), &reply) } else { None };
         // Each step ends up in the draft and in the entry, too.
         let step_bytes = step.as_ref().map_or(0, |step| ARGUMENT_COPIES * step.len());
         let builds = growth.padding_bytes > 0 || growth.stores > 0;

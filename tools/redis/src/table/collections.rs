@@ -6,10 +6,17 @@ use super::{Command, Id};
 
 pub(super) fn commands() -> impl Iterator<Item = Command> {
     let hmset = describe(Operation::HSet).named(Id::HMSet, "hmset");
-    Operation::ALL.iter().map(|operation| describe(*operation)).chain([hmset])
+    Operation::ALL
+        .iter()
+        .filter(|operation| !operation.is_internal())
+        .map(|operation| describe(*operation))
+        .chain([hmset])
 }
 
 fn describe(operation: Operation) -> Command {
+    if operation.is_on_streams() {
+        return super::streams::describe(operation);
+    }
     let name = operation.name();
     let (group, categories): (_, &[&str]) = match (name.as_bytes()[0], operation.is_write()) {
         (b'h', true) => ("hash", &["@write", "@hash", "@slow"]),

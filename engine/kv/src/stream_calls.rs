@@ -1,0 +1,147 @@
+//! What is known of an operation on streams before it runs: its keys, its cost, and whether it depends on the time.
+
+use std::ops::Range;
+
+use logdrive_api::GroupClock;
+
+use super::codec::{AnyCommand, AnyCommandView};
+use super::decimal::integer;
+use super::operations::Operation::{self, *};
+use super::operations::streams::shared::{BATCH_MAX, DELIVERY_BYTES_MAX, find};
+use super::operations::streams::{claims, entries, groups, pinned, reading};
+use super::read_context::ReadContext;
+use super::stream::ITEM_BYTES_MAX;
+use super::table::Table;
+
+/// An entry takes at least this much of its stream.
+const ENTRY_BYTES_MIN: u64 = 21;
+
+/// Upper bounds on what an operation does to one stream.
+#[derive(Default)]
+pub(super) struct StreamEffort {
+    /// The items that it looks up or changes one by one.
+    pub(super) lookups: u64,
+    /// The bytes that it walks through without returning them.
+    pub(super) scanned: u64,
+    /// The bytes of the parts that it drops.
+    pub(super) dropped: u64,
+    /// The bytes that it adds beyond its arguments.
+    pub(super) added: u64,
+}
+
+impl Operation {
+    /// Whether it works on streams.
+    #[doc(hidden)]
+    pub const fn is_on_streams(self) -> bool {
+        self as u8 >= XAdd as u8 && self as u8 <= XAt as u8
+    }
+
+    /// Whether it only serves the frontend, and is not a Redis command.
+    #[doc(hidden)]
+    pub const fn is_internal(self) -> bool {
+        matches!(self, XPeek | XAt)
+    }
+
+    /// Whether a [`Reply::Value`](super::Reply::Value) in reply to it holds [`Tokens`](super::Tokens).
+    pub const fn has_nested_reply(self) -> bool {
+        matches!(
+            self,
+            XRange | XRevRange | XRead | XGroup | XReadGroup | XPending | XClaim | XAutoClaim | XInfo
+        )
+    }
+
+    /// The positions of the keys among the arguments of an operation on streams. They may lie beyond the last argument.
+    #[doc(hidden)]
+    pub fn stream_keys<'a>(self, arguments: impl Iterator<Item = &'a [u8]>) -> Range<usize> {
+        match self {
+            XRead | XReadGroup => reading::key_positions(arguments),
+            XGroup | XInfo => 1..2,
+            _ => 0..1,
+        }
+    }
+
+    /// Whether it writes to a stream in a way that a full node accepts. That includes delivering, without which no queue could drain.
+    #[doc(hidden)]
+    pub fn drains_stream<'a>(self, mut arguments: impl Iterator<Item = &'a [u8]>) -> bool {
+        match self {
+            XDel | XTrim | XAck | XReadGroup | XClaim | XAutoClaim => true,
+            XGroup => !arguments.next().is_some_and(groups::creates),
+            XAt => arguments.nth(2) != Some(XAdd.name().as_bytes()),
+            _ => false,
+        }
+    }
+
+    /// Roughly how many entries a read returns from a group as it is now, and how many items the groups of its first stream have.
+    pub(super) fn stream_walk(self, group: &Table, arguments: &[&[u8]]) -> (u64, u64) {
+        let context = ReadContext::new(group, 0, 0);
+        let key = self.stream_keys(arguments.iter().copied()).next().and_then(|at| arguments.get(at));
+        let stream = key.and_then(|key| find(&context, key).ok()?);
+        let all = stream.map_or(0, |stream| stream.0.len() as u64);
+        let of_groups = all.saturating_sub(stream.map_or(0, |stream| stream.header().len));
+        let count = |text: &[u8]| integer(text).map_or(0, |count| count.max(0).cast_unsigned());
+        let returned = match (self, stream, arguments) {
+            (XRead, ..) => reading::unread(&context, arguments),
+            (XRange, Some(stream), [_, start, end, options @ ..])
+            | (XRevRange, Some(stream), [_, end, start, options @ ..]) => {
+                entries::count_within(stream, start, end).min(options.last().map_or(all, |text| count(text)))
+            }
+            (XPending, _, [_, _, _, _, _, _, _, _] | [_, _, _, _, _, _]) => {
+                count(arguments[arguments.len() - 2]).min(of_groups)
+            }
+            (XPending, _, [_, _, .., text]) => count(text).min(of_groups),
+            (XInfo, _, [_, _, _, _, text]) if count(text) == 0 => all,
+            (XInfo, _, [_, _, _, _, text]) => of_groups + count(text).min(all),
+            (XInfo, Some(stream), _) => stream.count_groups_and_consumers() * 10,
+            _ => 0,
+        };
+        (returned, of_groups)
+    }
+
+    /// What it may do to a stream of `bytes`.
+    pub(super) fn stream_effort(self, arguments: &[&[u8]], bytes: u64) -> StreamEffort {
+        let from = |at: usize| arguments.get(at..).unwrap_or_default();
+        let pending = |count: usize| {
+            let count = (count.min(BATCH_MAX) as u64).min(bytes / ENTRY_BYTES_MIN);
+            // The copies of the consumer's name count towards the size of a delivery, except in XCLAIM.
+            let name = from(2).first().map_or(0, |consumer| consumer.len() as u64).min(bytes);
+            let names = if self == XClaim { count * name } else { count.min(1) * DELIVERY_BYTES_MAX as u64 };
+            // Each is found among the entries, and removed from and added to two indexes.
+            let (lookups, added) = (5 * count + 3, 2 * (count * ITEM_BYTES_MAX as u64 + names));
+            StreamEffort { lookups, added, ..StreamEffort::default() }
+        };
+        let plain = StreamEffort { lookups: 3, ..StreamEffort::default() };
+        match (self, arguments) {
+            (XAdd | XTrim, _) if entries::may_trim(from(1)) => StreamEffort { dropped: bytes, ..plain },
+            (XDel, _) => StreamEffort { lookups: arguments.len().min(BATCH_MAX) as u64, ..plain },
+            (XAck, _) => StreamEffort { added: 0, ..pending(arguments.len()) },
+            (XClaim, _) => pending(arguments.len()),
+            (XReadGroup, _) => pending(reading::count_of(arguments)),
+            (XAutoClaim, _) => pending(claims::examined_max(from(5))),
+            (XGroup, [word, ..]) if groups::removes(word) => StreamEffort { scanned: bytes, ..plain },
+            // The summary walks the consumers, and IDLE the pending entries.
+            (XPending, [_, _] | [_, _, _, _, _, _, _, ..]) => StreamEffort { scanned: bytes, ..plain },
+            (XAt, [key, _, name, rest @ ..]) => {
+                let repeated =
+                    [XAdd, XClaim, XAutoClaim].into_iter().find(|it| it.name().as_bytes() == *name);
+                repeated.map_or(plain, |it| it.stream_effort(&[&[*key], rest].concat(), bytes))
+            }
+            _ => plain,
+        }
+    }
+}
+
+/// Rewrites an encoded command whose effect depends on the time, so that it always runs at `clock`. `None` for any other.
+pub(super) fn pin(payload: &[u8], clock: GroupClock) -> Option<Vec<u8>> {
+    let Ok(AnyCommandView::Call { operation: operation @ (XAdd | XClaim | XAutoClaim), mut arguments }) =
+        AnyCommandView::decode(payload)
+    else {
+        return None;
+    };
+    let clock = pinned::encode_clock(clock);
+    let head = [arguments.next()?, &clock, operation.name().as_bytes()];
+    let mut all = head.to_vec();
+    arguments.for_each(|argument| all.push(argument));
+    let mut pinned = Vec::with_capacity(payload.len() + ITEM_BYTES_MAX);
+    AnyCommand::Call { operation: XAt, arguments: &all }.encode_timed(&mut pinned);
+    Some(pinned)
+}
