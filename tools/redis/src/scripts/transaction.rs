@@ -157,7 +157,7 @@ impl Run<'_, '_> {
             Ok(AnyCommandView::Call { operation, .. }) => Id::Call(operation),
             _ => Id::Set,
         };
-        let write = keys.and_then(|keys| log_form(id, &keys, step.to_vec(), &reply));
+        let write = keys.and_then(|keys| log_form(id, &keys, self.draft.pinned(step.to_vec()), &reply));
         let work = STEP_WORK + (self.draft.work() - work_before) / NANOS_PER_WORK;
         self.charge(work, reply.len() + write.as_ref().map_or(0, Vec::len))?;
         self.writes.extend(write);

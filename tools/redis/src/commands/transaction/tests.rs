@@ -99,6 +99,20 @@ fn script_sees_the_member_that_the_transaction_pops() {
 }
 
 #[test]
+fn stream_entries_get_the_ids_that_were_replied_although_the_entry_is_later() {
+    let (mut fixture, key) = fixture();
+    let add = "EVAL \"return redis.call('xadd', KEYS[1], '*', 'f', 2)\" 1 s";
+    queue(&mut fixture, key, &["XADD s * f 1", add]);
+    fixture.send(key, "EXEC\r\n");
+    fixture.answer(0);
+    fixture.pass(5);
+    let [first, second] = [0, 1].map(|n| format!("$15~1767225600000-{n}~"));
+    assert_eq!(settle(&mut fixture, key), format!("*2~{first}{second}"));
+    let stored = ask(&mut fixture, key, "XRANGE s - +");
+    assert!(stored.contains(&first) && stored.contains(&second), "{stored}");
+}
+
+#[test]
 fn transaction_with_scripts_fails_whole_at_its_limits() {
     let (mut fixture, key) = fixture();
     fixture.frontend.context.resources.script_work_max = 10_000;
