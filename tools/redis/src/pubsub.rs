@@ -1,7 +1,7 @@
 //! The state of publish and subscribe. No message enters a log.
 //!
 //! A publisher's core puts a message into the inbox of each core that may have subscribers, and sends it to every other node, which
-//! does the same. Each core takes its inbox in order and in slices. Changes of subscriptions pass through that inbox too, so a
+//! does the same. Each core takes its inbox in order and in slices. Changes of subscriptions queue behind the messages, so a
 //! subscriber gets exactly the messages that reached its node while it was subscribed.
 //!
 //! - `publication`: a message, and the names that clients subscribe to.
@@ -19,7 +19,7 @@ mod subscriber;
 pub(crate) use hub::{Hub, SUBSCRIPTION_BYTES, Table};
 pub(crate) use inbox::{ConnectionRef, Item};
 pub(crate) use local::{CHANGE_WORK, Deliveries, LocalChannels, SLICE_WORK};
-pub(crate) use publication::{Kind, Publication, Topic, match_work};
+pub(crate) use publication::{Kind, Publication, Topic, match_work, matches};
 pub(crate) use subscriber::{Action, Change, Subscriber};
 
 /// The topic of the [messages between nodes](logdrive::runtime::CoreClient::send_message) that carry publications.

@@ -50,10 +50,17 @@ impl Connection {
     }
 
     /// The change has become the oldest request. It takes effect after the messages that have arrived so far.
-    pub(super) fn start_change<B>(&mut self, context: &CoreContext<B>) {
-        if !self.subscriber.is_paused {
+    pub(super) fn start_change<B: Backend>(&mut self, context: &mut CoreContext<B>) {
+        if self.subscriber.is_paused {
+            return;
+        }
+        let is_next = !context.channels.is_spent()
+            && context.channels.unfinished.is_none()
+            && context.shared.hub.inbox(context.core).is_empty();
+        if !(is_next && self.continue_change(context, context.now)) {
             context.shared.hub.inbox(context.core).push(Item::Change(self.reference()));
         }
+        context.spend(0);
     }
 
     /// Carries out the change, as far as the slice lasts. Returns whether the inbox is done with it.

@@ -3,7 +3,6 @@
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
-use logdrive::kv::glob_matches;
 use logdrive_shard::Moment;
 
 use super::{ConnectionEntry, Frontend, Presence};
@@ -11,7 +10,9 @@ use crate::backend::Backend;
 use crate::budget::SMALL_BYTES;
 use crate::connection::{Closing, Connection};
 use crate::context::Owner;
-use crate::pubsub::{CHANGE_WORK, ConnectionRef, Deliveries, Item, Kind, Publication, Topic, match_work};
+use crate::pubsub::{
+    CHANGE_WORK, ConnectionRef, Deliveries, Item, Kind, Publication, Topic, match_work, matches,
+};
 use crate::security::Right;
 
 /// The work of appending a message to an output, beyond its bytes.
@@ -80,14 +81,15 @@ impl<B: Backend> Frontend<B> {
             self.context.channels.remove_abandoned(&mut shared.hub.table_mut());
         }
         while !self.context.channels.is_spent() {
-            let next = self.deliveries.current.take().or_else(|| shared.hub.inbox(self.context.core).pop());
+            let next =
+                self.context.channels.unfinished.take().or_else(|| shared.hub.inbox(self.context.core).pop());
             let Some(item) = next else { return true };
             let is_done = match &item {
                 Item::Message(publication) => self.continue_message(now, publication),
                 Item::Change(changing) => self.continue_change(now, *changing),
                 Item::Review => self.continue_review(now),
             };
-            self.deliveries.current = (!is_done).then_some(item);
+            self.context.channels.unfinished = (!is_done).then_some(item);
         }
         false
     }
@@ -118,7 +120,7 @@ impl<B: Backend> Frontend<B> {
                 Some((passed, Some(last))) if passed == topic => Excluded(*last),
                 _ if topic.kind() == Kind::Pattern => {
                     self.context.channels.work += match_work(topic.name(), publication.channel());
-                    if !glob_matches(topic.name(), publication.channel()) {
+                    if !matches(topic.name(), publication.channel()) {
                         if self.context.channels.is_spent() {
                             self.deliveries.passed = Some((topic.clone(), None));
                             break;

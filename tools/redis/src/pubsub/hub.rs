@@ -5,10 +5,8 @@ use std::ops::Bound::{Excluded, Included};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use logdrive::kv::glob_matches;
-
 use super::inbox::{Inbox, Item};
-use super::publication::{Kind, Publication, Topic, match_work};
+use super::publication::{Kind, Publication, Topic, match_work, matches};
 
 /// What a subscription takes beyond its name, in the tables of its node, core and connection.
 pub(crate) const SUBSCRIPTION_BYTES: usize = 384;
@@ -153,7 +151,7 @@ impl Table {
                 break;
             }
             *work += match_work(pattern.name(), publication.channel());
-            if glob_matches(pattern.name(), publication.channel()) {
+            if matches(pattern.name(), publication.channel()) {
                 receivers += cores.sum();
             }
         }
@@ -175,7 +173,7 @@ impl Table {
             if *work > work_max {
                 return None;
             }
-            if pattern.is_none_or(|pattern| glob_matches(pattern, name)) {
+            if pattern.is_none_or(|pattern| matches(pattern, name)) {
                 found.push(topic.clone());
             }
         }

@@ -21,6 +21,8 @@ pub(crate) struct LocalChannels {
     pub(crate) subscribers: BTreeMap<Topic, BTreeSet<ConnectionRef>>,
     /// The subscriptions of closed connections, which are removed in slices.
     pub(crate) abandoned: Vec<(ConnectionRef, BTreeSet<Topic>)>,
+    /// The item that the last slice did not finish.
+    pub(crate) unfinished: Option<Item>,
     pub(crate) work: u64,
     /// Connections that wait for the next slice. None is here or in `parked` twice.
     pub(crate) yielded: VecDeque<ConnectionRef>,
@@ -31,8 +33,6 @@ pub(crate) struct LocalChannels {
 /// What a core's slices remember.
 #[derive(Debug, Default)]
 pub(crate) struct Deliveries {
-    /// The item that the last slice did not finish.
-    pub(crate) current: Option<Item>,
     /// The last subscription that the current message has passed; without a subscriber, the whole topic.
     pub(crate) passed: Option<(Topic, Option<ConnectionRef>)>,
     /// The subscribers with messages that no write has been tried for.

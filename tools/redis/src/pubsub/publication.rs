@@ -3,7 +3,7 @@
 use std::borrow::Borrow;
 use std::sync::Arc;
 
-use logdrive::kv::PATTERN_BYTES_MAX;
+use logdrive::kv::{PATTERN_BYTES_MAX, glob_matches};
 
 use crate::slots::slot_of;
 
@@ -135,6 +135,11 @@ impl Publication {
     pub(crate) fn message(&self) -> &[u8] {
         &self.encoded[self.message_at..]
     }
+}
+
+/// Whether a pattern matches a channel. As in Redis, not even `*` matches the empty name.
+pub(crate) fn matches(pattern: &[u8], channel: &[u8]) -> bool {
+    if channel.is_empty() { pattern.is_empty() } else { glob_matches(pattern, channel) }
 }
 
 /// The most that matching a pattern can cost. A unit of work is a nanosecond or two.

@@ -99,7 +99,14 @@ fn resp3_subscriber_gets_pushes_until_reset() {
 #[test]
 fn subscriber_gets_only_what_arrives_while_it_is_subscribed() {
     let (mut fixture, late) = fixture();
-    let early = subscriber(&mut fixture, "SUBSCRIBE a");
+    let early = subscriber(&mut fixture, "PSUBSCRIBE *");
+    check(&mut fixture, late, &[("PUBLISH \"\" 0", ":0")]);
+    fixture.send(early, "PUNSUBSCRIBE\r\nSUBSCRIBE a\r\n");
+    assert!(
+        fixture.frontend.output(early).ends_with(b":1\r\n"),
+        "with no message ahead, a change is immediate"
+    );
+    fixture.received(early);
     from_peer(&fixture, "a", b"1");
     fixture.send(late, "SUBSCRIBE a\r\n");
     fixture.send(early, "UNSUBSCRIBE a\r\n");
@@ -211,8 +218,8 @@ fn many_patterns_and_subscribers_take_slices_and_get_each_message_once() {
     let matching: String = (0..10).map(|n| format!(" {}*", "c".repeat(n))).collect();
     for chunk in patterns.chain([matching]).collect::<Vec<_>>().chunks(1_500) {
         fixture.send(key, format!("PSUBSCRIBE{}\r\n", chunk.concat()));
-        assert!(fixture.deliver() > 1 || chunk.len() == 1);
-        fixture.received(key);
+        let at_once = fixture.frontend.output(key).len();
+        assert!(fixture.received(key).len() > at_once || chunk.len() == 1);
     }
     let crowd: Vec<u32> =
         (0..2_000).map(|_| subscriber(&mut fixture, &format!("SUBSCRIBE {channel}"))).collect();
