@@ -19,7 +19,7 @@ const COUNT_WORK_MAX: u64 = 8 * SLICE_WORK;
 
 impl<B: Backend> CoreContext<B> {
     /// Sends a message on its way at once. Returns how many subscriptions on this node it matches.
-    pub(crate) fn publish(&mut self, publication: &Publication) -> i64 {
+    fn publish(&mut self, publication: &Publication) -> i64 {
         if Kind::Channel.refusal_of(publication.channel()).is_some() {
             return 0;
         }

@@ -9,7 +9,7 @@ use super::publication::Publication;
 
 /// From this size on, the node's own publishers wait.
 const CROWDED_BYTES: usize = 4 << 20;
-/// From this size on, messages are dropped. Those of other nodes and of transactions cannot wait.
+/// From this size on, messages are dropped. Those of other nodes cannot wait.
 const BYTES_MAX: usize = 32 << 20;
 /// What a message takes beyond its bytes.
 const MESSAGE_BYTES: usize = 64;

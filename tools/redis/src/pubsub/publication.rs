@@ -10,6 +10,9 @@ use crate::slots::slot_of;
 /// The longest name of a channel. It bounds the time that one pattern takes to match.
 const CHANNEL_BYTES_MAX: usize = 16 << 10;
 
+/// The cost of matching the longest pattern with the longest name, which takes no backtracking.
+const LONG_MATCH_WORK: usize = 1 << 19;
+
 /// A topic's kind and slot.
 const TOPIC_HEADER_BYTES: usize = 3;
 /// The lengths of a publication's topic and message.
@@ -144,7 +147,13 @@ pub(crate) fn matches(pattern: &[u8], channel: &[u8]) -> bool {
 
 /// The most that matching a pattern can cost. A unit of work is a nanosecond or two.
 pub(crate) fn match_work(pattern: &[u8], channel: &[u8]) -> u64 {
-    (32 + pattern.len() + channel.len() * (1 + pattern.len() / 64)) as u64
+    let retried = match memchr::memchr(b'*', pattern) {
+        None => 0,
+        Some(_) if pattern.len() * channel.len() > LONG_MATCH_WORK / 2 => LONG_MATCH_WORK,
+        // What follows the first star may be tried at each byte.
+        Some(star) => (pattern.len() - star) * channel.len(),
+    };
+    (32 + pattern.len() + retried) as u64
 }
 
 #[cfg(test)]

@@ -87,8 +87,7 @@ fn resp3_subscriber_gets_pushes_until_reset() {
         &mut fixture,
         key,
         &[
-            ("PUBLISH a early\r\nSUBSCRIBE a\r\nGET k\r\nPING", ":0 >3 subscribe a :1"),
-            ("", "_ +PONG"),
+            ("PUBLISH a early\r\nSUBSCRIBE a\r\nGET k\r\nPING", ":0 >3 subscribe a :1 _ +PONG"),
             ("PUBLISH a 1\r\nUNSUBSCRIBE\r\nPUBLISH a 2", ":1 >3 message a 1 >3 unsubscribe a :0 :0"),
             ("SUBSCRIBE a\r\nMULTI\r\nSET k v", ">3 subscribe a :1 +OK +QUEUED"),
             ("RESET\r\nCLIENT GETNAME\r\nPUBLISH a 3\r\nEXEC", "+RESET $-1 :0 -ERR EXEC without MULTI"),
@@ -213,7 +212,7 @@ fn full_inbox_holds_up_local_publishers_and_drops_messages_of_other_nodes() {
 #[test]
 fn many_patterns_and_subscribers_take_slices_and_get_each_message_once() {
     let (mut fixture, publisher) = fixture();
-    let channel = "c".repeat(1_000);
+    let channel = "c".repeat(300);
     let (key, patterns) = (fixture.connect(), (0..3_000).map(|n| format!(" {}*{n}*", ["[^x]", "x"][n % 2])));
     let matching: String = (0..10).map(|n| format!(" {}*", "c".repeat(n))).collect();
     for chunk in patterns.chain([matching]).collect::<Vec<_>>().chunks(1_500) {
