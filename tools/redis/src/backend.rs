@@ -44,10 +44,6 @@ pub(crate) trait Backend {
     fn disk_headroom_bytes(&self) -> Option<u64> {
         crate::disk_space::headroom_bytes()
     }
-    /// Whether a command may wait for keys. Otherwise a blocking command acts like its non-blocking form.
-    fn can_wait(&self) -> bool {
-        false
-    }
     /// The level of the cluster.
     fn level(&self) -> u16;
 

@@ -11,7 +11,7 @@
 //! - `waits`: one core's waiters, by deadline and by group.
 //! - `room`: the lines of all cores.
 //!
-//! `connection::waiting` drives one waiter.
+//! `connection::waiter` decides one waiter's next step, and `connection::waiting` carries it out.
 
 pub(crate) mod probe;
 pub(crate) mod request;

@@ -121,6 +121,9 @@ impl Connection {
                 self.submit_as(context, now, slot_of(key), request, ReplyShape::Length);
             }
             Id::GetRange => self.get_range(context, now, arguments),
+            Id::Call(operation @ (Operation::XRead | Operation::XReadGroup)) => {
+                self.read_streams(context, now, command, operation, arguments)
+            }
             Id::Call(operation) => self.call(context, now, command, operation, arguments),
             Id::Blocking(operation) => self.blocking_pop(context, now, command, operation, arguments),
             Id::HMSet => self.call(context, now, command, Operation::HSet, arguments),

@@ -12,6 +12,7 @@ mod publisher;
 pub(super) mod request_order;
 mod reroute;
 mod subscriber;
+mod waiter;
 pub(super) mod waiting;
 
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use self::deferred::NO_MEMORY;
 use self::in_progress::{Execution, Scan, Script, Stage, Transaction, Watched};
 use self::output::Output;
 use self::request_order::{OrderedQueue, QUEUES};
-use self::waiting::Waiting;
+use self::waiter::Waiter;
 use crate::admin::AdminRequest;
 use crate::backend::Backend;
 use crate::budget::SMALL_BYTES;
@@ -105,7 +106,7 @@ pub(crate) struct Connection {
     pub(crate) queues: Box<[OrderedQueue; QUEUES]>,
     pub(crate) barrier: Option<Barrier>,
     /// Its blocking command. Later requests wait for it.
-    pub(crate) waiting: Option<Box<Waiting>>,
+    pub(crate) waiting: Option<Box<Waiter>>,
     /// The request of an admin barrier.
     pub(crate) admin_request: Option<AdminRequest>,
     /// The state of a SCAN or KEYS barrier.

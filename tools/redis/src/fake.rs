@@ -88,10 +88,6 @@ impl Backend for FakeBackend {
         self.0.borrow().used_bytes
     }
 
-    fn can_wait(&self) -> bool {
-        true
-    }
-
     fn level(&self) -> u16 {
         self.0.borrow().level.unwrap_or(LEVEL_MAX)
     }

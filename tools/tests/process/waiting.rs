@@ -65,6 +65,15 @@ fn waiters_of_all_cores_are_served_in_order_and_those_that_left_are_skipped() {
         for (expected, waiter) in waiters[..11].iter_mut().enumerate() {
             assert_eq!(receive::<(String, usize)>(waiter).unwrap().1, expected);
         }
+
+        redis::Cmd::new().arg(words("XGROUP CREATE s g $ MKSTREAM")).exec(&mut client).unwrap();
+        let readers = [("XREAD BLOCK 0 STREAMS s $", 2), ("XREADGROUP GROUP g c BLOCK 0 STREAMS s >", 3)];
+        let readers = readers.map(|(line, count)| waiter(node, line, count));
+        redis::Cmd::new().arg(words("XADD s 7-1 f v")).exec(&mut client).unwrap();
+        for mut reader in readers {
+            assert!(format!("{:?}", receive::<Value>(&mut reader)).contains("7-1"));
+        }
+
         cluster.nodes[0].stop();
         assert!(receive::<Value>(&mut waiters[11]).unwrap_err().to_string().contains("stopping"));
     }

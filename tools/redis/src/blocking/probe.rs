@@ -145,4 +145,5 @@ fn report(room: &Room, entries: &[ApplyEntry<'_>]) {
 fn may_end_wait(operation: Operation) -> bool {
     use Operation::*;
     !matches!(operation, LPop | RPop | LMPop | LRem | LTrim | ZPopMin | ZPopMax | ZMPop | ZRem)
+        && !matches!(operation, XReadGroup | XAck | XClaim | XAutoClaim | XDel | XTrim)
 }

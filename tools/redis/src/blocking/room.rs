@@ -22,8 +22,13 @@ pub(crate) type Ticket = u64;
 /// Those who compete for the contents of a key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Class {
+    /// The lowest, at which a search for a key's lines begins.
     List,
     Sorted,
+    /// The consumers of a group.
+    Group(Arc<[u8]>),
+    /// A client and a position among its keys. XREAD removes nothing, so each reader has a line to itself.
+    Reader(u64, usize),
 }
 
 /// A key and a class.

@@ -8,7 +8,7 @@ use logdrive_shard::Moment;
 
 use super::{NOT_AN_INTEGER, SYNTAX};
 use crate::backend::Backend;
-use crate::blocking::request::{KEYS_MAX, Request};
+use crate::blocking::request::{KEYS_MAX, Request, Source, stream_id};
 use crate::blocking::room::Unblock;
 use crate::connection::Connection;
 use crate::connection::request_order::EngineRequest;
@@ -35,13 +35,34 @@ impl Connection {
             Err(text) => return self.error(context, text),
         };
         let Some(slot) = common_slot(command.keys_of(arguments)) else { return self.cross_slot(context) };
-        if self.transaction.is_none() && context.backend.can_wait() {
+        if self.transaction.is_none() && context.backend.capture().is_none() {
             return self.wait_for_keys(context, now, slot, request);
         }
         request.with_arguments(&Vec::from_iter(0..request.keys.len()), |arguments| {
             let take = EngineRequest::Write(AnyCommand::Call { operation: request.operation, arguments });
             self.submit_as(context, now, slot, take, request.shape);
         });
+    }
+
+    /// XREAD and XREADGROUP.
+    pub(super) fn read_streams<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        command: &Command,
+        operation: Operation,
+        arguments: Arguments<'_>,
+    ) {
+        let options = ReadOptions::parse(arguments);
+        if options.block.is_some() && context.backend.capture().is_some() {
+            let text = [b"ERR ", arguments.get(0), b" command is not allowed with BLOCK option from scripts"];
+            return self.error(context, text.concat());
+        }
+        let request = options.request(operation, arguments).filter(|_| self.transaction.is_none());
+        match request.zip(common_slot(command.keys_of(arguments))) {
+            Some((request, slot)) => self.wait_for_keys(context, now, slot, request),
+            None => self.call(context, now, command, operation, arguments),
+        }
     }
 
     fn wait_for_keys<B: Backend>(
@@ -78,6 +99,67 @@ impl Connection {
     }
 }
 
+/// The options of a read of streams, up to the first that is unknown.
+#[derive(Default)]
+struct ReadOptions<'a> {
+    block: Option<&'a [u8]>,
+    count: Option<&'a [u8]>,
+    /// The group and the consumer.
+    reader: Option<[&'a [u8]; 2]>,
+    skips_ack: bool,
+    /// The position of the first key.
+    keys_at: Option<usize>,
+}
+
+impl<'a> ReadOptions<'a> {
+    fn parse(arguments: Arguments<'a>) -> ReadOptions<'a> {
+        let (mut options, mut rest) = (ReadOptions::default(), arguments.from(1));
+        while let Some(word) = rest.next() {
+            match () {
+                _ if is(word, "block") => options.block = rest.next(),
+                _ if is(word, "count") => options.count = rest.next(),
+                _ if is(word, "group") => options.reader = rest.next().zip(rest.next()).map(Into::into),
+                _ if is(word, "noack") => options.skips_ack = true,
+                _ => {
+                    options.keys_at = is(word, "streams").then(|| arguments.len() - rest.len());
+                    break;
+                }
+            }
+        }
+        options
+    }
+
+    /// `None` if the read never waits, or is malformed. The state machine then answers it as it is.
+    fn request(&self, operation: Operation, arguments: Arguments<'_>) -> Option<Request> {
+        let millis = u64::try_from(decimal(self.block?)?).ok()?;
+        let count = self.count.map_or(Some(0), decimal)?;
+        let keys_at = self.keys_at?;
+        let keys = Some(arguments.len() - keys_at).filter(|len| *len > 0 && len.is_multiple_of(2))? / 2;
+        let mut ids = arguments.from(keys_at + keys);
+        let (source, options) = match (operation, self.reader) {
+            (Operation::XRead, None) if !self.skips_ack => {
+                let ids = ids.map(|id| if id == b"$" { Some(None) } else { stream_id(id).map(Some) });
+                (Source::Streams(ids.collect::<Option<_>>()?), Vec::new())
+            }
+            (Operation::XReadGroup, Some([group, consumer])) if ids.all(|id| id == b">") => {
+                let options =
+                    [b"group", group, consumer].into_iter().chain(self.skips_ack.then_some(&b"noack"[..]));
+                (Source::Group(group.into()), options.map(<[u8]>::to_vec).collect())
+            }
+            _ => return None,
+        };
+        Some(Request {
+            operation,
+            source,
+            keys: arguments.from(keys_at).take(keys).map(Into::into).collect(),
+            options,
+            count: (count > 0).then(|| u32::try_from(count).unwrap_or(u32::MAX)),
+            shape: ReplyShape::Nested,
+            timeout: (millis > 0).then(|| Duration::from_millis(millis)),
+        })
+    }
+}
+
 /// Checks the arguments in the same order as Redis, so that the first error is the same.
 fn parse_pop(operation: Operation, arguments: Arguments<'_>) -> Result<Request, &'static str> {
     use Operation::*;
@@ -85,7 +167,8 @@ fn parse_pop(operation: Operation, arguments: Arguments<'_>) -> Result<Request, 
     let texts = |range: Range<usize>| range.map(|at| arguments.get(at));
     let request = |operation, keys, options, shape, timeout_at| {
         let (keys, timeout) = (texts(keys).map(Into::into).collect(), seconds(arguments.get(timeout_at))?);
-        Ok(Request { operation, keys, options, count: 1, shape, timeout })
+        let source = if operation == ZMPop { Source::Sorted } else { Source::List };
+        Ok(Request { operation, source, keys, options, count: Some(1), shape, timeout })
     };
     let copies = |range| texts(range).map(<[u8]>::to_vec).collect();
     match operation {
@@ -101,7 +184,10 @@ fn parse_pop(operation: Operation, arguments: Arguments<'_>) -> Result<Request, 
                 _ => (["min", "max"], ReplyShape::PoppedScored),
             };
             let (end_at, count) = parse_counted(arguments, ends)?;
-            Ok(Request { count, ..request(operation, 3..end_at, copies(end_at..last + 1), shape, 1)? })
+            Ok(Request {
+                count: Some(count),
+                ..request(operation, 3..end_at, copies(end_at..last + 1), shape, 1)?
+            })
         }
     }
 }

@@ -4,70 +4,27 @@
 //! share its place in the pipeline, so they are retried, redirected and refused like any other. In between, it holds nothing that
 //! other requests need. Timeouts and CLIENT UNBLOCK act only then, and therefore never hide the result of a take.
 
-use std::time::Duration;
-
 use logdrive::kv::{AnyCommand, AnyQuery};
 use logdrive_shard::{GroupId, Moment};
 
 use super::barrier::LOCAL;
-use super::errors::{moved, refusal};
 use super::request_order::OrderedQueue;
+use super::waiter::{End, Waiter};
 use super::{Closing, Connection, Presence};
 use crate::backend::Backend;
 use crate::blocking::probe::Probe;
 use crate::blocking::request::Request;
-use crate::blocking::room::{Demand, Step, Ticket, Unblock, WAITING_BYTES_MAX};
-use crate::context::{CoreContext, Owner};
-use crate::pipeline::{Pending, RequestKind, RequestState, RetryReason, Seq};
+use crate::blocking::room::Step;
+use crate::context::CoreContext;
+use crate::pipeline::{Pending, RequestKind, RequestState, Seq};
 use crate::resp::shape::ReplyShape;
 use crate::security::Right;
 
 /// Marks the token of a fence: a local read that follows a take to its group, and so shows that the take has arrived there.
 pub(crate) const FENCE: u64 = 1 << 63;
 
-/// How often a waiter probes that is past its timeout, but has seen elements that those ahead of it may leave.
-const OVERDUE_PROBE_INTERVAL: Duration = Duration::from_millis(10);
-
-const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
 const CLOSING: &str = "UNBLOCKED the connection is closing; nothing was taken";
 const NO_RIGHT: &str = "NOPERM the user has lost the right to run this command; nothing was taken";
-const STOPPING: &str = "CLUSTERDOWN the node is stopping; nothing was taken";
-
-/// A blocking command in progress.
-#[derive(Debug)]
-pub(crate) struct Waiting {
-    request: Request,
-    seq: Seq,
-    slot: u16,
-    deadline: Moment,
-    /// Its place in the room, once it is the connection's oldest request.
-    ticket: Option<Ticket>,
-    /// What it is listed under in [`Waits`](crate::blocking::waits::Waits).
-    group: Option<GroupId>,
-    alarm: Moment,
-    /// When its last probe was answered.
-    probed_at: Option<Moment>,
-    /// That probe found elements. A timeout would claim that there were none.
-    has_seen_elements: bool,
-    has_just_probed: bool,
-    /// The number of the fence behind its take, while it has one under way.
-    take: Option<u32>,
-    leaderless_since: Option<Moment>,
-    /// It counts as a blocked client.
-    is_blocked: bool,
-}
-
-/// How a wait ends without a take.
-enum End {
-    Timeout,
-    Error(Vec<u8>),
-}
-
-impl<T: Into<Vec<u8>>> From<T> for End {
-    fn from(text: T) -> End {
-        End::Error(text.into())
-    }
-}
 
 impl Connection {
     /// Queues a blocking command.
@@ -84,21 +41,8 @@ impl Connection {
         (pending.state, pending.shape) = (RequestState::Waiting, ReplyShape::Wait);
         (pending.command, pending.values) = (self.command, 1);
         self.await_values(1);
-        self.waiting = Some(Box::new(Waiting {
-            seq: self.pipeline.push_encoded(pending, |_| {}),
-            slot,
-            deadline: request.timeout.map_or(Moment::NEVER, |timeout| now.after(timeout)),
-            request,
-            ticket: None,
-            group: None,
-            alarm: Moment::NEVER,
-            probed_at: None,
-            has_seen_elements: false,
-            has_just_probed: false,
-            take: None,
-            leaderless_since: None,
-            is_blocked: false,
-        }));
+        let seq = self.pipeline.push_encoded(pending, |_| {});
+        self.waiting = Some(Box::new(Waiter::new(now, request, seq, slot)));
         self.advance(context);
     }
 
@@ -127,7 +71,7 @@ impl Connection {
         }
         let step = self
             .check_client(now, &waiting.request, presence)
-            .and_then(|()| waiting.next_step(context, now, self.key));
+            .and_then(|()| waiting.next_step(context, now, (self.key, self.client)));
         self.waiting = Some(waiting);
         match step {
             Ok(Step::Wait) => self.rest(context),
@@ -238,16 +182,9 @@ impl Connection {
         let (seq, ticket) =
             (waiting.seq, waiting.ticket.expect("only a waiter in the room submits requests"));
         if waiting.take.take().is_none() {
-            match waiting.request.read_probe(reply, waiting.probed_at.is_none()) {
-                Ok(found) => {
-                    context.shared.room.report(ticket, &found);
-                    waiting.has_seen_elements = found.iter().any(|count| *count > 0);
-                    (waiting.probed_at, waiting.has_just_probed) = (Some(now), true);
-                }
-                Err(text) => {
-                    self.answer(context, seq, false, |writer| writer.error(text));
-                    return true;
-                }
+            if let Err(text) = waiting.on_probe(context, now, ticket, reply) {
+                self.answer(context, seq, false, |writer| writer.error(text));
+                return true;
             }
         } else if waiting.request.has_missed(reply) {
             context.shared.room.return_to_line(ticket);
@@ -277,93 +214,7 @@ impl Connection {
     /// Forgets the blocking command, if there is one.
     pub(super) fn end_wait<B: Backend>(&mut self, context: &mut CoreContext<B>) {
         let Some(waiting) = self.waiting.take() else { return };
-        waiting.ticket.inspect(|ticket| context.shared.room.leave(*ticket));
-        context.waits.set_group(self.key, waiting.group, None);
-        context.waits.set_alarm(self.key, waiting.alarm, Moment::NEVER);
-        context.counters().blocked.sub(waiting.is_blocked.into());
+        waiting.leave(context, self.key);
         self.info.set_ticket(0);
-    }
-}
-
-impl Waiting {
-    fn next_step<B: Backend>(
-        &mut self,
-        context: &mut CoreContext<B>,
-        now: Moment,
-        key: u32,
-    ) -> Result<Step, End> {
-        let group = context.topology.slots().group_of(self.slot);
-        let owner = context.owner_of(group);
-        match owner {
-            Owner::There(leader) => return Err(moved(context, self.slot, leader).into()),
-            _ if context.waits.is_stopping => return Err(STOPPING.into()),
-            _ => {}
-        }
-        let ticket = self.enter(context, key, group)?;
-        match context.shared.room.attend(ticket) {
-            Some(Unblock::Timeout) => return Err(End::Timeout),
-            Some(Unblock::Error) => return Err(UNBLOCKED.into()),
-            None if now >= self.deadline && self.probed_at.is_some() && !self.has_seen_elements => {
-                return Err(End::Timeout);
-            }
-            None => {}
-        }
-        let (step, alarm) = if owner == Owner::Here {
-            self.leaderless_since = None;
-            self.step_as_leader(context, now, ticket)
-        } else {
-            context.waits.on_leaderless(group);
-            let end = self.leaderless_since.get_or_insert(now).after(context.limits.park());
-            if now >= end {
-                return Err(refusal(context, RetryReason::NoLeader).into());
-            }
-            (Step::Wait, if self.deadline > now { end.min(self.deadline) } else { end })
-        };
-        context.waits.set_alarm(key, std::mem::replace(&mut self.alarm, alarm), alarm);
-        Ok(step)
-    }
-
-    /// The next step, and when to look again at the latest.
-    fn step_as_leader<B>(&mut self, context: &CoreContext<B>, now: Moment, ticket: Ticket) -> (Step, Moment) {
-        let Some(probed_at) = self.probed_at else { return (Step::Probe, Moment::NEVER) };
-        let has_just_probed = std::mem::take(&mut self.has_just_probed);
-        let demand = Demand { count: self.request.count, is_for_all: false, has_just_probed };
-        let alarm = match self.has_seen_elements {
-            true => self.deadline.max(probed_at.after(OVERDUE_PROBE_INTERVAL)),
-            false => self.deadline,
-        };
-        match context.shared.room.next_step(ticket, demand) {
-            Step::Wait if now >= alarm => (Step::Probe, Moment::NEVER),
-            Step::Wait => (Step::Wait, alarm),
-            step => (step, Moment::NEVER),
-        }
-    }
-
-    /// Joins the room if it has not yet, and follows its slot to `group`.
-    fn enter<B: Backend>(
-        &mut self,
-        context: &mut CoreContext<B>,
-        key: u32,
-        group: GroupId,
-    ) -> Result<Ticket, End> {
-        let (room, request) = (&context.shared.room, &self.request);
-        let join = || room.join((context.core, key), self.slot, request.lines(), request.memory_bytes());
-        let Some(ticket) = self.ticket.or_else(join) else {
-            context.counters().busy.add(1);
-            let text = format!(
-                "BUSY the node's waiting clients are at their limit of {WAITING_BYTES_MAX} bytes; nothing was taken, try again later"
-            );
-            return Err(text.into());
-        };
-        self.ticket = Some(ticket);
-        let before = self.group.replace(group);
-        if before != self.group {
-            context.waits.set_group(key, before, self.group);
-            if before.is_some() {
-                // The state machine of the new group may not know of the room yet.
-                room.doubt(ticket);
-            }
-        }
-        Ok(ticket)
     }
 }

@@ -88,10 +88,6 @@ impl Backend for PortBackend {
         Some(crate::memory::measure())
     }
 
-    fn can_wait(&self) -> bool {
-        true
-    }
-
     fn level(&self) -> u16 {
         self.client.level()
     }
