@@ -1,5 +1,6 @@
 //! Speculative execution of commands.
 
+mod all_keys;
 mod transaction;
 
 use std::collections::BTreeSet;
@@ -26,11 +27,15 @@ type Fetch<'a> = &'a dyn Fn(&[u8]) -> Option<Record>;
 pub struct Draft<'a> {
     group: &'a Table,
     fetch: Option<Fetch<'a>>,
+    survey: Option<all_keys::Survey<'a>>,
+    /// The time of the read, as the engine gave it.
+    read_time: u64,
     copy: Table,
     /// The keys accessed, with their original versions.
     watched: Vec<(Vec<u8>, u64)>,
     known: BTreeSet<Vec<u8>>,
     work: u64,
+    work_max: u64,
     saw_expired: bool,
     has_failed: bool,
     /// The seed for random choices. It changes with each query.
@@ -46,10 +51,13 @@ impl<'a> Draft<'a> {
         Draft {
             group,
             fetch: None,
+            survey: None,
+            read_time: time,
             copy,
             watched: Vec::new(),
             known: BTreeSet::new(),
             work: 0,
+            work_max: u64::MAX,
             saw_expired: false,
             has_failed: false,
             seed: mix(seed),
@@ -88,10 +96,10 @@ impl<'a> Draft<'a> {
                 Ok(command) => effort::of_command(&self.copy, command),
                 Err(_) => Step::decode(request).map_or(0, |step| effort::of_step(&self.copy, step)),
             };
-            if nanos > DRAFTED_NANOS_MAX {
+            self.work = self.work.saturating_add(nanos);
+            if nanos > DRAFTED_NANOS_MAX || self.work > self.work_max {
                 return Reply::Failed(Failure::TooLongForScript).encode(reply);
             }
-            self.work += nanos;
             call(&mut self.copy, reply);
         };
         self.has_failed = self.has_failed || unless_read_fails(checked).is_none();
@@ -124,6 +132,11 @@ impl<'a> Draft<'a> {
     /// Roughly how many nanoseconds the commands and queries so far can have taken. It depends on them and on the data only.
     pub fn work(&self) -> u64 {
         self.work
+    }
+
+    /// Allows this much more [work](Draft::work). A command that would exceed it is counted, but fails without running.
+    pub fn limit_work(&mut self, nanos: u64) {
+        self.work_max = self.work.saturating_add(nanos);
     }
 
     /// Says whether the entry that the draft leads to is [limited](super::limit_entry), as is assumed. One that is not refuses more.

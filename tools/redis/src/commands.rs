@@ -37,7 +37,7 @@ use crate::table::{self, Id};
 const QUOTED_BYTES_MAX: usize = 128;
 
 pub(super) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
-const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
+pub(super) const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 const OUT_OF_DISK: &str =
     "OUTOFSPACE the disk has less than store.reserve_bytes free: delete keys or add space";
 const NO_TRACKING: &str = "ERR CLIENT TRACKING needs RESP3, and supports neither BCAST nor REDIRECT";

@@ -184,7 +184,10 @@ impl Command {
 
     /// Whether a script may call it.
     pub(crate) fn is_for_scripts(&self) -> bool {
-        self.has_keys() && !self.flags.contains(&"noscript") && !matches!(self.id, Id::Publish(_))
+        use Id::*;
+        let is_offered =
+            matches!(self.id, Ping | Echo | Select | Time | Info | Keys | Scan | DbSize | Publish(_));
+        is_offered || self.has_keys() && !self.flags.contains(&"noscript")
     }
 
     /// Whether it takes keys.

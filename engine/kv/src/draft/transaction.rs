@@ -73,6 +73,10 @@ impl Draft<'_> {
             outer.take(&[key]);
             outer.copy.record(key).cloned()
         };
-        run(Draft::new(&empty, 0, seed).reading_from(&fetch))
+        let survey = |request: &[u8], reply: &mut Vec<u8>| {
+            outer.borrow_mut().survey(request, reply);
+            false
+        };
+        run(Draft::new(&empty, 0, seed).reading_from(&fetch).surveying(&survey))
     }
 }

@@ -70,7 +70,14 @@ impl StoredGroup {
             outcome.as_ref().ok()?;
             set.fetch_for_draft(key).map_err(|error| *outcome = Err(error)).ok()?.cloned()
         };
-        let draft = Draft::new(&empty, time, seed).reading_from(&fetch);
+        let survey = |request: &[u8], reply: &mut Vec<u8>| {
+            let (set, outcome) = &mut *state.borrow_mut();
+            set.group.query_at(rows, time, request, reply).unwrap_or_else(|error| {
+                *outcome = Err(error);
+                false
+            })
+        };
+        let draft = Draft::new(&empty, time, seed).reading_from(&fetch).surveying(&survey);
         let result = reading_from(&|key| rows.get(key), || run(draft));
         let (set, outcome) = state.into_inner();
         set.release();

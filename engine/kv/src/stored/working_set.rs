@@ -33,7 +33,7 @@ const SIZED_BYTES_MAX: usize = 16 << 10;
 
 /// The keys that one call has read.
 pub(super) struct WorkingSet<'a> {
-    group: &'a mut StoredGroup,
+    pub(super) group: &'a mut StoredGroup,
     rows: &'a dyn Rows,
     pub(super) table: Table,
     originals: BTreeMap<Vec<u8>, Original>,

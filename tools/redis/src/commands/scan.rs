@@ -49,7 +49,7 @@ const MERGES_MASK: u32 = 0x7f;
 
 const UNREADABLE: &str = "BUSY a group could not be read, try again later";
 const TOO_MANY_KEYS: &str = "ERR the keys are over the limit of 64 MiB for one reply; use SCAN";
-const PATTERN_TOO_LONG: &str = "ERR the pattern is over the limit of 1024 bytes";
+pub(crate) const PATTERN_TOO_LONG: &str = "ERR the pattern is over the limit of 1024 bytes";
 
 impl Scan {
     fn new(cursor: u64, pattern: &[u8]) -> Scan {

@@ -198,13 +198,15 @@ pub(crate) struct Script {
     pub(crate) request: Vec<u8>,
     /// The result, once the script has run.
     pub(crate) reply: Vec<u8>,
+    /// The encoded messages that it publishes once its writes have taken effect.
+    pub(crate) publications: Vec<u8>,
     /// Held while its writes are in flight.
     pub(crate) writes: Option<Rc<()>>,
 }
 
 impl Script {
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.request.capacity() + self.reply.capacity()
+        self.request.capacity() + self.reply.capacity() + self.publications.capacity()
     }
 }
 

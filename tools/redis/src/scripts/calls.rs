@@ -1,198 +1,225 @@
 //! `redis.call`: runs the frontend's own commands against a draft of the group.
 
-use std::sync::Arc;
-use std::time::Duration;
+use logdrive::kv::{AnyCommand, AnyQuery, Draft, Growth, Query, Reply, with_reply_limit};
+use logdrive::node::LEVEL_WITH_LIMITS;
 
-use logdrive::api::ReadPolicy;
-use logdrive::kv::{AnyQuery, Draft, Growth, Query, Reply, with_reply_limit};
-use logdrive::runtime::PeerAddress;
-use logdrive_shard::{GroupId, Moment, NodeId};
-use mlua::{Lua, Result};
-
-use super::clock::{Clock, time_is_over};
+use super::all_keys::AllKeys;
+use super::caller::Caller;
 use super::log_form::log_form;
-use super::memory::{Held, free_bytes, out_of_memory};
-use crate::backend::{Backend, Captured, Topology};
-use crate::config::Limits;
-use crate::connection::Connection;
-use crate::context::{CoreContext, NodeContext};
-use crate::info::write_time;
+use super::memory::Held;
+use super::meter::{DRAFT_NANOS_PER_WORK, Limit, Meter};
+use crate::backend::Captured;
+use crate::info::{REDIS_VERSION, write_time};
+use crate::pubsub::{Kind, Publication};
 use crate::resp::reply::{Protocol, Writer};
 use crate::resp::request::Arguments;
+use crate::script_request::{Outcome, ScriptRequest};
 use crate::slots::slot_of;
-use crate::table::{self, Id};
+use crate::table::{self, Command, Id};
 
 /// How often a command's arguments are copied: into its request, the captured request and the draft.
 const ARGUMENT_COPIES: usize = 3;
 /// How often its reply is: from the draft, into RESP and into Lua.
 const REPLY_COPIES: usize = 3;
+/// What a key takes besides its name and its value.
+const KEY_BYTES: usize = 128;
 
-const ME: NodeId = NodeId(1);
-
-/// A backend that captures the request of each command.
-#[derive(Default)]
-struct CapturingBackend {
-    level: u16,
-    captured: Option<Captured>,
-}
-
-impl Backend for CapturingBackend {
-    fn leader_of(&self, _group: GroupId) -> NodeId {
-        ME
-    }
-
-    fn hears(&self, _node: NodeId) -> bool {
-        true
-    }
-
-    fn led_within(&self, _group: GroupId, _time: Duration) -> bool {
-        true
-    }
-
-    fn level(&self) -> u16 {
-        self.level
-    }
-
-    fn leadership_epoch(&self) -> u64 {
-        0
-    }
-
-    fn capture(&mut self) -> Option<&mut Option<Captured>> {
-        Some(&mut self.captured)
-    }
-
-    fn propose(&mut self, _token: u64, _group: GroupId, _payload: &[u8]) {}
-
-    fn read(&mut self, _token: u64, _group: GroupId, _policy: ReadPolicy, _request: &[u8]) {}
-}
-
-/// A synchronous frontend, reused across scripts.
-pub(super) struct Caller {
-    context: CoreContext<CapturingBackend>,
-    connection: Connection,
-}
+/// The price of a command, of each of its arguments, and of the first access to a key.
+const COMMAND_WORK: usize = 100;
+const ARGUMENT_WORK: usize = 10;
+const KEY_WORK: usize = 60;
 
 /// The calls of one script.
 pub(super) struct Calls<'a, 'm> {
-    pub(super) caller: &'a mut Caller,
-    pub(super) draft: Draft<'m>,
+    caller: &'a mut Caller,
+    draft: Draft<'m>,
+    meter: &'a Meter,
     /// The slot that all keys must share. `None` until the first key, which must belong to the group.
-    pub(super) slot: Option<u16>,
-    pub(super) slots: (u16, u16),
-    pub(super) clock: &'a Clock,
-    pub(super) is_read_only: bool,
+    slot: Option<u16>,
+    slots: (u16, u16),
+    level: u16,
+    is_read_only: bool,
+    /// The number of keys in the draft.
+    accessed: usize,
     /// The commands that changed data, encoded for the log.
-    pub(super) steps: Vec<Vec<u8>>,
-    /// The memory of those, and of the draft.
-    pub(super) held: Held<'a>,
-    /// A command ran out of memory half way.
-    pub(super) has_diverged: bool,
+    steps: Vec<Vec<u8>>,
+    publications: Vec<u8>,
+    /// The memory of all those.
+    held: Held<'a>,
 }
 
-impl Caller {
-    pub(super) fn new() -> Caller {
-        let nowhere = String::from("127.0.0.1:0");
-        let node = PeerAddress { node: ME, peer: nowhere.clone(), client: nowhere };
-        let topology = Topology::new(0, ME, &[node], &[], 1).expect("one node may have one group");
-        let limits = Limits::default();
-        let mut shared = NodeContext::new(1);
-        shared.resources.memory_bytes_max = 1;
-        let shared = Arc::new(shared);
-        let connection = Connection::new(0, shared.clients.connect(0, Moment(0)), &limits);
-        Caller {
-            context: CoreContext::new(CapturingBackend::default(), topology, limits, u32::MAX, shared, 0),
-            connection,
+impl<'a, 'm> Calls<'a, 'm> {
+    pub(super) fn new(
+        caller: &'a mut Caller,
+        mut draft: Draft<'m>,
+        meter: &'a Meter,
+        request: &ScriptRequest<'_>,
+        is_read_only: bool,
+    ) -> Calls<'a, 'm> {
+        draft.set_limited(request.level >= LEVEL_WITH_LIMITS);
+        Calls {
+            caller,
+            draft,
+            meter,
+            slot: request.keys.first().map(|key| slot_of(key)),
+            slots: request.slots,
+            level: request.level,
+            is_read_only,
+            accessed: 0,
+            steps: Vec::new(),
+            publications: Vec::new(),
+            held: Held::new(meter),
         }
     }
 
-    /// Adopts the state of the node, so that the same commands are refused as there.
-    pub(super) fn prepare(&mut self, level: u16, is_out_of_memory: bool) {
-        self.context.backend.level = level;
-        self.context.memory_bytes = if is_out_of_memory { 2 } else { 0 };
+    pub(super) fn saw_expired(&self) -> bool {
+        self.draft.saw_expired()
     }
-}
 
-impl Calls<'_, '_> {
-    /// Executes a command and returns its reply in RESP2. Fails if the script has no memory for it.
-    pub(super) fn call(&mut self, lua: &Lua, arguments: Arguments<'_>) -> Result<Vec<u8>> {
-        let refuse = |text: &str| Ok(format!("-ERR {text}\r\n").into_bytes());
-        if self.clock.is_over() {
-            return refuse("the script ran out of time");
+    /// The outcome of a script that has succeeded.
+    pub(super) fn finish(self, reply: Vec<u8>) -> Outcome {
+        let mut payload = Vec::new();
+        if !self.steps.is_empty() {
+            let watched: Vec<(&[u8], u64)> = self.draft.watched().collect();
+            let steps: Vec<&[u8]> = self.steps.iter().map(Vec::as_slice).collect();
+            AnyCommand::Transaction { watched: &watched, steps: &steps }.encode_timed(&mut payload);
         }
-        let Some(command) = table::find(arguments.get(0)) else {
-            return refuse("Unknown Redis command called from script");
+        Outcome { payload, publications: self.publications, reply, work: 0 }
+    }
+
+    /// Executes a command and returns its reply. After an error, the draft may have a change that the steps lack.
+    pub(super) fn call(&mut self, arguments: Arguments<'_>, protocol: Protocol) -> Result<Vec<u8>, Limit> {
+        self.meter.charge(COMMAND_WORK + ARGUMENT_WORK * arguments.len())?;
+        let mut copies = Held::new(self.meter);
+        copies.add(ARGUMENT_COPIES * arguments.from(0).map(<[u8]>::len).sum::<usize>())?;
+        let mut reply = Vec::new();
+        let writer = &mut Writer::new(&mut reply, protocol);
+        let command = match self.admit(arguments) {
+            Ok(command) => command,
+            Err(text) => return Ok(format!("-ERR {text}\r\n").into_bytes()),
         };
-        if !table::fits(command.arity, arguments.len()) {
-            return refuse("Wrong number of args calling Redis command from script");
+        let mut all_keys = AllKeys { draft: &mut self.draft, meter: self.meter, accessed: self.accessed };
+        match command.id {
+            Id::Keys => all_keys.keys(writer, arguments.get(1))?,
+            Id::Scan => all_keys.scan(writer, arguments)?,
+            Id::DbSize => all_keys.count(writer)?,
+            Id::Time => write_time(writer, self.draft.time() * 1_000),
+            Id::Info => writer.verbatim(
+                format!("# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:cluster\r\n").as_bytes(),
+            ),
+            // Below its level, the frontend refuses it.
+            Id::Publish(is_shard) if command.level <= self.level => {
+                self.publish(writer, is_shard, arguments)?
+            }
+            _ => match self.caller.translate(arguments, protocol) {
+                Ok(request) => self.run(writer, command, arguments, request)?,
+                Err(reply) => return Ok(reply),
+            },
         }
-        if command.id == Id::Time {
-            let mut reply = Vec::new();
-            write_time(&mut Writer::new(&mut reply, Protocol::Resp2), self.draft.time() * 1_000);
-            return Ok(reply);
+        Ok(reply)
+    }
+
+    /// Finds the command, or says why this script may not call it.
+    fn admit(&mut self, arguments: Arguments<'_>) -> Result<&'static Command, &'static str> {
+        let command = table::find(arguments.get(0)).ok_or("Unknown Redis command called from script")?;
+        if !table::fits(command.arity, arguments.len()) {
+            return Err("Wrong number of args calling Redis command from script");
         }
         if !command.is_for_scripts() {
-            return refuse("This Redis command is not allowed from script");
+            return Err("This Redis command is not allowed from script");
         }
-        if self.is_read_only && command.is_write() {
-            return refuse("Write commands are not allowed from read-only scripts.");
+        if self.is_read_only && (command.is_write() || matches!(command.id, Id::Publish(_))) {
+            return Err("Write commands are not allowed from read-only scripts.");
         }
-        let keys: Vec<&[u8]> = command.keys_of(arguments).collect();
-        for key in &keys {
-            let slot = slot_of(key);
-            let is_ours = (self.slots.0..=self.slots.1).contains(&slot);
-            if !is_ours || *self.slot.get_or_insert(slot) != slot {
-                return refuse("Script attempted to access a non local key in a cluster node");
+        for slot in command.keys_of(arguments).map(slot_of) {
+            if !(self.slots.0..=self.slots.1).contains(&slot) || *self.slot.get_or_insert(slot) != slot {
+                return Err("Script attempted to access a non local key in a cluster node");
             }
         }
+        Ok(command)
+    }
+
+    /// The message leaves later, so the number of receivers is unknown.
+    fn publish(
+        &mut self,
+        writer: &mut Writer<'_>,
+        is_shard: bool,
+        arguments: Arguments<'_>,
+    ) -> Result<(), Limit> {
+        if let Some(text) = Kind::Channel.refusal_of(arguments.get(1)) {
+            writer.error(text);
+            return Ok(());
+        }
+        let publication = Publication::new(is_shard, arguments.get(1), arguments.get(2));
+        self.held.add(ARGUMENT_COPIES * publication.bytes())?;
+        self.publications.extend_from_slice(publication.encoded());
+        writer.integer(0);
+        Ok(())
+    }
+
+    /// Runs a command on the draft.
+    fn run(
+        &mut self,
+        writer: &mut Writer<'_>,
+        command: &Command,
+        arguments: Arguments<'_>,
+        Captured { is_write, body, shape }: Captured,
+    ) -> Result<(), Limit> {
+        let keys: Vec<&[u8]> = command.keys_of(arguments).collect();
         keys.iter().try_for_each(|key| self.copy_key(key))?;
-        let mut copies = Held::new(lua);
-        copies.add(ARGUMENT_COPIES * arguments.from(0).map(<[u8]>::len).sum::<usize>())?;
-        let Caller { context, connection } = &mut *self.caller;
-        connection.execute(context, Moment(0), arguments);
-        let Some(Captured { is_write, body, shape }) = context.backend.captured.take() else {
-            return Ok(std::mem::take(connection.output.buffer()));
-        };
         let growth = if is_write { Growth::of(&body) } else { Growth::default() };
-        let bytes_before = if growth.padding_bytes > 0 { bytes_in(&mut self.draft, keys[0]) } else { 0 };
-        let mut reply = Vec::new();
-        let ((), oversized) = with_reply_limit(free_bytes(lua) / REPLY_COPIES, || match is_write {
-            true => self.draft.command(&keys, &body, &mut reply),
-            false => self.draft.query(&keys, &body, &mut reply),
-        });
-        let mut converted = Vec::new();
-        shape.write(&mut Writer::new(&mut converted, Protocol::Resp2), &reply);
-        drop(copies);
+        let built_key = keys.first().filter(|_| growth.padding_bytes > 0 || growth.stores > 0);
+        let bytes_before = built_key.filter(|_| growth.padding_bytes > 0).map_or(0, |key| self.bytes_in(key));
+        let (mut reply, reply_bytes_max) = (Vec::new(), self.meter.free_bytes() / REPLY_COPIES);
+        let ((), oversized) = self.metered(|draft| {
+            with_reply_limit(reply_bytes_max, || match is_write {
+                true => draft.command(&keys, &body, &mut reply),
+                false => draft.query(&keys, &body, &mut reply),
+            })
+        })?;
+        if oversized.is_some() {
+            return Err(self.meter.stop(Limit::Memory));
+        }
+        Held::new(self.meter).add(reply.len())?;
         let step = if is_write { log_form(command.id, &keys, self.draft.pinned(body), &reply) } else { None };
         // Each step ends up in the draft and in the entry, too.
         let step_bytes = step.as_ref().map_or(0, |step| ARGUMENT_COPIES * step.len());
-        let builds = growth.padding_bytes > 0 || growth.stores > 0;
-        let built = if builds { bytes_in(&mut self.draft, keys[0]).saturating_sub(bytes_before) } else { 0 };
-        if oversized.is_some() || self.held.add(step_bytes + built).is_err() {
-            // The draft may have a change that the steps lack, so catching this error does not save the script.
-            self.has_diverged = true;
-            return Err(out_of_memory());
-        }
+        let built = built_key.map_or(0, |key| self.bytes_in(key).saturating_sub(bytes_before));
+        self.held.add(step_bytes + built)?;
         self.steps.extend(step);
-        Ok(converted)
+        shape.write(writer, &reply);
+        Ok(())
     }
 
     /// Brings one of a command's keys into the draft, which copies strings. A command can name thousands.
-    fn copy_key(&mut self, key: &[u8]) -> Result<()> {
-        if self.draft.watched().any(|(known, _)| known == key) {
+    fn copy_key(&mut self, key: &[u8]) -> Result<(), Limit> {
+        if self.draft.has(key) {
             return Ok(());
         }
+        self.meter.charge(KEY_WORK)?;
+        self.accessed += 1;
         let (mut request, mut reply) = (Vec::new(), Vec::new());
         AnyQuery::Basic(Query::Get { key }).encode(&mut request);
-        let ((), string) = with_reply_limit(0, || self.draft.query(&[key], &request, &mut reply));
-        self.held.add(key.len() + string.map_or(0, |string| string.bytes_min))?;
-        if self.clock.is_over() { Err(time_is_over()) } else { Ok(()) }
+        let ((), string) =
+            self.metered(|draft| with_reply_limit(0, || draft.query(&[key], &request, &mut reply)))?;
+        self.held.add(KEY_BYTES + ARGUMENT_COPIES * key.len() + string.map_or(0, |string| string.bytes_min))
     }
-}
 
-/// The memory that a key takes.
-fn bytes_in(draft: &mut Draft<'_>, key: &[u8]) -> usize {
-    let (mut request, mut reply) = (Vec::new(), Vec::new());
-    AnyQuery::Memory { key }.encode(&mut request);
-    draft.query(&[key], &request, &mut reply);
-    if let Ok(Reply::Integer(bytes)) = Reply::decode(&reply) { bytes as usize } else { 0 }
+    /// Charges for what the draft does. It refuses beforehand what the script cannot afford.
+    fn metered<T>(&mut self, work: impl FnOnce(&mut Draft<'m>) -> T) -> Result<T, Limit> {
+        let before = self.draft.work();
+        self.draft.limit_work(self.meter.work_left().saturating_mul(DRAFT_NANOS_PER_WORK));
+        let result = work(&mut self.draft);
+        self.meter
+            .charge((self.draft.work() - before).div_ceil(DRAFT_NANOS_PER_WORK) as usize)
+            .map(|()| result)
+    }
+
+    /// The memory that a key takes.
+    fn bytes_in(&mut self, key: &[u8]) -> usize {
+        let (mut request, mut reply) = (Vec::new(), Vec::new());
+        AnyQuery::Memory { key }.encode(&mut request);
+        self.draft.query(&[key], &request, &mut reply);
+        if let Ok(Reply::Integer(bytes)) = Reply::decode(&reply) { bytes as usize } else { 0 }
+    }
 }

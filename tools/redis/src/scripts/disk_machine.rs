@@ -20,7 +20,7 @@ const CATALOG_KEY: &[u8] = b"catalog";
 
 thread_local! {
     /// A Lua state cannot move between threads, so each worker has its own.
-    static RUNNER: Runner = Runner::default();
+    static RUNNER: Runner = Runner::off_core();
 }
 
 /// The counterpart of [`Machine`](super::Machine) for [`Engine::start_on_disk`](logdrive::runtime::Engine::start_on_disk). It also hosts
@@ -142,7 +142,6 @@ impl DiskMachine for StoreMachine {
                 return self.store.query_at(time, &group.keys, request, reply);
             };
             script.restrict_to(group.keys.ownership());
-            // Reading the declared keys first keeps that work out of the script's time limit.
             self.store.draft(&group.keys, time, &script.keys, |draft| {
                 RUNNER.with(|runner| runner.run(&script, draft, reply))
             })

@@ -11,8 +11,8 @@ use crate::allowance::Allowance;
 use crate::blocking::probe::{Probe, Reporter};
 use crate::script_request::ScriptRequest;
 
-/// A script's cost against the core's per-turn budget. It can take as long as processing this many bytes.
-const SCRIPT_COST_BYTES: u64 = 2 << 20;
+/// What a unit of a script's work costs against the core's budget for one turn. The default budget is spent after about 5 ms.
+const WORK_COST_BYTES: u64 = 8;
 
 /// The state machine of a Redis node: [`KvMachine`] plus script execution. The log never contains scripts, only the commands that
 /// they issue.
@@ -133,7 +133,11 @@ impl StateMachine for Machine {
         if let Some(probe) = Probe::decode(request) {
             return probe.cost();
         }
-        if ScriptRequest::is_script(request) { SCRIPT_COST_BYTES } else { self.kv.query_cost(request) }
+        match ScriptRequest::is_script(request) {
+            // The core asks right after the script has run.
+            true => self.runner.last_work().saturating_mul(WORK_COST_BYTES),
+            false => self.kv.query_cost(request),
+        }
     }
 
     fn plan_entry(&self, entry: &ApplyEntry<'_>, can_wait: bool) -> Plan {

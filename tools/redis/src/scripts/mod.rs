@@ -4,23 +4,28 @@
 //! log entry, which takes effect only if none of those keys has changed; otherwise the script runs again. Only the leader runs
 //! scripts, so differences in clocks or Lua versions cannot make replicas diverge.
 //!
-//! - `vm`, `values`, `json`, `strings`, `pattern`, `clock`, `memory`: a core's Lua interpreter and its limits.
-//! - `calls`: `redis.call`. `log`: `redis.log`. `machine`: the state machine that runs scripts.
-//! - `transaction`: MULTI with scripts.
-//! - `store`: the script cache. `request`: the messages between the frontend and the state machine.
+//! - `machine`, `disk_machine`: the state machines that run scripts, through a `runner`. `transaction`: MULTI with scripts.
+//! - `vm`: one core's interpreter. `header`: a script's `#!lua` line. `store`: the node's cache of scripts.
+//! - `calls`: `redis.call`, with the frontend's parser in `caller`. `all_keys`: KEYS, SCAN and DBSIZE. `log_form`: what the log keeps.
+//! - `library`: the globals of scripts. `values`, `numbers`: conversions.
+//! - `lua`: the safe interface to Lua. `session`: what library functions know about the running script.
+//! - `meter`, `memory`: the limits on work and memory.
 
+mod all_keys;
+mod caller;
 mod calls;
-mod clock;
 mod disk_machine;
-mod json;
-mod log;
+mod header;
+mod library;
 mod log_form;
+mod lua;
 mod machine;
 mod memory;
-mod pattern;
+mod meter;
+mod numbers;
 mod runner;
+mod session;
 mod store;
-mod strings;
 mod transaction;
 mod values;
 mod vm;
@@ -41,7 +46,7 @@ use super::resp::shape::ReplyShape;
 use crate::connection::in_progress::Script;
 use crate::pipeline::{RequestKind, Seq};
 use crate::resp::request::is;
-use crate::script_request::{Outcome, ScriptRequest};
+use crate::script_request::{Digest, Outcome, ScriptRequest};
 use crate::security::Right;
 use crate::slots::common_slot;
 
@@ -64,11 +69,14 @@ impl Connection {
             Some(keys) => keys as usize,
         };
         let digest = match is_digest {
-            false => Some(store::add(arguments.get(1))),
-            true => store::read_hex(arguments.get(1)).filter(|digest| store::contains(*digest)),
+            false => load(arguments.get(1), context.resources.script_work_max),
+            true => store::read_hex(arguments.get(1))
+                .filter(|digest| store::contains(*digest))
+                .ok_or_else(|| store::NO_SCRIPT.into()),
         };
-        let Some(digest) = digest else {
-            return self.error(context, "NOSCRIPT No matching script. Please use EVAL.");
+        let digest = match digest {
+            Ok(digest) => digest,
+            Err(text) => return self.error(context, text),
         };
         let mut texts: Vec<&[u8]> = arguments.from(3).collect();
         let arguments = texts.split_off(keys);
@@ -132,23 +140,23 @@ impl Connection {
         let Some(mut script) = self.script.take() else { return };
         let pending = self.pipeline.expect(seq);
         if pending.shape == ReplyShape::Script {
-            let Some((payload, _publications, told)) = Outcome::decode(reply) else {
+            let Some((payload, publications, told)) = Outcome::decode(reply) else {
                 // The state machine does not support scripts.
                 return self.answer(context, seq, true, |writer| {
                     writer.error("ERR this node does not support scripts")
                 });
             };
             if payload.is_empty() {
-                return self.answer(context, seq, true, |writer| writer.encoded(told));
+                return self.finish_script(context, now, seq, told, publications);
             }
             script.writes = context.begin_script(pending.slot);
             if script.writes.is_some() {
                 (pending.kind, pending.shape) = (RequestKind::Write, ReplyShape::ScriptWrites);
-                script.reply = told.to_vec();
+                (script.reply, script.publications) = (told.to_vec(), publications.to_vec());
                 self.pipeline.replace_body(seq, payload);
             }
         } else if matches!(logdrive::kv::Reply::decode(reply), Ok(logdrive::kv::Reply::Values(_))) {
-            return self.answer(context, seq, true, |writer| writer.encoded(&script.reply));
+            return self.finish_script(context, now, seq, &script.reply, &script.publications);
         } else if let Ok(logdrive::kv::Reply::Failed(failure)) = logdrive::kv::Reply::decode(reply) {
             return self.answer(context, seq, false, |writer| writer.error(failure.to_string()));
         } else {
@@ -164,6 +172,21 @@ impl Connection {
         self.hold_again(context, seq);
     }
 
+    /// Answers a script whose writes have taken effect, and then publishes its messages.
+    fn finish_script<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        seq: Seq,
+        reply: &[u8],
+        publications: &[u8],
+    ) {
+        self.answer(context, seq, true, |writer| writer.encoded(reply));
+        if !publications.is_empty() {
+            self.queue_publications(context, now, publications, false);
+        }
+    }
+
     /// SCRIPT LOAD, EXISTS and FLUSH.
     pub(super) fn script_command<B: Backend>(
         &mut self,
@@ -172,10 +195,10 @@ impl Connection {
     ) {
         let sub = arguments.get(1);
         match arguments.len() {
-            3 if is(sub, "load") => {
-                let digest = store::hex(store::add(arguments.get(2)));
-                self.reply(context, |writer| writer.bulk(digest));
-            }
+            3 if is(sub, "load") => match load(arguments.get(2), context.resources.script_work_max) {
+                Ok(digest) => self.reply(context, |writer| writer.bulk(store::hex(digest))),
+                Err(text) => self.error(context, text),
+            },
             3.. if is(sub, "exists") => self.reply(context, |writer| {
                 writer.array(arguments.len() - 2);
                 for digest in arguments.from(2) {
@@ -183,6 +206,9 @@ impl Connection {
                     writer.integer(i64::from(is_present));
                 }
             }),
+            3 if is(sub, "flush") && !is(arguments.get(2), "sync") && !is(arguments.get(2), "async") => {
+                self.error(context, "ERR SCRIPT FLUSH only support SYNC|ASYNC option");
+            }
             2 | 3 if is(sub, "flush") => {
                 store::forget_all();
                 self.ok(context);
@@ -191,6 +217,16 @@ impl Connection {
             _ => self.unknown_subcommand(context, arguments),
         }
     }
+}
+
+/// Caches a script, unless it does not compile.
+fn load(text: &[u8], work_max: u64) -> Result<Digest, Vec<u8>> {
+    let digest = store::digest_of(text);
+    if !store::contains(digest) {
+        vm::check(text, work_max)?;
+        store::add(digest, text);
+    }
+    Ok(digest)
 }
 
 #[cfg(test)]

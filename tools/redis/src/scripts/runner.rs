@@ -1,6 +1,6 @@
 //! Runs scripts for a state machine.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use logdrive::kv::Draft;
 
@@ -8,33 +8,45 @@ use super::transaction::{self, TRANSACTION};
 use super::vm::Vm;
 use crate::script_request::{Outcome, ScriptRequest};
 
+/// Off the cores, the same work may take this many times longer, because keys are read from disk.
+const OFF_CORE_PATIENCE: u64 = 25;
+
 /// A Lua state that is created when the first script runs.
 #[derive(Default)]
-pub(super) struct Runner(RefCell<Option<Vm>>);
+pub(super) struct Runner {
+    vm: RefCell<Option<Vm>>,
+    is_off_core: bool,
+    last_work: Cell<u64>,
+}
 
 impl Runner {
+    /// A runner for a thread that may block.
+    pub(super) fn off_core() -> Runner {
+        Runner { is_off_core: true, ..Runner::default() }
+    }
+
     /// Runs a script on a draft of its group. Returns whether the result depends on an expiry that no log entry has confirmed yet.
     pub(super) fn run(&self, request: &ScriptRequest<'_>, draft: Draft<'_>, reply: &mut Vec<u8>) -> bool {
         let (outcome, saw_expired) = match request.digest {
             TRANSACTION => transaction::run(request, draft, |script, draft| self.run_one(script, draft).0),
             _ => self.run_one(request, draft),
         };
+        self.last_work.set(outcome.work);
         outcome.encode(reply);
         saw_expired
     }
 
     fn run_one(&self, request: &ScriptRequest<'_>, draft: Draft<'_>) -> (Outcome, bool) {
-        let mut vm = self.0.borrow_mut();
+        let patience = if self.is_off_core { OFF_CORE_PATIENCE } else { 1 };
         // After a panic, the next script gets a new interpreter.
-        let mut running = match vm.take().map_or_else(Vm::new, Ok) {
-            Ok(running) => running,
-            Err(error) => {
-                let told = format!("-ERR scripts cannot run here: {error}\r\n").into_bytes();
-                return (Outcome { reply: told, ..Outcome::default() }, false);
-            }
-        };
-        let result = running.run(request, draft);
-        *vm = running.tidy().then_some(running);
+        let mut vm = self.vm.take().unwrap_or_else(|| Vm::new(patience));
+        let result = vm.run(request, draft);
+        self.vm.replace(vm.tidy().then_some(vm));
         result
+    }
+
+    /// The work of the last script.
+    pub(super) fn last_work(&self) -> u64 {
+        self.last_work.get()
     }
 }

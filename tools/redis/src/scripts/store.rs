@@ -12,6 +12,8 @@ use sha1::{Digest as _, Sha1};
 
 use crate::script_request::Digest;
 
+pub(super) const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
+
 /// The cache's total size. Beyond it, the oldest scripts are evicted.
 const BYTES_MAX: usize = 16 << 20;
 
@@ -46,11 +48,7 @@ pub(super) fn digest_of(text: &[u8]) -> Digest {
 }
 
 /// Caches a script.
-pub(super) fn add(text: &[u8]) -> Digest {
-    let digest = digest_of(text);
-    if contains(digest) {
-        return digest;
-    }
+pub(super) fn add(digest: Digest, text: &[u8]) {
     let mut store = store();
     if !store.texts.contains_key(&digest) {
         store.bytes += text.len();
@@ -62,7 +60,6 @@ pub(super) fn add(text: &[u8]) -> Digest {
             REMOVALS.fetch_add(1, Ordering::Release);
         }
     }
-    digest
 }
 
 pub(super) fn contains(digest: Digest) -> bool {

@@ -1,4 +1,3 @@
-use super::clock::SCRIPT_TIME;
 use crate::fake::{Fixture, fixture};
 
 /// A script with its keys and arguments.
@@ -59,33 +58,64 @@ fn a_random_choice_is_made_once() {
 }
 
 #[test]
-fn script_over_time_or_memory_limit_writes_nothing() {
+fn failed_script_writes_nothing() {
     let (mut fixture, key) = fixture();
-    for script in [
-        "redis.call('SET', KEYS[1], 'x') while true do end",
-        "redis.call('SET', KEYS[1], 'x') while true do pcall(function() while true do end end) end",
-        "redis.call('SET', KEYS[1], 'x') return string.find(string.rep('a', 100000), '.-.-.-.-b')",
-        "redis.call('SET', KEYS[1], 'x') return string.gsub(string.rep('a', 100000), '.-.-.-.-b', '')",
-        "redis.call('SET', KEYS[1], 'x') return #string.rep('a', 1e9)",
-        "redis.call('SET', KEYS[1], 'x') local t = {} while true do t[#t + 1] = string.rep('a', 1e6) .. #t end",
-        "redis.call('SET', KEYS[1], 'x') error('no')",
-        "redis.call('SET', KEYS[1], 'x') xpcall(function() while true do end end, function() while true do end end)",
-        "redis.call('SET', KEYS[1], 'x') return string.gsub(string.rep('x', 4000), 'x', string.rep('y', 1e6))",
-        "redis.call('SET', KEYS[1], 'x') local t = {1} for i = 1, 30 do t = {t, t} end return t",
-        "redis.call('SET', KEYS[1], 'x') local t = {1} for i = 1, 30 do t = {t, t} end return cjson.encode(t)",
+    for (rest, expected) in [
+        ("error('no')", "-ERR user_script:1: no script: "),
+        ("return #string.rep('a', 1e9)", "-ERR not enough memory"),
+        (
+            "local s = ('a'):rep(1e6) while true do s = s:sub(1) end",
+            "-ERR the script needs more work than 4000000 ",
+        ),
     ] {
-        let reply = eval(&mut fixture, key, script, "1 k");
-        assert!(reply.starts_with("-ERR "), "{script}: {reply}");
-        assert_eq!(fixture.ask(key, "EXISTS k"), ":0\r\n", "{script}");
+        let reply = eval(&mut fixture, key, &format!("redis.call('SET', KEYS[1], 'x') {rest}"), "1 k");
+        assert!(reply.starts_with(expected), "{rest}: {reply}");
+        assert_eq!(fixture.ask(key, "EXISTS k"), ":0\r\n", "{rest}");
     }
     assert_eq!(eval(&mut fixture, key, "return 'well'", "0"), "$4\r\nwell\r\n");
 }
 
 #[test]
-fn an_endless_script_fails_with_the_time_limit() {
+fn scripts_see_the_feature_level_of_the_cluster() {
     let (mut fixture, key) = fixture();
-    let reply = eval(&mut fixture, key, "while true do end", "0");
-    assert!(reply.contains(&format!("took more than {} ms", SCRIPT_TIME.as_millis())), "{reply}");
+    let script = "return redis.pcall('LMPOP', 1, KEYS[1], 'LEFT') or redis.pcall('PUBLISH', 'c', 'm')";
+    assert_eq!(eval(&mut fixture, key, script, "1 k"), ":0\r\n");
+    fixture.set_level(logdrive::node::LEVEL_WITH_LIMITS - 1);
+    let reply = eval(&mut fixture, key, script, "1 k");
+    assert!(reply.starts_with("-ERR publish requires a cluster upgrade"), "{reply}");
+}
+
+#[test]
+fn script_publishes_once_and_only_after_its_writes() {
+    let (mut fixture, key) = fixture();
+    let (subscriber, other) = (fixture.connect(), fixture.connect());
+    assert!(fixture.ask(subscriber, "SUBSCRIBE c").contains("subscribe"));
+    let script = "redis.call('PUBLISH', 'c', redis.call('INCR', KEYS[1])) assert(not ARGV[1])";
+    assert!(eval(&mut fixture, key, script, "1 k fail").starts_with("-ERR"));
+    fixture.send(key, format!("EVAL \"{script}\" 1 k\r\n"));
+    fixture.answer(0);
+    fixture.send(other, "SET k 6\r\n");
+    // The first attempt to write loses, and the script runs again.
+    [1, 0, 0].into_iter().for_each(|n| fixture.answer(n));
+    fixture.resume();
+    assert_eq!(fixture.received(subscriber), "");
+    fixture.answer_all();
+    fixture.resume();
+    assert_eq!(fixture.received(subscriber), "*3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$1\r\n7\r\n");
+    assert_eq!(fixture.received(key), "$-1\r\n");
+}
+
+#[test]
+fn commands_on_all_keys_see_the_changes_of_their_script() {
+    let (mut fixture, key) = fixture();
+    let fill = "for i = 1, 300 do redis.call('SET', '{k}' .. i, 1) end";
+    eval(&mut fixture, key, fill, "1 k");
+    let script = "redis.call('DEL', '{k}1') redis.call('SADD', '{k}1000', 'm') redis.call('SET', '{k}10', 2) \
+        local at, scanned = '0', 0 \
+        repeat local batch = redis.call('SCAN', at) at, scanned = batch[1], scanned + #batch[2] until at == '0' \
+        return table.concat({scanned, redis.call('DBSIZE'), #redis.call('KEYS', '{k}1*'), #redis.call('KEYS', ''), \
+            redis.call('SCAN', 0, 'COUNT', 1e4, 'TYPE', 'SET')[2][1]}, ' ')";
+    assert_eq!(eval(&mut fixture, key, script, "1 k").lines().nth(1), Some("300 300 111 0 {k}1000"));
 }
 
 #[test]
@@ -105,12 +135,20 @@ fn scripts_leak_no_state_to_other_scripts() {
         "loadstring('string = nil redis = nil')()",
         "loadstring('return string')().format = nil",
         "return loadstring('return loadfile')()",
-        "return loadstring('return coroutine')()",
+        "rawset(string, 'format', 1)",
+        "rawset(getmetatable('').__index, 'format', 1)",
+        "setmetatable({}, {__newindex = table}).insert = 5",
+        "select(2, pairs(table)).insert = 5",
+        "select(2, ipairs(table)).insert = 5",
+        "table.insert(table, 1)",
+        "getmetatable(_G).__index.table = 5",
+        "for name, library in pairs(_G) do pcall(rawset, library, 1, 1) end",
+        "cjson.encode_number_precision(1) redis.setresp(3)",
     ] {
         eval(&mut fixture, key, script, "0");
-        let check = "local t = {} table.insert(t, ('%d'):format(7)) return {t[1], type(redis.call), #KEYS, cjson.encode({1, 2})}";
-        let expected = "*4\r\n$1\r\n7\r\n$8\r\nfunction\r\n:0\r\n$5\r\n[1,2]\r\n";
-        assert_eq!(eval(&mut fixture, key, check, "0"), expected, "after {script}");
+        let check = "local t = {} table.insert(t, ('%d'):format(7)) return {t[1], type(redis.call), #KEYS, cjson.encode({1, 2.5}), table[1] or redis.call('GET', KEYS[1])}";
+        let expected = "*5\r\n$1\r\n7\r\n$8\r\nfunction\r\n:1\r\n$7\r\n[1,2.5]\r\n$-1\r\n";
+        assert_eq!(eval(&mut fixture, key, check, "1 k"), expected, "after {script}");
     }
 }
 
@@ -131,7 +169,7 @@ fn scripts_stay_in_their_slot_and_read_only_ones_write_nothing() {
         ("EVALSHA x 0", "-NOSCRIPT"),
         ("EVAL \"return 1\" 2 a", "-ERR Number of keys can't be greater"),
         ("EVAL \"return redis.call('MULTI')\" 0", "-ERR"),
-        ("EVAL \"return redis.call('KEYS', '*')\" 0", "-ERR"),
+        ("EVAL \"return redis.call('FLUSHALL')\" 0", "-ERR"),
     ] {
         let reply = fixture.ask(key, command);
         assert!(reply.starts_with(expected), "{command}: {reply}");
@@ -192,14 +230,9 @@ fn key_expiry_counts_as_change() {
     let script = "local t = redis.call('TIME') redis.call('SET', KEYS[1], 'x', 'EX', 10) return redis.call('EXPIRETIME', KEYS[1]) - t[1]";
     assert_eq!(eval(&mut fixture, key, script, "1 {a}k"), ":10\r\n");
     assert_eq!(
-        eval(
-            &mut fixture,
-            key,
-            "local ok, e = pcall(redis.call, 'INCR', KEYS[1]) return {ok, e.err}",
-            "1 {a}h"
-        )
-        .lines()
-        .count(),
+        eval(&mut fixture, key, "local ok, e = pcall(redis.call, 'INCR', KEYS[1]) return {ok, e}", "1 {a}h")
+            .lines()
+            .count(),
         4
     );
 }

@@ -11,6 +11,7 @@ use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive_shard::Moment;
 
 use super::log_form::log_form;
+use super::meter::DRAFT_NANOS_PER_WORK;
 use crate::backend::Backend;
 use crate::connection::Connection;
 use crate::connection::in_progress::{Script, Transaction, Watched};
@@ -29,8 +30,6 @@ const WATCHED: u8 = 0;
 
 /// The work of a step, apart from what it examines.
 const STEP_WORK: u64 = 50;
-/// How much of [`Draft::work`] counts as one instruction.
-const NANOS_PER_WORK: u64 = 16;
 
 impl Connection {
     /// Submits a transaction with at least one script. Nothing else may be pending.
@@ -73,6 +72,7 @@ pub(super) fn run(
     run_script: impl FnMut(&ScriptRequest<'_>, Draft<'_>) -> Outcome,
 ) -> (Outcome, bool) {
     draft.set_limited(request.level >= LEVEL_WITH_LIMITS);
+    draft.limit_work(request.work_max.saturating_mul(DRAFT_NANOS_PER_WORK));
     let room_bytes = request.memory_bytes_max.into();
     let mut run = Run { request, draft, room_bytes, writes: Vec::new(), outcome: Outcome::default() };
     if let Err(text) = run.all(run_script) {
@@ -158,7 +158,7 @@ impl Run<'_, '_> {
             _ => Id::Set,
         };
         let write = keys.and_then(|keys| log_form(id, &keys, self.draft.pinned(step.to_vec()), &reply));
-        let work = STEP_WORK + (self.draft.work() - work_before) / NANOS_PER_WORK;
+        let work = STEP_WORK + (self.draft.work() - work_before) / DRAFT_NANOS_PER_WORK;
         self.charge(work, reply.len() + write.as_ref().map_or(0, Vec::len))?;
         self.writes.extend(write);
         Ok(reply)

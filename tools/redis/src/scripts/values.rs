@@ -1,14 +1,12 @@
 //! Conversions between Lua values and RESP.
 
-use mlua::{Error, Lua, LuaString, Result, Table, Value};
-
-use super::clock::Clock;
-use super::memory::{Buffer, Held, message};
-use crate::resp::reply::{Writer, double_text};
+use super::lua::{Error, Index, Kind, Result, Stack};
+use super::memory::{Held, message};
+use super::meter::NUMBER_WORK;
+use super::numbers::{leading, truncated};
+use super::session::DEPTH_MAX;
+use crate::resp::reply::{Protocol, Writer};
 use crate::resp::request::decimal;
-
-/// The maximum nesting depth of a result.
-const DEPTH_MAX: usize = 32;
 
 /// What RESP adds to a value, at most.
 const FRAMING_BYTES: usize = 24;
@@ -16,102 +14,228 @@ const FRAMING_BYTES: usize = 24;
 /// How often a result is copied before it leaves the state machine, counting the growth of its buffer.
 const RESULT_COPIES: usize = 3;
 
-/// Converts a RESP2 reply to a Lua value, and returns the remaining bytes. An error becomes a table with `err`.
-pub(super) fn read<'r>(lua: &Lua, clock: &Clock, reply: &'r [u8]) -> Result<(Value, &'r [u8])> {
-    let end = memchr::memmem::find(reply, b"\r\n").ok_or_else(|| Error::runtime("a truncated reply"))?;
-    let (line, rest) = (&reply[1..end], &reply[end + 2..]);
-    let number = || decimal(line).unwrap_or_default();
-    let with = |field: &str| -> Result<Value> {
-        let table = lua.create_table()?;
-        table.raw_set(field, lua.create_string(line)?)?;
-        Ok(Value::Table(table))
+/// The price of a value, which covers building and parsing its RESP.
+const VALUE_WORK: usize = 6;
+
+/// Pushes a table with one field, such as `err`.
+pub(super) fn push_tagged_text(stack: &mut Stack<'_>, tag: &str, text: &[u8]) -> Result<Index> {
+    stack.push_text(text)?;
+    wrap(stack, tag)
+}
+
+/// Replaces the top value with a table that has it as its only field.
+fn wrap(stack: &mut Stack<'_>, tag: &str) -> Result<Index> {
+    let table = stack.push_table(0)? - 1;
+    stack.insert(table);
+    stack.set_field(table, tag).map(|()| table)
+}
+
+/// Pushes the reply that `input` starts with, and removes it from there.
+pub(super) fn push_reply(stack: &mut Stack<'_>, input: &mut &[u8]) -> Result<Index> {
+    stack.charge(VALUE_WORK)?;
+    let end = memchr::memchr(b'\r', input).unwrap_or(input.len());
+    let Some((kind, line)) = take(input, end)?.split_first() else {
+        return Err(Error::new("an empty reply"));
     };
-    Ok(match reply[0] {
-        b'+' => (with("ok")?, rest),
-        b'-' => (with("err")?, rest),
-        b':' => (Value::Number(number() as f64), rest),
-        _ if number() < 0 => (Value::Boolean(false), rest),
-        b'$' => {
-            let len = number() as usize;
-            (Value::String(lua.create_string(&rest[..len])?), &rest[len + 2..])
+    let number = decimal(line).unwrap_or_default();
+    match kind {
+        b'+' => push_tagged_text(stack, "ok", line),
+        b'-' => push_tagged_text(stack, "err", line),
+        b':' => stack.push_number(number as f64),
+        b'_' => stack.push_nil(),
+        b',' => {
+            stack.charge(NUMBER_WORK)?;
+            stack.push_number(leading(line).map_or(f64::NAN, |(number, _)| number))?;
+            wrap(stack, "double")
+        }
+        _ if number < 0 => stack.push_boolean(false),
+        b'$' => stack.push_text(take(input, number as usize)?),
+        b'=' => {
+            let text = take(input, number as usize)?;
+            let table = push_tagged_text(stack, "string", text.get(4..).unwrap_or_default())?;
+            stack.push_text(text.get(..3).unwrap_or_default())?;
+            stack.set_field(table, "format")?;
+            wrap(stack, "verbatim_string")
+        }
+        b'%' | b'~' => {
+            let table = stack.push_table(0)?;
+            for _ in 0..number {
+                push_reply(stack, input)?;
+                if *kind == b'%' { push_reply(stack, input) } else { stack.push_boolean(true) }?;
+                stack.set(table)?;
+            }
+            wrap(stack, if *kind == b'%' { "map" } else { "set" })
         }
         _ => {
-            let table = lua.create_table_with_capacity(number() as usize, 0)?;
-            let mut rest = rest;
-            for n in 1..=number() {
-                clock.check_step()?;
-                let (value, behind) = read(lua, clock, rest)?;
-                table.raw_set(n, value)?;
-                rest = behind;
+            let table = stack.push_table(number as usize)?;
+            for n in 1..=number {
+                push_reply(stack, input)?;
+                stack.set_element(table, n as i32)?;
             }
-            (Value::Table(table), rest)
+            Ok(table)
         }
-    })
+    }
+}
+
+/// Removes `len` bytes and the line break behind them.
+fn take<'r>(input: &mut &'r [u8], len: usize) -> Result<&'r [u8]> {
+    input.split_off(..len + 2).map(|line| &line[..len]).ok_or_else(|| Error::new("a truncated reply"))
 }
 
 /// Writes what a script returns. Many references to one string or table can make that far larger than the value.
-pub(super) fn write(lua: &Lua, writer: &mut Writer<'_>, clock: &Clock, value: &Value) -> Result<()> {
-    write_nested(writer, &mut Held::new(lua), clock, value, 0)
+pub(super) fn write(
+    stack: &mut Stack<'_>,
+    out: &mut Vec<u8>,
+    protocol: Protocol,
+    value: Index,
+) -> Result<()> {
+    Converter { held: Held::new(stack.meter), writer: Writer::new(out, protocol), stack }.value(value, 0)
 }
 
-fn write_nested(
-    writer: &mut Writer<'_>,
-    held: &mut Held<'_>,
-    clock: &Clock,
-    value: &Value,
-    depth: usize,
-) -> Result<()> {
-    clock.check_step()?;
-    held.add(FRAMING_BYTES)?;
-    match value {
-        Value::Error(error) => writer.error(hold(held, format!("ERR {error}"))?),
-        Value::Boolean(true) => writer.integer(1),
-        Value::Integer(number) => writer.integer(*number),
-        // Truncate the fraction, as Redis does.
-        Value::Number(number) => writer.integer(*number as i64),
-        Value::String(text) => writer.bulk(hold(held, text.as_bytes())?),
-        Value::Table(table) if depth < DEPTH_MAX => {
-            if let Some(text) = field(table, "err")? {
-                writer.error(hold(held, text.as_bytes())?);
-            } else if let Some(text) = field(table, "ok")? {
-                writer.simple(&hold(held, message(&text.as_bytes()).replace(['\r', '\n'], " "))?);
-            } else {
-                let mut len = 0;
-                while !table.raw_get::<Value>(len + 1)?.is_nil() {
-                    clock.check_step()?;
-                    len += 1;
-                }
-                writer.array(len);
+struct Converter<'s, 'a> {
+    stack: &'s mut Stack<'a>,
+    writer: Writer<'s>,
+    held: Held<'a>,
+}
+
+/// The members of a table that remain to be written.
+enum Members {
+    None,
+    Elements(i32),
+    /// Those of the table at this index.
+    Pairs(Index),
+    Keys(Index),
+}
+
+impl Converter<'_, '_> {
+    fn value(&mut self, value: Index, depth: usize) -> Result<()> {
+        let top = self.stack.top();
+        match self.head(value, depth)? {
+            Members::None => {}
+            Members::Elements(len) => {
                 for n in 1..=len {
-                    write_nested(writer, held, clock, &table.raw_get(n)?, depth + 1)?;
+                    let element = self.stack.push_element(value, n)?;
+                    self.value(element, depth + 1)?;
+                    self.stack.pop();
+                }
+            }
+            members @ (Members::Pairs(table) | Members::Keys(table)) => {
+                let pairs = self.stack.pairs(table)?;
+                while self.stack.advance(&pairs)? {
+                    self.value(pairs.key, depth + 1)?;
+                    if matches!(members, Members::Pairs(_)) {
+                        self.value(pairs.value, depth + 1)?;
+                    }
                 }
             }
         }
-        Value::Table(_) => writer.error("ERR reached lua stack limit"),
-        _ => writer.null(),
+        self.stack.truncate(top);
+        Ok(())
     }
-    Ok(())
-}
 
-/// Accounts for the copies of `text`.
-fn hold<T: AsRef<[u8]>>(held: &mut Held<'_>, text: T) -> Result<T> {
-    held.add(RESULT_COPIES * text.as_ref().len()).map(|()| text)
-}
+    /// Writes a scalar, or the head of an aggregate.
+    fn head(&mut self, value: Index, depth: usize) -> Result<Members> {
+        self.stack.charge(VALUE_WORK)?;
+        self.held.add(FRAMING_BYTES + RESULT_COPIES * self.stack.text(value).map_or(0, <[u8]>::len))?;
+        let (is_true, writer) = (self.stack.is_true(value), &mut self.writer);
+        match self.stack.kind(value) {
+            Kind::Boolean if self.stack.session.protocol.get() == Protocol::Resp3 => {
+                match writer.protocol() {
+                    Protocol::Resp2 => writer.integer(is_true.into()),
+                    Protocol::Resp3 => writer.encoded(if is_true { b"#t\r\n" } else { b"#f\r\n" }),
+                }
+            }
+            Kind::Boolean if is_true => writer.integer(1),
+            Kind::Number => writer.integer(truncated(self.stack.number_argument(value)?)),
+            Kind::Text => writer.bulk(self.stack.text(value).unwrap_or_default()),
+            Kind::Table if depth < DEPTH_MAX => return self.table_head(value),
+            Kind::Table => writer.error("ERR reached lua stack limit"),
+            _ => writer.null(),
+        }
+        Ok(Members::None)
+    }
 
-/// A string field of a table.
-pub(super) fn field(table: &Table, name: &str) -> Result<Option<LuaString>> {
-    Ok(match table.raw_get::<Value>(name)? {
-        Value::String(text) => Some(text),
-        _ => None,
-    })
-}
+    /// A table is an array up to its first nil, unless one of these fields says otherwise.
+    fn table_head(&mut self, table: Index) -> Result<Members> {
+        if let Some(text) = self.line(table, "err")? {
+            self.writer.error(text);
+        } else if let Some(text) = self.line(table, "ok")? {
+            self.writer.encoded(&[b"+", &text[..], b"\r\n"].concat());
+        } else if let Some(number) = self.field(table, "double", Kind::Number)? {
+            self.stack.charge(NUMBER_WORK)?;
+            self.writer.double(self.stack.number_argument(number)?);
+        } else if let Some(text) = self.line(table, "big_number")? {
+            match self.writer.protocol() {
+                Protocol::Resp2 => self.writer.bulk(text),
+                Protocol::Resp3 => self.writer.encoded(&[b"(", &text[..], b"\r\n"].concat()),
+            }
+        } else if !self.maybe_write_verbatim(table)? {
+            return self.aggregate_head(table);
+        }
+        Ok(Members::None)
+    }
 
-/// Appends an argument of `redis.call`: a string or a number.
-pub(super) fn put_argument(out: &mut Buffer<'_>, value: &Value) -> Result<()> {
-    match value {
-        Value::String(text) => out.put(&text.as_bytes()),
-        Value::Integer(number) => out.put(number.to_string().as_bytes()),
-        Value::Number(number) => out.put(double_text(*number).as_bytes()),
-        _ => Err(Error::runtime("Lua redis lib command arguments must be strings or integers")),
+    fn aggregate_head(&mut self, table: Index) -> Result<Members> {
+        if let Some(map) = self.field(table, "map", Kind::Table)? {
+            return self.count(map).map(|count| self.writer.map(count)).map(|()| Members::Pairs(map));
+        }
+        if let Some(set) = self.field(table, "set", Kind::Table)? {
+            return self.count(set).map(|count| self.writer.set(count)).map(|()| Members::Keys(set));
+        }
+        let mut len = 0;
+        loop {
+            let element = self.stack.push_element(table, len + 1)?;
+            if self.stack.lacks(element) {
+                self.writer.array(len as usize);
+                return Ok(Members::Elements(len));
+            }
+            self.stack.pop();
+            len += 1;
+        }
+    }
+
+    fn maybe_write_verbatim(&mut self, table: Index) -> Result<bool> {
+        let Some(inner) = self.field(table, "verbatim_string", Kind::Table)? else { return Ok(false) };
+        let (Some(mut format), Some(text)) =
+            (self.line(inner, "format")?, self.field(inner, "string", Kind::Text)?)
+        else {
+            return Ok(false);
+        };
+        let text = self.stack.text(text).unwrap_or_default();
+        self.held.add(RESULT_COPIES * text.len())?;
+        format.resize(3, b' ');
+        match self.writer.protocol() {
+            Protocol::Resp2 => self.writer.bulk(text),
+            Protocol::Resp3 => [format!("={}\r\n", text.len() + 4).as_bytes(), &format, b":", text, b"\r\n"]
+                .iter()
+                .for_each(|part| self.writer.encoded(part)),
+        }
+        Ok(true)
+    }
+
+    /// Pushes a field if it is of this kind.
+    fn field(&mut self, table: Index, name: &str, kind: Kind) -> Result<Option<Index>> {
+        let field = self.stack.push_field(table, name)?;
+        if self.stack.kind(field) == kind {
+            return Ok(Some(field));
+        }
+        self.stack.pop();
+        Ok(None)
+    }
+
+    /// A field that is a string, cut to the length of a message and without line breaks.
+    fn line(&mut self, table: Index, name: &str) -> Result<Option<Vec<u8>>> {
+        let Some(field) = self.field(table, name, Kind::Text)? else { return Ok(None) };
+        let text = message(self.stack.text(field).unwrap_or_default());
+        self.held.add(RESULT_COPIES * text.len())?;
+        Ok(Some(text.iter().map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte }).collect()))
+    }
+
+    fn count(&mut self, table: Index) -> Result<usize> {
+        let (pairs, mut count) = (self.stack.pairs(table)?, 0);
+        while self.stack.advance(&pairs)? {
+            count += 1;
+        }
+        Ok(count)
     }
 }

@@ -1,4 +1,4 @@
-//! Lua patterns with a time limit. The C implementation cannot be interrupted, so backtracking over a long string could block a
+//! Lua patterns that count their work. The C implementation cannot be interrupted, so backtracking over a long string could block a
 //! core for minutes.
 //!
 //! The semantics are those of Lua 5.1 (reference manual, section 5.4.1).
@@ -7,6 +7,8 @@
 const CAPTURES_MAX: usize = 32;
 /// The maximum recursion depth of a match.
 const DEPTH_MAX: usize = 200;
+/// Examining this many bytes of a set is one unit of work.
+const SET_BYTES: usize = 8;
 
 /// Why matching was aborted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,8 +31,8 @@ pub(super) enum PatternError {
     TooManyCaptures,
     #[error("pattern too complex")]
     TooComplex,
-    #[error("the script ran out of time")]
-    TimeIsOver,
+    #[error("the script has reached its limit")]
+    Stopped,
 }
 
 type Result<T> = std::result::Result<T, PatternError>;
@@ -50,11 +52,11 @@ pub(super) struct Matcher<'a, C> {
     captures: [Capture; CAPTURES_MAX],
     level: usize,
     depth: usize,
-    /// Called for each step; false ends the search.
+    /// Called with the work of each step; false ends the search.
     continues: C,
 }
 
-impl<'a, C: FnMut() -> bool> Matcher<'a, C> {
+impl<'a, C: FnMut(usize) -> bool> Matcher<'a, C> {
     pub(super) fn new(text: &'a [u8], pattern: &'a [u8], continues: C) -> Matcher<'a, C> {
         let captures = [Capture::Open(0); CAPTURES_MAX];
         Matcher { text, pattern, captures, level: 0, depth: 0, continues }
@@ -88,9 +90,7 @@ impl<'a, C: FnMut() -> bool> Matcher<'a, C> {
             return Err(PatternError::TooComplex);
         }
         let found = loop {
-            if !(self.continues)() {
-                return Err(PatternError::TimeIsOver);
-            }
+            self.step(0)?;
             let next = self.pattern.get(item + 1).copied();
             match (self.pattern.get(item), next) {
                 (None, _) => break Some(at),
@@ -107,6 +107,7 @@ impl<'a, C: FnMut() -> bool> Matcher<'a, C> {
                         return Err(PatternError::NoSetBehindFrontier);
                     }
                     let end = self.item_end(item)?;
+                    self.step_over(end - item)?;
                     let before = if at == 0 { 0 } else { self.text[at - 1] };
                     let here = self.text.get(at).copied().unwrap_or(0);
                     if self.in_set(before, item, end - 1) || !self.in_set(here, item, end - 1) {
@@ -117,6 +118,7 @@ impl<'a, C: FnMut() -> bool> Matcher<'a, C> {
                 (Some(b'%'), Some(digit @ b'0'..=b'9')) => {
                     let Capture::Text(start, end) = self.capture(digit)? else { break None };
                     let text = &self.text[start..end];
+                    self.step_over(text.len() / SET_BYTES)?;
                     if !self.text[at..].starts_with(text) {
                         break None;
                     }
@@ -125,6 +127,7 @@ impl<'a, C: FnMut() -> bool> Matcher<'a, C> {
                 (Some(b'$'), None) => break (at == self.text.len()).then_some(at),
                 _ => {
                     let end = self.item_end(item)?;
+                    self.step_over(end - item)?;
                     let fits = self.fits(at, item, end);
                     match self.pattern.get(end) {
                         Some(b'?') => {
@@ -144,6 +147,18 @@ impl<'a, C: FnMut() -> bool> Matcher<'a, C> {
         };
         self.depth -= 1;
         Ok(found)
+    }
+
+    /// Charges for a step that examines a set of `bytes`.
+    #[inline]
+    fn step(&mut self, bytes: usize) -> Result<()> {
+        if (self.continues)(1 + bytes / SET_BYTES) { Ok(()) } else { Err(PatternError::Stopped) }
+    }
+
+    /// The same, where a short set is covered by a step that is charged anyway.
+    #[inline]
+    fn step_over(&mut self, bytes: usize) -> Result<()> {
+        if bytes < SET_BYTES { Ok(()) } else { self.step(bytes) }
     }
 
     fn open(&mut self, capture: Capture, at: usize, item: usize) -> Result<Option<usize>> {
@@ -182,9 +197,7 @@ impl<'a, C: FnMut() -> bool> Matcher<'a, C> {
         let mut count = 0;
         while self.fits(at + count, item, end) {
             count += 1;
-            if !(self.continues)() {
-                return Err(PatternError::TimeIsOver);
-            }
+            self.step(end - item)?;
         }
         loop {
             if let Some(found) = self.run(at + count, end + 1)? {
@@ -202,6 +215,7 @@ impl<'a, C: FnMut() -> bool> Matcher<'a, C> {
             if let Some(found) = self.run(at, end + 1)? {
                 return Ok(Some(found));
             }
+            self.step_over(end - item)?;
             if !self.fits(at, item, end) {
                 return Ok(None);
             }
@@ -217,9 +231,7 @@ impl<'a, C: FnMut() -> bool> Matcher<'a, C> {
         }
         let mut depth = 1;
         for (n, byte) in self.text[at + 1..].iter().enumerate() {
-            if !(self.continues)() {
-                return Err(PatternError::TimeIsOver);
-            }
+            self.step(0)?;
             if *byte == close {
                 depth -= 1;
                 if depth == 0 {
@@ -320,7 +332,7 @@ mod tests {
     use super::*;
 
     fn find(text: &str, pattern: &str) -> Result<Option<(usize, usize)>> {
-        let mut matcher = Matcher::new(text.as_bytes(), pattern.as_bytes(), || true);
+        let mut matcher = Matcher::new(text.as_bytes(), pattern.as_bytes(), |_| true);
         for start in 0..=text.len() {
             if let Some(end) = matcher.match_at(start)? {
                 matcher.captures(start, end)?;
@@ -331,14 +343,14 @@ mod tests {
     }
 
     #[test]
-    fn slow_pattern_stops_at_time_limit() {
+    fn slow_pattern_stops_at_the_limit() {
         let text = "a".repeat(10_000);
         let mut steps = 0;
-        let mut matcher = Matcher::new(text.as_bytes(), b".-.-.-.-b", || {
-            steps += 1;
+        let mut matcher = Matcher::new(text.as_bytes(), b".-.-.-.-b", |work| {
+            steps += work;
             steps < 100_000
         });
-        assert_eq!(matcher.match_at(0), Err(PatternError::TimeIsOver));
+        assert_eq!(matcher.match_at(0), Err(PatternError::Stopped));
     }
 
     proptest! {

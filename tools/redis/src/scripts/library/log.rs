@@ -6,7 +6,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 const LINES_PER_SECOND_MAX: u64 = 10;
 /// Longer messages are truncated.
-const LINE_BYTES_MAX: usize = 1 << 10;
+pub(super) const LINE_BYTES_MAX: usize = 1 << 10;
 
 /// Logs a script's message, or counts it for the next one that is logged.
 pub(super) fn write(text: &[u8]) {
