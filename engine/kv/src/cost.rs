@@ -237,7 +237,8 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
         let largest = named.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
         let effort = operation.stream_effort(arguments, largest);
         // Each further stream may have one entry more than the limit of a delivery.
-        self.work += (effort.lookups + 8 * named.len() as u64) * LOOKUP_WORK + effort.scanned;
+        self.work += (effort.lookups + 8 * named.len() as u64) * LOOKUP_WORK;
+        self.work += effort.scanned + effort.copied / STRING_BYTES_PER_WORK;
         let added =
             effort.added + arguments.iter().map(|text| text.len() as u64 + ITEM_OVERHEAD_BYTES).sum::<u64>();
         let touched = effort.lookups * PART_BYTES + effort.scanned + effort.dropped / DELETION_RATIO;

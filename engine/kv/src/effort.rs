@@ -14,6 +14,7 @@ use super::operations::{Operation, SEARCHED_FROM, range_len};
 use super::query::AnyQueryView;
 use super::record::{KEY_BYTES_MAX, Record};
 use super::reply_limit::limit;
+use super::stream_calls::LOOKUPS_PER_DELIVERY;
 use super::table::Table;
 
 /// A longer request runs [off the core](super::aside).
@@ -182,8 +183,6 @@ impl<'a> Effort<'a> {
             (shapes[0], shapes.iter().fold(Shape::default(), |most, shape| most.max(*shape)));
         let number = |at: usize| arguments.get(at).and_then(|text| integer(text));
         let last = arguments[1..].last().and_then(|text| integer(text)).map_or(1, i64::unsigned_abs);
-        // A read stops when its reply is full, and each item takes four bytes there.
-        let replied = |shape: Shape| shape.nanos(2 * COPY).min((limit() as u64).saturating_mul(COPY / 2));
         match operation {
             HGetAll | HKeys | HVals | SMembers => replied(first),
             LRange => replied(first.part(span(number(1), number(2), first.items))),
@@ -234,15 +233,7 @@ impl<'a> Effort<'a> {
             | ZUnion | ZUnionStore | SDiff | SDiffStore | ZDiff | ZDiffStore => {
                 self.combine(operation, &shapes[usize::from(operation.is_store())..])
             }
-            _ if operation.is_on_streams() => {
-                let (returned, passed) = operation.stream_walk(self.group, arguments);
-                let effort = operation.stream_effort(arguments, largest.bytes);
-                // An entry is four tokens, and two more for each field.
-                let returned = largest.part(returned.saturating_add(self.added.items));
-                let returned = Shape { items: returned.items * 4 + returned.bytes / 16, ..returned };
-                let passed = if effort.scanned > 0 { (passed + self.added.items) * COPY } else { 0 };
-                effort.lookups * largest.lookup() + replied(returned) + passed + effort.dropped / 16
-            }
+            _ if operation.is_on_streams() => self.on_streams(operation, arguments, largest),
             // Any other may go through all that its keys hold, and leave that in one of them.
             _ => {
                 self.built = if operation.is_write() && shapes.len() > 1 {
@@ -253,6 +244,25 @@ impl<'a> Effort<'a> {
                 shapes.iter().fold(Shape::default(), |sum, shape| sum.plus(*shape)).nanos(COPY)
             }
         }
+    }
+
+    /// An operation on streams, of which the largest has this shape.
+    fn on_streams(&self, operation: Operation, arguments: &[&[u8]], stream: Shape) -> u64 {
+        let (entries, of_groups) = operation.stream_walk(self.group, arguments);
+        let effort = operation.stream_effort(arguments, stream.bytes);
+        let passed = if effort.scanned > 0 { (of_groups + self.added.items) * COPY } else { 0 };
+        let rest = match operation {
+            _ if !operation.is_write() => {
+                // An entry is four tokens, and two more for each field.
+                let returned = stream.part(entries.saturating_add(self.added.items));
+                replied(Shape { items: returned.items * 4 + returned.bytes / 16, ..returned })
+            }
+            // The first delivery is paid for by the reply. A transaction can drop its replies.
+            _ if self.has_written => effort.lookups * stream.lookup() + effort.copied / BYTES_PER_NANO,
+            Operation::XReadGroup => effort.lookups.min(entries * LOOKUPS_PER_DELIVERY) * stream.lookup(),
+            _ => effort.lookups * stream.lookup(),
+        };
+        passed + rest + effort.dropped / 16
     }
 
     fn combine(&mut self, operation: Operation, sources: &[Shape]) -> u64 {
@@ -311,6 +321,11 @@ impl<'a> Effort<'a> {
             }
         }
     }
+}
+
+/// A read stops when its reply is full, and each item takes four bytes there.
+fn replied(shape: Shape) -> u64 {
+    shape.nanos(2 * COPY).min((limit() as u64).saturating_mul(COPY / 2))
 }
 
 /// The number of positions from `start` to `stop` in a list of `len`.

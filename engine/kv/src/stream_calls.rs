@@ -10,11 +10,16 @@ use super::operations::Operation::{self, *};
 use super::operations::streams::shared::{BATCH_MAX, DELIVERY_BYTES_MAX, find};
 use super::operations::streams::{claims, entries, groups, pinned, reading};
 use super::read_context::ReadContext;
-use super::stream::ITEM_BYTES_MAX;
+use super::record::KEY_BYTES_MAX;
+use super::reply::VALUES_BYTES_MAX;
+use super::stream::{ITEM_BYTES_MAX, NAME_BYTES_MAX};
 use super::table::Table;
 
 /// An entry takes at least this much of its stream.
 const ENTRY_BYTES_MIN: u64 = 21;
+
+/// An entry that is delivered is found in its stream, and removed from and added to two indexes.
+pub(super) const LOOKUPS_PER_DELIVERY: u64 = 5;
 
 /// Upper bounds on what an operation does to one stream.
 #[derive(Default)]
@@ -23,6 +28,8 @@ pub(super) struct StreamEffort {
     pub(super) lookups: u64,
     /// The bytes that it walks through without returning them.
     pub(super) scanned: u64,
+    /// The bytes that a write copies into its reply.
+    pub(super) copied: u64,
     /// The bytes of the parts that it drops.
     pub(super) dropped: u64,
     /// The bytes that it adds beyond its arguments.
@@ -71,7 +78,7 @@ impl Operation {
         }
     }
 
-    /// Roughly how many entries a read returns from a group as it is now, and how many items the groups of its first stream have.
+    /// Roughly how many entries it returns from a group as it is now, and how many items the groups of its first stream have.
     pub(super) fn stream_walk(self, group: &Table, arguments: &[&[u8]]) -> (u64, u64) {
         let context = ReadContext::new(group, 0, 0);
         let key = self.stream_keys(arguments.iter().copied()).next().and_then(|at| arguments.get(at));
@@ -80,7 +87,7 @@ impl Operation {
         let of_groups = all.saturating_sub(stream.map_or(0, |stream| stream.header().len));
         let count = |text: &[u8]| integer(text).map_or(0, |count| count.max(0).cast_unsigned());
         let returned = match (self, stream, arguments) {
-            (XRead, ..) => reading::unread(&context, arguments),
+            (XRead | XReadGroup, ..) => reading::unread(&context, arguments, self == XReadGroup),
             (XRange, Some(stream), [_, start, end, options @ ..])
             | (XRevRange, Some(stream), [_, end, start, options @ ..]) => {
                 entries::count_within(stream, start, end).min(options.last().map_or(all, |text| count(text)))
@@ -100,23 +107,35 @@ impl Operation {
     /// What it may do to a stream of `bytes`.
     pub(super) fn stream_effort(self, arguments: &[&[u8]], bytes: u64) -> StreamEffort {
         let from = |at: usize| arguments.get(at..).unwrap_or_default();
-        let pending = |count: usize| {
+        let pending = |count: usize, copied: u64| {
             let count = (count.min(BATCH_MAX) as u64).min(bytes / ENTRY_BYTES_MIN);
             // The copies of the consumer's name count towards the size of a delivery, except in XCLAIM.
-            let name = from(2).first().map_or(0, |consumer| consumer.len() as u64).min(bytes);
-            let names = if self == XClaim { count * name } else { count.min(1) * DELIVERY_BYTES_MAX as u64 };
-            // Each is found among the entries, and removed from and added to two indexes.
-            let (lookups, added) = (5 * count + 3, 2 * (count * ITEM_BYTES_MAX as u64 + names));
-            StreamEffort { lookups, added, ..StreamEffort::default() }
+            let name =
+                if self == XClaim { from(2).first().map_or(0, |name| name.len()) } else { NAME_BYTES_MAX };
+            let names =
+                (count * name as u64).min(if self == XClaim { u64::MAX } else { DELIVERY_BYTES_MAX as u64 });
+            let (lookups, added) =
+                (LOOKUPS_PER_DELIVERY * count + 3, 2 * (count * ITEM_BYTES_MAX as u64 + names));
+            StreamEffort { lookups, added, copied, ..StreamEffort::default() }
+        };
+        // Any entry may be as large as its stream, and may be asked for again and again.
+        let copies = |count: usize, bytes_max: usize| {
+            (count as u64 * bytes.min(KEY_BYTES_MAX as u64)).min(bytes_max as u64)
         };
         let plain = StreamEffort { lookups: 3, ..StreamEffort::default() };
         match (self, arguments) {
             (XAdd | XTrim, _) if entries::may_trim(from(1)) => StreamEffort { dropped: bytes, ..plain },
             (XDel, _) => StreamEffort { lookups: arguments.len().min(BATCH_MAX) as u64, ..plain },
-            (XAck, _) => StreamEffort { added: 0, ..pending(arguments.len()) },
-            (XClaim, _) => pending(arguments.len()),
-            (XReadGroup, _) => pending(reading::count_of(arguments)),
-            (XAutoClaim, _) => pending(claims::examined_max(from(5))),
+            (XAck, _) => StreamEffort { added: 0, ..pending(arguments.len(), 0) },
+            (XClaim, _) => pending(from(4).len(), copies(from(4).len(), VALUES_BYTES_MAX)),
+            (XReadGroup, _) => {
+                let streams = self.stream_keys(arguments.iter().copied()).len();
+                pending(
+                    reading::count_of(arguments).saturating_mul(streams),
+                    copies(streams, 2 * KEY_BYTES_MAX),
+                )
+            }
+            (XAutoClaim, _) => pending(claims::examined_max(from(5)), copies(1, KEY_BYTES_MAX)),
             (XGroup, [word, ..]) if groups::removes(word) => StreamEffort { scanned: bytes, ..plain },
             // The summary walks the consumers, and IDLE the pending entries.
             (XPending, [_, _] | [_, _, _, _, _, _, _, ..]) => StreamEffort { scanned: bytes, ..plain },

@@ -30,7 +30,7 @@ fn fill(pair: &mut Pair, numbers: std::ops::Range<usize>, member: impl Fn(usize)
 }
 
 /// Runs a command such as `hget h field` on both sides.
-fn run(pair: &mut Pair, line: &str) {
+pub(crate) fn run(pair: &mut Pair, line: &str) {
     let (name, arguments) = line.split_once(' ').unwrap();
     let operation = *Operation::ALL.iter().find(|operation| operation.name() == name).unwrap();
     let arguments = &arguments.split(' ').map(str::as_bytes).collect::<Vec<_>>();
@@ -42,7 +42,7 @@ fn run(pair: &mut Pair, line: &str) {
 }
 
 /// The bytes that `work` reads and writes, with nothing in memory.
-fn cost(pair: &mut Pair, work: impl FnOnce(&mut Pair)) -> usize {
+pub(crate) fn cost(pair: &mut Pair, work: impl FnOnce(&mut Pair)) -> usize {
     pair.reopen();
     let before = pair.rows.read_bytes.get() + pair.rows.written_bytes.get();
     work(pair);

@@ -9,6 +9,7 @@ mod files;
 mod large;
 mod pair;
 mod requests;
+mod streams;
 mod watches;
 
 use logdrive_testkit_base::heap;

@@ -163,6 +163,9 @@ fn call_bytes_max(operation: Operation, arguments: Strings<'_>, element_bytes_ma
             let streams = operation.stream_keys(arguments).len() as u64;
             streams + (DELIVERY_BYTES_MAX as u64).div_ceil(element_bytes_max.max(1))
         }
+        XAt if !operation.drains_stream(arguments.clone()) => 0,
+        // An entry for each id of XCLAIM, or the delivery of XAUTOCLAIM.
+        XAt => 2 + arguments.filter(|id| id.first().is_some_and(u8::is_ascii_digit)).count() as u64,
         XClaim => arguments.skip(4).filter(|id| id.first().is_some_and(u8::is_ascii_digit)).count() as u64,
         XRange | XRevRange if arguments.clone().count() > 3 => {
             arguments.last().and_then(decimal).map_or(0, i64::unsigned_abs)

@@ -9,6 +9,7 @@ mod ordering;
 mod properties;
 mod pubsub;
 mod splits;
+mod streams;
 
 use std::time::Duration;
 

@@ -142,10 +142,17 @@ fn first_after(stream: &Stream, last: Id) -> Option<Id> {
     stream.entries_from(last.next()?).next().map(|entry| entry.id)
 }
 
-/// How many entries an XREAD would return.
-pub(crate) fn unread(context: &ReadContext<'_>, arguments: &[&[u8]]) -> u64 {
-    let Ok(request) = Request::parse(arguments, false) else { return 0 };
-    let of_stream = |(key, last): (&&[u8], Id)| Some(find(context, key).ok()??.count_after(last));
+/// The most entries that an XREAD or XREADGROUP would return.
+pub(crate) fn unread(context: &ReadContext<'_>, arguments: &[&[u8]], has_group: bool) -> u64 {
+    let Ok(request) = Request::parse(arguments, has_group) else { return 0 };
+    let of_stream = |(key, last): (&&[u8], Id)| {
+        let stream = find(context, key).ok()??;
+        Some(match request.reader.and_then(|[name, _]| stream.group(name)) {
+            Some(group) if last == UNDELIVERED => stream.count_after(group.last),
+            Some(group) => group.pending,
+            None => stream.count_after(last),
+        })
+    };
     let counts = request.keys.iter().zip(request.starts(context).unwrap_or_default()).filter_map(of_stream);
     counts.map(|count| count.min(request.count as u64)).sum()
 }

@@ -3,6 +3,7 @@
 use logdrive_api::{ApplyEntry, Replies, StateMachine};
 use logdrive_shard::{GroupId, LogIndex};
 
+use crate::slots::Split;
 use crate::{AnyCommand, AnyQuery, Failure, KvMachine, Operation, Reply, Token, Tokens, with_reply_limit};
 
 /// A machine with one group.
@@ -164,6 +165,9 @@ fn full_stream_can_be_drained_and_trimmed() {
     assert_eq!(one.tell(&format!("xadd s maxlen ~ 59 60 f {value}")), "60-0");
     assert_eq!(one.count("xreadgroup group g x streams s >"), 1, "a delivery ends after a mebibyte");
 
+    let reread = vec![command("xreadgroup group g x count 1 streams s 0"); 10_000];
+    assert_eq!(Reply::decode(&one.apply(transaction(&reread))), Ok(Reply::Failed(Failure::EntryTooLarge)));
+
     // Long names fill the rest with pending entries.
     let (long, other) = ("x".repeat(1_024), "y".repeat(1_024));
     (61..3_000).for_each(|id| drop(one.tell(&format!("xadd s {id} f v"))));
@@ -266,5 +270,37 @@ fn snapshot_restores_groups_and_pending_entries() {
     for line in ["xinfo stream s full count 0", "xinfo stream e full", "xreadgroup group g y streams s s 0 >"]
     {
         assert_eq!(other.tell(line), one.tell(line));
+    }
+}
+
+#[test]
+fn scripts_may_read_the_end_of_a_large_stream() {
+    let mut one = One::with_entries(50, &"v".repeat(1 << 20));
+    (51..60).for_each(|id| drop(one.tell(&format!("xadd s {id} f v"))));
+    one.tell("xgroup setid s g 58");
+    let mut draft = one.machine.draft(0, 0);
+    for line in
+        ["xrange s 59 +", "xrevrange s + - count 1", "xread streams s 58", "xreadgroup group g x streams s >"]
+    {
+        let (operation, mut reply) = (parse(line).0, Vec::new());
+        match operation.is_write() {
+            true => draft.command(&[b"s"], &command(line), &mut reply),
+            false => draft.query(&[b"s"], &query(line), &mut reply),
+        }
+        assert!(show(operation, &reply).ends_with("59-0 f v"), "{line}");
+    }
+    assert!(draft.work() < crate::effort::CORE_NANOS_MAX, "{}", draft.work());
+}
+
+#[test]
+fn requests_follow_their_stream_after_a_split() {
+    let split = Split::new(0..16_384, 8_192).unwrap();
+    let (lower, _) = split.halves(None, GroupId(2));
+    assert!(split.takes(b"a") && !split.takes(b"{b}"));
+    for line in ["xreadgroup group {b} {b} streams a {b}", "xgroup {b} a {b}", "xat a {b} {b}"] {
+        assert_eq!(lower.entry_moved(&command(line)), Some(GroupId(2)), "{line}");
+    }
+    for line in ["xread count {b} streams a {b}", "xinfo {b} a"] {
+        assert_eq!(lower.query_moved(&query(line)), Some(GroupId(2)), "{line}");
     }
 }
