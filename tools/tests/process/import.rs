@@ -1,12 +1,16 @@
 //! `logdrive import` between two clusters: all types, large keys, expiring keys, and resuming.
 
+use std::time::Duration;
+
 use logdrive_testkit::temp_dir;
 use logdrive_testkit_processes::{Cluster, Shape, logdrive, text};
 use redis::Commands;
 use redis::cluster::ClusterClient;
 
 use super::admin::{DONE, UNWELL, ask};
-use crate::redis_common;
+use super::relay::Relay;
+use crate::redis_common::{self, Client, Reply};
+use crate::redis_server::Redis;
 
 fn import(from: &redis_common::Cluster, to: &Cluster, more: &[&str]) -> (i32, String) {
     let url = &from.urls()[0];
@@ -94,5 +98,38 @@ fn keys_are_read_from_their_new_leader() {
     let mut here = ClusterClient::new(to.urls()).unwrap().get_connection().unwrap();
     for n in 0..40 {
         assert_eq!(here.get(format!("key:{n}")), Ok(n));
+    }
+}
+
+/// Needs Redis 7 as the source, since logdrive has one database.
+#[test]
+fn slow_import_keeps_expiry_times_and_names_other_databases() {
+    let Some(redis) = Redis::start_alone() else { return };
+    let (to, mut there) = (redis_common::Cluster::start(1, 1, 2), Client::connect(redis.address));
+    let fill = "for n = 1, 10000 do redis.call('RPUSH', 'list', n) redis.call('SADD', 'set', 'm' .. n) end";
+    there.ask(&["EVAL", fill, "0"]);
+    there.ask(&["SET", "text", "v"]);
+    let keys = ["list", "set", "text"];
+    let ends = keys.map(|key| {
+        there.ask(&["EXPIRE", key, "1000"]);
+        there.ask(&["PEXPIRETIME", key])
+    });
+    there.ask(&["SELECT", "3"]);
+    there.ask(&["MSET", "a", "1", "b", "2"]);
+
+    // A collection takes ten round trips, so a second at least.
+    let relay = Relay::start(&redis.address.to_string(), Duration::from_millis(50), |_| {});
+    let output =
+        logdrive(&["import", &format!("redis://{}", relay.address), "--addr", &to.address(1).to_string()]);
+    let said = text(&output.stdout) + &text(&output.stderr);
+    assert!(output.status.code() == Some(DONE) && said.contains("3 keys copied"), "{said}");
+    assert!(said.contains("database 3 has 2 keys") && !said.contains("database 0"), "{said}");
+    let mut here = Client::connect(to.address(1));
+    for (key, end) in keys.into_iter().zip(ends) {
+        let (Reply::Integer(end), Reply::Integer(copied)) = (end, here.ask(&["PEXPIRETIME", key])) else {
+            panic!("{key} has no expiry time");
+        };
+        // The two clocks are read in whole milliseconds.
+        assert!((end - 100_000..end + 20).contains(&copied), "{key}: {end} became {copied}");
     }
 }

@@ -3,6 +3,7 @@
 //! SCAN finds the keys, and several workers copy them. Copying is idempotent, because the first part of a key replaces any
 //! existing value. An interrupted import can therefore resume from its last saved cursor, and a repeated import picks up changes.
 
+mod clock;
 mod progress;
 mod source;
 mod target;
@@ -70,7 +71,7 @@ enum CopyError {
 #[derive(Debug, Default)]
 struct Tally {
     copied: u64,
-    /// Keys that expired or were deleted before they were read.
+    /// Keys that expired or were deleted before they were copied.
     gone: u64,
     bytes: u64,
     failed: u64,
@@ -111,6 +112,8 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         let help = "expected redis://[[user]:password@]host[:port][/db]";
         Failure::with_help(Exit::Refused, format!("{}: {error}", redacted(&args.from)), help)
     })?;
+    let left_out = source::other_databases(&client)
+        .map_err(|error| unreachable("cannot copy from", &args.from, &error))?;
     let sources =
         source::masters(client).map_err(|error| unreachable("cannot copy from", &args.from, &error))?;
     // Report an unreachable target before reading anything.
@@ -127,6 +130,11 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     named.iter().for_each(output::note);
     if failed > named.len() as u64 {
         output::note(format!("and {} more", failed - named.len() as u64));
+    }
+    for (database, keys) in left_out {
+        output::note(format!(
+            "database {database} has {keys} keys, which were not copied: a cluster has one database; to add them to it, import again with /{database} at the end of the URL"
+        ));
     }
     Ok(if failed == 0 { Exit::Done } else { Exit::Unhealthy })
 }

@@ -47,6 +47,17 @@ pub(super) fn masters(client: Client) -> RedisResult<Vec<Client>> {
     masters.into_iter().map(|address| sibling(&client, address)).collect()
 }
 
+/// The databases that the URL does not name and that have keys, with the number of those.
+pub(super) fn other_databases(client: &Client) -> RedisResult<Vec<(i64, u64)>> {
+    let info: String = redis::cmd("INFO").arg("keyspace").query(&mut Source::open(client)?.inner)?;
+    let read = |line: &str| {
+        let (database, rest) = line.strip_prefix("db")?.split_once(":keys=")?;
+        Some((database.parse().ok()?, rest.split(',').next()?.parse().ok()?))
+    };
+    let named = client.get_connection_info().redis_settings().db();
+    Ok(info.lines().filter_map(read).filter(|(database, keys)| *database != named && *keys > 0).collect())
+}
+
 /// Another node of the same cluster, with the same login and TLS settings.
 fn sibling(client: &Client, (host, port): Address) -> RedisResult<Client> {
     let info = client.get_connection_info();

@@ -6,16 +6,21 @@ use redis::cluster::ClusterConnection;
 use redis::{Cmd, RedisError, RedisResult};
 
 use super::CopyError;
-use super::source::{KeyInfo, Source, moved_to};
+use super::clock::Clock;
+use super::source::{Source, moved_to};
 
-/// The limits on one part of a key, in arguments and bytes. A script may run for only a few milliseconds.
+/// The limits on one part of a key, in arguments and bytes. A script's work is limited.
 const PART_ARGUMENTS: usize = 1_000;
 const PART_BYTES: usize = 256 << 10;
 
-/// Adds a part to a key; the first part replaces the key. The arguments are the command, the time to live, the number of list
-/// elements before this part, and the part. The script is idempotent.
+/// Adds a part to a key; the first part replaces the key. The arguments are the command, the expiry time or an empty string, the number
+/// of list elements before this part, and the part. The script is idempotent.
 const ADD_PART: &str = "
-local add, left, before = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+local add, ends, before = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+if ends then
+    local now = redis.call('TIME')
+    if now[1] * 1000 + now[2] / 1000 >= ends then return redis.call('DEL', KEYS[1]) end
+end
 if before == 0 then
     redis.call('DEL', KEYS[1])
 elseif add == 'RPUSH' then
@@ -24,12 +29,13 @@ elseif add == 'RPUSH' then
     if len ~= before then return redis.error_reply('ERR another client is writing to this key') end
 end
 redis.call(add, KEYS[1], unpack(ARGV, 4))
-if left >= 0 then redis.call('PEXPIRE', KEYS[1], left) end
+if ends then redis.call('PEXPIREAT', KEYS[1], ARGV[2]) end
 return 0";
 
 /// A connection to all nodes.
 pub(super) struct Target {
     inner: ClusterConnection,
+    clock: Clock,
 }
 
 /// Errors that concern the whole cluster and abort the import.
@@ -57,7 +63,7 @@ fn classify_read(error: RedisError) -> CopyError {
 
 impl Target {
     pub(super) fn open(address: &str) -> RedisResult<Target> {
-        Ok(Target { inner: crate::admin::client::login::connect_cluster(address)? })
+        Ok(Target { inner: crate::admin::client::login::connect_cluster(address)?, clock: Clock::default() })
     }
 
     /// Sends an idempotent command, with retries.
@@ -76,30 +82,35 @@ impl Target {
         }
     }
 
-    /// Copies a key. Returns its size in bytes, or `None` if it no longer exists.
+    /// Copies a key. Returns its size in bytes, or `None` if it no longer exists or has expired meanwhile.
     pub(super) fn copy(&mut self, source: &mut Source, key: &[u8]) -> Result<Option<u64>, CopyError> {
+        // The time is taken first, so that a slow answer cannot make the expiry later.
+        let now = self.clock.now(&mut self.inner).map_err(CopyError::Fatal)?;
         let Some(found) = source.find(key).map_err(CopyError::Fatal)? else { return Ok(None) };
-        match found.type_name.as_str() {
-            "string" => self.copy_string(source, key, &found),
-            "list" => self.copy_list(source, key, &found),
-            "hash" => self.copy_parts(source, key, &found, "HSCAN", "HSET"),
-            "set" => self.copy_parts(source, key, &found, "SSCAN", "SADD"),
-            "zset" => self.copy_parts(source, key, &found, "ZSCAN", "ZADD"),
+        let end = u64::try_from(found.left).ok().map(|left| now + left);
+        let bytes = match found.type_name.as_str() {
+            "string" => self.copy_string(source, key, end),
+            "list" => self.copy_list(source, key, end),
+            "hash" => self.copy_parts(source, key, end, "HSCAN", "HSET"),
+            "set" => self.copy_parts(source, key, end, "SSCAN", "SADD"),
+            "zset" => self.copy_parts(source, key, end, "ZSCAN", "ZADD"),
             other => Err(CopyError::Key(format!("keys of type {other} are not supported"))),
-        }
+        }?;
+        let now = self.clock.now(&mut self.inner).map_err(CopyError::Fatal)?;
+        Ok(bytes.filter(|_| end.is_none_or(|end| end > now)))
     }
 
     fn copy_string(
         &mut self,
         source: &mut Source,
         key: &[u8],
-        found: &KeyInfo,
+        end: Option<u64>,
     ) -> Result<Option<u64>, CopyError> {
         let Some(value) = source.string(key).map_err(classify_read)? else { return Ok(None) };
         let mut set = redis::cmd("SET");
         set.arg(key).arg(&value);
-        if found.left >= 0 {
-            set.arg("PX").arg(found.left.max(1));
+        if let Some(end) = end {
+            set.arg("PXAT").arg(end);
         }
         self.send(&set)?;
         Ok(Some((key.len() + value.len()) as u64))
@@ -109,7 +120,7 @@ impl Target {
         &mut self,
         source: &mut Source,
         key: &[u8],
-        found: &KeyInfo,
+        end: Option<u64>,
     ) -> Result<Option<u64>, CopyError> {
         let (mut copied, mut bytes) = (0, key.len() as u64);
         loop {
@@ -118,7 +129,7 @@ impl Target {
                 return Ok((copied > 0).then_some(bytes));
             }
             for part in parts(&elements, 1) {
-                bytes += self.add(key, found, "RPUSH", copied, part)?;
+                bytes += self.add(key, end, "RPUSH", copied, part)?;
                 copied += part.len();
             }
         }
@@ -128,7 +139,7 @@ impl Target {
         &mut self,
         source: &mut Source,
         key: &[u8],
-        found: &KeyInfo,
+        end: Option<u64>,
         scan: &str,
         add: &str,
     ) -> Result<Option<u64>, CopyError> {
@@ -140,7 +151,7 @@ impl Target {
                 items.chunks_exact_mut(2).for_each(|pair| pair.swap(0, 1));
             }
             for part in parts(&items, if add == "SADD" { 1 } else { 2 }) {
-                bytes += self.add(key, found, add, copied, part)?;
+                bytes += self.add(key, end, add, copied, part)?;
                 copied += part.len();
             }
             if next == 0 {
@@ -154,18 +165,19 @@ impl Target {
     fn add(
         &mut self,
         key: &[u8],
-        found: &KeyInfo,
+        end: Option<u64>,
         command: &str,
         before: usize,
         part: &[Vec<u8>],
     ) -> Result<u64, CopyError> {
         let mut eval = redis::cmd("EVAL");
-        eval.arg(ADD_PART).arg(1).arg(key).arg(command).arg(found.left).arg(before).arg(part);
+        let ends = end.map(|end| end.to_string()).unwrap_or_default();
+        eval.arg(ADD_PART).arg(1).arg(key).arg(command).arg(ends).arg(before).arg(part);
         match self.send(&eval) {
             Err(CopyError::Key(reason)) if reason.contains("took more than") && part.len() > 2 => {
                 let (first, second) = part.split_at(part.len().div_ceil(4) * 2);
-                self.add(key, found, command, before, first)?;
-                self.add(key, found, command, before + first.len(), second)?;
+                self.add(key, end, command, before, first)?;
+                self.add(key, end, command, before + first.len(), second)?;
             }
             result => result?,
         }
