@@ -5,6 +5,8 @@
 //!
 //! These rules decide which entries take effect, so they never change. Other rules need another version of the encoding.
 
+mod values;
+
 use std::collections::BTreeMap;
 
 use super::basic::{CommandView, Condition};
@@ -182,6 +184,9 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
 
     fn call(&mut self, operation: Operation, arguments: Strings<'a>) -> Result<(), K::Error> {
         use Operation::*;
+        if operation.is_on_value() {
+            return self.call_on_value(operation, arguments);
+        }
         let mut named = Vec::new();
         keys::of_call(operation, arguments.clone(), &mut |key, _| {
             self.read(key).map(|bound| named.push((key, bound.size.collection)))

@@ -4,16 +4,16 @@ use super::basic::CommandView;
 use super::codec::{AnyCommandView, allowance, may_build};
 use super::keyspace::Step;
 
-use super::operations::{OBJECT_BYTES_MAX, Operation};
+use super::operations::{OBJECT_BYTES_MAX, Operation, extended_len};
 use super::record::KEY_BYTES_MAX;
 
 /// How much data an encoded command may add beyond its own size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Growth {
-    /// The zeros that SETRANGE may pad strings with.
+    /// The zeros that SETRANGE, SETBIT and BITFIELD may pad strings with.
     pub padding_bytes: u64,
-    /// The commands that store a collection which they build from others. Only [`limit_entry`](super::limit_entry) bounds what they
+    /// The commands that store a value which they build from others. Only [`limit_entry`](super::limit_entry) bounds what they
     /// take below [`ENTRY_MEMORY_BYTES_MAX`](super::ENTRY_MEMORY_BYTES_MAX) each.
     pub stores: u64,
     /// Whether it should be limited.
@@ -36,6 +36,17 @@ impl Growth {
     fn add(&mut self, command: AnyCommandView<'_>) {
         match command {
             AnyCommandView::SetRange { offset, .. } => self.padding_bytes += offset.min(KEY_BYTES_MAX as u64),
+            AnyCommandView::Call {
+                operation: operation @ (Operation::SetBit | Operation::BitField),
+                arguments,
+            } => {
+                let len = extended_len(&arguments.collect::<Vec<_>>(), operation == Operation::BitField);
+                self.padding_bytes += len.min(KEY_BYTES_MAX as u64);
+            }
+            AnyCommandView::Call { operation, .. } if operation.is_on_value() => {
+                self.stores += 1;
+                self.wants_limit = true;
+            }
             AnyCommandView::Call { operation, .. } => {
                 self.stores += u64::from(operation.is_store());
                 self.wants_limit |= operation.is_store() || operation == Operation::ZRemRangeByLex;
@@ -107,6 +118,8 @@ fn removes(operation: Operation) -> bool {
             | ZRemRangeByRank
             | ZRemRangeByScore
             | ZRemRangeByLex
+            | Rename
+            | RenameNx
     )
 }
 

@@ -82,7 +82,15 @@ pub(super) fn of_call<'a, E>(
             let keys = operation.stream_keys(arguments.clone());
             return arguments.take(keys.end).skip(keys.start).try_for_each(|key| visit(key, Need::Stream));
         }
-        SMove | LMove | RPopLPush | ZRangeStore => (2, false),
+        SMove | LMove | RPopLPush | ZRangeStore | Rename | RenameNx | Copy => (2, false),
+        SetBit | BitField => (1, false),
+        GetBit | BitCount | BitPos | BitFieldRo => {
+            return arguments.take(1).try_for_each(|key| visit(key, Need::String));
+        }
+        BitOp => {
+            let needs = std::iter::once(Need::Value).chain(std::iter::repeat(Need::String));
+            return arguments.skip(1).zip(needs).try_for_each(|(key, need)| visit(key, need));
+        }
         SInterCard | LMPop | ZMPop | ZUnion | ZInter | ZDiff | ZInterCard => (0, true),
         ZUnionStore | ZInterStore | ZDiffStore => (1, true),
         HSet | HSetNx | HGet | HMGet | HGetAll | HKeys | HVals | HDel | HLen | HExists | HStrLen

@@ -75,5 +75,5 @@ fn call_key(operation: Operation, mut arguments: Strings<'_>) -> Option<&[u8]> {
             return None;
         }
     }
-    arguments.next()
+    arguments.nth(usize::from(operation == Operation::BitOp))
 }

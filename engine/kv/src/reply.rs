@@ -264,6 +264,38 @@ pub enum Failure {
     /// XAUTOCLAIM with a COUNT that is not a positive integer.
     #[error("ERR COUNT must be > 0")]
     AutoClaimCount,
+    /// COPY onto its own source.
+    #[error("ERR source and destination objects are the same")]
+    SameKey,
+    /// COPY to a database other than 0.
+    #[error("ERR Copying to another database is not allowed in cluster mode")]
+    OtherDatabase,
+    /// COPY to a database that Redis does not have either.
+    #[error("ERR DB index is out of range")]
+    NoSuchDatabase,
+    /// A bit offset that is no integer from 0 to 2^32 - 1.
+    #[error("ERR bit offset is not an integer or out of range")]
+    NotABitOffset,
+    /// SETBIT with a value other than 0 or 1.
+    #[error("ERR bit is not an integer or out of range")]
+    NotABit,
+    /// BITPOS with a number other than 0 or 1.
+    #[error("ERR The bit argument must be 1 or 0.")]
+    NotZeroOrOne,
+    /// BITOP NOT with several sources.
+    #[error("ERR BITOP NOT must be called with a single source key.")]
+    NegatesOne,
+    /// BITFIELD with an unknown type.
+    #[error(
+        "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
+    )]
+    NotAFieldType,
+    /// BITFIELD with an unknown OVERFLOW.
+    #[error("ERR Invalid OVERFLOW type specified")]
+    NotAnOverflow,
+    /// BITFIELD_RO with SET or INCRBY.
+    #[error("ERR BITFIELD_RO only supports the GET subcommand")]
+    OnlyGet,
 }
 
 /// Indexed by failure code minus 1.
@@ -342,6 +374,16 @@ const FAILURES: &[Failure] = &[
     Failure::ClaimRetryCount,
     Failure::AutoClaimMinIdle,
     Failure::AutoClaimCount,
+    Failure::SameKey,
+    Failure::OtherDatabase,
+    Failure::NoSuchDatabase,
+    Failure::NotABitOffset,
+    Failure::NotABit,
+    Failure::NotZeroOrOne,
+    Failure::NegatesOne,
+    Failure::NotAFieldType,
+    Failure::NotAnOverflow,
+    Failure::OnlyGet,
 ];
 
 /// The result of a command or query.

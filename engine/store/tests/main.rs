@@ -10,6 +10,7 @@ mod large;
 mod pair;
 mod requests;
 mod streams;
+mod values;
 mod watches;
 
 use logdrive_testkit_base::heap;

@@ -35,7 +35,15 @@ fn template(operation: Operation) -> &'static str {
         "hscan" | "sscan" | "zscan" => "k 0",
         "smove" => "k k m",
         "lmove" => "k k LEFT RIGHT",
-        "rpoplpush" => "k k",
+        "rpoplpush" | "rename" | "renamenx" => "k k",
+        "copy" => "k k * REPLACE",
+        "setbit" => "k n 1",
+        "getbit" => "k n",
+        "bitcount" => "k n n BIT",
+        "bitpos" => "k 1 n",
+        "bitop" => "XOR k k k",
+        "bitfield" => "k * INCRBY i5 n n",
+        "bitfield_ro" => "k * GET u9 n",
         "sinter" | "sunion" | "sdiff" | "sinterstore" | "sunionstore" | "sdiffstore" => "k k k",
         "sintercard" | "zunion" | "zinter" | "zdiff" | "zintercard" => "2 k k",
         "zunionstore" | "zinterstore" | "zdiffstore" => "k 2 k k",
@@ -95,7 +103,11 @@ impl Random {
     pub(crate) fn call(&mut self, operation: Operation, is_query: bool) -> Vec<u8> {
         let (once, repeated) = template(operation).split_once('*').unwrap_or((template(operation), ""));
         let words = once.to_owned() + &repeated.repeat(self.pick(&[1, 2, 40]));
-        let initial = operation.name().replace('r', "l").as_bytes()[0];
+        let initial = match operation.name() {
+            name if name.contains("bit") => b't',
+            "rename" | "renamenx" | "copy" => self.pick(b"hslzt"),
+            name => name.replace('r', "l").as_bytes()[0],
+        };
         let mut arguments = Vec::new();
         for word in words.split_whitespace() {
             arguments.push(match word {

@@ -171,6 +171,9 @@ fn call_bytes_max(operation: Operation, arguments: Strings<'_>, element_bytes_ma
             arguments.last().and_then(decimal).map_or(0, i64::unsigned_abs)
         }
         XLen | XPeek => 0,
+        // Each subcommand has at least three arguments, and returns one number.
+        BitField | BitFieldRo => return 8 * arguments.count() as u64,
+        GetBit | BitCount | BitPos => 0,
         LMove | RPopLPush | HGet | LIndex => 1,
         HMGet => arguments.skip(1).count() as u64,
         HLen | HExists | HStrLen | SIsMember | SMIsMember | SCard | SInterCard | LLen | ZScore | ZMScore

@@ -2,6 +2,7 @@
 
 pub(super) mod auth;
 mod blocking;
+mod checks;
 pub(super) mod clients;
 pub(super) mod collections;
 pub(super) mod describe;
@@ -165,11 +166,7 @@ impl Connection {
                 self.submit(context, now, slot_of(key), request);
             }
             Id::SetRange => self.set_range(context, now, arguments),
-            Id::IncrByFloat => {
-                let (key, by) = (arguments.get(1), arguments.get(2));
-                let request = EngineRequest::Write(AnyCommand::IncrementDecimal { key, by });
-                self.submit(context, now, slot_of(key), request);
-            }
+            Id::IncrByFloat => self.increment_decimal(context, now, arguments.get(1), arguments.get(2)),
             Id::Del | Id::Exists | Id::MGet => self.many(context, now, command.id, arguments),
             Id::MSet | Id::MSetNx => self.set_many(context, now, command, arguments),
             Id::Scan => self.scan(context, arguments),
@@ -286,6 +283,13 @@ impl Connection {
     fn select<B: Backend>(&mut self, context: &mut CoreContext<B>, database: &[u8]) {
         match decimal(database) {
             Some(0) => self.ok(context),
+            Some(number) if i32::try_from(number).is_err() => {
+                let (lowest, highest) = (i32::MIN, i32::MAX);
+                self.error(
+                    context,
+                    format!("ERR value is out of range, value must between {lowest} and {highest}"),
+                )
+            }
             Some(_) => self.error(context, "ERR SELECT is not allowed in cluster mode"),
             None => self.error(context, NOT_AN_INTEGER),
         }
@@ -454,14 +458,22 @@ impl Connection {
     /// MEMORY USAGE key [SAMPLES count].
     fn memory<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment, arguments: Arguments<'_>) {
         let sub = arguments.get(1);
-        match arguments.len() {
-            _ if !is(sub, "usage") => self.unknown_subcommand(context, arguments),
-            3 | 5 => {
-                let key = arguments.get(2);
-                self.submit(context, now, slot_of(key), EngineRequest::Read(AnyQuery::Memory { key }));
-            }
-            _ => self.wrong_arity(context, "memory|usage"),
+        if !is(sub, "usage") {
+            return self.unknown_subcommand(context, arguments);
         }
+        if arguments.len() < 3 {
+            return self.wrong_arity(context, "memory|usage");
+        }
+        let mut options = arguments.from(3);
+        while let Some(option) = options.next() {
+            match options.next().filter(|_| is(option, "samples")).map(decimal) {
+                Some(Some(0..)) => {}
+                Some(None) => return self.error(context, NOT_AN_INTEGER),
+                _ => return self.error(context, SYNTAX),
+            }
+        }
+        let key = arguments.get(2);
+        self.submit(context, now, slot_of(key), EngineRequest::Read(AnyQuery::Memory { key }));
     }
 
     fn config_command<B: Backend>(&mut self, context: &mut CoreContext<B>, arguments: Arguments<'_>) {

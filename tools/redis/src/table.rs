@@ -3,6 +3,7 @@
 mod blocking;
 mod collections;
 mod streams;
+mod values;
 
 use std::sync::LazyLock;
 
@@ -195,7 +196,7 @@ impl Command {
         self.keys.is_some()
     }
 
-    /// All of its keys. If the key count is invalid or too large, returns the keys that are present.
+    /// All of its keys. As in Redis, a key count that is invalid or too large names none.
     pub(crate) fn keys_of<'a>(&self, arguments: Arguments<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let keys = self.keys.unwrap_or(Keys { first: 0, last: 0, step: 1, access: &[], counted_at: None });
         let len = arguments.len();
@@ -207,7 +208,7 @@ impl Command {
         let listed = (keys.first as usize..end.min(len)).step_by(keys.step.max(1) as usize);
         let counted = keys.counted_at.map_or(0..0, |at| {
             let count = if at < len { decimal(arguments.get(at)).unwrap_or(0).max(0) as usize } else { 0 };
-            at + 1..(at + 1).saturating_add(count).min(len)
+            if count < len.saturating_sub(at) { at + 1..at + 1 + count } else { 0..0 }
         });
         let streams = self.stream_list().map_or(0..0, |operation| operation.stream_keys(arguments.from(1)));
         listed.chain(counted).chain(streams.map(|at| at + 1)).map(move |at| arguments.get(at))

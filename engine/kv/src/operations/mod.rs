@@ -1,4 +1,4 @@
-//! The names, numbers and handlers of the operations on hashes, sets, lists, sorted sets and streams.
+//! The names, numbers and handlers of the operations on collections, on whole values and on bits.
 //!
 //! An operation takes the same arguments as in Redis, starting with the key. Its number is stored in the log,
 //! so it is never reused and its behaviour never changes, bugs included. A fix gets a new number.
@@ -10,6 +10,8 @@ use super::read_context::ReadContext;
 use super::reply::{Failure, Reply};
 use super::table::Table;
 
+mod bit_fields;
+mod bits;
 mod combining;
 mod hashes;
 mod limits;
@@ -17,12 +19,14 @@ mod lists;
 mod options;
 mod outcome;
 mod popping;
+mod renaming;
 mod sets;
 mod sorted;
 mod sorted_algebra;
 mod sorted_ranges;
 pub(super) mod streams;
 
+pub(super) use bit_fields::{extended_len, is_in_place};
 pub(super) use combining::SEARCHED_FROM;
 pub(super) use limits::KEYS_BYTES_MAX;
 pub use limits::OBJECT_BYTES_MAX;
@@ -184,6 +188,17 @@ operations! {
     114 XInfo "xinfo" -2 Read(streams::info::describe) "XINFO STREAM key [FULL [COUNT count]] | GROUPS key | CONSUMERS key group";
     115 XPeek "xpeek" -2 Read(streams::reading::peek) "XPEEK key [group] (internal: what a waiting read depends on)";
     116 XAt "xat" -4 Take(streams::pinned::repeat) "XAT key clock command argument... (internal: XADD, XCLAIM or XAUTOCLAIM at a fixed time)";
+
+    130 Rename "rename" 3 LongWrite(renaming::rename) "RENAME source destination";
+    131 RenameNx "renamenx" 3 LongWrite(renaming::rename_if_absent) "RENAMENX source destination";
+    132 Copy "copy" -3 LongWrite(renaming::copy) "COPY source destination [DB 0] [REPLACE]";
+    133 SetBit "setbit" 4 LongWrite(bits::set) "SETBIT key offset 0 | 1";
+    134 GetBit "getbit" 3 Read(bits::get) "GETBIT key offset";
+    135 BitCount "bitcount" -2 Read(bits::count) "BITCOUNT key [start stop [BYTE | BIT]]";
+    136 BitPos "bitpos" -3 Read(bits::position) "BITPOS key 0 | 1 [start [stop [BYTE | BIT]]]";
+    137 BitOp "bitop" -4 LongWrite(bits::combine) "BITOP AND | OR | XOR | NOT destination key...";
+    138 BitField "bitfield" -2 LongWrite(bit_fields::write) "BITFIELD key [GET type offset | SET type offset value | INCRBY type offset by | OVERFLOW WRAP | SAT | FAIL]...";
+    139 BitFieldRo "bitfield_ro" -2 Read(bit_fields::read) "BITFIELD_RO key [GET type offset]...";
 }
 
 impl Operation {
@@ -211,11 +226,18 @@ impl Operation {
         )
     }
 
+    /// Whether it works on a value of any type or on the bits of a string, instead of on a collection.
+    pub(super) fn is_on_value(self) -> bool {
+        (Operation::Rename as u8..=Operation::BitFieldRo as u8).contains(&(self as u8))
+    }
+
     /// Whether it may examine far more data than it returns.
     pub(super) fn is_long_read(self) -> bool {
         matches!(
             self,
             Operation::LPos
+                | Operation::BitCount
+                | Operation::BitPos
                 | Operation::HScan
                 | Operation::SScan
                 | Operation::ZScan

@@ -4,6 +4,7 @@
 use logdrive::kv::{AnyCommand, AnyQuery, Operation};
 use logdrive_shard::Moment;
 
+use super::checks::{Refusal, add_options, check};
 use crate::backend::Backend;
 use crate::connection::Connection;
 use crate::connection::request_order::EngineRequest;
@@ -34,7 +35,23 @@ impl Connection {
         };
         let Some(slot) = slot else { return self.cross_slot(context) };
         let shape = if command.id == Id::HMSet { ReplyShape::Done } else { shape_of(operation, arguments) };
-        let arguments: Vec<&[u8]> = arguments.from(1).collect();
+        let mut arguments: Vec<&[u8]> = arguments.from(1).collect();
+        let rewrites = match check(operation, &mut arguments) {
+            Ok(rewrites) => rewrites,
+            Err(Refusal::Arity) => return self.wrong_arity(context, command.name),
+            Err(Refusal::Failed(failure)) => return self.error(context, failure.to_string()),
+            Err(Refusal::Text(text)) => return self.error(context, text),
+            Err(Refusal::ScanOptions(failure)) => {
+                let operation = match operation {
+                    Operation::HScan => Operation::HLen,
+                    Operation::SScan => Operation::SCard,
+                    _ => Operation::ZCard,
+                };
+                let len = EngineRequest::Read(AnyQuery::Call { operation, arguments: &arguments[..1] });
+                return self.submit_as(context, now, slot, len, ReplyShape::RefusedScan(failure));
+            }
+        };
+        rewrites.iter().for_each(|(at, text)| arguments[*at] = text.as_bytes());
         let operation = match operation.is_write() {
             true => EngineRequest::Write(AnyCommand::Call { operation, arguments: &arguments }),
             false => EngineRequest::Read(AnyQuery::Call { operation, arguments: &arguments }),
@@ -48,6 +65,7 @@ fn shape_of(operation: Operation, arguments: Arguments<'_>) -> ReplyShape {
     let len = arguments.len();
     // Look for an option after the required arguments, so that a key is not mistaken for one.
     let has = |option: &str, from: usize| arguments.from(from).any(|argument| is(argument, option));
+    let adds_with = |option: &str| add_options(arguments.from(2)).any(|argument| is(argument, option));
     let behind_keys =
         || decimal(arguments.get(1)).map_or(len, |count| count.clamp(0, len as i64) as usize + 2);
     let with_scores =
@@ -57,7 +75,7 @@ fn shape_of(operation: Operation, arguments: Arguments<'_>) -> ReplyShape {
         Operation::HRandField if has("withvalues", 3) => ReplyShape::Pairs,
         Operation::SMembers | Operation::SInter | Operation::SUnion | Operation::SDiff => ReplyShape::Set,
         Operation::SPop if len > 2 => ReplyShape::Set,
-        Operation::SMIsMember => ReplyShape::Integers,
+        Operation::SMIsMember | Operation::BitField | Operation::BitFieldRo => ReplyShape::Integers,
         Operation::LPos if has("count", 3) => ReplyShape::Integers,
         Operation::LPop | Operation::RPop if len > 2 => ReplyShape::ListOrNone,
         Operation::LMPop => ReplyShape::Popped,
@@ -65,7 +83,8 @@ fn shape_of(operation: Operation, arguments: Arguments<'_>) -> ReplyShape {
         Operation::HScan | Operation::SScan => ReplyShape::Scan,
         Operation::ZScan => ReplyShape::ScanScored,
         Operation::ZScore | Operation::ZIncrBy => ReplyShape::Score,
-        Operation::ZAdd if increments(arguments) => ReplyShape::Score,
+        Operation::ZAdd if adds_with("incr") && adds_with("nx") => ReplyShape::NewScore,
+        Operation::ZAdd if adds_with("incr") => ReplyShape::Score,
         Operation::ZMScore => ReplyShape::Scores,
         Operation::ZRank | Operation::ZRevRank if len > 3 => ReplyShape::RankScored,
         Operation::ZPopMin | Operation::ZPopMax if len > 2 => ReplyShape::Scored,
@@ -78,11 +97,4 @@ fn shape_of(operation: Operation, arguments: Arguments<'_>) -> ReplyShape {
         _ if operation.has_nested_reply() => ReplyShape::Nested,
         _ => ReplyShape::Plain,
     }
-}
-
-/// Whether a ZADD has the option INCR: options come before the first score.
-fn increments(arguments: Arguments<'_>) -> bool {
-    let is_option =
-        |argument: &&[u8]| ["nx", "xx", "gt", "lt", "ch", "incr"].iter().any(|word| is(argument, word));
-    arguments.from(2).take_while(is_option).any(|option| is(option, "incr"))
 }

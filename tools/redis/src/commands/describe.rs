@@ -61,7 +61,8 @@ fn write_info(writer: &mut Writer<'_>, command: &Command) {
     if let Some(keys) = command.keys {
         if keys.first > 0 {
             // In a key spec, the last key is relative to the first.
-            let range = [("lastkey", keys.last.min(0)), ("keystep", keys.step), ("limit", 0)];
+            let last = if keys.last < 0 { keys.last } else { keys.last - keys.first };
+            let range = [("lastkey", last), ("keystep", keys.step), ("limit", 0)];
             write_key_spec(writer, keys.access, Start::Index(keys.first), "range", range);
         }
         if let Some(at) = keys.counted_at {

@@ -127,7 +127,16 @@ impl Connection {
         let operation = match ends.map(|ends| ends.expiry("getex")) {
             None => EngineRequest::Read(AnyQuery::Basic(Query::Get { key })),
             Some(Ok(expiry)) => EngineRequest::Write(AnyCommand::GetExpire { key, expiry }),
-            Some(Err(text)) => return self.error(context, text),
+            // Redis looks at the key before the time.
+            Some(Err(text)) => {
+                let get = EngineRequest::Read(AnyQuery::Basic(Query::Get { key }));
+                let text = if text == NOT_AN_INTEGER {
+                    NOT_AN_INTEGER
+                } else {
+                    "ERR invalid expire time in 'getex' command"
+                };
+                return self.submit_as(context, now, slot_of(key), get, ReplyShape::RefusedIfPresent(text));
+            }
         };
         self.submit(context, now, slot_of(key), operation);
     }

@@ -27,6 +27,7 @@ use crate::connection::deferred::NO_MEMORY;
 use crate::connection::in_progress::Scan;
 use crate::context::{CoreContext, Owner};
 use crate::pipeline::Seq;
+use crate::resp::number::cursor;
 use crate::resp::request::{Arguments, decimal, is};
 use crate::slots::{SLOTS, SlotMap};
 
@@ -55,6 +56,7 @@ impl Scan {
     fn new(cursor: u64, pattern: &[u8]) -> Scan {
         Scan {
             pattern: if pattern == b"*" { Vec::new() } else { pattern.to_vec() },
+            wants_empty_key: pattern.is_empty(),
             count: None,
             type_name: Vec::new(),
             slot: if cursor >> MERGES_SHIFT > MERGES_MASK.into() {
@@ -99,8 +101,7 @@ impl Scan {
 
 /// Reads `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`.
 fn parse(arguments: Arguments<'_>) -> Result<Scan, &'static str> {
-    let cursor = std::str::from_utf8(arguments.get(1)).ok().and_then(|cursor| cursor.parse::<u64>().ok());
-    let cursor = cursor.ok_or("ERR invalid cursor")?;
+    let cursor = cursor(arguments.get(1)).ok_or("ERR invalid cursor")?;
     let (mut pattern, mut count, mut type_name) = (&b"*"[..], COUNT, Vec::new());
     let mut options = arguments.from(2);
     while let Some(option) = options.next() {
@@ -112,7 +113,8 @@ fn parse(arguments: Arguments<'_>) -> Result<Scan, &'static str> {
             count =
                 u32::try_from(number.min(i64::from(EXAMINED_MAX))).ok().filter(|n| *n > 0).ok_or(SYNTAX)?;
         } else if is(option, "type") {
-            type_name = value.to_ascii_lowercase();
+            // To the state machine, an empty name means any type.
+            type_name = if value.is_empty() { b"none".to_vec() } else { value.to_ascii_lowercase() };
         } else {
             return Err(SYNTAX);
         }
@@ -269,7 +271,7 @@ impl Connection {
                 _ => scan.next_group(slots),
             },
             (Ok(_), Ok(Scanned { next, keys, .. })) => {
-                for key in keys.flatten() {
+                for key in keys.flatten().filter(|key| key.is_empty() || !scan.wants_empty_key) {
                     scan.found += 1;
                     crate::resp::reply::push_bulk(&mut scan.keys, key);
                 }

@@ -3,6 +3,7 @@
 use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, Expiry, Query};
 use logdrive_shard::Moment;
 
+use super::checks::{Increment, increment};
 use super::expiry::take_expiry_option;
 use super::{NOT_AN_INTEGER, SYNTAX};
 use crate::backend::Backend;
@@ -156,6 +157,30 @@ impl Connection {
             ),
             None => self.error(context, NOT_AN_INTEGER),
         }
+    }
+
+    pub(super) fn increment_decimal<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        key: &[u8],
+        by: &[u8],
+    ) {
+        let checked = increment(by);
+        let by = match &checked {
+            Increment::Unchanged => by,
+            Increment::Rewritten(by) => by.as_bytes(),
+            Increment::Infinite => {
+                let get = EngineRequest::Read(AnyQuery::Basic(Query::Get { key }));
+                return self.submit_as(context, now, slot_of(key), get, ReplyShape::InfiniteSum);
+            }
+        };
+        self.submit(
+            context,
+            now,
+            slot_of(key),
+            EngineRequest::Write(AnyCommand::IncrementDecimal { key, by }),
+        );
     }
 
     /// DEL, EXISTS, MGET and their equivalents.

@@ -161,7 +161,10 @@ impl Watched {
 /// A SCAN or KEYS in progress.
 #[derive(Debug)]
 pub(crate) struct Scan {
+    /// Empty for any key.
     pub(crate) pattern: Vec<u8>,
+    /// The client's pattern is empty, and matches only the empty key.
+    pub(crate) wants_empty_key: bool,
     /// The number of keys requested; `None` for KEYS, which returns all.
     pub(crate) count: Option<u32>,
     /// The type filter; empty for any type.

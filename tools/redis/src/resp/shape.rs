@@ -1,8 +1,9 @@
 //! Converts state machine replies to RESP. Many commands differ only in this conversion.
 
-use logdrive::kv::{Reply, Token, Tokens, Values};
+use logdrive::kv::{Failure, Reply, Token, Tokens, Values};
 
 use crate::budget::SMALL_BYTES;
+use crate::resp::number::Float;
 use crate::resp::reply::{Protocol, Writer, double_text};
 use crate::resp::request::decimal;
 
@@ -24,6 +25,14 @@ pub(crate) enum ReplyShape {
     Seconds,
     /// Whether an expiry was removed, on a feature level where keys have none.
     ExpiryRemoved,
+    /// This error in place of a string.
+    RefusedIfPresent(&'static str),
+    /// The error for adding infinity to a string.
+    InfiniteSum,
+    /// An empty scan if a collection's length is 0, and otherwise this error.
+    RefusedScan(Failure),
+    /// The score after ZADD with NX and INCR, which leaves an existing member alone even if the sum would be NaN.
+    NewScore,
     /// OK, regardless of the result.
     Done,
     /// Names, each followed by its value.
@@ -103,7 +112,23 @@ impl ReplyShape {
             (ReplyShape::Nested, Reply::Value(tokens)) => {
                 Tokens::new(tokens).for_each(|token| write_token(writer, token))
             }
-            (ReplyShape::Score, Reply::Value(score)) => writer.double(double(score)),
+            (ReplyShape::Score | ReplyShape::NewScore, Reply::Value(score)) => writer.double(double(score)),
+            (ReplyShape::NewScore, Reply::Failed(Failure::NotANumber)) => writer.null(),
+            (ReplyShape::RefusedIfPresent(text), Reply::Value(_)) => writer.error(text),
+            (ReplyShape::InfiniteSum, Reply::Value(value))
+                if !Float::parse(value).is_some_and(|it| it.is_proper) =>
+            {
+                writer.error(Failure::NotADecimal.to_string())
+            }
+            (ReplyShape::InfiniteSum, Reply::Value(_) | Reply::Nil) => {
+                writer.error(Failure::DecimalOverflow.to_string())
+            }
+            (ReplyShape::RefusedScan(_), Reply::Integer(0)) => {
+                writer.array(2);
+                writer.bulk("0");
+                writer.array(0);
+            }
+            (ReplyShape::RefusedScan(failure), Reply::Integer(_)) => writer.error(failure.to_string()),
             (_, Reply::Values(values)) => self.write_values(writer, values),
             (_, reply) => write_plain(writer, reply),
         }

@@ -17,6 +17,9 @@ fn describe(operation: Operation) -> Command {
     if operation.is_on_streams() {
         return super::streams::describe(operation);
     }
+    if let Some(command) = super::values::describe(operation) {
+        return command;
+    }
     let name = operation.name();
     let (group, categories): (_, &[&str]) = match (name.as_bytes()[0], operation.is_write()) {
         (b'h', true) => ("hash", &["@write", "@hash", "@slow"]),
