@@ -100,7 +100,7 @@ fn is_always_short(command: &AnyCommandView<'_>) -> bool {
         AnyCommandView::Call { operation: LPop | RPop | SPop | ZPopMin | ZPopMax, arguments } => {
             arguments.clone().nth(1).is_none()
         }
-        AnyCommandView::Call { operation, .. } => matches!(operation, LMove | RPopLPush),
+        AnyCommandView::Call { operation, .. } => matches!(operation, LMove | RPopLPush | SetBit),
         AnyCommandView::Transaction { .. } => false,
         _ => true,
     }

@@ -10,7 +10,7 @@ use super::encoding::Strings;
 use super::keys::{self, Need};
 use super::keyspace::{Size, Step};
 use super::object::{Value, elements};
-use super::operations::{Operation, SEARCHED_FROM, range_len};
+use super::operations::{Operation, SEARCHED_FROM, extended_len, is_in_place, range_len};
 use super::query::AnyQueryView;
 use super::record::{KEY_BYTES_MAX, Record};
 use super::reply_limit::limit;
@@ -234,6 +234,20 @@ impl<'a> Effort<'a> {
                 self.combine(operation, &shapes[usize::from(operation.is_store())..])
             }
             _ if operation.is_on_streams() => self.on_streams(operation, arguments, largest),
+            GetBit | BitFieldRo => 0,
+            SetBit | BitField => {
+                let len = extended_len(arguments, operation == BitField).min(KEY_BYTES_MAX as u64);
+                let copied =
+                    if is_in_place(arguments[0], arguments.len() / 3) { 0 } else { 2 * first.bytes.max(len) };
+                self.built = self.built.max(Shape { items: 0, bytes: len });
+                (len.saturating_sub(first.bytes) + copied) / BYTES_PER_NANO
+            }
+            Rename | RenameNx | Copy => {
+                self.built = self.built.max(first);
+                // A collection shares its parts, and a string is copied twice.
+                let string = self.value(arguments[0]).map_or(first.bytes.min(KEY_BYTES_MAX as u64), |_| 0);
+                largest.bytes / 16 + 2 * string / BYTES_PER_NANO
+            }
             // Any other may go through all that its keys hold, and leave that in one of them.
             _ => {
                 self.built = if operation.is_write() && shapes.len() > 1 {

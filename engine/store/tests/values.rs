@@ -126,7 +126,7 @@ fn copies_and_bits_count_against_the_limits_of_an_entry() {
         let growth = Growth::of(&command(&step(0)));
         assert!(growth.stores == 1 && growth.wants_limit || growth.padding_bytes > MIB as u64);
     }
-    check(command(&format!("bitop or d{}", " 0".repeat(257))), Failure::KeysTooLarge);
+    check(command(&format!("bitop or d{}", " 0".repeat(129))), Failure::KeysTooLarge);
     check(command("setbit a 67108864 1"), Failure::TooLarge);
     check(command("bitfield a set u8 #8388608 1"), Failure::TooLarge);
 }

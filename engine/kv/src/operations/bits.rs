@@ -13,7 +13,7 @@ use super::options::{is, number};
 use super::outcome::{Outcome, reply_integer};
 
 /// The most that the sources of one BITOP may hold in total. Combining them takes some tens of milliseconds.
-const COMBINED_BYTES_MAX: usize = 256 << 20;
+const COMBINED_BYTES_MAX: usize = 128 << 20;
 
 /// BITOP builds this much of its result at a time, so that it stays in the cache while the sources pass.
 const COMBINED_AT_ONCE: usize = 128 << 10;
