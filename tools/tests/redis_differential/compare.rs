@@ -31,6 +31,18 @@ pub(super) fn normalise(command: &Command, reply: &mut Reply) {
         ("XINFO", reply) => blank_free_fields(reply),
         _ => {}
     }
+    if command[0].starts_with('Z') || command[0].starts_with("BZ") {
+        drop_sign_of_zero(reply);
+    }
+}
+
+/// A sorted set stores -0 as 0.
+fn drop_sign_of_zero(reply: &mut Reply) {
+    match reply {
+        Reply::Bulk(score) if score == b"-0" => _ = score.remove(0),
+        Reply::Double(score) if score == "-0" => _ = score.remove(0),
+        _ => items(reply).iter_mut().for_each(drop_sign_of_zero),
+    }
 }
 
 fn items(reply: &mut Reply) -> &mut [Reply] {
