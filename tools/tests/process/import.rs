@@ -133,3 +133,33 @@ fn slow_import_keeps_expiry_times_and_names_other_databases() {
         assert!((end - 100_000..end + 20).contains(&copied), "{key}: {end} became {copied}");
     }
 }
+
+#[test]
+fn import_copies_streams_with_groups_and_pending_entries() {
+    let Some(redis) = Redis::start_alone() else { return };
+    let (to, mut there) = (redis_common::Cluster::start(1, 1, 2), Client::connect(redis.address));
+    let ask = |client: &mut Client, line: &str| client.ask(&line.split(' ').collect::<Vec<_>>());
+    there.ask(&[
+        "EVAL",
+        "for n = 1, 1100 do redis.call('XADD', 's', n .. '-1', 'n', n, 'empty', '') end",
+        "0",
+    ]);
+    let history = "XGROUP CREATE s one 0, XGROUP CREATE s two $, XGROUP CREATECONSUMER s two unused, XDEL s 1100-1, \
+        XREADGROUP GROUP one a COUNT 20 STREAMS s >, XACK s one 2-1, XCLAIM s one b 0 3-1 IDLE 5000000, EXPIRE s 1000, \
+        XGROUP CREATE empty group $ MKSTREAM, XADD trimmed MAXLEN 0 7-7 a b";
+    history.split(", ").for_each(|line| assert!(!matches!(ask(&mut there, line), Reply::Error(_)), "{line}"));
+    let mut here = Client::connect(to.address(1));
+    ask(&mut here, "SET s replaced");
+
+    let output =
+        logdrive(&["import", &format!("redis://{}", redis.address), "--addr", &to.address(1).to_string()]);
+    assert_eq!(output.status.code(), Some(DONE), "{}", text(&output.stderr));
+    let reads = "XRANGE s - +, XINFO GROUPS s, XPENDING s one, XINFO GROUPS empty, TYPE trimmed, XADD trimmed 7-* a b, \
+        XADD s 1100-* a b, XREADGROUP GROUP one a COUNT 2 STREAMS s >, XAUTOCLAIM s one c 4000000 0 JUSTID";
+    for line in reads.split(", ") {
+        assert_eq!(ask(&mut here, line), ask(&mut there, line), "{line}");
+    }
+    let Reply::Array(pending) = ask(&mut here, "XPENDING s one 3-1 3-1 1") else { panic!() };
+    assert!(matches!(&pending[..], [Reply::Array(entry)] if entry[3] == Reply::Integer(2)), "{pending:?}");
+    assert!(matches!(ask(&mut here, "TTL s"), Reply::Integer(1..=1_000)));
+}

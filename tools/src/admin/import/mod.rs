@@ -6,6 +6,7 @@
 mod clock;
 mod progress;
 mod source;
+mod stream;
 mod target;
 
 use std::sync::atomic::{AtomicBool, Ordering};

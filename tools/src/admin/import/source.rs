@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use redis::{Client, Connection, ConnectionAddr, IntoConnectionInfo, RedisError, RedisResult, Value};
+use redis::{
+    Client, Cmd, Connection, ConnectionAddr, FromRedisValue, IntoConnectionInfo, RedisError, RedisResult,
+    Value,
+};
 
 /// The timeout for connecting and for each reply.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Elements of a list or a sorted set that are read at once.
-const ELEMENTS: usize = 1_000;
+/// Elements of a collection that are read at once.
+pub(super) const ELEMENTS: usize = 1_000;
 
 /// Host and port.
 type Address = (String, u16);
@@ -135,6 +138,10 @@ impl Source {
         both.cmd("TYPE").arg(key).cmd("PTTL").arg(key);
         let (type_name, left): (String, i64) = both.query(&mut self.inner)?;
         Ok((type_name != "none" && left != -2).then_some(KeyInfo { type_name, left }))
+    }
+
+    pub(super) fn ask<T: FromRedisValue>(&mut self, command: &Cmd) -> RedisResult<T> {
+        command.query(&mut self.inner)
     }
 
     pub(super) fn string(&mut self, key: &[u8]) -> RedisResult<Option<Vec<u8>>> {

@@ -8,19 +8,36 @@ use redis::{Cmd, RedisError, RedisResult};
 use super::CopyError;
 use super::clock::Clock;
 use super::source::{Source, moved_to};
+use super::stream::{self, Step};
 
 /// The limits on one part of a key, in arguments and bytes. A script's work is limited.
 const PART_ARGUMENTS: usize = 1_000;
 const PART_BYTES: usize = 256 << 10;
 
-/// Adds a part to a key; the first part replaces the key. The arguments are the command, the expiry time or an empty string, the number
-/// of list elements before this part, and the part. The script is idempotent.
-const ADD_PART: &str = "
-local add, ends, before = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+/// A script that changes a key and sets its expiry time, which is the first argument unless that is empty. A key whose time has come is
+/// deleted instead, so that a later part cannot bring it back. The scripts are idempotent.
+macro_rules! before_expiry {
+    ($change:literal) => {
+        concat!(
+            "
+local ends = tonumber(ARGV[1])
 if ends then
     local now = redis.call('TIME')
     if now[1] * 1000 + now[2] / 1000 >= ends then return redis.call('DEL', KEYS[1]) end
-end
+end",
+            $change,
+            "
+if ends then redis.call('PEXPIREAT', KEYS[1], ARGV[1]) end
+return 0"
+        )
+    };
+}
+
+/// Adds a part to a key; the first part replaces the key. The further arguments are the command, the number of list elements before this
+/// part, and the part.
+const ADD_PART: &str = before_expiry!(
+    "
+local add, before = ARGV[2], tonumber(ARGV[3])
 if before == 0 then
     redis.call('DEL', KEYS[1])
 elseif add == 'RPUSH' then
@@ -28,9 +45,21 @@ elseif add == 'RPUSH' then
     if len == before + #ARGV - 3 then return len end
     if len ~= before then return redis.error_reply('ERR another client is writing to this key') end
 end
-redis.call(add, KEYS[1], unpack(ARGV, 4))
-if ends then redis.call('PEXPIREAT', KEYS[1], ARGV[2]) end
-return 0";
+redis.call(add, KEYS[1], unpack(ARGV, 4))"
+);
+
+/// Runs commands on a stream, each preceded by its length. An entry or a group that exists comes from an earlier attempt.
+const RUN_STEPS: &str = before_expiry!(
+    "
+local at = 2
+while ARGV[at] do
+    local last = at + tonumber(ARGV[at])
+    local reply = redis.pcall(unpack(ARGV, at + 1, last))
+    local err = type(reply) == 'table' and reply.err
+    if err and not (err:find('BUSYGROUP', 1, true) or err:find('equal or smaller', 1, true)) then return reply end
+    at = last + 1
+end"
+);
 
 /// A connection to all nodes.
 pub(super) struct Target {
@@ -56,9 +85,18 @@ fn classify(error: RedisError) -> CopyError {
     }
 }
 
-/// Like [`classify`], but keeps a redirection for the caller to follow.
-fn classify_read(error: RedisError) -> CopyError {
-    if moved_to(&error).is_some() { CopyError::Fatal(error) } else { classify(error) }
+/// An error of the source. Like [`classify`], but keeps a redirection for the caller to follow.
+impl From<RedisError> for CopyError {
+    fn from(error: RedisError) -> CopyError {
+        if moved_to(&error).is_some() { CopyError::Fatal(error) } else { classify(error) }
+    }
+}
+
+/// A call of one of the scripts.
+fn eval(script: &str, key: &[u8], end: Option<u64>) -> Cmd {
+    let mut eval = redis::cmd("EVAL");
+    eval.arg(script).arg(1).arg(key).arg(end.map(|end| end.to_string()).unwrap_or_default());
+    eval
 }
 
 impl Target {
@@ -94,6 +132,7 @@ impl Target {
             "hash" => self.copy_parts(source, key, end, "HSCAN", "HSET"),
             "set" => self.copy_parts(source, key, end, "SSCAN", "SADD"),
             "zset" => self.copy_parts(source, key, end, "ZSCAN", "ZADD"),
+            "stream" => self.copy_stream(source, key, end),
             other => Err(CopyError::Key(format!("keys of type {other} are not supported"))),
         }?;
         let now = self.clock.now(&mut self.inner).map_err(CopyError::Fatal)?;
@@ -106,7 +145,7 @@ impl Target {
         key: &[u8],
         end: Option<u64>,
     ) -> Result<Option<u64>, CopyError> {
-        let Some(value) = source.string(key).map_err(classify_read)? else { return Ok(None) };
+        let Some(value) = source.string(key)? else { return Ok(None) };
         let mut set = redis::cmd("SET");
         set.arg(key).arg(&value);
         if let Some(end) = end {
@@ -124,7 +163,7 @@ impl Target {
     ) -> Result<Option<u64>, CopyError> {
         let (mut copied, mut bytes) = (0, key.len() as u64);
         loop {
-            let elements = source.list(key, copied).map_err(classify_read)?;
+            let elements = source.list(key, copied)?;
             if elements.is_empty() {
                 return Ok((copied > 0).then_some(bytes));
             }
@@ -145,7 +184,7 @@ impl Target {
     ) -> Result<Option<u64>, CopyError> {
         let (mut cursor, mut copied, mut bytes) = (0, 0, key.len() as u64);
         loop {
-            let (next, mut items) = source.next(scan, key, cursor).map_err(classify_read)?;
+            let (next, mut items) = source.next(scan, key, cursor)?;
             if add == "ZADD" {
                 // ZSCAN returns the score after the member, but ZADD expects it first.
                 items.chunks_exact_mut(2).for_each(|pair| pair.swap(0, 1));
@@ -161,6 +200,39 @@ impl Target {
         }
     }
 
+    fn copy_stream(
+        &mut self,
+        source: &mut Source,
+        key: &[u8],
+        end: Option<u64>,
+    ) -> Result<Option<u64>, CopyError> {
+        let mut bytes = 0;
+        let copied = stream::read(source, key, |steps| {
+            bytes += size_of_steps(&steps) as u64;
+            self.run_steps(key, end, &steps)
+        });
+        match copied {
+            Ok(()) => Ok(Some(bytes)),
+            // Unlike the other reads, those of a stream fail once the key is gone.
+            Err(CopyError::Key(_)) if source.find(key)?.is_none() => {
+                self.send(redis::cmd("DEL").arg(key)).map(|()| None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Runs commands on a stream, in parts of bounded size.
+    fn run_steps(&mut self, key: &[u8], end: Option<u64>, steps: &[Step]) -> Result<(), CopyError> {
+        let is_large =
+            size_of_steps(steps) > PART_BYTES || steps.iter().map(Vec::len).sum::<usize>() > PART_ARGUMENTS;
+        if is_large && steps.len() > 1 {
+            return steps.chunks(steps.len().div_ceil(2)).try_for_each(|half| self.run_steps(key, end, half));
+        }
+        let mut eval = eval(RUN_STEPS, key, end);
+        steps.iter().for_each(|step| _ = eval.arg(step.len()).arg(step));
+        if steps.is_empty() { Ok(()) } else { self.send(&eval) }
+    }
+
     /// Adds a part to a key, and splits the part if the script runs out of time.
     fn add(
         &mut self,
@@ -170,10 +242,7 @@ impl Target {
         before: usize,
         part: &[Vec<u8>],
     ) -> Result<u64, CopyError> {
-        let mut eval = redis::cmd("EVAL");
-        let ends = end.map(|end| end.to_string()).unwrap_or_default();
-        eval.arg(ADD_PART).arg(1).arg(key).arg(command).arg(ends).arg(before).arg(part);
-        match self.send(&eval) {
+        match self.send(eval(ADD_PART, key, end).arg(command).arg(before).arg(part)) {
             Err(CopyError::Key(reason)) if reason.contains("took more than") && part.len() > 2 => {
                 let (first, second) = part.split_at(part.len().div_ceil(4) * 2);
                 self.add(key, end, command, before, first)?;
@@ -183,6 +252,10 @@ impl Target {
         }
         Ok(part.iter().map(|item| item.len() as u64).sum())
     }
+}
+
+fn size_of_steps(steps: &[Step]) -> usize {
+    steps.iter().flatten().map(Vec::len).sum()
 }
 
 /// Splits items into parts of bounded size, keeping each run of `together` items in one part.
