@@ -99,7 +99,7 @@ impl Filler {
                     refusals += 1;
                     std::thread::sleep(std::time::Duration::from_millis(100));
                 }
-                // A script may run out of time on a busy machine.
+                // A request may time out on a busy machine.
                 Err(error) => assert!(now() < progress_at + patience(), "{error}"),
             }
             assert!(self.tried.len() < 2_000, "nothing limits the data");

@@ -14,6 +14,8 @@ use crate::resp::shape::ReplyShape;
 const LOOKS: u32 = 1_000;
 /// The price of examining a key.
 const LOOK_WORK: usize = 6;
+/// It is paid once more for each part of the pattern of this size.
+const LOOK_PATTERN_BYTES: usize = 128;
 /// What a key takes besides its bytes.
 const KEY_BYTES: usize = 48;
 
@@ -61,9 +63,11 @@ impl AllKeys<'_, '_> {
             |key: &&[u8]| (!pattern.is_empty() || key.is_empty()) && type_name.as_deref() != Some(b"");
         let (type_name, mut left) = (type_name.as_deref().unwrap_or_default(), count.unwrap_or(u32::MAX));
         let (mut found, mut held, mut next) = (Vec::new(), Held::new(self.meter), Some(from));
+        let weight = 1 + pattern.len() / LOOK_PATTERN_BYTES;
         while let Some(from) = next.filter(|_| left > 0) {
             let looks = left.min(LOOKS);
-            let reply = self.ask(AnyQuery::Scan { from, looks, pattern, type_name }, looks as usize)?;
+            let reply =
+                self.ask(AnyQuery::Scan { from, looks, pattern, type_name }, weight * looks as usize)?;
             let Ok(scanned) = Scanned::decode(&reply) else {
                 ReplyShape::Plain.write(writer, &reply);
                 return Ok(());

@@ -13,6 +13,8 @@ use crate::script_request::ScriptRequest;
 
 /// What a unit of a script's work costs against the core's budget for one turn. The default budget is spent after about 5 ms.
 const WORK_COST_BYTES: u64 = 8;
+/// What any script costs besides.
+const SCRIPT_COST_BYTES: u64 = 2 << 10;
 
 /// The state machine of a Redis node: [`KvMachine`] plus script execution. The log never contains scripts, only the commands that
 /// they issue.
@@ -134,8 +136,8 @@ impl StateMachine for Machine {
             return probe.cost();
         }
         match ScriptRequest::is_script(request) {
-            // The core asks right after the script has run.
-            true => self.runner.last_work().saturating_mul(WORK_COST_BYTES),
+            // The core asks before the script runs, and again right after.
+            true => self.runner.take_work().saturating_mul(WORK_COST_BYTES).saturating_add(SCRIPT_COST_BYTES),
             false => self.kv.query_cost(request),
         }
     }

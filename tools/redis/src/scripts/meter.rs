@@ -26,7 +26,7 @@ const GUARD_WORK: u64 = 64;
 /// It allows this many times what the work should take. A debug build compiles Lua and its libraries without optimisation.
 const GUARD_FACTOR: u64 = if cfg!(debug_assertions) { 400 } else { 2 };
 /// It never allows less, however low the limit on work is.
-const GUARD_TIME_MIN: Duration = Duration::from_millis(80);
+const GUARD_TIME_MIN: Duration = Duration::from_millis(20);
 /// It reads the CPU time, which takes a system call, at this interval.
 const GUARD_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -90,6 +90,12 @@ impl Meter {
         self.guard.set(Guard::allowing(time.max(GUARD_TIME_MIN)));
     }
 
+    /// The work that the CPU time since [`Meter::start_guard`] stands for at least.
+    pub(super) fn guarded_work(&self) -> u64 {
+        let Guard { spent, longest, .. } = self.guard.get();
+        (spent - longest).as_nanos() as u64 / (GUARD_FACTOR * NANOS_PER_WORK)
+    }
+
     #[inline]
     pub(super) fn charge(&self, work: usize) -> Result<(), Limit> {
         let total = self.work.get().saturating_add(work as u64);
@@ -103,10 +109,11 @@ impl Meter {
         if self.reached.get().is_some() || total > work_max {
             return Err(self.stop(Limit::Work));
         }
-        if guard.is_over() {
+        let is_over = guard.is_over();
+        self.guard.set(guard);
+        if is_over {
             return Err(self.stop(Limit::Guard));
         }
-        self.guard.set(guard);
         self.checkpoint.set(total.saturating_add(GUARD_WORK).min(work_max));
         Ok(())
     }

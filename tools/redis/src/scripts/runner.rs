@@ -45,8 +45,8 @@ impl Runner {
         result
     }
 
-    /// The work of the last script.
-    pub(super) fn last_work(&self) -> u64 {
-        self.last_work.get()
+    /// The work of the last script, or 0 if that was taken before.
+    pub(super) fn take_work(&self) -> u64 {
+        self.last_work.take()
     }
 }

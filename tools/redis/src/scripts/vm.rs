@@ -70,7 +70,8 @@ impl Vm {
             Writer::new(&mut reply, request.protocol).error(refusal);
             Outcome { reply, ..Outcome::default() }
         });
-        outcome.work = compiling.saturating_add(self.lua.meter().restart(Quota::UNLIMITED));
+        let counted = compiling.saturating_add(self.lua.meter().restart(Quota::UNLIMITED));
+        outcome.work = counted.max(self.lua.meter().guarded_work() / self.patience.max(1));
         // The arguments may be large. This cannot fail without a limit.
         let _ = self.lua.enter(&Session::idle(), |stack| set_arguments(stack, &[], &[]));
         (outcome, saw_expired)

@@ -73,7 +73,8 @@ fn serve_reads_of<D: Disk, M: StateMachine>(
         let Some((at, read)) = host.parts.requests.pop_ready_read(slot, applied) else { break };
         let time = if read.time > 0 { read.time } else { now };
         let reply = &mut scratch.reply;
-        let answered = match plan(machine, guard, (slot, time), &read.request, true, budget) {
+        let cost = machine.query_cost(&read.request);
+        let answered = match plan(machine, guard, (slot, time), (&read.request, cost), true, budget) {
             Plan::Now(_) => guard.query(machine, (slot, time), &read.request, reply),
             Plan::Later => Ok(true),
             Plan::Aside(task) => {
@@ -84,6 +85,7 @@ fn serve_reads_of<D: Disk, M: StateMachine>(
                 break;
             }
         };
+        charge_overrun(machine, (&read.request, cost), budget);
         if answered == Ok(true) {
             read_after_time(host, machine, slot, at, time);
             continue;
@@ -94,13 +96,15 @@ fn serve_reads_of<D: Disk, M: StateMachine>(
     while *budget > 0 && !helpers.has_read(slot) {
         let Some(read) = host.parts.requests.pop_ready_local_read(slot, applied) else { break };
         let (from, request_bytes) = ((read.port, read.token), read.request.len());
-        if let Plan::Aside(task) = plan(machine, guard, (slot, now), &read.request, false, budget) {
+        let cost = machine.query_cost(&read.request);
+        if let Plan::Aside(task) = plan(machine, guard, (slot, now), (&read.request, cost), false, budget) {
             let read = LongRead { from, request_bytes, applied, age: read.age };
             helpers.add(host.parts.now, slot, Some(read), task);
             break;
         }
         let reply = &mut scratch.reply;
         let answered = guard.query(machine, (slot, now), &read.request, reply);
+        charge_overrun(machine, (&read.request, cost), budget);
         *budget = budget.saturating_sub(reply.len() as u64);
         ReadPolicy::append_age(read.age.filter(|_| answered.is_ok()), reply);
         host.parts.requests.finish(from, request_bytes, answered.map(|_| applied), reply);
@@ -109,17 +113,24 @@ fn serve_reads_of<D: Disk, M: StateMachine>(
     host.parts.requests.update_has_reads(&mut host.parts.groups, slot);
 }
 
+/// Asks again for the cost of a read that has one, because a machine may know it only once it has answered.
+#[inline]
+fn charge_overrun<M: StateMachine>(machine: &M, (request, cost): (&[u8], u64), budget: &mut u64) {
+    if cost > 0 {
+        *budget = budget.saturating_sub(machine.query_cost(request).saturating_sub(cost));
+    }
+}
+
 /// Asks the machine how to answer a read, and takes its cost from the budget.
 #[inline]
 fn plan<M: StateMachine>(
     machine: &M,
     guard: &PanicGuard<M>,
     (slot, time): (u32, u64),
-    request: &[u8],
+    (request, cost): (&[u8], u64),
     can_wait: bool,
     budget: &mut u64,
 ) -> Plan {
-    let cost = machine.query_cost(request);
     if cost == 0 {
         return Plan::Now(0);
     }

@@ -1,11 +1,12 @@
 //! The globals of scripts. They are built once for each interpreter, and are read-only.
 //!
-//! - `standard`: Lua's own functions, with a price for each. `base`, `strings`, `pattern`, `random`: those that are replaced.
+//! - `standard`: Lua's own functions, with a price for each. `base`, `coroutines`, `strings`, `pattern`, `random`: those that are replaced.
 //! - `redis`, `log`, `json`, `message_pack`, `bits`, `packing`: the libraries that Redis adds.
 //! - `protection`: read-only tables. `registry`: values that only the interpreter sees.
 
 mod base;
 mod bits;
+mod coroutines;
 mod json;
 mod log;
 mod message_pack;
@@ -36,7 +37,7 @@ pub(super) fn install(stack: &mut Stack<'_>) -> Result<()> {
         ("string", strings::FUNCTIONS),
         ("table", &[]),
         ("math", random::FUNCTIONS),
-        ("coroutine", &[]),
+        ("coroutine", coroutines::FUNCTIONS),
         ("redis", redis::FUNCTIONS),
         ("cjson", json::FUNCTIONS),
         ("cmsgpack", message_pack::FUNCTIONS),
@@ -48,6 +49,7 @@ pub(super) fn install(stack: &mut Stack<'_>) -> Result<()> {
         standard::copy(stack, original, library, name)?;
         stack.set_functions(library, functions)?;
         match name {
+            "coroutine" => coroutines::register(stack, library)?,
             "redis" => redis::set_constants(stack, library)?,
             "cjson" => stack.push_null().and_then(|_| stack.set_field(library, "null"))?,
             _ => {}

@@ -2,7 +2,7 @@
 //! C function. What it allocates is charged besides.
 
 use super::protection::{look_through_view, refuse_view};
-use super::registry;
+use super::{coroutines, registry};
 use crate::scripts::lua::{Error, Function, Index, Kind, Result, Stack};
 use crate::scripts::meter::{COPIED_BYTES, NUMBER_WORK, PARSED_BYTES};
 
@@ -22,7 +22,8 @@ const MEMBERS: &[(&str, &str, Option<Function>)] = &[
     ("", "select", Some(select)),
     ("", "tostring", Some(|stack| stack.charge(NUMBER_WORK).map(|()| 0))),
     ("", "unpack", Some(unpack)),
-    ("coroutine", "create resume running status wrap yield", Some(|_| Ok(0))),
+    ("coroutine", "create running status yield", Some(|_| Ok(0))),
+    ("coroutine", "resume", Some(coroutines::prepare)),
     ("math", "huge pi", None),
     ("math", "abs ceil deg floor frexp ldexp max min modf rad sqrt", Some(parse_all)),
     ("math", "acos asin atan atan2 cos cosh exp fmod log log10 mod pow sin sinh tan tanh", Some(calculate)),

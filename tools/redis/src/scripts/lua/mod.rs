@@ -30,6 +30,9 @@ use super::session::Session;
 /// The alignment of Lua's blocks.
 const ALIGNMENT: usize = 16;
 
+/// A block up to this size is never refused. Lua makes some short messages where it could not handle a failure.
+const GRANTED_BYTES: usize = 128;
+
 /// An interpreter.
 pub(super) struct Lua {
     state: NonNull<lua_State>,
@@ -76,7 +79,7 @@ impl Drop for Lua {
     }
 }
 
-/// Lua's allocator. It refuses a block only to Lua code. Rust code gets it, and finds the script stopped at its next charge.
+/// Lua's allocator. It refuses only large blocks, and only to Lua's own code. Otherwise the script stops at its next charge.
 unsafe extern "C" fn allocate(
     shared: *mut c_void,
     block: *mut c_void,
@@ -85,7 +88,11 @@ unsafe extern "C" fn allocate(
 ) -> *mut c_void {
     // SAFETY: this is the pointer that `Lua::new` has passed.
     let shared = unsafe { &*shared.cast::<Shared>() };
-    if new > old && shared.meter.admit_block(old, new).is_err() && shared.runs_lua.get() {
+    if new > old
+        && shared.meter.admit_block(old, new).is_err()
+        && shared.runs_lua.get()
+        && new > GRANTED_BYTES
+    {
         return ptr::null_mut();
     }
     let (Ok(before), Ok(after)) =

@@ -122,6 +122,49 @@ fn costly_instructions_and_functions_are_charged() {
     }
 }
 
+/// Each limit makes another allocation or call fail.
+#[test]
+fn script_can_be_stopped_at_any_point() {
+    let script = "local t = {('x'):rep(200):byte(1, -1)} \
+        local resume = coroutine.wrap(function(...) coroutine.yield(select('#', ...)) end) \
+        local text = ('ab'):gsub('.', function(c) return cjson.encode({[c] = loadstring('return 1')()}) end) \
+        xpcall(error, function() redis.call('SET', KEYS[1], cmsgpack.pack({text})) end) \
+        return {resume(unpack(t)), cmsgpack.unpack(redis.call('GET', KEYS[1]))}";
+    let (mut vm, request) = (Vm::new(1), request(script));
+    let expected = run_request(&mut vm, &request);
+    assert!(expected.starts_with("*2\r\n:200\r\n"), "{expected}");
+    let mut replies =
+        (0..).step_by(3).map(|work_max| run_request(&mut vm, &ScriptRequest { work_max, ..request.clone() }));
+    assert_eq!(replies.find(|reply| !reply.starts_with("-ERR the script needs more work")), Some(expected));
+}
+
+#[test]
+fn first_line_declares_what_a_script_does() {
+    let mut vm = Vm::new(1);
+    let mut run = |refuses_growth, script: &str| {
+        run_request(&mut vm, &ScriptRequest { refuses_growth, ..request(script) })
+    };
+    let write = "\nreturn redis.call('SET', KEYS[1], 1)";
+    assert!(run(false, &format!("#!lua flags=no-writes{write}")).starts_with("-ERR Write commands"));
+    assert_eq!(run(true, &format!("#!lua flags=allow-stale,allow-oom{write}")), "+OK\r\n");
+    assert!(run(true, "#!lua\nreturn 1").starts_with("-OOM"));
+    assert!(run(false, "#!lua\nerror('x')").starts_with("-ERR user_script:2: x"));
+    for line in ["#!other\n", "#!lua a=b\n", "#!lua flags=what\n", "#!lua"] {
+        assert!(
+            check(line.as_bytes(), 10_000).unwrap_err().escape_ascii().to_string().contains("shebang"),
+            "{line}"
+        );
+    }
+}
+
+#[test]
+fn big_numbers_and_booleans_follow_both_protocols() {
+    let request = request("redis.setresp(3) return {{big_number = '12\\n3'}, true, false}");
+    let run = |protocol| run_request(&mut Vm::new(1), &ScriptRequest { protocol, ..request.clone() });
+    assert_eq!(run(Protocol::Resp2), "*3\r\n$4\r\n12 3\r\n:1\r\n:0\r\n");
+    assert_eq!(run(Protocol::Resp3), "*3\r\n(12 3\r\n#t\r\n#f\r\n");
+}
+
 #[test]
 fn work_that_lua_hides_is_stopped_by_the_guard() {
     // Each `next` walks the whole empty table. The guard allows far less than this would take on any machine.
