@@ -269,6 +269,13 @@ impl Pack {
         let mut left = positions.end.min(self.len).saturating_sub(positions.start);
         let Place { mut part, mut at, mut nth, .. } = self.place(positions.start);
         while left > 0 {
+            if let Parts::Counted(counted) = &mut self.parts
+                && at == 0
+                && let Some((items, bytes)) = counted.remove_run(part, left)
+            {
+                (self.len, self.bytes, left) = (self.len - items, self.bytes - bytes, left - items);
+                continue;
+            }
             let Part { items, count } = &self.parts[part];
             let there = *count as usize - nth;
             let taken = there.min(left);

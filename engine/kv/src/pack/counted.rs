@@ -71,6 +71,21 @@ impl Counted {
         self.fit_totals();
     }
 
+    /// Removes the whole parts among `items_max` items from `index` onwards, and returns their items and bytes. Does nothing if they
+    /// are few. Removing many from the middle one by one would move all later parts each time.
+    pub(super) fn remove_run(&mut self, index: usize, items_max: usize) -> Option<(usize, usize)> {
+        let (mut end, mut items) = (index, 0);
+        while let Some(part) = self.parts.get(end).filter(|part| items + part.count as usize <= items_max) {
+            (end, items) = (end + 1, items + part.count as usize);
+        }
+        if end - index < BLOCK_PARTS {
+            return None;
+        }
+        let bytes = self.parts.drain(index..end).map(|part| part.items.len()).sum();
+        *self = Counted::new(std::mem::take(&mut self.parts));
+        Some((items, bytes))
+    }
+
     /// How many items come before a part.
     pub(super) fn items_before(&self, index: usize) -> usize {
         let block = self.block_of(index);

@@ -226,9 +226,15 @@ fn one_command_handles_a_bounded_number_of_entries() {
 #[test]
 fn approximate_trimming_removes_whole_batches() {
     let mut one = One::with_entries(1_000, "v");
-    let lines =
-        ["maxlen ~ 901", "maxlen ~ 750", "minid ~ 999 limit 350", "maxlen ~ 0 limit 99", "maxlen ~ 0"];
-    assert_eq!(lines.map(|line| one.tell(&format!("xtrim s {line}"))), ["0", "200", "300", "0", "500"]);
+    let lines = [
+        "maxlen ~ 901",
+        "maxlen 970",
+        "maxlen ~ 750",
+        "minid ~ 999 limit 350",
+        "maxlen ~ 0 limit 99",
+        "maxlen ~ 0",
+    ];
+    assert_eq!(lines.map(|line| one.tell(&format!("xtrim s {line}"))), ["0", "30", "170", "300", "0", "500"]);
 }
 
 #[test]
@@ -303,4 +309,14 @@ fn requests_follow_their_stream_after_a_split() {
     for line in ["xread count {b} streams a {b}", "xinfo {b} a"] {
         assert_eq!(lower.query_moved(&query(line)), Some(GroupId(2)), "{line}");
     }
+}
+
+#[test]
+fn long_trim_leaves_the_same_state_as_short_ones() {
+    let [mut at_once, mut in_steps] = [0; 2].map(|_| One::with_entries(2_000, &"v".repeat(600)));
+    assert_eq!(at_once.tell("xtrim s maxlen 100"), "1900");
+    in_steps.index -= 18;
+    (1..20).rev().for_each(|left| assert_eq!(in_steps.tell(&format!("xtrim s maxlen {left}00")), "100"));
+    assert_eq!(at_once.machine.digest(0), in_steps.machine.digest(0));
+    assert_eq!([at_once.tell("xtrim s minid 1951"), at_once.tell("xpeek s g")], ["50", "2000-0 2000-0 50"]);
 }

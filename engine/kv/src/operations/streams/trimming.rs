@@ -84,13 +84,16 @@ impl Trim {
 
 /// How many of the first `count` entries form whole batches. The end of the stream also ends a batch.
 fn whole_batches(stream: &Stream, count: u64) -> u64 {
-    if count == stream.header().len {
+    let header = stream.header();
+    if count == header.len {
         return count;
     }
+    // Batches are counted from the first entry ever added, so an exact trim does not shift them.
+    let gone = header.added.cast_unsigned().saturating_sub(header.len);
     let (mut whole, mut bytes) = (0, 0);
     for (seen, entry) in (1..=count).zip(stream.entries_from(Id::MIN)) {
         bytes += entry.body.len();
-        if seen - whole == BATCH_ENTRIES || bytes >= BATCH_BYTES {
+        if (gone + seen).is_multiple_of(BATCH_ENTRIES) || bytes >= BATCH_BYTES {
             (whole, bytes) = (seen, 0);
         }
     }
