@@ -5,6 +5,7 @@ mod compatibility;
 mod doc_links;
 mod process;
 mod redis_answers;
+mod redis_blocking;
 mod redis_cluster;
 mod redis_common;
 mod redis_differential;

@@ -1,6 +1,7 @@
 //! Tests of the frontend's ordering, parking, limits and errors, against a fake engine.
 
 mod blocking;
+mod blocking_races;
 mod blocking_streams;
 mod growth;
 mod limits;
