@@ -347,7 +347,7 @@ impl Client {
             }
             "$" => Reply::Bulk(self.bytes(len() as usize)?),
             "=" => Reply::Verbatim(String::from_utf8(self.bytes(len() as usize)?.split_off(4)).unwrap()),
-            "*" => Reply::Array((0..len()).map(|_| self.try_receive()).collect::<Option<_>>()?),
+            "*" | ">" => Reply::Array((0..len()).map(|_| self.try_receive()).collect::<Option<_>>()?),
             "~" => Reply::Set((0..len()).map(|_| self.try_receive()).collect::<Option<_>>()?),
             "%" => Reply::Map(
                 (0..len())
