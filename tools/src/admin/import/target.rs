@@ -92,6 +92,11 @@ impl From<RedisError> for CopyError {
     }
 }
 
+/// Whether a script failed at its limit. A node of the last release limits its time instead.
+fn is_too_much_work(reason: &str) -> bool {
+    reason.contains("clients.script_work_max") || reason.contains("took more than")
+}
+
 /// A call of one of the scripts.
 fn eval(script: &str, key: &[u8], end: Option<u64>) -> Cmd {
     let mut eval = redis::cmd("EVAL");
@@ -209,7 +214,7 @@ impl Target {
         let mut bytes = 0;
         let copied = stream::read(source, key, |steps| {
             bytes += size_of_steps(&steps) as u64;
-            self.run_steps(key, end, &steps)
+            if steps.is_empty() { Ok(()) } else { self.run_steps(key, end, &steps) }
         });
         match copied {
             Ok(()) => Ok(Some(bytes)),
@@ -225,15 +230,18 @@ impl Target {
     fn run_steps(&mut self, key: &[u8], end: Option<u64>, steps: &[Step]) -> Result<(), CopyError> {
         let is_large =
             size_of_steps(steps) > PART_BYTES || steps.iter().map(Vec::len).sum::<usize>() > PART_ARGUMENTS;
-        if is_large && steps.len() > 1 {
-            return steps.chunks(steps.len().div_ceil(2)).try_for_each(|half| self.run_steps(key, end, half));
+        if !is_large || steps.len() == 1 {
+            let mut eval = eval(RUN_STEPS, key, end);
+            steps.iter().for_each(|step| _ = eval.arg(step.len()).arg(step));
+            match self.send(&eval) {
+                Err(CopyError::Key(reason)) if is_too_much_work(&reason) && steps.len() > 1 => {}
+                result => return result,
+            }
         }
-        let mut eval = eval(RUN_STEPS, key, end);
-        steps.iter().for_each(|step| _ = eval.arg(step.len()).arg(step));
-        if steps.is_empty() { Ok(()) } else { self.send(&eval) }
+        steps.chunks(steps.len().div_ceil(2)).try_for_each(|half| self.run_steps(key, end, half))
     }
 
-    /// Adds a part to a key, and splits the part if the script runs out of time.
+    /// Adds a part to a key, and splits the part if that is too much work for a script.
     fn add(
         &mut self,
         key: &[u8],
@@ -243,7 +251,7 @@ impl Target {
         part: &[Vec<u8>],
     ) -> Result<u64, CopyError> {
         match self.send(eval(ADD_PART, key, end).arg(command).arg(before).arg(part)) {
-            Err(CopyError::Key(reason)) if reason.contains("took more than") && part.len() > 2 => {
+            Err(CopyError::Key(reason)) if is_too_much_work(&reason) && part.len() > 2 => {
                 let (first, second) = part.split_at(part.len().div_ceil(4) * 2);
                 self.add(key, end, command, before, first)?;
                 self.add(key, end, command, before + first.len(), second)?;
