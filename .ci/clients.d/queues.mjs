@@ -133,7 +133,7 @@ async function socketio() {
 }
 
 await { bullmq, socketio }[library]().catch((error) => {
-  console.error(error);
+  console.error(error.stack);
   process.exit(1);
 });
 process.exit(0);

@@ -1,6 +1,6 @@
 """A job queue works on a cluster, and loses no job when its leader dies: queues.py LIBRARY HOST:PORT,... TAG PROCESS
 
-The process leads the slot of the tag. This program prints "enqueueing" when the process may be killed.
+The process leads the slot of the tag, and is not the first node. This program prints "enqueueing" when the process may be killed.
 
 Workers are stopped until a new leader has taken jobs too. Otherwise a job could be lost with the reply to its pop, which
 no server can prevent.
@@ -9,6 +9,7 @@ no server can prevent.
 import itertools
 import multiprocessing
 import os
+import signal
 import sys
 import time
 from contextlib import contextmanager
@@ -34,15 +35,7 @@ def retry(request):
 
 
 def connect():
-    return RedisCluster.from_url("redis://" + next(filter(listens, addresses.split(","))))
-
-
-def listens(address):
-    try:
-        RedisCluster.from_url("redis://" + address).close()
-        return True
-    except Exception:
-        return False
+    return RedisCluster.from_url("redis://" + addresses.split(",")[0])
 
 
 def square(client, number):
@@ -211,6 +204,8 @@ def check():
     print(f"{library}: all {len(acknowledged)} acknowledged jobs ran", flush=True)
 
 
+# So that the workers are stopped too.
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 check()
 # Celery would try to unsubscribe from the dead node.
 os._exit(0)
