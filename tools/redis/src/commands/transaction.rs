@@ -170,7 +170,6 @@ impl Connection {
     }
 
     fn exec<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment) {
-        self.prepare_scripts(context, now);
         let (transaction, watched) = (self.transaction.take(), std::mem::take(&mut self.watched));
         let Some(transaction) = transaction else { return };
         if transaction.has_failed {
@@ -190,11 +189,9 @@ impl Connection {
         if context.backend.level() < LEVEL_WITH_LIMITS && padding() > PADDING_BYTES_MAX {
             return self.error(context, Failure::EntryTooLarge.to_string());
         }
-        let is_plain =
-            |queued: &Queued| matches!(queued, Queued::Step(_, shape) if *shape != ReplyShape::Script);
         if transaction.queued.is_empty() && watched.keys.is_empty() {
             self.reply(context, |writer| writer.array(0));
-        } else if transaction.queued.iter().all(is_plain) {
+        } else if transaction.queued.iter().all(|queued| matches!(queued, Queued::Step(..))) {
             self.submit_steps(context, now, slot, (&transaction, &watched), ReplyShape::Transaction);
         } else {
             self.execution = Some(Box::new(Execution::new(*transaction, watched, slot)));

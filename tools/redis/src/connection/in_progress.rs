@@ -61,7 +61,7 @@ impl Queued {
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Queued::Step(bytes, _) | Queued::Reply(bytes) => bytes.len(),
-            Queued::Call(call) => call.data.len() + size_of_val(&call.spans[..]),
+            Queued::Call(call) => call.bytes(),
         }
     }
 }
@@ -85,6 +85,10 @@ impl Call {
         Call { command, data, spans }
     }
 
+    pub(crate) fn bytes(&self) -> usize {
+        self.data.len() + size_of_val(&self.spans[..])
+    }
+
     pub(crate) fn arguments(&self) -> Arguments<'_> {
         Arguments::new(&self.data, &self.spans)
     }
@@ -98,6 +102,8 @@ pub(crate) struct Execution {
     pub(crate) watched: Watched,
     pub(crate) slot: u16,
     pub(crate) stage: Stage,
+    /// How many of the commands have been examined for scripts.
+    pub(crate) examined: usize,
     /// The answer to its last request.
     pub(crate) answer: Vec<u8>,
     /// EXEC's reply so far.
@@ -119,7 +125,16 @@ pub(crate) enum Stage {
 impl Execution {
     pub(crate) fn new(transaction: Transaction, watched: Watched, slot: u16) -> Execution {
         let (answer, reply) = (Vec::new(), Vec::new());
-        Execution { transaction, watched, slot, stage: Stage::Turn, answer, reply, steps_bytes: 0 }
+        Execution {
+            transaction,
+            watched,
+            slot,
+            stage: Stage::Turn,
+            examined: 0,
+            answer,
+            reply,
+            steps_bytes: 0,
+        }
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {

@@ -15,54 +15,52 @@ use crate::resp::request::is;
 use crate::resp::shape::ReplyShape;
 use crate::table::Id;
 
-/// After this many commands, or this many bytes of their replies, the rest waits for the next tick.
+/// After this many commands, or this many bytes of arguments and replies, the rest waits for the next tick.
 const SLICE_CALLS: usize = 256;
-const SLICE_BYTES: usize = 1 << 20;
+const SLICE_BYTES: usize = 256 << 10;
 
 /// A command's reply becomes an error if it takes EXEC's beyond this. The steps have a limit of their own.
 const REPLY_BYTES_MAX: usize = 32 << 20;
 /// A reply up to this size is always kept, since the error would be no shorter.
 const SHORT_REPLY_BYTES: usize = 128;
 
-impl Connection {
-    /// Turns the scripts of the open transaction into steps. This waits for EXEC, so that it finds the script cache as it is then.
-    pub(super) fn prepare_scripts<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment) {
-        let is_script =
-            |it: &Queued| matches!(it, Queued::Call(call) if matches!(call.command.id, Id::Eval(..)));
-        let Some(transaction) = self.transaction.as_mut().filter(|it| it.queued.iter().any(is_script)) else {
-            return;
-        };
-        let mut all = std::mem::take(&mut transaction.queued);
-        for queued in &mut all {
-            let Queued::Call(call) = queued else { continue };
-            match call.command.id {
-                Id::Eval(..) => *queued = self.prepare(context, now, call.command, call.arguments()),
-                // A later EVALSHA may need it. It runs again in its turn, because a SCRIPT FLUSH may come before it.
-                Id::Script if is(call.arguments().get(1), "load") => {
-                    self.prepare(context, now, call.command, call.arguments());
-                }
-                _ => {}
-            }
-        }
-        if let Some(transaction) = &mut self.transaction {
-            transaction.queued = all;
-        }
+/// What has been done without a pause.
+#[derive(Default)]
+struct Slice {
+    calls: usize,
+    bytes: usize,
+}
+
+impl Slice {
+    fn count(&mut self, bytes: usize) {
+        (self.calls, self.bytes) = (self.calls + 1, self.bytes + bytes);
     }
 
+    fn is_spent(&self) -> bool {
+        self.calls > SLICE_CALLS || self.bytes > SLICE_BYTES
+    }
+}
+
+impl Connection {
     /// Goes on with the execution, as far as it can without waiting.
     pub(crate) fn continue_execution<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment) {
         if self.probe_deadline.is_some() || matches!(self.closing, Closing::Now | Closing::Gone) {
             return;
         }
         self.advance(context);
-        let (mut calls, mut bytes) = (0, 0);
+        let mut slice = Slice::default();
         while self.pipeline.is_empty()
             && !self.subscriber.is_paused
             && let Some(execution) = &mut self.execution
         {
             let answer = std::mem::take(&mut execution.answer);
             let direct = match execution.stage {
-                Stage::Turn => self.commit(context, now),
+                Stage::Turn => {
+                    if !self.prepare_scripts(context, now) {
+                        return self.await_tick(context);
+                    }
+                    self.commit(context, now)
+                }
                 Stage::Commit => {
                     match Reply::decode(&answer) {
                         Ok(Reply::Values(replies)) => execution.on_commit(replies, self.protocol),
@@ -77,20 +75,16 @@ impl Connection {
                     continue;
                 }
                 Stage::Calls => {
-                    (calls, bytes) = (calls + 1, bytes + answer.len());
+                    slice.count(answer.len());
                     execution.add_reply(&answer, self.protocol);
-                    if calls > SLICE_CALLS || bytes > SLICE_BYTES {
-                        // A tick resumes the connection of a blocked queue, whether or not that has requests.
-                        return context.blocked.push(BlockedQueue {
-                            key: self.key,
-                            client: self.client,
-                            queue: 0,
-                        });
+                    if slice.is_spent() {
+                        return self.await_tick(context);
                     }
                     let Some(call) = execution.next_call() else {
                         let reply = std::mem::take(&mut execution.reply);
                         return self.end_execution(reply);
                     };
+                    slice.bytes += call.bytes();
                     self.capture(|connection| {
                         connection.dispatch(context, now, call.command, call.arguments())
                     })
@@ -101,6 +95,38 @@ impl Connection {
             }
             self.advance(context);
         }
+    }
+
+    /// Turns the next scripts into steps, and returns whether that is done. It waits for EXEC, to find the script cache as it is then.
+    fn prepare_scripts<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment) -> bool {
+        let Some(mut execution) = self.execution.take() else { return true };
+        let is_script =
+            |it: &Queued| matches!(it, Queued::Call(call) if matches!(call.command.id, Id::Eval(..)));
+        let (all, mut slice) = (&mut execution.transaction.queued, Slice::default());
+        let end = all.iter().rposition(is_script).map_or(0, |last| last + 1);
+        // In a transaction, commands leave their requests instead of submitting them.
+        self.transaction = Some(Box::default());
+        while execution.examined < end && !slice.is_spent() {
+            let queued = &mut all[execution.examined];
+            execution.examined += 1;
+            let Queued::Call(call) = &*queued else { continue };
+            // A later EVALSHA may need what SCRIPT LOAD brings. That runs again in its turn, since a SCRIPT FLUSH may come before it.
+            if is_script(queued) || call.command.id == Id::Script && is(call.arguments().get(1), "load") {
+                slice.count(queued.bytes());
+                let prepared = self.prepare(context, now, call.command, call.arguments());
+                if is_script(queued) {
+                    *queued = prepared;
+                }
+            }
+        }
+        let is_done = execution.examined >= end;
+        (self.transaction, self.execution) = (None, Some(execution));
+        is_done
+    }
+
+    /// A tick resumes the connection of a blocked queue, whether or not that has requests.
+    fn await_tick<B>(&self, context: &mut CoreContext<B>) {
+        context.blocked.push(BlockedQueue { key: self.key, client: self.client, queue: 0 });
     }
 
     /// Submits the steps and scripts, if there are any or keys are watched. Returns the error if that is refused at once.

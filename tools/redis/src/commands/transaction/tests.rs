@@ -116,7 +116,7 @@ fn stream_entries_get_the_ids_that_were_replied_although_the_entry_is_later() {
 fn transaction_with_scripts_fails_whole_at_its_limits() {
     let (mut fixture, key) = fixture();
     fixture.frontend.context.resources.script_work_max = 10_000;
-    let reply = exec(&mut fixture, key, &[INCREMENT; 300]);
+    let reply = exec(&mut fixture, key, &[INCREMENT; 200]);
     assert!(reply.starts_with("-ERR") && reply.contains("clients.script_work_max"), "{reply}");
     fixture.frontend.context.resources.script_work_max = u64::MAX;
     let pads = Vec::from_iter((0..9).map(|n| format!("SETRANGE {{a}}{n} 8000000 x")));
@@ -156,6 +156,10 @@ fn message_is_published_only_once_the_writes_have_committed() {
     assert_eq!(fixture.received(key) + &fixture.received(subscriber), "");
     assert_eq!(settle(&mut fixture, key), "*4~:1~+OK~:0~:0~");
     assert_eq!(settle(&mut fixture, subscriber), "*3~$7~message~$4~done~$1~1~");
+    let script = "EVAL \"return redis.call('publish', 'done', redis.call('incr', KEYS[1]))\" 1 {a}k";
+    assert_eq!(exec(&mut fixture, key, &[script, "PUBLISH done 3"]), "*2~:0~:1~");
+    let messages = [2, 3].map(|n| format!("*3~$7~message~$4~done~$1~{n}~")).concat();
+    assert_eq!(settle(&mut fixture, subscriber), messages);
 }
 
 #[test]
@@ -189,18 +193,20 @@ fn what_cannot_be_atomic_fails_the_transaction() {
 
 #[test]
 fn long_transaction_yields_and_outlasts_the_end_of_input() {
-    let (mut fixture, key) = fixture();
-    queue(&mut fixture, key, &["PING"; 2_000]);
-    fixture.send(key, "EXEC\r\n");
-    fixture.frontend.on_end_of_input(key);
-    let mut reply = settle(&mut fixture, key);
-    assert!(reply.is_empty() && !fixture.frontend.is_finished(key));
-    while fixture.frontend.is_waiting() {
-        fixture.pass(1);
-        reply += &settle(&mut fixture, key);
+    for (line, expected) in [("PING", "+PONG~"), ("EVAL \"return 1\" 0", ":1~")] {
+        let (mut fixture, key) = fixture();
+        queue(&mut fixture, key, &[line; 1_500]);
+        fixture.send(key, "EXEC\r\n");
+        fixture.frontend.on_end_of_input(key);
+        let mut reply = settle(&mut fixture, key);
+        assert!(reply.is_empty() && !fixture.frontend.is_finished(key));
+        while fixture.frontend.is_waiting() {
+            fixture.pass(1);
+            reply += &settle(&mut fixture, key);
+        }
+        assert_eq!(reply, format!("*1500~{}", expected.repeat(1_500)));
+        assert!(fixture.frontend.is_finished(key));
     }
-    assert_eq!(reply, format!("*2000~{}", "+PONG~".repeat(2_000)));
-    assert!(fixture.frontend.is_finished(key));
 }
 
 #[test]
