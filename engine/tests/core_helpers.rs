@@ -2,6 +2,7 @@
 
 use logdrive::api::ReadPolicy;
 use logdrive::core::Event;
+use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 use logdrive_testkit_base::wait::eventually;
 
@@ -62,4 +63,69 @@ fn long_read_holds_up_only_later_reads_of_its_group() {
     drop(closed);
     assert_eq!(long.map(|token| wait_for_helper(&mut cluster, leader, token)), [b"done"; 2]);
     assert!(wait_for_helper(&mut cluster, leader, short).ends_with(b"meanwhile"));
+}
+
+fn wait_for_equal_states(cluster: &mut Cluster, group: u64) {
+    eventually("the replicas agree", || {
+        cluster.run_for(ms(100));
+        cluster.is_settled(group).then_some(())
+    });
+}
+
+#[test]
+fn snapshot_and_new_leader_overtake_a_long_entry() {
+    let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
+    setup.settings.snapshots.keep_trailing_entries = 0;
+    setup.settings.snapshots.files.space_reserve_bytes = 0;
+    let mut cluster = Cluster::new(setup);
+    cluster.elect();
+    let old = cluster.leader(1);
+    let gate = cluster.core(old).journal().gate.clone();
+    let closed = gate.lock().unwrap();
+    cluster.propose(old, 1, b"long work");
+    cluster.run_for(ms(200));
+    let others: Vec<u32> = (1..=3).filter(|node| *node != old).collect();
+    others.iter().for_each(|other| cluster.disconnect(old, *other));
+    cluster.run_for(ms(5_000));
+    let new = cluster.leading(1).unwrap();
+    let write = cluster.propose(new, 1, b"later");
+    wait_for_helper(&mut cluster, new, write);
+    let snapshot = cluster.ask(new, |port, token| Event::Snapshot { port, token, slot: Cluster::slot(1) });
+    assert!(cluster.wait(new, snapshot).result.is_ok());
+    others.iter().for_each(|other| cluster.connect(old, *other));
+    cluster.run_until(ms(LONG_MS), |cluster| cluster.core(old).journal().entries[0].len() == 2);
+
+    drop(closed);
+    assert!(cluster.write(1, b"last").result.is_ok());
+    wait_for_equal_states(&mut cluster, 1);
+    assert_eq!(cluster.core(old).journal().entries[0].len(), 3);
+}
+
+#[test]
+fn group_splits_and_leaves_a_node_during_a_long_entry() {
+    let mut cluster = Cluster::with_group(dynamic(4));
+    let gate = cluster.core(3).journal().gate.clone();
+    let closed = gate.lock().unwrap();
+    let (slot, payload) = (by_id(10), b"long work");
+    let write = cluster.ask(1, |port, token| Event::Propose { port, token, slot, payload });
+    wait_for_helper(&mut cluster, 1, write);
+    eventually("the other follower applies it", || {
+        cluster.run_for(ms(2));
+        let applied = |node| cluster.replica_status(node, 10).unwrap().applied;
+        (applied(2) == applied(1)).then_some(())
+    });
+    cluster.must_operate(10, split(11, 5));
+    // The new member may get the entry too, so this waits for a thread as well.
+    let moved = cluster.begin(1, 10, move_to(&[1, 2, 4]));
+    wait_for_helper(&mut cluster, 1, moved);
+    cluster.run_for(ms(LONG_MS));
+    assert_eq!(cluster.operate(3, 12, create(&[1, 2, 3])), Ok(()));
+    cluster.put(12, 1);
+
+    drop(closed);
+    [10, 11, 12].into_iter().for_each(|group| wait_for_equal_states(&mut cluster, group));
+    assert_eq!(
+        (cluster.hosts(10), cluster.count(10, 1), cluster.count(11, 9)),
+        (vec![1, 2, 4], Ok(1), Ok(1))
+    );
 }

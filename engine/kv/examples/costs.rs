@@ -15,14 +15,15 @@ const CORE_MS_MAX: f64 = 100.0;
 
 /// A name, the commands that prepare it, and the one that is measured. `;` separates commands, which are measured as one transaction.
 ///
-/// `l` is a list of 7 million, `s` a set of 4.5 million, `z` a sorted set of 3.5 million and `h` a hash of 3 million; `t` and `y` have half
+/// `l` is a list of 7 million, `s` a set of 4.5 million, `z` a sorted set of 3.5 million and `h` a hash of 500,000; `t` and `y` have half
 /// of `s` and `z`. `{n}` is a number that shrinks with the data. `n*command` repeats a command and `n*word` a word, with `#` counting from 0.
+/// That count shrinks too, unless it is written `n+word`.
 const CASES: &[(&str, &str, &str)] = &[
     ("SUNIONSTORE of 65,000 absent keys", "", "sunionstore out 65000*absent#"),
     ("ZUNIONSTORE of 65,000 absent keys", "", "zunionstore out {65000} 65000*absent#"),
-    ("SUNION of 1,000 sets of 1,000", "1000*sadd a# 1000*#", "sunion 1000*a#"),
+    ("SUNION of 1,000 sets of 1,000", "1000*sadd a# 1000+#", "sunion 1000*a#"),
     ("SDIFF of a set and 10,000 small ones", "10000*sadd b# x", "sdiffstore out t 10000*b#"),
-    ("ZUNIONSTORE of 300 sorted sets of 1,000", "300*sadd c# 1000*#", "zunionstore out {300} 300*c#"),
+    ("ZUNIONSTORE of 300 sorted sets of 1,000", "300*sadd c# 1000+#", "zunionstore out {300} 300*c#"),
     ("SUNIONSTORE", "", "sunionstore out s t"),
     ("SINTERSTORE", "", "sinterstore out s t"),
     ("SINTER of a small and a large set", "sadd few 0000001 0000002", "sinter s few"),
@@ -42,7 +43,7 @@ const CASES: &[(&str, &str, &str)] = &[
     ("HSCAN with a long pattern", "", "hscan h 0 count 10000 match *?*?*?*?*?*?*?*?*?*?*?*?*?*?*?*?*?*?*?x"),
     ("SMISMEMBER of 65,000", "", "smismember s 65000*#"),
     ("ZADD of 32,000", "zrangestore out z 0 -1", "zadd out 64000*#"),
-    ("ZADD of 4,500", "zrangestore out z 0 -1", "zadd out 9000*#"),
+    ("ZADD of 1,500", "", "zadd out 3000*#"),
     ("10,000 ZRANK in MULTI", "", "10000*zrank z #"),
     ("10,000 LINDEX in MULTI", "", "10000*lindex l {3000000}"),
     ("LPOS of the last, RANK -1", "rpush l last", "lpos l last rank -1"),
@@ -65,6 +66,16 @@ const CASES: &[(&str, &str, &str)] = &[
     ("500 SETBIT in MULTI", "", "500*setbit bits 7 1"),
     ("LPOP", "", "lpop l {3000000}"),
     ("LTRIM", "", "ltrim l 0 0"),
+    ("XRANGE", "1000000*xadd x * field #", "xrange x - +"),
+    (
+        "XREADGROUP",
+        "xgroup create x g 0;99*xreadgroup group g c streams x >",
+        "xreadgroup group g c streams x >",
+    ),
+    ("XAUTOCLAIM", "", "xautoclaim x g d 0 0 count {10000}"),
+    ("XINFO STREAM FULL", "", "xinfo stream x full count 0"),
+    ("XGROUP DELCONSUMER", "", "xgroup delconsumer x g c"),
+    ("XTRIM", "", "xtrim x maxlen 1"),
 ];
 
 struct Group {
@@ -108,21 +119,31 @@ impl Group {
     fn filled(divisor: usize) -> Group {
         let mut group = Group { machine: KvMachine::new(), index: 0, divisor };
         group.machine.open(&[GroupId(1)]);
-        for (start, count, has_number) in [
-            ("rpush l", 7_000_000, false),
-            ("sadd s", 4_500_000, false),
-            ("sadd t", 2_250_000, false),
-            ("zadd z", 3_500_000, true),
-            ("zadd y", 1_750_000, true),
-            ("hset h", 3_000_000, true),
+        // Small collections fit in the processor's cache, so filling and merging those is several times faster.
+        for (command, key, count) in [
+            ("rpush", "l", 7_000_000),
+            ("sadd", "s", 4_500_000),
+            ("sadd", "t", 2_250_000),
+            ("zadd", "z", 3_500_000),
+            ("zadd", "y", 1_750_000),
+            ("hset", "h", 500_000),
         ] {
+            let (is_merged, mut parts) = (matches!(command, "sadd" | "zadd"), Vec::new());
             for low in (0..count / divisor).step_by(5_000) {
-                let mut words: Vec<String> = start.split(' ').map(String::from).collect();
+                let part = if is_merged { format!("{key}{low}") } else { key.to_owned() };
+                let mut words = vec![command.to_owned(), part.clone()];
                 for n in low..low + 5_000 {
-                    words.extend(has_number.then(|| (n * 7_919 % 3_000_017).to_string()));
+                    words.extend((command == "zadd").then(|| (n * 7_919 % 3_000_017).to_string()));
                     words.push(format!("{n:07}"));
+                    words.extend((command == "hset").then(|| format!("{n:0100}")));
                 }
-                assert_eq!(group.run(&[words]).failure, None, "{start}");
+                assert_eq!(group.run(&[words]).failure, None, "{key}");
+                parts.push(part);
+            }
+            if is_merged {
+                let count = if command == "zadd" { format!(" {}", parts.len()) } else { String::new() };
+                let line = format!("{}unionstore {key}{count} {}", &command[..1], parts.join(" "));
+                assert_eq!(group.run(&group.commands(&line)).failure, None, "{key}");
             }
         }
         group
@@ -131,8 +152,9 @@ impl Group {
     /// Expands the notation of [`CASES`].
     fn commands(&self, text: &str) -> Vec<Vec<String>> {
         let repeated = |text: &str| -> Option<(usize, String)> {
-            let (count, rest) = text.split_once('*')?;
-            Some((count.parse::<usize>().ok()? / self.divisor, rest.to_owned()))
+            let (count, rest) = text.split_once(['*', '+'])?;
+            let divisor = if text[count.len()..].starts_with('*') { self.divisor } else { 1 };
+            Some((count.parse::<usize>().ok()? / divisor, rest.to_owned()))
         };
         let word = |word: &str, n: usize| match (repeated(word), word.split_once('{')) {
             (Some((count, word)), _) => (0..count).map(|n| word.replace('#', &format!("{n:07}"))).collect(),

@@ -1,4 +1,4 @@
-//! How long a request takes at most, in nanoseconds of an optimised build. The `costs` example compares this with the time it does take.
+//! Roughly how long a request can take, in nanoseconds of an optimised build. The `costs` example measures what stays on the core.
 //!
 //! It decides where a request runs and when a turn ends, never what an entry does. So unlike the [cost](super::cost), it may change.
 
@@ -22,11 +22,13 @@ pub(super) const CORE_NANOS_MAX: u64 = 10_000_000;
 /// A [draft](super::Draft) cannot leave the core, so it refuses a longer command.
 pub(super) const DRAFTED_NANOS_MAX: u64 = 60_000_000;
 
-/// Finding a key, or an item of a collection that does not fit in the processor's cache.
-const LOOKUP: u64 = 500;
-/// The same in a collection of up to [`CACHED_BYTES`].
+/// Finding a key, or an item of a collection of up to [`CACHED_BYTES`].
 const CACHED_LOOKUP: u64 = 200;
 const CACHED_BYTES: u64 = 1 << 20;
+/// The same in a larger collection, and in one so large that each step of the search misses the processor's cache.
+const LOOKUP: u64 = 500;
+const DISTANT_LOOKUP: u64 = 1_500;
+const DISTANT_BYTES: u64 = 8 << 20;
 /// For each item: passing it, copying it to a reply or a pack, one level of a merge, and sorting it.
 const PASS: u64 = 4;
 const COPY: u64 = 20;
@@ -88,7 +90,11 @@ impl Shape {
     }
 
     fn lookup(self) -> u64 {
-        if self.bytes > CACHED_BYTES { LOOKUP } else { CACHED_LOOKUP }
+        match self.bytes {
+            ..CACHED_BYTES => CACHED_LOOKUP,
+            CACHED_BYTES..DISTANT_BYTES => LOOKUP,
+            _ => DISTANT_LOOKUP,
+        }
     }
 }
 
@@ -164,7 +170,7 @@ impl<'a> Effort<'a> {
             (strings.collect(), shapes.first().copied().unwrap_or_default());
         let count = arguments.len() as u64;
         let each = match operation {
-            Operation::RPush | Operation::RPushX => 2 * COPY,
+            Operation::LPush | Operation::LPushX | Operation::RPush | Operation::RPushX => CACHED_LOOKUP,
             Operation::ZAdd | Operation::ZRem => 2 * first.lookup(),
             _ => first.lookup(),
         };

@@ -34,7 +34,7 @@ use outcome::Outcome;
 pub(super) use sorted_ranges::{range_len, range_size};
 
 /// Looking an argument up takes far longer than copying it, so it counts as this many bytes towards the turn's budget.
-const ARGUMENT_COST_BYTES: u64 = 64;
+const ARGUMENT_COST_BYTES: u64 = 256;
 
 /// How an operation is carried out.
 #[derive(Clone, Copy)]

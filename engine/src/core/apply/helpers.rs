@@ -102,11 +102,25 @@ fn start(task: Task) -> Receiver<Outcome> {
     };
     let (hand_over, inbox) = channel::<Box<dyn FnOnce() + Send>>();
     let thread = std::thread::Builder::new().name("logdrive-helper".into());
-    if let Err(error) = thread.spawn(move || inbox.recv().map(|work| work())) {
+    if let Err(error) = thread.spawn(move || {
+        unpin();
+        inbox.recv().map(|work| work())
+    }) {
         tracing::warn!(%error, "cannot start a thread for a long command, so it holds up its core; raise the limit on threads");
     }
     if let Err(SendError(work)) = hand_over.send(Box::new(work)) {
         work();
     }
     outcome
+}
+
+/// Gives this thread the CPUs of the main thread. It has inherited its core's, which may be pinned to one. On failure, the two share that.
+fn unpin() {
+    // SAFETY: a CPU set of zeros is valid, and the calls access only the given size (sched_setaffinity(2)).
+    unsafe {
+        let mut cpus: libc::cpu_set_t = std::mem::zeroed();
+        if libc::sched_getaffinity(libc::getpid(), size_of_val(&cpus), &mut cpus) == 0 {
+            libc::sched_setaffinity(0, size_of_val(&cpus), &cpus);
+        }
+    }
 }

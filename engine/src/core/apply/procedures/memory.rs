@@ -34,7 +34,7 @@ use crate::prefetch::{AHEAD, prefetch};
 use crate::wire::EntryKind;
 
 /// A machine that has costly entries gets about this much in one call, so that its charges can end the turn in time.
-const CALL_BYTES: u64 = 256 << 10;
+const CALL_BYTES: u64 = 64 << 10;
 
 /// Applies entries up to the turn's budget. The rest waits for the next turn.
 pub(super) fn apply_committed<D: Disk, M: StateMachine>(
