@@ -32,7 +32,7 @@ const DISTANT_BYTES: u64 = 8 << 20;
 /// For each item: passing it, copying it to a reply or a pack, one level of a merge, and sorting it.
 const PASS: u64 = 4;
 const COPY: u64 = 20;
-const MERGE: u64 = 15;
+const MERGE: u64 = 10;
 const SORT: u64 = 100;
 /// The bytes that are copied in a nanosecond.
 const BYTES_PER_NANO: u64 = 2;
@@ -171,7 +171,8 @@ impl<'a> Effort<'a> {
         let count = arguments.len() as u64;
         let each = match operation {
             Operation::LPush | Operation::LPushX | Operation::RPush | Operation::RPushX => CACHED_LOOKUP,
-            Operation::ZAdd | Operation::ZRem => 2 * first.lookup(),
+            // A sorted set is searched by name, and then by score.
+            _ if operation.name().starts_with('z') => 2 * first.lookup(),
             _ => first.lookup(),
         };
         self.spend(count * each);
@@ -233,7 +234,7 @@ impl<'a> Effort<'a> {
             ZRangeStore => {
                 let result = largest.part(self.range(operation, &arguments[1..]));
                 self.built = self.built.max(result);
-                result.nanos(SORT)
+                result.nanos(2 * SORT)
             }
             SInter | SInterCard | SInterStore | ZInter | ZInterCard | ZInterStore | SUnion | SUnionStore
             | ZUnion | ZUnionStore | SDiff | SDiffStore | ZDiff | ZDiffStore => {

@@ -96,7 +96,14 @@ fn count_of(reply: &[u8]) -> Option<usize> {
 
 fn any_line() -> impl Strategy<Value = String> {
     let on_key = (prop::sample::select(&["set", "del", "append", "expire"][..]), 0..5_u8, "a{0,2}");
-    prop_oneof![2 => line(), 1 => on_key.prop_map(|(name, key, value)| format!("{name} k{key} {value}"))]
+    let on_two = (prop::sample::select(&["rename", "copy", "bitop or", "smove"][..]), 0..5_u8, 0..5_u8);
+    let on_two = on_two.prop_map(|(name, from, to)| {
+        format!("{name} k{from} k{to}{}", if name == "smove" { " a" } else { "" })
+    });
+    let others =
+        ["setbit k0 9 1", "xadd k1 * f v", "xgroup create k1 g 0", "xreadgroup group g c streams k1 >"];
+    let others = prop::sample::select(others.map(String::from).to_vec());
+    prop_oneof![4 => line(), 1 => on_two, 1 => others, 2 => on_key.prop_map(|(name, key, value)| format!("{name} k{key} {value}"))]
 }
 
 proptest! {

@@ -260,9 +260,9 @@ fn choose_ranges<D: Disk, M: StateMachine>(
                 Some(is_costly) => {
                     parts.log.entry(hot, slot, ReadPurpose::Apply, next).map(|(kind, payload)| {
                         let weight = weight(is_costly, kind, payload);
-                        // An entry that may have killed the process runs where the crash marker covers it.
+                        // An entry that may have killed the process runs on the core, so that nothing else shares the blame.
                         if weight > 0
-                            && care == Care::Shared
+                            && care != Care::Suspect
                             && let Some(payload) = command_of(kind, payload)
                         {
                             let entry = ApplyEntry { slot, group: id, index: LogIndex(next), payload };
@@ -277,7 +277,10 @@ fn choose_ranges<D: Disk, M: StateMachine>(
             match plan {
                 Plan::Now(cost) => *budget = budget.saturating_sub(cost),
                 Plan::Aside(task) if next == first => {
-                    helpers.add(now, slot, None, task);
+                    let (marker, entry) = (guard.suspects.marker.clone(), Entries::one(id, next));
+                    let marked =
+                        move |reply: &mut _| marker.during(Some(entry), Care::Shared, || task(reply));
+                    helpers.add(now, slot, None, Box::new(marked));
                     break;
                 }
                 Plan::Later | Plan::Aside(_) if next > first => {
