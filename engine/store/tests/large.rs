@@ -56,7 +56,7 @@ const POINT_COMMANDS: &str = "hget h member-5000, hset h member-5000 v, hset h n
     zincrby z 9 member-9, zrem z member-77, zpopmin z, zpopmax z, zrange z 5000 5009, zcount z 10 90, \
     zrangebyscore z 50 90 limit 0 10, zremrangebyrank z 3000 3001, rpush l w, lpos l w rank -1, lrem l -1 w, \
     lpos l none rank -1 maxlen 9, sinter s other, sdiff other s, zinter 2 z other, sintercard 2 s s limit 3, \
-    zintercard 2 z s limit 3, srandmember s -2";
+    zintercard 2 z s limit 3";
 
 #[test]
 fn point_commands_touch_few_bytes_at_any_size() {

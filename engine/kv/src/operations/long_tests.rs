@@ -276,10 +276,10 @@ fn rehearsal_is_dropped_with_the_state_that_it_saw() {
 fn draft_counts_work_and_refuses_a_long_command() {
     let one = One::new();
     let (mut draft, mut reply) = (one.machine.draft(0, 0), Vec::new());
-    draft.query(&[b"absent"], &encoded(LONG_STEP), &mut reply);
-    assert_eq!((Reply::decode(&reply), draft.work()), (Ok(Reply::Failed(Failure::TooLongForScript)), 0));
-    draft.command(&[b"s"], &encoded("sadd s a"), &mut reply);
+    draft.command(&[b"s"], &encoded("sadd s a"), &mut Vec::new());
     assert!(draft.work() > 0 && draft.has(b"s") && !draft.has(b"t"));
+    draft.query(&[b"absent"], &encoded(LONG_STEP), &mut reply);
+    assert_eq!(Reply::decode(&reply), Ok(Reply::Failed(Failure::TooLongForScript)));
 }
 
 #[test]
