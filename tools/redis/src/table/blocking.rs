@@ -3,7 +3,7 @@
 use logdrive::kv::Operation;
 use logdrive::node::LEVEL_WITH_LIMITS;
 
-use super::{Command, Id};
+use super::command::{Command, Id};
 
 const TAKES: &[&str] = &["RW", "access", "delete"];
 const LIST: &[&str] = &["@write", "@list", "@slow", "@blocking"];

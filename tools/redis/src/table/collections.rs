@@ -2,7 +2,7 @@
 
 use logdrive::kv::Operation;
 
-use super::{Command, Id};
+use super::command::{Command, Id};
 
 pub(super) fn commands() -> impl Iterator<Item = Command> {
     let hmset = describe(Operation::HSet).named(Id::HMSet, "hmset");

@@ -2,7 +2,7 @@
 
 use logdrive::kv::Operation::{self, *};
 
-use super::{Command, Id};
+use super::command::{Command, Id};
 
 const READS: &[&str] = &["readonly"];
 const WRITES: &[&str] = &["write"];

@@ -2,7 +2,7 @@
 
 use logdrive::kv::Operation;
 
-use super::{Command, Id};
+use super::command::{Command, Id};
 
 /// `None` for any other operation.
 pub(super) fn describe(operation: Operation) -> Option<Command> {
