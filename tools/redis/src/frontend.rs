@@ -4,7 +4,7 @@
 mod admission;
 mod delivery;
 mod memory;
-mod waiters;
+pub(super) mod waiters;
 
 use logdrive::api::{Completions, Error};
 use logdrive_shard::{LogIndex, Moment};

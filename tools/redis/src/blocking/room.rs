@@ -1,8 +1,8 @@
 //! The clients of a node that wait for keys, in order of arrival.
 //!
 //! Each key has a line for each way of taking from it. Only the first waiter of a line is woken. It *claims* a part of the line's
-//! supply, and steps out of the line once its take has reached the group. The next one can then claim more without waiting for the
-//! commit, and the log has their takes in order of arrival whichever cores they are on.
+//! supply, proposes its take, and steps out of the line. The next one can then claim more without waiting for the commit. If it is on
+//! another core, it first waits until the take has reached the group, so that the log has the takes in order of arrival.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
@@ -63,9 +63,12 @@ pub(crate) struct Demand {
 
 #[derive(Debug, Default)]
 struct Line {
-    /// The members, except those whose takes have reached the group.
+    /// The members, except those whose takes are proposed.
     queue: BTreeSet<Ticket>,
     members: usize,
+    /// The proposed takes that may not have reached the group yet, and the core that they come from.
+    in_transit: usize,
+    core: usize,
     /// The elements that nobody has claimed. Invariant: `Some(0)` only if there are none, or a claim is not settled yet.
     supply: Option<u64>,
     /// How often the key may have changed.
@@ -80,6 +83,7 @@ struct Line {
 struct Place {
     line: LineId,
     claim: u64,
+    is_in_transit: bool,
     /// The line's counts when its last probe began.
     changes: u64,
     settled: u64,
@@ -204,7 +208,7 @@ impl Room {
             let line = state.lines.entry(id.clone()).or_default();
             line.members += 1;
             line.queue.insert(ticket);
-            Place { line: id, claim: 0, changes: 0, settled: 0 }
+            Place { line: id, claim: 0, is_in_transit: false, changes: 0, settled: 0 }
         };
         let places = lines.map(enter).collect();
         let waiter =
@@ -266,9 +270,11 @@ impl Room {
         let Some(waiter) = waiters.by_ticket.get_mut(&ticket).filter(|it| it.unblock.is_none()) else {
             return Step::Wait;
         };
-        let (mut chosen, mut is_unsure) = (Vec::new(), false);
+        let (mut chosen, mut is_unsure, core) = (Vec::new(), false, waiter.address.0);
         for (at, place) in waiter.places.iter_mut().enumerate() {
-            let Some(line) = lines.get_mut(&place.line).filter(|it| it.queue.first() == Some(&ticket)) else {
+            let Some(line) =
+                lines.get_mut(&place.line).filter(|it| it.queue.first() == Some(&ticket) && it.admits(core))
+            else {
                 continue;
             };
             match line.supply {
@@ -295,9 +301,19 @@ impl Room {
         }
     }
 
-    /// A waiter's take has reached its group, so those behind it can no longer overtake it.
-    pub(crate) fn step_aside(&self, ticket: Ticket) {
-        lock(&self.state).each_place(ticket, |_, _, line| _ = line.queue.remove(&ticket));
+    /// A waiter has proposed its take, so others on its core can no longer overtake it.
+    pub(crate) fn on_proposed(&self, ticket: Ticket, core: usize) {
+        lock(&self.state).each_place(ticket, |_, place, line| {
+            line.queue.remove(&ticket);
+            if place.claim > 0 {
+                (place.is_in_transit, line.in_transit, line.core) = (true, line.in_transit + 1, core);
+            }
+        });
+    }
+
+    /// That take has reached its group, so nobody can.
+    pub(crate) fn on_arrived(&self, ticket: Ticket) {
+        lock(&self.state).each_place(ticket, |_, place, line| line.end_transit(place));
     }
 
     /// A waiter's take has found nothing. It gets its old position back.
@@ -379,6 +395,15 @@ impl State {
 }
 
 impl Line {
+    /// Whether a take from this core would follow all earlier ones.
+    fn admits(&self, core: usize) -> bool {
+        self.in_transit == 0 || self.core == core
+    }
+
+    fn end_transit(&mut self, place: &mut Place) {
+        self.in_transit -= usize::from(std::mem::take(&mut place.is_in_transit));
+    }
+
     fn on_change(&mut self) {
         self.changes += 1;
         self.supply = self.supply.filter(|supply| *supply > 0);
@@ -386,6 +411,7 @@ impl Line {
 
     /// Ends a claim. A claim is an upper bound, so something may be left.
     fn settle(&mut self, place: &mut Place) {
+        self.end_transit(place);
         if place.claim > 0 {
             self.settled += std::mem::take(&mut place.claim);
             self.on_change();
@@ -394,9 +420,11 @@ impl Line {
 }
 
 impl Waiters {
-    /// Wakes the first waiter of a line, unless the line is known to have nothing.
+    /// Wakes the first waiter of a line, unless it could do nothing.
     fn wake_first(&mut self, line: &Line) {
-        if let Some(first) = line.queue.first().filter(|_| line.supply != Some(0)) {
+        if let Some(first) = line.queue.first().filter(|_| line.supply != Some(0))
+            && self.by_ticket.get(first).is_some_and(|waiter| line.admits(waiter.address.0))
+        {
             self.wake(*first);
         }
     }

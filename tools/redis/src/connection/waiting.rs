@@ -131,9 +131,11 @@ impl Connection {
         });
         let fence = context.waits.next_fence();
         waiting.take = Some(fence);
+        let ticket = waiting.ticket;
         let kind = if operation.is_write() { RequestKind::Write } else { RequestKind::Read };
         self.submit_step(context, now, seq, kind, &body);
-        if let Some(group) = self.take_in_flight() {
+        if let Some((group, ticket)) = self.take_in_flight().zip(ticket) {
+            context.shared.room.on_proposed(ticket, context.core);
             let probe = Probe::begin(&context.shared.room);
             context.backend.read(FENCE | self.token(fence), group, LOCAL, &probe);
         }
@@ -167,7 +169,7 @@ impl Connection {
         if let Some(waiting) = self.waiting.as_ref().filter(|waiting| waiting.take == Some(fence))
             && let Some(ticket) = waiting.ticket.filter(|_| self.take_in_flight().is_some())
         {
-            context.shared.room.step_aside(ticket);
+            context.shared.room.on_arrived(ticket);
         }
     }
 

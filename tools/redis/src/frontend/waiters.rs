@@ -9,20 +9,22 @@ use crate::context::Owner;
 use crate::pipeline::Seq;
 
 /// Waiters that are served at once. Thousands that time out or are redirected together must not hold up the core.
-const WAITERS_PER_SLICE: usize = 128;
+pub(crate) const WAITERS_PER_SLICE: usize = 128;
 
 impl<B: Backend> Frontend<B> {
-    /// Schedules a flush for some of the waiters that were woken or whose time has come.
-    pub(crate) fn serve_waiters(&mut self, now: Moment) {
+    /// Schedules a flush for some of the waiters that were woken or whose time has come. Returns their number.
+    pub(crate) fn serve_waiters(&mut self, now: Moment) -> usize {
         let context = &mut self.context;
         context.waits.on_news(context.shared.room.take_news(context.core));
-        for key in context.waits.next_due(now, WAITERS_PER_SLICE) {
+        let keys = context.waits.next_due(now, WAITERS_PER_SLICE);
+        for &key in &keys {
             if self.is_blocked(key) {
                 self.flush_later(key);
             } else {
                 self.context.waits.attend(key);
             }
         }
+        keys.len()
     }
 
     /// Whether a connection has a blocking command and is not closing, so that a hang-up must be noticed without reading.

@@ -8,9 +8,11 @@ use futures_lite::FutureExt;
 use logdrive_shard::Moment;
 
 use super::{Server, ServerState, set_waker};
+use crate::frontend::waiters::WAITERS_PER_SLICE;
 
 impl Server {
     pub(super) async fn serve_waiters(self: Rc<Self>) {
+        let mut served = 0;
         while !self.state.borrow().finished {
             let alarm = self.state.borrow().frontend.context.waits.next_alarm();
             let called = poll_fn(|context| {
@@ -28,11 +30,16 @@ impl Server {
             });
             match alarm {
                 Moment::NEVER => called.await,
-                _ if alarm <= self.now() => futures_lite::future::yield_now().await,
+                _ if alarm <= self.now() => {}
                 _ => called.or(self.client.sleep(alarm.since(self.now()))).await,
             }
+            // One waiter can wake the next for as long as there are elements.
+            if served >= WAITERS_PER_SLICE {
+                futures_lite::future::yield_now().await;
+                served = 0;
+            }
             let (now, mut state) = (self.tick_if_due(), self.state.borrow_mut());
-            state.frontend.serve_waiters(now);
+            served += state.frontend.serve_waiters(now).max(1);
             state.flush(now);
             self.spawn_requested_tasks(&mut state);
         }

@@ -133,6 +133,22 @@ fn waiters_on_two_cores_pop_in_order_of_arrival_without_waiting_for_commits() {
 }
 
 #[test]
+fn waiters_on_one_core_propose_their_pops_together() {
+    let (mut fixture, _) = fixture();
+    let waiters = [(); 4].map(|()| client(&mut fixture, "BLPOP q 0"));
+    apply(&mut fixture, "RPUSH q 0 1 2");
+    fixture.resume();
+    fixture.answer(0);
+    waiters.iter().for_each(|_| fixture.resume());
+    assert_eq!(fixture.asked().iter().filter(|request| request.policy.is_none()).count(), 3);
+    settle(&mut fixture);
+    assert_eq!(
+        waiters.map(|key| fixture.received(key)),
+        [popped("q", "0"), popped("q", "1"), popped("q", "2"), "".into()]
+    );
+}
+
+#[test]
 fn newcomer_does_not_overtake_and_counts_are_served_in_turn() {
     let (mut fixture, _) = fixture();
     let mut waiters = ["LEFT", "RIGHT COUNT 10", "LEFT COUNT 2"]
@@ -156,6 +172,8 @@ fn every_way_of_filling_a_key_wakes_its_waiter() {
         ("BLMOVE {t}k {t}to LEFT LEFT 0", "EVAL \"redis.call('rpush', '{t}k', 'v')\" 1 {t}other"),
         ("BZPOPMIN {t}k 0", "ZADD {t}z 1 v;ZUNIONSTORE {t}k 1 {t}z"),
         ("BZMPOP 0 1 {t}k MAX", "ZRANGESTORE {t}k {t}z 0 -1"),
+        ("BLPOP {t}k 0", "RPUSH {t}from v;RENAME {t}from {t}k"),
+        ("BZPOPMIN {t}k 0", "COPY {t}z {t}k"),
         ("BZPOPMAX {t}k 0", "ZINCRBY {t}k 1 v"),
     ] {
         let key = client(&mut fixture, waits);
@@ -236,12 +254,14 @@ fn timeout_writes_nothing_and_later_requests_wait_for_it() {
 
 #[test]
 fn short_timeout_does_not_hide_an_element_while_others_are_served() {
-    let (mut fixture, _) = popping();
-    apply(&mut fixture, "RPUSH q b");
+    let (mut fixture, _) = fixture();
+    client(&mut fixture, "BLPOP q 0");
+    apply(&mut fixture, "RPUSH q a b");
+    fixture.resume();
     let late = fixture.connect();
     fixture.send(late, "BLPOP q 0.001\r\n");
     fixture.resume();
-    fixture.answer(2);
+    fixture.answer(1);
     fixture.pass(100);
     assert_eq!(fixture.received(late), "");
     settle(&mut fixture);
