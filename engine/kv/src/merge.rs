@@ -4,6 +4,7 @@ use logdrive_api::{BadSnapshot, GroupClock};
 
 use super::expiry::NEVER;
 use super::load::KvLoading;
+use super::object::{Object, Value};
 use super::record::Record;
 use super::slots::{Ownership, slot_of};
 use super::table::Table;
@@ -40,12 +41,17 @@ impl Merge {
         self.right.is_typed()
     }
 
-    /// The unexpired keys, with their deadlines on the new clock. A key that was written to the wrong group replaces nothing.
+    /// The unexpired keys, with their deadlines and times on the new clock. A key that was written to the wrong group replaces nothing.
     pub(crate) fn records(&self) -> impl Iterator<Item = Record> {
         let wanted = self.right.iter().filter(|record| !self.own.slots().contains(&slot_of(record.key())));
         let shifted = wanted.cloned().map(|mut record| {
             if record.end() != NEVER && self.shift_ms != 0 {
                 record.set_expiry(record.end().saturating_add_signed(self.shift_ms).min(NEVER - 1));
+            }
+            if self.shift_ms != 0
+                && let Some(Object { value: Value::Stream(stream), .. }) = record.object_mut()
+            {
+                stream.shift_times(self.shift_ms);
             }
             record
         });

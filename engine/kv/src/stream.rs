@@ -311,6 +311,17 @@ impl Stream {
         lost.iter().for_each(|(owner, count)| self.count_pending(group, owner, -count.cast_signed()));
     }
 
+    /// Moves the times of all consumers and deliveries, for a stream that passes to another group's clock.
+    pub(super) fn shift_times(&mut self, shift_ms: i64) {
+        let timed = self.0.iter_at(self.search(&[CONSUMER]).0).take_while(|item| item.name[0] <= PENDING);
+        let timed: Vec<_> = timed.map(|item| (item.name.to_vec(), item.value.to_vec())).collect();
+        for (name, mut value) in timed {
+            let time = value.first_chunk_mut().expect("these items begin with a time");
+            *time = u64::from_be_bytes(*time).saturating_add_signed(shift_ms).to_be_bytes();
+            self.put(&name, &value);
+        }
+    }
+
     fn count_pending(&mut self, group: &mut Group, name: &[u8], more: i64) {
         group.pending = group.pending.saturating_add_signed(more);
         if let Some(before) = self.consumer(group, name) {

@@ -137,6 +137,24 @@ fn corrected_clock_keeps_idle_times_running() {
 }
 
 #[test]
+fn merge_keeps_idle_times_of_a_corrected_group() {
+    let (mut left, mut right) = (One::new(), One::new());
+    let split = Split::new(0..16_384, 8_192).unwrap();
+    let half = left.machine.split_in_memory(0, GroupId(2), &split.encode()).unwrap();
+    right.machine.finish_load(0, half).unwrap();
+    right.time = 9_000_000;
+    for line in ["xgroup create a g 0 mkstream", "xadd a 1 f v", "xreadgroup group g x streams a >"] {
+        right.tell(line);
+    }
+    right.time = 2_000;
+    right.apply(right.machine.correction_entry().to_vec());
+    left.machine.merge(0, GroupId(2), &right.snapshot()).unwrap();
+    left.time = 2_300;
+    assert_eq!([left.tell("xpending a g - + 1"), left.tell("xpending a g - + 1 x")], ["1-0 x 300 1"; 2]);
+    assert_eq!(left.tell("xinfo consumers a g"), "name x pending 1 idle 300");
+}
+
+#[test]
 fn pinned_commands_repeat_what_the_draft_decided() {
     let mut one = One::with_entries(2, "v");
     one.tell("xreadgroup group g x streams s >");
