@@ -192,7 +192,7 @@ impl Pair {
             let mut messages = Vec::new();
             let reply = loop {
                 let reply = subscriber.receive();
-                if !format!("{reply:?}").contains(&format!("{:?}", b"message")[1..]) {
+                if !matches!(&reply, Reply::Array(parts) if parts[0].text().ends_with("message")) {
                     break reply;
                 }
                 messages.push(reply);
@@ -226,6 +226,12 @@ impl Pair {
 
     fn check(&mut self, place: &str, command: &Command, mut replies: [Reply; 2]) -> Outcome {
         replies.iter_mut().for_each(|reply| normalise(command, reply));
+        // A script's messages leave after it has ended, so it learns no count.
+        if let ([Reply::Integer(count), _], true) =
+            (&mut replies, place.contains("script") && command[0].ends_with("PUBLISH"))
+        {
+            *count = 0;
+        }
         self.compare(place, command, replies)
     }
 

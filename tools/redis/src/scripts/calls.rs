@@ -29,6 +29,8 @@ const COMMAND_WORK: usize = 100;
 const ARGUMENT_WORK: usize = 10;
 const KEY_WORK: usize = 60;
 
+const WRONG_ARITY: &str = "Wrong number of args calling Redis command from script";
+
 /// The calls of one script.
 pub(super) struct Calls<'a, 'm> {
     caller: &'a mut Caller,
@@ -113,6 +115,12 @@ impl<'a, 'm> Calls<'a, 'm> {
             }
             _ => match self.caller.translate(arguments, protocol) {
                 Ok(request) => self.run(writer, command, arguments, request)?,
+                // The table has no arities of subcommands.
+                Err(reply)
+                    if reply.starts_with(b"-ERR wrong number of arguments") && reply.contains(&b'|') =>
+                {
+                    writer.error(format!("ERR {WRONG_ARITY}"));
+                }
                 Err(reply) => return Ok(reply),
             },
         }
@@ -123,7 +131,7 @@ impl<'a, 'm> Calls<'a, 'm> {
     fn admit(&mut self, arguments: Arguments<'_>) -> Result<&'static Command, &'static str> {
         let command = table::find(arguments.get(0)).ok_or("Unknown Redis command called from script")?;
         if !table::fits(command.arity, arguments.len()) {
-            return Err("Wrong number of args calling Redis command from script");
+            return Err(WRONG_ARITY);
         }
         if !command.is_for_scripts() {
             return Err("This Redis command is not allowed from script");
