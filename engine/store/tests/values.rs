@@ -74,6 +74,24 @@ fn large_collections_keep_their_items_and_expiry_under_a_new_name() {
 }
 
 #[test]
+fn large_stream_keeps_its_groups_under_a_new_name() {
+    let (mut pair, value) = (Pair::new(), "v".repeat(900));
+    pair.apply((1..=200).map(|n| command(&format!("xadd a {n}-0 field {value}"))).collect());
+    pair.apply(vec![command("xgroup create a g 0"), command("xreadgroup group g c count 50 streams a >")]);
+    let state =
+        |pair: &mut Pair, key: &str| pair.apply(vec![command(&format!("xinfo stream {key} full count 0"))]);
+    let original = state(&mut pair, "a");
+    pair.apply(vec![command("rename a b"), command("copy b c")]);
+    pair.apply(vec![command("xack b g 1-0")]);
+    pair.tidy();
+    pair.reopen();
+    assert!(
+        original.len() > 180_000 && state(&mut pair, "c") == original && state(&mut pair, "b") != original
+    );
+    pair.query(0, &request(Query::Digest));
+}
+
+#[test]
 fn values_in_memory_are_not_copied() {
     let mut pair = Pair::new();
     let element = "e".repeat(2_000);

@@ -54,10 +54,11 @@ impl Generator {
         let mut commands: Vec<Command> = template.text.split(" ; ").map(|text| self.command(text)).collect();
         if template.may_be_wrong && self.below(8) == 0 {
             let (command, wrong) = (&mut commands[0], self.one_of(&WRONG));
-            // The first arguments include the key, which must stay in the slot.
+            // Keys must stay in the slot, and the first argument is usually one.
+            let at = 2 + self.below(command.len().max(3) - 2);
             match (self.below(3), command.len()) {
                 (0, 2..) => drop(command.pop()),
-                (1, len @ 3..) => command[2 + self.below(len - 2)] = wrong,
+                (1, 3..) if !command[at].starts_with("{t}") => command[at] = wrong,
                 _ => command.push(wrong),
             }
         }
