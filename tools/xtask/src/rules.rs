@@ -80,7 +80,6 @@ const CYCLES: &[(&str, &str)] = &[
          connection/request_order",
     ),
     ("tools/redis/src", "net net/tls"),
-    ("tools/redis/src", "table table/blocking table/collections table/streams"),
     ("tools/src/admin/dev", "layout mod node watch"),
     ("tools/src/admin/doctor", "mod replicas"),
     ("tools/src/admin/group", "change digest mod show"),
