@@ -356,6 +356,25 @@ impl Pack {
     }
 }
 
+impl Part {
+    /// `None` unless the bytes are items whose names are long enough.
+    fn checked(items: Vec<u8>, name_bytes_min: usize) -> Option<Part> {
+        let (mut rest, mut count) = (&items[..], 0);
+        while count == 0 || !rest.is_empty() {
+            match unpack(rest) {
+                Unpacked::Item(item, len) if item.name.len() >= name_bytes_min => rest = &rest[len..],
+                _ => return None,
+            }
+            count += 1;
+        }
+        Some(Part { items: Arc::new(items), count })
+    }
+
+    fn first_name(&self) -> &[u8] {
+        read(&self.items).0.name
+    }
+}
+
 /// A part's items for writing. A copy has the size of the original, whose block the next copy can then reuse.
 #[inline]
 fn unshared(items: &mut Arc<Vec<u8>>) -> &mut Vec<u8> {

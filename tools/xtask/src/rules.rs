@@ -68,7 +68,7 @@ const CYCLES: &[(&str, &str)] = &[
     ("bench/src/results", "html mod text"),
     ("bench/src/wal", "alone compare mod"),
     ("engine/catalog/src/agent", "executor indexer mod stalls"),
-    ("engine/kv/src", "pack pack/pages pack/part pack/parts"),
+    ("engine/kv/src", "pack pack/parts"),
     ("engine/kv/src/stored", "layout mod staging working_set"),
     ("engine/kv/src", "table table/overlay table/saving"),
     ("engine/store/src/tree", "background damage first_level mod open reclaim rewrite"),
