@@ -19,6 +19,9 @@ use super::table::Table;
 /// Reads a key that is not in memory.
 type Fetch<'a> = &'a dyn Fn(&[u8]) -> Option<Record>;
 
+/// Answers a query about all keys of a group that is not in memory. Returns whether it has seen an expired key.
+type Survey<'a> = &'a dyn Fn(&[u8], &mut Vec<u8>) -> bool;
+
 /// Runs commands on copies of their keys, leaving the group unchanged.
 ///
 /// A program uses a draft to decide what to write. It tries commands, inspects the replies, and proposes the
@@ -27,7 +30,7 @@ type Fetch<'a> = &'a dyn Fn(&[u8]) -> Option<Record>;
 pub struct Draft<'a> {
     group: &'a Table,
     fetch: Option<Fetch<'a>>,
-    survey: Option<all_keys::Survey<'a>>,
+    survey: Option<Survey<'a>>,
     /// The time of the read, as the engine gave it.
     read_time: u64,
     copy: Table,

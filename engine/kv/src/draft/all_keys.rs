@@ -1,6 +1,6 @@
 //! A draft's answers about all keys of its group.
 
-use super::Draft;
+use super::{Draft, Survey};
 use crate::answer::answer;
 use crate::order::order_of;
 use crate::read_context::ReadContext;
@@ -9,9 +9,6 @@ use crate::{AnyQuery, AnyQueryView, QueryView};
 
 /// The keys of the copy that one step of a scan examines.
 const COPY_LOOKS: u32 = 64;
-
-/// Answers a query about all keys of a group that is not in memory. Returns whether it has seen an expired key.
-pub(super) type Survey<'a> = &'a dyn Fn(&[u8], &mut Vec<u8>) -> bool;
 
 impl<'a> Draft<'a> {
     pub(crate) fn surveying(self, survey: Survey<'a>) -> Draft<'a> {

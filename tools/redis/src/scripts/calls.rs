@@ -175,6 +175,7 @@ impl<'a, 'm> Calls<'a, 'm> {
     ) -> Result<(), Limit> {
         let keys: Vec<&[u8]> = command.keys_of(arguments).collect();
         keys.iter().try_for_each(|key| self.copy_key(key))?;
+        let body = if command.id == Id::Del { self.deletion_of_present(&keys)? } else { body };
         let growth = if is_write { Growth::of(&body) } else { Growth::default() };
         let built_key = keys.first().filter(|_| growth.padding_bytes > 0 || growth.stores > 0);
         let bytes_before = built_key.filter(|_| growth.padding_bytes > 0).map_or(0, |key| self.bytes_in(key));
@@ -211,6 +212,20 @@ impl<'a, 'm> Calls<'a, 'm> {
         let ((), string) =
             self.metered(|draft| with_reply_limit(0, || draft.query(&[key], &request, &mut reply)))?;
         self.held.add(KEY_BYTES + ARGUMENT_COPIES * key.len() + string.map_or(0, |string| string.bytes_min))
+    }
+
+    /// A DEL of only the keys that exist. Job queues delete every key that a job might have, and an entry's size is limited.
+    fn deletion_of_present(&mut self, keys: &[&[u8]]) -> Result<Vec<u8>, Limit> {
+        let (mut present, mut payload) = (Vec::new(), Vec::new());
+        for key in keys {
+            let (mut request, mut reply) = (Vec::new(), Vec::new());
+            AnyQuery::Type { key }.encode(&mut request);
+            self.metered(|draft| draft.query(&[key], &request, &mut reply))?;
+            present.extend((Reply::decode(&reply) != Ok(Reply::Nil)).then_some(*key));
+        }
+        let keys = if present.is_empty() { &keys[..1] } else { &present };
+        AnyCommand::Basic(logdrive::kv::Command::Delete { keys }).encode_timed(&mut payload);
+        Ok(payload)
     }
 
     /// Charges for what the draft does. It refuses beforehand what the script cannot afford.

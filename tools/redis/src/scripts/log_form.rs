@@ -4,10 +4,19 @@ use logdrive::kv::{AnyCommand, Operation, Reply};
 
 use crate::table::Id;
 
-/// The log form of an executed command, rewritten so that it has the same effect whenever it is applied.
+/// Whether a command has changed nothing if it answers 0.
+fn counts_removals(id: Id) -> bool {
+    use Operation::*;
+    matches!(
+        id,
+        Id::Del | Id::Call(HDel | SRem | LRem | ZRem | ZRemRangeByRank | ZRemRangeByScore | ZRemRangeByLex)
+    )
+}
+
+/// The log form of an executed command, rewritten so that it has the same effect whenever it is applied. There is none if it had no effect.
 pub(super) fn log_form(id: Id, keys: &[&[u8]], body: Vec<u8>, reply: &[u8]) -> Option<Vec<u8>> {
     let reply = Reply::decode(reply).ok()?;
-    if matches!(reply, Reply::Failed(_)) {
+    if matches!(reply, Reply::Failed(_)) || reply == Reply::Integer(0) && counts_removals(id) {
         return None;
     }
     if id != Id::Call(Operation::SPop) {

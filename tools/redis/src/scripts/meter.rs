@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 
 /// The time that a unit of work stands for.
-const NANOS_PER_WORK: u64 = 10;
+pub(super) const NANOS_PER_WORK: u64 = 10;
 /// The same for a [draft's estimate](logdrive::kv::Draft::work), which errs on the high side.
 pub(super) const DRAFT_NANOS_PER_WORK: u64 = 16;
 /// Copying, hashing or searching this many bytes is one unit.

@@ -69,7 +69,7 @@ impl Connection {
             Some(keys) => keys as usize,
         };
         let digest = match is_digest {
-            false => load(arguments.get(1), context.resources.script_work_max),
+            false => self.load_script(context, arguments.get(1)),
             true => store::read_hex(arguments.get(1))
                 .filter(|digest| store::contains(*digest))
                 .ok_or_else(|| store::NO_SCRIPT.into()),
@@ -120,6 +120,25 @@ impl Connection {
         if is_refused {
             self.script = None;
         }
+    }
+
+    /// Caches a script, unless it does not compile. After much compiling, the connection lets others have the core.
+    fn load_script<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        text: &[u8],
+    ) -> Result<Digest, Vec<u8>> {
+        let digest = store::digest_of(text);
+        if !store::contains(digest) {
+            let (result, work) = vm::check(text, context.resources.script_work_max);
+            context.spend(work * meter::NANOS_PER_WORK);
+            if context.channels.is_spent() {
+                self.yield_slice(context);
+            }
+            result?;
+            store::add(digest, text);
+        }
+        Ok(digest)
     }
 
     /// A script without keys may run anywhere.
@@ -195,7 +214,7 @@ impl Connection {
     ) {
         let sub = arguments.get(1);
         match arguments.len() {
-            3 if is(sub, "load") => match load(arguments.get(2), context.resources.script_work_max) {
+            3 if is(sub, "load") => match self.load_script(context, arguments.get(2)) {
                 Ok(digest) => self.reply(context, |writer| writer.bulk(store::hex(digest))),
                 Err(text) => self.error(context, text),
             },
@@ -217,16 +236,6 @@ impl Connection {
             _ => self.unknown_subcommand(context, arguments),
         }
     }
-}
-
-/// Caches a script, unless it does not compile.
-fn load(text: &[u8], work_max: u64) -> Result<Digest, Vec<u8>> {
-    let digest = store::digest_of(text);
-    if !store::contains(digest) {
-        vm::check(text, work_max)?;
-        store::add(digest, text);
-    }
-    Ok(digest)
 }
 
 #[cfg(test)]

@@ -76,6 +76,28 @@ fn failed_script_writes_nothing() {
 }
 
 #[test]
+fn connection_pauses_after_much_compiling() {
+    let (mut fixture, key) = fixture();
+    let load = |name: &str| -> String {
+        (0..40).map(|n| format!("SCRIPT LOAD \"return '{name}', {n}{}\"\r\n", " ".repeat(3_500))).collect()
+    };
+    fixture.send(key, load("alone") + "GET k\r\n");
+    assert!(fixture.asked().is_empty());
+    fixture.deliver();
+    assert_eq!(fixture.asked().len(), 1);
+    fixture.answer_all();
+    let eval = "EVAL \"return 'after a pause'\" 1 k\r\n";
+    fixture.send(key, format!("MULTI\r\n{}{eval}EXEC\r\n", load("in a transaction")));
+    let mut replies = String::new();
+    for _ in 0..5 {
+        replies += &fixture.received(key);
+        fixture.pass(10);
+        fixture.answer_all();
+    }
+    assert!(replies.ends_with("after a pause\r\n"), "{replies}");
+}
+
+#[test]
 fn scripts_see_the_feature_level_of_the_cluster() {
     let (mut fixture, key) = fixture();
     let script = "return redis.pcall('LMPOP', 1, KEYS[1], 'LEFT') or redis.pcall('PUBLISH', 'c', 'm')";
@@ -167,6 +189,7 @@ fn scripts_stay_in_their_slot_and_read_only_ones_write_nothing() {
     for (command, expected) in [
         ("EVALSHA ffffffffffffffffffffffffffffffffffffffff 0", "-NOSCRIPT"),
         ("EVALSHA x 0", "-NOSCRIPT"),
+        ("EVAL \"return redis.call('XGROUP', 'CREATE', KEYS[1])\" 1 k", "-ERR Wrong number of args calling"),
         ("EVAL \"return 1\" 2 a", "-ERR Number of keys can't be greater"),
         ("EVAL \"return redis.call('MULTI')\" 0", "-ERR"),
         ("EVAL \"return redis.call('FLUSHALL')\" 0", "-ERR"),

@@ -34,6 +34,9 @@ const FUNCTIONS_MAX: usize = 500;
 /// Compiling has a limit of its own, this share of the script's, so that a script ends the same way whether or not it was cached.
 const COMPILING_SHARE: u64 = 2;
 
+/// The price of an interpreter without libraries.
+const INTERPRETER_WORK: u64 = 1_000;
+
 /// An error for the client.
 type Refusal = Vec<u8>;
 
@@ -127,11 +130,12 @@ impl Vm {
     }
 }
 
-/// Whether a script compiles. It gets an interpreter of its own, because the caller may be on a core that runs no scripts.
-pub(super) fn check(text: &[u8], work_max: u64) -> Result<(), Refusal> {
+/// Whether a script compiles, and the work of finding out. It gets an interpreter of its own, because the caller may be on a core that runs no scripts.
+pub(super) fn check(text: &[u8], work_max: u64) -> (Result<(), Refusal>, u64) {
     let lua = Lua::new();
     lua.meter().start_guard(work_max / COMPILING_SHARE);
-    compile(&lua, text, work_max, registry::SCRIPTS).map(drop)
+    let result = compile(&lua, text, work_max, registry::SCRIPTS).map(drop);
+    (result, INTERPRETER_WORK + lua.meter().restart(Quota::UNLIMITED).max(lua.meter().guarded_work()))
 }
 
 /// Compiles a script into the registry.

@@ -106,7 +106,7 @@ impl Connection {
         let end = all.iter().rposition(is_script).map_or(0, |last| last + 1);
         // In a transaction, commands leave their requests instead of submitting them.
         self.transaction = Some(Box::default());
-        while execution.examined < end && !slice.is_spent() {
+        while execution.examined < end && !slice.is_spent() && !self.subscriber.is_paused {
             let queued = &mut all[execution.examined];
             execution.examined += 1;
             let Queued::Call(call) = &*queued else { continue };

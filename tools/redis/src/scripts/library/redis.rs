@@ -9,7 +9,7 @@ use crate::scripts::memory::{Buffer, Held, message};
 use crate::scripts::meter::{NUMBER_WORK, PARSED_BYTES};
 use crate::scripts::numbers::{self, EXACT_DIGITS};
 use crate::scripts::{store, values};
-use crate::table;
+use crate::table::{self, Id};
 
 pub(super) const FUNCTIONS: &[(&str, Function)] = &[
     ("call", |stack| if call(stack)? { Ok(1) } else { Err(Error::Thrown) }),
@@ -171,14 +171,18 @@ fn set_replication(stack: &mut Stack<'_>) -> Result<Index> {
     }
 }
 
-/// An account that runs a script may read, and scripts cannot call what needs more than the right to write.
+/// Whether the account could call a command in a script. It may read, or it could not have run this one.
 fn check_rights(stack: &mut Stack<'_>) -> Result<Index> {
     let (mut data, mut spans) = (Buffer::new(stack.meter), Vec::new());
     if let Some(problem) = read_command(stack, &mut data, &mut spans)? {
         return throw(stack, problem);
     }
     match table::find(Arguments::new(&data, &spans).get(0)) {
-        Some(command) => stack.push_boolean(stack.session.may_write || !command.is_write()).map(|_| 1),
+        Some(command) => {
+            let has_right =
+                stack.session.may_write || !(command.is_write() || matches!(command.id, Id::Publish(_)));
+            stack.push_boolean(has_right && command.is_for_scripts()).map(|_| 1)
+        }
         None => throw(stack, "Invalid command passed to redis.acl_check_cmd()"),
     }
 }

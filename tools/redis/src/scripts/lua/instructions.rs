@@ -23,6 +23,7 @@ const CALL: u32 = 28;
 const TAIL_CALL: u32 = 29;
 const RETURN: u32 = 30;
 const PREPARE_LOOP: u32 = 32;
+const ITERATE: u32 = 33;
 const VARARG: u32 = 37;
 
 /// An operand from this number on is a constant, and below it a register.
@@ -131,6 +132,8 @@ unsafe fn price(thread: &Thread) -> usize {
             // The values reach to the top of the stack.
             CALL | TAIL_CALL | RETURN if b == 0 => 2 + copy(thread.base.add(a), thread.top),
             CALL | TAIL_CALL | RETURN => 2 + b / COPIED_VALUES,
+            // It calls the iterator.
+            ITERATE => 5,
             VARARG => 1 + copy((*thread.call).function, (*thread.call).base),
             _ => 1,
         }

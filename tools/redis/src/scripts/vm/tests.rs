@@ -7,16 +7,18 @@ use logdrive_shard::{GroupId, LogIndex};
 use super::*;
 use crate::ResourceLimits;
 use crate::resp::reply::Protocol;
+use crate::scripts::Machine;
 use crate::scripts::memory::SCRIPT_BYTES_MAX;
-use crate::scripts::{Machine, load};
 
 /// A memory limit that a script reaches long before its limit on work.
 const SMALL_LIMIT: usize = 1 << 20;
 
 fn request(script: &str) -> ScriptRequest<'static> {
     let work_max = ResourceLimits::default().script_work_max;
+    let digest = store::digest_of(script.as_bytes());
+    store::add(digest, script.as_bytes());
     ScriptRequest {
-        digest: load(script.as_bytes(), work_max).unwrap_or_else(|text| panic!("{}", text.escape_ascii())),
+        digest,
         is_read_only: false,
         may_write: true,
         refuses_growth: false,
@@ -151,7 +153,7 @@ fn first_line_declares_what_a_script_does() {
     assert!(run(false, "#!lua\nerror('x')").starts_with("-ERR user_script:2: x"));
     for line in ["#!other\n", "#!lua a=b\n", "#!lua flags=what\n", "#!lua"] {
         assert!(
-            check(line.as_bytes(), 10_000).unwrap_err().escape_ascii().to_string().contains("shebang"),
+            check(line.as_bytes(), 10_000).0.unwrap_err().escape_ascii().to_string().contains("shebang"),
             "{line}"
         );
     }
@@ -177,7 +179,7 @@ fn work_that_lua_hides_is_stopped_by_the_guard() {
 #[test]
 fn compiling_is_limited_and_not_charged_to_the_script() {
     let long = format!("return {}1", "--\n".repeat(10_000));
-    let refusal = String::from_utf8(check(long.as_bytes(), 20_000).unwrap_err()).unwrap();
+    let refusal = String::from_utf8(check(long.as_bytes(), 20_000).0.unwrap_err()).unwrap();
     assert!(refusal.starts_with("ERR Error compiling script (new function): the script needs more work"));
     let mut vm = Vm::new(1);
     let [first, second] = [(); 2].map(|()| vm.run(&request(&long), machine().draft(0, 0)).0.work);
@@ -204,6 +206,15 @@ fn batch_of_a_job_queue_takes_under_half_of_the_default_limit() {
     let (outcome, _) = vm.run(&request(promote), machine.draft(0, 0));
     assert_eq!(outcome.reply, b":1000\r\n");
     assert!(outcome.work < request(promote).work_max / 2, "{}", outcome.work);
+}
+
+#[test]
+fn entry_leaves_out_removals_of_what_is_absent() {
+    let run = |script| Vm::new(1).run(&request(script), machine().draft(0, 0)).0;
+    assert_eq!(run("redis.call('DEL', 'k', '{k}a') redis.call('ZREM', 'k', 'm')").payload, b"");
+    let outcome = run("redis.call('SET', 'k', 1) return redis.call('DEL', '{k}absent', 'k', 'k')");
+    assert_eq!(outcome.reply, b":1\r\n");
+    assert_eq!(memchr::memmem::find_iter(&outcome.payload, "absent").count(), 1, "it is only watched");
 }
 
 #[test]
