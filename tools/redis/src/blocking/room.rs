@@ -66,6 +66,8 @@ struct Line {
     /// The members, except those whose takes are proposed.
     queue: BTreeSet<Ticket>,
     members: usize,
+    /// The members that go on to their next key if this one runs out.
+    undecided: BTreeSet<Ticket>,
     /// The proposed takes that may not have reached the group yet, and the core that they come from.
     in_transit: usize,
     core: usize,
@@ -225,6 +227,7 @@ impl Room {
         state.each_place(ticket, |_, place, line| {
             line.settle(place);
             line.queue.remove(&ticket);
+            line.undecided.remove(&ticket);
             line.members -= 1;
         });
         let Some(waiter) = state.waiters.by_ticket.remove(&ticket) else { return };
@@ -271,14 +274,19 @@ impl Room {
             return Step::Wait;
         };
         let (mut chosen, mut is_unsure, core) = (Vec::new(), false, waiter.address.0);
+        let last = waiter.places.len() - 1;
         for (at, place) in waiter.places.iter_mut().enumerate() {
-            let Some(line) =
-                lines.get_mut(&place.line).filter(|it| it.queue.first() == Some(&ticket) && it.admits(core))
-            else {
-                continue;
-            };
-            match line.supply {
-                Some(0) => {}
+            let line = lines.get_mut(&place.line).expect("a line exists while it has members");
+            let is_first = line.queue.first() == Some(&ticket) && line.admits(core);
+            match line.supply.or((!is_first).then_some(0)) {
+                _ if line.is_exhausted() => {}
+                // Those ahead may leave something, and this key has priority over the next.
+                Some(supply) if supply == 0 || !is_first => {
+                    if !demand.is_for_all && at != last {
+                        line.undecided.insert(ticket);
+                        break;
+                    }
+                }
                 None => is_unsure = true,
                 // An earlier key has priority.
                 Some(_) if is_unsure && !demand.has_just_probed => break,
@@ -389,6 +397,10 @@ impl State {
             if line.queue.first() != Some(&ticket) {
                 self.waiters.wake_first(line);
             }
+            if line.is_exhausted() {
+                let others = std::mem::take(&mut line.undecided).into_iter().filter(|other| *other != ticket);
+                others.for_each(|other| self.waiters.wake(other));
+            }
         }
         self.waiters.by_ticket.entry(ticket).and_modify(|waiter| waiter.places = places);
     }
@@ -398,6 +410,11 @@ impl Line {
     /// Whether a take from this core would follow all earlier ones.
     fn admits(&self, core: usize) -> bool {
         self.in_transit == 0 || self.core == core
+    }
+
+    /// Whether the key is known to be empty.
+    fn is_exhausted(&self) -> bool {
+        self.supply == Some(0) && self.claimed == self.settled
     }
 
     fn end_transit(&mut self, place: &mut Place) {

@@ -429,3 +429,16 @@ fn waiters_have_their_own_bounds() {
     let key = client(&mut fixture, "BLPOP q 0");
     assert_eq!(fixture.received(key), popped("q", "a"));
 }
+
+#[test]
+fn later_key_is_taken_only_once_the_earlier_one_has_run_out() {
+    for (pushed, expected) in [("a b c", popped("{q}high", "c")), ("a b", popped("{q}low", "x"))] {
+        let (mut fixture, _) = fixture();
+        let others = [(); 2].map(|()| client(&mut fixture, "BLPOP {q}high 0"));
+        let both = client(&mut fixture, "BLPOP {q}high {q}low 0");
+        apply(&mut fixture, &format!("RPUSH {{q}}high {pushed};RPUSH {{q}}low x"));
+        settle(&mut fixture);
+        assert_eq!(others.map(|key| fixture.received(key)), ["a", "b"].map(|it| popped("{q}high", it)));
+        assert_eq!(fixture.received(both), expected);
+    }
+}
