@@ -20,6 +20,7 @@ use crate::context::CoreContext;
 use crate::resp::reply::Writer;
 use crate::resp::shape::ReplyShape;
 use crate::script_request::{Digest, Outcome, ScriptRequest};
+use crate::slots::slot_of;
 use crate::table::Id;
 
 /// No script has this digest.
@@ -30,6 +31,8 @@ const WATCHED: u8 = 0;
 
 /// The work of a step, apart from what it examines.
 const STEP_WORK: u64 = 50;
+/// The work of starting a script.
+const SCRIPT_WORK: u64 = 300;
 
 impl Connection {
     /// Submits a transaction with at least one script. Nothing else may be pending.
@@ -45,14 +48,14 @@ impl Connection {
         let Some(first) = steps().find_map(ScriptRequest::decode) else { return };
         let encode = |(key, version): &(Vec<u8>, u64)| [&[WATCHED][..], &version.to_le_bytes(), key].concat();
         let versions: Vec<Vec<u8>> = watched.keys.iter().map(encode).collect();
-        // The first key decides which half of a split gets the request.
+        // The first key decides which half of a split gets the request. The second is the transaction's own, if it has one.
         let key = transaction.key.as_ref().or(watched.keys.first().map(|(key, _)| key));
         let (slots, _) = context.topology.slots().run_of(slot.into());
         let mut request = Vec::new();
         ScriptRequest {
             digest: TRANSACTION,
             slots: (slots.start as u16, (slots.end - 1) as u16),
-            keys: key.map(Vec::as_slice).into_iter().collect(),
+            keys: key.into_iter().chain(&transaction.key).map(Vec::as_slice).collect(),
             arguments: versions.iter().map(Vec::as_slice).chain(steps()).collect(),
             ..first
         }
@@ -109,7 +112,16 @@ impl Run<'_, '_> {
                 watched.push((key, version));
             } else if let Some(script) = ScriptRequest::decode(argument) {
                 let work_max = self.request.work_max.saturating_sub(self.outcome.work);
-                let script = ScriptRequest { work_max, slots: self.request.slots, ..script };
+                // A split sends the whole entry to one half, so a script without keys must stay in the slot of the others.
+                let slot = self
+                    .request
+                    .keys
+                    .get(1)
+                    .copied()
+                    .or(self.draft.watched().next().map(|(key, _)| key))
+                    .map(slot_of);
+                let slots = slot.map_or(self.request.slots, |slot| (slot, slot));
+                let script = ScriptRequest { work_max, slots, ..script };
                 let outcome = self.draft.nested(|draft| run_script(&script, draft));
                 replies.push(self.adopt(outcome)?);
             } else {
@@ -129,7 +141,7 @@ impl Run<'_, '_> {
 
     /// Repeats a script's writes on the draft. Returns its reply.
     fn adopt(&mut self, script: Outcome) -> Result<Vec<u8>, String> {
-        self.charge(script.work, script.reply.len() + script.publications.len())?;
+        self.charge(SCRIPT_WORK + script.work, script.reply.len() + script.publications.len())?;
         self.outcome.publications.extend(script.publications);
         if let Ok(AnyCommandView::Transaction { steps, .. }) = AnyCommandView::decode(&script.payload) {
             for step in steps {

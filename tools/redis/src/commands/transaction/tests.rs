@@ -87,6 +87,23 @@ fn scripts_and_commands_are_one_entry_without_the_writes_of_a_failed_script() {
 }
 
 #[test]
+fn scripts_without_keys_stay_in_the_slot_of_their_transaction() {
+    let (mut fixture, key) = fixture();
+    let slot = crate::slots::slot_of(b"a");
+    let neighbour =
+        (0..).map(|n| n.to_string()).find(|tag| crate::slots::slot_of(tag.as_bytes()) == slot + 1).unwrap();
+    let [inside, outside] =
+        ["a", &neighbour].map(|tag| format!("EVAL \"return redis.call('incr', '{{{tag}}}n')\" 0"));
+    let reply = exec(&mut fixture, key, &[&outside, "SET {a}k 1", &inside]);
+    assert!(
+        reply.starts_with("*3~-ERR Script attempted to access a non local key")
+            && reply.ends_with("~+OK~:1~"),
+        "{reply}"
+    );
+    assert_eq!(ask(&mut fixture, key, &format!("GET {{{neighbour}}}n")), "$-1~");
+}
+
+#[test]
 fn script_sees_the_member_that_the_transaction_pops() {
     let (mut fixture, key) = fixture();
     let left = "EVAL \"return redis.call('smembers', KEYS[1])[1]\" 1 s";
