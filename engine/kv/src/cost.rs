@@ -87,7 +87,7 @@ struct Cost<'k, 'a, K> {
     /// The most bytes that one command holds besides: to combine collections, and to search one.
     examined: u64,
     searched: u64,
-    /// The work of searches that is not counted in `work`.
+    /// The work of searches, ranges and samples that is not counted in `work`.
     skipped: u64,
     /// The size of the strings that are read, each counted once.
     strings: u64,
@@ -206,7 +206,14 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
             *bytes =
                 range.map_or(*bytes, |(members, names)| (names + members * ITEM_OVERHEAD_BYTES).min(*bytes));
         }
+        if !operation.is_lookup() {
+            self.skipped += named.iter().map(|(_, bytes)| bytes).sum::<u64>();
+        }
         match (operation, &named[..]) {
+            (SRandMember | HRandField | ZRandMember, _) => {
+                let draws = arguments.clone().nth(1).and_then(integer).map_or(1, i64::unsigned_abs);
+                self.skipped += draws.min(CORE_WORK_MAX) * LOOKUP_WORK;
+            }
             (_, [(destination, _), sources @ ..]) if operation.is_store() => {
                 let (mut sizes, sum) = (sources.iter().map(|(_, bytes)| *bytes), self.examine(sources));
                 let result = match operation {
@@ -225,7 +232,6 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
             }
             (LPos | LRem | LInsert, [(_, bytes)]) => {
                 self.work += bytes / SEARCH_RATIO;
-                self.skipped += bytes;
                 self.searched = self.searched.max(*bytes);
             }
             _ if operation.is_long_read() => _ = self.examine(&named),

@@ -122,6 +122,11 @@ impl<'a> Draft<'a> {
         super::stream_calls::pin(&payload, self.copy.group_clock()).unwrap_or(payload)
     }
 
+    /// Leaves queries about all keys to `survey`.
+    pub(crate) fn surveying(self, survey: Survey<'a>) -> Draft<'a> {
+        Draft { survey: Some(survey), ..self }
+    }
+
     /// The keys accessed, with their original versions.
     pub fn watched(&self) -> impl Iterator<Item = (&[u8], u64)> {
         self.watched.iter().map(|(key, version)| (&key[..], *version))

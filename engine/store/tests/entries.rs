@@ -50,6 +50,17 @@ fn check_refused(pair: &mut Pair, payload: Vec<u8>, failure: Failure) {
 }
 
 #[test]
+fn transaction_that_cannot_leave_its_core_may_not_sample_for_long() {
+    let mut pair = with_set();
+    let pad = |key| encode(AnyCommand::SetRange { key: &[key], offset: 8_000_000, value: b"x" });
+    (0..9).for_each(|key| drop(pair.apply(vec![pad(key)])));
+    let sample =
+        request(AnyQuery::Call { operation: Operation::SRandMember, arguments: &[b"set", b"-300000"] });
+    let payload = limited(transaction(&[], (0..9).map(pad).chain([sample])), usize::MAX);
+    assert_eq!(Reply::decode(&pair.apply(vec![payload])), Ok(Reply::Failed(Failure::EntryTooLarge)));
+}
+
+#[test]
 fn transaction_over_the_limits_changes_nothing() {
     let mut pair = with_set();
     let first = || [set(b"first", b"v", Expiry::Never)].into_iter();

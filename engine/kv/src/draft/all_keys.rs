@@ -1,6 +1,6 @@
 //! A draft's answers about all keys of its group.
 
-use super::{Draft, Survey};
+use super::Draft;
 use crate::answer::answer;
 use crate::order::order_of;
 use crate::read_context::ReadContext;
@@ -10,11 +10,7 @@ use crate::{AnyQuery, AnyQueryView, QueryView};
 /// The keys of the copy that one step of a scan examines.
 const COPY_LOOKS: u32 = 64;
 
-impl<'a> Draft<'a> {
-    pub(crate) fn surveying(self, survey: Survey<'a>) -> Draft<'a> {
-        Draft { survey: Some(survey), ..self }
-    }
-
+impl Draft<'_> {
     /// Answers an encoded [scan](AnyQuery::Scan) or [count](crate::Query::Count) as if the draft had taken effect. That also examines
     /// every key that was accessed. The keys that it finds are not [watched](Draft::watched).
     pub fn survey(&mut self, request: &[u8], reply: &mut Vec<u8>) {

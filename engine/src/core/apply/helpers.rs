@@ -92,6 +92,14 @@ impl Helpers {
     }
 }
 
+impl Drop for Helpers {
+    /// An entry's task holds the crash marker. If the process ended first, the next start would take that for a crash.
+    fn drop(&mut self) {
+        let entries = self.running.iter().filter(|((_, read), _)| read.is_none());
+        entries.for_each(|(_, outcome)| drop(outcome.recv()));
+    }
+}
+
 /// Runs a task on a new thread, or here if the system refuses one.
 fn start(task: Task) -> Receiver<Outcome> {
     let (sender, outcome) = channel();

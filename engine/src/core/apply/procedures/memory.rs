@@ -281,6 +281,8 @@ fn choose_ranges<D: Disk, M: StateMachine>(
                     let marked =
                         move |reply: &mut _| marker.during(Some(entry), Care::Shared, || task(reply));
                     helpers.add(now, slot, None, Box::new(marked));
+                    // Preparing the task may have copied a lot.
+                    *budget = 0;
                     break;
                 }
                 Plan::Later | Plan::Aside(_) if next > first => {

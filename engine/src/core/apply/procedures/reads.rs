@@ -140,6 +140,12 @@ fn plan<M: StateMachine>(
     };
     // A read that makes the machine panic fails when it is answered.
     let plan = guard.call_read_only(ask).unwrap_or(Plan::Now(0));
-    *budget = budget.saturating_sub(cost).saturating_sub(if let Plan::Now(more) = plan { more } else { 0 });
+    let more = match plan {
+        Plan::Now(more) => more,
+        Plan::Later => 0,
+        // Preparing the task may have copied a lot.
+        Plan::Aside(_) => u64::MAX,
+    };
+    *budget = budget.saturating_sub(cost).saturating_sub(more);
     plan
 }
