@@ -140,6 +140,8 @@ pub(crate) struct Connection {
     captured: Option<Vec<u8>>,
     pub(super) script: Option<Box<Script>>,
     pub(crate) subscriber: Subscriber,
+    /// The reply that is being handled, in RESP, if another thread has converted it.
+    pub(crate) converted: Option<Vec<u8>>,
 }
 
 impl Connection {
@@ -183,6 +185,7 @@ impl Connection {
             captured: None,
             script: None,
             subscriber: Subscriber::default(),
+            converted: None,
         }
     }
 

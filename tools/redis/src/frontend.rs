@@ -3,12 +3,14 @@
 
 mod admission;
 mod delivery;
+mod long_replies;
 mod memory;
 pub(super) mod waiters;
 
 use logdrive::api::{Completions, Error};
 use logdrive_shard::{LogIndex, Moment};
 
+use self::long_replies::{LongReplies, SHORT_BYTES_MAX};
 use crate::admin::{AdminRequest, AdminResult};
 use crate::backend::Backend;
 use crate::budget::SMALL_BYTES;
@@ -54,6 +56,7 @@ pub(crate) struct Frontend<B> {
     kills: u64,
     swept_at: Moment,
     deliveries: Deliveries,
+    long_replies: LongReplies,
 }
 
 impl<B: Backend> Frontend<B> {
@@ -69,6 +72,7 @@ impl<B: Backend> Frontend<B> {
             kills: 0,
             swept_at: Moment(0),
             deliveries: Deliveries::default(),
+            long_replies: LongReplies::default(),
         }
     }
 
@@ -183,9 +187,27 @@ impl<B: Backend> Frontend<B> {
         if token & FENCE != 0 {
             return result.map_or((), |_| self.on_fence(key, seq));
         }
+        let is_short = reply.len() <= SHORT_BYTES_MAX && self.long_replies.is_empty();
+        if is_short || !self.maybe_queue_reply((key, seq), result, reply) {
+            self.deliver_answer(now, (key, seq), result, reply, None);
+        }
+    }
+
+    /// Gives a completion to its connection, with the reply in RESP if that is known.
+    #[inline]
+    fn deliver_answer(
+        &mut self,
+        now: Moment,
+        (key, seq): (u32, Seq),
+        result: Result<LogIndex, Error>,
+        reply: &[u8],
+        converted: Option<Vec<u8>>,
+    ) {
         let entry = self.connections[key as usize].as_deref_mut();
         let entry = entry.expect("a connection outlives its engine requests");
+        entry.connection.converted = converted;
         entry.connection.on_answer(&mut self.context, now, seq, result, reply);
+        entry.connection.converted = None;
         if reply.len() > SMALL_BYTES || entry.connection.closing == Closing::Gone {
             self.after_answer(key);
         } else {
@@ -232,6 +254,7 @@ impl<B: Backend> Frontend<B> {
         self.follow_policy(now);
         self.expire_pending(now);
         self.review_waiters(now);
+        self.poll_long_replies(now);
         for BlockedQueue { key, client, queue } in std::mem::take(&mut self.context.blocked) {
             let Some(entry) = self.connections[key as usize].as_deref_mut() else { continue };
             let (connection, queue) = (&mut entry.connection, usize::from(queue));
@@ -298,6 +321,7 @@ impl<B: Backend> Frontend<B> {
             || !self.context.leaderless.is_empty()
             || !self.context.channels.parked.is_empty()
             || self.context.budget.has_waiters()
+            || !self.long_replies.is_empty()
     }
 
     /// Whether anything waits for the next tick.

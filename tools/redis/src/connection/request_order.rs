@@ -511,12 +511,11 @@ impl Connection {
                 if shape == ReplyShape::Watch {
                     self.on_versions(reply);
                 }
-                match shape {
-                    ReplyShape::Transaction => {
-                        self.answer(context, seq, true, |writer| write_all(writer, &shapes, reply));
-                    }
-                    _ => self.answer(context, seq, true, |writer| shape.write(writer, reply)),
-                }
+                let converted = self.converted.take();
+                self.answer(context, seq, true, |writer| match converted {
+                    Some(converted) => writer.adopt(converted),
+                    None => write_all(writer, shape, &shapes, reply),
+                });
             }
             Err(error) => {
                 let text = error_text(context, &error);

@@ -20,7 +20,7 @@ const STOPPING: &str = "CLUSTERDOWN the node is stopping; nothing was taken";
 /// A blocking command in progress.
 #[derive(Debug)]
 pub(crate) struct Waiter {
-    pub(super) request: Request,
+    pub(crate) request: Request,
     pub(super) seq: Seq,
     slot: u16,
     deadline: Moment,

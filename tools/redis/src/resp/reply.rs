@@ -50,6 +50,11 @@ impl<'a> Writer<'a> {
         self.out.extend_from_slice(reply);
     }
 
+    /// The same for a long reply, without a copy if nothing precedes it.
+    pub(crate) fn adopt(&mut self, reply: Vec<u8>) {
+        if self.out.is_empty() { *self.out = reply } else { self.encoded(&reply) }
+    }
+
     /// Human-readable text: a verbatim string in RESP3, a bulk string in RESP2.
     pub(crate) fn verbatim(&mut self, text: &[u8]) {
         match self.protocol {
@@ -140,6 +145,10 @@ impl<'a> Writer<'a> {
 pub(crate) fn double_text(number: f64) -> String {
     if number.is_infinite() {
         return if number > 0.0 { "inf" } else { "-inf" }.to_owned();
+    }
+    // Most scores are counts or times.
+    if number.fract() == 0.0 && (1.0..1e15).contains(&number.abs()) {
+        return (number as i64).to_string();
     }
     let text = format!("{number:e}");
     let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));

@@ -181,8 +181,12 @@ impl ReplyShape {
     }
 }
 
-/// Writes the reply to a transaction, whose commands have these shapes.
-pub(crate) fn write_all(writer: &mut Writer<'_>, shapes: &[ReplyShape], reply: &[u8]) {
+/// Writes any reply. The commands of a transaction have `shapes`.
+#[inline]
+pub(crate) fn write_all(writer: &mut Writer<'_>, shape: ReplyShape, shapes: &[ReplyShape], reply: &[u8]) {
+    if shape != ReplyShape::Transaction {
+        return shape.write(writer, reply);
+    }
     match Reply::decode(reply) {
         Ok(Reply::Values(replies)) => {
             writer.array(replies.left());

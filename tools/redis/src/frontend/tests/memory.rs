@@ -200,3 +200,25 @@ fn incomplete_requests_and_open_transactions_are_bounded_together() {
         assert_nothing_is_left(fixture, &[&keys[..], &[first]].concat());
     }
 }
+
+#[test]
+fn long_reply_is_converted_off_the_core_and_keeps_its_place() {
+    let (mut fixture, key) = fixture();
+    let (other, gone) = (fixture.connect(), fixture.connect());
+    fixture.ask(key, "SADD s a");
+    let long = format!("*40000\r\n{}", "$1\r\na\r\n".repeat(40_000));
+    fixture.send(key, "SRANDMEMBER s -40000\r\nSCARD s\r\nMULTI\r\nSRANDMEMBER s -40000\r\nPING\r\nEXEC\r\n");
+    fixture.send(gone, "SRANDMEMBER s -40000\r\n");
+    settle(&mut fixture);
+    assert!(fixture.frontend.is_waiting());
+    assert_eq!(fixture.ask(other, "SCARD s"), ":1\r\n");
+    fixture.frontend.close(gone);
+    let mut received = String::new();
+    while !fixture.frontend.is_idle(key) || fixture.frontend.is_waiting() {
+        fixture.pass(0);
+        settle(&mut fixture);
+        received += &fixture.received(key);
+    }
+    assert!(received == format!("{long}:1\r\n+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n{long}+PONG\r\n"));
+    assert_nothing_is_left(fixture, &[key, other]);
+}
