@@ -124,7 +124,11 @@ async function socketio() {
   const nodeRedis = () => tolerant(createCluster({ rootNodes: urls.map((url) => ({ url })) })).connect();
   const plain = await chat(async () => createAdapter(connect(), connect(), { key }));
   const sharded = await chat(async () => createShardedAdapter(await nodeRedis(), await nodeRedis(), { channelPrefix: key }));
-  for (const check of [plain, sharded]) assert.equal((await (await check()).in("room").fetchSockets()).length, 2);
+  for (const check of [plain, sharded]) {
+    // This counts the servers with PUBSUB, and waits for that many answers.
+    const room = (await check()).in("room");
+    await waitUntil(() => room.fetchSockets().then((sockets) => sockets.length === 2, () => false));
+  }
   hasAllowedKill = true;
   console.log("enqueueing");
   await waitUntil(() => !isRunning());

@@ -121,16 +121,21 @@ impl Connection {
         let sub = arguments.get(1).to_ascii_lowercase();
         let kind = if sub.starts_with(b"shard") { Kind::Shard } else { Kind::Channel };
         let shared = context.shared.clone();
+        // Clients add up the counts of all addresses in the slot map. A leader has two there, and must count once.
+        let share =
+            i64::from(!(self.to_replica && context.topology.groups().any(|group| context.leads(group))));
         match (sub.as_slice(), arguments.len()) {
             (b"numpat", 2) => {
-                self.reply(context, |writer| writer.integer(shared.hub.table().count(Kind::Pattern) as i64));
+                self.reply(context, |writer| {
+                    writer.integer(share * shared.hub.table().count(Kind::Pattern) as i64)
+                });
             }
             (b"numpat", _) => self.wrong_sub_arity(context, "pubsub", &sub),
             (b"numsub" | b"shardnumsub", len) => self.reply(context, |writer| {
                 writer.array(2 * (len - 2));
                 for name in arguments.from(2) {
                     writer.bulk(name);
-                    writer.integer(shared.hub.table().subscribers(Topic::new(kind, name).bytes()));
+                    writer.integer(share * shared.hub.table().subscribers(Topic::new(kind, name).bytes()));
                 }
             }),
             (b"channels" | b"shardchannels", 2 | 3) => {

@@ -56,7 +56,7 @@ pub(crate) fn key_positions<'a>(mut arguments: impl Iterator<Item = &'a [u8]>) -
             _ if is(word, "noack") => 0,
             _ if is(word, "streams") => {
                 let left = arguments.count();
-                return if left % 2 == 0 { at + 1..at + 1 + left / 2 } else { 0..0 };
+                return if left.is_multiple_of(2) { at + 1..at + 1 + left / 2 } else { 0..0 };
             }
             _ => break,
         };

@@ -45,7 +45,7 @@ pub(in crate::core) fn expire_stalled_reads<D: Disk>(
         let Some((slot, stalled_since)) = watch else { return };
         let is_next = || parts.requests.ready_reads(slot, parts.groups[slot].applied).next().is_some();
         if let Some(since) =
-            stalled_since.filter(|_| !is_working(slot) && !(parts.groups.has_reads() && is_next()))
+            stalled_since.filter(|_| !(is_working(slot) || parts.groups.has_reads() && is_next()))
         {
             fail_stalled_reads(parts, rafts, slot, since);
         }

@@ -80,6 +80,16 @@ fn resp2_subscriber_gets_messages_and_may_run_few_commands() {
 }
 
 #[test]
+fn each_subscriber_counts_once_over_the_addresses_in_the_slot_map() {
+    let (mut fixture, replica) = fixture();
+    fixture.frontend.read_from_replica(replica);
+    subscriber(&mut fixture, "SUBSCRIBE a");
+    check(&mut fixture, replica, &[("PUBSUB NUMSUB a", "*2 a :0")]);
+    (1..=GROUPS).for_each(|group| fixture.lead(GroupId(group), NodeId(2)));
+    check(&mut fixture, replica, &[("PUBSUB NUMSUB a", "*2 a :1")]);
+}
+
+#[test]
 fn resp3_subscriber_gets_pushes_until_reset() {
     let (mut fixture, key) = fixture();
     fixture.ask(key, "HELLO 3 SETNAME me");
