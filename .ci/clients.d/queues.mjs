@@ -80,7 +80,7 @@ async function bullmq() {
   }
   await add();
   console.log("enqueueing");
-  while (isRunning()) await add().then(() => sleep(10));
+  while (isRunning()) await add().then(() => sleep(next / 10));
   const wanted = acknowledged.length + JOBS;
   await waitUntil(() => add().then(() => acknowledged.length >= wanted));
   await waitUntil(() => acknowledged.every((number) => done.has(number)));
@@ -131,7 +131,7 @@ async function socketio() {
   }
   hasAllowedKill = true;
   console.log("enqueueing");
-  await waitUntil(() => !isRunning());
+  while (isRunning()) await sleep(20);
   await plain();
   console.log("socketio: broadcasts arrive");
 }

@@ -194,7 +194,8 @@ def check():
     print("enqueueing", flush=True)
     while is_running():
         retry(add)
-        time.sleep(0.01)
+        # Ever slower, so that a late kill leaves no large backlog.
+        time.sleep(len(acknowledged) / 2_000)
     for _ in range(JOBS):
         retry(add)
 

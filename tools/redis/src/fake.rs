@@ -400,6 +400,10 @@ impl Fixture {
 
     /// Advances the clock and ticks the frontend.
     pub(crate) fn pass(&mut self, millis: u64) {
+        // A real thread must not race this clock.
+        while self.frontend.is_converting() {
+            std::thread::yield_now();
+        }
         self.now = self.now.after(Duration::from_millis(millis));
         self.fake.0.borrow_mut().now = self.now;
         self.frontend.context.follow_time(self.now);

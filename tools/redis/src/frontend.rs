@@ -5,12 +5,13 @@ mod admission;
 mod delivery;
 mod long_replies;
 mod memory;
+mod reply_queue;
 pub(super) mod waiters;
 
 use logdrive::api::{Completions, Error};
 use logdrive_shard::{LogIndex, Moment};
 
-use self::long_replies::{LongReplies, SHORT_BYTES_MAX};
+use self::reply_queue::{LongReplies, SHORT_BYTES_MAX};
 use crate::admin::{AdminRequest, AdminResult};
 use crate::backend::Backend;
 use crate::budget::SMALL_BYTES;

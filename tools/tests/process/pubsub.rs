@@ -40,6 +40,7 @@ fn all_reach_all(cluster: &Cluster) {
     let on_node = |node| forms.iter().map(move |(command, name)| subscribe(node, command, name));
     let subscribers: Vec<Client> = cluster.nodes.iter().flat_map(on_node).collect();
     let mut publishers: Vec<Client> = cluster.nodes.iter().map(connect).collect();
+    greet(cluster, &mut publishers);
     for (at, publisher) in publishers.iter_mut().enumerate() {
         (0..MESSAGES).for_each(|number| publisher.send(&["PUBLISH", "news", &format!("{at} {number}")]));
     }
@@ -58,17 +59,35 @@ fn all_reach_all(cluster: &Cluster) {
     }
 }
 
-/// The only group prefers node 1.
 fn shard_channel_follows_a_transfer(cluster: &Cluster) {
+    let transfer = |to| {
+        let is_done = || ask(cluster, &["group", "transfer", "1", "--to", to, "--wait"]).0 == DONE;
+        wait_for("the transfer", || is_done().then_some(()));
+    };
+    transfer("1");
     let mut subscriber = wait_for("node 1 to lead", || {
         let mut client = connect(&cluster.nodes[0]);
         (client.ask(&["ssubscribe", "a"]) == confirmation("ssubscribe", "a", 1)).then_some(client)
     });
     assert_eq!(connect(&cluster.nodes[0]).ask(&["SPUBLISH", "a", "first"]), Reply::Integer(1));
     assert_eq!(next_message(&mut subscriber), "first");
-    assert_eq!(ask(cluster, &["group", "transfer", "1", "--to", "2", "--wait"]).0, DONE);
+    transfer("2");
     assert_eq!(subscriber.receive(), confirmation("sunsubscribe", "a", 0));
     assert!(connect(&cluster.nodes[2]).ask(&["SSUBSCRIBE", "a"]).error().starts_with("MOVED 15495 "));
+}
+
+/// Waits until each publisher's core knows of every node, and reaches it.
+fn greet(cluster: &Cluster, publishers: &mut [Client]) {
+    for (publisher, channel) in publishers.iter_mut().zip(["a", "b", "c", "d"]) {
+        for node in &cluster.nodes {
+            let mut listener = subscribe(node, "subscribe", channel);
+            wait_for("a greeting", || {
+                publisher.ask(&["PUBLISH", channel, ""]);
+                matches!(listener.ask(&["PING"]), Reply::Array(push) if push[0] == Reply::bulk("message"))
+                    .then_some(())
+            });
+        }
+    }
 }
 
 /// Publishes far more than the queues and sockets hold while the last node is stopped, and a subscriber does not read.
@@ -96,7 +115,8 @@ fn stalls_delay_nobody(cluster: &Cluster) {
 
 #[test]
 fn messages_reach_all_nodes_in_order_and_no_node_holds_them_up() {
-    let more = "[clients]\nsubscriber_bytes_max = 2_000_000\n";
+    // Balancing would undo the transfer.
+    let more = "balance_leaders = false\n[clients]\nsubscriber_bytes_max = 2_000_000\n";
     let mut cluster = Cluster::start(Shape { cores: 2, more, ..Shape::steady(1) });
     shard_channel_follows_a_transfer(&cluster);
     join_another(&mut cluster);

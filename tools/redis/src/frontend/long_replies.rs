@@ -3,7 +3,6 @@
 //! To its connection, such a reply merely arrives later, and it keeps its reserved memory until then. The connection's later
 //! completions queue behind it. Each core converts one reply at a time.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
@@ -12,40 +11,17 @@ use logdrive::kv::Reply;
 use logdrive_shard::{LogIndex, Moment};
 
 use super::Frontend;
+use super::reply_queue::{Completion, LongReplies, SHORT_BYTES_MAX};
 use crate::backend::Backend;
 use crate::connection::{Closing, Connection};
 use crate::pipeline::{RequestKind, Seq};
 use crate::resp::reply::Writer;
 use crate::resp::shape::{ReplyShape, write_all};
 
-/// A reply within either limit takes a few milliseconds at most.
-pub(super) const SHORT_BYTES_MAX: usize = 128 << 10;
-const SHORT_ITEMS_MAX: usize = 8 << 10;
+/// A reply of fewer items takes ten milliseconds at most.
+const SHORT_ITEMS_MAX: usize = 32 << 10;
 /// Even counting the items of a larger reply could take long.
 const COUNTED_BYTES_MAX: usize = 16 << 20;
-
-struct Completion {
-    key: u32,
-    seq: Seq,
-    result: Result<LogIndex, Error>,
-    reply: Arc<Vec<u8>>,
-}
-
-#[derive(Default)]
-pub(super) struct LongReplies {
-    queue: VecDeque<Completion>,
-    /// How many of those each connection has.
-    counts: BTreeMap<u32, usize>,
-    /// Converts the first.
-    thread: Option<JoinHandle<Vec<u8>>>,
-}
-
-impl LongReplies {
-    #[inline]
-    pub(super) fn is_empty(&self) -> bool {
-        self.queue.is_empty()
-    }
-}
 
 impl<B: Backend> Frontend<B> {
     /// Queues a completion if it is long, or follows a long one. Returns whether it did.
@@ -69,10 +45,10 @@ impl<B: Backend> Frontend<B> {
             if self.long_replies.thread.is_none() {
                 self.long_replies.thread = self.start_conversion(first);
             }
-            let LongReplies { queue, counts, thread } = &mut self.long_replies;
-            if thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
+            if self.is_converting() {
                 return;
             }
+            let LongReplies { queue, counts, thread } = &mut self.long_replies;
             let Some(Completion { key, seq, result, reply }) = queue.pop_front() else { return };
             if let Some(count @ 2..) = counts.remove(&key) {
                 counts.insert(key, count - 1);
@@ -80,6 +56,11 @@ impl<B: Backend> Frontend<B> {
             let converted = thread.take().and_then(|thread| thread.join().ok());
             self.deliver_answer(now, (key, seq), result, &reply, converted);
         }
+    }
+
+    /// Whether the thread is at work.
+    pub(crate) fn is_converting(&self) -> bool {
+        self.long_replies.thread.as_ref().is_some_and(|thread| !thread.is_finished())
     }
 
     /// `None` if the core is to convert the reply: it is short, or the system has refused a thread.

@@ -25,6 +25,9 @@ const BLOCK_WORK: usize = 8;
 const GUARD_WORK: u64 = 64;
 /// It allows this many times what the work should take. A debug build compiles Lua and its libraries without optimisation.
 const GUARD_FACTOR: u64 = if cfg!(debug_assertions) { 400 } else { 2 };
+/// It allows more as long as the work so far has taken at most this many times its price. So a slow or busy machine does not stop a
+/// script that its work would not.
+const SLOWNESS_MAX: u64 = 3 * GUARD_FACTOR;
 /// It never allows less, however low the limit on work is.
 const GUARD_TIME_MIN: Duration = Duration::from_millis(20);
 /// It reads the CPU time, which takes a system call, at this interval.
@@ -109,6 +112,7 @@ impl Meter {
         if self.reached.get().is_some() || total > work_max {
             return Err(self.stop(Limit::Work));
         }
+        guard.allow(Duration::from_nanos(total.saturating_mul(SLOWNESS_MAX * NANOS_PER_WORK)));
         let is_over = guard.is_over();
         self.guard.set(guard);
         if is_over {
@@ -184,6 +188,10 @@ impl Guard {
         Guard { allowed, spent: Duration::ZERO, longest: Duration::ZERO, read_at: None, cpu: None }
     }
 
+    fn allow(&mut self, time: Duration) {
+        self.allowed = self.allowed.max(time);
+    }
+
     fn is_over(&mut self) -> bool {
         let now = read(ClockId::Monotonic);
         if now.saturating_sub(*self.read_at.get_or_insert(now)) < GUARD_INTERVAL {
@@ -208,6 +216,19 @@ fn read(clock: ClockId) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn guard_spares_a_slow_script_whose_work_is_counted() {
+        let (meter, work) = (Meter::new(), 4_000_000);
+        let is_stopped_after = |done: u64| {
+            meter.start_guard(work);
+            meter.restart(Quota { work, memory_bytes: 0 });
+            meter.charge(done as usize).unwrap();
+            let spent = Duration::from_nanos(2 * work * GUARD_FACTOR * NANOS_PER_WORK);
+            Guard { spent, ..meter.guard.get() }.is_over_at(Duration::ZERO)
+        };
+        assert_eq!([work / 10, work - 1].map(is_stopped_after), [true, false]);
+    }
 
     #[test]
     fn guard_ignores_one_pause_and_stops_steady_use() {

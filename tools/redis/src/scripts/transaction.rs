@@ -48,14 +48,14 @@ impl Connection {
         let Some(first) = steps().find_map(ScriptRequest::decode) else { return };
         let encode = |(key, version): &(Vec<u8>, u64)| [&[WATCHED][..], &version.to_le_bytes(), key].concat();
         let versions: Vec<Vec<u8>> = watched.keys.iter().map(encode).collect();
-        // The first key decides which half of a split gets the request. The second is the transaction's own, if it has one.
+        // The first key decides which half of a split gets the request.
         let key = transaction.key.as_ref().or(watched.keys.first().map(|(key, _)| key));
         let (slots, _) = context.topology.slots().run_of(slot.into());
         let mut request = Vec::new();
         ScriptRequest {
             digest: TRANSACTION,
             slots: (slots.start as u16, (slots.end - 1) as u16),
-            keys: key.into_iter().chain(&transaction.key).map(Vec::as_slice).collect(),
+            keys: key.map(Vec::as_slice).into_iter().collect(),
             arguments: versions.iter().map(Vec::as_slice).chain(steps()).collect(),
             ..first
         }
@@ -116,7 +116,7 @@ impl Run<'_, '_> {
                 let slot = self
                     .request
                     .keys
-                    .get(1)
+                    .first()
                     .copied()
                     .or(self.draft.watched().next().map(|(key, _)| key))
                     .map(slot_of);

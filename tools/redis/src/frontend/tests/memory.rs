@@ -206,9 +206,10 @@ fn long_reply_is_converted_off_the_core_and_keeps_its_place() {
     let (mut fixture, key) = fixture();
     let (other, gone) = (fixture.connect(), fixture.connect());
     fixture.ask(key, "SADD s a");
-    let long = format!("*40000\r\n{}", "$1\r\na\r\n".repeat(40_000));
-    fixture.send(key, "SRANDMEMBER s -40000\r\nSCARD s\r\nMULTI\r\nSRANDMEMBER s -40000\r\nPING\r\nEXEC\r\n");
-    fixture.send(gone, "SRANDMEMBER s -40000\r\n");
+    let long = format!("*120000\r\n{}", "$1\r\na\r\n".repeat(120_000));
+    fixture
+        .send(key, "SRANDMEMBER s -120000\r\nSCARD s\r\nMULTI\r\nSRANDMEMBER s -120000\r\nPING\r\nEXEC\r\n");
+    fixture.send(gone, "SRANDMEMBER s -120000\r\n");
     settle(&mut fixture);
     assert!(fixture.frontend.is_waiting());
     assert_eq!(fixture.ask(other, "SCARD s"), ":1\r\n");
