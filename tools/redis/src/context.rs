@@ -1,7 +1,6 @@
 //! State that connections share: [`CoreContext`] per core, and [`NodeContext`] per node.
 
 use std::collections::BTreeMap;
-use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -26,6 +25,7 @@ use crate::observer::Observer;
 use crate::pipeline::Seq;
 use crate::pubsub::{Hub, LocalChannels};
 use crate::resp::request::RequestLimits;
+use crate::script_turns::ScriptTurns;
 use crate::security::{Attempt, Policy, Security};
 use crate::slow_log::SlowLog;
 
@@ -48,6 +48,7 @@ pub(crate) struct NodeContext {
     pub(crate) hub: Arc<Hub>,
     pub(crate) slow: SlowLog,
     pub(crate) room: Arc<Room>,
+    pub(crate) script_turns: Arc<ScriptTurns>,
     pub(crate) observer: Option<Arc<dyn Observer>>,
     pub(crate) catalog: Option<CatalogService>,
     pub(crate) cores: Arc<[Counters]>,
@@ -66,6 +67,7 @@ impl NodeContext {
             hub: Arc::new(Hub::new(cores)),
             slow: SlowLog::default(),
             room: Arc::new(Room::new(cores)),
+            script_turns: Arc::default(),
             observer: None,
             catalog: None,
             cores: (0..cores).map(|_| Counters::default()).collect(),
@@ -158,8 +160,6 @@ pub(crate) struct CoreContext<B> {
     pub(crate) admin_wanted: Vec<(u32, Seq, AdminRequest)>,
     /// Queries for a leader on any node, with their tokens.
     pub(crate) forwards_wanted: Vec<(u64, GroupId, Vec<u8>)>,
-    /// Slots with a script's writes in flight. Another script in such a slot would be likely to conflict.
-    scripting: BTreeMap<u16, Weak<()>>,
     /// Scratch space for one pass over a connection's requests.
     pub(crate) scratch: Vec<GroupId>,
     buffers: Vec<Vec<u8>>,
@@ -212,7 +212,6 @@ impl<B: Backend> CoreContext<B> {
             status_wanted: Vec::new(),
             admin_wanted: Vec::new(),
             forwards_wanted: Vec::new(),
-            scripting: BTreeMap::new(),
             scratch: Vec::new(),
             buffers: Vec::new(),
         }
@@ -318,22 +317,6 @@ impl<B: Backend> CoreContext<B> {
     pub(crate) fn on_released(&mut self, bytes: u64) {
         self.held_bytes -= bytes;
         self.counters().held.sub(1);
-    }
-
-    /// Whether a script's writes are in flight in a slot.
-    pub(crate) fn is_scripting(&self, slot: u16) -> bool {
-        self.scripting.get(&slot).is_some_and(|writes| writes.strong_count() > 0)
-    }
-
-    /// Claims a slot for a script's writes until the returned guard is dropped. Returns `None` if the slot is already claimed.
-    pub(crate) fn begin_script(&mut self, slot: u16) -> Option<Rc<()>> {
-        if self.is_scripting(slot) {
-            return None;
-        }
-        let writes = Rc::new(());
-        self.scripting.retain(|_, writes| writes.strong_count() > 0);
-        self.scripting.insert(slot, Rc::downgrade(&writes));
-        Some(writes)
     }
 
     /// An empty buffer.

@@ -11,6 +11,7 @@
 //! - `context`: the state that connections share, per core and per node. It holds `clients`, `slow_log`, `counters` and the cached
 //!   replies of `cluster`.
 //! - `admin`: the LOGDRIVE commands that operators use to manage groups, nodes and the feature level.
+//! - `script_turns`: the order in which scripts write to a slot.
 //! - `observer`: the interface to the node's monitoring.
 //! - `blocking`: the clients that wait for keys, and how the state machines wake them.
 //! - `pipeline`: one client's unanswered requests.
@@ -64,6 +65,7 @@ mod pipeline;
 mod pubsub;
 mod resp;
 mod script_request;
+mod script_turns;
 mod scripts;
 pub mod security;
 pub mod shortage;

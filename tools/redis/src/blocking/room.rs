@@ -372,6 +372,11 @@ impl Room {
         }
     }
 
+    /// Has a core look at one of its connections.
+    pub(crate) fn call(&self, (core, key): (usize, u32)) {
+        lock(&self.state).waiters.inboxes[core].call(key);
+    }
+
     /// Whether there is news for a core. If not, the next news wakes `waker`.
     pub(crate) fn has_news(&self, core: usize, waker: &Waker) -> bool {
         let inbox = &mut lock(&self.state).waiters.inboxes[core];
@@ -436,6 +441,13 @@ impl Line {
     }
 }
 
+impl Inbox {
+    fn call(&mut self, key: u32) {
+        self.news.woken.push_back(key);
+        self.waker.take().into_iter().for_each(Waker::wake);
+    }
+}
+
 impl Waiters {
     /// Wakes the first waiter of a line, unless it could do nothing.
     fn wake_first(&mut self, line: &Line) {
@@ -450,9 +462,7 @@ impl Waiters {
         if let Some(waiter) = self.by_ticket.get_mut(&ticket)
             && !std::mem::replace(&mut waiter.is_woken, true)
         {
-            let inbox = &mut self.inboxes[waiter.address.0];
-            inbox.news.woken.push_back(waiter.address.1);
-            inbox.waker.take().into_iter().for_each(Waker::wake);
+            self.inboxes[waiter.address.0].call(waiter.address.1);
         }
     }
 }

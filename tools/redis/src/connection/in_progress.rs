@@ -1,13 +1,13 @@
 //! What a connection keeps for a command that takes several steps. `commands` and `scripts` carry the steps out.
 
 use std::collections::VecDeque;
-use std::rc::Rc;
 
 use crate::allowance::ReplySize;
 use crate::memory_charge::Charge;
 use crate::resp::reply::Protocol;
 use crate::resp::request::Arguments;
 use crate::resp::shape::ReplyShape;
+use crate::script_turns::ScriptTurn;
 use crate::security::User;
 use crate::table::Command;
 
@@ -218,8 +218,8 @@ pub(crate) struct Script {
     pub(crate) reply: Vec<u8>,
     /// The encoded messages that it publishes once its writes have taken effect.
     pub(crate) publications: Vec<u8>,
-    /// Held while its writes are in flight.
-    pub(crate) writes: Option<Rc<()>>,
+    /// Its place among the scripts that write to its slot.
+    pub(crate) turn: Option<ScriptTurn>,
 }
 
 impl Script {

@@ -172,7 +172,7 @@ impl Connection {
             }
             EngineRequest::Read(_) | EngineRequest::Script { .. } => RequestKind::Read,
         };
-        let is_in_turn = !matches!(operation, EngineRequest::Script { .. }) || !context.is_scripting(slot);
+        let is_in_turn = kind != RequestKind::Write || !context.shared.script_turns.holds_writes(now, slot);
         let is_free = self.queues[queue].takes(kind);
         let takes = kind == RequestKind::StaleRead || is_in_turn && is_free;
         let parks = self.queues[queue].blocked || owner == Owner::Unknown;
@@ -320,6 +320,21 @@ impl Connection {
         self.advance(context);
     }
 
+    /// Goes on with a script that waits for its turn, if that has come. It is the newest request.
+    pub(crate) fn resume_script<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment) {
+        let turn = self.script.as_ref().and_then(|script| script.turn.as_ref());
+        let Some((_, pending)) = self.pipeline.newest_first().next() else { return };
+        let (index, key) = (pending.queue, self.key);
+        if turn.is_some_and(|turn| turn.has_come(now))
+            && !matches!(self.closing, Closing::Now | Closing::Gone)
+            && std::mem::take(&mut self.queues[usize::from(index)].blocked)
+        {
+            context.blocked.retain(|other| (other.key, other.queue) != (key, index));
+            self.release(context, now, index.into());
+            self.advance(context);
+        }
+    }
+
     /// Whether a blocked queue can make progress, by submitting or failing its requests and thereby admitting more input.
     pub(crate) fn has_waited<B: Backend>(&self, context: &CoreContext<B>, now: Moment, queue: usize) -> bool {
         let queue = &self.queues[queue];
@@ -404,7 +419,16 @@ impl Connection {
                 // The earlier requests were slow. The next tick checks that the client is still connected.
                 return self.block(context, index, now);
             }
-            if head.shape == ReplyShape::Script && context.is_scripting(head.slot) {
+            let waits_for_script = match (head.shape, head.kind) {
+                (ReplyShape::Script, _) => self
+                    .script
+                    .as_ref()
+                    .and_then(|it| it.turn.as_ref())
+                    .is_some_and(|turn| !turn.has_come(now)),
+                (ReplyShape::ScriptWrites, _) | (_, RequestKind::Read) => false,
+                _ => context.shared.script_turns.holds_writes(now, head.slot),
+            };
+            if waits_for_script {
                 head.reason = RetryReason::Busy;
                 return self.block(context, index, now.after(BUSY_RETRY_MIN));
             }

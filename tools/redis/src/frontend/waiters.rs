@@ -22,6 +22,7 @@ impl<B: Backend> Frontend<B> {
                 self.flush_later(key);
             } else {
                 self.context.waits.attend(key);
+                self.resume_script(now, key);
             }
         }
         keys.len()
@@ -60,6 +61,14 @@ impl<B: Backend> Frontend<B> {
             owner => Some(owner == Owner::Here),
         });
         self.context.waits = waits;
+    }
+
+    /// Runs a script whose turn has come, without waiting for a tick.
+    fn resume_script(&mut self, now: Moment, key: u32) {
+        if let Some(entry) = self.connections[key as usize].as_deref_mut() {
+            entry.connection.resume_script(&mut self.context, now);
+            self.flush_later(key);
+        }
     }
 
     fn is_blocked(&self, key: u32) -> bool {

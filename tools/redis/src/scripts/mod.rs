@@ -47,6 +47,7 @@ use crate::connection::in_progress::Script;
 use crate::pipeline::{RequestKind, Seq};
 use crate::resp::request::is;
 use crate::script_request::{Digest, Outcome, ScriptRequest};
+use crate::script_turns::ScriptTurn;
 use crate::security::Right;
 use crate::slots::common_slot;
 
@@ -168,8 +169,9 @@ impl Connection {
             if payload.is_empty() {
                 return self.finish_script(context, now, seq, told, publications);
             }
-            script.writes = context.begin_script(pending.slot);
-            if script.writes.is_some() {
+            let (shared, address) = (&context.shared, (context.core, self.key));
+            let join = || shared.script_turns.join(&shared.room, pending.slot, address, pending.deadline);
+            if script.turn.get_or_insert_with(join).has_come(now) {
                 (pending.kind, pending.shape) = (RequestKind::Write, ReplyShape::ScriptWrites);
                 (script.reply, script.publications) = (told.to_vec(), publications.to_vec());
                 self.pipeline.replace_body(seq, payload);
@@ -184,7 +186,7 @@ impl Connection {
                 return self.answer(context, seq, false, |writer| writer.error(text));
             }
             (pending.kind, pending.shape) = (RequestKind::Read, ReplyShape::Script);
-            script.writes = None;
+            script.turn.iter().for_each(ScriptTurn::hold_writes);
             self.pipeline.replace_body(seq, &script.request);
         }
         self.script = Some(script);

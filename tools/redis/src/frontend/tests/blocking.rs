@@ -442,3 +442,26 @@ fn later_key_is_taken_only_once_the_earlier_one_has_run_out() {
         assert_eq!(fixture.received(both), expected);
     }
 }
+
+#[test]
+fn scripts_write_in_order_of_arrival_and_plain_writes_wait_for_one_that_has_lost() {
+    let (mut fixture, plain) = fixture();
+    let script = "EVAL \"return redis.call('incr', KEYS[1])\" 1 n\r\n";
+    let scripts = [(); 3].map(|()| fixture.connect());
+    scripts.iter().for_each(|key| fixture.send(*key, script));
+    fixture.send(plain, "INCR n\r\n");
+    // The three scripts run, and then the plain write and the first script's entry commit.
+    (0..5).for_each(|_| fixture.answer(0));
+    assert_eq!(fixture.received(plain), ":1\r\n");
+    fixture.send(plain, "INCR n\r\n");
+    assert!(
+        matches!(&fixture.asked()[..], [only] if only.policy.is_some()),
+        "only the first script runs again"
+    );
+    // No tick is needed to pass the turn on.
+    settle(&mut fixture);
+    assert_eq!(scripts.map(|key| fixture.received(key)), [":2\r\n", ":3\r\n", ":4\r\n"]);
+    fixture.pass(2);
+    settle(&mut fixture);
+    assert_eq!(fixture.received(plain), ":5\r\n");
+}
