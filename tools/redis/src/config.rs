@@ -114,7 +114,7 @@ impl Default for ResourceLimits {
             files_reserved: 64,
             unread_bytes_max: 256 << 20,
             unread_bytes_sum_max: 1 << 30,
-            script_work_max: 4_000_000,
+            script_work_max: 2_000_000,
             subscriber_bytes_max: 32 << 20,
         }
     }

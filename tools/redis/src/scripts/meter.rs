@@ -27,7 +27,7 @@ const GUARD_WORK: u64 = 64;
 const GUARD_FACTOR: u64 = if cfg!(debug_assertions) { 400 } else { 2 };
 /// It allows more as long as the work so far has taken at most this many times its price. So a slow or busy machine does not stop a
 /// script that its work would not.
-const SLOWNESS_MAX: u64 = 3 * GUARD_FACTOR;
+const SLOWNESS_MAX: u64 = 5 * GUARD_FACTOR / 2;
 /// It never allows less, however low the limit on work is.
 const GUARD_TIME_MIN: Duration = Duration::from_millis(20);
 /// It reads the CPU time, which takes a system call, at this interval.

@@ -65,7 +65,7 @@ fn failed_script_writes_nothing() {
         ("return #string.rep('a', 1e9)", "-ERR not enough memory"),
         (
             "local s = ('a'):rep(1e6) while true do s = s:sub(1) end",
-            "-ERR the script needs more work than 4000000 ",
+            "-ERR the script needs more work than 2000000 ",
         ),
     ] {
         let reply = eval(&mut fixture, key, &format!("redis.call('SET', KEYS[1], 'x') {rest}"), "1 k");
