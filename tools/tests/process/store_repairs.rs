@@ -74,7 +74,8 @@ fn pipeline_of_copies_leaves_room_to_delete() {
 
 #[test]
 fn a_follower_with_less_room_catches_up_after_deletes() {
-    let Some((_disks, cluster)) = on_small_disks(&[128, 128, 40]) else { return };
+    // Only the third disk may fill up, however long the others keep data for it.
+    let Some((_disks, cluster)) = on_small_disks(&[256, 256, 40]) else { return };
     let (mut client, mut keys) = (cluster.client(), 0..);
     // A follower that has fallen behind may never fail a write. 700 values are more than its whole disk.
     while !has_failed(&cluster.nodes[2]) && keys.start < 700 {
