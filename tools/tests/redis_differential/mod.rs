@@ -26,6 +26,9 @@ const SCRIPT: &str = "redis.setresp(tonumber(ARGV[1])) local replies, at = {}, 2
 const SUBSCRIPTIONS: &str =
     "((SUBSCRIBE|UNSUBSCRIBE|SSUBSCRIBE|SUNSUBSCRIBE) $channel|(PSUBSCRIBE|PUNSUBSCRIBE) $pattern)";
 
+/// These change a key for WATCH here, but not in Redis; see docs/queues.md.
+const UNWATCHED_BY_REDIS: [&str; 6] = ["XGROUP", "XREADGROUP", "XACK", "XCLAIM", "XAUTOCLAIM", "XSETID"];
+
 /// The commands that [`Pair`] sends itself.
 const OWN_COMMANDS: [&str; 6] = ["MULTI", "WATCH", "FLUSHALL", "FLUSHDB", "RESET", "QUIT"];
 
@@ -128,7 +131,9 @@ impl Pair {
                 4..7 => self.transaction(&nested, generator.below(4) == 0)?,
                 7 => {
                     self.plain(&generator.command("WATCH ($key)+"))?;
-                    generator.commands(chosen[0]).iter().try_for_each(|command| self.plain(command))?;
+                    let mut between = generator.commands(chosen[0]);
+                    between.retain(|command| !UNWATCHED_BY_REDIS.contains(&command[0].as_str()));
+                    between.iter().try_for_each(|command| self.plain(command))?;
                     self.transaction(&nested, false)?;
                 }
                 _ => generator.commands(chosen[0]).iter().try_for_each(|command| self.plain(command))?,
