@@ -62,6 +62,22 @@ fn bad_requests_get_a_clear_error_and_leave_nothing_behind() {
 }
 
 #[test]
+fn move_after_a_start_waits_for_the_first_contact() {
+    let mut cluster = Cluster::new(dynamic(3));
+    cluster.operate(1, 10, create(&[1])).unwrap();
+    cluster.kill(1);
+    cluster.start_alone(1);
+    cluster.put(10, 1);
+    assert_eq!(cluster.operate(1, 10, move_to(&[3])), Err(Error::NodeUnreachable { node: NodeId(3) }));
+
+    let token = cluster.begin(1, 10, move_to(&[2]));
+    cluster.run_for(ms(100));
+    cluster.connect(1, 2);
+    cluster.wait(1, token).result.unwrap();
+    assert_eq!(cluster.settle_group(10), [2]);
+}
+
+#[test]
 fn group_operations_require_cluster_level() {
     let mut cluster = Cluster::new(Setup { level: LEVEL_WITH_GROUPS - 1, ..dynamic(3) });
     for operation in [create(&[1]), Remove, move_to(&[1]), split(11, 5)] {

@@ -15,6 +15,8 @@ use logdrive::api::{
 use logdrive::runtime::{Engine, NodeSettings, PeerAddress};
 use logdrive::{GroupId, NodeId};
 
+use crate::engine_client::operate;
+
 const PARENT: GroupId = GroupId(100);
 const CHILD: GroupId = GroupId(101);
 
@@ -123,16 +125,14 @@ fn split_group_moves_restarts_and_merges() {
     let nodes = start(dir.path(), &listeners, true);
     let client = nodes[0].client(PARENT);
     let write = |letter: &str| block_on(client.propose_by(letter.into(), deadline())).unwrap().group;
-    let operate =
-        |group, operation| block_on(nodes[0].client(group).operate_by(operation, deadline())).unwrap();
 
     // A configured group needs both nodes, so they are in contact after this.
     block_on(nodes[0].client(GroupId(1)).propose_by(b"a".into(), deadline())).unwrap();
-    operate(PARENT, GroupOperation::Create { voters: vec![NodeId(1)] });
+    operate(&client, GroupOperation::Create { voters: vec![NodeId(1)] });
     assert_eq!(["a", "x"].map(write), [PARENT; 2]);
-    operate(PARENT, GroupOperation::Split { child: CHILD, argument: b"m".into() });
+    operate(&client, GroupOperation::Split { child: CHILD, argument: b"m".into() });
     assert_eq!(["b", "y"].map(write), [PARENT, CHILD]);
-    operate(CHILD, GroupOperation::Move { voters: vec![NodeId(2)] });
+    operate(&client.for_group(CHILD), GroupOperation::Move { voters: vec![NodeId(2)] });
     assert_eq!(write("z"), CHILD);
     for node in nodes {
         node.shutdown().unwrap();
@@ -142,7 +142,7 @@ fn split_group_moves_restarts_and_merges() {
     let client = nodes[1].client(PARENT);
     let read = |letter: &str| block_on(client.read_by(ReadPolicy::Linearizable, letter.into(), deadline()));
     assert_eq!(["a", "x"].map(|letter| read(letter).unwrap().reply), [&b"ab"[..], b"xyz"]);
-    block_on(client.operate_by(GroupOperation::Move { voters: vec![NodeId(2)] }, deadline())).unwrap();
-    block_on(client.operate_by(GroupOperation::Merge { right: CHILD }, deadline())).unwrap();
+    operate(&client, GroupOperation::Move { voters: vec![NodeId(2)] });
+    operate(&client, GroupOperation::Merge { right: CHILD });
     assert_eq!(read("x").map(|answer| (answer.group, answer.reply)), Ok((PARENT, b"abxyz".to_vec())));
 }

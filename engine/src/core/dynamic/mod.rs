@@ -195,6 +195,8 @@ struct Progress {
     /// Set once the operation may take effect: the index of its first entry, or 0 for a creation.
     started: Option<LogIndex>,
     stalls_at: Moment,
+    /// Until then, a move waits for a node that this core has never reached.
+    links_due: Moment,
     /// For a split or a merge that this node has seen end: whether it changed the state.
     took_effect: Option<bool>,
     /// For a move or a merge that this node has called off: why.

@@ -23,7 +23,7 @@ use crate::ids::CoreId;
 use crate::wire::groups::{GroupMessage, GroupOrigin, IdStatus, RoomAnswer, RoomRequest, Stage};
 
 /// How many election timeouts a question waits for a core that is out of contact.
-const LINK_ELECTIONS: u32 = 2;
+pub(super) const LINK_ELECTIONS: u32 = 2;
 
 /// What is known so far about an id on some nodes.
 #[derive(Default)]

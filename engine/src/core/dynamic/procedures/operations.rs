@@ -10,7 +10,7 @@ use logdrive_wal::Disk;
 use super::declare::{check_may_start, declare, declare_preferred};
 use super::discard::{discard_unborn_everywhere, remove_if_left_behind};
 use super::identity::{has_committed_removal, root_of};
-use super::inquiry::inquire;
+use super::inquiry::{LINK_ELECTIONS, inquire};
 use super::merge_request::poll_merge;
 use super::room::secure_room;
 use super::schedule::{STALL_ELECTIONS, after_elections, poll_dynamic_soon};
@@ -65,6 +65,7 @@ pub(in crate::core) fn operate<D: Disk, M: StateMachine>(
         took_effect: None,
         refusal: None,
         stalls_at: after_elections(&host.config, host.parts.now, STALL_ELECTIONS),
+        links_due: after_elections(&host.config, host.parts.now, LINK_ELECTIONS),
     };
     let ends_at = after_elections(&host.config, host.parts.now, WAIT_ELECTIONS);
     host.dynamic.operations.push(Pending { from: (port, token), group, operation, progress, ends_at });
@@ -275,7 +276,10 @@ fn poll_move<D: Disk, M: StateMachine>(
     let intent = (raft.membership().voters() != voters).then_some(intent);
     check_may_start(&host.parts, &host.rafts, slot)?;
     if let Some(node) = unreachable {
-        return Err(Error::NodeUnreachable { node });
+        // Right after a start, other cores may be in contact with the node before this one is.
+        let was_lost = host.parts.peers.iter().any(|link| link.node() == node && link.contact_losses() > 0);
+        let waits = !was_lost && host.parts.now < progress.links_due;
+        return if waits { Ok(false) } else { Err(Error::NodeUnreachable { node }) };
     }
     if may_host(host, states, slot, &added)? {
         progress.started = Some(declare(host, slot, intent)?);
