@@ -223,6 +223,21 @@ fn incomplete_backup_names_the_groups() {
 }
 
 #[test]
+fn group_is_missed_when_its_only_node_dies_during_the_backup() {
+    let (mut cluster, dir) = (started(setup(3, 1)), tempdir().unwrap());
+    cluster.operate(3, 10, create(&[3])).unwrap();
+    cluster.put(10, 1);
+    let mut transport = cluster.transport();
+    transport.intercept = Box::new(|cluster, _, kind| {
+        if kind == HOLD && cluster.is_up(3) {
+            cluster.kill(3);
+        }
+        true
+    });
+    assert_eq!(missing(take_with(&mut transport, dir.path(), &options())), [(10, Obstacle::NoReplica)]);
+}
+
+#[test]
 fn group_that_ended_on_a_removed_node_is_missed_only_if_expected() {
     let (mut cluster, dir) = (started(setup(4, 1)), tempdir().unwrap());
     cluster.operate(1, 10, create(&[1])).unwrap();

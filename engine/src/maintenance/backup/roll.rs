@@ -31,7 +31,7 @@ pub(super) struct Present {
 struct Traces<'a> {
     replicas: Vec<(Place, &'a Replica)>,
     departures: Vec<&'a Departure>,
-    /// The survey found a replica that was not blank.
+    /// A survey found a replica that was not blank.
     has_lived: bool,
 }
 
@@ -97,7 +97,7 @@ fn collect_traces<'a>(nodes: &'a Nodes, replicas: &'a Replicas) -> BTreeMap<Grou
             all.entry(key(replica.group, &replica.origin)).or_default().replicas.push((*place, replica));
         }
     }
-    for replica in nodes.replicas.values().flatten() {
+    for replica in nodes.replicas.values().chain(nodes.last_seen.values()).flatten() {
         all.entry(key(replica.group, &replica.origin)).or_default().has_lived |= !replica.is_blank;
     }
     for departure in &nodes.departures {
