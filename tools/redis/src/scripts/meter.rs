@@ -75,7 +75,7 @@ impl Meter {
             checkpoint: Cell::new(u64::MAX),
             memory_bytes: Cell::new(0),
             reached: Cell::new(None),
-            guard: Cell::new(Guard::allowing(Duration::MAX)),
+            guard: Cell::new(Guard::UNLIMITED),
         }
     }
 
@@ -87,16 +87,9 @@ impl Meter {
         self.work.replace(0)
     }
 
-    /// Allows the CPU time that `work` should take.
-    pub(super) fn start_guard(&self, work: u64) {
-        let time = Duration::from_nanos(work.saturating_mul(GUARD_FACTOR * NANOS_PER_WORK));
-        self.guard.set(Guard::allowing(time.max(GUARD_TIME_MIN)));
-    }
-
-    /// The work that the CPU time since [`Meter::start_guard`] stands for at least.
-    pub(super) fn guarded_work(&self) -> u64 {
-        let Guard { spent, longest, .. } = self.guard.get();
-        (spent - longest).as_nanos() as u64 / (GUARD_FACTOR * NANOS_PER_WORK)
+    /// Returns the guard that it had.
+    pub(super) fn replace_guard(&self, guard: Guard) -> Guard {
+        self.guard.replace(guard)
     }
 
     #[inline]
@@ -112,7 +105,7 @@ impl Meter {
         if self.reached.get().is_some() || total > work_max {
             return Err(self.stop(Limit::Work));
         }
-        guard.allow(Duration::from_nanos(total.saturating_mul(SLOWNESS_MAX * NANOS_PER_WORK)));
+        guard.allow_for(total);
         let is_over = guard.is_over();
         self.guard.set(guard);
         if is_over {
@@ -172,9 +165,12 @@ impl Meter {
 ///
 /// Lua does not report how far it walks its hash chains, or the empty part of a table. A script that makes those long on purpose gets
 /// work for free, so the CPU time is watched as well. Time off the CPU does not count, and neither do the first and the longest
-/// interval, because a host that pauses a virtual machine may book the pause as CPU time.
+/// interval, because a host that pauses a virtual machine may book the pause as CPU time. The scripts of a transaction share
+/// one guard.
 #[derive(Clone, Copy, Debug)]
-struct Guard {
+pub(super) struct Guard {
+    /// What a transaction has done before its current script.
+    pub(super) earlier_work: u64,
     allowed: Duration,
     spent: Duration,
     longest: Duration,
@@ -184,12 +180,38 @@ struct Guard {
 }
 
 impl Guard {
-    fn allowing(allowed: Duration) -> Guard {
-        Guard { allowed, spent: Duration::ZERO, longest: Duration::ZERO, read_at: None, cpu: None }
+    pub(super) const UNLIMITED: Guard = Guard::allowing(Duration::MAX);
+
+    /// Allows the CPU time that `work` should take.
+    pub(super) fn new(work: u64) -> Guard {
+        Guard::allowing(
+            Duration::from_nanos(work.saturating_mul(GUARD_FACTOR * NANOS_PER_WORK)).max(GUARD_TIME_MIN),
+        )
     }
 
-    fn allow(&mut self, time: Duration) {
-        self.allowed = self.allowed.max(time);
+    /// The work that the CPU time so far stands for at least.
+    pub(super) fn work(&self) -> u64 {
+        (self.spent - self.longest).as_nanos() as u64 / (GUARD_FACTOR * NANOS_PER_WORK)
+    }
+
+    pub(super) fn is_exceeded(&self) -> bool {
+        self.spent - self.longest > self.allowed
+    }
+
+    const fn allowing(allowed: Duration) -> Guard {
+        Guard {
+            earlier_work: 0,
+            allowed,
+            spent: Duration::ZERO,
+            longest: Duration::ZERO,
+            read_at: None,
+            cpu: None,
+        }
+    }
+
+    fn allow_for(&mut self, work: u64) {
+        let nanos = work.saturating_add(self.earlier_work).saturating_mul(SLOWNESS_MAX * NANOS_PER_WORK);
+        self.allowed = self.allowed.max(Duration::from_nanos(nanos));
     }
 
     fn is_over(&mut self) -> bool {
@@ -204,7 +226,7 @@ impl Guard {
     fn is_over_at(&mut self, cpu: Duration) -> bool {
         let interval = cpu.saturating_sub(self.cpu.replace(cpu).unwrap_or(cpu));
         (self.spent, self.longest) = (self.spent + interval, self.longest.max(interval));
-        self.spent - self.longest > self.allowed
+        self.is_exceeded()
     }
 }
 
@@ -220,14 +242,17 @@ mod tests {
     #[test]
     fn guard_spares_a_slow_script_whose_work_is_counted() {
         let (meter, work) = (Meter::new(), 4_000_000);
-        let is_stopped_after = |done: u64| {
-            meter.start_guard(work);
+        let is_stopped_after = |(earlier_work, done): (u64, u64)| {
+            meter.replace_guard(Guard { earlier_work, ..Guard::new(work) });
             meter.restart(Quota { work, memory_bytes: 0 });
             meter.charge(done as usize).unwrap();
             let spent = Duration::from_nanos(2 * work * GUARD_FACTOR * NANOS_PER_WORK);
             Guard { spent, ..meter.guard.get() }.is_over_at(Duration::ZERO)
         };
-        assert_eq!([work / 10, work - 1].map(is_stopped_after), [true, false]);
+        assert_eq!(
+            [(0, work / 10), (0, work - 1), (work - 100, 99)].map(is_stopped_after),
+            [true, false, false]
+        );
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 
 use logdrive::kv::Draft;
 
+use super::meter::Guard;
 use super::transaction::{self, TRANSACTION};
 use super::vm::Vm;
 use crate::script_request::{Outcome, ScriptRequest};
@@ -27,20 +28,26 @@ impl Runner {
 
     /// Runs a script on a draft of its group. Returns whether the result depends on an expiry that no log entry has confirmed yet.
     pub(super) fn run(&self, request: &ScriptRequest<'_>, draft: Draft<'_>, reply: &mut Vec<u8>) -> bool {
+        let patience = if self.is_off_core { OFF_CORE_PATIENCE } else { 1 };
+        let mut guard = Guard::new(request.work_max.saturating_mul(patience));
         let (outcome, saw_expired) = match request.digest {
-            TRANSACTION => transaction::run(request, draft, |script, draft| self.run_one(script, draft).0),
-            _ => self.run_one(request, draft),
+            TRANSACTION => transaction::run(request, draft, |script, draft| {
+                guard.earlier_work = request.work_max - script.work_max;
+                let (outcome, _) = self.run_one(script, draft, &mut guard);
+                // The whole transaction fails, or its later scripts would go on holding the core.
+                Outcome { work: if guard.is_exceeded() { script.work_max } else { outcome.work }, ..outcome }
+            }),
+            _ => self.run_one(request, draft, &mut guard),
         };
-        self.last_work.set(outcome.work);
+        self.last_work.set(outcome.work.max(guard.work() / patience));
         outcome.encode(reply);
         saw_expired
     }
 
-    fn run_one(&self, request: &ScriptRequest<'_>, draft: Draft<'_>) -> (Outcome, bool) {
-        let patience = if self.is_off_core { OFF_CORE_PATIENCE } else { 1 };
+    fn run_one(&self, request: &ScriptRequest<'_>, draft: Draft<'_>, guard: &mut Guard) -> (Outcome, bool) {
         // After a panic, the next script gets a new interpreter.
-        let mut vm = self.vm.take().unwrap_or_else(|| Vm::new(patience));
-        let result = vm.run(request, draft);
+        let mut vm = self.vm.take().unwrap_or_else(Vm::new);
+        let result = vm.run(request, draft, guard);
         self.vm.replace(vm.tidy().then_some(vm));
         result
     }

@@ -13,7 +13,7 @@ use super::header::Header;
 use super::library::{self, registry};
 use super::lua::{Error, Kind, Lua, Stack};
 use super::memory::{SCRIPT_BYTES_MIN, message};
-use super::meter::{Limit, Quota};
+use super::meter::{Guard, Limit, Quota};
 use super::session::Session;
 use super::store::{self, NO_SCRIPT, hex};
 use super::values;
@@ -47,20 +47,23 @@ pub(super) struct Vm {
     functions: BTreeMap<Digest, (i32, Header)>,
     /// Lua's memory after the last full collection.
     live_bytes: usize,
-    /// How many times longer than usual a script's work may take.
-    patience: u64,
 }
 
 impl Vm {
-    pub(super) fn new(patience: u64) -> Vm {
+    pub(super) fn new() -> Vm {
         let lua = Lua::new();
         lua.enter(&Session::idle(), library::install).expect("no limit applies yet");
-        Vm { lua, caller: Caller::new(), functions: BTreeMap::new(), live_bytes: 0, patience }
+        Vm { lua, caller: Caller::new(), functions: BTreeMap::new(), live_bytes: 0 }
     }
 
     /// Runs a script on a draft of its group. Also returns whether the draft has seen an expired key.
-    pub(super) fn run(&mut self, request: &ScriptRequest<'_>, draft: Draft<'_>) -> (Outcome, bool) {
-        self.lua.meter().start_guard(request.work_max.saturating_mul(self.patience));
+    pub(super) fn run(
+        &mut self,
+        request: &ScriptRequest<'_>,
+        draft: Draft<'_>,
+        guard: &mut Guard,
+    ) -> (Outcome, bool) {
+        self.lua.meter().replace_guard(*guard);
         let compiled = self.compiled(request);
         let compiling = self.lua.meter().restart(Quota::UNLIMITED);
         let (result, saw_expired) = match compiled {
@@ -73,8 +76,8 @@ impl Vm {
             Writer::new(&mut reply, request.protocol).error(refusal);
             Outcome { reply, ..Outcome::default() }
         });
-        let counted = compiling.saturating_add(self.lua.meter().restart(Quota::UNLIMITED));
-        outcome.work = counted.max(self.lua.meter().guarded_work() / self.patience.max(1));
+        outcome.work = compiling.saturating_add(self.lua.meter().restart(Quota::UNLIMITED));
+        *guard = self.lua.meter().replace_guard(Guard::UNLIMITED);
         // The arguments may be large. This cannot fail without a limit.
         let _ = self.lua.enter(&Session::idle(), |stack| set_arguments(stack, &[], &[]));
         (outcome, saw_expired)
@@ -133,9 +136,10 @@ impl Vm {
 /// Whether a script compiles, and the work of finding out. It gets an interpreter of its own, because the caller may be on a core that runs no scripts.
 pub(super) fn check(text: &[u8], work_max: u64) -> (Result<(), Refusal>, u64) {
     let lua = Lua::new();
-    lua.meter().start_guard(work_max / COMPILING_SHARE);
+    lua.meter().replace_guard(Guard::new(work_max / COMPILING_SHARE));
     let result = compile(&lua, text, work_max, registry::SCRIPTS).map(drop);
-    (result, INTERPRETER_WORK + lua.meter().restart(Quota::UNLIMITED).max(lua.meter().guarded_work()))
+    let guard = lua.meter().replace_guard(Guard::UNLIMITED);
+    (result, INTERPRETER_WORK + lua.meter().restart(Quota::UNLIMITED).max(guard.work()))
 }
 
 /// Compiles a script into the registry.

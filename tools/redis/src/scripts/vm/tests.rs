@@ -38,8 +38,12 @@ fn machine() -> KvMachine {
     machine
 }
 
+fn run_on(vm: &mut Vm, request: &ScriptRequest<'_>, machine: &KvMachine) -> Outcome {
+    vm.run(request, machine.draft(0, 0), &mut Guard::new(request.work_max)).0
+}
+
 fn run_request(vm: &mut Vm, request: &ScriptRequest<'_>) -> String {
-    String::from_utf8_lossy(&vm.run(request, machine().draft(0, 0)).0.reply).into_owned()
+    String::from_utf8_lossy(&run_on(vm, request, &machine()).reply).into_owned()
 }
 
 fn run_script(vm: &mut Vm, script: &str) -> String {
@@ -59,7 +63,7 @@ fn live_bytes(vm: &Vm) -> usize {
 /// Each of these has few instructions, and succeeds unless what they cost is counted.
 #[test]
 fn costly_instructions_and_functions_are_charged() {
-    let mut vm = Vm::new(1);
+    let mut vm = Vm::new();
     let setup = "local s, z, d, t = ('x'):rep(5e4), ('\\0'):rep(5e4), ('0'):rep(5e4), {} \
         for i = 1, 2000 do t[i] = i end local function many(...) for i = 1, 500 do local n = #{...} end end";
     let mut run = |body: &str| {
@@ -132,7 +136,7 @@ fn script_can_be_stopped_at_any_point() {
         local text = ('ab'):gsub('.', function(c) return cjson.encode({[c] = loadstring('return 1')()}) end) \
         xpcall(error, function() redis.call('SET', KEYS[1], cmsgpack.pack({text})) end) \
         return {resume(unpack(t)), cmsgpack.unpack(redis.call('GET', KEYS[1]))}";
-    let (mut vm, request) = (Vm::new(1), request(script));
+    let (mut vm, request) = (Vm::new(), request(script));
     let expected = run_request(&mut vm, &request);
     assert!(expected.starts_with("*2\r\n:200\r\n"), "{expected}");
     let mut replies =
@@ -142,7 +146,7 @@ fn script_can_be_stopped_at_any_point() {
 
 #[test]
 fn first_line_declares_what_a_script_does() {
-    let mut vm = Vm::new(1);
+    let mut vm = Vm::new();
     let mut run = |refuses_growth, script: &str| {
         run_request(&mut vm, &ScriptRequest { refuses_growth, ..request(script) })
     };
@@ -162,7 +166,7 @@ fn first_line_declares_what_a_script_does() {
 #[test]
 fn big_numbers_and_booleans_follow_both_protocols() {
     let request = request("redis.setresp(3) return {{big_number = '12\\n3'}, true, false}");
-    let run = |protocol| run_request(&mut Vm::new(1), &ScriptRequest { protocol, ..request.clone() });
+    let run = |protocol| run_request(&mut Vm::new(), &ScriptRequest { protocol, ..request.clone() });
     assert_eq!(run(Protocol::Resp2), "*3\r\n$4\r\n12 3\r\n:1\r\n:0\r\n");
     assert_eq!(run(Protocol::Resp3), "*3\r\n(12 3\r\n#t\r\n#f\r\n");
 }
@@ -172,7 +176,10 @@ fn work_that_lua_hides_is_stopped_by_the_guard() {
     // Each `next` walks the whole empty table. The guard allows far less than this would take on any machine.
     let script = "local t = {} for i = 1, 1e5 do t[i] = i end for i = 1, 1e5 do t[i] = nil end \
         while true do next(t) end";
-    let reply = run_script(&mut Vm::new(0), script);
+    let mut guard = Guard::new(0);
+    let (outcome, _) = Vm::new().run(&request(script), machine().draft(0, 0), &mut guard);
+    let reply = String::from_utf8(outcome.reply).unwrap();
+    assert!(guard.is_exceeded(), "a transaction would go on");
     assert!(reply.starts_with("-ERR the script took far longer"), "{reply}");
 }
 
@@ -181,18 +188,18 @@ fn compiling_is_limited_and_not_charged_to_the_script() {
     let long = format!("return {}1", "--\n".repeat(10_000));
     let refusal = String::from_utf8(check(long.as_bytes(), 20_000).0.unwrap_err()).unwrap();
     assert!(refusal.starts_with("ERR Error compiling script (new function): the script needs more work"));
-    let mut vm = Vm::new(1);
-    let [first, second] = [(); 2].map(|()| vm.run(&request(&long), machine().draft(0, 0)).0.work);
+    let mut vm = Vm::new();
+    let [first, second] = [(); 2].map(|()| run_on(&mut vm, &request(&long), &machine()).work);
     assert!(first > 30_000 && second < 200, "{first}, then {second}");
 }
 
 /// This is what BullMQ does when a thousand delayed jobs are due, its largest batch.
 #[test]
 fn batch_of_a_job_queue_fits_the_default_limit_with_room() {
-    let (mut vm, mut machine) = (Vm::new(1), machine());
+    let (mut vm, mut machine) = (Vm::new(), machine());
     let fill = "for id = 1, 1000 do redis.call('ZADD', '{k}delayed', id, id) \
         redis.call('HSET', '{k}' .. id, 'priority', 0, 'data', ARGV[1]) end";
-    let payload = vm.run(&request(fill), machine.draft(0, 0)).0.payload;
+    let payload = run_on(&mut vm, &request(fill), &machine).payload;
     machine.apply(
         &[ApplyEntry { slot: 0, group: GroupId(1), index: LogIndex(1), payload: &payload }],
         &mut Replies::default(),
@@ -203,14 +210,14 @@ fn batch_of_a_job_queue_fits_the_default_limit_with_room() {
             redis.call('LPUSH', '{k}wait', id) redis.call('HSET', '{k}' .. id, 'delay', 0) \
             redis.call('XADD', '{k}events', 'MAXLEN', '~', 1e4, '*', 'event', 'waiting', 'jobId', id) end \
         return #jobs";
-    let (outcome, _) = vm.run(&request(promote), machine.draft(0, 0));
+    let outcome = run_on(&mut vm, &request(promote), &machine);
     assert_eq!(outcome.reply, b":1000\r\n");
     assert!(outcome.work < request(promote).work_max / 3 * 2, "{}", outcome.work);
 }
 
 #[test]
 fn entry_leaves_out_removals_of_what_is_absent() {
-    let run = |script| Vm::new(1).run(&request(script), machine().draft(0, 0)).0;
+    let run = |script| run_on(&mut Vm::new(), &request(script), &machine());
     assert_eq!(run("redis.call('DEL', 'k', '{k}a') redis.call('ZREM', 'k', 'm')").payload, b"");
     let outcome = run("redis.call('SET', 'k', 1) return redis.call('DEL', '{k}absent', 'k', 'k')");
     assert_eq!(outcome.reply, b":1\r\n");
@@ -236,7 +243,7 @@ fn long_script_ends_the_turn_of_its_core() {
 #[test]
 fn deepest_nesting_fits_on_the_stack_of_a_thread() {
     let run = || {
-        let mut vm = Vm::new(1);
+        let mut vm = Vm::new();
         for (body, expected) in [
             (
                 "local t = {} t.a = t cjson.encode_max_depth(1e9) return cjson.encode(t)",
@@ -263,7 +270,7 @@ fn deepest_nesting_fits_on_the_stack_of_a_thread() {
 
 #[test]
 fn panic_in_a_command_passes_through_pcall() {
-    let vm = Vm::new(1);
+    let vm = Vm::new();
     let session = Session::new(&|_, _| panic!("a bug"), true, 0);
     let run = || {
         vm.lua.enter(&session, |stack| {
@@ -277,7 +284,7 @@ fn panic_in_a_command_passes_through_pcall() {
 
 #[test]
 fn scripts_leak_no_lua_memory() {
-    let mut vm = Vm::new(1);
+    let mut vm = Vm::new();
     for (script, expected) in [
         ("return 1", ":1"),
         ("return loadstring('return #ARGV[1]')()", ":1000"),
@@ -301,7 +308,7 @@ fn scripts_leak_no_lua_memory() {
 
 #[test]
 fn memory_outside_lua_counts_against_the_limit() {
-    let mut vm = Vm::new(1);
+    let mut vm = Vm::new();
     let setup = "local s, t = string.rep(ARGV[1], 30), {} for i = 1, 60 do t[i] = s end";
     for script in [
         "return #cjson.encode(t)",
@@ -336,18 +343,18 @@ fn memory_outside_lua_counts_against_the_limit() {
 fn decoding_json_stops_at_the_limits_of_the_script() {
     // A parser that first builds a tree of its own would get as far as the syntax error.
     let script = "return cjson.decode('[' .. string.rep(string.rep('{\"a\":0},', 1000), 15) .. '!')";
-    let reply = run_within(&mut Vm::new(1), SMALL_LIMIT, script);
+    let reply = run_within(&mut Vm::new(), SMALL_LIMIT, script);
     assert!(reply.contains("not enough memory"), "{reply}");
 }
 
 #[test]
 fn compiled_scripts_do_not_crowd_out_later_ones() {
-    let (mut vm, mut replaced) = (Vm::new(1), 0);
+    let (mut vm, mut replaced) = (Vm::new(), 0);
     for n in 0..100 {
         let reply = run_script(&mut vm, &format!("return #'{n:06}{}'", "x".repeat(200_000)));
         assert_eq!(reply, ":200006\r\n");
         if !vm.tidy() {
-            (vm, replaced) = (Vm::new(1), replaced + 1);
+            (vm, replaced) = (Vm::new(), replaced + 1);
         }
         assert!(vm.lua.meter().memory_bytes() < 2 * RESTING_BYTES_MAX + GARBAGE_BYTES);
     }
