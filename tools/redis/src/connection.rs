@@ -391,7 +391,7 @@ impl Connection {
         self.drop_held(context);
         self.abandon_subscriptions(context);
         self.pipeline = Pipeline::default();
-        self.barrier = None;
+        (self.barrier, self.script) = (None, None);
         (self.scanning, self.coverage, self.execution) = (None, None, None);
         (self.values_awaited, self.answered_bytes, self.deferred) = (0, 0, 0);
         (self.transaction, self.watched, self.name) = (None, Watched::default(), Vec::new());

@@ -44,8 +44,15 @@ impl Connection {
             queue.kind = pending.kind;
         }
         if self.deferred > 0 || !self.transmit(context, now, seq) {
-            self.pipeline.expect(seq).state = RequestState::Deferred;
+            let pending = self.pipeline.expect(seq);
+            pending.state = RequestState::Deferred;
             self.deferred += 1;
+            if let (Some(script), ReplyShape::Script | ReplyShape::ScriptWrites) =
+                (&mut self.script, pending.shape)
+            {
+                // Other scripts must not wait until this client has read its replies.
+                script.turn = None;
+            }
         }
     }
 

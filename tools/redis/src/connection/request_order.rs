@@ -186,6 +186,7 @@ impl Connection {
                 context.counters().parked_rejected.add(u64::from(context.is_parking_full()));
                 let reason = match kind {
                     _ if self.waits_for_space(queue) => RetryReason::LogFull,
+                    _ if !is_in_turn => RetryReason::Busy,
                     RequestKind::Write => context.full_log.reason_for_no_leader(now, context.limits.park()),
                     _ => RetryReason::NoLeader,
                 };
@@ -198,6 +199,9 @@ impl Connection {
         pending.values = operation.values();
         pending.shape = shape;
         pending.shapes = shapes;
+        if !is_in_turn {
+            pending.reason = RetryReason::Busy;
+        }
         (pending.since, pending.command) = (now, self.command);
         self.await_values(pending.values);
         let has_time = context.has_time();

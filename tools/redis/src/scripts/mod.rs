@@ -30,6 +30,7 @@ mod transaction;
 mod values;
 mod vm;
 
+use logdrive::kv::AnyCommandView;
 use logdrive_shard::Moment;
 
 pub use disk_machine::{StoreGroup, StoreMachine};
@@ -49,7 +50,7 @@ use crate::resp::request::is;
 use crate::script_request::{Digest, Outcome, ScriptRequest};
 use crate::script_turns::ScriptTurn;
 use crate::security::Right;
-use crate::slots::common_slot;
+use crate::slots::{common_slot, slot_of};
 
 impl Connection {
     /// EVAL, EVALSHA and their read-only forms.
@@ -170,7 +171,10 @@ impl Connection {
                 return self.finish_script(context, now, seq, told, publications);
             }
             let (shared, address) = (&context.shared, (context.core, self.key));
-            let join = || shared.script_turns.join(&shared.room, pending.slot, address, pending.deadline);
+            let join = || {
+                let slot = slot_of_entry(payload).unwrap_or(pending.slot);
+                shared.script_turns.join(&shared.room, slot, address, pending.deadline)
+            };
             if script.turn.get_or_insert_with(join).has_come(now) {
                 (pending.kind, pending.shape) = (RequestKind::Write, ReplyShape::ScriptWrites);
                 (script.reply, script.publications) = (told.to_vec(), publications.to_vec());
@@ -242,3 +246,11 @@ impl Connection {
 
 #[cfg(test)]
 mod tests;
+
+/// The slot that a script's entry depends on. A script without keys chooses it while it runs.
+fn slot_of_entry(payload: &[u8]) -> Option<u16> {
+    let Ok(AnyCommandView::Transaction { mut watched, .. }) = AnyCommandView::decode(payload) else {
+        return None;
+    };
+    watched.next().map(|(key, _)| slot_of(key))
+}

@@ -465,3 +465,23 @@ fn scripts_write_in_order_of_arrival_and_plain_writes_wait_for_one_that_has_lost
     settle(&mut fixture);
     assert_eq!(fixture.received(plain), ":5\r\n");
 }
+
+#[test]
+fn script_without_keys_holds_the_slot_that_it_writes_until_its_client_is_gone() {
+    let (mut fixture, plain) = fixture();
+    let (key, script) = (key_of(GroupId(1), 0), fixture.connect());
+    fixture.send(script, format!("EVAL \"return redis.call('incr', '{key}')\" 0\r\n"));
+    fixture.send(plain, format!("INCR {key}\r\n"));
+    (0..3).for_each(|_| fixture.answer(0));
+    assert_eq!(fixture.received(plain), ":1\r\n");
+
+    let leaving = fixture.connect();
+    fixture.send(leaving, format!("INCR {key}\r\n"));
+    assert_eq!(fixture.asked().len(), 1, "only the script runs again");
+    fixture.frontend.on_end_of_input(leaving);
+    assert!(fixture.received(leaving).starts_with("-BUSY"));
+
+    fixture.frontend.close(script);
+    fixture.send(plain, format!("INCR {key}\r\n"));
+    assert_eq!(fixture.asked().len(), 2);
+}
