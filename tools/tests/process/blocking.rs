@@ -52,10 +52,13 @@ impl Trace {
         strace.arg(program()).args(["serve", "--config"]).arg(&node.config);
         node.spawn_command(strace);
         node.wait_ready();
+        // A thread that a core starts has the core's name until it first runs. The kernel lists older threads first.
+        let oldest_named = |name: String| {
+            let mut threads = read_dir(node.proc_path("task")).unwrap().flatten();
+            threads.find(|it| read_to_string(it.path().join("comm")).is_ok_and(|it| it == name))
+        };
         let names = [0, 1].map(|core| format!("logdrive-{}-{core}\n", node.id));
-        let threads = read_dir(node.proc_path("task")).unwrap().flatten();
-        let cores =
-            threads.filter(|it| read_to_string(it.path().join("comm")).is_ok_and(|it| names.contains(&it)));
+        let cores = names.into_iter().filter_map(oldest_named);
         let cores = cores.map(|thread| thread.file_name().into_string().unwrap()).collect();
         Trace { lines_before: read_to_string(&file).unwrap().lines().count(), file, cores }
     }
