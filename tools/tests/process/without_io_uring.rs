@@ -113,10 +113,12 @@ fn cores_are_pinned_within_the_affinity_mask() {
         node.spawn_command(command);
         node.wait_ready();
         for thread in std::fs::read_dir(node.proc_path("task")).unwrap().flatten() {
-            let status = std::fs::read_to_string(thread.path().join("status"));
-            // The kernel's workers follow only the CPU set.
-            let status = status.ok().filter(|status| !status.contains("iou-"));
-            assert!(status.map(allowed).is_none_or(|cpus| cpus == last), "{thread:?}");
+            // The kernel's workers follow only the CPU set. A new one has its core's name until it first runs.
+            wait_for(&format!("{thread:?} to be on CPU {last}"), || {
+                let status = std::fs::read_to_string(thread.path().join("status"));
+                let status = status.ok().filter(|status| !status.contains("iou-"));
+                status.map(allowed).is_none_or(|cpus| cpus == last).then_some(())
+            });
         }
         node.stop();
     }
