@@ -48,6 +48,8 @@ impl Mounted {
 
     pub(crate) fn make_room(&self) {
         std::fs::remove_file(self.filler()).unwrap();
+        // Otherwise a power cut could bring the file back.
+        std::fs::File::open(&self.root).unwrap().sync_all().unwrap();
     }
 
     /// Stops the file system without flushing it: what was not durable is gone, and every further call fails.
