@@ -28,7 +28,9 @@ fn interrupt(
     let client = cluster.engine(1).client(GroupId(group));
     let ended =
         eventually("the operation's end", || match block_on(client.operate_by(operation.clone(), later())) {
-            Err(Error::MergeRefused { why: MergeRefusal::Stalled } | Error::Indeterminate) => None,
+            // The new leader may have crashed before it had its replica of the right group.
+            Err(Error::MergeRefused { why: MergeRefusal::Stalled | MergeRefusal::OtherVoters }) => None,
+            Err(Error::Indeterminate) => None,
             result => Some(result),
         });
     assert_eq!(ended, Ok(()), "{operation:?} after {entries} entries");
