@@ -32,6 +32,8 @@ pub(super) struct ChangeOptions {
     pub(super) force: bool,
     /// Wait until the configuration is settled and new members have caught up.
     pub(super) waits: bool,
+    /// Also wait for voters that are out of contact.
+    pub(super) awaits_quorum: bool,
     pub(super) deadline: Deadline,
 }
 
@@ -143,6 +145,7 @@ pub(super) fn reach(
             "BEHIND" | "BUSY" | "NOTLEADER" | "INDETERMINATE" | "TIMEOUT" | "UNREACHABLE" => true,
             // A concurrent change. Retry, unless the operator passed `--expect` to detect exactly that.
             "MISMATCH" => options.expected.is_none(),
+            "NOQUORUM" => options.awaits_quorum,
             _ => false,
         };
         if !is_transient || !options.deadline.pause() {
@@ -170,7 +173,7 @@ pub(crate) fn replace_member(
         let votes = voters.contains(&old) || outgoing.contains(&old);
         goals.push((group, if votes { Goal::Swapped(old, new) } else { Goal::Gone(old) }));
     }
-    let options = ChangeOptions { expected: None, force: false, waits: false, deadline };
+    let options = ChangeOptions { expected: None, force: false, waits: false, awaits_quorum: true, deadline };
     groups.iter().try_for_each(|group| reach(cluster, *group, Goal::Learner(new), options).map(drop))?;
     goals.into_iter().try_for_each(|(group, goal)| reach(cluster, group, goal, options).map(drop))
 }

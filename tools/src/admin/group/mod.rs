@@ -166,6 +166,7 @@ pub(crate) struct ChangeArgs {
 impl ChangeArgs {
     fn options(&self) -> ChangeOptions {
         ChangeOptions {
+            awaits_quorum: false,
             expected: self.expect,
             force: self.force,
             waits: self.wait.wait.is_some(),

@@ -16,7 +16,7 @@ use crate::base::failure::{Exit, Failure};
 use crate::base::output;
 use crate::base::output::to_json;
 
-/// How long to wait for elections before a group's membership counts as unknown.
+/// How long to wait for elections before a group's membership counts as unknown, and for followers to learn it.
 const ELECTION_WAIT: Duration = Duration::from_secs(10);
 /// The maximum number of groups listed in a message.
 const NAMED_MAX: usize = 5;
@@ -74,8 +74,16 @@ pub(super) fn try_remove(node: u32, common: &CommonArgs) -> Result<Removed, Fail
     let request = ["NODE", "REMOVE", &node.to_string()].map(str::to_owned);
     let mut removed = Removed { node, forgotten_by: BTreeSet::new(), errors: Vec::new() };
     let mut refused = None;
+    let deadline = Deadline::after(ELECTION_WAIT);
     for KnownNode { address, .. } in others {
-        match cluster.ask::<RemovedFrom>(&address, &request) {
+        let answer = loop {
+            match cluster.ask::<RemovedFrom>(&address, &request) {
+                // No leader lists the node, so this one's replicas are behind.
+                Err(RequestError::Refused(refusal)) if refusal.code == "MEMBER" && deadline.pause() => {}
+                answer => break answer,
+            }
+        };
+        match answer {
             Ok(from) => _ = removed.forgotten_by.insert(from.node),
             // This node never knew the removed one. It learns about the removal from the others.
             Err(RequestError::Refused(refusal)) if refusal.code == "NONODE" => refused = Some(refusal),
