@@ -173,11 +173,12 @@ fn big_numbers_and_booleans_follow_both_protocols() {
 
 #[test]
 fn work_that_lua_hides_is_stopped_by_the_guard() {
-    // Each `next` walks the whole empty table. The guard allows far less than this would take on any machine.
-    let script = "local t = {} for i = 1, 1e5 do t[i] = i end for i = 1, 1e5 do t[i] = nil end \
+    // Each `next` walks 2^18 empty slots, which takes longer than the guard allows on any machine. But the loop must first use up the
+    // time that filling the table has earned, and on a fast machine that takes more work than the default limit.
+    let script = "local t = {} for i = 1, 14e4 do t[i] = i end for i = 1, 14e4 do t[i] = nil end \
         while true do next(t) end";
-    let mut guard = Guard::new(0);
-    let (outcome, _) = Vm::new().run(&request(script), machine().draft(0, 0), &mut guard);
+    let (request, mut guard) = (ScriptRequest { work_max: 20_000_000, ..request(script) }, Guard::new(0));
+    let (outcome, _) = Vm::new().run(&request, machine().draft(0, 0), &mut guard);
     let reply = String::from_utf8(outcome.reply).unwrap();
     assert!(guard.is_exceeded(), "a transaction would go on");
     assert!(reply.starts_with("-ERR the script took far longer"), "{reply}");
