@@ -238,6 +238,23 @@ fn group_is_missed_when_its_only_node_dies_during_the_backup() {
 }
 
 #[test]
+fn listed_group_is_missed_when_it_is_created_and_lost_just_before_the_cut() {
+    let (mut cluster, dir, created) = (started(setup(3, 1)), tempdir().unwrap(), Cell::new(None));
+    let follower = cluster.leader(1) % 3 + 1;
+    let mut transport = cluster.transport();
+    transport.listed = Box::new(|| Vec::from_iter(created.get()));
+    transport.intercept = Box::new(|cluster, _, kind| {
+        if kind == HOLD && created.replace(Some(GroupId(10))).is_none() {
+            cluster.operate(follower, 10, create(&[follower])).unwrap();
+            cluster.put(10, 1);
+            cluster.kill(follower);
+        }
+        true
+    });
+    assert_eq!(missing(take_with(&mut transport, dir.path(), &options())), [(10, Obstacle::NoReplica)]);
+}
+
+#[test]
 fn group_that_ended_on_a_removed_node_is_missed_only_if_expected() {
     let (mut cluster, dir) = (started(setup(4, 1)), tempdir().unwrap());
     cluster.operate(1, 10, create(&[1])).unwrap();

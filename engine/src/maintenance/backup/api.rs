@@ -21,8 +21,8 @@ pub struct BackupOptions {
     /// The most bytes of entries that a core keeps only for this backup. It never keeps more than a quarter of its log, the default.
     pub retained_bytes_max: u64,
     /// Dynamic groups that the backup must have, unless it finds their removal. Only a group's members know it, so one that is not
-    /// listed here is overlooked if all of them are lost or silent. The backup fails anyway if as many nodes are silent as any group
-    /// that it finds has voters.
+    /// listed here is overlooked if all of them are lost, or silent since before the backup saw it. The backup fails anyway if as many
+    /// nodes are silent as any group that it finds has voters.
     pub expected_groups: Vec<GroupId>,
     /// For simulations.
     #[doc(hidden)]

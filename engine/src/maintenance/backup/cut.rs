@@ -34,7 +34,7 @@ impl Cutter {
     pub(super) fn attempt(
         &mut self,
         transport: &mut dyn Transport,
-        nodes: &Nodes,
+        nodes: &mut Nodes,
         options: &BackupOptions,
     ) -> Result<Vec<Present>, BackupError> {
         self.pauses += 1;
@@ -86,6 +86,10 @@ impl Cutter {
             let name = |group| MissingGroup { group: GroupId(group), obstacle: Obstacle::Unconfirmed };
             let missing = unsettled.into_iter().map(name).collect();
             return Err(BackupError::Incomplete { missing, silent_nodes: nodes.silent_in(&held) });
+        }
+        if !nodes.silent_in(&held).is_empty() {
+            // A group may have been created since the survey, on just those nodes.
+            nodes.listed_groups = transport.listed_groups();
         }
         // A core that was late counts as silent. The cut holds without it if it leads no group.
         broken.map_or_else(|| call_roll(nodes, &held, options).map_err(|error| late.unwrap_or(error)), Err)

@@ -87,7 +87,7 @@ fn take(
         let outcome = match call_roll(&nodes, &nodes.replicas, options) {
             Err(setback) => Err(setback),
             Ok(groups) if !is_prepared => copier.copy(transport, groups, false).map(|()| None),
-            Ok(_) => cutter.attempt(transport, &nodes, options).and_then(|groups| {
+            Ok(_) => cutter.attempt(transport, &mut nodes, options).and_then(|groups| {
                 let unix_ms = transport.unix_ms();
                 copier.copy(transport, groups, true).map(|()| Some(unix_ms))
             }),

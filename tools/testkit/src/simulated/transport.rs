@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logdrive::maintenance::{Transport, TransportError};
-use logdrive_shard::{Moment, NodeId};
+use logdrive_shard::{GroupId, Moment, NodeId};
 
 use super::{BEGINNING, Cluster, MS};
 
@@ -20,6 +20,8 @@ pub struct ClusterTransport<'c> {
     /// The time that each exchange takes besides the nodes' work.
     pub round_trip: Duration,
     pub intercept: Interceptor<'c>,
+    /// Stands for a catalog.
+    pub listed: Box<dyn Fn() -> Vec<GroupId> + 'c>,
 }
 
 impl Cluster {
@@ -30,6 +32,7 @@ impl Cluster {
             unreachable: BTreeSet::new(),
             removed: BTreeSet::new(),
             intercept: Box::new(|_, _, _| true),
+            listed: Box::new(Vec::new),
         }
     }
 }
@@ -69,6 +72,10 @@ impl ClusterTransport<'_> {
 impl Transport for ClusterTransport<'_> {
     fn nodes(&mut self) -> Result<Vec<NodeId>, TransportError> {
         Ok((1..=self.cluster.setup.nodes).filter(|node| !self.removed.contains(node)).map(NodeId).collect())
+    }
+
+    fn listed_groups(&mut self) -> Vec<GroupId> {
+        (self.listed)()
     }
 
     fn exchange(
