@@ -33,3 +33,10 @@ fn killed_backup_releases_snapshot_of_removed_group() {
     let outcome = run(&plan.with_backups());
     assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
 }
+
+#[test]
+fn backup_misses_no_group_that_is_created_and_lost_meanwhile() {
+    let plan = Plan { ticks: 1_500, ..Plan::with_dynamic_groups(Profile::Scale, 9_205_702) };
+    let outcome = run(&plan.with_backups());
+    assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
+}

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use logdrive::maintenance::archive::{GroupBackup, Reader};
 use logdrive::maintenance::{BackupError, BackupOptions, Transport, TransportError, backup};
-use logdrive_shard::{Moment, NodeId, Random};
+use logdrive_shard::{GroupId, Moment, NodeId, Random};
 use tempfile::TempDir;
 
 use super::event_loop::run_until;
@@ -80,8 +80,13 @@ impl Backups {
         options.expected_groups = world.cluster.directory.live().to_vec();
         let mut inner = WorldTransport::new(world, Random::new(self.random.next_u64()));
         inner.faulty_until = faults_end;
-        let mut transport =
-            Coordinator { inner, random: &mut self.random, dies_at, dead_for: Duration::ZERO };
+        let mut transport = Coordinator {
+            inner,
+            random: &mut self.random,
+            expected: &options.expected_groups,
+            dies_at,
+            dead_for: Duration::ZERO,
+        };
         let taken = backup(&mut transport, self.dir.path(), &options, &mut |_| ControlFlow::Continue(()));
         let has_silent_nodes = taken.as_ref().is_ok_and(|report| !report.silent_nodes.is_empty());
         transport.inner.finish()?;
@@ -118,6 +123,7 @@ impl Backups {
 struct Coordinator<'w, 'r> {
     inner: WorldTransport<'w>,
     random: &'r mut Random,
+    expected: &'r [GroupId],
     /// From then on it reaches no node, and the world does not wait for it.
     dies_at: Nanos,
     dead_for: Duration,
@@ -132,6 +138,12 @@ impl Coordinator<'_, '_> {
 impl Transport for Coordinator<'_, '_> {
     fn nodes(&mut self) -> Result<Vec<NodeId>, TransportError> {
         self.inner.nodes()
+    }
+
+    /// As a catalog would. Otherwise nobody could miss a group that is created and falls silent between two surveys.
+    fn listed_groups(&mut self) -> Vec<GroupId> {
+        let live = self.inner.world.cluster.directory.live().iter();
+        live.filter(|group| !self.expected.contains(group)).copied().collect()
     }
 
     fn exchange(
