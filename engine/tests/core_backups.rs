@@ -238,6 +238,23 @@ fn group_is_missed_when_its_only_node_dies_during_the_backup() {
 }
 
 #[test]
+fn group_is_missed_when_only_a_failed_cut_has_seen_it() {
+    let (mut cluster, dir) = (started(setup(3, 1)), tempdir().unwrap());
+    let mut has_begun = false;
+    let mut transport = cluster.transport();
+    transport.intercept = Box::new(move |cluster, _, kind| {
+        if kind == HOLD && !std::mem::replace(&mut has_begun, true) {
+            cluster.operate(3, 10, create(&[3])).unwrap();
+            cluster.put(10, 1);
+        } else if kind == RELEASE && cluster.is_up(3) {
+            cluster.kill(3);
+        }
+        true
+    });
+    assert_eq!(missing(take_with(&mut transport, dir.path(), &options())), [(10, Obstacle::NoReplica)]);
+}
+
+#[test]
 fn listed_group_is_missed_when_it_is_created_and_lost_just_before_the_cut() {
     let (mut cluster, dir, created) = (started(setup(3, 1)), tempdir().unwrap(), Cell::new(None));
     let follower = cluster.leader(1) % 3 + 1;

@@ -25,7 +25,7 @@ pub(super) struct Nodes {
     pub(super) silent: BTreeMap<NodeId, String>,
     /// All cores of all other nodes.
     pub(super) replicas: Replicas,
-    /// What the silent nodes had when they last answered this backup.
+    /// What the silent nodes had when they last answered this backup, and what a hold has found since the survey.
     pub(super) last_seen: Replicas,
     pub(super) departures: Vec<Departure>,
     pub(super) configured_groups: u64,
@@ -52,13 +52,13 @@ impl Nodes {
     }
 
     pub(super) fn survey_again(self, transport: &mut dyn Transport) -> Nodes {
-        let Nodes { ids, cluster, configured_groups, mut last_seen, replicas, .. } = self;
+        let Nodes { ids, cluster, configured_groups, last_seen, mut replicas, .. } = self;
         let ids = transport.nodes().unwrap_or(ids);
         let mut nodes = Nodes { ids, cluster, configured_groups, ..Nodes::default() };
         nodes.fill(transport);
-        last_seen.extend(replicas);
-        last_seen.retain(|place, _| nodes.silent.contains_key(&place.0));
-        Nodes { last_seen, ..nodes }
+        replicas.extend(last_seen);
+        replicas.retain(|place, _| nodes.silent.contains_key(&place.0));
+        Nodes { last_seen: replicas, ..nodes }
     }
 
     pub(super) fn source(&self) -> Source {

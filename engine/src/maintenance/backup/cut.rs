@@ -30,13 +30,13 @@ impl Cutter {
         Cutter { backup, wait: WAIT_MIN, pauses: 0, longest_pause: Duration::ZERO }
     }
 
-    /// Returns the groups at the cut. The `last` entry of each is committed.
+    /// Returns the groups at the cut, and its time of day. The `last` entry of each is committed.
     pub(super) fn attempt(
         &mut self,
         transport: &mut dyn Transport,
         nodes: &mut Nodes,
         options: &BackupOptions,
-    ) -> Result<Vec<Present>, BackupError> {
+    ) -> Result<(Vec<Present>, u64), BackupError> {
         self.pauses += 1;
         let (backup, attempt, limit) = (self.backup, self.pauses, (LIMIT_FACTOR * self.wait).min(HOLD_MAX));
         let hold = Hold { backup, attempt, limit_ms: limit.as_millis() as u32 };
@@ -77,6 +77,8 @@ impl Cutter {
                 Err(error) => broken = Some(no_cut(place, &error.to_string())),
             }
         }
+        let unix_ms = transport.unix_ms();
+        nodes.last_seen.extend(held.clone());
         if late.is_some() || broken.is_some() {
             self.wait = (2 * self.wait).min(WAIT_MAX);
         }
@@ -87,12 +89,14 @@ impl Cutter {
             let missing = unsettled.into_iter().map(name).collect();
             return Err(BackupError::Incomplete { missing, silent_nodes: nodes.silent_in(&held) });
         }
+        broken.map_or(Ok(()), Err)?;
         if !nodes.silent_in(&held).is_empty() {
             // A group may have been created since the survey, on just those nodes.
             nodes.listed_groups = transport.listed_groups();
         }
         // A core that was late counts as silent. The cut holds without it if it leads no group.
-        broken.map_or_else(|| call_roll(nodes, &held, options).map_err(|error| late.unwrap_or(error)), Err)
+        let groups = call_roll(nodes, &held, options).map_err(|error| late.unwrap_or(error))?;
+        Ok((groups, unix_ms))
     }
 
     fn note_pause(&mut self, pause: Duration) {

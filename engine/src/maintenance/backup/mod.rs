@@ -87,10 +87,9 @@ fn take(
         let outcome = match call_roll(&nodes, &nodes.replicas, options) {
             Err(setback) => Err(setback),
             Ok(groups) if !is_prepared => copier.copy(transport, groups, false).map(|()| None),
-            Ok(_) => cutter.attempt(transport, &mut nodes, options).and_then(|groups| {
-                let unix_ms = transport.unix_ms();
-                copier.copy(transport, groups, true).map(|()| Some(unix_ms))
-            }),
+            Ok(_) => cutter
+                .attempt(transport, &mut nodes, options)
+                .and_then(|(groups, unix_ms)| copier.copy(transport, groups, true).map(|()| Some(unix_ms))),
         };
         match outcome {
             Ok(Some(unix_ms)) => return Ok((unix_ms, nodes)),

@@ -31,7 +31,7 @@ pub(super) struct Present {
 struct Traces<'a> {
     replicas: Vec<(Place, &'a Replica)>,
     departures: Vec<&'a Departure>,
-    /// A survey found a replica that was not blank.
+    /// A survey or a hold found a replica that was not blank.
     has_lived: bool,
 }
 
