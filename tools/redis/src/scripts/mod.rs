@@ -244,13 +244,14 @@ impl Connection {
     }
 }
 
-#[cfg(test)]
-mod tests;
-
 /// The slot that a script's entry depends on. A script without keys chooses it while it runs.
+/// The keys of WATCH come first, and may be in another slot.
 fn slot_of_entry(payload: &[u8]) -> Option<u16> {
-    let Ok(AnyCommandView::Transaction { mut watched, .. }) = AnyCommandView::decode(payload) else {
+    let Ok(AnyCommandView::Transaction { watched, .. }) = AnyCommandView::decode(payload) else {
         return None;
     };
-    watched.next().map(|(key, _)| slot_of(key))
+    watched.last().map(|(key, _)| slot_of(key))
 }
+
+#[cfg(test)]
+mod tests;

@@ -6,7 +6,7 @@ use logdrive::kv::Draft;
 
 use super::meter::Guard;
 use super::transaction::{self, TRANSACTION};
-use super::vm::Vm;
+use super::vm::{Vm, too_slow};
 use crate::script_request::{Outcome, ScriptRequest};
 
 /// Off the cores, the same work may take this many times longer, because keys are read from disk.
@@ -35,7 +35,7 @@ impl Runner {
                 guard.earlier_work = request.work_max - script.work_max;
                 let (outcome, _) = self.run_one(script, draft, &mut guard);
                 // The whole transaction fails, or its later scripts would go on holding the core.
-                Outcome { work: if guard.is_exceeded() { script.work_max } else { outcome.work }, ..outcome }
+                if guard.is_exceeded() { Err(too_slow(request.work_max)) } else { Ok(outcome) }
             }),
             _ => self.run_one(request, draft, &mut guard),
         };

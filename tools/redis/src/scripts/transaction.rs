@@ -72,7 +72,7 @@ impl Connection {
 pub(super) fn run(
     request: &ScriptRequest<'_>,
     mut draft: Draft<'_>,
-    run_script: impl FnMut(&ScriptRequest<'_>, Draft<'_>) -> Outcome,
+    run_script: impl FnMut(&ScriptRequest<'_>, Draft<'_>) -> Result<Outcome, String>,
 ) -> (Outcome, bool) {
     draft.set_limited(request.level >= LEVEL_WITH_LIMITS);
     draft.limit_work(request.work_max.saturating_mul(DRAFT_NANOS_PER_WORK));
@@ -99,7 +99,7 @@ struct Run<'r, 'm> {
 impl Run<'_, '_> {
     fn all(
         &mut self,
-        mut run_script: impl FnMut(&ScriptRequest<'_>, Draft<'_>) -> Outcome,
+        mut run_script: impl FnMut(&ScriptRequest<'_>, Draft<'_>) -> Result<Outcome, String>,
     ) -> Result<(), String> {
         let (mut watched, mut replies) = (Vec::new(), Vec::new());
         for argument in &self.request.arguments {
@@ -122,7 +122,7 @@ impl Run<'_, '_> {
                     .map(slot_of);
                 let slots = slot.map_or(self.request.slots, |slot| (slot, slot));
                 let script = ScriptRequest { work_max, slots, ..script };
-                let outcome = self.draft.nested(|draft| run_script(&script, draft));
+                let outcome = self.draft.nested(|draft| run_script(&script, draft))?;
                 replies.push(self.adopt(outcome)?);
             } else {
                 replies.push(self.step(argument)?);

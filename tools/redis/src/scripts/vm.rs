@@ -201,14 +201,17 @@ fn set_arguments(stack: &mut Stack<'_>, keys: &[&[u8]], arguments: &[&[u8]]) -> 
     Ok(())
 }
 
+/// Why the guard has stopped a script.
+pub(super) fn too_slow(work_max: u64) -> String {
+    format!("the script took far longer than {work_max} instructions should (clients.script_work_max)")
+}
+
 /// An error as text, without a code.
 fn reason(stack: &mut Stack<'_>, error: &Error, quota: Quota) -> Vec<u8> {
     let (work, top) = (quota.work, stack.top());
     let limit = match (stack.meter.proceed(), error) {
         (Err(Limit::Memory), _) => format!("not enough memory: the limit is {} bytes", quota.memory_bytes),
-        (Err(Limit::Guard), _) => {
-            format!("the script took far longer than {work} instructions should (clients.script_work_max)")
-        }
+        (Err(Limit::Guard), _) => too_slow(work),
         (Err(Limit::Work), _) | (_, Error::Stopped) => {
             format!("the script needs more work than {work} instructions (clients.script_work_max)")
         }
