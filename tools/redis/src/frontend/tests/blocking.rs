@@ -485,3 +485,19 @@ fn script_without_keys_holds_the_slot_that_it_writes_until_its_client_is_gone() 
     fixture.send(plain, format!("INCR {key}\r\n"));
     assert_eq!(fixture.asked().len(), 2);
 }
+
+#[test]
+fn transaction_holds_the_slot_of_its_script_and_not_of_its_watch() {
+    let (mut fixture, plain) = fixture();
+    let [watched, key] = [0, 1].map(|n| key_of(GroupId(1), n));
+    let script = client(&mut fixture, &format!("WATCH {watched}"));
+    fixture.send(script, format!("MULTI\r\nEVAL \"return redis.call('incr', KEYS[1])\" 1 {key}\r\nEXEC\r\n"));
+    fixture.send(plain, format!("INCR {key}\r\n"));
+    (0..3).for_each(|_| fixture.answer(0));
+    assert_eq!(fixture.received(plain), ":1\r\n");
+
+    fixture.send(plain, format!("INCR {key}\r\n"));
+    assert_eq!(fixture.asked().len(), 1, "only the transaction runs again");
+    settle(&mut fixture);
+    assert!(fixture.received(script).ends_with("*1\r\n:2\r\n"));
+}
