@@ -14,6 +14,7 @@ mod config;
 mod config_files;
 mod cores;
 mod crash;
+mod damage_sweep;
 mod dev;
 mod doctor;
 mod faults;

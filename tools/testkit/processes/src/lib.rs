@@ -10,14 +10,14 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::sync::{Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use logdrive::node::LEVEL_MAX;
 use logdrive_testkit::temp_dir;
 use logdrive_testkit_base::child::Running;
 use logdrive_testkit_base::ports::free_port;
-use logdrive_testkit_base::wait::{patience, retry, wait_for};
+use logdrive_testkit_base::wait::{eventually, patience, retry, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 
 pub use client::{Addresses, RetryingClient, final_reply, is_transient};
@@ -141,11 +141,30 @@ impl Node {
     }
 
     pub fn wait_ready(&mut self) {
-        let process = self.process.as_ref().unwrap();
-        let line = process.lines.recv_timeout(patience());
+        if let Err(status) = self.wait_ready_or_end() {
+            panic!("node {} is not ready ({status}): {}", self.id, self.stderr());
+        }
+    }
+
+    /// Waits for a start that may be refused.
+    pub fn wait_ready_or_end(&mut self) -> Result<(), ExitStatus> {
+        let line = self.process.as_ref().unwrap().lines.recv_timeout(patience());
+        if line == Err(RecvTimeoutError::Disconnected) {
+            return Err(self.wait_end());
+        }
         let line =
             line.unwrap_or_else(|error| panic!("node {} is not ready ({error}): {}", self.id, self.stderr()));
         assert!(line.starts_with(&format!("ready node={} ", self.id)), "{line}");
+        Ok(())
+    }
+
+    /// Whether it was started, and the test has not seen it end.
+    pub fn is_started(&self) -> bool {
+        self.process.is_some()
+    }
+
+    pub fn clear_stderr(&self) {
+        File::create(&self.stderr).unwrap();
     }
 
     /// What it wrote to standard error since the first start.
@@ -160,6 +179,19 @@ impl Node {
 
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.process.as_ref().unwrap().child.0), signal).unwrap();
+    }
+
+    /// Runs `during` while all threads of the process are stopped.
+    pub fn while_frozen<T>(&self, during: impl FnOnce() -> T) -> T {
+        self.signal(Signal::STOP);
+        eventually("all threads to stop", || {
+            let threads = self.proc_path("task").read_dir().unwrap().flatten();
+            let mut states = threads.filter_map(|it| std::fs::read_to_string(it.path().join("stat")).ok());
+            states.all(|state| state.contains(") T ")).then_some(())
+        });
+        let result = during();
+        self.signal(Signal::CONT);
+        result
     }
 
     /// Runs `during` while the process gets a fifth of the time, as under a CPU quota.
@@ -193,6 +225,11 @@ impl Node {
         let what = format!("the end of node {}", self.id);
         let mut process = self.process.take().unwrap();
         wait_for(&what, || process.child.0.try_wait().unwrap())
+    }
+
+    /// The exit status, if the process has ended.
+    pub fn poll_end(&mut self) -> Option<ExitStatus> {
+        self.process.as_mut().unwrap().child.0.try_wait().unwrap().inspect(|_| self.process = None)
     }
 
     /// `kill -9`.
@@ -249,7 +286,7 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     pub shape: Shape,
     dir: tempfile::TempDir,
-    _permit: Permit,
+    permit: Arc<Permit>,
 }
 
 impl Cluster {
@@ -269,10 +306,18 @@ impl Cluster {
 
     /// The directories and files of a cluster, nothing started.
     pub fn prepare(shape: Shape) -> Cluster {
-        let permit = Permit::acquire();
+        Cluster::prepare_with(shape, Arc::new(Permit::acquire()))
+    }
+
+    /// Prepares another cluster of this shape, for a test that runs several at a time. Together they count as one.
+    pub fn prepare_sibling(&self) -> Cluster {
+        Cluster::prepare_with(self.shape.clone(), Arc::clone(&self.permit))
+    }
+
+    fn prepare_with(shape: Shape, permit: Arc<Permit>) -> Cluster {
         let dir = temp_dir();
         let nodes = (1..=shape.nodes).map(|id| Node::new(id, dir.path())).collect();
-        let cluster = Cluster { nodes, shape, dir, _permit: permit };
+        let cluster = Cluster { nodes, shape, dir, permit };
         cluster.nodes.iter().for_each(|node| cluster.write_config(node));
         cluster
     }

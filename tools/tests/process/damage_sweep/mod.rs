@@ -1,0 +1,122 @@
+//! Every kind of file of a node, damaged in every way. `docs/development.md` has the commands.
+//!
+//! The latest acknowledged writes are only on the *victim* and on an *intact* node that is down. The third node *lags*, so it can form
+//! a quorum with a victim that does not know what it has lost.
+//!
+//! | module | job |
+//! |---|---|
+//! | `kinds`, `fields` | the files of a data directory, and their metadata; a new kind of file is added there |
+//! | `cases` | the damages, and the losses that no node can detect by itself |
+//! | `fixture`, `image`, `model` | the three directories that each case starts from, and what was written to them |
+//! | `trial` | one case, and the outcomes that are allowed |
+
+mod cases;
+mod fields;
+mod fixture;
+mod image;
+mod kinds;
+mod model;
+mod trial;
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use logdrive_shard::Random;
+use logdrive_testkit_base::wait::now;
+use logdrive_testkit_processes::Cluster;
+
+use cases::Case;
+use fixture::Fixture;
+use kinds::Store;
+
+/// The cases per store in an ordinary test run, whatever `LOGDRIVE_SWEEPS` says.
+const SAMPLE: u64 = 12;
+
+#[test]
+fn damaged_node_serves_right_data_or_refuses_to_start() {
+    let selection = Selection::from_environment();
+    let mut results = Vec::new();
+    for store in [Store::Memory, Store::Disk] {
+        let mut cluster = Cluster::start(fixture::shape(store));
+        let fixture = Fixture::build(store, &mut cluster);
+        let cases = selection.choose(cases::all(&fixture));
+        results.extend(run(&fixture, &cluster, &cases, selection.jobs));
+    }
+    assert!(!results.is_empty(), "LOGDRIVE_DAMAGE selects no case");
+    results.sort();
+    let (mut counts, mut failures) = (BTreeMap::<&str, u32>::new(), String::new());
+    for (name, result) in &results {
+        *counts.entry(result.as_deref().unwrap_or("FAILED")).or_default() += 1;
+        failures.extend(result.as_ref().err().map(|faults| format!("{name}: {faults}\n")));
+    }
+    println!("{} cases: {counts:#?}", results.len());
+    assert!(failures.is_empty(), "to repeat a case, set LOGDRIVE_DAMAGE to its name:\n{failures}");
+}
+
+/// Returns each case's name, with its outcome or its faults.
+fn run(
+    fixture: &Fixture,
+    cluster: &Cluster,
+    cases: &[Case],
+    jobs: u64,
+) -> Vec<(String, Result<String, String>)> {
+    let (queue, results) = (Mutex::new(cases.iter().zip(1..)), Mutex::new(Vec::new()));
+    let next = || queue.lock().unwrap().next();
+    let work = |mut cluster: Cluster| {
+        while let Some((case, number)) = next() {
+            let began = now();
+            let result = trial::run(fixture, case, &mut cluster);
+            let said = result
+                .clone()
+                .unwrap_or_else(|faults| format!("FAILED: {faults}\n{}", trial::evidence(&cluster)));
+            println!("{number}/{} {} ({:.1?}): {said}", cases.len(), case.name, now() - began);
+            results.lock().unwrap().push((case.name.clone(), result));
+        }
+    };
+    std::thread::scope(|threads| {
+        for cluster in (0..jobs).map(|_| cluster.prepare_sibling()) {
+            threads.spawn(move || work(cluster));
+        }
+    });
+    results.into_inner().unwrap()
+}
+
+struct Selection {
+    /// Alternatives, separated by commas. A name matches one if it contains each of its words.
+    filter: String,
+    sample: u64,
+    seed: u64,
+    jobs: u64,
+}
+
+impl Selection {
+    fn from_environment() -> Selection {
+        let number = |name: &str, default: u64| {
+            std::env::var(name)
+                .map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number")))
+        };
+        let filter = std::env::var("LOGDRIVE_DAMAGE").ok();
+        // A case mostly waits.
+        let cpus = std::thread::available_parallelism().unwrap().get() as u64;
+        let (sample, jobs) = if filter.is_some() { (u64::MAX, (6 * cpus).min(32)) } else { (SAMPLE, 3) };
+        Selection {
+            filter: filter.filter(|filter| filter != "all").unwrap_or_default(),
+            sample: number("LOGDRIVE_DAMAGE_SAMPLE", sample),
+            seed: number("LOGDRIVE_DAMAGE_SEED", 1),
+            jobs: number("LOGDRIVE_DAMAGE_JOBS", jobs),
+        }
+    }
+
+    /// A case's rank depends only on its name and the seed, so a new case does not reshuffle the sample.
+    fn choose(&self, mut cases: Vec<Case>) -> Vec<Case> {
+        cases.retain(|case| {
+            self.filter.split(',').any(|words| words.split_whitespace().all(|word| case.name.contains(word)))
+        });
+        cases.sort_by_cached_key(|case| {
+            let name = u64::from(crc32c::crc32c(case.name.as_bytes()));
+            (!case.kinds.is_empty(), Random::new(self.seed.rotate_left(32) ^ name).next_u64())
+        });
+        cases.truncate(self.sample as usize);
+        cases
+    }
+}
