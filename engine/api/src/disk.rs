@@ -64,8 +64,8 @@ struct ExplainedFault {
 /// Calls run on the engine's worker threads and may block. Those for one group never overlap, but may come from different threads. Those
 /// for different groups, `sync` and snapshot streams run concurrently. Only the methods that say so run on a core, and must not block.
 ///
-/// The first call that may block is a `sync`, on the thread that starts the engine, once the data directory is checked and locked. A store
-/// may open then: its own threads do not inherit the processor of a pinned core.
+/// The first calls that may block are `verify` and then a `sync`, on the thread that starts the engine, once the data directory is locked.
+/// A store may open in that `sync`: its own threads do not inherit the processor of a pinned core.
 ///
 /// # Errors
 ///
@@ -116,6 +116,13 @@ pub trait DiskMachine: Send + Sync + 'static {
     /// Deletes a group's data, but no records. The group has no handle. This need not be atomic: it is repeated after a crash.
     fn destroy(&self, group: GroupId) -> DiskResult<()>;
 
+    /// Checks that the store can be opened, and changes nothing. An error refuses the start before the node has written anything, so
+    /// it should name the file and the remedy.
+    ///
+    /// `has_run` says that this data directory has opened a store before. An empty place may then be a drive that is not mounted.
+    fn verify(&self, _has_run: bool) -> DiskResult<()> {
+        Ok(())
+    }
     /// Makes the store take writes again after [`DiskFault::Full`], [`DiskFault::WriteFailed`] or a failed `sync`. It is called twice a
     /// second until it succeeds, and no other blocking call runs meanwhile, except those of snapshot streams.
     ///

@@ -174,6 +174,10 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
         self.inner.sync()
     }
 
+    fn verify(&self, has_run: bool) -> DiskResult<()> {
+        self.inner.verify(has_run)
+    }
+
     fn recover(&self) -> DiskResult<()> {
         self.inner.recover()
     }

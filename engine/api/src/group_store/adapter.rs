@@ -199,6 +199,10 @@ impl<S> fmt::Debug for PerGroupStore<S> {
 impl<S: GroupStore> DiskMachine for PerGroupStore<S> {
     type Group = Handle<S>;
 
+    fn verify(&self, has_run: bool) -> DiskResult<()> {
+        self.directories.verify(has_run)
+    }
+
     fn records(&self, prefix: &[u8]) -> DiskResult<Records> {
         if let Some(group) = group_of(prefix) {
             return Ok(self

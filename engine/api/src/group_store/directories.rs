@@ -44,6 +44,16 @@ impl Directories {
         }
     }
 
+    /// Refuses a root that has lost its content. One that is gone altogether was moved away, to have the node refilled.
+    pub(super) fn verify(&self, has_run: bool) -> DiskResult<()> {
+        let groups = self.root.join("groups");
+        if has_run && self.root.symlink_metadata().is_ok() && !fs::exists(&groups).map_err(at(&groups))? {
+            let remedy = "mount its drive, or create that directory to have the node's peers refill it";
+            return Err(format!("{} is missing; {remedy}", groups.display()).into());
+        }
+        Ok(())
+    }
+
     pub(super) fn of(&self, group: GroupId) -> PathBuf {
         self.root.join(format!("groups/{}", group.0))
     }

@@ -267,3 +267,14 @@ fn destroyed_group_leaves_no_directory() {
     machine.commit(&mut [], &filled_records(0, ONE).map(|(key, _)| (key, None))).unwrap();
     assert_eq!(["groups", "scratch"].map(|dir| count(root.path().join(dir))), [0, 0]);
 }
+
+#[test]
+fn emptied_root_is_refused_once_the_node_has_run() {
+    let root = tempfile::tempdir().unwrap();
+    let machine = start(root.path());
+    machine.verify(false).unwrap();
+    assert!(machine.verify(true).unwrap_err().to_string().contains("groups is missing"));
+    start(&root.path().join("moved")).verify(true).unwrap();
+    fs::create_dir(root.path().join("groups")).unwrap();
+    machine.verify(true).unwrap();
+}

@@ -224,6 +224,10 @@ impl DiskMachine for StoreMachine {
         bytes
     }
 
+    fn verify(&self, has_run: bool) -> DiskResult<()> {
+        self.store.verify(has_run)
+    }
+
     fn recover(&self) -> DiskResult<()> {
         self.store.recover()
     }

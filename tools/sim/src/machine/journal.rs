@@ -137,6 +137,10 @@ impl<D: DiskMachine> Journaled<D> {
 impl<D: DiskMachine> DiskMachine for Journaled<D> {
     type Group = Handle<D::Group>;
 
+    fn verify(&self, has_run: bool) -> DiskResult<()> {
+        self.machine.verify(has_run)
+    }
+
     fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>> {
         self.machine.records(prefix)
     }

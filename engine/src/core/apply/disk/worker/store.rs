@@ -161,6 +161,9 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     fn destroy(&self, group: GroupId) -> DiskResult<()> {
         self.0.destroy(group)
     }
+    fn verify(&self, has_run: bool) -> DiskResult<()> {
+        self.0.verify(has_run)
+    }
     fn recover(&self) -> DiskResult<()> {
         self.0.recover()
     }
