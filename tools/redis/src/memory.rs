@@ -101,37 +101,36 @@ fn pages_bytes(count: fn(u64, u64) -> u64) -> u64 {
     pages * u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(0)
 }
 
-/// The machine's memory, or the cgroup's limit if that is lower.
+/// The machine's memory, or the cgroup's limit if that is lower. `memory.high` is a limit too: the kernel throttles a process above it.
 pub fn available_bytes() -> Option<u64> {
-    let number = |text: &str| text.trim().parse::<u64>().ok();
     let machine = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| {
         let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
         number(total.trim_end_matches("kB")).map(|kib| kib * 1024)
     });
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let mut least = machine;
-    for (root, group, file) in groups.lines().filter_map(control_group) {
-        // Inside a container the path may be the host's, in which case only the root exists.
-        for path in Path::new(root).join(group).ancestors().take_while(|path| path.starts_with(root)) {
-            let limit = std::fs::read_to_string(path.join(file)).ok().and_then(|text| number(&text));
-            least = least.into_iter().chain(limit).min();
-        }
-    }
-    least
+    let limits = groups.lines().filter_map(|line| group_limit(Path::new("/sys/fs/cgroup"), line));
+    limits.chain(machine).min()
 }
 
-/// Maps a line of /proc/self/cgroup to the location of its memory limit: root, group and file.
-fn control_group(line: &str) -> Option<(&'static str, &str, &'static str)> {
+/// The lowest memory limit of the group in a line of /proc/self/cgroup, and of its ancestors.
+fn group_limit(mount: &Path, line: &str) -> Option<u64> {
     let mut fields = line.splitn(3, ':');
     let (_, controllers, group) = (fields.next()?, fields.next()?, fields.next()?);
-    let group = group.trim_start_matches('/');
-    match controllers {
-        "" => Some(("/sys/fs/cgroup", group, "memory.max")),
+    let (root, files) = match controllers {
+        "" => (mount.to_owned(), &["memory.max", "memory.high"][..]),
         _ if controllers.split(',').any(|name| name == "memory") => {
-            Some(("/sys/fs/cgroup/memory", group, "memory.limit_in_bytes"))
+            (mount.join("memory"), &["memory.limit_in_bytes"][..])
         }
-        _ => None,
-    }
+        _ => return None,
+    };
+    // Inside a container the path may be the host's, in which case only the root exists.
+    let groups = Path::new(group.trim_start_matches('/')).ancestors().map(|group| root.join(group));
+    let paths = groups.flat_map(|group| files.iter().map(move |file| group.join(file)));
+    paths.filter_map(|path| number(&std::fs::read_to_string(path).ok()?)).min()
+}
+
+fn number(text: &str) -> Option<u64> {
+    text.trim().parse().ok()
 }
 
 #[cfg(test)]
@@ -149,9 +148,22 @@ mod tests {
     fn memory_size_and_cgroup_are_detected() {
         assert!(available_bytes().is_some_and(|bytes| bytes > 16 << 20));
         assert!(used_bytes() > 1 << 20);
-        assert_eq!(control_group("0::/a/b"), Some(("/sys/fs/cgroup", "a/b", "memory.max")));
-        let old = Some(("/sys/fs/cgroup/memory", "x", "memory.limit_in_bytes"));
-        assert_eq!(control_group("4:cpu,memory:/x"), old);
-        assert_eq!(control_group("3:cpuset:/"), None);
+        let mount = tempfile::tempdir().unwrap();
+        for (file, limit) in [
+            ("memory.max", "900\n"),
+            ("a/memory.high", "500\n"),
+            ("a/b/memory.high", "max\n"),
+            ("a/b/memory.max", "700\n"),
+            ("memory/x/memory.limit_in_bytes", "300\n"),
+        ] {
+            let path = mount.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, limit).unwrap();
+        }
+        let lines = ["0::/a/b", "0::/of/the/host", "4:cpu,memory:/x", "3:cpuset:/"];
+        assert_eq!(
+            lines.map(|line| group_limit(mount.path(), line)),
+            [Some(500), Some(900), Some(300), None]
+        );
     }
 }
