@@ -35,7 +35,7 @@ impl FromStr for Preset {
     type Err = &'static str;
 
     fn from_str(name: &str) -> Result<Preset, Self::Err> {
-        Preset::deserialize(StrDeserializer::<Error>::new(name))
+        Preset::deserialize(StrDeserializer::<Error>::new(&name.trim().to_lowercase().replace('_', "-")))
             .map_err(|_| "expected auto, default, lan, cross-zone or wan")
     }
 }

@@ -168,7 +168,7 @@ mod tests {
                 "snapshots.at_once=65: `snapshots.at_once` is 65; it must",
             ),
             ("log.writes_in_flight=2 snapshots.at_one=1", "snapshots.at_one=1: unknown field `at_one`"),
-            ("log.budget_bytes=1GB", "log.budget_bytes=1GB: `GB` is not a unit"),
+            ("log.budget_bytes=1G", "log.budget_bytes=1G: `G` is ambiguous"),
             ("nodes.id=1", "`nodes.id` cannot be set"),
             ("log.a]\n=1", "expected a key"),
         ] {

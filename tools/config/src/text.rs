@@ -33,6 +33,19 @@ pub fn decode(name: &str, bytes: &[u8]) -> Result<String, Problem> {
     })
 }
 
+/// Mends a bare `True` or `FALSE`, as templates write them. Every position in the text stays the same.
+pub(crate) fn with_lowercase_booleans(text: &str) -> String {
+    let mut mended = text.to_owned();
+    for span in toml::de::DeTable::parse_recoverable(text).1.iter().filter_map(toml::de::Error::span) {
+        if let Some(word) = mended.get_mut(span)
+            && ["true", "false"].iter().any(|boolean| word.eq_ignore_ascii_case(boolean))
+        {
+            word.make_ascii_lowercase();
+        }
+    }
+    mended
+}
+
 /// Reports a syntax error with its likely cause, falling back to the parser's message.
 pub(crate) fn syntax_problem(source: &Source, error: &toml::de::Error) -> Problem {
     let text = source.text();

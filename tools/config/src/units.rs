@@ -11,13 +11,14 @@ pub struct Bytes(pub u64);
 const UNITS: [(&str, u32); 5] = [("B", 0), ("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
 
 /// Units of time, in microseconds.
-const TIME_UNITS: [(&[&str], u64); 6] = [
-    (&["us", "µs", "μs"], 1),
-    (&["ms", "msec"], 1_000),
-    (&["s", "sec", "second", "seconds"], 1_000_000),
-    (&["m", "min", "minute", "minutes"], 60_000_000),
-    (&["h", "hour", "hours"], 3_600_000_000),
+const TIME_UNITS: [(&[&str], u64); 7] = [
+    (&["us", "µs", "μs", "usec", "microsecond", "microseconds"], 1),
+    (&["ms", "msec", "millisecond", "milliseconds"], 1_000),
+    (&["s", "sec", "secs", "second", "seconds"], 1_000_000),
+    (&["m", "min", "mins", "minute", "minutes"], 60_000_000),
+    (&["h", "hr", "hrs", "hour", "hours"], 3_600_000_000),
     (&["d", "day", "days"], 86_400_000_000),
+    (&["w", "week", "weeks"], 604_800_000_000),
 ];
 
 /// A decimal number, `digits / scale`, and the unit that follows it.
@@ -36,9 +37,10 @@ impl<'a> Quantity<'a> {
             ));
         }
         let text = text.trim();
-        let (number, unit) =
-            text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let (number, unit) = text
+            .split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.' && c != '_').unwrap_or(text.len()));
+        let number = number.replace('_', "");
+        let (whole, fraction) = number.split_once('.').unwrap_or((&number, ""));
         let digits = format!("{whole}{fraction}").parse::<u64>().ok();
         match digits.zip(10_u64.checked_pow(fraction.len() as u32)) {
             // Without a unit, "1.000" is more likely a thousand than one.
@@ -55,33 +57,63 @@ impl Bytes {
     pub fn parse(text: &str) -> Result<Bytes, String> {
         let expected = "a size: write a number and B, KiB, MiB, GiB or TiB, as in \"1.5 GiB\"";
         let Quantity { digits, scale, unit } = Quantity::parse(text, expected)?;
-        let unit = if unit.is_empty() { "B" } else { unit };
-        let Some(&(_, shift)) = UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit)) else {
-            return Err(format!("`{unit}` is not a unit: use B, KiB, MiB, GiB or TiB (powers of 1024)"));
-        };
-        if shift == 0 && scale > 1 {
+        let factor = bytes_in(unit)?;
+        if factor == 1 && scale > 1 {
             return Err(format!("`{text}` is not a whole number of bytes"));
         }
-        u64::try_from((digits << shift) / scale).map(Bytes).map_err(|_| format!("`{text}` is too large"))
+        u64::try_from(digits * factor / scale).map(Bytes).map_err(|_| format!("`{text}` is too large"))
     }
 }
 
-/// A time such as `1.5 s`, as a whole number of the `wanted` unit.
+/// A bare `G` is a power of 1000 to Kubernetes, and one of 1024 to systemd and Docker.
+fn bytes_in(unit: &str) -> Result<u128, String> {
+    let upper = unit.to_ascii_uppercase();
+    let prefixed =
+        (1..).zip(['K', 'M', 'G', 'T']).find_map(|(power, it)| Some((power, upper.strip_prefix(it)?)));
+    match prefixed {
+        None if matches!(upper.as_str(), "" | "B" | "BYTE" | "BYTES") => Ok(1),
+        Some((power, "I" | "IB")) => Ok(1024_u128.pow(power)),
+        Some((power, "B")) => Ok(1000_u128.pow(power)),
+        Some((_, "")) => Err(format!(
+            "`{unit}` is ambiguous: write {upper}iB for a power of 1024, or {upper}B for one of 1000"
+        )),
+        _ => Err(format!("`{unit}` is not a unit: use B, KiB, MiB, GiB or TiB, or kB, MB, GB or TB")),
+    }
+}
+
+/// A time such as `1.5 s` or `1h30m`, as a whole number of the `wanted` unit.
 pub fn duration_in(wanted: &str, text: &str) -> Result<u64, String> {
     let micros = |unit: &str| match TIME_UNITS
         .iter()
         .find(|(names, _)| names.contains(&unit.to_ascii_lowercase().as_str()))
     {
         Some((_, micros)) => Ok(u128::from(*micros)),
+        None if unit.is_empty() => Err(format!("`{text}` lacks a unit: use us, ms, s, min, h or d")),
         None => Err(format!("`{unit}` is not a unit of time: use us, ms, s, min, h or d")),
     };
-    let Quantity { digits, scale, unit } =
-        Quantity::parse(text, "a time: write a number and a unit, as in \"30ms\"")?;
-    let (dividend, divisor) = (digits * micros(unit)?, scale * micros(wanted)?);
-    if !dividend.is_multiple_of(divisor) {
-        return Err(format!("`{text}` is not a whole number of {wanted}"));
+    let fractional = || format!("`{text}` is not a whole number of {wanted}");
+    let (mut rest, mut total, mut previous) = (text, 0_u128, u128::MAX);
+    loop {
+        let Quantity { digits, scale, unit } =
+            Quantity::parse(rest, "a time: write a number and a unit, as in \"30ms\"")?;
+        let (unit, after) = unit.split_at(unit.find(|c: char| c.is_ascii_digit()).unwrap_or(unit.len()));
+        let factor = micros(unit.trim_end())?;
+        if factor >= previous {
+            return Err(format!("the units in `{text}` must go from large to small, as in \"1h30m\""));
+        }
+        if !(digits * factor).is_multiple_of(scale) {
+            return Err(fractional());
+        }
+        (rest, total, previous) = (after, total + digits * factor / scale, factor);
+        if rest.is_empty() {
+            break;
+        }
     }
-    u64::try_from(dividend / divisor).map_err(|_| format!("`{text}` is too large"))
+    let divisor = micros(wanted)?;
+    if !total.is_multiple_of(divisor) {
+        return Err(fractional());
+    }
+    u64::try_from(total / divisor).map_err(|_| format!("`{text}` is too large"))
 }
 
 impl fmt::Display for Bytes {
@@ -131,6 +163,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn times_may_have_several_parts() {
+        for text in ["1h30m", "1 hr 29 mins 60 secs", "1.5H", "1h30m0s", "5_400s"] {
+            assert_eq!(duration_in("s", text), Ok(5_400), "{text}");
+        }
+        for bad in ["", "1h30", "30m1h", "1h1h", "1 000 s", "1h-5m", "1s1ms", "1:30", "1 month"] {
+            assert!(duration_in("s", bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
     fn sizes_are_read_and_written() {
         for (text, bytes, shown) in [
             ("0", 0, "0 B"),
@@ -138,13 +180,18 @@ mod tests {
             ("64 MiB", 64 << 20, "64 MiB"),
             ("1TiB", 1 << 40, "1 TiB"),
             ("1.5 GiB", 3 << 29, "1.5 GiB"),
+            ("1Gi", 1 << 30, "1 GiB"),
+            ("1GB", 1_000_000_000, "953.7 MiB"),
+            ("1_024 bytes", 1024, "1 KiB"),
             (" 1500 B ", 1500, "1.5 KiB"),
         ] {
             let read = Bytes::parse(text).expect(text);
             assert_eq!(read, Bytes(bytes), "{text}");
             assert_eq!(read.to_string(), shown);
         }
-        for bad in ["", "MiB", "-1", "1,5 GiB", "1.5", "1.000 B", "1.2.3 GiB", "64 MB", "99999999 TiB"] {
+        for bad in
+            ["", "MiB", "-1", "1,5 GiB", "1.5", "1.000 B", "1.2.3 GiB", "64 M", "1 Gbit", "99999999 TiB"]
+        {
             assert!(Bytes::parse(bad).is_err(), "{bad}");
         }
     }

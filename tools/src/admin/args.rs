@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::cluster::{ClusterClient, Deadline};
 use crate::base::failure::Failure;
+use crate::base::units;
 
 /// The default value of `--wait`, in seconds.
 const WAIT_S: &str = "60";
@@ -18,7 +19,7 @@ pub(crate) struct CommonArgs {
     #[arg(long)]
     pub(crate) json: bool,
     /// A node that does not answer within this time counts as unreachable.
-    #[arg(long, value_name = "MS", default_value_t = 5000, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "MS", default_value_t = 5000, value_parser = units::millis(1..=u64::MAX))]
     pub(crate) timeout_ms: u64,
 }
 
@@ -32,7 +33,7 @@ impl CommonArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Wait {
     /// Retry until done, for at most SECONDS (60 if no number is given).
-    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = WAIT_S)]
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = WAIT_S, value_parser = units::seconds::<u64>)]
     pub(crate) wait: Option<u64>,
 }
 

@@ -13,7 +13,7 @@ use crate::base::backups::{self, Progress};
 use crate::base::failure::{Exit, Failure};
 use crate::base::os;
 use crate::base::output::{self, count, listed, note};
-use crate::base::units::Bytes;
+use crate::base::units::{self, Bytes};
 
 /// Arguments of `backup` without a subcommand.
 #[derive(Debug, clap::Args)]
@@ -26,7 +26,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "SIZE", default_value = "128MiB", value_parser = Bytes::parse)]
     rate: Bytes,
     /// Keep trying for this long while a group has no leader, or is in the middle of a split.
-    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = units::seconds::<u64>)]
     wait: u64,
     #[command(flatten)]
     common: CommonArgs,

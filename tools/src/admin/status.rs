@@ -9,7 +9,7 @@ use crate::admin::client::NodeReport;
 use crate::admin::survey::{FirstAt, Survey};
 use crate::base::failure::{Exit, Failure};
 use crate::base::output;
-use crate::base::units::Bytes;
+use crate::base::units::{self, Bytes};
 use crate::diagnosis::{self, Answer, Finding, Severity, clocks};
 
 /// Arguments of `status`.
@@ -22,7 +22,7 @@ pub(crate) struct Args {
     #[arg(long)]
     json: bool,
     /// Nodes that do not answer within this time are shown as unreachable.
-    #[arg(long, value_name = "MS", default_value_t = 2000, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "MS", default_value_t = 2000, value_parser = units::millis(1..=u64::MAX))]
     timeout_ms: u64,
 }
 

@@ -1,6 +1,26 @@
-//! Sizes and addresses.
+//! Sizes, times and addresses.
+
+use std::ops::RangeInclusive;
 
 pub(crate) use logdrive_config::Bytes;
+
+/// Parses a flag that is a number of seconds, or a time with units. More than a century is as good as for ever.
+pub(crate) fn seconds<T: From<u32>>(text: &str) -> Result<T, String> {
+    Ok(u32::try_from(time_in("s", text)?).unwrap_or(u32::MAX).into())
+}
+
+/// The parser of a flag that is a number of milliseconds, or a time with units.
+pub(crate) fn millis(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, String> + Clone {
+    move |text| match time_in("ms", text)? {
+        time if time < *range.start() => Err(format!("it must be at least {} ms", range.start())),
+        time if time > *range.end() => Err(format!("it must be at most {} ms", range.end())),
+        time => Ok(time),
+    }
+}
+
+fn time_in(unit: &str, text: &str) -> Result<u64, String> {
+    text.trim().parse().or_else(|_| logdrive_config::duration_in(unit, text))
+}
 
 /// Splits `host:port`; the host may be a name, an IPv4 address or an IPv6 address in brackets.
 pub(crate) fn split_address(address: &str) -> Result<(&str, u16), String> {
@@ -56,7 +76,7 @@ pub(crate) fn unreachable_host(host: &str) -> Option<(String, &'static str)> {
     } else if !host.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_')) {
         Some((
             format!("{host:?} is not a host name"),
-            "a name consists of letters, digits, dots and hyphens; variables are not expanded",
+            "a name consists of letters, digits, dots and hyphens; a variable is ${env:NAME}",
         ))
     } else {
         None

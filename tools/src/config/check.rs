@@ -32,6 +32,44 @@ impl Check<'_> {
     pub(super) fn refuse_new_node(&mut self, span: Range<usize>, reason: impl Into<String>) -> &mut Problem {
         if self.has_data { self.warn(span, reason) } else { self.refuse(span, reason) }
     }
+
+    /// Checks a name or a path, in which any text is valid, for what a shell or a template should have removed. The value keeps its
+    /// literal meaning, because a node's data may be in a directory of that name.
+    pub(super) fn literal(&mut self, key: &str, span: Range<usize>, value: &str) {
+        let is_stray = |c: char| c.is_whitespace() || matches!(c, '"' | '\'' | '“' | '”');
+        let (mistake, help) = if has_variable(value) {
+            (
+                "a variable that is not expanded",
+                "write ${env:NAME} or ${env:NAME:-default}, without nesting; ${node} works only under [security]",
+            )
+        } else if value.starts_with(is_stray) || value.ends_with(is_stray) || value.contains(char::is_control)
+        {
+            (
+                "stray quotes or white space",
+                "remove them, here or from the variable that the value comes from",
+            )
+        } else {
+            return;
+        };
+        let data = if self.has_data && key == "directory" {
+            ". First stop the node and move its data, which is under that name"
+        } else {
+            ""
+        };
+        self.refuse_new_node(span, format!("`{key}` is {value:?}, with {mistake}"))
+            .set_help(format!("{help}{data}"));
+    }
+}
+
+/// `$NAME`, `${NAME}`, `$(NAME)`, `%NAME%`, `{{ name }}`, or the brace that a nested reference leaves behind.
+fn has_variable(value: &str) -> bool {
+    let is_letter = |c: char| c.is_ascii_alphabetic() || c == '_';
+    let is_name =
+        |name: &str| name.starts_with(is_letter) && name.chars().all(|c| is_letter(c) || c.is_ascii_digit());
+    value.split('$').skip(1).any(|rest| rest.starts_with(is_letter) || rest.starts_with(['{', '(']))
+        || value.split_inclusive('%').skip(1).any(|part| part.strip_suffix('%').is_some_and(is_name))
+        || value.contains("{{")
+        || value.matches('}').count() > value.matches('{').count()
 }
 
 impl<'a> Deref for Check<'a> {

@@ -54,7 +54,7 @@ fn expand_value(
         }
         _ => return Ok(()),
     };
-    *value.get_mut() = expanded.parse().map_or(DeValue::String(expanded.into()), DeValue::Boolean);
+    *value.get_mut() = DeValue::String(expanded.into());
     Ok(())
 }
 

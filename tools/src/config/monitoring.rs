@@ -35,6 +35,8 @@ impl Check<'_> {
                     zone.span(),
                     format!("`zone` must have 1 to {ZONE_CHARS_MAX} printable characters"),
                 );
+            } else {
+                self.literal("zone", zone.span(), name.trim());
             }
         }
         let by_node = |key: fn(&Node) -> &Option<Spanned<String>>| -> BTreeMap<u32, String> {
@@ -44,7 +46,10 @@ impl Check<'_> {
         };
         let (addresses, zones) = (by_node(|node| &node.metrics), by_node(|node| &node.zone));
         let (written, advertised) = (file.listen.metrics.as_ref(), addresses.get(file.node.get_ref()));
-        let listen = self.listen_at(file, "metrics", written, advertised.map(String::as_str));
+        let listen = match written {
+            Some(written) if written.get_ref().trim().eq_ignore_ascii_case("off") => None,
+            _ => self.listen_at(file, "metrics", written, advertised.map(String::as_str)),
+        };
         if let Some(listen) = listen
             && taken.iter().flatten().any(|other| other.port() == listen.port())
         {

@@ -58,7 +58,7 @@ pub(super) fn check(
     let dir = base.join(file.directory.get_ref());
     let store = check.store(&file.store, &dir);
     let policy = check.ranges(&file.ranges);
-    let replace_after = check.placement(&file.placement);
+    let replace_after = check.placement(&file.placement, policy.is_some());
     let mut large_write_percent = 100;
     check.number(
         "clients.large_write_percent",
@@ -130,9 +130,11 @@ impl Check<'_> {
                 true => {
                     "the node's data is in that directory, beside this file: stop the node, move the data, and write the full path"
                 }
-                false => "write the full path, as in \"/var/lib/logdrive/node-1\"",
+                false => "write the full path, as in \"/var/lib/logdrive/node-1\"; a variable is ${env:NAME}",
             };
             self.refuse_new_node(directory.span(), reason).set_help(help);
+        } else {
+            self.literal("directory", directory.span(), &directory.get_ref().to_string_lossy());
         }
     }
 

@@ -20,15 +20,19 @@ pub(crate) struct PlacementTable {
 
 impl Check<'_> {
     /// How long a node may be down before its replicas are restored elsewhere, if the file says so.
-    pub(super) fn placement(&mut self, table: &PlacementTable) -> Option<Duration> {
+    pub(super) fn placement(&mut self, table: &PlacementTable, has_policy: bool) -> Option<Duration> {
         let written = table.replace_after.as_ref()?;
+        if ["never", "off"].iter().any(|word| written.get_ref().trim().eq_ignore_ascii_case(word)) {
+            // Without a value, a policy would use its own default.
+            return has_policy.then_some(Duration::MAX);
+        }
         let seconds = logdrive_config::duration_in("s", written.get_ref()).ok();
         let Some(seconds) = seconds.filter(|seconds| REPLACE_AFTER_S.contains(seconds)) else {
             self.refuse(
                 written.span(),
                 "`placement.replace_after` must be whole seconds, from 1 s to 365 days",
             )
-            .set_help("write a number and a unit, as in \"30min\"");
+            .set_help("write a number and a unit, as in \"30min\", or \"never\"");
             return None;
         };
         if seconds < REPLACE_AFTER_ADVISED_S {

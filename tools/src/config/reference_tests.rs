@@ -141,3 +141,36 @@ fn the_disk_stall_limit_applies_within_its_range() {
         assert!(error.contains("must be from 100 to 600000"), "{error}");
     }
 }
+
+#[test]
+fn other_spellings_give_the_same_settings() {
+    for (key, canonical, others) in [
+        ("clients.lease_reads", "true", &["True", "TRUE", "'yes'", "1", "'${env:LOGDRIVE_UNSET:- On}'"][..]),
+        ("timing.balance_leaders", "false", &["False", "'0'", "'off'"]),
+        ("logging.format", "'json'", &["'JSON'", "'${env:LOGDRIVE_UNSET:-Json }'"]),
+        ("disk_backend", "'io_uring'", &["'IO-URING'"]),
+        ("timing.preset", "'cross-zone'", &["'Cross_Zone'"]),
+        ("security.tls", "'off'", &["'OFF'"]),
+        ("clients.memory_bytes_max", "2_000_000_000", &["'2GB'", "'2_000_000_000'", "'1953125Ki'"]),
+        ("clients.large_write_percent", "20", &["'20 %'"]),
+        ("log.scrub_interval_s", "5400", &["'1h30m'"]),
+    ] {
+        let expected = load(&format!("{key} = {canonical}")).unwrap();
+        for other in others {
+            assert_eq!(load(&format!("{key} = {other}")).unwrap(), expected, "{key} = {other}");
+        }
+    }
+    for line in ["clients.lease_reads = 2", "security.tls = 'TLS'", "security.tls = 'on'", "cores = 70000"] {
+        assert!(load(line).is_err(), "{line}");
+    }
+}
+
+#[test]
+fn never_overrides_the_default_of_a_policy() {
+    for (automatic, expected) in [(false, None), (true, Some(std::time::Duration::MAX))] {
+        let keys = "placement.replace_after = 'Never'\nlisten.metrics = 'off'";
+        let text = format!("ranges.automatic = {automatic}\n{keys}{MINIMAL}");
+        let (config, _) = super::parse("node.toml", text, Path::new(""), Machine::Any).unwrap();
+        assert_eq!((config.replace_after, config.monitoring.listen), (expected, None));
+    }
+}

@@ -53,8 +53,8 @@ pub(crate) struct TlsFiles {
 
 impl Check<'_> {
     pub(super) fn security(&mut self, table: &SecurityTable, base: &Path) -> SecuritySettings {
-        let written = [&table.ca, &table.certificate, &table.key];
-        let [ca, certificate, key] = written.map(|path| self.security_path(path, base));
+        let written = [("ca", &table.ca), ("certificate", &table.certificate), ("key", &table.key)];
+        let [ca, certificate, key] = written.map(|(key, path)| self.security_path(key, path, base));
         let tls = table.tls.as_ref().map(Spanned::get_ref).map(|Mode::Named(mode)| *mode);
         let tls_files = match (&table.tls, ca, certificate, key) {
             _ if tls == Some(TlsMode::Off) => None,
@@ -65,7 +65,7 @@ impl Check<'_> {
                 None
             }
             (None, ..) => {
-                if let Some(path) = written.into_iter().flatten().next() {
+                if let Some(path) = written.into_iter().find_map(|(_, path)| path.as_ref()) {
                     self.refuse(path.span(), "this file is not used, because `tls` is not set").set_help(
                         "set tls = \"require\" in a new cluster, or start with \"accept\" in a running one",
                     );
@@ -86,18 +86,20 @@ impl Check<'_> {
         SecuritySettings {
             tls,
             tls_files,
-            accounts: self.security_path(&table.accounts, base),
+            accounts: self.security_path("accounts", &table.accounts, base),
             insecure: table.insecure.unwrap_or(false),
             pending_connections_max,
             login_timeout: Duration::from_millis(timeout_ms),
         }
     }
 
-    fn security_path(&mut self, path: &Option<Spanned<PathBuf>>, base: &Path) -> Option<PathBuf> {
+    fn security_path(&mut self, key: &str, path: &Option<Spanned<PathBuf>>, base: &Path) -> Option<PathBuf> {
         let path = path.as_ref()?;
         if let None | Some('~' | '$') = path.get_ref().to_string_lossy().chars().next() {
             self.refuse(path.span(), "expected the path of a file; `~` and `$` are not expanded")
                 .set_help("write the full path, or one relative to this file");
+        } else {
+            self.literal(key, path.span(), &path.get_ref().to_string_lossy());
         }
         Some(base.join(path.get_ref()))
     }

@@ -58,7 +58,7 @@ enum Command {
 #[derive(Debug, clap::Args)]
 struct RightsArgs {
     /// The rights, separated by commas.
-    #[arg(long, required = true, value_delimiter = ',')]
+    #[arg(long, required = true, ignore_case = true, value_delimiter = ',')]
     rights: Vec<Right>,
 }
 

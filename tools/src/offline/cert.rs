@@ -152,11 +152,8 @@ fn host(text: &str) -> Result<String, &'static str> {
 }
 
 fn lifetime(text: &str) -> Result<Duration, &'static str> {
-    let in_unit = |(unit, seconds): (char, u64)| {
-        Some(u64::from(text.strip_suffix(unit)?.parse::<u32>().ok()?) * seconds)
-    };
-    let seconds = [('d', 86_400), ('h', 3_600), ('m', 60), ('s', 1)].into_iter().find_map(in_unit);
-    seconds
+    logdrive_config::duration_in("s", text)
+        .ok()
         .filter(|seconds| (1..=LIFETIME_MAX_S).contains(seconds))
         .map(Duration::from_secs)
         .ok_or("expected a time such as 90d or 12h, at most 3650d")

@@ -109,8 +109,8 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ),
     (
         "[[nodes]]\nid = 1",
-        "[log]\nbudget_bytes = \"64 MB\"\n[[nodes]]\nid = 1",
-        "node.toml:7:16: `MB` is not a unit",
+        "[log]\nbudget_bytes = \"64 M\"\n[[nodes]]\nid = 1",
+        "node.toml:7:16: `M` is ambiguous",
     ),
     (
         "[[nodes]]\nid = 1",

@@ -50,6 +50,19 @@ const MISTAKES: &[(&str, &str, &str)] = &[
     ("127.0.0.1:7001", "[::]:7001", "[::] means every interface"),
     ("127.0.0.1:7001", "10.0.0.256:7001", "9:11: 10.0.0.256 is not an IP address"),
     ("127.0.0.1:7001", "${HOST}:7001", "is not a host name"),
+    (
+        "id = 1",
+        "id = 1\nzone = '${ZONE}'",
+        "8:8: `zone` is \"${ZONE}\", with a variable that is not expanded",
+    ),
+    ("id = 1", "id = 1\nzone = 'eu-$(ZONE)'", "not expanded"),
+    ("id = 1", "id = 1\nzone = '%ZONE%'", "not expanded"),
+    ("id = 1", "id = 1\nzone = '{{ zone }}'", "not expanded"),
+    ("data", "data/${env:NO_COLOR:-${env:OTHER}}", "not expanded"),
+    ("data", "data/$USER", "not expanded"),
+    ("data", "'/var/data'", "stray quotes"),
+    ("[timing]", "[security]\naccounts = 'etc/${FILE}'\n[timing]", "`accounts` is"),
+    ("= 30", "= '${HEARTBEAT}'", "write a variable as ${env:NAME}"),
     ("= 30", "=", "`heartbeat_ms` has no value"),
     ("cluster", "```toml\ncluster", "1:1: this is a Markdown code fence"),
     ("[[nodes]]", "[nodes]", "with double brackets"),
@@ -87,9 +100,10 @@ fn existing_node_only_warns_about_config_refused_for_new_node() {
     edit(&node.config, "\"node-1\"", "\"~/data\"\nspin_us = 50");
     edit(&node.config, "peers = \"127.0.0.1", "peers = \"0.0.0.0");
     edit(&node.config, "[timing]", &format!("[listen]\npeers = \"{}\"\n[timing]", node.peers));
+    edit(&node.config, "id = 1\n", "id = 1\nzone = '$ZONE'\n");
     node.spawn(false);
     node.wait_ready();
-    for warning in ["starts with `~`", "`spin_us` has no effect", "means every interface"] {
+    for warning in ["starts with `~`", "not expanded", "`spin_us` has no effect", "means every interface"] {
         assert!(node.stderr().contains(warning), "{}", node.stderr());
     }
 }

@@ -13,6 +13,7 @@ use crate::admin::client::NodeReport;
 use crate::base::failure::{Exit, Failure};
 use crate::base::os;
 use crate::base::output::{note, say};
+use crate::base::units;
 use crate::config::{DISK_STALL_MS, GROUPS_MAX, StoreEngine};
 use layout::Layout;
 use node::NodeProcess;
@@ -49,13 +50,13 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     cores: u16,
     /// Where the nodes keep their keys. On disk, the data may be larger than memory.
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, ignore_case = true, default_value_t)]
     store: StoreEngine,
     /// Raft timing: auto, default, lan, cross-zone or wan.
     #[arg(long, default_value = "default")]
     timing: logdrive_config::Preset,
     /// How long a log write may take before its node loses leadership; 1000 by default. Raise it on a slow disk.
-    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(DISK_STALL_MS))]
+    #[arg(long, value_name = "MS", value_parser = units::millis(DISK_STALL_MS))]
     disk_stall_ms: Option<u64>,
     /// Set any other key of each node's node.toml, as in --set snapshots.at_once=8. May be repeated.
     #[arg(long, value_name = "KEY=VALUE")]

@@ -10,6 +10,7 @@ use serde_json::json;
 use crate::admin::survey::{FirstAt, Survey};
 use crate::base::failure::{Exit, Failure};
 use crate::base::output::{self, count, printable};
+use crate::base::units;
 use crate::diagnosis::checklist::{self, Outcome};
 use crate::diagnosis::{self, Cluster, Finding, Severity, section};
 
@@ -26,7 +27,7 @@ pub(crate) struct Target {
     #[arg(long)]
     json: bool,
     /// How long to wait for each answer.
-    #[arg(long, value_name = "MS", default_value_t = 6000, value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
+    #[arg(long, value_name = "MS", default_value_t = 6000, value_parser = units::millis(1..=3_600_000))]
     timeout_ms: u64,
 }
 
@@ -36,7 +37,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     target: Target,
     /// Compare the digests of the groups' states for at most this long; 0 skips it.
-    #[arg(long, value_name = "SECONDS", default_value_t = 10)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = units::seconds::<u32>)]
     digest_seconds: u32,
 }
 
@@ -107,7 +108,7 @@ impl Target {
     }
 
     fn cluster(&self, verdict: &str) -> Result<Cluster, Failure> {
-        crate::base::units::split_address(&self.addr).map_err(|reason| {
+        units::split_address(&self.addr).map_err(|reason| {
             self.fail(verdict, Failure::with_help(Exit::Refused, printable(&reason), "correct --addr"), None)
         })?;
         let mut survey = Survey::take(&self.addr, FirstAt::Given, self.timeout()).map_err(|error| {

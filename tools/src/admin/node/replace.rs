@@ -13,6 +13,7 @@ use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
 use crate::admin::{group, placement};
 use crate::base::failure::{Exit, Failure};
 use crate::base::output::{self, count, to_json};
+use crate::base::units;
 
 const REPEAT: &str = "repeat the command to continue";
 
@@ -32,7 +33,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "HOST:PORT", value_parser = address, requires = "peers")]
     clients: Option<String>,
     /// How long to wait in all, for the new node to start and to catch up.
-    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_value_t = 3600, default_missing_value = "3600")]
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_value_t = 3600, default_missing_value = "3600", value_parser = units::seconds::<u32>)]
     wait: u32,
     #[command(flatten)]
     common: CommonArgs,

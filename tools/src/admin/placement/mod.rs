@@ -19,6 +19,7 @@ use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
 use crate::base::failure::{Exit, Failure};
 use crate::base::output;
 use crate::base::output::to_json;
+use crate::base::units;
 use crate::diagnosis::placement::stall;
 
 /// How often a command checks on its operations.
@@ -35,7 +36,7 @@ pub(crate) const NO_LEADER_HELP: &str = "start the nodes that `logdrive status` 
 #[derive(Debug, clap::Args)]
 pub(crate) struct OperationArgs {
     /// How long to wait for the end; 0 returns at once. Operations go on without this command.
-    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_value_t = 3600, default_missing_value = "3600")]
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_value_t = 3600, default_missing_value = "3600", value_parser = units::seconds::<u32>)]
     wait: u32,
     #[command(flatten)]
     common: CommonArgs,

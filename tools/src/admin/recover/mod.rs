@@ -25,6 +25,7 @@ use crate::admin::cluster::ClusterClient;
 use crate::admin::transport::ClientPorts;
 use crate::base::failure::{Exit, Failure};
 use crate::base::output::{self, count, printable, to_json};
+use crate::base::units;
 
 const UNCHANGED: &str = "nothing was changed";
 
@@ -49,7 +50,7 @@ pub(crate) struct Args {
     #[arg(long)]
     yes: bool,
     /// How long to wait for the other survivors to copy the recovered groups, and for the catalog to list them.
-    #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 3600, value_parser = units::seconds::<u32>)]
     wait: u32,
     #[command(flatten)]
     common: CommonArgs,
