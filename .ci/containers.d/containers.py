@@ -251,7 +251,9 @@ def kubernetes() -> None:
     pods[0].must_run("logdrive", "node", "replace", "3", "4")
     wait_until_ready(pods[2])
     wait_until_healthy(pods[2])
+    pods[0].must_run(*spec["lifecycle"]["preStop"]["exec"]["command"])
     stop(pods[:1])
+    assert pods[1].run("logdrive", "node", "can-stop").returncode == 5
     wait_for_reply(pods[2], "hello", "get", "greeting")
     stop(pods[1:])
     for pod in pods:

@@ -53,7 +53,7 @@ enum Command {
     /// Inspect, create, split, move and remove groups, and change their leaders and members.
     #[command(subcommand)]
     Group(group::Command),
-    /// List, add, remove and drain nodes.
+    /// List, add, remove and drain nodes, and ask whether one can be stopped.
     #[command(subcommand)]
     Node(node::Command),
     /// Spread replicas and leaders evenly over nodes and zones, and restore those of nodes that are down.

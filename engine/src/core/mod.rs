@@ -91,7 +91,7 @@ pub use self::machine::crash_marker::CrashMarker;
 pub(crate) use self::peers::demand::is_standing;
 pub use self::peers::link::LinkDemand;
 pub use self::peers::round_trips::RoundTrip;
-pub use self::report::metrics::{CoreMetrics, LinkMetrics, RefusedVotes, Survey};
+pub use self::report::metrics::{CoreMetrics, LinkMetrics, Quorum, RefusedVotes, Survey};
 pub use self::report::types::{CoreHealth, CoreStatus, GroupStatus, GroupSummary};
 pub(crate) use self::requests::proposal_batch::ProposalBatch;
 #[doc(hidden)]

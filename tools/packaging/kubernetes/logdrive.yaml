@@ -47,7 +47,8 @@ spec:
     metadata:
       labels: { app.kubernetes.io/name: logdrive }
     spec:
-      terminationGracePeriodSeconds: 90
+      # A minute for the preStop hook, and the rest for the node.
+      terminationGracePeriodSeconds: 150
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
@@ -88,10 +89,15 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet: { path: /ready, port: metrics }
-            # A ready node may still be catching up. Updates and evictions leave it this long before they stop the next.
+            # Gives a new pod time to find its peers, which know whether it has caught up.
             initialDelaySeconds: 30
             periodSeconds: 2
             timeoutSeconds: 2
+          # Waits while a group needs this node for its majority. Kubernetes then stops it, whatever the answer.
+          lifecycle:
+            preStop:
+              exec:
+                command: [logdrive, node, can-stop, --wait, 60s]
           # The node takes its memory limit from this one. A limit on CPU would pause its core.
           resources:
             requests: { cpu: "1", memory: 2Gi }

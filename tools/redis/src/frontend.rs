@@ -24,6 +24,7 @@ use crate::info::NodeStatus;
 use crate::pipeline::Seq;
 use crate::pubsub::Deliveries;
 use crate::resp::request::{Parsed, Parser, TooLarge};
+use crate::spare::Spare;
 
 /// How much consumed input may accumulate before the input buffer is compacted.
 const CONSUMED_SLACK: usize = 32 * 1024;
@@ -40,6 +41,8 @@ struct ConnectionEntry {
     touched: bool,
     /// What it holds of the budget.
     counted: u64,
+    /// Set if it is beyond the limit on connections.
+    spare: Option<Spare>,
 }
 
 /// All client connections of one core.
@@ -48,6 +51,8 @@ pub(crate) struct Frontend<B> {
     connections: Vec<Option<Box<ConnectionEntry>>>,
     free: Vec<u32>,
     open: u32,
+    /// The open connections that are beyond the limit, oldest first.
+    spares: Vec<u32>,
     touched: Vec<u32>,
     /// Connections whose clients may have stopped reading.
     slow_readers: Vec<u32>,
@@ -67,6 +72,7 @@ impl<B: Backend> Frontend<B> {
             connections: Vec::new(),
             free: Vec::new(),
             open: 0,
+            spares: Vec::new(),
             touched: Vec::new(),
             slow_readers: Vec::new(),
             probed: Vec::new(),
@@ -79,10 +85,11 @@ impl<B: Backend> Frontend<B> {
 
     /// Registers a connection. Returns `None` if there are too many.
     pub(crate) fn open(&mut self, now: Moment) -> Option<u32> {
-        if self.open >= self.context.limits.connections_max && !self.make_room(now) {
-            self.refuse_client();
-            return None;
-        }
+        let has_room = self.open - (self.spares.len() as u32) < self.context.limits.connections_max;
+        (has_room || self.make_room(now)).then(|| self.register(now, None))
+    }
+
+    fn register(&mut self, now: Moment, spare: Option<Spare>) -> u32 {
         self.follow_policy(now);
         let key = self.free.pop().unwrap_or_else(|| {
             self.connections.push(None);
@@ -98,12 +105,13 @@ impl<B: Backend> Frontend<B> {
             consumed: 0,
             touched: false,
             counted: 0,
+            spare,
         }));
         self.open += 1;
         self.context.counters().connections.add(1);
-        self.context.counters().connections_accepted.add(1);
+        self.context.counters().connections_accepted.add(spare.is_none().into());
         self.expire_pending(now);
-        Some(key)
+        key
     }
 
     /// Records a connection's remote and local address.
@@ -135,11 +143,6 @@ impl<B: Backend> Frontend<B> {
                 entry.connection.on_split(context.topology.slots());
             }
         }
-    }
-
-    /// Counts a rejected client.
-    pub(crate) fn refuse_client(&mut self) {
-        self.context.counters().connections_rejected.add(1);
     }
 
     /// Handles bytes from a client.
@@ -254,6 +257,7 @@ impl<B: Backend> Frontend<B> {
         self.kill_clients();
         self.follow_policy(now);
         self.expire_pending(now);
+        self.expire_spares(now);
         self.review_waiters(now);
         self.poll_long_replies(now);
         for BlockedQueue { key, client, queue } in std::mem::take(&mut self.context.blocked) {
@@ -500,6 +504,12 @@ impl ConnectionEntry {
                 Ok(Parsed::Request(bytes)) => {
                     let arguments = self.parser.arguments(rest);
                     if arguments.len() > 0 {
+                        if let Some(spare) = &mut self.spare
+                            && !spare.admits(now, arguments, self.connection.access.rights.is_some())
+                        {
+                            self.connection.turn_away(context, spare.full);
+                            return input.len();
+                        }
                         self.connection.execute(context, now, arguments);
                     }
                     taken += bytes;

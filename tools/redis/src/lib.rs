@@ -15,6 +15,7 @@
 //! - `observer`: the interface to the node's monitoring.
 //! - `blocking`: the clients that wait for keys, and how the state machines wake them.
 //! - `pipeline`: one client's unanswered requests.
+//! - `spare`: the connections beyond the limit, for admin commands.
 //! - `table`: the name, arity, flags and keys of each command.
 //! - `pubsub`: the subscriptions of a node and of each core, and the messages on their way. `slots` maps keys to groups.
 //! - `resp`: the request parser and the reply encoder.
@@ -71,6 +72,7 @@ pub mod security;
 pub mod shortage;
 mod slots;
 mod slow_log;
+mod spare;
 mod start;
 mod table;
 

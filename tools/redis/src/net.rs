@@ -33,6 +33,7 @@ use crate::connection::access::Transport;
 use crate::frontend::Frontend;
 use crate::info::NodeStatus;
 use crate::security::{Security, Verdict};
+use crate::spare::Full;
 use crate::{admin, memory};
 
 /// Bytes read at once.
@@ -274,18 +275,16 @@ impl Server {
         let mut state = self.state.borrow_mut();
         let reserved = state.frontend.context.resources.files_reserved;
         let others = state.frontend.context.shared.sum(|core| &core.connections);
-        if socket::takes_reserved_file(&stream, others, reserved) && !state.frontend.make_room(self.now()) {
-            state.frontend.refuse_client();
-            let text = format!(
-                "-ERR max number of clients reached: the last {reserved} file descriptors are reserved for the log; \
-                 raise `ulimit -n`\r\n"
-            );
-            let _ = socket::send_now(&stream, text.as_bytes());
-            return;
-        }
-        let heard_at = self.now();
-        let Some(key) = state.frontend.open(heard_at) else {
-            let _ = socket::send_now(&stream, b"-ERR max number of clients reached\r\n");
+        let (heard_at, frontend) = (self.now(), &mut state.frontend);
+        let (key, full) =
+            if socket::takes_reserved_file(&stream, others, reserved) && !frontend.make_room(heard_at) {
+                (None, Full::Files { reserved })
+            } else {
+                (frontend.open(heard_at), Full::Connections)
+            };
+        let Some(key) = key.or_else(|| frontend.open_spare(heard_at, full, socket::is_spare_file(&stream)))
+        else {
+            let _ = socket::send_now(&stream, format!("-{full}\r\n").as_bytes());
             return state.flush(heard_at);
         };
         if to_replica {

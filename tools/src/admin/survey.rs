@@ -18,7 +18,7 @@ pub(super) type Reply = Result<(NodeReport, Option<Report>), RequestError>;
 /// The replies of all nodes.
 pub(super) struct Survey {
     /// The node that the others were found through.
-    first: u32,
+    pub(super) first: u32,
     timeout: Duration,
     /// By id, with the address that was asked.
     pub(super) replies: BTreeMap<u32, (String, Reply)>,

@@ -1,6 +1,7 @@
 //! Rules about leaders, elections and the progress of groups.
 
 use super::Severity::{Critical, Note, Warning};
+use super::fitness::backlog_max;
 use super::{Cluster, Finding, Rule, named, timing};
 use crate::base::output::{count, listed};
 use crate::diagnosis::report::{RefusedVotes, Report};
@@ -8,9 +9,6 @@ use crate::diagnosis::report::{RefusedVotes, Report};
 pub(super) const RULES: &[Rule] =
     &[awaits_recovery, no_leader, stopped, leader_unheard, catching_up, elections, lag, backlog, drained];
 
-/// A backlog has this many entries, and the writes of this many seconds.
-const BACKLOG_ENTRIES_MIN: u64 = 1_000;
-const BACKLOG_SECONDS: f64 = 2.0;
 /// More entries than even a busy node has in flight.
 const LAG_ENTRIES_MAX: u64 = 100_000;
 
@@ -238,10 +236,8 @@ fn lag(cluster: &Cluster) -> Option<Finding> {
     Warning.finding("lag", "A node is far behind", evidence, next)
 }
 
-/// A busy node is always a little behind in applying, so the limit grows with the rate of writes.
 fn backlog(cluster: &Cluster) -> Option<Finding> {
-    let writes_per_s: f64 = cluster.reports().map(|report| report.clients.recent_writes_per_s).sum();
-    let limit = BACKLOG_ENTRIES_MIN + (writes_per_s * BACKLOG_SECONDS) as u64;
+    let limit = backlog_max(cluster.reports());
     let evidence = cluster.by_node(|Report { groups, .. }| {
         (groups.apply_lag > limit && groups.stopped == 0)
             .then(|| format!("{} committed entries are not applied", groups.apply_lag))

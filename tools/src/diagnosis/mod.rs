@@ -1,16 +1,19 @@
 //! Interprets the nodes' reports: the findings of `logdrive status`, `logdrive doctor` and the status page, and the checklist of `logdrive check`.
 //!
 //! `report` is what a node says about itself. The rules are pure functions of a [`Cluster`], by subject: `timing`, `network`,
-//! `consensus`, `placement`, `resources`, `settings`. Causes come before their symptoms.
+//! `consensus`, `placement`, `resources`, `settings`. Causes come before their symptoms. `fitness` says whether one node does its work,
+//! and `stop` whether the others can do without it.
 
 pub(crate) mod checklist;
 pub(crate) mod clocks;
 mod consensus;
+pub(crate) mod fitness;
 mod network;
 pub(crate) mod placement;
 pub(crate) mod report;
 mod resources;
 mod settings;
+pub(crate) mod stop;
 #[cfg(test)]
 mod tests;
 mod timing;

@@ -22,6 +22,7 @@ pub(crate) struct Report {
     /// Cores that did not answer. All counts leave them out.
     pub(crate) cores_silent: u16,
     pub(crate) draining: bool,
+    pub(crate) stopping: bool,
     /// Why a core is much slower than its peers, while it is.
     pub(crate) slow: Option<String>,
     pub(crate) serves_metrics: bool,
@@ -79,6 +80,22 @@ pub(crate) struct Groups {
     pub(crate) commit_lag: u64,
     pub(crate) apply_lag: u64,
     pub(crate) voter_sets: Vec<VoterSet>,
+    /// What the groups led here depend on, the catalog included; `None` from older versions.
+    pub(crate) quorums: Option<Vec<Quorum>>,
+    pub(crate) catalog_damaged: bool,
+}
+
+/// Groups whose voters are in the same state: see [`logdrive::core::Quorum`].
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Quorum {
+    pub(crate) voters: Vec<u32>,
+    pub(crate) outgoing: Vec<u32>,
+    pub(crate) behind: Vec<u32>,
+    pub(crate) is_catalog: bool,
+    pub(crate) groups: u64,
+    /// One of them.
+    pub(crate) group: Option<u64>,
 }
 
 /// How many groups have exactly these voters.
@@ -102,6 +119,8 @@ pub(crate) struct Peer {
     pub(crate) in_contact: bool,
     /// Why the last handshake was refused, by either side.
     pub(crate) refused: Option<String>,
+    /// The node that this refusal finds fault with, if it names one.
+    pub(crate) at_fault: Option<u32>,
     pub(crate) dial_error: Option<String>,
     /// The groups that it leads.
     pub(crate) leading: u64,
@@ -205,6 +224,11 @@ pub(crate) struct Host {
 #[serde(default)]
 pub(crate) struct Clients {
     pub(crate) connections: u64,
+    /// What `clients.connections_max` and the file descriptors allow, on all cores together.
+    pub(crate) connections_limit: u64,
+    /// Clients that were turned away at a limit.
+    pub(crate) recent_refused: u64,
+    pub(crate) is_calm: bool,
     pub(crate) recent_writes_per_s: f64,
     pub(crate) recent_reads_per_s: f64,
     pub(crate) recent_write_p99_ms: Option<f64>,

@@ -20,6 +20,7 @@ pub(super) const RULES: &[Rule] = &[
     snapshots,
     memory,
     open_files,
+    clients_refused,
     output_stalled,
 ];
 
@@ -143,7 +144,10 @@ fn damaged(cluster: &Cluster) -> Option<Finding> {
     let damage = |report: &Report| match report.groups.damaged.saturating_sub(report.storage.store_damaged) {
         _ if report.storage.disk_failing => Some("its log was damaged again after a repair".to_owned()),
         _ if report.awaits_recovery => None,
-        0 => None,
+        0 => report
+            .groups
+            .catalog_damaged
+            .then(|| "lost entries of the catalog are not repaired yet".to_owned()),
         groups => Some(format!("lost entries of {} are not repaired yet", count(groups, "group"))),
     };
     let first = cluster.reports().find(|report| damage(report).is_some())?.node;
@@ -244,6 +248,24 @@ fn open_files(cluster: &Cluster) -> Option<Finding> {
             .then(|| format!("{} of {} are open", host.open_files, host.open_files_limit))
     });
     Warning.finding("open_files", "A node is running out of file descriptors", evidence, OPEN_FILES_REMEDY)
+}
+
+fn clients_refused(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|Report { clients, host, .. }| {
+        let is_full = (1..=clients.connections).contains(&clients.connections_limit);
+        (is_full || clients.recent_refused > 0 && !clients.is_calm).then(|| {
+            format!(
+                "has {} and room for {}, with a limit of {} open files; it refused {} in the last minute",
+                count(clients.connections, "connection"),
+                clients.connections_limit,
+                host.open_files_limit,
+                clients.recent_refused
+            )
+        })
+    });
+    let next = "Find the program that holds the connections with `ss -tn`, and close idle ones. Or raise `connections_max` under \
+                [clients] and the limit on open files (`ulimit -n`), and restart the node.";
+    Critical.finding("clients_refused", "A node refuses new clients", evidence, next)
 }
 
 fn output_stalled(cluster: &Cluster) -> Option<Finding> {

@@ -111,6 +111,9 @@ const FINDINGS: &[(&str, Fault, &str)] = &[
     ("old_damage", |it| it.storage.harmless_damage = 1, "1 damaged place"),
     ("node_down", |it| it.groups.voter_sets[0].voters = vec![1, 2, 4], "node replace 4 NEW"),
     ("under_replicated", |it| it.groups.voter_sets[0].voters = vec![1], "3 groups only on node 1"),
+    ("clients_refused", |it| (it.clients.connections, it.clients.connections_limit) = (9, 8), "room for 8"),
+    ("clients_refused", |it| it.clients.recent_refused = 3, "refused 3"),
+    ("disk_damaged", |it| it.groups.catalog_damaged = true, "the catalog"),
     ("output_stalled", |it| it.host.output_stalled_s = 9, "for 9 s"),
     ("drained", |it| it.draining = true, "node drain 1 --undo"),
 ];

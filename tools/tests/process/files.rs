@@ -54,7 +54,13 @@ fn clients_cannot_exhaust_file_descriptors_needed_by_log() {
     let refused =
         clients.iter().find(|(_, line)| line.starts_with("-ERR max number of clients reached: the last"));
     assert!(refused.is_some_and(|(_, line)| line.contains("ulimit -n")), "{:?}", clients.last());
-    wait_for_output(&cluster.nodes[0], &["doctor"], UNWELL, &["max number of clients", "raise its limit"]);
+    let silent: Vec<_> = (0..40).map(|_| TcpStream::connect(&cluster.nodes[0].clients).unwrap()).collect();
+    for command in ["status", "doctor"] {
+        wait_for_output(&cluster.nodes[0], &[command], UNWELL, &["refuses new clients", "320 open files"]);
+    }
+    let backups = cluster.nodes[0].dir.with_file_name("backups");
+    wait_for_output(&cluster.nodes[0], &["backup", backups.to_str().unwrap()], 0, &["is complete"]);
+    drop(silent);
     let value = "x".repeat(200_000);
     for n in 0..150 {
         let set = final_reply(|| redis::cmd("SET").arg(n % 8).arg(&value).exec(&mut writer));

@@ -11,7 +11,7 @@ use logdrive_testkit_processes::{Cluster, Shape, edit, logdrive, text};
 use super::doctor::{bootstrap, small};
 
 /// A cluster that is not started yet, and its HTTP addresses.
-fn prepare(shape: Shape) -> (Cluster, Vec<String>) {
+pub(super) fn prepare(shape: Shape) -> (Cluster, Vec<String>) {
     let cluster = Cluster::prepare(shape);
     let addresses: Vec<String> = cluster.nodes.iter().map(|_| format!("127.0.0.1:{}", free_port())).collect();
     for node in &cluster.nodes {

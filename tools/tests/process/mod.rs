@@ -37,6 +37,7 @@ mod on_disk;
 mod placement;
 mod placement_trouble;
 mod pods;
+mod probes;
 mod pubsub;
 mod ranges;
 mod recovery;

@@ -6,7 +6,9 @@ use std::time::Duration;
 use logdrive_shard::{Group, GroupId, Moment, NodeId};
 use logdrive_wal::{Disk, Histogram};
 
-use super::status::{count_roles, group_summary, health_without_groups, is_system, status_without_roles};
+use super::status::{
+    count_roles, group_summary, health_without_groups, is_damaged, is_system, status_without_roles,
+};
 use super::types::{CoreHealth, CoreStatus, GroupSummary};
 use crate::api::StateMachine;
 use crate::core::leadership::elections::ElectionCounts;
@@ -19,6 +21,8 @@ use crate::ids::LinkId;
 
 /// Groups that one call of [`Core::continue_survey`] visits.
 const SURVEY_SLICE: usize = 256;
+/// A voter that receives entries is behind if more committed ones than this are not even on their way.
+const UNSENT_ENTRIES_MAX: u64 = 100;
 
 /// Measurements of a core.
 #[derive(Clone, Debug, Default)]
@@ -100,7 +104,38 @@ pub struct Survey {
     pub peers_catching_up: BTreeMap<NodeId, u32>,
     /// By peer: committed entries of the groups led here that it has not confirmed.
     pub peer_lags: BTreeMap<NodeId, u64>,
+    /// The groups led here, system groups included, by what they depend on: their number, and one of them.
+    pub quorums: BTreeMap<Quorum, (u32, GroupId)>,
+    /// The system groups with unrepaired damage, which `status` leaves out.
+    pub system_groups_damaged: u32,
     next_slot: usize,
+}
+
+/// The voters of a group, as its leader sees them.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct Quorum {
+    /// A commit needs a majority of these.
+    pub voters: Vec<NodeId>,
+    /// In a joint configuration, it needs a majority of these too.
+    pub outgoing: Vec<NodeId>,
+    /// The voters of either kind that are out of contact, or must catch up before they can confirm a new entry.
+    pub behind: Vec<NodeId>,
+    /// It is a system group, such as the catalog.
+    pub is_system: bool,
+}
+
+impl Quorum {
+    fn of(leader: &Group, is_system: bool) -> Quorum {
+        let membership = leader.membership();
+        let peers = leader.peer_lags().map(|(peer, _)| peer);
+        Quorum {
+            voters: membership.voters().to_vec(),
+            outgoing: membership.outgoing().to_vec(),
+            behind: peers.filter(|peer| membership.is_voter(*peer) && !keeps_up(leader, *peer)).collect(),
+            is_system,
+        }
+    }
 }
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
@@ -183,10 +218,19 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             &mut survey.health.clock,
         );
         let heard = heard_nodes(&host.parts.peers, host.parts.me, host.parts.now);
-        for at in slots.filter(|&at| host.rafts[at].is_member() && !is_system(&host.parts.groups, at)) {
+        for at in slots.filter(|&at| host.rafts[at].is_member()) {
+            let (raft, is_system) = (&host.rafts[at], is_system(&host.parts.groups, at));
+            if raft.is_leader() {
+                let id = host.parts.groups.id(at as u32);
+                survey.quorums.entry(Quorum::of(raft, is_system)).or_insert((0, id)).0 += 1;
+            }
+            if is_system {
+                survey.system_groups_damaged += u32::from(is_damaged(&host.parts, raft, at as u32));
+                continue;
+            }
             survey.groups.push(group_summary(&host.rafts, &host.parts.groups, at, &heard));
             survey.state_bytes.push(states.machine.state_bytes(at as u32));
-            let (raft, voters) = (&host.rafts[at], host.rafts[at].membership().voters());
+            let voters = raft.membership().voters();
             for (peer, lag) in raft.peer_lags() {
                 *survey.peer_lags.entry(peer).or_default() += lag;
                 if heard.contains(&peer) && voters.contains(&peer) && awaits_snapshot(raft, peer, lag) {
@@ -213,4 +257,13 @@ fn count_voters(sets: &mut BTreeMap<Vec<NodeId>, u32>, voters: &[NodeId]) {
 fn awaits_snapshot(leader: &Group, peer: NodeId, lag: u64) -> bool {
     leader.commit().0 - lag + 1 < leader.first_index().0
         && leader.report().peers.iter().any(|it| it.node == peer && it.state == "snapshot")
+}
+
+/// Under load a healthy follower always has entries in flight, so those do not count.
+fn keeps_up(leader: &Group, peer: NodeId) -> bool {
+    leader.peer_caught_up(peer)
+        || leader.report().peers.iter().any(|it| {
+            let unsent = leader.commit().0.saturating_sub(it.next.0);
+            it.node == peer && it.alive && it.state == "replicate" && unsent < UNSENT_ENTRIES_MAX
+        })
 }

@@ -365,13 +365,16 @@ pub(super) fn count_roles<D: Disk>(
             Role::PreCandidate | Role::Candidate => status.candidates += 1,
         }
         status.leaderless += u32::from(!heard.contains(&group.leader()));
-        status.damaged += u32::from(
-            (group.lost().is_any() && !group.membership().is_empty() && !group.is_fenced())
-                || parts.repairs.is_damaged(slot)
-                || parts.hindrances.is_store_damaged(slot),
-        );
+        status.damaged += u32::from(is_damaged(parts, group, slot));
         status.apply_lag += group.commit().0 - hot.applied.0;
     }
+}
+
+/// Whether a member has lost something that is not repaired yet.
+pub(super) fn is_damaged<D: Disk>(parts: &Parts<D>, group: &Group, slot: u32) -> bool {
+    (group.lost().is_any() && !group.membership().is_empty() && !group.is_fenced())
+        || parts.repairs.is_damaged(slot)
+        || parts.hindrances.is_store_damaged(slot)
 }
 
 /// Whether a replica is no member only because it lost its configuration with its snapshot. A member that was removed before

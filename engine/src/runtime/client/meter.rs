@@ -31,6 +31,8 @@ pub struct Reading {
     pub peers: Vec<PeerStatus>,
     /// Why the last dial failed, for nodes that have not been connected since. Refusals are in `peers`.
     pub dial_errors: Vec<(NodeId, String)>,
+    /// By peer: the node that the refusal of the last handshake found fault with, if it names one.
+    pub at_fault: Vec<(NodeId, NodeId)>,
     /// The nodes that this one has ever been connected to, also before a restart. It refuses them with any other data directory.
     pub met_nodes: Vec<NodeId>,
     /// Connection counters.
@@ -59,6 +61,12 @@ impl Reading {
                 .peers()
                 .iter()
                 .filter_map(|peer| Some((peer.node, peer.dial_error()?)))
+                .collect(),
+            at_fault: node
+                .peers()
+                .iter()
+                .map(|peer| (peer.node, NodeId(peer.at_fault.load(Ordering::Relaxed))))
+                .filter(|(_, named)| named.is_some())
                 .collect(),
             met_nodes: node.peer_records.met(),
             counters: node.counters(),

@@ -120,6 +120,7 @@ pub(crate) fn report_failure(
     if matches!(error, HandshakeFailed::RefusedByPeer(Reject::Removed { .. })) {
         peer.has_removed_us.store(true, Ordering::Relaxed);
     }
+    peer.at_fault.store(at_fault(error, peer.node).0, Ordering::Relaxed);
     // Dials and announcements are refused with different messages. Keep one reason in the status, and log it
     // once.
     if !(is_announcement && peer.is_refused()) && peer.refuse(&error.to_string()) {
@@ -130,5 +131,23 @@ pub(crate) fn report_failure(
     {
         peer.is_refusal_unlogged.store(false, Ordering::Relaxed);
         tracing::warn!(%from, %error, "the peer is not connected");
+    }
+}
+
+/// Which side refuses says nothing about this, because both apply the same rules.
+fn at_fault(error: &HandshakeFailed, peer: NodeId) -> NodeId {
+    match error {
+        HandshakeFailed::RefusedByPeer(Reject::Stopping) => peer,
+        HandshakeFailed::Refused(reject) | HandshakeFailed::RefusedByPeer(reject) => match reject {
+            Reject::UnknownNode { node }
+            | Reject::Removed { node }
+            | Reject::OlderBoot { node, .. }
+            | Reject::OtherBoot { node, .. }
+            | Reject::OtherIncarnation { node, .. }
+            | Reject::LostData { node, .. }
+            | Reject::WrongCertificate { node } => *node,
+            _ => NodeId::NONE,
+        },
+        _ => NodeId::NONE,
     }
 }

@@ -25,6 +25,8 @@ pub(crate) struct Peer {
     pub(crate) is_refusal_unlogged: AtomicBool,
     /// It has refused this node as removed, and has not accepted it since.
     pub(crate) has_removed_us: AtomicBool,
+    /// The node that the last refusal found fault with; 0 if that could be either side.
+    pub(crate) at_fault: AtomicU32,
     /// How many connections for requests or messages it has opened.
     connections: AtomicU64,
     /// For each of its cores, the newest of those that has brought a message.
@@ -63,6 +65,7 @@ impl Peer {
             dial_error: Mutex::new(None),
             is_refusal_unlogged: AtomicBool::new(false),
             has_removed_us: AtomicBool::new(false),
+            at_fault: AtomicU32::new(0),
             connections: AtomicU64::new(0),
             newest_with_messages: Mutex::default(),
         }
@@ -101,6 +104,7 @@ impl Peer {
     pub(crate) fn accept(&self) -> bool {
         self.set_dial_error(None);
         self.has_removed_us.store(false, Ordering::Relaxed);
+        self.at_fault.store(0, Ordering::Relaxed);
         self.refused.lock().unwrap_or_else(PoisonError::into_inner).take().is_some()
     }
 

@@ -14,6 +14,7 @@ use crate::connection::{Closing, Connection};
 use crate::context::{Admission, CoreContext};
 use crate::resp::request::{Arguments, is};
 use crate::security::{DEFAULT_USER, Policy, Right, Rights, User};
+use crate::spare::Full;
 use crate::table::{Command, Id};
 
 /// Request bytes that a pending connection may send in all.
@@ -157,6 +158,15 @@ impl Connection {
             self.closing = Closing::AfterReplies;
         }
         total <= PENDING_BYTES_MAX
+    }
+
+    /// Tells a client that the node is full, and closes.
+    pub(crate) fn turn_away<B: Backend>(&mut self, context: &mut CoreContext<B>, full: Full) {
+        context.counters().connections_rejected.add(1);
+        if self.access.transport != Transport::Handshaking {
+            self.error(context, full.to_string());
+        }
+        self.closing = Closing::AfterReplies;
     }
 
     /// Counts and logs that this connection is refused, once.

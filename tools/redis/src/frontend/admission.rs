@@ -1,4 +1,4 @@
-//! Applies the security policy to the connections of one core.
+//! Applies the security policy, and the limit on their number, to the connections of one core.
 
 use std::sync::atomic::Ordering;
 
@@ -11,6 +11,7 @@ use crate::connection::Closing;
 use crate::connection::access::Transport;
 use crate::pipeline::Seq;
 use crate::security::{Attempt, Verdict};
+use crate::spare::{Full, SPARES_MAX, Spare};
 
 /// Pending connections closed at once. Thousands that time out together must not hold up the core.
 const EXPIRIES_PER_TICK: usize = 128;
@@ -64,9 +65,55 @@ impl<B: Backend> Frontend<B> {
 
     /// Closes the oldest pending connection, if there is one, so that a new one can take its place.
     pub(crate) fn make_room(&mut self, now: Moment) -> bool {
-        let Some((_, (key, _))) = self.context.admission.pending.pop_first() else { return false };
+        let pending = &mut self.context.admission.pending;
+        let oldest = pending.iter().find(|(_, (key, _))| !self.spares.contains(key));
+        let Some((&client, &(key, _))) = oldest else { return false };
+        pending.remove(&client);
         self.reject(now, key, "it had not logged in when the node ran out of connections");
         true
+    }
+
+    /// Registers a [spare](crate::spare) connection, if there is a place. Without a descriptor to spare, it can only displace another.
+    pub(crate) fn open_spare(&mut self, now: Moment, full: Full, has_file: bool) -> Option<u32> {
+        let entries = self.spares.iter().filter_map(|key| self.connections[*key as usize].as_deref());
+        let staying = entries.filter(|entry| !entry.connection.is_finished());
+        if !has_file || staying.clone().count() >= SPARES_MAX {
+            let on_trial = staying.filter(|entry| entry.spare.is_some_and(|spare| spare.is_on_trial));
+            // One that has sent nothing goes before one that is logging in.
+            let first = on_trial.min_by_key(|entry| entry.connection.access.transport != Transport::Unknown);
+            let Some(key) = first.map(|entry| entry.connection.key) else {
+                self.context.counters().connections_rejected.add(1);
+                return None;
+            };
+            self.end_spare(key);
+        }
+        let key = self.register(now, Some(Spare::new(now, full)));
+        self.spares.push(key);
+        Some(key)
+    }
+
+    pub(super) fn expire_spares(&mut self, now: Moment) {
+        for key in self.spares.clone() {
+            let Some(entry) = self.connections[key as usize].as_deref_mut() else { continue };
+            match &mut entry.spare {
+                Some(spare) if !spare.is_on_trial && entry.connection.outstanding > 0 => spare.renew(now),
+                Some(spare) if now >= spare.deadline => self.end_spare(key),
+                _ => {}
+            }
+        }
+    }
+
+    /// It never waits for a client that does not read.
+    fn end_spare(&mut self, key: u32) {
+        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
+        let connection = &mut entry.connection;
+        match entry.spare {
+            Some(spare) if connection.closing == Closing::Open && connection.is_idle() => {
+                connection.turn_away(&mut self.context, spare.full);
+            }
+            _ => connection.closing = Closing::Now,
+        }
+        self.touch(key);
     }
 
     pub(crate) fn is_pending(&self, key: u32) -> bool {
@@ -75,6 +122,7 @@ impl<B: Backend> Frontend<B> {
 
     pub(super) fn admission_needs_ticks(&self) -> bool {
         !self.context.admission.pending.is_empty()
+            || !self.spares.is_empty()
             || self.context.admission.epoch != self.context.shared.security.epoch()
     }
 
@@ -122,6 +170,7 @@ impl<B: Backend> Frontend<B> {
 
     /// A connection is gone.
     pub(super) fn forget_access(&mut self, key: u32) {
+        self.spares.retain(|spare| *spare != key);
         let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
         self.context.admission.pending.remove(&entry.connection.client);
         if std::mem::replace(&mut entry.connection.access.transport, Transport::Unknown) == Transport::Plain {

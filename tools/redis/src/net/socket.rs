@@ -49,6 +49,12 @@ pub(crate) fn takes_reserved_file(stream: &AsyncSocket, others: u64, reserved: u
     others + u64::from(reserved) >= limit || stream.as_fd().as_raw_fd() as u64 + FILES_LEFT_MIN >= limit
 }
 
+/// Whether a spare connection may keep its descriptor. They get half of those that other clients always leave.
+pub(crate) fn is_spare_file(stream: &AsyncSocket) -> bool {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    stream.as_fd().as_raw_fd() as u64 + FILES_LEFT_MIN / 2 < limit
+}
+
 /// Sends what fits into the socket's buffer. `Pending` if that is full; no waker is registered.
 pub(crate) fn send_now(stream: &AsyncSocket, bytes: &[u8]) -> Poll<io::Result<usize>> {
     let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;

@@ -1,6 +1,7 @@
 //! `logdrive node`: operations on a whole node.
 
 mod add;
+mod can_stop;
 mod remove;
 mod replace;
 
@@ -34,6 +35,11 @@ pub(crate) enum Command {
         #[command(flatten)]
         common: CommonArgs,
     },
+    /// Say whether a node can be stopped now, without costing a group its majority.
+    ///
+    /// Exits with 0 if so. Otherwise it gives the reasons and exits with 5, or with 7 after --wait. It reserves nothing, so stop one
+    /// node at a time.
+    CanStop(can_stop::Args),
     /// Move all leaders off a node and keep them off, before a shutdown or during maintenance.
     ///
     /// The node still replicates and votes. It stays drained until `--undo` or a restart. It still leads any group that no other
@@ -110,6 +116,7 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Drain { node, undo, wait, common, .. } => drain(*node, *undo, wait, common),
         Command::Add { node, peers, clients, common } => add::add(*node, peers, clients, common),
         Command::Remove { node, common } => remove::remove(*node, common),
+        Command::CanStop(args) => can_stop::run(args),
         Command::Replace(args) => replace::run(args),
     }
 }

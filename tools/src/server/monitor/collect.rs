@@ -6,13 +6,15 @@ use std::time::Duration;
 use logdrive::api::ClockStatus;
 use logdrive::core::{CoreHealth, CoreStatus};
 use logdrive::runtime::{PeerStatus, Reading};
+use logdrive_shard::NodeId;
 use logdrive_wal::Histogram;
+use rustix::process::{Resource, getrlimit};
 
 use super::window::Counts;
 use crate::base::units::Bytes;
 use crate::config::{NodeConfig, StoreEngine};
 use crate::diagnosis::report::{
-    CLIENT_ADDRESS_OF, Clients, Elections, Groups, Host, Peer, RefusedVotes, Report, Storage, Timing,
+    CLIENT_ADDRESS_OF, Clients, Elections, Groups, Host, Peer, Quorum, RefusedVotes, Report, Storage, Timing,
     VoterSet,
 };
 use crate::diagnosis::{SLOW_WRITE_MS, is_link_calm};
@@ -44,8 +46,15 @@ pub(super) fn configured(config: &NodeConfig, open_files_wanted: u64) -> Report 
             memory_limit_bytes: config.resources.memory_bytes_max,
             ..Host::default()
         },
+        clients: Clients { connections_limit: connections_limit(config), ..Clients::default() },
         ..Report::default()
     }
+}
+
+fn connections_limit(config: &NodeConfig) -> u64 {
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let configured = u64::from(config.frontend.limits.connections_max) * u64::from(config.engine.cores);
+    configured.min(files.saturating_sub(config.resources.files_reserved.into()))
 }
 
 /// Omits cores, budgets and caches, which may differ between machines.
@@ -68,7 +77,9 @@ fn shared_settings(config: &NodeConfig) -> BTreeMap<String, String> {
         ("clients.large_write_percent", config.large_write_percent.to_string()),
         (
             "placement.replace_after",
-            config.replace_after.map_or("none".to_owned(), |time| format!("{} s", time.as_secs())),
+            config.replace_after.map_or("none".to_owned(), |time| {
+                if time == Duration::MAX { "never".to_owned() } else { format!("{} s", time.as_secs()) }
+            }),
         ),
         ("ranges.automatic", config.policy.is_some().to_string()),
     ];
@@ -137,6 +148,9 @@ impl Measured<'_> {
         let per_second = |requests: &Histogram| requests.count() as f64 / self.period.as_secs_f64().max(1.0);
         report.clients = Clients {
             connections: self.connections,
+            connections_limit: report.clients.connections_limit,
+            recent_refused: self.recent.clients_refused,
+            is_calm: self.latest.clients_refused == 0,
             recent_writes_per_s: per_second(&self.recent.writes),
             recent_reads_per_s: per_second(&self.recent.reads),
             recent_write_p99_ms: p99_ms(&self.recent.writes),
@@ -183,12 +197,30 @@ impl Measured<'_> {
                 .into_iter()
                 .map(|(voters, (groups, led))| VoterSet { voters, groups, led: Some(led) })
                 .collect(),
+            quorums: Some(self.quorums()),
+            catalog_damaged: surveys().any(|survey| survey.system_groups_damaged > 0),
         }
     }
 
+    fn quorums(&self) -> Vec<Quorum> {
+        let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
+        let mut quorums = BTreeMap::new();
+        for (quorum, (groups, group)) in self.reading.cores.iter().flat_map(|core| &core.survey.quorums) {
+            let sum = quorums.entry(quorum).or_insert_with(|| Quorum {
+                voters: ids(&quorum.voters),
+                outgoing: ids(&quorum.outgoing),
+                behind: ids(&quorum.behind),
+                is_catalog: quorum.is_system,
+                groups: 0,
+                group: (!quorum.is_system).then_some(group.0),
+            });
+            sum.groups += u64::from(*groups);
+        }
+        quorums.into_values().collect()
+    }
+
     fn peer(&self, status: &PeerStatus, timing: Timing) -> Peer {
-        let (node, cores, connected) =
-            (logdrive_shard::NodeId(status.node), &self.reading.cores, status.links > 0);
+        let (node, cores, connected) = (NodeId(status.node), &self.reading.cores, status.links > 0);
         // Measurements from a closed connection are stale.
         let links = || {
             cores.iter().flat_map(|core| &core.metrics.links).filter(|link| connected && link.node == node)
@@ -210,6 +242,7 @@ impl Measured<'_> {
             connected,
             in_contact: links().next().is_some() && links().all(|link| link.in_contact),
             refused: status.refused.clone(),
+            at_fault: self.reading.at_fault.iter().find(|(of, _)| *of == node).map(|(_, named)| named.0),
             dial_error: self
                 .reading
                 .dial_errors

@@ -1,5 +1,7 @@
 //! The series of `/metrics`. Their number grows with the peers only: not with groups, cores or clients.
 
+use std::sync::Arc;
+
 use logdrive::core::{CoreHealth, CoreStatus, ElectionCause, ElectionCounts, GroupSummary, VOTE_REFUSALS};
 use logdrive::runtime::Reading;
 use logdrive_redis::ClientStats;
@@ -8,16 +10,16 @@ use super::Monitor;
 use super::exposition::Exposition;
 use super::window::Counts;
 use crate::base::groups::Groups;
-use crate::base::{logging, os};
+use crate::base::logging;
 use crate::diagnosis::report::{Peer, Report};
 
 /// All series, and those of the `wanted` groups.
-pub(super) fn scrape(monitor: &Monitor, wanted: &[Groups]) -> String {
+pub(super) fn scrape(monitor: &Arc<Monitor>, wanted: &[Groups]) -> String {
     let (reading, stats) = (monitor.survey().unwrap_or_default(), monitor.client_stats());
     let report = monitor.report(&reading, &stats);
     let mut out = Exposition::default();
     out.gauge("ready", "Whether /ready answers 200.")
-        .value(u8::from(monitor.phase().readiness(os::now()).is_ok()));
+        .value(u8::from(monitor.readiness(Some(reading.clone())).is_ok()));
     process(&mut out, &report);
     clients(&mut out, &stats);
     security(&mut out, &report);

@@ -8,6 +8,7 @@
 //! - `metrics`, `exposition`: the Prometheus series and their text format.
 //! - `alarms`: warnings that the node logs on its own initiative.
 //! - `page`: the data of the status page.
+//! - `readiness`: whether the running node does its work.
 //!
 //! [`crate::diagnosis`] interprets the reports.
 
@@ -18,6 +19,7 @@ mod host;
 mod http;
 mod metrics;
 mod page;
+mod readiness;
 mod routes;
 mod window;
 
@@ -35,12 +37,13 @@ use logdrive_redis::{ClientMeter, ClientStats, Observer};
 use crate::base::failure::{Exit, Failure};
 use crate::base::os;
 use crate::config::NodeConfig;
-use crate::diagnosis;
 use crate::diagnosis::report::Report;
+use crate::diagnosis::{self, Cluster, Node};
 use alarms::Alarms;
 use collect::Measured;
 pub(crate) use http::CONNECTIONS_MAX;
 pub(super) use page::fetch as fetch_report;
+use readiness::Readiness;
 use window::{CALM_AFTER, Counts, WINDOW, Window};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,6 +60,7 @@ const NOT_LIVE_AFTER: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct Monitor {
     started: Instant,
+    node: u32,
     cores: u16,
     directory: PathBuf,
     /// The HTTP addresses of the nodes.
@@ -67,7 +71,8 @@ pub(crate) struct Monitor {
     /// Cores take this lock too: it is never held across a system call.
     state: Mutex<State>,
     survey: Coalesced<Reading>,
-    page: Coalesced<Vec<u8>>,
+    cluster: Coalesced<Cluster>,
+    readiness: Arc<Readiness>,
 }
 
 #[derive(Debug)]
@@ -121,6 +126,7 @@ impl Monitor {
         let (started, base) = (os::now(), collect::configured(config, open_files_wanted));
         let monitor = Arc::new(Monitor {
             started,
+            node: config.engine.node.0,
             cores: config.engine.cores,
             directory: config.engine.dir.clone(),
             addresses: config.monitoring.addresses.clone(),
@@ -134,7 +140,8 @@ impl Monitor {
                 warnings: BTreeMap::new(),
             }),
             survey: Coalesced::default(),
-            page: Coalesced::default(),
+            cluster: Coalesced::default(),
+            readiness: Arc::default(),
         });
         monitor.refresh_host();
         if let Some(address) = config.monitoring.listen {
@@ -168,6 +175,25 @@ impl Monitor {
 
     fn phase(&self) -> Phase {
         lock(&self.state).phase
+    }
+
+    /// The answer of `/ready`. A caller that has just made a survey passes it.
+    fn readiness(self: &Arc<Monitor>, survey: Option<Arc<Reading>>) -> Result<(), String> {
+        self.phase().readiness(os::now())?;
+        let monitor = self.clone();
+        self.readiness.get(move |review| {
+            let Some(reading) = survey.or_else(|| monitor.survey()) else { return };
+            review.update(&monitor.public_report(&reading), || {
+                let cluster = page::cluster(&monitor, &reading);
+                cluster
+                    .nodes
+                    .iter()
+                    .filter(|it| it.node != monitor.node)
+                    .filter_map(Node::report)
+                    .cloned()
+                    .collect()
+            });
+        })
     }
 
     fn refresh_host(&self) {
@@ -219,6 +245,7 @@ impl Monitor {
         let state = lock(&self.state);
         let (mut report, (recent, period)) = (state.base.clone(), state.window.growth(now, WINDOW, &total));
         let (latest, _) = state.window.growth(now, CALM_AFTER, &total);
+        report.stopping = state.phase == Phase::Stopping;
         drop(state);
         let directory = self.catalog.directory();
         report.groups.total += directory.dynamic_groups.len() as u64;
@@ -278,8 +305,14 @@ impl Observer for Monitor {
 }
 
 /// A value that is expensive to compute. Concurrent callers share one result, which is never older than their call.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Coalesced<T>(Mutex<Option<Made<T>>>);
+
+impl<T> Default for Coalesced<T> {
+    fn default() -> Self {
+        Coalesced(Mutex::new(None))
+    }
+}
 
 #[derive(Debug)]
 struct Made<T> {

@@ -22,13 +22,12 @@ struct Status<'a> {
     nodes: Vec<&'a Node>,
 }
 
-/// `None` while the engine starts.
-pub(super) fn status_json(monitor: &Monitor) -> Option<Arc<Vec<u8>>> {
-    let reading = monitor.survey()?;
-    Some(monitor.page.get(|| gather(monitor, &reading)))
+/// The reports of all nodes.
+pub(super) fn cluster(monitor: &Monitor, reading: &Reading) -> Arc<Cluster> {
+    monitor.cluster.get(|| gather(monitor, reading))
 }
 
-fn gather(monitor: &Monitor, reading: &Reading) -> Vec<u8> {
+fn gather(monitor: &Monitor, reading: &Reading) -> Cluster {
     let own = monitor.public_report(reading);
     let ask = |known: &PeerAddress| {
         let node = known.node.0;
@@ -42,11 +41,15 @@ fn gather(monitor: &Monitor, reading: &Reading) -> Vec<u8> {
         };
         Node::new(node, known.client.clone(), answer)
     };
-    let cluster = Cluster::new(diagnosis::in_parallel(&reading.nodes, ask), "");
+    Cluster::new(diagnosis::in_parallel(&reading.nodes, ask), "")
+}
+
+pub(super) fn status_json(monitor: &Monitor, reading: &Reading) -> Vec<u8> {
+    let cluster = cluster(monitor, reading);
     // The page needs this node's report, even if it was removed.
     let nodes: Vec<&Node> = cluster.nodes.iter().chain(&cluster.strays).collect();
     let status = Status {
-        node: own.node,
+        node: monitor.node,
         groups_without_leader: cluster.groups_without_leader(),
         findings: diagnosis::diagnose(&cluster),
         nodes,

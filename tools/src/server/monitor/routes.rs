@@ -7,6 +7,7 @@ use super::http::Response;
 use super::{Monitor, json, metrics, page};
 use crate::base::groups::Groups;
 use crate::base::os;
+use crate::diagnosis::stop;
 
 const JSON: &str = "application/json";
 const UNAVAILABLE: &str = "503 Service Unavailable";
@@ -29,7 +30,7 @@ impl Routes {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let path = path.trim_end_matches('/');
         let waiting = match path {
-            "/status.json" => &self.pages,
+            "/status.json" | "/can-stop" => &self.pages,
             "/metrics" | "/report.json" => &self.surveys,
             _ => return respond(&self.monitor, path, query),
         };
@@ -42,12 +43,16 @@ impl Routes {
     }
 }
 
-fn respond(monitor: &Monitor, path: &str, query: &str) -> Response {
+fn respond(monitor: &Arc<Monitor>, path: &str, query: &str) -> Response {
     let starting = || Response::text(UNAVAILABLE, "the node is starting");
     match path {
         "" => Response::ok("text/html; charset=utf-8", include_str!("page.html")),
         "/live" => probe("live", monitor.phase().liveness(os::now())),
-        "/ready" => probe("ready", monitor.phase().readiness(os::now())),
+        "/ready" => probe("ready", monitor.readiness(None)),
+        "/can-stop" => monitor.survey().map_or_else(starting, |reading| {
+            let verdict = stop::judge(&page::cluster(monitor, &reading), monitor.node);
+            Response::text(if verdict.can_stop { "200 OK" } else { UNAVAILABLE }, &verdict.text())
+        }),
         "/metrics" => match wanted_groups(query) {
             Ok(groups) => {
                 Response::ok("text/plain; version=0.0.4; charset=utf-8", metrics::scrape(monitor, &groups))
@@ -59,18 +64,18 @@ fn respond(monitor: &Monitor, path: &str, query: &str) -> Response {
         "/report.json" => monitor
             .survey()
             .map_or_else(starting, |reading| Response::ok(JSON, json(&monitor.public_report(&reading)))),
-        "/status.json" => {
-            page::status_json(monitor).map_or_else(starting, |json| Response::ok(JSON, &json[..]))
-        }
+        "/status.json" => monitor
+            .survey()
+            .map_or_else(starting, |reading| Response::ok(JSON, page::status_json(monitor, &reading))),
         _ => Response::text(
             "404 Not Found",
-            "this port serves /, /metrics, /live, /ready, /status.json and /report.json",
+            "this port serves /, /metrics, /live, /ready, /can-stop, /status.json and /report.json",
         ),
     }
 }
 
-fn probe(word: &str, outcome: Result<(), &str>) -> Response {
-    outcome.map_or_else(|why| Response::text(UNAVAILABLE, why), |()| Response::text("200 OK", word))
+fn probe(word: &str, outcome: Result<(), impl AsRef<str>>) -> Response {
+    outcome.map_or_else(|why| Response::text(UNAVAILABLE, why.as_ref()), |()| Response::text("200 OK", word))
 }
 
 /// Prometheus repeats a parameter that has several values.

@@ -21,6 +21,7 @@ pub(super) struct Counts {
     pub(super) writes: Histogram,
     pub(super) reads: Histogram,
     pub(super) unplanned_elections: u64,
+    pub(super) clients_refused: u64,
     pub(super) peers: BTreeMap<u32, PeerCounts>,
 }
 
@@ -35,7 +36,12 @@ pub(super) struct PeerCounts {
 
 impl Counts {
     pub(super) fn new(reading: &Reading, clients: &ClientStats) -> Counts {
-        let mut counts = Counts { writes: clients.writes, reads: clients.reads, ..Counts::default() };
+        let mut counts = Counts {
+            writes: clients.writes,
+            reads: clients.reads,
+            clients_refused: clients.connections_rejected,
+            ..Counts::default()
+        };
         for core in reading.cores.iter().map(|core| &core.metrics) {
             counts.durable_writes.merge(&core.durable_writes);
             for cause in [ElectionCause::LeaderLost, ElectionCause::QuorumLost, ElectionCause::Retry] {
@@ -60,6 +66,7 @@ impl Counts {
         self.writes.merge(&after.writes.since(&before.writes));
         self.reads.merge(&after.reads.since(&before.reads));
         self.unplanned_elections += after.unplanned_elections.saturating_sub(before.unplanned_elections);
+        self.clients_refused += after.clients_refused.saturating_sub(before.clients_refused);
         for (node, after) in &after.peers {
             let (sum, before) =
                 (self.peers.entry(*node).or_default(), before.peers.get(node).copied().unwrap_or_default());

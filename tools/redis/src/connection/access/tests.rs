@@ -4,6 +4,7 @@ use super::*;
 use crate::config::Limits;
 use crate::fake::Fixture;
 use crate::security::{Account, Accounts, PasswordHash, Verdict};
+use crate::spare::SPARES_MAX;
 use crate::table;
 
 /// Sets a policy with one account for each right, named after it, changed by `change`.
@@ -252,4 +253,40 @@ fn a_client_may_leave_while_its_password_is_checked() {
     fixture.frontend.on_login(fixture.now, key, seq, Verdict::Accepted);
     assert!(fixture.asked().is_empty() && !fixture.frontend.needs_ticks());
     assert_eq!(fixture.connect(), key);
+}
+
+fn spare(fixture: &mut Fixture) -> Option<u32> {
+    fixture.frontend.open_spare(fixture.now, Full::Connections, true)
+}
+
+#[test]
+fn spare_connection_serves_only_admin_commands_after_a_login() {
+    let mut fixture = secured();
+    let key = spare(&mut fixture).unwrap();
+    assert!(!fixture.frontend.make_room(fixture.now), "its place is none for an ordinary client");
+    check(&mut fixture, key, &[("LOGDRIVE REPORT", "-NOAUTH"), ("AUTH write right", "+OK")]);
+    check(
+        &mut fixture,
+        key,
+        &[("CLUSTER NODES", "$"), ("LOGDRIVE GROUP LIST", "-NOPERM"), ("PING", "+PONG")],
+    );
+    check(&mut fixture, key, &[("SET k v", "-ERR max number of clients")]);
+    assert!(fixture.frontend.is_finished(key) && fixture.asked().is_empty());
+}
+
+#[test]
+fn spare_connections_are_bounded_in_number_and_time() {
+    let mut fixture = Fixture::new(Limits::default());
+    let keys: Vec<u32> = (0..=SPARES_MAX).map(|_| spare(&mut fixture).unwrap()).collect();
+    assert!(fixture.received(keys[0]).starts_with("-ERR max number of clients"));
+    for key in &keys[1..] {
+        fixture.send(*key, "LOGDRIVE REPORT\r\n");
+    }
+    fixture.pass(100_000);
+    assert_eq!(spare(&mut fixture), None, "requests in progress keep their places");
+    for (key, seq, _) in fixture.frontend.take_admin_wanted() {
+        fixture.frontend.on_admin(key, seq, &Ok(b"{}".to_vec()));
+    }
+    fixture.pass(60_000);
+    assert!(keys.iter().all(|key| fixture.frontend.is_finished(*key)));
 }

@@ -1,0 +1,164 @@
+//! Whether a running node does its work, judged when somebody asks.
+//!
+//! A review may wait for cores and for other nodes, so it has a thread of its own. If it is slow, the probe gets the previous verdict:
+//! a peer that hangs must not make this node's probe time out.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+use crate::diagnosis::fitness;
+use crate::diagnosis::report::{Peer, Report};
+
+/// Half the default timeout of a Kubernetes probe.
+const REVIEW_WAIT: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Default)]
+pub(super) struct Readiness {
+    /// The latest review, and whether another is running.
+    state: Mutex<(Review, bool)>,
+    reviewed: Condvar,
+}
+
+impl Readiness {
+    /// Starts a review unless one is running. Only the caller that starts it waits.
+    pub(super) fn get(
+        self: &Arc<Self>,
+        update: impl FnOnce(&mut Review) + Send + 'static,
+    ) -> Result<(), String> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if !state.1 {
+            let (shared, mut review) = (self.clone(), state.0.clone());
+            let run = move || {
+                update(&mut review);
+                *shared.state.lock().unwrap_or_else(PoisonError::into_inner) = (review, false);
+                shared.reviewed.notify_all();
+            };
+            state.1 = std::thread::Builder::new().name("readiness".to_owned()).spawn(run).is_ok();
+            let waited = self.reviewed.wait_timeout_while(state, REVIEW_WAIT, |(_, is_running)| *is_running);
+            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        }
+        state.0.verdict.clone()
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Review {
+    verdict: Result<(), String>,
+    /// Each peer's count of lost contacts at the last review, if the node had caught up by then.
+    caught_up: Option<BTreeMap<u32, u64>>,
+}
+
+impl Default for Review {
+    fn default() -> Review {
+        Review {
+            verdict: Err("starting: the node is comparing itself with its peers".to_owned()),
+            caught_up: None,
+        }
+    }
+}
+
+impl Review {
+    /// `ask` fetches the reports of the other nodes. Silent cores are left to the monitor's phase.
+    pub(super) fn update(&mut self, own: &Report, ask: impl FnOnce() -> Vec<Report>) {
+        if own.cores_silent == 0 {
+            self.verdict = self.objection(own, ask).map_or(Ok(()), Err);
+        }
+    }
+
+    /// Lag counts only after a start, a fault or an isolation. Otherwise overload would take all nodes out of service together.
+    fn objection(&mut self, own: &Report, ask: impl FnOnce() -> Vec<Report>) -> Option<String> {
+        let mut has_caught_up = self.caught_up.take().is_some_and(|losses| {
+            let stayed =
+                |peer: &Peer| peer.in_contact && losses.get(&peer.node) == Some(&peer.contact_losses);
+            own.peers.is_empty() || own.peers.iter().any(stayed)
+        });
+        if let Some(fault) = fitness::fault(own) {
+            return Some(fault);
+        }
+        let hindrance = fitness::hindrance(own);
+        let others = if has_caught_up && hindrance.is_none() { Vec::new() } else { ask() };
+        if hindrance.is_some()
+            && !others.is_empty()
+            && others.iter().all(|it| fitness::hindrance(it).is_none())
+        {
+            return hindrance;
+        }
+        if !has_caught_up {
+            if let Some(lag) = fitness::lag(own, &others) {
+                return Some(lag);
+            }
+            has_caught_up = own.groups.leaderless == 0;
+        }
+        self.caught_up =
+            has_caught_up.then(|| own.peers.iter().map(|it| (it.node, it.contact_losses)).collect());
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnosis::report::Quorum;
+
+    fn report(node: u32) -> Report {
+        let peer = |node| Peer { node, connected: true, in_contact: true, ..Peer::default() };
+        Report {
+            node,
+            peers: (1..=3).filter(|other| *other != node).map(peer).collect(),
+            ..Report::default()
+        }
+    }
+
+    fn is_ready(review: &mut Review, own: &Report, other: &Report) -> bool {
+        review.update(own, || vec![other.clone()]);
+        review.verdict.is_ok()
+    }
+
+    #[test]
+    fn refusal_counts_only_against_the_node_at_fault() {
+        let down = |node| Peer { node, ..Peer::default() };
+        let refusal = |node, at_fault| Peer { refused: Some("no".to_owned()), at_fault, ..down(node) };
+        for (peers, expected) in [
+            ([down(2), down(3)], true),
+            ([refusal(2, Some(1)), down(3)], false),
+            ([refusal(2, None), refusal(3, None)], false),
+            ([refusal(2, None), down(3)], true),
+            ([refusal(2, Some(2)), refusal(3, Some(3))], true),
+            ([refusal(2, Some(1)), Peer { connected: true, ..down(3) }], true),
+        ] {
+            let own = Report { peers: peers.into(), ..report(1) };
+            assert_eq!(is_ready(&mut Review::default(), &own, &report(2)), expected, "{:?}", own.peers);
+        }
+    }
+
+    #[test]
+    fn lag_counts_after_start_and_isolation_only() {
+        let (mut review, mut own, mut ahead) = (Review::default(), report(1), report(2));
+        ahead.groups.quorums = Some(vec![Quorum { behind: vec![1], ..Quorum::default() }]);
+        assert!(!is_ready(&mut review, &own, &ahead));
+        assert!(is_ready(&mut review, &own, &report(2)));
+        own.peers[0].contact_losses += 1;
+        assert!(is_ready(&mut review, &own, &ahead));
+        own.peers.iter_mut().for_each(|peer| peer.contact_losses += 1);
+        assert!(!is_ready(&mut review, &own, &ahead));
+    }
+
+    #[test]
+    fn entry_that_stops_every_replica_leaves_nodes_ready() {
+        let (mut review, mut own, mut other) = (Review::default(), report(1), report(2));
+        own.groups.stopped = 1;
+        assert!(!is_ready(&mut review, &own, &other));
+        other.groups.stopped = 1;
+        assert!(is_ready(&mut review, &own, &other));
+    }
+
+    #[test]
+    fn probe_gets_previous_verdict_while_review_hangs() {
+        let state = Mutex::new((Review { verdict: Ok(()), caught_up: None }, false));
+        let readiness = Arc::new(Readiness { state, reviewed: Condvar::new() });
+        let (_hangs, end) = std::sync::mpsc::channel::<()>();
+        assert_eq!(readiness.get(move |_| _ = end.recv()), Ok(()));
+        assert_eq!(readiness.get(|review| *review = Review::default()), Ok(()));
+    }
+}
