@@ -27,6 +27,8 @@ pub(super) struct Field {
     pub(super) bytes: Range<usize>,
 }
 
+/// The group whose bundle is damaged.
+pub(super) const BUNDLED_GROUP: usize = 12;
 const BLOCK: usize = 4096;
 
 // Consecutive fields, with their lengths.
@@ -74,8 +76,7 @@ impl Layout {
             Layout::Bundle => {
                 file.add("index", 0, BUNDLE);
                 file.add("index-copy", bytes.len() - BLOCK, BUNDLE);
-                // Group 1 has newer snapshots.
-                file.snapshot(BLOCK + if number(bytes, 32, 8) == 1 { number(bytes, 60, 4) } else { 0 });
+                file.snapshot(bundled_snapshot(bytes).unwrap());
             }
             Layout::StoreVersion => file.add("file", 0, "magic:3 version:1"),
             Layout::Journal => file.journal(),
@@ -93,6 +94,13 @@ impl Field {
         let highest = self.bytes.clone().rfind(|at| bytes[*at] != 0);
         highest.map_or((self.bytes.start + self.bytes.len() / 2, 1), |at| (at, 1 << bytes[at].ilog2()))
     }
+}
+
+/// The offset of the snapshot of [`BUNDLED_GROUP`], if this is a bundle that has one.
+pub(super) fn bundled_snapshot(bytes: &[u8]) -> Option<usize> {
+    let index = bytes.starts_with(b"LDBNDL").then(|| bytes[32..BLOCK].chunks(32))?;
+    let before = index.clone().position(|entry| number(entry, 0, 8) == BUNDLED_GROUP)?;
+    Some(BLOCK + index.take(before).map(|entry| number(entry, 28, 4)).sum::<usize>())
 }
 
 /// A little-endian number.

@@ -1,11 +1,15 @@
 //! The three data directories that every case starts from.
 
 use logdrive_testkit_base::wait::{retry, wait_for};
-use logdrive_testkit_processes::{Cluster, Node, Shape};
+use logdrive_testkit_processes::{Cluster, Node, Shape, logdrive};
 
+use super::fields::{BUNDLED_GROUP, bundled_snapshot};
 use super::image::Image;
 use super::kinds::Store;
 use super::model::{Client, Model};
+use crate::process::on_disk::start;
+use crate::process::placement::wait_until_whole;
+use crate::process::restore::{back_up, prepare_new};
 
 pub(super) const VICTIM: usize = 0;
 pub(super) const INTACT: usize = 1;
@@ -14,18 +18,46 @@ pub(super) const LAGGING: usize = 2;
 macro_rules! settings {
     ($more:literal) => {
         concat!(
+            // Few heartbeats and no transfers keep many clusters at a time cheap.
+            "election_base_ms = 400\nelection_spread_ms = 100\nheartbeat_ms = 80\nbalance_leaders = false\n",
             "[log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"32 MiB\"\n",
-            "durable_writes = \"dsync\"\nscrub_interval_s = 1\n",
+            "durable_writes = \"dsync\"\nscrub_interval_s = 3\n",
             "[limits]\npayload_bytes = \"64 KiB\"\ncache_bytes = \"1 MiB\"\n[clients]\npark_ms = 1\n",
             $more
         )
     };
 }
 
-pub(super) fn shape(store: Store) -> Shape {
+/// The cluster on disk comes from a restore, which leaves a file of its own.
+pub(super) fn start_cluster(store: Store) -> Cluster {
+    if store == Store::Memory {
+        return Cluster::start(shape(store));
+    }
+    let (backups, mut source) =
+        (logdrive_testkit::temp_dir(), prepare_new(Shape { nodes: 1, ..shape(store) }));
+    start(&mut source.nodes, true);
+    wait_until_whole(&source, 1);
+    back_up(&source.nodes[0].clients, backups.path(), "1GiB");
+    drop(source);
+    let mut cluster = Cluster::prepare(shape(store));
+    for node in &cluster.nodes {
+        let output = logdrive(&[
+            "restore",
+            backups.path().to_str().unwrap(),
+            "--config",
+            node.config.to_str().unwrap(),
+        ]);
+        assert!(output.status.success(), "{output:?}");
+    }
+    start(&mut cluster.nodes, false);
+    wait_until_whole(&cluster, 3);
+    cluster
+}
+
+fn shape(store: Store) -> Shape {
     let (groups, more) = match store {
         // Enough groups for a bundle. The log keeps nothing that a snapshot has.
-        Store::Memory => (12, settings!("[snapshots]\nkeep_trailing_entries = 0\n")),
+        Store::Memory => (BUNDLED_GROUP as u64, settings!("[snapshots]\nkeep_trailing_entries = 0\n")),
         // The first group's log reaches back into the newest table, but not into the oldest.
         Store::Disk => (
             3,
@@ -50,14 +82,10 @@ pub(super) struct Fixture {
 impl Fixture {
     pub(super) fn build(store: Store, cluster: &mut Cluster) -> Fixture {
         let (mut model, nodes) = (Model::new(cluster.shape.groups), &mut cluster.nodes);
-        let mut client = Client::of_leaders(nodes);
-        wait_for("a bundle with a predecessor", || {
-            model.write_round(&mut client);
-            snapshot_all(&nodes[VICTIM], &model);
-            let image = Image::read(&nodes[VICTIM].dir);
-            let bundles = image.0.keys().filter(|path| path.ends_with(".bundle"));
-            (store == Store::Disk || bundles.count() >= 2).then_some(())
-        });
+        model.write_round(&mut Client::of_leaders(nodes));
+        if store == Store::Memory {
+            write_snapshots(nodes, &mut model);
+        }
         wait_until_applied(&nodes[LAGGING], &model);
         nodes[LAGGING].stop();
 
@@ -85,12 +113,36 @@ impl Fixture {
     }
 }
 
+/// Gives the second group a snapshot file, and the later ones a bundle. A start could do without them while the first segment exists.
+fn write_snapshots(nodes: &[Node], model: &mut Model) {
+    let (victim, mut client) = (&nodes[VICTIM], Client::of_leaders(nodes));
+    for _ in 0..2 {
+        model.groups[1].count(&mut client, "counter");
+        snapshot_each(victim, model, [2]);
+    }
+    wait_for("a bundle with a predecessor", || {
+        model.groups[2..].iter_mut().for_each(|group| group.count(&mut client, "counter"));
+        snapshot_together(victim, model);
+        let image = Image::read(&victim.dir);
+        image.0.keys().filter_map(|path| bundled_snapshot(image.bytes(path))).nth(1)
+    });
+    wait_for("the first segment to be recycled", || {
+        model.write_bulk(&mut client, 200..216);
+        snapshot_each(
+            victim,
+            model,
+            (1..=model.groups.len() as u64).chain([logdrive_catalog::CATALOG_GROUPS.start]),
+        );
+        (!victim.dir.join("core-0/wal-0000000000000001.seg").exists()).then_some(())
+    });
+}
+
 fn write_stage(nodes: &[Node], model: &mut Model, steps: std::ops::Range<u64>) {
     let mut client = Client::of_leaders(nodes);
     model.write_round(&mut client);
     model.write_bulk(&mut client, steps);
     model.write_round(&mut client);
-    snapshot_first_group(&nodes[VICTIM], model);
+    snapshot_each(&nodes[VICTIM], model, [1]);
 }
 
 /// Copies the running victim's directory. Then writes until the copy is outdated, and both nodes have recorded that of each other.
@@ -107,7 +159,7 @@ pub(super) fn copy_and_go_on(store: Store, nodes: &[Node], model: &mut Model) ->
         });
     }
     if store == Store::Disk {
-        snapshot_first_group(&nodes[VICTIM], model);
+        snapshot_each(&nodes[VICTIM], model, [1]);
     }
     copy
 }
@@ -123,14 +175,14 @@ pub(super) fn wait_until_applied(node: &Node, model: &Model) {
 }
 
 /// On disk, this syncs the store.
-fn snapshot_first_group(node: &Node, model: &Model) {
+fn snapshot_each(node: &Node, model: &Model, groups: impl IntoIterator<Item = u64>) {
     wait_until_applied(node, model);
     let mut connection = node.connect().unwrap();
-    retry("a snapshot", || snapshot(1).exec(&mut connection));
+    groups.into_iter().for_each(|group| retry("a snapshot", || snapshot(group).exec(&mut connection)));
 }
 
 /// Only requests that arrive together share a bundle.
-fn snapshot_all(node: &Node, model: &Model) {
+fn snapshot_together(node: &Node, model: &Model) {
     wait_until_applied(node, model);
     let mut connections: Vec<_> = model.groups.iter().map(|_| node.connect().unwrap()).collect();
     node.while_frozen(|| {

@@ -1,6 +1,6 @@
 //! The kinds of files and directories that a node has.
 
-use super::fields::{Layout, number};
+use super::fields::{Layout, bundled_snapshot, number};
 use super::image::Image;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -26,6 +26,7 @@ pub(super) struct Kind {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pick {
     Oldest,
+    SecondOldest,
     SecondNewest,
     Newest,
     UnusedSegment,
@@ -51,7 +52,7 @@ const IN_BOTH: &[Kind] = &[
     kind("log-dir", "core-0", Layout::Directory).busy(),
     kind("log-lock", "core-0/LOCK", Layout::Opaque).expendable(),
     kind("oldest-segment", SEGMENT, Layout::Segment).pick(Pick::Oldest),
-    kind("middle-segment", SEGMENT, Layout::Segment).pick(Pick::SecondNewest),
+    kind("middle-segment", SEGMENT, Layout::Segment).pick(Pick::SecondOldest),
     kind("newest-segment", SEGMENT, Layout::Segment).busy(),
     kind("spare-segment", SEGMENT, Layout::Opaque).pick(Pick::UnusedSegment).expendable(),
     kind("marks", "core-0/wal.marks", Layout::Marks).busy(),
@@ -62,11 +63,14 @@ const IN_BOTH: &[Kind] = &[
 const IN_MEMORY: &[Kind] = &[
     kind("newest-snapshot", SNAPSHOT, Layout::Snapshot),
     kind("replaced-snapshot", SNAPSHOT, Layout::Snapshot).pick(Pick::SecondNewest).expendable(),
+    // Unlike those, the log cannot stand in for these two.
+    kind("vital-snapshot", "snapshots-0/0000000000000002-#-#-#.snapshot", Layout::Snapshot),
     kind("bundle", "snapshots-0/#.bundle", Layout::Bundle),
 ];
 
 /// Keyspace 0 is fjall's list of keyspaces, and keyspace 1 has the rows.
 const ON_DISK: &[Kind] = &[
+    kind("restored", "restored", Layout::NodeFile),
     kind("store-dir", "store", Layout::Directory).busy(),
     kind("tree-dir", "store/tree", Layout::Directory).busy(),
     kind("store-lock", "store/tree/lock", Layout::Opaque).expendable(),
@@ -143,10 +147,14 @@ impl Kind {
     }
 
     pub(super) fn find<'a>(&self, image: &'a Image) -> Option<&'a str> {
-        let is_wanted = |path: &&str| is_unused_segment(image, path) == (self.pick == Pick::UnusedSegment);
+        let is_wanted = |path: &&str| match self.layout {
+            Layout::Bundle => bundled_snapshot(image.bytes(path)).is_some(),
+            _ => is_unused_segment(image, path) == (self.pick == Pick::UnusedSegment),
+        };
         let mut paths = self.family(image).into_iter().filter(is_wanted);
         match self.pick {
             Pick::Oldest | Pick::UnusedSegment => paths.next(),
+            Pick::SecondOldest => paths.nth(1),
             Pick::SecondNewest => paths.nth_back(1),
             Pick::Newest => paths.next_back(),
         }

@@ -37,9 +37,11 @@ fn damaged_node_serves_right_data_or_refuses_to_start() {
     let selection = Selection::from_environment();
     let mut results = Vec::new();
     for store in [Store::Memory, Store::Disk] {
-        let mut cluster = Cluster::start(fixture::shape(store));
+        let mut cluster = fixture::start_cluster(store);
         let fixture = Fixture::build(store, &mut cluster);
-        let cases = selection.choose(cases::all(&fixture));
+        let all = cases::all(&fixture);
+        let (count, cases) = (all.len(), selection.choose(all));
+        println!("running {} of the {count} cases of this store", cases.len());
         results.extend(run(&fixture, &cluster, &cases, selection.jobs));
     }
     assert!(!results.is_empty(), "LOGDRIVE_DAMAGE selects no case");

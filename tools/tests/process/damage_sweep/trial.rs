@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use logdrive_testkit_base::wait::{retry, wait_for};
+use logdrive_testkit_base::wait::{now, patience, retry, wait_for};
 use logdrive_testkit_processes::{Cluster, Node};
 use serde_json::Value;
 
@@ -25,7 +25,7 @@ const BAD_DIRECTORY: i32 = 3;
 /// A group that rightly waits for the intact node gives no sign of that. It is asked for several election timeouts, and for longer
 /// on a machine that answers slowly.
 const POLLS: u32 = 25;
-const PAUSE: Duration = Duration::from_millis(60);
+const PAUSE: Duration = Duration::from_millis(80);
 
 /// Returns the outcome, or the faults. No node runs before or after.
 pub(super) fn run(fixture: &Fixture, case: &Case, cluster: &mut Cluster) -> Result<String, String> {
@@ -54,7 +54,8 @@ pub(super) fn run(fixture: &Fixture, case: &Case, cluster: &mut Cluster) -> Resu
 /// The victim's last warnings and errors.
 pub(super) fn evidence(cluster: &Cluster) -> String {
     let stderr = cluster.nodes[VICTIM].stderr();
-    let lines: Vec<_> = stderr.lines().filter(|line| !line.is_empty() && !line.contains(" INFO ")).collect();
+    let is_routine = |line: &str| line.is_empty() || line.contains(" INFO ") || line.contains("lost contact");
+    let lines: Vec<_> = stderr.lines().filter(|line| !is_routine(line)).collect();
     format!("    {}", lines[lines.len().saturating_sub(12)..].join("\n    "))
 }
 
@@ -240,15 +241,16 @@ impl Trial<'_> {
         self.start(&[LAGGING]);
         self.nodes[LAGGING].wait_for_peers(1);
         let (mut client, mut silent) = (Client::of_leaders(self.nodes), Vec::from_iter(&self.model.groups));
-        // Without damage, the two must form a quorum. Otherwise the other cases would prove nothing.
-        let mut polls = 0..if self.case.kinds.is_empty() { u32::MAX } else { POLLS };
+        let (mut polls, deadline) = (0..POLLS, now() + patience() / 6);
         wait_for("a quorum with the lagging node", || {
             std::thread::sleep(PAUSE);
             silent.retain(|group| match group.compare(&mut client) {
                 Ok(Some(wrong)) => panic!("WRONG ANSWER while the intact node is down: {wrong}"),
                 answer => answer.is_err(),
             });
-            (silent.is_empty() || polls.next().is_none()).then_some(())
+            // Without damage, the two must form a quorum. Otherwise the other cases would prove nothing.
+            let is_over = !self.case.kinds.is_empty() && (polls.next().is_none() || now() > deadline);
+            (silent.is_empty() || is_over).then_some(())
         });
         self.outcome.push(if silent.is_empty() { "right data" } else { "repaired by the peer" });
     }
