@@ -197,3 +197,14 @@ fn kills_are_forgotten_once_the_entry_is_applied() {
         assert_eq!(run(TEST, dir.path(), SURVIVE), Ok(format!("{} | {1} | {1}", 5 + round, 4 + round)));
     }
 }
+
+#[test]
+fn node_outlives_the_truncation_of_its_notes() {
+    let dir = temp_dir();
+    let settings = single_node(dir.path(), 1);
+    let notes = settings.dir.join("applying");
+    let engine = Engine::start(settings, |_| PerGroup::<Count>::default(), Vec::new()).unwrap();
+    std::fs::File::options().write(true).open(notes).unwrap().set_len(0).unwrap();
+    assert_eq!(write(&engine.group(GroupId(1)).unwrap(), GOOD), "1");
+    engine.shutdown().unwrap();
+}

@@ -88,6 +88,7 @@ pub(crate) use self::log::contents::{CopyError, LogContents};
 pub(crate) use self::log::restored::{RestoredLog, RestoredReplica};
 pub use self::machine::clocks::LEVEL_WITH_TIME;
 pub use self::machine::crash_marker::CrashMarker;
+pub(crate) use self::machine::crash_marker::MarkerStore;
 pub(crate) use self::peers::demand::is_standing;
 pub use self::peers::link::LinkDemand;
 pub use self::peers::round_trips::RoundTrip;

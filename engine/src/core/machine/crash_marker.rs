@@ -4,9 +4,12 @@
 //!
 //! | records | words |
 //! |---|---|
-//! | the header | magic number and version, program, 1 if the death before this run was in a call for several groups |
+//! | the header | magic number and version, program, 1 if the death before this run was in a call for several groups, a word for its [`MarkerStore`] |
 //! | 255 lanes, one for each call in progress | state, group, first entry, last entry |
 //! | 768 suspects | deaths (0 if unused), group, first entry, last entry, entry of the latest death, checksum |
+//!
+//! Memory that ends with the process needs a [`MarkerStore`]. Saving a mark is too slow for every call, so only those that need
+//! [`Care`] are marked then, and any other death counts as one in a call for several groups.
 //!
 //! Nothing is synced, and any content is safe: at worst, a poisonous entry is found again or a healthy group pauses.
 
@@ -47,11 +50,22 @@ thread_local! {
 #[derive(Clone, Default)]
 pub struct CrashMarker(Option<Arc<Shared>>);
 
+/// Keeps a copy of a marker's memory for the next start.
+pub(crate) trait MarkerStore: Send + Sync {
+    /// Replaces a record, perhaps later.
+    fn save(&self, record: usize, words: [u64; RECORD_WORDS]);
+    /// Waits until what was saved would outlive the process, or gives up.
+    fn flush(&self);
+    /// Whether calls that need no care are marked too.
+    fn wants_all_calls(&self) -> bool;
+}
+
 struct Shared {
+    saved: Option<Arc<dyn MarkerStore>>,
     memory: Arc<dyn AsRef<[AtomicU64]> + Send + Sync>,
     /// As of the start.
     suspects: Vec<Suspect>,
-    /// The previous run died in a call.
+    /// The previous run died in a call, or may have.
     has_died: bool,
     /// Held during a call for a suspect. Two at once would share the blame for a death.
     is_testing: Mutex<bool>,
@@ -79,7 +93,7 @@ pub(crate) struct Suspect {
 }
 
 /// How entries must be applied, so that a death would point to them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Care {
     /// Together with those of other groups.
     #[default]
@@ -112,6 +126,16 @@ impl CrashMarker {
     ///
     /// `program` identifies the executable. When it changes, the entries that killed the previous one are tried again at once.
     pub fn open(memory: Arc<dyn AsRef<[AtomicU64]> + Send + Sync>, program: u64) -> CrashMarker {
+        CrashMarker::open_saved(memory, program, None, false)
+    }
+
+    /// Like [`CrashMarker::open`], for memory that was read from `saved`. `was_killed`: the previous run did not stop by itself.
+    pub(crate) fn open_saved(
+        memory: Arc<dyn AsRef<[AtomicU64]> + Send + Sync>,
+        program: u64,
+        saved: Option<Arc<dyn MarkerStore>>,
+        was_killed: bool,
+    ) -> CrashMarker {
         let Some(words) = (*memory).as_ref().get(..CrashMarker::WORDS) else { return CrashMarker(None) };
         if words[0].load(Relaxed) != MAGIC {
             words.iter().for_each(|word| word.store(0, Relaxed));
@@ -120,25 +144,32 @@ impl CrashMarker {
         let (lanes, rows) = records.split_at(LANES_MAX);
         let [_, earlier_program, was_shared] = load(&header[0]);
         let calls: Vec<_> = lanes.iter().filter_map(take_call).collect();
-        store(&header[0], [MAGIC, program, calls.contains(&None).into()]);
+        let is_shared = calls.contains(&None) || (was_killed && calls.is_empty());
+        store(&header[0], [MAGIC, program, is_shared.into()]);
         for entries in calls.iter().flatten() {
             // A call for several groups names no entries, so its death counts for those that the next one names.
             count_death(rows, *entries, 1 + u64::from(was_shared == 1));
         }
-        let has_died = !calls.is_empty();
+        let has_died = was_killed || !calls.is_empty();
         let mut suspects: Vec<_> = suspects_in(rows).collect();
         for suspect in &mut suspects {
-            suspect.is_stopping = suspect.deaths >= DEATHS_MAX && has_died && earlier_program == program;
+            suspect.is_stopping =
+                suspect.deaths >= DEATHS_MAX && !calls.is_empty() && earlier_program == program;
         }
         let (is_testing, tested) = (Mutex::new(false), Condvar::new());
-        CrashMarker(Some(Arc::new(Shared { memory, suspects, has_died, is_testing, tested })))
+        CrashMarker(Some(Arc::new(Shared { saved, memory, suspects, has_died, is_testing, tested })))
     }
 
     pub(crate) fn suspects(&self) -> &[Suspect] {
         self.0.as_ref().map_or(&[], |shared| &shared.suspects)
     }
 
-    /// Whether the previous run died while it applied entries.
+    /// Whether this run has entries to apply with care.
+    pub(crate) fn is_searching(&self) -> bool {
+        self.has_died() || !self.suspects().is_empty()
+    }
+
+    /// Whether the previous run may have died while it applied entries.
     pub(crate) fn has_died(&self) -> bool {
         self.0.as_ref().is_some_and(|shared| shared.has_died)
     }
@@ -146,6 +177,9 @@ impl CrashMarker {
     /// Marks a call for `entries`, or for several groups. For a suspect, it first waits until no other is being applied.
     pub(crate) fn begin(&self, entries: Option<Entries>, care: Care) -> Call {
         let Some(shared) = &self.0 else { return Call { lane: None, care } };
+        if care == Care::Shared && shared.saved.as_ref().is_some_and(|saved| !saved.wants_all_calls()) {
+            return Call { lane: None, care };
+        }
         if care == Care::Suspect {
             let is_testing = shared.is_testing.lock().unwrap_or_else(PoisonError::into_inner);
             let turn = shared.tested.wait_while(is_testing, |is_testing| *is_testing);
@@ -161,6 +195,10 @@ impl CrashMarker {
                 store(rest, [group.0, first, last]);
             }
             state.store(if entries.is_some() { ONE_GROUP } else { SEVERAL_GROUPS }, Release);
+            if let Some(saved) = &shared.saved {
+                saved.save(1 + lane, load(&lanes[lane]));
+                saved.flush();
+            }
         }
         // The work must not move ahead of its mark.
         compiler_fence(SeqCst);
@@ -170,7 +208,7 @@ impl CrashMarker {
     pub(crate) fn end(&self, call: Call) {
         let Some(shared) = &self.0 else { return };
         if let Some(lane) = call.lane {
-            shared.lanes()[lane][0].store(FREE, Release);
+            shared.free(1 + lane);
         }
         if call.care == Care::Suspect {
             *shared.is_testing.lock().unwrap_or_else(PoisonError::into_inner) = false;
@@ -189,12 +227,20 @@ impl CrashMarker {
     /// Keeps later runs from suspecting these entries.
     pub(crate) fn clear(&self, suspect: &Suspect) {
         if let Some(shared) = &self.0 {
-            shared.records()[1 + LANES_MAX + suspect.row][0].store(0, Relaxed);
+            shared.free(1 + LANES_MAX + suspect.row);
         }
     }
 }
 
 impl Shared {
+    /// The copy goes first, because another thread may claim a free lane at once.
+    fn free(&self, record: usize) {
+        if let Some(saved) = &self.saved {
+            saved.save(record, [FREE; RECORD_WORDS]);
+        }
+        self.records()[record][0].store(FREE, Release);
+    }
+
     fn records(&self) -> &[Record] {
         (*self.memory).as_ref().as_chunks().0
     }

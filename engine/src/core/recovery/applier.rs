@@ -127,6 +127,11 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
+    /// After a death, each call is for one group.
+    fn call_care(&self) -> Care {
+        if self.suspects.marker.has_died() { self.care.max(Care::Alone) } else { self.care }
+    }
+
     fn fail(&mut self, message: String) {
         assert!(self.contains, "the state machine failed: {message}");
         self.panicked = Some(message);
@@ -150,6 +155,7 @@ impl<M: StateMachine> Applier<M> {
         if self.panicked.is_some() || crate::mutant::SPLIT_NOT_REPLAYED.on() {
             return;
         }
+        let care = self.call_care();
         let split = || {
             contained(|| {
                 if !crate::mutant::MERGE_NOT_REPLAYED.on() {
@@ -159,7 +165,7 @@ impl<M: StateMachine> Applier<M> {
             })
         };
         let entry = Some(Entries::one(ids[slot as usize], index.0));
-        match self.suspects.marker.during(entry, self.care, split).and_then(|split| split) {
+        match self.suspects.marker.during(entry, care, split).and_then(|split| split) {
             Ok(seed) => self.seeds.extend(seed.map(|seed| (slot, seed))),
             Err(message) => self.fail(message),
         }
@@ -208,7 +214,7 @@ impl<M: StateMachine> Applier<M> {
             bytes_before = self.note_peaks(entries);
             let is_one_group = entries.iter().all(|entry| entry.slot == first.slot);
             let marked = Entries { group: first.group, first: first.index.0, last: last.index.0 };
-            let call = self.suspects.marker.begin(is_one_group.then_some(marked), self.care);
+            let call = self.suspects.marker.begin(is_one_group.then_some(marked), self.call_care());
             let (machine, replies) = (&mut self.machine, &mut self.replies);
             let mut apply = || {
                 machine.apply(entries, replies);

@@ -34,7 +34,7 @@ use crate::runtime::executor::clock;
 use crate::runtime::executor::reply::{ReplyReceiver, ReplySender, reply};
 use crate::runtime::identity::authenticator::Authenticator;
 use crate::runtime::identity::directory_writer::{DirectoryWriter, random};
-use crate::runtime::identity::marker_file;
+use crate::runtime::identity::marker_file::MarkerFile;
 use crate::runtime::identity::open::{OpenedNode, open};
 use crate::runtime::net::tls::PeerTls;
 use crate::runtime::shared::inbox::{Inbox, InboxItem};
@@ -54,6 +54,7 @@ pub struct Engine {
     threads: Vec<JoinHandle<()>>,
     workers: Workers,
     _watchdog: Option<Watchdog>,
+    _marker: MarkerFile,
     /// Dropped last: it holds the lock of the directory.
     _writer: DirectoryWriter,
 }
@@ -196,7 +197,7 @@ impl Engine {
         let authenticator = Arc::new(Authenticator::new(memory, tls));
         let services = Arc::new(services);
         let mut listener = Some(listener);
-        let marker = marker_file::open(&node.settings.dir);
+        let mut marker = MarkerFile::open(&node.settings.dir);
         let mut workers = Workers::default();
         let mut starting = Starting::new(node.clone());
         for (core, dirs) in (0..node.settings.cores).zip(dirs) {
@@ -227,7 +228,7 @@ impl Engine {
                 opened: starting.opened_sender.clone(),
                 go,
             };
-            let machine = machine.for_core(&node, CoreId(core), marker.clone(), &mut workers)?;
+            let machine = machine.for_core(&node, CoreId(core), marker.marker(), &mut workers)?;
             starting.spawn(core, go_sender, move || thread::run(start, machine))?;
         }
         let watchdog = glommio.then(|| Watchdog::start(node.clone())).transpose();
@@ -235,8 +236,10 @@ impl Engine {
         let ends = starting.await_open()?;
         // This must precede every log write and handshake of this boot.
         authenticator.identity.begin(writer.begin_logs(ends)?);
+        marker.begin_serving();
         let threads = starting.go();
-        let engine = Engine { node, address, threads, workers, _writer: writer, _watchdog: watchdog };
+        let engine =
+            Engine { node, address, threads, workers, _writer: writer, _watchdog: watchdog, _marker: marker };
         engine.await_turns();
         guard.map(GlommioGuard::end_start).transpose()?;
         Ok(engine)

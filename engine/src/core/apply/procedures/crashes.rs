@@ -1,11 +1,11 @@
 //! The last resort for an entry that kills the process: it runs out of memory, aborts or overflows its stack.
 //!
-//! Every replica dies at such an entry, and again after every restart. So each call of the state machine is noted in the node's
+//! Every replica dies at such an entry, and again after every restart. So calls of the state machine are noted in the node's
 //! [`CrashMarker`](crate::core::CrashMarker), and each start after a death narrows the search:
 //!
 //! | the process died in a call for | the next start |
 //! |---|---|
-//! | several groups | gives each group calls of its own, for the entries that are already in its log |
+//! | several groups, or nobody knows where | gives each group calls of its own, for the entries that are already in its log |
 //! | some entries of one group | suspects them, and applies them one at a time |
 //! | one suspect, and that was the third death | stops the group before that entry, as a [panic](super::panics) does |
 //!

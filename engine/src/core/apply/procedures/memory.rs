@@ -35,6 +35,8 @@ use crate::wire::EntryKind;
 
 /// A machine that has costly entries gets about this much in one call, so that its charges can end the turn in time.
 const CALL_BYTES: u64 = 64 << 10;
+/// The most calls in one turn that wait for their mark to be saved.
+const MARKED_CALLS_MAX: u64 = 16;
 
 /// Applies entries up to the turn's budget. The rest waits for the next turn.
 pub(super) fn apply_committed<D: Disk, M: StateMachine>(
@@ -79,6 +81,9 @@ fn apply_some<D: Disk, M: StateMachine>(
     call.into_iter().for_each(|call| states.guard.suspects.marker.end(call));
     if let Some(Entries { group, last, .. }) = entries.filter(|_| is_applied) {
         states.guard.suspects.on_passed(group, last);
+    }
+    if care != Care::Shared {
+        *budget = budget.saturating_sub(host.parts.settings.apply_bytes_per_turn / MARKED_CALLS_MAX);
     }
     is_applied && is_cut
 }
@@ -278,8 +283,9 @@ fn choose_ranges<D: Disk, M: StateMachine>(
                 Plan::Now(cost) => *budget = budget.saturating_sub(cost),
                 Plan::Aside(task) if next == first => {
                     let (marker, entry) = (guard.suspects.marker.clone(), Entries::one(id, next));
-                    let marked =
-                        move |reply: &mut _| marker.during(Some(entry), Care::Shared, || task(reply));
+                    let marked = move |reply: &mut _| {
+                        marker.during(Some(entry), care.min(Care::Alone), || task(reply))
+                    };
                     helpers.add(now, slot, None, Box::new(marked));
                     // Preparing the task may have copied a lot.
                     *budget = 0;
