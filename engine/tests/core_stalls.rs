@@ -1,7 +1,9 @@
 //! Disk stalls. A leader keeps its groups through a short stall and sheds them in a long one, even when idle.
 //! No acknowledged write is lost.
 
-use logdrive::api::TimingPreset;
+use logdrive::api::{Error, TimingPreset};
+use logdrive::core::Event;
+use logdrive_shard::{MemberStep, MembershipChange, NodeId};
 use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms, payload};
 use logdrive_wal::{Fault, FaultKind, OpKind};
 
@@ -111,4 +113,61 @@ fn leadership_avoids_repeatedly_stalling_disk() {
         }
     }
     cluster.run_until(ms(60_000), |cluster| led(cluster) == 3);
+}
+
+/// Like a full file system that copies on write, it refuses writes into allocated space too.
+fn refuse_writes(cluster: &mut Cluster, node: u32) {
+    let fault = Fault { times: u32::MAX, ..Fault::next(OpKind::Write, FaultKind::Errno(libc::ENOSPC)) };
+    cluster.node(node).platter.inject(fault);
+}
+
+fn led_by_node_1(nodes: u32) -> Cluster {
+    let mut cluster = Cluster::new(Setup { nodes, groups: 1, preferred: false, ..Setup::default() });
+    cluster.elect();
+    cluster.settle();
+    let leader = cluster.leader(1);
+    if leader != 1 {
+        let token = cluster.transfer(leader, 1, 1);
+        assert!(cluster.wait(leader, token).result.is_ok());
+    }
+    cluster.settle();
+    cluster
+}
+
+#[test]
+fn accepted_requests_end_on_full_disks_and_commit_when_space_returns() {
+    for (nodes, full) in [(1, &[1][..]), (3, &[1, 2]), (3, &[2, 3]), (3, &[1, 2, 3])] {
+        let mut cluster = led_by_node_1(nodes);
+        full.iter().for_each(|node| refuse_writes(&mut cluster, *node));
+        let change = MembershipChange::of(&[MemberStep::Remove(NodeId(3))]);
+        let mut tokens = vec![cluster.propose(1, 1, b"accepted")];
+        tokens.extend((nodes == 3).then(|| cluster.change(1, 1, &change)));
+        for token in tokens {
+            assert_eq!(cluster.wait(1, token).result, Err(Error::Indeterminate), "{full:?}");
+        }
+        let refused = cluster.write(1, b"refused").result;
+        assert!(matches!(refused, Err(Error::OutOfSpace { .. })), "{full:?}: {refused:?}");
+        full.iter().for_each(|node| cluster.node(*node).platter.clear_faults());
+        cluster.run_for(ms(3_000));
+        assert!(cluster.write(1, b"later").result.is_ok(), "{full:?}");
+        let leader = cluster.leader(1);
+        let applied = cluster.core(leader).journal().entries[0].iter().map(|(_, payload)| &payload[..]);
+        assert_eq!(Vec::from_iter(applied), [&b"accepted"[..], b"later"], "{full:?}");
+    }
+}
+
+#[test]
+fn sole_voter_ends_requests_only_in_a_long_stall() {
+    let mut cluster = led_by_node_1(1);
+    stall(&mut cluster, 1, 2_000 * MS);
+    assert!(cluster.write(1, b"slow").result.is_ok());
+    cluster.node(1).platter.clear_faults();
+    stall(&mut cluster, 1, 30_000 * MS);
+    cluster.node(1).snapshots.inject(Fault::next(OpKind::Write, FaultKind::Delay(30_000 * MS)));
+    let snapshot = cluster.ask(1, |port, token| Event::Snapshot { port, token, slot: Cluster::slot(1) });
+    assert_eq!(cluster.write(1, b"stuck").result, Err(Error::Indeterminate));
+    assert_eq!(cluster.wait(1, snapshot).result, Err(Error::SnapshotFailed));
+    cluster.node(1).platter.clear_faults();
+    cluster.run_for(ms(35_000));
+    assert!(cluster.write(1, b"later").result.is_ok());
 }

@@ -114,9 +114,11 @@ pub enum Error {
         /// When to try again.
         retry_after: Duration,
     },
-    /// Leadership was lost after the append, and the outcome is still unknown: the entry may or may not
+    /// Leadership was lost after the append, or disks are full or stalled, and the outcome is still unknown: the entry may or may not
     /// commit. Operations on whole groups also end with this while they lack a quorum.
-    #[error("the leader or the quorum was lost after the request was accepted: it may or may not commit")]
+    #[error(
+        "the leader or the quorum was lost, or could not write to disk, after the request was accepted: it may or may not commit"
+    )]
     Indeterminate,
     /// A local read asked for a later index than this node applied.
     #[error("this node has applied up to index {have}, but the read requires {want}")]

@@ -19,6 +19,7 @@ use super::leadership::procedures::slowness::review_speed;
 use super::lifecycle::procedures::announce::invite_when_due;
 use super::lifecycle::procedures::hosting::known_leader;
 use super::lifecycle::procedures::retire::retire_when_due;
+use super::log::procedures::blocked::{next_blocked_check, watch_blocked_requests};
 use super::log::procedures::durable::{poll_log, release_deferred};
 use super::log::procedures::log_space::{poll_log_pressure, report_log_full};
 use super::log::procedures::repair::repair_when_due;
@@ -69,6 +70,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         expire_stalled_reads(&mut host.parts, &mut host.rafts, &host.config, |slot| {
             states.backend.is_helping(slot)
         });
+        watch_blocked_requests(&mut host.parts, &host.rafts, &mut states.snapshots);
         watch_shortage(host, &mut states.machine, &states.backend, &states.guard, &mut states.snapshots);
         watch_restart_memory(host, &states.machine, &states.backend, &states.guard, &mut states.snapshots);
         poll_snapshots(host, states);
@@ -116,7 +118,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     #[inline]
-    fn deadlines(&self) -> [(&'static str, Moment); 25] {
+    fn deadlines(&self) -> [(&'static str, Moment); 26] {
         let Core { host, states, .. } = self;
         let at = |nanos: Option<u64>| nanos.map_or(Moment::NEVER, Moment);
         [
@@ -130,6 +132,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 "a full log",
                 host.parts.log.next_write_retry().min(host.parts.eligibility.next_room_decision()),
             ),
+            ("requests that a log blocks", next_blocked_check(&host.parts)),
             ("the log's mark", at(host.parts.log.wal().mark_due_nanos())),
             ("local reads", host.parts.requests.next_local_read_deadline()),
             ("stalled reads", next_read_timeout(&host.config, &host.parts.requests)),

@@ -66,6 +66,13 @@ impl PendingWrite {
 }
 
 impl<D: Disk> Wal<D> {
+    /// Like [`Wal::oldest_write_nanos`], but a write that has found the disk full counts from its latest attempt.
+    #[doc(hidden)]
+    pub fn oldest_attempt_nanos(&self) -> Option<u64> {
+        let write = self.writes.iter().find(|write| write.state == WriteState::InFlight);
+        write.map(|write| write.submitted_nanos).into_iter().chain(self.marks.in_flight_since()).min()
+    }
+
     /// Whether fault injection closes the open batch early. That needs room, because each batch starts a new
     /// block.
     #[inline(always)]

@@ -37,6 +37,9 @@ use crate::wire::EntryKind;
 /// How often a log that is out of space is tried again.
 pub(super) const LOG_RETRY: Duration = Duration::from_millis(100);
 
+/// A disk that has stalled for this long hangs, unless a stall may last longer.
+const HUNG_AFTER: Duration = Duration::from_secs(5);
+
 /// The log of all groups of a core.
 pub(crate) struct Log<D: Disk> {
     wal: Wal<D>,
@@ -55,6 +58,10 @@ pub(crate) struct Log<D: Disk> {
     state_record_bytes: u64,
     /// When to retry a log that is out of space.
     retry_at: Moment,
+    /// When to look for requests that a full or stalled log blocks; see `procedures/blocked`.
+    blocked_check_at: Moment,
+    /// The slots that had such requests at the last check, ascending, with their applied indexes.
+    blocked: Vec<(u32, LogIndex)>,
     /// The log has completed something that the next turn must collect.
     has_completions: bool,
     /// See [`Log::reported_end`].
@@ -104,6 +111,8 @@ impl<D: Disk> Log<D> {
             awaiting: AwaitingDurable::default(),
             unwritten: Vec::new(),
             retry_at: Moment::NEVER,
+            blocked_check_at: Moment::NEVER,
+            blocked: Vec::new(),
             has_completions: false,
             base: 0,
         }
@@ -184,6 +193,12 @@ impl<D: Disk> Log<D> {
     pub(crate) fn is_stalled(&self, now: Moment, limit: Duration) -> bool {
         let is_late = self.wal.oldest_write_nanos().is_some_and(|since| now.since(Moment(since)) >= limit);
         is_late && *self.wal.health() != Health::OutOfSpace
+    }
+
+    /// Whether the disk, full or not, has left a write unanswered for so long that it may never answer.
+    #[inline]
+    pub(crate) fn is_hung(&self, now: Moment, stall: Duration) -> bool {
+        self.wal.oldest_attempt_nanos().is_some_and(|since| now.since(Moment(since)) >= stall.max(HUNG_AFTER))
     }
 
     /// Whether leaders may apply entries that are not durable here yet. Beyond half of the backlog's limit their clients wait for the

@@ -352,6 +352,11 @@ impl Peers {
         self.links.iter().map(|link| link.builder.bytes()).max().unwrap_or(0)
     }
 
+    #[inline]
+    pub(crate) fn is_any_full(&self) -> bool {
+        self.any_full
+    }
+
     /// Whether enough voters have space for an entry.
     #[inline(always)]
     pub(crate) fn quorum_has_room(&self, me: NodeId, group: &Group) -> bool {

@@ -1,5 +1,7 @@
 //! Requests that wait for a membership change or a leader transfer.
 
+use std::collections::BTreeSet;
+
 use logdrive_shard::{LogIndex, NodeId, TransferEnd};
 
 use super::{PendingChange, PendingTransfer, Requests};
@@ -38,6 +40,11 @@ impl Requests {
         for change in self.changes.iter_mut().filter(|change| change.slot == slot && change.leaves) {
             (change.index, change.leaves) = (index, false);
         }
+    }
+
+    /// The groups with an unanswered membership change.
+    pub(crate) fn changing_slots(&self) -> BTreeSet<u32> {
+        self.changes.iter().map(|change| change.slot).collect()
     }
 
     /// Answers the changes of a group up to `applied`.

@@ -190,6 +190,16 @@ impl Requests {
         });
     }
 
+    pub(crate) fn has_proposals(&self, hot: &SlotState) -> bool {
+        self.proposals.first(hot).is_some()
+    }
+
+    /// Ends all of a group's appended proposals and membership changes with [`Error::Indeterminate`].
+    pub(crate) fn abort_appended(&mut self, hot: &mut SlotState, slot: u32) {
+        self.abort_proposals_from(hot, LogIndex(1));
+        self.fail_changes(slot, LogIndex(0));
+    }
+
     fn fail_proposals_until(&mut self, hot: &mut SlotState, last: LogIndex, error: Error) {
         self.proposals.cut_until(hot, last.0, |gone| {
             self.admission.finish((gone.port, gone.token), gone.bytes as usize, Err(error), &[]);

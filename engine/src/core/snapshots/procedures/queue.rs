@@ -164,3 +164,12 @@ pub(super) fn answer_waiters<D: Disk, M: StateMachine>(
         want_snapshot(snapshots, slot, true);
     }
 }
+
+/// Ends the requests for a group's snapshot, which may still be written later.
+pub(in crate::core) fn fail_waiters<D: Disk, M: StateMachine>(
+    requests: &mut Requests,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+) {
+    answer_waiters(requests, snapshots, slot, Err(Error::SnapshotFailed));
+}
