@@ -26,6 +26,12 @@ pub(crate) struct Bulletin {
     /// Its leader priority. Only under a policy.
     #[serde(skip_serializing_if = "crate::is_zero")]
     pub(crate) priority: u64,
+    /// Its replicas store nothing, so it counts as down.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_disk_hung: bool,
+    /// It is drained, or unfit to lead. Only under a policy.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) refuses_leaders: bool,
     /// The newest catalog group that the node has or has heard of.
     pub(crate) catalog: Option<u64>,
     /// The groups that it leads. With key ranges, only group 1, the catalog and the groups that are changing.
@@ -157,7 +163,7 @@ pub struct NodeOverview {
     /// Its entry in the catalog.
     #[serde(flatten)]
     pub record: NodeRecord,
-    /// Whether the catalog's leader hears it.
+    /// Whether the catalog's leader hears it, and its disk does not hang.
     pub is_up: bool,
     /// The number of groups that it votes in.
     pub replicas: u64,

@@ -26,7 +26,7 @@ pub struct Options {
     pub transfer_bytes_per_s: u64,
     /// Without a policy, groups split, merge and spread only on request.
     pub policy: Option<Policy>,
-    /// How long a node must have been down before its replicas are restored elsewhere. `None` means never, or 10 minutes under a
+    /// How long a node must have been down, or its disk have hung, before its replicas are restored elsewhere. `None` means never, or 10 minutes under a
     /// policy. Give all nodes the same value. It needs feature level 6.
     pub replace_after: Option<Duration>,
     /// Whether the state machine has [key ranges](logdrive::api::KeyRange).

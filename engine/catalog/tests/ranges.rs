@@ -129,3 +129,21 @@ fn ranges_survive_other_cores_and_leave_a_dead_node() {
         nodes.assert_scan(&nodes.client(1));
     }
 }
+
+#[test]
+fn policy_takes_the_preference_from_a_drained_node() {
+    let mut policy = Policy::default();
+    policy.interval = Duration::from_millis(100);
+    let mut nodes = Nodes::start(false, Some(policy));
+    let client = nodes.client(4);
+    nodes.cluster.engine(3).drain(true);
+    block_on(nodes.cluster.engine(1).client(GroupId(1)).prefer_leader_by(NodeId(3), deadline())).unwrap();
+    let leader = eventually("another preference", || {
+        nodes.write(&client, '+', "a");
+        let mut operations = block_on(client.catalog_by(deadline())).ok()?.operations.into_iter();
+        operations
+            .find(|it| it.phase == Phase::Done && it.reason.as_deref() == Some("node 3 takes no leaders"))?
+            .leader
+    });
+    assert_ne!(leader, 3);
+}

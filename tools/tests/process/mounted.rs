@@ -52,6 +52,12 @@ impl Mounted {
         std::fs::File::open(&self.root).unwrap().sync_all().unwrap();
     }
 
+    /// Makes every write wait, until the result is dropped.
+    pub(crate) fn freeze(&self) -> Frozen<'_> {
+        run("fsfreeze", &["--freeze".as_ref(), &self.root]).unwrap();
+        Frozen(self)
+    }
+
     /// Stops the file system without flushing it: what was not durable is gone, and every further call fails.
     pub(crate) fn cut_power(&self) {
         const SHUTDOWN: Opcode = opcode::read::<u32>(b'X', 125);
@@ -70,6 +76,16 @@ impl Mounted {
 
     fn filler(&self) -> PathBuf {
         self.root.join("filler")
+    }
+}
+
+pub(crate) struct Frozen<'a>(&'a Mounted);
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        if let Err(why) = run("fsfreeze", &["--unfreeze".as_ref(), &self.0.root]) {
+            eprintln!("{} stays frozen: {why}", self.0.root.display());
+        }
     }
 }
 

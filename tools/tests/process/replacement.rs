@@ -1,4 +1,4 @@
-//! A wiped node is replaced by one command, and a dead one by none.
+//! A wiped node is replaced by one command, and a dead or frozen one by none.
 
 use logdrive_testkit_base::wait::wait_for;
 use logdrive_testkit_processes::{Cluster, Node, Shape, edit, logdrive, text};
@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::admin::{REFUSED, TIMED_OUT, UNWELL, wait_for_groups, wait_for_output};
 use super::doctor::wait_for_findings;
 use super::load::{check_cluster, under_load, wait_for_writes};
+use super::mounted::Mounted;
 use super::placement::{done, expect, grow, start_in_zones, wait_until_whole};
 
 /// Wipes a node, and gives its addresses another number.
@@ -84,6 +85,26 @@ fn dead_node_loses_its_replicas_unless_many_are_missing() {
     });
     wait_for_groups(&cluster, "4", |group| *voters(group) == json!([2, 3, 4]));
     done(&cluster, "node remove 5");
+    wait_until_whole(&cluster, 4);
+    check_cluster(&cluster.addresses(), &written);
+}
+
+#[test]
+fn frozen_node_keeps_answering_and_loses_its_replicas() {
+    let more = "[placement]\nreplace_after = \"3s\"\n";
+    let mut cluster = Cluster::prepare(Shape { groups: 4, more, ..Shape::default() });
+    let Some(disk) = Mounted::new(&cluster.nodes[2].dir, 1 << 30) else { return };
+    edit(&cluster.nodes[2].config, "disk_stall_ms = 60000", "disk_stall_ms = 3000");
+    cluster.nodes.iter_mut().for_each(|node| node.spawn(true));
+    cluster.nodes.iter_mut().for_each(Node::wait_ready);
+    wait_until_whole(&cluster, 3);
+    grow(&mut cluster, 4);
+    let written = under_load(&mut cluster, |cluster, acknowledged| {
+        wait_for_writes(acknowledged);
+        let _frozen = disk.freeze();
+        wait_for_groups(cluster, "all", |group| *voters(group) == json!([1, 2, 4]));
+        assert_eq!(wait_for("an answer of the frozen node", || cluster.nodes[2].count("leaders")), 0);
+    });
     wait_until_whole(&cluster, 4);
     check_cluster(&cluster.addresses(), &written);
 }

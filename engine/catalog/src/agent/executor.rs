@@ -77,7 +77,7 @@ impl Agent {
         self.own.obstacles.insert(id, reason);
     }
 
-    /// Why a split or merge of a group that this node leads can never happen. No step would be taken, so the engine would not say so.
+    /// Why an operation on a group that this node leads cannot happen, where the engine would not say so.
     fn objection(&self, operation: &Operation) -> Option<String> {
         let (group, before) = (operation.change.group()?, &operation.before);
         let led = self
@@ -86,6 +86,10 @@ impl Agent {
             .get(&group)
             .filter(|led| led.is_settled && led.record.version >= before.version)?;
         let is_outdated = match &operation.change {
+            Change::Move { voters, .. } if led.record.voters == *voters => {
+                let node = operation.leader.filter(|_| led.record.preferred_leader != operation.leader)?;
+                return self.bulletin(node)?.refuses_leaders.then(|| format!("node {node} takes no leaders"));
+            }
             Change::SplitAt { key, .. } => {
                 led.next != operation.new_group && !led.record.range()?.contains(key)
             }

@@ -108,7 +108,7 @@ impl Agent {
                 node,
                 NodeOverview {
                     record: record.clone(),
-                    is_up: bulletin.is_some(),
+                    is_up: !self.is_down(node),
                     replicas: 0,
                     leaders: 0,
                     transfer_bytes_per_s,

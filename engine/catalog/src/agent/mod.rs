@@ -259,14 +259,22 @@ impl Agent {
         }
     }
 
+    /// Sets what keeps this node from its work although it is heard.
+    pub(crate) fn set_condition(&mut self, is_disk_hung: bool, refuses_leaders: bool) {
+        let condition = (is_disk_hung, refuses_leaders && self.options.policy.is_some());
+        self.wake_if((self.own.is_disk_hung, self.own.refuses_leaders) != condition);
+        (self.own.is_disk_hung, self.own.refuses_leaders) = condition;
+    }
+
     pub(crate) fn node_conditions(&self) -> Conditions {
         let up = self.nodes.keys().filter_map(|node| Some((*node, self.bulletin(*node)?)));
-        let highest = up.clone().map(|(_, bulletin)| bulletin.priority).max();
+        let willing = up.clone().filter(|(_, bulletin)| !bulletin.refuses_leaders);
+        let highest = willing.map(|(_, bulletin)| bulletin.priority).max();
         Conditions {
-            down: self.nodes.keys().copied().filter(|node| self.bulletin(*node).is_none()).collect(),
+            down: self.nodes.keys().copied().filter(|node| self.is_down(*node)).collect(),
             room: up.clone().filter_map(|(node, bulletin)| Some((node, bulletin.room_bytes?))).collect(),
             followers: up
-                .filter(|(_, bulletin)| Some(bulletin.priority) < highest)
+                .filter(|(_, bulletin)| bulletin.refuses_leaders || Some(bulletin.priority) < highest)
                 .map(|(node, _)| node)
                 .collect(),
         }
@@ -364,7 +372,12 @@ impl Agent {
         self.start(job, |task| Action::Operate(task, GroupId(group), operation));
     }
 
-    /// A node's bulletin, if the node is up.
+    /// Whether a node is of no use to its groups. One whose disk hangs is still heard, and its other cores may still lead.
+    fn is_down(&self, node: u32) -> bool {
+        self.bulletin(node).is_none_or(|bulletin| bulletin.is_disk_hung)
+    }
+
+    /// A node's bulletin, if the node is heard.
     fn bulletin(&self, node: u32) -> Option<&Bulletin> {
         if node == self.options.node {
             return Some(&self.own);

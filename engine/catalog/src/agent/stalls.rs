@@ -135,7 +135,7 @@ impl Agent {
 
     /// A node that is down, and that a group needs to get from one set of voters to another.
     fn absent_node(&self, from: &[u32], to: &[u32]) -> Option<u32> {
-        let down: Vec<u32> = to.iter().copied().filter(|node| self.bulletin(*node).is_none()).collect();
+        let down: Vec<u32> = to.iter().copied().filter(|node| self.is_down(*node)).collect();
         down.iter().copied().find(|node| !from.contains(node) || 2 * down.len() >= to.len())
     }
 

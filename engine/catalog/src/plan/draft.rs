@@ -23,13 +23,13 @@ pub(crate) struct Situation {
     pub(crate) only_replaces: bool,
     /// The number of configured groups, which cannot be merged away.
     pub(crate) configured: u64,
-    /// The nodes that are not heard.
+    /// The nodes that are not heard, or whose disk hangs.
     pub(crate) down: BTreeSet<u32>,
     /// Those of them that have been down for `replace_after`.
     pub(crate) lost: BTreeSet<u32>,
     /// The bytes that each node has room for, if it is limited.
     pub(crate) room: BTreeMap<u32, u64>,
-    /// The nodes whose leader priority is below the highest. They get no load.
+    /// The nodes that refuse leaders, or whose leader priority is below the highest. They get no load.
     pub(crate) followers: BTreeSet<u32>,
     /// Groups that could not be merged away, and are not to be tried yet.
     pub(crate) unmerged: BTreeSet<u64>,

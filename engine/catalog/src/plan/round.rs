@@ -50,7 +50,9 @@ pub(crate) fn round(catalog: &Catalog, situation: &Situation) -> Round {
             && restore(&mut draft, group, record, replicas).is_none()
             && !situation.only_replaces
         {
-            split(&mut draft, group, record).or_else(|| merge(&mut draft, group, record));
+            split(&mut draft, group, record)
+                .or_else(|| merge(&mut draft, group, record))
+                .or_else(|| accept_leader(&mut draft, group, record));
         }
     }
     // While a node restarts, the others lead its groups, and would only have to give them back.
@@ -123,6 +125,16 @@ fn restore(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, replicas: Op
     }
     draft.place(group, voters, None, reason);
     Some(())
+}
+
+/// A group's load counts at its preferred leader. If that node takes no leaders, the one that has the load must be named instead.
+fn accept_leader(draft: &mut Draft<'_>, group: u64, record: &GroupRecord) -> Option<()> {
+    let preferred = record.preferred_leader.filter(|node| !draft.shares(Figure::Load, *node))?;
+    let leader = record.usage.as_ref().filter(|usage| usage.load > 0)?.leader;
+    let is_fit = draft.hosts.contains_key(&leader) && draft.shares(Figure::Load, leader);
+    (is_fit && record.voters.contains(&leader) && draft.moves_left > 0).then(|| {
+        draft.place(group, record.voters.clone(), Some(leader), format!("node {preferred} takes no leaders"));
+    })
 }
 
 fn split(draft: &mut Draft<'_>, group: u64, record: &GroupRecord) -> Option<()> {

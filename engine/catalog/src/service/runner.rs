@@ -228,6 +228,7 @@ impl Runner {
 
     fn watch_nodes(&mut self) {
         self.agent.set_level(self.client.level());
+        self.agent.set_condition(self.client.is_disk_hung(), self.client.refuses_leaders());
         let nodes = self.client.nodes();
         self.agent.set_nodes(
             nodes

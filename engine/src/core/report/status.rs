@@ -171,6 +171,16 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         hears(&self.host.parts.peers, self.host.parts.now, node)
     }
 
+    /// Whether the log's disk hangs.
+    pub(crate) fn is_disk_hung(&self) -> bool {
+        self.host.parts.log.is_hung(self.host.parts.now, self.host.parts.settings.disk_stall)
+    }
+
+    /// Whether peers keep leaders away from this core, whatever a group prefers.
+    pub(crate) fn refuses_leaders(&self) -> bool {
+        self.host.parts.sheds_leaders() || self.host.parts.is_unsteady()
+    }
+
     /// Whether this node leads the group.
     pub fn is_leader(&self, slot: Slot) -> bool {
         self.host.rafts[slot.0 as usize].is_leader()

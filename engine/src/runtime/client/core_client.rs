@@ -208,6 +208,18 @@ impl CoreClient {
         self.base().node.registry.lasting_room_bytes()
     }
 
+    /// Whether the disk of one of this node's logs hangs.
+    #[doc(hidden)]
+    pub fn is_disk_hung(&self) -> bool {
+        self.base().node.conditions.iter().any(|core| core.is_disk_hung())
+    }
+
+    /// Whether a core of this node takes no leaders: it is drained, full or slow, or its disk is failing or has stalled lately.
+    #[doc(hidden)]
+    pub fn refuses_leaders(&self) -> bool {
+        self.base().node.conditions.iter().any(|core| core.refuses_leaders())
+    }
+
     /// As [`Group::changes`](crate::runtime::Group::changes).
     pub fn changes(&self, group: GroupId, from: LogIndex) -> Changes {
         Changes::new(self.base().node.clone(), group, from)

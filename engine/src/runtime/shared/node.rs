@@ -73,6 +73,29 @@ pub(crate) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
+/// What a core's latest turn has found. Aligned, because each turn writes it.
+#[derive(Default)]
+#[repr(align(128))]
+pub(crate) struct Condition {
+    is_disk_hung: AtomicBool,
+    refuses_leaders: AtomicBool,
+}
+
+impl Condition {
+    pub(crate) fn set(&self, is_disk_hung: bool, refuses_leaders: bool) {
+        self.is_disk_hung.store(is_disk_hung, Ordering::Relaxed);
+        self.refuses_leaders.store(refuses_leaders, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_disk_hung(&self) -> bool {
+        self.is_disk_hung.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn refuses_leaders(&self) -> bool {
+        self.refuses_leaders.load(Ordering::Relaxed)
+    }
+}
+
 pub(crate) struct Node {
     pub(crate) settings: NodeSettings,
     locations: Locations,
@@ -89,6 +112,7 @@ pub(crate) struct Node {
     leadership_epoch: AtomicU64,
     /// By core.
     pub(crate) inboxes: Vec<Inbox>,
+    pub(crate) conditions: Vec<Condition>,
     pub(crate) executor_threads: Vec<ExecutorThread>,
     /// Unparks the watchdog.
     pub(crate) watchdog: Mutex<Option<std::thread::Thread>>,
@@ -121,6 +145,7 @@ impl Node {
         let inboxes = (0..settings.cores)
             .map(|_| Inbox::new(settings.cores, runtime.queue_requests_max, runtime.queue_bytes_max))
             .collect();
+        let conditions = (0..settings.cores).map(|_| Condition::default()).collect();
         let executor_threads = (0..settings.cores).map(|_| ExecutorThread::default()).collect();
         let others = known_nodes.ids().into_iter().filter(|node| *node != settings.node);
         let peers = RwLock::new(others.map(|node| Arc::new(Peer::new(node))).collect());
@@ -137,6 +162,7 @@ impl Node {
             cores_running: AtomicU16::new(settings.cores),
             leadership_epoch: AtomicU64::new(0),
             inboxes,
+            conditions,
             executor_threads,
             watchdog: Mutex::new(None),
             known_nodes,

@@ -236,6 +236,8 @@ impl CoreTask {
             self.fail(&fatal);
             return TurnOutcome::Failed;
         }
+        self.base.node.conditions[usize::from(self.base.id.0)]
+            .set(core.is_disk_hung(), core.refuses_leaders());
         core.links_with_frames(&mut scratch.links);
         for link in scratch.links.drain(..) {
             if self.links.flush(link, core) {
