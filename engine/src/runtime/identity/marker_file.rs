@@ -26,7 +26,7 @@ const BYTES: usize = CrashMarker::WORDS * size_of::<u64>();
 /// How long a call waits for its mark. After that, none waits until the disk has caught up.
 const FLUSH_MAX: Duration = Duration::from_secs(1);
 
-/// The word of the header that says how far the run has come, and its values.
+/// The word of the header that says how far the run has come, and its values. Builds before a49f3507 leave it alone.
 const STAGE_WORD: usize = 3;
 const STOPPED: u64 = 0;
 const STARTING: u64 = 1;
