@@ -34,6 +34,35 @@ pub enum StoreError {
 
 /// The operation whose I/O errors count as damage.
 pub(crate) const READ: &str = "read";
+pub(crate) const OPEN: &str = "open";
+
+/// Why there is no database to open, and none is created.
+#[derive(Debug)]
+pub(crate) enum Absent {
+    /// This link leads nowhere.
+    Target(PathBuf),
+    Database(PathBuf),
+}
+
+impl Error for Absent {}
+
+impl fmt::Display for Absent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Absent::Target(link) => write!(
+                f,
+                "the target of the link {} is missing; mount its drive, or remove the link",
+                link.display()
+            ),
+            Absent::Database(dir) => write!(
+                f,
+                "{0} is missing; mount its drive or put it back. If it is lost and its groups are healthy on other nodes, create the \
+                 directory {0}.new, and they will refill it",
+                dir.display()
+            ),
+        }
+    }
+}
 
 pub(crate) fn failed<E: Into<fjall::Error>>(doing: &'static str, dir: &Path) -> impl FnOnce(E) -> StoreError {
     move |cause| StoreError::Access { doing, dir: dir.to_owned(), cause: Arc::new(cause.into()) }
@@ -51,6 +80,7 @@ impl StoreError {
         };
         match (error.kind(), Errno::from_io_error(error)) {
             (io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded, _) => Some(&DiskFault::Full),
+            (io::ErrorKind::InvalidData, _) if *doing == OPEN => Some(&DiskFault::Damaged),
             _ if *doing != READ => Some(&DiskFault::WriteFailed),
             (_, Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM)) => None,
             _ => Some(&DiskFault::Damaged),
@@ -92,13 +122,18 @@ fn io_error(cause: &Arc<dyn Error + Send + Sync>) -> Option<&io::Error> {
 
 fn explain(doing: &str, cause: &Arc<dyn Error + Send + Sync>) -> String {
     const REPAIR: &str = "check the disk and its free space";
+    const REFILL: &str =
+        "if its groups are healthy on other nodes, move the store away, and they will refill it";
     match (io_error(cause), cause.downcast_ref()) {
+        _ if cause.is::<Absent>() => cause.to_string(),
+        (Some(error), _) if error.kind() == io::ErrorKind::InvalidData => match doing {
+            OPEN => format!("it is damaged: {error}. Put the right files back or, {REFILL}"),
+            _ => error.to_string(),
+        },
         (Some(error), _) => format!("{error}; {REPAIR}"),
         (_, Some(fjall::Error::Poisoned)) => format!("an earlier write failed; {REPAIR}"),
         (_, Some(fjall::Error::Locked)) => "another process is using it".to_owned(),
-        _ if doing == "open" => format!(
-            "it is damaged ({cause}); if its groups are healthy on other nodes, move it away, and they will refill it"
-        ),
+        _ if doing == OPEN => format!("it is damaged ({cause}); {REFILL}"),
         _ => format!("it is damaged ({cause})"),
     }
 }

@@ -14,7 +14,7 @@ use crate::buffer::BufferedTree;
 use crate::cache::{CollectionCache, KvGroup};
 use crate::lock::lock;
 use crate::lost::RECORDS;
-use crate::{Options, StoreError};
+use crate::{Options, StoreError, Tree};
 
 /// The keys of all groups of a node, on disk.
 pub struct KvStore {
@@ -183,6 +183,11 @@ impl DiskMachine for KvStore {
     fn destroy(&self, group: GroupId) -> DiskResult<()> {
         let rows = self.rows()?;
         StoredGroup::destroy(rows, group).inspect(|()| rows.groups.note_destroyed(group))
+    }
+
+    fn verify(&self, has_run: bool) -> DiskResult<()> {
+        // An open tree has passed, and its files are changing.
+        if self.opened().is_some() { Ok(()) } else { Ok(Tree::verify(&self.options, has_run)?) }
     }
 
     fn recover(&self) -> DiskResult<()> {

@@ -18,17 +18,25 @@ impl BufferedTree {
     pub(crate) fn scrub(&self, bytes_per_s: u64) -> Vec<GroupId> {
         let scrubbed = self.tree().scrub(bytes_per_s);
         if let Err(error) =
-            scrubbed.and_then(|()| self.drop_holes(|hole| self.groups_in(hole).is_empty(), None))
+            scrubbed.and_then(|()| self.drop_holes(|hole| self.groups_in(hole).is_empty(), None, false))
+            && !self.tree().has_lost_files()
         {
             tracing::warn!(%error, "the scrub could not finish; will keep retrying");
         }
         let mut groups = lock(&self.groups.lost).clone();
         groups.extend(self.tree().holes().iter().flat_map(|hole| self.groups_in(hole)));
+        if self.tree().has_lost_files() {
+            groups.extend(lock(&self.groups.known).iter());
+        }
         groups.into_iter().collect()
     }
 
     /// Deletes a group whose rows are damaged, with its records. Only a replacement is worth the loss of other groups.
     pub(crate) fn discard_damage(&self, group: GroupId, is_replaced: bool) -> DiskResult<()> {
+        if self.tree().has_lost_files() {
+            // A group must keep its rows for as long as no replacement can become durable.
+            self.sync()?;
+        }
         let mut unwanted = lock(&self.groups.unwanted);
         unwanted.remove(&group);
         self.tree().examine_suspects()?;
@@ -39,7 +47,7 @@ impl BufferedTree {
                 // The damage may be what has stopped the writes.
                 self.recover()?;
             }
-            self.drop_holes(may_go, Some(group))
+            self.drop_holes(may_go, Some(group), is_replaced)
         })?;
         if self.tree().holes().iter().any(|hole| hole.touches(group)) {
             unwanted.insert(group);
@@ -69,15 +77,16 @@ impl BufferedTree {
     /// Gives up the groups whose records cannot be read, so that the node can start with the others.
     pub(crate) fn drop_damaged_records(&self) -> Result<(), StoreError> {
         self.tree().examine_suspects()?;
-        self.drop_holes(|hole| hole.last[..] >= [RECORDS][..], None)
+        self.drop_holes(|hole| hole.last[..] >= [RECORDS][..], None, false)
     }
 
     fn drop_holes(
         &self,
         may_go: impl Fn(&Hole) -> bool,
         replaced: Option<GroupId>,
+        is_replaced: bool,
     ) -> Result<(), StoreError> {
-        self.tree().drop_holes(may_go, |hole| {
+        self.tree().drop_holes(may_go, is_replaced, |hole| {
             self.flush()?;
             let mut groups = self.groups_in(hole);
             groups.extend(replaced);

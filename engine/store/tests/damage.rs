@@ -12,12 +12,12 @@ use logdrive_store::{KvStore, Options, Tree};
 use crate::files::{apply, get, options};
 use crate::requests::{Random, encode, request, set};
 
-fn noise(seed: u64, len: usize) -> Vec<u8> {
+pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
     let mut random = Random(seed + 1);
     (0..len).map(|_| random.below(256) as u8).collect()
 }
 
-fn files(dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
     dir.read_dir().map_or(Vec::new(), |files| files.map(|file| file.unwrap().path()).collect())
 }
 
@@ -30,7 +30,7 @@ fn find(dir: &Path, bytes: &[u8]) -> Vec<(PathBuf, u64)> {
     files(dir).into_iter().filter_map(place).collect()
 }
 
-fn overwrite(path: &Path, at: u64, bytes: &[u8]) {
+pub(crate) fn overwrite(path: &Path, at: u64, bytes: &[u8]) {
     std::fs::File::options().write(true).open(path).unwrap().write_all_at(bytes, at).unwrap();
 }
 
@@ -93,7 +93,7 @@ fn journal_written_by_fjall_opens_intact() {
 }
 
 /// Groups 1 to 4 in tables, with 100 keys each. Returns the directory of the tables.
-fn with_tables(options: &Options, value_bytes: usize) -> PathBuf {
+pub(crate) fn with_tables(options: &Options, value_bytes: usize) -> PathBuf {
     let store = KvStore::new(options.clone());
     for id in 1..=4 {
         let mut group = store.open(GroupId(id.into())).unwrap();

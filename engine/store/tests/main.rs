@@ -7,6 +7,7 @@ mod entries;
 mod equivalence;
 mod files;
 mod large;
+mod metadata;
 mod pair;
 mod requests;
 mod streams;

@@ -1,5 +1,6 @@
 //! Nodes that keep their keys on disk.
 
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use logdrive_testkit_base::wait::{retry, wait_for};
@@ -149,6 +150,36 @@ fn damaged_store_is_refused_and_emptied_one_is_refilled() {
     start(&mut cluster.nodes[2..], false);
     cluster.wait_for_equal_digests();
     check_node(&cluster.nodes[2], &written);
+}
+
+#[test]
+fn sole_voter_serves_nothing_from_a_missing_or_older_store() {
+    let mut cluster = Cluster::start(Shape { groups: 1, ..shape(1) });
+    let outside = tempfile::tempdir().unwrap();
+    let store = cluster.nodes[0].dir.join("store");
+    let [older, newer] = ["older", "newer"].map(|name| outside.path().join(name));
+    let copy = |from, to| assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+    for (version, saved) in [(1, &older), (2, &newer)] {
+        let mut client = cluster.client();
+        (0..70).for_each(|_| retry("a write", || client.set("key", version)));
+        wait_for_output(&cluster.nodes[0], &["group", "snapshot", "all"], 0, &[]);
+        // This makes the cut of the log durable.
+        retry("a write", || client.set::<_, _, ()>("other", 0));
+        cluster.nodes[0].stop();
+        copy(&store, saved);
+        start(&mut cluster.nodes, false);
+    }
+    for replacement in [None, Some(&older), Some(&newer)] {
+        cluster.nodes[0].stop();
+        std::fs::remove_dir_all(&store).unwrap();
+        replacement.into_iter().for_each(|saved| copy(saved, &store));
+        start(&mut cluster.nodes, false);
+        if replacement != Some(&newer) {
+            assert!(cluster.nodes[0].connect().unwrap().get::<_, Option<u8>>("key").is_err());
+            wait_for_output(&cluster.nodes[0], &["status"], UNWELL, &[]);
+        }
+    }
+    assert_eq!(retry("a read", || cluster.client().get::<_, u8>("key")), 2);
 }
 
 #[test]

@@ -71,7 +71,7 @@ const CYCLES: &[(&str, &str)] = &[
     ("engine/kv/src", "pack pack/parts"),
     ("engine/kv/src/stored", "layout mod staging working_set"),
     ("engine/kv/src", "table table/overlay table/saving"),
-    ("engine/store/src/tree", "background damage first_level mod open reclaim rewrite"),
+    ("engine/store/src/tree", "background damage first_level mod open reclaim rewrite watch"),
     ("shard/src", "sessions sessions/codec sessions/merge sessions/pool"),
     ("tools/redis/src", "admin admin/catalog admin/nodes admin/time admin/upgrade"),
     (

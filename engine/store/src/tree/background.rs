@@ -114,6 +114,7 @@ impl Drop for Tree {
             // They catch their panics.
             let _ = thread.join();
         }
+        self.shared.save_inventory();
     }
 }
 
@@ -124,6 +125,7 @@ impl Shared {
         let (lsm, active) = (self.lsm().clone(), self.active_journal.load(Ordering::Acquire));
         let first = lsm.next_table_id();
         let flushed = contain(|| {
+            self.check_home()?;
             self.check_room_for_run()?;
             if lsm.flush(&lsm.get_flush_lock(), SeqNo::MAX)?.is_some() {
                 self.background.notify();
@@ -159,8 +161,9 @@ impl Shared {
         let lsm = self.lsm();
         let (version, dir) = (lsm.current_version(), &lsm.tree_config().path);
         // If only the very last sync has failed, the disk may refer to the new tables. The next version or start settles that.
-        if !std::fs::read(dir.join("current"))
-            .is_ok_and(|bytes| bytes.starts_with(&version.id().to_le_bytes()))
+        if self.check_home().is_err()
+            || !std::fs::read(dir.join("current"))
+                .is_ok_and(|bytes| bytes.starts_with(&version.id().to_le_bytes()))
         {
             return self.background.note_leftovers(first);
         }
@@ -254,7 +257,10 @@ impl Shared {
         let lsm = self.lsm().clone();
         let (first, version) = (lsm.next_table_id(), lsm.current_version().id());
         lock(&self.background.state).compactions += 1;
-        let compacted = contain(|| Ok(lsm.compact(Arc::new(strategy), SeqNo::MAX)?));
+        let compacted = contain(|| {
+            self.mend_tables()?;
+            Ok(lsm.compact(Arc::new(strategy), SeqNo::MAX)?)
+        });
         lock(&self.background.state).compactions -= 1;
         if lsm.current_version().id() != version {
             self.background.notify();

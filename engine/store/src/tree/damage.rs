@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::ops::Bound;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
-use lsm_tree::{AbstractTree, Cache, InternalValue, KeyRange, SeqNo, Table, TableId};
+use lsm_tree::{AbstractTree, InternalValue, KeyRange, SeqNo, Table, TableId};
 use xxhash_rust::xxh3::Xxh3Default;
 
+use super::journal::LINK_KEY;
 use super::rewrite::Successors;
-use super::{DAMAGED, Shared, Tree};
+use super::{DAMAGED, Shared, Tree, files};
 use crate::StoreError;
 use crate::error::{READ, failed};
 use crate::lock::lock;
@@ -28,7 +28,8 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(2);
 const PIECE_BYTES: usize = 256 << 10;
 /// The most suspects that one scrub examines.
 const EXAMINED_MAX: usize = 4;
-const EXAMINATION_CACHE_BYTES: u64 = 1 << 20;
+/// However many cores call, the files are checked no more often than this.
+const MEND_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 /// The keys from `first` to `last` of a table, between which its rows cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,13 +57,14 @@ impl Findings {
 pub(super) struct Scrub {
     called_at: Option<Instant>,
     began_at: Option<Instant>,
+    mended_at: Option<Instant>,
     /// The tables that are left, with the next one last.
     tables: Vec<TableId>,
     reading: Option<(TableId, File, Box<Xxh3Default>)>,
 }
 
 impl Tree {
-    /// Verifies as much as is due at this rate, and examines suspects.
+    /// Checks that all files are in place, verifies as much as is due at this rate, and examines suspects.
     #[allow(clippy::disallowed_methods, reason = "background work paces itself by the clock")]
     pub(crate) fn scrub(&self, bytes_per_s: u64) -> Result<(), StoreError> {
         let shared = &*self.shared;
@@ -73,6 +75,13 @@ impl Tree {
             if scrub.tables.is_empty() && scrub.began_at.is_none_or(|then| now - then >= PASS_MIN) {
                 scrub.tables = shared.lsm().current_version().iter_tables().map(Table::id).collect();
                 scrub.began_at = Some(now);
+                if bytes_per_s > 0 {
+                    shared.scrub_journal();
+                }
+            }
+            if scrub.mended_at.is_none_or(|then| now - then >= MEND_INTERVAL_MIN) {
+                scrub.mended_at = Some(now);
+                shared.mend()?;
             }
             shared.verify(&mut scrub, (since.min(CATCH_UP_MAX).as_secs_f64() * bytes_per_s as f64) as u64);
             shared.examine_suspects(EXAMINED_MAX)?;
@@ -95,9 +104,13 @@ impl Tree {
 
     /// Replaces the damaged tables that have no hole, or a hole that `may_go`, by their readable rows. Before one with a hole goes,
     /// `give_up` must record the loss durably. It returns whether the old file is to be kept.
+    ///
+    /// The tree cannot be opened anew while a table lacks its file or footer, so all those go together. If one of them may not, nothing
+    /// goes unless a group `is_replaced`.
     pub(crate) fn drop_holes(
         &self,
         may_go: impl Fn(&Hole) -> bool,
+        is_replaced: bool,
         give_up: impl Fn(&Hole) -> Result<bool, StoreError>,
     ) -> Result<(), StoreError> {
         let shared = &*self.shared;
@@ -107,11 +120,18 @@ impl Tree {
         };
         while due().is_some() {
             let _rewriting = lock(&shared.rewriting);
-            let Some((id, hole)) = due() else { break };
-            if let Some(table) = shared.table(id) {
-                shared.drop_hole(&table, hole.as_ref(), &give_up)?;
+            let Some((first, _)) = due() else { break };
+            let mut going = lock(&shared.findings).damaged.clone();
+            let is_obstacle = |table: Table| {
+                let opened = files::open_table(&table.path, false).map_err(files::at(&table.path));
+                opened.is_err_and(|error| !files::is_transient(&error))
+            };
+            going.retain(|id, _| *id == first || shared.table(*id).is_some_and(is_obstacle));
+            if !is_replaced && !going.values().flatten().all(&may_go) {
+                break;
             }
-            lock(&shared.findings).damaged.remove(&id);
+            shared.drop_together(&going, &give_up)?;
+            lock(&shared.findings).damaged.retain(|id, _| !going.contains_key(id));
         }
         Ok(())
     }
@@ -148,6 +168,26 @@ impl Shared {
 
     pub(super) fn suspect<'a>(&self, tables: impl Iterator<Item = &'a Table>) {
         lock(&self.findings).suspects.extend(tables.map(Table::id));
+    }
+
+    /// Forgets what is known of a table whose file has changed.
+    pub(super) fn examine_anew(&self, table: &Table) {
+        let findings = &mut *lock(&self.findings);
+        findings.damaged.remove(&table.id());
+        findings.suspects.insert(table.id());
+    }
+
+    pub(super) fn note_missing(&self, table: &Table) {
+        let (keys, findings) = (&table.metadata.key_range, &mut *lock(&self.findings));
+        let hole = Hole { first: keys.min().to_vec(), last: keys.max().to_vec() };
+        if findings.damaged.insert(table.id(), Some(hole)).is_none() {
+            tracing::error!(file = %table.path.display(), "a table of the store was deleted or replaced; its groups need a refill");
+            findings.count += 1;
+        }
+    }
+
+    pub(super) fn count_damage(&self) {
+        lock(&self.findings).count += 1;
     }
 
     /// Whether a table is known to be damaged.
@@ -195,6 +235,8 @@ impl Shared {
             if is_known {
                 continue;
             }
+            // The file under its name may be none of the store's.
+            self.check_home().map_err(failed("repair", &self.dir))?;
             let Err(error) = read_all(&table).map_err(failed(READ, &self.dir)) else { continue };
             if !error.is_damage() {
                 return Err(error);
@@ -207,28 +249,35 @@ impl Shared {
         Ok(())
     }
 
-    fn drop_hole(
+    fn drop_together(
         &self,
-        table: &Table,
-        hole: Option<&Hole>,
+        damaged: &BTreeMap<TableId, Option<Hole>>,
         give_up: impl Fn(&Hole) -> Result<bool, StoreError>,
     ) -> Result<(), StoreError> {
-        let rewritten = self.rewrite(table, readable_rows(table, hole)).inspect_err(|_| {
-            // The cache may have hidden a part of the damage.
-            lock(&self.findings).damaged.insert(table.id(), find_hole(table));
-        })?;
-        if let Some(hole) = hole
-            && give_up(hole)?
-        {
-            self.keep(table).map_err(failed("write to", &self.dir))?;
+        let mut rewritten = Vec::new();
+        for (table, hole) in damaged.iter().filter_map(|(id, hole)| Some((self.table(*id)?, hole.as_ref()))) {
+            rewritten.push(self.rewrite(&table, readable_rows(&table, hole)).inspect_err(|_| {
+                // The cache may have hidden a part of the damage.
+                lock(&self.findings).damaged.insert(table.id(), find_hole(&table));
+            })?);
+            if let Some(hole) = hole {
+                if give_up(hole)? {
+                    self.keep(&table).map_err(failed("write to", &self.dir))?;
+                }
+                if hole.first[..] <= *LINK_KEY {
+                    // The row with the highest sequence number may be in the hole.
+                    let _journal = lock(&self.journal);
+                    self.renew_format_row();
+                }
+            }
         }
-        match self.replace(&[rewritten], Successors::Anywhere)? {
+        match rewritten.is_empty() || self.replace(&rewritten, Successors::Anywhere)? {
             true => Ok(()),
             false => Err(failed("repair", &self.dir)(io::Error::other("a snapshot is being read from it"))),
         }
     }
 
-    fn keep(&self, table: &Table) -> io::Result<()> {
+    pub(super) fn keep(&self, table: &Table) -> io::Result<()> {
         let dir = self.dir.join(DAMAGED);
         std::fs::create_dir_all(&dir)?;
         match std::fs::hard_link(&*table.path, dir.join(format!("{}.table", table.id()))) {
@@ -242,8 +291,7 @@ impl Shared {
 
 /// Reads every block of a table from its file.
 fn read_all(table: &Table) -> lsm_tree::Result<()> {
-    let cache = Arc::new(Cache::with_capacity_bytes(EXAMINATION_CACHE_BYTES));
-    let copy = Table::recover(table.path.to_path_buf(), table.checksum(), 0, 0, cache, None, true, true)?;
+    let copy = files::open_table(&table.path, true)?;
     copy.iter().try_for_each(|row| {
         let key = row?.key.user_key;
         copy.get(&key, SeqNo::MAX, Bloom::get_hash(&key)).map(drop)

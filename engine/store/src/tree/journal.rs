@@ -3,27 +3,33 @@
 //! fjall itself would refuse a torn page in one place, cut off damage silently in another, and give up for good after a failed write.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use lsm_tree::{InternalValue, SeqNo};
+use lsm_tree::{InternalValue, SeqNo, ValueType};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
-const START: u8 = 1;
-const ITEM: u8 = 2;
-const END: u8 = 3;
-const TRAILER: [u8; 4] = *b"FJL\x03";
-const ITEM_HEADER_BYTES: usize = 21;
-/// The checksum leaves out a batch's sequence number. No store ever gets this far.
-const SEQNO_MAX: SeqNo = 1 << 56;
+use super::files::{damaged, is_at};
+
+pub(super) const FORMAT_KEY: &[u8] = &[0];
+pub(super) const FORMAT: u8 = 1;
+/// The last row of each batch. It repeats the sequence number, which fjall's checksum leaves out, and names the previous batch. Only a
+/// later link replaces it, so the highest sequence number in the tables always covers the batches that were flushed.
+pub(super) const LINK_KEY: &[u8] = &[0, 0];
+
+pub(super) const START: u8 = 1;
+pub(super) const ITEM: u8 = 2;
+pub(super) const END: u8 = 3;
+pub(super) const TRAILER: [u8; 4] = *b"FJL\x03";
+pub(super) const ITEM_HEADER_BYTES: usize = 21;
 const WRITE_BYTES: usize = 256 << 10;
 
 /// The file that says how far the journal is known to be synced.
-const MARK: &str = "synced";
+pub(super) const MARK: &str = "synced";
 
 /// A journal's number and an offset in it.
-type Position = (u64, u64);
+pub(super) type Position = (u64, u64);
 
 /// The journal that is being written.
 pub(super) struct Journal {
@@ -34,30 +40,74 @@ pub(super) struct Journal {
     synced: Position,
     /// After a write or a sync has failed, nothing is known about the file, so it is neither written nor synced again.
     has_failed: bool,
+    /// The scrub has found a batch that is not whole.
+    is_damaged: bool,
+    /// What the next batch links to.
+    previous: SeqNo,
     pending: Vec<u8>,
 }
 
 impl Journal {
-    /// Continues the last journal of a checked directory.
-    pub(super) fn open(dir: &Path, keyspace: u64) -> io::Result<Journal> {
+    /// Continues the last journal, which was cut and synced.
+    pub(super) fn open(dir: &Path, keyspace: u64, previous: SeqNo) -> io::Result<Journal> {
         let number = list(dir)?.pop().ok_or(io::ErrorKind::NotFound)?;
         let file = File::options().append(true).open(path(dir, number))?;
         let end = (number, file.metadata()?.len());
         let (dir, pending) = (dir.to_owned(), Vec::new());
-        Ok(Journal { dir, keyspace, file, end, synced: (number, 0), has_failed: false, pending })
+        Ok(Journal {
+            dir,
+            keyspace,
+            file,
+            end,
+            synced: end,
+            has_failed: false,
+            is_damaged: false,
+            previous,
+            pending,
+        })
     }
 
     pub(super) fn number(&self) -> u64 {
         self.end.0
     }
 
-    /// Appends a batch, and returns its size.
-    pub(super) fn append(&mut self, seqno: SeqNo, rows: &[InternalValue]) -> io::Result<u64> {
+    /// The file and its length, unless a write has failed.
+    pub(super) fn written(&self) -> Option<(PathBuf, u64)> {
+        (!self.has_failed).then(|| (path(&self.dir, self.end.0), self.end.1))
+    }
+
+    pub(super) fn note_damage(&mut self, file: &Path) {
+        self.is_damaged |= file == path(&self.dir, self.end.0);
+    }
+
+    /// Fails if a start would not find what was written. Writes and syncs of a deleted file still succeed.
+    pub(super) fn check(&self) -> io::Result<()> {
+        let path = path(&self.dir, self.end.0);
+        if !is_at(&self.file, &path) {
+            return Err(damaged(&path, "was deleted, moved or replaced"));
+        }
+        if self.is_damaged || (!self.has_failed && self.file.metadata()?.len() != self.end.1) {
+            return Err(damaged(&path, "no longer holds what was written"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn mend_mark(&self) {
+        if read_mark(&self.dir) != self.synced {
+            // As in `sync`, a failure does no harm.
+            let _ = write_mark(&self.dir, self.synced);
+        }
+    }
+
+    /// Adds the link to `rows`, appends them as a batch, and returns its size.
+    pub(super) fn append(&mut self, seqno: SeqNo, rows: &mut Vec<InternalValue>) -> io::Result<u64> {
+        let link = [seqno, self.previous].map(u64::to_be_bytes);
+        rows.push(InternalValue::from_components(LINK_KEY, link.as_flattened(), seqno, ValueType::Value));
         self.guarded(|journal| {
             let (before, mut checksum) = (journal.end.1, Xxh3Default::new());
             let count = u32::try_from(rows.len()).map_err(io::Error::other)?;
             journal.put(&[&[START][..], &count.to_le_bytes(), &seqno.to_le_bytes()].concat())?;
-            for row in rows {
+            for row in rows.iter() {
                 for bytes in [&item_header(journal.keyspace, row)[..], &row.key.user_key, &row.value] {
                     checksum.update(bytes);
                     journal.put(bytes)?;
@@ -65,12 +115,14 @@ impl Journal {
             }
             journal.put(&[&[END][..], &checksum.digest().to_le_bytes(), &TRAILER].concat())?;
             journal.write_pending()?;
+            journal.previous = seqno;
             Ok(journal.end.1 - before)
         })
     }
 
     pub(super) fn sync(&mut self) -> io::Result<()> {
         self.guarded(|journal| journal.file.sync_data())?;
+        self.check()?;
         if std::mem::replace(&mut self.synced, self.end) != self.end {
             // An outdated mark only makes some damage pass for a torn tail. The engine still notices what is missing.
             let _ = write_mark(&self.dir, self.end);
@@ -83,9 +135,11 @@ impl Journal {
         // An earlier attempt may have left the file. Rows must not go to a journal that is no longer the last.
         self.has_failed = true;
         let number = self.number() + 1;
-        self.file = File::options().append(true).create(true).open(path(&self.dir, number))?;
+        let file = File::options().append(true).create(true).open(path(&self.dir, number))?;
         File::open(&self.dir)?.sync_all()?;
-        (self.end, self.has_failed) = ((number, 0), false);
+        (self.file, self.end, self.synced) = (file, (number, 0), (number, 0));
+        (self.has_failed, self.is_damaged) = (false, false);
+        self.mend_mark();
         self.pending.clear();
         Ok(())
     }
@@ -132,137 +186,30 @@ pub(super) fn delete_before(dir: &Path, number: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Cuts the journals at the first batch that is not whole, and drops all later ones. If that batch was synced, this is damage: the
-/// files are first copied to `keep_in`, and the place is returned.
-pub(super) fn check(dir: &Path, keep_in: &Path) -> io::Result<Option<String>> {
-    let (numbers, mark, mut seqno) = (list(dir)?, read_mark(dir), None);
-    let (mut end, mut is_torn) = ((mark.0 + 1, 0), false);
-    for &number in &numbers {
-        let (len, has_more) = scan(&path(dir, number), &mut seqno)?;
-        (end, is_torn) = ((number, len), has_more);
-        if is_torn || (number == mark.0 && len < mark.1) {
-            break;
-        }
-    }
-    let later: Vec<u64> = numbers.iter().copied().filter(|number| *number > end.0).collect();
-    // A journal is synced before the next one gets its first batch.
-    let is_continued =
-        later.iter().any(|later| path(dir, *later).metadata().is_ok_and(|file| file.len() > 0));
-    let is_damaged = end < mark || is_continued || numbers.is_empty();
-    if is_damaged {
-        keep(dir, numbers.iter().copied().filter(|number| *number >= end.0), keep_in)?;
-    } else if is_torn {
-        tracing::info!(journal = %path(dir, end.0).display(), offset = end.1, "cutting off a write that was never synced; the log replays it");
-    }
-    // From the end, so that a crash leaves no gap.
-    later.iter().rev().try_for_each(|later| std::fs::remove_file(path(dir, *later)))?;
-    let file = File::options().append(true).create(true).open(path(dir, end.0))?;
-    File::open(dir)?.sync_all()?;
-    file.set_len(end.1)?;
-    file.sync_all()?;
-    if end < mark {
-        write_mark(dir, end)?.sync_all()?;
-    }
-    Ok(is_damaged.then(|| format!("{} at offset {}", path(dir, end.0).display(), end.1)))
-}
-
-fn keep(dir: &Path, numbers: impl Iterator<Item = u64>, keep_in: &Path) -> io::Result<()> {
-    std::fs::create_dir_all(keep_in)?;
-    for number in numbers {
-        // The same journal may be damaged twice.
-        let mut names = (1_u32..).map(|copy| keep_in.join(format!("{number}.jnl.{copy}")));
-        let name = names.find(|name| !name.exists()).ok_or(io::ErrorKind::AlreadyExists)?;
-        std::fs::copy(path(dir, number), &name).inspect_err(|_| drop(std::fs::remove_file(&name)))?;
-        File::open(name)?.sync_all()?;
-    }
-    keep_in.ancestors().take(2).try_for_each(|dir| File::open(dir)?.sync_all())
-}
-
-/// The length of a journal's whole batches, and whether anything but zeros follows them.
-fn scan(path: &Path, seqno: &mut Option<SeqNo>) -> io::Result<(u64, bool)> {
-    let file = File::open(path)?;
-    let (mut reader, mut len) = (BufReader::with_capacity(WRITE_BYTES, &file), 0);
-    loop {
-        match scan_batch(&mut reader, seqno) {
-            Ok(bytes) => len += bytes,
-            Err(error)
-                if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData) =>
-            {
-                break;
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    let (mut rest, mut at, zeros) = (vec![0; WRITE_BYTES], len, vec![0; WRITE_BYTES]);
-    loop {
-        match file.read_at(&mut rest, at)? {
-            0 => return Ok((len, false)),
-            read if rest[..read] != zeros[..read] => return Ok((len, true)),
-            read => at += read as u64,
-        }
-    }
-}
-
-/// Verifies one batch in constant memory, and returns its size.
-fn scan_batch(reader: &mut impl BufRead, seqno: &mut Option<SeqNo>) -> io::Result<u64> {
-    let require = |holds: bool| if holds { Ok(()) } else { Err(io::Error::from(io::ErrorKind::InvalidData)) };
-    let ([tag], count, number) =
-        (take(reader)?, u32::from_le_bytes(take(reader)?), u64::from_le_bytes(take(reader)?));
-    require(tag == START && Some(number) > *seqno && number < SEQNO_MAX)?;
-    let (mut checksum, mut bytes) = (Xxh3Default::new(), 2 * 13);
-    for _ in 0..count {
-        let header: [u8; ITEM_HEADER_BYTES] = take(reader)?;
-        require(header[0] == ITEM)?;
-        checksum.update(&header);
-        let [.., k0, k1, _, _, _, _, v0, v1, v2, v3] = header;
-        let mut left =
-            usize::from(u16::from_le_bytes([k0, k1])) + u32::from_le_bytes([v0, v1, v2, v3]) as usize;
-        bytes += (ITEM_HEADER_BYTES + left) as u64;
-        while left > 0 {
-            let piece = reader.fill_buf()?;
-            let len = piece.len().min(left);
-            require(len > 0)?;
-            checksum.update(&piece[..len]);
-            reader.consume(len);
-            left -= len;
-        }
-    }
-    require(
-        (take(reader)?, take(reader)?, take(reader)?) == ([END], checksum.digest().to_le_bytes(), TRAILER),
-    )?;
-    *seqno = Some(number);
-    Ok(bytes)
-}
-
-fn take<const N: usize>(reader: &mut impl Read) -> io::Result<[u8; N]> {
-    let mut bytes = [0; N];
-    reader.read_exact(&mut bytes).map(|()| bytes)
-}
-
 fn encode_mark((number, offset): Position) -> Vec<u8> {
     let position = [number, offset].map(u64::to_le_bytes).concat();
     [&position[..], &xxh3_64(&position).to_le_bytes()].concat()
 }
 
-fn write_mark(dir: &Path, position: Position) -> io::Result<File> {
+pub(super) fn write_mark(dir: &Path, position: Position) -> io::Result<File> {
     let file = File::options().write(true).create(true).truncate(false).open(dir.join(MARK))?;
     file.write_all_at(&encode_mark(position), 0).map(|()| file)
 }
 
 /// A mark that is missing or invalid vouches for nothing.
-fn read_mark(dir: &Path) -> Position {
+pub(super) fn read_mark(dir: &Path) -> Position {
     let bytes = std::fs::read(dir.join(MARK)).unwrap_or_default();
     let [number, offset, _] = bytes.as_chunks().0 else { return (0, 0) };
     let position = (u64::from_le_bytes(*number), u64::from_le_bytes(*offset));
     if encode_mark(position) == bytes { position } else { (0, 0) }
 }
 
-fn path(dir: &Path, number: u64) -> PathBuf {
+pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number}.jnl"))
 }
 
 /// The journals' numbers, ascending.
-fn list(dir: &Path) -> io::Result<Vec<u64>> {
+pub(super) fn list(dir: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in dir.read_dir()? {
         let name = entry?.file_name();

@@ -6,6 +6,9 @@
 //! | file | job |
 //! |---|---|
 //! | `open`, `journal` | starting, and surviving a crash |
+//! | `verify`, `replay` | the read-only checks before a start |
+//! | `files`, `inventory` | fjall's metadata, and what it lacks to recognise a table |
+//! | `watch` | files that are deleted or replaced while the store is open |
 //! | `background` | flushes and compactions |
 //! | `first_level` | bounding the flushed tables while no compaction can take them |
 //! | `rewrite` | replacing one table at a time by a part of its rows |
@@ -15,12 +18,19 @@
 
 mod background;
 mod damage;
+mod files;
 mod first_level;
+mod inventory;
 mod journal;
 mod open;
 mod reclaim;
+mod replay;
 mod rewrite;
+mod verify;
+mod watch;
 
+use std::collections::BTreeMap;
+use std::fs::File;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -34,10 +44,12 @@ use lsm_tree::{AbstractTree, InternalValue, SeqNo, SequenceNumberCounter, Slice,
 
 use self::background::Background;
 use self::damage::{Findings, Scrub};
-use self::journal::Journal;
+use self::journal::{FORMAT, FORMAT_KEY, Journal};
 use self::open::Opened;
 use self::reclaim::Cycle;
-use crate::error::{READ, failed};
+use self::verify::Verified;
+use self::watch::Watched;
+use crate::error::{OPEN, READ, failed};
 use crate::lock::lock;
 use crate::memtable_filter::MemtableFilters;
 use crate::space::Space;
@@ -50,8 +62,6 @@ const DATABASE: &str = "tree";
 /// Beside it: damaged files that are kept, and tables that are being rewritten.
 const DAMAGED: &str = "damaged";
 const REWRITTEN: &str = "rewritten";
-const FORMAT_KEY: &[u8] = &[0];
-const FORMAT: u8 = 1;
 
 /// Writes wait while this many memtables are being flushed.
 const SEALED_MEMTABLES_MAX: usize = 2;
@@ -76,6 +86,8 @@ struct Shared {
     /// The journals before this one belong to sealed memtables.
     active_journal: AtomicU64,
     is_repairing: AtomicBool,
+    /// How many attempts in a row could not write lost files again.
+    failed_mends: AtomicU64,
     /// Each iterator holds a clone.
     iterators: Arc<()>,
     scrub: Mutex<Scrub>,
@@ -86,21 +98,28 @@ struct Shared {
     /// Held during a write, so that its keys enter a memtable that their filter and their journal cover.
     journal: Mutex<Journal>,
     flushing: Mutex<()>,
+    /// Held while files are checked, written again or swapped.
+    watched: Mutex<Watched>,
     /// Replaced after tables were rewritten.
     lsm: RwLock<lsm_tree::Tree>,
     findings: Mutex<Findings>,
     background: Background,
-    _lock: std::fs::File,
+    /// The database's directory.
+    home: Mutex<File>,
 }
 
 impl Tree {
     /// Opens or creates a tree.
     pub fn open(options: &Options) -> Result<Tree, StoreError> {
         let dir = options.dir.clone();
-        open::create_if_missing(options).map_err(failed("create", &dir))?;
-        let Opened { lsm, seqno, journal, lock, was_damaged } =
-            open::open(options).map_err(failed("open", &dir))?;
-        let space = Space::new(options).map_err(failed("open", &dir))?;
+        if !open::exists(&dir, false)? {
+            open::create(options).map_err(failed("create", &dir))?;
+        }
+        let Verified { replay, constants, format } = open::check(&dir)?;
+        let Opened { lsm, seqno, journal, lock: locked, was_damaged } =
+            open::open(options, &replay).map_err(failed(OPEN, &dir))?;
+        let space = Space::new(options).map_err(failed(OPEN, &dir))?;
+        let home = File::open(dir.join(DATABASE)).map_err(failed(OPEN, &dir))?;
         let (memtable_bytes, recovered) =
             (options.memtable_bytes().min(space.unit_bytes), lsm.active_memtable());
         let hashes = recovered.iter().map(|row| Bloom::get_hash(&row.key.user_key));
@@ -116,28 +135,39 @@ impl Tree {
             seqno,
             active_journal: AtomicU64::new(journal.number()),
             is_repairing: AtomicBool::new(false),
+            failed_mends: AtomicU64::new(0),
             iterators: Arc::default(),
             scrub: Mutex::default(),
             rewriting: Mutex::default(),
             compacting: RwLock::default(),
             journal: Mutex::new(journal),
             flushing: Mutex::default(),
+            watched: Mutex::new(Watched { lock: locked, constants, stamps: BTreeMap::new() }),
             lsm: RwLock::new(lsm),
             findings: Mutex::new(Findings::new(was_damaged)),
             background: Background::default(),
-            _lock: lock,
+            home: Mutex::new(home),
         });
         let mut tree = Tree { shared, threads: Vec::new() };
-        let found = match tree.get(FORMAT_KEY) {
-            // The scrub reports it, and the next flush writes the row again.
-            Err(error) if error.is_damage() => FORMAT,
-            row => row?.and_then(|row| row.first().copied()).unwrap_or(0),
-        };
-        if found != FORMAT {
-            return Err(StoreError::Format { dir: options.dir.clone(), found, known: FORMAT });
+        if format.is_none() {
+            // Damage has cost even the first batch.
+            tree.write(&[(FORMAT_KEY, Some(&[FORMAT]))])?;
         }
-        tree.spawn_threads().map_err(failed("open", &options.dir))?;
+        let shared = &*tree.shared;
+        if replay.has_unlinked() && !shared.space.is_pressed() {
+            // In a table, checksums cover their sequence numbers.
+            shared.seal(&mut lock(&shared.journal)).map_err(failed(OPEN, &options.dir))?;
+        }
+        shared.mend_tables().map_err(failed(OPEN, &options.dir))?;
+        lock(&shared.journal).mend_mark();
+        shared.save_inventory();
+        tree.spawn_threads().map_err(failed(OPEN, &options.dir))?;
         Ok(tree)
+    }
+
+    /// Makes the checks of [`Tree::open`] without changing anything. A store that `has_run` must not be an empty directory.
+    pub(crate) fn verify(options: &Options, has_run: bool) -> Result<(), StoreError> {
+        if open::exists(&options.dir, has_run)? { open::check(&options.dir).map(drop) } else { Ok(()) }
     }
 
     /// The value of a row.
@@ -152,7 +182,8 @@ impl Tree {
         Ok(value.map_err(|error| shared.read_failed(error, key, key))?.map(|value| value.to_vec()))
     }
 
-    /// Writes and deletes rows atomically, without a sync. Keys must be distinct, and have 1 to 65,535 bytes.
+    /// Writes and deletes rows atomically, without a sync. Keys must be distinct, and have 1 to 65,535 bytes. The keys `[0]` and `[0, 0]`
+    /// are the tree's own.
     pub fn write(&self, rows: &[(&[u8], Option<&[u8]>)]) -> Result<(), StoreError> {
         if rows.is_empty() {
             return Ok(());
@@ -177,8 +208,9 @@ impl Tree {
             Some(value) => InternalValue::from_components(key, value, seqno, ValueType::Value),
             None => InternalValue::new_tombstone(key, seqno),
         };
-        let items: Vec<_> = rows.iter().map(item).collect();
-        let bytes = journal.append(seqno, &items).map_err(failed("write to", &shared.dir))?;
+        let mut items = Vec::with_capacity(rows.len() + 1);
+        items.extend(rows.iter().map(item));
+        let bytes = journal.append(seqno, &mut items).map_err(failed("write to", &shared.dir))?;
         shared.insert(seqno, items);
         shared.space.on_written(bytes);
         Ok(())
@@ -186,7 +218,11 @@ impl Tree {
 
     /// Makes all earlier writes durable.
     pub fn sync(&self) -> Result<(), StoreError> {
-        lock(&self.shared.journal).sync().map_err(failed("sync", &self.shared.dir))
+        let shared = &*self.shared;
+        if shared.failed_mends.load(Ordering::Acquire) > 0 || lock(&shared.journal).check().is_err() {
+            shared.mend()?;
+        }
+        lock(&shared.journal).sync().map_err(failed("sync", &shared.dir))
     }
 
     /// Makes the tree writable after a write or a sync has failed. The memtables have all that was written since the last good sync, so
@@ -197,7 +233,7 @@ impl Tree {
             return Err(self.out_of_space());
         }
         shared.check_room_for_memtable()?;
-        let flushed = shared.flush_all(&mut lock(&shared.journal));
+        let flushed = shared.mend().and_then(|()| shared.flush_all(&mut lock(&shared.journal)));
         flushed.inspect_err(|_| shared.delete_leftovers())
     }
 
@@ -298,14 +334,19 @@ impl Shared {
         if self.lsm().active_memtable().is_empty() {
             return;
         }
-        // A start skips the batches up to the highest number in the tables. No compaction drops this row, so that never goes back.
+        self.renew_format_row();
+        self.lsm().rotate_memtable();
+        self.filters.on_sealed();
+    }
+
+    /// A start skips the batches up to the highest number in the tables. No compaction drops this row, so that never goes back. The
+    /// journal must be locked.
+    fn renew_format_row(&self) {
         let seqno = self.seqno.next();
         self.insert(
             seqno,
             vec![InternalValue::from_components(FORMAT_KEY, [FORMAT], seqno, ValueType::Value)],
         );
-        self.lsm().rotate_memtable();
-        self.filters.on_sealed();
     }
 
     /// Writes all memtables to tables, and begins an empty journal. It does not rely on the present one.

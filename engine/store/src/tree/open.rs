@@ -1,16 +1,24 @@
 //! Creating and opening the files. fjall does both, and then hands over its tree.
 
 use std::fs::{File, TryLockError};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use fjall::config::{PartitioningPolicy, PinningPolicy};
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
-use lsm_tree::{AnyTree, Config, DescriptorTable, SequenceNumberCounter};
+use lsm_tree::{AnyTree, Config, DescriptorTable, SeqNo, SequenceNumberCounter};
 
-use super::journal::{self, Journal};
-use super::{DAMAGED, DATABASE, FORMAT, FORMAT_KEY, REWRITTEN};
-use crate::Options;
+use super::files::{LOCK, TEMPORARY, at};
+use super::journal::{FORMAT, FORMAT_KEY, Journal, LINK_KEY};
+use super::replay::Replay;
+use super::verify::{Verified, verify};
+use super::{DAMAGED, DATABASE, REWRITTEN};
+use crate::error::{Absent, OPEN, failed};
+use crate::{Options, StoreError};
+
+/// After damage, this many sequence numbers are skipped. A batch that was cut off can then never pass for a later one.
+const SEQNOS_SKIPPED: SeqNo = 1 << 32;
 
 /// An open tree, with the journals replayed.
 pub(super) struct Opened {
@@ -21,11 +29,46 @@ pub(super) struct Opened {
     pub(super) was_damaged: bool,
 }
 
-pub(super) fn open(options: &Options) -> fjall::Result<Opened> {
+/// Whether the database exists. Fails if it does not, and creating one could hide a drive that is not mounted.
+pub(super) fn exists(store: &Path, has_run: bool) -> Result<bool, StoreError> {
+    let dir = store.join(DATABASE);
+    if dir.try_exists().map_err(failed(OPEN, store))? {
+        return Ok(true);
+    }
+    let absent = match [store, &dir].into_iter().find(|path| path.is_symlink() && !path.exists()) {
+        Some(link) => Absent::Target(link.to_owned()),
+        None if has_run && store.exists() && !dir.with_added_extension("new").is_dir() => {
+            Absent::Database(dir.clone())
+        }
+        None => return Ok(false),
+    };
+    Err(StoreError::Access { doing: OPEN, dir: store.to_owned(), cause: Arc::new(absent) })
+}
+
+/// Verifies a database that exists, and changes nothing.
+pub(super) fn check(store: &Path) -> Result<Verified, StoreError> {
+    let dir = store.join(DATABASE);
+    let lock = File::options().write(true).open(dir.join(LOCK)).ok();
+    lock.iter().try_for_each(try_lock).map_err(failed(OPEN, store))?;
+    let verified = verify(&dir);
+    let verified = lock.iter().try_for_each(File::unlock).and(verified).map_err(failed(OPEN, store))?;
+    match verified.format {
+        None | Some(FORMAT) => Ok(verified),
+        Some(found) => Err(StoreError::Format { dir: store.to_owned(), found, known: FORMAT }),
+    }
+}
+
+/// The file is empty, so a missing one is simply created.
+pub(super) fn lock_file(dir: &Path) -> io::Result<File> {
+    let path = dir.join(LOCK);
+    File::options().write(true).create(true).truncate(false).open(&path).map_err(at(&path))
+}
+
+pub(super) fn open(options: &Options, replay: &Replay) -> fjall::Result<Opened> {
     let (dir, keep_in) = (options.dir.join(DATABASE), options.dir.join(DAMAGED));
-    let lock = File::options().read(true).write(true).open(dir.join("lock"))?;
+    let lock = lock_file(&dir)?;
     try_lock(&lock)?;
-    let damage = journal::check(&dir, &keep_in)?;
+    let damage = replay.cut(&dir, &keep_in)?;
     if let Some(place) = &damage {
         tracing::error!(
             place,
@@ -36,13 +79,19 @@ pub(super) fn open(options: &Options) -> fjall::Result<Opened> {
     }
     // A crash may have left files there.
     let _ = std::fs::remove_dir_all(options.dir.join(REWRITTEN));
+    let _ = std::fs::remove_file(dir.join(TEMPORARY));
     lock.unlock()?;
     let (database, rows) = open_keyspace(&dir, options)?;
     let (lsm, seqno, keyspace) = (standard(rows.tree.clone())?, database.supervisor.seqno.clone(), rows.id());
     drop((rows, database));
     try_lock(&lock)?;
-    seqno.fetch_max(lsm.get_highest_seqno().map_or(0, |highest| highest + 1));
-    Ok(Opened { lsm, seqno, journal: Journal::open(&dir, keyspace)?, lock, was_damaged: damage.is_some() })
+    let skipped = if damage.is_some() { SEQNOS_SKIPPED } else { 0 };
+    seqno.fetch_max(lsm.get_highest_seqno().unwrap_or(0) + 1 + skipped);
+    // Any other row may be compacted away, and its sequence number with it.
+    let lasting = [FORMAT_KEY, LINK_KEY].map(|key| lsm.get_internal_entry(key, SeqNo::MAX).ok().flatten());
+    let previous = lasting.iter().flatten().map(|row| row.key.seqno).max().unwrap_or(0);
+    let journal = Journal::open(&dir, keyspace, previous)?;
+    Ok(Opened { lsm, seqno, journal, lock, was_damaged: damage.is_some() })
 }
 
 /// Opens the tables of `lsm` anew. It must have no sealed memtable. The active one is copied.
@@ -68,14 +117,13 @@ pub(super) fn reopen(lsm: &lsm_tree::Tree, seqno: &SequenceNumberCounter) -> fja
 }
 
 /// Builds a new store under a temporary name, because fjall cannot recover from a crash during its creation.
-pub(super) fn create_if_missing(options: &Options) -> fjall::Result<()> {
+pub(super) fn create(options: &Options) -> fjall::Result<()> {
     let dir = std::path::absolute(options.dir.join(DATABASE))?;
-    if dir.try_exists()? {
-        return Ok(());
-    }
     let temporary = dir.with_added_extension("new");
-    if temporary.try_exists()? {
-        std::fs::remove_dir_all(&temporary)?;
+    // The directory itself stays, because it permits the creation.
+    for entry in temporary.read_dir().into_iter().flatten() {
+        let path = entry?.path();
+        if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }?;
     }
     let (database, rows) = open_keyspace(&temporary, options)?;
     rows.insert(FORMAT_KEY, [FORMAT])?;

@@ -78,6 +78,7 @@ impl Shared {
         }
         // Compactions wait, or they would take the same room and the same tables.
         let alone = self.compacting.write();
+        self.mend_tables().map_err(failed("compact", &self.dir))?;
         let (mut room, mut rewritten) = (self.space.step_bytes_max().min(bytes_max), Vec::new());
         let successors =
             if self.may_flush_to_reclaim() { Successors::Anywhere } else { Successors::InTables };

@@ -11,7 +11,7 @@ use std::time::Duration;
 use lsm_tree::table::Writer;
 use lsm_tree::{AbstractTree, InternalValue, Table, TableId};
 
-use super::{REWRITTEN, Shared, open};
+use super::{REWRITTEN, Shared, files, open};
 use crate::StoreError;
 use crate::error::failed;
 use crate::lock::lock;
@@ -51,6 +51,7 @@ impl Shared {
         let (id, dir) = (table.id(), self.dir.join(REWRITTEN));
         let mut rewritten = Rewritten { id, path: dir.join(id.to_string()), bytes: 0 };
         let write = || -> lsm_tree::Result<u64> {
+            self.check_home()?;
             std::fs::create_dir_all(&dir)?;
             let mut writer = Writer::new(rewritten.path.clone(), id, 1)?
                 .use_partitioned_filter()
@@ -74,6 +75,7 @@ impl Shared {
     /// way, because it would find another file under the name that it knows. `rewriting` must be locked.
     pub(super) fn replace(&self, tables: &[Rewritten], successors: Successors) -> Result<bool, StoreError> {
         let replaced = self.try_replace(tables, successors).inspect_err(|_| self.delete_leftovers());
+        self.save_inventory();
         self.space.measure();
         self.background.notify();
         replaced
@@ -88,9 +90,12 @@ impl Shared {
             Successors::InTables => self.flush()?,
         }
         let _flushing = lock(&self.flushing);
+        let mut watched = lock(&self.watched);
         for _ in 0..IDLE_ATTEMPTS_MAX {
             let mut lsm = self.lsm.write().unwrap_or_else(PoisonError::into_inner);
             if Arc::strong_count(&self.iterators) == 1 {
+                // The new tree has no descriptors yet.
+                watched.stamps.clear();
                 return self
                     .swap_files(&mut lsm, tables)
                     .map(|()| true)
@@ -110,17 +115,22 @@ impl Shared {
             for new in tables {
                 let Some(table) = version.iter_tables().find(|table| table.id() == new.id) else { continue };
                 let old = Rewritten { id: new.id, path: new.path.with_added_extension("old"), bytes: 0 };
-                std::fs::hard_link(&*table.path, &old.path)?;
+                let old = table.path.try_exists()?.then_some(old);
+                old.iter().try_for_each(|old| std::fs::hard_link(&*table.path, &old.path))?;
                 std::fs::rename(&new.path, &*table.path)?;
                 swapped.push((old, Arc::clone(&table.path)));
             }
             File::open(lsm.tree_config().path.join("tables"))?.sync_all()?;
+            version.iter_tables().try_for_each(|table| files::check_footer(&table.path))?;
             open::reopen(lsm, &self.seqno)
         };
         match swap() {
             Ok(reopened) => *lsm = reopened,
             Err(error) => {
-                swapped.iter().try_for_each(|(old, path)| std::fs::rename(&old.path, &**path))?;
+                swapped.iter().try_for_each(|(old, path)| match old {
+                    Some(old) => std::fs::rename(&old.path, &**path),
+                    None => std::fs::remove_file(&**path),
+                })?;
                 return Err(error);
             }
         }

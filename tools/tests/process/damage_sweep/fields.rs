@@ -16,6 +16,7 @@ pub(super) enum Layout {
     StoreVersion,
     Journal,
     JournalMark,
+    Inventory,
     Current,
     TableList,
     Table,
@@ -81,6 +82,11 @@ impl Layout {
             Layout::StoreVersion => file.add("file", 0, "magic:3 version:1"),
             Layout::Journal => file.journal(),
             Layout::JournalMark => file.add("file", 0, "journal:8 offset:8 checksum:8"),
+            Layout::Inventory => {
+                file.add("file", 0, "version:8 list:8");
+                file.add("table", 16, "id:8 checksum:8 time:8 rows:8");
+                file.add("end", bytes.len() - 8, "checksum:8");
+            }
             Layout::Current => file.add("file", 0, "list:8 checksum:16 checksum-type:1"),
             Layout::TableList | Layout::Table => file.archive(),
         }

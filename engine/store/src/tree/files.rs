@@ -1,0 +1,171 @@
+//! Reading fjall's metadata without changing it, and with the checks that fjall leaves out.
+//!
+//! Every error names its file. Damage has the kind [`ErrorKind::InvalidData`].
+
+use std::fmt::Display;
+use std::fs::{File, Metadata};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use lsm_tree::{Cache, Checksum, Table, TableId};
+use rustix::io::Errno;
+use xxhash_rust::xxh3::xxh3_128;
+
+/// The keyspace with fjall's settings, which never changes, and the one with the rows.
+pub(super) const SETTINGS: &str = "keyspaces/0";
+pub(super) const ROWS: &str = "keyspaces/1";
+pub(super) const LOCK: &str = "lock";
+/// A file has this name until it is whole.
+pub(super) const TEMPORARY: &str = ".tmp";
+
+const TRAILER_BYTES: usize = 38;
+/// A table of contents has about ten short entries.
+const CONTENTS_BYTES_MAX: u64 = 4096;
+const CACHE_BYTES: u64 = 1 << 20;
+
+/// A keyspace's list of tables.
+pub(super) struct List {
+    /// Rises with each change.
+    pub(super) number: u64,
+    pub(super) path: PathBuf,
+    pub(super) tables: Vec<Listed>,
+}
+
+pub(super) struct Listed {
+    pub(super) id: TableId,
+    pub(super) path: PathBuf,
+    pub(super) level: u8,
+    /// Of the table's first file. A rewrite does not update it.
+    pub(super) checksum: u128,
+}
+
+impl List {
+    /// Reads the list that `current` names. fjall writes the list's checksum there, but never compares it.
+    pub(super) fn read(keyspace: &Path) -> io::Result<List> {
+        let current = keyspace.join("current");
+        let pointer = read(&current)?;
+        let Some((number, checksum)) = pointer.split_first_chunk() else {
+            return Err(damaged(&current, "is cut short"));
+        };
+        let number = u64::from_le_bytes(*number);
+        let path = keyspace.join(format!("v{number}"));
+        let bytes = read(&path).map_err(|error| {
+            io::Error::new(error.kind(), format!("{error}, and {} names it", current.display()))
+        })?;
+        if checksum != [&xxh3_128(&bytes).to_le_bytes()[..], &[0]].concat() {
+            return Err(damaged(&path, format!("does not match its checksum in {}", current.display())));
+        }
+        let tables = decode_list(keyspace, &bytes).map_err(at(&path))?;
+        Ok(List { number, path, tables })
+    }
+}
+
+fn decode_list(keyspace: &Path, bytes: &[u8]) -> io::Result<Vec<Listed>> {
+    let (reader, mut tables) = (&mut section(bytes, b"tables")?, Vec::new());
+    for level in 0..u8::from_le_bytes(take(reader)?) {
+        for _run in 0..u8::from_le_bytes(take(reader)?) {
+            for _ in 0..u32::from_le_bytes(take(reader)?) {
+                let (id, [_checksum_type]) = (u64::from_le_bytes(take(reader)?), take(reader)?);
+                let (checksum, _first_seqno) = (u128::from_le_bytes(take(reader)?), take::<8>(reader)?);
+                tables.push(Listed { id, path: keyspace.join(format!("tables/{id}")), level, checksum });
+            }
+        }
+    }
+    Ok(tables)
+}
+
+/// A file from the start of one of its sections on.
+fn section<'a>(file: &'a [u8], name: &[u8]) -> io::Result<&'a [u8]> {
+    let reader = &mut contents(file, 0).ok_or(ErrorKind::InvalidData)?;
+    let _magic_and_count = take::<8>(reader)?;
+    loop {
+        let (start, _len) = (u64::from_le_bytes(take(reader)?), take::<8>(reader)?);
+        let name_len = usize::from(u16::from_le_bytes(take(reader)?));
+        if reader.split_off(..name_len) == Some(name) {
+            return Ok(file.get(start as usize..).unwrap_or_default());
+        }
+    }
+}
+
+/// The table of contents, if it matches its checksum. `tail` is the file from `offset` on.
+fn contents(tail: &[u8], offset: u64) -> Option<&[u8]> {
+    let (rest, trailer) = tail.split_last_chunk::<TRAILER_BYTES>()?;
+    let start = u64::from_le_bytes(*trailer[22..].first_chunk()?).checked_sub(offset)?;
+    rest.get(start as usize..).filter(|contents| xxh3_128(contents).to_le_bytes() == trailer[6..22])
+}
+
+/// fjall allocates by a count in the footer before it compares the checksum, so a flipped bit there would abort the process.
+pub(super) fn check_footer(path: &Path) -> lsm_tree::Result<()> {
+    let file = File::open(path)?;
+    let len = file.metadata()?.len();
+    let offset = len.saturating_sub(CONTENTS_BYTES_MAX);
+    let mut tail = vec![0; (len - offset) as usize];
+    file.read_exact_at(&mut tail, offset)?;
+    contents(&tail, offset).map(drop).ok_or(lsm_tree::Error::InvalidTrailer)
+}
+
+/// Opens a table apart from the tree and its cache. If it `is_pinned`, its filter and index are read as well.
+pub(super) fn open_table(path: &Path, is_pinned: bool) -> lsm_tree::Result<Table> {
+    check_footer(path)?;
+    let cache = Arc::new(Cache::with_capacity_bytes(CACHE_BYTES));
+    Table::recover(path.to_owned(), Checksum::from_raw(0), 0, 0, cache, None, is_pinned, is_pinned)
+}
+
+pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
+    std::fs::read(path).map_err(at(path))
+}
+
+/// Replaces a file of the database in `dir`, atomically and durably. Calls must not overlap.
+pub(super) fn put(dir: &Path, path: &Path, mut content: impl Read) -> io::Result<()> {
+    let temporary = dir.join(TEMPORARY);
+    let mut write = || {
+        let mut file = File::create(&temporary)?;
+        io::copy(&mut content, &mut file)?;
+        file.sync_all()?;
+        std::fs::rename(&temporary, path)?;
+        sync_parent(path)
+    };
+    write().map_err(at(path)).inspect_err(|_| drop(std::fs::remove_file(&temporary)))
+}
+
+pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
+    std::path::absolute(path)?.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+}
+
+/// Whether `path` still leads to an open file.
+pub(super) fn is_at(file: &File, path: &Path) -> bool {
+    let identity = |file: Metadata| (file.dev(), file.ino());
+    file.metadata().is_ok_and(|open| path.metadata().is_ok_and(|named| identity(open) == identity(named)))
+}
+
+pub(super) fn take<const N: usize>(reader: &mut impl Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    reader.read_exact(&mut bytes).map(|()| bytes)
+}
+
+pub(super) fn damaged(path: &Path, how: impl Display) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, format!("{} {how}", path.display()))
+}
+
+/// Adds the path to an error.
+pub(super) fn at<E: Into<lsm_tree::Error>>(path: &Path) -> impl Fn(E) -> io::Error {
+    move |error| match error.into() {
+        lsm_tree::Error::Io(error) if error.kind() == ErrorKind::NotFound => damaged(path, "is missing"),
+        lsm_tree::Error::Io(error) => {
+            let kind = match Errno::from_io_error(&error) {
+                Some(Errno::MFILE | Errno::NFILE) => ErrorKind::OutOfMemory,
+                Some(_) => error.kind(),
+                None => ErrorKind::InvalidData,
+            };
+            io::Error::new(kind, format!("{}: {error}", path.display()))
+        }
+        error => damaged(path, format!("fails a check: {error:?}")),
+    }
+}
+
+/// Whether an error from [`at`] says only that the process is short of memory or descriptors.
+pub(super) fn is_transient(error: &io::Error) -> bool {
+    error.kind() == ErrorKind::OutOfMemory
+}
