@@ -183,7 +183,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let core = self.host.parts.core_id.0;
         for (slot, group) in (0..).zip(&self.host.rafts) {
             let applied = self.host.parts.groups[slot].applied;
-            if applied.0 > 0 {
+            // An untouched log has lost nothing if the right snapshot or store is put back.
+            if applied.0 > 0 && !self.host.dynamic.is_log_untouched(slot) {
                 // A leader may have applied entries that are still being written. This record follows them in the log.
                 let mut state = group.hard_state();
                 state.commit = state.commit.max(applied);
