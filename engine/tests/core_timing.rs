@@ -1,7 +1,7 @@
 //! Automatic timing: timeouts that follow the network, and leases that stay safe while they change.
 
 use logdrive::api::{ReadPolicy, TimingPreset};
-use logdrive::core::Slot;
+use logdrive::core::{Event, Slot};
 use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_shard::{Moment, Random};
 use logdrive_testkit::simulated::{Cluster, MS, Setup, ms};
@@ -101,6 +101,27 @@ fn short_timeout_does_not_hurry_a_read_that_waits_for_its_leader() {
     cluster.run_for(ms(5_000));
     cluster.tamper = None;
     cluster.wait(1, token).result.unwrap();
+}
+
+#[test]
+fn pauses_of_a_drained_voter_count_only_while_the_quorum_needs_it() {
+    let mut cluster = settled(setup(1));
+    let stutter = |cluster: &mut Cluster| {
+        for _ in 0..5 {
+            cluster.pause(&[3], |cluster| cluster.run_for(ms(600)));
+            cluster.run_for(ms(400));
+        }
+    };
+    cluster.ask(3, |_, _| Event::Drain(true));
+    cluster.run_for(ms(500));
+    stutter(&mut cluster);
+    assert_eq!(timeouts(&mut cluster)[..2], [200; 2]);
+    cluster.kill(1);
+    stutter(&mut cluster);
+    cluster.run_for(ms(5_000));
+    let term = cluster.replica_status(2, 1).unwrap().raft.term;
+    stutter(&mut cluster);
+    assert_eq!((cluster.find_leader(1), cluster.replica_status(2, 1).unwrap().raft.term), (Some(2), term));
 }
 
 #[test]

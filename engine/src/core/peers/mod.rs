@@ -165,16 +165,27 @@ impl Peers {
     pub(crate) fn begin_round(
         &mut self,
         now: Moment,
+        (me, rafts): (NodeId, &[Group]),
         write_time: Option<Duration>,
         config: &mut ShardConfig,
     ) {
         self.was_late_by = now.since(self.next_pulse);
-        let unless_outage = |delay| if delay > self.timing.delay_max() { Duration::ZERO } else { delay };
+        let delay_max = self.timing.delay_max();
+        let unless_outage = |delay| if delay > delay_max { Duration::ZERO } else { delay };
         let mut worst = Measured { round_trip: Duration::ZERO, delay: unless_outage(self.was_late_by) };
-        for link in self.links.iter_mut().filter(|link| link.up) {
-            let Measured { round_trip, delay } = link.take_measured();
+        for at in 0..self.links.len() {
+            if !self.links[at].up {
+                continue;
+            }
+            let Measured { round_trip, delay } = self.links[at].take_measured();
+            let delay = unless_outage(delay);
             worst.round_trip = worst.round_trip.max(round_trip);
-            worst.delay = worst.delay.max(unless_outage(delay));
+            if !self.links[at].is_peer_drained()
+                || (self.timing.would_rise(Measured { round_trip, delay })
+                    && self.is_needed(at, now, me, rafts))
+            {
+                worst.delay = worst.delay.max(delay);
+            }
         }
         // A vote takes a round trip and durable writes.
         worst.round_trip += unless_outage(write_time.unwrap_or_default());
@@ -185,6 +196,24 @@ impl Peers {
             link.set_timing(self.timing.timeout_for(interval), self.timing.promise_max());
         }
         self.next_pulse = now.after(self.timing.interval());
+    }
+
+    /// Whether a drained peer votes in a group that has no quorum without drained nodes. A no takes a visit to every group, so it holds
+    /// for a while.
+    fn is_needed(&mut self, at: usize, now: Moment, me: NodeId, rafts: &[Group]) -> bool {
+        let link = &self.links[at];
+        if now < link.spare_until {
+            return false;
+        }
+        let is_needed = link.slots().iter().map(|slot| &rafts[*slot as usize]).any(|group| {
+            group.is_member()
+                && group.membership().is_voter(link.node)
+                && !self.has_quorum_without(me, group, Link::is_peer_drained)
+        });
+        if !is_needed {
+            self.links[at].spare_until = now.after(self.timing.delay_max());
+        }
+        is_needed
     }
 
     /// How late the latest round of pulses was, or the next one is.

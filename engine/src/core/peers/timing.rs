@@ -33,6 +33,13 @@ pub(crate) struct Measured {
     pub(crate) delay: Duration,
 }
 
+impl Measured {
+    /// The timeout that covers it.
+    fn timeout(self, base: Duration) -> Duration {
+        self.round_trip * MARGIN + (self.delay * MARGIN).min(self.delay + base / 2)
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Timing {
     base: Duration,
@@ -102,6 +109,11 @@ impl Timing {
         self.base
     }
 
+    /// Whether these measurements would call for a longer timeout.
+    pub(crate) fn would_rise(&self, measured: Measured) -> bool {
+        self.auto.as_ref().is_some_and(|auto| measured.timeout(self.base) > auto.needed)
+    }
+
     /// Call with each round of pulses. `asked` is the shortest timeout that a peer has announced.
     pub(crate) fn adapt(
         &mut self,
@@ -123,7 +135,7 @@ impl Timing {
 }
 
 impl Auto {
-    fn adapt(&mut self, now: Moment, Measured { round_trip, delay }: Measured, base: Duration) {
+    fn adapt(&mut self, now: Moment, measured: Measured, base: Duration) {
         let (first, last) = self.rounds.unwrap_or((now, now));
         self.rounds = Some((first, now));
         // The first turns of a process are long, and say nothing about the later ones.
@@ -132,7 +144,7 @@ impl Auto {
         }
         // Close enough to exponential, because rounds are short. 0.7 is about ln 2.
         let faded = 0.7 * now.since(last).min(base).as_secs_f64() / self.half_life.as_secs_f64();
-        let wanted = round_trip * MARGIN + (delay * MARGIN).min(delay + base / 2);
+        let wanted = measured.timeout(base);
         let shortest = base / SHORTEST_DIVISOR;
         self.needed = self.needed.mul_f64((1.0 - faded).max(0.0)).max(wanted);
         self.needed = self.needed.clamp(shortest, base * LONGEST_FACTOR);

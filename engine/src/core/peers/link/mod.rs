@@ -184,6 +184,8 @@ pub(crate) struct Link {
     pub(super) peer_shortage: Option<crate::api::Shortage>,
     /// It wants no leadership.
     peer_drained: bool,
+    /// Until then, no quorum is taken to need this drained peer.
+    pub(super) spare_until: Moment,
     /// It is catching up or has just started, so balancing gives it no leaders.
     pub(super) peer_behind: bool,
     /// When the latest of our pulses that the peer has echoed was sent.
@@ -259,6 +261,7 @@ impl Link {
             peer_full: false,
             peer_shortage: None,
             peer_drained: false,
+            spare_until: Moment(0),
             peer_behind: false,
             echoed_sent_at: Moment(0),
             timely_at: Moment(0),

@@ -11,12 +11,16 @@ impl Link {
         self.delays.vitals()
     }
 
-    /// What was measured since the last call. The delays of a peer that wants no leaders do not count.
+    /// What was measured since the last call.
     pub(crate) fn take_measured(&mut self) -> Measured {
         let round_trip = self.round_trips.shortest();
         let delay = self.delays.take_longest(round_trip.unwrap_or(Duration::MAX));
-        let delay = if self.peer_drained { Duration::ZERO } else { delay };
         Measured { round_trip: round_trip.unwrap_or_default(), delay }
+    }
+
+    /// Whether the peer is drained, or too slow to lead.
+    pub(crate) fn is_peer_drained(&self) -> bool {
+        self.peer_drained
     }
 
     /// What loss and pauses have added to a round trip, on average, in the `period` since the last call.

@@ -179,7 +179,13 @@ pub(in crate::core) fn pulse_when_due<D: Disk>(host: &mut Host<D>) -> bool {
     if host.parts.now < host.parts.peers.next_pulse() {
         return false;
     }
-    host.parts.peers.begin_round(host.parts.now, host.parts.slowness.delays().disk, &mut host.raft_config);
+    let write_time = host.parts.slowness.delays().disk;
+    host.parts.peers.begin_round(
+        host.parts.now,
+        (host.parts.me, &host.rafts),
+        write_time,
+        &mut host.raft_config,
+    );
     host.config.election_base = host.raft_config.election_base.max(host.parts.settings.shard.election_base);
     host.promises.persist(&mut host.parts.log, host.parts.now);
     let is_stalled = !is_healthy(&host.parts.log, &host.parts.settings, host.parts.now);
