@@ -17,6 +17,7 @@ mod core_early_apply;
 mod core_echoes;
 mod core_failover;
 mod core_failures;
+mod core_fences;
 mod core_full;
 mod core_groups;
 mod core_groups_random;

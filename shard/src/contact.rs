@@ -75,7 +75,7 @@ impl Group {
                 self.deadline = Moment::NEVER
             }
             RoleState::Follower(_) | RoleState::PreCandidate(_)
-                if !self.leader.is_some()
+                if !self.serving_node().is_some()
                     && (self.deadline == Moment::NEVER
                         || self.cold.preferred == self.cold.me
                         || is_enough) =>
@@ -103,14 +103,20 @@ impl Group {
     fn contact_ended<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize) {
         let is_leader_peer = self.leader == self.id(peer);
         let may_lead = self.may_lead(env.config);
-        let was_waited_for = !self.leader.is_some() && self.cold.preferred == self.id(peer);
+        let was_waited_for = !self.serving_node().is_some() && self.cold.preferred == self.id(peer);
+        let (is_renewing, was_serving) = (self.is_renewing(), self.serving_node() == self.id(peer));
         match &mut self.role {
             // Tell the peers that still hear this node, to save them a timeout. Its disk may have stalled, or
             // a link may work in one direction only.
             RoleState::Leader(_) if !may_lead => self.step_down(env),
+            RoleState::Candidate(_) if is_renewing && !may_lead => self.step_down(env),
             RoleState::Leader(_) => self.reset_progress(env, peer),
             RoleState::Follower(follower) if is_leader_peer => {
                 *follower = Follower { heard: false };
+                self.arm_first_campaign(env);
+            }
+            RoleState::Follower(_) if was_serving => {
+                self.become_leaderless_follower(env);
                 self.arm_first_campaign(env);
             }
             // The preferred leader is gone and needs no head start.
@@ -160,7 +166,7 @@ impl Group {
         }
         if self.is_leader() {
             self.on_leader_deadline(env);
-        } else {
+        } else if !self.repeat_renewal(env) {
             self.on_election_deadline(env);
         }
         self.save(env);

@@ -174,10 +174,14 @@ impl Group {
     fn become_leader<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         assert_eq!(self.cold.vote, self.cold.me, "the leader of term {} voted for another", self.term);
         self.clear_departing();
-        let probe = Progress::probe(self.tail.last.next());
+        let probe = Progress::probe(self.last_shared_index().next());
         self.role = RoleState::Leader(Leader { progress: [probe; INLINE_PEERS] });
         self.leader = self.cold.me;
-        self.note(env, HistoryEvent::Elected);
+        if !self.is_renewing() {
+            self.note(env, HistoryEvent::Elected);
+            self.uncommitted_bytes = 0;
+        }
+        self.cold.leader.has_reshaped = false;
         self.cold.failed_campaigns = 0;
         self.cold.leader.lease.begin();
         self.cold.leader.reads.clear_forwarded_requests();
@@ -185,7 +189,6 @@ impl Group {
         self.cold.leader.reset_peers(self.peer_count.into(), probe);
         self.deadline = Moment::NEVER;
         self.commit_sent = PeerSet::EMPTY;
-        self.uncommitted_bytes = 0;
         self.tail.append(&mut self.cold.older_runs, 1, self.term);
         self.report_role(env);
         env.sink.append_empty(self.tail.last, self.term, self.epoch());
@@ -221,20 +224,25 @@ impl Group {
             };
             self.note(env, HistoryEvent::SteppedDown { why });
             self.cold.members.seeks_leader = !self.may_campaign() || self.is_log_unreadable();
-            self.cold.leader.reads.clear_forwarded_requests();
-            self.flags.clear(Flags::LEADERSHIP);
-            self.uncommitted_bytes = 0;
-            env.sink.leadership_lost(term);
+            self.end_leadership(env);
         }
         self.role = RoleState::Follower(Follower::default());
         self.leader = leader;
         if !leader.is_some() {
             self.fail_forwarded_reads(env);
         }
-        if was_leader || self.deadline == Moment::NEVER {
+        if was_leader || self.is_renewing() || self.deadline == Moment::NEVER {
             self.arm_election(env);
         }
         self.report_role(env);
+    }
+
+    /// Gives up the proposals and reads that this member has taken.
+    pub(crate) fn end_leadership<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+        self.cold.leader.reads.clear_forwarded_requests();
+        self.flags.clear(Flags::LEADERSHIP);
+        self.uncommitted_bytes = 0;
+        env.sink.leadership_lost(self.term);
     }
 
     /// Becomes a follower without a leader in the same term, and arms the election deadline. The caller
@@ -250,6 +258,7 @@ impl Group {
     /// Handles RequestVote and PreVote.
     pub fn on_vote_request<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &VoteRequest) {
         let Some(peer) = self.sender_position(env, from, message.term) else { return };
+        self.maybe_join_renewal(env, peer, message);
         if self.leader == from && message.term > self.term {
             // Our leader requests votes for a later term, so it has stepped down.
             self.become_leaderless_follower(env);

@@ -22,10 +22,10 @@ impl Group {
     /// [`Refused::NotLeader`] if no leader is known, or if this node is not a member and the leader would
     /// ignore it.
     pub fn forward_read<S: Sink>(&mut self, env: &mut Env<'_, S>) -> Result<u64, Refused> {
-        if self.is_leader() {
+        if self.serves() {
             return self.read_index(env);
         }
-        if !self.leader.is_some() {
+        if !self.serving_node().is_some() {
             return Err(Refused::NotLeader { leader: NodeId::NONE });
         }
         if !self.is_member() {

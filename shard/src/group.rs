@@ -11,6 +11,7 @@ use crate::spill::{INLINE_PEERS, Spill};
 use crate::state::forward::Forward;
 use crate::state::members::MembersState;
 use crate::state::recovering::Recovering;
+use crate::state::renewal::Renewal;
 use crate::term_runs::{OlderRuns, Tail};
 use crate::{
     Config, Env, HardState, HistoryEntry, HistoryEvent, LogIndex, Moment, NodeId, PeerReport, Random,
@@ -96,6 +97,8 @@ pub(crate) struct Cold {
     /// outcome.
     pub(crate) handed_to: NodeId,
     pub(crate) leader: LeaderCold,
+    /// Invariant: no leader is known meanwhile. It ends with the next [`Group::report_role`].
+    pub(crate) renewal: Option<Box<Renewal>>,
     /// Meaningful with [`Flags::LOST`].
     pub(crate) recovering: Lazy<Recovering>,
     /// See [`Group::distrust_damaged_configuration`].
@@ -164,6 +167,7 @@ impl Group {
                 priorities: setup.priorities.iter().copied().filter(|(_, priority)| *priority > 0).collect(),
                 handed_to: NodeId::NONE,
                 leader: LeaderCold::new(),
+                renewal: None,
                 recovering: Recovering::new(setup.hard_state.lost).into(),
                 is_distrustful: false,
                 acked_before_damage: None,
@@ -321,7 +325,8 @@ impl Group {
     #[inline]
     pub fn needed_from(&self) -> LogIndex {
         if !self.is_leader() {
-            return self.tail.last.next();
+            let is_renewing = matches!(self.role, RoleState::Candidate(_)) && self.is_renewing();
+            return if is_renewing { LogIndex(1) } else { self.tail.last.next() };
         }
         let members = (0..self.peers()).filter(|&peer| !self.is_departing(peer));
         let matched = members.map(|peer| self.progress(peer).map_or(LogIndex(0), |p| p.matched));
@@ -499,8 +504,12 @@ impl Group {
         }
     }
 
-    /// Reports the current role, leader and term to the sink.
-    pub(crate) fn report_role<S: Sink>(&self, env: &mut Env<'_, S>) {
+    /// Reports the current role, leader and term to the sink. That ends a renewal, which has kept them back.
+    pub(crate) fn report_role<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+        if self.is_renewing() && !self.is_leader() {
+            self.end_leadership(env);
+        }
+        self.cold.renewal = None;
         env.sink.role_changed(self.role(), self.leader, self.term);
     }
 }

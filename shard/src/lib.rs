@@ -136,6 +136,7 @@
 //! | `lease.rs` | lease reads, and why they are safe |
 //! | `supporters.rs` | reads that echoed pulses confirm, and why they are safe |
 //! | `transfer.rs` | leader transfer |
+//! | `renewal.rs` | a new term under the same leader |
 //! | `history.rs` | recent events, for operators |
 //! | `lost.rs` | recovery after the disk loses acknowledged data |
 //! | `uncommitted.rs` | limits on uncommitted proposals |
@@ -186,6 +187,7 @@ mod quorum;
 mod random;
 mod read_index;
 mod refound;
+mod renewal;
 mod replication;
 mod role;
 mod sessions;

@@ -17,7 +17,7 @@ impl Group {
     /// # Errors
     /// [`Refused::NotLeader`].
     pub fn read_index<S: Sink>(&mut self, _env: &mut Env<'_, S>) -> Result<u64, Refused> {
-        if !self.is_leader() {
+        if !self.serves() {
             return Err(Refused::NotLeader { leader: self.leader });
         }
         self.flags.set(Flags::READS_WAIT);

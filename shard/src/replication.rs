@@ -29,7 +29,7 @@ impl Group {
         count: u32,
         bytes: u32,
     ) -> Result<Proposed, Refused> {
-        if !self.is_leader() {
+        if !self.serves() {
             return Err(Refused::NotLeader { leader: self.leader });
         }
         // A transfer that waits for a pledged lease holds up nothing yet.
@@ -37,9 +37,10 @@ impl Group {
             return Err(Refused::Transferring { to });
         }
         self.check_uncommitted(env.config, count)?;
-        let proposed = Proposed { first: self.tail.last.next(), term: self.term, epoch: self.epoch() };
+        let proposed =
+            Proposed { first: self.tail.last.next(), term: self.tail.run_term, epoch: self.epoch() };
         self.uncommitted_bytes = self.uncommitted_bytes.saturating_add(bytes);
-        // The leader's no-op has already started a run for this term.
+        // The leader's no-op has already started a run for its term, which a renewal continues.
         self.tail.last = self.tail.last.plus(u64::from(count));
         Ok(proposed)
     }

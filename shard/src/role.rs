@@ -66,6 +66,8 @@ pub(crate) struct LeaderCold {
     pub(crate) lease: Lazy<Lease>,
     /// The leader transfer in progress.
     pub(crate) transfer: Option<Box<Transfer>>,
+    /// See [`crate::Group::has_reshaped_in_term`]. The log cannot tell, because it may be compacted.
+    pub(crate) has_reshaped: bool,
     /// The payload bytes and last index of the older uncommitted entries. See `uncommitted.rs`.
     pub(crate) older_bytes: u32,
     pub(crate) older_end: LogIndex,
@@ -79,6 +81,7 @@ impl LeaderCold {
             reads: Reads::new(),
             lease: Lazy::new(),
             transfer: None,
+            has_reshaped: false,
             older_bytes: 0,
             older_end: LogIndex(0),
         }

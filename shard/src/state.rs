@@ -8,4 +8,5 @@ pub(crate) mod members;
 pub(crate) mod position_map;
 pub(crate) mod reads;
 pub(crate) mod recovering;
+pub(crate) mod renewal;
 pub(crate) mod transfer;

@@ -33,7 +33,8 @@ impl Request {
         Request { action: Action::Propose, payload }
     }
 
-    /// A write that only the leader of `term` appends. It fails with [`Error::TermEnded`] in a later term, and does not follow a split.
+    /// A write that only the leader of `term` appends. It fails with [`Error::TermEnded`] in a later term, which every split
+    /// and merge begins. It does not follow its key to another group.
     pub fn write_in_term(term: Term, payload: Vec<u8>) -> Request {
         Request { action: Action::ProposeInTerm { term }, payload }
     }

@@ -72,6 +72,8 @@ impl Group {
         let next = next.and_then(|next| Membership::decode(&next.encode()));
         let next = next.map_err(|invalid| Refused::BadChange(invalid.into()))?;
         self.respect_pledge(env, &next)?;
+        self.cold.leader.has_reshaped |=
+            matches!(next.intent(), Some(Intent::Split { .. } | Intent::Absorb { .. }));
         Ok(self.append_membership(env, next))
     }
 
@@ -100,7 +102,10 @@ impl Group {
     }
 
     /// Checks that this member may append a configuration now.
-    fn check_may_change(&self, expected: Option<LogIndex>) -> Result<(), Refused> {
+    pub(crate) fn check_may_change(&self, expected: Option<LogIndex>) -> Result<(), Refused> {
+        if self.is_renewing() {
+            return Err(Refused::NotCommittedInTerm);
+        }
         if !self.is_leader() {
             return Err(Refused::NotLeader { leader: self.leader });
         }

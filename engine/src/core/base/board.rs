@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use logdrive_shard::{GroupId, LogIndex};
+use logdrive_shard::{GroupId, LogIndex, Term};
 
 use super::replica::CommittedMembership;
 use crate::api::MergeRefusal;
@@ -22,6 +22,8 @@ pub(crate) struct Sighting {
     pub(crate) committed: CommittedMembership,
     /// This node has applied that configuration.
     pub(crate) is_applied: bool,
+    /// The term of its last committed entry.
+    pub(crate) term: Term,
     pub(crate) last: LogIndex,
     pub(crate) state_bytes: u64,
 }

@@ -44,7 +44,7 @@ pub(super) struct Dynamic {
     /// Set by any core that has news for this one on the board.
     bell: Arc<AtomicBool>,
     search: Search,
-    /// Slots whose first state record is not durable yet, with its ticket once the log has accepted it.
+    /// Slots whose first state record, or inherited term, is not durable yet, with its ticket once the log has accepted it.
     binding: BTreeMap<u32, Option<Ticket>>,
     /// Slots without a replica: when each may be released, and the ticket that covers its last write.
     vacant: BTreeMap<u32, (Moment, Ticket)>,

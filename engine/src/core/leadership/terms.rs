@@ -52,7 +52,10 @@ impl Terms {
         if is_new {
             *told = Told { leader, term, is_ready: false };
         }
-        let gets_ready = is_ready(raft, applied) && !std::mem::replace(&mut told.is_ready, true);
+        // A term that begins after a freeze may also be one of the group that takes the keys.
+        let is_frozen = raft.closed_by().is_some_and(|intent| intent.merge_partner().is_some());
+        let gets_ready =
+            is_ready(raft, applied) && !is_frozen && !std::mem::replace(&mut told.is_ready, true);
         [
             is_new.then_some(GroupEvent::LeaderInTerm { group, leader, term }),
             gets_ready.then_some(GroupEvent::LeaderReady { group, term, index: applied }),

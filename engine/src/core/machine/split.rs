@@ -29,6 +29,8 @@ pub(crate) struct Seed {
     pub(crate) attempts: u32,
     /// Until then, it may wait for the parent's snapshot.
     pub(crate) yields_until: Moment,
+    /// Until then, the split may have ended unseen: that entry has a later term, and so comes in another append.
+    pub(crate) awaits_end_until: Moment,
     /// Its durable file, while the child's log has no room to begin.
     pub(crate) written: Option<SnapshotId>,
 }
@@ -88,6 +90,7 @@ pub(crate) fn apply_split<M: StateMachine>(
         attempts: 0,
         parent_bytes,
         yields_until: Moment(0),
+        awaits_end_until: Moment(0),
         written: None,
     }))
 }

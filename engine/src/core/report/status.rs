@@ -106,7 +106,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Adds the groups that this core leads to `led`. Also adds those that have `member`, or are about to, to `with_member`.
     pub fn led_groups(&self, member: NodeId, led: &mut Vec<GroupId>, with_member: &mut Vec<GroupId>) {
         for (id, group) in
-            self.host.parts.groups.ids().iter().zip(&self.host.rafts).filter(|(_, group)| group.is_leader())
+            self.host.parts.groups.ids().iter().zip(&self.host.rafts).filter(|(_, group)| group.serves())
         {
             led.push(*id);
             if has_member(group, member) {
@@ -163,7 +163,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// The group's leader; `NONE` if unknown. Cheap.
     pub fn leader_of(&self, slot: Slot) -> NodeId {
-        self.host.rafts[slot.0 as usize].leader()
+        self.host.rafts[slot.0 as usize].serving_node()
     }
 
     /// Whether any core of `node` was heard recently, healthy or not. If not, a leader on that node may be dead.
@@ -371,10 +371,11 @@ pub(super) fn count_roles<D: Disk>(
                 status.leaders += 1;
                 status.commit_lag += group.last_index().0 - group.commit().0;
             }
+            Role::Candidate if group.is_renewing() => status.leaders += 1,
             Role::Follower => status.followers += 1,
             Role::PreCandidate | Role::Candidate => status.candidates += 1,
         }
-        status.leaderless += u32::from(!heard.contains(&group.leader()));
+        status.leaderless += u32::from(!heard.contains(&group.serving_node()));
         status.damaged += u32::from(is_damaged(parts, group, slot));
         status.apply_lag += group.commit().0 - hot.applied.0;
     }

@@ -156,12 +156,12 @@ impl Requests {
             self.doubt_deadlines.pop_front();
             let group = &raft[slot as usize];
             // Committed entries are answered when they are applied, and a leader soon commits its whole log.
-            let known = if group.is_leader() { group.last_index() } else { group.commit() };
-            if extensions == 0 || !group.leader().is_some() {
+            let known = if group.serves() { group.last_index() } else { group.commit() };
+            if extensions == 0 || !group.serving_node().is_some() {
                 self.abort_proposals_from(&mut groups[slot], known.next());
             }
             let first = self.proposals.first(&groups[slot]);
-            if first.is_some_and(|first| !group.is_leader() || first.term < group.term()) {
+            if first.is_some_and(|first| !group.serves() || first.term < group.term()) {
                 self.doubt_deadlines.push_back((
                     now.after(DOUBT_TIMEOUT),
                     slot,

@@ -15,7 +15,7 @@ use crate::runtime::executor::{clock, sleep};
 use crate::runtime::shared::node::Node;
 use crate::runtime::task::core_task::CoreTask;
 
-/// A promise that no other node leads a group for a while, and that the group is neither split nor removed. See
+/// A promise that no other node leads a group for a while, and that the group is not split, merged or removed. See
 /// [`Group::lease`](crate::runtime::Group::lease).
 ///
 /// It assumes that clocks run at nearly the same rate (`clock_drift_permille`). Its clock runs on while the process is paused or the
@@ -27,7 +27,7 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// The term in which this node leads.
+    /// The term in which this node leads. Leases with the same term cover the same keys of their group.
     pub fn term(&self) -> Term {
         self.pledged.term
     }

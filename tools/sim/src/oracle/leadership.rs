@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use logdrive::api::GroupEvent;
-use logdrive_shard::{GroupId, LogIndex, NodeId, Term};
+use logdrive_shard::{GroupId, Intent, LogIndex, NodeId, Role, Term};
 
 use crate::check::{ChangedSlot, CheckResult, ensure, took_over};
 use crate::cluster::node::CoreAt;
@@ -15,9 +15,46 @@ use crate::world::state::{Observer, World};
 pub(super) struct Leadership {
     /// The leaders that events have named.
     leaders: BTreeMap<(GroupId, Term), NodeId>,
+    /// Where the leader of a term has appended a split or a merge.
+    reshaped: BTreeMap<(GroupId, Term), LogIndex>,
+    /// The latest term in which a group had a ready leader.
+    ready: BTreeMap<GroupId, Term>,
+    /// For a child, the term of its committed split.
+    inherited: BTreeMap<GroupId, Term>,
 }
 
 impl Leadership {
+    /// Checks that a key's terms rise when it changes its group.
+    fn check_key_terms(&mut self, world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
+        let (Some(core), now) = (world.core(at), changed.now) else { return Ok(()) };
+        let (membership, index) = core.membership(changed.slot);
+        let (intent, term) = (membership.intent(), core.term_at(changed.slot, index));
+        if let (Some(Intent::Split { child, .. }), Some(term), true) = (intent, term, index <= now.commit) {
+            self.inherited.entry(*child).or_insert(term);
+        }
+        if now.role != Role::Leader {
+            return Ok(());
+        }
+        let describe = || format!("{intent:?} at {index} in term {}", now.term);
+        ensure(
+            self.inherited.get(&now.id) < Some(&now.term),
+            "a child's terms follow that of its split",
+            describe,
+        )?;
+        if term == Some(now.term) && matches!(intent, Some(Intent::Split { .. } | Intent::Absorb { .. })) {
+            self.reshaped.entry((now.id, now.term)).or_insert(index);
+        }
+        if let Some(Intent::Absorb { right, .. }) = intent {
+            ensure(
+                self.ready.get(right) <= Some(&now.term),
+                "a merge reaches the terms of both groups",
+                describe,
+            )?;
+        }
+        let reshaped = self.reshaped.get(&(now.id, now.term));
+        ensure(reshaped.is_none_or(|at| *at == index), "a split or merge ends in a later term", describe)
+    }
+
     fn expect_leader(&mut self, world: &World, group: GroupId, term: Term, leader: NodeId) -> CheckResult {
         let known = *self.leaders.entry((group, term)).or_insert(leader);
         ensure(
@@ -75,6 +112,7 @@ impl Observer for Leadership {
             }
             GroupEvent::LeaderReady { group, term, index, .. } => {
                 self.expect_leader(world, group, term, world.node_id(at))?;
+                self.ready.entry(group).and_modify(|known| *known = term.max(*known)).or_insert(term);
                 check_ready(world, at, group, term, index)
             }
             _ => Ok(()),
@@ -82,6 +120,10 @@ impl Observer for Leadership {
     }
 
     fn turned(&mut self, world: &World, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
+        for changed in changed {
+            self.check_key_terms(world, at, changed)
+                .map_err(|broken| broken.in_group(changed.now.id).on_node(world.node_id(at)))?;
+        }
         let leases = world.programs.local.leases.iter().filter(|_| world.setup.shape.leases_hold);
         for lease in leases.filter(|lease| lease.runs(world.now(), &world.cluster.nodes[lease.node])) {
             let Some(changed) = changed.iter().find(|changed| changed.now.id == lease.group) else {
@@ -98,9 +140,12 @@ impl Observer for Leadership {
         let Some(fence) = call.and_then(|call| call.request.term()) else { return Ok(()) };
         let replica = world.replica(world.node_of(at), applied.group);
         let term = replica.and_then(|(core, slot)| core.term_at(slot, applied.index));
-        ensure(term.is_none_or(|term| term == fence), "a fenced write is applied only in its term", || {
-            format!("{:?} is for term {fence}, and entry {} has {term:?}", applied.attempt, applied.index)
-        })
+        let is_late = self.reshaped.get(&(applied.group, fence)).is_some_and(|at| applied.index > *at);
+        ensure(
+            term.is_none_or(|term| term == fence) && !is_late,
+            "a fenced write is applied only in its term",
+            || format!("{:?} is for term {fence}, and entry {} has {term:?}", applied.attempt, applied.index),
+        )
         .map_err(|broken| broken.in_group(applied.group).on_node(world.node_id(at)))
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use logdrive::core::GroupSummary;
 use logdrive::wire::FrameView;
-use logdrive_shard::{GroupId, LogIndex, NodeId, Term};
+use logdrive_shard::{GroupId, Intent, LogIndex, NodeId, Role, Term};
 
 use crate::check::{ChangedSlot, CheckResult, ensure};
 use crate::cluster::node::CoreAt;
@@ -13,7 +13,7 @@ use crate::world::state::{Observer, World};
 /// Checks that terms and indexes advance in order.
 #[derive(Default)]
 pub struct Terms {
-    /// Campaigns preceded by a pre-vote.
+    /// Campaigns preceded by a pre-vote, or begun by the leader of a group that splits or merges.
     pre_voted: BTreeSet<(GroupId, NodeId, Term)>,
 }
 
@@ -46,7 +46,15 @@ impl Observer for Terms {
 
     fn turned(&mut self, world: &World, core: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
         let panics = world.core(core).map_or(0, |core| core.panics());
-        for ChangedSlot { before, now, .. } in changed {
+        for ChangedSlot { slot, before, now } in changed {
+            let intent = world.core(core).and_then(|core| core.membership(*slot).0.intent());
+            let may_renew = matches!(
+                intent,
+                Some(Intent::Split { .. } | Intent::PrepareMerge { .. } | Intent::Absorb { .. })
+            );
+            if may_renew && (before.role, now.role) == (Role::Leader, Role::Candidate) {
+                self.pre_voted.insert((now.id, world.node_id(core), now.term));
+            }
             grows(before, now, panics)
                 .map_err(|broken| broken.in_group(now.id).on_node(world.node_id(core)))?;
         }
@@ -88,7 +96,6 @@ impl Terms {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use logdrive_shard::Role;
 
     fn summary() -> GroupSummary {
         GroupSummary {

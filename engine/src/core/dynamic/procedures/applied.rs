@@ -61,6 +61,8 @@ pub(in crate::core) fn on_members_applied<D: Disk>(
     }
     if membership.intent().is_none() {
         end_lease(dynamic, parts.core_id, group);
+        // The leader of a group that has thawed may be ready now.
+        parts.terms.touch(slot);
     }
     if membership.intent() == Some(&Intent::Remove) && !mutant::REMOVED_SERVES.on() {
         // A follower may have accepted them before it received this configuration.

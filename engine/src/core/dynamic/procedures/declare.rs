@@ -19,6 +19,9 @@ pub(super) fn declare<D: Disk>(
     slot: u32,
     intent: Option<Intent>,
 ) -> Result<LogIndex, Error> {
+    if host.rafts[slot as usize].has_reshaped_in_term() {
+        return Err(busy(Busy::ChangePending));
+    }
     admit_intent(&host.parts.groups, &host.parts.log, slot)?;
     let appended = host.step(slot, |group, env| group.declare(env, intent));
     end_step(host, slot);
@@ -52,7 +55,7 @@ pub(super) fn check_may_start<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: 
     let raft = &rafts[slot as usize];
     match raft.membership().intent() {
         _ if parts.groups.is_vacant(slot) => Err(Error::NoSuchGroup),
-        _ if !raft.is_leader() || parts.eligibility.is_handing_over() => Err(not_leader(parts, rafts, slot)),
+        _ if !raft.serves() || parts.eligibility.is_handing_over() => Err(not_leader(parts, rafts, slot)),
         _ if raft.membership().auto_leave() => Err(busy(Busy::ChangePending)),
         Some(Intent::Remove) => Err(busy(Busy::Removing)),
         Some(intent) if intent.merge_partner().is_some() => Err(busy(Busy::Merging)),

@@ -1,12 +1,12 @@
 //! The left leader's part while a merge is prepared: it fills its log up to the right group's index, and appends that group's parcel.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use logdrive_shard::{CONSUMERS_MAX, Consumer, GroupId, LogIndex, SESSION_HEADER_MAX};
 use logdrive_wal::Disk;
 
-use super::schedule::after_elections;
+use super::schedule::{after_elections, poll_again};
+use super::terms::maybe_renew_term;
 use super::watches::{FREEZE_LEAD_MAX, OTHER_HISTORY_LEAD_MIN, obstacle};
 use crate::api::{MergeRefusal, StateMachine};
 use crate::core::apply::procedures::errands::run_errand;
@@ -29,8 +29,6 @@ const FILL_ENTRIES_MAX: u64 = 1024;
 const PIECE_BYTES_MAX: usize = 128 << 10;
 /// No piece is appended while this much is uncommitted, so that the group's own writes get through.
 const UNCOMMITTED_BYTES_MAX: u32 = 512 << 10;
-/// The pause between two polls while there is something to append.
-const APPEND_INTERVAL: Duration = Duration::from_millis(1);
 
 /// What this node knows of the two groups.
 pub(super) struct Sides {
@@ -54,7 +52,8 @@ pub(super) fn gather<D: Disk, M: StateMachine>(
         return Err(MergeRefusal::Stalled);
     }
     let Sides { left, right, seen: Some(seen), packed } = sides else { return Ok(false) };
-    if let (None, Some(packed)) = (&step.delivery, packed) {
+    let is_in_earlier_term = host.rafts[slot as usize].term() < seen.term;
+    if let (None, Some(packed), false) = (&step.delivery, packed, is_in_earlier_term) {
         step.delivery = accept(host, states, slot, (right, &seen), packed?)?;
     }
     let Some(delivery) = &mut step.delivery else {
@@ -62,6 +61,10 @@ pub(super) fn gather<D: Disk, M: StateMachine>(
         match obstacle(host, &left, &seen) {
             None | Some(MergeRefusal::OtherVoters) => {}
             Some(why) => return Err(why),
+        }
+        if is_in_earlier_term {
+            maybe_renew_term(host, slot, seen.term);
+            return Ok(false);
         }
         let entries = seen.last.0.saturating_sub(left.last.0);
         let is_far = entries > FREEZE_LEAD_MAX;
@@ -127,7 +130,7 @@ fn fill<D: Disk, M: StateMachine>(
     {
         return false;
     }
-    poll_again(host);
+    poll_again(&mut host.dynamic, host.parts.now);
     let until = until.min(host.parts.groups[slot].applied.plus(FILL_ENTRIES_MAX));
     (last.0..until.0).take_while(|_| append(host, states, slot, (EntryKind::Empty, &[]))).count() > 0
 }
@@ -141,7 +144,7 @@ fn append_piece<D: Disk, M: StateMachine>(
     let room = (host.parts.settings.payload_bytes_max as usize).saturating_sub(SESSION_HEADER_MAX);
     let rest = &delivery.parcel[delivery.appended_bytes..];
     let piece = &rest[..rest.len().min(PIECE_BYTES_MAX).min(room)];
-    poll_again(host);
+    poll_again(&mut host.dynamic, host.parts.now);
     if piece.is_empty() || host.rafts[slot as usize].uncommitted_bytes() >= UNCOMMITTED_BYTES_MAX {
         return false;
     }
@@ -161,9 +164,4 @@ fn append<D: Disk, M: StateMachine>(
         admit_entry(&host.parts, &host.rafts, backend, snapshots, slot, bytes)
     };
     append_if(host, machine, Slot(slot), entry, admit).is_ok()
-}
-
-fn poll_again<D: Disk>(host: &mut Host<D>) {
-    let soon = host.parts.now.after(APPEND_INTERVAL).max(host.dynamic.rests_until);
-    host.dynamic.next_poll = host.dynamic.next_poll.min(soon);
 }

@@ -14,9 +14,9 @@
 //!
 //! Each replica of the parent then takes a snapshot, so that a restart need not cut again.
 //!
-//! A **merge** is in `merge.rs`.
+//! A **merge** is in `merge.rs`. Both begin new terms (`terms.rs`).
 
-use logdrive_shard::{Intent, LogIndex, MemberStep, Membership, MembershipChange, NodeId};
+use logdrive_shard::{Intent, LogIndex, MemberStep, Membership, MembershipChange, NodeId, Term};
 use logdrive_wal::Disk;
 
 use super::applied::on_move_called_off;
@@ -28,6 +28,7 @@ use super::merge::advance_merge;
 use super::refound::advance_refounding;
 use super::room::secure_room;
 use super::slots::slot_for;
+use super::terms::maybe_renew_term;
 use crate::api::{Error, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::split::accepts_split;
@@ -50,6 +51,10 @@ pub(super) fn poll_intents<D: Disk, M: StateMachine>(host: &mut Host<D>, states:
             advance_refounding(host, states, slot);
             continue;
         }
+        if raft.has_reshaped_in_term() {
+            maybe_renew_term(host, slot, Term(0));
+        }
+        let raft = &host.rafts[slot as usize];
         let is_merging = raft.membership().intent().and_then(Intent::merge_partner).is_some();
         if raft.membership_index() > raft.commit()
             || !(raft.is_leader() || raft.is_being_removed() || is_merging)

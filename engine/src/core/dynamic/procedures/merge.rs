@@ -109,7 +109,7 @@ fn prepare<D: Disk, M: StateMachine>(
     let (group, leads) = (host.parts.groups.id(slot), host.rafts[slot as usize].is_leader());
     let Some(left) = sight(host, &states.machine, group) else { return Ok(()) };
     watch(host, slot, right);
-    let packed = ask_to_freeze(host, (right, group), left.clone(), leads);
+    let packed = ask_to_freeze(host, (right, group), left.clone(), host.rafts[slot as usize].serves());
     // The sighting must be no older than the parcel, which another core may just have delivered.
     let seen = watch(host, slot, right);
     if !leads {

@@ -14,6 +14,7 @@
 //! | `seeds` | giving the child of a split its state |
 //! | `merge`, `merge_request` | the steps of a merge; a client's request for one |
 //! | `gather`, `watches` | bringing the state of the group to absorb into the other's log; how the two see each other |
+//! | `terms` | the new terms that a split or a merge begins |
 //! | `search` | finding the group of a replica whose peers are gone |
 //! | `damage` | starting a group whose disk lost data |
 //! | `refound` | starting a new history after a recovery or a restore |
@@ -44,4 +45,5 @@ pub(in crate::core) mod search;
 pub(in crate::core) mod seeds;
 pub(in crate::core) mod sharing;
 pub(in crate::core) mod slots;
+mod terms;
 mod watches;

@@ -49,6 +49,11 @@ pub(in crate::core) fn poll_dynamic_soon(dynamic: &mut Dynamic, now: Moment) {
     dynamic.next_poll = dynamic.next_poll.min(now.max(dynamic.rests_until));
 }
 
+/// Polls after a short pause, for work that requests wait for.
+pub(super) fn poll_again(dynamic: &mut Dynamic, now: Moment) {
+    poll_dynamic_soon(dynamic, now.after(Duration::from_millis(1)));
+}
+
 pub(super) fn poll_interval(config: &ShardConfig) -> Duration {
     (config.heartbeat_interval / 4).max(Duration::from_millis(1))
 }

@@ -10,8 +10,9 @@ use logdrive_wal::Disk;
 use super::claims::{is_overdrawn_by, lower_debt, owe_snapshot};
 use super::damage::give_up_untouched_log;
 use super::identity::child_of;
-use super::schedule::{after_elections, has_outgrown_seed, poll_dynamic_soon};
+use super::schedule::{after_elections, has_outgrown_seed, poll_again, poll_dynamic_soon};
 use super::slots::slot_for;
+use super::terms::inherit_term;
 use crate::api::{BadSnapshot, CoreSettings, StateMachine};
 use crate::core::apply::procedures::panics::on_panic;
 use crate::core::dynamic::Dynamic;
@@ -82,6 +83,7 @@ pub(in crate::core) fn add_seed<D: Disk>(
     );
     if seed.membership.is_voter(parts.me) && !matches!(seed.state, SeedState::Unneeded) {
         seed.yields_until = after_elections(config, parts.now, PARENT_FIRST_ELECTIONS);
+        seed.awaits_end_until = after_elections(config, parts.now, 1);
         dynamic.seeds.entry((parts.groups.id(parent), seed.index)).or_insert(seed);
     }
     poll_dynamic_soon(dynamic, parts.now);
@@ -120,14 +122,14 @@ fn advance_seed<D: Disk, M: StateMachine>(
         states.machine.forget(slot);
         return false;
     }
-    let yields = has_ended
+    let yields = (has_ended || host.parts.now < seed.awaits_end_until)
         && parent.is_some_and(|parent| {
             must_yield(&host.dynamic, &host.parts.hindrances, host.parts.now, parent, seed)
         });
     if seed.retry_at <= host.parts.now
         && !yields
         && !has_outgrown_seed(&host.dynamic, slot, seed.index)
-        && prepare_for_seed(&mut host.parts, &host.rafts, &mut host.dynamic, slot)
+        && prepare_for_seed(host, slot, parent, seed.index)
         && may_begin_seeding(&host.rafts, &host.parts.settings, &states.snapshots, slot)
     {
         let placed = place_seed(
@@ -244,13 +246,23 @@ pub(in crate::core) fn is_seeding<D: Disk, M: StateMachine>(
 
 /// Readies an empty child's log for its seed. Returns false if that has to wait.
 pub(in crate::core) fn prepare_for_seed<D: Disk>(
-    parts: &mut Parts<D>,
-    rafts: &[Group],
-    dynamic: &mut Dynamic,
+    host: &mut Host<D>,
     slot: u32,
+    parent: Option<u32>,
+    cut: LogIndex,
 ) -> bool {
     // Recovery cannot use a snapshot without the state record that names the group's origin.
-    !dynamic.binding.contains_key(&slot) && give_up_untouched_log(parts, rafts, dynamic, slot)
+    if !host.dynamic.binding.contains_key(&slot) {
+        if !give_up_untouched_log(&mut host.parts, &host.rafts, &mut host.dynamic, slot) {
+            return false;
+        }
+        inherit_term(host, slot, parent, cut);
+    }
+    let Some(&ticket) = host.dynamic.binding.get(&slot) else { return true };
+    if ticket.is_some() {
+        poll_again(&mut host.dynamic, host.parts.now);
+    }
+    false
 }
 
 /// The slot of the child, if its replica on this node still needs the seed.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use logdrive_shard::{GroupId, Intent, LogIndex};
+use logdrive_shard::{GroupId, Intent, LogIndex, Term};
 use logdrive_wal::Disk;
 
 use super::declare::declare;
@@ -38,6 +38,7 @@ pub(super) fn sight<D: Disk, M: StateMachine>(
             root,
             committed,
             is_applied: true,
+            term: Term(0),
             last: LogIndex(0),
             state_bytes: 0,
         });
@@ -49,6 +50,7 @@ pub(super) fn sight<D: Disk, M: StateMachine>(
         root: root_of(groups, slot),
         committed: groups.replica(slot).retired_by.as_deref().cloned().unwrap_or((index, membership.clone())),
         is_applied: groups[slot].applied >= index,
+        term: raft.term_at(raft.commit()).unwrap_or(raft.term()),
         last: raft.last_index(),
         state_bytes: machine.state_bytes(slot),
     })

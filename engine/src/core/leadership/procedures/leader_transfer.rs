@@ -42,7 +42,7 @@ pub(in crate::core) fn on_cancel_transfer<D: Disk>(host: &mut Host<D>, port: Por
 fn cancel_transfer<D: Disk>(host: &mut Host<D>, slot: Slot) -> Result<NodeId, Error> {
     let at = slot.0;
     let group = host.rafts.get(at as usize).ok_or(Error::NoSuchGroup)?;
-    if !group.is_leader() {
+    if !group.serves() {
         return Err(Error::NotLeader { leader: group.leader() });
     }
     let Some(to) = group.transferring() else { return Ok(NodeId::NONE) };
@@ -67,6 +67,9 @@ fn begin_transfer<D: Disk>(
     let group = host.rafts.get(at as usize).ok_or(Error::NoSuchGroup)?;
     if to.is_some() && group.leader() == to {
         return Ok(Some(to));
+    }
+    if group.is_renewing() {
+        return Err(busy(Busy::ChangePending));
     }
     host.parts.requests.admit_transfer()?;
     let begun = host.step(at, |group, env| match to.is_some() {

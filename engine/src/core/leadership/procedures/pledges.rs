@@ -28,7 +28,8 @@ pub struct PledgedLease {
 pub(in crate::core) fn report_terms<D: Disk>(host: &mut Host<D>) {
     for slot in host.parts.terms.take_touched() {
         let (groups, raft) = (&host.parts.groups, &host.rafts[slot as usize]);
-        if !groups.is_vacant(slot) {
+        // The end of a renewal touches the slot again.
+        if !groups.is_vacant(slot) && raft.serving_node() == raft.leader() {
             let news = host.parts.terms.news(slot, groups.id(slot), raft, groups[slot].applied);
             news.into_iter().flatten().for_each(|event| host.dynamic.emit(|| event));
         }
@@ -38,7 +39,7 @@ pub(in crate::core) fn report_terms<D: Disk>(host: &mut Host<D>) {
 pub(in crate::core) fn take_lease<D: Disk>(host: &mut Host<D>, slot: u32) -> Result<PledgedLease, Error> {
     let raft = host.rafts.get(slot as usize).ok_or(Error::NoSuchGroup)?;
     let (term, hot) = (raft.term(), &host.parts.groups[slot]);
-    if !raft.is_leader() || hot.flags.has(SlotFlags::STOPPED) || host.parts.eligibility.is_handing_over() {
+    if !raft.serves() || hot.flags.has(SlotFlags::STOPPED) || host.parts.eligibility.is_handing_over() {
         return Err(not_leader(&host.parts, &host.rafts, slot));
     }
     if raft.transferring().is_some() {

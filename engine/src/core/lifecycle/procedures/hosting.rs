@@ -60,7 +60,7 @@ pub(in crate::core) fn known_leader(
     level: u16,
     slot: u32,
 ) -> NodeId {
-    let leader = rafts[slot as usize].leader();
+    let leader = rafts[slot as usize].serving_node();
     if is_hosted(rafts, groups, slot) {
         return leader;
     }

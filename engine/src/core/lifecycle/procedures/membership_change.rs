@@ -24,7 +24,7 @@ pub(in crate::core) fn admit_change<D: Disk, M: StateMachine>(
     slot: Slot,
 ) -> Result<(), Error> {
     let group = host.rafts.get(slot.0 as usize).ok_or(Error::NoSuchGroup)?;
-    if !group.is_leader() || host.parts.eligibility.is_handing_over() {
+    if !group.serves() || host.parts.eligibility.is_handing_over() {
         return Err(Error::NotLeader { leader: other_leader(&host.parts, &host.rafts, slot.0) });
     }
     admit_entry(&host.parts, &host.rafts, backend, snapshots, slot, MEMBERSHIP_BYTES)

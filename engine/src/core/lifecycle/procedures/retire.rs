@@ -185,7 +185,7 @@ pub(in crate::core) fn empty_replica<D: Disk, M: StateMachine>(
     slot: u32,
 ) -> bool {
     let (group, flags) = (&host.rafts[slot as usize], host.parts.groups[slot].flags);
-    let is_idle = !group.is_leader()
+    let is_idle = !group.serves()
         && group.durable() == group.last_index()
         && BUSY.iter().chain(&[SlotFlags::APPLY, SlotFlags::READING_TO_APPLY]).all(|flag| !flags.has(*flag));
     let (state, replica) =

@@ -62,7 +62,7 @@ pub(in crate::core) fn propose_with_time<D: Disk, M: StateMachine>(
     place: usize,
 ) {
     // A non-leader refuses the proposal anyway.
-    let leads = host.rafts.get(slot.0 as usize).is_some_and(|group| group.is_leader());
+    let leads = host.rafts.get(slot.0 as usize).is_some_and(|group| group.serves());
     match if leads { time_to_write(&host.parts, &host.rafts, &host.clocks, slot.0) } else { Ok(0) } {
         Ok(time) => {
             write_time(entry, place, time);

@@ -81,7 +81,7 @@ pub(in crate::core) fn append_if<D: Disk, M: StateMachine>(
     if payload.len() > limit as usize {
         return Err(Error::PayloadTooLarge { bytes: payload.len() as u64, limit: u64::from(limit) });
     }
-    if !group.is_leader() || host.parts.eligibility.is_handing_over() {
+    if !group.serves() || host.parts.eligibility.is_handing_over() {
         return Err(not_leader(&host.parts, &host.rafts, at));
     }
     if let Some(intent) = group.closed_by() {

@@ -31,7 +31,7 @@ pub(super) fn admit_or_hold<D: Disk, M: StateMachine>(
     let parts = &mut host.parts;
     let is_valid = payload.len() <= parts.settings.payload_bytes_max as usize;
     // The caller refuses the others.
-    let Some(group) = host.rafts.get(slot.0 as usize).filter(|group| group.is_leader() && is_valid) else {
+    let Some(group) = host.rafts.get(slot.0 as usize).filter(|group| group.serves() && is_valid) else {
         return true;
     };
     let (bytes, queued) = (payload.len() as u64, parts.requests.waiting.bytes_of(slot.0));
@@ -148,7 +148,7 @@ pub(super) fn next_in_turn<D: Disk>(host: &mut Host<D>, position: &mut usize) ->
 fn links_admit<D: Disk>(parts: &mut Parts<D>, group: &Group, cost: u64) -> bool {
     let (me, admitted, peers) = (parts.me, parts.requests.waiting.admitted, &mut parts.peers);
     let is_behind = |link: &Link| admitted >= link.proposal_bytes();
-    if !group.is_leader() || peers.has_quorum_without(me, group, is_behind) {
+    if !group.serves() || peers.has_quorum_without(me, group, is_behind) {
         return true;
     }
     if !peers.has_quorum_without(me, group, |link| is_behind(link) && !link.has_share()) {

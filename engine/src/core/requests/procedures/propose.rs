@@ -6,7 +6,8 @@ use logdrive_wal::Disk;
 use super::append::propose_or_refuse;
 use super::overload::{admit_or_hold, expire_waiting, next_in_turn, next_small};
 use super::refusals::{not_leader, refuse};
-use crate::api::{Error, SessionCall, Special, StateMachine};
+use crate::api::{Busy, Error, SessionCall, Special, StateMachine};
+use crate::core::base::errors::busy;
 use crate::core::host::Host;
 use crate::core::machine::procedures::time::propose_with_time;
 use crate::core::requests::waiting::WaitingProposal;
@@ -199,8 +200,13 @@ fn propose_special<D: Disk, M: StateMachine>(
     slot: Slot,
     (special, command): (Special, &[u8]),
 ) -> Result<(), Error> {
-    let current = host.rafts.get(slot.0 as usize).ok_or_else(|| host.dynamic.absence(slot))?.term();
+    let raft = host.rafts.get(slot.0 as usize).ok_or_else(|| host.dynamic.absence(slot))?;
+    let current = raft.term();
     match special {
+        // The keys have changed in this term, or it has yet to begin: see `dynamic/procedures/terms.rs`.
+        Special::InTerm(term) if term == current && (raft.has_reshaped_in_term() || raft.is_renewing()) => {
+            return Err(busy(Busy::ChangePending));
+        }
         Special::InTerm(term) if term == current || mutant::FENCE_IGNORED.on() => {
             propose_payload(host, states, scratch, (port, token), slot, command)
         }

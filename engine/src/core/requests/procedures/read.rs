@@ -71,7 +71,7 @@ fn admit_read<D: Disk, M: StateMachine>(
     let forwards =
         read.policy == ReadPolicy::Follower || (max_age.is_some() && host.rafts[at as usize].is_member());
     let is_stopped = host.parts.groups[at].flags.has(SlotFlags::STOPPED);
-    if (!host.rafts[at as usize].is_leader() && !forwards) || is_stopped {
+    if (!host.rafts[at as usize].serves() && !forwards) || is_stopped {
         return Err(not_leader(&host.parts, &host.rafts, at));
     }
     host.parts.requests.check_limits(read.request.len())?;

@@ -57,7 +57,7 @@ pub(in crate::core) fn expire_stalled_reads<D: Disk>(
 
 /// Fails a group's reads that arrived by `until`.
 fn fail_stalled_reads<D: Disk>(parts: &mut Parts<D>, rafts: &mut [Group], slot: u32, until: Moment) {
-    let (at, leads) = (slot as usize, rafts[slot as usize].is_leader());
+    let (at, leads) = (slot as usize, rafts[slot as usize].serves());
     if parts.requests.reads_waiting(slot) == 0 {
         return;
     }

@@ -73,7 +73,7 @@ pub(in crate::core) fn check_leader<D: Disk>(
     rafts: &[Group],
     slot: Slot,
 ) -> Result<(), Error> {
-    if rafts[slot.0 as usize].is_leader() { Ok(()) } else { Err(not_leader(parts, rafts, slot.0)) }
+    if rafts[slot.0 as usize].serves() { Ok(()) } else { Err(not_leader(parts, rafts, slot.0)) }
 }
 
 /// The error for a proposal or read on a node that does not lead.

@@ -74,10 +74,7 @@ pub(super) fn child_state<D: Disk, M: StateMachine>(
     };
     let group = states.backend.group(child);
     let is_idle = !group.is_lent && group.wipe_after.is_none() && group.forked.is_none();
-    if is_idle
-        && takes_heavy_job(&mut states.backend)
-        && prepare_for_seed(&mut host.parts, &host.rafts, &mut host.dynamic, child)
-    {
+    if is_idle && takes_heavy_job(&mut states.backend) && prepare_for_seed(host, child, Some(parent), index) {
         ChildState::Empty(child)
     } else {
         ChildState::Unready
