@@ -33,12 +33,8 @@ pub(super) enum Damage {
 
 /// The losses that no start can detect, because what is left is a state that the node really had. A peer that has seen a later state
 /// must refuse the node. Until it meets one, the node can undo acknowledged writes together with a node that lags.
-const ONLY_PEERS_DETECT: [(&str, Damage); 3] = [
-    ("data-dir", Damage::OlderBoot),
-    ("data-dir", Damage::OlderWrites),
-    // Nothing outside the log records how far its newest segment is written.
-    ("log-dir", Damage::OlderWrites),
-];
+const ONLY_PEERS_DETECT: [(&str, Damage); 2] =
+    [("data-dir", Damage::OlderBoot), ("data-dir", Damage::OlderWrites)];
 
 pub(super) fn all(fixture: &Fixture) -> Vec<Case> {
     let (store, mut cases) = (fixture.store, Vec::new());

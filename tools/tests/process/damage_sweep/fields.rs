@@ -58,7 +58,7 @@ impl Layout {
             _ if bytes.is_empty() => {}
             Layout::Directory | Layout::Opaque => file.add("file", 0, "start:1"),
             Layout::CrashMarker => {
-                file.add("header", 0, "magic:4 version:4 program:8 several:8");
+                file.add("header", 0, "magic:4 version:4 program:8 several:8 stage:8");
                 file.add("lane", 64, "state:8 group:8 first:8 last:8");
                 file.add("suspect", 256 * 64, "deaths:8 group:8 first:8 last:8 latest:8 checksum:8");
             }

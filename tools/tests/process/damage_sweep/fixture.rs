@@ -145,16 +145,17 @@ fn write_stage(nodes: &[Node], model: &mut Model, steps: std::ops::Range<u64>) {
     snapshot_each(&nodes[VICTIM], model, [1]);
 }
 
-/// Copies the running victim's directory. Then writes until the copy is outdated, and both nodes have recorded that of each other.
+/// Copies the running victim's directory. Then writes until the copy is outdated, and its manifest and its peer have recorded that.
 pub(super) fn copy_and_go_on(store: Store, nodes: &[Node], model: &mut Model) -> Image {
     let copy = nodes[VICTIM].while_frozen(|| Image::read(&nodes[VICTIM].dir));
     let mut client = Client::of_leaders(nodes);
-    let records = || [VICTIM, INTACT].map(|node| std::fs::read(nodes[node].dir.join("peers")).unwrap());
+    let files = [(VICTIM, "manifest-a"), (VICTIM, "manifest-b"), (VICTIM, "peers"), (INTACT, "peers")];
+    let records = || files.map(|(node, name)| std::fs::read(nodes[node].dir.join(name)).unwrap());
     // The first change may be from before the copy.
     for _ in 0..2 {
         let before = records();
         model.write_round(&mut client);
-        wait_for("new records of the peers", || {
+        wait_for("new records of the logs' ends", || {
             records().iter().zip(&before).all(|(now, before)| now != before).then_some(())
         });
     }

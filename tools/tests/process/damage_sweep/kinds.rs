@@ -12,7 +12,7 @@ pub(super) enum Store {
 #[derive(Clone, Copy)]
 pub(super) struct Kind {
     pub(super) name: &'static str,
-    /// The path in the data directory. `#` stands for a decimal or hexadecimal number.
+    /// The path in the data directory. `#` stands for a decimal or hexadecimal number, and a final `*` for anything.
     pub(super) pattern: &'static str,
     pub(super) layout: Layout,
     /// It holds nothing that a start needs, so a running node may overlook its loss.
@@ -41,6 +41,8 @@ const IN_BOTH: &[Kind] = &[
     kind("data-lock", "LOCK", Layout::Opaque).expendable(),
     kind("applying", "applying", Layout::CrashMarker).expendable(),
     kind("identity", "identity", Layout::NodeFile),
+    kind("manifest-a", "manifest-a", Layout::NodeFile).busy(),
+    kind("manifest-b", "manifest-b", Layout::NodeFile).busy(),
     kind("placement", "placement", Layout::NodeFile),
     kind("nodes", "nodes", Layout::NodeFile),
     kind("peers", "peers", Layout::NodeFile).busy(),
@@ -100,6 +102,7 @@ const NOT_SWEPT: &[&str] = &[
     "snapshots-0/#.snapshot-tmp",
     "core-0/wal-#.new",
     "store/tree/.tmp",
+    "store/tree/keyspaces/#/.tmp*",
     "store/rewritten",
     "store/rewritten/#",
     "store/damaged",
@@ -177,7 +180,9 @@ fn is_unused_segment(image: &Image, path: &str) -> bool {
 }
 
 fn matches(pattern: &str, path: &str) -> bool {
-    let Some((start, pattern)) = pattern.split_once('#') else { return pattern == path };
+    let Some((start, pattern)) = pattern.split_once('#') else {
+        return pattern.strip_suffix('*').map_or(pattern == path, |start| path.starts_with(start));
+    };
     path.strip_prefix(start).is_some_and(|path| {
         let rest = path.trim_start_matches(|c: char| c.is_ascii_hexdigit());
         rest.len() < path.len() && matches(pattern, rest)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use logdrive::kv::slots::{initial_slots, slot_of};
 use logdrive_shard::{GroupId, Random};
-use logdrive_testkit_base::wait::retry;
+use logdrive_testkit_base::wait::{patience, retry};
 use logdrive_testkit_processes::Node;
 use redis::{Cmd, Connection, FromRedisValue, cmd};
 
@@ -27,6 +27,13 @@ pub(super) struct Client(Vec<Connection>);
 impl Client {
     pub(super) fn of_leaders(nodes: &[Node]) -> Client {
         Client(nodes.iter().filter(|node| node.is_started()).filter_map(Node::connect).collect())
+    }
+
+    /// For groups that may have no quorum.
+    pub(super) fn impatient(nodes: &[Node]) -> Client {
+        let client = Client::of_leaders(nodes);
+        client.0.iter().for_each(|connection| connection.set_read_timeout(Some(patience() / 20)).unwrap());
+        client
     }
 
     /// Reads the node's own replicas, whether it leads or not.

@@ -240,11 +240,12 @@ impl Trial<'_> {
     fn expect_no_wrong_answer(&mut self) {
         self.start(&[LAGGING]);
         self.nodes[LAGGING].wait_for_peers(1);
-        let (mut client, mut silent) = (Client::of_leaders(self.nodes), Vec::from_iter(&self.model.groups));
+        let mut silent = Vec::from_iter(&self.model.groups);
         let (mut polls, deadline) = (0..POLLS, now() + patience() / 6);
         wait_for("a quorum with the lagging node", || {
             std::thread::sleep(PAUSE);
-            silent.retain(|group| match group.compare(&mut client) {
+            // On a shared connection, a read that waits would hold up the others.
+            silent.retain(|group| match group.compare(&mut Client::impatient(self.nodes)) {
                 Ok(Some(wrong)) => panic!("WRONG ANSWER while the intact node is down: {wrong}"),
                 answer => answer.is_err(),
             });
