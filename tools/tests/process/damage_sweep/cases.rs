@@ -80,7 +80,10 @@ fn damages(fixture: &Fixture, kind: &Kind, is_running: bool) -> Vec<Damage> {
 fn older_copy<'a>(kind: &Kind, image: &Image, older: &'a Image) -> Option<&'a str> {
     let path = kind.find(image)?;
     let has_changed = image.differences(older).iter().any(|changed| is_within(changed, path));
-    let is_older = |old: &&str| (old.len(), *old) < (path.len(), path) || (*old == path && has_changed);
+    let is_older = |old: &&str| match *old == path {
+        true => has_changed,
+        false => (old.len(), *old) < (path.len(), path) && older.get(old) != image.get(path),
+    };
     kind.family(older).into_iter().rfind(is_older)
 }
 
