@@ -68,6 +68,7 @@ mod engine_cores;
 mod engine_crashes;
 mod engine_embed;
 mod engine_fatal;
+mod engine_files;
 mod engine_groups;
 mod engine_identity;
 mod engine_level;

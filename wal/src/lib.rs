@@ -128,12 +128,14 @@ pub use crc_combine::CrcCombiner;
 pub use disk::{Completion, Disk, DiskError, Done, FileId, Op, OpenMode, Token};
 pub use histogram::Histogram;
 pub use ring::{DiskBackend, DiskFacts, DurableChoice, DurableWrites, RingDisk, RingError, RingOptions};
+#[doc(hidden)]
+pub use ring::{Ledger, Loss};
 pub use sim::{
     DurableLog, Fault, FaultKind, OpKind, SimDisk, SimOptions, SimPlatter, Untrue, list_faults, minimise,
 };
-#[doc(hidden)]
-pub use wal::replay;
 pub use wal::{
     AppendError, Damage, DamageKind, EntryHeader, Health, LostEntries, OpenError, Options, ReadDone,
     ReadError, Recovered, Recovery, Space, Stats, StreamId, StreamSlot, Ticket, Wal,
 };
+#[doc(hidden)]
+pub use wal::{recovery::extent::Extent, replay};

@@ -67,3 +67,5 @@ pub(crate) const SHORT_REPAIR_ACCEPTED: Mutant = Mutant("short_repair_accepted")
 pub(crate) const TORN_MARK_IS_DAMAGE: Mutant = Mutant("torn_mark_is_damage");
 /// Recovery leaves a torn seal in place, and the scrubber reports it as damage.
 pub(crate) const TORN_SEAL_IS_DAMAGE: Mutant = Mutant("torn_seal_is_damage");
+/// A log that ends in a seal passes as whole, although the next segment is gone.
+pub(crate) const SEAL_IGNORED: Mutant = Mutant("seal_ignored");

@@ -6,17 +6,22 @@
 //! copies.
 
 mod map;
+mod read_only;
 mod survey;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use self::map::{MapDisk, MappedFile};
+use self::map::MappedFile;
+#[doc(hidden)]
+pub use self::map::in_use;
+use self::read_only::ReadOnlyDisk;
 pub use self::survey::{Damage, SegmentSurvey, StreamSurvey, Survey};
 use crate::format::{
-    BLOCK, BatchHeader, FileName, HeaderBlock, Kind, Lsn, MARKS_FILE, RecordFault, SegmentHeader, SegmentId,
+    BLOCK, BatchHeader, FileName, HeaderBlock, Kind, Lsn, RecordFault, SegmentHeader, SegmentId,
     decode_record, parse_file_name,
 };
+use crate::wal::recovery::extent::Extent;
 use crate::wal::{EntryHeader, OpenError, Recovery, StreamId, verify_log};
 
 /// Why a log could not be read at all.
@@ -363,7 +368,6 @@ impl Summary {
 pub struct Log {
     directory: PathBuf,
     segments: Vec<Segment>,
-    marks: Option<MappedFile>,
     in_use: bool,
 }
 
@@ -375,13 +379,9 @@ impl Log {
             move |source| OfflineError::Io { op, path, source }
         };
         let mut segments = Vec::new();
-        let mut marks = None;
         for entry in std::fs::read_dir(directory).map_err(io("list", directory))? {
             let entry = entry.map_err(io("list", directory))?;
             let Ok(name) = entry.file_name().into_string() else { continue };
-            if name == MARKS_FILE {
-                marks = Some(MappedFile::open(&entry.path()).map_err(io("map", &entry.path()))?);
-            }
             let Some(FileName::Segment(segment_id)) = parse_file_name(&name) else { continue };
             let file = MappedFile::open(&entry.path()).map_err(io("map", &entry.path()))?;
             segments.push((segment_id, segment(name, segment_id, file)));
@@ -399,7 +399,7 @@ impl Log {
             segment.limit =
                 starts.iter().rev().find(|(p, _)| *p == header.segment_id).map(|(_, start)| *start);
         }
-        Ok(Log { directory: directory.to_owned(), segments, marks, in_use: map::in_use(directory) })
+        Ok(Log { directory: directory.to_owned(), segments, in_use: map::in_use(directory) })
     }
 
     /// The segments, by number.
@@ -415,10 +415,7 @@ impl Log {
     /// Follows the whole log as opening it would, and checks every record.
     pub fn verify(&self) -> Summary {
         let mut count = Count::default();
-        let mut files: Vec<(String, MappedFile)> =
-            self.segments.iter().map(|s| (s.name.clone(), s.file.clone())).collect();
-        files.extend(self.marks.iter().map(|file| (MARKS_FILE.to_owned(), file.clone())));
-        let mut disk = MapDisk::new(self.directory.clone(), files);
+        let mut disk = ReadOnlyDisk::new(&self.directory);
         let (recovered, missing, damage) = verify_log(&mut disk, &mut count);
         let bad = |segment: &Segment| -> Vec<(String, BadRecord)> {
             let records = segment.batches().flat_map(|batch| batch.records());
@@ -438,6 +435,12 @@ impl Log {
             bad_records: self.segments.iter().flat_map(bad).collect(),
         }
     }
+}
+
+/// [`Extent::check`] for the log in a directory.
+#[doc(hidden)]
+pub fn check_extent(directory: &Path, extent: Extent) -> Result<Extent, OpenError> {
+    extent.check(&mut ReadOnlyDisk::new(directory))
 }
 
 /// The record statistics that verification collects.

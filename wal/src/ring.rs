@@ -10,6 +10,7 @@
 //! | `setup`, `entry`, `container` | io_uring: building a ring, its entries, and why it was refused |
 //! | `threads`, `job` | the workers, and their system calls |
 //! | `files`, `lock` | open files, and the directory's lock |
+//! | `ledger` | the files that the directory should have |
 //! | `probe`, `memo` | the faster way to make writes durable |
 
 mod backend;
@@ -18,6 +19,7 @@ mod entry;
 mod files;
 mod job;
 mod kind;
+mod ledger;
 mod lock;
 mod memo;
 mod probe;
@@ -25,6 +27,7 @@ mod setup;
 mod threads;
 mod turn;
 
+pub(crate) use self::files::list;
 pub(crate) use self::lock::LOCK_FILE;
 
 use std::collections::VecDeque;
@@ -38,6 +41,7 @@ use io_uring::IoUring;
 
 pub use self::backend::DiskBackend;
 use self::kind::Kind;
+pub use self::ledger::{Ledger, Loss};
 pub use self::setup::{DiskFacts, DurableChoice, DurableWrites, RingError, RingOptions};
 use self::threads::Workers;
 use crate::buffer::{Buffer, Spares};
@@ -64,6 +68,8 @@ struct Slot {
 struct OpenFile {
     file: Arc<File>,
     name: String,
+    /// The end of what was written or allocated.
+    end: u64,
     /// Without direct I/O: a write or sync of this file is in flight, and others must wait.
     busy: bool,
     held: VecDeque<u32>,
@@ -71,7 +77,7 @@ struct OpenFile {
 
 impl OpenFile {
     fn new(file: File, name: String) -> OpenFile {
-        OpenFile { file: Arc::new(file), name, busy: false, held: VecDeque::new() }
+        OpenFile { file: Arc::new(file), name, end: 0, busy: false, held: VecDeque::new() }
     }
 }
 
@@ -98,7 +104,8 @@ pub struct RingDisk {
     pool: Vec<Buffer>,
     spares: Spares,
     root: PathBuf,
-    directory: File,
+    directory: Arc<File>,
+    ledger: Option<Arc<Ledger>>,
     event: File,
     /// Held as long as the ring lives: it is also in the ring's table of files.
     lock: File,
@@ -117,7 +124,7 @@ impl RingDisk {
     /// As [`RingDisk::open`], with this back end. Worker threads may run on the CPUs that the calling thread has now.
     pub fn open_with(root: &Path, options: RingOptions, backend: DiskBackend) -> Result<RingDisk, RingError> {
         let io = |op: &'static str| move |source| RingError::Io { op, path: root.to_owned(), source };
-        let directory = File::open(root).map_err(io("open"))?;
+        let directory = Arc::new(File::open(root).map_err(io("open"))?);
         let lock = lock::lock(root, options.lock_wait_ms)?;
         let direct = setup::probe_direct(root)?;
         let (file_system, durable) = setup::file_system(&directory);
@@ -168,6 +175,7 @@ impl RingDisk {
             spares: Spares::default(),
             root: root.to_owned(),
             directory,
+            ledger: None,
             event,
             lock,
             facts,
@@ -177,6 +185,14 @@ impl RingDisk {
         disk.facts.durable_writes = disk.choose_durable_writes(options.durable_writes);
         tracing::info!(path = %root.display(), how = %disk.facts.durable_writes, "durable writes");
         Ok(disk)
+    }
+
+    /// Begins a ledger of the files that are opened from now on. It does not follow [`Disk::exchange`].
+    #[doc(hidden)]
+    pub fn keep_ledger(&mut self) -> Result<Arc<Ledger>, RingError> {
+        let failed = |source| RingError::Io { op: "resolve", path: self.root.clone(), source };
+        let ledger = Ledger::new(&self.root, self.directory.clone()).map_err(failed)?;
+        Ok(self.ledger.insert(Arc::new(ledger)).clone())
     }
 
     /// Checks that this process may use io_uring, without touching a directory.
@@ -329,6 +345,11 @@ impl RingDisk {
         let bad = !valid(&first) || (kind == Kind::Rename && !valid(&second));
         match (CString::new(first.as_str()), CString::new(second)) {
             (Ok(a), Ok(b)) if !bad => {
+                match (&self.ledger, kind) {
+                    (Some(ledger), Kind::Rename) => ledger.on_renaming(&first, &b.to_string_lossy()),
+                    (Some(ledger), Kind::Unlink) => ledger.forget(&first),
+                    _ => {}
+                }
                 let index = self.slot(kind, token);
                 self.slots[index as usize].names = Some(Box::new((a, b)));
                 self.start(index);
@@ -355,7 +376,7 @@ impl Disk for RingDisk {
             Op::Unlink { name } => self.submit_names(Kind::Unlink, token, name, String::new()),
             Op::Close { file } => self.submit_close(token, file),
             Op::List => {
-                let result = self.list();
+                let result = list(&self.root);
                 self.ready.push_back(Completion { token, result, buffer: None });
             }
             Op::Write { file, offset, buffer, len, durable } => {

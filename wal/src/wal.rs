@@ -8,7 +8,7 @@ mod marks;
 mod pacing;
 mod reader;
 mod reclaim;
-mod recovery;
+pub(crate) mod recovery;
 mod space;
 mod state_copies;
 mod types;

@@ -7,6 +7,7 @@ mod compatibility;
 mod corruption;
 mod crash;
 mod disk;
+mod extents;
 mod faults;
 mod fixture;
 mod full_disk;

@@ -9,15 +9,20 @@
 use logdrive_shard::NodeId;
 use logdrive_wal::Disk;
 
-use super::NodeError;
 use super::files::{Files, Format};
+use super::{NodeError, PeersMemory};
 
-const COPY: Format =
+pub(super) const COPY: Format =
     Format { name: "copy", temporary: "copy.new", magic: *b"LDC\x1a", version: 1, oldest: 1, room: 0 };
 
 /// The incarnation of a node in the set of copies with this name.
 pub(super) fn incarnation(name: &str, node: NodeId) -> u64 {
     u64::from(crc32c::crc32c(name.as_bytes())) << 32 | u64::from(node.0)
+}
+
+/// Whether the cluster has never had copies with this name. A node that joined after them has an incarnation of its own, but knows theirs.
+pub(super) fn is_new(name: &str, own: (NodeId, u64), peers: &PeersMemory) -> bool {
+    !peers.incarnations().chain([own]).any(|(node, known)| known == incarnation(name, node))
 }
 
 pub(super) fn begin<D: Disk>(files: &mut Files<D>, incarnation: u64) -> Result<(), NodeError> {

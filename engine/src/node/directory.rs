@@ -10,15 +10,16 @@ use crate::wire::gossip::LEVEL_WITH_REMOVALS;
 use crate::wire::{BootName, BootNames, CoresChange};
 
 use super::files::{Files, Format};
-use super::level::{LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_LIMITS};
+use super::level::{LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_LIMITS, LEVEL_WITH_MANIFEST};
 use super::log_ends::LogEnds;
+use super::manifest::{COPIES, Copies, CoreFiles, Manifest};
 use super::restore_mark::{RESTORED, read_fingerprint};
 use super::saved_nodes::{WITH_HINTS, WITH_REMOVED};
 use super::{NodeError, PeersMemory, Placement, Roster, SavedNodes, copy};
 
 /// Version 2 adds boot names and version 3 adds the feature level. Level 1 is written as version 2, so a
 /// level-1 build can open a directory at that level only.
-const IDENTITY: Format = Format {
+pub(super) const IDENTITY: Format = Format {
     name: "identity",
     temporary: "identity.new",
     magic: *b"LDI\x1a",
@@ -27,7 +28,7 @@ const IDENTITY: Format = Format {
     room: 4 << 10,
 };
 /// Version 2 is written when the number of cores changes, and adds the base of the logs' ends.
-const PLACEMENT: Format = Format {
+pub(super) const PLACEMENT: Format = Format {
     name: "placement",
     temporary: "placement.new",
     magic: *b"LDP\x1a",
@@ -36,7 +37,7 @@ const PLACEMENT: Format = Format {
     room: 0,
 };
 /// The version follows the level. Version 2 adds information from gossip; version 3 adds removed nodes.
-const NODES: Format = Format {
+pub(super) const NODES: Format = Format {
     name: "nodes",
     temporary: "nodes.new",
     magic: *b"LDN\x1a",
@@ -48,7 +49,7 @@ const NODES: Format = Format {
 const PEERS: Format =
     Format { name: "peers", temporary: "peers.new", magic: *b"LDM\x1a", version: 2, oldest: 1, room: ROOM };
 /// Written from the second start onwards. Older builds ignore it.
-const ENDS: Format =
+pub(super) const ENDS: Format =
     Format { name: "ends", temporary: "ends.new", magic: *b"LDE\x1a", version: 1, oldest: 1, room: ROOM };
 /// The files that an interrupted bootstrap may have left.
 pub(super) const FIRST_FILES: [&Format; 5] = [&IDENTITY, &PLACEMENT, &NODES, &PEERS, &ENDS];
@@ -102,7 +103,7 @@ pub struct Start<'a> {
 
 /// What changes of the number of cores have left.
 #[derive(Clone, Default)]
-struct CoresHistory {
+pub(super) struct CoresHistory {
     log_base: u64,
     changes: Vec<CoresChange>,
 }
@@ -118,13 +119,15 @@ pub struct NodeDirectory<D: Disk> {
     peers: PeersMemory,
     ends: LogEnds,
     restore: Option<u64>,
+    manifest: Manifest,
+    copies: Copies,
 }
 
 impl NodeDirectory<SimDisk> {
-    /// Opens a copy of `dir` in memory. Returns the identity that a start would have, and the number of logs.
-    pub(crate) fn rehearse(dir: &Path, start: &Start<'_>) -> Result<(Identity, u16), NodeError> {
-        let files = Files::copy_of(dir, &[&FIRST_FILES[..], &[&RESTORED]].concat())?;
-        NodeDirectory::open_files(files, start).map(|opened| (opened.identity, opened.placement.cores()))
+    /// Opens a copy of `dir` in memory, to see whether a start would be refused.
+    pub(crate) fn rehearse(dir: &Path, start: &Start<'_>) -> Result<(), NodeError> {
+        let files = Files::copy_of(dir, &[&FIRST_FILES[..], &[&RESTORED, &copy::COPY]].concat())?;
+        copy::read(&mut NodeDirectory::open_files(files, start)?.files).map(drop)
     }
 }
 
@@ -155,9 +158,9 @@ impl<D: Disk> NodeDirectory<D> {
             bootstrap(&mut files, start, &names)?;
             names = files.list()?;
         }
-        let (mut identity, level) = read_identity(&mut files)?;
+        let (identity, level) = read_identity(&mut files)?;
         check_identity(&files, start, &identity)?;
-        let (mut placement, history) = read_placement(&mut files, start)?;
+        let (mut placement, history) = read_placement(&mut files, Some(start.groups))?;
         if placement.cores() != start.cores && identity.boot == 0 && !start.occupied {
             // It was created and never started, so there are no logs to convert.
             placement = Placement::round_robin(start.groups, start.cores);
@@ -168,32 +171,81 @@ impl<D: Disk> NodeDirectory<D> {
             return Err(NodeError::CoresChanged { dir, found, expected });
         }
         let saved_nodes = read_nodes(&mut files, start, &names)?;
-        let (version, peers) = files.read(&PEERS)?;
-        let peers = PeersMemory::decode(&peers, version >= WITH_NAMES)
-            .ok_or_else(|| files.damaged(&PEERS, "contradictory"))?;
+        let peers = read_peers(&mut files)?;
         let ends = match names.iter().any(|name| name == ENDS.name) {
             true => {
                 LogEnds::decode(&files.read(&ENDS)?.1).ok_or_else(|| files.damaged(&ENDS, "contradictory"))?
             }
             false => LogEnds::default(),
         };
-        identity.boot += 1;
-        identity.names = identity.names.begin(start.boot_name);
-        write_identity(&mut files, &identity, level)?;
+        let copies = Copies::read(&mut files);
+        let found = copies.valid_for(identity.boot, level);
+        let lacks_manifest = found.is_none() && level >= LEVEL_WITH_MANIFEST;
+        let manifest = found.unwrap_or_default();
+        let mut directory = NodeDirectory {
+            files,
+            identity,
+            level,
+            placement,
+            history,
+            saved_nodes,
+            peers,
+            ends,
+            restore,
+            manifest,
+            copies,
+        };
+        lacks_manifest.then(|| directory.save_manifest()).transpose()?;
+        directory.count_boot(start.boot_name).map(|()| directory)
+    }
+
+    fn count_boot(&mut self, name: BootName) -> Result<(), NodeError> {
+        self.identity.boot += 1;
+        self.identity.names = self.identity.names.begin(name);
+        write_identity(&mut self.files, &self.identity, self.level)?;
         // Reserve space for the rest of this start and for the next one.
-        [&NODES, &PEERS, &ENDS].into_iter().for_each(|format| files.keep_spare(format));
-        Ok(NodeDirectory { files, identity, level, placement, history, saved_nodes, peers, ends, restore })
+        [&NODES, &PEERS, &ENDS].into_iter().for_each(|format| self.files.keep_spare(format));
+        self.manifest.reopen();
+        self.advance_manifest()
+    }
+
+    /// Records in the manifest what the cores have now.
+    pub(crate) fn record(&mut self, cores: Vec<CoreFiles>, has_store: bool) -> Result<(), NodeError> {
+        (self.manifest.cores, self.manifest.has_store) = (cores, has_store);
+        self.advance_manifest()
+    }
+
+    /// Writes again the files that were deleted, and with `reads_files` also those that were changed.
+    pub(crate) fn mend(&mut self, reads_files: bool) -> Result<(), NodeError> {
+        if !reads_files && self.files.has_all(&COPIES)? {
+            return Ok(());
+        }
+        self.files.mend()?;
+        self.copies.reread(&mut self.files);
+        self.advance_manifest()
+    }
+
+    /// Saves a manifest that only says more than the last. That can wait while the disk is full.
+    fn advance_manifest(&mut self) -> Result<(), NodeError> {
+        match self.save_manifest() {
+            Err(NodeError::Disk { error, .. }) if error.is_out_of_space() => Ok(()),
+            saved => saved,
+        }
+    }
+
+    fn save_manifest(&mut self) -> Result<(), NodeError> {
+        let manifest = &mut self.manifest;
+        (manifest.boot, manifest.level, manifest.is_restored) =
+            (self.identity.boot, self.level, self.restore.is_some());
+        manifest.nodes_version = saved_nodes_version(&self.files);
+        self.copies.save(&mut self.files, manifest)
     }
 
     /// Adopts the directory as one of the copies called `name`, unless the cluster has had that name. Without a name, it finishes an
     /// adoption that was interrupted. Returns whether the groups await their recovery. Call it before any handshake.
     pub(crate) fn adopt_copy(&mut self, name: Option<&str>) -> Result<bool, NodeError> {
-        // A node that joined afterwards has an incarnation of its own, but knows the copies.
-        let is_new = |name: &&str| {
-            let mut known =
-                self.peers.incarnations().chain([(self.identity.node, self.identity.incarnation)]);
-            !known.any(|(node, incarnation)| incarnation == copy::incarnation(name, node))
-        };
+        let is_new =
+            |name: &&str| copy::is_new(name, (self.identity.node, self.identity.incarnation), &self.peers);
         if let Some(incarnation) = name.filter(is_new).map(|name| copy::incarnation(name, self.identity.node))
         {
             // All copies are started with this build, and older ones would not hold the groups back.
@@ -201,16 +253,24 @@ impl<D: Disk> NodeDirectory<D> {
             copy::begin(&mut self.files, incarnation)?;
         }
         let Some(incarnation) = copy::read(&mut self.files)? else { return Ok(false) };
-        if incarnation != self.identity.incarnation {
+        let is_adopted = incarnation != self.identity.incarnation;
+        if is_adopted {
             self.save_peers(&PeersMemory::default())?;
             self.identity.incarnation = incarnation;
             write_identity(&mut self.files, &self.identity, self.level)?;
         }
-        Ok(true)
+        if is_adopted || !self.manifest.is_copy {
+            // The logs may have been copied earlier than the manifest.
+            self.manifest.cores.clear();
+        }
+        self.manifest.is_copy = true;
+        self.advance_manifest().map(|()| true)
     }
 
     /// Durably records that the groups of an adopted copy are recovered.
     pub(crate) fn end_copy(&mut self) -> Result<(), NodeError> {
+        self.manifest.is_copy = false;
+        self.save_manifest()?;
         copy::end(&mut self.files)
     }
 
@@ -222,6 +282,7 @@ impl<D: Disk> NodeDirectory<D> {
     /// Durably raises the feature level. The level never decreases.
     pub fn raise_level(&mut self, level: u16) -> Result<(), NodeError> {
         if level > self.level {
+            (level >= LEVEL_WITH_MANIFEST).then(|| self.save_manifest()).transpose()?;
             write_identity(&mut self.files, &self.identity, level)?;
             self.level = level;
         }
@@ -257,6 +318,8 @@ impl<D: Disk> NodeDirectory<D> {
         history.changes.drain(..history.changes.len().saturating_sub(CoresChange::KEPT));
         let mut body = history.log_base.to_le_bytes().to_vec();
         CoresChange::encode_all(&history.changes, &mut body);
+        self.manifest.cores.clear();
+        self.save_manifest()?;
         self.files.write(&PLACEMENT, &[body, placement.encode()].concat())?;
         (self.placement, self.history) = (placement, history);
         Ok(())
@@ -365,11 +428,12 @@ pub(super) fn is_unused<D: Disk>(files: &mut Files<D>, start: &Start<'_>) -> boo
     let Ok((identity, _)) = read_identity(files) else { return false };
     identity.boot == 0
         && check_identity(files, start, &identity).is_ok()
-        && read_placement(files, start).is_ok_and(|(placement, _)| placement.cores() == start.cores)
+        && read_placement(files, Some(start.groups))
+            .is_ok_and(|(placement, _)| placement.cores() == start.cores)
 }
 
 /// The identity and the level.
-fn read_identity<D: Disk>(files: &mut Files<D>) -> Result<(Identity, u16), NodeError> {
+pub(super) fn read_identity<D: Disk>(files: &mut Files<D>) -> Result<(Identity, u16), NodeError> {
     let (version, body) = files.read(&IDENTITY)?;
     let found = decode_identity(&body, version);
     let (identity, level) = found.ok_or_else(|| files.damaged(&IDENTITY, "contradictory"))?;
@@ -409,9 +473,9 @@ fn check_identity<D: Disk>(files: &Files<D>, start: &Start<'_>, found: &Identity
     Ok(())
 }
 
-fn read_placement<D: Disk>(
+pub(super) fn read_placement<D: Disk>(
     files: &mut Files<D>,
-    start: &Start<'_>,
+    groups: Option<u64>,
 ) -> Result<(Placement, CoresHistory), NodeError> {
     let (version, body) = files.read(&PLACEMENT)?;
     let decode = |mut body: Reader<'_>| {
@@ -424,10 +488,23 @@ fn read_placement<D: Disk>(
     let (placement, history) =
         decode(Reader::new(&body)).ok_or_else(|| files.damaged(&PLACEMENT, "contradictory"))?;
     let dir = files.root();
-    if placement.groups() != start.groups {
-        return Err(NodeError::GroupsChanged { dir, found: placement.groups(), expected: start.groups });
+    if let Some(expected) = groups.filter(|groups| *groups != placement.groups()) {
+        return Err(NodeError::GroupsChanged { dir, found: placement.groups(), expected });
     }
     Ok((placement, history))
+}
+
+pub(super) fn read_peers<D: Disk>(files: &mut Files<D>) -> Result<PeersMemory, NodeError> {
+    let (version, body) = files.read(&PEERS)?;
+    PeersMemory::decode(&body, version >= WITH_NAMES).ok_or_else(|| files.damaged(&PEERS, "contradictory"))
+}
+
+/// The version of the node list in its file, which may store less than memory does.
+pub(super) fn saved_nodes_version<D: Disk>(files: &Files<D>) -> u64 {
+    files
+        .known(&NODES)
+        .and_then(|(version, body)| SavedNodes::decode(body, version))
+        .map_or(0, |nodes| nodes.version())
 }
 
 /// Reads the node list, creating the file if the directory predates it.
@@ -478,4 +555,4 @@ fn decode_identity(body: &[u8], version: u16) -> Option<(Identity, u16)> {
 mod level_tests;
 #[cfg(test)]
 #[path = "directory_tests.rs"]
-mod tests;
+pub(super) mod tests;

@@ -19,7 +19,7 @@ pub(super) const START: Start<'static> = Start {
     occupied: false,
 };
 /// A restart: a new boot name, and a new incarnation that an existing directory ignores.
-pub(super) const AGAIN: Start<'static> =
+pub(in crate::node) const AGAIN: Start<'static> =
     Start { bootstrap: false, incarnation: 78, boot_name: BootName(2000), ..START };
 
 pub(super) fn empty() -> SimDisk {
@@ -27,7 +27,7 @@ pub(super) fn empty() -> SimDisk {
 }
 
 /// A directory that was bootstrapped and started once.
-pub(super) fn bootstrapped() -> SimPlatter {
+pub(in crate::node) fn bootstrapped() -> SimPlatter {
     let node = NodeDirectory::open(empty(), &START).unwrap();
     node.into_disk().platter()
 }

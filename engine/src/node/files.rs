@@ -15,6 +15,7 @@
 //! spare in place, and the two files then swap names atomically, so the old file becomes the next spare.
 //! Older builds remove the spare and create a new file.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::Path;
 
@@ -59,6 +60,8 @@ pub(super) struct Files<D: Disk> {
     /// Whether the directory has been synced. Until then, a power loss could leave the spare under the real
     /// name.
     has_durable_names: bool,
+    /// The files that were read or written, by name, each with its version and body.
+    known: BTreeMap<&'static str, (Format, Vec<u8>)>,
 }
 
 impl Files<SimDisk> {
@@ -80,7 +83,11 @@ impl Files<SimDisk> {
             if let Some(format) = formats.iter().find(|format| format.name == name) {
                 let mut bytes = Vec::new();
                 let read = |file: std::fs::File| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes);
-                std::fs::File::open(entry.path()).and_then(read).map_err(failed)?;
+                let read = std::fs::File::open(entry.path()).and_then(read);
+                // What a bad block hides then counts as damage, which a second copy may make up for.
+                if let Some(error) = read.err().filter(|error| error.raw_os_error() != Some(libc::EIO)) {
+                    return Err(NodeError::Io { doing: "cannot read", dir: entry.path(), error });
+                }
                 files.write_open(format, file, 0, &bytes)?;
                 files.disk.platter().truncate(&name, bytes.len() as u64);
             }
@@ -92,7 +99,14 @@ impl Files<SimDisk> {
 
 impl<D: Disk> Files<D> {
     pub(super) fn new(disk: D) -> Files<D> {
-        Files { root: disk.root(), disk, last_token: 0, completions: Vec::new(), has_durable_names: false }
+        Files {
+            root: disk.root(),
+            disk,
+            last_token: 0,
+            completions: Vec::new(),
+            has_durable_names: false,
+            known: BTreeMap::new(),
+        }
     }
 
     pub(super) fn root(&self) -> String {
@@ -124,7 +138,47 @@ impl<D: Disk> Files<D> {
 
     /// The version and the body of a file that must exist.
     pub(super) fn read(&mut self, format: &Format) -> Result<(u16, Vec<u8>), NodeError> {
-        let (file, len) = self.open(format.name, OpenMode::ReadOnly)?;
+        let (version, body) = self.read_once(format)?;
+        self.known.insert(format.name, (format.of_version(version), body.clone()));
+        Ok((version, body))
+    }
+
+    /// What [`Files::read`] or [`Files::write`] last saw of a file.
+    pub(super) fn known(&self, format: &Format) -> Option<(u16, &[u8])> {
+        self.known.get(format.name).map(|(format, body)| (format.version, &body[..]))
+    }
+
+    /// Whether all known files and these others are there, and none is empty.
+    pub(super) fn has_all(&mut self, others: &[Format]) -> Result<bool, NodeError> {
+        let listed = self.list_with_bytes()?;
+        let mut wanted = self.known.keys().chain(others.iter().map(|format| &format.name));
+        Ok(wanted.all(|wanted| listed.iter().any(|(name, bytes)| name == wanted && *bytes > 0)))
+    }
+
+    /// Writes again each known file that no longer reads as it should.
+    pub(super) fn mend(&mut self) -> Result<(), NodeError> {
+        for (format, body) in self.known.clone().into_values() {
+            match self.read_once(&format) {
+                Ok((version, found)) if version == format.version && found == body => {}
+                Err(NodeError::Disk { error, .. }) if error.is_postponed() => {}
+                _ => {
+                    self.write(&format, &body)?;
+                    tracing::error!(
+                        dir = self.root,
+                        file = format.name,
+                        "a file was deleted or damaged, and has been written again"
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`Files::read`], but the file does not become known.
+    pub(super) fn read_once(&mut self, format: &Format) -> Result<(u16, Vec<u8>), NodeError> {
+        let (file, len) = self
+            .open_existing(format.name, OpenMode::ReadOnly)?
+            .ok_or_else(|| self.damaged(format, "missing"))?;
         let bytes = self.read_open(format, file, len);
         self.run(Op::Close { file })?;
         let bytes = bytes?;
@@ -190,14 +244,26 @@ impl<D: Disk> Files<D> {
             self.run(Op::Rename { from: format.temporary.to_owned(), to: format.name.to_owned() })?;
         }
         self.sync_names()?;
+        self.known.insert(format.name, (*format, body.to_vec()));
         if !is_spared || old.is_some_and(|old| old < format.room) {
             self.keep_spare(format);
         }
         Ok(())
     }
 
+    /// Durably writes a file in place, which changes no name. A failure or a crash may leave it damaged.
+    pub(super) fn overwrite(&mut self, format: &Format, body: &[u8]) -> Result<(), NodeError> {
+        let existing = self.open_existing(format.name, OpenMode::ReadWrite)?;
+        self.has_durable_names &= existing.is_some();
+        let (file, _) = existing.map_or_else(|| self.open(format.name, OpenMode::CreateNew), Ok)?;
+        let written = self.write_blocks(format, file, 0, &seal(format, body), true);
+        self.run(Op::Close { file })?;
+        written.and_then(|()| self.sync_names())
+    }
+
     /// Durably removes a file, if it exists.
     pub(super) fn remove(&mut self, format: &Format) -> Result<(), NodeError> {
+        self.known.remove(format.name);
         if self.lengths(format)?.0.is_some() {
             self.run(Op::Unlink { name: format.name.to_owned() })?;
             self.has_durable_names = false;
@@ -252,13 +318,25 @@ impl<D: Disk> Files<D> {
         from: u64,
         bytes: &[u8],
     ) -> Result<(), NodeError> {
+        self.write_blocks(format, file, from, bytes, false)?;
+        self.run(Op::Sync { file }).map(drop)
+    }
+
+    fn write_blocks(
+        &mut self,
+        format: &Format,
+        file: FileId,
+        from: u64,
+        bytes: &[u8],
+        durable: bool,
+    ) -> Result<(), NodeError> {
         for (n, chunk) in bytes.chunks(1 << 20).enumerate() {
             let offset = from + ((n as u64) << 20);
             let len = chunk.len().next_multiple_of(ALIGNMENT);
             let mut buffer = self.disk.buffer(len);
             buffer.as_mut_slice()[..chunk.len()].copy_from_slice(chunk);
             buffer.as_mut_slice()[chunk.len()..len].fill(0);
-            let write = Op::Write { file, offset, buffer, len: len as u32, durable: false };
+            let write = Op::Write { file, offset, buffer, len: len as u32, durable };
             match self.run(write)? {
                 (Done::Transferred(count), buffer) => {
                     buffer.into_iter().for_each(|buffer| self.disk.recycle(buffer));
@@ -277,8 +355,14 @@ impl<D: Disk> Files<D> {
                 (other, _) => unreachable!("unexpected result of a write: {other:?}"),
             }
         }
-        self.run(Op::Sync { file })?;
         Ok(())
+    }
+
+    fn open_existing(&mut self, name: &str, mode: OpenMode) -> Result<Option<(FileId, u64)>, NodeError> {
+        match self.open(name, mode) {
+            Err(NodeError::Disk { error, .. }) if error.errno == libc::ENOENT => Ok(None),
+            opened => opened.map(Some),
+        }
     }
 
     fn open(&mut self, name: &str, mode: OpenMode) -> Result<(FileId, u64), NodeError> {

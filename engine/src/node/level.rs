@@ -32,6 +32,8 @@ pub const LEVEL_WITH_TYPES: u16 = 3;
 pub const LEVEL_WITH_FORWARDING: u16 = 5;
 /// The first level whose entries carry limits on the work and memory that applying them takes.
 pub const LEVEL_WITH_LIMITS: u16 = logdrive_api::LEVEL_WITH_LIMITS;
+/// The first level at which no build runs that ignores the manifest.
+pub(super) const LEVEL_WITH_MANIFEST: u16 = 7;
 
 /// The frame versions allowed at a level. Each level requires its own minimum version.
 pub fn versions_at(level: u16) -> Versions {

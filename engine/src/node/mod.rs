@@ -9,6 +9,7 @@
 //! nodes       the founders; nodes added or removed since; address hints for other nodes
 //! peers       for each peer: incarnation, boot counter and name, durable ends of its logs
 //! ends        where the logs ended at the start of each recent boot
+//! manifest-a  what the directory must have at least (`manifest.rs`); `manifest-b` is its copy
 //! copy        only from a start from copies until their recovery: the new incarnation
 //! applying    the entries being applied, and those that killed the process (`core/machine/crash_marker.rs`; not managed here)
 //! restored    the fingerprint of the restore that created the directory; named `restoring` until that has finished
@@ -35,7 +36,7 @@
 //! The feature level (`level.rs`) selects the versions to write, so a node can roll back to its previous
 //! build until the cluster is upgraded.
 //!
-//! At startup, call `DirectoryLock::acquire` and then `NodeDirectory::open`, which bootstraps or
+//! At startup, call `DirectoryLock::acquire`, check the `Inventory`, and then call `NodeDirectory::open`, which bootstraps or
 //! validates the directory and durably increments the boot counter. Only then open the core logs, and call
 //! `NodeDirectory::begin_logs` before writing to them.
 //!
@@ -43,7 +44,7 @@
 //! `PeersMemory::remember`, and call `NodeDirectory::save_peers` if the result requires it. Only then
 //! accept the peer.
 //!
-//! Each file is written in full under a temporary name, synced and renamed, and then the directory is synced.
+//! Each file but the manifest is written in full under a temporary name, synced and renamed, and then the directory is synced.
 //! A crash leaves either the old or the new file. Each has a magic number, version, length and checksum. A
 //! damaged or newer file is refused.
 //!
@@ -54,9 +55,11 @@ mod copy;
 mod directory;
 mod error;
 mod files;
+mod inventory;
 mod level;
 mod lock;
 mod log_ends;
+mod manifest;
 mod peers;
 mod placement;
 mod restore_mark;
@@ -71,10 +74,14 @@ pub use level::{LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_FORWARDING, LEVEL_WITH_LIMITS, 
 pub use admission::{Accepted, Own, judge};
 #[doc(hidden)]
 pub use directory::{Identity, NodeDirectory, Start};
+pub(crate) use inventory::Inventory;
+#[doc(hidden)]
+pub use inventory::log_extents;
 #[doc(hidden)]
 pub use level::versions_at;
 #[doc(hidden)]
 pub use lock::{DirectoryLock, has_subdirectories};
+pub(crate) use manifest::CoreFiles;
 #[doc(hidden)]
 pub use peers::{PeerMemory, PeersMemory, Remember};
 #[doc(hidden)]

@@ -15,7 +15,7 @@ pub(super) const RESTORING: Format = Format {
     oldest: 1,
     room: 0,
 };
-pub(super) const RESTORED: Format = Format { name: "restored", ..RESTORING };
+pub(super) const RESTORED: Format = Format { name: "restored", temporary: "restored.new", ..RESTORING };
 
 /// The fingerprint of the restore that created the directory, if one did. `names` are the directory's files.
 pub(super) fn read_fingerprint<D: Disk>(

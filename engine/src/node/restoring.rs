@@ -8,6 +8,7 @@ use logdrive_wal::Disk;
 
 use super::directory::{FIRST_FILES, is_unused, write_first_files};
 use super::files::Files;
+use super::manifest::{COPIES, Copies, CoreFiles, Manifest};
 use super::restore_mark::{RESTORED, RESTORING, read_fingerprint};
 use super::{LEVEL_MAX, NodeError, Start};
 
@@ -53,9 +54,11 @@ impl<D: Disk> Restoring<D> {
     }
 
     /// Makes all files on the directory's file system durable, and lets the node start. Its logs must be closed.
-    pub(crate) fn finish(mut self, start: &Start<'_>) -> Result<(), NodeError> {
+    pub(crate) fn finish(mut self, start: &Start<'_>, cores: Vec<CoreFiles>) -> Result<(), NodeError> {
         let dir = &self.dir;
         write_first_files(&mut self.files, start, LEVEL_MAX)?;
+        Copies::default()
+            .save(&mut self.files, &Manifest { is_restored: true, cores, ..Manifest::default() })?;
         // One call is much cheaper than a sync of each group's snapshot.
         let synced = File::open(dir).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
         synced.map_err(failed("cannot sync", dir))?;
@@ -68,7 +71,10 @@ impl<D: Disk> Restoring<D> {
 fn is_written_by_restore(name: &str) -> bool {
     let core = name.strip_prefix("core-").or_else(|| name.strip_prefix("snapshots-"));
     core.is_some_and(|core| core.parse::<u16>().is_ok())
-        || FIRST_FILES.iter().any(|format| name == format.name || name == format.temporary)
+        || FIRST_FILES
+            .into_iter()
+            .chain(&COPIES)
+            .any(|format| name == format.name || name == format.temporary)
 }
 
 /// The names of files and subdirectories, sorted.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use logdrive_shard::GroupId;
 use logdrive_wal::{Completion, Disk, FileId, Op, Token};
 
 /// The range that a write should cover. Unused for other operations.
@@ -24,6 +25,8 @@ pub(super) enum Purpose {
     Read { read: u64 },
     /// A chunk of a file that is being read.
     Chunk { read: u64, number: u64 },
+    /// Looking for a group's file, which must have at least `bytes`.
+    Probe { group: GroupId, name: String, bytes: u64 },
     /// Closing a file whose owner is gone.
     Close,
     /// Removing an obsolete file.

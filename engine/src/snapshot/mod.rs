@@ -56,6 +56,7 @@
 //! | `bundle_format`, `bundle_job`, `bundles` | a bundle's layout, the stages of writing one, and which of their bytes are in use |
 //! | `reception`, `active_read` | the chunks received so far, and the state of a read |
 //! | `pace`, `time_share` | limits on bytes per second and on CPU time |
+//! | `presence` | files that disappear under the store |
 //! | `deal` | giving snapshots to other cores' directories |
 //! | `offline` | read-only inspection and verification |
 //!
@@ -78,6 +79,7 @@ pub mod offline;
 mod open;
 mod output;
 pub(crate) mod pace;
+mod presence;
 mod read;
 mod receive;
 mod reception;

@@ -125,6 +125,89 @@ pub fn examine_all(path: &Path, depth: Depth) -> io::Result<Vec<Examined>> {
     Ok((!whole.damages.is_empty()).then_some(whole).into_iter().chain(members).collect())
 }
 
+/// Verifies the checksums of a file or bundle, one chunk at a time. Each item is the number of bytes read.
+pub(crate) struct Scrub {
+    file: File,
+    path: PathBuf,
+    bundle: Option<u64>,
+    /// What the name of a plain file says.
+    key: Option<FileKey>,
+    /// The offsets of the indexes and the snapshots that are left.
+    indexes: Vec<u64>,
+    starts: Vec<u64>,
+    /// The snapshot being read: its offset, header and next chunk.
+    current: Option<(u64, SnapshotHeader, u64)>,
+}
+
+impl Scrub {
+    /// `None` if the file is not a complete one, or cannot be opened.
+    pub(crate) fn open(dir: &Path, name: &str) -> Option<Scrub> {
+        let (path, bundle) = (dir.join(name), parse_bundle(name));
+        let (indexes, starts) = match bundle {
+            Some(_) => (vec![0, second_index_at(path.metadata().ok()?.len())], Vec::new()),
+            None => FileKey::parse(name).map(|_| (Vec::new(), vec![0]))?,
+        };
+        Some(Scrub {
+            file: File::open(&path).ok()?,
+            path,
+            bundle,
+            key: FileKey::parse(name),
+            indexes,
+            starts,
+            current: None,
+        })
+    }
+
+    /// Checks the next piece, and returns its offset and length.
+    fn step(&mut self) -> Option<(u64, usize, Result<(), DamageKind>)> {
+        if let Some(offset) = self.indexes.pop() {
+            let index =
+                read(&self.file, offset, INDEX_BYTES).and_then(|bytes| Index::decode(&bytes, self.bundle));
+            let taken =
+                index.map(|index| self.starts = index.members.iter().rev().map(|it| it.offset).collect());
+            return Some((offset, INDEX_BYTES, taken));
+        }
+        if let Some((start, header, next)) =
+            self.current.as_mut().filter(|(_, header, next)| *next < header.chunks())
+        {
+            let number = std::mem::replace(next, *next + 1);
+            let (offset, len) = (*start + header.offset_of(number), header.len_of(number) as usize);
+            return Some((
+                offset,
+                len,
+                read(&self.file, offset, len).and_then(|chunk| open(header, number, &chunk).map(drop)),
+            ));
+        }
+        let start = self.starts.pop()?;
+        let header = read(&self.file, start, HEADER_BYTES).and_then(|bytes| SnapshotHeader::decode(&bytes));
+        let header = header.and_then(|header| match self.key {
+            Some(key) if key != header.key() => Err(DamageKind::Name),
+            _ => Ok(header),
+        });
+        Some((start, HEADER_BYTES, header.map(|header| self.current = Some((start, header, 0)))))
+    }
+}
+
+impl Iterator for Scrub {
+    type Item = Result<u64, Damage>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let (offset, len, result) = self.step()?;
+        Some(result.map(|()| len as u64).map_err(|kind| Damage {
+            file: self.path.display().to_string(),
+            offset,
+            kind,
+        }))
+    }
+}
+
+impl Drop for Scrub {
+    fn drop(&mut self) {
+        // The next pass should read the disk, and not the page cache. This is only advice.
+        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
+    }
+}
+
 /// Where a snapshot is, and which one it should be.
 struct Image<'f> {
     file: &'f File,

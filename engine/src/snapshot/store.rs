@@ -1,6 +1,6 @@
 //! The snapshot store: the file list, retention and polling.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use logdrive_shard::{GroupId, LogIndex, Moment};
 use logdrive_wal::{Completion, Disk, Op};
@@ -35,6 +35,7 @@ pub struct SnapshotStore<D: Disk> {
     pub(super) events: Vec<StoreEvent>,
     pub(super) stats: StoreStats,
     pub(super) space: Space,
+    pub(super) probes: Probes,
     /// There has been a new request since the last poll.
     pub(super) moved: bool,
     /// No file is removed as surplus until [`SnapshotStore::retain_all`].
@@ -59,6 +60,15 @@ pub(super) struct Space {
     pub(super) is_log_full: bool,
     /// The size of the files that are being removed.
     pub(super) removing_bytes: u64,
+}
+
+/// The files that are being looked for.
+#[derive(Debug, Default)]
+pub(super) struct Probes {
+    pub(super) waiting: BTreeSet<FileKey>,
+    pub(super) in_flight: u32,
+    /// See [`SnapshotStore::take_checked`].
+    pub(super) checked: Vec<GroupId>,
 }
 
 impl<D: Disk> SnapshotStore<D> {
@@ -101,6 +111,7 @@ impl<D: Disk> SnapshotStore<D> {
             events: Vec::new(),
             stats: StoreStats { damaged, ..StoreStats::default() },
             space: Space::default(),
+            probes: Probes::default(),
             moved: true,
             keeps_all: true,
             ids: 0,
@@ -323,9 +334,10 @@ impl<D: Disk> SnapshotStore<D> {
             Purpose::Bundle { bundle } => self.on_bundle_completion(bundle, completion),
             Purpose::Read { read } => self.on_read_opened(read, completion),
             Purpose::Chunk { read, number } => self.on_chunk_read(read, number, completion),
+            Purpose::Probe { group, name, bytes } => self.on_probed(group, &name, bytes, completion),
             Purpose::Removal { name, bytes } => {
                 self.space.removing_bytes -= bytes;
-                if let Err(error) = completion.result {
+                if let Some(error) = completion.result.err().filter(|error| error.errno != libc::ENOENT) {
                     tracing::warn!(name, %error, "cannot remove an old snapshot; will retry at the next start");
                 }
                 self.io.submit(Purpose::Removed, Op::SyncDir);

@@ -19,7 +19,13 @@ const PATHS: [&str; 8] = [
 fn members_converge_under_snapshot_faults() {
     let plan =
         |seed| Plan { ticks: 12_000, ..Plan::new([Profile::Disk, Profile::Swarm][seed as usize % 2], seed) };
-    let faults = ["snapshots ordered", "snapshot damaged", "snapshot disk fault"];
+    let faults = [
+        "snapshots ordered",
+        "snapshot damaged",
+        "snapshot deleted",
+        "snapshot disk fault",
+        "logs refused for deleted files",
+    ];
     cover_from(&[6], 0..24, plan, &[&PATHS[..], &faults].concat());
 }
 

@@ -250,7 +250,10 @@ fn hooks() -> Hooks {
         }
     };
     let on_fatal = |fatal: &Fatal| {
-        let help = "acknowledged writes are safe on disk and on the other nodes";
+        let help = match fatal {
+            Fatal::FileLost { .. } => "see \"Missing files\" in docs/failures.md",
+            _ => "acknowledged writes are safe on disk and on the other nodes",
+        };
         output::report(&Failure::with_help(Exit::Failed, fatal.to_string(), help));
         std::process::exit(Exit::Failed as i32);
     };

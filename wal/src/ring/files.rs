@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
+use std::path::Path;
 
 use super::{Kind, LOCK_FILE, OpenFile, RingDisk};
 use crate::disk::{DiskError, Done, FileId, Token};
@@ -15,7 +16,7 @@ impl RingDisk {
             offset: None,
             errno: error.raw_os_error().unwrap_or(libc::EIO),
         };
-        let len = opened.metadata().map_err(|e| fail(e, &name))?.len();
+        let found = opened.metadata().map_err(|e| fail(e, &name))?;
         let index = match self.files.iter().position(Option::is_none) {
             Some(index) => index,
             None => {
@@ -27,8 +28,29 @@ impl RingDisk {
             let fds = [opened.as_raw_fd()];
             self.ring().submitter().register_files_update(index as u32, &fds).map_err(|e| fail(e, &name))?;
         }
-        self.files[index] = Some(OpenFile::new(opened, name));
-        Ok(Done::Opened { file: FileId(index as u32), len })
+        let (file, open) = (FileId(index as u32), self.files[index].insert(OpenFile::new(opened, name)));
+        self.ledger.iter().for_each(|ledger| ledger.on_opened(file, &open.name, &open.file, &found));
+        Ok(Done::Opened { file, len: found.len() })
+    }
+
+    /// Tells the ledger how an operation has ended.
+    pub(super) fn note_in_ledger(&mut self, index: u32, result: i32) {
+        let (Some(ledger), slot) = (&self.ledger, &self.slots[index as usize]) else { return };
+        let open = self.files.get_mut(slot.file.0 as usize).and_then(Option::as_mut).filter(|_| result >= 0);
+        match (slot.kind, open, slot.names.as_deref()) {
+            (Kind::Write, Some(open), _) if result > 0 => {
+                open.end = open.end.max(slot.offset + result as u64)
+            }
+            (Kind::Allocate(len), Some(open), _) => open.end = open.end.max(slot.offset + len),
+            (Kind::Sync, Some(open), _) => ledger.on_synced(slot.file, open.end),
+            (Kind::Rename, _, Some((from, to))) => {
+                ledger.on_renamed(
+                    &from.to_string_lossy(),
+                    &if result < 0 { from } else { to }.to_string_lossy(),
+                );
+            }
+            _ => {}
+        }
     }
 
     pub(super) fn submit_close(&mut self, token: Token, file: FileId) {
@@ -45,6 +67,7 @@ impl RingDisk {
     /// Frees a file's id.
     pub(super) fn forget(&mut self, file: FileId) -> Option<OpenFile> {
         let open = self.files.get_mut(file.0 as usize)?.take()?;
+        self.ledger.iter().for_each(|ledger| ledger.on_closing(file));
         if file.0 < self.registered_files {
             // If this fails the kernel keeps a reference to a file that is not used again; nothing depends on
             // it.
@@ -52,24 +75,25 @@ impl RingDisk {
         }
         Some(open)
     }
+}
 
-    pub(super) fn list(&self) -> Result<Done, DiskError> {
-        let fail = |error: io::Error| DiskError {
-            op: "list",
-            name: ".".to_owned(),
-            offset: None,
-            errno: error.raw_os_error().unwrap_or(libc::EIO),
-        };
-        let mut names = Vec::new();
-        for entry in std::fs::read_dir(&self.root).map_err(fail)? {
-            let entry = entry.map_err(fail)?;
-            let metadata = entry.metadata().map_err(fail)?;
-            if let (true, Ok(name)) = (metadata.is_file(), entry.file_name().into_string()) {
-                names.push((name, metadata.len()));
-            }
+/// The answer to [`Op::List`](crate::Op::List).
+pub(crate) fn list(root: &Path) -> Result<Done, DiskError> {
+    let fail = |error: io::Error| DiskError {
+        op: "list",
+        name: ".".to_owned(),
+        offset: None,
+        errno: error.raw_os_error().unwrap_or(libc::EIO),
+    };
+    let mut names = Vec::new();
+    for entry in std::fs::read_dir(root).map_err(fail)? {
+        let entry = entry.map_err(fail)?;
+        let metadata = entry.metadata().map_err(fail)?;
+        if let (true, Ok(name)) = (metadata.is_file(), entry.file_name().into_string()) {
+            names.push((name, metadata.len()));
         }
-        names.retain(|(name, _)| name != LOCK_FILE);
-        names.sort();
-        Ok(Done::Listed(names))
     }
+    names.retain(|(name, _)| name != LOCK_FILE);
+    names.sort();
+    Ok(Done::Listed(names))
 }

@@ -40,7 +40,7 @@ pub(super) enum Durability {
 
 /// What all jobs of a disk share.
 pub(super) struct Directory {
-    pub(super) file: File,
+    pub(super) file: Arc<File>,
     pub(super) is_direct: bool,
     /// The kernel, a sandbox or the file system has refused RWF_DSYNC.
     pub(super) lacks_dsync: AtomicBool,

@@ -60,7 +60,7 @@ struct State {
 impl Workers {
     /// The workers inherit the CPUs and the signal mask of the calling thread.
     pub(super) fn start(
-        directory: &File,
+        directory: &Arc<File>,
         event: &File,
         is_direct: bool,
         options: &RingOptions,
@@ -70,7 +70,7 @@ impl Workers {
         let shared = Arc::new(Shared {
             state: Mutex::new(State { room, ..State::default() }),
             has_done: AtomicBool::new(false),
-            directory: Directory { file: directory.try_clone()?, is_direct, lacks_dsync: false.into() },
+            directory: Directory { file: directory.clone(), is_direct, lacks_dsync: false.into() },
             event: event.try_clone()?,
             is_background: options.background,
         });

@@ -152,6 +152,7 @@ impl RingDisk {
 
     /// Frees a slot, and starts the operation that waited for its file.
     pub(super) fn complete(&mut self, index: u32, result: i32) -> Completion {
+        self.note_in_ledger(index, result);
         let slot = &mut self.slots[index as usize];
         let (kind, token, file, offset) = (slot.kind, slot.token, slot.file, slot.offset);
         let buffer = slot.buffer.take();

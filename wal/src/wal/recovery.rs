@@ -1,6 +1,7 @@
 //! Opens a log: lists its segments, replays the chain, flushes what was read and starts a fresh segment.
 
 mod chain;
+pub(crate) mod extent;
 mod flush_recovered;
 mod hole;
 mod lost_header;

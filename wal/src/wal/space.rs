@@ -48,6 +48,7 @@ pub(super) struct Segments {
     /// Close and unlink operations in flight for unneeded files.
     removals: u32,
     phase: PreparePhase,
+    /// That of the next prepared file. Invariant: the files prepared since open have consecutive ids.
     next_id: SegmentId,
     serial: u64,
     ahead: u32,
@@ -97,6 +98,11 @@ impl Segments {
     }
     pub(super) fn last_id(&self) -> SegmentId {
         self.last().map_or(SegmentId::NONE, |s| s.segment_id)
+    }
+    /// The id of the segment that will follow the active one, if one is active.
+    pub(super) fn successor(&self) -> SegmentId {
+        let next = self.prepared.front().map_or(self.next_id, |next| next.segment_id);
+        if self.active { next } else { SegmentId::NONE }
     }
     pub(super) fn first_id(&self) -> Option<SegmentId> {
         self.list.front().map(|s| s.segment_id)

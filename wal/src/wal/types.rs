@@ -221,6 +221,20 @@ pub enum OpenError {
         /// The reason.
         why: String,
     },
+    /// The log ends before a position that its owner knows to have been durable.
+    #[error(
+        "the log ends at position {end}, but it had reached {durable_end} in segment {segment}: that file is missing, damaged or an \
+         older copy. Nothing was changed. Restore the latest files, or replace this node"
+    )]
+    #[non_exhaustive]
+    Shortened {
+        /// The name of the segment that was the newest.
+        segment: String,
+        /// Where the log ends.
+        end: u64,
+        /// The exclusive end of the prefix known durable.
+        durable_end: u64,
+    },
 }
 
 /// Why nothing was appended.

@@ -72,6 +72,20 @@ pub enum Fatal {
         "the store did not stop in time: a call is blocked. Look at its disk; the next start applies the latest entries again"
     )]
     StoreStuck,
+    /// A file or directory that the node writes to has disappeared under it.
+    #[error("{} was {how} while the node was running, so nothing more is acknowledged. {}", path.display(), match is_put_back {
+        true => "The log has been written again from its open files: find the cause, then restart this node",
+        false => "Put it back and restart, or replace this node",
+    })]
+    #[non_exhaustive]
+    FileLost {
+        /// The first that was missed.
+        path: std::path::PathBuf,
+        /// What happened to it.
+        how: String,
+        /// The log is whole again, so a restart is enough.
+        is_put_back: bool,
+    },
 }
 
 /// How long a client should wait after [`Error::Busy`].

@@ -10,6 +10,7 @@ use crate::api::StateMachine;
 use crate::core::snapshots::procedures::disk_space::share_disk_claims;
 use crate::core::snapshots::procedures::install::{Offered, offer_snapshot, take_transfer_events};
 use crate::core::snapshots::procedures::lifecycle::{snapshot_disk, store_mut};
+use crate::core::snapshots::procedures::lost_files::{lose_files, replaces_lost_files};
 use crate::core::snapshots::procedures::poll::work_on_snapshots;
 use crate::core::snapshots::procedures::queries::{snapshot_counters, snapshot_status};
 use crate::core::snapshots::procedures::slices::{time_slices, wants_slice};
@@ -53,6 +54,17 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     #[doc(hidden)]
     pub fn take_transfer_events(&mut self, events: &mut Vec<StoreEvent>) {
         take_transfer_events(&mut self.states.snapshots, events);
+    }
+
+    /// Reports files of the snapshot disk that are gone or damaged. The groups that need them write new ones.
+    #[doc(hidden)]
+    pub fn lose_snapshot_files(&mut self, names: &[String]) {
+        lose_files(&self.host.parts, &self.states.backend, &mut self.states.snapshots, names);
+    }
+
+    /// Whether some of those are still being written.
+    pub(crate) fn replaces_snapshot_files(&self) -> bool {
+        replaces_lost_files(&self.states.snapshots)
     }
 
     /// The disk of the snapshots, for operations specific to its type.

@@ -19,6 +19,10 @@ pub(super) struct SnapshotWaiter {
 pub(super) struct GroupSnapshots {
     /// The last index that the newest durable snapshot covers; 0 if there is none.
     pub(super) index: LogIndex,
+    /// The index of the newest one whose file was lost.
+    pub(super) lost_index: LogIndex,
+    /// Its file has just been found, for the requests that wait.
+    pub(super) is_probed: bool,
     /// Bytes of its file.
     pub(super) file_bytes: u64,
     /// The index of a snapshot, and the size that the state machine reported for that state.

@@ -153,7 +153,7 @@ impl Default for RuntimeSettings {
 /// Callbacks into the embedding program.
 #[derive(Clone)]
 pub struct Hooks {
-    /// Called on a core's thread when it hits a [`Fatal`] error. The default prints the message and exits
+    /// Called on the node's thread that hits a [`Fatal`] error. The default prints the message and exits
     /// with code 70; the node recovers when restarted. If the hook returns, all cores stop as if the process
     /// had crashed, and [`crate::runtime::Engine::shutdown`] returns the error.
     pub on_fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,

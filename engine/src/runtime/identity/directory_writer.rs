@@ -1,12 +1,12 @@
 //! The thread that locks and writes the data directory.
 //!
 //! Writing the directory's files blocks and uses a disk that belongs to one thread. All cores share the peer records in memory. The
-//! writer saves them on request, and once a second if they have changed.
+//! writer saves them on request, and with the manifest once a second if they have changed.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -14,11 +14,12 @@ use std::time::Duration;
 use logdrive_shard::NodeId;
 use logdrive_wal::{DiskBackend, RingDisk, RingOptions};
 
+use super::verify::{Checker, verify};
 use crate::core::DiskStore;
 use crate::ids::PeerAddress;
 use crate::node::{
-    DirectoryLock, Identity, NodeDirectory, NodeError, PeersMemory, Placement, SavedNodes, Start, added_max,
-    has_subdirectories,
+    CoreFiles, DirectoryLock, Identity, NodeDirectory, NodeError, PeersMemory, Placement, SavedNodes, Start,
+    added_max, has_subdirectories,
 };
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError};
 use crate::runtime::base::settings::NodeSettings;
@@ -76,7 +77,9 @@ impl ClusterState {
 }
 
 pub(super) enum WriterRequest {
-    BeginLogs(Vec<u64>, ReplySender<Result<Vec<BootNames>, NodeError>>),
+    BeginLogs(Vec<u64>, Vec<CoreFiles>, ReplySender<Result<Vec<BootNames>, NodeError>>),
+    /// See [`Recorder::keep`].
+    Keep(Vec<CoreFiles>, bool, ReplySender<()>),
     Save(ReplySender<bool>),
     AddNode(PeerAddress, ReplySender<Result<(), AddNodeError>>),
     RemoveNode(NodeId, ReplySender<Result<(), RemoveNodeError>>),
@@ -92,12 +95,33 @@ pub(crate) struct DirectoryWriter {
     pub(super) thread: Option<JoinHandle<()>>,
 }
 
+/// Lets another thread keep the directory's files up to date.
+pub(crate) struct Recorder(Sender<WriterRequest>);
+
+impl Recorder {
+    /// Runs [`NodeDirectory::mend`] and [`NodeDirectory::record`] on the writer thread. Blocks.
+    pub(crate) fn keep(&self, cores: Vec<CoreFiles>, reads_files: bool) {
+        let (sender, kept) = reply();
+        // If the writer has stopped, there is no reply.
+        let _ = self.0.send(WriterRequest::Keep(cores, reads_files, sender));
+        kept.wait();
+    }
+}
+
 impl DirectoryWriter {
-    /// Runs [`NodeDirectory::begin_logs`] on the writer thread. Blocks.
-    pub(crate) fn begin_logs(&self, ends: Vec<u64>) -> Result<Vec<BootNames>, StartError> {
+    pub(crate) fn recorder(&self) -> Recorder {
+        Recorder(self.requests.clone())
+    }
+
+    /// Runs [`NodeDirectory::begin_logs`] and [`NodeDirectory::record`] on the writer thread. Blocks.
+    pub(crate) fn begin_logs(
+        &self,
+        ends: Vec<u64>,
+        cores: Vec<CoreFiles>,
+    ) -> Result<Vec<BootNames>, StartError> {
         let (sender, begun) = reply();
         // The thread lives as long as `self`, unless it panicked; then there is no reply.
-        let _ = self.requests.send(WriterRequest::BeginLogs(ends, sender));
+        let _ = self.requests.send(WriterRequest::BeginLogs(ends, cores, sender));
         match begun.wait() {
             Some(names) => Ok(names?),
             None => Err(StartError::Executor {
@@ -121,9 +145,6 @@ impl Drop for DirectoryWriter {
 /// How long to wait for a process that was just killed to let go of the directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often non-urgent changes are saved.
-const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-
 /// The flag says whether the directory is a copy that awaits its recovery.
 type OpenedDirectory = Result<(Identity, Placement, SavedNodes, bool), StartError>;
 
@@ -134,6 +155,7 @@ pub(super) fn run_writer(
     opened: &Sender<OpenedDirectory>,
     requests: &Receiver<WriterRequest>,
 ) {
+    let (has_store, mut is_failing) = (store.is_some(), false);
     let (_lock, mut directory, is_copy) = match open_directory(settings, from_copies, store) {
         Ok(open) => open,
         Err(error) => {
@@ -150,7 +172,7 @@ pub(super) fn run_writer(
         return;
     }
     loop {
-        let request = requests.recv_timeout(SAVE_INTERVAL);
+        let request = requests.recv();
         let mut saved = true;
         let urgent = peers.urgent.load(Ordering::Acquire);
         // The handshakes of all cores wait here at once. If each cost a write, the last ones would time out.
@@ -172,7 +194,15 @@ pub(super) fn run_writer(
         }
         match request {
             Ok(WriterRequest::Save(reply)) => reply.send(saved),
-            Ok(WriterRequest::BeginLogs(ends, reply)) => reply.send(directory.begin_logs(&ends)),
+            Ok(WriterRequest::BeginLogs(ends, cores, reply)) => {
+                reply.send(directory.record(cores, has_store).and_then(|()| directory.begin_logs(&ends)));
+            }
+            Ok(WriterRequest::Keep(cores, reads_files, _done)) => {
+                let kept = directory.mend(reads_files).and(directory.record(cores, has_store));
+                if let (false, Err(error)) = (std::mem::replace(&mut is_failing, kept.is_err()), kept) {
+                    tracing::error!(%error, "cannot write the node's files; will keep trying");
+                }
+            }
             Ok(WriterRequest::EndCopy(reply)) => reply.send(directory.end_copy()),
             Ok(WriterRequest::AddNode(node, reply)) => {
                 let added = add_node(&mut directory, node);
@@ -192,8 +222,7 @@ pub(super) fn run_writer(
                 );
                 reply.send(saved.is_ok());
             }
-            Err(RecvTimeoutError::Timeout) => {}
-            Ok(WriterRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return,
+            Ok(WriterRequest::Stop) | Err(_) => return,
         }
     }
 }
@@ -247,7 +276,8 @@ fn open_directory(
     from_copies: Option<&str>,
     store: Option<DiskStore>,
 ) -> Result<(DirectoryLock, NodeDirectory<RingDisk>, bool), StartError> {
-    let (lock, occupied, disk) = lock_directory(settings)?;
+    let (lock, occupied, disk) =
+        lock_directory(settings, Checker::Start { from_copies, store: store.as_ref() })?;
     let mut directory = with_start(settings, occupied, |start| NodeDirectory::open(disk, start))?;
     resize(settings, &mut directory, store.as_ref())?;
     let is_copy = directory.adopt_copy(from_copies)?;
@@ -262,14 +292,18 @@ fn open_directory(
 
 /// Writes the files of a first start.
 pub(crate) fn create_directory(settings: &NodeSettings) -> Result<(), StartError> {
-    let (_lock, occupied, disk) = lock_directory(settings)?;
+    let (_lock, occupied, disk) = lock_directory(settings, Checker::Bystander)?;
     Ok(with_start(settings, occupied, |start| NodeDirectory::create(disk, start))?)
 }
 
-/// The flag is [`Start::occupied`].
-fn lock_directory(settings: &NodeSettings) -> Result<(DirectoryLock, bool, RingDisk), StartError> {
+/// Locks and verifies the directory. The flag is [`Start::occupied`].
+fn lock_directory(
+    settings: &NodeSettings,
+    checker: Checker<'_>,
+) -> Result<(DirectoryLock, bool, RingDisk), StartError> {
     let lock = DirectoryLock::acquire(&settings.dir, LOCK_TIMEOUT)?;
     let occupied = has_subdirectories(&settings.dir)?;
+    with_start(settings, occupied, |start| verify(&settings.dir, start, checker))?;
     // Occasional small writes justify neither a ring nor probing the disk.
     let durable_writes = logdrive_wal::DurableWrites::Dsync;
     let options = RingOptions { buffers: 0, queue_entries: 8, durable_writes, ..RingOptions::default() };

@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `open` | opening the data directory |
+//! | `verify`, `open` | checking and opening the data directory |
 //! | `directory_writer` | the thread that locks and writes it |
 //! | `node_identity` | this node's greeting, and its records of peers |
 //! | `known_nodes` | the node list in memory |
@@ -19,3 +19,4 @@ pub(super) mod locations;
 pub(super) mod marker_file;
 pub(super) mod node_identity;
 pub(super) mod open;
+pub(super) mod verify;

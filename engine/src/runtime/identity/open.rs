@@ -66,7 +66,7 @@ pub(crate) fn open(
         return Err(StartError::Directory { dir: settings.dir.clone(), error });
     };
     let (identity, placement, saved_nodes, is_copy) = opened?;
-    let dirs = core_dirs(settings, &identity)?;
+    let dirs = core_dirs(settings)?;
     let locations = Locations::new(&placement);
     let groups = groups(&placement, &saved_nodes.roster.founders, &settings.core);
     let known_nodes = Arc::new(KnownNodes::new(&settings.nodes, &saved_nodes));
@@ -93,14 +93,12 @@ fn groups(placement: &Placement, founders: &[NodeId], settings: &CoreSettings) -
     (0..placement.cores()).map(of_core).collect()
 }
 
-/// Returns each core's directories. Log directories are created only on the first start, so that a missing
-/// log is noticed. Missing snapshots are noticed when a log needs them.
-fn core_dirs(settings: &NodeSettings, identity: &Identity) -> Result<Vec<Disks<PathBuf>>, StartError> {
+/// Returns each core's directories, and creates those that the verification allows to be missing.
+fn core_dirs(settings: &NodeSettings) -> Result<Vec<Disks<PathBuf>>, StartError> {
     let failed = |dir: &Path, error| StartError::Directory { dir: dir.to_owned(), error };
     let dirs: Vec<Disks<PathBuf>> =
         (0..settings.cores).map(|core| dirs_of_core(&settings.dir, core)).collect();
     for Disks { log, snapshots } in &dirs {
-        check_log_exists(log, identity)?;
         for dir in [log, snapshots].into_iter().filter(|dir| !dir.is_dir()) {
             std::fs::create_dir(dir).map_err(|error| failed(dir, error))?;
         }
@@ -109,17 +107,4 @@ fn core_dirs(settings: &NodeSettings, identity: &Identity) -> Result<Vec<Disks<P
         .and_then(|dir| dir.sync_all())
         .map_err(|error| failed(&settings.dir, error))?;
     Ok(dirs)
-}
-
-/// Refuses a log directory that is missing at any start but the first.
-pub(crate) fn check_log_exists(log: &Path, identity: &Identity) -> Result<(), StartError> {
-    if !log.is_dir() && identity.boot > 1 {
-        let gone = "this log is missing. Restore the node's data, or rejoin as a new member with a new id. If \
-             the node's first start was interrupted, remove the whole data directory";
-        return Err(StartError::Directory {
-            dir: log.to_owned(),
-            error: io::Error::new(io::ErrorKind::NotFound, gone),
-        });
-    }
-    Ok(())
 }

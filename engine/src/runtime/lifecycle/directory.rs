@@ -6,12 +6,12 @@ use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use super::engine::Engine;
 use super::start_options::StartOptions;
-use crate::node::{NodeDirectory, NodeError, has_subdirectories};
-use crate::runtime::base::dirs::{dirs_of_core, staging_dir};
+use crate::node::{NodeError, has_subdirectories};
+use crate::runtime::base::dirs::dirs_of_core;
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
 use crate::runtime::identity::directory_writer::{create_directory, with_start};
-use crate::runtime::identity::open::check_log_exists;
+use crate::runtime::identity::verify::{Checker, verify};
 
 impl Engine {
     /// Creates the data directory as a first start would: for a founder of a new cluster, or with `settings.join` for a new node of
@@ -32,18 +32,14 @@ impl Engine {
     }
 
     /// Returns the error with which a start would refuse the data directory, or the settings of the logs in it. It changes and locks
-    /// nothing, so the node may be running. It reads no log, snapshot or store, and so finds no damage in those, and does
-    /// not tell whether a change of cores has room.
+    /// nothing, so the node may be running. It finds missing parts of a stopped node's logs, but no other damage in logs, snapshots or
+    /// the store, and does not tell whether a change of cores has room.
     pub fn check_directory(settings: &NodeSettings) -> Result<(), StartError> {
         let dir = &settings.dir;
         let file_system_bytes = check_access(dir)?;
         let wal = settings.core.clone().checked().map_err(|error| StartError::Settings(error.into()))?.wal;
         let occupied = dir.exists() && has_subdirectories(dir)?;
-        let (identity, cores) = with_start(settings, occupied, |start| NodeDirectory::rehearse(dir, start))?;
-        // An interrupted change of cores may not have put the new logs in their place yet.
-        if !staging_dir(dir, cores).exists() {
-            (0..cores).try_for_each(|core| check_log_exists(&dirs_of_core(dir, core).log, &identity))?;
-        }
+        with_start(settings, occupied, |start| verify(dir, start, Checker::Bystander))?;
         wal.check(file_system_bytes).map(drop).map_err(|error| StartError::Log {
             core: 0,
             dir: dirs_of_core(dir, 0).log,

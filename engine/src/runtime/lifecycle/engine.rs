@@ -12,9 +12,10 @@ use logdrive_shard::{GroupId, NodeId};
 use logdrive_wal::DiskBackend;
 
 use super::checks::{check_machine, listen};
+use super::file_watch::{FileWatch, core_files};
 use super::pinning::pinned_cpus;
 use super::start_options::StartOptions;
-use super::thread::{self, CoreStart, LogEnd};
+use super::thread::{self, CoreStart, OpenedCore};
 use super::watchdog::Watchdog;
 use super::without_glommio::GlommioGuard;
 use crate::api::{CorrectTimeError, DiskMachine, Error, StateMachine};
@@ -53,6 +54,7 @@ pub struct Engine {
     address: SocketAddr,
     threads: Vec<JoinHandle<()>>,
     workers: Workers,
+    files: FileWatch,
     _watchdog: Option<Watchdog>,
     _marker: MarkerFile,
     /// Dropped last: it holds the lock of the directory.
@@ -233,13 +235,28 @@ impl Engine {
         }
         let watchdog = glommio.then(|| Watchdog::start(node.clone())).transpose();
         let watchdog = watchdog.map_err(|error| StartError::Executor { core: 0, error })?;
-        let ends = starting.await_open()?;
+        let cores = starting.await_open()?;
+        let (ends, files) = cores.iter().map(|it| (it.end, core_files(&node, it.core, &it.ledgers))).unzip();
         // This must precede every log write and handshake of this boot.
-        authenticator.identity.begin(writer.begin_logs(ends)?);
+        authenticator.identity.begin(writer.begin_logs(ends, files)?);
+        let files = FileWatch::start(
+            node.clone(),
+            cores.into_iter().map(|it| it.ledgers).collect(),
+            writer.recorder(),
+        );
+        let files = files.map_err(|error| StartError::Executor { core: 0, error })?;
         marker.begin_serving();
         let threads = starting.go();
-        let engine =
-            Engine { node, address, threads, workers, _writer: writer, _watchdog: watchdog, _marker: marker };
+        let engine = Engine {
+            node,
+            address,
+            threads,
+            workers,
+            files,
+            _writer: writer,
+            _watchdog: watchdog,
+            _marker: marker,
+        };
         engine.await_turns();
         guard.map(GlommioGuard::end_start).transpose()?;
         Ok(engine)
@@ -414,6 +431,7 @@ impl Engine {
         let runtime = &self.node.settings.runtime;
         self.await_step(InboxItem::HandOver, runtime.hand_over_max);
         let is_responsive = self.await_step(InboxItem::StopServices, runtime.services_stop_max);
+        self.files.settle();
         let until =
             clock::now().after(runtime.drain_max).after(if is_responsive { CLOSE_MAX } else { ANSWER_MAX });
         let closing = self.ask_all(InboxItem::Close);
@@ -481,23 +499,16 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        abandon(&self.node);
+        self.node.abandon();
         self.join();
-    }
-}
-
-fn abandon(node: &Node) {
-    for inbox in &node.inboxes {
-        // This fails only if the core has already stopped.
-        let _ = inbox.put(InboxItem::Abandon);
     }
 }
 
 /// Threads that are opening their cores. Dropping this before `go` ends them all.
 struct Starting {
     node: Arc<Node>,
-    opened_sender: Sender<Result<LogEnd, StartError>>,
-    opened: Receiver<Result<LogEnd, StartError>>,
+    opened_sender: Sender<Result<OpenedCore, StartError>>,
+    opened: Receiver<Result<OpenedCore, StartError>>,
     go: Vec<Sender<()>>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -524,17 +535,13 @@ impl Starting {
         Ok(())
     }
 
-    /// Waits until all cores are open, and returns each core's log end.
-    fn await_open(&mut self) -> Result<Vec<u64>, StartError> {
-        let mut ends = vec![0; self.threads.len()];
-        for _ in 0..self.threads.len() {
-            // Every thread answers once before it ends.
-            if let Ok(opened) = self.opened.recv() {
-                let LogEnd { core, end } = opened?;
-                ends[usize::from(core.0)] = end;
-            }
-        }
-        Ok(ends)
+    /// Waits until all cores are open, and returns them in order.
+    fn await_open(&mut self) -> Result<Vec<OpenedCore>, StartError> {
+        // Every thread answers once before it ends.
+        let mut cores: Vec<OpenedCore> =
+            self.opened.iter().take(self.threads.len()).collect::<Result<_, _>>()?;
+        cores.sort_unstable_by_key(|opened| opened.core.0);
+        Ok(cores)
     }
 
     /// Lets the cores run.

@@ -6,14 +6,14 @@ use std::os::fd::OwnedFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::Duration;
 
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement};
-use logdrive_wal::{DiskBackend, DurableWrites, RingDisk, RingError, RingOptions};
+use logdrive_wal::{DiskBackend, RingError};
 use rustix::process::{Resource, getrlimit};
 
+use super::disks::{Ledgers, open_disks};
 use super::{pinning, watchdog};
 use crate::api::CorrectTimeError;
 use crate::core::{
@@ -66,15 +66,17 @@ pub(crate) struct CoreStart {
     /// Core 0 accepts for all.
     pub(crate) listener: Option<std::net::TcpListener>,
     /// Reports, once, whether the core opened.
-    pub(crate) opened: Sender<Result<LogEnd, StartError>>,
+    pub(crate) opened: Sender<Result<OpenedCore, StartError>>,
     /// Signals the start, or closes if another core failed to open.
     pub(crate) go: Receiver<()>,
 }
 
-/// Where the log of a core ended when it was opened.
-pub(crate) struct LogEnd {
+/// A core that has opened its disks.
+pub(crate) struct OpenedCore {
     pub(crate) core: CoreId,
+    /// Where its log ended.
     pub(crate) end: u64,
+    pub(crate) ledgers: Ledgers,
 }
 
 /// The body of a core's thread. A panic here would leave the node half alive, so it aborts the process. The
@@ -111,7 +113,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
     } = start;
 
     let pool = if let Machine::OnDisk(pool) = &machine { Some(pool.clone()) } else { None };
-    let open = || -> Result<(Option<LocalExecutor>, Rc<Executor>, ErasedCore), StartError> {
+    let open = || -> Result<(Option<LocalExecutor>, Rc<Executor>, ErasedCore, Ledgers), StartError> {
         let failed = |error| StartError::Executor { core: id.0, error };
         let pin = || cpu.map_or(Ok(()), pinning::pin_to).map_err(failed);
         let (host, backend) = match glommio.then(|| glommio_executor(&node, id, cpu)).transpose() {
@@ -125,7 +127,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         // A ring's buffers should be near the core's CPU, but worker threads must not inherit it.
         let pins_first = backend != DiskBackend::Threads;
         pins_first.then(pin).transpose()?;
-        let Disks { log, snapshots } =
+        let (Disks { log, snapshots }, ledgers) =
             open_disks(&node, &dirs, backend).map_err(|error| StartError::ring(id.0, error))?;
         (!pins_first).then(pin).transpose()?;
         let executor = executor(&node, id)?;
@@ -165,9 +167,9 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         if auto_timing {
             core.set_auto_timing(None);
         }
-        Ok((host, executor, core))
+        Ok((host, executor, core, ledgers))
     };
-    let (host, executor, mut core) = match open() {
+    let (host, executor, mut core, ledgers) = match open() {
         Ok(open) => open,
         Err(error) => {
             // This fails only if another core failed first.
@@ -183,7 +185,8 @@ fn open_and_run(start: CoreStart, machine: Machine) {
     core.set_incarnation(authenticator.identity.incarnation());
     core.share_disk_claims(node.disk_claims.clone());
     core.set_log_base(authenticator.identity.log_base());
-    let sent = opened.send(Ok(LogEnd { core: id, end: core.reported_end() }));
+    *node.log_extent(id) = core.log().extent();
+    let sent = opened.send(Ok(OpenedCore { core: id, end: core.reported_end(), ledgers }));
     drop(opened);
     if sent.is_err() || go.recv().is_err() {
         return;
@@ -210,27 +213,6 @@ fn executor(node: &Node, id: CoreId) -> Result<Rc<Executor>, StartError> {
     let spin = Duration::from_micros(settings.pin_from.map_or(0, |_| settings.spin_us));
     Executor::new(settings.runtime.preempt_timer, spin)
         .map_err(|error| StartError::Executor { core: id.0, error })
-}
-
-/// Opens the disks of a core's log and snapshots.
-fn open_disks(
-    node: &Node,
-    dirs: &Disks<std::path::PathBuf>,
-    backend: DiskBackend,
-) -> Result<Disks<RingDisk>, RingError> {
-    let durable_writes = node.settings.runtime.durable_writes;
-    let log =
-        RingDisk::open_with(&dirs.log, RingOptions { durable_writes, ..RingOptions::default() }, backend)?;
-    // Occasional large files need no registered buffers. Probing the disk is pointless too: files are
-    // synced as a whole, and nothing waits for a single chunk.
-    let (durable_writes, background) = (DurableWrites::Dsync, true);
-    let options =
-        RingOptions { buffers: 0, queue_entries: 64, durable_writes, background, ..RingOptions::default() };
-    let snapshots = RingDisk::open_with(&dirs.snapshots, options, backend)?;
-    if [&log, &snapshots].iter().any(|disk| disk.backend() == DiskBackend::Threads) {
-        node.uses_disk_threads.store(true, Ordering::Relaxed);
-    }
-    Ok(Disks { log, snapshots })
 }
 
 /// Creates this thread's glommio executor, which pins it.
@@ -490,6 +472,13 @@ fn take_item(
             reply.send(task.with_group(slot, |core, slot| core.consumers(slot).to_vec()))
         }
         InboxItem::Lease(slot, reply) => task.base.executor.spawn(lease::take(task.clone(), slot, reply)),
+        InboxItem::SnapshotsLost(names) => {
+            task.with_core(|core| core.lose_snapshot_files(&names));
+            task.base.turn.notify();
+        }
+        InboxItem::ReplacesSnapshots(reply) => {
+            reply.send(task.with_core(|core| core.replaces_snapshot_files()) == Some(true))
+        }
         InboxItem::Ping(reply) => reply.send(()),
         InboxItem::Status(reply) => {
             if let Some(status) = task.with_core(|core| (core.status(), core.health())) {

@@ -11,7 +11,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use logdrive_shard::GroupId;
-use logdrive_wal::{DiskBackend, DurableWrites, RingDisk, RingOptions};
+use logdrive_wal::offline::check_extent;
+use logdrive_wal::{DiskBackend, DurableWrites, Extent, RingDisk, RingOptions};
 
 pub use self::error::RestoreError;
 use self::error::cannot_write;
@@ -24,10 +25,10 @@ use super::executor::clock;
 use super::identity::directory_writer::random;
 use super::lifecycle::checks::check;
 use crate::api::is_system_group;
-use crate::core::{RestoredLog, RestoredReplica};
+use crate::core::{Disks, RestoredLog, RestoredReplica};
 use crate::ids::CoreId;
 use crate::maintenance::archive::{BackupInfo, GroupBackup, Reader};
-use crate::node::{DirectoryLock, Restoring, Start};
+use crate::node::{CoreFiles, DirectoryLock, Restoring, Start};
 use crate::wire::BootName;
 use crate::wire::groups::GroupOrigin;
 
@@ -105,12 +106,14 @@ pub fn restore(
     for GroupBackup { key, pieces } in others.iter().map(|group| group.backup) {
         pieces.iter().try_for_each(|piece| reader.check(key, piece).map(|()| copied(piece.bytes)))?;
     }
+    let mut cores = Vec::new();
     for core in (0..settings.cores).map(CoreId) {
         let is_here =
             |group: &&NewGroup<'_>| layout.core(group.replica.group, group.replica.origin.as_ref()) == core;
-        write_core(settings, &reader, core, &own.iter().filter(is_here).collect::<Vec<_>>(), &mut copied)?;
+        let groups: Vec<_> = own.iter().filter(is_here).collect();
+        cores.push(write_core(settings, &reader, core, &groups, &mut copied)?);
     }
-    directory.finish(&start)?;
+    directory.finish(&start, cores)?;
     Ok(restored)
 }
 
@@ -155,7 +158,7 @@ fn write_core(
     core: CoreId,
     groups: &[&NewGroup<'_>],
     copied: &mut dyn FnMut(u64),
-) -> Result<(), RestoreError> {
+) -> Result<CoreFiles, RestoreError> {
     let dirs = dirs_of_core(&settings.dir, core.0);
     for dir in [&dirs.log, &dirs.snapshots] {
         std::fs::create_dir(dir).map_err(|error| cannot_write(dir, error))?;
@@ -171,5 +174,8 @@ fn write_core(
     let log = log.map_err(|error| cannot_write(&dirs.log, error))?;
     let mut writer = CoreWriter { me: settings.node, reader, dirs, log };
     groups.iter().try_for_each(|group| writer.write(group, copied))?;
-    writer.log.close().map_err(|error| cannot_write(&writer.dirs.log, error))
+    writer.log.close().map_err(|error| cannot_write(&writer.dirs.log, error))?;
+    let Disks { log: dir, snapshots } = &writer.dirs;
+    let log = check_extent(dir, Extent::default()).map_err(|error| cannot_write(dir, error))?;
+    Ok(CoreFiles { log, has_snapshots: snapshots.read_dir().is_ok_and(|mut files| files.next().is_some()) })
 }

@@ -107,6 +107,10 @@ pub(crate) enum InboxItem {
     GroupList(ReplySender<Vec<GroupSummary>>),
     /// Jobs of a machine on disk that are done.
     DiskJobs(Vec<DiskJob>),
+    /// These snapshot files are gone or damaged.
+    SnapshotsLost(Vec<String>),
+    /// Whether the core is still writing snapshots in their place.
+    ReplacesSnapshots(ReplySender<bool>),
     /// Check that the core is running.
     Ping(ReplySender<()>),
     /// The core's status and health.

@@ -1,15 +1,15 @@
 //! State shared by all cores of a node and by the embedding program's handles.
 
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use logdrive_shard::{GroupId, Moment, NodeId};
-use logdrive_wal::DiskBackend;
+use logdrive_wal::{DiskBackend, Extent};
 
 use super::bulletins::Bulletins;
 use super::events::Subscribers;
-use super::inbox::Inbox;
+use super::inbox::{Inbox, InboxItem};
 use super::peer::Peer;
 use crate::api::Error;
 use crate::core::{Fatal, GroupRegistry};
@@ -96,6 +96,11 @@ impl Condition {
     }
 }
 
+/// Aligned, because each core writes its own in every turn.
+#[derive(Default)]
+#[repr(align(128))]
+struct LogExtent(Mutex<Extent>);
+
 pub(crate) struct Node {
     pub(crate) settings: NodeSettings,
     locations: Locations,
@@ -113,6 +118,7 @@ pub(crate) struct Node {
     /// By core.
     pub(crate) inboxes: Vec<Inbox>,
     pub(crate) conditions: Vec<Condition>,
+    log_extents: Vec<LogExtent>,
     pub(crate) executor_threads: Vec<ExecutorThread>,
     /// Unparks the watchdog.
     pub(crate) watchdog: Mutex<Option<std::thread::Thread>>,
@@ -163,6 +169,7 @@ impl Node {
             leadership_epoch: AtomicU64::new(0),
             inboxes,
             conditions,
+            log_extents: (0..settings.cores).map(|_| LogExtent::default()).collect(),
             executor_threads,
             watchdog: Mutex::new(None),
             known_nodes,
@@ -279,6 +286,23 @@ impl Node {
             reads_paused: read(&self.counters.reads_paused),
             executors_roused: read(&self.counters.executors_roused),
         }
+    }
+
+    /// How far a core's log had come in its last turn.
+    pub(crate) fn log_extent(&self, core: CoreId) -> MutexGuard<'_, Extent> {
+        self.log_extents[usize::from(core.0)].0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Has all cores stop as if the process had crashed.
+    pub(crate) fn abandon(&self) {
+        for inbox in &self.inboxes {
+            // This fails only if the core has already stopped.
+            let _ = inbox.put(InboxItem::Abandon);
+        }
+    }
+
+    pub(crate) fn have_all_stopped(&self) -> bool {
+        self.cores_running.load(Ordering::Acquire) == 0
     }
 
     /// Whether any core has stopped.

@@ -238,6 +238,7 @@ impl CoreTask {
         }
         self.base.node.conditions[usize::from(self.base.id.0)]
             .set(core.is_disk_hung(), core.refuses_leaders());
+        *self.base.node.log_extent(self.base.id) = core.log().extent();
         core.links_with_frames(&mut scratch.links);
         for link in scratch.links.drain(..) {
             if self.links.flush(link, core) {
@@ -530,10 +531,7 @@ impl CoreTask {
         let node = &self.base.node;
         node.set_fatal(fatal);
         (node.settings.hooks.on_fatal)(fatal);
-        for inbox in &node.inboxes {
-            // This fails only if the core has already stopped.
-            let _ = inbox.put(InboxItem::Abandon);
-        }
+        node.abandon();
     }
 
     /// The number of unanswered requests to other cores.

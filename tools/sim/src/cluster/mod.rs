@@ -14,6 +14,7 @@ pub mod disk;
 pub(crate) mod fatal_entry;
 pub(crate) mod frame_filter;
 pub(crate) mod leases;
+pub(crate) mod manifest;
 pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod quorums;

@@ -55,6 +55,7 @@ pub(crate) struct CoreState {
     pub(crate) node: usize,
     pub(crate) id: CoreId,
     pub(crate) platter: SimPlatter,
+    pub(crate) manifest: super::manifest::LogManifest,
     /// Its snapshot disk.
     pub(crate) snapshots: SimPlatter,
     /// The last log blocks written before the previous stop.

@@ -33,6 +33,7 @@ pub(crate) fn place_nodes(setup: &Setup, timeline: &mut Timeline, cluster: &mut 
                     capacity_bytes: setup.shape.snapshot_disk_bytes,
                     ..options
                 }),
+                manifest: Default::default(),
                 last_blocks: Vec::new(),
                 groups: Vec::new(),
                 configured: 0,

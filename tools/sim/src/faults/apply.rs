@@ -203,6 +203,9 @@ fn begin_fault(world: &mut World, what: &FaultKind, node: usize, span: Nanos, ac
         FaultKind::SnapshotDisk { core, ref fault, .. } => {
             DiskFaults::of(world).inject_snapshot_disk_fault(node, core, fault);
         }
+        FaultKind::SnapshotDeleted { core, place, .. } => {
+            DiskFaults::of(world).delete_snapshot(node, core, place)
+        }
         FaultKind::SnapshotRot { core, place, what, .. } => {
             DiskFaults::of(world).rot_snapshot(node, core, place, what)
         }

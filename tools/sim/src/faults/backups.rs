@@ -60,6 +60,7 @@ pub(super) fn restore_backup(world: &mut World, node: usize) -> CheckResult {
         snapshots.set_capacity(DISK_BYTES);
         let state = &mut world.cluster.cores[at];
         (state.platter, state.snapshots, state.names) = (platter, snapshots, names);
+        state.manifest = Default::default();
     }
     let state = &mut world.cluster.nodes[node];
     (state.boot, state.memory) = (backup.boot, backup.memory);
@@ -79,6 +80,7 @@ pub(super) fn wipe_node(world: &mut World, node: usize) -> CheckResult {
         world.cluster.cores[at].platter = SimDisk::new(options.clone()).platter();
         world.cluster.cores[at].snapshots = snapshot_platter(options);
         world.cluster.cores[at].names = BootNames::default();
+        world.cluster.cores[at].manifest = Default::default();
     }
     let incarnation = world.cluster.random.lifecycle.next_u64() | 1;
     let state = &mut world.cluster.nodes[node];

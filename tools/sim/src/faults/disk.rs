@@ -104,6 +104,25 @@ impl DiskFaults<'_> {
         }
     }
 
+    /// Deletes a snapshot file, if the damage tracker allows it.
+    pub(super) fn delete_snapshot(&mut self, node: usize, core: u32, place: u32) {
+        if !self.damage.may_damage(self.setup, self.cluster, node) {
+            return self.reached.tally("damage not allowed by the atlas");
+        }
+        let at = self.cluster.core_at(node, core);
+        let state = &mut self.cluster.cores[at.0];
+        let Some(live) = &mut state.live else { return };
+        let Some((file, _)) = live.core.snapshot_disk().snapshot_block(place >> 1) else {
+            return self.reached.tally("nothing to damage yet");
+        };
+        state.snapshots.remove(&file);
+        if place & 1 == 0 {
+            live.core.lose_snapshot_files(std::slice::from_ref(&file));
+        }
+        self.note_damage(at, &file, 0, "snapshot deleted");
+        self.injected.tally("snapshot deleted");
+    }
+
     /// Makes the previous boot's last blocks unreadable, if the damage tracker allows it. The header of this
     /// boot's first segment attests them, so they are not too new. If a full disk made the log continue its
     /// old segment, only the marks attest them, and nothing is damaged.

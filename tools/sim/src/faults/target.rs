@@ -49,6 +49,7 @@ pub(super) fn resolve_target(
         | FaultKind::DiskGone { node }
         | FaultKind::Rot { node, .. }
         | FaultKind::SnapshotRot { node, .. }
+        | FaultKind::SnapshotDeleted { node, .. }
         | FaultKind::SnapshotDisk { node, .. }
         | FaultKind::Snapshots { node, .. }
         | FaultKind::Disk { node, .. } => Some((node % nodes) as usize),

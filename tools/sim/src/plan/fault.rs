@@ -382,6 +382,16 @@ pub enum FaultKind {
         #[serde(with = "DiskFaultText")]
         fault: logdrive_wal::Fault,
     },
+    /// A snapshot file or bundle is deleted, if enough copies stay intact.
+    #[non_exhaustive]
+    SnapshotDeleted {
+        /// Node index.
+        node: u32,
+        /// Core index within the node.
+        core: u32,
+        /// Selects the file, and whether the core hears of the loss before it reads the file or restarts.
+        place: u32,
+    },
 }
 
 impl FaultKind {
@@ -424,6 +434,7 @@ impl FaultKind {
             FaultKind::Rot { what, .. } => what.name(),
             FaultKind::Disk { fault, .. } => disk_fault::name(fault),
             FaultKind::Snapshots { .. } => "snapshots ordered",
+            FaultKind::SnapshotDeleted { .. } => "snapshot deleted",
             FaultKind::SnapshotRot { .. } => "snapshot damaged",
             FaultKind::SnapshotDisk { .. } => "snapshot disk fault",
         }
@@ -437,12 +448,13 @@ impl FaultKind {
                 | FaultKind::Rot { .. }
                 | FaultKind::SnapshotDisk { .. }
                 | FaultKind::SnapshotRot { .. }
+                | FaultKind::SnapshotDeleted { .. }
         )
     }
 
     /// Every name.
     pub(crate) fn names() -> impl Iterator<Item = &'static str> {
-        FaultKind::NAMES.into_iter().chain(["fatal entry", "system clock step"])
+        FaultKind::NAMES.into_iter().chain(["fatal entry", "system clock step", "snapshot deleted"])
     }
 
     /// Most names. The length is part of the type, so the array never grows; `Summary::faults` lists all.
@@ -522,6 +534,7 @@ impl FaultKind {
                 | FaultKind::Rot { .. }
                 | FaultKind::SnapshotDisk { .. }
                 | FaultKind::SnapshotRot { .. }
+                | FaultKind::SnapshotDeleted { .. }
                 | FaultKind::Trap { what: Trap::FullDisk | Trap::OnlyCopy | Trap::Doubt, .. }
         )
     }

@@ -3,7 +3,7 @@
 use logdrive_shard::Random;
 use logdrive_wal::OpKind;
 
-use super::disk_fault::{draw_fault, draw_rot};
+use super::disk_fault::{Rot, draw_fault, draw_rot};
 use super::fault::{
     BugKind, CutDirection, Fault, FaultId, FaultKind, FaultTarget, LinkTrouble, Stop, TurnPoint,
 };
@@ -158,7 +158,11 @@ fn make(class: FaultClass, shape: &Shape, random: &mut Random) -> (Nanos, FaultK
         }
         FaultClass::SnapshotRot => {
             let place = random.next_u64() as u32;
-            (0, FaultKind::SnapshotRot { node, core, place, what: draw_rot(random) })
+            match draw_rot(random) {
+                // In a file that is written once, these two add nothing to a lost write.
+                Rot::Stale | Rot::Torn { .. } => (0, FaultKind::SnapshotDeleted { node, core, place }),
+                what => (0, FaultKind::SnapshotRot { node, core, place, what }),
+            }
         }
         FaultClass::SnapshotDisk if shape.is_heavy => {
             let fails = logdrive_wal::Fault::next(OpKind::Write, logdrive_wal::FaultKind::Errno(libc::EIO));

@@ -75,8 +75,12 @@ pub const PATHS: [&str; 59] = [
 ];
 
 /// The other paths that a range of seeds should reach. Add new ones here.
-const MORE_PATHS: &[&str] =
-    &["deaths at a fatal entry", "groups ahead in time", "starts with a stepped clock"];
+const MORE_PATHS: &[&str] = &[
+    "logs refused for deleted files",
+    "deaths at a fatal entry",
+    "groups ahead in time",
+    "starts with a stepped clock",
+];
 
 /// Totals over runs.
 #[derive(Clone, Debug, Default)]

@@ -77,7 +77,15 @@ pub(crate) fn start_node(world: &mut World, node: usize) -> CheckResult {
     open_store(&mut world.cluster, &world.fatal, node)?;
     world.cluster.nodes[node].registry = empty_registry(&world.setup);
     for at in world.cluster.nodes[node].cores.clone() {
-        world.cluster.cores[at].names = world.cluster.cores[at].names.begin(name);
+        let (id, state) = (world.cluster.nodes[node].id, &mut world.cluster.cores[at]);
+        state.names = state.names.begin(name);
+        if !world.damage.disk_lied(node) {
+            state
+                .manifest
+                .check(&state.platter, name.0, &mut world.reached)
+                .map_err(|broken| broken.on_node(id))?;
+        }
+        state.manifest.reopen();
     }
     for at in world.cluster.nodes[node].cores.clone() {
         world.cluster.cores[at].platter.revive();
@@ -282,6 +290,7 @@ fn run_core(
     };
     let replayed = std::mem::take(&mut *live.applied.borrow_mut());
     let state = &mut world.cluster.cores[at.0];
+    state.manifest.follow(world.timeline.now(), live.core.log().extent());
     state.live = Some(live);
     state.turn_at = world.timeline.now();
     state.turns_without_input = 0;

@@ -54,6 +54,7 @@ pub(crate) fn run_turn(world: &mut World, at: CoreAt) -> CheckResult {
         let _ = live.core.handle(now, CoreEvent::SnapshotDisk);
     }
     let turned = live.core.turn(now);
+    state.manifest.follow(world.timeline.now(), live.core.log().extent());
     state.disk_busy_until = live.core.wal().disk().inner.last_due().unwrap_or(0);
     let due = live.core.wal().disk().inner.next_due().unwrap_or(Nanos::MAX);
     let due = due.min(live.core.snapshot_disk().inner.next_due().unwrap_or(Nanos::MAX));

@@ -1,9 +1,11 @@
 //! `logdrive wal verify`: whether a log is sound, and if not, what is lost.
 
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use logdrive_wal::offline::{Damage, Summary, Survey};
+use logdrive::node::log_extents;
+use logdrive_wal::OpenError;
+use logdrive_wal::offline::{Damage, Summary, Survey, check_extent, in_use};
 use serde_json::{Value, json};
 
 use super::survey::print_json;
@@ -26,10 +28,15 @@ pub(crate) struct VerifyArgs {
 }
 
 pub(super) fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
-    let mut is_sound = true;
-    let mut logs = Vec::new();
-    for NamedLog { name, log } in open(&args.dir)? {
-        let (summary, survey) = (log.verify(), log.survey());
+    let mut lacking = held_against_manifest(&args.dir);
+    let opened =
+        open(&args.dir).or_else(|failure| if lacking.is_empty() { Err(failure) } else { Ok(Vec::new()) })?;
+    let (mut is_sound, mut logs) = (lacking.is_empty(), Vec::new());
+    for NamedLog { name, log } in opened {
+        let (mut summary, survey) = (log.verify(), log.survey());
+        let lack =
+            lacking.extract_if(.., |(dir, lack)| *dir == Path::new(&name) && lack.is::<OpenError>()).next();
+        summary.damage = summary.damage.or(lack.and_then(|(_, lack)| lack.downcast().ok().map(|lack| *lack)));
         let sound = summary.is_sound() && !survey.damages.iter().any(|d| d.acknowledged);
         is_sound &= sound;
         if args.json {
@@ -38,10 +45,41 @@ pub(super) fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
             output::print(&describe(&name, &summary, &survey, sound))?;
         }
     }
+    for (dir, lack) in lacking {
+        let name = dir.display().to_string();
+        match args.json {
+            true => logs.push(json!({ "log": name, "sound": false, "refused": lack.to_string() })),
+            false => {
+                output::print(&format!("{name}: DAMAGED: {lack}\n{name}: not sound; nothing was changed\n"))?
+            }
+        }
+    }
     if args.json {
         print_json(&Value::Array(logs))?;
     }
     Ok(if is_sound { Exit::Done } else { Exit::Unhealthy })
+}
+
+/// What the logs in `dir` lack according to their node's manifest, which may be one level up.
+fn held_against_manifest(dir: &Path) -> Vec<(PathBuf, Box<dyn std::error::Error>)> {
+    let absolute = std::path::absolute(dir).unwrap_or_default();
+    let only =
+        absolute.file_name().and_then(|name| name.to_str()?.strip_prefix("core-")?.parse::<usize>().ok());
+    let root = absolute.parent().filter(|_| only.is_some()).unwrap_or(dir);
+    let extents = match root.join("identity").exists().then(|| log_extents(root)).transpose() {
+        Ok(extents) => extents.unwrap_or_default(),
+        Err(error) => return vec![(root.to_owned(), error.into())],
+    };
+    let wanted = extents
+        .into_iter()
+        .enumerate()
+        .filter(|(core, extent)| extent.segment > 0 && only.is_none_or(|only| only == *core));
+    let lack = |(core, extent)| {
+        let log = if only.is_some() { dir.to_owned() } else { dir.join(format!("core-{core}")) };
+        let error = (!in_use(&log)).then(|| check_extent(&log, extent))?.err()?;
+        Some((log, error.into()))
+    };
+    wanted.filter_map(lack).collect()
 }
 
 /// Formats the findings for one log.

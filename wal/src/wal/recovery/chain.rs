@@ -1,7 +1,7 @@
 //! Follows the chain of batches through all segments. It replays every record, cuts off a torn tail, and
 //! reports and skips damage to durable data.
 
-use super::hole::{DamageSite, HoleDirectory};
+use super::hole::{DamageSite, HoleDirectory, is_sealed};
 use super::lost_header::original_id;
 use super::replay_index::ReplayIndex;
 use super::rewrite_recovery::RewriteRecovery;
@@ -213,7 +213,7 @@ impl Replay {
                 durable_end: self.durable_end,
                 mark: marks.newest.as_ref(),
             };
-            if span.limit.is_none() && site.is_sealed(disk)? {
+            if span.limit.is_none() && is_sealed(disk, found, self.chain.lsn)? {
                 // The log continued in a segment that is missing.
                 return Err(OpenError::MissingSegment { segment: found.segment_id.next().file_name() });
             }
@@ -363,7 +363,7 @@ fn head_damage(found: &SegmentFile) -> ChainBreak {
 }
 
 /// The segments that the newest header leads back to, oldest first, and the first one that is missing.
-fn chain_of(segments: &[SegmentFile]) -> (Vec<&SegmentFile>, SegmentId) {
+pub(super) fn chain_of(segments: &[SegmentFile]) -> (Vec<&SegmentFile>, SegmentId) {
     let Some(newest) = segments.iter().rev().find(|f| f.header().is_some()) else {
         return (Vec::new(), SegmentId::NONE);
     };

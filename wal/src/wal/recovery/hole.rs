@@ -51,15 +51,6 @@ pub(super) struct DamageSite<'a> {
 }
 
 impl DamageSite<'_> {
-    /// Whether a seal says that the segment ends here.
-    pub(super) fn is_sealed<D: Disk>(&self, disk: &mut D) -> Result<bool, DiskError> {
-        let block = read(disk, self.found, self.found.offset(self.chain.lsn), BLOCK)?;
-        Ok(BatchHeader::decode(&block).is_some_and(|h| {
-            let here = h.segment_id == self.found.segment_id && h.lsn == self.chain.lsn;
-            h.seal && here && h.check_header(&block).is_ok()
-        }))
-    }
-
     /// Examines the damage.
     pub(super) fn survey<D: Disk>(&self, disk: &mut D) -> Result<Hole, DiskError> {
         let start = self.chain.lsn;
@@ -207,4 +198,12 @@ fn read<D: Disk>(disk: &mut D, found: &SegmentFile, offset: u64, len: u64) -> Re
         true
     })?;
     Ok(bytes)
+}
+
+/// Whether a segment has its seal at this position, so that the log was continuing in another.
+pub(super) fn is_sealed<D: Disk>(disk: &mut D, found: &SegmentFile, lsn: Lsn) -> Result<bool, DiskError> {
+    let block = read(disk, found, found.offset(lsn), BLOCK)?;
+    Ok(BatchHeader::decode(&block).is_some_and(|h| {
+        h.seal && h.segment_id == found.segment_id && h.lsn == lsn && h.check_header(&block).is_ok()
+    }))
 }

@@ -38,6 +38,12 @@ pub(super) enum PreparePhase {
         name: String,
         file: FileId,
     },
+    /// Taking back a segment's name whose sync has failed, so that giving it again is a new change of the directory.
+    Unnaming {
+        name: String,
+        file: FileId,
+        bytes: u64,
+    },
     Renaming {
         name: String,
         file: FileId,
@@ -144,7 +150,12 @@ impl<D: Disk> Wal<D> {
 
     fn rename_prepared(&mut self, from: String, file: FileId, bytes: u64) {
         let segment_id = self.segments.next_id;
-        self.segments.next_id = segment_id.next();
+        if from == segment_id.file_name() {
+            self.segments.serial += 1;
+            let to = unfinished_name(self.segments.serial);
+            self.segments.phase = PreparePhase::Unnaming { name: from.clone(), file, bytes };
+            return self.disk.submit(token(CLASS_SPACE, 0), Op::Rename { from, to });
+        }
         self.segments.phase = PreparePhase::Renaming { name: from.clone(), file, bytes, segment_id };
         self.disk.submit(token(CLASS_SPACE, 0), Op::Rename { from, to: segment_id.file_name() });
     }
@@ -225,6 +236,9 @@ impl<D: Disk> Wal<D> {
                 self.stats.segments_created += 1;
                 self.rename_prepared(name, file, self.segments.segment_bytes);
             }
+            (Ok(_), PreparePhase::Unnaming { file, bytes, .. }) => {
+                self.rename_prepared(unfinished_name(self.segments.serial), file, bytes);
+            }
             (Ok(_), PreparePhase::Renaming { file, bytes, segment_id, .. }) => {
                 self.segments.phase = PreparePhase::SyncingDir { file, bytes, segment_id };
                 let op = if mutant::DIRECTORY_UNSYNCED.on() { Op::List } else { Op::SyncDir };
@@ -232,6 +246,7 @@ impl<D: Disk> Wal<D> {
             }
             (Ok(_), PreparePhase::SyncingDir { file, bytes, segment_id }) => {
                 self.segments.prepared.push_back(Prepared { segment_id, file, bytes });
+                self.segments.next_id = segment_id.next();
                 self.segments.blocked_until = None;
             }
             (_, PreparePhase::Removing) => {}
@@ -255,7 +270,8 @@ impl<D: Disk> Wal<D> {
             | PreparePhase::Syncing { name, file } => {
                 self.discard_unfinished(name, Some(file), now_nanos);
             }
-            PreparePhase::Renaming { name, file, bytes, .. } => self.postpone(name, file, bytes, now_nanos),
+            PreparePhase::Unnaming { name, file, bytes }
+            | PreparePhase::Renaming { name, file, bytes, .. } => self.postpone(name, file, bytes, now_nanos),
             // The directory's state is unknown, so rename and sync again.
             PreparePhase::SyncingDir { file, bytes, segment_id } => {
                 self.postpone(segment_id.file_name(), file, bytes, now_nanos);

@@ -11,6 +11,7 @@
 //! | `overdraft` | giving up snapshots that keep too much memory |
 //! | `slices` | dividing the work on a file into slices |
 //! | `writing`, `compaction` | from the frozen state to the durable file; cutting the log |
+//! | `lost_files` | replacing snapshots whose files were deleted or damaged |
 //! | `install` | replacing a group's log and state with a received file |
 //! | `load_room` | the same on a node that is short of room |
 //! | `seed` | the first snapshot of a split's child |
@@ -32,6 +33,7 @@ pub(in crate::core) mod export;
 pub(in crate::core) mod install;
 pub(in crate::core) mod lifecycle;
 mod load_room;
+pub(in crate::core) mod lost_files;
 mod outgoing;
 pub(in crate::core) mod overdraft;
 pub(in crate::core) mod pins;

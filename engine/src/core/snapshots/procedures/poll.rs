@@ -5,6 +5,7 @@ use logdrive_wal::Disk;
 
 use super::compaction::retry_compactions;
 use super::install::{fail_install, on_received};
+use super::lost_files::on_files_checked;
 use super::queries::is_seed;
 use super::restore::{fail_restore, restored_from};
 use super::slices::{run_slice, slice_in_turn};
@@ -83,6 +84,7 @@ fn poll_store<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<
         on_store_event(host, states, event);
     }
     states.snapshots.events = events;
+    on_files_checked(&host.parts, &states.backend, &mut states.snapshots);
 }
 
 fn on_store_event<D: Disk, M: StateMachine>(

@@ -7,6 +7,7 @@ use logdrive_wal::Disk;
 
 use super::compaction::{compact_log, kept_for_feeds};
 use super::disk_space::next_file_bytes;
+use super::lost_files::awaits_probe;
 use super::queries::renumbered;
 use super::queue::{answer_waiters, on_snapshot_failed, sync_store_by, want_snapshot};
 use crate::api::{Error, StateMachine};
@@ -65,6 +66,9 @@ pub(super) fn begin_snapshot<D: Disk, M: StateMachine>(
     }
     let term = host.rafts[at].term_at(applied);
     let (Some(term), true) = (term, applied > state.index && !state.membership.is_empty()) else {
+        if awaits_probe(&host.parts, &states.backend, &mut states.snapshots, slot) {
+            return;
+        }
         // There is nothing new, but the log may still need compacting.
         compact_log(host, &states.backend, &mut states.sessions, &mut states.snapshots, slot);
         let newest = states.snapshots.groups[at].index;
@@ -113,7 +117,7 @@ pub(super) fn begin_snapshot<D: Disk, M: StateMachine>(
         }
     };
     let state = &mut states.snapshots.groups[at];
-    (state.is_busy, state.frozen_bytes) = (true, state_bytes);
+    (state.is_busy, state.is_probed, state.frozen_bytes) = (true, false, state_bytes);
     let log_bytes = state.log_bytes;
     states.snapshots.writings.push(Writing {
         slot,

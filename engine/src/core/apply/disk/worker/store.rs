@@ -71,6 +71,11 @@ impl DiskStore {
         &*self.0.machine
     }
 
+    /// See [`DiskMachine::verify`].
+    pub(crate) fn verify(&self, has_run: bool) -> Result<(), String> {
+        attempt(|| self.machine().verify(has_run)).map_err(|failure| failure.why)
+    }
+
     pub(crate) fn settings(&self) -> &DiskSettings {
         &self.0.settings
     }

@@ -1,0 +1,61 @@
+//! Snapshots whose files were deleted or damaged while the core runs. The state is still in memory, so their groups write new ones.
+
+use logdrive_wal::Disk;
+
+use super::queue::{forget_unusable_snapshot, want_snapshot};
+use crate::api::StateMachine;
+use crate::core::apply::Backend;
+use crate::core::parts::Parts;
+use crate::core::snapshots::Snapshots;
+
+/// Whether requests for a snapshot must wait until the group's newest file is known to be there. If so, this looks for it.
+pub(super) fn awaits_probe<D: Disk, M: StateMachine>(
+    parts: &Parts<D>,
+    backend: &Backend,
+    snapshots: &mut Snapshots<D, M>,
+    slot: u32,
+) -> bool {
+    let state = &mut snapshots.groups[slot as usize];
+    !std::mem::take(&mut state.is_probed)
+        && !state.waiters.is_empty()
+        && backend.restarts_from_snapshots()
+        && snapshots.store.probe(parts.groups.id(slot), parts.log.generation(slot).number())
+}
+
+/// Goes on with the groups whose files the store has looked for or lost.
+pub(super) fn on_files_checked<D: Disk, M: StateMachine>(
+    parts: &Parts<D>,
+    backend: &Backend,
+    snapshots: &mut Snapshots<D, M>,
+) {
+    for slot in
+        snapshots.store.take_checked().into_iter().filter_map(|group| parts.groups.table().slot_of(group))
+    {
+        let before = snapshots.groups[slot as usize].index;
+        forget_unusable_snapshot(&parts.groups, &parts.log, backend, snapshots, slot);
+        let state = &mut snapshots.groups[slot as usize];
+        if state.index < before {
+            state.lost_index = state.lost_index.max(before);
+        } else if !state.waiters.is_empty() && !state.is_busy {
+            state.is_probed = true;
+            want_snapshot(snapshots, slot, true);
+        }
+    }
+}
+
+/// Stops relying on the files with these names.
+pub(in crate::core) fn lose_files<D: Disk, M: StateMachine>(
+    parts: &Parts<D>,
+    backend: &Backend,
+    snapshots: &mut Snapshots<D, M>,
+    names: &[String],
+) {
+    names.iter().for_each(|name| snapshots.store.lose(name));
+    snapshots.more = true;
+    on_files_checked(parts, backend, snapshots);
+}
+
+/// Whether a snapshot is under way that replaces a lost one.
+pub(in crate::core) fn replaces_lost_files<D: Disk, M: StateMachine>(snapshots: &Snapshots<D, M>) -> bool {
+    snapshots.groups.iter().any(|state| state.index < state.lost_index && (state.is_due || state.is_busy))
+}

@@ -1,0 +1,99 @@
+//! Everything that a start checks in the data directory before it changes a byte.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use logdrive_wal::RingOptions;
+use logdrive_wal::offline::{check_extent, in_use};
+
+use crate::core::{DiskStore, Disks, OpenError};
+use crate::node::{CoreFiles, Inventory, NodeDirectory, Start};
+use crate::runtime::base::dirs::{dirs_of_core, staging_dir};
+use crate::runtime::base::start_error::StartError;
+
+/// The pause between two looks at a log's lock.
+const LOCK_POLL: Duration = Duration::from_millis(50);
+
+const LOG_MISSING: &str = "this log is missing. If it is on a drive of its own, mount that. Otherwise restore the node's latest \
+    files, or replace the node";
+const SNAPSHOTS_MISSING: &str = "this core's snapshots are missing. If they are on a drive of their own, mount that. If they are \
+    lost, create an empty file named `refill` there, and the other members send the data";
+
+/// Who checks.
+#[derive(Clone, Copy)]
+pub(crate) enum Checker<'a> {
+    /// A start, which has locked the directory.
+    Start { from_copies: Option<&'a str>, store: Option<&'a DiskStore> },
+    /// Another program. It skips the store, and logs that are in use.
+    Bystander,
+}
+
+/// Refuses a directory that does not fit `start`, or that has lost something which a running node could not tell. Blocks.
+pub(crate) fn verify(dir: &Path, start: &Start<'_>, checker: Checker<'_>) -> Result<(), StartError> {
+    NodeDirectory::rehearse(dir, start)?;
+    let (from_copies, store, lock_wait_ms) = match checker {
+        Checker::Start { from_copies, store } => (from_copies, store, RingOptions::default().lock_wait_ms),
+        Checker::Bystander => (None, None, 0),
+    };
+    let Inventory { cores, has_logs, has_store } = Inventory::read(dir, from_copies)?;
+    let staging = staging_dir(dir, cores.len() as u16);
+    std::thread::scope(|scope| {
+        let spawn = |(core, files): (u16, CoreFiles)| {
+            // An interrupted change of cores may not have put the new logs in their place yet.
+            let staged = dirs_of_core(&staging, core);
+            let dirs = if staged.log.exists() { staged } else { dirs_of_core(dir, core) };
+            let check = move || verify_core(core, dirs, files, Duration::from_millis(lock_wait_ms.into()));
+            std::thread::Builder::new()
+                .spawn_scoped(scope, check)
+                .map_err(|error| StartError::Executor { core, error })
+        };
+        let threads: Vec<_> = (0..).zip(cores).filter(|_| has_logs).map(spawn).collect();
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })?;
+    store.map_or(Ok(()), |store| store.verify(has_store)).map_err(|why| StartError::Log {
+        core: 0,
+        dir: dir.to_owned(),
+        error: OpenError::Store { why },
+    })
+}
+
+fn verify_core(
+    core: u16,
+    dirs: Disks<PathBuf>,
+    files: CoreFiles,
+    lock_wait: Duration,
+) -> Result<(), StartError> {
+    let Disks { log, snapshots } = dirs;
+    refuse_empty(&log, LOG_MISSING)?;
+    // Without the directory, each group finds out from its log whether it lacks a snapshot.
+    if snapshots.symlink_metadata().is_ok() && (files.has_snapshots || !snapshots.is_dir()) {
+        refuse_empty(&snapshots, SNAPSHOTS_MISSING)?;
+    }
+    // A killed process holds the lock until the kernel has finished its operations.
+    for _ in (0..lock_wait.as_millis() / LOCK_POLL.as_millis()).take_while(|_| in_use(&log)) {
+        std::thread::sleep(LOCK_POLL);
+    }
+    if lock_wait.is_zero() && in_use(&log) {
+        return Ok(());
+    }
+    check_extent(&log, files.log).map(drop).map_err(|error| StartError::Log {
+        core,
+        dir: log,
+        error: error.into(),
+    })
+}
+
+/// A directory that was ever used has at least its lock file.
+fn refuse_empty(dir: &Path, advice: &'static str) -> Result<(), StartError> {
+    let has_files =
+        dir.read_dir().map(|entries| entries.flatten().any(|entry| entry.file_name() != "lost+found"));
+    let error = match has_files {
+        Ok(true) => return Ok(()),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => error,
+        _ => io::Error::new(io::ErrorKind::NotFound, advice),
+    };
+    Err(StartError::Directory { dir: dir.to_owned(), error })
+}

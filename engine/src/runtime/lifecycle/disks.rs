@@ -1,0 +1,35 @@
+//! The disks of one core.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use logdrive_wal::{DiskBackend, DurableWrites, Ledger, RingDisk, RingError, RingOptions};
+
+use crate::core::Disks;
+use crate::runtime::shared::node::Node;
+
+/// The files that they should have.
+pub(crate) type Ledgers = Disks<Arc<Ledger>>;
+
+/// Opens the disks of a core's log and snapshots.
+pub(super) fn open_disks(
+    node: &Node,
+    dirs: &Disks<PathBuf>,
+    backend: DiskBackend,
+) -> Result<(Disks<RingDisk>, Ledgers), RingError> {
+    let durable_writes = node.settings.runtime.durable_writes;
+    let mut log =
+        RingDisk::open_with(&dirs.log, RingOptions { durable_writes, ..RingOptions::default() }, backend)?;
+    // Occasional large files need no registered buffers. Probing the disk is pointless too: files are
+    // synced as a whole, and nothing waits for a single chunk.
+    let (durable_writes, background) = (DurableWrites::Dsync, true);
+    let options =
+        RingOptions { buffers: 0, queue_entries: 64, durable_writes, background, ..RingOptions::default() };
+    let mut snapshots = RingDisk::open_with(&dirs.snapshots, options, backend)?;
+    if [&log, &snapshots].iter().any(|disk| disk.backend() == DiskBackend::Threads) {
+        node.uses_disk_threads.store(true, Ordering::Relaxed);
+    }
+    let ledgers = Disks { log: log.keep_ledger()?, snapshots: snapshots.keep_ledger()? };
+    Ok((Disks { log, snapshots }, ledgers))
+}
