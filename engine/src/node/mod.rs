@@ -32,6 +32,7 @@
 //! | `placement` | 2 | not released yet, at level 6, when the number of cores changes | in front: the base of the log ends (8 bytes), and the latest changes as in a `Hello` |
 //! | `applying` | 1 | e4f0a67, at any level; older builds ignore it, and it may be deleted while the node is down | |
 //! | `restoring`, `restored` | 1 | 4adfc710, at level 6 | |
+//! | `manifest-a`, `manifest-b` | 1 | d448729c, at any level; older builds ignore them, and level 7 requires one | |
 //!
 //! The feature level (`level.rs`) selects the versions to write, so a node can roll back to its previous
 //! build until the cluster is upgraded.
