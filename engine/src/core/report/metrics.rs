@@ -175,7 +175,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let in_log = at_start - harmless_damage + wal.damaged_entries() + wal.stats().scrub_mended;
         CoreMetrics {
             damage_found: in_log + self.states.snapshots.damaged_files(),
-            harmless_damage,
+            // What the scrubber finds may hold no live entry.
+            harmless_damage: harmless_damage.max(if in_log == 0 { wal.stats().scrub_damage } else { 0 }),
             elections: host.parts.elections.counts(),
             refused_votes: refused_votes.collect(),
             links: links.collect(),
