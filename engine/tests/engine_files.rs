@@ -110,3 +110,16 @@ fn unmounted_directory_stops_the_node_and_refuses_starts_until_it_is_back() {
         assert_starts_whole(&mut cluster);
     }
 }
+
+#[test]
+fn log_is_not_put_back_into_another_data_directory() {
+    let (cluster, dir) = node();
+    let (other, away) = (cluster.path().join("other"), cluster.path().join("away"));
+    fs::create_dir_all(other.join("core-0")).unwrap();
+    fs::rename(&dir, &away).unwrap();
+    fs::rename(&other, &dir).unwrap();
+    eventually("the log is gone", || fs::remove_dir_all(away.join("core-0")).ok());
+    let fatal = eventually("the node stops", || cluster.engine(1).failure());
+    assert!(matches!(fatal, Fatal::FileLost { is_put_back: false, .. }), "{fatal}");
+    assert_eq!(dir.join("core-0").read_dir().unwrap().count(), 0);
+}

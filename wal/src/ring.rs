@@ -9,7 +9,7 @@
 //! | `kind`, `turn` | the operations; handing them over and collecting their results |
 //! | `setup`, `entry`, `container` | io_uring: building a ring, its entries, and why it was refused |
 //! | `threads`, `job` | the workers, and their system calls |
-//! | `files`, `lock` | open files, and the directory's lock |
+//! | `files`, `list`, `lock` | open files, and the directory's listing and lock |
 //! | `ledger` | the files that the directory should have |
 //! | `probe`, `memo` | the faster way to make writes durable |
 
@@ -20,6 +20,7 @@ mod files;
 mod job;
 mod kind;
 mod ledger;
+mod list;
 mod lock;
 mod memo;
 mod probe;
@@ -27,7 +28,7 @@ mod setup;
 mod threads;
 mod turn;
 
-pub(crate) use self::files::list;
+pub(crate) use self::list::list;
 pub(crate) use self::lock::LOCK_FILE;
 
 use std::collections::VecDeque;

@@ -64,7 +64,7 @@ struct ExplainedFault {
 /// Calls run on the engine's worker threads and may block. Those for one group never overlap, but may come from different threads. Those
 /// for different groups, `sync` and snapshot streams run concurrently. Only the methods that say so run on a core, and must not block.
 ///
-/// The first calls that may block are `verify` and then a `sync`, on the thread that starts the engine, once the data directory is locked.
+/// The first calls that may block are `verify` and then a `sync`, on a thread that is no core, once the data directory is locked.
 /// A store may open in that `sync`: its own threads do not inherit the processor of a pinned core.
 ///
 /// # Errors

@@ -1,11 +1,10 @@
-//! Opening, closing and listing files.
+//! Opening and closing files.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::path::Path;
 
-use super::{Kind, LOCK_FILE, OpenFile, RingDisk};
+use super::{Kind, OpenFile, RingDisk};
 use crate::disk::{DiskError, Done, FileId, Token};
 
 impl RingDisk {
@@ -75,25 +74,4 @@ impl RingDisk {
         }
         Some(open)
     }
-}
-
-/// The answer to [`Op::List`](crate::Op::List).
-pub(crate) fn list(root: &Path) -> Result<Done, DiskError> {
-    let fail = |error: io::Error| DiskError {
-        op: "list",
-        name: ".".to_owned(),
-        offset: None,
-        errno: error.raw_os_error().unwrap_or(libc::EIO),
-    };
-    let mut names = Vec::new();
-    for entry in std::fs::read_dir(root).map_err(fail)? {
-        let entry = entry.map_err(fail)?;
-        let metadata = entry.metadata().map_err(fail)?;
-        if let (true, Ok(name)) = (metadata.is_file(), entry.file_name().into_string()) {
-            names.push((name, metadata.len()));
-        }
-    }
-    names.retain(|(name, _)| name != LOCK_FILE);
-    names.sort();
-    Ok(Done::Listed(names))
 }

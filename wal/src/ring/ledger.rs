@@ -11,6 +11,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::lock::LOCK_FILE;
 use crate::buffer::{ALIGNMENT, Buffer};
 use crate::disk::FileId;
 use crate::format::unfinished_name;
@@ -35,6 +36,8 @@ pub enum Loss {
 pub struct Ledger {
     root: PathBuf,
     directory: Arc<File>,
+    /// Device and inode of the directory above it.
+    parent: Option<(u64, u64)>,
     /// Never held during a system call.
     files: Mutex<Files>,
 }
@@ -92,10 +95,16 @@ impl Ledger {
     pub fn renew_directory(&self) -> io::Result<bool> {
         // Link counts of deleted directories differ between file systems.
         let path = fs::read_link(format!("/proc/self/fd/{}", self.directory.as_raw_fd()))?;
-        if self.check_directory().is_some() && path.to_string_lossy().ends_with(" (deleted)") {
+        // In another parent, the path belongs to somebody else's data.
+        if parent_of(&self.root) == self.parent
+            && self.check_directory().is_some()
+            && path.to_string_lossy().ends_with(" (deleted)")
+        {
             if !self.root.is_dir() {
                 fs::create_dir(&self.root)?;
             }
+            // Without it, the directory would look like a drive that is not mounted.
+            File::options().append(true).create(true).open(self.root.join(LOCK_FILE))?;
             File::open(self.root.join(".."))?.sync_all()?;
             let new = File::open(&self.root)?;
             // SAFETY: both descriptors are open and owned here. The second keeps its number, and is never closed in between.
@@ -145,7 +154,8 @@ impl Ledger {
 /// The disk's side.
 impl Ledger {
     pub(super) fn new(root: &Path, directory: Arc<File>) -> io::Result<Ledger> {
-        Ok(Ledger { root: std::path::absolute(root)?, directory, files: Mutex::default() })
+        let root = std::path::absolute(root)?;
+        Ok(Ledger { parent: parent_of(&root), root, directory, files: Mutex::default() })
     }
 
     pub(super) fn on_opened(&self, id: FileId, name: &str, file: &Arc<File>, found: &Metadata) {
@@ -193,6 +203,10 @@ impl Ledger {
 
 fn inode(file: &Metadata) -> (u64, u64) {
     (file.dev(), file.ino())
+}
+
+fn parent_of(path: &Path) -> Option<(u64, u64)> {
+    path.parent()?.metadata().ok().as_ref().map(inode)
 }
 
 fn compare(path: &Path, expected: Option<(u64, u64)>, bytes_min: u64) -> Option<Loss> {

@@ -6,7 +6,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -145,6 +145,9 @@ impl Drop for DirectoryWriter {
 /// How long to wait for a process that was just killed to let go of the directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Non-urgent changes are saved after this long without a request, as when the watch of the files waits for another drive.
+const SAVE_INTERVAL: Duration = Duration::from_secs(2);
+
 /// The flag says whether the directory is a copy that awaits its recovery.
 type OpenedDirectory = Result<(Identity, Placement, SavedNodes, bool), StartError>;
 
@@ -172,7 +175,7 @@ pub(super) fn run_writer(
         return;
     }
     loop {
-        let request = requests.recv();
+        let request = requests.recv_timeout(SAVE_INTERVAL);
         let mut saved = true;
         let urgent = peers.urgent.load(Ordering::Acquire);
         // The handshakes of all cores wait here at once. If each cost a write, the last ones would time out.
@@ -222,7 +225,8 @@ pub(super) fn run_writer(
                 );
                 reply.send(saved.is_ok());
             }
-            Ok(WriterRequest::Stop) | Err(_) => return,
+            Err(RecvTimeoutError::Timeout) => {}
+            Ok(WriterRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return,
         }
     }
 }

@@ -102,8 +102,8 @@ impl Watcher {
                 self.record(round.is_multiple_of(ROUNDS_PER_READING));
             } else if is_last {
                 return self.record(true);
-            } else {
-                self.await_snapshots(REWRITE_MAX);
+            } else if let Err(path) = self.await_snapshots(REWRITE_MAX) {
+                self.node.set_fatal(&Fatal::FileLost { path, how: "damaged".to_owned(), is_put_back: false });
             }
         }
     }
@@ -113,7 +113,8 @@ impl Watcher {
         self.recorder.keep(cores.collect(), reads_files);
     }
 
-    fn await_snapshots(&mut self, limit: Duration) {
+    /// Fails with a directory whose lost snapshots were not written again in time.
+    fn await_snapshots(&mut self, limit: Duration) -> Result<(), PathBuf> {
         let until = clock::now().after(limit);
         self.cores.iter_mut().for_each(|core| core.look_for_snapshots(&self.node, usize::MAX));
         for core in self.cores.iter().filter(|core| core.has_lost_snapshots) {
@@ -125,17 +126,17 @@ impl Watcher {
             if !wait_until(until, is_done) {
                 let dir = core.ledgers.snapshots.root().display();
                 tracing::error!(%dir, "stopping before lost snapshots were written again; their groups will need another member");
+                return Err(core.ledgers.snapshots.root().to_owned());
             }
         }
+        Ok(())
     }
 
     /// Stops the node. A program that is already stopping it gets the error from `shutdown`, and no call of its hook.
     fn fail(&mut self, path: PathBuf, loss: Loss, calls_hook: bool) {
         tracing::error!(path = %path.display(), %loss, "the node has lost files that it writes to, and stops");
-        let has_snapshots = self.cores.iter().all(Watched::has_snapshot_directory);
-        if has_snapshots {
-            self.await_snapshots(FAILING_MAX);
-        }
+        let has_snapshots = self.cores.iter().all(Watched::has_snapshot_directory)
+            && self.await_snapshots(FAILING_MAX).is_ok();
         self.node.abandon();
         let put_back = |core: &&Watched| {
             let result = core.ledgers.log.put_back();
