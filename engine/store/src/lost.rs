@@ -25,7 +25,7 @@ const RECORD_PREFIX_BYTES: usize = 3;
 /// The groups of a store, as far as damage is concerned.
 #[derive(Default)]
 pub(crate) struct Groups {
-    /// Those that were opened. The rows that name the others may be the damaged ones.
+    /// Those that were opened, or found at a start. The rows that name the others may be the damaged ones.
     pub(crate) known: Mutex<BTreeSet<GroupId>>,
     pub(crate) lost: Mutex<BTreeSet<GroupId>>,
     any_lost: AtomicBool,

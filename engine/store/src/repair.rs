@@ -77,6 +77,11 @@ impl BufferedTree {
     /// Gives up the groups whose records cannot be read, so that the node can start with the others.
     pub(crate) fn drop_damaged_records(&self) -> Result<(), StoreError> {
         self.tree().examine_suspects()?;
+        // No group is open yet, and one that is overlooked would keep a part of its rows.
+        for tag in [SUMMARIES, RECORDS] {
+            let keys = self.tree().keys_beside_holes(tag)?;
+            lock(&self.groups.known).extend(keys.iter().filter_map(|key| group_of(key)));
+        }
         self.drop_holes(|hole| hole.last[..] >= [RECORDS][..], None, false)
     }
 

@@ -249,3 +249,23 @@ fn shared_damaged_block_fails_its_groups_until_all_are_replaced() {
     }
     assert_eq!(files(&options.dir.join("damaged")).len(), 0);
 }
+
+#[test]
+fn start_gives_up_every_group_of_an_unreadable_table() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = options(dir.path());
+    let record = |id: u64, part: u8| [&[0, 0][..], &id.to_be_bytes(), &[part]].concat();
+    let write = |part, value: &dyn Fn(u64) -> Vec<u8>| {
+        let store = KvStore::new(options.clone());
+        store
+            .commit(&mut [], &Vec::from_iter((11..=14).map(|id| (record(id, part), Some(value(id))))))
+            .unwrap();
+        store.sync().unwrap();
+    };
+    write(0, &|id| noise(id, 40));
+    let tables = with_tables(&options, 40);
+    // Only these later rows still name the groups, and a scan of the whole tree does not reach them.
+    write(1, &|_| vec![1]);
+    damage_value(&tables, &noise(12, 40));
+    assert_eq!(KvStore::new(options).records(&[0, 0]).unwrap(), []);
+}

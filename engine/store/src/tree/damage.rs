@@ -93,6 +93,21 @@ impl Tree {
         lock(&self.shared.findings).damaged.values().flatten().cloned().collect()
     }
 
+    /// The keys with this first byte that would be left without the holes. A scan of the whole tree ends at the first hole.
+    pub(crate) fn keys_beside_holes(&self, tag: u8) -> Result<Vec<Vec<u8>>, StoreError> {
+        let shared = &*self.shared;
+        shared.flush_all(&mut lock(&shared.journal))?;
+        let (version, mut newest) = (shared.lsm().current_version(), BTreeMap::<_, (SeqNo, bool)>::new());
+        for table in version.iter_tables() {
+            let rows = || table.range(lsm_tree::Slice::from([tag])..[tag + 1].into());
+            for row in rows().map_while(Result::ok).chain(rows().rev().map_while(Result::ok)) {
+                let known = newest.entry(row.key.user_key.to_vec()).or_default();
+                *known = (row.key.seqno, row.is_tombstone()).max(*known);
+            }
+        }
+        Ok(newest.into_iter().filter(|(_, (_, is_deleted))| !is_deleted).map(|(key, _)| key).collect())
+    }
+
     /// How many damaged files were found since the tree was opened.
     pub(crate) fn damage_count(&self) -> u64 {
         lock(&self.shared.findings).count
@@ -292,6 +307,7 @@ impl Shared {
 /// Reads every block of a table from its file.
 fn read_all(table: &Table) -> lsm_tree::Result<()> {
     let copy = files::open_table(&table.path, true)?;
+    files::check_unused_fields(&table.path)?;
     copy.iter().try_for_each(|row| {
         let key = row?.key.user_key;
         copy.get(&key, SeqNo::MAX, Bloom::get_hash(&key)).map(drop)

@@ -20,6 +20,7 @@ pub(super) const LOCK: &str = "lock";
 /// A file has this name until it is whole.
 pub(super) const TEMPORARY: &str = ".tmp";
 
+const TABLE_VERSION: u8 = 3;
 const TRAILER_BYTES: usize = 38;
 /// A table of contents has about ten short entries.
 const CONTENTS_BYTES_MAX: u64 = 4096;
@@ -63,7 +64,8 @@ impl List {
 }
 
 fn decode_list(keyspace: &Path, bytes: &[u8]) -> io::Result<Vec<Listed>> {
-    let (reader, mut tables) = (&mut section(bytes, b"tables")?, Vec::new());
+    let start = section_start(contents(bytes, 0).ok_or(ErrorKind::InvalidData)?, b"tables")?;
+    let (reader, mut tables) = (&mut bytes.get(start as usize..).unwrap_or_default(), Vec::new());
     for level in 0..u8::from_le_bytes(take(reader)?) {
         for _run in 0..u8::from_le_bytes(take(reader)?) {
             for _ in 0..u32::from_le_bytes(take(reader)?) {
@@ -76,15 +78,15 @@ fn decode_list(keyspace: &Path, bytes: &[u8]) -> io::Result<Vec<Listed>> {
     Ok(tables)
 }
 
-/// A file from the start of one of its sections on.
-fn section<'a>(file: &'a [u8], name: &[u8]) -> io::Result<&'a [u8]> {
-    let reader = &mut contents(file, 0).ok_or(ErrorKind::InvalidData)?;
+/// Where a section begins, according to a file's table of contents.
+fn section_start(mut contents: &[u8], name: &[u8]) -> io::Result<u64> {
+    let reader = &mut contents;
     let _magic_and_count = take::<8>(reader)?;
     loop {
         let (start, _len) = (u64::from_le_bytes(take(reader)?), take::<8>(reader)?);
         let name_len = usize::from(u16::from_le_bytes(take(reader)?));
         if reader.split_off(..name_len) == Some(name) {
-            return Ok(file.get(start as usize..).unwrap_or_default());
+            return Ok(start);
         }
     }
 }
@@ -98,12 +100,25 @@ fn contents(tail: &[u8], offset: u64) -> Option<&[u8]> {
 
 /// fjall allocates by a count in the footer before it compares the checksum, so a flipped bit there would abort the process.
 pub(super) fn check_footer(path: &Path) -> lsm_tree::Result<()> {
-    let file = File::open(path)?;
+    read_contents(&File::open(path)?).map(drop)
+}
+
+/// Checks the two fields of a table that no read uses and no block's checksum covers. Damage there still shows a bad disk.
+pub(super) fn check_unused_fields(path: &Path) -> lsm_tree::Result<()> {
+    let (file, mut version, mut len) = (File::open(path)?, [0], [0; 8]);
+    let contents = read_contents(&file)?;
+    file.read_exact_at(&mut version, section_start(&contents, b"table_version")?)?;
+    file.read_exact_at(&mut len, file.metadata()?.len().saturating_sub(8))?;
+    let is_intact = version == [TABLE_VERSION] && u64::from_le_bytes(len) == contents.len() as u64;
+    is_intact.then_some(()).ok_or(lsm_tree::Error::InvalidTrailer)
+}
+
+fn read_contents(file: &File) -> lsm_tree::Result<Vec<u8>> {
     let len = file.metadata()?.len();
     let offset = len.saturating_sub(CONTENTS_BYTES_MAX);
     let mut tail = vec![0; (len - offset) as usize];
     file.read_exact_at(&mut tail, offset)?;
-    contents(&tail, offset).map(drop).ok_or(lsm_tree::Error::InvalidTrailer)
+    contents(&tail, offset).map(Vec::from).ok_or(lsm_tree::Error::InvalidTrailer)
 }
 
 /// Opens a table apart from the tree and its cache. If it `is_pinned`, its filter and index are read as well.

@@ -38,6 +38,13 @@ impl Inventory {
         bytes
     }
 
+    pub(super) fn remove(dir: &Path) -> io::Result<()> {
+        match std::fs::remove_file(Inventory::path(dir)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => std::fs::File::open(dir)?.sync_all(),
+        }
+    }
+
     /// One that is missing or invalid vouches for nothing.
     pub(super) fn read(dir: &Path) -> Inventory {
         let decode = |bytes: io::Result<Vec<u8>>| {

@@ -11,7 +11,8 @@ use std::time::Duration;
 use lsm_tree::table::Writer;
 use lsm_tree::{AbstractTree, InternalValue, Table, TableId};
 
-use super::{REWRITTEN, Shared, files, open};
+use super::inventory::Inventory;
+use super::{DATABASE, REWRITTEN, Shared, files, open};
 use crate::StoreError;
 use crate::error::failed;
 use crate::lock::lock;
@@ -114,6 +115,10 @@ impl Shared {
         let mut swap = || -> fjall::Result<lsm_tree::Tree> {
             for new in tables {
                 let Some(table) = version.iter_tables().find(|table| table.id() == new.id) else { continue };
+                if files::open_table(&new.path, false)?.metadata.created_at < table.metadata.created_at {
+                    // The clock was set back, so a start would take the new file for an older copy.
+                    Inventory::remove(&self.dir.join(DATABASE))?;
+                }
                 let old = Rewritten { id: new.id, path: new.path.with_added_extension("old"), bytes: 0 };
                 let old = table.path.try_exists()?.then_some(old);
                 old.iter().try_for_each(|old| std::fs::hard_link(&*table.path, &old.path))?;

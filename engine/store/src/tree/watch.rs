@@ -82,7 +82,8 @@ impl Shared {
             let stamp =
                 file.map(|file| (file.dev(), file.ino(), file.len(), file.mtime(), file.mtime_nsec()));
             let before = stamps.get(&table.id());
-            if before != Some(&stamp) {
+            // A file that was written again may be deleted again before it has a stamp.
+            if stamp.is_none() || before != Some(&stamp) {
                 self.mend_table(table, before.is_some())?;
             }
             checked.insert(table.id(), stamp);
