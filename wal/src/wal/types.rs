@@ -173,7 +173,8 @@ pub enum OpenError {
     },
     /// A file is named like a segment but does not belong to this log.
     #[error(
-        "{name} does not belong to this log: {why}. Nothing was changed. Move it away, or use another directory"
+        "{name} does not belong to this log: {why}. Nothing was changed. If it was put here by mistake, move it away. If it \
+             was cut or overwritten, restore it or replace this node"
     )]
     ForeignFile {
         /// File name.

@@ -214,8 +214,10 @@ impl Replay {
                 mark: marks.newest.as_ref(),
             };
             if span.limit.is_none() && is_sealed(disk, found, self.chain.lsn)? {
-                // The log continued in a segment that is missing.
-                return Err(OpenError::MissingSegment { segment: found.segment_id.next().file_name() });
+                // The log continued in a segment that is missing, or is an unused copy. A restart skips ids.
+                let unused = span.next.filter(|next| next.header().is_none());
+                let segment = unused.map_or(found.segment_id.next(), |next| next.segment_id).file_name();
+                return Err(OpenError::MissingSegment { segment });
             }
             let hole = site.survey(disk)?;
             let elsewhere = span.limit.is_none() && span.next.is_some();
