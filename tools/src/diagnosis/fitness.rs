@@ -13,8 +13,19 @@ const HUNG_WRITE_MS: f64 = 5_000.0;
 
 /// What is wrong with the node itself, whatever the state of the others.
 pub(crate) fn fault(report: &Report) -> Option<String> {
-    let Report { groups, storage, .. } = report;
+    outage(report).or_else(|| damage(report))
+}
+
+/// A fault that leaves the node's other groups in service.
+pub(crate) fn damage(Report { groups, storage, .. }: &Report) -> Option<String> {
     let damaged = groups.damaged.max(storage.store_damaged).saturating_add(groups.catalog_damaged.into());
+    (damaged > 0)
+        .then(|| format!("damaged: the lost data of {} is not repaired yet", count(damaged, "group")))
+}
+
+/// A fault of the whole node.
+pub(crate) fn outage(report: &Report) -> Option<String> {
+    let storage = &report.storage;
     Some(if report.stopping {
         "stopping: it is transferring leadership".to_owned()
     } else if report.awaits_recovery {
@@ -23,8 +34,6 @@ pub(crate) fn fault(report: &Report) -> Option<String> {
         format!("stalled: a write to its disk has waited for {:.0} s", storage.oldest_write_ms / 1e3)
     } else if storage.disk_failing {
         "damaged: its disk keeps losing data".to_owned()
-    } else if damaged > 0 {
-        format!("damaged: the lost data of {} is not repaired yet", count(damaged, "group"))
     } else {
         return refusal(report);
     })

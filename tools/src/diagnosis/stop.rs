@@ -95,7 +95,14 @@ impl Stop<'_> {
 
     /// Only a leader's configuration is current, so a group without one may need any node.
     fn unknowns(&self) -> Vec<String> {
-        let led = self.reports().map(|report| report.groups.leading).fold(0, u64::saturating_add);
+        // A leader that renews its term counts as leading, but cannot say who keeps up.
+        let led_by = |report: &Report| match &report.groups.quorums {
+            Some(all) => {
+                all.iter().filter(|it| !it.is_catalog).map(|it| it.groups).fold(0, u64::saturating_add)
+            }
+            None => report.groups.leading,
+        };
+        let led = self.reports().map(led_by).fold(0, u64::saturating_add);
         // The total may not include a group that was just split off.
         let own =
             self.cluster.report_of(self.node).filter(|own| own.peers.iter().all(|peer| peer.in_contact));
@@ -222,6 +229,7 @@ mod tests {
         assert_eq!(needed(catalog), [4, 5]);
         assert_eq!(needed(|all, _| all[0].has_catalog = true).len(), 5);
         assert_eq!(needed(|all, _| all[0].groups.total = 2).len(), 5);
+        assert_eq!(needed(|all, _| (all[0].groups.total, all[0].groups.leading) = (2, 2)).len(), 5);
     }
 
     #[test]

@@ -12,6 +12,8 @@ use crate::diagnosis::report::{Peer, Report};
 
 /// Half the default timeout of a Kubernetes probe.
 const REVIEW_WAIT: Duration = Duration::from_millis(500);
+/// For this many reviews in a row, a peer that gives no report may be the one that knows of a lag.
+const PARTIAL_REVIEWS_MAX: u32 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Readiness {
@@ -47,6 +49,9 @@ pub(super) struct Review {
     verdict: Result<(), String>,
     /// Each peer's count of lost contacts at the last review, if the node had caught up by then.
     caught_up: Option<BTreeMap<u32, u64>>,
+    /// The latest lag, and the reviews since then that lacked a report.
+    lag: Option<String>,
+    partial_reviews: u32,
 }
 
 impl Default for Review {
@@ -54,6 +59,8 @@ impl Default for Review {
         Review {
             verdict: Err("starting: the node is comparing itself with its peers".to_owned()),
             caught_up: None,
+            lag: None,
+            partial_reviews: 0,
         }
     }
 }
@@ -73,11 +80,17 @@ impl Review {
                 |peer: &Peer| peer.in_contact && losses.get(&peer.node) == Some(&peer.contact_losses);
             own.peers.is_empty() || own.peers.iter().any(stayed)
         });
-        if let Some(fault) = fitness::fault(own) {
-            return Some(fault);
+        if let Some(outage) = fitness::outage(own) {
+            return Some(outage);
         }
-        let hindrance = fitness::hindrance(own);
-        let others = if has_caught_up && hindrance.is_none() { Vec::new() } else { ask() };
+        let (damage, hindrance) = (fitness::damage(own), fitness::hindrance(own));
+        let others =
+            if has_caught_up && damage.is_none() && hindrance.is_none() { Vec::new() } else { ask() };
+        // The intact groups must be served somewhere.
+        let are_all_damaged = others.iter().filter_map(fitness::damage).count() >= own.peers.len();
+        if damage.is_some() && !are_all_damaged {
+            return damage;
+        }
         if hindrance.is_some()
             && !others.is_empty()
             && others.iter().all(|it| fitness::hindrance(it).is_none())
@@ -86,8 +99,17 @@ impl Review {
         }
         if !has_caught_up {
             if let Some(lag) = fitness::lag(own, &others) {
-                return Some(lag);
+                (self.lag, self.partial_reviews) = (Some(lag), 0);
+                return self.lag.clone();
             }
+            let has_reported =
+                |peer: &Peer| others.iter().any(|it| it.node == peer.node && it.cores_silent == 0);
+            let is_partial = own.peers.iter().any(|peer| peer.in_contact && !has_reported(peer));
+            if is_partial && self.partial_reviews < PARTIAL_REVIEWS_MAX {
+                self.partial_reviews += 1;
+                return self.lag.clone();
+            }
+            (self.lag, self.partial_reviews) = (None, 0);
             has_caught_up = own.groups.leaderless == 0;
         }
         self.caught_up =
@@ -111,7 +133,7 @@ mod tests {
     }
 
     fn is_ready(review: &mut Review, own: &Report, other: &Report) -> bool {
-        review.update(own, || vec![other.clone()]);
+        review.update(own, || vec![other.clone(), Report { node: 3, ..other.clone() }]);
         review.verdict.is_ok()
     }
 
@@ -145,6 +167,27 @@ mod tests {
     }
 
     #[test]
+    fn missed_report_does_not_end_a_lag() {
+        let (mut review, own, mut ahead) = (Review::default(), report(1), report(2));
+        ahead.groups.quorums = Some(vec![Quorum { behind: vec![1], ..Quorum::default() }]);
+        assert!(is_ready(&mut review, &own, &report(3)));
+        assert!(!is_ready(&mut review, &own, &ahead));
+        (0..PARTIAL_REVIEWS_MAX).for_each(|_| assert!(!is_ready(&mut review, &own, &report(3))));
+        assert!(is_ready(&mut review, &own, &report(3)));
+    }
+
+    #[test]
+    fn damaged_node_stays_ready_only_if_no_other_is_intact() {
+        let (mut review, mut own, mut other) = (Review::default(), report(1), report(2));
+        own.groups.damaged = 1;
+        assert!(!is_ready(&mut review, &own, &other));
+        other.groups.damaged = 1;
+        assert!(is_ready(&mut review, &own, &other));
+        review.update(&Report { peers: Vec::new(), ..own }, Vec::new);
+        assert_eq!(review.verdict, Ok(()));
+    }
+
+    #[test]
     fn entry_that_stops_every_replica_leaves_nodes_ready() {
         let (mut review, mut own, mut other) = (Review::default(), report(1), report(2));
         own.groups.stopped = 1;
@@ -155,7 +198,7 @@ mod tests {
 
     #[test]
     fn probe_gets_previous_verdict_while_review_hangs() {
-        let state = Mutex::new((Review { verdict: Ok(()), caught_up: None }, false));
+        let state = Mutex::new((Review { verdict: Ok(()), ..Review::default() }, false));
         let readiness = Arc::new(Readiness { state, reviewed: Condvar::new() });
         let (_hangs, end) = std::sync::mpsc::channel::<()>();
         assert_eq!(readiness.get(move |_| _ = end.recv()), Ok(()));
