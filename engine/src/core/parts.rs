@@ -151,7 +151,13 @@ impl<D: Disk> Parts<D> {
     pub(super) fn sheds_leaders(&self) -> bool {
         self.eligibility.sheds_leaders()
             || self.repairs.is_disk_failing()
+            || self.hindrances.hung_sync.is_some()
             || self.slowness.verdict().is_some()
+    }
+
+    /// Whether the disk of the log or of the store hangs.
+    pub(super) fn is_disk_hung(&self) -> bool {
+        self.log.is_hung(self.now, self.settings.disk_stall) || self.hindrances.hung_sync.is_some()
     }
 
     /// Whether other members should campaign first, because this core's disk has stalled lately or it is slow.

@@ -234,7 +234,9 @@ impl<D: Disk> Sink for StepSink<'_, D> {
         if leader.is_some() {
             parts.elections.on_leader(self.slot, leader, parts.me);
         }
-        let away = parts.sheds_leaders() || parts.repairs.is_damaged(self.slot);
+        let away = parts.sheds_leaders()
+            || parts.repairs.is_damaged(self.slot)
+            || parts.hindrances.is_store_damaged(self.slot);
         parts.groups.queue_leader_change(self.slot);
         parts.terms.touch(self.slot);
         parts.peers.announce_leader(self.slot, parts.groups.replica(self.slot).number, role == Role::Leader);

@@ -217,3 +217,57 @@ fn leader_admits_only_what_its_store_has_room_for() {
         results[14..].iter().all(|result| matches!(result, Err(Error::Busy { why: Busy::ApplyQueue, .. })))
     );
 }
+
+#[test]
+fn preferred_leader_that_is_elected_while_damaged_hands_over() {
+    let mut cluster = started(scrubbed(on_disk(3)));
+    let mut client = Client::new(&mut cluster, 1);
+    cluster.kill(3);
+    client.write(&mut cluster, 0..5);
+    cluster.kill(1);
+    cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_none());
+    cluster.store(2).damaged.insert(1);
+    cluster.run_for(ms(2_000));
+    // Only node 2 has the log to win.
+    cluster.start(3);
+    cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1) == Some(2));
+    cluster.start(1);
+    cluster.run_until(ms(60_000), |cluster| cluster.store(2).damaged.is_empty());
+    client.verify(&mut cluster);
+}
+
+#[test]
+fn requests_end_on_a_damaged_leader_whose_quorum_needs_a_snapshot() {
+    let (mut cluster, client) = with_member_behind(scrubbed(with_short_logs(3)));
+    cluster.kill(1);
+    cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_none());
+    cluster.store(2).damaged.insert(1);
+    cluster.start(3);
+    cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1) == Some(2));
+    let (read, write) = (cluster.begin_count(2, 1, 0, ReadPolicy::Linearizable), cluster.begin_put(2, 1, 99));
+    cluster.run_for(ms(15_000));
+    assert!(matches!(cluster.answer(2, read).unwrap().result, Err(Error::CommitLagging { .. })));
+    assert_eq!(cluster.answer(2, write).unwrap().result, Err(Error::Indeterminate));
+    cluster.start(1);
+    cluster.run_until(ms(60_000), |cluster| cluster.store(2).damaged.is_empty());
+    client.verify(&mut cluster);
+}
+
+#[test]
+fn hung_store_ends_requests_and_gives_up_its_leaders() {
+    for nodes in [1, 3] {
+        let mut cluster = started(on_disk(nodes));
+        cluster.run_for(ms(1_000));
+        let leader = cluster.leader(1);
+        cluster.workers(leader).stalled.extend([0, 1]);
+        let write = cluster.begin_put(leader, 1, 99);
+        cluster.run_for(ms(20_000));
+        assert_eq!(cluster.find_leader(1), Some(leader), "a slow store keeps its leaders");
+        cluster.run_for(ms(30_000));
+        assert_eq!(cluster.answer(leader, write).unwrap().result, Err(Error::Indeterminate));
+        assert_eq!(cluster.leader(1) == leader, nodes == 1);
+        cluster.workers(leader).stalled.clear();
+        cluster.run_until(ms(30_000), |cluster| cluster.find_leader(1) == Some(leader));
+        assert_eq!(cluster.count(1, 99), Ok(1));
+    }
+}

@@ -87,7 +87,10 @@ impl Agent {
             .filter(|led| led.is_settled && led.record.version >= before.version)?;
         let is_outdated = match &operation.change {
             Change::Move { voters, .. } if led.record.voters == *voters => {
-                let node = operation.leader.filter(|_| led.record.preferred_leader != operation.leader)?;
+                // A move that has changed the voters is worth finishing.
+                let is_only_for_leader =
+                    before.voters == *voters && led.record.preferred_leader != operation.leader;
+                let node = operation.leader.filter(|_| is_only_for_leader)?;
                 return self.bulletin(node)?.refuses_leaders.then(|| format!("node {node} takes no leaders"));
             }
             Change::SplitAt { key, .. } => {

@@ -1,4 +1,4 @@
-//! What keeps a replica's state from following its log: failing snapshots, a load into the store, or damage there.
+//! What keeps a replica's state from following its log: failing snapshots, a load into the store, or damage or a hang there.
 //!
 //! The snapshots and the machine on disk report these here, so that leader placement needs to know neither.
 
@@ -15,6 +15,8 @@ pub(crate) struct Hindrances {
     restoring: BTreeSet<u32>,
     /// The state in the store needs a snapshot, and when that was found.
     damaged: BTreeMap<u32, Moment>,
+    /// If a sync of the store hangs, when it began.
+    pub(crate) hung_sync: Option<Moment>,
 }
 
 impl Hindrances {

@@ -182,12 +182,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             links: links.collect(),
             shortage: host.parts.shortage,
             durable_writes: *host.parts.log.wal().write_latency(),
-            oldest_write: host
-                .parts
-                .log
-                .wal()
-                .oldest_write_nanos()
-                .map_or(Duration::ZERO, |at| now.since(Moment(at))),
+            oldest_write: (host.parts.hindrances.hung_sync.into_iter())
+                .chain(wal.oldest_write_nanos().map(Moment))
+                .min()
+                .map_or(Duration::ZERO, |at| now.since(at)),
         }
     }
 

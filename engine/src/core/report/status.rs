@@ -171,9 +171,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         hears(&self.host.parts.peers, self.host.parts.now, node)
     }
 
-    /// Whether the log's disk hangs.
+    /// Whether the disk of the log or of the store hangs.
     pub(crate) fn is_disk_hung(&self) -> bool {
-        self.host.parts.log.is_hung(self.host.parts.now, self.host.parts.settings.disk_stall)
+        self.host.parts.is_disk_hung()
     }
 
     /// Whether peers keep leaders away from this core, whatever a group prefers.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logdrive_shard::{LogIndex, Moment, NodeId};
+use logdrive_shard::{Group, LogIndex, Moment, NodeId};
 
 use super::lease_and_local_reads::{LeaseReads, LocalRead};
 use super::read_queue::{Echo, PendingRead};
@@ -272,22 +272,23 @@ impl Requests {
         Some((slot, (groups[slot].applied == applied).then_some(since)))
     }
 
-    /// Fails the reads that arrived by `until`, and returns their number. A leader keeps its unconfirmed reads: it will confirm them or step down.
+    /// Fails the reads that arrived by `until`, and returns their number. A leader that has committed in its term keeps its
+    /// unconfirmed reads: it will confirm them or step down. Its first commit may wait for a snapshot that it cannot make.
     pub(crate) fn fail_stalled_reads(
         &mut self,
         groups: &mut Groups,
         slot: u32,
         until: Moment,
-        leads: bool,
+        raft: &Group,
         not_leader: Error,
     ) -> u64 {
         let (have, mut failed) = (groups[slot].applied, 0);
-        self.reads.cut_older(slot as usize, until, !leads, |read, index| {
+        let will_confirm =
+            raft.is_renewing() || (raft.is_leader() && raft.term_at(raft.commit()) == Some(raft.term()));
+        self.reads.cut_older(slot as usize, until, !will_confirm, |read, index| {
             failed += 1;
-            let error = match index {
-                Some(want) if leads => Error::CommitLagging { have, want },
-                _ => not_leader,
-            };
+            let want = index.unwrap_or(raft.last_index());
+            let error = if raft.serves() { Error::CommitLagging { have, want } } else { not_leader };
             self.admission.finish((read.port, read.token), read.request.len(), Err(error), &[]);
         });
         self.update_has_reads(groups, slot);

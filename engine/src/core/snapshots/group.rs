@@ -19,8 +19,8 @@ pub(super) struct SnapshotWaiter {
 pub(super) struct GroupSnapshots {
     /// The last index that the newest durable snapshot covers; 0 if there is none.
     pub(super) index: LogIndex,
-    /// The index of the newest one whose file was lost.
-    pub(super) lost_index: LogIndex,
+    /// The file of a newer one was lost, and none has been written since.
+    pub(super) has_lost_file: bool,
     /// Its file has just been found, for the requests that wait.
     pub(super) is_probed: bool,
     /// Bytes of its file.
@@ -31,8 +31,8 @@ pub(super) struct GroupSnapshots {
     pub(super) frozen_bytes: u64,
     /// The largest size that was seen since the newest snapshot.
     pub(super) peak_bytes: u64,
-    /// When it became durable; `None` if that was before the core opened.
-    pub(super) at: Option<Moment>,
+    /// When it became durable; 0 if that was before the core opened.
+    pub(super) at: Moment,
     /// Approximate bytes of the entries applied after it.
     pub(super) log_bytes: u64,
     /// About how many bytes an entry took between the last two snapshots.

@@ -35,6 +35,8 @@ use crate::snapshot::SnapshotHeader;
 
 /// How soon a postponed group is looked at again.
 const RETRY: Duration = Duration::from_millis(5);
+/// A store hangs if a sync takes this long. A busy one may wait several seconds for a flush.
+const SYNC_HUNG_AFTER: Duration = Duration::from_secs(30);
 /// The most bytes of entries in a core's jobs.
 const LENT_BYTES_MAX: u64 = 64 << 20;
 /// The most batches that are kept for reuse, and the largest.
@@ -117,6 +119,20 @@ impl OnDisk {
         self.jobs.push(DiskJob(work));
     }
 
+    /// Submits a sync. `stall` is how long the settings let a disk stall.
+    pub(in crate::core) fn begin_sync(&mut self, now: Moment, stall: Duration) {
+        (self.faults.sync_began, self.faults.next_hang_check) = (now, now.after(stall.max(SYNC_HUNG_AFTER)));
+        self.submit(Work::Sync(0, Ok(())));
+    }
+
+    pub(in crate::core) fn end_sync(&mut self, hindrances: &mut Hindrances, run: u64) {
+        self.faults.note_run(run);
+        self.faults.next_hang_check = Moment::NEVER;
+        if hindrances.hung_sync.take().is_some() {
+            tracing::info!("the store's disk answers again");
+        }
+    }
+
     fn recycle(&mut self, batch: Batch) {
         if self.spare_batches.len() < SPARE_BATCHES_MAX && batch.capacity_bytes() <= SPARE_BATCH_BYTES_MAX {
             self.spare_batches.push(batch.cleared());
@@ -180,6 +196,9 @@ struct Faults {
     next_recovery: Moment,
     next_scrub: Moment,
     next_ask: Moment,
+    /// `NEVER` unless a sync is in flight.
+    next_hang_check: Moment,
+    sync_began: Moment,
     /// The slot that asks next.
     ask_cursor: u32,
     pending_bytes_max: u64,
@@ -196,6 +215,8 @@ impl Faults {
             next_recovery: now,
             next_scrub: if interval.is_zero() { Moment::NEVER } else { now.after(interval) },
             next_ask: now,
+            next_hang_check: Moment::NEVER,
+            sync_began: now,
             ask_cursor: 0,
             pending_bytes_max: u64::MAX,
         }
@@ -218,10 +239,11 @@ impl Faults {
 
     #[inline]
     fn next_work(&self, hindrances: &Hindrances) -> Moment {
+        let next = self.next_scrub.min(self.next_hang_check);
         match (self.wants_recovery(), hindrances.has_damage()) {
-            (false, false) => self.next_scrub,
-            (false, true) => self.next_scrub.min(self.next_ask),
-            (true, _) => self.next_scrub.min(self.next_ask).min(self.next_recovery),
+            (false, false) => next,
+            (false, true) => next.min(self.next_ask),
+            (true, _) => next.min(self.next_ask).min(self.next_recovery),
         }
     }
 }

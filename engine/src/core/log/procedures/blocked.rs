@@ -3,6 +3,7 @@
 //! A file system that copies on write can refuse a write into space that the log has allocated, so an entry may be admitted and then
 //! find no room, here or on a quorum. A disk may also stall. No election need follow: a sole voter keeps leading, and so does a leader
 //! whose followers are only full. The entry stays, and commits when the disks write again, so its request ends as `Indeterminate`.
+//! So does one whose leader is damaged in the store, and cannot make the snapshot that its quorum lacks.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::core::snapshots::procedures::queue::fail_waiters;
 /// A group's requests end if it applies nothing between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Call once per turn. It visits the groups only while this log or a peer's is in trouble.
+/// Call once per turn. It visits the groups only while the store, this log or a peer's is in trouble.
 #[inline]
 pub(in crate::core) fn watch_blocked_requests<D: Disk, M: StateMachine>(
     parts: &mut Parts<D>,
@@ -25,7 +26,7 @@ pub(in crate::core) fn watch_blocked_requests<D: Disk, M: StateMachine>(
     snapshots: &mut Snapshots<D, M>,
 ) {
     let is_due = match parts.log.blocked_check_at {
-        Moment::NEVER => parts.requests.count() > 0 && (parts.peers.is_any_full() || is_log_blocked(parts)),
+        Moment::NEVER => parts.requests.count() > 0 && is_in_trouble(parts),
         at => at <= parts.now,
     };
     if is_due {
@@ -45,6 +46,14 @@ pub(in crate::core) fn next_blocked_check<D: Disk>(parts: &Parts<D>) -> Moment {
 }
 
 #[inline]
+fn is_in_trouble<D: Disk>(parts: &Parts<D>) -> bool {
+    parts.peers.is_any_full()
+        || is_log_blocked(parts)
+        || parts.hindrances.has_damage()
+        || parts.hindrances.hung_sync.is_some()
+}
+
+#[inline]
 fn is_log_blocked<D: Disk>(parts: &Parts<D>) -> bool {
     matches!(parts.log.wal.health(), Health::OutOfSpace)
         || parts.log.has_unwritten()
@@ -58,12 +67,12 @@ fn end_blocked_requests<D: Disk, M: StateMachine>(
     snapshots: &mut Snapshots<D, M>,
 ) {
     let (before, is_blocked) = (std::mem::take(&mut parts.log.blocked), is_log_blocked(parts));
-    if !is_blocked && !parts.peers.is_any_full() {
+    if !is_in_trouble(parts) {
         parts.log.blocked_check_at = Moment::NEVER;
         return;
     }
     parts.log.blocked_check_at = parts.now.after(CHECK_INTERVAL);
-    let is_hung = parts.log.is_hung(parts.now, parts.settings.disk_stall);
+    let is_hung = parts.is_disk_hung();
     let is_late =
         parts.log.wal.oldest_write_nanos().is_some_and(|at| parts.now.since(Moment(at)) >= CHECK_INTERVAL);
     let changing = parts.requests.changing_slots();
@@ -79,7 +88,11 @@ fn end_blocked_requests<D: Disk, M: StateMachine>(
         let has_requests = parts.requests.has_proposals(&parts.groups[slot]) || changing.contains(&slot);
         // Otherwise it is busy with a long entry.
         let waits_for_disk = is_hung || applied >= group.applicable();
-        if has_requests && waits_for_disk && (is_blocked || parts.peers.has_full_member(group)) {
+        let has_cause = is_blocked
+            || is_hung
+            || parts.peers.has_full_member(group)
+            || parts.hindrances.is_store_damaged(slot);
+        if has_requests && waits_for_disk && has_cause {
             match before.binary_search(&(slot, applied)) {
                 Ok(_) => parts.requests.abort_appended(&mut parts.groups[slot], slot),
                 Err(_) => parts.log.blocked.push((slot, applied)),

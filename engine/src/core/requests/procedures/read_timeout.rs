@@ -63,7 +63,7 @@ fn fail_stalled_reads<D: Disk>(parts: &mut Parts<D>, rafts: &mut [Group], slot: 
     }
     let not_leader = not_leader(parts, rafts, slot);
     let have = parts.groups[slot].applied;
-    let given_up = parts.requests.fail_stalled_reads(&mut parts.groups, slot, until, leads, not_leader);
+    let given_up = parts.requests.fail_stalled_reads(&mut parts.groups, slot, until, &rafts[at], not_leader);
     parts.counters.reads_given_up += given_up;
     if given_up > 0 {
         tracing::debug!(group = %parts.groups.id(slot), applied = %have, given_up, "reads timed out without progress");

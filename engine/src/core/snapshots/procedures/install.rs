@@ -434,12 +434,13 @@ pub(super) fn swap_state<D: Disk, M: StateMachine>(
         &meta.membership,
     );
     let state = &mut states.snapshots.groups[at];
-    (state.index, state.file_bytes, state.at) = (meta.index, file_bytes, Some(host.parts.now));
+    (state.index, state.file_bytes, state.at) = (meta.index, file_bytes, host.parts.now);
     (state.membership_index, state.membership) = (meta.membership_index, meta.membership);
     (state.log_bytes, state.refusal) = (0, None);
     host.parts.hindrances.set_snapshot_failure(slot, None);
     state.peak_bytes = states.machine.state_bytes(slot);
     state.measured = Some((meta.index, state.peak_bytes));
+    state.has_lost_file = false;
     answer_waiters(&mut host.parts.requests, &mut states.snapshots, slot, Ok(meta.index));
     states.guard.resume(&mut host.parts.stops, &mut host.parts.groups, slot);
     if host.rafts[at].applicable() > meta.index {

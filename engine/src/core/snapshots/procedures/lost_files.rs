@@ -35,7 +35,7 @@ pub(super) fn on_files_checked<D: Disk, M: StateMachine>(
         forget_unusable_snapshot(&parts.groups, &parts.log, backend, snapshots, slot);
         let state = &mut snapshots.groups[slot as usize];
         if state.index < before {
-            state.lost_index = state.lost_index.max(before);
+            state.has_lost_file = true;
         } else if !state.waiters.is_empty() && !state.is_busy {
             state.is_probed = true;
             want_snapshot(snapshots, slot, true);
@@ -57,5 +57,5 @@ pub(in crate::core) fn lose_files<D: Disk, M: StateMachine>(
 
 /// Whether a snapshot is under way that replaces a lost one.
 pub(in crate::core) fn replaces_lost_files<D: Disk, M: StateMachine>(snapshots: &Snapshots<D, M>) -> bool {
-    snapshots.groups.iter().any(|state| state.index < state.lost_index && (state.is_due || state.is_busy))
+    snapshots.groups.iter().any(|state| state.has_lost_file && (state.is_due || state.is_busy))
 }

@@ -63,7 +63,7 @@ pub(in crate::core) fn snapshot_status<D: Disk, M: StateMachine>(
     SnapshotStatus {
         index: state.index,
         file_bytes: state.file_bytes,
-        nanos_ago: state.at.map(|at| now.since(at).as_nanos() as u64),
+        nanos_ago: (state.at.0 > 0).then(|| now.since(state.at).as_nanos() as u64),
         log_bytes: state.log_bytes,
         log_first: rafts[at].first_index(),
         is_busy: state.is_busy,

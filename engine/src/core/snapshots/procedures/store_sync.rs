@@ -1,6 +1,6 @@
 //! Syncing a machine on disk, cutting the log up to there, and deleting the files that nobody needs.
 
-use logdrive_shard::{Config as ShardConfig, Group, LogIndex};
+use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment};
 use logdrive_wal::Disk;
 
 use super::compaction::{compact_log, cut_log, cut_skipped_damage};
@@ -12,11 +12,8 @@ use super::retention::retained_for_transfers;
 use crate::api::{Error, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::backpressure::update_backpressure;
-use crate::core::apply::disk::procedures::damage::{
-    is_covered_by_sync, note_store_run, resumes_from_store, stop_on_disk,
-};
+use crate::core::apply::disk::procedures::damage::{is_covered_by_sync, resumes_from_store, stop_on_disk};
 use crate::core::apply::disk::worker::failure::Failure;
-use crate::core::apply::disk::worker::job::Work;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
 use crate::core::host::Host;
@@ -83,7 +80,15 @@ pub(in crate::core) fn poll_store_work<D: Disk, M: StateMachine>(
         (!state.membership.is_empty()).then_some((slot, (hot.applied, state.log_bytes)))
     });
     stored.syncing = Some(covered.collect());
-    backend.on_disk().submit(Work::Sync(0, Ok(())));
+    backend.on_disk().begin_sync(parts.now, parts.settings.disk_stall);
+}
+
+/// Has a sync begin by `due` even if no job comes back, because only a sync shows that the store hangs.
+pub(in crate::core) fn probe_store_by<D: Disk, M: StateMachine>(
+    snapshots: &mut Snapshots<D, M>,
+    due: Moment,
+) {
+    snapshots.stored.sync_due.get_or_insert(due);
 }
 
 pub(in crate::core) fn on_store_synced<D: Disk, M: StateMachine>(
@@ -94,7 +99,7 @@ pub(in crate::core) fn on_store_synced<D: Disk, M: StateMachine>(
     run: u64,
     result: Result<(), Failure>,
 ) {
-    note_store_run(backend, run);
+    backend.on_disk().end_sync(&mut host.parts.hindrances, run);
     for (slot, (index, log_bytes)) in snapshots.stored.syncing.take().unwrap_or_default() {
         if let Err(why) = &result {
             stop_on_disk(&mut host.parts, &host.rafts, backend, slot, why.clone());
@@ -112,7 +117,7 @@ pub(in crate::core) fn on_store_synced<D: Disk, M: StateMachine>(
         state.log_bytes = state.log_bytes.saturating_sub(log_bytes);
         if index > state.index {
             state.entry_bytes = log_bytes / (index.0 - state.index.0);
-            (state.index, state.at) = (index, Some(host.parts.now));
+            (state.index, state.at) = (index, host.parts.now);
         }
         compact_log(host, backend, sessions, snapshots, slot);
         update_backpressure(&mut host.parts, &host.rafts, backend, snapshots, slot);

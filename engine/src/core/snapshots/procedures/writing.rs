@@ -241,9 +241,10 @@ pub(super) fn on_written<D: Disk, M: StateMachine>(
     if index > state.index {
         let entries = index.0 - state.index.0;
         state.entry_bytes = (writing.log_bytes + writing.uncounted_bytes) / entries;
-        (state.index, state.file_bytes, state.at) = (index, file_bytes, Some(host.parts.now));
+        (state.index, state.file_bytes, state.at) = (index, file_bytes, host.parts.now);
         state.log_bytes = state.log_bytes.saturating_sub(writing.log_bytes);
         state.measured = Some((index, state.frozen_bytes));
+        state.has_lost_file = false;
         state.peak_bytes = state.frozen_bytes;
     }
     compact_log(host, backend, sessions, snapshots, slot);

@@ -102,11 +102,6 @@ pub(in crate::core) fn is_covered_by_sync<D: Disk, M: StateMachine>(
     is_covered
 }
 
-/// A sync in this run of the store has ended.
-pub(in crate::core) fn note_store_run(backend: &mut Backend, run: u64) {
-    backend.on_disk().faults.note_run(run);
-}
-
 /// Marks a group as damaged if that is what the failure says.
 pub(in crate::core) fn note_damage<D: Disk>(
     parts: &mut Parts<D>,

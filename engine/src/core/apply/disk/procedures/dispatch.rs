@@ -1,5 +1,7 @@
 //! Choosing the next job of each group that has none in flight.
 
+use std::time::Duration;
+
 use logdrive_shard::{Group, LogIndex, Membership, Moment};
 use logdrive_wal::Disk;
 
@@ -25,7 +27,7 @@ use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::procedures::export::begin_freeze;
 use crate::core::snapshots::procedures::queries::applied_membership_bytes;
 use crate::core::snapshots::procedures::restore::next_restore_task;
-use crate::core::snapshots::procedures::store_sync::poll_store_work;
+use crate::core::snapshots::procedures::store_sync::{poll_store_work, probe_store_by};
 use crate::core::states::States;
 use crate::mutant;
 use crate::node::LEVEL_WITH_LIMITS;
@@ -33,6 +35,8 @@ use crate::wire::EntryKind;
 
 /// A job takes no more entries once it has this many bytes.
 const JOB_BYTES: u64 = 1 << 20;
+/// A job that is back within this time causes no extra sync.
+const PROBE_AFTER: Duration = Duration::from_secs(5);
 
 /// Takes the place of applying: notes which groups have entries for the machine.
 pub(in crate::core) fn queue_committed<D: Disk, M: StateMachine>(
@@ -79,6 +83,10 @@ pub(in crate::core) fn dispatch_disk_jobs<D: Disk, M: StateMachine>(
                 task,
             );
         }
+    }
+    let disk = states.backend.on_disk();
+    if disk.lent_bytes > 0 {
+        probe_store_by(&mut states.snapshots, now.after(disk.sync_interval()).after(PROBE_AFTER));
     }
 }
 

@@ -8,6 +8,8 @@
 //! **Damage.** The replica keeps serving what it can read, because it may be the best copy left. But it does not lead if another member
 //! can, and asks its leader for a snapshot. It may have applied more by the time that arrives, so it keeps its log, and goes back too.
 //!
+//! **A hang.** The core hands over its leaders, ends the requests that wait, and counts as hung until the sync is back.
+//!
 //! A follower that waits for space asks as well, for a snapshot that is smaller than its own state: the deletes that would make room may
 //! be behind the entry that does not fit.
 
@@ -26,6 +28,7 @@ use crate::core::apply::procedures::stops::lift_stop;
 use crate::core::base::errors::busy;
 use crate::core::base::slot::SlotFlags;
 use crate::core::host::Host;
+use crate::core::leadership::procedures::fitness::shed_leaders;
 use crate::core::parts::{Parts, SnapshotOrder};
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::procedures::cancel::{forget_syncs_after, reset_applied_membership};
@@ -37,6 +40,7 @@ use crate::snapshot::SnapshotHeader;
 use crate::wire::NUMBER_LIMIT;
 
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(500);
+const HANG_INTERVAL: Duration = Duration::from_secs(5);
 /// How often groups ask for a snapshot, and how many do at once.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 const ASKING_MAX: usize = 64;
@@ -70,6 +74,26 @@ pub(super) fn poll_faults<D: Disk, M: StateMachine>(
     if disk.faults.next_ask <= now {
         disk.faults.next_ask = now.after(ASK_INTERVAL);
         ask_for_snapshots(host, machine, backend, snapshots);
+    }
+    if backend.on_disk().faults.next_hang_check <= now {
+        on_sync_hung(host, backend);
+    }
+}
+
+#[cold]
+fn on_sync_hung<D: Disk>(host: &mut Host<D>, backend: &mut Backend) {
+    let faults = &mut backend.on_disk().faults;
+    faults.next_hang_check = host.parts.now.after(HANG_INTERVAL);
+    if host.parts.hindrances.hung_sync.replace(faults.sync_began).is_none() {
+        tracing::error!(
+            core = host.parts.core_id.0,
+            waited = ?host.parts.now.since(faults.sync_began),
+            "a sync of the store hangs; other nodes take over leadership where they can. Check the store's disk"
+        );
+        shed_leaders(&mut host.parts, &host.rafts, &host.promises, &host.clocks);
+    }
+    for slot in 0..backend.on_disk().groups.len() as u32 {
+        fail_disk_reads(&mut host.parts.requests, backend, slot, busy(Busy::ApplyQueue));
     }
 }
 
