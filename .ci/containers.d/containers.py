@@ -172,8 +172,8 @@ def compose() -> None:
 
 
 def documented(marker: str) -> str:
-    """The commands of the block in docs/packages.md that has this text, without those for kubectl."""
-    blocks = (PACKAGING.parents[1] / "docs/packages.md").read_text().split("```")[1::2]
+    """The commands of the block in docs/operate/packages.md that has this text, without those for kubectl."""
+    blocks = (PACKAGING.parents[1] / "docs/operate/packages.md").read_text().split("```")[1::2]
     [block] = [block for block in blocks if marker in block]
     return "\n".join(line for line in block.splitlines()[1:] if "kubectl" not in line)
 

@@ -74,7 +74,7 @@ impl RunArgs {
                 Some("clients" | "store" | "security") => {
                     bail!("only the Redis node has this table: add --on dev")
                 }
-                _ => bail!("node.toml has no such key; see docs/configuration.md"),
+                _ => bail!("node.toml has no such key; see docs/reference/configuration.md"),
             },
         }
         Ok(true)

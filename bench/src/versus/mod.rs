@@ -1,4 +1,4 @@
-//! `versus`: logdrive and its rivals take turns under the same loads. docs/rivals.md describes them.
+//! `versus`: logdrive and its rivals take turns under the same loads. docs/measure/rivals.md describes them.
 
 mod chart;
 mod options;

@@ -16,7 +16,7 @@ const NOTES: [&str; 5] = [
     "all nodes and clients share this machine's CPUs and one disk; each client waits for its answer (a closed loop)",
     "figures are medians of the rounds, and spread is the range of their rates over the median; a difference within the spread may be noise",
     "ratio is logdrive's rate over the row's: the library's for libraries, and the server's for servers",
-    "logdrive runs with its default settings on a new log; docs/rivals.md describes the rivals and their tuning",
+    "logdrive runs with its default settings on a new log; docs/measure/rivals.md describes the rivals and their tuning",
 ];
 
 type Table = Vec<Vec<String>>;

@@ -5,7 +5,7 @@ use logdrive_shard::{GroupId, SPLIT_ARGUMENT_BYTES_MAX};
 use super::BadSnapshot;
 
 /// The byte-string keys that one group owns. A machine keeps one in each group's state, and saves it with that state. The default has
-/// all keys. `docs/ranges.md` is the manual.
+/// all keys. `docs/build/ranges.md` is the manual.
 ///
 /// A split leaves the lower keys with the parent, and a merge gives all keys to the lower group. So a group's first key never changes,
 /// and a request that was routed by an outdated map can only be too far left. Each group knows its upper neighbour, and passes it on.

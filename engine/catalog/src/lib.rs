@@ -24,7 +24,7 @@
 //!
 //! For ordered keys instead of hash slots, keep a [`KeyRange`](logdrive::api::KeyRange) in each group's state, start with
 //! [`Options::for_key_ranges`], and send requests through a [`RangeClient`]. With a [`Policy`], ranges of either kind split, merge and move
-//! by themselves. `docs/ranges.md` is the manual.
+//! by themselves. `docs/build/ranges.md` is the manual.
 //!
 //! # Modules
 //!

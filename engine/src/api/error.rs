@@ -237,7 +237,7 @@ pub enum Error {
     /// are damaged.
     #[error(
         "the group's log is damaged on this node or awaits a recovery, and it has no leader; nothing was appended. Check the \
-         group's status on every node: if a majority of the copies are damaged, see docs/failures.md"
+         group's status on every node: if a majority of the copies are damaged, see docs/operate/failures.md"
     )]
     GroupCorrupt,
     /// The group stopped on this node because the state machine failed at an entry, and no other node leads

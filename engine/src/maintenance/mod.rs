@@ -1,4 +1,4 @@
-//! Backups, restores, and the way back from a lost majority. `docs/backup.md` is the manual.
+//! Backups, restores, and the way back from a lost majority. `docs/operate/backup.md` is the manual.
 //!
 //! A coordinator is a blocking function that questions the nodes through a [`Transport`], such as
 //! [`Engine::transport`](crate::runtime::Engine::transport). It reads no clock of its own, so the simulator runs it too.

@@ -84,7 +84,7 @@ pub enum Reject {
     #[error(
         "node {node} is in boot {found}, but was already seen in boot {remembered}: its data directory is \
          an older copy (a restored backup?) and may have lost votes and acknowledged entries. Restore its \
-         latest directory, or replace it with a new member with a new id. If all nodes are copies, see docs/backup.md"
+         latest directory, or replace it with a new member with a new id. If all nodes are copies, see docs/operate/backup.md"
     )]
     OlderBoot {
         /// The affected node.
@@ -99,7 +99,7 @@ pub enum Reject {
     #[error(
         "boot {boot} of node {node} was known as {remembered}, but is now {found}: its data directory is \
          an older copy (a restored backup?) and may have lost votes and acknowledged entries. Restore its \
-         latest directory, or replace it with a new member with a new id. If all nodes are copies, see docs/backup.md"
+         latest directory, or replace it with a new member with a new id. If all nodes are copies, see docs/operate/backup.md"
     )]
     OtherBoot {
         /// The affected node.
@@ -131,7 +131,7 @@ pub enum Reject {
         "the log of core {core} of node {node} ended at {found} after a restart, but was durable up to \
          {acknowledged}: it has lost acknowledged entries (a restored backup, or a disk that ignores \
          flushes). Restore the node's latest directory, or replace it with a new member with a new id. If all nodes \
-         are copies, see docs/backup.md"
+         are copies, see docs/operate/backup.md"
     )]
     LostData {
         /// The affected node.

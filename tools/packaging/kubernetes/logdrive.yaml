@@ -1,4 +1,4 @@
-# Needs the ConfigMap and the Secret "logdrive". docs/packages.md creates them, and founds the cluster.
+# Needs the ConfigMap and the Secret "logdrive". docs/operate/packages.md creates them, and founds the cluster.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,4 @@
-//! Checks docs/configuration.md and the README's settings against the code.
+//! Checks docs/reference/configuration.md and the README's settings against the code.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use super::Machine;
 use super::file::File;
 
-const REFERENCE: &str = include_str!("../../../docs/configuration.md");
+const REFERENCE: &str = include_str!("../../../docs/reference/configuration.md");
 const README: &str = include_str!("../../../README.md");
 const MINIMAL: &str = r#"
 cluster = 1
@@ -80,7 +80,10 @@ fn the_reference_lists_exactly_the_keys_that_are_accepted() {
     }
     let documented: BTreeSet<String> = documented().into_iter().map(|(key, ..)| key).collect();
     let different: Vec<_> = keys.symmetric_difference(&documented).collect();
-    assert!(different.is_empty(), "only in the code or only in docs/configuration.md: {different:?}");
+    assert!(
+        different.is_empty(),
+        "only in the code or only in docs/reference/configuration.md: {different:?}"
+    );
 }
 
 #[test]

@@ -318,6 +318,6 @@ fn monitoring(cluster: &Cluster) -> Point {
         "monitoring",
         "Monitoring",
         lines,
-        "Set `metrics` under [listen] and [[nodes]]: see docs/monitoring.md.",
+        "Set `metrics` under [listen] and [[nodes]]: see docs/operate/monitoring.md.",
     )
 }

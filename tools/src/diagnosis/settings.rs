@@ -123,7 +123,7 @@ fn reload(cluster: &Cluster) -> Option<Finding> {
 }
 
 pub(super) const SECURITY_REMEDY: &str =
-    "Set up accounts and `tls = \"require\"` under [security]: see docs/security.md.";
+    "Set up accounts and `tls = \"require\"` under [security]: see docs/operate/security.md.";
 
 pub(super) fn protection(Report { security, .. }: &Report) -> String {
     format!(

@@ -24,7 +24,9 @@ pub(super) fn start_failure(error: &StartError) -> Failure {
         StartError::IoUring { .. } | StartError::Memlock { .. } => {
             (Exit::Machine, "with disk_backend = \"auto\", the node runs without io_uring")
         }
-        StartError::Executor { .. } => (Exit::Machine, "docs/deployment.md lists the system requirements"),
+        StartError::Executor { .. } => {
+            (Exit::Machine, "docs/operate/deployment.md lists the system requirements")
+        }
         StartError::Listen { .. } => (
             Exit::Machine,
             "stop the process that is using the address, or set another one under [[nodes]] and [listen]",
@@ -36,8 +38,10 @@ pub(super) fn start_failure(error: &StartError) -> Failure {
             Exit::Directory,
             "only before the first start: run `logdrive init`, or pass --bootstrap; for an existing cluster, use --join with a number that no node has had",
         ),
-        StartError::Cores { .. } => (Exit::Directory, "docs/operations.md describes the change"),
-        StartError::CoresUnfinished { .. } => (Exit::Failed, "docs/operations.md describes the change"),
+        StartError::Cores { .. } => (Exit::Directory, "docs/operate/operations.md describes the change"),
+        StartError::CoresUnfinished { .. } => {
+            (Exit::Failed, "docs/operate/operations.md describes the change")
+        }
         _ => (Exit::Directory, "nothing was changed in the directory"),
     };
     Failure::with_help(exit, error.to_string(), help)

@@ -21,7 +21,7 @@ use crate::diagnosis::in_parallel;
 
 const POLL: Duration = Duration::from_millis(100);
 const WAITING: &str = "waiting: the data directory holds no node. For a new cluster, run `logdrive init` on each node. \
-    If this node has lost its data, do not: replace it under a new number, as docs/packages.md shows";
+    If this node has lost its data, do not: replace it under a new number, as docs/operate/packages.md shows";
 
 /// Arguments of `init`.
 #[derive(Debug, clap::Args)]

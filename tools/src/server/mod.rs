@@ -114,7 +114,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
             security::exposure(&reloader.security.policy()).filter(|_| !config.security.insecure)
         {
             note(format_args!(
-                "warning: {problem}; --bootstrap and `logdrive init` refuse this (see docs/security.md)"
+                "warning: {problem}; --bootstrap and `logdrive init` refuse this (see docs/operate/security.md)"
             ));
         }
         let options = start_options(&config);
@@ -251,7 +251,7 @@ fn hooks() -> Hooks {
     };
     let on_fatal = |fatal: &Fatal| {
         let help = match fatal {
-            Fatal::FileLost { .. } => "see \"Missing files\" in docs/failures.md",
+            Fatal::FileLost { .. } => "see \"Missing files\" in docs/operate/failures.md",
             _ => "acknowledged writes are safe on disk and on the other nodes",
         };
         output::report(&Failure::with_help(Exit::Failed, fatal.to_string(), help));

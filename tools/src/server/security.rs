@@ -114,7 +114,7 @@ impl Reloader {
     pub(super) fn check_exposure(&self, config: &NodeConfig) -> Result<(), Failure> {
         let policy = self.security.policy();
         let Some(problem) = exposure(&policy) else { return Ok(()) };
-        let remedy = "set tls = \"require\" and accounts under [security], as docs/security.md shows";
+        let remedy = "set tls = \"require\" and accounts under [security], as docs/operate/security.md shows";
         let is_founding = config.engine.bootstrap && !config.has_data();
         if is_founding && !config.security.insecure {
             let help = format!("{remedy}; on a trusted network, set insecure = true there instead");

@@ -1,4 +1,4 @@
-//! Runs every shell command of docs/backup.md, as it stands.
+//! Runs every shell command of docs/operate/backup.md, as it stands.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,7 +12,7 @@ use super::admin::{DONE, UNWELL};
 use super::placement::done;
 use super::restore::prepare_new;
 
-const PAGE: &str = include_str!("../../../docs/backup.md");
+const PAGE: &str = include_str!("../../../docs/operate/backup.md");
 
 /// The commands under a heading.
 fn commands(heading: &str) -> Vec<&'static str> {

@@ -191,7 +191,7 @@ fn alerts_dashboard_and_manual_match_served_metrics() {
             assert!(body.contains(&format!("{label}=\"{value}\"")), "no series has {label} {value}");
         }
     }
-    let manual = include_str!("../../../docs/metrics.md");
+    let manual = include_str!("../../../docs/reference/metrics.md");
     let families: BTreeSet<&str> =
         body.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
     assert_eq!(names(manual).iter().map(String::as_str).collect::<BTreeSet<_>>(), families);

@@ -26,7 +26,7 @@ const SCRIPT: &str = "redis.setresp(tonumber(ARGV[1])) local replies, at = {}, 2
 const SUBSCRIPTIONS: &str =
     "((SUBSCRIBE|UNSUBSCRIBE|SSUBSCRIBE|SUNSUBSCRIBE) $channel|(PSUBSCRIBE|PUNSUBSCRIBE) $pattern)";
 
-/// These change a key for WATCH here, but not in Redis; see docs/queues.md.
+/// These change a key for WATCH here, but not in Redis; see docs/reference/queues.md.
 const UNWATCHED_BY_REDIS: [&str; 6] = ["XGROUP", "XREADGROUP", "XACK", "XCLAIM", "XAUTOCLAIM", "XSETID"];
 
 /// The commands that [`Pair`] sends itself.

@@ -7,7 +7,7 @@ use logdrive_shard::GroupId;
 use crate::{ApplyEntry, DiskResult, RecordWrite, Stamp};
 
 /// The state of one group, in a directory of its own. [`PerGroupStore`](super::PerGroupStore) turns it into a
-/// [`DiskMachine`](crate::DiskMachine). `docs/group-store.md` is the manual, and `examples/sqlite` is a complete program.
+/// [`DiskMachine`](crate::DiskMachine). `docs/build/group-store.md` is the manual, and `examples/sqlite` is a complete program.
 ///
 /// It needs `apply`, `commit`, `records`, `query` and `checkpoint`. The rest is optional:
 ///

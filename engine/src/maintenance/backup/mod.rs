@@ -1,4 +1,4 @@
-//! Taking a backup of a running cluster. `docs/design.md` explains the cut.
+//! Taking a backup of a running cluster. `docs/internals/design.md` explains the cut.
 //!
 //! The coordinator first copies every group up to a recent entry, while the writes go on. It then takes the cut, and copies the few
 //! entries up to it. So no state that it has copied is later than the cut.

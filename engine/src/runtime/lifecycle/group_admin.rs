@@ -7,7 +7,7 @@ use crate::api::{Error, GroupOperation, StateRoom};
 use crate::runtime::shared::events::GroupEvents;
 use crate::runtime::shared::requests::operate;
 
-/// Operations on whole groups; see `docs/groups.md`. They need feature level 4.
+/// Operations on whole groups; see `docs/build/groups.md`. They need feature level 4.
 ///
 /// Each future sends its request when first polled. After [`Error::Indeterminate`], or if the future is dropped, the operation may
 /// still finish by itself. Repeating the call is safe, and waits for it again. Settle a split before you move its parent: other

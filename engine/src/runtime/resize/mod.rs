@@ -1,4 +1,4 @@
-//! Changing a node's number of cores, at its start and before any core runs. docs/design.md has the cases.
+//! Changing a node's number of cores, at its start and before any core runs. docs/internals/design.md has the cases.
 //!
 //! 1. Read the old logs, snapshots and records, and refuse if anything stands in the way.
 //! 2. Write the logs and snapshots of all N new cores into `resize-N/`, and read the logs back. The old ones stay as they are.

@@ -147,7 +147,7 @@ impl RequestError {
             RequestError::Redis(error) if error.to_string().contains("max number of clients") => {
                 "close some of the node's clients or raise its limit, and pass another node with --addr meanwhile"
             }
-            RequestError::Denied(_) => "docs/security.md shows how commands log in",
+            RequestError::Denied(_) => "docs/operate/security.md shows how commands log in",
             _ => "pass the client address of a running node with --addr",
         }
     }

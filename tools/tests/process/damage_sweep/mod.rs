@@ -1,4 +1,4 @@
-//! Every kind of file of a node, damaged in every way. `docs/development.md` has the commands.
+//! Every kind of file of a node, damaged in every way. `docs/internals/development.md` has the commands.
 //!
 //! The latest acknowledged writes are only on the *victim* and on an *intact* node that is down. The third node *lags*, so it can form
 //! a quorum with a victim that does not know what it has lost.
