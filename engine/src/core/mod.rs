@@ -34,7 +34,8 @@
 //!
 //! # Deliberately absent
 //!
-//! Clocks, sockets, entropy and threads. Consensus is in `logdrive-shard`, and the log's format in `logdrive-wal`.
+//! Clocks, sockets and entropy. The only threads that a core starts are helpers for long commands, which work on copies.
+//! Consensus is in `logdrive-shard`, and the log's format in `logdrive-wal`.
 
 mod apply;
 mod backup;

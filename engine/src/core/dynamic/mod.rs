@@ -1,4 +1,4 @@
-//! Groups that are created, moved, split, merged and removed at run time. `docs/build/groups.md` describes the design.
+//! Groups that are created, moved, split, merged and removed at run time. `docs/internals/placement.md` describes the design.
 //!
 //! [`Dynamic`] owns the state, and `procedures` drives it.
 

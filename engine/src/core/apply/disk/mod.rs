@@ -1,4 +1,4 @@
-//! Driving a [`DiskMachine`](crate::api::DiskMachine): jobs go out, and come back done. `docs/build/state-machines.md` has the design.
+//! Driving a [`DiskMachine`](crate::api::DiskMachine): jobs go out, and come back done. `docs/internals/design.md` has the design.
 //!
 //! A group has at most one job in flight, and its open state travels with that job. Entries wait in the log until then. A group's applied
 //! index moves when its job is back, so the rest of the core sees nothing but a slow machine.

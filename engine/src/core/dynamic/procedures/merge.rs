@@ -1,4 +1,4 @@
-//! The steps of a merge, in which the *left* group absorbs the *right* one. `docs/build/groups.md` has the reasons.
+//! The steps of a merge, in which the *left* group absorbs the *right* one. `docs/internals/placement.md` has the reasons.
 //!
 //! | left | right | |
 //! |---|---|---|
