@@ -101,6 +101,7 @@ mod buggify;
 mod crc;
 mod crc_combine;
 mod disk;
+mod erased;
 mod format;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -126,6 +127,8 @@ pub use crc::crc32c_append;
 #[doc(hidden)]
 pub use crc_combine::CrcCombiner;
 pub use disk::{Completion, Disk, DiskError, Done, FileId, Op, OpenMode, Token};
+#[doc(hidden)]
+pub use erased::ErasedDisk;
 pub use histogram::Histogram;
 pub use ring::{DiskBackend, DiskFacts, DurableChoice, DurableWrites, RingDisk, RingError, RingOptions};
 #[doc(hidden)]

@@ -15,6 +15,8 @@ mod types;
 mod writer;
 
 use std::collections::VecDeque;
+use std::marker::PhantomData;
+use std::mem::ManuallyDrop;
 
 use self::batch::Batch;
 use self::damage::{FoundDamage, Losses, Scrub};
@@ -32,6 +34,7 @@ pub use self::types::{
 use self::writer::PendingWrite;
 use crate::crc::Checksum;
 use crate::disk::{Completion, Disk, DiskError, Token};
+use crate::erased::ErasedDisk;
 use crate::format::{Directory, Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
 pub use crate::ids::{StreamId, StreamSlot};
 use crate::index::Index;
@@ -63,8 +66,12 @@ fn token_parts(token: Token) -> (u64, u64) {
 }
 
 /// The log of one disk. See the crate's documentation for the order of calls.
+// The layout does not depend on `D`, so a `Wal<ErasedDisk>` can be viewed with its disk's original type.
+#[repr(C)]
 pub struct Wal<D: Disk> {
-    disk: D,
+    /// Invariant: it was erased from a `D`, unless `D` is `ErasedDisk`.
+    disk: ErasedDisk,
+    disk_type: PhantomData<D>,
     options: Options,
     log_id: u64,
     index: Index,
@@ -143,7 +150,10 @@ impl<D: Disk> Wal<D> {
         now_nanos: u64,
         recovery: &mut dyn Recovery,
     ) -> Result<Wal<D>, OpenError> {
-        recovery::open(disk, options, now_nanos, recovery)
+        // SAFETY: the disk ends up in a `Wal<D>`, or is dropped.
+        let wal = recovery::open(unsafe { ErasedDisk::erase(disk) }, options, now_nanos, recovery)?;
+        // SAFETY: the layouts are equal, the disk is a `D`, and the original is not dropped.
+        Ok(unsafe { std::mem::transmute_copy::<Wal<ErasedDisk>, Wal<D>>(&ManuallyDrop::new(wal)) })
     }
 
     /// Returns a stream's handle, creating the stream if needed. This is a hash lookup, so keep the handle.
@@ -493,7 +503,8 @@ impl<D: Disk> Wal<D> {
     /// The disk, for the owner's own files and for its eventfd. Tokens of the owner's operations must be
     /// below 2^63; their completions come through [`Wal::poll_completion`].
     pub fn disk(&mut self) -> &mut D {
-        &mut self.disk
+        // SAFETY: the field's invariant.
+        unsafe { self.disk.original_mut() }
     }
 
     /// A completion of an operation that the owner submitted to the disk itself.
@@ -518,7 +529,8 @@ impl<D: Disk> Wal<D> {
 
     /// Returns the disk with its operations still in flight, to simulate a crash.
     pub fn into_disk(self) -> D {
-        self.disk
+        // SAFETY: the field's invariant.
+        unsafe { self.disk.into_original() }
     }
 
     /// Shuts down cleanly: writes the open batch, blocks until everything is durable and marks the log

@@ -1,7 +1,6 @@
 //! [`Host`]: the half of a core that takes part in consensus.
 
 use logdrive_shard::{Config as ShardConfig, Env, Group, Random};
-use logdrive_wal::Disk;
 
 use super::base::slot::put;
 use super::dynamic::Dynamic;
@@ -12,7 +11,7 @@ use super::parts::{Parts, StepEffects};
 use super::sink::StepSink;
 
 /// The replicas of a core, and all that a step of one and its effects can reach. It knows nothing of the state machine.
-pub(super) struct Host<D: Disk> {
+pub(super) struct Host {
     /// By slot: the Raft state of each group.
     pub(super) rafts: Vec<Group>,
     /// The measure of the engine's own patience. Automatic timing may raise its election base, but never lowers it: disks and consumers
@@ -21,14 +20,14 @@ pub(super) struct Host<D: Disk> {
     /// What steps of groups get. It has the timeouts in use.
     pub(super) raft_config: ShardConfig,
     pub(super) random: Random,
-    pub(super) parts: Parts<D>,
+    pub(super) parts: Parts,
     pub(super) promises: Promises,
     pub(super) retirements: Retirements,
     pub(super) dynamic: Dynamic,
     pub(super) clocks: Clocks,
 }
 
-impl<D: Disk> Host<D> {
+impl Host {
     /// Puts a new Raft state into a slot. Its predecessor's leader must not count on it.
     pub(super) fn put_group(&mut self, slot: u32, group: Group) {
         if let Some(before) = self.rafts.get(slot as usize).filter(|before| before.leader().is_some()) {
@@ -43,7 +42,7 @@ impl<D: Disk> Host<D> {
     pub(super) fn step<R>(
         &mut self,
         slot: u32,
-        input: impl FnOnce(&mut Group, &mut Env<'_, StepSink<'_, D>>) -> R,
+        input: impl FnOnce(&mut Group, &mut Env<'_, StepSink<'_>>) -> R,
     ) -> R {
         let group = &mut self.rafts[slot as usize];
         self.parts.counters.steps += 1;

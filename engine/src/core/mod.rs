@@ -18,7 +18,7 @@
 //!
 //! | layer | modules | |
 //! |---|---|---|
-//! | entry points | `state`, `open`, `handle`, `turn`, `calls`, `report`, `erased` | [`Core`] and its methods; start reading at `turn` |
+//! | entry points | `state`, `open`, `handle`, `turn`, `calls`, `report` | [`Core`] and its methods; start reading at `turn` |
 //! | procedures | `step`, and `procedures` in each owner's folder | coordinate several owners; one file per activity |
 //! | assembly | `host`, `states`, `scratch` | the half that takes part in consensus, and the half that holds the applied state |
 //! | | `parts`, `sink` | the owners that a Raft step can reach; where the step's output goes |
@@ -42,7 +42,6 @@ mod backup;
 mod base;
 mod calls;
 mod dynamic;
-mod erased;
 mod feeds;
 mod groups;
 mod handle;
@@ -70,6 +69,7 @@ pub use self::apply::disk::worker::job::DiskJob;
 pub use self::apply::disk::worker::store::DiskStore;
 pub use self::base::counters::Counters;
 pub use self::base::digest::GroupDigest;
+pub use self::base::erased_machine::ErasedMachine;
 pub use self::base::errors::{Fatal, OpenError};
 pub use self::base::options::{CoreOptions, Disks, GroupSetup};
 pub use self::base::registry::GroupRegistry;
@@ -77,7 +77,6 @@ pub(crate) use self::base::registry::Registration;
 pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
 #[doc(hidden)]
 pub use self::calls::maintenance::maintenance_core;
-pub use self::erased::{ErasedCore, ErasedDisk, ErasedMachine};
 #[doc(hidden)]
 pub use self::feeds::{ChangeBatch, FeedRequest};
 #[doc(hidden)]
@@ -101,10 +100,12 @@ pub use self::snapshots::procedures::install::Offered;
 pub use self::snapshots::status::{
     SnapshotCounters, SnapshotStatus, TransferCounters, TransferStatus, TransferStep,
 };
-pub use self::state::Core;
+pub use self::state::{Core, ErasedCore};
 pub use crate::bounded::ResourceUsage;
 pub use crate::event::Event;
 pub use crate::ids::{CoreId, GROUP_ID_MAX, LinkId, PortId, Slot};
+#[doc(inline)]
+pub use logdrive_wal::ErasedDisk;
 
 /// See [`ResourceUsage`].
 #[deprecated(note = "renamed to `ResourceUsage`")]

@@ -1,9 +1,10 @@
 //! Opening a core: load the snapshots, replay the log on top of them, and create the groups.
 
 use std::collections::BTreeMap;
+use std::marker::PhantomData;
 
 use logdrive_shard::{Config as ShardConfig, GroupId, Moment, Random};
-use logdrive_wal::Disk;
+use logdrive_wal::{Disk, ErasedDisk};
 
 use super::apply::Backend;
 use super::apply::disk::OnDisk;
@@ -14,6 +15,7 @@ use super::apply::disk::worker::store::DiskStore;
 use super::apply::procedures::crashes::stop_after_crashes;
 use super::apply::procedures::panics::rebuild_states;
 use super::backup::Backups;
+use super::base::erased_machine::ErasedMachine;
 use super::base::errors::OpenError;
 use super::base::options::{CoreOptions, Disks};
 use super::dynamic::Dynamic;
@@ -51,7 +53,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, OpenError> {
         let guard = PanicGuard::new(None, CrashMarker::default());
-        Core::open_on(now, options, disks, (machine, guard), None, progress)
+        Core::open_on(now, options, disks, (ErasedMachine::erase(machine), guard), None, progress)
     }
 
     /// Like [`Core::open`], but with a factory for state machines. A panic in [`StateMachine::apply`] then stops only the group
@@ -83,6 +85,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         marker: CrashMarker,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, OpenError> {
+        let mut make: Box<dyn FnMut() -> ErasedMachine> = Box::new(move || ErasedMachine::erase(make()));
         let machine = make();
         Core::open_on(now, options, disks, (machine, PanicGuard::new(Some(make), marker)), None, progress)
     }
@@ -93,7 +96,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     ///
     /// # Errors
     /// [`OpenError`].
-    #[inline(never)]
     pub fn open_on_disk(
         now: Moment,
         options: CoreOptions,
@@ -104,7 +106,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     ) -> Result<Self, OpenError> {
         let marker = store.marker().clone();
         let (disk, records) = OnDisk::open(now, &options, store)?;
-        let machine = (wrap(disk.front()), PanicGuard::new(None, marker));
+        let machine = (ErasedMachine::erase(wrap(disk.front())), PanicGuard::new(None, marker));
         let mut core = Core::open_on(now, options, disks, machine, Some((disk, &records)), progress)?;
         start_all_on_disk(
             &mut core.host,
@@ -117,89 +119,97 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok(core)
     }
 
-    #[inline(never)]
     fn open_on(
         now: Moment,
         options: CoreOptions,
         disks: Disks<D>,
-        (machine, mut guard): (M, PanicGuard<M>),
+        machine: (ErasedMachine, PanicGuard),
         on_disk: Option<(OnDisk, &BTreeMap<GroupId, Record>)>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, OpenError> {
-        let mut settings = options.settings.clone().checked()?;
-        let (disk, records) = on_disk.unzip();
-        let Recovered {
-            groups,
-            log,
-            store,
-            replayed,
-            machine,
-            sessions,
-            promised,
-            applied,
-            has_panicked,
-            seeds,
-            loaded,
-            peaks,
-            cancelled,
-            has_unknown_losses,
-        } = recover(now, &options, &mut settings, disks, (machine, records), &mut guard, progress)?;
-        let config = settings.shard.clone();
-        let promises = Promises::new(now, &config, promised);
-        // Groups do not vote while a promise from an earlier run may last, whatever the current settings are.
-        let election_base = Promises::of_earlier_runs(&config, promised);
-        let earlier = ShardConfig { election_base, ..config.clone() };
-
-        let snapshots = Snapshots::new(store, replayed.len(), options.seed, &settings);
-        let host = Host {
-            rafts: Vec::with_capacity(replayed.len()),
-            raft_config: config.clone(),
-            config,
-            random: Random::new(options.seed),
-            dynamic: Dynamic::new(groups.table().configured(), has_unknown_losses),
-            parts: Parts::new(now, &options, settings, groups, log),
-            promises,
-            retirements: Retirements::default(),
-            clocks: Clocks::default(),
+        // SAFETY: the disks end up in a `Core<D, M>`, or are dropped.
+        let disks = unsafe {
+            Disks { log: ErasedDisk::erase(disks.log), snapshots: ErasedDisk::erase(disks.snapshots) }
         };
-        let states = States {
-            machine,
-            backend: Backend::new(disk),
-            sessions,
-            guard,
-            snapshots,
-            feeds: Feeds::default(),
-            backups: Backups::new(options.seed),
-        };
-        let mut core = Core { host, states, scratch: Scratch::default(), machine_has_work: false };
-        core.host.parts.counters.applied = applied;
-        for (slot, group) in (0..).zip(replayed) {
-            if core.host.parts.groups.table().is_dynamic(slot) {
-                init_dynamic_slot(&mut core.host, slot);
-            }
-            if !core.host.parts.groups.table().is_free(slot) {
-                start_group(&mut core.host, &mut core.states, slot, group, &earlier)?;
-            }
-        }
-        register_alone(&mut core.host);
-        note_sizes(
-            &core.host.parts.groups,
-            &core.states.machine,
-            &core.states.backend,
-            &mut core.states.snapshots,
-            &loaded,
-            &peaks,
-        );
-        seeds.into_iter().for_each(|(parent, seed)| {
-            add_seed(&core.host.parts, &core.host.config, &mut core.host.dynamic, parent, seed)
-        });
-        cancelled.into_iter().for_each(|reservation| discard_reserved(&mut core.host, reservation));
-        core.host.promises.persist(&mut core.host.parts.log, now);
-        if has_panicked {
-            core.states.guard.note_panic();
-            rebuild_states(&mut core.host.parts, &core.host.rafts, &mut core.host.dynamic, &mut core.states);
-        }
-        stop_after_crashes(&mut core.host.parts, &core.host.rafts, &mut core.states.guard);
-        Ok(core)
+        let (host, states) = open(now, options, disks, machine, on_disk, progress)?;
+        Ok(Core { host, states, scratch: Scratch::default(), types: PhantomData })
     }
+}
+
+fn open(
+    now: Moment,
+    options: CoreOptions,
+    disks: Disks<ErasedDisk>,
+    (machine, mut guard): (ErasedMachine, PanicGuard),
+    on_disk: Option<(OnDisk, &BTreeMap<GroupId, Record>)>,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<(Host, States), OpenError> {
+    let mut settings = options.settings.clone().checked()?;
+    let (disk, records) = on_disk.unzip();
+    let Recovered {
+        groups,
+        log,
+        store,
+        replayed,
+        machine,
+        sessions,
+        promised,
+        applied,
+        has_panicked,
+        seeds,
+        loaded,
+        peaks,
+        cancelled,
+        has_unknown_losses,
+    } = recover(now, &options, &mut settings, disks, (machine, records), &mut guard, progress)?;
+    let config = settings.shard.clone();
+    let promises = Promises::new(now, &config, promised);
+    // Groups do not vote while a promise from an earlier run may last, whatever the current settings are.
+    let election_base = Promises::of_earlier_runs(&config, promised);
+    let earlier = ShardConfig { election_base, ..config.clone() };
+
+    let snapshots = Snapshots::new(store, replayed.len(), options.seed, &settings);
+    let mut host = Host {
+        rafts: Vec::with_capacity(replayed.len()),
+        raft_config: config.clone(),
+        config,
+        random: Random::new(options.seed),
+        dynamic: Dynamic::new(groups.table().configured(), has_unknown_losses),
+        parts: Parts::new(now, &options, settings, groups, log),
+        promises,
+        retirements: Retirements::default(),
+        clocks: Clocks::default(),
+    };
+    let mut states = States {
+        machine,
+        machine_has_work: false,
+        backend: Backend::new(disk),
+        sessions,
+        guard,
+        snapshots,
+        feeds: Feeds::default(),
+        backups: Backups::new(options.seed),
+    };
+    host.parts.counters.applied = applied;
+    for (slot, group) in (0..).zip(replayed) {
+        if host.parts.groups.table().is_dynamic(slot) {
+            init_dynamic_slot(&mut host, slot);
+        }
+        if !host.parts.groups.table().is_free(slot) {
+            start_group(&mut host, &mut states, slot, group, &earlier)?;
+        }
+    }
+    register_alone(&mut host);
+    note_sizes(&host.parts.groups, &states.machine, &states.backend, &mut states.snapshots, &loaded, &peaks);
+    seeds
+        .into_iter()
+        .for_each(|(parent, seed)| add_seed(&host.parts, &host.config, &mut host.dynamic, parent, seed));
+    cancelled.into_iter().for_each(|reservation| discard_reserved(&mut host, reservation));
+    host.promises.persist(&mut host.parts.log, now);
+    if has_panicked {
+        states.guard.note_panic();
+        rebuild_states(&mut host.parts, &host.rafts, &mut host.dynamic, &mut states);
+    }
+    stop_after_crashes(&mut host.parts, &host.rafts, &mut states.guard);
+    Ok((host, states))
 }

@@ -1,7 +1,7 @@
 //! The parts of a core that a step of a group can reach.
 
 use logdrive_shard::{LogIndex, Moment, NodeId, Route, SnapshotWanted};
-use logdrive_wal::{Disk, Ticket};
+use logdrive_wal::Ticket;
 
 use super::base::arrears::Arrears;
 use super::base::counters::Counters;
@@ -27,7 +27,7 @@ use crate::wire::Address;
 use crate::wire::replicas::word;
 
 /// The owners of a core's state, and the few values that all procedures share. They are in one struct so that a step's sink needs one pointer.
-pub(super) struct Parts<D: Disk> {
+pub(super) struct Parts {
     pub(super) me: NodeId,
     pub(super) core_id: CoreId,
     pub(super) cluster: u64,
@@ -46,7 +46,7 @@ pub(super) struct Parts<D: Disk> {
 
     pub(super) groups: Groups,
     pub(super) requests: Requests,
-    pub(super) log: Log<D>,
+    pub(super) log: Log,
     pub(super) repairs: Repairs,
     pub(super) peers: Peers,
     pub(super) balancer: Balancer,
@@ -90,14 +90,14 @@ pub(super) enum SnapshotOrder {
     Missed { slot: u32, link: usize, at_least: logdrive_shard::LogIndex },
 }
 
-impl<D: Disk> Parts<D> {
+impl Parts {
     pub(super) fn new(
         now: Moment,
         options: &CoreOptions,
         settings: CoreSettings,
         groups: Groups,
-        log: Log<D>,
-    ) -> Parts<D> {
+        log: Log,
+    ) -> Parts {
         let slots = options.groups.len();
         Parts {
             me: options.node,

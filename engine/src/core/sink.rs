@@ -7,6 +7,7 @@ use logdrive_shard::{
     Moment, NodeId, ReadIndexReply, ReadIndexRequest, Role, Route, Sink, SnapshotWanted, Support, Term,
     TermQuery, TermReport, TimeoutNow, TransferEnd, VoteReply, VoteRequest,
 };
+use logdrive_wal::Buggify;
 use logdrive_wal::{Disk, Point, Ticket};
 
 use super::base::flow::SMALL_BYTES;
@@ -21,12 +22,12 @@ use super::peers::unpack_route;
 use crate::wire::{Address, EntryKind};
 
 /// The sink of one step of one group.
-pub(super) struct StepSink<'a, D: Disk> {
-    pub(super) parts: &'a mut Parts<D>,
+pub(super) struct StepSink<'a> {
+    pub(super) parts: &'a mut Parts,
     pub(super) slot: u32,
 }
 
-impl<D: Disk> StepSink<'_, D> {
+impl StepSink<'_> {
     /// The link and address for an immediate message, if there is a route and the frame has room.
     fn out(&mut self, to: Route) -> Option<(&mut Link, Address)> {
         let (link, remote) = unpack_route(to)?;
@@ -52,7 +53,7 @@ impl<D: Disk> StepSink<'_, D> {
     }
 }
 
-impl<D: Disk> Sink for StepSink<'_, D> {
+impl Sink for StepSink<'_> {
     fn is_unsteady(&self) -> bool {
         self.parts.is_unsteady()
     }
@@ -282,8 +283,8 @@ impl<D: Disk> Sink for StepSink<'_, D> {
 /// What a full link still takes of the entries that `fit`: a no-op or configuration that is next, or all that a group has to send, if
 /// that is little.
 #[cold]
-fn fit_reserve<D: Disk>(
-    log: &Log<D>,
+fn fit_reserve(
+    log: &Log,
     hot: &SlotState,
     link: &mut Link,
     (first, last): (LogIndex, LogIndex),
@@ -302,8 +303,8 @@ fn fit_reserve<D: Disk>(
 }
 
 /// Entries that have left the cache are read only when the link has room for them. `None` if the group must wait for the link.
-fn fit_uncached<D: Disk>(
-    log: &mut Log<D>,
+fn fit_uncached(
+    log: &mut Log,
     hot: &mut SlotState,
     link: &mut Link,
     slot: u32,

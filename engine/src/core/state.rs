@@ -1,25 +1,35 @@
 //! The [`Core`] itself: its two halves, and the methods that only forward to one part.
+//!
+//! The halves hold an erased disk and machine, so they are compiled once. The price is an indirect call per disk operation, batch of
+//! entries and proposal. `D` and `M` only give the accessors their types.
 
-use std::fmt;
+use std::marker::PhantomData;
+use std::{fmt, ptr};
 
 use logdrive_shard::GroupId;
-use logdrive_wal::{Disk, Wal};
+use logdrive_wal::{Disk, ErasedDisk, Wal};
 
+use super::base::erased_machine::ErasedMachine;
 use super::groups::procedures::prefetch::prefetch_leader;
 use super::host::Host;
 use super::scratch::Scratch;
+use super::snapshots::procedures::lifecycle::store_mut;
 use super::states::States;
 use crate::api::{Completions, StateMachine};
 use crate::ids::{PortId, Slot};
+use crate::snapshot::SnapshotStore;
 
 /// One core: its groups, their log and their state machine.
 pub struct Core<D: Disk, M: StateMachine> {
-    pub(super) host: Host<D>,
-    pub(super) states: States<D, M>,
+    pub(super) host: Host,
+    pub(super) states: States,
     pub(super) scratch: Scratch,
-    /// The state machine has background work left.
-    pub(super) machine_has_work: bool,
+    /// Invariant: both disks were erased from a `D`, and the machine from an `M`.
+    pub(super) types: PhantomData<(D, M, M::View, M::Loading)>,
 }
+
+/// The core that the runtime drives, for any disk and any state machine.
+pub type ErasedCore = Core<ErasedDisk, ErasedMachine>;
 
 impl<D: Disk, M: StateMachine> fmt::Debug for Core<D, M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -75,11 +85,28 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// The state machine.
     pub fn machine(&self) -> &M {
-        &self.states.machine
+        self.states.machine.original()
     }
 
     /// The log.
     pub fn wal(&mut self) -> &mut Wal<D> {
-        self.host.parts.log.wal_mut()
+        // SAFETY: a log's layout does not depend on its type of disk, and this one's is a `D`.
+        unsafe { &mut *ptr::from_mut::<Wal<ErasedDisk>>(self.host.parts.log.wal_mut()).cast() }
+    }
+
+    /// The log, for queries.
+    #[doc(hidden)]
+    pub fn log(&self) -> &Wal<D> {
+        // SAFETY: as in `wal`.
+        unsafe { &*ptr::from_ref::<Wal<ErasedDisk>>(self.host.parts.log.wal()).cast() }
+    }
+
+    /// The store of this core's snapshots, for their transfer, and for tests.
+    #[doc(hidden)]
+    pub fn snapshots(&mut self) -> &mut SnapshotStore<D> {
+        // SAFETY: a store's layout does not depend on its type of disk, and this one's is a `D`.
+        unsafe {
+            &mut *ptr::from_mut::<SnapshotStore<ErasedDisk>>(store_mut(&mut self.states.snapshots)).cast()
+        }
     }
 }

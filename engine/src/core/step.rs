@@ -1,7 +1,6 @@
 //! Handling the effects of a step of one Raft group. A new configuration gives the group its routes, which takes further steps.
 
 use logdrive_shard::{Group, NodeId};
-use logdrive_wal::Disk;
 
 use super::base::replica::LEVEL_WITH_REPLICAS;
 use super::dynamic::procedures::schedule::note_intent;
@@ -15,13 +14,13 @@ use crate::mutant;
 
 /// Handles the effects of a step.
 #[inline(never)]
-pub(super) fn end_step<D: Disk>(host: &mut Host<D>, slot: u32) {
+pub(super) fn end_step(host: &mut Host, slot: u32) {
     end_step_inline(host, slot);
 }
 
 /// [`end_step`] for the few steps that every entry takes.
 #[inline(always)]
-pub(super) fn end_step_inline<D: Disk>(host: &mut Host<D>, slot: u32) {
+pub(super) fn end_step_inline(host: &mut Host, slot: u32) {
     let StepEffects { committed, leadership_lost_at, reads_lost, members_changed, .. } = host.parts.effects;
     if reads_lost || leadership_lost_at.is_some() {
         fail_requests_of_lost_leader(&mut host.parts, &host.rafts, slot);
@@ -43,7 +42,7 @@ pub(super) fn end_step_inline<D: Disk>(host: &mut Host<D>, slot: u32) {
 }
 
 #[cold]
-fn fail_requests_of_lost_leader<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], slot: u32) {
+fn fail_requests_of_lost_leader(parts: &mut Parts, rafts: &[Group], slot: u32) {
     let Parts { effects, requests, groups, now, .. } = parts;
     if effects.reads_lost {
         requests.fail_unconfirmed_reads(slot, NodeId::NONE);
@@ -54,7 +53,7 @@ fn fail_requests_of_lost_leader<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], 
 }
 
 /// Updates routes, leader placement and retirement after a new configuration took effect.
-fn on_members_changed<D: Disk>(host: &mut Host<D>, slot: u32) {
+fn on_members_changed(host: &mut Host, slot: u32) {
     note_numbers(&mut host.parts, &host.rafts, &host.dynamic, slot);
     if host.parts.level >= LEVEL_WITH_REPLICAS {
         host.parts.invitations.queue(host.parts.now, slot);
@@ -74,7 +73,7 @@ fn on_members_changed<D: Disk>(host: &mut Host<D>, slot: u32) {
 }
 
 /// Gives a group the route and contact state of every connected peer.
-pub(super) fn update_routes<D: Disk>(host: &mut Host<D>, slot: u32) {
+pub(super) fn update_routes(host: &mut Host, slot: u32) {
     for at in 0..host.parts.peers.len() {
         let link = &host.parts.peers[at];
         if !link.is_up() || !link.shares(slot) {
@@ -91,7 +90,7 @@ pub(super) fn update_routes<D: Disk>(host: &mut Host<D>, slot: u32) {
 }
 
 /// Gives a group the route to a peer.
-pub(super) fn update_route<D: Disk>(host: &mut Host<D>, at: usize, slot: u32) {
+pub(super) fn update_route(host: &mut Host, at: usize, slot: u32) {
     let node = host.parts.peers[at].node();
     let named = host.rafts[slot as usize].membership().number_of(node);
     host.parts.peers[at].set_named(slot, named);

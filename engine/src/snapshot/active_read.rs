@@ -61,7 +61,7 @@ impl ActiveRead {
     }
 
     /// Submits the next disk reads.
-    pub(super) fn ask<D: Disk>(&mut self, read: u64, io: &mut DiskQueue<D>) {
+    pub(super) fn ask(&mut self, read: u64, io: &mut DiskQueue) {
         let Some(file) = self.file else { return };
         loop {
             let number = match &mut self.mode {
@@ -86,7 +86,7 @@ impl ActiveRead {
         }
     }
 
-    pub(super) fn drop_buffers<D: Disk>(&mut self, io: &mut DiskQueue<D>) {
+    pub(super) fn drop_buffers(&mut self, io: &mut DiskQueue) {
         let Mode::Load(load) = &mut self.mode else { return };
         let ready = std::mem::take(&mut load.ready).into_values().map(|(buffer, _)| buffer);
         ready.chain(load.open.take().map(|open| open.0)).for_each(|buffer| io.disk.recycle(buffer));
@@ -95,10 +95,10 @@ impl ActiveRead {
 
 impl Load {
     /// The next part, or the offset and kind of the damage.
-    pub(super) fn part<D: Disk>(
+    pub(super) fn part(
         &mut self,
         header: &SnapshotHeader,
-        io: &mut DiskQueue<D>,
+        io: &mut DiskQueue,
     ) -> Result<Option<ReadPart>, (u64, DamageKind)> {
         loop {
             if let Some(sessions) = &mut self.sessions
@@ -143,11 +143,11 @@ impl Load {
         }
     }
 
-    fn take_apart<D: Disk>(
+    fn take_apart(
         &mut self,
         header: &SnapshotHeader,
         content: &mut Vec<u8>,
-        io: &mut DiskQueue<D>,
+        io: &mut DiskQueue,
     ) -> Result<(), (u64, DamageKind)> {
         let Some((buffer, payload)) = &mut self.open else { return Ok(()) };
         let place = header.offset_of(self.decoder.next() - 1);

@@ -47,15 +47,15 @@ pub(super) struct BundleJob {
 
 impl BundleJob {
     /// Starts writing `draft` as a new bundle.
-    pub(super) fn write<D: Disk>(io: &mut DiskQueue<D>, bundle: u64, draft: Draft) -> BundleJob {
+    pub(super) fn write(io: &mut DiskQueue, bundle: u64, draft: Draft) -> BundleJob {
         let mut job = BundleJob::new(bundle, draft);
         job.create(io);
         job
     }
 
     /// Starts replacing the bundle `old` with one that holds only `to_copy`. The empty `draft` must have room for those.
-    pub(super) fn rewrite<D: Disk>(
-        io: &mut DiskQueue<D>,
+    pub(super) fn rewrite(
+        io: &mut DiskQueue,
         bundle: u64,
         draft: Draft,
         old: u64,
@@ -88,7 +88,7 @@ impl BundleJob {
     }
 
     /// Handles the completion and submits the next operation. Returns true once the bundle is durable, or has failed and is removed.
-    pub(super) fn on_completion<D: Disk>(&mut self, io: &mut DiskQueue<D>, completion: Completion) -> bool {
+    pub(super) fn on_completion(&mut self, io: &mut DiskQueue, completion: Completion) -> bool {
         let Completion { result, buffer, .. } = completion;
         let was_read = self.stage == Stage::Copy && self.file.is_some();
         let read = self.to_copy.last().filter(|_| was_read).map(|(_, header)| header.key());
@@ -138,7 +138,7 @@ impl BundleJob {
         Ok(())
     }
 
-    fn advance<D: Disk>(&mut self, io: &mut DiskQueue<D>) -> bool {
+    fn advance(&mut self, io: &mut DiskQueue) -> bool {
         match (self.stage, self.file) {
             (Stage::Copy, Some(file)) => match self.to_copy.last() {
                 Some((offset, header)) => {
@@ -175,7 +175,7 @@ impl BundleJob {
         false
     }
 
-    fn clean_up<D: Disk>(&mut self, io: &mut DiskQueue<D>) -> bool {
+    fn clean_up(&mut self, io: &mut DiskQueue) -> bool {
         if let Some(draft) = self.draft.take() {
             io.disk.recycle(draft.buffer);
             self.written = draft.parts;
@@ -191,12 +191,12 @@ impl BundleJob {
         false
     }
 
-    fn create<D: Disk>(&mut self, io: &mut DiskQueue<D>) {
+    fn create(&mut self, io: &mut DiskQueue) {
         let name = bundle_temporary(self.bundle);
         self.submit(io, Stage::Create, Op::Open { name, mode: OpenMode::CreateNew });
     }
 
-    fn submit<D: Disk>(&mut self, io: &mut DiskQueue<D>, stage: Stage, op: Op) {
+    fn submit(&mut self, io: &mut DiskQueue, stage: Stage, op: Op) {
         if matches!(op, Op::Close { .. }) {
             // Even if the close fails, the descriptor may be reused.
             self.file = None;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use logdrive_shard::GroupId;
-use logdrive_wal::{Completion, Disk, FileId, Op, Token};
+use logdrive_wal::{Completion, Disk, ErasedDisk, FileId, Op, Token};
 
 /// The range that a write should cover. Unused for other operations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,16 +35,16 @@ pub(super) enum Purpose {
     Removed,
 }
 
-pub(super) struct DiskQueue<D: Disk> {
-    pub(super) disk: D,
+pub(super) struct DiskQueue {
+    pub(super) disk: ErasedDisk,
     in_flight: BTreeMap<u64, Purpose>,
     next: u64,
     /// Something was submitted since the disk was last polled.
     pub(super) fresh: bool,
 }
 
-impl<D: Disk> DiskQueue<D> {
-    pub(super) fn new(disk: D) -> DiskQueue<D> {
+impl DiskQueue {
+    pub(super) fn new(disk: ErasedDisk) -> DiskQueue {
         DiskQueue { disk, in_flight: BTreeMap::new(), next: 0, fresh: false }
     }
 

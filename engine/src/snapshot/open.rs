@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use logdrive_wal::{Completion, Disk, DiskError, Done, FileId, Op, OpenMode, Token};
+use logdrive_wal::{Completion, Disk, DiskError, Done, ErasedDisk, FileId, Op, OpenMode, Token};
 
 use super::bundle_format::{INDEX_BYTES, Index, Member, second_index_at};
 use super::bundles::{Bundles, Place};
@@ -19,7 +19,7 @@ type Scanned = (BTreeMap<FileKey, StoredFile>, BTreeMap<FileKey, PartialFile>, B
 
 /// Removes temporary files and reads the other files' headers. Keeps at most `partials_max` partly received
 /// files.
-pub(super) fn scan<D: Disk>(disk: &mut D, partials_max: u32) -> Result<Scanned, SnapshotOpenError> {
+pub(super) fn scan(disk: &mut ErasedDisk, partials_max: u32) -> Result<Scanned, SnapshotOpenError> {
     let root = disk.root();
     let fail = |source| SnapshotOpenError::Disk { root: root.clone(), source };
     let mut opened = Opened::default();
@@ -83,8 +83,8 @@ pub(super) fn scan<D: Disk>(disk: &mut D, partials_max: u32) -> Result<Scanned, 
     Ok((files, partials, bundles, opened))
 }
 
-fn read_headers<D: Disk>(
-    disk: &mut D,
+fn read_headers(
+    disk: &mut ErasedDisk,
     keys: &[(FileKey, u64)],
     name_of: fn(FileKey) -> String,
     files: &mut BTreeMap<FileKey, StoredFile>,
@@ -114,8 +114,8 @@ fn read_headers<D: Disk>(
 }
 
 /// Adds a bundle and its snapshots. One whose index cannot be read is left alone.
-fn open_bundle<D: Disk>(
-    disk: &mut D,
+fn open_bundle(
+    disk: &mut ErasedDisk,
     bundle: u64,
     files: &mut BTreeMap<FileKey, StoredFile>,
     bundles: &mut Bundles,
@@ -146,7 +146,7 @@ fn open_bundle<D: Disk>(
     index.map(drop)
 }
 
-fn read_index<D: Disk>(disk: &mut D, file: FileId, bundle: u64, offset: u64) -> Result<Index, ReadFailure> {
+fn read_index(disk: &mut ErasedDisk, file: FileId, bundle: u64, offset: u64) -> Result<Index, ReadFailure> {
     let read = read_block(disk, file, offset);
     let completion = run(disk, vec![read]).pop().expect("every operation completes");
     let damaged = |kind| ReadFailure::Damaged(Damage { file: bundle_name(bundle), offset, kind });
@@ -177,7 +177,7 @@ fn add_member(
 }
 
 /// The read of a header or an index.
-fn read_block<D: Disk>(disk: &mut D, file: FileId, offset: u64) -> Op {
+fn read_block(disk: &mut ErasedDisk, file: FileId, offset: u64) -> Op {
     const { assert!(HEADER_BYTES == INDEX_BYTES) };
     Op::Read { file, offset, buffer: disk.buffer(HEADER_BYTES), len: HEADER_BYTES as u32 }
 }
@@ -211,7 +211,7 @@ fn header_of(
 }
 
 /// Runs the operations and returns their completions in the same order.
-fn run<D: Disk>(disk: &mut D, ops: Vec<Op>) -> Vec<Completion> {
+fn run(disk: &mut ErasedDisk, ops: Vec<Op>) -> Vec<Completion> {
     let count = ops.len();
     for (number, op) in ops.into_iter().enumerate() {
         disk.submit(Token(number as u64), op);

@@ -110,7 +110,7 @@ impl Output {
         }
     }
 
-    pub(super) fn open<D: Disk>(&mut self, io: &mut DiskQueue<D>) {
+    pub(super) fn open(&mut self, io: &mut DiskQueue) {
         let mode = if self.resumes() { OpenMode::ReadWrite } else { OpenMode::CreateNew };
         self.submit(io, Op::Open { name: self.working_name(), mode });
     }
@@ -128,7 +128,7 @@ impl Output {
         matches!(&self.source, Source::Remote(reception) if reception.resumes)
     }
 
-    fn submit<D: Disk>(&mut self, io: &mut DiskQueue<D>, op: Op) {
+    fn submit(&mut self, io: &mut DiskQueue, op: Op) {
         let place = match op {
             Op::Write { offset, len, .. } => WriteRange { offset, len },
             _ => WriteRange::default(),
@@ -148,7 +148,7 @@ impl Output {
     }
 
     /// Writes the oldest queued chunk and returns its length.
-    pub(super) fn write_next<D: Disk>(&mut self, io: &mut DiskQueue<D>) -> u32 {
+    pub(super) fn write_next(&mut self, io: &mut DiskQueue) -> u32 {
         let (Some(file), Some(piece)) = (self.file, self.queue.pop_front()) else { return 0 };
         let Piece { offset, buffer, len } = piece;
         self.written_bytes += u64::from(len);
@@ -157,7 +157,7 @@ impl Output {
     }
 
     /// Records a failure and switches to cleanup.
-    pub(super) fn fail<D: Disk>(&mut self, io: &mut DiskQueue<D>, failure: WriteFailure) {
+    pub(super) fn fail(&mut self, io: &mut DiskQueue, failure: WriteFailure) {
         if matches!(self.stage, Stage::Failing | Stage::CleanClose | Stage::CleanUnlink | Stage::Gone) {
             return;
         }
@@ -174,12 +174,7 @@ impl Output {
     }
 
     /// Handles a completion. For a write, `place` is the range that it should have covered.
-    pub(super) fn on_completion<D: Disk>(
-        &mut self,
-        io: &mut DiskQueue<D>,
-        completion: Completion,
-        place: WriteRange,
-    ) {
+    pub(super) fn on_completion(&mut self, io: &mut DiskQueue, completion: Completion, place: WriteRange) {
         self.in_flight -= 1;
         if matches!(self.stage, Stage::Closing | Stage::CleanClose) {
             // Even if the close failed, the descriptor may already have been reused.
@@ -202,7 +197,7 @@ impl Output {
 
     /// Handles a chunk read from a partly received file. Reception resumes at the first invalid or missing
     /// chunk.
-    fn on_resumed<D: Disk>(&mut self, io: &mut DiskQueue<D>, completion: Completion) {
+    fn on_resumed(&mut self, io: &mut DiskQueue, completion: Completion) {
         let Source::Remote(reception) = &mut self.source else { return };
         let number = reception.next_missing();
         let is_good = match (&completion.result, &completion.buffer) {
@@ -221,7 +216,7 @@ impl Output {
     }
 
     /// A chunk was read back.
-    pub(super) fn on_verified<D: Disk>(&mut self, io: &mut DiskQueue<D>, completion: Completion) {
+    pub(super) fn on_verified(&mut self, io: &mut DiskQueue, completion: Completion) {
         self.in_flight -= 1;
         if self.header.is_none() {
             return self.on_resumed(io, completion);
@@ -248,7 +243,7 @@ impl Output {
     }
 
     /// Advances through the stages until an operation is in flight.
-    pub(super) fn advance<D: Disk>(&mut self, io: &mut DiskQueue<D>) {
+    pub(super) fn advance(&mut self, io: &mut DiskQueue) {
         while self.in_flight == 0 {
             match self.stage {
                 Stage::Held { .. } if self.fits_bundle() => return,
@@ -313,7 +308,7 @@ impl Output {
         bytes <= MEMBER_BYTES_MAX && (self.header.is_some() || self.has_room())
     }
 
-    fn on_file<D: Disk>(&mut self, io: &mut DiskQueue<D>, stage: Stage, op: impl FnOnce(FileId) -> Op) {
+    fn on_file(&mut self, io: &mut DiskQueue, stage: Stage, op: impl FnOnce(FileId) -> Op) {
         let file = self.file.expect("the file is open from the first chunk until it is closed");
         self.stage = stage;
         self.submit(io, op(file));
@@ -328,7 +323,7 @@ impl Output {
         }
     }
 
-    fn write_header<D: Disk>(&mut self, io: &mut DiskQueue<D>, header: &[u8], stage: Stage) {
+    fn write_header(&mut self, io: &mut DiskQueue, header: &[u8], stage: Stage) {
         let mut buffer: Buffer = io.disk.buffer(HEADER_BYTES);
         buffer.as_mut_slice()[..HEADER_BYTES].copy_from_slice(header);
         let len = HEADER_BYTES as u32;
@@ -336,7 +331,7 @@ impl Output {
     }
 
     /// Reads the next chunk that an earlier process may have received.
-    fn resume_next<D: Disk>(&mut self, io: &mut DiskQueue<D>) {
+    fn resume_next(&mut self, io: &mut DiskQueue) {
         let (Source::Remote(reception), Some(file)) = (&mut self.source, self.file) else {
             unreachable!("only a reception can be resumed, and its file is open")
         };
@@ -353,7 +348,7 @@ impl Output {
     }
 
     /// Reads back the next chunk, or moves on once all are verified.
-    fn verify_next<D: Disk>(&mut self, io: &mut DiskQueue<D>) {
+    fn verify_next(&mut self, io: &mut DiskQueue) {
         let (Some(header), Some(file)) = (&self.header, self.file) else {
             unreachable!("verified too early")
         };
@@ -392,7 +387,7 @@ fn check(
 }
 
 /// Passes as much of `bytes` to the encoder as fits, and returns that length.
-pub(super) fn feed<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>, bytes: &[u8]) -> usize {
+pub(super) fn feed(output: &mut Output, io: &mut DiskQueue, bytes: &[u8]) -> usize {
     let Source::Local(writing) = &mut output.source else { return 0 };
     let taken = bytes.len().min(writing.encoder.room());
     let chunk_bytes = writing.header.chunk_bytes as usize;
@@ -401,7 +396,7 @@ pub(super) fn feed<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>, bytes: &
 }
 
 /// Encodes the sessions ahead of the state, and flushes the last chunk once the state is finished.
-pub(super) fn pump<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>) {
+pub(super) fn pump(output: &mut Output, io: &mut DiskQueue) {
     if output.failure.is_some() || !matches!(output.stage, Stage::Held { .. } | Stage::Opening | Stage::Body)
     {
         return;
@@ -422,7 +417,7 @@ pub(super) fn pump<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>) {
     });
 }
 
-pub(super) fn feed_sessions<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>) {
+pub(super) fn feed_sessions(output: &mut Output, io: &mut DiskQueue) {
     let Source::Local(writing) = &mut output.source else { return };
     let sessions = std::mem::take(&mut writing.sessions);
     let mut fed = writing.fed;

@@ -1,9 +1,10 @@
 //! The snapshot store: the file list, retention and polling.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::marker::PhantomData;
 
 use logdrive_shard::{GroupId, LogIndex, Moment};
-use logdrive_wal::{Completion, Disk, Op};
+use logdrive_wal::{Completion, Disk, ErasedDisk, Op};
 
 use super::active_read::ActiveRead;
 use super::bundles::Bundles;
@@ -24,8 +25,12 @@ use crate::mutant;
 const ROUNDS_MAX: u32 = 4;
 
 /// The snapshots of one core's groups, in their own directory. See the module docs for usage.
+// The layout does not depend on `D`, so a `SnapshotStore<ErasedDisk>` can be viewed with its disk's original type.
+#[repr(C)]
 pub struct SnapshotStore<D: Disk> {
-    pub(super) io: DiskQueue<D>,
+    /// Invariant: its disk was erased from a `D`, unless `D` is `ErasedDisk`.
+    pub(super) io: DiskQueue,
+    disk_type: PhantomData<D>,
     pub(super) settings: SnapshotFileSettings,
     pub(super) files: BTreeMap<FileKey, StoredFile>,
     pub(super) bundles: Bundles,
@@ -91,10 +96,12 @@ impl<D: Disk> SnapshotStore<D> {
     /// Like [`SnapshotStore::open`], but keeps every complete file until [`SnapshotStore::retain_all`]. A valid header says nothing
     /// about the chunks, so an older file may be the only one that loads.
     pub(crate) fn open_keeping_all(
-        mut disk: D,
+        disk: D,
         settings: SnapshotFileSettings,
     ) -> Result<(SnapshotStore<D>, Opened), SnapshotOpenError> {
         check_settings(&settings)?;
+        // SAFETY: the disk ends up in a `SnapshotStore<D>`, or is dropped.
+        let mut disk = unsafe { ErasedDisk::erase(disk) };
         let (files, partials, mut bundles, opened) = super::open::scan(&mut disk, settings.receives_max)?;
         // An operation of a killed process may still take effect, so avoid the numbers that it may have used.
         bundles.last = bundles.last.wrapping_add(2 + (settings.id_seed >> 44));
@@ -102,6 +109,7 @@ impl<D: Disk> SnapshotStore<D> {
         let pace = Pace::new(settings.snapshot_bytes_per_s, settings.chunk_bytes);
         let store = SnapshotStore {
             io: DiskQueue::new(disk),
+            disk_type: PhantomData,
             settings,
             files,
             bundles,
@@ -278,13 +286,15 @@ impl<D: Disk> SnapshotStore<D> {
 
     /// The underlying disk, for example to get its eventfd.
     pub fn disk(&self) -> &D {
-        &self.io.disk
+        // SAFETY: the invariant of `io`.
+        unsafe { self.io.disk.original() }
     }
 
     /// The underlying disk, for example to inject faults. Do not submit operations to it: the store expects
     /// only its own completions.
     pub fn disk_mut(&mut self) -> &mut D {
-        &mut self.io.disk
+        // SAFETY: the invariant of `io`.
+        unsafe { self.io.disk.original_mut() }
     }
 
     /// Aborts all work and returns the disk. Half-written files are removed; half-received ones are kept for
@@ -305,17 +315,19 @@ impl<D: Disk> SnapshotStore<D> {
         loop {
             self.move_outputs();
             if self.io.is_idle() {
-                return self.io.disk;
+                break;
             }
             self.io.disk.wait(&mut completions);
             if completions.is_empty() {
                 tracing::warn!(root = self.io.disk.root(), "the snapshot disk stopped responding");
-                return self.io.disk;
+                break;
             }
             for completion in completions.drain(..) {
                 self.on_completion(completion);
             }
         }
+        // SAFETY: the invariant of `io`.
+        unsafe { self.io.disk.into_original() }
     }
 
     fn on_completion(&mut self, completion: Completion) {

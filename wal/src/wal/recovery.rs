@@ -31,6 +31,7 @@ use super::reclaim::Reclaim;
 use super::space::{SEGMENTS_MIN, Segments, Spare, capacity, directory_bytes_max};
 use super::{Health, OpenError, Options, Recovered, Recovery, Stats, StreamSlot, Ticket, Wal};
 use crate::disk::{Disk, DiskError, Done, FileId, Op, OpenMode};
+use crate::erased::ErasedDisk;
 use crate::format::{
     BATCH_HEADER_BYTES, BLOCK, Directory, FORMAT_VERSION, FileName, HeaderBlock, LINK_UNKNOWN, MARKS_FILE,
     PAYLOAD_MAX, RECORD_OVERHEAD_MAX, SegmentHeader, SegmentId, parse_file_name, unfinished_serial,
@@ -51,12 +52,12 @@ struct Listing {
     marks: FoundMarks,
 }
 
-pub(super) fn open<D: Disk>(
-    mut disk: D,
+pub(super) fn open(
+    mut disk: ErasedDisk,
     options: Options,
     now_nanos: u64,
     recovery: &mut dyn Recovery,
-) -> Result<Wal<D>, OpenError> {
+) -> Result<Wal<ErasedDisk>, OpenError> {
     let budget_bytes = check_options(&options, || disk.total_bytes())?;
     let mut listing = list(&mut disk)?;
     let log_id = check_identity(&listing, options.log_id, now_nanos)?;
@@ -93,6 +94,7 @@ pub(super) fn open<D: Disk>(
     let last_batch = last_batch.filter(|_| directory.take_over(last_directory));
     let mut wal = Wal {
         disk,
+        disk_type: std::marker::PhantomData,
         log_id,
         index,
         losses,

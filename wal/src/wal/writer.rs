@@ -6,7 +6,7 @@ use super::{
     Ticket, Wal, token, token_parts,
 };
 use crate::buffer::Buffer;
-use crate::buggify::CUT_BATCH;
+use crate::buggify::{Buggify, CUT_BATCH};
 use crate::disk::{Completion, Disk, DiskError, FileId, Op};
 use crate::format::{
     BATCH_HEADER_BYTES, BLOCK, BatchHeader, Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader, SegmentHeader,

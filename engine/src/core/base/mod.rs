@@ -5,6 +5,7 @@ pub(super) mod board;
 pub(super) mod buggify;
 pub(super) mod counters;
 pub(super) mod digest;
+pub(super) mod erased_machine;
 pub(super) mod errors;
 pub(super) mod flow;
 pub(super) mod generation;

@@ -93,7 +93,7 @@ fn at_once<Q: Question>(
     Ok(Some(encode(&answer(request.question().ok_or(UNREADABLE)?))))
 }
 
-fn describe<D: Disk>(host: &Host<D>) -> Description {
+fn describe(host: &Host) -> Description {
     let links = host.parts.peers.iter().filter(|link| link.in_contact());
     Description {
         cluster: host.parts.cluster,

@@ -9,7 +9,7 @@ use logdrive_wal::Disk;
 use crate::api::StateMachine;
 use crate::core::snapshots::procedures::disk_space::share_disk_claims;
 use crate::core::snapshots::procedures::install::{Offered, offer_snapshot, take_transfer_events};
-use crate::core::snapshots::procedures::lifecycle::{snapshot_disk, store_mut};
+use crate::core::snapshots::procedures::lifecycle::snapshot_disk;
 use crate::core::snapshots::procedures::lost_files::{lose_files, replaces_lost_files};
 use crate::core::snapshots::procedures::poll::work_on_snapshots;
 use crate::core::snapshots::procedures::queries::{snapshot_counters, snapshot_status};
@@ -18,7 +18,7 @@ use crate::core::snapshots::procedures::transfer::{transfer_counters, transfer_s
 use crate::core::snapshots::status::{SnapshotCounters, SnapshotStatus, TransferCounters, TransferStatus};
 use crate::core::state::Core;
 use crate::ids::Slot;
-use crate::snapshot::{BeginError, SnapshotStore, StoreEvent};
+use crate::snapshot::{BeginError, StoreEvent};
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Adds this core's claim to the sum of all cores that share its file system.
@@ -69,13 +69,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// The disk of the snapshots, for operations specific to its type.
     pub fn snapshot_disk(&mut self) -> &mut D {
-        snapshot_disk(&mut self.states.snapshots)
-    }
-
-    /// The store of this core's snapshots, for their transfer, and for tests.
-    #[doc(hidden)]
-    pub fn snapshots(&mut self) -> &mut SnapshotStore<D> {
-        store_mut(&mut self.states.snapshots)
+        // SAFETY: the invariant of `types`.
+        unsafe { snapshot_disk(&mut self.states.snapshots).original_mut() }
     }
 
     /// A group's snapshots.

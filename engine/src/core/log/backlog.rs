@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use logdrive_shard::Moment;
-use logdrive_wal::{Disk, Health};
+use logdrive_wal::Health;
 
 use super::Log;
 use super::intake::SMALL_BACKLOG_FACTOR;
@@ -11,7 +11,7 @@ use super::pacing::Pacing;
 use crate::core::base::flow::{DrainRate, scale};
 use crate::wire::Grant;
 
-impl<D: Disk> Log<D> {
+impl Log {
     /// Measures how fast the log drains. Call it once per turn, after [`Log::submit`].
     #[inline]
     pub(crate) fn update_intake(&mut self, now: Moment) {

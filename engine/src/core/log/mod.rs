@@ -23,7 +23,8 @@ mod write;
 use std::time::Duration;
 
 use logdrive_shard::{HardState, LogIndex, Moment, Term};
-use logdrive_wal::{Disk, DiskError, Health, Point, StreamSlot, Wal};
+use logdrive_wal::Buggify;
+use logdrive_wal::{Disk, DiskError, ErasedDisk, Health, Point, StreamSlot, Wal};
 
 use self::awaiting_durable::AwaitingDurable;
 use self::cache::EntryCache;
@@ -41,8 +42,8 @@ pub(super) const LOG_RETRY: Duration = Duration::from_millis(100);
 const HUNG_AFTER: Duration = Duration::from_secs(5);
 
 /// The log of all groups of a core.
-pub(crate) struct Log<D: Disk> {
-    wal: Wal<D>,
+pub(crate) struct Log {
+    wal: Wal<ErasedDisk>,
     /// By slot: a copy of `SlotState::stream` that prefetching can read without a cache miss.
     streams: Vec<StreamSlot>,
     /// By slot: the current generation.
@@ -92,13 +93,13 @@ pub(super) struct EntryMeta {
     pub(super) commit: LogIndex,
 }
 
-impl<D: Disk> Log<D> {
+impl Log {
     pub(crate) fn new(
-        wal: Wal<D>,
+        wal: Wal<ErasedDisk>,
         groups: &Groups,
         generations: Vec<Generation>,
         settings: &CoreSettings,
-    ) -> Log<D> {
+    ) -> Log {
         Log {
             headroom: Self::headroom(settings, wal.space().budget_bytes),
             state_record_bytes: Self::state_record_bytes(groups.table().dynamic().next().is_some()),
@@ -120,7 +121,7 @@ impl<D: Disk> Log<D> {
 
     /// The write-ahead log, for queries.
     #[inline]
-    pub(crate) fn wal(&self) -> &Wal<D> {
+    pub(crate) fn wal(&self) -> &Wal<ErasedDisk> {
         &self.wal
     }
 
@@ -130,7 +131,7 @@ impl<D: Disk> Log<D> {
     }
 
     /// The write-ahead log, for the program that drives the core.
-    pub(crate) fn wal_mut(&mut self) -> &mut Wal<D> {
+    pub(crate) fn wal_mut(&mut self) -> &mut Wal<ErasedDisk> {
         &mut self.wal
     }
 

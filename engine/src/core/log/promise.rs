@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use logdrive_shard::{Config, Moment};
-use logdrive_wal::{Disk, StreamId, Ticket, Wal};
+use logdrive_wal::{ErasedDisk, StreamId, Ticket, Wal};
 
 use super::Log;
 use crate::mutant;
@@ -108,7 +108,7 @@ impl Promises {
     }
 
     /// Keeps the recorded duration up to date: at least what is announced, and no longer than necessary.
-    pub(crate) fn persist<D: Disk>(&mut self, log: &mut Log<D>, now: Moment) {
+    pub(crate) fn persist(&mut self, log: &mut Log, now: Moment) {
         let wal = &mut log.wal;
         if let Some((lasts, ticket)) = self.written {
             if wal.durable() < ticket {
@@ -135,7 +135,7 @@ fn millis(duration: Duration) -> u32 {
     u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)
 }
 
-fn write<D: Disk>(wal: &mut Wal<D>, lasts: Duration) -> Result<Ticket, logdrive_wal::AppendError> {
+fn write(wal: &mut Wal<ErasedDisk>, lasts: Duration) -> Result<Ticket, logdrive_wal::AppendError> {
     let mut state = [0; BYTES];
     state[0] = VERSION;
     state[4..].copy_from_slice(&millis(lasts).to_le_bytes());

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use logdrive_shard::{Fit, LogIndex, Moment};
-use logdrive_wal::{Disk, ReadDone, ReadError};
+use logdrive_wal::Buggify;
+use logdrive_wal::{ReadDone, ReadError};
 
 use super::Log;
 use super::cold_reads::{ColdRange, ReadPurpose};
@@ -32,7 +33,7 @@ pub(crate) enum FinishedRead {
     ForFeed(ReadDone),
 }
 
-impl<D: Disk> Log<D> {
+impl Log {
     /// The entry at `index`, if it is cached or was read for this purpose.
     #[inline(always)]
     pub(crate) fn entry(

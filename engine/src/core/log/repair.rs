@@ -89,7 +89,7 @@ impl Repairs {
     }
 
     /// Returns true once, when the log first reports its disk as failing.
-    pub(crate) fn poll_failing_disk<D: Disk>(&mut self, log: &mut Log<D>, core: CoreId) -> bool {
+    pub(crate) fn poll_failing_disk(&mut self, log: &mut Log, core: CoreId) -> bool {
         let Some(place) = log.wal.failing().filter(|_| !self.failing).map(ToString::to_string) else {
             return false;
         };
@@ -106,12 +106,7 @@ impl Repairs {
     }
 
     /// Starts a repair for the next group in which the log has found damage, and returns its slot.
-    pub(crate) fn poll_damage<D: Disk>(
-        &mut self,
-        log: &mut Log<D>,
-        groups: &Groups,
-        now: Moment,
-    ) -> Option<u32> {
+    pub(crate) fn poll_damage(&mut self, log: &mut Log, groups: &Groups, now: Moment) -> Option<u32> {
         loop {
             let lost = log.wal.poll_damage()?;
             // Nothing reads an obsolete stream.
@@ -128,7 +123,7 @@ impl Repairs {
     }
 
     /// The groups whose entries are all durable again. Call [`Repairs::finish`] for each.
-    pub(crate) fn repaired<D: Disk>(&mut self, log: &Log<D>) -> Vec<u32> {
+    pub(crate) fn repaired(&mut self, log: &Log) -> Vec<u32> {
         for (&slot, repair) in self.damaged.iter_mut().filter(|(_, repair)| repair.durable_with.is_none()) {
             // The entries were repaired, replaced by a leader, or compacted.
             if log.wal.damaged_ranges(log.streams[slot as usize]).is_empty() {
@@ -155,9 +150,9 @@ impl Repairs {
     }
 
     /// Returns the first and last index to fetch, and how many earlier fetches went unanswered. `None` if no fetch should be sent now.
-    pub(crate) fn begin_fetch<D: Disk>(
+    pub(crate) fn begin_fetch(
         &mut self,
-        log: &Log<D>,
+        log: &Log,
         now: Moment,
         slot: u32,
         awaits_snapshot: bool,
@@ -189,13 +184,7 @@ impl Repairs {
     }
 
     /// Starts to read the entries that a peer has asked for.
-    pub(crate) fn begin_serving<D: Disk>(
-        &mut self,
-        log: &mut Log<D>,
-        fetch: PeerFetch,
-        first: LogIndex,
-        last: LogIndex,
-    ) {
+    pub(crate) fn begin_serving(&mut self, log: &mut Log, fetch: PeerFetch, first: LogIndex, last: LogIndex) {
         let token = self.next_token;
         self.next_token += 1;
         log.wal.read(token, log.streams[fetch.slot as usize], first.0, last.0, ANSWER_BYTES_MAX);
@@ -209,7 +198,7 @@ impl Repairs {
     }
 }
 
-impl<D: Disk> Log<D> {
+impl Log {
     /// Rewrites a damaged entry.
     pub(crate) fn repair_entry(
         &mut self,

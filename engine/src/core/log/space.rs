@@ -10,7 +10,7 @@
 //! entries, and each may have as many bytes uncommitted as remain free in that quarter. One group alone gets an eighth. Many get less each, and
 //! always leave as much for the next one. Their entries stay, and are committed when a quorum returns.
 
-use logdrive_wal::{AppendError, Disk, Health, StreamSlot};
+use logdrive_wal::{AppendError, Health, StreamSlot};
 
 use super::Log;
 use super::record::{ORIGIN_PREFIX_BYTES, RECORD_BYTES, STATE_BYTES};
@@ -31,7 +31,7 @@ pub(crate) const BACKLOG_FACTOR: u64 = 4;
 /// The most records needed to move a log past a snapshot: two compactions and two states.
 const MOVE_RECORDS: u64 = 4;
 
-impl<D: Disk> Log<D> {
+impl Log {
     pub(super) fn headroom(settings: &CoreSettings, budget_bytes: u64) -> u64 {
         (budget_bytes / 16).min(settings.wal.segment_bytes / 2).min(HEADROOM_BYTES_MAX)
     }

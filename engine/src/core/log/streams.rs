@@ -1,7 +1,7 @@
 //! The stream that holds each group's log: compacting it, and replacing it with a new generation.
 
 use logdrive_shard::{GroupId, HardState, LogIndex};
-use logdrive_wal::{AppendError, Disk, StreamId, StreamSlot};
+use logdrive_wal::{AppendError, StreamId, StreamSlot};
 
 use super::Log;
 use super::cold_reads::ReadPurpose;
@@ -12,7 +12,7 @@ use crate::core::base::slot::{SlotFlags, put};
 use crate::core::groups::Groups;
 use crate::mutant;
 
-impl<D: Disk> Log<D> {
+impl Log {
     pub(crate) fn generation(&self, slot: u32) -> Generation {
         self.generations[slot as usize]
     }

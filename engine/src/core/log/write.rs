@@ -1,7 +1,7 @@
 //! Writing entries and hard states, and deferring messages until those writes are durable.
 
 use logdrive_shard::{HardState, LogIndex, Moment, NodeId};
-use logdrive_wal::{AppendError, Checksum, Disk, EntryHeader, Ticket};
+use logdrive_wal::{AppendError, Checksum, EntryHeader, Ticket};
 
 use super::awaiting_durable::{Deferred, LocalNotice, PendingWrite};
 use super::record::{entry_note, state_of};
@@ -12,7 +12,7 @@ use crate::core::base::slot::{SlotFlags, SlotState};
 use crate::core::groups::Groups;
 use crate::wire::{EntryKind, LARGE_PAYLOAD_BYTES};
 
-impl<D: Disk> Log<D> {
+impl Log {
     /// Writes an admitted entry to the log and the cache. If the payload is large, `checksum` is asked whether it is known.
     #[inline(always)]
     pub(crate) fn write_entry(

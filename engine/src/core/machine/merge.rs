@@ -10,6 +10,7 @@ use logdrive_shard::{GroupId, Intent, LogIndex, MERGE_BYTES_MAX, Membership, Ses
 
 use super::sessions::Sessions;
 use crate::api::{MergeRefusal, StateMachine};
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::mutant;
 use crate::wire::bytes::{Put, Reader};
 
@@ -97,8 +98,8 @@ pub(crate) fn settle_parcel<E: From<String>>(
 }
 
 /// [`settle_parcel`] for a machine in memory. An error stops the group.
-pub(crate) fn apply_merge<M: StateMachine>(
-    machine: &mut M,
+pub(crate) fn apply_merge(
+    machine: &mut ErasedMachine,
     sessions: &mut Sessions,
     slot: u32,
     index: LogIndex,

@@ -8,6 +8,7 @@ use super::crash_marker::CrashMarker;
 use super::stops::Stops;
 use super::suspects::Suspects;
 use crate::api::{ApplyEntry, Error, Replies, StateMachine};
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::groups::Groups;
 use crate::core::groups::table::SlotTable;
 use crate::panics::contained;
@@ -21,9 +22,9 @@ pub(crate) struct Panicked {
 }
 
 /// Contains the panics of a core's state machine.
-pub(crate) struct PanicGuard<M> {
+pub(crate) struct PanicGuard {
     /// Creates a new state machine. Without it, panics are not caught.
-    make: Option<Box<dyn FnMut() -> M>>,
+    make: Option<Box<dyn FnMut() -> ErasedMachine>>,
     /// Groups whose state is being rebuilt, with the index that each had reached.
     behind: BTreeMap<u32, LogIndex>,
     /// Entries are applied one at a time until the rebuild is complete.
@@ -33,8 +34,8 @@ pub(crate) struct PanicGuard<M> {
     pub(crate) suspects: Suspects,
 }
 
-impl<M: StateMachine> PanicGuard<M> {
-    pub(crate) fn new(make: Option<Box<dyn FnMut() -> M>>, marker: CrashMarker) -> PanicGuard<M> {
+impl PanicGuard {
+    pub(crate) fn new(make: Option<Box<dyn FnMut() -> ErasedMachine>>, marker: CrashMarker) -> PanicGuard {
         let suspects = Suspects::new(marker);
         PanicGuard { suspects, make, behind: BTreeMap::new(), one_by_one: false, panics: 0 }
     }
@@ -43,7 +44,7 @@ impl<M: StateMachine> PanicGuard<M> {
     /// the entry.
     pub(crate) fn replace_broken(
         &mut self,
-        current: &mut M,
+        current: &mut ErasedMachine,
         panicked: Option<String>,
         table: &SlotTable,
     ) -> bool {
@@ -65,7 +66,7 @@ impl<M: StateMachine> PanicGuard<M> {
     /// Applies entries. After an error the machine must not be used any more.
     pub(crate) fn apply(
         &self,
-        machine: &mut M,
+        machine: &mut ErasedMachine,
         entries: &[ApplyEntry<'_>],
         replies: &mut Replies,
     ) -> Result<(), Panicked> {
@@ -93,7 +94,7 @@ impl<M: StateMachine> PanicGuard<M> {
     /// panic.
     pub(crate) fn query(
         &self,
-        machine: &M,
+        machine: &ErasedMachine,
         (slot, time): (u32, u64),
         request: &[u8],
         reply: &mut Vec<u8>,
@@ -133,7 +134,7 @@ impl<M: StateMachine> PanicGuard<M> {
     }
 
     /// A new, empty state machine; `None` if the core was opened without a factory.
-    pub(crate) fn new_machine(&mut self, table: &SlotTable) -> Option<M> {
+    pub(crate) fn new_machine(&mut self, table: &SlotTable) -> Option<ErasedMachine> {
         let mut machine = self.make.as_mut()?();
         open_machine(&mut machine, table);
         Some(machine)
@@ -178,7 +179,7 @@ impl<M: StateMachine> PanicGuard<M> {
     }
 }
 
-fn open_machine<M: StateMachine>(machine: &mut M, table: &SlotTable) {
+fn open_machine(machine: &mut ErasedMachine, table: &SlotTable) {
     machine.open(table.configured());
     table.dynamic().for_each(|(slot, group)| machine.add_group(slot, group));
 }

@@ -6,6 +6,7 @@ use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment, RESTORED_SPL
 
 use super::sessions::{Sessions, command_of};
 use crate::api::StateMachine;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::mutant;
 use crate::panics::contained;
 use crate::snapshot::SnapshotId;
@@ -55,8 +56,8 @@ impl Seed {
 }
 
 /// Splits a group's state if the configuration at `index` says so. An error stops the group.
-pub(crate) fn apply_split<M: StateMachine>(
-    machine: &mut M,
+pub(crate) fn apply_split(
+    machine: &mut ErasedMachine,
     sessions: &Sessions,
     slot: u32,
     index: LogIndex,
@@ -97,8 +98,8 @@ pub(crate) fn apply_split<M: StateMachine>(
 
 /// The group that an entry belongs to, if that is not the one in `slot`. An error is the message of a panic.
 #[inline(never)]
-pub(crate) fn moved_to<M: StateMachine>(
-    machine: &M,
+pub(crate) fn moved_to(
+    machine: &ErasedMachine,
     slot: u32,
     kind: EntryKind,
     payload: &[u8],

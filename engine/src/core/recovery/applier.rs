@@ -7,6 +7,7 @@ use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment};
 use super::group::TailEntry;
 use super::leftovers::Leftovers;
 use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, Replies, StateMachine};
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::machine::crash_marker::{Care, Entries};
 use crate::core::machine::merge::apply_merge;
 use crate::core::machine::sessions::Sessions;
@@ -25,8 +26,8 @@ const TIDY_CALLS_MAX: u64 = 1 << 10;
 const FREED_BYTES_PER_TIDY: u64 = 4 << 10;
 
 /// The state machine during recovery, and the entries that wait to be applied.
-pub(super) struct Applier<M> {
-    pub(super) machine: M,
+pub(super) struct Applier {
+    pub(super) machine: ErasedMachine,
     /// The machine is on disk. Entries stay in the log, and the running core applies them.
     pub(super) is_deferred: bool,
     bytes: Vec<u8>,
@@ -51,8 +52,8 @@ pub(super) struct Applier<M> {
     care: Care,
 }
 
-impl<M: StateMachine> Applier<M> {
-    pub(super) fn new(machine: M, sessions: Sessions, now: Moment, contains: bool) -> Applier<M> {
+impl Applier {
+    pub(super) fn new(machine: ErasedMachine, sessions: Sessions, now: Moment, contains: bool) -> Applier {
         Applier {
             machine,
             is_deferred: false,

@@ -13,7 +13,7 @@ mod replay;
 use std::collections::BTreeMap;
 
 use logdrive_shard::{GroupId, LogIndex, Moment};
-use logdrive_wal::{Disk, Wal};
+use logdrive_wal::{ErasedDisk, Wal};
 
 use self::applier::Applier;
 use self::by_group::{ByGroup, window_bytes};
@@ -36,16 +36,17 @@ use super::machine::split::Seed;
 use super::snapshots::load::load_snapshots;
 use super::snapshots::open_store;
 use crate::api::{CoreSettings, StateMachine};
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::snapshot::{SnapshotHeader, SnapshotStore};
 
 /// Everything that was found on a core's disks.
-pub(super) struct Recovered<D: Disk, M> {
+pub(super) struct Recovered {
     pub(super) groups: Groups,
-    pub(super) log: Log<D>,
-    pub(super) store: SnapshotStore<D>,
+    pub(super) log: Log,
+    pub(super) store: SnapshotStore<ErasedDisk>,
     /// By slot: what each Raft group starts from.
     pub(super) replayed: Vec<RecoveredGroup>,
-    pub(super) machine: M,
+    pub(super) machine: ErasedMachine,
     pub(super) sessions: Sessions,
     pub(super) promised: RecordedPromise,
     /// The number of entries that were applied.
@@ -66,15 +67,15 @@ pub(super) struct Recovered<D: Disk, M> {
 
 /// Loads the snapshots into `machine` and replays the log on top of them. Lowers the per-group limits in `settings` to fit the log.
 /// With the `records` of a machine on disk, groups start from those or from newer snapshots, and nothing is applied.
-pub(super) fn recover<D: Disk, M: StateMachine>(
+pub(super) fn recover(
     now: Moment,
     options: &CoreOptions,
     settings: &mut CoreSettings,
-    disks: Disks<D>,
-    (mut machine, records): (M, Option<&BTreeMap<GroupId, Record>>),
-    guard: &mut PanicGuard<M>,
+    disks: Disks<ErasedDisk>,
+    (mut machine, records): (ErasedMachine, Option<&BTreeMap<GroupId, Record>>),
+    guard: &mut PanicGuard,
     progress: &mut dyn FnMut(u64, u64),
-) -> Result<Recovered<D, M>, OpenError> {
+) -> Result<Recovered, OpenError> {
     let table = SlotTable::new(options.groups.iter().map(|group| group.id).collect());
     machine.open(table.ids());
     let mut store = open_store(disks.snapshots, settings, options.seed)?;
@@ -157,9 +158,9 @@ pub(super) fn recover<D: Disk, M: StateMachine>(
 }
 
 /// Gives a slot to each dynamic group that has a snapshot, and loads the snapshots of all groups.
-fn start_from_snapshots<D: Disk, M: StateMachine>(
-    replay: &mut Replay<'_, M>,
-    store: &mut SnapshotStore<D>,
+fn start_from_snapshots(
+    replay: &mut Replay<'_>,
+    store: &mut SnapshotStore<ErasedDisk>,
     settings: &CoreSettings,
     records: &BTreeMap<GroupId, Record>,
 ) {

@@ -14,10 +14,10 @@ use crate::core::log::record::{STATE_VERSION, decode_origin, decode_state};
 use crate::ids::GROUP_ID_MAX;
 
 /// Receives the log's records.
-pub(super) struct Replay<'a, M> {
+pub(super) struct Replay<'a> {
     pub(super) table: SlotTable,
     pub(super) groups: Vec<RecoveredGroup>,
-    pub(super) applier: Applier<M>,
+    pub(super) applier: Applier,
     /// The promise duration that earlier runs recorded in the log.
     pub(super) promised: RecordedPromise,
     /// The number of records of groups that this core does not host.
@@ -31,7 +31,7 @@ pub(super) struct Replay<'a, M> {
     pub(super) progress: &'a mut dyn FnMut(u64, u64),
 }
 
-impl<M: StateMachine> Replay<'_, M> {
+impl Replay<'_> {
     /// The slot of a stream; `None` for groups that this core does not host, and for earlier generations.
     fn slot(&mut self, stream: StreamId) -> Option<usize> {
         if RecordedPromise::is_in(stream) {
@@ -139,7 +139,7 @@ impl<M: StateMachine> Replay<'_, M> {
     }
 }
 
-impl<M: StateMachine> Recovery for Replay<'_, M> {
+impl Recovery for Replay<'_> {
     fn entry(&mut self, stream: StreamId, header: EntryHeader, payload: &[u8]) {
         if let Some(slot) = self.slot(stream) {
             if self.groups[slot].entry(self.table.ids()[slot], header, payload).is_err() {

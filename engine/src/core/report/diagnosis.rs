@@ -1,9 +1,7 @@
 //! One-line explanations for operators, with the remedy: what fills a nearly full log, and why snapshots fail.
 
 use logdrive_shard::{Group, Moment, NodeId};
-use logdrive_wal::Disk;
 
-use crate::api::StateMachine;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
 use crate::core::leadership::hindrances::Hindrances;
@@ -21,10 +19,10 @@ const NEARLY_FULL: u64 = 6;
 const LARGE_PART: u64 = 16;
 
 /// What fills the log, if it is nearly full or refuses proposals. Visits all groups.
-pub(super) fn log_held_by<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+pub(super) fn log_held_by(
+    parts: &Parts,
     rafts: &[Group],
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     is_refusing: bool,
 ) -> Option<String> {
     let wal = parts.log.wal();
@@ -55,12 +53,7 @@ pub(super) fn log_held_by<D: Disk, M: StateMachine>(
 }
 
 /// Why a group cannot compact its log, and what to do about it.
-fn compaction_blocker<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
-    rafts: &[Group],
-    snapshots: &Snapshots<D, M>,
-    slot: u32,
-) -> Option<String> {
+fn compaction_blocker(parts: &Parts, rafts: &[Group], snapshots: &Snapshots, slot: u32) -> Option<String> {
     let (id, group) = (parts.groups.id(slot), &rafts[slot as usize]);
     if parts.groups[slot].flags.has(SlotFlags::STOPPED) {
         let remedy = "start a program that can apply the entry";
@@ -99,11 +92,11 @@ fn missing_for_quorum(rafts: &[Group], peers: &Peers, me: NodeId, now: Moment, s
 }
 
 /// Why the last snapshot of a group failed, and how many other groups have failed too.
-pub(super) fn snapshots_failing<D: Disk, M: StateMachine>(
+pub(super) fn snapshots_failing(
     rafts: &[Group],
     groups: &Groups,
     hindrances: &Hindrances,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     now: Moment,
 ) -> Option<String> {
     let mut failing = (0..rafts.len() as u32).filter(|slot| hindrances.has_snapshot_failed(*slot));

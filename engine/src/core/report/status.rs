@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use logdrive_shard::{Group, GroupId, LogIndex, Membership, Moment, NodeId, ReplicaNumber, Role, Term};
-use logdrive_wal::{Disk, Health, Wal};
+use logdrive_wal::{Disk, Health};
 
 use super::diagnosis::{log_held_by, snapshots_failing};
 use super::types::{CoreHealth, CoreStatus, GroupStatus, GroupSummary};
@@ -191,12 +191,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.host.parts.groups[slot.0].applied
     }
 
-    /// The log, for queries.
-    #[doc(hidden)]
-    pub fn log(&self) -> &Wal<D> {
-        self.host.parts.log.wal()
-    }
-
     /// The term of an entry; `None` if it is compacted or beyond the end of the log.
     #[doc(hidden)]
     pub fn term_at(&self, slot: Slot, index: LogIndex) -> Option<Term> {
@@ -273,10 +267,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 }
 
 /// The status before [`count_roles`].
-pub(super) fn status_without_roles<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
-    states: &States<D, M>,
-) -> CoreStatus {
+pub(super) fn status_without_roles(parts: &Parts, states: &States) -> CoreStatus {
     let counters = parts.counters;
     let (space, stats) = (parts.log.wal().space(), parts.log.wal().stats());
     let (files, snapshots) = (states.snapshots.store().stats(), snapshot_counters(&states.snapshots));
@@ -316,11 +307,11 @@ pub(super) fn status_without_roles<D: Disk, M: StateMachine>(
     }
 }
 
-pub(super) fn health_without_groups<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+pub(super) fn health_without_groups(
+    parts: &Parts,
     rafts: &[Group],
     clocks: &Clocks,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
 ) -> CoreHealth {
     let counters = &parts.counters;
     let (store_damaged, groups) = damaged_in_store(&parts.groups, &parts.hindrances);
@@ -345,14 +336,14 @@ pub(super) fn health_without_groups<D: Disk, M: StateMachine>(
     }
 }
 
-fn is_log_refusing<D: Disk>(log: &Log<D>, settings: &CoreSettings) -> bool {
+fn is_log_refusing(log: &Log, settings: &CoreSettings) -> bool {
     *log.wal().health() == Health::OutOfSpace
         || log.refuses_proposals_of(settings.payload_bytes_max.min(LARGE_BYTES))
 }
 
 /// Adds the roles and lags of some groups to a status.
-pub(super) fn count_roles<D: Disk>(
-    parts: &Parts<D>,
+pub(super) fn count_roles(
+    parts: &Parts,
     rafts: &[Group],
     dynamic: &Dynamic,
     slots: Range<usize>,
@@ -382,7 +373,7 @@ pub(super) fn count_roles<D: Disk>(
 }
 
 /// Whether a member has lost something that is not repaired yet.
-pub(super) fn is_damaged<D: Disk>(parts: &Parts<D>, group: &Group, slot: u32) -> bool {
+pub(super) fn is_damaged(parts: &Parts, group: &Group, slot: u32) -> bool {
     (group.lost().is_any() && !group.membership().is_empty() && !group.is_fenced())
         || parts.repairs.is_damaged(slot)
         || parts.hindrances.is_store_damaged(slot)

@@ -4,15 +4,16 @@ use std::time::Duration;
 
 use logdrive_shard::{LogIndex, Moment, NodeId, Term};
 
+use crate::core::base::erased_machine::Opaque;
 use crate::core::base::generation::Generation;
 use crate::core::machine::sessions::SavedSessions;
 use crate::snapshot::{ReadId, Share, SnapshotHeader, SnapshotId, WriteId};
 
 /// A snapshot that is being written.
-pub(super) struct Writing<V> {
+pub(super) struct Writing {
     pub(super) slot: u32,
     /// `None` once the state machine has produced all its bytes.
-    pub(super) view: Option<V>,
+    pub(super) view: Option<Opaque>,
     /// The machine's lowest memory overdraft since the freeze. `None` if the file must be completed whatever memory it takes.
     pub(super) overdraft_permille: Option<u32>,
     /// More bytes will come from a machine on disk.
@@ -34,7 +35,7 @@ pub(super) struct Writing<V> {
     pub(super) is_finished: bool,
 }
 
-impl<V> Writing<V> {
+impl Writing {
     pub(super) fn wants_slice(&self) -> bool {
         !self.is_stuck && !self.is_finished && !self.awaits_log && !self.awaits_stream()
     }
@@ -61,11 +62,11 @@ pub(super) struct Incoming {
 }
 
 /// A complete file whose state is being built.
-pub(super) struct Install<L> {
+pub(super) struct Install {
     pub(super) origin: Origin,
     pub(super) header: SnapshotHeader,
     pub(super) read: ReadId,
-    pub(super) loading: L,
+    pub(super) loading: Opaque,
     pub(super) sessions: SavedSessions,
     /// Bytes from the file. The state machine has taken those before `from`.
     pub(super) rest: Vec<u8>,
@@ -79,7 +80,7 @@ pub(super) struct Install<L> {
     pub(super) not_before: Moment,
 }
 
-impl<L> Install<L> {
+impl Install {
     pub(super) fn wants_slice(&self, now: Moment) -> bool {
         self.wants_slice_at().is_some_and(|at| at <= now)
     }

@@ -7,10 +7,11 @@
 use std::collections::VecDeque;
 
 use logdrive_shard::{GroupId, Membership, Moment, SnapshotMeta};
-use logdrive_wal::Disk;
+use logdrive_wal::{Disk, ErasedDisk};
 
 use super::Snapshots;
 use crate::api::{CoreSettings, StateMachine};
+use crate::core::base::erased_machine::{ErasedMachine, Opaque};
 use crate::core::groups::table::find_slot;
 use crate::core::machine::sessions::{SavedSessions, Sessions};
 use crate::snapshot::{BeginError, ReadId, ReadPart, SnapshotHeader, SnapshotStore, StoreEvent};
@@ -22,24 +23,24 @@ pub(crate) type Loaded = Option<(u16, SnapshotMeta)>;
 type OfGroup = (u32, GroupId, u32);
 
 /// A file that is being loaded.
-struct Load<L> {
+struct Load {
     slot: u32,
     read: ReadId,
     header: SnapshotHeader,
     meta: SnapshotMeta,
-    loading: L,
+    loading: Opaque,
     sessions: SavedSessions,
 }
 
 /// Which snapshots may be loaded.
 pub(crate) type Fits<'a> = &'a dyn Fn(u32, &SnapshotHeader) -> bool;
 
-struct Loader<'a, D: Disk, M: StateMachine> {
+struct Loader<'a> {
     fits: Fits<'a>,
-    store: &'a mut SnapshotStore<D>,
-    machine: &'a mut M,
+    store: &'a mut SnapshotStore<ErasedDisk>,
+    machine: &'a mut ErasedMachine,
     sessions: &'a mut Sessions,
-    loads: Vec<Load<M::Loading>>,
+    loads: Vec<Load>,
     /// The groups to load, each with its latest life that has files.
     queue: VecDeque<OfGroup>,
     loaded: Vec<Loaded>,
@@ -47,9 +48,9 @@ struct Loader<'a, D: Disk, M: StateMachine> {
 }
 
 /// Loads the newest good snapshot of each group, by slot. Blocks on the disk.
-pub(crate) fn load_snapshots<D: Disk, M: StateMachine>(
-    store: &mut SnapshotStore<D>,
-    machine: &mut M,
+pub(crate) fn load_snapshots(
+    store: &mut SnapshotStore<ErasedDisk>,
+    machine: &mut ErasedMachine,
     sessions: &mut Sessions,
     groups: (&[(GroupId, u32)], &CoreSettings),
     fits: Fits<'_>,
@@ -59,12 +60,12 @@ pub(crate) fn load_snapshots<D: Disk, M: StateMachine>(
     load_fitting(store, machine, sessions, groups, fits, &mut Vec::new(), progress)
 }
 
-impl<D: Disk, M: StateMachine> Snapshots<D, M> {
+impl Snapshots {
     /// Loads the newest good snapshots that `fits` accepts into a replacement state machine. Blocks on the disk. The store's other
     /// events are handled afterwards.
     pub(crate) fn load_own(
         &mut self,
-        machine: &mut M,
+        machine: &mut ErasedMachine,
         sessions: &mut Sessions,
         groups: (&[(GroupId, u32)], &CoreSettings),
         fits: Fits<'_>,
@@ -75,9 +76,9 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
     }
 }
 
-fn load_fitting<D: Disk, M: StateMachine>(
-    store: &mut SnapshotStore<D>,
-    machine: &mut M,
+fn load_fitting(
+    store: &mut SnapshotStore<ErasedDisk>,
+    machine: &mut ErasedMachine,
     sessions: &mut Sessions,
     (sorted, settings): (&[(GroupId, u32)], &CoreSettings),
     fits: Fits<'_>,
@@ -121,7 +122,7 @@ fn load_fitting<D: Disk, M: StateMachine>(
     }
 }
 
-impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
+impl Loader<'_> {
     /// The newest file of a group's life that may be good.
     fn choose(&self, (slot, group, life): OfGroup) -> Option<&SnapshotHeader> {
         let is_good = |header: &&SnapshotHeader| (self.fits)(slot, header);

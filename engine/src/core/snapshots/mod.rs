@@ -20,7 +20,7 @@ mod transfers;
 use std::collections::VecDeque;
 
 use logdrive_shard::{GroupId, Moment, NodeId};
-use logdrive_wal::{Disk, Ticket};
+use logdrive_wal::{ErasedDisk, Ticket};
 
 use self::disk_plan::DiskPlan;
 use self::group::GroupSnapshots;
@@ -31,17 +31,17 @@ use self::status::SnapshotCounters;
 use self::stored::StoreWork;
 use self::transfers::Transfers;
 use super::base::slot::put;
-use crate::api::{CoreSettings, StateMachine};
+use crate::api::CoreSettings;
 use crate::snapshot::{SnapshotFileSettings, SnapshotOpenError, SnapshotStore, StoreEvent};
 
 /// The snapshot state of a core.
-pub(super) struct Snapshots<D: Disk, M: StateMachine> {
-    store: SnapshotStore<D>,
+pub(super) struct Snapshots {
+    store: SnapshotStore<ErasedDisk>,
     groups: Vec<GroupSnapshots>,
     due: VecDeque<u32>,
-    writings: Vec<Writing<M::View>>,
+    writings: Vec<Writing>,
     incoming: Vec<Incoming>,
-    installs: Vec<Install<M::Loading>>,
+    installs: Vec<Install>,
     slices: Slices,
     /// Until then, small snapshots share bundles.
     crowded_until: Moment,
@@ -77,11 +77,11 @@ pub(super) struct Snapshots<D: Disk, M: StateMachine> {
 }
 
 /// Opens the directory of snapshots.
-pub(super) fn open_store<D: Disk>(
-    disk: D,
+pub(super) fn open_store(
+    disk: ErasedDisk,
     settings: &CoreSettings,
     seed: u64,
-) -> Result<SnapshotStore<D>, SnapshotOpenError> {
+) -> Result<SnapshotStore<ErasedDisk>, SnapshotOpenError> {
     let snapshots = &settings.snapshots;
     // By default, reserve no more space for the log than its budget.
     let mut space_reserve_bytes = snapshots.files.space_reserve_bytes;
@@ -113,18 +113,18 @@ pub(super) fn open_store<D: Disk>(
     Ok(store)
 }
 
-impl<D: Disk, M: StateMachine> Snapshots<D, M> {
+impl Snapshots {
     /// The files that were found damaged since the core opened.
     pub(super) fn damaged_files(&self) -> u64 {
         self.store.stats().damaged
     }
 
     pub(super) fn new(
-        store: SnapshotStore<D>,
+        store: SnapshotStore<ErasedDisk>,
         slots: usize,
         seed: u64,
         settings: &CoreSettings,
-    ) -> Snapshots<D, M> {
+    ) -> Snapshots {
         Snapshots {
             store,
             groups: (0..slots).map(|_| GroupSnapshots::default()).collect(),
@@ -194,7 +194,7 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
     }
 
     /// The store, for queries.
-    pub(crate) fn store(&self) -> &SnapshotStore<D> {
+    pub(crate) fn store(&self) -> &SnapshotStore<ErasedDisk> {
         &self.store
     }
 

@@ -8,7 +8,7 @@ use crate::core::parts::Parts;
 
 /// Answers the reads whose tasks have ended, and queues the groups that waited.
 #[inline]
-pub(super) fn poll_helpers<D: Disk>(parts: &mut Parts<D>, helpers: &mut Helpers) {
+pub(super) fn poll_helpers(parts: &mut Parts, helpers: &mut Helpers) {
     while let Some(((slot, read), outcome)) = helpers.poll(parts.now) {
         let Some(LongRead { from, request_bytes, applied, age }) = read else {
             // After a panic the core applies the entry itself, and deals with what happens then.

@@ -5,7 +5,6 @@
 //! behind an entry that it refuses, so it also asks for a snapshot that fits.
 
 use logdrive_shard::{Append, LogIndex};
-use logdrive_wal::Disk;
 
 use crate::api::{StateMachine, is_system_group};
 use crate::core::base::arrears::{Arrears, Room};
@@ -32,9 +31,9 @@ pub(in crate::core) struct Admitted {
 
 /// Decides about an append that begins with committed entries.
 #[cold]
-pub(in crate::core) fn admit_committed<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &States<D, M>,
+pub(in crate::core) fn admit_committed(
+    host: &mut Host,
+    states: &States,
     link: usize,
     slot: u32,
     message: &Append,
@@ -91,7 +90,7 @@ fn take_turn(arrears: &mut Arrears, dynamic: &Dynamic) -> bool {
 
 /// Call it after applying.
 #[inline]
-pub(super) fn settle_arrears<D: Disk>(parts: &mut Parts<D>, dynamic: &Dynamic) {
+pub(super) fn settle_arrears(parts: &mut Parts, dynamic: &Dynamic) {
     if parts.arrears.bytes() > 0 && parts.groups.apply_queue_len() == 0 {
         parts.arrears.on_applied(parts.log.wal().durable(), parts.log.wal().last_ticket());
     }
@@ -101,7 +100,7 @@ pub(super) fn settle_arrears<D: Disk>(parts: &mut Parts<D>, dynamic: &Dynamic) {
     }
 }
 
-fn ask_for_state_that_fits<D: Disk>(parts: &mut Parts<D>, own_bytes: u64, room: u64, link: usize, slot: u32) {
+fn ask_for_state_that_fits(parts: &mut Parts, own_bytes: u64, room: u64, link: usize, slot: u32) {
     if !std::mem::replace(&mut parts.arrears.is_refusing, true) {
         tracing::warn!(
             core = parts.core_id.0,

@@ -2,9 +2,10 @@
 
 use logdrive_api::{is_time_entry, split_time};
 use logdrive_shard::{Group, Intent, LogIndex, Membership, SessionEntry, SessionOp};
-use logdrive_wal::{Disk, ReadDone};
+use logdrive_wal::ReadDone;
 
 use crate::api::{Change, ChangesError, SessionCall, StateMachine};
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::slot::SlotFlags;
 use crate::core::dynamic::procedures::identity::{has_committed_removal, retired_by};
 use crate::core::feeds::FeedRequest;
@@ -26,10 +27,10 @@ const JUMPED_INDEX_MIN: u64 = 1 << 40;
 const AHEAD_MAX: u64 = 1 << 32;
 
 /// Asks for a feed's next batch, and returns the request's id.
-pub(in crate::core) fn request_changes<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn request_changes(
+    parts: &mut Parts,
     rafts: &[Group],
-    states: &mut States<D, M>,
+    states: &mut States,
     request: FeedRequest,
 ) -> u64 {
     let id = states.feeds.new_id();
@@ -39,10 +40,10 @@ pub(in crate::core) fn request_changes<D: Disk, M: StateMachine>(
 
 /// Serves the feeds that wait for a group's entries up to `last`. Call it once they are applied, before they leave the cache.
 #[inline(never)]
-pub(in crate::core) fn wake_feeds<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn wake_feeds(
+    parts: &mut Parts,
     rafts: &[Group],
-    states: &mut States<D, M>,
+    states: &mut States,
     slot: u32,
     last: LogIndex,
 ) {
@@ -52,10 +53,10 @@ pub(in crate::core) fn wake_feeds<D: Disk, M: StateMachine>(
     }
 }
 
-pub(in crate::core) fn on_feed_read<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn on_feed_read(
+    parts: &mut Parts,
     rafts: &[Group],
-    states: &mut States<D, M>,
+    states: &mut States,
     ReadDone { token: id, result }: ReadDone,
 ) {
     let Some((source, request)) = states.feeds.end_read(id) else { return };
@@ -82,13 +83,7 @@ pub(in crate::core) fn on_feed_read<D: Disk, M: StateMachine>(
     }
 }
 
-fn serve_feed<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
-    rafts: &[Group],
-    states: &mut States<D, M>,
-    id: u64,
-    request: FeedRequest,
-) {
+fn serve_feed(parts: &mut Parts, rafts: &[Group], states: &mut States, id: u64, request: FeedRequest) {
     let slot = match feed_slot(rafts, &parts.groups, &request) {
         Ok(slot) => slot,
         Err(error) => return (request.reply)(Err(error)),
@@ -143,10 +138,10 @@ fn horizon(raft: &Group) -> LogIndex {
     }
 }
 
-fn read_changes<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+fn read_changes(
+    parts: &mut Parts,
     rafts: &[Group],
-    states: &mut States<D, M>,
+    states: &mut States,
     slot: u32,
     applied: LogIndex,
     id: u64,
@@ -167,8 +162,8 @@ fn read_changes<D: Disk, M: StateMachine>(
     }
 }
 
-fn answer_feed<'e, M: StateMachine>(
-    source: Source<'_, M>,
+fn answer_feed<'e>(
+    source: Source<'_>,
     request: FeedRequest,
     entries: impl Iterator<Item = (EntryKind, &'e [u8])>,
 ) {
@@ -195,21 +190,16 @@ fn answer_feed<'e, M: StateMachine>(
 }
 
 /// What turns a replica's entries into changes.
-struct Source<'a, M> {
-    machine: &'a M,
+struct Source<'a> {
+    machine: &'a ErasedMachine,
     outcomes: &'a Outcomes,
     raft: &'a Group,
     slot: u32,
     is_exact: bool,
 }
 
-impl<'a, M: StateMachine> Source<'a, M> {
-    fn new<D: Disk>(
-        parts: &Parts<D>,
-        rafts: &'a [Group],
-        states: &'a States<D, M>,
-        slot: u32,
-    ) -> Source<'a, M> {
+impl<'a> Source<'a> {
+    fn new(parts: &Parts, rafts: &'a [Group], states: &'a States, slot: u32) -> Source<'a> {
         let (machine, outcomes, raft) = (&states.machine, &states.sessions.outcomes, &rafts[slot as usize]);
         Source { machine, outcomes, raft, slot, is_exact: parts.level >= LEVEL_WITH_LIMITS }
     }

@@ -18,10 +18,9 @@
 use std::time::Duration;
 
 use logdrive_shard::{Group, LogIndex, NodeId};
-use logdrive_wal::Disk;
 
 use super::stops::{lift_stop, stop_group};
-use crate::api::{FROM_CRASHES, StateMachine};
+use crate::api::FROM_CRASHES;
 use crate::core::leadership::procedures::fitness::maybe_misplaced;
 use crate::core::machine::crash_marker::{Entries, Suspect};
 use crate::core::machine::panic_guard::PanicGuard;
@@ -32,11 +31,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(60);
 const PAUSE_MAX: Duration = Duration::from_secs(6 * 3600);
 
 /// Stops the groups whose entries have killed the process too often. Call it once the groups have started.
-pub(in crate::core) fn stop_after_crashes<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
-    rafts: &[Group],
-    guard: &mut PanicGuard<M>,
-) {
+pub(in crate::core) fn stop_after_crashes(parts: &mut Parts, rafts: &[Group], guard: &mut PanicGuard) {
     guard.suspects.retain(|group| parts.groups.slot_of(group).is_some());
     for slot in 0..rafts.len() as u32 {
         if parts.groups.table().is_free(slot) {
@@ -69,18 +64,14 @@ fn pause_before_retry(rafts: &[Group], me: NodeId, slot: u32, suspect: &Suspect)
 }
 
 #[inline]
-pub(in crate::core) fn retry_crashed_when_due<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
-    rafts: &[Group],
-    guard: &mut PanicGuard<M>,
-) {
+pub(in crate::core) fn retry_crashed_when_due(parts: &mut Parts, rafts: &[Group], guard: &mut PanicGuard) {
     while let Some(slot) = guard.suspects.take_retry(parts.now) {
         retry_crashed(parts, rafts, slot);
     }
 }
 
 #[cold]
-fn retry_crashed<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], slot: u32) {
+fn retry_crashed(parts: &mut Parts, rafts: &[Group], slot: u32) {
     let Some(failure) = parts.stops.failure(slot).filter(|it| it.message.starts_with(FROM_CRASHES)) else {
         return;
     };

@@ -1,15 +1,13 @@
 //! The points at which a machine in memory and a machine on disk take different paths.
 
-use logdrive_wal::Disk;
-
 use super::aside::poll_helpers;
 use super::catch_up::settle_arrears;
 use super::memory::apply_committed;
 use super::reads::serve_reads;
-use crate::api::StateMachine;
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::dispatch::{dispatch_disk_jobs, queue_committed};
 use crate::core::apply::disk::procedures::requests::queue_ready_reads;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::host::Host;
 use crate::core::machine::panic_guard::PanicGuard;
 use crate::core::scratch::Scratch;
@@ -19,11 +17,7 @@ use crate::core::states::States;
 
 /// Applies the committed entries and answers the reads that are ready, or queues both for the jobs of a machine on disk.
 #[inline]
-pub(in crate::core) fn apply_and_serve<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    scratch: &mut Scratch,
-) {
+pub(in crate::core) fn apply_and_serve(host: &mut Host, states: &mut States, scratch: &mut Scratch) {
     if states.backend.disk.is_some() {
         queue_committed(&mut host.parts, &host.rafts, &mut states.backend, &states.snapshots);
         queue_ready_reads(&mut host.parts, &host.rafts, &host.clocks, &states.machine, &mut states.backend);
@@ -37,12 +31,12 @@ pub(in crate::core) fn apply_and_serve<D: Disk, M: StateMachine>(
 
 /// Keeps the memory that a restart needs within the node's room. A machine on disk loads nothing at a restart.
 #[inline]
-pub(in crate::core) fn watch_restart_memory<D: Disk, M: StateMachine>(
-    host: &Host<D>,
-    machine: &M,
+pub(in crate::core) fn watch_restart_memory(
+    host: &Host,
+    machine: &ErasedMachine,
     backend: &Backend,
-    guard: &PanicGuard<M>,
-    snapshots: &mut Snapshots<D, M>,
+    guard: &PanicGuard,
+    snapshots: &mut Snapshots,
 ) {
     if backend.disk.is_none() {
         watch_shrinkage(host, machine, guard, snapshots);
@@ -51,10 +45,7 @@ pub(in crate::core) fn watch_restart_memory<D: Disk, M: StateMachine>(
 
 /// Makes this turn's jobs, if the machine is on disk.
 #[inline]
-pub(in crate::core) fn dispatch_jobs<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-) {
+pub(in crate::core) fn dispatch_jobs(host: &mut Host, states: &mut States) {
     if states.backend.disk.is_some() {
         dispatch_disk_jobs(host, states);
     }

@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 
 use logdrive_shard::LogIndex;
-use logdrive_wal::Disk;
 
 use crate::api::{MergeRefusal, StateMachine};
 use crate::core::apply::disk::ErrandState;
@@ -15,9 +14,9 @@ use crate::core::states::States;
 const PART_BYTES: usize = 1 << 20;
 
 /// Runs an errand on a group's state once that has reached the configuration at `index`. `None` means: call again.
-pub(in crate::core) fn run_errand<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn run_errand(
+    parts: &Parts,
+    states: &mut States,
     slot: u32,
     index: LogIndex,
     errand: Errand,
@@ -36,8 +35,8 @@ pub(in crate::core) fn run_errand<D: Disk, M: StateMachine>(
     None
 }
 
-fn run_in_memory<D: Disk, M: StateMachine>(
-    States { machine, sessions, guard, .. }: &mut States<D, M>,
+fn run_in_memory(
+    States { machine, sessions, guard, .. }: &mut States,
     slot: u32,
     errand: Errand,
 ) -> ErrandResult {

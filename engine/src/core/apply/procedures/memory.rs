@@ -4,7 +4,7 @@
 //! of that state is written only once the log has caught up.
 
 use logdrive_shard::{Group, LogIndex, Membership};
-use logdrive_wal::Disk;
+use logdrive_wal::Buggify;
 
 use super::changes::wake_feeds;
 use super::panics::{finish_rebuilds, on_panic};
@@ -12,6 +12,7 @@ use super::progress::{ENTRY_COST_BYTES, end_range};
 use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, Error, Plan, StateMachine};
 use crate::core::apply::helpers::Helpers;
 use crate::core::base::buggify::APPLY_ONE;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::slot::SlotFlags;
 use crate::core::dynamic::Dynamic;
 use crate::core::dynamic::procedures::seeds::maybe_reshape;
@@ -39,11 +40,7 @@ const CALL_BYTES: u64 = 64 << 10;
 const MARKED_CALLS_MAX: u64 = 16;
 
 /// Applies entries up to the turn's budget. The rest waits for the next turn.
-pub(super) fn apply_committed<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    scratch: &mut Scratch,
-) {
+pub(super) fn apply_committed(host: &mut Host, states: &mut States, scratch: &mut Scratch) {
     if host.parts.groups.apply_queue_len() == 0 {
         return;
     }
@@ -55,12 +52,7 @@ pub(super) fn apply_committed<D: Disk, M: StateMachine>(
 }
 
 /// Applies entries in one call of the state machine. True if there may be more for this turn: the call was ended early.
-fn apply_some<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    scratch: &mut Scratch,
-    budget: &mut u64,
-) -> bool {
+fn apply_some(host: &mut Host, states: &mut States, scratch: &mut Scratch, budget: &mut u64) -> bool {
     let mut ranges = std::mem::take(&mut scratch.ranges);
     let (is_cut, care) = choose_ranges(
         &mut host.parts,
@@ -89,9 +81,9 @@ fn apply_some<D: Disk, M: StateMachine>(
 }
 
 /// Returns false if the state machine failed.
-fn apply_ranges<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn apply_ranges(
+    host: &mut Host,
+    states: &mut States,
     scratch: &mut Scratch,
     mut ranges: Vec<ApplyRange>,
     budget: &mut u64,
@@ -186,9 +178,9 @@ fn apply_ranges<D: Disk, M: StateMachine>(
 }
 
 /// Updates the groups of a batch that was applied. Returns false if the state machine failed at a split or a merge.
-fn end_batch<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn end_batch(
+    host: &mut Host,
+    states: &mut States,
     scratch: &mut Scratch,
     mut ranges: Vec<ApplyRange>,
     configs: &[(u32, LogIndex, Vec<u8>)],
@@ -218,11 +210,11 @@ fn end_batch<D: Disk, M: StateMachine>(
 
 /// Dequeues groups and chooses the entries to apply now. Returns true if it stopped because of costly entries or suspects, and the
 /// care that the call needs.
-fn choose_ranges<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+fn choose_ranges(
+    parts: &mut Parts,
     rafts: &[Group],
     dynamic: &Dynamic,
-    (machine, guard, helpers): (&M, &PanicGuard<M>, &mut Helpers),
+    (machine, guard, helpers): (&ErasedMachine, &PanicGuard, &mut Helpers),
     ranges: &mut Vec<ApplyRange>,
     budget: &mut u64,
 ) -> (bool, Care) {
@@ -333,7 +325,7 @@ fn apply_limit(group: &Group, may_be_early: bool) -> LogIndex {
 
 /// Prefetches what the next groups in the apply queue need, in two stages: their states, and then what those point to.
 #[inline(always)]
-fn prefetch_apply_queue<D: Disk>(parts: &Parts<D>, raft: &[Group], is_first: bool) {
+fn prefetch_apply_queue(parts: &Parts, raft: &[Group], is_first: bool) {
     let groups = &parts.groups;
     let queued =
         |distance| (if is_first { 0 } else { distance }..distance + 1).map_while(|at| groups.peek_apply(at));

@@ -19,10 +19,9 @@
 //! voter runs a program that can continue, and accepts no transfer itself. If no voter can take over, it remains the leader.
 
 use logdrive_shard::{Group, LogIndex, SnapshotMeta};
-use logdrive_wal::Disk;
 
 use super::stops::stop_group;
-use crate::api::StateMachine;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::dynamic::Dynamic;
 use crate::core::dynamic::procedures::schedule::drop_seeds;
 use crate::core::groups::Groups;
@@ -42,9 +41,9 @@ use crate::snapshot::SnapshotHeader;
 
 /// A call of the state machine panicked; `ranges` (slot, last index) were to be applied.
 #[cold]
-pub(in crate::core) fn on_panic<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn on_panic(
+    host: &mut Host,
+    states: &mut States,
     panicked: Panicked,
     ranges: impl Iterator<Item = (u32, u64)>,
 ) {
@@ -67,7 +66,7 @@ pub(in crate::core) fn on_panic<D: Disk, M: StateMachine>(
 }
 
 /// Replaces the state machine with a new one.
-fn replace_machine<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+fn replace_machine(host: &mut Host, states: &mut States) {
     states.guard.note_panic();
     let Some(machine) = states.guard.new_machine(host.parts.groups.table()) else { return };
     let broken = std::mem::replace(&mut states.machine, machine);
@@ -80,11 +79,11 @@ fn replace_machine<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut St
 }
 
 /// Loads this core's snapshots into a new state machine, and queues the later entries to be applied again.
-pub(in crate::core) fn rebuild_states<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn rebuild_states(
+    parts: &mut Parts,
     rafts: &[Group],
     dynamic: &mut Dynamic,
-    states: &mut States<D, M>,
+    states: &mut States,
 ) {
     states.sessions.clear();
     drop_seeds(dynamic);
@@ -112,12 +111,12 @@ pub(in crate::core) fn rebuild_states<D: Disk, M: StateMachine>(
 }
 
 /// Resumes the snapshots of groups whose rebuild is complete.
-pub(super) fn finish_rebuilds<D: Disk, M: StateMachine>(
+pub(super) fn finish_rebuilds(
     rafts: &[Group],
     groups: &Groups,
     stops: &Stops,
-    guard: &mut PanicGuard<M>,
-    snapshots: &mut Snapshots<D, M>,
+    guard: &mut PanicGuard,
+    snapshots: &mut Snapshots,
 ) {
     for slot in guard.take_rebuilt(stops, groups, rafts) {
         resume_postponed_snapshot(groups, snapshots, slot);
@@ -125,11 +124,11 @@ pub(super) fn finish_rebuilds<D: Disk, M: StateMachine>(
 }
 
 /// Loads each group's newest good snapshot that is not ahead of its applied index. Returns their metadata by slot.
-fn load_own_snapshots<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
-    machine: &mut M,
+fn load_own_snapshots(
+    parts: &Parts,
+    machine: &mut ErasedMachine,
     sessions: &mut Sessions,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
 ) -> Vec<Option<SnapshotMeta>> {
     // A received snapshot that is not installed yet is ahead of the applied index.
     let fits = |slot: u32, header: &SnapshotHeader| {

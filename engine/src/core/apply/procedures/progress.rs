@@ -1,9 +1,7 @@
 //! Updating a group after its entries were applied, in memory or on disk.
 
 use logdrive_shard::{Group, LogIndex};
-use logdrive_wal::Disk;
 
-use crate::api::StateMachine;
 use crate::core::base::slot::SlotFlags;
 use crate::core::dynamic::Dynamic;
 use crate::core::groups::Groups;
@@ -18,11 +16,11 @@ pub(in crate::core) const ENTRY_COST_BYTES: u64 = 64;
 
 /// Updates a group after a range of its entries was applied.
 #[inline(always)]
-pub(in crate::core) fn end_range<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn end_range(
+    parts: &mut Parts,
     rafts: &[Group],
     dynamic: &mut Dynamic,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     range: ApplyRange,
 ) {
     let ApplyRange { slot, first, last, bytes } = range;
@@ -48,12 +46,7 @@ pub(in crate::core) fn end_range<D: Disk, M: StateMachine>(
 
 /// Releases cached entries that are applied here and known to every voter.
 #[inline(always)]
-pub(in crate::core) fn release_cache<D: Disk>(
-    rafts: &[Group],
-    groups: &mut Groups,
-    log: &mut Log<D>,
-    slot: u32,
-) {
+pub(in crate::core) fn release_cache(rafts: &[Group], groups: &mut Groups, log: &mut Log, slot: u32) {
     let hot = &mut groups[slot];
     if hot.window.first().is_some_and(|first| first <= hot.applied.0) {
         let done = hot.applied.next().min(rafts[slot as usize].needed_from());

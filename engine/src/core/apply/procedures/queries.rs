@@ -1,7 +1,5 @@
 //! Answering a local read: at once from memory, or later from a job.
 
-use logdrive_wal::Disk;
-
 use crate::api::{Error, StateMachine, clear_replies};
 use crate::core::apply::disk::procedures::requests::read_local_on_disk;
 use crate::core::host::Host;
@@ -12,9 +10,9 @@ use crate::ids::PortId;
 
 /// Serves a local read whose index is applied.
 #[inline]
-pub(in crate::core) fn query_local<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn query_local(
+    host: &mut Host,
+    states: &mut States,
     scratch: &mut Scratch,
     slot: u32,
     (port, token): (PortId, u64),

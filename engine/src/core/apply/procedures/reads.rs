@@ -1,9 +1,8 @@
 //! Answering reads from a state machine in memory.
 
-use logdrive_wal::Disk;
-
 use crate::api::{Plan, ReadPolicy, StateMachine, clear_replies};
 use crate::core::apply::helpers::LongRead;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::host::Host;
 use crate::core::machine::panic_guard::PanicGuard;
 use crate::core::machine::procedures::time::{read_after_time, time_to_read};
@@ -16,11 +15,7 @@ use crate::core::states::States;
 const PREFETCHED_MAX: usize = 128;
 
 /// Answers the reads whose round is confirmed and whose index is applied, up to the turn's budget.
-pub(super) fn serve_reads<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    scratch: &mut Scratch,
-) {
+pub(super) fn serve_reads(host: &mut Host, states: &mut States, scratch: &mut Scratch) {
     let mut budget = host.parts.settings.apply_bytes_per_turn.max(1);
     let mut prefetched_groups = 0;
     while budget > 0 && host.parts.groups.queued_reads().next().is_some() {
@@ -38,7 +33,7 @@ pub(super) fn serve_reads<D: Disk, M: StateMachine>(
 }
 
 /// Shows the machine the next ready reads. Returns the number of queued groups that it has looked at.
-fn prefetch_reads<D: Disk, M: StateMachine>(parts: &Parts<D>, machine: &M, guard: &PanicGuard<M>) -> usize {
+fn prefetch_reads(parts: &Parts, machine: &ErasedMachine, guard: &PanicGuard) -> usize {
     let (mut reads, mut count, mut groups) = ([(0, &[][..]); PREFETCHED_MAX], 0, 0);
     for slot in parts.groups.queued_reads() {
         let ready = parts.requests.ready_reads(slot, parts.groups[slot].applied);
@@ -58,9 +53,9 @@ fn prefetch_reads<D: Disk, M: StateMachine>(parts: &Parts<D>, machine: &M, guard
 }
 
 /// While a helper thread answers one read of a group, its other reads wait.
-fn serve_reads_of<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    States { machine, guard, backend, .. }: &mut States<D, M>,
+fn serve_reads_of(
+    host: &mut Host,
+    States { machine, guard, backend, .. }: &mut States,
     scratch: &mut Scratch,
     slot: u32,
     budget: &mut u64,
@@ -115,7 +110,7 @@ fn serve_reads_of<D: Disk, M: StateMachine>(
 
 /// Asks again for the cost of a read that has one, because a machine may know it only once it has answered.
 #[inline]
-fn charge_overrun<M: StateMachine>(machine: &M, (request, cost): (&[u8], u64), budget: &mut u64) {
+fn charge_overrun(machine: &ErasedMachine, (request, cost): (&[u8], u64), budget: &mut u64) {
     if cost > 0 {
         *budget = budget.saturating_sub(machine.query_cost(request).saturating_sub(cost));
     }
@@ -123,9 +118,9 @@ fn charge_overrun<M: StateMachine>(machine: &M, (request, cost): (&[u8], u64), b
 
 /// Asks the machine how to answer a read, and takes its cost from the budget.
 #[inline]
-fn plan<M: StateMachine>(
-    machine: &M,
-    guard: &PanicGuard<M>,
+fn plan(
+    machine: &ErasedMachine,
+    guard: &PanicGuard,
     (slot, time): (u32, u64),
     (request, cost): (&[u8], u64),
     can_wait: bool,

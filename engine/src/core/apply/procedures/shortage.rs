@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use logdrive_wal::Disk;
-
 use crate::api::{Shortage, StateMachine};
 use crate::core::apply::Backend;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::host::Host;
 use crate::core::machine::panic_guard::PanicGuard;
 use crate::core::peers::procedures::pulses::pulse_all;
@@ -17,12 +16,12 @@ use crate::core::snapshots::procedures::overdraft::abandon_overdrawn;
 const CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Finds out what this core is short of, and tells all peers at once when that changes.
-pub(in crate::core) fn watch_shortage<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &mut M,
+pub(in crate::core) fn watch_shortage(
+    host: &mut Host,
+    machine: &mut ErasedMachine,
     backend: &Backend,
-    guard: &PanicGuard<M>,
-    snapshots: &mut Snapshots<D, M>,
+    guard: &PanicGuard,
+    snapshots: &mut Snapshots,
 ) {
     if host.parts.now < host.parts.next_shortage_check {
         return;

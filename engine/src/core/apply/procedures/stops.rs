@@ -1,7 +1,6 @@
 //! Stopping a group at an entry that its state machine cannot apply, and letting it try again.
 
 use logdrive_shard::{Group, LogIndex, NodeId};
-use logdrive_wal::Disk;
 
 use crate::api::ApplyFailure;
 use crate::core::leadership::procedures::fitness::maybe_misplaced;
@@ -9,8 +8,8 @@ use crate::core::parts::Parts;
 use crate::node::LEVEL_WITH_LIMITS;
 
 /// Stops a group before the entry at `index`.
-pub(in crate::core) fn stop_group<D: Disk>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn stop_group(
+    parts: &mut Parts,
     rafts: &[Group],
     slot: u32,
     index: LogIndex,
@@ -38,7 +37,7 @@ pub(in crate::core) fn stop_group<D: Disk>(
 }
 
 /// Lets a stopped group try its entry again, and tells the other members: a leader that is still stopped need not wait to ask this one again.
-pub(in crate::core) fn lift_stop<D: Disk>(parts: &mut Parts<D>, slot: u32) {
+pub(in crate::core) fn lift_stop(parts: &mut Parts, slot: u32) {
     parts.stops.lift_stop(&mut parts.groups, slot);
     parts.balancer.forget_declines(slot);
     for at in (0..parts.peers.len()).filter(|_| parts.level >= LEVEL_WITH_LIMITS) {

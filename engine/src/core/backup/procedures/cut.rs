@@ -6,8 +6,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use logdrive_wal::Disk;
-
 use super::survey::{is_blank, replica_slots, replicas};
 use crate::core::backup::{ActiveHold, Backups, Confirmation, Mark};
 use crate::core::host::Host;
@@ -20,11 +18,7 @@ use crate::wire::maintenance::encode;
 /// The longest wait for the leaders' confirmations. The election timeout is usually shorter.
 const CONFIRMATION_MAX: Duration = Duration::from_secs(5);
 
-pub(super) fn on_hold<D: Disk>(
-    host: &mut Host<D>,
-    backups: &mut Backups,
-    hold: &Hold,
-) -> Option<Vec<Replica>> {
+pub(super) fn on_hold(host: &mut Host, backups: &mut Backups, hold: &Hold) -> Option<Vec<Replica>> {
     if backups.hold.is_some() || backups.confirmation.is_some() {
         return None;
     }
@@ -38,8 +32,8 @@ pub(super) fn on_hold<D: Disk>(
 }
 
 /// Ends a hold. `None` if the answer follows once the leaders have confirmed.
-pub(super) fn on_release<D: Disk>(
-    host: &mut Host<D>,
+pub(super) fn on_release(
+    host: &mut Host,
     backups: &mut Backups,
     from: (PortId, u64),
     release: &Release,
@@ -77,7 +71,7 @@ pub(super) fn on_release<D: Disk>(
 
 /// Ends a hold whose time is up. Call it before the turn appends the proposals that wait.
 #[inline]
-pub(in crate::core) fn expire_hold<D: Disk>(host: &mut Host<D>, backups: &mut Backups) {
+pub(in crate::core) fn expire_hold(host: &mut Host, backups: &mut Backups) {
     let Some(hold) = backups.hold.as_mut().filter(|hold| hold.until <= host.parts.now) else { return };
     host.parts.requests.waiting.release();
     if mutant::EXPIRED_HOLD_COUNTS.on() {
@@ -90,7 +84,7 @@ pub(in crate::core) fn expire_hold<D: Disk>(host: &mut Host<D>, backups: &mut Ba
 
 /// Answers a release once all its leaders have confirmed, or one cannot.
 #[inline]
-pub(in crate::core) fn poll_confirmation<D: Disk>(host: &mut Host<D>, backups: &mut Backups) {
+pub(in crate::core) fn poll_confirmation(host: &mut Host, backups: &mut Backups) {
     let Some(confirmation) = &mut backups.confirmation else { return };
     if let Some(answer) = decide(host, confirmation) {
         host.parts.requests.finish(confirmation.from, 0, Ok(Default::default()), &encode(&answer));
@@ -99,7 +93,7 @@ pub(in crate::core) fn poll_confirmation<D: Disk>(host: &mut Host<D>, backups: &
 }
 
 #[cold]
-fn decide<D: Disk>(host: &Host<D>, confirmation: &mut Confirmation) -> Option<Released> {
+fn decide(host: &Host, confirmation: &mut Confirmation) -> Option<Released> {
     let mut groups = Vec::new();
     confirmation.pending.retain(|(mark, round)| {
         let raft = &host.rafts[mark.slot as usize];
@@ -120,7 +114,7 @@ fn decide<D: Disk>(host: &Host<D>, confirmation: &mut Confirmation) -> Option<Re
     }
 }
 
-fn marks<D: Disk>(host: &Host<D>) -> Vec<Mark> {
+fn marks(host: &Host) -> Vec<Mark> {
     let mark = |slot: u32| {
         let raft = &host.rafts[slot as usize];
         Mark {

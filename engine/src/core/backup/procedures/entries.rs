@@ -1,10 +1,9 @@
 //! Reading committed entries for a backup, from the cache or as a change feed does from the disk.
 
 use logdrive_shard::{Group, LogIndex, Term};
-use logdrive_wal::{Disk, ReadDone};
+use logdrive_wal::ReadDone;
 
 use super::survey::find_replica;
-use crate::api::StateMachine;
 use crate::core::host::Host;
 use crate::core::log::record::note_kind;
 use crate::core::snapshots::procedures::bases::close_bases;
@@ -20,9 +19,9 @@ const READS_MAX: usize = 16;
 const BATCH_ENTRIES_MAX: u64 = 8192;
 
 /// `None` if the entries are being read, and the answer follows.
-pub(super) fn on_read_log<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(super) fn on_read_log(
+    host: &mut Host,
+    states: &mut States,
     from: (PortId, u64),
     read: ReadLog,
 ) -> Result<Option<Vec<LogEntry>>, Refusal> {
@@ -58,11 +57,7 @@ pub(super) fn on_read_log<D: Disk, M: StateMachine>(
 }
 
 /// Answers the request that a read of the disk was for. Gives the read back if it is a change feed's.
-pub(in crate::core) fn on_log_read<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    done: ReadDone,
-) -> Option<ReadDone> {
+pub(in crate::core) fn on_log_read(host: &mut Host, states: &mut States, done: ReadDone) -> Option<ReadDone> {
     let Some((from, read)) = states.backups.reads.remove(&done.token) else { return Some(done) };
     // The group may have been compacted, replaced or removed during the read.
     let answer = continuing_slot(host, &read).and_then(|slot| {
@@ -79,7 +74,7 @@ pub(in crate::core) fn on_log_read<D: Disk, M: StateMachine>(
 }
 
 /// The slot whose log has the entry that the coordinator has last. An index alone would not tell two histories apart.
-fn continuing_slot<D: Disk>(host: &Host<D>, read: &ReadLog) -> Result<u32, Refusal> {
+fn continuing_slot(host: &Host, read: &ReadLog) -> Result<u32, Refusal> {
     let slot = find_replica(&host.rafts, &host.parts.groups, read.group, &read.origin)?;
     let raft = &host.rafts[slot as usize];
     match raft.term_at(LogIndex(read.after)) {

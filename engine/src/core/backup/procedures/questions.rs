@@ -1,12 +1,10 @@
 //! Passing each question of a backup to its procedure.
 
 use logdrive_shard::LogIndex;
-use logdrive_wal::Disk;
 
 use super::cut::{on_hold, on_release};
 use super::entries::on_read_log;
 use super::survey::{find_replica, survey};
-use crate::api::StateMachine;
 use crate::core::host::Host;
 use crate::core::snapshots::procedures::bases::{open_base, read_base};
 use crate::core::snapshots::procedures::pins::{end_lease, on_renew, pin_log, take_lease};
@@ -18,9 +16,9 @@ use crate::wire::maintenance::backup::{
 use crate::wire::maintenance::{Question, Request, encode};
 
 /// `None` if the request cannot be read. `Some(None)` if it is answered later.
-pub(in crate::core) fn on_backup_question<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn on_backup_question(
+    host: &mut Host,
+    states: &mut States,
     from: (PortId, u64),
     request: Request<'_>,
 ) -> Option<Option<Vec<u8>>> {
@@ -51,11 +49,7 @@ fn answer<Q: Question>(
     Some(procedure(request.question()?).map(|answer| encode(&answer)))
 }
 
-fn on_open_base<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    open: &OpenBase,
-) -> Result<Option<Vec<u8>>, Refusal> {
+fn on_open_base(host: &mut Host, states: &mut States, open: &OpenBase) -> Result<Option<Vec<u8>>, Refusal> {
     take_lease(host, states, open.backup)?;
     let slot = find_replica(&host.rafts, &host.parts.groups, open.group, &open.origin)?;
     let opened = open_base(host, states, open.backup, slot);

@@ -1,7 +1,6 @@
 //! Listing the groups that a core has, or once had.
 
 use logdrive_shard::{Group, GroupId, LogIndex, Lost};
-use logdrive_wal::Disk;
 
 use crate::core::backup::Backups;
 use crate::core::base::replica::LocalReplica;
@@ -13,7 +12,7 @@ use crate::core::log::record::{decode_origin, decode_state};
 use crate::wire::groups::GroupOrigin;
 use crate::wire::maintenance::backup::{Census, Departure, Refusal, Replica};
 
-pub(super) fn survey<D: Disk>(host: &Host<D>, backups: &Backups) -> Census {
+pub(super) fn survey(host: &Host, backups: &Backups) -> Census {
     let (groups, table) = (&host.parts.groups, host.parts.groups.table());
     let vacant = table.dynamic().filter(|(slot, _)| groups.is_vacant(*slot));
     let vacant = vacant.filter_map(|(slot, id)| departure(id, table.origin(slot)?, groups.replica(slot)));
@@ -29,7 +28,7 @@ pub(super) fn survey<D: Disk>(host: &Host<D>, backups: &Backups) -> Census {
     }
 }
 
-pub(super) fn replicas<D: Disk>(host: &Host<D>) -> Vec<Replica> {
+pub(super) fn replicas(host: &Host) -> Vec<Replica> {
     let groups = &host.parts.groups;
     let describe = |slot: u32| {
         let raft = &host.rafts[slot as usize];
@@ -55,7 +54,7 @@ pub(super) fn replica_slots<'a>(rafts: &'a [Group], groups: &'a Groups) -> impl 
     (0..rafts.len() as u32).filter(|slot| has_replica(rafts, groups, *slot))
 }
 
-pub(super) fn is_blank<D: Disk>(host: &Host<D>, slot: u32) -> bool {
+pub(super) fn is_blank(host: &Host, slot: u32) -> bool {
     let raft = &host.rafts[slot as usize];
     raft.last_index() == LogIndex(0) && raft.lost() == Lost::default() && !host.dynamic.is_log_untouched(slot)
 }

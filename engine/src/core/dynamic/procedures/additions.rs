@@ -2,12 +2,11 @@
 //! The leader then renews their leases until they have caught up, because only then does their data take that room.
 
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId};
-use logdrive_wal::Disk;
 
 use super::claims::is_splitting;
 use super::room::secure_room;
 use super::schedule::{after_elections, poll_dynamic_soon};
-use crate::api::{Busy, Error, StateMachine};
+use crate::api::{Busy, Error};
 use crate::core::dynamic::Addition;
 use crate::core::host::Host;
 use crate::core::lifecycle::procedures::hosting::hosted_slot;
@@ -20,9 +19,9 @@ use crate::ids::{PortId, Slot};
 /// A change waits for answers, or for room that other groups have leased, for this many election timeouts.
 const WAIT_ELECTIONS: u32 = 5;
 
-pub(in crate::core) fn on_change<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn on_change(
+    host: &mut Host,
+    states: &mut States,
     from: (PortId, u64),
     slot: Slot,
     change: &MembershipChange,
@@ -55,7 +54,7 @@ pub(in crate::core) fn on_change<D: Disk, M: StateMachine>(
 }
 
 /// In ascending order, as room is leased.
-fn added_nodes<D: Disk>(host: &Host<D>, slot: u32, change: &MembershipChange) -> Vec<NodeId> {
+fn added_nodes(host: &Host, slot: u32, change: &MembershipChange) -> Vec<NodeId> {
     let added = change.steps.iter().filter_map(|step| match step {
         MemberStep::AddLearner(node) | MemberStep::AddVoter(node) => Some(*node),
         _ => None,
@@ -66,7 +65,7 @@ fn added_nodes<D: Disk>(host: &Host<D>, slot: u32, change: &MembershipChange) ->
     nodes
 }
 
-pub(super) fn poll_additions<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+pub(super) fn poll_additions(host: &mut Host, states: &mut States) {
     let mut additions = std::mem::take(&mut host.dynamic.additions);
     additions.retain_mut(|addition| {
         if let Some(index) = addition.appended {
@@ -86,9 +85,9 @@ pub(super) fn poll_additions<D: Disk, M: StateMachine>(host: &mut Host<D>, state
 }
 
 /// Returns whether a new member is still catching up to `index`, with this node as its leader. A split takes the group's lease over.
-fn renew_leases<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn renew_leases(
+    host: &mut Host,
+    states: &mut States,
     Addition { group, nodes, ends_at, .. }: &mut Addition,
     index: LogIndex,
 ) -> bool {
@@ -108,9 +107,9 @@ fn renew_leases<D: Disk, M: StateMachine>(
 }
 
 /// Returns the index of the change once it is appended. A node that does not answer protects itself when it catches up.
-fn poll_addition<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn poll_addition(
+    host: &mut Host,
+    states: &mut States,
     Addition { from, group, change, nodes, ends_at, .. }: &Addition,
 ) -> Result<Option<LogIndex>, Error> {
     let slot = hosted_slot(&host.parts.groups, *group).ok_or(Error::NoSuchGroup)?;
@@ -123,7 +122,7 @@ fn poll_addition<D: Disk, M: StateMachine>(
     append_change(host, *from, slot, change).map(|()| Some(host.rafts[slot as usize].last_index()))
 }
 
-fn fail<D: Disk>(host: &mut Host<D>, from: (PortId, u64), error: Error) {
+fn fail(host: &mut Host, from: (PortId, u64), error: Error) {
     host.parts.counters.busy += u64::from(matches!(error, Error::Busy { .. }));
     host.parts.requests.finish(from, 0, Err(error), &[]);
 }

@@ -1,7 +1,6 @@
 //! What follows for whole groups when a configuration is applied.
 
 use logdrive_shard::{Group, Intent, LogIndex, Membership, NodeId};
-use logdrive_wal::Disk;
 
 use super::claims::end_lease;
 use super::discard::{bury_soon, discard_unborn, discard_unborn_everywhere};
@@ -18,9 +17,9 @@ use crate::core::snapshots::procedures::queue::resume_snapshot_after_split;
 use crate::mutant;
 
 /// The applied configuration is about to change from `before` to the one in the next configuration entry.
-pub(in crate::core) fn on_intent_replaced<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    snapshots: &mut Snapshots<D, M>,
+pub(in crate::core) fn on_intent_replaced(
+    host: &mut Host,
+    snapshots: &mut Snapshots,
     slot: u32,
     (index, before): (LogIndex, &Membership),
     next: &Membership,
@@ -45,8 +44,8 @@ pub(in crate::core) fn on_intent_replaced<D: Disk, M: StateMachine>(
 }
 
 /// A configuration was applied, from the log or from a snapshot.
-pub(in crate::core) fn on_members_applied<D: Disk>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn on_members_applied(
+    parts: &mut Parts,
     rafts: &[Group],
     dynamic: &mut Dynamic,
     slot: u32,

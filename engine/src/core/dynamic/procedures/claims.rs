@@ -1,7 +1,6 @@
 //! The room that a core has leased to splits and moves, and the snapshots that it owes.
 
 use logdrive_shard::{Group, GroupId, Intent, LogIndex};
-use logdrive_wal::Disk;
 
 use crate::api::{CoreSettings, StateMachine};
 use crate::core::dynamic::Dynamic;
@@ -81,12 +80,7 @@ pub(super) fn is_splitting(raft: &Group) -> bool {
 }
 
 /// Ends the leases that have run out, and asks for the snapshots that are owed.
-pub(super) fn poll_claims<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
-    rafts: &[Group],
-    dynamic: &mut Dynamic,
-    snapshots: &mut Snapshots<D, M>,
-) {
+pub(super) fn poll_claims(parts: &Parts, rafts: &[Group], dynamic: &mut Dynamic, snapshots: &mut Snapshots) {
     if dynamic.claims.is_empty() {
         return;
     }

@@ -3,24 +3,22 @@
 //! Such a node may have forgotten votes and acknowledgements, and whole groups. So until the cluster is recovered, none of its replicas
 //! campaigns, not even one that appears later. Without a leader, nothing is acknowledged or served.
 
-use logdrive_wal::Disk;
-
 use crate::core::host::Host;
 use crate::core::machine::split::SEED_TERM;
 use crate::core::step::end_step;
 
 /// Holds back all replicas, and those that this node gets until [`end_copy`].
-pub(in crate::core) fn begin_copy<D: Disk>(host: &mut Host<D>) {
+pub(in crate::core) fn begin_copy(host: &mut Host) {
     host.dynamic.registry.set_awaits_recovery(true);
     (0..host.rafts.len() as u32).for_each(|slot| maybe_hold_back(host, slot));
 }
 
 /// Lets new replicas start as usual. Those that are held back follow the leaders that the recovery has made.
-pub(in crate::core) fn end_copy<D: Disk>(host: &Host<D>) {
+pub(in crate::core) fn end_copy(host: &Host) {
     host.dynamic.registry.set_awaits_recovery(false);
 }
 
-pub(super) fn maybe_hold_back<D: Disk>(host: &mut Host<D>, slot: u32) {
+pub(super) fn maybe_hold_back(host: &mut Host, slot: u32) {
     let (groups, raft) = (&host.parts.groups, &host.rafts[slot as usize]);
     // The child of a split gets its configuration with its seed, and needs no leader for that.
     let awaits_seed = groups.table().is_dynamic(slot) && raft.number().is_some();

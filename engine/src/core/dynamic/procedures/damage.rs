@@ -2,7 +2,6 @@
 //! that survives the damage does not tell whether there are other copies.
 
 use logdrive_shard::{Group, HardState};
-use logdrive_wal::Disk;
 
 use super::schedule::poll_dynamic_soon;
 use crate::core::dynamic::Dynamic;
@@ -20,8 +19,8 @@ pub(in crate::core) fn has_unknown_losses(dynamic: &Dynamic) -> bool {
 
 /// Gives up the untouched logs that a frame would write to. Learners and stale replicas send no such messages.
 #[cold]
-pub(in crate::core) fn give_up_logs_for<D: Disk>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn give_up_logs_for(
+    parts: &mut Parts,
     rafts: &[Group],
     dynamic: &mut Dynamic,
     at: usize,
@@ -45,8 +44,8 @@ pub(in crate::core) fn give_up_logs_for<D: Disk>(
 }
 
 /// Restarts an untouched log, so that a leader can restore it. Returns false if the group cannot take messages yet.
-pub(super) fn give_up_untouched_log<D: Disk>(
-    parts: &mut Parts<D>,
+pub(super) fn give_up_untouched_log(
+    parts: &mut Parts,
     rafts: &[Group],
     dynamic: &mut Dynamic,
     slot: u32,
@@ -66,7 +65,7 @@ pub(super) fn give_up_untouched_log<D: Disk>(
     true
 }
 
-pub(super) fn poll_untouched_logs<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], dynamic: &mut Dynamic) {
+pub(super) fn poll_untouched_logs(parts: &mut Parts, rafts: &[Group], dynamic: &mut Dynamic) {
     let due = dynamic.untouched.iter().filter(|(_, untouched)| untouched.is_given_up);
     for slot in due.map(|(slot, _)| *slot).collect::<Vec<_>>() {
         give_up_untouched_log(parts, rafts, dynamic, slot);
@@ -74,10 +73,10 @@ pub(super) fn poll_untouched_logs<D: Disk>(parts: &mut Parts<D>, rafts: &[Group]
 }
 
 /// Records a group's losses before the group does anything: the log reports damage only until it is overwritten.
-pub(in crate::core) fn write_losses<D: Disk>(
+pub(in crate::core) fn write_losses(
     rafts: &[Group],
     groups: &mut Groups,
-    log: &mut Log<D>,
+    log: &mut Log,
     slot: u32,
     state: HardState,
 ) {

@@ -1,7 +1,6 @@
 //! Appending the configurations that declare an intent or a preferred leader.
 
 use logdrive_shard::{Group, INTENT_BYTES_MAX, Intent, LogIndex, MEMBERSHIP_BYTES_MAX, NodeId};
-use logdrive_wal::Disk;
 
 use crate::api::{Busy, Error};
 use crate::core::base::errors::busy;
@@ -14,11 +13,7 @@ use crate::core::requests::procedures::refusals::{not_leader, refused_change};
 use crate::core::step::end_step;
 
 /// Appends a configuration that sets or clears the intent, and returns its index.
-pub(super) fn declare<D: Disk>(
-    host: &mut Host<D>,
-    slot: u32,
-    intent: Option<Intent>,
-) -> Result<LogIndex, Error> {
+pub(super) fn declare(host: &mut Host, slot: u32, intent: Option<Intent>) -> Result<LogIndex, Error> {
     if host.rafts[slot as usize].has_reshaped_in_term() {
         return Err(busy(Busy::ChangePending));
     }
@@ -30,11 +25,7 @@ pub(super) fn declare<D: Disk>(
 }
 
 /// Appends a configuration that prefers another leader, and returns its index.
-pub(super) fn declare_preferred<D: Disk>(
-    host: &mut Host<D>,
-    slot: u32,
-    node: NodeId,
-) -> Result<LogIndex, Error> {
+pub(super) fn declare_preferred(host: &mut Host, slot: u32, node: NodeId) -> Result<LogIndex, Error> {
     admit_intent(&host.parts.groups, &host.parts.log, slot)?;
     let appended = host.step(slot, |group, env| group.declare_preferred(env, node));
     end_step(host, slot);
@@ -43,7 +34,7 @@ pub(super) fn declare_preferred<D: Disk>(
 }
 
 /// These entries may use the headroom and exceed the group's limit, because they lead to space being freed.
-pub(super) fn admit_intent<D: Disk>(groups: &Groups, log: &Log<D>, slot: u32) -> Result<(), Error> {
+pub(super) fn admit_intent(groups: &Groups, log: &Log, slot: u32) -> Result<(), Error> {
     if groups[slot].flags.has(SlotFlags::UNWRITTEN) {
         return Err(log.out_of_space());
     }
@@ -51,7 +42,7 @@ pub(super) fn admit_intent<D: Disk>(groups: &Groups, log: &Log<D>, slot: u32) ->
 }
 
 /// Checks that this node leads the group, and that no operation has to finish first.
-pub(super) fn check_may_start<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32) -> Result<(), Error> {
+pub(super) fn check_may_start(parts: &Parts, rafts: &[Group], slot: u32) -> Result<(), Error> {
     let raft = &rafts[slot as usize];
     match raft.membership().intent() {
         _ if parts.groups.is_vacant(slot) => Err(Error::NoSuchGroup),

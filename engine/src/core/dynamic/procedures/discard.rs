@@ -1,7 +1,6 @@
 //! Removing groups that cannot commit their own removal.
 
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment, NodeId};
-use logdrive_wal::Disk;
 
 use super::identity::{UNBORN, child_of};
 use super::schedule::poll_dynamic_soon;
@@ -16,7 +15,7 @@ use crate::node::LEVEL_WITH_LIMITS;
 use crate::wire::groups::{GroupMessage, GroupOrigin};
 
 /// [`discard_unborn`] here, and on the founders that are connected.
-pub(super) fn discard_unborn_everywhere<D: Disk>(host: &mut Host<D>, group: GroupId, origin: &GroupOrigin) {
+pub(super) fn discard_unborn_everywhere(host: &mut Host, group: GroupId, origin: &GroupOrigin) {
     discard_unborn(host, group, origin);
     for at in 0..host.parts.peers.len() {
         let link = &mut host.parts.peers[at];
@@ -27,7 +26,7 @@ pub(super) fn discard_unborn_everywhere<D: Disk>(host: &mut Host<D>, group: Grou
 }
 
 /// Removes a group whose other members have all left the cluster, so that this replica can never commit the removal.
-pub(super) fn remove_if_left_behind<D: Disk>(host: &mut Host<D>, slot: u32) -> bool {
+pub(super) fn remove_if_left_behind(host: &mut Host, slot: u32) -> bool {
     let (raft, me) = (&host.rafts[slot as usize], host.parts.me);
     let Some(founding) = host.parts.groups.table().origin(slot).map(GroupOrigin::founding) else {
         return false;
@@ -46,7 +45,7 @@ pub(super) fn remove_if_left_behind<D: Disk>(host: &mut Host<D>, slot: u32) -> b
 }
 
 /// Removes a group that can never have a leader, and so cannot commit its own removal.
-pub(super) fn discard_unborn<D: Disk>(host: &mut Host<D>, group: GroupId, origin: &GroupOrigin) {
+pub(super) fn discard_unborn(host: &mut Host, group: GroupId, origin: &GroupOrigin) {
     let Some(slot) = hosted_slot(&host.parts.groups, group) else { return };
     if host.parts.groups.table().origin(slot) == Some(origin)
         && host.rafts[slot as usize].last_index() == LogIndex(0)
@@ -69,7 +68,7 @@ pub(super) fn bury_soon(
 }
 
 /// Discards the child of a split that recovery has found to be called off.
-pub(in crate::core) fn discard_reserved<D: Disk>(host: &mut Host<D>, reservation: Reservation) {
+pub(in crate::core) fn discard_reserved(host: &mut Host, reservation: Reservation) {
     let Reservation { parent, index, child, membership } = reservation;
     // The previous run may have ended before it buried the child.
     let reserved = hosted_slot(&host.parts.groups, parent)

@@ -3,12 +3,11 @@
 use std::sync::Arc;
 
 use logdrive_shard::{CONSUMERS_MAX, Consumer, GroupId, LogIndex, SESSION_HEADER_MAX};
-use logdrive_wal::Disk;
 
 use super::schedule::{after_elections, poll_again};
 use super::terms::maybe_renew_term;
 use super::watches::{FREEZE_LEAD_MAX, OTHER_HISTORY_LEAD_MIN, obstacle};
-use crate::api::{MergeRefusal, StateMachine};
+use crate::api::MergeRefusal;
 use crate::core::apply::procedures::errands::run_errand;
 use crate::core::base::board::{Packed, Sighting};
 use crate::core::dynamic::{Delivery, MergeStep};
@@ -39,9 +38,9 @@ pub(super) struct Sides {
 }
 
 /// Returns whether the log has the whole parcel. An error calls the merge off.
-pub(super) fn gather<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(super) fn gather(
+    host: &mut Host,
+    states: &mut States,
     slot: u32,
     step: &mut MergeStep,
     sides: Sides,
@@ -89,9 +88,9 @@ pub(super) fn gather<D: Disk, M: StateMachine>(
 }
 
 /// Asks the state machine about a parcel. `None` until it has answered.
-fn accept<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn accept(
+    host: &mut Host,
+    states: &mut States,
     slot: u32,
     (right, seen): (GroupId, &Sighting),
     parcel: Arc<Vec<u8>>,
@@ -116,12 +115,7 @@ fn accept<D: Disk, M: StateMachine>(
 }
 
 /// Appends empty entries towards `until`. Returns whether there were any.
-fn fill<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    slot: u32,
-    until: LogIndex,
-) -> bool {
+fn fill(host: &mut Host, states: &mut States, slot: u32, until: LogIndex) -> bool {
     let last = host.rafts[slot as usize].last_index();
     // A full log takes empty entries into the room that it keeps for elections.
     if last >= until
@@ -135,12 +129,7 @@ fn fill<D: Disk, M: StateMachine>(
     (last.0..until.0).take_while(|_| append(host, states, slot, (EntryKind::Empty, &[]))).count() > 0
 }
 
-fn append_piece<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    slot: u32,
-    delivery: &mut Delivery,
-) -> bool {
+fn append_piece(host: &mut Host, states: &mut States, slot: u32, delivery: &mut Delivery) -> bool {
     let room = (host.parts.settings.payload_bytes_max as usize).saturating_sub(SESSION_HEADER_MAX);
     let rest = &delivery.parcel[delivery.appended_bytes..];
     let piece = &rest[..rest.len().min(PIECE_BYTES_MAX).min(room)];
@@ -154,14 +143,13 @@ fn append_piece<D: Disk, M: StateMachine>(
     is_appended
 }
 
-fn append<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    States { machine, backend, snapshots, .. }: &mut States<D, M>,
+fn append(
+    host: &mut Host,
+    States { machine, backend, snapshots, .. }: &mut States,
     slot: u32,
     entry: (EntryKind, &[u8]),
 ) -> bool {
-    let admit = |host: &mut Host<D>, slot, bytes| {
-        admit_entry(&host.parts, &host.rafts, backend, snapshots, slot, bytes)
-    };
+    let admit =
+        |host: &mut Host, slot, bytes| admit_entry(&host.parts, &host.rafts, backend, snapshots, slot, bytes);
     append_if(host, machine, Slot(slot), entry, admit).is_ok()
 }

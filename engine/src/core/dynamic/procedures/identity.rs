@@ -4,6 +4,7 @@ use logdrive_shard::{Group, GroupId, Intent, LogIndex, Membership, RESTORED_SPLI
 use logdrive_wal::Disk;
 
 use crate::api::StateMachine;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::replica::{CommittedMembership, LocalReplica};
 use crate::core::dynamic::Dynamic;
 use crate::core::groups::Groups;
@@ -33,12 +34,12 @@ pub(in crate::core) fn retired_by(groups: &Groups, group: GroupId) -> Option<Box
 }
 
 /// What this core knows about an id; `None` while its binding is not durable.
-pub(super) fn id_status<D: Disk, M: StateMachine>(
+pub(super) fn id_status(
     rafts: &[Group],
     dynamic: &Dynamic,
     groups: &Groups,
-    log: &Log<D>,
-    machine: &M,
+    log: &Log,
+    machine: &ErasedMachine,
     group: GroupId,
 ) -> Option<IdStatus> {
     let stage_of = |replica: &LocalReplica| match replica.retired_by.as_deref() {
@@ -106,11 +107,11 @@ pub(super) fn child_of(
 }
 
 /// Whether the log before this applied configuration may be needed to derive a child's state.
-pub(in crate::core) fn is_child_at_risk<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+pub(in crate::core) fn is_child_at_risk(
+    parts: &Parts,
     rafts: &[Group],
     dynamic: &Dynamic,
-    machine: &M,
+    machine: &ErasedMachine,
     slot: u32,
     index: LogIndex,
     applied: &Membership,

@@ -61,9 +61,9 @@ impl Findings {
 
 /// Asks `nodes` about the id of a group that has or would have this root, and returns their answers so far. With an origin, those that
 /// have the id free bind it.
-pub(super) fn inquire<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(super) fn inquire(
+    host: &mut Host,
+    states: &mut States,
     (group, root): (GroupId, GroupId),
     nodes: &[NodeId],
     bind: Option<&GroupOrigin>,
@@ -104,8 +104,8 @@ pub(super) fn inquire<D: Disk, M: StateMachine>(
 }
 
 /// Whether a peer has named another core than the root's. On the root's core, the id may belong to the very group in question.
-fn is_on_other_core<D: Disk>(
-    parts: &Parts<D>,
+fn is_on_other_core(
+    parts: &Parts,
     dynamic: &Dynamic,
     (group, root): (GroupId, GroupId),
     node: NodeId,
@@ -116,8 +116,8 @@ fn is_on_other_core<D: Disk>(
     })
 }
 
-pub(super) fn ask_for_room<D: Disk>(
-    parts: &mut Parts<D>,
+pub(super) fn ask_for_room(
+    parts: &mut Parts,
     config: &ShardConfig,
     dynamic: &mut Dynamic,
     group: GroupId,
@@ -157,8 +157,8 @@ impl Answer for RoomAnswer {
 }
 
 /// Asks the cores of a node, and returns their latest answers, with `None` for each that is awaited. An unreachable node has none.
-fn ask_node<D: Disk, A: Answer>(
-    parts: &mut Parts<D>,
+fn ask_node<A: Answer>(
+    parts: &mut Parts,
     config: &ShardConfig,
     dynamic: &mut Dynamic,
     (group, root): (GroupId, GroupId),
@@ -232,9 +232,9 @@ pub(super) fn end_inquiries(dynamic: &mut Dynamic) {
     dynamic.inquiries.retain(|_, inquiry| std::mem::take(&mut inquiry.is_needed));
 }
 
-pub(super) fn send_report<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(super) fn send_report(
+    host: &mut Host,
+    states: &mut States,
     at: usize,
     group: GroupId,
     bind: Option<&GroupOrigin>,
@@ -280,9 +280,9 @@ pub(super) fn on_room_answer(
     }
 }
 
-fn answer_inquiry<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn answer_inquiry(
+    host: &mut Host,
+    states: &mut States,
     group: GroupId,
     bind: Option<&GroupOrigin>,
 ) -> Option<IdStatus> {

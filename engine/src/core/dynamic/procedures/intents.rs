@@ -29,9 +29,10 @@ use super::refound::advance_refounding;
 use super::room::secure_room;
 use super::slots::slot_for;
 use super::terms::maybe_renew_term;
-use crate::api::{Error, StateMachine};
+use crate::api::Error;
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::split::accepts_split;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::host::Host;
 use crate::core::lifecycle::procedures::numbers::on_removal_reported;
 use crate::core::requests::procedures::refusals::{refused_change, stopped_error};
@@ -42,7 +43,7 @@ use crate::core::step::end_step;
 use crate::mutant;
 use crate::wire::groups::{GroupOrigin, Stage};
 
-pub(super) fn poll_intents<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+pub(super) fn poll_intents(host: &mut Host, states: &mut States) {
     host.dynamic.intents.retain(|&slot| host.rafts[slot as usize].membership().intent().is_some());
     for slot in host.dynamic.intents.clone() {
         resume_snapshot_after_split(&mut states.snapshots, slot);
@@ -86,11 +87,11 @@ pub(super) fn poll_intents<D: Disk, M: StateMachine>(host: &mut Host<D>, states:
 }
 
 /// Replaces the voters. The group refuses until the new ones have caught up.
-fn advance_move<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+fn advance_move(
+    host: &mut Host,
+    machine: &ErasedMachine,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     from: &[NodeId],
     to: &[NodeId],
@@ -116,9 +117,9 @@ fn advance_move<D: Disk, M: StateMachine>(
     appended.map(drop).map_err(refused_change)
 }
 
-fn advance_split<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn advance_split(
+    host: &mut Host,
+    states: &mut States,
     slot: u32,
     index: LogIndex,
     membership: &Membership,
@@ -152,7 +153,7 @@ fn advance_split<D: Disk, M: StateMachine>(
 
 /// Leaves a tombstone for each cancelled child whose id is still free here. If only a minority had one, a repeated split could
 /// succeed without them, and they could never hold its child.
-pub(super) fn bury_cancelled<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+pub(super) fn bury_cancelled(host: &mut Host, states: &mut States) {
     for (child, origin) in std::mem::take(&mut host.dynamic.cancelled) {
         if host.dynamic.registry.get(child).is_none()
             && slot_for(host, states, child, &origin, true).is_some()

@@ -17,13 +17,12 @@
 //! `CommitMerge` is a step of its own because a forced recovery commits the end of a log, which must not decide a merge.
 
 use logdrive_shard::{GroupId, Intent, LogIndex};
-use logdrive_wal::Disk;
 
 use super::declare::declare;
 use super::gather::{Sides, gather};
 use super::schedule::after_elections;
 use super::watches::{ask_to_freeze, sight, watch};
-use crate::api::{Error, GroupOperation, StateMachine};
+use crate::api::{Error, GroupOperation};
 use crate::core::base::board::Sighting;
 use crate::core::dynamic::MergeStep;
 use crate::core::host::Host;
@@ -36,9 +35,9 @@ const LINGER_ELECTIONS: u32 = 1;
 const HELD_ELECTIONS: u32 = 300;
 
 /// Takes the next step for a group whose last configuration is committed, at `index`, and has this intent.
-pub(super) fn advance_merge<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(super) fn advance_merge(
+    host: &mut Host,
+    states: &mut States,
     slot: u32,
     (index, intent): (LogIndex, Intent),
 ) -> Result<(), Error> {
@@ -99,9 +98,9 @@ fn decision(left: &Sighting, prepared: LogIndex) -> Option<Option<LogIndex>> {
     }
 }
 
-fn prepare<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn prepare(
+    host: &mut Host,
+    states: &mut States,
     slot: u32,
     prepared_at: LogIndex,
     right: GroupId,
@@ -134,14 +133,14 @@ fn prepare<D: Disk, M: StateMachine>(
 }
 
 /// Takes out the leader's notes on the step at `index`, or begins them.
-fn take_step<D: Disk>(host: &mut Host<D>, slot: u32, index: LogIndex) -> MergeStep {
+fn take_step(host: &mut Host, slot: u32, index: LogIndex) -> MergeStep {
     let id = (host.rafts[slot as usize].term(), index);
     let known = host.dynamic.merges.steps.remove(&slot).filter(|step| step.id == id);
     known.unwrap_or(MergeStep { id, began: host.parts.now, since: host.parts.now, delivery: None })
 }
 
 /// Drops the notes on steps that have ended.
-pub(super) fn end_merge_steps<D: Disk>(host: &mut Host<D>) {
+pub(super) fn end_merge_steps(host: &mut Host) {
     host.dynamic.merges.steps.retain(|&slot, step| {
         let raft = &host.rafts[slot as usize];
         raft.is_leader() && step.id == (raft.term(), raft.membership_index())
@@ -149,7 +148,7 @@ pub(super) fn end_merge_steps<D: Disk>(host: &mut Host<D>) {
 }
 
 /// Acts on an outcome, or tells the leader, whose own replica of the other group may lag.
-fn report<D: Disk>(host: &mut Host<D>, slot: u32, outcome: MergeOutcome) -> Result<(), Error> {
+fn report(host: &mut Host, slot: u32, outcome: MergeOutcome) -> Result<(), Error> {
     let raft = &host.rafts[slot as usize];
     if raft.is_leader() {
         return conclude(host, slot, outcome);
@@ -162,7 +161,7 @@ fn report<D: Disk>(host: &mut Host<D>, slot: u32, outcome: MergeOutcome) -> Resu
 }
 
 /// Appends what follows from the other group's outcome, if this group waits for it.
-pub(super) fn conclude<D: Disk>(host: &mut Host<D>, slot: u32, outcome: MergeOutcome) -> Result<(), Error> {
+pub(super) fn conclude(host: &mut Host, slot: u32, outcome: MergeOutcome) -> Result<(), Error> {
     let (raft, about) = (&host.rafts[slot as usize], (outcome.partner, outcome.prepared_at));
     let next = match raft.membership().intent() {
         Some(&Intent::Absorb { right, prepared_at })

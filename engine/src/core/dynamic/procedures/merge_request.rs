@@ -1,7 +1,6 @@
 //! A client's request for a merge. Like the other operations, it checks, starts the merge, and then only watches.
 
 use logdrive_shard::{GroupId, Intent, Membership};
-use logdrive_wal::Disk;
 
 use super::declare::{check_may_start, declare};
 use super::room::secure_room_for;
@@ -18,9 +17,9 @@ use crate::core::states::States;
 use crate::wire::groups::RoomPurpose;
 
 /// Returns whether the merge is complete.
-pub(super) fn poll_merge<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(super) fn poll_merge(
+    host: &mut Host,
+    states: &mut States,
     (group, right): (GroupId, GroupId),
     progress: &mut Progress,
 ) -> Result<bool, Error> {
@@ -53,9 +52,9 @@ pub(super) fn poll_merge<D: Disk, M: StateMachine>(
     begin_merge(host, states, slot, right, progress)
 }
 
-fn begin_merge<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn begin_merge(
+    host: &mut Host,
+    states: &mut States,
     slot: u32,
     right: GroupId,
     progress: &mut Progress,

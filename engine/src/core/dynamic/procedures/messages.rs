@@ -1,7 +1,6 @@
 //! Handling a peer's messages about whole groups.
 
 use logdrive_shard::{GroupId, Route};
-use logdrive_wal::Disk;
 
 use super::discard::discard_unborn;
 use super::inquiry::{on_elsewhere, on_report, on_room_answer, send_report};
@@ -9,7 +8,6 @@ use super::merge::conclude;
 use super::room::send_room_answer;
 use super::sharing::{maybe_share, send_share};
 use super::slots::slot_for;
-use crate::api::StateMachine;
 use crate::core::base::replica::LEVEL_WITH_GROUPS;
 use crate::core::host::Host;
 use crate::core::lifecycle::procedures::announce::inform;
@@ -22,12 +20,7 @@ use crate::core::step::end_step;
 use crate::wire::groups::{GroupMessage, Share};
 
 #[cold]
-pub(in crate::core) fn on_group_message<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    at: usize,
-    bytes: &[u8],
-) {
+pub(in crate::core) fn on_group_message(host: &mut Host, states: &mut States, at: usize, bytes: &[u8]) {
     let is_allowed = |(group, message): &(GroupId, GroupMessage)| {
         matches!(
             message,
@@ -80,13 +73,7 @@ pub(in crate::core) fn on_group_message<D: Disk, M: StateMachine>(
     }
 }
 
-fn on_share<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    at: usize,
-    group: GroupId,
-    share: &Share,
-) {
+fn on_share(host: &mut Host, states: &mut States, at: usize, group: GroupId, share: &Share) {
     let Some(slot) = slot_for(host, states, group, &share.origin, share.is_member) else { return };
     let link = &mut host.parts.peers[at];
     let is_new = link.remote(slot) != Some(share.slot);
@@ -102,7 +89,7 @@ fn on_share<D: Disk, M: StateMachine>(
     }
 }
 
-fn unshare<D: Disk>(host: &mut Host<D>, at: usize, slot: u32) {
+fn unshare(host: &mut Host, at: usize, slot: u32) {
     let node = host.parts.peers[at].node();
     host.step(slot, |group, env| {
         group.on_route(env, node, Route::NONE);

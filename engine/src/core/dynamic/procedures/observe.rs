@@ -3,6 +3,7 @@
 use logdrive_shard::Group;
 
 use crate::api::{GroupCounters, GroupEvent, StateMachine};
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::dynamic::Dynamic;
 use crate::core::groups::Groups;
 use crate::ids::Slot;
@@ -14,11 +15,11 @@ pub(in crate::core) fn take_group_events(dynamic: &mut Dynamic) -> Vec<GroupEven
 }
 
 /// A group's counters.
-pub(in crate::core) fn group_counters<M: StateMachine>(
+pub(in crate::core) fn group_counters(
     rafts: &[Group],
     dynamic: &mut Dynamic,
     groups: &Groups,
-    machine: &M,
+    machine: &ErasedMachine,
     slot: Slot,
 ) -> GroupCounters {
     dynamic.counters.resize(rafts.len(), GroupCounters::default());

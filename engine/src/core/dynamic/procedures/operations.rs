@@ -16,6 +16,7 @@ use super::room::secure_room;
 use super::schedule::{STALL_ELECTIONS, after_elections, poll_dynamic_soon};
 use crate::api::{Busy, Error, GroupOperation, MergeRefusal, StateMachine};
 use crate::core::apply::disk::procedures::split::accepts_split;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::errors::busy;
 use crate::core::base::replica::LEVEL_WITH_GROUPS;
 use crate::core::dynamic::{Dynamic, Pending, Progress};
@@ -38,9 +39,9 @@ const OPERATIONS_MAX: usize = 1024;
 const WAIT_ELECTIONS: u32 = 300;
 
 /// Requests an operation on a whole group.
-pub(in crate::core) fn operate<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(in crate::core) fn operate(
+    host: &mut Host,
+    machine: &ErasedMachine,
     port: PortId,
     token: u64,
     group: GroupId,
@@ -72,10 +73,10 @@ pub(in crate::core) fn operate<D: Disk, M: StateMachine>(
     poll_dynamic_soon(&mut host.dynamic, host.parts.now);
 }
 
-fn admit_operation<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+fn admit_operation(
+    parts: &Parts,
     dynamic: &Dynamic,
-    machine: &M,
+    machine: &ErasedMachine,
     group: GroupId,
     operation: &GroupOperation,
 ) -> Result<(), Error> {
@@ -118,7 +119,7 @@ fn admit_operation<D: Disk, M: StateMachine>(
     }
 }
 
-fn check_dynamic<M: StateMachine>(dynamic: &Dynamic, machine: &M, group: GroupId) -> Result<(), Error> {
+fn check_dynamic(dynamic: &Dynamic, machine: &ErasedMachine, group: GroupId) -> Result<(), Error> {
     if !machine.supports_dynamic_groups() {
         return Err(Error::Unsupported { method: "supports_dynamic_groups" });
     }
@@ -128,7 +129,7 @@ fn check_dynamic<M: StateMachine>(dynamic: &Dynamic, machine: &M, group: GroupId
     Ok(())
 }
 
-pub(super) fn poll_operations<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+pub(super) fn poll_operations(host: &mut Host, states: &mut States) {
     let mut operations = std::mem::take(&mut host.dynamic.operations);
     operations.retain_mut(|Pending { from, group, operation, progress, ends_at }| {
         // Each of these returns whether the operation is complete.
@@ -167,9 +168,9 @@ pub(super) fn poll_operations<D: Disk, M: StateMachine>(host: &mut Host<D>, stat
     host.dynamic.operations = operations;
 }
 
-fn poll_create<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn poll_create(
+    host: &mut Host,
+    states: &mut States,
     group: GroupId,
     voters: &[NodeId],
     progress: &mut Progress,
@@ -207,7 +208,7 @@ fn poll_create<D: Disk, M: StateMachine>(
     Ok(false)
 }
 
-fn poll_remove<D: Disk>(host: &mut Host<D>, group: GroupId, progress: &mut Progress) -> Result<bool, Error> {
+fn poll_remove(host: &mut Host, group: GroupId, progress: &mut Progress) -> Result<bool, Error> {
     let Some(slot) = hosted_slot(&host.parts.groups, group) else {
         return if has_committed_removal(&host.parts.groups, group) {
             Ok(true)
@@ -227,9 +228,9 @@ fn poll_remove<D: Disk>(host: &mut Host<D>, group: GroupId, progress: &mut Progr
     Ok(false)
 }
 
-fn poll_move<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn poll_move(
+    host: &mut Host,
+    states: &mut States,
     group: GroupId,
     voters: &[NodeId],
     progress: &mut Progress,
@@ -287,8 +288,8 @@ fn poll_move<D: Disk, M: StateMachine>(
     Ok(false)
 }
 
-fn poll_preference<D: Disk>(
-    host: &mut Host<D>,
+fn poll_preference(
+    host: &mut Host,
     group: GroupId,
     node: NodeId,
     progress: &mut Progress,
@@ -309,12 +310,7 @@ fn poll_preference<D: Disk>(
 }
 
 /// Whether `nodes` can take replicas of a group. False while answers are missing.
-fn may_host<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    slot: u32,
-    nodes: &[NodeId],
-) -> Result<bool, Error> {
+fn may_host(host: &mut Host, states: &mut States, slot: u32, nodes: &[NodeId]) -> Result<bool, Error> {
     if let Some(origin) = host.parts.groups.table().origin(slot).cloned() {
         let group = host.parts.groups.id(slot);
         let findings = inquire(host, states, (group, origin.root(group)), nodes, None);
@@ -326,9 +322,9 @@ fn may_host<D: Disk, M: StateMachine>(
     secure_room(host, &states.machine, &states.backend, &mut states.snapshots, slot, nodes, false)
 }
 
-fn poll_split<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn poll_split(
+    host: &mut Host,
+    states: &mut States,
     group: GroupId,
     child: GroupId,
     argument: &[u8],

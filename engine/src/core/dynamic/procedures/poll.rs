@@ -3,8 +3,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use logdrive_wal::Disk;
-
 use super::additions::poll_additions;
 use super::claims::poll_claims;
 use super::damage::poll_untouched_logs;
@@ -17,7 +15,6 @@ use super::search::search_when_due;
 use super::seeds::poll_seeds;
 use super::slots::{poll_bindings, release_vacant_slots};
 use super::watches::poll_watches;
-use crate::api::StateMachine;
 use crate::core::dynamic::Dynamic;
 use crate::core::host::Host;
 use crate::core::states::States;
@@ -27,7 +24,7 @@ const REST_PER_ITEM: Duration = Duration::from_micros(10);
 
 /// Advances all work on whole groups. Call it after the log's completions were handled, and before groups are flushed.
 #[cold]
-pub(in crate::core) fn poll_dynamic<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+pub(in crate::core) fn poll_dynamic(host: &mut Host, states: &mut States) {
     let Dynamic { operations, additions, intents, seeds, .. } = &host.dynamic;
     let items = operations.len() + additions.len() + intents.len() + seeds.len();
     host.dynamic.rests_until = host.parts.now.after(REST_PER_ITEM * items as u32);

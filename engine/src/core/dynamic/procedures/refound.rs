@@ -1,11 +1,10 @@
 //! A core's part in a recovery or a restore. `shard/src/refound.rs` has the steps, and `maintenance/recover/` the coordinator.
 
 use logdrive_shard::{GroupId, LogEnd, LogIndex, Membership, ReplicaNumber, SessionTable, Term};
-use logdrive_wal::Disk;
 
 use super::damage::give_up_untouched_log;
 use super::discard::discard_unborn;
-use crate::api::StateMachine;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::replica::LocalReplica;
 use crate::core::base::slot::SlotFlags;
 use crate::core::host::Host;
@@ -27,11 +26,7 @@ use crate::wire::maintenance::recovery::{
     Surveyed,
 };
 
-pub(in crate::core) fn survey<D: Disk>(
-    host: &Host<D>,
-    sessions: &Sessions,
-    Survey { from }: Survey,
-) -> Surveyed {
+pub(in crate::core) fn survey(host: &Host, sessions: &Sessions, Survey { from }: Survey) -> Surveyed {
     let table = host.parts.groups.table();
     let with_slot = table.sorted().iter().map(|(group, _)| *group).filter(|group| group.0 >= from);
     let buried = table.tombstones().range(GroupId(from)..).map(|(group, _)| *group);
@@ -59,13 +54,13 @@ fn report_replica(group: GroupId, origin: Option<&GroupOrigin>, replica: &LocalR
     report
 }
 
-fn report_tombstone<D: Disk>(host: &Host<D>, group: GroupId) -> Option<ReplicaReport> {
+fn report_tombstone(host: &Host, group: GroupId) -> Option<ReplicaReport> {
     let (origin, state) = decode_origin(&host.parts.groups.table().tombstones().get(&group)?.state)?;
     let (state, _, replica) = decode_state(state)?;
     Some(ReplicaReport { term: state.term.0, ..report_replica(group, Some(&origin), &replica) })
 }
 
-fn report_slot<D: Disk>(host: &Host<D>, sessions: &Sessions, slot: u32) -> ReplicaReport {
+fn report_slot(host: &Host, sessions: &Sessions, slot: u32) -> ReplicaReport {
     let (parts, raft) = (&host.parts, &host.rafts[slot as usize]);
     let absorbed = sessions.table(slot).map_or(&[][..], SessionTable::absorbed);
     let numbers = |end: LogEnd| (end.term.0, end.index.0);
@@ -87,7 +82,7 @@ fn report_slot<D: Disk>(host: &Host<D>, sessions: &Sessions, slot: u32) -> Repli
 }
 
 /// Why a replica cannot apply its log, lead, or finish its refounding.
-fn hindrance<D: Disk>(host: &Host<D>, slot: u32) -> Option<String> {
+fn hindrance(host: &Host, slot: u32) -> Option<String> {
     let (parts, raft) = (&host.parts, &host.rafts[slot as usize]);
     let needs_room = raft.is_leader() || raft.is_being_refounded();
     let is_unapplied = parts.groups[slot].applied < raft.last_index();
@@ -104,14 +99,14 @@ fn hindrance<D: Disk>(host: &Host<D>, slot: u32) -> Option<String> {
     }
 }
 
-pub(in crate::core) fn probe<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(in crate::core) fn probe(
+    host: &mut Host,
+    machine: &ErasedMachine,
     Probe { groups }: Probe,
 ) -> Vec<Position> {
     let append = |group: u64| {
         let slot = Slot(hosted_slot(&host.parts.groups, GroupId(group))?);
-        let admit = |host: &mut Host<D>, slot: Slot, _| match host.parts.groups[slot.0]
+        let admit = |host: &mut Host, slot: Slot, _| match host.parts.groups[slot.0]
             .flags
             .has(SlotFlags::UNWRITTEN)
         {
@@ -125,15 +120,15 @@ pub(in crate::core) fn probe<D: Disk, M: StateMachine>(
 }
 
 /// The replica that a position is for, and the position as a floor.
-fn replica_at<D: Disk>(host: &Host<D>, Position { group, term, index }: Position) -> Option<(u32, LogEnd)> {
+fn replica_at(host: &Host, Position { group, term, index }: Position) -> Option<(u32, LogEnd)> {
     let groups = &host.parts.groups;
     let slot = groups.slot_of(GroupId(group)).filter(|slot| groups.replica(*slot).number.is_some())?;
     Some((slot, LogEnd { term: Term(term), index: LogIndex(index) }))
 }
 
-pub(in crate::core) fn fence<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn fence(
+    host: &mut Host,
+    states: &mut States,
     Fence { floors, create }: Fence,
 ) -> Fenced {
     for (group, number) in create {
@@ -156,7 +151,7 @@ pub(in crate::core) fn fence<D: Disk, M: StateMachine>(
     Fenced { boot: host.parts.boot, written: host.parts.log.wal().last_ticket().0 }
 }
 
-pub(in crate::core) fn refound<D: Disk>(host: &mut Host<D>, Refound { groups }: Refound) {
+pub(in crate::core) fn refound(host: &mut Host, Refound { groups }: Refound) {
     for (position, entries) in groups {
         let Some((slot, floor)) = replica_at(host, position) else { continue };
         let Ok(entries) = entries.iter().map(|entry| Membership::decode(entry)).collect() else { continue };
@@ -173,7 +168,7 @@ pub(in crate::core) fn refound<D: Disk>(host: &mut Host<D>, Refound { groups }: 
     }
 }
 
-pub(in crate::core) fn discard<D: Disk>(host: &mut Host<D>, Discard { groups }: Discard) {
+pub(in crate::core) fn discard(host: &mut Host, Discard { groups }: Discard) {
     for group in groups.into_iter().map(GroupId) {
         let slot = hosted_slot(&host.parts.groups, group);
         if let Some(origin) = slot.and_then(|slot| host.parts.groups.table().origin(slot)).cloned() {
@@ -182,7 +177,7 @@ pub(in crate::core) fn discard<D: Disk>(host: &mut Host<D>, Discard { groups }: 
     }
 }
 
-pub(in crate::core) fn dissolve<D: Disk>(host: &mut Host<D>, Dissolve { groups }: Dissolve) {
+pub(in crate::core) fn dissolve(host: &mut Host, Dissolve { groups }: Dissolve) {
     for (group, index, last) in groups {
         let slot = hosted_slot(&host.parts.groups, GroupId(group));
         if let Some(slot) = slot.filter(|slot| host.parts.groups.table().is_dynamic(*slot))
@@ -193,11 +188,7 @@ pub(in crate::core) fn dissolve<D: Disk>(host: &mut Host<D>, Dissolve { groups }
     }
 }
 
-pub(in crate::core) fn abandon<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    Abandon { groups }: Abandon,
-) {
+pub(in crate::core) fn abandon(host: &mut Host, states: &mut States, Abandon { groups }: Abandon) {
     for group in groups {
         if let Some(slot) = hosted_slot(&host.parts.groups, GroupId(group))
             && let Some(why) = hindrance(host, slot)
@@ -209,11 +200,7 @@ pub(in crate::core) fn abandon<D: Disk, M: StateMachine>(
 }
 
 /// Takes the next step for a group whose log ends with `Intent::Refound`.
-pub(super) fn advance_refounding<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    slot: u32,
-) {
+pub(super) fn advance_refounding(host: &mut Host, states: &mut States, slot: u32) {
     host.step(slot, |group, env| group.commit_refounding(env));
     end_step(host, slot);
     if host.parts.groups[slot].applied == host.rafts[slot as usize].last_index() {

@@ -16,6 +16,7 @@ use super::inquiry::ask_for_room;
 use super::schedule::after_elections;
 use crate::api::{Busy, Error, MergeRefusal, Shortage, StateMachine, StateRoom};
 use crate::core::apply::Backend;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::errors::busy;
 use crate::core::base::room::{Claimed, Need};
 use crate::core::dynamic::Dynamic;
@@ -40,11 +41,11 @@ pub(in crate::core) fn set_state_room(dynamic: &Dynamic, gauge: impl Fn() -> Sta
 }
 
 /// Whether `nodes` have room for a split of the group, or for a new replica of it. False while answers are missing.
-pub(super) fn secure_room<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(super) fn secure_room(
+    host: &mut Host,
+    machine: &ErasedMachine,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     nodes: &[NodeId],
     is_split: bool,
@@ -54,11 +55,11 @@ pub(super) fn secure_room<D: Disk, M: StateMachine>(
 }
 
 /// [`secure_room`] for a group that will have `bytes`. For a merge, the nodes also say whether they can do one.
-pub(super) fn secure_room_for<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(super) fn secure_room_for(
+    host: &mut Host,
+    machine: &ErasedMachine,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     nodes: &[NodeId],
     (bytes, purpose): (u64, RoomPurpose),
@@ -89,11 +90,11 @@ pub(super) fn secure_room_for<D: Disk, M: StateMachine>(
     Ok(true)
 }
 
-pub(super) fn send_room_answer<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(super) fn send_room_answer(
+    host: &mut Host,
+    machine: &ErasedMachine,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     at: usize,
     group: GroupId,
     request: RoomRequest,
@@ -104,11 +105,11 @@ pub(super) fn send_room_answer<D: Disk, M: StateMachine>(
     }
 }
 
-fn answer_room<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+fn answer_room(
+    host: &mut Host,
+    machine: &ErasedMachine,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     group: GroupId,
     request: RoomRequest,
 ) -> RoomAnswer {
@@ -162,7 +163,7 @@ fn answer_room<D: Disk, M: StateMachine>(
     answer
 }
 
-fn need_of<M: StateMachine>(machine: &M, backend: &Backend, slot: Option<u32>, request: RoomRequest) -> Need {
+fn need_of(machine: &ErasedMachine, backend: &Backend, slot: Option<u32>, request: RoomRequest) -> Need {
     let own = slot.map_or(0, |slot| machine.state_bytes(slot));
     // The child of a split may get nearly everything.
     let bytes = if request.is_split() { request.bytes.max(own) } else { request.bytes.saturating_sub(own) };

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment};
-use logdrive_wal::Disk;
 
 use crate::api::GroupEvent;
 use crate::core::dynamic::{Dynamic, UntouchedLog};
@@ -74,11 +73,11 @@ pub(in crate::core) fn has_outgrown_seed(dynamic: &Dynamic, slot: u32, seed: Log
 }
 
 /// This node has created or discarded its replica of a group.
-pub(in crate::core) fn on_replica_changed<D: Disk>(
+pub(in crate::core) fn on_replica_changed(
     config: &ShardConfig,
     dynamic: &mut Dynamic,
     groups: &Groups,
-    log: &Log<D>,
+    log: &Log,
     now: Moment,
     slot: u32,
 ) {
@@ -94,11 +93,11 @@ pub(in crate::core) fn on_replica_changed<D: Disk>(
 }
 
 /// Schedules the release of a slot if it is vacant, and cancels it otherwise.
-pub(in crate::core) fn note_vacancy<D: Disk>(
+pub(in crate::core) fn note_vacancy(
     config: &ShardConfig,
     dynamic: &mut Dynamic,
     groups: &Groups,
-    log: &Log<D>,
+    log: &Log,
     now: Moment,
     slot: u32,
 ) {

@@ -5,7 +5,6 @@
 //! answers with a committed configuration, and only that can retire it.
 
 use logdrive_shard::{Config as ShardConfig, Group, Moment};
-use logdrive_wal::Disk;
 
 use super::schedule::after_elections;
 use super::sharing::send_share;
@@ -34,8 +33,8 @@ pub(in crate::core) fn schedule_search(
     }
 }
 
-pub(super) fn search_when_due<D: Disk>(
-    parts: &mut Parts<D>,
+pub(super) fn search_when_due(
+    parts: &mut Parts,
     rafts: &[Group],
     config: &ShardConfig,
     dynamic: &mut Dynamic,

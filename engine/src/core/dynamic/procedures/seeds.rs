@@ -5,7 +5,6 @@
 //! that is no longer empty, or is gone, ignores the seed.
 
 use logdrive_shard::{Config as ShardConfig, Group, GroupId, LogIndex, Membership, Moment, ReplicaNumber};
-use logdrive_wal::Disk;
 
 use super::claims::{is_overdrawn_by, lower_debt, owe_snapshot};
 use super::damage::give_up_untouched_log;
@@ -15,6 +14,7 @@ use super::slots::slot_for;
 use super::terms::inherit_term;
 use crate::api::{BadSnapshot, CoreSettings, StateMachine};
 use crate::core::apply::procedures::panics::on_panic;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::dynamic::Dynamic;
 use crate::core::groups::Groups;
 use crate::core::host::Host;
@@ -42,9 +42,9 @@ const PARENT_FIRST_ELECTIONS: u32 = 150;
 /// Splits or merges the state if the configuration entry that was just applied says so. Returns false if the state machine failed at that,
 /// and was replaced.
 #[cold]
-pub(in crate::core) fn maybe_reshape<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn maybe_reshape(
+    host: &mut Host,
+    states: &mut States,
     slot: u32,
     index: LogIndex,
     bytes: &[u8],
@@ -65,8 +65,8 @@ pub(in crate::core) fn maybe_reshape<D: Disk, M: StateMachine>(
     true
 }
 
-pub(in crate::core) fn add_seed<D: Disk>(
-    parts: &Parts<D>,
+pub(in crate::core) fn add_seed(
+    parts: &Parts,
     config: &ShardConfig,
     dynamic: &mut Dynamic,
     parent: u32,
@@ -89,7 +89,7 @@ pub(in crate::core) fn add_seed<D: Disk>(
     poll_dynamic_soon(dynamic, parts.now);
 }
 
-pub(super) fn poll_seeds<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+pub(super) fn poll_seeds(host: &mut Host, states: &mut States) {
     let mut seeds = std::mem::take(&mut host.dynamic.seeds);
     seeds.retain(|&(parent, _), seed| advance_seed(host, states, parent, seed));
     assert!(host.dynamic.seeds.is_empty(), "seeds were cut during a poll: {}", host.dynamic.seeds.len());
@@ -97,12 +97,7 @@ pub(super) fn poll_seeds<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &
 }
 
 /// Returns whether the seed is still needed.
-fn advance_seed<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    parent: GroupId,
-    seed: &mut Seed,
-) -> bool {
+fn advance_seed(host: &mut Host, states: &mut States, parent: GroupId, seed: &mut Seed) -> bool {
     let Some(slot) = child_for(host, states, parent, seed) else {
         seed.written.into_iter().for_each(|file| discard_seed_file(&mut states.snapshots, file));
         return false;
@@ -172,12 +167,7 @@ fn must_yield(dynamic: &Dynamic, hindrances: &Hindrances, now: Moment, parent: u
 }
 
 /// The slot of the child, if it still needs the seed.
-fn child_for<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    parent: GroupId,
-    seed: &Seed,
-) -> Option<u32> {
+fn child_for(host: &mut Host, states: &mut States, parent: GroupId, seed: &Seed) -> Option<u32> {
     let SeedState::Placed { child, life } = seed.state else {
         return empty_child(host, states, parent, seed.index, &seed.membership);
     };
@@ -187,11 +177,11 @@ fn child_for<D: Disk, M: StateMachine>(
 }
 
 /// Makes the seed the state in the child's slot.
-fn place_seed<D: Disk, M: StateMachine>(
+fn place_seed(
     groups: &Groups,
-    log: &Log<D>,
+    log: &Log,
     settings: &CoreSettings,
-    machine: &mut M,
+    machine: &mut ErasedMachine,
     slot: u32,
     seed: &mut Seed,
 ) -> Result<(), BadSnapshot> {
@@ -210,12 +200,7 @@ fn place_seed<D: Disk, M: StateMachine>(
 }
 
 /// The file of a child's seed is durable.
-pub(in crate::core) fn on_seed_durable<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    slot: u32,
-    file: SnapshotId,
-) {
+pub(in crate::core) fn on_seed_durable(host: &mut Host, states: &mut States, slot: u32, file: SnapshotId) {
     let child = host.parts.groups.id(slot);
     let mut seeds = std::mem::take(&mut host.dynamic.seeds);
     let found = seeds.iter_mut().find(|(_, seed)| seed.is_placed_in(child));
@@ -232,11 +217,11 @@ pub(in crate::core) fn on_seed_durable<D: Disk, M: StateMachine>(
 }
 
 /// Whether a seed is being written or waits for the log, so that the group needs no snapshot from its leader.
-pub(in crate::core) fn is_seeding<D: Disk, M: StateMachine>(
+pub(in crate::core) fn is_seeding(
     rafts: &[Group],
     dynamic: &Dynamic,
     groups: &Groups,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     slot: u32,
 ) -> bool {
     let child = groups.id(slot);
@@ -245,8 +230,8 @@ pub(in crate::core) fn is_seeding<D: Disk, M: StateMachine>(
 }
 
 /// Readies an empty child's log for its seed. Returns false if that has to wait.
-pub(in crate::core) fn prepare_for_seed<D: Disk>(
-    host: &mut Host<D>,
+pub(in crate::core) fn prepare_for_seed(
+    host: &mut Host,
     slot: u32,
     parent: Option<u32>,
     cut: LogIndex,
@@ -266,9 +251,9 @@ pub(in crate::core) fn prepare_for_seed<D: Disk>(
 }
 
 /// The slot of the child, if its replica on this node still needs the seed.
-pub(in crate::core) fn empty_child<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn empty_child(
+    host: &mut Host,
+    states: &mut States,
     parent: GroupId,
     index: LogIndex,
     split: &Membership,

@@ -18,6 +18,7 @@ use super::schedule::{on_replica_changed, poll_dynamic_soon};
 use super::sharing::{share_with_founders, share_with_members, unshare_everywhere};
 use crate::api::{GroupCounters, StateMachine};
 use crate::core::apply::Backend;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::generation::Generation;
 use crate::core::base::registry::GroupRegistry;
 use crate::core::base::replica::LocalReplica;
@@ -62,15 +63,15 @@ pub(in crate::core) fn set_registry(
 }
 
 /// The same for the registry that a core has until it gets its node's.
-pub(in crate::core) fn register_alone<D: Disk>(host: &mut Host<D>) {
+pub(in crate::core) fn register_alone(host: &mut Host) {
     let registry = Arc::clone(&host.dynamic.registry);
     set_registry(&mut host.dynamic, &host.parts.groups, host.parts.core_id, registry);
 }
 
 /// The slot of the group with this id and origin. A tombstone gets a slot again, and with `may_bind` so does an unknown group.
-pub(super) fn slot_for<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(super) fn slot_for(
+    host: &mut Host,
+    states: &mut States,
     group: GroupId,
     origin: &GroupOrigin,
     may_bind: bool,
@@ -105,9 +106,9 @@ pub(super) fn slot_for<D: Disk, M: StateMachine>(
     binds.then(|| bind(host, states, group, origin, generation))
 }
 
-fn bind<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn bind(
+    host: &mut Host,
+    states: &mut States,
     group: GroupId,
     origin: &GroupOrigin,
     generation: Generation,
@@ -151,9 +152,9 @@ fn bind<D: Disk, M: StateMachine>(
     slot
 }
 
-fn add_slot<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn add_slot(
+    host: &mut Host,
+    states: &mut States,
     group: GroupId,
     origin: &GroupOrigin,
     generation: Generation,
@@ -172,7 +173,7 @@ fn add_slot<D: Disk, M: StateMachine>(
 }
 
 /// Starts the parts of a slot that recovery knows nothing about. The slot is left without a replica.
-pub(in crate::core) fn init_dynamic_slot<D: Disk>(host: &mut Host<D>, slot: u32) {
+pub(in crate::core) fn init_dynamic_slot(host: &mut Host, slot: u32) {
     let preferred = host.parts.groups.table().origin(slot).map_or(NodeId::NONE, |origin| {
         let voters = host.parts.settings.most_wanted(&origin.founders);
         voters[((host.parts.groups.id(slot).0 - 1) % voters.len() as u64) as usize]
@@ -183,7 +184,7 @@ pub(in crate::core) fn init_dynamic_slot<D: Disk>(host: &mut Host<D>, slot: u32)
     clear_replica(host, slot);
 }
 
-fn clear_replica<D: Disk>(host: &mut Host<D>, slot: u32) {
+fn clear_replica(host: &mut Host, slot: u32) {
     let log = &LogState { first: LogIndex(1), ..LogState::default() };
     let setup = Setup { me: host.parts.me, log, ..Setup::default() };
     let group =
@@ -192,18 +193,13 @@ fn clear_replica<D: Disk>(host: &mut Host<D>, slot: u32) {
     host.parts.groups.set_replica(slot, LocalReplica::NONE);
 }
 
-fn start_slot<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    slot: u32,
-    found: RecoveredGroup,
-) {
+fn start_slot(host: &mut Host, states: &mut States, slot: u32, found: RecoveredGroup) {
     start_group(host, states, slot, found, &host.config.clone()).expect("an empty log need not be moved");
     enable_replica_numbers(host, slot);
     maybe_hold_back(host, slot);
 }
 
-pub(super) fn poll_bindings<D: Disk>(parts: &Parts<D>, dynamic: &mut Dynamic) {
+pub(super) fn poll_bindings(parts: &Parts, dynamic: &mut Dynamic) {
     let (groups, wal) = (&parts.groups, parts.log.wal());
     dynamic.binding.retain(|&slot, ticket| {
         groups[slot].flags.has(SlotFlags::UNWRITTEN)
@@ -211,11 +207,11 @@ pub(super) fn poll_bindings<D: Disk>(parts: &Parts<D>, dynamic: &mut Dynamic) {
     });
 }
 
-pub(super) fn release_vacant_slots<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &mut M,
+pub(super) fn release_vacant_slots(
+    host: &mut Host,
+    machine: &mut ErasedMachine,
     backend: &Backend,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
 ) {
     let durable = host.parts.log.wal().durable();
     let due = host.dynamic.vacant.iter().filter(|&(&slot, &(at, ticket))| {
@@ -236,12 +232,12 @@ pub(super) fn release_vacant_slots<D: Disk, M: StateMachine>(
     }
 }
 
-fn is_slot_in_use<D: Disk, M: StateMachine>(
+fn is_slot_in_use(
     dynamic: &Dynamic,
     groups: &Groups,
     repairs: &Repairs,
     backend: &Backend,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     slot: u32,
 ) -> bool {
     !groups[slot].flags.is_idle()
@@ -251,7 +247,7 @@ fn is_slot_in_use<D: Disk, M: StateMachine>(
         || backend.uses_slot(slot)
 }
 
-fn release_slot<D: Disk, M: StateMachine>(host: &mut Host<D>, machine: &mut M, slot: u32) {
+fn release_slot(host: &mut Host, machine: &mut ErasedMachine, slot: u32) {
     unshare_everywhere(&host.parts.groups, &mut host.parts.peers, slot);
     let state = state_of(
         &host.parts.groups,

@@ -11,7 +11,6 @@
 //! No entry or message is new, so this needs no feature level.
 
 use logdrive_shard::{LogIndex, Term};
-use logdrive_wal::Disk;
 
 use super::declare::admit_intent;
 use super::schedule::poll_again;
@@ -21,7 +20,7 @@ use crate::core::machine::split::SEED_TERM;
 use crate::core::step::end_step;
 
 /// Has a leader begin a later term, which is `at_least`, if it can now. Call it with each poll until it has.
-pub(super) fn maybe_renew_term<D: Disk>(host: &mut Host<D>, slot: u32, at_least: Term) {
+pub(super) fn maybe_renew_term(host: &mut Host, slot: u32, at_least: Term) {
     if admit_intent(&host.parts.groups, &host.parts.log, slot).is_ok()
         && !host.parts.eligibility.is_handing_over()
     {
@@ -31,7 +30,7 @@ pub(super) fn maybe_renew_term<D: Disk>(host: &mut Host<D>, slot: u32, at_least:
 }
 
 /// Raises an empty child to the term of its parent's entry at `cut`. Its slot is binding until that is durable.
-pub(super) fn inherit_term<D: Disk>(host: &mut Host<D>, child: u32, parent: Option<u32>, cut: LogIndex) {
+pub(super) fn inherit_term(host: &mut Host, child: u32, parent: Option<u32>, cut: LogIndex) {
     // A parent keeps that entry until the child has had a leader. A term that the child has from a peer is high enough, too.
     let Some(term) = parent.and_then(|parent| host.rafts[parent as usize].term_at(cut)) else { return };
     if term > SEED_TERM && host.rafts[child as usize].term() <= SEED_TERM {

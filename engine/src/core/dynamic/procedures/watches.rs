@@ -10,6 +10,7 @@ use super::identity::root_of;
 use crate::api::{MERGE_BYTES_MAX, MergeRefusal, StateMachine};
 use crate::core::apply::procedures::errands::run_errand;
 use crate::core::base::board::{FreezeRequest, Packed, Sighting, Watch};
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::host::Host;
 use crate::core::log::record::{decode_origin, decode_state};
 use crate::core::machine::merge::Errand;
@@ -23,11 +24,7 @@ pub(super) const FREEZE_LEAD_MAX: u64 = 4096;
 pub(super) const OTHER_HISTORY_LEAD_MIN: u64 = 1 << 38;
 
 /// The group with this id, if it is on this core.
-pub(super) fn sight<D: Disk, M: StateMachine>(
-    host: &Host<D>,
-    machine: &M,
-    group: GroupId,
-) -> Option<Sighting> {
+pub(super) fn sight(host: &Host, machine: &ErasedMachine, group: GroupId) -> Option<Sighting> {
     let groups = &host.parts.groups;
     let Some(slot) = groups.slot_of(group) else {
         let (origin, state) = decode_origin(&groups.table().tombstones().get(&group)?.state)?;
@@ -57,7 +54,7 @@ pub(super) fn sight<D: Disk, M: StateMachine>(
 }
 
 /// Why `left` cannot absorb `right`, apart from what their intents and the state machine say.
-pub(super) fn obstacle<D: Disk>(host: &Host<D>, left: &Sighting, right: &Sighting) -> Option<MergeRefusal> {
+pub(super) fn obstacle(host: &Host, left: &Sighting, right: &Sighting) -> Option<MergeRefusal> {
     let entries = right.last.0.saturating_sub(left.last.0);
     if right.root != left.root && !host.dynamic.registry.is_dynamic(right.root) {
         Some(MergeRefusal::OtherRoot)
@@ -71,7 +68,7 @@ pub(super) fn obstacle<D: Disk>(host: &Host<D>, left: &Sighting, right: &Sightin
 }
 
 /// How `group` looks on this node; `None` until its core has said. The watch lasts for as long as each poll calls this.
-pub(super) fn watch<D: Disk>(host: &mut Host<D>, slot: u32, group: GroupId) -> Option<Sighting> {
+pub(super) fn watch(host: &mut Host, slot: u32, group: GroupId) -> Option<Sighting> {
     let (registry, watcher) = (&host.dynamic.registry, host.parts.core_id);
     let key = (group, host.parts.groups.id(slot));
     host.dynamic.merges.watches.insert(key, true);
@@ -89,8 +86,8 @@ pub(super) fn watch<D: Disk>(host: &mut Host<D>, slot: u32, group: GroupId) -> O
 }
 
 /// Asks the watched group `right` to freeze, and perhaps for its parcel, which is returned once it is there.
-pub(super) fn ask_to_freeze<D: Disk>(
-    host: &Host<D>,
+pub(super) fn ask_to_freeze(
+    host: &Host,
     (right, group): (GroupId, GroupId),
     left: Sighting,
     wants_parcel: bool,
@@ -108,11 +105,7 @@ pub(super) fn ask_to_freeze<D: Disk>(
 }
 
 /// Takes down the watches that this poll has not needed, and answers those on this core's groups.
-pub(super) fn poll_watches<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    has_rung: bool,
-) {
+pub(super) fn poll_watches(host: &mut Host, states: &mut States, has_rung: bool) {
     if host.dynamic.merges.is_idle() && !has_rung {
         return;
     }
@@ -167,9 +160,9 @@ fn freeze_intent(group: GroupId, left: &Sighting) -> Intent {
 }
 
 /// Freezes a group that this node leads, if it is free to merge. Returns whether it has ever frozen for this request.
-fn freeze<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+fn freeze(
+    host: &mut Host,
+    machine: &ErasedMachine,
     (right, group): (GroupId, GroupId),
     left: &Sighting,
     was_granted: bool,
@@ -191,9 +184,9 @@ fn freeze<D: Disk, M: StateMachine>(
 }
 
 /// The parcel of a group that has applied its freeze for this request.
-fn pack<D: Disk, M: StateMachine>(
-    host: &Host<D>,
-    states: &mut States<D, M>,
+fn pack(
+    host: &Host,
+    states: &mut States,
     (right, group): (GroupId, GroupId),
     left: &Sighting,
 ) -> Option<Packed> {

@@ -1,7 +1,6 @@
 //! Prefetching what the next steps read.
 
 use logdrive_shard::Group;
-use logdrive_wal::Disk;
 
 use crate::core::groups::Groups;
 use crate::core::log::Log;
@@ -25,10 +24,10 @@ pub(in crate::core) fn prefetch_leader(rafts: &[Group], groups: &Groups, slot: u
 
 /// Prefetches for the groups after the `n`th in a queue of writes. Each stage follows a pointer that the one before has loaded.
 #[inline(always)]
-pub(in crate::core) fn prefetch_writes<D: Disk>(
+pub(in crate::core) fn prefetch_writes(
     rafts: &[Group],
     groups: &Groups,
-    log: &Log<D>,
+    log: &Log,
     n: usize,
     slot_at: impl Fn(usize) -> Option<u32>,
 ) {

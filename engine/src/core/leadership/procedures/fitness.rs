@@ -1,7 +1,6 @@
 //! Finding the groups that are led here and should not be, and queuing them for a transfer.
 
 use logdrive_shard::{Group, LogIndex, Moment, NodeId};
-use logdrive_wal::Disk;
 
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
@@ -13,8 +12,8 @@ use crate::core::parts::Parts;
 use crate::core::peers::procedures::pulses::pulse_all;
 
 /// Starts to move all leaders away, and tells the peers at once.
-pub(in crate::core) fn shed_leaders<D: Disk>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn shed_leaders(
+    parts: &mut Parts,
     rafts: &[Group],
     promises: &Promises,
     clocks: &Clocks,
@@ -28,7 +27,7 @@ pub(super) fn queue_all_leaders(rafts: &[Group], groups: &mut Groups, balancer: 
     balancer.queue_all(groups, rafts, now);
 }
 
-pub(super) fn is_misplaced<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32) -> bool {
+pub(super) fn is_misplaced(parts: &Parts, rafts: &[Group], slot: u32) -> bool {
     let preferred = parts.balancer.preferred(slot);
     let elsewhere = preferred.is_some() && preferred != parts.me;
     let unfit = parts.repairs.is_damaged(slot)
@@ -43,11 +42,7 @@ pub(super) fn chosen_leader(group: &Group) -> Option<NodeId> {
 }
 
 /// Prefers the chosen leader. Without one, it goes round-robin among the voters with the highest priority, as when the groups were founded.
-pub(in crate::core) fn update_preferred_leader<D: Disk>(
-    parts: &mut Parts<D>,
-    rafts: &mut [Group],
-    slot: u32,
-) {
+pub(in crate::core) fn update_preferred_leader(parts: &mut Parts, rafts: &mut [Group], slot: u32) {
     let at = slot as usize;
     let group = &mut rafts[at];
     let membership = group.membership();
@@ -66,7 +61,7 @@ pub(in crate::core) fn update_preferred_leader<D: Disk>(
 }
 
 /// Queues a group that is led here and should not be.
-pub(in crate::core) fn maybe_misplaced<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], slot: u32) {
+pub(in crate::core) fn maybe_misplaced(parts: &mut Parts, rafts: &[Group], slot: u32) {
     if is_misplaced(parts, rafts, slot) {
         parts.balancer.queue(&mut parts.groups, slot);
     }
@@ -81,7 +76,7 @@ pub(in crate::core) fn is_stuck(groups: &Groups, hindrances: &Hindrances, slot: 
 }
 
 /// Whether this member has stopped, and there is another voter.
-pub(super) fn seeks_successor<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32) -> bool {
+pub(super) fn seeks_successor(parts: &Parts, rafts: &[Group], slot: u32) -> bool {
     let membership = rafts[slot as usize].membership();
     parts.groups[slot].flags.has(SlotFlags::STOPPED)
         && membership.members().any(|node| node != parts.me && membership.is_voter(node))

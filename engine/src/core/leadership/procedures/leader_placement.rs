@@ -6,10 +6,8 @@
 use std::time::Duration;
 
 use logdrive_shard::{Group, Moment, NodeId};
-use logdrive_wal::Disk;
 
 use super::fitness::{chosen_leader, is_misplaced, is_stuck, queue_all_leaders, seeks_successor};
-use crate::api::StateMachine;
 use crate::core::host::Host;
 use crate::core::leadership::balancer::{Balancer, DECLINED_MAX, DECLINED_URGENT};
 use crate::core::leadership::elections::ElectionCause;
@@ -28,7 +26,7 @@ use crate::core::step::end_step;
 use crate::ids::Slot;
 use crate::mutant;
 
-pub(in crate::core) fn on_campaign<D: Disk>(host: &mut Host<D>, slot: Slot) {
+pub(in crate::core) fn on_campaign(host: &mut Host, slot: Slot) {
     let slot = slot.0;
     if (slot as usize) < host.rafts.len() {
         host.parts.elections.set_cause(slot, ElectionCause::Operator);
@@ -39,8 +37,8 @@ pub(in crate::core) fn on_campaign<D: Disk>(host: &mut Host<D>, slot: Slot) {
 
 /// A voter that could take over at once and is not excluded: the preferred leader if possible, otherwise the one with the
 /// longest log.
-fn best_successor<D: Disk>(
-    parts: &Parts<D>,
+fn best_successor(
+    parts: &Parts,
     rafts: &[Group],
     slot: Slot,
     excludes: impl Fn(NodeId) -> bool,
@@ -57,8 +55,8 @@ fn best_successor<D: Disk>(
     peers.iter().filter(|peer| able(peer.node)).max_by_key(|peer| peer.matched).map(|peer| peer.node)
 }
 
-pub(in crate::core) fn on_drain<D: Disk>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn on_drain(
+    parts: &mut Parts,
     rafts: &[Group],
     promises: &Promises,
     clocks: &Clocks,
@@ -74,16 +72,12 @@ pub(in crate::core) fn on_drain<D: Disk>(
     }
 }
 
-pub(in crate::core) fn on_hand_over<D: Disk>(parts: &mut Parts<D>, rafts: &[Group]) {
+pub(in crate::core) fn on_hand_over(parts: &mut Parts, rafts: &[Group]) {
     parts.eligibility.begin_hand_over();
     queue_all_leaders(rafts, &mut parts.groups, &mut parts.balancer, parts.now);
 }
 
-pub(in crate::core) fn balance_when_due<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    scratch: &mut Scratch,
-) {
+pub(in crate::core) fn balance_when_due(host: &mut Host, states: &mut States, scratch: &mut Scratch) {
     if host.parts.now < host.parts.balancer.next_round() {
         return;
     }
@@ -106,7 +100,7 @@ pub(in crate::core) fn balance_when_due<D: Disk, M: StateMachine>(
 }
 
 /// The preferred node or, if this node must give up the group, any node that could take over at once.
-fn choose_successor<D: Disk>(host: &Host<D>, slot: u32) -> Option<NodeId> {
+fn choose_successor(host: &Host, slot: u32) -> Option<NodeId> {
     let group = &host.rafts[slot as usize];
     if group.transferring().is_some() {
         return None;
@@ -125,7 +119,7 @@ fn choose_successor<D: Disk>(host: &Host<D>, slot: u32) -> Option<NodeId> {
     }
 }
 
-fn urgent_successor<D: Disk>(host: &Host<D>, slot: u32) -> Option<NodeId> {
+fn urgent_successor(host: &Host, slot: u32) -> Option<NodeId> {
     let (parts, group) = (&host.parts, &host.rafts[slot as usize]);
     let has_declined = |node: NodeId| parts.balancer.has_declined(parts.now, slot, node, DECLINED_URGENT);
     let is_wanted = parts.peers.iter().any(Link::takes_leaders);
@@ -140,7 +134,7 @@ fn urgent_successor<D: Disk>(host: &Host<D>, slot: u32) -> Option<NodeId> {
 
 /// A stopped leader serves nothing. So a voter that is full or draining will do if there is no other: it still serves reads. One that has
 /// declined is asked again, because it may resume without a word.
-fn successor_of_stopped<D: Disk>(host: &Host<D>, slot: u32) -> Option<NodeId> {
+fn successor_of_stopped(host: &Host, slot: u32) -> Option<NodeId> {
     let (parts, group) = (&host.parts, &host.rafts[slot as usize]);
     let able = group.membership().members().filter(|node| {
         is_ready(&parts.peers, &parts.balancer, parts.now, slot, *node, host.config.election_base)
@@ -150,7 +144,7 @@ fn successor_of_stopped<D: Disk>(host: &Host<D>, slot: u32) -> Option<NodeId> {
     able.min_by_key(|node| !parts.peers.takes_leadership(slot, *node))
 }
 
-fn begin_transfer<D: Disk>(host: &mut Host<D>, slot: u32, to: NodeId) {
+fn begin_transfer(host: &mut Host, slot: u32, to: NodeId) {
     let begun = host.step(slot, |group, env| group.transfer_leadership(env, to)).is_ok();
     end_step(host, slot);
     if begun {
@@ -175,7 +169,7 @@ fn is_ready(
 }
 
 /// The preferred leader, if the group can be transferred to it now.
-fn ready_preferred_leader<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32) -> Option<NodeId> {
+fn ready_preferred_leader(parts: &Parts, rafts: &[Group], slot: u32) -> Option<NodeId> {
     let (now, preferred) = (parts.now, parts.balancer.preferred(slot));
     let may_lead = is_ready(&parts.peers, &parts.balancer, parts.now, slot, preferred, CAUGHT_UP_AFTER)
         && parts.peers.takes_leadership(slot, preferred)

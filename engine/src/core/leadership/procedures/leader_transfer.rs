@@ -1,7 +1,6 @@
 //! Leader transfers that an operator or embedder requests. The group reports how each one ends.
 
 use logdrive_shard::{LogIndex, NodeId, Refused};
-use logdrive_wal::Disk;
 
 use crate::api::{Busy, Error};
 use crate::core::base::errors::busy;
@@ -11,13 +10,7 @@ use crate::core::requests::procedures::refusals::refuse;
 use crate::core::step::end_step;
 use crate::ids::{PortId, Slot};
 
-pub(in crate::core) fn on_transfer<D: Disk>(
-    host: &mut Host<D>,
-    port: PortId,
-    token: u64,
-    slot: Slot,
-    to: NodeId,
-) {
+pub(in crate::core) fn on_transfer(host: &mut Host, port: PortId, token: u64, slot: Slot, to: NodeId) {
     if !host.parts.requests.is_open(port) {
         return;
     }
@@ -28,7 +21,7 @@ pub(in crate::core) fn on_transfer<D: Disk>(
     }
 }
 
-pub(in crate::core) fn on_cancel_transfer<D: Disk>(host: &mut Host<D>, port: PortId, token: u64, slot: Slot) {
+pub(in crate::core) fn on_cancel_transfer(host: &mut Host, port: PortId, token: u64, slot: Slot) {
     if !host.parts.requests.is_open(port) {
         return;
     }
@@ -39,7 +32,7 @@ pub(in crate::core) fn on_cancel_transfer<D: Disk>(host: &mut Host<D>, port: Por
 }
 
 /// Cancels the transfer in progress. Returns its target, or `NONE` if there was none.
-fn cancel_transfer<D: Disk>(host: &mut Host<D>, slot: Slot) -> Result<NodeId, Error> {
+fn cancel_transfer(host: &mut Host, slot: Slot) -> Result<NodeId, Error> {
     let at = slot.0;
     let group = host.rafts.get(at as usize).ok_or(Error::NoSuchGroup)?;
     if !group.serves() {
@@ -56,8 +49,8 @@ fn answer_node(requests: &mut Requests, port: PortId, token: u64, node: NodeId) 
 }
 
 /// Begins a transfer, or joins one in progress to the same node. Returns `Some` if that node already leads.
-fn begin_transfer<D: Disk>(
-    host: &mut Host<D>,
+fn begin_transfer(
+    host: &mut Host,
     port: PortId,
     token: u64,
     slot: Slot,

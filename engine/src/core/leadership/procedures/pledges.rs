@@ -25,7 +25,7 @@ pub struct PledgedLease {
 
 /// Emits the events of the groups whose leader, term or readiness has changed in this turn.
 #[inline]
-pub(in crate::core) fn report_terms<D: Disk>(host: &mut Host<D>) {
+pub(in crate::core) fn report_terms(host: &mut Host) {
     for slot in host.parts.terms.take_touched() {
         let (groups, raft) = (&host.parts.groups, &host.rafts[slot as usize]);
         // The end of a renewal touches the slot again.
@@ -36,7 +36,7 @@ pub(in crate::core) fn report_terms<D: Disk>(host: &mut Host<D>) {
     }
 }
 
-pub(in crate::core) fn take_lease<D: Disk>(host: &mut Host<D>, slot: u32) -> Result<PledgedLease, Error> {
+pub(in crate::core) fn take_lease(host: &mut Host, slot: u32) -> Result<PledgedLease, Error> {
     let raft = host.rafts.get(slot as usize).ok_or(Error::NoSuchGroup)?;
     let (term, hot) = (raft.term(), &host.parts.groups[slot]);
     if !raft.serves() || hot.flags.has(SlotFlags::STOPPED) || host.parts.eligibility.is_handing_over() {

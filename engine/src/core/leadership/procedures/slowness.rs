@@ -1,14 +1,12 @@
 //! Shedding the leaders of a core that is much slower than its peers, and taking them back.
 
-use logdrive_wal::Disk;
-
 use super::fitness::shed_leaders;
 use crate::core::host::Host;
 use crate::core::leadership::slowness::Witness;
 use crate::core::peers::procedures::pulses::pulse_all;
 
 /// Call after each round of pulses.
-pub(in crate::core) fn review_speed<D: Disk>(host: &mut Host<D>) {
+pub(in crate::core) fn review_speed(host: &mut Host) {
     let Host { parts, rafts, promises, clocks, .. } = host;
     let Some(period) = parts.slowness.on_round(parts.now, parts.peers.lateness(parts.now)) else { return };
     parts.slowness.witnesses.clear();

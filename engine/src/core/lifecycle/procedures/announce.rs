@@ -1,7 +1,6 @@
 //! Telling peers about replicas and configurations, and inviting the nodes that lack a replica.
 
 use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Membership, ReplicaNumber, Role, Term};
-use logdrive_wal::Disk;
 
 use super::hosting::{announced_number, note_numbers, recheck_leader};
 use crate::core::base::replica::LEVEL_WITH_REPLICAS;
@@ -13,7 +12,7 @@ use crate::wire::ReplicaNews;
 use crate::wire::groups::GroupMessage;
 
 /// Sends the newest committed configuration to a peer that has a replica.
-pub(in crate::core) fn inform<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], at: usize, slot: u32) {
+pub(in crate::core) fn inform(parts: &mut Parts, rafts: &[Group], at: usize, slot: u32) {
     if parts.peers[at].number(slot).is_some() {
         parts.peers[at].reset_informed(slot);
         send_members(parts, rafts, at, slot, ReplicaNumber::NONE);
@@ -21,7 +20,7 @@ pub(in crate::core) fn inform<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], at
 }
 
 /// Tells the peers whose replicas the committed configuration retires. The leader may not share the group with them.
-pub(in crate::core) fn inform_retired<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], slot: u32) {
+pub(in crate::core) fn inform_retired(parts: &mut Parts, rafts: &[Group], slot: u32) {
     for at in links_sharing(&parts.peers, slot) {
         let link = &parts.peers[at];
         if rafts[slot as usize].committed_membership().1.retires(link.node(), link.number(slot)) {
@@ -31,7 +30,7 @@ pub(in crate::core) fn inform_retired<D: Disk>(parts: &mut Parts<D>, rafts: &[Gr
 }
 
 /// Tells the peers that this node's replica of a dynamic group has changed, or why it is gone.
-fn announce_dynamic<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], slot: u32) {
+fn announce_dynamic(parts: &mut Parts, rafts: &[Group], slot: u32) {
     for at in links_sharing(&parts.peers, slot) {
         send_share(&parts.groups, &mut parts.peers, at, slot, false);
         inform(parts, rafts, at, slot);
@@ -43,7 +42,7 @@ fn announce_dynamic<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], slot: u32) {
 }
 
 /// Announces this node's replicas on a new connection. The peer assumes first replicas unless it hears otherwise.
-pub(in crate::core) fn announce_replicas<D: Disk>(parts: &mut Parts<D>, at: usize) {
+pub(in crate::core) fn announce_replicas(parts: &mut Parts, at: usize) {
     for n in 0..parts.peers[at].slots().len() {
         let slot = parts.peers[at].slots()[n];
         let number = announced_number(&parts.groups, slot);
@@ -57,7 +56,7 @@ pub(in crate::core) fn announce_replicas<D: Disk>(parts: &mut Parts<D>, at: usiz
 }
 
 /// Tells all peers that this node's replica of a group has changed or is gone.
-pub(super) fn announce<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], dynamic: &Dynamic, slot: u32) {
+pub(super) fn announce(parts: &mut Parts, rafts: &[Group], dynamic: &Dynamic, slot: u32) {
     note_numbers(parts, rafts, dynamic, slot);
     recheck_leader(rafts, &mut parts.groups, slot);
     if parts.groups.table().is_dynamic(slot) {
@@ -68,8 +67,8 @@ pub(super) fn announce<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], dynamic: 
 }
 
 /// Sends the newest committed configuration to a candidate whose log ends before it, or whose replica it retires.
-pub(in crate::core) fn send_members_if_behind<D: Disk>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn send_members_if_behind(
+    parts: &mut Parts,
     rafts: &[Group],
     at: usize,
     slot: u32,
@@ -83,8 +82,8 @@ pub(in crate::core) fn send_members_if_behind<D: Disk>(
 }
 
 /// Sends a peer the newest committed configuration. If `wanted` is a number, the peer is invited to create that replica.
-pub(in crate::core) fn send_members<D: Disk>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn send_members(
+    parts: &mut Parts,
     rafts: &[Group],
     at: usize,
     slot: u32,
@@ -120,7 +119,7 @@ pub(in crate::core) fn send_members<D: Disk>(
 }
 
 /// Lets members in doubt query the nodes whose replicas are retired.
-fn query_removed_nodes<D: Disk>(parts: &mut Parts<D>, rafts: &[Group]) {
+fn query_removed_nodes(parts: &mut Parts, rafts: &[Group]) {
     for (slot, node) in parts.invitations.take_term_queries() {
         share_with(&parts.groups, &mut parts.peers, slot, node);
         for at in 0..parts.peers.len() {
@@ -134,7 +133,7 @@ fn query_removed_nodes<D: Disk>(parts: &mut Parts<D>, rafts: &[Group]) {
 
 /// Leaders keep inviting the nodes that their configuration names until those replicas exist. So do candidates: they may need
 /// the vote of a replica that did not exist yet when its configuration was committed.
-pub(in crate::core) fn invite_when_due<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], config: &ShardConfig) {
+pub(in crate::core) fn invite_when_due(parts: &mut Parts, rafts: &[Group], config: &ShardConfig) {
     query_removed_nodes(parts, rafts);
     for _ in 0..parts.invitations.len() {
         let Some(slot) = parts.invitations.pop_due(parts.now) else { return };
@@ -145,7 +144,7 @@ pub(in crate::core) fn invite_when_due<D: Disk>(parts: &mut Parts<D>, rafts: &[G
 }
 
 /// A configuration is committed: its leader invites the learners that it adds.
-pub(in crate::core) fn invite_learners<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], slot: u32) {
+pub(in crate::core) fn invite_learners(parts: &mut Parts, rafts: &[Group], slot: u32) {
     let group = &rafts[slot as usize];
     if group.is_leader() && !group.membership().learners().is_empty() {
         invite(parts, rafts, slot);
@@ -154,7 +153,7 @@ pub(in crate::core) fn invite_learners<D: Disk>(parts: &mut Parts<D>, rafts: &[G
 
 /// Invites connected nodes to create the replicas that the configuration names, and notifies those with retired replicas.
 /// Returns whether the group must be checked again.
-fn invite<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], slot: u32) -> bool {
+fn invite(parts: &mut Parts, rafts: &[Group], slot: u32) -> bool {
     let group = &rafts[slot as usize];
     let mut is_open = group.committed_membership().0 < group.membership_index();
     for at in 0..parts.peers.len() {
@@ -185,12 +184,7 @@ fn invite<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], slot: u32) -> bool {
 }
 
 /// The replica that was created is durable.
-pub(in crate::core) fn on_replica_durable<D: Disk>(
-    parts: &mut Parts<D>,
-    rafts: &[Group],
-    dynamic: &Dynamic,
-    slot: u32,
-) {
+pub(in crate::core) fn on_replica_durable(parts: &mut Parts, rafts: &[Group], dynamic: &Dynamic, slot: u32) {
     parts.groups[slot].flags.clear(SlotFlags::CREATING);
     announce(parts, rafts, dynamic, slot);
 }

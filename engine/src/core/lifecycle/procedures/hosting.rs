@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use logdrive_shard::{Config as ShardConfig, Group, GroupId, Moment, NodeId, ReplicaNumber};
-use logdrive_wal::Disk;
 
 use crate::core::base::replica::LEVEL_WITH_REPLICAS;
 use crate::core::base::slot::SlotFlags;
@@ -31,12 +30,7 @@ pub(in crate::core) fn hosted_slot(groups: &Groups, group: GroupId) -> Option<u3
 }
 
 /// Notes whether a group's messages need replica numbers. They do not while all replicas are first ones.
-pub(in crate::core) fn note_numbers<D: Disk>(
-    parts: &mut Parts<D>,
-    rafts: &[Group],
-    dynamic: &Dynamic,
-    slot: u32,
-) {
+pub(in crate::core) fn note_numbers(parts: &mut Parts, rafts: &[Group], dynamic: &Dynamic, slot: u32) {
     let at = slot as usize;
     let is_plain = parts.groups.replica(slot).number == ReplicaNumber::FIRST
         && !rafts[at].membership().has_later_replicas()

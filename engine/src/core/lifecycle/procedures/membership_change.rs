@@ -1,9 +1,8 @@
 //! Appending a membership change that a client has requested.
 
 use logdrive_shard::MembershipChange;
-use logdrive_wal::Disk;
 
-use crate::api::{Error, StateMachine};
+use crate::api::Error;
 use crate::core::apply::Backend;
 use crate::core::host::Host;
 use crate::core::requests::procedures::append::admit_entry;
@@ -17,10 +16,10 @@ use crate::mutant;
 const MEMBERSHIP_BYTES: u64 = logdrive_shard::MEMBERSHIP_BYTES_MAX as u64;
 
 /// Checks that this member leads, and that the logs have room for a configuration.
-pub(in crate::core) fn admit_change<D: Disk, M: StateMachine>(
-    host: &Host<D>,
+pub(in crate::core) fn admit_change(
+    host: &Host,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: Slot,
 ) -> Result<(), Error> {
     let group = host.rafts.get(slot.0 as usize).ok_or(Error::NoSuchGroup)?;
@@ -31,8 +30,8 @@ pub(in crate::core) fn admit_change<D: Disk, M: StateMachine>(
 }
 
 /// Appends the change of a request that has begun. After an error, the caller answers it.
-pub(in crate::core) fn append_change<D: Disk>(
-    host: &mut Host<D>,
+pub(in crate::core) fn append_change(
+    host: &mut Host,
     from: (PortId, u64),
     slot: u32,
     change: &MembershipChange,

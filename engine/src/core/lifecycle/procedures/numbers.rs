@@ -1,7 +1,6 @@
 //! Replica numbers, and what follows when a peer reports a new replica or the removal of this one.
 
 use logdrive_shard::{LogIndex, ReplicaNumber, Route};
-use logdrive_wal::Disk;
 
 use super::announce::announce;
 use super::hosting::{maybe_retire, note_numbers};
@@ -11,7 +10,7 @@ use crate::core::host::Host;
 use crate::core::step::{end_step, update_route};
 
 /// Sets the feature level, which says what all nodes support.
-pub(in crate::core) fn set_level<D: Disk>(host: &mut Host<D>, backend: &Backend, level: u16) {
+pub(in crate::core) fn set_level(host: &mut Host, backend: &Backend, level: u16) {
     if level <= host.parts.level {
         return;
     }
@@ -45,7 +44,7 @@ pub(in crate::core) fn set_level<D: Disk>(host: &mut Host<D>, backend: &Backend,
 }
 
 /// Makes the group number its replicas, if all nodes support that.
-pub(in crate::core) fn enable_replica_numbers<D: Disk>(host: &mut Host<D>, slot: u32) {
+pub(in crate::core) fn enable_replica_numbers(host: &mut Host, slot: u32) {
     if host.parts.level >= LEVEL_WITH_REPLICAS {
         host.step(slot, |group, env| group.enable_replica_numbers(env));
         end_step(host, slot);
@@ -53,12 +52,7 @@ pub(in crate::core) fn enable_replica_numbers<D: Disk>(host: &mut Host<D>, slot:
 }
 
 /// A peer announced its replica. A new replica knows nothing of what its predecessor acknowledged.
-pub(in crate::core) fn on_peer_replica_changed<D: Disk>(
-    host: &mut Host<D>,
-    at: usize,
-    slot: u32,
-    number: ReplicaNumber,
-) {
+pub(in crate::core) fn on_peer_replica_changed(host: &mut Host, at: usize, slot: u32, number: ReplicaNumber) {
     let (mine, leads) = (host.parts.groups.replica(slot).number, host.rafts[slot as usize].is_leader());
     host.parts.peers[at].announce_leader(slot, mine, leads);
     note_numbers(&mut host.parts, &host.rafts, &host.dynamic, slot);
@@ -73,11 +67,7 @@ pub(in crate::core) fn on_peer_replica_changed<D: Disk>(
 }
 
 /// A peer reported a committed configuration that retires this replica. Only local work in progress can delay that now.
-pub(in crate::core) fn on_removal_reported<D: Disk>(
-    host: &mut Host<D>,
-    slot: u32,
-    committed: CommittedMembership,
-) {
+pub(in crate::core) fn on_removal_reported(host: &mut Host, slot: u32, committed: CommittedMembership) {
     // The members of a removed group can still elect a leader until they have retired.
     let leads_again = committed.1.is_removal() && host.rafts[slot as usize].is_leader();
     if host.retirements.report_removal(slot, committed) || leads_again {

@@ -13,12 +13,10 @@
 //! node's first, on disk and in frames.
 
 use logdrive_shard::{HardState, LogEnd, LogIndex, Lost, Membership, ReplicaNumber, Term, TermReport};
-use logdrive_wal::Disk;
 
 use super::announce::{announce, send_members};
 use super::numbers::on_removal_reported;
 use super::retire::reset_group;
-use crate::api::StateMachine;
 use crate::core::base::replica::LocalReplica;
 use crate::core::base::slot::SlotFlags;
 use crate::core::dynamic::procedures::identity::is_outdated_removal;
@@ -29,9 +27,9 @@ use crate::core::states::States;
 use crate::core::step::end_step;
 
 /// Handles a committed configuration that a peer sent.
-pub(in crate::core) fn on_members_heard<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn on_members_heard(
+    host: &mut Host,
+    states: &mut States,
     at: usize,
     slot: u32,
     (wanted, term): (ReplicaNumber, Term),
@@ -70,13 +68,7 @@ pub(in crate::core) fn on_members_heard<D: Disk, M: StateMachine>(
 }
 
 /// Passes the last term of a retired replica to a member in doubt, as if that replica had reported it.
-fn on_removed_node_term<D: Disk>(
-    host: &mut Host<D>,
-    at: usize,
-    slot: u32,
-    term: Term,
-    membership: &Membership,
-) {
+fn on_removed_node_term(host: &mut Host, at: usize, slot: u32, term: Term, membership: &Membership) {
     let node = host.parts.peers[at].node();
     let voters = membership.members().filter(|&node| membership.is_voter(node)).collect();
     let report = TermReport { term, voters };
@@ -90,9 +82,9 @@ fn on_removed_node_term<D: Disk>(
 }
 
 /// Creates an empty replica with this number.
-pub(in crate::core) fn create_replica<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn create_replica(
+    host: &mut Host,
+    states: &mut States,
     slot: u32,
     number: ReplicaNumber,
 ) {

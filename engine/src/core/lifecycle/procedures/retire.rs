@@ -21,7 +21,6 @@
 use logdrive_shard::{
     Group, HardState, LogEnd, LogIndex, LogState, Lost, Membership, NodeId, ReplicaNumber, Setup,
 };
-use logdrive_wal::Disk;
 
 use super::announce::announce;
 use super::hosting::maybe_retire;
@@ -47,10 +46,7 @@ const RETIRED_PER_TURN: usize = 64;
 const BUSY: [SlotFlags; 4] =
     [SlotFlags::UNWRITTEN, SlotFlags::READING_TO_SEND, SlotFlags::HAS_READS, SlotFlags::CREATING];
 
-pub(in crate::core) fn retire_when_due<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-) {
+pub(in crate::core) fn retire_when_due(host: &mut Host, states: &mut States) {
     let mut postponed = Vec::new();
     for _ in 0..RETIRED_PER_TURN {
         let Some(slot) = host.retirements.pop_due(&mut host.parts.groups, host.parts.now) else { break };
@@ -129,7 +125,7 @@ fn retired_by<'a>(
 }
 
 /// Whether the removal is final, and the group has no work in progress.
-fn is_retirable<D: Disk>(parts: &Parts<D>, rafts: &[Group], retirements: &Retirements, slot: u32) -> bool {
+fn is_retirable(parts: &Parts, rafts: &[Group], retirements: &Retirements, slot: u32) -> bool {
     let (group, hot) = (&rafts[slot as usize], &parts.groups[slot]);
     // A numbered replica may retire while in doubt: the next replica inherits the doubt.
     let is_retired = retirements.reported_removal(slot).is_some()
@@ -147,7 +143,7 @@ fn is_retirable<D: Disk>(parts: &Parts<D>, rafts: &[Group], retirements: &Retire
 }
 
 /// Discards the group. Returns false if the log has no room for that now.
-fn retire<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>, slot: u32) -> bool {
+fn retire(host: &mut Host, states: &mut States, slot: u32) -> bool {
     let at = slot as usize;
     let retired_by = retired_by(&host.rafts, &host.parts.groups, host.parts.me, slot)
         .map(|(index, membership)| (index, membership.clone()));
@@ -179,11 +175,7 @@ fn retire<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M
 }
 
 /// Discards the log and state of a replica that stays a member. Returns false if it has work in progress, or the log has no room.
-pub(in crate::core) fn empty_replica<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    slot: u32,
-) -> bool {
+pub(in crate::core) fn empty_replica(host: &mut Host, states: &mut States, slot: u32) -> bool {
     let (group, flags) = (&host.rafts[slot as usize], host.parts.groups[slot].flags);
     let is_idle = !group.serves()
         && group.durable() == group.last_index()
@@ -210,9 +202,9 @@ fn state_without_log(rafts: &[Group], at: usize) -> HardState {
 }
 
 /// Resets the group to an empty `replica`. Returns false if the log has no room for that now.
-pub(super) fn reset_group<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(super) fn reset_group(
+    host: &mut Host,
+    states: &mut States,
     slot: u32,
     state: HardState,
     replica: LocalReplica,

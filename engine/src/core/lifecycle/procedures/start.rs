@@ -1,10 +1,10 @@
 //! Starting a group from what recovery has found.
 
 use logdrive_shard::{Config as ShardConfig, Group, LogEnd, LogIndex, Setup, Start, StartError, Term};
-use logdrive_wal::Disk;
 
 use super::hosting::{maybe_retire, note_numbers};
 use crate::api::StateMachine;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::errors::OpenError;
 use crate::core::base::replica::LocalReplica;
 use crate::core::dynamic::procedures::damage::write_losses;
@@ -18,9 +18,9 @@ use crate::core::snapshots::procedures::lifecycle::init_snapshots;
 use crate::core::states::States;
 
 /// `earlier`: the settings under which earlier runs made their promises.
-pub(in crate::core) fn start_group<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn start_group(
+    host: &mut Host,
+    states: &mut States,
     slot: u32,
     mut replayed: RecoveredGroup,
     earlier: &ShardConfig,
@@ -133,9 +133,9 @@ pub(in crate::core) fn start_group<D: Disk, M: StateMachine>(
 
 /// Starts a group whose snapshot and log do not match. It serves nothing from them. They may be the only copy, so they
 /// stay untouched until another member leads.
-fn start_damaged<M: StateMachine>(
+fn start_damaged(
     groups: &Groups,
-    machine: &mut M,
+    machine: &mut ErasedMachine,
     sessions: &mut Sessions,
     slot: u32,
     replayed: &mut RecoveredGroup,

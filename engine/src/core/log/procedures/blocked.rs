@@ -8,9 +8,8 @@
 use std::time::Duration;
 
 use logdrive_shard::{Group, Moment};
-use logdrive_wal::{Disk, Health};
+use logdrive_wal::Health;
 
-use crate::api::StateMachine;
 use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::procedures::queue::fail_waiters;
@@ -20,11 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Call once per turn. It visits the groups only while the store, this log or a peer's is in trouble.
 #[inline]
-pub(in crate::core) fn watch_blocked_requests<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
-    rafts: &[Group],
-    snapshots: &mut Snapshots<D, M>,
-) {
+pub(in crate::core) fn watch_blocked_requests(parts: &mut Parts, rafts: &[Group], snapshots: &mut Snapshots) {
     let is_due = match parts.log.blocked_check_at {
         Moment::NEVER => parts.requests.count() > 0 && is_in_trouble(parts),
         at => at <= parts.now,
@@ -36,7 +31,7 @@ pub(in crate::core) fn watch_blocked_requests<D: Disk, M: StateMachine>(
 
 /// A core without peers has no pulses, so nothing else would wake it when a write stalls.
 #[inline]
-pub(in crate::core) fn next_blocked_check<D: Disk>(parts: &Parts<D>) -> Moment {
+pub(in crate::core) fn next_blocked_check(parts: &Parts) -> Moment {
     match (parts.log.blocked_check_at, parts.log.wal.oldest_write_nanos()) {
         (Moment::NEVER, Some(at)) if parts.requests.count() > 0 => {
             Moment(at).after(parts.settings.disk_stall)
@@ -46,7 +41,7 @@ pub(in crate::core) fn next_blocked_check<D: Disk>(parts: &Parts<D>) -> Moment {
 }
 
 #[inline]
-fn is_in_trouble<D: Disk>(parts: &Parts<D>) -> bool {
+fn is_in_trouble(parts: &Parts) -> bool {
     parts.peers.is_any_full()
         || is_log_blocked(parts)
         || parts.hindrances.has_damage()
@@ -54,18 +49,14 @@ fn is_in_trouble<D: Disk>(parts: &Parts<D>) -> bool {
 }
 
 #[inline]
-fn is_log_blocked<D: Disk>(parts: &Parts<D>) -> bool {
+fn is_log_blocked(parts: &Parts) -> bool {
     matches!(parts.log.wal.health(), Health::OutOfSpace)
         || parts.log.has_unwritten()
         || parts.log.is_stalled(parts.now, parts.settings.disk_stall)
 }
 
 #[cold]
-fn end_blocked_requests<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
-    rafts: &[Group],
-    snapshots: &mut Snapshots<D, M>,
-) {
+fn end_blocked_requests(parts: &mut Parts, rafts: &[Group], snapshots: &mut Snapshots) {
     let (before, is_blocked) = (std::mem::take(&mut parts.log.blocked), is_log_blocked(parts));
     if !is_in_trouble(parts) {
         parts.log.blocked_check_at = Moment::NEVER;

@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use logdrive_shard::{Group, Intent, LogIndex};
-use logdrive_wal::Disk;
 
 use crate::api::CoreSettings;
 use crate::core::host::Host;
@@ -27,7 +26,7 @@ pub(super) fn is_paced(rafts: &[Group], settings: &CoreSettings, read: &ColdRang
 }
 
 /// Lets a group send the entries that were read for it, and delays its next read.
-pub(super) fn send_paced_entries<D: Disk>(host: &mut Host<D>, slot: u32) {
+pub(super) fn send_paced_entries(host: &mut Host, slot: u32) {
     let before = host.parts.peers.frame_bytes();
     host.parts.log.begin_cold_send();
     host.step(slot, |group, env| group.on_entries_loaded(env));

@@ -28,10 +28,7 @@ use crate::prefetch::AHEAD;
 const READ_RETRY: Duration = Duration::from_secs(1);
 
 /// Handles the log's completions. A poisoned log is fatal: nothing more is acknowledged.
-pub(in crate::core) fn poll_log<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-) -> Result<(), Fatal> {
+pub(in crate::core) fn poll_log(host: &mut Host, states: &mut States) -> Result<(), Fatal> {
     host.parts
         .log
         .poll(host.parts.now)
@@ -59,7 +56,7 @@ pub(in crate::core) fn poll_log<D: Disk, M: StateMachine>(
 }
 
 /// Delivers the deferred messages whose writes are durable.
-pub(in crate::core) fn release_deferred<D: Disk>(host: &mut Host<D>) {
+pub(in crate::core) fn release_deferred(host: &mut Host) {
     let written = host.parts.log.wal().last_ticket();
     let durable = if mutant::VOUCHES_EARLY.on() { written } else { host.parts.log.wal().durable() };
     while let Some((slot, own)) = host.parts.release(durable) {
@@ -75,7 +72,7 @@ pub(in crate::core) fn release_deferred<D: Disk>(host: &mut Host<D>) {
     }
 }
 
-fn finish_cold_reads<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+fn finish_cold_reads(host: &mut Host, states: &mut States) {
     while let Some(read) = host.parts.log.poll_read() {
         let (want, entries, result) = match read {
             FinishedRead::Cold { want, entries, result } => (want, entries, result),
@@ -127,7 +124,7 @@ fn finish_cold_reads<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut 
 
 /// The log lacks an entry that a group asked for. Usually it was compacted or replaced meanwhile, and the group decides again at
 /// once. But an evicted entry that still waits for space appears only when there is room, so retrying at once would spin.
-fn on_entry_not_found<D: Disk>(host: &mut Host<D>, slot: u32, index: u64, purpose: ReadPurpose) {
+fn on_entry_not_found(host: &mut Host, slot: u32, index: u64, purpose: ReadPurpose) {
     let group = &host.rafts[slot as usize];
     if (group.first_index().0..=group.last_index().0).contains(&index) {
         return host.parts.log.retry_read_at(host.parts.now.after(LOG_RETRY), slot, purpose);
@@ -139,7 +136,7 @@ fn on_entry_not_found<D: Disk>(host: &mut Host<D>, slot: u32, index: u64, purpos
 }
 
 /// Lets a group send the cold entries that were read for it, or ask for them again.
-fn send_cold_entries<D: Disk>(host: &mut Host<D>, slot: u32) {
+fn send_cold_entries(host: &mut Host, slot: u32) {
     host.parts.log.begin_cold_send();
     host.step(slot, |group, env| group.on_entries_loaded(env));
     end_step(host, slot);

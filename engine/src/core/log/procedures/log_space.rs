@@ -7,9 +7,7 @@
 //! If the log fills up anyway, the core tells its peers at once, and sheds its leaders a little later.
 
 use logdrive_shard::Group;
-use logdrive_wal::Disk;
 
-use crate::api::StateMachine;
 use crate::core::apply::Backend;
 use crate::core::host::Host;
 use crate::core::leadership::procedures::fitness::shed_leaders;
@@ -23,11 +21,11 @@ use crate::core::snapshots::procedures::triggers::{reclaim_log, reclaim_when_hal
 use crate::mutant;
 
 /// Handles the log's requests for compaction, once per turn.
-pub(in crate::core) fn poll_log_pressure<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
+pub(in crate::core) fn poll_log_pressure(
+    host: &mut Host,
     backend: &Backend,
     sessions: &mut Sessions,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
 ) {
     while let Some((slot, bytes)) = host.parts.log.poll_pressure(&host.parts.groups) {
         on_log_pressure(host, backend, sessions, snapshots, slot, bytes);
@@ -36,11 +34,11 @@ pub(in crate::core) fn poll_log_pressure<D: Disk, M: StateMachine>(
 }
 
 /// A group pins old segments with about `bytes` of entries. Unless it compacts in time, the log moves them itself.
-fn on_log_pressure<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
+fn on_log_pressure(
+    host: &mut Host,
     backend: &Backend,
     sessions: &mut Sessions,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     bytes: u64,
 ) {
@@ -50,8 +48,8 @@ fn on_log_pressure<D: Disk, M: StateMachine>(
 }
 
 /// Tells all peers at once when this log fills up or has room again.
-pub(in crate::core) fn report_log_full<D: Disk>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn report_log_full(
+    parts: &mut Parts,
     rafts: &[Group],
     promises: &Promises,
     clocks: &Clocks,
@@ -64,7 +62,7 @@ pub(in crate::core) fn report_log_full<D: Disk>(
 }
 
 /// Decides once per turn whether to shed leaders for lack of room, or to accept them again.
-fn watch_room<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], promises: &Promises, clocks: &Clocks) {
+fn watch_room(parts: &mut Parts, rafts: &[Group], promises: &Promises, clocks: &Clocks) {
     if mutant::FULL_LEADS.on() {
         return;
     }

@@ -11,10 +11,10 @@
 //! repaired data again, repairs stop and the core sheds all its leaders.
 
 use logdrive_shard::{Append, Config as ShardConfig, Group, LogIndex, Term};
-use logdrive_wal::{AppendError, Disk, EntryHeader, ReadDone};
+use logdrive_wal::{AppendError, EntryHeader, ReadDone};
 
-use crate::api::StateMachine;
 use crate::core::apply::disk::procedures::faults::on_snapshot_asked;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::host::Host;
 use crate::core::leadership::procedures::fitness::{maybe_misplaced, shed_leaders};
 use crate::core::log::record::{entry_note, note_kind};
@@ -27,7 +27,7 @@ use crate::core::step::end_step;
 use crate::wire::Entries;
 
 /// Handles the damage that the log has found.
-pub(super) fn poll_damage<D: Disk>(host: &mut Host<D>) {
+pub(super) fn poll_damage(host: &mut Host) {
     while let Some(slot) =
         host.parts.repairs.poll_damage(&mut host.parts.log, &host.parts.groups, host.parts.now)
     {
@@ -41,10 +41,7 @@ pub(super) fn poll_damage<D: Disk>(host: &mut Host<D>) {
 }
 
 /// Ends the completed repairs, and sends the fetches that are due.
-pub(in crate::core) fn repair_when_due<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    snapshots: &mut Snapshots<D, M>,
-) {
+pub(in crate::core) fn repair_when_due(host: &mut Host, snapshots: &mut Snapshots) {
     if host.parts.repairs.is_idle() {
         return;
     }
@@ -62,11 +59,11 @@ pub(in crate::core) fn repair_when_due<D: Disk, M: StateMachine>(
 }
 
 /// Asks the leader for the first missing entries or, if it did not answer, the next member.
-fn send_fetch<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+fn send_fetch(
+    parts: &mut Parts,
     rafts: &[Group],
     config: &ShardConfig,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) {
     let awaits_snapshot = is_getting_snapshot(config, &parts.peers, snapshots, parts.now, slot);
@@ -92,10 +89,10 @@ fn send_fetch<D: Disk, M: StateMachine>(
 }
 
 /// Handles a fetch from a member whose disk lost entries. One from index 0 has another meaning.
-pub(in crate::core) fn on_fetch<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn on_fetch(
+    parts: &mut Parts,
     rafts: &[Group],
-    machine: &M,
+    machine: &ErasedMachine,
     link: usize,
     slot: u32,
     first: LogIndex,
@@ -121,7 +118,7 @@ pub(in crate::core) fn on_fetch<D: Disk, M: StateMachine>(
 }
 
 /// Sends the entries that were read for a peer's fetch.
-pub(super) fn on_fetch_read<D: Disk>(parts: &mut Parts<D>, done: ReadDone) {
+pub(super) fn on_fetch_read(parts: &mut Parts, done: ReadDone) {
     let Some(PeerFetch { slot, link, connection }) = parts.repairs.end_serving(done.token) else {
         return;
     };
@@ -149,8 +146,8 @@ pub(super) fn on_fetch_read<D: Disk>(parts: &mut Parts<D>, done: ReadDone) {
 }
 
 /// Rewrites those of the fetched entries that are missing and have the right term.
-pub(in crate::core) fn on_fetched<D: Disk>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn on_fetched(
+    parts: &mut Parts,
     rafts: &[Group],
     slot: u32,
     message: &Append,

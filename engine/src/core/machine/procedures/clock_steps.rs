@@ -16,10 +16,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use logdrive_shard::{Group, Moment, NodeId};
-use logdrive_wal::Disk;
 
 use super::time::{append_stamped, append_time_entry, time_of};
 use crate::api::{CLOCK_TOLERANCE_MS, ClockStatus, CorrectTimeError, StateMachine};
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::host::Host;
 use crate::core::log::promise::Promises;
 use crate::core::machine::clocks::Clocks;
@@ -34,9 +34,9 @@ const CORRECTION_INTERVAL: Duration = Duration::from_millis(200);
 /// A core that has settled gives its replicas this long to catch up, and then logs those that are ahead.
 const WARNING_DELAY: Duration = Duration::from_secs(2);
 
-pub(in crate::core) fn correct_time<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(in crate::core) fn correct_time(
+    host: &mut Host,
+    machine: &ErasedMachine,
     now: Moment,
     may_advance: bool,
 ) -> Result<(), CorrectTimeError> {
@@ -66,11 +66,11 @@ pub(in crate::core) fn clock_status(clocks: &Clocks, now: Moment) -> ClockStatus
 }
 
 /// Adds the groups that are ahead to a status. The margin allows for leaders whose clocks merely agree with this one.
-pub(in crate::core) fn count_groups_ahead<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+pub(in crate::core) fn count_groups_ahead(
+    parts: &Parts,
     rafts: &[Group],
     clocks: &Clocks,
-    machine: &M,
+    machine: &ErasedMachine,
     slots: Range<usize>,
     status: &mut ClockStatus,
 ) {
@@ -84,12 +84,7 @@ pub(in crate::core) fn count_groups_ahead<D: Disk, M: StateMachine>(
 }
 
 /// Takes the time in the pulse that has arrived on a link.
-pub(in crate::core) fn on_peer_clock<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
-    link: usize,
-    time: u64,
-) {
+pub(in crate::core) fn on_peer_clock(host: &mut Host, machine: &ErasedMachine, link: usize, time: u64) {
     let (node, state) = (host.parts.peers[link].node(), host.parts.peers[link].clock_state());
     if let Some(later) = state.filter(|state| state.generation > host.clocks.generation()) {
         begin_generation(host, machine, later.generation);
@@ -99,12 +94,12 @@ pub(in crate::core) fn on_peer_clock<D: Disk, M: StateMachine>(
 
 /// Compares the clocks, if a reading calls for that.
 #[inline]
-pub(in crate::core) fn review_clock<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn review_clock(
+    parts: &mut Parts,
     rafts: &[Group],
     promises: &Promises,
     clocks: &mut Clocks,
-    machine: &M,
+    machine: &ErasedMachine,
 ) {
     if clocks.take_review() {
         compare_clocks(parts, rafts, promises, clocks, machine);
@@ -112,12 +107,12 @@ pub(in crate::core) fn review_clock<D: Disk, M: StateMachine>(
 }
 
 #[cold]
-fn compare_clocks<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+fn compare_clocks(
+    parts: &mut Parts,
     rafts: &[Group],
     promises: &Promises,
     clocks: &mut Clocks,
-    machine: &M,
+    machine: &ErasedMachine,
 ) {
     let (now, core) = (parts.now, parts.core_id.0);
     let node_count = clocks.node_count.unwrap_or_else(|| {
@@ -158,12 +153,7 @@ fn compare_clocks<D: Disk, M: StateMachine>(
 
 /// Whether most groups have already covered half of a step forward. The node must then have started with a clock that was behind,
 /// and nothing would expire until it follows.
-fn groups_confirm_system<M: StateMachine>(
-    rafts: &[Group],
-    clocks: &Clocks,
-    machine: &M,
-    now: Moment,
-) -> bool {
+fn groups_confirm_system(rafts: &[Group], clocks: &Clocks, machine: &ErasedMachine, now: Moment) -> bool {
     let (cluster, system) = clocks.times(now);
     let between = cluster.midpoint(system).max(cluster + 2 * CLOCK_TOLERANCE_MS)..system + CLOCK_TOLERANCE_MS;
     let votes = applied_times(rafts, machine, 0..rafts.len()).map(|(_, applied)| between.contains(&applied));
@@ -171,7 +161,7 @@ fn groups_confirm_system<M: StateMachine>(
 }
 
 #[cold]
-fn begin_generation<D: Disk, M: StateMachine>(host: &mut Host<D>, machine: &M, generation: u32) {
+fn begin_generation(host: &mut Host, machine: &ErasedMachine, generation: u32) {
     let step_ms = host.clocks.system_distance();
     if step_ms < 0 && supports_corrections(machine) && !machine.time_entry().is_empty() {
         let (_, system) = host.clocks.times(host.parts.now);
@@ -200,7 +190,7 @@ fn begin_generation<D: Disk, M: StateMachine>(host: &mut Host<D>, machine: &M, g
 }
 
 /// Corrects the groups that are ahead if the operator has asked for it, and otherwise logs them.
-pub(in crate::core) fn check_group_times_when_due<D: Disk, M: StateMachine>(host: &mut Host<D>, machine: &M) {
+pub(in crate::core) fn check_group_times_when_due(host: &mut Host, machine: &ErasedMachine) {
     let now = host.parts.now;
     if host.clocks.next_group_check.take_if(|due| *due <= now).is_none() {
         return;
@@ -222,7 +212,7 @@ pub(in crate::core) fn check_group_times_when_due<D: Disk, M: StateMachine>(host
     }
 }
 
-fn correct_groups<D: Disk, M: StateMachine>(host: &mut Host<D>, machine: &M) {
+fn correct_groups(host: &mut Host, machine: &ErasedMachine) {
     let (_, system) = host.clocks.times(host.parts.now);
     // Only the system clock has the operator's word.
     let is_ahead = |applied, time: u64| {
@@ -236,15 +226,15 @@ fn correct_groups<D: Disk, M: StateMachine>(host: &mut Host<D>, machine: &M) {
     }
 }
 
-fn supports_corrections<M: StateMachine>(machine: &M) -> bool {
+fn supports_corrections(machine: &ErasedMachine) -> bool {
     !machine.correction_entry().is_empty()
 }
 
 /// The groups led here whose applied time and present time are `wanted`, with the latter.
-fn led_groups_where<M: StateMachine>(
+fn led_groups_where(
     rafts: &[Group],
     clocks: &Clocks,
-    machine: &M,
+    machine: &ErasedMachine,
     me: NodeId,
     now: Moment,
     wanted: impl Fn(u64, u64) -> bool,
@@ -256,9 +246,9 @@ fn led_groups_where<M: StateMachine>(
 }
 
 /// The replicas that have applied a time, with that time.
-fn applied_times<M: StateMachine>(
+fn applied_times(
     rafts: &[Group],
-    machine: &M,
+    machine: &ErasedMachine,
     slots: Range<usize>,
 ) -> impl Iterator<Item = (u32, u64)> {
     let replicas = slots.filter(|&at| rafts[at].is_member()).map(|at| at as u32);

@@ -15,9 +15,9 @@
 
 use logdrive_api::{write_own_time, write_time};
 use logdrive_shard::{Group, LogIndex, Moment, NodeId};
-use logdrive_wal::Disk;
 
 use crate::api::{Busy, Error, StateMachine};
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::errors::busy;
 use crate::core::host::Host;
 use crate::core::machine::clocks::{Clocks, LEVEL_WITH_TIME};
@@ -39,10 +39,10 @@ pub(super) fn time_of(rafts: &[Group], clocks: &Clocks, me: NodeId, now: Moment,
 
 /// The time for a read; 0 if the state machine does not need one.
 #[inline]
-pub(in crate::core) fn time_to_read<M: StateMachine>(
+pub(in crate::core) fn time_to_read(
     rafts: &[Group],
     clocks: &Clocks,
-    machine: &M,
+    machine: &ErasedMachine,
     me: NodeId,
     now: Moment,
     slot: u32,
@@ -52,9 +52,9 @@ pub(in crate::core) fn time_to_read<M: StateMachine>(
 }
 
 /// Writes the time into an entry, and proposes it.
-pub(in crate::core) fn propose_with_time<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn propose_with_time(
+    host: &mut Host,
+    states: &mut States,
     port: PortId,
     token: u64,
     slot: Slot,
@@ -73,12 +73,7 @@ pub(in crate::core) fn propose_with_time<D: Disk, M: StateMachine>(
 }
 
 #[inline]
-fn time_to_write<D: Disk>(
-    parts: &Parts<D>,
-    rafts: &[Group],
-    clocks: &Clocks,
-    slot: u32,
-) -> Result<u64, Error> {
+fn time_to_write(parts: &Parts, rafts: &[Group], clocks: &Clocks, slot: u32) -> Result<u64, Error> {
     if parts.level < LEVEL_WITH_TIME {
         return Err(Error::NeedsLevel { level: LEVEL_WITH_TIME });
     }
@@ -90,9 +85,9 @@ fn time_to_write<D: Disk>(
 
 /// Appends a time entry, unless one is in flight. Returns the entry's index and time; that of an entry in flight may be slightly
 /// earlier.
-pub(super) fn append_time_entry<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(super) fn append_time_entry(
+    host: &mut Host,
+    machine: &ErasedMachine,
     slot: u32,
     time: u64,
 ) -> Result<(LogIndex, u64), Error> {
@@ -104,9 +99,9 @@ pub(super) fn append_time_entry<D: Disk, M: StateMachine>(
 }
 
 /// Appends an entry that only concerns the time, and returns its index and time.
-pub(super) fn append_stamped<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(super) fn append_stamped(
+    host: &mut Host,
+    machine: &ErasedMachine,
     slot: u32,
     mut entry: Vec<u8>,
     time: u64,
@@ -123,9 +118,9 @@ pub(super) fn append_stamped<D: Disk, M: StateMachine>(
 
 /// Makes a dequeued read wait for a time entry, because its answer depends on an expiry that no entry has reached yet.
 #[cold]
-pub(in crate::core) fn read_after_time<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(in crate::core) fn read_after_time(
+    host: &mut Host,
+    machine: &ErasedMachine,
     slot: u32,
     read: u32,
     time: u64,
@@ -142,9 +137,9 @@ pub(in crate::core) fn read_after_time<D: Disk, M: StateMachine>(
     );
 }
 
-pub(in crate::core) fn repeat_after_time<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(in crate::core) fn repeat_after_time(
+    host: &mut Host,
+    machine: &ErasedMachine,
     slot: u32,
     from: (PortId, u64),
     request: &[u8],
@@ -175,17 +170,13 @@ pub(in crate::core) fn repeat_after_time<D: Disk, M: StateMachine>(
 }
 
 /// When [`scan_expiries_when_due`] next has work.
-pub(in crate::core) fn next_expiry_scan<M: StateMachine>(
-    clocks: &Clocks,
-    machine: &M,
-    now: Moment,
-) -> Moment {
+pub(in crate::core) fn next_expiry_scan(clocks: &Clocks, machine: &ErasedMachine, now: Moment) -> Moment {
     let Some((end, _)) = machine.next_end(None) else { return Moment::NEVER };
     clocks.next_scan(now, end)
 }
 
 /// Appends a time entry to the groups that are led here and have expired data.
-pub(in crate::core) fn scan_expiries_when_due<D: Disk, M: StateMachine>(host: &mut Host<D>, machine: &M) {
+pub(in crate::core) fn scan_expiries_when_due(host: &mut Host, machine: &ErasedMachine) {
     if next_expiry_scan(&host.clocks, machine, host.parts.now) > host.parts.now {
         return;
     }

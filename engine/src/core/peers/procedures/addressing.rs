@@ -1,7 +1,6 @@
 //! Finding the replica that a message is meant for.
 
 use logdrive_shard::{Group, ReplicaNumber, Term};
-use logdrive_wal::Disk;
 
 use crate::core::base::slot::SlotFlags;
 use crate::core::dynamic::Dynamic;
@@ -14,8 +13,8 @@ use crate::wire::replicas::word;
 
 /// The slot that a message addresses, if both ends share the group and it is meant for this node's replica.
 #[inline(always)]
-pub(in crate::core) fn addressed_slot<D: Disk>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn addressed_slot(
+    parts: &mut Parts,
     rafts: &[Group],
     dynamic: &Dynamic,
     link: usize,
@@ -37,8 +36,8 @@ pub(in crate::core) fn addressed_slot<D: Disk>(
 /// Like [`addressed_slot`], for a message that grants something. Only the replica that the configuration names can grant. A
 /// refusal or a higher term counts from any replica.
 #[inline]
-pub(super) fn slot_if_sender_counts<D: Disk>(
-    parts: &mut Parts<D>,
+pub(super) fn slot_if_sender_counts(
+    parts: &mut Parts,
     rafts: &[Group],
     dynamic: &Dynamic,
     link: usize,
@@ -56,13 +55,7 @@ pub(super) fn slot_if_sender_counts<D: Disk>(
 }
 
 /// Whether a message is for this node's replica, and from a replica that is not superseded.
-fn is_for_replica<D: Disk>(
-    parts: &mut Parts<D>,
-    rafts: &[Group],
-    dynamic: &Dynamic,
-    at: usize,
-    to: Address,
-) -> bool {
+fn is_for_replica(parts: &mut Parts, rafts: &[Group], dynamic: &Dynamic, at: usize, to: Address) -> bool {
     let (slot, link) = (to.slot, &parts.peers[at]);
     if awaits_log_restart(dynamic, slot) {
         return false;

@@ -1,12 +1,11 @@
 //! Links going up and down, the rhythm of their pulses, and handing outgoing frames to the runtime.
 
 use logdrive_shard::{Env, Group, NodeId, Route};
-use logdrive_wal::Disk;
 
 use super::demand::on_link_lost;
 use super::pulses::{is_healthy, send_pulse, send_vitals};
 use super::quiet_links::{finish_idle_frame, maybe_become_idle};
-use crate::api::StateMachine;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::dynamic::procedures::search::schedule_search;
 use crate::core::dynamic::procedures::sharing::share_dynamic_groups;
 use crate::core::groups::Groups;
@@ -25,7 +24,7 @@ use crate::ids::LinkId;
 use crate::wire::{HelloGroup, PeerHello, Splice, VERSION_MAX, VERSION_MIN};
 
 /// The handshake for a peer.
-pub(in crate::core) fn hello<D: Disk>(parts: &Parts<D>) -> PeerHello {
+pub(in crate::core) fn hello(parts: &Parts) -> PeerHello {
     let groups = (0..).zip(parts.groups.table().configured()).map(|(slot, &id)| HelloGroup {
         id,
         slot,
@@ -34,7 +33,7 @@ pub(in crate::core) fn hello<D: Disk>(parts: &Parts<D>) -> PeerHello {
     PeerHello { node: parts.me, core: parts.core_id, boot: parts.boot, groups: groups.collect() }
 }
 
-pub(in crate::core) fn on_link_up<D: Disk>(host: &mut Host<D>, hello: &PeerHello) {
+pub(in crate::core) fn on_link_up(host: &mut Host, hello: &PeerHello) {
     let configured = host.parts.groups.table().configured().len();
     let is_new_boot = host.parts.peers.is_new_boot(hello);
     let link = host.parts.peers.find_or_add(hello, configured, &host.config, &host.parts.settings);
@@ -86,7 +85,7 @@ pub(in crate::core) fn set_link_version(
     }
 }
 
-pub(in crate::core) fn on_link_down<D: Disk>(host: &mut Host<D>, link: LinkId) {
+pub(in crate::core) fn on_link_down(host: &mut Host, link: LinkId) {
     if let Some(node) = end_connection(host, link)
         && host.parts.peers.release_if_disconnected(node)
     {
@@ -95,11 +94,7 @@ pub(in crate::core) fn on_link_down<D: Disk>(host: &mut Host<D>, link: LinkId) {
 }
 
 /// Steps the groups that follow a leader on `node`.
-fn step_followers_of<D: Disk>(
-    host: &mut Host<D>,
-    node: NodeId,
-    input: impl Fn(&mut Group, &mut Env<'_, StepSink<'_, D>>),
-) {
+fn step_followers_of(host: &mut Host, node: NodeId, input: impl Fn(&mut Group, &mut Env<'_, StepSink<'_>>)) {
     for slot in 0..host.rafts.len() as u32 {
         if host.rafts[slot as usize].leader() == node {
             host.step(slot, &input);
@@ -109,7 +104,7 @@ fn step_followers_of<D: Disk>(
 }
 
 /// Ends a link's connection, if it has one, and returns the peer.
-fn end_connection<D: Disk>(host: &mut Host<D>, link: LinkId) -> Option<NodeId> {
+fn end_connection(host: &mut Host, link: LinkId) -> Option<NodeId> {
     let at = link.0 as usize;
     if !host.parts.peers.get(at)?.is_up() {
         return None;
@@ -143,7 +138,7 @@ fn end_connection<D: Disk>(host: &mut Host<D>, link: LinkId) -> Option<NodeId> {
 
 /// Processes this turn's pulses with a clock reading taken after they arrived: starts the promises, records the peers' clocks,
 /// and answers where needed. Against the previous turn's reading, which may be old, the peers' clocks would seem to be ahead.
-pub(in crate::core) fn answer_pulses<D: Disk, M: StateMachine>(host: &mut Host<D>, machine: &M) {
+pub(in crate::core) fn answer_pulses(host: &mut Host, machine: &ErasedMachine) {
     for at in 0..host.parts.peers.len() {
         let (reported, wants_answer) = host.parts.peers[at].begin_turn(host.parts.now);
         if reported > 0 {
@@ -156,7 +151,7 @@ pub(in crate::core) fn answer_pulses<D: Disk, M: StateMachine>(host: &mut Host<D
 }
 
 /// Finds out whether the peer core is in contact, and tells the groups when that changes.
-pub(super) fn update_contact<D: Disk>(host: &mut Host<D>, at: usize) {
+pub(super) fn update_contact(host: &mut Host, at: usize) {
     let healthy = is_healthy(&host.parts.log, &host.parts.settings, host.parts.now);
     let Some(alive) = host.parts.peers[at].update_contact(host.parts.now, healthy) else { return };
     let node = host.parts.peers[at].node();
@@ -175,7 +170,7 @@ pub(super) fn update_contact<D: Disk>(host: &mut Host<D>, at: usize) {
 }
 
 /// Sends the periodic pulses, and updates the contact state of all links. Returns whether they were due.
-pub(in crate::core) fn pulse_when_due<D: Disk>(host: &mut Host<D>) -> bool {
+pub(in crate::core) fn pulse_when_due(host: &mut Host) -> bool {
     if host.parts.now < host.parts.peers.next_pulse() {
         return false;
     }
@@ -211,7 +206,7 @@ pub(in crate::core) fn pulse_when_due<D: Disk>(host: &mut Host<D>) -> bool {
 }
 
 /// Resumes the groups that waited for a full link, for as long as it has room.
-pub(in crate::core) fn resume_drained<D: Disk>(host: &mut Host<D>) {
+pub(in crate::core) fn resume_drained(host: &mut Host) {
     for at in 0..host.parts.peers.len() {
         if !host.parts.peers[at].has_drained() {
             continue;
@@ -231,8 +226,8 @@ pub(in crate::core) fn any_drained(peers: &Peers) -> bool {
 }
 
 /// Appends the next frame for a link to `out`. Large payloads go to `splices`, if given.
-pub(in crate::core) fn take_frames<D: Disk>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn take_frames(
+    parts: &mut Parts,
     promises: &Promises,
     clocks: &Clocks,
     link: LinkId,

@@ -1,7 +1,6 @@
 //! Sending pulses, and finding out which peers are heard.
 
 use logdrive_shard::{Moment, NodeId};
-use logdrive_wal::Disk;
 
 use crate::api::CoreSettings;
 use crate::core::leadership::balancer::Balancer;
@@ -23,11 +22,11 @@ fn has_handed_over(balancer: &Balancer, eligibility: &Eligibility) -> bool {
 
 /// Whether this core's disk has completed its writes in time.
 #[inline]
-pub(super) fn is_healthy<D: Disk>(log: &Log<D>, settings: &CoreSettings, now: Moment) -> bool {
+pub(super) fn is_healthy(log: &Log, settings: &CoreSettings, now: Moment) -> bool {
     !log.is_stalled(now, settings.disk_stall)
 }
 
-pub(super) fn send_pulse<D: Disk>(parts: &mut Parts<D>, promises: &Promises, clocks: &Clocks, link: usize) {
+pub(super) fn send_pulse(parts: &mut Parts, promises: &Promises, clocks: &Clocks, link: usize) {
     let healthy = is_healthy(&parts.log, &parts.settings, parts.now)
         && !has_handed_over(&parts.balancer, &parts.eligibility);
     let (full, durable_end) = (parts.log.is_full(), parts.log.reported_end());
@@ -52,13 +51,13 @@ pub(super) fn send_pulse<D: Disk>(parts: &mut Parts<D>, promises: &Promises, clo
 }
 
 /// Adds this core's timing and delays to the pulse. Only the periodic pulses have them.
-pub(super) fn send_vitals<D: Disk>(parts: &mut Parts<D>, link: usize) {
+pub(super) fn send_vitals(parts: &mut Parts, link: usize) {
     let (timeout, interval) = (parts.peers.timing.announced(), parts.peers.timing.interval());
     parts.peers[link].frame().pulse_vitals(Vitals { timeout, interval, delays: parts.slowness.delays() });
 }
 
 /// Sends a pulse on every link now, to announce a change.
-pub(in crate::core) fn pulse_all<D: Disk>(parts: &mut Parts<D>, promises: &Promises, clocks: &Clocks) {
+pub(in crate::core) fn pulse_all(parts: &mut Parts, promises: &Promises, clocks: &Clocks) {
     for link in 0..parts.peers.len() {
         if parts.peers[link].is_up() {
             send_pulse(parts, promises, clocks, link);
@@ -68,7 +67,7 @@ pub(in crate::core) fn pulse_all<D: Disk>(parts: &mut Parts<D>, promises: &Promi
 
 /// Tells the peers that were granted little when the log has room for more.
 #[inline]
-pub(in crate::core) fn renew_grants<D: Disk>(parts: &mut Parts<D>, promises: &Promises, clocks: &Clocks) {
+pub(in crate::core) fn renew_grants(parts: &mut Parts, promises: &Promises, clocks: &Clocks) {
     for at in 0..parts.peers.len() {
         let link = &parts.peers[at];
         if link.has_short_grant() && link.is_worth_granting(parts.log.grant(link.peer_round_trip())) {

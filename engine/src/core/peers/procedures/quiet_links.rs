@@ -1,7 +1,6 @@
 //! Deciding which links no group needs, and waking them again. `peers/link/quiet.rs` has the protocol.
 
 use logdrive_shard::{Group, Moment, VOTERS_MAX};
-use logdrive_wal::Disk;
 
 use super::pulses::send_pulse;
 use crate::core::groups::Groups;
@@ -43,19 +42,14 @@ pub(in crate::core) fn needs_link(
         || group.committed_membership().1.contains(link.node())
 }
 
-pub(in crate::core) fn wake_link<D: Disk>(
-    parts: &mut Parts<D>,
-    promises: &Promises,
-    clocks: &Clocks,
-    at: usize,
-) {
+pub(in crate::core) fn wake_link(parts: &mut Parts, promises: &Promises, clocks: &Clocks, at: usize) {
     if parts.peers.wake(at, parts.now) {
         send_pulse(parts, promises, clocks, at);
     }
 }
 
-pub(super) fn on_peer_idle<D: Disk>(
-    parts: &mut Parts<D>,
+pub(super) fn on_peer_idle(
+    parts: &mut Parts,
     promises: &Promises,
     clocks: &Clocks,
     at: usize,
@@ -69,12 +63,7 @@ pub(super) fn on_peer_idle<D: Disk>(
 
 /// Wakes a link if its frame holds a message, and adds any change of state to the frame.
 #[cold]
-pub(super) fn finish_idle_frame<D: Disk>(
-    parts: &mut Parts<D>,
-    promises: &Promises,
-    clocks: &Clocks,
-    at: usize,
-) {
+pub(super) fn finish_idle_frame(parts: &mut Parts, promises: &Promises, clocks: &Clocks, at: usize) {
     if parts.peers[at].has_messages() {
         wake_link(parts, promises, clocks, at);
     }

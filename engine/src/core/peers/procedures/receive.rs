@@ -1,12 +1,10 @@
 //! Handling a peer's frame. Its messages are read in place.
 
 use logdrive_shard::{Append, Group, LogIndex, Membership, Term};
-use logdrive_wal::Disk;
 
 use super::addressing::{addressed_slot, slot_if_sender_counts};
 use super::links::update_contact;
 use super::quiet_links::on_peer_idle;
-use crate::api::StateMachine;
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::backpressure::{backlog_bytes, is_backlogged};
 use crate::core::apply::procedures::catch_up::{Admitted, admit_committed};
@@ -38,9 +36,9 @@ use crate::ids::LinkId;
 use crate::prefetch::{AHEAD, ahead_of};
 use crate::wire::{Entries, EntryKind, FrameError, FrameView, ReplicaNews, VERSION_MAX};
 
-pub(in crate::core) fn on_frame<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn on_frame(
+    host: &mut Host,
+    states: &mut States,
     scratch: &mut Scratch,
     link: LinkId,
     bytes: &[u8],
@@ -74,7 +72,7 @@ pub(in crate::core) fn on_frame<D: Disk, M: StateMachine>(
 
 /// Accounts for the appends in a frame that leaves the log at its limit, or arrives while large writes are paced.
 #[cold]
-fn on_appends_while_behind<D: Disk>(parts: &mut Parts<D>, frame: &FrameView<'_>) {
+fn on_appends_while_behind(parts: &mut Parts, frame: &FrameView<'_>) {
     for (_, message, entries) in frame.appends().filter(|(_, message, _)| message.count > 0) {
         if entries.payload_bytes() <= SMALL_BYTES as usize {
             parts.log.charge(true, entries.payload_bytes() as u64 + entries.len() as u64 * RECORD_BYTES);
@@ -88,7 +86,7 @@ fn on_appends_while_behind<D: Disk>(parts: &mut Parts<D>, frame: &FrameView<'_>)
 
 /// A leader that steps down sends its last heartbeat, and then a pre-vote. A frame's vote requests are handled first, so the
 /// heartbeat has made the group follow it again. Repeat the pre-vote.
-fn on_resignations<D: Disk>(host: &mut Host<D>, link: usize, frame: &FrameView<'_>) {
+fn on_resignations(host: &mut Host, link: usize, frame: &FrameView<'_>) {
     for (to, message) in frame.vote_requests().filter(|(_, message)| message.pre_vote) {
         let from = host.parts.peers[link].node();
         let group = host.rafts.get(to.slot as usize);
@@ -102,12 +100,7 @@ fn on_resignations<D: Disk>(host: &mut Host<D>, link: usize, frame: &FrameView<'
 }
 
 /// Handles the replies in a frame.
-fn on_replies<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    link: usize,
-    frame: &FrameView<'_>,
-) {
+fn on_replies(host: &mut Host, states: &mut States, link: usize, frame: &FrameView<'_>) {
     let from = host.parts.peers[link].node();
     for (n, (to, message)) in frame.append_replies().enumerate() {
         for next in ahead_of(n, AHEAD).map_while(|at| frame.append_reply_slot(at)) {
@@ -171,9 +164,9 @@ fn on_replies<D: Disk, M: StateMachine>(
 }
 
 /// Handles the requests in a frame, and the replies to fetches and term queries.
-fn on_requests<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn on_requests(
+    host: &mut Host,
+    states: &mut States,
     scratch: &mut Scratch,
     link: usize,
     frame: &FrameView<'_>,
@@ -276,8 +269,8 @@ fn on_requests<D: Disk, M: StateMachine>(
 
 /// Whether this member can store the entries of an append. If not, the append is treated as lost: nothing is acknowledged, and
 /// the leader resends it.
-fn admit_append<D: Disk>(
-    parts: &mut Parts<D>,
+fn admit_append(
+    parts: &mut Parts,
     rafts: &[Group],
     backend: &Backend,
     slot: u32,
@@ -299,7 +292,7 @@ fn admit_append<D: Disk>(
 
 /// Whether a member whose state machine has stopped, or lags, stores no more entries.
 #[cold]
-fn has_used_its_share<D: Disk>(parts: &Parts<D>, rafts: &[Group], backend: &Backend, slot: u32) -> bool {
+fn has_used_its_share(parts: &Parts, rafts: &[Group], backend: &Backend, slot: u32) -> bool {
     let bytes_max = parts.settings.snapshots.group_log_bytes_max;
     !parts.stops.takes_entries(slot, bytes_max)
         || backlog_bytes(rafts, &parts.groups, &parts.log, backend, slot) > bytes_max
@@ -307,9 +300,9 @@ fn has_used_its_share<D: Disk>(parts: &Parts<D>, rafts: &[Group], backend: &Back
 
 /// Takes as much of an append as there is memory for, if the other members have committed it without this one.
 #[cold]
-fn on_committed_append<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &States<D, M>,
+fn on_committed_append(
+    host: &mut Host,
+    states: &States,
     scratch: &mut Scratch,
     link: usize,
     slot: u32,
@@ -318,7 +311,7 @@ fn on_committed_append<D: Disk, M: StateMachine>(
 ) {
     let Admitted { count, growth_bytes } = admit_committed(host, states, link, slot, message, &entries);
     let (backend, taken) = (&states.backend, Append { count, ..*message });
-    let end = |host: &Host<D>| {
+    let end = |host: &Host| {
         let group = &host.rafts[slot as usize];
         (group.last_index(), group.term_at(group.last_index()))
     };
@@ -341,8 +334,8 @@ fn on_committed_append<D: Disk, M: StateMachine>(
 }
 
 #[inline(always)]
-fn on_append<D: Disk>(
-    host: &mut Host<D>,
+fn on_append(
+    host: &mut Host,
     backend: &Backend,
     scratch: &mut Scratch,
     link: usize,
@@ -414,12 +407,7 @@ fn read_memberships<'e>(
     true
 }
 
-fn on_replica_news<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    at: usize,
-    news: &ReplicaNews<'_>,
-) {
+fn on_replica_news(host: &mut Host, states: &mut States, at: usize, news: &ReplicaNews<'_>) {
     match *news {
         ReplicaNews::Idle(is_idle) => {
             on_peer_idle(&mut host.parts, &host.promises, &host.clocks, at, is_idle)

@@ -1,12 +1,12 @@
 //! Appending an entry on the leader. Every limit is checked before anything changes.
 
 use logdrive_shard::{Consumer, Group, Intent, LogIndex, Term};
-use logdrive_wal::Disk;
 
 use super::refusals::{closed_error, not_leader, refuse, stopped_error};
 use crate::api::{Busy, Error, StateMachine, is_system_group};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::backpressure::{admit_to_store, is_backlogged};
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::errors::{busy, refusal_error};
 use crate::core::base::slot::SlotFlags;
 use crate::core::host::Host;
@@ -22,9 +22,9 @@ use crate::ids::{PortId, Slot};
 use crate::wire::EntryKind;
 
 /// The port must be open, or still expect an answer.
-pub(in crate::core) fn propose_or_refuse<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn propose_or_refuse(
+    host: &mut Host,
+    states: &mut States,
     port: PortId,
     token: u64,
     slot: Slot,
@@ -35,9 +35,9 @@ pub(in crate::core) fn propose_or_refuse<D: Disk, M: StateMachine>(
     }
 }
 
-fn propose<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn propose(
+    host: &mut Host,
+    states: &mut States,
     port: PortId,
     token: u64,
     slot: Slot,
@@ -53,11 +53,11 @@ fn propose<D: Disk, M: StateMachine>(
 }
 
 /// Appends an entry, if this member leads and no limit is reached.
-fn append_entry<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+fn append_entry(
+    host: &mut Host,
+    machine: &ErasedMachine,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: Slot,
     entry: (EntryKind, &[u8]),
 ) -> Result<(LogIndex, Term), Error> {
@@ -67,12 +67,12 @@ fn append_entry<D: Disk, M: StateMachine>(
 }
 
 /// Like [`append_entry`], with `admit` as the check for space.
-pub(in crate::core) fn append_if<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(in crate::core) fn append_if(
+    host: &mut Host,
+    machine: &ErasedMachine,
     slot: Slot,
     entry: (EntryKind, &[u8]),
-    admit: impl FnOnce(&mut Host<D>, Slot, u64) -> Result<(), Error>,
+    admit: impl FnOnce(&mut Host, Slot, u64) -> Result<(), Error>,
 ) -> Result<(LogIndex, Term), Error> {
     let payload = entry.1;
     let at = slot.0;
@@ -123,11 +123,11 @@ fn admit_when_closed(
 }
 
 /// Checks that there is room for a proposal of `bytes`, here and on a quorum.
-pub(in crate::core) fn admit_entry<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+pub(in crate::core) fn admit_entry(
+    parts: &Parts,
     rafts: &[Group],
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: Slot,
     bytes: u64,
 ) -> Result<(), Error> {
@@ -157,8 +157,8 @@ pub(in crate::core) fn admit_entry<D: Disk, M: StateMachine>(
 
 /// Checks that there is room for an entry that a read depends on. It may use the headroom and exceed the group's share. It is
 /// refused if a quorum is full: it would never commit, and all later reads would wait.
-pub(in crate::core) fn admit_for_reads<D: Disk>(
-    parts: &Parts<D>,
+pub(in crate::core) fn admit_for_reads(
+    parts: &Parts,
     rafts: &[Group],
     slot: Slot,
     bytes: u64,
@@ -176,10 +176,10 @@ pub(in crate::core) fn admit_for_reads<D: Disk>(
 
 /// Checks that a group's replicas have room for what an entry may add.
 #[inline]
-fn admit_growth<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+fn admit_growth(
+    parts: &Parts,
     rafts: &[Group],
-    machine: &M,
+    machine: &ErasedMachine,
     slot: u32,
     entry: (EntryKind, &[u8]),
 ) -> Result<(), Error> {
@@ -190,10 +190,10 @@ fn admit_growth<D: Disk, M: StateMachine>(
 }
 
 #[cold]
-fn admit_growth_when_short<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+fn admit_growth_when_short(
+    parts: &Parts,
     rafts: &[Group],
-    machine: &M,
+    machine: &ErasedMachine,
     slot: u32,
     (kind, payload): (EntryKind, &[u8]),
 ) -> Result<(), Error> {

@@ -7,7 +7,6 @@ use logdrive_wal::Disk;
 
 use super::append::admit_entry;
 use super::refusals::refuse;
-use crate::api::StateMachine;
 use crate::core::base::flow::{SMALL_BYTES, scale};
 use crate::core::host::Host;
 use crate::core::parts::Parts;
@@ -21,9 +20,9 @@ const VISITED_MAX: usize = 256;
 
 /// Decides about a proposal that was not admitted freely. Returns true if the caller is to go on with it; otherwise it waits, or was refused.
 #[inline(never)]
-pub(super) fn admit_or_hold<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(super) fn admit_or_hold(
+    host: &mut Host,
+    states: &mut States,
     from: (PortId, u64),
     slot: Slot,
     (op, payload): (Option<SessionOp<'static>>, &[u8]),
@@ -69,31 +68,31 @@ fn is_small(group: &Group, bytes: u64) -> bool {
 }
 
 /// Whether appends already wait for so many of a group's links that the rest are no quorum.
-fn is_blocked<D: Disk>(parts: &Parts<D>, group: &Group) -> bool {
+fn is_blocked(parts: &Parts, group: &Group) -> bool {
     !parts.peers.has_quorum_without(parts.me, group, |link| link.proposal_bytes() == 0)
 }
 
 /// Whether a proposal may go ahead of other groups that wait: it is small, or takes nothing that they wait for. The turn has
 /// admitted `all` bytes, and `small` of them as small writes.
-fn may_pass<D: Disk>(parts: &Parts<D>, group: &Group, is_small: bool, (all, small): (u64, u64)) -> bool {
+fn may_pass(parts: &Parts, group: &Group, is_small: bool, (all, small): (u64, u64)) -> bool {
     let is_behind = |link: &Link| all >= link.proposal_bytes() && (!is_small || small >= link.reserve_left());
     (is_small || !parts.requests.waiting.waits_for_log)
         && parts.log.takes(is_small)
         && parts.peers.has_quorum_without(parts.me, group, is_behind)
 }
 
-fn admitted<D: Disk>(parts: &Parts<D>) -> (u64, u64) {
+fn admitted(parts: &Parts) -> (u64, u64) {
     (parts.requests.waiting.admitted, parts.requests.waiting.admitted_small)
 }
 
-fn charge<D: Disk>(parts: &mut Parts<D>, is_small: bool, cost: u64) {
+fn charge(parts: &mut Parts, is_small: bool, cost: u64) {
     parts.log.charge(is_small, cost);
     parts.requests.waiting.admitted += cost;
     parts.requests.waiting.admitted_small += if is_small { cost } else { 0 };
 }
 
 /// Refuses the proposals that have waited too long.
-pub(super) fn expire_waiting<D: Disk>(parts: &mut Parts<D>) {
+pub(super) fn expire_waiting(parts: &mut Parts) {
     if parts.now < parts.requests.waiting.next_deadline() {
         return;
     }
@@ -109,7 +108,7 @@ pub(super) fn expire_waiting<D: Disk>(parts: &mut Parts<D>) {
 }
 
 /// The next small write that can be appended now. `position` starts at 0 in each turn, and moves past the groups that have none.
-pub(super) fn next_small<D: Disk>(host: &mut Host<D>, position: &mut usize) -> Option<WaitingProposal> {
+pub(super) fn next_small(host: &mut Host, position: &mut usize) -> Option<WaitingProposal> {
     let parts = &mut host.parts;
     while parts.log.takes(true) && *position < VISITED_MAX {
         let next = parts.requests.waiting.head(*position)?;
@@ -124,7 +123,7 @@ pub(super) fn next_small<D: Disk>(host: &mut Host<D>, position: &mut usize) -> O
 }
 
 /// Like [`next_small`], for writes of any size. A group whose links are behind keeps its place.
-pub(super) fn next_in_turn<D: Disk>(host: &mut Host<D>, position: &mut usize) -> Option<WaitingProposal> {
+pub(super) fn next_in_turn(host: &mut Host, position: &mut usize) -> Option<WaitingProposal> {
     let parts = &mut host.parts;
     while *position < VISITED_MAX {
         let next = parts.requests.waiting.head(*position)?;
@@ -145,7 +144,7 @@ pub(super) fn next_in_turn<D: Disk>(host: &mut Host<D>, position: &mut usize) ->
 }
 
 /// Whether a quorum's links take a proposal that has waited, if need be on their shares.
-fn links_admit<D: Disk>(parts: &mut Parts<D>, group: &Group, cost: u64) -> bool {
+fn links_admit(parts: &mut Parts, group: &Group, cost: u64) -> bool {
     let (me, admitted, peers) = (parts.me, parts.requests.waiting.admitted, &mut parts.peers);
     let is_behind = |link: &Link| admitted >= link.proposal_bytes();
     if !group.serves() || peers.has_quorum_without(me, group, is_behind) {
@@ -166,14 +165,14 @@ fn links_admit<D: Disk>(parts: &mut Parts<D>, group: &Group, cost: u64) -> bool 
 
 /// Finds out how much the next turn may admit. Call it after the log was submitted.
 #[inline]
-pub(in crate::core) fn plan_admission<D: Disk>(parts: &mut Parts<D>, rafts: &[Group]) {
+pub(in crate::core) fn plan_admission(parts: &mut Parts, rafts: &[Group]) {
     parts.log.update_intake(parts.now);
     let free = parts.log.free_bytes().min(parts.peers.proposal_bytes());
     let survey = survey(parts, rafts);
     parts.requests.waiting.end_turn(parts.now, free, parts.log.takes(false), survey);
 }
 
-fn survey<D: Disk>(parts: &Parts<D>, rafts: &[Group]) -> Survey {
+fn survey(parts: &Parts, rafts: &[Group]) -> Survey {
     let (waiting, mut survey) = (&parts.requests.waiting, Survey::default());
     let mut surveyed = 0;
     for head in (0..VISITED_MAX).map_while(|position| waiting.head(position)) {

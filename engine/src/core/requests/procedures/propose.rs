@@ -1,7 +1,6 @@
 //! Turning a client's proposal or session call into an entry.
 
 use logdrive_shard::{Consumer, ORDERED_FIRST, SessionOp};
-use logdrive_wal::Disk;
 
 use super::append::propose_or_refuse;
 use super::overload::{admit_or_hold, expire_waiting, next_in_turn, next_small};
@@ -22,9 +21,9 @@ use crate::wire::EntryKind;
 const ENTRY_BYTES_KEPT: usize = 64 << 10;
 
 /// Proposes a payload, first stamping it with the time if the state machine reserves a field for it.
-pub(in crate::core) fn on_propose<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn on_propose(
+    host: &mut Host,
+    states: &mut States,
     scratch: &mut Scratch,
     port: PortId,
     token: u64,
@@ -43,9 +42,9 @@ pub(in crate::core) fn on_propose<D: Disk, M: StateMachine>(
 }
 
 #[inline(always)]
-fn propose_payload<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn propose_payload(
+    host: &mut Host,
+    states: &mut States,
     scratch: &mut Scratch,
     (port, token): (PortId, u64),
     slot: Slot,
@@ -63,9 +62,9 @@ fn propose_payload<D: Disk, M: StateMachine>(
     }
 }
 
-pub(in crate::core) fn on_session<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn on_session(
+    host: &mut Host,
+    states: &mut States,
     scratch: &mut Scratch,
     port: PortId,
     token: u64,
@@ -96,11 +95,7 @@ fn replace_command<'old, 'new>(op: SessionOp<'old>, new: &'new [u8]) -> (Session
 }
 
 /// Proposes what has waited and can now be appended.
-pub(in crate::core) fn propose_waiting<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    scratch: &mut Scratch,
-) {
+pub(in crate::core) fn propose_waiting(host: &mut Host, states: &mut States, scratch: &mut Scratch) {
     if host.parts.requests.waiting.is_empty() {
         return;
     }
@@ -108,7 +103,7 @@ pub(in crate::core) fn propose_waiting<D: Disk, M: StateMachine>(
     if host.parts.requests.waiting.is_held() {
         return;
     }
-    for next in [next_small::<D>, next_in_turn::<D>] {
+    for next in [next_small, next_in_turn] {
         let mut position = 0;
         while let Some(proposal) = next(host, &mut position) {
             propose_taken(host, states, scratch, proposal);
@@ -118,12 +113,7 @@ pub(in crate::core) fn propose_waiting<D: Disk, M: StateMachine>(
 
 /// Proposes all that waits for a group, whatever flow control says. Call it before anything that can end the group's writes here.
 /// That ends a backup's hold early, and so voids its cut.
-pub(in crate::core) fn flush_waiting<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    scratch: &mut Scratch,
-    slot: u32,
-) {
+pub(in crate::core) fn flush_waiting(host: &mut Host, states: &mut States, scratch: &mut Scratch, slot: u32) {
     let Some(position) = host.parts.requests.waiting.position_of(slot) else { return };
     host.parts.requests.waiting.release();
     while host.parts.requests.waiting.bytes_of(slot) > 0
@@ -134,11 +124,7 @@ pub(in crate::core) fn flush_waiting<D: Disk, M: StateMachine>(
 }
 
 /// [`flush_waiting`] for all groups.
-pub(in crate::core) fn flush_all_waiting<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    scratch: &mut Scratch,
-) {
+pub(in crate::core) fn flush_all_waiting(host: &mut Host, states: &mut States, scratch: &mut Scratch) {
     host.parts.requests.waiting.release();
     while let Some(proposal) = host.parts.requests.take_waiting(0) {
         propose_taken(host, states, scratch, proposal);
@@ -146,9 +132,9 @@ pub(in crate::core) fn flush_all_waiting<D: Disk, M: StateMachine>(
 }
 
 /// Appends or refuses a proposal that has left the queue, even if its port has closed.
-fn propose_taken<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn propose_taken(
+    host: &mut Host,
+    states: &mut States,
     scratch: &mut Scratch,
     WaitingProposal { from, slot, group, op, mut payload }: WaitingProposal,
 ) {
@@ -165,9 +151,9 @@ fn propose_taken<D: Disk, M: StateMachine>(
     host.parts.requests.end_waiting(port);
 }
 
-fn propose_in_session<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn propose_in_session(
+    host: &mut Host,
+    states: &mut States,
     scratch: &mut Scratch,
     (port, token): (PortId, u64),
     slot: Slot,
@@ -192,9 +178,9 @@ fn propose_in_session<D: Disk, M: StateMachine>(
 }
 
 /// Proposes a write that is bound to a term, or the hold of a feed's consumer.
-fn propose_special<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn propose_special(
+    host: &mut Host,
+    states: &mut States,
     scratch: &mut Scratch,
     (port, token): (PortId, u64),
     slot: Slot,
@@ -224,9 +210,9 @@ fn propose_special<D: Disk, M: StateMachine>(
     Ok(())
 }
 
-fn propose_session_entry<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn propose_session_entry(
+    host: &mut Host,
+    states: &mut States,
     scratch: &mut Scratch,
     (port, token): (PortId, u64),
     slot: Slot,

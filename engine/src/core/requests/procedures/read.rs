@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use logdrive_shard::{LogIndex, Moment};
-use logdrive_wal::Disk;
 
 use super::refusals::{closed_error, not_leader, refuse};
-use crate::api::{Busy, Error, ReadPolicy, StateMachine};
+use crate::api::{Busy, Error, ReadPolicy};
 use crate::core::apply::procedures::queries::query_local;
 use crate::core::base::errors::{busy, refusal_error};
 use crate::core::base::slot::SlotFlags;
@@ -30,9 +29,9 @@ pub(crate) struct ReadRequest<'a> {
     pub(crate) request: &'a [u8],
 }
 
-pub(in crate::core) fn on_read<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn on_read(
+    host: &mut Host,
+    states: &mut States,
     scratch: &mut Scratch,
     read: ReadRequest<'_>,
 ) {
@@ -45,9 +44,9 @@ pub(in crate::core) fn on_read<D: Disk, M: StateMachine>(
     }
 }
 
-fn admit_read<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn admit_read(
+    host: &mut Host,
+    states: &mut States,
     scratch: &mut Scratch,
     read: &ReadRequest<'_>,
 ) -> Result<(), Error> {
@@ -96,8 +95,8 @@ fn admit_read<D: Disk, M: StateMachine>(
 
 /// Queues a read until echoes confirm it, or a round if the group has no supporters.
 #[inline]
-fn await_confirmation<D: Disk>(
-    host: &mut Host<D>,
+fn await_confirmation(
+    host: &mut Host,
     slot: u32,
     from: (PortId, u64),
     forwards: bool,
@@ -117,11 +116,7 @@ fn await_confirmation<D: Disk>(
 }
 
 /// Has the turn start the group's next round, or ask its leader for one if it `forwards`.
-pub(in crate::core) fn ask_for_round<D: Disk>(
-    host: &mut Host<D>,
-    slot: u32,
-    forwards: bool,
-) -> Result<u64, Error> {
+pub(in crate::core) fn ask_for_round(host: &mut Host, slot: u32, forwards: bool) -> Result<u64, Error> {
     let round =
         host.step(slot, |group, env| if forwards { group.forward_read(env) } else { group.read_index(env) });
     end_step(host, slot);
@@ -130,7 +125,7 @@ pub(in crate::core) fn ask_for_round<D: Disk>(
 
 /// Confirms the reads whose pulse a quorum has echoed. Those that echoes can no longer confirm get a round.
 #[inline]
-pub(in crate::core) fn decide_echoed_reads<D: Disk>(host: &mut Host<D>) {
+pub(in crate::core) fn decide_echoed_reads(host: &mut Host) {
     for link in 0..host.parts.peers.len() {
         while let Some((pulse, slot)) = host.parts.peers[link].pop_awaited() {
             let Parts { requests, groups, peers, .. } = &mut host.parts;
@@ -150,7 +145,7 @@ pub(in crate::core) fn decide_echoed_reads<D: Disk>(host: &mut Host<D>) {
 }
 
 /// Serves the reads that arrived before the turn read the clock under a lease, or else has them confirmed like any others.
-pub(in crate::core) fn decide_lease_reads<D: Disk>(host: &mut Host<D>) {
+pub(in crate::core) fn decide_lease_reads(host: &mut Host) {
     let Some(reads) = host.parts.requests.take_lease_reads() else { return };
     let now = host.parts.now;
     for (read, request) in reads.iter() {
@@ -174,7 +169,7 @@ pub(in crate::core) fn decide_lease_reads<D: Disk>(host: &mut Host<D>) {
 
 /// Stops waiving the peers' promises, and tells them at once.
 #[inline]
-pub(in crate::core) fn begin_using_leases<D: Disk>(host: &mut Host<D>) {
+pub(in crate::core) fn begin_using_leases(host: &mut Host) {
     if host.parts.peers.use_leases() {
         pulse_all(&mut host.parts, &host.promises, &host.clocks);
     }
@@ -183,13 +178,7 @@ pub(in crate::core) fn begin_using_leases<D: Disk>(host: &mut Host<D>) {
 /// Serves a read from a state that is recent enough, or else after the next confirmation. From half the age on it asks ahead, so that
 /// a steady reader never waits.
 #[cold]
-fn decide_bounded_read<D: Disk>(
-    host: &mut Host<D>,
-    slot: u32,
-    from: (PortId, u64),
-    max_age: Duration,
-    request: &[u8],
-) {
+fn decide_bounded_read(host: &mut Host, slot: u32, from: (PortId, u64), max_age: Duration, request: &[u8]) {
     let (now, freshness) = (host.parts.now, &host.parts.requests.freshness);
     // This node's clock may run slow.
     let slowest = 1_000_u32.saturating_sub(host.config.clock_drift_permille.into()).max(1);
@@ -212,7 +201,7 @@ fn decide_bounded_read<D: Disk>(
 }
 
 /// Whether a replica has applied every write that was acknowledged before `since`. If it cannot tell, it asks its leader.
-pub(in crate::core) fn is_fresh_since<D: Disk>(host: &mut Host<D>, slot: u32, since: Moment) -> bool {
+pub(in crate::core) fn is_fresh_since(host: &mut Host, slot: u32, since: Moment) -> bool {
     let fresh = host.parts.requests.freshness.latest(slot, host.parts.groups[slot].applied);
     let is_fresh = fresh.is_some_and(|fresh| fresh.at >= since);
     if !is_fresh {
@@ -222,15 +211,15 @@ pub(in crate::core) fn is_fresh_since<D: Disk>(host: &mut Host<D>, slot: u32, si
 }
 
 /// Returns the round that will confirm a replica's state; `None` without a leader.
-fn ask_for_freshness<D: Disk>(host: &mut Host<D>, slot: u32) -> Option<u64> {
+fn ask_for_freshness(host: &mut Host, slot: u32) -> Option<u64> {
     let round = ask_for_round(host, slot, true).ok()?;
     host.parts.requests.freshness.on_asked(slot, round, host.parts.now);
     Some(round)
 }
 
-fn read_local<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn read_local(
+    host: &mut Host,
+    states: &mut States,
     scratch: &mut Scratch,
     read: &ReadRequest<'_>,
     min_index: LogIndex,

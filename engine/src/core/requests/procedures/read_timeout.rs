@@ -10,7 +10,6 @@
 use std::time::Duration;
 
 use logdrive_shard::{Config as ShardConfig, Group, Moment};
-use logdrive_wal::Disk;
 
 use super::refusals::not_leader;
 use crate::core::parts::Parts;
@@ -32,8 +31,8 @@ pub(in crate::core) fn next_read_timeout(config: &ShardConfig, requests: &Reques
 }
 
 /// Checks the groups that are due, and fails their stalled reads. Reads that only wait their turn behind long work are not stalled.
-pub(in crate::core) fn expire_stalled_reads<D: Disk>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn expire_stalled_reads(
+    parts: &mut Parts,
     rafts: &mut [Group],
     config: &ShardConfig,
     is_working: impl Fn(u32) -> bool,
@@ -56,7 +55,7 @@ pub(in crate::core) fn expire_stalled_reads<D: Disk>(
 }
 
 /// Fails a group's reads that arrived by `until`.
-fn fail_stalled_reads<D: Disk>(parts: &mut Parts<D>, rafts: &mut [Group], slot: u32, until: Moment) {
+fn fail_stalled_reads(parts: &mut Parts, rafts: &mut [Group], slot: u32, until: Moment) {
     let (at, leads) = (slot as usize, rafts[slot as usize].serves());
     if parts.requests.reads_waiting(slot) == 0 {
         return;

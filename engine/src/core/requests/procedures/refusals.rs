@@ -1,7 +1,6 @@
 //! Refusing a request, and choosing the error and the leader to refer its client to.
 
 use logdrive_shard::{Group, Intent, NodeId, Refused};
-use logdrive_wal::Disk;
 
 use crate::api::{Busy, Error};
 use crate::core::base::counters::Counters;
@@ -42,7 +41,7 @@ pub(in crate::core) fn closed_error(intent: &Intent) -> Error {
 /// Fails the waiting reads of a frozen or merged group. A follower may have admitted them before it knew, and the other group may have
 /// taken writes since.
 #[inline]
-pub(in crate::core) fn refuse_reads_if_frozen<D: Disk>(parts: &mut Parts<D>, rafts: &[Group], slot: u32) {
+pub(in crate::core) fn refuse_reads_if_frozen(parts: &mut Parts, rafts: &[Group], slot: u32) {
     if let Some(intent) = rafts[slot as usize].closed_by()
         && intent.merge_partner().is_some()
         && !crate::mutant::FROZEN_READS.on()
@@ -68,16 +67,12 @@ pub(in crate::core) fn refuse(
 }
 
 /// Fails as a proposal would if this node does not lead the group.
-pub(in crate::core) fn check_leader<D: Disk>(
-    parts: &Parts<D>,
-    rafts: &[Group],
-    slot: Slot,
-) -> Result<(), Error> {
+pub(in crate::core) fn check_leader(parts: &Parts, rafts: &[Group], slot: Slot) -> Result<(), Error> {
     if rafts[slot.0 as usize].serves() { Ok(()) } else { Err(not_leader(parts, rafts, slot.0)) }
 }
 
 /// The error for a proposal or read on a node that does not lead.
-pub(in crate::core) fn not_leader<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32) -> Error {
+pub(in crate::core) fn not_leader(parts: &Parts, rafts: &[Group], slot: u32) -> Error {
     let leader = other_leader(parts, rafts, slot);
     if !leader.is_some() {
         if let Some(error) = stopped_error(&parts.stops, slot) {
@@ -92,7 +87,7 @@ pub(in crate::core) fn not_leader<D: Disk>(parts: &Parts<D>, rafts: &[Group], sl
 }
 
 /// The leader to refer a client to. Never this node, which has just refused.
-pub(in crate::core) fn other_leader<D: Disk>(parts: &Parts<D>, rafts: &[Group], slot: u32) -> NodeId {
+pub(in crate::core) fn other_leader(parts: &Parts, rafts: &[Group], slot: u32) -> NodeId {
     let (group, leader) =
         (&rafts[slot as usize], known_leader(rafts, &parts.groups, &parts.peers, parts.level, slot));
     if leader != parts.me { leader } else { group.transferring().unwrap_or(NodeId::NONE) }

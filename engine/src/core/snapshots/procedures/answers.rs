@@ -1,9 +1,7 @@
 //! Answers to a snapshot's sender that belong to no reception.
 
 use logdrive_shard::{NodeId, Term};
-use logdrive_wal::Disk;
 
-use crate::api::StateMachine;
 use crate::core::base::counters::Counters;
 use crate::core::peers::Peers;
 use crate::core::snapshots::Snapshots;
@@ -15,10 +13,10 @@ use crate::wire::{SnapshotAnswer, SnapshotOffer, SnapshotVerdict};
 const STRAYS_MAX: usize = 64;
 
 /// Tells the leader that its snapshot could not be loaded.
-pub(super) fn send_refusal<D: Disk, M: StateMachine>(
+pub(super) fn send_refusal(
     peers: &Peers,
     counters: &mut Counters,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     from: NodeId,
     term: Term,
@@ -31,10 +29,10 @@ pub(super) fn send_refusal<D: Disk, M: StateMachine>(
     }
 }
 
-pub(super) fn answer_stray<D: Disk, M: StateMachine>(
+pub(super) fn answer_stray(
     peers: &Peers,
     counters: &mut Counters,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     link: usize,
     slot: u32,
     offer: &SnapshotOffer,

@@ -3,11 +3,9 @@
 use std::collections::VecDeque;
 
 use logdrive_shard::{GroupId, LogIndex};
-use logdrive_wal::Disk;
 
 use super::export::want_export;
 use super::queue::{forget_unusable_snapshot, want_snapshot};
-use crate::api::StateMachine;
 use crate::core::apply::Backend;
 use crate::core::base::slot::SlotFlags;
 use crate::core::host::Host;
@@ -25,9 +23,9 @@ use crate::wire::maintenance::encode;
 const READS_DIVISOR: usize = 4;
 
 /// Opens a snapshot that the group's log continues, or asks for one. `None` if the log begins with the group.
-pub(in crate::core) fn open_base<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn open_base(
+    host: &mut Host,
+    states: &mut States,
     backup: u64,
     slot: u32,
 ) -> Result<Option<SnapshotHeader>, Refusal> {
@@ -60,11 +58,7 @@ pub(in crate::core) fn open_base<D: Disk, M: StateMachine>(
     newest.map(Some).ok_or(Refusal::Preparing)
 }
 
-fn want_base<D: Disk, M: StateMachine>(
-    host: &Host<D>,
-    states: &mut States<D, M>,
-    slot: u32,
-) -> Result<(), Refusal> {
+fn want_base(host: &Host, states: &mut States, slot: u32) -> Result<(), Refusal> {
     let States { machine, backend, snapshots, .. } = states;
     if host.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
         return Err(Refusal::Failed("its replica has stopped, and has no snapshot".to_owned()));
@@ -83,9 +77,9 @@ fn want_base<D: Disk, M: StateMachine>(
 }
 
 /// Queues a request for a chunk. It is answered when the chunk is read, or the snapshot is closed.
-pub(in crate::core) fn read_base<D: Disk, M: StateMachine>(
+pub(in crate::core) fn read_base(
     requests: &mut Requests,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     from: (PortId, u64),
     read: &ReadBase,
 ) -> Result<(), Refusal> {
@@ -105,9 +99,9 @@ pub(in crate::core) fn read_base<D: Disk, M: StateMachine>(
 }
 
 /// Answers the request for a chunk. Gives the bytes back if they are for a peer.
-pub(super) fn on_base_chunk<D: Disk, M: StateMachine>(
+pub(super) fn on_base_chunk(
     requests: &mut Requests,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     read: ReadId,
     number: u64,
     bytes: Vec<u8>,
@@ -124,10 +118,10 @@ pub(super) fn on_base_chunk<D: Disk, M: StateMachine>(
 }
 
 /// Closes a snapshot that cannot be read, if a backup reads it.
-pub(super) fn on_base_failed<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(super) fn on_base_failed(
+    parts: &mut Parts,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     read: ReadId,
     failure: &ReadFailure,
 ) {
@@ -147,9 +141,9 @@ pub(super) fn on_base_failed<D: Disk, M: StateMachine>(
 }
 
 /// Closes the snapshots that `is_meant` selects by backup and group.
-pub(in crate::core) fn close_bases<D: Disk, M: StateMachine>(
+pub(in crate::core) fn close_bases(
     requests: &mut Requests,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     is_meant: impl Fn(u64, GroupId) -> bool,
 ) {
     for base in snapshots.pins.bases.extract_if(.., |base| is_meant(base.backup, base.group)) {
@@ -161,7 +155,7 @@ pub(in crate::core) fn close_bases<D: Disk, M: StateMachine>(
     }
 }
 
-fn ask_store<D: Disk, M: StateMachine>(snapshots: &mut Snapshots<D, M>, at: usize) {
+fn ask_store(snapshots: &mut Snapshots, at: usize) {
     let base = &mut snapshots.pins.bases[at];
     let Some((_, read)) = base.file else { return };
     // If the read has ended, an event reports it.
@@ -173,7 +167,7 @@ fn ask_store<D: Disk, M: StateMachine>(snapshots: &mut Snapshots<D, M>, at: usiz
     }
 }
 
-fn base_of<D: Disk, M: StateMachine>(snapshots: &Snapshots<D, M>, read: ReadId) -> Option<usize> {
+fn base_of(snapshots: &Snapshots, read: ReadId) -> Option<usize> {
     snapshots.pins.bases.iter().position(|base| base.file.as_ref().is_some_and(|file| file.1 == read))
 }
 

@@ -7,6 +7,7 @@ use super::queue::answer_snapshot;
 use crate::api::{SnapshotStream, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::worker::job::Work;
+use crate::core::base::erased_machine::{ErasedMachine, Opaque};
 use crate::core::leadership::hindrances::Hindrances;
 use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
@@ -14,10 +15,10 @@ use crate::core::snapshots::group::GroupSnapshots;
 use crate::core::snapshots::jobs::Writing;
 use crate::core::snapshots::stored::Export;
 
-pub(super) fn end_export<D: Disk, M: StateMachine>(
-    machine: &mut M,
+pub(super) fn end_export(
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) {
     if let Some(Export::Writing(_, stream)) = snapshots.stored.exports.remove(&slot) {
@@ -33,7 +34,7 @@ pub(super) fn discard_stream(backend: &mut Backend, stream: Option<SnapshotStrea
 }
 
 /// Cancels a group's installations.
-pub(super) fn abandon_installs<D: Disk, M: StateMachine>(snapshots: &mut Snapshots<D, M>, slot: u32) {
+pub(super) fn abandon_installs(snapshots: &mut Snapshots, slot: u32) {
     while let Some(at) = snapshots.installs.iter().position(|install| install.origin.slot == slot) {
         let install = snapshots.installs.swap_remove(at);
         snapshots.store.end_read(install.read);
@@ -43,8 +44,8 @@ pub(super) fn abandon_installs<D: Disk, M: StateMachine>(snapshots: &mut Snapsho
 
 /// Resets the applied configuration to that of a rebuilt state, which is a snapshot or empty. Later configurations are noted
 /// again as they are applied.
-pub(in crate::core) fn reset_applied_membership<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
+pub(in crate::core) fn reset_applied_membership(
+    snapshots: &mut Snapshots,
     slot: u32,
     loaded: Option<SnapshotMeta>,
 ) {
@@ -60,10 +61,10 @@ pub(in crate::core) fn reset_applied_membership<D: Disk, M: StateMachine>(
 }
 
 /// Invalidates the snapshots of a group that starts a new life.
-pub(in crate::core) fn forget_snapshots<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
-    machine: &mut M,
-    snapshots: &mut Snapshots<D, M>,
+pub(in crate::core) fn forget_snapshots(
+    parts: &mut Parts,
+    machine: &mut ErasedMachine,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) {
     let at = slot as usize;
@@ -88,11 +89,7 @@ pub(in crate::core) fn forget_snapshots<D: Disk, M: StateMachine>(
     }
 }
 
-pub(in crate::core) fn end_restore<D: Disk, M: StateMachine>(
-    hindrances: &mut Hindrances,
-    snapshots: &mut Snapshots<D, M>,
-    slot: u32,
-) {
+pub(in crate::core) fn end_restore(hindrances: &mut Hindrances, snapshots: &mut Snapshots, slot: u32) {
     let (restore, was_restoring) = (snapshots.stored.restores.remove(&slot), hindrances.end_restore(slot));
     assert_eq!(
         restore.is_some(),
@@ -111,10 +108,10 @@ pub(in crate::core) fn end_restore<D: Disk, M: StateMachine>(
 }
 
 /// A group has gone back to `index`, so no earlier sync or export vouches for more.
-pub(in crate::core) fn forget_syncs_after<D: Disk, M: StateMachine>(
-    machine: &mut M,
+pub(in crate::core) fn forget_syncs_after(
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     index: LogIndex,
 ) {
@@ -127,11 +124,11 @@ pub(in crate::core) fn forget_syncs_after<D: Disk, M: StateMachine>(
 }
 
 /// Drops the work for a group whose state is discarded or replaced.
-pub(in crate::core) fn cancel_store_work<D: Disk, M: StateMachine>(
+pub(in crate::core) fn cancel_store_work(
     hindrances: &mut Hindrances,
-    machine: &mut M,
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) {
     end_restore(hindrances, snapshots, slot);
@@ -145,11 +142,7 @@ pub(in crate::core) fn cancel_store_work<D: Disk, M: StateMachine>(
 }
 
 /// Cancels the snapshot being written, because the group's state is being replaced.
-pub(super) fn abandon_writing<D: Disk, M: StateMachine>(
-    machine: &mut M,
-    snapshots: &mut Snapshots<D, M>,
-    slot: u32,
-) {
+pub(super) fn abandon_writing(machine: &mut ErasedMachine, snapshots: &mut Snapshots, slot: u32) {
     let Some(at) = snapshots.writings.iter().position(|writing| writing.slot == slot) else {
         return;
     };
@@ -160,10 +153,7 @@ pub(super) fn abandon_writing<D: Disk, M: StateMachine>(
 }
 
 /// Aborts a write, and returns its frozen view.
-pub(super) fn abandon_write<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
-    writing: Writing<M::View>,
-) -> Option<M::View> {
+pub(super) fn abandon_write(snapshots: &mut Snapshots, writing: Writing) -> Option<Opaque> {
     snapshots.groups[writing.slot as usize].is_busy = false;
     // The write may have ended already.
     let _ = snapshots.store.abort(writing.write);

@@ -3,11 +3,9 @@
 use std::time::Duration;
 
 use logdrive_shard::{Consumer, Group, LogIndex};
-use logdrive_wal::Disk;
 
 use super::queries::{bytes_after, unreadable};
 use super::retention::retained_for_transfers;
-use crate::api::StateMachine;
 use crate::core::apply::Backend;
 use crate::core::dynamic::Dynamic;
 use crate::core::groups::Groups;
@@ -24,12 +22,12 @@ pub(super) const COMPACTION_RETRY: Duration = Duration::from_millis(100);
 const HELD_DIVISOR: u64 = 4;
 
 /// At a start: discards the damaged entries that the group does without, so that they are not reported as awaiting repair.
-pub(super) fn cut_skipped_damage<D: Disk, M: StateMachine>(
+pub(super) fn cut_skipped_damage(
     rafts: &[Group],
     dynamic: &Dynamic,
     groups: &Groups,
-    log: &mut Log<D>,
-    snapshots: &Snapshots<D, M>,
+    log: &mut Log,
+    snapshots: &Snapshots,
     slot: u32,
 ) {
     if unreadable(groups, log, Slot(slot)).is_some() {
@@ -38,11 +36,11 @@ pub(super) fn cut_skipped_damage<D: Disk, M: StateMachine>(
 }
 
 /// Discards the entries that a durable snapshot covers, except the last ones, which followers may need.
-pub(super) fn compact_log<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
+pub(super) fn compact_log(
+    host: &mut Host,
     backend: &Backend,
     sessions: &mut Sessions,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) {
     let at = slot as usize;
@@ -67,7 +65,7 @@ pub(super) fn compact_log<D: Disk, M: StateMachine>(
 }
 
 /// The index after which a group's entries stay for change feeds, once all that it has applied is in a snapshot.
-pub(super) fn kept_for_feeds<D: Disk>(host: &Host<D>, sessions: &Sessions, slot: u32) -> LogIndex {
+pub(super) fn kept_for_feeds(host: &Host, sessions: &Sessions, slot: u32) -> LogIndex {
     let trailing =
         host.parts.groups[slot].applied.0.saturating_sub(host.parts.settings.snapshots.keep_trailing_entries);
     held_for_consumers(host, sessions, slot).min(LogIndex(trailing))
@@ -75,7 +73,7 @@ pub(super) fn kept_for_feeds<D: Disk>(host: &Host<D>, sessions: &Sessions, slot:
 
 /// The index after which a group's consumers hold its log. One that is beyond its bound or has lost entries holds nothing, and neither does any when the
 /// log is nearly full.
-fn held_for_consumers<D: Disk>(host: &Host<D>, sessions: &Sessions, slot: u32) -> LogIndex {
+fn held_for_consumers(host: &Host, sessions: &Sessions, slot: u32) -> LogIndex {
     let (log, first) = (&host.parts.log, host.rafts[slot as usize].first_index());
     let holds = |consumer: &Consumer| {
         let position = consumer.position.max(LogIndex(1));
@@ -90,10 +88,10 @@ fn held_for_consumers<D: Disk>(host: &Host<D>, sessions: &Sessions, slot: u32) -
 }
 
 /// Discards the entries up to `trailing` before `upto`, which a durable snapshot covers.
-pub(super) fn cut_log<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
+pub(super) fn cut_log(
+    host: &mut Host,
     sessions: &mut Sessions,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     upto: LogIndex,
     trailing: u64,
@@ -145,11 +143,11 @@ pub(super) fn cut_log<D: Disk, M: StateMachine>(
 
 /// Discards the entries up to `upto` that are still on the disk, although Raft's log began after them at the start. If one is
 /// damaged, nothing else ends its repair or frees its segment.
-fn cut_skipped_entries<D: Disk>(
+fn cut_skipped_entries(
     rafts: &[Group],
     dynamic: &Dynamic,
     groups: &Groups,
-    log: &mut Log<D>,
+    log: &mut Log,
     slot: u32,
     upto: LogIndex,
 ) {
@@ -164,11 +162,11 @@ fn cut_skipped_entries<D: Disk>(
     }
 }
 
-pub(super) fn retry_compactions<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
+pub(super) fn retry_compactions(
+    host: &mut Host,
     backend: &Backend,
     sessions: &mut Sessions,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
 ) {
     if host.parts.now < snapshots.next_compaction {
         return;

@@ -8,9 +8,9 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use logdrive_shard::{Group, LogIndex};
-use logdrive_wal::Disk;
 
 use crate::api::StateMachine;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::groups::Groups;
 use crate::core::machine::panic_guard::PanicGuard;
 use crate::core::parts::Parts;
@@ -26,26 +26,23 @@ const EARLY_SNAPSHOTS_MAX: usize = 32;
 const RESUME_DIVISOR: u64 = 32;
 
 /// Adds this core's claim to the sum of all cores that share its file system.
-pub(in crate::core) fn share_disk_claims<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
-    node_claims: Arc<AtomicU64>,
-) {
+pub(in crate::core) fn share_disk_claims(snapshots: &mut Snapshots, node_claims: Arc<AtomicU64>) {
     snapshots.plan.share(node_claims);
 }
 
 /// Counts work of the state machine that may have built new state.
 #[inline]
-pub(in crate::core) fn count_growth<D: Disk, M: StateMachine>(snapshots: &mut Snapshots<D, M>, bytes: u64) {
+pub(in crate::core) fn count_growth(snapshots: &mut Snapshots, bytes: u64) {
     snapshots.plan.applied_bytes = snapshots.plan.applied_bytes.saturating_add(bytes);
 }
 
 /// Returns whether the disk has no room for the state to grow.
-pub(in crate::core) fn plan_disk<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+pub(in crate::core) fn plan_disk(
+    parts: &Parts,
     rafts: &[Group],
-    machine: &M,
-    guard: &PanicGuard<M>,
-    snapshots: &mut Snapshots<D, M>,
+    machine: &ErasedMachine,
+    guard: &PanicGuard,
+    snapshots: &mut Snapshots,
 ) -> bool {
     if parts.now >= snapshots.plan.next_check {
         check_disk(parts, rafts, machine, guard, snapshots);
@@ -54,17 +51,17 @@ pub(in crate::core) fn plan_disk<D: Disk, M: StateMachine>(
 }
 
 /// Whether the slack is so small that the older snapshots have been given up.
-pub(in crate::core) fn is_disk_tight<D: Disk, M: StateMachine>(snapshots: &Snapshots<D, M>) -> bool {
+pub(in crate::core) fn is_disk_tight(snapshots: &Snapshots) -> bool {
     snapshots.store.is_tight()
 }
 
 #[cold]
-fn check_disk<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+fn check_disk(
+    parts: &Parts,
     rafts: &[Group],
-    machine: &M,
-    guard: &PanicGuard<M>,
-    snapshots: &mut Snapshots<D, M>,
+    machine: &ErasedMachine,
+    guard: &PanicGuard,
+    snapshots: &mut Snapshots,
 ) {
     let interval = CHECK_INTERVAL + CHECK_INTERVAL_PER_GROUP * rafts.len() as u32;
     snapshots.plan.next_check = parts.now.after(interval);
@@ -94,16 +91,16 @@ fn check_disk<D: Disk, M: StateMachine>(
 }
 
 /// The free space that the node needs.
-fn wanted_bytes<D: Disk, M: StateMachine>(snapshots: &Snapshots<D, M>) -> u64 {
+fn wanted_bytes(snapshots: &Snapshots) -> u64 {
     snapshots.plan.node_claims().saturating_add(snapshots.store.reserve_bytes())
 }
 
-fn measure_claim<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+fn measure_claim(
+    parts: &Parts,
     rafts: &[Group],
-    machine: &M,
-    guard: &PanicGuard<M>,
-    snapshots: &mut Snapshots<D, M>,
+    machine: &ErasedMachine,
+    guard: &PanicGuard,
+    snapshots: &mut Snapshots,
 ) -> u64 {
     let (mut grown, mut largest) = (0_u64, 0);
     for slot in 0..rafts.len() as u32 {
@@ -119,11 +116,11 @@ fn measure_claim<D: Disk, M: StateMachine>(
 }
 
 /// The expected size of a group's next snapshot.
-pub(super) fn next_file_bytes<D: Disk, M: StateMachine>(
+pub(super) fn next_file_bytes(
     groups: &Groups,
-    machine: &M,
-    guard: &PanicGuard<M>,
-    snapshots: &mut Snapshots<D, M>,
+    machine: &ErasedMachine,
+    guard: &PanicGuard,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) -> u64 {
     let state = &mut snapshots.groups[slot as usize];
@@ -139,8 +136,8 @@ pub(super) fn next_file_bytes<D: Disk, M: StateMachine>(
     state.file_bytes
 }
 
-fn set_short<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
+fn set_short(
+    snapshots: &mut Snapshots,
     core_id: CoreId,
     is_short: bool,
     available_bytes: u64,
@@ -160,12 +157,12 @@ fn set_short<D: Disk, M: StateMachine>(
 }
 
 /// Queues the snapshots that free space, ahead of those that may not fit. The smallest goes first, and makes room for the next.
-fn snapshot_early<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+fn snapshot_early(
+    parts: &Parts,
     rafts: &[Group],
-    machine: &M,
-    guard: &PanicGuard<M>,
-    snapshots: &mut Snapshots<D, M>,
+    machine: &ErasedMachine,
+    guard: &PanicGuard,
+    snapshots: &mut Snapshots,
     available_bytes: u64,
 ) {
     if parts.settings.snapshots.are_on_order_only() {

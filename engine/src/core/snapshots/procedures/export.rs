@@ -11,6 +11,7 @@ use crate::api::{CoreSettings, SnapshotStream, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::damage::note_damage;
 use crate::core::apply::disk::worker::job::{Pull, Work};
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::dynamic::procedures::identity::is_child_at_risk;
 use crate::core::host::Host;
 use crate::core::parts::Parts;
@@ -21,11 +22,11 @@ use crate::core::states::States;
 use crate::snapshot::SnapshotMeta;
 
 /// Begins an export if there is capacity. The caller asks again otherwise.
-pub(super) fn want_export<D: Disk, M: StateMachine>(
-    host: &Host<D>,
-    machine: &M,
+pub(super) fn want_export(
+    host: &Host,
+    machine: &ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) {
     let state = &snapshots.groups[slot as usize];
@@ -52,11 +53,11 @@ pub(super) fn want_export<D: Disk, M: StateMachine>(
 
 /// Like [`want_export`] for a group that is being refounded, which also waits for the next free capacity. Thousands of groups may do so at
 /// once, and they ask again only rarely.
-pub(super) fn queue_export<D: Disk, M: StateMachine>(
-    host: &Host<D>,
-    machine: &M,
+pub(super) fn queue_export(
+    host: &Host,
+    machine: &ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) {
     want_export(host, machine, backend, snapshots, slot);
@@ -69,11 +70,11 @@ pub(super) fn queue_export<D: Disk, M: StateMachine>(
 }
 
 /// Gives free capacity to the groups that [`queue_export`] has left waiting.
-pub(super) fn begin_queued_exports<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+pub(super) fn begin_queued_exports(
+    parts: &Parts,
     rafts: &[Group],
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
 ) {
     let stored = &mut snapshots.stored;
     while stored.exports.len() < parts.settings.snapshots.at_once.max(1) as usize
@@ -89,11 +90,11 @@ pub(super) fn begin_queued_exports<D: Disk, M: StateMachine>(
 }
 
 /// Whether the group's next job should freeze it. The group has no job in flight.
-pub(in crate::core) fn begin_freeze<D: Disk, M: StateMachine>(
-    host: &Host<D>,
-    machine: &mut M,
+pub(in crate::core) fn begin_freeze(
+    host: &Host,
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) -> bool {
     if !matches!(snapshots.stored.exports.get(&slot), Some(Export::Wanted)) {
@@ -129,10 +130,10 @@ pub(in crate::core) fn begin_freeze<D: Disk, M: StateMachine>(
     true
 }
 
-pub(in crate::core) fn on_frozen<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn on_frozen(
+    parts: &mut Parts,
     rafts: &[Group],
-    states: &mut States<D, M>,
+    states: &mut States,
     slot: u32,
     stream: SnapshotStream,
     sessions: Vec<u8>,
@@ -171,12 +172,12 @@ pub(in crate::core) fn on_frozen<D: Disk, M: StateMachine>(
     });
 }
 
-pub(in crate::core) fn on_freeze_failed<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn on_freeze_failed(
+    parts: &mut Parts,
     rafts: &[Group],
-    machine: &mut M,
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     why: &str,
 ) {
@@ -185,11 +186,7 @@ pub(in crate::core) fn on_freeze_failed<D: Disk, M: StateMachine>(
 }
 
 /// Pulls more bytes for the files that have taken all they had, and ends the exports whose file is done or abandoned.
-pub(super) fn poll_exports<D: Disk, M: StateMachine>(
-    settings: &CoreSettings,
-    backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
-) {
+pub(super) fn poll_exports(settings: &CoreSettings, backend: &mut Backend, snapshots: &mut Snapshots) {
     let mut exports = std::mem::take(&mut snapshots.stored.exports);
     exports.retain(|&slot, export| {
         let Export::Writing(write, stream) = export else { return true };
@@ -212,12 +209,12 @@ pub(super) fn poll_exports<D: Disk, M: StateMachine>(
     snapshots.stored.exports = exports;
 }
 
-pub(in crate::core) fn on_pulled<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn on_pulled(
+    parts: &mut Parts,
     rafts: &[Group],
-    machine: &mut M,
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     pull: Pull,
 ) {
     let Pull { slot, write, stream, bytes, .. } = pull;

@@ -8,7 +8,6 @@ use logdrive_shard::{
     Append, AppendReply, Env, Fit, Group, HardState, Heartbeat, HeartbeatReply, LogIndex, Membership, Moment,
     NodeId, Role, Route, Sink, SnapshotDecision, Term, TimeoutNow, VoteReply, VoteRequest,
 };
-use logdrive_wal::Disk;
 
 use super::answers::send_refusal;
 use super::cancel::{abandon_installs, abandon_writing};
@@ -18,6 +17,7 @@ use super::restore::begin_restore;
 use crate::api::StateMachine;
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::damage::is_refill;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::slot::SlotFlags;
 use crate::core::dynamic::procedures::applied::on_members_applied;
 use crate::core::groups::Groups;
@@ -49,7 +49,7 @@ pub enum Offered {
     Refused,
 }
 
-impl<D: Disk, M: StateMachine> Snapshots<D, M> {
+impl Snapshots {
     pub(super) fn is_incoming(&self, write: WriteId) -> bool {
         self.incoming.iter().any(|incoming| incoming.write == write)
     }
@@ -60,10 +60,10 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
 }
 
 /// Handles a snapshot that `from`, the leader of `leader_term`, offers.
-pub(in crate::core) fn offer_snapshot<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn offer_snapshot(
+    parts: &mut Parts,
     rafts: &[Group],
-    states: &mut States<D, M>,
+    states: &mut States,
     slot: Slot,
     from: NodeId,
     leader_term: Term,
@@ -110,11 +110,11 @@ pub(in crate::core) fn offer_snapshot<D: Disk, M: StateMachine>(
 }
 
 /// Whether a snapshot would be installed.
-fn is_useful<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+fn is_useful(
+    parts: &Parts,
     rafts: &[Group],
     backend: &Backend,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     slot: u32,
     leader_term: Term,
     snapshot: &SnapshotHeader,
@@ -125,20 +125,17 @@ fn is_useful<D: Disk, M: StateMachine>(
 }
 
 /// Takes the store's events for files that are being sent or received.
-pub(in crate::core) fn take_transfer_events<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
-    events: &mut Vec<StoreEvent>,
-) {
+pub(in crate::core) fn take_transfer_events(snapshots: &mut Snapshots, events: &mut Vec<StoreEvent>) {
     events.append(&mut snapshots.transfer_events);
 }
 
 /// A file is complete and durable.
-pub(super) fn on_received<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(super) fn on_received(
+    parts: &mut Parts,
     rafts: &[Group],
-    machine: &mut M,
+    machine: &mut ErasedMachine,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     write: WriteId,
     snapshot: SnapshotId,
 ) {
@@ -149,17 +146,17 @@ pub(super) fn on_received<D: Disk, M: StateMachine>(
     begin_install(parts, rafts, machine, backend, snapshots, origin, snapshot);
 }
 
-fn begin_install<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+fn begin_install(
+    parts: &mut Parts,
     rafts: &[Group],
-    machine: &mut M,
+    machine: &mut ErasedMachine,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     origin: Origin,
     snapshot: SnapshotId,
 ) {
     let at = origin.slot as usize;
-    let same = |install: &Install<M::Loading>| install.header.id == snapshot;
+    let same = |install: &Install| install.header.id == snapshot;
     if let Some(install) = snapshots.installs.iter_mut().find(|install| same(install)) {
         install.origin = origin;
         return;
@@ -203,10 +200,10 @@ fn begin_install<D: Disk, M: StateMachine>(
 }
 
 /// Passes bytes to the state machine, or reads more.
-pub(super) fn load_next<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
-    machine: &mut M,
-    snapshots: &mut Snapshots<D, M>,
+pub(super) fn load_next(
+    parts: &mut Parts,
+    machine: &mut ErasedMachine,
+    snapshots: &mut Snapshots,
     at: usize,
     bytes_max: usize,
 ) -> SliceProgress {
@@ -245,11 +242,7 @@ pub(super) fn load_next<D: Disk, M: StateMachine>(
 }
 
 /// The state is built: the group decides, and everything is moved in this turn.
-pub(super) fn finish_install<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    at: usize,
-) {
+pub(super) fn finish_install(host: &mut Host, states: &mut States, at: usize) {
     let Origin { slot, generation, from, leader_term } = states.snapshots.installs[at].origin;
     let of = slot as usize;
     if !can_move_log(&host.parts.groups, &mut host.parts.log, slot) {
@@ -328,16 +321,16 @@ pub(super) fn finish_install<D: Disk, M: StateMachine>(
     end_step(host, slot);
 }
 
-pub(super) fn can_move_log<D: Disk>(groups: &Groups, log: &mut Log<D>, slot: u32) -> bool {
+pub(super) fn can_move_log(groups: &Groups, log: &mut Log, slot: u32) -> bool {
     log.has_room_to_install(slot)
         && log.generation(slot).next_log().is_some()
         && !groups[slot].flags.has(SlotFlags::UNWRITTEN)
 }
 
 /// Starts an empty log after a state that is durable: a seed, or a fork in a store. Returns false if that has to wait.
-pub(in crate::core) fn seed_log<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn seed_log(
+    host: &mut Host,
+    states: &mut States,
     slot: u32,
     base: &logdrive_shard::SnapshotMeta,
 ) -> bool {
@@ -354,8 +347,8 @@ pub(in crate::core) fn seed_log<D: Disk, M: StateMachine>(
 }
 
 /// Asks a copy of the group what it will decide, because nothing may fail after the real decision.
-pub(super) fn would_install<D: Disk>(
-    host: &Host<D>,
+pub(super) fn would_install(
+    host: &Host,
     slot: u32,
     from: NodeId,
     leader_term: Term,
@@ -369,10 +362,10 @@ pub(super) fn would_install<D: Disk>(
 }
 
 /// Applies the group's decision to the log and the cache.
-pub(super) fn move_log<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(super) fn move_log(
+    parts: &mut Parts,
     rafts: &[Group],
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     index: LogIndex,
     last: LogIndex,
@@ -386,9 +379,9 @@ pub(super) fn move_log<D: Disk, M: StateMachine>(
 }
 
 /// Replaces the state in a store by a snapshot of entries that the log has too.
-fn refill<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+fn refill(
+    host: &mut Host,
+    states: &mut States,
     slot: u32,
     header: SnapshotHeader,
     meta: logdrive_shard::SnapshotMeta,
@@ -410,9 +403,9 @@ fn refill<D: Disk, M: StateMachine>(
     );
 }
 
-pub(super) fn swap_state<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(super) fn swap_state(
+    host: &mut Host,
+    states: &mut States,
     slot: u32,
     file_bytes: u64,
     meta: logdrive_shard::SnapshotMeta,
@@ -452,10 +445,10 @@ pub(super) fn swap_state<D: Disk, M: StateMachine>(
 }
 
 /// Ends an installation whose file cannot be read.
-pub(super) fn fail_install<D: Disk, M: StateMachine>(
+pub(super) fn fail_install(
     groups: &Groups,
     hindrances: &mut Hindrances,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     at: usize,
     why: &str,
 ) {
@@ -465,18 +458,13 @@ pub(super) fn fail_install<D: Disk, M: StateMachine>(
 }
 
 /// Ends an installation whose contents cannot be loaded.
-pub(super) fn reject_install<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
-    snapshots: &mut Snapshots<D, M>,
-    at: usize,
-    why: &str,
-) {
+pub(super) fn reject_install(parts: &mut Parts, snapshots: &mut Snapshots, at: usize, why: &str) {
     let install = end_install(snapshots, at);
     let Origin { slot, from, leader_term, .. } = install.origin;
     refuse_install(parts, snapshots, (slot, from, leader_term), install.header.id, why);
 }
 
-fn end_install<D: Disk, M: StateMachine>(snapshots: &mut Snapshots<D, M>, at: usize) -> Install<M::Loading> {
+fn end_install(snapshots: &mut Snapshots, at: usize) -> Install {
     let install = snapshots.installs.swap_remove(at);
     snapshots.store.end_read(install.read);
     snapshots.groups[install.origin.slot as usize].is_busy = false;
@@ -484,9 +472,9 @@ fn end_install<D: Disk, M: StateMachine>(snapshots: &mut Snapshots<D, M>, at: us
 }
 
 /// Deletes an unusable file, and tells the leader.
-fn refuse_install<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
-    snapshots: &mut Snapshots<D, M>,
+fn refuse_install(
+    parts: &mut Parts,
+    snapshots: &mut Snapshots,
     (slot, from, term): (u32, NodeId, Term),
     snapshot: SnapshotId,
     why: &str,
@@ -506,10 +494,10 @@ fn refuse_install<D: Disk, M: StateMachine>(
     send_refusal(&parts.peers, &mut parts.counters, snapshots, slot, from, term, snapshot);
 }
 
-fn on_install_failed<D: Disk, M: StateMachine>(
+fn on_install_failed(
     groups: &Groups,
     hindrances: &mut Hindrances,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     why: &str,
 ) {

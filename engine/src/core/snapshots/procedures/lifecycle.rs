@@ -1,7 +1,7 @@
 //! Starting a group's snapshot state, noting its configurations, and giving up all work for a new state machine.
 
 use logdrive_shard::{LogIndex, Membership, Start};
-use logdrive_wal::Disk;
+use logdrive_wal::ErasedDisk;
 
 use super::bases::close_bases;
 use super::cancel::{abandon_installs, abandon_write};
@@ -10,16 +10,17 @@ use super::outgoing::abort_transfers;
 use super::queue::want_snapshot;
 use crate::api::StateMachine;
 use crate::core::apply::Backend;
+use crate::core::base::erased_machine::Opaque;
 use crate::core::dynamic::procedures::applied::{on_intent_replaced, on_members_applied};
 use crate::core::host::Host;
 use crate::core::snapshots::Snapshots;
 use crate::snapshot::SnapshotStore;
 
 /// Initialises a group's snapshot state from what recovery found.
-pub(in crate::core) fn init_snapshots<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
+pub(in crate::core) fn init_snapshots(
+    host: &mut Host,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     start: &Start,
     founding: Option<Membership>,
@@ -63,9 +64,9 @@ pub(in crate::core) fn init_snapshots<D: Disk, M: StateMachine>(
 
 /// A configuration is applied.
 #[cold]
-pub(in crate::core) fn note_membership<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    snapshots: &mut Snapshots<D, M>,
+pub(in crate::core) fn note_membership(
+    host: &mut Host,
+    snapshots: &mut Snapshots,
     slot: u32,
     index: LogIndex,
     bytes: &[u8],
@@ -92,10 +93,7 @@ pub(in crate::core) fn note_membership<D: Disk, M: StateMachine>(
 }
 
 /// Cancels all writes and installations because the state machine is being replaced. Returns its frozen views.
-pub(in crate::core) fn abandon_all_states<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    snapshots: &mut Snapshots<D, M>,
-) -> Vec<M::View> {
+pub(in crate::core) fn abandon_all_states(host: &mut Host, snapshots: &mut Snapshots) -> Vec<Opaque> {
     let mut views = Vec::new();
     for writing in std::mem::take(&mut snapshots.writings) {
         views.extend(abandon_write(snapshots, writing));
@@ -112,18 +110,16 @@ pub(in crate::core) fn abandon_all_states<D: Disk, M: StateMachine>(
 }
 
 /// The disk of the snapshots, for operations specific to its type.
-pub(in crate::core) fn snapshot_disk<D: Disk, M: StateMachine>(snapshots: &mut Snapshots<D, M>) -> &mut D {
+pub(in crate::core) fn snapshot_disk(snapshots: &mut Snapshots) -> &mut ErasedDisk {
     snapshots.store.disk_mut()
 }
 
 /// The store of this core's snapshots, for their transfer, and for tests.
-pub(in crate::core) fn store_mut<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
-) -> &mut SnapshotStore<D> {
+pub(in crate::core) fn store_mut(snapshots: &mut Snapshots) -> &mut SnapshotStore<ErasedDisk> {
     snapshots.more = true;
     &mut snapshots.store
 }
 
-pub(in crate::core) fn on_snapshot_disk<D: Disk, M: StateMachine>(snapshots: &mut Snapshots<D, M>) {
+pub(in crate::core) fn on_snapshot_disk(snapshots: &mut Snapshots) {
     snapshots.more = true;
 }

@@ -14,6 +14,7 @@ use super::queries::is_getting_snapshot;
 use crate::api::{StateMachine, is_system_group};
 use crate::core::apply::Backend;
 use crate::core::apply::procedures::panics::rebuild_states;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::dynamic::procedures::claims::room_to_load;
 use crate::core::host::Host;
 use crate::core::snapshots::Snapshots;
@@ -30,11 +31,11 @@ const NOISE_PERMILLE: u32 = 10;
 const REMEDY: &str = "delete data, move groups away, or give the node more";
 
 /// Whether an offered snapshot must be refused, because its state would not fit even in place of the present one.
-pub(super) fn refuses_for_room<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(super) fn refuses_for_room(
+    host: &mut Host,
+    machine: &ErasedMachine,
     backend: &Backend,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     slot: u32,
     header: &SnapshotHeader,
 ) -> bool {
@@ -62,11 +63,7 @@ fn describe_lack(backend: &Backend, needed: u64, free: u64) -> String {
 }
 
 /// Checks that the rest of a state fits beside the old one. If not, deals with the installation and returns false.
-fn may_load_beside<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    at: usize,
-) -> bool {
+fn may_load_beside(host: &mut Host, states: &mut States, at: usize) -> bool {
     let Install { header, origin, loaded_bytes, .. } = &states.snapshots.installs[at];
     if states.backend.loads_by_jobs() || is_system_group(header.group) {
         return true;
@@ -90,7 +87,7 @@ fn may_load_beside<D: Disk, M: StateMachine>(
     false
 }
 
-fn install_in_place<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>, at: usize) {
+fn install_in_place(host: &mut Host, states: &mut States, at: usize) {
     let Install { header, origin: Origin { slot, from, leader_term, .. }, read, .. } =
         &states.snapshots.installs[at];
     let (slot, read, index) = (*slot, *read, header.index);
@@ -129,7 +126,7 @@ fn install_in_place<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut S
     }
 }
 
-fn free_states<M: StateMachine>(machine: &mut M, slots: impl IntoIterator<Item = u32>) {
+fn free_states(machine: &mut ErasedMachine, slots: impl IntoIterator<Item = u32>) {
     slots.into_iter().for_each(|slot| machine.forget(slot));
     for _ in 0..TIDY_CALLS_MAX {
         if !machine.tidy() {
@@ -140,12 +137,7 @@ fn free_states<M: StateMachine>(machine: &mut M, slots: impl IntoIterator<Item =
 
 /// Blocks on the disk until an installation has ended. The store's other events wait. A node that was above its limit by
 /// `overdraft_permille` may get as far again, or one whose limit was lowered could never replace a state by a smaller one.
-fn load_to_end<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    read: ReadId,
-    overdraft_permille: u32,
-) {
+fn load_to_end(host: &mut Host, states: &mut States, read: ReadId, overdraft_permille: u32) {
     while let Some(at) = states.snapshots.install(read) {
         if states.snapshots.installs[at].is_built {
             return finish_install(host, states, at);
@@ -179,12 +171,7 @@ fn load_to_end<D: Disk, M: StateMachine>(
 }
 
 /// Builds the next part of a state.
-pub(super) fn load_step<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    at: usize,
-    bytes_max: usize,
-) -> SliceProgress {
+pub(super) fn load_step(host: &mut Host, states: &mut States, at: usize, bytes_max: usize) -> SliceProgress {
     states.snapshots.more = true;
     let install = &states.snapshots.installs[at];
     if install.is_built {

@@ -1,20 +1,12 @@
 //! Snapshots whose files were deleted or damaged while the core runs. The state is still in memory, so their groups write new ones.
 
-use logdrive_wal::Disk;
-
 use super::queue::{forget_unusable_snapshot, want_snapshot};
-use crate::api::StateMachine;
 use crate::core::apply::Backend;
 use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
 
 /// Whether requests for a snapshot must wait until the group's newest file is known to be there. If so, this looks for it.
-pub(super) fn awaits_probe<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
-    backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
-    slot: u32,
-) -> bool {
+pub(super) fn awaits_probe(parts: &Parts, backend: &Backend, snapshots: &mut Snapshots, slot: u32) -> bool {
     let state = &mut snapshots.groups[slot as usize];
     !std::mem::take(&mut state.is_probed)
         && !state.waiters.is_empty()
@@ -23,11 +15,7 @@ pub(super) fn awaits_probe<D: Disk, M: StateMachine>(
 }
 
 /// Goes on with the groups whose files the store has looked for or lost.
-pub(super) fn on_files_checked<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
-    backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
-) {
+pub(super) fn on_files_checked(parts: &Parts, backend: &Backend, snapshots: &mut Snapshots) {
     for slot in
         snapshots.store.take_checked().into_iter().filter_map(|group| parts.groups.table().slot_of(group))
     {
@@ -44,10 +32,10 @@ pub(super) fn on_files_checked<D: Disk, M: StateMachine>(
 }
 
 /// Stops relying on the files with these names.
-pub(in crate::core) fn lose_files<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+pub(in crate::core) fn lose_files(
+    parts: &Parts,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     names: &[String],
 ) {
     names.iter().for_each(|name| snapshots.store.lose(name));
@@ -56,6 +44,6 @@ pub(in crate::core) fn lose_files<D: Disk, M: StateMachine>(
 }
 
 /// Whether a snapshot is under way that replaces a lost one.
-pub(in crate::core) fn replaces_lost_files<D: Disk, M: StateMachine>(snapshots: &Snapshots<D, M>) -> bool {
+pub(in crate::core) fn replaces_lost_files(snapshots: &Snapshots) -> bool {
     snapshots.groups.iter().any(|state| state.has_lost_file && (state.is_due || state.is_busy))
 }

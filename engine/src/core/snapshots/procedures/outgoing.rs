@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use logdrive_shard::{LogIndex, NodeId, SnapshotStatus, SnapshotWanted};
-use logdrive_wal::Disk;
 
 use super::export::want_export;
 use super::queries::{ASK_AFTER, heartbeats};
 use super::queue::{forget_unusable_snapshot, want_snapshot};
-use crate::api::StateMachine;
 use crate::core::apply::Backend;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::host::Host;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::transfers::{
@@ -22,12 +21,7 @@ use crate::wire::{RelayWord, SnapshotRelay};
 /// The most relay messages in one turn.
 pub(super) const RELAY_MESSAGES_MAX: usize = 64;
 
-pub(super) fn queue_relay_message<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
-    slot: u32,
-    node: NodeId,
-    relay: SnapshotRelay,
-) {
+pub(super) fn queue_relay_message(snapshots: &mut Snapshots, slot: u32, node: NodeId, relay: SnapshotRelay) {
     let relay_messages = &mut snapshots.transfers.relay_messages;
     if relay_messages.len() < RELAY_MESSAGES_MAX {
         relay_messages.push(RelayMessage { slot, node, relay });
@@ -35,7 +29,7 @@ pub(super) fn queue_relay_message<D: Disk, M: StateMachine>(
 }
 
 /// Tells the leader that the transfer is making progress.
-fn report_on_behalf<D: Disk, M: StateMachine>(snapshots: &mut Snapshots<D, M>, slot: u32, to: NodeId) {
+fn report_on_behalf(snapshots: &mut Snapshots, slot: u32, to: NodeId) {
     let outgoing = &snapshots.transfers.outgoing;
     let sent = outgoing.iter().find(|outgoing| (outgoing.slot, outgoing.to) == (slot, to));
     let Some(&Outgoing { cause: SendCause::OnBehalf(leader), wanted, .. }) = sent else { return };
@@ -49,11 +43,7 @@ fn report_on_behalf<D: Disk, M: StateMachine>(snapshots: &mut Snapshots<D, M>, s
 }
 
 /// Tells the leader how it ended.
-fn end_on_behalf<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
-    outgoing: &Outgoing,
-    is_there: bool,
-) {
+fn end_on_behalf(snapshots: &mut Snapshots, outgoing: &Outgoing, is_there: bool) {
     let Outgoing { slot, to, wanted: SnapshotWanted { term, at_least }, cause, .. } = *outgoing;
     if let SendCause::OnBehalf(leader) = cause {
         let word = if is_there { RelayWord::Done } else { RelayWord::Failed };
@@ -61,10 +51,7 @@ fn end_on_behalf<D: Disk, M: StateMachine>(
     }
 }
 
-pub(super) fn remove_outgoing<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
-    at: usize,
-) -> Outgoing {
+pub(super) fn remove_outgoing(snapshots: &mut Snapshots, at: usize) -> Outgoing {
     let outgoing = snapshots.transfers.outgoing.swap_remove(at);
     snapshots.transfers.has_changed = true;
     if let Some(file) = &outgoing.file {
@@ -76,18 +63,13 @@ pub(super) fn remove_outgoing<D: Disk, M: StateMachine>(
 }
 
 /// Aborts all outgoing transfers.
-pub(super) fn abort_transfers<D: Disk, M: StateMachine>(host: &mut Host<D>, snapshots: &mut Snapshots<D, M>) {
+pub(super) fn abort_transfers(host: &mut Host, snapshots: &mut Snapshots) {
     while let Some(at) = snapshots.transfers.outgoing.len().checked_sub(1) {
         fail_outgoing(host, snapshots, at, SnapshotStatus::Failed);
     }
 }
 
-pub(super) fn fail_outgoing<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    snapshots: &mut Snapshots<D, M>,
-    at: usize,
-    status: SnapshotStatus,
-) {
+pub(super) fn fail_outgoing(host: &mut Host, snapshots: &mut Snapshots, at: usize, status: SnapshotStatus) {
     let Outgoing { slot, to, .. } = remove_outgoing(snapshots, at);
     snapshots.transfers.counters.failed += 1;
     if status == SnapshotStatus::Failed {
@@ -97,9 +79,9 @@ pub(super) fn fail_outgoing<D: Disk, M: StateMachine>(
     report_transfer(host, snapshots, slot, to, status);
 }
 
-pub(super) fn report_transfer<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    snapshots: &mut Snapshots<D, M>,
+pub(super) fn report_transfer(
+    host: &mut Host,
+    snapshots: &mut Snapshots,
     slot: u32,
     to: NodeId,
     status: SnapshotStatus,
@@ -112,11 +94,11 @@ pub(super) fn report_transfer<D: Disk, M: StateMachine>(
 }
 
 /// Opens a group's newest snapshot for sending if it is recent enough. Otherwise requests a new one.
-pub(super) fn begin_file<D: Disk, M: StateMachine>(
-    host: &Host<D>,
-    machine: &M,
+pub(super) fn begin_file(
+    host: &Host,
+    machine: &ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     wanted: SnapshotWanted,
 ) -> Option<Sending> {

@@ -5,11 +5,10 @@
 
 use std::time::Duration;
 
-use logdrive_wal::Disk;
-
 use super::cancel::abandon_writing;
 use super::queue::want_snapshot;
 use crate::api::StateMachine;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::jobs::Writing;
@@ -26,16 +25,16 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Abandons the snapshots of changing groups if the overdraft has grown much while they were written. They are taken again after a
 /// pause. The view of an unchanged group keeps nothing.
 #[cold]
-pub(in crate::core) fn abandon_overdrawn<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
-    machine: &mut M,
-    snapshots: &mut Snapshots<D, M>,
+pub(in crate::core) fn abandon_overdrawn(
+    parts: &Parts,
+    machine: &mut ErasedMachine,
+    snapshots: &mut Snapshots,
 ) {
     let overdraft_permille = machine.memory_overdraft_permille();
     for least in snapshots.writings.iter_mut().filter_map(|writing| writing.overdraft_permille.as_mut()) {
         *least = overdraft_permille.min(*least).min(BASELINE_PERMILLE_MAX);
     }
-    let is_overdrawn = |writing: &&Writing<M::View>| {
+    let is_overdrawn = |writing: &&Writing| {
         writing.overdraft_permille.is_some_and(|least| overdraft_permille - least > GROWTH_PERMILLE_MAX)
             && writing.view.is_some()
             && parts.groups[writing.slot].applied > writing.index

@@ -7,12 +7,10 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use logdrive_shard::{GroupId, LogIndex, Moment};
-use logdrive_wal::Disk;
 
 use super::bases::close_bases;
 use super::compaction::compact_log;
 use super::queries::bytes_after;
-use crate::api::StateMachine;
 use crate::core::host::Host;
 use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
@@ -31,11 +29,7 @@ const URGENT_DIVISOR: u64 = 4;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Begins or extends a backup's lease.
-pub(in crate::core) fn take_lease<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    backup: u64,
-) -> Result<(), Refusal> {
+pub(in crate::core) fn take_lease(host: &mut Host, states: &mut States, backup: u64) -> Result<(), Refusal> {
     let (now, leases) = (host.parts.now, &states.snapshots.pins.leases);
     if leases.len() >= LEASES_MAX && !leases.contains_key(&backup) {
         let silent = leases.iter().find(|(_, lease)| now.since(lease.heard) >= YIELDS_AFTER);
@@ -48,11 +42,7 @@ pub(in crate::core) fn take_lease<D: Disk, M: StateMachine>(
 }
 
 /// Gives up all that a backup keeps.
-pub(in crate::core) fn end_lease<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    backup: u64,
-) {
+pub(in crate::core) fn end_lease(host: &mut Host, states: &mut States, backup: u64) {
     close_bases(&mut host.parts.requests, &mut states.snapshots, |of, _| of == backup);
     let pins = &mut states.snapshots.pins;
     pins.leases.remove(&backup);
@@ -62,11 +52,7 @@ pub(in crate::core) fn end_lease<D: Disk, M: StateMachine>(
 }
 
 /// Returns the groups that the coordinator should read soon, each with its commit index.
-pub(in crate::core) fn on_renew<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    renew: &Renew,
-) -> Vec<(u64, u64)> {
+pub(in crate::core) fn on_renew(host: &mut Host, states: &mut States, renew: &Renew) -> Vec<(u64, u64)> {
     if take_lease(host, states, renew.backup).is_err() {
         return Vec::new();
     }
@@ -91,9 +77,9 @@ pub(in crate::core) fn on_renew<D: Disk, M: StateMachine>(
 }
 
 /// Keeps a group's entries after `after`. The backup must have a lease.
-pub(in crate::core) fn pin_log<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
-    snapshots: &mut Snapshots<D, M>,
+pub(in crate::core) fn pin_log(
+    parts: &Parts,
+    snapshots: &mut Snapshots,
     backup: u64,
     slot: u32,
     after: LogIndex,
@@ -102,9 +88,9 @@ pub(in crate::core) fn pin_log<D: Disk, M: StateMachine>(
 }
 
 /// The backup has read the entries up to `after`.
-pub(in crate::core) fn advance_pin<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn advance_pin(
+    host: &mut Host,
+    states: &mut States,
     backup: u64,
     slot: u32,
     after: LogIndex,
@@ -116,23 +102,20 @@ pub(in crate::core) fn advance_pin<D: Disk, M: StateMachine>(
 
 /// When the leases next need a turn.
 #[inline]
-pub(in crate::core) fn next_pin_check<D: Disk, M: StateMachine>(snapshots: &Snapshots<D, M>) -> Moment {
+pub(in crate::core) fn next_pin_check(snapshots: &Snapshots) -> Moment {
     snapshots.pins.next_check.unwrap_or(Moment::NEVER)
 }
 
 /// Ends the leases that have expired, and enforces the bound of the others.
 #[inline]
-pub(in crate::core) fn check_pins_when_due<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-) {
+pub(in crate::core) fn check_pins_when_due(host: &mut Host, states: &mut States) {
     if next_pin_check(&states.snapshots) <= host.parts.now {
         check_pins(host, states);
     }
 }
 
 #[cold]
-fn check_pins<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+fn check_pins(host: &mut Host, states: &mut States) {
     let (now, core, pins) = (host.parts.now, host.parts.core_id.0, &mut states.snapshots.pins);
     pins.next_check = Some(now.after(CHECK_INTERVAL));
     let leases: Vec<(u64, Moment)> =
@@ -166,7 +149,7 @@ fn check_pins<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<
 }
 
 /// The most bytes of entries that may stay only for a backup.
-fn allowance<D: Disk, M: StateMachine>(parts: &Parts<D>, snapshots: &Snapshots<D, M>, backup: u64) -> u64 {
+fn allowance(parts: &Parts, snapshots: &Snapshots, backup: u64) -> u64 {
     let leases = &snapshots.pins.leases;
     let share = parts.log.wal().entry_bytes_max() / RETAINED_DIVISOR / leases.len().max(1) as u64;
     let lease = leases.get(&backup).filter(|_| parts.log.has_ample_room());
@@ -174,11 +157,7 @@ fn allowance<D: Disk, M: StateMachine>(parts: &Parts<D>, snapshots: &Snapshots<D
 }
 
 /// The slots with entries that a snapshot covers and a backup has not read, each after the size of those entries.
-fn retained_for<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
-    snapshots: &Snapshots<D, M>,
-    backup: u64,
-) -> Vec<(u64, u32)> {
+fn retained_for(parts: &Parts, snapshots: &Snapshots, backup: u64) -> Vec<(u64, u32)> {
     let retained = snapshots.pins.logs.iter().filter_map(|(&(slot, of), pin)| {
         let covered = snapshots.groups[slot as usize].index;
         let after = |index| bytes_after(&parts.groups, &parts.log, slot, index);
@@ -188,19 +167,14 @@ fn retained_for<D: Disk, M: StateMachine>(
     retained.filter(|(bytes, _)| *bytes > 0).collect()
 }
 
-fn unpin<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>, key: (u32, u64)) {
+fn unpin(host: &mut Host, states: &mut States, key: (u32, u64)) {
     if let Some(pin) = states.snapshots.pins.logs.remove(&key) {
         resume_compaction(host, states, key.0, pin.after);
     }
 }
 
 /// Compacts a log that a pin at `pinned` has kept from it.
-fn resume_compaction<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    slot: u32,
-    pinned: LogIndex,
-) {
+fn resume_compaction(host: &mut Host, states: &mut States, slot: u32, pinned: LogIndex) {
     if pinned < states.snapshots.groups[slot as usize].index && !host.parts.groups.is_vacant(slot) {
         compact_log(host, &states.backend, &mut states.sessions, &mut states.snapshots, slot);
     }

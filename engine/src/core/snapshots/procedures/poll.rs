@@ -27,7 +27,7 @@ use crate::snapshot::{SnapshotId, StoreEvent};
 const STEP_BYTES: u64 = 2 << 10;
 
 /// Deletes the files of lives whose end is durable. If they were deleted earlier, a start after a crash would report data loss.
-fn delete_ended_lives<D: Disk, M: StateMachine>(log: &Log<D>, snapshots: &mut Snapshots<D, M>) {
+fn delete_ended_lives(log: &Log, snapshots: &mut Snapshots) {
     let durable = log.wal().durable();
     while let Some(at) = snapshots.ended_lives.iter().position(|ended_lives| ended_lives.2 <= durable) {
         let (group, life, _) = snapshots.ended_lives.swap_remove(at);
@@ -37,10 +37,7 @@ fn delete_ended_lives<D: Disk, M: StateMachine>(log: &Log<D>, snapshots: &mut Sn
 }
 
 /// Does a turn's snapshot work, after everything that clients and peers wait for.
-pub(in crate::core) fn poll_snapshots<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-) {
+pub(in crate::core) fn poll_snapshots(host: &mut Host, states: &mut States) {
     delete_ended_lives(&host.parts.log, &mut states.snapshots);
     resume_after_log(&host.rafts, &mut states.snapshots);
     if states.snapshots.is_quiet()
@@ -57,10 +54,10 @@ pub(in crate::core) fn poll_snapshots<D: Disk, M: StateMachine>(
 }
 
 /// When snapshots next need a turn.
-pub(in crate::core) fn next_snapshot_work<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+pub(in crate::core) fn next_snapshot_work(
+    parts: &Parts,
     config: &ShardConfig,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
 ) -> Moment {
     if snapshots.is_quiet() && parts.snapshot_orders.is_empty() {
         return snapshots.store.next_wake().max(parts.now);
@@ -76,7 +73,7 @@ pub(in crate::core) fn next_snapshot_work<D: Disk, M: StateMachine>(
     next.min(next_transfer_work(config, &parts.peers, &parts.settings, snapshots, parts.now)).max(parts.now)
 }
 
-fn poll_store<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+fn poll_store(host: &mut Host, states: &mut States) {
     let snapshots = &mut states.snapshots;
     let mut events = std::mem::take(&mut snapshots.events);
     snapshots.more = snapshots.store.poll(host.parts.now, &mut events) || !events.is_empty();
@@ -87,11 +84,7 @@ fn poll_store<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<
     on_files_checked(&host.parts, &states.backend, &mut states.snapshots);
 }
 
-fn on_store_event<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    event: StoreEvent,
-) {
+fn on_store_event(host: &mut Host, states: &mut States, event: StoreEvent) {
     match event {
         StoreEvent::Durable { write, snapshot } => match states.snapshots.writing(write) {
             Some(at) if is_seed(&host.rafts, &states.snapshots.writings[at]) => {
@@ -161,23 +154,14 @@ fn on_store_event<D: Disk, M: StateMachine>(
     }
 }
 
-fn on_seed_written<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    at: usize,
-    file: SnapshotId,
-) {
+fn on_seed_written(host: &mut Host, states: &mut States, at: usize, file: SnapshotId) {
     let slot = states.snapshots.writings.swap_remove(at).slot;
     states.snapshots.groups[slot as usize].is_busy = false;
     on_seed_durable(host, states, slot, file);
 }
 
 /// Runs one slice of snapshot work, if one is due, until its time is up.
-pub(in crate::core) fn work_on_snapshots<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    now: Moment,
-) {
+pub(in crate::core) fn work_on_snapshots(host: &mut Host, states: &mut States, now: Moment) {
     host.parts.advance_clock(now);
     let Some(mut timed) = states.snapshots.slices.timed.take() else { return };
     if states.snapshots.slice_wanted_at() <= host.parts.now

@@ -1,9 +1,8 @@
 //! Questions about the snapshots of a group. Nothing here changes any state.
 
 use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment, NodeId};
-use logdrive_wal::Disk;
 
-use crate::api::{CoreSettings, StateMachine};
+use crate::api::CoreSettings;
 use crate::core::groups::Groups;
 use crate::core::leadership::hindrances::Hindrances;
 use crate::core::log::Log;
@@ -29,20 +28,16 @@ pub(super) const SILENCE_MAX: u32 = 100;
 pub(super) const KEEP_FOR: u32 = 100;
 
 /// The first range of a group's entries that the log cannot read.
-pub(in crate::core) fn unreadable<D: Disk>(
-    groups: &Groups,
-    log: &Log<D>,
-    slot: Slot,
-) -> Option<(LogIndex, LogIndex)> {
+pub(in crate::core) fn unreadable(groups: &Groups, log: &Log, slot: Slot) -> Option<(LogIndex, LogIndex)> {
     let ranges = log.wal().damaged_ranges(groups[slot.0].stream);
     ranges.first().map(|(first, last)| (LogIndex(*first), LogIndex(*last)))
 }
 
 /// Whether a snapshot of the group is being received or installed.
-pub(in crate::core) fn is_getting_snapshot<D: Disk, M: StateMachine>(
+pub(in crate::core) fn is_getting_snapshot(
     config: &ShardConfig,
     peers: &Peers,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     now: Moment,
     slot: u32,
 ) -> bool {
@@ -51,10 +46,10 @@ pub(in crate::core) fn is_getting_snapshot<D: Disk, M: StateMachine>(
 }
 
 /// A group's snapshots.
-pub(in crate::core) fn snapshot_status<D: Disk, M: StateMachine>(
+pub(in crate::core) fn snapshot_status(
     rafts: &[Group],
     hindrances: &Hindrances,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     now: Moment,
     slot: Slot,
 ) -> SnapshotStatus {
@@ -72,20 +67,12 @@ pub(in crate::core) fn snapshot_status<D: Disk, M: StateMachine>(
 }
 
 /// Counters since the core opened.
-pub(in crate::core) fn snapshot_counters<D: Disk, M: StateMachine>(
-    snapshots: &Snapshots<D, M>,
-) -> SnapshotCounters {
+pub(in crate::core) fn snapshot_counters(snapshots: &Snapshots) -> SnapshotCounters {
     snapshots.counters
 }
 
 /// Whether a snapshot of the group is coming in, and its sender was heard lately.
-fn is_receiving<D: Disk, M: StateMachine>(
-    config: &ShardConfig,
-    peers: &Peers,
-    snapshots: &Snapshots<D, M>,
-    now: Moment,
-    slot: u32,
-) -> bool {
+fn is_receiving(config: &ShardConfig, peers: &Peers, snapshots: &Snapshots, now: Moment, slot: u32) -> bool {
     let idle = heartbeats(config, IDLE_AFTER);
     snapshots.transfers.receiving.iter().any(|receiving| {
         receiving.slot == slot
@@ -95,9 +82,9 @@ fn is_receiving<D: Disk, M: StateMachine>(
 }
 
 /// The members that refused this leader's offer.
-pub(super) fn refused_transfers<D: Disk, M: StateMachine>(
+pub(super) fn refused_transfers(
     rafts: &[Group],
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     slot: u32,
 ) -> impl Iterator<Item = TransferStatus> {
     let transfers = &snapshots.transfers;
@@ -119,12 +106,7 @@ pub(super) fn refused_transfers<D: Disk, M: StateMachine>(
 }
 
 /// The approximate size of a group's entries after `index`.
-pub(in crate::core) fn bytes_after<D: Disk>(
-    groups: &Groups,
-    log: &Log<D>,
-    slot: u32,
-    index: LogIndex,
-) -> u64 {
+pub(in crate::core) fn bytes_after(groups: &Groups, log: &Log, slot: u32, index: LogIndex) -> u64 {
     let stream = groups[slot].stream;
     let Some((first, last)) = log.wal().entries(stream) else { return 0 };
     let behind = u128::from(last.saturating_sub(index.0.max(first - 1)));
@@ -132,44 +114,34 @@ pub(in crate::core) fn bytes_after<D: Disk>(
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
-pub(super) fn is_seed<V>(rafts: &[Group], writing: &Writing<V>) -> bool {
+pub(super) fn is_seed(rafts: &[Group], writing: &Writing) -> bool {
     rafts[writing.slot as usize].last_index() == LogIndex(0)
 }
 
-pub(in crate::core) fn is_writing_seed<D: Disk, M: StateMachine>(
-    rafts: &[Group],
-    snapshots: &Snapshots<D, M>,
-    slot: u32,
-) -> bool {
+pub(in crate::core) fn is_writing_seed(rafts: &[Group], snapshots: &Snapshots, slot: u32) -> bool {
     snapshots.writings.iter().any(|writing| writing.slot == slot && is_seed(rafts, writing))
 }
 
 /// The applied configuration; empty if there is none.
-pub(in crate::core) fn applied_membership_bytes<D: Disk, M: StateMachine>(
-    snapshots: &Snapshots<D, M>,
-    slot: u32,
-) -> Vec<u8> {
+pub(in crate::core) fn applied_membership_bytes(snapshots: &Snapshots, slot: u32) -> Vec<u8> {
     let membership = &snapshots.groups[slot as usize].membership;
     if membership.is_empty() { Vec::new() } else { membership.encode() }
 }
 
-pub(in crate::core) fn applied_membership_index<D: Disk, M: StateMachine>(
-    snapshots: &Snapshots<D, M>,
-    slot: u32,
-) -> LogIndex {
+pub(in crate::core) fn applied_membership_index(snapshots: &Snapshots, slot: u32) -> LogIndex {
     snapshots.groups[slot as usize].membership_index
 }
 
-pub(in crate::core) fn has_too_much_unsynced<D: Disk, M: StateMachine>(
+pub(in crate::core) fn has_too_much_unsynced(
     settings: &CoreSettings,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     slot: u32,
 ) -> bool {
     snapshots.groups[slot as usize].log_bytes >= settings.snapshots.group_log_bytes_max
 }
 
 #[inline]
-pub(in crate::core) fn next_store_work<D: Disk, M: StateMachine>(snapshots: &Snapshots<D, M>) -> Moment {
+pub(in crate::core) fn next_store_work(snapshots: &Snapshots) -> Moment {
     let stored = &snapshots.stored;
     let sync = stored.sync_due.filter(|_| stored.syncing.is_none()).unwrap_or(Moment::NEVER);
     if stored.files.is_empty() { sync } else { sync.min(stored.next_sweep) }

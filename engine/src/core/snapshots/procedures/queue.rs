@@ -1,9 +1,8 @@
 //! Queuing a group for a snapshot, and answering the requests that wait for one.
 
 use logdrive_shard::{Group, LogIndex, Moment};
-use logdrive_wal::Disk;
 
-use crate::api::{Error, StateMachine};
+use crate::api::Error;
 use crate::core::apply::Backend;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
@@ -16,11 +15,7 @@ use crate::core::snapshots::group::SnapshotWaiter;
 
 /// Requests a snapshot that an installation or rebuild had displaced. Requests may be waiting for it. Or the group's log has
 /// reached its limit meanwhile, so that no proposal would ever trigger one.
-pub(in crate::core) fn resume_postponed_snapshot<D: Disk, M: StateMachine>(
-    groups: &Groups,
-    snapshots: &mut Snapshots<D, M>,
-    slot: u32,
-) {
+pub(in crate::core) fn resume_postponed_snapshot(groups: &Groups, snapshots: &mut Snapshots, slot: u32) {
     let at = slot as usize;
     if groups[slot].flags.has(SlotFlags::LOG_FULL) || !snapshots.groups[at].waiters.is_empty() {
         want_snapshot(snapshots, slot, true);
@@ -28,11 +23,11 @@ pub(in crate::core) fn resume_postponed_snapshot<D: Disk, M: StateMachine>(
 }
 
 /// Stops relying on a group's snapshot if the store has found it unusable.
-pub(super) fn forget_unusable_snapshot<D: Disk, M: StateMachine>(
+pub(super) fn forget_unusable_snapshot(
     groups: &Groups,
-    log: &Log<D>,
+    log: &Log,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) {
     let newest = snapshots.store.newest(groups.id(slot), log.generation(slot).number());
@@ -45,9 +40,9 @@ pub(super) fn forget_unusable_snapshot<D: Disk, M: StateMachine>(
 }
 
 /// If the group relied on a snapshot after `usable`, asks for another while the state is still there.
-pub(in crate::core) fn rely_on_snapshot_up_to<D: Disk, M: StateMachine>(
+pub(in crate::core) fn rely_on_snapshot_up_to(
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     usable: LogIndex,
 ) {
@@ -60,42 +55,28 @@ pub(in crate::core) fn rely_on_snapshot_up_to<D: Disk, M: StateMachine>(
 }
 
 /// Asks for the snapshot that ends a parent's split. It begins once the child is safe.
-pub(in crate::core) fn want_snapshot_after_split<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
-    slot: u32,
-) {
+pub(in crate::core) fn want_snapshot_after_split(snapshots: &mut Snapshots, slot: u32) {
     if !snapshots.groups[slot as usize].awaits_split {
         want_snapshot(snapshots, slot, true);
     }
 }
 
 /// Retries the snapshot that a parent had to put off.
-pub(in crate::core) fn resume_snapshot_after_split<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
-    slot: u32,
-) {
+pub(in crate::core) fn resume_snapshot_after_split(snapshots: &mut Snapshots, slot: u32) {
     if std::mem::take(&mut snapshots.groups[slot as usize].awaits_split) {
         want_snapshot(snapshots, slot, true);
     }
 }
 
 /// Includes a group in a sync that begins by `due`, or after the one in flight.
-pub(in crate::core) fn sync_store_by<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
-    slot: u32,
-    due: Moment,
-) {
+pub(in crate::core) fn sync_store_by(snapshots: &mut Snapshots, slot: u32, due: Moment) {
     let stored = &mut snapshots.stored;
     stored.unsynced.insert(slot);
     stored.sync_due = Some(stored.sync_due.map_or(due, |known| known.min(due)));
 }
 
 /// Queues a group for a snapshot; at the front if it is `urgent`.
-pub(in crate::core) fn want_snapshot<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
-    slot: u32,
-    urgent: bool,
-) {
+pub(in crate::core) fn want_snapshot(snapshots: &mut Snapshots, slot: u32, urgent: bool) {
     let Snapshots { groups, due, .. } = snapshots;
     let state = &mut groups[slot as usize];
     if state.is_busy || std::mem::replace(&mut state.is_due, true) {
@@ -105,10 +86,7 @@ pub(in crate::core) fn want_snapshot<D: Disk, M: StateMachine>(
 }
 
 /// Takes a snapshot to cover applied entries that the disk lost and no other member has.
-pub(in crate::core) fn snapshot_over_damage<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
-    slot: u32,
-) {
+pub(in crate::core) fn snapshot_over_damage(snapshots: &mut Snapshots, slot: u32) {
     snapshots.groups[slot as usize].under_pressure = true;
     want_snapshot(snapshots, slot, true);
 }
@@ -125,10 +103,10 @@ pub(super) fn answer_snapshot(
 }
 
 /// Schedules a failed snapshot to be retried. Consensus is not affected.
-pub(super) fn on_snapshot_failed<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(super) fn on_snapshot_failed(
+    parts: &mut Parts,
     rafts: &[Group],
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     why: &str,
 ) {
@@ -147,9 +125,9 @@ pub(super) fn on_snapshot_failed<D: Disk, M: StateMachine>(
 }
 
 /// Answers the requests that wait for a snapshot of the group. Those that need a later one keep waiting.
-pub(super) fn answer_waiters<D: Disk, M: StateMachine>(
+pub(super) fn answer_waiters(
     requests: &mut Requests,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     result: Result<LogIndex, Error>,
 ) {
@@ -166,10 +144,6 @@ pub(super) fn answer_waiters<D: Disk, M: StateMachine>(
 }
 
 /// Ends the requests for a group's snapshot, which may still be written later.
-pub(in crate::core) fn fail_waiters<D: Disk, M: StateMachine>(
-    requests: &mut Requests,
-    snapshots: &mut Snapshots<D, M>,
-    slot: u32,
-) {
+pub(in crate::core) fn fail_waiters(requests: &mut Requests, snapshots: &mut Snapshots, slot: u32) {
     answer_waiters(requests, snapshots, slot, Err(Error::SnapshotFailed));
 }

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use logdrive_shard::{Config as ShardConfig, Group, Moment};
-use logdrive_wal::Disk;
 
 use super::answers::answer_stray;
 use super::install::{Offered, offer_snapshot};
@@ -27,9 +26,9 @@ use crate::wire::{SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotVerdict};
 /// A reception that is silent for this many heartbeat intervals is aborted.
 const GIVE_UP_AFTER: u32 = 3_000;
 
-pub(in crate::core) fn on_snapshot_offer<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn on_snapshot_offer(
+    host: &mut Host,
+    states: &mut States,
     link: usize,
     slot: u32,
     offer: &SnapshotOffer,
@@ -178,10 +177,10 @@ pub(in crate::core) fn on_snapshot_offer<D: Disk, M: StateMachine>(
     );
 }
 
-pub(in crate::core) fn on_snapshot_part<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn on_snapshot_part(
+    parts: &mut Parts,
     rafts: &[Group],
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     link: usize,
     slot: u32,
     part: &SnapshotPart,
@@ -247,13 +246,7 @@ pub(in crate::core) fn on_snapshot_part<D: Disk, M: StateMachine>(
 }
 
 /// Passes a complete chunk to the store.
-fn take_chunk<D: Disk, M: StateMachine>(
-    settings: &CoreSettings,
-    snapshots: &mut Snapshots<D, M>,
-    at: usize,
-    number: u64,
-    bytes: Vec<u8>,
-) {
+fn take_chunk(settings: &CoreSettings, snapshots: &mut Snapshots, at: usize, number: u64, bytes: Vec<u8>) {
     let Snapshots { store, transfers, more, .. } = snapshots;
     let receiving = &mut transfers.receiving[at];
     *more = true;
@@ -277,11 +270,7 @@ fn take_chunk<D: Disk, M: StateMachine>(
     }
 }
 
-pub(super) fn on_reception_writable<D: Disk, M: StateMachine>(
-    settings: &CoreSettings,
-    snapshots: &mut Snapshots<D, M>,
-    write: WriteId,
-) {
+pub(super) fn on_reception_writable(settings: &CoreSettings, snapshots: &mut Snapshots, write: WriteId) {
     let Some(at) = reception(snapshots, write) else { return };
     let receiving = &mut snapshots.transfers.receiving[at];
     receiving.wants_answer = true;
@@ -291,19 +280,19 @@ pub(super) fn on_reception_writable<D: Disk, M: StateMachine>(
     }
 }
 
-pub(super) fn on_reception_durable<D: Disk, M: StateMachine>(
+pub(super) fn on_reception_durable(
     peers: &Peers,
     counters: &mut Counters,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     write: WriteId,
 ) {
     end_reception(peers, counters, snapshots, write, SnapshotVerdict::Here);
 }
 
-pub(super) fn on_reception_failed<D: Disk, M: StateMachine>(
+pub(super) fn on_reception_failed(
     peers: &Peers,
     counters: &mut Counters,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     write: WriteId,
     failure: &WriteFailure,
 ) {
@@ -316,14 +305,14 @@ pub(super) fn on_reception_failed<D: Disk, M: StateMachine>(
     end_reception(peers, counters, snapshots, write, verdict);
 }
 
-fn reception<D: Disk, M: StateMachine>(snapshots: &Snapshots<D, M>, write: WriteId) -> Option<usize> {
+fn reception(snapshots: &Snapshots, write: WriteId) -> Option<usize> {
     snapshots.transfers.receiving.iter().position(|receiving| receiving.write == write)
 }
 
-fn end_reception<D: Disk, M: StateMachine>(
+fn end_reception(
     peers: &Peers,
     counters: &mut Counters,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     write: WriteId,
     verdict: SnapshotVerdict,
 ) {
@@ -336,18 +325,14 @@ fn end_reception<D: Disk, M: StateMachine>(
     }
 }
 
-fn abort_reception<D: Disk, M: StateMachine>(snapshots: &mut Snapshots<D, M>, receiving: &Receiving) {
+fn abort_reception(snapshots: &mut Snapshots, receiving: &Receiving) {
     // The write may have ended already.
     let _ = snapshots.store.abort(receiving.write);
     snapshots.more = true;
 }
 
 /// At the limit of receptions, aborts the one that has been silent longest, if it is idle.
-fn make_room_for_receptions<D: Disk, M: StateMachine>(
-    config: &ShardConfig,
-    snapshots: &mut Snapshots<D, M>,
-    now: Moment,
-) {
+fn make_room_for_receptions(config: &ShardConfig, snapshots: &mut Snapshots, now: Moment) {
     let idle = heartbeats(config, IDLE_AFTER);
     let transfers = &mut snapshots.transfers;
     let longest = (0..transfers.receiving.len()).min_by_key(|&at| transfers.receiving[at].heard);
@@ -360,11 +345,7 @@ fn make_room_for_receptions<D: Disk, M: StateMachine>(
 }
 
 /// Reports progress to the senders, and aborts silent receptions.
-pub(super) fn poll_receiving<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
-    config: &ShardConfig,
-    snapshots: &mut Snapshots<D, M>,
-) {
+pub(super) fn poll_receiving(parts: &mut Parts, config: &ShardConfig, snapshots: &mut Snapshots) {
     for StrayAnswer { slot, link, connection, answer } in std::mem::take(&mut snapshots.transfers.strays) {
         send_answer(parts, slot, link, connection, &answer);
     }
@@ -386,11 +367,7 @@ pub(super) fn poll_receiving<D: Disk, M: StateMachine>(
     }
 }
 
-fn answer_of<D: Disk, M: StateMachine>(
-    settings: &CoreSettings,
-    snapshots: &Snapshots<D, M>,
-    at: usize,
-) -> SnapshotAnswer {
+fn answer_of(settings: &CoreSettings, snapshots: &Snapshots, at: usize) -> SnapshotAnswer {
     let receiving = &snapshots.transfers.receiving[at];
     let FilePosition { chunk, offset } = position_of(snapshots, receiving);
     let window = u64::from(settings.snapshots.transfer_window_bytes);
@@ -408,19 +385,13 @@ fn answer_of<D: Disk, M: StateMachine>(
 }
 
 /// The position of the first missing byte.
-fn position_of<D: Disk, M: StateMachine>(snapshots: &Snapshots<D, M>, receiving: &Receiving) -> FilePosition {
+fn position_of(snapshots: &Snapshots, receiving: &Receiving) -> FilePosition {
     let next = snapshots.store.progress(receiving.write).map_or(0, |progress| progress.next);
     let offset = if receiving.open.0 == next { receiving.open.1.len() as u32 } else { 0 };
     FilePosition { chunk: next, offset }
 }
 
-fn send_answer<D: Disk>(
-    parts: &mut Parts<D>,
-    slot: u32,
-    link: usize,
-    connection: u32,
-    answer: &SnapshotAnswer,
-) {
+fn send_answer(parts: &mut Parts, slot: u32, link: usize, connection: u32, answer: &SnapshotAnswer) {
     if !parts.peers.is_connected(link, connection) {
         return;
     }
@@ -437,10 +408,7 @@ pub(super) fn next_of_reception(config: &ShardConfig, now: Moment, receiving: &R
     }
 }
 
-pub(super) fn reception_status<D: Disk, M: StateMachine>(
-    snapshots: &Snapshots<D, M>,
-    receiving: &Receiving,
-) -> TransferStatus {
+pub(super) fn reception_status(snapshots: &Snapshots, receiving: &Receiving) -> TransferStatus {
     let total = receiving.header.file_bytes().saturating_sub(receiving.header.offset_of(0));
     let place = position_of(snapshots, receiving);
     let is_whole = place.chunk == receiving.header.chunks();

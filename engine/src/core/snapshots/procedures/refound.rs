@@ -3,24 +3,17 @@
 //! It is written like any other, but under the index that the group's last entry names, and without sessions. The state in memory is
 //! already what it holds. A machine on disk loads it back, which moves the store's record to the new index.
 
-use logdrive_wal::Disk;
-
 use super::export::queue_export;
 use super::install::{can_move_log, move_log, swap_state};
 use super::queue::want_snapshot;
 use super::restore::begin_restore;
-use crate::api::StateMachine;
 use crate::core::base::slot::SlotFlags;
 use crate::core::host::Host;
 use crate::core::states::States;
 use crate::core::step::end_step;
 
 /// Asks for the snapshot, and restarts the log once it is durable. The whole log has been applied.
-pub(in crate::core) fn restart_from_snapshot<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    slot: u32,
-) {
+pub(in crate::core) fn restart_from_snapshot(host: &mut Host, states: &mut States, slot: u32) {
     let Some(meta) = host.rafts[slot as usize].refounded_at() else { return };
     let is_stopped = host.parts.groups[slot].flags.has(SlotFlags::STOPPED);
     if states.snapshots.groups[slot as usize].is_busy || is_stopped {

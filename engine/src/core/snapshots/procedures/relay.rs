@@ -6,12 +6,12 @@
 //! file, fails or goes silent, the leader sends the snapshot itself when it has capacity, or asks again later.
 
 use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment, NodeId, SnapshotWanted};
-use logdrive_wal::Disk;
 
 use super::outgoing::{RELAY_MESSAGES_MAX, begin_file, queue_relay_message};
 use super::queries::{SILENCE_MAX, heartbeats};
-use crate::api::{CoreSettings, StateMachine};
+use crate::api::CoreSettings;
 use crate::core::apply::Backend;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::host::Host;
 use crate::core::parts::Parts;
 use crate::core::peers::Peers;
@@ -23,10 +23,7 @@ use crate::wire::{RelayWord, SnapshotRelay};
 /// Heartbeats to wait after a failed relay before asking again. The follower may not have been connected to the receiver yet.
 const RELAY_AGAIN: u32 = 10;
 
-pub(super) fn send_relay_messages<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
-    snapshots: &mut Snapshots<D, M>,
-) {
+pub(super) fn send_relay_messages(parts: &mut Parts, snapshots: &mut Snapshots) {
     for RelayMessage { slot, node, relay } in std::mem::take(&mut snapshots.transfers.relay_messages) {
         let Some(at) = parts.peers.link_to(slot, node) else { continue };
         let link = &parts.peers[at];
@@ -37,11 +34,11 @@ pub(super) fn send_relay_messages<D: Disk, M: StateMachine>(
 }
 
 /// Whether a follower sends this queued snapshot. With `may_ask`, asks one to.
-pub(super) fn is_relayed<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+pub(super) fn is_relayed(
+    parts: &Parts,
     rafts: &[Group],
     config: &ShardConfig,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     waiting: &mut Outgoing,
     may_ask: bool,
 ) -> bool {
@@ -73,11 +70,11 @@ pub(super) fn is_relayed<D: Disk, M: StateMachine>(
 }
 
 /// A follower that has the required entries and spare capacity.
-fn relay_for<D: Disk, M: StateMachine>(
+fn relay_for(
     rafts: &[Group],
     peers: &Peers,
     settings: &CoreSettings,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     waiting: &Outgoing,
 ) -> Option<(NodeId, usize)> {
     let (slot, group) = (waiting.slot, &rafts[waiting.slot as usize]);
@@ -99,10 +96,7 @@ fn relay_for<D: Disk, M: StateMachine>(
     able.into_iter().find(|(_, node)| has_it(*node)).map(|(link, node)| (node, link))
 }
 
-pub(super) fn queued_status<D: Disk, M: StateMachine>(
-    snapshots: &Snapshots<D, M>,
-    waiting: &Outgoing,
-) -> TransferStatus {
+pub(super) fn queued_status(snapshots: &Snapshots, waiting: &Outgoing) -> TransferStatus {
     let status = waiting.status();
     match snapshots.transfers.relays.contains_key(&(waiting.slot, waiting.to)) {
         true => TransferStatus { step: TransferStep::Relayed, ..status },
@@ -110,11 +104,11 @@ pub(super) fn queued_status<D: Disk, M: StateMachine>(
     }
 }
 
-pub(in crate::core) fn on_snapshot_relay<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(in crate::core) fn on_snapshot_relay(
+    host: &mut Host,
+    machine: &ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     link: usize,
     slot: u32,
     relay: &SnapshotRelay,
@@ -145,11 +139,11 @@ pub(in crate::core) fn on_snapshot_relay<D: Disk, M: StateMachine>(
 }
 
 /// A leader asks this node to send in its place.
-fn send_on_behalf<D: Disk, M: StateMachine>(
-    host: &Host<D>,
-    machine: &M,
+fn send_on_behalf(
+    host: &Host,
+    machine: &ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     leader: NodeId,
     slot: u32,
     relay: &SnapshotRelay,

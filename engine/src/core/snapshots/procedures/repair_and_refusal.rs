@@ -1,12 +1,10 @@
 //! Two special cases of sending: a member that needs a snapshot to repair its log, and a member that refuses an offer.
 
 use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment, SnapshotWanted};
-use logdrive_wal::Disk;
 
 use super::disk_space::next_file_bytes;
 use super::queries::heartbeats;
 use super::queue::want_snapshot;
-use crate::api::StateMachine;
 use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::transfers::{Outgoing, RefusedOffer, SendCause};
@@ -22,11 +20,11 @@ const SHRINKAGE_DIVISOR: u64 = 8;
 
 /// Queues a snapshot for a member that fetched compacted entries. It repeats the fetch while it lacks them. It acknowledged them
 /// long ago, so Raft sees nothing wrong, and the two cores handle this alone.
-pub(super) fn want_for_repair<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+pub(super) fn want_for_repair(
+    parts: &Parts,
     rafts: &[Group],
     config: &ShardConfig,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     at: usize,
     at_least: LogIndex,
@@ -67,10 +65,10 @@ pub(super) fn want_for_repair<D: Disk, M: StateMachine>(
     });
 }
 
-pub(super) fn note_refused<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+pub(super) fn note_refused(
+    parts: &Parts,
     rafts: &[Group],
-    states: &mut States<D, M>,
+    states: &mut States,
     at: usize,
     verdict: SnapshotVerdict,
 ) {

@@ -4,16 +4,16 @@
 //! place, while the group's entries wait. The file stays until then, and a start that finds it ahead of the store begins again.
 
 use logdrive_shard::{Group, Membership, SnapshotMeta};
-use logdrive_wal::Disk;
 
 use super::cancel::{cancel_store_work, end_restore};
-use crate::api::{Busy, StateMachine};
+use crate::api::Busy;
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::backpressure::{fail_disk_reads, update_backpressure};
 use crate::core::apply::disk::procedures::damage::{await_recovery, stop_on_disk};
 use crate::core::apply::disk::procedures::loans::{is_being_forked, postpone};
 use crate::core::apply::disk::worker::failure::Failure;
 use crate::core::apply::disk::worker::job::Task;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::errors::busy;
 use crate::core::leadership::hindrances::Hindrances;
 use crate::core::parts::Parts;
@@ -26,12 +26,12 @@ const READING_MAX: usize = 2;
 /// With this many files waiting for the store, further offers wait too.
 const WAITING_MAX: usize = 16;
 
-pub(in crate::core) fn begin_restore<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn begin_restore(
+    parts: &mut Parts,
     rafts: &[Group],
-    machine: &mut M,
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     header: SnapshotHeader,
 ) {
@@ -45,11 +45,11 @@ pub(in crate::core) fn begin_restore<D: Disk, M: StateMachine>(
 }
 
 /// Whether an offer has to wait for the store. A load that every newer snapshot restarted might never end.
-pub(super) fn is_store_busy<D: Disk, M: StateMachine>(
+pub(super) fn is_store_busy(
     rafts: &[Group],
     hindrances: &Hindrances,
     backend: &Backend,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     slot: u32,
 ) -> bool {
     snapshots.stored.restores.len() >= WAITING_MAX
@@ -58,19 +58,16 @@ pub(super) fn is_store_busy<D: Disk, M: StateMachine>(
 }
 
 /// The group that is restored from this read.
-pub(super) fn restored_from<D: Disk, M: StateMachine>(
-    snapshots: &Snapshots<D, M>,
-    read: ReadId,
-) -> Option<u32> {
+pub(super) fn restored_from(snapshots: &Snapshots, read: ReadId) -> Option<u32> {
     snapshots.stored.restores.iter().find(|(_, restore)| restore.read == Some(read)).map(|(slot, _)| *slot)
 }
 
-pub(in crate::core) fn next_restore_task<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn next_restore_task(
+    parts: &mut Parts,
     rafts: &[Group],
-    machine: &mut M,
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) -> Option<Task> {
     let restore = snapshots.stored.restores.get_mut(&slot)?;
@@ -92,12 +89,12 @@ pub(in crate::core) fn next_restore_task<D: Disk, M: StateMachine>(
     Some(Task::FinishLoad { base, sessions: std::mem::take(&mut restore.sessions) })
 }
 
-fn open_restore<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+fn open_restore(
+    parts: &mut Parts,
     rafts: &[Group],
-    machine: &mut M,
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) -> Option<Task> {
     let stored = &mut snapshots.stored;
@@ -119,12 +116,12 @@ fn open_restore<D: Disk, M: StateMachine>(
     }
 }
 
-pub(in crate::core) fn fail_restore<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn fail_restore(
+    parts: &mut Parts,
     rafts: &[Group],
-    machine: &mut M,
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     failure: Failure,
 ) {

@@ -5,10 +5,8 @@
 //! groups, would otherwise outgrow its share of the log ([`is_urgent`]). And if proposals are about to be refused anyway, the entries are discarded.
 
 use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment, NodeId};
-use logdrive_wal::Disk;
 
 use super::queries::{KEEP_FOR, bytes_after, heartbeats, is_getting_snapshot};
-use crate::api::StateMachine;
 use crate::core::apply::Backend;
 use crate::core::groups::Groups;
 use crate::core::log::Log;
@@ -31,11 +29,11 @@ fn is_urgent(behind: u64, room: u64, arrived: u64, total: u64) -> bool {
 }
 
 /// Extends the retentions of members that make progress. Drops those that have expired or whose member has caught up.
-pub(super) fn renew_retentions<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+pub(super) fn renew_retentions(
+    parts: &Parts,
     rafts: &[Group],
     config: &ShardConfig,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     is_meant: impl Fn(u32) -> bool,
 ) {
     let (now, keep) = (parts.now, heartbeats(config, KEEP_FOR));
@@ -59,12 +57,12 @@ pub(super) fn renew_retentions<D: Disk, M: StateMachine>(
 }
 
 /// The index after which entries must be kept for receivers of snapshots, and for backups. `is_asked`: the log has asked for old entries.
-pub(super) fn retained_for_transfers<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+pub(super) fn retained_for_transfers(
+    parts: &Parts,
     rafts: &[Group],
     config: &ShardConfig,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     is_asked: bool,
 ) -> LogIndex {
@@ -91,9 +89,9 @@ pub(super) fn retained_for_transfers<D: Disk, M: StateMachine>(
 }
 
 /// Nodes that have just received a snapshot, and none of the entries after it yet.
-pub(in crate::core) fn resuming_nodes<D: Disk, M: StateMachine>(
+pub(in crate::core) fn resuming_nodes(
     rafts: &[Group],
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     now: Moment,
 ) -> impl Iterator<Item = NodeId> {
     let waits = move |hold: &&Retention| {
@@ -111,11 +109,7 @@ fn matched(rafts: &[Group], slot: u32, member: NodeId) -> LogIndex {
 }
 
 /// Decides which transfers must exceed the configured rate.
-pub(super) fn update_urgency<D: Disk, M: StateMachine>(
-    groups: &Groups,
-    log: &Log<D>,
-    snapshots: &mut Snapshots<D, M>,
-) {
+pub(super) fn update_urgency(groups: &Groups, log: &Log, snapshots: &mut Snapshots) {
     for at in 0..snapshots.transfers.outgoing.len() {
         let end = log.wal().durable_end();
         let written = end - *snapshots.transfers.outgoing[at].began_at.get_or_insert(end);
@@ -132,10 +126,10 @@ pub(super) fn update_urgency<D: Disk, M: StateMachine>(
 
 /// `written`: bytes that all groups have written since the transfer began. They push the retained entries into the oldest
 /// segment.
-fn must_exceed_rate<D: Disk, M: StateMachine>(
+fn must_exceed_rate(
     groups: &Groups,
-    log: &Log<D>,
-    snapshots: &Snapshots<D, M>,
+    log: &Log,
+    snapshots: &Snapshots,
     slot: u32,
     file: &Sending,
     written: u64,
@@ -149,12 +143,12 @@ fn must_exceed_rate<D: Disk, M: StateMachine>(
 /// The index after which entries stay for peers. A snapshot of a large state costs far more than entries do, so those for a lagging
 /// member stay until the log is half full, and then up to the group's share.
 /// `is_asked`: the log has asked for old entries.
-fn retained_on_disk<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+fn retained_on_disk(
+    parts: &Parts,
     rafts: &[Group],
     config: &ShardConfig,
     backend: &Backend,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     slot: u32,
     is_asked: bool,
 ) -> Option<LogIndex> {

@@ -1,12 +1,12 @@
 //! The first snapshot of a split's child. It is written like any other, and the child's log then begins after it.
 
 use logdrive_shard::{Group, LogIndex, Membership};
-use logdrive_wal::Disk;
 
 use super::install::seed_log;
 use super::queries::is_seed;
 use super::queue::on_snapshot_failed;
 use crate::api::{BadSnapshot, CoreSettings, StateMachine};
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::host::Host;
 use crate::core::machine::sessions::SavedSessions;
 use crate::core::machine::split::{SEED_TERM, Seed};
@@ -16,7 +16,7 @@ use crate::core::snapshots::jobs::Writing;
 use crate::core::states::States;
 use crate::snapshot::{SnapshotId, SnapshotMeta};
 
-impl<D: Disk, M: StateMachine> Snapshots<D, M> {
+impl Snapshots {
     /// The last index that a group's newest snapshot covers.
     pub(in crate::core) fn newest_index(&self, slot: u32) -> LogIndex {
         self.groups[slot as usize].index
@@ -29,10 +29,10 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
     }
 }
 
-pub(in crate::core) fn may_begin_seeding<D: Disk, M: StateMachine>(
+pub(in crate::core) fn may_begin_seeding(
     rafts: &[Group],
     settings: &CoreSettings,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     slot: u32,
 ) -> bool {
     // The child serves nothing meanwhile, so it does not queue behind the snapshots of other groups.
@@ -41,11 +41,11 @@ pub(in crate::core) fn may_begin_seeding<D: Disk, M: StateMachine>(
 }
 
 /// Begins to write the state of an empty replica, if the seed could be `placed` there.
-pub(in crate::core) fn begin_seeding<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn begin_seeding(
+    parts: &mut Parts,
     rafts: &[Group],
-    machine: &mut M,
-    snapshots: &mut Snapshots<D, M>,
+    machine: &mut ErasedMachine,
+    snapshots: &mut Snapshots,
     slot: u32,
     seed: &Seed,
     placed: Result<(), BadSnapshot>,
@@ -93,9 +93,9 @@ pub(in crate::core) fn begin_seeding<D: Disk, M: StateMachine>(
 }
 
 /// Starts a child's log after the durable file of its seed. Returns false if that has to wait, or the file is gone.
-pub(in crate::core) fn adopt_seed<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn adopt_seed(
+    host: &mut Host,
+    states: &mut States,
     slot: u32,
     seed: &mut Seed,
     file: SnapshotId,
@@ -117,10 +117,7 @@ pub(in crate::core) fn adopt_seed<D: Disk, M: StateMachine>(
     true
 }
 
-pub(in crate::core) fn discard_seed_file<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
-    file: SnapshotId,
-) {
+pub(in crate::core) fn discard_seed_file(snapshots: &mut Snapshots, file: SnapshotId) {
     snapshots.store.remove(file);
     snapshots.more = true;
 }

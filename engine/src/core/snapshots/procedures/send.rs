@@ -1,7 +1,7 @@
 //! Sending a snapshot to a member that needs entries that are no longer in the leader's log.
 
 use logdrive_shard::{Config as ShardConfig, Group, Moment, NodeId, Route, SnapshotStatus, SnapshotWanted};
-use logdrive_wal::Disk;
+use logdrive_wal::Buggify;
 
 use super::outgoing::{fail_outgoing, remove_outgoing, report_transfer};
 use super::queries::{ASK_AFTER, KEEP_FOR, REPORT_AFTER, SILENCE_MAX, heartbeats};
@@ -9,9 +9,10 @@ use super::queue::forget_unusable_snapshot;
 use super::repair_and_refusal::note_refused;
 use super::retention::{renew_retentions, update_urgency};
 use super::send_queue::poll_send_queue;
-use crate::api::{CoreSettings, StateMachine};
+use crate::api::CoreSettings;
 use crate::core::apply::Backend;
 use crate::core::base::buggify::ONE_PART;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::host::Host;
 use crate::core::parts::Parts;
 use crate::core::peers::{Peers, unpack_route};
@@ -34,9 +35,9 @@ fn is_cheaper(newer_bytes: u64, left_bytes: u64, reaches: bool) -> bool {
     !reaches || newer_bytes <= left_bytes.saturating_add(left_bytes / 8)
 }
 
-pub(super) fn want_transfer<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
-    snapshots: &mut Snapshots<D, M>,
+pub(super) fn want_transfer(
+    parts: &Parts,
+    snapshots: &mut Snapshots,
     slot: u32,
     to: NodeId,
     route: Route,
@@ -79,9 +80,9 @@ pub(super) fn want_transfer<D: Disk, M: StateMachine>(
     }
 }
 
-pub(in crate::core) fn on_snapshot_answer<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn on_snapshot_answer(
+    host: &mut Host,
+    states: &mut States,
     link: usize,
     slot: u32,
     answer: &SnapshotAnswer,
@@ -147,12 +148,7 @@ pub(in crate::core) fn on_snapshot_answer<D: Disk, M: StateMachine>(
     }
 }
 
-pub(super) fn on_chunk_read<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
-    read: ReadId,
-    number: u64,
-    bytes: Vec<u8>,
-) {
+pub(super) fn on_chunk_read(snapshots: &mut Snapshots, read: ReadId, number: u64, bytes: Vec<u8>) {
     let mut files = snapshots.transfers.outgoing.iter_mut().filter_map(|o| o.file.as_deref_mut());
     let Some(file) = files.find(|file| file.read == read) else { return };
     let wanted = file.sent.chunk..file.sent.chunk + CHUNKS_READY_MAX;
@@ -161,10 +157,10 @@ pub(super) fn on_chunk_read<D: Disk, M: StateMachine>(
     }
 }
 
-pub(super) fn on_send_failed<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
+pub(super) fn on_send_failed(
+    host: &mut Host,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     read: ReadId,
     failure: &ReadFailure,
 ) {
@@ -179,11 +175,11 @@ pub(super) fn on_send_failed<D: Disk, M: StateMachine>(
     forget_unusable_snapshot(&host.parts.groups, &host.parts.log, backend, snapshots, slot);
 }
 
-pub(super) fn poll_outgoing<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(super) fn poll_outgoing(
+    host: &mut Host,
+    machine: &ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
 ) {
     let transfers = &snapshots.transfers;
     if transfers.outgoing.is_empty() && transfers.queue.is_empty() {
@@ -207,12 +203,7 @@ pub(super) fn poll_outgoing<D: Disk, M: StateMachine>(
 }
 
 /// Advances one transfer. Returns false if it has ended, and another has taken its index.
-fn poll_one_outgoing<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
-    at: usize,
-) -> bool {
+fn poll_one_outgoing(host: &mut Host, backend: &Backend, snapshots: &mut Snapshots, at: usize) -> bool {
     let now = host.parts.now;
     let (ask, report) = (heartbeats(&host.config, ASK_AFTER), heartbeats(&host.config, REPORT_AFTER));
     let (silence, keep, standstill) = (
@@ -277,7 +268,7 @@ fn poll_one_outgoing<D: Disk, M: StateMachine>(
     true
 }
 
-fn offer_outgoing<D: Disk, M: StateMachine>(parts: &mut Parts<D>, snapshots: &mut Snapshots<D, M>) {
+fn offer_outgoing(parts: &mut Parts, snapshots: &mut Snapshots) {
     let now = parts.now;
     for outgoing in &mut snapshots.transfers.outgoing {
         let Some(file) = outgoing.file.as_deref_mut() else { continue };
@@ -301,7 +292,7 @@ fn offer_outgoing<D: Disk, M: StateMachine>(parts: &mut Parts<D>, snapshots: &mu
 }
 
 /// Reads the next chunks to send.
-fn read_ahead<D: Disk, M: StateMachine>(snapshots: &mut Snapshots<D, M>) {
+fn read_ahead(snapshots: &mut Snapshots) {
     let Snapshots { store, transfers, more, .. } = snapshots;
     for file in transfers.outgoing.iter_mut().filter_map(|outgoing| outgoing.file.as_deref_mut()) {
         if file.step != SendPhase::Going {
@@ -323,7 +314,7 @@ fn read_ahead<D: Disk, M: StateMachine>(snapshots: &mut Snapshots<D, M>) {
 }
 
 /// Sends parts from the transfers round-robin, until the turn's budget is used.
-fn send_parts<D: Disk, M: StateMachine>(parts: &mut Parts<D>, snapshots: &mut Snapshots<D, M>) {
+fn send_parts(parts: &mut Parts, snapshots: &mut Snapshots) {
     let settings = &parts.settings.snapshots;
     let window = settings.transfer_window_bytes;
     let mut left = u64::from(settings.transfer_bytes_per_turn.max(1));
@@ -370,11 +361,11 @@ fn send_parts<D: Disk, M: StateMachine>(parts: &mut Parts<D>, snapshots: &mut Sn
 }
 
 /// When the outgoing transfers next need a turn.
-pub(super) fn next_of_outgoing<D: Disk, M: StateMachine>(
+pub(super) fn next_of_outgoing(
     config: &ShardConfig,
     peers: &Peers,
     settings: &CoreSettings,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     now: Moment,
 ) -> Moment {
     let transfers = &snapshots.transfers;
@@ -402,11 +393,11 @@ pub(super) fn next_of_outgoing<D: Disk, M: StateMachine>(
     next
 }
 
-pub(super) fn end_unneeded<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+pub(super) fn end_unneeded(
+    parts: &Parts,
     rafts: &[Group],
     config: &ShardConfig,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     to: NodeId,
 ) {

@@ -1,23 +1,22 @@
 //! The members that wait for a snapshot while the maximum number of transfers is in progress.
 
 use logdrive_shard::{NodeId, SnapshotStatus};
-use logdrive_wal::Disk;
 
 use super::outgoing::{begin_file, report_transfer};
 use super::queries::{ASK_AFTER, REPORT_AFTER, heartbeats};
 use super::relay::is_relayed;
-use crate::api::StateMachine;
 use crate::core::apply::Backend;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::host::Host;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::transfers::Outgoing;
 
 /// Starts queued transfers. The queue can be as long as the number of groups, so this runs only periodically and after a change.
-pub(super) fn poll_send_queue<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(super) fn poll_send_queue(
+    host: &mut Host,
+    machine: &ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
 ) {
     let now = host.parts.now;
     snapshots.transfers.next_queue_check = now.after(heartbeats(&host.config, ASK_AFTER));

@@ -8,11 +8,11 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use logdrive_shard::LogIndex;
-use logdrive_wal::Disk;
 
 use super::queue::want_snapshot;
 use crate::api::StateMachine;
 use crate::core::apply::Backend;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::dynamic::procedures::claims::room_per_core;
 use crate::core::groups::Groups;
 use crate::core::host::Host;
@@ -30,11 +30,11 @@ const SHRINKAGE_BYTES_MIN: u64 = 16 << 10;
 const SNAPSHOTS_MAX: usize = 256;
 
 /// Records the sizes of the groups during recovery, by slot: as loaded from their snapshots, and at their largest.
-pub(in crate::core) fn note_sizes<D: Disk, M: StateMachine>(
+pub(in crate::core) fn note_sizes(
     groups: &Groups,
-    machine: &M,
+    machine: &ErasedMachine,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     loaded: &[Option<(LogIndex, u64)>],
     peaks: &[u64],
 ) {
@@ -47,11 +47,11 @@ pub(in crate::core) fn note_sizes<D: Disk, M: StateMachine>(
 }
 
 #[inline]
-pub(in crate::core) fn watch_shrinkage<D: Disk, M: StateMachine>(
-    host: &Host<D>,
-    machine: &M,
-    guard: &PanicGuard<M>,
-    snapshots: &mut Snapshots<D, M>,
+pub(in crate::core) fn watch_shrinkage(
+    host: &Host,
+    machine: &ErasedMachine,
+    guard: &PanicGuard,
+    snapshots: &mut Snapshots,
 ) {
     let (next, applied) = snapshots.shrinkage_check;
     if host.parts.now >= next && host.parts.counters.applied != applied {
@@ -60,12 +60,7 @@ pub(in crate::core) fn watch_shrinkage<D: Disk, M: StateMachine>(
 }
 
 #[cold]
-fn check_shrinkage<D: Disk, M: StateMachine>(
-    host: &Host<D>,
-    machine: &M,
-    guard: &PanicGuard<M>,
-    snapshots: &mut Snapshots<D, M>,
-) {
+fn check_shrinkage(host: &Host, machine: &ErasedMachine, guard: &PanicGuard, snapshots: &mut Snapshots) {
     let interval = CHECK_INTERVAL + CHECK_INTERVAL_PER_GROUP * host.rafts.len() as u32;
     snapshots.shrinkage_check = (host.parts.now.after(interval), host.parts.counters.applied);
     if host.parts.settings.snapshots.are_on_order_only() {

@@ -6,12 +6,11 @@
 //! (in a simulation) time stands still within a turn: there is one slice of `slice_bytes` per `slice_interval`.
 
 use logdrive_shard::Moment;
-use logdrive_wal::Disk;
+use logdrive_wal::Buggify;
 
 use super::load_room::load_step;
 use super::queries::is_seed;
 use super::writing::write_step;
-use crate::api::StateMachine;
 use crate::core::base::buggify::TINY_SLICE;
 use crate::core::host::Host;
 use crate::core::parts::Parts;
@@ -20,7 +19,7 @@ use crate::core::snapshots::jobs::{Install, SliceProgress, SliceTimer, Writing};
 use crate::core::states::States;
 use crate::snapshot::Share;
 
-impl<D: Disk, M: StateMachine> Snapshots<D, M> {
+impl Snapshots {
     /// When a slice next has work. An installation waits while the log has no room for it.
     pub(super) fn slice_wanted_at(&self) -> Moment {
         let writes = self.writings.iter().any(Writing::wants_slice).then_some(Moment(0));
@@ -39,9 +38,9 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
 }
 
 /// Takes snapshot slices out of the turn.
-pub(in crate::core) fn time_slices<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
-    snapshots: &mut Snapshots<D, M>,
+pub(in crate::core) fn time_slices(
+    parts: &Parts,
+    snapshots: &mut Snapshots,
     stopwatch: impl FnMut() -> Moment + 'static,
 ) {
     let settings = &parts.settings.snapshots;
@@ -50,18 +49,14 @@ pub(in crate::core) fn time_slices<D: Disk, M: StateMachine>(
 }
 
 /// Whether a timed slice is due.
-pub(in crate::core) fn wants_slice<D: Disk, M: StateMachine>(
-    snapshots: &Snapshots<D, M>,
-    foreground_at: Moment,
-    now: Moment,
-) -> bool {
+pub(in crate::core) fn wants_slice(snapshots: &Snapshots, foreground_at: Moment, now: Moment) -> bool {
     snapshots.slices.timed.as_ref().is_some_and(|timed| {
         snapshots.slice_wanted_at() <= now && timed.share.clone().grant(now, foreground_at).is_some()
     })
 }
 
 /// Runs a slice within the turn, if there is no stopwatch.
-pub(super) fn slice_in_turn<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+pub(super) fn slice_in_turn(host: &mut Host, states: &mut States) {
     let slices = &states.snapshots.slices;
     if slices.timed.is_none() && states.snapshots.slice_wanted_at().max(slices.next) <= host.parts.now {
         states.snapshots.slices.next = host.parts.now.after(host.parts.settings.snapshots.slice_interval);
@@ -70,9 +65,9 @@ pub(super) fn slice_in_turn<D: Disk, M: StateMachine>(host: &mut Host<D>, states
 }
 
 /// Works on one file until nothing is left to do, `slice_bytes` are done, or the time is up.
-pub(super) fn run_slice<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(super) fn run_slice(
+    host: &mut Host,
+    states: &mut States,
     step_max: u64,
     mut is_up: impl FnMut() -> bool,
 ) -> SliceProgress {

@@ -1,7 +1,6 @@
 //! Syncing a machine on disk, cutting the log up to there, and deleting the files that nobody needs.
 
 use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment};
-use logdrive_wal::Disk;
 
 use super::compaction::{compact_log, cut_log, cut_skipped_damage};
 use super::export::{begin_queued_exports, poll_exports};
@@ -9,11 +8,12 @@ use super::queries::{ASK_AFTER, heartbeats, refused_transfers};
 use super::queue::answer_waiters;
 use super::restore::begin_restore;
 use super::retention::retained_for_transfers;
-use crate::api::{Error, StateMachine};
+use crate::api::Error;
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::backpressure::update_backpressure;
 use crate::core::apply::disk::procedures::damage::{is_covered_by_sync, resumes_from_store, stop_on_disk};
 use crate::core::apply::disk::worker::failure::Failure;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
 use crate::core::host::Host;
@@ -28,11 +28,11 @@ use crate::mutant;
 const EXPIRED_PER_SYNC: u64 = 1_024;
 
 /// Starts a group that the store holds up to `stored`. If recovery got further, it has found a newer file.
-pub(in crate::core) fn start_from_store<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &mut M,
+pub(in crate::core) fn start_from_store(
+    host: &mut Host,
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     stored: LogIndex,
 ) {
@@ -59,12 +59,12 @@ pub(in crate::core) fn start_from_store<D: Disk, M: StateMachine>(
     }
 }
 
-pub(in crate::core) fn poll_store_work<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn poll_store_work(
+    parts: &mut Parts,
     rafts: &[Group],
     config: &ShardConfig,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
 ) {
     poll_exports(&parts.settings, backend, snapshots);
     begin_queued_exports(parts, rafts, backend, snapshots);
@@ -84,18 +84,15 @@ pub(in crate::core) fn poll_store_work<D: Disk, M: StateMachine>(
 }
 
 /// Has a sync begin by `due` even if no job comes back, because only a sync shows that the store hangs.
-pub(in crate::core) fn probe_store_by<D: Disk, M: StateMachine>(
-    snapshots: &mut Snapshots<D, M>,
-    due: Moment,
-) {
+pub(in crate::core) fn probe_store_by(snapshots: &mut Snapshots, due: Moment) {
     snapshots.stored.sync_due.get_or_insert(due);
 }
 
-pub(in crate::core) fn on_store_synced<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
+pub(in crate::core) fn on_store_synced(
+    host: &mut Host,
     backend: &mut Backend,
     sessions: &mut Sessions,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     run: u64,
     result: Result<(), Failure>,
 ) {
@@ -127,11 +124,11 @@ pub(in crate::core) fn on_store_synced<D: Disk, M: StateMachine>(
 }
 
 /// Cuts the logs of groups that write seldom. Their few entries would keep every later segment, which a start has to read.
-fn expire_trailing_entries<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
+fn expire_trailing_entries(
+    host: &mut Host,
     backend: &mut Backend,
     sessions: &mut Sessions,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
 ) {
     let (limit, end) = (backend.on_disk().trailing_log_bytes(), host.parts.log.wal().durable_end());
     if end < snapshots.stored.next_expiry_bytes.max(limit) {
@@ -155,12 +152,12 @@ fn expire_trailing_entries<D: Disk, M: StateMachine>(
     snapshots.stored.next_expiry_bytes = end.saturating_add(limit / 16);
 }
 
-fn sweep_files<D: Disk, M: StateMachine>(
-    parts: &Parts<D>,
+fn sweep_files(
+    parts: &Parts,
     rafts: &[Group],
     config: &ShardConfig,
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
 ) {
     if snapshots.stored.files.is_empty() || parts.now < snapshots.stored.next_sweep {
         return;
@@ -179,12 +176,12 @@ fn sweep_files<D: Disk, M: StateMachine>(
     snapshots.stored.files = files;
 }
 
-fn needs_files<D: Disk, M: StateMachine>(
+fn needs_files(
     rafts: &[Group],
     groups: &Groups,
     hindrances: &Hindrances,
     backend: &Backend,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     slot: u32,
 ) -> bool {
     // The file of a failed restore is the only copy of the state on this node. Any other may take the room that the group waits for.
@@ -197,12 +194,7 @@ fn needs_files<D: Disk, M: StateMachine>(
 }
 
 /// Deletes the files that the store has caught up with. Returns false if one is still being read.
-fn delete_files<D: Disk, M: StateMachine>(
-    groups: &Groups,
-    log: &Log<D>,
-    snapshots: &mut Snapshots<D, M>,
-    slot: u32,
-) -> bool {
+fn delete_files(groups: &Groups, log: &Log, snapshots: &mut Snapshots, slot: u32) -> bool {
     let of = (groups.id(slot), log.generation(slot).number());
     let (state, store) = (&mut snapshots.groups[slot as usize], &mut snapshots.store);
     let covered = store.snapshots().filter(|file| (file.group, file.life) == of && file.index <= state.index);

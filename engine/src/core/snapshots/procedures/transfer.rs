@@ -16,7 +16,6 @@
 //! file before it renames it.
 
 use logdrive_shard::{Config as ShardConfig, Group, Moment, NodeId};
-use logdrive_wal::Disk;
 
 use super::bases::{on_base_chunk, on_base_failed};
 use super::queries::refused_transfers;
@@ -29,8 +28,9 @@ use super::repair_and_refusal::want_for_repair;
 use super::send::{
     end_unneeded, next_of_outgoing, on_chunk_read, on_send_failed, poll_outgoing, want_transfer,
 };
-use crate::api::{CoreSettings, StateMachine};
+use crate::api::CoreSettings;
 use crate::core::apply::Backend;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::host::Host;
 use crate::core::parts::SnapshotOrder;
 use crate::core::peers::Peers;
@@ -41,11 +41,11 @@ use crate::ids::Slot;
 use crate::snapshot::StoreEvent;
 
 /// Does a turn's work on transfers, after everything else.
-pub(super) fn poll_transfers<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(super) fn poll_transfers(
+    host: &mut Host,
+    machine: &ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
 ) {
     for order in std::mem::take(&mut host.parts.snapshot_orders) {
         match order {
@@ -87,11 +87,11 @@ pub(super) fn poll_transfers<D: Disk, M: StateMachine>(
 }
 
 /// When transfers next need a turn.
-pub(super) fn next_transfer_work<D: Disk, M: StateMachine>(
+pub(super) fn next_transfer_work(
     config: &ShardConfig,
     peers: &Peers,
     settings: &CoreSettings,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     now: Moment,
 ) -> Moment {
     let transfers = &snapshots.transfers;
@@ -106,9 +106,9 @@ pub(super) fn next_transfer_work<D: Disk, M: StateMachine>(
 }
 
 /// A group's snapshots that are being sent or received.
-pub(in crate::core) fn transfer_status<D: Disk, M: StateMachine>(
+pub(in crate::core) fn transfer_status(
     rafts: &[Group],
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     slot: Slot,
 ) -> Vec<TransferStatus> {
     let transfers = &snapshots.transfers;
@@ -123,8 +123,6 @@ pub(in crate::core) fn transfer_status<D: Disk, M: StateMachine>(
 }
 
 /// Counters since the core opened.
-pub(in crate::core) fn transfer_counters<D: Disk, M: StateMachine>(
-    snapshots: &Snapshots<D, M>,
-) -> TransferCounters {
+pub(in crate::core) fn transfer_counters(snapshots: &Snapshots) -> TransferCounters {
     snapshots.transfers.counters
 }

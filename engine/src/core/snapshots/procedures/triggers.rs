@@ -6,13 +6,12 @@
 use std::time::Duration;
 
 use logdrive_shard::{Group, LogIndex};
-use logdrive_wal::Disk;
 
 use super::compaction::compact_log;
 use super::disk_space::count_growth;
 use super::queue::want_snapshot;
 use super::writing::begin_snapshot;
-use crate::api::{Busy, CoreSettings, EVERY_ENTRIES_DEFAULT, Error, StateMachine};
+use crate::api::{Busy, CoreSettings, EVERY_ENTRIES_DEFAULT, Error};
 use crate::core::apply::Backend;
 use crate::core::base::errors::busy;
 use crate::core::base::slot::{SlotFlags, SlotState};
@@ -44,10 +43,10 @@ const RECLAIMED_AT_ONCE: usize = 128;
 
 /// Counts the applied entries `first ..= last`, of `bytes` in total, towards a group's next snapshot.
 #[inline]
-pub(in crate::core) fn count_applied<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn count_applied(
+    parts: &mut Parts,
     rafts: &[Group],
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     first: u64,
     last: u64,
@@ -64,13 +63,7 @@ pub(in crate::core) fn count_applied<D: Disk, M: StateMachine>(
 }
 
 #[cold]
-fn check_growth<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
-    rafts: &[Group],
-    snapshots: &mut Snapshots<D, M>,
-    slot: u32,
-    bytes: u64,
-) {
+fn check_growth(parts: &mut Parts, rafts: &[Group], snapshots: &mut Snapshots, slot: u32, bytes: u64) {
     let at = slot as usize;
     snapshots.groups[at].log_bytes += bytes;
     let state = &snapshots.groups[at];
@@ -95,11 +88,11 @@ fn check_growth<D: Disk, M: StateMachine>(
 }
 
 /// Frees a group's old entries: at once those that a snapshot covers, and the rest after the next snapshot.
-pub(in crate::core) fn reclaim_log<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
+pub(in crate::core) fn reclaim_log(
+    host: &mut Host,
     backend: &Backend,
     sessions: &mut Sessions,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) {
     snapshots.groups[slot as usize].under_pressure = true;
@@ -117,11 +110,11 @@ pub(in crate::core) fn reclaim_log<D: Disk, M: StateMachine>(
 /// The log asks for old entries only when that frees more than it costs to move the live ones. If many groups fill it while each
 /// stays below its threshold, everything is live, and it would not ask until it is full. So when it is half full, the groups
 /// with the longest logs take their snapshots early.
-pub(in crate::core) fn reclaim_when_half_full<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
+pub(in crate::core) fn reclaim_when_half_full(
+    host: &mut Host,
     backend: &Backend,
     sessions: &mut Sessions,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
 ) {
     if host.parts.now < snapshots.next_reclaim {
         return;
@@ -151,10 +144,10 @@ pub(in crate::core) fn reclaim_when_half_full<D: Disk, M: StateMachine>(
     }
 }
 
-pub(in crate::core) fn on_snapshot_order<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn on_snapshot_order(
+    parts: &mut Parts,
     rafts: &[Group],
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     port: PortId,
     token: u64,
     slot: Slot,
@@ -183,16 +176,12 @@ pub(in crate::core) fn on_snapshot_order<D: Disk, M: StateMachine>(
 /// A small snapshot spends nearly all its time waiting for two syncs, and one old segment can hold entries of thousands of groups. So
 /// while the log is half full, snapshots that only wait for the disk do not count against `at_once`: their syncs overlap.
 /// Those that wait in a bundle never count; the store bounds them.
-pub(super) fn may_begin_snapshot<D: Disk, M: StateMachine>(
-    log: &Log<D>,
-    settings: &CoreSettings,
-    snapshots: &Snapshots<D, M>,
-) -> bool {
+pub(super) fn may_begin_snapshot(log: &Log, settings: &CoreSettings, snapshots: &Snapshots) -> bool {
     let writings = &snapshots.writings;
     // A tight disk has room for one second copy of the largest group.
     let at_once = if snapshots.store.is_tight() { 1 } else { settings.snapshots.at_once };
     // On a file system that copies on write, any write of the log may find the disk full. Other snapshots must then free it.
-    let is_held_up = |writing: &&Writing<M::View>| writing.awaits_log && log.wal().is_disk_full();
+    let is_held_up = |writing: &&Writing| writing.awaits_log && log.wal().is_disk_full();
     let at_once = at_once.max(1) as usize + writings.iter().filter(is_held_up).count();
     let active = writings.len().saturating_sub(snapshots.store.bundled_writes());
     active < at_once
@@ -202,7 +191,7 @@ pub(super) fn may_begin_snapshot<D: Disk, M: StateMachine>(
 }
 
 /// Begins the snapshots that are due, as capacity allows.
-pub(super) fn begin_due_snapshots<D: Disk, M: StateMachine>(host: &mut Host<D>, states: &mut States<D, M>) {
+pub(super) fn begin_due_snapshots(host: &mut Host, states: &mut States) {
     while states.snapshots.failures.pause_until <= host.parts.now
         && !states.snapshots.due.is_empty()
         && may_begin_snapshot(&host.parts.log, &host.parts.settings, &states.snapshots)

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use logdrive_shard::{Group, Moment};
-use logdrive_wal::Disk;
+use logdrive_wal::Buggify;
 
 use super::compaction::{compact_log, kept_for_feeds};
 use super::disk_space::next_file_bytes;
@@ -14,6 +14,7 @@ use crate::api::{Error, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::procedures::backpressure::update_backpressure;
 use crate::core::base::buggify::CROWDED;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::slot::SlotFlags;
 use crate::core::dynamic::procedures::identity::is_child_at_risk;
 use crate::core::host::Host;
@@ -34,18 +35,14 @@ const CROWDED_FOR: Duration = Duration::from_secs(1);
 /// How long a snapshot that nothing waits for lets its bundle fill.
 const LINGER: Duration = Duration::from_millis(100);
 
-impl<D: Disk, M: StateMachine> Snapshots<D, M> {
+impl Snapshots {
     pub(super) fn writing(&self, write: WriteId) -> Option<usize> {
         self.writings.iter().position(|writing| writing.write == write)
     }
 }
 
 /// Freezes a group's state and begins its file, if there is anything new.
-pub(super) fn begin_snapshot<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    slot: u32,
-) {
+pub(super) fn begin_snapshot(host: &mut Host, states: &mut States, slot: u32) {
     let at = slot as usize;
     let applied = host.parts.groups[slot].applied;
     let state = &states.snapshots.groups[at];
@@ -138,11 +135,7 @@ pub(super) fn begin_snapshot<D: Disk, M: StateMachine>(
 }
 
 /// If the group's snapshot may join a bundle: when to write that, at the latest.
-fn bundle_due<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
-    snapshots: &mut Snapshots<D, M>,
-    slot: u32,
-) -> Option<Moment> {
+fn bundle_due(parts: &mut Parts, snapshots: &mut Snapshots, slot: u32) -> Option<Moment> {
     if parts.level < LEVEL_WITH_LIMITS {
         return None;
     }
@@ -158,7 +151,7 @@ fn bundle_due<D: Disk, M: StateMachine>(
 
 /// Lets the snapshots go on whose entries have become durable in the log.
 #[inline]
-pub(super) fn resume_after_log<D: Disk, M: StateMachine>(rafts: &[Group], snapshots: &mut Snapshots<D, M>) {
+pub(super) fn resume_after_log(rafts: &[Group], snapshots: &mut Snapshots) {
     for writing in snapshots.writings.iter_mut().filter(|writing| writing.awaits_log) {
         writing.awaits_log = writing.index > rafts[writing.slot as usize].durable();
         snapshots.more |= !writing.awaits_log;
@@ -166,12 +159,12 @@ pub(super) fn resume_after_log<D: Disk, M: StateMachine>(rafts: &[Group], snapsh
 }
 
 /// Hands the next bytes of a frozen state to the store.
-pub(super) fn write_step<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(super) fn write_step(
+    parts: &mut Parts,
     rafts: &[Group],
-    machine: &mut M,
-    guard: &PanicGuard<M>,
-    snapshots: &mut Snapshots<D, M>,
+    machine: &mut ErasedMachine,
+    guard: &PanicGuard,
+    snapshots: &mut Snapshots,
     at: usize,
     bytes_max: usize,
 ) -> SliceProgress {
@@ -220,11 +213,11 @@ pub(super) fn write_step<D: Disk, M: StateMachine>(
 }
 
 /// The file is durable under its name.
-pub(super) fn on_written<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
+pub(super) fn on_written(
+    host: &mut Host,
     backend: &Backend,
     sessions: &mut Sessions,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     at: usize,
 ) {
     let writing = snapshots.writings.swap_remove(at);
@@ -253,11 +246,11 @@ pub(super) fn on_written<D: Disk, M: StateMachine>(
 }
 
 /// Lets the group accept proposals again if its log is below the limit. Otherwise requests another snapshot.
-fn maybe_log_full<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+fn maybe_log_full(
+    parts: &mut Parts,
     rafts: &[Group],
     backend: &Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) {
     if !backend.restarts_from_snapshots() {
@@ -271,11 +264,11 @@ fn maybe_log_full<D: Disk, M: StateMachine>(
     }
 }
 
-pub(super) fn on_write_failed<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(super) fn on_write_failed(
+    parts: &mut Parts,
     rafts: &[Group],
-    machine: &mut M,
-    snapshots: &mut Snapshots<D, M>,
+    machine: &mut ErasedMachine,
+    snapshots: &mut Snapshots,
     at: usize,
     why: &str,
 ) {

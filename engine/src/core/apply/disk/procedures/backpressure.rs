@@ -1,10 +1,9 @@
 //! The limits of the queues of a machine on disk.
 
 use logdrive_shard::Group;
-use logdrive_wal::Disk;
 
 use super::damage::faults_of;
-use crate::api::{Busy, Error, StateMachine};
+use crate::api::{Busy, Error};
 use crate::core::apply::Backend;
 use crate::core::base::errors::busy;
 use crate::core::base::slot::SlotFlags;
@@ -38,10 +37,10 @@ pub(in crate::core) fn fail_disk_reads(
 
 /// Roughly the bytes of the committed entries that wait for a machine on disk.
 #[inline]
-pub(in crate::core) fn backlog_bytes<D: Disk>(
+pub(in crate::core) fn backlog_bytes(
     rafts: &[Group],
     groups: &Groups,
-    log: &Log<D>,
+    log: &Log,
     backend: &Backend,
     slot: u32,
 ) -> u64 {
@@ -54,12 +53,7 @@ pub(in crate::core) fn backlog_bytes<D: Disk>(
 
 /// Whether a group's queue for a machine on disk is full, or stands still for a load.
 #[inline]
-pub(in crate::core) fn is_backlogged<D: Disk>(
-    parts: &Parts<D>,
-    rafts: &[Group],
-    backend: &Backend,
-    slot: u32,
-) -> bool {
+pub(in crate::core) fn is_backlogged(parts: &Parts, rafts: &[Group], backend: &Backend, slot: u32) -> bool {
     backend.disk.as_ref().map(|disk| disk.store.settings()).is_some_and(|settings| {
         let entries = rafts[slot as usize].applicable().0.saturating_sub(parts.groups[slot].applied.0);
         let bytes_max = settings.queue_bytes_max.min(parts.settings.snapshots.group_log_bytes_max);
@@ -70,11 +64,11 @@ pub(in crate::core) fn is_backlogged<D: Disk>(
 }
 
 /// A full queue shares its flag with a full log, so that admitting an entry costs no extra check.
-pub(in crate::core) fn update_backpressure<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn update_backpressure(
+    parts: &mut Parts,
     rafts: &[Group],
     backend: &Backend,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     slot: u32,
 ) {
     if is_backlogged(parts, rafts, backend, slot) || has_too_much_unsynced(&parts.settings, snapshots, slot) {

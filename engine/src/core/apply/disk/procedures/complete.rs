@@ -35,12 +35,7 @@ use crate::prefetch::{prefetch, prefetch_allocation};
 use crate::wire::EntryKind;
 
 /// Takes back one of this core's jobs, after [`DiskJob::run`] and [`DiskJob::commit`].
-pub(in crate::core) fn complete_disk_job<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    now: Moment,
-    job: DiskJob,
-) {
+pub(in crate::core) fn complete_disk_job(host: &mut Host, states: &mut States, now: Moment, job: DiskJob) {
     host.parts.advance_clock(now);
     match job.0 {
         Work::Group(job) => complete_group_job(host, states, *job),
@@ -74,9 +69,9 @@ pub(in crate::core) fn complete_disk_job<D: Disk, M: StateMachine>(
 }
 
 /// [`complete_disk_job`] for each of `jobs`.
-pub(in crate::core) fn complete_disk_jobs<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(in crate::core) fn complete_disk_jobs(
+    host: &mut Host,
+    states: &mut States,
     now: Moment,
     jobs: Vec<DiskJob>,
 ) {
@@ -96,11 +91,7 @@ pub(in crate::core) fn complete_disk_jobs<D: Disk, M: StateMachine>(
     }
 }
 
-fn complete_group_job<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    job: GroupJob,
-) {
+fn complete_group_job(host: &mut Host, states: &mut States, job: GroupJob) {
     let GroupJob { loan, applied, reads, task, is_isolated, staged, outcome, read_failure } = job;
     assert!(staged.is_none(), "a job is committed before it is completed");
     let (slot, group) = (loan.slot, loan.id.group);
@@ -211,7 +202,7 @@ fn complete_group_job<D: Disk, M: StateMachine>(
     }
 }
 
-fn on_forked<D: Disk>(log: &Log<D>, backend: &mut Backend, child: Loan, base: Option<Box<SnapshotMeta>>) {
+fn on_forked(log: &Log, backend: &mut Backend, child: Loan, base: Option<Box<SnapshotMeta>>) {
     let (slot, durable) = (child.slot, log.wal().durable());
     if take_back(backend, child) {
         let group = backend.group(slot);
@@ -248,13 +239,7 @@ fn note_summary(
     }
 }
 
-fn on_batch_applied<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    slot: u32,
-    before: LogIndex,
-    batch: &Batch,
-) {
+fn on_batch_applied(host: &mut Host, states: &mut States, slot: u32, before: LogIndex, batch: &Batch) {
     for (index, reply) in batch.outcomes(states.machine.feeds_replies()) {
         states.sessions.outcomes.note(slot, index, reply);
     }

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use logdrive_shard::{Group, GroupId, Moment, NodeId};
-use logdrive_wal::Disk;
 
-use crate::api::{DiskFault, FROM_STORE, StateMachine};
+use crate::api::{DiskFault, FROM_STORE};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::Faults;
 use crate::core::apply::disk::worker::failure::Failure;
@@ -26,8 +25,8 @@ const HAND_OVER: Duration = Duration::from_secs(3);
 const LISTED_MAX: usize = 8;
 
 /// Stops a group before its next entry.
-pub(in crate::core) fn stop_on_disk<D: Disk>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn stop_on_disk(
+    parts: &mut Parts,
     rafts: &[Group],
     backend: &mut Backend,
     slot: u32,
@@ -46,13 +45,7 @@ pub(super) fn faults_of(backend: &Backend) -> Option<&Faults> {
 }
 
 /// A group has just stopped.
-fn on_stopped<D: Disk>(
-    parts: &mut Parts<D>,
-    rafts: &[Group],
-    backend: &mut Backend,
-    slot: u32,
-    failure: &Failure,
-) {
+fn on_stopped(parts: &mut Parts, rafts: &[Group], backend: &mut Backend, slot: u32, failure: &Failure) {
     if failure.is_of_store() {
         await_recovery(backend, slot, None);
     }
@@ -72,10 +65,10 @@ pub(in crate::core) fn resumes_from_store(backend: &Backend, slot: u32) -> bool 
 }
 
 /// Opens a group in the present run of the store, and has the next sync cover it.
-pub(super) fn reopen<D: Disk, M: StateMachine>(
+pub(super) fn reopen(
     groups: &mut Groups,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     now: Moment,
     slot: u32,
 ) {
@@ -87,10 +80,10 @@ pub(super) fn reopen<D: Disk, M: StateMachine>(
 }
 
 /// Whether a sync in this run of the store vouches for what a group has applied. If not, a later one will.
-pub(in crate::core) fn is_covered_by_sync<D: Disk, M: StateMachine>(
+pub(in crate::core) fn is_covered_by_sync(
     groups: &mut Groups,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     now: Moment,
     slot: u32,
     run: u64,
@@ -103,12 +96,7 @@ pub(in crate::core) fn is_covered_by_sync<D: Disk, M: StateMachine>(
 }
 
 /// Marks a group as damaged if that is what the failure says.
-pub(in crate::core) fn note_damage<D: Disk>(
-    parts: &mut Parts<D>,
-    rafts: &[Group],
-    slot: u32,
-    failure: &Failure,
-) {
+pub(in crate::core) fn note_damage(parts: &mut Parts, rafts: &[Group], slot: u32, failure: &Failure) {
     if failure.fault != Some(DiskFault::Damaged) || parts.hindrances.is_store_damaged(slot) {
         return;
     }
@@ -145,11 +133,11 @@ pub(super) fn is_handing_over_for_fault(
 
 /// Whether a snapshot can replace a group's state while its log stays as it is. The group may have applied more, but no later
 /// configuration: it must not go back across a split, or to members that leave it out.
-pub(in crate::core) fn is_refill<D: Disk, M: StateMachine>(
+pub(in crate::core) fn is_refill(
     rafts: &[Group],
     hindrances: &Hindrances,
     backend: &Backend,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     slot: u32,
     snapshot: &SnapshotHeader,
 ) -> bool {

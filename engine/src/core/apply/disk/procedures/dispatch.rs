@@ -9,12 +9,13 @@ use super::backpressure::update_backpressure;
 use super::faults::poll_faults;
 use super::loans::{lend, postpone, takes_heavy_job};
 use super::split::{ChildState, adopt_fork, child_state, fork_task};
-use crate::api::{COSTLY_PER_CALL_MAX, StateMachine};
+use crate::api::COSTLY_PER_CALL_MAX;
 use crate::core::apply::Backend;
 use crate::core::apply::disk::worker::batch::Batch;
 use crate::core::apply::disk::worker::job::{GroupJob, Task, Work};
 use crate::core::apply::disk::{ErrandState, LENT_BYTES_MAX};
 use crate::core::apply::procedures::progress::ENTRY_COST_BYTES;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
 use crate::core::host::Host;
@@ -39,11 +40,11 @@ const JOB_BYTES: u64 = 1 << 20;
 const PROBE_AFTER: Duration = Duration::from_secs(5);
 
 /// Takes the place of applying: notes which groups have entries for the machine.
-pub(in crate::core) fn queue_committed<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn queue_committed(
+    parts: &mut Parts,
     rafts: &[Group],
     backend: &mut Backend,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
 ) {
     while let Some(slot) = parts.groups.begin_apply() {
         parts.groups.end_apply(slot, false);
@@ -53,10 +54,7 @@ pub(in crate::core) fn queue_committed<D: Disk, M: StateMachine>(
 }
 
 /// Makes this turn's jobs.
-pub(in crate::core) fn dispatch_disk_jobs<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-) {
+pub(in crate::core) fn dispatch_disk_jobs(host: &mut Host, states: &mut States) {
     poll_store_work(&mut host.parts, &host.rafts, &host.config, &mut states.backend, &mut states.snapshots);
     poll_faults(host, &states.machine, &mut states.backend, &states.snapshots);
     let (now, budget) = (host.parts.now, host.parts.settings.apply_bytes_per_turn.max(1));
@@ -90,11 +88,7 @@ pub(in crate::core) fn dispatch_disk_jobs<D: Disk, M: StateMachine>(
     }
 }
 
-fn next_task<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    slot: u32,
-) -> Option<Task> {
+fn next_task(host: &mut Host, states: &mut States, slot: u32) -> Option<Task> {
     if let Some(ticket) = states.backend.group(slot).wipe_after {
         let is_durable = ticket <= host.parts.log.wal().durable() || mutant::WIPED_EARLY.on();
         if !is_durable || !takes_heavy_job(&mut states.backend) {
@@ -128,11 +122,11 @@ fn next_task<D: Disk, M: StateMachine>(
     task.or((group.needs_summary || !group.reads.is_empty()).then_some(Task::Open))
 }
 
-fn side_task<D: Disk, M: StateMachine>(
-    host: &Host<D>,
-    machine: &mut M,
+fn side_task(
+    host: &Host,
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) -> Option<Task> {
     if begin_freeze(host, machine, backend, snapshots, slot) {
@@ -156,11 +150,7 @@ fn side_task<D: Disk, M: StateMachine>(
 }
 
 /// The task for a group's next committed entries, if they are in memory.
-fn entry_task<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    slot: u32,
-) -> Option<Task> {
+fn entry_task(host: &mut Host, states: &mut States, slot: u32) -> Option<Task> {
     let (first, group) = (host.parts.groups[slot].applied.next(), &host.rafts[slot as usize]);
     // Even a leader waits for its log, because a store may make a commit durable at any time.
     let limit = if mutant::STORE_BEFORE_LOG.on() { group.applicable_early() } else { group.applicable() };
@@ -220,9 +210,9 @@ fn entry_task<D: Disk, M: StateMachine>(
     Some(Task::Apply(batch))
 }
 
-fn copy_entries<D: Disk>(
+fn copy_entries(
     groups: &Groups,
-    log: &Log<D>,
+    log: &Log,
     backend: &Backend,
     slot: u32,
     first: LogIndex,
@@ -249,9 +239,9 @@ fn copy_entries<D: Disk>(
     }
 }
 
-fn dispatch<D: Disk>(
+fn dispatch(
     groups: &Groups,
-    log: &Log<D>,
+    log: &Log,
     hindrances: &Hindrances,
     backend: &mut Backend,
     slot: u32,

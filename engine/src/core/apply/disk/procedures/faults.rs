@@ -25,6 +25,7 @@ use crate::core::apply::Backend;
 use crate::core::apply::disk::worker::failure::{Failure, Remainder};
 use crate::core::apply::disk::worker::job::{Task, Work};
 use crate::core::apply::procedures::stops::lift_stop;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::errors::busy;
 use crate::core::base::slot::SlotFlags;
 use crate::core::host::Host;
@@ -51,11 +52,11 @@ const HEADROOM_DIVISOR: u64 = 8;
 const PENDING_BYTES_MIN: u64 = 64 << 10;
 
 /// Starts the recoveries, scrubs and requests for snapshots that are due.
-pub(super) fn poll_faults<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(super) fn poll_faults(
+    host: &mut Host,
+    machine: &ErasedMachine,
     backend: &mut Backend,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
 ) {
     let (now, disk) = (host.parts.now, backend.on_disk());
     let headroom = disk.store.machine().headroom_bytes();
@@ -81,7 +82,7 @@ pub(super) fn poll_faults<D: Disk, M: StateMachine>(
 }
 
 #[cold]
-fn on_sync_hung<D: Disk>(host: &mut Host<D>, backend: &mut Backend) {
+fn on_sync_hung(host: &mut Host, backend: &mut Backend) {
     let faults = &mut backend.on_disk().faults;
     faults.next_hang_check = host.parts.now.after(HANG_INTERVAL);
     if host.parts.hindrances.hung_sync.replace(faults.sync_began).is_none() {
@@ -99,10 +100,10 @@ fn on_sync_hung<D: Disk>(host: &mut Host<D>, backend: &mut Backend) {
 
 /// Reacts to the fault of a job or of one of its reads. Returns whether the group has gone back to an earlier index.
 #[cold]
-pub(super) fn on_job_failed<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(super) fn on_job_failed(
+    parts: &mut Parts,
     rafts: &[Group],
-    states: &mut States<D, M>,
+    states: &mut States,
     slot: u32,
     task: &Task,
     failure: &Failure,
@@ -126,12 +127,12 @@ pub(super) fn on_job_failed<D: Disk, M: StateMachine>(
     false
 }
 
-pub(super) fn on_recovery<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(super) fn on_recovery(
+    parts: &mut Parts,
     rafts: &[Group],
-    machine: &mut M,
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     run: Option<u64>,
 ) {
     let (now, faults) = (parts.now, &mut backend.on_disk().faults);
@@ -159,12 +160,12 @@ pub(super) fn on_recovery<D: Disk, M: StateMachine>(
 }
 
 /// Takes a group back to what a recovery has left of it, if its log reaches there.
-fn rewind<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+fn rewind(
+    parts: &mut Parts,
     rafts: &[Group],
-    machine: &mut M,
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     remainder: &Remainder,
 ) -> bool {
@@ -182,12 +183,7 @@ fn rewind<D: Disk, M: StateMachine>(
     true
 }
 
-pub(super) fn on_scrubbed<D: Disk>(
-    parts: &mut Parts<D>,
-    rafts: &[Group],
-    backend: &mut Backend,
-    damaged: &[GroupId],
-) {
+pub(super) fn on_scrubbed(parts: &mut Parts, rafts: &[Group], backend: &mut Backend, damaged: &[GroupId]) {
     let (now, disk) = (parts.now, backend.on_disk());
     disk.faults.next_scrub = now.after(disk.store.settings().scrub_interval);
     for group in damaged {
@@ -205,12 +201,7 @@ pub(super) fn on_scrubbed<D: Disk>(
     }
 }
 
-fn ask_for_snapshots<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
-    backend: &mut Backend,
-    snapshots: &Snapshots<D, M>,
-) {
+fn ask_for_snapshots(host: &mut Host, machine: &ErasedMachine, backend: &mut Backend, snapshots: &Snapshots) {
     let faults = &mut backend.on_disk().faults;
     let mut slots: Vec<u32> = host.parts.hindrances.damaged().chain(faults.waiting.keys().copied()).collect();
     slots.sort_unstable_by_key(|slot| slot.wrapping_sub(faults.ask_cursor));
@@ -222,11 +213,11 @@ fn ask_for_snapshots<D: Disk, M: StateMachine>(
 
 /// A fetch from index 0 asks for a snapshot of at most as many bytes as its last index says. Earlier levels know only the fetch of a
 /// compacted entry, so a group there is refilled once its leader has cut its log.
-fn ask_for_snapshot<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+fn ask_for_snapshot(
+    host: &mut Host,
+    machine: &ErasedMachine,
     backend: &Backend,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     slot: u32,
 ) {
     if is_getting_snapshot(&host.config, &host.parts.peers, snapshots, host.parts.now, slot) {
@@ -256,9 +247,9 @@ fn ask_for_snapshot<D: Disk, M: StateMachine>(
 }
 
 /// Handles a member's request for a snapshot of at most `bytes_max`.
-pub(in crate::core) fn on_snapshot_asked<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
-    machine: &M,
+pub(in crate::core) fn on_snapshot_asked(
+    parts: &mut Parts,
+    machine: &ErasedMachine,
     link: usize,
     slot: u32,
     bytes_max: u64,

@@ -1,14 +1,14 @@
 //! Lending a group's state to a job, and taking the group out of the queue for a while.
 
 use logdrive_shard::{Group, LogIndex, Moment};
-use logdrive_wal::Disk;
 
 use super::backpressure::fail_disk_reads;
-use crate::api::{Error, StateMachine};
+use crate::api::Error;
 use crate::core::apply::Backend;
 use crate::core::apply::disk::LENT_BYTES_MAX;
 use crate::core::apply::disk::worker::job::{DiskJob, Loan, Task};
 use crate::core::apply::disk::worker::record::Identity;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
 use crate::core::leadership::hindrances::Hindrances;
@@ -33,7 +33,7 @@ pub(super) fn takes_heavy_job(backend: &mut Backend) -> bool {
     backend.on_disk().heavy_jobs < HEAVY_JOBS_MAX
 }
 
-pub(super) fn lend<D: Disk>(groups: &Groups, log: &Log<D>, backend: &mut Backend, slot: u32) -> Loan {
+pub(super) fn lend(groups: &Groups, log: &Log, backend: &mut Backend, slot: u32) -> Loan {
     let owner = backend.on_disk().owner;
     let id = Identity { owner, group: groups.id(slot), life: log.generation(slot).life };
     let group = backend.group(slot);
@@ -51,10 +51,10 @@ pub(in crate::core) fn take_disk_jobs(backend: &mut Backend, jobs: &mut Vec<Disk
 }
 
 #[inline]
-pub(in crate::core) fn next_disk_work<D: Disk, M: StateMachine>(
+pub(in crate::core) fn next_disk_work(
     hindrances: &Hindrances,
     backend: &Backend,
-    snapshots: &Snapshots<D, M>,
+    snapshots: &Snapshots,
     now: Moment,
 ) -> Moment {
     match &backend.disk {
@@ -65,12 +65,12 @@ pub(in crate::core) fn next_disk_work<D: Disk, M: StateMachine>(
 }
 
 /// Discards the state of a group whose life on this node has just ended.
-pub(in crate::core) fn forget_on_disk<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn forget_on_disk(
+    parts: &mut Parts,
     rafts: &[Group],
-    machine: &mut M,
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
 ) {
     let Some(disk) = &mut backend.disk else { return };

@@ -6,15 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use logdrive_shard::{GroupId, Moment};
-use logdrive_wal::Disk;
 
-use crate::api::StateMachine;
 use crate::core::apply::Backend;
 use crate::core::apply::disk::front::DiskFront;
 use crate::core::apply::disk::worker::record::{Identity, Owner, Record};
 use crate::core::apply::disk::worker::replica::{saved_for_feeds, wipe};
 use crate::core::apply::disk::worker::store::{DiskStore, attempt};
 use crate::core::apply::disk::{DiskGroup, Faults, OnDisk};
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::errors::OpenError;
 use crate::core::base::options::CoreOptions;
 use crate::core::groups::Groups;
@@ -61,11 +60,11 @@ impl OnDisk {
     }
 }
 
-fn start_on_disk<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &mut M,
+fn start_on_disk(
+    host: &mut Host,
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     slot: u32,
     record: Option<&Record>,
 ) {
@@ -98,12 +97,12 @@ fn wipe_buried(groups: &Groups, backend: &mut Backend, records: &BTreeMap<GroupI
 }
 
 /// Starts all groups from their records, once recovery has opened them.
-pub(in crate::core) fn start_all_on_disk<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &mut M,
+pub(in crate::core) fn start_all_on_disk(
+    host: &mut Host,
+    machine: &mut ErasedMachine,
     backend: &mut Backend,
     sessions: &mut Sessions,
-    snapshots: &mut Snapshots<D, M>,
+    snapshots: &mut Snapshots,
     records: &BTreeMap<GroupId, Record>,
 ) {
     for slot in 0..host.rafts.len() as u32 {

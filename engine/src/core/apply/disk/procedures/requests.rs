@@ -1,12 +1,12 @@
 //! Reads and digests of a machine on disk.
 
 use logdrive_shard::{Group, LogIndex};
-use logdrive_wal::Disk;
 
 use crate::api::{Busy, Error, ReadPolicy, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::worker::job::{Read, ReadKind};
 use crate::core::base::digest::GroupDigest;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::errors::busy;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
@@ -22,10 +22,10 @@ use crate::ids::{PortId, Slot};
 /// The most requests that wait for the digest of one group.
 const DIGESTS_MAX: usize = 16;
 
-pub(in crate::core) fn request_digest<M: StateMachine>(
+pub(in crate::core) fn request_digest(
     rafts: &[Group],
     groups: &Groups,
-    machine: &M,
+    machine: &ErasedMachine,
     backend: &mut Backend,
     sessions: &Sessions,
     slot: Slot,
@@ -46,11 +46,11 @@ pub(in crate::core) fn request_digest<M: StateMachine>(
 }
 
 /// Takes the place of serving reads: queues those that are ready for the group's next job.
-pub(in crate::core) fn queue_ready_reads<D: Disk, M: StateMachine>(
-    parts: &mut Parts<D>,
+pub(in crate::core) fn queue_ready_reads(
+    parts: &mut Parts,
     rafts: &[Group],
     clocks: &Clocks,
-    machine: &M,
+    machine: &ErasedMachine,
     backend: &mut Backend,
 ) {
     while let Some(slot) = parts.groups.pop_reads() {
@@ -79,9 +79,9 @@ pub(in crate::core) fn queue_ready_reads<D: Disk, M: StateMachine>(
 }
 
 /// Admits a local read whose index is applied.
-pub(in crate::core) fn read_local_on_disk<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(in crate::core) fn read_local_on_disk(
+    host: &mut Host,
+    machine: &ErasedMachine,
     backend: &mut Backend,
     slot: u32,
     from: (PortId, u64),
@@ -103,8 +103,8 @@ pub(in crate::core) fn read_local_on_disk<D: Disk, M: StateMachine>(
     Ok(())
 }
 
-fn queue_disk_read<D: Disk>(
-    parts: &mut Parts<D>,
+fn queue_disk_read(
+    parts: &mut Parts,
     backend: &mut Backend,
     slot: u32,
     from: (PortId, u64),
@@ -131,9 +131,9 @@ fn queue_disk_read<D: Disk>(
     backend.on_disk().wake(slot);
 }
 
-pub(super) fn answer_disk_read<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    machine: &M,
+pub(super) fn answer_disk_read(
+    host: &mut Host,
+    machine: &ErasedMachine,
     slot: u32,
     applied: LogIndex,
     mut read: Read,
@@ -157,9 +157,9 @@ pub(super) fn answer_disk_read<D: Disk, M: StateMachine>(
 }
 
 /// The digest of a group's state.
-pub(in crate::core) fn group_digest<M: StateMachine>(
+pub(in crate::core) fn group_digest(
     groups: &Groups,
-    machine: &M,
+    machine: &ErasedMachine,
     sessions: &Sessions,
     slot: Slot,
 ) -> GroupDigest {

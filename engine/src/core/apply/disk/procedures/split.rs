@@ -5,12 +5,12 @@
 //! or a complete child.
 
 use logdrive_shard::{Intent, LogIndex, Membership, SnapshotMeta};
-use logdrive_wal::Disk;
 
 use super::loans::{lend, takes_heavy_job};
 use crate::api::StateMachine;
 use crate::core::apply::Backend;
 use crate::core::apply::disk::worker::job::Task;
+use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::dynamic::procedures::schedule::has_outgrown_seed;
 use crate::core::dynamic::procedures::seeds::{empty_child, prepare_for_seed};
 use crate::core::groups::Groups;
@@ -33,10 +33,10 @@ pub(super) enum ChildState {
 }
 
 /// Whether the machine accepts a split. `None` while one on disk is being asked: call again.
-pub(in crate::core) fn accepts_split<M: StateMachine>(
-    machine: &M,
+pub(in crate::core) fn accepts_split(
+    machine: &ErasedMachine,
     backend: &mut Backend,
-    guard: &PanicGuard<M>,
+    guard: &PanicGuard,
     slot: u32,
     argument: &[u8],
 ) -> Option<bool> {
@@ -58,9 +58,9 @@ pub(in crate::core) fn accepts_split<M: StateMachine>(
 }
 
 /// What the configuration at `index` has to wait for before `parent` applies it.
-pub(super) fn child_state<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
+pub(super) fn child_state(
+    host: &mut Host,
+    states: &mut States,
     parent: u32,
     index: LogIndex,
     membership: &Membership,
@@ -81,9 +81,9 @@ pub(super) fn child_state<D: Disk, M: StateMachine>(
     }
 }
 
-pub(super) fn fork_task<D: Disk>(
+pub(super) fn fork_task(
     groups: &Groups,
-    log: &Log<D>,
+    log: &Log,
     backend: &mut Backend,
     child: u32,
     index: LogIndex,
@@ -96,11 +96,7 @@ pub(super) fn fork_task<D: Disk>(
 }
 
 /// Starts a child's log after its forked state, if it has one. Returns false if the log has no room yet.
-pub(super) fn adopt_fork<D: Disk, M: StateMachine>(
-    host: &mut Host<D>,
-    states: &mut States<D, M>,
-    slot: u32,
-) -> bool {
+pub(super) fn adopt_fork(host: &mut Host, states: &mut States, slot: u32) -> bool {
     let Some(base) = states.backend.group(slot).forked.take() else { return true };
     let is_adopted = seed_log(host, states, slot, &base);
     let group = states.backend.group(slot);

@@ -8,7 +8,7 @@ use logdrive_shard::GroupId;
 use crate::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
 
 /// A view or a load of the wrapped machine.
-type Opaque = Box<dyn Any>;
+pub(crate) type Opaque = Box<dyn Any>;
 
 const SAME_MACHINE: &str = "views and loads return to the type of machine that made them";
 
@@ -23,6 +23,22 @@ impl ErasedMachine {
     /// Wraps `machine`.
     pub fn new(machine: impl StateMachine) -> ErasedMachine {
         ErasedMachine(Box::new(Boxing(machine)))
+    }
+
+    /// Wraps `machine`, unless it is an `ErasedMachine` already.
+    pub(crate) fn erase(machine: impl StateMachine) -> ErasedMachine {
+        let mut machine = Some(machine);
+        let erased = (&mut machine as &mut dyn Any).downcast_mut().and_then(Option::take);
+        erased.or_else(|| machine.map(ErasedMachine::new)).expect("it was taken only if it is erased")
+    }
+
+    /// The machine that was passed to [`ErasedMachine::erase`].
+    #[inline]
+    pub(crate) fn original<M: StateMachine>(&self) -> &M {
+        (self as &dyn Any)
+            .downcast_ref()
+            .or_else(|| self.downcast_ref())
+            .expect("a core keeps its type of machine")
     }
 
     /// The wrapped machine, if it is an `M`.
