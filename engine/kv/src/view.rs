@@ -47,7 +47,7 @@
 //! ```
 //!
 //! Version 6 (feature level 6) is written for a group with [watched keys](super::watches). It comes after the headers of versions 5 and
-//! 4, if there are any. The digest covers the marks:
+//! 4, if there are any. It was first written by commit a84ddc93. The digest covers the marks:
 //!
 //! ```text
 //! header    magic "LDKV", version (u32), number of marks (u64): 1 to 65,536

@@ -28,8 +28,8 @@
 //! | `identity` | 3 | 1a3a87b, at level 2 | the feature level |
 //! | `nodes` | 2 | 1a3a87b, at level 2 | address versions and hints |
 //! | `nodes` | 3 | 766872d, at level 3 | removed nodes; from level 5, more than 64 added ones |
-//! | `copy` | 1 | not released yet, at level 6 | |
-//! | `placement` | 2 | not released yet, at level 6, when the number of cores changes | in front: the base of the log ends (8 bytes), and the latest changes as in a `Hello` |
+//! | `copy` | 1 | ade1ff18, at level 6 | |
+//! | `placement` | 2 | d3f35f0f, at level 6, when the number of cores changes | in front: the base of the log ends (8 bytes), and the latest changes as in a `Hello` |
 //! | `applying` | 1 | e4f0a67, at any level; older builds ignore it, and it may be deleted while the node is down | |
 //! | `restoring`, `restored` | 1 | 4adfc710, at level 6 | |
 //! | `manifest-a`, `manifest-b` | 1 | d448729c, at any level; older builds ignore them, and level 7 requires one | |
