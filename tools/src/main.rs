@@ -136,7 +136,8 @@ fn main() -> ExitCode {
 }
 
 fn definition() -> clap::Command {
-    client::login::add_options(Cli::command())
+    let version: &'static str = base::version::long().leak();
+    client::login::add_options(Cli::command().long_version(version))
 }
 
 fn run(command: &Command) -> Result<Exit, Failure> {

@@ -43,6 +43,8 @@ pub(crate) struct NodeContext {
     pub(crate) limits_replies: bool,
     /// See [`ServiceOptions::lease_reads`](super::ServiceOptions::lease_reads).
     pub(crate) lease_reads: bool,
+    /// See [`ServiceOptions::commit`](super::ServiceOptions::commit).
+    pub(crate) commit: Option<&'static str>,
     pub(crate) security: Arc<Security>,
     pub(crate) clients: Clients,
     pub(crate) hub: Arc<Hub>,
@@ -62,6 +64,7 @@ impl NodeContext {
             budget: Arc::new(NodeBudget::new(cores)),
             limits_replies: false,
             lease_reads: false,
+            commit: None,
             security: Arc::default(),
             clients: Clients::default(),
             hub: Arc::new(Hub::new(cores)),

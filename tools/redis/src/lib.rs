@@ -117,6 +117,8 @@ pub struct ServiceOptions {
     /// Whether a leader serves reads under its [lease](logdrive::api::ReadPolicy::LeaderLease), without asking its followers. They are
     /// then linearizable only while the nodes' clocks run at nearly the same rate.
     pub lease_reads: bool,
+    /// The program's source commit, for INFO.
+    pub commit: Option<&'static str>,
 }
 
 /// Binds the client address and returns the service that [`Engine::start`](logdrive::runtime::Engine::start) runs on each core.
@@ -152,6 +154,7 @@ pub fn service_with_options(
         catalog,
         limits_replies,
         lease_reads,
+        commit,
     } = options;
     config.check(&resources)?;
     let open = |address| listen::share(listen::listen_with_retry(address)?, config.cores);
@@ -173,6 +176,7 @@ pub fn service_with_options(
     shared.catalog = catalog;
     shared.limits_replies = limits_replies;
     shared.lease_reads = lease_reads;
+    shared.commit = commit;
     let shared = Arc::new(shared);
     if let Some(observer) = &shared.observer {
         observer.attach(ClientMeter {

@@ -8,3 +8,4 @@ pub(crate) mod os;
 pub(crate) mod output;
 pub(crate) mod secrets;
 pub(crate) mod units;
+pub(crate) mod version;

@@ -175,6 +175,7 @@ fn serve(args: &Args, mut config: NodeConfig) -> Result<Exit, Failure> {
     options.security = security;
     options.observer = Some(monitor.clone());
     options.catalog = Some(catalog.clone());
+    options.commit = Some(crate::base::version::COMMIT);
     options.limits_replies = true;
     options.lease_reads = config.lease_reads;
     let frontend = logdrive_redis::service_with_options(config.frontend, options);

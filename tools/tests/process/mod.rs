@@ -61,5 +61,6 @@ mod tls;
 mod transactions;
 mod transfers;
 mod upgrade;
+mod version;
 mod waiting;
 mod without_io_uring;

@@ -10,7 +10,7 @@ use super::Monitor;
 use super::exposition::Exposition;
 use super::window::Counts;
 use crate::base::groups::Groups;
-use crate::base::logging;
+use crate::base::{logging, version};
 use crate::diagnosis::report::{Peer, Report};
 
 /// All series, and those of the `wanted` groups.
@@ -60,9 +60,12 @@ fn process(out: &mut Exposition, report: &Report) {
             ("node_id", &report.node),
             ("zone", &zone),
             ("version", &report.version),
+            ("commit", &version::COMMIT),
+            ("feature_level_max", &report.level_max),
         ],
         1,
     );
+    out.gauge("feature_level", "The feature level in use; 0 while the node starts.").value(report.level);
     out.gauge("uptime_seconds", "Time since the process started.").value(report.uptime_s);
     out.counter("output_lines_dropped_total", "Lines lost because their reader stalled or was gone.")
         .value(logging::dropped_lines());

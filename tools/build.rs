@@ -1,0 +1,5 @@
+//! Embeds the source commit.
+
+fn main() {
+    logdrive_support::commit::embed();
+}
