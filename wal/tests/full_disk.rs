@@ -1,12 +1,11 @@
 //! A real, completely full 64 MiB file system: writes stop, reads continue, the log opens, and it resumes
-//! when space returns. The loop mount needs root; without it the test says so and passes, unless
-//! `LOGDRIVE_LOOPBACK=required`.
+//! when space returns.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use crate::common::{Streams, header, payload};
+use logdrive_testkit_base::mount::{mount, run, with_mounts};
 use logdrive_wal::{
     AppendError, DurableWrites, Health, Options, RingDisk, RingOptions, StreamId, StreamSlot, Ticket, Wal,
 };
@@ -19,15 +18,11 @@ struct Mounted {
 }
 
 impl Mounted {
-    fn new() -> Result<Mounted, String> {
+    fn new() -> Mounted {
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let image = directory.path().join("image");
-        std::fs::File::create(&image).and_then(|file| file.set_len(64 << 20)).unwrap();
         let mounted = Mounted { directory };
-        std::fs::create_dir(mounted.root()).unwrap();
-        run("mkfs.ext4", &["-q".as_ref(), "-F".as_ref(), &image])?;
-        run("mount", &["-o".as_ref(), "loop".as_ref(), &image, &mounted.root()])?;
-        Ok(mounted)
+        mount(&mounted.directory.path().join("image"), &mounted.root(), 64 << 20).unwrap();
+        mounted
     }
 
     fn root(&self) -> PathBuf {
@@ -41,12 +36,6 @@ impl Drop for Mounted {
         // is mounted.
         let _ = run("umount", &["-l".as_ref(), &self.root()]);
     }
-}
-
-fn run(program: &str, arguments: &[&Path]) -> Result<(), String> {
-    let output = Command::new(program).args(arguments).output().map_err(|e| format!("{program}: {e}"))?;
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    if output.status.success() { Ok(()) } else { Err(format!("{program}: {stderr}")) }
 }
 
 fn open(root: &Path, durable_writes: DurableWrites) -> (Log, Streams) {
@@ -113,11 +102,7 @@ fn read(wal: &mut Log, slot: StreamSlot, index: u64) {
 }
 
 fn brim(durable_writes: DurableWrites) {
-    let mounted = match Mounted::new() {
-        Ok(mounted) => mounted,
-        Err(why) if std::env::var("LOGDRIVE_LOOPBACK").is_err() => return eprintln!("skipped: {why}"),
-        Err(why) => panic!("{why}"),
-    };
+    let mounted = Mounted::new();
     // Another program's file, removed later.
     let filler = mounted.root().join("filler");
     std::fs::write(&filler, vec![7; 24 << 20]).unwrap();
@@ -170,10 +155,10 @@ fn brim(durable_writes: DurableWrites) {
 
 #[test]
 fn log_survives_real_full_disk_with_dsync_writes() {
-    brim(DurableWrites::Dsync);
+    with_mounts(|| brim(DurableWrites::Dsync));
 }
 
 #[test]
 fn log_survives_real_full_disk_with_linked_syncs() {
-    brim(DurableWrites::Fsync);
+    with_mounts(|| brim(DurableWrites::Fsync));
 }

@@ -5,6 +5,7 @@
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
+use logdrive_testkit_base::mount::with_mounts;
 use logdrive_testkit_base::ports::free_port;
 use logdrive_testkit_base::wait::{retry, wait_for};
 use logdrive_testkit_processes::{Addresses, Cluster, Node, Shape, edit};
@@ -232,15 +233,16 @@ const FLIPPED_BIT: &[Fault] = &[Fault {
     ..FAULT
 }];
 
-const DISKS: &[Fault] = &[
-    Fault {
-        name: "full disk",
-        begin: |lab| lab.disk().fill(),
-        meanwhile: |lab| lab.write(20),
-        findings: &[("disk_full", "node 3: ")],
-        end: |lab| lab.disk().make_room(),
-        ..FAULT
-    },
+const FULL_DISK: &[Fault] = &[Fault {
+    name: "full disk",
+    begin: |lab| lab.disk().fill(),
+    meanwhile: |lab| lab.write(20),
+    findings: &[("disk_full", "node 3: ")],
+    end: |lab| lab.disk().make_room(),
+    ..FAULT
+}];
+
+const POWER_CUTS: &[Fault] = &[
     Fault {
         name: "power loss",
         begin: |lab| {
@@ -341,27 +343,27 @@ struct Lab {
 }
 
 impl Lab {
-    fn plain(more: &'static str) -> Option<Lab> {
-        Some(Lab {
+    fn plain(more: &'static str) -> Lab {
+        Lab {
             cluster: Cluster::prepare(Shape { groups: 6, more, ..Shape::default() }),
             relays: Vec::new(),
             disk: None,
-        })
+        }
     }
 
     /// Its timeouts outlast a starved node's pauses.
-    fn patient() -> Option<Lab> {
-        Some(Lab { cluster: Cluster::prepare(small("wan")), relays: Vec::new(), disk: None })
+    fn patient() -> Lab {
+        Lab { cluster: Cluster::prepare(small("wan")), relays: Vec::new(), disk: None }
     }
 
-    fn with_relays() -> Option<Lab> {
-        Lab::plain(SMALL).map(|lab| Lab { relays: relay_peers(&lab.cluster, Duration::ZERO), ..lab })
+    fn with_relays() -> Lab {
+        let lab = Lab::plain(SMALL);
+        Lab { relays: relay_peers(&lab.cluster, Duration::ZERO), ..lab }
     }
 
-    /// `None` without root.
-    fn with_disk() -> Option<Lab> {
-        let lab = Lab::plain(format!("{SMALL}[clients]\npark_ms = 100\n").leak())?;
-        Some(Lab { disk: Some(Mounted::new(&lab.cluster.nodes[2].dir, 64 << 20)?), ..lab })
+    fn with_disk() -> Lab {
+        let lab = Lab::plain(format!("{SMALL}[clients]\npark_ms = 100\n").leak());
+        Lab { disk: Some(Mounted::new(&lab.cluster.nodes[2].dir, 64 << 20)), ..lab }
     }
 
     fn node(&mut self, id: usize) -> &mut Node {
@@ -433,14 +435,14 @@ impl Lab {
     }
 }
 
-type Prepare = fn() -> Option<Lab>;
+type Prepare = fn() -> Lab;
 
 /// Most of the time goes into waiting for timeouts, so the clusters run side by side.
 fn check(tables: &[(Prepare, &[&[Fault]])]) {
     std::thread::scope(|threads| {
         for (prepare, faults) in tables {
             threads.spawn(move || {
-                let Some(mut lab) = prepare() else { return };
+                let mut lab = prepare();
                 bootstrap(&mut lab.cluster);
                 super::placement::wait_until_whole(&lab.cluster, 3);
                 wait_for_no_findings(lab.node(1));
@@ -461,12 +463,20 @@ fn faults_of_the_network_are_named_while_they_last() {
 
 #[test]
 fn faults_of_processes_and_disks_are_named_while_they_last() {
-    check(&[
-        (|| Lab::plain(SMALL), &[PROCESSES]),
-        (|| Lab::plain(SMALL), &[FLIPPED_BIT, DIRECTORIES]),
-        (Lab::with_disk, &[DISKS]),
-        (Lab::patient, &[STARVED]),
-    ]);
+    with_mounts(|| {
+        check(&[
+            (|| Lab::plain(SMALL), &[PROCESSES]),
+            (|| Lab::plain(SMALL), &[FLIPPED_BIT, DIRECTORIES]),
+            (Lab::with_disk, &[FULL_DISK]),
+            (Lab::patient, &[STARVED]),
+        ]);
+    });
+}
+
+#[test]
+#[ignore = "needs root and a loop device"]
+fn power_cuts_are_named_while_they_last() {
+    check(&[(Lab::with_disk, &[FULL_DISK, POWER_CUTS])]);
 }
 
 #[test]

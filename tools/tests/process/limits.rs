@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use logdrive_shard::Random;
+use logdrive_testkit_base::mount::with_mounts;
 use logdrive_testkit_base::wait::{now, patience, retry, wait_for};
 use logdrive_testkit_processes::{Cluster, Node, RetryingClient, Shape};
 use redis::{Cmd, Commands, cmd};
@@ -170,21 +171,22 @@ fn fill_twice(cluster: &mut Cluster, code: &str, least_bytes: u64, inspect: impl
 
 fn on_small_disks(more: &'static str, least_bytes: u64) {
     let mut cluster = Cluster::prepare(Shape { groups: 8, timing: "default", more, ..Shape::default() });
-    let disks: Option<Vec<_>> =
-        cluster.nodes.iter().map(|node| Mounted::new(&node.dir, DISK_BYTES)).collect();
-    if disks.is_some() {
-        fill_twice(&mut cluster, "OUTOFSPACE", least_bytes, |_| {});
-    }
+    let _disks: Vec<_> = cluster.nodes.iter().map(|node| Mounted::new(&node.dir, DISK_BYTES)).collect();
+    fill_twice(&mut cluster, "OUTOFSPACE", least_bytes, |_| {});
 }
 
 #[test]
 fn keys_in_memory_fill_small_disks() {
-    on_small_disks("[log]\n", DISK_BYTES / 3);
+    with_mounts(|| {
+        on_small_disks("[log]\n", DISK_BYTES / 3);
+    });
 }
 
 #[test]
 fn keys_on_disk_fill_small_disks() {
-    on_small_disks("[log]\n[store]\nengine = \"disk\"\nmemory_bytes = \"16 MiB\"\n", DISK_BYTES / 4);
+    with_mounts(|| {
+        on_small_disks("[log]\n[store]\nengine = \"disk\"\nmemory_bytes = \"16 MiB\"\n", DISK_BYTES / 4);
+    });
 }
 
 #[test]

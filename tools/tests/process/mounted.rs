@@ -1,11 +1,11 @@
-//! Small file systems of a test's own, on loop devices. They need root: without it the test says so and passes, unless
-//! `LOGDRIVE_LOOPBACK=required` makes that a failure.
+//! Small file systems of a test's own. A test that only fills one runs in `with_mounts`, and needs no root. Freezing one and cutting its
+//! power need ext4 on a loop device.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use logdrive_testkit::temp_dir;
+use logdrive_testkit_base::mount::{mount, run};
 use logdrive_testkit_base::wait::retry;
 use rustix::ioctl::{Opcode, Setter, ioctl, opcode};
 
@@ -16,26 +16,11 @@ pub(crate) struct Mounted {
 }
 
 impl Mounted {
-    /// Creates `root` and mounts a new ext4 file system of `bytes` there. Returns `None` if that is not permitted.
-    pub(crate) fn new(root: &Path, bytes: u64) -> Option<Mounted> {
-        match Mounted::try_new(root, bytes) {
-            Ok(mounted) => Some(mounted),
-            Err(why) if std::env::var("LOGDRIVE_LOOPBACK").is_err() => {
-                eprintln!("skipped: {why}");
-                None
-            }
-            Err(why) => panic!("{why}"),
-        }
-    }
-
-    fn try_new(root: &Path, bytes: u64) -> Result<Mounted, String> {
+    /// Creates `root` and mounts a new file system of `bytes` there.
+    pub(crate) fn new(root: &Path, bytes: u64) -> Mounted {
         let directory = temp_dir();
-        let image = directory.path().join("image");
-        std::fs::File::create(&image).and_then(|file| file.set_len(bytes)).unwrap();
-        std::fs::create_dir(root).unwrap();
-        run("mkfs.ext4", &["-q".as_ref(), "-F".as_ref(), &image])?;
-        run("mount", &["-o".as_ref(), "loop".as_ref(), &image, root])?;
-        Ok(Mounted { image: directory, root: root.to_owned() })
+        mount(&directory.path().join("image"), root, bytes).unwrap();
+        Mounted { image: directory, root: root.to_owned() }
     }
 
     /// Fills the file system completely with an unrelated file.
@@ -96,11 +81,4 @@ impl Drop for Mounted {
             eprintln!("{} stays mounted: {why}", self.image.path().display());
         }
     }
-}
-
-fn run(program: &str, arguments: &[&Path]) -> Result<(), String> {
-    let output =
-        Command::new(program).args(arguments).output().map_err(|error| format!("{program}: {error}"))?;
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    if output.status.success() { Ok(()) } else { Err(format!("{program}: {stderr}")) }
 }

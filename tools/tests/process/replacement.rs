@@ -90,10 +90,11 @@ fn dead_node_loses_its_replicas_unless_many_are_missing() {
 }
 
 #[test]
+#[ignore = "needs root and a loop device"]
 fn frozen_node_keeps_answering_and_loses_its_replicas() {
     let more = "[placement]\nreplace_after = \"3s\"\n";
     let mut cluster = Cluster::prepare(Shape { groups: 4, more, ..Shape::default() });
-    let Some(disk) = Mounted::new(&cluster.nodes[2].dir, 1 << 30) else { return };
+    let disk = Mounted::new(&cluster.nodes[2].dir, 1 << 30);
     edit(&cluster.nodes[2].config, "disk_stall_ms = 60000", "disk_stall_ms = 3000");
     cluster.nodes.iter_mut().for_each(|node| node.spawn(true));
     cluster.nodes.iter_mut().for_each(Node::wait_ready);

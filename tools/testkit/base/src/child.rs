@@ -33,14 +33,15 @@ pub fn in_own_process(test: &str) -> bool {
     if std::env::var_os(ALONE).is_some() {
         return true;
     }
-    let output = test_command(test)
-        .env(ALONE, "1")
-        .stdin(Stdio::null())
-        .output()
-        .expect("the test program can be started");
+    assert_passes(test, test_command(test).env(ALONE, "1"));
+    false
+}
+
+/// Runs `command`, which must run exactly one test and pass.
+pub(crate) fn assert_passes(test: &str, command: &mut Command) {
+    let output = command.stdin(Stdio::null()).output().expect("the test program can be started");
     let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     println!("{said}\n{errors}");
     // A filter that matches no test would also exit successfully.
     assert!(output.status.success() && said.contains("1 passed"), "{test} failed in a process of its own");
-    false
 }

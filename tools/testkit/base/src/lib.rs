@@ -5,6 +5,7 @@
 pub mod child;
 mod exhaustive;
 pub mod heap;
+pub mod mount;
 pub mod ports;
 pub mod seccomp;
 pub mod sweep;
