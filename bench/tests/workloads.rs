@@ -28,12 +28,8 @@ fn single_group_gets_all_clients() {
     // Each client's first write outlasts the run.
     let workspace = Workspace::new();
     let timing = "--slow-disk 400ms --timing wan --warmup 0 --seconds 0.3";
-    let mut runs = (0..5).map(|_| {
-        workspace.run(&format!("run {SMALL} --groups 1 --clients 30 {timing} --json r.json"), 0);
-        workspace.json("r.json")
-    });
-    // A busy machine can stall through the whole window. A longer one would need a disk that counts as stalled.
-    let json = runs.find(|json| json["check"]["acknowledged"] != 0).expect("a run sends its writes");
+    workspace.run(&format!("run {SMALL} --groups 1 --clients 30 {timing} --json r.json"), 0);
+    let json = workspace.json("r.json");
     assert_eq!(json["check"]["acknowledged"], 30);
     assert_eq!(of_nodes(&json["points"][0]["runs"][0], "/leaders"), [1.0, 0.0, 0.0], "no leader moves");
 }

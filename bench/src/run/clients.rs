@@ -102,7 +102,8 @@ impl ClientPool<'_> {
         let core = self.core;
         core.sleep(Duration::from_nanos(self.assignment.window.start.saturating_sub(clock::shared_nanos())))
             .await;
-        let mut now = clock::shared_nanos();
+        // Each client sends its first request, even if this thread has stalled through the whole window.
+        let mut now = clock::shared_nanos().min(self.recorder.window.end - 1);
         (0..self.clients.len()).for_each(|client| self.start(client, now));
         let mut answers = Completions::default();
         while (now < self.recorder.window.end || self.outstanding > 0) && !core.is_stopping() {
