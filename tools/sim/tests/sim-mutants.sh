@@ -11,6 +11,7 @@
 #   LOGDRIVE_PROFILES   profiles, in turn (default membership network disk swarm)
 #   LOGDRIVE_CHUNK      seeds of a profile before the next one has its turn (10)
 #   LOGDRIVE_TICKS      simulated milliseconds of troubles (20000)
+#   LOGDRIVE_NO_BUILD   if set, use the program that `cargo test --workspace` has built
 cd "$(dirname "$0")/../../.." || exit 2
 seeds_max=${LOGDRIVE_SEEDS:-2000}
 profiles=${LOGDRIVE_PROFILES:-default membership network disk swarm}
@@ -44,7 +45,7 @@ option_for() {
     fi
 }
 
-cargo build --locked --quiet --bin logdrive --features logdrive/mutants || exit 2
+[ -n "${LOGDRIVE_NO_BUILD:-}" ] || cargo build --locked --quiet --bin logdrive --features logdrive/mutants || exit 2
 
 # Runs seeds until one breaks. Prints how many it took and what broke.
 hunt() {

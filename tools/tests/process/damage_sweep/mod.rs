@@ -88,6 +88,9 @@ struct Selection {
     filter: String,
     sample: u64,
     seed: u64,
+    /// The cases are divided into `slices` by their names, and only those of `slice` run. It counts from 1.
+    slice: u64,
+    slices: u64,
     jobs: u64,
 }
 
@@ -105,6 +108,8 @@ impl Selection {
             filter: filter.filter(|filter| filter != "all").unwrap_or_default(),
             sample: number("LOGDRIVE_DAMAGE_SAMPLE", sample),
             seed: number("LOGDRIVE_DAMAGE_SEED", 1),
+            slice: number("LOGDRIVE_DAMAGE_SLICE", 1),
+            slices: number("LOGDRIVE_DAMAGE_SLICES", 1),
             jobs: number("LOGDRIVE_DAMAGE_JOBS", jobs),
         }
     }
@@ -114,6 +119,7 @@ impl Selection {
         cases.retain(|case| {
             self.filter.split(',').any(|words| words.split_whitespace().all(|word| case.name.contains(word)))
         });
+        cases.retain(|case| u64::from(crc32c::crc32c(case.name.as_bytes())) % self.slices + 1 == self.slice);
         cases.sort_by_cached_key(|case| {
             let name = u64::from(crc32c::crc32c(case.name.as_bytes()));
             (!case.kinds.is_empty(), Random::new(self.seed.rotate_left(32) ^ name).next_u64())
