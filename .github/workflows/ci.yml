@@ -16,13 +16,14 @@ concurrency:
 jobs:
   run:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 120
     container:
       # .ci/run installs Debian's packages. The version is the rust-version of Cargo.toml.
       image: rust:1.95-trixie
-      # The tests cover io_uring too, which Docker's default seccomp profile blocks. Its registered buffers count as locked memory.
+      # The checks use io_uring, namespaces and mounts, which Docker blocks by default. New loop devices appear only in the host's /dev.
+      # io_uring's registered buffers count as locked memory.
       # --init reaps the servers that tests kill.
-      options: --init --security-opt seccomp=unconfined --ulimit memlock=-1:-1
+      options: --init --privileged --volume /dev:/dev --ulimit memlock=-1:-1
     steps:
       - uses: actions/checkout@v5
         with:
@@ -36,4 +37,6 @@ jobs:
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends e2fsprogs
       - run: bash .ci/run
