@@ -8,6 +8,7 @@ use std::process::Command;
 use std::sync::LazyLock;
 
 use crate::child::{assert_passes, test_command};
+use crate::ports;
 
 /// Set in a test's process inside its namespace.
 const INSIDE: &str = "LOGDRIVE_TEST_IN_NAMESPACE";
@@ -33,7 +34,9 @@ pub fn with_mounts(body: impl FnOnce()) {
     let thread = std::thread::current();
     let name = thread.name().expect("a test's thread has the test's name");
     let test = test_command(name);
-    assert_passes(name, in_namespace().arg(test.get_program()).args(test.get_args()));
+    let mut command = in_namespace();
+    ports::set_aside_for(&mut command);
+    assert_passes(name, command.arg(test.get_program()).args(test.get_args()));
 }
 
 /// Creates `root`, and mounts a new file system of about `bytes` there. A loop device keeps its data in `image`.
