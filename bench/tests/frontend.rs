@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::Value;
 
-use crate::common::{RELEASED_RESULT, SMALL, Workspace, lengthen_until};
+use crate::common::{RELEASED_RESULT, SMALL, Workspace};
 
 const CARGO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/cargo.sh");
 
@@ -66,8 +66,7 @@ fn assert_has_fields(released: &Value, now: &Value) {
 #[test]
 fn run_keeps_released_fields_and_reports_snapshots_and_frontend() {
     let workspace = Workspace::new();
-    let measure = |seconds| run_under_cargo(&workspace, &format!("--seconds {seconds}"));
-    let (json, text) = lengthen_until(0.3, measure, |json| json["points"][2].is_object());
+    let (json, text) = run_under_cargo(&workspace, "--seconds 0.3");
     assert_eq!(json["points"][2]["label"], "frontend", "{text}");
     let parts =
         ["proves little", "during snapshots", "how to read this", "over the Redis protocol; check ok"];

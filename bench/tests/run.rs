@@ -96,7 +96,7 @@ fn group_sweep_reports_cpu_and_memory_per_point() {
     let has = |json: &Value, field: &str| {
         (0..2).all(|point| json["points"][point]["runs"][0][field].as_f64() > Some(0.0))
     };
-    let (json, table) = lengthen_until(0.3, measure, |json| has(json, "cpu_us_per_request"));
+    let (json, table) = lengthen_until(0.3, measure, |json| has(json, "completed"));
     assert!(has(&json, "cpu_us_per_request") && has(&json, "resident_bytes"), "{json:#}");
     assert!(table.lines().any(|line| line.contains("cpu/request") && line.contains("memory")), "{table}");
 }

@@ -77,6 +77,7 @@ fn generate(job: &GeneratorJob, emit: impl Fn(LoadEvent) + 'static) -> Result<()
             .rate
             .map_or(0.0, |rate| f64::from(job.number) / f64::from(job.generators) * 1e9 / rate),
         unblocked_at: 0,
+        owes_request: job.workload.rate.is_none(),
         written: VecDeque::new(),
     };
     let cpu_before = clock::thread_cpu_nanos();
@@ -161,6 +162,8 @@ struct Generator<'a> {
     next_nanos: f64,
     /// When all clients were last busy. The server causes that wait, so it does not count as lateness.
     unblocked_at: u64,
+    /// A closed loop sends its first request even if it has stalled through the whole window. The data check needs one.
+    owes_request: bool,
     written: VecDeque<u64>,
 }
 
@@ -203,7 +206,7 @@ impl Generator<'_> {
         for _ in 0..BURST_MAX {
             let now = clock::shared_nanos();
             let due = if self.workload.rate.is_some() { self.scheduled() } else { now.max(window.start) };
-            if due >= window.end || now > window.end + CATCH_UP_NANOS {
+            if (due >= window.end || now > window.end + CATCH_UP_NANOS) && !self.owes_request {
                 return Ok(None);
             }
             if due > now || self.is_blocked() {
@@ -211,6 +214,7 @@ impl Generator<'_> {
             }
             let (kind, key) = self.mix.next();
             self.client.start(kind, key, due, now)?;
+            self.owes_request = false;
             if let Some(rate) = self.workload.rate {
                 self.next_nanos += self.mix.sampler.gap_nanos(rate);
                 self.recorder

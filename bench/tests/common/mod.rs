@@ -37,6 +37,7 @@ pub(crate) fn report(arguments: &[&str]) -> (Value, String) {
 }
 
 /// Repeats a measurement with longer windows until one has enough samples: a busy machine can stall through a short one.
+/// `has_samples` may only count samples. If it looked at the behaviour under test, a failure would be retried.
 pub(crate) fn lengthen_until(
     seconds: f64,
     measure: impl Fn(f64) -> (Value, String),
