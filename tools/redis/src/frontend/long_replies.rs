@@ -9,6 +9,8 @@ use std::thread::JoinHandle;
 use logdrive::api::Error;
 use logdrive::kv::Reply;
 use logdrive_shard::{LogIndex, Moment};
+use rustix::process::getpid;
+use rustix::thread::{sched_getaffinity, sched_setaffinity};
 
 use super::Frontend;
 use super::reply_queue::{Completion, LongReplies, SHORT_BYTES_MAX};
@@ -73,7 +75,7 @@ impl<B: Backend> Frontend<B> {
             write_all(&mut Writer::new(&mut converted, protocol), shape, &shapes, &reply);
             converted
         };
-        std::thread::Builder::new().name("logdrive-reply".into()).spawn(convert).ok()
+        spawn_unpinned(convert)
     }
 
     /// The connection and the shape of a reply, if converting it takes long.
@@ -91,5 +93,34 @@ impl<B: Backend> Frontend<B> {
             || reply.len() > COUNTED_BYTES_MAX
             || matches!(Reply::decode(reply), Ok(Reply::Values(items)) if items.left() > SHORT_ITEMS_MAX);
         is_long.then_some((connection, shape))
+    }
+}
+
+/// Starts a thread on the CPUs of the main thread. It would otherwise inherit its core's, which may be pinned to one.
+fn spawn_unpinned<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<JoinHandle<T>> {
+    let run = || {
+        // On failure, the thread shares the core's CPU.
+        let _ = sched_getaffinity(Some(getpid())).and_then(|cpus| sched_setaffinity(None, &cpus));
+        work()
+    };
+    std::thread::Builder::new().name("logdrive-reply".into()).spawn(run).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::thread::{CpuSet, sched_getcpu};
+
+    use super::*;
+
+    #[test]
+    fn reply_thread_leaves_pinned_cpu() {
+        let cpus = || sched_getaffinity(None).unwrap();
+        let core = std::thread::spawn(move || {
+            let mut one = CpuSet::new();
+            one.set(sched_getcpu());
+            sched_setaffinity(None, &one).unwrap();
+            (spawn_unpinned(cpus).unwrap().join().unwrap(), cpus().count())
+        });
+        assert_eq!(core.join().unwrap(), (cpus(), 1));
     }
 }
