@@ -16,7 +16,7 @@
 //! - `blocking`: the clients that wait for keys, and how the state machines wake them.
 //! - `pipeline`: one client's unanswered requests.
 //! - `spare`: the connections beyond the limit, for admin commands.
-//! - `table`: the name, arity, flags and keys of each command.
+//! - `table`: one row per command, with its name, arity, flags, keys and rights.
 //! - `pubsub`: the subscriptions of a node and of each core, and the messages on their way. `slots` maps keys to groups.
 //! - `resp`: the request parser and the reply encoder.
 //! - `budget`, `allowance`: the node's memory for clients, and how a reply is kept within it.
@@ -24,7 +24,7 @@
 //! - [`memory`], [`disk_space`], [`shortage`]: facts about the whole process.
 //!
 //! A module imports only from those that are listed after it. To add a command, describe it in `table` and dispatch it in `commands`.
-//! Commands on collections are instead generated from the operations of `logdrive-kv`. `CONTRIBUTING.md` lists the steps.
+//! Commands on collections need only the row, which names an operation of `logdrive-kv`. `CONTRIBUTING.md` lists the steps.
 //!
 //! Semantics:
 //!

@@ -31,7 +31,7 @@ pub(crate) fn write_docs<'n>(writer: &mut Writer<'_>, names: impl ExactSizeItera
         writer.bulk(command.name);
         writer.map(3);
         for (field, value) in
-            [("summary", command.summary), ("since", command.since), ("group", command.group)]
+            [("summary", command.summary), ("since", command.since), ("group", command.family.name)]
         {
             writer.bulk(field);
             writer.bulk(value);
@@ -45,15 +45,13 @@ fn write_info(writer: &mut Writer<'_>, command: &Command) {
     writer.integer(command.arity);
     let has_counted = command.keys.is_some_and(|keys| keys.counted_at.is_some());
     let has_streams = command.stream_list().is_some();
-    write_names(
-        writer,
-        &[command.flags, if has_counted || has_streams { &["movablekeys"] } else { &[] }].concat(),
-    );
+    let movable = (has_counted || has_streams).then_some("movablekeys");
+    write_names(writer, &command.flag_names().chain(movable).collect::<Vec<_>>());
     let (first, last, step) = command.keys.map_or((0, 0, 0), |keys| (keys.first, keys.last, keys.step));
     for position in [first, last, step] {
         writer.integer(position);
     }
-    write_names(writer, command.categories);
+    write_names(writer, &command.categories());
     writer.set(command.tips.len());
     command.tips.iter().for_each(|tip| writer.bulk(tip));
     let specs = command.keys.map_or(0, |keys| usize::from(keys.first > 0) + usize::from(has_counted));
@@ -134,5 +132,23 @@ fn write_key_spec(
     for (field, value) in numbers {
         writer.bulk(field);
         writer.integer(value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sha1::{Digest, Sha1};
+
+    use super::*;
+    use crate::resp::reply::Protocol;
+
+    /// Clients route by these replies. Rows that are added at the end of the table do not affect the digest.
+    #[test]
+    fn existing_commands_keep_their_descriptions() {
+        let names = || ALL[..194].iter().map(|command| command.name.as_bytes());
+        let mut replies = Vec::new();
+        write_infos(&mut Writer::new(&mut replies, Protocol::Resp2), Some(names()));
+        write_docs(&mut Writer::new(&mut replies, Protocol::Resp2), names());
+        assert_eq!(format!("{:x}", Sha1::digest(&replies)), "72813a56d38f9dd56ef8508dbf394f06899fcb40");
     }
 }

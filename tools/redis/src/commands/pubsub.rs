@@ -9,7 +9,7 @@ use crate::context::CoreContext;
 use crate::pubsub::{Action, CHANGE_WORK, Kind, Publication, SLICE_WORK, Topic};
 use crate::resp::request::{Arguments, is};
 use crate::slots::common_slot;
-use crate::table::{Command, Id};
+use crate::table::{Command, FULL_NAME_IF_SUBSCRIBED, WHILE_SUBSCRIBED};
 
 /// The work between two slices beyond which PUBSUB CHANNELS is refused. That allows for about 300,000 short names.
 const LIST_WORK_MAX: u64 = 32 * SLICE_WORK;
@@ -25,22 +25,11 @@ impl Connection {
         command: &Command,
         arguments: Arguments<'_>,
     ) -> bool {
-        if matches!(command.id, Id::Subscribe(_) | Id::Unsubscribe(_) | Id::Ping | Id::Quit | Id::Reset) {
+        if command.has(WHILE_SUBSCRIBED) {
             return false;
         }
         let mut name = command.name.as_bytes().to_vec();
-        let has_subcommands = matches!(
-            command.id,
-            Id::PubSub
-                | Id::Client
-                | Id::Config
-                | Id::Cluster
-                | Id::Acl
-                | Id::Script
-                | Id::SlowLog
-                | Id::Memory
-        );
-        if has_subcommands {
+        if command.has(FULL_NAME_IF_SUBSCRIBED) {
             name.push(b'|');
             name.extend(arguments.get(1).iter().take(32).map(u8::to_ascii_lowercase));
         }

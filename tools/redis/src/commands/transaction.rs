@@ -25,43 +25,13 @@ use crate::resp::request::Arguments;
 use crate::resp::shape::ReplyShape;
 use crate::security::Right;
 use crate::slots::{common_slot, slot_of};
-use crate::table::{Command, Id};
+use crate::table::{Command, Id, Role};
 
 /// How far a transaction may pad strings below the feature level at which its entry has limits.
 const PADDING_BYTES_MAX: u64 = 256 << 20;
 
 /// The approximate overhead of a queued command or a watched key.
 const KEPT_BYTES: usize = 64;
-
-/// How a command takes part in a transaction.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
-    /// It is a step of the entry.
-    Step,
-    /// It runs on a draft, along with the steps.
-    Script,
-    /// It uses no keys, and runs after the commit.
-    Later,
-    /// It reads keys in a way that no step can. It also runs after the commit, so no write may follow it.
-    Survey,
-}
-
-impl Role {
-    /// `None` if a transaction cannot contain the command.
-    fn of(command: &Command) -> Option<Role> {
-        Some(match command.id {
-            Id::Eval(..) => Role::Script,
-            Id::DbSize | Id::Keys | Id::Scan | Id::Memory => Role::Survey,
-            Id::Ping | Id::Echo | Id::Time | Id::Select | Id::Unwatch | Id::Wait => Role::Later,
-            Id::Client | Id::ReadOnly | Id::ReadWrite | Id::Script | Id::Acl => Role::Later,
-            Id::Info | Id::Config | Id::Command | Id::Cluster | Id::SlowLog => Role::Later,
-            Id::Publish(_) | Id::PubSub => Role::Later,
-            Id::Subscribe(_) | Id::Unsubscribe(_) => return None,
-            _ if command.has_keys() => Role::Step,
-            _ => return None,
-        })
-    }
-}
 
 impl Connection {
     /// Handles the transaction commands, and queues others in an open transaction. Returns whether the request was handled.
@@ -112,8 +82,9 @@ impl Connection {
         arguments: Arguments<'_>,
     ) -> Result<(), String> {
         let name = command.name;
-        let role =
-            Role::of(command).ok_or_else(|| format!("ERR '{name}' is not allowed in a transaction"))?;
+        let role = command
+            .transaction_role()
+            .ok_or_else(|| format!("ERR '{name}' is not allowed in a transaction"))?;
         let key = command.first_key(arguments);
         if key.is_some() {
             let slot = common_slot(command.keys_of(arguments)).ok_or(super::CROSS_SLOT)?;

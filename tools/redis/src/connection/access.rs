@@ -1,4 +1,4 @@
-//! What a connection may do: whether it is admitted, and the rights that each command needs.
+//! What a connection may do: whether it is admitted, and whether it has the rights for a command.
 //!
 //! A connection is *pending* until it completes the required TLS handshake and login. Pending connections are bounded in number,
 //! bytes and time.
@@ -12,10 +12,10 @@ use crate::backend::Backend;
 use crate::connection::in_progress::Login;
 use crate::connection::{Closing, Connection};
 use crate::context::{Admission, CoreContext};
-use crate::resp::request::{Arguments, is};
+use crate::resp::request::Arguments;
 use crate::security::{DEFAULT_USER, Policy, Right, Rights, User};
 use crate::spare::Full;
-use crate::table::{Command, Id};
+use crate::table::{Command, FULL_NAME_IF_DENIED, Id};
 
 /// Request bytes that a pending connection may send in all.
 const PENDING_BYTES_MAX: usize = 16 << 10;
@@ -119,13 +119,12 @@ impl Connection {
             }
             return may_run;
         };
-        let Some(missing) = needed_rights(command, arguments).iter().find(|right| !rights.has(**right))
-        else {
+        let Some(missing) = command.needed_rights(arguments).iter().find(|right| !rights.has(**right)) else {
             return true;
         };
         context.shared.security.counters.commands_denied.fetch_add(1, Ordering::Relaxed);
         let (user, mut name, right) = (self.access.user(), command.name.to_owned(), missing.name());
-        if matches!(command.id, Id::Logdrive | Id::Client | Id::Acl | Id::Script | Id::Config) {
+        if command.has(FULL_NAME_IF_DENIED) {
             name.push('|');
             name.extend(
                 arguments.get(1).escape_ascii().take(32).map(|byte| char::from(byte.to_ascii_lowercase())),
@@ -174,31 +173,6 @@ impl Connection {
         if !std::mem::replace(&mut self.access.is_refused, true) {
             context.shared.security.on_refused(now, &self.info.address(), reason);
         }
-    }
-}
-
-/// The rights that a command needs beyond being admitted. One without keys needs the admin right unless it is listed here.
-fn needed_rights(command: &Command, arguments: Arguments<'_>) -> &'static [Right] {
-    let sub_is =
-        |names: &[&str]| arguments.from(1).next().is_some_and(|sub| names.iter().any(|name| is(sub, name)));
-    match command.id {
-        Id::Flush => &[Right::Write, Right::Admin],
-        _ if command.is_write() => &[Right::Write],
-        Id::Publish(_) => &[Right::Write],
-        Id::Subscribe(_) | Id::PubSub => &[Right::Read],
-        Id::Unsubscribe(_) | Id::Reset => &[],
-        // This includes EVAL: without the write right a script runs read-only.
-        _ if command.has_keys() => &[Right::Read],
-        Id::Scan | Id::Keys | Id::DbSize => &[Right::Read],
-        Id::Script if sub_is(&["load", "exists"]) => &[Right::Read],
-        Id::Auth | Id::Hello | Id::Quit | Id::Ping | Id::Echo | Id::Select | Id::Time | Id::Wait => &[],
-        Id::Multi | Id::Exec | Id::Discard | Id::Unwatch | Id::ReadOnly | Id::ReadWrite => &[],
-        Id::Command | Id::Info | Id::Cluster => &[],
-        Id::Client if !sub_is(&["list", "kill", "unblock"]) => &[],
-        Id::Config if sub_is(&["get"]) => &[],
-        Id::Acl if sub_is(&["whoami", "cat", "help"]) => &[],
-        Id::Logdrive if sub_is(&["status", "report"]) => &[],
-        _ => &[Right::Admin],
     }
 }
 
