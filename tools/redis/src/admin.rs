@@ -7,23 +7,29 @@ mod catalog;
 mod maintain;
 mod nodes;
 mod replicas;
+mod reply;
 mod slots;
 mod time;
 mod upgrade;
 
-use logdrive::api::{ApplyFailure, Error};
+use logdrive::api::ApplyFailure;
 use logdrive::core::{GroupStatus, GroupSummary, TransferStatus};
-use logdrive::runtime::{CoreClient, PeerAddress, Scope};
+use logdrive::runtime::{CoreClient, Scope};
 use logdrive_catalog::CatalogService;
 use logdrive_shard::{
     GroupId, HistoryEntry, HistoryEvent, LogIndex, MemberKind, MemberStep, MembershipChange, NodeId,
     PeerReport, Report, Role,
 };
-use serde::Serialize;
 
 use self::catalog::CatalogRequest;
 use self::maintain::MaintainRequest;
 use self::nodes::NodeRequest;
+pub(crate) use self::reply::AdminResult;
+use self::reply::{client_address, json, refusal, refuse};
+use crate::admin_json::{
+    Cancelled, Changed, Configuration, Digest, GroupDetails, GroupEvent, GroupList, GroupRow, LeaderReply,
+    Peer, Snapshot, Snapshots, Transfer,
+};
 use crate::observer::Observer;
 use crate::resp::request::{Arguments, decimal};
 
@@ -64,9 +70,6 @@ pub(crate) enum AdminRequest {
     /// `MAINTAIN milliseconds request...`, whose reply is binary.
     Maintain(MaintainRequest),
 }
-
-/// JSON, or the text of an error.
-pub(crate) type AdminResult = Result<Vec<u8>, String>;
 
 /// Parses the arguments of LOGDRIVE. Returns `None` if they are not an admin request.
 pub(crate) fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, String>> {
@@ -170,7 +173,7 @@ pub(crate) async fn perform(
         }
         AdminRequest::List => {
             let groups = client.group_list().await;
-            let groups = groups.iter().map(GroupRow::from).collect();
+            let groups = groups.iter().map(group_row).collect();
             Ok(json(&GroupList { node: client.node().0, groups }))
         }
         AdminRequest::Replicas => Ok(json(&replicas::list(client).await)),
@@ -178,7 +181,7 @@ pub(crate) async fn perform(
         AdminRequest::Show(group) => {
             let status = client.group_status(group).await.map_err(|error| refusal(client, error))?;
             let stopped = client.apply_failure(group).await.map_err(|error| refusal(client, error))?;
-            Ok(json(&GroupReply::new(client, &status, stopped)))
+            Ok(json(&group_details(client, &status, stopped)))
         }
         AdminRequest::Digest(group) => {
             let state = client.group_digest(group).await.map_err(|error| refusal(client, error))?;
@@ -209,7 +212,7 @@ pub(crate) async fn perform(
                     "there is no node {unknown_node}: register it with `logdrive node add {unknown_node} --peers HOST:PORT \
                      --clients HOST:PORT`"
                 );
-                return Err(refused("NONODE", &Refusal { message, ..Refusal::default() }));
+                return Err(refuse("NONODE", message));
             }
             let index = client.change_membership(group, change).await;
             let index = index.map_err(|error| refusal(client, error))?;
@@ -221,66 +224,6 @@ pub(crate) async fn perform(
         AdminRequest::CorrectTime(may_advance) => time::perform(client, may_advance).await,
         AdminRequest::Upgrade(without) => upgrade::perform(client, &without).await,
     }
-}
-
-pub(super) fn json(answer: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(answer).expect("numbers and strings always serialize")
-}
-
-#[derive(Serialize)]
-struct GroupList {
-    node: u32,
-    groups: Vec<GroupRow>,
-}
-
-#[derive(Serialize)]
-struct GroupRow {
-    group: u64,
-    role: &'static str,
-    term: u64,
-    leader: u32,
-    commit: u64,
-    applied: u64,
-    last: u64,
-}
-
-#[derive(Serialize)]
-struct GroupReply {
-    node: u32,
-    group: u64,
-    core: u16,
-    role: &'static str,
-    term: u64,
-    leader: u32,
-    /// Where the leader's clients connect; empty if there is none.
-    leader_address: String,
-    preferred_leader: u32,
-    commit: u64,
-    applied: u64,
-    durable: u64,
-    last: u64,
-    /// Data lost from disk that the other members have not repaired yet.
-    lost: Option<String>,
-    /// The entry at which the state machine panicked, and the message. The group is stopped on this node.
-    stopped: Option<String>,
-    configuration: Configuration,
-    /// The number of open sessions in the group's replicated state.
-    sessions: u32,
-    snapshot: Snapshots,
-    /// Snapshot transfers to or from other nodes.
-    transfers: Vec<Transfer>,
-    peers: Vec<Peer>,
-    /// The member's recent events, oldest first.
-    history: Vec<EventReply>,
-}
-
-#[derive(Serialize)]
-struct EventReply {
-    ms_ago: u64,
-    term: u64,
-    /// The number of consecutive occurrences.
-    count: u32,
-    what: String,
 }
 
 /// Describes an event.
@@ -305,114 +248,15 @@ fn describe_event(event: HistoryEvent) -> String {
     }
 }
 
-#[derive(Serialize)]
-struct Peer {
-    node: u32,
-    kind: &'static str,
-    #[serde(rename = "match")]
-    matched: u64,
-    next: u64,
-    state: &'static str,
-    in_flight: u32,
-    in_flight_bytes: u32,
-    in_contact: bool,
-    /// `null` if the peer is not connected or has not sent anything yet.
-    last_contact_ms: Option<u64>,
-}
-
-#[derive(Serialize)]
-struct LeaderReply {
-    group: u64,
-    leader: u32,
-}
-
-#[derive(Serialize)]
-struct Cancelled {
-    group: u64,
-    leader: u32,
-    /// The target of the cancelled transfer; 0 if none was in progress.
-    cancelled: u32,
-}
-
-#[derive(Serialize)]
-struct Digest {
-    node: u32,
-    group: u64,
-    applied: u64,
-    /// The digest of the whole state at the applied index, in hexadecimal.
-    digest: String,
-}
-
-#[derive(Serialize)]
-struct Snapshot {
-    node: u32,
-    group: u64,
-    /// The last entry that the snapshot covers.
-    index: u64,
-}
-
-#[derive(Serialize)]
-struct Transfer {
-    /// The other node.
-    peer: u32,
-    /// Whether this node is the sender.
-    outgoing: bool,
-    step: &'static str,
-    /// The last entry that the snapshot covers; 0 if no snapshot is chosen yet.
-    index: u64,
-    /// The bytes transferred so far.
-    bytes: u64,
-    bytes_total: u64,
-}
-
 fn transfer(status: &TransferStatus) -> Transfer {
     Transfer {
         peer: status.peer.0,
         outgoing: status.outgoing,
-        step: status.step.name(),
+        step: status.step.name().to_owned(),
         index: status.index.0,
         bytes: status.bytes,
         bytes_total: status.bytes_total,
     }
-}
-
-#[derive(Serialize)]
-struct Snapshots {
-    /// The last entry that the newest durable snapshot covers; 0 if there is no snapshot.
-    index: u64,
-    bytes: u64,
-    /// `null` if it was taken before this process started.
-    ms_ago: Option<u64>,
-    /// The log bytes that it does not cover.
-    log_bytes: u64,
-    /// First index of the log.
-    log_first: u64,
-    /// A snapshot is being written or installed.
-    busy: bool,
-    /// Why the last snapshot failed.
-    failure: Option<String>,
-}
-
-#[derive(Serialize)]
-struct Changed {
-    group: u64,
-    /// The index of the committed configuration entry.
-    index: u64,
-}
-
-/// A group's membership.
-#[derive(Serialize)]
-struct Configuration {
-    /// The index of its entry; 0 for the initial configuration.
-    index: u64,
-    voters: Vec<u32>,
-    /// The previous voters, whose majority is also needed while the configuration is joint.
-    outgoing: Vec<u32>,
-    learners: Vec<u32>,
-    /// Outgoing voters that will be learners.
-    learners_next: Vec<u32>,
-    /// It is committed and not joint, so another change can start.
-    settled: bool,
 }
 
 fn role_name(role: Role) -> &'static str {
@@ -433,88 +277,82 @@ fn kind_name(kind: MemberKind) -> &'static str {
     }
 }
 
-impl Configuration {
-    fn new(raft: &Report) -> Configuration {
-        let (membership, index) = (&raft.membership, raft.membership_index);
-        let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
-        Configuration {
-            index: index.0,
-            voters: ids(membership.voters()),
-            outgoing: ids(membership.outgoing()),
-            learners: ids(membership.learners()),
-            learners_next: ids(membership.learners_next()),
-            settled: index <= raft.commit && !membership.is_joint(),
-        }
+fn configuration(raft: &Report) -> Configuration {
+    let (membership, index) = (&raft.membership, raft.membership_index);
+    let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
+    Configuration {
+        index: index.0,
+        voters: ids(membership.voters()),
+        outgoing: ids(membership.outgoing()),
+        learners: ids(membership.learners()),
+        learners_next: ids(membership.learners_next()),
+        settled: index <= raft.commit && !membership.is_joint(),
     }
 }
 
-impl From<&GroupSummary> for GroupRow {
-    fn from(group: &GroupSummary) -> GroupRow {
-        GroupRow {
-            group: group.id.0,
-            role: role_name(group.role),
-            term: group.term.0,
-            leader: group.leader.0,
-            commit: group.commit.0,
-            applied: group.applied.0,
-            last: group.last.0,
-        }
+fn group_row(group: &GroupSummary) -> GroupRow {
+    GroupRow {
+        group: group.id.0,
+        role: role_name(group.role).to_owned(),
+        term: group.term.0,
+        leader: group.leader.0,
+        commit: group.commit.0,
+        applied: group.applied.0,
+        last: group.last.0,
     }
 }
 
-impl GroupReply {
-    fn new(client: &CoreClient, status: &GroupStatus, stopped: Option<&ApplyFailure>) -> GroupReply {
-        let raft = &status.raft;
-        let peer = |peer: &PeerReport| {
-            let heard = status.heard_nanos_ago.iter().find(|(node, _)| *node == peer.node);
-            Peer {
-                node: peer.node.0,
-                kind: kind_name(peer.kind),
-                matched: peer.matched.0,
-                next: peer.next.0,
-                state: peer.state,
-                in_flight: peer.inflight,
-                in_flight_bytes: peer.inflight_bytes,
-                in_contact: peer.alive,
-                last_contact_ms: heard.map(|(_, nanos)| nanos / 1_000_000),
-            }
-        };
-        let happened = |(nanos_ago, entry): &(u64, HistoryEntry)| EventReply {
-            ms_ago: nanos_ago / 1_000_000,
-            term: entry.term.0,
-            count: entry.count,
-            what: describe_event(entry.event),
-        };
-        GroupReply {
-            node: client.node().0,
-            group: status.id.0,
-            core: client.core_of(status.id).map_or(0, |core| core.0),
-            role: role_name(raft.role),
-            term: raft.term.0,
-            leader: raft.leader.0,
-            leader_address: client_address(client, raft.leader).unwrap_or_default(),
-            preferred_leader: status.preferred_leader.0,
-            commit: raft.commit.0,
-            applied: status.applied.0,
-            durable: raft.durable.0,
-            last: raft.last.0,
-            lost: lost(status),
-            stopped: stopped.map(ToString::to_string),
-            configuration: Configuration::new(raft),
-            sessions: status.sessions,
-            snapshot: Snapshots {
-                index: status.snapshot.index.0,
-                bytes: status.snapshot.file_bytes,
-                ms_ago: status.snapshot.nanos_ago.map(|nanos| nanos / 1_000_000),
-                log_bytes: status.snapshot.log_bytes,
-                log_first: status.snapshot.log_first.0,
-                busy: status.snapshot.is_busy,
-                failure: status.snapshot.failure.clone(),
-            },
-            transfers: status.transfers.iter().map(transfer).collect(),
-            peers: raft.peers.iter().map(peer).collect(),
-            history: status.history.iter().map(happened).collect(),
+fn group_details(client: &CoreClient, status: &GroupStatus, stopped: Option<&ApplyFailure>) -> GroupDetails {
+    let raft = &status.raft;
+    let peer = |peer: &PeerReport| {
+        let heard = status.heard_nanos_ago.iter().find(|(node, _)| *node == peer.node);
+        Peer {
+            node: peer.node.0,
+            kind: kind_name(peer.kind).to_owned(),
+            matched: peer.matched.0,
+            next: peer.next.0,
+            state: peer.state.to_owned(),
+            in_flight: peer.inflight,
+            in_flight_bytes: peer.inflight_bytes.into(),
+            in_contact: peer.alive,
+            last_contact_ms: heard.map(|(_, nanos)| nanos / 1_000_000),
         }
+    };
+    let happened = |(nanos_ago, entry): &(u64, HistoryEntry)| GroupEvent {
+        ms_ago: nanos_ago / 1_000_000,
+        term: entry.term.0,
+        count: entry.count,
+        what: describe_event(entry.event),
+    };
+    GroupDetails {
+        node: client.node().0,
+        group: status.id.0,
+        core: client.core_of(status.id).map_or(0, |core| core.0),
+        role: role_name(raft.role).to_owned(),
+        term: raft.term.0,
+        leader: raft.leader.0,
+        leader_address: client_address(client, raft.leader).unwrap_or_default(),
+        preferred_leader: status.preferred_leader.0,
+        commit: raft.commit.0,
+        applied: status.applied.0,
+        durable: raft.durable.0,
+        last: raft.last.0,
+        lost: Some(lost(status)),
+        stopped: Some(stopped.map(ToString::to_string)),
+        configuration: configuration(raft),
+        sessions: status.sessions.into(),
+        snapshot: Snapshots {
+            index: status.snapshot.index.0,
+            bytes: status.snapshot.file_bytes,
+            ms_ago: status.snapshot.nanos_ago.map(|nanos| nanos / 1_000_000),
+            log_bytes: status.snapshot.log_bytes,
+            log_first: status.snapshot.log_first.0,
+            busy: status.snapshot.is_busy,
+            failure: status.snapshot.failure.clone(),
+        },
+        transfers: status.transfers.iter().map(transfer).collect(),
+        peers: raft.peers.iter().map(peer).collect(),
+        history: status.history.iter().map(happened).collect(),
     }
 }
 
@@ -525,72 +363,6 @@ fn lost(status: &GroupStatus) -> Option<String> {
     let before = (is_member && status.raft.lost.is_any()).then(|| status.raft.lost.to_string());
     let running = status.unreadable.map(|(first, last)| format!("entries {first} to {last}"));
     before.or(running)
-}
-
-/// A node's client address; `None` if the node is unknown.
-fn client_address(client: &CoreClient, node: NodeId) -> Option<String> {
-    let known = |of: &&PeerAddress| of.node == node;
-    client.nodes().iter().find(known).map(|node| node.client.clone())
-}
-
-/// The machine-readable part of a refusal.
-#[derive(Default, Serialize)]
-struct Refusal {
-    message: String,
-    /// The leader, if known, and where its clients connect.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    leader: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    address: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    retry_ms: Option<u64>,
-    /// The expected and the actual configuration index.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expected: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    actual: Option<u64>,
-}
-
-/// The text of an error: code and JSON.
-fn refusal(client: &CoreClient, error: Error) -> String {
-    let mut refusal = Refusal { message: error.to_string(), ..Refusal::default() };
-    let code = match error {
-        Error::NotLeader { leader } => {
-            refusal.leader = leader.is_some().then_some(leader.0);
-            refusal.address = client_address(client, leader);
-            "NOTLEADER"
-        }
-        Error::Busy { retry_after, .. } => {
-            refusal.retry_ms = Some(retry_after.as_millis() as u64);
-            "BUSY"
-        }
-        Error::BadTransferee { .. } | Error::NobodyToTakeOver => "BADTARGET",
-        Error::TransferTimedOut { .. } => "TIMEOUT",
-        Error::TransferCancelled { .. } => "CANCELLED",
-        Error::TransferElsewhere { leader, .. } => {
-            refusal.leader = leader.is_some().then_some(leader.0);
-            refusal.address = client_address(client, leader);
-            "ELSEWHERE"
-        }
-        Error::MembershipMismatch { expected, actual } => {
-            (refusal.expected, refusal.actual) = (Some(expected.0), Some(actual.0));
-            "MISMATCH"
-        }
-        Error::LearnerBehind { .. } | Error::LearnerUnknown { .. } => "BEHIND",
-        Error::NoQuorum => "NOQUORUM",
-        Error::BadChange(_) => "BADCHANGE",
-        Error::NoSuchGroup => "NOGROUP",
-        Error::Timeout => "TIMEOUT",
-        Error::Indeterminate => "INDETERMINATE",
-        Error::OutOfSpace { .. } => "OUTOFSPACE",
-        Error::SnapshotFailed => "SNAPSHOTFAILED",
-        _ => "ERR",
-    };
-    refused(code, &refusal)
-}
-
-fn refused(code: &str, refusal: &Refusal) -> String {
-    format!("{code} {}", serde_json::to_string(refusal).expect("numbers and strings always serialize"))
 }
 
 /// Finds an unregistered node that the change would add. It would be unreachable, and the group would wait for it.

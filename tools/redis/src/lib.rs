@@ -10,7 +10,7 @@
 //! - `connection`: one client's rights, request order and output buffer. `info` writes INFO and the node's status.
 //! - `context`: the state that connections share, per core and per node. It holds `clients`, `slow_log`, `counters` and the cached
 //!   replies of `cluster`.
-//! - `admin`: the LOGDRIVE commands that operators use to manage groups, nodes and the feature level.
+//! - `admin`: the LOGDRIVE commands that operators use to manage groups, nodes and the feature level. `admin_json` has their replies.
 //! - `script_turns`: the order in which scripts write to a slot.
 //! - `observer`: the interface to the node's monitoring.
 //! - `blocking`: the clients that wait for keys, and how the state machines wake them.
@@ -40,6 +40,8 @@
 //! Deliberately absent: any command that would behave differently from Redis. Those get `-ERR unknown command`.
 
 mod admin;
+#[doc(hidden)]
+pub mod admin_json;
 mod allowance;
 mod backend;
 mod blocking;

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use logdrive_redis::admin_json::Refusal;
 use serde::de::DeserializeOwned;
 
-use crate::admin::client::{Connection, KnownNode, NodeReport, Refusal, RequestError};
+use crate::admin::client::{Connection, KnownNode, NodeReport, RequestError};
 use crate::base::failure::{Exit, Failure};
 
 /// The pause between retries.

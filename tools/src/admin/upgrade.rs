@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logdrive_catalog::LEVEL_WITH_CATALOG;
-use serde::{Deserialize, Serialize};
+use logdrive_redis::admin_json::{UpgradeBlocker, Upgraded};
+use serde::Serialize;
 
 use crate::admin::args::CommonArgs;
-use crate::admin::client::{RequestError, UpgradeBlocker};
+use crate::admin::client::RequestError;
 use crate::admin::cluster::{ClusterClient, Deadline};
 use crate::admin::placement;
 use crate::base::failure::{Exit, Failure};
@@ -74,11 +75,6 @@ struct NodeLevel {
     has_catalog: bool,
 }
 
-#[derive(Debug, Deserialize)]
-struct Upgraded {
-    level: u16,
-}
-
 /// Runs the command and returns its exit code.
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
@@ -107,7 +103,7 @@ fn upgrade(without: &[u32], common: &CommonArgs) -> Result<Exit, Failure> {
     let (level, held_back_by) = match cluster.ask::<Upgraded>(&first.address, &words) {
         Ok(upgraded) => (upgraded.level, Vec::new()),
         Err(RequestError::Refused(refusal)) if refusal.code == "HELDBACK" => {
-            (first.level, refusal.held_back_by)
+            (first.level, refusal.held_back_by.unwrap_or_default())
         }
         Err(RequestError::Refused(refusal)) if refusal.code == "NONODE" => {
             return Err(Failure::with_help(

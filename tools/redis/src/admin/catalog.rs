@@ -4,7 +4,7 @@ use logdrive::runtime::CoreClient;
 use logdrive_catalog::{CatalogService, Command, LEVEL_WITH_CATALOG};
 use serde_json::json as object;
 
-use super::{AdminResult, Refusal, json, refusal, refused};
+use super::reply::{AdminResult, json, refusal, refuse};
 use crate::resp::request::Arguments;
 
 /// An admin request that concerns the catalog.
@@ -49,8 +49,6 @@ pub(super) async fn perform(
     service: Option<&CatalogService>,
     request: CatalogRequest,
 ) -> AdminResult {
-    let refuse =
-        |code, message: &str| refused(code, &Refusal { message: message.to_owned(), ..Refusal::default() });
     let service = service.ok_or_else(|| refuse("NOCATALOG", "this node runs without a catalog"))?;
     if client.level() < LEVEL_WITH_CATALOG {
         return Err(refuse("NOCATALOG", "the cluster has no catalog yet: run `logdrive cluster upgrade`"));

@@ -2,9 +2,9 @@
 
 use logdrive::runtime::{AddNodeError, CoreClient, PeerAddress, RemoveNodeError};
 use logdrive_shard::{GroupId, NodeId};
-use serde::Serialize;
 
-use crate::admin::{AdminResult, json};
+use super::reply::{AdminResult, json, refuse};
+use crate::admin_json::{Addresses, Drained, LedGroups, NodeAdded, NodeRemoved};
 use crate::config::TICK;
 use crate::resp::request::Arguments;
 
@@ -46,46 +46,6 @@ pub(crate) fn parse(
     })
 }
 
-#[derive(Serialize)]
-struct Added {
-    node: u32,
-    added: u32,
-}
-
-#[derive(Serialize)]
-struct Removed {
-    node: u32,
-    removed: u32,
-}
-
-#[derive(Serialize)]
-struct Drained {
-    node: u32,
-    draining: bool,
-}
-
-#[derive(Serialize)]
-struct Groups {
-    node: u32,
-    led: Vec<u64>,
-    with_member: Vec<u64>,
-}
-
-#[derive(Serialize)]
-struct Addresses<'a> {
-    peers: &'a str,
-    clients: &'a str,
-}
-
-#[derive(Serialize)]
-struct NodeRefusal {
-    message: String,
-}
-
-fn refusal(code: &str, message: String) -> String {
-    format!("{code} {}", serde_json::to_string(&NodeRefusal { message }).expect("strings always serialize"))
-}
-
 /// Executes a request and returns its reply.
 pub(crate) async fn perform(client: &CoreClient, request: NodeRequest) -> AdminResult {
     let me = client.node().0;
@@ -96,24 +56,24 @@ pub(crate) async fn perform(client: &CoreClient, request: NodeRequest) -> AdminR
         }
         NodeRequest::Add(address) => {
             let added = address.node.0;
-            client.add_node(address).await.map_err(|error| refusal(code_of_add(error), error.to_string()))?;
+            client.add_node(address).await.map_err(|error| refuse(code_of_add(error), error.to_string()))?;
             wait_for_frontends(client).await;
-            Ok(json(&Added { node: me, added }))
+            Ok(json(&NodeAdded { node: me, added }))
         }
         NodeRequest::Remove(node) => {
             let removed = client.remove_node(node).await;
-            removed.map_err(|error| refusal(code_of_remove(&error), error.to_string()))?;
+            removed.map_err(|error| refuse(code_of_remove(&error), error.to_string()))?;
             wait_for_frontends(client).await;
-            Ok(json(&Removed { node: me, removed: node.0 }))
+            Ok(json(&NodeRemoved { node: me, removed: node.0 }))
         }
         NodeRequest::Addresses(node) => match client.nodes().iter().find(|known| known.node == node) {
-            Some(known) => Ok(json(&Addresses { peers: &known.peer, clients: &known.client })),
-            None => Err(refusal("NONODE", format!("there is no node {node}"))),
+            Some(known) => Ok(json(&Addresses { peers: known.peer.clone(), clients: known.client.clone() })),
+            None => Err(refuse("NONODE", format!("there is no node {node}"))),
         },
         NodeRequest::Groups(node) => {
             let groups = client.led_groups(node).await;
             let ids = |groups: Vec<GroupId>| groups.into_iter().map(|group| group.0).collect();
-            Ok(json(&Groups { node: me, led: ids(groups.led), with_member: ids(groups.with_member) }))
+            Ok(json(&LedGroups { node: me, led: ids(groups.led), with_member: ids(groups.with_member) }))
         }
     }
 }

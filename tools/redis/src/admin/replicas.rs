@@ -1,14 +1,8 @@
 //! `LOGDRIVE GROUP REPLICAS`: the replicas on this node, with what `logdrive doctor` needs before it asks for digests.
 
 use logdrive::runtime::{CoreClient, Scope};
-use serde::Serialize;
 
-#[derive(Serialize)]
-pub(crate) struct Replica {
-    group: u64,
-    term: u64,
-    state_bytes: u64,
-}
+use crate::admin_json::Replica;
 
 pub(crate) async fn list(client: &CoreClient) -> Vec<Replica> {
     let cores = client.measure(Scope::Groups).await.cores.into_iter();

@@ -1,6 +1,5 @@
 //! `LOGDRIVE GROUP SLOTS`: the hash slots of this node's replicas, as far as they have applied their logs. It needs no leader.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use logdrive::api::{Completions, ReadPolicy};
@@ -8,24 +7,13 @@ use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
 use logdrive::runtime::CoreClient;
 use logdrive_catalog::{CATALOG_GROUPS, CatalogService};
 use logdrive_shard::{GroupId, LogIndex};
-use serde::Serialize;
+
+use crate::admin_json::NodeSlots;
 
 const LOCAL: ReadPolicy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
 
-#[derive(Default, Serialize)]
-pub(super) struct Slots {
-    /// The number of configured groups.
-    groups: u64,
-    /// The replicas that were part of a split: the first slot, the end, and the group that begins there or 0.
-    split: BTreeMap<u64, (u16, u16, u64)>,
-    /// All replicas, with the last index that each has applied; 0 if it cannot be read at present.
-    applied: BTreeMap<u64, u64>,
-    /// The groups that this node has heard of and that were created or split off, with their first slots.
-    heard_of: BTreeMap<u64, Option<u16>>,
-}
-
-pub(super) async fn list(client: &CoreClient, catalog: Option<&CatalogService>) -> Slots {
-    let mut slots = Slots { groups: client.groups(), ..Slots::default() };
+pub(super) async fn list(client: &CoreClient, catalog: Option<&CatalogService>) -> NodeSlots {
+    let mut slots = NodeSlots { groups: client.groups(), ..NodeSlots::default() };
     let groups = client.group_list().await;
     slots.applied = groups.iter().map(|group| (group.id.0, group.applied.0)).collect();
     let groups: Vec<GroupId> =

@@ -3,7 +3,7 @@
 use logdrive::api::CorrectTimeError;
 use logdrive::runtime::CoreClient;
 
-use super::{AdminResult, Refusal, json, refused};
+use super::reply::{AdminResult, json, refuse};
 use crate::resp::request::Arguments;
 
 /// Parses the option. Returns whether the time may go forward.
@@ -24,5 +24,5 @@ pub(super) async fn perform(client: &CoreClient, may_advance: bool) -> AdminResu
         CorrectTimeError::Behind { .. } => "FORWARD",
         _ => "ERR",
     };
-    Err(refused(code, &Refusal { message: error.to_string(), ..Refusal::default() }))
+    Err(refuse(code, error.to_string()))
 }

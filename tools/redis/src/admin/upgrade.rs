@@ -2,9 +2,9 @@
 
 use logdrive::runtime::{BlockingNode, CoreClient, UpgradeError};
 use logdrive_shard::NodeId;
-use serde::Serialize;
 
-use crate::admin::AdminResult;
+use super::reply::{AdminResult, json, refused};
+use crate::admin_json::{Refusal, UpgradeBlocker, Upgraded};
 use crate::resp::request::{Arguments, decimal};
 
 /// Parses the node ids after WITHOUT.
@@ -20,38 +20,21 @@ pub(crate) fn parse(arguments: Arguments<'_>) -> Result<Vec<NodeId>, String> {
     nodes.ok_or_else(|| "ERR the node ids after WITHOUT must be positive integers".to_owned())
 }
 
-#[derive(Serialize)]
-struct Upgraded {
-    node: u32,
-    level: u16,
-}
-
-#[derive(Serialize)]
-struct UpgradeRefusal {
-    message: String,
-    held_back_by: Vec<BlockerReply>,
-}
-
-#[derive(Serialize)]
-struct BlockerReply {
-    node: u32,
-    reason: String,
-}
-
 /// Raises the level, or reports the nodes that block it.
 pub(crate) async fn perform(client: &CoreClient, without: &[NodeId]) -> AdminResult {
     let level = client.upgrade(without).await.map_err(|error| refusal(&error))?;
-    let upgraded = Upgraded { node: client.node().0, level };
-    Ok(serde_json::to_vec(&upgraded).expect("numbers always serialize"))
+    Ok(json(&Upgraded { node: client.node().0, level }))
 }
 
 fn refusal(error: &UpgradeError) -> String {
-    let holder = |held: &BlockingNode| BlockerReply { node: held.node.0, reason: held.to_string() };
+    let holder = |held: &BlockingNode| UpgradeBlocker { node: held.node.0, reason: held.to_string() };
     let (code, held_back_by) = match error {
         UpgradeError::Blocked { nodes } => ("HELDBACK", nodes.iter().map(holder).collect()),
         UpgradeError::NoSuchNode { .. } => ("NONODE", Vec::new()),
         _ => ("ERR", Vec::new()),
     };
-    let refusal = UpgradeRefusal { message: error.to_string(), held_back_by };
-    format!("{code} {}", serde_json::to_string(&refusal).expect("numbers and strings always serialize"))
+    refused(
+        code,
+        &Refusal { message: error.to_string(), held_back_by: Some(held_back_by), ..Refusal::default() },
+    )
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logdrive::api::ClockStatus;
+use logdrive_redis::admin_json::Refusal;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -168,50 +169,15 @@ impl From<redis::RedisError> for RequestError {
     }
 }
 
-/// Why a node refused an admin request.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize, thiserror::Error)]
-#[serde(default)]
-#[error("{message}")]
-pub(crate) struct Refusal {
-    /// `NOTLEADER`, `BUSY` and so on.
-    pub(crate) code: String,
-    /// A human-readable explanation.
-    pub(crate) message: String,
-    /// The leader, if it is known, and where its clients connect.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) leader: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) address: Option<String>,
-    /// How long to wait before retrying.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) retry_ms: Option<u64>,
-    /// The expected and the current configuration index.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) expected: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) actual: Option<u64>,
-    /// The nodes that block the upgrade.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) held_back_by: Vec<UpgradeBlocker>,
-}
-
-/// A node that blocks an upgrade.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) struct UpgradeBlocker {
-    pub(crate) node: u32,
-    /// Includes the remedy.
-    pub(crate) reason: String,
-}
-
-impl Refusal {
-    /// Parses an error reply's code and body. Returns `None` if the body is not an admin refusal.
-    fn parse(code: &str, rest: &str) -> Option<Refusal> {
-        let refusal = match code {
-            "NOPERM" => Refusal { message: rest.to_owned(), ..Refusal::default() },
-            _ => serde_json::from_str(rest).ok()?,
-        };
-        Some(Refusal { code: code.to_owned(), ..refusal })
-    }
+/// Parses an error reply's code and body. Returns `None` if the body is not an admin refusal.
+fn parse_refusal(code: &str, rest: &str) -> Option<Refusal> {
+    let refusal = match code {
+        "NOPERM" => Refusal { message: rest.to_owned(), ..Refusal::default() },
+        _ => serde_json::from_str(rest).ok()?,
+    };
+    // `--json` omits an empty list.
+    let held_back_by = refusal.held_back_by.filter(|nodes| !nodes.is_empty());
+    Some(Refusal { code: code.to_owned(), held_back_by, ..refusal })
 }
 
 /// A connection to one node.
@@ -242,8 +208,7 @@ impl Connection {
     /// Sends an admin request. `words` are the arguments after `LOGDRIVE`.
     pub(crate) fn ask<T: DeserializeOwned>(&mut self, words: &[String]) -> Result<T, RequestError> {
         let json: String = redis::cmd("LOGDRIVE").arg(words).query(&mut self.inner).map_err(|error| {
-            let refusal =
-                error.code().zip(error.detail()).and_then(|(code, rest)| Refusal::parse(code, rest));
+            let refusal = error.code().zip(error.detail()).and_then(|(code, rest)| parse_refusal(code, rest));
             refusal.map_or_else(|| error.into(), |refusal| RequestError::Refused(Box::new(refusal)))
         })?;
         serde_json::from_str(&json).map_err(|error| RequestError::BadReply(format!("{error} in {json:.200}")))

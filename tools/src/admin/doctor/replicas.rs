@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
+use logdrive_redis::admin_json::{Digest, GroupDetails, Replica};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 use super::RECHECK_DELAY;
 use crate::admin::client::{Connection, RequestError};
@@ -45,24 +46,6 @@ impl Digests {
             }
         }
     }
-}
-
-#[derive(Deserialize)]
-struct Row {
-    group: u64,
-    term: u64,
-    state_bytes: u64,
-}
-
-#[derive(Deserialize)]
-struct GroupDetails {
-    term: u64,
-}
-
-#[derive(Deserialize)]
-struct Digest {
-    applied: u64,
-    digest: String,
 }
 
 /// By node.
@@ -117,7 +100,7 @@ pub(super) fn compare(
     let mut groups: BTreeMap<u64, Terms> = BTreeMap::new();
     let mut large = BTreeSet::new();
     for (node, rows) in
-        nodes.ask(|_, connection| connection.ask::<Vec<Row>>(&["GROUP", "REPLICAS"].map(str::to_owned)))
+        nodes.ask(|_, connection| connection.ask::<Vec<Replica>>(&["GROUP", "REPLICAS"].map(str::to_owned)))
     {
         for row in rows {
             groups.entry(row.group).or_default().insert(node, row.term);

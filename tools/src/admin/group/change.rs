@@ -1,9 +1,9 @@
 //! Membership changes. Each step is planned from the configuration just read, and is conditional on that configuration's index.
 
-use serde::{Deserialize, Serialize};
+use logdrive_redis::admin_json::{Changed, Configuration, GroupDetails, Refusal};
+use serde::Serialize;
 
-use super::show::{Configuration, GroupDetails, leader_view};
-use crate::admin::client::Refusal;
+use super::show::leader_view;
 use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
 
 /// The desired end state.
@@ -42,11 +42,6 @@ pub(super) struct ChangeOptions {
 pub(super) struct ChangeResult {
     pub(super) leader: u32,
     pub(super) configuration: Configuration,
-}
-
-#[derive(Deserialize)]
-struct ChangeReply {
-    index: u64,
 }
 
 /// The next action towards a goal.
@@ -197,7 +192,7 @@ fn ask(
     (word, nodes): (&str, &[u64]),
     expected: u64,
     options: ChangeOptions,
-) -> Result<ChangeReply, AdminError> {
+) -> Result<Changed, AdminError> {
     let mut request = words(&["GROUP", word], &[&[group], nodes].concat());
     request.extend(words(&["EXPECT"], &[expected]));
     request.extend(options.force.then(|| "FORCE".to_owned()));

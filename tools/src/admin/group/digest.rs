@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use serde::{Deserialize, Serialize};
+use logdrive_redis::admin_json::{Configuration, Digest, GroupDetails};
+use serde::Serialize;
 
 use super::selected_groups;
-use super::show::{self, Configuration, GroupDetails};
+use super::show;
 use crate::admin::args::CommonArgs;
 use crate::admin::cluster::{ClusterClient, Deadline, words};
 use crate::base::failure::{Exit, Failure};
@@ -16,13 +17,6 @@ use crate::base::output::to_json;
 
 /// How many applied indexes are remembered for a group whose members never line up.
 const INDEXES_MAX: usize = 64;
-
-/// A node's reply.
-#[derive(Deserialize)]
-struct Digest {
-    applied: u64,
-    digest: String,
-}
 
 /// The result of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -90,7 +84,7 @@ impl DigestSamples {
         for (node, (applied, address)) in at {
             let known = self.digests.get(&applied).is_some_and(|digests| digests.contains_key(&node));
             let digest = || cluster.ask::<Digest>(&address, &words(&["GROUP", "DIGEST"], &[group]));
-            if let Some(Ok(Digest { applied, digest })) = (!known).then(digest) {
+            if let Some(Ok(Digest { applied, digest, .. })) = (!known).then(digest) {
                 self.add(node, applied, digest);
             }
         }

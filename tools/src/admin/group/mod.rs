@@ -6,10 +6,10 @@ mod show;
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use logdrive_redis::admin_json::{Cancelled, Configuration, LeaderReply, Refusal, Snapshot};
+use serde::Serialize;
 
 use crate::admin::args::{CommonArgs, Wait, node_number};
-use crate::admin::client::Refusal;
 use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
 use crate::admin::placement;
 use crate::base::failure::{Exit, Failure};
@@ -18,7 +18,6 @@ use crate::base::output;
 use crate::base::output::to_json;
 pub(crate) use change::replace_member;
 use change::{ChangeOptions, Goal};
-use show::Configuration;
 
 /// How long a change is retried without `--wait`, for example while a leader is new or a learner is behind.
 const CHANGE_S: u64 = 10;
@@ -194,19 +193,6 @@ struct Outcomes {
     groups: Vec<Outcome>,
 }
 
-/// The answer to TRANSFER and CAMPAIGN.
-#[derive(Deserialize)]
-struct LeaderReply {
-    leader: u32,
-}
-
-/// The answer to TRANSFER ... CANCEL.
-#[derive(Deserialize)]
-struct CancelReply {
-    leader: u32,
-    cancelled: u32,
-}
-
 /// Runs the command and returns its exit code.
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
@@ -324,12 +310,12 @@ struct Done {
     #[serde(skip_serializing_if = "Option::is_none")]
     configuration: Option<Configuration>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    snapshots: Vec<SnapshotReply>,
+    snapshots: Vec<TakenSnapshot>,
 }
 
 /// A snapshot of a group on a node.
-#[derive(Debug, Deserialize, Serialize)]
-struct SnapshotReply {
+#[derive(Debug, Serialize)]
+struct TakenSnapshot {
     node: u32,
     index: u64,
 }
@@ -432,7 +418,7 @@ fn transfer(
 fn cancel_transfer(cluster: &mut ClusterClient, group: u64) -> Result<Done, AdminError> {
     let mut words = words(&["GROUP", "TRANSFER"], &[group]);
     words.push("CANCEL".to_owned());
-    let answer = cluster.ask_leader::<CancelReply>(&words, Deadline::after(Duration::ZERO))?;
+    let answer = cluster.ask_leader::<Cancelled>(&words, Deadline::after(Duration::ZERO))?;
     let cancelled = (answer.cancelled > 0).then_some(answer.cancelled);
     Ok(Done { leader: Some(answer.leader), cancelled, ..Done::default() })
 }
@@ -461,8 +447,8 @@ fn snapshot(cluster: &mut ClusterClient, group: u64, addresses: &[String]) -> Re
     let words = words(&["GROUP", "SNAPSHOT"], &[group]);
     let mut done = Done::default();
     for address in addresses {
-        match cluster.ask::<SnapshotReply>(address, &words) {
-            Ok(taken) => done.snapshots.push(taken),
+        match cluster.ask(address, &words) {
+            Ok(Snapshot { node, index, .. }) => done.snapshots.push(TakenSnapshot { node, index }),
             Err(crate::admin::client::RequestError::Refused(refusal))
                 if addresses.len() > 1 && refusal.code == "NOGROUP" => {}
             Err(crate::admin::client::RequestError::Refused(refusal)) => {

@@ -5,8 +5,9 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use logdrive_catalog::Catalog;
+use logdrive_redis::admin_json::{GroupDetails, GroupEvent, GroupList, GroupRow, Peer, Snapshots, Transfer};
+use serde::Serialize;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
 
 use super::selected_groups;
 use crate::admin::args::CommonArgs;
@@ -20,16 +21,8 @@ use crate::base::output::{listed, to_json};
 /// How long to search for a group's leader before falling back to another member's view.
 const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
 
-#[derive(Deserialize)]
-struct NodeList {
-    node: u32,
-    groups: Vec<Row>,
-}
-
-/// One group in a list. Unknown fields are ignored and missing ones take defaults, so the tools work with nodes of other
-/// versions.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
+/// One group in the printed list.
+#[derive(Clone, Debug, Default, Serialize)]
 struct Row {
     group: u64,
     /// The node that reported this row: the leader, if one is known.
@@ -60,15 +53,17 @@ pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     let mut catalog = None;
     let mut nodes_unreachable = Vec::new();
     for address in cluster.addresses() {
-        match cluster.ask::<NodeList>(&address, &words(&["GROUP", "LIST"], &[])) {
+        match cluster.ask::<GroupList>(&address, &words(&["GROUP", "LIST"], &[])) {
             Ok(list) => {
                 if catalog.is_none() {
                     catalog = cluster
                         .ask::<(Catalog, IgnoredAny)>(&address, &words(&["CATALOG", "SHOW"], &[]))
                         .ok();
                 }
-                for row in list.groups {
-                    let row = Row { node: list.node, ..row };
+                let node = list.node;
+                for GroupRow { group, role, term, leader, commit, applied, last } in list.groups {
+                    let row =
+                        Row { group, node, role, term, leader, commit, applied, last, ..Row::default() };
                     let rank = |row: &Row| (row.term, row.leader == row.node);
                     let known = best.entry(row.group).or_insert_with(|| row.clone());
                     if rank(&row) > rank(known) {
@@ -110,108 +105,16 @@ impl List {
     }
 }
 
-/// A group as one node sees it.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(super) struct GroupDetails {
-    pub(super) node: u32,
-    pub(super) group: u64,
-    core: u16,
-    role: String,
-    term: u64,
-    pub(super) leader: u32,
-    leader_address: String,
-    preferred_leader: u32,
-    pub(super) commit: u64,
-    pub(super) applied: u64,
-    durable: u64,
-    pub(super) last: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    lost: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    stopped: Option<String>,
-    pub(super) configuration: Configuration,
-    sessions: u64,
-    snapshot: Snapshots,
-    transfers: Vec<Transfer>,
-    pub(super) peers: Vec<Peer>,
-    history: Vec<GroupEvent>,
-}
-
-/// The group's snapshots on the node.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-struct Snapshots {
-    index: u64,
-    bytes: u64,
-    ms_ago: Option<u64>,
-    log_bytes: u64,
-    log_first: u64,
-    busy: bool,
-    failure: Option<String>,
-}
-
-/// A snapshot transfer to or from another node.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-struct Transfer {
-    peer: u32,
-    outgoing: bool,
-    step: String,
-    index: u64,
-    bytes: u64,
-    bytes_total: u64,
-}
-
-impl Transfer {
-    fn text(&self) -> String {
-        let Transfer { peer, step, index, bytes, bytes_total, .. } = self;
-        let way = if self.outgoing { "to" } else { "from" };
-        match bytes_total {
-            0 => format!("a snapshot {way} node {peer} is {step}"),
-            total => format!(
-                "a snapshot of entry {index} {way} node {peer} is {step}: {bytes} of {total} bytes ({} %)",
-                bytes.saturating_mul(100) / total
-            ),
-        }
+fn transfer_text(transfer: &Transfer) -> String {
+    let Transfer { peer, step, index, bytes, bytes_total, .. } = transfer;
+    let way = if transfer.outgoing { "to" } else { "from" };
+    match bytes_total {
+        0 => format!("a snapshot {way} node {peer} is {step}"),
+        total => format!(
+            "a snapshot of entry {index} {way} node {peer} is {step}: {bytes} of {total} bytes ({} %)",
+            bytes.saturating_mul(100) / total
+        ),
     }
-}
-
-/// An event in a member's history.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-struct GroupEvent {
-    ms_ago: u64,
-    term: u64,
-    count: u32,
-    what: String,
-}
-
-/// A group's membership.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(default)]
-pub(super) struct Configuration {
-    pub(super) index: u64,
-    pub(super) voters: Vec<u32>,
-    pub(super) outgoing: Vec<u32>,
-    pub(super) learners: Vec<u32>,
-    pub(super) learners_next: Vec<u32>,
-    pub(super) settled: bool,
-}
-
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(super) struct Peer {
-    pub(super) node: u32,
-    kind: String,
-    #[serde(rename = "match")]
-    pub(super) matched: u64,
-    next: u64,
-    state: String,
-    in_flight: u32,
-    in_flight_bytes: u64,
-    pub(super) in_contact: bool,
-    last_contact_ms: Option<u64>,
 }
 
 /// Shows each of the groups.
@@ -234,11 +137,8 @@ pub(super) fn show(groups: &Groups, node: Option<u32>, common: &CommonArgs) -> R
         })?);
     }
     let is_healthy = all.iter().all(|shown| shown.leader != 0);
-    let text = if common.json {
-        to_json(&all)?
-    } else {
-        all.iter().map(GroupDetails::text).collect::<Vec<_>>().join("\n")
-    };
+    let text =
+        if common.json { to_json(&all)? } else { all.iter().map(group_text).collect::<Vec<_>>().join("\n") };
     output::print(&text)?;
     Ok(if is_healthy { Exit::Done } else { Exit::Unhealthy })
 }
@@ -287,94 +187,73 @@ pub(super) fn leader_view(
     }
 }
 
-impl GroupDetails {
-    fn text(&self) -> String {
-        let GroupDetails { group, node, core, role, term, leader, preferred_leader, .. } = self;
-        let mut text = format!("group {group} on node {node} (core {core}): {role} in term {term}, ");
-        let _ = match leader {
-            0 => writeln!(text, "no leader is known (preferred: node {preferred_leader})"),
-            _ => writeln!(text, "led by node {leader} (preferred: node {preferred_leader})"),
-        };
-        let GroupDetails { commit, applied, durable, last, sessions, .. } = self;
+fn group_text(shown: &GroupDetails) -> String {
+    let GroupDetails { group, node, core, role, term, leader, preferred_leader, .. } = shown;
+    let mut text = format!("group {group} on node {node} (core {core}): {role} in term {term}, ");
+    let _ = match leader {
+        0 => writeln!(text, "no leader is known (preferred: node {preferred_leader})"),
+        _ => writeln!(text, "led by node {leader} (preferred: node {preferred_leader})"),
+    };
+    let GroupDetails { commit, applied, durable, last, sessions, .. } = shown;
+    let _ = writeln!(
+        text,
+        "commit {commit}, applied {applied}, durable {durable}, last {last}; {sessions} sessions"
+    );
+    if let Some(Some(lost)) = &shown.lost {
+        let _ = writeln!(text, "lost from its disk: {lost}; the other members will repair this if they can");
+    }
+    if let Some(Some(stopped)) = &shown.stopped {
         let _ = writeln!(
             text,
-            "commit {commit}, applied {applied}, durable {durable}, last {last}; {sessions} sessions"
+            "stopped: {stopped}; it resumes after a restart, once the store works or the version can apply that entry"
         );
-        if let Some(lost) = &self.lost {
-            let _ =
-                writeln!(text, "lost from its disk: {lost}; the other members will repair this if they can");
-        }
-        if let Some(stopped) = &self.stopped {
-            let _ = writeln!(
-                text,
-                "stopped: {stopped}; it resumes after a restart, once the store works or the version can apply that entry"
-            );
-        }
-        let Snapshots { index, bytes, log_bytes, log_first, .. } = self.snapshot;
-        let _ = match index {
-            0 => write!(text, "no snapshot"),
-            _ => write!(text, "snapshot of entry {index} ({bytes} bytes)"),
-        };
-        let ago = self.snapshot.ms_ago.map(|ms| format!(", {:.1} s ago", ms as f64 / 1000.0));
-        let busy = if self.snapshot.busy { "; another is in progress" } else { "" };
-        let failure = self.snapshot.failure.as_ref().map(|why| format!("; the last one failed: {why}"));
-        let _ = writeln!(
-            text,
-            "{}; the log begins at {log_first}, with {log_bytes} bytes not covered by a snapshot{busy}{}",
-            ago.unwrap_or_default(),
-            failure.unwrap_or_default()
-        );
-        for transfer in &self.transfers {
-            let _ = writeln!(text, "{}", transfer.text());
-        }
-        let _ = writeln!(text, "configuration at index {}: {}", self.configuration.index, self.configuration);
-        let heads = ["peer", "kind", "match", "next", "state", "in flight", "bytes", "last contact"];
-        let mut rows = vec![heads.map(str::to_owned).to_vec()];
-        rows.extend(self.peers.iter().map(Peer::row));
-        text += &output::align(&rows);
-        for GroupEvent { ms_ago, term, count, what } in &self.history {
-            let often = if *count > 1 { format!(" ({count} times)") } else { String::new() };
-            let _ = writeln!(text, "{:.3} s ago, term {term}: {what}{often}", *ms_ago as f64 / 1000.0);
-        }
-        text
     }
+    let Snapshots { index, bytes, log_bytes, log_first, .. } = shown.snapshot;
+    let _ = match index {
+        0 => write!(text, "no snapshot"),
+        _ => write!(text, "snapshot of entry {index} ({bytes} bytes)"),
+    };
+    let ago = shown.snapshot.ms_ago.map(|ms| format!(", {:.1} s ago", ms as f64 / 1000.0));
+    let busy = if shown.snapshot.busy { "; another is in progress" } else { "" };
+    let failure = shown.snapshot.failure.as_ref().map(|why| format!("; the last one failed: {why}"));
+    let _ = writeln!(
+        text,
+        "{}; the log begins at {log_first}, with {log_bytes} bytes not covered by a snapshot{busy}{}",
+        ago.unwrap_or_default(),
+        failure.unwrap_or_default()
+    );
+    for transfer in &shown.transfers {
+        let _ = writeln!(text, "{}", transfer_text(transfer));
+    }
+    let _ = writeln!(text, "configuration at index {}: {}", shown.configuration.index, shown.configuration);
+    let heads = ["peer", "kind", "match", "next", "state", "in flight", "bytes", "last contact"];
+    let mut rows = vec![heads.map(str::to_owned).to_vec()];
+    rows.extend(shown.peers.iter().map(peer_row));
+    text += &output::align(&rows);
+    for GroupEvent { ms_ago, term, count, what } in &shown.history {
+        let often = if *count > 1 { format!(" ({count} times)") } else { String::new() };
+        let _ = writeln!(text, "{:.3} s ago, term {term}: {what}{often}", *ms_ago as f64 / 1000.0);
+    }
+    text
 }
 
-impl std::fmt::Display for Configuration {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let list = |nodes: &[u32]| nodes.iter().map(u32::to_string).collect::<Vec<_>>().join(" ");
-        write!(f, "voters {}", list(&self.voters))?;
-        let others = [
-            ("outgoing", &self.outgoing),
-            ("learners", &self.learners),
-            ("future learners", &self.learners_next),
-        ];
-        for (name, nodes) in others.into_iter().filter(|(_, nodes)| !nodes.is_empty()) {
-            write!(f, "; {name} {}", list(nodes))?;
-        }
-        if self.settled { Ok(()) } else { f.write_str(" (change in progress)") }
-    }
-}
-
-impl Peer {
-    fn row(&self) -> Vec<String> {
-        let contact = match (self.in_contact, self.last_contact_ms) {
-            (true, Some(ms)) => format!("{ms} ms ago"),
-            (false, Some(ms)) => format!("{ms} ms ago, out of contact"),
-            (_, None) => "never on this connection".to_owned(),
-        };
-        let or_dash = |known: bool, text: String| if known { text } else { "-".to_owned() };
-        // Only the leader tracks its peers' progress.
-        let leads = !self.state.is_empty();
-        vec![
-            self.node.to_string(),
-            self.kind.clone(),
-            or_dash(leads, self.matched.to_string()),
-            or_dash(leads, self.next.to_string()),
-            or_dash(leads, self.state.clone()),
-            or_dash(leads, self.in_flight.to_string()),
-            or_dash(leads, self.in_flight_bytes.to_string()),
-            contact,
-        ]
-    }
+fn peer_row(peer: &Peer) -> Vec<String> {
+    let contact = match (peer.in_contact, peer.last_contact_ms) {
+        (true, Some(ms)) => format!("{ms} ms ago"),
+        (false, Some(ms)) => format!("{ms} ms ago, out of contact"),
+        (_, None) => "never on this connection".to_owned(),
+    };
+    let or_dash = |known: bool, text: String| if known { text } else { "-".to_owned() };
+    // Only the leader tracks its peers' progress.
+    let leads = !peer.state.is_empty();
+    vec![
+        peer.node.to_string(),
+        peer.kind.clone(),
+        or_dash(leads, peer.matched.to_string()),
+        or_dash(leads, peer.next.to_string()),
+        or_dash(leads, peer.state.clone()),
+        or_dash(leads, peer.in_flight.to_string()),
+        or_dash(leads, peer.in_flight_bytes.to_string()),
+        contact,
+    ]
 }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
+use logdrive_redis::admin_json::NodeAdded;
+use serde::Serialize;
 
 use crate::admin::args::CommonArgs;
 use crate::admin::client::RequestError;
@@ -25,11 +26,6 @@ pub(super) struct Added {
     pub(super) errors: Vec<String>,
 }
 
-#[derive(Debug, Deserialize)]
-struct AddedTo {
-    node: u32,
-}
-
 pub(super) fn add(node: u32, peers: &str, clients: &str, common: &CommonArgs) -> Result<Exit, Failure> {
     check_distinct(node, peers, clients)?;
     let added = register(&mut common.cluster()?, node, peers, clients)?;
@@ -46,7 +42,7 @@ pub(super) fn register(
     let request = ["NODE", "ADD", &node.to_string(), peers, clients].map(str::to_owned);
     let mut added = Added { node, known_to: BTreeSet::new(), errors: Vec::new() };
     for address in cluster.addresses() {
-        match cluster.ask::<AddedTo>(&address, &request) {
+        match cluster.ask::<NodeAdded>(&address, &request) {
             Ok(to) => _ = added.known_to.insert(to.node),
             // The other nodes would refuse it too.
             Err(RequestError::Refused(refusal)) if refusal.code == "BADNODE" && added.known_to.is_empty() => {

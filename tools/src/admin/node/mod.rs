@@ -5,7 +5,8 @@ mod can_stop;
 mod remove;
 mod replace;
 
-use serde::{Deserialize, Serialize};
+use logdrive_redis::admin_json::Drained;
+use serde::Serialize;
 
 use self::add::address;
 use crate::admin::args::{CommonArgs, Wait, node_number};
@@ -96,12 +97,11 @@ pub(crate) enum Command {
     },
 }
 
-#[derive(Debug, Deserialize, Serialize)]
-struct Drained {
-    node: u32,
-    draining: bool,
+#[derive(Debug, Serialize)]
+struct DrainProgress {
+    #[serde(flatten)]
+    reply: Drained,
     /// Groups it still leads.
-    #[serde(default)]
     leaders: u64,
 }
 
@@ -129,7 +129,8 @@ fn drain(node: u32, undo: bool, wait: &Wait, common: &CommonArgs) -> Result<Exit
     let mut cluster = common.cluster()?;
     let address = cluster.address_of(node)?;
     let words = words(if undo { &["NODE", "DRAIN", "UNDO"] } else { &["NODE", "DRAIN"] }, &[]);
-    let mut drained: Drained = cluster.ask(&address, &words).map_err(|error| unhealthy(&address, &error))?;
+    let reply = cluster.ask(&address, &words).map_err(|error| unhealthy(&address, &error))?;
+    let mut drained = DrainProgress { reply, leaders: 0 };
     // `--undo` does not wait: the other nodes return leadership in their own time.
     loop {
         let status = cluster.status(&address).map_err(|error| unhealthy(&address, &error))?;
@@ -155,10 +156,10 @@ fn drain(node: u32, undo: bool, wait: &Wait, common: &CommonArgs) -> Result<Exit
     Ok(if undo || drained.leaders == 0 || wait.wait.is_none() { Exit::Done } else { Exit::TimedOut })
 }
 
-impl Drained {
+impl DrainProgress {
     fn text(&self) -> String {
-        let Drained { node, leaders, .. } = self;
-        match (self.draining, leaders) {
+        let DrainProgress { reply: Drained { node, draining }, leaders } = self;
+        match (draining, leaders) {
             (true, 0) => format!("node {node} is drained: it leads no groups\n"),
             (true, _) => format!("node {node} is draining: it still leads {leaders} groups\n"),
             (false, _) => format!("node {node} is no longer drained and can lead again\n"),

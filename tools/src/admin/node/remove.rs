@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use logdrive::node::LEVEL_WITH_REMOVALS;
 use logdrive_catalog::CATALOG_GROUPS;
-use serde::{Deserialize, Serialize};
+use logdrive_redis::admin_json::{LedGroups, NodeRemoved};
+use serde::Serialize;
 
 use super::add::name_nodes;
 use crate::admin::args::CommonArgs;
@@ -28,18 +29,6 @@ pub(super) struct Removed {
     forgotten_by: BTreeSet<u32>,
     /// Nodes that have not, and why.
     errors: Vec<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct RemovedFrom {
-    node: u32,
-}
-
-/// The answer to `NODE GROUPS`.
-#[derive(Debug, Deserialize)]
-struct GroupsReply {
-    led: Vec<u64>,
-    with_member: Vec<u64>,
 }
 
 pub(super) fn remove(node: u32, common: &CommonArgs) -> Result<Exit, Failure> {
@@ -77,7 +66,7 @@ pub(super) fn try_remove(node: u32, common: &CommonArgs) -> Result<Removed, Fail
     let deadline = Deadline::after(ELECTION_WAIT);
     for KnownNode { address, .. } in others {
         let answer = loop {
-            match cluster.ask::<RemovedFrom>(&address, &request) {
+            match cluster.ask::<NodeRemoved>(&address, &request) {
                 // No leader lists the node, so this one's replicas are behind.
                 Err(RequestError::Refused(refusal)) if refusal.code == "MEMBER" && deadline.pause() => {}
                 answer => break answer,
@@ -158,8 +147,8 @@ impl Memberships {
     fn ask(&mut self, cluster: &mut ClusterClient, node: u32, nodes: &[KnownNode]) {
         let request = ["NODE", "GROUPS", &node.to_string()].map(str::to_owned);
         for KnownNode { node: asked, address } in nodes {
-            match cluster.ask::<GroupsReply>(address, &request) {
-                Ok(GroupsReply { led, with_member }) => {
+            match cluster.ask::<LedGroups>(address, &request) {
+                Ok(LedGroups { led, with_member, .. }) => {
                     led.iter().for_each(|group| _ = self.unknown.remove(group));
                     self.lacks_catalog &= !led.iter().any(|group| CATALOG_GROUPS.contains(group));
                     self.with_member.extend(with_member);

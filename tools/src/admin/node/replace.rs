@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logdrive_catalog::CATALOG_GROUPS;
+use logdrive_redis::admin_json::{Addresses, LedGroups};
 use serde::{Deserialize, Serialize};
 
 use super::add::{address, check_distinct, register};
@@ -37,13 +38,6 @@ pub(crate) struct Args {
     wait: u32,
     #[command(flatten)]
     common: CommonArgs,
-}
-
-/// The answer to `NODE ADDRESSES`.
-#[derive(Deserialize)]
-struct Addresses {
-    peers: String,
-    clients: String,
 }
 
 #[derive(Serialize)]
@@ -82,7 +76,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
 
 /// Whether the node at `--addr` is the new one, and has not learned the cluster's feature level.
 fn is_newcomer(cluster: &mut ClusterClient, Args { new, common, .. }: &Args) -> bool {
-    let asked = cluster.ask::<Responder>(&common.addr, &words(&["NODE", "GROUPS"], &[(*new).into()]));
+    let asked = cluster.ask::<LedGroups>(&common.addr, &words(&["NODE", "GROUPS"], &[(*new).into()]));
     asked.is_ok_and(|asked| asked.node == *new) && check_level(cluster, common).is_err()
 }
 

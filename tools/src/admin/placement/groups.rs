@@ -8,7 +8,7 @@ use std::time::Duration;
 use logdrive::api::MERGE_BYTES_MAX;
 use logdrive::kv::slots::SLOTS;
 use logdrive_catalog::{CATALOG_GROUPS, Change, Operation, Phase, Refusal, place};
-use serde::Deserialize;
+use logdrive_redis::admin_json::{GroupList, Replica};
 use serde_json::json;
 
 use super::{CatalogClient, OperationArgs, exit_of, no_plan, print_operations, refused};
@@ -292,27 +292,13 @@ impl CatalogClient {
     }
 
     fn commit_indexes(&mut self) -> BTreeMap<u64, u64> {
-        #[derive(Deserialize)]
-        struct List {
-            groups: Vec<Row>,
-        }
-        #[derive(Deserialize)]
-        struct Row {
-            group: u64,
-            commit: u64,
-        }
-        self.highest_by_group("LIST", |list: List| {
+        self.highest_by_group("LIST", |list: GroupList| {
             list.groups.into_iter().map(|row| (row.group, row.commit)).collect()
         })
     }
 
     /// The size of each group's largest replica.
     pub(super) fn sizes(&mut self) -> BTreeMap<u64, u64> {
-        #[derive(Deserialize)]
-        struct Replica {
-            group: u64,
-            state_bytes: u64,
-        }
         self.highest_by_group("REPLICAS", |all: Vec<Replica>| {
             all.iter().map(|replica| (replica.group, replica.state_bytes)).collect()
         })

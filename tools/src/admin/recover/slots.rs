@@ -7,24 +7,11 @@ use std::ops::Range;
 
 use logdrive::kv::slots::{SLOTS, Split, initial_slots};
 use logdrive::maintenance::RecoverError;
+use logdrive_redis::admin_json::NodeSlots;
 use logdrive_shard::{GroupId, NodeId};
-use serde::Deserialize;
 
 use crate::admin::client::{KnownNode, RequestError};
 use crate::admin::cluster::{ClusterClient, words};
-
-/// A node's answer to `GROUP SLOTS`.
-#[derive(Clone, Debug, Default, Deserialize)]
-struct NodeSlots {
-    /// The number of configured groups.
-    groups: u64,
-    /// The replicas that were part of a split: the first slot, the end, and the group that begins there or 0.
-    split: BTreeMap<u64, (u16, u16, u64)>,
-    /// All replicas, with the last index that each has applied.
-    applied: BTreeMap<u64, u64>,
-    /// The dynamic groups in the node's routing table, with their first slots.
-    heard_of: BTreeMap<u64, Option<u16>>,
-}
 
 /// The answers of all survivors.
 #[derive(Clone, Debug, Default)]

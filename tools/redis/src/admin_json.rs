@@ -1,0 +1,331 @@
+//! The JSON replies of the admin commands. The server writes these types, and the command line reads them.
+//!
+//! The two may differ in version. Readers ignore unknown fields, and a new field needs a default. `--json` prints
+//! [`GroupDetails`], [`Drained`] and [`Refusal`] again, so their fields are part of that output too.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The reply to `GROUP LIST`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct GroupList {
+    pub node: u32,
+    pub groups: Vec<GroupRow>,
+}
+
+/// One group in a list.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct GroupRow {
+    pub group: u64,
+    pub role: String,
+    pub term: u64,
+    pub leader: u32,
+    pub commit: u64,
+    pub applied: u64,
+    pub last: u64,
+}
+
+/// The reply to `GROUP SHOW`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct GroupDetails {
+    pub node: u32,
+    pub group: u64,
+    pub core: u16,
+    pub role: String,
+    pub term: u64,
+    pub leader: u32,
+    /// Where the leader's clients connect; empty if there is none.
+    pub leader_address: String,
+    pub preferred_leader: u32,
+    pub commit: u64,
+    pub applied: u64,
+    pub durable: u64,
+    pub last: u64,
+    /// Data lost from disk that the other members have not repaired yet.
+    ///
+    /// Here and in `stopped`, the server writes `Some(None)` as `null`. That is read as `None`, which `--json` omits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost: Option<Option<String>>,
+    /// The entry at which the state machine panicked, and the message. The group is stopped on this node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stopped: Option<Option<String>>,
+    pub configuration: Configuration,
+    /// The number of open sessions in the group's replicated state.
+    pub sessions: u64,
+    pub snapshot: Snapshots,
+    /// Snapshot transfers to or from other nodes.
+    pub transfers: Vec<Transfer>,
+    pub peers: Vec<Peer>,
+    /// The member's recent events, oldest first.
+    pub history: Vec<GroupEvent>,
+}
+
+/// A group's membership.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Configuration {
+    /// The index of its entry; 0 for the initial configuration.
+    pub index: u64,
+    pub voters: Vec<u32>,
+    /// The previous voters, whose majority is also needed while the configuration is joint.
+    pub outgoing: Vec<u32>,
+    pub learners: Vec<u32>,
+    /// Outgoing voters that will be learners.
+    pub learners_next: Vec<u32>,
+    /// It is committed and not joint, so another change can start.
+    pub settled: bool,
+}
+
+impl std::fmt::Display for Configuration {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let list = |nodes: &[u32]| nodes.iter().map(u32::to_string).collect::<Vec<_>>().join(" ");
+        write!(f, "voters {}", list(&self.voters))?;
+        let others = [
+            ("outgoing", &self.outgoing),
+            ("learners", &self.learners),
+            ("future learners", &self.learners_next),
+        ];
+        for (name, nodes) in others.into_iter().filter(|(_, nodes)| !nodes.is_empty()) {
+            write!(f, "; {name} {}", list(nodes))?;
+        }
+        if self.settled { Ok(()) } else { f.write_str(" (change in progress)") }
+    }
+}
+
+/// A group's snapshots on one node.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Snapshots {
+    /// The last entry that the newest durable snapshot covers; 0 if there is no snapshot.
+    pub index: u64,
+    pub bytes: u64,
+    /// `null` if it was taken before this process started.
+    pub ms_ago: Option<u64>,
+    /// The log bytes that it does not cover.
+    pub log_bytes: u64,
+    /// First index of the log.
+    pub log_first: u64,
+    /// A snapshot is being written or installed.
+    pub busy: bool,
+    /// Why the last snapshot failed.
+    pub failure: Option<String>,
+}
+
+/// A snapshot transfer to or from another node.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Transfer {
+    /// The other node.
+    pub peer: u32,
+    /// Whether this node is the sender.
+    pub outgoing: bool,
+    pub step: String,
+    /// The last entry that the snapshot covers; 0 if no snapshot is chosen yet.
+    pub index: u64,
+    /// The bytes transferred so far.
+    pub bytes: u64,
+    pub bytes_total: u64,
+}
+
+/// Another member of the group.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Peer {
+    pub node: u32,
+    pub kind: String,
+    #[serde(rename = "match")]
+    pub matched: u64,
+    pub next: u64,
+    pub state: String,
+    pub in_flight: u32,
+    pub in_flight_bytes: u64,
+    pub in_contact: bool,
+    /// `null` if the peer is not connected or has not sent anything yet.
+    pub last_contact_ms: Option<u64>,
+}
+
+/// An event in a member's history.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct GroupEvent {
+    pub ms_ago: u64,
+    pub term: u64,
+    /// The number of consecutive occurrences.
+    pub count: u32,
+    pub what: String,
+}
+
+/// The reply to `GROUP TRANSFER` and `GROUP CAMPAIGN`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct LeaderReply {
+    pub group: u64,
+    pub leader: u32,
+}
+
+/// The reply to `GROUP TRANSFER ... CANCEL`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Cancelled {
+    pub group: u64,
+    pub leader: u32,
+    /// The target of the cancelled transfer; 0 if none was in progress.
+    pub cancelled: u32,
+}
+
+/// The reply to `GROUP DIGEST`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Digest {
+    pub node: u32,
+    pub group: u64,
+    pub applied: u64,
+    /// The digest of the whole state at the applied index, in hexadecimal.
+    pub digest: String,
+}
+
+/// The reply to `GROUP SNAPSHOT`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Snapshot {
+    pub node: u32,
+    pub group: u64,
+    /// The last entry that the snapshot covers.
+    pub index: u64,
+}
+
+/// The reply to a membership change.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Changed {
+    pub group: u64,
+    /// The index of the committed configuration entry.
+    pub index: u64,
+}
+
+/// One element of the reply to `GROUP REPLICAS`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Replica {
+    pub group: u64,
+    pub term: u64,
+    pub state_bytes: u64,
+}
+
+/// The reply to `GROUP SLOTS`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct NodeSlots {
+    /// The number of configured groups.
+    pub groups: u64,
+    /// The replicas that were part of a split: the first slot, the end, and the group that begins there or 0.
+    pub split: BTreeMap<u64, (u16, u16, u64)>,
+    /// All replicas, with the last index that each has applied; 0 if it cannot be read at present.
+    pub applied: BTreeMap<u64, u64>,
+    /// The groups that this node has heard of and that were created or split off, with their first slots.
+    pub heard_of: BTreeMap<u64, Option<u16>>,
+}
+
+/// The reply to `NODE ADD`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct NodeAdded {
+    pub node: u32,
+    pub added: u32,
+}
+
+/// The reply to `NODE REMOVE`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct NodeRemoved {
+    pub node: u32,
+    pub removed: u32,
+}
+
+/// The reply to `NODE DRAIN`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Drained {
+    pub node: u32,
+    pub draining: bool,
+}
+
+/// The reply to `NODE GROUPS`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct LedGroups {
+    pub node: u32,
+    pub led: Vec<u64>,
+    pub with_member: Vec<u64>,
+}
+
+/// The reply to `NODE ADDRESSES`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Addresses {
+    pub peers: String,
+    pub clients: String,
+}
+
+/// The reply to `CLUSTER UPGRADE`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Upgraded {
+    pub node: u32,
+    pub level: u16,
+}
+
+/// Why a node refused an admin request.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize, thiserror::Error)]
+#[serde(default)]
+#[error("{message}")]
+pub struct Refusal {
+    /// `NOTLEADER`, `BUSY` and so on. The server leaves it empty, and sends the code before the JSON.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub code: String,
+    /// A human-readable explanation.
+    pub message: String,
+    /// The leader, if it is known, and where its clients connect.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leader: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
+    /// How long to wait before retrying.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry_ms: Option<u64>,
+    /// The expected and the current configuration index.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expected: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub actual: Option<u64>,
+    /// The nodes that block the upgrade. Only `CLUSTER UPGRADE` sends it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub held_back_by: Option<Vec<UpgradeBlocker>>,
+}
+
+/// A node that blocks an upgrade.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct UpgradeBlocker {
+    pub node: u32,
+    /// Includes the remedy.
+    pub reason: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_str, to_string};
+
+    use super::*;
+
+    #[test]
+    fn null_loss_is_sent_but_not_printed() {
+        let stopped = Some(Some("why".to_owned()));
+        let sent = to_string(&GroupDetails { lost: Some(None), stopped, ..GroupDetails::default() }).unwrap();
+        assert!(sent.contains(r#""lost":null,"stopped":"why""#), "{sent}");
+        let printed = to_string(&from_str::<GroupDetails>(&sent).unwrap()).unwrap();
+        assert_eq!(printed, sent.replace(r#""lost":null,"#, ""));
+    }
+
+    #[test]
+    fn details_of_other_versions_are_read() {
+        let details: GroupDetails = from_str(r#"{"peers":[{"match":7}],"unknown":1}"#).unwrap();
+        assert_eq!((details.peers[0].matched, details.stopped), (7, None));
+    }
+
+    #[test]
+    fn refusals_keep_absent_and_empty_fields() {
+        for text in [r#"{"message":"no"}"#, r#"{"message":"no","held_back_by":[]}"#] {
+            assert_eq!(to_string(&from_str::<Refusal>(text).unwrap()).unwrap(), text);
+        }
+    }
+}
