@@ -62,6 +62,8 @@ pub mod wire;
 #[cfg(test)]
 use logdrive_testkit_base::sweep;
 
+#[doc(hidden)]
+pub use logdrive_api::levels;
 use logdrive_api::prefetch;
 #[cfg(feature = "kv")]
 #[doc(inline)]

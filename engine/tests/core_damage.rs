@@ -28,10 +28,10 @@ fn written(seed: u64, writes: u64) -> (Cluster, BTreeMap<u64, Vec<Vec<u8>>>) {
 
 /// The used part of a node's segments: file names with the end of their last batch.
 fn used(cluster: &mut Cluster, node: u32) -> Vec<(String, u64)> {
-    let platter = &cluster.node(node).platter;
-    let segments = platter.list().into_iter().filter(|(name, _)| name.ends_with(".seg"));
+    let device = &cluster.node(node).device;
+    let segments = device.list().into_iter().filter(|(name, _)| name.ends_with(".seg"));
     let end = |name: &str| {
-        let bytes = platter.read_file(name).expect("it was listed");
+        let bytes = device.read_file(name).expect("it was listed");
         bytes.iter().rposition(|&byte| byte != 0).map_or(0, |last| last as u64 + 1)
     };
     segments.map(|(name, _)| (name.clone(), end(&name))).filter(|(_, end)| *end > 4096).collect()
@@ -58,7 +58,7 @@ fn bit_flip_in_middle_of_log_is_repaired_from_leaders() {
     cluster.kill(2);
     let (name, end) = used(&mut cluster, 2).remove(0);
     // Damage the middle of the used range, with batches on both sides.
-    assert!(cluster.node(2).platter.flip(&name, (end / 2) / 4096 * 4096 + 100, 0x10));
+    assert!(cluster.node(2).device.flip(&name, (end / 2) / 4096 * 4096 + 100, 0x10));
     cluster.start(2);
     assert!(cluster.core(2).status().damaged > 0, "somebody's bytes were there");
     cluster.elect();
@@ -77,7 +77,7 @@ fn groups_outside_damaged_region_keep_running() {
     let (mut cluster, _) = written(4, 64);
     cluster.kill(2);
     let (name, end) = used(&mut cluster, 2).remove(0);
-    assert!(cluster.node(2).platter.flip(&name, end - 4096 * 20, 0x01));
+    assert!(cluster.node(2).device.flip(&name, end - 4096 * 20, 0x01));
     cluster.start_alone(2);
     let status = cluster.core(2).status();
     assert!(
@@ -99,7 +99,7 @@ fn damage_on_one_disk_loses_no_acknowledged_write() {
         for _ in 0..=random.below(4) {
             let (name, end) = &files[random.below(files.len() as u64) as usize];
             let at = 4096 + random.below(end - 4096);
-            cluster.node(victim).platter.flip(name, at, 1 << random.below(8));
+            cluster.node(victim).device.flip(name, at, 1 << random.below(8));
         }
         cluster.start(victim);
         cluster.elect();
@@ -151,7 +151,7 @@ fn fill(cluster: &mut Cluster, writes: std::ops::Range<u64>) -> BTreeMap<u64, Ve
 fn damage(cluster: &mut Cluster, node: u32, what: FaultKind) {
     let (name, end) = used(cluster, node).remove(4);
     for offset in (4096 * 3..end / 4096 * 4096).step_by(4096 * 3) {
-        assert!(cluster.node(node).platter.damage(&name, offset, what));
+        assert!(cluster.node(node).device.damage(&name, offset, what));
     }
 }
 
@@ -223,7 +223,7 @@ fn leader_with_unreadable_entries_hands_over_and_is_repaired() {
     assert!(leads.contains(&1));
     for (name, end) in used(&mut cluster, leader) {
         for offset in (4096..end / 4096 * 4096).step_by(4096 * 2) {
-            cluster.node(leader).platter.damage(&name, offset, FaultKind::Garbage { sector: 1, seed: 3 });
+            cluster.node(leader).device.damage(&name, offset, FaultKind::Garbage { sector: 1, seed: 3 });
         }
     }
     cluster.heal();
@@ -264,7 +264,7 @@ fn leader_that_lost_only_copy_of_entries_steps_down() {
     cluster.start_alone(leader);
     for (name, end) in used(&mut cluster, leader) {
         for offset in (4096..end.next_multiple_of(4096)).step_by(4096) {
-            cluster.node(leader).platter.damage(&name, offset, FaultKind::Garbage { sector: 1, seed: 3 });
+            cluster.node(leader).device.damage(&name, offset, FaultKind::Garbage { sector: 1, seed: 3 });
         }
     }
     // With one other node, its longer log wins the election. It stays leader although it makes no progress.
@@ -302,7 +302,7 @@ fn recurring_damage_stops_repairs_and_sheds_leadership() {
         times: u32::MAX,
         ..Fault::next(OpKind::Write, FaultKind::Garbage { sector: 1, seed: 4 })
     };
-    cluster.node(victim).platter.inject(rot);
+    cluster.node(victim).device.inject(rot);
     for n in 0..400u64 {
         if cluster.core(victim).status().disk_failing {
             break;
@@ -343,7 +343,7 @@ fn recurring_damage_stops_repairs_and_sheds_leadership() {
         assert!(cluster.wait(1, token).result.is_ok());
     }
     // Damage that snapshots cover needs no repair.
-    cluster.node(victim).platter.clear_faults();
+    cluster.node(victim).device.clear_faults();
     assert!(cluster.core(victim).status().damaged > 0);
     cluster.run_for(ms(1_000));
     for slot in (1..=GROUPS).map(Cluster::slot) {
@@ -400,7 +400,7 @@ fn end_of_a_log_is_lost(before: u64, blocks: usize) {
     cluster.kill(victim);
     let (name, end) = used(&mut cluster, victim).pop().expect("there is a log");
     let at = (end - 1) / 4096 * 4096 - before * 4096;
-    assert!(cluster.node(victim).platter.overwrite(&name, at, &vec![0x5a; blocks * 4096]));
+    assert!(cluster.node(victim).device.overwrite(&name, at, &vec![0x5a; blocks * 4096]));
     cluster.start(victim);
     cluster.elect();
     (26..32).for_each(|n| write(&mut cluster, n % 2 + 1, n));

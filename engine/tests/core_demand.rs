@@ -46,7 +46,7 @@ fn with_unlinked_core() -> (Cluster, u64, u64) {
 fn stall(cluster: &mut Cluster, node: u32) {
     for on in [OpKind::Write, OpKind::Sync] {
         let fault = Fault { times: u32::MAX, ..Fault::next(on, FaultKind::Delay(100_000 * MS)) };
-        cluster.node(node).platter.inject(fault);
+        cluster.node(node).device.inject(fault);
     }
     cluster.run_for(ms(3_000));
     assert_eq!(cluster.core(1).status().links_alive, 1);

@@ -37,10 +37,10 @@ impl Recovery for Records {
 fn edit_log(cluster: &mut Cluster, edit: impl FnOnce(&mut Vec<(StreamId, Record)>)) {
     cluster.kill(1);
     let (options, mut records) = (cluster.setup.settings.wal.clone(), Records::default());
-    drop(Wal::open(cluster.node(1).platter.open().unwrap(), options.clone(), 0, &mut records).unwrap());
+    drop(Wal::open(cluster.node(1).device.open().unwrap(), options.clone(), 0, &mut records).unwrap());
     edit(&mut records.0);
     let disk = SimDisk::new(SimOptions { seed: 1, capacity_bytes: cluster.setup.disk_bytes });
-    cluster.node(1).platter = disk.platter();
+    cluster.node(1).device = disk.device();
     let mut wal = Wal::open(disk, options, 0, &mut Records::default()).unwrap();
     for (id, record) in records.0 {
         let stream = wal.stream(id);

@@ -252,8 +252,8 @@ fn leader_is_never_ahead_of_a_log_that_waits_for_disk_space() {
     setup.settings.snapshots.every_entries = 0;
     let segment_bytes = setup.settings.wal.segment_bytes;
     let (mut cluster, leader) = settled(setup);
-    let platter = cluster.core(leader).log_disk().platter();
-    platter.set_capacity(platter.list().iter().map(|(_, bytes)| bytes).sum());
+    let device = cluster.core(leader).log_disk().device();
+    device.set_capacity(device.list().iter().map(|(_, bytes)| bytes).sum());
     cluster.core(leader).log_disk().set_latency(20 * MS..21 * MS);
     for _ in 0..4 * segment_bytes / 8_000 {
         cluster.propose(leader, 1, &[7; 8_000]);

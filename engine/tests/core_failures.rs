@@ -293,7 +293,7 @@ fn full_disk_pauses_writes_until_space_returns() {
     let read = cluster.read(leader, 1, ReadPolicy::Linearizable);
     assert!(cluster.wait(leader, read).result.is_ok());
     for node in 1..=3 {
-        cluster.node(node).platter.set_capacity(256 << 20);
+        cluster.node(node).device.set_capacity(256 << 20);
     }
     cluster.run_for(ms(2_000));
     cluster.elect();
@@ -309,7 +309,7 @@ fn a_poisoned_log_ends_the_core_and_nothing_more_is_acknowledged() {
     let leader = cluster.leader(1);
     let mut fault = Fault::next(OpKind::Write, FaultKind::Errno(libc::EIO));
     fault.durable = Some(true);
-    cluster.node(leader).platter.inject(fault);
+    cluster.node(leader).device.inject(fault);
     for other in 1..=3 {
         cluster.hold(other, leader);
     }

@@ -308,9 +308,9 @@ fn late_messages_do_not_reach_next_group_in_slot() {
 
 /// Zeroes the log of node 2 between two positions, and the next batch, which says what was there.
 fn erase_log(cluster: &mut Cluster, from: u64, to: u64) {
-    let platter = &cluster.node(2).platter;
-    let (segment, _) = platter.list().into_iter().find(|(name, _)| name.ends_with(".seg")).unwrap();
-    platter.overwrite(&segment, 4096 + from, &vec![0; (to - from) as usize + 4096]);
+    let device = &cluster.node(2).device;
+    let (segment, _) = device.list().into_iter().find(|(name, _)| name.ends_with(".seg")).unwrap();
+    device.overwrite(&segment, 4096 + from, &vec![0; (to - from) as usize + 4096]);
 }
 
 #[test]

@@ -299,11 +299,10 @@ impl Run {
             self.cluster.node(1).snapshots.remove(name);
             return;
         }
-        let platter = &self.cluster.node(1).platter;
-        let segments: Vec<_> =
-            platter.list().into_iter().filter(|(name, _)| name.ends_with(".seg")).collect();
+        let device = &self.cluster.node(1).device;
+        let segments: Vec<_> = device.list().into_iter().filter(|(name, _)| name.ends_with(".seg")).collect();
         let (name, bytes) = &segments[self.random.below(segments.len() as u64) as usize];
-        platter.flip(name, 4096 * (1 + self.random.below(bytes / 4096 - 1)) + 64 + self.random.below(128), 1);
+        device.flip(name, 4096 * (1 + self.random.below(bytes / 4096 - 1)) + 64 + self.random.below(128), 1);
     }
 
     fn heal(&mut self) {

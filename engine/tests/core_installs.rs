@@ -157,7 +157,7 @@ fn install_crash(operations: u64, of_snapshots: bool, power: bool) -> bool {
     if of_snapshots {
         node.snapshots.halt_after(operations)
     } else {
-        node.platter.halt_after(operations)
+        node.device.halt_after(operations)
     }
     hand_over(&mut cluster, lags, (leader, term), &file);
     for n in 60..70 {
@@ -165,7 +165,7 @@ fn install_crash(operations: u64, of_snapshots: bool, power: bool) -> bool {
         cluster.run_for(ms(5));
     }
     let node = cluster.node(lags);
-    let halted = node.snapshots.halted() || node.platter.halted();
+    let halted = node.snapshots.halted() || node.device.halted();
     if power {
         cluster.power_loss(lags)
     } else {
@@ -173,7 +173,7 @@ fn install_crash(operations: u64, of_snapshots: bool, power: bool) -> bool {
     }
     let node = cluster.node(lags);
     node.snapshots.revive();
-    node.platter.revive();
+    node.device.revive();
     cluster.start(lags);
     cluster.run_for(ms(500));
     let context = format!("{operations} operations, snapshots {of_snapshots}, power {power}");
@@ -218,15 +218,15 @@ fn install_survives_crash_at_any_log_operation() {
 /// Damages a range in the log of a node that stays leader, leaving no record of what it held.
 fn damage_in_the_middle(cluster: &mut Cluster, node: u32) {
     cluster.kill(node);
-    let platter = &cluster.node(node).platter;
+    let device = &cluster.node(node).device;
     let used = |name: &str| {
-        let bytes = platter.read_file(name).expect("it was listed");
+        let bytes = device.read_file(name).expect("it was listed");
         bytes.iter().rposition(|&byte| byte != 0).map_or(0, |last| last as u64)
     };
-    let segments = platter.list().into_iter().filter(|(name, _)| name.ends_with(".seg"));
+    let segments = device.list().into_iter().filter(|(name, _)| name.ends_with(".seg"));
     let (end, name) = segments.map(|(name, _)| (used(&name), name)).max().expect("there is a log");
     // Overwrite several consecutive batches, including the directories that describe them.
-    assert!(platter.overwrite(&name, (end / 2) / 4096 * 4096, &[0x5a; 4 * 4096]));
+    assert!(device.overwrite(&name, (end / 2) / 4096 * 4096, &[0x5a; 4 * 4096]));
     cluster.start(node);
     assert!(cluster.core(node).status().damaged > 0);
     cluster.run_until(ms(20_000), |cluster| cluster.core(node).status().damaged == 0);
@@ -286,11 +286,11 @@ fn parted(damaged_before: bool, power_loss_before_the_move: bool) {
     if power_loss_before_the_move {
         // The file is complete, and the log disk halts.
         cluster.connect(old, leader);
-        cluster.node(old).platter.halt_after(0);
+        cluster.node(old).device.halt_after(0);
         hand_over(&mut cluster, old, (leader, term), &file);
         cluster.run_for(ms(200));
         cluster.power_loss(old);
-        cluster.node(old).platter.revive();
+        cluster.node(old).device.revive();
         cluster.start_alone(old);
         assert!(!cluster.node(old).snapshots.list().is_empty());
     } else {
@@ -365,12 +365,12 @@ fn term_from_snapshot_is_logged_before_it_is_used() {
         let before = term(&mut cluster, lags);
         // Let the startup writes become durable.
         cluster.run_for(ms(20));
-        cluster.node(lags).platter.halt_after(0);
+        cluster.node(lags).device.halt_after(0);
         cluster.connect(lags, leader);
         hand_over(&mut cluster, lags, (leader, later), &file);
         cluster.run_for(ms(200));
         cluster.power_loss(lags);
-        cluster.node(lags).platter.revive();
+        cluster.node(lags).device.revive();
         let files = cluster.node(lags).snapshots.list();
         assert!(before < later && !files.is_empty(), "{before} {later} {files:?}");
 
@@ -538,9 +538,9 @@ fn snapshot_answers_unreadable_proposals_and_unblocks_later_ones() {
     cluster.run_for(ms(20));
     let commit = |cluster: &mut Cluster| cluster.core(leader).group_status(SLOT).raft.commit;
     let committed = commit(&mut cluster);
-    for (name, bytes) in cluster.node(leader).platter.list() {
+    for (name, bytes) in cluster.node(leader).device.list() {
         for offset in (4096..bytes).step_by(4096).filter(|_| name.ends_with(".seg")) {
-            cluster.node(leader).platter.damage(&name, offset, FaultKind::Garbage { sector: 1, seed: 3 });
+            cluster.node(leader).device.damage(&name, offset, FaultKind::Garbage { sector: 1, seed: 3 });
         }
     }
     let latency = cluster.setup.disk_latency.clone();

@@ -35,12 +35,12 @@ fn snapshot(cluster: &mut Cluster, node: u32) -> LogIndex {
 
 /// Damages every third block of a node's log.
 fn damage(cluster: &mut Cluster, node: u32) {
-    let platter = &cluster.node(node).platter;
-    for (name, _) in platter.list().into_iter().filter(|(name, _)| name.ends_with(".seg")) {
-        let bytes = platter.read_file(&name).expect("it was listed");
+    let device = &cluster.node(node).device;
+    for (name, _) in device.list().into_iter().filter(|(name, _)| name.ends_with(".seg")) {
+        let bytes = device.read_file(&name).expect("it was listed");
         let end = bytes.iter().rposition(|&byte| byte != 0).map_or(0, |last| last as u64 + 1);
         for offset in (4096 * 2..end / 4096 * 4096).step_by(4096 * 3) {
-            assert!(platter.damage(&name, offset, FaultKind::Garbage { sector: 0, seed: 5 }));
+            assert!(device.damage(&name, offset, FaultKind::Garbage { sector: 0, seed: 5 }));
         }
     }
 }

@@ -180,12 +180,12 @@ fn former_leader_waits_for_the_outcome_while_the_next_one_is_slow() {
     // Node 2 leads. Only node 3 stores the entry in time, and no disk takes the next leader's first entry for a while.
     cluster.run_for(ms(100));
     let slow = |on| Fault { times: u32::MAX, ..Fault::next(on, FaultKind::Delay(2_500 * MS)) };
-    cluster.node(2).platter.inject(slow(OpKind::Write));
+    cluster.node(2).device.inject(slow(OpKind::Write));
     cluster.disconnect(1, 2);
     let token = cluster.propose(2, QUIET, b"in doubt");
     cluster.transfer(2, QUIET, 3);
     cluster.run_until(ms(1_000), |cluster| cluster.core(3).is_leader(Cluster::slot(QUIET)));
-    cluster.node(1).platter.inject(slow(OpKind::Write));
+    cluster.node(1).device.inject(slow(OpKind::Write));
     cluster.run_for(ms(1_500));
     assert!(cluster.answer(2, token).is_none());
     assert!(cluster.wait(2, token).result.is_ok());

@@ -10,8 +10,8 @@ const SPACE: u64 = 256 << 20;
 
 /// Caps a node's disk at its current usage.
 fn fill(cluster: &mut Cluster, node: u32) {
-    let used: u64 = cluster.node(node).platter.list().iter().map(|file| file.1).sum();
-    cluster.node(node).platter.set_capacity(used);
+    let used: u64 = cluster.node(node).device.list().iter().map(|file| file.1).sum();
+    cluster.node(node).device.set_capacity(used);
 }
 
 /// Writes to each group in turn until `is_over`. Returns the longest time that a group refused writes.
@@ -59,7 +59,7 @@ fn leader_with_full_disk_steps_aside_until_space_is_stable() {
     let until = cluster.now + ms(3_000).as_nanos() as u64;
     let worst = write_until(&mut cluster, |cluster| cluster.now > until);
     assert!(worst < ms(200) && led_by(&mut cluster, 1) == 0, "{worst:?}");
-    cluster.node(1).platter.set_capacity(SPACE);
+    cluster.node(1).device.set_capacity(SPACE);
     cluster.node(1).snapshots.set_capacity(SPACE);
     cluster.run_for(ms(5_000));
     assert_eq!(led_by(&mut cluster, 1), 0, "there is room, and for how long?");

@@ -397,7 +397,7 @@ impl Recovery for NewestState {
 fn edit_state(cluster: &mut Cluster, node: u32, edit: impl FnOnce(&mut Vec<u8>)) {
     let options = cluster.setup.settings.wal.clone();
     let mut now = cluster.now;
-    let disk = cluster.node(node).platter.open().unwrap();
+    let disk = cluster.node(node).device.open().unwrap();
     let mut newest = NewestState { group: 1, found: None };
     let mut wal = Wal::open(disk, options, now, &mut newest).unwrap();
     let (stream, mut state) = newest.found.expect("it has a state");

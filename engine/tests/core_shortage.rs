@@ -76,7 +76,7 @@ fn log_gives_back_spare_segments_when_disk_is_short() {
         assert!(cluster.wait(1, token).result.is_ok());
         let unused_segments = |cluster: &mut Cluster| {
             cluster.run_for(ms(2_000));
-            let files = cluster.node(1).platter.list();
+            let files = cluster.node(1).device.list();
             let segments = files.iter().filter(|(name, _)| name.ends_with(".seg")).count() as u64;
             segments - cluster.core(1).wal().space().used_bytes / (128 << 10)
         };

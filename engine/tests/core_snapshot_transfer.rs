@@ -368,13 +368,13 @@ fn crash_after(operations: u64, of_snapshots: bool, power: bool) -> bool {
     let node = cluster.node(away);
     match of_snapshots {
         true => node.snapshots.halt_after(operations),
-        false => node.platter.halt_after(operations),
+        false => node.device.halt_after(operations),
     }
     cluster.heal();
     let end = cluster.now + 2_000_000_000;
     let halted = |cluster: &mut Cluster| {
         let node = cluster.node(away);
-        node.snapshots.halted() || node.platter.halted() || node.core.is_none()
+        node.snapshots.halted() || node.device.halted() || node.core.is_none()
     };
     while !halted(&mut cluster) && cluster.advance(end) {
         if cluster.is_up(away) && cluster.core(away).applied(SLOT).0 > 60 {
@@ -389,7 +389,7 @@ fn crash_after(operations: u64, of_snapshots: bool, power: bool) -> bool {
     }
     let node = cluster.node(away);
     node.snapshots.revive();
-    node.platter.revive();
+    node.device.revive();
     cluster.run_for(ms(20));
     cluster.start(away);
     cluster.settle();

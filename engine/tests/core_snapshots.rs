@@ -115,7 +115,7 @@ fn crash_after(operations: u64, of_snapshots: bool, power: bool) -> bool {
     if of_snapshots {
         node.snapshots.halt_after(operations)
     } else {
-        node.platter.halt_after(operations)
+        node.device.halt_after(operations)
     }
     let mut acknowledged = 40;
     for n in 40..140 {
@@ -128,7 +128,7 @@ fn crash_after(operations: u64, of_snapshots: bool, power: bool) -> bool {
         acknowledged = n + 1;
     }
     let node = cluster.node(1);
-    let halted = node.snapshots.halted() || node.platter.halted();
+    let halted = node.snapshots.halted() || node.device.halted();
     if power {
         cluster.power_loss(1)
     } else {
@@ -136,7 +136,7 @@ fn crash_after(operations: u64, of_snapshots: bool, power: bool) -> bool {
     }
     let node = cluster.node(1);
     node.snapshots.revive();
-    node.platter.revive();
+    node.device.revive();
     cluster.start(1);
     cluster.elect();
     cluster.run_for(ms(200));

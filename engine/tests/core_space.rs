@@ -18,8 +18,8 @@ fn vital_room(core: &mut TestCore) -> bool {
 
 /// Caps the disk of `node` and writes at `leader` until only `votes` votes fit. All nodes have all entries.
 fn exhaust(cluster: &mut Cluster, leader: u32, node: u32, votes: u64) {
-    let used: u64 = cluster.node(node).platter.list().iter().map(|file| file.1).sum();
-    cluster.node(node).platter.set_capacity(used);
+    let used: u64 = cluster.node(node).device.list().iter().map(|file| file.1).sum();
+    cluster.node(node).device.set_capacity(used);
     for _ in 0..5_000 {
         // A vote written in its own turn takes one block.
         if !cluster.core(node).wal().has_reserve_room(96 + votes * 4096) {
@@ -45,8 +45,8 @@ fn exhaust(cluster: &mut Cluster, leader: u32, node: u32, votes: u64) {
 
 /// Fills a capped disk, including the reserve, with dummy records.
 fn take_last_room(cluster: &mut Cluster, node: u32) {
-    let used: u64 = cluster.node(node).platter.list().iter().map(|file| file.1).sum();
-    cluster.node(node).platter.set_capacity(used);
+    let used: u64 = cluster.node(node).device.list().iter().map(|file| file.1).sum();
+    cluster.node(node).device.set_capacity(used);
     let stream = cluster.core(node).wal().stream(StreamId(1 << 40));
     for index in 1..1_000_000 {
         let header = EntryHeader { index, tag: 1, note: 0 };
@@ -88,7 +88,7 @@ fn follower_survives_having_no_room_for_leaders_no_op() {
     cluster.run_for(ms(2_000));
     // It dropped only a message or two, and catches up once it has space.
     assert!(cluster.core(full).counters().appends_refused > 0);
-    cluster.node(full).platter.set_capacity(SPACE);
+    cluster.node(full).device.set_capacity(SPACE);
     cluster.run_for(ms(2_000));
     cluster.elect();
     assert!(cluster.write(1, b"again").result.is_ok());
@@ -126,7 +126,7 @@ fn unwritten_uncached_no_op_does_not_cause_busy_loop() {
     let turns = cluster.core(full).counters().cold_entries;
     cluster.run_for(ms(2_000));
     assert_eq!(cluster.core(full).counters().cold_entries, turns);
-    cluster.node(full).platter.set_capacity(SPACE);
+    cluster.node(full).device.set_capacity(SPACE);
     cluster.run_for(ms(2_000));
     cluster.elect();
     assert!(cluster.write(1, b"again").result.is_ok());
@@ -143,7 +143,7 @@ fn candidate_without_room_for_own_vote_wins_when_space_returns() {
     cluster.start(1);
     cluster.run_for(ms(2_000));
     assert!(!cluster.core(1).is_leader(Cluster::slot(1)), "there is no room for its vote");
-    cluster.node(1).platter.set_capacity(SPACE);
+    cluster.node(1).device.set_capacity(SPACE);
     cluster.run_until(ms(10_000), |cluster| cluster.core(1).is_leader(Cluster::slot(1)));
     assert!(cluster.write(1, b"again").result.is_ok());
 }
@@ -165,7 +165,7 @@ fn delayed_hard_state_never_overwrites_newer_one() {
     let refused = cluster.core(full).group_status(Cluster::slot(1)).raft.term;
     // Space returns, and the log notices during a turn's submit. From now on, every operation completes at
     // the next poll.
-    cluster.node(full).platter.set_capacity(SPACE);
+    cluster.node(full).device.set_capacity(SPACE);
     cluster.core(full).log_disk().release();
     let mut now = cluster.now;
     while !vital_room(cluster.core(full)) {
@@ -223,7 +223,7 @@ fn member_with_full_log_does_not_block_snapshots_to_others() {
     others.iter().for_each(|&other| cluster.connect(other, behind));
     cluster.run_until(ms(20_000), |cluster| installed(cluster, behind) > 0);
     assert_eq!(installed(&mut cluster, full), 0, "there is no room in its log");
-    cluster.node(full).platter.set_capacity(SPACE);
+    cluster.node(full).device.set_capacity(SPACE);
     cluster.run_until(ms(60_000), |cluster| installed(cluster, full) > 0);
     cluster.heal();
     cluster.settle();

@@ -23,7 +23,7 @@ fn cluster(seed: u64) -> Cluster {
 fn stall(cluster: &mut Cluster, node: u32, stall: u64) {
     for on in [OpKind::Write, OpKind::Sync, OpKind::Read] {
         let fault = Fault { times: u32::MAX, ..Fault::next(on, FaultKind::Delay(stall)) };
-        cluster.node(node).platter.inject(fault);
+        cluster.node(node).device.inject(fault);
     }
 }
 
@@ -73,7 +73,7 @@ fn disk_stalls_lose_no_writes_and_only_long_ones_move_leadership() {
             kept &= cluster.core(leader).is_leader(Cluster::slot(1));
         }
         assert_eq!(kept, length < 500, "{length} ms, after {} ms", (cluster.now - began) / MS);
-        cluster.node(leader).platter.clear_faults();
+        cluster.node(leader).device.clear_faults();
         cluster.run_for(ms(length + 5_000));
         cluster.settle();
         for node in 1..=3 {
@@ -106,7 +106,7 @@ fn leadership_avoids_repeatedly_stalling_disk() {
         // election follows.
         assert!(took < 3_500, "round {round}: {took} ms");
         cluster.run_for(ms(2_500));
-        cluster.node(1).platter.clear_faults();
+        cluster.node(1).device.clear_faults();
         for _ in 0..50 {
             cluster.run_for(ms(100));
             assert_eq!(led(&mut cluster), 0, "round {round}");
@@ -118,7 +118,7 @@ fn leadership_avoids_repeatedly_stalling_disk() {
 /// Like a full file system that copies on write, it refuses writes into allocated space too.
 fn refuse_writes(cluster: &mut Cluster, node: u32) {
     let fault = Fault { times: u32::MAX, ..Fault::next(OpKind::Write, FaultKind::Errno(libc::ENOSPC)) };
-    cluster.node(node).platter.inject(fault);
+    cluster.node(node).device.inject(fault);
 }
 
 fn led_by_node_1(nodes: u32) -> Cluster {
@@ -147,7 +147,7 @@ fn accepted_requests_end_on_full_disks_and_commit_when_space_returns() {
         }
         let refused = cluster.write(1, b"refused").result;
         assert!(matches!(refused, Err(Error::OutOfSpace { .. })), "{full:?}: {refused:?}");
-        full.iter().for_each(|node| cluster.node(*node).platter.clear_faults());
+        full.iter().for_each(|node| cluster.node(*node).device.clear_faults());
         cluster.run_for(ms(3_000));
         assert!(cluster.write(1, b"later").result.is_ok(), "{full:?}");
         let leader = cluster.leader(1);
@@ -161,13 +161,13 @@ fn sole_voter_ends_requests_only_in_a_long_stall() {
     let mut cluster = led_by_node_1(1);
     stall(&mut cluster, 1, 2_000 * MS);
     assert!(cluster.write(1, b"slow").result.is_ok());
-    cluster.node(1).platter.clear_faults();
+    cluster.node(1).device.clear_faults();
     stall(&mut cluster, 1, 30_000 * MS);
     cluster.node(1).snapshots.inject(Fault::next(OpKind::Write, FaultKind::Delay(30_000 * MS)));
     let snapshot = cluster.ask(1, |port, token| Event::Snapshot { port, token, slot: Cluster::slot(1) });
     assert_eq!(cluster.write(1, b"stuck").result, Err(Error::Indeterminate));
     assert_eq!(cluster.wait(1, snapshot).result, Err(Error::SnapshotFailed));
-    cluster.node(1).platter.clear_faults();
+    cluster.node(1).device.clear_faults();
     cluster.run_for(ms(35_000));
     assert!(cluster.write(1, b"later").result.is_ok());
 }

@@ -6,7 +6,7 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use logdrive_wal::parts::{Batches, Positions};
-use logdrive_wal::{EntryHeader, Options, Recovery, SimDisk, SimOptions, SimPlatter, StreamId, Wal};
+use logdrive_wal::{EntryHeader, Options, Recovery, SimDevice, SimDisk, SimOptions, StreamId, Wal};
 
 const STREAMS: u64 = 1024;
 
@@ -128,9 +128,9 @@ fn options() -> Options {
 }
 
 /// A log of about 32 MiB on a simulated disk.
-fn written(payload: usize) -> (SimPlatter, u64) {
+fn written(payload: usize) -> (SimDevice, u64) {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
+    let device = disk.device();
     let mut wal = Wal::open(disk, options(), 0, &mut Nothing).expect("a new log opens");
     let slots: Vec<_> = (0..STREAMS).map(|id| wal.stream(StreamId(id))).collect();
     let (bytes, mut now) = (vec![7u8; payload], 0);
@@ -147,16 +147,16 @@ fn written(payload: usize) -> (SimPlatter, u64) {
     }
     let end = wal.durable_end();
     wal.close(now).expect("the log closes");
-    (platter, end)
+    (device, end)
 }
 
 /// Opening a log: reading (from memory here), checking, indexing.
 fn recovery() {
     for payload in [128usize, 4096] {
-        let (platter, bytes) = written(payload);
+        let (device, bytes) = written(payload);
         let mut times: Vec<f64> = (0..ROUNDS)
             .map(|_| {
-                let disk = platter.copy(1).open().expect("a copy opens");
+                let disk = device.copy(1).open().expect("a copy opens");
                 let start = Instant::now();
                 let wal = Wal::open(disk, options(), 1, &mut Nothing).expect("the log opens");
                 let took = start.elapsed().as_secs_f64();

@@ -52,10 +52,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     wal.disk().hold();
     wal.submit(now);
-    let platter = wal.into_disk().power_loss();
+    let device = wal.into_disk().power_loss();
 
     let mut found = Lasts::default();
-    let wal = Wal::open(platter.open()?, options, now, &mut found)?;
+    let wal = Wal::open(device.open()?, options, now, &mut found)?;
     let kept = found.0.values().filter(|last| **last >= 20).count();
     let more = found.0.values().filter(|last| **last == 21).count();
     println!(

@@ -9,7 +9,7 @@ use crate::format::{
     BATCH_HEADER_BYTES, BLOCK, BatchFault, BatchHeader, HeaderBlock, Lsn, RECORD_OVERHEAD_MAX, RecordFault,
     Records, SegmentHeader, decode_record, encode_record, parse_file_name,
 };
-use crate::sim::{SimDisk, SimOptions, SimPlatter};
+use crate::sim::{SimDevice, SimDisk, SimOptions};
 use crate::wal::{EntryHeader, Options, Recovery, StreamId, Wal};
 
 /// The maximum number of checksums fixed up in one input.
@@ -132,10 +132,10 @@ fn options() -> Options {
 }
 
 /// A log of a few segments with three streams, and its entries.
-fn sample() -> Option<(SimPlatter, Found)> {
+fn sample() -> Option<(SimDevice, Found)> {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
-    platter.calm();
+    let device = disk.device();
+    device.calm();
     let mut wal = Wal::open(disk, options(), 1, &mut Found::default()).ok()?;
     let mut now = 1;
     for number in 1..=24u64 {
@@ -152,14 +152,14 @@ fn sample() -> Option<(SimPlatter, Found)> {
         }
     }
     drop(wal);
-    platter.power_loss();
+    device.power_loss();
     let mut found = Found::default();
-    drop(Wal::open(platter.copy(1).open().ok()?, options(), 1, &mut found).ok()?);
-    Some((platter, found))
+    drop(Wal::open(device.copy(1).open().ok()?, options(), 1, &mut found).ok()?);
+    Some((device, found))
 }
 
 thread_local! {
-    static SAMPLE: Option<(SimPlatter, Found)> = sample();
+    static SAMPLE: Option<(SimDevice, Found)> = sample();
 }
 
 /// Applies edits (five bytes each: file, offset, kind, value) to a small log and tries to open it. Unless
@@ -168,23 +168,23 @@ pub fn log(input: &[u8]) {
     let (repair, edits) = split(input);
     SAMPLE.with(|sample| {
         let Some((original, entries)) = sample else { unreachable!("the sample log opens") };
-        let platter = original.copy(1);
-        let files: Vec<(String, u64)> = platter.list();
+        let device = original.copy(1);
+        let files: Vec<(String, u64)> = device.list();
         for edit in edits.chunks_exact(5) {
             let (name, len) = &files[edit[0] as usize % files.len()];
             let place = u64::from(u16::from_le_bytes([edit[1], edit[2]])) % len;
             match edit[3] % 4 {
-                0 => platter.flip(name, place, edit[4]),
-                1 => platter.overwrite(name, place, &[edit[4]]),
-                2 => platter.overwrite(name, place, &u64::from(edit[4]).to_le_bytes()),
-                _ => platter.overwrite(name, place / BLOCK * BLOCK, &[edit[4]; 512]),
+                0 => device.flip(name, place, edit[4]),
+                1 => device.overwrite(name, place, &[edit[4]]),
+                2 => device.overwrite(name, place, &u64::from(edit[4]).to_le_bytes()),
+                _ => device.overwrite(name, place / BLOCK * BLOCK, &[edit[4]; 512]),
             };
             if repair {
-                repair_block(&platter, name, place / BLOCK * BLOCK);
+                repair_block(&device, name, place / BLOCK * BLOCK);
             }
         }
         let mut found = Found::default();
-        let Ok(disk) = platter.open() else { unreachable!("nobody has the copy open") };
+        let Ok(disk) = device.open() else { unreachable!("nobody has the copy open") };
         let opened = Wal::open(disk, options(), 1, &mut found);
         if !repair && opened.is_ok() {
             let wrong = found.0.iter().find(|entry| !entries.0.contains(entry));
@@ -194,8 +194,8 @@ pub fn log(input: &[u8]) {
 }
 
 /// Fixes up the checksums of a segment header or batch.
-fn repair_block(platter: &SimPlatter, name: &str, offset: u64) {
-    let Some(file) = platter.read_file(name) else { return };
+fn repair_block(device: &SimDevice, name: &str, offset: u64) {
+    let Some(file) = device.read_file(name) else { return };
     let Some(from) = usize::try_from(offset).ok().filter(|from| *from < file.len()) else { return };
     let mut bytes = file[from..].to_vec();
     if offset == 0 {
@@ -205,5 +205,5 @@ fn repair_block(platter: &SimPlatter, name: &str, offset: u64) {
     } else {
         batch(&mut bytes, true);
     }
-    platter.overwrite(name, offset, &bytes[..bytes.len().min(4 * ALIGNMENT)]);
+    device.overwrite(name, offset, &bytes[..bytes.len().min(4 * ALIGNMENT)]);
 }

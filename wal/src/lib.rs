@@ -134,7 +134,7 @@ pub use ring::{DiskBackend, DiskFacts, DurableChoice, DurableWrites, RingDisk, R
 #[doc(hidden)]
 pub use ring::{Ledger, Loss};
 pub use sim::{
-    DurableLog, Fault, FaultKind, OpKind, SimDisk, SimOptions, SimPlatter, Untrue, list_faults, minimise,
+    DurableLog, Fault, FaultKind, OpKind, SimDevice, SimDisk, SimOptions, Untrue, list_faults, minimise,
 };
 pub use wal::{
     AppendError, Damage, DamageKind, EntryHeader, Health, LostEntries, OpenError, Options, ReadDone,
@@ -142,3 +142,7 @@ pub use wal::{
 };
 #[doc(hidden)]
 pub use wal::{recovery::extent::Extent, replay};
+
+/// See [`SimDevice`].
+#[deprecated(note = "renamed to `SimDevice`")]
+pub type SimPlatter = SimDevice;

@@ -1,7 +1,7 @@
 //! An in-memory disk that fails like a real one. It is deterministic for a given seed and sequence of
 //! operations.
 //!
-//! A [`SimDisk`] is one process's handle to a platter that outlives it. Completed writes that are not durable
+//! A [`SimDisk`] is one process's handle to a device that outlives it. Completed writes that are not durable
 //! sit in the device cache. They survive [`SimDisk::crash_kill`], but [`SimDisk::power_loss`] keeps or loses
 //! each of their sectors independently. A write in flight when its process dies may land at once, never, or
 //! at any time until the file's next flush. A prefix of the unsynced directory changes survives.
@@ -13,27 +13,27 @@
 //! By default all operations complete at the next poll, in random order. [`SimDisk::hold`] gives the test
 //! control, and [`SimDisk::set_latency`] uses a simulated clock.
 //!
-//! Faults are values ([`Fault`]), and so are random decisions. [`SimPlatter::record`] records both, and
-//! [`SimPlatter::calm`] disables randomness. Injecting a recording into a calm disk replays the run, so
+//! Faults are values ([`Fault`]), and so are random decisions. [`SimDevice::record`] records both, and
+//! [`SimDevice::calm`] disables randomness. Injecting a recording into a calm disk replays the run, so
 //! [`minimise()`] can drop the faults that do not matter.
 
+mod device;
 mod durable_log;
 mod fault;
 mod handle;
 mod injector;
 mod minimise;
 mod perform;
-mod platter;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use self::device::Device;
 pub use self::durable_log::{DurableLog, Untrue};
 pub use self::fault::{Fault, FaultKind, OpKind, list_faults};
-pub use self::handle::SimPlatter;
+pub use self::handle::SimDevice;
 pub use self::minimise::minimise;
-use self::platter::Platter;
 use crate::buffer::{Buffer, Spares};
 use crate::disk::{Completion, Disk, DiskError, FileId, Op, Token};
 
@@ -113,7 +113,7 @@ struct Handle {
 
 /// A process's handle to a simulated disk.
 pub struct SimDisk {
-    platter: Rc<RefCell<Platter>>,
+    device: Rc<RefCell<Device>>,
     generation: u64,
     files: BTreeMap<u32, Handle>,
     next_file: u32,
@@ -127,19 +127,19 @@ pub struct SimDisk {
 impl SimDisk {
     /// A new, empty disk.
     pub fn new(options: SimOptions) -> SimDisk {
-        let platter = Platter::new(options.seed, options.capacity_bytes);
-        SimDisk::attach(Rc::new(RefCell::new(platter)))
+        let device = Device::new(options.seed, options.capacity_bytes);
+        SimDisk::attach(Rc::new(RefCell::new(device)))
     }
 
-    fn attach(platter: Rc<RefCell<Platter>>) -> SimDisk {
+    fn attach(device: Rc<RefCell<Device>>) -> SimDisk {
         let generation = {
-            let mut platter = platter.borrow_mut();
-            platter.generation += 1;
-            platter.owner = Some(platter.generation);
-            platter.generation
+            let mut device = device.borrow_mut();
+            device.generation += 1;
+            device.owner = Some(device.generation);
+            device.generation
         };
         SimDisk {
-            platter,
+            device,
             generation,
             files: BTreeMap::new(),
             next_file: 0,
@@ -151,25 +151,31 @@ impl SimDisk {
         }
     }
 
-    /// The storage that outlives this process; reopen it with [`SimPlatter::open`]. Keep one to crash a disk
+    /// The storage that outlives this process; reopen it with [`SimDevice::open`]. Keep one to crash a disk
     /// that something else owns.
-    pub fn platter(&self) -> SimPlatter {
-        SimPlatter { platter: self.platter.clone() }
+    pub fn device(&self) -> SimDevice {
+        SimDevice { device: self.device.clone() }
+    }
+
+    /// See [`SimDisk::device`].
+    #[deprecated(note = "renamed to `device`")]
+    pub fn platter(&self) -> SimDevice {
+        self.device()
     }
 
     /// Kills the process. Completed writes stay in the device cache, and writes in flight may land until the
     /// next flush.
-    pub fn crash_kill(mut self) -> SimPlatter {
+    pub fn crash_kill(mut self) -> SimDevice {
         self.leave();
-        self.platter.borrow_mut().land_some();
-        self.platter()
+        self.device.borrow_mut().land_some();
+        self.device()
     }
 
     /// Cuts power to the process and the device.
-    pub fn power_loss(mut self) -> SimPlatter {
+    pub fn power_loss(mut self) -> SimDevice {
         self.leave();
-        self.platter.borrow_mut().power_loss();
-        self.platter()
+        self.device.borrow_mut().power_loss();
+        self.device()
     }
 
     fn leave(&mut self) {
@@ -210,7 +216,7 @@ impl SimDisk {
                 0 => None,
                 place => Some(FaultKind::Overtakes(place as u32)),
             };
-            let injector = &mut self.platter.borrow_mut().injector;
+            let injector = &mut self.device.borrow_mut().injector;
             if let Some(FaultKind::Overtakes(places)) = injector.decide(OpKind::Turn, "", false, draw) {
                 place = places as usize % free;
             }
@@ -286,13 +292,13 @@ impl SimDisk {
 
     /// Adds a fault.
     pub fn inject(&mut self, fault: Fault) {
-        self.platter.borrow_mut().injector.faults.push(fault);
+        self.device.borrow_mut().injector.faults.push(fault);
     }
 
     /// An operation's latency above the minimum; less than `bound`.
     fn latency(&self, bound: u64) -> u64 {
         let draw = |random: &mut injector::Random| Some(FaultKind::Delay(random.below(bound)));
-        match self.platter.borrow_mut().injector.decide(OpKind::Latency, "", false, draw) {
+        match self.device.borrow_mut().injector.decide(OpKind::Latency, "", false, draw) {
             Some(FaultKind::Delay(nanos)) => nanos,
             _ => 0,
         }
@@ -300,7 +306,7 @@ impl SimDisk {
 
     fn queue(&mut self, token: Token, request: Request) {
         let (kind, durable) = request.kind();
-        let fault = self.platter.borrow_mut().injector.of(kind, &self.name_of(&request), durable);
+        let fault = self.device.borrow_mut().injector.of(kind, &self.name_of(&request), durable);
         let mut due = match self.mode {
             CompletionMode::Timed(from, to) => self.now + from + self.latency(to - from),
             _ => 0,
@@ -342,8 +348,8 @@ impl Disk for SimDisk {
     }
 
     fn poll(&mut self, completions: &mut Vec<Completion>) {
-        if !self.platter.borrow().orphans.is_empty() {
-            self.platter.borrow_mut().land_some();
+        if !self.device.borrow().orphans.is_empty() {
+            self.device.borrow_mut().land_some();
         }
         if let CompletionMode::Poll = self.mode {
             self.run();
@@ -380,12 +386,12 @@ impl Disk for SimDisk {
     }
 
     fn free_bytes(&mut self) -> u64 {
-        let platter = self.platter.borrow();
-        platter.capacity.saturating_sub(platter.used_bytes())
+        let device = self.device.borrow();
+        device.capacity.saturating_sub(device.used_bytes())
     }
 
     fn total_bytes(&mut self) -> u64 {
-        self.platter.borrow().capacity
+        self.device.borrow().capacity
     }
 
     fn describe(&self) -> String {
@@ -405,9 +411,9 @@ impl Drop for SimDisk {
     fn drop(&mut self) {
         // A clean shutdown has no operations in flight. Any other drop counts as a kill.
         self.leave();
-        let mut platter = self.platter.borrow_mut();
-        if platter.owner == Some(self.generation) {
-            platter.owner = None;
+        let mut device = self.device.borrow_mut();
+        if device.owner == Some(self.generation) {
+            device.owner = None;
         }
     }
 }

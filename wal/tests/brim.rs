@@ -4,7 +4,7 @@
 
 use crate::common::{Streams, header, payload, settle};
 use logdrive_wal::{
-    AppendError, Fault, FaultKind, Health, OpKind, Options, SimDisk, SimOptions, SimPlatter, StreamId, Wal,
+    AppendError, Fault, FaultKind, Health, OpKind, Options, SimDevice, SimDisk, SimOptions, StreamId, Wal,
 };
 
 type Log = Wal<SimDisk>;
@@ -21,9 +21,9 @@ fn options() -> Options {
     }
 }
 
-fn reopen(platter: &SimPlatter, options: Options, what: &str) -> (Log, Streams) {
+fn reopen(device: &SimDevice, options: Options, what: &str) -> (Log, Streams) {
     let mut found = Streams::default();
-    let wal = Wal::open(platter.open().unwrap(), options, 0, &mut found);
+    let wal = Wal::open(device.open().unwrap(), options, 0, &mut found);
     (wal.unwrap_or_else(|error| panic!("{what}: {error}")), found)
 }
 
@@ -91,38 +91,38 @@ fn end(wal: Log, how: End, now: u64) {
 }
 
 /// Shrinks the disk to the size of its files.
-fn is_full(platter: &SimPlatter) {
-    platter.set_capacity(platter.list().iter().map(|(_, len)| len).sum());
+fn is_full(device: &SimDevice) {
+    device.set_capacity(device.list().iter().map(|(_, len)| len).sum());
 }
 
 /// A disk filled by entries, a few segments behind the beginning, and the next index.
-fn full_disk(seed: u64) -> (Log, SimPlatter, u64, u64) {
+fn full_disk(seed: u64) -> (Log, SimDevice, u64, u64) {
     let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-    let platter = disk.platter();
+    let device = disk.device();
     let mut wal = Wal::open(disk, options(), 0, &mut Streams::default()).unwrap();
     let mut now = 0;
     let next = fill(&mut wal, 1, 600, &mut now);
     settle(&mut wal, &mut now);
-    is_full(&platter);
+    is_full(&device);
     let next = fill(&mut wal, next, 10_000, &mut now);
     assert_eq!(*wal.health(), Health::OutOfSpace);
-    (wal, platter, next, now)
+    (wal, device, next, now)
 }
 
 #[test]
 fn log_reopens_repeatedly_on_full_disk_without_spare_segment() {
     for (seed, how) in [(1, End::Close), (2, End::Kill), (3, End::Power)] {
-        let (mut wal, platter, next, mut now) = full_disk(seed);
+        let (mut wal, device, next, mut now) = full_disk(seed);
         settle(&mut wal, &mut now);
         end(wal, how, now);
         for restart in 0..20u64 {
             let what = format!("{how:?}, restart {restart}");
-            let (mut wal, found) = reopen(&platter, options(), &what);
+            let (mut wal, found) = reopen(&device, options(), &what);
             assert_eq!(found.entries[&1].len() as u64, next - 1, "{what}");
             let slot = wal.stream(StreamId(1));
             assert!(matches!(wal.admit(65), Err(AppendError::OutOfSpace { .. })), "{what}");
             let vote = wal.put_state(slot, &restart.to_le_bytes());
-            let ticket = vote.unwrap_or_else(|error| panic!("{what}: {error}, {:?}", platter.list()));
+            let ticket = vote.unwrap_or_else(|error| panic!("{what}: {error}, {:?}", device.list()));
             for _ in 0..10 {
                 turn(&mut wal, &mut now);
             }
@@ -130,7 +130,7 @@ fn log_reopens_repeatedly_on_full_disk_without_spare_segment() {
             end(wal, how, now);
         }
         // No space is freed externally; compaction must be enough.
-        let (mut wal, found) = reopen(&platter, options(), "the last time");
+        let (mut wal, found) = reopen(&device, options(), "the last time");
         assert_eq!(found.states[&1], 19u64.to_le_bytes());
         read_all(&mut wal, 1, next - 1);
         let slot = wal.stream(StreamId(1));
@@ -143,14 +143,14 @@ fn log_reopens_repeatedly_on_full_disk_without_spare_segment() {
         assert_eq!(more, next + 150, "{how:?}");
         settle(&mut wal, &mut now);
         end(wal, how, now);
-        let (mut wal, _) = reopen(&platter, options(), "afterwards");
+        let (mut wal, _) = reopen(&device, options(), "afterwards");
         read_all(&mut wal, next - 4, more - 1);
     }
 }
 
 #[test]
 fn log_with_full_last_segment_opens_and_resumes_when_space_returns() {
-    let (mut wal, platter, mut next, mut now) = full_disk(4);
+    let (mut wal, device, mut next, mut now) = full_disk(4);
     let slot = wal.stream(StreamId(1));
     // Use up the reserve too, with votes and compactions that free no segment.
     let mut compacted = 0;
@@ -167,14 +167,14 @@ fn log_with_full_last_segment_opens_and_resumes_when_space_returns() {
     }
     settle(&mut wal, &mut now);
     drop(wal.into_disk().crash_kill());
-    is_full(&platter);
-    let (mut wal, found) = reopen(&platter, options(), "full to the end");
+    is_full(&device);
+    let (mut wal, found) = reopen(&device, options(), "full to the end");
     let entries = &found.entries[&1];
     let (first, end) = (*entries.first_key_value().unwrap().0, *entries.last_key_value().unwrap().0);
     next = next.min(end + 1);
     read_all(&mut wal, first, next - 1);
     assert_eq!(*wal.health(), Health::OutOfSpace);
-    platter.set_capacity(1 << 30);
+    device.set_capacity(1 << 30);
     for _ in 0..40 {
         turn(&mut wal, &mut now);
     }
@@ -191,12 +191,12 @@ fn enospc_on_any_operation_is_recoverable() {
             for nth in 0..12 {
                 let what = format!("{kind:?} {nth}, {times} times");
                 let disk = SimDisk::new(SimOptions { seed: number as u64, ..SimOptions::default() });
-                let platter = disk.platter();
+                let device = disk.device();
                 let small = Options { budget_bytes: 12 * (64 << 10), segment_bytes: 64 << 10, ..options() };
                 let mut wal = Wal::open(disk, small.clone(), 0, &mut Streams::default()).unwrap();
                 let (mut now, mut refused) = (0, 0);
                 let fault = Fault::at(kind, nth, FaultKind::Errno(libc::ENOSPC));
-                platter.inject(Fault { times, ..fault });
+                device.inject(Fault { times, ..fault });
                 let slot = wal.stream(StreamId(1));
                 let mut index = 1;
                 while index <= 200 {
@@ -217,8 +217,8 @@ fn enospc_on_any_operation_is_recoverable() {
                 }
                 assert_eq!(*wal.health(), Health::Running, "{what}");
                 drop(wal.into_disk().power_loss());
-                platter.clear_faults();
-                let (mut wal, found) = reopen(&platter, small, &what);
+                device.clear_faults();
+                let (mut wal, found) = reopen(&device, small, &what);
                 assert_eq!(*found.entries[&1].last_key_value().unwrap().0, 200, "{what}");
                 read_all(&mut wal, 190, 200);
             }
@@ -263,7 +263,7 @@ fn full_log_of_tiny_streams_regains_its_room() {
     let options = Options { segment_bytes: SEGMENT, budget_bytes: 40 * SEGMENT, ..options() };
     let options = Options { reclaim_patience_ms: 1 << 30, rewrite_bytes_max: 1 << 20, ..options };
     let disk = SimDisk::new(SimOptions::default());
-    let (platter, mut now, mut streams) = (disk.platter(), 0, 0);
+    let (device, mut now, mut streams) = (disk.device(), 0, 0);
     let mut wal = Wal::open(disk, options.clone(), 0, &mut Streams::default()).unwrap();
     // Each stream takes a block, as after the elections of many idle groups. The owner never compacts.
     let mut refused = 0;
@@ -284,7 +284,7 @@ fn full_log_of_tiny_streams_regains_its_room() {
     settle(&mut wal, &mut now);
     assert!(wal.stats().rewrites > 100);
     end(wal, End::Close, now);
-    let (mut wal, _) = reopen(&platter, options, "tiny streams");
+    let (mut wal, _) = reopen(&device, options, "tiny streams");
     for stream in 1..=streams {
         let slot = wal.stream(StreamId(stream));
         assert_eq!(wal.entries(slot), Some((1, 1)));

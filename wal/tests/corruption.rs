@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::common::{Entry, Streams, header, payload, settle, small};
 use logdrive_testkit_base::sweep::{stride, sweep};
 use logdrive_wal::{
-    EntryHeader, FaultKind, OpenError, Options, ReadError, Recovery, SimDisk, SimOptions, SimPlatter,
+    EntryHeader, FaultKind, OpenError, Options, ReadError, Recovery, SimDevice, SimDisk, SimOptions,
     StreamId, Wal,
 };
 
@@ -66,7 +66,7 @@ impl Recovery for Found {
 
 /// A log and everything that it should give back after each of its batches.
 struct Log {
-    platter: SimPlatter,
+    device: SimDevice,
     options: Options,
     /// After each batch.
     prefixes: Vec<Streams>,
@@ -93,8 +93,8 @@ impl Random {
 /// A log of `batches` batches with entries, overwrites, states and compactions, ended by a power loss.
 fn log(options: Options, batches: u64, streams: u64, bytes: u64) -> Log {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
-    platter.calm();
+    let device = disk.device();
+    device.calm();
     let mut wal = Wal::open(disk, options.clone(), 1, &mut Streams::default()).unwrap();
     let (mut prefixes, mut written) = (vec![Streams::default()], BTreeMap::<_, Vec<Entry>>::new());
     let (mut model, mut random, mut now) = (Streams::default(), Random(batches), 1);
@@ -125,16 +125,16 @@ fn log(options: Options, batches: u64, streams: u64, bytes: u64) -> Log {
         prefixes.push(model.clone());
     }
     drop(wal.into_disk().power_loss());
-    let places = crate::common::batches(&platter);
+    let places = crate::common::batches(&device);
     let heads: BTreeSet<&String> = places.iter().map(|(name, ..)| name).collect();
     let heads = heads.into_iter().map(|name| (name.clone(), 0, 128));
     let used = places.iter().map(|(name, offset, len)| (name.clone(), *offset, offset + u64::from(*len)));
     let used = heads.chain(used).collect();
-    let copy = platter.copy(1);
+    let copy = device.copy(1);
     let wal = Wal::open(copy.open().unwrap(), options.clone(), 1, &mut Streams::default()).unwrap();
     assert!(wal.recovered().damage.is_empty());
     let end = wal.recovered().cut.clone();
-    Log { platter, options, prefixes, written, used, end }
+    Log { device, options, prefixes, written, used, end }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,7 +159,7 @@ impl Log {
     /// Opens a copy with the bytes in `hits` damaged. Each hit may cost one trailing batch its attestation.
     /// Every used byte that was hit must be in a reported range or past the cut. If none was used, nothing
     /// may change or be reported.
-    fn outcome(&self, copy: &SimPlatter, hits: &[Place<'_>]) -> Outcome {
+    fn outcome(&self, copy: &SimDevice, hits: &[Place<'_>]) -> Outcome {
         let damages = hits.len();
         let used: Vec<&Place<'_>> = hits.iter().filter(|place| self.is_used(**place)).collect();
         let mut found = Found::default();
@@ -329,7 +329,7 @@ impl Counts {
 }
 
 /// The bytes of a file that differ.
-fn changes(a: &SimPlatter, b: &SimPlatter, name: &str) -> Vec<u64> {
+fn changes(a: &SimDevice, b: &SimDevice, name: &str) -> Vec<u64> {
     let (a, b) = (a.read_file(name).unwrap(), b.read_file(name).unwrap());
     let sectors = (0..).step_by(512).zip(a.chunks(512).zip(b.chunks(512))).filter(|(_, (a, b))| a != b);
     let bytes = sectors.flat_map(|(start, (a, b))| (start..).zip(a.iter().zip(b)));
@@ -338,13 +338,13 @@ fn changes(a: &SimPlatter, b: &SimPlatter, name: &str) -> Vec<u64> {
 
 fn hit(log: &Log, name: &str, offset: u64, what: FaultKind) -> Outcome {
     let damaged = Damaged(format!("{what:?} at {offset} of {name}"));
-    let copy = log.platter.copy(1);
+    let copy = log.device.copy(1);
     assert!(copy.damage(name, offset, what));
-    let outcome = if copy.read_file(name) == log.platter.read_file(name) {
+    let outcome = if copy.read_file(name) == log.device.read_file(name) {
         Outcome::Harmless
     } else {
         // One hit damages a block at most.
-        let changed = changes(&log.platter, &copy, name);
+        let changed = changes(&log.device, &copy, name);
         let changed: Vec<Place<'_>> = changed.into_iter().map(|at| (name, at)).collect();
         let used = changed.iter().find(|place| log.is_used(**place));
         log.outcome(&copy, &[*used.unwrap_or(&changed[0])])
@@ -357,8 +357,8 @@ fn hit(log: &Log, name: &str, offset: u64, what: FaultKind) -> Outcome {
 fn any_flipped_byte_is_truncated_reported_or_harmless() {
     let log = tiny();
     let mut counts = Counts::default();
-    for (name, len) in log.platter.list() {
-        let bytes = log.platter.read_file(&name).unwrap();
+    for (name, len) in log.device.list() {
+        let bytes = log.device.read_file(&name).unwrap();
         for offset in (0..len).step_by(stride()) {
             let block = &bytes[offset as usize / 4096 * 4096..]
                 [..4096.min(bytes.len() - offset as usize / 4096 * 4096)];
@@ -378,7 +378,7 @@ fn any_flipped_byte_is_truncated_reported_or_harmless() {
 fn garbage_lost_or_misdirected_blocks_are_never_silent_damage() {
     let log = tiny();
     let mut counts = Counts::default();
-    for (name, len) in log.platter.list() {
+    for (name, len) in log.device.list() {
         for offset in (0..len).step_by(512) {
             let garbage = FaultKind::Garbage { sector: 0, seed: offset as u32 + 1 };
             counts.count(hit(&log, &name, offset, garbage));
@@ -399,10 +399,10 @@ fn random_bit_flips_are_truncated_reported_or_harmless() {
     let mut counts = Counts::default();
     for (streams, batches) in [(3, 150), (40, 400)] {
         let log = log(Options { log_id: 7, ..small() }, batches, streams, 2500);
-        let files: Vec<(String, u64)> = log.platter.list();
+        let files: Vec<(String, u64)> = log.device.list();
         for trial in 0..trials {
             let mut random = Random(trial * 7919 + streams);
-            let copy = log.platter.copy(1);
+            let copy = log.device.copy(1);
             let flips = 1 + trial as usize % 3;
             let (mut text, mut hits) = (String::new(), Vec::new());
             for _ in 0..flips {
@@ -427,12 +427,12 @@ fn bit_flips_in_running_log_fail_affected_reads() {
     for trial in 0..40u64 {
         let log = log(Options { log_id: 7, ..small() }, 60, 3, 2500);
         let mut wal =
-            Wal::open(log.platter.open().unwrap(), log.options.clone(), 1, &mut Streams::default()).unwrap();
-        let files = log.platter.list();
+            Wal::open(log.device.open().unwrap(), log.options.clone(), 1, &mut Streams::default()).unwrap();
+        let files = log.device.list();
         let mut random = Random(trial + 1);
         for _ in 0..6 {
             let (name, len) = &files[random.below(files.len() as u64) as usize];
-            log.platter.flip(name, random.below(*len), 1 << random.below(8));
+            log.device.flip(name, random.below(*len), 1 << random.below(8));
         }
         let model = &log.prefixes[log.prefixes.len() - 1];
         for (stream, entries) in &model.entries {

@@ -4,7 +4,7 @@
 
 use crate::common::{Op, Streams, header, payload, random};
 use logdrive_testkit_base::sweep::sweep;
-use logdrive_wal::{Health, Options, SimDisk, SimOptions, SimPlatter, StreamId, Ticket, Wal};
+use logdrive_wal::{Health, Options, SimDevice, SimDisk, SimOptions, StreamId, Ticket, Wal};
 
 const STREAMS: u64 = 5;
 
@@ -127,40 +127,40 @@ enum Crash {
     Power,
 }
 
-fn crash(disk: SimDisk, how: Crash) -> SimPlatter {
+fn crash(disk: SimDisk, how: Crash) -> SimDevice {
     match how {
         Crash::Kill => disk.crash_kill(),
         Crash::Power => disk.power_loss(),
     }
 }
 
-fn reopen(platter: &SimPlatter, what: &str) -> (Wal<SimDisk>, Streams) {
+fn reopen(device: &SimDevice, what: &str) -> (Wal<SimDisk>, Streams) {
     let mut found = Streams::default();
-    let wal = Wal::open(platter.open().unwrap(), options(), 0, &mut found);
+    let wal = Wal::open(device.open().unwrap(), options(), 0, &mut found);
     (wal.unwrap_or_else(|e| panic!("{what}: {e}")), found)
 }
 
 /// Runs and crashes after `at` disk operations, or at the end. Returns what was written and whether `at` was
 /// reached.
-fn live_until(platter: &SimPlatter, base: &Streams, seed: u64, at: u64, how: Crash) -> (Life, bool) {
-    platter.halt_after(at);
+fn live_until(device: &SimDevice, base: &Streams, seed: u64, at: u64, how: Crash) -> (Life, bool) {
+    device.halt_after(at);
     let mut found = Streams::default();
-    let life = match Wal::open(platter.open().unwrap(), options(), 0, &mut found) {
+    let life = match Wal::open(device.open().unwrap(), options(), 0, &mut found) {
         Ok(mut wal) => {
             let life = live(&mut wal, base, seed, 60);
             crash(wal.into_disk(), how);
             life
         }
         Err(error) => {
-            assert!(platter.halted(), "seed {seed} at {at}: {error}");
+            assert!(device.halted(), "seed {seed} at {at}: {error}");
             if how == Crash::Power {
-                platter.power_loss();
+                device.power_loss();
             }
             Life::new(base)
         }
     };
-    let halted = platter.halted();
-    platter.revive();
+    let halted = device.halted();
+    device.revive();
     (life, halted)
 }
 
@@ -169,10 +169,10 @@ fn crash_everywhere(how: Crash, seeds: std::ops::Range<u64>) {
     for seed in seeds {
         for at in 0.. {
             let disk = SimDisk::new(SimOptions { seed: seed * 1000 + at, ..SimOptions::default() });
-            let platter = disk.platter();
+            let device = disk.device();
             drop(disk);
             let what = format!("{how:?}, seed {seed}, operation {at}");
-            let (life, halted) = live_until(&platter, &Streams::default(), seed, at, how);
+            let (life, halted) = live_until(&device, &Streams::default(), seed, at, how);
             if !halted {
                 let Life { zeroed, allocated, .. } = life;
                 assert!(zeroed >= 2 && allocated >= 2, "{what}: {zeroed} zeroed, {allocated} allocated");
@@ -180,19 +180,19 @@ fn crash_everywhere(how: Crash, seeds: std::ops::Range<u64>) {
             }
             crashes += 1;
             // Reopen, run again and crash the other way.
-            let (wal, found) = reopen(&platter, &what);
+            let (wal, found) = reopen(&device, &what);
             check(&life, &found, &what);
             drop(wal);
             let other = if how == Crash::Kill { Crash::Power } else { Crash::Kill };
-            let (second, _) = live_until(&platter, &found, seed + 77, at * 7 % 120, other);
-            let (mut wal, third) = reopen(&platter, &what);
+            let (second, _) = live_until(&device, &found, seed + 77, at * 7 % 120, other);
+            let (mut wal, third) = reopen(&device, &what);
             check(&second, &third, &format!("{what}, second life"));
             // And what was recovered is durable: it survives a power loss right away.
             wal.disk().hold();
-            platter.halt_after(0);
+            device.halt_after(0);
             crash(wal.into_disk(), Crash::Power);
-            platter.revive();
-            let (_, fourth) = reopen(&platter, &what);
+            device.revive();
+            let (_, fourth) = reopen(&device, &what);
             assert!(same(&third, &fourth), "{what}: what was recovered was not durable");
         }
     }

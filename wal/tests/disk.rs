@@ -4,7 +4,7 @@
 use logdrive_testkit_base::seccomp;
 use logdrive_wal::{
     ALIGNMENT, Completion, Disk, DiskBackend, DiskError, Done, DurableChoice, DurableWrites, FileId, Op,
-    OpenMode, RingDisk, RingOptions, SimDisk, SimOptions, SimPlatter, Token,
+    OpenMode, RingDisk, RingOptions, SimDevice, SimDisk, SimOptions, Token,
 };
 
 /// Makes disks of one directory: a first one, and after it is gone another one.
@@ -47,7 +47,7 @@ impl Factory for Threads {
     }
 }
 
-struct Sim(SimPlatter);
+struct Sim(SimDevice);
 
 impl Factory for Sim {
     type Disk = SimDisk;
@@ -89,7 +89,7 @@ fn memory_ring() -> Ring {
 }
 
 fn sim() -> Sim {
-    Sim(SimDisk::new(SimOptions::default()).platter())
+    Sim(SimDisk::new(SimOptions::default()).device())
 }
 
 fn perform<D: Disk>(disk: &mut D, op: Op) -> Completion {

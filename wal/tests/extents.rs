@@ -1,15 +1,15 @@
 //! A log is held against an earlier record of its extent.
 
-use logdrive_wal::{Extent, Fault, FaultKind, OpKind, OpenError, SimDisk, SimOptions, SimPlatter, Wal};
+use logdrive_wal::{Extent, Fault, FaultKind, OpKind, OpenError, SimDevice, SimDisk, SimOptions, Wal};
 
 use crate::common::{Streams, append, contents, settle, small};
 
-fn open(platter: &SimPlatter) -> Result<Wal<SimDisk>, OpenError> {
-    Wal::open(platter.open()?, small(), 0, &mut Streams::default())
+fn open(device: &SimDevice) -> Result<Wal<SimDisk>, OpenError> {
+    Wal::open(device.open()?, small(), 0, &mut Streams::default())
 }
 
-fn empty(seed: u64) -> SimPlatter {
-    SimDisk::new(SimOptions { seed, ..SimOptions::default() }).platter()
+fn empty(seed: u64) -> SimDevice {
+    SimDisk::new(SimOptions { seed, ..SimOptions::default() }).device()
 }
 
 fn fill(wal: &mut Wal<SimDisk>, stream: u64) {
@@ -19,22 +19,22 @@ fn fill(wal: &mut Wal<SimDisk>, stream: u64) {
     }
 }
 
-fn check(extent: Extent, platter: &SimPlatter) -> Result<u64, OpenError> {
-    extent.check(&mut platter.open()?).map(|found| found.end)
+fn check(extent: Extent, device: &SimDevice) -> Result<u64, OpenError> {
+    extent.check(&mut device.open()?).map(|found| found.end)
 }
 
 #[test]
 fn any_set_of_deleted_files_is_refused_or_harmless_even_with_an_old_extent() {
-    let platter = empty(1);
-    let mut wal = open(&platter).unwrap();
+    let device = empty(1);
+    let mut wal = open(&device).unwrap();
     let old = wal.extent();
     fill(&mut wal, 1);
     let new = wal.extent();
     drop(wal);
-    let names = platter.list();
+    let names = device.list();
     assert!(new.segment >= old.segment + 2 && names.len() < 10, "{names:?}");
     for set in 0..1 << names.len() {
-        let copy = platter.copy(set);
+        let copy = device.copy(set);
         let deleted: Vec<_> =
             (0..).zip(&names).filter(|(at, file)| set >> at & 1 == 1 && copy.remove(&file.0)).collect();
         let (is_harmless, before) = (deleted.iter().all(|(at, _)| *at >= new.segment), contents(&copy));
@@ -52,10 +52,10 @@ fn any_set_of_deleted_files_is_refused_or_harmless_even_with_an_old_extent() {
 
 #[test]
 fn older_copy_of_the_whole_log_is_refused() {
-    let platter = empty(1);
-    let mut wal = open(&platter).unwrap();
+    let device = empty(1);
+    let mut wal = open(&device).unwrap();
     fill(&mut wal, 1);
-    let copy = platter.copy(2);
+    let copy = device.copy(2);
     fill(&mut wal, 2);
     assert!(matches!(check(wal.extent().reopened(), &copy), Err(OpenError::Shortened { .. })));
 }
@@ -65,13 +65,13 @@ fn power_loss_after_any_operation_passes_also_when_names_find_no_room() {
     for (operations, on) in
         (0..120).flat_map(|operations| [(operations, OpKind::Rename), (operations, OpKind::SyncDir)])
     {
-        let platter = empty(operations);
-        let mut wal = open(&platter).unwrap();
+        let device = empty(operations);
+        let mut wal = open(&device).unwrap();
         let old = wal.extent();
-        platter.inject(Fault { times: 2, ..Fault::next(on, FaultKind::Errno(libc::ENOSPC)) });
-        platter.halt_after(operations);
+        device.inject(Fault { times: 2, ..Fault::next(on, FaultKind::Errno(libc::ENOSPC)) });
+        device.halt_after(operations);
         let (mut now, mut index) = (0, 1);
-        while !platter.halted() {
+        while !device.halted() {
             now += 50_000_000;
             index += u64::from(append(&mut wal, &mut Streams::default(), 1, index, 8_000).is_ok());
             wal.submit(now);
@@ -79,17 +79,17 @@ fn power_loss_after_any_operation_passes_also_when_names_find_no_room() {
         }
         let new = wal.extent();
         drop(wal);
-        platter.revive();
-        platter.power_loss();
+        device.revive();
+        device.power_loss();
         for extent in [old, new] {
-            assert!(check(extent, &platter).unwrap() >= new.end, "after {operations} operations");
+            assert!(check(extent, &device).unwrap() >= new.end, "after {operations} operations");
         }
-        platter.halt_after(operations % 40);
-        drop(open(&platter));
-        platter.revive();
-        platter.power_loss();
+        device.halt_after(operations % 40);
+        drop(open(&device));
+        device.revive();
+        device.power_loss();
         assert!(
-            check(new.reopened(), &platter).unwrap() >= new.end,
+            check(new.reopened(), &device).unwrap() >= new.end,
             "after {operations} operations and a start"
         );
     }

@@ -4,7 +4,7 @@
 
 use crate::common::{Streams, header, payload, settle, small};
 use logdrive_wal::{
-    Completion, Disk, Done, Fault, FaultKind, FileId, Op, OpKind, OpenMode, SimDisk, SimOptions, SimPlatter,
+    Completion, Disk, Done, Fault, FaultKind, FileId, Op, OpKind, OpenMode, SimDevice, SimDisk, SimOptions,
     StreamId, Token, Wal, list_faults, minimise,
 };
 
@@ -53,51 +53,51 @@ fn read(disk: &mut SimDisk, file: FileId, block: u64, blocks: usize) -> Result<V
 }
 
 /// A calm disk with a durable file of eight blocks, filled with 1 to 8.
-fn calm() -> (SimDisk, SimPlatter, FileId) {
+fn calm() -> (SimDisk, SimDevice, FileId) {
     let mut disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
-    platter.calm();
+    let device = disk.device();
+    device.calm();
     let file = create(&mut disk, "a");
     write(&mut disk, file, 0, &[1, 2, 3, 4, 5, 6, 7, 8], true).unwrap();
     perform(&mut disk, Op::SyncDir);
-    (disk, platter, file)
+    (disk, device, file)
 }
 
-fn bytes(platter: &SimPlatter) -> Vec<u8> {
-    platter.read_file("a").unwrap()
+fn bytes(device: &SimDevice) -> Vec<u8> {
+    device.read_file("a").unwrap()
 }
 
 /// First byte of each sector of a block.
-fn sectors(platter: &SimPlatter, block: usize) -> Vec<u8> {
-    bytes(platter)[block * BLOCK..][..BLOCK].chunks(512).map(|s| s[0]).collect()
+fn sectors(device: &SimDevice, block: usize) -> Vec<u8> {
+    bytes(device)[block * BLOCK..][..BLOCK].chunks(512).map(|s| s[0]).collect()
 }
 
 #[test]
 fn torn_write_persists_only_listed_sectors() {
     for errno in [0, libc::EIO] {
-        let (mut disk, platter, file) = calm();
-        platter.inject(Fault::next(OpKind::Write, FaultKind::Torn { sectors: 0b1010_0101, errno }));
+        let (mut disk, device, file) = calm();
+        device.inject(Fault::next(OpKind::Write, FaultKind::Torn { sectors: 0b1010_0101, errno }));
         let result = write(&mut disk, file, 1, &[9], true);
         assert_eq!(result, if errno == 0 { Ok(4096) } else { Err(errno) });
         drop(disk.power_loss());
-        assert_eq!(sectors(&platter, 1), [9, 2, 9, 2, 2, 9, 2, 9]);
+        assert_eq!(sectors(&device, 1), [9, 2, 9, 2, 2, 9, 2, 9]);
     }
 }
 
 #[test]
 fn a_lost_write_is_reported_as_done_and_leaves_the_stale_block() {
-    let (mut disk, platter, file) = calm();
-    platter.inject(Fault::next(OpKind::Write, FaultKind::Lost));
+    let (mut disk, device, file) = calm();
+    device.inject(Fault::next(OpKind::Write, FaultKind::Lost));
     write(&mut disk, file, 2, &[9], true).unwrap();
-    assert_eq!(sectors(&platter, 2), [3; 8]);
+    assert_eq!(sectors(&device, 2), [3; 8]);
 }
 
 #[test]
 fn write_corruption_persists_and_read_corruption_is_transient() {
     for (on, stays) in [(OpKind::Write, true), (OpKind::Read, false)] {
         for what in [FaultKind::Flip { at: 700, mask: 4 }, FaultKind::Garbage { sector: 1, seed: 3 }] {
-            let (mut disk, platter, file) = calm();
-            platter.inject(Fault::next(on, what));
+            let (mut disk, device, file) = calm();
+            device.inject(Fault::next(on, what));
             write(&mut disk, file, 3, &[9], true).unwrap();
             let found = read(&mut disk, file, 3, 1).unwrap();
             let wrong: Vec<usize> = (0..BLOCK).filter(|at| found[*at] != 9).collect();
@@ -116,29 +116,29 @@ fn write_corruption_persists_and_read_corruption_is_transient() {
 
 #[test]
 fn misdirected_write_and_read_hit_another_block() {
-    let (mut disk, platter, file) = calm();
-    platter.inject(Fault::next(OpKind::Write, FaultKind::Misdirected { block: 6 }));
+    let (mut disk, device, file) = calm();
+    device.inject(Fault::next(OpKind::Write, FaultKind::Misdirected { block: 6 }));
     write(&mut disk, file, 1, &[9], true).unwrap();
-    let firsts: Vec<u8> = bytes(&platter).chunks(BLOCK).map(|b| b[0]).collect();
+    let firsts: Vec<u8> = bytes(&device).chunks(BLOCK).map(|b| b[0]).collect();
     assert_eq!(firsts, [1, 2, 3, 4, 5, 6, 9, 8]);
-    platter.inject(Fault::next(OpKind::Read, FaultKind::Misdirected { block: 4 }));
+    device.inject(Fault::next(OpKind::Read, FaultKind::Misdirected { block: 4 }));
     assert_eq!(read(&mut disk, file, 0, 1).unwrap(), [5; BLOCK]);
     assert_eq!(read(&mut disk, file, 0, 1).unwrap(), [1; BLOCK]);
 }
 
 #[test]
 fn stale_read_returns_previous_content() {
-    let (mut disk, platter, file) = calm();
+    let (mut disk, device, file) = calm();
     write(&mut disk, file, 1, &[9], true).unwrap();
-    platter.inject(Fault::next(OpKind::Read, FaultKind::Stale));
+    device.inject(Fault::next(OpKind::Read, FaultKind::Stale));
     assert_eq!(read(&mut disk, file, 1, 1).unwrap(), [2; BLOCK]);
     assert_eq!(read(&mut disk, file, 1, 1).unwrap(), [9; BLOCK]);
 }
 
 #[test]
 fn injects_errors_short_transfers_and_full_disk() {
-    let (mut disk, platter, file) = calm();
-    platter.inject_all(&[
+    let (mut disk, device, file) = calm();
+    device.inject_all(&[
         Fault::next(OpKind::Read, FaultKind::Errno(libc::EIO)),
         Fault::next(OpKind::Write, FaultKind::Errno(libc::EIO)),
         Fault::next(OpKind::Write, FaultKind::Errno(libc::ENOSPC)),
@@ -147,31 +147,31 @@ fn injects_errors_short_transfers_and_full_disk() {
     assert_eq!(read(&mut disk, file, 0, 1), Err(libc::EIO));
     assert_eq!(write(&mut disk, file, 0, &[9], true), Err(libc::EIO));
     assert_eq!(write(&mut disk, file, 0, &[9], true), Err(libc::ENOSPC));
-    assert_eq!(sectors(&platter, 0), [1; 8]);
+    assert_eq!(sectors(&device, 0), [1; 8]);
     assert_eq!(write(&mut disk, file, 0, &[9], true), Ok(1024));
-    assert_eq!(sectors(&platter, 0), [9, 9, 1, 1, 1, 1, 1, 1]);
-    assert_eq!(platter.faults().iter().map(|f| f.times).sum::<u32>(), 0);
-    platter.set_capacity(9 * BLOCK as u64);
+    assert_eq!(sectors(&device, 0), [9, 9, 1, 1, 1, 1, 1, 1]);
+    assert_eq!(device.faults().iter().map(|f| f.times).sum::<u32>(), 0);
+    device.set_capacity(9 * BLOCK as u64);
     assert_eq!(write(&mut disk, file, 8, &[1, 2, 3], true), Ok(4096));
     assert_eq!(write(&mut disk, file, 9, &[1], true), Err(libc::ENOSPC));
 }
 
 #[test]
 fn sync_after_failed_sync_falsely_succeeds() {
-    let (mut disk, platter, file) = calm();
-    platter.inject(Fault::next(OpKind::Sync, FaultKind::Forgets(libc::EIO)));
+    let (mut disk, device, file) = calm();
+    device.inject(Fault::next(OpKind::Sync, FaultKind::Forgets(libc::EIO)));
     write(&mut disk, file, 0, &[9], false).unwrap();
     assert_eq!(perform(&mut disk, Op::Sync { file }).result.unwrap_err().errno, libc::EIO);
     assert!(perform(&mut disk, Op::Sync { file }).result.is_ok());
     assert_eq!(read(&mut disk, file, 0, 1).unwrap(), [9; BLOCK], "readers see it");
     drop(disk.power_loss());
-    assert_eq!(sectors(&platter, 0), [1; 8], "and it was never durable");
+    assert_eq!(sectors(&device, 0), [1; 8], "and it was never durable");
 }
 
 #[test]
 fn a_stalled_write_is_overtaken() {
-    let (mut disk, platter, file) = calm();
-    platter.inject(Fault::next(OpKind::Write, FaultKind::Stall(3)));
+    let (mut disk, device, file) = calm();
+    device.inject(Fault::next(OpKind::Write, FaultKind::Stall(3)));
     let mut completions = Vec::new();
     for token in 0..2 {
         let buffer = disk.buffer(BLOCK);
@@ -188,44 +188,44 @@ fn a_stalled_write_is_overtaken() {
 
 #[test]
 fn power_loss_drops_unsynced_data_unless_fault_keeps_it() {
-    let (mut disk, platter, file) = calm();
+    let (mut disk, device, file) = calm();
     write(&mut disk, file, 0, &[9], false).unwrap();
     write(&mut disk, file, 1, &[9], false).unwrap();
     create(&mut disk, "b");
     let copy = |disk: SimDisk, faults: &[Fault]| {
-        platter.inject_all(faults);
+        device.inject_all(faults);
         drop(disk.power_loss());
     };
     // The second write survives in part, the first one not at all: order does not count.
     copy(disk, &[Fault::at(OpKind::CachedBlock, 1, FaultKind::Keeps { sectors: 0b11 })]);
-    assert_eq!(sectors(&platter, 0), [1; 8]);
-    assert_eq!(sectors(&platter, 1), [9, 9, 2, 2, 2, 2, 2, 2]);
-    assert_eq!(platter.list().len(), 1);
-    let mut disk = platter.open().unwrap();
+    assert_eq!(sectors(&device, 0), [1; 8]);
+    assert_eq!(sectors(&device, 1), [9, 9, 2, 2, 2, 2, 2, 2]);
+    assert_eq!(device.list().len(), 1);
+    let mut disk = device.open().unwrap();
     create(&mut disk, "b");
     create(&mut disk, "c");
     copy(disk, &[Fault::next(OpKind::CachedNames, FaultKind::KeepsNames(1))]);
-    assert_eq!(platter.list().iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), ["a", "b"]);
+    assert_eq!(device.list().iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), ["a", "b"]);
 }
 
 fn lands(faults: &[Fault]) -> Vec<u8> {
-    let (mut disk, platter, file) = calm();
-    platter.inject_all(faults);
+    let (mut disk, device, file) = calm();
+    device.inject_all(faults);
     disk.hold();
     let mut buffer = disk.buffer(BLOCK);
     buffer.as_mut_slice().fill(9);
     disk.submit(Token(0), Op::Write { file, offset: 0, buffer, len: BLOCK as u32, durable: true });
     drop(disk.crash_kill());
-    let mut seen = vec![bytes(&platter)[0]];
-    let mut disk = platter.open().unwrap();
+    let mut seen = vec![bytes(&device)[0]];
+    let mut disk = device.open().unwrap();
     for _ in 0..3 {
         disk.poll(&mut Vec::new());
-        seen.push(bytes(&platter)[0]);
+        seen.push(bytes(&device)[0]);
     }
     let opened = perform(&mut disk, Op::Open { name: "a".to_owned(), mode: OpenMode::ReadWrite });
     let Ok(Done::Opened { file, .. }) = opened.result else { panic!("{opened:?}") };
     perform(&mut disk, Op::Sync { file });
-    seen.push(bytes(&platter)[0]);
+    seen.push(bytes(&device)[0]);
     seen
 }
 
@@ -241,7 +241,7 @@ fn writes_of_killed_process_may_still_land() {
 #[test]
 fn power_loss_keeps_write_to_allocated_block_only_with_its_extent() {
     let after_power_loss = |is_synced: bool, durable: Option<bool>, keeps_metadata: bool| {
-        let (mut disk, platter, file) = calm();
+        let (mut disk, device, file) = calm();
         assert!(disk.submit_allocate(Token(1), file, 8 * BLOCK as u64, 2 * BLOCK as u64));
         disk.wait(&mut Vec::new());
         if is_synced {
@@ -252,12 +252,12 @@ fn power_loss_keeps_write_to_allocated_block_only_with_its_extent() {
         }
         // All data reaches the medium.
         let keeps = Fault::next(OpKind::CachedBlock, FaultKind::Keeps { sectors: 0xff });
-        platter.inject(Fault { times: u32::MAX, ..keeps });
+        device.inject(Fault { times: u32::MAX, ..keeps });
         if keeps_metadata {
-            platter.inject(Fault::next(OpKind::CachedLength, FaultKind::KeepsLength));
+            device.inject(Fault::next(OpKind::CachedLength, FaultKind::KeepsLength));
         }
         drop(disk.power_loss());
-        bytes(&platter).chunks(BLOCK).skip(7).map(|block| block[0]).collect::<Vec<_>>()
+        bytes(&device).chunks(BLOCK).skip(7).map(|block| block[0]).collect::<Vec<_>>()
     };
     assert_eq!(after_power_loss(false, None, false), [8]);
     assert_eq!(after_power_loss(false, None, true), [8, 0, 0]);
@@ -268,9 +268,9 @@ fn power_loss_keeps_write_to_allocated_block_only_with_its_extent() {
 
 #[test]
 fn damage_can_be_injected_at_rest() {
-    let (disk, platter, _) = calm();
+    let (disk, device, _) = calm();
     drop(disk);
-    let copy = platter.copy(7);
+    let copy = device.copy(7);
     assert!(copy.damage("a", 5000, FaultKind::Flip { at: 0, mask: 1 }));
     assert!(copy.damage("a", 8192, FaultKind::Lost));
     assert!(copy.damage("a", 12288, FaultKind::Misdirected { block: 7 }));
@@ -279,7 +279,7 @@ fn damage_can_be_injected_at_rest() {
     assert_eq!(bytes(&copy)[5000], 3);
     assert_eq!((sectors(&copy, 2), sectors(&copy, 3)), (vec![0; 8], vec![8; 8]));
     assert_ne!(bytes(&copy)[16384..16896], [5; 512]);
-    assert_eq!(sectors(&platter, 2), [3; 8], "the original is as it was");
+    assert_eq!(sectors(&device, 2), [3; 8], "the original is as it was");
 }
 
 #[test]
@@ -296,11 +296,11 @@ fn fault_round_trips_through_text() {
 }
 
 /// Runs a log twice, with a kill and a power loss.
-fn two_lives(platter: &SimPlatter) {
+fn two_lives(device: &SimDevice) {
     let mut now = 0;
     for life in 0..2u64 {
         let mut found = Streams::default();
-        let mut wal = Wal::open(platter.open().unwrap(), small(), 0, &mut found).unwrap();
+        let mut wal = Wal::open(device.open().unwrap(), small(), 0, &mut found).unwrap();
         let slot = wal.stream(StreamId(1));
         wal.disk().hold();
         for _ in 0..20 {
@@ -315,25 +315,25 @@ fn two_lives(platter: &SimPlatter) {
     }
 }
 
-fn contents(platter: &SimPlatter) -> Vec<(String, Vec<u8>)> {
-    platter.list().into_iter().map(|(name, _)| (name.clone(), platter.read_file(&name).unwrap())).collect()
+fn contents(device: &SimDevice) -> Vec<(String, Vec<u8>)> {
+    device.list().into_iter().map(|(name, _)| (name.clone(), device.read_file(&name).unwrap())).collect()
 }
 
 #[test]
 fn recorded_faults_replay_random_run() {
     let mut different = 0;
     for seed in 0..40 {
-        let wild = SimDisk::new(SimOptions { seed, ..SimOptions::default() }).platter();
+        let wild = SimDisk::new(SimOptions { seed, ..SimOptions::default() }).device();
         wild.record();
         two_lives(&wild);
         let faults = wild.recorded();
         assert!(!faults.is_empty());
-        let calm = SimDisk::new(SimOptions { seed: 99, ..SimOptions::default() }).platter();
+        let calm = SimDisk::new(SimOptions { seed: 99, ..SimOptions::default() }).device();
         calm.calm();
         calm.inject_all(&faults);
         two_lives(&calm);
         assert!(contents(&wild) == contents(&calm), "seed {seed}: {}", list_faults(&faults));
-        let without = SimDisk::new(SimOptions::default()).platter();
+        let without = SimDisk::new(SimOptions::default()).device();
         without.calm();
         two_lives(&without);
         different += u32::from(contents(&wild) != contents(&without));
@@ -344,9 +344,9 @@ fn recorded_faults_replay_random_run() {
 /// Whether a log under these faults, on a calm disk, loses an entry that it acknowledged.
 fn loses(faults: &[Fault]) -> bool {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
-    platter.calm();
-    platter.inject_all(faults);
+    let device = disk.device();
+    device.calm();
+    device.inject_all(faults);
     let Ok(mut wal) = Wal::open(disk, small(), 0, &mut Streams::default()) else { return false };
     let slot = wal.stream(StreamId(1));
     let mut now = 0;
@@ -355,9 +355,9 @@ fn loses(faults: &[Fault]) -> bool {
         settle(&mut wal, &mut now);
     }
     drop(wal.into_disk().power_loss());
-    platter.clear_faults();
+    device.clear_faults();
     let mut found = Streams::default();
-    let opened = Wal::open(platter.open().unwrap(), small(), 0, &mut found);
+    let opened = Wal::open(device.open().unwrap(), small(), 0, &mut found);
     opened.is_err() || found.entries.get(&1).is_none_or(|entries| entries.len() != 30)
 }
 

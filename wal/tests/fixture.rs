@@ -57,10 +57,10 @@ fn write(wal: &mut Wal<SimDisk>) -> Streams {
     model
 }
 
-fn fresh() -> (Wal<SimDisk>, logdrive_wal::SimPlatter) {
+fn fresh() -> (Wal<SimDisk>, logdrive_wal::SimDevice) {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
-    (Wal::open(disk, options(), 0, &mut Streams::default()).unwrap(), platter)
+    let device = disk.device();
+    (Wal::open(disk, options(), 0, &mut Streams::default()).unwrap(), device)
 }
 
 /// A simulated disk with the files of a directory.
@@ -85,14 +85,14 @@ fn load(directory: &Path) -> SimDisk {
 
 #[test]
 fn a_directory_of_version_2_is_read() {
-    let (mut wal, platter) = fresh();
+    let (mut wal, device) = fresh();
     let model = write(&mut wal);
     wal.close(0).unwrap();
     let directory = path(2);
     if std::env::var_os("LOGDRIVE_WRITE_FIXTURE").is_some() {
         std::fs::create_dir(&directory).unwrap();
-        for (name, _) in platter.list() {
-            std::fs::write(directory.join(&name), platter.read_file(&name).unwrap()).unwrap();
+        for (name, _) in device.list() {
+            std::fs::write(directory.join(&name), device.read_file(&name).unwrap()).unwrap();
         }
     }
     let mut found = Streams::default();
@@ -106,13 +106,13 @@ fn a_directory_of_version_2_is_read() {
 
 #[test]
 fn this_version_still_writes_the_same_bytes() {
-    let (mut wal, platter) = fresh();
+    let (mut wal, device) = fresh();
     write(&mut wal);
     wal.close(0).unwrap();
     for entry in std::fs::read_dir(path(2)).unwrap() {
         let entry = entry.unwrap();
         let name = entry.file_name().into_string().unwrap();
-        let same = platter.read_file(&name) == Some(std::fs::read(entry.path()).unwrap());
+        let same = device.read_file(&name) == Some(std::fs::read(entry.path()).unwrap());
         assert!(same, "{name} differs: a change of the format needs a new version and a new fixture");
     }
 }

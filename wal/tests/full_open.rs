@@ -3,7 +3,7 @@
 
 use crate::common::{Streams, header, payload, settle, small};
 use logdrive_wal::{
-    AppendError, Fault, FaultKind, Health, OpKind, OpenError, Options, SimDisk, SimOptions, SimPlatter,
+    AppendError, Fault, FaultKind, Health, OpKind, OpenError, Options, SimDevice, SimDisk, SimOptions,
     StreamId, Wal,
 };
 
@@ -20,14 +20,14 @@ fn options() -> Options {
     Options { budget_bytes: 16 * (64 << 10), ..small() }
 }
 
-fn refuse(platter: &SimPlatter, on: OpKind, name: &str, skip: u32, times: u32, what: FaultKind) {
-    platter.inject(Fault { on, name_contains: name.to_owned(), durable: None, skip, times, what });
+fn refuse(device: &SimDevice, on: OpKind, name: &str, skip: u32, times: u32, what: FaultKind) {
+    device.inject(Fault { on, name_contains: name.to_owned(), durable: None, skip, times, what });
 }
 
 /// A log of `entries` entries whose process ended as given, leaving an unfinished file.
-fn log(seed: u64, entries: u64, end: End) -> SimPlatter {
+fn log(seed: u64, entries: u64, end: End) -> SimDevice {
     let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-    let platter = disk.platter();
+    let device = disk.device();
     let mut wal = Wal::open(disk, options(), 0, &mut Streams::default()).unwrap();
     let mut now = 0;
     append(&mut wal, 1, entries, &mut now);
@@ -36,7 +36,7 @@ fn log(seed: u64, entries: u64, end: End) -> SimPlatter {
         End::Kill => drop(wal.into_disk().crash_kill()),
         End::Power => drop(wal.into_disk().power_loss()),
     }
-    platter
+    device
 }
 
 fn append(wal: &mut Log, first: u64, last: u64, now: &mut u64) {
@@ -47,9 +47,9 @@ fn append(wal: &mut Log, first: u64, last: u64, now: &mut u64) {
     }
 }
 
-fn open(platter: &SimPlatter, what: &str) -> (Log, u64) {
+fn open(device: &SimDevice, what: &str) -> (Log, u64) {
     let mut found = Streams::default();
-    let wal = Wal::open(platter.open().unwrap(), options(), 0, &mut found)
+    let wal = Wal::open(device.open().unwrap(), options(), 0, &mut found)
         .unwrap_or_else(|error| panic!("{what}: {error}"));
     let entries = found.entries.get(&1).map_or(0, |entries| {
         assert!(entries.iter().all(|(index, entry)| entry.2 == payload(1, *index, 3000)), "{what}");
@@ -59,8 +59,8 @@ fn open(platter: &SimPlatter, what: &str) -> (Log, u64) {
 }
 
 /// Checks that the log resumes when space returns, and is intact afterwards.
-fn recovers(mut wal: Log, platter: &SimPlatter, entries: u64, what: &str) {
-    platter.clear_faults();
+fn recovers(mut wal: Log, device: &SimDevice, entries: u64, what: &str) {
+    device.clear_faults();
     let mut now = 0;
     for _ in 0..100 {
         now += 20_000_000;
@@ -70,7 +70,7 @@ fn recovers(mut wal: Log, platter: &SimPlatter, entries: u64, what: &str) {
     assert_eq!(*wal.health(), Health::Running, "{what}");
     append(&mut wal, entries + 1, entries + 20, &mut now);
     drop(wal.into_disk().power_loss());
-    let (wal, found) = open(platter, what);
+    let (wal, found) = open(device, what);
     assert_eq!(found, entries + 20, "{what}");
     drop(wal.into_disk().crash_kill());
 }
@@ -93,17 +93,17 @@ fn open_survives_enospc_on_any_operation() {
             for (number, &(kind, name)) in kinds.iter().enumerate() {
                 for (skip, times) in [(0, 1), (1, 1), (2, 1), (3, 2), (0, u32::MAX), (1, u32::MAX)] {
                     let what = format!("{end:?}, {entries} entries, {kind:?} {number} {skip} {times}");
-                    let platter = log(seed, entries, end);
-                    refuse(&platter, kind, name, skip, times, errno);
-                    let (wal, found) = open(&platter, &what);
+                    let device = log(seed, entries, end);
+                    refuse(&device, kind, name, skip, times, errno);
+                    let (wal, found) = open(&device, &what);
                     assert_eq!(found, entries, "{what}");
-                    recovers(wal, &platter, entries, &what);
+                    recovers(wal, &device, entries, &what);
                 }
             }
             let what = format!("{end:?}, {entries} entries, everything");
-            let platter = log(seed, entries, end);
-            kinds.iter().for_each(|&(kind, name)| refuse(&platter, kind, name, 0, u32::MAX, errno));
-            let (mut wal, found) = open(&platter, &what);
+            let device = log(seed, entries, end);
+            kinds.iter().for_each(|&(kind, name)| refuse(&device, kind, name, 0, u32::MAX, errno));
+            let (mut wal, found) = open(&device, &what);
             assert_eq!(found, entries, "{what}");
             let refused = wal.admit(5000);
             assert!(matches!(refused, Err(AppendError::OutOfSpace { .. })), "{what}: {refused:?}");
@@ -118,7 +118,7 @@ fn open_survives_enospc_on_any_operation() {
                 }
             };
             assert_eq!(read[0].1, payload(1, entries, 3000));
-            recovers(wal, &platter, entries, &what);
+            recovers(wal, &device, entries, &what);
         }
     }
 }
@@ -128,15 +128,10 @@ fn new_log_opens_on_full_disk_and_starts_when_space_returns() {
     let errno = FaultKind::Errno(libc::ENOSPC);
     for kinds in [&[OpKind::Open][..], &[OpKind::Write], &[OpKind::Sync], &[OpKind::Write, OpKind::Unlink]] {
         let disk = SimDisk::new(SimOptions::default());
-        let platter = disk.platter();
-        kinds.iter().for_each(|&kind| refuse(&platter, kind, "", 0, u32::MAX, errno));
+        let device = disk.device();
+        kinds.iter().for_each(|&kind| refuse(&device, kind, "", 0, u32::MAX, errno));
         let wal = Wal::open(disk, options(), 0, &mut Streams::default());
-        recovers(
-            wal.unwrap_or_else(|error| panic!("{kinds:?}: {error}")),
-            &platter,
-            0,
-            &format!("{kinds:?}"),
-        );
+        recovers(wal.unwrap_or_else(|error| panic!("{kinds:?}: {error}")), &device, 0, &format!("{kinds:?}"));
     }
 }
 
@@ -146,7 +141,7 @@ fn tail_is_rewritten_when_full_disk_refuses_flush() {
         for entries in [1, 12, 40] {
             // The last entries were written by a process that died before anything attested them.
             let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-            let platter = disk.platter();
+            let device = disk.device();
             let mut wal = Wal::open(disk, options(), 0, &mut Streams::default()).unwrap();
             let mut now = 0;
             append(&mut wal, 1, entries, &mut now);
@@ -157,13 +152,13 @@ fn tail_is_rewritten_when_full_disk_refuses_flush() {
             }
             drop(wal.into_disk().crash_kill());
             // The flush fails, and what the cache held is forgotten with it.
-            refuse(&platter, OpKind::Sync, ".seg", 0, u32::MAX, FaultKind::Forgets(libc::ENOSPC));
+            refuse(&device, OpKind::Sync, ".seg", 0, u32::MAX, FaultKind::Forgets(libc::ENOSPC));
             let what = format!("seed {seed}, {entries} entries");
-            let (wal, found) = open(&platter, &what);
+            let (wal, found) = open(&device, &what);
             assert!(found >= entries, "{what}");
             drop(wal.into_disk().power_loss());
-            platter.clear_faults();
-            let (wal, again) = open(&platter, &what);
+            device.clear_faults();
+            let (wal, again) = open(&device, &what);
             assert_eq!(again, found, "{what}: what opening told is durable");
             drop(wal.into_disk().crash_kill());
         }
@@ -172,23 +167,23 @@ fn tail_is_rewritten_when_full_disk_refuses_flush() {
 
 #[test]
 fn open_fails_if_unattested_tail_cannot_be_made_durable() {
-    let platter = log(5, 30, End::Kill);
+    let device = log(5, 30, End::Kill);
     // Nothing attests the last batch: it may be in a cache.
     let errno = FaultKind::Errno(libc::ENOSPC);
-    refuse(&platter, OpKind::Sync, "", 0, u32::MAX, errno);
-    refuse(&platter, OpKind::Write, "", 0, u32::MAX, errno);
-    let refused = Wal::open(platter.open().unwrap(), options(), 0, &mut Streams::default());
+    refuse(&device, OpKind::Sync, "", 0, u32::MAX, errno);
+    refuse(&device, OpKind::Write, "", 0, u32::MAX, errno);
+    let refused = Wal::open(device.open().unwrap(), options(), 0, &mut Streams::default());
     assert!(matches!(&refused, Err(OpenError::Disk(error)) if error.is_out_of_space()));
     drop(refused);
-    platter.clear_faults();
-    let (wal, found) = open(&platter, "with space");
+    device.clear_faults();
+    let (wal, found) = open(&device, "with space");
     assert_eq!(found, 30);
     drop(wal.into_disk().crash_kill());
     // Where everything is attested there is nothing to flush.
-    let platter = log(5, 30, End::Close);
-    refuse(&platter, OpKind::Sync, "", 0, u32::MAX, errno);
-    refuse(&platter, OpKind::Write, "", 0, u32::MAX, errno);
-    let (wal, found) = open(&platter, "closed in order");
+    let device = log(5, 30, End::Close);
+    refuse(&device, OpKind::Sync, "", 0, u32::MAX, errno);
+    refuse(&device, OpKind::Write, "", 0, u32::MAX, errno);
+    let (wal, found) = open(&device, "closed in order");
     assert_eq!(found, 30);
-    recovers(wal, &platter, 30, "closed in order");
+    recovers(wal, &device, 30, "closed in order");
 }

@@ -127,8 +127,8 @@ fn write_corpus() {
         std::fs::write(corpus(target).join(name), bytes).unwrap();
     };
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
-    platter.calm();
+    let device = disk.device();
+    device.calm();
     let mut wal = Wal::open(disk, small(), 1, &mut Streams::default()).unwrap();
     let mut now = 1;
     for index in 1..=12u64 {
@@ -143,8 +143,8 @@ fn write_corpus() {
         settle(&mut wal, &mut now);
     }
     drop(wal);
-    let (name, _) = platter.list()[0].clone();
-    let bytes = platter.read_file(&name).unwrap();
+    let (name, _) = device.list()[0].clone();
+    let bytes = device.read_file(&name).unwrap();
     for (number, block) in bytes.chunks(4096).take_while(|block| block.iter().any(|b| *b != 0)).enumerate() {
         let used = block.iter().rposition(|b| *b != 0).unwrap() + 8;
         let block = &block[..used.min(4096)];

@@ -4,7 +4,7 @@
 use crate::common::{Streams, Told, batches, header, payload};
 use logdrive_wal::{
     Buffer, Completion, Disk, Fault, FaultKind, FileId, Health, Op, OpKind, Options, RingDisk, RingOptions,
-    SimDisk, SimOptions, SimPlatter, StreamId, Token, Wal,
+    SimDevice, SimDisk, SimOptions, StreamId, Token, Wal,
 };
 
 const MIB: u64 = 1 << 20;
@@ -107,10 +107,10 @@ impl<D: Disk> Log<D> {
     }
 }
 
-fn simulated(segment_bytes: u64) -> (Log<SimDisk>, SimPlatter) {
+fn simulated(segment_bytes: u64) -> (Log<SimDisk>, SimDevice) {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
-    (Log::open(disk, true, segment_bytes), platter)
+    let device = disk.device();
+    (Log::open(disk, true, segment_bytes), device)
 }
 
 fn recover<D: Disk>(disk: D) -> Told {
@@ -134,8 +134,8 @@ fn check_growth<D: Disk>(what: &str, allocates: bool, open: impl Fn() -> D) {
 #[test]
 fn heavy_load_writes_each_byte_once_if_disk_allocates() {
     for allocates in [false, true] {
-        let platter = SimDisk::new(SimOptions::default()).platter();
-        check_growth("simulated", allocates, || platter.open().unwrap());
+        let device = SimDisk::new(SimOptions::default()).device();
+        check_growth("simulated", allocates, || device.open().unwrap());
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         check_growth("real", allocates, || RingDisk::open(directory.path(), RingOptions::default()).unwrap());
     }
@@ -162,36 +162,36 @@ fn zeroing_resumes_after_heavy_load() {
 
 #[test]
 fn log_that_falls_behind_allocates_rest_of_segment() {
-    let (mut log, platter) = simulated(2 * MIB);
+    let (mut log, device) = simulated(2 * MIB);
     // The first piece of zeros takes until the active segment is full.
-    platter.inject(Fault { durable: Some(false), ..Fault::next(OpKind::Write, FaultKind::Stall(1_000)) });
+    device.inject(Fault { durable: Some(false), ..Fault::next(OpKind::Write, FaultKind::Stall(1_000)) });
     let ratio = log.append(70, LARGE, 10 * WRITE_NANOS);
     assert_eq!(log.wal.segments_allocated(), 1, "{ratio}");
     drop(log.wal.into_disk().inner.power_loss());
-    assert_eq!(recover(platter.open().unwrap()).streams.entries[&1].len(), 70);
+    assert_eq!(recover(device.open().unwrap()).streams.entries[&1].len(), 70);
 }
 
 #[test]
 fn file_system_without_allocation_gets_zeros() {
-    let (mut log, platter) = simulated(MIB);
+    let (mut log, device) = simulated(MIB);
     // The write before it zeroes the header's block.
     let unsupported = Fault::at(OpKind::Write, 1, FaultKind::Errno(libc::EOPNOTSUPP));
-    platter.inject(Fault { name_contains: ".new".to_owned(), ..unsupported });
+    device.inject(Fault { name_contains: ".new".to_owned(), ..unsupported });
     log.append(60, LARGE, 0);
-    assert_eq!((platter.take_struck().len(), log.wal.segments_allocated()), (1, 0));
+    assert_eq!((device.take_struck().len(), log.wal.segments_allocated()), (1, 0));
     drop(log.wal.into_disk().inner.power_loss());
-    assert_eq!(recover(platter.open().unwrap()).streams.entries[&1].len(), 60);
+    assert_eq!(recover(device.open().unwrap()).streams.entries[&1].len(), 60);
 }
 
 #[test]
 fn allocation_meets_full_disk_before_any_batch_does() {
-    let (mut log, platter) = simulated(MIB);
-    platter.set_capacity(4 * MIB + MIB / 2);
+    let (mut log, device) = simulated(MIB);
+    device.set_capacity(4 * MIB + MIB / 2);
     log.append(100, LARGE, 0);
     (0..10).for_each(|_| log.turn());
     assert!(log.last < 100 && log.wal.is_disk_full() && log.wal.segments_allocated() == 2);
-    assert!(platter.list().iter().all(|(name, _)| !name.ends_with(".new")), "{:?}", platter.list());
-    platter.set_capacity(1 << 30);
+    assert!(device.list().iter().all(|(name, _)| !name.ends_with(".new")), "{:?}", device.list());
+    device.set_capacity(1 << 30);
     log.now += 1_000_000_000;
     (0..10).for_each(|_| log.turn());
     let last = log.last;
@@ -201,13 +201,13 @@ fn allocation_meets_full_disk_before_any_batch_does() {
 
 #[test]
 fn zeros_in_allocated_segment_are_damage_only_if_attested() {
-    let (mut log, platter) = simulated(MIB);
+    let (mut log, device) = simulated(MIB);
     log.append(40, LARGE, 0);
     assert!(log.wal.segments_allocated() > 0);
     drop(log.wal.into_disk().inner.power_loss());
-    let places = batches(&platter);
+    let places = batches(&device);
     for (index, damaged) in [(35, vec![(1, 35, 35)]), (40, vec![])] {
-        let (copy, (name, offset, len)) = (platter.copy(1), &places[index - 1]);
+        let (copy, (name, offset, len)) = (device.copy(1), &places[index - 1]);
         copy.overwrite(name, *offset, &vec![0; *len as usize]);
         let told = recover(copy.open().unwrap());
         assert_eq!((told.damaged, told.streams.entries[&1].len()), (damaged, 39));

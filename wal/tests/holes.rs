@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use logdrive_wal::{Fault, FaultKind, OpKind, Options, SimDisk, SimOptions, SimPlatter, StreamId, Wal};
+use logdrive_wal::{Fault, FaultKind, OpKind, Options, SimDevice, SimDisk, SimOptions, StreamId, Wal};
 
 use crate::common::{Told, batches, header, payload, settle, small};
 
@@ -12,9 +12,9 @@ fn new_log(options: Options) -> Log {
     Wal::open(SimDisk::new(SimOptions::default()), options, 0, &mut Told::default()).unwrap()
 }
 
-fn open(platter: &SimPlatter) -> (Log, Told) {
+fn open(device: &SimDevice) -> (Log, Told) {
     let mut told = Told::default();
-    (Wal::open(platter.open().unwrap(), small(), 0, &mut told).unwrap(), told)
+    (Wal::open(device.open().unwrap(), small(), 0, &mut told).unwrap(), told)
 }
 
 /// Appends to stream 1, one batch per entry.
@@ -30,11 +30,11 @@ fn append(wal: &mut Log, indexes: RangeInclusive<u64>, mut now: u64) {
 fn loss_of_first_entries_in_opaque_hole_is_reported() {
     let mut wal = new_log(small());
     append(&mut wal, 1..=5, 0);
-    let platter = wal.into_disk().power_loss();
-    for (name, offset, _) in &batches(&platter)[..2] {
-        platter.damage(name, *offset, FaultKind::Lost);
+    let device = wal.into_disk().power_loss();
+    for (name, offset, _) in &batches(&device)[..2] {
+        device.damage(name, *offset, FaultKind::Lost);
     }
-    assert_eq!(open(&platter).1.damaged, [(1, 2, 2), (1, 1, u64::MAX)]);
+    assert_eq!(open(&device).1.damaged, [(1, 2, 2), (1, 1, u64::MAX)]);
 }
 
 #[test]
@@ -46,13 +46,13 @@ fn a_state_salvaged_from_a_hole_does_not_hide_the_loss_of_a_newer_one() {
         settle(&mut wal, &mut 0);
     }
     append(&mut wal, 1..=3, 10_000);
-    let platter = wal.into_disk().power_loss();
-    let batches = batches(&platter);
-    platter.flip(&batches[0].0, batches[0].1 + 26, 1);
+    let device = wal.into_disk().power_loss();
+    let batches = batches(&device);
+    device.flip(&batches[0].0, batches[0].1 + 26, 1);
     for (name, offset, _) in &batches[1..3] {
-        platter.damage(name, *offset, FaultKind::Lost);
+        device.damage(name, *offset, FaultKind::Lost);
     }
-    let (_, told) = open(&platter);
+    let (_, told) = open(&device);
     assert_eq!(told.streams.states[&7], b"old");
     assert!(told.in_doubt.contains(&7), "{:?}", told.in_doubt);
 }
@@ -65,10 +65,10 @@ fn a_moved_tail_survives_the_loss_of_its_header() {
         append(&mut wal, 1..=3, 0);
         let (mut wal, _) = open(&wal.into_disk().power_loss());
         append(&mut wal, 4..=6, 0);
-        let platter = wal.into_disk().power_loss();
-        platter.damage(&batches(&platter).pop().unwrap().0, 0, FaultKind::Lost);
+        let device = wal.into_disk().power_loss();
+        device.damage(&batches(&device).pop().unwrap().0, 0, FaultKind::Lost);
         for _ in 0..2 {
-            let (_, told) = open(&platter);
+            let (_, told) = open(&device);
             assert!(told.is_calm() && told.streams.entries[&1].keys().copied().eq(1..=6), "{segments_ahead}");
         }
     }
@@ -78,14 +78,14 @@ fn a_moved_tail_survives_the_loss_of_its_header() {
 fn a_recycled_file_with_a_garbage_header_is_not_foreign() {
     let mut wal = new_log(small());
     append(&mut wal, 1..=20, 0);
-    let platter = wal.disk().platter();
-    let oldest = batches(&platter)[0].0.clone();
-    platter.overwrite(&oldest, 0, &[0x55; 512]);
+    let device = wal.disk().device();
+    let oldest = batches(&device)[0].0.clone();
+    device.overwrite(&oldest, 0, &[0x55; 512]);
     let slot = wal.stream(StreamId(1));
     wal.compact(slot, 20).unwrap();
     let last = (21..100).find(|&index| {
         append(&mut wal, index..=index, index * 100_000_000);
-        !platter.durable_names().contains(&oldest)
+        !device.durable_names().contains(&oldest)
     });
     let (_, told) = open(&wal.into_disk().power_loss());
     assert!(told.is_calm() && told.streams.entries[&1].keys().copied().eq(21..=last.unwrap()));
@@ -97,28 +97,28 @@ fn tail_move_failing_on_full_disk_keeps_original() {
     for sectors in [0xff, 0xff_00ff] {
         let mut wal = new_log(small());
         append(&mut wal, 1..=3, 0);
-        let platter = wal.disk().platter();
+        let device = wal.disk().device();
         wal.close(0).unwrap();
         let torn = FaultKind::Torn { sectors, errno: libc::ENOSPC };
         for (times, what) in [(1, torn), (u32::MAX, FaultKind::Errno(libc::ENOSPC))] {
             let name_contains = ".seg".to_owned();
-            platter.inject(Fault { name_contains, times, ..Fault::next(OpKind::Write, what) });
+            device.inject(Fault { name_contains, times, ..Fault::next(OpKind::Write, what) });
         }
-        let (mut wal, _) = open(&platter);
+        let (mut wal, _) = open(&device);
         wal.submit(2_000_000_000);
         wal.poll(2_000_000_000);
         assert_eq!(wal.stats().marks, 1);
         wal.into_disk().power_loss().clear_faults();
-        let (wal, told) = open(&platter);
+        let (wal, told) = open(&device);
         assert!(told.streams.entries[&1].keys().copied().eq(1..=3), "{:?}", told.damaged);
         assert!(told.is_calm() && wal.recovered().damage.is_empty());
     }
 }
 
 /// Flips a bit in the next read of a file, after `skip` good ones.
-fn misread(platter: &SimPlatter, name: &str, skip: u32) {
+fn misread(device: &SimDevice, name: &str, skip: u32) {
     let fault = Fault::at(OpKind::Read, skip, FaultKind::Flip { at: 20, mask: 1 });
-    platter.inject(Fault { name_contains: name.to_owned(), ..fault });
+    device.inject(Fault { name_contains: name.to_owned(), ..fault });
 }
 
 #[test]
@@ -126,10 +126,10 @@ fn a_misread_header_does_not_give_the_log_a_second_id() {
     let mut wal = new_log(small());
     append(&mut wal, 1..=3, 0);
     assert_eq!(wal.stats().marks, 0);
-    let platter = wal.into_disk().power_loss();
-    misread(&platter, &batches(&platter)[0].0, 0);
+    let device = wal.into_disk().power_loss();
+    misread(&device, &batches(&device)[0].0, 0);
     // A new id would be derived from the time.
-    let wal = Wal::open(platter.open().unwrap(), small(), 77, &mut Told::default()).unwrap();
+    let wal = Wal::open(device.open().unwrap(), small(), 77, &mut Told::default()).unwrap();
     let (_, told) = open(&wal.into_disk().power_loss());
     assert!(told.is_calm() && told.streams.entries[&1].keys().copied().eq(1..=3));
 }
@@ -139,12 +139,12 @@ fn a_misread_mark_still_attests_the_last_batch() {
     for slot in 0..2 {
         let mut wal = new_log(small());
         append(&mut wal, 1..=3, 0);
-        let platter = wal.disk().platter();
+        let device = wal.disk().device();
         wal.close(0).unwrap();
-        let (name, offset, _) = batches(&platter).pop().unwrap();
-        platter.damage(&name, offset, FaultKind::Lost);
-        misread(&platter, "wal.marks", slot);
-        assert_eq!(open(&platter).1.damaged, [(1, 3, 3)]);
+        let (name, offset, _) = batches(&device).pop().unwrap();
+        device.damage(&name, offset, FaultKind::Lost);
+        misread(&device, "wal.marks", slot);
+        assert_eq!(open(&device).1.damaged, [(1, 3, 3)]);
     }
 }
 
@@ -157,12 +157,12 @@ fn salvaged_and_listed_state_does_not_hide_loss_of_another() {
         settle(&mut wal, &mut 0);
     }
     append(&mut wal, 1..=3, 10_000);
-    let platter = wal.into_disk().power_loss();
-    let batches = batches(&platter);
-    platter.damage(&batches[1].0, batches[1].1, FaultKind::Lost);
+    let device = wal.into_disk().power_loss();
+    let batches = batches(&device);
+    device.damage(&batches[1].0, batches[1].1, FaultKind::Lost);
     // The batch header and the directory's checksum.
-    platter.overwrite(&batches[2].0, batches[2].1, &[0; 68]);
-    let (_, told) = open(&platter);
+    device.overwrite(&batches[2].0, batches[2].1, &[0; 68]);
+    let (_, told) = open(&device);
     assert_eq!(told.streams.states[&8], b"any");
     assert!(told.in_doubt.contains(&7), "{:?}", told.in_doubt);
 }

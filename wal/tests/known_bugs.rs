@@ -3,21 +3,21 @@
 
 use crate::common::{Streams, Told, batches, header, payload, settle, small};
 use logdrive_wal::{
-    AppendError, DamageKind, Fault, FaultKind, Health, OpKind, Options, ReadError, SimDisk, SimOptions,
-    SimPlatter, StreamId, StreamSlot, Ticket, Wal,
+    AppendError, DamageKind, Fault, FaultKind, Health, OpKind, Options, ReadError, SimDevice, SimDisk,
+    SimOptions, StreamId, StreamSlot, Ticket, Wal,
 };
 
 type Log = Wal<SimDisk>;
 
-fn new_log(options: Options) -> (Log, SimPlatter) {
+fn new_log(options: Options) -> (Log, SimDevice) {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
-    (Wal::open(disk, options, 0, &mut Streams::default()).unwrap(), platter)
+    let device = disk.device();
+    (Wal::open(disk, options, 0, &mut Streams::default()).unwrap(), device)
 }
 
-fn reopen(platter: &SimPlatter, options: Options) -> (Log, Streams) {
+fn reopen(device: &SimDevice, options: Options) -> (Log, Streams) {
     let mut found = Streams::default();
-    let wal = Wal::open(platter.open().unwrap(), options, 0, &mut found).unwrap();
+    let wal = Wal::open(device.open().unwrap(), options, 0, &mut found).unwrap();
     (wal, found)
 }
 
@@ -41,9 +41,9 @@ fn put(wal: &mut Log, slot: StreamSlot, index: u64, len: usize) -> Ticket {
 
 #[test]
 fn nothing_is_acknowledged_after_failed_write() {
-    let (mut wal, platter) = new_log(small());
+    let (mut wal, device) = new_log(small());
     let model = append(&mut wal, 1, 1..=3, 100);
-    platter.inject(Fault::next(OpKind::Write, FaultKind::Errno(libc::EIO)));
+    device.inject(Fault::next(OpKind::Write, FaultKind::Errno(libc::EIO)));
     let slot = wal.stream(StreamId(1));
     let acknowledged = wal.durable();
     put(&mut wal, slot, 4, 100);
@@ -59,13 +59,13 @@ fn nothing_is_acknowledged_after_failed_write() {
     }
     assert_eq!(wal.durable(), acknowledged);
     drop(wal);
-    assert_eq!(reopen(&platter, small()).1, model);
+    assert_eq!(reopen(&device, small()).1, model);
 }
 
 #[test]
 fn failed_sync_of_new_segment_is_not_retried() {
-    let (mut wal, platter) = new_log(small());
-    platter.inject(Fault::next(OpKind::Sync, FaultKind::Errno(libc::EIO)));
+    let (mut wal, device) = new_log(small());
+    device.inject(Fault::next(OpKind::Sync, FaultKind::Errno(libc::EIO)));
     let slot = wal.stream(StreamId(1));
     let mut now = 0;
     for index in 1.. {
@@ -83,10 +83,10 @@ fn failed_sync_of_new_segment_is_not_retried() {
 
 #[test]
 fn failed_write_poisons_log_even_if_next_write_completed() {
-    let (mut wal, platter) = new_log(small());
+    let (mut wal, device) = new_log(small());
     let slot = wal.stream(StreamId(1));
     wal.disk().hold();
-    platter.inject(Fault::next(OpKind::Write, FaultKind::Errno(libc::EIO)));
+    device.inject(Fault::next(OpKind::Write, FaultKind::Errno(libc::EIO)));
     for index in 1..=2 {
         put(&mut wal, slot, index, 10);
         wal.submit(1);
@@ -100,13 +100,13 @@ fn failed_write_poisons_log_even_if_next_write_completed() {
 
 #[test]
 fn new_segment_is_durable_only_after_old_segment_and_header() {
-    let (mut wal, platter) = new_log(small());
+    let (mut wal, device) = new_log(small());
     let slot = wal.stream(StreamId(1));
     // Fill the segment until one more batch crosses into the next.
     let mut index = 0;
     let mut now = 0;
-    let first = platter.list()[0].0.clone();
-    while batches(&platter).iter().map(|(_, offset, _)| *offset).max().unwrap_or(0) < (64 << 10) - 3 * 4096 {
+    let first = device.list()[0].0.clone();
+    while batches(&device).iter().map(|(_, offset, _)| *offset).max().unwrap_or(0) < (64 << 10) - 3 * 4096 {
         index += 1;
         put(&mut wal, slot, index, 4000);
         settle(&mut wal, &mut now);
@@ -145,12 +145,12 @@ fn new_segment_is_durable_only_after_old_segment_and_header() {
     assert_eq!(wal.durable(), wal.last_ticket());
     // What was acknowledged includes the new name in the directory.
     drop(wal.into_disk().power_loss());
-    assert_eq!(reopen(&platter, small()).1.entries[&1].len() as u64, index + 3);
+    assert_eq!(reopen(&device, small()).1.entries[&1].len() as u64, index + 3);
 }
 
 #[test]
 fn old_batches_in_recycled_segment_are_not_replayed() {
-    let (mut wal, platter) = new_log(small());
+    let (mut wal, device) = new_log(small());
     let slot = wal.stream(StreamId(1));
     append(&mut wal, 1, 1..=60, 3900);
     wal.compact(slot, 60).unwrap();
@@ -163,12 +163,12 @@ fn old_batches_in_recycled_segment_are_not_replayed() {
         wal.poll(now);
     }
     assert!(wal.stats().segments_recycled > 0);
-    let current = batches(&platter).pop().unwrap();
-    let bytes = platter.read_file(&current.0).unwrap();
+    let current = batches(&device).pop().unwrap();
+    let bytes = device.read_file(&current.0).unwrap();
     let stale = bytes[current.1 as usize + 8192..].chunks(4096).any(|block| block.starts_with(b"LDB2"));
     assert!(stale, "the segment holds batches of its former life behind the new ones");
     drop(wal.into_disk().power_loss());
-    let (_, found) = reopen(&platter, small());
+    let (_, found) = reopen(&device, small());
     assert_eq!(found.entries[&1].keys().copied().collect::<Vec<_>>(), (61..=106).collect::<Vec<_>>());
 }
 
@@ -179,23 +179,23 @@ fn append_one(wal: &mut Log, stream: u64, index: u64, now: &mut u64) {
 }
 
 /// Opens the log and keeps its reports.
-fn told(platter: &SimPlatter, options: Options) -> (Log, Told) {
+fn told(device: &SimDevice, options: Options) -> (Log, Told) {
     let mut told = Told::default();
-    let wal = Wal::open(platter.open().unwrap(), options, 0, &mut told).unwrap();
+    let wal = Wal::open(device.open().unwrap(), options, 0, &mut told).unwrap();
     (wal, told)
 }
 
 #[test]
 fn bit_flip_in_acknowledged_data_is_reported_without_truncation() {
-    let (mut wal, platter) = new_log(small());
+    let (mut wal, device) = new_log(small());
     let model = append(&mut wal, 1, 1..=30, 5000);
     wal.close(1).unwrap();
-    let places = batches(&platter);
+    let places = batches(&device);
     assert_eq!(places.len(), 30);
     // The last one as well: the mark knows of it.
     for (number, (name, offset, len)) in places.iter().enumerate() {
         for at in [0u64, 5, 9, 17, 33, 37, 49, 66, 100, u64::from(*len) / 2, u64::from(*len) - 1] {
-            let copy = platter.copy(number as u64);
+            let copy = device.copy(number as u64);
             copy.flip(name, offset + at, 0x10);
             let (mut wal, told) = told(&copy, small());
             let what = format!("batch {number}, byte {at}");
@@ -213,18 +213,18 @@ fn bit_flip_in_acknowledged_data_is_reported_without_truncation() {
             assert_eq!(wal.entries(slot), Some((1, 30)), "{what}");
         }
     }
-    assert_eq!(reopen(&platter, small()).1, model);
+    assert_eq!(reopen(&device, small()).1, model);
 }
 
 #[test]
 fn damaged_segment_header_is_reported_and_loses_nothing() {
-    let (mut wal, platter) = new_log(small());
+    let (mut wal, device) = new_log(small());
     let model = append(&mut wal, 1, 1..=40, 3900);
     wal.close(1).unwrap();
     for number in [0, 20, 39] {
-        let name = batches(&platter)[number].0.clone();
+        let name = batches(&device)[number].0.clone();
         for damage in ["checksum", "magic", "zeros"] {
-            let copy = platter.copy(number as u64);
+            let copy = device.copy(number as u64);
             let _ = match damage {
                 "checksum" => copy.flip(&name, 41, 1),
                 "magic" => copy.flip(&name, 0, 1),
@@ -241,10 +241,10 @@ fn damaged_segment_header_is_reported_and_loses_nothing() {
 
 #[test]
 fn read_of_damaged_bytes_fails_and_log_keeps_running() {
-    let (mut wal, platter) = new_log(small());
+    let (mut wal, device) = new_log(small());
     append(&mut wal, 1, 1..=10, 3000);
-    let (name, offset, _) = batches(&platter)[4].clone();
-    platter.flip(&name, offset + 1000, 2);
+    let (name, offset, _) = batches(&device)[4].clone();
+    device.flip(&name, offset + 1000, 2);
     let slot = wal.stream(StreamId(1));
     let mut read = |first, last| {
         wal.read(9, slot, first, last, u32::MAX);
@@ -270,13 +270,13 @@ fn read_of_damaged_bytes_fails_and_log_keeps_running() {
 
 #[test]
 fn misplaced_batch_is_reported_as_misdirected_write() {
-    let (mut wal, platter) = new_log(small());
+    let (mut wal, device) = new_log(small());
     append(&mut wal, 1, 1..=12, 3000);
-    let places = batches(&platter);
-    let bytes = platter.read_file(&places[2].0).unwrap();
+    let places = batches(&device);
+    let bytes = device.read_file(&places[2].0).unwrap();
     let batch = bytes[places[2].1 as usize..places[2].1 as usize + 4096].to_vec();
     let (name, offset, _) = places[7].clone();
-    platter.overwrite(&name, offset, &batch);
+    device.overwrite(&name, offset, &batch);
     // A reader of the single record notices, too: the record is valid, and belongs elsewhere.
     let slot = wal.stream(StreamId(1));
     wal.read(1, slot, 8, 8, 4096);
@@ -291,7 +291,7 @@ fn misplaced_batch_is_reported_as_misdirected_write() {
     let mut now = 1;
     append_one(&mut wal, 1, 13, &mut now);
     drop(wal);
-    let (wal, told) = self::told(&platter, small());
+    let (wal, told) = self::told(&device, small());
     assert_eq!(told.damaged, [(1, 8, 8)]);
     let damage = &wal.recovered().damage;
     assert_eq!((damage[0].offset, damage[0].kind), (offset, DamageKind::Misdirected));
@@ -346,7 +346,7 @@ fn entry_takes_few_bytes_of_memory() {
 
 #[test]
 fn stale_batch_after_truncated_tail_is_not_replayed() {
-    let (mut wal, platter) = new_log(small());
+    let (mut wal, device) = new_log(small());
     let mut model = append(&mut wal, 1, 1..=3, 100);
     let slot = wal.stream(StreamId(1));
     wal.disk().hold();
@@ -359,11 +359,11 @@ fn stale_batch_after_truncated_tail_is_not_replayed() {
     let disk = wal.into_disk();
     drop(disk.power_loss());
     // Whatever became of batch n, it is not there now.
-    let torn = batches(&platter).iter().find(|(_, offset, _)| *offset == 4096 * 4).cloned();
+    let torn = batches(&device).iter().find(|(_, offset, _)| *offset == 4096 * 4).cloned();
     if let Some((name, offset, _)) = torn {
-        platter.overwrite(&name, offset, &[0; 4096]);
+        device.overwrite(&name, offset, &[0; 4096]);
     }
-    let (mut wal, found) = reopen(&platter, small());
+    let (mut wal, found) = reopen(&device, small());
     assert_eq!(found, model);
     // A new batch n of the same size.
     let slot = wal.stream(StreamId(1));
@@ -373,14 +373,14 @@ fn stale_batch_after_truncated_tail_is_not_replayed() {
     let mut now = 2;
     settle(&mut wal, &mut now);
     drop(wal.into_disk().power_loss());
-    assert_eq!(reopen(&platter, small()).1, model);
+    assert_eq!(reopen(&device, small()).1, model);
 }
 
 #[test]
 fn batch_with_wrong_predecessor_ends_log() {
     // Two runs that differ in one batch with the same segment, offset and size.
     let life = |text: &[u8]| {
-        let (mut wal, platter) = new_log(small());
+        let (mut wal, device) = new_log(small());
         let slot = wal.stream(StreamId(1));
         let mut now = 0;
         for (index, payload) in [b"one".as_slice(), text, b"three"].into_iter().enumerate() {
@@ -388,7 +388,7 @@ fn batch_with_wrong_predecessor_ends_log() {
             settle(&mut wal, &mut now);
         }
         drop(wal);
-        platter
+        device
     };
     let (old, new) = (life(b"old"), life(b"new"));
     let (name, offset, _) = batches(&old)[2].clone();
@@ -404,7 +404,7 @@ fn batch_with_wrong_predecessor_ends_log() {
 fn late_write_from_killed_process_changes_nothing() {
     for seed in 0..200 {
         let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-        let platter = disk.platter();
+        let device = disk.device();
         let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
         let base = append(&mut wal, 1, 1..=3, 100);
         let slot = wal.stream(StreamId(1));
@@ -415,7 +415,7 @@ fn late_write_from_killed_process_changes_nothing() {
         }
         // Three writes are under way when the process dies; they land at once, later, or never.
         drop(wal.into_disk().crash_kill());
-        let (mut wal, found) = reopen(&platter, small());
+        let (mut wal, found) = reopen(&device, small());
         let recovered = found.entries[&1].len() as u64;
         assert!((3..=6).contains(&recovered));
         let mut model = base;
@@ -432,7 +432,7 @@ fn late_write_from_killed_process_changes_nothing() {
             settle(&mut wal, &mut now);
         }
         drop(wal.into_disk().power_loss());
-        assert_eq!(reopen(&platter, small()).1, model, "seed {seed}");
+        assert_eq!(reopen(&device, small()).1, model, "seed {seed}");
     }
 }
 
@@ -441,7 +441,7 @@ fn recovery_flushes_cached_data_before_using_it() {
     let mut unacknowledged_came_back = 0;
     for seed in 0..100 {
         let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-        let platter = disk.platter();
+        let device = disk.device();
         let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
         append(&mut wal, 1, 1..=2, 100);
         let slot = wal.stream(StreamId(1));
@@ -450,10 +450,10 @@ fn recovery_flushes_cached_data_before_using_it() {
         wal.submit(1);
         drop(wal.into_disk().crash_kill());
         // The write may have reached the device's cache, where recovery sees it.
-        let (wal, found) = reopen(&platter, small());
+        let (wal, found) = reopen(&device, small());
         unacknowledged_came_back += u32::from(found.entries[&1].len() == 3);
         drop(wal.into_disk().power_loss());
-        assert_eq!(reopen(&platter, small()).1, found, "seed {seed}");
+        assert_eq!(reopen(&device, small()).1, found, "seed {seed}");
     }
     assert!(unacknowledged_came_back > 0);
 }

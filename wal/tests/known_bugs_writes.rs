@@ -5,19 +5,19 @@
 use std::collections::BTreeMap;
 
 use crate::common::{Streams, header, payload, settle, small};
-use logdrive_wal::{EntryHeader, OpenError, Options, SimDisk, SimOptions, SimPlatter, StreamId, Ticket, Wal};
+use logdrive_wal::{EntryHeader, OpenError, Options, SimDevice, SimDisk, SimOptions, StreamId, Ticket, Wal};
 
 type Log = Wal<SimDisk>;
 
-fn new_log(seed: u64) -> (Log, SimPlatter) {
+fn new_log(seed: u64) -> (Log, SimDevice) {
     let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-    let platter = disk.platter();
-    (Wal::open(disk, small(), 0, &mut Streams::default()).unwrap(), platter)
+    let device = disk.device();
+    (Wal::open(disk, small(), 0, &mut Streams::default()).unwrap(), device)
 }
 
-fn reopen(platter: &SimPlatter) -> Streams {
+fn reopen(device: &SimDevice) -> Streams {
     let mut found = Streams::default();
-    Wal::open(platter.open().unwrap(), small(), 0, &mut found).unwrap();
+    Wal::open(device.open().unwrap(), small(), 0, &mut found).unwrap();
     found
 }
 
@@ -33,7 +33,7 @@ fn tags(streams: &Streams) -> BTreeMap<u64, u64> {
 fn truncation_overlapping_write_leaves_old_or_new_history() {
     let mut seen = BTreeMap::new();
     for seed in 0..120 {
-        let (mut wal, platter) = new_log(seed);
+        let (mut wal, device) = new_log(seed);
         let slot = wal.stream(StreamId(1));
         let mut now = 0;
         let put = |wal: &mut Log, index: u64, tag: u64| {
@@ -61,7 +61,7 @@ fn truncation_overlapping_write_leaves_old_or_new_history() {
         let durable = wal.durable();
         let crash = wal.into_disk();
         drop(if seed % 2 == 0 { crash.power_loss() } else { crash.crash_kill() });
-        let found = tags(&reopen(&platter));
+        let found = tags(&reopen(&device));
         let history = allowed.iter().position(|model| *model == found);
         let history = history.unwrap_or_else(|| panic!("seed {seed}: {found:?} is no history"));
         assert!(history as u64 + 1 >= durable.0, "seed {seed}: {durable:?} was acknowledged");
@@ -72,8 +72,8 @@ fn truncation_overlapping_write_leaves_old_or_new_history() {
 
 #[test]
 fn stale_write_completion_does_not_make_replacement_durable() {
-    let (mut wal, platter) = new_log(1);
-    platter.calm();
+    let (mut wal, device) = new_log(1);
+    device.calm();
     let slot = wal.stream(StreamId(1));
     wal.disk().hold();
     let put = |wal: &mut Log, tag: u64| -> Ticket {
@@ -94,12 +94,12 @@ fn stale_write_completion_does_not_make_replacement_durable() {
     assert_eq!(wal.durable(), tickets[0], "the oldest vouches for itself alone");
     let copy = wal.into_disk();
     drop(copy.power_loss());
-    assert_eq!(tags(&reopen(&platter)), [(1, 1)].into());
+    assert_eq!(tags(&reopen(&device)), [(1, 1)].into());
 }
 
-fn log_of(id: u64, entries: u64) -> (SimPlatter, Streams) {
+fn log_of(id: u64, entries: u64) -> (SimDevice, Streams) {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
+    let device = disk.device();
     let mut wal = Wal::open(disk, Options { log_id: id, ..small() }, 0, &mut Streams::default()).unwrap();
     let slot = wal.stream(StreamId(1));
     let (mut model, mut now) = (Streams::default(), 0);
@@ -109,42 +109,42 @@ fn log_of(id: u64, entries: u64) -> (SimPlatter, Streams) {
         settle(&mut wal, &mut now);
     }
     wal.close(now + 1).unwrap();
-    (platter, model)
+    (device, model)
 }
 
-fn open_as(platter: &SimPlatter, id: u64) -> Result<Streams, OpenError> {
+fn open_as(device: &SimDevice, id: u64) -> Result<Streams, OpenError> {
     let mut found = Streams::default();
-    Wal::open(platter.open().unwrap(), Options { log_id: id, ..small() }, 0, &mut found)?;
+    Wal::open(device.open().unwrap(), Options { log_id: id, ..small() }, 0, &mut found)?;
     Ok(found)
 }
 
 #[test]
 fn directory_of_another_log_is_refused() {
-    let (platter, model) = log_of(5, 40);
-    match open_as(&platter, 6) {
+    let (device, model) = log_of(5, 40);
+    match open_as(&device, 6) {
         Err(OpenError::ForeignFile { why, .. }) => {
             assert!(why.contains("0x5") && why.contains("0x6"), "{why}")
         }
         other => panic!("{:?}", other.map(|_| ())),
     }
-    assert_eq!(open_as(&platter, 5).unwrap(), model);
+    assert_eq!(open_as(&device, 5).unwrap(), model);
 }
 
 #[test]
 fn directory_with_missing_file_is_refused_or_reports_loss() {
-    let (platter, model) = log_of(5, 40);
+    let (device, model) = log_of(5, 40);
     let count = model.entries[&1].len();
     let used = |bytes: &[u8]| bytes.get(4096..4100).is_some_and(|magic| magic == b"LDB2");
-    let files: Vec<(String, bool)> = platter
+    let files: Vec<(String, bool)> = device
         .list()
         .into_iter()
         .filter(|(name, _)| name.ends_with(".seg"))
-        .map(|(name, _)| (name.clone(), used(&platter.read_file(&name).unwrap())))
+        .map(|(name, _)| (name.clone(), used(&device.read_file(&name).unwrap())))
         .collect();
     let newest = files.iter().rposition(|(_, used)| *used).unwrap();
     assert!(newest >= 2);
     for (number, (name, _)) in files.iter().enumerate() {
-        let copy = platter.copy(1);
+        let copy = device.copy(1);
         assert!(copy.remove(name));
         match open_as(&copy, 5) {
             Ok(found) => {

@@ -52,16 +52,16 @@ fn check_reads<D: Disk>(wal: &mut Wal<D>, model: &Streams) {
 #[test]
 fn acknowledged_data_is_recovered_on_simulated_disk() {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
+    let device = disk.device();
     let mut model = Streams::default();
     let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
     fill(&mut wal, &mut model, 1..100);
     check_reads(&mut wal, &model);
     drop(wal);
-    platter.power_loss();
+    device.power_loss();
     for round in 1..4 {
         let mut found = Streams::default();
-        let mut wal = Wal::open(platter.open().unwrap(), small(), 0, &mut found).unwrap();
+        let mut wal = Wal::open(device.open().unwrap(), small(), 0, &mut found).unwrap();
         assert_eq!(found, model);
         check_reads(&mut wal, &model);
         fill(&mut wal, &mut model, round * 100..(round + 1) * 100);
@@ -106,9 +106,9 @@ fn close_flushes_open_batch() {
     assert_eq!(found.entries[&1].len(), 3);
 
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
+    let device = disk.device();
     closed_with_an_open_batch(Wal::open(disk, small(), 0, &mut Streams::default()).unwrap());
     let mut found = Streams::default();
-    Wal::open(platter.open().unwrap(), small(), 0, &mut found).unwrap();
+    Wal::open(device.open().unwrap(), small(), 0, &mut found).unwrap();
     assert_eq!(found.entries[&1].len(), 3);
 }

@@ -1,7 +1,7 @@
 //! While the disk is behind, large records share batches beyond `batch_bytes_max`.
 #![allow(clippy::unwrap_used)]
 
-use logdrive_wal::{Options, SimDisk, SimOptions, SimPlatter, Wal};
+use logdrive_wal::{Options, SimDevice, SimDisk, SimOptions, Wal};
 
 use crate::common::{Streams, Told, append, batches};
 
@@ -53,14 +53,14 @@ fn largest_batch_after(
     let acknowledged = tickets.partition_point(|ticket| *ticket <= wal.durable());
     assert!(!waits || acknowledged == tickets.len(), "all that was admitted is written");
     assert!(wal.space().used_bytes <= options().budget_bytes - 3 * SEGMENT_BYTES, "the reserve is untouched");
-    let platter = wal.into_disk().power_loss();
-    assert_recovers(&platter, &model, acknowledged);
-    batches(&platter).into_iter().map(|(_, _, bytes)| bytes).max().unwrap()
+    let device = wal.into_disk().power_loss();
+    assert_recovers(&device, &model, acknowledged);
+    batches(&device).into_iter().map(|(_, _, bytes)| bytes).max().unwrap()
 }
 
-fn assert_recovers(platter: &SimPlatter, model: &Streams, acknowledged: usize) {
+fn assert_recovers(device: &SimDevice, model: &Streams, acknowledged: usize) {
     let mut told = Told::default();
-    Wal::open(platter.copy(1).open().unwrap(), options(), 0, &mut told).unwrap();
+    Wal::open(device.copy(1).open().unwrap(), options(), 0, &mut told).unwrap();
     let found = &told.streams.entries[&1];
     assert!(told.is_calm() && found.len() >= acknowledged, "{} of {acknowledged}", found.len());
     assert!(found.iter().eq(model.entries[&1].iter().take(found.len())));

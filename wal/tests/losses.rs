@@ -3,19 +3,19 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Streams, Told, batches, header, payload, settle, small};
-use logdrive_wal::{AppendError, EntryHeader, ReadError, SimDisk, SimOptions, SimPlatter, StreamId, Wal};
+use logdrive_wal::{AppendError, EntryHeader, ReadError, SimDevice, SimDisk, SimOptions, StreamId, Wal};
 
 type Log = Wal<SimDisk>;
 
-fn new_log() -> (Log, SimPlatter) {
+fn new_log() -> (Log, SimDevice) {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
-    (Wal::open(disk, small(), 0, &mut Streams::default()).unwrap(), platter)
+    let device = disk.device();
+    (Wal::open(disk, small(), 0, &mut Streams::default()).unwrap(), device)
 }
 
-fn open(platter: &SimPlatter) -> (Log, Told) {
+fn open(device: &SimDevice) -> (Log, Told) {
     let mut told = Told::default();
-    let wal = Wal::open(platter.open().unwrap(), small(), 0, &mut told).unwrap();
+    let wal = Wal::open(device.open().unwrap(), small(), 0, &mut told).unwrap();
     (wal, told)
 }
 
@@ -35,10 +35,10 @@ fn put_state(wal: &mut Log, model: &mut Streams, stream: u64, what: u64, now: &m
     settle(wal, now);
 }
 
-fn destroy(platter: &SimPlatter, batch: &(String, u64, u32)) {
+fn destroy(device: &SimDevice, batch: &(String, u64, u32)) {
     let (name, offset, len) = batch;
     let len = (*len as usize).next_multiple_of(4096);
-    assert!(platter.overwrite(name, *offset, &vec![0xa5; len]));
+    assert!(device.overwrite(name, *offset, &vec![0xa5; len]));
 }
 
 fn read(wal: &mut Log, stream: u64, index: u64) -> Result<(EntryHeader, Vec<u8>), ReadError> {
@@ -55,8 +55,8 @@ fn read(wal: &mut Log, stream: u64, index: u64) -> Result<(EntryHeader, Vec<u8>)
 
 /// Writes `each` entries to three streams in turn, then stream 2's last entry (batch `3 * each`, from 0) and
 /// its state (the next batch), then more entries of stream 1.
-fn log_of(each: u64, behind: u64) -> (SimPlatter, Streams) {
-    let (mut wal, platter) = new_log();
+fn log_of(each: u64, behind: u64) -> (SimDevice, Streams) {
+    let (mut wal, device) = new_log();
     let (mut model, mut now) = (Streams::default(), 0);
     for index in 1..=each {
         (1..=3).for_each(|stream| append(&mut wal, &mut model, stream, index, &mut now));
@@ -67,10 +67,10 @@ fn log_of(each: u64, behind: u64) -> (SimPlatter, Streams) {
         append(&mut wal, &mut model, 1, index, &mut now);
     }
     wal.close(now).unwrap();
-    (platter, model)
+    (device, model)
 }
 
-fn log(behind: u64) -> (SimPlatter, Streams) {
+fn log(behind: u64) -> (SimDevice, Streams) {
     log_of(1, behind)
 }
 
@@ -78,9 +78,9 @@ fn log(behind: u64) -> (SimPlatter, Streams) {
 fn damaged_last_record_of_stream_is_identified_from_later_data() {
     // By the next batch, by the seal and the next segment's first batch, and at the end of the log by the mark.
     for behind in 0..20 {
-        let (platter, model) = log(behind);
-        let places = batches(&platter);
-        let copy = platter.copy(1);
+        let (device, model) = log(behind);
+        let places = batches(&device);
+        let copy = device.copy(1);
         destroy(&copy, &places[3]);
         let (wal, told) = open(&copy);
         assert_eq!(told.damaged, [(2, 2, 2)], "{behind} behind");
@@ -90,7 +90,7 @@ fn damaged_last_record_of_stream_is_identified_from_later_data() {
 
         // A state is copied once the next segment starts. Until then only the directory reveals its loss.
         let is_copied = places.iter().filter(|place| place.0 != places[4].0).count() >= 2;
-        let copy = platter.copy(1);
+        let copy = device.copy(1);
         destroy(&copy, &places[4]);
         let (wal, told) = open(&copy);
         let in_doubt: &[u64] = if is_copied { &[] } else { &[2] };
@@ -99,7 +99,7 @@ fn damaged_last_record_of_stream_is_identified_from_later_data() {
         assert_eq!(wal.recovered().damage[0].states, [2]);
         assert_eq!(told.streams.states.contains_key(&2), is_copied);
 
-        let copy = platter.copy(1);
+        let copy = device.copy(1);
         destroy(&copy, places.last().unwrap());
         let (_, told) = open(&copy);
         match behind {
@@ -111,13 +111,13 @@ fn damaged_last_record_of_stream_is_identified_from_later_data() {
 
 #[test]
 fn lost_batch_and_directory_taint_streams_without_later_record() {
-    let (platter, model) = log(6);
-    let places = batches(&platter);
+    let (device, model) = log(6);
+    let places = batches(&device);
     // Stream 2's last entry, and the next batch, which holds that entry's directory and the stream's state.
     for number in [3, 4] {
-        destroy(&platter, &places[number]);
+        destroy(&device, &places[number]);
     }
-    let (mut wal, told) = open(&platter);
+    let (mut wal, told) = open(&device);
     // Stream 1 continues without a gap, so it lost nothing. The others may have.
     assert_eq!(told.damaged, [(2, 2, u64::MAX), (3, 2, u64::MAX)]);
     // The second batch's directory survives, and shows that the only lost state was stream 2's.
@@ -134,7 +134,7 @@ fn lost_batch_and_directory_taint_streams_without_later_record() {
 
 #[test]
 fn plain_append_is_not_mistaken_for_lost_replacement() {
-    let (mut wal, platter) = new_log();
+    let (mut wal, device) = new_log();
     let (mut model, mut now) = (Streams::default(), 0);
     // Another leader replaces the last three.
     for index in [1, 2, 3, 4, 5, 3, 4, 5] {
@@ -143,10 +143,10 @@ fn plain_append_is_not_mistaken_for_lost_replacement() {
     append(&mut wal, &mut model, 1, 1, &mut now);
     wal.close(now).unwrap();
     // Damage all three, so that only the last one's directory survives.
-    for place in &batches(&platter)[5..8] {
-        destroy(&platter, place);
+    for place in &batches(&device)[5..8] {
+        destroy(&device, place);
     }
-    let (_, told) = open(&platter);
+    let (_, told) = open(&device);
     assert_eq!(told.damaged[0], (2, 5, 5));
     assert!(told.damaged.contains(&(2, 1, u64::MAX)), "3 and 4 are not what they were: {:?}", told.damaged);
     assert_eq!(told.before_unknown, [5]);
@@ -155,13 +155,13 @@ fn plain_append_is_not_mistaken_for_lost_replacement() {
 #[test]
 fn gap_in_stream_is_reported_exactly_without_directory() {
     for (round, later) in [(2, true), (3, false)] {
-        let (platter, model) = log_of(3, 2);
-        let places = batches(&platter);
+        let (device, model) = log_of(3, 2);
+        let places = batches(&device);
         let first = 3 * (round as usize - 1);
         for place in &places[first..first + 3] {
-            destroy(&platter, place);
+            destroy(&device, place);
         }
-        let (_, told) = open(&platter);
+        let (_, told) = open(&device);
         assert_eq!(told.missing(&model, "three batches"), 3);
         for stream in [1, 2] {
             assert!(told.damaged.contains(&(stream, round, round)), "{:?}", told.damaged);
@@ -174,14 +174,14 @@ fn gap_in_stream_is_reported_exactly_without_directory() {
 
 #[test]
 fn verdicts_are_reported_at_every_open_until_resolved() {
-    let (platter, mut model) = log(6);
-    let places = batches(&platter);
+    let (device, mut model) = log(6);
+    let places = batches(&device);
     for number in [3, 4] {
-        destroy(&platter, &places[number]);
+        destroy(&device, &places[number]);
     }
     let mut now = 0;
     for round in 0..4 {
-        let (mut wal, told) = open(&platter);
+        let (mut wal, told) = open(&device);
         // What was written to them since is no evidence.
         assert_eq!(told.damaged, [(2, 2, u64::MAX), (3, 2, u64::MAX)], "round {round}");
         assert_eq!(told.in_doubt, [2], "round {round}");
@@ -195,7 +195,7 @@ fn verdicts_are_reported_at_every_open_until_resolved() {
     }
     // The owner deals with one after the other.
     for healed in 1..=3 {
-        let (mut wal, told) = open(&platter);
+        let (mut wal, told) = open(&device);
         assert_eq!(told.in_doubt, if healed <= 2 { vec![2] } else { vec![] });
         let tainted: Vec<u64> = told.damaged.iter().map(|lost| lost.0).collect();
         assert_eq!(tainted, (healed.max(2)..=3).collect::<Vec<_>>());
@@ -206,7 +206,7 @@ fn verdicts_are_reported_at_every_open_until_resolved() {
         settle(&mut wal, &mut now);
         drop(wal.into_disk().power_loss());
     }
-    let (_, told) = open(&platter);
+    let (_, told) = open(&device);
     assert_eq!((told.damaged.len(), told.in_doubt.len()), (0, 0));
     for stream in 1..=3 {
         assert_eq!(told.streams.states[&stream], payload(stream, 50, 16));
@@ -216,12 +216,12 @@ fn verdicts_are_reported_at_every_open_until_resolved() {
 
 #[test]
 fn verdicts_outlive_the_segments_they_are_written_in() {
-    let (platter, _) = log(6);
-    let places = batches(&platter);
+    let (device, _) = log(6);
+    let places = batches(&device);
     for number in [3, 4] {
-        destroy(&platter, &places[number]);
+        destroy(&device, &places[number]);
     }
-    let (mut wal, _) = open(&platter);
+    let (mut wal, _) = open(&device);
     let (mut model, mut now) = (Streams::default(), 0);
     // The old segments go, with the damage and with the verdicts as they were written first.
     for stream in [1, 2, 3] {
@@ -239,7 +239,7 @@ fn verdicts_outlive_the_segments_they_are_written_in() {
     }
     assert!(wal.stats().segments_recycled > 0);
     drop(wal.into_disk().power_loss());
-    let (_, told) = open(&platter);
+    let (_, told) = open(&device);
     // Stream 9 first appeared after an opaque hole, so it may have lost records too.
     assert_eq!(told.in_doubt.iter().collect::<std::collections::BTreeSet<_>>(), [2, 9].iter().collect());
     assert!(told.damaged.iter().any(|lost| (lost.0, lost.2) == (2, u64::MAX)), "{:?}", told.damaged);
@@ -247,15 +247,15 @@ fn verdicts_outlive_the_segments_they_are_written_in() {
 
 #[test]
 fn damaged_entries_are_repaired_in_any_order_and_stay_repaired() {
-    let (platter, model) = log_of(4, 20);
-    let places = batches(&platter);
+    let (device, model) = log_of(4, 20);
+    let places = batches(&device);
     for number in [3, 4, 5, 12] {
-        destroy(&platter, &places[number]);
+        destroy(&device, &places[number]);
     }
     let lost = [(1, 2), (2, 2), (2, 5), (3, 2)];
     let mut now = 0;
     for (round, done) in (0..=lost.len()).enumerate() {
-        let (mut wal, told) = open(&platter);
+        let (mut wal, told) = open(&device);
         assert_eq!(told.repaired.len(), done, "round {round}");
         // The damage and its repairs are reported as long as the segment exists.
         assert!(lost.iter().all(|&(stream, index)| {
@@ -286,12 +286,12 @@ fn damaged_entries_are_repaired_in_any_order_and_stay_repaired() {
 
 #[test]
 fn replacing_or_compacting_damaged_entries_clears_loss() {
-    let (platter, mut model) = log_of(4, 20);
-    let places = batches(&platter);
+    let (device, mut model) = log_of(4, 20);
+    let places = batches(&device);
     for number in [3, 4, 5] {
-        destroy(&platter, &places[number]);
+        destroy(&device, &places[number]);
     }
-    let (mut wal, told) = open(&platter);
+    let (mut wal, told) = open(&device);
     assert_eq!(told.missing(&model, "second entries"), 3);
     let mut now = 0;
     append(&mut wal, &mut model, 1, 2, &mut now);
@@ -305,7 +305,7 @@ fn replacing_or_compacting_damaged_entries_clears_loss() {
     let slot = wal.stream(StreamId(1));
     assert_eq!(wal.entries(slot), Some((1, 2)), "replaced from there on");
     drop(wal.into_disk().power_loss());
-    let (mut wal, _) = open(&platter);
+    let (mut wal, _) = open(&device);
     for (stream, ranges) in [(1, 0), (2, 0), (3, 1)] {
         let slot = wal.stream(StreamId(stream));
         assert_eq!(wal.damaged_ranges(slot).len(), ranges, "stream {stream}");
@@ -314,31 +314,31 @@ fn replacing_or_compacting_damaged_entries_clears_loss() {
 
 #[test]
 fn recycling_earlier_segments_does_not_widen_known_damage() {
-    let (mut wal, platter) = new_log();
+    let (mut wal, device) = new_log();
     let (mut model, mut now) = (Streams::default(), 0);
     // Stream 1 begins in the oldest segment.
-    let oldest = platter.list()[0].0.clone();
+    let oldest = device.list()[0].0.clone();
     let index = 4;
     (1..=index).for_each(|index| append(&mut wal, &mut model, 1, index, &mut now));
     for filler in 1.. {
         append(&mut wal, &mut model, 5, filler, &mut now);
-        if batches(&platter).last().is_some_and(|batch| batch.0 != oldest) {
+        if batches(&device).last().is_some_and(|batch| batch.0 != oldest) {
             break;
         }
     }
     // The next one has an entry that stays, the place that will be damaged, and stream 1 goes on.
     append(&mut wal, &mut model, 2, 1, &mut now);
-    let before = batches(&platter).len();
+    let before = batches(&device).len();
     append(&mut wal, &mut model, 3, 1, &mut now);
     append(&mut wal, &mut model, 3, 2, &mut now);
     append(&mut wal, &mut model, 3, 3, &mut now);
     append(&mut wal, &mut model, 1, index + 1, &mut now);
     wal.close(now).unwrap();
-    let places = batches(&platter);
+    let places = batches(&device);
     for place in &places[before..before + 2] {
-        destroy(&platter, place);
+        destroy(&device, place);
     }
-    let (mut wal, told) = open(&platter);
+    let (mut wal, told) = open(&device);
     assert!(told.unknown && told.damaged.iter().all(|lost| lost.0 != 1), "{:?}", told.damaged);
     let streams: Vec<_> = [1, 2, 3].map(|stream| wal.stream(StreamId(stream))).into();
     for &stream in &streams {
@@ -353,9 +353,9 @@ fn recycling_earlier_segments_does_not_widen_known_damage() {
     settle(&mut wal, &mut now);
     let other = wal.stream(StreamId(4));
     let mut written = 0;
-    while platter.list().iter().any(|(name, _)| *name == oldest) {
+    while device.list().iter().any(|(name, _)| *name == oldest) {
         written += 1;
-        assert!(written < 1_000, "{:?}: the oldest is never recycled", platter.list());
+        assert!(written < 1_000, "{:?}: the oldest is never recycled", device.list());
         append(&mut wal, &mut model, 4, written, &mut now);
         wal.compact(other, written - 1).unwrap();
         now += 30_000_000;
@@ -363,7 +363,7 @@ fn recycling_earlier_segments_does_not_widen_known_damage() {
         wal.poll(now);
     }
     wal.close(now).unwrap();
-    let (wal, told) = open(&platter);
+    let (wal, told) = open(&device);
     assert!(told.damaged.iter().all(|lost| lost.0 != 1), "{:?}", told.damaged);
     assert!(!told.in_doubt.contains(&1));
     assert_eq!(wal.recovered().damage.len(), 1, "the damage is still there");

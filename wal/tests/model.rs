@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::common::{Streams, payload};
 use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{
-    EntryHeader, Fault, FaultKind, Health, OpKind, Options, ReadError, SimDisk, SimOptions, SimPlatter,
+    EntryHeader, Fault, FaultKind, Health, OpKind, Options, ReadError, SimDevice, SimDisk, SimOptions,
     StreamId, Ticket, Wal, list_faults, minimise,
 };
 
@@ -153,12 +153,12 @@ struct Life {
 type Failure = String;
 
 impl Life {
-    fn open(platter: &SimPlatter, now: u64, expect: &[Streams]) -> Result<Option<Life>, Failure> {
+    fn open(device: &SimDevice, now: u64, expect: &[Streams]) -> Result<Option<Life>, Failure> {
         let mut found = Streams::default();
-        let disk = platter.open().map_err(|e| format!("the disk does not open: {e}"))?;
+        let disk = device.open().map_err(|e| format!("the disk does not open: {e}"))?;
         let mut wal = match Wal::open(disk, options(), now, &mut found) {
             Ok(wal) => wal,
-            Err(_) if platter.halted() => return Ok(None),
+            Err(_) if device.halted() => return Ok(None),
             Err(error) => return Err(format!("the log does not open: {error}")),
         };
         let found = seen(&found);
@@ -356,14 +356,14 @@ fn end(life: Life, power: bool) {
 }
 
 /// Runs the steps on a disk, with a crash where it says so, and checks what comes back. Returns the operations of the disk.
-fn run(platter: &SimPlatter, steps: &[LogAction], stop: Option<Stop>) -> Result<u64, Failure> {
+fn run(device: &SimDevice, steps: &[LogAction], stop: Option<Stop>) -> Result<u64, Failure> {
     let run = || -> Result<u64, Failure> {
         if let Some(stop) = stop {
-            platter.halt_after(stop.after);
+            device.halt_after(stop.after);
         }
         let mut expect = vec![Streams::default()];
         let mut now = 0;
-        let mut life = Life::open(platter, now, &expect)?;
+        let mut life = Life::open(device, now, &expect)?;
         for (number, step) in steps.iter().enumerate() {
             let Some(this) = &mut life else { break };
             match step {
@@ -378,18 +378,18 @@ fn run(platter: &SimPlatter, steps: &[LogAction], stop: Option<Stop>) -> Result<
                         expect = this.allowed();
                         this.wal.disk().release();
                         let closed = this.wal.close(now);
-                        if closed.is_ok() && !platter.halted() {
+                        if closed.is_ok() && !device.halted() {
                             expect.drain(..expect.len() - 1);
                         }
                     }
-                    if platter.halted() {
+                    if device.halted() {
                         break;
                     }
-                    life = Life::open(platter, now, &expect).map_err(|e| format!("step {number}: {e}"))?;
+                    life = Life::open(device, now, &expect).map_err(|e| format!("step {number}: {e}"))?;
                 }
                 step => this.step(*step).map_err(|e| format!("step {number}: {e}"))?,
             }
-            if platter.halted() {
+            if device.halted() {
                 break;
             }
         }
@@ -398,16 +398,16 @@ fn run(platter: &SimPlatter, steps: &[LogAction], stop: Option<Stop>) -> Result<
             (now, expect) = (this.now, this.allowed());
             end(this, power);
         } else if power {
-            platter.power_loss();
+            device.power_loss();
         }
-        let performed = platter.performed();
-        platter.revive();
+        let performed = device.performed();
+        device.revive();
         // Recovered data must be durable, so a power loss now changes nothing.
-        let Some(again) = Life::open(platter, now, &expect)? else { unreachable!("nothing halts") };
+        let Some(again) = Life::open(device, now, &expect)? else { unreachable!("nothing halts") };
         expect = vec![again.model.clone()];
-        platter.calm();
+        device.calm();
         end(again, true);
-        Life::open(platter, now, &expect).map_err(|e| format!("a power loss after recovery: {e}"))?;
+        Life::open(device, now, &expect).map_err(|e| format!("a power loss after recovery: {e}"))?;
         Ok(performed)
     };
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
@@ -417,16 +417,16 @@ fn run(platter: &SimPlatter, steps: &[LogAction], stop: Option<Stop>) -> Result<
 }
 
 /// A random disk or, if `faults` is given, a calm disk with exactly those.
-fn disk(seed: u64, faults: Option<&[Fault]>) -> SimPlatter {
-    let platter = SimDisk::new(SimOptions { seed, ..SimOptions::default() }).platter();
+fn disk(seed: u64, faults: Option<&[Fault]>) -> SimDevice {
+    let device = SimDisk::new(SimOptions { seed, ..SimOptions::default() }).device();
     match faults {
         Some(faults) => {
-            platter.calm();
-            platter.inject_all(faults);
+            device.calm();
+            device.inject_all(faults);
         }
-        None => platter.record(),
+        None => device.record(),
     }
-    platter
+    device
 }
 
 /// A failure, and all that is needed to see it again.
@@ -455,9 +455,9 @@ impl fmt::Display for Found {
 /// Without a crash, then with one at every operation, by kill and by power loss.
 fn crashes_of(seed: u64, steps: &[LogAction]) -> Result<u64, Found> {
     let one = |stop: Option<Stop>, disk_seed: u64| {
-        let platter = disk(disk_seed, None);
-        run(&platter, steps, stop).map_err(|failure| {
-            let faults = platter.recorded();
+        let device = disk(disk_seed, None);
+        run(&device, steps, stop).map_err(|failure| {
+            let faults = device.recorded();
             Found { steps: steps.to_vec(), stop, faults, failure }
         })
     };
@@ -503,8 +503,8 @@ fn crash_at_every_write_matches_model() {
 fn long_sequences_without_crash_sweep_match_model() {
     for seed in 1000..1000 + number("LOGDRIVE_SEEDS", sweep(20)) {
         let steps = steps(seed, 1500);
-        let platter = disk(seed, None);
-        if let Err(failure) = run(&platter, &steps, None) {
+        let device = disk(seed, None);
+        if let Err(failure) = run(&device, &steps, None) {
             panic!("seed {seed}: {failure}");
         }
     }

@@ -6,16 +6,16 @@
 use crate::common::{Streams, Told, batches, header, payload, settle, small};
 use logdrive_testkit_base::sweep::stride;
 use logdrive_wal::{
-    OpenError, Options, RingDisk, RingError, RingOptions, SimDisk, SimOptions, SimPlatter, StreamId, Wal,
+    OpenError, Options, RingDisk, RingError, RingOptions, SimDevice, SimDisk, SimOptions, StreamId, Wal,
 };
 
-fn log(entries: u64) -> (SimPlatter, Streams) {
+fn log(entries: u64) -> (SimDevice, Streams) {
     log_with(entries, small(), 0)
 }
 
-fn log_with(entries: u64, options: Options, now: u64) -> (SimPlatter, Streams) {
+fn log_with(entries: u64, options: Options, now: u64) -> (SimDevice, Streams) {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
+    let device = disk.device();
     let mut wal = Wal::open(disk, options, now, &mut Streams::default()).unwrap();
     let mut model = Streams::default();
     let mut clock = now;
@@ -27,20 +27,20 @@ fn log_with(entries: u64, options: Options, now: u64) -> (SimPlatter, Streams) {
         settle(&mut wal, &mut clock);
     }
     wal.close(clock).unwrap();
-    (platter, model)
+    (device, model)
 }
 
-fn open(platter: &SimPlatter, options: Options) -> Result<(Wal<SimDisk>, Streams), OpenError> {
+fn open(device: &SimDevice, options: Options) -> Result<(Wal<SimDisk>, Streams), OpenError> {
     let mut found = Streams::default();
-    Wal::open(platter.open().unwrap(), options, 0, &mut found).map(|wal| (wal, found))
+    Wal::open(device.open().unwrap(), options, 0, &mut found).map(|wal| (wal, found))
 }
 
-fn refused(platter: &SimPlatter, options: Options) -> OpenError {
+fn refused(device: &SimDevice, options: Options) -> OpenError {
     let contents = || -> Vec<_> {
-        platter.list().into_iter().map(|(name, _)| (platter.read_file(&name).unwrap(), name)).collect()
+        device.list().into_iter().map(|(name, _)| (device.read_file(&name).unwrap(), name)).collect()
     };
     let before = contents();
-    let error = match open(platter, options) {
+    let error = match open(device, options) {
         Ok(_) => panic!("the log opened"),
         Err(error) => error,
     };
@@ -48,30 +48,30 @@ fn refused(platter: &SimPlatter, options: Options) -> OpenError {
     error
 }
 
-fn used(platter: &SimPlatter) -> Vec<String> {
+fn used(device: &SimDevice) -> Vec<String> {
     let is_used = |name: &String| {
         if !name.ends_with(".seg") {
             return false;
         }
-        let bytes = platter.read_file(name).unwrap();
+        let bytes = device.read_file(name).unwrap();
         let number = u64::from_str_radix(&name[4..20], 16).unwrap();
         bytes[..8] == *b"LDSEGMNT" && bytes[24..32] == number.to_le_bytes()
     };
-    platter.list().into_iter().map(|(name, _)| name).filter(is_used).collect()
+    device.list().into_iter().map(|(name, _)| name).filter(is_used).collect()
 }
 
 #[test]
 fn a_segment_of_another_version_is_refused() {
-    let (platter, _) = log(3);
-    let name = used(&platter)[0].clone();
-    let mut block = platter.read_file(&name).unwrap()[..4096].to_vec();
+    let (device, _) = log(3);
+    let name = used(&device)[0].clone();
+    let mut block = device.read_file(&name).unwrap()[..4096].to_vec();
     block[8] = 9;
     // As a later version would write it: with a checksum that is right.
     let crc = crc32c::crc32c_append(crc32c::crc32c(&block[..12]), &[0; 4]);
     let crc = crc32c::crc32c_append(crc, &block[16..128]);
     block[12..16].copy_from_slice(&crc.to_le_bytes());
-    platter.overwrite(&name, 0, &block);
-    match refused(&platter, small()) {
+    device.overwrite(&name, 0, &block);
+    match refused(&device, small()) {
         OpenError::Version { segment, found, supported } => {
             assert_eq!((segment, found, supported), (name, 9, 2))
         }
@@ -81,21 +81,21 @@ fn a_segment_of_another_version_is_refused() {
 
 #[test]
 fn a_foreign_file_with_the_name_of_a_segment_is_refused() {
-    let (platter, _) = log(3);
-    let name = platter.list().into_iter().rfind(|(name, _)| name.ends_with(".seg")).unwrap().0;
-    platter.overwrite(&name, 0, b"#!/bin/sh\n");
-    assert!(matches!(refused(&platter, small()), OpenError::ForeignFile { name: n, .. } if n == name));
+    let (device, _) = log(3);
+    let name = device.list().into_iter().rfind(|(name, _)| name.ends_with(".seg")).unwrap().0;
+    device.overwrite(&name, 0, b"#!/bin/sh\n");
+    assert!(matches!(refused(&device, small()), OpenError::ForeignFile { name: n, .. } if n == name));
 }
 
 #[test]
 fn a_segment_of_another_log_is_refused() {
-    let (platter, _) = log_with(3, small(), 1);
+    let (device, _) = log_with(3, small(), 1);
     let (other, _) = log_with(3, small(), 2);
-    let name = used(&platter)[0].clone();
-    platter.overwrite(&name, 0, &other.read_file(&name).unwrap()[..4096]);
+    let name = used(&device)[0].clone();
+    device.overwrite(&name, 0, &other.read_file(&name).unwrap()[..4096]);
     // It is the only segment in use, so the directory looks like the other log, unless the owner knows its number.
     let (wanted, _) = log_with(1, Options { log_id: 77, ..small() }, 1);
-    assert!(matches!(refused(&platter, Options { log_id: 77, ..small() }), OpenError::ForeignFile { .. }));
+    assert!(matches!(refused(&device, Options { log_id: 77, ..small() }), OpenError::ForeignFile { .. }));
     assert!(open(&wanted, Options { log_id: 77, ..small() }).is_ok());
     let (long, _) = log_with(40, small(), 1);
     let middle = used(&long)[1].clone();
@@ -107,11 +107,11 @@ fn a_segment_of_another_log_is_refused() {
 #[test]
 fn a_missing_segment_is_refused() {
     for missing in 0..3 {
-        let (platter, _) = log(60);
-        let names = used(&platter);
+        let (device, _) = log(60);
+        let names = used(&device);
         assert!(names.len() > 3);
-        platter.remove(&names[missing]);
-        match refused(&platter, small()) {
+        device.remove(&names[missing]);
+        match refused(&device, small()) {
             OpenError::MissingSegment { segment } => assert_eq!(segment, names[missing]),
             other => panic!("{other}"),
         }
@@ -120,17 +120,17 @@ fn a_missing_segment_is_refused() {
 
 #[test]
 fn an_unfinished_segment_is_removed_and_other_files_stay() {
-    let (platter, model) = log(3);
-    let mut disk = platter.open().unwrap();
+    let (device, model) = log(3);
+    let mut disk = device.open().unwrap();
     for name in ["wal-00000000000000ff.new", "snapshot-7", "wal-readme.seg"] {
         use logdrive_wal::{Disk, Op, OpenMode, Token};
         disk.submit(Token(1), Op::Open { name: name.to_owned(), mode: OpenMode::CreateNew });
         disk.poll(&mut Vec::new());
     }
     drop(disk);
-    let (_, found) = open(&platter, small()).unwrap();
+    let (_, found) = open(&device, small()).unwrap();
     assert_eq!(found, model);
-    let names: Vec<_> = platter.list().into_iter().map(|(name, _)| name).collect();
+    let names: Vec<_> = device.list().into_iter().map(|(name, _)| name).collect();
     assert!(!names.contains(&"wal-00000000000000ff.new".to_owned()));
     assert!(names.contains(&"snapshot-7".to_owned()) && names.contains(&"wal-readme.seg".to_owned()));
 }
@@ -169,9 +169,9 @@ fn second_process_is_refused_with_lock_holder() {
 
 #[test]
 fn torn_last_batch_is_truncated_whole() {
-    let (platter, _) = log(5);
+    let (device, _) = log(5);
     // Three more batches of 6 KiB, two blocks each: the last one is torn at every sector, forwards and backwards.
-    let mut wal = open(&platter, small()).unwrap().0;
+    let mut wal = open(&device, small()).unwrap().0;
     let slot = wal.stream(StreamId(1));
     let mut clock = 1;
     for index in 6..=8 {
@@ -179,8 +179,8 @@ fn torn_last_batch_is_truncated_whole() {
         settle(&mut wal, &mut clock);
     }
     drop(wal);
-    let name = used(&platter).pop().unwrap();
-    let full = platter.read_file(&name).unwrap();
+    let name = used(&device).pop().unwrap();
+    let full = device.read_file(&name).unwrap();
     let last = (4096..full.len()).step_by(4096).filter(|at| full[*at..].starts_with(b"LDB2")).max().unwrap();
     for sector in 0..12 {
         for backwards in [false, true] {
@@ -190,9 +190,9 @@ fn torn_last_batch_is_truncated_whole() {
             torn[range].fill(0);
             let intact = torn == full;
             let copy = SimDisk::new(SimOptions::default());
-            let torn_platter = copy.platter();
-            restore(copy, &platter, &name, &torn);
-            let (wal, found) = open(&torn_platter, small()).unwrap();
+            let torn_device = copy.device();
+            restore(copy, &device, &name, &torn);
+            let (wal, found) = open(&torn_device, small()).unwrap();
             assert_eq!(found.entries[&1].len(), if intact { 8 } else { 7 }, "sector {sector}");
             if !intact {
                 assert_eq!(wal.recovered().cut, Some((name.clone(), last as u64)));
@@ -202,7 +202,7 @@ fn torn_last_batch_is_truncated_whole() {
 }
 
 /// Copies a directory to another disk, with one file's bytes replaced.
-fn restore(mut disk: SimDisk, from: &SimPlatter, changed: &str, bytes: &[u8]) {
+fn restore(mut disk: SimDisk, from: &SimDevice, changed: &str, bytes: &[u8]) {
     use logdrive_wal::{Disk, Done, Op, OpenMode, Token};
     for (name, len) in from.list() {
         let source = if name == changed { bytes.to_vec() } else { from.read_file(&name).unwrap() };
@@ -224,7 +224,7 @@ fn flipped_byte_never_yields_wrong_entry() {
         Options { segment_bytes: 24 << 10, batch_bytes_max: 4096, payload_bytes_max: 4000, ..small() };
     for marked in [false, true] {
         let disk = SimDisk::new(SimOptions::default());
-        let platter = disk.platter();
+        let device = disk.device();
         let mut wal = Wal::open(disk, options.clone(), 0, &mut Streams::default()).unwrap();
         let mut prefixes = vec![Streams::default()];
         let mut clock = 0;
@@ -246,9 +246,9 @@ fn flipped_byte_never_yields_wrong_entry() {
             drop(wal);
         }
         let (mut cut, mut named, mut refusals, mut harmless) = (0, 0, 0, 0);
-        for (name, len) in platter.list() {
+        for (name, len) in device.list() {
             for offset in (0..len).step_by(7 * stride()) {
-                let flipped = platter.copy(offset);
+                let flipped = device.copy(offset);
                 flipped.flip(&name, offset, 1 << (offset % 8));
                 let what = format!("{name} {offset}");
                 let mut told = Told::default();
@@ -278,9 +278,9 @@ fn flipped_byte_never_yields_wrong_entry() {
 
 /// A log whose last open cut off a batch that landed later, and then wrote nothing. Only the empty segment's
 /// header excludes that batch. Also returns the expected contents.
-fn cut_and_landed_late() -> (SimPlatter, Streams) {
+fn cut_and_landed_late() -> (SimDevice, Streams) {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
+    let device = disk.device();
     let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
     let slot = wal.stream(StreamId(1));
     let (mut model, mut clock) = (Streams::default(), 0);
@@ -294,23 +294,23 @@ fn cut_and_landed_late() -> (SimPlatter, Streams) {
         settle(&mut wal, &mut clock);
     }
     drop(wal);
-    let (name, offset, _) = batches(&platter).pop().unwrap();
-    let late = platter.read_file(&name).unwrap()[offset as usize..][..4096].to_vec();
+    let (name, offset, _) = batches(&device).pop().unwrap();
+    let late = device.read_file(&name).unwrap()[offset as usize..][..4096].to_vec();
     // The write was in flight when its process died. It landed after the next process read the log, but
     // before the flush.
-    platter.overwrite(&name, offset, &[0; 4096]);
-    let (wal, found) = open(&platter, small()).unwrap();
+    device.overwrite(&name, offset, &[0; 4096]);
+    let (wal, found) = open(&device, small()).unwrap();
     assert_eq!(wal.recovered().cut, Some((name.clone(), offset)));
     assert_eq!(found, model);
     wal.into_disk().crash_kill();
-    platter.overwrite(&name, offset, &late);
-    let newest = used(&platter).pop().unwrap();
+    device.overwrite(&name, offset, &late);
+    let newest = used(&device).pop().unwrap();
     assert!(newest > name);
-    let without = platter.copy(1);
+    let without = device.copy(1);
     without.overwrite(&newest, 0, &[0; 4096]);
     let brought_back = open(&without, small()).unwrap().1;
     assert_eq!(brought_back.entries[&1].len(), 11, "nothing but a header keeps the batch away");
-    (platter, model)
+    (device, model)
 }
 
 #[test]
@@ -323,28 +323,28 @@ fn truncated_tail_stays_truncated_across_crashes_during_open() {
         let mut crashes = 0;
         for power in [false, true] {
             for at in 0.. {
-                let platter = origin.copy(at);
-                platter.set_capacity(capacity);
+                let device = origin.copy(at);
+                device.set_capacity(capacity);
                 // Three opens die one after the other, the first one after each of its operations.
                 let mut done = false;
                 for (life, until) in [at, at * 7 % 40, at * 11 % 60].into_iter().enumerate() {
-                    platter.halt_after(until);
-                    match open(&platter, options.clone()) {
+                    device.halt_after(until);
+                    match open(&device, options.clone()) {
                         Ok((wal, found)) => {
                             assert_eq!(found, model, "power {power}, operation {at}, life {life}");
                             drop(wal.into_disk());
                         }
                         Err(error) => {
-                            assert!(platter.halted(), "power {power}, operation {at}, life {life}: {error}")
+                            assert!(device.halted(), "power {power}, operation {at}, life {life}: {error}")
                         }
                     }
-                    done |= life == 0 && !platter.halted();
+                    done |= life == 0 && !device.halted();
                     if power {
-                        platter.power_loss();
+                        device.power_loss();
                     }
-                    platter.revive();
+                    device.revive();
                 }
-                let found = open(&platter, options.clone()).unwrap().1;
+                let found = open(&device, options.clone()).unwrap().1;
                 assert_eq!(found, model, "power {power}, operation {at}");
                 crashes += 1;
                 if done {

@@ -5,7 +5,7 @@
 use crate::common::ordered::{HOT, Ordered, same, summary};
 use crate::common::{Streams, Told, append, batches, header, payload, settle};
 use logdrive_testkit_base::sweep::sweep;
-use logdrive_wal::{AppendError, Options, SimDisk, SimOptions, SimPlatter, StreamId, Wal};
+use logdrive_wal::{AppendError, Options, SimDevice, SimDisk, SimOptions, StreamId, Wal};
 
 type Log = Wal<SimDisk>;
 
@@ -24,10 +24,10 @@ fn smallest() -> Options {
     }
 }
 
-fn new_log(options: &Options) -> (Log, SimPlatter) {
+fn new_log(options: &Options) -> (Log, SimDevice) {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
-    (Wal::open(disk, options.clone(), 0, &mut Streams::default()).unwrap(), platter)
+    let device = disk.device();
+    (Wal::open(disk, options.clone(), 0, &mut Streams::default()).unwrap(), device)
 }
 
 fn turn(wal: &mut Log, now: &mut u64) {
@@ -59,10 +59,10 @@ fn overwrite(wal: &mut Log, model: &mut Streams, bytes: u64, now: &mut u64) {
     }
 }
 
-fn reopen(wal: Log, platter: &SimPlatter, options: &Options, model: &Streams) -> Log {
+fn reopen(wal: Log, device: &SimDevice, options: &Options, model: &Streams) -> Log {
     drop(wal.into_disk().power_loss());
     let mut found = Ordered::default();
-    let wal = Wal::open(platter.open().unwrap(), options.clone(), 0, &mut found).unwrap();
+    let wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut found).unwrap();
     assert!(same(model, &found.0), "{}\n{}", summary(&found.0), summary(model));
     wal
 }
@@ -77,7 +77,7 @@ fn long_lived_small_entries_do_not_block_minimum_budget_log() {
     {
         let budget_bytes = smallest().budget_bytes + more;
         let options = Options { rewrite_bytes_max, budget_bytes, ..smallest() };
-        let (mut wal, platter) = new_log(&options);
+        let (mut wal, device) = new_log(&options);
         let (mut model, mut now) = (Streams::default(), 0);
         for index in 1..=15 {
             append(&mut wal, &mut model, 1, index, 10).unwrap();
@@ -86,7 +86,7 @@ fn long_lived_small_entries_do_not_block_minimum_budget_log() {
         for _ in 0..3 {
             overwrite(&mut wal, &mut model, 20 * options.budget_bytes, &mut now);
             settle(&mut wal, &mut now);
-            wal = reopen(wal, &platter, &options, &model);
+            wal = reopen(wal, &device, &options, &model);
         }
     }
 }
@@ -97,7 +97,7 @@ fn long_lived_small_entries_do_not_block_minimum_budget_log() {
 fn long_lived_small_entries_do_not_fill_first_release_log() {
     for more in [0, 6 * SEGMENT / 8] {
         let options = Options { budget_bytes: smallest().budget_bytes + more, ..smallest() };
-        let (mut wal, platter) = new_log(&options);
+        let (mut wal, device) = new_log(&options);
         wal.keep_format_of_first_release(true);
         let (mut model, mut now, mut index) = (Streams::default(), 0, 0);
         for stream in 1..=3 {
@@ -121,7 +121,7 @@ fn long_lived_small_entries_do_not_fill_first_release_log() {
         }
         assert_eq!(wal.moved_entries(), 0);
         settle(&mut wal, &mut now);
-        reopen(wal, &platter, &options, &model);
+        reopen(wal, &device, &options, &model);
     }
 }
 
@@ -129,7 +129,7 @@ fn long_lived_small_entries_do_not_fill_first_release_log() {
 #[test]
 fn a_large_stream_is_moved_in_parts_and_read_back_in_order() {
     let options = Options { budget_bytes: 12 * SEGMENT, rewrite_bytes_max: SEGMENT, ..smallest() };
-    let (mut wal, platter) = new_log(&options);
+    let (mut wal, device) = new_log(&options);
     let (mut model, mut now) = (Streams::default(), 0);
     for index in 1..=100 {
         append(&mut wal, &mut model, LARGE, index, 2500).unwrap();
@@ -161,7 +161,7 @@ fn a_large_stream_is_moved_in_parts_and_read_back_in_order() {
         };
         assert!(read.iter().map(|(place, _)| place.index).eq(first + round + 1..=last + 3));
         assert!(read.iter().all(|(place, bytes)| model.entries[&LARGE][&place.index].2 == *bytes));
-        wal = reopen(wal, &platter, &options, &model);
+        wal = reopen(wal, &device, &options, &model);
         assert!(wal.recovered().damage.is_empty());
     }
 }
@@ -195,7 +195,7 @@ fn owners_of_oldest_segment_are_asked_to_compact_even_without_garbage() {
 #[test]
 fn repaired_or_judged_entries_pin_no_segment() {
     let options = smallest();
-    let (mut wal, platter) = new_log(&options);
+    let (mut wal, device) = new_log(&options);
     let (mut model, mut now) = (Streams::default(), 0);
     for index in 1..=10 {
         append(&mut wal, &mut model, 1, index, 500).unwrap();
@@ -204,11 +204,11 @@ fn repaired_or_judged_entries_pin_no_segment() {
     }
     drop(wal.into_disk().power_loss());
     // The second batch holds the first one's directory, so this makes an opaque hole and leads to verdicts.
-    for (name, offset, len) in &batches(&platter)[4..6] {
-        platter.overwrite(name, *offset, &vec![0x55; (*len as usize).next_multiple_of(4096)]);
+    for (name, offset, len) in &batches(&device)[4..6] {
+        device.overwrite(name, *offset, &vec![0x55; (*len as usize).next_multiple_of(4096)]);
     }
     let mut told = Told::default();
-    let mut wal = Wal::open(platter.open().unwrap(), options.clone(), 0, &mut told).unwrap();
+    let mut wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut told).unwrap();
     for (stream, first, last) in told.damaged.iter().filter(|(_, _, last)| *last != u64::MAX) {
         for index in *first..=*last {
             let slot = wal.stream(StreamId(*stream));
@@ -224,7 +224,7 @@ fn repaired_or_judged_entries_pin_no_segment() {
     settle(&mut wal, &mut now);
     drop(wal.into_disk().power_loss());
     let mut again = Told::default();
-    let mut wal = Wal::open(platter.open().unwrap(), options, 0, &mut again).unwrap();
+    let mut wal = Wal::open(device.open().unwrap(), options, 0, &mut again).unwrap();
     for stream in [1, 2] {
         assert!(again.streams.entries[&stream].keys().copied().eq(1..=10), "{:?}", again.damaged);
     }
@@ -247,7 +247,7 @@ fn every_budget_that_is_accepted_makes_progress() {
                 ..smallest()
             };
             let what = format!("{segments} segments of {segment} bytes, entries of {payload_max}");
-            let (mut wal, platter) = new_log(&options);
+            let (mut wal, device) = new_log(&options);
             let (mut model, mut now) = (Streams::default(), 0);
             let (hot, len) = (wal.stream(StreamId(HOT)), payload_max as usize);
             // A stream that nobody gives up takes a quarter of what entries may use.
@@ -277,7 +277,7 @@ fn every_budget_that_is_accepted_makes_progress() {
                 turn(&mut wal, &mut now);
             }
             settle(&mut wal, &mut now);
-            reopen(wal, &platter, &options, &model);
+            reopen(wal, &device, &options, &model);
         }
     }
 }
@@ -382,24 +382,24 @@ impl Busy {
     }
 }
 
-fn busy(seed: u64) -> (Busy, Log, SimPlatter) {
+fn busy(seed: u64) -> (Busy, Log, SimDevice) {
     let options = Options { budget_bytes: 10 * SEGMENT, ..smallest() };
-    let (wal, platter) = new_log(&options);
-    (Busy { random: seed, now: 0, model: Streams::default(), options }, wal, platter)
+    let (wal, device) = new_log(&options);
+    (Busy { random: seed, now: 0, model: Streams::default(), options }, wal, device)
 }
 
 #[test]
 fn moved_streams_recover_intact_under_any_operations() {
     let mut moved = 0;
     for seed in 1..=sweep(100) {
-        let (mut busy, mut wal, platter) = busy(seed);
+        let (mut busy, mut wal, device) = busy(seed);
         for life in 0..8 {
             let steps = busy.below(20);
             moved += busy.live(wal, steps);
             let rewritten = [0, 4 << 10, 64 << 10, 16 << 20];
             busy.options.rewrite_bytes_max = rewritten[busy.below(4) as usize];
             let mut found = Ordered::default();
-            let opened = Wal::open(platter.open().unwrap(), busy.options.clone(), busy.now, &mut found);
+            let opened = Wal::open(device.open().unwrap(), busy.options.clone(), busy.now, &mut found);
             wal = opened.unwrap_or_else(|error| panic!("seed {seed}, life {life}: {error}"));
             let (now, before) = (summary(&found.0), summary(&busy.model));
             assert!(same(&busy.model, &found.0), "seed {seed}, life {life}:\n{now}\n{before}");
@@ -414,22 +414,22 @@ fn moved_streams_recover_intact_under_any_operations() {
 fn damaged_block_causes_no_later_loss() {
     // Each history with damage in many places.
     for (seed, place) in (0..sweep(100)).map(|n| (1 + n / 5, n % 5 * 4 + n / 5 % 4)) {
-        let (mut busy, wal, platter) = busy(seed);
+        let (mut busy, wal, device) = busy(seed);
         drop(wal);
         // What is moved in parts in one life may be rewritten as a whole in the next.
         let open = |busy: &mut Busy, told: &mut Told, what: &str| {
             busy.options.rewrite_bytes_max = [0, 16 << 10, 16 << 20][busy.below(3) as usize];
-            let opened = Wal::open(platter.open().unwrap(), busy.options.clone(), busy.now, told);
+            let opened = Wal::open(device.open().unwrap(), busy.options.clone(), busy.now, told);
             opened.unwrap_or_else(|error| panic!("seed {seed}, {what}: {error}"))
         };
         for _ in 0..3 {
             let wal = open(&mut busy, &mut Told::default(), "at first");
             busy.live(wal, 12);
         }
-        let places = batches(&platter);
+        let places = batches(&device);
         // The newest ones may look like a torn end.
         let (name, offset, _) = &places[places.len() * 3 / 4 * place as usize / 20];
-        platter.overwrite(name, *offset, &[0x55; 4096]);
+        device.overwrite(name, *offset, &[0x55; 4096]);
         let lost = |told: &Told, model: &Streams, what: &str| {
             told.missing(model, &format!("seed {seed}, place {place}, {what}"));
             let cold = model.entries.iter().filter(|(stream, _)| **stream != HOT);
@@ -486,7 +486,7 @@ fn owners_stopping_short_of_limit_are_still_asked_to_compact() {
 #[test]
 fn moved_entries_that_were_replaced_are_not_reported_as_lost() {
     let options = Options { budget_bytes: 12 * SEGMENT, rewrite_bytes_max: 0, ..smallest() };
-    let (mut wal, platter) = new_log(&options);
+    let (mut wal, device) = new_log(&options);
     let (mut model, mut now) = (Streams::default(), 0);
     for index in 1..=40 {
         append(&mut wal, &mut model, LARGE, index, 2500).unwrap();
@@ -509,7 +509,7 @@ fn moved_entries_that_were_replaced_are_not_reported_as_lost() {
         wal.compact(hot, index - 15).unwrap();
         turn(&mut wal, &mut now);
         let mut told = Told::default();
-        Wal::open(platter.copy(0).open().unwrap(), options.clone(), 0, &mut told).unwrap();
+        Wal::open(device.copy(0).open().unwrap(), options.clone(), 0, &mut told).unwrap();
         assert!(told.is_calm(), "{:?}", told.damaged);
     }
 }
@@ -517,7 +517,7 @@ fn moved_entries_that_were_replaced_are_not_reported_as_lost() {
 #[test]
 fn damaged_moved_entry_is_reported_if_trim_record_is_damaged_too() {
     let options = Options { rewrite_bytes_max: 0, ..smallest() };
-    let (mut wal, platter) = new_log(&options);
+    let (mut wal, device) = new_log(&options);
     let (mut model, mut now) = (Streams::default(), 0);
     append(&mut wal, &mut model, LARGE, 1, 0).unwrap();
     let slot = wal.stream(StreamId(LARGE));
@@ -528,9 +528,9 @@ fn damaged_moved_entry_is_reported_if_trim_record_is_damaged_too() {
     }
     assert_eq!(wal.moved_entries(), 1);
     wal.close(now).unwrap();
-    platter.remove("wal-0000000000000001.seg");
+    device.remove("wal-0000000000000001.seg");
     for is_salvaged in [true, false] {
-        let copy = platter.copy(0);
+        let copy = device.copy(0);
         for (name, offset, len) in batches(&copy) {
             let file = copy.read_file(&name).unwrap();
             let batch = &file[offset as usize..][..len as usize];

@@ -119,7 +119,7 @@ fn large_records_that_span_windows_and_pieces_are_read() {
         ..small()
     };
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
+    let device = disk.device();
     let mut wal = Wal::open(disk, options.clone(), 0, &mut Streams::default()).unwrap();
     let slot = wal.stream(StreamId(1));
     let sizes = [10, 2 << 20, 1, 70_000, 65_536 - 64, 1 << 20, 0, 300_000];
@@ -140,7 +140,7 @@ fn large_records_that_span_windows_and_pieces_are_read() {
     check(&mut wal, slot);
     drop(wal);
     let mut found = Streams::default();
-    let mut wal = Wal::open(platter.open().unwrap(), options, 0, &mut found).unwrap();
+    let mut wal = Wal::open(device.open().unwrap(), options, 0, &mut found).unwrap();
     assert_eq!(found.entries[&1].values().map(|(_, _, p)| p.len()).collect::<Vec<_>>(), sizes);
     let slot = wal.stream(StreamId(1));
     check(&mut wal, slot);

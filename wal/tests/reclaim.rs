@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::common::ordered::{HOT, Ordered, same, summary};
 use crate::common::{Streams, append, header, payload, settle};
-use logdrive_wal::{AppendError, EntryHeader, Options, SimDisk, SimOptions, SimPlatter, StreamId, Wal};
+use logdrive_wal::{AppendError, EntryHeader, Options, SimDevice, SimDisk, SimOptions, StreamId, Wal};
 
 type Log = Wal<SimDisk>;
 
@@ -22,10 +22,10 @@ fn options(segments: u64) -> Options {
     }
 }
 
-fn new_log(options: Options) -> (Log, SimPlatter) {
+fn new_log(options: Options) -> (Log, SimDevice) {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
-    (Wal::open(disk, options, 0, &mut Streams::default()).unwrap(), platter)
+    let device = disk.device();
+    (Wal::open(disk, options, 0, &mut Streams::default()).unwrap(), device)
 }
 
 fn turn(wal: &mut Log, now: &mut u64) {
@@ -54,8 +54,8 @@ fn read(wal: &mut Log, stream: u64, first: u64, last: u64, now: &mut u64) -> Vec
     all
 }
 
-fn files_bytes(platter: &SimPlatter) -> u64 {
-    platter.list().iter().map(|(_, len)| len).sum()
+fn files_bytes(device: &SimDevice) -> u64 {
+    device.list().iter().map(|(_, len)| len).sum()
 }
 
 /// One hot stream writes, and keeps its last few entries.
@@ -89,7 +89,7 @@ fn run_hot(
 fn cold_streams_are_asked_to_compact_then_rewritten_within_budget() {
     let options = options(16);
     let budget = options.budget_bytes;
-    let (mut wal, platter) = new_log(options.clone());
+    let (mut wal, device) = new_log(options.clone());
     let (mut model, mut now) = (Streams::default(), 0);
     for stream in 1..=20 {
         for index in 1..=6 {
@@ -103,7 +103,7 @@ fn cold_streams_are_asked_to_compact_then_rewritten_within_budget() {
             *asked.entry(wal.stream_id(slot)).or_insert(0u64) += 1;
             assert!((1000..20_000).contains(&bytes), "{bytes}");
         }
-        let used = files_bytes(&platter);
+        let used = files_bytes(&device);
         assert!(used <= budget, "{used} bytes of files");
     });
     let stats = wal.stats();
@@ -122,7 +122,7 @@ fn cold_streams_are_asked_to_compact_then_rewritten_within_budget() {
     settle(&mut wal, &mut now);
     drop(wal.into_disk().power_loss());
     let mut found = Ordered::default();
-    drop(Wal::open(platter.open().unwrap(), options, 0, &mut found).unwrap());
+    drop(Wal::open(device.open().unwrap(), options, 0, &mut found).unwrap());
     assert!(same(&model, &found.0), "{}\n{}", summary(&found.0), summary(&model));
 }
 
@@ -249,7 +249,7 @@ fn readers_get_every_entry_during_rewrite() {
 fn overwrite_or_compaction_aborts_rewrite_and_keeps_stream_intact() {
     // A slow rate, so that the rewrite of a stream takes many turns.
     let options = Options { reclaim_patience_ms: 0, reclaim_bytes_per_s: 256 << 10, ..options(48) };
-    let (mut wal, platter) = new_log(options.clone());
+    let (mut wal, device) = new_log(options.clone());
     let (mut model, mut now) = (Streams::default(), 0);
     for index in 1..=100 {
         for stream in [1, 2, HOT + 3] {
@@ -292,7 +292,7 @@ fn overwrite_or_compaction_aborts_rewrite_and_keeps_stream_intact() {
     settle(&mut wal, &mut now);
     drop(wal.into_disk().crash_kill());
     let mut found = Ordered::default();
-    drop(Wal::open(platter.open().unwrap(), options, 0, &mut found).unwrap());
+    drop(Wal::open(device.open().unwrap(), options, 0, &mut found).unwrap());
     assert!(same(&model, &found.0), "{}\n{}", summary(&found.0), summary(&model));
 }
 
@@ -351,7 +351,7 @@ fn pending_rewrites_do_not_cause_refusals_below_budget() {
     for (patience, streams, len) in [(100, 10, 300), (0, 10, 300), (5_000, 6, 1_000)] {
         let options = Options { reclaim_patience_ms: patience, ..options(8) };
         let what = format!("{streams} streams with entries of {len} bytes, patience {patience}");
-        let (mut wal, platter) = new_log(options.clone());
+        let (mut wal, device) = new_log(options.clone());
         let (mut model, mut now, mut refused) = (Streams::default(), 0, 0);
         for index in 1..=6 {
             for stream in 1..=streams {
@@ -390,7 +390,7 @@ fn pending_rewrites_do_not_cause_refusals_below_budget() {
         settle(&mut wal, &mut now);
         drop(wal.into_disk().power_loss());
         let mut found = Ordered::default();
-        drop(Wal::open(platter.open().unwrap(), options, 0, &mut found).unwrap());
+        drop(Wal::open(device.open().unwrap(), options, 0, &mut found).unwrap());
         assert!(same(&model, &found.0), "{what}: {}\n{}", summary(&found.0), summary(&model));
     }
 }

@@ -6,7 +6,7 @@
 use crate::common::ordered::{HOT, Ordered, same, summary};
 use crate::common::{Op, Streams, header, payload, random};
 use logdrive_testkit_base::sweep::stride;
-use logdrive_wal::{Health, Options, SimDisk, SimOptions, SimPlatter, StreamId, Ticket, Wal};
+use logdrive_wal::{Health, Options, SimDevice, SimDisk, SimOptions, StreamId, Ticket, Wal};
 
 type Log = Wal<SimDisk>;
 
@@ -121,9 +121,9 @@ fn check(life: &Life, found: &Streams, what: &str) {
     );
 }
 
-fn reopen(platter: &SimPlatter, options: &Options, what: &str) -> (Log, Streams) {
+fn reopen(device: &SimDevice, options: &Options, what: &str) -> (Log, Streams) {
     let mut found = Ordered::default();
-    let wal = Wal::open(platter.open().unwrap(), options.clone(), 0, &mut found);
+    let wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut found);
     (wal.unwrap_or_else(|e| panic!("{what}: {e}")), found.0)
 }
 
@@ -135,7 +135,7 @@ enum Crash {
 
 /// Runs for `at` disk operations, and returns whether it got that far.
 fn live_until(
-    platter: &SimPlatter,
+    device: &SimDevice,
     options: &Options,
     base: &Streams,
     seed: u64,
@@ -145,8 +145,8 @@ fn live_until(
 ) -> (Life, bool) {
     let mut life =
         Life { base: base.clone(), journal: Vec::new(), acknowledged: Ticket(0), rewrites: 0, recycled: 0 };
-    platter.halt_after(at);
-    match Wal::open(platter.open().unwrap(), options.clone(), 0, &mut Ordered::default()) {
+    device.halt_after(at);
+    match Wal::open(device.open().unwrap(), options.clone(), 0, &mut Ordered::default()) {
         Ok(mut wal) => {
             life = live(&mut wal, base, seed, turns);
             match how {
@@ -155,14 +155,14 @@ fn live_until(
             }
         }
         Err(error) => {
-            assert!(platter.halted(), "seed {seed} at {at}: {error}");
+            assert!(device.halted(), "seed {seed} at {at}: {error}");
             if how == Crash::Power {
-                platter.power_loss();
+                device.power_loss();
             }
         }
     }
-    let halted = platter.halted();
-    platter.revive();
+    let halted = device.halted();
+    device.revive();
     (life, halted)
 }
 
@@ -177,28 +177,28 @@ fn sweep(how: Crash, options: &Options) {
         // A full run first, to count its operations and confirm that it rewrites.
         let fresh = |disk_seed| {
             let disk = SimDisk::new(SimOptions { seed: disk_seed, ..SimOptions::default() });
-            disk.platter()
+            disk.device()
         };
-        let platter = fresh(seed * 1000);
-        let (whole, _) = live_until(&platter, options, &Streams::default(), seed, u64::MAX / 2, turns, how);
+        let device = fresh(seed * 1000);
+        let (whole, _) = live_until(&device, options, &Streams::default(), seed, u64::MAX / 2, turns, how);
         assert!(whole.rewrites > 5 && whole.recycled > 5, "seed {seed}: {} rewrites", whole.rewrites);
         let mut crashes = 0;
         // Crash at every operation once the log is recycling segments. Another test covers the start.
         for at in (100..).step_by(stride()) {
-            let platter = fresh(seed * 1000 + at);
+            let device = fresh(seed * 1000 + at);
             let what = format!("{how:?}, seed {seed}, operation {at}");
-            let (life, halted) = live_until(&platter, options, &Streams::default(), seed, at, turns, how);
+            let (life, halted) = live_until(&device, options, &Streams::default(), seed, at, turns, how);
             if !halted {
                 break;
             }
             crashes += 1;
-            let (wal, found) = reopen(&platter, options, &what);
+            let (wal, found) = reopen(&device, options, &what);
             check(&life, &found, &what);
             drop(wal);
             // Run again, crash the other way and reopen.
             let other = if how == Crash::Kill { Crash::Power } else { Crash::Kill };
-            let (second, _) = live_until(&platter, options, &found, seed + 77, at * 7 % 300, turns, other);
-            let (wal, found) = reopen(&platter, options, &format!("{what}, second life"));
+            let (second, _) = live_until(&device, options, &found, seed + 77, at * 7 % 300, turns, other);
+            let (wal, found) = reopen(&device, options, &format!("{what}, second life"));
             check(&second, &found, &format!("{what}, second life"));
             drop(wal);
         }

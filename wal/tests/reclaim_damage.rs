@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use crate::common::{Streams, Told, append, batches, settle};
-use logdrive_wal::{Options, SimDisk, SimOptions, SimPlatter, StreamId, Wal};
+use logdrive_wal::{Options, SimDevice, SimDisk, SimOptions, StreamId, Wal};
 
 /// The stream that writes on and is compacted.
 const HOT: u64 = 100;
@@ -23,10 +23,10 @@ fn options() -> Options {
 }
 
 /// A log with at least `rewrites` rewrites of cold streams, after a power loss, and its contents.
-fn rewritten(rewrites: u64, options: &Options) -> (SimPlatter, Streams) {
+fn rewritten(rewrites: u64, options: &Options) -> (SimDevice, Streams) {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
-    platter.calm();
+    let device = disk.device();
+    device.calm();
     let mut wal = Wal::open(disk, options.clone(), 1, &mut Streams::default()).unwrap();
     let (mut model, mut now) = (Streams::default(), 1);
     for index in 1..=4 {
@@ -65,7 +65,7 @@ fn rewritten(rewrites: u64, options: &Options) -> (SimPlatter, Streams) {
     wal.submit(now);
     wal.poll(now);
     drop(wal.into_disk().power_loss());
-    (platter, model)
+    (device, model)
 }
 
 /// The model's entries that were not recovered. Each must have been reported.
@@ -82,7 +82,7 @@ fn missing(told: &Told, model: &Streams, what: &str) -> BTreeSet<(u64, u64)> {
 
 /// Checks that a damaged copy opens with no wrong entry or silent loss. Then writes and reopens three times,
 /// which must lose nothing more. Returns the number of missing entries.
-fn check(copy: &SimPlatter, options: &Options, model: &Streams, what: &str) -> usize {
+fn check(copy: &SimDevice, options: &Options, model: &Streams, what: &str) -> usize {
     let (mut model, mut first, mut now) = (model.clone(), None, 1);
     for round in 1..=3 {
         let what = format!("{what}, opened for the {round}. time");
@@ -123,12 +123,12 @@ fn damaged_batch_after_partial_moves_is_reported_or_harmless() {
 
 fn damage_each_batch(options: &Options) {
     for rewrites in [3, COLD_STREAMS, 2 * COLD_STREAMS + 2] {
-        let (platter, model) = rewritten(rewrites, options);
-        assert_eq!(check(&platter.copy(1), options, &model, "sound"), 0);
-        let places = batches(&platter);
+        let (device, model) = rewritten(rewrites, options);
+        assert_eq!(check(&device.copy(1), options, &model, "sound"), 0);
+        let places = batches(&device);
         for (number, (name, offset, len)) in places.iter().enumerate() {
             for at in [0, 41, 100, u64::from(*len) / 2, u64::from(*len) - 9] {
-                let copy = platter.copy(number as u64);
+                let copy = device.copy(number as u64);
                 copy.flip(name, offset + at, 0x10);
                 let what = format!("{rewrites} rewrites, batch {number} of {}, byte {at}", places.len());
                 let missing = check(&copy, options, &model, &what);
@@ -149,12 +149,12 @@ fn damaged_batch_pairs_after_partial_moves_are_never_silent() {
 }
 
 fn damage_two_batches(options: &Options) {
-    let (platter, model) = rewritten(COLD_STREAMS + 3, options);
-    let places = batches(&platter);
+    let (device, model) = rewritten(COLD_STREAMS + 3, options);
+    let places = batches(&device);
     // With and without intact headers. Without them, the batch boundaries are unknown.
     for (number, pair) in places.windows(2).enumerate() {
         for headers in [false, true] {
-            let copy = platter.copy(number as u64);
+            let copy = device.copy(number as u64);
             for (name, offset, _) in pair {
                 for sector in 0..8 {
                     copy.flip(name, offset + sector * 512 + 70, 1);
@@ -167,8 +167,8 @@ fn damage_two_batches(options: &Options) {
             check(&copy, options, &model, &what);
         }
     }
-    for (name, _) in platter.list().iter().filter(|(name, _)| places.iter().any(|place| place.0 == *name)) {
-        let copy = platter.copy(8);
+    for (name, _) in device.list().iter().filter(|(name, _)| places.iter().any(|place| place.0 == *name)) {
+        let copy = device.copy(8);
         copy.flip(name, 82, 1);
         check(&copy, options, &model, &format!("the header of {name}"));
     }

@@ -3,8 +3,8 @@
 
 use crate::common::{Told, batches, contents, header, payload, settle, small};
 use logdrive_wal::{
-    AppendError, DamageKind, Fault, FaultKind, Health, LostEntries, OpKind, Options, SimDisk, SimOptions,
-    SimPlatter, StreamId, Wal,
+    AppendError, DamageKind, Fault, FaultKind, Health, LostEntries, OpKind, Options, SimDevice, SimDisk,
+    SimOptions, StreamId, Wal,
 };
 
 type Log = Wal<SimDisk>;
@@ -15,15 +15,15 @@ const SLOT: usize = 64 << 10;
 /// Streams with an entry in each of the large batches: their directory takes more than one block.
 const STREAMS: u64 = 2500;
 
-fn new_log(options: &Options) -> (Log, SimPlatter) {
+fn new_log(options: &Options) -> (Log, SimDevice) {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
-    (Wal::open(disk, options.clone(), 0, &mut Told::default()).unwrap(), platter)
+    let device = disk.device();
+    (Wal::open(disk, options.clone(), 0, &mut Told::default()).unwrap(), device)
 }
 
-fn open(platter: &SimPlatter, options: &Options) -> (Log, Told) {
+fn open(device: &SimDevice, options: &Options) -> (Log, Told) {
     let mut told = Told::default();
-    let wal = Wal::open(platter.open().unwrap(), options.clone(), 0, &mut told).unwrap();
+    let wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut told).unwrap();
     (wal, told)
 }
 
@@ -43,8 +43,8 @@ fn idle(wal: &mut Log, now: &mut u64) {
     wal.poll(*now);
 }
 
-fn idle_until_met(wal: &mut Log, platter: &SimPlatter, now: &mut u64) {
-    while platter.faults().iter().any(|fault| fault.times > 0) {
+fn idle_until_met(wal: &mut Log, device: &SimDevice, now: &mut u64) {
+    while device.faults().iter().any(|fault| fault.times > 0) {
         idle(wal, now);
     }
 }
@@ -81,9 +81,9 @@ fn pass(wal: &mut Log, now: &mut u64) {
 const VOTE: &[u8] = b"voted for 2 in term 9";
 
 /// The blocks that contain the vote.
-fn blocks_with_vote(platter: &SimPlatter) -> Vec<(String, u64)> {
+fn blocks_with_vote(device: &SimDevice) -> Vec<(String, u64)> {
     let mut found = Vec::new();
-    for (name, bytes) in contents(platter).into_iter().filter(|(name, _)| name.ends_with(".seg")) {
+    for (name, bytes) in contents(device).into_iter().filter(|(name, _)| name.ends_with(".seg")) {
         let places = (0..bytes.len() - VOTE.len()).filter(|&at| bytes[at..].starts_with(VOTE));
         found.extend(places.map(|at| (name.clone(), at as u64 / 4096 * 4096)));
     }
@@ -95,7 +95,7 @@ fn blocks_with_vote(platter: &SimPlatter) -> Vec<(String, u64)> {
 /// with the first.
 #[test]
 fn a_state_outlives_the_loss_of_any_block() {
-    let (mut wal, platter) = new_log(&small());
+    let (mut wal, device) = new_log(&small());
     let vote = wal.stream(StreamId(7));
     wal.put_state(vote, VOTE).unwrap();
     let mut now = SECOND;
@@ -123,10 +123,10 @@ fn a_state_outlives_the_loss_of_any_block() {
     }
     append(&mut wal, 15..=18, &mut now);
     drop(wal.into_disk().power_loss());
-    let blocks = blocks_with_vote(&platter);
+    let blocks = blocks_with_vote(&device);
     assert!(blocks.len() >= 2, "{blocks:?}");
     for (name, block) in blocks {
-        let copy = platter.copy(1);
+        let copy = device.copy(1);
         copy.damage(&name, block, FaultKind::Errno(libc::EIO));
         let (_, told) = open(&copy, &small());
         assert_eq!(told.streams.states.get(&7).map(Vec::as_slice), Some(VOTE), "{name} at {block}");
@@ -137,7 +137,7 @@ fn a_state_outlives_the_loss_of_any_block() {
 /// Older logs may have both records of a state in one batch. Losing it must put the state in doubt.
 #[test]
 fn loss_of_state_copy_after_original_is_recycled_is_reported() {
-    let (mut wal, platter) = new_log(&small());
+    let (mut wal, device) = new_log(&small());
     let vote = wal.stream(StreamId(7));
     wal.put_state(vote, VOTE).unwrap();
     let mut now = SECOND;
@@ -151,13 +151,13 @@ fn loss_of_state_copy_after_original_is_recycled_is_reported() {
     }
     append(&mut wal, 41..=44, &mut now);
     drop(wal.into_disk().power_loss());
-    let blocks = blocks_with_vote(&platter);
-    let is_needed = |(name, _): &&(String, u64)| platter.read_file(name).unwrap()[24..32] != [0; 8];
+    let blocks = blocks_with_vote(&device);
+    let is_needed = |(name, _): &&(String, u64)| device.read_file(name).unwrap()[24..32] != [0; 8];
     assert!(blocks.iter().filter(is_needed).count() >= 2, "{blocks:?}");
     for (name, block) in blocks {
-        platter.damage(&name, block, FaultKind::Errno(libc::EIO));
+        device.damage(&name, block, FaultKind::Errno(libc::EIO));
     }
-    let (_, told) = open(&platter, &small());
+    let (_, told) = open(&device, &small());
     assert!(told.streams.states.is_empty());
     assert!(told.in_doubt.contains(&7) || told.unknown, "the vote is lost in silence");
 }
@@ -167,22 +167,22 @@ fn loss_of_state_copy_after_original_is_recycled_is_reported() {
 #[test]
 fn temporarily_unreadable_batch_is_recovered_normally() {
     for behind in [1, 10, 40] {
-        let (mut wal, platter) = new_log(&small());
+        let (mut wal, device) = new_log(&small());
         let mut now = 0;
         append(&mut wal, 1..=20, &mut now);
         (0..10).for_each(|_| idle(&mut wal, &mut now));
         drop(wal.into_disk().power_loss());
-        let (name, offset, _) = batches(&platter).pop().unwrap();
-        let good = platter.read_file(&name).unwrap()[offset as usize..][..4096].to_vec();
-        platter.overwrite(&name, offset, &[0x55; 4096]);
-        let (mut wal, told) = open(&platter, &small());
+        let (name, offset, _) = batches(&device).pop().unwrap();
+        let good = device.read_file(&name).unwrap()[offset as usize..][..4096].to_vec();
+        device.overwrite(&name, offset, &[0x55; 4096]);
+        let (mut wal, told) = open(&device, &small());
         assert_eq!(told.damaged, [(1, 20, 20)]);
         let one = wal.stream(StreamId(1));
         wal.repair(one, header(20), &payload(1, 20, 3000)).unwrap();
         append(&mut wal, 21..=20 + behind, &mut now);
         drop(wal.into_disk().power_loss());
-        platter.overwrite(&name, offset, &good);
-        let (mut wal, told) = open(&platter, &small());
+        device.overwrite(&name, offset, &good);
+        let (mut wal, told) = open(&device, &small());
         assert_eq!(wal.recovered().damage, []);
         assert!(told.streams.entries[&1].keys().copied().eq(1..=20 + behind));
         append(&mut wal, 21 + behind..=30 + behind, &mut now);
@@ -193,7 +193,7 @@ fn temporarily_unreadable_batch_is_recovered_normally() {
 /// flipped bit.
 #[test]
 fn recovery_verifies_tail_before_writing_it_back() {
-    let (mut wal, platter) = new_log(&small());
+    let (mut wal, device) = new_log(&small());
     let mut now = 0;
     append(&mut wal, 1..=12, &mut now);
     drop(wal.into_disk().power_loss());
@@ -201,7 +201,7 @@ fn recovery_verifies_tail_before_writing_it_back() {
     for (skip, fault) in (0..60).flat_map(|skip| {
         [FaultKind::Flip { at: 1000, mask: 4 }, FaultKind::Errno(libc::EIO)].map(|fault| (skip, fault))
     }) {
-        let copy = platter.copy(3);
+        let copy = device.copy(3);
         copy.calm();
         copy.inject(Fault { times: u32::MAX, ..Fault::next(OpKind::Sync, FaultKind::Errno(libc::ENOSPC)) });
         copy.inject(Fault { times: 3, ..Fault::at(OpKind::Read, skip, fault) });
@@ -226,7 +226,7 @@ fn recovery_verifies_tail_before_writing_it_back() {
 fn data_dropped_by_failed_flush_is_rewritten() {
     for seed in 0..40 {
         let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-        let platter = disk.platter();
+        let device = disk.device();
         let mut wal = Wal::open(disk, small(), 0, &mut Told::default()).unwrap();
         let mut now = 0;
         append(&mut wal, 1..=5, &mut now);
@@ -235,73 +235,73 @@ fn data_dropped_by_failed_flush_is_rewritten() {
         wal.append(one, header(6), &payload(1, 6, 3000)).unwrap();
         wal.submit(now);
         drop(wal.into_disk().crash_kill());
-        platter.inject(Fault::next(OpKind::Sync, FaultKind::Forgets(libc::EIO)));
-        assert!(Wal::open(platter.open().unwrap(), small(), 0, &mut Told::default()).is_err());
-        let (wal, told) = open(&platter, &small());
+        device.inject(Fault::next(OpKind::Sync, FaultKind::Forgets(libc::EIO)));
+        assert!(Wal::open(device.open().unwrap(), small(), 0, &mut Told::default()).is_err());
+        let (wal, told) = open(&device, &small());
         drop(wal.into_disk().power_loss());
-        let (_, again) = open(&platter, &small());
+        let (_, again) = open(&device, &small());
         assert_eq!(again.streams, told.streams, "seed {seed}");
     }
 }
 
 #[test]
 fn new_mark_never_overwrites_last_good_one() {
-    let (mut wal, platter) = new_log(&scrubbed());
+    let (mut wal, device) = new_log(&scrubbed());
     let mut now = 0;
     append_to_all(&mut wal, 1, &mut now);
     (0..20).for_each(|_| idle(&mut wal, &mut now));
     append_to_all(&mut wal, 2, &mut now);
     let short = Fault::next(OpKind::Write, FaultKind::Short(4096));
-    platter.inject(Fault { name_contains: "wal.marks".to_owned(), times: 3, ..short });
-    idle_until_met(&mut wal, &platter, &mut now);
-    let crashed = platter.copy(1);
+    device.inject(Fault { name_contains: "wal.marks".to_owned(), times: 3, ..short });
+    idle_until_met(&mut wal, &device, &mut now);
+    let crashed = device.copy(1);
     let (log, _) = open(&crashed, &scrubbed());
     assert_eq!(log.recovered().damage, [], "one mark is whole");
     // The mark is retried once the disk has room, and attests the last batch.
     (0..20).for_each(|_| idle(&mut wal, &mut now));
     assert_eq!(wal.health(), &Health::Running);
     drop(wal.into_disk().power_loss());
-    let (name, offset, len) = batches(&platter).pop().unwrap();
-    platter.overwrite(&name, offset, &vec![0x55; len as usize]);
-    let (_, told) = open(&platter, &scrubbed());
+    let (name, offset, len) = batches(&device).pop().unwrap();
+    device.overwrite(&name, offset, &vec![0x55; len as usize]);
+    let (_, told) = open(&device, &scrubbed());
     assert_eq!(told.damaged.len() as u64, STREAMS);
 }
 
 /// No mark was ever intact, and the next one is torn too. That is not damage.
 #[test]
 fn torn_first_marks_are_not_damage() {
-    let (mut wal, platter) = new_log(&scrubbed());
+    let (mut wal, device) = new_log(&scrubbed());
     let mut now = 0;
     let short = Fault::next(OpKind::Write, FaultKind::Short(4096));
-    platter.inject(Fault { name_contains: "wal.marks".to_owned(), times: 3, ..short });
+    device.inject(Fault { name_contains: "wal.marks".to_owned(), times: 3, ..short });
     append_to_all(&mut wal, 1, &mut now);
-    idle_until_met(&mut wal, &platter, &mut now);
+    idle_until_met(&mut wal, &device, &mut now);
     drop(wal.into_disk().power_loss());
-    let (wal, told) = open(&platter, &scrubbed());
+    let (wal, told) = open(&device, &scrubbed());
     assert_eq!((wal.recovered().damage.len(), told.streams.entries.len() as u64), (0, STREAMS));
 }
 
 #[test]
 fn torn_mark_is_not_damage_even_after_earlier_clean_close() {
-    let (mut wal, platter) = new_log(&scrubbed());
+    let (mut wal, device) = new_log(&scrubbed());
     let mut now = 0;
     append_to_all(&mut wal, 1, &mut now);
     wal.close(now).unwrap();
-    let (mut wal, _) = open(&platter, &scrubbed());
+    let (mut wal, _) = open(&device, &scrubbed());
     append_to_all(&mut wal, 2, &mut now);
     let torn = Fault::next(OpKind::Write, FaultKind::Torn { sectors: 1, errno: 0 });
-    platter.inject(Fault { name_contains: "wal.marks".to_owned(), ..torn });
-    idle_until_met(&mut wal, &platter, &mut now);
+    device.inject(Fault { name_contains: "wal.marks".to_owned(), ..torn });
+    idle_until_met(&mut wal, &device, &mut now);
     drop(wal.into_disk().power_loss());
-    let (wal, _) = open(&platter, &scrubbed());
+    let (wal, _) = open(&device, &scrubbed());
     assert_eq!(wal.recovered().damage, []);
     wal.close(now).unwrap();
     // Damage to a closed log's mark is still reported.
-    let marks = platter.read_file("wal.marks").unwrap();
+    let marks = device.read_file("wal.marks").unwrap();
     let number = |slot: usize| u64::from_le_bytes(marks[slot + 24..slot + 32].try_into().unwrap());
     let older = if number(0) < number(SLOT) { 0 } else { SLOT as u64 };
-    assert!(platter.flip("wal.marks", older + 20, 1));
-    let (wal, _) = open(&platter, &scrubbed());
+    assert!(device.flip("wal.marks", older + 20, 1));
+    let (wal, _) = open(&device, &scrubbed());
     assert_eq!(
         wal.recovered().damage.iter().map(|damage| damage.kind).collect::<Vec<_>>(),
         [DamageKind::Mark]
@@ -311,10 +311,10 @@ fn torn_mark_is_not_damage_even_after_earlier_clean_close() {
 /// The power fails while a seal is being written. Its remains are not damage.
 #[test]
 fn torn_seal_is_not_damage() {
-    let (mut wal, platter) = new_log(&scrubbed());
+    let (mut wal, device) = new_log(&scrubbed());
     let mut now = 0;
     append_to_all(&mut wal, 1, &mut now);
-    let first = batches(&platter)[0].0.clone();
+    let first = batches(&device)[0].0.clone();
     for index in 2.. {
         wal.disk().hold();
         for stream in 1..=STREAMS {
@@ -333,9 +333,9 @@ fn torn_seal_is_not_damage() {
     wal.disk().run_at(0);
     drop(wal.into_disk().power_loss());
     let seal = offset.unwrap();
-    assert_eq!(platter.read_file(&name).unwrap()[seal as usize..][..4], *b"LDS2");
-    platter.damage(&name, seal, FaultKind::Torn { sectors: 1, errno: 0 });
-    let (mut wal, told) = open(&platter, &scrubbed());
+    assert_eq!(device.read_file(&name).unwrap()[seal as usize..][..4], *b"LDS2");
+    device.damage(&name, seal, FaultKind::Torn { sectors: 1, errno: 0 });
+    let (mut wal, told) = open(&device, &scrubbed());
     assert!(told.is_calm());
     append_to_all(&mut wal, told.streams.entries[&1_000_003].len() as u64 + 1, &mut now);
     pass(&mut wal, &mut now);
@@ -343,37 +343,37 @@ fn torn_seal_is_not_damage() {
 }
 
 /// The seal of the first of several segments, which takes more than one block.
-fn sealed_log() -> (Log, SimPlatter, u64, String, u64) {
-    let (mut wal, platter) = new_log(&scrubbed());
+fn sealed_log() -> (Log, SimDevice, u64, String, u64) {
+    let (mut wal, device) = new_log(&scrubbed());
     let mut now = 0;
     (1..=30).for_each(|index| append_to_all(&mut wal, index, &mut now));
-    let all = batches(&platter);
+    let all = batches(&device);
     let name = all[0].0.clone();
     let (_, offset, len) = all.iter().rfind(|(other, ..)| *other == name).unwrap();
     let seal = (offset + u64::from(*len)).next_multiple_of(4096);
-    assert_eq!(platter.read_file(&name).unwrap()[seal as usize..][..4], *b"LDS2");
-    (wal, platter, now, name, seal)
+    assert_eq!(device.read_file(&name).unwrap()[seal as usize..][..4], *b"LDS2");
+    (wal, device, now, name, seal)
 }
 
 #[test]
 fn partly_written_repair_is_retried() {
-    let (mut wal, platter, mut now, name, seal) = sealed_log();
-    let before = platter.read_file(&name).unwrap();
-    platter.overwrite(&name, seal, &[0x55; 8192]);
-    platter
+    let (mut wal, device, mut now, name, seal) = sealed_log();
+    let before = device.read_file(&name).unwrap();
+    device.overwrite(&name, seal, &[0x55; 8192]);
+    device
         .inject(Fault { name_contains: name.clone(), ..Fault::next(OpKind::Write, FaultKind::Short(4096)) });
     (0..3).for_each(|_| pass(&mut wal, &mut now));
     assert_eq!((wal.failing(), wal.stats().scrub_mended), (None, 1));
-    let after = platter.read_file(&name).unwrap();
+    let after = device.read_file(&name).unwrap();
     assert_eq!(before[seal as usize + 64..], after[seal as usize + 64..], "behind the header");
 }
 
 #[test]
 fn failed_repair_marks_disk_failing_but_log_keeps_running() {
-    let (mut wal, platter, mut now, name, _) = sealed_log();
-    platter.flip(&name, 50, 1);
+    let (mut wal, device, mut now, name, _) = sealed_log();
+    device.flip(&name, 50, 1);
     let eio = Fault::next(OpKind::Write, FaultKind::Errno(libc::EIO));
-    platter.inject(Fault { name_contains: name.clone(), ..eio });
+    device.inject(Fault { name_contains: name.clone(), ..eio });
     pass(&mut wal, &mut now);
     let failing = wal.failing().unwrap();
     assert_eq!((&failing.segment, failing.kind), (&name, DamageKind::Header));
@@ -384,10 +384,10 @@ fn failed_repair_marks_disk_failing_but_log_keeps_running() {
 /// A file that ends in the middle of a batch: the scrubber comes to the end of it, and what is missing is repaired.
 #[test]
 fn scrubber_reports_entries_lost_from_truncated_segment() {
-    let (mut wal, platter, mut now, name, _) = sealed_log();
-    let (_, offset, len) = batches(&platter)[1].clone();
+    let (mut wal, device, mut now, name, _) = sealed_log();
+    let (_, offset, len) = batches(&device)[1].clone();
     assert!(len > 8192);
-    platter.truncate(&name, offset + 4096);
+    device.truncate(&name, offset + 4096);
     let (passes, mut lost) = (wal.stats().scrub_passes + 2, Vec::new());
     while wal.stats().scrub_passes < passes {
         idle(&mut wal, &mut now);
@@ -405,9 +405,9 @@ fn scrubber_reports_entries_lost_from_truncated_segment() {
 #[test]
 fn failed_segment_creation_is_retried() {
     for errno in [libc::EMFILE, libc::ENFILE, libc::ENOMEM] {
-        let (mut wal, platter) = new_log(&small());
+        let (mut wal, device) = new_log(&small());
         let fault = Fault::next(OpKind::Open, FaultKind::Errno(errno));
-        platter.inject(Fault { name_contains: ".new".to_owned(), times: 3, ..fault });
+        device.inject(Fault { name_contains: ".new".to_owned(), times: 3, ..fault });
         let (mut now, one) = (0, wal.stream(StreamId(1)));
         for index in 1..=60 {
             while let Err(error) = wal.append(one, header(index), &payload(1, index, 3000)) {
@@ -418,6 +418,6 @@ fn failed_segment_creation_is_retried() {
             }
             settle(&mut wal, &mut now);
         }
-        assert!(platter.faults().iter().all(|fault| fault.times == 0));
+        assert!(device.faults().iter().all(|fault| fault.times == 0));
     }
 }

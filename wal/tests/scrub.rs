@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use crate::common::{Streams, Told, batches, header, payload, settle, small};
 use logdrive_wal::{
-    AppendError, DamageKind, Fault, FaultKind, Health, LostEntries, OpKind, Options, ReadError, SimDisk,
-    SimOptions, SimPlatter, StreamId, Wal,
+    AppendError, DamageKind, Fault, FaultKind, Health, LostEntries, OpKind, Options, ReadError, SimDevice,
+    SimDisk, SimOptions, StreamId, Wal,
 };
 
 type Log = Wal<SimDisk>;
@@ -18,16 +18,16 @@ fn options() -> Options {
     Options { scrub_bytes_per_s: 1 << 20, scrub_interval_s: 1, ..small() }
 }
 
-fn open(platter: &SimPlatter, now: u64) -> (Log, Told) {
+fn open(device: &SimDevice, now: u64) -> (Log, Told) {
     let mut told = Told::default();
-    let wal = Wal::open(platter.open().unwrap(), options(), now, &mut told).unwrap();
+    let wal = Wal::open(device.open().unwrap(), options(), now, &mut told).unwrap();
     (wal, told)
 }
 
 /// Three streams, an entry of each in every batch, over several segments; states in the first.
-fn log(rounds: u64, len: usize) -> (Log, SimPlatter, Streams, u64) {
+fn log(rounds: u64, len: usize) -> (Log, SimDevice, Streams, u64) {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
+    let device = disk.device();
     let mut wal = Wal::open(disk, options(), 0, &mut Streams::default()).unwrap();
     let (mut model, mut now) = (Streams::default(), 0);
     for index in 1..=rounds {
@@ -43,7 +43,7 @@ fn log(rounds: u64, len: usize) -> (Log, SimPlatter, Streams, u64) {
         }
         settle(&mut wal, &mut now);
     }
-    (wal, platter, model, now)
+    (wal, device, model, now)
 }
 
 /// Turns of an idle owner, that wakes when the log wants it to.
@@ -86,12 +86,12 @@ fn ranges(wal: &mut Log, lost: &[LostEntries]) -> BTreeSet<(u64, u64, u64)> {
 
 #[test]
 fn scrubber_finds_unread_damage_and_repair_needs_no_restart() {
-    let (mut wal, platter, model, mut now) = log(40, 1500);
+    let (mut wal, device, model, mut now) = log(40, 1500);
     assert_eq!(pass(&mut wal, &mut now), []);
     assert!(wal.stats().scrub_bytes > 100_000, "all sealed segments were read");
-    let (name, offset, _) = batches(&platter)[10].clone();
+    let (name, offset, _) = batches(&device)[10].clone();
     // In the second entry of the batch: the two others are as they were.
-    platter.flip(&name, offset + 64 + 1500 + 300, 4);
+    device.flip(&name, offset + 64 + 1500 + 300, 4);
     let lost = pass(&mut wal, &mut now);
     assert_eq!(ranges(&mut wal, &lost), BTreeSet::from([(2, 11, 11)]));
     let place = &lost[0].place;
@@ -109,25 +109,25 @@ fn scrubber_finds_unread_damage_and_repair_needs_no_restart() {
     assert_eq!(pass(&mut wal, &mut now), []);
     assert_eq!((wal.damaged_ranges(slot), wal.failing()), (&[][..], None));
     drop(wal);
-    let (_, told) = open(&platter, now);
+    let (_, told) = open(&device, now);
     assert_eq!(told.streams, model);
     assert_eq!((told.damaged, told.repaired), (vec![(2, 11, 11)], vec![(2, 11)]));
 }
 
 #[test]
 fn damage_kinds_are_distinguished() {
-    let (wal, platter, ..) = log(40, 1500);
+    let (wal, device, ..) = log(40, 1500);
     drop(wal);
-    let places = batches(&platter);
+    let places = batches(&device);
     let (name, offset, _) = places[12].clone();
     let stale = places.iter().rfind(|(other, at, _)| *other == name && *at != offset).unwrap();
-    let stale = platter.read_file(&stale.0).unwrap()[stale.1 as usize..stale.1 as usize + 8192].to_vec();
-    let mut former = platter.read_file(&name).unwrap()[offset as usize..offset as usize + 8192].to_vec();
+    let stale = device.read_file(&stale.0).unwrap()[stale.1 as usize..stale.1 as usize + 8192].to_vec();
+    let mut former = device.read_file(&name).unwrap()[offset as usize..offset as usize + 8192].to_vec();
     former[8] ^= 0x40;
     let crc = crc32c::crc32c(&former[..36]);
     let crc = crc32c::crc32c_append(crc32c::crc32c_append(crc, &[0; 4]), &former[40..64]);
     former[36..40].copy_from_slice(&crc.to_le_bytes());
-    type Spoil<'a> = Box<dyn Fn(&SimPlatter) -> bool + 'a>;
+    type Spoil<'a> = Box<dyn Fn(&SimDevice) -> bool + 'a>;
     let kinds: [(DamageKind, Spoil<'_>); 5] = [
         (
             DamageKind::Checksum,
@@ -143,7 +143,7 @@ fn damage_kinds_are_distinguished() {
     ];
     for (kind, spoil) in kinds {
         for by_read in [false, true] {
-            let copy = platter.copy(1);
+            let copy = device.copy(1);
             let mut now = 100 * SECOND;
             let (mut wal, _) = open(&copy, now);
             assert!(spoil(&copy));
@@ -175,7 +175,7 @@ fn damage_kinds_are_distinguished() {
 
 #[test]
 fn damaged_states_and_marks_are_rewritten_immediately() {
-    let (mut wal, platter, mut model, mut now) = log(40, 1500);
+    let (mut wal, device, mut model, mut now) = log(40, 1500);
     let slot = wal.stream(StreamId(3));
     wal.compact(slot, 1).unwrap();
     model.compact(3, 1);
@@ -190,19 +190,19 @@ fn damaged_states_and_marks_are_rewritten_immediately() {
         }
     }
     // The states are in the second batch, and were copied into the next segment. Everything in both goes.
-    let places = batches(&platter);
+    let places = batches(&device);
     let second = &places.iter().find(|(name, ..)| *name != places[0].0).unwrap().0;
     let marked = &places[40];
     for (name, offset, len) in places.iter().filter(|(name, ..)| name == second || *name == places[0].0) {
-        platter.overwrite(name, *offset, &vec![0xaa; *len as usize]);
+        device.overwrite(name, *offset, &vec![0xaa; *len as usize]);
     }
-    platter.overwrite(&marked.0, marked.1, &[0x55; 64]);
+    device.overwrite(&marked.0, marked.1, &[0x55; 64]);
     let lost = pass(&mut wal, &mut now);
     assert!(lost.len() >= 3);
     wal.submit(now);
     settle(&mut wal, &mut now);
     drop(wal.into_disk().power_loss());
-    let (_, told) = open(&platter, now);
+    let (_, told) = open(&device, now);
     assert_eq!(told.streams.states, model.states);
     assert_eq!(told.in_doubt, []);
     assert_eq!(told.streams.compacted, model.compacted);
@@ -210,16 +210,16 @@ fn damaged_states_and_marks_are_rewritten_immediately() {
 
 #[test]
 fn recurring_damage_stops_repairs_and_marks_disk_failing() {
-    let (mut wal, platter, _, mut now) = log(40, 1500);
-    let (name, offset, _) = batches(&platter)[5].clone();
-    platter.flip(&name, offset + 500, 1);
+    let (mut wal, device, _, mut now) = log(40, 1500);
+    let (name, offset, _) = batches(&device)[5].clone();
+    device.flip(&name, offset + 500, 1);
     assert!(matches!(read(&mut wal, 1, 6), Err(ReadError::Corrupt { .. })));
     let slot = wal.stream(StreamId(1));
     assert!(!wal.poll_damage().unwrap().came_back);
     wal.repair(slot, header(6), &payload(1, 6, 1500)).unwrap();
     settle(&mut wal, &mut now);
-    let (name, offset, _) = batches(&platter).pop().unwrap();
-    platter.flip(&name, offset + 500, 1);
+    let (name, offset, _) = batches(&device).pop().unwrap();
+    device.flip(&name, offset + 500, 1);
     assert!(matches!(read(&mut wal, 1, 6), Err(ReadError::Corrupt { .. })));
     let lost = wal.poll_damage().unwrap();
     assert!(lost.came_back);
@@ -236,7 +236,7 @@ fn recurring_damage_stops_repairs_and_marks_disk_failing() {
 
 #[test]
 fn transient_read_corruption_is_retried_and_not_reported() {
-    let (mut wal, platter, _, mut now) = log(40, 1500);
+    let (mut wal, device, _, mut now) = log(40, 1500);
     let way = [
         FaultKind::Flip { at: 700, mask: 8 },
         FaultKind::Errno(libc::EIO),
@@ -244,14 +244,14 @@ fn transient_read_corruption_is_retried_and_not_reported() {
         FaultKind::Stale,
     ];
     for what in way {
-        platter.inject(Fault::next(OpKind::Read, what));
+        device.inject(Fault::next(OpKind::Read, what));
         let repeated = wal.stats().reads_repeated;
         assert_eq!(read(&mut wal, 1, 8).unwrap(), payload(1, 8, 1500), "{what:?}");
         assert_eq!(wal.stats().reads_repeated, repeated + 1, "{what:?}");
     }
     for what in way {
         for skip in [0, 3] {
-            platter.inject(Fault::at(OpKind::Read, skip, what));
+            device.inject(Fault::at(OpKind::Read, skip, what));
             assert_eq!(pass(&mut wal, &mut now), [], "{what:?}");
         }
     }
@@ -260,9 +260,9 @@ fn transient_read_corruption_is_retried_and_not_reported() {
 
 #[test]
 fn unreadable_block_loses_only_its_entries() {
-    let (mut wal, platter, _, _) = log(40, 1000);
-    let (name, offset, _) = batches(&platter)[7].clone();
-    platter.damage(&name, offset, FaultKind::Errno(libc::EIO));
+    let (mut wal, device, _, _) = log(40, 1000);
+    let (name, offset, _) = batches(&device)[7].clone();
+    device.damage(&name, offset, FaultKind::Errno(libc::EIO));
     let slot = wal.stream(StreamId(1));
     wal.read(4, slot, 1, 20, u32::MAX);
     let done = loop {
@@ -283,7 +283,7 @@ fn unreadable_block_loses_only_its_entries() {
 
 #[test]
 fn scrubber_keeps_its_rate_and_yields_to_writers_and_readers() {
-    let (mut wal, _platter, _, mut now) = log(200, 1500);
+    let (mut wal, _device, _, mut now) = log(200, 1500);
     now += SECOND;
     wal.disk().hold();
     let reads =
@@ -319,10 +319,10 @@ fn scrubber_keeps_its_rate_and_yields_to_writers_and_readers() {
 
 #[test]
 fn zero_rate_disables_scrubber() {
-    let (wal, platter, ..) = log(60, 1500);
+    let (wal, device, ..) = log(60, 1500);
     drop(wal);
     let off = Options { scrub_bytes_per_s: 0, ..options() };
-    let mut wal = Wal::open(platter.open().unwrap(), off, 0, &mut Streams::default()).unwrap();
+    let mut wal = Wal::open(device.open().unwrap(), off, 0, &mut Streams::default()).unwrap();
     for second in 1..100 {
         assert_eq!(wal.scrub_due_nanos(), None);
         wal.submit(second * SECOND);
@@ -333,7 +333,7 @@ fn zero_rate_disables_scrubber() {
 
 #[test]
 fn segment_is_not_recycled_while_scrubbed() {
-    let (mut wal, _platter, _, mut now) = log(60, 1500);
+    let (mut wal, _device, _, mut now) = log(60, 1500);
     now += SECOND;
     wal.disk().hold();
     wal.submit(now);
@@ -366,9 +366,9 @@ fn segment_is_not_recycled_while_scrubbed() {
 /// The repair record outlives its entry, which was compacted and whose segment was recycled.
 #[test]
 fn repair_record_of_compacted_entry_does_not_block_open() {
-    let (mut wal, platter, mut model, mut now) = log(40, 1500);
-    let (name, offset, _) = batches(&platter)[10].clone();
-    platter.flip(&name, offset + 64 + 1500 + 300, 4);
+    let (mut wal, device, mut model, mut now) = log(40, 1500);
+    let (name, offset, _) = batches(&device)[10].clone();
+    device.flip(&name, offset + 64 + 1500 + 300, 4);
     let lost = pass(&mut wal, &mut now);
     assert_eq!(ranges(&mut wal, &lost), BTreeSet::from([(2, 11, 11)]));
     let slot = wal.stream(StreamId(2));
@@ -388,9 +388,9 @@ fn repair_record_of_compacted_entry_does_not_block_open() {
         }
         settle(&mut wal, &mut now);
     }
-    assert!(!batches(&platter).iter().any(|(other, ..)| *other == name), "its segment is gone");
+    assert!(!batches(&device).iter().any(|(other, ..)| *other == name), "its segment is gone");
     drop(wal);
-    let (_, told) = open(&platter, now);
+    let (_, told) = open(&device, now);
     assert_eq!(told.streams, model);
     assert_eq!((told.damaged, told.repaired), (vec![], vec![]));
 }

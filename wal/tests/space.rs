@@ -3,20 +3,20 @@
 
 use crate::common::{Streams, Told, batches, header, payload, settle, small};
 use logdrive_wal::{
-    AppendError, Fault, FaultKind, Health, OpKind, Options, SimDisk, SimOptions, SimPlatter, StreamId, Wal,
+    AppendError, Fault, FaultKind, Health, OpKind, Options, SimDevice, SimDisk, SimOptions, StreamId, Wal,
 };
 
 type Log = Wal<SimDisk>;
 
-fn new_log(options: Options) -> (Log, SimPlatter) {
+fn new_log(options: Options) -> (Log, SimDevice) {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
-    (Wal::open(disk, options, 0, &mut Streams::default()).unwrap(), platter)
+    let device = disk.device();
+    (Wal::open(disk, options, 0, &mut Streams::default()).unwrap(), device)
 }
 
-fn reopen(platter: &SimPlatter, options: Options) -> (Log, Streams) {
+fn reopen(device: &SimDevice, options: Options) -> (Log, Streams) {
     let mut found = Streams::default();
-    let wal = Wal::open(platter.open().unwrap(), options, 0, &mut found).unwrap();
+    let wal = Wal::open(device.open().unwrap(), options, 0, &mut found).unwrap();
     (wal, found)
 }
 
@@ -66,8 +66,8 @@ fn fill(wal: &mut Log, stream: u64, first: u64, now: &mut u64) -> u64 {
 }
 
 /// Bytes of segments: the budget does not count the marks.
-fn segment_bytes(platter: &SimPlatter) -> u64 {
-    platter.list().iter().filter(|(name, _)| name.ends_with(".seg")).map(|(_, len)| len).sum()
+fn segment_bytes(device: &SimDevice) -> u64 {
+    device.list().iter().filter(|(name, _)| name.ends_with(".seg")).map(|(_, len)| len).sum()
 }
 
 /// Batches of one block in a segment: not its header, and not its seal.
@@ -79,7 +79,7 @@ fn budget(segments: u64) -> Options {
 
 #[test]
 fn full_budget_refuses_entries_but_accepts_states_and_compactions() {
-    let (mut wal, platter) = new_log(budget(8));
+    let (mut wal, device) = new_log(budget(8));
     let mut now = 0;
     let taken = fill(&mut wal, 1, 1, &mut now);
     // All but the reserve of three segments, and what the log needs for itself of the last.
@@ -89,7 +89,7 @@ fn full_budget_refuses_entries_but_accepts_states_and_compactions() {
         turn(&mut wal, &mut now);
     }
     assert_eq!(wal.durable(), wal.last_ticket());
-    let files = segment_bytes(&platter);
+    let files = segment_bytes(&device);
     assert!(files <= wal.space().budget_bytes, "{files} bytes of files");
     // Votes, no-ops, truncations and reads still succeed.
     let slot = wal.stream(StreamId(1));
@@ -123,14 +123,14 @@ fn full_budget_refuses_entries_but_accepts_states_and_compactions() {
     assert_eq!(wal.stats().write_bytes, written, "nothing is moved in circles");
     assert_eq!(fill(&mut wal, 1, taken + 2 + more, &mut now), 0);
     drop(wal.into_disk().power_loss());
-    let (_, found) = reopen(&platter, budget(8));
+    let (_, found) = reopen(&device, budget(8));
     assert_eq!(found.entries[&1].len() as u64, more + 1);
     assert_eq!(found.states[&1], 19u64.to_le_bytes());
 }
 
 #[test]
 fn exhausted_reserve_refuses_states_safely() {
-    let (mut wal, platter) = new_log(budget(5));
+    let (mut wal, device) = new_log(budget(5));
     let mut now = 0;
     let taken = fill(&mut wal, 1, 1, &mut now);
     let slot = wal.stream(StreamId(1));
@@ -147,25 +147,25 @@ fn exhausted_reserve_refuses_states_safely() {
     }
     assert_eq!(wal.durable(), wal.last_ticket(), "what was taken is written");
     drop(wal.into_disk().power_loss());
-    let (_, found) = reopen(&platter, budget(5));
+    let (_, found) = reopen(&device, budget(5));
     assert_eq!(found.entries[&1].len() as u64, taken);
     assert_eq!(found.states[&1], state);
 }
 
 #[test]
 fn restarts_at_the_budget_leave_room_for_votes() {
-    let (mut wal, platter) = new_log(budget(8));
+    let (mut wal, device) = new_log(budget(8));
     let mut now = 0;
     let taken = fill(&mut wal, 1, 1, &mut now);
     wal.close(now).unwrap();
     for restart in 0..20u64 {
-        let (mut wal, found) = reopen(&platter, budget(8));
+        let (mut wal, found) = reopen(&device, budget(8));
         assert_eq!(found.entries[&1].len() as u64, taken);
         let slot = wal.stream(StreamId(1));
         wal.put_state(slot, &restart.to_le_bytes()).unwrap();
         turn(&mut wal, &mut now);
         assert_eq!(wal.durable(), wal.last_ticket());
-        let files = segment_bytes(&platter);
+        let files = segment_bytes(&device);
         assert!(files <= (8 + 3) * (64 << 10), "restart {restart}: {files} bytes of files");
         if restart % 2 == 0 {
             drop(wal.into_disk().power_loss());
@@ -175,11 +175,11 @@ fn restarts_at_the_budget_leave_room_for_votes() {
 
 #[test]
 fn log_shrinks_to_lowered_budget() {
-    let (mut wal, platter) = new_log(budget(16));
+    let (mut wal, device) = new_log(budget(16));
     let mut now = 0;
     let taken = fill(&mut wal, 1, 1, &mut now);
     wal.close(now).unwrap();
-    let (mut wal, _) = reopen(&platter, budget(6));
+    let (mut wal, _) = reopen(&device, budget(6));
     assert!(wal.space().used_bytes > wal.space().budget_bytes);
     // Each is a write of its own, as when one group after the other has its snapshot.
     for other in 2..22 {
@@ -203,11 +203,11 @@ fn log_shrinks_to_lowered_budget() {
 
 #[test]
 fn restarts_do_not_fill_the_disk() {
-    let (wal, platter) = new_log(small());
+    let (wal, device) = new_log(small());
     drop(wal);
     let mut now = 0;
     for restart in 1..=60u64 {
-        let (mut wal, found) = reopen(&platter, small());
+        let (mut wal, found) = reopen(&device, small());
         assert_eq!(found.entries.get(&1).map_or(0, |e| e.len()) as u64, restart - 1);
         let slot = wal.stream(StreamId(1));
         wal.append(slot, header(restart), b"one entry per life").unwrap();
@@ -215,18 +215,18 @@ fn restarts_do_not_fill_the_disk() {
         drop(wal.into_disk().crash_kill());
     }
     // A segment of 14 blocks is left behind when it is almost half full.
-    assert!(platter.list().len() <= 60 / 6 + 4, "{:?}", platter.list());
+    assert!(device.list().len() <= 60 / 6 + 4, "{:?}", device.list());
 }
 
 fn write_faults(fault: FaultKind) {
-    let (mut wal, platter) = new_log(small());
+    let (mut wal, device) = new_log(small());
     let mut now = 0;
     let slot = wal.stream(StreamId(1));
     wal.append(slot, header(1), b"before").unwrap();
     settle(&mut wal, &mut now);
     let durable = wal.durable();
     let full = Fault { durable: Some(true), times: u32::MAX, ..Fault::next(OpKind::Write, fault) };
-    platter.inject(full);
+    device.inject(full);
     // Two batches under way, more behind them.
     for index in 2..=3 {
         wal.append(slot, header(index), format!("entry {index}").as_bytes()).unwrap();
@@ -245,7 +245,7 @@ fn write_faults(fault: FaultKind) {
     // What waits to be written is read from memory.
     assert_eq!(read(&mut wal, 1, 1, 4), 4);
     // Space returns: the log goes on by itself, nothing is lost or written twice.
-    platter.clear_faults();
+    device.clear_faults();
     for _ in 0..10 {
         turn(&mut wal, &mut now);
     }
@@ -254,7 +254,7 @@ fn write_faults(fault: FaultKind) {
     wal.append(slot, header(5), b"entry 5").unwrap();
     settle(&mut wal, &mut now);
     drop(wal.into_disk().power_loss());
-    let (_, found) = reopen(&platter, small());
+    let (_, found) = reopen(&device, small());
     let payloads: Vec<_> = found.entries[&1].values().map(|(_, _, p)| p.clone()).collect();
     assert_eq!(
         payloads,
@@ -282,20 +282,20 @@ fn short_write_counts_as_full_disk_and_is_retried_in_place() {
 fn crash_on_full_disk_loses_nothing_acknowledged() {
     for seed in 0..50 {
         let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-        let platter = disk.platter();
+        let device = disk.device();
         let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
         let mut now = 0;
         let slot = wal.stream(StreamId(1));
         wal.append(slot, header(1), b"before").unwrap();
         settle(&mut wal, &mut now);
-        platter.inject(Fault { times: 3, ..Fault::next(OpKind::Write, FaultKind::Short(1024)) });
+        device.inject(Fault { times: 3, ..Fault::next(OpKind::Write, FaultKind::Short(1024)) });
         for index in 2..=4 {
             wal.append(slot, header(index), &payload(1, index, 3000)).unwrap();
             wal.submit(now);
         }
         turn(&mut wal, &mut now);
         drop(if seed % 2 == 0 { wal.into_disk().power_loss() } else { wal.into_disk().crash_kill() });
-        let (_, found) = reopen(&platter, small());
+        let (_, found) = reopen(&device, small());
         assert_eq!(found.entries[&1].keys().copied().collect::<Vec<_>>(), [1]);
     }
 }
@@ -305,11 +305,11 @@ fn log_closes_on_full_disk_despite_refused_operations() {
     let mut refused = 0;
     for skip in 0..40 {
         for appends in [0, 1, 40] {
-            let (wal, platter) = new_log(small());
+            let (wal, device) = new_log(small());
             wal.close(0).unwrap();
             let errno = FaultKind::Errno(libc::ENOSPC);
-            platter.inject(Fault { times: u32::MAX, ..Fault::at(OpKind::Write, skip, errno) });
-            let Ok(mut wal) = Wal::open(platter.open().unwrap(), small(), 0, &mut Streams::default()) else {
+            device.inject(Fault { times: u32::MAX, ..Fault::at(OpKind::Write, skip, errno) });
+            let Ok(mut wal) = Wal::open(device.open().unwrap(), small(), 0, &mut Streams::default()) else {
                 continue;
             };
             let mut now = 0;
@@ -326,8 +326,8 @@ fn log_closes_on_full_disk_despite_refused_operations() {
                 assert!(error.is_out_of_space(), "{skip} writes, {appends} appends: {error}");
                 refused += 1;
             }
-            platter.clear_faults();
-            let (_, found) = reopen(&platter, small());
+            device.clear_faults();
+            let (_, found) = reopen(&device, small());
             let found = found.entries.get(&1).map_or(0, |entries| entries.len());
             assert!(
                 found as u64 >= acknowledged,
@@ -340,10 +340,10 @@ fn log_closes_on_full_disk_despite_refused_operations() {
 
 #[test]
 fn no_room_for_new_segment_refuses_entries_and_recovers() {
-    let (mut wal, platter) = new_log(small());
+    let (mut wal, device) = new_log(small());
     let mut now = 0;
     // Two segments are there already; a third does not fit, by a few blocks.
-    platter.set_capacity((2 + 3) * (64 << 10) - 20_000);
+    device.set_capacity((2 + 3) * (64 << 10) - 20_000);
     let taken = fill(&mut wal, 1, 1, &mut now);
     assert!(taken >= 15, "{taken}");
     assert_eq!(*wal.health(), Health::OutOfSpace);
@@ -351,9 +351,9 @@ fn no_room_for_new_segment_refuses_entries_and_recovers() {
         turn(&mut wal, &mut now);
     }
     assert_eq!(wal.durable(), wal.last_ticket());
-    assert!(platter.list().iter().all(|(name, _)| !name.ends_with(".new")), "{:?}", platter.list());
+    assert!(device.list().iter().all(|(name, _)| !name.ends_with(".new")), "{:?}", device.list());
     assert_eq!(read(&mut wal, 1, 1, taken) as u64, taken);
-    platter.set_capacity(1 << 30);
+    device.set_capacity(1 << 30);
     for _ in 0..40 {
         turn(&mut wal, &mut now);
     }
@@ -365,7 +365,7 @@ fn no_room_for_new_segment_refuses_entries_and_recovers() {
 
 #[test]
 fn log_opens_on_full_disk() {
-    let (mut wal, platter) = new_log(small());
+    let (mut wal, device) = new_log(small());
     let mut now = 0;
     let slot = wal.stream(StreamId(1));
     for index in 1..=40 {
@@ -374,16 +374,16 @@ fn log_opens_on_full_disk() {
     }
     wal.close(now).unwrap();
     // The prepared segment is lost, and there is no room for another one.
-    let spare = platter.list().into_iter().rfind(|(name, _)| name.ends_with(".seg")).unwrap().0;
-    platter.remove(&spare);
-    platter.set_capacity(platter.list().iter().map(|(_, len)| len).sum());
-    let (mut wal, found) = reopen(&platter, small());
+    let spare = device.list().into_iter().rfind(|(name, _)| name.ends_with(".seg")).unwrap().0;
+    device.remove(&spare);
+    device.set_capacity(device.list().iter().map(|(_, len)| len).sum());
+    let (mut wal, found) = reopen(&device, small());
     assert_eq!(found.entries[&1].len(), 40);
     assert_eq!(read(&mut wal, 1, 1, 40), 40);
     let slot = wal.stream(StreamId(1));
     assert!(matches!(wal.append(slot, header(41), b"x"), Err(AppendError::OutOfSpace { .. })));
     assert_eq!(*wal.health(), Health::OutOfSpace);
-    platter.set_capacity(1 << 30);
+    device.set_capacity(1 << 30);
     for _ in 0..40 {
         turn(&mut wal, &mut now);
     }
@@ -391,12 +391,12 @@ fn log_opens_on_full_disk() {
     wal.append(slot, header(41), b"x").unwrap();
     settle(&mut wal, &mut now);
     wal.close(now).unwrap();
-    assert_eq!(reopen(&platter, small()).1.entries[&1].len(), 41);
+    assert_eq!(reopen(&device, small()).1.entries[&1].len(), 41);
 }
 
 #[test]
 fn cold_states_do_not_pin_segments_and_survive() {
-    let (mut wal, platter) = new_log(budget(8));
+    let (mut wal, device) = new_log(budget(8));
     let mut now = 0;
     for stream in 100..150u64 {
         let slot = wal.stream(StreamId(stream));
@@ -416,7 +416,7 @@ fn cold_states_do_not_pin_segments_and_survive() {
     assert!(wal.stats().segments_recycled > 100, "{:?}", wal.stats());
     assert!(wal.stats().segments_created <= 8);
     drop(wal.into_disk().power_loss());
-    let (_, found) = reopen(&platter, budget(8));
+    let (_, found) = reopen(&device, budget(8));
     for stream in 100..150u64 {
         assert_eq!(found.states[&stream], stream.to_le_bytes());
         assert_eq!(found.compacted[&stream], stream);
@@ -437,12 +437,12 @@ fn log_reclaims_space_after_using_last_block_of_budget() {
             budget_bytes: 14 * (32 << 10),
             ..Options::default()
         };
-        let (mut wal, platter) = new_log(options.clone());
+        let (mut wal, device) = new_log(options.clone());
         let mut votes = 0;
         for life in 0..lives {
             if life > 0 {
                 drop(wal.into_disk().power_loss());
-                wal = reopen(&platter, options.clone()).0;
+                wal = reopen(&device, options.clone()).0;
             }
             // The clock is stopped, so reclaim does not run.
             loop {
@@ -468,18 +468,18 @@ fn log_reclaims_space_after_using_last_block_of_budget() {
 fn full_log_copies_verdicts_even_without_room_for_votes() {
     for lives in 1..=8 {
         let options = Options { budget_bytes: 6 * (64 << 10), ..small() };
-        let (mut wal, platter) = new_log(options.clone());
+        let (mut wal, device) = new_log(options.clone());
         for index in 1..=10 {
             let slot = wal.stream(StreamId(1));
             wal.append(slot, header(index), &payload(1, index, 500)).unwrap();
             settle(&mut wal, &mut 0);
         }
         drop(wal.into_disk().power_loss());
-        for (name, offset, len) in &batches(&platter)[4..6] {
-            platter.overwrite(name, *offset, &vec![0x55; (*len as usize).next_multiple_of(4096)]);
+        for (name, offset, len) in &batches(&device)[4..6] {
+            device.overwrite(name, *offset, &vec![0x55; (*len as usize).next_multiple_of(4096)]);
         }
         let mut told = Told::default();
-        let mut wal = Wal::open(platter.open().unwrap(), options.clone(), 0, &mut told).unwrap();
+        let mut wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut told).unwrap();
         let damaged = wal.stream(StreamId(1));
         for (_, first, last) in told.damaged.iter().filter(|(stream, _, last)| *stream == 1 && *last < 11) {
             for index in *first..=*last {
@@ -493,7 +493,7 @@ fn full_log_copies_verdicts_even_without_room_for_votes() {
         for life in 0..lives {
             if life > 0 {
                 drop(wal.into_disk().power_loss());
-                wal = Wal::open(platter.open().unwrap(), options.clone(), 0, &mut Told::default()).unwrap();
+                wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut Told::default()).unwrap();
             }
             let hot = wal.stream(StreamId(2));
             while wal.put_state(hot, b"vote").is_ok() {
@@ -508,8 +508,8 @@ fn full_log_copies_verdicts_even_without_room_for_votes() {
 }
 
 /// Stream 1 has three entries, of which the last is damaged. Stream 2 has a state.
-fn log_with_lost_third_entry(options: &Options) -> (Wal<SimDisk>, SimPlatter) {
-    let (mut wal, platter) = new_log(options.clone());
+fn log_with_lost_third_entry(options: &Options) -> (Wal<SimDisk>, SimDevice) {
+    let (mut wal, device) = new_log(options.clone());
     let slot = wal.stream(StreamId(1));
     for index in 1..=3 {
         wal.append(slot, header(index), &payload(1, index, 500)).unwrap();
@@ -521,12 +521,12 @@ fn log_with_lost_third_entry(options: &Options) -> (Wal<SimDisk>, SimPlatter) {
         settle(&mut wal, &mut 0);
     }
     drop(wal.into_disk().power_loss());
-    let (name, offset, _) = &batches(&platter)[2];
-    platter.overwrite(name, *offset, &[0x55; 4096]);
+    let (name, offset, _) = &batches(&device)[2];
+    device.overwrite(name, *offset, &[0x55; 4096]);
     let mut told = Told::default();
-    let wal = Wal::open(platter.open().unwrap(), options.clone(), 0, &mut told).unwrap();
+    let wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut told).unwrap();
     assert_eq!(told.damaged, [(1, 3, 3)]);
-    (wal, platter)
+    (wal, device)
 }
 
 /// A lost entry cannot be moved. If it pins the oldest segment and votes have used up their room, the owner
@@ -535,12 +535,12 @@ fn log_with_lost_third_entry(options: &Options) -> (Wal<SimDisk>, SimPlatter) {
 fn a_lost_entry_in_the_oldest_segment_of_a_full_log_can_be_replaced() {
     for (lives, keeps_format) in (1..=8).flat_map(|lives| [(lives, false), (lives, true)]) {
         let options = Options { budget_bytes: 6 * (64 << 10), ..small() };
-        let (mut wal, platter) = log_with_lost_third_entry(&options);
+        let (mut wal, device) = log_with_lost_third_entry(&options);
         // The clock is stopped, so reclaim does not run.
         for life in 0..lives {
             if life > 0 {
                 drop(wal.into_disk().power_loss());
-                wal = Wal::open(platter.open().unwrap(), options.clone(), 0, &mut Told::default()).unwrap();
+                wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut Told::default()).unwrap();
             }
             let hot = wal.stream(StreamId(2));
             while wal.put_state(hot, b"vote").is_ok() {

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Streams, header, payload, settle, small};
-use logdrive_wal::{Options, SimDisk, SimOptions, SimPlatter, StreamId, Wal};
+use logdrive_wal::{Options, SimDevice, SimDisk, SimOptions, StreamId, Wal};
 
 const SECOND: u64 = 1_000_000_000;
 /// The active segment, and the eight that are always kept.
@@ -10,7 +10,7 @@ const FILES_MIN: usize = 9;
 
 struct Log {
     wal: Wal<SimDisk>,
-    platter: SimPlatter,
+    device: SimDevice,
     now: u64,
     last: u64,
 }
@@ -19,9 +19,9 @@ impl Log {
     /// A log that has grown to about twenty segments, and freed them.
     fn after_cycle(options: Options) -> Log {
         let disk = SimDisk::new(SimOptions::default());
-        let platter = disk.platter();
+        let device = disk.device();
         let wal = Wal::open(disk, options, 0, &mut Streams::default()).unwrap();
-        let mut log = Log { wal, platter, now: 0, last: 0 };
+        let mut log = Log { wal, device, now: 0, last: 0 };
         log.cycle(140);
         log
     }
@@ -47,7 +47,7 @@ impl Log {
     }
 
     fn files(&self) -> usize {
-        self.platter.list().iter().filter(|(name, _)| name.ends_with(".seg")).count()
+        self.device.list().iter().filter(|(name, _)| name.ends_with(".seg")).count()
     }
 }
 
@@ -79,8 +79,8 @@ fn unused_spares_are_removed() {
 #[test]
 fn spares_are_removed_when_disk_is_short() {
     let mut log = Log::after_cycle(small());
-    let used: u64 = log.platter.list().iter().map(|(_, len)| len).sum();
-    log.platter.set_capacity(used);
+    let used: u64 = log.device.list().iter().map(|(_, len)| len).sum();
+    log.device.set_capacity(used);
     log.rest(1);
     assert!(log.files() <= FILES_MIN + 1, "{}", log.files());
 }
@@ -95,11 +95,11 @@ fn spares_are_removed_when_owner_is_short() {
 
 #[test]
 fn spares_shrink_to_lowered_budget() {
-    let Log { wal, platter, now, last } = Log::after_cycle(small());
+    let Log { wal, device, now, last } = Log::after_cycle(small());
     wal.close(now).unwrap();
     let options = Options { budget_bytes: 12 * (64 << 10), ..small() };
-    let wal = Wal::open(platter.open().unwrap(), options, now, &mut Streams::default()).unwrap();
-    let mut log = Log { wal, platter, now, last };
+    let wal = Wal::open(device.open().unwrap(), options, now, &mut Streams::default()).unwrap();
+    let mut log = Log { wal, device, now, last };
     log.rest(1);
     assert_eq!(log.files(), 12);
 }

@@ -11,7 +11,7 @@ const STALLS_MS: [u64; 6] = [1, 10, 100, 1_000, 10_000, 30_000];
 /// A log on a disk with a clock: operations take 100 us.
 fn timed(now: u64) -> Wal<SimDisk> {
     let disk = SimDisk::new(SimOptions::default());
-    disk.platter().calm();
+    disk.device().calm();
     let mut wal = Wal::open(disk, small(), now, &mut Streams::default()).unwrap();
     wal.disk().advance(now);
     wal.disk().set_latency(100_000..100_001);
@@ -35,7 +35,7 @@ fn stalled_write_blocks_later_ones_and_reports_its_age() {
         let slot = wal.stream(StreamId(1));
         let stalled =
             Fault { durable: Some(true), ..Fault::next(OpKind::Write, FaultKind::Delay(stall * MS)) };
-        wal.disk().platter().inject(Fault { name_contains: ".seg".to_owned(), ..stalled });
+        wal.disk().device().inject(Fault { name_contains: ".seg".to_owned(), ..stalled });
         let began = now;
         let mut tickets = Vec::new();
         for index in 1..=3 {
@@ -72,7 +72,7 @@ fn idle_log_detects_stalled_disk() {
         }
         let heard = wal.last_write_nanos().unwrap();
         assert!(rested - heard <= 1_001 * MS, "heard of {} ns ago", rested - heard);
-        wal.disk().platter().inject(Fault::next(OpKind::Write, FaultKind::Delay(stall * MS)));
+        wal.disk().device().inject(Fault::next(OpKind::Write, FaultKind::Delay(stall * MS)));
         let end = heard + 1_000 * MS + stall * MS;
         let mut oldest = 0;
         while now < end {

@@ -3,13 +3,13 @@
 
 use crate::common::{Streams, Told, batches, header, payload, settle, small};
 use logdrive_wal::{
-    DamageKind, Fault, FaultKind, OpKind, OpenError, SimDisk, SimOptions, SimPlatter, StreamId, Wal,
+    DamageKind, Fault, FaultKind, OpKind, OpenError, SimDevice, SimDisk, SimOptions, StreamId, Wal,
 };
 
 /// A closed log of `entries` entries, one per batch.
-fn log(entries: u64, len: usize) -> (SimPlatter, Streams) {
+fn log(entries: u64, len: usize) -> (SimDevice, Streams) {
     let disk = SimDisk::new(SimOptions::default());
-    let platter = disk.platter();
+    let device = disk.device();
     let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
     let (mut model, mut now) = (Streams::default(), 0);
     for index in 1..=entries {
@@ -20,21 +20,21 @@ fn log(entries: u64, len: usize) -> (SimPlatter, Streams) {
         settle(&mut wal, &mut now);
     }
     wal.close(now).unwrap();
-    (platter, model)
+    (device, model)
 }
 
-fn open(platter: &SimPlatter) -> Result<(Wal<SimDisk>, Told), OpenError> {
+fn open(device: &SimDevice) -> Result<(Wal<SimDisk>, Told), OpenError> {
     let mut told = Told::default();
-    let wal = Wal::open(platter.open().unwrap(), small(), 0, &mut told)?;
+    let wal = Wal::open(device.open().unwrap(), small(), 0, &mut told)?;
     Ok((wal, told))
 }
 
 #[test]
 fn unreadable_block_is_local_damage_and_log_opens() {
-    let (platter, model) = log(30, 5000);
-    for (number, (name, offset, _)) in batches(&platter).into_iter().enumerate() {
+    let (device, model) = log(30, 5000);
+    for (number, (name, offset, _)) in batches(&device).into_iter().enumerate() {
         for (block, errno) in [(0, libc::EIO), (1, libc::EILSEQ)] {
-            let copy = platter.copy(1);
+            let copy = device.copy(1);
             assert!(copy.damage(&name, offset + block * 4096, FaultKind::Errno(errno)));
             let (wal, told) = open(&copy).unwrap();
             let what = format!("batch {number}, block {block}");
@@ -46,15 +46,15 @@ fn unreadable_block_is_local_damage_and_log_opens() {
             assert_eq!(damage.kind, DamageKind::Unreadable, "{what}");
         }
     }
-    assert_eq!(open(&platter).unwrap().1.streams, model);
+    assert_eq!(open(&device).unwrap().1.streams, model);
 }
 
 #[test]
 fn unreadable_segment_header_is_reported_and_loses_nothing() {
-    let (platter, model) = log(30, 3900);
-    let name = batches(&platter)[12].0.clone();
-    platter.damage(&name, 0, FaultKind::Errno(libc::EIO));
-    let (wal, told) = open(&platter).unwrap();
+    let (device, model) = log(30, 3900);
+    let name = batches(&device)[12].0.clone();
+    device.damage(&name, 0, FaultKind::Errno(libc::EIO));
+    let (wal, told) = open(&device).unwrap();
     assert_eq!(told.streams, model);
     assert!(told.is_calm());
     assert_eq!(wal.recovered().damage[0].segment, name);
@@ -63,19 +63,19 @@ fn unreadable_segment_header_is_reported_and_loses_nothing() {
 /// The file was renamed for reuse, its process stopped before writing the header, and block 0 is unreadable.
 #[test]
 fn unreadable_unused_segment_does_not_block_open() {
-    let (platter, model) = log(30, 3900);
-    let used: Vec<String> = batches(&platter).into_iter().map(|batch| batch.0).collect();
+    let (device, model) = log(30, 3900);
+    let used: Vec<String> = batches(&device).into_iter().map(|batch| batch.0).collect();
     let is_unused = |name: &String| name.ends_with(".seg") && !used.contains(name);
-    let unused: Vec<String> = platter.list().into_iter().map(|file| file.0).filter(is_unused).collect();
+    let unused: Vec<String> = device.list().into_iter().map(|file| file.0).filter(is_unused).collect();
     assert!(!unused.is_empty(), "a segment is prepared ahead");
     for name in unused {
-        let copy = platter.copy(1);
+        let copy = device.copy(1);
         assert!(copy.damage(&name, 0, FaultKind::Errno(libc::EIO)));
         let (_, told) = open(&copy).unwrap();
         assert_eq!(told.streams, model);
         assert!(told.is_calm());
         // If nothing of it can be read, the device may be gone.
-        let copy = platter.copy(1);
+        let copy = device.copy(1);
         let blocks = copy.list().into_iter().find(|file| file.0 == name).map_or(0, |file| file.1 / 4096);
         (0..blocks).for_each(|block| assert!(copy.damage(&name, block * 4096, FaultKind::Errno(libc::EIO))));
         let Err(OpenError::Disk(error)) = open(&copy).map(|_| ()) else { panic!("it opened") };
@@ -85,9 +85,9 @@ fn unreadable_unused_segment_does_not_block_open() {
 
 #[test]
 fn a_read_that_fails_once_is_tried_again_and_leaves_no_trace() {
-    let (platter, model) = log(30, 3000);
+    let (device, model) = log(30, 3000);
     for skip in 0..12 {
-        let copy = platter.copy(1);
+        let copy = device.copy(1);
         copy.inject(Fault::at(OpKind::Read, skip, FaultKind::Errno(libc::EIO)));
         let (wal, told) = open(&copy).unwrap();
         assert_eq!(told.streams, model, "read {skip}");
@@ -97,14 +97,14 @@ fn a_read_that_fails_once_is_tried_again_and_leaves_no_trace() {
 
 #[test]
 fn unreadable_device_fails_open_instead_of_looking_empty() {
-    let (platter, model) = log(30, 3000);
-    platter.inject(Fault { times: u32::MAX, ..Fault::next(OpKind::Read, FaultKind::Errno(libc::EIO)) });
-    let Err(OpenError::Disk(error)) = open(&platter).map(|_| ()) else { panic!("it opened") };
+    let (device, model) = log(30, 3000);
+    device.inject(Fault { times: u32::MAX, ..Fault::next(OpKind::Read, FaultKind::Errno(libc::EIO)) });
+    let Err(OpenError::Disk(error)) = open(&device).map(|_| ()) else { panic!("it opened") };
     assert_eq!((error.op, error.errno), ("read", libc::EIO));
-    platter.clear_faults();
-    assert_eq!(open(&platter).unwrap().1.streams, model);
+    device.clear_faults();
+    assert_eq!(open(&device).unwrap().1.streams, model);
     // An error that is not a media error is not damage either.
-    platter.inject(Fault::at(OpKind::Read, 4, FaultKind::Errno(libc::ENOMEM)));
-    let Err(OpenError::Disk(error)) = open(&platter).map(|_| ()) else { panic!("it opened") };
+    device.inject(Fault::at(OpKind::Read, 4, FaultKind::Errno(libc::ENOMEM)));
+    let Err(OpenError::Disk(error)) = open(&device).map(|_| ()) else { panic!("it opened") };
     assert_eq!(error.errno, libc::ENOMEM);
 }

@@ -16,6 +16,8 @@ mod clock;
 mod disk;
 mod group_store;
 mod key_range;
+#[doc(hidden)]
+pub mod levels;
 mod machine;
 mod per_group;
 #[doc(hidden)]
@@ -39,6 +41,6 @@ pub use stamp::{Stamp, split_time};
 #[doc(hidden)]
 pub use stamp::{is_time_entry, write_own_time, write_time};
 
-/// The first feature level whose entries carry limits on the work and memory that applying them takes.
+/// See [`levels::LIMITED_ENTRIES`].
 #[doc(hidden)]
-pub const LEVEL_WITH_LIMITS: u16 = 6;
+pub const LEVEL_WITH_LIMITS: u16 = levels::LIMITED_ENTRIES;

@@ -130,8 +130,8 @@ impl Cluster {
         let options = CoreOptions { boot, seed: boot, ..self.cores.core_options(id) };
         let node = self.cores.node(id);
         if node.boot == 0 {
-            let blank = |seed| SimDisk::new(SimOptions { seed, capacity_bytes: 64 << 20 }).platter();
-            (node.platter, node.snapshots) = (blank(boot), blank(!boot));
+            let blank = |seed| SimDisk::new(SimOptions { seed, capacity_bytes: 64 << 20 }).device();
+            (node.device, node.snapshots) = (blank(boot), blank(!boot));
         }
         let machine = Box::new(|| ErasedMachine::new(WithCatalog::new(KvMachine::new())));
         let mut core = Core::open_with(now, options, node.open_disks(), machine, &mut |_, _| {}).unwrap();

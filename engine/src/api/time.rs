@@ -1,6 +1,6 @@
 //! The state of a node's clock.
 
-use logdrive_api::LEVEL_WITH_LIMITS;
+use crate::levels;
 
 /// Clocks that are at most this many milliseconds apart agree. NTP keeps them far closer.
 pub const CLOCK_TOLERANCE_MS: u64 = 500;
@@ -43,7 +43,10 @@ impl ClockStatus {
 #[non_exhaustive]
 pub enum CorrectTimeError {
     /// Older builds could not apply a correction.
-    #[error("correcting the time needs feature level {LEVEL_WITH_LIMITS}: upgrade the cluster first")]
+    #[error(
+        "correcting the time needs feature level {}: upgrade the cluster first",
+        levels::TIME_CORRECTIONS
+    )]
     NeedsLevel,
     /// The cluster is behind, and the caller has not allowed a step forward.
     #[error(

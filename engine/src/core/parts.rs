@@ -3,7 +3,7 @@
 use logdrive_shard::{LogIndex, Moment, NodeId, Route, SnapshotWanted};
 use logdrive_wal::Ticket;
 
-use super::base::arrears::Arrears;
+use super::base::catch_up_memory::CatchUpMemory;
 use super::base::counters::Counters;
 use super::base::options::CoreOptions;
 use super::base::slot::SlotFlags;
@@ -11,7 +11,7 @@ use super::groups::Groups;
 use super::leadership::balancer::Balancer;
 use super::leadership::elections::Elections;
 use super::leadership::eligibility::Eligibility;
-use super::leadership::hindrances::Hindrances;
+use super::leadership::problems::StateProblems;
 use super::leadership::slowness::Slowness;
 use super::leadership::terms::Terms;
 use super::lifecycle::invitations::Invitations;
@@ -42,7 +42,7 @@ pub(super) struct Parts {
     /// What keeps the state on this core from growing, and when to find out again.
     pub(super) shortage: Option<Shortage>,
     pub(super) next_shortage_check: Moment,
-    pub(super) arrears: Arrears,
+    pub(super) catch_up_memory: CatchUpMemory,
 
     pub(super) groups: Groups,
     pub(super) requests: Requests,
@@ -56,7 +56,7 @@ pub(super) struct Parts {
     pub(super) terms: Terms,
     pub(super) invitations: Invitations,
     pub(super) stops: Stops,
-    pub(super) hindrances: Hindrances,
+    pub(super) problems: StateProblems,
 
     /// Output of the current step, handled when it ends.
     pub(super) effects: StepEffects,
@@ -110,7 +110,7 @@ impl Parts {
             counters: Counters::default(),
             shortage: None,
             next_shortage_check: now,
-            arrears: Arrears::default(),
+            catch_up_memory: CatchUpMemory::default(),
             groups,
             requests: Requests::new(slots, &settings),
             log,
@@ -123,7 +123,7 @@ impl Parts {
             terms: Terms::default(),
             invitations: Invitations::default(),
             stops: Stops::default(),
-            hindrances: Hindrances::default(),
+            problems: StateProblems::default(),
             effects: StepEffects::default(),
             snapshot_orders: Vec::new(),
             settings,
@@ -151,13 +151,13 @@ impl Parts {
     pub(super) fn sheds_leaders(&self) -> bool {
         self.eligibility.sheds_leaders()
             || self.repairs.is_disk_failing()
-            || self.hindrances.hung_sync.is_some()
+            || self.problems.hung_sync.is_some()
             || self.slowness.verdict().is_some()
     }
 
     /// Whether the disk of the log or of the store hangs.
     pub(super) fn is_disk_hung(&self) -> bool {
-        self.log.is_hung(self.now, self.settings.disk_stall) || self.hindrances.hung_sync.is_some()
+        self.log.is_hung(self.now, self.settings.disk_stall) || self.problems.hung_sync.is_some()
     }
 
     /// Whether other members should campaign first, because this core's disk has stalled lately or it is slow.

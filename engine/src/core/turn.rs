@@ -176,7 +176,7 @@ fn deadlines(host: &Host, states: &States) -> [(&'static str, Moment); 26] {
         ("reclaim", at(host.parts.log.wal().reclaim_due_nanos())),
         (
             "the machine on disk",
-            next_disk_work(&host.parts.hindrances, &states.backend, &states.snapshots, host.parts.now),
+            next_disk_work(&host.parts.problems, &states.backend, &states.snapshots, host.parts.now),
         ),
         ("helper threads", states.backend.next_helper_poll()),
         ("snapshots", next_snapshot_work(&host.parts, &host.config, &states.snapshots)),

@@ -5,12 +5,13 @@ use std::path::Path;
 use logdrive_shard::NodeId;
 use logdrive_wal::{Disk, SimDisk};
 
+use crate::levels;
 use crate::wire::bytes::{Put, Reader};
 use crate::wire::gossip::LEVEL_WITH_REMOVALS;
 use crate::wire::{BootName, BootNames, CoresChange};
 
 use super::files::{Files, Format};
-use super::level::{LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_LIMITS, LEVEL_WITH_MANIFEST};
+use super::level::{LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_MANIFEST};
 use super::log_ends::LogEnds;
 use super::manifest::{COPIES, Copies, CoreFiles, Manifest};
 use super::restore_mark::{RESTORED, read_fingerprint};
@@ -166,7 +167,7 @@ impl<D: Disk> NodeDirectory<D> {
             placement = Placement::round_robin(start.groups, start.cores);
             files.write(&PLACEMENT.of_version(1), &placement.encode())?;
         }
-        if placement.cores() != start.cores && level < LEVEL_WITH_LIMITS {
+        if placement.cores() != start.cores && level < levels::CORE_CHANGES {
             let (dir, found, expected) = (files.root(), placement.cores(), start.cores);
             return Err(NodeError::CoresChanged { dir, found, expected });
         }

@@ -1,5 +1,5 @@
 use logdrive_shard::GroupId;
-use logdrive_wal::{Fault, FaultKind, OpKind, SimDisk, SimOptions, SimPlatter};
+use logdrive_wal::{Fault, FaultKind, OpKind, SimDevice, SimDisk, SimOptions};
 
 use crate::ids::CoreId;
 use crate::node::Remember;
@@ -27,13 +27,13 @@ pub(super) fn empty() -> SimDisk {
 }
 
 /// A directory that was bootstrapped and started once.
-pub(in crate::node) fn bootstrapped() -> SimPlatter {
+pub(in crate::node) fn bootstrapped() -> SimDevice {
     let node = NodeDirectory::open(empty(), &START).unwrap();
-    node.into_disk().platter()
+    node.into_disk().device()
 }
 
-pub(super) fn refused(platter: &SimPlatter, start: &Start<'_>) -> NodeError {
-    match NodeDirectory::open(platter.open().unwrap(), start) {
+pub(super) fn refused(device: &SimDevice, start: &Start<'_>) -> NodeError {
+    match NodeDirectory::open(device.open().unwrap(), start) {
         Ok(node) => panic!("{:?} was accepted", node.identity()),
         Err(error) => error,
     }
@@ -58,35 +58,35 @@ fn hello(boot: u64) -> Hello {
 
 #[test]
 fn each_start_increments_boot_and_keeps_other_state() {
-    let platter = bootstrapped();
+    let device = bootstrapped();
     let mut names = BootNames::default().begin(BootName(1000));
     for boot in 2..5 {
         let boot_name = BootName(2000 + boot);
         let start = Start { boot_name, ..AGAIN };
-        let node = NodeDirectory::open(platter.open().unwrap(), &start).unwrap();
+        let node = NodeDirectory::open(device.open().unwrap(), &start).unwrap();
         names = names.begin(boot_name);
         let expected = Identity { cluster: 0xC1, node: NodeId(2), incarnation: 77, boot, names };
         assert_eq!(node.identity(), expected);
         assert_eq!(node.placement(), &Placement::round_robin(5, 2));
         assert_eq!(node.placement().core_of(GroupId(2)), Some(CoreId(1)));
         drop(node);
-        platter.power_loss();
+        device.power_loss();
     }
 }
 
 #[test]
 fn bootstrap_on_an_existing_directory_changes_nothing() {
-    let platter = bootstrapped();
-    let node = NodeDirectory::open(platter.open().unwrap(), &Start { bootstrap: true, ..AGAIN }).unwrap();
+    let device = bootstrapped();
+    let node = NodeDirectory::open(device.open().unwrap(), &Start { bootstrap: true, ..AGAIN }).unwrap();
     assert_eq!((node.identity().incarnation, node.identity().boot), (77, 2));
 }
 
 #[test]
 fn an_empty_directory_without_bootstrap_is_refused() {
-    let platter = empty().platter();
-    let error = refused(&platter, &AGAIN);
+    let device = empty().device();
+    let error = refused(&device, &AGAIN);
     assert!(matches!(error, NodeError::NotBootstrapped { .. }), "{error}");
-    assert_eq!(platter.list(), []);
+    assert_eq!(device.list(), []);
 }
 
 #[test]
@@ -98,44 +98,44 @@ fn unrelated_directory_is_refused() {
         logdrive_wal::Op::Open { name, mode: logdrive_wal::OpenMode::CreateNew },
     );
     disk.run();
-    let platter = disk.platter();
+    let device = disk.device();
     drop(disk);
-    match refused(&platter, &START) {
+    match refused(&device, &START) {
         NodeError::NotANode { found, .. } => assert_eq!(found, "photo.jpg"),
         error => panic!("{error}"),
     }
-    assert_eq!(platter.list().len(), 1);
+    assert_eq!(device.list().len(), 1);
 }
 
 #[test]
 fn logs_without_an_identity_are_refused() {
-    let platter = empty().platter();
-    let error = refused(&platter, &Start { occupied: true, ..START });
+    let device = empty().device();
+    let error = refused(&device, &Start { occupied: true, ..START });
     assert!(matches!(error, NodeError::NotANode { .. }), "{error}");
 }
 
 #[test]
 fn the_directory_of_a_foreign_cluster_or_another_node_is_refused() {
-    let platter = bootstrapped();
-    match refused(&platter, &Start { cluster: 0xC2, ..AGAIN }) {
+    let device = bootstrapped();
+    match refused(&device, &Start { cluster: 0xC2, ..AGAIN }) {
         NodeError::ForeignCluster { found: 0xC1, expected: 0xC2, .. } => {}
         error => panic!("{error}"),
     }
-    match refused(&platter, &Start { node: NodeId(3), bootstrap: true, ..AGAIN }) {
+    match refused(&device, &Start { node: NodeId(3), bootstrap: true, ..AGAIN }) {
         NodeError::OtherNode { found: NodeId(2), expected: NodeId(3), .. } => {}
         error => panic!("{error}"),
     }
-    let node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
+    let node = NodeDirectory::open(device.open().unwrap(), &AGAIN).unwrap();
     assert_eq!(node.identity().boot, 2, "a refused start does not count as a boot");
 }
 
 #[test]
 fn changed_core_or_group_count_is_refused_with_advice() {
-    let platter = bootstrapped();
-    let error = refused(&platter, &Start { cores: 3, ..AGAIN });
+    let device = bootstrapped();
+    let error = refused(&device, &Start { cores: 3, ..AGAIN });
     assert!(matches!(error, NodeError::CoresChanged { found: 2, expected: 3, .. }), "{error}");
     assert!(error.to_string().contains("Set cores = 2"), "{error}");
-    let error = refused(&platter, &Start { groups: 6, ..AGAIN });
+    let error = refused(&device, &Start { groups: 6, ..AGAIN });
     assert!(matches!(error, NodeError::GroupsChanged { found: 5, expected: 6, .. }), "{error}");
 }
 
@@ -144,9 +144,9 @@ fn a_flipped_bit_in_any_file_is_refused() {
     for name in ["identity", "placement", "peers"] {
         let body = if name == "peers" { 4 } else { 20 };
         for offset in (0..10).chain(12..16 + body) {
-            let platter = bootstrapped();
-            assert!(platter.flip(name, offset, 0x10));
-            match refused(&platter, &AGAIN) {
+            let device = bootstrapped();
+            assert!(device.flip(name, offset, 0x10));
+            match refused(&device, &AGAIN) {
                 NodeError::Damaged { file, .. } => assert_eq!(file, name),
                 error => panic!("{name} at {offset}: {error}"),
             }
@@ -157,9 +157,9 @@ fn a_flipped_bit_in_any_file_is_refused() {
 #[test]
 fn newer_file_version_is_refused_as_unsupported() {
     const LATER: Format = Format { version: 4, ..IDENTITY };
-    let platter = bootstrapped();
-    Files::new(platter.open().unwrap()).write(&LATER, b"something else").unwrap();
-    match refused(&platter, &AGAIN) {
+    let device = bootstrapped();
+    Files::new(device.open().unwrap()).write(&LATER, b"something else").unwrap();
+    match refused(&device, &AGAIN) {
         NodeError::Version { file: "identity", found: 4, supported: 3, .. } => {}
         error => panic!("{error}"),
     }
@@ -170,8 +170,8 @@ fn newer_file_version_is_refused_as_unsupported() {
 fn v1_directory_opens_and_gets_named_boot() {
     const IDENTITY_1: Format = Format { version: 1, ..IDENTITY };
     const PEERS_1: Format = Format { version: 1, ..PEERS };
-    let platter = bootstrapped();
-    let mut files = Files::new(platter.open().unwrap());
+    let device = bootstrapped();
+    let mut files = Files::new(device.open().unwrap());
     let mut identity = Vec::new();
     identity.put_u64(START.cluster);
     identity.put_u32(START.node.0);
@@ -188,7 +188,7 @@ fn v1_directory_opens_and_gets_named_boot() {
     peers.put_u64(4096);
     files.write(&PEERS_1, &peers).unwrap();
     drop(files);
-    let node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
+    let node = NodeDirectory::open(device.open().unwrap(), &AGAIN).unwrap();
     let names = BootNames::default().begin(BootName(2000));
     assert_eq!((node.identity().boot, node.identity().names), (7, names));
     let known = node.peers().remembered(NodeId(1), CoreId(0));
@@ -196,37 +196,37 @@ fn v1_directory_opens_and_gets_named_boot() {
         Remembered { incarnation: 5, boot: 9, name: BootName::NONE, durable_end_boot: 9, durable_end: 4096 };
     assert_eq!(known, expected);
     drop(node);
-    platter.power_loss();
+    device.power_loss();
     let next = Start { boot_name: BootName(3000), ..AGAIN };
-    let node = NodeDirectory::open(platter.open().unwrap(), &next).unwrap();
+    let node = NodeDirectory::open(device.open().unwrap(), &next).unwrap();
     assert_eq!(node.identity().names, names.begin(BootName(3000)));
     assert_eq!(node.peers().remembered(NodeId(1), CoreId(0)), expected);
 }
 
 #[test]
 fn saved_peers_survive_power_loss() {
-    let platter = bootstrapped();
-    let mut node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
+    let device = bootstrapped();
+    let mut node = NodeDirectory::open(device.open().unwrap(), &AGAIN).unwrap();
     let mut peers = node.peers().clone();
     assert_eq!(peers.remember(&hello(9)), Remember::Now);
     node.save_peers(&peers).unwrap();
     drop(node);
-    platter.power_loss();
-    let node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
+    device.power_loss();
+    let node = NodeDirectory::open(device.open().unwrap(), &AGAIN).unwrap();
     assert_eq!(node.peers(), &peers);
     assert_eq!(node.peers().remembered(NodeId(1), CoreId(0)).boot, 9);
 }
 
-/// Runs `work` on `platter` and kills the process at its n-th disk operation. With `power`, the power fails
+/// Runs `work` on `device` and kills the process at its n-th disk operation. With `power`, the power fails
 /// too.
-pub(super) fn dies_at(platter: &SimPlatter, n: u64, power: bool, work: impl FnOnce(SimDisk)) -> bool {
-    let disk = platter.open().unwrap();
-    platter.halt_after(n);
+pub(super) fn dies_at(device: &SimDevice, n: u64, power: bool, work: impl FnOnce(SimDisk)) -> bool {
+    let disk = device.open().unwrap();
+    device.halt_after(n);
     work(disk);
-    let died = platter.halted();
-    platter.revive();
+    let died = device.halted();
+    device.revive();
     if power {
-        platter.power_loss();
+        device.power_loss();
     }
     died
 }
@@ -236,10 +236,10 @@ fn bootstrap_is_crash_atomic() {
     for power in [false, true] {
         let mut n = 0;
         loop {
-            let platter = empty().platter();
-            let died = dies_at(&platter, n, power, |disk| drop(NodeDirectory::open(disk, &START)));
+            let device = empty().device();
+            let died = dies_at(&device, n, power, |disk| drop(NodeDirectory::open(disk, &START)));
             let node =
-                NodeDirectory::open(platter.open().unwrap(), &Start { bootstrap: true, ..AGAIN }).unwrap();
+                NodeDirectory::open(device.open().unwrap(), &Start { bootstrap: true, ..AGAIN }).unwrap();
             assert!([77, 78].contains(&node.identity().incarnation), "after {n} operations");
             assert_eq!(node.placement(), &Placement::round_robin(5, 2));
             if !died {
@@ -256,15 +256,15 @@ fn boot_numbers_are_never_reused() {
     for power in [false, true] {
         let mut n = 0;
         loop {
-            let platter = bootstrapped();
+            let device = bootstrapped();
             let mut reported = (1, BootName(1000));
-            let died = dies_at(&platter, n, power, |disk| {
+            let died = dies_at(&device, n, power, |disk| {
                 if let Ok(node) = NodeDirectory::open(disk, &AGAIN) {
                     reported = (node.identity().boot, node.identity().names.newest());
                 }
             });
             let next = Start { boot_name: BootName(3000), ..AGAIN };
-            let node = NodeDirectory::open(platter.open().unwrap(), &next).unwrap();
+            let node = NodeDirectory::open(device.open().unwrap(), &next).unwrap();
             let Identity { boot, names, .. } = node.identity();
             assert!(boot > reported.0, "after {n} operations");
             assert_eq!(names.before(boot - reported.0), Some(reported.1), "after {n} operations");
@@ -281,15 +281,15 @@ fn saving_peers_is_crash_atomic() {
     for power in [false, true] {
         let mut n = 0;
         loop {
-            let platter = bootstrapped();
+            let device = bootstrapped();
             let mut peers = PeersMemory::default();
             assert_eq!(peers.remember(&hello(9)), Remember::Now);
             let mut saved = false;
-            let died = dies_at(&platter, n, power, |disk| {
+            let died = dies_at(&device, n, power, |disk| {
                 let Ok(mut node) = NodeDirectory::open(disk, &AGAIN) else { return };
                 saved = node.save_peers(&peers).is_ok();
             });
-            let node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
+            let node = NodeDirectory::open(device.open().unwrap(), &AGAIN).unwrap();
             assert!(node.peers() == &peers || (!saved && node.peers() == &PeersMemory::default()));
             if !died {
                 assert!(saved);
@@ -303,26 +303,26 @@ fn saving_peers_is_crash_atomic() {
 #[test]
 fn full_disk_and_write_errors_are_reported() {
     for fault in [FaultKind::Errno(libc::ENOSPC), FaultKind::Short(0)] {
-        let platter = bootstrapped();
-        platter.inject(Fault::next(OpKind::Write, fault));
-        match refused(&platter, &AGAIN) {
+        let device = bootstrapped();
+        device.inject(Fault::next(OpKind::Write, fault));
+        match refused(&device, &AGAIN) {
             NodeError::Disk { error, .. } => assert!(error.is_out_of_space(), "{error}"),
             error => panic!("{error}"),
         }
-        let node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
+        let node = NodeDirectory::open(device.open().unwrap(), &AGAIN).unwrap();
         assert_eq!(node.identity().boot, 2);
     }
-    let platter = bootstrapped();
-    platter.inject(Fault::next(OpKind::Sync, FaultKind::Errno(libc::EIO)));
-    assert!(refused(&platter, &AGAIN).to_string().contains("Check the disk"));
+    let device = bootstrapped();
+    device.inject(Fault::next(OpKind::Sync, FaultKind::Errno(libc::EIO)));
+    assert!(refused(&device, &AGAIN).to_string().contains("Check the disk"));
 }
 
 /// Does all the writes of a start, and the later saves, while other files fill the rest of the disk.
-fn start_on_a_full_disk(platter: &SimPlatter, boot: u64) {
-    let bytes: u64 = platter.list().iter().map(|(_, bytes)| bytes).sum();
-    platter.set_capacity(bytes);
+fn start_on_a_full_disk(device: &SimDevice, boot: u64) {
+    let bytes: u64 = device.list().iter().map(|(_, bytes)| bytes).sum();
+    device.set_capacity(bytes);
     let start = Start { boot_name: BootName(2000 + boot), ..AGAIN };
-    let mut node = NodeDirectory::open(platter.open().unwrap(), &start).unwrap();
+    let mut node = NodeDirectory::open(device.open().unwrap(), &start).unwrap();
     assert_eq!(node.identity().boot, boot);
     node.begin_logs(&[boot * 4096, boot * 8192]).unwrap();
     let mut peers = node.peers().clone();
@@ -333,67 +333,67 @@ fn start_on_a_full_disk(platter: &SimPlatter, boot: u64) {
     assert!(saved_nodes.add(crate::ids::PeerAddress { node: NodeId(4), peer, client }));
     node.save_nodes(&saved_nodes).unwrap();
     drop(node);
-    platter.power_loss();
-    let found = NodeDirectory::open(platter.open().unwrap(), &start).unwrap();
+    device.power_loss();
+    let found = NodeDirectory::open(device.open().unwrap(), &start).unwrap();
     assert_eq!((found.peers(), &found.saved_nodes().roster.added), (&peers, &saved_nodes.roster.added));
 }
 
 #[test]
 fn node_restarts_repeatedly_on_full_disk() {
-    let platter = bootstrapped();
-    NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap().begin_logs(&[0, 0]).unwrap();
-    (1..=40).for_each(|round| start_on_a_full_disk(&platter, 1 + 2 * round));
+    let device = bootstrapped();
+    NodeDirectory::open(device.open().unwrap(), &AGAIN).unwrap().begin_logs(&[0, 0]).unwrap();
+    (1..=40).for_each(|round| start_on_a_full_disk(&device, 1 + 2 * round));
 }
 
 /// Older builds keep no spares and remove any that they find.
 #[test]
 fn directory_without_spares_reports_one_time_need_for_space() {
-    let platter = bootstrapped();
+    let device = bootstrapped();
     for spare in ["identity.new", "nodes.new", "peers.new", "ends.new"] {
-        platter.remove(spare);
+        device.remove(spare);
     }
-    let bytes: u64 = platter.list().iter().map(|(_, bytes)| bytes).sum();
-    platter.set_capacity(bytes);
-    let error = refused(&platter, &AGAIN).to_string();
+    let bytes: u64 = device.list().iter().map(|(_, bytes)| bytes).sum();
+    device.set_capacity(bytes);
+    let error = refused(&device, &AGAIN).to_string();
     assert!(error.contains("free 1 MiB and restart"), "{error}");
-    platter.set_capacity(bytes + (1 << 20));
-    NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap().begin_logs(&[0, 0]).unwrap();
-    start_on_a_full_disk(&platter, 3);
+    device.set_capacity(bytes + (1 << 20));
+    NodeDirectory::open(device.open().unwrap(), &AGAIN).unwrap().begin_logs(&[0, 0]).unwrap();
+    start_on_a_full_disk(&device, 3);
 }
 
 #[test]
 fn founders_are_fixed_at_first_start_and_added_nodes_persist() {
-    let platter = bootstrapped();
+    let device = bootstrapped();
     let others = Start { founders: &[NodeId(2), NodeId(9)], ..AGAIN };
-    let mut node = NodeDirectory::open(platter.open().unwrap(), &others).unwrap();
+    let mut node = NodeDirectory::open(device.open().unwrap(), &others).unwrap();
     assert_eq!(node.saved_nodes().roster.founders, START.founders);
     let mut saved_nodes = node.saved_nodes().clone();
     let new = crate::ids::PeerAddress { node: NodeId(4), peer: "a:1".to_owned(), client: "a:2".to_owned() };
     assert!(saved_nodes.add(new));
     node.save_nodes(&saved_nodes).unwrap();
     drop(node);
-    platter.power_loss();
-    let node = NodeDirectory::open(platter.open().unwrap(), &others).unwrap();
+    device.power_loss();
+    let node = NodeDirectory::open(device.open().unwrap(), &others).unwrap();
     assert_eq!(*node.saved_nodes(), saved_nodes);
 }
 
 #[test]
 fn old_directory_takes_founders_from_configuration() {
-    let platter = bootstrapped();
-    platter.remove("nodes");
-    let node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
+    let device = bootstrapped();
+    device.remove("nodes");
+    let node = NodeDirectory::open(device.open().unwrap(), &AGAIN).unwrap();
     assert_eq!(node.saved_nodes().roster.founders, START.founders);
     drop(node);
     let others = Start { founders: &[NodeId(2), NodeId(9)], ..AGAIN };
-    let node = NodeDirectory::open(platter.open().unwrap(), &others).unwrap();
+    let node = NodeDirectory::open(device.open().unwrap(), &others).unwrap();
     assert_eq!(node.saved_nodes().roster.founders, START.founders);
 }
 
 #[test]
 fn copy_is_adopted_once_and_awaits_its_recovery_across_restarts() {
     let reopen = |node: NodeDirectory<SimDisk>| {
-        let platter = node.into_disk().platter();
-        NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap()
+        let device = node.into_disk().device();
+        NodeDirectory::open(device.open().unwrap(), &AGAIN).unwrap()
     };
     let mut node = NodeDirectory::open(bootstrapped().open().unwrap(), &AGAIN).unwrap();
     assert!(!node.adopt_copy(None).unwrap() && node.adopt_copy(Some("monday")).unwrap());

@@ -89,7 +89,7 @@ impl Files<SimDisk> {
                     return Err(NodeError::Io { doing: "cannot read", dir: entry.path(), error });
                 }
                 files.write_open(format, file, 0, &bytes)?;
-                files.disk.platter().truncate(&name, bytes.len() as u64);
+                files.disk.device().truncate(&name, bytes.len() as u64);
             }
             files.run(Op::Close { file })?;
         }

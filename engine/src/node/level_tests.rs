@@ -1,6 +1,6 @@
 //! What a data directory stores at each level, and which builds can read it.
 
-use logdrive_wal::SimPlatter;
+use logdrive_wal::SimDevice;
 
 use crate::ids::PeerAddress;
 use crate::wire::gossip::GossipNode;
@@ -34,14 +34,14 @@ fn level_1_encoding_matches_first_release() {
 }
 
 /// A node that joined, and was started once.
-fn joined() -> SimPlatter {
+fn joined() -> SimDevice {
     let node = NodeDirectory::open(empty(), &Start { founders: &[], ..START }).unwrap();
     assert_eq!(node.level(), LEVEL_MIN);
-    node.into_disk().platter()
+    node.into_disk().device()
 }
 
-fn released_reads(platter: &SimPlatter) -> Result<(), NodeError> {
-    let mut files = Files::new(platter.open().unwrap());
+fn released_reads(device: &SimDevice) -> Result<(), NodeError> {
+    let mut files = Files::new(device.open().unwrap());
     files.read(&RELEASED_NODES)?;
     files.read(&RELEASED_IDENTITY).map(|_| ())
 }
@@ -58,8 +58,8 @@ fn single_node_starts_at_highest_level_and_cluster_at_lowest() {
 
 #[test]
 fn first_release_opens_directory_only_until_level_rises() {
-    let platter = joined();
-    let mut node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
+    let device = joined();
+    let mut node = NodeDirectory::open(device.open().unwrap(), &AGAIN).unwrap();
     let address = |node, host: &str| PeerAddress {
         node: NodeId(node),
         peer: format!("{host}:1"),
@@ -74,8 +74,8 @@ fn first_release_opens_directory_only_until_level_rises() {
     ));
     node.save_nodes(&saved_nodes).unwrap();
     drop(node);
-    released_reads(&platter).unwrap();
-    let mut node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
+    released_reads(&device).unwrap();
+    let mut node = NodeDirectory::open(device.open().unwrap(), &AGAIN).unwrap();
     assert_eq!(
         (&node.saved_nodes().roster.added, node.saved_nodes().version()),
         (&saved_nodes.roster.added, 1)
@@ -83,15 +83,15 @@ fn first_release_opens_directory_only_until_level_rises() {
     node.raise_level(LEVEL_MAX).unwrap();
     node.save_nodes(&saved_nodes).unwrap();
     drop(node);
-    match released_reads(&platter) {
+    match released_reads(&device) {
         Err(NodeError::Version { supported: 1, found: 3, .. }) => {}
         other => panic!("{other:?}"),
     }
-    match Files::new(platter.open().unwrap()).read(&RELEASED_IDENTITY) {
+    match Files::new(device.open().unwrap()).read(&RELEASED_IDENTITY) {
         Err(NodeError::Version { file: "identity", found: 3, supported: 2, .. }) => {}
         other => panic!("{other:?}"),
     }
-    let node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
+    let node = NodeDirectory::open(device.open().unwrap(), &AGAIN).unwrap();
     assert_eq!((node.level(), node.saved_nodes()), (LEVEL_MAX, &saved_nodes));
 }
 
@@ -137,15 +137,15 @@ fn reported_level_never_decreases() {
     for power in [false, true] {
         let mut n = 0;
         loop {
-            let platter = joined();
+            let device = joined();
             let mut reported = LEVEL_MIN;
-            let died = dies_at(&platter, n, power, |disk| {
+            let died = dies_at(&device, n, power, |disk| {
                 let Ok(mut node) = NodeDirectory::open(disk, &AGAIN) else { return };
                 if node.raise_level(LEVEL_MAX).is_ok() {
                     reported = node.level();
                 }
             });
-            let mut node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
+            let mut node = NodeDirectory::open(device.open().unwrap(), &AGAIN).unwrap();
             assert!(node.level() >= reported, "after {n} operations");
             node.raise_level(LEVEL_MIN).unwrap();
             assert!(node.level() >= reported);
@@ -160,11 +160,11 @@ fn reported_level_never_decreases() {
 
 #[test]
 fn directory_at_unknown_level_is_refused() {
-    let platter = joined();
-    let mut node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
+    let device = joined();
+    let mut node = NodeDirectory::open(device.open().unwrap(), &AGAIN).unwrap();
     node.raise_level(LEVEL_MAX + 1).unwrap();
     drop(node);
-    match refused(&platter, &AGAIN) {
+    match refused(&device, &AGAIN) {
         NodeError::LaterLevel { found, supported: LEVEL_MAX, .. } => assert_eq!(found, LEVEL_MAX + 1),
         error => panic!("{error}"),
     }

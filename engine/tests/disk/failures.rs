@@ -170,7 +170,7 @@ fn sole_member_refuses_stale_store_and_recovers_with_current_one() {
 
 fn restart_with_new_log(cluster: &mut Cluster) {
     cluster.kill(1);
-    cluster.node(1).platter = SimDisk::new(SimOptions { seed: 1, capacity_bytes: 256 << 20 }).platter();
+    cluster.node(1).device = SimDisk::new(SimOptions { seed: 1, capacity_bytes: 256 << 20 }).device();
     cluster.start(1);
 }
 
@@ -225,10 +225,10 @@ fn a_damaged_log_is_repaired_whether_or_not_the_store_has_the_entries() {
         let mut client = Client::new(&mut cluster, 1);
         client.write(&mut cluster, 0..20);
         cluster.power_loss(3);
-        let platter = &cluster.node(3).platter;
-        let (name, _) = platter.list().into_iter().find(|(name, _)| name.ends_with(".seg")).unwrap();
-        let end = platter.read_file(&name).unwrap().iter().rposition(|byte| *byte != 0).unwrap() as u64;
-        assert!(platter.flip(&name, end * eighth / 8 / 4096 * 4096 + 100, 0x10));
+        let device = &cluster.node(3).device;
+        let (name, _) = device.list().into_iter().find(|(name, _)| name.ends_with(".seg")).unwrap();
+        let end = device.read_file(&name).unwrap().iter().rposition(|byte| *byte != 0).unwrap() as u64;
+        assert!(device.flip(&name, end * eighth / 8 / 4096 * 4096 + 100, 0x10));
         for _ in 0..2 {
             restart(&mut cluster, 3);
             client.write(&mut cluster, [1]);

@@ -6,7 +6,7 @@ use logdrive_shard::{GroupId, LogIndex, Moment, Term};
 use super::common::{Bench, meta, settings, sim, state};
 
 fn name_count(bench: &mut Bench<logdrive_wal::SimDisk>) -> usize {
-    bench.store.disk().platter().list().len()
+    bench.store.disk().device().list().len()
 }
 
 #[test]
@@ -22,8 +22,8 @@ fn snapshots_of_any_length_round_trip_after_reopen() {
             content[len / 2..].fill(7);
             let id = bench.write(meta(3, 90), &content).unwrap();
             bench.settle();
-            let platter = bench.store.close().platter();
-            let mut bench = Bench::open(platter.open().unwrap(), settings());
+            let device = bench.store.close().device();
+            let mut bench = Bench::open(device.open().unwrap(), settings());
             let header = bench.store.newest(GroupId(3), 0).unwrap().unwrap().clone();
             assert_eq!((header.id, header.index, header.term), (id, LogIndex(90), Term(7)));
             assert_eq!(

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use logdrive::snapshot::{Compression, SnapshotFileSettings, SnapshotStore, StoreEvent};
 use logdrive_shard::GroupId;
 use logdrive_testkit_base::sweep::sweep;
-use logdrive_wal::{SimDisk, SimPlatter};
+use logdrive_wal::{SimDevice, SimDisk};
 
 use super::common::{Bench, meta, settings, sim, state};
 
@@ -34,7 +34,7 @@ fn foreign() -> Vec<Foreign> {
 
 /// Group 1 writes while group 2 receives, until the last snapshot or until the disk halts. Returns each
 /// group's highest durable index.
-fn run(bench: &mut Bench<SimDisk>, platter: &SimPlatter, foreign: &[Foreign]) -> BTreeMap<u64, u64> {
+fn run(bench: &mut Bench<SimDisk>, device: &SimDevice, foreign: &[Foreign]) -> BTreeMap<u64, u64> {
     let mut durable = BTreeMap::new();
     for (at, (index, header, chunks)) in foreign.iter().enumerate() {
         let mine = 10 + 10 * at as u64;
@@ -69,7 +69,7 @@ fn run(bench: &mut Bench<SimDisk>, platter: &SimPlatter, foreign: &[Foreign]) ->
                     _ => {}
                 }
             }
-            if platter.halted() {
+            if device.halted() {
                 return durable;
             }
         }
@@ -78,11 +78,11 @@ fn run(bench: &mut Bench<SimDisk>, platter: &SimPlatter, foreign: &[Foreign]) ->
     durable
 }
 
-fn check(platter: &SimPlatter, durable: &BTreeMap<u64, u64>, place: &str) {
-    let (store, opened) = SnapshotStore::open(platter.open().unwrap(), settings()).unwrap();
+fn check(device: &SimDevice, durable: &BTreeMap<u64, u64>, place: &str) {
+    let (store, opened) = SnapshotStore::open(device.open().unwrap(), settings()).unwrap();
     assert_eq!(opened.damaged, [], "{place}");
     let mut bench = Bench::of(store);
-    for (name, _) in platter.list() {
+    for (name, _) in device.list() {
         let is_known = name.ends_with(".snapshot") || opened.half_received.contains(&name);
         assert!(is_known, "{place}: {name} stayed");
     }
@@ -130,22 +130,22 @@ fn crash_at(
     foreign: &[Foreign],
 ) -> bool {
     let disk = sim(1000 + seed);
-    let platter = disk.platter();
+    let device = disk.device();
     let mut bench = Bench::open(disk, settings.clone());
-    platter.halt_after(operations);
-    let durable = run(&mut bench, &platter, foreign);
-    let halted = platter.halted();
+    device.halt_after(operations);
+    let durable = run(&mut bench, &device, foreign);
+    let halted = device.halted();
     // This is not a clean shutdown, so submitted operations may still take effect.
     drop(bench);
-    platter.revive();
+    device.revive();
     if how > 0 {
-        platter.power_loss();
+        device.power_loss();
     }
-    check(&platter, &durable, &format!("seed {seed}, operation {operations}, crash {how}"));
+    check(&device, &durable, &format!("seed {seed}, operation {operations}, crash {how}"));
     if how > 1 {
         // Cut the power again, after the next process has cleaned up, written and gone idle.
-        platter.power_loss();
-        check(&platter, &BTreeMap::from([(1, 100)]), &format!("seed {seed}, operation {operations}, again"));
+        device.power_loss();
+        check(&device, &BTreeMap::from([(1, 100)]), &format!("seed {seed}, operation {operations}, again"));
     }
     if !halted {
         assert_eq!(durable, BTreeMap::from([(1, 40), (2, 34)]));

@@ -2,26 +2,26 @@
 
 use logdrive::snapshot::{Compression, DamageKind, ReadFailure, SnapshotFileSettings, SnapshotStore};
 use logdrive_shard::GroupId;
-use logdrive_wal::{Fault, FaultKind, OpKind, SimPlatter};
+use logdrive_wal::{Fault, FaultKind, OpKind, SimDevice};
 
 use super::common::{Bench, meta, settings, sim, state};
 
 /// A disk with snapshots of group 1 at 10 and 20, and the newer one's name.
-fn two(compression: Compression, len: usize) -> (SimPlatter, String) {
+fn two(compression: Compression, len: usize) -> (SimDevice, String) {
     let mut bench = Bench::open(sim(1), SnapshotFileSettings { compression, ..settings() });
     bench.write(meta(1, 10), &state(1, 10, 100)).unwrap();
     let mut content = state(1, 20, len);
     content[len / 2..].fill(1);
     bench.write(meta(1, 20), &content).unwrap();
     bench.settle();
-    let platter = bench.store.close().platter();
-    let name = platter.list().pop().unwrap().0;
-    (platter, name)
+    let device = bench.store.close().device();
+    let name = device.list().pop().unwrap().0;
+    (device, name)
 }
 
 /// Loads group 1's newest readable snapshot.
-fn load(platter: &SimPlatter) -> (u64, Vec<u8>) {
-    let mut bench = Bench::open(platter.open().unwrap(), settings());
+fn load(device: &SimDevice) -> (u64, Vec<u8>) {
+    let mut bench = Bench::open(device.open().unwrap(), settings());
     for _ in 0..3 {
         let newest = bench.store.newest(GroupId(1), 0).unwrap().unwrap().clone();
         if let Ok((sessions, state)) = bench.read(newest.id) {
@@ -35,33 +35,33 @@ fn load(platter: &SimPlatter) -> (u64, Vec<u8>) {
 #[test]
 fn any_flipped_byte_falls_back_to_older_snapshot() {
     for compression in [Compression::Off, Compression::Lz4] {
-        let (platter, name) = two(compression, 6000);
-        assert_eq!(load(&platter).0, 20);
-        let len = platter.read_file(&name).unwrap().len() as u64;
+        let (device, name) = two(compression, 6000);
+        assert_eq!(load(&device).0, 20);
+        let len = device.read_file(&name).unwrap().len() as u64;
         assert!(len >= 8192);
         for at in 0..len {
-            platter.flip(&name, at, 1 << (at % 8));
-            assert_eq!(load(&platter), (10, state(1, 10, 100)), "byte {at} of {name}");
-            platter.flip(&name, at, 1 << (at % 8));
+            device.flip(&name, at, 1 << (at % 8));
+            assert_eq!(load(&device), (10, state(1, 10, 100)), "byte {at} of {name}");
+            device.flip(&name, at, 1 << (at % 8));
         }
-        assert_eq!(load(&platter).0, 20, "all is as it was");
+        assert_eq!(load(&device).0, 20, "all is as it was");
     }
 }
 
 #[test]
 fn damage_is_reported_with_location_even_if_no_snapshot_is_left() {
-    let (platter, name) = two(Compression::Off, 30_000);
-    let old = platter.list().remove(0).0;
+    let (device, name) = two(Compression::Off, 30_000);
+    let old = device.list().remove(0).0;
     let place = 4096 + 3 * 4096;
-    platter.flip(&name, place + 2000, 4);
-    platter.flip(&old, 700, 1);
-    let (store, opened) = SnapshotStore::open(platter.open().unwrap(), settings()).unwrap();
+    device.flip(&name, place + 2000, 4);
+    device.flip(&old, 700, 1);
+    let (store, opened) = SnapshotStore::open(device.open().unwrap(), settings()).unwrap();
     assert_eq!(opened.snapshots, 1);
     let [ReadFailure::Damaged(damage)] = &opened.damaged[..] else { panic!("{opened:?}") };
     assert_eq!((&damage.file, damage.offset), (&old, 0));
     assert!(matches!(damage.kind, DamageKind::HeaderCrc { .. }));
     store.close();
-    let mut bench = Bench::open(platter.open().unwrap(), settings());
+    let mut bench = Bench::open(device.open().unwrap(), settings());
     let id = bench.store.newest(GroupId(1), 0).unwrap().unwrap().id;
     let ReadFailure::Damaged(damage) = bench.read(id).unwrap_err() else { panic!("not damaged") };
     assert_eq!((&damage.file, damage.offset), (&name, place));
@@ -74,21 +74,21 @@ fn damage_is_reported_with_location_even_if_no_snapshot_is_left() {
     bench.write(meta(1, 30), &state(1, 30, 100)).unwrap();
     bench.settle();
     assert_eq!(bench.newest_index(1), Some(30));
-    assert_eq!(bench.store.disk().platter().list().len(), 1);
+    assert_eq!(bench.store.disk().device().list().len(), 1);
     assert_eq!(bench.store.stats().damaged, 2);
 }
 
 #[test]
 fn good_snapshot_replaces_damaged_one_at_same_index() {
     for id_seed in 100..108 {
-        let (platter, name) = two(Compression::Off, 30_000);
-        platter.flip(&name, 4096 + 50, 1);
-        let mut bench = Bench::open(platter.open().unwrap(), SnapshotFileSettings { id_seed, ..settings() });
+        let (device, name) = two(Compression::Off, 30_000);
+        device.flip(&name, 4096 + 50, 1);
+        let mut bench = Bench::open(device.open().unwrap(), SnapshotFileSettings { id_seed, ..settings() });
         let id = bench.store.newest(GroupId(1), 0).unwrap().unwrap().id;
         bench.read(id).unwrap_err();
         bench.write(meta(1, 20), &state(1, 20, 100)).unwrap();
         bench.settle();
-        assert_eq!(platter.read_file(&name), None, "seed {id_seed}");
+        assert_eq!(device.read_file(&name), None, "seed {id_seed}");
     }
 }
 
@@ -105,9 +105,9 @@ fn damage_is_tracked_per_life_for_same_snapshot() {
         }
         to.wait(write).unwrap();
     }
-    let platter = to.store.disk().platter();
-    for (name, _) in platter.list() {
-        assert!(platter.flip(&name, 4096 + 50, 1));
+    let device = to.store.disk().device();
+    for (name, _) in device.list() {
+        assert!(device.flip(&name, 4096 + 50, 1));
     }
     for life in [1, 0] {
         to.read(id).unwrap_err();
@@ -117,9 +117,9 @@ fn damage_is_tracked_per_life_for_same_snapshot() {
 
 #[test]
 fn a_damaged_chunk_is_not_sent() {
-    let (platter, name) = two(Compression::Off, 30_000);
-    platter.flip(&name, 4096 + 2 * 4096 + 50, 1);
-    let mut bench = Bench::open(platter.open().unwrap(), settings());
+    let (device, name) = two(Compression::Off, 30_000);
+    device.flip(&name, 4096 + 2 * 4096 + 50, 1);
+    let mut bench = Bench::open(device.open().unwrap(), settings());
     let id = bench.store.newest(GroupId(1), 0).unwrap().unwrap().id;
     let read = bench.store.begin_send(id).unwrap();
     bench.chunk(read, 1);
@@ -137,26 +137,26 @@ fn a_damaged_chunk_is_not_sent() {
 
 #[test]
 fn truncated_swapped_or_wrong_version_files_are_not_used() {
-    let (platter, name) = two(Compression::Off, 30_000);
-    let old = platter.list().remove(0).0;
+    let (device, name) = two(Compression::Off, 30_000);
+    let old = device.list().remove(0).0;
     // The older one's bytes under the newer one's name.
-    let swapped = platter.copy(1);
-    let bytes = platter.read_file(&old).unwrap();
+    let swapped = device.copy(1);
+    let bytes = device.read_file(&old).unwrap();
     swapped.overwrite(&name, 0, &bytes);
     let (_, opened) = SnapshotStore::open(swapped.open().unwrap(), settings()).unwrap();
     assert!(opened.damaged[0].to_string().contains("does not match the file name"), "{:?}", opened.damaged);
     // A chunk of the older one in the newer one.
-    let mixed = platter.copy(1);
+    let mixed = device.copy(1);
     mixed.overwrite(&name, 4096, &bytes[4096..]);
     assert_eq!(load(&mixed).0, 10);
     // Two chunks of one file exchanged.
-    let exchanged = platter.copy(1);
-    let bytes = platter.read_file(&name).unwrap();
+    let exchanged = device.copy(1);
+    let bytes = device.read_file(&name).unwrap();
     exchanged.overwrite(&name, 8192, &bytes[4096..8192]);
     exchanged.overwrite(&name, 4096, &bytes[8192..12288]);
     assert_eq!(load(&exchanged).0, 10);
     // A future version with a valid checksum.
-    let newer = platter.copy(1);
+    let newer = device.copy(1);
     let mut header = bytes[..4096].to_vec();
     header[8] = 9;
     let crc = crc32c::crc32c_append(crc32c::crc32c(&header[..12]), &header[16..]);
@@ -168,15 +168,15 @@ fn truncated_swapped_or_wrong_version_files_are_not_used() {
 
 #[test]
 fn unreadable_file_falls_back_to_older_snapshot() {
-    let (platter, name) = two(Compression::Off, 30_000);
-    let mut bench = Bench::open(platter.open().unwrap(), settings());
+    let (device, name) = two(Compression::Off, 30_000);
+    let mut bench = Bench::open(device.open().unwrap(), settings());
     let id = bench.store.newest(GroupId(1), 0).unwrap().unwrap().id;
-    platter.inject(Fault::at(OpKind::Read, 2, FaultKind::Errno(libc::EIO)));
+    device.inject(Fault::at(OpKind::Read, 2, FaultKind::Errno(libc::EIO)));
     let failure = bench.read(id).unwrap_err();
     assert!(matches!(failure, ReadFailure::Disk(_)) && failure.to_string().contains(&name), "{failure}");
     assert_eq!(bench.newest_index(1), Some(10));
     // Short reads are damage, wherever they happen.
-    let mut bench = Bench::open(platter.copy(3).open().unwrap(), settings());
+    let mut bench = Bench::open(device.copy(3).open().unwrap(), settings());
     bench.store.disk_mut().inject(Fault::at(OpKind::Read, 1, FaultKind::Short(512)));
     assert!(matches!(bench.read(id).unwrap_err(), ReadFailure::Damaged(_)));
 }

@@ -29,9 +29,9 @@ fn write() -> Vec<(String, Vec<u8>)> {
         let mut bench = Bench::open(sim(1), settings);
         bench.write(meta(group, 33), &content(group)).unwrap();
         bench.settle();
-        let platter = bench.store.close().platter();
+        let device = bench.store.close().device();
         files.extend(
-            platter.list().into_iter().map(|(name, _)| (name.clone(), platter.read_file(&name).unwrap())),
+            device.list().into_iter().map(|(name, _)| (name.clone(), device.read_file(&name).unwrap())),
         );
     }
     files

@@ -16,15 +16,15 @@ fn write(dir: &Path, compression: Compression) -> Vec<std::path::PathBuf> {
         bench.write(meta(group, 10), &state(group, 10, 30_000)).unwrap();
     }
     bench.settle();
-    let platter = bench.store.close().platter();
+    let device = bench.store.close().device();
     let below = dir.join("core-0/snapshots");
     std::fs::create_dir_all(&below).unwrap();
     let copy = |(name, _): (String, u64)| {
         let path = below.join(&name);
-        std::fs::write(&path, platter.read_file(&name).unwrap()).unwrap();
+        std::fs::write(&path, device.read_file(&name).unwrap()).unwrap();
         path
     };
-    platter.list().into_iter().map(copy).collect()
+    device.list().into_iter().map(copy).collect()
 }
 
 #[test]

@@ -63,9 +63,9 @@ fn random_disk_faults_never_load_wrong_data() {
         let mut bench = Bench::open(sim(seed), settings.clone());
         for step in 1..=12 {
             let place = format!("seed {seed}, step {step}");
-            let platter = bench.store.disk().platter();
+            let device = bench.store.disk().device();
             if numbers.below(3) == 0 {
-                platter.inject(fault(&mut numbers));
+                device.inject(fault(&mut numbers));
             }
             let (group, index) = (1 + numbers.below(2), step * 10);
             let content = state(group, index, (index * 997 % 20_000) as usize);
@@ -79,16 +79,16 @@ fn random_disk_faults_never_load_wrong_data() {
             if numbers.below(4) == 0 {
                 drop(bench);
                 if numbers.below(2) == 0 {
-                    platter.power_loss();
+                    device.power_loss();
                 }
-                platter.clear_faults();
+                device.clear_faults();
                 let (store, _) = SnapshotStore::open(
-                    platter.open().unwrap(),
+                    device.open().unwrap(),
                     SnapshotFileSettings { id_seed: seed << 8 | step, ..settings.clone() },
                 )
                 .unwrap();
                 bench = Bench::of(store);
-                let left = platter.list();
+                let left = device.list();
                 assert!(left.iter().all(|(name, _)| name.ends_with(".snapshot")), "{place}: {left:?}");
             }
             for group in [1, 2] {

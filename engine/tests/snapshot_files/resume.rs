@@ -2,7 +2,7 @@
 
 use logdrive::snapshot::{Received, SnapshotFileSettings, SnapshotId, SnapshotStore, StoreEvent, WriteId};
 use logdrive_shard::{GroupId, Random};
-use logdrive_wal::{SimDisk, SimPlatter};
+use logdrive_wal::{SimDevice, SimDisk};
 
 use super::common::{Bench, meta, settings, sim, state};
 
@@ -16,8 +16,8 @@ fn sent(index: u64) -> (SnapshotId, Vec<u8>, Vec<Vec<u8>>) {
     (id, header, chunks)
 }
 
-fn reopen(platter: &SimPlatter) -> (Bench<SimDisk>, Vec<String>) {
-    let (store, opened) = SnapshotStore::open(platter.open().unwrap(), settings()).unwrap();
+fn reopen(device: &SimDevice) -> (Bench<SimDisk>, Vec<String>) {
+    let (store, opened) = SnapshotStore::open(device.open().unwrap(), settings()).unwrap();
     assert_eq!(opened.damaged, []);
     (Bench::of(store), opened.half_received)
 }
@@ -37,25 +37,25 @@ fn rest(chunks: &[Vec<u8>], next: u64) -> impl Iterator<Item = (u64, &Vec<u8>)> 
 }
 
 /// Receives the first `count` chunks and lets them reach the disk.
-fn begun(chunks: &[Vec<u8>], header: &[u8], id: SnapshotId, count: u64) -> (Bench<SimDisk>, SimPlatter) {
+fn begun(chunks: &[Vec<u8>], header: &[u8], id: SnapshotId, count: u64) -> (Bench<SimDisk>, SimDevice) {
     let disk = sim(99);
-    let platter = disk.platter();
+    let device = disk.device();
     let mut bench = Bench::open(disk, settings());
     let write = bench.store.begin_receive(header, 0).unwrap();
     for (number, chunk) in rest(chunks, 0).take(count as usize) {
         assert_eq!(bench.give(write, id, number, chunk).unwrap(), Received::Taken);
     }
     (0..20).for_each(|_| bench.poll());
-    (bench, platter)
+    (bench, device)
 }
 
 #[test]
 fn receive_resumes_after_crash() {
     let (id, header, chunks) = sent(10);
     for count in [0, 1, 5, chunks.len() as u64 - 1] {
-        let (bench, platter) = begun(&chunks, &header, id, count);
+        let (bench, device) = begun(&chunks, &header, id, count);
         drop(bench);
-        let (mut bench, half) = reopen(&platter);
+        let (mut bench, half) = reopen(&device);
         assert_eq!(half.len(), 1);
         let (write, next) = resume(&mut bench, &header);
         assert_eq!(next, count, "all that the disk had");
@@ -66,7 +66,7 @@ fn receive_resumes_after_crash() {
         assert_eq!(bench.wait(write).unwrap(), id);
         assert_eq!(bench.read(id).unwrap().1, state(1, 10, LEN));
         drop(bench);
-        assert_eq!(reopen(&platter).1, [""; 0]);
+        assert_eq!(reopen(&device).1, [""; 0]);
     }
 }
 
@@ -76,15 +76,15 @@ fn resume_refetches_damaged_part_of_partial_file() {
     for seed in 0..60 {
         let mut random = Random::new(seed);
         let count = random.below(chunks.len() as u64);
-        let (bench, platter) = begun(&chunks, &header, id, count);
+        let (bench, device) = begun(&chunks, &header, id, count);
         drop(bench);
-        let name = platter.list().into_iter().find(|(name, _)| name.ends_with("-part")).unwrap();
+        let name = device.list().into_iter().find(|(name, _)| name.ends_with("-part")).unwrap();
         match random.below(3) {
-            0 => platter.power_loss(),
+            0 => device.power_loss(),
             // The header, or a chunk.
-            _ => drop(platter.flip(&name.0, random.below(name.1), 1 << random.below(8))),
+            _ => drop(device.flip(&name.0, random.below(name.1), 1 << random.below(8))),
         }
-        let (mut bench, _) = reopen(&platter);
+        let (mut bench, _) = reopen(&device);
         let (write, next) = resume(&mut bench, &header);
         assert!(next <= count, "seed {seed}: {next} of {count}");
         for (number, chunk) in rest(&chunks, next) {
@@ -99,58 +99,58 @@ fn resume_refetches_damaged_part_of_partial_file() {
 fn partial_file_is_deleted_when_superseded() {
     let (id, header, chunks) = sent(10);
     let (other, other_header, other_chunks) = sent(12);
-    let is_there = |platter: &SimPlatter| platter.list().iter().any(|(name, _)| name.ends_with("-part"));
+    let is_there = |device: &SimDevice| device.list().iter().any(|(name, _)| name.ends_with("-part"));
     // Another one is offered.
-    let (bench, platter) = begun(&chunks, &header, id, 5);
+    let (bench, device) = begun(&chunks, &header, id, 5);
     drop(bench);
-    let (mut bench, _) = reopen(&platter);
+    let (mut bench, _) = reopen(&device);
     let write = bench.store.begin_receive(&other_header, 0).unwrap();
     for (number, chunk) in rest(&other_chunks, 0) {
         assert_eq!(bench.give(write, other, number, chunk).unwrap(), Received::Taken);
     }
     assert_eq!(bench.wait(write).unwrap(), other);
     bench.settle();
-    assert!(!is_there(&platter));
+    assert!(!is_there(&device));
     // This node has a newer one of its own.
-    let (bench, platter) = begun(&chunks, &header, id, 5);
+    let (bench, device) = begun(&chunks, &header, id, 5);
     drop(bench);
-    let (mut bench, _) = reopen(&platter);
+    let (mut bench, _) = reopen(&device);
     bench.write(meta(1, 11), b"newer").unwrap();
     bench.settle();
-    assert!(!is_there(&platter));
+    assert!(!is_there(&device));
     // The group starts a new generation.
-    let (bench, platter) = begun(&chunks, &header, id, 5);
+    let (bench, device) = begun(&chunks, &header, id, 5);
     drop(bench);
-    let (mut bench, _) = reopen(&platter);
+    let (mut bench, _) = reopen(&device);
     bench.store.forget(GroupId(1), 0);
     bench.settle();
-    assert!(!is_there(&platter));
+    assert!(!is_there(&device));
 }
 
 #[test]
 fn clean_shutdown_keeps_partial_file_and_abort_deletes_it() {
     let (id, header, chunks) = sent(10);
-    let (bench, platter) = begun(&chunks, &header, id, 5);
+    let (bench, device) = begun(&chunks, &header, id, 5);
     drop(bench.store.close());
-    let (mut bench, _) = reopen(&platter);
+    let (mut bench, _) = reopen(&device);
     let (write, next) = resume(&mut bench, &header);
     assert_eq!(next, 5);
     bench.store.abort(write).unwrap();
     bench.settle();
-    assert_eq!(platter.list(), []);
+    assert_eq!(device.list(), []);
 }
 
 #[test]
 fn receive_can_be_aborted_while_resuming() {
     let (id, header, chunks) = sent(10);
-    let (bench, platter) = begun(&chunks, &header, id, 5);
+    let (bench, device) = begun(&chunks, &header, id, 5);
     drop(bench);
-    let (mut bench, _) = reopen(&platter);
+    let (mut bench, _) = reopen(&device);
     let write = bench.store.begin_receive(&header, 0).unwrap();
     assert!(bench.store.is_resuming(write));
     assert_eq!(bench.store.receive(write, id, 5, &chunks[5]).unwrap(), Received::Full);
     bench.poll();
     bench.store.abort(write).unwrap();
     bench.settle();
-    assert_eq!(platter.list(), []);
+    assert_eq!(device.list(), []);
 }

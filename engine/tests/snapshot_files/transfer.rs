@@ -144,7 +144,7 @@ fn snapshot_with_wrong_overall_checksum_is_rejected() {
         let failure = to.wait(write).unwrap_err();
         assert!(failure.to_string().contains("the overall checksum does not match"), "{failure}");
         assert_eq!(to.newest_index(1), Some(5));
-        assert_eq!(to.store.disk().platter().list().len(), 1);
+        assert_eq!(to.store.disk().device().list().len(), 1);
     }
 }
 
@@ -166,10 +166,10 @@ fn send_completes_while_newer_snapshots_replace_it() {
     }
     to.wait(write).unwrap();
     assert_eq!(to.read(id).unwrap().1, state(1, 10, 40_000));
-    assert_eq!(from.store.disk().platter().list().len(), 2, "it stays while it is read");
+    assert_eq!(from.store.disk().device().list().len(), 2, "it stays while it is read");
     from.store.end_read(read);
     from.settle();
-    assert_eq!(from.store.disk().platter().list().len(), 1);
+    assert_eq!(from.store.disk().device().list().len(), 1);
     assert_eq!(from.newest_index(1), Some(20));
 }
 
@@ -180,10 +180,10 @@ fn receives_respect_their_own_limit_and_free_space() {
     let b = from.write(SnapshotMeta { index: LogIndex(11), ..meta(2, 10) }, &state(2, 11, 400_000)).unwrap();
     let headers = [from.store.header_of(a).unwrap(), from.store.header_of(b).unwrap()];
     let mut to = Bench::open(sim(2), SnapshotFileSettings { receives_max: 1, ..settings() });
-    to.store.disk().platter().set_capacity(300_000);
+    to.store.disk().device().set_capacity(300_000);
     let error = to.store.begin_receive(&headers[0], 0).unwrap_err();
     assert!(matches!(error, BeginError::NoSpace { needed: 400_000.., free: 300_000, .. }), "{error}");
-    to.store.disk().platter().set_capacity(3_000_000);
+    to.store.disk().device().set_capacity(3_000_000);
     to.store.begin_receive(&headers[0], 0).unwrap();
     let error = to.store.begin_receive(&headers[1], 0).unwrap_err();
     assert!(matches!(error, BeginError::TooMany { setting: "receives_max", .. }), "{error}");

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use logdrive::core::LEVEL_WITH_TIME;
+use logdrive::levels;
 use logdrive_catalog::CatalogService;
 use logdrive_shard::{GroupId, Moment};
 
@@ -303,7 +304,7 @@ impl<B: Backend> CoreContext<B> {
     /// From level 6, the engine knows whether a majority has room. Refusing here would only make the groups of this node unwritable.
     pub(crate) fn refuses_for_disk(&self) -> bool {
         crate::disk_space::is_low()
-            && (self.topology.nodes().len() == 1 || self.backend.level() < logdrive::node::LEVEL_WITH_LIMITS)
+            && (self.topology.nodes().len() == 1 || self.backend.level() < levels::ROOM)
     }
 
     /// Whether no more requests may wait for a leader.

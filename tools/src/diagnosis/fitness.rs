@@ -50,7 +50,7 @@ fn refusal(Report { node, peers, .. }: &Report) -> Option<String> {
 }
 
 /// Trouble that replicated data can cause on all nodes at once. They must then stay in service, for the other groups and for deletes.
-pub(crate) fn hindrance(Report { groups, storage, .. }: &Report) -> Option<String> {
+pub(crate) fn problem(Report { groups, storage, .. }: &Report) -> Option<String> {
     if groups.stopped > 0 {
         Some(format!("stuck: it cannot apply the entries of {}", count(groups.stopped, "group")))
     } else if storage.out_of_space {

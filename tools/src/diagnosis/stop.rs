@@ -58,7 +58,7 @@ fn unfitness(cluster: &Cluster, node: &Node, limit: u64) -> Option<String> {
     };
     let mut older = cluster.reports().filter(|leader| leader.groups.quorums.is_none());
     fitness::fault(report)
-        .or_else(|| fitness::hindrance(report))
+        .or_else(|| fitness::problem(report))
         .or_else(|| fitness::backlog(report, limit))
         .or_else(|| {
             let leader = older

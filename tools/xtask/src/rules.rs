@@ -73,7 +73,6 @@ const CYCLES: &[(&str, &str)] = &[
     ("engine/kv/src", "table table/overlay table/saving"),
     ("engine/store/src/tree", "background damage first_level mod open reclaim rewrite watch"),
     ("shard/src", "sessions sessions/codec sessions/merge sessions/pool"),
-    ("tools/redis/src", "admin admin/catalog admin/nodes admin/time admin/upgrade"),
     (
         "tools/redis/src",
         "connection connection/access connection/all_keys connection/barrier connection/deferred

@@ -1,7 +1,7 @@
 //! An independent check of a log's durability claims. As the log grows, it reads the batches that would
 //! survive a power loss.
 
-use super::SimPlatter;
+use super::SimDevice;
 use crate::buffer::ALIGNMENT;
 use crate::format::{
     BATCH_HEADER_BYTES, BLOCK, BatchHeader, FileName, HeaderBlock, Lsn, SegmentHeader, SegmentId,
@@ -86,31 +86,31 @@ impl DurableLog {
     }
 
     /// A process has opened the log, and found its end at `end`.
-    pub fn opened(&mut self, platter: &SimPlatter, end: u64) {
+    pub fn opened(&mut self, device: &SimDevice, end: u64) {
         self.reopened();
-        self.found = segments(platter).map(|place| place.segment_id).max().map(|newest| (end, newest));
+        self.found = segments(device).map(|place| place.segment_id).max().map(|newest| (end, newest));
     }
 
     /// Where the oldest segment on the medium begins: everything before it is gone.
-    pub fn oldest(platter: &SimPlatter) -> Option<u64> {
-        segments(platter).map(|place| place.start.0).min()
+    pub fn oldest(device: &SimDevice) -> Option<u64> {
+        segments(device).map(|place| place.start.0).min()
     }
 
     /// Reads up to `end`, the log's [`Wal::durable_end`](crate::Wal::durable_end). Returns true if it crossed
     /// into another segment.
     pub fn follow(
         &mut self,
-        platter: &SimPlatter,
+        device: &SimDevice,
         end: u64,
         record: &mut dyn FnMut(&Record<'_>),
     ) -> Result<bool, Untrue> {
         let mut moved_on = false;
         while self.lsn < end {
-            let mut header = self.read_batch(platter);
+            let mut header = self.read_batch(device);
             if header.is_none() {
-                self.find(platter);
+                self.find(device);
                 moved_on = true;
-                header = self.read_batch(platter);
+                header = self.read_batch(device);
             }
             let Some(header) = header else { return Err(Untrue::NotDurable { at: self.lsn, said: end }) };
             self.judge(&header)?;
@@ -147,11 +147,11 @@ impl DurableLog {
     }
 
     /// The batch at the position, checked; its bytes are in `bytes`.
-    fn read_batch(&mut self, platter: &SimPlatter) -> Option<BatchHeader> {
+    fn read_batch(&mut self, device: &SimDevice) -> Option<BatchHeader> {
         let place = self.place.as_ref()?;
         let offset = BLOCK + Lsn(self.lsn).since(place.start);
         self.bytes.resize(ALIGNMENT, 0);
-        if platter.read_durable(&place.name, offset, &mut self.bytes) < BATCH_HEADER_BYTES {
+        if device.read_durable(&place.name, offset, &mut self.bytes) < BATCH_HEADER_BYTES {
             return None;
         }
         let header = BatchHeader::decode(&self.bytes)?;
@@ -161,24 +161,24 @@ impl DurableLog {
         }
         let len = header.length as usize;
         self.bytes.resize(len.max(ALIGNMENT), 0);
-        let read = platter.read_durable(&place.name, offset, &mut self.bytes);
+        let read = device.read_durable(&place.name, offset, &mut self.bytes);
         (read >= len && header.check(&self.bytes).is_ok()).then_some(header)
     }
 
     /// The segment that has the batch at the position.
-    fn find(&mut self, platter: &SimPlatter) {
+    fn find(&mut self, device: &SimDevice) {
         if self.lsn == 0 {
-            self.lsn = DurableLog::oldest(platter).unwrap_or(0);
+            self.lsn = DurableLog::oldest(device).unwrap_or(0);
         }
-        let candidates = segments(platter).filter(|place| place.start.0 <= self.lsn);
+        let candidates = segments(device).filter(|place| place.start.0 <= self.lsn);
         let mut candidates: Vec<Place> = candidates.collect();
         // Prefer the segment that starts last, and a successor over an empty segment with the same start. A
         // cut-off segment may start later still, but is the right one only if the log is wrong.
         candidates.sort_by_key(|place| (!self.is_cut(place.segment_id), place.start.0, place.segment_id.0));
         while let Some(place) = candidates.pop() {
             self.place = Some(place);
-            if self.read_batch(platter).is_some() {
-                self.chain = self.chain_before(platter);
+            if self.read_batch(device).is_some() {
+                self.chain = self.chain_before(device);
                 return;
             }
         }
@@ -186,13 +186,13 @@ impl DurableLog {
     }
 
     /// The checksum that the next batch must link to, found by reading its segment from the start.
-    fn chain_before(&mut self, platter: &SimPlatter) -> Option<u32> {
+    fn chain_before(&mut self, device: &SimDevice) -> Option<u32> {
         let end = self.lsn;
         let Place { start, crc, .. } = *self.place.as_ref()?;
         self.lsn = start.0;
         let mut chain = Some(crc);
         while self.lsn < end && chain.is_some() {
-            let header = self.read_batch(platter);
+            let header = self.read_batch(device);
             self.lsn += header.map_or(0, |header| header.padded());
             chain = header.map(|header| header.crc);
         }
@@ -203,12 +203,12 @@ impl DurableLog {
 }
 
 /// The segments on the medium.
-fn segments(platter: &SimPlatter) -> impl Iterator<Item = Place> {
+fn segments(device: &SimDevice) -> impl Iterator<Item = Place> {
     let mut block = vec![0; BLOCK as usize];
-    platter.durable_names().into_iter().filter_map(move |name| {
+    device.durable_names().into_iter().filter_map(move |name| {
         let Some(FileName::Segment(segment_id)) = parse_file_name(&name) else { return None };
         block.fill(0);
-        platter.read_durable(&name, 0, &mut block);
+        device.read_durable(&name, 0, &mut block);
         match SegmentHeader::decode(&block) {
             HeaderBlock::Header(header) if header.segment_id == segment_id => {
                 Some(Place { name, start: header.start, segment_id, crc: header.crc })
@@ -251,12 +251,12 @@ mod tests {
     #[test]
     fn reported_durable_data_is_on_medium_across_segments() {
         let mut log = log();
-        let platter = log.disk().platter();
+        let device = log.disk().device();
         let mut follower = DurableLog::default();
         let (mut seen, mut segments) = (Vec::new(), 0);
         for index in 1..=100 {
             append(&mut log, index);
-            let left = follower.follow(&platter, log.durable_end(), &mut |record| {
+            let left = follower.follow(&device, log.durable_end(), &mut |record| {
                 if record.kind == RecordKind::Entry {
                     assert_eq!((record.stream, record.tag, record.payload.len()), (7, 3, 3000));
                     seen.push(record.index);
@@ -272,44 +272,44 @@ mod tests {
     #[test]
     fn false_durability_claim_is_detected() {
         let mut log = log();
-        let platter = log.disk().platter();
+        let device = log.disk().device();
         let mut follower = DurableLog::default();
         append(&mut log, 1);
-        follower.follow(&platter, log.durable_end(), &mut |_| {}).unwrap();
+        follower.follow(&device, log.durable_end(), &mut |_| {}).unwrap();
         let at = log.durable_end();
-        let missing = follower.follow(&platter, at + 4096, &mut |_| {}).unwrap_err();
+        let missing = follower.follow(&device, at + 4096, &mut |_| {}).unwrap_err();
         assert_eq!(missing, Untrue::NotDurable { at, said: at + 4096 });
     }
 
     /// A log of a few entries, read up to its end.
-    fn read_log() -> (SimPlatter, DurableLog, u64) {
+    fn read_log() -> (SimDevice, DurableLog, u64) {
         let mut log = log();
-        let platter = log.disk().platter();
+        let device = log.disk().device();
         let mut follower = DurableLog::default();
         (1..4).for_each(|index| append(&mut log, index));
-        follower.follow(&platter, log.durable_end(), &mut |_| {}).unwrap();
+        follower.follow(&device, log.durable_end(), &mut |_| {}).unwrap();
         let end = log.durable_end();
         (1..4).for_each(|index| append(&mut log, index + 3));
-        (platter, follower, end)
+        (device, follower, end)
     }
 
     #[test]
     fn batch_with_wrong_predecessor_is_detected() {
-        let (platter, mut follower, at) = read_log();
+        let (device, mut follower, at) = read_log();
         let before = follower.chain.unwrap();
         follower.chain = Some(before ^ 1);
-        let broken = follower.clone().follow(&platter, at + 4096, &mut |_| {}).unwrap_err();
+        let broken = follower.clone().follow(&device, at + 4096, &mut |_| {}).unwrap_err();
         assert_eq!(broken, Untrue::Unchained { at, follows: before, before: before ^ 1 });
         follower.reopened();
-        follower.follow(&platter, at + 4096, &mut |_| {}).unwrap();
+        follower.follow(&device, at + 4096, &mut |_| {}).unwrap();
         assert!(follower.chain.is_some_and(|chain| chain != before), "read from the segment's beginning");
     }
 
     #[test]
     fn only_old_segment_data_past_recovered_end_counts_as_cut() {
-        let (platter, mut follower, at) = read_log();
-        follower.opened(&platter, at);
-        follower.find(&platter);
+        let (device, mut follower, at) = read_log();
+        follower.opened(&device, at);
+        follower.find(&device);
         let newest = follower.place.clone().unwrap().segment_id;
         assert!(!follower.is_cut(newest));
         follower.found = Some((at, newest.next()));
@@ -320,12 +320,12 @@ mod tests {
 
     #[test]
     fn resurrected_tail_is_detected() {
-        let (platter, mut follower, at) = read_log();
-        let newest = segments(&platter).map(|place| place.segment_id).max().unwrap();
-        follower.opened(&platter, at);
-        follower.clone().follow(&platter, at + 4096, &mut |_| {}).unwrap();
+        let (device, mut follower, at) = read_log();
+        let newest = segments(&device).map(|place| place.segment_id).max().unwrap();
+        follower.opened(&device, at);
+        follower.clone().follow(&device, at + 4096, &mut |_| {}).unwrap();
         follower.found = Some((at, newest.next()));
-        let broken = follower.follow(&platter, at + 4096, &mut |_| {}).unwrap_err();
+        let broken = follower.follow(&device, at + 4096, &mut |_| {}).unwrap_err();
         assert!(matches!(broken, Untrue::CameBack { at: there, .. } if there == at), "{broken}");
     }
 }

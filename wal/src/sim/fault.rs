@@ -73,9 +73,9 @@ pub enum FaultKind {
     Delay(u64),
     /// The operation skips this many polls. Applies only without a latency.
     Stall(u32),
-    /// A write reports success but reaches neither the cache nor the platter. The old contents remain.
+    /// A write reports success but reaches neither the cache nor the device. The old contents remain.
     Lost,
-    /// Only some sectors of a write reach the platter: sector `n` if bit `n % 64` is set.
+    /// Only some sectors of a write reach the device: sector `n` if bit `n % 64` is set.
     Torn {
         /// The sectors.
         sectors: u64,

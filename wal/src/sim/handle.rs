@@ -4,114 +4,114 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::SimDisk;
+use super::device::{Device, DirChange, SECTOR};
 use super::fault::{Fault, FaultKind, OpKind};
 use super::perform::corrupt;
-use super::platter::{DirChange, Platter, SECTOR};
 use crate::buffer::ALIGNMENT;
 use crate::disk::DiskError;
 
 /// The storage of a simulated disk, which outlives its processes.
 #[derive(Clone)]
-pub struct SimPlatter {
-    pub(super) platter: Rc<RefCell<Platter>>,
+pub struct SimDevice {
+    pub(super) device: Rc<RefCell<Device>>,
 }
 
-impl SimPlatter {
+impl SimDevice {
     /// A new process opens the directory; refused while another has it open.
     pub fn open(&self) -> Result<SimDisk, DiskError> {
-        let platter = self.platter.borrow();
-        if platter.owner.is_some() {
+        let device = self.device.borrow();
+        if device.owner.is_some() {
             let (op, name, errno) = ("lock", "LOCK".to_owned(), libc::EWOULDBLOCK);
             return Err(DiskError { op, name, offset: None, errno });
         }
-        drop(platter);
-        Ok(SimDisk::attach(self.platter.clone()))
+        drop(device);
+        Ok(SimDisk::attach(self.device.clone()))
     }
 
     /// Halts the disk after this many more operations. Later ones fail with ESHUTDOWN, as if the process had
-    /// died. [`SimPlatter::revive`] undoes it.
+    /// died. [`SimDevice::revive`] undoes it.
     pub fn halt_after(&self, operations: u64) {
-        let mut platter = self.platter.borrow_mut();
-        platter.halt_after = Some(platter.performed + operations);
+        let mut device = self.device.borrow_mut();
+        device.halt_after = Some(device.performed + operations);
     }
 
     /// Whether the halt was reached.
     pub fn halted(&self) -> bool {
-        self.platter.borrow().halted()
+        self.device.borrow().halted()
     }
 
     /// Lifts a halt.
     pub fn revive(&self) {
-        self.platter.borrow_mut().halt_after = None;
+        self.device.borrow_mut().halt_after = None;
     }
 
     /// Operations performed so far.
     pub fn performed(&self) -> u64 {
-        self.platter.borrow().performed
+        self.device.borrow().performed
     }
 
     /// Cuts the power while no process has the disk open.
     pub fn power_loss(&self) {
-        self.platter.borrow_mut().power_loss();
+        self.device.borrow_mut().power_loss();
     }
 
     /// Adds a fault.
     pub fn inject(&self, fault: Fault) {
-        self.platter.borrow_mut().injector.faults.push(fault);
+        self.device.borrow_mut().injector.faults.push(fault);
     }
 
     /// Disables randomness. Unless a fault says otherwise, operations run in order and a crash loses
     /// everything that is not durable.
     pub fn calm(&self) {
-        self.platter.borrow_mut().injector.calm = true;
+        self.device.borrow_mut().injector.calm = true;
     }
 
     /// Starts recording every fault that fires and every random decision, as faults.
     pub fn record(&self) {
-        self.platter.borrow_mut().injector.record();
+        self.device.borrow_mut().injector.record();
     }
 
     /// The recording. Inject it into a calm disk at the point where recording began to replay the same
     /// operations exactly.
     pub fn recorded(&self) -> Vec<Fault> {
-        self.platter.borrow().injector.recorded()
+        self.device.borrow().injector.recorded()
     }
 
     /// The injected faults that have fired since the last call, in order, with the kind of operation that
     /// each hit.
     pub fn take_struck(&self) -> Vec<(OpKind, FaultKind)> {
-        self.platter.borrow_mut().injector.take_struck()
+        self.device.borrow_mut().injector.take_struck()
     }
 
     /// Injects a list of faults.
     pub fn inject_all(&self, faults: &[Fault]) {
-        self.platter.borrow_mut().injector.faults.extend_from_slice(faults);
+        self.device.borrow_mut().injector.faults.extend_from_slice(faults);
     }
 
     /// The injected faults, with their remaining counts.
     pub fn faults(&self) -> Vec<Fault> {
-        self.platter.borrow().injector.faults.clone()
+        self.device.borrow().injector.faults.clone()
     }
 
     /// Removes all faults.
     pub fn clear_faults(&self) {
-        self.platter.borrow_mut().injector.faults.clear();
+        self.device.borrow_mut().injector.faults.clear();
     }
 
     /// Changes the size of the disk.
     pub fn set_capacity(&self, bytes: u64) {
-        self.platter.borrow_mut().capacity = bytes;
+        self.device.borrow_mut().capacity = bytes;
     }
 
     /// Names and lengths of all files.
     pub fn list(&self) -> Vec<(String, u64)> {
-        self.platter.borrow().list()
+        self.device.borrow().list()
     }
 
     /// A file's bytes as a reader would see them; `None` if it does not exist.
     pub fn read_file(&self, name: &str) -> Option<Vec<u8>> {
-        let platter = self.platter.borrow();
-        let file = platter.inodes.get(platter.names.get(name)?)?;
+        let device = self.device.borrow();
+        let file = device.inodes.get(device.names.get(name)?)?;
         let mut bytes = vec![0; usize::try_from(file.len).ok()?];
         file.read(0, &mut bytes);
         Some(bytes)
@@ -119,39 +119,39 @@ impl SimPlatter {
 
     /// The file names that are certain to survive a power loss.
     pub fn durable_names(&self) -> Vec<String> {
-        self.platter.borrow().durable_names().cloned().collect()
+        self.device.borrow().durable_names().cloned().collect()
     }
 
     /// Reads a file's durable bytes from `offset`. Returns how many were read, or 0 if its name is not
     /// durable.
     pub fn read_durable(&self, name: &str, offset: u64, out: &mut [u8]) -> usize {
-        self.platter.borrow().read_durable(name, offset, out)
+        self.device.borrow().read_durable(name, offset, out)
     }
 
     /// Removes a file, durably. False if there is no such file.
     pub fn remove(&self, name: &str) -> bool {
-        let mut platter = self.platter.borrow_mut();
-        let known = platter.names.contains_key(name);
-        platter.change(DirChange::Unlink { name: name.to_owned() });
-        platter.sync_dir();
+        let mut device = self.device.borrow_mut();
+        let known = device.names.contains_key(name);
+        device.change(DirChange::Unlink { name: name.to_owned() });
+        device.sync_dir();
         known
     }
 
     /// Replaces bytes of a file, in the cache and on the medium: misdirected writes, stale blocks, garbage.
     /// Bytes beyond its end are dropped. False if there is no such file.
     pub fn overwrite(&self, name: &str, offset: u64, bytes: &[u8]) -> bool {
-        let mut platter = self.platter.borrow_mut();
-        let Some(&inode) = platter.names.get(name) else { return false };
-        let Some(file) = platter.inodes.get_mut(&inode) else { return false };
+        let mut device = self.device.borrow_mut();
+        let Some(&inode) = device.names.get(name) else { return false };
+        let Some(file) = device.inodes.get_mut(&inode) else { return false };
         file.replace(offset, bytes);
         true
     }
 
     /// Durably truncates a file. False if there is no such file.
     pub fn truncate(&self, name: &str, bytes: u64) -> bool {
-        let mut platter = self.platter.borrow_mut();
-        let Some(&inode) = platter.names.get(name) else { return false };
-        let Some(file) = platter.inodes.get_mut(&inode) else { return false };
+        let mut device = self.device.borrow_mut();
+        let Some(&inode) = device.names.get(name) else { return false };
+        let Some(file) = device.inodes.get_mut(&inode) else { return false };
         file.truncate(bytes);
         true
     }
@@ -169,9 +169,9 @@ impl SimPlatter {
     /// Other kinds do nothing.
     pub fn damage(&self, name: &str, offset: u64, what: FaultKind) -> bool {
         if let FaultKind::Errno(errno) = what {
-            let mut platter = self.platter.borrow_mut();
-            let Some(&inode) = platter.names.get(name) else { return false };
-            let Some(file) = platter.inodes.get_mut(&inode).filter(|file| offset < file.len) else {
+            let mut device = self.device.borrow_mut();
+            let Some(&inode) = device.names.get(name) else { return false };
+            let Some(file) = device.inodes.get_mut(&inode).filter(|file| offset < file.len) else {
                 return false;
             };
             file.corrupt(offset, errno);
@@ -195,8 +195,8 @@ impl SimPlatter {
 
     /// Undoes the last write to a block, except for the sectors in `keep`.
     fn revert(&self, name: &str, offset: u64, bytes: &mut [u8], keep: u64) {
-        let platter = self.platter.borrow();
-        let Some(file) = platter.names.get(name).and_then(|inode| platter.inodes.get(inode)) else { return };
+        let device = self.device.borrow();
+        let Some(file) = device.names.get(name).and_then(|inode| device.inodes.get(inode)) else { return };
         let mut before = vec![0; bytes.len()];
         let len = file.read_stale(offset, &mut before);
         let sectors = bytes[..len].chunks_mut(SECTOR).zip(before[..len].chunks(SECTOR));
@@ -206,15 +206,15 @@ impl SimPlatter {
     }
 
     /// Copies the current files to a new, unopened disk, for trying different damage on the same log.
-    pub fn copy(&self, seed: u64) -> SimPlatter {
-        SimPlatter { platter: Rc::new(RefCell::new(self.platter.borrow().copy(seed))) }
+    pub fn copy(&self, seed: u64) -> SimDevice {
+        SimDevice { device: Rc::new(RefCell::new(self.device.borrow().copy(seed))) }
     }
 
     /// Flips bits of one byte, in the cache and on the medium. False if there is no such byte.
     pub fn flip(&self, name: &str, offset: u64, mask: u8) -> bool {
-        let mut platter = self.platter.borrow_mut();
-        let Some(&inode) = platter.names.get(name) else { return false };
-        let Some(file) = platter.inodes.get_mut(&inode) else { return false };
+        let mut device = self.device.borrow_mut();
+        let Some(&inode) = device.names.get(name) else { return false };
+        let Some(file) = device.inodes.get_mut(&inode) else { return false };
         let Some(byte) = file.byte(offset) else { return false };
         file.replace(offset, &[byte ^ mask]);
         true

@@ -1,8 +1,8 @@
 //! Performing one operation of the simulated disk.
 
+use super::device::{Device, DirChange, SECTOR};
 use super::fault::FaultKind;
 use super::injector::Random;
-use super::platter::{DirChange, Platter, SECTOR};
 use super::{Handle, Pending, Request, SimDisk};
 use crate::buffer::{ALIGNMENT, Buffer};
 use crate::disk::{Completion, DiskError, Done, FileId, Op, OpenMode};
@@ -10,9 +10,9 @@ use crate::disk::{Completion, DiskError, Done, FileId, Op, OpenMode};
 impl SimDisk {
     pub(super) fn perform(&mut self, pending: Pending) {
         let alive = {
-            let mut platter = self.platter.borrow_mut();
-            let alive = platter.owner == Some(self.generation) && !platter.halted();
-            platter.performed += u64::from(alive);
+            let mut device = self.device.borrow_mut();
+            let alive = device.owner == Some(self.generation) && !device.halted();
+            device.performed += u64::from(alive);
             alive
         };
         let Pending { token, request, fault, .. } = pending;
@@ -21,7 +21,7 @@ impl SimDisk {
         let (result, buffer) = match request {
             // The process counts as dead. It gets an error, and its write may still land.
             request if !alive => {
-                if self.platter.borrow().owner == Some(self.generation) {
+                if self.device.borrow().owner == Some(self.generation) {
                     self.orphan(&request);
                 }
                 (Err(libc::ESHUTDOWN), copy_buffer(&request))
@@ -38,7 +38,7 @@ impl SimDisk {
         let Request::Op(Op::Write { file, offset, buffer, len, .. }) = request else { return };
         let Some(handle) = self.files.get(&file.0) else { return };
         let bytes = buffer.as_slice()[..*len as usize].to_vec();
-        self.platter.borrow_mut().orphan(handle.inode, *offset, bytes);
+        self.device.borrow_mut().orphan(handle.inode, *offset, bytes);
     }
 
     /// Returns the result or the errno, and the operation's buffer.
@@ -51,61 +51,55 @@ impl SimDisk {
             return (Err(errno), buffer);
         }
         let mut returned = None;
-        let platter_rc = self.platter.clone();
-        let mut platter = platter_rc.borrow_mut();
+        let device_rc = self.device.clone();
+        let mut device = device_rc.borrow_mut();
         let result = match op {
-            Op::Open { name, mode } => self.open(&mut platter, name, mode),
+            Op::Open { name, mode } => self.open(&mut device, name, mode),
             Op::Close { file } => match self.files.remove(&file.0) {
                 Some(_) => Ok(Done::Ok),
                 None => Err(libc::EBADF),
             },
             Op::Write { file, offset, buffer, len, durable } => {
-                let result = self.write(
-                    &mut platter,
-                    file,
-                    offset,
-                    &buffer.as_slice()[..len as usize],
-                    durable,
-                    fault,
-                );
+                let result =
+                    self.write(&mut device, file, offset, &buffer.as_slice()[..len as usize], durable, fault);
                 returned = Some(buffer);
                 result
             }
             Op::Read { file, offset, mut buffer, len } => {
                 let result =
-                    self.read(&platter, file, offset, &mut buffer.as_mut_slice()[..len as usize], fault);
+                    self.read(&device, file, offset, &mut buffer.as_mut_slice()[..len as usize], fault);
                 returned = Some(buffer);
                 result
             }
-            Op::Sync { file } => self.sync(&mut platter, file, fault),
-            Op::Rename { from, to } => self.rename(&mut platter, from, to),
-            Op::Unlink { name } => match platter.names.contains_key(&name) {
+            Op::Sync { file } => self.sync(&mut device, file, fault),
+            Op::Rename { from, to } => self.rename(&mut device, from, to),
+            Op::Unlink { name } => match device.names.contains_key(&name) {
                 true => {
-                    platter.change(DirChange::Unlink { name });
+                    device.change(DirChange::Unlink { name });
                     Ok(Done::Ok)
                 }
                 false => Err(libc::ENOENT),
             },
             Op::SyncDir => {
-                platter.sync_dir();
+                device.sync_dir();
                 Ok(Done::Ok)
             }
-            Op::List => Ok(Done::Listed(platter.list())),
+            Op::List => Ok(Done::Listed(device.list())),
         };
         (result, returned)
     }
 
     /// Like ext4, it keeps what it could allocate before the disk was full.
     fn allocate(&self, file: FileId, offset: u64, len: u64, fault: Option<FaultKind>) -> Result<Done, i32> {
-        let mut platter = self.platter.borrow_mut();
+        let mut device = self.device.borrow_mut();
         let free = match fault {
             Some(FaultKind::Errno(errno) | FaultKind::Torn { errno, .. }) if errno != 0 => return Err(errno),
             Some(FaultKind::Short(bytes)) => u64::from(bytes),
             _ => u64::MAX,
         };
-        let free = free.min(platter.capacity.saturating_sub(platter.used_bytes()));
+        let free = free.min(device.capacity.saturating_sub(device.used_bytes()));
         let handle = self.files.get(&file.0).filter(|handle| handle.writable).ok_or(libc::EBADF)?;
-        let data = platter.inodes.get_mut(&handle.inode).ok_or(libc::EBADF)?;
+        let data = device.inodes.get_mut(&handle.inode).ok_or(libc::EBADF)?;
         if len == 0 {
             return Err(libc::EINVAL);
         }
@@ -114,10 +108,10 @@ impl SimDisk {
         if data.len < end { Err(libc::ENOSPC) } else { Ok(Done::Ok) }
     }
 
-    fn sync(&self, platter: &mut Platter, file: FileId, fault: Option<FaultKind>) -> Result<Done, i32> {
+    fn sync(&self, device: &mut Device, file: FileId, fault: Option<FaultKind>) -> Result<Done, i32> {
         let inode = self.files.get(&file.0).ok_or(libc::EBADF)?.inode;
-        platter.resolve_orphans(inode);
-        let Some(file) = platter.inodes.get_mut(&inode) else { return Ok(Done::Ok) };
+        device.resolve_orphans(inode);
+        let Some(file) = device.inodes.get_mut(&inode) else { return Ok(Done::Ok) };
         if let Some(FaultKind::Forgets(errno)) = fault {
             file.forget();
             return Err(errno);
@@ -126,53 +120,53 @@ impl SimDisk {
         Ok(Done::Ok)
     }
 
-    fn rename(&mut self, platter: &mut Platter, from: String, to: String) -> Result<Done, i32> {
-        if !platter.names.contains_key(&from) {
+    fn rename(&mut self, device: &mut Device, from: String, to: String) -> Result<Done, i32> {
+        if !device.names.contains_key(&from) {
             return Err(libc::ENOENT);
         }
         for handle in self.files.values_mut().filter(|h| h.name == from) {
             handle.name.clone_from(&to);
         }
-        platter.change(DirChange::Rename { from, to });
+        device.change(DirChange::Rename { from, to });
         Ok(Done::Ok)
     }
 
     /// Counts as an operation, so a process can die at this point.
     pub(super) fn exchange_names(&mut self, first: &str, second: &str) -> Result<(), DiskError> {
-        let mut platter = self.platter.borrow_mut();
-        let is_alive = platter.owner == Some(self.generation) && !platter.halted();
-        platter.performed += u64::from(is_alive);
+        let mut device = self.device.borrow_mut();
+        let is_alive = device.owner == Some(self.generation) && !device.halted();
+        device.performed += u64::from(is_alive);
         let errno = match is_alive {
             false => libc::ESHUTDOWN,
-            true if [first, second].iter().any(|name| !platter.names.contains_key(*name)) => libc::ENOENT,
+            true if [first, second].iter().any(|name| !device.names.contains_key(*name)) => libc::ENOENT,
             true => {
-                platter.change(DirChange::Exchange { first: first.to_owned(), second: second.to_owned() });
+                device.change(DirChange::Exchange { first: first.to_owned(), second: second.to_owned() });
                 return Ok(());
             }
         };
         Err(DiskError { op: "exchange", name: format!("{first} with {second}"), offset: None, errno })
     }
 
-    fn open(&mut self, platter: &mut Platter, name: String, mode: OpenMode) -> Result<Done, i32> {
+    fn open(&mut self, device: &mut Device, name: String, mode: OpenMode) -> Result<Done, i32> {
         if name.is_empty() || name.contains('/') || name.contains('\0') {
             return Err(libc::EINVAL);
         }
-        let inode = match (platter.names.get(&name), mode) {
+        let inode = match (device.names.get(&name), mode) {
             (Some(_), OpenMode::CreateNew) => return Err(libc::EEXIST),
             (Some(&inode), _) => inode,
-            (None, OpenMode::CreateNew) => platter.create(&name),
+            (None, OpenMode::CreateNew) => device.create(&name),
             (None, _) => return Err(libc::ENOENT),
         };
         let id = self.next_file;
         self.next_file += 1;
         self.files.insert(id, Handle { inode, name, writable: mode != OpenMode::ReadOnly });
-        let len = platter.inodes.get(&inode).map_or(0, |f| f.len);
+        let len = device.inodes.get(&inode).map_or(0, |f| f.len);
         Ok(Done::Opened { file: FileId(id), len })
     }
 
     fn write(
         &mut self,
-        platter: &mut Platter,
+        device: &mut Device,
         file: FileId,
         offset: u64,
         bytes: &[u8],
@@ -193,8 +187,8 @@ impl SimDisk {
             Some(FaultKind::Lost) => return Ok(Done::Transferred(len as u32)),
             _ => {}
         }
-        let free = platter.capacity.saturating_sub(platter.used_bytes());
-        let Some(data) = platter.inodes.get_mut(&handle.inode) else { return Err(libc::EBADF) };
+        let free = device.capacity.saturating_sub(device.used_bytes());
+        let Some(data) = device.inodes.get_mut(&handle.inode) else { return Err(libc::EBADF) };
         let longer = (offset + len as u64).saturating_sub(data.len);
         if longer > free {
             // A gap between the end of the file and the write also takes space.
@@ -234,14 +228,14 @@ impl SimDisk {
 
     fn read(
         &self,
-        platter: &Platter,
+        device: &Device,
         file: FileId,
         offset: u64,
         out: &mut [u8],
         fault: Option<FaultKind>,
     ) -> Result<Done, i32> {
         let Some(handle) = self.files.get(&file.0) else { return Err(libc::EBADF) };
-        let Some(data) = platter.inodes.get(&handle.inode) else { return Err(libc::EBADF) };
+        let Some(data) = device.inodes.get(&handle.inode) else { return Err(libc::EBADF) };
         if !offset.is_multiple_of(ALIGNMENT as u64) || !out.len().is_multiple_of(ALIGNMENT) {
             return Err(libc::EINVAL);
         }

@@ -6,7 +6,7 @@ pub(crate) mod ordered;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use logdrive_wal::{AppendError, Disk, EntryHeader, Options, Recovery, SimPlatter, StreamId, Wal};
+use logdrive_wal::{AppendError, Disk, EntryHeader, Options, Recovery, SimDevice, StreamId, Wal};
 
 /// Tag, note and payload.
 pub(crate) type Entry = (u64, u64, Vec<u8>);
@@ -163,14 +163,14 @@ impl Told {
 }
 
 /// All files of a directory.
-pub(crate) fn contents(platter: &SimPlatter) -> Vec<(String, Vec<u8>)> {
-    platter.list().into_iter().map(|(name, _)| (name.clone(), platter.read_file(&name).unwrap())).collect()
+pub(crate) fn contents(device: &SimDevice) -> Vec<(String, Vec<u8>)> {
+    device.list().into_iter().map(|(name, _)| (name.clone(), device.read_file(&name).unwrap())).collect()
 }
 
 /// Places of the batches of a log, in order: file, offset, bytes.
-pub(crate) fn batches(platter: &SimPlatter) -> Vec<(String, u64, u32)> {
+pub(crate) fn batches(device: &SimDevice) -> Vec<(String, u64, u32)> {
     let mut found = Vec::new();
-    for (name, bytes) in contents(platter).into_iter().filter(|(name, _)| name.ends_with(".seg")) {
+    for (name, bytes) in contents(device).into_iter().filter(|(name, _)| name.ends_with(".seg")) {
         let number = u64::from_str_radix(&name[4..20], 16).unwrap();
         for offset in (4096..bytes.len()).step_by(4096) {
             let word =

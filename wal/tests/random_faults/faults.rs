@@ -1,6 +1,6 @@
 //! Random faults of operations, and random damage to stored blocks.
 
-use logdrive_wal::{Fault, FaultKind, OpKind, SimPlatter};
+use logdrive_wal::{Fault, FaultKind, OpKind, SimDevice};
 
 use super::model::STATE_PREFIX;
 use crate::common::random;
@@ -55,12 +55,12 @@ pub(super) struct Targets {
 }
 
 impl Targets {
-    pub(super) fn find(platter: &SimPlatter, attested: u64) -> Targets {
+    pub(super) fn find(device: &SimDevice, attested: u64) -> Targets {
         let mut metadata = vec![("wal.marks".to_owned(), 0), ("wal.marks".to_owned(), 64 << 10)];
         let (mut batches, mut states) = (Vec::new(), Vec::new());
-        for (name, _) in platter.list().into_iter().filter(|(name, _)| name.ends_with(".seg")) {
+        for (name, _) in device.list().into_iter().filter(|(name, _)| name.ends_with(".seg")) {
             let id = u64::from_str_radix(&name[4..20], 16).unwrap();
-            let bytes = platter.read_file(&name).unwrap();
+            let bytes = device.read_file(&name).unwrap();
             for (offset, block) in (0..).step_by(BLOCK).zip(bytes.chunks(BLOCK)) {
                 let word = |at: usize| u64::from_le_bytes(block[at..at + 8].try_into().unwrap());
                 let is_attested = |id_at, position_at| word(id_at) == id && word(position_at) < attested;
@@ -112,31 +112,31 @@ pub(super) struct BadBlock {
     damaged: Vec<u8>,
 }
 
-fn read(platter: &SimPlatter, (name, offset): &Block) -> Vec<u8> {
+fn read(device: &SimDevice, (name, offset): &Block) -> Vec<u8> {
     let mut bytes = vec![0; BLOCK];
-    platter.read_durable(name, *offset, &mut bytes);
+    device.read_durable(name, *offset, &mut bytes);
     bytes
 }
 
 impl BadBlock {
-    pub(super) fn inject(dice: &mut Dice, platter: &SimPlatter, block: Block) -> BadBlock {
+    pub(super) fn inject(dice: &mut Dice, device: &SimDevice, block: Block) -> BadBlock {
         let flip = FaultKind::Flip { at: 12 + dice.below(500) as u32, mask: 1 << dice.below(8) };
         let garbage = FaultKind::Garbage { sector: 0, seed: dice.below(1 << 30) as u32 };
         // Without a header or a batch, nothing shows that a file is a segment (FORMAT.md).
         let is_bare = block.1 == 0
             && block.0.ends_with(".seg")
-            && read(platter, &(block.0.clone(), BLOCK as u64)) == [0; BLOCK];
+            && read(device, &(block.0.clone(), BLOCK as u64)) == [0; BLOCK];
         let garbage = if is_bare { flip } else { garbage };
         let what = dice.pick(&[flip, garbage, FaultKind::Lost, FaultKind::Errno(libc::EIO)]);
-        let intact = read(platter, &block);
-        platter.damage(&block.0, block.1, what);
-        BadBlock { damaged: read(platter, &block), intact, block }
+        let intact = read(device, &block);
+        device.damage(&block.0, block.1, what);
+        BadBlock { damaged: read(device, &block), intact, block }
     }
 
     /// The fault was transient: the old bytes return, unless the block has been written since.
-    pub(super) fn restore(&self, platter: &SimPlatter) {
-        if self.intact != self.damaged && read(platter, &self.block) == self.damaged {
-            platter.overwrite(&self.block.0, self.block.1, &self.intact);
+    pub(super) fn restore(&self, device: &SimDevice) {
+        if self.intact != self.damaged && read(device, &self.block) == self.damaged {
+            device.overwrite(&self.block.0, self.block.1, &self.intact);
         }
     }
 }

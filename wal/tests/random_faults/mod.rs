@@ -16,7 +16,7 @@ mod model;
 
 use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{
-    AppendError, Fault, FaultKind, Health, OpKind, OpenError, Options, SimDisk, SimOptions, SimPlatter,
+    AppendError, Fault, FaultKind, Health, OpKind, OpenError, Options, SimDevice, SimDisk, SimOptions,
     StreamId, Ticket, Wal,
 };
 
@@ -65,7 +65,7 @@ const APPEND_ONLY: &[(Action, [usize; 3])] = WEIGHTS.split_at(9).0;
 
 struct Run {
     dice: Dice,
-    platter: SimPlatter,
+    device: SimDevice,
     options: Options,
     model: Model,
     streams: Vec<u64>,
@@ -114,7 +114,7 @@ impl Run {
         // Many streams with wide ids make directories, and so marks and seals, long enough to tear.
         let streams = (0..dice.pick(&[4, 60u64])).map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15) + BULK);
         Run {
-            platter: SimDisk::new(SimOptions { seed, ..SimOptions::default() }).platter(),
+            device: SimDisk::new(SimOptions { seed, ..SimOptions::default() }).device(),
             options,
             model: Model::default(),
             streams: streams.collect(),
@@ -147,10 +147,10 @@ impl Run {
             }
             self.stop(wal);
             if self.dice.one_in(2) {
-                self.platter.clear_faults();
+                self.device.clear_faults();
             }
             match &self.bad_block {
-                Some(block) if self.dice.one_in(3) => block.restore(&self.platter),
+                Some(block) if self.dice.one_in(3) => block.restore(&self.device),
                 Some(_) => {}
                 None => {
                     self.check_damaged_copies();
@@ -163,19 +163,19 @@ impl Run {
                 }
             }
         }
-        self.platter.clear_faults();
+        self.device.clear_faults();
         let wal = self.start();
         self.check_progress(wal);
     }
 
-    fn open(&self, platter: &SimPlatter) -> Result<(Log, Told), OpenError> {
+    fn open(&self, device: &SimDevice) -> Result<(Log, Told), OpenError> {
         let mut recovered = Told::default();
-        let wal = Wal::open(platter.open().unwrap(), self.options.clone(), self.now, &mut recovered)?;
+        let wal = Wal::open(device.open().unwrap(), self.options.clone(), self.now, &mut recovered)?;
         Ok((wal, recovered))
     }
 
     fn start(&mut self) -> Log {
-        let (mut wal, recovered) = self.open(&self.platter).expect("the log does not open");
+        let (mut wal, recovered) = self.open(&self.device).expect("the log does not open");
         if self.bad_block.is_none() {
             let damage = &wal.recovered().damage;
             assert!(damage.is_empty() && recovered.is_calm(), "false damage at open: {damage:?}");
@@ -212,7 +212,7 @@ impl Run {
                 // The worst power loss: every write in flight lands, and each of its blocks is torn.
                 let torn = FaultKind::Keeps { sectors: self.dice.pick(&[0x01, 0x55, 0xfd, 0xfe]) };
                 for (on, what) in [(OpKind::Orphan, FaultKind::Lands(0)), (OpKind::CachedBlock, torn)] {
-                    self.platter.inject(Fault { times: u32::MAX, ..Fault::next(on, what) });
+                    self.device.inject(Fault { times: u32::MAX, ..Fault::next(on, what) });
                 }
                 wal.into_disk().power_loss().clear_faults();
             }
@@ -350,26 +350,26 @@ impl Run {
 
     fn fill_disk(&mut self) {
         let files = self.dice.pick(&["", ".seg", ".marks", ".marks"]);
-        self.platter.inject(full_disk(&mut self.dice, files));
+        self.device.inject(full_disk(&mut self.dice, files));
     }
 
     fn maybe_damage(&mut self) {
         if self.damages_disk && self.bad_block.is_none() && self.attested > 0 && self.dice.one_in(2) {
-            let block = Targets::find(&self.platter, self.attested).pick(&mut self.dice);
+            let block = Targets::find(&self.device, self.attested).pick(&mut self.dice);
             if self.dice.one_in(2) {
-                self.platter.inject(full_disk(&mut self.dice, &block.0));
+                self.device.inject(full_disk(&mut self.dice, &block.0));
             }
-            self.bad_block = Some(BadBlock::inject(&mut self.dice, &self.platter, block));
+            self.bad_block = Some(BadBlock::inject(&mut self.dice, &self.device, block));
         }
     }
 
     /// Opens one copy of the disk with a damaged block, and another with several.
     fn check_damaged_copies(&mut self) {
-        let targets = Targets::find(&self.platter, self.attested);
+        let targets = Targets::find(&self.device, self.attested);
         if targets.batches.is_empty() {
             return;
         }
-        let (copy, block) = (self.platter.copy(self.now), targets.pick(&mut self.dice));
+        let (copy, block) = (self.device.copy(self.now), targets.pick(&mut self.dice));
         BadBlock::inject(&mut self.dice, &copy, block);
         let (mut wal, recovered) = self.open(&copy).expect("the log does not open with one damaged block");
         self.model.check_no_silent_loss(&mut wal, &recovered);
@@ -377,7 +377,7 @@ impl Run {
         let log_start = wal.durable_end().saturating_sub(wal.recovered().bytes + damaged);
         self.model.check_old_states(&recovered, log_start);
 
-        let copy = self.platter.copy(self.now);
+        let copy = self.device.copy(self.now);
         for _ in 0..2 + self.dice.below(4) {
             let block = targets.pick_batch(&mut self.dice);
             BadBlock::inject(&mut self.dice, &copy, block);
@@ -390,7 +390,7 @@ impl Run {
 
     /// If an open succeeds despite bad reads, the next open must return the same data.
     fn check_bad_reads(&mut self) {
-        let copy = self.platter.copy(self.now);
+        let copy = self.device.copy(self.now);
         copy.inject(bad_reads(&mut self.dice));
         let Ok((wal, first)) = self.open(&copy) else { return };
         let saw_damage = !wal.recovered().damage.is_empty() || !first.is_calm();
@@ -403,7 +403,7 @@ impl Run {
 
     /// Damages one block of a running copy, on a nearly full disk, and lets the scrubber deal with it.
     fn check_scrubber(&mut self) {
-        let copy = self.platter.copy(self.now);
+        let copy = self.device.copy(self.now);
         let (mut wal, _) = self.open(&copy).expect("the log does not open");
         let block = Targets::find(&copy, self.attested).pick(&mut self.dice);
         copy.inject(full_disk(&mut self.dice, &block.0));

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use logdrive::api::{Error, GroupOperation};
 use logdrive::kv::slots::initial_slots;
-use logdrive::node::LEVEL_WITH_LIMITS;
+use logdrive::levels;
 use logdrive_shard::{GroupId, Moment};
 
 use crate::CATALOG_GROUPS;
@@ -155,7 +155,7 @@ impl Agent {
 
     /// Sets the feature level. From level 6 on, splits wait for their turn, and stalled operations show their reasons and end.
     pub fn set_level(&mut self, level: u16) {
-        if !self.has_limits && level >= LEVEL_WITH_LIMITS {
+        if !self.has_limits && level >= levels::KEY_RANGES {
             (self.has_limits, self.published, self.due) = (true, None, Moment(0));
         }
     }

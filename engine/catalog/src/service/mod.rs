@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use logdrive::api::{Error, GroupOperation, ReadPolicy};
-use logdrive::node::LEVEL_WITH_LIMITS;
+use logdrive::levels;
 use logdrive::runtime::{CoreClient, Service};
 use logdrive_shard::{GroupId, NodeId};
 
@@ -82,9 +82,9 @@ impl CatalogService {
     /// Proposes a command, and returns the [`Reply`](crate::Reply) in JSON. Fails with `NotLeader` unless this node leads the catalog.
     pub async fn submit(&self, client: &CoreClient, command: &Command) -> Result<Vec<u8>, Error> {
         if matches!(command, Command::Request(request) if request.needs_level_6())
-            && client.level() < LEVEL_WITH_LIMITS
+            && client.level() < levels::KEY_RANGES
         {
-            return Err(Error::NeedsLevel { level: LEVEL_WITH_LIMITS });
+            return Err(Error::NeedsLevel { level: levels::KEY_RANGES });
         }
         let group = self.led_group(client)?;
         ask(client, |port| port.propose(0, group, &command.encode())).await

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use logdrive::api::{Error, GroupEvent};
-use logdrive::node::LEVEL_WITH_LIMITS;
+use logdrive::levels;
 use logdrive::runtime::{CoreClient, GroupEvents};
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 
@@ -70,7 +70,7 @@ pub(super) async fn run(shared: Arc<Shared>, client: CoreClient) {
         return;
     }
 
-    let level = if shared.options.has_keys { LEVEL_WITH_LIMITS } else { LEVEL_WITH_CATALOG };
+    let level = if shared.options.has_keys { levels::KEY_RANGES } else { LEVEL_WITH_CATALOG };
     while client.level() < level && !client.is_stopping() {
         client.sleep_coarse(PAUSE).await;
     }
@@ -106,7 +106,7 @@ pub(super) async fn run(shared: Arc<Shared>, client: CoreClient) {
         runner.collect();
         runner.watch_nodes();
         runner.watch_catalog().await;
-        let plans = runner.shared.options.patience().is_some() && runner.client.level() >= LEVEL_WITH_LIMITS;
+        let plans = runner.shared.options.patience().is_some() && runner.client.level() >= levels::KEY_RANGES;
         has_work = (runner.reports() || plans) && runner.ranges.poll(&mut runner.agent);
         runner.act();
     }
@@ -116,12 +116,12 @@ impl Runner {
     /// Whether leaders report to the catalog themselves.
     fn reports(&self) -> bool {
         let options = &self.shared.options;
-        (options.has_keys || options.policy.is_some()) && self.client.level() >= LEVEL_WITH_LIMITS
+        (options.has_keys || options.policy.is_some()) && self.client.level() >= levels::KEY_RANGES
     }
 
     /// A bulletin that comes in pieces should not take a long round for each.
     async fn pause(&mut self, mut time: Duration) {
-        while time >= 2 * PAUSE && self.client.level() >= LEVEL_WITH_LIMITS {
+        while time >= 2 * PAUSE && self.client.level() >= levels::KEY_RANGES {
             self.client.sleep(PAUSE).await;
             time -= PAUSE;
             self.watch_bulletins();
@@ -287,7 +287,7 @@ impl Runner {
         let (mut changed, mut is_whole) = (BTreeMap::new(), false);
         let bytes = loop {
             let query = match self.client.level() {
-                ..LEVEL_WITH_LIMITS => Vec::new(),
+                ..levels::KEY_RANGES => Vec::new(),
                 _ if has_keys => Query::Excerpt.encode(),
                 _ => Query::Changes(position).encode(),
             };

@@ -9,6 +9,7 @@
 use super::read_context::ReadContext;
 use super::reply::{Failure, Reply};
 use super::table::Table;
+use logdrive_api::levels;
 
 mod bit_fields;
 mod bits;
@@ -209,7 +210,7 @@ impl Operation {
 
     /// The feature level from which all nodes know it.
     pub const fn level(self) -> u16 {
-        if self as u8 <= Operation::ZInterCard as u8 { 3 } else { logdrive_api::LEVEL_WITH_LIMITS }
+        if self as u8 <= Operation::ZInterCard as u8 { 3 } else { levels::STREAMS }
     }
 
     /// Whether its cost may far exceed the size of its arguments.

@@ -20,7 +20,8 @@ mod working_set;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-use logdrive_api::{ApplyEntry, DiskResult, LEVEL_WITH_LIMITS, RecordWrite, Replies};
+use logdrive_api::levels;
+use logdrive_api::{ApplyEntry, DiskResult, RecordWrite, Replies};
 use logdrive_shard::GroupId;
 
 use self::layout::Summary;
@@ -132,7 +133,7 @@ impl StoredGroup {
 
     /// Sets the feature level. From level 6, collections are stored as trees, of which a command reads only what it touches.
     pub fn set_level(&mut self, level: u16) {
-        self.writes_trees = level >= LEVEL_WITH_LIMITS;
+        self.writes_trees = level >= levels::COLLECTION_TREES;
     }
 
     /// Stages consecutive entries, and pushes a reply for each.

@@ -1,8 +1,8 @@
 //! Types that several parts of the core share. Nothing here depends on the rest of the core.
 
-pub(super) mod arrears;
 pub(super) mod board;
 pub(super) mod buggify;
+pub(super) mod catch_up_memory;
 pub(super) mod counters;
 pub(super) mod digest;
 pub(super) mod erased_machine;

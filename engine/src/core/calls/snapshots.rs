@@ -77,7 +77,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub fn snapshot_status(&self, slot: Slot) -> SnapshotStatus {
         snapshot_status(
             &self.host.rafts,
-            &self.host.parts.hindrances,
+            &self.host.parts.problems,
             &self.states.snapshots,
             self.host.parts.now,
             slot,

@@ -3,7 +3,7 @@
 pub(super) mod balancer;
 pub(super) mod elections;
 pub(super) mod eligibility;
-pub(super) mod hindrances;
+pub(super) mod problems;
 pub(super) mod procedures;
 pub(super) mod slowness;
 pub(super) mod terms;

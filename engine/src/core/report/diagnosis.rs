@@ -4,7 +4,7 @@ use logdrive_shard::{Group, Moment, NodeId};
 
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
-use crate::core::leadership::hindrances::Hindrances;
+use crate::core::leadership::problems::StateProblems;
 use crate::core::parts::Parts;
 use crate::core::peers::Peers;
 use crate::core::peers::procedures::pulses::hears;
@@ -67,8 +67,7 @@ fn compaction_blocker(parts: &Parts, rafts: &[Group], snapshots: &Snapshots, slo
             nodes.join(" or ")
         ));
     }
-    if let Some(failure) = snapshot_status(rafts, &parts.hindrances, snapshots, parts.now, Slot(slot)).failure
-    {
+    if let Some(failure) = snapshot_status(rafts, &parts.problems, snapshots, parts.now, Slot(slot)).failure {
         return Some(format!("and its snapshots fail: {failure}"));
     }
     if parts.settings.snapshots.are_on_order_only() {
@@ -95,13 +94,13 @@ fn missing_for_quorum(rafts: &[Group], peers: &Peers, me: NodeId, now: Moment, s
 pub(super) fn snapshots_failing(
     rafts: &[Group],
     groups: &Groups,
-    hindrances: &Hindrances,
+    problems: &StateProblems,
     snapshots: &Snapshots,
     now: Moment,
 ) -> Option<String> {
-    let mut failing = (0..rafts.len() as u32).filter(|slot| hindrances.has_snapshot_failed(*slot));
+    let mut failing = (0..rafts.len() as u32).filter(|slot| problems.has_snapshot_failed(*slot));
     let first = failing.next()?;
-    let why = snapshot_status(rafts, hindrances, snapshots, now, Slot(first)).failure?;
+    let why = snapshot_status(rafts, problems, snapshots, now, Slot(first)).failure?;
     let group = groups.id(first);
     Some(match failing.count() {
         0 => format!("of group {group}: {why}"),

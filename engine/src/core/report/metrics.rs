@@ -182,7 +182,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             links: links.collect(),
             shortage: host.parts.shortage,
             durable_writes: *host.parts.log.wal().write_latency(),
-            oldest_write: (host.parts.hindrances.hung_sync.into_iter())
+            oldest_write: (host.parts.problems.hung_sync.into_iter())
                 .chain(wal.oldest_write_nanos().map(Moment))
                 .min()
                 .map_or(Duration::ZERO, |at| now.since(at)),

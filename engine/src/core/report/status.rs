@@ -75,7 +75,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             sessions: states.sessions.open(slot.0) as u32,
             snapshot: snapshot_status(
                 &host.rafts,
-                &host.parts.hindrances,
+                &host.parts.problems,
                 &states.snapshots,
                 host.parts.now,
                 slot,
@@ -314,7 +314,7 @@ pub(super) fn health_without_groups(
     snapshots: &Snapshots,
 ) -> CoreHealth {
     let counters = &parts.counters;
-    let (store_damaged, groups) = damaged_in_store(&parts.groups, &parts.hindrances);
+    let (store_damaged, groups) = damaged_in_store(&parts.groups, &parts.problems);
     CoreHealth {
         store_damaged,
         store_damaged_groups: groups.iter().map(|group| group.0).collect(),
@@ -331,7 +331,7 @@ pub(super) fn health_without_groups(
         slow: parts.slowness.verdict(),
         stopped: parts.stops.count(),
         stopped_at: parts.stops.failures().take(STOPPED_LISTED_MAX).map(ToString::to_string).collect(),
-        snapshots_failing: snapshots_failing(rafts, &parts.groups, &parts.hindrances, snapshots, parts.now),
+        snapshots_failing: snapshots_failing(rafts, &parts.groups, &parts.problems, snapshots, parts.now),
         clock: clock_status(clocks, parts.now),
     }
 }
@@ -376,7 +376,7 @@ pub(super) fn count_roles(
 pub(super) fn is_damaged(parts: &Parts, group: &Group, slot: u32) -> bool {
     (group.lost().is_any() && !group.membership().is_empty() && !group.is_fenced())
         || parts.repairs.is_damaged(slot)
-        || parts.hindrances.is_store_damaged(slot)
+        || parts.problems.is_store_damaged(slot)
 }
 
 /// Whether a replica is no member only because it lost its configuration with its snapshot. A member that was removed before

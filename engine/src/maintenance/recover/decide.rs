@@ -114,9 +114,9 @@ pub(super) fn decide<'a>(
         let chosen = choose(key.0, survivors);
         // A leader still has its majority, so force would not help.
         let leader =
-            survivors.iter().find(|survivor| survivor.report.leads && survivor.report.hindrance.is_some());
+            survivors.iter().find(|survivor| survivor.report.leads && survivor.report.problem.is_some());
         if let Some((node, Some(why))) =
-            leader.or(chosen).map(|best| (best.node(), best.report.hindrance.clone()))
+            leader.or(chosen).map(|best| (best.node(), best.report.problem.clone()))
         {
             decision.plan.hindered.push(HinderedGroup { group: key.0, node, why });
             continue;
@@ -181,7 +181,7 @@ fn choose(group: GroupId, survivors: &[Survivor]) -> Option<&Survivor> {
         // Equal logs take turns, so that no node has to send all snapshots.
         let turn = (group.0 + u64::from(survivor.node().0)) % survivors.len() as u64;
         let is_voter = survivor.membership.is_voter(survivor.node());
-        (reach, survivor.last(), survivor.report.hindrance.is_none(), is_voter, turn)
+        (reach, survivor.last(), survivor.report.problem.is_none(), is_voter, turn)
     };
     survivors.iter().filter(|survivor| survivor.has_state()).max_by_key(rank)
 }

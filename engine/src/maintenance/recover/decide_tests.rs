@@ -68,7 +68,7 @@ fn uncommitted_tail_is_kept() {
 #[test]
 fn hindered_survivor_yields_only_to_an_equal_one_or_on_request() {
     let mut best = survivor(1, &[(2, 9)], None);
-    best.report.hindrance = Some("its store is damaged".into());
+    best.report.problem = Some("its store is damaged".into());
     assert_eq!(plan_one(vec![best.clone(), survivor(2, &[(2, 9)], None)]).node, NodeId(2));
     let groups = || vec![((PARENT, Vec::new()), vec![best.clone(), survivor(2, &[(2, 5)], None)])];
     let mut options = RecoverOptions::new(&[]);

@@ -260,8 +260,8 @@ impl<'a> Run<'a> {
                     }
                 }
             }
-            // A failed snapshot pauses the others on its core, so those may wait without a hindrance of their own.
-            let why = busy.iter().find_map(|(_, survivor)| survivor.report.hindrance.clone());
+            // A failed snapshot pauses the others on its core, so those may wait without a problem of their own.
+            let why = busy.iter().find_map(|(_, survivor)| survivor.report.problem.clone());
             if why.is_none() || std::mem::replace(&mut busy_before, busy.len()) != busy.len() {
                 unhindered_at = now;
             }
@@ -280,8 +280,8 @@ impl<'a> Run<'a> {
             }
             if !is_waiting || now.since(progress_at) >= self.election * ELECTIONS_AWAITED {
                 let unfinished = census.groups.values_mut().flatten().filter(|survivor| survivor.is_busy());
-                for survivor in unfinished.filter(|survivor| survivor.report.hindrance.is_none()) {
-                    survivor.report.hindrance =
+                for survivor in unfinished.filter(|survivor| survivor.report.problem.is_none()) {
+                    survivor.report.problem =
                         why.as_ref().map(|why| format!("it waits for another group: {why}"));
                 }
                 return Ok(census);

@@ -125,7 +125,7 @@ impl Census {
     pub(super) fn give_up(&mut self, is_given_up: impl Fn(&GroupKey) -> bool) {
         let groups = self.groups.iter_mut().filter(|(key, _)| is_given_up(key));
         for survivor in groups.flat_map(|(_, survivors)| survivors) {
-            if survivor.has_state() && survivor.report.hindrance.take().is_some() {
+            if survivor.has_state() && survivor.report.problem.take().is_some() {
                 survivor.given_up = Some(survivor.commit().index);
                 (survivor.report.terms, survivor.report.committed_membership) = (Vec::new(), 0);
                 survivor.membership = Membership::default();

@@ -8,9 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use logdrive_shard::{GroupId, Random};
-use logdrive_wal::{
-    Buffer, Buggify, Completion, Disk, DiskError, Op, SimDisk, SimOptions, SimPlatter, Token,
-};
+use logdrive_wal::{Buffer, Buggify, Completion, Disk, DiskError, Op, SimDevice, SimDisk, SimOptions, Token};
 
 use super::volume::Volume;
 use crate::api::{ApplyEntry, DiskMachine, DiskResult, RecordWrite, Replies, SnapshotStream};
@@ -37,10 +35,10 @@ impl Steps {
     }
 }
 
-type Tree = BTreeMap<PathBuf, SimPlatter>;
+type Tree = BTreeMap<PathBuf, SimDevice>;
 
 enum Change {
-    Create(PathBuf, SimPlatter),
+    Create(PathBuf, SimDevice),
     Remove(PathBuf),
     Rename(PathBuf, PathBuf),
 }
@@ -48,11 +46,11 @@ enum Change {
 impl Change {
     fn apply(&self, tree: &mut Tree) {
         match self {
-            Change::Create(dir, platter) => _ = tree.insert(dir.clone(), platter.clone()),
+            Change::Create(dir, device) => _ = tree.insert(dir.clone(), device.clone()),
             Change::Remove(dir) => tree.retain(|path, _| !path.starts_with(dir)),
             Change::Rename(from, to) => {
                 let moved = tree.remove(from);
-                tree.extend(moved.map(|platter| (to.clone(), platter)));
+                tree.extend(moved.map(|device| (to.clone(), device)));
             }
         }
     }
@@ -100,12 +98,12 @@ impl SimVolume {
         panic.is::<Crash>()
     }
 
-    pub(super) fn platter(&self, dir: &Path) -> SimPlatter {
+    pub(super) fn device(&self, dir: &Path) -> SimDevice {
         self.tree.borrow().get(dir).unwrap_or_else(|| panic!("{} is missing", dir.display())).clone()
     }
 
     pub(super) fn set_capacity(&self, bytes: u64) {
-        self.tree.borrow().values().for_each(|platter| platter.set_capacity(bytes));
+        self.tree.borrow().values().for_each(|device| device.set_capacity(bytes));
     }
 
     pub(super) fn set_capacity_of_new(&self, bytes: u64) {
@@ -119,7 +117,7 @@ impl SimVolume {
         let parents = durable.clone();
         durable
             .retain(|dir, _| dir.parent().is_some_and(|it| it == Path::new("/") || parents.contains_key(it)));
-        durable.values().for_each(SimPlatter::power_loss);
+        durable.values().for_each(SimDevice::power_loss);
         self.tree.replace(durable.clone());
     }
 
@@ -135,7 +133,7 @@ impl Volume for SimVolume {
     type Disk = MortalDisk;
 
     fn open(&self, dir: &Path) -> Result<MortalDisk, CoresError> {
-        Ok(MortalDisk(self.platter(dir).open().unwrap(), self.steps.clone()))
+        Ok(MortalDisk(self.device(dir).open().unwrap(), self.steps.clone()))
     }
 
     fn list(&self, dir: &Path) -> Result<Vec<String>, CoresError> {
@@ -154,17 +152,17 @@ impl Volume for SimVolume {
             seed: self.random.borrow_mut().next_u64(),
             capacity_bytes: self.capacity_of_new.get(),
         };
-        self.change(Change::Create(dir.to_owned(), SimDisk::new(options).platter()))
+        self.change(Change::Create(dir.to_owned(), SimDisk::new(options).device()))
     }
 
     fn remove(&self, dir: &Path) -> Result<(), CoresError> {
         self.list(dir)?.iter().try_for_each(|name| self.remove(&dir.join(name)))?;
-        let platter = self.tree.borrow().get(dir).cloned();
-        for (platter, (name, _)) in
-            platter.iter().flat_map(|it| it.list().into_iter().map(move |file| (it, file)))
+        let device = self.tree.borrow().get(dir).cloned();
+        for (device, (name, _)) in
+            device.iter().flat_map(|it| it.list().into_iter().map(move |file| (it, file)))
         {
             self.steps.take();
-            platter.remove(&name);
+            device.remove(&name);
         }
         self.change(Change::Remove(dir.to_owned()))
     }

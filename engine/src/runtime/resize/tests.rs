@@ -154,7 +154,7 @@ impl Node {
     }
 
     fn wal(&self, core: u16) -> Wal<SimDisk> {
-        let disk = self.volume.platter(&dirs_of_core(Path::new("/node"), core).log).open().unwrap();
+        let disk = self.volume.device(&dirs_of_core(Path::new("/node"), core).log).open().unwrap();
         Wal::open(disk, settings(1).core.wal, 1, &mut Model::default()).unwrap()
     }
 
@@ -327,12 +327,12 @@ fn damage_is_refused_until_it_is_repaired() {
         flush(&mut wal);
     }
     wal.close(1).unwrap();
-    let platter = node.volume.platter(Path::new("/node/core-0"));
-    for (name, _) in platter.list() {
+    let device = node.volume.device(Path::new("/node/core-0"));
+    for (name, _) in device.list() {
         if let Some(at) =
-            platter.read_file(&name).unwrap().windows(2_000).position(|bytes| bytes == entries[0].1)
+            device.read_file(&name).unwrap().windows(2_000).position(|bytes| bytes == entries[0].1)
         {
-            assert!(platter.damage(&name, at as u64 / 4096 * 4096, FaultKind::Lost));
+            assert!(device.damage(&name, at as u64 / 4096 * 4096, FaultKind::Lost));
         }
     }
     assert!(matches!(node.refusal(&settings(2)), CoresError::Damaged { .. }));

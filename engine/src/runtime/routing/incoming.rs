@@ -10,6 +10,7 @@ use logdrive_shard::NodeId;
 use super::channel::{Ended, Outbox, PULSE_INTERVAL, read_from};
 use super::local::Local;
 use crate::api::{Action, Error};
+use crate::levels;
 use crate::runtime::cluster::handshake::{admit_peer, send_greeting};
 use crate::runtime::executor::{clock, sleep};
 use crate::runtime::identity::authenticator::{Authenticator, Permit};
@@ -101,9 +102,7 @@ impl Incoming {
     fn known_to_peers(&self, error: Error) -> Error {
         let level = self.task.base.node.level.load(std::sync::atomic::Ordering::Acquire);
         match error {
-            Error::NoRoom { .. } if level < crate::node::LEVEL_WITH_LIMITS => {
-                Error::OutOfSpace { used: 0, budget: u64::MAX }
-            }
+            Error::NoRoom { .. } if level < levels::ROOM => Error::OutOfSpace { used: 0, budget: u64::MAX },
             error => error,
         }
     }

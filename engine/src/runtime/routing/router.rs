@@ -15,8 +15,8 @@ use super::pending::Outcome;
 use super::route::{Route, Step, View};
 use super::{courier, incoming};
 use crate::api::{Action, Answer, CallError, Error};
+use crate::levels;
 use crate::mesh::Kind;
-use crate::node::LEVEL_WITH_LIMITS;
 use crate::runtime::executor::reply::ReplySender;
 use crate::runtime::executor::{clock, sleep};
 use crate::runtime::identity::authenticator::{Authenticator, Permit};
@@ -125,8 +125,8 @@ impl Router {
             call.route.on_sent();
             return self.local().execute(group, action, &call.payload).await;
         }
-        if action.is_new() && self.task.level.get() < LEVEL_WITH_LIMITS {
-            return Err(Error::NeedsLevel { level: LEVEL_WITH_LIMITS });
+        if action.is_new() && self.task.level.get() < levels::FORWARDED_ACTIONS {
+            return Err(Error::NeedsLevel { level: levels::FORWARDED_ACTIONS });
         }
         let outgoing = self.outgoing(node).ok_or(Error::NoSuchGroup)?;
         outgoing.ready().await?;

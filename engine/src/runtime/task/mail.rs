@@ -10,7 +10,7 @@ use std::time::Duration;
 use logdrive_shard::NodeId;
 
 use crate::api::{Busy, Error};
-use crate::node::LEVEL_WITH_LIMITS;
+use crate::levels;
 use crate::runtime::executor::notify::Notify;
 use crate::runtime::shared::node::{Node, count};
 use crate::runtime::shared::peer::Peer;
@@ -67,8 +67,8 @@ pub(crate) struct Mail {
 
 impl Mail {
     pub(crate) fn send(&self, node: &Node, to: NodeId, topic: u32, payload: &[u8]) -> Result<(), Error> {
-        if node.level.load(Ordering::Acquire) < LEVEL_WITH_LIMITS {
-            return Err(Error::NeedsLevel { level: LEVEL_WITH_LIMITS });
+        if node.level.load(Ordering::Acquire) < levels::MAIL {
+            return Err(Error::NeedsLevel { level: levels::MAIL });
         }
         if payload.len() > REPLY_BYTES_MAX {
             return Err(Error::PayloadTooLarge {

@@ -65,7 +65,8 @@ pub(crate) struct ReplicaReport {
     /// Its store is loading a snapshot.
     pub(crate) is_loading: bool,
     /// Why the replica cannot apply its log, or write a snapshot.
-    pub(crate) hindrance: Option<String>,
+    #[serde(rename = "hindrance")]
+    pub(crate) problem: Option<String>,
     /// The latest groups whose states it has absorbed, each with the index of that entry.
     pub(crate) absorbed: Vec<(u64, u64)>,
 }
@@ -103,7 +104,7 @@ pub(crate) struct Discard {
     pub(crate) groups: Vec<u64>,
 }
 
-/// Empties the core's replicas of these groups, if they report a hindrance. One with work in progress is skipped.
+/// Empties the core's replicas of these groups, if they report a problem. One with work in progress is skipped.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
 pub(crate) struct Abandon {
     pub(crate) groups: Vec<u64>,

@@ -5,7 +5,8 @@
 
 use logdrive::core::LEVEL_WITH_TIME;
 use logdrive::kv::Operation::*;
-use logdrive::node::{LEVEL_WITH_LIMITS, LEVEL_WITH_TYPES};
+use logdrive::levels;
+use logdrive::node::LEVEL_WITH_TYPES;
 
 use super::command::{Command, Id, Role, Unit, call, row};
 use super::terms::*;
@@ -117,23 +118,23 @@ pub(super) const ROWS: &[Command] = &[
         .acl(&["@slow", "@connection"]).tips(&[ALL_SHARDS, AGG_MIN]).rights(&[]).role(Role::Later),
 
     row(Id::Subscribe(Kind::Channel), "subscribe", -2, CHANNELS, PUBSUB | NOSCRIPT | ANY_STATE | WHILE_SUBSCRIBED, "2.0.0",
-        "Listen to channels").level(LEVEL_WITH_LIMITS).rights(&[Read]),
+        "Listen to channels").level(levels::MAIL).rights(&[Read]),
     row(Id::Unsubscribe(Kind::Channel), "unsubscribe", -1, CHANNELS, PUBSUB | NOSCRIPT | ANY_STATE | WHILE_SUBSCRIBED, "2.0.0",
-        "Stop listening to channels").level(LEVEL_WITH_LIMITS).rights(&[]),
+        "Stop listening to channels").level(levels::MAIL).rights(&[]),
     row(Id::Subscribe(Kind::Pattern), "psubscribe", -2, CHANNELS, PUBSUB | NOSCRIPT | ANY_STATE | WHILE_SUBSCRIBED, "2.0.0",
-        "Listen to the channels that match patterns").level(LEVEL_WITH_LIMITS).rights(&[Read]),
+        "Listen to the channels that match patterns").level(levels::MAIL).rights(&[Read]),
     row(Id::Unsubscribe(Kind::Pattern), "punsubscribe", -1, CHANNELS, PUBSUB | NOSCRIPT | ANY_STATE | WHILE_SUBSCRIBED, "2.0.0",
-        "Stop listening to patterns").level(LEVEL_WITH_LIMITS).rights(&[]),
+        "Stop listening to patterns").level(levels::MAIL).rights(&[]),
     row(Id::Subscribe(Kind::Shard), "ssubscribe", -2, CHANNELS, PUBSUB | NOSCRIPT | ANY_STATE | WHILE_SUBSCRIBED, "7.0.0",
-        "Listen to shard channels").keys(1, -1, 1, NOT_KEY).level(LEVEL_WITH_LIMITS).rights(&[Read]),
+        "Listen to shard channels").keys(1, -1, 1, NOT_KEY).level(levels::MAIL).rights(&[Read]),
     row(Id::Unsubscribe(Kind::Shard), "sunsubscribe", -1, CHANNELS, PUBSUB | NOSCRIPT | ANY_STATE | WHILE_SUBSCRIBED, "7.0.0",
-        "Stop listening to shard channels").keys(1, -1, 1, NOT_KEY).level(LEVEL_WITH_LIMITS).rights(&[]),
+        "Stop listening to shard channels").keys(1, -1, 1, NOT_KEY).level(levels::MAIL).rights(&[]),
     row(Id::Publish(false), "publish", 3, CHANNELS, PUBSUB | ANY_STATE | FAST | IN_SCRIPTS, "2.0.0",
-        "Send a message to a channel's subscribers on all nodes").level(LEVEL_WITH_LIMITS).rights(&[Write]).role(Role::Later),
+        "Send a message to a channel's subscribers on all nodes").level(levels::MAIL).rights(&[Write]).role(Role::Later),
     row(Id::Publish(true), "spublish", 3, CHANNELS, PUBSUB | ANY_STATE | FAST | IN_SCRIPTS, "7.0.0",
-        "Send a message to a shard channel's subscribers").key(NOT_KEY).level(LEVEL_WITH_LIMITS).rights(&[Write]).role(Role::Later),
+        "Send a message to a shard channel's subscribers").key(NOT_KEY).level(levels::MAIL).rights(&[Write]).role(Role::Later),
     row(Id::PubSub, "pubsub", -2, CHANNELS, FULL_NAME_IF_SUBSCRIBED, "2.8.0",
-        "CHANNELS, NUMSUB, NUMPAT, SHARDCHANNELS and SHARDNUMSUB: this node's subscriptions").level(LEVEL_WITH_LIMITS).rights(&[Read])
+        "CHANNELS, NUMSUB, NUMPAT, SHARDCHANNELS and SHARDNUMSUB: this node's subscriptions").level(levels::MAIL).rights(&[Read])
         .role(Role::Later),
 
     row(Id::Reset, "reset", 1, CONNECTION, FIRST_CONTACT | WHILE_SUBSCRIBED, "6.2.0", "Return the connection to its initial state")
@@ -166,21 +167,21 @@ pub(super) const ROWS: &[Command] = &[
         .rights_of(&["status", "report"], &[]),
 
     row(Id::Blocking(LPop), "blpop", -3, LIST, WRITE | NOSCRIPT | BLOCKING, "2.0.0",
-        "Remove and return the first element of a list, or wait for one").keys(1, -2, 1, RW_ACCESS_DELETE).level(LEVEL_WITH_LIMITS),
+        "Remove and return the first element of a list, or wait for one").keys(1, -2, 1, RW_ACCESS_DELETE).level(levels::BLOCKING_COMMANDS),
     row(Id::Blocking(RPop), "brpop", -3, LIST, WRITE | NOSCRIPT | BLOCKING, "2.0.0",
-        "Remove and return the last element of a list, or wait for one").keys(1, -2, 1, RW_ACCESS_DELETE).level(LEVEL_WITH_LIMITS),
+        "Remove and return the last element of a list, or wait for one").keys(1, -2, 1, RW_ACCESS_DELETE).level(levels::BLOCKING_COMMANDS),
     row(Id::Blocking(LMove), "blmove", 6, LIST, WRITE | DENYOOM | NOSCRIPT | BLOCKING, "6.2.0",
-        "Move an element from one list to another, or wait for one").keys(1, 2, 1, RW_ACCESS_DELETE).level(LEVEL_WITH_LIMITS),
+        "Move an element from one list to another, or wait for one").keys(1, 2, 1, RW_ACCESS_DELETE).level(levels::BLOCKING_COMMANDS),
     row(Id::Blocking(RPopLPush), "brpoplpush", 4, LIST, WRITE | DENYOOM | NOSCRIPT | BLOCKING, "2.2.0",
-        "Move the last element of a list to another, or wait for one").keys(1, 2, 1, RW_ACCESS_DELETE).level(LEVEL_WITH_LIMITS),
+        "Move the last element of a list to another, or wait for one").keys(1, 2, 1, RW_ACCESS_DELETE).level(levels::BLOCKING_COMMANDS),
     row(Id::Blocking(LMPop), "blmpop", -5, LIST, WRITE | BLOCKING, "7.0.0",
-        "Remove and return elements of one of some lists, or wait for one").counted_keys(2, RW_ACCESS_DELETE).level(LEVEL_WITH_LIMITS),
+        "Remove and return elements of one of some lists, or wait for one").counted_keys(2, RW_ACCESS_DELETE).level(levels::BLOCKING_COMMANDS),
     row(Id::Blocking(ZPopMin), "bzpopmin", -3, SORTED_SET, WRITE | NOSCRIPT | BLOCKING | FAST, "5.0.0",
-        "Remove and return the lowest member, or wait for one").keys(1, -2, 1, RW_ACCESS_DELETE).level(LEVEL_WITH_LIMITS),
+        "Remove and return the lowest member, or wait for one").keys(1, -2, 1, RW_ACCESS_DELETE).level(levels::BLOCKING_COMMANDS),
     row(Id::Blocking(ZPopMax), "bzpopmax", -3, SORTED_SET, WRITE | NOSCRIPT | BLOCKING | FAST, "5.0.0",
-        "Remove and return the highest member, or wait for one").keys(1, -2, 1, RW_ACCESS_DELETE).level(LEVEL_WITH_LIMITS),
+        "Remove and return the highest member, or wait for one").keys(1, -2, 1, RW_ACCESS_DELETE).level(levels::BLOCKING_COMMANDS),
     row(Id::Blocking(ZMPop), "bzmpop", -5, SORTED_SET, WRITE | BLOCKING, "7.0.0",
-        "Remove and return members of one of some sorted sets, or wait for one").counted_keys(2, RW_ACCESS_DELETE).level(LEVEL_WITH_LIMITS),
+        "Remove and return members of one of some sorted sets, or wait for one").counted_keys(2, RW_ACCESS_DELETE).level(levels::BLOCKING_COMMANDS),
 
     call(HSet, HASH, WRITE | DENYOOM, "2.0.0", "Set the values of fields of a hash").key(RW_UPDATE),
     call(HSetNx, HASH, WRITE | DENYOOM, "2.0.0", "Set the value of a field of a hash only when the field doesn't exist").key(RW_UPDATE),

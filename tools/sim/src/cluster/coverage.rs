@@ -57,7 +57,7 @@ pub(crate) fn collect_counters(cluster: &Cluster, reached: &mut Counts, at: Core
 /// Counts the faults that actually hit an operation. A lost disk counts once, not per operation.
 pub(crate) fn count_disk_faults(cluster: &mut Cluster, injected: &mut Counts, at: CoreAt) {
     let of_one = [OpKind::Read, OpKind::Write, OpKind::Sync];
-    for (on, what) in cluster.cores[at.0].platter.take_struck() {
+    for (on, what) in cluster.cores[at.0].device.take_struck() {
         if of_one.contains(&on) {
             injected.tally(name_of(on, what));
         }

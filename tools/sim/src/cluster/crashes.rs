@@ -18,7 +18,7 @@ pub(crate) fn schedule_crash(cluster: &mut Cluster, node: usize, point: TurnPoin
     let at = cores.start + operations as usize % cores.len();
     match point {
         TurnPoint::InSnapshotDisk(_) => cluster.cores[at].snapshots.halt_after(operations.into()),
-        _ => cluster.cores[at].platter.halt_after(operations.into()),
+        _ => cluster.cores[at].device.halt_after(operations.into()),
     }
 }
 
@@ -46,15 +46,15 @@ pub(crate) fn maybe_leave_down(cluster: &mut Cluster, node: usize) {
 pub(crate) fn clear_read_corruption(cluster: &mut Cluster, node: usize) {
     for at in cluster.nodes[node].cores.clone() {
         cluster.cores[at].snapshots.clear_faults();
-        let platter = &cluster.cores[at].platter;
-        let faults = platter.faults();
+        let device = &cluster.cores[at].device;
+        let faults = device.faults();
         if faults.iter().any(is_corruption) {
-            platter.clear_faults();
+            device.clear_faults();
             let rest: Vec<Fault> = faults
                 .into_iter()
                 .filter(|fault| !is_corruption(fault) || fault.on == OpKind::Sync)
                 .collect();
-            platter.inject_all(&rest);
+            device.inject_all(&rest);
         }
     }
 }

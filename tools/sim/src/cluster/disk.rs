@@ -125,7 +125,7 @@ impl WatchedDisk {
         let settled = self.written.len().checked_sub(WRITES_FRESH).filter(|settled| *settled > 0)?;
         let (any, place) = (place & 3 == 0, (place >> 2) as usize);
         let (name, block) = if any {
-            let files: Vec<(String, u64)> = self.inner.platter().list();
+            let files: Vec<(String, u64)> = self.inner.device().list();
             let (name, bytes) = files.get(place % files.len().max(1))?;
             let blocks = bytes / ALIGNMENT as u64;
             (name.clone(), (place as u64 / files.len() as u64) % blocks.max(1))
@@ -161,7 +161,7 @@ impl WatchedDisk {
     /// Picks a block of a complete snapshot file. Every read verifies the whole file, so no block is too new
     /// to damage.
     pub fn snapshot_block(&self, place: u32) -> Option<(String, u64)> {
-        let mut files: Vec<(String, u64)> = self.inner.platter().list();
+        let mut files: Vec<(String, u64)> = self.inner.device().list();
         files
             .retain(|(name, bytes)| (name.ends_with(".snapshot") || name.ends_with(".bundle")) && *bytes > 0);
         let (name, bytes) = files.get((place as usize).checked_rem(files.len())?)?;

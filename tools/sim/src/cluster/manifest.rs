@@ -4,7 +4,7 @@
 //! that was durable. The node starts from the original, as it would after the operator has put the files back.
 
 use logdrive_shard::Random;
-use logdrive_wal::{Extent, SimPlatter};
+use logdrive_wal::{Extent, SimDevice};
 
 use crate::check::{CheckResult, Violation};
 use crate::clock::{Nanos, SECOND};
@@ -36,8 +36,8 @@ impl LogManifest {
     }
 
     /// Checks a stopped log on a disk that has never lied.
-    pub(crate) fn check(&self, platter: &SimPlatter, seed: u64, reached: &mut Counts) -> CheckResult {
-        let (copy, mut random) = (platter.copy(seed), Random::new(seed));
+    pub(crate) fn check(&self, device: &SimDevice, seed: u64, reached: &mut Counts) -> CheckResult {
+        let (copy, mut random) = (device.copy(seed), Random::new(seed));
         let check = || self.recorded.check(&mut copy.open()?);
         check()
             .map_err(|error| Violation::new("a whole log passes the check of a start", error.to_string()))?;

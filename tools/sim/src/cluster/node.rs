@@ -9,7 +9,7 @@ use logdrive::mesh::Mesh;
 use logdrive::node::PeersMemory;
 use logdrive::wire::BootNames;
 use logdrive_shard::{Moment, NodeId};
-use logdrive_wal::SimPlatter;
+use logdrive_wal::SimDevice;
 
 use super::disk::{DiskEvents, WatchedDisk};
 use crate::clock::{Nanos, NodeClock};
@@ -54,10 +54,10 @@ pub(crate) struct CoreState {
     /// Its node, from 0.
     pub(crate) node: usize,
     pub(crate) id: CoreId,
-    pub(crate) platter: SimPlatter,
+    pub(crate) device: SimDevice,
     pub(crate) manifest: super::manifest::LogManifest,
     /// Its snapshot disk.
-    pub(crate) snapshots: SimPlatter,
+    pub(crate) snapshots: SimDevice,
     /// The last log blocks written before the previous stop.
     pub(crate) last_blocks: Vec<(String, u64)>,
     /// By slot, as of its last turn.
@@ -87,7 +87,7 @@ pub(crate) struct Backup {
     pub(crate) memory: PeersMemory,
     pub(crate) store: Vec<Call>,
     /// For each core: log disk, snapshot disk and boot names.
-    pub(crate) cores: Vec<(SimPlatter, SimPlatter, BootNames)>,
+    pub(crate) cores: Vec<(SimDevice, SimDevice, BootNames)>,
 }
 
 /// The state of a node across restarts.

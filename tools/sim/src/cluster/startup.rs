@@ -7,7 +7,7 @@ use logdrive::core::{CoreId, GroupRegistry, LEVEL_WITH_REPLICAS};
 use logdrive::node::{LEVEL_MAX, PeersMemory};
 use logdrive::wire::BootNames;
 use logdrive_shard::{Moment, NodeId};
-use logdrive_wal::{SimDisk, SimOptions, SimPlatter};
+use logdrive_wal::{SimDevice, SimDisk, SimOptions};
 
 use super::node::{CoreStall, CoreState, SimNode};
 use super::state::Cluster;
@@ -28,8 +28,8 @@ pub(crate) fn place_nodes(setup: &Setup, timeline: &mut Timeline, cluster: &mut 
             cluster.cores.push(CoreState {
                 node,
                 id: CoreId(core as u16),
-                platter: SimDisk::new(options.clone()).platter(),
-                snapshots: snapshot_platter(SimOptions {
+                device: SimDisk::new(options.clone()).device(),
+                snapshots: snapshot_device(SimOptions {
                     capacity_bytes: setup.shape.snapshot_disk_bytes,
                     ..options
                 }),
@@ -107,6 +107,6 @@ fn choose_level(setup: &Setup, timeline: &mut Timeline, cluster: &mut Cluster, h
 }
 
 /// Creates the snapshot disk that accompanies a log disk.
-pub(crate) fn snapshot_platter(log: SimOptions) -> SimPlatter {
-    SimDisk::new(SimOptions { seed: log.seed ^ 0x5eed, ..log }).platter()
+pub(crate) fn snapshot_device(log: SimOptions) -> SimDevice {
+    SimDisk::new(SimOptions { seed: log.seed ^ 0x5eed, ..log }).device()
 }

@@ -337,9 +337,9 @@ pub(crate) fn end_all_faults(world: &mut World) -> CheckResult {
         }
         (world.cluster.nodes[node].pending_crash, world.cluster.nodes[node].startup_crash) = (None, None);
         for at in world.cluster.nodes[node].cores.clone() {
-            for platter in [&world.cluster.cores[at].platter, &world.cluster.cores[at].snapshots] {
-                platter.clear_faults();
-                platter.revive();
+            for device in [&world.cluster.cores[at].device, &world.cluster.cores[at].snapshots] {
+                device.clear_faults();
+                device.revive();
             }
             if let Some(live) = &mut world.cluster.cores[at].live {
                 live.core.wal().disk().inner.end_delays();

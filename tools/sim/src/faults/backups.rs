@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use logdrive::node::PeersMemory;
 use logdrive::wire::BootNames;
-use logdrive_wal::{EntryHeader, Recovery, SimDisk, SimOptions, SimPlatter, StreamId, Wal};
+use logdrive_wal::{EntryHeader, Recovery, SimDevice, SimDisk, SimOptions, StreamId, Wal};
 
 use crate::check::CheckResult;
 use crate::clock::{MILLISECOND, Nanos, SECOND};
 use crate::cluster::active_faults::ActiveFaults;
 use crate::cluster::disk::WatchedDisk;
 use crate::cluster::node::{Backup, SimNode};
-use crate::cluster::startup::snapshot_platter;
+use crate::cluster::startup::snapshot_device;
 use crate::cluster::state::Cluster;
 use crate::cluster::timeline::{Timeline, WorldEvent};
 use crate::counts::{Counts, Tally};
@@ -37,12 +37,12 @@ impl Recovery for DiscardRecords {
 
 /// Copies a running node's disks and its memory of its peers, as a backup program would.
 pub(super) fn back_up(cluster: &mut Cluster, node: usize) {
-    let platters = cluster.nodes[node].cores.clone().map(|at| {
+    let devices = cluster.nodes[node].cores.clone().map(|at| {
         let seed = cluster.random.lifecycle.next_u64();
         let state = &cluster.cores[at];
-        (state.platter.copy(seed), state.snapshots.copy(seed ^ 1), state.names)
+        (state.device.copy(seed), state.snapshots.copy(seed ^ 1), state.names)
     });
-    let cores = platters.collect();
+    let cores = devices.collect();
     let state = &mut cluster.nodes[node];
     let (boot, memory) = (state.boot, state.memory.clone());
     state.backup = Some(Backup { boot, memory, store: lock(&state.journal).calls.clone(), cores });
@@ -54,12 +54,12 @@ pub(super) fn restore_backup(world: &mut World, node: usize) -> CheckResult {
     stop_node(world, node, Stop::Kill)?;
     world.damage.forget(&world.cluster, node);
     let cores = world.cluster.nodes[node].cores.clone();
-    for (at, (platter, snapshots, names)) in cores.zip(backup.cores) {
+    for (at, (device, snapshots, names)) in cores.zip(backup.cores) {
         // The backup is restored to disks with free space, even if the originals were full.
-        platter.set_capacity(DISK_BYTES);
+        device.set_capacity(DISK_BYTES);
         snapshots.set_capacity(DISK_BYTES);
         let state = &mut world.cluster.cores[at];
-        (state.platter, state.snapshots, state.names) = (platter, snapshots, names);
+        (state.device, state.snapshots, state.names) = (device, snapshots, names);
         state.manifest = Default::default();
     }
     let state = &mut world.cluster.nodes[node];
@@ -77,8 +77,8 @@ pub(super) fn wipe_node(world: &mut World, node: usize) -> CheckResult {
     for at in world.cluster.nodes[node].cores.clone() {
         let options =
             SimOptions { seed: world.cluster.random.lifecycle.next_u64(), capacity_bytes: DISK_BYTES };
-        world.cluster.cores[at].platter = SimDisk::new(options.clone()).platter();
-        world.cluster.cores[at].snapshots = snapshot_platter(options);
+        world.cluster.cores[at].device = SimDisk::new(options.clone()).device();
+        world.cluster.cores[at].snapshots = snapshot_device(options);
         world.cluster.cores[at].names = BootNames::default();
         world.cluster.cores[at].manifest = Default::default();
     }
@@ -121,7 +121,7 @@ pub(super) fn all_peers_detect_rollback(
 }
 
 /// The log end that recovery would find on this disk.
-fn recovered_end(setup: &Setup, now: Nanos, log: &SimPlatter) -> Option<u64> {
+fn recovered_end(setup: &Setup, now: Nanos, log: &SimDevice) -> Option<u64> {
     let copy = log.copy(1);
     copy.calm();
     let options = logdrive_wal::Options { log_id: 0, ..setup.settings.wal.clone() };

@@ -52,7 +52,7 @@ impl DiskFaults<'_> {
         if lies {
             self.note_damage(at, "whatever it is", 0, name(fault));
         }
-        self.cluster.cores[at.0].platter.inject(fault.clone());
+        self.cluster.cores[at.0].device.inject(fault.clone());
     }
 
     /// Injects a fault into a core's snapshot disk, if the damage tracker allows it.
@@ -82,7 +82,7 @@ impl DiskFaults<'_> {
         let Some((file, block)) = live.core.wal().disk().settled_block(place) else {
             return self.reached.tally("nothing to damage yet");
         };
-        if self.cluster.cores[at.0].platter.damage(&file, block * ALIGNMENT as u64, rot.kind()) {
+        if self.cluster.cores[at.0].device.damage(&file, block * ALIGNMENT as u64, rot.kind()) {
             self.note_damage(at, &file, block, rot.name());
             self.injected.tally(rot.name());
         }
@@ -132,7 +132,7 @@ impl DiskFaults<'_> {
         }
         let (at, _) = self.cluster.home(node, group);
         let last = self.cluster.cores[at.0].last_blocks.clone();
-        let names = self.cluster.cores[at.0].platter.list().into_iter().map(|(name, _)| name);
+        let names = self.cluster.cores[at.0].device.list().into_iter().map(|(name, _)| name);
         let Some(live) = &mut self.cluster.cores[at.0].live else { return };
         let disk = live.core.wal().disk();
         let began = names.filter(|name| is_segment(name) && disk.was_written(name, 0)).max();
@@ -144,7 +144,7 @@ impl DiskFaults<'_> {
             .collect();
         for (file, block) in blocks {
             let rot = Rot::Unreadable;
-            if self.cluster.cores[at.0].platter.damage(&file, block * ALIGNMENT as u64, rot.kind()) {
+            if self.cluster.cores[at.0].device.damage(&file, block * ALIGNMENT as u64, rot.kind()) {
                 self.note_damage(at, &file, block, rot.name());
                 self.injected.tally(rot.name());
             }
@@ -159,7 +159,7 @@ impl DiskFaults<'_> {
         // Spare the marks. They hold no entries, and the scrubber reads them every round, so its repairs
         // would fail at once.
         let name_contains = ".seg".to_owned();
-        self.cluster.cores[at.0].platter.inject(Fault { times: READS, name_contains, ..fails });
+        self.cluster.cores[at.0].device.inject(Fault { times: READS, name_contains, ..fails });
     }
 
     fn note_damage(&mut self, at: CoreAt, file: &str, block: u64, what: &'static str) {
@@ -175,11 +175,11 @@ impl DiskFaults<'_> {
 /// Lets reads succeed again. If repaired data were lost again, the node would declare its disk failing.
 pub(super) fn restore_reads(cluster: &mut Cluster, node: usize, group: GroupId) {
     let (at, _) = cluster.home(node, group);
-    let platter = &cluster.cores[at.0].platter;
-    let mut rest = platter.faults();
+    let device = &cluster.cores[at.0].device;
+    let mut rest = device.faults();
     rest.retain(|fault| fault.on != OpKind::Read || !is_corruption(fault));
-    platter.clear_faults();
-    platter.inject_all(&rest);
+    device.clear_faults();
+    device.inject_all(&rest);
 }
 
 /// Fails every operation on a node's disks until the process has stopped and one restart has failed.
@@ -189,7 +189,7 @@ pub(crate) fn lose_disk(cluster: &mut Cluster, node: usize) {
     for at in cluster.nodes[node].cores.clone() {
         for on in every {
             let fault = Fault { times: u32::MAX, ..Fault::next(on, FaultKind::Errno(libc::EIO)) };
-            cluster.cores[at].platter.inject(fault.clone());
+            cluster.cores[at].device.inject(fault.clone());
             cluster.cores[at].snapshots.inject(fault);
         }
     }
@@ -199,16 +199,16 @@ pub(crate) fn lose_disk(cluster: &mut Cluster, node: usize) {
 pub(super) fn fill_disks(cluster: &mut Cluster, node: usize, left: u64) {
     cluster.nodes[node].disk_is_suspect = true;
     for at in cluster.nodes[node].cores.clone() {
-        for platter in [&cluster.cores[at].platter, &cluster.cores[at].snapshots] {
-            let used: u64 = platter.list().iter().map(|file| file.1).sum();
-            platter.set_capacity(used + left);
+        for device in [&cluster.cores[at].device, &cluster.cores[at].snapshots] {
+            let used: u64 = device.list().iter().map(|file| file.1).sum();
+            device.set_capacity(used + left);
         }
     }
 }
 
 pub(super) fn empty_disks(setup: &Setup, cluster: &mut Cluster, node: usize) {
     for at in cluster.nodes[node].cores.clone() {
-        cluster.cores[at].platter.set_capacity(DISK_BYTES);
+        cluster.cores[at].device.set_capacity(DISK_BYTES);
         cluster.cores[at].snapshots.set_capacity(setup.shape.snapshot_disk_bytes);
     }
 }

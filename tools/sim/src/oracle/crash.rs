@@ -52,11 +52,11 @@ impl Recovery for RecoveredRecords {
 
 /// Checks a core whose disk can be trusted.
 pub(super) fn check(core: &DurableCore, world: &World, at: CoreAt) -> CheckResult {
-    let platter = world.platter(at).copy(1);
-    platter.calm();
-    platter.power_loss();
+    let device = world.device(at).copy(1);
+    device.calm();
+    device.power_loss();
     let unreadable = |error: String| Violation::new("the log opens after a power loss", error);
-    let disk = platter.open().map_err(|error| unreadable(error.to_string()))?;
+    let disk = device.open().map_err(|error| unreadable(error.to_string()))?;
     let mut recovered = RecoveredRecords::default();
     let options = logdrive_wal::Options { log_id: 0, ..world.settings().wal.clone() };
     // This disk type is the cores', so the log is compiled only once.

@@ -53,7 +53,7 @@ impl Durability {
         ensure(said > read, "the durable end never decreases", || format!("up to {read}, now {said}"))
             .map_err(|broken| broken.on_node(node))?;
         let mut verdict = Ok(());
-        let followed = log.follow(world.platter(at), said, &mut |record| {
+        let followed = log.follow(world.device(at), said, &mut |record| {
             let (id, life) = life_of(record.stream);
             for (id, life) in scattered_streams(record).map(life_of) {
                 if let Some(member) = members.get_mut(&id).filter(|member| member.life() == life) {
@@ -85,7 +85,7 @@ impl Durability {
 
     /// Checks, at each segment change, that all needed records are in segments that still exist.
     fn check_segments(&self, world: &World, at: CoreAt) -> CheckResult {
-        let Some(oldest) = DurableLog::oldest(world.platter(at)) else { return Ok(()) };
+        let Some(oldest) = DurableLog::oldest(world.device(at)) else { return Ok(()) };
         for (group, member) in &self.cores[at.0].members {
             let needs = member.needs_from();
             ensure(needs.is_none_or(|needs| needs >= oldest), "only unneeded segments are recycled", || {
@@ -356,7 +356,7 @@ impl Observer for Durability {
         }
         let (Some(core), node) = (world.core(at), world.node_id(at)) else { return Ok(()) };
         self.cores[at.0].memberships.clear();
-        self.cores[at.0].log.opened(world.platter(at), core.log().durable_end());
+        self.cores[at.0].log.opened(world.device(at), core.log().durable_end());
         // Ignore entries applied by a replica that was removed later in the log.
         let summaries = world.summaries(at);
         let stands = |applied: &Applied| {

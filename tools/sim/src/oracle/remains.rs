@@ -65,18 +65,14 @@ fn remains_on(cluster: &Cluster, node: usize, group: GroupId, is_damaged: bool) 
         return Some("its data in the store".to_owned());
     }
     let prefix = format!("{:016x}-", group.0);
-    let platter = &cluster.cores[cluster.home(node, group).0.0].snapshots;
+    let device = &cluster.cores[cluster.home(node, group).0.0].snapshots;
     // Damage to another group's snapshot may keep a bundle from being rewritten.
     let is_bundled = |name: &str| {
         !is_damaged
             && name.ends_with(".bundle")
-            && platter.read_file(name).is_some_and(|bundle| lists(&bundle, group))
+            && device.read_file(name).is_some_and(|bundle| lists(&bundle, group))
     };
-    platter
-        .list()
-        .into_iter()
-        .map(|(name, _)| name)
-        .find(|name| name.starts_with(&prefix) || is_bundled(name))
+    device.list().into_iter().map(|(name, _)| name).find(|name| name.starts_with(&prefix) || is_bundled(name))
 }
 
 /// Whether the index of a bundle names a group. See `engine/src/snapshot/FORMAT.md`.

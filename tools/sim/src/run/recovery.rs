@@ -130,7 +130,7 @@ fn recover_until_done(
             Ok((plan, done)) => {
                 has_losses |= !plan.without_survivor.is_empty() || !done.without_survivor.is_empty();
                 count(world, done);
-                // The advice for the hindrances that outlast faults is a restart.
+                // The advice for the problems that outlast faults is a restart.
                 for hindered in &done.hindered {
                     world.reached.tally("groups with a hindered survivor");
                     stop_node(world, hindered.node.0 as usize - 1, Stop::Clean)?;

@@ -82,16 +82,16 @@ pub(crate) fn start_node(world: &mut World, node: usize) -> CheckResult {
         if !world.damage.disk_lied(node) {
             state
                 .manifest
-                .check(&state.platter, name.0, &mut world.reached)
+                .check(&state.device, name.0, &mut world.reached)
                 .map_err(|broken| broken.on_node(id))?;
         }
         state.manifest.reopen();
     }
     for at in world.cluster.nodes[node].cores.clone() {
-        world.cluster.cores[at].platter.revive();
+        world.cluster.cores[at].device.revive();
         world.cluster.cores[at].snapshots.revive();
         if let Some((_, operations, _)) = startup_crash.filter(|(core, ..)| *core == at) {
-            world.cluster.cores[at].platter.halt_after(operations);
+            world.cluster.cores[at].device.halt_after(operations);
         }
         let opened = open_core(world, CoreAt(at))?;
         if world.fatal.has_died(world.timeline.now(), &world.cluster, &mut world.reached, node)? {
@@ -99,7 +99,7 @@ pub(crate) fn start_node(world: &mut World, node: usize) -> CheckResult {
         }
         match (opened, startup_crash) {
             (Ok(()), _) => {}
-            (Err(_), Some((.., how))) if world.cluster.cores[at].platter.halted() => {
+            (Err(_), Some((.., how))) if world.cluster.cores[at].device.halted() => {
                 return crash_during_startup(world, node, how);
             }
             (Err(error), _) => return on_start_failed(world, node, &error),
@@ -130,9 +130,9 @@ fn crash_during_startup(world: &mut World, node: usize, how: Stop) -> CheckResul
         count_snapshot_faults(&mut world.cluster, &mut world.injected, CoreAt(at));
         let state = &mut world.cluster.cores[at];
         (state.live, state.turn_at) = (None, NEVER);
-        state.platter.revive();
+        state.device.revive();
         if how == Stop::PowerLoss {
-            state.platter.power_loss();
+            state.device.power_loss();
             state.snapshots.power_loss();
         }
     }
@@ -154,7 +154,7 @@ fn on_start_failed(world: &mut World, node: usize, error: &OpenError) -> CheckRe
         count_snapshot_faults(&mut world.cluster, &mut world.injected, CoreAt(at));
         world.cluster.cores[at].live = None;
         world.cluster.cores[at].turn_at = NEVER;
-        world.cluster.cores[at].platter.clear_faults();
+        world.cluster.cores[at].device.clear_faults();
         world.cluster.cores[at].snapshots.clear_faults();
     }
     world.cluster.nodes[node].refusals += 1;
@@ -199,7 +199,7 @@ fn open_core(world: &mut World, at: CoreAt) -> Result<Result<(), OpenError>, Box
     let disk_events = world.watches_disks().then(Rc::default);
     let state = &mut world.cluster.cores[at.0];
     let node = &world.cluster.nodes[state.node];
-    let opened = state.platter.open().and_then(|log| Ok((log, state.snapshots.open()?)));
+    let opened = state.device.open().and_then(|log| Ok((log, state.snapshots.open()?)));
     let (disk, snapshots) = match opened {
         Ok(disks) => disks,
         Err(error) => return Err(Violation::new("the directories are not locked", error.to_string())),

@@ -58,11 +58,11 @@ fn stop_core(world: &mut World, at: CoreAt, how: Stop) -> CheckResult {
         Stop::Kill | Stop::PowerLoss => drop(live),
     }
     if how == Stop::PowerLoss {
-        state.platter.power_loss();
+        state.device.power_loss();
         state.snapshots.power_loss();
     }
     match closed {
-        Err(error) if !node.disk_is_suspect && !state.platter.halted() => {
+        Err(error) if !node.disk_is_suspect && !state.device.halted() => {
             Err(Violation::new("a log closes cleanly", error.to_string()).on_node(node.id))
         }
         _ => Ok(()),
@@ -116,7 +116,7 @@ pub(super) fn maybe_die(world: &mut World, node: usize) -> Result<bool, Box<Viol
 /// Handles a poisoned log by restarting the process.
 pub(super) fn log_failed(world: &mut World, node: usize, fatal: &str) -> CheckResult {
     // Ask the disks, because a later fault may have replaced the planned crash point.
-    let is_halted = world.cluster.cores_of(node).any(|at| world.cluster.cores[at.0].platter.halted());
+    let is_halted = world.cluster.cores_of(node).any(|at| world.cluster.cores[at.0].device.halted());
     if is_halted {
         let pending_crash = world.cluster.nodes[node].pending_crash.take();
         let (how, down) = pending_crash.map_or((Stop::Kill, SECOND), |(_, how, down)| (how, down));

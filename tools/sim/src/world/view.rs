@@ -182,8 +182,14 @@ impl World {
     }
 
     /// The simulated disk of a core, whether or not the core runs.
-    pub fn platter(&self, at: CoreAt) -> &logdrive_wal::SimPlatter {
-        &self.cluster.cores[at.0].platter
+    pub fn device(&self, at: CoreAt) -> &logdrive_wal::SimDevice {
+        &self.cluster.cores[at.0].device
+    }
+
+    /// See [`Self::device`].
+    #[deprecated(note = "renamed to `device`")]
+    pub fn platter(&self, at: CoreAt) -> &logdrive_wal::SimDevice {
+        self.device(at)
     }
 
     /// What a node's clock shows now.

@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::rc::Rc;
 
+use logdrive::levels;
 use logdrive::maintenance::{RecoverError, RecoverOptions, plan_recovery, recover};
-use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive_shard::{GroupId, NodeId};
 use serde_json::json;
 
@@ -114,9 +114,9 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
 
 fn check_level(cluster: &mut ClusterClient, address: &str) -> Result<(), Failure> {
     match cluster.status(address).map(|status| status.level.max(1)) {
-        Ok(level) if level < LEVEL_WITH_LIMITS => Err(Failure::with_help(
+        Ok(level) if level < levels::RECOVERY => Err(Failure::with_help(
             Exit::Refused,
-            format!("the cluster is at level {level}: a recovery requires level {LEVEL_WITH_LIMITS}"),
+            format!("the cluster is at level {level}: a recovery requires level {}", levels::RECOVERY),
             "run this version on all survivors, then `logdrive cluster upgrade --without NODE,...` with the lost nodes",
         )),
         // The next question reports a node that does not answer.

@@ -83,19 +83,15 @@ impl Review {
         if let Some(outage) = fitness::outage(own) {
             return Some(outage);
         }
-        let (damage, hindrance) = (fitness::damage(own), fitness::hindrance(own));
-        let others =
-            if has_caught_up && damage.is_none() && hindrance.is_none() { Vec::new() } else { ask() };
+        let (damage, problem) = (fitness::damage(own), fitness::problem(own));
+        let others = if has_caught_up && damage.is_none() && problem.is_none() { Vec::new() } else { ask() };
         // The intact groups must be served somewhere.
         let are_all_damaged = others.iter().filter_map(fitness::damage).count() >= own.peers.len();
         if damage.is_some() && !are_all_damaged {
             return damage;
         }
-        if hindrance.is_some()
-            && !others.is_empty()
-            && others.iter().all(|it| fitness::hindrance(it).is_none())
-        {
-            return hindrance;
+        if problem.is_some() && !others.is_empty() && others.iter().all(|it| fitness::problem(it).is_none()) {
+            return problem;
         }
         if !has_caught_up {
             if let Some(lag) = fitness::lag(own, &others) {

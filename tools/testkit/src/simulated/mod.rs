@@ -23,7 +23,7 @@ use logdrive::core::{
     Core, CoreId, CoreOptions, Disks, ErasedDisk, ErasedMachine, Event, Fatal, GroupSetup, PortId, Slot,
 };
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId, SessionOp};
-use logdrive_wal::{SimDisk, SimOptions, SimPlatter};
+use logdrive_wal::{SimDevice, SimDisk, SimOptions};
 
 pub use journal::Journal;
 pub use setup::Setup;
@@ -40,9 +40,9 @@ pub struct Answer {
 /// A node. Only its disks remain while it is down.
 pub struct Node {
     pub core: Option<TestCore>,
-    pub platter: SimPlatter,
+    pub device: SimDevice,
     /// The disk of its snapshots.
-    pub snapshots: SimPlatter,
+    pub snapshots: SimDevice,
     pub store: SimStore,
     pub workers: Option<SimWorkers>,
     pub boot: u64,
@@ -63,8 +63,8 @@ impl Node {
     pub fn open_disks(&mut self) -> Disks<ErasedDisk> {
         assert!(self.core.is_none(), "the node runs already");
         self.boot += 1;
-        let open = |platter: &SimPlatter| ErasedDisk::new(platter.open().expect("the disk opens"));
-        Disks { log: open(&self.platter), snapshots: open(&self.snapshots) }
+        let open = |device: &SimDevice| ErasedDisk::new(device.open().expect("the disk opens"));
+        Disks { log: open(&self.device), snapshots: open(&self.snapshots) }
     }
 
     /// Completes a start.
@@ -141,14 +141,14 @@ impl Cluster {
 
     /// No node is started.
     pub fn stopped(setup: Setup) -> Cluster {
-        let platter = |node: u32| {
+        let device = |node: u32| {
             let seed = setup.seed * 1000 + u64::from(node);
-            SimDisk::new(SimOptions { seed, capacity_bytes: setup.disk_bytes }).platter()
+            SimDisk::new(SimOptions { seed, capacity_bytes: setup.disk_bytes }).device()
         };
         let nodes = (1..=setup.nodes).map(|node| Node {
             core: None,
-            platter: platter(node),
-            snapshots: platter(500 + node),
+            device: device(node),
+            snapshots: device(500 + node),
             store: SimStore::default(),
             workers: None,
             boot: 0,
@@ -284,7 +284,7 @@ impl Cluster {
     /// Cuts a node's power. Anything not yet durable may be lost.
     pub fn power_loss(&mut self, node: u32) {
         self.kill(node);
-        self.node(node).platter.power_loss();
+        self.node(node).device.power_loss();
         self.node(node).snapshots.power_loss();
         self.store(node).power_loss();
     }

@@ -29,7 +29,7 @@ use self::worker::replica::Replica;
 use self::worker::store::DiskStore;
 use crate::api::DiskSettings;
 use crate::core::base::slot::put;
-use crate::core::leadership::hindrances::Hindrances;
+use crate::core::leadership::problems::StateProblems;
 use crate::core::machine::merge::{Errand, ErrandResult};
 use crate::snapshot::SnapshotHeader;
 
@@ -125,10 +125,10 @@ impl OnDisk {
         self.submit(Work::Sync(0, Ok(())));
     }
 
-    pub(in crate::core) fn end_sync(&mut self, hindrances: &mut Hindrances, run: u64) {
+    pub(in crate::core) fn end_sync(&mut self, problems: &mut StateProblems, run: u64) {
         self.faults.note_run(run);
         self.faults.next_hang_check = Moment::NEVER;
-        if hindrances.hung_sync.take().is_some() {
+        if problems.hung_sync.take().is_some() {
             tracing::info!("the store's disk answers again");
         }
     }
@@ -163,13 +163,13 @@ impl OnDisk {
     }
 
     /// Deletes a group's data once `ticket` is durable. The group has no other job before that.
-    pub(in crate::core) fn discard_after(&mut self, hindrances: &mut Hindrances, slot: u32, ticket: Ticket) {
-        self.begin_epoch(hindrances, slot);
+    pub(in crate::core) fn discard_after(&mut self, problems: &mut StateProblems, slot: u32, ticket: Ticket) {
+        self.begin_epoch(problems, slot);
         self.groups[slot as usize].wipe_after = Some(ticket);
     }
 
     /// Disowns a group's state, and the job that may be changing it. A wipe or a load must follow.
-    pub(in crate::core) fn begin_epoch(&mut self, hindrances: &mut Hindrances, slot: u32) {
+    pub(in crate::core) fn begin_epoch(&mut self, problems: &mut StateProblems, slot: u32) {
         let group = &mut self.groups[slot as usize];
         group.epoch += 1;
         (group.needs_summary, group.needs_tidying, group.forked) = (false, false, None);
@@ -177,7 +177,7 @@ impl OnDisk {
         group.verdicts.clear();
         group.errand = None;
         self.faults.forget(slot);
-        hindrances.clear_damage(slot);
+        problems.clear_damage(slot);
         self.front.update(slot, Summary::default());
         self.wake(slot);
     }
@@ -238,9 +238,9 @@ impl Faults {
     }
 
     #[inline]
-    fn next_work(&self, hindrances: &Hindrances) -> Moment {
+    fn next_work(&self, problems: &StateProblems) -> Moment {
         let next = self.next_scrub.min(self.next_hang_check);
-        match (self.wants_recovery(), hindrances.has_damage()) {
+        match (self.wants_recovery(), problems.has_damage()) {
             (false, false) => next,
             (false, true) => next.min(self.next_ask),
             (true, _) => next.min(self.next_ask).min(self.next_recovery),

@@ -7,7 +7,7 @@
 use logdrive_shard::{Append, LogIndex};
 
 use crate::api::{StateMachine, is_system_group};
-use crate::core::base::arrears::{Arrears, Room};
+use crate::core::base::catch_up_memory::{CatchUpMemory, Room};
 use crate::core::dynamic::Dynamic;
 use crate::core::dynamic::procedures::claims::{room_per_core, room_to_load, set_turn_taken};
 use crate::core::host::Host;
@@ -16,7 +16,7 @@ use crate::core::parts::Parts;
 use crate::core::snapshots::disk_plan::GROWTH_MAX;
 use crate::core::snapshots::procedures::queries::bytes_after;
 use crate::core::states::States;
-use crate::node::LEVEL_WITH_LIMITS;
+use crate::levels;
 use crate::wire::{Entries, NUMBER_LIMIT};
 
 /// A node without any room wants a snapshot that is smaller than its state by that divided by this.
@@ -43,13 +43,13 @@ pub(in crate::core) fn admit_committed(
     let Host { parts, dynamic, rafts, .. } = host;
     let group = &rafts[slot as usize];
     // A store on disk stops the group at the entry that does not fit. Earlier levels have no snapshot to ask for.
-    let is_exempt = states.backend.disk.is_some() || parts.level < LEVEL_WITH_LIMITS;
+    let is_exempt = states.backend.disk.is_some() || parts.level < levels::REFILLS;
     if is_exempt || message.prev_index > group.last_index() || is_system_group(parts.groups.id(slot)) {
         return admitted;
     }
     // Half at a time, because the allocator's overhead shows only in the next measurement.
     let measure = || Some(Room { share: room_per_core(dynamic)? / 2, node: room_to_load(dynamic) });
-    let Some(room) = parts.arrears.room(parts.now, measure) else { return admitted };
+    let Some(room) = parts.catch_up_memory.room(parts.now, measure) else { return admitted };
     let machine = &states.machine;
     let unapplied = bytes_after(&parts.groups, &parts.log, slot, parts.groups[slot].applied);
     let carried = (unapplied + entries.payload_bytes() as u64).saturating_mul(GROWTH_MAX);
@@ -63,11 +63,11 @@ pub(in crate::core) fn admit_committed(
         };
         let built = machine.built_bytes_max(command, state_bytes);
         let growth = built.saturating_add(command.len() as u64 * GROWTH_MAX);
-        let before = parts.arrears.bytes() + admitted.growth_bytes;
+        let before = parts.catch_up_memory.bytes() + admitted.growth_bytes;
         if growth > room.share.saturating_sub(before) {
             // One entry at a time may take more, so that a member can fill up as far as its leader did.
             let fits_alone = before == 0 && built < room.node.div_ceil(2);
-            if !fits_alone || (built > 0 && !take_turn(&mut parts.arrears, dynamic)) {
+            if !fits_alone || (built > 0 && !take_turn(&mut parts.catch_up_memory, dynamic)) {
                 admitted.count = n as u32;
                 if before == 0 && !fits_alone {
                     ask_for_state_that_fits(parts, machine.state_bytes(slot), room.node, link, slot);
@@ -75,7 +75,7 @@ pub(in crate::core) fn admit_committed(
                 break;
             }
         } else {
-            parts.arrears.is_refusing = false;
+            parts.catch_up_memory.is_refusing = false;
         }
         admitted.growth_bytes += growth;
     }
@@ -83,25 +83,25 @@ pub(in crate::core) fn admit_committed(
 }
 
 /// Only one core of a node at a time exceeds its share.
-fn take_turn(arrears: &mut Arrears, dynamic: &Dynamic) -> bool {
-    arrears.has_turn = arrears.has_turn || !set_turn_taken(dynamic, true);
-    arrears.has_turn
+fn take_turn(catch_up_memory: &mut CatchUpMemory, dynamic: &Dynamic) -> bool {
+    catch_up_memory.has_turn = catch_up_memory.has_turn || !set_turn_taken(dynamic, true);
+    catch_up_memory.has_turn
 }
 
 /// Call it after applying.
 #[inline]
-pub(super) fn settle_arrears(parts: &mut Parts, dynamic: &Dynamic) {
-    if parts.arrears.bytes() > 0 && parts.groups.apply_queue_len() == 0 {
-        parts.arrears.on_applied(parts.log.wal().durable(), parts.log.wal().last_ticket());
+pub(super) fn settle_catch_up_memory(parts: &mut Parts, dynamic: &Dynamic) {
+    if parts.catch_up_memory.bytes() > 0 && parts.groups.apply_queue_len() == 0 {
+        parts.catch_up_memory.on_applied(parts.log.wal().durable(), parts.log.wal().last_ticket());
     }
-    if parts.arrears.has_turn && parts.arrears.bytes() == 0 {
-        parts.arrears.has_turn = false;
+    if parts.catch_up_memory.has_turn && parts.catch_up_memory.bytes() == 0 {
+        parts.catch_up_memory.has_turn = false;
         set_turn_taken(dynamic, false);
     }
 }
 
 fn ask_for_state_that_fits(parts: &mut Parts, own_bytes: u64, room: u64, link: usize, slot: u32) {
-    if !std::mem::replace(&mut parts.arrears.is_refusing, true) {
+    if !std::mem::replace(&mut parts.catch_up_memory.is_refusing, true) {
         tracing::warn!(
             core = parts.core_id.0,
             group = %parts.groups.id(slot),

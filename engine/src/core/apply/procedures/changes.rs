@@ -15,7 +15,7 @@ use crate::core::log::record::note_kind;
 use crate::core::machine::outcomes::{Outcome, Outcomes};
 use crate::core::parts::Parts;
 use crate::core::states::States;
-use crate::node::LEVEL_WITH_LIMITS;
+use crate::levels;
 use crate::wire::EntryKind;
 
 const BATCH_ENTRIES_MAX: u64 = 1024;
@@ -201,7 +201,7 @@ struct Source<'a> {
 impl<'a> Source<'a> {
     fn new(parts: &Parts, rafts: &'a [Group], states: &'a States, slot: u32) -> Source<'a> {
         let (machine, outcomes, raft) = (&states.machine, &states.sessions.outcomes, &rafts[slot as usize]);
-        Source { machine, outcomes, raft, slot, is_exact: parts.level >= LEVEL_WITH_LIMITS }
+        Source { machine, outcomes, raft, slot, is_exact: parts.level >= levels::SAVED_OUTCOMES }
     }
 
     fn change_of(

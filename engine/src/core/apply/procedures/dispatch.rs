@@ -1,7 +1,7 @@
 //! The points at which a machine in memory and a machine on disk take different paths.
 
 use super::aside::poll_helpers;
-use super::catch_up::settle_arrears;
+use super::catch_up::settle_catch_up_memory;
 use super::memory::apply_committed;
 use super::reads::serve_reads;
 use crate::core::apply::Backend;
@@ -24,7 +24,7 @@ pub(in crate::core) fn apply_and_serve(host: &mut Host, states: &mut States, scr
     } else {
         poll_helpers(&mut host.parts, &mut states.backend.helpers);
         apply_committed(host, states, scratch);
-        settle_arrears(&mut host.parts, &host.dynamic);
+        settle_catch_up_memory(&mut host.parts, &host.dynamic);
         serve_reads(host, states, scratch);
     }
 }

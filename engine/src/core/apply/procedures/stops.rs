@@ -5,7 +5,7 @@ use logdrive_shard::{Group, LogIndex, NodeId};
 use crate::api::ApplyFailure;
 use crate::core::leadership::procedures::fitness::maybe_misplaced;
 use crate::core::parts::Parts;
-use crate::node::LEVEL_WITH_LIMITS;
+use crate::levels;
 
 /// Stops a group before the entry at `index`.
 pub(in crate::core) fn stop_group(
@@ -40,7 +40,7 @@ pub(in crate::core) fn stop_group(
 pub(in crate::core) fn lift_stop(parts: &mut Parts, slot: u32) {
     parts.stops.lift_stop(&mut parts.groups, slot);
     parts.balancer.forget_declines(slot);
-    for at in (0..parts.peers.len()).filter(|_| parts.level >= LEVEL_WITH_LIMITS) {
+    for at in (0..parts.peers.len()).filter(|_| parts.level >= levels::REFILLS) {
         let link = &parts.peers[at];
         if let Some(remote) = link.remote(slot).filter(|_| link.is_up() && link.has_room()) {
             let to = parts.address(slot, at, remote);

@@ -42,7 +42,7 @@ pub(super) fn replicas(host: &Host) -> Vec<Replica> {
             is_fit: raft.is_member()
                 && raft.lost() == Lost::default()
                 && !groups[slot].flags.has(SlotFlags::STOPPED)
-                && !host.parts.hindrances.is_store_damaged(slot),
+                && !host.parts.problems.is_store_damaged(slot),
             leads: raft.is_leader().then(|| raft.membership().encode()),
         }
     };

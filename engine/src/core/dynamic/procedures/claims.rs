@@ -87,7 +87,7 @@ pub(super) fn poll_claims(parts: &Parts, rafts: &[Group], dynamic: &mut Dynamic,
     // A leader takes a new member for caught up while its store still loads the snapshot.
     let is_in_use = |group: GroupId| {
         hosted_slot(&parts.groups, group)
-            .is_some_and(|slot| is_splitting(&rafts[slot as usize]) || parts.hindrances.is_restoring(slot))
+            .is_some_and(|slot| is_splitting(&rafts[slot as usize]) || parts.problems.is_restoring(slot))
     };
     let leases = dynamic.claims.leases.iter();
     let ended = leases.filter(|(group, lease)| lease.1 <= parts.now && !is_in_use(**group));

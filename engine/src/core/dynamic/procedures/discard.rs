@@ -10,8 +10,8 @@ use crate::core::lifecycle::procedures::hosting::hosted_slot;
 use crate::core::lifecycle::procedures::numbers::on_removal_reported;
 use crate::core::peers::procedures::pulses::hears;
 use crate::core::recovery::leftovers::Reservation;
+use crate::levels;
 use crate::mutant;
-use crate::node::LEVEL_WITH_LIMITS;
 use crate::wire::groups::{GroupMessage, GroupOrigin};
 
 /// [`discard_unborn`] here, and on the founders that are connected.
@@ -32,7 +32,7 @@ pub(super) fn remove_if_left_behind(host: &mut Host, slot: u32) -> bool {
         return false;
     };
     let known = if raft.membership().is_empty() { &founding } else { raft.membership() };
-    let is_left_behind = host.parts.level >= LEVEL_WITH_LIMITS
+    let is_left_behind = host.parts.level >= levels::DISCARDS
         && known.voters() != [me]
         && !hears(&host.parts.peers, host.parts.now, raft.leader())
         && known.members().all(|node| node == me || host.dynamic.registry.is_removed(node));

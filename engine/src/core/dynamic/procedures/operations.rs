@@ -29,8 +29,8 @@ use crate::core::peers::procedures::pulses::hears;
 use crate::core::requests::procedures::refusals::{refuse, stopped_error};
 use crate::core::states::States;
 use crate::ids::PortId;
+use crate::levels;
 use crate::mutant;
-use crate::node::LEVEL_WITH_LIMITS;
 use crate::wire::groups::{GroupOrigin, Stage};
 
 /// The most requests that wait on one core.
@@ -104,9 +104,9 @@ fn admit_operation(
         }
         GroupOperation::Split { child, .. } => check_dynamic(dynamic, machine, *child),
         GroupOperation::PreferLeader { .. } | GroupOperation::Merge { .. }
-            if parts.level < LEVEL_WITH_LIMITS =>
+            if parts.level < levels::MERGES =>
         {
-            Err(Error::NeedsLevel { level: LEVEL_WITH_LIMITS })
+            Err(Error::NeedsLevel { level: levels::MERGES })
         }
         GroupOperation::PreferLeader { .. } => Ok(()),
         GroupOperation::Merge { .. } if !machine.supports_merges() => {

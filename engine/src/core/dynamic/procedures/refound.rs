@@ -74,28 +74,28 @@ fn report_slot(host: &Host, sessions: &Sessions, slot: u32) -> ReplicaReport {
         is_durable: raft.durable() == raft.last_index()
             && !parts.groups[slot].flags.has(SlotFlags::UNWRITTEN)
             && host.dynamic.vacant.get(&slot).is_none_or(|(_, ticket)| *ticket <= parts.log.wal().durable()),
-        is_loading: parts.hindrances.is_restoring(slot),
-        hindrance: hindrance(host, slot),
+        is_loading: parts.problems.is_restoring(slot),
+        problem: problem(host, slot),
         absorbed: absorbed.iter().map(|(index, group)| (group.0, index.0)).collect(),
         ..report_replica(parts.groups.id(slot), parts.groups.table().origin(slot), parts.groups.replica(slot))
     }
 }
 
 /// Why a replica cannot apply its log, lead, or finish its refounding.
-fn hindrance(host: &Host, slot: u32) -> Option<String> {
+fn problem(host: &Host, slot: u32) -> Option<String> {
     let (parts, raft) = (&host.parts, &host.rafts[slot as usize]);
     let needs_room = raft.is_leader() || raft.is_being_refounded();
     let is_unapplied = parts.groups[slot].applied < raft.last_index();
     match parts.stops.failure(slot) {
         Some(failure) => Some(failure.to_string()),
-        None if parts.hindrances.is_store_damaged(slot) => Some("its store is damaged".into()),
+        None if parts.problems.is_store_damaged(slot) => Some("its store is damaged".into()),
         None if parts.repairs.is_damaged(slot) && is_unapplied => {
             Some("it cannot read entries of its log; restart the node, which cuts the log there".into())
         }
         None if needs_room && parts.log.admit_into_headroom(RECORD_BYTES).is_err() => {
             Some("the node's log is full; free disk space, or see to the group that holds the log".into())
         }
-        None => parts.hindrances.snapshot_failure(slot).filter(|_| raft.is_being_refounded()).map(Into::into),
+        None => parts.problems.snapshot_failure(slot).filter(|_| raft.is_being_refounded()).map(Into::into),
     }
 }
 
@@ -191,7 +191,7 @@ pub(in crate::core) fn dissolve(host: &mut Host, Dissolve { groups }: Dissolve) 
 pub(in crate::core) fn abandon(host: &mut Host, states: &mut States, Abandon { groups }: Abandon) {
     for group in groups {
         if let Some(slot) = hosted_slot(&host.parts.groups, GroupId(group))
-            && let Some(why) = hindrance(host, slot)
+            && let Some(why) = problem(host, slot)
             && empty_replica(host, states, slot)
         {
             tracing::warn!(group, why, "a recovery gives up this node's copy of the group");

@@ -24,7 +24,7 @@ use crate::core::host::Host;
 use crate::core::lifecycle::procedures::hosting::hosted_slot;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::procedures::queries::is_getting_snapshot;
-use crate::node::LEVEL_WITH_LIMITS;
+use crate::levels;
 use crate::wire::groups::{GroupMessage, RoomAnswer, RoomPurpose, RoomRequest};
 
 /// A lease ends this many election timeouts after the leader last asked for it.
@@ -65,7 +65,7 @@ pub(super) fn secure_room_for(
     (bytes, purpose): (u64, RoomPurpose),
 ) -> Result<bool, Error> {
     let group = host.parts.groups.id(slot);
-    if host.parts.level < LEVEL_WITH_LIMITS || (bytes == 0 && purpose != RoomPurpose::Merge) {
+    if host.parts.level < levels::ROOM || (bytes == 0 && purpose != RoomPurpose::Merge) {
         return Ok(true);
     }
     let root = root_of(&host.parts.groups, slot);
@@ -126,7 +126,7 @@ fn answer_room(
     let is_arriving = !request.is_split()
         && slot.is_some_and(|slot| {
             is_getting_snapshot(&host.config, &host.parts.peers, snapshots, host.parts.now, slot)
-                || host.parts.hindrances.is_restoring(slot)
+                || host.parts.problems.is_restoring(slot)
         });
     let (files, until) = (
         snapshots.free_file_bytes(request.is_split()),

@@ -18,7 +18,7 @@ use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::dynamic::Dynamic;
 use crate::core::groups::Groups;
 use crate::core::host::Host;
-use crate::core::leadership::hindrances::Hindrances;
+use crate::core::leadership::problems::StateProblems;
 use crate::core::log::Log;
 use crate::core::machine::merge::apply_merge;
 use crate::core::machine::panic_guard::Panicked;
@@ -119,7 +119,7 @@ fn advance_seed(host: &mut Host, states: &mut States, parent: GroupId, seed: &mu
     }
     let yields = (has_ended || host.parts.now < seed.awaits_end_until)
         && parent.is_some_and(|parent| {
-            must_yield(&host.dynamic, &host.parts.hindrances, host.parts.now, parent, seed)
+            must_yield(&host.dynamic, &host.parts.problems, host.parts.now, parent, seed)
         });
     if seed.retry_at <= host.parts.now
         && !yields
@@ -160,9 +160,9 @@ fn advance_seed(host: &mut Host, states: &mut States, parent: GroupId, seed: &mu
 }
 
 /// A node that catches up may apply more splits at once than it could restart with. Their parents then take their snapshots first.
-fn must_yield(dynamic: &Dynamic, hindrances: &Hindrances, now: Moment, parent: u32, seed: &Seed) -> bool {
+fn must_yield(dynamic: &Dynamic, problems: &StateProblems, now: Moment, parent: u32, seed: &Seed) -> bool {
     now < seed.yields_until
-        && !hindrances.has_snapshot_failed(parent)
+        && !problems.has_snapshot_failed(parent)
         && is_overdrawn_by(dynamic, parent, seed.index)
 }
 

@@ -165,7 +165,7 @@ fn add_slot(
     host.parts.groups.add_slot(slot, SlotState::new(stream, origin.creation_id(group), LogIndex(0)));
     states.sessions.add_slot(slot, group);
     states.snapshots.add_slot(slot);
-    host.parts.hindrances.add_slot(slot);
+    host.parts.problems.add_slot(slot);
     states.machine.add_group(slot, group);
     states.backend.add_slot(slot);
     init_dynamic_slot(host, slot);

@@ -5,7 +5,7 @@ use logdrive_shard::{Group, LogIndex, Moment, NodeId};
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
 use crate::core::leadership::balancer::Balancer;
-use crate::core::leadership::hindrances::Hindrances;
+use crate::core::leadership::problems::StateProblems;
 use crate::core::log::promise::Promises;
 use crate::core::machine::clocks::Clocks;
 use crate::core::parts::Parts;
@@ -31,7 +31,7 @@ pub(super) fn is_misplaced(parts: &Parts, rafts: &[Group], slot: u32) -> bool {
     let preferred = parts.balancer.preferred(slot);
     let elsewhere = preferred.is_some() && preferred != parts.me;
     let unfit = parts.repairs.is_damaged(slot)
-        || is_stuck(&parts.groups, &parts.hindrances, slot)
+        || is_stuck(&parts.groups, &parts.problems, slot)
         || seeks_successor(parts, rafts, slot);
     rafts[slot as usize].is_leader() && (elsewhere || unfit || parts.sheds_leaders())
 }
@@ -69,10 +69,10 @@ pub(in crate::core) fn maybe_misplaced(parts: &mut Parts, rafts: &[Group], slot:
 
 /// Whether a group takes no proposals here because its snapshots fail or its store is loading one, or is damaged in the store.
 #[inline]
-pub(in crate::core) fn is_stuck(groups: &Groups, hindrances: &Hindrances, slot: u32) -> bool {
+pub(in crate::core) fn is_stuck(groups: &Groups, problems: &StateProblems, slot: u32) -> bool {
     let is_full = groups[slot].flags.has(SlotFlags::LOG_FULL);
-    (is_full && (hindrances.has_snapshot_failed(slot) || hindrances.is_restoring(slot)))
-        || hindrances.is_store_damaged(slot)
+    (is_full && (problems.has_snapshot_failed(slot) || problems.is_restoring(slot)))
+        || problems.is_store_damaged(slot)
 }
 
 /// Whether this member has stopped, and there is another voter.

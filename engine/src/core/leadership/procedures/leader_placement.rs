@@ -108,7 +108,7 @@ fn choose_successor(host: &Host, slot: u32) -> Option<NodeId> {
     let parts = &host.parts;
     let must_go = parts.sheds_leaders()
         || parts.repairs.is_damaged(slot)
-        || is_stuck(&parts.groups, &parts.hindrances, slot);
+        || is_stuck(&parts.groups, &parts.problems, slot);
     let successor = must_go.then(|| urgent_successor(host, slot)).flatten();
     if seeks_successor(parts, &host.rafts, slot) {
         successor.or_else(|| successor_of_stopped(host, slot))

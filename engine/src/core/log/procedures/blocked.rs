@@ -44,8 +44,8 @@ pub(in crate::core) fn next_blocked_check(parts: &Parts) -> Moment {
 fn is_in_trouble(parts: &Parts) -> bool {
     parts.peers.is_any_full()
         || is_log_blocked(parts)
-        || parts.hindrances.has_damage()
-        || parts.hindrances.hung_sync.is_some()
+        || parts.problems.has_damage()
+        || parts.problems.hung_sync.is_some()
 }
 
 #[inline]
@@ -82,7 +82,7 @@ fn end_blocked_requests(parts: &mut Parts, rafts: &[Group], snapshots: &mut Snap
         let has_cause = is_blocked
             || is_hung
             || parts.peers.has_full_member(group)
-            || parts.hindrances.is_store_damaged(slot);
+            || parts.problems.is_store_damaged(slot);
         if has_requests && waits_for_disk && has_cause {
             match before.binary_search(&(slot, applied)) {
                 Ok(_) => parts.requests.abort_appended(&mut parts.groups[slot], slot),

@@ -25,7 +25,7 @@ use crate::core::log::promise::Promises;
 use crate::core::machine::clocks::Clocks;
 use crate::core::parts::Parts;
 use crate::core::peers::procedures::pulses::pulse_all;
-use crate::node::LEVEL_WITH_LIMITS;
+use crate::levels;
 
 /// How long after the operator's call a core corrects the groups that it leads. That covers a few elections.
 const CORRECTION_PERIOD: Duration = Duration::from_secs(30);
@@ -42,7 +42,7 @@ pub(in crate::core) fn correct_time(
 ) -> Result<(), CorrectTimeError> {
     host.parts.advance_clock(now);
     let distance = host.clocks.system_distance();
-    if host.parts.level < LEVEL_WITH_LIMITS {
+    if host.parts.level < levels::TIME_CORRECTIONS {
         return Err(CorrectTimeError::NeedsLevel);
     }
     if distance > 0 && !may_advance {
@@ -124,7 +124,7 @@ fn compare_clocks(
         pulse_all(parts, promises, clocks);
     }
     let mut distance = clocks.take_new_distance(now);
-    let is_correctable = parts.level >= LEVEL_WITH_LIMITS && supports_corrections(machine);
+    let is_correctable = parts.level >= levels::TIME_CORRECTIONS && supports_corrections(machine);
     if (clocks.take_lasting_step(now) && !is_correctable)
         || clocks.peers_confirm_system(node_count)
         || (distance > Some(0) && groups_confirm_system(rafts, clocks, machine, parts.now))

@@ -231,7 +231,7 @@ fn on_requests(
         };
         // A leader must be able to apply entries and compact its log.
         let declines = host.parts.groups[slot].flags.has(SlotFlags::STOPPED)
-            || is_stuck(&host.parts.groups, &host.parts.hindrances, slot)
+            || is_stuck(&host.parts.groups, &host.parts.problems, slot)
             || is_backlogged(&host.parts, &host.rafts, &states.backend, slot);
         host.step(slot, |group, env| match declines {
             true => group.decline_leadership(env, from, &message),
@@ -320,7 +320,7 @@ fn on_committed_append(
         on_append(host, backend, scratch, link, slot, &taken, entries.first(count as usize));
     }
     let has_grown = end(host) != before;
-    host.parts.arrears.add(if has_grown { growth_bytes } else { 0 });
+    host.parts.catch_up_memory.add(if has_grown { growth_bytes } else { 0 });
     if count < message.count {
         host.parts.counters.appends_refused += 1;
         host.parts.eligibility.note_behind(host.parts.now);

@@ -13,8 +13,8 @@ use crate::core::requests::waiting::WaitingProposal;
 use crate::core::scratch::Scratch;
 use crate::core::states::States;
 use crate::ids::{PortId, Slot};
+use crate::levels;
 use crate::mutant;
-use crate::node::LEVEL_WITH_LIMITS;
 use crate::wire::EntryKind;
 
 /// The largest entry buffer that is kept for reuse.
@@ -159,14 +159,14 @@ fn propose_in_session(
     slot: Slot,
     op: SessionOp<'_>,
 ) {
-    let is_pooled = host.parts.level >= LEVEL_WITH_LIMITS;
+    let is_pooled = host.parts.level >= levels::POOLED_SESSIONS;
     if let SessionOp::Command { session, sequence, answered_below, command } = op {
         let refusal = match Special::of(SessionCall { session, sequence, answered_below }) {
             Some(special) => {
                 propose_special(host, states, scratch, (port, token), slot, (special, command)).err()
             }
             None if sequence >= ORDERED_FIRST && !is_pooled => {
-                Some(Error::NeedsLevel { level: LEVEL_WITH_LIMITS })
+                Some(Error::NeedsLevel { level: levels::POOLED_SESSIONS })
             }
             None => return propose_session_entry(host, states, scratch, (port, token), slot, op),
         };
@@ -198,8 +198,8 @@ fn propose_special(
         }
         Special::InTerm(term) if term < current => return Err(Error::TermEnded { term, current }),
         Special::InTerm(_) => return Err(not_leader(&host.parts, &host.rafts, slot.0)),
-        Special::Hold { .. } if host.parts.level < LEVEL_WITH_LIMITS => {
-            return Err(Error::NeedsLevel { level: LEVEL_WITH_LIMITS });
+        Special::Hold { .. } if host.parts.level < levels::HOLDS => {
+            return Err(Error::NeedsLevel { level: levels::HOLDS });
         }
         Special::Hold { position, bytes_max } => {
             let mut entry = Vec::new();
@@ -221,7 +221,7 @@ fn propose_session_entry(
     let mut entry = std::mem::take(&mut scratch.entry);
     if (slot.0 as usize) < host.rafts.len() {
         let expiry = u64::try_from(host.parts.settings.session_expiry.as_millis()).unwrap_or(u64::MAX);
-        let is_pooled = host.parts.level >= LEVEL_WITH_LIMITS;
+        let is_pooled = host.parts.level >= levels::POOLED_SESSIONS;
         states.sessions.encode(slot.0, host.parts.now, expiry, op, is_pooled, &mut entry);
     }
     let place = match op {

@@ -63,7 +63,7 @@ fn want_base(host: &Host, states: &mut States, slot: u32) -> Result<(), Refusal>
     if host.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
         return Err(Refusal::Failed("its replica has stopped, and has no snapshot".to_owned()));
     }
-    let failure = host.parts.hindrances.snapshot_failure(slot);
+    let failure = host.parts.problems.snapshot_failure(slot);
     if let Some(why) = failure.filter(|_| host.parts.now < snapshots.failures.pause_until) {
         return Err(Refusal::Failed(format!("cannot write a snapshot: {why}")));
     }

@@ -8,7 +8,7 @@ use crate::api::{SnapshotStream, StateMachine};
 use crate::core::apply::Backend;
 use crate::core::apply::disk::worker::job::Work;
 use crate::core::base::erased_machine::{ErasedMachine, Opaque};
-use crate::core::leadership::hindrances::Hindrances;
+use crate::core::leadership::problems::StateProblems;
 use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::group::GroupSnapshots;
@@ -83,18 +83,18 @@ pub(in crate::core) fn forget_snapshots(
         is_uncompacted: state.is_uncompacted,
         ..GroupSnapshots::default()
     };
-    parts.hindrances.set_snapshot_failure(slot, None);
+    parts.problems.set_snapshot_failure(slot, None);
     for waiter in waiters {
         answer_snapshot(&mut parts.requests, waiter, Err(crate::api::Error::NoSuchGroup));
     }
 }
 
-pub(in crate::core) fn end_restore(hindrances: &mut Hindrances, snapshots: &mut Snapshots, slot: u32) {
-    let (restore, was_restoring) = (snapshots.stored.restores.remove(&slot), hindrances.end_restore(slot));
+pub(in crate::core) fn end_restore(problems: &mut StateProblems, snapshots: &mut Snapshots, slot: u32) {
+    let (restore, was_restoring) = (snapshots.stored.restores.remove(&slot), problems.end_restore(slot));
     assert_eq!(
         restore.is_some(),
         was_restoring,
-        "slot {slot}: a restore is a hindrance for as long as it lasts"
+        "slot {slot}: a restore is a problem for as long as it lasts"
     );
     if let Some(read) = restore.and_then(|restore| restore.read) {
         assert!(
@@ -125,13 +125,13 @@ pub(in crate::core) fn forget_syncs_after(
 
 /// Drops the work for a group whose state is discarded or replaced.
 pub(in crate::core) fn cancel_store_work(
-    hindrances: &mut Hindrances,
+    problems: &mut StateProblems,
     machine: &mut ErasedMachine,
     backend: &mut Backend,
     snapshots: &mut Snapshots,
     slot: u32,
 ) {
-    end_restore(hindrances, snapshots, slot);
+    end_restore(problems, snapshots, slot);
     end_export(machine, backend, snapshots, slot);
     let stored = &mut snapshots.stored;
     stored.unsynced.remove(&slot);

@@ -22,7 +22,7 @@ use crate::core::base::slot::SlotFlags;
 use crate::core::dynamic::procedures::applied::on_members_applied;
 use crate::core::groups::Groups;
 use crate::core::host::Host;
-use crate::core::leadership::hindrances::Hindrances;
+use crate::core::leadership::problems::StateProblems;
 use crate::core::log::Log;
 use crate::core::machine::sessions::SavedSessions;
 use crate::core::parts::Parts;
@@ -121,7 +121,7 @@ fn is_useful(
 ) -> bool {
     let (group, index) = (&rafts[slot as usize], snapshot.index);
     (index > parts.groups[slot].applied && group.needs_snapshot(leader_term, index))
-        || is_refill(rafts, &parts.hindrances, backend, snapshots, slot, snapshot)
+        || is_refill(rafts, &parts.problems, backend, snapshots, slot, snapshot)
 }
 
 /// Takes the store's events for files that are being sent or received.
@@ -189,13 +189,9 @@ fn begin_install(
                 not_before: Moment(0),
             });
         }
-        Err(error) => on_install_failed(
-            &parts.groups,
-            &mut parts.hindrances,
-            snapshots,
-            origin.slot,
-            &error.to_string(),
-        ),
+        Err(error) => {
+            on_install_failed(&parts.groups, &mut parts.problems, snapshots, origin.slot, &error.to_string())
+        }
     }
 }
 
@@ -274,7 +270,7 @@ pub(super) fn finish_install(host: &mut Host, states: &mut States, at: usize) {
         generation.life,
         "slot {slot}: a new life cancels installations"
     );
-    if is_refill(&host.rafts, &host.parts.hindrances, &states.backend, &states.snapshots, slot, &header) {
+    if is_refill(&host.rafts, &host.parts.problems, &states.backend, &states.snapshots, slot, &header) {
         return refill(host, states, slot, header, meta, sessions);
     }
     if meta.index <= host.parts.groups[slot].applied {
@@ -430,7 +426,7 @@ pub(super) fn swap_state(
     (state.index, state.file_bytes, state.at) = (meta.index, file_bytes, host.parts.now);
     (state.membership_index, state.membership) = (meta.membership_index, meta.membership);
     (state.log_bytes, state.refusal) = (0, None);
-    host.parts.hindrances.set_snapshot_failure(slot, None);
+    host.parts.problems.set_snapshot_failure(slot, None);
     state.peak_bytes = states.machine.state_bytes(slot);
     state.measured = Some((meta.index, state.peak_bytes));
     state.has_lost_file = false;
@@ -447,14 +443,14 @@ pub(super) fn swap_state(
 /// Ends an installation whose file cannot be read.
 pub(super) fn fail_install(
     groups: &Groups,
-    hindrances: &mut Hindrances,
+    problems: &mut StateProblems,
     snapshots: &mut Snapshots,
     at: usize,
     why: &str,
 ) {
     let install = end_install(snapshots, at);
     snapshots.store.remove(install.header.id);
-    on_install_failed(groups, hindrances, snapshots, install.origin.slot, why);
+    on_install_failed(groups, problems, snapshots, install.origin.slot, why);
 }
 
 /// Ends an installation whose contents cannot be loaded.
@@ -490,13 +486,13 @@ fn refuse_install(
         at: now,
         until: now.after(pause.min(REFUSE_MAX)),
     }));
-    on_install_failed(&parts.groups, &mut parts.hindrances, snapshots, slot, why);
+    on_install_failed(&parts.groups, &mut parts.problems, snapshots, slot, why);
     send_refusal(&parts.peers, &mut parts.counters, snapshots, slot, from, term, snapshot);
 }
 
 fn on_install_failed(
     groups: &Groups,
-    hindrances: &mut Hindrances,
+    problems: &mut StateProblems,
     snapshots: &mut Snapshots,
     slot: u32,
     why: &str,
@@ -508,7 +504,7 @@ fn on_install_failed(
          one. If this persists, check that this node runs the same version and settings as the leader"
     );
     snapshots.counters.installs_failed += 1;
-    hindrances.set_snapshot_failure(slot, Some(why.into()));
+    problems.set_snapshot_failure(slot, Some(why.into()));
     resume_postponed_snapshot(groups, snapshots, slot);
 }
 

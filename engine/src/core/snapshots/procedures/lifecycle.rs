@@ -39,7 +39,7 @@ pub(in crate::core) fn init_snapshots(
     let state = &mut snapshots.groups[at];
     (state.index, state.file_bytes) = newest.unwrap_or_default();
     state.log_bytes = log_bytes;
-    host.parts.hindrances.set_snapshot_failure(slot, unloadable);
+    host.parts.problems.set_snapshot_failure(slot, unloadable);
     let in_force = start.memberships.iter().filter(|known| known.0 <= applied).max_by_key(|known| known.0);
     if let Some((index, membership)) = in_force {
         (state.membership_index, state.membership) = (*index, membership.clone());

@@ -49,7 +49,7 @@ pub(super) fn refuses_for_room(
         return false;
     }
     let why = describe_lack(backend, header.content_bytes, free);
-    if host.parts.hindrances.set_snapshot_failure(slot, Some(why.as_str().into())).is_none() {
+    if host.parts.problems.set_snapshot_failure(slot, Some(why.as_str().into())).is_none() {
         tracing::warn!(group = %header.group, why, "refusing the leader's snapshot; the group lags on this node");
     }
     true
@@ -160,7 +160,7 @@ fn load_to_end(host: &mut Host, states: &mut States, read: ReadId, overdraft_per
         match failure {
             Some(StoreEvent::ReadFailed { failure, .. }) => fail_install(
                 &host.parts.groups,
-                &mut host.parts.hindrances,
+                &mut host.parts.problems,
                 &mut states.snapshots,
                 at,
                 &failure.to_string(),

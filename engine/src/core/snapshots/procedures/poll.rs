@@ -132,7 +132,7 @@ fn on_store_event(host: &mut Host, states: &mut States, event: StoreEvent) {
         StoreEvent::ReadFailed { read, ref failure, .. } => match states.snapshots.install(read) {
             Some(at) => fail_install(
                 &host.parts.groups,
-                &mut host.parts.hindrances,
+                &mut host.parts.problems,
                 &mut states.snapshots,
                 at,
                 &failure.to_string(),

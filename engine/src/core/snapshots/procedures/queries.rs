@@ -4,7 +4,7 @@ use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment, NodeId};
 
 use crate::api::CoreSettings;
 use crate::core::groups::Groups;
-use crate::core::leadership::hindrances::Hindrances;
+use crate::core::leadership::problems::StateProblems;
 use crate::core::log::Log;
 use crate::core::peers::Peers;
 use crate::core::snapshots::Snapshots;
@@ -48,7 +48,7 @@ pub(in crate::core) fn is_getting_snapshot(
 /// A group's snapshots.
 pub(in crate::core) fn snapshot_status(
     rafts: &[Group],
-    hindrances: &Hindrances,
+    problems: &StateProblems,
     snapshots: &Snapshots,
     now: Moment,
     slot: Slot,
@@ -62,7 +62,7 @@ pub(in crate::core) fn snapshot_status(
         log_bytes: state.log_bytes,
         log_first: rafts[at].first_index(),
         is_busy: state.is_busy,
-        failure: hindrances.snapshot_failure(slot.0).map(str::to_owned),
+        failure: problems.snapshot_failure(slot.0).map(str::to_owned),
     }
 }
 

@@ -118,7 +118,7 @@ pub(super) fn on_snapshot_failed(
     );
     snapshots.counters.failed += 1;
     snapshots.failures.add(parts.now);
-    parts.hindrances.set_snapshot_failure(slot, Some(why.into()));
+    parts.problems.set_snapshot_failure(slot, Some(why.into()));
     answer_waiters(&mut parts.requests, snapshots, slot, Err(Error::SnapshotFailed));
     want_snapshot(snapshots, slot, false);
     maybe_misplaced(parts, rafts, slot);

@@ -53,7 +53,7 @@ pub(in crate::core) fn on_snapshot_offer(
         }
     };
     if is_seeding(&host.rafts, &host.dynamic, &host.parts.groups, &states.snapshots, slot)
-        || is_store_busy(&host.rafts, &host.parts.hindrances, &states.backend, &states.snapshots, slot)
+        || is_store_busy(&host.rafts, &host.parts.problems, &states.backend, &states.snapshots, slot)
     {
         return answer_stray(
             &host.parts.peers,

@@ -15,7 +15,7 @@ use crate::core::apply::disk::worker::failure::Failure;
 use crate::core::apply::disk::worker::job::Task;
 use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::errors::busy;
-use crate::core::leadership::hindrances::Hindrances;
+use crate::core::leadership::problems::StateProblems;
 use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::stored::Restore;
@@ -35,11 +35,11 @@ pub(in crate::core) fn begin_restore(
     slot: u32,
     header: SnapshotHeader,
 ) {
-    cancel_store_work(&mut parts.hindrances, machine, backend, snapshots, slot);
-    backend.on_disk().begin_epoch(&mut parts.hindrances, slot);
+    cancel_store_work(&mut parts.problems, machine, backend, snapshots, slot);
+    backend.on_disk().begin_epoch(&mut parts.problems, slot);
     snapshots.stored.files.insert(slot, header.index);
     snapshots.stored.restores.insert(slot, Restore { header, read: None, sessions: Vec::new() });
-    parts.hindrances.begin_restore(slot);
+    parts.problems.begin_restore(slot);
     fail_disk_reads(&mut parts.requests, backend, slot, busy(Busy::ApplyQueue));
     update_backpressure(parts, rafts, backend, snapshots, slot);
 }
@@ -47,13 +47,13 @@ pub(in crate::core) fn begin_restore(
 /// Whether an offer has to wait for the store. A load that every newer snapshot restarted might never end.
 pub(super) fn is_store_busy(
     rafts: &[Group],
-    hindrances: &Hindrances,
+    problems: &StateProblems,
     backend: &Backend,
     snapshots: &Snapshots,
     slot: u32,
 ) -> bool {
     snapshots.stored.restores.len() >= WAITING_MAX
-        || hindrances.is_restoring(slot)
+        || problems.is_restoring(slot)
         || is_being_forked(rafts, backend, slot)
 }
 
@@ -129,11 +129,11 @@ pub(in crate::core) fn fail_restore(
     if let Some(file) = file.clone().filter(|_| failure.is_interrupted) {
         return begin_restore(parts, rafts, machine, backend, snapshots, slot, file);
     }
-    end_restore(&mut parts.hindrances, snapshots, slot);
+    end_restore(&mut parts.problems, snapshots, slot);
     snapshots.counters.installs_failed += 1;
     // The open state is outdated or half loaded, and must answer no read.
     let durable = parts.log.wal().durable();
-    backend.on_disk().discard_after(&mut parts.hindrances, slot, durable);
+    backend.on_disk().discard_after(&mut parts.problems, slot, durable);
     let (why, is_of_store) =
         (format!("cannot load the snapshot before it: {}", failure.why), failure.is_of_store());
     stop_on_disk(parts, rafts, backend, slot, Failure { why, ..failure });

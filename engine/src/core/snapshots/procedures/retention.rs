@@ -155,7 +155,7 @@ fn retained_on_disk(
     if backend.restarts_from_snapshots() {
         return None;
     }
-    if parts.hindrances.is_store_damaged(slot)
+    if parts.problems.is_store_damaged(slot)
         && (!is_asked || is_getting_snapshot(config, &parts.peers, snapshots, parts.now, slot))
     {
         // The snapshot that replaces the state may be older than it.

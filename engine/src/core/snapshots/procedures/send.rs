@@ -170,7 +170,7 @@ pub(super) fn on_send_failed(
     let slot = outgoing[at].slot;
     let group = host.parts.groups.id(slot);
     tracing::error!(%group, %failure, "cannot send a snapshot; a new one is taken if no other is usable");
-    host.parts.hindrances.set_snapshot_failure(slot, Some(format!("it could not be sent: {failure}").into()));
+    host.parts.problems.set_snapshot_failure(slot, Some(format!("it could not be sent: {failure}").into()));
     fail_outgoing(host, snapshots, at, SnapshotStatus::Failed);
     forget_unusable_snapshot(&host.parts.groups, &host.parts.log, backend, snapshots, slot);
 }

@@ -17,7 +17,7 @@ use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
 use crate::core::host::Host;
-use crate::core::leadership::hindrances::Hindrances;
+use crate::core::leadership::problems::StateProblems;
 use crate::core::log::Log;
 use crate::core::machine::sessions::Sessions;
 use crate::core::parts::Parts;
@@ -96,7 +96,7 @@ pub(in crate::core) fn on_store_synced(
     run: u64,
     result: Result<(), Failure>,
 ) {
-    backend.on_disk().end_sync(&mut host.parts.hindrances, run);
+    backend.on_disk().end_sync(&mut host.parts.problems, run);
     for (slot, (index, log_bytes)) in snapshots.stored.syncing.take().unwrap_or_default() {
         if let Err(why) = &result {
             stop_on_disk(&mut host.parts, &host.rafts, backend, slot, why.clone());
@@ -108,7 +108,7 @@ pub(in crate::core) fn on_store_synced(
         }
         let index = if mutant::SYNC_COVERS_LATER.on() { host.parts.groups[slot].applied } else { index };
         if !snapshots.uses_slot(slot) {
-            host.parts.hindrances.set_snapshot_failure(slot, None);
+            host.parts.problems.set_snapshot_failure(slot, None);
         }
         let state = &mut snapshots.groups[slot as usize];
         state.log_bytes = state.log_bytes.saturating_sub(log_bytes);
@@ -165,7 +165,7 @@ fn sweep_files(
     snapshots.stored.next_sweep = parts.now.after(heartbeats(config, ASK_AFTER));
     let mut files = std::mem::take(&mut snapshots.stored.files);
     files.retain(|&slot, _| {
-        needs_files(rafts, &parts.groups, &parts.hindrances, backend, snapshots, slot)
+        needs_files(rafts, &parts.groups, &parts.problems, backend, snapshots, slot)
             || !delete_files(&parts.groups, &parts.log, snapshots, slot)
     });
     assert!(
@@ -179,14 +179,14 @@ fn sweep_files(
 fn needs_files(
     rafts: &[Group],
     groups: &Groups,
-    hindrances: &Hindrances,
+    problems: &StateProblems,
     backend: &Backend,
     snapshots: &Snapshots,
     slot: u32,
 ) -> bool {
     // The file of a failed restore is the only copy of the state on this node. Any other may take the room that the group waits for.
     (groups[slot].flags.has(SlotFlags::STOPPED) && !resumes_from_store(backend, slot))
-        || hindrances.is_restoring(slot)
+        || problems.is_restoring(slot)
         || snapshots.stored.exports.contains_key(&slot)
         || snapshots.uses_slot(slot)
         || snapshots.pins.needs_file(slot)

@@ -24,8 +24,8 @@ use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::jobs::{SliceProgress, Writing};
 use crate::core::states::States;
+use crate::levels;
 use crate::mutant;
-use crate::node::LEVEL_WITH_LIMITS;
 use crate::snapshot::{SnapshotMeta, WriteId};
 
 /// Small snapshots share bundles once this many groups are taking one or waiting for their turn.
@@ -87,7 +87,7 @@ pub(super) fn begin_snapshot(host: &mut Host, states: &mut States, slot: u32) {
         term,
         membership_index: state.membership_index,
         membership: state.membership.encode(),
-        sessions: match host.parts.level >= LEVEL_WITH_LIMITS {
+        sessions: match host.parts.level >= levels::SAVED_OUTCOMES {
             true => states.sessions.encoded_with_outcomes(slot, kept_for_feeds(host, &states.sessions, slot)),
             false => states.sessions.encoded(slot),
         },
@@ -136,7 +136,7 @@ pub(super) fn begin_snapshot(host: &mut Host, states: &mut States, slot: u32) {
 
 /// If the group's snapshot may join a bundle: when to write that, at the latest.
 fn bundle_due(parts: &mut Parts, snapshots: &mut Snapshots, slot: u32) -> Option<Moment> {
-    if parts.level < LEVEL_WITH_LIMITS {
+    if parts.level < levels::BUNDLES {
         return None;
     }
     if 1 + snapshots.writings.len() + snapshots.due.len() >= CROWD || parts.log.strikes(CROWDED) {
@@ -230,7 +230,7 @@ pub(super) fn on_written(
     let state = &mut snapshots.groups[at];
     assert!(state.is_busy, "slot {slot}: a group is busy until its snapshot at {index} is written");
     state.is_busy = false;
-    host.parts.hindrances.set_snapshot_failure(slot, None);
+    host.parts.problems.set_snapshot_failure(slot, None);
     if index > state.index {
         let entries = index.0 - state.index.0;
         state.entry_bytes = (writing.log_bytes + writing.uncounted_bytes) / entries;

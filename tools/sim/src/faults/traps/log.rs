@@ -174,12 +174,12 @@ pub(super) fn late_writes(
 fn restart_then_crash_in_startup(world: &mut World, node: usize, choice: u32) -> CheckResult {
     let cores = world.cluster.nodes[node].cores.clone();
     let at = cores.start + (choice & 0xff) as usize % cores.len();
-    let before = world.cluster.cores[at].platter.performed();
+    let before = world.cluster.cores[at].device.performed();
     start_node(world, node)?;
     if !world.cluster.nodes[node].is_up {
         return Ok(());
     }
-    let operations = world.cluster.cores[at].platter.performed() - before;
+    let operations = world.cluster.cores[at].device.performed() - before;
     stop_node(world, node, Stop::Kill)?;
     // The operation count also selects which core crashes.
     let mut ends_after = operations.saturating_sub(u64::from(choice >> 8) % LAST_OPERATIONS);

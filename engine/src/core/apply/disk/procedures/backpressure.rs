@@ -57,7 +57,7 @@ pub(in crate::core) fn is_backlogged(parts: &Parts, rafts: &[Group], backend: &B
     backend.disk.as_ref().map(|disk| disk.store.settings()).is_some_and(|settings| {
         let entries = rafts[slot as usize].applicable().0.saturating_sub(parts.groups[slot].applied.0);
         let bytes_max = settings.queue_bytes_max.min(parts.settings.snapshots.group_log_bytes_max);
-        parts.hindrances.is_restoring(slot)
+        parts.problems.is_restoring(slot)
             || entries >= settings.queue_entries_max.max(1)
             || backlog_bytes(rafts, &parts.groups, &parts.log, backend, slot) >= bytes_max.max(1)
     })

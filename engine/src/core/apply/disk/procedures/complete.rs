@@ -106,7 +106,7 @@ fn complete_group_job(host: &mut Host, states: &mut States, job: GroupJob) {
             && (is_rewound
                 || is_handing_over_for_fault(
                     &host.rafts,
-                    &host.parts.hindrances,
+                    &host.parts.problems,
                     &states.backend,
                     host.parts.me,
                     host.parts.now,
@@ -191,7 +191,7 @@ fn complete_group_job(host: &mut Host, states: &mut States, job: GroupJob) {
             why,
         ),
         (Task::FinishLoad { .. }, Ok(_)) => {
-            end_restore(&mut host.parts.hindrances, &mut states.snapshots, slot);
+            end_restore(&mut host.parts.problems, &mut states.snapshots, slot);
             update_backpressure(&mut host.parts, &host.rafts, &states.backend, &states.snapshots, slot);
         }
         (Task::Open, Err(why)) if applied.0 > 0 => {

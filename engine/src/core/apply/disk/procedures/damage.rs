@@ -11,7 +11,7 @@ use crate::core::apply::disk::worker::failure::Failure;
 use crate::core::apply::procedures::stops::stop_group;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
-use crate::core::leadership::hindrances::Hindrances;
+use crate::core::leadership::problems::StateProblems;
 use crate::core::leadership::procedures::fitness::maybe_misplaced;
 use crate::core::parts::Parts;
 use crate::core::snapshots::Snapshots;
@@ -97,10 +97,10 @@ pub(in crate::core) fn is_covered_by_sync(
 
 /// Marks a group as damaged if that is what the failure says.
 pub(in crate::core) fn note_damage(parts: &mut Parts, rafts: &[Group], slot: u32, failure: &Failure) {
-    if failure.fault != Some(DiskFault::Damaged) || parts.hindrances.is_store_damaged(slot) {
+    if failure.fault != Some(DiskFault::Damaged) || parts.problems.is_store_damaged(slot) {
         return;
     }
-    parts.hindrances.note_damage(slot, parts.now);
+    parts.problems.note_damage(slot, parts.now);
     tracing::error!(
         group = %parts.groups.id(slot),
         why = failure.why,
@@ -111,15 +111,15 @@ pub(in crate::core) fn note_damage(parts: &mut Parts, rafts: &[Group], slot: u32
 }
 
 /// The number of damaged groups, and the first few.
-pub(in crate::core) fn damaged_in_store(groups: &Groups, hindrances: &Hindrances) -> (u32, Vec<GroupId>) {
-    let slots = || hindrances.damaged();
+pub(in crate::core) fn damaged_in_store(groups: &Groups, problems: &StateProblems) -> (u32, Vec<GroupId>) {
+    let slots = || problems.damaged();
     (slots().count() as u32, slots().take(LISTED_MAX).map(|slot| groups.id(slot)).collect())
 }
 
 /// Whether a read that has failed may soon succeed on another node.
 pub(super) fn is_handing_over_for_fault(
     rafts: &[Group],
-    hindrances: &Hindrances,
+    problems: &StateProblems,
     backend: &Backend,
     me: NodeId,
     now: Moment,
@@ -128,14 +128,14 @@ pub(super) fn is_handing_over_for_fault(
     let Some(faults) = faults_of(backend) else { return false };
     let is_recent = |since| now.since(since) < HAND_OVER;
     let has_peers = rafts[slot as usize].membership().voters().iter().any(|voter| *voter != me);
-    faults.waiting.contains_key(&slot) || (has_peers && hindrances.damaged_since(slot).is_some_and(is_recent))
+    faults.waiting.contains_key(&slot) || (has_peers && problems.damaged_since(slot).is_some_and(is_recent))
 }
 
 /// Whether a snapshot can replace a group's state while its log stays as it is. The group may have applied more, but no later
 /// configuration: it must not go back across a split, or to members that leave it out.
 pub(in crate::core) fn is_refill(
     rafts: &[Group],
-    hindrances: &Hindrances,
+    problems: &StateProblems,
     backend: &Backend,
     snapshots: &Snapshots,
     slot: u32,
@@ -143,7 +143,7 @@ pub(in crate::core) fn is_refill(
 ) -> bool {
     let group = &rafts[slot as usize];
     faults_of(backend)
-        .is_some_and(|faults| hindrances.is_store_damaged(slot) || faults.waiting.contains_key(&slot))
+        .is_some_and(|faults| problems.is_store_damaged(slot) || faults.waiting.contains_key(&slot))
         && (group.first_index().0 - 1..=group.applicable().0).contains(&snapshot.index.0)
         && group.term_at(snapshot.index) == Some(snapshot.term)
         && snapshot.membership_index >= applied_membership_index(snapshots, slot)

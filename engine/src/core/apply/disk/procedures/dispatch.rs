@@ -19,7 +19,7 @@ use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
 use crate::core::host::Host;
-use crate::core::leadership::hindrances::Hindrances;
+use crate::core::leadership::problems::StateProblems;
 use crate::core::log::Log;
 use crate::core::log::cold_reads::ReadPurpose;
 use crate::core::machine::sessions::command_of;
@@ -30,8 +30,8 @@ use crate::core::snapshots::procedures::queries::applied_membership_bytes;
 use crate::core::snapshots::procedures::restore::next_restore_task;
 use crate::core::snapshots::procedures::store_sync::{poll_store_work, probe_store_by};
 use crate::core::states::States;
+use crate::levels;
 use crate::mutant;
-use crate::node::LEVEL_WITH_LIMITS;
 use crate::wire::EntryKind;
 
 /// A job takes no more entries once it has this many bytes.
@@ -75,7 +75,7 @@ pub(in crate::core) fn dispatch_disk_jobs(host: &mut Host, states: &mut States) 
             dispatch(
                 &host.parts.groups,
                 &host.parts.log,
-                &host.parts.hindrances,
+                &host.parts.problems,
                 &mut states.backend,
                 slot,
                 task,
@@ -97,7 +97,7 @@ fn next_task(host: &mut Host, states: &mut States, slot: u32) -> Option<Task> {
         states.backend.group(slot).wipe_after = None;
         return Some(Task::Wipe);
     }
-    if host.parts.hindrances.is_restoring(slot) {
+    if host.parts.problems.is_restoring(slot) {
         return next_restore_task(
             &mut host.parts,
             &host.rafts,
@@ -167,7 +167,7 @@ fn entry_task(host: &mut Host, states: &mut States, slot: u32) -> Option<Task> {
     let (care, last) = states.guard.suspects.care(host.parts.groups.id(slot), first.0);
     batch.care = care;
     batch.outcomes_after =
-        (host.parts.level >= LEVEL_WITH_LIMITS).then(|| states.sessions.outcomes.known_after(slot));
+        (host.parts.level >= levels::SAVED_OUTCOMES).then(|| states.sessions.outcomes.known_after(slot));
     copy_entries(
         &host.parts.groups,
         &host.parts.log,
@@ -242,14 +242,14 @@ fn copy_entries(
 fn dispatch(
     groups: &Groups,
     log: &Log,
-    hindrances: &Hindrances,
+    problems: &StateProblems,
     backend: &mut Backend,
     slot: u32,
     task: Task,
 ) {
     let (loan, applied) = (lend(groups, log, backend, slot), groups[slot].applied);
     let has_state =
-        !matches!(task, Task::Wipe) && (!hindrances.is_restoring(slot) || mutant::READ_DURING_LOAD.on());
+        !matches!(task, Task::Wipe) && (!problems.is_restoring(slot) || mutant::READ_DURING_LOAD.on());
     let disk = backend.on_disk();
     disk.heavy_jobs += u32::from(task.is_heavy());
     if let Task::Apply(batch) = &task {

@@ -36,7 +36,7 @@ use crate::core::snapshots::procedures::cancel::{forget_syncs_after, reset_appli
 use crate::core::snapshots::procedures::queries::is_getting_snapshot;
 use crate::core::snapshots::procedures::restore::begin_restore;
 use crate::core::states::States;
-use crate::node::LEVEL_WITH_LIMITS;
+use crate::levels;
 use crate::snapshot::SnapshotHeader;
 use crate::wire::NUMBER_LIMIT;
 
@@ -61,7 +61,7 @@ pub(super) fn poll_faults(
     let (now, disk) = (host.parts.now, backend.on_disk());
     let headroom = disk.store.machine().headroom_bytes();
     disk.faults.pending_bytes_max = (headroom / HEADROOM_DIVISOR).max(PENDING_BYTES_MIN);
-    if now < disk.faults.next_work(&host.parts.hindrances) {
+    if now < disk.faults.next_work(&host.parts.problems) {
         return;
     }
     if disk.faults.next_scrub <= now {
@@ -85,7 +85,7 @@ pub(super) fn poll_faults(
 fn on_sync_hung(host: &mut Host, backend: &mut Backend) {
     let faults = &mut backend.on_disk().faults;
     faults.next_hang_check = host.parts.now.after(HANG_INTERVAL);
-    if host.parts.hindrances.hung_sync.replace(faults.sync_began).is_none() {
+    if host.parts.problems.hung_sync.replace(faults.sync_began).is_none() {
         tracing::error!(
             core = host.parts.core_id.0,
             waited = ?host.parts.now.since(faults.sync_began),
@@ -108,7 +108,7 @@ pub(super) fn on_job_failed(
     task: &Task,
     failure: &Failure,
 ) -> bool {
-    if parts.hindrances.is_restoring(slot) || matches!(task, Task::Wipe) {
+    if parts.problems.is_restoring(slot) || matches!(task, Task::Wipe) {
         return false;
     }
     if failure.remainder.as_ref().is_some_and(|remainder| {
@@ -188,8 +188,7 @@ pub(super) fn on_scrubbed(parts: &mut Parts, rafts: &[Group], backend: &mut Back
     disk.faults.next_scrub = now.after(disk.store.settings().scrub_interval);
     for group in damaged {
         // The store may have been asked before a load that has replaced the group since. That costs one more snapshot.
-        let has_data =
-            |slot: &u32| rafts[*slot as usize].is_member() && !parts.hindrances.is_restoring(*slot);
+        let has_data = |slot: &u32| rafts[*slot as usize].is_member() && !parts.problems.is_restoring(*slot);
         if let Some(slot) = parts.groups.slot_of(*group).filter(has_data) {
             note_damage(
                 parts,
@@ -203,7 +202,7 @@ pub(super) fn on_scrubbed(parts: &mut Parts, rafts: &[Group], backend: &mut Back
 
 fn ask_for_snapshots(host: &mut Host, machine: &ErasedMachine, backend: &mut Backend, snapshots: &Snapshots) {
     let faults = &mut backend.on_disk().faults;
-    let mut slots: Vec<u32> = host.parts.hindrances.damaged().chain(faults.waiting.keys().copied()).collect();
+    let mut slots: Vec<u32> = host.parts.problems.damaged().chain(faults.waiting.keys().copied()).collect();
     slots.sort_unstable_by_key(|slot| slot.wrapping_sub(faults.ask_cursor));
     slots.dedup();
     slots.truncate(ASKING_MAX);
@@ -228,7 +227,7 @@ fn ask_for_snapshot(
     let lacks_room =
         host.parts.stops.failure(slot).and_then(|failure| failure.disk_fault()) == Some(DiskFault::Full);
     let (first, last) =
-        match (host.parts.hindrances.is_store_damaged(slot), host.parts.level >= LEVEL_WITH_LIMITS) {
+        match (host.parts.problems.is_store_damaged(slot), host.parts.level >= levels::REFILLS) {
             (true, true) => (0, NUMBER_LIMIT - 1),
             (true, false) => (1, 1),
             (false, true) if lacks_room && own_bytes > 1 => {
@@ -254,7 +253,7 @@ pub(in crate::core) fn on_snapshot_asked(
     slot: u32,
     bytes_max: u64,
 ) {
-    if machine.state_bytes(slot) <= bytes_max && !parts.hindrances.is_store_damaged(slot) {
+    if machine.state_bytes(slot) <= bytes_max && !parts.problems.is_store_damaged(slot) {
         // The member's log may no longer reach back to an older file.
         let at_least = parts.groups[slot].applied;
         parts.snapshot_orders.push(SnapshotOrder::Missed { slot, link, at_least });

@@ -11,7 +11,7 @@ use crate::core::apply::disk::worker::record::Identity;
 use crate::core::base::erased_machine::ErasedMachine;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
-use crate::core::leadership::hindrances::Hindrances;
+use crate::core::leadership::problems::StateProblems;
 use crate::core::log::Log;
 use crate::core::parts::Parts;
 use crate::core::requests::procedures::refusals::not_leader;
@@ -52,7 +52,7 @@ pub(in crate::core) fn take_disk_jobs(backend: &mut Backend, jobs: &mut Vec<Disk
 
 #[inline]
 pub(in crate::core) fn next_disk_work(
-    hindrances: &Hindrances,
+    problems: &StateProblems,
     backend: &Backend,
     snapshots: &Snapshots,
     now: Moment,
@@ -60,7 +60,7 @@ pub(in crate::core) fn next_disk_work(
     match &backend.disk {
         None => Moment::NEVER,
         Some(disk) if !disk.ready.is_empty() && disk.lent_bytes < LENT_BYTES_MAX => now,
-        Some(disk) => disk.retry_at.min(next_store_work(snapshots)).min(disk.faults.next_work(hindrances)),
+        Some(disk) => disk.retry_at.min(next_store_work(snapshots)).min(disk.faults.next_work(problems)),
     }
 }
 
@@ -74,12 +74,12 @@ pub(in crate::core) fn forget_on_disk(
     slot: u32,
 ) {
     let Some(disk) = &mut backend.disk else { return };
-    disk.discard_after(&mut parts.hindrances, slot, parts.log.wal().last_ticket());
+    disk.discard_after(&mut parts.problems, slot, parts.log.wal().last_ticket());
     let group = &mut disk.groups[slot as usize];
     group.digests.drain(..).for_each(|reply| reply(Err(Error::NoSuchGroup)));
     let error = not_leader(parts, rafts, slot);
     fail_disk_reads(&mut parts.requests, backend, slot, error);
-    cancel_store_work(&mut parts.hindrances, machine, backend, snapshots, slot);
+    cancel_store_work(&mut parts.problems, machine, backend, snapshots, slot);
     parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
 }
 

@@ -112,7 +112,7 @@ fn queue_disk_read(
     time: u64,
     kind: ReadKind,
 ) {
-    if parts.hindrances.is_restoring(slot) && !crate::mutant::READ_DURING_LOAD.on() {
+    if parts.problems.is_restoring(slot) && !crate::mutant::READ_DURING_LOAD.on() {
         // A load can take minutes.
         return parts.requests.finish(from, request.len(), Err(busy(Busy::ApplyQueue)), &[]);
     }

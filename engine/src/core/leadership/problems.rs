@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logdrive_shard::Moment;
 
-/// The hindrances of a core's groups, by slot. Usually there are none.
+/// The problems of a core's groups, by slot. Usually there are none.
 #[derive(Default)]
-pub(crate) struct Hindrances {
+pub(crate) struct StateProblems {
     /// Why the last snapshot failed.
     snapshot_failures: BTreeMap<u32, Box<str>>,
     /// The store is loading a snapshot.
@@ -19,7 +19,7 @@ pub(crate) struct Hindrances {
     pub(crate) hung_sync: Option<Moment>,
 }
 
-impl Hindrances {
+impl StateProblems {
     /// Starts the slot of a dynamic group.
     pub(crate) fn add_slot(&mut self, slot: u32) {
         self.snapshot_failures.remove(&slot);

@@ -258,7 +258,7 @@ pub(super) struct Orphan {
 }
 
 /// The medium, its cache and its directory.
-pub(super) struct Platter {
+pub(super) struct Device {
     pub(super) injector: FaultInjector,
     pub(super) inodes: BTreeMap<u64, File>,
     next_inode: u64,
@@ -278,9 +278,9 @@ pub(super) struct Platter {
     pub(super) halt_after: Option<u64>,
 }
 
-impl Platter {
-    pub(super) fn new(seed: u64, capacity: u64) -> Platter {
-        Platter {
+impl Device {
+    pub(super) fn new(seed: u64, capacity: u64) -> Device {
+        Device {
             injector: FaultInjector::new(seed),
             inodes: BTreeMap::new(),
             next_inode: 1,
@@ -298,14 +298,14 @@ impl Platter {
 
     /// The same files and names, without processes, faults and history. Pages are shared until they are
     /// written.
-    pub(super) fn copy(&self, seed: u64) -> Platter {
-        Platter {
+    pub(super) fn copy(&self, seed: u64) -> Device {
+        Device {
             inodes: self.inodes.clone(),
             next_inode: self.next_inode,
             names: self.names.clone(),
             durable_names: self.durable_names.clone(),
             changes: self.changes.clone(),
-            ..Platter::new(seed, self.capacity)
+            ..Device::new(seed, self.capacity)
         }
     }
 

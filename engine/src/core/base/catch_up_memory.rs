@@ -12,7 +12,7 @@ pub(crate) struct Room {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Arrears {
+pub(crate) struct CatchUpMemory {
     /// This much is settled once the ticket is durable and nothing waits to be applied.
     older: (u64, Ticket),
     newer_bytes: u64,
@@ -24,7 +24,7 @@ pub(crate) struct Arrears {
     pub(crate) is_refusing: bool,
 }
 
-impl Arrears {
+impl CatchUpMemory {
     pub(crate) fn bytes(&self) -> u64 {
         self.older.0 + self.newer_bytes
     }

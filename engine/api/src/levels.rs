@@ -1,0 +1,38 @@
+//! The first feature level of each gated feature that has no public constant. `logdrive::node` explains the levels.
+
+/// Key-value entries carry limits on the work and memory that applying them takes.
+pub const LIMITED_ENTRIES: u16 = 6;
+/// Streams, and the other key-value operations that came with them.
+pub const STREAMS: u16 = 6;
+/// The store keeps collections as trees.
+pub const COLLECTION_TREES: u16 = 6;
+/// Sessions share a pool for their replies, and may be ordered.
+pub const POOLED_SESSIONS: u16 = 6;
+/// Snapshots and stores keep the outcomes of entries for change feeds.
+pub const SAVED_OUTCOMES: u16 = 6;
+/// Consumers of change feeds hold the log.
+pub const HOLDS: u16 = 6;
+/// Small snapshots share a file.
+pub const BUNDLES: u16 = 6;
+/// A group's clock can be corrected.
+pub const TIME_CORRECTIONS: u16 = 6;
+/// A replica that is damaged or short of room asks for a snapshot, and says when it has resumed.
+pub const REFILLS: u16 = 6;
+/// Nodes tell each other whether they have room for writes, splits and moves.
+pub const ROOM: u16 = 6;
+/// A replica that a cancelled operation has left behind is discarded.
+pub const DISCARDS: u16 = 6;
+/// Groups merge, and name their preferred leader.
+pub const MERGES: u16 = 6;
+/// Nodes forward fenced writes, holds and bounded reads.
+pub const FORWARDED_ACTIONS: u16 = 6;
+/// Services send each other messages, as publish and subscribe does.
+pub const MAIL: u16 = 6;
+/// Redis commands wait for a key to change.
+pub const BLOCKING_COMMANDS: u16 = 6;
+/// The catalog has key ranges and a policy, and sends its state in pieces.
+pub const KEY_RANGES: u16 = 6;
+/// A node may change its number of cores.
+pub const CORE_CHANGES: u16 = 6;
+/// Backups, and recovery from a lost majority.
+pub const RECOVERY: u16 = 6;
