@@ -45,29 +45,22 @@
 //! Client protocols (they are services, like the Redis frontend), routing of keys to groups, and any way to
 //! read or change a state machine that bypasses its log.
 
-pub mod api;
-mod bounded;
-pub mod core;
-mod event;
-mod ids;
-pub mod maintenance;
 pub mod mesh;
-mod mutant;
 pub mod node;
-mod panics;
 pub mod runtime;
-pub mod snapshot;
-pub mod wire;
-
-#[cfg(test)]
-use logdrive_testkit_base::sweep;
 
 #[doc(hidden)]
 pub use logdrive_api::levels;
-use logdrive_api::prefetch;
+#[doc(inline)]
+pub use logdrive_core as core;
+#[doc(inline)]
+pub use logdrive_formats::{api, snapshot, wire};
+use logdrive_formats::{bounded, ids, mutant, panics};
 #[cfg(feature = "kv")]
 #[doc(inline)]
 pub use logdrive_kv as kv;
+#[doc(inline)]
+pub use logdrive_maintenance as maintenance;
 pub use logdrive_shard::{
     GroupId, Intent, LogIndex, MemberStep, Membership, MembershipChange, NodeId, Role, Term,
 };

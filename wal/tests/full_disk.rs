@@ -5,7 +5,8 @@
 use std::path::{Path, PathBuf};
 
 use crate::common::{Streams, header, payload};
-use logdrive_testkit_base::mount::{mount, run, with_mounts};
+use logdrive_testkit_base::mount::{mount, run};
+use logdrive_testkit_base::mounting_tests;
 use logdrive_wal::{
     AppendError, DurableWrites, Health, Options, RingDisk, RingOptions, StreamId, StreamSlot, Ticket, Wal,
 };
@@ -153,12 +154,12 @@ fn brim(durable_writes: DurableWrites) {
     drop(wal);
 }
 
-#[test]
+mounting_tests!(log_survives_real_full_disk_with_dsync_writes, log_survives_real_full_disk_with_linked_syncs);
+
 fn log_survives_real_full_disk_with_dsync_writes() {
-    with_mounts(|| brim(DurableWrites::Dsync));
+    brim(DurableWrites::Dsync);
 }
 
-#[test]
 fn log_survives_real_full_disk_with_linked_syncs() {
-    with_mounts(|| brim(DurableWrites::Fsync));
+    brim(DurableWrites::Fsync);
 }

@@ -24,7 +24,7 @@ pub const ROOM: u16 = 6;
 pub const DISCARDS: u16 = 6;
 /// Groups merge, and name their preferred leader.
 pub const MERGES: u16 = 6;
-/// Nodes forward fenced writes, holds and bounded reads.
+/// Nodes forward fenced and ordered writes, changes of members and bounded reads.
 pub const FORWARDED_ACTIONS: u16 = 6;
 /// Services send each other messages, as publish and subscribe does.
 pub const MAIL: u16 = 6;

@@ -3,7 +3,7 @@
 use logdrive_shard::SessionOp;
 
 use crate::api::{Action, ReadPolicy, SessionCall, Special};
-use crate::event::Event;
+use crate::core::Event;
 use crate::ids::{PortId, Slot};
 
 /// What a request asks for.

@@ -40,7 +40,7 @@ use ports::Ports;
 
 use crate::api::{Completions, Error};
 use crate::bounded::ResourceUsage;
-use crate::event::Event;
+use crate::core::Event;
 use crate::ids::{CoreId, PortId, Slot};
 
 /// This core's state for one other core.

@@ -62,7 +62,6 @@ mod lock;
 mod log_ends;
 mod manifest;
 mod peers;
-mod placement;
 mod restore_mark;
 mod restoring;
 mod saved_nodes;
@@ -82,11 +81,11 @@ pub use inventory::log_extents;
 pub use level::versions_at;
 #[doc(hidden)]
 pub use lock::{DirectoryLock, has_subdirectories};
+#[doc(hidden)]
+pub use logdrive_formats::placement::Placement;
 pub(crate) use manifest::CoreFiles;
 #[doc(hidden)]
 pub use peers::{PeerMemory, PeersMemory, Remember};
-#[doc(hidden)]
-pub use placement::Placement;
 pub(crate) use restoring::Restoring;
 #[doc(hidden)]
 pub use saved_nodes::{ADDED_MAX, Roster, SavedNodes, added_max};

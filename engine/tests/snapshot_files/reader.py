@@ -1,4 +1,4 @@
-"""A snapshot reader based only on engine/src/snapshot/FORMAT.md. `python3 reader.py FILE` prints a one-line summary
+"""A snapshot reader based only on engine/formats/src/snapshot/FORMAT.md. `python3 reader.py FILE` prints a one-line summary
 or fails. The test `a_reader_in_python_reads_the_fixture` runs it."""
 
 import struct

@@ -21,7 +21,7 @@ logdrive=${CARGO_TARGET_DIR:-$PWD/target}/debug/logdrive
 export RUST_BACKTRACE=0
 
 names() {
-    sed -n 's/.*= Mutant("\([a-z_]*\)");$/\1/p' wal/src/mutant.rs shard/src/mutant.rs engine/src/mutant.rs
+    sed -n 's/.*= Mutant("\([a-z_]*\)");$/\1/p' wal/src/mutant.rs shard/src/mutant.rs engine/formats/src/mutant.rs
 }
 
 # The option of the runs that reach a mutant.

@@ -35,8 +35,10 @@ pub fn embed() {
     println!("cargo::rerun-if-env-changed=LOGDRIVE_COMMIT");
     println!("cargo::rerun-if-changed=src");
     let root = git(&["rev-parse", "--show-cdup"]).unwrap_or_default();
-    let sources = ["engine/src", "engine/api/src", "engine/kv/src", "shard/src", "wal/src", "Cargo.lock"]
-        .map(|path| format!("{root}{path}"));
+    let engine = ["", "/api", "/core", "/formats", "/kv", "/maintenance"]
+        .map(|part| format!("{root}engine{part}/src"));
+    let sources =
+        ["shard/src", "wal/src", "Cargo.lock"].map(|path| format!("{root}{path}")).into_iter().chain(engine);
     let heads = ["HEAD", "logs/HEAD"].into_iter().filter_map(|name| git(&["rev-parse", "--git-path", name]));
     // A path that does not exist would make cargo run this script at every build.
     for path in heads.chain(sources).filter(|path| std::path::Path::new(path).exists()) {

@@ -5,7 +5,7 @@
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use logdrive_testkit_base::mount::with_mounts;
+use logdrive_testkit_base::mounting_tests;
 use logdrive_testkit_base::ports::free_port;
 use logdrive_testkit_base::wait::{retry, wait_for};
 use logdrive_testkit_processes::{Addresses, Cluster, Node, Shape, edit};
@@ -461,16 +461,15 @@ fn faults_of_the_network_are_named_while_they_last() {
     ]);
 }
 
-#[test]
+mounting_tests!(faults_of_processes_and_disks_are_named_while_they_last);
+
 fn faults_of_processes_and_disks_are_named_while_they_last() {
-    with_mounts(|| {
-        check(&[
-            (|| Lab::plain(SMALL), &[PROCESSES]),
-            (|| Lab::plain(SMALL), &[FLIPPED_BIT, DIRECTORIES]),
-            (Lab::with_disk, &[FULL_DISK]),
-            (Lab::patient, &[STARVED]),
-        ]);
-    });
+    check(&[
+        (|| Lab::plain(SMALL), &[PROCESSES]),
+        (|| Lab::plain(SMALL), &[FLIPPED_BIT, DIRECTORIES]),
+        (Lab::with_disk, &[FULL_DISK]),
+        (Lab::patient, &[STARVED]),
+    ]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use logdrive_shard::Random;
-use logdrive_testkit_base::mount::with_mounts;
+use logdrive_testkit_base::mounting_tests;
 use logdrive_testkit_base::wait::{now, patience, retry, wait_for};
 use logdrive_testkit_processes::{Cluster, Node, RetryingClient, Shape};
 use redis::{Cmd, Commands, cmd};
@@ -175,18 +175,14 @@ fn on_small_disks(more: &'static str, least_bytes: u64) {
     fill_twice(&mut cluster, "OUTOFSPACE", least_bytes, |_| {});
 }
 
-#[test]
+mounting_tests!(keys_in_memory_fill_small_disks, keys_on_disk_fill_small_disks);
+
 fn keys_in_memory_fill_small_disks() {
-    with_mounts(|| {
-        on_small_disks("[log]\n", DISK_BYTES / 3);
-    });
+    on_small_disks("[log]\n", DISK_BYTES / 3);
 }
 
-#[test]
 fn keys_on_disk_fill_small_disks() {
-    with_mounts(|| {
-        on_small_disks("[log]\n[store]\nengine = \"disk\"\nmemory_bytes = \"16 MiB\"\n", DISK_BYTES / 4);
-    });
+    on_small_disks("[log]\n[store]\nengine = \"disk\"\nmemory_bytes = \"16 MiB\"\n", DISK_BYTES / 4);
 }
 
 #[test]

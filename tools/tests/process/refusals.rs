@@ -16,7 +16,7 @@ use super::transfers::{before_install, show, snapshot, write};
 
 /// Snapshots only on request, after which the log is compacted.
 const ON_ORDER: &str = "[snapshots]\nevery_entries = 0\nevery_bytes = 0\nkeep_trailing_entries = 2\nkept = 0\ncompression = \"off\"\n";
-/// Where things are in a file (`engine/src/snapshot/FORMAT.md`).
+/// Where things are in a file (`engine/formats/src/snapshot/FORMAT.md`).
 const HEADER_BYTES: u64 = 4096;
 const SESSIONS_BYTES_AT: u64 = 56;
 const CHUNK_BYTES_AT: u64 = 92;

@@ -1,6 +1,6 @@
 //! Stores on disk that fill up or are damaged, and get past it without an operator.
 
-use logdrive_testkit_base::mount::with_mounts;
+use logdrive_testkit_base::mounting_tests;
 use logdrive_testkit_base::wait::{retry, wait_for};
 use logdrive_testkit_processes::{Cluster, Node, Shape, edit};
 use redis::Commands;
@@ -39,101 +39,96 @@ fn has_failed(node: &Node) -> bool {
     node.stderr().contains("the disk is full")
 }
 
-#[test]
+mounting_tests!(
+    full_store_accepts_writes_after_deletes_or_flush,
+    pipeline_of_copies_leaves_room_to_delete,
+    a_follower_with_less_room_catches_up_after_deletes,
+    store_on_full_disk_resumes_when_space_returns
+);
+
 fn full_store_accepts_writes_after_deletes_or_flush() {
-    with_mounts(|| {
-        let (_disks, cluster) = on_small_disks(&[64]);
-        let (mut client, full) = (cluster.client(), fill(&cluster, 0));
-        assert!(full > 300, "only {full} keys fit");
-        for n in 0..full {
-            assert!(client.get::<_, Vec<u8>>(n).unwrap() == value(n));
-            if n % 3 == 0 {
-                client.del::<_, ()>(n).unwrap();
-            }
+    let (_disks, cluster) = on_small_disks(&[64]);
+    let (mut client, full) = (cluster.client(), fill(&cluster, 0));
+    assert!(full > 300, "only {full} keys fit");
+    for n in 0..full {
+        assert!(client.get::<_, Vec<u8>>(n).unwrap() == value(n));
+        if n % 3 == 0 {
+            client.del::<_, ()>(n).unwrap();
         }
-        let mut next = full;
-        wait_for("room for most of what was deleted", || {
-            next = fill(&cluster, next);
-            (next > full + full / 5).then_some(())
-        });
-        redis::cmd("FLUSHALL").exec(&mut cluster.nodes[0].connect().unwrap()).unwrap();
-        (0..full / 2).for_each(|n| retry("a write", || client.set(n, value(n))));
-        assert!(!has_failed(&cluster.nodes[0]), "{}", cluster.nodes[0].stderr());
+    }
+    let mut next = full;
+    wait_for("room for most of what was deleted", || {
+        next = fill(&cluster, next);
+        (next > full + full / 5).then_some(())
     });
+    redis::cmd("FLUSHALL").exec(&mut cluster.nodes[0].connect().unwrap()).unwrap();
+    (0..full / 2).for_each(|n| retry("a write", || client.set(n, value(n))));
+    assert!(!has_failed(&cluster.nodes[0]), "{}", cluster.nodes[0].stderr());
 }
 
-#[test]
 fn pipeline_of_copies_leaves_room_to_delete() {
-    with_mounts(|| {
-        let (_disks, cluster) = on_small_disks(&[64]);
-        let (mut client, mut copies) = (cluster.client(), redis::pipe());
-        (0..10).for_each(|n| retry("a write", || client.sadd("{a}set", value(n))));
-        (0..300).for_each(|n| _ = copies.sunionstore(format!("{{a}}{n}"), "{a}set"));
-        assert!(copies.exec(&mut cluster.nodes[0].connect().unwrap()).is_err());
-        assert_eq!(client.scard::<_, u64>("{a}0").unwrap(), 10);
-        (0..300).for_each(|n| client.del(format!("{{a}}{n}")).unwrap());
-        retry("a write", || client.set::<_, _, ()>("small", 1));
-        assert!(!has_failed(&cluster.nodes[0]), "{}", cluster.nodes[0].stderr());
-    });
+    let (_disks, cluster) = on_small_disks(&[64]);
+    let (mut client, mut copies) = (cluster.client(), redis::pipe());
+    (0..10).for_each(|n| retry("a write", || client.sadd("{a}set", value(n))));
+    (0..300).for_each(|n| _ = copies.sunionstore(format!("{{a}}{n}"), "{a}set"));
+    assert!(copies.exec(&mut cluster.nodes[0].connect().unwrap()).is_err());
+    assert_eq!(client.scard::<_, u64>("{a}0").unwrap(), 10);
+    (0..300).for_each(|n| client.del(format!("{{a}}{n}")).unwrap());
+    retry("a write", || client.set::<_, _, ()>("small", 1));
+    assert!(!has_failed(&cluster.nodes[0]), "{}", cluster.nodes[0].stderr());
 }
 
-#[test]
 fn a_follower_with_less_room_catches_up_after_deletes() {
-    with_mounts(|| {
-        // Only the third disk may fill up, however long the others keep data for it.
-        let (_disks, cluster) = on_small_disks(&[256, 256, 40]);
-        let (mut client, mut keys) = (cluster.client(), 0..);
-        // A follower that has fallen behind may never fail a write. 700 values are more than its whole disk.
-        while !has_failed(&cluster.nodes[2]) && keys.start < 700 {
-            keys.by_ref().take(20).for_each(|n| retry("a write", || client.set(n, value(n))));
-        }
-        (0..keys.start).filter(|n| n % 20 > 0).for_each(|n| retry("a delete", || client.del(n)));
-        cluster.wait_for_equal_digests();
-    });
+    // Only the third disk may fill up, however long the others keep data for it.
+    let (_disks, cluster) = on_small_disks(&[256, 256, 40]);
+    let (mut client, mut keys) = (cluster.client(), 0..);
+    // A follower that has fallen behind may never fail a write. 700 values are more than its whole disk.
+    while !has_failed(&cluster.nodes[2]) && keys.start < 700 {
+        keys.by_ref().take(20).for_each(|n| retry("a write", || client.set(n, value(n))));
+    }
+    (0..keys.start).filter(|n| n % 20 > 0).for_each(|n| retry("a delete", || client.del(n)));
+    cluster.wait_for_equal_digests();
 }
 
-#[test]
 fn store_on_full_disk_resumes_when_space_returns() {
-    with_mounts(|| {
-        let mut cluster = Cluster::prepare(shape(1));
-        start(&mut cluster.nodes, true);
-        cluster.nodes[0].stop();
-        // Only the store is on the small disk.
-        let store = cluster.nodes[0].dir.join("store");
-        let old = store.with_extension("old");
-        std::fs::rename(&store, &old).unwrap();
-        let disk = Mounted::new(&store, 32 << 20);
-        assert!(
-            std::process::Command::new("cp")
-                .arg("-a")
-                .args([old.join("tree"), store])
-                .status()
-                .unwrap()
-                .success()
-        );
-        start(&mut cluster.nodes, false);
-        let (mut client, mut written) = (cluster.client(), 0);
-        let mut plain = cluster.nodes[0].connect().unwrap();
-        retry("a write", || client.set::<_, _, ()>("before", 1));
-        let refusal = wait_for("a refusal", || {
-            disk.fill();
-            let error = plain.set::<_, _, ()>(written, value(written)).inspect(|()| written += 1).err()?;
-            assert!(!error.to_string().contains(old.parent().unwrap().to_str().unwrap()), "{error}");
-            (error.code() == Some("OUTOFSPACE")).then_some(error)
-        });
-        assert!(refusal.to_string().contains("disk is full"), "{refusal}");
-        wait_for_findings(&cluster.nodes[0], &[("group_stopped", "the disk is full")]);
-        disk.make_room();
-        (written..written + 20).for_each(|n| retry("a write", || client.set(n, value(n))));
-        wait_for_no_findings(&cluster.nodes[0]);
-        for _ in 0..2 {
-            let mut client = cluster.client();
-            assert!((0..written + 20).all(|n| retry("a read", || client.get::<_, Vec<u8>>(n)) == value(n)));
-            cluster.nodes[0].kill();
-            start(&mut cluster.nodes, false);
-        }
-        cluster.nodes[0].kill();
+    let mut cluster = Cluster::prepare(shape(1));
+    start(&mut cluster.nodes, true);
+    cluster.nodes[0].stop();
+    // Only the store is on the small disk.
+    let store = cluster.nodes[0].dir.join("store");
+    let old = store.with_extension("old");
+    std::fs::rename(&store, &old).unwrap();
+    let disk = Mounted::new(&store, 32 << 20);
+    assert!(
+        std::process::Command::new("cp")
+            .arg("-a")
+            .args([old.join("tree"), store])
+            .status()
+            .unwrap()
+            .success()
+    );
+    start(&mut cluster.nodes, false);
+    let (mut client, mut written) = (cluster.client(), 0);
+    let mut plain = cluster.nodes[0].connect().unwrap();
+    retry("a write", || client.set::<_, _, ()>("before", 1));
+    let refusal = wait_for("a refusal", || {
+        disk.fill();
+        let error = plain.set::<_, _, ()>(written, value(written)).inspect(|()| written += 1).err()?;
+        assert!(!error.to_string().contains(old.parent().unwrap().to_str().unwrap()), "{error}");
+        (error.code() == Some("OUTOFSPACE")).then_some(error)
     });
+    assert!(refusal.to_string().contains("disk is full"), "{refusal}");
+    wait_for_findings(&cluster.nodes[0], &[("group_stopped", "the disk is full")]);
+    disk.make_room();
+    (written..written + 20).for_each(|n| retry("a write", || client.set(n, value(n))));
+    wait_for_no_findings(&cluster.nodes[0]);
+    for _ in 0..2 {
+        let mut client = cluster.client();
+        assert!((0..written + 20).all(|n| retry("a read", || client.get::<_, Vec<u8>>(n)) == value(n)));
+        cluster.nodes[0].kill();
+        start(&mut cluster.nodes, false);
+    }
+    cluster.nodes[0].kill();
 }
 
 #[test]

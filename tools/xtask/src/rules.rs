@@ -25,7 +25,8 @@ pub struct Rules<'a> {
 pub const RULES: Rules<'static> = Rules {
     crates: "logdrive-shard logdrive-wal logdrive-support logdrive-testkit-base logdrive-xtask
         < logdrive-api
-        < logdrive-kv
+        < logdrive-formats logdrive-kv
+        < logdrive-core logdrive-maintenance
         < logdrive
         < logdrive-catalog logdrive-config logdrive-store logdrive-tls logdrive-sim logdrive-testkit
         < logdrive-bench logdrive-redis logdrive-testkit-processes
@@ -37,18 +38,16 @@ pub const RULES: Rules<'static> = Rules {
 };
 
 const LAYERS: &[(&str, &str)] = &[
+    ("engine/formats/src", "bounded ids mutant panics < api < snapshot < wire < placement < lib"),
     (
-        "engine/src",
-        "bounded ids mutant panics < api < snapshot < wire < event node < mesh < core < maintenance < runtime < lib",
+        "engine/core/src",
+        "base event < owners < parts sink scratch host states < activities step < state < calls handle lib open report turn",
     ),
     (
-        "engine/src/core",
-        "base
-        < apply backup dynamic feeds groups leadership lifecycle log machine peers recovery requests snapshots
-        < parts sink scratch host states
-        < procedures step
-        < state < calls erased handle mod open report turn",
+        "engine/core/src/owners",
+        "backup feeds groups peers < leadership lifecycle log machine < apply dynamic requests snapshots < recovery < mod",
     ),
+    ("engine/src", "mesh node < runtime < lib"),
     (
         "engine/src/runtime",
         "executor < base < net resize < identity < shared < task < cluster < routing < client < lifecycle < restore < mod",

@@ -124,7 +124,7 @@ pub(crate) async fn fetch(
     while consumer.is_awaited() {
         let is_caught_up = |since| task.with_core(|core| core.is_caught_up(clock::now(), group, from, since));
         if mark_since.and_then(is_caught_up) == Some(true) {
-            return consumer.send(Ok((vec![Change::CaughtUp { index: LogIndex(from.0 - 1) }], from)));
+            return consumer.send(Ok((vec![Change::caught_up(LogIndex(from.0 - 1))], from)));
         }
         let (sender, waiting) = reply();
         let request = FeedRequest { group, from, reply: Box::new(|batch| sender.send(batch)) };

@@ -41,9 +41,9 @@ pub(crate) fn check(task: &CoreTask, link: &Link, peer: &Peer) -> Option<LinkEnd
     let may_close =
         || task.base.node.settings.node < peer.node && !kept_cores(task, peer).contains(&link.peer.1);
     match task.with_core(|core| core.link_demand(link.id))? {
-        LinkDemand::Active | LinkDemand::Quiet => None,
         LinkDemand::Spare => may_close().then_some(LinkEnd::Unused),
         LinkDemand::Overrun => Some(LinkEnd::Overrun),
+        _ => None,
     }
 }
 

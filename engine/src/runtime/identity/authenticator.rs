@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use logdrive_shard::NodeId;
 
-use super::handshake_io::{HandshakeFailed, read_body, receive_greeting, refuse};
+use super::handshake_io::{HandshakeFailed, decode_greeting, read_body, receive_greeting, refuse};
 use super::node_identity::NodeIdentity;
 use crate::runtime::net::connection::Connection;
 use crate::runtime::net::throttle::LogThrottle;
@@ -56,7 +56,7 @@ impl Authenticator {
         header: Vec<u8>,
     ) -> Result<Greeting, HandshakeFailed> {
         if header[0] != TLS_FIRST_BYTE {
-            return Greeting::decode(&read_body(connection, header, HELLO_BYTES_MAX).await?);
+            return decode_greeting(&read_body(connection, header, HELLO_BYTES_MAX).await?);
         }
         let Some(tls) = self.tls_from(TlsMode::Accept) else {
             return Err(refuse(connection, Reject::TlsOff).await);

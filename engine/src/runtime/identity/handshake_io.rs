@@ -12,13 +12,11 @@ use crate::wire::handshake::{
     HANDSHAKE_HEADER_LEN, HELLO_BYTES_MAX, Handshake, HandshakeError, Reject, handshake_len,
 };
 
-impl Greeting {
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Greeting, HandshakeFailed> {
-        match Handshake::decode(bytes)? {
-            Handshake::Hello(hello) => Ok(Greeting { hello, introduction: Introduction::after_hello(bytes) }),
-            Handshake::Reject(reject) => Err(HandshakeFailed::RefusedByPeer(reject)),
-            Handshake::Groups(_) => Err(HandshakeFailed::Unexpected),
-        }
+pub(super) fn decode_greeting(bytes: &[u8]) -> Result<Greeting, HandshakeFailed> {
+    match Handshake::decode(bytes)? {
+        Handshake::Hello(hello) => Ok(Greeting { hello, introduction: Introduction::after_hello(bytes) }),
+        Handshake::Reject(reject) => Err(HandshakeFailed::RefusedByPeer(reject)),
+        Handshake::Groups(_) => Err(HandshakeFailed::Unexpected),
     }
 }
 
@@ -45,7 +43,7 @@ pub(crate) enum HandshakeFailed {
 
 /// Reads the peer's greeting.
 pub(crate) async fn receive_greeting(connection: &Connection) -> Result<Greeting, HandshakeFailed> {
-    Greeting::decode(&read_message(connection, HELLO_BYTES_MAX).await?)
+    decode_greeting(&read_message(connection, HELLO_BYTES_MAX).await?)
 }
 
 /// Sends a refusal and returns the matching error.

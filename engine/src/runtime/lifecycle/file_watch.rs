@@ -103,7 +103,7 @@ impl Watcher {
             } else if is_last {
                 return self.record(true);
             } else if let Err(path) = self.await_snapshots(REWRITE_MAX) {
-                self.node.set_fatal(&Fatal::FileLost { path, how: "damaged".to_owned(), is_put_back: false });
+                self.node.set_fatal(&Fatal::file_lost(path, "damaged".to_owned(), false));
             }
         }
     }
@@ -150,7 +150,7 @@ impl Watcher {
             && self.cores.iter().filter(put_back).count() == self.cores.len()
             && has_snapshots;
         self.record(true);
-        let fatal = Fatal::FileLost { path, how: loss.to_string(), is_put_back };
+        let fatal = Fatal::file_lost(path, loss.to_string(), is_put_back);
         self.node.set_fatal(&fatal);
         if calls_hook {
             (self.node.settings.hooks.on_fatal)(&fatal);

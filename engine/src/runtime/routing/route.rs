@@ -236,7 +236,7 @@ impl Route {
             _ => (&reply[..], Duration::ZERO),
         };
         reply.truncate(kept.len());
-        Answer { group: self.group, node, index, reply, age }
+        Answer::from_parts(self.group, node, index, reply, age)
     }
 
     /// The result of a call that has ended with `error`.
@@ -249,7 +249,7 @@ impl Route {
             _ if self.is_in_doubt && matches!(self.action, Action::Operate { .. }) => CallOutcome::Unknown,
             _ => error.outcome(),
         };
-        CallError { group: self.group, error, outcome }
+        CallError::with_outcome(self.group, error, outcome)
     }
 
     /// An error that says that nothing was appended must hold for every attempt.

@@ -75,7 +75,7 @@ fn remains_on(cluster: &Cluster, node: usize, group: GroupId, is_damaged: bool) 
     device.list().into_iter().map(|(name, _)| name).find(|name| name.starts_with(&prefix) || is_bundled(name))
 }
 
-/// Whether the index of a bundle names a group. See `engine/src/snapshot/FORMAT.md`.
+/// Whether the index of a bundle names a group. See `engine/formats/src/snapshot/FORMAT.md`.
 fn lists(bundle: &[u8], group: GroupId) -> bool {
     let mut rows = bundle.chunks_exact(32);
     let count = rows.next().map_or(0, |fixed| usize::from(fixed[24]));

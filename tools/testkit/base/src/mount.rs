@@ -18,6 +18,35 @@ static USES_LOOP_DEVICES: LazyLock<bool> = LazyLock::new(|| match std::env::var(
     Err(_) => has_loop_devices(),
 });
 
+/// Makes tests of these functions, which may call [`mount`].
+#[cfg(may_mount)]
+#[macro_export]
+macro_rules! mounting_tests {
+    ($($name:ident),+) => {
+        mod mounted {
+            $(#[test]
+            fn $name() {
+                $crate::mount::with_mounts(super::$name);
+            })+
+        }
+    };
+}
+
+/// Lists these functions as ignored tests, because this machine allows no mount.
+#[cfg(not(may_mount))]
+#[macro_export]
+macro_rules! mounting_tests {
+    ($($name:ident),+) => {
+        mod mounted {
+            $(#[test]
+            #[ignore = "needs root or user namespaces"]
+            fn $name() {
+                $crate::mount::with_mounts(super::$name);
+            })+
+        }
+    };
+}
+
 /// Runs the body of a test where it may call [`mount`]. Call this first, on the test's own thread: without loop devices, it starts the
 /// test anew in a user namespace.
 ///

@@ -104,12 +104,10 @@ impl<'a> Layers<'a> {
     }
 }
 
-/// The sub-folder or file of `folder` that holds `file`. `a.rs` and `a/` are the same part. In the core, the `procedures`
-/// folders of all owners together are a part of their own.
+/// The sub-folder or file of `folder` that holds `file`. `a.rs` and `a/` are the same part.
 fn part<'a>(file: &'a str, folder: &str) -> Option<&'a str> {
     let inside = if folder.is_empty() { file } else { file.strip_prefix(folder)?.strip_prefix('/')? };
-    let is_procedure = folder.ends_with("/core") && inside.contains("/procedures/");
-    if is_procedure { Some("procedures") } else { inside.split(['/', '.']).next() }
+    inside.split(['/', '.']).next()
 }
 
 fn parts<'a>(sources: &'a Sources, folder: &str) -> BTreeSet<&'a str> {

@@ -1,0 +1,91 @@
+//! Listing the groups that a core has, or once had.
+
+use logdrive_shard::{Group, GroupId, LogIndex, Lost};
+
+use crate::activities::lifecycle::hosting::is_hosted;
+use crate::base::replica::LocalReplica;
+use crate::base::slot::SlotFlags;
+use crate::host::Host;
+use crate::owners::backup::Backups;
+use crate::owners::groups::Groups;
+use crate::owners::log::record::{decode_origin, decode_state};
+use crate::wire::groups::GroupOrigin;
+use crate::wire::maintenance::backup::{Census, Departure, Refusal, Replica};
+
+pub(super) fn survey(host: &Host, backups: &Backups) -> Census {
+    let (groups, table) = (&host.parts.groups, host.parts.groups.table());
+    let vacant = table.dynamic().filter(|(slot, _)| groups.is_vacant(*slot));
+    let vacant = vacant.filter_map(|(slot, id)| departure(id, table.origin(slot)?, groups.replica(slot)));
+    let buried = table.tombstones().iter().filter_map(|(id, tombstone)| {
+        departure(*id, &decode_origin(&tombstone.state)?.0, &decode_state(&tombstone.state)?.2)
+    });
+    Census {
+        incarnation: backups.incarnation,
+        run: backups.run,
+        level: host.parts.level,
+        replicas: replicas(host),
+        departures: vacant.chain(buried).collect(),
+    }
+}
+
+pub(super) fn replicas(host: &Host) -> Vec<Replica> {
+    let groups = &host.parts.groups;
+    let describe = |slot: u32| {
+        let raft = &host.rafts[slot as usize];
+        Replica {
+            group: groups.id(slot).0,
+            origin: encoded(groups.table().origin(slot)),
+            term: raft.term().0,
+            last: raft.last_index().0,
+            commit: raft.commit().0,
+            is_blank: is_blank(host, slot),
+            is_fit: raft.is_member()
+                && raft.lost() == Lost::default()
+                && !groups[slot].flags.has(SlotFlags::STOPPED)
+                && !host.parts.problems.is_store_damaged(slot),
+            leads: raft.is_leader().then(|| raft.membership().encode()),
+        }
+    };
+    replica_slots(&host.rafts, groups).map(describe).collect()
+}
+
+/// The slots that have a replica, ascending.
+pub(super) fn replica_slots<'a>(rafts: &'a [Group], groups: &'a Groups) -> impl Iterator<Item = u32> + 'a {
+    (0..rafts.len() as u32).filter(|slot| has_replica(rafts, groups, *slot))
+}
+
+pub(super) fn is_blank(host: &Host, slot: u32) -> bool {
+    let raft = &host.rafts[slot as usize];
+    raft.last_index() == LogIndex(0) && raft.lost() == Lost::default() && !host.dynamic.is_log_untouched(slot)
+}
+
+/// The slot of this core's replica of the group with that id and origin.
+pub(super) fn find_replica(
+    rafts: &[Group],
+    groups: &Groups,
+    group: u64,
+    origin: &[u8],
+) -> Result<u32, Refusal> {
+    let slot = groups.slot_of(GroupId(group)).filter(|slot| has_replica(rafts, groups, *slot));
+    slot.filter(|slot| encoded(groups.table().origin(*slot)) == origin).ok_or(Refusal::NoReplica)
+}
+
+fn has_replica(rafts: &[Group], groups: &Groups, slot: u32) -> bool {
+    // A new replica of a dynamic group may not have its configuration yet.
+    match groups.table().is_dynamic(slot) {
+        true => !groups.table().is_free(slot) && !groups.is_vacant(slot),
+        false => is_hosted(rafts, groups, slot),
+    }
+}
+
+fn departure(group: GroupId, origin: &GroupOrigin, replica: &LocalReplica) -> Option<Departure> {
+    let (index, membership) = replica.retired_by.as_deref()?;
+    let origin = encoded(Some(origin));
+    Some(Departure { group: group.0, origin, index: index.0, membership: membership.encode() })
+}
+
+fn encoded(origin: Option<&GroupOrigin>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    origin.inspect(|origin| origin.encode(&mut bytes));
+    bytes
+}

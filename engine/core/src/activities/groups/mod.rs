@@ -1,0 +1,3 @@
+//! Work on the tables of several groups at once.
+
+pub(crate) mod prefetch;

@@ -1,0 +1,179 @@
+//! Moving leaders to their preferred nodes, and away from a node that is stopping, drained or unable to lead.
+//!
+//! A group whose snapshots fail here grows until its log reaches the limit. It is then led elsewhere, and this member declines to lead it until
+//! a snapshot succeeds.
+
+use std::time::Duration;
+
+use logdrive_shard::{Group, Moment, NodeId};
+
+use super::fitness::{chosen_leader, is_misplaced, is_stuck, queue_all_leaders, seeks_successor};
+use crate::activities::peers::pulses::pulse_all;
+use crate::activities::requests::propose::flush_waiting;
+use crate::activities::snapshots::retention::resuming_nodes;
+use crate::host::Host;
+use crate::ids::Slot;
+use crate::mutant;
+use crate::owners::leadership::balancer::{Balancer, DECLINED_MAX, DECLINED_URGENT};
+use crate::owners::leadership::elections::ElectionCause;
+use crate::owners::leadership::eligibility::CAUGHT_UP_AFTER;
+use crate::owners::log::promise::Promises;
+use crate::owners::machine::clocks::Clocks;
+use crate::owners::peers::Peers;
+use crate::owners::peers::link::Link;
+use crate::parts::Parts;
+use crate::scratch::Scratch;
+use crate::states::States;
+use crate::step::end_step;
+
+pub(crate) fn on_campaign(host: &mut Host, slot: Slot) {
+    let slot = slot.0;
+    if (slot as usize) < host.rafts.len() {
+        host.parts.elections.set_cause(slot, ElectionCause::Operator);
+        host.step(slot, |group, env| group.campaign(env));
+        end_step(host, slot);
+    }
+}
+
+/// A voter that could take over at once and is not excluded: the preferred leader if possible, otherwise the one with the
+/// longest log.
+fn best_successor(
+    parts: &Parts,
+    rafts: &[Group],
+    slot: Slot,
+    excludes: impl Fn(NodeId) -> bool,
+) -> Option<NodeId> {
+    let group = &rafts[slot.0 as usize];
+    let able = |node: NodeId| {
+        parts.peers.takes_leadership(slot.0, node) && group.peer_caught_up(node) && !excludes(node)
+    };
+    let preferred = parts.balancer.preferred(slot.0);
+    if preferred.is_some() && able(preferred) {
+        return Some(preferred);
+    }
+    let peers = group.report().peers;
+    peers.iter().filter(|peer| able(peer.node)).max_by_key(|peer| peer.matched).map(|peer| peer.node)
+}
+
+pub(crate) fn on_drain(
+    parts: &mut Parts,
+    rafts: &[Group],
+    promises: &Promises,
+    clocks: &Clocks,
+    draining: bool,
+) {
+    if !parts.eligibility.set_draining(draining) {
+        return;
+    }
+    // Tell the peers at once, so that none of them transfers a leader to a draining node.
+    pulse_all(parts, promises, clocks);
+    if draining {
+        queue_all_leaders(rafts, &mut parts.groups, &mut parts.balancer, parts.now);
+    }
+}
+
+pub(crate) fn on_hand_over(parts: &mut Parts, rafts: &[Group]) {
+    parts.eligibility.begin_hand_over();
+    queue_all_leaders(rafts, &mut parts.groups, &mut parts.balancer, parts.now);
+}
+
+pub(crate) fn balance_when_due(host: &mut Host, states: &mut States, scratch: &mut Scratch) {
+    if host.parts.now < host.parts.balancer.next_round() {
+        return;
+    }
+    let snapshots = &states.snapshots;
+    let snapshot_receivers = snapshots
+        .snapshot_receivers()
+        .chain(resuming_nodes(&host.rafts, snapshots, host.parts.now))
+        .collect();
+    let urgent = host.parts.sheds_leaders();
+    for _ in 0..host.parts.balancer.begin_round(host.parts.now, &host.rafts, snapshot_receivers, urgent) {
+        let Some(slot) = host.parts.balancer.begin_check(urgent) else { break };
+        let is_misplaced = is_misplaced(&host.parts, &host.rafts, slot);
+        if is_misplaced && let Some(to) = choose_successor(host, slot) {
+            flush_waiting(host, states, scratch, slot);
+            begin_transfer(host, slot, to);
+        }
+        host.parts.balancer.end_check(&mut host.parts.groups, slot, is_misplaced);
+    }
+    host.parts.balancer.end_round(host.parts.now);
+}
+
+/// The preferred node or, if this node must give up the group, any node that could take over at once.
+fn choose_successor(host: &Host, slot: u32) -> Option<NodeId> {
+    let group = &host.rafts[slot as usize];
+    if group.transferring().is_some() {
+        return None;
+    }
+    let parts = &host.parts;
+    let must_go = parts.sheds_leaders()
+        || parts.repairs.is_damaged(slot)
+        || is_stuck(&parts.groups, &parts.problems, slot);
+    let successor = must_go.then(|| urgent_successor(host, slot)).flatten();
+    if seeks_successor(parts, &host.rafts, slot) {
+        successor.or_else(|| successor_of_stopped(host, slot))
+    } else if !must_go && (parts.settings.balance_leaders || chosen_leader(group).is_some()) {
+        ready_preferred_leader(parts, &host.rafts, slot)
+    } else {
+        successor
+    }
+}
+
+fn urgent_successor(host: &Host, slot: u32) -> Option<NodeId> {
+    let (parts, group) = (&host.parts, &host.rafts[slot as usize]);
+    let has_declined = |node: NodeId| parts.balancer.has_declined(parts.now, slot, node, DECLINED_URGENT);
+    let is_wanted = parts.peers.iter().any(Link::takes_leaders);
+    let best = is_wanted.then(|| best_successor(parts, &host.rafts, Slot(slot), has_declined)).flatten();
+    // If the group would otherwise stand still, a successor that is full, draining or has declined is better than none.
+    if best.is_some() || !(parts.eligibility.is_handing_over() || group.holds_up_followers()) {
+        return best;
+    }
+    let able = group.membership().members().filter(|node| group.peer_caught_up(*node));
+    able.min_by_key(|node| has_declined(*node))
+}
+
+/// A stopped leader serves nothing. So a voter that is full or draining will do if there is no other: it still serves reads. One that has
+/// declined is asked again, because it may resume without a word.
+fn successor_of_stopped(host: &Host, slot: u32) -> Option<NodeId> {
+    let (parts, group) = (&host.parts, &host.rafts[slot as usize]);
+    let able = group.membership().members().filter(|node| {
+        is_ready(&parts.peers, &parts.balancer, parts.now, slot, *node, host.config.election_base)
+            && group.peer_caught_up(*node)
+            && !parts.balancer.has_declined(parts.now, slot, *node, DECLINED_URGENT)
+    });
+    able.min_by_key(|node| !parts.peers.takes_leadership(slot, *node))
+}
+
+fn begin_transfer(host: &mut Host, slot: u32, to: NodeId) {
+    let begun = host.step(slot, |group, env| group.transfer_leadership(env, to)).is_ok();
+    end_step(host, slot);
+    if begun {
+        host.parts.balancer.on_transfer_begun(slot, to);
+    }
+}
+
+/// Whether a node has been in contact for `connected_for` and has caught up. Until then it is busy, and a node that has just
+/// started is bound by its earlier promises for one election timeout.
+fn is_ready(
+    peers: &Peers,
+    balancer: &Balancer,
+    now: Moment,
+    slot: u32,
+    node: NodeId,
+    connected_for: Duration,
+) -> bool {
+    if mutant::LEADS_BEHIND.on() {
+        return true;
+    }
+    balancer.is_ready(now, node, connected_for) && !peers.is_behind(slot, node)
+}
+
+/// The preferred leader, if the group can be transferred to it now.
+fn ready_preferred_leader(parts: &Parts, rafts: &[Group], slot: u32) -> Option<NodeId> {
+    let (now, preferred) = (parts.now, parts.balancer.preferred(slot));
+    let may_lead = is_ready(&parts.peers, &parts.balancer, parts.now, slot, preferred, CAUGHT_UP_AFTER)
+        && parts.peers.takes_leadership(slot, preferred)
+        && rafts[slot as usize].peer_caught_up(preferred)
+        && !parts.balancer.has_declined(now, slot, preferred, DECLINED_MAX);
+    may_lead.then_some(preferred)
+}

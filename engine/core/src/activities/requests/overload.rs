@@ -1,0 +1,190 @@
+//! Whether a proposal is appended now, waits, or is refused.
+//!
+//! It is appended if this core's log and the links to a quorum of its group keep up. A slow minority does not count.
+
+use logdrive_shard::{Group, SessionOp};
+
+use super::append::admit_entry;
+use super::refusals::refuse;
+use crate::base::flow::{SMALL_BYTES, scale};
+use crate::host::Host;
+use crate::ids::{PortId, Slot};
+use crate::owners::peers::link::Link;
+use crate::owners::requests::waiting::{Obstacles, Survey, WaitingProposal, cost};
+use crate::parts::Parts;
+use crate::states::States;
+
+/// The most groups that one turn passes over, or surveys. Thousands may wait behind one link.
+const VISITED_MAX: usize = 256;
+
+/// Decides about a proposal that was not admitted freely. Returns true if the caller is to go on with it; otherwise it waits, or was refused.
+#[inline(never)]
+pub(super) fn admit_or_hold(
+    host: &mut Host,
+    states: &mut States,
+    from: (PortId, u64),
+    slot: Slot,
+    (op, payload): (Option<SessionOp<'static>>, &[u8]),
+) -> bool {
+    let parts = &mut host.parts;
+    let is_valid = payload.len() <= parts.settings.payload_bytes_max as usize;
+    // The caller refuses the others.
+    let Some(group) = host.rafts.get(slot.0 as usize).filter(|group| group.serves() && is_valid) else {
+        return true;
+    };
+    let (bytes, queued) = (payload.len() as u64, parts.requests.waiting.bytes_of(slot.0));
+    let is_small = is_small(group, queued + bytes);
+    if queued == 0 && !parts.requests.waiting.is_held() && may_pass(parts, group, is_small, admitted(parts)) {
+        charge(parts, is_small, cost(payload.len()));
+        return true;
+    }
+    parts.requests.waiting.waits_for_log |= !parts.log.takes(false);
+    let log = parts.requests.waiting.waits_for_log;
+    let obstacles = Obstacles { log, links: is_blocked(parts, group), is_small };
+    let bytes_max = parts.settings.request_bytes_max / 2;
+    let held = match parts.requests.waiting.is_full(slot.0, obstacles, parts.log.drain_rate(), bytes_max) {
+        true => Err(parts.requests.waiting.refusal(parts.now, parts.core_id.0, cost(payload.len()))),
+        false => parts.requests.check_limits(payload.len() + parts.requests.waiting.bytes() as usize),
+    };
+    // What would be refused anyway need not wait for that.
+    match held
+        .and_then(|()| admit_entry(parts, &host.rafts, &states.backend, &mut states.snapshots, slot, bytes))
+    {
+        Ok(()) => {
+            let (slot, group) = (slot.0, parts.groups.id(slot.0));
+            parts
+                .requests
+                .add_waiting(parts.now, WaitingProposal { from, slot, group, op, payload: payload.to_vec() });
+        }
+        Err(error) => refuse(&mut parts.requests, &mut parts.counters, from.0, from.1, error),
+    }
+    false
+}
+
+/// Whether a group's writes are small, with `bytes` that are not appended yet.
+fn is_small(group: &Group, bytes: u64) -> bool {
+    u64::from(group.uncommitted_bytes()) + bytes <= u64::from(SMALL_BYTES)
+}
+
+/// Whether appends already wait for so many of a group's links that the rest are no quorum.
+fn is_blocked(parts: &Parts, group: &Group) -> bool {
+    !parts.peers.has_quorum_without(parts.me, group, |link| link.proposal_bytes() == 0)
+}
+
+/// Whether a proposal may go ahead of other groups that wait: it is small, or takes nothing that they wait for. The turn has
+/// admitted `all` bytes, and `small` of them as small writes.
+fn may_pass(parts: &Parts, group: &Group, is_small: bool, (all, small): (u64, u64)) -> bool {
+    let is_behind = |link: &Link| all >= link.proposal_bytes() && (!is_small || small >= link.reserve_left());
+    (is_small || !parts.requests.waiting.waits_for_log)
+        && parts.log.takes(is_small)
+        && parts.peers.has_quorum_without(parts.me, group, is_behind)
+}
+
+fn admitted(parts: &Parts) -> (u64, u64) {
+    (parts.requests.waiting.admitted, parts.requests.waiting.admitted_small)
+}
+
+fn charge(parts: &mut Parts, is_small: bool, cost: u64) {
+    parts.log.charge(is_small, cost);
+    parts.requests.waiting.admitted += cost;
+    parts.requests.waiting.admitted_small += if is_small { cost } else { 0 };
+}
+
+/// Refuses the proposals that have waited too long.
+pub(super) fn expire_waiting(parts: &mut Parts) {
+    if parts.now < parts.requests.waiting.next_deadline() {
+        return;
+    }
+    let mut position = 0;
+    while let Some(found) = parts.requests.waiting.find_expired(parts.now, position)
+        && let Some(WaitingProposal { from, payload, .. }) = parts.requests.take_waiting(found)
+    {
+        let error = parts.requests.waiting.refusal(parts.now, parts.core_id.0, cost(payload.len()));
+        refuse(&mut parts.requests, &mut parts.counters, from.0, from.1, error);
+        parts.requests.end_waiting(from.0);
+        position = found;
+    }
+}
+
+/// The next small write that can be appended now. `position` starts at 0 in each turn, and moves past the groups that have none.
+pub(super) fn next_small(host: &mut Host, position: &mut usize) -> Option<WaitingProposal> {
+    let parts = &mut host.parts;
+    while parts.log.takes(true) && *position < VISITED_MAX {
+        let next = parts.requests.waiting.head(*position)?;
+        let (group, bytes) = (&host.rafts[next.slot as usize], next.payload.len());
+        if is_small(group, bytes as u64) && may_pass(parts, group, true, admitted(parts)) {
+            charge(parts, true, cost(bytes));
+            return parts.requests.take_admitted(*position);
+        }
+        *position += 1;
+    }
+    None
+}
+
+/// Like [`next_small`], for writes of any size. A group whose links are behind keeps its place.
+pub(super) fn next_in_turn(host: &mut Host, position: &mut usize) -> Option<WaitingProposal> {
+    let parts = &mut host.parts;
+    while *position < VISITED_MAX {
+        let next = parts.requests.waiting.head(*position)?;
+        let (group, cost) = (&host.rafts[next.slot as usize], cost(next.payload.len()));
+        parts.requests.waiting.waits_for_log = !parts.log.takes(false);
+        if parts.requests.waiting.waits_for_log {
+            return None;
+        }
+        if links_admit(parts, group, cost) {
+            charge(parts, false, cost);
+            return parts.requests.take_admitted(*position);
+        }
+        *position += 1;
+    }
+    // The next turn looks at the others.
+    parts.requests.waiting.rotate(VISITED_MAX);
+    None
+}
+
+/// Whether a quorum's links take a proposal that has waited, if need be on their shares.
+fn links_admit(parts: &mut Parts, group: &Group, cost: u64) -> bool {
+    let (me, admitted, peers) = (parts.me, parts.requests.waiting.admitted, &mut parts.peers);
+    let is_behind = |link: &Link| admitted >= link.proposal_bytes();
+    if !group.serves() || peers.has_quorum_without(me, group, is_behind) {
+        return true;
+    }
+    if !peers.has_quorum_without(me, group, |link| is_behind(link) && !link.has_share()) {
+        return false;
+    }
+    for node in group.membership().members() {
+        if let Some(at) =
+            peers.link_of_member(group, node).filter(|&at| is_behind(&peers[at]) && peers[at].has_share())
+        {
+            peers[at].spend_share(cost);
+        }
+    }
+    true
+}
+
+/// Finds out how much the next turn may admit. Call it after the log was submitted.
+#[inline]
+pub(crate) fn plan_admission(parts: &mut Parts, rafts: &[Group]) {
+    parts.log.update_intake(parts.now);
+    let free = parts.log.free_bytes().min(parts.peers.proposal_bytes());
+    let survey = survey(parts, rafts);
+    parts.requests.waiting.end_turn(parts.now, free, parts.log.takes(false), survey);
+}
+
+fn survey(parts: &Parts, rafts: &[Group]) -> Survey {
+    let (waiting, mut survey) = (&parts.requests.waiting, Survey::default());
+    let mut surveyed = 0;
+    for head in (0..VISITED_MAX).map_while(|position| waiting.head(position)) {
+        let (group, bytes) = (&rafts[head.slot as usize], waiting.bytes_of(head.slot));
+        surveyed += bytes;
+        survey.large += if is_small(group, bytes) { 0 } else { bytes };
+        survey.blocked += if is_blocked(parts, group) { bytes } else { 0 };
+        survey.has_small_ready |=
+            is_small(group, head.payload.len() as u64) && may_pass(parts, group, true, (0, 0));
+    }
+    if surveyed < waiting.bytes() {
+        let for_all = |bytes| scale(bytes, waiting.bytes(), surveyed);
+        (survey.large, survey.blocked) = (for_all(survey.large), for_all(survey.blocked));
+    }
+    survey
+}

@@ -1,0 +1,163 @@
+//! Questions about the snapshots of a group. Nothing here changes any state.
+
+use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment, NodeId};
+
+use crate::api::CoreSettings;
+use crate::ids::Slot;
+use crate::mutant;
+use crate::owners::groups::Groups;
+use crate::owners::leadership::problems::StateProblems;
+use crate::owners::log::Log;
+use crate::owners::peers::Peers;
+use crate::owners::snapshots::Snapshots;
+use crate::owners::snapshots::jobs::Writing;
+use crate::owners::snapshots::status::{SnapshotCounters, SnapshotStatus, TransferStatus, TransferStep};
+use crate::owners::snapshots::transfers::Outgoing;
+use crate::snapshot::SnapshotMeta;
+
+// The following times are in heartbeat intervals.
+/// A reception that is silent for this long may be displaced by another.
+pub(super) const IDLE_AFTER: u32 = 100;
+/// After this long without progress, the receiver is asked for its position.
+pub(super) const ASK_AFTER: u32 = 10;
+/// How often the group is notified that its transfer is still running or queued.
+pub(super) const REPORT_AFTER: u32 = 50;
+/// A transfer fails if the receiver is silent for this long.
+pub(super) const SILENCE_MAX: u32 = 100;
+/// How long a file stays open for an unreachable receiver, and how long entries are retained after a transfer.
+pub(super) const KEEP_FOR: u32 = 100;
+
+/// The first range of a group's entries that the log cannot read.
+pub(crate) fn unreadable(groups: &Groups, log: &Log, slot: Slot) -> Option<(LogIndex, LogIndex)> {
+    let ranges = log.wal().damaged_ranges(groups[slot.0].stream);
+    ranges.first().map(|(first, last)| (LogIndex(*first), LogIndex(*last)))
+}
+
+/// Whether a snapshot of the group is being received or installed.
+pub(crate) fn is_getting_snapshot(
+    config: &ShardConfig,
+    peers: &Peers,
+    snapshots: &Snapshots,
+    now: Moment,
+    slot: u32,
+) -> bool {
+    is_receiving(config, peers, snapshots, now, slot)
+        || snapshots.installs.iter().any(|install| install.origin.slot == slot)
+}
+
+/// A group's snapshots.
+pub(crate) fn snapshot_status(
+    rafts: &[Group],
+    problems: &StateProblems,
+    snapshots: &Snapshots,
+    now: Moment,
+    slot: Slot,
+) -> SnapshotStatus {
+    let at = slot.0 as usize;
+    let state = &snapshots.groups[at];
+    SnapshotStatus {
+        index: state.index,
+        file_bytes: state.file_bytes,
+        nanos_ago: (state.at.0 > 0).then(|| now.since(state.at).as_nanos() as u64),
+        log_bytes: state.log_bytes,
+        log_first: rafts[at].first_index(),
+        is_busy: state.is_busy,
+        failure: problems.snapshot_failure(slot.0).map(str::to_owned),
+    }
+}
+
+/// Counters since the core opened.
+pub(crate) fn snapshot_counters(snapshots: &Snapshots) -> SnapshotCounters {
+    snapshots.counters
+}
+
+/// Whether a snapshot of the group is coming in, and its sender was heard lately.
+fn is_receiving(config: &ShardConfig, peers: &Peers, snapshots: &Snapshots, now: Moment, slot: u32) -> bool {
+    let idle = heartbeats(config, IDLE_AFTER);
+    snapshots.transfers.receiving.iter().any(|receiving| {
+        receiving.slot == slot
+            && peers.is_connected(receiving.link, receiving.connection)
+            && now.since(receiving.heard) < idle
+    })
+}
+
+/// The members that refused this leader's offer.
+pub(super) fn refused_transfers(
+    rafts: &[Group],
+    snapshots: &Snapshots,
+    slot: u32,
+) -> impl Iterator<Item = TransferStatus> {
+    let transfers = &snapshots.transfers;
+    let group = &rafts[slot as usize];
+    let refused = transfers.refused.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX)));
+    let refused = refused.filter(move |(of, refused)| {
+        let is_tried = |outgoing: &Outgoing| (outgoing.slot, outgoing.to) == **of;
+        let leads = group.is_leader() && group.term() == refused.term;
+        leads && !transfers.outgoing.iter().any(is_tried) && !transfers.queue.contains_key(*of)
+    });
+    refused.map(|((_, peer), refused)| TransferStatus {
+        peer: *peer,
+        outgoing: true,
+        step: TransferStep::Refused,
+        index: refused.index,
+        bytes: 0,
+        bytes_total: refused.bytes,
+    })
+}
+
+/// The approximate size of a group's entries after `index`.
+pub(crate) fn bytes_after(groups: &Groups, log: &Log, slot: u32, index: LogIndex) -> u64 {
+    let stream = groups[slot].stream;
+    let Some((first, last)) = log.wal().entries(stream) else { return 0 };
+    let behind = u128::from(last.saturating_sub(index.0.max(first - 1)));
+    let bytes = behind * u128::from(log.wal().entry_bytes(stream)) / u128::from(last - first + 1);
+    u64::try_from(bytes).unwrap_or(u64::MAX)
+}
+
+pub(super) fn is_seed(rafts: &[Group], writing: &Writing) -> bool {
+    rafts[writing.slot as usize].last_index() == LogIndex(0)
+}
+
+pub(crate) fn is_writing_seed(rafts: &[Group], snapshots: &Snapshots, slot: u32) -> bool {
+    snapshots.writings.iter().any(|writing| writing.slot == slot && is_seed(rafts, writing))
+}
+
+/// The applied configuration; empty if there is none.
+pub(crate) fn applied_membership_bytes(snapshots: &Snapshots, slot: u32) -> Vec<u8> {
+    let membership = &snapshots.groups[slot as usize].membership;
+    if membership.is_empty() { Vec::new() } else { membership.encode() }
+}
+
+pub(crate) fn applied_membership_index(snapshots: &Snapshots, slot: u32) -> LogIndex {
+    snapshots.groups[slot as usize].membership_index
+}
+
+pub(crate) fn has_too_much_unsynced(settings: &CoreSettings, snapshots: &Snapshots, slot: u32) -> bool {
+    snapshots.groups[slot as usize].log_bytes >= settings.snapshots.group_log_bytes_max
+}
+
+#[inline]
+pub(crate) fn next_store_work(snapshots: &Snapshots) -> Moment {
+    let stored = &snapshots.stored;
+    let sync = stored.sync_due.filter(|_| stored.syncing.is_none()).unwrap_or(Moment::NEVER);
+    if stored.files.is_empty() { sync } else { sync.min(stored.next_sweep) }
+}
+
+/// The duration of `count` heartbeat intervals.
+#[inline]
+pub(super) fn heartbeats(config: &ShardConfig, count: u32) -> std::time::Duration {
+    config.heartbeat_interval * count
+}
+
+/// Turns the snapshot of a log that ends with `Intent::Refound` into the first of the new log. Any other stays as it is.
+pub(super) fn renumbered(raft: &Group, meta: SnapshotMeta) -> SnapshotMeta {
+    let Some(new) = raft.refounded_at().filter(|_| meta.index == raft.last_index()) else { return meta };
+    SnapshotMeta {
+        index: new.index,
+        term: new.term,
+        membership_index: new.membership_index,
+        membership: new.membership.encode(),
+        sessions: if mutant::REFOUNDING_KEEPS_SESSIONS.on() { meta.sessions } else { Vec::new() },
+        ..meta
+    }
+}

@@ -1,0 +1,188 @@
+//! Keeping the entries after a snapshot that is being sent, because the receiver continues with them.
+//!
+//! They are kept even when the log asks for old entries; otherwise a transfer under load would restart forever. Three rules bound this. A
+//! transfer that makes no progress retains nothing. A transfer exceeds `transfer_bytes_per_s` if the retained entries, or the writes of other
+//! groups, would otherwise outgrow its share of the log ([`is_urgent`]). And if proposals are about to be refused anyway, the entries are discarded.
+
+use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment, NodeId};
+
+use super::queries::{KEEP_FOR, bytes_after, heartbeats, is_getting_snapshot};
+use crate::mutant;
+use crate::owners::apply::Backend;
+use crate::owners::groups::Groups;
+use crate::owners::log::Log;
+use crate::owners::snapshots::Snapshots;
+use crate::owners::snapshots::transfers::{Retention, Sending};
+use crate::parts::Parts;
+
+/// All transfers together may retain the space for entries divided by this.
+const RETAINED_DIVISOR: u64 = 2;
+/// The eighths of that allowance that may be used at the start of a transfer, and in addition by its end. The rest gives the member
+/// time to install the snapshot and catch up.
+const EIGHTHS_AT_START: u128 = 1;
+const EIGHTHS_AT_END: u128 = 4;
+
+/// Whether `behind` retained bytes, of an allowance of `room`, are too many for the progress of the transfer.
+fn is_urgent(behind: u64, room: u64, arrived: u64, total: u64) -> bool {
+    let (behind, room, total) = (u128::from(behind), u128::from(room), u128::from(total.max(1)));
+    8 * behind * total > room * (EIGHTHS_AT_START * total + EIGHTHS_AT_END * u128::from(arrived))
+}
+
+/// Extends the retentions of members that make progress. Drops those that have expired or whose member has caught up.
+pub(super) fn renew_retentions(
+    parts: &Parts,
+    rafts: &[Group],
+    config: &ShardConfig,
+    snapshots: &mut Snapshots,
+    is_meant: impl Fn(u32) -> bool,
+) {
+    let (now, keep) = (parts.now, heartbeats(config, KEEP_FOR));
+    let mut retentions = std::mem::take(&mut snapshots.transfers.retentions);
+    retentions.retain_mut(|hold| {
+        if !is_meant(hold.slot) {
+            return true;
+        }
+        let matched = matched(rafts, hold.slot, hold.to);
+        if matched > hold.index {
+            (hold.index, hold.until) = (matched, now.after(keep));
+        }
+        hold.until > now && matched < rafts[hold.slot as usize].commit()
+    });
+    assert!(
+        snapshots.transfers.retentions.is_empty(),
+        "retentions began during their renewal: {}",
+        snapshots.transfers.retentions.len()
+    );
+    snapshots.transfers.retentions = retentions;
+}
+
+/// The index after which entries must be kept for receivers of snapshots, and for backups. `is_asked`: the log has asked for old entries.
+pub(super) fn retained_for_transfers(
+    parts: &Parts,
+    rafts: &[Group],
+    config: &ShardConfig,
+    backend: &Backend,
+    snapshots: &mut Snapshots,
+    slot: u32,
+    is_asked: bool,
+) -> LogIndex {
+    renew_retentions(parts, rafts, config, snapshots, |of| of == slot);
+    if is_asked && (!parts.log.has_ample_room() || mutant::TRANSFER_OUTRUN.on()) {
+        return LogIndex(u64::MAX);
+    }
+    let (now, keep) = (parts.now, heartbeats(config, KEEP_FOR));
+    let transfers = &snapshots.transfers;
+    let held = transfers.retentions.iter().filter(|hold| hold.slot == slot).map(|hold| hold.index);
+    let sent = transfers.outgoing.iter().filter(|outgoing| outgoing.slot == slot);
+    let sent = sent.filter_map(|outgoing| outgoing.file.as_deref());
+    let makes_progress = |file: &&Sending| file.has_arrived() || now.since(file.moved) < keep;
+    let sent = sent.filter(|file| !is_asked || makes_progress(file)).map(|file| file.header.index);
+    let relayed = transfers.queue.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX)));
+    let relayed = relayed.filter(|(of, _)| transfers.relays.contains_key(*of));
+    let relayed = relayed.map(|(_, waiting)| waiting.wanted.at_least);
+    held.chain(sent)
+        .chain(relayed)
+        .chain(snapshots.pins.retained_after(slot, parts.log.generation(slot)))
+        .chain(retained_on_disk(parts, rafts, config, backend, snapshots, slot, is_asked))
+        .min()
+        .unwrap_or(LogIndex(u64::MAX))
+}
+
+/// Nodes that have just received a snapshot, and none of the entries after it yet.
+pub(crate) fn resuming_nodes(
+    rafts: &[Group],
+    snapshots: &Snapshots,
+    now: Moment,
+) -> impl Iterator<Item = NodeId> {
+    let waits = move |hold: &&Retention| {
+        let group = &rafts[hold.slot as usize];
+        let is_open = hold.until > now && group.is_leader() && group.commit() > hold.index;
+        is_open && matched(rafts, hold.slot, hold.to) <= hold.index
+    };
+    snapshots.transfers.retentions.iter().filter(waits).map(|hold| hold.to)
+}
+
+/// A member's match index, in a group that this node leads.
+fn matched(rafts: &[Group], slot: u32, member: NodeId) -> LogIndex {
+    let report = rafts[slot as usize].report();
+    report.peers.iter().find(|peer| peer.node == member).map_or(LogIndex(0), |peer| peer.matched)
+}
+
+/// Decides which transfers must exceed the configured rate.
+pub(super) fn update_urgency(groups: &Groups, log: &Log, snapshots: &mut Snapshots) {
+    for at in 0..snapshots.transfers.outgoing.len() {
+        let end = log.wal().durable_end();
+        let written = end - *snapshots.transfers.outgoing[at].began_at.get_or_insert(end);
+        let outgoing = &snapshots.transfers.outgoing[at];
+        let is_urgent = outgoing
+            .file
+            .as_deref()
+            .is_some_and(|file| must_exceed_rate(groups, log, snapshots, outgoing.slot, file, written));
+        if let Some(file) = snapshots.transfers.outgoing[at].file.as_deref_mut() {
+            file.is_urgent = is_urgent;
+        }
+    }
+}
+
+/// `written`: bytes that all groups have written since the transfer began. They push the retained entries into the oldest
+/// segment.
+fn must_exceed_rate(
+    groups: &Groups,
+    log: &Log,
+    snapshots: &Snapshots,
+    slot: u32,
+    file: &Sending,
+    written: u64,
+) -> bool {
+    let files = snapshots.transfers.outgoing.len().max(1) as u64;
+    let room = log.wal().entry_bytes_max() / RETAINED_DIVISOR;
+    let behind = bytes_after(groups, log, slot, file.header.index).saturating_mul(files).max(written);
+    !mutant::TRANSFER_OUTRUN.on() && is_urgent(behind, room, file.arrived.bytes(&file.header), file.total())
+}
+
+/// The index after which entries stay for peers. A snapshot of a large state costs far more than entries do, so those for a lagging
+/// member stay until the log is half full, and then up to the group's share.
+/// `is_asked`: the log has asked for old entries.
+fn retained_on_disk(
+    parts: &Parts,
+    rafts: &[Group],
+    config: &ShardConfig,
+    backend: &Backend,
+    snapshots: &Snapshots,
+    slot: u32,
+    is_asked: bool,
+) -> Option<LogIndex> {
+    if backend.restarts_from_snapshots() {
+        return None;
+    }
+    if parts.problems.is_store_damaged(slot)
+        && (!is_asked || is_getting_snapshot(config, &parts.peers, snapshots, parts.now, slot))
+    {
+        // The snapshot that replaces the state may be older than it.
+        return Some(LogIndex(0));
+    }
+    let is_awaited =
+        snapshots.transfers.queue.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX))).next().is_some();
+    let exported = snapshots.stored.files.get(&slot).copied().filter(|_| is_awaited);
+    let (raft, wal) = (&rafts[slot as usize], parts.log.wal());
+    // This is 0 while a member is disconnected.
+    let matched = LogIndex(raft.needed_from().0 - 1);
+    let half = wal.entry_bytes_max() / 2;
+    let sharers = if wal.space().used_bytes < half { 1 } else { rafts.len() as u64 };
+    let share = (half / sharers).min(parts.settings.snapshots.group_log_bytes_max);
+    let keeps = !is_asked && bytes_after(&parts.groups, &parts.log, slot, matched) < share;
+    exported.into_iter().chain(keeps.then_some(matched)).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transfer_is_urgent_when_log_growth_outpaces_it() {
+        assert!(!is_urgent(0, 800, 0, 1_000) && !is_urgent(100, 800, 0, 1_000), "it has just begun");
+        assert!(is_urgent(101, 800, 0, 1_000) && !is_urgent(300, 800, 500, 1_000));
+        assert!(is_urgent(301, 800, 500, 1_000) && !is_urgent(500, 800, 1_000, 1_000));
+        assert!(!is_urgent(1, 800, 0, 0), "an empty file");
+    }
+}

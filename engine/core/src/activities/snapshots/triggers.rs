@@ -1,0 +1,203 @@
+//! Deciding which group needs a snapshot: because its log has grown, the log needs space, or an operator asks.
+//!
+//! Growth is checked now and then as entries are applied, so an idle group costs nothing. Groups that grow at the same rate would all be due
+//! at once, so each has its own thresholds, somewhat below the configured ones. Due groups are queued, and a few are written at a time.
+
+use std::time::Duration;
+
+use logdrive_shard::{Group, LogIndex};
+
+use super::compaction::compact_log;
+use super::disk_space::count_growth;
+use super::queue::want_snapshot;
+use super::writing::begin_snapshot;
+use crate::activities::leadership::fitness::maybe_misplaced;
+use crate::activities::requests::refusals::refuse;
+use crate::api::{Busy, CoreSettings, EVERY_ENTRIES_DEFAULT, Error};
+use crate::base::errors::busy;
+use crate::base::slot::{SlotFlags, SlotState};
+use crate::host::Host;
+use crate::ids::{PortId, Slot};
+use crate::mutant;
+use crate::owners::apply::Backend;
+use crate::owners::log::Log;
+use crate::owners::machine::sessions::Sessions;
+use crate::owners::snapshots::Snapshots;
+use crate::owners::snapshots::group::{GroupSnapshots, SnapshotWaiter};
+use crate::owners::snapshots::jobs::Writing;
+use crate::owners::snapshots::schedule::{OVERLAPPING_MAX, spread_out};
+use crate::parts::Parts;
+use crate::states::States;
+
+/// The most requests that wait for a snapshot of one group.
+const WAITERS_MAX: usize = 16;
+/// Bytes that accumulate in a group's hot state before its growth is checked.
+const CHECK_BYTES: u64 = 1 << 16;
+/// With the default `every_entries`, a snapshot waits until the log is this many times as large as the last one (dissertation, 5.1.2).
+/// Otherwise a large group under small writes would rewrite its state all the time.
+const EXPANSION: u64 = 4;
+/// How often to check whether the log is half full.
+const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
+/// The most groups that one such check queues.
+const RECLAIMED_AT_ONCE: usize = 128;
+
+/// Counts the applied entries `first ..= last`, of `bytes` in total, towards a group's next snapshot.
+#[inline]
+pub(crate) fn count_applied(
+    parts: &mut Parts,
+    rafts: &[Group],
+    snapshots: &mut Snapshots,
+    slot: u32,
+    first: u64,
+    last: u64,
+    bytes: u64,
+) {
+    count_growth(snapshots, bytes);
+    let hot = &mut parts.groups[slot];
+    let bytes = u64::from(hot.uncounted_bytes) + bytes;
+    hot.uncounted_bytes = (bytes % CHECK_BYTES) as u16;
+    let shift = snapshots.check_shift;
+    if bytes >= CHECK_BYTES || (first - 1) >> shift != last >> shift {
+        check_growth(parts, rafts, snapshots, slot, bytes - bytes % CHECK_BYTES);
+    }
+}
+
+#[cold]
+fn check_growth(parts: &mut Parts, rafts: &[Group], snapshots: &mut Snapshots, slot: u32, bytes: u64) {
+    let at = slot as usize;
+    snapshots.groups[at].log_bytes += bytes;
+    let state = &snapshots.groups[at];
+    let settings = &parts.settings.snapshots;
+    let is_full = state.log_bytes >= settings.group_log_bytes_max;
+    // The first snapshots of groups that were created together are spread the most.
+    let spread = if state.index == LogIndex(0) { 768 } else { 256 };
+    let threshold = |threshold| spread_out(threshold, snapshots.seed, parts.groups.id(slot).0, spread);
+    let entries = parts.groups[slot].applied.0 - state.index.0;
+    let is_worth_it = settings.every_entries != EVERY_ENTRIES_DEFAULT
+        || state.log_bytes >= state.file_bytes.saturating_mul(EXPANSION);
+    let is_due = is_full
+        || (settings.every_entries > 0 && is_worth_it && entries >= threshold(settings.every_entries))
+        || (settings.every_bytes > 0 && state.log_bytes >= threshold(settings.every_bytes));
+    if is_full && parts.groups[slot].flags.set(SlotFlags::LOG_FULL) {
+        snapshots.counters.logs_full += 1;
+        maybe_misplaced(parts, rafts, slot);
+    }
+    if is_due {
+        want_snapshot(snapshots, slot, is_full);
+    }
+}
+
+/// Frees a group's old entries: at once those that a snapshot covers, and the rest after the next snapshot.
+pub(crate) fn reclaim_log(
+    host: &mut Host,
+    backend: &Backend,
+    sessions: &mut Sessions,
+    snapshots: &mut Snapshots,
+    slot: u32,
+) {
+    snapshots.groups[slot as usize].under_pressure = true;
+    if snapshots.groups[slot as usize].is_uncompacted {
+        // There is no room even to record a compaction. It is retried after a pause, however often the log asks.
+        return;
+    }
+    compact_log(host, backend, sessions, snapshots, slot);
+    if !host.parts.settings.snapshots.are_on_order_only() {
+        snapshots.groups[slot as usize].under_pressure = true;
+        want_snapshot(snapshots, slot, false);
+    }
+}
+
+/// The log asks for old entries only when that frees more than it costs to move the live ones. If many groups fill it while each
+/// stays below its threshold, everything is live, and it would not ask until it is full. So when it is half full, the groups
+/// with the longest logs take their snapshots early.
+pub(crate) fn reclaim_when_half_full(
+    host: &mut Host,
+    backend: &Backend,
+    sessions: &mut Sessions,
+    snapshots: &mut Snapshots,
+) {
+    if host.parts.now < snapshots.next_reclaim {
+        return;
+    }
+    snapshots.next_reclaim = host.parts.now.after(RECLAIM_INTERVAL);
+    let space = host.parts.log.wal().space();
+    let room = if mutant::PRESSURE_SILENT.on() {
+        space.budget_bytes
+    } else {
+        host.parts.log.wal().entry_bytes_max()
+    };
+    if space.used_bytes < room / 2 || !snapshots.due.is_empty() {
+        return;
+    }
+    // A group that holds less than its share is not what fills the log.
+    let share = space.used_bytes / (2 * host.rafts.len().max(1) as u64);
+    let hot_states = host.parts.groups.states();
+    let length = |(hot, state): (&SlotState, &GroupSnapshots)| {
+        let has_news = hot.applied > state.index && !state.is_busy && !state.is_due;
+        if has_news { state.log_bytes + u64::from(hot.uncounted_bytes) } else { 0 }
+    };
+    let lengths = hot_states.iter().zip(&snapshots.groups).map(length);
+    let mut longest: Vec<(u64, u32)> = lengths.zip(0..).filter(|&(bytes, _)| bytes > share).collect();
+    longest.sort_unstable_by_key(|&(bytes, slot)| (std::cmp::Reverse(bytes), slot));
+    for (_, slot) in longest.into_iter().take(RECLAIMED_AT_ONCE) {
+        reclaim_log(host, backend, sessions, snapshots, slot);
+    }
+}
+
+pub(crate) fn on_snapshot_order(
+    parts: &mut Parts,
+    rafts: &[Group],
+    snapshots: &mut Snapshots,
+    port: PortId,
+    token: u64,
+    slot: Slot,
+) {
+    if !parts.requests.is_open(port) {
+        return;
+    }
+    let at = slot.0 as usize;
+    if at >= rafts.len() {
+        return refuse(&mut parts.requests, &mut parts.counters, port, token, Error::NoSuchGroup);
+    }
+    if snapshots.groups[at].waiters.len() >= WAITERS_MAX {
+        return refuse(&mut parts.requests, &mut parts.counters, port, token, busy(Busy::CoreRequests));
+    }
+    if let Err(error) = parts.requests.check_limits(0) {
+        return refuse(&mut parts.requests, &mut parts.counters, port, token, error);
+    }
+    parts.requests.begin(port, 0);
+    let index = parts.groups[slot.0].applied;
+    snapshots.groups[at].waiters.push(SnapshotWaiter { port, token, index });
+    want_snapshot(snapshots, slot.0, true);
+}
+
+/// Whether another snapshot may begin.
+///
+/// A small snapshot spends nearly all its time waiting for two syncs, and one old segment can hold entries of thousands of groups. So
+/// while the log is half full, snapshots that only wait for the disk do not count against `at_once`: their syncs overlap.
+/// Those that wait in a bundle never count; the store bounds them.
+pub(super) fn may_begin_snapshot(log: &Log, settings: &CoreSettings, snapshots: &Snapshots) -> bool {
+    let writings = &snapshots.writings;
+    // A tight disk has room for one second copy of the largest group.
+    let at_once = if snapshots.store.is_tight() { 1 } else { settings.snapshots.at_once };
+    // On a file system that copies on write, any write of the log may find the disk full. Other snapshots must then free it.
+    let is_held_up = |writing: &&Writing| writing.awaits_log && log.wal().is_disk_full();
+    let at_once = at_once.max(1) as usize + writings.iter().filter(is_held_up).count();
+    let active = writings.len().saturating_sub(snapshots.store.bundled_writes());
+    active < at_once
+        || (active < OVERLAPPING_MAX as usize
+            && writings.iter().filter(|writing| !writing.is_finished).count() < at_once
+            && log.wal().space().used_bytes >= log.wal().entry_bytes_max() / 2)
+}
+
+/// Begins the snapshots that are due, as capacity allows.
+pub(super) fn begin_due_snapshots(host: &mut Host, states: &mut States) {
+    while states.snapshots.failures.pause_until <= host.parts.now
+        && !states.snapshots.due.is_empty()
+        && may_begin_snapshot(&host.parts.log, &host.parts.settings, &states.snapshots)
+    {
+        let Some(slot) = states.snapshots.due.pop_front() else { return };
+        states.snapshots.groups[slot as usize].is_due = false;
+        begin_snapshot(host, states, slot);
+    }
+}

@@ -1,0 +1,130 @@
+//! Opening a core on a store.
+//!
+//! Recovery treats a group's record as a snapshot that is already loaded, and applies nothing. So a store that is newer than the log
+//! replaces it, and one that the log no longer reaches needs its leader. A snapshot file that is newer than the record wins.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use logdrive_shard::{GroupId, Moment};
+
+use crate::activities::snapshots::store_sync::start_from_store;
+use crate::base::erased_machine::ErasedMachine;
+use crate::base::errors::OpenError;
+use crate::base::options::CoreOptions;
+use crate::host::Host;
+use crate::mutant;
+use crate::owners::apply::Backend;
+use crate::owners::apply::disk::front::DiskFront;
+use crate::owners::apply::disk::worker::record::{Identity, Owner, Record};
+use crate::owners::apply::disk::worker::replica::{saved_for_feeds, wipe};
+use crate::owners::apply::disk::worker::store::{DiskStore, attempt};
+use crate::owners::apply::disk::{DiskGroup, Faults, OnDisk};
+use crate::owners::groups::Groups;
+use crate::owners::machine::sessions::Sessions;
+use crate::owners::snapshots::Snapshots;
+
+impl OnDisk {
+    /// Reads the records of a core's groups from its store.
+    pub(crate) fn open(
+        now: Moment,
+        options: &CoreOptions,
+        store: DiskStore,
+    ) -> Result<(OnDisk, BTreeMap<GroupId, Record>), OpenError> {
+        let owner = Owner { cluster: options.cluster, node: options.node, core: options.core };
+        // What a killed process left in the page cache is about to count as durable.
+        let synced = if mutant::STORE_TRUSTED_AT_START.on() { Ok(()) } else { store.sync() };
+        let records = synced
+            .and_then(|()| attempt(|| owner.read(&store, None)))
+            .map_err(|why| OpenError::Store { why: why.why })?;
+        let front = DiskFront::new(store.clone());
+
+        let disk = OnDisk {
+            faults: Faults::new(now, store.settings()),
+            store,
+            owner,
+            front,
+            groups: Vec::new(),
+            ready: VecDeque::new(),
+            postponed: BTreeSet::new(),
+            retry_at: Moment::NEVER,
+            jobs: Vec::new(),
+            spare_batches: Vec::new(),
+            lent_bytes: 0,
+            heavy_jobs: 0,
+        };
+        Ok((disk, records))
+    }
+
+    pub(crate) fn front(&self) -> DiskFront {
+        self.front.clone()
+    }
+}
+
+fn start_on_disk(
+    host: &mut Host,
+    machine: &mut ErasedMachine,
+    backend: &mut Backend,
+    snapshots: &mut Snapshots,
+    slot: u32,
+    record: Option<&Record>,
+) {
+    let (applied, life) = (host.parts.groups[slot].applied, host.parts.log.generation(slot).life);
+    let stored = record.filter(|record| record.life == life).and_then(|record| record.base.as_ref());
+    let wipe_after = record.filter(|_| applied.0 == 0).map(|_| host.parts.log.wal().last_ticket());
+    *backend.group(slot) = DiskGroup { wipe_after, needs_summary: applied.0 > 0, ..DiskGroup::default() };
+    start_from_store(
+        host,
+        machine,
+        backend,
+        snapshots,
+        slot,
+        stored.map(|base| base.index).unwrap_or_default(),
+    );
+    host.parts.groups.queue_apply(slot);
+}
+
+/// Deletes the data of groups that the previous run had left, and that have no slot any more.
+fn wipe_buried(groups: &Groups, backend: &mut Backend, records: &BTreeMap<GroupId, Record>) {
+    for (&group, &Record { life, .. }) in records {
+        let tombstone = groups.table().tombstones().get(&group);
+        if tombstone.is_some_and(|tombstone| life < tombstone.generation.life) {
+            let OnDisk { store, owner, .. } = backend.on_disk();
+            if let Err(why) = attempt(|| wipe(store, Identity { owner: *owner, group, life })) {
+                tracing::warn!(%group, %why, "cannot delete the data of a group that left this node; will retry at the next start");
+            }
+        }
+    }
+}
+
+/// Starts all groups from their records, once recovery has opened them.
+pub(crate) fn start_all_on_disk(
+    host: &mut Host,
+    machine: &mut ErasedMachine,
+    backend: &mut Backend,
+    sessions: &mut Sessions,
+    snapshots: &mut Snapshots,
+    records: &BTreeMap<GroupId, Record>,
+) {
+    for slot in 0..host.rafts.len() as u32 {
+        backend.add_slot(slot);
+        if !host.parts.groups.table().is_free(slot) {
+            let (group, applied) = (host.parts.groups.id(slot), host.parts.groups[slot].applied);
+            let id = Identity {
+                owner: backend.on_disk().owner,
+                group,
+                life: host.parts.log.generation(slot).life,
+            };
+            let record = records.get(&group);
+            let is_current = |record: &&Record| {
+                record.life == id.life && record.base.as_ref().is_some_and(|base| base.index == applied)
+            };
+            sessions.install(
+                slot,
+                applied,
+                record.filter(is_current).map(|record| saved_for_feeds(id, record)).unwrap_or_default(),
+            );
+            start_on_disk(host, machine, backend, snapshots, slot, record);
+        }
+    }
+    wipe_buried(&host.parts.groups, backend, records);
+}

@@ -1,0 +1,111 @@
+//! The loop of one core over all its groups: a deterministic state machine. No async, no clock, no socket.
+//!
+//! # Order of calls
+//!
+//! Call [`Core::open`] once. Then repeat:
+//!
+//! 1. [`Core::handle`] for each event.
+//! 2. [`Core::turn`], with a `now` that was read after the events were collected.
+//! 3. Collect the frames ([`Core::links_with_frames`], [`Core::take_frames`]), the answers ([`Core::ports_with_answers`],
+//!    [`Core::take_answers`]) and the leader changes ([`Core::leadership_changes`]).
+//!
+//! If no event arrives, the next turn is due at [`Core::next_deadline`]. Finish with [`Core::close`].
+//!
+//! # Layers
+//!
+//! Each layer imports only from those below it, and no files import each other in a cycle. A procedure is a function that
+//! takes single owners, or the half of the core that holds them. Nothing below the entry points knows [`Core`].
+//!
+//! | layer | modules | |
+//! |---|---|---|
+//! | entry points | `state`, `open`, `handle`, `turn`, `calls`, `report` | [`Core`] and its methods; start reading at `turn` |
+//! | procedures | `step`, `activities` | coordinate several owners; one file per activity |
+//! | assembly | `host`, `states`, `scratch` | the half that takes part in consensus, and the half that holds the applied state |
+//! | | `parts`, `sink` | the owners that a Raft step can reach; where the step's output goes |
+//! | `owners` | `apply`, `snapshots`, `recovery`, `feeds` | memory or disk; snapshots in progress; replaying the log; change feeds |
+//! | | `backup` | the cut of a backup, and its reads of the log |
+//! | | `leadership`, `lifecycle`, `dynamic` | leader placement; invitations and retirements; work on whole groups |
+//! | | `machine` | sessions, clocks, panics, stopped groups |
+//! | | `requests` | admission, waiting requests, answers |
+//! | | `log` | the write-ahead log, its cache, cold reads, deferred messages, space, repair |
+//! | | `peers` | links, pulses, flow control, routes |
+//! | | `groups` | the slot table, timers, work queues |
+//! | shared types | `base` | options, errors, counters, a group's hot cache line |
+//!
+//! # Deliberately absent
+//!
+//! Clocks, sockets and entropy. The only threads that a core starts are helpers for long commands, which work on copies.
+//! Consensus is in `logdrive-shard`, and the log's format in `logdrive-wal`.
+
+mod activities;
+mod base;
+mod calls;
+mod event;
+mod handle;
+mod host;
+mod open;
+mod owners;
+mod parts;
+mod report;
+mod scratch;
+mod sink;
+mod state;
+mod states;
+mod step;
+mod turn;
+
+use logdrive_api::{levels, prefetch};
+use logdrive_formats::{api, bounded, ids, mutant, panics, placement, snapshot, wire};
+
+pub use self::activities::leadership::pledges::PledgedLease;
+#[doc(hidden)]
+pub use self::activities::snapshots::install::Offered;
+pub use self::base::counters::Counters;
+pub use self::base::digest::GroupDigest;
+pub use self::base::erased_machine::ErasedMachine;
+pub use self::base::errors::{Fatal, OpenError};
+pub use self::base::options::{CoreOptions, Disks, GroupSetup};
+pub use self::base::registry::GroupRegistry;
+#[doc(hidden)]
+pub use self::base::registry::Registration;
+pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
+#[doc(hidden)]
+pub use self::calls::maintenance::maintenance_core;
+pub use self::owners::apply::disk::front::DiskFront;
+pub use self::owners::apply::disk::worker::job::DiskJob;
+pub use self::owners::apply::disk::worker::store::DiskStore;
+#[doc(hidden)]
+pub use self::owners::feeds::{ChangeBatch, FeedRequest};
+#[doc(hidden)]
+pub use self::owners::groups::timers::TimerWheel;
+pub use self::owners::leadership::elections::{ElectionCause, ElectionCounts, VOTE_REFUSALS};
+pub use self::owners::leadership::slowness::{Slow, SlowResource};
+#[doc(hidden)]
+pub use self::owners::log::contents::{CopyError, LogContents};
+#[doc(hidden)]
+pub use self::owners::log::restored::{RestoredLog, RestoredReplica};
+pub use self::owners::machine::clocks::LEVEL_WITH_TIME;
+pub use self::owners::machine::crash_marker::CrashMarker;
+#[doc(hidden)]
+pub use self::owners::machine::crash_marker::MarkerStore;
+#[doc(hidden)]
+pub use self::owners::peers::demand::is_standing;
+pub use self::owners::peers::link::LinkDemand;
+pub use self::owners::peers::round_trips::RoundTrip;
+#[doc(hidden)]
+pub use self::owners::requests::proposal_batch::ProposalBatch;
+pub use self::owners::snapshots::status::{
+    SnapshotCounters, SnapshotStatus, TransferCounters, TransferStatus, TransferStep,
+};
+pub use self::report::metrics::{CoreMetrics, LinkMetrics, Quorum, RefusedVotes, Survey};
+pub use self::report::types::{CoreHealth, CoreStatus, GroupStatus, GroupSummary};
+pub use self::state::{Core, ErasedCore};
+pub use crate::bounded::ResourceUsage;
+pub use crate::event::Event;
+pub use crate::ids::{CoreId, GROUP_ID_MAX, LinkId, PortId, Slot};
+#[doc(inline)]
+pub use logdrive_wal::ErasedDisk;
+
+/// See [`ResourceUsage`].
+#[deprecated(note = "renamed to `ResourceUsage`")]
+pub type Held = ResourceUsage;

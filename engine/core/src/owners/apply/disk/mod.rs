@@ -1,0 +1,247 @@
+//! Driving a [`DiskMachine`](crate::api::DiskMachine): jobs go out, and come back done. `docs/internals/design.md` has the design.
+//!
+//! A group has at most one job in flight, and its open state travels with that job. Entries wait in the log until then. A group's applied
+//! index moves when its job is back, so the rest of the core sees nothing but a slow machine.
+//!
+//! | file | |
+//! |---|---|
+//! | `front` | what the core knows of the machine without a job |
+//! | `worker` | running the jobs |
+//!
+//! `activities::store` makes the jobs and takes their results. Syncs and snapshots are in `activities::snapshots`: `store_sync`, `export` and `restore`.
+
+pub(crate) mod front;
+pub(crate) mod worker;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use logdrive_shard::{LogIndex, Moment, SnapshotMeta};
+use logdrive_wal::Ticket;
+
+use self::front::DiskFront;
+use self::worker::batch::{Batch, Summary};
+use self::worker::job::{DigestReply, DiskJob, Read, Work};
+use self::worker::record::Owner;
+use self::worker::replica::Replica;
+use self::worker::store::DiskStore;
+use crate::api::DiskSettings;
+use crate::base::slot::put;
+use crate::owners::leadership::problems::StateProblems;
+use crate::owners::machine::merge::{Errand, ErrandResult};
+use crate::snapshot::SnapshotHeader;
+
+/// How soon a postponed group is looked at again.
+const RETRY: Duration = Duration::from_millis(5);
+/// A store hangs if a sync takes this long. A busy one may wait several seconds for a flush.
+const SYNC_HUNG_AFTER: Duration = Duration::from_secs(30);
+/// The most bytes of entries in a core's jobs.
+pub(crate) const LENT_BYTES_MAX: u64 = 64 << 20;
+/// The most batches that are kept for reuse, and the largest.
+const SPARE_BATCHES_MAX: usize = 1024;
+const SPARE_BATCH_BYTES_MAX: usize = 4 << 10;
+
+/// A core's side of a machine on disk.
+pub(crate) struct OnDisk {
+    pub(crate) store: DiskStore,
+    pub(crate) owner: Owner,
+    pub(crate) front: DiskFront,
+    /// By slot.
+    pub(crate) groups: Vec<DiskGroup>,
+    /// Groups that may have work for a job. Each is here once.
+    pub(crate) ready: VecDeque<u32>,
+    /// Groups that wait for something rare, until `retry_at`.
+    pub(crate) postponed: BTreeSet<u32>,
+    pub(crate) retry_at: Moment,
+    pub(crate) jobs: Vec<DiskJob>,
+    /// Empty, for the next jobs.
+    pub(crate) spare_batches: Vec<Batch>,
+    pub(crate) lent_bytes: u64,
+    pub(crate) heavy_jobs: u32,
+    pub(crate) faults: Faults,
+}
+
+#[derive(Default)]
+pub(crate) struct DiskGroup {
+    /// Counts the times that the state was discarded or replaced. A job from an earlier epoch changes nothing in the core.
+    pub(crate) epoch: u64,
+    pub(crate) replica: Option<Box<Replica>>,
+    /// The run of the store in which the group was last found at its applied index.
+    pub(crate) run: u64,
+    pub(crate) is_lent: bool,
+    pub(crate) is_ready: bool,
+    /// The data of an ended life is deleted once this write, which records the end, is durable.
+    pub(crate) wipe_after: Option<Ticket>,
+    pub(crate) needs_summary: bool,
+    pub(crate) needs_tidying: bool,
+    /// The last task applied entries, so other work may go first.
+    pub(crate) has_applied: bool,
+    /// Entries up to here have failed once, and go one at a time.
+    pub(crate) isolated_until: LogIndex,
+    pub(crate) reads: Vec<Read>,
+    pub(crate) digests: Vec<DigestReply>,
+    /// Arguments of splits, and whether the machine accepts them.
+    pub(crate) verdicts: Vec<(Vec<u8>, Option<bool>)>,
+    /// The store has this forked state, and the log does not know yet.
+    pub(crate) forked: Option<Box<SnapshotMeta>>,
+    /// For a merge, with the index of the configuration that it belongs to.
+    pub(crate) errand: Option<Box<(LogIndex, ErrandState)>>,
+}
+
+pub(crate) enum ErrandState {
+    Wanted(Errand),
+    Running,
+    Done(ErrandResult),
+}
+
+impl OnDisk {
+    #[inline]
+    pub(crate) fn group(&mut self, slot: u32) -> &mut DiskGroup {
+        &mut self.groups[slot as usize]
+    }
+
+    /// Has the next turn look for work in a group.
+    pub(crate) fn wake(&mut self, slot: u32) {
+        let group = &mut self.groups[slot as usize];
+        if !group.is_lent && !std::mem::replace(&mut group.is_ready, true) {
+            self.ready.push_back(slot);
+        }
+    }
+
+    pub(crate) fn postpone(&mut self, now: Moment, slot: u32) {
+        self.postponed.insert(slot);
+        self.retry_at = self.retry_at.min(now.after(RETRY));
+    }
+
+    pub(crate) fn submit(&mut self, work: Work) {
+        self.jobs.push(DiskJob(work));
+    }
+
+    /// Submits a sync. `stall` is how long the settings let a disk stall.
+    pub(crate) fn begin_sync(&mut self, now: Moment, stall: Duration) {
+        (self.faults.sync_began, self.faults.next_hang_check) = (now, now.after(stall.max(SYNC_HUNG_AFTER)));
+        self.submit(Work::Sync(0, Ok(())));
+    }
+
+    pub(crate) fn end_sync(&mut self, problems: &mut StateProblems, run: u64) {
+        self.faults.note_run(run);
+        self.faults.next_hang_check = Moment::NEVER;
+        if problems.hung_sync.take().is_some() {
+            tracing::info!("the store's disk answers again");
+        }
+    }
+
+    pub(crate) fn recycle(&mut self, batch: Batch) {
+        if self.spare_batches.len() < SPARE_BATCHES_MAX && batch.capacity_bytes() <= SPARE_BATCH_BYTES_MAX {
+            self.spare_batches.push(batch.cleared());
+        }
+    }
+
+    pub(crate) fn trailing_log_bytes(&self) -> u64 {
+        self.store.settings().trailing_log_bytes
+    }
+
+    pub(super) fn set_level(&self, level: u16) {
+        self.store.machine().set_level(level);
+    }
+
+    pub(crate) fn sync_interval(&self) -> Duration {
+        self.store.settings().sync_interval
+    }
+
+    /// Starts the slot of a dynamic group.
+    pub(super) fn add_slot(&mut self, slot: u32) {
+        put(&mut self.groups, slot, DiskGroup::default());
+        self.faults.forget(slot);
+    }
+
+    pub(super) fn uses_slot(&self, slot: u32) -> bool {
+        let group = &self.groups[slot as usize];
+        group.is_lent || group.is_ready || self.postponed.contains(&slot)
+    }
+
+    /// Deletes a group's data once `ticket` is durable. The group has no other job before that.
+    pub(crate) fn discard_after(&mut self, problems: &mut StateProblems, slot: u32, ticket: Ticket) {
+        self.begin_epoch(problems, slot);
+        self.groups[slot as usize].wipe_after = Some(ticket);
+    }
+
+    /// Disowns a group's state, and the job that may be changing it. A wipe or a load must follow.
+    pub(crate) fn begin_epoch(&mut self, problems: &mut StateProblems, slot: u32) {
+        let group = &mut self.groups[slot as usize];
+        group.epoch += 1;
+        (group.needs_summary, group.needs_tidying, group.forked) = (false, false, None);
+        group.isolated_until = LogIndex(0);
+        group.verdicts.clear();
+        group.errand = None;
+        self.faults.forget(slot);
+        problems.clear_damage(slot);
+        self.front.update(slot, Summary::default());
+        self.wake(slot);
+    }
+}
+
+/// The groups of a core that a fault of the store has hit.
+pub(crate) struct Faults {
+    /// Those that wait for a recovery, each with the snapshot that it was loading.
+    pub(crate) waiting: BTreeMap<u32, Option<SnapshotHeader>>,
+    /// Those that go on, although a call has failed.
+    pub(crate) hindered: BTreeSet<u32>,
+    /// The latest run of the store that a job has reported, and the one that groups last began to wait in.
+    pub(crate) run: u64,
+    pub(crate) failed_in: u64,
+    /// These two are `NEVER` while their job is in flight.
+    pub(crate) next_recovery: Moment,
+    pub(crate) next_scrub: Moment,
+    pub(crate) next_ask: Moment,
+    /// `NEVER` unless a sync is in flight.
+    pub(crate) next_hang_check: Moment,
+    pub(crate) sync_began: Moment,
+    /// The slot that asks next.
+    pub(crate) ask_cursor: u32,
+    pub(crate) pending_bytes_max: u64,
+}
+
+impl Faults {
+    pub(crate) fn new(now: Moment, settings: &DiskSettings) -> Faults {
+        let interval = settings.scrub_interval;
+        Faults {
+            waiting: BTreeMap::new(),
+            hindered: BTreeSet::new(),
+            run: 0,
+            failed_in: 0,
+            next_recovery: now,
+            next_scrub: if interval.is_zero() { Moment::NEVER } else { now.after(interval) },
+            next_ask: now,
+            next_hang_check: Moment::NEVER,
+            sync_began: now,
+            ask_cursor: 0,
+            pending_bytes_max: u64::MAX,
+        }
+    }
+
+    /// The group's state is discarded or replaced.
+    fn forget(&mut self, slot: u32) {
+        self.waiting.remove(&slot);
+        self.hindered.remove(&slot);
+    }
+
+    pub(crate) fn note_run(&mut self, run: u64) {
+        self.run = self.run.max(run);
+    }
+
+    #[inline]
+    pub(crate) fn wants_recovery(&self) -> bool {
+        !self.waiting.is_empty() || !self.hindered.is_empty()
+    }
+
+    #[inline]
+    pub(crate) fn next_work(&self, problems: &StateProblems) -> Moment {
+        let next = self.next_scrub.min(self.next_hang_check);
+        match (self.wants_recovery(), problems.has_damage()) {
+            (false, false) => next,
+            (false, true) => next.min(self.next_ask),
+            (true, _) => next.min(self.next_ask).min(self.next_recovery),
+        }
+    }
+}

@@ -1,0 +1,369 @@
+//! The work that a core hands to its workers. A job comes back with its results in it.
+
+use std::fmt;
+use std::time::Duration;
+
+use logdrive_shard::{GroupId, LogIndex, SnapshotMeta};
+
+use super::batch::{Batch, Summary};
+use super::failure::Failure;
+use super::record::Identity;
+use super::replica::{Replica, wipe};
+use super::store::{DiskStore, attempt};
+use crate::api::{DiskResult, Error, RecordWrite, SnapshotStream};
+use crate::ids::PortId;
+use crate::mutant;
+use crate::owners::machine::crash_marker::{Care, Entries};
+use crate::owners::machine::merge::{Errand, ErrandResult};
+use crate::panics::contained;
+use crate::prefetch::{prefetch, prefetch_allocation};
+use crate::snapshot::WriteId;
+
+/// A piece of work for a [`DiskMachine`](crate::api::DiskMachine), from [`Core::take_disk_jobs`](crate::Core::take_disk_jobs).
+///
+/// Call [`DiskJob::run`], then [`DiskJob::commit`] on any number of jobs that have run, and hand them back to their core. Jobs are
+/// independent of each other: any order and any thread will do.
+pub struct DiskJob(pub(crate) Work);
+
+pub(crate) enum Work {
+    Group(Box<GroupJob>),
+    /// With the run of the store that it took place in.
+    Sync(u64, Result<(), Failure>),
+    /// Recovers from a failure in a run of the store. Yields the new run.
+    Recover(u64, Option<u64>),
+    /// Yields the damaged groups.
+    Scrub(Vec<GroupId>),
+    Pull(Box<Pull>),
+    /// Drops a stream, which may delete files.
+    Discard(Option<SnapshotStream>),
+}
+
+/// Takes the next bytes from a snapshot stream.
+pub(crate) struct Pull {
+    pub(crate) slot: u32,
+    pub(crate) write: WriteId,
+    /// Comes back unless it has ended.
+    pub(crate) stream: Option<SnapshotStream>,
+    pub(crate) bytes_max: usize,
+    pub(crate) bytes: Result<Vec<u8>, Failure>,
+}
+
+/// A group's state, on loan from the core.
+pub(crate) struct Loan {
+    pub(crate) slot: u32,
+    pub(crate) epoch: u64,
+    pub(crate) id: Identity,
+    pub(crate) replica: Option<Box<Replica>>,
+    /// The run of the store that `replica` was opened in.
+    pub(crate) run: u64,
+}
+
+/// Some reads of a group, and then one task.
+pub(crate) struct GroupJob {
+    pub(crate) loan: Loan,
+    pub(crate) applied: LogIndex,
+    pub(crate) reads: Vec<Read>,
+    pub(crate) task: Task,
+    /// It repeats work that failed, so it shares no commit.
+    pub(crate) is_isolated: bool,
+    /// The records to commit, if the task has staged anything.
+    pub(crate) staged: Option<Vec<RecordWrite>>,
+    pub(crate) outcome: Result<Option<Summary>, Failure>,
+    /// A read has met this.
+    pub(crate) read_failure: Option<Failure>,
+}
+
+/// Receives the index and the digest of a group's state.
+pub(crate) type DigestReply = Box<dyn FnOnce(Result<(LogIndex, u64), Error>) + Send>;
+
+pub(crate) enum Task {
+    /// Only opens the group, if it is not open.
+    Open,
+    Apply(Batch),
+    Tidy,
+    Digest(Vec<DigestReply>),
+    JudgeSplit {
+        argument: Vec<u8>,
+        is_accepted: bool,
+    },
+    /// For the merge whose configuration is at `index`.
+    Errand {
+        index: LogIndex,
+        errand: Errand,
+        result: Option<ErrandResult>,
+    },
+    Fork {
+        child: Loan,
+        argument: Vec<u8>,
+        base: Box<SnapshotMeta>,
+    },
+    /// Yields a snapshot stream and the sessions.
+    Freeze(Option<(SnapshotStream, Vec<u8>)>),
+    BeginLoad,
+    Load(Vec<u8>),
+    FinishLoad {
+        base: Box<SnapshotMeta>,
+        sessions: Vec<u8>,
+    },
+    Wipe,
+}
+
+/// A read whose index is applied.
+pub(crate) struct Read {
+    pub(crate) from: (PortId, u64),
+    pub(crate) request: Vec<u8>,
+    pub(crate) time: u64,
+    pub(crate) kind: ReadKind,
+    /// Whether the reply depends on an expiry that no entry has reached.
+    pub(crate) result: Result<bool, Error>,
+    pub(crate) reply: Vec<u8>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadKind {
+    /// A bounded read has the age of the state.
+    Local {
+        age: Option<Duration>,
+    },
+    Linearizable,
+    /// It has waited for a time entry.
+    Repeated,
+}
+
+impl fmt::Debug for DiskJob {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DiskJob").field("group", &self.group()).finish_non_exhaustive()
+    }
+}
+
+impl DiskJob {
+    /// The group that waits for this job, if any does.
+    pub fn group(&self) -> Option<GroupId> {
+        if let Work::Group(job) = &self.0 { Some(job.loan.id.group) } else { None }
+    }
+
+    /// Prefetches the jobs that a worker will run next, nearest first. A job comes from another thread, so all of it misses the cache.
+    /// Each stage follows a pointer that the call before has loaded.
+    #[doc(hidden)]
+    pub fn prefetch_to_run<'a>(next: impl Iterator<Item = &'a DiskJob>) {
+        for (stage, job) in next.take(3).enumerate() {
+            let Work::Group(job) = &job.0 else { continue };
+            match stage {
+                0 => job.loan.replica.iter().for_each(|replica| prefetch(&*replica.handle)),
+                1 => {
+                    job.loan.replica.iter().for_each(|replica| prefetch(&**replica));
+                    if let Task::Apply(batch) = &job.task {
+                        prefetch_allocation(&batch.kinds);
+                        batch.payloads.prefetch();
+                    }
+                }
+                _ => prefetch(&**job),
+            }
+        }
+    }
+
+    /// Does the work, except for committing what it stages. Blocks on the store, and contains its panics.
+    pub fn run(&mut self, store: &DiskStore) {
+        match &mut self.0 {
+            Work::Group(job) => {
+                let care = if let Task::Apply(batch) = &job.task { batch.care } else { Care::Shared };
+                let run = store.enter();
+                let call = job.entries().map(|entries| store.marker().begin(Some(entries), care));
+                if let Err(why) = attempt(|| job.run(store, *run)) {
+                    job.fail(why);
+                }
+                let is_due = |replica: &Replica| store.machine().is_commit_due(&replica.handle);
+                if job.is_isolated || care != Care::Shared || job.loan.replica.as_deref().is_some_and(is_due)
+                {
+                    commit_staged(store, &mut [&mut **job]);
+                }
+                call.into_iter().for_each(|call| store.marker().end(call));
+            }
+            Work::Sync(..) if mutant::LOG_CUT_UNSYNCED.on() => {}
+            Work::Sync(run, result) => {
+                let entered = store.enter();
+                (*run, *result) = (*entered, store.sync());
+            }
+            Work::Recover(failed_in, run) => *run = store.recover(*failed_in),
+            Work::Scrub(damaged) => {
+                let _run = store.enter();
+                *damaged = attempt(|| store.machine().scrub()).unwrap_or_else(|why| {
+                    tracing::warn!(%why, "the scrub of the store failed");
+                    Vec::new()
+                });
+            }
+            Work::Pull(pull) => pull.bytes = attempt(|| pull.run(store)),
+            Work::Discard(stream) => discard(stream.take()),
+        }
+    }
+
+    /// Commits all that `jobs` have staged, in one batch.
+    pub fn commit(store: &DiskStore, jobs: &mut [DiskJob]) {
+        let run = store.enter();
+        for job in &mut *jobs {
+            if let Work::Group(job) = &mut job.0
+                && job.loan.run != *run
+                && job.staged.take().is_some()
+            {
+                job.fail(Failure::interrupted());
+            }
+        }
+        let of_groups = jobs.iter_mut().filter_map(|job| match &mut job.0 {
+            Work::Group(job) if job.staged.is_some() => Some(&mut **job),
+            _ => None,
+        });
+        let mut staged: Vec<_> = of_groups.collect();
+        let mut applying = staged.iter().filter_map(|job| job.entries());
+        let Some(first) = applying.next() else { return commit_staged(store, &mut staged) };
+        let entries = applying.next().is_none().then_some(first);
+        store.marker().during(entries, Care::Shared, || commit_staged(store, &mut staged));
+    }
+}
+
+fn commit_staged(store: &DiskStore, jobs: &mut [&mut GroupJob]) {
+    if jobs.iter().all(|job| job.staged.is_none()) {
+        return;
+    }
+    let mut records: Vec<_> = jobs.iter_mut().filter_map(|job| job.staged.take()).flatten().collect();
+    let mut handles: Vec<_> =
+        jobs.iter_mut().filter_map(|job| Some(&mut job.loan.replica.as_mut()?.handle)).collect();
+    let committed = attempt(|| {
+        if mutant::RECORD_APART.on() {
+            store.machine().commit(&mut [], &std::mem::take(&mut records))?;
+        }
+        store.machine().commit(&mut handles, &records)
+    });
+    for job in jobs {
+        if let Err(why) =
+            committed.clone().and_then(|()| contained(|| job.summarise(store)).map_err(Failure::from))
+        {
+            job.fail(why);
+        }
+    }
+}
+
+fn discard<T>(value: T) {
+    if let Err(message) = contained(|| drop(value)) {
+        tracing::warn!(message, "the state machine panicked while a handle or a stream was dropped");
+    }
+}
+
+impl Pull {
+    fn run(&mut self, store: &DiskStore) -> DiskResult<Vec<u8>> {
+        let (mut stream, mut bytes) = (self.stream.take().ok_or("the stream has ended")?, Vec::new());
+        while bytes.len() < self.bytes_max {
+            let Some(piece) = stream.next() else {
+                // A start would load a file that is ahead of the store, and the file is deleted once it is sent.
+                let _run = store.enter();
+                store.sync()?;
+                return Ok(bytes);
+            };
+            bytes.extend_from_slice(&piece?);
+        }
+        self.stream = Some(stream);
+        Ok(bytes)
+    }
+}
+
+impl Task {
+    /// Whether it syncs, or passes over a whole group. Only a few such tasks run at once.
+    pub(crate) fn is_heavy(&self) -> bool {
+        matches!(self, Task::Digest(_) | Task::Fork { .. } | Task::Wipe)
+    }
+}
+
+impl GroupJob {
+    /// The entries that are to blame if the process dies in this job.
+    fn entries(&self) -> Option<Entries> {
+        let count = match &self.task {
+            Task::Apply(batch) => batch.kinds.len() as u64,
+            Task::Fork { .. } => 1,
+            _ => return None,
+        };
+        Some(Entries { group: self.loan.id.group, first: self.applied.0 + 1, last: self.applied.0 + count })
+    }
+
+    fn run(&mut self, store: &DiskStore, run: u64) -> DiskResult<()> {
+        if self.loan.run != run && matches!(self.task, Task::Load(_) | Task::FinishLoad { .. }) {
+            return Err(Failure::interrupted().into());
+        }
+        if std::mem::replace(&mut self.loan.run, run) != run {
+            discard(self.loan.replica.take());
+        }
+        let (machine, Loan { slot, id, replica, .. }) = (store.machine(), &mut self.loan);
+        let open = replica.take().filter(|_| !matches!(self.task, Task::Wipe | Task::BeginLoad));
+        let replica = replica.insert(match (open, &self.task) {
+            (_, Task::Wipe) => return wipe(store, *id),
+            (_, Task::BeginLoad) => {
+                store.machine().discard_damage(id.group, true)?;
+                Replica::create(store, *id)?
+            }
+            (Some(open), _) => open,
+            (None, _) => Replica::open(store, *id, self.applied)?,
+        });
+        for read in &mut self.reads {
+            let failure = read.run(store, id.group, replica).filter(|failure| failure.fault.is_some());
+            self.read_failure = failure.or(self.read_failure.take());
+        }
+        match &mut self.task {
+            Task::Open => {}
+            Task::Apply(batch) => self.staged = Some(replica.apply(store, *slot, self.applied, batch)?),
+            Task::Tidy => self.staged = Some(machine.tidy(&mut replica.handle).map(|()| Vec::new())?),
+            Task::Digest(replies) => {
+                let digest = machine.digest(&replica.handle)? ^ replica.sessions.live.digest(0);
+                replies.drain(..).for_each(|reply| reply(Ok((self.applied, digest))));
+            }
+            Task::JudgeSplit { argument, is_accepted } => {
+                *is_accepted = machine.accepts_split(&replica.handle, argument)
+            }
+            Task::Errand { errand, result, .. } => *result = Some(replica.run_errand(store, errand)?),
+            Task::Fork { child, argument, base } => {
+                (child.replica, child.run) = (None, run);
+                let mut forked = Replica::create(store, child.id)?;
+                machine.fork(&replica.handle, &mut forked.handle, argument)?;
+                forked.seal(store, base, replica.sessions.live.encoded_for_child(0, base.index))?;
+                child.replica = Some(forked);
+            }
+            Task::Freeze(frozen) => {
+                *frozen = Some((machine.snapshot(&replica.handle)?, replica.sessions.live.encoded(0)))
+            }
+            Task::Wipe | Task::BeginLoad => return Ok(()),
+            Task::Load(bytes) => return replica.load(store, &std::mem::take(bytes)),
+            Task::FinishLoad { base, sessions } => {
+                replica.finish_load(store)?;
+                replica.seal(store, base, std::mem::take(sessions))?;
+            }
+        }
+        if self.staged.is_none() {
+            self.summarise(store);
+        }
+        Ok(())
+    }
+
+    fn summarise(&mut self, store: &DiskStore) {
+        self.outcome = Ok(self.loan.replica.as_ref().map(|replica| replica.summary(store)));
+    }
+
+    fn fail(&mut self, why: Failure) {
+        if !mutant::FAILED_HANDLE_KEPT.on() {
+            discard(self.loan.replica.take());
+        }
+        self.outcome = Err(why);
+    }
+}
+
+impl Read {
+    fn run(&mut self, store: &DiskStore, group: GroupId, replica: &Replica) -> Option<Failure> {
+        let answered = attempt(|| match store.machine().query_moved(&replica.handle, &self.request) {
+            Some(group) => Ok(Err(Error::Moved { group })),
+            None => {
+                store.machine().query_at(self.time, &replica.handle, &self.request, &mut self.reply).map(Ok)
+            }
+        });
+        let failure = answered.map(|result| self.result = result).err()?;
+        tracing::error!(%group, why = %failure, "the state machine failed during a read");
+        self.reply.clear();
+        self.result = Err(Error::QueryFailed);
+        Some(failure)
+    }
+}

@@ -1,0 +1,11 @@
+//! The side of a machine on disk that runs off the core. It knows nothing of [`Core`](crate::Core).
+
+pub(crate) mod batch;
+pub(crate) mod failure;
+pub(crate) mod job;
+mod outcome_journal;
+pub(crate) mod record;
+mod rehome;
+pub(crate) mod replica;
+mod session_journal;
+pub(crate) mod store;

@@ -1,0 +1,293 @@
+//! One group in the store, and the order of the calls that keep its data and its record in step.
+
+use logdrive_shard::{Intent, LogIndex, Membership, Moment, SessionTable, SnapshotMeta};
+
+use super::batch::{Batch, Summary};
+use super::failure::{Failure, Remainder};
+use super::outcome_journal::OutcomeJournal;
+use super::record::{Identity, Record, SESSIONS};
+use super::session_journal::SessionJournal;
+use super::store::{DiskStore, Handle};
+use crate::api::{ApplyEntry, DiskFault, DiskResult, Error, MergeRefusal, RecordWrite, Replies};
+use crate::mutant;
+use crate::owners::machine::merge::{Errand, ErrandResult, Parcel, settle_parcel};
+use crate::owners::machine::sessions::{SavedSessions, command_of};
+use crate::wire::EntryKind;
+
+/// The most bytes of a snapshot that a machine may leave unused while it waits for more.
+const UNUSED_BYTES_MAX: usize = 1 << 30;
+
+/// An open group. It travels with the group's job, and is dropped after an error.
+pub(crate) struct Replica {
+    id: Identity,
+    pub(super) handle: Handle,
+    pub(super) sessions: SessionJournal,
+    outcomes: OutcomeJournal,
+    /// Bytes of a snapshot that the machine has not used yet.
+    unused: Vec<u8>,
+}
+
+fn read_record(store: &DiskStore, id: Identity) -> DiskResult<Option<Record>> {
+    Ok(id.owner.read(store, Some(id.group))?.remove(&id.group))
+}
+
+/// What a starting core must know of a group before its first job: the consumers that hold its log, and the outcomes for their feeds.
+/// That job reports any damage.
+pub(crate) fn saved_for_feeds(id: Identity, record: &Record) -> SavedSessions {
+    let sessions = SessionJournal::read(id, record).ok();
+    SavedSessions::of_store(
+        sessions.as_ref().and_then(|sessions| sessions.live.table(0)),
+        OutcomeJournal::read(record),
+    )
+}
+
+/// Deletes whatever the store has of a group. The record says so first, and goes last.
+pub(crate) fn wipe(store: &DiskStore, id: Identity) -> DiskResult<()> {
+    store.machine().discard_damage(id.group, false)?;
+    let Some(record) = read_record(store, id)? else { return Ok(()) };
+    store.machine().commit(&mut [], &Identity { life: record.life, ..id }.marker())?;
+    store.sync()?;
+    store.machine().destroy(id.group)?;
+    store.sync()?;
+    let keys = record
+        .parts
+        .keys()
+        .map(|part| id.key(*part))
+        .chain(record.outcomes.keys().map(|last| id.outcomes_key(*last)));
+    store.machine().commit(&mut [], &keys.map(|key| (key, None)).collect::<Vec<_>>())
+}
+
+impl Replica {
+    /// Opens a group that the core has applied up to `applied`.
+    pub(super) fn open(store: &DiskStore, id: Identity, applied: LogIndex) -> DiskResult<Box<Replica>> {
+        let mut outcomes = OutcomeJournal::default();
+        let sessions = match read_record(store, id)? {
+            Some(record) if applied.0 > 0 && (record.life, record.index) == (id.life, applied) => {
+                outcomes = OutcomeJournal::of(&record);
+                SessionJournal::read(id, &record)?
+            }
+            Some(record) if applied.0 == 0 && (record.life != id.life || record.base.is_none()) => {
+                wipe(store, id)?;
+                SessionJournal::new(id, &[])?
+            }
+            None if applied.0 == 0 => SessionJournal::new(id, &[])?,
+            record => {
+                let found = record.as_ref().map_or(LogIndex(0), |record| record.index);
+                let why = format!(
+                    "after an error, the store is at index {found} instead of {applied}: restart this node"
+                );
+                let base = record.filter(|record| record.life == id.life).and_then(|record| record.base);
+                let remainder = base.map_or(Remainder::Empty, |base| Remainder::At(Box::new(base)));
+                let remainder = (found < applied).then_some(remainder);
+                return Err(Failure { remainder, ..Failure::new(DiskFault::Damaged, why) }.into());
+            }
+        };
+        Ok(Box::new(Replica {
+            id,
+            handle: store.machine().open(id.group)?,
+            sessions,
+            outcomes,
+            unused: Vec::new(),
+        }))
+    }
+
+    /// Empties a group, to be loaded or forked. Its data counts as incomplete until [`Replica::seal`].
+    pub(super) fn create(store: &DiskStore, id: Identity) -> DiskResult<Box<Replica>> {
+        wipe(store, id)?;
+        if !mutant::LOAD_UNMARKED.on() {
+            store.machine().commit(&mut [], &id.marker())?;
+        }
+        store.sync()?;
+        let (handle, sessions) = (store.machine().open(id.group)?, SessionJournal::new(id, &[])?);
+        Ok(Box::new(Replica {
+            id,
+            handle,
+            sessions,
+            outcomes: OutcomeJournal::default(),
+            unused: Vec::new(),
+        }))
+    }
+
+    pub(super) fn load(&mut self, store: &DiskStore, bytes: &[u8]) -> DiskResult<()> {
+        self.unused.extend_from_slice(bytes);
+        let mut rest = &self.unused[..];
+        while !rest.is_empty() {
+            match store.machine().load(&mut self.handle, rest)? {
+                0 => break,
+                used => rest = rest.get(used..).ok_or("`load` used more bytes than it was given")?,
+            }
+        }
+        self.unused.drain(..self.unused.len() - rest.len());
+        if self.unused.len() > UNUSED_BYTES_MAX {
+            return Err("`load` has left a gigabyte unused".into());
+        }
+        store.machine().commit(&mut [&mut self.handle], &[])
+    }
+
+    pub(super) fn finish_load(&mut self, store: &DiskStore) -> DiskResult<()> {
+        match std::mem::take(&mut self.unused).len() {
+            0 => store.machine().finish_load(&mut self.handle),
+            left => Err(format!("`load` did not use the last {left} bytes").into()),
+        }
+    }
+
+    /// Makes loaded or forked data durable, and then the record that vouches for it.
+    pub(super) fn seal(
+        &mut self,
+        store: &DiskStore,
+        base: &SnapshotMeta,
+        sessions: Vec<u8>,
+    ) -> DiskResult<()> {
+        self.sessions = SessionJournal::new(self.id, &sessions)?;
+        store.machine().commit(&mut [&mut self.handle], &[])?;
+        store.sync()?;
+        let records = [
+            self.id.head(base.index, base.term, 0),
+            self.id.configuration(base.membership_index, &base.membership.encode()),
+            (self.id.key(SESSIONS), Some(sessions)),
+        ];
+        store.machine().commit(&mut [], &records)?;
+        if mutant::LOAD_UNSYNCED.on() { Ok(()) } else { Ok(store.sync()?) }
+    }
+
+    /// Stages the entries after `applied`, fills in their answers, and returns the records to commit with them.
+    pub(super) fn apply(
+        &mut self,
+        store: &DiskStore,
+        slot: u32,
+        applied: LogIndex,
+        batch: &mut Batch,
+    ) -> DiskResult<Vec<RecordWrite>> {
+        let (machine, id) = (store.machine(), self.id);
+        let mut configuration =
+            batch.founding.as_ref().map(|founding| id.configuration(LogIndex(0), founding));
+        let mut records = Vec::new();
+        let (mut entries, mut of_sessions) = (Vec::with_capacity(batch.kinds.len()), Vec::new());
+        for (n, &kind) in batch.kinds.iter().enumerate() {
+            let (index, payload) = (applied.plus(1 + n as u64), batch.payloads.get(n));
+            if let Some(group) =
+                command_of(kind, payload).and_then(|command| machine.entry_moved(&self.handle, command))
+            {
+                self.sessions.live.skip(0, index.0, entries.len(), Error::Moved { group });
+                continue;
+            }
+            let command = match kind {
+                EntryKind::Payload => Some(payload),
+                EntryKind::Session => {
+                    let command = self.sessions.live.admit(0, index.0, payload, entries.len(), Moment(0));
+                    of_sessions.push((index.0, payload, command.map(|_| entries.len())));
+                    command
+                }
+                EntryKind::Config => {
+                    // A configuration is alone in its batch.
+                    records = self.reshape(store, index, Membership::decode(payload)?.intent())?;
+                    configuration = Some(id.configuration(index, payload));
+                    None
+                }
+                EntryKind::Empty => None,
+            };
+            batch.replies.set_term(entries.len(), batch.payloads.term_at(n));
+            entries.extend(command.map(|payload| ApplyEntry { slot, group: id.group, index, payload }));
+        }
+        let mut replies = std::mem::take(&mut batch.replies);
+        if !entries.is_empty() {
+            machine.apply(&mut self.handle, &entries, &mut replies)?;
+        }
+        if replies.len() != entries.len() {
+            return Err(format!("`apply` gave {} replies to {} entries", replies.len(), entries.len()).into());
+        }
+        batch.executed = entries.len() as u64;
+        records.extend(configuration);
+        if self.sessions.live.has_unsettled() {
+            self.settle(&entries, &replies, |index, result, reply| {
+                batch.results.push((index, result));
+                batch.replies.push(reply);
+            });
+            if !of_sessions.is_empty() && !mutant::SESSIONS_UNRECORDED.on() {
+                let reply = |n: Option<usize>| n.map_or(&[][..], |n| replies.get(n));
+                records.push(
+                    self.sessions
+                        .save(id, of_sessions.iter().map(|&(index, entry, n)| (index, entry, reply(n)))),
+                );
+            }
+        } else {
+            batch.results.extend(entries.iter().map(|entry| (entry.index.0, Ok(entry.index))));
+            batch.replies = replies;
+        }
+        self.outcomes.save(id, applied, batch, machine.feeds_replies(), &mut records);
+        records.push(id.head(
+            applied.plus(batch.kinds.len() as u64),
+            batch.payloads.term(),
+            self.sessions.changes,
+        ));
+        Ok(records)
+    }
+
+    /// Stages the split or the merge that the configuration at `index` may ask for. Returns the records that change with it.
+    fn reshape(
+        &mut self,
+        store: &DiskStore,
+        index: LogIndex,
+        intent: Option<&Intent>,
+    ) -> DiskResult<Vec<RecordWrite>> {
+        let machine = store.machine();
+        if let Some(Intent::Split { child, argument, reserved_at }) = intent
+            && (reserved_at.0 > 0 || machine.accepts_split(&self.handle, argument))
+        {
+            machine.split(&mut self.handle, *child, argument)?;
+        }
+        let merge = |right, state: &[u8]| machine.merge(&mut self.handle, right, state);
+        let has_changed = settle_parcel(&mut self.sessions.live, 0, (index, intent), merge)?;
+        Ok(if has_changed { self.sessions.rewrite(self.id) } else { Vec::new() })
+    }
+
+    pub(super) fn run_errand(&self, store: &DiskStore, errand: &Errand) -> DiskResult<ErrandResult> {
+        match errand {
+            Errand::Pack => {
+                let mut stream = store.machine().snapshot(&self.handle)?;
+                let write = |out: &mut Vec<u8>| {
+                    Ok(stream.next().transpose()?.map(|piece| out.extend(piece)).is_none())
+                };
+                Parcel::pack(&self.sessions.live.encoded(0), write)
+            }
+            Errand::Judge { right, parcel } => {
+                let is_accepted =
+                    store.machine().accepts_merge(&self.handle, *right, Parcel::decode(parcel)?.state);
+                Ok(is_accepted.then(Vec::new).ok_or(MergeRefusal::NotNeighbours))
+            }
+        }
+    }
+
+    /// Merges the machine's replies with the answers of the sessions, in log order.
+    fn settle(
+        &mut self,
+        entries: &[ApplyEntry<'_>],
+        replies: &Replies,
+        mut answer: impl FnMut(u64, Result<LogIndex, Error>, &[u8]),
+    ) {
+        let sessions = &mut self.sessions.live;
+        for n in 0..=entries.len() {
+            while let Some(known) = sessions.next_before(n) {
+                answer(known.index, known.result, known.reply);
+            }
+            if let Some(entry) = entries.get(n) {
+                sessions.executed(n, replies.get(n));
+                answer(entry.index.0, Ok(entry.index), replies.get(n));
+            }
+        }
+        sessions.end_batch();
+    }
+
+    pub(crate) fn session_table(&self) -> Option<&SessionTable> {
+        self.sessions.live.table(0)
+    }
+
+    pub(super) fn summary(&self, store: &DiskStore) -> Summary {
+        Summary {
+            state_bytes: store.machine().state_bytes(&self.handle),
+            next_expiry: store.machine().next_expiry(&self.handle),
+            applied_time: store.machine().applied_time(&self.handle),
+            needs_tidying: store.machine().needs_tidying(&self.handle),
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! Any [`DiskMachine`] behind one type, so that the code that drives it is compiled once.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+
+use logdrive_shard::GroupId;
+
+use super::failure::Failure;
+use crate::api::{
+    ApplyEntry, DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream,
+};
+use crate::mutant;
+use crate::owners::machine::crash_marker::CrashMarker;
+use crate::panics::contained;
+
+/// The handle of a group, of the wrapped machine's own type.
+pub(crate) type Handle = Box<dyn Any + Send>;
+
+const SAME_MACHINE: &str = "handles return to the machine that made them";
+
+/// How often a recovery looks for a moment without jobs, before it leaves that to the next one.
+const RECOVERY_ATTEMPTS_MAX: u32 = 1_000;
+
+/// A node's [`DiskMachine`], shared by its cores and their workers.
+#[derive(Clone)]
+pub struct DiskStore(Arc<Shared>, CrashMarker);
+
+struct Shared {
+    machine: Box<dyn DiskMachine<Group = Handle>>,
+    settings: DiskSettings,
+    /// Held during a sync, so that none can succeed over data that a failed one has dropped.
+    sync_failure: Mutex<Option<Failure>>,
+    /// Counts the recoveries, each of which may have lost commits. Jobs hold it, so that none spans a recovery.
+    run: RwLock<u64>,
+}
+
+impl fmt::Debug for DiskStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("DiskStore").field(self.settings()).finish()
+    }
+}
+
+impl DiskStore {
+    /// Wraps a machine.
+    pub fn new(machine: impl DiskMachine) -> DiskStore {
+        let settings = machine.settings();
+        DiskStore(
+            Arc::new(Shared {
+                machine: Box::new(Boxing(machine)),
+                settings,
+                sync_failure: Mutex::new(None),
+                run: RwLock::new(0),
+            }),
+            CrashMarker::default(),
+        )
+    }
+
+    /// Has the cores and jobs that get the result note in `marker` what they apply. An entry that keeps killing the process then stops
+    /// only its group.
+    #[must_use]
+    pub fn with_marker(self, marker: CrashMarker) -> DiskStore {
+        DiskStore(self.0, marker)
+    }
+
+    pub(crate) fn marker(&self) -> &CrashMarker {
+        &self.1
+    }
+
+    pub(crate) fn machine(&self) -> &dyn DiskMachine<Group = Handle> {
+        &*self.0.machine
+    }
+
+    /// See [`DiskMachine::verify`].
+    #[doc(hidden)]
+    pub fn verify(&self, has_run: bool) -> Result<(), String> {
+        attempt(|| self.machine().verify(has_run)).map_err(|failure| failure.why)
+    }
+
+    #[doc(hidden)]
+    pub fn settings(&self) -> &DiskSettings {
+        &self.0.settings
+    }
+
+    /// Syncs the store, unless that has failed since it last recovered.
+    #[doc(hidden)]
+    pub fn sync(&self) -> Result<(), Failure> {
+        let mut failure = self.0.sync_failure.lock().unwrap_or_else(PoisonError::into_inner);
+        if failure.is_none() || mutant::STORE_SYNC_RETRIED.on() {
+            *failure = attempt(|| self.machine().sync()).err().map(|failure| {
+                let fault = failure.fault.filter(|fault| *fault == DiskFault::Full);
+                Failure::new(
+                    fault.unwrap_or(DiskFault::WriteFailed),
+                    format!("the store cannot sync: {}", failure.why),
+                )
+            });
+        }
+        failure.clone().map_or(Ok(()), Err)
+    }
+
+    /// The number of the present run. There is no recovery while it is held.
+    pub(super) fn enter(&self) -> RwLockReadGuard<'_, u64> {
+        self.0.run.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Recovers from a failure in the run `failed_in`, unless another core has. Returns the number of the new run.
+    pub(super) fn recover(&self, failed_in: u64) -> Option<u64> {
+        // Waiting for a slow call would hold up the jobs of all groups.
+        let mut run = (0..RECOVERY_ATTEMPTS_MAX).find_map(|_| {
+            std::thread::yield_now();
+            self.0.run.try_write().ok()
+        })?;
+        if *run == failed_in {
+            attempt(|| self.machine().recover()).ok()?;
+            *self.0.sync_failure.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *run += 1;
+        }
+        Some(*run)
+    }
+}
+
+/// Calls the machine, and turns an error or a panic into a failure.
+pub(crate) fn attempt<T>(call: impl FnOnce() -> DiskResult<T>) -> Result<T, Failure> {
+    contained(|| call().map_err(Failure::of)).unwrap_or_else(|message| Err(message.into()))
+}
+
+struct Boxing<M>(M);
+
+fn shared<G: 'static>(handle: &Handle) -> &G {
+    handle.downcast_ref().expect(SAME_MACHINE)
+}
+
+fn exclusive<G: 'static>(handle: &mut Handle) -> &mut G {
+    handle.downcast_mut().expect(SAME_MACHINE)
+}
+
+// A method left out would silently use the trait's default instead of the machine's own.
+#[deny(clippy::missing_trait_methods)]
+impl<M: DiskMachine> DiskMachine for Boxing<M> {
+    type Group = Handle;
+
+    fn open(&self, group: GroupId) -> DiskResult<Handle> {
+        Ok(Box::new(self.0.open(group)?))
+    }
+    fn commit(&self, groups: &mut [&mut Handle], records: &[RecordWrite]) -> DiskResult<()> {
+        self.0.commit(&mut groups.iter_mut().map(|group| exclusive(group)).collect::<Vec<_>>(), records)
+    }
+    fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>> {
+        self.0.records(prefix)
+    }
+    fn apply(&self, group: &mut Handle, entries: &[ApplyEntry<'_>], replies: &mut Replies) -> DiskResult<()> {
+        self.0.apply(exclusive(group), entries, replies)
+    }
+    fn sync(&self) -> DiskResult<()> {
+        self.0.sync()
+    }
+    fn query(&self, group: &Handle, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<()> {
+        self.0.query(shared(group), request, reply)
+    }
+    fn snapshot(&self, group: &Handle) -> DiskResult<SnapshotStream> {
+        self.0.snapshot(shared(group))
+    }
+    fn load(&self, group: &mut Handle, bytes: &[u8]) -> DiskResult<usize> {
+        self.0.load(exclusive(group), bytes)
+    }
+    fn finish_load(&self, group: &mut Handle) -> DiskResult<()> {
+        self.0.finish_load(exclusive(group))
+    }
+    fn destroy(&self, group: GroupId) -> DiskResult<()> {
+        self.0.destroy(group)
+    }
+    fn verify(&self, has_run: bool) -> DiskResult<()> {
+        self.0.verify(has_run)
+    }
+    fn recover(&self) -> DiskResult<()> {
+        self.0.recover()
+    }
+    fn scrub(&self) -> DiskResult<Vec<GroupId>> {
+        self.0.scrub()
+    }
+    fn discard_damage(&self, group: GroupId, is_replaced: bool) -> DiskResult<()> {
+        self.0.discard_damage(group, is_replaced)
+    }
+    fn headroom_bytes(&self) -> u64 {
+        self.0.headroom_bytes()
+    }
+    fn digest(&self, group: &Handle) -> DiskResult<u64> {
+        self.0.digest(shared(group))
+    }
+    fn key_range(&self, group: &Handle) -> Option<crate::api::KeyRange> {
+        self.0.key_range(shared(group))
+    }
+    fn split_key(&self, group: &Handle) -> DiskResult<Option<Vec<u8>>> {
+        self.0.split_key(shared(group))
+    }
+    fn state_bytes(&self, group: &Handle) -> u64 {
+        self.0.state_bytes(shared(group))
+    }
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        self.0.may_grow(payload)
+    }
+    fn is_commit_due(&self, group: &Handle) -> bool {
+        self.0.is_commit_due(shared(group))
+    }
+    fn shortage(&self) -> Option<crate::api::Shortage> {
+        self.0.shortage()
+    }
+    fn feeds_replies(&self) -> bool {
+        self.0.feeds_replies()
+    }
+    fn is_costly(&self, payload: &[u8]) -> bool {
+        self.0.is_costly(payload)
+    }
+    fn needs_tidying(&self, group: &Handle) -> bool {
+        self.0.needs_tidying(shared(group))
+    }
+    fn tidy(&self, group: &mut Handle) -> DiskResult<()> {
+        self.0.tidy(exclusive(group))
+    }
+    fn time_at(&self, payload: &[u8]) -> Option<usize> {
+        self.0.time_at(payload)
+    }
+    fn set_level(&self, level: u16) {
+        self.0.set_level(level);
+    }
+    fn time_entry(&self) -> &[u8] {
+        self.0.time_entry()
+    }
+    fn correction_entry(&self) -> &[u8] {
+        self.0.correction_entry()
+    }
+    fn applied_time(&self, group: &Handle) -> u64 {
+        self.0.applied_time(shared(group))
+    }
+    fn query_at(&self, time: u64, group: &Handle, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<bool> {
+        self.0.query_at(time, shared(group), request, reply)
+    }
+    fn next_expiry(&self, group: &Handle) -> Option<u64> {
+        self.0.next_expiry(shared(group))
+    }
+    fn supports_splits(&self) -> bool {
+        self.0.supports_splits()
+    }
+    fn accepts_split(&self, group: &Handle, argument: &[u8]) -> bool {
+        self.0.accepts_split(shared(group), argument)
+    }
+    fn fork(&self, parent: &Handle, child: &mut Handle, argument: &[u8]) -> DiskResult<()> {
+        self.0.fork(shared(parent), exclusive(child), argument)
+    }
+    fn split(&self, parent: &mut Handle, child: GroupId, argument: &[u8]) -> DiskResult<()> {
+        self.0.split(exclusive(parent), child, argument)
+    }
+    fn entry_moved(&self, group: &Handle, payload: &[u8]) -> Option<GroupId> {
+        self.0.entry_moved(shared(group), payload)
+    }
+    fn query_moved(&self, group: &Handle, request: &[u8]) -> Option<GroupId> {
+        self.0.query_moved(shared(group), request)
+    }
+    fn supports_merges(&self) -> bool {
+        self.0.supports_merges()
+    }
+    fn accepts_merge(&self, group: &Handle, right: GroupId, state: &[u8]) -> bool {
+        self.0.accepts_merge(shared(group), right, state)
+    }
+    fn merge(&self, group: &mut Handle, right: GroupId, state: &[u8]) -> DiskResult<()> {
+        self.0.merge(exclusive(group), right, state)
+    }
+    fn settings(&self) -> DiskSettings {
+        self.0.settings()
+    }
+}

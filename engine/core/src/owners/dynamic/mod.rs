@@ -1,0 +1,282 @@
+//! Groups that are created, moved, split, merged and removed at run time. `docs/internals/placement.md` describes the design.
+//!
+//! [`Dynamic`] owns the state, and `activities::dynamic` drives it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId, Term};
+use logdrive_wal::Ticket;
+
+use crate::api::{Error, GroupCounters, GroupEvent, GroupOperation};
+use crate::base::registry::GroupRegistry;
+use crate::base::room::{Claimed, Need};
+use crate::ids::{CoreId, PortId, Slot};
+use crate::owners::machine::split::Seed;
+use crate::wire::groups::{GroupOrigin, IdStatus, RoomAnswer};
+
+/// Election timeouts from a change of links to the first search. The pause then doubles.
+pub(crate) const FIRST_ELECTIONS: u32 = 2;
+
+/// The work on whole groups that a core has in progress. While there is any, it is checked a few times per heartbeat interval.
+pub(crate) struct Dynamic {
+    pub(crate) registry: Arc<GroupRegistry>,
+    /// The log may have lost every record of some group, so no id is known to be new to this core.
+    pub(crate) has_unknown_losses: bool,
+    pub(crate) next_poll: Moment,
+    /// The earliest time for the next poll. The more work there is, the more news one poll handles.
+    pub(crate) rests_until: Moment,
+    pub(crate) untouched: BTreeMap<u32, UntouchedLog>,
+    pub(crate) operations: Vec<Pending>,
+    pub(crate) additions: Vec<Addition>,
+    pub(crate) inquiries: BTreeMap<GroupId, Inquiry>,
+    /// Slots whose configuration has an intent.
+    pub(crate) intents: BTreeSet<u32>,
+    /// The children of splits that were called off. This node has yet to bind and discard them.
+    pub(crate) cancelled: Vec<(GroupId, GroupOrigin)>,
+    /// By parent and index of the split.
+    pub(crate) seeds: BTreeMap<(GroupId, LogIndex), Seed>,
+    pub(crate) claims: Claims,
+    pub(crate) merges: Merges,
+    /// Set by any core that has news for this one on the board.
+    pub(crate) bell: Arc<AtomicBool>,
+    pub(crate) search: Search,
+    /// Slots whose first state record, or inherited term, is not durable yet, with its ticket once the log has accepted it.
+    pub(crate) binding: BTreeMap<u32, Option<Ticket>>,
+    /// Slots without a replica: when each may be released, and the ticket that covers its last write.
+    pub(crate) vacant: BTreeMap<u32, (Moment, Ticket)>,
+    /// `None` until somebody collects them.
+    pub(crate) events: Option<Vec<GroupEvent>>,
+    /// By slot; empty until somebody asks.
+    pub(crate) counters: Vec<GroupCounters>,
+}
+
+impl Dynamic {
+    pub(crate) fn new(configured: &[GroupId], has_unknown_losses: bool) -> Dynamic {
+        let registry = Arc::new(GroupRegistry::new(1, configured.iter().max().map_or(0, |last| last.0)));
+        Dynamic {
+            bell: Arc::clone(registry.board.bell(CoreId(0))),
+            registry,
+            merges: Merges::default(),
+            has_unknown_losses,
+            next_poll: Moment::NEVER,
+            rests_until: Moment(0),
+            untouched: BTreeMap::new(),
+            operations: Vec::new(),
+            additions: Vec::new(),
+            inquiries: BTreeMap::new(),
+            intents: BTreeSet::new(),
+            cancelled: Vec::new(),
+            seeds: BTreeMap::new(),
+            claims: Claims::default(),
+            search: Search::NONE,
+            binding: BTreeMap::new(),
+            vacant: BTreeMap::new(),
+            events: None,
+            counters: Vec::new(),
+        }
+    }
+
+    /// This node's number of cores.
+    pub(crate) fn cores(&self) -> u16 {
+        self.registry.cores
+    }
+
+    /// The number of configured groups on this node.
+    pub(crate) fn configured_groups(&self) -> u64 {
+        self.registry.configured
+    }
+
+    #[inline]
+    pub(crate) fn next_poll(&self) -> Moment {
+        if self.bell.load(Ordering::Relaxed) { self.next_poll.min(self.rests_until) } else { self.next_poll }
+    }
+
+    /// The error for a read or write whose slot is out of range.
+    #[cold]
+    pub(crate) fn absence(&self, slot: Slot) -> Error {
+        slot.id().map_or(Error::NoSuchGroup, |group| self.registry.absence(group))
+    }
+
+    #[inline]
+    pub(crate) fn has_intents(&self) -> bool {
+        !self.intents.is_empty()
+    }
+
+    #[inline]
+    pub(crate) fn has_untouched_logs(&self) -> bool {
+        !self.untouched.is_empty()
+    }
+
+    pub(crate) fn is_log_untouched(&self, slot: u32) -> bool {
+        self.untouched.contains_key(&slot)
+    }
+
+    pub(crate) fn emit(&mut self, event: impl FnOnce() -> GroupEvent) {
+        if let Some(events) = &mut self.events {
+            events.push(event());
+        }
+    }
+
+    /// A group's counters, if they are being kept.
+    #[inline(always)]
+    pub(crate) fn counters(&mut self, slot: u32) -> Option<&mut GroupCounters> {
+        self.counters.get_mut(slot as usize)
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.operations.is_empty()
+            && self.additions.is_empty()
+            && self.inquiries.is_empty()
+            && self.intents.is_empty()
+            && self.cancelled.is_empty()
+            && self.seeds.is_empty()
+            && self.claims.is_empty()
+            && self.merges.is_idle()
+            && self.binding.is_empty()
+            && self.vacant.is_empty()
+            && self.untouched.is_empty()
+    }
+}
+
+/// A log that does not match its snapshot. It may be the only copy, which restoring the snapshot would bring back.
+pub(crate) struct UntouchedLog {
+    pub(crate) last: LogIndex,
+    /// A leader has appeared, but there was no room to restart the log.
+    pub(crate) is_given_up: bool,
+}
+
+/// The open questions about one id.
+#[derive(Default)]
+pub(crate) struct Inquiry {
+    /// When to ask again, by link and by the kind of question.
+    pub(crate) ask_at: BTreeMap<(usize, Question), Moment>,
+    /// By link.
+    pub(crate) reports: BTreeMap<usize, IdStatus>,
+    pub(crate) room: BTreeMap<usize, RoomAnswer>,
+    /// The core of each node that has the id, if another of its cores has said so.
+    pub(crate) owners: BTreeMap<NodeId, CoreId>,
+    /// When to stop waiting for each core that is needed and out of contact.
+    pub(crate) deadlines: BTreeMap<(NodeId, CoreId), Moment>,
+    pub(crate) is_needed: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Question {
+    Status,
+    Bind,
+    Room,
+}
+
+/// A request that waits.
+pub(crate) struct Pending {
+    pub(crate) from: (PortId, u64),
+    pub(crate) group: GroupId,
+    pub(crate) operation: GroupOperation,
+    pub(crate) progress: Progress,
+    pub(crate) ends_at: Moment,
+}
+
+/// A membership change that waits until the nodes that it adds have room, and keeps that room for them.
+pub(crate) struct Addition {
+    pub(crate) from: (PortId, u64),
+    pub(crate) group: GroupId,
+    pub(crate) change: MembershipChange,
+    pub(crate) nodes: Vec<NodeId>,
+    pub(crate) ends_at: Moment,
+    /// The change's entry. From then on, `nodes` are those that have not caught up, and `ends_at` limits their silence.
+    pub(crate) appended: Option<LogIndex>,
+}
+
+pub(crate) struct Progress {
+    /// Set once the operation may take effect: the index of its first entry, or 0 for a creation.
+    pub(crate) started: Option<LogIndex>,
+    pub(crate) stalls_at: Moment,
+    /// Until then, a move waits for a node that this core has never reached.
+    pub(crate) links_due: Moment,
+    /// For a split or a merge that this node has seen end: whether it changed the state.
+    pub(crate) took_effect: Option<bool>,
+    /// For a move or a merge that this node has called off: why.
+    pub(crate) refusal: Option<Error>,
+}
+
+/// A core's part in merges.
+#[derive(Default)]
+pub(crate) struct Merges {
+    /// The keys of its watches on the board, each with whether this poll has needed it.
+    pub(crate) watches: BTreeMap<(GroupId, GroupId), bool>,
+    /// A group of this core is being watched.
+    pub(crate) is_watched: bool,
+    /// By slot.
+    pub(crate) steps: BTreeMap<u32, MergeStep>,
+}
+
+impl Merges {
+    pub(crate) fn is_idle(&self) -> bool {
+        self.watches.is_empty() && !self.is_watched && self.steps.is_empty()
+    }
+}
+
+/// What a leader keeps about the step of a merge that it is in. The next leader starts that step again.
+pub(crate) struct MergeStep {
+    /// The leader's term, and the index of the step's configuration.
+    pub(crate) id: (Term, LogIndex),
+    pub(crate) began: Moment,
+    /// When the step began, or last made progress.
+    pub(crate) since: Moment,
+    /// Once the state machine has accepted the parcel.
+    pub(crate) delivery: Option<Delivery>,
+}
+
+/// A parcel on its way into the log.
+pub(crate) struct Delivery {
+    pub(crate) parcel: Arc<Vec<u8>>,
+    /// The log must reach this index first.
+    pub(crate) from: LogIndex,
+    pub(crate) appended_bytes: usize,
+}
+
+/// What one core has promised.
+#[derive(Default)]
+pub(crate) struct Claims {
+    /// With the time when each ends.
+    pub(crate) leases: BTreeMap<GroupId, (Need, Moment)>,
+    /// By the parent's slot and the index of its split.
+    pub(crate) debts: BTreeMap<(u32, LogIndex), u64>,
+    pub(crate) total: Claimed,
+}
+
+impl Claims {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.leases.is_empty() && self.debts.is_empty()
+    }
+
+    pub(crate) fn lease(&mut self, group: GroupId, need: Need, until: Moment) {
+        let before = self.leases.insert(group, (need, until));
+        assert!(before.is_none(), "group {group}: a lease is released before it is renewed");
+        self.total.leased.state += need.state;
+        self.total.leased.files += need.files;
+    }
+
+    /// Returns whether the group had a lease.
+    pub(crate) fn release(&mut self, group: GroupId) -> bool {
+        let Some((need, _)) = self.leases.remove(&group) else { return false };
+        self.total.leased.state -= need.state;
+        self.total.leased.files -= need.files;
+        true
+    }
+}
+
+pub(crate) struct Search {
+    pub(crate) due: Moment,
+    pub(crate) pause_elections: u32,
+    pub(crate) next_slot: usize,
+    /// Some slot before `next_slot` had no leader.
+    pub(crate) has_found: bool,
+}
+
+impl Search {
+    pub(crate) const NONE: Search =
+        Search { due: Moment::NEVER, pause_elections: FIRST_ELECTIONS, next_slot: 0, has_found: false };
+}

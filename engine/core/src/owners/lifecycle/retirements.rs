@@ -1,0 +1,67 @@
+//! The groups that this node was removed from, until their data can be discarded.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use logdrive_shard::Moment;
+
+use crate::base::replica::CommittedMembership;
+use crate::base::slot::SlotFlags;
+use crate::owners::groups::Groups;
+
+/// Groups to check for retirement.
+#[derive(Debug, Default)]
+pub(crate) struct Retirements {
+    /// When to check each group, in ascending order. A group is here at most once; see [`SlotFlags::RETIRING`].
+    queue: VecDeque<(Moment, u32)>,
+    /// Removals that a peer reported: the committed configuration that removes this node's replica.
+    reported: BTreeMap<u32, CommittedMembership>,
+}
+
+impl Retirements {
+    /// Checks a group at `at`, unless it is queued already.
+    pub(crate) fn queue(&mut self, groups: &mut Groups, at: Moment, slot: u32) {
+        if groups[slot].flags.set(SlotFlags::RETIRING) {
+            self.queue.push_back((at, slot));
+        }
+    }
+
+    /// Checks a group again at `at`. It goes behind those that are due by then, which may be what it waits for. It must not be in
+    /// the queue.
+    pub(crate) fn postpone(&mut self, groups: &mut Groups, at: Moment, slot: u32) {
+        groups[slot].flags.set(SlotFlags::RETIRING);
+        self.queue.insert(self.queue.partition_point(|queued| queued.0 <= at), (at, slot));
+    }
+
+    /// Checks a group now, whether or not it is queued for later.
+    pub(crate) fn expedite(&mut self, groups: &mut Groups, slot: u32) {
+        self.queue.retain(|(_, queued)| *queued != slot);
+        groups[slot].flags.set(SlotFlags::RETIRING);
+        self.queue.push_front((Moment(0), slot));
+    }
+
+    #[inline]
+    pub(crate) fn pop_due(&mut self, groups: &mut Groups, now: Moment) -> Option<u32> {
+        let &(_, slot) = self.queue.front().filter(|first| first.0 <= now)?;
+        self.queue.pop_front();
+        groups[slot].flags.clear(SlotFlags::RETIRING);
+        Some(slot)
+    }
+
+    #[inline]
+    pub(crate) fn next_deadline(&self) -> Moment {
+        self.queue.front().map_or(Moment::NEVER, |first| first.0)
+    }
+
+    /// Records a removal that a peer reported. Returns whether it is the first report.
+    pub(crate) fn report_removal(&mut self, slot: u32, committed: CommittedMembership) -> bool {
+        self.reported.insert(slot, committed).is_none()
+    }
+
+    pub(crate) fn reported_removal(&self, slot: u32) -> Option<&CommittedMembership> {
+        self.reported.get(&slot)
+    }
+
+    pub(crate) fn on_retired(&mut self, slot: u32) {
+        self.reported.remove(&slot);
+    }
+}

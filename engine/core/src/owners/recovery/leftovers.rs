@@ -1,0 +1,48 @@
+//! Cleanup that the previous run may not have finished. A running core does it as it applies entries, and replay does not.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logdrive_shard::{GroupId, Intent, LogIndex, Membership};
+use logdrive_wal::StreamId;
+
+/// The entry that reserved the id of a child.
+pub(crate) struct Reservation {
+    pub(crate) parent: GroupId,
+    pub(crate) index: LogIndex,
+    pub(crate) child: GroupId,
+    pub(crate) membership: Membership,
+}
+
+#[derive(Default)]
+pub(crate) struct Leftovers {
+    /// Reservations that are the last applied configuration of their group, by slot.
+    reserved: BTreeMap<u32, Reservation>,
+    /// Splits that were called off.
+    pub(crate) cancelled: Vec<Reservation>,
+    /// Logs of dynamic groups that a later life has replaced.
+    pub(super) superseded: BTreeSet<StreamId>,
+}
+
+impl Leftovers {
+    /// Takes a group's next committed configuration. None may be skipped without [`Leftovers::forget`].
+    pub(super) fn on_configuration(
+        &mut self,
+        slot: u32,
+        parent: GroupId,
+        index: LogIndex,
+        next: &Membership,
+    ) {
+        let before = self.reserved.remove(&slot);
+        match next.intent() {
+            Some(&Intent::Reserve { child, .. }) => {
+                _ = self.reserved.insert(slot, Reservation { parent, index, child, membership: next.clone() })
+            }
+            None => self.cancelled.extend(before),
+            _ => {}
+        }
+    }
+
+    pub(super) fn forget(&mut self, slot: u32) {
+        self.reserved.remove(&slot);
+    }
+}

@@ -1,0 +1,107 @@
+//! The arithmetic of snapshot scheduling: how often to check a group, its thresholds, and the backoff after failures.
+
+use std::time::Duration;
+
+use logdrive_shard::{Moment, Random};
+
+/// The most snapshots in progress while the log is half full, including those that only wait for the disk.
+pub(crate) const OVERLAPPING_MAX: u32 = 16;
+/// A group's growth is checked this many times per `every_entries`. Each check misses the cache, so from a threshold of 128 on they
+/// are at least 8 entries apart.
+const CHECKS: u64 = 64;
+const FEWER_CHECKS_FROM: u64 = 128;
+const BETWEEN_CHECKS_MIN: u64 = 8;
+/// The base-2 logarithm of the most entries between two checks.
+const CHECK_SHIFT_MAX: u32 = 10;
+/// The first pause after a failure; it doubles with each one.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// The longest backoff.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// The backoff after consecutive failures. It applies to all groups, because the cause (usually a full disk) is likely to affect
+/// them all.
+#[derive(Debug, Default)]
+pub(crate) struct FailureBackoff {
+    count: u32,
+    failed_at: Moment,
+    /// No snapshot begins before this.
+    pub(crate) pause_until: Moment,
+}
+
+impl FailureBackoff {
+    pub(crate) fn add(&mut self, now: Moment) {
+        if now < self.pause_until {
+            // Snapshots that were in progress together fail together, and count once.
+            return;
+        }
+        let pause = PAUSE_MIN * 2_u32.saturating_pow(self.count.min(16));
+        self.pause_until = now.after(pause.min(PAUSE_MAX));
+        self.count += 1;
+        self.failed_at = now;
+    }
+
+    /// Cuts the pause to the shortest, for a snapshot that may succeed where others have failed.
+    pub(crate) fn shorten(&mut self) {
+        self.pause_until = self.pause_until.min(self.failed_at.after(PAUSE_MIN));
+    }
+
+    pub(crate) fn clear(&mut self) {
+        *self = FailureBackoff::default();
+    }
+}
+
+/// The base-2 logarithm of the number of entries between two checks of a group's growth.
+pub(super) fn check_shift(every_entries: u64) -> u32 {
+    let between = match every_entries {
+        0 => u64::MAX,
+        1..FEWER_CHECKS_FROM => every_entries / CHECKS,
+        _ => (every_entries / CHECKS).max(BETWEEN_CHECKS_MIN),
+    };
+    between.max(1).ilog2().min(CHECK_SHIFT_MAX)
+}
+
+/// A group's own threshold: up to `spread`/1024 below the configured one.
+pub(crate) fn spread_out(threshold: u64, seed: u64, group: u64, spread: u64) -> u64 {
+    let less = Random::new(seed ^ group).next_u64() % spread;
+    (threshold - (u128::from(threshold) * u128::from(less) / 1024) as u64).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn growth_check_interval_scales_with_threshold() {
+        assert_eq!(
+            [0, 1, 60, 200, 10_000, u64::MAX].map(check_shift),
+            [CHECK_SHIFT_MAX, 0, 0, 3, 7, CHECK_SHIFT_MAX]
+        );
+    }
+
+    #[test]
+    fn threshold_jitter_is_deterministic_and_below_setting() {
+        let of = |group| spread_out(10_000, 7, group, 256);
+        let mut all: Vec<u64> = (1..=1000).map(of).collect();
+        assert!(all.iter().all(|&entries| (7_500..=10_000).contains(&entries)));
+        assert_eq!(all, (1..=1000).map(of).collect::<Vec<_>>());
+        all.sort_unstable();
+        let crowded = (0..900).map(|n| all[n + 100] - all[n]).min();
+        assert!(crowded >= Some(100), "a hundred of a thousand groups within {crowded:?} entries");
+        assert_eq!(spread_out(u64::MAX, 1, 2, 1024) / 2, spread_out(u64::MAX, 1, 2, 1024) / 2);
+    }
+
+    #[test]
+    fn backoff_doubles_up_to_one_minute() {
+        let mut failures = FailureBackoff::default();
+        let mut pauses = Vec::new();
+        for _ in 0..40 {
+            let now = failures.pause_until;
+            (0..16).for_each(|_| failures.add(now));
+            pauses.push(failures.pause_until.since(now).as_secs());
+        }
+        assert_eq!(pauses[..7], [1, 2, 4, 8, 16, 32, 60]);
+        assert_eq!(pauses[39], 60);
+        failures.clear();
+        assert_eq!(failures.pause_until, Moment(0));
+    }
+}

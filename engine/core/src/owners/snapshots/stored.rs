@@ -1,0 +1,46 @@
+//! The state of syncs and snapshots for a machine on disk.
+//!
+//! Here a sync of the store takes the place of a snapshot: `GroupSnapshots::index` is the index that a restart is sure to find. Files
+//! exist only while a peer needs them, or until the store has loaded them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logdrive_shard::{LogIndex, Moment};
+
+use crate::api::SnapshotStream;
+use crate::snapshot::{ReadId, SnapshotHeader, SnapshotMeta, WriteId};
+
+#[derive(Default)]
+pub(crate) struct StoreWork {
+    /// Groups with commits for the next sync, and when it is due.
+    pub(crate) unsynced: BTreeSet<u32>,
+    pub(crate) sync_due: Option<Moment>,
+    /// By slot: the applied index and the bytes of log that the sync in flight covers.
+    pub(crate) syncing: Option<BTreeMap<u32, (LogIndex, u64)>>,
+    pub(crate) exports: BTreeMap<u32, Export>,
+    /// Groups that wait for their turn to export the first snapshot of a new log.
+    pub(crate) refoundings: BTreeSet<u32>,
+    pub(crate) restores: BTreeMap<u32, Restore>,
+    /// How many of the restores have a file open.
+    pub(crate) restores_reading: usize,
+    /// Groups that may have files, with the index of the latest.
+    pub(crate) files: BTreeMap<u32, LogIndex>,
+    pub(crate) next_sweep: Moment,
+    /// The end of the log at which to look for old trailing entries again.
+    pub(crate) next_expiry_bytes: u64,
+}
+
+/// A snapshot on its way from the store to a file.
+pub(crate) enum Export {
+    Wanted,
+    Freezing(SnapshotMeta),
+    /// A job has the stream while it is `None`.
+    Writing(WriteId, Option<SnapshotStream>),
+}
+
+/// A snapshot on its way from a file to the store.
+pub(crate) struct Restore {
+    pub(crate) header: SnapshotHeader,
+    pub(crate) read: Option<ReadId>,
+    pub(crate) sessions: Vec<u8>,
+}

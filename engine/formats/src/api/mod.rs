@@ -1,0 +1,44 @@
+//! The types that an embedding program uses: results, state machines and settings.
+
+mod changes;
+mod completion;
+mod error;
+mod groups;
+mod pipeline;
+mod request;
+mod session;
+mod settings;
+pub(crate) mod snapshot_files;
+mod time;
+
+pub use changes::{Change, ChangesError};
+pub use completion::{Answer, Completion, Completions};
+pub use error::{ApplyFailure, Busy, Error, Retry};
+#[doc(hidden)]
+pub use error::{FROM_CRASHES, FROM_STORE};
+pub use groups::{
+    GroupCounters, GroupEvent, GroupOperation, MergeRefusal, SYSTEM_GROUPS, StateRoom, is_system_group,
+};
+#[doc(inline)]
+pub use logdrive_api::{
+    ApplyEntry, BadSnapshot, BytesLoading, BytesView, CheckpointLoader, DiskFault, DiskMachine, DiskResult,
+    DiskSettings, GroupClock, GroupState, GroupStore, KeyRange, PerGroup, PerGroupStore, RecordWrite,
+    Replies, Shortage, SnapshotStream, Stamp, StateMachine, VIEWS_PER_GROUP_MAX, exactly, split_time,
+    stream_checkpoint,
+};
+#[doc(hidden)]
+pub use logdrive_api::{COSTLY_PER_CALL_MAX, clear_replies};
+#[doc(hidden)]
+pub use logdrive_api::{Plan, Task};
+pub use logdrive_shard::{Consumer, MERGE_BYTES_MAX};
+pub use pipeline::{Pipeline, Pipelined};
+#[doc(hidden)]
+pub use request::Action;
+pub use request::{CallError, CallOutcome, Caller, Request};
+#[doc(hidden)]
+pub use session::Special;
+pub use session::{Session, SessionCall};
+#[doc(hidden)]
+pub use settings::EVERY_ENTRIES_DEFAULT;
+pub use settings::{CoreSettings, LimitError, PAYLOAD_BYTES_MAX, ReadPolicy, SnapshotSettings, TimingPreset};
+pub use time::{CLOCK_TOLERANCE_MS, ClockStatus, CorrectTimeError};

@@ -1,0 +1,29 @@
+//! What the layers of logdrive's engine exchange and store. Programs use it through the crate `logdrive`.
+//!
+//! - [`api`]: requests, results and settings.
+//! - [`wire`]: the protocol between nodes.
+//! - [`snapshot`]: snapshot files, and the store that writes them.
+//!
+//! Hidden items serve the engine's other crates, and may change in any release.
+//!
+//! # Deliberately absent
+//!
+//! Groups, threads, sockets and clocks.
+
+pub mod api;
+#[doc(hidden)]
+pub mod bounded;
+#[doc(hidden)]
+pub mod ids;
+#[doc(hidden)]
+pub mod mutant;
+#[doc(hidden)]
+pub mod panics;
+#[doc(hidden)]
+pub mod placement;
+pub mod snapshot;
+pub mod wire;
+
+use logdrive_api::levels;
+#[cfg(test)]
+use logdrive_testkit_base::sweep;

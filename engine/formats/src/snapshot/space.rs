@@ -1,0 +1,81 @@
+//! How much of the file system snapshots may take.
+//!
+//! They normally leave `space_reserve_bytes` free for the log. But only snapshots can free a disk that the data has filled. While space
+//! is **tight**, each group keeps just its newest file, so a new file may borrow as much of the reserve as the old one gives back.
+//! A snapshot in a bundle gives nothing back until the bundle is rewritten, so that happens at once while space is tight.
+
+use logdrive_shard::GroupId;
+use logdrive_wal::Disk;
+
+use super::error::BeginError;
+use super::store::SnapshotStore;
+
+impl<D: Disk> SnapshotStore<D> {
+    /// The free space, counting files as free while they are being written or removed.
+    #[doc(hidden)]
+    pub fn available_bytes(&mut self) -> u64 {
+        let writing: u64 = self.outputs.values().map(|output| output.written_bytes).sum();
+        let is_rewriting = self.space.is_tight && self.bundles.retry_at.is_none();
+        let dead = if is_rewriting { self.bundles.dead_bytes() } else { 0 };
+        self.io.disk.free_bytes().saturating_add(writing + dead + self.space.removing_bytes)
+    }
+
+    #[doc(hidden)]
+    pub fn reserve_bytes(&self) -> u64 {
+        self.settings.space_reserve_bytes
+    }
+
+    #[doc(hidden)]
+    pub fn is_tight(&self) -> bool {
+        self.space.is_tight
+    }
+
+    /// Returns whether space has just become tight, in which case older snapshots are being removed.
+    #[doc(hidden)]
+    pub fn set_tight(&mut self, is_tight: bool, is_log_full: bool) -> bool {
+        self.space.is_log_full = is_log_full;
+        let has_begun = !std::mem::replace(&mut self.space.is_tight, is_tight) && is_tight;
+        if has_begun {
+            self.retain_each();
+        }
+        if is_tight {
+            self.bundles.request_sweep();
+        }
+        has_begun
+    }
+
+    /// What must stay free once a group's new file has reached `bytes`.
+    pub(super) fn reserve_after(&self, (group, life): (GroupId, u32), bytes: u64) -> u64 {
+        let reserve = self.settings.space_reserve_bytes;
+        if !self.space.is_tight {
+            return reserve;
+        }
+        let newest = self.newest(group, life).ok().flatten();
+        let replaced = newest.map_or(0, |header| header.file_bytes());
+        let bundle =
+            newest.and_then(|header| self.bundles.files.get(&self.files.get(&header.key())?.place?.bundle));
+        // Room for the rewrite is kept only while waiting may provide it. Otherwise a group could never cut its log or shrink.
+        let is_freeing = self.bundles.rewriting.is_some() || self.space.removing_bytes > 0;
+        let may_wait = is_freeing || (bytes > replaced && !self.space.is_log_full);
+        let rewritten = bundle
+            .filter(|bundle| may_wait && bundle.live_bytes > replaced)
+            .map_or(0, |bundle| bundle.rewritten_bytes() - replaced);
+        // The other half stays for the snapshots that follow deletes.
+        let reserve = if self.space.is_log_full { reserve / 2 } else { reserve };
+        rewritten.max(if bytes <= replaced { 0 } else { reserve.saturating_sub(replaced) })
+    }
+
+    /// Checks that there is room for the `needed` bytes that a group's new file of `bytes` still lacks.
+    pub(super) fn check_space(
+        &mut self,
+        of: (GroupId, u32),
+        bytes: u64,
+        needed: u64,
+    ) -> Result<(), BeginError> {
+        let (free, reserve) = (self.io.disk.free_bytes(), self.reserve_after(of, bytes));
+        if free >= needed.saturating_add(reserve) {
+            return Ok(());
+        }
+        Err(BeginError::NoSpace { root: self.io.disk.root(), needed, free, reserve })
+    }
+}

@@ -1,0 +1,116 @@
+//! The questions of a recovery. Each may be repeated.
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::codec::questions;
+
+questions! {
+    48 Survey -> Surveyed,
+    49 Probe -> Vec<Position>,
+    50 Fence -> Fenced,
+    51 Refound -> (),
+    52 Discard -> (),
+    53 Abandon -> (),
+    54 Dissolve -> (),
+}
+
+/// The most replicas in one answer to a [`Survey`].
+pub const SURVEYED_MAX: usize = 2048;
+
+/// Lists a core's replicas and tombstones by ascending id.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug)]
+pub struct Survey {
+    pub from: u64,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug)]
+pub struct Surveyed {
+    pub boot: u64,
+    /// The ticket up to which the log is durable.
+    pub durable: u64,
+    pub replicas: Vec<ReplicaReport>,
+}
+
+/// A term and an index in a group's log.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Position {
+    pub group: u64,
+    pub term: u64,
+    pub index: u64,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
+pub struct ReplicaReport {
+    pub group: u64,
+    /// Empty for a configured group.
+    pub origin: Vec<u8>,
+    /// 0 without a replica.
+    pub number: u32,
+    /// The lowest number that a new replica may have.
+    pub lowest: u32,
+    /// The index and bytes of the configuration that retired the last replica.
+    pub retired_by: Option<(u64, Vec<u8>)>,
+    pub term: u64,
+    pub leads: bool,
+    /// As `Group::terms_from_commit`: terms with their last indexes. The first is at the commit index, and the last ends the log.
+    pub terms: Vec<(u64, u64)>,
+    /// The end of the log before the disk lost a part of it, if that is known.
+    pub floor: Option<(u64, u64)>,
+    /// The last configuration in the log; empty without one.
+    pub membership: Vec<u8>,
+    /// The index of the last one that is committed.
+    pub committed_membership: u64,
+    /// The group has no write that the log has yet to accept or complete.
+    pub is_durable: bool,
+    /// Its store is loading a snapshot.
+    pub is_loading: bool,
+    /// Why the replica cannot apply its log, or write a snapshot.
+    pub problem: Option<String>,
+    /// The latest groups whose states it has absorbed, each with the index of that entry.
+    pub absorbed: Vec<(u64, u64)>,
+}
+
+/// Appends an empty entry to each of these groups that the core leads, and answers with the entries' positions.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug)]
+pub struct Probe {
+    pub groups: Vec<u64>,
+}
+
+/// Fences the core's replicas of these groups.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
+pub struct Fence {
+    pub floors: Vec<Position>,
+    /// Configured groups of which the core first creates an empty replica, with its number, unless it has one.
+    pub create: Vec<(u64, u32)>,
+}
+
+/// The fences that a [`Survey`] shows are durable once it reports this ticket, or another boot.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug)]
+pub struct Fenced {
+    pub boot: u64,
+    pub written: u64,
+}
+
+/// Forces configurations into the logs of replicas that are fenced at these floors.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
+pub struct Refound {
+    pub groups: Vec<(Position, Vec<Vec<u8>>)>,
+}
+
+/// Removes these dynamic groups from the core, if its replicas of them are empty.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
+pub struct Discard {
+    pub groups: Vec<u64>,
+}
+
+/// Empties the core's replicas of these groups, if they report a problem. One with work in progress is skipped.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
+pub struct Abandon {
+    pub groups: Vec<u64>,
+}
+
+/// Ends the core's replicas of groups that others have absorbed. Each comes with the index and bytes of its last configuration.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
+pub struct Dissolve {
+    pub groups: Vec<(u64, u64, Vec<u8>)>,
+}

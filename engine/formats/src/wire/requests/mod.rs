@@ -1,0 +1,26 @@
+//! Requests that one node forwards to another, from frame version 6.
+//!
+//! They have a connection of their own, so they reach nodes that share no group and never delay replication. It begins as an
+//! announcement whose introduction sets `forwards_requests`. Messages are framed like those of the handshake, with kind 16.
+//!
+//! ```text
+//! from the dialler   1 Request  id, expiry on the acceptor's clock, group, action, payload
+//!                    5 Service  topic, payload; from frame version 7, and not answered
+//! from the acceptor  2 Answer   id, index, reply
+//!                    3 Failure  id, error
+//!                    4 Pulse    the acceptor's monotonic clock; sent first, and then every 100 ms
+//! ```
+//!
+//! `codec.rs` lists the codes and fields. The acceptor executes a request once or not at all, and never forwards it further.
+
+mod codec;
+mod message;
+#[cfg(test)]
+mod tests;
+
+pub use self::message::{Message, REPLY_BYTES_MAX};
+
+/// The first frame version whose builds take forwarded requests.
+pub const VERSION_WITH_REQUESTS: u16 = 6;
+/// The first frame version whose builds take messages between services.
+pub const VERSION_WITH_MESSAGES: u16 = 7;

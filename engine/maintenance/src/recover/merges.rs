@@ -1,0 +1,124 @@
+//! Which groups live on in others. The survivor of an absorbed group may know nothing of that, and must not come back beside them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logdrive_shard::{GroupId, Intent, LogIndex, Membership};
+
+use super::survey::{Census, GroupKey, Survivor, is_removed, parent_of};
+use crate::mutant;
+
+/// The merges that the surviving states include.
+#[derive(Debug, Default)]
+pub(crate) struct Merges {
+    /// By absorbed group: the group that has its state, and the index from which it does.
+    absorbed: BTreeMap<GroupId, (GroupId, LogIndex)>,
+    /// The absorbed groups that only later children of the absorbing one know of.
+    inherited: BTreeSet<GroupId>,
+    /// The groups that one with a majority is about to absorb, or to let go.
+    undecided: BTreeSet<GroupId>,
+}
+
+impl Merges {
+    /// `choose` returns the survivor that a group without a majority continues from.
+    pub(super) fn new(
+        census: &Census,
+        healthy: &BTreeSet<GroupKey>,
+        choose: impl Fn(GroupId, &[Survivor]) -> Option<&Survivor>,
+    ) -> Merges {
+        let mut merges = Merges::default();
+        for (key, survivors) in census.groups.iter().filter(|_| !mutant::RECOVERS_ABSORBED.on()) {
+            // The end of that log is about to be committed, and no merge is called off after its `Absorb` was appended anywhere.
+            match choose(key.0, survivors).map(|chosen| (chosen.membership.intent(), chosen.last().index)) {
+                Some((Some(&Intent::Absorb { right, .. }), last)) => merges.note(right, key.0, last),
+                Some((Some(&(Intent::PrepareMerge { right } | Intent::CommitMerge { right, .. })), _))
+                    if healthy.contains(key) =>
+                {
+                    merges.undecided.insert(right);
+                }
+                _ => {}
+            }
+        }
+        let mut heard = Vec::new();
+        for (key, survivors) in census.groups.iter().filter(|_| !mutant::RECOVERS_ABSORBED.on()) {
+            for &(right, index) in survivors.iter().flat_map(|survivor| &survivor.report.absorbed) {
+                let (right, index) = (GroupId(right), LogIndex(index));
+                match ancestor_at(census, key, index) {
+                    Some(left) => heard.push((right, left, index)),
+                    None => merges.note(right, key.0, index),
+                }
+            }
+        }
+        heard.retain(|(right, ..)| !merges.absorbed.contains_key(right));
+        for (right, left, index) in heard {
+            merges.inherited.insert(right);
+            merges.note(right, left, index);
+        }
+        merges
+    }
+
+    fn note(&mut self, right: GroupId, left: GroupId, index: LogIndex) {
+        self.absorbed.entry(right).or_insert((left, index));
+    }
+
+    /// Whether a group waits for the word of one that still works.
+    pub(super) fn is_undecided(&self, group: GroupId) -> bool {
+        self.undecided.contains(&group)
+    }
+
+    /// The index and the configuration that end a group, if a survivor has absorbed it.
+    pub(super) fn ending(
+        &self,
+        census: &Census,
+        group: GroupId,
+        survivors: &[Survivor],
+    ) -> Option<(LogIndex, Membership)> {
+        let &(left, absorbed_at) = self.absorbed.get(&group)?;
+        let known = survivors.iter().filter_map(|survivor| survivor.membership.intent());
+        let index = survivors.iter().map(Survivor::highest_index).fold(absorbed_at, Ord::max).next();
+        let end = known.into_iter().find_map(|intent| match *intent {
+            Intent::Merged { left, absorbed_at, frozen_at, .. } => Some((left, absorbed_at, frozen_at)),
+            _ => None,
+        });
+        // Unless the freeze is known, no feed can be told that it has everything.
+        let (left, absorbed_at, frozen_at) = end.unwrap_or((left, absorbed_at, index));
+        let members = Membership::founding(&[survivors.first()?.node()]).ok()?;
+        // A group without the data would send the requests back.
+        let is_lost = self.is_lost(census, group, survivors);
+        let end = if is_lost {
+            Intent::Remove
+        } else {
+            Intent::Merged { left, absorbed_at, frozen_at, is_removal: true }
+        };
+        Some((index, members.with_intent(Some(end))))
+    }
+
+    /// Whether a group has ended in a merge that no survivor of the absorbing group has reached. Its state is then gone, except for what
+    /// a later child of that group has.
+    pub(super) fn is_lost(&self, census: &Census, group: GroupId, survivors: &[Survivor]) -> bool {
+        let mut endings = survivors.iter().filter_map(|survivor| survivor.retired_by.as_ref()?.1.intent());
+        let is_behind = |left: GroupId, absorbed_at: LogIndex| {
+            census.replicas_of(left).any(Survivor::has_state)
+                && !census.with_id(left).any(|(_, survivors)| is_removed(survivors))
+                && census
+                    .replicas_of(left)
+                    .all(|survivor| survivor.report.committed_membership < absorbed_at.0)
+        };
+        match self.absorbed.get(&group) {
+            Some(&(left, absorbed_at)) => self.inherited.contains(&group) && is_behind(left, absorbed_at),
+            None => endings
+                .any(|end| matches!(*end, Intent::Merged { left, absorbed_at, .. } if is_behind(left, absorbed_at))),
+        }
+    }
+}
+
+/// The ancestor whose log a group had at `index`, if it was split off later. A child inherits the list of absorbed groups, but does not
+/// pass on the requests for all their data.
+fn ancestor_at(census: &Census, key: &GroupKey, index: LogIndex) -> Option<GroupId> {
+    let line = std::iter::successors(parent_of(key), |child| {
+        census
+            .with_id(child.group)
+            .find_map(|(key, _)| parent_of(key))
+            .filter(|parent| parent.index < child.index)
+    });
+    line.take_while(|parent| parent.index > index).last().map(|parent| parent.group)
+}

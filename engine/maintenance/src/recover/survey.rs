@@ -1,0 +1,166 @@
+//! What the survivors hold of each group.
+
+use std::collections::BTreeMap;
+
+use logdrive_shard::{GroupId, Intent, LogEnd, LogIndex, Membership, NodeId, ReplicaNumber, Term};
+
+use super::types::RecoverError;
+use crate::ask::{PATIENCE, Place, ask};
+use crate::transport::Transport;
+use crate::wire::bytes::Reader;
+use crate::wire::groups::{GroupOrigin, Parent};
+use crate::wire::maintenance::Question;
+use crate::wire::maintenance::recovery::{ReplicaReport, SURVEYED_MAX, Survey};
+
+/// The id and the encoded origin. Two callers that race for an id may create two groups.
+pub(super) type GroupKey = (GroupId, Vec<u8>);
+
+/// One survivor's replica or tombstone.
+#[derive(Clone, Debug)]
+pub(super) struct Survivor {
+    pub(super) place: Place,
+    pub(super) report: ReplicaReport,
+    /// The last configuration in its log.
+    pub(super) membership: Membership,
+    pub(super) retired_by: Option<(LogIndex, Membership)>,
+    /// Its commit index, if it is hindered and to be given up. It then appears empty already.
+    pub(super) given_up: Option<LogIndex>,
+}
+
+impl Survivor {
+    pub(super) fn new(place: Place, report: ReplicaReport) -> Survivor {
+        let decode = |bytes: &[u8]| Membership::decode(bytes).unwrap_or_default();
+        let retired_by = report.retired_by.as_ref().map(|by| (LogIndex(by.0), decode(&by.1)));
+        Survivor { place, membership: decode(&report.membership), retired_by, report, given_up: None }
+    }
+
+    pub(super) fn node(&self) -> NodeId {
+        self.place.0
+    }
+
+    pub(super) fn number(&self) -> ReplicaNumber {
+        ReplicaNumber(self.report.number)
+    }
+
+    pub(super) fn has_state(&self) -> bool {
+        self.number().is_some() && self.last().index > LogIndex(0)
+    }
+
+    pub(super) fn commit(&self) -> LogEnd {
+        end(self.report.terms.first())
+    }
+
+    pub(super) fn last(&self) -> LogEnd {
+        end(self.report.terms.last())
+    }
+
+    /// Whether its log or snapshot has this committed entry.
+    pub(super) fn holds(&self, entry: LogEnd) -> bool {
+        let run = self.report.terms.iter().find(|run| run.1 >= entry.index.0);
+        entry.index <= self.commit().index || run.is_some_and(|run| run.0 == entry.term.0)
+    }
+
+    /// Whether it is on its way to a new state, which may take long.
+    pub(super) fn is_busy(&self) -> bool {
+        self.refounds_at().is_some() || self.report.is_loading
+    }
+
+    /// The highest index that it knows any history to have used. Its floor may be the start of an earlier recovery.
+    pub(super) fn highest_index(&self) -> LogIndex {
+        let floor = self.report.floor.map(|floor| floor.1).filter(|index| *index < u64::MAX);
+        self.last().index.max(LogIndex(floor.unwrap_or(0))).max(self.refounds_at().unwrap_or_default())
+    }
+
+    /// The index at which its new log will start, while it is being refounded.
+    pub(super) fn refounds_at(&self) -> Option<LogIndex> {
+        if let Some(Intent::Refound { index, .. }) = self.membership.intent() { Some(*index) } else { None }
+    }
+}
+
+fn end(run: Option<&(u64, u64)>) -> LogEnd {
+    run.map_or_else(LogEnd::default, |run| LogEnd { term: Term(run.0), index: LogIndex(run.1) })
+}
+
+/// Whether the group's removal was committed. A creation or split that was called off leaves a removal at index 1.
+pub(super) fn is_removed(survivors: &[Survivor]) -> bool {
+    survivors
+        .iter()
+        .filter_map(|survivor| survivor.retired_by.as_ref())
+        .any(|by| by.1.is_removal() && by.0.0 > 1)
+}
+
+/// The split that a group came from.
+pub(super) fn parent_of(key: &GroupKey) -> Option<Parent> {
+    GroupOrigin::decode(&mut Reader::new(&key.1))?.parent
+}
+
+/// The state of all survivors, each core at its own moment.
+#[derive(Default)]
+pub(super) struct Census {
+    pub(super) groups: BTreeMap<GroupKey, Vec<Survivor>>,
+    /// Each core's boot, and the ticket that was durable before its first replica was listed.
+    pub(super) logs: BTreeMap<Place, (u64, u64)>,
+}
+
+impl Census {
+    pub(super) fn with_id(&self, group: GroupId) -> impl Iterator<Item = (&GroupKey, &Vec<Survivor>)> {
+        self.groups.range((group, Vec::new())..).take_while(move |(key, _)| key.0 == group)
+    }
+
+    pub(super) fn replicas_of(&self, group: GroupId) -> impl Iterator<Item = &Survivor> {
+        self.with_id(group).flat_map(|(_, survivors)| survivors)
+    }
+
+    pub(super) fn given_up(&self) -> impl Iterator<Item = (Place, GroupId)> {
+        let copies = self
+            .groups
+            .iter()
+            .flat_map(|(key, survivors)| survivors.iter().map(|survivor| (key.0, survivor)));
+        copies
+            .filter(|(_, survivor)| survivor.given_up.is_some())
+            .map(|(group, survivor)| (survivor.place, group))
+    }
+
+    /// Shows the hindered copies of these groups as empty.
+    pub(super) fn give_up(&mut self, is_given_up: impl Fn(&GroupKey) -> bool) {
+        let groups = self.groups.iter_mut().filter(|(key, _)| is_given_up(key));
+        for survivor in groups.flat_map(|(_, survivors)| survivors) {
+            if survivor.has_state() && survivor.report.problem.take().is_some() {
+                survivor.given_up = Some(survivor.commit().index);
+                (survivor.report.terms, survivor.report.committed_membership) = (Vec::new(), 0);
+                survivor.membership = Membership::default();
+            }
+        }
+    }
+}
+
+pub(super) fn take_census(transport: &mut dyn Transport, cores: &[Place]) -> Result<Census, RecoverError> {
+    let mut census = Census::default();
+    let mut open: Vec<_> = cores.iter().map(|place| (*place, Survey { from: 0 })).collect();
+    while !open.is_empty() {
+        let answers = ask_all(transport, &open)?;
+        for ((place, _), answer) in std::mem::take(&mut open).into_iter().zip(answers) {
+            census.logs.entry(place).or_insert((answer.boot, answer.durable));
+            if let Some(last) = answer.replicas.get(SURVEYED_MAX - 1) {
+                open.push((place, Survey { from: last.group.saturating_add(1) }));
+            }
+            for report in answer.replicas {
+                let key = (GroupId(report.group), report.origin.clone());
+                census.groups.entry(key).or_default().push(Survivor::new(place, report));
+            }
+        }
+    }
+    census.groups.values_mut().for_each(|survivors| survivors.sort_by_key(|survivor| survivor.place));
+    Ok(census)
+}
+
+/// Fails unless every core answers.
+pub(super) fn ask_all<Q: Question>(
+    transport: &mut dyn Transport,
+    questions: &[(Place, Q)],
+) -> Result<Vec<Q::Answer>, RecoverError> {
+    let answers = questions.iter().zip(ask(transport, questions, PATIENCE));
+    answers
+        .map(|(asked, answer)| answer.map_err(|error| RecoverError::Unreachable { node: asked.0.0, error }))
+        .collect()
+}

@@ -1,0 +1,179 @@
+//! What a recovery is told, what it plans, and why it may fail.
+
+use std::fmt;
+use std::time::Duration;
+
+use logdrive_shard::{GroupId, LogIndex, NodeId};
+
+use crate::transport::TransportError;
+
+/// Finds the argument of a split, from the parent, the child and the argument's CRC-32C.
+pub type SplitArgument = Box<dyn Fn(GroupId, GroupId, u32) -> Option<Vec<u8>>>;
+
+/// Options for [`plan_recovery`](super::plan_recovery) and [`recover`](super::recover).
+#[non_exhaustive]
+pub struct RecoverOptions {
+    /// The nodes that are gone for good. Their ids can never be used again.
+    pub lost: Vec<NodeId>,
+    /// Gives up the groups that have no survivor. A configured group starts again as empty, and a dynamic one is removed.
+    pub discard_lost_groups: bool,
+    /// Groups of [`RecoveryPlan::hindered`] whose hindered copies are deleted. They continue from an older copy, or have no survivor.
+    pub give_up: Vec<GroupId>,
+    /// A parent whose survivor missed a split has to be cut again. The engine keeps only a checksum of the argument, so it asks here.
+    /// Without an answer, there is no plan. If the child has no survivor, it first asks about the child's living descendants, so that the
+    /// parent can keep the rest; see also [`RecoveryPlan::may_overlap`]. A cut that `accepts_split` refuses is skipped. If the child may have
+    /// absorbed its lower neighbour since, answer with where it begins now: the argument of its split would leave that data in both groups.
+    pub split_argument: SplitArgument,
+    /// How long the chosen survivor may fail to apply its log or to write its snapshot before it counts as hindered; 30 s by default.
+    pub patience: Duration,
+    /// Is told each step as it begins, in words.
+    pub on_step: Box<dyn Fn(&str)>,
+}
+
+impl RecoverOptions {
+    /// The defaults, for these lost nodes.
+    pub fn new(lost: &[NodeId]) -> RecoverOptions {
+        RecoverOptions {
+            lost: lost.to_vec(),
+            discard_lost_groups: false,
+            give_up: Vec::new(),
+            split_argument: Box::new(|_, _, _| None),
+            patience: Duration::from_secs(30),
+            on_step: Box::new(|_| ()),
+        }
+    }
+}
+
+impl fmt::Debug for RecoverOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RecoverOptions")
+            .field("lost", &self.lost)
+            .field("discard_lost_groups", &self.discard_lost_groups)
+            .field("give_up", &self.give_up)
+            .finish_non_exhaustive()
+    }
+}
+
+/// What a recovery would do, or has done. All lists are ascending, and include system groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecoveryPlan {
+    /// The nodes that remain.
+    pub survivors: Vec<NodeId>,
+    /// The groups that have just committed an entry by themselves. They are not touched.
+    pub healthy: Vec<GroupId>,
+    /// The groups that continue from one survivor.
+    pub groups: Vec<GroupRecovery>,
+    /// The groups that stay down, because their best survivor cannot use its log.
+    pub hindered: Vec<HinderedGroup>,
+    /// The groups of which no survivor has any state, and that [`RecoverOptions::discard_lost_groups`] gives up. A dynamic group
+    /// that no survivor has ever heard of, or only as the parent of another, is missing here.
+    pub without_survivor: Vec<GroupId>,
+    /// The children of splits that the parent's survivor has not reached. Their splits are called off, and the parents keep the data.
+    pub unborn: Vec<GroupId>,
+    /// Pairs of a recovered group and a relative whose parent left no trace, and for which no argument was given. If the first missed
+    /// that parent's split, both have the same data, which only the program can tell.
+    pub may_overlap: Vec<(GroupId, GroupId)>,
+}
+
+/// A group whose best copy cannot continue. Fix the cause and recover again, or see [`RecoverOptions::give_up`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HinderedGroup {
+    /// The group.
+    pub group: GroupId,
+    /// The node with that copy.
+    pub node: NodeId,
+    /// What the node reports.
+    pub why: String,
+}
+
+/// How one group continues.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupRecovery {
+    /// The group.
+    pub group: GroupId,
+    /// The survivor whose log is kept.
+    pub node: NodeId,
+    /// The end of that log; 0 for a group that starts again as empty. Any later write is lost, even if it was acknowledged.
+    pub last: LogIndex,
+    /// The highest index that a survivor knows to be committed. Entries after it are kept, although they may never have been
+    /// acknowledged. It is beyond `last` only if a better copy is given up.
+    pub commit: LogIndex,
+    /// The voters according to that log.
+    pub old_voters: Vec<NodeId>,
+    /// The voters once the other survivors have its snapshot.
+    pub voters: Vec<NodeId>,
+    /// The children whose splits that log lacks. Their data is cut out of it.
+    pub cuts: Vec<GroupId>,
+    /// The parent, if the group gets its state only when that one's log is applied.
+    pub from_parent: Option<GroupId>,
+}
+
+/// Why a recovery did not begin, or did not finish. It can always be repeated, and then continues where it stopped.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RecoverError {
+    /// The list of nodes is not available.
+    #[error("cannot list the cluster's nodes: {0}")]
+    NoNodes(TransportError),
+    /// Every node was named as lost.
+    #[error("all nodes are named as lost, so there is nothing to recover from: restore a backup")]
+    NoSurvivors,
+    /// A node that was named as lost is running.
+    #[error(
+        "node {node} is named as lost, but node {heard_by} reports that it runs: leave it out, or stop it for good and try again"
+    )]
+    StillAnswers {
+        /// The node.
+        node: NodeId,
+        /// A node that is in contact with it; itself if it answered the coordinator.
+        heard_by: NodeId,
+    },
+    /// A node that was not named as lost failed to answer.
+    #[error("node {node} does not answer ({error}): start it, or name it as lost, and try again")]
+    Unreachable {
+        /// The node.
+        node: NodeId,
+        /// What the transport said.
+        error: TransportError,
+    },
+    /// Two survivors cannot reach each other, so their groups only appear to lack a majority.
+    #[error("node {node} has no contact with node {other}: repair the network between them, and try again")]
+    Partitioned {
+        /// One survivor.
+        node: NodeId,
+        /// The other.
+        other: NodeId,
+    },
+    /// [`RecoverOptions::split_argument`] gave no argument.
+    #[error(
+        "the survivor of group {parent} missed the split of group {child}, and would hold that group's data too: supply the split's \
+         argument, whose CRC-32C is {crc:#010x}"
+    )]
+    UnknownSplit {
+        /// The parent.
+        parent: GroupId,
+        /// The child.
+        child: GroupId,
+        /// The checksum of the argument.
+        crc: u32,
+    },
+    /// A group that the plan left alone needs a recovery now, or would lose more than planned.
+    #[error("group {group} has changed since the plan was made: make a new plan")]
+    PlanOutdated {
+        /// The group.
+        group: GroupId,
+    },
+    /// Groups still commit nothing after several attempts.
+    #[error(
+        "{count} groups still commit nothing, the first of them group {group}: check the survivors' logs and free disk space, and try again"
+    )]
+    Stuck {
+        /// The first of them.
+        group: GroupId,
+        /// Their number.
+        count: usize,
+    },
+}

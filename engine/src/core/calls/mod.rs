@@ -1,7 +1,0 @@
-//! The methods of `Core` besides `open`, `handle`, `turn` and the reports. Each lends a procedure the parts that it needs.
-
-mod groups;
-mod links;
-mod machine;
-pub(super) mod maintenance;
-mod snapshots;
