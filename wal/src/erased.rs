@@ -175,3 +175,66 @@ impl Disk for ErasedDisk {
         self.disk.submit_allocate(token, file, offset, len)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::sim::{SimDisk, SimOptions};
+
+    /// A disk that borrows, and counts its drops.
+    struct Borrowing<'a>(&'a Cell<u64>);
+
+    impl Drop for Borrowing<'_> {
+        fn drop(&mut self) {
+            self.0.set(self.0.get() + 1);
+        }
+    }
+
+    impl Buggify for Borrowing<'_> {}
+
+    impl Disk for Borrowing<'_> {
+        fn submit(&mut self, _: Token, _: Op) {}
+        fn poll(&mut self, _: &mut Vec<Completion>) {}
+        fn wait(&mut self, _: &mut Vec<Completion>) {}
+        fn buffer(&mut self, _: usize) -> Buffer {
+            unreachable!("the test writes nothing")
+        }
+        fn recycle(&mut self, _: Buffer) {}
+        fn free_bytes(&mut self) -> u64 {
+            7
+        }
+        fn total_bytes(&mut self) -> u64 {
+            7
+        }
+        fn describe(&self) -> String {
+            String::new()
+        }
+        fn root(&self) -> String {
+            String::new()
+        }
+    }
+
+    #[test]
+    fn borrowing_disk_comes_back_and_is_dropped_once() {
+        let drops = Cell::new(0);
+        // SAFETY: `drops` outlives the disks, and their type is `Borrowing`.
+        unsafe {
+            let mut disk = ErasedDisk::erase(Borrowing(&drops));
+            assert!(disk.free_bytes() == 7 && ptr::eq(disk.original::<Borrowing<'_>>().0, &drops));
+            let _original = disk.into_original::<Borrowing<'_>>();
+            assert_eq!(drops.get(), 0);
+            drop(ErasedDisk::erase(Borrowing(&drops)));
+        }
+        assert_eq!(drops.get(), 2);
+    }
+
+    #[test]
+    fn erased_disk_is_not_wrapped_again() {
+        let disk = ErasedDisk::new(SimDisk::new(SimOptions::default()));
+        // SAFETY: the type is `ErasedDisk`, which borrows nothing.
+        let mut disk: ErasedDisk = unsafe { ErasedDisk::erase(disk).into_original() };
+        assert!(disk.downcast_mut::<SimDisk>().is_some() && disk.downcast_mut::<RingDisk>().is_none());
+    }
+}

@@ -31,7 +31,7 @@ where
     }
 }
 
-/// A request, and the type of its answer. Declare one with [`questions`].
+/// A request, and the type of its answer. Declare one with `questions!`.
 pub trait Question: Message {
     const KIND: u8;
     type Answer: Message;
