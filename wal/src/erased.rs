@@ -81,6 +81,8 @@ impl ErasedDisk {
     /// As for [`ErasedDisk::original`].
     #[inline]
     pub unsafe fn original_mut<D: Disk>(&mut self) -> &mut D {
+        // An owner is covariant. Through a higher-ranked supertype, a caller could store what the disk's methods do not expect.
+        assert!(is_erased::<D>() || self.type_id == typeid::of::<D>(), "a disk keeps its type");
         let disk =
             if is_erased::<D>() { ptr::from_mut(self).cast() } else { ptr::from_mut(&mut *self.disk).cast() };
         // SAFETY: either way it points to a `D`.

@@ -255,11 +255,15 @@ fn requests_end_on_a_damaged_leader_whose_quorum_needs_a_snapshot() {
 
 #[test]
 fn hung_store_ends_requests_and_gives_up_its_leaders() {
-    for nodes in [1, 3] {
+    for (nodes, is_reading) in [(1, false), (3, false), (3, true)] {
         let mut cluster = started(on_disk(nodes));
         cluster.run_for(ms(1_000));
         let leader = cluster.leader(1);
         cluster.workers(leader).stalled.extend([0, 1]);
+        if is_reading {
+            cluster.begin_count(leader, 1, 0, ReadPolicy::Linearizable);
+            cluster.run_for(ms(100));
+        }
         let write = cluster.begin_put(leader, 1, 99);
         cluster.run_for(ms(20_000));
         assert_eq!(cluster.find_leader(1), Some(leader), "a slow store keeps its leaders");

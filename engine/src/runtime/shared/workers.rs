@@ -118,7 +118,11 @@ impl Pool {
     /// Queues the jobs, and leaves `jobs` empty.
     pub(crate) fn submit(&self, jobs: &mut Vec<DiskJob>) {
         if !jobs.is_empty() {
-            self.lock().queue.extend(jobs.drain(..));
+            let mut state = self.lock();
+            for job in jobs.drain(..) {
+                if job.is_sync() { state.queue.push_front(job) } else { state.queue.push_back(job) }
+            }
+            drop(state);
             self.work.notify_one();
         }
     }

@@ -100,9 +100,16 @@ impl Tree {
         let (version, mut newest) = (shared.lsm().current_version(), BTreeMap::<_, (SeqNo, bool)>::new());
         for table in version.iter_tables() {
             let rows = || table.range(lsm_tree::Slice::from([tag])..[tag + 1].into());
-            for row in rows().map_while(Result::ok).chain(rows().rev().map_while(Result::ok)) {
-                let known = newest.entry(row.key.user_key.to_vec()).or_default();
-                *known = (row.key.seqno, row.is_tombstone()).max(*known);
+            let ends: [&mut dyn Iterator<Item = _>; 2] = [&mut rows(), &mut rows().rev()];
+            for rows in ends {
+                for row in rows {
+                    let row: InternalValue = match row.map_err(failed(READ, &shared.dir)) {
+                        Err(error) if error.is_damage() || shared.is_unreadable(table) => break,
+                        row => row?,
+                    };
+                    let known = newest.entry(row.key.user_key.to_vec()).or_default();
+                    *known = (row.key.seqno, row.is_tombstone()).max(*known);
+                }
             }
         }
         Ok(newest.into_iter().filter(|(_, (_, is_deleted))| !is_deleted).map(|(key, _)| key).collect())

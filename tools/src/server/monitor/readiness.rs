@@ -86,7 +86,8 @@ impl Review {
         let (damage, problem) = (fitness::damage(own), fitness::problem(own));
         let others = if has_caught_up && damage.is_none() && problem.is_none() { Vec::new() } else { ask() };
         // The intact groups must be served somewhere.
-        let are_all_damaged = others.iter().filter_map(fitness::damage).count() >= own.peers.len();
+        let are_all_damaged = own.peers.is_empty()
+            || (!others.is_empty() && others.iter().all(|it| fitness::damage(it).is_some()));
         if damage.is_some() && !are_all_damaged {
             return damage;
         }

@@ -83,7 +83,7 @@ pub(crate) fn poll_store_work(
     backend.on_disk().begin_sync(parts.now, parts.settings.disk_stall);
 }
 
-/// Has a sync begin by `due` even if no job comes back, because only a sync shows that the store hangs.
+/// Has a sync begin by `due`, although nothing was applied.
 pub(crate) fn probe_store_by(snapshots: &mut Snapshots, due: Moment) {
     snapshots.stored.sync_due.get_or_insert(due);
 }

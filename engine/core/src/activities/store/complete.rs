@@ -212,6 +212,7 @@ fn take_back(backend: &mut Backend, loan: Loan) -> bool {
     group.run = if loan.replica.is_some() { loan.run } else { group.run };
     (group.is_lent, group.replica) = (false, loan.replica);
     let is_current = group.epoch == loan.epoch || crate::mutant::STALE_JOB_COUNTS.on();
+    backend.on_disk().loans -= 1;
     backend.on_disk().faults.note_run(loan.run);
     backend.on_disk().wake(loan.slot);
     is_current

@@ -1,7 +1,5 @@
 //! Choosing the next job of each group that has none in flight.
 
-use std::time::Duration;
-
 use logdrive_shard::{Group, LogIndex, Membership, Moment};
 
 use super::backpressure::update_backpressure;
@@ -35,8 +33,6 @@ use crate::wire::EntryKind;
 
 /// A job takes no more entries once it has this many bytes.
 const JOB_BYTES: u64 = 1 << 20;
-/// A job that is back within this time causes no extra sync.
-const PROBE_AFTER: Duration = Duration::from_secs(5);
 
 /// Takes the place of applying: notes which groups have entries for the machine.
 pub(crate) fn queue_committed(
@@ -82,8 +78,8 @@ pub(crate) fn dispatch_disk_jobs(host: &mut Host, states: &mut States) {
         }
     }
     let disk = states.backend.on_disk();
-    if disk.lent_bytes > 0 {
-        probe_store_by(&mut states.snapshots, now.after(disk.sync_interval()).after(PROBE_AFTER));
+    if disk.wants_probe(now) {
+        probe_store_by(&mut states.snapshots, now.after(disk.sync_interval()));
     }
 }
 

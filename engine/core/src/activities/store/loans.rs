@@ -34,6 +34,7 @@ pub(super) fn takes_heavy_job(backend: &mut Backend) -> bool {
 }
 
 pub(super) fn lend(groups: &Groups, log: &Log, backend: &mut Backend, slot: u32) -> Loan {
+    backend.on_disk().loans += 1;
     let owner = backend.on_disk().owner;
     let id = Identity { owner, group: groups.id(slot), life: log.generation(slot).life };
     let group = backend.group(slot);

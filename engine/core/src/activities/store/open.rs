@@ -50,6 +50,7 @@ impl OnDisk {
             jobs: Vec::new(),
             spare_batches: Vec::new(),
             lent_bytes: 0,
+            loans: 0,
             heavy_jobs: 0,
         };
         Ok((disk, records))

@@ -35,6 +35,8 @@ use crate::snapshot::SnapshotHeader;
 const RETRY: Duration = Duration::from_millis(5);
 /// A store hangs if a sync takes this long. A busy one may wait several seconds for a flush.
 const SYNC_HUNG_AFTER: Duration = Duration::from_secs(30);
+/// Jobs that are back within this time cause no extra sync.
+const PROBE_AFTER: Duration = Duration::from_secs(5);
 /// The most bytes of entries in a core's jobs.
 pub(crate) const LENT_BYTES_MAX: u64 = 64 << 20;
 /// The most batches that are kept for reuse, and the largest.
@@ -57,6 +59,7 @@ pub(crate) struct OnDisk {
     /// Empty, for the next jobs.
     pub(crate) spare_batches: Vec<Batch>,
     pub(crate) lent_bytes: u64,
+    pub(crate) loans: u32,
     pub(crate) heavy_jobs: u32,
     pub(crate) faults: Faults,
 }
@@ -115,6 +118,17 @@ impl OnDisk {
 
     pub(crate) fn submit(&mut self, work: Work) {
         self.jobs.push(DiskJob(work));
+    }
+
+    /// Call after each dispatch. Returns whether jobs have been out for so long that the store should be probed.
+    pub(crate) fn wants_probe(&mut self, now: Moment) -> bool {
+        let is_due = self.loans > 0 && self.faults.next_probe <= now;
+        if self.loans == 0 {
+            self.faults.next_probe = Moment::NEVER;
+        } else if is_due || self.faults.next_probe == Moment::NEVER {
+            self.faults.next_probe = now.after(PROBE_AFTER);
+        }
+        is_due
     }
 
     /// Submits a sync. `stall` is how long the settings let a disk stall.
@@ -197,6 +211,8 @@ pub(crate) struct Faults {
     /// `NEVER` unless a sync is in flight.
     pub(crate) next_hang_check: Moment,
     pub(crate) sync_began: Moment,
+    /// When to sync if jobs are still out, because only a sync shows that the store hangs.
+    next_probe: Moment,
     /// The slot that asks next.
     pub(crate) ask_cursor: u32,
     pub(crate) pending_bytes_max: u64,
@@ -215,6 +231,7 @@ impl Faults {
             next_ask: now,
             next_hang_check: Moment::NEVER,
             sync_began: now,
+            next_probe: Moment::NEVER,
             ask_cursor: 0,
             pending_bytes_max: u64::MAX,
         }
@@ -237,7 +254,7 @@ impl Faults {
 
     #[inline]
     pub(crate) fn next_work(&self, problems: &StateProblems) -> Moment {
-        let next = self.next_scrub.min(self.next_hang_check);
+        let next = self.next_scrub.min(self.next_hang_check).min(self.next_probe);
         match (self.wants_recovery(), problems.has_damage()) {
             (false, false) => next,
             (false, true) => next.min(self.next_ask),

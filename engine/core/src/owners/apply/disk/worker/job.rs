@@ -142,6 +142,13 @@ impl DiskJob {
         if let Work::Group(job) = &self.0 { Some(job.loan.id.group) } else { None }
     }
 
+    /// Whether this is a sync. It should skip any queue, because a store whose sync is late counts as hung.
+    #[doc(hidden)]
+    #[inline]
+    pub fn is_sync(&self) -> bool {
+        matches!(self.0, Work::Sync(..))
+    }
+
     /// Prefetches the jobs that a worker will run next, nearest first. A job comes from another thread, so all of it misses the cache.
     /// Each stage follows a pointer that the call before has loaded.
     #[doc(hidden)]
