@@ -198,15 +198,17 @@ fn enospc_on_any_operation_is_recoverable() {
                 let fault = Fault::at(kind, nth, FaultKind::Errno(libc::ENOSPC));
                 device.inject(Fault { times, ..fault });
                 let slot = wal.stream(StreamId(1));
-                let mut index = 1;
+                let (mut index, mut compacted_at) = (1, 20);
                 while index <= 200 {
                     match wal.append(slot, header(index), &payload(1, index, 3900)) {
                         Ok(_) => index += 1,
                         Err(AppendError::OutOfSpace { .. }) => refused += 1,
                         Err(error) => panic!("{what}: {error}"),
                     }
-                    if index % 10 == 0 && index > 20 {
+                    // Repeating a compaction in each turn of a refusal would only use up the reserve.
+                    if index == compacted_at + 10 {
                         wal.compact(slot, index - 20).unwrap();
+                        compacted_at = index;
                     }
                     turn(&mut wal, &mut now);
                     assert!(refused < 500, "{what}: {:?}", wal.health());
