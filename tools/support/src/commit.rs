@@ -15,13 +15,8 @@ fn packaged_commit() -> Option<String> {
     Some(if info.contains("\"dirty\": true") { format!("{revision}-dirty") } else { revision.to_owned() })
 }
 
-/// `LOGDRIVE_COMMIT` if set, otherwise the package's commit, otherwise git's HEAD, otherwise "unknown".
+/// The package's commit, otherwise git's HEAD, otherwise "unknown".
 fn commit() -> String {
-    if let Ok(given) = std::env::var("LOGDRIVE_COMMIT")
-        && !given.is_empty()
-    {
-        return given;
-    }
     if let Some(packaged) = packaged_commit() {
         return packaged;
     }
@@ -30,9 +25,12 @@ fn commit() -> String {
     if dirty { format!("{revision}-dirty") } else { revision }
 }
 
-/// Sets `LOGDRIVE_BUILT_COMMIT` for the package whose build script calls this.
+/// Sets `LOGDRIVE_BUILT_COMMIT` for the package whose build script calls this. `LOGDRIVE_COMMIT` overrides it, and then no commit causes a rebuild.
 pub fn embed() {
     println!("cargo::rerun-if-env-changed=LOGDRIVE_COMMIT");
+    if let Some(given) = std::env::var("LOGDRIVE_COMMIT").ok().filter(|given| !given.is_empty()) {
+        return println!("cargo::rustc-env=LOGDRIVE_BUILT_COMMIT={given}");
+    }
     println!("cargo::rerun-if-changed=src");
     let root = git(&["rev-parse", "--show-cdup"]).unwrap_or_default();
     let engine = ["", "/api", "/core", "/formats", "/kv", "/maintenance"]
