@@ -74,7 +74,10 @@ fn full(cluster: &Cluster) -> Option<Finding> {
             (true, _) if report.host.disk_free_bytes == 0 => {
                 Some(format!("its file system is full: {}", space(report)))
             }
-            (true, true) => Some(format!("free space is below `store.reserve_bytes`: {}", space(report))),
+            (true, true) => Some(format!(
+                "free space is below `store.reserve_bytes` where `store/` is; in the data directory, {}",
+                space(report)
+            )),
             (true, false) => Some(format!("the free space is needed for snapshots: {}", space(report))),
             (false, _) => report.storage.out_of_space.then(|| {
                 format!("{}; it still leads {}", space(report), count(report.groups.leading, "group"))
@@ -104,7 +107,7 @@ fn stalled(cluster: &Cluster) -> Option<Finding> {
         (storage.oldest_write_ms >= STALLED_WRITE_MS && !storage.out_of_space)
             .then(|| format!("a write has been waiting for {}", time(storage.oldest_write_ms)))
     });
-    Critical.finding("disk_stalled", "A disk has stopped writing", evidence, "Look at `dmesg` and `iostat -x 1` on the machine. After `timing.disk_stall_ms` the node leads nothing until its disk writes again.")
+    Critical.finding("disk_stalled", "A disk has stopped writing", evidence, "Look at `dmesg` and `iostat -x 1` on the machine. The node's log says whether it is the disk of the log or of the store. The node gives up its leaders until that disk writes again.")
 }
 
 fn slow(cluster: &Cluster) -> Option<Finding> {

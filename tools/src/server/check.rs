@@ -46,6 +46,7 @@ pub(super) fn run(path: &Path, mut config: NodeConfig, options: &StartOptions) -
         say(
             "not checked: the contents of the logs, snapshots and store; see `logdrive wal verify` and `snapshot verify`",
         );
+        say("not checked: whether a store on a drive of its own is mounted");
         say("not checked: if `cores` has changed, whether there is room to convert the logs");
     }
     say("not checked: whether the disk takes writes, and whether the other nodes accept this one");

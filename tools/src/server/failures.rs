@@ -1,5 +1,6 @@
 //! The exit codes and advice for a node that does not start.
 
+use logdrive::core::OpenError;
 use logdrive::node::NodeError;
 use logdrive::runtime::StartError;
 use logdrive_redis::FrontDoorError;
@@ -31,6 +32,10 @@ pub(super) fn start_failure(error: &StartError) -> Failure {
             Exit::Machine,
             "stop the process that is using the address, or set another one under [[nodes]] and [listen]",
         ),
+        StartError::Log { error: OpenError::Store { why }, dir, .. } => {
+            let help = "docs/operate/store.md says how to refill a store, also one that is a mount point";
+            return Failure::with_help(Exit::Directory, format!("{}: {why}", dir.display()), help);
+        }
         StartError::Log { .. } => {
             (Exit::Directory, "`logdrive wal verify` shows the state of a log without changing it")
         }

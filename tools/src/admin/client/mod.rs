@@ -214,7 +214,7 @@ impl Connection {
         serde_json::from_str(&json).map_err(|error| RequestError::BadReply(format!("{error} in {json:.200}")))
     }
 
-    /// Asks `LOGDRIVE GROUP verb group` for several groups in one round trip.
+    /// Asks `LOGDRIVE GROUP verb group` for several groups in one round trip. After an error, the connection is of no further use.
     pub(crate) fn ask_groups<T: DeserializeOwned>(
         &mut self,
         verb: &str,
@@ -224,12 +224,15 @@ impl Connection {
         for group in groups {
             pipeline.cmd("LOGDRIVE").arg("GROUP").arg(verb).arg(group);
         }
-        let answers: Vec<String> =
-            if groups.is_empty() { Vec::new() } else { pipeline.query(&mut self.inner)? };
-        let parse = |json: &String| {
-            serde_json::from_str(json).map_err(|error| RequestError::BadReply(error.to_string()))
+        self.inner.send_packed_command(&pipeline.get_packed_pipeline())?;
+        // `Pipeline::query` reads on after an error, and so waits out a timeout for each reply.
+        let receive = |_| match self.inner.recv_response()?.extract_error()? {
+            redis::Value::BulkString(json) => {
+                serde_json::from_slice(&json).map_err(|error| RequestError::BadReply(error.to_string()))
+            }
+            _ => Err(RequestError::BadReply("not a string".to_owned())),
         };
-        answers.iter().map(parse).collect()
+        groups.iter().map(receive).collect()
     }
 
     /// Sends `LOGDRIVE MAINTAIN`. The node waits for `patience`, and this call for `timeout`.
@@ -298,6 +301,20 @@ mod tests {
         assert_eq!(KnownNode::parse(line), Some(expected));
         assert_eq!(KnownNode::parse("garbage"), None);
         assert_eq!(KnownNode::parse(""), None);
+    }
+
+    #[test]
+    fn pipeline_stops_at_its_first_error() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
+        let address = listener.local_addr().expect("it is bound");
+        let info: redis::ConnectionInfo = format!("redis://{address}").parse().expect("it is a URL");
+        let info = info.set_redis_settings(redis::RedisConnectionInfo::default().set_skip_set_lib_name());
+        let inner = redis::Client::open(info).and_then(|client| client.get_connection()).expect("it listens");
+        let (mut connection, (mut server, _)) =
+            (Connection { inner }, listener.accept().expect("it has connected"));
+        std::io::Write::write_all(&mut server, b"-ERR no\r\n:7\r\n:8\r\n").expect("it is open");
+        assert!(connection.ask_groups::<u64>("DIGEST", &[1, 2]).is_err());
+        assert_eq!(connection.inner.recv_response().ok(), Some(redis::Value::Int(7)));
     }
 
     #[test]
