@@ -40,3 +40,10 @@ fn backup_misses_no_group_that_is_created_and_lost_meanwhile() {
     let outcome = run(&plan.with_backups());
     assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
 }
+
+#[test]
+fn backup_does_not_keep_damaged_entries_from_being_cut() {
+    let plan = Plan { ticks: 1_500, ..Plan::with_dynamic_groups(Profile::Disk, 75_000_955) };
+    let outcome = run(&plan.with_merges().with_programs().with_backups());
+    assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
+}

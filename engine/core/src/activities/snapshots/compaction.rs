@@ -60,7 +60,10 @@ pub(super) fn compact_log(
         true => 0,
         false => settings.keep_trailing_entries.min(settings.keep_trailing_bytes / state.entry_bytes.max(1)),
     };
-    let upto = state.index.min(held);
+    // No backup or peer can read damaged entries, and their repair may be waiting for this cut.
+    let damaged = unreadable(&host.parts.groups, &host.parts.log, Slot(slot))
+        .filter(|(first, _)| trailing == 0 && *first <= state.index);
+    let upto = state.index.min(damaged.map_or(held, |(_, last)| held.max(last)));
     cut_log(host, sessions, snapshots, slot, upto, trailing);
 }
 
