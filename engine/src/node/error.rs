@@ -24,8 +24,8 @@ pub enum NodeError {
     },
     /// The directory is empty, and bootstrap was not requested.
     #[error(
-        "{dir} is empty: a node that has run before must not start without its data. If this is the \
-         node's first start, start it with bootstrap; otherwise check the path and the mount, or replace the node"
+        "{dir} is empty: a node that has run before must not start without its data. Check the path and the \
+         mount, or replace the node. Only if this is its first start, start it with bootstrap"
     )]
     NotBootstrapped {
         /// The directory.
@@ -33,8 +33,8 @@ pub enum NodeError {
     },
     /// The directory holds unrelated files, or its identity file is lost.
     #[error(
-        "{dir} contains {found} but no node identity: choose an empty directory, or restore the file \
-         `identity` if this was a node's directory"
+        "{dir} contains `{found}` but no node identity: put the file `identity` back if this was a node's \
+         directory, or else choose an empty one"
     )]
     NotANode {
         /// The directory.

@@ -15,8 +15,8 @@ use crate::runtime::base::start_error::StartError;
 /// The pause between two looks at a log's lock.
 const LOCK_POLL: Duration = Duration::from_millis(50);
 
-const LOG_MISSING: &str = "this log is missing. If it is on a drive of its own, mount that. Otherwise restore the node's latest \
-    files, or replace the node";
+const LOG_MISSING: &str = "this log is missing. If it is on a drive of its own, mount that. Otherwise put back the files as the \
+    node left them, or replace the node";
 const SNAPSHOTS_MISSING: &str = "this core's snapshots are missing. If they are on a drive of their own, mount that. If they are \
     lost, create an empty file named `refill` there, and the other members send the data";
 
