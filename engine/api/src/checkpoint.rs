@@ -1,4 +1,4 @@
-//! Snapshots that consist of a store's own files. `core/apply/disk/FORMAT.md` has the layout.
+//! Snapshots that consist of a store's own files. `engine/core/src/owners/apply/disk/FORMAT.md` has the layout.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};

@@ -9,7 +9,7 @@ use super::snapshot::cannot_merge;
 use super::stamp::{CORRECTION_ENTRY, TIME_ENTRY, advance_clock, command_of, load_clock, save_clock};
 use super::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, GroupClock, Replies, Stamp, StateMachine};
 
-/// The state of one group, small enough (a few kilobytes) to copy for every snapshot or digest. [`PerGroup`]
+/// The state of one group, small enough to copy for every snapshot or digest. [`PerGroup`]
 /// turns it into a [`StateMachine`].
 ///
 /// It needs `apply`, `query`, `save` and `load`. The rest is optional:

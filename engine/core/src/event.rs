@@ -7,7 +7,7 @@ use crate::ids::{LinkId, PortId, Slot};
 use crate::wire::PeerHello;
 
 /// An input of a core. `handle` steps the groups that it concerns; nothing is sent before [`Core::turn`](crate::Core::turn).
-// Programs may match this whole, so it gets no more variants. A new input is a method in `core/calls/`.
+// Programs may match this whole, so it gets no more variants. A new input is a method in `calls/`.
 #[derive(Debug)]
 pub enum Event<'a> {
     /// One whole frame (header included) arrived on a link.

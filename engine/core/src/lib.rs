@@ -13,15 +13,15 @@
 //!
 //! # Layers
 //!
-//! Each layer imports only from those below it, and no files import each other in a cycle. A procedure is a function that
-//! takes single owners, or the half of the core that holds them. Nothing below the entry points knows [`Core`].
+//! Each layer imports only from those below it. An *owner* keeps one kind of state. An *activity* coordinates several owners,
+//! which its handler borrows. Nothing below the entry points knows [`Core`].
 //!
 //! | layer | modules | |
 //! |---|---|---|
-//! | entry points | `state`, `open`, `handle`, `turn`, `calls`, `report` | [`Core`] and its methods; start reading at `turn` |
-//! | procedures | `step`, `activities` | coordinate several owners; one file per activity |
-//! | assembly | `host`, `states`, `scratch` | the half that takes part in consensus, and the half that holds the applied state |
-//! | | `parts`, `sink` | the owners that a Raft step can reach; where the step's output goes |
+//! | entry points | `state`, `inner`, `open`, `handle`, `turn`, `calls`, `report` | [`Core`] and its methods; start reading at `turn` |
+//! | `activities` | | one folder and one handler for each |
+//! | `consensus` | | what follows from a Raft step, for all activities |
+//! | assembly | `rafts`, `parts`, `sink`, `scratch` | the groups; the owners that a step can reach; where its output goes; buffers |
 //! | `owners` | `apply`, `snapshots`, `recovery`, `feeds` | memory or disk; snapshots in progress; replaying the log; change feeds |
 //! | | `backup` | the cut of a backup, and its reads of the log |
 //! | | `leadership`, `lifecycle`, `dynamic` | leader placement; invitations and retirements; work on whole groups |
@@ -40,26 +40,26 @@
 mod activities;
 mod base;
 mod calls;
+mod consensus;
 mod event;
 mod handle;
-mod host;
+mod inner;
 mod open;
 mod owners;
 mod parts;
+mod rafts;
 mod report;
 mod scratch;
 mod sink;
 mod state;
-mod states;
-mod step;
 mod turn;
 
 use logdrive_api::{levels, prefetch};
 use logdrive_formats::{api, bounded, ids, mutant, panics, placement, snapshot, wire};
 
-pub use self::activities::leadership::pledges::PledgedLease;
 #[doc(hidden)]
-pub use self::activities::snapshots::install::Offered;
+pub use self::activities::install::load::Offered;
+pub use self::activities::leadership::pledges::PledgedLease;
 pub use self::base::counters::Counters;
 pub use self::base::digest::GroupDigest;
 pub use self::base::erased_machine::ErasedMachine;

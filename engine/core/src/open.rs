@@ -3,22 +3,18 @@
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 
-use logdrive_shard::{Config as ShardConfig, GroupId, Moment, Random};
+use logdrive_shard::{Config as ShardConfig, GroupId, Moment};
 use logdrive_wal::{Disk, ErasedDisk};
 
 use crate::activities::apply::crashes::stop_after_crashes;
-use crate::activities::apply::panics::rebuild_states;
-use crate::activities::dynamic::discard::discard_reserved;
-use crate::activities::dynamic::seeds::add_seed;
-use crate::activities::dynamic::slots::{init_dynamic_slot, register_alone};
-use crate::activities::lifecycle::start::start_group;
-use crate::activities::snapshots::shrinkage::note_sizes;
-use crate::activities::store::open::start_all_on_disk;
+use crate::activities::lifecycle::slots::register_alone;
+use crate::activities::splits::seeds::add_seed;
 use crate::api::StateMachine;
 use crate::base::erased_machine::ErasedMachine;
 use crate::base::errors::OpenError;
 use crate::base::options::{CoreOptions, Disks};
-use crate::host::Host;
+use crate::consensus::discard::discard_reserved;
+use crate::inner::Inner;
 use crate::owners::apply::Backend;
 use crate::owners::apply::disk::OnDisk;
 use crate::owners::apply::disk::front::DiskFront;
@@ -27,17 +23,15 @@ use crate::owners::apply::disk::worker::store::DiskStore;
 use crate::owners::backup::Backups;
 use crate::owners::dynamic::Dynamic;
 use crate::owners::feeds::Feeds;
-use crate::owners::lifecycle::retirements::Retirements;
 use crate::owners::log::promise::Promises;
-use crate::owners::machine::clocks::Clocks;
 use crate::owners::machine::crash_marker::CrashMarker;
 use crate::owners::machine::panic_guard::PanicGuard;
 use crate::owners::recovery::{Recovered, recover};
 use crate::owners::snapshots::Snapshots;
 use crate::parts::Parts;
+use crate::rafts::Rafts;
 use crate::scratch::Scratch;
 use crate::state::Core;
-use crate::states::States;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Loads the snapshots into `machine`, replays the entries that are known to be committed, and creates the groups. Blocks on the
@@ -108,14 +102,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let (disk, records) = OnDisk::open(now, &options, store)?;
         let machine = (ErasedMachine::erase(wrap(disk.front())), PanicGuard::new(None, marker));
         let mut core = Core::open_on(now, options, disks, machine, Some((disk, &records)), progress)?;
-        start_all_on_disk(
-            &mut core.host,
-            &mut core.states.machine,
-            &mut core.states.backend,
-            &mut core.states.sessions,
-            &mut core.states.snapshots,
-            &records,
-        );
+        core.inner.store_handler().start_all_on_disk(&records);
         Ok(core)
     }
 
@@ -131,8 +118,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let disks = unsafe {
             Disks { log: ErasedDisk::erase(disks.log), snapshots: ErasedDisk::erase(disks.snapshots) }
         };
-        let (host, states) = open(now, options, disks, machine, on_disk, progress)?;
-        Ok(Core { host, states, scratch: Scratch::default(), types: PhantomData })
+        let inner = open(now, options, disks, machine, on_disk, progress)?;
+        Ok(Core { inner, types: PhantomData })
     }
 }
 
@@ -143,7 +130,7 @@ fn open(
     (machine, mut guard): (ErasedMachine, PanicGuard),
     on_disk: Option<(OnDisk, &BTreeMap<GroupId, Record>)>,
     progress: &mut dyn FnMut(u64, u64),
-) -> Result<(Host, States), OpenError> {
+) -> Result<Inner, OpenError> {
     let mut settings = options.settings.clone().checked()?;
     let (disk, records) = on_disk.unzip();
     let Recovered {
@@ -169,18 +156,11 @@ fn open(
     let earlier = ShardConfig { election_base, ..config.clone() };
 
     let snapshots = Snapshots::new(store, replayed.len(), options.seed, &settings);
-    let mut host = Host {
-        rafts: Vec::with_capacity(replayed.len()),
-        raft_config: config.clone(),
-        config,
-        random: Random::new(options.seed),
-        dynamic: Dynamic::new(groups.table().configured(), has_unknown_losses),
-        parts: Parts::new(now, &options, settings, groups, log),
-        promises,
-        retirements: Retirements::default(),
-        clocks: Clocks::default(),
-    };
-    let mut states = States {
+    let dynamic = Dynamic::new(groups.table().configured(), has_unknown_losses);
+    let mut inner = Inner {
+        parts: Parts::new(now, &options, settings, groups, log, promises, dynamic),
+        rafts: Rafts::new(replayed.len(), config, options.seed),
+        scratch: Scratch::default(),
         machine,
         machine_has_work: false,
         backend: Backend::new(disk),
@@ -190,26 +170,26 @@ fn open(
         feeds: Feeds::default(),
         backups: Backups::new(options.seed),
     };
-    host.parts.counters.applied = applied;
+    inner.parts.counters.applied = applied;
     for (slot, group) in (0..).zip(replayed) {
-        if host.parts.groups.table().is_dynamic(slot) {
-            init_dynamic_slot(&mut host, slot);
+        if inner.parts.groups.table().is_dynamic(slot) {
+            inner.lifecycle_handler().init_dynamic_slot(slot);
         }
-        if !host.parts.groups.table().is_free(slot) {
-            start_group(&mut host, &mut states, slot, group, &earlier)?;
+        if !inner.parts.groups.table().is_free(slot) {
+            inner.lifecycle_handler().start_group(slot, group, &earlier)?;
         }
     }
-    register_alone(&mut host);
-    note_sizes(&host.parts.groups, &states.machine, &states.backend, &mut states.snapshots, &loaded, &peaks);
-    seeds
+    register_alone(&mut inner.parts);
+    inner.snapshot_handler().note_sizes(&loaded, &peaks);
+    seeds.into_iter().for_each(|(parent, seed)| add_seed(&mut inner.parts, parent, seed));
+    cancelled
         .into_iter()
-        .for_each(|(parent, seed)| add_seed(&host.parts, &host.config, &mut host.dynamic, parent, seed));
-    cancelled.into_iter().for_each(|reservation| discard_reserved(&mut host, reservation));
-    host.promises.persist(&mut host.parts.log, now);
+        .for_each(|reservation| discard_reserved(&mut inner.parts, &mut inner.rafts, reservation));
+    inner.parts.promises.persist(&mut inner.parts.log, now);
     if has_panicked {
-        states.guard.note_panic();
-        rebuild_states(&mut host.parts, &host.rafts, &mut host.dynamic, &mut states);
+        inner.guard.note_panic();
+        inner.install_handler().rebuild_states();
     }
-    stop_after_crashes(&mut host.parts, &host.rafts, &mut states.guard);
-    Ok((host, states))
+    stop_after_crashes(&mut inner.parts, &inner.rafts, &mut inner.guard);
+    Ok(inner)
 }

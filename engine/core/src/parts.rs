@@ -1,6 +1,6 @@
-//! The parts of a core that a step of a group can reach.
+//! The parts of a core that a step of a group and its effects can reach. They know nothing of the state machine.
 
-use logdrive_shard::{LogIndex, Moment, NodeId, Route, SnapshotWanted};
+use logdrive_shard::{Config as ShardConfig, LogIndex, Moment, NodeId, Route, SnapshotWanted};
 use logdrive_wal::Ticket;
 
 use crate::api::{CoreSettings, Shortage};
@@ -9,6 +9,7 @@ use crate::base::counters::Counters;
 use crate::base::options::CoreOptions;
 use crate::base::slot::SlotFlags;
 use crate::ids::CoreId;
+use crate::owners::dynamic::Dynamic;
 use crate::owners::groups::Groups;
 use crate::owners::leadership::balancer::Balancer;
 use crate::owners::leadership::elections::Elections;
@@ -17,16 +18,19 @@ use crate::owners::leadership::problems::StateProblems;
 use crate::owners::leadership::slowness::Slowness;
 use crate::owners::leadership::terms::Terms;
 use crate::owners::lifecycle::invitations::Invitations;
+use crate::owners::lifecycle::retirements::Retirements;
 use crate::owners::log::Log;
 use crate::owners::log::awaiting_durable::{DeferredBody, LocalNotice};
+use crate::owners::log::promise::Promises;
 use crate::owners::log::repair::Repairs;
+use crate::owners::machine::clocks::Clocks;
 use crate::owners::machine::stops::Stops;
 use crate::owners::peers::{Peers, unpack_route};
 use crate::owners::requests::Requests;
 use crate::wire::Address;
 use crate::wire::replicas::word;
 
-/// The owners of a core's state, and the few values that all procedures share. They are in one struct so that a step's sink needs one pointer.
+/// The owners that take part in consensus, and the few values that all procedures share. They are in one struct so that a step's sink needs one pointer.
 pub(crate) struct Parts {
     pub(crate) me: NodeId,
     pub(crate) core_id: CoreId,
@@ -38,6 +42,9 @@ pub(crate) struct Parts {
     /// When the core last handled anything other than snapshots: a frame, a request, a completion of the log.
     pub(crate) foreground_at: Moment,
     pub(crate) settings: CoreSettings,
+    /// The measure of the engine's own patience. Automatic timing may raise its election base, but never lowers it: disks and consumers
+    /// are no faster on a fast network.
+    pub(crate) config: ShardConfig,
     pub(crate) counters: Counters,
     /// What keeps the state on this core from growing, and when to find out again.
     pub(crate) shortage: Option<Shortage>,
@@ -57,6 +64,10 @@ pub(crate) struct Parts {
     pub(crate) invitations: Invitations,
     pub(crate) stops: Stops,
     pub(crate) problems: StateProblems,
+    pub(crate) promises: Promises,
+    pub(crate) retirements: Retirements,
+    pub(crate) dynamic: Dynamic,
+    pub(crate) clocks: Clocks,
 
     /// Output of the current step, handled when it ends.
     pub(crate) effects: StepEffects,
@@ -97,6 +108,8 @@ impl Parts {
         settings: CoreSettings,
         groups: Groups,
         log: Log,
+        promises: Promises,
+        dynamic: Dynamic,
     ) -> Parts {
         let slots = options.groups.len();
         Parts {
@@ -124,6 +137,11 @@ impl Parts {
             invitations: Invitations::default(),
             stops: Stops::default(),
             problems: StateProblems::default(),
+            promises,
+            retirements: Retirements::default(),
+            dynamic,
+            clocks: Clocks::default(),
+            config: settings.shard.clone(),
             effects: StepEffects::default(),
             snapshot_orders: Vec::new(),
             settings,

@@ -11,7 +11,7 @@
 //! ends        where the logs ended at the start of each recent boot
 //! manifest-a  what the directory must have at least (`manifest.rs`); `manifest-b` is its copy
 //! copy        only from a start from copies until their recovery: the new incarnation
-//! applying    the entries being applied, and those that killed the process (`core/machine/crash_marker.rs`; not managed here)
+//! applying    the entries being applied, and those that killed the process (`CrashMarker`; not managed here)
 //! restored    the fingerprint of the restore that created the directory; named `restoring` until that has finished
 //! core-N/     the log of core N (not managed by this module)
 //! resize-N/   the logs and snapshots of N new cores, while their number changes (`runtime/resize/`)

@@ -41,7 +41,13 @@ const LAYERS: &[(&str, &str)] = &[
     ("engine/formats/src", "bounded ids mutant panics < api < snapshot < wire < placement < lib"),
     (
         "engine/core/src",
-        "base event < owners < parts sink scratch host states < activities step < state < calls handle lib open report turn",
+        "base event < owners < parts scratch < sink < rafts < consensus < activities < inner < state
+        < calls handle lib open report turn",
+    ),
+    (
+        "engine/core/src/activities",
+        "lend < feeds < snapshots < store < sending < proposals < backup < reads < merges < log < install < lifecycle
+        < leadership < splits < receiving < dynamic < apply < files < peers < mod",
     ),
     (
         "engine/core/src/owners",

@@ -5,20 +5,18 @@ use std::sync::Arc;
 use logdrive_shard::{Env, GroupId, Moment, NodeId};
 use logdrive_wal::Disk;
 
-use crate::activities::dynamic::copies::begin_copy;
-use crate::activities::dynamic::damage::has_unknown_losses;
 use crate::activities::dynamic::inquiry::set_removed_nodes;
 use crate::activities::dynamic::observe::{group_counters, take_group_events};
-use crate::activities::dynamic::operations::operate;
 use crate::activities::dynamic::room::set_state_room;
-use crate::activities::dynamic::slots::set_registry;
 use crate::activities::leadership::pledges::{PledgedLease, take_lease};
-use crate::activities::lifecycle::hosting::resolve;
-use crate::activities::lifecycle::numbers::set_level;
-use crate::activities::requests::propose::flush_waiting;
-use crate::activities::requests::refusals::check_leader;
+use crate::activities::lifecycle::copies::begin_copy;
+use crate::activities::lifecycle::damage::has_unknown_losses;
+use crate::activities::lifecycle::slots::set_registry;
 use crate::api::{Error, GroupCounters, GroupEvent, GroupOperation, StateMachine, StateRoom};
 use crate::base::registry::GroupRegistry;
+use crate::consensus::hosting::resolve;
+use crate::consensus::numbers::set_level;
+use crate::consensus::refusals::check_leader;
 use crate::ids::{PortId, Slot};
 use crate::sink::StepSink;
 use crate::state::Core;
@@ -27,37 +25,31 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Whether the log has lost records that it cannot identify. The core then starts each dynamic group as a member in doubt.
     #[doc(hidden)]
     pub fn has_unknown_losses(&self) -> bool {
-        has_unknown_losses(&self.host.dynamic)
+        has_unknown_losses(&self.inner.parts.dynamic)
     }
 
     /// Names the nodes that have left the cluster for good. It holds for all cores that share this one's registry.
     pub fn set_removed_nodes(&self, nodes: Vec<NodeId>) {
-        set_removed_nodes(&self.host.dynamic, nodes);
+        set_removed_nodes(&self.inner.parts.dynamic, nodes);
     }
 
     /// Keeps all groups from electing leaders until a recovery has ended, because the disks are an outdated copy. Call it after
     /// [`Core::set_registry`] and before any event, at every start until then.
     #[doc(hidden)]
     pub fn await_recovery(&mut self) {
-        begin_copy(&mut self.host);
+        begin_copy(&mut self.inner.parts, &mut self.inner.rafts);
     }
 
     /// Takes the events since the last call. The first call starts recording them, so call it after every turn from then on. [`GroupEvent::Leader`]
     /// is reported by [`Core::leadership_changes`] instead.
     #[inline]
     pub fn take_group_events(&mut self) -> Vec<GroupEvent> {
-        take_group_events(&mut self.host.dynamic)
+        take_group_events(&mut self.inner.parts.dynamic)
     }
 
     /// A group's counters. They run from the first call at the latest.
     pub fn group_counters(&mut self, slot: Slot) -> GroupCounters {
-        group_counters(
-            &self.host.rafts,
-            &mut self.host.dynamic,
-            &self.host.parts.groups,
-            &self.states.machine,
-            slot,
-        )
+        group_counters(&mut self.inner.parts, &self.inner.rafts, &self.inner.machine, slot)
     }
 
     /// Requests an operation on a whole group. It is answered on `port`, with index 0 and no reply. As after an event, a turn must
@@ -71,57 +63,66 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         group: GroupId,
         operation: GroupOperation,
     ) {
-        self.host.parts.advance_clock(now);
-        if let Some(slot) = self.host.parts.groups.slot_of(group) {
-            flush_waiting(&mut self.host, &mut self.states, &mut self.scratch, slot);
+        self.inner.parts.advance_clock(now);
+        if let Some(slot) = self.inner.parts.groups.slot_of(group) {
+            self.inner.proposal_handler().flush_waiting(slot);
         }
-        operate(&mut self.host, &self.states.machine, port, token, group, operation);
+        self.inner.dynamic_handler().operate(port, token, group, operation);
     }
 
     /// See `Engine::set_state_room`. It holds for all cores that share this one's registry.
     pub fn set_state_room(&self, gauge: impl Fn() -> StateRoom + Send + 'static) {
-        set_state_room(&self.host.dynamic, gauge);
+        set_state_room(&self.inner.parts.dynamic, gauge);
     }
 
     /// Enters this core's dynamic groups in its node's registry. On a node with several cores, call it on all of them before any
     /// handles an event.
     pub fn set_registry(&mut self, registry: Arc<GroupRegistry>) {
-        set_registry(&mut self.host.dynamic, &self.host.parts.groups, self.host.parts.core_id, registry);
+        set_registry(
+            &mut self.inner.parts.dynamic,
+            &self.inner.parts.groups,
+            self.inner.parts.core_id,
+            registry,
+        );
     }
 
     /// The real slot for a [`Slot::by_id`], or `None` if this core has no replica of that dynamic group. It is valid until the next
     /// turn. Any other slot is returned unchanged.
     #[inline]
     pub fn resolve(&self, slot: Slot) -> Option<Slot> {
-        resolve(&self.host.parts.groups, slot)
+        resolve(&self.inner.parts.groups, slot)
     }
 
     /// Whether the log refuses all proposals.
     pub fn is_log_full(&self) -> bool {
-        self.host.parts.log.is_full()
+        self.inner.parts.log.is_full()
     }
 
     /// Fails as a proposal would if this node does not lead the group.
     #[doc(hidden)]
     pub fn check_leader(&self, slot: Slot) -> Result<(), Error> {
-        check_leader(&self.host.parts, &self.host.rafts, slot)
+        check_leader(&self.inner.parts, &self.inner.rafts, slot)
     }
 
     /// See `Group::lease`. Without a lease, this asks for one and fails with [`Busy::Lease`](crate::api::Busy::Lease). As after an event, a
     /// turn must follow.
     pub fn take_lease(&mut self, now: Moment, slot: Slot) -> Result<PledgedLease, Error> {
-        self.host.parts.advance_clock(now);
+        self.inner.parts.advance_clock(now);
         let slot = self.resolve(slot).ok_or(Error::NoSuchGroup)?;
-        take_lease(&mut self.host, slot.0)
+        take_lease(&mut self.inner.parts, &mut self.inner.rafts, slot.0)
     }
 
     /// Whether this member would serve a read under its lease at `now`. For observers; it changes nothing.
     #[doc(hidden)]
     pub fn holds_lease(&mut self, now: Moment, slot: Slot) -> bool {
-        let group = &mut self.host.rafts[slot.0 as usize];
-        let mut sink = StepSink { parts: &mut self.host.parts, slot: slot.0 };
-        let mut env =
-            Env { now, config: &self.host.raft_config, random: &mut self.host.random, sink: &mut sink };
+        let group = &mut self.inner.rafts.groups[slot.0 as usize];
+        let mut sink = StepSink { parts: &mut self.inner.parts, slot: slot.0 };
+        let mut env = Env {
+            now,
+            config: &self.inner.rafts.config,
+            random: &mut self.inner.rafts.random,
+            sink: &mut sink,
+        };
         group.lease_read(&mut env).is_ok()
     }
 
@@ -129,6 +130,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// is 1, the level of the first release.
     #[inline(never)]
     pub fn set_level(&mut self, level: u16) {
-        set_level(&mut self.host, &self.states.backend, level);
+        set_level(&mut self.inner.parts, &mut self.inner.rafts, &self.inner.backend, level);
     }
 }

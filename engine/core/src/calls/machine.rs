@@ -3,12 +3,8 @@
 use logdrive_shard::{Consumer, GroupId, LogIndex, Moment};
 use logdrive_wal::Disk;
 
-use crate::activities::apply::changes::request_changes;
-use crate::activities::machine::clock_steps::{clock_status, correct_time};
-use crate::activities::requests::read::is_fresh_since;
-use crate::activities::store::complete::{complete_disk_job, complete_disk_jobs};
+use crate::activities::proposals::clock_steps::{clock_status, correct_time};
 use crate::activities::store::loans::take_disk_jobs;
-use crate::activities::store::requests::request_digest;
 use crate::api::{ApplyFailure, ClockStatus, CorrectTimeError, Error, StateMachine};
 use crate::base::digest::GroupDigest;
 use crate::ids::Slot;
@@ -20,18 +16,18 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Takes back one of this core's jobs, after [`DiskJob::run`] and [`DiskJob::commit`]. As after an event, a turn must follow.
     #[inline(never)]
     pub fn complete_disk_job(&mut self, now: Moment, job: DiskJob) {
-        complete_disk_job(&mut self.host, &mut self.states, now, job);
+        self.inner.apply_handler().complete_disk_job(now, job);
     }
 
     /// [`Core::complete_disk_job`] for each of `jobs`. A worker wrote them last, so they are prefetched in two stages.
     #[doc(hidden)]
     pub fn complete_disk_jobs(&mut self, now: Moment, jobs: Vec<DiskJob>) {
-        complete_disk_jobs(&mut self.host, &mut self.states, now, jobs);
+        self.inner.apply_handler().complete_disk_jobs(now, jobs);
     }
 
     /// Appends the jobs for a machine on disk to `jobs`. Call it after every turn.
     pub fn take_disk_jobs(&mut self, jobs: &mut Vec<DiskJob>) {
-        take_disk_jobs(&mut self.states.backend, jobs);
+        take_disk_jobs(&mut self.inner.backend, jobs);
     }
 
     /// Like [`Core::group_digest`], for either kind of machine. One on disk calls `reply` later, from a job, so a turn must follow.
@@ -41,77 +37,70 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         slot: Slot,
         reply: impl FnOnce(Result<GroupDigest, Error>) + Send + 'static,
     ) {
-        request_digest(
-            &self.host.rafts,
-            &self.host.parts.groups,
-            &self.states.machine,
-            &mut self.states.backend,
-            &self.states.sessions,
-            slot,
-            reply,
-        );
+        self.inner.read_handler().request_digest(slot, reply);
     }
 
     /// Asks for a feed's next batch, and returns the request's id. As after an event, a turn must follow.
     #[doc(hidden)]
     pub fn request_changes(&mut self, request: FeedRequest) -> u64 {
-        request_changes(&mut self.host.parts, &self.host.rafts, &mut self.states, request)
+        self.inner.feed_handler().request_changes(request)
     }
 
     /// Drops a request that waits for new entries. Returns false if it is being served. Only applying an entry ends that wait, so ask
     /// again now and then to learn of a removal, a failure or a snapshot.
     #[doc(hidden)]
     pub fn withdraw_changes(&mut self, group: GroupId, id: u64) -> bool {
-        self.states.feeds.unpark(group, id).is_some()
+        self.inner.feeds.unpark(group, id).is_some()
     }
 
     /// Whether `position` follows all that this replica has applied, and is past every write that was acknowledged before `since`. It may
     /// have to ask the leader, so a turn must follow.
     #[doc(hidden)]
     pub fn is_caught_up(&mut self, now: Moment, group: GroupId, position: LogIndex, since: Moment) -> bool {
-        self.host.parts.advance_clock(now);
-        let Some(slot) = self.host.parts.groups.slot_of(group) else { return false };
-        position == self.host.parts.groups[slot].applied.next() && is_fresh_since(&mut self.host, slot, since)
+        self.inner.parts.advance_clock(now);
+        let Some(slot) = self.inner.parts.groups.slot_of(group) else { return false };
+        position == self.inner.parts.groups[slot].applied.next()
+            && self.inner.read_handler().is_fresh_since(slot, since)
     }
 
     /// The consumers that hold a group's log, as far as this replica has applied.
     pub fn consumers(&self, slot: Slot) -> &[Consumer] {
-        self.states.sessions.consumers(slot.0)
+        self.inner.sessions.consumers(slot.0)
     }
 
     /// Sets the number of nodes in the cluster, of which a majority decides between clocks that disagree. The default is the number
     /// of members of the first group, or of nodes heard if that is higher.
     pub fn set_node_count(&mut self, nodes: usize) {
-        self.host.clocks.node_count = Some(nodes);
+        self.inner.parts.clocks.node_count = Some(nodes);
     }
 
     /// See `StartOptions::large_write_percent`.
     #[doc(hidden)]
     pub fn set_large_write_percent(&mut self, percent: u8) {
-        self.host.parts.log.set_large_write_percent(percent);
+        self.inner.parts.log.set_large_write_percent(percent);
     }
 
     /// This core's part of `Engine::correct_time`. Call it on every core of every running
     /// node, after [`Core::set_clock`].
     pub fn correct_time(&mut self, now: Moment, may_advance: bool) -> Result<(), CorrectTimeError> {
-        correct_time(&mut self.host, &self.states.machine, now, may_advance)
+        correct_time(&mut self.inner.parts, &mut self.inner.rafts, &self.inner.machine, now, may_advance)
     }
 
     /// The state of the clocks, without the groups that are ahead.
     #[doc(hidden)]
     pub fn clock_status(&self) -> ClockStatus {
-        clock_status(&self.host.clocks, self.host.parts.now)
+        clock_status(&self.inner.parts.clocks, self.inner.parts.now)
     }
 
     /// Why the group has stopped on this node, if its state machine failed at an entry.
     pub fn apply_failure(&self, slot: Slot) -> Option<&'static ApplyFailure> {
-        self.host.parts.stops.failure(slot.0)
+        self.inner.parts.stops.failure(slot.0)
     }
 
     /// Times that the state machine panicked at an entry and was replaced, since the core opened.
     #[doc(hidden)]
     pub fn panics(&self) -> u64 {
-        self.states.guard.panics()
+        self.inner.guard.panics()
     }
 
     /// Passes the system clock's reading at `now`, in milliseconds since 1970. Call it before turns. Without it, state machines get no
@@ -120,6 +109,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// The first reading sets the core's time, which then advances with `now`. A later step is reported in [`Core::health`], and
     /// followed only if the peers confirm it or [`Core::correct_time`] is called.
     pub fn set_clock(&mut self, now: Moment, time: u64) {
-        self.host.clocks.set(now, time);
+        self.inner.parts.clocks.set(now, time);
     }
 }

@@ -3,12 +3,11 @@
 use logdrive_shard::{LogIndex, Moment};
 use logdrive_wal::Disk;
 
-use crate::activities::backup::questions::on_backup_question;
-use crate::activities::dynamic::copies::end_copy;
-use crate::activities::dynamic::refound::{abandon, discard, dissolve, fence, probe, refound, survey};
+use crate::activities::lifecycle::copies::end_copy;
+use crate::activities::lifecycle::refound::survey;
 use crate::api::{Error, StateMachine};
-use crate::host::Host;
 use crate::ids::{CoreId, PortId};
+use crate::inner::Inner;
 use crate::state::Core;
 use crate::wire::maintenance::common::{Describe, Description};
 use crate::wire::maintenance::copies::EndCopy;
@@ -30,37 +29,37 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     #[doc(hidden)]
     #[inline(never)]
     pub fn maintain(&mut self, now: Moment, port: PortId, token: u64, request: &[u8]) {
-        self.host.parts.advance_clock(now);
+        self.inner.parts.advance_clock(now);
         let outcome = match Request::read(request) {
-            _ if self.host.parts.level < LEVEL_WITH_MAINTENANCE => {
+            _ if self.inner.parts.level < LEVEL_WITH_MAINTENANCE => {
                 Err(Error::NeedsLevel { level: LEVEL_WITH_MAINTENANCE })
             }
             Some(request) => self.answer_maintenance((port, token), request),
             None => Err(UNREADABLE),
         };
         match outcome {
-            Ok(Some(reply)) => self.host.parts.requests.answer_now(port, token, LogIndex(0), &reply),
+            Ok(Some(reply)) => self.inner.parts.requests.answer_now(port, token, LogIndex(0), &reply),
             Ok(None) => {}
-            Err(error) => self.host.parts.requests.refuse(port, token, error),
+            Err(error) => self.inner.parts.requests.refuse(port, token, error),
         }
     }
 
     /// Sets the id of the node's data directory, for backups.
     #[doc(hidden)]
     pub fn set_incarnation(&mut self, incarnation: u64) {
-        self.states.backups.incarnation = incarnation;
+        self.inner.backups.incarnation = incarnation;
     }
 
     /// Sets what [`Core::reported_end`] counts from. Call it before the first link.
     #[doc(hidden)]
     pub fn set_log_base(&mut self, base: u64) {
-        self.host.parts.log.base = base;
+        self.inner.parts.log.base = base;
     }
 
     /// The log's durable end, as peers are told.
     #[doc(hidden)]
     pub fn reported_end(&self) -> u64 {
-        self.host.parts.log.reported_end()
+        self.inner.parts.log.reported_end()
     }
 
     /// `None` if a procedure has taken the request, and answers it later.
@@ -69,19 +68,20 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         from: (PortId, u64),
         request: Request<'_>,
     ) -> Result<Option<Vec<u8>>, Error> {
-        let Core { host, states, .. } = self;
         match request.kind {
-            Describe::KIND => at_once(request, |Describe| describe(host)),
-            16..48 => on_backup_question(host, states, from, request).ok_or(UNREADABLE),
-            Survey::KIND => at_once(request, |question| survey(host, &states.sessions, question)),
-            Probe::KIND => at_once(request, |question| probe(host, &states.machine, question)),
-            Fence::KIND => at_once(request, |question| fence(host, states, question)),
-            Refound::KIND => at_once(request, |question| refound(host, question)),
-            Abandon::KIND => at_once(request, |question| abandon(host, states, question)),
-            Discard::KIND => at_once(request, |question| discard(host, question)),
-            Dissolve::KIND => at_once(request, |question| dissolve(host, question)),
+            Describe::KIND => at_once(request, |Describe| describe(&self.inner)),
+            16..48 => self.inner.backup_handler().on_backup_question(from, request).ok_or(UNREADABLE),
+            Survey::KIND => at_once(request, |question| {
+                survey(&self.inner.parts, &self.inner.rafts, &self.inner.sessions, question)
+            }),
+            Probe::KIND => at_once(request, |question| self.inner.lifecycle_handler().probe(question)),
+            Fence::KIND => at_once(request, |question| self.inner.lifecycle_handler().fence(question)),
+            Refound::KIND => at_once(request, |question| self.inner.lifecycle_handler().refound(question)),
+            Abandon::KIND => at_once(request, |question| self.inner.lifecycle_handler().abandon(question)),
+            Discard::KIND => at_once(request, |question| self.inner.lifecycle_handler().discard(question)),
+            Dissolve::KIND => at_once(request, |question| self.inner.lifecycle_handler().dissolve(question)),
             EndCopy::KIND => at_once(request, |EndCopy| {
-                end_copy(host);
+                end_copy(&self.inner.parts);
                 Ok(())
             }),
             _ => Err(UNREADABLE),
@@ -96,16 +96,16 @@ fn at_once<Q: Question>(
     Ok(Some(encode(&answer(request.question().ok_or(UNREADABLE)?))))
 }
 
-fn describe(host: &Host) -> Description {
-    let links = host.parts.peers.iter().filter(|link| link.in_contact());
+fn describe(inner: &Inner) -> Description {
+    let links = inner.parts.peers.iter().filter(|link| link.in_contact());
     Description {
-        cluster: host.parts.cluster,
-        node: host.parts.me.0,
-        boot: host.parts.boot,
-        cores: host.dynamic.cores(),
-        groups: host.dynamic.configured_groups(),
-        election_base_ms: host.config.election_base.as_millis() as u64,
-        election_spread_ms: host.config.election_spread.as_millis() as u64,
+        cluster: inner.parts.cluster,
+        node: inner.parts.me.0,
+        boot: inner.parts.boot,
+        cores: inner.parts.dynamic.cores(),
+        groups: inner.parts.dynamic.configured_groups(),
+        election_base_ms: inner.parts.config.election_base.as_millis() as u64,
+        election_spread_ms: inner.parts.config.election_spread.as_millis() as u64,
         in_contact: links.map(|link| link.node().0).collect(),
     }
 }

@@ -6,14 +6,13 @@ use std::sync::atomic::AtomicU64;
 use logdrive_shard::{Moment, NodeId, Term};
 use logdrive_wal::Disk;
 
+use crate::activities::files::slices::wants_slice;
+use crate::activities::install::load::{Offered, take_transfer_events};
+use crate::activities::install::reset::snapshot_disk;
+use crate::activities::receiving::transfer::{transfer_counters, transfer_status};
 use crate::activities::snapshots::disk_space::share_disk_claims;
-use crate::activities::snapshots::install::{Offered, offer_snapshot, take_transfer_events};
-use crate::activities::snapshots::lifecycle::snapshot_disk;
 use crate::activities::snapshots::lost_files::{lose_files, replaces_lost_files};
-use crate::activities::snapshots::poll::work_on_snapshots;
 use crate::activities::snapshots::queries::{snapshot_counters, snapshot_status};
-use crate::activities::snapshots::slices::{time_slices, wants_slice};
-use crate::activities::snapshots::transfer::{transfer_counters, transfer_status};
 use crate::api::StateMachine;
 use crate::ids::Slot;
 use crate::owners::snapshots::status::{SnapshotCounters, SnapshotStatus, TransferCounters, TransferStatus};
@@ -24,7 +23,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Adds this core's claim to the sum of all cores that share its file system.
     #[doc(hidden)]
     pub fn share_disk_claims(&mut self, node_claims: Arc<AtomicU64>) {
-        share_disk_claims(&mut self.states.snapshots, node_claims);
+        share_disk_claims(&mut self.inner.snapshots, node_claims);
     }
 
     /// Handles a snapshot that `from`, the leader of `leader_term`, offers. `header` is encoded as in the file.
@@ -40,82 +39,74 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         leader_term: Term,
         header: &[u8],
     ) -> Result<Offered, BeginError> {
-        offer_snapshot(
-            &mut self.host.parts,
-            &self.host.rafts,
-            &mut self.states,
-            slot,
-            from,
-            leader_term,
-            header,
-        )
+        self.inner.install_handler().offer_snapshot(slot, from, leader_term, header)
     }
 
     /// Takes the store's events for files that are being sent or received.
     #[doc(hidden)]
     pub fn take_transfer_events(&mut self, events: &mut Vec<StoreEvent>) {
-        take_transfer_events(&mut self.states.snapshots, events);
+        take_transfer_events(&mut self.inner.snapshots, events);
     }
 
     /// Reports files of the snapshot disk that are gone or damaged. The groups that need them write new ones.
     #[doc(hidden)]
     pub fn lose_snapshot_files(&mut self, names: &[String]) {
-        lose_files(&self.host.parts, &self.states.backend, &mut self.states.snapshots, names);
+        lose_files(&self.inner.parts, &self.inner.backend, &mut self.inner.snapshots, names);
     }
 
     /// Whether some of those are still being written.
     #[doc(hidden)]
     pub fn replaces_snapshot_files(&self) -> bool {
-        replaces_lost_files(&self.states.snapshots)
+        replaces_lost_files(&self.inner.snapshots)
     }
 
     /// The disk of the snapshots, for operations specific to its type.
     pub fn snapshot_disk(&mut self) -> &mut D {
         // SAFETY: the invariant of `types`.
-        unsafe { snapshot_disk(&mut self.states.snapshots).original_mut() }
+        unsafe { snapshot_disk(&mut self.inner.snapshots).original_mut() }
     }
 
     /// A group's snapshots.
     pub fn snapshot_status(&self, slot: Slot) -> SnapshotStatus {
         snapshot_status(
-            &self.host.rafts,
-            &self.host.parts.problems,
-            &self.states.snapshots,
-            self.host.parts.now,
+            &self.inner.rafts,
+            &self.inner.parts.problems,
+            &self.inner.snapshots,
+            self.inner.parts.now,
             slot,
         )
     }
 
     /// Counters since the core opened.
     pub fn snapshot_counters(&self) -> SnapshotCounters {
-        snapshot_counters(&self.states.snapshots)
+        snapshot_counters(&self.inner.snapshots)
     }
 
     /// Takes snapshot slices out of the turn. The caller then runs them with [`Core::work_on_snapshots`], after it has delivered a
     /// turn's frames and answers. `stopwatch` must read the same clock that turns use.
     pub fn time_slices(&mut self, stopwatch: impl FnMut() -> Moment + 'static) {
-        time_slices(&self.host.parts, &mut self.states.snapshots, stopwatch);
+        self.inner.file_handler().time_slices(stopwatch);
     }
 
     /// Whether [`Core::work_on_snapshots`] has a slice to run.
     pub fn wants_slice(&self, now: Moment) -> bool {
-        wants_slice(&self.states.snapshots, self.host.parts.foreground_at, now)
+        wants_slice(&self.inner.snapshots, self.inner.parts.foreground_at, now)
     }
 
     /// Runs one slice of snapshot work, if one is due, until its time is up. The next turn sends the messages and writes that
     /// result.
     #[inline(never)]
     pub fn work_on_snapshots(&mut self, now: Moment) {
-        work_on_snapshots(&mut self.host, &mut self.states, now);
+        self.inner.file_handler().work_on_snapshots(now);
     }
 
     /// A group's snapshots that are being sent or received.
     pub fn transfer_status(&self, slot: Slot) -> Vec<TransferStatus> {
-        transfer_status(&self.host.rafts, &self.states.snapshots, slot)
+        transfer_status(&self.inner.rafts, &self.inner.snapshots, slot)
     }
 
     /// Counters since the core opened.
     pub fn transfer_counters(&self) -> TransferCounters {
-        transfer_counters(&self.states.snapshots)
+        transfer_counters(&self.inner.snapshots)
     }
 }

@@ -2,13 +2,11 @@
 
 use logdrive_shard::{Group, Moment, NodeId};
 
-use crate::activities::peers::pulses::hears;
+use crate::activities::receiving::transfer::transfer_status;
 use crate::activities::snapshots::queries::snapshot_status;
-use crate::activities::snapshots::transfer::transfer_status;
 use crate::base::slot::SlotFlags;
+use crate::consensus::pulses::hears;
 use crate::ids::Slot;
-use crate::owners::groups::Groups;
-use crate::owners::leadership::problems::StateProblems;
 use crate::owners::peers::Peers;
 use crate::owners::snapshots::Snapshots;
 use crate::parts::Parts;
@@ -92,16 +90,15 @@ fn missing_for_quorum(rafts: &[Group], peers: &Peers, me: NodeId, now: Moment, s
 
 /// Why the last snapshot of a group failed, and how many other groups have failed too.
 pub(super) fn snapshots_failing(
+    parts: &Parts,
     rafts: &[Group],
-    groups: &Groups,
-    problems: &StateProblems,
     snapshots: &Snapshots,
     now: Moment,
 ) -> Option<String> {
-    let mut failing = (0..rafts.len() as u32).filter(|slot| problems.has_snapshot_failed(*slot));
+    let mut failing = (0..rafts.len() as u32).filter(|slot| parts.problems.has_snapshot_failed(*slot));
     let first = failing.next()?;
-    let why = snapshot_status(rafts, problems, snapshots, now, Slot(first)).failure?;
-    let group = groups.id(first);
+    let why = snapshot_status(rafts, &parts.problems, snapshots, now, Slot(first)).failure?;
+    let group = parts.groups.id(first);
     Some(match failing.count() {
         0 => format!("of group {group}: {why}"),
         others => format!("of group {group} and {others} others: {why}"),

@@ -10,10 +10,10 @@ use super::status::{
     count_roles, group_summary, health_without_groups, is_damaged, is_system, status_without_roles,
 };
 use super::types::{CoreHealth, CoreStatus, GroupSummary};
-use crate::activities::machine::clock_steps::count_groups_ahead;
-use crate::activities::peers::demand::is_unneeded;
-use crate::activities::peers::pulses::heard_nodes;
+use crate::activities::proposals::clock_steps::count_groups_ahead;
 use crate::api::StateMachine;
+use crate::consensus::demand::is_unneeded;
+use crate::consensus::pulses::heard_nodes;
 use crate::ids::LinkId;
 use crate::owners::leadership::elections::ElectionCounts;
 use crate::owners::peers::round_trips::RoundTrip;
@@ -142,21 +142,20 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Elections, links and the disk. The cost depends only on the number of links.
     #[inline(never)]
     pub fn metrics(&self, now: Moment) -> CoreMetrics {
-        let host = &self.host;
         let refused_votes =
-            host.parts.elections.refusals().map(|(&(candidate, reason), refused)| RefusedVotes {
+            self.inner.parts.elections.refusals().map(|(&(candidate, reason), refused)| RefusedVotes {
                 candidate,
                 reason,
                 count: refused.count,
-                group: host.parts.groups.id(refused.last_slot),
+                group: self.inner.parts.groups.id(refused.last_slot),
                 age: now.since(refused.last_at),
             });
-        let ours = (host.parts.core_id, host.dynamic.cores());
-        let links = (0..).zip(host.parts.peers.iter()).map(|(at, link)| {
-            let is_unneeded = is_unneeded(&host.parts.groups, &host.parts.peers, ours, link);
+        let ours = (self.inner.parts.core_id, self.inner.parts.dynamic.cores());
+        let links = (0..).zip(self.inner.parts.peers.iter()).map(|(at, link)| {
+            let is_unneeded = is_unneeded(&self.inner.parts.groups, &self.inner.parts.peers, ours, link);
             let round_trip = link.round_trip().filter(|_| !is_unneeded);
             // The time in a pulse is half a round trip old when it arrives.
-            let offset = host.clocks.offset_ms(link.node()).zip(round_trip);
+            let offset = self.inner.parts.clocks.offset_ms(link.node()).zip(round_trip);
             LinkMetrics {
                 link: LinkId(at),
                 node: link.node(),
@@ -169,20 +168,20 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 segments_retransmitted: 0,
             }
         });
-        let wal = host.parts.log.wal();
+        let wal = self.inner.parts.log.wal();
         let at_start = wal.recovered().damage.len() as u64;
-        let harmless_damage = if host.parts.repairs.has_started_with_losses { 0 } else { at_start };
+        let harmless_damage = if self.inner.parts.repairs.has_started_with_losses { 0 } else { at_start };
         let in_log = at_start - harmless_damage + wal.damaged_entries() + wal.stats().scrub_mended;
         CoreMetrics {
-            damage_found: in_log + self.states.snapshots.damaged_files(),
+            damage_found: in_log + self.inner.snapshots.damaged_files(),
             // What the scrubber finds may hold no live entry.
             harmless_damage: harmless_damage.max(if in_log == 0 { wal.stats().scrub_damage } else { 0 }),
-            elections: host.parts.elections.counts(),
+            elections: self.inner.parts.elections.counts(),
             refused_votes: refused_votes.collect(),
             links: links.collect(),
-            shortage: host.parts.shortage,
-            durable_writes: *host.parts.log.wal().write_latency(),
-            oldest_write: (host.parts.problems.hung_sync.into_iter())
+            shortage: self.inner.parts.shortage,
+            durable_writes: *self.inner.parts.log.wal().write_latency(),
+            oldest_write: (self.inner.parts.problems.hung_sync.into_iter())
                 .chain(wal.oldest_write_nanos().map(Moment))
                 .min()
                 .map_or(Duration::ZERO, |at| now.since(at)),
@@ -191,11 +190,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// Begins a pass over the groups; [`Core::continue_survey`] makes it.
     pub fn begin_survey(&self) -> Survey {
-        let Core { host, states, .. } = self;
-        let groups = Vec::with_capacity(host.rafts.len());
+        let groups = Vec::with_capacity(self.inner.rafts.len());
         Survey {
-            status: status_without_roles(&host.parts, states),
-            health: health_without_groups(&host.parts, &host.rafts, &host.clocks, &states.snapshots),
+            status: status_without_roles(&self.inner),
+            health: health_without_groups(&self.inner.parts, &self.inner.rafts, &self.inner.snapshots),
             groups,
             ..Survey::default()
         }
@@ -204,31 +202,29 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Visits the next few groups. Returns whether any are left.
     #[inline(never)]
     pub fn continue_survey(&self, survey: &mut Survey) -> bool {
-        let Core { host, states, .. } = self;
-        let slots = survey.next_slot..(survey.next_slot + SURVEY_SLICE).min(host.rafts.len());
+        let slots = survey.next_slot..(survey.next_slot + SURVEY_SLICE).min(self.inner.rafts.len());
         survey.next_slot = slots.end;
-        count_roles(&host.parts, &host.rafts, &host.dynamic, slots.clone(), &mut survey.status);
+        count_roles(&self.inner.parts, &self.inner.rafts, slots.clone(), &mut survey.status);
         count_groups_ahead(
-            &host.parts,
-            &host.rafts,
-            &host.clocks,
-            &states.machine,
+            &self.inner.parts,
+            &self.inner.rafts,
+            &self.inner.machine,
             slots.clone(),
             &mut survey.health.clock,
         );
-        let heard = heard_nodes(&host.parts.peers, host.parts.me, host.parts.now);
-        for at in slots.filter(|&at| host.rafts[at].is_member()) {
-            let (raft, is_system) = (&host.rafts[at], is_system(&host.parts.groups, at));
+        let heard = heard_nodes(&self.inner.parts);
+        for at in slots.filter(|&at| self.inner.rafts[at].is_member()) {
+            let (raft, is_system) = (&self.inner.rafts[at], is_system(&self.inner.parts.groups, at));
             if raft.is_leader() {
-                let id = host.parts.groups.id(at as u32);
+                let id = self.inner.parts.groups.id(at as u32);
                 survey.quorums.entry(Quorum::of(raft, is_system)).or_insert((0, id)).0 += 1;
             }
             if is_system {
-                survey.system_groups_damaged += u32::from(is_damaged(&host.parts, raft, at as u32));
+                survey.system_groups_damaged += u32::from(is_damaged(&self.inner.parts, raft, at as u32));
                 continue;
             }
-            survey.groups.push(group_summary(&host.rafts, &host.parts.groups, at, &heard));
-            survey.state_bytes.push(states.machine.state_bytes(at as u32));
+            survey.groups.push(group_summary(&self.inner.rafts, &self.inner.parts.groups, at, &heard));
+            survey.state_bytes.push(self.inner.machine.state_bytes(at as u32));
             let voters = raft.membership().voters();
             for (peer, lag) in raft.peer_lags() {
                 *survey.peer_lags.entry(peer).or_default() += lag;
@@ -241,7 +237,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 count_voters(&mut survey.led_voter_sets, voters);
             }
         }
-        survey.next_slot < host.rafts.len()
+        survey.next_slot < self.inner.rafts.len()
     }
 }
 

@@ -7,28 +7,26 @@ use logdrive_wal::{Disk, Health};
 
 use super::diagnosis::{log_held_by, snapshots_failing};
 use super::types::{CoreHealth, CoreStatus, GroupStatus, GroupSummary};
-use crate::activities::machine::clock_steps::{clock_status, count_groups_ahead};
-use crate::activities::peers::pulses::{heard_nodes, hears};
+use crate::activities::proposals::clock_steps::{clock_status, count_groups_ahead};
+use crate::activities::reads::on_disk::group_digest;
+use crate::activities::receiving::transfer::{transfer_counters, transfer_status};
 use crate::activities::snapshots::queries::{snapshot_counters, snapshot_status, unreadable};
-use crate::activities::snapshots::transfer::{transfer_counters, transfer_status};
 use crate::activities::store::damage::damaged_in_store;
-use crate::activities::store::requests::group_digest;
 use crate::api::{CoreSettings, StateMachine, is_system_group};
 use crate::base::counters::Counters;
 use crate::base::digest::GroupDigest;
 use crate::bounded::ResourceUsage;
+use crate::consensus::pulses::{heard_nodes, hears};
 use crate::ids::{CoreId, Slot};
-use crate::owners::dynamic::Dynamic;
+use crate::inner::Inner;
 use crate::owners::groups::Groups;
 use crate::owners::log::Log;
 use crate::owners::log::cache::CHUNK_BYTES;
 use crate::owners::log::space::BACKLOG_FACTOR;
-use crate::owners::machine::clocks::Clocks;
 use crate::owners::peers::Peers;
 use crate::owners::snapshots::Snapshots;
 use crate::parts::Parts;
 use crate::state::Core;
-use crate::states::States;
 use crate::wire::FRAME_BYTES_MAX;
 
 /// A log that refuses a proposal of this size counts as out of space.
@@ -40,23 +38,20 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// The status of the core. Visits all groups.
     #[inline(never)]
     pub fn status(&self) -> CoreStatus {
-        let Core { host, states, .. } = self;
-        let mut status = status_without_roles(&host.parts, states);
-        count_roles(&host.parts, &host.rafts, &host.dynamic, 0..host.rafts.len(), &mut status);
+        let mut status = status_without_roles(&self.inner);
+        count_roles(&self.inner.parts, &self.inner.rafts, 0..self.inner.rafts.len(), &mut status);
         status
     }
 
     /// What holds the core back. Visits all groups.
     #[inline(never)]
     pub fn health(&self) -> CoreHealth {
-        let Core { host, states, .. } = self;
-        let mut health = health_without_groups(&host.parts, &host.rafts, &host.clocks, &states.snapshots);
+        let mut health = health_without_groups(&self.inner.parts, &self.inner.rafts, &self.inner.snapshots);
         count_groups_ahead(
-            &host.parts,
-            &host.rafts,
-            &host.clocks,
-            &states.machine,
-            0..host.rafts.len(),
+            &self.inner.parts,
+            &self.inner.rafts,
+            &self.inner.machine,
+            0..self.inner.rafts.len(),
             &mut health.clock,
         );
         health
@@ -65,27 +60,26 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// One group's state.
     #[inline(never)]
     pub fn group_status(&self, slot: Slot) -> GroupStatus {
-        let Core { host, states, .. } = self;
         let at = slot.0 as usize;
         GroupStatus {
-            id: host.parts.groups.id(slot.0),
-            raft: host.rafts[at].report(),
-            applied: host.parts.groups[slot.0].applied,
-            unreadable: unreadable(&host.parts.groups, &host.parts.log, slot),
-            sessions: states.sessions.open(slot.0) as u32,
+            id: self.inner.parts.groups.id(slot.0),
+            raft: self.inner.rafts[at].report(),
+            applied: self.inner.parts.groups[slot.0].applied,
+            unreadable: unreadable(&self.inner.parts.groups, &self.inner.parts.log, slot),
+            sessions: self.inner.sessions.open(slot.0) as u32,
             snapshot: snapshot_status(
-                &host.rafts,
-                &host.parts.problems,
-                &states.snapshots,
-                host.parts.now,
+                &self.inner.rafts,
+                &self.inner.parts.problems,
+                &self.inner.snapshots,
+                self.inner.parts.now,
                 slot,
             ),
-            transfers: transfer_status(&host.rafts, &states.snapshots, slot),
-            preferred_leader: host.parts.balancer.preferred(slot.0),
-            heard_nanos_ago: heard_nanos_ago(&host.parts.peers, host.parts.now, slot),
-            history: host.rafts[at]
+            transfers: transfer_status(&self.inner.rafts, &self.inner.snapshots, slot),
+            preferred_leader: self.inner.parts.balancer.preferred(slot.0),
+            heard_nanos_ago: heard_nanos_ago(&self.inner.parts.peers, self.inner.parts.now, slot),
+            history: self.inner.rafts[at]
                 .history()
-                .map(|entry| (host.parts.now.since(entry.at).as_nanos() as u64, entry))
+                .map(|entry| (self.inner.parts.now.since(entry.at).as_nanos() as u64, entry))
                 .collect(),
         }
     }
@@ -93,20 +87,26 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// The first range of a group's entries that the log cannot read. Cheap.
     #[doc(hidden)]
     pub fn unreadable(&self, slot: Slot) -> Option<(LogIndex, LogIndex)> {
-        unreadable(&self.host.parts.groups, &self.host.parts.log, slot)
+        unreadable(&self.inner.parts.groups, &self.inner.parts.log, slot)
     }
 
     /// The digest of a group's state. Blocks the core for a time proportional to the state's size.
     /// A machine on disk needs [`Core::request_digest`] instead.
     #[inline(never)]
     pub fn group_digest(&self, slot: Slot) -> GroupDigest {
-        group_digest(&self.host.parts.groups, &self.states.machine, &self.states.sessions, slot)
+        group_digest(&self.inner.parts.groups, &self.inner.machine, &self.inner.sessions, slot)
     }
 
     /// Adds the groups that this core leads to `led`. Also adds those that have `member`, or are about to, to `with_member`.
     pub fn led_groups(&self, member: NodeId, led: &mut Vec<GroupId>, with_member: &mut Vec<GroupId>) {
-        for (id, group) in
-            self.host.parts.groups.ids().iter().zip(&self.host.rafts).filter(|(_, group)| group.serves())
+        for (id, group) in self
+            .inner
+            .parts
+            .groups
+            .ids()
+            .iter()
+            .zip(self.inner.rafts.iter())
+            .filter(|(_, group)| group.serves())
         {
             led.push(*id);
             if has_member(group, member) {
@@ -117,7 +117,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// The groups that have `member`, as far as this core knows. It learns late about groups that others lead.
     pub fn groups_with_member(&self, member: NodeId) -> impl Iterator<Item = GroupId> {
-        let groups = self.host.parts.groups.ids().iter().zip(&self.host.rafts);
+        let groups = self.inner.parts.groups.ids().iter().zip(self.inner.rafts.iter());
         groups
             .filter(move |(id, group)| {
                 !is_system_group(**id) && group.is_member() && has_member(group, member)
@@ -127,118 +127,118 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// All groups of the core, by slot, added to `list`.
     pub fn group_list(&self, list: &mut Vec<GroupSummary>) {
-        let host = &self.host;
-        let heard = heard_nodes(&host.parts.peers, host.parts.me, host.parts.now);
-        let slots = (0..host.rafts.len())
-            .filter(|&at| !host.parts.groups.is_vacant(at as u32) && !is_system(&host.parts.groups, at));
-        list.extend(slots.map(|at| group_summary(&host.rafts, &host.parts.groups, at, &heard)));
+        let heard = heard_nodes(&self.inner.parts);
+        let slots = (0..self.inner.rafts.len()).filter(|&at| {
+            !self.inner.parts.groups.is_vacant(at as u32) && !is_system(&self.inner.parts.groups, at)
+        });
+        list.extend(slots.map(|at| group_summary(&self.inner.rafts, &self.inner.parts.groups, at, &heard)));
     }
 
     /// Like [`Core::group_list`], but with an item for every slot, whether or not it has a replica.
     #[doc(hidden)]
     pub fn slot_list(&self, list: &mut Vec<GroupSummary>) {
-        let host = &self.host;
-        let heard = heard_nodes(&host.parts.peers, host.parts.me, host.parts.now);
+        let heard = heard_nodes(&self.inner.parts);
         list.extend(
-            (0..host.rafts.len()).map(|at| group_summary(&host.rafts, &host.parts.groups, at, &heard)),
+            (0..self.inner.rafts.len())
+                .map(|at| group_summary(&self.inner.rafts, &self.inner.parts.groups, at, &heard)),
         );
     }
 
     /// The group in each slot. A free slot has group 0.
     #[doc(hidden)]
     pub fn slot_groups(&self) -> &[GroupId] {
-        self.host.parts.groups.ids()
+        self.inner.parts.groups.ids()
     }
 
     /// The number that tells a group's messages from those of another group with the same id or slot.
     #[doc(hidden)]
     pub fn creation_id(&self, slot: Slot) -> u32 {
-        self.host.parts.groups[slot.0].creation_id
+        self.inner.parts.groups[slot.0].creation_id
     }
 
     /// Counters since the core opened.
     pub fn counters(&self) -> Counters {
-        self.host.parts.counters
+        self.inner.parts.counters
     }
 
     /// The group's leader; `NONE` if unknown. Cheap.
     pub fn leader_of(&self, slot: Slot) -> NodeId {
-        self.host.rafts[slot.0 as usize].serving_node()
+        self.inner.rafts[slot.0 as usize].serving_node()
     }
 
     /// Whether any core of `node` was heard recently, healthy or not. If not, a leader on that node may be dead.
     pub fn hears(&self, node: NodeId) -> bool {
-        hears(&self.host.parts.peers, self.host.parts.now, node)
+        hears(&self.inner.parts.peers, self.inner.parts.now, node)
     }
 
     /// Whether the disk of the log or of the store hangs.
     #[doc(hidden)]
     pub fn is_disk_hung(&self) -> bool {
-        self.host.parts.is_disk_hung()
+        self.inner.parts.is_disk_hung()
     }
 
     /// Whether peers keep leaders away from this core, whatever a group prefers.
     #[doc(hidden)]
     pub fn refuses_leaders(&self) -> bool {
-        self.host.parts.sheds_leaders() || self.host.parts.is_unsteady()
+        self.inner.parts.sheds_leaders() || self.inner.parts.is_unsteady()
     }
 
     /// Whether this node leads the group.
     pub fn is_leader(&self, slot: Slot) -> bool {
-        self.host.rafts[slot.0 as usize].is_leader()
+        self.inner.rafts[slot.0 as usize].is_leader()
     }
 
     /// The last index applied on this node.
     pub fn applied(&self, slot: Slot) -> LogIndex {
-        self.host.parts.groups[slot.0].applied
+        self.inner.parts.groups[slot.0].applied
     }
 
     /// The term of an entry; `None` if it is compacted or beyond the end of the log.
     #[doc(hidden)]
     pub fn term_at(&self, slot: Slot, index: LogIndex) -> Option<Term> {
-        self.host.rafts[slot.0 as usize].term_at(index)
+        self.inner.rafts[slot.0 as usize].term_at(index)
     }
 
     /// A group's configuration in force, and its index.
     pub fn membership(&self, slot: Slot) -> (&Membership, LogIndex) {
-        let group = &self.host.rafts[slot.0 as usize];
+        let group = &self.inner.rafts[slot.0 as usize];
         (group.membership(), group.membership_index())
     }
 
     /// A group's newest configuration that is known to be committed, and its index.
     pub fn committed_membership(&self, slot: Slot) -> (&Membership, LogIndex) {
-        let (index, membership) = self.host.rafts[slot.0 as usize].committed_membership();
+        let (index, membership) = self.inner.rafts[slot.0 as usize].committed_membership();
         (membership, index)
     }
 
     /// This node's replica of a group, and the lowest replica number that it may still have.
     #[doc(hidden)]
     pub fn replica(&self, slot: Slot) -> (ReplicaNumber, ReplicaNumber) {
-        let replica = self.host.parts.groups.replica(slot.0);
+        let replica = self.inner.parts.groups.replica(slot.0);
         (replica.number, replica.lowest)
     }
 
     /// This core.
     pub fn id(&self) -> CoreId {
-        self.host.parts.core_id
+        self.inner.parts.core_id
     }
 
     /// Whether the log had no space even for a term, a vote or a leader's no-op. The affected groups are inactive until it has.
     #[doc(hidden)]
     pub fn holds_unwritten(&self) -> bool {
-        self.host.parts.log.has_unwritten()
+        self.inner.parts.log.has_unwritten()
     }
 
     /// The number of entries evicted from the cache, and of failed reads of the log.
     #[doc(hidden)]
     pub fn cache_evictions_and_read_errors(&self) -> (u64, u64) {
-        let usage = self.host.parts.log.usage();
+        let usage = self.inner.parts.log.usage();
         (usage.evictions, usage.read_errors)
     }
 
     /// The usage of every bounded resource. The cost depends only on the number of links.
     pub fn resource_usage(&self) -> [ResourceUsage; 8] {
-        let (parts, settings) = (&self.host.parts, &self.host.parts.settings);
+        let (parts, settings) = (&self.inner.parts, &self.inner.parts.settings);
         let held = |what, held, at_most| ResourceUsage { what, held, at_most };
         let payload = u64::from(settings.wal.payload_bytes_max).max(CHUNK_BYTES as u64);
         let (usage, outbox) = (parts.log.usage(), parts.peers.largest_frame_bytes() as u64);
@@ -269,31 +269,32 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 }
 
 /// The status before [`count_roles`].
-pub(super) fn status_without_roles(parts: &Parts, states: &States) -> CoreStatus {
-    let counters = parts.counters;
-    let (space, stats) = (parts.log.wal().space(), parts.log.wal().stats());
-    let (files, snapshots) = (states.snapshots.store().stats(), snapshot_counters(&states.snapshots));
-    let transfers = transfer_counters(&states.snapshots);
-    let system_groups = parts.groups.sorted().iter().rev().take_while(|(id, _)| is_system_group(*id)).count();
+pub(super) fn status_without_roles(inner: &Inner) -> CoreStatus {
+    let counters = inner.parts.counters;
+    let (space, stats) = (inner.parts.log.wal().space(), inner.parts.log.wal().stats());
+    let (files, snapshots) = (inner.snapshots.store().stats(), snapshot_counters(&inner.snapshots));
+    let transfers = transfer_counters(&inner.snapshots);
+    let system_groups =
+        inner.parts.groups.sorted().iter().rev().take_while(|(id, _)| is_system_group(*id)).count();
     CoreStatus {
-        core: parts.core_id.0,
-        groups: (parts.groups.sorted().len() - system_groups) as u32,
+        core: inner.parts.core_id.0,
+        groups: (inner.parts.groups.sorted().len() - system_groups) as u32,
         applied: counters.applied,
         proposals: counters.proposals,
         reads: counters.reads,
         busy: counters.busy,
         log_used_bytes: space.used_bytes,
         log_budget_bytes: space.budget_bytes,
-        log_out_of_space: is_log_refusing(&parts.log, &parts.settings),
+        log_out_of_space: is_log_refusing(&inner.parts.log, &inner.parts.settings),
         log_writes: stats.writes,
         log_write_bytes: stats.write_bytes,
         log_records: stats.records,
-        cache_bytes: parts.log.usage().cache_bytes,
+        cache_bytes: inner.parts.log.usage().cache_bytes,
         frames_in: counters.frames_in,
         frames_out: counters.frames_out,
-        links_alive: parts.peers.iter().filter(|link| link.in_contact()).count() as u32,
-        draining: parts.eligibility.is_draining(),
-        disk_failing: parts.repairs.is_disk_failing(),
+        links_alive: inner.parts.peers.iter().filter(|link| link.in_contact()).count() as u32,
+        draining: inner.parts.eligibility.is_draining(),
+        disk_failing: inner.parts.repairs.is_disk_failing(),
         snapshots: files.files,
         snapshot_bytes: files.file_bytes,
         snapshots_written: snapshots.written,
@@ -309,12 +310,7 @@ pub(super) fn status_without_roles(parts: &Parts, states: &States) -> CoreStatus
     }
 }
 
-pub(super) fn health_without_groups(
-    parts: &Parts,
-    rafts: &[Group],
-    clocks: &Clocks,
-    snapshots: &Snapshots,
-) -> CoreHealth {
+pub(super) fn health_without_groups(parts: &Parts, rafts: &[Group], snapshots: &Snapshots) -> CoreHealth {
     let counters = &parts.counters;
     let (store_damaged, groups) = damaged_in_store(&parts.groups, &parts.problems);
     CoreHealth {
@@ -333,8 +329,8 @@ pub(super) fn health_without_groups(
         slow: parts.slowness.verdict(),
         stopped: parts.stops.count(),
         stopped_at: parts.stops.failures().take(STOPPED_LISTED_MAX).map(ToString::to_string).collect(),
-        snapshots_failing: snapshots_failing(rafts, &parts.groups, &parts.problems, snapshots, parts.now),
-        clock: clock_status(clocks, parts.now),
+        snapshots_failing: snapshots_failing(parts, rafts, snapshots, parts.now),
+        clock: clock_status(&parts.clocks, parts.now),
     }
 }
 
@@ -344,19 +340,12 @@ fn is_log_refusing(log: &Log, settings: &CoreSettings) -> bool {
 }
 
 /// Adds the roles and lags of some groups to a status.
-pub(super) fn count_roles(
-    parts: &Parts,
-    rafts: &[Group],
-    dynamic: &Dynamic,
-    slots: Range<usize>,
-    status: &mut CoreStatus,
-) {
-    let heard = heard_nodes(&parts.peers, parts.me, parts.now);
+pub(super) fn count_roles(parts: &Parts, rafts: &[Group], slots: Range<usize>, status: &mut CoreStatus) {
+    let heard = heard_nodes(parts);
     for at in slots {
         let (slot, group, hot) = (at as u32, &rafts[at], &parts.groups[at as u32]);
         if !group.is_member() || is_system(&parts.groups, at) {
-            status.damaged +=
-                u32::from(!group.is_member() && has_lost_configuration(rafts, dynamic, &parts.groups, slot));
+            status.damaged += u32::from(!group.is_member() && has_lost_configuration(parts, rafts, slot));
             continue;
         }
         match group.role() {
@@ -383,11 +372,11 @@ pub(super) fn is_damaged(parts: &Parts, group: &Group, slot: u32) -> bool {
 
 /// Whether a replica is no member only because it lost its configuration with its snapshot. A member that was removed before
 /// replicas had numbers has losses and no configuration too, but no old log and no leader.
-fn has_lost_configuration(rafts: &[Group], dynamic: &Dynamic, groups: &Groups, slot: u32) -> bool {
+fn has_lost_configuration(parts: &Parts, rafts: &[Group], slot: u32) -> bool {
     let group = &rafts[slot as usize];
-    let is_hosted = match groups.table().is_dynamic(slot) {
-        true => !groups.is_vacant(slot),
-        false => dynamic.is_log_untouched(slot) || group.leader().is_some(),
+    let is_hosted = match parts.groups.table().is_dynamic(slot) {
+        true => !parts.groups.is_vacant(slot),
+        false => parts.dynamic.is_log_untouched(slot) || group.leader().is_some(),
     };
     is_hosted && group.lost().is_any()
 }

@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use logdrive_shard::{Group, LogIndex, NodeId};
 
-use super::stops::{lift_stop, stop_group};
-use crate::activities::leadership::fitness::maybe_misplaced;
 use crate::api::FROM_CRASHES;
+use crate::consensus::fitness::maybe_misplaced;
+use crate::consensus::stops::{lift_stop, stop_group};
 use crate::owners::machine::crash_marker::{Entries, Suspect};
 use crate::owners::machine::panic_guard::PanicGuard;
 use crate::parts::Parts;

@@ -1,15 +1,12 @@
-//! Applying entries and answering reads, and what follows when the state machine fails or runs short.
+//! Applying entries, in memory or in the jobs of a store. Start reading at `dispatch`.
 
 mod aside;
 pub(crate) mod catch_up;
-pub(crate) mod changes;
+mod complete;
 pub(crate) mod crashes;
-pub(crate) mod dispatch;
-pub(crate) mod errands;
+mod dispatch;
+pub(crate) mod handler;
+mod jobs;
 mod memory;
-pub(crate) mod panics;
 pub(crate) mod progress;
-pub(crate) mod queries;
-mod reads;
-pub(crate) mod shortage;
-pub(crate) mod stops;
+mod shortage;

@@ -4,9 +4,6 @@ use logdrive_shard::{Group, LogIndex};
 
 use crate::activities::snapshots::triggers::count_applied;
 use crate::base::slot::SlotFlags;
-use crate::owners::dynamic::Dynamic;
-use crate::owners::groups::Groups;
-use crate::owners::log::Log;
 use crate::owners::snapshots::Snapshots;
 use crate::parts::Parts;
 use crate::scratch::ApplyRange;
@@ -16,13 +13,7 @@ pub(crate) const ENTRY_COST_BYTES: u64 = 64;
 
 /// Updates a group after a range of its entries was applied.
 #[inline(always)]
-pub(crate) fn end_range(
-    parts: &mut Parts,
-    rafts: &[Group],
-    dynamic: &mut Dynamic,
-    snapshots: &mut Snapshots,
-    range: ApplyRange,
-) {
+pub(super) fn end_range(parts: &mut Parts, rafts: &[Group], snapshots: &mut Snapshots, range: ApplyRange) {
     let ApplyRange { slot, first, last, bytes } = range;
     let commit = rafts[slot as usize].commit();
     assert!(last <= commit.0, "slot {slot}: applied {last}, but the commit index is {commit}");
@@ -31,14 +22,14 @@ pub(crate) fn end_range(
         parts.terms.touch(slot);
     }
     count_applied(parts, rafts, snapshots, slot, first, last, bytes);
-    if let Some(counters) = dynamic.counters(slot) {
+    if let Some(counters) = parts.dynamic.counters(slot) {
         let entries = last - first + 1;
         counters.writes += entries;
         counters.write_bytes += bytes - entries * ENTRY_COST_BYTES;
     }
     parts.requests.on_applied(&mut parts.groups, rafts, slot, LogIndex(last));
     parts.log.on_applied(slot, last);
-    release_cache(rafts, &mut parts.groups, &mut parts.log, slot);
+    release_cache(parts, rafts, slot);
     if parts.groups[slot].flags.has(SlotFlags::HAS_READS) {
         parts.groups.queue_reads(slot);
     }
@@ -46,10 +37,10 @@ pub(crate) fn end_range(
 
 /// Releases cached entries that are applied here and known to every voter.
 #[inline(always)]
-pub(crate) fn release_cache(rafts: &[Group], groups: &mut Groups, log: &mut Log, slot: u32) {
-    let hot = &mut groups[slot];
+pub(crate) fn release_cache(parts: &mut Parts, rafts: &[Group], slot: u32) {
+    let hot = &mut parts.groups[slot];
     if hot.window.first().is_some_and(|first| first <= hot.applied.0) {
         let done = hot.applied.next().min(rafts[slot as usize].needed_from());
-        log.release_cached(hot, done);
+        parts.log.release_cached(hot, done);
     }
 }

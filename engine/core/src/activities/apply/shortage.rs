@@ -2,40 +2,32 @@
 
 use std::time::Duration;
 
-use crate::activities::peers::pulses::pulse_all;
-use crate::activities::snapshots::disk_space::{is_disk_tight, plan_disk};
+use super::handler::ApplyHandler;
+use crate::activities::snapshots::disk_space::is_disk_tight;
 use crate::activities::snapshots::overdraft::abandon_overdrawn;
 use crate::api::{Shortage, StateMachine};
-use crate::base::erased_machine::ErasedMachine;
-use crate::host::Host;
-use crate::owners::apply::Backend;
-use crate::owners::machine::panic_guard::PanicGuard;
-use crate::owners::snapshots::Snapshots;
+use crate::consensus::pulses::pulse_all;
 
 /// The least time between two checks. Measuring the memory in use may read the counters of all threads.
 const CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Finds out what this core is short of, and tells all peers at once when that changes.
-pub(crate) fn watch_shortage(
-    host: &mut Host,
-    machine: &mut ErasedMachine,
-    backend: &Backend,
-    guard: &PanicGuard,
-    snapshots: &mut Snapshots,
-) {
-    if host.parts.now < host.parts.next_shortage_check {
-        return;
-    }
-    host.parts.next_shortage_check = host.parts.now.after(CHECK_INTERVAL);
-    // A machine on disk decides that itself.
-    let lacks_disk = backend.disk.is_none() && plan_disk(&host.parts, &host.rafts, machine, guard, snapshots);
-    let shortage = machine.shortage().or(lacks_disk.then_some(Shortage::Disk));
-    let is_disk_short = shortage == Some(Shortage::Disk) || is_disk_tight(snapshots);
-    host.parts.log.set_disk_short(is_disk_short);
-    if [shortage, host.parts.shortage].contains(&Some(Shortage::Memory)) {
-        abandon_overdrawn(&host.parts, machine, snapshots);
-    }
-    if std::mem::replace(&mut host.parts.shortage, shortage) != shortage {
-        pulse_all(&mut host.parts, &host.promises, &host.clocks);
+impl ApplyHandler<'_> {
+    /// Finds out what this core is short of, and tells all peers at once when that changes.
+    pub(crate) fn watch_shortage(&mut self) {
+        if self.parts.now < self.parts.next_shortage_check {
+            return;
+        }
+        self.parts.next_shortage_check = self.parts.now.after(CHECK_INTERVAL);
+        // A machine on disk decides that itself.
+        let lacks_disk = self.backend.disk.is_none() && self.snapshot_handler().plan_disk();
+        let shortage = self.machine.shortage().or(lacks_disk.then_some(Shortage::Disk));
+        let is_disk_short = shortage == Some(Shortage::Disk) || is_disk_tight(self.snapshots);
+        self.parts.log.set_disk_short(is_disk_short);
+        if [shortage, self.parts.shortage].contains(&Some(Shortage::Memory)) {
+            abandon_overdrawn(self.parts, self.machine, self.snapshots);
+        }
+        if std::mem::replace(&mut self.parts.shortage, shortage) != shortage {
+            pulse_all(self.parts);
+        }
     }
 }

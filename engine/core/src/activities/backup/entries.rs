@@ -3,13 +3,11 @@
 use logdrive_shard::{Group, LogIndex, Term};
 use logdrive_wal::ReadDone;
 
+use super::bases::close_bases;
+use super::handler::BackupHandler;
 use super::survey::find_replica;
-use crate::activities::snapshots::bases::close_bases;
-use crate::activities::snapshots::pins::{advance_pin, pin_log, take_lease};
-use crate::host::Host;
 use crate::ids::PortId;
 use crate::owners::log::record::note_kind;
-use crate::states::States;
 use crate::wire::EntryKind;
 use crate::wire::maintenance::backup::{LOG_BATCH_BYTES, LogEntry, ReadLog, Refusal};
 use crate::wire::maintenance::encode;
@@ -18,69 +16,71 @@ use crate::wire::maintenance::encode;
 const READS_MAX: usize = 16;
 const BATCH_ENTRIES_MAX: u64 = 8192;
 
-/// `None` if the entries are being read, and the answer follows.
-pub(super) fn on_read_log(
-    host: &mut Host,
-    states: &mut States,
-    from: (PortId, u64),
-    read: ReadLog,
-) -> Result<Option<Vec<LogEntry>>, Refusal> {
-    take_lease(host, states, read.backup)?;
-    close_bases(&mut host.parts.requests, &mut states.snapshots, |backup, group| {
-        (backup, group.0) == (read.backup, read.group)
-    });
-    let slot = continuing_slot(host, &read)?;
-    pin_log(&host.parts, &mut states.snapshots, read.backup, slot, LogIndex(read.after));
-    if read.last <= read.after {
-        return Ok(Some(Vec::new()));
+impl BackupHandler<'_> {
+    /// `None` if the entries are being read, and the answer follows.
+    pub(super) fn on_read_log(
+        &mut self,
+        from: (PortId, u64),
+        read: ReadLog,
+    ) -> Result<Option<Vec<LogEntry>>, Refusal> {
+        self.take_lease(read.backup)?;
+        close_bases(&mut self.parts.requests, self.snapshots, |backup, group| {
+            (backup, group.0) == (read.backup, read.group)
+        });
+        let slot = self.continuing_slot(&read)?;
+        self.pin_log(read.backup, slot, LogIndex(read.after));
+        if read.last <= read.after {
+            return Ok(Some(Vec::new()));
+        }
+        let raft = &self.rafts[slot as usize];
+        let (first, last) = (read.after + 1, read.last.min(read.after + BATCH_ENTRIES_MAX));
+        let last = last.min(raft.applicable().0);
+        if last < first {
+            return Err(Refusal::Wait);
+        }
+        let cached = |index| self.parts.log.cached(&self.parts.groups[slot], index);
+        if cached(first).is_some() {
+            let entries = batch(raft, first, (first..=last).map_while(cached));
+            self.advance_pin(read.backup, slot, LogIndex(read.after + entries.len() as u64));
+            return Ok(Some(entries));
+        }
+        if self.backups.reads.len() >= READS_MAX {
+            return Err(Refusal::Wait);
+        }
+        let token = self.feeds.new_id();
+        self.parts.log.read_for_feed(token, slot, first, last, LOG_BATCH_BYTES);
+        self.parts.requests.begin(from.0, 0);
+        self.backups.reads.insert(token, (from, read));
+        Ok(None)
     }
-    let raft = &host.rafts[slot as usize];
-    let (first, last) = (read.after + 1, read.last.min(read.after + BATCH_ENTRIES_MAX));
-    let last = last.min(raft.applicable().0);
-    if last < first {
-        return Err(Refusal::Wait);
-    }
-    let cached = |index| host.parts.log.cached(&host.parts.groups[slot], index);
-    if cached(first).is_some() {
-        let entries = batch(raft, first, (first..=last).map_while(cached));
-        advance_pin(host, states, read.backup, slot, LogIndex(read.after + entries.len() as u64));
-        return Ok(Some(entries));
-    }
-    if states.backups.reads.len() >= READS_MAX {
-        return Err(Refusal::Wait);
-    }
-    let token = states.feeds.new_id();
-    host.parts.log.read_for_feed(token, slot, first, last, LOG_BATCH_BYTES);
-    host.parts.requests.begin(from.0, 0);
-    states.backups.reads.insert(token, (from, read));
-    Ok(None)
-}
 
-/// Answers the request that a read of the disk was for. Gives the read back if it is a change feed's.
-pub(crate) fn on_log_read(host: &mut Host, states: &mut States, done: ReadDone) -> Option<ReadDone> {
-    let Some((from, read)) = states.backups.reads.remove(&done.token) else { return Some(done) };
-    // The group may have been compacted, replaced or removed during the read.
-    let answer = continuing_slot(host, &read).and_then(|slot| {
-        let found = done.result.map_err(|error| Refusal::Failed(format!("cannot read its log: {error}")))?;
-        let raft = &host.rafts[slot as usize];
-        let found = found.iter().take_while(|(header, _)| header.index <= raft.commit().0);
-        let found = found.map(|(header, payload)| (note_kind(header.note), &payload[..]));
-        let entries = batch(raft, read.after + 1, found);
-        advance_pin(host, states, read.backup, slot, LogIndex(read.after + entries.len() as u64));
-        Ok(entries)
-    });
-    host.parts.requests.finish(from, 0, Ok(LogIndex(0)), &encode(&answer));
-    None
-}
+    /// Answers the request that a read of the disk was for. Gives the read back if it is a change feed's.
+    pub(crate) fn on_log_read(&mut self, done: ReadDone) -> Option<ReadDone> {
+        let Some((from, read)) = self.backups.reads.remove(&done.token) else { return Some(done) };
+        // The group may have been compacted, replaced or removed during the read.
+        let answer = self.continuing_slot(&read).and_then(|slot| {
+            let found =
+                done.result.map_err(|error| Refusal::Failed(format!("cannot read its log: {error}")))?;
+            let raft = &self.rafts[slot as usize];
+            let found = found.iter().take_while(|(header, _)| header.index <= raft.commit().0);
+            let found = found.map(|(header, payload)| (note_kind(header.note), &payload[..]));
+            let entries = batch(raft, read.after + 1, found);
+            self.advance_pin(read.backup, slot, LogIndex(read.after + entries.len() as u64));
+            Ok(entries)
+        });
+        self.parts.requests.finish(from, 0, Ok(LogIndex(0)), &encode(&answer));
+        None
+    }
 
-/// The slot whose log has the entry that the coordinator has last. An index alone would not tell two histories apart.
-fn continuing_slot(host: &Host, read: &ReadLog) -> Result<u32, Refusal> {
-    let slot = find_replica(&host.rafts, &host.parts.groups, read.group, &read.origin)?;
-    let raft = &host.rafts[slot as usize];
-    match raft.term_at(LogIndex(read.after)) {
-        Some(term) if term == Term(read.after_term) => Ok(slot),
-        _ if read.after > raft.commit().0 => Err(Refusal::Wait),
-        _ => Err(Refusal::Gone),
+    /// The slot whose log has the entry that the coordinator has last. An index alone would not tell two histories apart.
+    fn continuing_slot(&self, read: &ReadLog) -> Result<u32, Refusal> {
+        let slot = find_replica(self.rafts, &self.parts.groups, read.group, &read.origin)?;
+        let raft = &self.rafts[slot as usize];
+        match raft.term_at(LogIndex(read.after)) {
+            Some(term) if term == Term(read.after_term) => Ok(slot),
+            _ if read.after > raft.commit().0 => Err(Refusal::Wait),
+            _ => Err(Refusal::Gone),
+        }
     }
 }
 

@@ -1,6 +1,9 @@
-//! The procedures that answer a backup's coordinator.
+//! A core's part in a backup. Start reading at `questions`.
 
+pub(crate) mod bases;
 pub(crate) mod cut;
-pub(crate) mod entries;
-pub(crate) mod questions;
+mod entries;
+pub(crate) mod handler;
+pub(crate) mod pins;
+mod questions;
 mod survey;

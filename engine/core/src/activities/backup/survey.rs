@@ -2,18 +2,19 @@
 
 use logdrive_shard::{Group, GroupId, LogIndex, Lost};
 
-use crate::activities::lifecycle::hosting::is_hosted;
 use crate::base::replica::LocalReplica;
 use crate::base::slot::SlotFlags;
-use crate::host::Host;
+use crate::consensus::hosting::is_hosted;
 use crate::owners::backup::Backups;
 use crate::owners::groups::Groups;
 use crate::owners::log::record::{decode_origin, decode_state};
+use crate::parts::Parts;
+use crate::rafts::Rafts;
 use crate::wire::groups::GroupOrigin;
 use crate::wire::maintenance::backup::{Census, Departure, Refusal, Replica};
 
-pub(super) fn survey(host: &Host, backups: &Backups) -> Census {
-    let (groups, table) = (&host.parts.groups, host.parts.groups.table());
+pub(super) fn survey(parts: &Parts, rafts: &Rafts, backups: &Backups) -> Census {
+    let (groups, table) = (&parts.groups, parts.groups.table());
     let vacant = table.dynamic().filter(|(slot, _)| groups.is_vacant(*slot));
     let vacant = vacant.filter_map(|(slot, id)| departure(id, table.origin(slot)?, groups.replica(slot)));
     let buried = table.tombstones().iter().filter_map(|(id, tombstone)| {
@@ -22,31 +23,31 @@ pub(super) fn survey(host: &Host, backups: &Backups) -> Census {
     Census {
         incarnation: backups.incarnation,
         run: backups.run,
-        level: host.parts.level,
-        replicas: replicas(host),
+        level: parts.level,
+        replicas: replicas(parts, rafts),
         departures: vacant.chain(buried).collect(),
     }
 }
 
-pub(super) fn replicas(host: &Host) -> Vec<Replica> {
-    let groups = &host.parts.groups;
+pub(super) fn replicas(parts: &Parts, rafts: &Rafts) -> Vec<Replica> {
+    let groups = &parts.groups;
     let describe = |slot: u32| {
-        let raft = &host.rafts[slot as usize];
+        let raft = &rafts[slot as usize];
         Replica {
             group: groups.id(slot).0,
             origin: encoded(groups.table().origin(slot)),
             term: raft.term().0,
             last: raft.last_index().0,
             commit: raft.commit().0,
-            is_blank: is_blank(host, slot),
+            is_blank: is_blank(parts, rafts, slot),
             is_fit: raft.is_member()
                 && raft.lost() == Lost::default()
                 && !groups[slot].flags.has(SlotFlags::STOPPED)
-                && !host.parts.problems.is_store_damaged(slot),
+                && !parts.problems.is_store_damaged(slot),
             leads: raft.is_leader().then(|| raft.membership().encode()),
         }
     };
-    replica_slots(&host.rafts, groups).map(describe).collect()
+    replica_slots(rafts, groups).map(describe).collect()
 }
 
 /// The slots that have a replica, ascending.
@@ -54,9 +55,11 @@ pub(super) fn replica_slots<'a>(rafts: &'a [Group], groups: &'a Groups) -> impl 
     (0..rafts.len() as u32).filter(|slot| has_replica(rafts, groups, *slot))
 }
 
-pub(super) fn is_blank(host: &Host, slot: u32) -> bool {
-    let raft = &host.rafts[slot as usize];
-    raft.last_index() == LogIndex(0) && raft.lost() == Lost::default() && !host.dynamic.is_log_untouched(slot)
+pub(super) fn is_blank(parts: &Parts, rafts: &Rafts, slot: u32) -> bool {
+    let raft = &rafts[slot as usize];
+    raft.last_index() == LogIndex(0)
+        && raft.lost() == Lost::default()
+        && !parts.dynamic.is_log_untouched(slot)
 }
 
 /// The slot of this core's replica of the group with that id and origin.

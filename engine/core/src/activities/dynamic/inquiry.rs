@@ -6,19 +6,16 @@
 //! A node's answer comes from the core on which the group belongs, and from any other that already has the id. If one of them stays
 //! out of contact, the node is unreachable. Even a core with a stalled disk can say that an id is used, or which core has it.
 
-use logdrive_shard::{Config as ShardConfig, GroupId, Moment, NodeId};
+use logdrive_shard::{GroupId, Moment, NodeId};
 
-use super::identity::id_status;
-use super::schedule::{after_elections, poll_dynamic_soon, poll_interval};
-use super::slots::slot_for;
-use crate::activities::peers::demand::{configured_core, home_on, link_or_ask};
+use super::handler::DynamicHandler;
 use crate::api::{Error, StateMachine};
-use crate::host::Host;
+use crate::consensus::demand::{configured_core, home_on, link_or_ask};
+use crate::consensus::identity::id_status;
+use crate::consensus::schedule::{after_elections, poll_dynamic_soon, poll_interval};
 use crate::ids::CoreId;
 use crate::owners::dynamic::{Dynamic, Inquiry, Question};
-use crate::owners::peers::Peers;
 use crate::parts::Parts;
-use crate::states::States;
 use crate::wire::groups::{GroupMessage, GroupOrigin, IdStatus, RoomAnswer, RoomRequest, Stage};
 
 /// How many election timeouts a question waits for a core that is out of contact.
@@ -58,75 +55,6 @@ impl Findings {
     }
 }
 
-/// Asks `nodes` about the id of a group that has or would have this root, and returns their answers so far. With an origin, those that
-/// have the id free bind it.
-pub(super) fn inquire(
-    host: &mut Host,
-    states: &mut States,
-    (group, root): (GroupId, GroupId),
-    nodes: &[NodeId],
-    bind: Option<&GroupOrigin>,
-) -> Findings {
-    let mut findings = Findings::default();
-    for &node in nodes {
-        let reports = if node == host.parts.me {
-            findings.other_core = host
-                .dynamic
-                .registry
-                .get(group)
-                .filter(|known| known.core != host.parts.core_id)
-                .map(|_| node)
-                .or(findings.other_core);
-            vec![answer_inquiry(host, states, group, bind)]
-        } else {
-            let question = match bind {
-                Some(origin) => (Question::Bind, GroupMessage::Create(origin.clone())),
-                None => (Question::Status, GroupMessage::Query),
-            };
-            ask_node(&mut host.parts, &host.config, &mut host.dynamic, (group, root), node, question)
-        };
-        let used = reports.iter().flatten().find(|status| matches!(status, IdStatus::Used(..)));
-        match used {
-            Some(IdStatus::Used(origin, stage)) => findings.used.push((node, origin.clone(), *stage)),
-            _ if reports.is_empty() => {
-                findings.unreachable.push(node);
-                if is_on_other_core(&host.parts, &host.dynamic, (group, root), node) {
-                    findings.other_core.get_or_insert(node);
-                }
-            }
-            _ if reports.contains(&None) => findings.is_incomplete = true,
-            _ if reports.contains(&Some(IdStatus::Unable)) => findings.unable.push(node),
-            _ => findings.is_incomplete |= bind.is_some(),
-        }
-    }
-    findings
-}
-
-/// Whether a peer has named another core than the root's. On the root's core, the id may belong to the very group in question.
-fn is_on_other_core(
-    parts: &Parts,
-    dynamic: &Dynamic,
-    (group, root): (GroupId, GroupId),
-    node: NodeId,
-) -> bool {
-    let owner = dynamic.inquiries.get(&group).and_then(|inquiry| inquiry.owners.get(&node));
-    owner.zip(parts.peers.demand.cores_of(node)).is_some_and(|(owner, cores)| {
-        *owner != home_on(&parts.groups, &parts.peers, node, root).unwrap_or(configured_core(root, cores))
-    })
-}
-
-pub(super) fn ask_for_room(
-    parts: &mut Parts,
-    config: &ShardConfig,
-    dynamic: &mut Dynamic,
-    group: GroupId,
-    node: NodeId,
-    request: RoomRequest,
-) -> Vec<Option<RoomAnswer>> {
-    let question = (Question::Room, GroupMessage::AskRoom(request));
-    ask_node(parts, config, dynamic, (group, request.root), node, question)
-}
-
 /// A core's answer to a question.
 trait Answer: Sized {
     fn latest(inquiry: &Inquiry, at: usize) -> Option<Self>;
@@ -155,19 +83,116 @@ impl Answer for RoomAnswer {
     }
 }
 
+impl DynamicHandler<'_> {
+    /// Asks `nodes` about the id of a group that has or would have this root, and returns their answers so far. With an origin, those that
+    /// have the id free bind it.
+    pub(super) fn inquire(
+        &mut self,
+        (group, root): (GroupId, GroupId),
+        nodes: &[NodeId],
+        bind: Option<&GroupOrigin>,
+    ) -> Findings {
+        let mut findings = Findings::default();
+        for &node in nodes {
+            let reports = if node == self.parts.me {
+                findings.other_core = self
+                    .parts
+                    .dynamic
+                    .registry
+                    .get(group)
+                    .filter(|known| known.core != self.parts.core_id)
+                    .map(|_| node)
+                    .or(findings.other_core);
+                vec![self.answer_inquiry(group, bind)]
+            } else {
+                let question = match bind {
+                    Some(origin) => (Question::Bind, GroupMessage::Create(origin.clone())),
+                    None => (Question::Status, GroupMessage::Query),
+                };
+                ask_node(self.parts, (group, root), node, question)
+            };
+            let used = reports.iter().flatten().find(|status| matches!(status, IdStatus::Used(..)));
+            match used {
+                Some(IdStatus::Used(origin, stage)) => findings.used.push((node, origin.clone(), *stage)),
+                _ if reports.is_empty() => {
+                    findings.unreachable.push(node);
+                    if is_on_other_core(self.parts, (group, root), node) {
+                        findings.other_core.get_or_insert(node);
+                    }
+                }
+                _ if reports.contains(&None) => findings.is_incomplete = true,
+                _ if reports.contains(&Some(IdStatus::Unable)) => findings.unable.push(node),
+                _ => findings.is_incomplete |= bind.is_some(),
+            }
+        }
+        findings
+    }
+
+    pub(super) fn send_report(&mut self, at: usize, group: GroupId, bind: Option<&GroupOrigin>) {
+        let status = self.answer_inquiry(group, bind);
+        let peers = &mut self.parts.peers;
+        let Some(status) = status.filter(|_| peers[at].has_room()) else { return };
+        if let Some(known) = self.parts.dynamic.registry.get(group)
+            && known.core != self.parts.core_id
+            && peers.demand.cores_of(peers[at].node()).is_some()
+        {
+            peers[at].send_group_message(group, &GroupMessage::Elsewhere(known.core));
+        }
+        peers[at].send_group_message(group, &GroupMessage::Report(status));
+    }
+
+    pub(super) fn on_elsewhere(&mut self, at: usize, group: GroupId, core: CoreId) {
+        let node = self.parts.peers[at].node();
+        if let Some(inquiry) = self.parts.dynamic.inquiries.get_mut(&group)
+            && self.parts.peers.demand.cores_of(node).is_some_and(|cores| core.0 < cores)
+        {
+            inquiry.owners.insert(node, core);
+        }
+    }
+
+    fn answer_inquiry(&mut self, group: GroupId, bind: Option<&GroupOrigin>) -> Option<IdStatus> {
+        match (id_status(self.parts, self.rafts, self.machine, group)?, bind) {
+            (IdStatus::Free, Some(origin)) if origin.parent.is_some() && !self.machine.supports_splits() => {
+                Some(IdStatus::Unable)
+            }
+            (IdStatus::Free, Some(origin)) => {
+                self.lifecycle_handler().slot_for(group, origin, true);
+                id_status(self.parts, self.rafts, self.machine, group)
+            }
+            (status, _) => Some(status),
+        }
+    }
+}
+
+/// Whether a peer has named another core than the root's. On the root's core, the id may belong to the very group in question.
+fn is_on_other_core(parts: &Parts, (group, root): (GroupId, GroupId), node: NodeId) -> bool {
+    let owner = parts.dynamic.inquiries.get(&group).and_then(|inquiry| inquiry.owners.get(&node));
+    owner.zip(parts.peers.demand.cores_of(node)).is_some_and(|(owner, cores)| {
+        *owner != home_on(&parts.groups, &parts.peers, node, root).unwrap_or(configured_core(root, cores))
+    })
+}
+
+pub(super) fn ask_for_room(
+    parts: &mut Parts,
+    group: GroupId,
+    node: NodeId,
+    request: RoomRequest,
+) -> Vec<Option<RoomAnswer>> {
+    let question = (Question::Room, GroupMessage::AskRoom(request));
+    ask_node(parts, (group, request.root), node, question)
+}
+
 /// Asks the cores of a node, and returns their latest answers, with `None` for each that is awaited. An unreachable node has none.
 fn ask_node<A: Answer>(
     parts: &mut Parts,
-    config: &ShardConfig,
-    dynamic: &mut Dynamic,
     (group, root): (GroupId, GroupId),
     node: NodeId,
     (question, message): (Question, GroupMessage),
 ) -> Vec<Option<A>> {
-    let (now, interval, peers) = (parts.now, poll_interval(config), &mut parts.peers);
+    let (now, interval, peers) = (parts.now, poll_interval(&parts.config), &mut parts.peers);
     let (is_on_demand, due) =
-        (peers.demand.cores_of(node).is_some(), after_elections(config, now, LINK_ELECTIONS));
-    let inquiry = dynamic.inquiries.entry(group).or_default();
+        (peers.demand.cores_of(node).is_some(), after_elections(&parts.config, now, LINK_ELECTIONS));
+    let inquiry = parts.dynamic.inquiries.entry(group).or_default();
     inquiry.is_needed = true;
     let mut reports = Vec::new();
     for at in 0..peers.len() {
@@ -231,34 +256,6 @@ pub(super) fn end_inquiries(dynamic: &mut Dynamic) {
     dynamic.inquiries.retain(|_, inquiry| std::mem::take(&mut inquiry.is_needed));
 }
 
-pub(super) fn send_report(
-    host: &mut Host,
-    states: &mut States,
-    at: usize,
-    group: GroupId,
-    bind: Option<&GroupOrigin>,
-) {
-    let status = answer_inquiry(host, states, group, bind);
-    let peers = &mut host.parts.peers;
-    let Some(status) = status.filter(|_| peers[at].has_room()) else { return };
-    if let Some(known) = host.dynamic.registry.get(group)
-        && known.core != host.parts.core_id
-        && peers.demand.cores_of(peers[at].node()).is_some()
-    {
-        peers[at].send_group_message(group, &GroupMessage::Elsewhere(known.core));
-    }
-    peers[at].send_group_message(group, &GroupMessage::Report(status));
-}
-
-pub(super) fn on_elsewhere(dynamic: &mut Dynamic, peers: &Peers, at: usize, group: GroupId, core: CoreId) {
-    let node = peers[at].node();
-    if let Some(inquiry) = dynamic.inquiries.get_mut(&group)
-        && peers.demand.cores_of(node).is_some_and(|cores| core.0 < cores)
-    {
-        inquiry.owners.insert(node, core);
-    }
-}
-
 pub(super) fn on_report(dynamic: &mut Dynamic, now: Moment, at: usize, group: GroupId, status: IdStatus) {
     let Some(inquiry) = dynamic.inquiries.get_mut(&group) else { return };
     if inquiry.reports.insert(at, status.clone()) != Some(status) {
@@ -276,27 +273,6 @@ pub(super) fn on_room_answer(
     let Some(inquiry) = dynamic.inquiries.get_mut(&group) else { return };
     if inquiry.room.insert(at, answer) != Some(answer) {
         poll_dynamic_soon(dynamic, now);
-    }
-}
-
-fn answer_inquiry(
-    host: &mut Host,
-    states: &mut States,
-    group: GroupId,
-    bind: Option<&GroupOrigin>,
-) -> Option<IdStatus> {
-    match (
-        id_status(&host.rafts, &host.dynamic, &host.parts.groups, &host.parts.log, &states.machine, group)?,
-        bind,
-    ) {
-        (IdStatus::Free, Some(origin)) if origin.parent.is_some() && !states.machine.supports_splits() => {
-            Some(IdStatus::Unable)
-        }
-        (IdStatus::Free, Some(origin)) => {
-            slot_for(host, states, group, origin, true);
-            id_status(&host.rafts, &host.dynamic, &host.parts.groups, &host.parts.log, &states.machine, group)
-        }
-        (status, _) => Some(status),
     }
 }
 

@@ -14,150 +14,123 @@
 //!
 //! Each replica of the parent then takes a snapshot, so that a restart need not cut again.
 //!
-//! A **merge** is in `merge.rs`. Both begin new terms (`terms.rs`).
+//! A **merge** is in `merges/steps.rs`. Both begin new terms (`terms.rs`).
 
 use logdrive_shard::{Intent, LogIndex, MemberStep, Membership, MembershipChange, NodeId, Term};
 
-use super::applied::on_move_called_off;
-use super::declare::{admit_intent, declare};
-use super::discard::discard_unborn;
-use super::identity::child_of;
-use super::inquiry::inquire;
-use super::merge::advance_merge;
-use super::refound::advance_refounding;
-use super::room::secure_room;
-use super::slots::slot_for;
-use super::terms::maybe_renew_term;
-use crate::activities::lifecycle::numbers::on_removal_reported;
-use crate::activities::requests::refusals::{refused_change, stopped_error};
+use super::handler::DynamicHandler;
+use crate::activities::install::applied::on_move_called_off;
 use crate::activities::snapshots::queue::resume_snapshot_after_split;
-use crate::activities::store::split::accepts_split;
+use crate::activities::splits::fork::accepts_split;
 use crate::api::Error;
-use crate::base::erased_machine::ErasedMachine;
-use crate::host::Host;
+use crate::consensus::declare::{admit_intent, declare};
+use crate::consensus::discard::discard_unborn;
+use crate::consensus::identity::child_of;
+use crate::consensus::numbers::on_removal_reported;
+use crate::consensus::refusals::{refused_change, stopped_error};
+use crate::consensus::step::end_step;
+use crate::consensus::terms::maybe_renew_term;
 use crate::mutant;
-use crate::owners::apply::Backend;
-use crate::owners::snapshots::Snapshots;
-use crate::states::States;
-use crate::step::end_step;
 use crate::wire::groups::{GroupOrigin, Stage};
 
-pub(super) fn poll_intents(host: &mut Host, states: &mut States) {
-    host.dynamic.intents.retain(|&slot| host.rafts[slot as usize].membership().intent().is_some());
-    for slot in host.dynamic.intents.clone() {
-        resume_snapshot_after_split(&mut states.snapshots, slot);
-        let raft = &host.rafts[slot as usize];
-        if raft.is_being_refounded() {
-            advance_refounding(host, states, slot);
-            continue;
-        }
-        if raft.has_reshaped_in_term() {
-            maybe_renew_term(host, slot, Term(0));
-        }
-        let raft = &host.rafts[slot as usize];
-        let is_merging = raft.membership().intent().and_then(Intent::merge_partner).is_some();
-        if raft.membership_index() > raft.commit()
-            || !(raft.is_leader() || raft.is_being_removed() || is_merging)
-        {
-            continue;
-        }
-        let (index, membership) = (raft.membership_index(), raft.membership().clone());
-        let advanced = match membership.intent() {
-            Some(Intent::Move { voters }) => advance_move(
-                host,
-                &states.machine,
-                &states.backend,
-                &mut states.snapshots,
-                slot,
-                membership.voters(),
-                voters,
-            ),
-            _ if membership.is_removal() => {
-                on_removal_reported(host, slot, (index, membership));
-                Ok(())
+impl DynamicHandler<'_> {
+    pub(super) fn poll_intents(&mut self) {
+        self.parts.dynamic.intents.retain(|&slot| self.rafts[slot as usize].membership().intent().is_some());
+        for slot in self.parts.dynamic.intents.clone() {
+            resume_snapshot_after_split(self.snapshots, slot);
+            let raft = &self.rafts[slot as usize];
+            if raft.is_being_refounded() {
+                self.lifecycle_handler().advance_refounding(slot);
+                continue;
             }
-            Some(intent) if is_merging => advance_merge(host, states, slot, (index, intent.clone())),
-            _ => advance_split(host, states, slot, index, &membership),
-        };
-        if let Err(error) = advanced {
-            tracing::trace!(group = %host.parts.groups.id(slot), %error, "the next step has to wait");
+            if raft.has_reshaped_in_term() {
+                maybe_renew_term(self.parts, self.rafts, slot, Term(0));
+            }
+            let raft = &self.rafts[slot as usize];
+            let is_merging = raft.membership().intent().and_then(Intent::merge_partner).is_some();
+            if raft.membership_index() > raft.commit()
+                || !(raft.is_leader() || raft.is_being_removed() || is_merging)
+            {
+                continue;
+            }
+            let (index, membership) = (raft.membership_index(), raft.membership().clone());
+            let advanced = match membership.intent() {
+                Some(Intent::Move { voters }) => self.advance_move(slot, membership.voters(), voters),
+                _ if membership.is_removal() => {
+                    on_removal_reported(self.parts, self.rafts, slot, (index, membership));
+                    Ok(())
+                }
+                Some(intent) if is_merging => {
+                    self.merge_handler().advance_merge(slot, (index, intent.clone()))
+                }
+                _ => self.advance_split(slot, index, &membership),
+            };
+            if let Err(error) = advanced {
+                tracing::trace!(group = %self.parts.groups.id(slot), %error, "the next step has to wait");
+            }
         }
     }
-}
 
-/// Replaces the voters. The group refuses until the new ones have caught up.
-fn advance_move(
-    host: &mut Host,
-    machine: &ErasedMachine,
-    backend: &Backend,
-    snapshots: &mut Snapshots,
-    slot: u32,
-    from: &[NodeId],
-    to: &[NodeId],
-) -> Result<(), Error> {
-    admit_intent(&host.parts.groups, &host.parts.log, slot)?;
-    let promoted = to.iter().filter(|node| !from.contains(node)).map(|node| MemberStep::Promote(*node));
-    let removed = from.iter().filter(|node| !to.contains(node)).map(|node| MemberStep::Remove(*node));
-    let change = MembershipChange::of(&promoted.chain(removed).collect::<Vec<_>>());
-    let appended = host.step(slot, |group, env| group.change_membership(env, &change));
-    end_step(host, slot);
-    if appended.is_ok() {
-        host.parts.groups.queue_flush(slot);
-        return Ok(());
-    }
-    let added: Vec<NodeId> = to.iter().copied().filter(|node| !from.contains(node)).collect();
-    if let Err(error @ Error::NoRoomForGroup { .. }) =
-        secure_room(host, machine, backend, snapshots, slot, &added, false)
-    {
-        declare(host, slot, None)?;
-        tracing::warn!(group = %host.parts.groups.id(slot), %error, "calling off a move");
-        on_move_called_off(&mut host.dynamic, &host.parts.groups, slot, to, error);
-    }
-    appended.map(drop).map_err(refused_change)
-}
-
-fn advance_split(
-    host: &mut Host,
-    states: &mut States,
-    slot: u32,
-    index: LogIndex,
-    membership: &Membership,
-) -> Result<(), Error> {
-    let Some((child, origin)) = child_of(&host.parts.groups, slot, index, membership) else { return Ok(()) };
-    let is_ours = |other: &GroupOrigin| *other == origin;
-    let findings = inquire(host, states, (child, origin.root(child)), &origin.founders, Some(&origin));
-    let next = if let Some(Intent::Reserve { argument, .. }) = membership.intent() {
-        let is_possible = findings.check(child, is_ours).and(findings.check_able()).is_ok()
-            && stopped_error(&host.parts.stops, slot).is_none();
-        let is_ready =
-            2 * findings.used.len() > origin.founders.len() && host.parts.groups[slot].applied >= index;
-        if is_possible && !is_ready && !mutant::SPLIT_UNRESERVED.on() {
+    /// Replaces the voters. The group refuses until the new ones have caught up.
+    fn advance_move(&mut self, slot: u32, from: &[NodeId], to: &[NodeId]) -> Result<(), Error> {
+        admit_intent(&self.parts.groups, &self.parts.log, slot)?;
+        let promoted = to.iter().filter(|node| !from.contains(node)).map(|node| MemberStep::Promote(*node));
+        let removed = from.iter().filter(|node| !to.contains(node)).map(|node| MemberStep::Remove(*node));
+        let change = MembershipChange::of(&promoted.chain(removed).collect::<Vec<_>>());
+        let appended = self.rafts.step(self.parts, slot, |group, env| group.change_membership(env, &change));
+        end_step(self.parts, self.rafts, slot);
+        if appended.is_ok() {
+            self.parts.groups.queue_flush(slot);
             return Ok(());
         }
-        // The state may have changed since the request.
-        let verdict = if is_possible {
-            accepts_split(&states.machine, &mut states.backend, &states.guard, slot, argument)
-        } else {
-            Some(false)
-        };
-        let Some(proceeds) = verdict else { return Ok(()) };
-        proceeds.then(|| Intent::Split { child, argument: argument.clone(), reserved_at: index })
-    } else if findings.stage(is_ours) >= Some(Stage::Established) || mutant::SPLIT_ENDS_EARLY.on() {
-        None
-    } else {
-        return Ok(());
-    };
-    declare(host, slot, next).map(drop)
-}
+        let added: Vec<NodeId> = to.iter().copied().filter(|node| !from.contains(node)).collect();
+        if let Err(error @ Error::NoRoomForGroup { .. }) = self.secure_room(slot, &added, false) {
+            declare(self.parts, self.rafts, slot, None)?;
+            tracing::warn!(group = %self.parts.groups.id(slot), %error, "calling off a move");
+            on_move_called_off(&mut self.parts.dynamic, &self.parts.groups, slot, to, error);
+        }
+        appended.map(drop).map_err(refused_change)
+    }
 
-/// Leaves a tombstone for each cancelled child whose id is still free here. If only a minority had one, a repeated split could
-/// succeed without them, and they could never hold its child.
-pub(super) fn bury_cancelled(host: &mut Host, states: &mut States) {
-    for (child, origin) in std::mem::take(&mut host.dynamic.cancelled) {
-        if host.dynamic.registry.get(child).is_none()
-            && slot_for(host, states, child, &origin, true).is_some()
-        {
-            discard_unborn(host, child, &origin);
+    fn advance_split(&mut self, slot: u32, index: LogIndex, membership: &Membership) -> Result<(), Error> {
+        let Some((child, origin)) = child_of(&self.parts.groups, slot, index, membership) else {
+            return Ok(());
+        };
+        let is_ours = |other: &GroupOrigin| *other == origin;
+        let findings = self.inquire((child, origin.root(child)), &origin.founders, Some(&origin));
+        let next = if let Some(Intent::Reserve { argument, .. }) = membership.intent() {
+            let is_possible = findings.check(child, is_ours).and(findings.check_able()).is_ok()
+                && stopped_error(&self.parts.stops, slot).is_none();
+            let is_ready =
+                2 * findings.used.len() > origin.founders.len() && self.parts.groups[slot].applied >= index;
+            if is_possible && !is_ready && !mutant::SPLIT_UNRESERVED.on() {
+                return Ok(());
+            }
+            // The state may have changed since the request.
+            let verdict = if is_possible {
+                accepts_split(self.machine, self.backend, self.guard, slot, argument)
+            } else {
+                Some(false)
+            };
+            let Some(proceeds) = verdict else { return Ok(()) };
+            proceeds.then(|| Intent::Split { child, argument: argument.clone(), reserved_at: index })
+        } else if findings.stage(is_ours) >= Some(Stage::Established) || mutant::SPLIT_ENDS_EARLY.on() {
+            None
+        } else {
+            return Ok(());
+        };
+        declare(self.parts, self.rafts, slot, next).map(drop)
+    }
+
+    /// Leaves a tombstone for each cancelled child whose id is still free here. If only a minority had one, a repeated split could
+    /// succeed without them, and they could never hold its child.
+    pub(super) fn bury_cancelled(&mut self) {
+        for (child, origin) in std::mem::take(&mut self.parts.dynamic.cancelled) {
+            if self.parts.dynamic.registry.get(child).is_none()
+                && self.lifecycle_handler().slot_for(child, &origin, true).is_some()
+            {
+                discard_unborn(self.parts, self.rafts, child, &origin);
+            }
         }
     }
 }

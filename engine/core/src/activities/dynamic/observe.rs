@@ -6,7 +6,7 @@ use crate::api::{GroupCounters, GroupEvent, StateMachine};
 use crate::base::erased_machine::ErasedMachine;
 use crate::ids::Slot;
 use crate::owners::dynamic::Dynamic;
-use crate::owners::groups::Groups;
+use crate::parts::Parts;
 
 /// Takes the events since the last call.
 #[inline]
@@ -16,17 +16,16 @@ pub(crate) fn take_group_events(dynamic: &mut Dynamic) -> Vec<GroupEvent> {
 
 /// A group's counters.
 pub(crate) fn group_counters(
+    parts: &mut Parts,
     rafts: &[Group],
-    dynamic: &mut Dynamic,
-    groups: &Groups,
     machine: &ErasedMachine,
     slot: Slot,
 ) -> GroupCounters {
-    dynamic.counters.resize(rafts.len(), GroupCounters::default());
+    parts.dynamic.counters.resize(rafts.len(), GroupCounters::default());
     let raft = &rafts[slot.0 as usize];
-    let mut counters = dynamic.counters[slot.0 as usize];
+    let mut counters = parts.dynamic.counters[slot.0 as usize];
     counters.state_bytes = machine.state_bytes(slot.0);
-    counters.apply_lag = raft.commit().0 - groups[slot.0].applied.0;
+    counters.apply_lag = raft.commit().0 - parts.groups[slot.0].applied.0;
     counters.replication_lag = raft.peer_lags().map(|(_, lag)| lag).max().unwrap_or(0);
     counters
 }

@@ -4,12 +4,12 @@
 //! tell it. So a replica that stays without a leader offers its slot to all other nodes too. Any that has a replica or a tombstone
 //! answers with a committed configuration, and only that can retire it.
 
-use logdrive_shard::{Config as ShardConfig, Group, Moment};
+use logdrive_shard::{Group, Moment};
 
-use super::schedule::after_elections;
-use super::sharing::send_share;
-use crate::activities::peers::pulses::heard_nodes;
-use crate::owners::dynamic::{Dynamic, FIRST_ELECTIONS, Search};
+use crate::consensus::pulses::heard_nodes;
+use crate::consensus::schedule::after_elections;
+use crate::consensus::sharing::send_share;
+use crate::owners::dynamic::{FIRST_ELECTIONS, Search};
 use crate::owners::groups::Groups;
 use crate::owners::peers::Peers;
 use crate::parts::Parts;
@@ -19,45 +19,37 @@ const PAUSE_ELECTIONS_MAX: u32 = 32;
 const OFFERS_MAX: usize = 4096;
 
 /// A link went up or down, which may have left replicas without a leader.
-pub(crate) fn schedule_search(
-    rafts: &[Group],
-    config: &ShardConfig,
-    dynamic: &mut Dynamic,
-    groups: &Groups,
-    now: Moment,
-) {
-    let has_dynamic = rafts.len() > groups.table().configured().len();
-    if has_dynamic && dynamic.search.due == Moment::NEVER {
-        dynamic.search.due = after_elections(config, now, FIRST_ELECTIONS);
-        dynamic.next_poll = dynamic.next_poll.min(dynamic.search.due);
+pub(crate) fn schedule_search(parts: &mut Parts, rafts: &[Group]) {
+    let has_dynamic = rafts.len() > parts.groups.table().configured().len();
+    if has_dynamic && parts.dynamic.search.due == Moment::NEVER {
+        parts.dynamic.search.due = after_elections(&parts.config, parts.now, FIRST_ELECTIONS);
+        parts.dynamic.next_poll = parts.dynamic.next_poll.min(parts.dynamic.search.due);
     }
 }
 
-pub(super) fn search_when_due(
-    parts: &mut Parts,
-    rafts: &[Group],
-    config: &ShardConfig,
-    dynamic: &mut Dynamic,
-) {
-    if parts.now < dynamic.search.due {
+pub(super) fn search_when_due(parts: &mut Parts, rafts: &[Group]) {
+    if parts.now < parts.dynamic.search.due {
         return;
     }
-    let first = dynamic.search.next_slot.max(parts.groups.table().configured().len());
-    let (heard, mut offers) = (heard_nodes(&parts.peers, parts.me, parts.now), 0);
+    let first = parts.dynamic.search.next_slot.max(parts.groups.table().configured().len());
+    let (heard, mut offers) = (heard_nodes(parts), 0);
     for (at, raft) in rafts.iter().enumerate().skip(first) {
         if offers >= OFFERS_MAX {
-            (dynamic.search.next_slot, dynamic.search.due) = (at, after_elections(config, parts.now, 1));
+            (parts.dynamic.search.next_slot, parts.dynamic.search.due) =
+                (at, after_elections(&parts.config, parts.now, 1));
             return;
         }
         if raft.is_member() && !heard.contains(&raft.leader()) {
-            dynamic.search.has_found = true;
+            parts.dynamic.search.has_found = true;
             offers += offer_to_strangers(rafts, &parts.groups, &mut parts.peers, at as u32);
         }
     }
-    let Search { pause_elections, has_found, .. } = std::mem::replace(&mut dynamic.search, Search::NONE);
+    let Search { pause_elections, has_found, .. } =
+        std::mem::replace(&mut parts.dynamic.search, Search::NONE);
     if has_found {
-        dynamic.search.pause_elections = PAUSE_ELECTIONS_MAX.min(2 * pause_elections);
-        dynamic.search.due = after_elections(config, parts.now, dynamic.search.pause_elections);
+        parts.dynamic.search.pause_elections = PAUSE_ELECTIONS_MAX.min(2 * pause_elections);
+        parts.dynamic.search.due =
+            after_elections(&parts.config, parts.now, parts.dynamic.search.pause_elections);
     }
 }
 

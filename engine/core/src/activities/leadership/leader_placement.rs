@@ -7,31 +7,120 @@ use std::time::Duration;
 
 use logdrive_shard::{Group, Moment, NodeId};
 
-use super::fitness::{chosen_leader, is_misplaced, is_stuck, queue_all_leaders, seeks_successor};
-use crate::activities::peers::pulses::pulse_all;
-use crate::activities::requests::propose::flush_waiting;
+use super::handler::LeadershipHandler;
 use crate::activities::snapshots::retention::resuming_nodes;
-use crate::host::Host;
+use crate::consensus::fitness::{chosen_leader, is_misplaced, is_stuck, queue_all_leaders, seeks_successor};
+use crate::consensus::pulses::pulse_all;
+use crate::consensus::step::end_step;
 use crate::ids::Slot;
 use crate::mutant;
 use crate::owners::leadership::balancer::{Balancer, DECLINED_MAX, DECLINED_URGENT};
 use crate::owners::leadership::elections::ElectionCause;
 use crate::owners::leadership::eligibility::CAUGHT_UP_AFTER;
-use crate::owners::log::promise::Promises;
-use crate::owners::machine::clocks::Clocks;
 use crate::owners::peers::Peers;
 use crate::owners::peers::link::Link;
 use crate::parts::Parts;
-use crate::scratch::Scratch;
-use crate::states::States;
-use crate::step::end_step;
 
-pub(crate) fn on_campaign(host: &mut Host, slot: Slot) {
-    let slot = slot.0;
-    if (slot as usize) < host.rafts.len() {
-        host.parts.elections.set_cause(slot, ElectionCause::Operator);
-        host.step(slot, |group, env| group.campaign(env));
-        end_step(host, slot);
+impl LeadershipHandler<'_> {
+    pub(crate) fn on_campaign(&mut self, slot: Slot) {
+        let slot = slot.0;
+        if (slot as usize) < self.rafts.len() {
+            self.parts.elections.set_cause(slot, ElectionCause::Operator);
+            self.rafts.step(self.parts, slot, |group, env| group.campaign(env));
+            end_step(self.parts, self.rafts, slot);
+        }
+    }
+
+    pub(crate) fn on_drain(&mut self, draining: bool) {
+        if !self.parts.eligibility.set_draining(draining) {
+            return;
+        }
+        // Tell the peers at once, so that none of them transfers a leader to a draining node.
+        pulse_all(self.parts);
+        if draining {
+            queue_all_leaders(self.parts, self.rafts);
+        }
+    }
+
+    pub(crate) fn on_hand_over(&mut self) {
+        self.parts.eligibility.begin_hand_over();
+        queue_all_leaders(self.parts, self.rafts);
+    }
+
+    pub(crate) fn balance_when_due(&mut self) {
+        if self.parts.now < self.parts.balancer.next_round() {
+            return;
+        }
+        let snapshots = &*self.snapshots;
+        let snapshot_receivers = snapshots
+            .snapshot_receivers()
+            .chain(resuming_nodes(self.rafts, snapshots, self.parts.now))
+            .collect();
+        let urgent = self.parts.sheds_leaders();
+        for _ in 0..self.parts.balancer.begin_round(self.parts.now, self.rafts, snapshot_receivers, urgent) {
+            let Some(slot) = self.parts.balancer.begin_check(urgent) else { break };
+            let is_misplaced = is_misplaced(self.parts, self.rafts, slot);
+            if is_misplaced && let Some(to) = self.choose_successor(slot) {
+                self.proposal_handler().flush_waiting(slot);
+                self.start_move(slot, to);
+            }
+            self.parts.balancer.end_check(&mut self.parts.groups, slot, is_misplaced);
+        }
+        self.parts.balancer.end_round(self.parts.now);
+    }
+
+    /// The preferred node or, if this node must give up the group, any node that could take over at once.
+    fn choose_successor(&self, slot: u32) -> Option<NodeId> {
+        let group = &self.rafts[slot as usize];
+        if group.transferring().is_some() {
+            return None;
+        }
+        let parts = &*self.parts;
+        let must_go = parts.sheds_leaders()
+            || parts.repairs.is_damaged(slot)
+            || is_stuck(&parts.groups, &parts.problems, slot);
+        let successor = must_go.then(|| self.urgent_successor(slot)).flatten();
+        if seeks_successor(parts, self.rafts, slot) {
+            successor.or_else(|| self.successor_of_stopped(slot))
+        } else if !must_go && (parts.settings.balance_leaders || chosen_leader(group).is_some()) {
+            ready_preferred_leader(parts, self.rafts, slot)
+        } else {
+            successor
+        }
+    }
+
+    fn urgent_successor(&self, slot: u32) -> Option<NodeId> {
+        let (parts, group) = (&*self.parts, &self.rafts[slot as usize]);
+        let has_declined = |node: NodeId| parts.balancer.has_declined(parts.now, slot, node, DECLINED_URGENT);
+        let is_wanted = parts.peers.iter().any(Link::takes_leaders);
+        let best = is_wanted.then(|| best_successor(parts, self.rafts, Slot(slot), has_declined)).flatten();
+        // If the group would otherwise stand still, a successor that is full, draining or has declined is better than none.
+        if best.is_some() || !(parts.eligibility.is_handing_over() || group.holds_up_followers()) {
+            return best;
+        }
+        let able = group.membership().members().filter(|node| group.peer_caught_up(*node));
+        able.min_by_key(|node| has_declined(*node))
+    }
+
+    /// A stopped leader serves nothing. So a voter that is full or draining will do if there is no other: it still serves reads. One that has
+    /// declined is asked again, because it may resume without a word.
+    fn successor_of_stopped(&self, slot: u32) -> Option<NodeId> {
+        let (parts, group) = (&*self.parts, &self.rafts[slot as usize]);
+        let able = group.membership().members().filter(|node| {
+            is_ready(&parts.peers, &parts.balancer, parts.now, slot, *node, self.parts.config.election_base)
+                && group.peer_caught_up(*node)
+                && !parts.balancer.has_declined(parts.now, slot, *node, DECLINED_URGENT)
+        });
+        able.min_by_key(|node| !parts.peers.takes_leadership(slot, *node))
+    }
+
+    fn start_move(&mut self, slot: u32, to: NodeId) {
+        let begun =
+            self.rafts.step(self.parts, slot, |group, env| group.transfer_leadership(env, to)).is_ok();
+        end_step(self.parts, self.rafts, slot);
+        if begun {
+            self.parts.balancer.on_transfer_begun(slot, to);
+        }
     }
 }
 
@@ -53,103 +142,6 @@ fn best_successor(
     }
     let peers = group.report().peers;
     peers.iter().filter(|peer| able(peer.node)).max_by_key(|peer| peer.matched).map(|peer| peer.node)
-}
-
-pub(crate) fn on_drain(
-    parts: &mut Parts,
-    rafts: &[Group],
-    promises: &Promises,
-    clocks: &Clocks,
-    draining: bool,
-) {
-    if !parts.eligibility.set_draining(draining) {
-        return;
-    }
-    // Tell the peers at once, so that none of them transfers a leader to a draining node.
-    pulse_all(parts, promises, clocks);
-    if draining {
-        queue_all_leaders(rafts, &mut parts.groups, &mut parts.balancer, parts.now);
-    }
-}
-
-pub(crate) fn on_hand_over(parts: &mut Parts, rafts: &[Group]) {
-    parts.eligibility.begin_hand_over();
-    queue_all_leaders(rafts, &mut parts.groups, &mut parts.balancer, parts.now);
-}
-
-pub(crate) fn balance_when_due(host: &mut Host, states: &mut States, scratch: &mut Scratch) {
-    if host.parts.now < host.parts.balancer.next_round() {
-        return;
-    }
-    let snapshots = &states.snapshots;
-    let snapshot_receivers = snapshots
-        .snapshot_receivers()
-        .chain(resuming_nodes(&host.rafts, snapshots, host.parts.now))
-        .collect();
-    let urgent = host.parts.sheds_leaders();
-    for _ in 0..host.parts.balancer.begin_round(host.parts.now, &host.rafts, snapshot_receivers, urgent) {
-        let Some(slot) = host.parts.balancer.begin_check(urgent) else { break };
-        let is_misplaced = is_misplaced(&host.parts, &host.rafts, slot);
-        if is_misplaced && let Some(to) = choose_successor(host, slot) {
-            flush_waiting(host, states, scratch, slot);
-            begin_transfer(host, slot, to);
-        }
-        host.parts.balancer.end_check(&mut host.parts.groups, slot, is_misplaced);
-    }
-    host.parts.balancer.end_round(host.parts.now);
-}
-
-/// The preferred node or, if this node must give up the group, any node that could take over at once.
-fn choose_successor(host: &Host, slot: u32) -> Option<NodeId> {
-    let group = &host.rafts[slot as usize];
-    if group.transferring().is_some() {
-        return None;
-    }
-    let parts = &host.parts;
-    let must_go = parts.sheds_leaders()
-        || parts.repairs.is_damaged(slot)
-        || is_stuck(&parts.groups, &parts.problems, slot);
-    let successor = must_go.then(|| urgent_successor(host, slot)).flatten();
-    if seeks_successor(parts, &host.rafts, slot) {
-        successor.or_else(|| successor_of_stopped(host, slot))
-    } else if !must_go && (parts.settings.balance_leaders || chosen_leader(group).is_some()) {
-        ready_preferred_leader(parts, &host.rafts, slot)
-    } else {
-        successor
-    }
-}
-
-fn urgent_successor(host: &Host, slot: u32) -> Option<NodeId> {
-    let (parts, group) = (&host.parts, &host.rafts[slot as usize]);
-    let has_declined = |node: NodeId| parts.balancer.has_declined(parts.now, slot, node, DECLINED_URGENT);
-    let is_wanted = parts.peers.iter().any(Link::takes_leaders);
-    let best = is_wanted.then(|| best_successor(parts, &host.rafts, Slot(slot), has_declined)).flatten();
-    // If the group would otherwise stand still, a successor that is full, draining or has declined is better than none.
-    if best.is_some() || !(parts.eligibility.is_handing_over() || group.holds_up_followers()) {
-        return best;
-    }
-    let able = group.membership().members().filter(|node| group.peer_caught_up(*node));
-    able.min_by_key(|node| has_declined(*node))
-}
-
-/// A stopped leader serves nothing. So a voter that is full or draining will do if there is no other: it still serves reads. One that has
-/// declined is asked again, because it may resume without a word.
-fn successor_of_stopped(host: &Host, slot: u32) -> Option<NodeId> {
-    let (parts, group) = (&host.parts, &host.rafts[slot as usize]);
-    let able = group.membership().members().filter(|node| {
-        is_ready(&parts.peers, &parts.balancer, parts.now, slot, *node, host.config.election_base)
-            && group.peer_caught_up(*node)
-            && !parts.balancer.has_declined(parts.now, slot, *node, DECLINED_URGENT)
-    });
-    able.min_by_key(|node| !parts.peers.takes_leadership(slot, *node))
-}
-
-fn begin_transfer(host: &mut Host, slot: u32, to: NodeId) {
-    let begun = host.step(slot, |group, env| group.transfer_leadership(env, to)).is_ok();
-    end_step(host, slot);
-    if begun {
-        host.parts.balancer.on_transfer_begun(slot, to);
-    }
 }
 
 /// Whether a node has been in contact for `connected_for` and has caught up. Until then it is busy, and a node that has just

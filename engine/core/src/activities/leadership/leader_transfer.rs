@@ -2,45 +2,53 @@
 
 use logdrive_shard::{LogIndex, NodeId, Refused};
 
-use crate::activities::requests::refusals::refuse;
 use crate::api::{Busy, Error};
 use crate::base::errors::busy;
-use crate::host::Host;
+use crate::consensus::refusals::refuse;
+use crate::consensus::step::end_step;
 use crate::ids::{PortId, Slot};
 use crate::owners::requests::Requests;
-use crate::step::end_step;
+use crate::parts::Parts;
+use crate::rafts::Rafts;
 
-pub(crate) fn on_transfer(host: &mut Host, port: PortId, token: u64, slot: Slot, to: NodeId) {
-    if !host.parts.requests.is_open(port) {
+pub(crate) fn on_transfer(
+    parts: &mut Parts,
+    rafts: &mut Rafts,
+    port: PortId,
+    token: u64,
+    slot: Slot,
+    to: NodeId,
+) {
+    if !parts.requests.is_open(port) {
         return;
     }
-    match begin_transfer(host, port, token, slot, to) {
+    match begin_transfer(parts, rafts, port, token, slot, to) {
         Ok(None) => {}
-        Ok(Some(leader)) => answer_node(&mut host.parts.requests, port, token, leader),
-        Err(error) => refuse(&mut host.parts.requests, &mut host.parts.counters, port, token, error),
+        Ok(Some(leader)) => answer_node(&mut parts.requests, port, token, leader),
+        Err(error) => refuse(&mut parts.requests, &mut parts.counters, port, token, error),
     }
 }
 
-pub(crate) fn on_cancel_transfer(host: &mut Host, port: PortId, token: u64, slot: Slot) {
-    if !host.parts.requests.is_open(port) {
+pub(crate) fn on_cancel_transfer(parts: &mut Parts, rafts: &mut Rafts, port: PortId, token: u64, slot: Slot) {
+    if !parts.requests.is_open(port) {
         return;
     }
-    match cancel_transfer(host, slot) {
-        Ok(to) => answer_node(&mut host.parts.requests, port, token, to),
-        Err(error) => refuse(&mut host.parts.requests, &mut host.parts.counters, port, token, error),
+    match cancel_transfer(parts, rafts, slot) {
+        Ok(to) => answer_node(&mut parts.requests, port, token, to),
+        Err(error) => refuse(&mut parts.requests, &mut parts.counters, port, token, error),
     }
 }
 
 /// Cancels the transfer in progress. Returns its target, or `NONE` if there was none.
-fn cancel_transfer(host: &mut Host, slot: Slot) -> Result<NodeId, Error> {
+fn cancel_transfer(parts: &mut Parts, rafts: &mut Rafts, slot: Slot) -> Result<NodeId, Error> {
     let at = slot.0;
-    let group = host.rafts.get(at as usize).ok_or(Error::NoSuchGroup)?;
+    let group = rafts.get(at as usize).ok_or(Error::NoSuchGroup)?;
     if !group.serves() {
         return Err(Error::NotLeader { leader: group.leader() });
     }
     let Some(to) = group.transferring() else { return Ok(NodeId::NONE) };
-    host.step(at, |group, env| group.cancel_transfer(env));
-    end_step(host, at);
+    rafts.step(parts, at, |group, env| group.cancel_transfer(env));
+    end_step(parts, rafts, at);
     Ok(to)
 }
 
@@ -50,29 +58,30 @@ fn answer_node(requests: &mut Requests, port: PortId, token: u64, node: NodeId) 
 
 /// Begins a transfer, or joins one in progress to the same node. Returns `Some` if that node already leads.
 fn begin_transfer(
-    host: &mut Host,
+    parts: &mut Parts,
+    rafts: &mut Rafts,
     port: PortId,
     token: u64,
     slot: Slot,
     to: NodeId,
 ) -> Result<Option<NodeId>, Error> {
     let at = slot.0;
-    let group = host.rafts.get(at as usize).ok_or(Error::NoSuchGroup)?;
+    let group = rafts.get(at as usize).ok_or(Error::NoSuchGroup)?;
     if to.is_some() && group.leader() == to {
         return Ok(Some(to));
     }
     if group.is_renewing() {
         return Err(busy(Busy::ChangePending));
     }
-    host.parts.requests.admit_transfer()?;
-    let begun = host.step(at, |group, env| match to.is_some() {
+    parts.requests.admit_transfer()?;
+    let begun = rafts.step(parts, at, |group, env| match to.is_some() {
         true => group.transfer_leadership(env, to).map(|()| to),
         false => group.transfer_to_best(env),
     });
     if let Ok(to) = begun {
-        host.parts.requests.add_transfer(at, (port, token), to);
+        parts.requests.add_transfer(at, (port, token), to);
     }
-    end_step(host, at);
+    end_step(parts, rafts, at);
     begun.map(|_| None).map_err(refused_transfer)
 }
 

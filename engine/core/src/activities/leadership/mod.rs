@@ -1,7 +1,7 @@
-//! Moving leaders: by request, to their preferred nodes, and away from a node that cannot lead.
+//! Moving leaders, and telling a program about its leadership.
 
-pub(crate) mod fitness;
-pub(crate) mod leader_placement;
+pub(crate) mod handler;
+mod leader_placement;
 pub(crate) mod leader_transfer;
 pub(crate) mod pledges;
 pub(crate) mod slowness;

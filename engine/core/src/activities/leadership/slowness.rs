@@ -1,13 +1,13 @@
 //! Shedding the leaders of a core that is much slower than its peers, and taking them back.
 
-use super::fitness::shed_leaders;
-use crate::activities::peers::pulses::pulse_all;
-use crate::host::Host;
+use crate::consensus::fitness::shed_leaders;
+use crate::consensus::pulses::pulse_all;
 use crate::owners::leadership::slowness::Witness;
+use crate::parts::Parts;
+use crate::rafts::Rafts;
 
 /// Call after each round of pulses.
-pub(crate) fn review_speed(host: &mut Host) {
-    let Host { parts, rafts, promises, clocks, .. } = host;
+pub(crate) fn review_speed(parts: &mut Parts, rafts: &mut Rafts) {
     let Some(period) = parts.slowness.on_round(parts.now, parts.peers.lateness(parts.now)) else { return };
     parts.slowness.witnesses.clear();
     for at in 0..parts.peers.len() {
@@ -28,9 +28,9 @@ pub(crate) fn review_speed(host: &mut Host) {
     let core = parts.core_id.0;
     if let Some(slow) = parts.slowness.verdict() {
         tracing::warn!(core, "this core is much slower than its peers, and gives them its leaders: {slow}");
-        shed_leaders(parts, rafts, promises, clocks);
+        shed_leaders(parts, rafts);
     } else {
         tracing::info!(core, "this core keeps up with its peers again: leaders may come back");
-        pulse_all(parts, promises, clocks);
+        pulse_all(parts);
     }
 }

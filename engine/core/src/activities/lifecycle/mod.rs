@@ -1,9 +1,10 @@
-//! The life of a replica: how it starts, is announced, changes members and retires.
+//! Starting, refounding and retiring the replicas of this core.
 
-pub(crate) mod announce;
-pub(crate) mod hosting;
-pub(crate) mod membership_change;
-pub(crate) mod numbers;
-pub(crate) mod replicas;
-pub(crate) mod retire;
-pub(crate) mod start;
+pub(crate) mod copies;
+pub(crate) mod damage;
+pub(crate) mod handler;
+pub(crate) mod refound;
+mod replicas;
+mod retire;
+pub(crate) mod slots;
+mod start;

@@ -14,93 +14,92 @@
 
 use logdrive_shard::{HardState, LogEnd, LogIndex, Lost, Membership, ReplicaNumber, Term, TermReport};
 
-use super::announce::{announce, send_members};
-use super::numbers::on_removal_reported;
-use super::retire::reset_group;
-use crate::activities::dynamic::identity::is_outdated_removal;
-use crate::activities::dynamic::sharing::share_with;
+use super::handler::LifecycleHandler;
 use crate::base::replica::LocalReplica;
 use crate::base::slot::SlotFlags;
-use crate::host::Host;
+use crate::consensus::announce::{announce, send_members};
+use crate::consensus::identity::is_outdated_removal;
+use crate::consensus::numbers::on_removal_reported;
+use crate::consensus::sharing::share_with;
+use crate::consensus::step::end_step;
 use crate::owners::log::awaiting_durable::LocalNotice;
-use crate::states::States;
-use crate::step::end_step;
 
-/// Handles a committed configuration that a peer sent.
-pub(crate) fn on_members_heard(
-    host: &mut Host,
-    states: &mut States,
-    at: usize,
-    slot: u32,
-    (wanted, term): (ReplicaNumber, Term),
-    committed: (LogIndex, Membership),
-) {
-    if is_outdated_removal(&host.rafts, slot, &committed) {
-        return;
-    }
-    let me = host.parts.me;
-    let retired_by = &host.parts.groups.replica(slot).retired_by;
-    if retired_by.as_ref().is_some_and(|newer| committed.0 < newer.0) {
-        // The sender still considers this node a member.
-        send_members(&mut host.parts, &host.rafts, at, slot, ReplicaNumber::NONE);
-    }
-    if term > Term(0) && !host.parts.peers[at].number(slot).is_some() {
-        on_removed_node_term(host, at, slot, term, &committed.1);
-    }
-    // A recovery may have continued from a replica that an earlier configuration had removed.
-    let (number, own) =
-        (host.parts.groups.replica(slot).number, host.rafts[slot as usize].committed_membership());
-    let is_revived = host.rafts[slot as usize].is_being_refounded()
-        || (committed.0 < own.0 && own.1.number_of(me) == number && !committed.1.is_removal());
-    if committed.1.retires(me, number) && !is_revived {
-        on_removal_reported(host, slot, committed);
-    } else if committed.0 > host.rafts[slot as usize].membership_index() {
-        for node in committed.1.members().filter(|&node| node != me) {
-            share_with(&host.parts.groups, &mut host.parts.peers, slot, node);
-            host.step(slot, |group, env| group.on_member_heard(env, node));
-            end_step(host, slot);
+impl LifecycleHandler<'_> {
+    /// Handles a committed configuration that a peer sent.
+    pub(crate) fn on_members_heard(
+        &mut self,
+        at: usize,
+        slot: u32,
+        (wanted, term): (ReplicaNumber, Term),
+        committed: (LogIndex, Membership),
+    ) {
+        if is_outdated_removal(self.rafts, slot, &committed) {
+            return;
+        }
+        let me = self.parts.me;
+        let retired_by = &self.parts.groups.replica(slot).retired_by;
+        if retired_by.as_ref().is_some_and(|newer| committed.0 < newer.0) {
+            // The sender still considers this node a member.
+            send_members(self.parts, self.rafts, at, slot, ReplicaNumber::NONE);
+        }
+        if term > Term(0) && !self.parts.peers[at].number(slot).is_some() {
+            self.on_removed_node_term(at, slot, term, &committed.1);
+        }
+        // A recovery may have continued from a replica that an earlier configuration had removed.
+        let (number, own) =
+            (self.parts.groups.replica(slot).number, self.rafts[slot as usize].committed_membership());
+        let is_revived = self.rafts[slot as usize].is_being_refounded()
+            || (committed.0 < own.0 && own.1.number_of(me) == number && !committed.1.is_removal());
+        if committed.1.retires(me, number) && !is_revived {
+            on_removal_reported(self.parts, self.rafts, slot, committed);
+        } else if committed.0 > self.rafts[slot as usize].membership_index() {
+            for node in committed.1.members().filter(|&node| node != me) {
+                share_with(&self.parts.groups, &mut self.parts.peers, slot, node);
+                self.rafts.step(self.parts, slot, |group, env| group.on_member_heard(env, node));
+                end_step(self.parts, self.rafts, slot);
+            }
+        }
+        let replica = self.parts.groups.replica(slot);
+        if wanted.is_some() && !replica.number.is_some() && wanted >= replica.lowest {
+            self.create_replica(slot, wanted);
         }
     }
-    let replica = host.parts.groups.replica(slot);
-    if wanted.is_some() && !replica.number.is_some() && wanted >= replica.lowest {
-        create_replica(host, states, slot, wanted);
-    }
-}
 
-/// Passes the last term of a retired replica to a member in doubt, as if that replica had reported it.
-fn on_removed_node_term(host: &mut Host, at: usize, slot: u32, term: Term, membership: &Membership) {
-    let node = host.parts.peers[at].node();
-    let voters = membership.members().filter(|&node| membership.is_voter(node)).collect();
-    let report = TermReport { term, voters };
-    if host.rafts[slot as usize].lost().state {
-        host.step(slot, |group, env| {
-            group.on_member_heard(env, node);
-            group.on_term_report(env, node, &report);
-        });
-        end_step(host, slot);
+    /// Passes the last term of a retired replica to a member in doubt, as if that replica had reported it.
+    fn on_removed_node_term(&mut self, at: usize, slot: u32, term: Term, membership: &Membership) {
+        let node = self.parts.peers[at].node();
+        let voters = membership.members().filter(|&node| membership.is_voter(node)).collect();
+        let report = TermReport { term, voters };
+        if self.rafts[slot as usize].lost().state {
+            self.rafts.step(self.parts, slot, |group, env| {
+                group.on_member_heard(env, node);
+                group.on_term_report(env, node, &report);
+            });
+            end_step(self.parts, self.rafts, slot);
+        }
     }
-}
 
-/// Creates an empty replica with this number.
-pub(crate) fn create_replica(host: &mut Host, states: &mut States, slot: u32, number: ReplicaNumber) {
-    let at = slot as usize;
-    if number == ReplicaNumber::FIRST && !host.parts.groups.table().is_dynamic(slot) {
-        // The configuration predates replica numbers. Whatever this node remembers from an earlier membership stays valid.
-        host.parts.groups.set_replica(slot, LocalReplica::FIRST);
-        return announce(&mut host.parts, &host.rafts, &host.dynamic, slot);
-    }
-    let state = host.rafts[at].hard_state();
-    // A node that lost its hard state may have been this replica before, and may have acknowledged any of its entries.
-    let unknown = Some(LogEnd { term: state.term, index: LogIndex(u64::MAX) });
-    let lost = match state.lost.state {
-        true => Lost { log: state.lost.log.max(unknown), state: true },
-        false => Lost::NOTHING,
-    };
-    let state = HardState { commit: LogIndex(0), lost, ..state };
-    let replica = LocalReplica { number, lowest: number, retired_by: None };
-    if reset_group(host, states, slot, state, replica) {
-        host.parts.groups[slot].flags.set(SlotFlags::CREATING);
-        host.parts.log.notify_when_durable(slot, LocalNotice::ReplicaCreated);
-        tracing::debug!(group = %host.parts.groups.id(slot), number = number.0, "creating a replica of the group on this node");
+    /// Creates an empty replica with this number.
+    pub(super) fn create_replica(&mut self, slot: u32, number: ReplicaNumber) {
+        let at = slot as usize;
+        if number == ReplicaNumber::FIRST && !self.parts.groups.table().is_dynamic(slot) {
+            // The configuration predates replica numbers. Whatever this node remembers from an earlier membership stays valid.
+            self.parts.groups.set_replica(slot, LocalReplica::FIRST);
+            return announce(self.parts, self.rafts, slot);
+        }
+        let state = self.rafts[at].hard_state();
+        // A node that lost its hard state may have been this replica before, and may have acknowledged any of its entries.
+        let unknown = Some(LogEnd { term: state.term, index: LogIndex(u64::MAX) });
+        let lost = match state.lost.state {
+            true => Lost { log: state.lost.log.max(unknown), state: true },
+            false => Lost::NOTHING,
+        };
+        let state = HardState { commit: LogIndex(0), lost, ..state };
+        let replica = LocalReplica { number, lowest: number, retired_by: None };
+        if self.reset_group(slot, state, replica) {
+            self.parts.groups[slot].flags.set(SlotFlags::CREATING);
+            self.parts.log.notify_when_durable(slot, LocalNotice::ReplicaCreated);
+            tracing::debug!(group = %self.parts.groups.id(slot), number = number.0, "creating a replica of the group on this node");
+        }
     }
 }

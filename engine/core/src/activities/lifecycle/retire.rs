@@ -22,22 +22,18 @@ use logdrive_shard::{
     Group, HardState, LogEnd, LogIndex, LogState, Lost, Membership, NodeId, ReplicaNumber, Setup,
 };
 
-use super::announce::announce;
-use super::hosting::maybe_retire;
-use super::numbers::enable_replica_numbers;
-use crate::activities::dynamic::schedule::{last_stored_index, on_log_discarded, on_replica_changed};
+use super::handler::LifecycleHandler;
 use crate::activities::snapshots::cancel::forget_snapshots;
-use crate::activities::store::loans::forget_on_disk;
 use crate::api::StateMachine;
 use crate::base::replica::{LEVEL_WITH_REPLICAS, LocalReplica};
 use crate::base::slot::SlotFlags;
-use crate::host::Host;
+use crate::consensus::announce::announce;
+use crate::consensus::hosting::maybe_retire;
+use crate::consensus::numbers::enable_replica_numbers;
+use crate::consensus::schedule::{last_stored_index, on_log_discarded, on_replica_changed};
+use crate::consensus::step::update_routes;
 use crate::mutant;
 use crate::owners::groups::Groups;
-use crate::owners::lifecycle::retirements::Retirements;
-use crate::parts::Parts;
-use crate::states::States;
-use crate::step::update_routes;
 
 /// The most retirements in one turn. Each writes a record and sends a message on every link.
 const RETIRED_PER_TURN: usize = 64;
@@ -46,65 +42,165 @@ const RETIRED_PER_TURN: usize = 64;
 const BUSY: [SlotFlags; 4] =
     [SlotFlags::UNWRITTEN, SlotFlags::READING_TO_SEND, SlotFlags::HAS_READS, SlotFlags::CREATING];
 
-pub(crate) fn retire_when_due(host: &mut Host, states: &mut States) {
-    let mut postponed = Vec::new();
-    for _ in 0..RETIRED_PER_TURN {
-        let Some(slot) = host.retirements.pop_due(&mut host.parts.groups, host.parts.now) else { break };
-        if is_removal_final(
-            &host.rafts,
-            &host.retirements,
-            &host.parts.groups,
-            host.parts.me,
-            host.parts.level,
-            slot,
-        ) {
-            // The leader may have given them an index that it will never replicate to this member.
-            host.parts.requests.fail_all_reads(&mut host.parts.groups, slot);
+impl LifecycleHandler<'_> {
+    pub(crate) fn retire_when_due(&mut self) {
+        let mut postponed = Vec::new();
+        for _ in 0..RETIRED_PER_TURN {
+            let Some(slot) = self.parts.retirements.pop_due(&mut self.parts.groups, self.parts.now) else {
+                break;
+            };
+            if self.is_removal_final(slot) {
+                // The leader may have given them an index that it will never replicate to this member.
+                self.parts.requests.fail_all_reads(&mut self.parts.groups, slot);
+            }
+            let is_done = self.is_retirable(slot) && self.retire(slot);
+            if !is_done && self.parts.retirements.reported_removal(slot).is_some() {
+                postponed.push(slot);
+            } else if !is_done {
+                // Check again later, unless this node is a member again.
+                maybe_retire(self.parts, self.rafts, slot);
+            }
         }
-        let is_done =
-            is_retirable(&host.parts, &host.rafts, &host.retirements, slot) && retire(host, states, slot);
-        if !is_done && host.retirements.reported_removal(slot).is_some() {
-            postponed.push(slot);
-        } else if !is_done {
-            // Check again later, unless this node is a member again.
-            maybe_retire(
-                &host.rafts,
-                &host.config,
-                &mut host.retirements,
-                &mut host.parts.groups,
-                host.parts.now,
-                slot,
-            );
+        for slot in postponed {
+            let at = self.parts.now.after(self.parts.config.heartbeat_interval);
+            self.parts.retirements.postpone(&mut self.parts.groups, at, slot);
         }
     }
-    for slot in postponed {
-        let at = host.parts.now.after(host.config.heartbeat_interval);
-        host.retirements.postpone(&mut host.parts.groups, at, slot);
-    }
-}
 
-/// Whether the removal is final.
-fn is_removal_final(
-    rafts: &[Group],
-    retirements: &Retirements,
-    groups: &Groups,
-    me: NodeId,
-    level: u16,
-    slot: u32,
-) -> bool {
-    let group = &rafts[slot as usize];
-    if group.is_leader() {
-        return false;
+    /// Whether the removal is final.
+    fn is_removal_final(&self, slot: u32) -> bool {
+        let group = &self.rafts[slot as usize];
+        if group.is_leader() {
+            return false;
+        }
+        if self.parts.retirements.reported_removal(slot).is_some()
+            || retired_by(self.rafts, &self.parts.groups, self.parts.me, slot).is_some()
+        {
+            return true;
+        }
+        // With replica numbers, a configuration that does not name this replica may predate its addition.
+        !group.membership().is_empty()
+            && !group.is_member()
+            && self.parts.level < LEVEL_WITH_REPLICAS
+            && group.membership_is_settled()
+            && group.membership_index() <= group.commit()
     }
-    if retirements.reported_removal(slot).is_some() || retired_by(rafts, groups, me, slot).is_some() {
-        return true;
+
+    /// Whether the removal is final, and the group has no work in progress.
+    fn is_retirable(&self, slot: u32) -> bool {
+        let (group, hot) = (&self.rafts[slot as usize], &self.parts.groups[slot]);
+        // A numbered replica may retire while in doubt: the next replica inherits the doubt.
+        let is_retired = self.parts.retirements.reported_removal(slot).is_some()
+            || retired_by(self.rafts, &self.parts.groups, self.parts.me, slot).is_some();
+        let has_applied = (hot.applied == group.applicable() || hot.flags.has(SlotFlags::STOPPED))
+            && !hot.flags.has(SlotFlags::APPLY)
+            && !hot.flags.has(SlotFlags::READING_TO_APPLY);
+        // No peer may be left to repair the entries, and they would pin the log for ever.
+        let cannot_apply = is_retired && self.parts.repairs.is_damaged(slot);
+        self.is_removal_final(slot)
+            && (is_retired || !group.hard_state().lost.state)
+            && group.durable() == group.last_index()
+            && (has_applied || cannot_apply)
+            && BUSY.iter().all(|flag| !hot.flags.has(*flag))
     }
-    // With replica numbers, a configuration that does not name this replica may predate its addition.
-    !group.membership().is_empty()
-        && !group.is_member()
-        && level < LEVEL_WITH_REPLICAS
-        && group.membership_is_settled()
-        && group.membership_index() <= group.commit()
+
+    /// Discards the group. Returns false if the log has no room for that now.
+    fn retire(&mut self, slot: u32) -> bool {
+        let at = slot as usize;
+        let retired_by = retired_by(self.rafts, &self.parts.groups, self.parts.me, slot)
+            .map(|(index, membership)| (index, membership.clone()));
+        let retired_by = self.parts.retirements.reported_removal(slot).cloned().or(retired_by);
+        let (state, replica) = match retired_by {
+            _ if mutant::RETIRED_FORGETS_VOTE.on() => (HardState::default(), LocalReplica::FIRST),
+            None => (state_without_log(self.rafts, at), self.parts.groups.replica(slot).clone()),
+            Some(committed) => {
+                let lowest = match mutant::TOMBSTONE_FORGOTTEN.on() {
+                    true => ReplicaNumber::FIRST,
+                    false => committed.1.lowest_number(self.parts.me),
+                };
+                let state = self.rafts[at].hard_state();
+                let lost = Lost { log: None, state: state.lost.state };
+                let state = HardState { commit: LogIndex(0), lost, ..state };
+                let number = ReplicaNumber::NONE;
+                (state, LocalReplica { number, lowest, retired_by: Some(Box::new(committed)) })
+            }
+        };
+        if !self.reset_group(slot, state, replica) {
+            return false;
+        }
+        self.parts.retirements.on_retired(slot);
+        self.parts.counters.retired += 1;
+        let group = self.parts.groups.id(slot);
+        tracing::info!(%group, "this node is no longer a member of the group; discarding its log and state");
+        announce(self.parts, self.rafts, slot);
+        true
+    }
+
+    /// Discards the log and state of a replica that stays a member. Returns false if it has work in progress, or the log has no room.
+    pub(super) fn empty_replica(&mut self, slot: u32) -> bool {
+        let (group, flags) = (&self.rafts[slot as usize], self.parts.groups[slot].flags);
+        let is_idle = !group.serves()
+            && group.durable() == group.last_index()
+            && BUSY
+                .iter()
+                .chain(&[SlotFlags::APPLY, SlotFlags::READING_TO_APPLY])
+                .all(|flag| !flags.has(*flag));
+        let (state, replica) =
+            (state_without_log(self.rafts, slot as usize), self.parts.groups.replica(slot).clone());
+        let is_emptied = is_idle && self.reset_group(slot, state, replica);
+        if is_emptied {
+            announce(self.parts, self.rafts, slot);
+        }
+        is_emptied
+    }
+
+    /// Resets the group to an empty `replica`. Returns false if the log has no room for that now.
+    pub(super) fn reset_group(&mut self, slot: u32, state: HardState, replica: LocalReplica) -> bool {
+        let at = slot as usize;
+        let last = last_stored_index(self.rafts, &self.parts.dynamic, slot);
+        if !self.parts.log.begin_generation(&mut self.parts.groups, slot, last, state, &replica) {
+            return false;
+        }
+        on_log_discarded(&mut self.parts.dynamic, slot);
+        self.parts.groups[slot].applied = LogIndex(0);
+        self.parts.balancer.clear_preferred(slot);
+        self.parts.requests.abandon_transfers(slot);
+        self.parts.requests.abort_proposals_from(&mut self.parts.groups[slot], LogIndex(1));
+        self.guard.resume(&mut self.parts.stops, &mut self.parts.groups, slot);
+        self.machine.forget(slot);
+        self.sessions.forget(slot);
+        forget_snapshots(self.parts, self.machine, self.snapshots, slot);
+        self.store_handler().forget_on_disk(slot);
+        // A new replica has promised nothing, so it can vote when its leader hands over at the end of a move. Its predecessor's
+        // promises ended with the committed removal: no leader that counts on them still has a lease. A node that has just started,
+        // or has lost its state, may have been this replica before.
+        let is_new = replica.number.is_some()
+            && !state.lost.state
+            && !self.parts.promises.may_be_bound(self.parts.now);
+        let setup = Setup {
+            me: self.parts.me,
+            memberships: &[],
+            hard_state: state,
+            log: &LogState { first: LogIndex(1), ..LogState::default() },
+            applied: LogIndex(0),
+            fresh: is_new,
+            preferred_leader: NodeId::NONE,
+            priorities: &self.parts.settings.priorities,
+        };
+        let number = replica.number;
+        self.parts.groups.set_replica(slot, replica);
+        let mut group =
+            Group::of_replica(self.parts.now, &self.parts.config, &mut self.rafts.random, &setup, number);
+        group.begin_epoch_after(self.rafts[at].epoch());
+        self.rafts.put(self.parts, slot, group);
+        self.parts.groups.queue_leader_change(slot);
+        enable_replica_numbers(self.parts, self.rafts, slot);
+        update_routes(self.parts, self.rafts, slot);
+        if self.parts.level >= LEVEL_WITH_REPLICAS {
+            on_replica_changed(self.parts, slot);
+        }
+        true
+    }
 }
 
 /// The committed configuration that retires this replica, if it is in the local log.
@@ -124,71 +220,6 @@ fn retired_by<'a>(
     })
 }
 
-/// Whether the removal is final, and the group has no work in progress.
-fn is_retirable(parts: &Parts, rafts: &[Group], retirements: &Retirements, slot: u32) -> bool {
-    let (group, hot) = (&rafts[slot as usize], &parts.groups[slot]);
-    // A numbered replica may retire while in doubt: the next replica inherits the doubt.
-    let is_retired = retirements.reported_removal(slot).is_some()
-        || retired_by(rafts, &parts.groups, parts.me, slot).is_some();
-    let has_applied = (hot.applied == group.applicable() || hot.flags.has(SlotFlags::STOPPED))
-        && !hot.flags.has(SlotFlags::APPLY)
-        && !hot.flags.has(SlotFlags::READING_TO_APPLY);
-    // No peer may be left to repair the entries, and they would pin the log for ever.
-    let cannot_apply = is_retired && parts.repairs.is_damaged(slot);
-    is_removal_final(rafts, retirements, &parts.groups, parts.me, parts.level, slot)
-        && (is_retired || !group.hard_state().lost.state)
-        && group.durable() == group.last_index()
-        && (has_applied || cannot_apply)
-        && BUSY.iter().all(|flag| !hot.flags.has(*flag))
-}
-
-/// Discards the group. Returns false if the log has no room for that now.
-fn retire(host: &mut Host, states: &mut States, slot: u32) -> bool {
-    let at = slot as usize;
-    let retired_by = retired_by(&host.rafts, &host.parts.groups, host.parts.me, slot)
-        .map(|(index, membership)| (index, membership.clone()));
-    let retired_by = host.retirements.reported_removal(slot).cloned().or(retired_by);
-    let (state, replica) = match retired_by {
-        _ if mutant::RETIRED_FORGETS_VOTE.on() => (HardState::default(), LocalReplica::FIRST),
-        None => (state_without_log(&host.rafts, at), host.parts.groups.replica(slot).clone()),
-        Some(committed) => {
-            let lowest = match mutant::TOMBSTONE_FORGOTTEN.on() {
-                true => ReplicaNumber::FIRST,
-                false => committed.1.lowest_number(host.parts.me),
-            };
-            let state = host.rafts[at].hard_state();
-            let lost = Lost { log: None, state: state.lost.state };
-            let state = HardState { commit: LogIndex(0), lost, ..state };
-            let number = ReplicaNumber::NONE;
-            (state, LocalReplica { number, lowest, retired_by: Some(Box::new(committed)) })
-        }
-    };
-    if !reset_group(host, states, slot, state, replica) {
-        return false;
-    }
-    host.retirements.on_retired(slot);
-    host.parts.counters.retired += 1;
-    let group = host.parts.groups.id(slot);
-    tracing::info!(%group, "this node is no longer a member of the group; discarding its log and state");
-    announce(&mut host.parts, &host.rafts, &host.dynamic, slot);
-    true
-}
-
-/// Discards the log and state of a replica that stays a member. Returns false if it has work in progress, or the log has no room.
-pub(crate) fn empty_replica(host: &mut Host, states: &mut States, slot: u32) -> bool {
-    let (group, flags) = (&host.rafts[slot as usize], host.parts.groups[slot].flags);
-    let is_idle = !group.serves()
-        && group.durable() == group.last_index()
-        && BUSY.iter().chain(&[SlotFlags::APPLY, SlotFlags::READING_TO_APPLY]).all(|flag| !flags.has(*flag));
-    let (state, replica) =
-        (state_without_log(&host.rafts, slot as usize), host.parts.groups.replica(slot).clone());
-    let is_emptied = is_idle && reset_group(host, states, slot, state, replica);
-    if is_emptied {
-        announce(&mut host.parts, &host.rafts, &host.dynamic, slot);
-    }
-    is_emptied
-}
-
 /// The hard state to keep when the log is discarded: term, vote, and the log's end as a floor.
 fn state_without_log(rafts: &[Group], at: usize) -> HardState {
     let group = &rafts[at];
@@ -199,69 +230,4 @@ fn state_without_log(rafts: &[Group], at: usize) -> HardState {
         false => state.lost.log.max(Some(end)),
     };
     HardState { commit: LogIndex(0), lost: Lost { log: floor, ..state.lost }, ..state }
-}
-
-/// Resets the group to an empty `replica`. Returns false if the log has no room for that now.
-pub(super) fn reset_group(
-    host: &mut Host,
-    states: &mut States,
-    slot: u32,
-    state: HardState,
-    replica: LocalReplica,
-) -> bool {
-    let at = slot as usize;
-    let last = last_stored_index(&host.rafts, &host.dynamic, slot);
-    if !host.parts.log.begin_generation(&mut host.parts.groups, slot, last, state, &replica) {
-        return false;
-    }
-    on_log_discarded(&mut host.dynamic, slot);
-    host.parts.groups[slot].applied = LogIndex(0);
-    host.parts.balancer.clear_preferred(slot);
-    host.parts.requests.abandon_transfers(slot);
-    host.parts.requests.abort_proposals_from(&mut host.parts.groups[slot], LogIndex(1));
-    states.guard.resume(&mut host.parts.stops, &mut host.parts.groups, slot);
-    states.machine.forget(slot);
-    states.sessions.forget(slot);
-    forget_snapshots(&mut host.parts, &mut states.machine, &mut states.snapshots, slot);
-    forget_on_disk(
-        &mut host.parts,
-        &host.rafts,
-        &mut states.machine,
-        &mut states.backend,
-        &mut states.snapshots,
-        slot,
-    );
-    // A new replica has promised nothing, so it can vote when its leader hands over at the end of a move. Its predecessor's
-    // promises ended with the committed removal: no leader that counts on them still has a lease. A node that has just started,
-    // or has lost its state, may have been this replica before.
-    let is_new = replica.number.is_some() && !state.lost.state && !host.promises.may_be_bound(host.parts.now);
-    let setup = Setup {
-        me: host.parts.me,
-        memberships: &[],
-        hard_state: state,
-        log: &LogState { first: LogIndex(1), ..LogState::default() },
-        applied: LogIndex(0),
-        fresh: is_new,
-        preferred_leader: NodeId::NONE,
-        priorities: &host.parts.settings.priorities,
-    };
-    let number = replica.number;
-    host.parts.groups.set_replica(slot, replica);
-    let mut group = Group::of_replica(host.parts.now, &host.config, &mut host.random, &setup, number);
-    group.begin_epoch_after(host.rafts[at].epoch());
-    host.put_group(slot, group);
-    host.parts.groups.queue_leader_change(slot);
-    enable_replica_numbers(host, slot);
-    update_routes(host, slot);
-    if host.parts.level >= LEVEL_WITH_REPLICAS {
-        on_replica_changed(
-            &host.config,
-            &mut host.dynamic,
-            &host.parts.groups,
-            &host.parts.log,
-            host.parts.now,
-            slot,
-        );
-    }
-    true
 }

@@ -1,160 +1,124 @@
 //! Starting a group from what recovery has found.
 
-use logdrive_shard::{Config as ShardConfig, Group, LogEnd, LogIndex, Setup, Start, StartError, Term};
+use logdrive_shard::{Group, LogEnd, LogIndex, Setup, Start, StartError, Term};
 
-use super::hosting::{maybe_retire, note_numbers};
-use crate::activities::dynamic::damage::write_losses;
-use crate::activities::dynamic::schedule::{keep_log_untouched, note_intent, note_vacancy};
-use crate::activities::leadership::fitness::update_preferred_leader;
-use crate::activities::snapshots::lifecycle::init_snapshots;
+use super::damage::write_losses;
+use super::handler::LifecycleHandler;
 use crate::api::StateMachine;
-use crate::base::erased_machine::ErasedMachine;
 use crate::base::errors::OpenError;
 use crate::base::replica::LocalReplica;
-use crate::host::Host;
-use crate::owners::groups::Groups;
-use crate::owners::machine::sessions::Sessions;
+use crate::consensus::fitness::update_preferred_leader;
+use crate::consensus::hosting::{maybe_retire, note_numbers};
+use crate::consensus::schedule::{keep_log_untouched, note_intent, note_vacancy};
 use crate::owners::recovery::group::RecoveredGroup;
-use crate::states::States;
 
-/// `earlier`: the settings under which earlier runs made their promises.
-pub(crate) fn start_group(
-    host: &mut Host,
-    states: &mut States,
-    slot: u32,
-    mut replayed: RecoveredGroup,
-    earlier: &ShardConfig,
-) -> Result<(), OpenError> {
-    let at = slot as usize;
-    let (last, saved, group) = (replayed.log_last(), replayed.saved_term(), host.parts.groups.id(slot).0);
-    let (start, is_damaged) = match replayed.start() {
-        Ok(start) => (start, false),
-        Err(error)
-            if !states.backend.restarts_from_snapshots() && !matches!(error, StartError::Gap { .. }) =>
-        {
-            let why = format!(
-                "group {group} has another history in the store ({error}): restore the right store, or empty it"
-            );
-            return Err(OpenError::Store { why });
+impl LifecycleHandler<'_> {
+    /// `earlier`: the settings under which earlier runs made their promises.
+    pub(crate) fn start_group(
+        &mut self,
+        slot: u32,
+        mut replayed: RecoveredGroup,
+        earlier: &logdrive_shard::Config,
+    ) -> Result<(), OpenError> {
+        let at = slot as usize;
+        let (last, saved, group) = (replayed.log_last(), replayed.saved_term(), self.parts.groups.id(slot).0);
+        let (start, is_damaged) = match replayed.start() {
+            Ok(start) => (start, false),
+            Err(error)
+                if !self.backend.restarts_from_snapshots() && !matches!(error, StartError::Gap { .. }) =>
+            {
+                let why = format!(
+                    "group {group} has another history in the store ({error}): restore the right store, or empty it"
+                );
+                return Err(OpenError::Store { why });
+            }
+            Err(error) => (self.start_damaged(slot, &mut replayed, &error), true),
+        };
+        let is_dynamic = self.parts.groups.table().is_dynamic(slot);
+
+        let mut hard_state = start.hard_state;
+        tracing::debug!(group, ?start, log_last = ?last, "opens");
+        let applied =
+            if start.log_is_void { start.applied } else { LogIndex(replayed.applied).max(start.applied) };
+        hard_state.commit = hard_state.commit.max(applied);
+        let replica = replayed.replica(self.parts.me, &start.memberships);
+        let is_blank = start.memberships.is_empty() && start.log.last == LogIndex(0);
+        let was_reset = self.parts.log.generation(slot).life > 0 && !is_dynamic;
+        if is_blank && was_reset && replica == LocalReplica::FIRST {
+            hard_state.lost.log = hard_state.lost.log.or(Some(floor_after_legacy_removal(hard_state.term)));
         }
-        Err(error) => (
-            start_damaged(
-                &host.parts.groups,
-                &mut states.machine,
-                &mut states.sessions,
-                slot,
-                &mut replayed,
-                &error,
-            ),
-            true,
-        ),
-    };
-    let is_dynamic = host.parts.groups.table().is_dynamic(slot);
-
-    let mut hard_state = start.hard_state;
-    tracing::debug!(group, ?start, log_last = ?last, "opens");
-    let applied =
-        if start.log_is_void { start.applied } else { LogIndex(replayed.applied).max(start.applied) };
-    hard_state.commit = hard_state.commit.max(applied);
-    let replica = replayed.replica(host.parts.me, &start.memberships);
-    let is_blank = start.memberships.is_empty() && start.log.last == LogIndex(0);
-    let was_reset = host.parts.log.generation(slot).life > 0 && !is_dynamic;
-    if is_blank && was_reset && replica == LocalReplica::FIRST {
-        hard_state.lost.log = hard_state.lost.log.or(Some(floor_after_legacy_removal(hard_state.term)));
-    }
-    host.parts.groups[slot].applied = applied;
-    let setup = Setup {
-        fresh: replayed.fresh,
-        preferred_leader: host.parts.balancer.preferred(slot),
-        priorities: &host.parts.settings.priorities,
-        applied,
-        hard_state,
-        ..start.setup(host.parts.me)
-    };
-    let number = replica.number;
-    host.parts.groups.set_replica(slot, replica);
-    let group_state = Group::of_replica(host.parts.now, earlier, &mut host.random, &setup, number);
-    host.parts.groups.arm(slot, group_state.next_deadline());
-    host.put_group(slot, group_state);
-    if is_dynamic {
-        host.rafts[at].distrust_damaged_configuration();
-    }
-    if is_damaged {
-        keep_log_untouched(&mut host.dynamic, slot, last);
-    } else if start.log_is_void {
-        host.parts
-            .log
-            .restart_after(&mut host.parts.groups, slot, start.applied, last, hard_state)
-            .map_err(|error| OpenError::NoRoom { group, error })?;
-    } else {
-        host.parts
-            .log
-            .skip_lost_tail(slot, start.log.last)
-            .map_err(|error| OpenError::NoRoom { group, error })?;
-    }
-    host.parts.repairs.has_started_with_losses |=
-        is_damaged || (hard_state.lost.is_any() && host.rafts[at].is_member());
-    if hard_state.lost.is_any() && !is_damaged {
-        write_losses(&host.rafts, &mut host.parts.groups, &mut host.parts.log, slot, hard_state);
-    } else if hard_state.term > saved && !is_damaged {
-        // A snapshot becomes durable before its term does. The log must have that term before the member sends anything in it.
-        host.parts.log.write_state(&mut host.parts.groups, slot, hard_state);
-    }
-    init_snapshots(
-        host,
-        &states.backend,
-        &mut states.snapshots,
-        slot,
-        &start,
-        replayed.founding(),
-        replayed.log_bytes,
-    );
-    update_preferred_leader(&mut host.parts, &mut host.rafts, slot);
-    note_numbers(&mut host.parts, &host.rafts, &host.dynamic, slot);
-    maybe_retire(
-        &host.rafts,
-        &host.config,
-        &mut host.retirements,
-        &mut host.parts.groups,
-        host.parts.now,
-        slot,
-    );
-    note_intent(&host.rafts, &mut host.dynamic, host.parts.now, slot);
-    note_vacancy(&host.config, &mut host.dynamic, &host.parts.groups, &host.parts.log, host.parts.now, slot);
-    if !start.log_is_void {
-        // Cache the entries that are not known to be committed: they will be needed first.
-        for (n, entry) in replayed.tail.into_iter().enumerate() {
-            let index = applied.plus(1 + n as u64);
-            host.parts.log.cache_entry(&mut host.parts.groups, slot, index, entry.kind, &entry.payload);
+        self.parts.groups[slot].applied = applied;
+        let setup = Setup {
+            fresh: replayed.fresh,
+            preferred_leader: self.parts.balancer.preferred(slot),
+            priorities: &self.parts.settings.priorities,
+            applied,
+            hard_state,
+            ..start.setup(self.parts.me)
+        };
+        let number = replica.number;
+        self.parts.groups.set_replica(slot, replica);
+        let group_state = Group::of_replica(self.parts.now, earlier, &mut self.rafts.random, &setup, number);
+        self.parts.groups.arm(slot, group_state.next_deadline());
+        self.rafts.put(self.parts, slot, group_state);
+        if is_dynamic {
+            self.rafts[at].distrust_damaged_configuration();
         }
+        if is_damaged {
+            keep_log_untouched(&mut self.parts.dynamic, slot, last);
+        } else if start.log_is_void {
+            self.parts
+                .log
+                .restart_after(&mut self.parts.groups, slot, start.applied, last, hard_state)
+                .map_err(|error| OpenError::NoRoom { group, error })?;
+        } else {
+            self.parts
+                .log
+                .skip_lost_tail(slot, start.log.last)
+                .map_err(|error| OpenError::NoRoom { group, error })?;
+        }
+        self.parts.repairs.has_started_with_losses |=
+            is_damaged || (hard_state.lost.is_any() && self.rafts[at].is_member());
+        if hard_state.lost.is_any() && !is_damaged {
+            write_losses(self.parts, self.rafts, slot, hard_state);
+        } else if hard_state.term > saved && !is_damaged {
+            // A snapshot becomes durable before its term does. The log must have that term before the member sends anything in it.
+            self.parts.log.write_state(&mut self.parts.groups, slot, hard_state);
+        }
+        self.install_handler().init_snapshots(slot, &start, replayed.founding(), replayed.log_bytes);
+        update_preferred_leader(self.parts, self.rafts, slot);
+        note_numbers(self.parts, self.rafts, slot);
+        maybe_retire(self.parts, self.rafts, slot);
+        note_intent(self.parts, self.rafts, slot);
+        note_vacancy(self.parts, slot);
+        if !start.log_is_void {
+            // Cache the entries that are not known to be committed: they will be needed first.
+            for (n, entry) in replayed.tail.into_iter().enumerate() {
+                let index = applied.plus(1 + n as u64);
+                self.parts.log.cache_entry(&mut self.parts.groups, slot, index, entry.kind, &entry.payload);
+            }
+        }
+        Ok(())
     }
-    Ok(())
-}
 
-/// Starts a group whose snapshot and log do not match. It serves nothing from them. They may be the only copy, so they
-/// stay untouched until another member leads.
-fn start_damaged(
-    groups: &Groups,
-    machine: &mut ErasedMachine,
-    sessions: &mut Sessions,
-    slot: u32,
-    replayed: &mut RecoveredGroup,
-    error: &StartError,
-) -> Start {
-    let is_gap = matches!(error, StartError::Gap { .. });
-    let start = replayed.start_without_log(is_gap);
-    if start.applied == LogIndex(0) {
-        machine.forget(slot);
-        sessions.forget(slot);
+    /// Starts a group whose snapshot and log do not match. It serves nothing from them. They may be the only copy, so they
+    /// stay untouched until another member leads.
+    fn start_damaged(&mut self, slot: u32, replayed: &mut RecoveredGroup, error: &StartError) -> Start {
+        let is_gap = matches!(error, StartError::Gap { .. });
+        let start = replayed.start_without_log(is_gap);
+        if start.applied == LogIndex(0) {
+            self.machine.forget(slot);
+            self.sessions.forget(slot);
+        }
+        tracing::error!(
+            group = self.parts.groups.id(slot).0,
+            %error,
+            "the group is unavailable on this node until its leader has sent the missing data. If this is its only member, \
+             restore the missing files in the snapshot directory and restart; neither that directory nor the log was changed. \
+             A state machine on disk needs its latest store instead"
+        );
+        start
     }
-    tracing::error!(
-        group = groups.id(slot).0,
-        %error,
-        "the group is unavailable on this node until its leader has sent the missing data. If this is its only member, \
-         restore the missing files in the snapshot directory and restart; neither that directory nor the log was changed. \
-         A state machine on disk needs its latest store instead"
-    );
-    start
 }
 
 /// The first release emptied removed members without recording where their logs had ended. Until a leader reports its commit

@@ -67,7 +67,7 @@ fn end_blocked_requests(parts: &mut Parts, rafts: &[Group], snapshots: &mut Snap
     let is_late =
         parts.log.wal.oldest_write_nanos().is_some_and(|at| parts.now.since(Moment(at)) >= CHECK_INTERVAL);
     let changing = parts.requests.changing_slots();
-    for (slot, group) in (0..).zip(rafts) {
+    for (slot, group) in (0..).zip(rafts.iter()) {
         if parts.groups.table().is_free(slot) {
             continue;
         }

@@ -8,9 +8,10 @@ use std::time::Duration;
 use logdrive_shard::{Group, Intent, LogIndex};
 
 use crate::api::CoreSettings;
-use crate::host::Host;
+use crate::consensus::step::end_step;
 use crate::owners::log::cold_reads::ColdRange;
-use crate::step::end_step;
+use crate::parts::Parts;
+use crate::rafts::Rafts;
 
 pub(super) fn is_paced(rafts: &[Group], settings: &CoreSettings, read: &ColdRange) -> bool {
     let group = &rafts[read.slot as usize];
@@ -26,13 +27,12 @@ pub(super) fn is_paced(rafts: &[Group], settings: &CoreSettings, read: &ColdRang
 }
 
 /// Lets a group send the entries that were read for it, and delays its next read.
-pub(super) fn send_paced_entries(host: &mut Host, slot: u32) {
-    let before = host.parts.peers.frame_bytes();
-    host.parts.log.begin_cold_send();
-    host.step(slot, |group, env| group.on_entries_loaded(env));
-    end_step(host, slot);
-    let bytes = host.parts.peers.frame_bytes().saturating_sub(before) as u64;
-    let pause =
-        Duration::from_nanos(bytes * 1_000_000_000 / host.parts.settings.snapshots.transfer_bytes_per_s);
-    host.parts.log.pause_cold_send(host.parts.now, slot, pause);
+pub(super) fn send_paced_entries(parts: &mut Parts, rafts: &mut Rafts, slot: u32) {
+    let before = parts.peers.frame_bytes();
+    parts.log.begin_cold_send();
+    rafts.step(parts, slot, |group, env| group.on_entries_loaded(env));
+    end_step(parts, rafts, slot);
+    let bytes = parts.peers.frame_bytes().saturating_sub(before) as u64;
+    let pause = Duration::from_nanos(bytes * 1_000_000_000 / parts.settings.snapshots.transfer_bytes_per_s);
+    parts.log.pause_cold_send(parts.now, slot, pause);
 }

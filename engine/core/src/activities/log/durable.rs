@@ -5,14 +5,13 @@ use std::time::Duration;
 use logdrive_wal::ReadError;
 
 use super::catch_up::{is_paced, send_paced_entries};
-use super::repair::{on_fetch_read, poll_damage};
-use crate::activities::apply::changes::on_feed_read;
-use crate::activities::backup::entries::on_log_read;
-use crate::activities::groups::prefetch::prefetch_leader;
-use crate::activities::lifecycle::announce::on_replica_durable;
+use super::handler::LogHandler;
+use super::repair::on_fetch_read;
 use crate::base::errors::Fatal;
 use crate::base::slot::SlotFlags;
-use crate::host::Host;
+use crate::consensus::announce::on_replica_durable;
+use crate::consensus::prefetch::prefetch_leader;
+use crate::consensus::step::{end_step, end_step_inline};
 use crate::mutant;
 use crate::owners::groups::Groups;
 use crate::owners::log::LOG_RETRY;
@@ -20,126 +19,125 @@ use crate::owners::log::awaiting_durable::LocalNotice;
 use crate::owners::log::cold_reads::ReadPurpose;
 use crate::owners::log::read::FinishedRead;
 use crate::prefetch::AHEAD;
-use crate::states::States;
-use crate::step::{end_step, end_step_inline};
 
 /// The delay before a failed read of the log is retried.
 const READ_RETRY: Duration = Duration::from_secs(1);
 
-/// Handles the log's completions. A poisoned log is fatal: nothing more is acknowledged.
-pub(crate) fn poll_log(host: &mut Host, states: &mut States) -> Result<(), Fatal> {
-    host.parts
-        .log
-        .poll(host.parts.now)
-        .map_err(|error| Fatal::LogPoisoned { core: host.parts.core_id.0, error })?;
-    finish_cold_reads(host, states);
-    poll_damage(host);
-    let written = host.parts.log.wal().last_ticket();
-    let durable = if mutant::DURABLE_WHEN_WRITTEN.on() { written } else { host.parts.log.wal().durable() };
-    while let Some(write) = host.parts.log.pop_durable_write(durable) {
-        if let Some(next) = host.parts.log.peek_write(AHEAD) {
-            prefetch_leader(&host.rafts, &host.parts.groups, next);
+impl LogHandler<'_> {
+    /// Handles the log's completions. A poisoned log is fatal: nothing more is acknowledged.
+    pub(crate) fn poll_log(&mut self) -> Result<(), Fatal> {
+        self.parts
+            .log
+            .poll(self.parts.now)
+            .map_err(|error| Fatal::LogPoisoned { core: self.parts.core_id.0, error })?;
+        self.finish_cold_reads();
+        self.poll_damage();
+        let written = self.parts.log.wal().last_ticket();
+        let durable =
+            if mutant::DURABLE_WHEN_WRITTEN.on() { written } else { self.parts.log.wal().durable() };
+        while let Some(write) = self.parts.log.pop_durable_write(durable) {
+            if let Some(next) = self.parts.log.peek_write(AHEAD) {
+                prefetch_leader(self.rafts, &self.parts.groups, next);
+            }
+            let (slot, epoch, last) = (write.slot, write.epoch, logdrive_shard::LogIndex(write.last));
+            self.rafts.step(self.parts, slot, |group, env| group.on_durable(env, epoch, last));
+            end_step_inline(self.parts, self.rafts, slot);
+            if self.rafts[slot as usize].applicable_early() > self.parts.groups[slot].applied {
+                self.parts.groups.queue_apply(slot);
+            }
         }
-        let (slot, epoch, last) = (write.slot, write.epoch, logdrive_shard::LogIndex(write.last));
-        host.step(slot, |group, env| group.on_durable(env, epoch, last));
-        end_step_inline(host, slot);
-        if host.rafts[slot as usize].applicable_early() > host.parts.groups[slot].applied {
-            host.parts.groups.queue_apply(slot);
+        self.release_deferred();
+        if self.parts.log.has_unwritten() {
+            self.parts.log.retry_unwritten(&mut self.parts.groups, self.parts.now, self.parts.me);
         }
+        Ok(())
     }
-    release_deferred(host);
-    if host.parts.log.has_unwritten() {
-        host.parts.log.retry_unwritten(&mut host.parts.groups, host.parts.now, host.parts.me);
-    }
-    Ok(())
-}
 
-/// Delivers the deferred messages whose writes are durable.
-pub(crate) fn release_deferred(host: &mut Host) {
-    let written = host.parts.log.wal().last_ticket();
-    let durable = if mutant::VOUCHES_EARLY.on() { written } else { host.parts.log.wal().durable() };
-    while let Some((slot, own)) = host.parts.release(durable) {
-        match own {
-            LocalNotice::Vote(term) => {
-                host.step(slot, |group, env| group.on_vote_durable(env, term));
-                end_step(host, slot);
-            }
-            LocalNotice::ReplicaCreated => {
-                on_replica_durable(&mut host.parts, &host.rafts, &host.dynamic, slot)
+    /// Delivers the deferred messages whose writes are durable.
+    pub(crate) fn release_deferred(&mut self) {
+        let written = self.parts.log.wal().last_ticket();
+        let durable = if mutant::VOUCHES_EARLY.on() { written } else { self.parts.log.wal().durable() };
+        while let Some((slot, own)) = self.parts.release(durable) {
+            match own {
+                LocalNotice::Vote(term) => {
+                    self.rafts.step(self.parts, slot, |group, env| group.on_vote_durable(env, term));
+                    end_step(self.parts, self.rafts, slot);
+                }
+                LocalNotice::ReplicaCreated => on_replica_durable(self.parts, self.rafts, slot),
             }
         }
     }
-}
 
-fn finish_cold_reads(host: &mut Host, states: &mut States) {
-    while let Some(read) = host.parts.log.poll_read() {
-        let (want, entries, result) = match read {
-            FinishedRead::Cold { want, entries, result } => (want, entries, result),
-            FinishedRead::ForFeed(done) => {
-                if let Some(done) = on_log_read(host, states, done) {
-                    on_feed_read(&mut host.parts, &host.rafts, states, done);
+    fn finish_cold_reads(&mut self) {
+        while let Some(read) = self.parts.log.poll_read() {
+            let (want, entries, result) = match read {
+                FinishedRead::Cold { want, entries, result } => (want, entries, result),
+                FinishedRead::ForFeed(done) => {
+                    if let Some(done) = self.backup_handler().on_log_read(done) {
+                        self.feed_handler().on_feed_read(done);
+                    }
+                    continue;
                 }
-                continue;
-            }
-            FinishedRead::ForPeer(done) => {
-                on_fetch_read(&mut host.parts, done);
-                continue;
-            }
-        };
-        host.parts.counters.cold_entries += entries;
-        match (result, want.purpose) {
-            (Ok(()), ReadPurpose::Send) if is_paced(&host.rafts, &host.parts.settings, &want) => {
-                send_paced_entries(host, want.slot)
-            }
-            (Ok(()), ReadPurpose::Send) => send_cold_entries(host, want.slot),
-            (Ok(()), ReadPurpose::Apply) => continue_apply(&mut host.parts.groups, want.slot),
-            (Err(ReadError::NotFound { index }), purpose) => {
-                on_entry_not_found(host, want.slot, index, purpose)
-            }
-            (Err(error), purpose) => {
-                let slot = want.slot;
-                let group = host.parts.groups.id(slot);
-                // Damage is already being repaired.
-                if !matches!(error, ReadError::Damaged { .. }) {
-                    tracing::error!(%group, %error, "reading the log failed");
+                FinishedRead::ForPeer(done) => {
+                    on_fetch_read(self.parts, done);
+                    continue;
                 }
-                host.parts.log.retry_read_at(host.parts.now.after(READ_RETRY), slot, purpose);
+            };
+            self.parts.counters.cold_entries += entries;
+            match (result, want.purpose) {
+                (Ok(()), ReadPurpose::Send) if is_paced(self.rafts, &self.parts.settings, &want) => {
+                    send_paced_entries(self.parts, self.rafts, want.slot)
+                }
+                (Ok(()), ReadPurpose::Send) => self.send_cold_entries(want.slot),
+                (Ok(()), ReadPurpose::Apply) => continue_apply(&mut self.parts.groups, want.slot),
+                (Err(ReadError::NotFound { index }), purpose) => {
+                    self.on_entry_not_found(want.slot, index, purpose)
+                }
+                (Err(error), purpose) => {
+                    let slot = want.slot;
+                    let group = self.parts.groups.id(slot);
+                    // Damage is already being repaired.
+                    if !matches!(error, ReadError::Damaged { .. }) {
+                        tracing::error!(%group, %error, "reading the log failed");
+                    }
+                    self.parts.log.retry_read_at(self.parts.now.after(READ_RETRY), slot, purpose);
+                }
+            }
+        }
+        while let Some(want) = self.parts.log.pop_asked_in_pause() {
+            // A group has only one read at a time, and commits may depend on a voter that waits behind a learner.
+            if !is_paced(self.rafts, &self.parts.settings, &want) && self.parts.log.end_pause(want.slot) {
+                self.send_cold_entries(want.slot);
+            }
+        }
+        while let Some((slot, purpose)) = self.parts.log.pop_read_retry(self.parts.now) {
+            match purpose {
+                ReadPurpose::Send => self.send_cold_entries(slot),
+                ReadPurpose::Apply => continue_apply(&mut self.parts.groups, slot),
             }
         }
     }
-    while let Some(want) = host.parts.log.pop_asked_in_pause() {
-        // A group has only one read at a time, and commits may depend on a voter that waits behind a learner.
-        if !is_paced(&host.rafts, &host.parts.settings, &want) && host.parts.log.end_pause(want.slot) {
-            send_cold_entries(host, want.slot);
+
+    /// The log lacks an entry that a group asked for. Usually it was compacted or replaced meanwhile, and the group decides again at
+    /// once. But an evicted entry that still waits for space appears only when there is room, so retrying at once would spin.
+    fn on_entry_not_found(&mut self, slot: u32, index: u64, purpose: ReadPurpose) {
+        let group = &self.rafts[slot as usize];
+        if (group.first_index().0..=group.last_index().0).contains(&index) {
+            return self.parts.log.retry_read_at(self.parts.now.after(LOG_RETRY), slot, purpose);
         }
-    }
-    while let Some((slot, purpose)) = host.parts.log.pop_read_retry(host.parts.now) {
         match purpose {
-            ReadPurpose::Send => send_cold_entries(host, slot),
-            ReadPurpose::Apply => continue_apply(&mut host.parts.groups, slot),
+            ReadPurpose::Send => self.send_cold_entries(slot),
+            ReadPurpose::Apply => continue_apply(&mut self.parts.groups, slot),
         }
     }
-}
 
-/// The log lacks an entry that a group asked for. Usually it was compacted or replaced meanwhile, and the group decides again at
-/// once. But an evicted entry that still waits for space appears only when there is room, so retrying at once would spin.
-fn on_entry_not_found(host: &mut Host, slot: u32, index: u64, purpose: ReadPurpose) {
-    let group = &host.rafts[slot as usize];
-    if (group.first_index().0..=group.last_index().0).contains(&index) {
-        return host.parts.log.retry_read_at(host.parts.now.after(LOG_RETRY), slot, purpose);
+    /// Lets a group send the cold entries that were read for it, or ask for them again.
+    fn send_cold_entries(&mut self, slot: u32) {
+        self.parts.log.begin_cold_send();
+        self.rafts.step(self.parts, slot, |group, env| group.on_entries_loaded(env));
+        end_step(self.parts, self.rafts, slot);
+        self.parts.log.end_cold_send(&mut self.parts.groups[slot], slot);
     }
-    match purpose {
-        ReadPurpose::Send => send_cold_entries(host, slot),
-        ReadPurpose::Apply => continue_apply(&mut host.parts.groups, slot),
-    }
-}
-
-/// Lets a group send the cold entries that were read for it, or ask for them again.
-fn send_cold_entries(host: &mut Host, slot: u32) {
-    host.parts.log.begin_cold_send();
-    host.step(slot, |group, env| group.on_entries_loaded(env));
-    end_step(host, slot);
-    host.parts.log.end_cold_send(&mut host.parts.groups[slot], slot);
 }
 
 fn continue_apply(groups: &mut Groups, slot: u32) {

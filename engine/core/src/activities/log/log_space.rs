@@ -6,75 +6,56 @@
 //!
 //! If the log fills up anyway, the core tells its peers at once, and sheds its leaders a little later.
 
-use logdrive_shard::Group;
-
-use crate::activities::leadership::fitness::shed_leaders;
-use crate::activities::peers::pulses::pulse_all;
-use crate::activities::snapshots::triggers::{reclaim_log, reclaim_when_half_full};
-use crate::host::Host;
+use super::handler::LogHandler;
+use crate::consensus::fitness::shed_leaders;
+use crate::consensus::pulses::pulse_all;
 use crate::mutant;
-use crate::owners::apply::Backend;
-use crate::owners::log::promise::Promises;
-use crate::owners::machine::clocks::Clocks;
-use crate::owners::machine::sessions::Sessions;
-use crate::owners::snapshots::Snapshots;
-use crate::parts::Parts;
 
-/// Handles the log's requests for compaction, once per turn.
-pub(crate) fn poll_log_pressure(
-    host: &mut Host,
-    backend: &Backend,
-    sessions: &mut Sessions,
-    snapshots: &mut Snapshots,
-) {
-    while let Some((slot, bytes)) = host.parts.log.poll_pressure(&host.parts.groups) {
-        on_log_pressure(host, backend, sessions, snapshots, slot, bytes);
+impl LogHandler<'_> {
+    /// Handles the log's requests for compaction, once per turn.
+    pub(crate) fn poll_log_pressure(&mut self) {
+        while let Some((slot, bytes)) = self.parts.log.poll_pressure(&self.parts.groups) {
+            self.on_log_pressure(slot, bytes);
+        }
+        self.snapshot_handler().reclaim_when_half_full();
     }
-    reclaim_when_half_full(host, backend, sessions, snapshots);
-}
 
-/// A group pins old segments with about `bytes` of entries. Unless it compacts in time, the log moves them itself.
-fn on_log_pressure(
-    host: &mut Host,
-    backend: &Backend,
-    sessions: &mut Sessions,
-    snapshots: &mut Snapshots,
-    slot: u32,
-    bytes: u64,
-) {
-    host.parts.counters.log_pressure += 1;
-    tracing::debug!(group = %host.parts.groups.id(slot), bytes, "the log asks the group to discard old entries");
-    reclaim_log(host, backend, sessions, snapshots, slot);
-}
+    /// A group pins old segments with about `bytes` of entries. Unless it compacts in time, the log moves them itself.
+    fn on_log_pressure(&mut self, slot: u32, bytes: u64) {
+        self.parts.counters.log_pressure += 1;
+        tracing::debug!(group = %self.parts.groups.id(slot), bytes, "the log asks the group to discard old entries");
+        self.snapshot_handler().reclaim_log(slot);
+    }
 
-/// Tells all peers at once when this log fills up or has room again.
-pub(crate) fn report_log_full(parts: &mut Parts, rafts: &[Group], promises: &Promises, clocks: &Clocks) {
-    let full = parts.log.is_full();
-    if parts.eligibility.set_log_full(full) {
-        pulse_all(parts, promises, clocks);
+    /// Tells all peers at once when this log fills up or has room again.
+    pub(crate) fn report_log_full(&mut self) {
+        let full = self.parts.log.is_full();
+        if self.parts.eligibility.set_log_full(full) {
+            pulse_all(self.parts);
+        }
+        self.watch_room();
     }
-    watch_room(parts, rafts, promises, clocks);
-}
 
-/// Decides once per turn whether to shed leaders for lack of room, or to accept them again.
-fn watch_room(parts: &mut Parts, rafts: &[Group], promises: &Promises, clocks: &Clocks) {
-    if mutant::FULL_LEADS.on() {
-        return;
-    }
-    if !parts.eligibility.watch_room(parts.now, || parts.log.has_ample_room()) {
-        return;
-    }
-    let (core, space) = (parts.core_id.0, parts.log.wal().space());
-    if parts.eligibility.is_out_of_room() {
-        tracing::warn!(
-            core,
-            used_bytes = space.used_bytes,
-            budget_bytes = space.budget_bytes,
-            "the log is full; moving leaders to nodes with room, if there are any"
-        );
-        shed_leaders(parts, rafts, promises, clocks);
-    } else {
-        tracing::info!(core, "the log has room again: leaders may come back");
-        pulse_all(parts, promises, clocks);
+    /// Decides once per turn whether to shed leaders for lack of room, or to accept them again.
+    fn watch_room(&mut self) {
+        if mutant::FULL_LEADS.on() {
+            return;
+        }
+        if !self.parts.eligibility.watch_room(self.parts.now, || self.parts.log.has_ample_room()) {
+            return;
+        }
+        let (core, space) = (self.parts.core_id.0, self.parts.log.wal().space());
+        if self.parts.eligibility.is_out_of_room() {
+            tracing::warn!(
+                core,
+                used_bytes = space.used_bytes,
+                budget_bytes = space.budget_bytes,
+                "the log is full; moving leaders to nodes with room, if there are any"
+            );
+            shed_leaders(self.parts, self.rafts);
+        } else {
+            tracing::info!(core, "the log has room again: leaders may come back");
+            pulse_all(self.parts);
+        }
     }
 }

@@ -1,7 +1,8 @@
-//! What follows from the log's completions, damage and lack of space.
+//! Handling what the log reports: durable writes, cold reads, lack of space, and damage.
 
 pub(crate) mod blocked;
 mod catch_up;
-pub(crate) mod durable;
-pub(crate) mod log_space;
+mod durable;
+pub(crate) mod handler;
+mod log_space;
 pub(crate) mod repair;

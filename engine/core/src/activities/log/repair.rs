@@ -10,82 +10,77 @@
 //! A group with missing entries keeps running, but does not lead if another member can ([`logdrive_shard::Group::set_log_readable`]). If the disk loses
 //! repaired data again, repairs stop and the core sheds all its leaders.
 
-use logdrive_shard::{Append, Config as ShardConfig, Group, LogIndex, Term};
+use logdrive_shard::{Append, Group, LogIndex, Term};
 use logdrive_wal::{AppendError, EntryHeader, ReadDone};
 
-use crate::activities::leadership::fitness::{maybe_misplaced, shed_leaders};
+use super::handler::LogHandler;
 use crate::activities::snapshots::queries::is_getting_snapshot;
 use crate::activities::snapshots::queue::snapshot_over_damage;
 use crate::activities::store::faults::on_snapshot_asked;
 use crate::base::erased_machine::ErasedMachine;
-use crate::host::Host;
+use crate::consensus::fitness::{maybe_misplaced, shed_leaders};
+use crate::consensus::step::end_step;
 use crate::owners::log::record::{entry_note, note_kind};
 use crate::owners::log::repair::PeerFetch;
-use crate::owners::snapshots::Snapshots;
 use crate::parts::{Parts, SnapshotOrder};
-use crate::step::end_step;
 use crate::wire::Entries;
 
-/// Handles the damage that the log has found.
-pub(super) fn poll_damage(host: &mut Host) {
-    while let Some(slot) =
-        host.parts.repairs.poll_damage(&mut host.parts.log, &host.parts.groups, host.parts.now)
-    {
-        host.step(slot, |group, env| group.set_log_readable(env, false));
-        end_step(host, slot);
-        maybe_misplaced(&mut host.parts, &host.rafts, slot);
+impl LogHandler<'_> {
+    /// Handles the damage that the log has found.
+    pub(super) fn poll_damage(&mut self) {
+        while let Some(slot) =
+            self.parts.repairs.poll_damage(&mut self.parts.log, &self.parts.groups, self.parts.now)
+        {
+            self.rafts.step(self.parts, slot, |group, env| group.set_log_readable(env, false));
+            end_step(self.parts, self.rafts, slot);
+            maybe_misplaced(self.parts, self.rafts, slot);
+        }
+        if self.parts.repairs.poll_failing_disk(&mut self.parts.log, self.parts.core_id) {
+            shed_leaders(self.parts, self.rafts);
+        }
     }
-    if host.parts.repairs.poll_failing_disk(&mut host.parts.log, host.parts.core_id) {
-        shed_leaders(&mut host.parts, &host.rafts, &host.promises, &host.clocks);
-    }
-}
 
-/// Ends the completed repairs, and sends the fetches that are due.
-pub(crate) fn repair_when_due(host: &mut Host, snapshots: &mut Snapshots) {
-    if host.parts.repairs.is_idle() {
-        return;
+    /// Ends the completed repairs, and sends the fetches that are due.
+    pub(crate) fn repair_when_due(&mut self) {
+        if self.parts.repairs.is_idle() {
+            return;
+        }
+        for slot in self.parts.repairs.repaired(&self.parts.log) {
+            self.parts.repairs.finish(slot);
+            self.parts.log.expedite_read_retries(slot);
+            self.rafts.step(self.parts, slot, |group, env| group.set_log_readable(env, true));
+            end_step(self.parts, self.rafts, slot);
+            self.parts.counters.healed += 1;
+            tracing::info!(group = %self.parts.groups.id(slot), "all entries that the disk lost are repaired");
+        }
+        for slot in self.parts.repairs.due(self.parts.now) {
+            self.send_fetch(slot);
+        }
     }
-    for slot in host.parts.repairs.repaired(&host.parts.log) {
-        host.parts.repairs.finish(slot);
-        host.parts.log.expedite_read_retries(slot);
-        host.step(slot, |group, env| group.set_log_readable(env, true));
-        end_step(host, slot);
-        host.parts.counters.healed += 1;
-        tracing::info!(group = %host.parts.groups.id(slot), "all entries that the disk lost are repaired");
-    }
-    for slot in host.parts.repairs.due(host.parts.now) {
-        send_fetch(&mut host.parts, &host.rafts, &host.config, snapshots, slot);
-    }
-}
 
-/// Asks the leader for the first missing entries or, if it did not answer, the next member.
-fn send_fetch(
-    parts: &mut Parts,
-    rafts: &[Group],
-    config: &ShardConfig,
-    snapshots: &mut Snapshots,
-    slot: u32,
-) {
-    let awaits_snapshot = is_getting_snapshot(config, &parts.peers, snapshots, parts.now, slot);
-    let fetch = parts.repairs.begin_fetch(&parts.log, parts.now, slot, awaits_snapshot);
-    let Some((first, last, asked)) = fetch else { return };
-    let leader = rafts[slot as usize].leader();
-    let links = &parts.peers;
-    let able: Vec<usize> = (0..links.len())
-        .filter(|&at| links[at].is_up() && links[at].shares(slot) && links[at].has_room())
-        .collect();
-    let to_leader = able.iter().position(|&at| links[at].node() == leader).unwrap_or(0);
-    let nobody_has_it = asked >= able.len();
-    if nobody_has_it && LogIndex(first) <= parts.groups[slot].applied {
-        return snapshot_over_damage(snapshots, slot);
+    /// Asks the leader for the first missing entries or, if it did not answer, the next member.
+    fn send_fetch(&mut self, slot: u32) {
+        let awaits_snapshot = is_getting_snapshot(self.parts, self.snapshots, slot);
+        let fetch = self.parts.repairs.begin_fetch(&self.parts.log, self.parts.now, slot, awaits_snapshot);
+        let Some((first, last, asked)) = fetch else { return };
+        let leader = self.rafts[slot as usize].leader();
+        let links = &self.parts.peers;
+        let able: Vec<usize> = (0..links.len())
+            .filter(|&at| links[at].is_up() && links[at].shares(slot) && links[at].has_room())
+            .collect();
+        let to_leader = able.iter().position(|&at| links[at].node() == leader).unwrap_or(0);
+        let nobody_has_it = asked >= able.len();
+        if nobody_has_it && LogIndex(first) <= self.parts.groups[slot].applied {
+            return snapshot_over_damage(self.snapshots, slot);
+        }
+        if able.is_empty() {
+            return;
+        }
+        let at = able[(to_leader + asked) % able.len()];
+        let Some(remote) = links[at].remote(slot) else { return };
+        let to = self.parts.address(slot, at, remote);
+        self.parts.peers[at].frame().fetch(to, LogIndex(first), LogIndex(last));
     }
-    if able.is_empty() {
-        return;
-    }
-    let at = able[(to_leader + asked) % able.len()];
-    let Some(remote) = links[at].remote(slot) else { return };
-    let to = parts.address(slot, at, remote);
-    parts.peers[at].frame().fetch(to, LogIndex(first), LogIndex(last));
 }
 
 /// Handles a fetch from a member whose disk lost entries. One from index 0 has another meaning.

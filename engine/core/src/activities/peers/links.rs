@@ -2,25 +2,22 @@
 
 use logdrive_shard::{Env, Group, NodeId, Route};
 
-use super::demand::on_link_lost;
-use super::pulses::{is_healthy, send_pulse, send_vitals};
-use super::quiet_links::{finish_idle_frame, maybe_become_idle};
 use crate::activities::dynamic::search::schedule_search;
-use crate::activities::dynamic::sharing::share_dynamic_groups;
-use crate::activities::lifecycle::announce::announce_replicas;
-use crate::activities::lifecycle::hosting::recheck_leader;
-use crate::activities::machine::clock_steps::on_peer_clock;
+use crate::activities::proposals::clock_steps::on_peer_clock;
 use crate::base::erased_machine::ErasedMachine;
-use crate::host::Host;
+use crate::consensus::announce::announce_replicas;
+use crate::consensus::demand::on_link_lost;
+use crate::consensus::hosting::recheck_leader;
+use crate::consensus::pulses::{is_healthy, send_pulse, send_vitals};
+use crate::consensus::quiet_links::{finish_idle_frame, maybe_become_idle};
+use crate::consensus::sharing::share_dynamic_groups;
+use crate::consensus::step::{end_step, update_route};
 use crate::ids::LinkId;
-use crate::owners::groups::Groups;
-use crate::owners::log::promise::Promises;
-use crate::owners::machine::clocks::Clocks;
 use crate::owners::peers::Peers;
 use crate::owners::peers::link::{Link, LinkDemand};
 use crate::parts::Parts;
+use crate::rafts::Rafts;
 use crate::sink::StepSink;
-use crate::step::{end_step, update_route};
 use crate::wire::{HelloGroup, PeerHello, Splice, VERSION_MAX, VERSION_MIN};
 
 /// The handshake for a peer.
@@ -33,188 +30,177 @@ pub(crate) fn hello(parts: &Parts) -> PeerHello {
     PeerHello { node: parts.me, core: parts.core_id, boot: parts.boot, groups: groups.collect() }
 }
 
-pub(crate) fn on_link_up(host: &mut Host, hello: &PeerHello) {
-    let configured = host.parts.groups.table().configured().len();
-    let is_new_boot = host.parts.peers.is_new_boot(hello);
-    let link = host.parts.peers.find_or_add(hello, configured, &host.config, &host.parts.settings);
+pub(crate) fn on_link_up(parts: &mut Parts, rafts: &mut Rafts, hello: &PeerHello) {
+    let configured = parts.groups.table().configured().len();
+    let is_new_boot = parts.peers.is_new_boot(hello);
+    let link = parts.peers.find_or_add(hello, configured, &parts.config, &parts.settings);
     let Some(link) = link else {
         return tracing::error!(
             peer = hello.node.0,
             "cannot connect: the cluster has more than 65,534 cores"
         );
     };
-    end_connection(host, link);
+    end_connection(parts, rafts, link);
     if is_new_boot {
         // The new process holds the lock on the node's directory, so the one that led has ended.
-        step_followers_of(host, hello.node, |group, env| group.on_leader_ended(env));
+        step_followers_of(parts, rafts, hello.node, |group, env| group.on_leader_ended(env));
     }
-    schedule_search(&host.rafts, &host.config, &mut host.dynamic, &host.parts.groups, host.parts.now);
+    schedule_search(parts, rafts);
     let at = link.0 as usize;
-    host.parts.peers.connect(at, hello.boot, host.parts.now.after(host.parts.peers.timing.interval()));
-    send_pulse(&mut host.parts, &host.promises, &host.clocks, at);
-    host.parts.balancer.on_node_connected(host.parts.now, hello.node);
+    parts.peers.connect(at, hello.boot, parts.now.after(parts.peers.timing.interval()));
+    send_pulse(parts, at);
+    parts.balancer.on_node_connected(parts.now, hello.node);
     for group in &hello.groups {
-        let Some(slot) = host.parts.groups.slot_of(group.id) else { continue };
-        if host.parts.groups[slot].creation_id != group.history || slot as usize >= configured {
-            host.parts.counters.ignored += 1;
+        let Some(slot) = parts.groups.slot_of(group.id) else { continue };
+        if parts.groups[slot].creation_id != group.history || slot as usize >= configured {
+            parts.counters.ignored += 1;
             continue;
         }
-        host.parts.peers[at].share(slot, group.slot);
-        update_route(host, at, slot);
+        parts.peers[at].share(slot, group.slot);
+        update_route(parts, rafts, at, slot);
     }
-    announce_replicas(&mut host.parts, at);
-    let deferred = host.parts.peers.demand.on_link_up(hello.node, hello.core);
-    share_dynamic_groups(&host.rafts, &host.parts.groups, &mut host.parts.peers, at, &deferred);
+    announce_replicas(parts, at);
+    let deferred = parts.peers.demand.on_link_up(hello.node, hello.core);
+    share_dynamic_groups(parts, rafts, at, &deferred);
 }
 
 /// Sets the frame version that both ends agreed on.
-pub(crate) fn set_link_version(
-    rafts: &[Group],
-    groups: &mut Groups,
-    peers: &mut Peers,
-    link: LinkId,
-    version: u16,
-) {
+pub(crate) fn set_link_version(parts: &mut Parts, rafts: &[Group], link: LinkId, version: u16) {
     assert!((VERSION_MIN..=VERSION_MAX).contains(&version), "version {version} was not negotiated");
-    let link = &mut peers[link.0 as usize];
+    let link = &mut parts.peers[link.0 as usize];
     link.set_version(version);
     if !link.announces_leaders() {
         // Until now the peer was assumed to announce its leaders.
         let slots = link.slots().to_vec();
-        slots.into_iter().for_each(|slot| recheck_leader(rafts, groups, slot));
+        slots.into_iter().for_each(|slot| recheck_leader(rafts, &mut parts.groups, slot));
     }
 }
 
-pub(crate) fn on_link_down(host: &mut Host, link: LinkId) {
-    if let Some(node) = end_connection(host, link)
-        && host.parts.peers.release_if_disconnected(node)
+pub(crate) fn on_link_down(parts: &mut Parts, rafts: &mut Rafts, link: LinkId) {
+    if let Some(node) = end_connection(parts, rafts, link)
+        && parts.peers.release_if_disconnected(node)
     {
-        step_followers_of(host, node, |group, env| group.on_leader_disconnected(env));
+        step_followers_of(parts, rafts, node, |group, env| group.on_leader_disconnected(env));
     }
 }
 
 /// Steps the groups that follow a leader on `node`.
-fn step_followers_of(host: &mut Host, node: NodeId, input: impl Fn(&mut Group, &mut Env<'_, StepSink<'_>>)) {
-    for slot in 0..host.rafts.len() as u32 {
-        if host.rafts[slot as usize].leader() == node {
-            host.step(slot, &input);
-            end_step(host, slot);
+fn step_followers_of(
+    parts: &mut Parts,
+    rafts: &mut Rafts,
+    node: NodeId,
+    input: impl Fn(&mut Group, &mut Env<'_, StepSink<'_>>),
+) {
+    for slot in 0..rafts.len() as u32 {
+        if rafts[slot as usize].leader() == node {
+            rafts.step(parts, slot, &input);
+            end_step(parts, rafts, slot);
         }
     }
 }
 
 /// Ends a link's connection, if it has one, and returns the peer.
-fn end_connection(host: &mut Host, link: LinkId) -> Option<NodeId> {
+fn end_connection(parts: &mut Parts, rafts: &mut Rafts, link: LinkId) -> Option<NodeId> {
     let at = link.0 as usize;
-    if !host.parts.peers.get(at)?.is_up() {
+    if !parts.peers.get(at)?.is_up() {
         return None;
     }
-    schedule_search(&host.rafts, &host.config, &mut host.dynamic, &host.parts.groups, host.parts.now);
-    let (node, in_contact) = (host.parts.peers[at].node(), host.parts.peers[at].in_contact());
-    let was_used = host.parts.peers[at].demand() != LinkDemand::Spare;
-    let is_standing = !host.parts.peers[at].may_close();
-    let slots = host.parts.peers.disconnect(at);
+    schedule_search(parts, rafts);
+    let (node, in_contact) = (parts.peers[at].node(), parts.peers[at].in_contact());
+    let was_used = parts.peers[at].demand() != LinkDemand::Spare;
+    let is_standing = !parts.peers[at].may_close();
+    let slots = parts.peers.disconnect(at);
     if was_used {
-        on_link_lost(&mut host.parts.peers, at, is_standing);
+        on_link_lost(&mut parts.peers, at, is_standing);
     }
     for slot in slots {
         if in_contact {
-            host.step(slot, |group, env| group.on_contact(env, node, false));
-            end_step(host, slot);
+            rafts.step(parts, slot, |group, env| group.on_contact(env, node, false));
+            end_step(parts, rafts, slot);
         }
-        host.step(slot, |group, env| group.on_route(env, node, Route::NONE));
-        end_step(host, slot);
+        rafts.step(parts, slot, |group, env| group.on_route(env, node, Route::NONE));
+        end_step(parts, rafts, slot);
         // After a power loss, the node may be back with the group on another core before this connection times out.
-        if let Some(other) = host.parts.peers.link_to(slot, node) {
-            let in_contact = host.parts.peers[other].in_contact();
-            update_route(host, other, slot);
-            host.step(slot, |group, env| group.on_contact(env, node, in_contact));
-            end_step(host, slot);
+        if let Some(other) = parts.peers.link_to(slot, node) {
+            let in_contact = parts.peers[other].in_contact();
+            update_route(parts, rafts, other, slot);
+            rafts.step(parts, slot, |group, env| group.on_contact(env, node, in_contact));
+            end_step(parts, rafts, slot);
         }
-        recheck_leader(&host.rafts, &mut host.parts.groups, slot);
+        recheck_leader(rafts, &mut parts.groups, slot);
     }
     Some(node)
 }
 
 /// Processes this turn's pulses with a clock reading taken after they arrived: starts the promises, records the peers' clocks,
 /// and answers where needed. Against the previous turn's reading, which may be old, the peers' clocks would seem to be ahead.
-pub(crate) fn answer_pulses(host: &mut Host, machine: &ErasedMachine) {
-    for at in 0..host.parts.peers.len() {
-        let (reported, wants_answer) = host.parts.peers[at].begin_turn(host.parts.now);
+pub(crate) fn answer_pulses(parts: &mut Parts, rafts: &mut Rafts, machine: &ErasedMachine) {
+    for at in 0..parts.peers.len() {
+        let (reported, wants_answer) = parts.peers[at].begin_turn(parts.now);
         if reported > 0 {
-            on_peer_clock(host, machine, at, reported);
+            on_peer_clock(parts, rafts, machine, at, reported);
         }
         if wants_answer {
-            send_pulse(&mut host.parts, &host.promises, &host.clocks, at);
+            send_pulse(parts, at);
         }
     }
 }
 
 /// Finds out whether the peer core is in contact, and tells the groups when that changes.
-pub(super) fn update_contact(host: &mut Host, at: usize) {
-    let healthy = is_healthy(&host.parts.log, &host.parts.settings, host.parts.now);
-    let Some(alive) = host.parts.peers[at].update_contact(host.parts.now, healthy) else { return };
-    let node = host.parts.peers[at].node();
+pub(super) fn update_contact(parts: &mut Parts, rafts: &mut Rafts, at: usize) {
+    let healthy = is_healthy(parts);
+    let Some(alive) = parts.peers[at].update_contact(parts.now, healthy) else { return };
+    let node = parts.peers[at].node();
     if alive {
-        host.parts.balancer.on_contact(host.parts.now, node);
+        parts.balancer.on_contact(parts.now, node);
     } else {
-        let Parts { peers, now, core_id, .. } = &host.parts;
+        let Parts { peers, now, core_id, .. } = &*parts;
         peers[at].report_lost_contact(*now, *core_id, healthy, peers.lateness(*now));
     }
-    let slots = host.parts.peers[at].take_slots();
+    let slots = parts.peers[at].take_slots();
     for &slot in &slots {
-        host.step(slot, |group, env| group.on_contact(env, node, alive));
-        end_step(host, slot);
+        rafts.step(parts, slot, |group, env| group.on_contact(env, node, alive));
+        end_step(parts, rafts, slot);
     }
-    host.parts.peers[at].restore_slots(slots);
+    parts.peers[at].restore_slots(slots);
 }
 
 /// Sends the periodic pulses, and updates the contact state of all links. Returns whether they were due.
-pub(crate) fn pulse_when_due(host: &mut Host) -> bool {
-    if host.parts.now < host.parts.peers.next_pulse() {
+pub(crate) fn pulse_when_due(parts: &mut Parts, rafts: &mut Rafts) -> bool {
+    if parts.now < parts.peers.next_pulse() {
         return false;
     }
-    let write_time = host.parts.slowness.delays().disk;
-    host.parts.peers.begin_round(
-        host.parts.now,
-        (host.parts.me, &host.rafts),
-        write_time,
-        &mut host.raft_config,
-    );
-    host.config.election_base = host.raft_config.election_base.max(host.parts.settings.shard.election_base);
-    host.promises.persist(&mut host.parts.log, host.parts.now);
-    let is_stalled = !is_healthy(&host.parts.log, &host.parts.settings, host.parts.now);
-    host.parts.eligibility.watch_disk(
-        host.parts.now,
-        host.parts.core_id,
-        is_stalled,
-        host.parts.settings.disk_stall,
-    );
-    let includes_quiet = host.parts.peers.poll_quiet_pulse(host.parts.now);
-    for at in 0..host.parts.peers.len() {
-        if host.parts.peers[at].is_up() {
-            host.parts.peers[at].forget_reads();
-            maybe_become_idle(&host.rafts, &host.parts.groups, &mut host.parts.peers, host.parts.now, at);
-            if includes_quiet || !host.parts.peers[at].is_quiet() {
-                send_pulse(&mut host.parts, &host.promises, &host.clocks, at);
-                send_vitals(&mut host.parts, at);
+    let write_time = parts.slowness.delays().disk;
+    parts.peers.begin_round(parts.now, (parts.me, &rafts.groups), write_time, &mut rafts.config);
+    parts.config.election_base = rafts.config.election_base.max(parts.settings.shard.election_base);
+    parts.promises.persist(&mut parts.log, parts.now);
+    let is_stalled = !is_healthy(parts);
+    parts.eligibility.watch_disk(parts.now, parts.core_id, is_stalled, parts.settings.disk_stall);
+    let includes_quiet = parts.peers.poll_quiet_pulse(parts.now);
+    for at in 0..parts.peers.len() {
+        if parts.peers[at].is_up() {
+            parts.peers[at].forget_reads();
+            maybe_become_idle(parts, rafts, at);
+            if includes_quiet || !parts.peers[at].is_quiet() {
+                send_pulse(parts, at);
+                send_vitals(parts, at);
             }
-            update_contact(host, at);
+            update_contact(parts, rafts, at);
         }
     }
     true
 }
 
 /// Resumes the groups that waited for a full link, for as long as it has room.
-pub(crate) fn resume_drained(host: &mut Host) {
-    for at in 0..host.parts.peers.len() {
-        if !host.parts.peers[at].has_drained() {
+pub(crate) fn resume_drained(parts: &mut Parts, rafts: &mut Rafts) {
+    for at in 0..parts.peers.len() {
+        if !parts.peers[at].has_drained() {
             continue;
         }
-        for _ in 0..host.parts.peers[at].begin_resuming() {
-            let Some(slot) = host.parts.peers[at].pop_waiting() else { break };
-            host.step(slot, |group, env| group.on_entries_loaded(env));
-            end_step(host, slot);
+        for _ in 0..parts.peers[at].begin_resuming() {
+            let Some(slot) = parts.peers[at].pop_waiting() else { break };
+            rafts.step(parts, slot, |group, env| group.on_entries_loaded(env));
+            end_step(parts, rafts, slot);
         }
     }
 }
@@ -228,8 +214,6 @@ pub(crate) fn any_drained(peers: &Peers) -> bool {
 /// Appends the next frame for a link to `out`. Large payloads go to `splices`, if given.
 pub(crate) fn take_frames(
     parts: &mut Parts,
-    promises: &Promises,
-    clocks: &Clocks,
     link: LinkId,
     out: &mut Vec<u8>,
     splices: Option<&mut Vec<Splice>>,
@@ -239,10 +223,10 @@ pub(crate) fn take_frames(
         return false;
     }
     if parts.peers[at].wants_pulse() {
-        send_pulse(parts, promises, clocks, at);
+        send_pulse(parts, at);
     }
     if parts.peers[at].may_be_idle() {
-        finish_idle_frame(parts, promises, clocks, at);
+        finish_idle_frame(parts, at);
     }
     parts.peers[at].finish(out, splices);
     parts.counters.frames_out += 1;

@@ -1,8 +1,5 @@
-//! Links going up and down, pulses, and the frames that arrive.
+//! Handling links and their frames.
 
-pub(crate) mod addressing;
-pub(crate) mod demand;
+pub(crate) mod handler;
 pub(crate) mod links;
-pub(crate) mod pulses;
-pub(crate) mod quiet_links;
-pub(crate) mod receive;
+mod receive;

@@ -2,6 +2,7 @@
 
 use logdrive_shard::{LogIndex, SnapshotMeta};
 
+use super::handler::SnapshotHandler;
 use super::queue::answer_snapshot;
 use crate::api::{SnapshotStream, StateMachine};
 use crate::base::erased_machine::{ErasedMachine, Opaque};
@@ -14,7 +15,21 @@ use crate::owners::snapshots::jobs::Writing;
 use crate::owners::snapshots::stored::Export;
 use crate::parts::Parts;
 
-pub(super) fn end_export(
+impl SnapshotHandler<'_> {
+    /// Drops the work for a group whose state is discarded or replaced.
+    pub(crate) fn cancel_store_work(&mut self, slot: u32) {
+        end_restore(&mut self.parts.problems, self.snapshots, slot);
+        end_export(self.machine, self.backend, self.snapshots, slot);
+        let stored = &mut self.snapshots.stored;
+        stored.unsynced.remove(&slot);
+        stored.files.remove(&slot);
+        if let Some(syncing) = &mut stored.syncing {
+            syncing.remove(&slot);
+        }
+    }
+}
+
+pub(crate) fn end_export(
     machine: &mut ErasedMachine,
     backend: &mut Backend,
     snapshots: &mut Snapshots,
@@ -26,14 +41,14 @@ pub(super) fn end_export(
     }
 }
 
-pub(super) fn discard_stream(backend: &mut Backend, stream: Option<SnapshotStream>) {
+pub(crate) fn discard_stream(backend: &mut Backend, stream: Option<SnapshotStream>) {
     if stream.is_some() {
         backend.on_disk().submit(Work::Discard(stream));
     }
 }
 
 /// Cancels a group's installations.
-pub(super) fn abandon_installs(snapshots: &mut Snapshots, slot: u32) {
+pub(crate) fn abandon_installs(snapshots: &mut Snapshots, slot: u32) {
     while let Some(at) = snapshots.installs.iter().position(|install| install.origin.slot == slot) {
         let install = snapshots.installs.swap_remove(at);
         snapshots.store.end_read(install.read);
@@ -118,26 +133,8 @@ pub(crate) fn forget_syncs_after(
     (state.index, state.log_bytes) = (state.index.min(index), 0);
 }
 
-/// Drops the work for a group whose state is discarded or replaced.
-pub(crate) fn cancel_store_work(
-    problems: &mut StateProblems,
-    machine: &mut ErasedMachine,
-    backend: &mut Backend,
-    snapshots: &mut Snapshots,
-    slot: u32,
-) {
-    end_restore(problems, snapshots, slot);
-    end_export(machine, backend, snapshots, slot);
-    let stored = &mut snapshots.stored;
-    stored.unsynced.remove(&slot);
-    stored.files.remove(&slot);
-    if let Some(syncing) = &mut stored.syncing {
-        syncing.remove(&slot);
-    }
-}
-
 /// Cancels the snapshot being written, because the group's state is being replaced.
-pub(super) fn abandon_writing(machine: &mut ErasedMachine, snapshots: &mut Snapshots, slot: u32) {
+pub(crate) fn abandon_writing(machine: &mut ErasedMachine, snapshots: &mut Snapshots, slot: u32) {
     let Some(at) = snapshots.writings.iter().position(|writing| writing.slot == slot) else {
         return;
     };
@@ -148,7 +145,7 @@ pub(super) fn abandon_writing(machine: &mut ErasedMachine, snapshots: &mut Snaps
 }
 
 /// Aborts a write, and returns its frozen view.
-pub(super) fn abandon_write(snapshots: &mut Snapshots, writing: Writing) -> Option<Opaque> {
+pub(crate) fn abandon_write(snapshots: &mut Snapshots, writing: Writing) -> Option<Opaque> {
     snapshots.groups[writing.slot as usize].is_busy = false;
     // The write may have ended already.
     let _ = snapshots.store.abort(writing.write);

@@ -15,12 +15,12 @@ pub(super) fn awaits_probe(parts: &Parts, backend: &Backend, snapshots: &mut Sna
 }
 
 /// Goes on with the groups whose files the store has looked for or lost.
-pub(super) fn on_files_checked(parts: &Parts, backend: &Backend, snapshots: &mut Snapshots) {
+pub(crate) fn on_files_checked(parts: &Parts, backend: &Backend, snapshots: &mut Snapshots) {
     for slot in
         snapshots.store.take_checked().into_iter().filter_map(|group| parts.groups.table().slot_of(group))
     {
         let before = snapshots.groups[slot as usize].index;
-        forget_unusable_snapshot(&parts.groups, &parts.log, backend, snapshots, slot);
+        forget_unusable_snapshot(parts, backend, snapshots, slot);
         let state = &mut snapshots.groups[slot as usize];
         if state.index < before {
             state.has_lost_file = true;

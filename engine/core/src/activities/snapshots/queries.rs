@@ -8,24 +8,24 @@ use crate::mutant;
 use crate::owners::groups::Groups;
 use crate::owners::leadership::problems::StateProblems;
 use crate::owners::log::Log;
-use crate::owners::peers::Peers;
 use crate::owners::snapshots::Snapshots;
 use crate::owners::snapshots::jobs::Writing;
 use crate::owners::snapshots::status::{SnapshotCounters, SnapshotStatus, TransferStatus, TransferStep};
 use crate::owners::snapshots::transfers::Outgoing;
+use crate::parts::Parts;
 use crate::snapshot::SnapshotMeta;
 
 // The following times are in heartbeat intervals.
 /// A reception that is silent for this long may be displaced by another.
-pub(super) const IDLE_AFTER: u32 = 100;
+pub(crate) const IDLE_AFTER: u32 = 100;
 /// After this long without progress, the receiver is asked for its position.
-pub(super) const ASK_AFTER: u32 = 10;
+pub(crate) const ASK_AFTER: u32 = 10;
 /// How often the group is notified that its transfer is still running or queued.
-pub(super) const REPORT_AFTER: u32 = 50;
+pub(crate) const REPORT_AFTER: u32 = 50;
 /// A transfer fails if the receiver is silent for this long.
-pub(super) const SILENCE_MAX: u32 = 100;
+pub(crate) const SILENCE_MAX: u32 = 100;
 /// How long a file stays open for an unreachable receiver, and how long entries are retained after a transfer.
-pub(super) const KEEP_FOR: u32 = 100;
+pub(crate) const KEEP_FOR: u32 = 100;
 
 /// The first range of a group's entries that the log cannot read.
 pub(crate) fn unreadable(groups: &Groups, log: &Log, slot: Slot) -> Option<(LogIndex, LogIndex)> {
@@ -34,14 +34,8 @@ pub(crate) fn unreadable(groups: &Groups, log: &Log, slot: Slot) -> Option<(LogI
 }
 
 /// Whether a snapshot of the group is being received or installed.
-pub(crate) fn is_getting_snapshot(
-    config: &ShardConfig,
-    peers: &Peers,
-    snapshots: &Snapshots,
-    now: Moment,
-    slot: u32,
-) -> bool {
-    is_receiving(config, peers, snapshots, now, slot)
+pub(crate) fn is_getting_snapshot(parts: &Parts, snapshots: &Snapshots, slot: u32) -> bool {
+    is_receiving(parts, snapshots, slot)
         || snapshots.installs.iter().any(|install| install.origin.slot == slot)
 }
 
@@ -72,17 +66,17 @@ pub(crate) fn snapshot_counters(snapshots: &Snapshots) -> SnapshotCounters {
 }
 
 /// Whether a snapshot of the group is coming in, and its sender was heard lately.
-fn is_receiving(config: &ShardConfig, peers: &Peers, snapshots: &Snapshots, now: Moment, slot: u32) -> bool {
-    let idle = heartbeats(config, IDLE_AFTER);
+fn is_receiving(parts: &Parts, snapshots: &Snapshots, slot: u32) -> bool {
+    let idle = heartbeats(&parts.config, IDLE_AFTER);
     snapshots.transfers.receiving.iter().any(|receiving| {
         receiving.slot == slot
-            && peers.is_connected(receiving.link, receiving.connection)
-            && now.since(receiving.heard) < idle
+            && parts.peers.is_connected(receiving.link, receiving.connection)
+            && parts.now.since(receiving.heard) < idle
     })
 }
 
 /// The members that refused this leader's offer.
-pub(super) fn refused_transfers(
+pub(crate) fn refused_transfers(
     rafts: &[Group],
     snapshots: &Snapshots,
     slot: u32,
@@ -114,7 +108,7 @@ pub(crate) fn bytes_after(groups: &Groups, log: &Log, slot: u32, index: LogIndex
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
-pub(super) fn is_seed(rafts: &[Group], writing: &Writing) -> bool {
+pub(crate) fn is_seed(rafts: &[Group], writing: &Writing) -> bool {
     rafts[writing.slot as usize].last_index() == LogIndex(0)
 }
 
@@ -145,12 +139,12 @@ pub(crate) fn next_store_work(snapshots: &Snapshots) -> Moment {
 
 /// The duration of `count` heartbeat intervals.
 #[inline]
-pub(super) fn heartbeats(config: &ShardConfig, count: u32) -> std::time::Duration {
+pub(crate) fn heartbeats(config: &ShardConfig, count: u32) -> std::time::Duration {
     config.heartbeat_interval * count
 }
 
 /// Turns the snapshot of a log that ends with `Intent::Refound` into the first of the new log. Any other stays as it is.
-pub(super) fn renumbered(raft: &Group, meta: SnapshotMeta) -> SnapshotMeta {
+pub(crate) fn renumbered(raft: &Group, meta: SnapshotMeta) -> SnapshotMeta {
     let Some(new) = raft.refounded_at().filter(|_| meta.index == raft.last_index()) else { return meta };
     SnapshotMeta {
         index: new.index,

@@ -2,12 +2,11 @@
 
 use logdrive_shard::{Group, LogIndex, Moment};
 
-use crate::activities::leadership::fitness::maybe_misplaced;
 use crate::api::Error;
 use crate::base::slot::SlotFlags;
+use crate::consensus::fitness::maybe_misplaced;
 use crate::owners::apply::Backend;
 use crate::owners::groups::Groups;
-use crate::owners::log::Log;
 use crate::owners::requests::Requests;
 use crate::owners::snapshots::Snapshots;
 use crate::owners::snapshots::group::SnapshotWaiter;
@@ -23,14 +22,13 @@ pub(crate) fn resume_postponed_snapshot(groups: &Groups, snapshots: &mut Snapsho
 }
 
 /// Stops relying on a group's snapshot if the store has found it unusable.
-pub(super) fn forget_unusable_snapshot(
-    groups: &Groups,
-    log: &Log,
+pub(crate) fn forget_unusable_snapshot(
+    parts: &Parts,
     backend: &Backend,
     snapshots: &mut Snapshots,
     slot: u32,
 ) {
-    let newest = snapshots.store.newest(groups.id(slot), log.generation(slot).number());
+    let newest = snapshots.store.newest(parts.groups.id(slot), parts.log.generation(slot).number());
     rely_on_snapshot_up_to(
         backend,
         snapshots,
@@ -55,7 +53,7 @@ pub(crate) fn rely_on_snapshot_up_to(
 }
 
 /// Asks for the snapshot that ends a parent's split. It begins once the child is safe.
-pub(crate) fn want_snapshot_after_split(snapshots: &mut Snapshots, slot: u32) {
+pub(super) fn want_snapshot_after_split(snapshots: &mut Snapshots, slot: u32) {
     if !snapshots.groups[slot as usize].awaits_split {
         want_snapshot(snapshots, slot, true);
     }
@@ -103,7 +101,7 @@ pub(super) fn answer_snapshot(
 }
 
 /// Schedules a failed snapshot to be retried. Consensus is not affected.
-pub(super) fn on_snapshot_failed(
+pub(crate) fn on_snapshot_failed(
     parts: &mut Parts,
     rafts: &[Group],
     snapshots: &mut Snapshots,
@@ -125,7 +123,7 @@ pub(super) fn on_snapshot_failed(
 }
 
 /// Answers the requests that wait for a snapshot of the group. Those that need a later one keep waiting.
-pub(super) fn answer_waiters(
+pub(crate) fn answer_waiters(
     requests: &mut Requests,
     snapshots: &mut Snapshots,
     slot: u32,

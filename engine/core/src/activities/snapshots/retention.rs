@@ -4,13 +4,11 @@
 //! transfer that makes no progress retains nothing. A transfer exceeds `transfer_bytes_per_s` if the retained entries, or the writes of other
 //! groups, would otherwise outgrow its share of the log ([`is_urgent`]). And if proposals are about to be refused anyway, the entries are discarded.
 
-use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment, NodeId};
+use logdrive_shard::{Group, LogIndex, Moment, NodeId};
 
+use super::handler::SnapshotHandler;
 use super::queries::{KEEP_FOR, bytes_after, heartbeats, is_getting_snapshot};
 use crate::mutant;
-use crate::owners::apply::Backend;
-use crate::owners::groups::Groups;
-use crate::owners::log::Log;
 use crate::owners::snapshots::Snapshots;
 use crate::owners::snapshots::transfers::{Retention, Sending};
 use crate::parts::Parts;
@@ -22,6 +20,63 @@ const RETAINED_DIVISOR: u64 = 2;
 const EIGHTHS_AT_START: u128 = 1;
 const EIGHTHS_AT_END: u128 = 4;
 
+impl SnapshotHandler<'_> {
+    /// The index after which entries must be kept for receivers of snapshots, and for backups. `is_asked`: the log has asked for old entries.
+    pub(crate) fn retained_for_transfers(&mut self, slot: u32, is_asked: bool) -> LogIndex {
+        renew_retentions(self.parts, self.rafts, self.snapshots, |of| of == slot);
+        if is_asked && (!self.parts.log.has_ample_room() || mutant::TRANSFER_OUTRUN.on()) {
+            return LogIndex(u64::MAX);
+        }
+        let (now, keep) = (self.parts.now, heartbeats(&self.parts.config, KEEP_FOR));
+        let transfers = &self.snapshots.transfers;
+        let held = transfers.retentions.iter().filter(|hold| hold.slot == slot).map(|hold| hold.index);
+        let sent = transfers.outgoing.iter().filter(|outgoing| outgoing.slot == slot);
+        let sent = sent.filter_map(|outgoing| outgoing.file.as_deref());
+        let makes_progress = |file: &&Sending| file.has_arrived() || now.since(file.moved) < keep;
+        let sent = sent.filter(|file| !is_asked || makes_progress(file)).map(|file| file.header.index);
+        let relayed = transfers.queue.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX)));
+        let relayed = relayed.filter(|(of, _)| transfers.relays.contains_key(*of));
+        let relayed = relayed.map(|(_, waiting)| waiting.wanted.at_least);
+        held.chain(sent)
+            .chain(relayed)
+            .chain(self.snapshots.pins.retained_after(slot, self.parts.log.generation(slot)))
+            .chain(self.retained_on_disk(slot, is_asked))
+            .min()
+            .unwrap_or(LogIndex(u64::MAX))
+    }
+
+    /// The index after which entries stay for peers. A snapshot of a large state costs far more than entries do, so those for a lagging
+    /// member stay until the log is half full, and then up to the group's share.
+    /// `is_asked`: the log has asked for old entries.
+    fn retained_on_disk(&self, slot: u32, is_asked: bool) -> Option<LogIndex> {
+        if self.backend.restarts_from_snapshots() {
+            return None;
+        }
+        if self.parts.problems.is_store_damaged(slot)
+            && (!is_asked || is_getting_snapshot(self.parts, self.snapshots, slot))
+        {
+            // The snapshot that replaces the state may be older than it.
+            return Some(LogIndex(0));
+        }
+        let is_awaited = self
+            .snapshots
+            .transfers
+            .queue
+            .range((slot, NodeId(0))..=(slot, NodeId(u32::MAX)))
+            .next()
+            .is_some();
+        let exported = self.snapshots.stored.files.get(&slot).copied().filter(|_| is_awaited);
+        let (raft, wal) = (&self.rafts[slot as usize], self.parts.log.wal());
+        // This is 0 while a member is disconnected.
+        let matched = LogIndex(raft.needed_from().0 - 1);
+        let half = wal.entry_bytes_max() / 2;
+        let sharers = if wal.space().used_bytes < half { 1 } else { self.rafts.len() as u64 };
+        let share = (half / sharers).min(self.parts.settings.snapshots.group_log_bytes_max);
+        let keeps = !is_asked && bytes_after(&self.parts.groups, &self.parts.log, slot, matched) < share;
+        exported.into_iter().chain(keeps.then_some(matched)).min()
+    }
+}
+
 /// Whether `behind` retained bytes, of an allowance of `room`, are too many for the progress of the transfer.
 fn is_urgent(behind: u64, room: u64, arrived: u64, total: u64) -> bool {
     let (behind, room, total) = (u128::from(behind), u128::from(room), u128::from(total.max(1)));
@@ -29,14 +84,13 @@ fn is_urgent(behind: u64, room: u64, arrived: u64, total: u64) -> bool {
 }
 
 /// Extends the retentions of members that make progress. Drops those that have expired or whose member has caught up.
-pub(super) fn renew_retentions(
+pub(crate) fn renew_retentions(
     parts: &Parts,
     rafts: &[Group],
-    config: &ShardConfig,
     snapshots: &mut Snapshots,
     is_meant: impl Fn(u32) -> bool,
 ) {
-    let (now, keep) = (parts.now, heartbeats(config, KEEP_FOR));
+    let (now, keep) = (parts.now, heartbeats(&parts.config, KEEP_FOR));
     let mut retentions = std::mem::take(&mut snapshots.transfers.retentions);
     retentions.retain_mut(|hold| {
         if !is_meant(hold.slot) {
@@ -54,38 +108,6 @@ pub(super) fn renew_retentions(
         snapshots.transfers.retentions.len()
     );
     snapshots.transfers.retentions = retentions;
-}
-
-/// The index after which entries must be kept for receivers of snapshots, and for backups. `is_asked`: the log has asked for old entries.
-pub(super) fn retained_for_transfers(
-    parts: &Parts,
-    rafts: &[Group],
-    config: &ShardConfig,
-    backend: &Backend,
-    snapshots: &mut Snapshots,
-    slot: u32,
-    is_asked: bool,
-) -> LogIndex {
-    renew_retentions(parts, rafts, config, snapshots, |of| of == slot);
-    if is_asked && (!parts.log.has_ample_room() || mutant::TRANSFER_OUTRUN.on()) {
-        return LogIndex(u64::MAX);
-    }
-    let (now, keep) = (parts.now, heartbeats(config, KEEP_FOR));
-    let transfers = &snapshots.transfers;
-    let held = transfers.retentions.iter().filter(|hold| hold.slot == slot).map(|hold| hold.index);
-    let sent = transfers.outgoing.iter().filter(|outgoing| outgoing.slot == slot);
-    let sent = sent.filter_map(|outgoing| outgoing.file.as_deref());
-    let makes_progress = |file: &&Sending| file.has_arrived() || now.since(file.moved) < keep;
-    let sent = sent.filter(|file| !is_asked || makes_progress(file)).map(|file| file.header.index);
-    let relayed = transfers.queue.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX)));
-    let relayed = relayed.filter(|(of, _)| transfers.relays.contains_key(*of));
-    let relayed = relayed.map(|(_, waiting)| waiting.wanted.at_least);
-    held.chain(sent)
-        .chain(relayed)
-        .chain(snapshots.pins.retained_after(slot, parts.log.generation(slot)))
-        .chain(retained_on_disk(parts, rafts, config, backend, snapshots, slot, is_asked))
-        .min()
-        .unwrap_or(LogIndex(u64::MAX))
 }
 
 /// Nodes that have just received a snapshot, and none of the entries after it yet.
@@ -109,15 +131,15 @@ fn matched(rafts: &[Group], slot: u32, member: NodeId) -> LogIndex {
 }
 
 /// Decides which transfers must exceed the configured rate.
-pub(super) fn update_urgency(groups: &Groups, log: &Log, snapshots: &mut Snapshots) {
+pub(crate) fn update_urgency(parts: &Parts, snapshots: &mut Snapshots) {
     for at in 0..snapshots.transfers.outgoing.len() {
-        let end = log.wal().durable_end();
+        let end = parts.log.wal().durable_end();
         let written = end - *snapshots.transfers.outgoing[at].began_at.get_or_insert(end);
         let outgoing = &snapshots.transfers.outgoing[at];
         let is_urgent = outgoing
             .file
             .as_deref()
-            .is_some_and(|file| must_exceed_rate(groups, log, snapshots, outgoing.slot, file, written));
+            .is_some_and(|file| must_exceed_rate(parts, snapshots, outgoing.slot, file, written));
         if let Some(file) = snapshots.transfers.outgoing[at].file.as_deref_mut() {
             file.is_urgent = is_urgent;
         }
@@ -126,52 +148,12 @@ pub(super) fn update_urgency(groups: &Groups, log: &Log, snapshots: &mut Snapsho
 
 /// `written`: bytes that all groups have written since the transfer began. They push the retained entries into the oldest
 /// segment.
-fn must_exceed_rate(
-    groups: &Groups,
-    log: &Log,
-    snapshots: &Snapshots,
-    slot: u32,
-    file: &Sending,
-    written: u64,
-) -> bool {
+fn must_exceed_rate(parts: &Parts, snapshots: &Snapshots, slot: u32, file: &Sending, written: u64) -> bool {
     let files = snapshots.transfers.outgoing.len().max(1) as u64;
-    let room = log.wal().entry_bytes_max() / RETAINED_DIVISOR;
-    let behind = bytes_after(groups, log, slot, file.header.index).saturating_mul(files).max(written);
+    let room = parts.log.wal().entry_bytes_max() / RETAINED_DIVISOR;
+    let behind =
+        bytes_after(&parts.groups, &parts.log, slot, file.header.index).saturating_mul(files).max(written);
     !mutant::TRANSFER_OUTRUN.on() && is_urgent(behind, room, file.arrived.bytes(&file.header), file.total())
-}
-
-/// The index after which entries stay for peers. A snapshot of a large state costs far more than entries do, so those for a lagging
-/// member stay until the log is half full, and then up to the group's share.
-/// `is_asked`: the log has asked for old entries.
-fn retained_on_disk(
-    parts: &Parts,
-    rafts: &[Group],
-    config: &ShardConfig,
-    backend: &Backend,
-    snapshots: &Snapshots,
-    slot: u32,
-    is_asked: bool,
-) -> Option<LogIndex> {
-    if backend.restarts_from_snapshots() {
-        return None;
-    }
-    if parts.problems.is_store_damaged(slot)
-        && (!is_asked || is_getting_snapshot(config, &parts.peers, snapshots, parts.now, slot))
-    {
-        // The snapshot that replaces the state may be older than it.
-        return Some(LogIndex(0));
-    }
-    let is_awaited =
-        snapshots.transfers.queue.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX))).next().is_some();
-    let exported = snapshots.stored.files.get(&slot).copied().filter(|_| is_awaited);
-    let (raft, wal) = (&rafts[slot as usize], parts.log.wal());
-    // This is 0 while a member is disconnected.
-    let matched = LogIndex(raft.needed_from().0 - 1);
-    let half = wal.entry_bytes_max() / 2;
-    let sharers = if wal.space().used_bytes < half { 1 } else { rafts.len() as u64 };
-    let share = (half / sharers).min(parts.settings.snapshots.group_log_bytes_max);
-    let keeps = !is_asked && bytes_after(&parts.groups, &parts.log, slot, matched) < share;
-    exported.into_iter().chain(keeps.then_some(matched)).min()
 }
 
 #[cfg(test)]

@@ -7,27 +7,21 @@ use std::time::Duration;
 
 use logdrive_shard::{Group, LogIndex};
 
-use super::compaction::compact_log;
 use super::disk_space::count_growth;
+use super::handler::SnapshotHandler;
 use super::queue::want_snapshot;
-use super::writing::begin_snapshot;
-use crate::activities::leadership::fitness::maybe_misplaced;
-use crate::activities::requests::refusals::refuse;
-use crate::api::{Busy, CoreSettings, EVERY_ENTRIES_DEFAULT, Error};
+use crate::api::{Busy, EVERY_ENTRIES_DEFAULT, Error};
 use crate::base::errors::busy;
 use crate::base::slot::{SlotFlags, SlotState};
-use crate::host::Host;
+use crate::consensus::fitness::maybe_misplaced;
+use crate::consensus::refusals::refuse;
 use crate::ids::{PortId, Slot};
 use crate::mutant;
-use crate::owners::apply::Backend;
-use crate::owners::log::Log;
-use crate::owners::machine::sessions::Sessions;
 use crate::owners::snapshots::Snapshots;
 use crate::owners::snapshots::group::{GroupSnapshots, SnapshotWaiter};
 use crate::owners::snapshots::jobs::Writing;
 use crate::owners::snapshots::schedule::{OVERLAPPING_MAX, spread_out};
 use crate::parts::Parts;
-use crate::states::States;
 
 /// The most requests that wait for a snapshot of one group.
 const WAITERS_MAX: usize = 16;
@@ -40,6 +34,98 @@ const EXPANSION: u64 = 4;
 const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
 /// The most groups that one such check queues.
 const RECLAIMED_AT_ONCE: usize = 128;
+
+impl SnapshotHandler<'_> {
+    /// Frees a group's old entries: at once those that a snapshot covers, and the rest after the next snapshot.
+    pub(crate) fn reclaim_log(&mut self, slot: u32) {
+        self.snapshots.groups[slot as usize].under_pressure = true;
+        if self.snapshots.groups[slot as usize].is_uncompacted {
+            // There is no room even to record a compaction. It is retried after a pause, however often the log asks.
+            return;
+        }
+        self.compact_log(slot);
+        if !self.parts.settings.snapshots.are_on_order_only() {
+            self.snapshots.groups[slot as usize].under_pressure = true;
+            want_snapshot(self.snapshots, slot, false);
+        }
+    }
+
+    /// The log asks for old entries only when that frees more than it costs to move the live ones. If many groups fill it while each
+    /// stays below its threshold, everything is live, and it would not ask until it is full. So when it is half full, the groups
+    /// with the longest logs take their snapshots early.
+    pub(crate) fn reclaim_when_half_full(&mut self) {
+        if self.parts.now < self.snapshots.next_reclaim {
+            return;
+        }
+        self.snapshots.next_reclaim = self.parts.now.after(RECLAIM_INTERVAL);
+        let space = self.parts.log.wal().space();
+        let room = if mutant::PRESSURE_SILENT.on() {
+            space.budget_bytes
+        } else {
+            self.parts.log.wal().entry_bytes_max()
+        };
+        if space.used_bytes < room / 2 || !self.snapshots.due.is_empty() {
+            return;
+        }
+        // A group that holds less than its share is not what fills the log.
+        let share = space.used_bytes / (2 * self.rafts.len().max(1) as u64);
+        let hot_states = self.parts.groups.states();
+        let length = |(hot, state): (&SlotState, &GroupSnapshots)| {
+            let has_news = hot.applied > state.index && !state.is_busy && !state.is_due;
+            if has_news { state.log_bytes + u64::from(hot.uncounted_bytes) } else { 0 }
+        };
+        let lengths = hot_states.iter().zip(&self.snapshots.groups).map(length);
+        let mut longest: Vec<(u64, u32)> = lengths.zip(0..).filter(|&(bytes, _)| bytes > share).collect();
+        longest.sort_unstable_by_key(|&(bytes, slot)| (std::cmp::Reverse(bytes), slot));
+        for (_, slot) in longest.into_iter().take(RECLAIMED_AT_ONCE) {
+            self.reclaim_log(slot);
+        }
+    }
+
+    pub(crate) fn on_snapshot_order(&mut self, port: PortId, token: u64, slot: Slot) {
+        if !self.parts.requests.is_open(port) {
+            return;
+        }
+        let at = slot.0 as usize;
+        if at >= self.rafts.len() {
+            return refuse(
+                &mut self.parts.requests,
+                &mut self.parts.counters,
+                port,
+                token,
+                Error::NoSuchGroup,
+            );
+        }
+        if self.snapshots.groups[at].waiters.len() >= WAITERS_MAX {
+            return refuse(
+                &mut self.parts.requests,
+                &mut self.parts.counters,
+                port,
+                token,
+                busy(Busy::CoreRequests),
+            );
+        }
+        if let Err(error) = self.parts.requests.check_limits(0) {
+            return refuse(&mut self.parts.requests, &mut self.parts.counters, port, token, error);
+        }
+        self.parts.requests.begin(port, 0);
+        let index = self.parts.groups[slot.0].applied;
+        self.snapshots.groups[at].waiters.push(SnapshotWaiter { port, token, index });
+        want_snapshot(self.snapshots, slot.0, true);
+    }
+
+    /// Begins the snapshots that are due, as capacity allows.
+    pub(crate) fn begin_due_snapshots(&mut self) {
+        while self.snapshots.failures.pause_until <= self.parts.now
+            && !self.snapshots.due.is_empty()
+            && may_begin_snapshot(self.parts, self.snapshots)
+        {
+            let Some(slot) = self.snapshots.due.pop_front() else { return };
+            self.snapshots.groups[slot as usize].is_due = false;
+            self.begin_snapshot(slot);
+        }
+    }
+}
 
 /// Counts the applied entries `first ..= last`, of `bytes` in total, towards a group's next snapshot.
 #[inline]
@@ -87,117 +173,21 @@ fn check_growth(parts: &mut Parts, rafts: &[Group], snapshots: &mut Snapshots, s
     }
 }
 
-/// Frees a group's old entries: at once those that a snapshot covers, and the rest after the next snapshot.
-pub(crate) fn reclaim_log(
-    host: &mut Host,
-    backend: &Backend,
-    sessions: &mut Sessions,
-    snapshots: &mut Snapshots,
-    slot: u32,
-) {
-    snapshots.groups[slot as usize].under_pressure = true;
-    if snapshots.groups[slot as usize].is_uncompacted {
-        // There is no room even to record a compaction. It is retried after a pause, however often the log asks.
-        return;
-    }
-    compact_log(host, backend, sessions, snapshots, slot);
-    if !host.parts.settings.snapshots.are_on_order_only() {
-        snapshots.groups[slot as usize].under_pressure = true;
-        want_snapshot(snapshots, slot, false);
-    }
-}
-
-/// The log asks for old entries only when that frees more than it costs to move the live ones. If many groups fill it while each
-/// stays below its threshold, everything is live, and it would not ask until it is full. So when it is half full, the groups
-/// with the longest logs take their snapshots early.
-pub(crate) fn reclaim_when_half_full(
-    host: &mut Host,
-    backend: &Backend,
-    sessions: &mut Sessions,
-    snapshots: &mut Snapshots,
-) {
-    if host.parts.now < snapshots.next_reclaim {
-        return;
-    }
-    snapshots.next_reclaim = host.parts.now.after(RECLAIM_INTERVAL);
-    let space = host.parts.log.wal().space();
-    let room = if mutant::PRESSURE_SILENT.on() {
-        space.budget_bytes
-    } else {
-        host.parts.log.wal().entry_bytes_max()
-    };
-    if space.used_bytes < room / 2 || !snapshots.due.is_empty() {
-        return;
-    }
-    // A group that holds less than its share is not what fills the log.
-    let share = space.used_bytes / (2 * host.rafts.len().max(1) as u64);
-    let hot_states = host.parts.groups.states();
-    let length = |(hot, state): (&SlotState, &GroupSnapshots)| {
-        let has_news = hot.applied > state.index && !state.is_busy && !state.is_due;
-        if has_news { state.log_bytes + u64::from(hot.uncounted_bytes) } else { 0 }
-    };
-    let lengths = hot_states.iter().zip(&snapshots.groups).map(length);
-    let mut longest: Vec<(u64, u32)> = lengths.zip(0..).filter(|&(bytes, _)| bytes > share).collect();
-    longest.sort_unstable_by_key(|&(bytes, slot)| (std::cmp::Reverse(bytes), slot));
-    for (_, slot) in longest.into_iter().take(RECLAIMED_AT_ONCE) {
-        reclaim_log(host, backend, sessions, snapshots, slot);
-    }
-}
-
-pub(crate) fn on_snapshot_order(
-    parts: &mut Parts,
-    rafts: &[Group],
-    snapshots: &mut Snapshots,
-    port: PortId,
-    token: u64,
-    slot: Slot,
-) {
-    if !parts.requests.is_open(port) {
-        return;
-    }
-    let at = slot.0 as usize;
-    if at >= rafts.len() {
-        return refuse(&mut parts.requests, &mut parts.counters, port, token, Error::NoSuchGroup);
-    }
-    if snapshots.groups[at].waiters.len() >= WAITERS_MAX {
-        return refuse(&mut parts.requests, &mut parts.counters, port, token, busy(Busy::CoreRequests));
-    }
-    if let Err(error) = parts.requests.check_limits(0) {
-        return refuse(&mut parts.requests, &mut parts.counters, port, token, error);
-    }
-    parts.requests.begin(port, 0);
-    let index = parts.groups[slot.0].applied;
-    snapshots.groups[at].waiters.push(SnapshotWaiter { port, token, index });
-    want_snapshot(snapshots, slot.0, true);
-}
-
 /// Whether another snapshot may begin.
 ///
 /// A small snapshot spends nearly all its time waiting for two syncs, and one old segment can hold entries of thousands of groups. So
 /// while the log is half full, snapshots that only wait for the disk do not count against `at_once`: their syncs overlap.
 /// Those that wait in a bundle never count; the store bounds them.
-pub(super) fn may_begin_snapshot(log: &Log, settings: &CoreSettings, snapshots: &Snapshots) -> bool {
+pub(crate) fn may_begin_snapshot(parts: &Parts, snapshots: &Snapshots) -> bool {
     let writings = &snapshots.writings;
     // A tight disk has room for one second copy of the largest group.
-    let at_once = if snapshots.store.is_tight() { 1 } else { settings.snapshots.at_once };
+    let at_once = if snapshots.store.is_tight() { 1 } else { parts.settings.snapshots.at_once };
     // On a file system that copies on write, any write of the log may find the disk full. Other snapshots must then free it.
-    let is_held_up = |writing: &&Writing| writing.awaits_log && log.wal().is_disk_full();
+    let is_held_up = |writing: &&Writing| writing.awaits_log && parts.log.wal().is_disk_full();
     let at_once = at_once.max(1) as usize + writings.iter().filter(is_held_up).count();
     let active = writings.len().saturating_sub(snapshots.store.bundled_writes());
     active < at_once
         || (active < OVERLAPPING_MAX as usize
             && writings.iter().filter(|writing| !writing.is_finished).count() < at_once
-            && log.wal().space().used_bytes >= log.wal().entry_bytes_max() / 2)
-}
-
-/// Begins the snapshots that are due, as capacity allows.
-pub(super) fn begin_due_snapshots(host: &mut Host, states: &mut States) {
-    while states.snapshots.failures.pause_until <= host.parts.now
-        && !states.snapshots.due.is_empty()
-        && may_begin_snapshot(&host.parts.log, &host.parts.settings, &states.snapshots)
-    {
-        let Some(slot) = states.snapshots.due.pop_front() else { return };
-        states.snapshots.groups[slot as usize].is_due = false;
-        begin_snapshot(host, states, slot);
-    }
+            && parts.log.wal().space().used_bytes >= parts.log.wal().entry_bytes_max() / 2)
 }

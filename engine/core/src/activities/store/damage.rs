@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use logdrive_shard::{Group, GroupId, Moment, NodeId};
+use logdrive_shard::{Group, GroupId};
 
-use crate::activities::apply::stops::stop_group;
-use crate::activities::leadership::fitness::maybe_misplaced;
+use super::handler::StoreHandler;
 use crate::activities::snapshots::queries::applied_membership_index;
 use crate::activities::snapshots::queue::sync_store_by;
 use crate::api::{DiskFault, FROM_STORE};
 use crate::base::slot::SlotFlags;
+use crate::consensus::fitness::maybe_misplaced;
+use crate::consensus::stops::stop_group;
 use crate::owners::apply::Backend;
 use crate::owners::apply::disk::Faults;
 use crate::owners::apply::disk::worker::failure::Failure;
@@ -23,6 +24,26 @@ use crate::snapshot::SnapshotHeader;
 const HAND_OVER: Duration = Duration::from_secs(3);
 /// The most damaged groups that a core's status names.
 const LISTED_MAX: usize = 8;
+
+impl StoreHandler<'_> {
+    /// Opens a group in the present run of the store, and has the next sync cover it.
+    pub(super) fn reopen(&mut self, slot: u32) {
+        self.backend.group(slot).needs_summary = true;
+        self.parts.groups.queue_apply(slot);
+        self.backend.on_disk().wake(slot);
+        let due = self.parts.now.after(self.backend.on_disk().sync_interval());
+        sync_store_by(self.snapshots, slot, due);
+    }
+
+    /// Whether a sync in this run of the store vouches for what a group has applied. If not, a later one will.
+    pub(super) fn is_covered_by_sync(&mut self, slot: u32, run: u64) -> bool {
+        let is_covered = self.backend.group(slot).run == run;
+        if !is_covered && !self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
+            self.reopen(slot);
+        }
+        is_covered
+    }
+}
 
 /// Stops a group before its next entry.
 pub(crate) fn stop_on_disk(
@@ -53,50 +74,19 @@ fn on_stopped(parts: &mut Parts, rafts: &[Group], backend: &mut Backend, slot: u
 }
 
 /// Has a stopped group resume once the store has recovered, by loading `file` if it is given.
-pub(crate) fn await_recovery(backend: &mut Backend, slot: u32, file: Option<SnapshotHeader>) {
+pub(super) fn await_recovery(backend: &mut Backend, slot: u32, file: Option<SnapshotHeader>) {
     let faults = &mut backend.on_disk().faults;
     faults.waiting.insert(slot, file);
     faults.failed_in = faults.run;
 }
 
 /// Whether a stopped group only waits for the store to take writes again.
-pub(crate) fn resumes_from_store(backend: &Backend, slot: u32) -> bool {
+pub(super) fn resumes_from_store(backend: &Backend, slot: u32) -> bool {
     faults_of(backend).is_some_and(|faults| matches!(faults.waiting.get(&slot), Some(None)))
 }
 
-/// Opens a group in the present run of the store, and has the next sync cover it.
-pub(super) fn reopen(
-    groups: &mut Groups,
-    backend: &mut Backend,
-    snapshots: &mut Snapshots,
-    now: Moment,
-    slot: u32,
-) {
-    backend.group(slot).needs_summary = true;
-    groups.queue_apply(slot);
-    backend.on_disk().wake(slot);
-    let due = now.after(backend.on_disk().sync_interval());
-    sync_store_by(snapshots, slot, due);
-}
-
-/// Whether a sync in this run of the store vouches for what a group has applied. If not, a later one will.
-pub(crate) fn is_covered_by_sync(
-    groups: &mut Groups,
-    backend: &mut Backend,
-    snapshots: &mut Snapshots,
-    now: Moment,
-    slot: u32,
-    run: u64,
-) -> bool {
-    let is_covered = backend.group(slot).run == run;
-    if !is_covered && !groups[slot].flags.has(SlotFlags::STOPPED) {
-        reopen(groups, backend, snapshots, now, slot);
-    }
-    is_covered
-}
-
 /// Marks a group as damaged if that is what the failure says.
-pub(crate) fn note_damage(parts: &mut Parts, rafts: &[Group], slot: u32, failure: &Failure) {
+pub(super) fn note_damage(parts: &mut Parts, rafts: &[Group], slot: u32, failure: &Failure) {
     if failure.fault != Some(DiskFault::Damaged) || parts.problems.is_store_damaged(slot) {
         return;
     }
@@ -117,18 +107,17 @@ pub(crate) fn damaged_in_store(groups: &Groups, problems: &StateProblems) -> (u3
 }
 
 /// Whether a read that has failed may soon succeed on another node.
-pub(super) fn is_handing_over_for_fault(
+pub(crate) fn is_handing_over_for_fault(
+    parts: &Parts,
     rafts: &[Group],
-    problems: &StateProblems,
     backend: &Backend,
-    me: NodeId,
-    now: Moment,
     slot: u32,
 ) -> bool {
     let Some(faults) = faults_of(backend) else { return false };
-    let is_recent = |since| now.since(since) < HAND_OVER;
-    let has_peers = rafts[slot as usize].membership().voters().iter().any(|voter| *voter != me);
-    faults.waiting.contains_key(&slot) || (has_peers && problems.damaged_since(slot).is_some_and(is_recent))
+    let is_recent = |since| parts.now.since(since) < HAND_OVER;
+    let has_peers = rafts[slot as usize].membership().voters().iter().any(|voter| *voter != parts.me);
+    faults.waiting.contains_key(&slot)
+        || (has_peers && parts.problems.damaged_since(slot).is_some_and(is_recent))
 }
 
 /// Whether a snapshot can replace a group's state while its log stays as it is. The group may have applied more, but no later

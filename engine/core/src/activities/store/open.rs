@@ -7,21 +7,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use logdrive_shard::{GroupId, Moment};
 
-use crate::activities::snapshots::store_sync::start_from_store;
-use crate::base::erased_machine::ErasedMachine;
+use super::handler::StoreHandler;
 use crate::base::errors::OpenError;
 use crate::base::options::CoreOptions;
-use crate::host::Host;
 use crate::mutant;
-use crate::owners::apply::Backend;
 use crate::owners::apply::disk::front::DiskFront;
 use crate::owners::apply::disk::worker::record::{Identity, Owner, Record};
 use crate::owners::apply::disk::worker::replica::{saved_for_feeds, wipe};
 use crate::owners::apply::disk::worker::store::{DiskStore, attempt};
 use crate::owners::apply::disk::{DiskGroup, Faults, OnDisk};
-use crate::owners::groups::Groups;
-use crate::owners::machine::sessions::Sessions;
-use crate::owners::snapshots::Snapshots;
 
 impl OnDisk {
     /// Reads the records of a core's groups from its store.
@@ -61,71 +55,53 @@ impl OnDisk {
     }
 }
 
-fn start_on_disk(
-    host: &mut Host,
-    machine: &mut ErasedMachine,
-    backend: &mut Backend,
-    snapshots: &mut Snapshots,
-    slot: u32,
-    record: Option<&Record>,
-) {
-    let (applied, life) = (host.parts.groups[slot].applied, host.parts.log.generation(slot).life);
-    let stored = record.filter(|record| record.life == life).and_then(|record| record.base.as_ref());
-    let wipe_after = record.filter(|_| applied.0 == 0).map(|_| host.parts.log.wal().last_ticket());
-    *backend.group(slot) = DiskGroup { wipe_after, needs_summary: applied.0 > 0, ..DiskGroup::default() };
-    start_from_store(
-        host,
-        machine,
-        backend,
-        snapshots,
-        slot,
-        stored.map(|base| base.index).unwrap_or_default(),
-    );
-    host.parts.groups.queue_apply(slot);
-}
+impl StoreHandler<'_> {
+    fn start_on_disk(&mut self, slot: u32, record: Option<&Record>) {
+        let (applied, life) = (self.parts.groups[slot].applied, self.parts.log.generation(slot).life);
+        let stored = record.filter(|record| record.life == life).and_then(|record| record.base.as_ref());
+        let wipe_after = record.filter(|_| applied.0 == 0).map(|_| self.parts.log.wal().last_ticket());
+        *self.backend.group(slot) =
+            DiskGroup { wipe_after, needs_summary: applied.0 > 0, ..DiskGroup::default() };
+        self.start_from_store(slot, stored.map(|base| base.index).unwrap_or_default());
+        self.parts.groups.queue_apply(slot);
+    }
 
-/// Deletes the data of groups that the previous run had left, and that have no slot any more.
-fn wipe_buried(groups: &Groups, backend: &mut Backend, records: &BTreeMap<GroupId, Record>) {
-    for (&group, &Record { life, .. }) in records {
-        let tombstone = groups.table().tombstones().get(&group);
-        if tombstone.is_some_and(|tombstone| life < tombstone.generation.life) {
-            let OnDisk { store, owner, .. } = backend.on_disk();
-            if let Err(why) = attempt(|| wipe(store, Identity { owner: *owner, group, life })) {
-                tracing::warn!(%group, %why, "cannot delete the data of a group that left this node; will retry at the next start");
+    /// Deletes the data of groups that the previous run had left, and that have no slot any more.
+    fn wipe_buried(&mut self, records: &BTreeMap<GroupId, Record>) {
+        for (&group, &Record { life, .. }) in records {
+            let tombstone = self.parts.groups.table().tombstones().get(&group);
+            if tombstone.is_some_and(|tombstone| life < tombstone.generation.life) {
+                let OnDisk { store, owner, .. } = self.backend.on_disk();
+                if let Err(why) = attempt(|| wipe(store, Identity { owner: *owner, group, life })) {
+                    tracing::warn!(%group, %why, "cannot delete the data of a group that left this node; will retry at the next start");
+                }
             }
         }
     }
-}
 
-/// Starts all groups from their records, once recovery has opened them.
-pub(crate) fn start_all_on_disk(
-    host: &mut Host,
-    machine: &mut ErasedMachine,
-    backend: &mut Backend,
-    sessions: &mut Sessions,
-    snapshots: &mut Snapshots,
-    records: &BTreeMap<GroupId, Record>,
-) {
-    for slot in 0..host.rafts.len() as u32 {
-        backend.add_slot(slot);
-        if !host.parts.groups.table().is_free(slot) {
-            let (group, applied) = (host.parts.groups.id(slot), host.parts.groups[slot].applied);
-            let id = Identity {
-                owner: backend.on_disk().owner,
-                group,
-                life: host.parts.log.generation(slot).life,
-            };
-            let record = records.get(&group);
-            let is_current = |record: &&Record| {
-                record.life == id.life && record.base.as_ref().is_some_and(|base| base.index == applied)
-            };
-            sessions.install(
-                slot,
-                applied,
-                record.filter(is_current).map(|record| saved_for_feeds(id, record)).unwrap_or_default(),
-            );
-            start_on_disk(host, machine, backend, snapshots, slot, record);
+    /// Starts all groups from their records, once recovery has opened them.
+    pub(crate) fn start_all_on_disk(&mut self, records: &BTreeMap<GroupId, Record>) {
+        for slot in 0..self.rafts.len() as u32 {
+            self.backend.add_slot(slot);
+            if !self.parts.groups.table().is_free(slot) {
+                let (group, applied) = (self.parts.groups.id(slot), self.parts.groups[slot].applied);
+                let id = Identity {
+                    owner: self.backend.on_disk().owner,
+                    group,
+                    life: self.parts.log.generation(slot).life,
+                };
+                let record = records.get(&group);
+                let is_current = |record: &&Record| {
+                    record.life == id.life && record.base.as_ref().is_some_and(|base| base.index == applied)
+                };
+                self.sessions.install(
+                    slot,
+                    applied,
+                    record.filter(is_current).map(|record| saved_for_feeds(id, record)).unwrap_or_default(),
+                );
+                self.start_on_disk(slot, record);
+            }
         }
+        self.wipe_buried(records);
     }
-    wipe_buried(&host.parts.groups, backend, records);
 }

@@ -1,8 +1,7 @@
 //! Applying committed entries, to a state machine in memory or on disk.
 //!
-//! Only `activities::apply` and `activities::store` look which of the two a core has. The rest calls them, or asks [`Backend`] about the
-//! property that it depends on. The syncs, exports and restores in `activities::snapshots` run only for a machine on disk, and
-//! submit their jobs through [`Backend::on_disk`].
+//! Activities ask [`Backend`] about the property that they depend on. Those that run only for a machine on disk submit their jobs
+//! through [`Backend::on_disk`].
 
 pub(crate) mod disk;
 pub(crate) mod helpers;

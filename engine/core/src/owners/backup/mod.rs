@@ -1,7 +1,7 @@
 //! A core's part in a backup. `docs/internals/design.md` describes the cut.
 //!
 //! [`Backups`] owns the cut in progress and the reads of the log. The files and entries that a backup keeps belong to the snapshots
-//! (`snapshots/pins.rs`), and the proposals that wait during a hold to the requests.
+//! (`activities/backup/pins.rs`), and the proposals that wait during a hold to the requests.
 
 use std::collections::BTreeMap;
 

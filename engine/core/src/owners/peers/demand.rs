@@ -1,4 +1,4 @@
-//! The links that this core lacks and has asked for. `activities/peers/demand.rs` says when it does.
+//! The links that this core lacks and has asked for. `consensus/demand.rs` says when it does.
 
 use std::collections::{BTreeMap, BTreeSet};
 

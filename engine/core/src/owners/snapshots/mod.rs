@@ -4,7 +4,7 @@
 //! `transfers`. The files themselves belong to the [`SnapshotStore`]. The configurations are noted as they are applied, so that each snapshot
 //! gets the one that belongs to its state.
 //!
-//! The code that drives this state is in `activities::snapshots`. Other activities leave the fields alone.
+//! The activities `snapshots`, `store`, `sending`, `receiving`, `install` and `files` drive this state.
 
 pub(crate) mod disk_plan;
 pub(crate) mod group;

@@ -8,7 +8,7 @@
 //! | `front` | what the core knows of the machine without a job |
 //! | `worker` | running the jobs |
 //!
-//! `activities::store` makes the jobs and takes their results. Syncs and snapshots are in `activities::snapshots`: `store_sync`, `export` and `restore`.
+//! `activities::apply` makes the jobs and takes their results. Syncs, exports and restores are in `activities::store`.
 
 pub(crate) mod front;
 pub(crate) mod worker;

@@ -1,0 +1,217 @@
+//! Taking the results of jobs.
+
+use logdrive_shard::{LogIndex, Moment, SnapshotMeta};
+
+use super::handler::ApplyHandler;
+use super::progress::end_range;
+use crate::activities::install::reset::note_membership;
+use crate::activities::reads::on_disk::answer_disk_read;
+use crate::activities::snapshots::cancel::end_restore;
+use crate::activities::snapshots::queue::sync_store_by;
+use crate::activities::store::damage::{is_handing_over_for_fault, stop_on_disk};
+use crate::activities::store::faults::on_scrubbed;
+use crate::api::{Busy, Error, MergeRefusal, StateMachine};
+use crate::base::errors::busy;
+use crate::base::slot::SlotFlags;
+use crate::consensus::announce::invite_learners;
+use crate::consensus::prefetch::prefetch_slot;
+use crate::consensus::schedule::poll_dynamic_soon;
+use crate::owners::apply::Backend;
+use crate::owners::apply::disk::ErrandState;
+use crate::owners::apply::disk::worker::batch::{Batch, Summary};
+use crate::owners::apply::disk::worker::job::{DiskJob, GroupJob, Loan, Task, Work};
+use crate::prefetch::{prefetch, prefetch_allocation};
+use crate::scratch::ApplyRange;
+use crate::wire::EntryKind;
+
+impl ApplyHandler<'_> {
+    /// Takes back one of this core's jobs, after [`DiskJob::run`] and [`DiskJob::commit`].
+    pub(crate) fn complete_disk_job(&mut self, now: Moment, job: DiskJob) {
+        self.parts.advance_clock(now);
+        match job.0 {
+            Work::Group(job) => self.complete_group_job(*job),
+            Work::Sync(run, result) => self.store_handler().on_store_synced(run, result),
+            Work::Recover(_, run) => self.store_handler().on_recovery(run),
+            Work::Scrub(damaged) => on_scrubbed(self.parts, self.rafts, self.backend, &damaged),
+            Work::Pull(pull) => self.store_handler().on_pulled(*pull),
+            Work::Discard(_) => {}
+        }
+    }
+
+    /// [`complete_disk_job`] for each of `jobs`.
+    pub(crate) fn complete_disk_jobs(&mut self, now: Moment, jobs: Vec<DiskJob>) {
+        let mut jobs = jobs.into_iter();
+        while let Some(job) = jobs.next() {
+            if let Some(DiskJob(Work::Group(later))) = jobs.as_slice().get(3) {
+                prefetch(&**later);
+            }
+            if let Some(DiskJob(Work::Group(soon))) = jobs.as_slice().get(1) {
+                prefetch_slot(self.rafts, &self.parts.groups, soon.loan.slot);
+                if let Task::Apply(batch) = &soon.task {
+                    prefetch_allocation(&batch.results);
+                    batch.replies.prefetch();
+                }
+            }
+            self.complete_disk_job(now, job);
+        }
+    }
+
+    fn complete_group_job(&mut self, job: GroupJob) {
+        let GroupJob { loan, applied, reads, task, is_isolated, staged, outcome, read_failure } = job;
+        assert!(staged.is_none(), "a job is committed before it is completed");
+        let (slot, group) = (loan.slot, loan.id.group);
+        let is_current = take_back(self.backend, loan);
+        self.backend.on_disk().heavy_jobs -= u32::from(task.is_heavy());
+        let failure = outcome.as_ref().err().or(read_failure.as_ref()).filter(|_| is_current);
+        let is_rewound =
+            failure.is_some_and(|failure| self.store_handler().on_job_failed(slot, &task, failure));
+        let is_current = is_current && !is_rewound;
+        for mut read in reads {
+            if read.result == Err(Error::QueryFailed)
+                && (is_rewound || is_handing_over_for_fault(self.parts, self.rafts, self.backend, slot))
+            {
+                read.result = Err(busy(Busy::ApplyQueue));
+            }
+            answer_disk_read(self.parts, self.rafts, self.machine, slot, applied, read);
+        }
+        match &outcome {
+            Ok(Some(summary)) if is_current => self.note_summary(slot, *summary),
+            Ok(_) => {}
+            Err(why) => tracing::warn!(%group, %why, "a call of the state machine failed"),
+        }
+        if let Task::Apply(batch) = &task {
+            self.backend.on_disk().lent_bytes -= batch.bytes;
+        }
+        match (task, outcome) {
+            (Task::Digest(unanswered), _) => {
+                unanswered.into_iter().for_each(|reply| reply(Err(Error::QueryFailed)))
+            }
+            (Task::Fork { child, base, .. }, outcome) => {
+                self.on_forked(child, outcome.is_ok().then_some(base));
+                if is_current && let Err(why) = outcome {
+                    stop_on_disk(self.parts, self.rafts, self.backend, slot, why);
+                }
+            }
+            (Task::Freeze(Some((stream, sessions))), _) => {
+                self.store_handler().on_frozen(slot, stream, sessions)
+            }
+            (Task::Errand { index, result, .. }, _) => {
+                if let Some((_, state)) =
+                    self.backend.group(slot).errand.as_deref_mut().filter(|known| known.0 == index)
+                {
+                    // The store may have lost commits since the errand was asked for.
+                    let result = result.filter(|_| is_current && applied >= index);
+                    *state = ErrandState::Done(result.unwrap_or(Err(MergeRefusal::Stalled)));
+                    poll_dynamic_soon(&mut self.parts.dynamic, self.parts.now);
+                }
+            }
+            _ if !is_current => {}
+            (Task::Freeze(None), outcome) => {
+                self.store_handler().on_freeze_failed(slot, &outcome.err().unwrap_or_default().to_string())
+            }
+            (Task::Apply(batch), Ok(_)) => {
+                self.on_batch_applied(slot, applied, &batch);
+                self.backend.on_disk().recycle(batch);
+            }
+            (Task::Apply(_), Err(why)) if is_isolated => {
+                stop_on_disk(self.parts, self.rafts, self.backend, slot, why)
+            }
+            (Task::Apply(batch), Err(_)) => {
+                self.backend.group(slot).isolated_until = applied.plus(batch.kinds.len() as u64)
+            }
+            (Task::JudgeSplit { argument, is_accepted }, _) => {
+                let mut verdicts = self.backend.group(slot).verdicts.iter_mut();
+                if let Some((_, verdict)) = verdicts.find(|asked| asked.0 == argument) {
+                    *verdict = Some(is_accepted);
+                }
+            }
+            (Task::BeginLoad | Task::Load(_) | Task::FinishLoad { .. }, Err(why)) => {
+                self.store_handler().fail_restore(slot, why)
+            }
+            (Task::FinishLoad { .. }, Ok(_)) => {
+                end_restore(&mut self.parts.problems, self.snapshots, slot);
+                self.snapshot_handler().update_backpressure(slot);
+            }
+            (Task::Open, Err(why)) if applied.0 > 0 => {
+                stop_on_disk(self.parts, self.rafts, self.backend, slot, why)
+            }
+            // Data that a wipe left behind is deleted when the group is next opened, or at the next start.
+            (Task::Open | Task::Tidy | Task::Wipe | Task::BeginLoad | Task::Load(_), _) => {}
+        }
+    }
+
+    fn on_forked(&mut self, child: Loan, base: Option<Box<SnapshotMeta>>) {
+        let (slot, durable) = (child.slot, self.parts.log.wal().durable());
+        if take_back(self.backend, child) {
+            let group = self.backend.group(slot);
+            // Half a copy would keep the room that other groups need.
+            (group.wipe_after, group.forked) = (base.is_none().then_some(durable), base);
+        }
+    }
+
+    #[inline]
+    fn note_summary(&mut self, slot: u32, summary: Summary) {
+        self.backend.group(slot).needs_tidying =
+            summary.needs_tidying && !self.parts.groups[slot].flags.has(SlotFlags::STOPPED);
+        self.backend.on_disk().front.update(slot, summary);
+        if let Some(table) =
+            self.backend.group(slot).replica.as_ref().and_then(|replica| replica.session_table())
+        {
+            self.sessions.mirror(slot, self.parts.now, table);
+        }
+    }
+
+    fn on_batch_applied(&mut self, slot: u32, before: LogIndex, batch: &Batch) {
+        for (index, reply) in batch.outcomes(self.machine.feeds_replies()) {
+            self.sessions.outcomes.note(slot, index, reply);
+        }
+        for (n, &(index, result)) in batch.results.iter().enumerate() {
+            self.parts.requests.answer_proposal(
+                &mut self.parts.groups,
+                self.rafts,
+                (slot, index),
+                result,
+                batch.replies.get(n),
+            );
+        }
+        if batch.kinds[0] == EntryKind::Config {
+            note_membership(
+                self.parts,
+                self.rafts,
+                self.snapshots,
+                slot,
+                before.next(),
+                batch.payloads.get(0),
+            );
+            invite_learners(self.parts, self.rafts, slot);
+            self.backend.group(slot).verdicts.clear();
+            self.backend.group(slot).errand = None;
+        }
+        self.parts.counters.applied += batch.executed;
+        let (first, last) = (before.0 + 1, before.0 + batch.kinds.len() as u64);
+        self.guard.suspects.on_passed(self.parts.groups.id(slot), last);
+        self.feed_handler().wake_feeds(slot, LogIndex(last));
+        end_range(
+            self.parts,
+            self.rafts,
+            self.snapshots,
+            ApplyRange { slot, first, last, bytes: batch.bytes },
+        );
+        let due = self.parts.now.after(self.backend.on_disk().sync_interval());
+        sync_store_by(self.snapshots, slot, due);
+        self.snapshot_handler().update_backpressure(slot);
+    }
+}
+
+/// Returns whether the state is still the group's.
+#[inline]
+fn take_back(backend: &mut Backend, loan: Loan) -> bool {
+    let group = backend.group(loan.slot);
+    group.run = if loan.replica.is_some() { loan.run } else { group.run };
+    (group.is_lent, group.replica) = (false, loan.replica);
+    let is_current = group.epoch == loan.epoch || crate::mutant::STALE_JOB_COUNTS.on();
+    backend.on_disk().loans -= 1;
+    backend.on_disk().faults.note_run(loan.run);
+    backend.on_disk().wake(loan.slot);
+    is_current
+}

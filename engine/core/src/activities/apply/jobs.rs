@@ -1,0 +1,206 @@
+//! Choosing the next job of each group that has none in flight.
+
+use logdrive_shard::{LogIndex, Membership, Moment};
+
+use super::handler::ApplyHandler;
+use super::progress::ENTRY_COST_BYTES;
+use crate::activities::snapshots::queries::applied_membership_bytes;
+use crate::activities::splits::fork::{ChildState, fork_task};
+use crate::activities::store::loans::{lend, postpone, takes_heavy_job};
+use crate::activities::store::sync::probe_store_by;
+use crate::api::COSTLY_PER_CALL_MAX;
+use crate::base::slot::SlotFlags;
+use crate::levels;
+use crate::mutant;
+use crate::owners::apply::disk::worker::batch::Batch;
+use crate::owners::apply::disk::worker::job::{GroupJob, Task, Work};
+use crate::owners::apply::disk::{ErrandState, LENT_BYTES_MAX};
+use crate::owners::log::cold_reads::ReadPurpose;
+use crate::owners::machine::sessions::command_of;
+use crate::wire::EntryKind;
+
+/// A job takes no more entries once it has this many bytes.
+const JOB_BYTES: u64 = 1 << 20;
+
+impl ApplyHandler<'_> {
+    /// Takes the place of applying: notes which groups have entries for the machine.
+    pub(super) fn queue_committed(&mut self) {
+        while let Some(slot) = self.parts.groups.begin_apply() {
+            self.parts.groups.end_apply(slot, false);
+            self.snapshot_handler().update_backpressure(slot);
+            self.backend.on_disk().wake(slot);
+        }
+    }
+
+    /// Makes this turn's jobs.
+    pub(super) fn dispatch_disk_jobs(&mut self) {
+        self.store_handler().poll_store_work();
+        self.store_handler().poll_faults();
+        let (now, budget) = (self.parts.now, self.parts.settings.apply_bytes_per_turn.max(1));
+        let disk = self.backend.on_disk();
+        if disk.retry_at <= now {
+            disk.retry_at = Moment::NEVER;
+            std::mem::take(&mut disk.postponed).into_iter().for_each(|slot| disk.wake(slot));
+        }
+        let bytes_max = disk.lent_bytes.saturating_add(budget).min(LENT_BYTES_MAX);
+        while self.backend.on_disk().lent_bytes < bytes_max
+            && let Some(slot) = self.backend.on_disk().ready.pop_front()
+        {
+            let group = self.backend.group(slot);
+            group.is_ready = false;
+            if !group.is_lent
+                && let Some(task) = self.next_task(slot)
+            {
+                self.dispatch(slot, task);
+            }
+        }
+        let disk = self.backend.on_disk();
+        if disk.wants_probe(now) {
+            probe_store_by(self.snapshots, now.after(disk.sync_interval()));
+        }
+    }
+
+    fn next_task(&mut self, slot: u32) -> Option<Task> {
+        if let Some(ticket) = self.backend.group(slot).wipe_after {
+            let is_durable = ticket <= self.parts.log.wal().durable() || mutant::WIPED_EARLY.on();
+            if !is_durable || !takes_heavy_job(self.backend) {
+                return postpone(self.backend, self.parts.now, slot);
+            }
+            self.backend.group(slot).wipe_after = None;
+            return Some(Task::Wipe);
+        }
+        if self.parts.problems.is_restoring(slot) {
+            return self.store_handler().next_restore_task(slot);
+        }
+        if !self.split_handler().adopt_fork(slot) {
+            return postpone(self.backend, self.parts.now, slot);
+        }
+        // Entries take turns with the other work, so that neither starves.
+        let task = match self.backend.group(slot).has_applied {
+            true => self.side_task(slot).or_else(|| self.entry_task(slot)),
+            false => self.entry_task(slot).or_else(|| self.side_task(slot)),
+        };
+        let group = self.backend.group(slot);
+        task.or((group.needs_summary || !group.reads.is_empty()).then_some(Task::Open))
+    }
+
+    fn side_task(&mut self, slot: u32) -> Option<Task> {
+        if self.store_handler().begin_freeze(slot) {
+            return Some(Task::Freeze(None));
+        }
+        let takes_heavy_job = takes_heavy_job(self.backend);
+        let group = self.backend.group(slot);
+        if let Some((argument, _)) = group.verdicts.iter().find(|(_, verdict)| verdict.is_none()) {
+            return Some(Task::JudgeSplit { argument: argument.clone(), is_accepted: false });
+        }
+        if let Some((index, state @ ErrandState::Wanted(_))) = group.errand.as_deref_mut()
+            && let ErrandState::Wanted(errand) = std::mem::replace(state, ErrandState::Running)
+        {
+            return Some(Task::Errand { index: *index, errand, result: None });
+        }
+        match group.digests.is_empty() {
+            true => std::mem::take(&mut group.needs_tidying).then_some(Task::Tidy),
+            false if takes_heavy_job => Some(Task::Digest(std::mem::take(&mut group.digests))),
+            false => postpone(self.backend, self.parts.now, slot),
+        }
+    }
+
+    /// The task for a group's next committed entries, if they are in memory.
+    fn entry_task(&mut self, slot: u32) -> Option<Task> {
+        let (first, group) = (self.parts.groups[slot].applied.next(), &self.rafts[slot as usize]);
+        // Even a leader waits for its log, because a store may make a commit durable at any time.
+        let limit = if mutant::STORE_BEFORE_LOG.on() { group.applicable_early() } else { group.applicable() };
+        if first > limit {
+            return None;
+        }
+        if self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
+            // Frees the entries that were read back for it.
+            self.parts.log.on_applied(slot, limit.0);
+            return None;
+        }
+        let is_isolated = first <= self.backend.group(slot).isolated_until;
+        let mut batch = self.backend.on_disk().spare_batches.pop().unwrap_or_default();
+        let (care, last) = self.guard.suspects.care(self.parts.groups.id(slot), first.0);
+        batch.care = care;
+        batch.outcomes_after =
+            (self.parts.level >= levels::SAVED_OUTCOMES).then(|| self.sessions.outcomes.known_after(slot));
+        self.copy_entries(
+            slot,
+            first,
+            if is_isolated { first } else { limit.min(LogIndex(last)) },
+            &mut batch,
+        );
+        if batch.kinds.is_empty() {
+            self.parts.log.read_for_apply(&mut self.parts.groups[slot], slot, first.0, limit.0);
+            return None;
+        }
+        let last = first.plus(batch.kinds.len() as u64 - 1);
+        // A slow group should not hold one of the few buffers for cold entries.
+        self.parts.log.on_applied(slot, last.0);
+        if batch.kinds[0] == EntryKind::Config
+            && let Ok(membership) = Membership::decode(batch.payloads.get(0))
+        {
+            match self.split_handler().child_state(slot, first, &membership) {
+                ChildState::Settled => {}
+                ChildState::Unready => return postpone(self.backend, self.parts.now, slot),
+                ChildState::Empty(child) => {
+                    return fork_task(self.parts, self.backend, child, first, &membership);
+                }
+            }
+        }
+        for (n, index) in (first.0..=last.0).enumerate() {
+            let term = self.rafts[slot as usize].term_at(LogIndex(index));
+            batch.payloads.set_term(n, term.expect("unapplied entries are in the log"));
+        }
+        batch.founding = (first == LogIndex(1)).then(|| applied_membership_bytes(self.snapshots, slot));
+        Some(Task::Apply(batch))
+    }
+
+    fn copy_entries(&self, slot: u32, first: LogIndex, last: LogIndex, batch: &mut Batch) {
+        let mut costly = 0;
+        let is_costly =
+            |command| self.backend.disk.as_ref().is_some_and(|disk| disk.store.machine().is_costly(command));
+        for index in first.0..=last.0 {
+            let entry = self.parts.log.entry(&self.parts.groups[slot], slot, ReadPurpose::Apply, index);
+            // A configuration goes alone, because a split decides where the later entries belong.
+            let Some((kind, payload)) =
+                entry.filter(|entry| entry.0 != EntryKind::Config || index == first.0)
+            else {
+                break;
+            };
+            batch.kinds.push(kind);
+            batch.payloads.push(payload);
+            batch.bytes += payload.len() as u64 + ENTRY_COST_BYTES;
+            costly += u32::from(command_of(kind, payload).is_some_and(is_costly));
+            if kind == EntryKind::Config || batch.bytes >= JOB_BYTES || costly >= COSTLY_PER_CALL_MAX {
+                break;
+            }
+        }
+    }
+
+    fn dispatch(&mut self, slot: u32, task: Task) {
+        let (loan, applied) = (lend(self.parts, self.backend, slot), self.parts.groups[slot].applied);
+        let has_state = !matches!(task, Task::Wipe)
+            && (!self.parts.problems.is_restoring(slot) || mutant::READ_DURING_LOAD.on());
+        let disk = self.backend.on_disk();
+        disk.heavy_jobs += u32::from(task.is_heavy());
+        if let Task::Apply(batch) = &task {
+            disk.lent_bytes += batch.bytes;
+        }
+        let group = &mut disk.groups[slot as usize];
+        (group.has_applied, group.needs_summary) = (matches!(task, Task::Apply(_)), false);
+        let reads = if has_state { std::mem::take(&mut group.reads) } else { Vec::new() };
+        let is_isolated = applied < group.isolated_until;
+        let job = GroupJob {
+            loan,
+            applied,
+            reads,
+            task,
+            is_isolated,
+            staged: None,
+            outcome: Ok(None),
+            read_failure: None,
+        };
+        disk.submit(Work::Group(Box::new(job)));
+    }
+}

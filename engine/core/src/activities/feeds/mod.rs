@@ -1,0 +1,4 @@
+//! Serving change feeds.
+
+mod changes;
+pub(crate) mod handler;

@@ -1,0 +1,5 @@
+//! Dividing the time for snapshot files among the activities that read and write them.
+
+pub(crate) mod handler;
+pub(crate) mod poll;
+pub(crate) mod slices;

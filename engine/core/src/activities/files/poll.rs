@@ -1,0 +1,145 @@
+//! The snapshot work of a turn, and the events of the store.
+
+use logdrive_shard::Moment;
+
+use super::handler::FileHandler;
+use crate::activities::install::load::fail_install;
+use crate::activities::receiving::transfer::next_transfer_work;
+use crate::activities::snapshots::lost_files::on_files_checked;
+use crate::activities::snapshots::queries::is_seed;
+use crate::activities::snapshots::triggers::may_begin_snapshot;
+use crate::activities::snapshots::writing::resume_after_log;
+use crate::activities::store::restore::restored_from;
+use crate::api::DiskFault;
+use crate::owners::apply::disk::worker::failure::Failure;
+use crate::owners::snapshots::Snapshots;
+use crate::owners::snapshots::jobs::SliceProgress;
+use crate::parts::Parts;
+use crate::snapshot::{SnapshotId, StoreEvent};
+
+/// Bytes between two readings of the stopwatch: a few microseconds of work.
+const STEP_BYTES: u64 = 2 << 10;
+
+impl FileHandler<'_> {
+    /// Deletes the files of lives whose end is durable. If they were deleted earlier, a start after a crash would report data loss.
+    fn delete_ended_lives(&mut self) {
+        let durable = self.parts.log.wal().durable();
+        while let Some(at) =
+            self.snapshots.ended_lives.iter().position(|ended_lives| ended_lives.2 <= durable)
+        {
+            let (group, life, _) = self.snapshots.ended_lives.swap_remove(at);
+            self.snapshots.store.forget(group, life);
+            self.snapshots.more = true;
+        }
+    }
+
+    /// Does a turn's snapshot work, after everything that clients and peers wait for.
+    pub(crate) fn poll_snapshots(&mut self) {
+        self.delete_ended_lives();
+        resume_after_log(self.rafts, self.snapshots);
+        if self.snapshots.is_quiet()
+            && self.parts.snapshot_orders.is_empty()
+            && self.parts.now < self.snapshots.store.next_wake()
+        {
+            return;
+        }
+        self.receive_handler().poll_transfers();
+        self.snapshot_handler().retry_compactions();
+        self.snapshot_handler().begin_due_snapshots();
+        self.slice_in_turn();
+        self.poll_store();
+    }
+
+    fn poll_store(&mut self) {
+        let mut events = std::mem::take(&mut self.snapshots.events);
+        self.snapshots.more = self.snapshots.store.poll(self.parts.now, &mut events) || !events.is_empty();
+        for event in events.drain(..) {
+            self.on_store_event(event);
+        }
+        self.snapshots.events = events;
+        on_files_checked(self.parts, self.backend, self.snapshots);
+    }
+
+    fn on_store_event(&mut self, event: StoreEvent) {
+        match event {
+            StoreEvent::Durable { write, snapshot } => match self.snapshots.writing(write) {
+                Some(at) if is_seed(self.rafts, &self.snapshots.writings[at]) => {
+                    self.on_seed_written(at, snapshot)
+                }
+                Some(at) => self.snapshot_handler().on_written(at),
+                None => self.install_handler().on_received(write, snapshot),
+            },
+            StoreEvent::WriteFailed { write, ref failure } => match self.snapshots.writing(write) {
+                Some(at) => self.snapshot_handler().on_write_failed(at, &failure.to_string()),
+                None if self.snapshots.is_incoming(write) => {
+                    self.snapshots.incoming.retain(|incoming| incoming.write != write);
+                    self.snapshots.transfer_events.push(event);
+                }
+                // The write was aborted, and nothing waits for its result.
+                None => {}
+            },
+            StoreEvent::Writable { write } => match self.snapshots.writing(write) {
+                Some(at) => self.snapshots.writings[at].is_stuck = false,
+                None if self.snapshots.is_incoming(write) => self.snapshots.transfer_events.push(event),
+                None => {}
+            },
+            StoreEvent::Readable { read } => {
+                if let Some(at) = self.snapshots.install(read) {
+                    self.snapshots.installs[at].is_stuck = false;
+                } else if let Some(slot) = restored_from(self.snapshots, read) {
+                    self.backend.on_disk().wake(slot);
+                }
+            }
+            StoreEvent::ReadFailed { read, ref failure, .. } => match self.snapshots.install(read) {
+                Some(at) => fail_install(self.parts, self.snapshots, at, &failure.to_string()),
+                None => match restored_from(self.snapshots, read) {
+                    Some(slot) => self
+                        .store_handler()
+                        .fail_restore(slot, Failure::new(DiskFault::Damaged, failure.to_string())),
+                    None => self.snapshots.transfer_events.push(event),
+                },
+            },
+            StoreEvent::Chunk { .. } => self.snapshots.transfer_events.push(event),
+        }
+    }
+
+    fn on_seed_written(&mut self, at: usize, file: SnapshotId) {
+        let slot = self.snapshots.writings.swap_remove(at).slot;
+        self.snapshots.groups[slot as usize].is_busy = false;
+        self.split_handler().on_seed_durable(slot, file);
+    }
+
+    /// Runs one slice of snapshot work, if one is due, until its time is up.
+    pub(crate) fn work_on_snapshots(&mut self, now: Moment) {
+        self.parts.advance_clock(now);
+        let Some(mut timed) = self.snapshots.slices.timed.take() else { return };
+        if self.snapshots.slice_wanted_at() <= self.parts.now
+            && let Some(granted) = timed.share.grant(self.parts.now, self.parts.foreground_at)
+        {
+            let began = (timed.stopwatch)();
+            let step = self.run_slice(STEP_BYTES, || (timed.stopwatch)().since(began) >= granted);
+            // Handing chunks to the disk is work as well.
+            self.poll_store();
+            // Finished work may have produced writes or messages, which need a turn.
+            self.snapshots.more |= step == SliceProgress::Over;
+            timed.share.spend((timed.stopwatch)().since(began));
+        }
+        self.snapshots.slices.timed = Some(timed);
+    }
+}
+
+/// When snapshots next need a turn.
+pub(crate) fn next_snapshot_work(parts: &Parts, snapshots: &Snapshots) -> Moment {
+    if snapshots.is_quiet() && parts.snapshot_orders.is_empty() {
+        return snapshots.store.next_wake().max(parts.now);
+    }
+    if snapshots.more || !parts.snapshot_orders.is_empty() {
+        return parts.now;
+    }
+    let mut next = snapshots.store.next_wake().min(snapshots.next_compaction);
+    next = next.min(snapshots.next_slice(parts.foreground_at));
+    if !snapshots.due.is_empty() && may_begin_snapshot(parts, snapshots) {
+        next = next.min(snapshots.failures.pause_until);
+    }
+    next.min(next_transfer_work(parts, snapshots)).max(parts.now)
+}

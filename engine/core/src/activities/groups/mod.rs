@@ -1,3 +1,0 @@
-//! Work on the tables of several groups at once.
-
-pub(crate) mod prefetch;

@@ -1,0 +1,7 @@
+//! Merging two groups. Start reading at `steps`.
+
+mod errands;
+mod gather;
+pub(crate) mod handler;
+pub(crate) mod steps;
+pub(crate) mod watches;

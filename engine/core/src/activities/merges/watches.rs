@@ -1,0 +1,197 @@
+//! Looking at the other group of a merge, and showing this core's groups to those that look. `base/board.rs` is in between.
+
+use std::sync::Arc;
+
+use logdrive_shard::{GroupId, Intent, LogIndex, Term};
+
+use super::handler::MergeHandler;
+use crate::api::{MERGE_BYTES_MAX, MergeRefusal, StateMachine};
+use crate::base::board::{FreezeRequest, Packed, Sighting, Watch};
+use crate::base::erased_machine::ErasedMachine;
+use crate::consensus::declare::declare;
+use crate::consensus::identity::root_of;
+use crate::ids::CoreId;
+use crate::mutant;
+use crate::owners::log::record::{decode_origin, decode_state};
+use crate::owners::machine::merge::Errand;
+use crate::parts::Parts;
+use crate::rafts::Rafts;
+
+/// A group freezes only when the other's log is this close to its own, so that it is not frozen for long.
+pub(super) const FREEZE_LEAD_MAX: u64 = 4096;
+/// Only a recovery puts a group this far ahead of another.
+pub(super) const OTHER_HISTORY_LEAD_MIN: u64 = 1 << 38;
+
+impl MergeHandler<'_> {
+    /// Takes down the watches that this poll has not needed, and answers those on this core's groups.
+    pub(crate) fn poll_watches(&mut self, has_rung: bool) {
+        if self.parts.dynamic.merges.is_idle() && !has_rung {
+            return;
+        }
+        let registry = Arc::clone(&self.parts.dynamic.registry);
+        let mut watches = registry.board.lock();
+        self.parts.dynamic.merges.watches.retain(|key, is_needed| {
+            if !*is_needed {
+                watches.remove(key);
+            }
+            std::mem::take(is_needed)
+        });
+        let (mut requests, core) = (Vec::new(), self.parts.core_id);
+        self.parts.dynamic.merges.is_watched = false;
+        for (&key, watch) in watches.iter_mut() {
+            watch.owner = watch.owner.or(self.parts.groups.slot_of(key.0).map(|_| core));
+            if watch.owner != Some(core) {
+                continue;
+            }
+            self.parts.dynamic.merges.is_watched = true;
+            let seen = sight(self.parts, self.rafts, self.machine, key.0);
+            if seen.as_ref().map(|seen| (&seen.committed, seen.is_applied))
+                != watch.seen.as_ref().map(|seen| (&seen.committed, seen.is_applied))
+            {
+                registry.board.ring(watch.watcher);
+            }
+            watch.seen = seen;
+            let Some(request) = &watch.request else { continue };
+            let wants_parcel = request.wants_parcel && request.packed.is_none();
+            requests.push((key, request.left.clone(), request.is_granted, wants_parcel));
+        }
+        // Packing takes a while, so the board is not locked meanwhile, and a poll packs one parcel at most.
+        drop(watches);
+        let mut has_packed = false;
+        for (key, left, was_granted, wants_parcel) in requests {
+            let is_granted = self.freeze(key, &left, was_granted);
+            let packed = if wants_parcel && !has_packed { self.pack(key, &left) } else { None };
+            has_packed |= packed.is_some();
+            let mut watches = registry.board.lock();
+            let Some(Watch { watcher, request: Some(request), .. }) = watches.get_mut(&key) else { continue };
+            if request.left.committed.0 == left.committed.0 {
+                request.is_granted = is_granted;
+                if packed.is_some() {
+                    request.packed = packed;
+                    registry.board.ring(*watcher);
+                }
+            }
+        }
+    }
+
+    /// Freezes a group that this node leads, if it is free to merge. Returns whether it has ever frozen for this request.
+    fn freeze(&mut self, (right, group): (GroupId, GroupId), left: &Sighting, was_granted: bool) -> bool {
+        let Some((slot, own)) =
+            self.parts.groups.slot_of(right).zip(sight(self.parts, self.rafts, self.machine, right))
+        else {
+            return was_granted;
+        };
+        let (raft, intent) = (&self.rafts[slot as usize], freeze_intent(group, left));
+        if was_granted || raft.membership().intent() == Some(&intent) {
+            return true;
+        }
+        let is_close = own.last <= left.last.plus(FREEZE_LEAD_MAX) || mutant::MERGE_LOWERS_INDEX.on();
+        raft.is_leader()
+            && raft.membership().intent().is_none()
+            && self.parts.groups.table().is_dynamic(slot)
+            && is_close
+            && obstacle(self.parts, left, &own).is_none()
+            && declare(self.parts, self.rafts, slot, Some(intent)).is_ok()
+    }
+
+    /// The parcel of a group that has applied its freeze for this request.
+    fn pack(&mut self, (right, group): (GroupId, GroupId), left: &Sighting) -> Option<Packed> {
+        let slot = self.parts.groups.slot_of(right)?;
+        let (frozen_at, membership) = self.rafts[slot as usize].committed_membership();
+        if membership.intent() != Some(&freeze_intent(group, left)) {
+            return None;
+        }
+        let index = if mutant::PACKED_EARLY.on() { LogIndex(0) } else { frozen_at };
+        Some(self.run_errand(slot, index, Errand::Pack)?.map(Arc::new))
+    }
+}
+
+/// The group with this id, if it is on this core.
+pub(crate) fn sight(
+    parts: &Parts,
+    rafts: &Rafts,
+    machine: &ErasedMachine,
+    group: GroupId,
+) -> Option<Sighting> {
+    let groups = &parts.groups;
+    let Some(slot) = groups.slot_of(group) else {
+        let (origin, state) = decode_origin(&groups.table().tombstones().get(&group)?.state)?;
+        let (_, creation_id, replica) = decode_state(state)?;
+        let (root, committed) = (origin.root(group), *replica.retired_by?);
+        return Some(Sighting {
+            creation_id,
+            root,
+            committed,
+            is_applied: true,
+            term: Term(0),
+            last: LogIndex(0),
+            state_bytes: 0,
+        });
+    };
+    let raft = &rafts[slot as usize];
+    let (index, membership) = raft.committed_membership();
+    Some(Sighting {
+        creation_id: groups[slot].creation_id,
+        root: root_of(groups, slot),
+        committed: groups.replica(slot).retired_by.as_deref().cloned().unwrap_or((index, membership.clone())),
+        is_applied: groups[slot].applied >= index,
+        term: raft.term_at(raft.commit()).unwrap_or(raft.term()),
+        last: raft.last_index(),
+        state_bytes: machine.state_bytes(slot),
+    })
+}
+
+/// Why `left` cannot absorb `right`, apart from what their intents and the state machine say.
+pub(crate) fn obstacle(parts: &Parts, left: &Sighting, right: &Sighting) -> Option<MergeRefusal> {
+    let entries = right.last.0.saturating_sub(left.last.0);
+    if right.root != left.root && !parts.dynamic.registry.is_dynamic(right.root) {
+        Some(MergeRefusal::OtherRoot)
+    } else if right.committed.1.voters() != left.committed.1.voters() || right.committed.1.is_joint() {
+        Some(MergeRefusal::OtherVoters)
+    } else if right.state_bytes > MERGE_BYTES_MAX {
+        Some(MergeRefusal::TooLarge { bytes: right.state_bytes, limit: MERGE_BYTES_MAX })
+    } else {
+        (entries > OTHER_HISTORY_LEAD_MIN).then_some(MergeRefusal::OtherHistory)
+    }
+}
+
+/// How `group` looks on this node; `None` until its core has said. The watch lasts for as long as each poll calls this.
+pub(crate) fn watch(parts: &mut Parts, slot: u32, group: GroupId) -> Option<Sighting> {
+    let (registry, watcher) = (&parts.dynamic.registry, parts.core_id);
+    let key = (group, parts.groups.id(slot));
+    parts.dynamic.merges.watches.insert(key, true);
+    let mut watches = registry.board.lock();
+    let watch = watches.entry(key).or_insert(Watch { watcher, owner: None, seen: None, request: None });
+    if watch.owner.is_none() {
+        match registry.get(group) {
+            Some(known) => registry.board.ring(*watch.owner.insert(known.core)),
+            None if registry.is_dynamic(group) => {}
+            // A program that drives the cores itself may have put a configured group on any of them.
+            None => (0..registry.cores).for_each(|core| registry.board.ring(CoreId(core))),
+        }
+    }
+    watch.seen.clone()
+}
+
+/// Asks the watched group `right` to freeze, and perhaps for its parcel, which is returned once it is there.
+pub(super) fn ask_to_freeze(
+    parts: &Parts,
+    (right, group): (GroupId, GroupId),
+    left: Sighting,
+    wants_parcel: bool,
+) -> Option<Packed> {
+    let board = &parts.dynamic.registry.board;
+    let mut watches = board.lock();
+    let watch = watches.get_mut(&(right, group))?;
+    let before = watch.request.take().filter(|before| before.left.committed.0 == left.committed.0);
+    if before.as_ref().is_none_or(|before| before.wants_parcel != wants_parcel) {
+        watch.owner.inspect(|owner| board.ring(*owner));
+    }
+    let (is_granted, packed) = before.map(|before| (before.is_granted, before.packed)).unwrap_or_default();
+    let packed = packed.filter(|_| wants_parcel);
+    watch.request.insert(FreezeRequest { left, is_granted, wants_parcel, packed }).packed.clone()
+}
+
+fn freeze_intent(group: GroupId, left: &Sighting) -> Intent {
+    Intent::Freeze { left: group, left_creation: left.creation_id, prepared_at: left.committed.0 }
+}

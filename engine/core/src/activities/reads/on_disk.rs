@@ -1,0 +1,164 @@
+//! Reads and digests of a machine on disk.
+
+use logdrive_shard::LogIndex;
+
+use super::handler::ReadHandler;
+use crate::activities::proposals::time::{repeat_after_time, time_to_read};
+use crate::api::{Busy, Error, ReadPolicy, StateMachine};
+use crate::base::digest::GroupDigest;
+use crate::base::erased_machine::ErasedMachine;
+use crate::base::errors::busy;
+use crate::base::slot::SlotFlags;
+use crate::consensus::hosting::resolve;
+use crate::consensus::refusals::refuse_reads_if_frozen;
+use crate::ids::{PortId, Slot};
+use crate::owners::apply::disk::worker::job::{Read, ReadKind};
+use crate::owners::groups::Groups;
+use crate::owners::machine::sessions::Sessions;
+use crate::parts::Parts;
+use crate::rafts::Rafts;
+
+/// The most requests that wait for the digest of one group.
+const DIGESTS_MAX: usize = 16;
+
+impl ReadHandler<'_> {
+    pub(crate) fn request_digest(
+        &mut self,
+        slot: Slot,
+        reply: impl FnOnce(Result<GroupDigest, Error>) + Send + 'static,
+    ) {
+        let Some(slot) =
+            resolve(&self.parts.groups, slot).filter(|slot| (slot.0 as usize) < self.rafts.len())
+        else {
+            return reply(Err(Error::NoSuchGroup));
+        };
+        let Some(disk) = &mut self.backend.disk else {
+            return reply(Ok(group_digest(&self.parts.groups, self.machine, self.sessions, slot)));
+        };
+        let digests = &mut disk.groups[slot.0 as usize].digests;
+        if digests.len() >= DIGESTS_MAX {
+            return reply(Err(busy(Busy::GroupReads)));
+        }
+        digests
+            .push(Box::new(|result| reply(result.map(|(applied, digest)| GroupDigest { applied, digest }))));
+        disk.wake(slot.0);
+    }
+
+    /// Takes the place of serving reads: queues those that are ready for the group's next job.
+    pub(crate) fn queue_ready_reads(&mut self) {
+        while let Some(slot) = self.parts.groups.pop_reads() {
+            refuse_reads_if_frozen(self.parts, self.rafts, slot);
+            let (now, applied) = (
+                time_to_read(
+                    self.rafts,
+                    &self.parts.clocks,
+                    self.machine,
+                    self.parts.me,
+                    self.parts.now,
+                    slot,
+                ),
+                self.parts.groups[slot].applied,
+            );
+            while let Some((at, _)) = self.parts.requests.pop_ready_read(slot, applied) {
+                let read = self.parts.requests.take_read(at);
+                let (time, kind) = if read.time > 0 {
+                    (read.time, ReadKind::Repeated)
+                } else {
+                    (now, ReadKind::Linearizable)
+                };
+                self.queue_disk_read(slot, (read.port, read.token), read.request, time, kind);
+            }
+            while let Some(read) = self.parts.requests.pop_ready_local_read(slot, applied) {
+                self.queue_disk_read(
+                    slot,
+                    (read.port, read.token),
+                    read.request,
+                    now,
+                    ReadKind::Local { age: read.age },
+                );
+            }
+            self.parts.requests.update_has_reads(&mut self.parts.groups, slot);
+        }
+    }
+
+    /// Admits a local read whose index is applied.
+    pub(super) fn read_local_on_disk(
+        &mut self,
+        slot: u32,
+        from: (PortId, u64),
+        request: &[u8],
+    ) -> Result<(), Error> {
+        self.parts.requests.check_limits(request.len())?;
+        self.parts.requests.begin(from.0, request.len());
+        self.parts.counters.reads += 1;
+        let time =
+            time_to_read(self.rafts, &self.parts.clocks, self.machine, self.parts.me, self.parts.now, slot);
+        self.queue_disk_read(slot, from, request.to_vec(), time, ReadKind::Local { age: None });
+        Ok(())
+    }
+
+    fn queue_disk_read(
+        &mut self,
+        slot: u32,
+        from: (PortId, u64),
+        request: Vec<u8>,
+        time: u64,
+        kind: ReadKind,
+    ) {
+        if self.parts.problems.is_restoring(slot) && !crate::mutant::READ_DURING_LOAD.on() {
+            // A load can take minutes.
+            return self.parts.requests.finish(from, request.len(), Err(busy(Busy::ApplyQueue)), &[]);
+        }
+        if self.backend.group(slot).reads.len() >= self.parts.settings.group_reads_max as usize {
+            self.parts.counters.busy += 1;
+            return self.parts.requests.finish(from, request.len(), Err(busy(Busy::GroupReads)), &[]);
+        }
+        self.backend.group(slot).reads.push(Read {
+            from,
+            request,
+            time,
+            kind,
+            result: Err(Error::QueryFailed),
+            reply: Vec::new(),
+        });
+        self.backend.on_disk().wake(slot);
+    }
+}
+
+pub(crate) fn answer_disk_read(
+    parts: &mut Parts,
+    rafts: &mut Rafts,
+    machine: &ErasedMachine,
+    slot: u32,
+    applied: LogIndex,
+    mut read: Read,
+) {
+    if let ReadKind::Local { age } = read.kind {
+        ReadPolicy::append_age(age.filter(|_| read.result.is_ok()), &mut read.reply);
+    } else if read.result == Ok(true) {
+        repeat_after_time(
+            parts,
+            rafts,
+            machine,
+            slot,
+            read.from,
+            &read.request,
+            read.time,
+            read.kind == ReadKind::Repeated,
+        );
+        parts.groups[slot].flags.set(SlotFlags::HAS_READS);
+        return parts.groups.queue_reads(slot);
+    }
+    parts.requests.finish(read.from, read.request.len(), read.result.map(|_| applied), &read.reply);
+}
+
+/// The digest of a group's state.
+pub(crate) fn group_digest(
+    groups: &Groups,
+    machine: &ErasedMachine,
+    sessions: &Sessions,
+    slot: Slot,
+) -> GroupDigest {
+    let applied = groups[slot.0].applied;
+    GroupDigest { applied, digest: machine.digest(slot.0) ^ sessions.digest(slot.0) }
+}

@@ -1,0 +1,59 @@
+//! The members that wait for a snapshot while the maximum number of transfers is in progress.
+
+use logdrive_shard::{NodeId, SnapshotStatus};
+
+use super::handler::SendHandler;
+use super::outgoing::report_transfer;
+use crate::activities::snapshots::queries::{ASK_AFTER, REPORT_AFTER, heartbeats};
+use crate::owners::snapshots::transfers::Outgoing;
+
+impl SendHandler<'_> {
+    /// Starts queued transfers. The queue can be as long as the number of groups, so this runs only periodically and after a change.
+    pub(super) fn poll_send_queue(&mut self) {
+        let now = self.parts.now;
+        self.snapshots.transfers.next_queue_check = now.after(heartbeats(&self.parts.config, ASK_AFTER));
+        let report = heartbeats(&self.parts.config, REPORT_AFTER);
+        let capacity = self.parts.settings.snapshots.transfers_max.max(1) as usize;
+        let mut queue = std::mem::take(&mut self.snapshots.transfers.queue);
+        let mut first = queue.split_off(&self.snapshots.transfers.queue_cursor);
+        let mut waits = |&(slot, to): &(u32, NodeId), waiting: &mut Outgoing| {
+            let of = slot as usize;
+            let is_connected = self.parts.peers.is_connected(waiting.link, waiting.connection);
+            let leads = self.rafts[of].is_leader() && self.rafts[of].term() == waiting.wanted.term;
+            if !is_connected || !leads || self.parts.log.generation(slot) != waiting.generation {
+                // The group has ended the attempt, and asks again if it must.
+                return false;
+            }
+            let has_capacity = self.snapshots.transfers.outgoing.len() < capacity;
+            // A receiver that stands still would hold a place for a long silence, once for each of its groups.
+            let in_contact = self.parts.peers[waiting.link].in_contact();
+            if !self.is_relayed(waiting, in_contact && !has_capacity)
+                && in_contact
+                && has_capacity
+                && let Some(file) = self.begin_file(slot, waiting.wanted)
+            {
+                let begun = Outgoing { file: Some(Box::new(file)), ..*waiting };
+                self.snapshots.transfers.outgoing.push(begun);
+                self.snapshots.transfers.queue_cursor = (slot, NodeId(to.0.saturating_add(1)));
+                return false;
+            }
+            if now.since(waiting.reported) >= report {
+                waiting.reported = now;
+                report_transfer(self.parts, self.rafts, self.snapshots, slot, to, SnapshotStatus::Moving);
+            }
+            true
+        };
+        first.retain(&mut waits);
+        queue.retain(&mut waits);
+        queue.append(&mut first);
+        self.snapshots.transfers.counters.waited +=
+            u64::from(self.snapshots.transfers.outgoing.len() >= capacity);
+        self.snapshots.transfers.relays.retain(|of, _| queue.contains_key(of));
+        assert!(
+            self.snapshots.transfers.queue.is_empty(),
+            "transfers were queued during a poll: {}",
+            self.snapshots.transfers.queue.len()
+        );
+        self.snapshots.transfers.queue = queue;
+    }
+}

@@ -1,0 +1,101 @@
+//! Splitting inside the store.
+//!
+//! A parent waits before the entry that splits it until its child on this node needs nothing from it. If the child is empty, a job forks
+//! it and makes it durable, and its log then begins after that entry. So a crash at any point leaves either a parent that can fork again,
+//! or a complete child.
+
+use logdrive_shard::{Intent, LogIndex, Membership, SnapshotMeta};
+
+use super::handler::SplitHandler;
+use crate::activities::store::loans::{lend, takes_heavy_job};
+use crate::api::StateMachine;
+use crate::base::erased_machine::ErasedMachine;
+use crate::consensus::schedule::has_outgrown_seed;
+use crate::owners::apply::Backend;
+use crate::owners::apply::disk::worker::job::Task;
+use crate::owners::machine::panic_guard::PanicGuard;
+use crate::owners::machine::split::SEED_TERM;
+use crate::parts::Parts;
+
+/// The most arguments of splits that a group remembers.
+const VERDICTS_MAX: usize = 16;
+
+pub(crate) enum ChildState {
+    /// There is no child here, or it does not get its state from this parent.
+    Settled,
+    Unready,
+    /// The child in this slot can be forked now.
+    Empty(u32),
+}
+
+impl SplitHandler<'_> {
+    /// What the configuration at `index` has to wait for before `parent` applies it.
+    pub(crate) fn child_state(
+        &mut self,
+        parent: u32,
+        index: LogIndex,
+        membership: &Membership,
+    ) -> ChildState {
+        if !matches!(membership.intent(), Some(Intent::Split { .. })) || !membership.is_voter(self.parts.me) {
+            return ChildState::Settled;
+        }
+        let child = self.empty_child(self.parts.groups.id(parent), index, membership);
+        let Some(child) = child.filter(|child| !has_outgrown_seed(&self.parts.dynamic, *child, index)) else {
+            return ChildState::Settled;
+        };
+        let group = self.backend.group(child);
+        let is_idle = !group.is_lent && group.wipe_after.is_none() && group.forked.is_none();
+        if is_idle && takes_heavy_job(self.backend) && self.prepare_for_seed(child, Some(parent), index) {
+            ChildState::Empty(child)
+        } else {
+            ChildState::Unready
+        }
+    }
+
+    /// Starts a child's log after its forked state, if it has one. Returns false if the log has no room yet.
+    pub(crate) fn adopt_fork(&mut self, slot: u32) -> bool {
+        let Some(base) = self.backend.group(slot).forked.take() else { return true };
+        let is_adopted = self.install_handler().seed_log(slot, &base);
+        let group = self.backend.group(slot);
+        (group.needs_summary, group.forked) = (true, (!is_adopted).then_some(base));
+        is_adopted
+    }
+}
+
+/// Whether the machine accepts a split. `None` while one on disk is being asked: call again.
+pub(crate) fn accepts_split(
+    machine: &ErasedMachine,
+    backend: &mut Backend,
+    guard: &PanicGuard,
+    slot: u32,
+    argument: &[u8],
+) -> Option<bool> {
+    let Some(disk) = &mut backend.disk else {
+        return Some(guard.call_read_only(|| machine.accepts_split(slot, argument)) == Ok(true));
+    };
+    let verdicts = &mut disk.groups[slot as usize].verdicts;
+    if let Some(at) = verdicts.iter().position(|asked| asked.0 == argument) {
+        return verdicts[at].1.inspect(|_| drop(verdicts.remove(at)));
+    }
+    if verdicts.len() < VERDICTS_MAX {
+        verdicts.push((argument.to_vec(), None));
+    } else {
+        // Their requests may have ended.
+        verdicts.retain(|asked| asked.1.is_none());
+    }
+    disk.wake(slot);
+    None
+}
+
+pub(crate) fn fork_task(
+    parts: &Parts,
+    backend: &mut Backend,
+    child: u32,
+    index: LogIndex,
+    split: &Membership,
+) -> Option<Task> {
+    let (_, argument) = split.intent()?.split()?;
+    let membership = Membership::founding(split.voters()).expect("the voters of a valid configuration");
+    let base = Box::new(SnapshotMeta { index, term: SEED_TERM, membership, membership_index: LogIndex(0) });
+    Some(Task::Fork { child: lend(parts, backend, child), argument: argument.to_vec(), base })
+}

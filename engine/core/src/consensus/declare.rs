@@ -1,0 +1,66 @@
+//! Appending the configurations that declare an intent or a preferred leader.
+
+use logdrive_shard::{Group, INTENT_BYTES_MAX, Intent, LogIndex, MEMBERSHIP_BYTES_MAX, NodeId};
+
+use super::refusals::{not_leader, refused_change};
+use super::step::end_step;
+use crate::api::{Busy, Error};
+use crate::base::errors::busy;
+use crate::base::slot::SlotFlags;
+use crate::owners::groups::Groups;
+use crate::owners::log::Log;
+use crate::parts::Parts;
+use crate::rafts::Rafts;
+
+/// Appends a configuration that sets or clears the intent, and returns its index.
+pub(crate) fn declare(
+    parts: &mut Parts,
+    rafts: &mut Rafts,
+    slot: u32,
+    intent: Option<Intent>,
+) -> Result<LogIndex, Error> {
+    if rafts[slot as usize].has_reshaped_in_term() {
+        return Err(busy(Busy::ChangePending));
+    }
+    admit_intent(&parts.groups, &parts.log, slot)?;
+    let appended = rafts.step(parts, slot, |group, env| group.declare(env, intent));
+    end_step(parts, rafts, slot);
+    parts.groups.queue_flush(slot);
+    appended.map(|appended| appended.first).map_err(refused_change)
+}
+
+/// Appends a configuration that prefers another leader, and returns its index.
+pub(crate) fn declare_preferred(
+    parts: &mut Parts,
+    rafts: &mut Rafts,
+    slot: u32,
+    node: NodeId,
+) -> Result<LogIndex, Error> {
+    admit_intent(&parts.groups, &parts.log, slot)?;
+    let appended = rafts.step(parts, slot, |group, env| group.declare_preferred(env, node));
+    end_step(parts, rafts, slot);
+    parts.groups.queue_flush(slot);
+    appended.map(|appended| appended.first).map_err(refused_change)
+}
+
+/// These entries may use the headroom and exceed the group's limit, because they lead to space being freed.
+pub(crate) fn admit_intent(groups: &Groups, log: &Log, slot: u32) -> Result<(), Error> {
+    if groups[slot].flags.has(SlotFlags::UNWRITTEN) {
+        return Err(log.out_of_space());
+    }
+    log.admit_into_headroom((MEMBERSHIP_BYTES_MAX + INTENT_BYTES_MAX) as u64)
+}
+
+/// Checks that this node leads the group, and that no operation has to finish first.
+pub(crate) fn check_may_start(parts: &Parts, rafts: &[Group], slot: u32) -> Result<(), Error> {
+    let raft = &rafts[slot as usize];
+    match raft.membership().intent() {
+        _ if parts.groups.is_vacant(slot) => Err(Error::NoSuchGroup),
+        _ if !raft.serves() || parts.eligibility.is_handing_over() => Err(not_leader(parts, rafts, slot)),
+        _ if raft.membership().auto_leave() => Err(busy(Busy::ChangePending)),
+        Some(Intent::Remove) => Err(busy(Busy::Removing)),
+        Some(intent) if intent.merge_partner().is_some() => Err(busy(Busy::Merging)),
+        Some(intent) if intent.is_exclusive() => Err(busy(Busy::Splitting)),
+        _ => Ok(()),
+    }
+}

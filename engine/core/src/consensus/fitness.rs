@@ -1,0 +1,75 @@
+//! Finding the groups that are led here and should not be, and queuing them for a transfer.
+
+use logdrive_shard::{Group, LogIndex, NodeId};
+
+use super::pulses::pulse_all;
+use crate::base::slot::SlotFlags;
+use crate::owners::groups::Groups;
+use crate::owners::leadership::problems::StateProblems;
+use crate::parts::Parts;
+
+/// Starts to move all leaders away, and tells the peers at once.
+pub(crate) fn shed_leaders(parts: &mut Parts, rafts: &[Group]) {
+    pulse_all(parts);
+    queue_all_leaders(parts, rafts);
+}
+
+/// Queues every group that is led here for a transfer.
+pub(crate) fn queue_all_leaders(parts: &mut Parts, rafts: &[Group]) {
+    parts.balancer.queue_all(&mut parts.groups, rafts, parts.now);
+}
+
+pub(crate) fn is_misplaced(parts: &Parts, rafts: &[Group], slot: u32) -> bool {
+    let preferred = parts.balancer.preferred(slot);
+    let elsewhere = preferred.is_some() && preferred != parts.me;
+    let unfit = parts.repairs.is_damaged(slot)
+        || is_stuck(&parts.groups, &parts.problems, slot)
+        || seeks_successor(parts, rafts, slot);
+    rafts[slot as usize].is_leader() && (elsewhere || unfit || parts.sheds_leaders())
+}
+
+/// The voter that a group's configuration prefers as its leader, if any.
+pub(crate) fn chosen_leader(group: &Group) -> Option<NodeId> {
+    Some(group.membership().preferred_leader()).filter(|node| group.membership().voters().contains(node))
+}
+
+/// Prefers the chosen leader. Without one, it goes round-robin among the voters with the highest priority, as when the groups were founded.
+pub(crate) fn update_preferred_leader(parts: &mut Parts, rafts: &mut [Group], slot: u32) {
+    let at = slot as usize;
+    let group = &mut rafts[at];
+    let membership = group.membership();
+    // For the founding configuration, the setup names the preferred leader.
+    let is_founding = group.membership_index() == LogIndex(0);
+    if is_founding || membership.is_joint() || membership.voters().is_empty() {
+        return;
+    }
+    let voters = parts.settings.most_wanted(membership.voters());
+    let turn = parts.groups.id(slot).0.wrapping_sub(1) % voters.len() as u64;
+    let Some(preferred) = parts.balancer.prefer(slot, chosen_leader(group), voters[turn as usize]) else {
+        return;
+    };
+    group.prefer(preferred);
+    maybe_misplaced(parts, rafts, slot);
+}
+
+/// Queues a group that is led here and should not be.
+pub(crate) fn maybe_misplaced(parts: &mut Parts, rafts: &[Group], slot: u32) {
+    if is_misplaced(parts, rafts, slot) {
+        parts.balancer.queue(&mut parts.groups, slot);
+    }
+}
+
+/// Whether a group takes no proposals here because its snapshots fail or its store is loading one, or is damaged in the store.
+#[inline]
+pub(crate) fn is_stuck(groups: &Groups, problems: &StateProblems, slot: u32) -> bool {
+    let is_full = groups[slot].flags.has(SlotFlags::LOG_FULL);
+    (is_full && (problems.has_snapshot_failed(slot) || problems.is_restoring(slot)))
+        || problems.is_store_damaged(slot)
+}
+
+/// Whether this member has stopped, and there is another voter.
+pub(crate) fn seeks_successor(parts: &Parts, rafts: &[Group], slot: u32) -> bool {
+    let membership = rafts[slot as usize].membership();
+    parts.groups[slot].flags.has(SlotFlags::STOPPED)
+        && membership.members().any(|node| node != parts.me && membership.is_voter(node))
+}
