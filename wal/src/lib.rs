@@ -86,6 +86,7 @@
 //! | `ids`, `index` | the names of streams; the position of each entry, in about four bytes |
 //! | `disk`, `buffer` | the [`Disk`] trait and aligned memory |
 //! | `ring` | [`RingDisk`]: O_DIRECT through io_uring, or through threads |
+//! | `thread_pool` | those threads, and the pools of the crates above |
 //! | `sim` | [`SimDisk`]: an in-memory disk with fault injection |
 //! | [`offline`] | read-only inspection of a closed log |
 //! | `histogram` | write latencies |
@@ -114,6 +115,8 @@ pub mod offline;
 pub mod parts;
 mod ring;
 mod sim;
+#[doc(hidden)]
+pub mod thread_pool;
 mod wal;
 
 pub use buffer::{ALIGNMENT, Buffer};

@@ -1,10 +1,11 @@
 //! Helper threads for computations that would stall a core.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
 use futures_channel::oneshot;
+use logdrive::wal::thread_pool::{JobSource, ThreadOptions, ThreadPool};
 use rustix::process::nice;
 
 /// Helpers get a quarter of a CPU that they share with a busy core: heartbeats go first, and logins still progress.
@@ -15,14 +16,12 @@ type Job = Box<dyn FnOnce() + Send>;
 /// A fixed number of low-priority threads behind a bounded queue. They end when the pool is dropped.
 pub struct Pool {
     shared: Arc<Shared>,
+    threads: ThreadPool,
     jobs_max: usize,
 }
 
 #[derive(Default)]
-struct Shared {
-    queue: Mutex<Queue>,
-    changed: Condvar,
-}
+struct Shared(Mutex<Queue>);
 
 #[derive(Default)]
 struct Queue {
@@ -30,7 +29,6 @@ struct Queue {
     lanes: BTreeMap<u32, VecDeque<Job>>,
     next_lane: u32,
     len: usize,
-    is_closed: bool,
 }
 
 /// The queue of a [`Pool`] is full.
@@ -39,14 +37,12 @@ struct Queue {
 pub struct Overloaded;
 
 impl Pool {
-    /// Starts the threads. They inherit the caller's CPU affinity, so do not call this on a pinned core.
+    /// Starts the threads. They run on the CPUs of the process's main thread.
     pub fn new(name: &str, threads: usize, jobs_max: usize) -> io::Result<Pool> {
-        let pool = Pool { shared: Arc::default(), jobs_max };
-        for _ in 0..threads {
-            let shared = pool.shared.clone();
-            std::thread::Builder::new().name(name.to_owned()).spawn(move || shared.work())?;
-        }
-        Ok(pool)
+        // On Linux this affects only the calling thread. If it fails, the helper runs at normal priority.
+        let options = ThreadOptions { on_start: Some(|| _ = nice(NICENESS)), stack_bytes: None };
+        let threads = ThreadPool::standing(name, threads, threads, options)?;
+        Ok(Pool { shared: Arc::default(), threads, jobs_max })
     }
 
     /// Runs `job` on a helper thread. It is skipped if the future is dropped before its turn.
@@ -70,15 +66,15 @@ impl Pool {
             }
         };
         self.shared.lock().push(lane, Box::new(job), self.jobs_max)?;
-        self.shared.changed.notify_one();
+        self.threads.submit_from(self.shared.clone(), 1);
         result.await.map_err(|_| Overloaded)
     }
 }
 
 impl Drop for Pool {
     fn drop(&mut self) {
-        self.shared.lock().is_closed = true;
-        self.shared.changed.notify_all();
+        // The futures borrow the pool, so nobody waits for these jobs.
+        *self.shared.lock() = Queue::default();
     }
 }
 
@@ -90,19 +86,14 @@ impl fmt::Debug for Pool {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
 
-    fn work(&self) {
-        // On Linux this affects only the calling thread. If it fails, the helper runs at normal priority.
-        let _ = nice(NICENESS);
-        while let Some(job) = self.next_job() {
-            job();
-        }
-    }
-
-    fn next_job(&self) -> Option<Job> {
-        self.changed.wait_while(self.lock(), |queue| queue.len == 0 && !queue.is_closed).ok()?.pop()
+impl JobSource for Shared {
+    fn run_next(&self) {
+        let Some(job) = self.lock().pop() else { return };
+        job();
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use logdrive_shard::Moment;
+use logdrive_wal::thread_pool::ThreadPool;
 
 use crate::runtime::executor::{clock, sleep};
 
@@ -70,8 +71,9 @@ pub(crate) async fn look_up(
     }
     if cache.begin() {
         let (shared, asked) = (cache.clone(), name.clone());
-        let thread = std::thread::Builder::new().name("logdrive-lookup".into());
-        if let Err(error) = thread.spawn(move || shared.end(&asked, resolve(&asked))) {
+        // A pool of its own, so that a lookup that hangs delays no other peer's.
+        let thread = ThreadPool::on_demand("logdrive-lookup", 1);
+        if let Err((error, _)) = thread.submit(move || shared.end(&asked, resolve(&asked))) {
             cache.end(&name, Err(error));
         }
     }

@@ -6,10 +6,10 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use logdrive_shard::Moment;
+use logdrive_wal::thread_pool::{ThreadOptions, ThreadPool};
 
 use super::inbox::InboxItem;
 use super::node::Node;
@@ -27,7 +27,7 @@ const GATHER: Duration = Duration::from_millis(1);
 #[derive(Default)]
 pub(crate) struct Workers {
     pools: Vec<Arc<Pool>>,
-    threads: Vec<JoinHandle<()>>,
+    threads: Vec<ThreadPool>,
 }
 
 /// The jobs of one core.
@@ -57,7 +57,7 @@ impl State {
 }
 
 impl Workers {
-    /// Call it on a thread that is not pinned, because the workers inherit its processors.
+    /// Call it on a thread that is not pinned, because the store's own threads inherit its processors.
     pub(crate) fn add_pool(
         &mut self,
         node: &Arc<Node>,
@@ -65,24 +65,25 @@ impl Workers {
         store: DiskStore,
     ) -> Result<Arc<Pool>, StartError> {
         if self.pools.is_empty() {
-            // So do the threads of a store that opens at its first call. A failure is permanent, and the core reports it.
+            // A store may open at its first call. A failure is permanent, and the core reports it.
             let _ = store.sync();
         }
         let count = store.settings().threads.max(1) as usize;
         let state = Mutex::new(State { busy_until: vec![Moment(0); count], ..State::default() });
         let pool = Arc::new(Pool { store, state, work: Condvar::new() });
         self.pools.push(pool.clone());
+        let name = format!("store-{}-{}", node.settings.node, core.0);
+        let failed = |error| StartError::Executor { core: core.0, error };
+        let threads = ThreadPool::standing(&name, count, count, ThreadOptions::default()).map_err(failed)?;
         for worker in 0..count {
-            let builder =
-                std::thread::Builder::new().name(format!("store-{}-{}", node.settings.node, core.0));
             let (pool, node) = (pool.clone(), node.clone());
             let deliver = move |jobs| {
                 // This fails only if the core has stopped.
                 let _ = node.inbox(core).put(InboxItem::DiskJobs(jobs));
             };
-            let thread = builder.spawn(move || pool.work(worker, deliver));
-            self.threads.push(thread.map_err(|error| StartError::Executor { core: core.0, error })?);
+            threads.submit(move || pool.work(worker, deliver)).map_err(|(error, _)| failed(error))?;
         }
+        self.threads.push(threads);
         Ok(pool)
     }
 
@@ -107,10 +108,7 @@ impl Drop for Workers {
             pool.lock().is_closed = true;
             pool.work.notify_all();
         }
-        for thread in self.threads.drain(..) {
-            // Jobs contain the machine's panics.
-            let _ = thread.join();
-        }
+        self.threads.iter_mut().for_each(ThreadPool::join);
     }
 }
 
@@ -118,11 +116,7 @@ impl Pool {
     /// Queues the jobs, and leaves `jobs` empty.
     pub(crate) fn submit(&self, jobs: &mut Vec<DiskJob>) {
         if !jobs.is_empty() {
-            let mut state = self.lock();
-            for job in jobs.drain(..) {
-                if job.is_sync() { state.queue.push_front(job) } else { state.queue.push_back(job) }
-            }
-            drop(state);
+            DiskJob::enqueue(jobs, &mut self.lock().queue);
             self.work.notify_one();
         }
     }

@@ -1,8 +1,7 @@
 //! The completions that wait while a long reply is converted.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
-use std::thread::JoinHandle;
+use std::sync::{Arc, OnceLock};
 
 use logdrive::api::Error;
 use logdrive_shard::LogIndex;
@@ -24,8 +23,8 @@ pub(super) struct LongReplies {
     pub(super) queue: VecDeque<Completion>,
     /// How many of those each connection has.
     pub(super) counts: BTreeMap<u32, usize>,
-    /// Converts the first.
-    pub(super) thread: Option<JoinHandle<Vec<u8>>>,
+    /// The first in RESP. The job that converts it holds a reference until it ends.
+    pub(super) converted: Option<Arc<OnceLock<Vec<u8>>>>,
 }
 
 impl LongReplies {

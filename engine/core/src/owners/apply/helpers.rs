@@ -3,10 +3,11 @@
 //! A task works on a copy, so only the time at which it ends depends on the threads. The simulator's machines have no tasks.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::mpsc::{Receiver, SendError, TryRecvError, channel};
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::Duration;
 
 use logdrive_shard::{LogIndex, Moment};
+use logdrive_wal::thread_pool::ThreadPool;
 
 use crate::api::Task;
 use crate::ids::PortId;
@@ -36,6 +37,7 @@ type Purpose = (u32, Option<LongRead>);
 
 #[derive(Default)]
 pub(crate) struct Helpers {
+    threads: Option<ThreadPool>,
     waiting: VecDeque<(Purpose, Task)>,
     running: Vec<(Purpose, Receiver<Outcome>)>,
     /// The slot of each task, and whether it is a read.
@@ -86,7 +88,9 @@ impl Helpers {
         while self.running.len() < THREADS_MAX
             && let Some((purpose, task)) = self.waiting.pop_front()
         {
-            self.running.push((purpose, start(task)));
+            let threads =
+                self.threads.get_or_insert_with(|| ThreadPool::on_demand("logdrive-helper", THREADS_MAX));
+            self.running.push((purpose, start(threads, task)));
         }
         self.next_poll = (!self.running.is_empty()).then(|| now.after(POLL_INTERVAL));
     }
@@ -100,35 +104,17 @@ impl Drop for Helpers {
     }
 }
 
-/// Runs a task on a new thread, or here if the system refuses one.
-fn start(task: Task) -> Receiver<Outcome> {
+/// Runs a task on another thread, or here if the system refuses one.
+fn start(threads: &ThreadPool, task: Task) -> Receiver<Outcome> {
     let (sender, outcome) = channel();
     let work = move || {
         let mut reply = Vec::new();
         // The core may have stopped.
         let _ = sender.send(contained(|| task(&mut reply)).map(|()| reply));
     };
-    let (hand_over, inbox) = channel::<Box<dyn FnOnce() + Send>>();
-    let thread = std::thread::Builder::new().name("logdrive-helper".into());
-    if let Err(error) = thread.spawn(move || {
-        unpin();
-        inbox.recv().map(|work| work())
-    }) {
+    if let Err((error, work)) = threads.submit(work) {
         tracing::warn!(%error, "cannot start a thread for a long command, so it holds up its core; raise the limit on threads");
-    }
-    if let Err(SendError(work)) = hand_over.send(Box::new(work)) {
         work();
     }
     outcome
-}
-
-/// Gives this thread the CPUs of the main thread. It has inherited its core's, which may be pinned to one. On failure, the two share that.
-fn unpin() {
-    // SAFETY: a CPU set of zeros is valid, and the calls access only the given size (sched_setaffinity(2)).
-    unsafe {
-        let mut cpus: libc::cpu_set_t = std::mem::zeroed();
-        if libc::sched_getaffinity(libc::getpid(), size_of_val(&cpus), &mut cpus) == 0 {
-            libc::sched_setaffinity(0, size_of_val(&cpus), &cpus);
-        }
-    }
 }

@@ -1,5 +1,6 @@
 //! The work that a core hands to its workers. A job comes back with its results in it.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
@@ -142,11 +143,12 @@ impl DiskJob {
         if let Work::Group(job) = &self.0 { Some(job.loan.id.group) } else { None }
     }
 
-    /// Whether this is a sync. It should skip any queue, because a store whose sync is late counts as hung.
+    /// Moves `jobs` to the end of `queue`. A sync skips the queue, because a store whose sync is late counts as hung.
     #[doc(hidden)]
-    #[inline]
-    pub fn is_sync(&self) -> bool {
-        matches!(self.0, Work::Sync(..))
+    pub fn enqueue(jobs: &mut Vec<DiskJob>, queue: &mut VecDeque<DiskJob>) {
+        for job in jobs.drain(..) {
+            if matches!(job.0, Work::Sync(..)) { queue.push_front(job) } else { queue.push_back(job) }
+        }
     }
 
     /// Prefetches the jobs that a worker will run next, nearest first. A job comes from another thread, so all of it misses the cache.
@@ -372,5 +374,18 @@ impl Read {
         self.reply.clear();
         self.result = Err(Error::QueryFailed);
         Some(failure)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sync_skips_queued_jobs() {
+        let mut queue = VecDeque::from([DiskJob(Work::Scrub(Vec::new()))]);
+        DiskJob::enqueue(&mut vec![DiskJob(Work::Discard(None)), DiskJob(Work::Sync(0, Ok(())))], &mut queue);
+        let order = Vec::from_iter(queue.iter().map(|job| &job.0));
+        assert!(matches!(order[..], [Work::Sync(..), Work::Scrub(_), Work::Discard(_)]));
     }
 }
