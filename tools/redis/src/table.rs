@@ -53,6 +53,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn popped_keys_are_not_read_only() {
+        for name in [b"lmpop", b"zmpop"] {
+            assert_eq!(find(name).unwrap().keys.unwrap().access, ["RW", "access", "delete"]);
+        }
+    }
+
+    #[test]
     fn every_public_operation_has_a_row() {
         for &operation in Operation::ALL {
             let row = find(operation.name().as_bytes()).map(|command| (command.id, command.is_write()));

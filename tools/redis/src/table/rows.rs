@@ -234,7 +234,7 @@ pub(super) const ROWS: &[Command] = &[
     call(LMove, LIST, WRITE | DENYOOM, "6.2.0", "Move an element from one list to another").keys(1, 2, 1, RW_UPDATE),
     call(RPopLPush, LIST, WRITE | DENYOOM, "1.2.0", "Move the last element of a list to the beginning of another one")
         .keys(1, 2, 1, RW_UPDATE),
-    call(LMPop, LIST, WRITE, "7.0.0", "Remove and return elements of the first non-empty list").counted_keys(1, RO_ACCESS),
+    call(LMPop, LIST, WRITE, "7.0.0", "Remove and return elements of the first non-empty list").counted_keys(1, RW_ACCESS_DELETE),
 
     call(ZAdd, SORTED_SET, WRITE | DENYOOM, "1.2.0", "Add members to a sorted set, or update their scores").key(RW_UPDATE),
     call(ZRem, SORTED_SET, WRITE, "1.2.0", "Remove members from a sorted set").key(RW_DELETE),
@@ -248,7 +248,7 @@ pub(super) const ROWS: &[Command] = &[
     call(ZScan, SORTED_SET, READONLY, "2.8.0", "Iterate over the members and scores of a sorted set").key(RO_ACCESS),
     call(ZPopMin, SORTED_SET, WRITE, "5.0.0", "Remove and return the members with the lowest scores").key(RW_DELETE),
     call(ZPopMax, SORTED_SET, WRITE, "5.0.0", "Remove and return the members with the highest scores").key(RW_DELETE),
-    call(ZMPop, SORTED_SET, WRITE, "7.0.0", "Remove and return members of the first non-empty sorted set").counted_keys(1, RO_ACCESS),
+    call(ZMPop, SORTED_SET, WRITE, "7.0.0", "Remove and return members of the first non-empty sorted set").counted_keys(1, RW_ACCESS_DELETE),
     call(ZCount, SORTED_SET, READONLY, "2.0.0", "Count the members of a sorted set within a range of scores").key(RO_ACCESS),
     call(ZLexCount, SORTED_SET, READONLY, "2.8.9", "Count the members of a sorted set within a lexicographical range").key(RO_ACCESS),
     call(ZRange, SORTED_SET, READONLY, "1.2.0", "Get a range of members of a sorted set").key(RO_ACCESS),
