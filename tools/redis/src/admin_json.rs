@@ -1,11 +1,140 @@
 //! The JSON replies of the admin commands. The server writes these types, and the command line reads them.
 //!
 //! The two may differ in version. Readers ignore unknown fields, and a new field needs a default. `--json` prints
-//! [`GroupDetails`], [`Drained`] and [`Refusal`] again, so their fields are part of that output too.
+//! [`NodeReport`], [`GroupDetails`], [`Drained`] and [`Refusal`] again, so their fields are part of that output too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use logdrive::api::ClockStatus;
+use logdrive::runtime::RuntimeCounters;
 use serde::{Deserialize, Serialize};
+
+/// The part of a [`Status`] that the command line reads and prints.
+pub type NodeReport = Status<CoreReport, PeerReport, false>;
+
+/// The reply to `STATUS`. The server writes every field, with the engine's own types for cores and peers.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct Status<Core, Peer, const IS_SERVER: bool> {
+    pub node: u32,
+    #[serde(skip_deserializing, skip_serializing_if = "Self::is_omitted")]
+    pub version: String,
+    #[serde(skip_deserializing, skip_serializing_if = "Self::is_omitted")]
+    pub client: String,
+    /// The number of groups in the cluster.
+    pub groups: u64,
+    /// Those of them that were created or split off.
+    #[serde(default, skip_serializing_if = "Self::is_omitted")]
+    pub dynamic_groups: BTreeSet<u64>,
+    /// The node knows that the cluster has a catalog.
+    #[serde(default, skip_serializing_if = "Self::is_omitted")]
+    pub has_catalog: bool,
+    /// What it last heard from the catalog's leader.
+    #[serde(default, skip_serializing_if = "Self::is_omitted")]
+    pub placement: Option<logdrive_catalog::Overview>,
+    #[serde(skip_deserializing, skip_serializing_if = "Self::is_omitted")]
+    pub leaderless: u64,
+    #[serde(skip_deserializing, skip_serializing_if = "Self::is_omitted")]
+    pub uptime_s: u64,
+    #[serde(skip_deserializing, skip_serializing_if = "Self::is_omitted")]
+    pub memory_bytes: u64,
+    #[serde(skip_deserializing, skip_serializing_if = "Self::is_omitted")]
+    pub connections: u64,
+    #[serde(skip_deserializing, skip_serializing_if = "Self::is_omitted")]
+    pub commands: u64,
+    pub cores: Vec<Core>,
+    /// One entry per other node.
+    #[serde(default)]
+    pub peers: Vec<Peer>,
+    #[serde(skip_deserializing, skip_serializing_if = "Self::is_omitted")]
+    pub runtime: RuntimeCounters,
+    /// The feature level as this node knows it; 0 from versions that predate levels.
+    #[serde(default)]
+    pub level: u16,
+    /// The highest level that the node's version supports.
+    #[serde(default)]
+    pub level_max: u16,
+    /// `io_uring` or `threads`. Older versions do not say, and use io_uring.
+    #[serde(default)]
+    pub disk_backend: Option<String>,
+    /// The node was started from a copy of its directory, and the cluster is not recovered yet.
+    #[serde(default)]
+    pub awaits_recovery: bool,
+    /// Problems that the node has detected, each with its remedy.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    #[serde(skip_deserializing, skip_serializing_if = "Self::is_omitted")]
+    pub security: crate::security::Report,
+}
+
+impl<Core, Peer, const IS_SERVER: bool> Status<Core, Peer, IS_SERVER> {
+    fn is_omitted<T>(_: &T) -> bool {
+        !IS_SERVER
+    }
+}
+
+/// The state of a node's connections to one peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct PeerReport {
+    /// The other node.
+    pub node: u32,
+    /// Connections that are up.
+    pub links: u64,
+    /// Why the last handshake was refused, by either side.
+    pub refused: Option<String>,
+}
+
+/// One core's counters in a [`NodeReport`]. Unknown fields are ignored and missing ones are 0, so the tools work with nodes of
+/// other versions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct CoreReport {
+    pub core: u16,
+    pub groups: u64,
+    pub leaders: u64,
+    pub followers: u64,
+    pub candidates: u64,
+    pub leaderless: u64,
+    pub damaged: u64,
+    pub stopped: u64,
+    pub stopped_at: Vec<String>,
+    pub commit_lag: u64,
+    pub apply_lag: u64,
+    pub applied: u64,
+    pub busy: u64,
+    pub held_back: u64,
+    pub appends_refused: u64,
+    pub reads_given_up: u64,
+    pub log_used_bytes: u64,
+    pub log_budget_bytes: u64,
+    pub log_out_of_space: bool,
+    pub log_held_by: Option<String>,
+    pub links_alive: u64,
+    pub draining: bool,
+    pub making_way: bool,
+    pub disk_failing: bool,
+    pub snapshots_failing: Option<String>,
+    pub clock: ClockStatus,
+}
+
+impl NodeReport {
+    /// The ids of all groups.
+    pub fn group_ids(&self) -> BTreeSet<u64> {
+        (1..=self.groups.saturating_sub(self.dynamic_groups.len() as u64))
+            .chain(self.dynamic_groups.iter().copied())
+            .collect()
+    }
+
+    /// The clocks of all cores.
+    pub fn clock(&self) -> ClockStatus {
+        self.cores.iter().map(|core| core.clock).fold(ClockStatus::default(), ClockStatus::merge)
+    }
+
+    /// A counter's total over all cores.
+    pub fn sum(&self, of: impl Fn(&CoreReport) -> u64) -> u64 {
+        self.cores.iter().map(of).sum()
+    }
+}
 
 /// The reply to `GROUP LIST`.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -314,6 +443,14 @@ mod tests {
         assert!(sent.contains(r#""lost":null,"stopped":"why""#), "{sent}");
         let printed = to_string(&from_str::<GroupDetails>(&sent).unwrap()).unwrap();
         assert_eq!(printed, sent.replace(r#""lost":null,"#, ""));
+    }
+
+    #[test]
+    fn status_of_other_versions_is_read_and_printed_in_part() {
+        let json = r#"{"node":2,"groups":4,"runtime":9,"has_catalog":true,"cores":[{"leaders":3,"new":1},{"leaders":1}]}"#;
+        let report: NodeReport = from_str(json).unwrap();
+        assert_eq!((report.has_catalog, report.sum(|core| core.leaders)), (true, 4));
+        assert!(to_string(&report).unwrap().starts_with(r#"{"node":2,"groups":4,"cores":"#));
     }
 
     #[test]

@@ -1,14 +1,13 @@
 //! INFO, CONFIG GET and LOGDRIVE STATUS.
 
-use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use logdrive::core::{CoreHealth, CoreStatus};
 use logdrive::node::LEVEL_MAX;
 use logdrive::runtime::{PeerStatus, RuntimeCounters};
-use logdrive_catalog::Overview;
 use serde::Serialize;
 
+use crate::admin_json::Status;
 use crate::backend::Backend;
 use crate::context::CoreContext;
 use crate::pubsub::Kind;
@@ -339,35 +338,6 @@ fn first_message(status: &NodeStatus, of: impl Fn(&CoreHealth) -> Option<&str>) 
     status.cores.iter().find_map(|(_, health)| of(health)).unwrap_or_default().replace(['\r', '\n'], " ")
 }
 
-/// The reply to `LOGDRIVE STATUS`.
-#[derive(Serialize)]
-struct StatusJson<'a> {
-    node: u32,
-    version: &'static str,
-    client: String,
-    groups: u32,
-    /// The ids of the groups that were created or split off. `groups` counts them too.
-    dynamic_groups: &'a BTreeSet<u64>,
-    has_catalog: bool,
-    placement: Option<&'a Overview>,
-    leaderless: u64,
-    uptime_s: u64,
-    memory_bytes: u64,
-    connections: u64,
-    commands: u64,
-    cores: Vec<CoreJson<'a>>,
-    peers: &'a [PeerStatus],
-    runtime: RuntimeCounters,
-    level: u16,
-    /// The highest level that this version supports.
-    level_max: u16,
-    /// `io_uring` or `threads`.
-    disk_backend: String,
-    awaits_recovery: bool,
-    warnings: Vec<String>,
-    security: crate::security::Report,
-}
-
 #[derive(Serialize)]
 struct CoreJson<'a> {
     #[serde(flatten)]
@@ -380,14 +350,14 @@ struct CoreJson<'a> {
 pub(crate) fn status_json<B: Backend>(context: &CoreContext<B>, status: &NodeStatus) -> Vec<u8> {
     let me = &context.topology.nodes()[context.topology.me()];
     let directory = context.backend.directory().unwrap_or_default();
-    let json = StatusJson {
+    let json = Status::<_, _, true> {
         node: me.node.0,
-        version: env!("CARGO_PKG_VERSION"),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         client: format!("{}:{}", me.host, me.port),
-        groups: context.topology.slots().configured() + directory.dynamic_groups.len() as u32,
-        dynamic_groups: &directory.dynamic_groups,
+        groups: u64::from(context.topology.slots().configured()) + directory.dynamic_groups.len() as u64,
+        dynamic_groups: directory.dynamic_groups.clone(),
         has_catalog: directory.catalog.is_some(),
-        placement: directory.overview.as_ref(),
+        placement: directory.overview.clone(),
         leaderless: Totals::of(&status.cores).leaderless,
         uptime_s: status.uptime_s,
         memory_bytes: status.resident_bytes,
@@ -395,11 +365,11 @@ pub(crate) fn status_json<B: Backend>(context: &CoreContext<B>, status: &NodeSta
         commands: context.shared.sum(|c| &c.commands),
         cores: status.cores.iter().map(|(status, health)| CoreJson { status, health }).collect(),
         security: context.shared.security.report(),
-        peers: &status.peers,
+        peers: status.peers.clone(),
         runtime: status.runtime,
         level: status.level,
         level_max: LEVEL_MAX,
-        disk_backend: status.disk_backend.to_string(),
+        disk_backend: Some(status.disk_backend.to_string()),
         awaits_recovery: status.awaits_recovery,
         warnings: context.shared.observer.as_ref().map(|observer| observer.warnings()).unwrap_or_default(),
     };

@@ -228,8 +228,10 @@ impl Node {
 /// These nodes give no reports, like those of the first release. `diagnosis/tests.rs` has the rules for the others.
 #[cfg(test)]
 mod tests {
+    use logdrive_redis::admin_json::PeerReport;
+
     use super::*;
-    use crate::admin::client::{CoreReport, PeerReport, RequestError};
+    use crate::admin::client::{CoreReport, RequestError};
 
     type Fault = fn(&mut NodeReport);
 

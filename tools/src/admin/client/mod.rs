@@ -2,119 +2,14 @@
 
 pub(crate) mod login;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use logdrive::api::ClockStatus;
 use logdrive_redis::admin_json::Refusal;
+pub(crate) use logdrive_redis::admin_json::{CoreReport, NodeReport};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 use crate::diagnosis::CERTIFICATE_REMEDY;
 use crate::diagnosis::report::Report;
-
-/// One node's answer to `LOGDRIVE STATUS`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) struct NodeReport {
-    /// Its id.
-    pub(crate) node: u32,
-    /// The number of groups in the cluster.
-    pub(crate) groups: u64,
-    /// Those of them that were created or split off.
-    #[serde(default, skip_serializing)]
-    pub(crate) dynamic_groups: Vec<u64>,
-    /// The node knows that the cluster has a catalog.
-    #[serde(default, skip_serializing)]
-    pub(crate) has_catalog: bool,
-    /// What it last heard from the catalog's leader.
-    #[serde(default, skip_serializing)]
-    pub(crate) placement: Option<logdrive_catalog::Overview>,
-    /// One entry per core.
-    pub(crate) cores: Vec<CoreReport>,
-    /// One entry per other node.
-    #[serde(default)]
-    pub(crate) peers: Vec<PeerReport>,
-    /// The feature level as this node knows it; 0 from versions that predate levels.
-    #[serde(default)]
-    pub(crate) level: u16,
-    /// The highest level that the node's version supports.
-    #[serde(default)]
-    pub(crate) level_max: u16,
-    /// `io_uring` or `threads`. Older versions do not say, and use io_uring.
-    #[serde(default)]
-    pub(crate) disk_backend: Option<String>,
-    /// The node was started from a copy of its directory, and the cluster is not recovered yet.
-    #[serde(default)]
-    pub(crate) awaits_recovery: bool,
-    /// Problems that the node has detected, each with its remedy.
-    #[serde(default)]
-    pub(crate) warnings: Vec<String>,
-}
-
-/// The state of a node's connections to one peer.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(default)]
-pub(crate) struct PeerReport {
-    /// The other node.
-    pub(crate) node: u32,
-    /// Connections that are up.
-    pub(crate) links: u64,
-    /// Why the last handshake was refused, by either side.
-    pub(crate) refused: Option<String>,
-}
-
-/// One core's counters in a [`NodeReport`]. Unknown fields are ignored and missing ones are 0, so the tools work with nodes of
-/// other versions.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(default)]
-#[allow(missing_docs)]
-pub(crate) struct CoreReport {
-    pub(crate) core: u16,
-    pub(crate) groups: u64,
-    pub(crate) leaders: u64,
-    pub(crate) followers: u64,
-    pub(crate) candidates: u64,
-    pub(crate) leaderless: u64,
-    pub(crate) damaged: u64,
-    pub(crate) stopped: u64,
-    pub(crate) stopped_at: Vec<String>,
-    pub(crate) commit_lag: u64,
-    pub(crate) apply_lag: u64,
-    pub(crate) applied: u64,
-    pub(crate) busy: u64,
-    pub(crate) held_back: u64,
-    pub(crate) appends_refused: u64,
-    pub(crate) reads_given_up: u64,
-    pub(crate) log_used_bytes: u64,
-    pub(crate) log_budget_bytes: u64,
-    pub(crate) log_out_of_space: bool,
-    pub(crate) log_held_by: Option<String>,
-    pub(crate) links_alive: u64,
-    pub(crate) draining: bool,
-    pub(crate) making_way: bool,
-    pub(crate) disk_failing: bool,
-    pub(crate) snapshots_failing: Option<String>,
-    pub(crate) clock: ClockStatus,
-}
-
-impl NodeReport {
-    /// The ids of all groups.
-    pub(crate) fn group_ids(&self) -> BTreeSet<u64> {
-        (1..=self.groups.saturating_sub(self.dynamic_groups.len() as u64))
-            .chain(self.dynamic_groups.iter().copied())
-            .collect()
-    }
-
-    /// The clocks of all cores.
-    pub(crate) fn clock(&self) -> ClockStatus {
-        self.cores.iter().map(|core| core.clock).fold(ClockStatus::default(), ClockStatus::merge)
-    }
-
-    /// A counter's total over all cores.
-    pub(crate) fn sum(&self, of: impl Fn(&CoreReport) -> u64) -> u64 {
-        self.cores.iter().map(of).sum()
-    }
-}
 
 /// Why a request to a node failed.
 #[derive(Debug, thiserror::Error)]
@@ -323,13 +218,5 @@ mod tests {
         assert_eq!(RequestError::from(redis::RedisError::from(error)).to_string(), "timed out");
         let error = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         assert!(matches!(RequestError::from(redis::RedisError::from(error)), RequestError::Redis(_)));
-    }
-
-    #[test]
-    fn a_report_tolerates_other_versions() {
-        let json =
-            r#"{"node":2,"groups":4,"boot":9,"cores":[{"core":0,"leaders":3,"new_count":1},{"leaders":1}]}"#;
-        let report: NodeReport = serde_json::from_str(json).expect("it parses");
-        assert_eq!((report.node, report.sum(|core| core.leaders)), (2, 4));
     }
 }
