@@ -1,5 +1,6 @@
 //! Operations on a whole group that a configuration records, so that any later leader can finish them.
 
+use crate::bytes::Reader;
 use crate::types::NUMBER_MAX;
 use crate::{GroupId, LogIndex, NodeId};
 
@@ -163,36 +164,26 @@ impl Intent {
 
     /// `None` if the bytes are malformed. The caller checks that the voters of a move form a configuration.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Intent> {
-        fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
-            bytes.split_first_chunk().map(|(number, rest)| (u64::from_le_bytes(*number), rest))
-        }
         let argument = |bytes: &[u8]| (bytes.len() <= SPLIT_ARGUMENT_BYTES_MAX).then(|| bytes.to_vec());
         let voters = |bytes: &[u8]| {
             let (ids, rest) = bytes.as_chunks();
             rest.is_empty().then(|| ids.iter().map(|id| NodeId(u32::from_le_bytes(*id))).collect())
         };
-        match bytes.split_first()? {
-            (&MOVE, rest) => Some(Intent::Move { voters: voters(rest)? }),
-            (&REFOUND, rest) => {
-                let (index, rest) = number(rest).filter(|(index, _)| *index <= NUMBER_MAX)?;
-                Some(Intent::Refound { index: LogIndex(index), voters: voters(rest)? })
+        let mut reader = Reader::new(bytes);
+        Some(match reader.u8()? {
+            MOVE => Intent::Move { voters: voters(reader.rest())? },
+            REFOUND => {
+                let index = LogIndex(reader.u64().filter(|index| *index <= NUMBER_MAX)?);
+                Intent::Refound { index, voters: voters(reader.rest())? }
             }
-            (&REMOVE, []) => Some(Intent::Remove),
-            (&RESERVE, rest) => {
-                let (child, rest) = number(rest)?;
-                Some(Intent::Reserve { child: GroupId(child), argument: argument(rest)? })
+            REMOVE if reader.left() == 0 => Intent::Remove,
+            RESERVE => Intent::Reserve { child: GroupId(reader.u64()?), argument: argument(reader.rest())? },
+            SPLIT => {
+                let (child, reserved_at) = (GroupId(reader.u64()?), LogIndex(reader.u64()?));
+                Intent::Split { child, argument: argument(reader.rest())?, reserved_at }
             }
-            (&SPLIT, rest) => {
-                let (child, rest) = number(rest)?;
-                let (index, rest) = number(rest)?;
-                Some(Intent::Split {
-                    child: GroupId(child),
-                    argument: argument(rest)?,
-                    reserved_at: LogIndex(index),
-                })
-            }
-            (&kind, rest) => Intent::decode_merge(kind, rest),
-        }
+            kind => Intent::decode_merge(kind, reader.rest())?,
+        })
     }
 
     fn decode_merge(kind: u8, bytes: &[u8]) -> Option<Intent> {

@@ -145,6 +145,7 @@
 //! | `membership.rs`, `confchange.rs` | a configuration, its encoding and its successor |
 //! | `members.rs`, `members/` | the current configuration; changes, removals and peer positions |
 //! | `sessions.rs` | exactly-once client commands: replicated state that the caller feeds |
+//! | `bytes.rs` | the byte cursor that decoders use |
 //! | `mutant.rs` | known bugs that a test build can enable |
 //! | `message.rs`, `sink.rs`, `api.rs`, `config.rs`, `types.rs` | the interface |
 //!
@@ -164,6 +165,8 @@
 #![forbid(unsafe_code)]
 
 mod api;
+#[doc(hidden)]
+pub mod bytes;
 mod confchange;
 mod config;
 mod contact;

@@ -1,5 +1,6 @@
 //! The keys that a group owns, for machines whose data is ordered by key.
 
+use logdrive_shard::bytes::Reader;
 use logdrive_shard::{GroupId, SPLIT_ARGUMENT_BYTES_MAX};
 
 use super::BadSnapshot;
@@ -119,18 +120,14 @@ impl KeyRange {
 
     /// Reads what [`KeyRange::save`] wrote, and returns the bytes after it too.
     pub fn load(bytes: &[u8]) -> Result<(KeyRange, &[u8]), BadSnapshot> {
-        fn key(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-            let (len, rest) = bytes.split_first_chunk()?;
-            rest.split_at_checked(u16::from_le_bytes(*len).into())
-        }
         let truncated = || BadSnapshot::Truncated { bytes: bytes.len() as u64 };
-        let (start, rest) = key(bytes).ok_or_else(truncated)?;
-        let (end, rest) = key(rest).ok_or_else(truncated)?;
+        let mut reader = Reader::new(bytes);
+        let mut key = || reader.u16().and_then(|len| reader.bytes(len.into())).ok_or_else(truncated);
+        let (start, end) = (key()?, key()?);
         if end.is_empty() {
-            return Ok((KeyRange { start: start.to_vec(), next: None }, rest));
+            return Ok((KeyRange { start: start.to_vec(), next: None }, reader.rest()));
         }
-        let (group, rest) = rest.split_first_chunk().ok_or_else(truncated)?;
-        let group = GroupId(u64::from_le_bytes(*group));
+        let group = GroupId(reader.u64().ok_or_else(truncated)?);
         if end <= start {
             return Err(BadSnapshot::Malformed {
                 at: 0,
@@ -138,7 +135,7 @@ impl KeyRange {
                 found: group.0,
             });
         }
-        Ok((KeyRange { start: start.to_vec(), next: Some((end.to_vec(), group)) }, rest))
+        Ok((KeyRange { start: start.to_vec(), next: Some((end.to_vec(), group)) }, reader.rest()))
     }
 }
 

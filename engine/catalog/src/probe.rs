@@ -1,6 +1,7 @@
 //! Reads that ask a group about its keys. [`WithCatalog`](crate::WithCatalog) answers them for the machine inside it.
 
 use logdrive::api::KeyRange;
+use logdrive_shard::bytes::Reader;
 
 const PREFIX: &[u8] = b"\xf5logdrive: range\x01";
 const HAS_RANGE: u8 = 1;
@@ -39,9 +40,8 @@ impl<'a> Probe<'a> {
             [0] => Some(Probe::Range),
             [1] => Some(Probe::SplitKey),
             [2, rest @ ..] => {
-                let (len, rest) = rest.split_first_chunk()?;
-                let (key, request) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
-                Some(Probe::Scan { key, request })
+                let mut reader = Reader::new(rest);
+                Some(Probe::Scan { key: reader.prefixed()?, request: reader.rest() })
             }
             [3, key @ ..] => Some(Probe::Locate { key }),
             _ => None,

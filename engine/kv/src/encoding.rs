@@ -1,5 +1,7 @@
 //! The length-prefixed strings that commands and queries are made of.
 
+use logdrive_shard::bytes::Reader;
+
 /// The payload is not a command or query of a version this build knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a command or query of a known version")]
@@ -7,18 +9,18 @@ pub struct Malformed;
 
 /// Strings of a decoded list, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Strings<'a>(&'a [u8]);
+pub struct Strings<'a>(Reader<'a>);
 
 impl<'a> Strings<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Strings<'a> {
-        Strings(bytes)
+        Strings(Reader::new(bytes))
     }
 
     /// Checks that the strings fill the bytes exactly, and returns them with their count.
     pub(super) fn checked(self) -> Result<(Strings<'a>, usize), Malformed> {
         let mut rest = self.clone();
         let count = rest.by_ref().count();
-        if rest.0.is_empty() { Ok((self, count)) } else { Err(Malformed) }
+        if rest.0.left() == 0 { Ok((self, count)) } else { Err(Malformed) }
     }
 
     /// Reads exactly `N` strings, with nothing left over.
@@ -27,7 +29,7 @@ impl<'a> Strings<'a> {
         for string in &mut strings {
             *string = self.next().ok_or(Malformed)?;
         }
-        if self.0.is_empty() { Ok(strings) } else { Err(Malformed) }
+        if self.0.left() == 0 { Ok(strings) } else { Err(Malformed) }
     }
 }
 
@@ -36,10 +38,7 @@ impl<'a> Iterator for Strings<'a> {
 
     /// The next string, or `None` at the end or at malformed bytes.
     fn next(&mut self) -> Option<&'a [u8]> {
-        let (len, rest) = self.0.split_first_chunk::<4>()?;
-        let (string, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
-        self.0 = rest;
-        Some(string)
+        self.0.prefixed()
     }
 }
 

@@ -11,6 +11,8 @@
 //!
 //! Integers are little-endian. Replies are stored, so the tags never change.
 
+use logdrive_shard::bytes::Reader;
+
 use super::reply::{Failure, VALUES_BYTES_MAX, begin_value};
 use super::reply_limit::{limit, note_oversized};
 
@@ -56,25 +58,12 @@ pub enum Token<'a> {
 
 /// The tokens of a nested reply; see [`Operation::has_nested_reply`](super::Operation::has_nested_reply).
 #[derive(Clone, Debug)]
-pub struct Tokens<'a>(&'a [u8]);
+pub struct Tokens<'a>(Reader<'a>);
 
 impl<'a> Tokens<'a> {
     /// Reads the content of a [`Reply::Value`](super::Reply::Value). The tokens end at the first invalid one.
     pub fn new(value: &'a [u8]) -> Tokens<'a> {
-        Tokens(value)
-    }
-
-    fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.0.split_off(..N)?.try_into().ok()
-    }
-
-    fn count(&mut self) -> Option<u32> {
-        self.take().map(u32::from_le_bytes)
-    }
-
-    fn bytes(&mut self) -> Option<&'a [u8]> {
-        let len = self.count()? as usize;
-        self.0.split_off(..len)
+        Tokens(Reader::new(value))
     }
 }
 
@@ -82,14 +71,14 @@ impl<'a> Iterator for Tokens<'a> {
     type Item = Token<'a>;
 
     fn next(&mut self) -> Option<Token<'a>> {
-        Some(match *self.0.split_off_first()? {
-            ARRAY => Token::Array(self.count()?),
-            MAP => Token::Map(self.count()?),
-            KEYED => Token::Keyed(self.count()?),
+        Some(match self.0.u8()? {
+            ARRAY => Token::Array(self.0.u32()?),
+            MAP => Token::Map(self.0.u32()?),
+            KEYED => Token::Keyed(self.0.u32()?),
             PAIR => Token::Pair,
-            TEXT => Token::Text(self.bytes()?),
-            ERROR => Token::Error(self.bytes()?),
-            INTEGER => Token::Integer(i64::from_le_bytes(self.take()?)),
+            TEXT => Token::Text(self.0.prefixed()?),
+            ERROR => Token::Error(self.0.prefixed()?),
+            INTEGER => Token::Integer(i64::from_le_bytes(self.0.array()?)),
             NIL => Token::Nil,
             NIL_ARRAY => Token::NilArray,
             _ => return None,

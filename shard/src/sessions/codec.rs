@@ -41,6 +41,7 @@ use super::{
     Consumer, Kept, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, Session, SessionKey,
     SessionRefused, SessionTable,
 };
+use crate::bytes::Reader;
 
 const VERSION: u8 = 1;
 const VERSION_WITH_POOL: u8 = 2;
@@ -125,15 +126,15 @@ pub enum SessionFormatError {
     },
 }
 
-/// Reads numbers from the front of a byte slice.
-struct Reader<'b> {
-    rest: &'b [u8],
+/// A reader whose errors report the length of the whole input.
+struct Decoder<'b> {
+    fields: Reader<'b>,
     bytes: u64,
 }
 
-impl<'b> Reader<'b> {
-    fn new(bytes: &'b [u8]) -> Reader<'b> {
-        Reader { rest: bytes, bytes: bytes.len() as u64 }
+impl<'b> Decoder<'b> {
+    fn new(bytes: &'b [u8]) -> Decoder<'b> {
+        Decoder { fields: Reader::new(bytes), bytes: bytes.len() as u64 }
     }
 
     fn error(&self) -> SessionFormatError {
@@ -141,16 +142,11 @@ impl<'b> Reader<'b> {
     }
 
     fn u64(&mut self) -> Result<u64, SessionFormatError> {
-        let (number, rest) = self.rest.split_first_chunk().ok_or(self.error())?;
-        self.rest = rest;
-        Ok(u64::from_le_bytes(*number))
+        self.fields.u64().ok_or(self.error())
     }
 
     fn take(&mut self, len: u64) -> Result<&'b [u8], SessionFormatError> {
-        let len = usize::try_from(len).ok().filter(|&len| len <= self.rest.len()).ok_or(self.error())?;
-        let (taken, rest) = self.rest.split_at(len);
-        self.rest = rest;
-        Ok(taken)
+        usize::try_from(len).ok().and_then(|len| self.fields.bytes(len)).ok_or(self.error())
     }
 
     /// Checks the version, and returns it with the byte after it.
@@ -163,7 +159,7 @@ impl<'b> Reader<'b> {
     }
 
     fn end(&self) -> Result<(), SessionFormatError> {
-        if self.rest.is_empty() { Ok(()) } else { Err(self.error()) }
+        if self.fields.left() == 0 { Ok(()) } else { Err(self.error()) }
     }
 }
 
@@ -184,10 +180,10 @@ impl Consumer {
     /// `None` for any other entry.
     #[doc(hidden)]
     pub fn decode(entry: &[u8]) -> Option<Consumer> {
-        let mut reader = Reader::new(entry);
+        let mut reader = Decoder::new(entry);
         reader.head(VERSION).ok().filter(|head| head.1 == CONSUMER)?;
         let (position, bytes_max) = (reader.u64().ok()?, reader.u64().ok()?);
-        Consumer::new(reader.rest, crate::LogIndex(position), bytes_max)
+        Consumer::new(reader.fields.rest(), crate::LogIndex(position), bytes_max)
     }
 }
 
@@ -201,9 +197,10 @@ impl<'e> ParcelPiece<'e> {
 
     /// `None` for any other entry.
     pub fn decode(entry: &'e [u8]) -> Option<ParcelPiece<'e>> {
-        let mut reader = Reader::new(entry);
+        let mut reader = Decoder::new(entry);
         reader.head(VERSION).ok().filter(|head| head.1 == PIECE)?;
-        Some(ParcelPiece { time_millis: reader.u64().ok()?, offset: reader.u64().ok()?, bytes: reader.rest })
+        let (time_millis, offset) = (reader.u64().ok()?, reader.u64().ok()?);
+        Some(ParcelPiece { time_millis, offset, bytes: reader.fields.rest() })
     }
 }
 
@@ -220,7 +217,7 @@ impl Sharing {
         }
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Sharing, SessionFormatError> {
+    fn decode(reader: &mut Decoder<'_>) -> Result<Sharing, SessionFormatError> {
         match (reader.u64()?, reader.u64()?) {
             (0, 0) => Ok(Sharing::Untracked),
             (1, 0) => Ok(Sharing::Private),
@@ -250,7 +247,7 @@ impl Merges {
         }
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Merges, SessionFormatError> {
+    fn decode(reader: &mut Decoder<'_>) -> Result<Merges, SessionFormatError> {
         let parcel = reader.u64().and_then(|len| reader.take(len))?.to_vec();
         let closed = match (reader.u64()?, reader.u64()?) {
             (0, 0) => None,
@@ -306,7 +303,7 @@ impl<'e> SessionEntry<'e> {
     /// # Errors
     /// If the bytes are not a valid entry.
     pub fn decode(bytes: &'e [u8]) -> Result<SessionEntry<'e>, SessionFormatError> {
-        let mut reader = Reader::new(bytes);
+        let mut reader = Decoder::new(bytes);
         let (_, op) = reader.head(VERSION)?;
         let (time_millis, expires_after_millis) = (reader.u64()?, reader.u64()?);
         let op = match op {
@@ -315,7 +312,7 @@ impl<'e> SessionEntry<'e> {
             3 => SessionOp::KeepAlive { session: reader.u64()? },
             COMMAND | POOLED_COMMAND => {
                 let (session, sequence, answered_below) = (reader.u64()?, reader.u64()?, reader.u64()?);
-                let command = std::mem::take(&mut reader.rest);
+                let command = reader.take(reader.fields.left() as u64)?;
                 SessionOp::Command { session, sequence, answered_below, command }
             }
             found => return Err(SessionFormatError::Op { found }),
@@ -388,7 +385,7 @@ impl SessionTable {
     /// # Errors
     /// If the bytes are not a valid table.
     pub fn decode(bytes: &[u8]) -> Result<SessionTable, SessionFormatError> {
-        let mut reader = Reader::new(bytes);
+        let mut reader = Decoder::new(bytes);
         let (version, _) = reader.head(VERSION_WITH_MERGES)?;
         let mut table = SessionTable { now_millis: reader.u64()?, ..SessionTable::default() };
         for _ in 0..reader.u64()? {
@@ -432,7 +429,7 @@ impl SessionTable {
         Ok(table)
     }
 
-    fn decode_pool(&self, reader: &mut Reader<'_>) -> Result<ReplyPool, SessionFormatError> {
+    fn decode_pool(&self, reader: &mut Decoder<'_>) -> Result<ReplyPool, SessionFormatError> {
         let mut pool = ReplyPool::default();
         for _ in 0..reader.u64()? {
             let (session, sequence, index) = (reader.u64()?, reader.u64()?, reader.u64()?);

@@ -3,6 +3,7 @@
 
 use logdrive::kv::slots::Ownership;
 use logdrive_shard::GroupId;
+use logdrive_shard::bytes::Reader;
 
 use crate::resp::reply::Protocol;
 
@@ -64,31 +65,25 @@ impl<'a> ScriptRequest<'a> {
 
     /// Returns `None` if the bytes are not a script request.
     pub(crate) fn decode(bytes: &'a [u8]) -> Option<ScriptRequest<'a>> {
-        let ([TAG, flags], rest) = bytes.split_first_chunk()? else { return None };
-        let (digest, rest) = rest.split_first_chunk()?;
-        let (memory_bytes_max, rest) = rest.split_first_chunk()?;
-        let (work_max, rest) = rest.split_first_chunk()?;
-        let (level, rest) = rest.split_first_chunk()?;
-        let (first, rest) = rest.split_first_chunk()?;
-        let (last, rest) = rest.split_first_chunk()?;
-        let (keys, mut rest) = rest.split_first_chunk()?;
+        let mut reader = Reader::new(bytes);
+        let [TAG, flags] = reader.array()? else { return None };
+        let (digest, memory_bytes_max, work_max) = (reader.array()?, reader.u32()?, reader.u64()?);
+        let (level, slots, keys) = (reader.u16()?, (reader.u16()?, reader.u16()?), reader.u32()?);
         let mut texts = Vec::new();
-        while let Some((len, behind)) = rest.split_first_chunk() {
-            let (text, behind) = behind.split_at_checked(u32::from_le_bytes(*len) as usize)?;
-            texts.push(text);
-            rest = behind;
+        while reader.left() >= size_of::<u32>() {
+            texts.push(reader.prefixed()?);
         }
-        let arguments = texts.split_off((u32::from_le_bytes(*keys) as usize).min(texts.len()));
+        let arguments = texts.split_off((keys as usize).min(texts.len()));
         Some(ScriptRequest {
-            digest: *digest,
+            digest,
             is_read_only: flags & READ_ONLY != 0,
             may_write: flags & MAY_WRITE != 0,
             refuses_growth: flags & OUT_OF_MEMORY != 0,
-            memory_bytes_max: u32::from_le_bytes(*memory_bytes_max),
-            work_max: u64::from_le_bytes(*work_max),
-            level: u16::from_le_bytes(*level),
+            memory_bytes_max,
+            work_max,
+            level,
             protocol: if flags & RESP3 != 0 { Protocol::Resp3 } else { Protocol::Resp2 },
-            slots: (u16::from_le_bytes(*first), u16::from_le_bytes(*last)),
+            slots,
             keys: texts,
             arguments,
         })
@@ -139,13 +134,7 @@ impl Outcome {
 
     /// Payload, publications and reply.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
-        let (payload, rest) = split_part(bytes)?;
-        let (publications, reply) = split_part(rest)?;
-        Some((payload, publications, reply))
+        let mut reader = Reader::new(bytes);
+        Some((reader.prefixed()?, reader.prefixed()?, reader.rest()))
     }
-}
-
-fn split_part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (len, rest) = bytes.split_first_chunk()?;
-    rest.split_at_checked(u32::from_le_bytes(*len) as usize)
 }

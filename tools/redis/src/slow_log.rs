@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use logdrive_shard::bytes::Reader;
+
 use crate::clients::Client;
 
 /// Commands slower than this are recorded.
@@ -82,14 +84,10 @@ fn strings(body: &[u8]) -> Vec<&[u8]> {
         Some(2 | 3) => 11,
         _ => crate::script_request::TEXTS_AT,
     };
-    let (mut rest, mut strings) = (body.get(start..).unwrap_or_default(), Vec::new());
-    while let Some((len, behind)) = rest.split_first_chunk() {
-        let Some((string, behind)) = behind.split_at_checked(u32::from_le_bytes(*len) as usize) else {
-            break;
-        };
+    let (mut reader, mut strings) = (Reader::new(body.get(start..).unwrap_or_default()), Vec::new());
+    while let Some(string) = reader.prefixed() {
         let is_text = !string.iter().any(|byte| *byte < b' ' && !byte.is_ascii_whitespace());
         strings.push(if is_text { string } else { b"(binary)" });
-        rest = behind;
     }
     strings
 }

@@ -1,10 +1,11 @@
 //! The layout of a bundle: an index, the files of several small snapshots, and the index again. See FORMAT.md.
 
+use logdrive_shard::bytes::Reader;
 use logdrive_shard::{GroupId, LogIndex};
 use logdrive_wal::{ALIGNMENT, Buffer};
 
 use super::error::DamageKind;
-use super::format::{FieldReader, HEADER_BYTES, SnapshotHeader, header_crc};
+use super::format::{HEADER_BYTES, SnapshotHeader, header_crc};
 use super::names::{FileKey, SnapshotId};
 use super::types::WriteId;
 use super::version::VERSION;
@@ -60,29 +61,31 @@ impl Index {
 
     /// Decodes an index. The bytes must be exactly what [`Index::encode`] writes, for `bundle` if that is known.
     pub(super) fn decode(bytes: &[u8], bundle: Option<u64>) -> Result<Index, DamageKind> {
+        let short = || DamageKind::Length { expected: INDEX_BYTES as u64, found: bytes.len() as u64 };
         if bytes.len() != INDEX_BYTES {
-            return Err(DamageKind::Length { expected: INDEX_BYTES as u64, found: bytes.len() as u64 });
+            return Err(short());
         }
         if !is_index(bytes) {
             return Err(DamageKind::Magic);
         }
-        let mut at = FieldReader { bytes, at: MAGIC.len() };
-        let version = at.u32();
-        let (expected, found) = (header_crc(bytes), at.u32());
+        let mut at = Reader::new(&bytes[MAGIC.len()..]);
+        let [version, found] = at.numbers(u32::from_le_bytes).ok_or_else(short)?;
+        let expected = header_crc(bytes);
         if expected != found {
             return Err(DamageKind::HeaderCrc { expected, found });
         }
         if version != VERSION {
             return Err(DamageKind::Version { found: version });
         }
-        let mut index = Index { bundle: at.u64(), members: Vec::new() };
+        let mut index = Index { bundle: at.u64().ok_or_else(short)?, members: Vec::new() };
         if bundle.is_some_and(|bundle| bundle != index.bundle) {
             return Err(DamageKind::Name);
         }
         let mut offset = INDEX_BYTES as u64;
-        for _ in 0..at.u64().min(MEMBERS_MAX as u64) {
-            let (group, last, id) = (GroupId(at.u64()), LogIndex(at.u64()), SnapshotId(at.u64()));
-            let (key, bytes) = (FileKey { group, life: at.u32(), index: last, id }, u64::from(at.u32()));
+        for _ in 0..at.u64().ok_or_else(short)?.min(MEMBERS_MAX as u64) {
+            let [group, last, id] = at.numbers(u64::from_le_bytes).ok_or_else(short)?;
+            let (life, bytes) = at.u32().zip(at.u32().map(u64::from)).ok_or_else(short)?;
+            let key = FileKey { group: GroupId(group), life, index: LogIndex(last), id: SnapshotId(id) };
             if bytes < HEADER_BYTES as u64 || !bytes.is_multiple_of(ALIGNMENT as u64) {
                 return Err(DamageKind::Header { field: "length of a snapshot in the bundle" });
             }

@@ -1,5 +1,6 @@
 //! Encoding of headers and chunks, with fixed-width little-endian fields. See FORMAT.md.
 
+use logdrive_shard::bytes::Reader;
 use logdrive_shard::{GroupId, LogIndex, MEMBERSHIP_BYTES_MAX, Term};
 use logdrive_wal::ALIGNMENT;
 
@@ -147,26 +148,27 @@ impl SnapshotHeader {
     /// # Errors
     /// The kind of damage, for any other input.
     pub fn decode(bytes: &[u8]) -> Result<SnapshotHeader, DamageKind> {
-        let short = DamageKind::Length { expected: HEADER_BYTES as u64, found: bytes.len() as u64 };
+        let short = || DamageKind::Length { expected: HEADER_BYTES as u64, found: bytes.len() as u64 };
         if bytes.len() != HEADER_BYTES {
-            return Err(short);
+            return Err(short());
         }
         if bytes[..8] != MAGIC {
             return Err(DamageKind::Magic);
         }
-        let mut at = FieldReader { bytes, at: 8 };
-        let version = at.u32();
-        let (expected, found) = (header_crc(bytes), at.u32());
+        let mut at = Reader::new(&bytes[MAGIC.len()..]);
+        let [version, found] = at.numbers(u32::from_le_bytes).ok_or_else(short)?;
+        let expected = header_crc(bytes);
         if expected != found {
             return Err(DamageKind::HeaderCrc { expected, found });
         }
         if version != VERSION {
             return Err(DamageKind::Version { found: version });
         }
-        let [id, group, index, term, membership_index] = std::array::from_fn(|_| at.u64());
-        let [sessions_bytes, content_bytes, stored_bytes, file_bytes] = std::array::from_fn(|_| at.u64());
+        let [id, group, index, term, membership_index] = at.numbers(u64::from_le_bytes).ok_or_else(short)?;
+        let [sessions_bytes, content_bytes, stored_bytes, file_bytes] =
+            at.numbers(u64::from_le_bytes).ok_or_else(short)?;
         let [life, chunk_bytes, content_crc, chunks_crc, compression, membership_bytes] =
-            std::array::from_fn(|_| at.u32());
+            at.numbers(u32::from_le_bytes).ok_or_else(short)?;
         let wrong = |field| DamageKind::Header { field };
         let membership_bytes = membership_bytes as usize;
         if membership_bytes > MEMBERSHIP_MAX {
@@ -233,29 +235,6 @@ pub(super) fn header_crc(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..])
 }
 
-/// Reads numbers from a slice that is known to be long enough.
-pub(super) struct FieldReader<'b> {
-    pub(super) bytes: &'b [u8],
-    pub(super) at: usize,
-}
-
-impl FieldReader<'_> {
-    fn take<const N: usize>(&mut self) -> [u8; N] {
-        let mut number = [0; N];
-        number.copy_from_slice(&self.bytes[self.at..self.at + N]);
-        self.at += N;
-        number
-    }
-
-    pub(super) fn u32(&mut self) -> u32 {
-        u32::from_le_bytes(self.take())
-    }
-
-    pub(super) fn u64(&mut self) -> u64 {
-        u64::from_le_bytes(self.take())
-    }
-}
-
 /// A chunk's snapshot, number and file offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ChunkPlace {
@@ -281,15 +260,17 @@ pub(super) fn open<'c>(
     chunk: &'c [u8],
 ) -> Result<&'c [u8], DamageKind> {
     let expected = u64::from(header.len_of(number));
+    let short = || DamageKind::ChunkLength { chunk: number, expected, found: chunk.len() as u64 };
     if chunk.len() as u64 != expected {
-        return Err(DamageKind::ChunkLength { chunk: number, expected, found: chunk.len() as u64 });
+        return Err(short());
     }
-    let mut at = FieldReader { bytes: chunk, at: 0 };
-    let (found, expected) = (at.u32(), crc32c::crc32c(&chunk[4..]));
+    let mut at = Reader::new(chunk);
+    let (found, expected) = (at.u32().ok_or_else(short)?, crc32c::crc32c(at.rest()));
     if found != expected {
         return Err(DamageKind::ChunkCrc { chunk: number, expected, found });
     }
-    let (payload, id, found, offset) = (at.u32(), at.u64(), at.u64(), at.u64());
+    let payload = at.u32().ok_or_else(short)?;
+    let [id, found, offset] = at.numbers(u64::from_le_bytes).ok_or_else(short)?;
     if id != header.id.0 {
         return Err(DamageKind::ChunkOfOther { chunk: number, expected: header.id.0, found: id });
     }

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use logdrive_api::RecordWrite;
+use logdrive_shard::bytes::Reader;
 
 use super::part::Part;
 use super::source::read_page;
@@ -334,18 +335,14 @@ fn store_links(
     row
 }
 
-fn decode_links(mut row: &[u8], height: u8) -> Option<Vec<Link>> {
+fn decode_links(row: &[u8], height: u8) -> Option<Vec<Link>> {
     let mut links = Vec::with_capacity(LINKS_MAX + 1);
-    while links.is_empty() || !row.is_empty() {
-        let (id, rest) = row.split_first_chunk()?;
-        let (parts, rest) = rest.split_first_chunk()?;
-        let (items, rest) = rest.split_first_chunk()?;
-        let (len, rest) = rest.split_first()?;
-        let (name, rest) = rest.split_at_checked(usize::from(*len))?;
-        let [parts, items] = [parts, items].map(|count| u32::from_be_bytes(*count) as usize);
-        let (id, name, page) = (u64::from_be_bytes(*id), name.into(), OnceLock::new());
-        links.push(Link { id, height, is_changed: false, parts, items, name, page });
-        row = rest;
+    let mut row = Reader::new(row);
+    while links.is_empty() || row.left() > 0 {
+        let id = u64::from_be_bytes(row.array()?);
+        let [parts, items] = row.numbers(|count| u32::from_be_bytes(count) as usize)?;
+        let name = row.u8().and_then(|len| row.bytes(len.into()))?.into();
+        links.push(Link { id, height, is_changed: false, parts, items, name, page: OnceLock::new() });
     }
     Some(links)
 }

@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use logdrive::api::ApplyEntry;
 use logdrive::kv::{AnyQuery, Operation, Written};
 use logdrive_shard::GroupId;
+use logdrive_shard::bytes::Reader;
 
 use super::room::Room;
 
@@ -69,13 +70,9 @@ fn put_part<R>(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
     result
 }
 
-fn parts(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
-    std::iter::from_fn(move || {
-        let (len, rest) = bytes.split_first_chunk()?;
-        let (part, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
-        bytes = rest;
-        Some(part)
-    })
+fn parts(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut reader = Reader::new(bytes);
+    std::iter::from_fn(move || reader.prefixed())
 }
 
 /// Tells the rooms that have probed a state machine what it changes. There is one for each frontend on the engine.

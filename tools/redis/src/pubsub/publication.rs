@@ -4,6 +4,7 @@ use std::borrow::Borrow;
 use std::sync::Arc;
 
 use logdrive::kv::{PATTERN_BYTES_MAX, glob_matches};
+use logdrive_shard::bytes::Reader;
 
 use crate::slots::slot_of;
 
@@ -101,13 +102,13 @@ impl Publication {
 
     /// Takes the first publication off `bytes`. Returns `None` at their end, or if they are invalid.
     pub(crate) fn decode(bytes: &mut &[u8]) -> Option<Publication> {
-        let (topic_len, rest) = bytes.split_first_chunk()?;
-        let (message_len, rest) = rest.split_first_chunk()?;
-        let topic = rest.get(..u32::from_le_bytes(*topic_len) as usize)?;
+        let mut reader = Reader::new(bytes);
+        let (topic_len, message_len) = (reader.u32()?, reader.u32()?);
+        let topic = reader.bytes(topic_len as usize)?;
         let (prefix, channel) = topic.split_first_chunk()?;
         [Kind::Channel, Kind::Shard].into_iter().find(|kind| kind.prefix_of(channel) == *prefix)?;
         let message_at = HEADER_BYTES + topic.len();
-        let encoded = bytes.split_off(..message_at + u32::from_le_bytes(*message_len) as usize)?;
+        let encoded = bytes.split_off(..message_at + message_len as usize)?;
         Some(Publication { encoded: encoded.into(), message_at })
     }
 

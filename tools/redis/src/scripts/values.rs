@@ -1,5 +1,7 @@
 //! Conversions between Lua values and RESP.
 
+use logdrive_shard::bytes::Reader;
+
 use super::lua::{Error, Index, Kind, Result, Stack};
 use super::memory::{Held, message};
 use super::meter::NUMBER_WORK;
@@ -31,9 +33,9 @@ fn wrap(stack: &mut Stack<'_>, tag: &str) -> Result<Index> {
 }
 
 /// Pushes the reply that `input` starts with, and removes it from there.
-pub(super) fn push_reply(stack: &mut Stack<'_>, input: &mut &[u8]) -> Result<Index> {
+pub(super) fn push_reply(stack: &mut Stack<'_>, input: &mut Reader<'_>) -> Result<Index> {
     stack.charge(VALUE_WORK)?;
-    let end = memchr::memchr(b'\r', input).unwrap_or(input.len());
+    let end = memchr::memchr(b'\r', input.rest()).unwrap_or(input.left());
     let Some((kind, line)) = take(input, end)?.split_first() else {
         return Err(Error::new("an empty reply"));
     };
@@ -78,8 +80,8 @@ pub(super) fn push_reply(stack: &mut Stack<'_>, input: &mut &[u8]) -> Result<Ind
 }
 
 /// Removes `len` bytes and the line break behind them.
-fn take<'r>(input: &mut &'r [u8], len: usize) -> Result<&'r [u8]> {
-    input.split_off(..len + 2).map(|line| &line[..len]).ok_or_else(|| Error::new("a truncated reply"))
+fn take<'r>(input: &mut Reader<'r>, len: usize) -> Result<&'r [u8]> {
+    input.bytes(len + 2).map(|line| &line[..len]).ok_or_else(|| Error::new("a truncated reply"))
 }
 
 /// Writes what a script returns. Many references to one string or table can make that far larger than the value.

@@ -10,6 +10,8 @@
 
 use std::collections::BTreeMap;
 
+use logdrive_shard::bytes::Reader;
+
 use crate::api::{ApplyEntry, Replies};
 
 /// The most bytes for one group. They must fit in the session table's part of a snapshot.
@@ -105,16 +107,14 @@ impl GroupOutcomes {
     }
 
     /// Adds encoded outcomes. `None` if they are malformed.
-    pub(crate) fn extend(&mut self, mut bytes: &[u8]) -> Option<()> {
-        fn number(bytes: &mut &[u8]) -> Option<u64> {
-            bytes.split_off(..8)?.try_into().ok().map(u64::from_le_bytes)
-        }
-        self.known_after = self.known_after.max(number(&mut bytes)?);
-        while !bytes.is_empty() {
-            let first = number(&mut bytes).filter(|first| *first < SKIPPED)?;
-            let item = match number(&mut bytes)? {
+    pub(crate) fn extend(&mut self, bytes: &[u8]) -> Option<()> {
+        let mut reader = Reader::new(bytes);
+        self.known_after = self.known_after.max(reader.u64()?);
+        while reader.left() > 0 {
+            let first = reader.u64().filter(|first| *first < SKIPPED)?;
+            let item = match reader.u64()? {
                 count if count > SKIPPED => Item::Skipped(count - SKIPPED),
-                length => Item::Reply(bytes.split_off(..usize::try_from(length).ok()?)?.into()),
+                length => Item::Reply(reader.bytes(usize::try_from(length).ok()?)?.into()),
             };
             self.insert(first, item);
         }

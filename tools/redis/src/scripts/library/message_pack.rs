@@ -1,5 +1,7 @@
 //! `cmsgpack`: the part of MessagePack that Redis's library knows. That leaves out binary and extension types.
 
+use logdrive_shard::bytes::Reader;
+
 use crate::scripts::lua::{Error, Function, Index, Kind, Result, Stack};
 use crate::scripts::memory::Buffer;
 use crate::scripts::numbers::truncated;
@@ -128,24 +130,22 @@ fn unpack(stack: &mut Stack<'_>, limit: i64, offset: i64) -> Result<Index> {
         return Err(Error::new(format!("Start offset {offset} greater than input length {}.", input.len())));
     };
     stack.truncate(1);
-    let (takes_all, mut reader) = (limit == 0 && offset == 0, Reader { rest });
-    while !reader.rest.is_empty() && (takes_all || i64::from(stack.top()) <= limit) {
+    let (takes_all, mut reader) = (limit == 0 && offset == 0, Unpacker(Reader::new(rest)));
+    while reader.0.left() > 0 && (takes_all || i64::from(stack.top()) <= limit) {
         reader.push_value(stack, 0)?;
     }
     if !takes_all {
-        stack.push_number(if reader.rest.is_empty() {
+        stack.push_number(if reader.0.left() == 0 {
             -1.0
         } else {
-            (input.len() - reader.rest.len()) as f64
+            (input.len() - reader.0.left()) as f64
         })?;
         stack.insert(2);
     }
     Ok(stack.top() - 1)
 }
 
-struct Reader<'a> {
-    rest: &'a [u8],
-}
+struct Unpacker<'a>(Reader<'a>);
 
 /// What follows the head of a value.
 enum Members {
@@ -154,7 +154,7 @@ enum Members {
     Pairs(u64),
 }
 
-impl<'a> Reader<'a> {
+impl<'a> Unpacker<'a> {
     fn push_value(&mut self, stack: &mut Stack<'_>, depth: usize) -> Result<()> {
         let (members, table) = (self.push_head(stack, depth)?, stack.top());
         match members {
@@ -221,6 +221,6 @@ impl<'a> Reader<'a> {
     }
 
     fn take(&mut self, len: usize) -> Result<&'a [u8]> {
-        self.rest.split_off(..len).ok_or_else(|| Error::new("Missing bytes in input."))
+        self.0.bytes(len).ok_or_else(|| Error::new("Missing bytes in input."))
     }
 }

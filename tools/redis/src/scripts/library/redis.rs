@@ -1,5 +1,7 @@
 //! The table `redis`.
 
+use logdrive_shard::bytes::Reader;
+
 use super::log;
 use crate::info::REDIS_VERSION;
 use crate::resp::reply::Protocol;
@@ -63,7 +65,7 @@ fn call(stack: &mut Stack<'_>) -> Result<bool> {
     let reply = (stack.session.execute)(Arguments::new(&data, &spans), stack.session.protocol.get())?;
     let mut held = Held::new(stack.meter);
     held.add(reply.len())?;
-    values::push_reply(stack, &mut &reply[..])?;
+    values::push_reply(stack, &mut Reader::new(&reply))?;
     Ok(!reply.starts_with(b"-"))
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use logdrive_shard::bytes::Reader;
 use logdrive_shard::{GroupId, LogIndex, Membership, NodeId, SnapshotMeta, Term};
 
 use super::store::DiskStore;
@@ -81,19 +82,19 @@ impl Owner {
     }
 
     fn decode(self, parts: BTreeMap<u8, Vec<u8>>, outcomes: BTreeMap<u64, Vec<u8>>) -> DiskResult<Record> {
-        let mut head = &parts.get(&HEAD).ok_or(DAMAGED)?[..];
-        let [version] = take_numbers(&mut head)?;
+        let mut head = Reader::new(parts.get(&HEAD).ok_or(DAMAGED)?);
+        let version = head.u64().ok_or(DAMAGED)?;
         if version != VERSION {
             return Err(format!("its record has version {version}, but this build reads {VERSION}: run the build that wrote it").into());
         }
-        let [life, index, term, changes] = take_numbers(&mut head)?;
-        let mut configuration = &parts.get(&CONFIGURATION).ok_or(DAMAGED)?[..];
-        let [cluster, node, membership_index] = take_numbers(&mut configuration)?;
+        let [life, index, term, changes] = head.numbers(u64::from_le_bytes).ok_or(DAMAGED)?;
+        let mut configuration = Reader::new(parts.get(&CONFIGURATION).ok_or(DAMAGED)?);
+        let [cluster, node, membership_index] = configuration.numbers(u64::from_le_bytes).ok_or(DAMAGED)?;
         if (cluster, node) != (self.cluster, u64::from(self.node.0)) {
             return Err(format!("the store belongs to node {node} of cluster {cluster}: give this node its own store, or an empty one").into());
         }
         let (index, term, membership_index) = (LogIndex(index), Term(term), LogIndex(membership_index));
-        let base = match configuration {
+        let base = match configuration.rest() {
             [] => None,
             bytes => {
                 Some(SnapshotMeta { index, term, membership: Membership::decode(bytes)?, membership_index })
@@ -128,9 +129,4 @@ impl Identity {
     pub(super) fn marker(self) -> [RecordWrite; 2] {
         [self.head(LogIndex(0), Term(0), 0), self.configuration(LogIndex(0), &[])]
     }
-}
-
-pub(super) fn take_numbers<const N: usize>(bytes: &mut &[u8]) -> DiskResult<[u64; N]> {
-    let (numbers, _) = bytes.split_off(..8 * N).ok_or(DAMAGED)?.as_chunks();
-    Ok(std::array::from_fn(|n| u64::from_le_bytes(numbers[n])))
 }

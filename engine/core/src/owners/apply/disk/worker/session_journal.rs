@@ -1,8 +1,9 @@
 //! A group's sessions in the store: a table, and the changes since. A table can reach a megabyte, too much for every commit.
 
+use logdrive_shard::bytes::Reader;
 use logdrive_shard::{Consumer, LogIndex, Moment, ParcelPiece, SESSION_HEADER_MAX};
 
-use super::record::{DAMAGED, Identity, Record, SESSIONS, take_numbers};
+use super::record::{DAMAGED, Identity, Record, SESSIONS};
 use crate::api::{DiskResult, RecordWrite};
 use crate::base::generation::Generation;
 use crate::owners::machine::sessions::{SavedSessions, Sessions};
@@ -39,11 +40,11 @@ impl SessionJournal {
     }
 
     /// Feeds the table as the batch did: first all entries, then all replies.
-    fn replay(&mut self, mut change: &[u8]) -> DiskResult<()> {
+    fn replay(&mut self, change: &[u8]) -> DiskResult<()> {
         self.room = self.room.saturating_sub(change.len());
-        let mut replies = Vec::new();
-        while !change.is_empty() {
-            let [index] = take_numbers(&mut change)?;
+        let (mut change, mut replies) = (Reader::new(change), Vec::new());
+        while change.left() > 0 {
+            let index = change.u64().ok_or(DAMAGED)?;
             let (entry, reply) = (take_bytes(&mut change)?, take_bytes(&mut change)?);
             replies.extend(self.live.admit(0, index, entry, replies.len(), Moment(0)).map(|_| reply));
         }
@@ -90,7 +91,7 @@ impl SessionJournal {
     }
 }
 
-fn take_bytes<'a>(bytes: &mut &'a [u8]) -> DiskResult<&'a [u8]> {
-    let [len] = take_numbers(bytes)?;
-    Ok(bytes.split_off(..usize::try_from(len)?).ok_or(DAMAGED)?)
+fn take_bytes<'a>(change: &mut Reader<'a>) -> DiskResult<&'a [u8]> {
+    let len = change.u64().ok_or(DAMAGED)?;
+    Ok(change.bytes(usize::try_from(len)?).ok_or(DAMAGED)?)
 }
