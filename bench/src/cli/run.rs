@@ -62,6 +62,9 @@ pub(crate) struct RunArgs {
     /// Random seed of the clients.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
+    /// With `--on core`: simulate time, so that every run does the same work. For `study instructions`.
+    #[arg(long, hide = true)]
+    pub(crate) lockstep: bool,
     #[command(flatten)]
     pub(crate) output: ReportOutputArgs,
     #[command(flatten, next_help_heading = "Load")]

@@ -19,6 +19,7 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use serde_json::json;
 
 use super::details::Details;
+use super::lockstep::{CoreClock, LockstepDisk, ROUND_NANOS};
 use crate::cli::{ClusterArgs, LoadArgs, RunArgs};
 use crate::format::{bytes, count, plural};
 use crate::latency::Latencies;
@@ -84,6 +85,7 @@ pub(super) struct Cores<'a> {
     pub(super) arguments: &'a RunArgs,
     /// The logs' settings and preparation time.
     log: LogReport,
+    clock: CoreClock,
     members: Vec<DrivenCore>,
     /// `links[a][b]` is the link from node a to node b.
     links: Vec<Vec<LinkId>>,
@@ -113,7 +115,9 @@ impl<'a> Cores<'a> {
         progress
             .status(&format!("preparing {segments} segments of {} per node", bytes(segment_bytes as f64)));
         let start = clock::now_nanos();
-        let members = Self::open(arguments, directory, segments, segment_bytes)?;
+        let clock =
+            if arguments.lockstep { CoreClock::Lockstep { nanos: ROUND_NANOS } } else { CoreClock::Real };
+        let members = Self::open(arguments, clock, directory, segments, segment_bytes)?;
         let log = LogReport {
             writes_in_flight: cluster.log.writes_in_flight,
             segment_bytes,
@@ -124,6 +128,7 @@ impl<'a> Cores<'a> {
         let mut cores = Cores {
             arguments,
             log,
+            clock,
             members,
             links: Vec::new(),
             spare: Vec::new(),
@@ -142,6 +147,7 @@ impl<'a> Cores<'a> {
 
     fn open(
         arguments: &RunArgs,
+        clock: CoreClock,
         directory: &Path,
         segments: u32,
         segment_bytes: u64,
@@ -163,6 +169,10 @@ impl<'a> Cores<'a> {
                 preferred_leader: voters[(id % u64::from(cluster.nodes)) as usize],
             })
             .collect();
+        let erase = |ring: RingDisk| match clock {
+            CoreClock::Real => ErasedDisk::new(ring),
+            CoreClock::Lockstep { .. } => ErasedDisk::new(LockstepDisk::new(ring)),
+        };
         let mut members = Vec::new();
         for node in 0..cluster.nodes {
             signals::check()?;
@@ -190,8 +200,8 @@ impl<'a> Cores<'a> {
                 settings: settings.clone(),
             };
             let machine = CountingMachine::new(MachineKind::Digest, Arc::new(AtomicU64::new(0)));
-            let now = Moment(clock::now_nanos());
-            let disks = Disks { log: ErasedDisk::new(log), snapshots: ErasedDisk::new(snapshots) };
+            let now = Moment(clock.nanos());
+            let disks = Disks { log: erase(log), snapshots: erase(snapshots) };
             let mut core = Core::open(now, options, disks, ErasedMachine::new(machine), &mut |_, _| ())
                 .context("cannot open a core")?;
             let port = core.add_port();
@@ -213,7 +223,7 @@ impl<'a> Cores<'a> {
         for from in 0..nodes {
             for to in (0..nodes).filter(|&to| to != from) {
                 let hello = self.members[from].core.hello();
-                let now = Moment(clock::now_nanos());
+                let now = Moment(self.clock.nanos());
                 self.members[to].core.handle(now, Event::LinkUp { hello: &hello })?;
             }
         }
@@ -232,7 +242,7 @@ impl<'a> Cores<'a> {
     fn round(&mut self, load: bool, mut done: impl FnMut(u64, u64)) -> Result<()> {
         let mut busy = false;
         for node in 0..self.members.len() {
-            let now = clock::now_nanos();
+            let now = self.clock.nanos();
             let inbox = std::mem::take(&mut self.members[node].inbox);
             busy |= !inbox.is_empty();
             for (link, mut frame) in inbox {
@@ -244,12 +254,14 @@ impl<'a> Cores<'a> {
                 self.propose(node, now)?;
             }
             self.members[node].core.handle(Moment(now), Event::Disk)?;
-            self.members[node].core.turn(Moment(clock::now_nanos()))?;
+            self.members[node].core.turn(Moment(self.clock.nanos()))?;
             busy |= self.deliver(node);
             busy |= self.take_answers(node, &mut done)?;
             busy |= self.members[node].core.next_deadline().0 <= now;
         }
-        if !busy {
+        if let CoreClock::Lockstep { nanos } = &mut self.clock {
+            *nanos += ROUND_NANOS;
+        } else if !busy {
             self.sleep();
         }
         Ok(())
@@ -296,7 +308,7 @@ impl<'a> Cores<'a> {
         if self.answers.is_empty() {
             return Ok(false);
         }
-        let now = clock::now_nanos();
+        let now = self.clock.nanos();
         for (answer, _) in self.answers.iter() {
             if let Err(error) = answer.result {
                 bail!("a proposal failed: {error}");
@@ -312,7 +324,7 @@ impl<'a> Cores<'a> {
 
     /// Sleeps until a log I/O completes or a core's deadline arrives.
     fn sleep(&mut self) {
-        let now = clock::now_nanos();
+        let now = self.clock.nanos();
         let deadline = self.members.iter().map(|m| m.core.next_deadline().0).min().unwrap_or(u64::MAX);
         let nanos = deadline.saturating_sub(now).min(SLEEP_MAX_NANOS);
         let fds: Vec<i32> = self.members.iter_mut().map(DrivenCore::event_fd).collect();
@@ -335,7 +347,7 @@ impl<'a> Cores<'a> {
     }
 
     fn elect(&mut self) -> Result<()> {
-        let start = clock::now_nanos();
+        let start = self.clock.nanos();
         let nodes = self.members.len() as u64;
         loop {
             self.round(false, |_, _| ())?;
@@ -347,7 +359,7 @@ impl<'a> Cores<'a> {
                 break;
             }
             signals::check()?;
-            if clock::since(start) > ELECTIONS_MAX {
+            if self.clock.since(start) > ELECTIONS_MAX {
                 bail!("some groups still lack their preferred leader after {} s", ELECTIONS_MAX.as_secs());
             }
         }
@@ -364,19 +376,19 @@ impl<'a> Cores<'a> {
         progress: &ProgressDisplay,
     ) -> Result<(Run, Details)> {
         progress.status("measuring");
-        let begin = clock::now_nanos() + (workload.warmup * 1e9) as u64;
-        while clock::now_nanos() < begin {
+        let begin = self.clock.nanos() + (workload.warmup * 1e9) as u64;
+        while self.clock.nanos() < begin {
             signals::check()?;
             self.round(true, |_, _| ())?;
         }
         let (usage, before, started_unix_ms) = (Usage::now(), self.log_counts(), clock::unix_millis());
-        let begin = clock::now_nanos();
+        let begin = self.clock.nanos();
         let end = begin + (workload.seconds * 1e9) as u64;
         let mut latencies = Latencies::default();
-        while clock::now_nanos() < end && !signals::interrupted() {
+        while self.clock.nanos() < end && !signals::interrupted() {
             self.round(true, |_, nanos| latencies.record(nanos))?;
         }
-        let seconds = clock::since(begin).as_secs_f64();
+        let seconds = self.clock.since(begin).as_secs_f64();
         let cpu = Usage::now().since(&usage);
         let after = self.log_counts();
         let log = LogReport::from_counts(after.0 - before.0, after.1 - before.1, after.2 - before.2, seconds);
@@ -435,7 +447,7 @@ impl<'a> Cores<'a> {
 
     /// Waits for the outstanding proposals, then compares the nodes.
     pub(super) fn check(&mut self) -> Result<CheckReport> {
-        let start = clock::now_nanos();
+        let start = self.clock.nanos();
         let slots = 0..self.groups as u32;
         loop {
             self.round(false, |_, _| ())?;
@@ -446,7 +458,7 @@ impl<'a> Cores<'a> {
             if self.outstanding == 0 && slots.clone().map(Slot).all(same) {
                 break;
             }
-            if clock::since(start) > DRAIN_MAX {
+            if self.clock.since(start) > DRAIN_MAX {
                 bail!("the nodes did not converge; {} unanswered", plural(self.outstanding, "proposal"));
             }
         }

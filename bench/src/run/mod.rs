@@ -12,6 +12,7 @@ mod cores;
 pub(crate) mod details;
 mod extras;
 mod gateway;
+mod lockstep;
 pub(crate) mod measure;
 pub(crate) mod members;
 mod network;

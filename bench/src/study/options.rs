@@ -24,7 +24,7 @@ pub(crate) struct StudyArgs {
     /// Cores per node, as a list (default: 1,8,32,64 for `cores`, and 1,2 for `restart`).
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..=256))]
     pub(super) cores: Vec<u16>,
-    /// Groups, as a list, for `instructions`; many more than 1,024 elect no leaders in time.
+    /// Groups, as a list, for `instructions`.
     #[arg(long, value_delimiter = ',', default_value = "64,1024", value_parser = count::<u32>(1..=16_384))]
     pub(super) groups: Vec<u32>,
     /// Idle connections, for `light-load`.

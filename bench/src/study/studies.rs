@@ -210,30 +210,26 @@ impl Lab<'_> {
         Ok(())
     }
 
-    /// The difference between a short and a long run leaves out the start.
+    /// The difference between a short and a long run leaves out the start. Their seconds are simulated.
     fn instructions(&mut self, groups: u32) -> Result<()> {
-        let measure = |seconds: u32| -> Result<(f64, f64)> {
+        let measure = |seconds: f64| -> Result<(f64, f64)> {
             let directory = tempfile::tempdir_in(self.directory)?;
             let (directory, mut command) = (directory.path(), Command::new("valgrind"));
             command
                 .args(["--tool=callgrind", "--vgdb=no", "--callgrind-out-file=counts"])
                 .arg(child::this_program());
-            let options = "--clients 512 --segments 4 --warmup 0 --dir data --json result.json";
+            let options = "--lockstep --clients 512 --segments 4 --warmup 0 --dir data --json result.json";
             command.args(format!("core --groups {groups} --seconds {seconds} {options}").split(' '));
             let process = Process::start("valgrind", &mut command, directory, Signal::KILL)?;
-            let result = process.result(Some(&directory.join("result.json")), seconds.into(), &mut []);
-            let result = result
-                .context("no result under callgrind, which needs a release build and an idle machine")?;
+            let result = process.result(Some(&directory.join("result.json")), seconds, &mut []);
+            let result = result.context("no result under callgrind, which needs a release build")?;
             let counts =
                 std::fs::read_to_string(directory.join("counts")).context("callgrind wrote no counts")?;
             let total = counts.lines().find_map(|line| line.strip_prefix("summary: ")?.trim().parse().ok());
             Ok((total.context("callgrind wrote no summary")?, number(&result, "/check/acknowledged")?))
         };
-        let ((short, few), (long, many)) = (measure(1)?, measure(9)?);
-        ensure!(
-            many > few,
-            "the longer run committed no more than the shorter: repeat it on an idle machine"
-        );
+        let ((short, few), (long, many)) = (measure(0.1)?, measure(0.6)?);
+        ensure!(many > few, "the longer run committed no more than the shorter");
         let instructions = (long - short) / (many - few);
         self.found(
             format!("{} under callgrind", plural(groups.into(), "group")),
