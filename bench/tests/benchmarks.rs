@@ -1,5 +1,4 @@
 //! Runs the binary and checks its output, errors and cleanup, but not its speed.
-#![allow(clippy::unwrap_used)] // A test fails by panicking.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -11,8 +10,8 @@ use crate::common::{BINARY, LATENCIES, LOG, Workspace, assert_environment, asser
 
 #[test]
 fn wal_reports_standalone_log_results() {
-    let arguments = ["wal-alone", "--seconds", "1", "--warmup", "0", "--groups", "16", "--segment-mib", "8"];
-    let (json, table) = report(&arguments);
+    let line = "wal-alone --seconds 1 --warmup 0 --groups 16 --segment-mib 8";
+    let (json, table) = report(line);
     assert_positive(&json, &["appends_per_s", "bytes_per_s"]);
     assert_positive(&json, &LATENCIES);
     assert_positive(&json, &LOG);
@@ -23,25 +22,9 @@ fn wal_reports_standalone_log_results() {
 
 #[test]
 fn wal_reports_log_against_disk_baseline() {
-    let arguments = [
-        "wal",
-        "--shapes",
-        "one",
-        "--groups",
-        "16",
-        "--in-flight",
-        "32",
-        "--seconds",
-        "0.2",
-        "--rounds",
-        "2",
-        "--segment-mib",
-        "4",
-        "--segments",
-        "8",
-        "--no-peers",
-    ];
-    let (json, table) = report(&arguments);
+    let line = "wal --shapes one --groups 16 --in-flight 32 --seconds 0.2 --rounds 2 \
+                --segment-mib 4 --segments 8 --no-peers";
+    let (json, table) = report(line);
     let shapes = json["shapes"].as_array().unwrap();
     assert_eq!(shapes.len(), 1);
     assert_positive(
@@ -54,14 +37,14 @@ fn wal_reports_log_against_disk_baseline() {
 
 #[test]
 fn wal_recovery_reads_every_entry_back() {
-    let (json, _) = report(&["wal-recovery", "--gib", "0.05", "--groups", "16", "--rounds", "1"]);
+    let (json, _) = report("wal-recovery --gib 0.05 --groups 16 --rounds 1");
     assert_eq!(json["check"]["ok"], true, "{:#}", json["check"]);
     assert_positive(&json, &["bytes_per_s", "entries_per_s", "index_bytes_per_entry", "progress_reports"]);
 }
 
 #[test]
 fn disk_reports_a_line_for_each_size_and_depth() {
-    let (json, table) = report(&["disk", "--seconds", "0.1", "--file-mib", "16"]);
+    let (json, table) = report("disk --seconds 0.1 --file-mib 16");
     let probes = json["disk_probe"].as_array().unwrap();
     assert_eq!(probes.len(), 12);
     for probe in probes {
@@ -75,7 +58,7 @@ fn disk_reports_a_line_for_each_size_and_depth() {
 fn directory_with_foreign_files_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("precious"), "x").unwrap();
-    let output = bench(&["disk"], directory.path());
+    let output = bench("disk", directory.path());
     assert_eq!(output.status.code(), Some(1));
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(errors.contains("not empty"), "{errors}");
@@ -85,7 +68,7 @@ fn directory_with_foreign_files_is_refused() {
 #[test]
 fn unwritable_result_path_fails_before_run() {
     let directory = tempfile::tempdir().unwrap();
-    let output = bench(&["run", "--json", "/no/such/directory/result.json"], &directory.path().join("data"));
+    let output = bench("run --json /no/such/directory/result.json", &directory.path().join("data"));
     assert_eq!(output.status.code(), Some(1));
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(errors.contains("there is no directory"), "{errors}");
@@ -95,7 +78,7 @@ fn unwritable_result_path_fails_before_run() {
 #[test]
 fn a_log_that_does_not_fit_on_the_disk_is_refused() {
     let directory = tempfile::tempdir().unwrap();
-    let output = bench(&["run", "--segments", "65536", "--segment-mib", "1024"], directory.path());
+    let output = bench("run --segments 65536 --segment-mib 1024", directory.path());
     assert_eq!(output.status.code(), Some(1));
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(errors.contains("free") && errors.contains("--segments"), "{errors}");

@@ -7,7 +7,7 @@ use logdrive_testkit_base::child::Running;
 use logdrive_testkit_base::wait::wait_for;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
-use crate::common::{SMALL, Workspace, lengthen_until, number};
+use crate::common::{SMALL, Workspace, number, until};
 
 const SSH: &str = concat!("--ssh ", env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/ssh.sh");
 const HOSTS: &str = "--hosts a=127.0.0.1,b=127.0.0.1,c=127.0.0.1";
@@ -43,14 +43,9 @@ fn under_load(workspace: &Workspace) -> (Running, impl Read + use<>) {
 #[test]
 fn run_on_hosts_reports_every_node_and_leaves_nothing() {
     let workspace = with_hosts();
-    let load = format!(
-        "{HOSTS} --load-hosts load --hosts-dir . {SSH} {SMALL} --clients 8 --warmup 0 --snapshot-every 20"
-    );
-    let measure = |seconds| {
-        let text = workspace.run(&format!("run {load} --seconds {seconds} --json r.json"), 0);
-        (workspace.json("r.json"), text)
-    };
-    let (json, text) = lengthen_until(0.5, measure, |json| number(json, "/committed") > 500.0);
+    let load =
+        format!("{HOSTS} --load-hosts load --hosts-dir . {SSH} {SMALL} --clients 8 --snapshot-every 20");
+    let (json, text) = workspace.result(&format!("run {load} {}", until(500)));
     assert_eq!(json["check"]["ok"], true, "{text}");
     for (index, name) in NAMES[..3].iter().enumerate() {
         let node = &json["points"][0]["runs"][0]["nodes"][index];

@@ -11,7 +11,7 @@ use logdrive_testkit_base::child::Running;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::common::{SMALL, Workspace, lengthen_until, number};
+use crate::common::{SMALL, Workspace, number, until};
 
 fn histogram(encoded: &str) -> Histogram<u64> {
     Deserializer::new().deserialize(&mut &BASE64_STANDARD.decode(encoded).unwrap()[..]).unwrap()
@@ -95,12 +95,7 @@ fn read_latency_includes_network_only_if_policy_requires() {
     let json = workspace.json("r.json");
     assert!((0..2).all(|point| number(&json, &format!("/points/{point}/runs/0/latency/us/p50")) >= 20e3));
     let load = "--clients 3 --reads 100% --read-policy local --rtt 200ms";
-    let measure = |seconds| {
-        let text =
-            workspace.run(&format!("run {SMALL} {load} --seconds {seconds} --warmup 0 --json r.json"), 0);
-        (workspace.json("r.json"), text)
-    };
-    let (json, text) = lengthen_until(0.5, measure, |json| number(json, "/committed") >= 30.0);
+    let (json, text) = workspace.result(&format!("run {SMALL} {load} {}", until(30)));
     assert!(number(&json, "/latency_us/p50") < 200e3, "{text}");
 }
 

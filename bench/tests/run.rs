@@ -1,21 +1,12 @@
 //! End-to-end tests of `logdrive-bench run`. They do not check speed.
-#![allow(clippy::unwrap_used)] // A test fails by panicking.
 
 use serde_json::Value;
 
-use crate::common::{LATENCIES, LOG, assert_environment, assert_positive, lengthen_until, number, report};
-
-/// Runs `line` for `seconds`, or longer if the machine stalled for all of that time.
-fn report_with_commits(line: &str, seconds: f64) -> (Value, String) {
-    let measure = |seconds| report(&format!("{line} --seconds {seconds}").split(' ').collect::<Vec<_>>());
-    lengthen_until(seconds, measure, |json| {
-        number(json, "/committed") > 0.0 && number(json, "/log/durable_writes_per_s") > 0.0
-    })
-}
+use crate::common::{LATENCIES, LOG, assert_environment, assert_positive, number, report, until};
 
 #[test]
 fn run_reports_a_small_cluster() {
-    let (json, table) = report_with_commits("run --warmup 0 --groups 16 --clients 16 --segment-mib 8", 1.0);
+    let (json, table) = report(&format!("run --groups 16 --clients 16 --segment-mib 8 {}", until(100)));
     assert_positive(&json, &["committed_per_s", "cpu_seconds_per_million", "committed", "measured_seconds"]);
     assert_positive(&json, &LATENCIES);
     assert_positive(&json, &LOG);
@@ -39,9 +30,8 @@ fn run_reports_a_small_cluster() {
 
 #[test]
 fn kv_run_with_two_cores_per_node_passes_check() {
-    let line =
-        "run --warmup 0 --groups 8 --clients 12 --segment-mib 8 --machine kv --cores-per-node 2 --no-probe";
-    let (json, _) = report_with_commits(line, 0.5);
+    let line = "run --groups 8 --clients 12 --segment-mib 8 --machine kv --cores-per-node 2 --no-probe";
+    let (json, _) = report(&format!("{line} {}", until(100)));
     assert_eq!(json["check"]["ok"], true, "{:#}", json["check"]);
     assert_positive(&json, &["check.acknowledged"]);
     assert_eq!(json["disk_probe"].as_array().unwrap().len(), 0);
@@ -50,25 +40,9 @@ fn kv_run_with_two_cores_per_node_passes_check() {
 #[test]
 fn a_run_that_outgrows_its_log_ends_early_and_says_so() {
     // The minimum segment count leaves little room for entries.
-    let arguments = [
-        "run",
-        "--seconds",
-        "600",
-        "--warmup",
-        "0",
-        "--groups",
-        "4",
-        "--clients",
-        "64",
-        "--payload",
-        "16384",
-        "--segment-mib",
-        "32",
-        "--segments",
-        "6",
-        "--no-probe",
-    ];
-    let (json, table) = report(&arguments);
+    let line = "run --seconds 600 --warmup 0 --groups 4 --clients 64 --payload 16384 \
+                --segment-mib 32 --segments 6 --no-probe";
+    let (json, table) = report(line);
     assert_eq!(json["log"]["outgrown"], true);
     assert!(json["measured_seconds"].as_f64().unwrap() < 600.0);
     assert_eq!(json["check"]["ok"], true, "{:#}", json["check"]);
@@ -78,7 +52,7 @@ fn a_run_that_outgrows_its_log_ends_early_and_says_so() {
 #[test]
 fn run_supports_core_target_with_released_fields() {
     let line = "core --nodes 1 --groups 4 --clients 8 --payload 64 --warmup 0.1 --segment-mib 8";
-    let (json, _) = report_with_commits(line, 0.2);
+    let (json, _) = report(&format!("{line} --seconds 0.1 --lockstep"));
     assert_positive(
         &json,
         &["nodes", "groups", "clients", "payload_bytes", "seconds", "warmup_seconds", "seed"],
@@ -90,13 +64,29 @@ fn run_supports_core_target_with_released_fields() {
 }
 
 #[test]
+fn core_target_passes_check_in_real_time() {
+    let (json, _) =
+        report("core --nodes 1 --groups 4 --clients 8 --warmup 0.1 --seconds 0.2 --segment-mib 8");
+    assert_eq!(json["check"]["ok"], true, "{json:#}");
+}
+
+#[test]
+fn lockstep_runs_do_the_same_work() {
+    let line = "core --lockstep --groups 6 --clients 12 --warmup 0 --seconds 0.1 --segment-mib 4";
+    let ((first, _), (second, _)) = (report(line), report(line));
+    for figure in ["/committed", "/latency_us/max", "/log/durable_writes_per_s", "/log/bytes_per_s"] {
+        assert!(number(&first, figure) > 0.0, "{figure}");
+        assert_eq!(number(&first, figure), number(&second, figure), "{figure}");
+    }
+}
+
+#[test]
 fn group_sweep_reports_cpu_and_memory_per_point() {
-    let line = "run --warmup 0 --groups 4,32 --clients 8 --segment-mib 8 --timing lan --no-probe";
-    let measure = |seconds| report(&format!("{line} --seconds {seconds}").split(' ').collect::<Vec<_>>());
+    let line = "run --groups 4,32 --clients 8 --segment-mib 8 --timing lan --no-probe";
     let has = |json: &Value, field: &str| {
         (0..2).all(|point| json["points"][point]["runs"][0][field].as_f64() > Some(0.0))
     };
-    let (json, table) = lengthen_until(0.3, measure, |json| has(json, "completed"));
+    let (json, table) = report(&format!("{line} {}", until(1)));
     assert!(has(&json, "cpu_us_per_request") && has(&json, "resident_bytes"), "{json:#}");
     assert!(table.lines().any(|line| line.contains("cpu/request") && line.contains("memory")), "{table}");
 }

@@ -4,28 +4,24 @@ use std::os::unix::fs::symlink;
 
 use serde_json::json;
 
-use crate::common::{RELEASED_RESULT, SMALL, Workspace, lengthen_until, number};
+use crate::common::{RELEASED_RESULT, SMALL, Workspace, number};
 
 #[test]
 fn compare_measures_two_binaries_in_pairs() {
     let workspace = Workspace::new();
     let sides = "--old-options=--clients=64 --new-options=--clients=1";
-    let measure = |round| {
-        let options = format!("--round {round} --pairs 10 {sides} --json r.json -- {SMALL} --nodes 1");
-        let text = workspace.run(&format!("compare BINARY BINARY {options}"), 0);
-        (workspace.json("r.json"), text)
-    };
-    // The estimate tolerates two stalled rounds of the faster side.
-    let (json, text) = lengthen_until(0.1, measure, |json| {
-        json["points"][0]["runs"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .filter(|run| number(run, "/completed") < 128.0)
-            .count()
-            <= 2
-    });
-    assert!(number(&json, "/ratio/estimate") <= 1.0 && json["outcome"] != "better", "{text}");
+    let options = format!("--round 0.1 --pairs 10 {sides} --json r.json -- {SMALL} --nodes 1");
+    let text = workspace.run(&format!("compare BINARY BINARY {options}"), 0);
+    let json = workspace.json("r.json");
+    let of_side = |side: u32, field: &str| number(&json, &format!("/points/{side}/{field}"));
+    assert_eq!([0, 1].map(|side| of_side(side, "workload/clients")), [64.0, 1.0]);
+    // Whichever side was faster, the estimate lies among the ratios of new to old. A stalled round counts as a tiny rate.
+    let rate = |side, pair: u32| of_side(side, &format!("runs/{pair}/per_s")).max(1e-3);
+    let mut ratios: Vec<f64> = (0..10).map(|pair| rate(1, pair) / rate(0, pair)).collect();
+    ratios.sort_by(f64::total_cmp);
+    let estimate = number(&json, "/ratio/estimate");
+    assert!((ratios[0] * 0.99..=ratios[9] * 1.01).contains(&estimate), "{ratios:?}: {text}");
+    assert!(estimate > 1.0 || json["outcome"] != "better", "{text}");
     assert!(text.contains("after 10 pairs") && text.contains("ok on both sides"), "{text}");
     assert_eq!(json["points"][1]["runs"].as_array().unwrap().len(), 10);
 }

@@ -2,17 +2,11 @@
 
 use serde_json::Value;
 
-use crate::common::{SMALL, Workspace, lengthen_until, number};
+use crate::common::{SMALL, Workspace, number, until};
 
 /// Runs until each point has completed this many requests.
-fn run(options: &str, completed: f64) -> (Value, String) {
-    let workspace = Workspace::new();
-    let measure = |seconds| {
-        let text =
-            workspace.run(&format!("run {SMALL} --warmup 0 --seconds {seconds} --json r.json {options}"), 0);
-        (workspace.json("r.json"), text)
-    };
-    lengthen_until(0.3, measure, |json| runs(json).all(|run| number(run, "/completed") >= completed))
+fn run(options: &str, requests: u32) -> (Value, String) {
+    Workspace::new().result(&format!("run {SMALL} {} {options}", until(requests)))
 }
 
 fn runs(json: &Value) -> impl Iterator<Item = &Value> {
@@ -36,7 +30,7 @@ fn single_group_gets_all_clients() {
 
 #[test]
 fn zipf_loads_the_leader_of_the_hot_key_most() {
-    let (json, _) = run("--groups 3 --keys zipf --key-count 3 --clients 12", 600.0);
+    let (json, _) = run("--groups 3 --keys zipf --key-count 3 --clients 12", 600);
     let mut rates = of_nodes(&json["points"][0]["runs"][0], "/requests_per_s");
     rates.sort_by(f64::total_cmp);
     assert!(rates[2] > 2.0 * rates[0], "the keys get 6, 3 and 2 parts: {rates:?}");
@@ -44,13 +38,13 @@ fn zipf_loads_the_leader_of_the_hot_key_most() {
 
 #[test]
 fn points_of_a_sweep_get_their_load_from_the_same_kind_of_client() {
-    let (json, _) = run("--nodes 1 --keys uniform,zipf --clients 8", 100.0);
+    let (json, _) = run("--nodes 1 --keys uniform,zipf --clients 8", 100);
     assert!(runs(&json).all(|run| number(run, "/totals/generator_busy") > 0.0));
 }
 
 #[test]
 fn ycsb_workloads_have_their_shares_of_writes() {
-    let (json, text) = run("--nodes 1 --ycsb a,b,c,d,F --key-count 200 --clients 8", 1_000.0);
+    let (json, text) = run("--nodes 1 --ycsb a,b,c,d,F --key-count 200 --clients 8", 1_000);
     for (run, share) in runs(&json).zip([0.5, 0.05, 0.0, 0.05, 0.5]) {
         let writes = number(run, "/totals/acknowledged") / number(run, "/completed");
         assert!((writes - share).abs() <= share * 0.6, "{writes} instead of {share}: {text}");
@@ -65,16 +59,16 @@ fn ycsb_workloads_have_their_shares_of_writes() {
 
 #[test]
 fn slow_disk_delays_every_write_and_slow_follower_leads_nothing() {
-    let (json, _) = run("--slow-disk 30ms --clients 4", 4.0);
+    let (json, _) = run("--slow-disk 30ms --clients 4", 4);
     assert!(number(&json, "/latency_us/p50") >= 30_000.0);
-    let (json, text) = run("--slow-follower 30ms --clients 4", 4.0);
+    let (json, text) = run("--slow-follower 30ms --clients 4", 4);
     assert_eq!(of_nodes(&json["points"][0]["runs"][0], "/leaders"), [3.0, 3.0, 0.0], "{text}");
     assert!(text.contains("a follower slowed by 30"), "{text}");
 }
 
 #[test]
 fn keys_of_node_toml_are_set_and_swept() {
-    let (json, text) = run("--nodes 1 --clients 8 --set snapshots.every_entries=10,1000000", 500.0);
+    let (json, text) = run("--nodes 1 --clients 8 --set snapshots.every_entries=10,1000000", 500);
     assert_eq!(json["points"][1]["label"], "snapshots.every_entries=1000000");
     let snapshots: Vec<bool> = runs(&json).map(|run| of_nodes(run, "/snapshots_total")[0] > 0.0).collect();
     assert!(snapshots == [true, false] && text.contains("no snapshot was taken"), "{text}");
@@ -84,7 +78,7 @@ fn keys_of_node_toml_are_set_and_swept() {
 
 #[test]
 fn settling_waits_for_a_snapshot_of_each_group() {
-    let (json, text) = run("--nodes 1 --rate 300 --snapshot-every 200 --settle 120", 1.0);
+    let (json, text) = run("--nodes 1 --rate 300 --snapshot-every 200 --settle 120", 1);
     assert!(
         of_nodes(&json["points"][0]["runs"][0], "/snapshots_total")[0] >= 6.0
             && text.contains("settled after"),
@@ -94,7 +88,7 @@ fn settling_waits_for_a_snapshot_of_each_group() {
 
 #[test]
 fn sweep_of_nodes_reports_scaling_with_a_fixed_number_of_replicas() {
-    let (json, text) = run("--nodes 2,4 --replicas 2 --groups 8 --clients 8 --timing lan", 50.0);
+    let (json, text) = run("--nodes 2,4 --replicas 2 --groups 8 --clients 8 --timing lan", 50);
     assert_eq!(of_nodes(&json["points"][1]["runs"][0], "/groups"), [4.0; 4]);
     assert!(
         ["efficiency", "ran out first", "passed 2 times"].iter().all(|words| text.contains(words)),

@@ -65,6 +65,9 @@ pub(crate) struct RunArgs {
     /// With `--on core`: simulate time, so that every run does the same work. For `study instructions`.
     #[arg(long, hide = true)]
     pub(crate) lockstep: bool,
+    /// End a run after the second in which it reaches this many requests, if that comes before --seconds. Not for `--on core`.
+    #[arg(long, hide = true)]
+    pub(crate) requests: Option<u64>,
     #[command(flatten)]
     pub(crate) output: ReportOutputArgs,
     #[command(flatten, next_help_heading = "Load")]

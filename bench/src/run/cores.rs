@@ -49,6 +49,7 @@ pub(super) fn validate(arguments: &RunArgs) -> Result<()> {
         && arguments.cluster == ClusterArgs { nodes, groups, log, ..defaults.cluster }
         && sizes.min == sizes.max
         && !arguments.soak
+        && arguments.requests.is_none()
         && arguments.settle.is_none()
         && arguments.start_at.is_none();
     ensure!(

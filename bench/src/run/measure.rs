@@ -58,13 +58,15 @@ pub(crate) fn measure(
     let (mut running, mut ended_at, mut totals) = (sources.count, None, RunTotals::default());
     while running > 0 || ended_at.is_none() {
         let now = clock::shared_nanos();
+        let is_over = now >= window.end
+            || sources.requests.is_some_and(|requests| collector.whole.completed >= requests);
         if let Some(ended_at) = ended_at {
             let waited = (now - ended_at) / 1_000_000_000;
             ensure!(
                 waited < DRAIN_SECONDS_MAX,
                 "requests were still unanswered {waited} s after the load ended"
             );
-        } else if collector.watch(now)?.is_break() || now >= window.end || signals::interrupted() {
+        } else if collector.watch(now)?.is_break() || is_over || signals::interrupted() {
             sources.stop();
             ended_at = Some(now);
             collector.observer.on_end();

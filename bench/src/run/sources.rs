@@ -27,6 +27,8 @@ pub(crate) struct Sources {
     pub(super) workload: Workload,
     pub(super) window: RunWindow,
     pub(super) count: usize,
+    /// The run ends early once this many requests have completed.
+    pub(super) requests: Option<u64>,
     clients: Option<(Arc<Assignment>, Receiver<LoadEvent>)>,
     /// Those that have not finished.
     generators: Vec<Child>,
@@ -118,7 +120,14 @@ impl Sources {
         });
         assignments.issue(Arc::clone(&assignment));
         let count = arguments.cluster.cores() as usize;
-        Ok(Sources { workload, window, count, clients: Some((assignment, receiver)), generators: Vec::new() })
+        Ok(Sources {
+            workload,
+            window,
+            count,
+            requests: arguments.requests,
+            clients: Some((assignment, receiver)),
+            generators: Vec::new(),
+        })
     }
 
     pub(crate) fn generators(job: &GeneratorJob, workload: Workload, arguments: &RunArgs) -> Result<Sources> {
@@ -140,7 +149,14 @@ impl Sources {
         for generator in &mut generators {
             generator.send(&window.shifted(generator.clock_offset()))?;
         }
-        Ok(Sources { workload, window, count: generators.len(), clients: None, generators })
+        Ok(Sources {
+            workload,
+            window,
+            count: generators.len(),
+            requests: arguments.requests,
+            clients: None,
+            generators,
+        })
     }
 
     /// Waits briefly and returns any new events.

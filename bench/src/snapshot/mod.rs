@@ -360,17 +360,13 @@ mod tests {
 
     #[test]
     fn snapshot_benchmark_measures_freeze_through_load() {
-        let run = |seconds| {
-            let directory = tempfile::tempdir().unwrap();
-            let line =
-                ["logdrive-bench", "snapshot", "--keys", "3000", "--rate", "1000", "--seconds", seconds];
-            let Command::Snapshot(arguments) = Cli::parse_from(line).command else { panic!("not snapshot") };
-            let single_group = SingleGroup::new(directory.path(), 3000, &arguments).unwrap();
-            measure(single_group, &arguments, &indicatif::ProgressBar::hidden()).unwrap()
-        };
-        // A slow machine needs longer rounds to finish a snapshot.
-        let found =
-            ["0.2", "2", "20"].into_iter().map(run).find(|found| found.snapshots_meanwhile > 0).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let line = ["logdrive-bench", "snapshot", "--keys", "3000", "--rate", "1000", "--seconds", "0.2"];
+        let Command::Snapshot(arguments) = Cli::parse_from(line).command else { panic!("not snapshot") };
+        let mut single_group = SingleGroup::new(directory.path(), 3000, &arguments).unwrap();
+        single_group.snapshots_min = 1;
+        let found = measure(single_group, &arguments, &indicatif::ProgressBar::hidden()).unwrap();
+        assert!(found.snapshots_meanwhile > 0, "{found:?}");
         assert!(found.ok, "{found:?}");
         assert_eq!(found.keys, 3000);
         assert!(found.file_bytes > 3000 * 144, "{found:?}");

@@ -88,6 +88,8 @@ pub(super) struct SingleGroup {
     share: Share,
     writing: Option<ActiveSnapshot>,
     own_time: bool,
+    /// A round with snapshots lasts until it has finished this many.
+    pub(super) snapshots_min: u64,
 }
 
 /// The key with this number.
@@ -128,6 +130,7 @@ impl SingleGroup {
             share,
             writing: None,
             own_time: arguments.own_time,
+            snapshots_min: 0,
         })
     }
 
@@ -233,7 +236,8 @@ impl SingleGroup {
         let mut written_at = start;
         loop {
             let now = self.now() - start;
-            if sent > 0 && (now >= length || signals::interrupted()) {
+            let is_over = now >= length && (!snapshots || taken >= self.snapshots_min);
+            if sent > 0 && (is_over || signals::interrupted()) {
                 break;
             }
             let turn = sent + WRITES_PER_TURN;

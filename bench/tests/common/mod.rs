@@ -12,21 +12,19 @@ use serde_json::Value;
 pub(crate) const RELEASED_RESULT: &str = include_str!("../fixtures/run-251487c.json");
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_logdrive-bench");
 
-pub(crate) fn bench(arguments: &[&str], directory: &Path) -> Output {
+pub(crate) fn bench(line: &str, directory: &Path) -> Output {
     let mut command = Command::new(BINARY);
     command.env_remove("CARGO");
-    command.args(arguments).arg("--dir").arg(directory).stdin(Stdio::null());
+    command.args(line.split_whitespace()).arg("--dir").arg(directory).stdin(Stdio::null());
     command.output().unwrap()
 }
 
 /// Runs a benchmark that must succeed. Returns its JSON and its text report.
-pub(crate) fn report(arguments: &[&str]) -> (Value, String) {
+pub(crate) fn report(line: &str) -> (Value, String) {
     let directory = tempfile::tempdir().unwrap();
     let json = directory.path().join("result.json");
     let data = directory.path().join("data");
-    let mut arguments = arguments.to_vec();
-    arguments.extend(["--json", json.to_str().unwrap()]);
-    let output = bench(&arguments, &data);
+    let output = bench(&format!("{line} --json {}", json.display()), &data);
     let table = String::from_utf8(output.stdout).unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{table}\n{errors}");
@@ -34,17 +32,6 @@ pub(crate) fn report(arguments: &[&str]) -> (Value, String) {
     let json = std::fs::read_to_string(json).unwrap();
     assert_plain(&table);
     (serde_json::from_str(&json).unwrap(), unwrapped(&table))
-}
-
-/// Repeats a measurement with longer windows until one has enough samples: a busy machine can stall through a short one.
-/// `has_samples` may only count samples. If it looked at the behaviour under test, a failure would be retried.
-pub(crate) fn lengthen_until(
-    seconds: f64,
-    measure: impl Fn(f64) -> (Value, String),
-    has_samples: impl Fn(&Value) -> bool,
-) -> (Value, String) {
-    let mut results = [1.0, 4.0].into_iter().map(|factor| measure(seconds * factor));
-    results.find(|(json, _)| has_samples(json)).unwrap_or_else(|| measure(seconds * 32.0))
 }
 
 pub(crate) fn assert_positive(json: &Value, fields: &[&str]) {
@@ -73,6 +60,11 @@ pub(crate) fn assert_environment(json: &Value) {
 
 /// Options of a cluster that starts quickly.
 pub(crate) const SMALL: &str = "--groups 6 --segment-mib 4 --no-probe";
+
+/// Options of `run` that measure each point until it has completed this many requests, however slow the machine is.
+pub(crate) fn until(requests: u32) -> String {
+    format!("--warmup 0 --seconds 600 --requests {requests}")
+}
 
 /// A working directory for several commands, on a real disk.
 pub(crate) struct Workspace(pub(crate) tempfile::TempDir);
@@ -105,6 +97,12 @@ impl Workspace {
             assert_plain(&text);
         }
         unwrapped(&text)
+    }
+
+    /// Runs a command that must succeed. Returns its JSON result and its output.
+    pub(crate) fn result(&self, line: &str) -> (Value, String) {
+        let text = self.run(&format!("{line} --json r.json"), 0);
+        (self.json("r.json"), text)
     }
 
     /// Presses Ctrl-C once the command offers to stop early. Returns its JSON result.
