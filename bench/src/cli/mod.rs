@@ -2,6 +2,7 @@
 
 mod analysis;
 mod hosts;
+mod log;
 mod run;
 mod settings;
 pub(crate) mod sweep;
@@ -9,16 +10,15 @@ pub(crate) mod units;
 
 use std::ffi::OsString;
 
-use anyhow::ensure;
 use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 
 use self::units::{count, positive_seconds, seconds, size};
-use crate::format::bytes;
 use crate::output::OutputArgs;
 use crate::results::ReportArgs;
 
 pub(crate) use self::analysis::{ChildArgs, CompareArgs, FailoverArgs, FailoverFault, TuneArgs, TuningGoal};
 pub(crate) use self::hosts::{HostArgs, HostName};
+pub(crate) use self::log::LogArgs;
 pub(crate) use self::run::{ClusterArgs, LoadArgs, RunArgs, Switch};
 
 /// Benchmarks for logdrive: a whole cluster, or the log, snapshots and disk in isolation.
@@ -92,39 +92,6 @@ pub(crate) enum Command {
         #[arg(long)]
         remove_program: bool,
     },
-}
-
-/// Settings of the log.
-#[derive(Args, Clone, Debug, PartialEq)]
-pub(crate) struct LogArgs {
-    /// Maximum number of concurrent durable writes per log.
-    #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..=64))]
-    pub(crate) writes_in_flight: u32,
-    /// Maximum size of a log batch, in bytes.
-    #[arg(long, default_value_t = 256 << 10, value_parser = size(4096..=16 << 20))]
-    pub(crate) batch_bytes: u32,
-    /// While a write is in flight, a batch below this size waits briefly for more entries; 0 disables the wait.
-    #[arg(long, default_value_t = 0, value_parser = size(0..=16 << 20))]
-    pub(crate) batch_bytes_min: u32,
-    /// Size of a segment file, in MiB.
-    #[arg(long, default_value_t = 64, value_parser = value_parser!(u64).range(2..=1024))]
-    pub(crate) segment_mib: u64,
-    /// Segments to zero per log before measuring (default: `wal` 32, `wal --alone` 16, `run --on core` enough for the run;
-    /// otherwise `run` starts with one and recycles).
-    #[arg(long, value_parser = value_parser!(u32).range(1..=65_536))]
-    pub(crate) segments: Option<u32>,
-}
-
-impl LogArgs {
-    pub(crate) fn check(&self) -> anyhow::Result<()> {
-        ensure!(
-            self.batch_bytes_min <= self.batch_bytes,
-            "--batch-bytes-min ({}) is above --batch-bytes ({}): lower the first or raise the second",
-            bytes(self.batch_bytes_min.into()),
-            bytes(self.batch_bytes.into())
-        );
-        Ok(())
-    }
 }
 
 /// The set of load shapes to measure.

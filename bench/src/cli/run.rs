@@ -8,8 +8,8 @@ use logdrive_config::Preset;
 use logdrive_config::Setting;
 use logdrive_wal::DiskBackend;
 
-use super::LogArgs;
 use super::hosts::HostArgs;
+use super::log::LogArgs;
 use super::units::{self, VALUE_BYTES, count, positive_seconds, seconds, size};
 use crate::latency::LatencyLimit;
 use crate::load::{

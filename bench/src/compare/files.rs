@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::{SIDES, conclude, require_interval};
+use super::verdict::{SIDES, conclude, require_interval};
 use crate::cli::CompareArgs;
 use crate::report::CheckFailed;
 use crate::results::{self, Figure, Point, Results};

@@ -3,12 +3,14 @@
 mod files;
 pub(crate) mod pairs;
 pub(crate) mod side;
+mod verdict;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use serde_json::json;
 
 use self::pairs::Pairs;
 use self::side::{LaunchMode, Side, parse_options};
+use self::verdict::{SIDES, conclude, require_interval};
 use crate::cli::{self, CompareArgs};
 use crate::directory::DataDir;
 use crate::format::plural;
@@ -18,8 +20,6 @@ use crate::results::{Figure, Point, Results};
 use crate::run::target;
 use crate::stats::{Interval, Verdict};
 use crate::{clock, signals};
-
-const SIDES: [&str; 2] = ["old", "new"];
 
 /// `logdrive-bench compare`.
 pub(crate) fn run(arguments: &CompareArgs) -> Result<Verdict> {
@@ -109,33 +109,5 @@ fn conclude_pairs(results: &mut Results, figure: Figure, change: Interval, pairs
     if verdict == Verdict::CannotTell && change.low.is_finite() {
         results.verdict += " A longer --round or a quieter machine would narrow the interval.";
     }
-    verdict
-}
-
-/// `--fail-if-worse` must not pass when there is too little data to detect a regression.
-fn require_interval(arguments: &CompareArgs, change: Interval) -> Result<()> {
-    ensure!(
-        change.low.is_finite() || !arguments.fail_if_worse,
-        "--fail-if-worse: too few valid runs to judge"
-    );
-    Ok(())
-}
-
-/// Records the verdict on a change of the figure from old to new.
-fn conclude(results: &mut Results, figure: Figure, change: Interval, basis: &str) -> Verdict {
-    let verdict = figure.gain(change).verdict();
-    let opening = match verdict {
-        Verdict::CannotTell => "Cannot tell".to_owned(),
-        Verdict::Equal => format!("Old and new are {verdict}"),
-        _ => format!("New is {verdict}"),
-    };
-    results.verdict = format!("{opening}: {figure} {change} {basis}.");
-    let fields = [
-        ("outcome", json!(verdict.to_string())),
-        ("figure", json!(figure.to_string())),
-        ("ratio", change.to_json()),
-    ];
-    results.fields.extend(fields.map(|(name, value)| (name.to_owned(), value)));
-    results.explain_runs();
     verdict
 }

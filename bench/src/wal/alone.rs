@@ -7,7 +7,7 @@ use logdrive_wal::{EntryHeader, Options, Recovery, StreamId};
 use serde::Serialize;
 
 use super::driver::{DiscardRecovered, LoadShape, LogDriver};
-use super::{open, options};
+use super::setup::{open, options};
 use crate::cli::WalArgs;
 use crate::clock;
 use crate::directory::DataDir;

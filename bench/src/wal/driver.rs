@@ -431,7 +431,7 @@ mod tests {
             segments_ahead: 8,
             ..logdrive_wal::Options::default()
         };
-        let wal = crate::wal::open(directory.path(), &options, &mut DiscardRecovered).unwrap();
+        let wal = crate::wal::setup::open(directory.path(), &options, &mut DiscardRecovered).unwrap();
         let mut driver = LogDriver::new(wal, 1);
         driver.set_load(LoadShape { streams: 2000, payload: 4096, in_flight: 64 }, 1).unwrap();
         let error = driver.fill(1 << 30, &mut |_| ()).unwrap_err();

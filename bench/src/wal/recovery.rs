@@ -5,7 +5,7 @@ use logdrive_wal::{EntryHeader, Options, Recovery, StreamId};
 use serde::Serialize;
 
 use super::driver::{DiscardRecovered, LoadShape, LogDriver};
-use super::open;
+use super::setup::open;
 use crate::cli::WalRecoveryArgs;
 use crate::clock;
 use crate::directory::DataDir;

@@ -15,7 +15,7 @@ use logdrive_wal::{
 use serde::Serialize;
 
 use super::driver::DiscardRecovered;
-use super::open;
+use super::setup::open;
 use crate::cli::WalSoakArgs;
 use crate::clock;
 use crate::directory::DataDir;

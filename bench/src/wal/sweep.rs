@@ -7,7 +7,7 @@ use rand::seq::SliceRandom;
 use serde::Serialize;
 
 use super::driver::{DiscardRecovered, LoadShape, LogDriver};
-use super::{open, options};
+use super::setup::{open, options};
 use crate::cli::{LogArgs, WalSweepArgs};
 use crate::directory::DataDir;
 use crate::disk_probe;

@@ -68,10 +68,6 @@ const LAYERS: &[(&str, &str)] = &[
 
 /// Each is one module whose files import from its top file, which in turn uses them.
 const CYCLES: &[(&str, &str)] = &[
-    ("bench/src/cli", "mod run"),
-    ("bench/src/compare", "files mod"),
-    ("bench/src/results", "html mod text"),
-    ("bench/src/wal", "alone compare mod"),
     ("engine/catalog/src/agent", "executor indexer mod stalls"),
     ("engine/kv/src", "pack pack/parts"),
     ("engine/kv/src/stored", "layout mod staging working_set"),
