@@ -111,6 +111,13 @@ impl DataDir {
         )
     }
 
+    /// Creates a directory inside this one, unless it exists.
+    pub(crate) fn subdirectory(&self, name: &str) -> Result<PathBuf> {
+        let path = self.path.join(name);
+        fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
+        Ok(path)
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }

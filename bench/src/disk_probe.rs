@@ -3,21 +3,20 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use indicatif::ProgressBar;
 use logdrive_shard::Random;
-use logdrive_wal::{
-    Buffer, Completion, Disk, DiskBackend, Done, FileId, Op, OpenMode, RingDisk, RingOptions, Token,
-};
+use logdrive_wal::{Buffer, Completion, Disk, DiskBackend, FileId, Op, RingDisk, Token};
 use serde::Serialize;
 
+use crate::benchmark::{Benchmark, Report};
 use crate::cli::DiskArgs;
 use crate::clock;
-use crate::directory::DataDir;
-use crate::environment::{self, Environment, LogDisk};
+use crate::disk::{call, create_file, open, random_buffer, written};
+use crate::environment::{self, LogDisk};
 use crate::format::bytes;
 use crate::latency::Latencies;
-use crate::report::{self, FORMAT, ProbeReport, Report};
+use crate::report::{self, ProbeReport};
 use crate::usage::{CpuUse, Usage};
 use crate::{progress, signals};
 
@@ -36,14 +35,10 @@ const BRIEF_FILE_BYTES: u64 = 64 << 20;
 
 #[derive(Debug, Serialize)]
 struct DiskReport {
-    benchmark: &'static str,
-    format: u32,
     seconds_each: f64,
     file_bytes: u64,
     disk_probe: Vec<ProbeReport>,
     cpu: CpuUse,
-    environment: Environment,
-    warnings: Vec<String>,
 }
 
 impl Report for DiskReport {
@@ -59,12 +54,6 @@ impl Report for DiskReport {
         rows.extend(report::machine_rows(&self.cpu));
         rows
     }
-    fn environment(&self) -> &Environment {
-        &self.environment
-    }
-    fn warnings(&self) -> &[String] {
-        &self.warnings
-    }
     fn notes(&self) -> Vec<String> {
         vec![
             "each write is on stable storage when it completes; `n x m`: writes of n bytes, m in flight"
@@ -77,21 +66,20 @@ impl Report for DiskReport {
 
 /// `logdrive-bench disk`.
 pub(crate) fn run(arguments: &DiskArgs) -> Result<()> {
-    report::check_json_path(arguments.output.json.as_deref())?;
-    let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
     let file_bytes = arguments.file_mib << 20;
-    let free = environment::free_bytes(directory.path())?;
-    if free < file_bytes * 2 {
-        bail!(
+    let mut benchmark = Benchmark::start("disk", &arguments.output, |path| {
+        let free = environment::free_bytes(path)?;
+        ensure!(
+            free >= file_bytes * 2,
             "{} has {} free, but the probe needs twice its file size of {}: name another directory with \
              --dir, or lower --file-mib",
-            directory.path().display(),
+            path.display(),
             bytes(free as f64),
             bytes(file_bytes as f64)
         );
-    }
-    let (mut disk, log_disk) = open(directory.path(), DiskBackend::Auto)?;
-    let environment = Environment::collect(directory.path(), &log_disk);
+        Ok(())
+    })?;
+    let (mut disk, _) = open(benchmark.directory.path(), DiskBackend::Auto)?;
     let combinations: Vec<(u32, u32)> =
         SIZES.iter().flat_map(|&size| DEPTHS.iter().map(move |&depth| (size, depth))).collect();
     let bar = progress::spinner("disk");
@@ -99,41 +87,21 @@ pub(crate) fn run(arguments: &DiskArgs) -> Result<()> {
     let disk_probe = probe(&mut disk, &combinations, file_bytes, arguments.seconds, &bar)?;
     let cpu = Usage::now().since(&usage);
     bar.finish_and_clear();
-    let mut warnings = environment.warnings();
-    warnings.extend(report::machine_warnings(&cpu));
-    let report = DiskReport {
-        benchmark: "disk",
-        format: FORMAT,
-        seconds_each: arguments.seconds,
-        file_bytes,
-        disk_probe,
-        cpu,
-        environment,
-        warnings,
-    };
-    report::deliver(&report, arguments.output.json.as_deref())
+    benchmark.warnings.extend(report::machine_warnings(&cpu));
+    let report = DiskReport { seconds_each: arguments.seconds, file_bytes, disk_probe, cpu };
+    benchmark.deliver(&report)
 }
 
-/// Returns the disk's properties and, if `measure` is set, a short measurement to show next to a benchmark's result.
-pub(crate) fn brief(directory: &Path, measure: bool) -> Result<(Vec<ProbeReport>, LogDisk)> {
+/// A short measurement to show next to a benchmark's result.
+pub(crate) fn brief(directory: &Path) -> Result<Vec<ProbeReport>> {
     let path = directory.join("probe");
-    let (mut disk, log_disk) = open(&path, DiskBackend::Auto)?;
-    let mut probes = Vec::new();
-    if measure {
-        let bar = progress::spinner("disk");
-        probes = probe(&mut disk, &BRIEF, BRIEF_FILE_BYTES, BRIEF_SECONDS, &bar)?;
-        bar.finish_and_clear();
-    }
+    let (mut disk, _) = open(&path, DiskBackend::Auto)?;
+    let bar = progress::spinner("disk");
+    let probes = probe(&mut disk, &BRIEF, BRIEF_FILE_BYTES, BRIEF_SECONDS, &bar)?;
+    bar.finish_and_clear();
     drop(disk);
     std::fs::remove_dir_all(&path).with_context(|| format!("cannot remove {}", path.display()))?;
-    Ok((probes, log_disk))
-}
-
-/// Describes the machine and the directory's disk, for a benchmark that opens no log itself.
-pub(crate) fn environment(directory: &DataDir) -> Result<Environment> {
-    let (_, log_disk) = open(directory.path(), DiskBackend::Auto)?;
-    directory.clear()?;
-    Ok(Environment::collect(directory.path(), &log_disk))
+    Ok(probes)
 }
 
 /// The properties of a directory's disk with this back end.
@@ -144,29 +112,16 @@ pub(crate) fn describe(directory: &Path, backend: DiskBackend) -> Result<LogDisk
     Ok(log_disk)
 }
 
-fn open(directory: &Path, backend: DiskBackend) -> Result<(RingDisk, LogDisk)> {
-    std::fs::create_dir_all(directory)
-        .with_context(|| format!("cannot create the directory {}", directory.display()))?;
-    let disk = RingDisk::open_with(directory, RingOptions::default(), backend)
-        .with_context(|| format!("cannot open the disk under {}", directory.display()))?;
-    let facts = disk.facts();
-    let log_disk = LogDisk { o_direct: facts.direct, durable: facts.durable, description: disk.describe() };
-    Ok((disk, log_disk))
-}
-
 /// Creates the file, measures each combination of write size and queue depth for `seconds`, and removes the file.
-fn probe<D: Disk>(
-    disk: &mut D,
+fn probe(
+    disk: &mut RingDisk,
     combinations: &[(u32, u32)],
     file_bytes: u64,
     seconds: f64,
     bar: &ProgressBar,
 ) -> Result<Vec<ProbeReport>> {
-    let mut probe =
-        Probe { disk, file: FileId(0), file_bytes, completions: Vec::new(), random: Random::new(1) };
-    let open = Op::Open { name: FILE.to_owned(), mode: OpenMode::CreateNew };
-    let Done::Opened { file, .. } = probe.call(open)? else { bail!("the open returned no file") };
-    probe.file = file;
+    let file = create_file(disk, FILE.to_owned())?;
+    let mut probe = Probe { disk, file, file_bytes, completions: Vec::new(), random: Random::new(1) };
     bar.set_message(format!("writing {} of zeros", bytes(file_bytes as f64)));
     probe.fill()?;
     // The brief probe is not a result worth keeping on Ctrl-C.
@@ -178,34 +133,20 @@ fn probe<D: Disk>(
         bar.set_message(format!("{} x {depth}", bytes(f64::from(size))));
         reports.push(probe.measure(size, depth, seconds, bar)?);
     }
-    probe.call(Op::Close { file })?;
-    probe.call(Op::Unlink { name: FILE.to_owned() })?;
+    call(probe.disk, Op::Close { file })?;
+    call(probe.disk, Op::Unlink { name: FILE.to_owned() })?;
     Ok(reports)
 }
 
-struct Probe<'d, D: Disk> {
-    disk: &'d mut D,
+struct Probe<'d> {
+    disk: &'d mut RingDisk,
     file: FileId,
     file_bytes: u64,
     completions: Vec<Completion>,
     random: Random,
 }
 
-impl<D: Disk> Probe<'_, D> {
-    /// Runs one operation to completion. No other may be in flight.
-    fn call(&mut self, op: Op) -> Result<Done> {
-        self.disk.submit(Token(0), op);
-        self.completions.clear();
-        while self.completions.is_empty() {
-            self.disk.wait(&mut self.completions);
-        }
-        let completion = self.completions.remove(0);
-        if let Some(buffer) = completion.buffer {
-            self.disk.recycle(buffer);
-        }
-        completion.result.context("disk I/O failed")
-    }
-
+impl Probe<'_> {
     fn fill(&mut self) -> Result<()> {
         let all = self.file_bytes / u64::from(FILL_BYTES);
         let (mut next, mut done) = (0, 0);
@@ -217,28 +158,19 @@ impl<D: Disk> Probe<'_, D> {
                 self.submit(next, offset, buffer, FILL_BYTES, false);
                 next += 1;
             }
-            self.completions.clear();
             self.disk.wait(&mut self.completions);
             for completion in std::mem::take(&mut self.completions) {
                 self.disk.recycle(written(completion, FILL_BYTES)?);
                 done += 1;
             }
         }
-        self.call(Op::Sync { file: self.file })?;
-        self.call(Op::SyncDir)?;
+        call(self.disk, Op::Sync { file: self.file })?;
+        call(self.disk, Op::SyncDir)?;
         Ok(())
     }
 
     fn submit(&mut self, token: u64, offset: u64, buffer: Buffer, len: u32, durable: bool) {
         self.disk.submit(Token(token), Op::Write { file: self.file, offset, buffer, len, durable });
-    }
-
-    fn random_buffer(&mut self, size: u32) -> Buffer {
-        let mut buffer = self.disk.buffer(size as usize);
-        for word in buffer.as_mut_slice().chunks_exact_mut(8) {
-            word.copy_from_slice(&self.random.next_u64().to_le_bytes());
-        }
-        buffer
     }
 
     /// Keeps `depth` writes of `size` bytes in flight until the first completion after `seconds`, so that even a stalled disk
@@ -247,8 +179,9 @@ impl<D: Disk> Probe<'_, D> {
         let places = self.file_bytes / u64::from(size);
         let mut latencies = Latencies::default();
         let mut submitted = vec![0u64; depth as usize];
-        let mut idle: Vec<(usize, Buffer)> =
-            (0..depth as usize).map(|slot| (slot, self.random_buffer(size))).collect();
+        let mut idle: Vec<(usize, Buffer)> = (0..depth as usize)
+            .map(|slot| (slot, random_buffer(self.disk, size as usize, &mut self.random)))
+            .collect();
         let (mut place, mut in_flight) = (0, 0);
         let start = clock::now_nanos();
         let end = start + (seconds * 1e9) as u64;
@@ -261,14 +194,12 @@ impl<D: Disk> Probe<'_, D> {
                     submitted[slot] = now;
                     let offset = place * u64::from(size);
                     place = (place + 1) % places;
-                    let op = Op::Write { file: self.file, offset, buffer, len: size, durable: true };
-                    self.disk.submit(Token(slot as u64), op);
+                    self.submit(slot as u64, offset, buffer, size, true);
                 }
             }
             if in_flight == 0 {
                 break;
             }
-            self.completions.clear();
             self.disk.wait(&mut self.completions);
             now = clock::now_nanos();
             for completion in std::mem::take(&mut self.completions) {
@@ -294,15 +225,6 @@ impl<D: Disk> Probe<'_, D> {
             latency_us: latencies.summary(),
         })
     }
-}
-
-/// Returns the buffer of a successful write. A short write is an error.
-fn written(completion: Completion, len: u32) -> Result<Buffer> {
-    match completion.result.context("disk I/O failed")? {
-        Done::Transferred(bytes) if bytes == len => {}
-        other => bail!("a write of {len} bytes ended with {other:?}"),
-    }
-    completion.buffer.context("the write returned no buffer")
 }
 
 #[cfg(test)]

@@ -5,11 +5,13 @@
 //!
 //! This library is the body of the `logdrive-bench` binary. Cargo compiles a library beside the engine, but a binary only after it.
 
+mod benchmark;
 mod child;
 mod cli;
 mod clock;
 mod compare;
 mod directory;
+mod disk;
 mod disk_probe;
 mod environment;
 mod failover;

@@ -10,7 +10,6 @@ use serde::Serialize;
 use crate::environment::Environment;
 use crate::format::{bytes, count, micros, plural};
 use crate::latency::LatencySummary;
-use crate::signals;
 use crate::terminal::{self, wrap};
 use crate::usage::{CpuUse, MachineUse};
 
@@ -88,18 +87,6 @@ impl std::fmt::Display for CheckFailed {
 }
 
 impl std::error::Error for CheckFailed {}
-
-/// A report that can be printed and written.
-pub(crate) trait Report: Serialize {
-    /// A one-line description of the benchmark.
-    fn title(&self) -> String;
-    /// Label and text of each line of the table.
-    fn rows(&self) -> Vec<(&'static str, String)>;
-    fn environment(&self) -> &Environment;
-    fn warnings(&self) -> &[String];
-    /// Notes on how to read the figures.
-    fn notes(&self) -> Vec<String>;
-}
 
 pub(crate) fn labelled(rows: &[(&str, String)]) -> String {
     let indent = |label: &str| if label == WIDE { "  ".to_owned() } else { format!("  {label:<13} ") };
@@ -237,22 +224,6 @@ pub(crate) fn environment_rows(environment: &Environment) -> Vec<(&'static str, 
     rows
 }
 
-/// Prints the report and writes the JSON file, if requested.
-pub(crate) fn deliver(report: &impl Report, json: Option<&Path>) -> Result<()> {
-    let (mut warnings, mut value) = (report.warnings().to_vec(), serde_json::to_value(report)?);
-    if signals::interrupted() {
-        warnings.push(INTERRUPTED.to_owned());
-        value["interrupted"] = true.into();
-    }
-    let written = json.map_or(Ok(()), |path| write_json(&value, path));
-    let footer = footer(report.environment(), &report.notes(), &warnings);
-    terminal::print(&[wrap("", &report.title()), labelled(&report.rows()), footer].join("\n")).and(written)
-}
-
-pub(crate) fn check_json_path(path: Option<&Path>) -> Result<()> {
-    check_path("--json", path)
-}
-
 /// Checks an output path up front, so that a long run does not lose its result.
 pub(crate) fn check_path(option: &str, path: Option<&Path>) -> Result<()> {
     let Some(path) = path else { return Ok(()) };
@@ -344,11 +315,12 @@ mod tests {
     #[test]
     fn unwritable_report_path_fails_before_run() {
         let directory = tempfile::tempdir().unwrap();
-        assert!(check_json_path(None).is_ok());
-        assert!(check_json_path(Some(Path::new("result.json"))).is_ok());
-        assert!(check_json_path(Some(&directory.path().join("result.json"))).is_ok());
-        assert!(check_json_path(Some(directory.path())).is_err());
-        let error = check_json_path(Some(&directory.path().join("no/result.json"))).unwrap_err().to_string();
+        assert!(check_path("--json", None).is_ok());
+        assert!(check_path("--json", Some(Path::new("result.json"))).is_ok());
+        assert!(check_path("--json", Some(&directory.path().join("result.json"))).is_ok());
+        assert!(check_path("--json", Some(directory.path())).is_err());
+        let error =
+            check_path("--json", Some(&directory.path().join("no/result.json"))).unwrap_err().to_string();
         assert!(error.contains("there is no directory"), "{error}");
     }
 

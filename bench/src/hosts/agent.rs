@@ -118,11 +118,14 @@ impl Agent {
                 let directory = self.directory.take().map_or_else(create, Ok)?;
                 let directory = self.directory.insert(directory);
                 directory.clear()?;
-                json!(Environment::collect(directory.path(), &disk_probe::brief(directory.path(), false)?.1))
+                json!(Environment::collect(
+                    directory.path(),
+                    &disk_probe::describe(directory.path(), logdrive_wal::DiskBackend::Auto)?
+                ))
             }
             Question::Probe => {
                 let directory = self.directory.as_ref().context("no directory was prepared")?;
-                json!(disk_probe::brief(directory.path(), true)?.0)
+                json!(disk_probe::brief(directory.path())?)
             }
         })
     }

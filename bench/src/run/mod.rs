@@ -113,7 +113,7 @@ fn probe_disks(results: &mut Results, arguments: &RunArgs, directory: Option<&Da
     if !hosts.is_empty() {
         results.fields.insert("hosts".to_owned(), json!(hosts));
     } else if let Some(directory) = directory {
-        let (probes, _) = disk_probe::brief(directory.path(), true)?;
+        let probes = disk_probe::brief(directory.path())?;
         report::probe_rows(&probes).into_iter().for_each(|(label, text)| results.fact(label, text));
         results.fields.insert("disk_probe".to_owned(), json!(probes));
     }

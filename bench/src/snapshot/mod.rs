@@ -12,14 +12,13 @@ use serde::Serialize;
 
 use self::catch_up::CatchUp;
 use self::single_group::{Foreground, SingleGroup};
+use crate::benchmark::{Benchmark, Report};
 use crate::cli::SnapshotArgs;
-use crate::directory::DataDir;
 use crate::disk_probe;
-use crate::environment::Environment;
 use crate::format::{bytes, count, micros, nanos, plural};
 use crate::latency::LatencySummary;
 use crate::progress;
-use crate::report::{self, FORMAT, ProbeReport, Report};
+use crate::report::{self, ProbeReport};
 use crate::usage::{CpuUse, Usage};
 use crate::{signals, space};
 
@@ -67,8 +66,6 @@ struct KeysReport {
 
 #[derive(Debug, Serialize)]
 struct SnapshotReport {
-    benchmark: &'static str,
-    format: u32,
     value_bytes: u32,
     rate: u64,
     seconds_each: f64,
@@ -77,27 +74,23 @@ struct SnapshotReport {
     keys: Vec<KeysReport>,
     cpu: CpuUse,
     disk_probe: Vec<ProbeReport>,
-    environment: Environment,
-    warnings: Vec<String>,
 }
 
 /// `logdrive-bench snapshot`. Returns false if a loaded state differs from the original.
 pub(crate) fn run(arguments: &SnapshotArgs) -> Result<bool> {
-    report::check_json_path(arguments.output.json.as_deref())?;
-    let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
     let most = arguments.keys.iter().copied().max().unwrap_or(0);
     let file_bytes = most * (u64::from(arguments.value) + KEY_OVERHEAD_BYTES);
-    space::check(directory.path(), file_bytes * FILES.max(FILES_OF_NODES), "--keys or --value")?;
-    let (disk_probe, log_disk) = disk_probe::brief(directory.path(), !arguments.no_probe)?;
-    let environment = Environment::collect(directory.path(), &log_disk);
-    let mut warnings = environment.warnings();
-    warnings.extend(memory_warning(file_bytes, environment.memory_bytes));
+    let check_space =
+        |path: &_| space::check(path, file_bytes * FILES.max(FILES_OF_NODES), "--keys or --value");
+    let mut benchmark = Benchmark::start("snapshot", &arguments.output, check_space)?;
+    let disk_probe =
+        if arguments.no_probe { Vec::new() } else { disk_probe::brief(benchmark.directory.path())? };
+    benchmark.warnings.extend(memory_warning(file_bytes, benchmark.environment.memory_bytes));
     let bar = progress::spinner("snapshot");
     let usage = Usage::now();
     let mut keys = Vec::new();
     for &number in arguments.keys.iter().take_while(|_| !signals::interrupted()) {
-        let path = directory.path().join(format!("snapshots-{number}"));
-        std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
+        let path = benchmark.directory.subdirectory(&format!("snapshots-{number}"))?;
         let mut found = measure(SingleGroup::new(&path, number, arguments)?, arguments, &bar)?;
         bar.set_message(format!("{}: adding a node", plural(number, "key")));
         bar.tick();
@@ -108,12 +101,10 @@ pub(crate) fn run(arguments: &SnapshotArgs) -> Result<bool> {
     }
     let cpu = Usage::now().since(&usage);
     bar.finish_and_clear();
-    warnings.extend(report::machine_warnings(&cpu));
-    warnings.extend(keys.iter().filter_map(|keys| keys.lag_warning(arguments.rate)));
+    benchmark.warnings.extend(report::machine_warnings(&cpu));
+    benchmark.warnings.extend(keys.iter().filter_map(|keys| keys.lag_warning(arguments.rate)));
     let ok = keys.iter().all(KeysReport::is_ok);
     let report = SnapshotReport {
-        benchmark: "snapshot",
-        format: FORMAT,
         value_bytes: arguments.value,
         rate: arguments.rate,
         seconds_each: arguments.seconds,
@@ -122,10 +113,8 @@ pub(crate) fn run(arguments: &SnapshotArgs) -> Result<bool> {
         keys,
         cpu,
         disk_probe,
-        environment,
-        warnings,
     };
-    report::deliver(&report, arguments.output.json.as_deref())?;
+    benchmark.deliver(&report)?;
     Ok(ok)
 }
 
@@ -309,12 +298,6 @@ impl Report for SnapshotReport {
         rows.extend(report::machine_rows(&self.cpu));
         rows.extend(report::probe_rows(&self.disk_probe));
         rows
-    }
-    fn environment(&self) -> &Environment {
-        &self.environment
-    }
-    fn warnings(&self) -> &[String] {
-        &self.warnings
     }
     fn notes(&self) -> Vec<String> {
         let slices = logdrive::api::SnapshotSettings::default();

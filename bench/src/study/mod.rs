@@ -10,23 +10,17 @@ use serde::Serialize;
 use self::options::Study;
 pub(crate) use self::options::StudyArgs;
 use self::studies::{Finding, Lab};
-use crate::directory::DataDir;
-use crate::environment::Environment;
+use crate::benchmark::{Benchmark, Report};
 use crate::format::value_name;
-use crate::report::{FORMAT, Report, check_json_path, deliver, table_rows};
-use crate::{disk_probe, programs, signals, terminal};
+use crate::report::table_rows;
+use crate::{programs, signals, terminal};
 
 #[derive(Serialize)]
 struct StudyReport {
-    benchmark: &'static str,
-    format: u32,
     findings: Vec<Finding>,
-    warnings: Vec<String>,
-    environment: Environment,
 }
 
 pub(crate) fn run(arguments: &StudyArgs) -> Result<()> {
-    check_json_path(arguments.output.json.as_deref())?;
     for (program, package) in arguments.studies.iter().filter_map(|study| study.tool()) {
         ensure!(
             programs::installed(program).is_some(),
@@ -34,22 +28,18 @@ pub(crate) fn run(arguments: &StudyArgs) -> Result<()> {
         );
     }
     signals::keep_results();
+    let benchmark = Benchmark::start("study", &arguments.output, |_| Ok(()))?;
     let needs_nodes = arguments.studies.iter().any(|study| *study != Study::Instructions);
     let logdrive = if needs_nodes { programs::logdrive(arguments.logdrive.as_deref())? } else { None };
-    let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
-    let environment = disk_probe::environment(&directory)?;
     terminal::note("running; Ctrl-C stops early and reports the results so far");
-    let mut lab = Lab { arguments, logdrive, directory: directory.path(), findings: Vec::new() };
+    let mut lab = Lab { arguments, logdrive, directory: benchmark.directory.path(), findings: Vec::new() };
     let run = |&study| lab.run(study).with_context(|| format!("the study `{}` stopped", value_name(&study)));
     let outcome = arguments.studies.iter().try_for_each(run);
     if lab.findings.is_empty() {
         return outcome;
     }
-    let (findings, warnings) = (lab.findings, environment.warnings());
-    deliver(
-        &StudyReport { benchmark: "study", format: FORMAT, findings, warnings, environment },
-        arguments.output.json.as_deref(),
-    )?;
+    let report = StudyReport { findings: lab.findings };
+    benchmark.deliver(&report)?;
     if signals::interrupted() { Ok(()) } else { outcome }
 }
 
@@ -59,21 +49,8 @@ impl Report for StudyReport {
     }
 
     fn rows(&self) -> Vec<(&'static str, String)> {
-        table_rows(
-            &self
-                .findings
-                .iter()
-                .map(|finding| vec![finding.measurement.clone(), finding.result.clone()])
-                .collect::<Vec<_>>(),
-        )
-    }
-
-    fn environment(&self) -> &Environment {
-        &self.environment
-    }
-
-    fn warnings(&self) -> &[String] {
-        &self.warnings
+        let cells = |finding: &Finding| vec![finding.measurement.clone(), finding.result.clone()];
+        table_rows(&self.findings.iter().map(cells).collect::<Vec<_>>())
     }
 
     fn notes(&self) -> Vec<String> {

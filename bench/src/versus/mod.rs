@@ -22,7 +22,7 @@ use crate::directory::DataDir;
 use crate::format::{count, micros, plural, value_name};
 use crate::report::{FORMAT, INTERRUPTED, machine_warnings};
 use crate::usage::Usage;
-use crate::{disk_probe, process, programs, signals, terminal};
+use crate::{disk, process, programs, signals, terminal};
 
 /// How long the machine is watched for other work before each round.
 const IDLE_CHECK: Duration = Duration::from_millis(300);
@@ -55,7 +55,7 @@ fn merge(first: &Path, others: &[PathBuf]) -> Result<Results> {
 fn measure(arguments: &VersusArgs) -> Result<(Results, Result<()>)> {
     signals::keep_results();
     let directory = DataDir::prepare(arguments.output.data.dir.as_deref())?;
-    let environment = disk_probe::environment(&directory)?;
+    let environment = disk::environment(&directory)?;
     let mut warnings = environment.warnings();
     let contenders = contenders(arguments, &mut warnings)?;
     let VersusArgs { groups, value: value_bytes, warmup: warmup_seconds, seconds, .. } = *arguments;

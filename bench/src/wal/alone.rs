@@ -8,15 +8,14 @@ use serde::Serialize;
 
 use super::driver::{DiscardRecovered, LoadShape, LogDriver};
 use super::setup::{open, options};
+use crate::benchmark::{Benchmark, Report};
 use crate::cli::WalArgs;
 use crate::clock;
-use crate::directory::DataDir;
 use crate::disk_probe;
-use crate::environment::Environment;
 use crate::format::{bytes, count, plural};
 use crate::latency::LatencySummary;
 use crate::progress;
-use crate::report::{self, CheckReport, FORMAT, LogReport, ProbeReport, Report};
+use crate::report::{self, CheckReport, LogReport, ProbeReport};
 use crate::usage::CpuUse;
 use crate::{signals, space};
 
@@ -25,8 +24,6 @@ const SEGMENTS: u32 = 16;
 
 #[derive(Debug, Serialize)]
 struct WalReport {
-    benchmark: &'static str,
-    format: u32,
     groups: u64,
     payload_bytes: u32,
     in_flight: u32,
@@ -43,8 +40,6 @@ struct WalReport {
     segments_recycled: u64,
     check: CheckReport,
     disk_probe: Vec<ProbeReport>,
-    environment: Environment,
-    warnings: Vec<String>,
 }
 
 impl Report for WalReport {
@@ -69,12 +64,6 @@ impl Report for WalReport {
         rows.extend(report::probe_rows(&self.disk_probe));
         rows
     }
-    fn environment(&self) -> &Environment {
-        &self.environment
-    }
-    fn warnings(&self) -> &[String] {
-        &self.warnings
-    }
     fn notes(&self) -> Vec<String> {
         vec![
             "latency runs from submitting an append until it and all earlier ones are durable; the clock is \
@@ -91,15 +80,14 @@ impl Report for WalReport {
 
 /// Returns false if the log lost an acknowledged append.
 pub(super) fn run(arguments: &WalArgs, load: LoadShape) -> Result<bool> {
-    report::check_json_path(arguments.output.json.as_deref())?;
-    let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
     let segments = arguments.log.segments.unwrap_or(SEGMENTS).max(space::SEGMENTS_MIN);
     let segment_bytes = arguments.log.segment_mib << 20;
-    space::check(directory.path(), u64::from(segments) * segment_bytes, "--segments or --segment-mib")?;
-    let (disk_probe, log_disk) = disk_probe::brief(directory.path(), !arguments.no_probe)?;
-    let environment = Environment::collect(directory.path(), &log_disk);
-    let path = directory.path().join("wal");
-    std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
+    let check_space =
+        |path: &_| space::check(path, u64::from(segments) * segment_bytes, "--segments or --segment-mib");
+    let mut benchmark = Benchmark::start("wal-alone", &arguments.output, check_space)?;
+    let disk_probe =
+        if arguments.no_probe { Vec::new() } else { disk_probe::brief(benchmark.directory.path())? };
+    let path = benchmark.directory.subdirectory("wal")?;
     let options = options(&arguments.log, segments);
 
     let bar = progress::spinner("wal");
@@ -133,13 +121,10 @@ pub(super) fn run(arguments: &WalArgs, load: LoadShape) -> Result<bool> {
     log.prepare_seconds = prepare_seconds;
     log.used_bytes_max = used_bytes;
     let appends = measured.latencies.count() as f64;
-    let mut warnings = environment.warnings();
-    warnings.extend(refusals);
-    warnings.extend(report::machine_warnings(&measured.cpu));
+    benchmark.warnings.extend(refusals);
+    benchmark.warnings.extend(report::machine_warnings(&measured.cpu));
     let ok = check.ok;
     let report = WalReport {
-        benchmark: "wal-alone",
-        format: FORMAT,
         groups: arguments.groups,
         payload_bytes: arguments.payload,
         in_flight: arguments.in_flight,
@@ -155,10 +140,8 @@ pub(super) fn run(arguments: &WalArgs, load: LoadShape) -> Result<bool> {
         segments_recycled: measured.writes.segments_recycled,
         check,
         disk_probe,
-        environment,
-        warnings,
     };
-    report::deliver(&report, arguments.output.json.as_deref())?;
+    benchmark.deliver(&report)?;
     Ok(ok)
 }
 

@@ -1,6 +1,6 @@
 //! Compares the log with the raw disk and raft-engine. They take turns under the same load on the same disk.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use logdrive_wal::{DurableWrites, RingOptions};
 use serde::Serialize;
 
@@ -9,13 +9,12 @@ use super::raft_engine::{self, RaftEngine};
 use super::raw_disk::{RawDisk, WritePattern};
 use super::setup::{open, options};
 use super::shapes::shapes;
+use crate::benchmark::{Benchmark, Report};
 use crate::cli::WalArgs;
 use crate::directory::DataDir;
-use crate::disk_probe;
-use crate::environment::Environment;
 use crate::format::{bytes, count, micros};
 use crate::progress;
-use crate::report::{self, FORMAT, Report};
+use crate::report;
 use crate::stats::median;
 use crate::usage::{CpuUse, Usage};
 use crate::{signals, space};
@@ -71,8 +70,6 @@ struct RaftEngineReport {
 
 #[derive(Debug, Serialize)]
 struct CompareReport {
-    benchmark: &'static str,
-    format: u32,
     seconds_each: f64,
     rounds: u32,
     seed: u64,
@@ -83,8 +80,6 @@ struct CompareReport {
     segments: u32,
     shapes: Vec<ShapeReport>,
     cpu: CpuUse,
-    environment: Environment,
-    warnings: Vec<String>,
 }
 
 impl Report for CompareReport {
@@ -118,12 +113,6 @@ impl Report for CompareReport {
         rows.push(("durable", format!("{}, for both the log and the raw disk", self.durable_writes)));
         rows.extend(report::machine_rows(&self.cpu));
         rows
-    }
-    fn environment(&self) -> &Environment {
-        &self.environment
-    }
-    fn warnings(&self) -> &[String] {
-        &self.warnings
     }
     fn notes(&self) -> Vec<String> {
         vec![
@@ -211,20 +200,16 @@ struct Contenders {
 
 /// `one` is the load for `--shapes one`.
 pub(super) fn run(arguments: &WalArgs, one: LoadShape) -> Result<bool> {
-    report::check_json_path(arguments.output.json.as_deref())?;
-    let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
     let segments = arguments.log.segments.unwrap_or(SEGMENTS).max(space::SEGMENTS_MIN);
     let segment_bytes = arguments.log.segment_mib << 20;
     let log_bytes = u64::from(segments) * segment_bytes;
     // Space for the log, the raw disk's segments, and raft-engine's prepared and active files.
-    space::check(directory.path(), 4 * log_bytes, "--segments or --segment-mib")?;
-    let (_, log_disk) = disk_probe::brief(directory.path(), false)?;
-    let environment = Environment::collect(directory.path(), &log_disk);
+    let check_space = |path: &_| space::check(path, 4 * log_bytes, "--segments or --segment-mib");
+    let mut benchmark = Benchmark::start("wal", &arguments.output, check_space)?;
     let shapes = shapes(arguments.shapes, one);
-    let mut warnings = environment.warnings();
     let bar = progress::spinner("wal");
     bar.set_message("preparing segments");
-    let mut contenders = prepare(arguments, &directory, segments, &mut warnings)?;
+    let mut contenders = prepare(arguments, &benchmark.directory, segments, &mut benchmark.warnings)?;
     let mut rounds: Vec<Vec<ShapeReport>> = vec![Vec::new(); shapes.len()];
     let mut threads = vec![0; shapes.len()];
     let usage = Usage::now();
@@ -247,13 +232,11 @@ pub(super) fn run(arguments: &WalArgs, one: LoadShape) -> Result<bool> {
     }
     let cpu = Usage::now().since(&usage);
     let durable_writes = contenders.durable_writes.clone();
-    warnings.extend(contenders.ours.refusals());
+    benchmark.warnings.extend(contenders.ours.refusals());
     drop(contenders);
     bar.finish_and_clear();
-    warnings.extend(report::machine_warnings(&cpu));
+    benchmark.warnings.extend(report::machine_warnings(&cpu));
     let report = CompareReport {
-        benchmark: "wal",
-        format: FORMAT,
         seconds_each: arguments.seconds,
         rounds: arguments.rounds,
         seed: arguments.seed,
@@ -264,10 +247,8 @@ pub(super) fn run(arguments: &WalArgs, one: LoadShape) -> Result<bool> {
         segments,
         shapes: rounds.iter().filter(|rounds| !rounds.is_empty()).map(|rounds| median_of(rounds)).collect(),
         cpu,
-        environment,
-        warnings,
     };
-    report::deliver(&report, arguments.output.json.as_deref())?;
+    benchmark.deliver(&report)?;
     Ok(true)
 }
 
@@ -277,14 +258,11 @@ fn prepare(
     segments: u32,
     warnings: &mut Vec<String>,
 ) -> Result<Contenders> {
-    let subdirectory = |name: &str| {
-        let path = directory.path().join(name);
-        std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
-        anyhow::Ok(path)
-    };
     let options = options(&arguments.log, segments);
-    let mut ours =
-        LogDriver::new(open(&subdirectory("ours")?, &options, &mut DiscardRecovered)?, arguments.seed);
+    let mut ours = LogDriver::new(
+        open(&directory.subdirectory("ours")?, &options, &mut DiscardRecovered)?,
+        arguments.seed,
+    );
     let how = ours.wal.disk().facts().durable_writes;
     let ring = RingOptions {
         buffers: arguments.log.writes_in_flight,
@@ -294,11 +272,11 @@ fn prepare(
         durable_writes: if how.is_linked() { DurableWrites::Fsync } else { DurableWrites::Dsync },
         ..RingOptions::default()
     };
-    let raw_disk = RawDisk::new(&subdirectory("limit")?, segments, options.segment_bytes, ring)?;
+    let raw_disk = RawDisk::new(&directory.subdirectory("limit")?, segments, options.segment_bytes, ring)?;
     let raft_engine = match raft_engine::find() {
         _ if arguments.no_peers => None,
         Some(program) => {
-            Some(RaftEngine::start(&program, &subdirectory("raft-engine")?, options.budget_bytes)?)
+            Some(RaftEngine::start(&program, &directory.subdirectory("raft-engine")?, options.budget_bytes)?)
         }
         None => {
             warnings.push(raft_engine::advice());
@@ -347,8 +325,7 @@ impl Contenders {
             half_load_p99_us: half.p99,
             limit_half_load_p50_us: raw_half.p50,
             limit_half_load_p99_us: raw_half.p99,
-            raft_engine: None,
-            raft_engine_batched: None,
+            ..ShapeReport::default()
         };
         if let Some(raft_engine) = &mut self.raft_engine {
             if *threads == 0 {

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use logdrive_shard::Random;
-use logdrive_wal::{Buffer, Completion, Disk, Done, FileId, Op, OpenMode, RingDisk, RingOptions, Token};
+use logdrive_wal::{Buffer, Completion, Disk, FileId, Op, RingDisk, RingOptions, Token};
 
+use crate::disk::{call, create_file, random_buffer, written};
 use crate::latency::Latencies;
 use crate::{clock, signals};
 
@@ -46,62 +47,31 @@ impl RawDisk {
     ) -> Result<RawDisk> {
         let write_bytes_max = options.buffer_bytes as usize;
         let buffers = options.buffers;
-        let disk = RingDisk::open(path, options).context("cannot open the directory for raw writes")?;
-        let mut raw_disk = RawDisk {
+        let mut disk = RingDisk::open(path, options).context("cannot open the directory for raw writes")?;
+        let mut files = Vec::new();
+        for number in 0..segments {
+            let file = create_file(&mut disk, format!("limit-{number}"))?;
+            for offset in (0..segment_bytes).step_by(FILL_BYTES as usize) {
+                let len = FILL_BYTES.min(segment_bytes - offset) as u32;
+                let mut buffer = disk.buffer(len as usize);
+                buffer.as_mut_slice().fill(0);
+                call(&mut disk, Op::Write { file, offset, buffer, len, durable: false })?;
+            }
+            call(&mut disk, Op::Sync { file })?;
+            files.push(file);
+        }
+        call(&mut disk, Op::SyncDir)?;
+        let mut random = Random::new(1);
+        let idle = (0..buffers).map(|_| random_buffer(&mut disk, write_bytes_max, &mut random)).collect();
+        Ok(RawDisk {
             disk,
-            files: Vec::new(),
+            files,
             segment_bytes,
             at: (0, FIRST),
             shortfall: 0.0,
-            idle: Vec::new(),
+            idle,
             completions: Vec::new(),
-        };
-        for number in 0..segments {
-            let name = format!("limit-{number}");
-            let Done::Opened { file, .. } = raw_disk.call(Op::Open { name, mode: OpenMode::CreateNew })?
-            else {
-                bail!("the open returned no file")
-            };
-            raw_disk.files.push(file);
-            raw_disk.fill(file)?;
-        }
-        raw_disk.call(Op::SyncDir)?;
-        let mut random = Random::new(1);
-        for _ in 0..buffers {
-            let mut buffer = raw_disk.disk.buffer(write_bytes_max);
-            for word in buffer.as_mut_slice().chunks_exact_mut(8) {
-                word.copy_from_slice(&random.next_u64().to_le_bytes());
-            }
-            raw_disk.idle.push(buffer);
-        }
-        Ok(raw_disk)
-    }
-
-    fn fill(&mut self, file: FileId) -> Result<()> {
-        let mut offset = 0;
-        while offset < self.segment_bytes {
-            let len = FILL_BYTES.min(self.segment_bytes - offset) as u32;
-            let mut buffer = self.disk.buffer(len as usize);
-            buffer.as_mut_slice().fill(0);
-            self.call(Op::Write { file, offset, buffer, len, durable: false })?;
-            offset += u64::from(len);
-        }
-        self.call(Op::Sync { file })?;
-        Ok(())
-    }
-
-    /// Runs one operation to completion. No other may be in flight.
-    fn call(&mut self, op: Op) -> Result<Done> {
-        self.disk.submit(Token(0), op);
-        self.completions.clear();
-        while self.completions.is_empty() {
-            self.disk.wait(&mut self.completions);
-        }
-        let completion = self.completions.remove(0);
-        if let Some(buffer) = completion.buffer {
-            self.disk.recycle(buffer);
-        }
-        completion.result.context("disk I/O failed")
+        })
     }
 
     /// Writes for `warmup` seconds, then measures for `seconds` and at least one write. Returns bytes per second.
@@ -121,16 +91,11 @@ impl RawDisk {
             if in_flight == 0 {
                 break;
             }
-            self.completions.clear();
             self.disk.wait(&mut self.completions);
             let now = clock::now_nanos();
             for completion in std::mem::take(&mut self.completions) {
                 let len = completion.token.0;
-                match completion.result.context("disk I/O failed")? {
-                    Done::Transferred(done) if u64::from(done) == len => {}
-                    other => bail!("a write of {len} bytes ended with {other:?}"),
-                }
-                self.idle.push(completion.buffer.context("the write returned no buffer")?);
+                self.idle.push(written(completion, len as u32)?);
                 in_flight -= 1;
                 if now >= measured && first == 0 {
                     first = now;
@@ -163,7 +128,6 @@ impl RawDisk {
                 self.submit(buffer, writes.mean_bytes, largest, Some(due_at(number)));
                 (number, in_flight) = (number + 1, in_flight + 1);
             }
-            self.completions.clear();
             self.disk.poll(&mut self.completions);
             // Let the kernel complete writes on this CPU, as the log's open loop does.
             std::thread::yield_now();

@@ -6,14 +6,12 @@ use serde::Serialize;
 
 use super::driver::{DiscardRecovered, LoadShape, LogDriver};
 use super::setup::open;
+use crate::benchmark::{Benchmark, Report};
 use crate::cli::WalRecoveryArgs;
 use crate::clock;
-use crate::directory::DataDir;
-use crate::disk_probe;
-use crate::environment::Environment;
 use crate::format::{bytes, count, plural};
 use crate::progress;
-use crate::report::{self, CheckReport, FORMAT, Report};
+use crate::report::{self, CheckReport};
 use crate::stats::median;
 use crate::usage::{CpuUse, Usage};
 use crate::{signals, space};
@@ -26,8 +24,6 @@ const FILL_IN_FLIGHT: u32 = 4096;
 
 #[derive(Debug, Serialize)]
 struct RecoveryReport {
-    benchmark: &'static str,
-    format: u32,
     log_bytes: u64,
     streams: u64,
     payload_bytes: u32,
@@ -41,8 +37,6 @@ struct RecoveryReport {
     progress_reports: u64,
     check: CheckReport,
     cpu: CpuUse,
-    environment: Environment,
-    warnings: Vec<String>,
 }
 
 impl Report for RecoveryReport {
@@ -75,12 +69,6 @@ impl Report for RecoveryReport {
         rows.extend(report::machine_rows(&self.cpu));
         rows.push(report::check_row(&self.check));
         rows
-    }
-    fn environment(&self) -> &Environment {
-        &self.environment
-    }
-    fn warnings(&self) -> &[String] {
-        &self.warnings
     }
     fn notes(&self) -> Vec<String> {
         vec![
@@ -116,15 +104,11 @@ impl Recovery for EntryCounter {
 
 /// `logdrive-bench wal-recovery`. Returns false if an acknowledged entry was not recovered.
 pub(crate) fn run(arguments: &WalRecoveryArgs) -> Result<bool> {
-    report::check_json_path(arguments.output.json.as_deref())?;
-    let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
     let wanted = (arguments.gib * (1u64 << 30) as f64) as u64;
     let segments = (wanted / (SEGMENT_MIB << 20)) as u32 + SEGMENTS_SPARE;
-    space::check(directory.path(), u64::from(segments) * (SEGMENT_MIB << 20), "--gib")?;
-    let (_, log_disk) = disk_probe::brief(directory.path(), false)?;
-    let environment = Environment::collect(directory.path(), &log_disk);
-    let path = directory.path().join("wal");
-    std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
+    let check_space = |path: &_| space::check(path, u64::from(segments) * (SEGMENT_MIB << 20), "--gib");
+    let mut benchmark = Benchmark::start("wal-recovery", &arguments.output, check_space)?;
+    let path = benchmark.directory.subdirectory("wal")?;
     let segment_bytes = SEGMENT_MIB << 20;
     let budget_bytes = u64::from(segments) * segment_bytes;
     let settings = Options { segment_bytes, budget_bytes, segments_ahead: 2, ..Options::default() };
@@ -160,12 +144,9 @@ pub(crate) fn run(arguments: &WalRecoveryArgs) -> Result<bool> {
     let cpu = Usage::now().since(&usage);
     bar.finish_and_clear();
     let (rounds, seconds) = (seconds.len() as u32, median(seconds));
-    let mut warnings = environment.warnings();
-    warnings.extend(report::machine_warnings(&cpu));
+    benchmark.warnings.extend(report::machine_warnings(&cpu));
     let message = format!("{} of {acknowledged} entries recovered, {wrong} mismatches", count.entries);
     let report = RecoveryReport {
-        benchmark: "wal-recovery",
-        format: FORMAT,
         log_bytes: written,
         streams: arguments.groups,
         payload_bytes: arguments.payload,
@@ -177,9 +158,7 @@ pub(crate) fn run(arguments: &WalRecoveryArgs) -> Result<bool> {
         progress_reports: count.reports,
         check: CheckReport { ok: wrong == 0, message, acknowledged, found: vec![count.entries] },
         cpu,
-        environment,
-        warnings,
     };
-    report::deliver(&report, arguments.output.json.as_deref())?;
+    benchmark.deliver(&report)?;
     Ok(wrong == 0)
 }

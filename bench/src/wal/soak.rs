@@ -16,15 +16,14 @@ use serde::Serialize;
 
 use super::driver::DiscardRecovered;
 use super::setup::open;
+use crate::benchmark::{Benchmark, Report};
 use crate::cli::WalSoakArgs;
 use crate::clock;
 use crate::directory::DataDir;
-use crate::disk_probe;
-use crate::environment::Environment;
 use crate::format::{bytes, count, micros, plural};
 use crate::latency::{Latencies, LatencySummary};
 use crate::progress;
-use crate::report::{self, FORMAT, Report};
+use crate::report;
 use crate::usage::{CpuUse, Usage};
 use crate::{signals, space};
 
@@ -56,8 +55,6 @@ struct SoakRun {
 
 #[derive(Debug, Serialize)]
 struct SoakReport {
-    benchmark: &'static str,
-    format: u32,
     budget_bytes: u64,
     segment_bytes: u64,
     budgets: f64,
@@ -73,8 +70,6 @@ struct SoakReport {
     ok: bool,
     message: String,
     cpu: CpuUse,
-    environment: Environment,
-    warnings: Vec<String>,
 }
 
 impl Report for SoakReport {
@@ -123,12 +118,6 @@ impl Report for SoakReport {
         rows.extend(report::machine_rows(&self.cpu));
         rows
     }
-    fn environment(&self) -> &Environment {
-        &self.environment
-    }
-    fn warnings(&self) -> &[String] {
-        &self.warnings
-    }
     fn notes(&self) -> Vec<String> {
         vec![
             format!(
@@ -147,40 +136,36 @@ impl Report for SoakReport {
 
 /// `logdrive-bench wal-soak`. Returns false if the log lost an acknowledged entry.
 pub(crate) fn run(arguments: &WalSoakArgs) -> Result<bool> {
-    report::check_json_path(arguments.output.json.as_deref())?;
-    let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
     let (segment_bytes, budget_bytes) = (arguments.segment_mib << 20, arguments.budget_mib << 20);
     let total = (budget_bytes as f64 * arguments.budgets) as u64;
     let written = (total + 2 * budget_bytes) as f64;
     let zeroed = written as u64 * 5 / 4;
-    space::check(directory.path(), zeroed, "--budgets or --budget-mib")?;
-    let (_, log_disk) = disk_probe::brief(directory.path(), false)?;
-    let environment = Environment::collect(directory.path(), &log_disk);
+    let check_space = |path: &_| space::check(path, zeroed, "--budgets or --budget-mib");
+    let mut benchmark = Benchmark::start("wal-soak", &arguments.output, check_space)?;
     let bar = progress::spinner("wal-soak");
     let usage = Usage::now();
-    let (path, options) =
-        (directory.path().join("with"), Options { segment_bytes, budget_bytes, ..Options::default() });
+    let (path, options) = (
+        benchmark.directory.path().join("with"),
+        Options { segment_bytes, budget_bytes, ..Options::default() },
+    );
     let with = measure(arguments, &path, &options, total, &mut |done| {
         signals::offer_early_stop(&bar);
         show_progress(&bar, "with reclaim", done, total);
     })?;
     let found = check(arguments, &path, &options)?;
-    directory.clear()?;
+    benchmark.directory.clear()?;
     let options = Options {
         budget_bytes: (written * BASELINE_BUDGET_FACTOR) as u64,
         segments_ahead: u32::try_from(zeroed / segment_bytes).unwrap_or(u32::MAX),
         ..options
     };
-    let without = measure_baseline(arguments, &directory, options, total, &bar)?;
+    let without = measure_baseline(arguments, &benchmark.directory, options, total, &bar)?;
     let cpu = Usage::now().since(&usage);
     bar.finish_and_clear();
     let p99_ratio = without.as_ref().map(|without| with.latency_us.p99 / without.latency_us.p99.max(1.0));
-    let mut warnings = environment.warnings();
-    warnings.extend(report::machine_warnings(&cpu));
-    warnings.extend(missed_targets(&with, without.as_ref(), budget_bytes, p99_ratio));
+    benchmark.warnings.extend(report::machine_warnings(&cpu));
+    benchmark.warnings.extend(missed_targets(&with, without.as_ref(), budget_bytes, p99_ratio));
     let report = SoakReport {
-        benchmark: "wal-soak",
-        format: FORMAT,
         budget_bytes,
         segment_bytes,
         budgets: arguments.budgets,
@@ -195,10 +180,8 @@ pub(crate) fn run(arguments: &WalSoakArgs) -> Result<bool> {
         ok: found.ok,
         message: found.message,
         cpu,
-        environment,
-        warnings,
     };
-    report::deliver(&report, arguments.output.json.as_deref())?;
+    benchmark.deliver(&report)?;
     Ok(report.ok)
 }
 

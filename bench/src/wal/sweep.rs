@@ -1,6 +1,6 @@
 //! Measures the log with each combination of batch size and writes in flight.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
@@ -8,13 +8,12 @@ use serde::Serialize;
 
 use super::driver::{DiscardRecovered, LoadShape, LogDriver};
 use super::setup::{open, options};
+use crate::benchmark::{Benchmark, Report};
 use crate::cli::{LogArgs, WalSweepArgs};
 use crate::directory::DataDir;
-use crate::disk_probe;
-use crate::environment::Environment;
 use crate::format::{bytes, count, micros};
 use crate::progress;
-use crate::report::{self, FORMAT, Report};
+use crate::report;
 use crate::stats::{median, spread};
 use crate::usage::{CpuUse, Usage};
 use crate::{signals, space};
@@ -51,15 +50,11 @@ struct SweepCell {
 
 #[derive(Debug, Serialize)]
 struct SweepReport {
-    benchmark: &'static str,
-    format: u32,
     seconds_each: f64,
     rounds: u32,
     seed: u64,
     cells: Vec<SweepCell>,
     cpu: CpuUse,
-    environment: Environment,
-    warnings: Vec<String>,
 }
 
 impl Report for SweepReport {
@@ -90,12 +85,6 @@ impl Report for SweepReport {
         rows.extend(report::machine_rows(&self.cpu));
         rows
     }
-    fn environment(&self) -> &Environment {
-        &self.environment
-    }
-    fn warnings(&self) -> &[String] {
-        &self.warnings
-    }
     fn notes(&self) -> Vec<String> {
         vec![
             format!(
@@ -114,16 +103,13 @@ impl Report for SweepReport {
 
 /// `logdrive-bench wal-sweep`.
 pub(crate) fn run(arguments: &WalSweepArgs) -> Result<bool> {
-    report::check_json_path(arguments.output.json.as_deref())?;
-    let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
-    space::check(directory.path(), u64::from(SEGMENTS) * (SEGMENT_MIB << 20), "")?;
-    let (_, log_disk) = disk_probe::brief(directory.path(), false)?;
-    let environment = Environment::collect(directory.path(), &log_disk);
+    let check_space = |path: &_| space::check(path, u64::from(SEGMENTS) * (SEGMENT_MIB << 20), "");
+    let mut benchmark = Benchmark::start("wal-sweep", &arguments.output, check_space)?;
     let bar = progress::spinner("wal-sweep");
     let usage = Usage::now();
     let settings: Vec<(u32, u32)> =
         BATCHES.iter().flat_map(|&batch| WRITES.map(|writes| (batch, writes))).collect();
-    let (mut rounds, mut warnings) = (vec![Vec::new(); settings.len()], environment.warnings());
+    let mut rounds = vec![Vec::new(); settings.len()];
     let (mut order, mut random) =
         (Vec::from_iter(0..settings.len()), SmallRng::seed_from_u64(arguments.seed));
     for round in 1..=arguments.rounds {
@@ -137,9 +123,9 @@ pub(crate) fn run(arguments: &WalSweepArgs) -> Result<bool> {
                 bytes(batch.into())
             ));
             bar.tick();
-            let (cell, refusals) = measure(arguments, &directory, writes, batch)?;
+            let (cell, refusals) = measure(arguments, &benchmark.directory, writes, batch)?;
             rounds[index].extend((!signals::interrupted()).then_some(cell));
-            warnings.extend(refusals);
+            benchmark.warnings.extend(refusals);
             signals::keep_results();
         }
     }
@@ -148,25 +134,21 @@ pub(crate) fn run(arguments: &WalSweepArgs) -> Result<bool> {
         [cell.full_spread, cell.usual_spread].iter().any(|s| s.is_none_or(|s| s > SPREAD_MAX))
     };
     if let doubtful @ 1.. = cells.iter().filter(is_doubtful).count() {
-        warnings.push(format!(
+        benchmark.warnings.push(format!(
             "{doubtful} settings have a spread that is unknown or above 50 %: raise --rounds and --seconds"
         ));
     }
     let cpu = Usage::now().since(&usage);
     bar.finish_and_clear();
-    warnings.extend(report::machine_warnings(&cpu));
+    benchmark.warnings.extend(report::machine_warnings(&cpu));
     let report = SweepReport {
-        benchmark: "wal-sweep",
-        format: FORMAT,
         seconds_each: arguments.seconds,
         rounds: arguments.rounds,
         seed: arguments.seed,
         cells,
         cpu,
-        environment,
-        warnings,
     };
-    report::deliver(&report, arguments.output.json.as_deref())?;
+    benchmark.deliver(&report)?;
     Ok(true)
 }
 
@@ -177,8 +159,7 @@ fn measure(
     writes: u32,
     batch: u32,
 ) -> Result<(SweepCell, Option<String>)> {
-    let path = directory.path().join("wal");
-    std::fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
+    let path = directory.subdirectory("wal")?;
     let log = LogArgs {
         writes_in_flight: writes,
         batch_bytes: batch,
