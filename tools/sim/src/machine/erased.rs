@@ -1,4 +1,4 @@
-//! Any state machine behind one type, so that the core is compiled only once for all of them.
+//! Any state machine behind one type, so that the core and the replay are compiled only once for all of them.
 
 use std::any::Any;
 
@@ -9,7 +9,12 @@ use logdrive_shard::GroupId;
 pub(crate) type Opaque = Box<dyn Any>;
 
 /// A state machine of any type.
-pub(crate) type AnyMachine = Box<dyn StateMachine<View = Opaque, Loading = Opaque>>;
+pub(crate) type AnyMachine = Box<dyn HiddenMachine>;
+
+pub(crate) trait HiddenMachine: StateMachine<View = Opaque, Loading = Opaque> {
+    /// The machine that was given to [`erase`].
+    fn original(&self) -> &dyn Any;
+}
 
 const OWN: &str = "a machine gets back only what it has made";
 
@@ -19,6 +24,12 @@ pub(crate) fn erase(machine: impl StateMachine) -> AnyMachine {
 }
 
 struct Erased<M>(M);
+
+impl<M: StateMachine> HiddenMachine for Erased<M> {
+    fn original(&self) -> &dyn Any {
+        &self.0
+    }
+}
 
 impl<M: StateMachine> StateMachine for Erased<M> {
     type View = Opaque;
@@ -94,6 +105,14 @@ impl<M: StateMachine> StateMachine for Erased<M> {
 
     fn add_group(&mut self, slot: u32, group: GroupId) {
         self.0.add_group(slot, group);
+    }
+
+    fn supports_dynamic_groups(&self) -> bool {
+        self.0.supports_dynamic_groups()
+    }
+
+    fn supports_splits(&self) -> bool {
+        self.0.supports_splits()
     }
 
     fn has_split(&self) -> bool {

@@ -1,15 +1,17 @@
 //! Checks a user's machine against a sequential replay of the committed log. `oracle/commands.rs` has shown that each answer names the
 //! right position in that log, so matching the replay there makes the history linearizable.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use logdrive::api::{ApplyEntry, Error, Replies, StateMachine};
+use logdrive::api::{ApplyEntry, Error, Replies};
 use logdrive_shard::{GroupId, LogIndex, Random, Term};
 
 use crate::check::{ChangedSlot, CheckResult, Violation, ensure};
 use crate::cluster::node::CoreAt;
 use crate::machine::effects::{Step, StepLog};
+use crate::machine::erased::{AnyMachine, Opaque};
 use crate::machine::simulated::{Applied, PROBE};
 use crate::plan::inputs::Plan;
 use crate::random::{RandomPurpose, chance, stream};
@@ -52,12 +54,7 @@ struct Command {
 }
 
 impl Command {
-    fn apply(
-        &self,
-        machine: &mut impl StateMachine,
-        slot: u32,
-        group: GroupId,
-    ) -> Result<Effect, Box<Violation>> {
+    fn apply(&self, machine: &mut AnyMachine, slot: u32, group: GroupId) -> Result<Effect, Box<Violation>> {
         let (Command { index, term, payload }, mut replies) = (self, Replies::default());
         replies.set_term(0, *term);
         match payload == PROBE {
@@ -95,7 +92,7 @@ impl Split {
     /// Returns the digests of both halves. `in_memory` prefers `split_in_memory`.
     fn apply(
         &self,
-        machine: &mut impl StateMachine,
+        machine: &mut AnyMachine,
         slot: u32,
         in_memory: bool,
     ) -> Result<[u64; 2], Box<Violation>> {
@@ -151,17 +148,17 @@ impl GroupLog {
     }
 }
 
-pub(super) struct Replay<M> {
-    new_machine: Rc<dyn Fn() -> M>,
-    invariants: Vec<Invariant<M>>,
+pub(super) struct Replay {
+    new_machine: Rc<dyn Fn() -> AnyMachine>,
+    invariants: Vec<Invariant>,
     steps: StepLog,
     random: Random,
     logs: BTreeMap<GroupId, GroupLog>,
-    reference: M,
+    reference: AnyMachine,
     /// Gets the same commands and splits as the reference, and nothing else.
-    twin: M,
+    twin: AnyMachine,
     /// Keeps loading snapshots of the reference.
-    restored: M,
+    restored: AnyMachine,
 }
 
 fn show(bytes: &[u8]) -> String {
@@ -169,18 +166,18 @@ fn show(bytes: &[u8]) -> String {
     format!("\"{}\"{more}", bytes[..bytes.len().min(SHOWN_BYTES_MAX)].escape_ascii())
 }
 
-fn open<M: StateMachine>(mut machine: M, plan: &Plan) -> M {
+fn open(mut machine: AnyMachine, plan: &Plan) -> AnyMachine {
     machine.open(&(1..=plan.groups.into()).map(GroupId).collect::<Vec<_>>());
     machine
 }
 
-impl<M: StateMachine> Replay<M> {
+impl Replay {
     pub(super) fn new(
-        new_machine: Rc<dyn Fn() -> M>,
-        invariants: Vec<Invariant<M>>,
+        new_machine: Rc<dyn Fn() -> AnyMachine>,
+        invariants: Vec<Invariant>,
         plan: &Plan,
         steps: StepLog,
-    ) -> Replay<M> {
+    ) -> Replay {
         let [reference, twin, restored] = [(); 3].map(|()| open(new_machine(), plan));
         let log = |slot: u32| (GroupId(u64::from(slot) + 1), GroupLog { slot, ..GroupLog::default() });
         Replay {
@@ -241,7 +238,7 @@ impl<M: StateMachine> Replay<M> {
         }
         let frozen = self.maybe_freeze(slot);
         let effect = command.apply(&mut self.reference, slot, group)?;
-        let repeat = |machine: &mut M, assertion| {
+        let repeat = |machine: &mut AnyMachine, assertion| {
             let Effect { reply, digest } = command.apply(machine, slot, group)?;
             command.expect_reply(assertion, &reply, &effect.reply)?;
             ensure(digest == effect.digest, assertion, || {
@@ -267,7 +264,7 @@ impl<M: StateMachine> Replay<M> {
         let recent = commands.iter().rev().take(OFFERED_COMMANDS).map(|known| &known.0);
         let owned: Vec<_> = recent.filter(|command| self.moved(slot, &command.payload).is_none()).collect();
         let digests = split.apply(&mut self.reference, slot, false)?;
-        let repeat = |machine: &mut M, in_memory, assertion| {
+        let repeat = |machine: &mut AnyMachine, in_memory, assertion| {
             let again = split.apply(machine, slot, in_memory)?;
             ensure(again == digests, assertion, || {
                 format!("{split} gave the digests {again:x?} instead of {digests:x?}")
@@ -315,17 +312,17 @@ impl<M: StateMachine> Replay<M> {
     }
 
     fn check_invariants(&self, slot: u32, cause: &dyn std::fmt::Display) -> CheckResult {
-        let checked = self.invariants.iter().try_for_each(|check| check(&self.reference, slot));
+        let checked = self.invariants.iter().try_for_each(|check| check(self.reference.original(), slot));
         checked.map_err(|why| Violation::new("the invariant holds", format!("{why}, after {cause}")))
     }
 
-    fn maybe_freeze(&mut self, slot: u32) -> Option<(u64, M::View)> {
+    fn maybe_freeze(&mut self, slot: u32) -> Option<(u64, Opaque)> {
         chance(&mut self.random, SNAPSHOT_ONE_IN)
             .then(|| (self.reference.digest(slot), self.reference.freeze(slot)))
     }
 
     /// Writes a view of the reference and loads it, both in parts of random sizes.
-    fn restore(&mut self, slot: u32, mut view: M::View, digest: u64) -> Result<(), String> {
+    fn restore(&mut self, slot: u32, mut view: Opaque, digest: u64) -> Result<(), String> {
         let mut bytes = Vec::new();
         if !(0..PARTS_MAX)
             .any(|_| self.reference.write_view(&mut view, 1 << self.random.below(13), &mut bytes))
@@ -351,7 +348,7 @@ impl<M: StateMachine> Replay<M> {
 
     /// Replays a group's log once more, and repeats each read at the position that its answer names. Where splits share that
     /// position, any of its states may explain the read.
-    fn check_reads(&self, world: &World, machine: &mut M, group: GroupId) -> CheckResult {
+    fn check_reads(&self, world: &World, machine: &mut AnyMachine, group: GroupId) -> CheckResult {
         let requests = world.clients.user().into_iter().flat_map(|user| &user.requests);
         let mut reads: BTreeMap<usize, Vec<_>> = BTreeMap::new();
         for (op, request) in world.client_history().ops.iter().zip(requests) {
@@ -361,7 +358,7 @@ impl<M: StateMachine> Replay<M> {
             }
         }
         let log = &self.logs[&group];
-        let query = |machine: &M, request: &[u8]| {
+        let query = |machine: &AnyMachine, request: &[u8]| {
             let mut reply = Vec::new();
             let has_moved = machine.supports_splits() && machine.query_moved(log.slot, request).is_some();
             (!has_moved).then(|| machine.query(log.slot, request, &mut reply)).map(|()| reply)
@@ -390,7 +387,7 @@ impl<M: StateMachine> Replay<M> {
     }
 }
 
-impl<M: StateMachine> Observer for Replay<M> {
+impl Observer for Replay {
     fn name(&self) -> &'static str {
         "replay"
     }
@@ -448,4 +445,4 @@ impl<M: StateMachine> Observer for Replay<M> {
     }
 }
 
-pub(super) type Invariant<M> = Rc<dyn Fn(&M, u32) -> Result<(), String>>;
+pub(super) type Invariant = Rc<dyn Fn(&dyn Any, u32) -> Result<(), String>>;

@@ -1,6 +1,7 @@
 //! A simulation of a user's state machine, and its failures.
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::rc::Rc;
 
 use logdrive::api::{DiskMachine, StateMachine, TimingPreset};
@@ -11,7 +12,7 @@ use super::replay::{Invariant, Replay};
 use crate::check::Violation;
 use crate::clock::MILLISECOND;
 use crate::machine::effects::StepLog;
-use crate::machine::erased::erase;
+use crate::machine::erased::{AnyMachine, erase};
 use crate::machine::journal::{StoreFactory, store_factory};
 use crate::oracle;
 use crate::plan::inputs::{GROUPS_MAX, MachineKind, Plan, Profile};
@@ -46,11 +47,17 @@ use crate::world::state::World;
 /// ```
 #[must_use]
 pub struct Simulation<M> {
-    machine: Rc<dyn Fn() -> M>,
+    scenario: Scenario,
+    machine: PhantomData<fn() -> M>,
+}
+
+/// A simulation without its machine's type, so that it is compiled only once.
+struct Scenario {
+    machine: Rc<dyn Fn() -> AnyMachine>,
     store: Option<StoreFactory>,
     generators: Generators,
     programs: UserPrograms,
-    invariants: Vec<Invariant<M>>,
+    invariants: Vec<Invariant>,
     groups: u32,
     ticks: u64,
 }
@@ -66,10 +73,9 @@ impl<D: DiskMachine> Simulation<Blocking<D>> {
     ) -> Self {
         let machine = Rc::new(machine);
         let for_nodes = Rc::clone(&machine);
-        Simulation {
-            store: Some(store_factory(move || for_nodes())),
-            ..Simulation::new(move || Blocking::new(machine()), commands)
-        }
+        let mut simulation = Simulation::new(move || Blocking::new(machine()), commands);
+        simulation.scenario.store = Some(store_factory(move || for_nodes()));
+        simulation
     }
 }
 
@@ -79,21 +85,21 @@ impl<M: StateMachine> Simulation<M> {
         machine: impl Fn() -> M + 'static,
         commands: impl Fn(&mut Random) -> Vec<u8> + 'static,
     ) -> Self {
-        let (machine, commands) = (Rc::new(machine), Rc::new(commands));
-        Simulation {
-            machine,
+        let scenario = Scenario {
+            machine: Rc::new(move || erase(machine())),
             store: None,
-            generators: Generators { commands, queries: None, splits: None },
+            generators: Generators { commands: Rc::new(commands), queries: None, splits: None },
             programs: UserPrograms::default(),
             invariants: Vec::new(),
             groups: 3,
             ticks: 3_000,
-        }
+        };
+        Simulation { scenario, machine: PhantomData }
     }
 
     /// Draws the requests of reads. Without this, the machine gets no queries.
     pub fn queries(mut self, queries: impl Fn(&mut Random) -> Vec<u8> + 'static) -> Self {
-        self.generators.queries = Some(Rc::new(queries));
+        self.scenario.generators.queries = Some(Rc::new(queries));
         self
     }
 
@@ -102,7 +108,7 @@ impl<M: StateMachine> Simulation<M> {
     /// It offers each argument to a random group, so `accepts_split` must refuse those that do not fit. Commands and queries start at a
     /// configured group, and follow `Moved`.
     pub fn splits(mut self, splits: impl Fn(&mut Random) -> Vec<u8> + 'static) -> Self {
-        self.generators.splits = Some(Rc::new(splits));
+        self.scenario.generators.splits = Some(Rc::new(splits));
         self
     }
 
@@ -128,7 +134,7 @@ impl<M: StateMachine> Simulation<M> {
         mut self,
         run: impl Fn(SimClient) -> F + 'static,
     ) -> Self {
-        self.programs.clients.push(logic(run));
+        self.scenario.programs.clients.push(logic(run));
         self
     }
 
@@ -139,7 +145,7 @@ impl<M: StateMachine> Simulation<M> {
         mut self,
         check: impl Fn(SimClient) -> F + 'static,
     ) -> Self {
-        self.programs.finally.push(logic(check));
+        self.scenario.programs.finally.push(logic(check));
         self
     }
 
@@ -147,26 +153,27 @@ impl<M: StateMachine> Simulation<M> {
     ///
     /// The machine has all groups, in consecutive slots from 0: first the configured ones, then the children.
     pub fn invariant(mut self, check: impl Fn(&M, u32) -> Result<(), String> + 'static) -> Self {
-        self.invariants.push(Rc::new(check));
+        self.scenario.invariants.push(Rc::new(move |machine, slot| {
+            check(machine.downcast_ref().expect("the scenario makes machines of this type"), slot)
+        }));
         self
     }
 
     /// The number of groups, kept within 1 to 1,000. Default: 3.
     pub fn groups(mut self, groups: u32) -> Self {
-        self.groups = groups.clamp(1, GROUPS_MAX);
+        self.scenario.groups = groups.clamp(1, GROUPS_MAX);
         self
     }
 
     /// How long faults are injected, in simulated milliseconds. Default: 3,000.
     pub fn ticks(mut self, ticks: u32) -> Self {
-        self.ticks = ticks.into();
+        self.scenario.ticks = ticks.into();
         self
     }
 
     /// Runs one seed.
     pub fn run(&self, seed: u64) -> Result<Outcome, Failure> {
-        let outcome = self.run_plan(&self.plan(seed));
-        Failure::of(&outcome).map_or(Ok(outcome), Err)
+        self.scenario.run(seed)
     }
 
     /// Runs seeds until one fails. The summary counts the faults that struck.
@@ -180,6 +187,17 @@ impl<M: StateMachine> Simulation<M> {
 
     /// Shrinks a failure's time, faults and cluster while the same assertion fails.
     pub fn minimise(&self, failure: Failure) -> Failure {
+        self.scenario.minimise(failure)
+    }
+}
+
+impl Scenario {
+    fn run(&self, seed: u64) -> Result<Outcome, Failure> {
+        let outcome = self.run_plan(&self.plan(seed));
+        Failure::of(&outcome).map_or(Ok(outcome), Err)
+    }
+
+    fn minimise(&self, failure: Failure) -> Failure {
         let small = minimise(&failure.outcome, &mut |plan| self.run_plan(plan), &mut |_, _| {});
         small.and_then(|small| Failure::of(&small.outcome)).unwrap_or(failure)
     }
@@ -198,7 +216,7 @@ impl<M: StateMachine> Simulation<M> {
         let (machine, steps) = (Rc::clone(&self.machine), StepLog::default());
         let user = UserRun::new(
             plan.seed,
-            Rc::new(move || erase(machine())),
+            machine,
             Rc::clone(&steps),
             self.generators.clone(),
             self.programs.clone(),
